@@ -52,15 +52,18 @@ fn what_is_long_is_done_through_any_node() {
 /// Replicas that are busy with a long change say so, and nobody takes them for silent.
 #[test]
 fn a_long_write_is_waited_for_as_long_as_its_replicas_are_busy_with_it() {
-    let options = Options::new(3, 3, 1, 3).together().args("--request-timeout-ms 150");
-    let cluster = Cluster::with(options);
+    let mut cluster = Cluster::with(Options::new(3, 3, 1, 3).together());
     let mut client = cluster.client(1);
     for from in (0..200_000).step_by(10_000) {
         let members = (from..from + 10_000).map(|nth| format!(" member-{nth}"));
         write(&mut client, &format!("SADD s{}", members.collect::<String>()));
     }
+    cluster.set_args("--request-timeout-ms 150");
+    cluster.restart_each();
+    let mut client = Client::connect_within(cluster.address(1), SOON).expect("the node is up");
     for name in ["one", "two", "three"] {
-        assert_eq!(client.say(&format!("COPY s {name}")).unwrap(), Value::Integer(1), "{name}");
+        assert_eq!(write(&mut client, &format!("COPY s {name}")), 0, "{name} was uncertain");
+        assert_eq!(read(&mut client, &format!("SCARD {name}")), Value::Integer(200_000));
     }
 }
 

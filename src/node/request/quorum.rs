@@ -393,6 +393,8 @@ impl Requests {
             // States only grow: if this is the one that was seen, the command ran on that.
             return Some(self.see(batch.now, work));
         }
+        // It may have run for long, and made much: replicas are given their time for that from now on.
+        operation.deadline = self.deadline(batch.now, batch.records.bytes.len());
         let (w, waiter) = (operation.machine.w(), Some(Waiter::Quorum(ticket)));
         let (_, holders) = self.replicate(batch, work.vnode, &[], waiter, w);
         if self.cluster.routes.moves() {
