@@ -86,6 +86,7 @@ def main():
     parser.add_argument("--pressure-keys", type=int, default=100_000, help="keys that a node misses")
     parser.add_argument("--healed-by", help="of stream, exchange and hints, those that pressure shall measure")
     parser.add_argument("--small-backlog", default="1mb", help="a backlog that is soon dropped")
+    parser.add_argument("--keyspace", action="append", default=[], help="words of KV.KEYSPACE CREATE for each cluster")
     parser.add_argument("--seed", default="1", help="for what is drawn at random")
     parser.add_argument("--kvorum", default="target/quick/kvorum", help="the binary to judge")
     parser.add_argument("--output", help="a file for the Markdown as well")

@@ -18,6 +18,8 @@
 #   --rounds N       how often each section runs
 #   --rate N         commands a second of each client (default 12)
 #   --healed-by WAYS of stream,exchange,hints, those that pressure measures (default: all)
+#   --keyspace WORDS each cluster begins with this keyspace, such as 'u: N 5'; may be given several times. Keys
+#                    begin with base:, u: (written once), o: (overwritten), c: (counters), d: (deleted), r: (registers)
 #   --kvorum BIN     the program to judge (default: builds target/quick/kvorum)
 #   --output FILE    writes the Markdown there, too
 #   --network KIND   namespaces, relays or loopback (default: the best there may be)

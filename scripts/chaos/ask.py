@@ -32,15 +32,11 @@ async def divergence(cluster, node):
     return resp.pairs(reply)
 
 
-# What no setting of the cluster here changes.
-VNODES = 256
-
-
-def is_whole(found):
+def is_whole(found, vnodes):
     """Whether every vnode was compared on all its replicas, and nothing differs."""
     return (
         bool(found)
-        and found["vnodes-compared"] == VNODES
+        and found["vnodes-compared"] == vnodes
         and found["vnodes-differing"] == found["keys-differing"] == 0
         and not found["unreachable"]
     )
@@ -53,7 +49,7 @@ async def await_whole(cluster, node, begun, within):
     while True:
         found = await divergence(cluster, node)
         took = time.monotonic() - begun
-        if is_whole(found):
+        if is_whole(found, cluster.vnodes):
             return took, found
         if took > within:
             return None, found

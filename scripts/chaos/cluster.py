@@ -33,6 +33,8 @@ class Cluster:
         self.args = list(args)
         self.network = network.best(nodes, options.network)
         self.dir = pathlib.Path(tempfile.mkdtemp(prefix="kvorum-chaos-", dir=options.folder))
+        # Of all rings, once it runs.
+        self.vnodes = 0
         self.processes = {}
         self.environment = {}
         self.operators = {}
@@ -51,6 +53,10 @@ class Cluster:
                 self.start(node)
             await self.await_ready()
             await self.await_settled()
+            for words in self.options.keyspace:
+                await self.create_keyspace(words)
+            info = await self.info(1)
+            self.vnodes = int(info["vnodes"]) + int(info.get("vnodes_of_keyspaces", 0))
         except BaseException:
             await self.close()
             raise
@@ -61,6 +67,16 @@ class Cluster:
             for node in self.nodes:
                 print(f"-- end of node {node}'s log\n{self.log_end(node)}", flush=True)
         await self.close()
+
+    async def create_keyspace(self, words: str) -> None:
+        """As soon as the members can decide on anything."""
+        for _ in range(120):
+            reply = await self.ask(1, "KV.KEYSPACE", "CREATE", *words.split())
+            if "TRYAGAIN" not in str(reply):
+                break
+            await asyncio.sleep(0.25)
+        if reply != "OK":
+            raise Breach(f"no keyspace {words}: {reply}")
 
     # Processes
 

@@ -28,8 +28,9 @@ use crate::base::id::{NodeId, VnodeId};
 use crate::base::time::Moment;
 
 use super::message::Scope;
-use super::recovery::{Lost, Quorums, Recovery};
+use super::recovery::{Lost, Recovery};
 use super::schedule::{Need, Urgent};
+use super::share::{Demands, Share};
 
 /// A place in the order in which things came to be owed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -84,23 +85,6 @@ pub struct Past {
     pub unmet: bool,
     /// Who was given up by an operator.
     pub given_up: BTreeSet<NodeId>,
-}
-
-/// What a topology says of one node.
-#[derive(Clone, Debug)]
-pub struct Share {
-    /// All other members.
-    pub peers: BTreeSet<NodeId>,
-    /// Those of them that hold each of the node's vnodes.
-    pub others: BTreeMap<VnodeId, Box<[NodeId]>>,
-    /// What its keyspaces ask for.
-    pub quorums: Quorums,
-    /// How long those who are away are waited for, as for [`Recovery::new`].
-    pub patience_ms: Option<u64>,
-    /// Vnodes that the node takes over from these others, each with the epoch that says so.
-    pub joining: BTreeMap<VnodeId, u64>,
-    /// Vnodes that it holds, and does not answer for: yet, or any more.
-    pub beside: BTreeSet<VnodeId>,
 }
 
 /// A vnode that this node takes over.
@@ -172,7 +156,7 @@ pub struct Debts {
     mark: Mark,
     /// When something was lost last.
     lost: Mark,
-    quorums: Quorums,
+    quorums: Demands,
     recovery: Recovery,
     /// Whether it was away, and has not yet compared itself with those in reach.
     returning: bool,
@@ -193,7 +177,7 @@ impl Debts {
     pub fn new(
         peers: impl IntoIterator<Item = NodeId>,
         others: BTreeMap<VnodeId, Box<[NodeId]>>,
-        quorums: Quorums,
+        quorums: impl Into<Demands>,
         recovery: Recovery,
     ) -> Debts {
         Debts {
@@ -203,7 +187,7 @@ impl Debts {
             beside: BTreeSet::new(),
             mark: Mark::default(),
             lost: Mark::default(),
-            quorums,
+            quorums: quorums.into(),
             recovery,
             returning: false,
             unmet: false,
@@ -257,7 +241,7 @@ impl Debts {
         self.joining.values_mut().for_each(|joining| joining.taken.clear());
         for (&vnode, others) in &self.others {
             if let Some(lost) = lost(vnode) {
-                self.recovery.begin_anew(vnode, others, self.quorums, lost);
+                self.recovery.begin_anew(vnode, others, self.quorums.of(vnode), lost);
                 if self.beside.contains(&vnode) {
                     self.recovery.count_all_the_same(vnode);
                 }
@@ -281,7 +265,7 @@ impl Debts {
     /// Others are members from now on, or hold something else. What this node comes to hold, it lacks until the other
     /// replicas have restored it.
     pub fn on_topology(&mut self, share: Share, now: Moment, out: &mut Vec<Effect>) {
-        let Share { peers, others, quorums, patience_ms, joining, beside } = share;
+        let Share { peers, others, quorums, patience_ms, joining, beside, born } = share;
         self.recovery.set_patience(patience_ms);
         let gone = self.peers.keys().filter(|peer| !peers.contains(peer));
         for peer in gone.copied().collect::<Vec<_>>() {
@@ -303,17 +287,17 @@ impl Debts {
         }
         for (&vnode, others) in &self.others {
             if before.contains_key(&vnode) {
-                self.recovery.on_others(vnode, others, quorums);
+                self.recovery.on_others(vnode, others, self.quorums.of(vnode));
                 if beside_before.contains(&vnode) && !self.beside.contains(&vnode) {
                     // It was taken over, unless this node has lost something since.
                     self.recovery.count_when_restored(vnode);
                 }
                 continue;
             }
-            if self.beside.contains(&vnode) {
+            if self.beside.contains(&vnode) || born.contains(&vnode) {
                 continue;
             }
-            self.recovery.begin_anew(vnode, others, quorums, Lost::Anything);
+            self.recovery.begin_anew(vnode, others, self.quorums.of(vnode), Lost::Anything);
             for peer in others {
                 owe(&mut self.peers, vnode, *peer, &mut self.mark);
             }
@@ -373,7 +357,7 @@ impl Debts {
         let others = self.others.get(&vnode).map_or(0, |others| others.len());
         // This node has its own copy if it answers for the vnode already.
         let own = usize::from(!self.beside.contains(&vnode));
-        joining.taken.len() + own >= self.quorums.covering(others + own)
+        joining.taken.len() + own >= self.quorums.of(vnode).covering(others + own)
     }
 
     /// Whether `vnode` is still to be taken over from `peer`.

@@ -2,6 +2,7 @@
 //! another with the first of them.
 
 use super::*;
+use crate::anti_entropy::recovery::Quorums;
 
 const BOTH: VnodeId = VnodeId(3);
 const FIRST: VnodeId = VnodeId(5);
@@ -238,7 +239,8 @@ fn share(held: &[(VnodeId, &[NodeId])], peers: &[NodeId]) -> Share {
     Share {
         peers: peers.iter().copied().collect(),
         others: held.iter().map(|&(vnode, others)| (vnode, others.into())).collect(),
-        quorums: QUORUMS,
+        quorums: QUORUMS.into(),
+        born: BTreeSet::new(),
         patience_ms: None,
         joining: BTreeMap::new(),
         beside: BTreeSet::new(),
@@ -290,7 +292,7 @@ fn a_vnode_is_taken_over_from_those_that_no_older_write_reaches_any_more() {
     let joins = |joining: &[(VnodeId, u64)], beside: &[VnodeId]| Share {
         joining: joining.iter().copied().collect(),
         beside: beside.iter().copied().collect(),
-        quorums: Quorums { w: 1, ..QUORUMS },
+        quorums: Quorums { w: 1, ..QUORUMS }.into(),
         ..share(&[(BOTH, &[P, Q]), (FIRST, &[P]), (new, &[P, Q])], &[P, Q])
     };
     world.tell(|debts, out| debts.on_topology(joins(&[(new, 7)], &[new]), T, out));

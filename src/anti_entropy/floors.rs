@@ -78,12 +78,16 @@ impl Word {
 #[derive(Clone, Debug)]
 struct Told {
     promised: Hlc,
-    vouched: Box<[Hlc]>,
+    vouched: Vec<Hlc>,
 }
 
 impl Told {
     fn nothing(vnodes: u16) -> Told {
-        Told { promised: Hlc::ZERO, vouched: vec![Hlc::ZERO; vnodes.into()].into() }
+        Told { promised: Hlc::ZERO, vouched: vec![Hlc::ZERO; vnodes.into()] }
+    }
+
+    fn vouched_for(&self, vnode: VnodeId) -> Hlc {
+        self.vouched.get(vnode.index()).copied().unwrap_or_default()
     }
 }
 
@@ -127,6 +131,11 @@ impl Floors {
         for &node in members {
             self.members.entry(node).or_insert_with(|| Told::nothing(vnodes));
         }
+    }
+
+    /// There are so many vnodes from now on: nobody has vouched for new ones.
+    pub fn set_vnodes(&mut self, vnodes: u16) {
+        self.members.values_mut().for_each(|told| told.vouched.resize(vnodes.into(), Hlc::ZERO));
     }
 
     /// This node comes to hold a vnode. That it had nothing of it to tell vouches for nothing: else its floor would say
@@ -216,7 +225,7 @@ impl Floors {
 
     /// The floor of a vnode.
     pub fn floor(&self, vnode: VnodeId) -> Hlc {
-        let vouched = self.members.values().map(|told| told.vouched[vnode.index()]);
+        let vouched = self.members.values().map(|told| told.vouched_for(vnode));
         vouched.min().unwrap_or_default()
     }
 
@@ -230,7 +239,7 @@ impl Floors {
             behind.map(|(node, _)| *node).collect()
         };
         let silent = those(&|told| told.promised);
-        if silent.is_empty() { those(&|told| told.vouched[vnode.index()]) } else { silent }
+        if silent.is_empty() { those(&|told| told.vouched_for(vnode)) } else { silent }
     }
 }
 

@@ -9,5 +9,6 @@ pub mod message;
 pub mod parts;
 pub mod recovery;
 pub mod schedule;
+pub mod share;
 pub mod tree;
 pub mod turns;

@@ -74,6 +74,8 @@ pub enum Refused {
     Nobody,
     /// A peer takes this node for the coordinator; it is not, and knows of none.
     Changing,
+    /// The key is to lie in another ring.
+    Shifting,
     /// This node stands in, and holds as much for others as it may.
     Full,
     /// The contract does not allow what the client asked for.
@@ -90,6 +92,9 @@ impl fmt::Display for Refused {
             }
             Refused::Nobody => "CLUSTERDOWN no replica of the key is reachable, nothing was done",
             Refused::Changing => "TRYAGAIN the key's coordinator is changing, nothing was done",
+            Refused::Shifting => {
+                "TRYAGAIN the key's keyspace is just made or dropped, nothing was done"
+            }
             Refused::Full => {
                 "NOQUORUM the key's stand-in holds as much for others as it may, nothing was done"
             }

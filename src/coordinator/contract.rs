@@ -158,10 +158,9 @@ impl Quorum {
         Ok(Quorum { n, r, w, w_least: w, promise })
     }
 
-    /// What satisfies both contracts, whose N is the same.
+    /// What satisfies both contracts. Where their N differ they are of keys that are never asked for together.
     #[must_use]
     pub fn and(self, other: Quorum) -> Quorum {
-        debug_assert_eq!(self.n, other.n, "N is never changed");
         let promise = match (self.promise, other.promise) {
             (Some(one), Some(two)) => Some(Promise {
                 r_least: one.r_least.min(two.r_least),
@@ -171,7 +170,7 @@ impl Quorum {
             (one, two) => one.or(two).map(|promise| Promise { alone: false, ..promise }),
         };
         Quorum {
-            n: self.n,
+            n: self.n.max(other.n),
             r: self.r.max(other.r),
             w: self.w.max(other.w),
             w_least: self.w_least.min(other.w_least),

@@ -12,8 +12,11 @@
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
+use crate::base::id::VnodeId;
 use crate::ring::contract::Contract;
 use crate::ring::database::{Database, name_of};
+use crate::ring::homes::Homes;
+use crate::ring::side::{Ring, SideRing};
 use crate::ring::topology::Topology;
 
 use super::contract::{Override, Quorum, Refusal};
@@ -27,6 +30,16 @@ struct Row {
     bits: u64,
     /// The place of the one that it lies in.
     around: Option<usize>,
+    ring: Ring,
+}
+
+/// What follows from the keyspaces of one topology.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+struct Table {
+    rows: Vec<Row>,
+    homes: Homes,
+    /// What satisfies all contracts of each side ring, as [`Quorum::bits`].
+    sides: Vec<(SideRing, u64)>,
 }
 
 /// See the head of this file.
@@ -34,11 +47,13 @@ struct Row {
 pub struct Contracts {
     /// That of the default keyspace.
     usual: AtomicU64,
-    /// What satisfies all of them.
+    /// What satisfies all of the main ring.
     strictest: AtomicU64,
     /// The number of the table that counts; [`NONE`]: there are no keyspaces.
     table: AtomicU32,
-    tables: Rows<Vec<Row>>,
+    tables: Rows<Table>,
+    /// The table of [`NONE`], at hand.
+    empty: Table,
 }
 
 /// The number of the empty table.
@@ -59,10 +74,10 @@ impl Contracts {
     /// By this topology, and by what the node was told of the default keyspace.
     pub fn new(topology: &Topology, told: &[Contract]) -> Contracts {
         let tables = Rows::default();
-        assert_eq!(tables.number(Vec::new()), NONE, "the first has the first number");
+        assert_eq!(tables.number(Table::default()), NONE, "the first has the first number");
         let (usual, strictest, table) =
             (AtomicU64::default(), AtomicU64::default(), AtomicU32::new(NONE));
-        let contracts = Contracts { usual, strictest, table, tables };
+        let contracts = Contracts { usual, strictest, table, tables, empty: Table::default() };
         contracts.adopt(topology, told);
         contracts
     }
@@ -75,18 +90,39 @@ impl Contracts {
         let mut rows: Vec<Row> = Vec::new();
         for keyspace in topology.keyspaces().all() {
             let around = rows.iter().rposition(|row| keyspace.prefix.starts_with(&row.prefix));
+            let (ring, copies) = (keyspace.ring, topology.copies_in(keyspace.ring));
             let own = all_of(keyspace.contract, copies);
             let own = own.unwrap_or_else(|| {
                 around.map_or(usual, |around| Quorum::of_bits(rows[around].bits))
             });
             let before = all_of(keyspace.before.iter().copied(), copies);
             let bits = before.map_or(own, |before| own.and(before)).bits();
-            rows.push(Row { prefix: keyspace.prefix.clone(), bits, around });
+            rows.push(Row { prefix: keyspace.prefix.clone(), bits, around, ring });
         }
-        let strictest = rows.iter().fold(usual, |all, row| all.and(Quorum::of_bits(row.bits)));
+        let sides = topology.side_rings().iter().map(|&side| {
+            let all = all_of(topology.contracts_in(Some(side)), topology.copies_in(Some(side)));
+            (side, all.expect("the contracts of a ring have its N").bits())
+        });
+        let main = rows.iter().filter(|row| row.ring.is_none());
+        let strictest = main.fold(usual, |all, row| all.and(Quorum::of_bits(row.bits)));
         self.strictest.store(strictest.bits(), Ordering::Release);
         self.usual.store(usual.bits(), Ordering::Release);
-        self.table.store(self.tables.number(rows), Ordering::Release);
+        let table = Table { rows, homes: Homes::of(topology), sides: sides.collect() };
+        self.table.store(self.tables.number(table), Ordering::Release);
+    }
+
+    #[inline]
+    fn table(&self) -> &Table {
+        match self.table.load(Ordering::Acquire) {
+            NONE => &self.empty,
+            number => self.tables.row(number),
+        }
+    }
+
+    /// Where keys lie.
+    #[inline]
+    pub fn homes(&self) -> &Homes {
+        &self.table().homes
     }
 
     /// The contract of the default keyspace.
@@ -95,15 +131,21 @@ impl Contracts {
         Quorum::of_bits(self.usual.load(Ordering::Acquire))
     }
 
-    /// What satisfies the contracts of all keyspaces: for what is decided for many keys at once.
+    /// What satisfies the contracts of all keyspaces of the main ring: for what is decided for many keys at once.
     pub fn strictest(&self) -> Quorum {
         Quorum::of_bits(self.strictest.load(Ordering::Acquire))
     }
 
-    /// Those of all keyspaces, each once.
+    /// The same of a vnode's ring.
+    pub fn strictest_at(&self, vnode: VnodeId) -> Quorum {
+        let side = self.table().sides.iter().find(|(side, _)| side.has(vnode));
+        side.map_or_else(|| self.strictest(), |(_, bits)| Quorum::of_bits(*bits))
+    }
+
+    /// Those of all keyspaces of the main ring, each once.
     pub fn each(&self) -> Vec<Quorum> {
         let mut all = vec![self.usual()];
-        for row in self.tables.row(self.table.load(Ordering::Acquire)) {
+        for row in self.table().rows.iter().filter(|row| row.ring.is_none()) {
             let quorum = Quorum::of_bits(row.bits);
             if !all.contains(&quorum) {
                 all.push(quorum);
@@ -120,7 +162,7 @@ impl Contracts {
 
     /// The contract of a key, by the name that it is stored under.
     pub fn of(&self, stored: &[u8]) -> Quorum {
-        let rows = self.tables.row(self.table.load(Ordering::Acquire));
+        let rows = &self.table().rows;
         if rows.is_empty() || Database::of(stored) == Database::OWN {
             return self.usual();
         }
@@ -140,7 +182,7 @@ impl Contracts {
     /// # Errors
     /// None does, and why the default one does not.
     pub fn check(&self, asked: Override) -> Result<(), Refusal> {
-        let rows = self.tables.row(self.table.load(Ordering::Acquire));
+        let rows = &self.table().rows;
         self.usual().check(asked).or_else(|why| {
             let grants = |row: &Row| Quorum::of_bits(row.bits).check(asked).is_ok();
             if rows.iter().any(grants) { Ok(()) } else { Err(why) }

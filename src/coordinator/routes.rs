@@ -3,12 +3,13 @@
 //! The answer is needed for every command and changes only when a link comes or goes, so it is
 //! worked out then, for all vnodes, and read as one atomic word a vnode.
 
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU32, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
 use crate::base::id::{NodeId, VnodeId};
+use crate::ring::slot::room_for;
 use crate::ring::topology::{MEMBERS_MAX, Placement, Stage, Topology};
 
 use super::contract::Quorum;
@@ -81,7 +82,10 @@ pub struct Routes {
     /// By seats.
     members: [Believed; MEMBERS_MAX],
     rows: Rows<Holders>,
-    /// The number of each vnode's row.
+    /// How many vnodes the main ring has, and how many all rings.
+    main: u16,
+    vnodes: AtomicU16,
+    /// The number of each vnode's row; nobody holds those that there is only room for.
     holders: Box<[AtomicU32]>,
     /// Whether any vnode moves.
     moves: AtomicBool,
@@ -170,7 +174,7 @@ fn common_while_moving(
         row.pending.len().max(row.replicas.len()) == holders.len()
     };
     let mut common = list(&holders);
-    if !(0..topology.vnodes()).all(holds_all) {
+    if !(0..topology.main_vnodes()).all(holds_all) {
         common.clear();
     }
     common.retain(|peer| rows.iter().all(|row| row.replicas.contains(peer)));
@@ -181,12 +185,14 @@ impl Routes {
     /// Everybody but this node is down at first; this node is recovering until told otherwise.
     pub fn new(topology: &Topology, me: NodeId) -> Routes {
         let seats = Seats::new(topology.members().iter().map(|member| member.node));
-        let vnodes = topology.vnodes();
+        let vnodes = room_for(topology.main_vnodes());
         let routes = Routes {
             me: seats.seat(me).expect("a node is a member of its own topology"),
             seats,
             members: std::array::from_fn(|_| Believed::new()),
             rows: Rows::default(),
+            main: topology.main_vnodes(),
+            vnodes: AtomicU16::new(0),
             moves: AtomicBool::new(false),
             holders: (0..vnodes).map(|_| AtomicU32::new(0)).collect(),
             fallbacks: RwLock::default(),
@@ -202,7 +208,7 @@ impl Routes {
     }
 
     /// Others are members from now on, or hold something else: who is new is down at first. This node stays a
-    /// member, and there are as many vnodes as before. Nothing may be left of who was a member and is none now.
+    /// member. Nothing may be left of who was a member and is none now.
     pub fn adopt(&self, topology: &Topology) {
         let _one = self.steering.lock();
         let members: Vec<NodeId> = topology.members().iter().map(|member| member.node).collect();
@@ -218,19 +224,21 @@ impl Routes {
     fn place(&self, topology: &Topology) {
         let seat = |node: NodeId| self.index(node).expect("replicas are members");
         let list = |nodes: &[NodeId]| nodes.iter().map(|&node| seat(node)).collect::<Replicas>();
-        let vnodes = || (0..topology.vnodes()).map(VnodeId);
+        let vnodes = || (0..room_for(self.main)).map(VnodeId);
         let mut rows: Vec<Holders> =
             vnodes().map(|vnode| holders_of(topology.placement(vnode), list)).collect();
         let moves = rows.iter().any(|row| row.joint != 0);
-        let common = match moves {
+        let main = &mut rows[..self.main.into()];
+        let main_moves = main.iter().any(|row| row.joint != 0);
+        let common = match main_moves {
             false => list(&topology.common_order()),
-            true => common_while_moving(topology, &rows, list),
+            true => common_while_moving(topology, main, list),
         };
-        if moves && !common.is_empty() {
+        if main_moves && !common.is_empty() {
             // A unit of several vnodes goes where one of them does.
             let all: Replicas =
-                self.every().filter(|&peer| rows.iter().any(|row| row.has(peer))).collect();
-            for row in &mut rows {
+                self.every().filter(|&peer| main.iter().any(|row| row.has(peer))).collect();
+            for row in main {
                 let others = all.iter().copied().filter(|&peer| !row.has(peer));
                 let others: Replicas = others.collect();
                 row.beside.extend(others);
@@ -241,6 +249,9 @@ impl Routes {
             }
         }
         let fallbacks = vnodes().zip(&rows).map(|(vnode, row)| {
+            if row.replicas.is_empty() {
+                return Replicas::new();
+            }
             let mut fallbacks = list(&topology.fallbacks(vnode));
             fallbacks.retain(|peer| !row.has(*peer));
             fallbacks
@@ -252,6 +263,7 @@ impl Routes {
             number.store(self.rows.number(row), Ordering::Release);
         }
         self.moves.store(moves, Ordering::Release);
+        self.vnodes.store(topology.vnodes(), Ordering::Release);
     }
 
     /// Who holds a vnode. What stands in it goes together: ask once where more than one thing of it matters.
@@ -298,7 +310,12 @@ impl Routes {
 
     /// How many vnodes there are.
     pub fn vnodes(&self) -> u16 {
-        self.holders.len() as u16
+        self.vnodes.load(Ordering::Acquire)
+    }
+
+    /// How many of them the main ring has.
+    pub fn main_vnodes(&self) -> u16 {
+        self.main
     }
 
     /// Who holds a vnode and answers for it, in order of preference.
@@ -308,7 +325,7 @@ impl Routes {
 
     /// The same as they would coordinate it now.
     pub fn order(&self, vnode: VnodeId) -> &Replicas {
-        if self.is_together() { self.common() } else { self.replicas(vnode) }
+        if self.is_together() && vnode.0 < self.main { self.common() } else { self.replicas(vnode) }
     }
 
     fn common(&self) -> &Replicas {
@@ -459,8 +476,8 @@ impl Routes {
         self.work_out();
     }
 
-    /// Whether one node coordinates all vnodes, which all that are there agree to: any keys can be changed as
-    /// one unit.
+    /// Whether one node coordinates all vnodes of the main ring, which all that are there agree to: any keys of it
+    /// can be changed as one unit.
     pub fn is_together(&self) -> bool {
         self.is_together.load(Ordering::Acquire)
     }
@@ -472,7 +489,8 @@ impl Routes {
         let common = self.common();
         let is_together = !common.is_empty() && self.every().all(agrees);
         for (vnode, standing) in (0..).map(VnodeId).zip(&self.standings) {
-            let order = if is_together { common } else { self.replicas(vnode) };
+            let order =
+                if is_together && vnode.0 < self.main { common } else { self.replicas(vnode) };
             let reaches: SmallVec<[Reach; 8]> = order.iter().map(|&p| self.reach(p)).collect();
             let coordinator = route::coordinator(&reaches).map_or(NOBODY, |place| order[place]);
             let counting = reaches.iter().filter(|reach| reach.counts()).count();

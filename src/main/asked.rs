@@ -36,6 +36,15 @@ impl Asked {
         Ok(node)
     }
 
+    /// The same connection, for what may take so much longer.
+    ///
+    /// # Errors
+    /// It has broken.
+    pub(crate) fn patient(self, longer: Duration) -> io::Result<Asked> {
+        self.0.set_read_timeout(Some(ANSWER_MAX + longer))?;
+        Ok(self)
+    }
+
     /// Whether the node runs on this machine, as its address tells.
     pub(crate) fn is_on_this_machine(&self) -> bool {
         self.0.peer_addr().is_ok_and(|address| address.ip().is_loopback())

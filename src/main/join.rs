@@ -83,8 +83,8 @@ pub(crate) fn join(settings: &Settings, waiting: &Waiting) -> io::Result<()> {
             return Ok(());
         }
     };
-    if topology.cluster() != settings.cluster || topology.vnodes() != settings.vnodes {
-        let (name, vnodes) = (topology.cluster(), topology.vnodes());
+    if topology.cluster() != settings.cluster || topology.main_vnodes() != settings.vnodes {
+        let (name, vnodes) = (topology.cluster(), topology.main_vnodes());
         let why = format!(
             "that cluster has --cluster {name} and --vnodes {vnodes}: start this node with them"
         );

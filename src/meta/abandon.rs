@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 
 use crate::base::id::{NodeId, VnodeId};
 use crate::ring::member::Member;
-use crate::ring::planner::{Assignment, plan};
+use crate::ring::planner::Assignment;
 use crate::ring::topology::{Placement, Stage};
 
 use super::document::{Change, Document, Side};
@@ -68,10 +68,9 @@ impl Document {
         let members: Vec<Member> = goal.iter().cloned().chain(leaving).collect();
 
         let copies = self.contract.capped(goal.iter().filter(|one| one.weight > 0).count());
-        let vnodes = self.topology.vnodes();
         let lists = self.rows().iter().map(|row| survivors(row, lost)).collect();
         let mut now = Assignment { lists };
-        let then = plan(&goal, vnodes, copies.n(), Some(&now));
+        let then = self.topology.planned(&goal, copies.n(), &now);
         let mut gone = Vec::new();
         for (vnode, (held, wanted)) in (0..).map(VnodeId).zip(now.lists.iter_mut().zip(&then.lists))
         {

@@ -9,6 +9,7 @@
 //! Invariant: a member asks for as much as the document's contracts do, whatever its flags say. So what the document
 //! counts on where vnodes move, no write and no read was content with less of.
 
+use crate::base::id::VnodeId;
 use crate::base::wire::{Cursor, Put, WireError};
 use crate::ring::contract::Contract;
 use crate::ring::keyspaces::{contract, put_contract};
@@ -16,7 +17,6 @@ use crate::ring::topology::Epoch;
 
 use super::document::Document;
 use super::steps::{Heard, Known, read_fence, sources};
-use super::word::Ask;
 
 /// What a member says of its contracts.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -26,6 +26,17 @@ pub struct Bound {
     /// It has compared its copies with all others since it went by this version; 0: since no other contract came to
     /// count.
     pub compared: Epoch,
+    /// What it has last found for a shift. None: an earlier build, which knows of none.
+    pub found: Option<Found>,
+}
+
+/// A member has done what a phase of a [shift](crate::ring::shift) asks of it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Found {
+    /// The epoch that began the phase.
+    pub since: Epoch,
+    /// Whether it has a key of the prefix.
+    pub has_keys: bool,
 }
 
 /// Most contracts that a member may name.
@@ -37,6 +48,10 @@ impl Bound {
         out.put_u8(self.told.len() as u8);
         self.told.iter().for_each(|contract| put_contract(*contract, out));
         out.put_varint(self.compared.0);
+        if let Some(found) = self.found {
+            out.put_varint(found.since.0);
+            out.put_u8(u8::from(found.has_keys));
+        }
     }
 
     /// Reads it; earlier builds end before.
@@ -52,41 +67,33 @@ impl Bound {
             return Err(WireError::Malformed("count of contracts"));
         }
         let told = (0..count).map(|_| contract(at)).collect::<Result<_, _>>()?;
-        Ok(Bound { told, compared: Epoch(at.varint()?) })
+        let compared = Epoch(at.varint()?);
+        let found = match at.is_empty() {
+            true => None,
+            false => Some(Found { since: Epoch(at.varint()?), has_keys: at.u8()? != 0 }),
+        };
+        Ok(Bound { told, compared, found })
     }
 }
 
 impl Document {
-    /// Every contract that counts for any key.
-    fn contracts(&self) -> impl Iterator<Item = Contract> + '_ {
-        let default = [self.contract, self.topology.contract()];
-        default.into_iter().chain(self.topology.keyspaces().contracts())
+    /// Every contract that counts for any key of a vnode.
+    fn contracts(&self, vnode: VnodeId) -> impl Iterator<Item = Contract> + '_ {
+        let ring = self.topology.ring_at(vnode);
+        self.topology.contracts_in(ring).chain(ring.is_none().then_some(self.contract))
     }
 
     /// From how many of `replicas` that know a row a new one takes the vnode over, whatever is in it: [`sources`].
-    pub fn sources(&self, replicas: usize) -> usize {
-        self.contracts().map(|contract| sources(contract, replicas)).max().unwrap_or(replicas)
+    pub fn sources(&self, vnode: VnodeId, replicas: usize) -> usize {
+        self.contracts(vnode).map(|contract| sources(contract, replicas)).max().unwrap_or(replicas)
     }
 
     /// How many of `replicas` must know a row, so that no read by the one before can be completed, whatever it reads.
-    pub fn read_fence(&self, replicas: usize) -> usize {
-        self.contracts().map(|contract| read_fence(contract, replicas)).max().unwrap_or(replicas)
-    }
-
-    /// The next version with the keyspace made or dropped that is asked for.
-    ///
-    /// # Errors
-    /// Why there is none.
-    pub(super) fn with_keyspace(&self, ask: &Ask) -> Result<Document, String> {
-        let (before, since) = (self.topology.keyspaces(), self.epoch().0 + 1);
-        let keyspaces = match ask {
-            Ask::Create(prefix, contract) => before.with(prefix, *contract, self.contract, since),
-            Ask::Drop(prefix) => before.without(prefix, self.contract, since),
-            Ask::Commit(_) | Ask::Abort => Ok(before.clone()),
-        };
-        let keyspaces = keyspaces.map_err(|why| why.to_string())?;
-        let topology = self.topology.bound_by(self.topology.contract(), keyspaces);
-        Ok(Document { topology, ..self.clone() })
+    pub fn read_fence(&self, vnode: VnodeId, replicas: usize) -> usize {
+        self.contracts(vnode)
+            .map(|contract| read_fence(contract, replicas))
+            .max()
+            .unwrap_or(replicas)
     }
 
     /// The next version, by which earlier contracts are over. `None`: there are none such, or somebody may still need
@@ -141,7 +148,7 @@ mod tests {
     /// What all say: each went by that version, was told that, and compared its copies since.
     fn known(epoch: u64, told: [&[Contract]; 3], compared: u64) -> Known {
         let heard = |told: &&[Contract]| {
-            let bound = Bound { told: told.to_vec(), compared: Epoch(compared) };
+            let bound = Bound { told: told.to_vec(), compared: Epoch(compared), found: None };
             Heard { epoch: Epoch(epoch), bound, ..Heard::default() }
         };
         (1..).map(NodeId).zip(told.iter().map(heard)).collect()
@@ -170,13 +177,17 @@ mod tests {
     #[test]
     fn a_keyspace_is_settled_when_all_have_compared_their_copies() {
         let (old, strict) = (Contract::default(), contract(2, 2));
-        let made = founding().with_keyspace(&Ask::Create(b"q:".to_vec(), strict)).unwrap();
+        let made = founding().with_keyspace(b"q:", strict, None).unwrap();
         assert_eq!((made.epoch(), made.topology.keyspaces().unsettled()), (Epoch(2), Some(2)));
         assert_eq!(made.settled(&known(2, [&[old]; 3], 1)), None);
         let settled = made.settled(&known(2, [&[old]; 3], 2)).expect("all have compared");
         assert_eq!(settled.topology.keyspaces().unsettled(), None);
-        let dropped = settled.with_keyspace(&Ask::Drop(b"q:".to_vec())).unwrap();
-        assert_eq!(dropped.contracts().filter(|one| *one == strict).count(), 1, "it still counts");
+        let dropped = settled.without_keyspace(b"q:").unwrap();
+        assert_eq!(
+            dropped.contracts(VnodeId(0)).filter(|one| *one == strict).count(),
+            1,
+            "it still counts"
+        );
         let gone = dropped.settled(&known(4, [&[old]; 3], 4)).expect("all have compared");
         assert!(gone.topology.keyspaces().all().is_empty());
     }
@@ -184,12 +195,10 @@ mod tests {
     #[test]
     fn fences_hold_for_the_most_demanding_keyspace() {
         let document = founding();
-        assert_eq!((document.sources(3), document.read_fence(3)), (2, 2));
-        let loose = Ask::Create(b"cache:".to_vec(), contract(1, 1));
-        let document = document.with_keyspace(&loose).unwrap();
-        assert_eq!((document.sources(3), document.read_fence(3)), (3, 3));
-        let cheap_reads = Ask::Create(b"q:".to_vec(), contract(1, 3));
-        let document = founding().with_keyspace(&cheap_reads).unwrap();
-        assert_eq!((document.sources(3), document.read_fence(3)), (2, 3));
+        assert_eq!((document.sources(VnodeId(0), 3), document.read_fence(VnodeId(0), 3)), (2, 2));
+        let document = document.with_keyspace(b"cache:", contract(1, 1), None).unwrap();
+        assert_eq!((document.sources(VnodeId(0), 3), document.read_fence(VnodeId(0), 3)), (3, 3));
+        let document = founding().with_keyspace(b"q:", contract(1, 3), None).unwrap();
+        assert_eq!((document.sources(VnodeId(0), 3), document.read_fence(VnodeId(0), 3)), (2, 3));
     }
 }

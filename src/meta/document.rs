@@ -16,6 +16,7 @@ use crate::base::wire::{Cursor, Put, WireError};
 use crate::ring::contract::Contract;
 use crate::ring::member::Member;
 use crate::ring::planner::Assignment;
+use crate::ring::shift::Failure;
 use crate::ring::topology::{
     Epoch, MEMBERS_MAX, Placement, Topology, TopologyError, decode_member, encode_member,
 };
@@ -148,10 +149,12 @@ impl Document {
         Ok(Document { topology, contract: self.contract, change })
     }
 
-    /// The change given up: what it did is undone, and what an undoing did is done again. `None`: nothing is
+    /// The change or the shift given up: what it did is undone, and what an undoing did is done again. `None`: nothing is
     /// under way.
     pub fn aborted(&self) -> Option<Document> {
-        let Change { from, to, is_abort, .. } = self.change.clone()?;
+        let Some(Change { from, to, is_abort, .. }) = self.change.clone() else {
+            return self.shift_failed(Failure::GivenUp);
+        };
         let back = Change { from: to, to: from, is_abort: !is_abort, lost: BTreeSet::new() };
         self.after(Some(back), self.rows()).ok()
     }

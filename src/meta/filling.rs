@@ -46,7 +46,7 @@ impl Filling {
             let lost = document.change.as_ref().map(|change| &change.lost);
             let is_there = |node: &&NodeId| lost.is_none_or(|lost| !lost.contains(node));
             let there = row.replicas.iter().filter(is_there).count();
-            let needed = document.sources(row.replicas.len()).min(there);
+            let needed = document.sources(vnode, row.replicas.len()).min(there);
             // Who is an old replica itself has its own copy.
             let from = row.replicas.iter().copied().filter(|node| *node == me).collect();
             let from = known.map_or(from, |known| known.from);

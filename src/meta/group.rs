@@ -26,6 +26,7 @@ use crate::raft::config::Config;
 use crate::raft::log::{Entry, Index, Log, Place, Snapshot, Term, What};
 use crate::raft::machine::{Effect, Pace, Raft};
 use crate::raft::message::{Body, Message};
+use crate::ring::keyspaces::Refused;
 use crate::ring::member::Member;
 use crate::ring::topology::{Epoch, Stage, Topology};
 
@@ -447,7 +448,10 @@ impl Group {
         let is_there = |member: &Member| {
             topology.member(member.node).is_some_and(|known| known.is_like(member))
         };
-        let is_same = |change: &Change| change.to.members.iter().all(is_there);
+        let is_same = |change: &Change| {
+            change.to.members.iter().all(is_there)
+                && change.to.lists.lists.len() == usize::from(topology.vnodes())
+        };
         let vnodes = (0..topology.vnodes()).map(VnodeId);
         let is_moving = vnodes.into_iter().any(|v| topology.placement(v).stage != Stage::Stable);
         // Where a change was to lead is lost, too: what it has begun ends where it came from.
@@ -569,6 +573,10 @@ impl Group {
     }
 
     fn on_ask(&mut self, asker: (NodeId, u64), ask: &Ask, now: Moment, out: &mut Out) {
+        let possible = |next: Result<Document, Refused>| {
+            let next = next.map_err(|why| why.to_string())?;
+            next.if_possible(&self.known).map_err(|why| why.to_string())
+        };
         let next = match ask {
             _ if !self.leads() => Err(NOBODY_LEADS.to_owned()),
             _ if !self.may_propose() => Err(BUSY.to_owned()),
@@ -580,7 +588,10 @@ impl Group {
                 })
             }
             Ask::Abort => self.base().aborted().ok_or_else(|| "nothing is under way".to_owned()),
-            Ask::Create(..) | Ask::Drop(_) => self.base().with_keyspace(ask),
+            Ask::Create(prefix, contract, layout) => {
+                possible(self.base().with_keyspace(prefix, *contract, *layout))
+            }
+            Ask::Drop(prefix) => possible(self.base().without_keyspace(prefix)),
         };
         match next {
             Ok(next) => self.propose(&next, Some(asker), now, out),

@@ -13,6 +13,7 @@
 //! | [`document`] | the topology, and the change that is under way |
 //! | [`steps`] | the next version |
 //! | [`bound`] | by which contracts the members go, and when an earlier one is over |
+//! | [`shifting`] | how keyspaces are made and dropped |
 //! | [`filling`] | what a member must still take over, and from whom |
 //! | [`voters`] | who decides |
 //! | [`abandon`] | what becomes of a cluster whose majority is lost |
@@ -29,6 +30,7 @@ pub mod group;
 mod group_tests;
 pub mod kept;
 pub mod memory;
+mod shifting;
 pub mod steps;
 #[cfg(test)]
 mod steps_tests;

@@ -72,8 +72,8 @@ pub(super) struct Steps<'a> {
 
 /// The next version; `None`: nothing is to be done, or something must happen first.
 pub fn next(document: &Document, known: &Known, moving_max: usize) -> Option<Document> {
-    let further = Steps { document, known, moving_max, without: None }.next();
-    further.or_else(|| document.settled(known))
+    let further = || Steps { document, known, moving_max, without: None }.next();
+    document.shifted(known).or_else(further).or_else(|| document.settled(known))
 }
 
 /// Whether two lists name the same members.
@@ -136,20 +136,20 @@ impl Steps<'_> {
 
     /// Whether what was ever told to anybody is with those new replicas that live, or at least with as many as are
     /// left.
-    fn is_safe(&self, change: &Change, row: &Placement) -> bool {
+    fn is_safe(&self, change: &Change, vnode: VnodeId, row: &Placement) -> bool {
         let lives = |node: &&NodeId| {
             let heard = self.known.get(node);
             heard.is_some_and(|heard| !heard.is_away && heard.epoch >= row.epoch)
         };
-        let needed = self.document.sources(row.pending.len());
+        let needed = self.document.sources(vnode, row.pending.len());
         let living = row.pending.iter().filter(lives).count();
         living >= needed.min(Self::left(change, &row.pending))
     }
 
     /// Whether too many of the new replicas will never return, and the old ones are better off.
-    fn must_go_back(&self, change: &Change, row: &Placement) -> bool {
+    fn must_go_back(&self, change: &Change, vnode: VnodeId, row: &Placement) -> bool {
         let [old, new] = [&row.replicas, &row.pending].map(|list| Self::left(change, list));
-        new < self.document.sources(row.pending.len()) && new < old
+        new < self.document.sources(vnode, row.pending.len()) && new < old
     }
 
     fn is_fenced(&self, change: &Change, row: &Placement, needed: usize) -> bool {
@@ -182,7 +182,7 @@ impl Steps<'_> {
             stage: Stage::BothReadNew,
             epoch: row.epoch,
         };
-        let reads = self.document.read_fence(row.replicas.len());
+        let reads = self.document.read_fence(vnode, row.replicas.len());
         match row.stage {
             Stage::Stable => None,
             // It leads back, or elsewhere since. If nobody is left who had it, whatever others took of it counts.
@@ -201,13 +201,13 @@ impl Steps<'_> {
                 Some(reads_new(&row.pending, &row.replicas))
             }
             Stage::BothReadNew if leads_back => Some(stable(&row.replicas)),
-            Stage::BothReadNew if self.must_go_back(change, row) => {
+            Stage::BothReadNew if self.must_go_back(change, vnode, row) => {
                 Some(reads_new(&row.pending, &row.replicas))
             }
             Stage::BothReadNew => {
                 let is_fenced =
                     self.is_fenced(change, row, reads) || !self.keeps(Rule::FencedReads);
-                (is_fenced && self.is_safe(change, row)).then(|| stable(&row.pending))
+                (is_fenced && self.is_safe(change, vnode, row)).then(|| stable(&row.pending))
             }
         }
     }

@@ -6,7 +6,7 @@ use std::fmt;
 use crate::base::id::{NodeId, VnodeId};
 use crate::base::wire::{Cursor, Put, WireError};
 use crate::ring::member::Member;
-use crate::ring::planner::{Assignment, plan as assign};
+use crate::ring::planner::Assignment;
 use crate::ring::topology::{MEMBERS_MAX, Topology, decode_member, encode_member, text};
 
 use super::document::{Change, Document, Side};
@@ -161,7 +161,7 @@ pub fn plan(document: &Document, wishes: &[Wish]) -> Result<Change, Refused> {
         return Err(Refused::Many);
     }
     let copies = document.contract.capped(holders).n();
-    to.lists = assign(&to.members, document.topology.vnodes(), copies, Some(&to.lists));
+    to.lists = document.topology.planned(&to.members, copies, &to.lists);
     match to == before {
         true => Err(Refused::Nothing),
         false => Ok(Change { from, to, is_abort: false, lost: BTreeSet::new() }),

@@ -5,6 +5,7 @@
 //!          │ 2 heard: epoch v │ owes u8 │ filled v × (vnode u16, epoch v) │ its contracts
 //!          │ 3 ask: number u64 │ 1 commit: wishes v × wish   or   2 abort
 //!          │                   │ 3 create: prefix s, contract   or   4 drop: prefix s
+//!          │                   │ 5, 6 create in a side ring that is spread, together: as 3
 //!          │ 4 answer: number u64 │ 0, epoch v   or   1, why s
 //!          │ 7 past: blank u8 │ term v │ last: term v, index v │ epoch v
 //!          │ 8 lent: log, as it is kept        (5 and 6: earlier builds, which told too little)
@@ -18,6 +19,7 @@ use crate::raft::log::{Index, Log, Place, Term};
 use crate::raft::message::{Message, number};
 use crate::ring::contract::Contract;
 use crate::ring::keyspaces::{contract, put_contract};
+use crate::ring::layout::Layout;
 use crate::ring::topology::Epoch;
 
 use super::bound::Bound;
@@ -39,8 +41,8 @@ pub enum Ask {
     Commit(Vec<Wish>),
     /// Lead back what is under way.
     Abort,
-    /// Make a keyspace of this prefix.
-    Create(Vec<u8>, Contract),
+    /// Make a keyspace of this prefix: in a side ring of this layout, or where its keys lie.
+    Create(Vec<u8>, Contract, Option<Layout>),
     /// Drop the keyspace of this prefix.
     Drop(Vec<u8>),
 }
@@ -74,8 +76,12 @@ impl Ask {
                 wishes.iter().for_each(|wish| wish.encode(out));
             }
             Ask::Abort => out.put_u8(2),
-            Ask::Create(prefix, contract) => {
-                out.put_u8(3);
+            Ask::Create(prefix, contract, layout) => {
+                out.put_u8(match layout {
+                    None => 3,
+                    Some(Layout::Spread) => 5,
+                    Some(Layout::Together) => 6,
+                });
                 out.put_bytes(prefix);
                 put_contract(*contract, out);
             }
@@ -96,8 +102,10 @@ impl Ask {
                 Ok(Ask::Commit((0..count).map(|_| Wish::decode(at)).collect::<Result<_, _>>()?))
             }
             2 => Ok(Ask::Abort),
-            3 => Ok(Ask::Create(at.bytes()?.to_vec(), contract(at)?)),
+            3 => Ok(Ask::Create(at.bytes()?.to_vec(), contract(at)?, None)),
             4 => Ok(Ask::Drop(at.bytes()?.to_vec())),
+            5 => Ok(Ask::Create(at.bytes()?.to_vec(), contract(at)?, Some(Layout::Spread))),
+            6 => Ok(Ask::Create(at.bytes()?.to_vec(), contract(at)?, Some(Layout::Together))),
             _ => Err(WireError::Malformed("what is asked of the group")),
         }
     }
@@ -221,7 +229,8 @@ mod tests {
         let last = Place { term: Term(3), index: Index(7) };
         let entry = Entry { term: Term(4), what: What::Begun };
         let filled = BTreeSet::from([(VnodeId(3), Epoch(9)), (VnodeId(255), Epoch(300))]);
-        let bound = Bound { told: vec![Contract::default()], compared: Epoch(299) };
+        let found = Some(crate::meta::bound::Found { since: Epoch(298), has_keys: true });
+        let bound = Bound { told: vec![Contract::default()], compared: Epoch(299), found };
         let heard = Heard { epoch: Epoch(300), filled, owes: true, is_away: false, bound };
         let zone = Wish::Zone(NodeId(2), "a".to_owned());
         let wishes = vec![Wish::Remove(NodeId(3)), Wish::Weight(NodeId(1), 5), zone];
@@ -230,7 +239,8 @@ mod tests {
             Word::Heard(heard),
             Word::Ask(7, Ask::Commit(wishes)),
             Word::Ask(8, Ask::Abort),
-            Word::Ask(9, Ask::Create(b"q:".to_vec(), Contract::default())),
+            Word::Ask(9, Ask::Create(b"q:".to_vec(), Contract::default(), None)),
+            Word::Ask(9, Ask::Create(b"q:".to_vec(), Contract::default(), Some(Layout::Together))),
             Word::Ask(10, Ask::Drop(b"q:".to_vec())),
             Word::Answer(7, Ok(Epoch(400))),
             Word::Answer(8, Err("nothing is under way".to_owned())),
@@ -245,9 +255,9 @@ mod tests {
             let bytes = word.to_bytes();
             assert_eq!(Word::decode(&bytes), Ok(word));
             for cut in 0..bytes.len() {
-                // Earlier builds end before their contracts.
+                // Earlier builds end before their contracts, or before what they have found.
                 let is_older =
-                    |word| matches!(word, Word::Heard(heard) if heard.bound == Bound::default());
+                    |word| matches!(word, Word::Heard(heard) if heard.bound.found.is_none());
                 assert!(Word::decode(&bytes[..cut]).map_or(true, is_older));
             }
         }

@@ -16,9 +16,11 @@ use std::time::Duration;
 
 use tracing::{debug, error, info, warn};
 
+use crate::anti_entropy::share::Share;
 use crate::base::id::VnodeId;
 use crate::base::wire::Cursor;
 use crate::peer::message::Message;
+use crate::ring::shift::Shift;
 use crate::ring::topology::{Epoch, Topology};
 
 use super::Node;
@@ -103,6 +105,14 @@ impl Node {
         self.requests.conclude_later(batch);
     }
 
+    /// Clients that keep what they have read are told of a key by the name that it was stored under, which may end.
+    fn forget_tracked(&self) {
+        let mut batch = self.requests.batch();
+        self.requests.begin(&mut batch);
+        batch.notices.cleared();
+        self.requests.conclude_later(batch);
+    }
+
     /// Tells the others if nothing that an older topology has placed can be completed here any more.
     pub(super) fn look_whether_fenced(&self) {
         if self.cluster.looks_fenced(|peer| self.links.is_linked(peer)) {
@@ -158,7 +168,8 @@ impl Node {
     fn take_over(&self, topology: Topology) -> Result<(), NotAdopted> {
         // No link comes up meanwhile, and nobody notes that this node is whole.
         let _links = self.links.coming_up.lock();
-        let new = self.cluster.new_vnodes(&topology);
+        let born = self.cluster.born_vnodes(&topology);
+        let new = &self.cluster.new_vnodes(&topology) - &born;
         self.engine.life.keep_topology(&topology, &new).map_err(NotAdopted::NotKept)?;
         for peer in self.cluster.leaving(&topology) {
             self.links.forget(peer);
@@ -171,10 +182,14 @@ impl Node {
         given_up.iter().for_each(|&vnode| self.engine.store.lose_floor(vnode));
         // Whoever comes to a vnode must miss nothing from the first moment on.
         self.engine.vnodes().for_each(|vnode| self.engine.store.set_sole(vnode, false));
+        let closes = topology.shift().is_some_and(Shift::is_closed);
         self.cluster.adopt(topology);
+        if closes {
+            self.forget_tracked();
+        }
         self.drop_vnodes(&beside);
         self.cluster.note_sole(&self.engine);
-        let (share, now) = (self.cluster.share(), self.cluster.moment());
+        let (share, now) = (Share { born, ..self.cluster.share() }, self.cluster.moment());
         self.mend.tell_debts(|debts, out| debts.on_topology(share, now, out));
         self.mend.set_ground();
         let begun = self.cluster.kept_vnodes().filter(|vnode| !before.contains(vnode));

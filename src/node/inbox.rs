@@ -366,7 +366,7 @@ impl Node {
             self.links.heard_answer(peer, batch.now);
         }
         match *message {
-            Message::Rep { vnode, record } => match self.cluster.replaced_since(peer) {
+            Message::Rep { vnode, record } => match self.cluster.replaced_since(peer, vnode) {
                 Some(since) => self.requests.join_late(batch, vnode, record, since),
                 None => drop(self.requests.join(batch, vnode, record)),
             },
@@ -518,7 +518,7 @@ impl Node {
     ) {
         if id == PUT_UNASKED
             && is_unit(record)
-            && let Some(since) = self.cluster.replaced_since(peer)
+            && let Some(since) = self.cluster.replaced_since(peer, vnode)
         {
             return self.requests.join_late(batch, vnode, record, since);
         }

@@ -38,6 +38,7 @@ pub mod meta;
 pub mod progress;
 pub mod request;
 pub mod saving;
+pub mod shifts;
 pub mod status;
 pub mod task;
 
@@ -132,6 +133,7 @@ pub struct Options {
 pub struct Node {
     metrics: Arc<Metrics>,
     meta: meta::Meta,
+    search: shifts::Search,
     /// Held while a topology is taken over.
     adopting: tokio::sync::Mutex<()>,
     /// The keys of this node and their log.
@@ -174,8 +176,8 @@ impl Node {
         let mut by = options.secrets.iter().map(|secret| hash_seed(&secret.0));
         let seal = Seal::of(seed).by(by.next().expect("a secret, if an empty one"), by.next());
         let store = match &log {
-            Some(log) => Store::with_log(options.topology.vnodes(), seed, log.clone()),
-            None => Store::new(options.topology.vnodes(), seed),
+            Some(log) => Store::with_log(options.topology.main_vnodes(), seed, log.clone()),
+            None => Store::new(options.topology.main_vnodes(), seed),
         };
         let store = Arc::new(store.sealed_by(seal));
         let actor = Actor::new(options.node, life.boot());
@@ -192,7 +194,18 @@ impl Node {
         let mend = Arc::new(Mend::new(&requests, &options));
         let adopting = tokio::sync::Mutex::new(());
         let meta = meta::Meta::new(options.contract, options.remove_lost_after_ms, options.zone);
-        Arc::new(Node { meta, metrics, adopting, engine, cluster, links, channels, requests, mend })
+        Arc::new(Node {
+            meta,
+            search: shifts::Search::default(),
+            metrics,
+            adopting,
+            engine,
+            cluster,
+            links,
+            channels,
+            requests,
+            mend,
+        })
     }
 
     /// Begins to talk to the peers, and returns when they were heard from or do not answer.

@@ -9,6 +9,8 @@
 //!  dropped: the keyspace around it and its own ──► settled: gone
 //! ```
 //!
+//! That is for keys which stay in their ring. Another N or layout takes a [shift](super::shift).
+//!
 //! Invariant: they stand in the order of their prefixes, each once, so one stands before all that lie in it.
 
 use std::fmt;
@@ -16,6 +18,8 @@ use std::fmt;
 use crate::base::wire::{Cursor, Put, WireError};
 
 use super::contract::Contract;
+use super::shift::Shift;
+use super::side::{Ring, SideRing, ring};
 
 /// Most keyspaces beside the default one: each node knows them all, and every version tells them anew.
 pub const KEYSPACES_MAX: usize = 64;
@@ -37,6 +41,8 @@ pub struct Keyspace {
     pub before: Vec<Contract>,
     /// The epoch of the topology that has changed it last.
     pub since: u64,
+    /// Where its keys lie.
+    pub ring: Ring,
 }
 
 /// See the head of this file.
@@ -56,8 +62,8 @@ pub enum Refused {
     There(Contract),
     /// There is none with this prefix.
     Missing,
-    /// N is another one than the cluster's, which is this.
-    Copies(usize),
+    /// Side rings have all the vnodes that there is room for.
+    NoRoom,
     /// Too much has just changed, and is not settled yet.
     Unsettled,
 }
@@ -76,11 +82,11 @@ impl fmt::Display for Refused {
                 write!(f, "there is such a keyspace with {contract}: drop it first")
             }
             Refused::Missing => f.write_str("there is no keyspace with this prefix"),
-            Refused::Copies(n) => {
-                write!(f, "N must be {n}: every keyspace has as many copies as the whole cluster")
-            }
+            Refused::NoRoom => f.write_str(
+                "no vnodes are left for another N or LAYOUT: take an N that a spread keyspace has, or had",
+            ),
             Refused::Unsettled => f.write_str(
-                "TRYAGAIN earlier changes of this keyspace are not settled yet, nothing was done",
+                "TRYAGAIN earlier changes of keyspaces are not settled yet, nothing was done",
             ),
         }
     }
@@ -99,9 +105,20 @@ impl Keyspaces {
         self.0.iter().rev().find(|one| key.starts_with(&one.prefix))
     }
 
-    /// Every contract that counts anywhere but in the default keyspace.
-    pub fn contracts(&self) -> impl Iterator<Item = Contract> + '_ {
-        self.0.iter().flat_map(|one| one.contract.iter().chain(&one.before).copied())
+    /// Where a key lies.
+    pub fn ring_of(&self, key: &[u8]) -> Ring {
+        self.of(key)?.ring
+    }
+
+    /// Whether any lies in this side ring.
+    pub fn uses(&self, side: SideRing) -> bool {
+        self.0.iter().any(|one| one.ring == Some(side))
+    }
+
+    /// Every contract that counts in those of a ring.
+    pub(super) fn contracts_in(&self, ring: Ring) -> impl Iterator<Item = Contract> + '_ {
+        let there = self.0.iter().filter(move |one| one.ring == ring);
+        there.flat_map(|one| one.contract.iter().chain(&one.before).copied())
     }
 
     /// Since which epoch the latest of them waits to be settled; `None`: nothing does.
@@ -130,7 +147,7 @@ impl Keyspaces {
         self.0.binary_search_by(|one| one.prefix[..].cmp(prefix))
     }
 
-    /// These and one more, from the epoch `since` on. `default`: the contract of the default keyspace.
+    /// These and one more whose keys stay where they lie, from the epoch `since` on. `default`: the contract of the default keyspace.
     ///
     /// # Errors
     /// There can be none such.
@@ -141,30 +158,52 @@ impl Keyspaces {
         default: Contract,
         since: u64,
     ) -> Result<Keyspaces, Refused> {
-        match prefix.len() {
-            0 => return Err(Refused::Default),
-            size if size > PREFIX_SIZE_MAX => return Err(Refused::Long(size)),
-            _ if contract.n() != default.n() => return Err(Refused::Copies(default.n())),
-            _ => {}
+        self.check_new(prefix)?;
+        let ring = self.ring_of(prefix);
+        if contract.n() != ring.map_or(default.n(), SideRing::n) {
+            // Who asks has not heard yet that the keyspace around it has changed.
+            return Err(Refused::Unsettled);
         }
         let mut all = self.clone();
         let (place, before) = match self.place(prefix) {
-            Ok(place) => match self.0[place].contract {
-                Some(there) => return Err(Refused::There(there)),
-                None => {
-                    all.0.remove(place);
-                    (place, self.counting(Some(place), default))
-                }
-            },
-            Err(_) if self.0.len() >= KEYSPACES_MAX => return Err(Refused::Many),
+            Ok(place) => {
+                all.0.remove(place);
+                (place, self.counting(Some(place), default))
+            }
             Err(place) => (place, self.counting(self.around(place, prefix), default)),
         };
         let before = others(before, &[contract])?;
         all.0.insert(
             place,
-            Keyspace { prefix: prefix.to_vec(), contract: Some(contract), before, since },
+            Keyspace { prefix: prefix.to_vec(), contract: Some(contract), before, since, ring },
         );
         Ok(all)
+    }
+
+    /// Whether there can be one more with this prefix.
+    ///
+    /// # Errors
+    /// There cannot.
+    pub fn check_new(&self, prefix: &[u8]) -> Result<(), Refused> {
+        match self.place(prefix) {
+            _ if prefix.is_empty() => Err(Refused::Default),
+            _ if prefix.len() > PREFIX_SIZE_MAX => Err(Refused::Long(prefix.len())),
+            Ok(place) => self.0[place].contract.map_or(Ok(()), |there| Err(Refused::There(there))),
+            Err(_) if self.0.len() >= KEYSPACES_MAX => Err(Refused::Many),
+            Err(_) => Ok(()),
+        }
+    }
+
+    /// These when a shift is done, from the epoch `since` on. It found no keys, so nothing was promised before.
+    pub(super) fn shifted(&self, shift: &Shift, since: u64) -> Keyspaces {
+        let Shift { ref prefix, contract, to: ring, .. } = *shift;
+        let mut all = self.clone();
+        all.0.retain(|one| one.prefix != *prefix);
+        if let (Some(_), Err(place)) = (contract, all.place(prefix)) {
+            let (prefix, before) = (prefix.clone(), Vec::new());
+            all.0.insert(place, Keyspace { prefix, contract, before, since, ring });
+        }
+        all
     }
 
     /// These without that one, from the epoch `since` on.
@@ -208,7 +247,12 @@ impl Keyspaces {
         Some(all)
     }
 
-    /// Appends them; equal ones have equal bytes.
+    /// Reads where each lies.
+    pub(super) fn decode_rings(&mut self, cursor: &mut Cursor<'_>) -> Result<(), WireError> {
+        self.0.iter_mut().try_for_each(|one| ring(cursor).map(|ring| one.ring = ring))
+    }
+
+    /// Appends them, without their rings; equal ones have equal bytes.
     pub fn encode(&self, out: &mut impl Put) {
         out.put_varint(self.0.len() as u64);
         for one in &self.0 {
@@ -267,7 +311,7 @@ fn keyspace(cursor: &mut Cursor<'_>) -> Result<Keyspace, WireError> {
         && prefix.len() <= PREFIX_SIZE_MAX
         && (contract.is_some() || !before.is_empty());
     match is_sound {
-        true => Ok(Keyspace { prefix, contract, before, since }),
+        true => Ok(Keyspace { prefix, contract, before, since, ring: None }),
         false => Err(WireError::Malformed("keyspace")),
     }
 }

@@ -100,7 +100,7 @@ fn what_cannot_be_is_refused() {
     let with = |prefix: &[u8], contract| none.with(prefix, contract, default, 2);
     assert_eq!(with(b"", default), Err(Refused::Default));
     assert_eq!(with(&[b'a'; 129], default), Err(Refused::Long(129)));
-    assert_eq!(with(b"a", Contract::new(5, 1, 2).unwrap()), Err(Refused::Copies(3)));
+    assert_eq!(with(b"a", Contract::new(5, 1, 2).unwrap()), Err(Refused::Unsettled));
     assert_eq!(none.without(b"a", default, 2), Err(Refused::Missing));
     let one = with(b"a", of((2, 2))).unwrap();
     assert_eq!(one.with(b"a", default, default, 3), Err(Refused::There(of((2, 2)))));

@@ -6,7 +6,8 @@
 //! ```
 //!
 //! Together, any keys can be changed as one unit. The copies lie where they lie in either layout, so a
-//! cluster goes from one to the other without moving anything.
+//! cluster goes from one to the other without moving anything. A keyspace can have a layout of its own in any
+//! cluster ([`super::side`]).
 
 /// See the head of this file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -9,11 +9,14 @@
 pub mod contract;
 pub mod database;
 mod flow;
+pub mod homes;
 pub mod keyspaces;
 pub mod layout;
 pub mod member;
 pub mod planner;
 mod share;
+pub mod shift;
+pub mod side;
 pub mod slot;
 pub mod topology;
 mod walk;

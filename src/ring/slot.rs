@@ -57,6 +57,12 @@ pub const fn vnode_count_for(members: usize) -> u16 {
     if members > MEMBERS_FEW_MAX { VNODES_MANY } else { VNODES_FEW }
 }
 
+/// How many vnodes a node has room for whose main ring has `count`: as many again for [side rings](super::side), as far
+/// as the log can number them.
+pub const fn room_for(count: u16) -> u16 {
+    if count < VNODES_MAX { 2 * count } else { count }
+}
+
 /// The vnode of `slot` among `count` vnodes (a power of two).
 pub const fn vnode_of(slot: Slot, count: u16) -> VnodeId {
     debug_assert!(is_vnode_count(count));

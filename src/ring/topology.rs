@@ -11,8 +11,11 @@
 //!  format u8     │ cluster s │ id u64 │ epoch u64 │ n u8 r u8 w u8
 //!  members v     │ then each: node u16, name s, host s, client u16, peer u16, zone s, weight u32
 //!  vnodes u16    │ then each: stage u8, epoch v, replicas v × node u16, pending v × node u16
-//!  keyspaces     │ in format 2 only, which is written where there are any
+//!  keyspaces     │ from format 2 on, which is written where there are any
+//!  side rings    │ in format 3 only, which is written where there are any, or a shift ([`rings`])
 //! ```
+
+mod rings;
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -27,6 +30,8 @@ use super::contract::Contract;
 use super::keyspaces::Keyspaces;
 use super::member::{Member, Whereabouts};
 use super::planner::{Assignment, plan};
+use super::shift::Shift;
+use super::side::SideRing;
 use super::slot::{is_vnode_count, slots_of, vnode_of};
 use super::walk::affinity;
 
@@ -42,6 +47,13 @@ const FORMAT: u8 = 1;
 
 /// The same with keyspaces at its end.
 const WITH_KEYSPACES: u8 = 2;
+
+/// The same with side rings behind them.
+const WITH_RINGS: u8 = 3;
+
+/// The row of a vnode that only a later version has.
+static NO_ROW: Placement =
+    Placement { replicas: Vec::new(), pending: Vec::new(), stage: Stage::Stable, epoch: Epoch(0) };
 
 /// The version of a topology document, or of one vnode's row in it. The first is 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -86,6 +98,8 @@ pub struct Topology {
     members: Vec<Member>,
     table: Vec<Placement>,
     keyspaces: Keyspaces,
+    sides: Vec<SideRing>,
+    shift: Option<Shift>,
 }
 
 /// Why there is no such topology. Nothing was changed.
@@ -169,6 +183,8 @@ impl Topology {
             members,
             table: lists.into_iter().map(stable).collect(),
             keyspaces: Keyspaces::default(),
+            sides: Vec::new(),
+            shift: None,
         })
     }
 
@@ -184,7 +200,7 @@ impl Topology {
         mut table: Vec<Placement>,
     ) -> Result<Topology, TopologyError> {
         members.sort_by_key(|member| member.node);
-        check(&self.cluster, &members, self.vnodes())?;
+        check(&self.cluster, &members, self.main_vnodes())?;
         if table.len() != self.table.len() {
             return Err(TopologyError::Row(VnodeId(0)));
         }
@@ -199,7 +215,8 @@ impl Topology {
             }
         }
         let (cluster, keyspaces) = (self.cluster.clone(), self.keyspaces.clone());
-        Ok(Topology { cluster, id: self.id, epoch, contract, members, table, keyspaces })
+        let (id, sides, shift) = (self.id, self.sides.clone(), self.shift.clone());
+        Ok(Topology { cluster, id, epoch, contract, members, table, keyspaces, sides, shift })
     }
 
     /// The version after this one: other contracts.
@@ -274,27 +291,31 @@ impl Topology {
         Some(&self.members[place])
     }
 
-    /// The number of vnodes.
+    /// The number of vnodes of all rings.
     pub fn vnodes(&self) -> u16 {
         self.table.len() as u16
     }
 
-    /// The vnode of `slot`.
+    /// The vnode of `slot` in the main ring.
     pub fn vnode_of(&self, slot: Slot) -> VnodeId {
-        vnode_of(slot, self.vnodes())
+        vnode_of(slot, self.main_vnodes())
     }
 
-    /// The row of `vnode`, which is below [`Topology::vnodes`].
+    /// The row of `vnode`. That of one which this version does not know names nobody.
     pub fn placement(&self, vnode: VnodeId) -> &Placement {
-        &self.table[vnode.index()]
+        self.table.get(vnode.index()).unwrap_or(&NO_ROW)
     }
 
-    /// Who holds `vnode`, which is below [`Topology::vnodes`]; the first coordinates.
+    fn main_rows(&self) -> &[Placement] {
+        &self.table[..self.main_vnodes().into()]
+    }
+
+    /// Who holds `vnode`; the first coordinates.
     pub fn replicas(&self, vnode: VnodeId) -> &[NodeId] {
         &self.placement(vnode).replicas
     }
 
-    /// The order in which its members coordinate all vnodes where they are
+    /// The order in which its members coordinate all vnodes of the main ring where they are
     /// [together](super::layout::Layout::Together): the strongest first. Empty unless all of them that hold
     /// anything hold everything.
     pub fn common_order(&self) -> Vec<NodeId> {
@@ -304,7 +325,7 @@ impl Topology {
             placement.replicas.len() == holders.len()
                 && holders.iter().all(|node| placement.replicas.contains(node))
         };
-        if self.table.iter().all(holds_all) { holders } else { Vec::new() }
+        if self.main_rows().iter().all(holds_all) { holders } else { Vec::new() }
     }
 
     /// The members that are to hold anything, the strongest first.
@@ -364,8 +385,8 @@ impl Topology {
     /// All slots in order, neighbours with the same replicas as one run: `CLUSTER SLOTS`.
     pub fn slot_runs(&self) -> Vec<SlotRun<'_>> {
         let mut runs: Vec<SlotRun<'_>> = Vec::new();
-        for vnode in (0..self.vnodes()).map(VnodeId) {
-            let (slots, replicas) = (slots_of(vnode, self.vnodes()), self.replicas(vnode));
+        for vnode in (0..self.main_vnodes()).map(VnodeId) {
+            let (slots, replicas) = (slots_of(vnode, self.main_vnodes()), self.replicas(vnode));
             match runs.last_mut() {
                 Some(run) if run.replicas == replicas => run.slots.end = slots.end,
                 _ => runs.push(SlotRun { slots, replicas }),
@@ -396,8 +417,12 @@ impl Topology {
 
     /// Appends the document; equal documents have equal bytes.
     pub fn encode(&self, out: &mut impl Put) {
-        let has_keyspaces = !self.keyspaces.all().is_empty();
-        out.put_u8(if has_keyspaces { WITH_KEYSPACES } else { FORMAT });
+        let format = match self.keyspaces.all() {
+            _ if self.has_rings() => WITH_RINGS,
+            [] => FORMAT,
+            _ => WITH_KEYSPACES,
+        };
+        out.put_u8(format);
         out.put_bytes(self.cluster.as_bytes());
         out.put_u64(self.id.0);
         out.put_u64(self.epoch.0);
@@ -406,17 +431,20 @@ impl Topology {
         }
         out.put_varint(self.members.len() as u64);
         self.members.iter().for_each(|member| encode_member(member, out));
-        out.put_u16(self.vnodes());
-        self.table.iter().for_each(|row| encode_placement(row, out));
-        if has_keyspaces {
+        out.put_u16(self.main_vnodes());
+        self.main_rows().iter().for_each(|row| encode_placement(row, out));
+        if format != FORMAT {
             self.keyspaces.encode(out);
+        }
+        if format == WITH_RINGS {
+            self.encode_rings(out);
         }
     }
 
     /// Reads a document and checks everything that this file promises of one.
     pub fn decode(cursor: &mut Cursor<'_>) -> Result<Topology, WireError> {
         let format = cursor.u8()?;
-        if ![FORMAT, WITH_KEYSPACES].contains(&format) {
+        if ![FORMAT, WITH_KEYSPACES, WITH_RINGS].contains(&format) {
             return Err(WireError::Malformed("topology format"));
         }
         let cluster = text(cursor)?;
@@ -445,7 +473,13 @@ impl Topology {
         if format == WITH_KEYSPACES && keyspaces.all().is_empty() {
             return Err(WireError::Malformed("no keyspaces"));
         }
-        Ok(Topology { cluster, id, epoch, contract, members, table, keyspaces })
+        let (sides, shift) = (Vec::new(), None);
+        let mut topology =
+            Topology { cluster, id, epoch, contract, members, table, keyspaces, sides, shift };
+        if format == WITH_RINGS {
+            topology.decode_rings(cursor)?;
+        }
+        Ok(topology)
     }
 }
 
@@ -564,197 +598,4 @@ fn nodes(cursor: &mut Cursor<'_>) -> Result<Vec<NodeId>, WireError> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use proptest::prelude::*;
-
-    fn member(id: u16) -> Member {
-        Member { zone: format!("z{}", id % 3), ..Member::new(NodeId(id), "10.0.0.1", 6_379) }
-    }
-
-    fn topology(members: u16, vnodes: u16) -> Topology {
-        let members = (1..=members).map(member).collect();
-        Topology::from_members("test", members, vnodes, Contract::default()).unwrap()
-    }
-
-    fn bytes_of(topology: &Topology) -> Vec<u8> {
-        let mut out = Vec::new();
-        topology.encode(&mut out);
-        out
-    }
-
-    fn decode(bytes: &[u8]) -> Result<Topology, WireError> {
-        let mut cursor = Cursor::new(bytes);
-        let topology = Topology::decode(&mut cursor)?;
-        cursor.end()?;
-        Ok(topology)
-    }
-
-    /// A document in the middle of a move, with every field away from its default.
-    fn moving() -> Topology {
-        let mut topology = topology(4, 4);
-        topology.epoch = Epoch(300);
-        topology.table[1] = Placement {
-            replicas: vec![NodeId(2), NodeId(1)],
-            pending: vec![NodeId(3), NodeId(1)],
-            stage: Stage::BothReadNew,
-            epoch: Epoch(299),
-        };
-        topology.members[2].weight = 70_000;
-        topology
-    }
-
-    #[test]
-    fn nobody_coordinates_what_it_has_yet_to_get() {
-        let four = topology(4, 8);
-        let leaving = |member: &Member| match member.node {
-            NodeId(4) => Member { weight: 0, ..member.clone() },
-            _ => member.clone(),
-        };
-        let members = four.members.iter().map(leaving).collect();
-        let three = four.after(members, four.contract, four.table.clone()).unwrap();
-        assert_eq!(three.common_order(), []);
-        assert_eq!(topology(3, 8).common_order().len(), 3);
-    }
-
-    #[test]
-    fn one_document_is_frozen() {
-        let members = vec![Member { peer_port: 16_379, ..Member::new(NodeId(7), "h", 6_379) }];
-        let topology = Topology::from_members("c", members, 2, Contract::default()).unwrap();
-        #[rustfmt::skip]
-        let expected = [
-            &[1, 1, b'c'][..], &topology.id.0.to_le_bytes(), &[1, 0, 0, 0, 0, 0, 0, 0], &[1, 1, 1],
-            &[1, 7, 0, 2, b'n', b'7', 1, b'h', 0xEB, 0x18, 0xFB, 0x3F, 7], b"default", &[1, 0, 0, 0],
-            &[2, 0], &[0, 1, 1, 7, 0, 0], &[0, 1, 1, 7, 0, 0],
-        ].concat();
-        assert_eq!(bytes_of(&topology), expected);
-        assert_eq!(decode(&expected), Ok(topology));
-    }
-
-    /// The same without keyspaces and with some.
-    fn both() -> [Topology; 2] {
-        let (contract, strict) = (Contract::default(), Contract::new(3, 2, 2).unwrap());
-        let one = Keyspaces::default().with(b"q:", strict, contract, 300).unwrap();
-        let two = one.with(b"q:e:", contract, contract, 301).unwrap();
-        [moving(), Topology { keyspaces: two, ..moving() }]
-    }
-
-    #[test]
-    fn every_truncation_is_refused() {
-        for topology in both() {
-            let bytes = bytes_of(&topology);
-            assert_eq!(decode(&bytes), Ok(topology));
-            for length in 0..bytes.len() {
-                assert!(decode(&bytes[..length]).is_err(), "{length} of {}", bytes.len());
-            }
-        }
-    }
-
-    #[test]
-    fn every_flipped_bit_is_refused_or_another_document() {
-        for topology in both() {
-            let bytes = bytes_of(&topology);
-            for bit in 0..bytes.len() * 8 {
-                let mut flipped = bytes.clone();
-                flipped[bit / 8] ^= 1 << (bit % 8);
-                if let Ok(other) = decode(&flipped) {
-                    assert_ne!(other, topology);
-                    assert_eq!(bytes_of(&other), flipped, "one document, one encoding");
-                }
-            }
-        }
-    }
-
-    #[test]
-    fn nonsense_is_refused() {
-        let contract = Contract::default();
-        let refused =
-            |members, vnodes| Topology::from_members("c", members, vnodes, contract).unwrap_err();
-        assert_eq!(refused(vec![member(1)], 48), TopologyError::Vnodes(48));
-        assert_eq!(refused(vec![member(1)], 8_192), TopologyError::Vnodes(8_192));
-        assert_eq!(refused(Vec::new(), 8), TopologyError::Members(0));
-        let members = |count| (1..=count).map(member).collect::<Vec<_>>();
-        assert_eq!(refused(members(251), 256), TopologyError::Members(251));
-        assert!(Topology::from_members("c", members(250), 256, contract).is_ok());
-        assert_eq!(refused(vec![Member { weight: 0, ..member(1) }], 8), TopologyError::Members(1));
-        assert_eq!(refused(vec![member(3), member(3)], 8), TopologyError::NodeTwice(NodeId(3)));
-        let long = "x".repeat(256);
-        let member = Member { host: long.clone(), ..member(1) };
-        assert_eq!(refused(vec![member], 8), TopologyError::TextTooLong(long));
-    }
-
-    #[test]
-    fn the_order_of_arguments_is_nothing() {
-        let backwards = (1..=5).rev().map(member).collect();
-        let other = Topology::from_members("test", backwards, 64, Contract::default()).unwrap();
-        assert_eq!(other, topology(5, 64));
-    }
-
-    #[test]
-    fn lookups() {
-        let topology = topology(5, 64);
-        assert_eq!(topology.member(NodeId(3)), Some(&member(3)));
-        assert_eq!(topology.member(NodeId(6)), None);
-        assert_eq!(topology.vnode_of(Slot(16_383)), VnodeId(63));
-        let runs = topology.slot_runs();
-        assert_eq!(runs.first().unwrap().slots.start, 0);
-        assert_eq!(runs.last().unwrap().slots.end, 16_384);
-        for pair in runs.windows(2) {
-            assert_eq!(pair[0].slots.end, pair[1].slots.start);
-            assert_ne!(pair[0].replicas, pair[1].replicas);
-        }
-        for run in &runs {
-            assert_eq!(topology.replicas(topology.vnode_of(Slot(run.slots.start))), run.replicas);
-        }
-        let coordinated = |node| topology.coordinated_slots(NodeId(node));
-        let slots: usize = (1..=5).flat_map(coordinated).map(|range| range.len()).sum();
-        assert_eq!(slots, 16_384);
-        let held: usize = (1..=5).map(|node| topology.vnodes_of(NodeId(node)).count()).sum();
-        assert_eq!(held, 64 * 3);
-    }
-
-    #[test]
-    fn one_node_coordinates_one_range_and_names_differ() {
-        let alone = topology(1, 256);
-        assert_eq!(alone.coordinated_slots(NodeId(1)), vec![0..16_384]);
-        assert_eq!(alone.contract().n(), 1);
-        let ids = [alone.redis_id(NodeId(1)), alone.redis_id(NodeId(2))];
-        assert!(ids[0] != ids[1] && ids.iter().all(|id| id.len() == 40));
-    }
-
-    #[test]
-    fn stand_ins_are_all_others_spread_over_zones() {
-        let zones = ["a", "a", "b", "b", "c", "c", "c"];
-        let members = zones.iter().zip(1..).map(|(zone, id)| Member {
-            zone: (*zone).to_owned(),
-            weight: u32::from(id != 7),
-            ..Member::new(NodeId(id), "localhost", 7_000 + id)
-        });
-        let contract = Contract::default();
-        let topology = Topology::from_members("t", members.collect(), 64, contract).unwrap();
-        let mut firsts = [0; 8];
-        for vnode in (0..64).map(VnodeId) {
-            let (replicas, fallbacks) = (topology.replicas(vnode), topology.fallbacks(vnode));
-            let mut all = [replicas, &fallbacks].concat();
-            all.sort_unstable();
-            assert_eq!(all, (1..=6).map(NodeId).collect::<Vec<_>>(), "n7 holds nothing");
-            let zone = |node: &NodeId| &topology.member(*node).unwrap().zone;
-            let mut of_fallbacks: Vec<_> = fallbacks.iter().map(zone).collect();
-            of_fallbacks.dedup();
-            assert_eq!(of_fallbacks.len(), 3, "one of each zone, as of the replicas");
-            firsts[usize::from(fallbacks[0].0)] += 1;
-        }
-        assert!(firsts[1..7].iter().all(|&count| count > 2), "{firsts:?}");
-        assert!(
-            topology.members().len() == 7 && self::topology(3, 8).fallbacks(VnodeId(0)).is_empty()
-        );
-    }
-
-    proptest! {
-        #[test]
-        fn garbage_never_panics(mut bytes: Vec<u8>) {
-            bytes.insert(0, FORMAT);
-            let _ = decode(&bytes);
-        }
-    }
-}
+mod tests;

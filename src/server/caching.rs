@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::command::key::database::Renamed;
 use crate::command::row::flags::Flag;
 use crate::command::row::number::{integer, is};
 use crate::command::row::spec::Spec;
@@ -299,7 +298,7 @@ impl Session {
 
     /// The same of a command of a transaction, with keys as the client calls them.
     pub(super) fn note_queued(&self, server: &Server, spec: &'static Spec, args: &[&[u8]]) {
-        if let Ok(renamed) = Renamed::of(spec, args, self.database, self.databases(server)) {
+        if let Ok(renamed) = self.renamed(server, spec, args) {
             self.note_kept(server, spec, &renamed.put(args));
         }
     }

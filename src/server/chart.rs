@@ -84,10 +84,10 @@ impl<'a> Chart<'a> {
         reach: impl Fn(NodeId) -> Reach,
     ) -> Chart<'a> {
         let mut runs: Vec<Run> = Vec::new();
-        for vnode in (0..topology.vnodes()).map(VnodeId) {
+        for vnode in (0..topology.main_vnodes()).map(VnodeId) {
             // Whoever is asked may have a later topology by now.
             let is_known = |node: &NodeId| topology.member(*node).is_some();
-            let (slots, mut replicas) = (slots_of(vnode, topology.vnodes()), order(vnode));
+            let (slots, mut replicas) = (slots_of(vnode, topology.main_vnodes()), order(vnode));
             replicas.retain(is_known);
             let coordinator = |vnode| coordinator(vnode).filter(is_known);
             let first = coordinator(vnode).or_else(|| replicas.first().copied());

@@ -156,16 +156,19 @@ fn slot(number: i64) -> Option<Slot> {
 
 /// Visits the visible keys of `slot` that this node holds.
 fn keys_of(server: &Server, session: &Session, slot: Slot, mut visit: impl FnMut(&[u8])) {
-    let vnode = server.node.cluster.topology().vnode_of(slot);
-    server.node.engine.store().read(vnode, session.batch.now(), |keys| {
-        keys.scan(0..1 << 16, |key, _| {
-            if slot_of(key) == slot
-                && let Some(name) = session.database.name(key)
-            {
-                visit(name);
-            }
+    let topology = server.node.cluster.topology();
+    let sides = topology.side_rings().iter().map(|side| side.vnode_at(slot));
+    for vnode in sides.chain([topology.vnode_of(slot)]) {
+        server.node.engine.store().read(vnode, session.batch.now(), |keys| {
+            keys.scan(0..1 << 16, |key, _| {
+                if slot_of(key) == slot
+                    && let Some(name) = session.database.name(key)
+                {
+                    visit(name);
+                }
+            });
         });
-    });
+    }
 }
 
 fn count_keys<'a>(

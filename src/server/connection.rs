@@ -103,7 +103,7 @@ fn reset(session: &mut Session, out: &mut Reply) {
     session.talk = Talk::On;
     session.unit.clear();
     session.client.queued.store(-1, Ordering::Relaxed);
-    session.least_w = None;
+    (session.least_w, session.wrote_aside) = (None, false);
     let mut words = session.client.words.lock();
     words.name.clear();
     words.protocol = 2;
@@ -149,7 +149,7 @@ fn wait<'a>(
         Some(..0) => out.error("ERR timeout is negative"),
         Some(_) => {
             let quorum = server.node.cluster.quorum();
-            let least = session.least_w.unwrap_or(quorum.w).min(quorum.n);
+            let least = session.least_w.unwrap_or(quorum.w);
             out.integer(i64::from(least) - 1);
         }
     }

@@ -6,7 +6,7 @@
 //! ```
 
 use crate::base::id::Slot;
-use crate::base::limits::KEY_SIZE_MAX;
+use crate::command::key::database::is_plain;
 use crate::command::row::flags::Flag;
 use crate::command::table::resolve;
 use crate::coordinator::contract::Override;
@@ -61,8 +61,7 @@ impl Session {
 
     fn answer_one(&mut self, server: &Server, args: &[&[u8]], slot: Slot, out: &mut Reply) -> bool {
         let Ok(spec) = resolve(args) else { return false };
-        let is_plain = |key: &[u8]| self.database.keeps(key) && key.len() <= KEY_SIZE_MAX;
-        if !spec.asks_one_key() || !is_plain(args[1]) {
+        if !spec.asks_one_key() || !is_plain(self.database, args[1], server.node.cluster.homes()) {
             return false;
         }
         let request = self.request(spec, args, Some(slot));

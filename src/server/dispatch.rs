@@ -8,8 +8,9 @@ use tracing::warn;
 use crate::base::id::{NodeId, Slot};
 use crate::base::limits::KEY_SIZE_MAX;
 use crate::command::args::blocking::patience;
-use crate::command::key::database::Renamed;
+use crate::command::key::database::{Renamed, is_plain};
 use crate::command::row::does::{Kv, Own};
+use crate::command::row::fault::Fault;
 use crate::command::row::flags::Flag;
 use crate::command::row::number::is;
 use crate::command::row::spec::{Run, Spec};
@@ -131,7 +132,10 @@ impl Session {
             return 0;
         }
         let Ok(spec) = resolve(args) else { return 0 };
-        if !spec.writes_one_key() || args[1].len() > KEY_SIZE_MAX - HEAD_SIZE {
+        if !spec.writes_one_key()
+            || args[1].len() > KEY_SIZE_MAX - HEAD_SIZE
+            || !server.node.cluster.homes().keeps(args[1])
+        {
             return 0;
         }
         self.last = spec.name;
@@ -173,7 +177,8 @@ impl Session {
 
     /// A write is sent with these wishes: what WAIT may promise of it.
     fn note_w(&mut self, server: &Server, request: &Request<'_>) {
-        let w = request.asked.w.unwrap_or_else(|| server.node.cluster.least_w_for(request));
+        let w = server.node.cluster.least_w_for(request);
+        self.wrote_aside |= server.node.cluster.is_aside(request);
         self.least_w = Some(self.least_w.map_or(w, |least| least.min(w)));
     }
 
@@ -198,18 +203,33 @@ impl Session {
         if server.node.engine.is_loading() && !spec.flags.has(Flag::Loading) {
             return out.error("LOADING Redis is loading the dataset in memory");
         }
-        let is_plain = |arg: &&[u8]| self.database.keeps(arg) && arg.len() <= KEY_SIZE_MAX;
+        let homes = server.node.cluster.homes();
+        let is_as_sent = || {
+            args.iter().all(|arg| is_plain(self.database, arg, homes))
+                && !spec.names_database()
+                && (homes.is_plain() || !spec.derives_keys())
+        };
         // The keys of a unit are found one command after the other.
         let is_unit = matches!(spec.run, Run::Together(_));
-        if is_unit || args.iter().all(is_plain) && !spec.names_database() {
+        if is_unit || is_as_sent() {
             return self.run_stored(server, spec, args, slot, asked, out);
         }
-        match Renamed::of(spec, args, self.database, self.databases(server)) {
+        match self.renamed(server, spec, args) {
             Ok(renamed) => {
                 self.run_stored(server, spec, &renamed.put(args), slot, asked, out);
             }
             Err(fault) => out.error(fault.line()),
         }
+    }
+
+    /// The arguments of a request that are other ones where it is run.
+    pub(super) fn renamed<'a>(
+        &self,
+        server: &Server,
+        spec: &Spec,
+        args: &[&'a [u8]],
+    ) -> Result<Renamed, Fault<'a>> {
+        Renamed::of(spec, args, self.database, self.databases(server), server.node.cluster.homes())
     }
 
     /// How many databases a command may name: one while a node of the cluster knows of no more.
@@ -330,7 +350,8 @@ impl Session {
     /// Whether requests ask several replicas, so that two for one key may overtake each other.
     fn keeps_order(&self, server: &Server, request: &Request<'_>) -> bool {
         let cluster = &server.node.cluster;
-        let asks_more = || request.slot.is_some_and(|slot| cluster.is_unsettled(slot));
+        let first = request.args.get(1).zip(request.slot);
+        let asks_more = || first.is_some_and(|(key, slot)| cluster.is_unsettled(key, slot));
         cluster.quorum_for(request).strict()
             || request.asked.r.is_some_and(|r| r > 1)
             || asks_more()
@@ -366,7 +387,7 @@ fn about<'a>(key: &'a [u8], args: &[&'a [u8]]) -> Arguments<'a> {
 /// Who runs requests for a key now.
 fn runner(server: &Server) -> impl Fn(&[u8], Slot, bool) -> Option<NodeId> {
     let cluster = &server.node.cluster;
-    |key, slot, writes| cluster.runs(key, cluster.vnode_at(slot), writes)
+    |key, slot, writes| cluster.runs(key, slot, writes)
 }
 
 /// Whether this is the first word of a line that only HTTP has.

@@ -508,7 +508,8 @@ fn about_quorum(server: &Server, text: &mut Text) {
     }
     let coordinated =
         all_vnodes(server).filter(|&v| node.cluster.coordinator(v) == Some(node.cluster.id()));
-    text.row("vnodes", topology.vnodes());
+    text.row("vnodes", topology.main_vnodes());
+    text.row("vnodes_of_keyspaces", topology.vnodes() - topology.main_vnodes());
     text.row("vnodes_held", topology.vnodes_of(node.cluster.id()).count());
     text.row("vnodes_to_take_over", node.cluster.vnodes_to_take_over());
     text.row("fenced_epoch", node.cluster.fenced().0);

@@ -76,11 +76,12 @@ pub(super) fn wait<'a>(
     let wanted = if replicas > 0 { replicas.saturating_add(1) } else { local };
     let patience = plain_integer(args[3]).filter(|&ms| ms > 0).map(|ms| ms as u64);
     let until = patience.and_then(|ms| Instant::now().checked_add(Duration::from_millis(ms)));
+    let is_aside = session.wrote_aside;
     let (promise, node) = (Promise::new(&session.replies), server.node.clone());
     tokio::spawn(async move {
         // The promise alone holds them when the connection has ended.
         let is_over = || Arc::strong_count(&promise.replies) == 1;
-        let disks = node.requests.await_disks(wanted, until, is_over).await as i64;
+        let disks = node.requests.await_disks(wanted, is_aside, until, is_over).await as i64;
         promise.keep(|reply| {
             reply.array(2);
             reply.integer(disks.min(1));

@@ -103,6 +103,8 @@ pub(super) struct Session {
     pub(super) closing: bool,
     /// The least W that a write of this connection was sent with; none was yet.
     pub(super) least_w: Option<u8>,
+    /// Whether any of its writes was for a side ring.
+    pub(super) wrote_aside: bool,
     pub(super) replies: Arc<Replies>,
     pub(super) batch: Batch,
     /// Places taken in `replies` and not drained yet.
@@ -262,6 +264,7 @@ impl Session {
             speaks_afar: false,
             closing: false,
             least_w: None,
+            wrote_aside: false,
             replies: client.replies.clone(),
             blocked: None,
             batch: server.node.requests.batch_of(&client.replies),

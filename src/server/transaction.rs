@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use smallvec::SmallVec;
 
-use crate::command::key::database::{Renamed, index};
+use crate::command::key::database::index;
 use crate::command::row::does::{Connection, Function, Kv, Own, Pubsub, Together, Transaction};
 use crate::command::row::flags::Flag;
 use crate::command::row::spec::{Run, Spec};
@@ -204,7 +204,7 @@ impl Session {
             self.run_here(server, spec, own, &sent, out);
             return None;
         }
-        let renamed = match Renamed::of(spec, &sent, self.database, self.databases(server)) {
+        let renamed = match self.renamed(server, spec, &sent) {
             Ok(renamed) => renamed,
             Err(fault) => {
                 out.error(fault.line());

@@ -61,7 +61,8 @@ fn say(client: &mut Client, words: &str) -> Value {
 /// Asks `node` for a keyspace as soon as the members can decide on anything.
 pub(crate) fn create(cluster: &Cluster, node: usize, words: &str) {
     until("the keyspace is made", SOON, || {
-        let reply = cluster.client(node).say(&format!("KV.KEYSPACE CREATE {words}"));
+        let mut client = Client::connect_within(cluster.address(node), SOON).expect("it is up");
+        let reply = client.say(&format!("KV.KEYSPACE CREATE {words}"));
         match reply.map_err(|why| why.to_string())? {
             reply if reply == Value::ok() => Ok(()),
             reply if reply.is_refusal() => Err(format!("{reply:?}")),
@@ -140,10 +141,7 @@ fn a_new_member_has_the_keyspaces_and_bad_ones_are_refused() {
             "CREATE q: LEVEL quorum",
             "ERR there is such a keyspace with N=3 R=2 W=2 (quorum): drop it first",
         ),
-        (
-            "CREATE x N 5 R 1 W 1",
-            "ERR N must be 3: every keyspace has as many copies as the whole cluster",
-        ),
+        ("CREATE x N 17 R 1 W 1", "ERR n = 17: the number of copies must be from 1 to 16"),
         ("DROP x", "ERR there is no keyspace with this prefix"),
     ] {
         let reply = say(&mut client, &format!("KV.KEYSPACE {words}"));

@@ -33,6 +33,7 @@ mod pipelines;
 mod pubsub;
 mod released;
 mod repair;
+mod rings;
 mod room;
 mod rows;
 mod scripts;

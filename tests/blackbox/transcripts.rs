@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use crate::contracts::create;
 use crate::support::client::Value;
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
@@ -72,6 +73,35 @@ fn three_nodes_each_asked_alone() {
 #[test]
 fn three_nodes_in_turn() {
     replay(3, |transcript| !transcript.keeps_session, &[Way::Roam]);
+}
+
+/// Clients cannot tell under which names the keys of a keyspace with its own N are stored.
+#[test]
+fn keys_of_a_side_ring() {
+    let cluster = Cluster::with(Options::new(3, 3, 1, 2).args("--vnodes 32"));
+    for prefix in ('a'..='z').chain(['{']) {
+        create(&cluster, 1, &format!("{prefix} N 4 R 1 W 2"));
+    }
+    let families = [
+        "databases",
+        "expiry",
+        "functions",
+        "hashes",
+        "keys",
+        "lists",
+        "notifications",
+        "sets",
+        "strings",
+        "tracking",
+        "transactions",
+        "zsets",
+    ];
+    let all =
+        families.iter().flat_map(|family| transcript::under(&format!("tests/scenarios/{family}")));
+    let fits = |one: &Transcript| one.nodes.is_none_or(|nodes| nodes == 3);
+    let differences: Vec<String> =
+        all.flat_map(|one| told(&cluster, 3, &one, &[Way::Stay(0)], fits)).collect();
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
 #[test]

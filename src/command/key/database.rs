@@ -1,4 +1,4 @@
-//! Requests of a connection that has chosen a database: their keys by the names they are stored under.
+//! Requests for keys of another database than the first, or of a side ring: by the names they are stored under.
 //!
 //! ```text
 //!  in database 1, with 3:k for the key k of database 3
@@ -16,7 +16,10 @@ use crate::base::limits::KEY_SIZE_MAX;
 use crate::command::row::fault::Fault;
 use crate::command::row::number::{int, is};
 use crate::command::row::spec::Spec;
-use crate::ring::database::{Database, Stored};
+use crate::ring::database::{Database, Stored, side_vnode};
+use crate::ring::homes::Homes;
+
+use super::sort::starts_of_patterns;
 
 /// How many databases Redis has unless it is told otherwise.
 const DATABASES: i32 = 16;
@@ -29,20 +32,25 @@ impl Renamed {
     /// What a request for keys of `database` is run with, on a node that has so many.
     ///
     /// # Errors
-    /// It names a database that is not there, or a key that is too long.
+    /// It names a database that is not there, a key that is too long, or by a pattern keys of another ring.
     pub fn of<'a>(
         spec: &Spec,
         args: &[&'a [u8]],
         database: Database,
         databases: u16,
+        homes: &Homes,
     ) -> Result<Renamed, Fault<'a>> {
         let mut renamed = Renamed::default();
         let Ok(places) = spec.keys_of(args) else { return Ok(renamed) };
         let target = target(spec, args, databases)?;
+        let is_near = |start| homes.are_all_in(start, homes.ring_of(args[1]));
+        if !homes.is_plain() && !starts_of_patterns(spec, args).all(is_near) {
+            return Err(Fault::Rings);
+        }
         for place in places {
             let database = target.filter(|_| place == 2).unwrap_or(database);
-            if !database.keeps(args[place]) || args[place].len() > KEY_SIZE_MAX {
-                renamed.0.push((place, stored(database, args[place])?));
+            if !is_plain(database, args[place], homes) {
+                renamed.0.push((place, stored(database, args[place], homes)?));
             }
         }
         if let (Some(target), "move") = (target, spec.name) {
@@ -50,7 +58,7 @@ impl Renamed {
                 return Err(Fault::SameKey);
             }
             renamed.0.push((3, Stored::from_slice(b"TO")));
-            renamed.0.push((4, stored(target, args[1])?));
+            renamed.0.push((4, stored(target, args[1], homes)?));
         }
         Ok(renamed)
     }
@@ -73,8 +81,14 @@ impl Renamed {
     }
 }
 
-fn stored<'a>(database: Database, name: &[u8]) -> Result<Stored, Fault<'a>> {
-    let stored = database.stored(name);
+/// Whether a key is stored under its own name, and nothing stands against that.
+#[inline]
+pub fn is_plain(database: Database, name: &[u8], homes: &Homes) -> bool {
+    database.keeps(name) && name.len() <= KEY_SIZE_MAX && homes.keeps(name)
+}
+
+fn stored<'a>(database: Database, name: &[u8], homes: &Homes) -> Result<Stored, Fault<'a>> {
+    let stored = homes.stored(database, name);
     let head = stored.len() - name.len();
     if stored.len() > KEY_SIZE_MAX { Err(Fault::LongKey(KEY_SIZE_MAX - head)) } else { Ok(stored) }
 }
@@ -143,9 +157,9 @@ pub fn copy_replaces<'a>(to: &[u8], words: &[&'a [u8]]) -> Result<bool, Fault<'a
     Ok(replace)
 }
 
-/// The stored key called `name` in the database of the stored key `beside`.
+/// The stored key called `name` in the database of the stored key `beside`; in a side ring, in its vnode.
 pub fn beside(beside: &[u8], name: &[u8]) -> Stored {
-    Database::of(beside).stored(name)
+    Database::of(beside).stored_in(side_vnode(beside), name)
 }
 
 #[cfg(test)]
@@ -158,7 +172,7 @@ mod tests {
     fn renamed(database: u8, request: &str) -> Result<String, String> {
         let args: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
         let spec = resolve(&args).expect("a command");
-        let renamed = Renamed::of(spec, &args, Database(database), 16)
+        let renamed = Renamed::of(spec, &args, Database(database), 16, &Homes::default())
             .map_err(|fault| String::from_utf8(fault.line()).expect("UTF-8"))?;
         let put = renamed.put(&args);
         let places: Vec<usize> = spec.keys_of(&put).into_iter().flatten().collect();

@@ -115,9 +115,17 @@ impl<'a> Options<'a> {
 
 /// Whether a request may look at keys that it does not name.
 pub fn looks_elsewhere(spec: &Spec, args: &[&[u8]]) -> bool {
-    let is_pattern =
-        |pair: &[&[u8]]| (is(pair[0], "BY") || is(pair[0], "GET")) && pair[1].contains(&b'*');
-    matches!(spec.name, "sort" | "sort_ro") && args[2..].windows(2).any(is_pattern)
+    starts_of_patterns(spec, args).next().is_some()
+}
+
+/// What the keys begin with that each pattern of a request makes.
+pub(super) fn starts_of_patterns<'a>(
+    spec: &Spec,
+    args: &[&'a [u8]],
+) -> impl Iterator<Item = &'a [u8]> {
+    let options = if matches!(spec.name, "sort" | "sort_ro") { &args[2..] } else { &[] };
+    let patterns = options.windows(2).filter(|pair| is(pair[0], "BY") || is(pair[0], "GET"));
+    patterns.filter_map(|pair| Some(&pair[1][..memchr::memchr(b'*', pair[1])?]))
 }
 
 /// Whether every key that a pattern makes lies in the slot of `key`: its tag is closed before what

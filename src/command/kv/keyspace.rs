@@ -26,7 +26,7 @@ const fn row(name: &'static str, arity: i32, flags: &[Flag], summary: &'static s
 
 /// The container's row.
 pub const ROW: Spec = Spec::new("kv.keyspace", -2, Run::Session(Own::Container))
-    .docs(Group::Kvorum, "0.1.0", BY_SUBCOMMAND, "Gives the keys of a prefix an R and W of their own")
+    .docs(Group::Kvorum, "0.1.0", BY_SUBCOMMAND, "Gives the keys of a prefix an N, R, W or layout of their own")
     .subcommands(&[
         row(
             "kv.keyspace|create",
@@ -79,8 +79,8 @@ pub enum Unread {
     Numbers(ContractError),
     /// They are one of another level than was asked for.
     Other(Contract),
-    /// There is no such layout, or it is not the cluster's, which is this.
-    Layout(Layout),
+    /// There is no such layout.
+    Layout,
 }
 
 impl fmt::Display for Unread {
@@ -92,13 +92,7 @@ impl fmt::Display for Unread {
             Unread::Nothing => f.write_str("say LEVEL eventual, LEVEL quorum, or both R and W"),
             Unread::Numbers(why) => why.fmt(f),
             Unread::Other(contract) => write!(f, "{contract} is not of the level asked for"),
-            Unread::Layout(layout) => {
-                write!(
-                    f,
-                    "LAYOUT must be {}: every keyspace has that of the whole cluster",
-                    layout.name()
-                )
-            }
+            Unread::Layout => f.write_str("LAYOUT must be together or spread"),
         }
     }
 }
@@ -108,12 +102,13 @@ fn count(value: &[u8], name: &'static str) -> Result<usize, Unread> {
     count.ok_or(Unread::NoNumber(name))
 }
 
-/// The contract that the options behind the prefix ask for, in a cluster with so many copies.
+/// The contract that the options behind the prefix ask for, and the layout if they name one. `around`: the contract by
+/// which its keys go until now.
 ///
 /// # Errors
 /// They ask for none.
-pub fn contract(options: &[&[u8]], copies: usize, layout: Layout) -> Result<Contract, Unread> {
-    let (mut level, mut n, mut r, mut w) = (None, copies, None, None);
+pub fn contract(options: &[&[u8]], around: Contract) -> Result<(Contract, Option<Layout>), Unread> {
+    let (mut level, mut n, mut r, mut w, mut layout) = (None, around.n(), None, None, None);
     for option in options.chunks(2) {
         let [name, value] = *option else { return Err(Unread::Syntax) };
         match name {
@@ -123,9 +118,19 @@ pub fn contract(options: &[&[u8]], copies: usize, layout: Layout) -> Result<Cont
             _ if is(name, "level") && is(value, "eventual") => level = Some(Level::Eventual),
             _ if is(name, "level") && is(value, "quorum") => level = Some(Level::Quorum),
             _ if is(name, "level") => return Err(Unread::Level),
-            _ if is(name, "layout") && is(value, layout.name()) => {}
-            _ if is(name, "layout") => return Err(Unread::Layout(layout)),
+            _ if is(name, "layout") => {
+                let named = std::str::from_utf8(value).ok().and_then(Layout::named);
+                layout = Some(named.ok_or(Unread::Layout)?);
+            }
             _ => return Err(Unread::Syntax),
+        }
+    }
+    if (level, r, w) == (None, None, None) {
+        if n != around.n() {
+            // One copy is never stale.
+            level = Some(if n == 1 { Level::Quorum } else { around.level() });
+        } else if layout.is_some() {
+            return Ok((around, layout));
         }
     }
     let (r, w) = match (level, r, w) {
@@ -141,7 +146,7 @@ pub fn contract(options: &[&[u8]], copies: usize, layout: Layout) -> Result<Cont
     let contract = Contract::new(n, r, w).map_err(Unread::Numbers)?;
     match level {
         Some(level) if level != contract.level() => Err(Unread::Other(contract)),
-        _ => Ok(contract),
+        _ => Ok((contract, layout)),
     }
 }
 
@@ -151,13 +156,14 @@ mod tests {
 
     fn read(words: &str) -> Result<(usize, usize), Unread> {
         let options: Vec<&[u8]> = words.split_ascii_whitespace().map(str::as_bytes).collect();
-        contract(&options, 3, Layout::Spread).map(|contract| (contract.r(), contract.w()))
+        contract(&options, Contract::default()).map(|(contract, _)| (contract.r(), contract.w()))
     }
 
     #[test]
     fn a_level_has_sane_numbers() {
         for n in 1..=16 {
-            let of = |level: &[u8]| contract(&[b"LEVEL", level], n, Layout::Spread);
+            let around = Contract::new(n, 1, 1).unwrap();
+            let of = |level: &[u8]| contract(&[b"LEVEL", level], around).map(|(one, _)| one);
             let quorum = of(b"quorum").expect("there is one");
             assert_eq!((quorum.level(), quorum.w()), (Level::Quorum, n / 2 + 1));
             assert_eq!(quorum.r() + quorum.w(), n + 1, "no more than it takes");
@@ -178,6 +184,10 @@ mod tests {
             ("LEVEL eventual W 1", (1, 1)),
             ("LEVEL eventual R 2", (2, 1)),
             ("R 2 W 2", (2, 2)),
+            ("N 1", (1, 1)),
+            ("N 5", (1, 2)),
+            ("N 5 LEVEL quorum", (3, 3)),
+            ("LAYOUT Together", (1, 2)),
             ("N 3 R 1 W 1 LAYOUT spread", (1, 1)),
         ] {
             assert_eq!(read(words), Ok(expected), "{words}");
@@ -201,10 +211,7 @@ mod tests {
             ),
             ("LEVEL quorum R 1 W 2", "N=3 R=1 W=2 (eventual) is not of the level asked for"),
             ("LEVEL eventual W 3", "N=3 R=1 W=3 (quorum) is not of the level asked for"),
-            (
-                "LEVEL quorum LAYOUT together",
-                "LAYOUT must be spread: every keyspace has that of the whole cluster",
-            ),
+            ("LEVEL quorum LAYOUT apart", "LAYOUT must be together or spread"),
         ] {
             assert_eq!(read(words).unwrap_err().to_string(), expected, "{words}");
         }

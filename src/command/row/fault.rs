@@ -10,6 +10,10 @@ use crate::value::view::WrongType;
 
 use super::spec::Call;
 
+/// What is answered where keys lie in several rings.
+pub const RINGS: &str =
+    "CROSSSLOT Keys in request lie in keyspaces with an N or LAYOUT of their own";
+
 /// Why a keyed command was refused. Nothing was changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault<'a> {
@@ -87,6 +91,8 @@ pub enum Fault<'a> {
     Database,
     /// COPY to a database other than the first, passed on by an earlier release, which has one.
     OtherDatabase,
+    /// Keys of several rings, which no node coordinates together.
+    Rings,
     /// A key of more bytes than these.
     LongKey(usize),
     /// Too few or too many arguments; with the command's full name.
@@ -215,6 +221,7 @@ impl Fault<'_> {
             Fault::NoSuchKey => "ERR no such key",
             Fault::SameKey => "ERR source and destination objects are the same",
             Fault::Database => "ERR DB index is out of range",
+            Fault::Rings => RINGS,
             Fault::OtherDatabase => {
                 "ERR Copying to another database is not allowed in cluster mode"
             }

@@ -8,7 +8,8 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::anti_entropy::debts::{Debts, Share};
+use crate::anti_entropy::debts::Debts;
+use crate::anti_entropy::share::Share;
 use crate::base::id::{NodeId, VnodeId};
 use crate::base::limits::REPLICAS_MAX;
 use crate::node::engine::Engine;
@@ -72,7 +73,7 @@ impl Cluster {
     /// It may not, and why.
     pub(in crate::node) fn check(&self, topology: &Topology) -> Result<(), NotAdopted> {
         let own = self.topology();
-        if (topology.id(), topology.vnodes()) != (own.id(), own.vnodes()) {
+        if (topology.id(), topology.main_vnodes()) != (own.id(), own.main_vnodes()) {
             return Err(NotAdopted::Strange);
         }
         if topology.epoch() <= own.epoch() {
@@ -113,6 +114,13 @@ impl Cluster {
         };
         let vnodes = (0..topology.vnodes()).map(VnodeId).filter(answers);
         vnodes.filter(|&vnode| !self.routes.holds(vnode, me)).collect()
+    }
+
+    /// Vnodes that `topology` has made since this node's own, and where nothing can have been written yet.
+    pub(in crate::node) fn born_vnodes(&self, topology: &Topology) -> BTreeSet<VnodeId> {
+        let unused = topology.side_rings().iter().filter(|side| !topology.keyspaces().uses(**side));
+        let vnodes = unused.flat_map(|side| side.vnodes());
+        vnodes.filter(|&vnode| vnode >= self.routes.vnodes()).map(VnodeId).collect()
     }
 
     /// What this node keeps, and does not by `topology`.
@@ -170,6 +178,6 @@ impl Cluster {
 
     /// What this node holds now, and with whom.
     pub(in crate::node) fn share(&self) -> Share {
-        share_of(&self.routes, &self.topology(), self.strictest())
+        share_of(&self.routes, &self.topology(), &self.bonds.contracts)
     }
 }

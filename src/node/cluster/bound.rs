@@ -8,15 +8,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use smallvec::SmallVec;
 
 use crate::anti_entropy::debts::Debts;
+use crate::base::id::VnodeId;
 use crate::command::key::sort::looks_elsewhere;
 use crate::command::row::number::is;
 use crate::command::row::spec::Run;
 use crate::coordinator::admission::Admission;
 use crate::coordinator::contract::{Override, Quorum, Refusal};
 use crate::coordinator::contracts::Contracts;
-use crate::meta::bound::Bound;
+use crate::meta::bound::{Bound, Found};
 use crate::node::task::{Request, keys_of};
 use crate::ring::contract::Contract;
+use crate::ring::database::side_vnode;
+use crate::ring::homes::Homes;
 use crate::ring::topology::{Epoch, Topology};
 
 use super::Cluster;
@@ -27,7 +30,7 @@ use super::terms::Few;
 pub(in crate::node) struct Bonds {
     /// What the flags say of the default keyspace.
     told: Few<Contract>,
-    contracts: Contracts,
+    pub(super) contracts: Contracts,
     /// Since which epoch all copies are being compared, or were.
     begun: AtomicU64,
 }
@@ -42,10 +45,6 @@ impl Bonds {
     pub(super) fn adopt(&self, topology: &Topology) {
         self.contracts.adopt(topology, &self.told);
     }
-
-    pub(super) fn strictest(&self) -> Quorum {
-        self.contracts.strictest()
-    }
 }
 
 impl Cluster {
@@ -55,12 +54,38 @@ impl Cluster {
         self.bonds.contracts.usual()
     }
 
-    /// What satisfies the contracts of all keyspaces: by this goes whatever is about many keys.
+    /// What satisfies the contracts of all keyspaces of the main ring: by this goes whatever is about many keys.
     pub fn strictest(&self) -> Quorum {
         self.bonds.contracts.strictest()
     }
 
-    /// The contracts of all keyspaces, each once.
+    /// The same of a vnode's ring.
+    pub(in crate::node) fn strictest_at(&self, vnode: VnodeId) -> Quorum {
+        self.bonds.contracts.strictest_at(vnode)
+    }
+
+    /// Where keys lie.
+    #[inline]
+    pub fn homes(&self) -> &Homes {
+        self.bonds.contracts.homes()
+    }
+
+    /// Whether a request may be about keys of a side ring.
+    #[inline]
+    pub fn is_aside(&self, request: &Request<'_>) -> bool {
+        self.homes().uses_sides()
+            && (matches!(request.spec.run, Run::Everywhere(_))
+                || keys_of(request).any(|key| side_vnode(key).is_some()))
+    }
+
+    /// Whether a key of a request is on its way to another ring, or has gone there since it was named.
+    #[inline]
+    pub(in crate::node) fn is_shifting(&self, request: &Request<'_>) -> bool {
+        let homes = self.homes();
+        !homes.is_plain() && !keys_of(request).all(|key| homes.serves(key))
+    }
+
+    /// The contracts of all keyspaces of the main ring, each once.
     pub(in crate::node) fn quorums(&self) -> Vec<Quorum> {
         self.bonds.contracts.each()
     }
@@ -79,13 +104,16 @@ impl Cluster {
         }
     }
 
-    /// What a write is acknowledged with at least that has no wishes of its own.
+    /// What a write is acknowledged with at least.
     pub fn least_w_for(&self, request: &Request<'_>) -> u8 {
+        let w = |quorum: Quorum| request.asked.w.map_or(quorum.w, |w| w.min(quorum.n));
         if !self.bonds.contracts.are_several() {
-            return self.quorum().w;
+            return w(self.quorum());
         }
-        let all = keys_of(request).map(|key| self.quorum_of(key).w);
-        all.min().unwrap_or_else(|| self.strictest().w)
+        let all = keys_of(request).map(|key| w(self.quorum_of(key)));
+        // Without keys it is about all rings.
+        let everywhere = || self.used_vnodes().map(|vnode| w(self.strictest_at(vnode))).min();
+        all.min().or_else(everywhere).unwrap_or(1)
     }
 
     /// Whether the keys of any keyspace may be asked for with these wishes.
@@ -106,7 +134,8 @@ impl Cluster {
             _ => looks_elsewhere(request.spec, request.args),
         };
         if is_about_any {
-            return self.strictest();
+            let home = keys_of(request).next().map_or(VnodeId(0), |key| self.vnode_of(key));
+            return self.strictest_at(home);
         }
         // Without keys it is about all.
         let named = self.bonds.contracts.of_all(keys_of(request));
@@ -153,11 +182,11 @@ impl Cluster {
 
     /// What this node tells those who decide about the topology. `owes`: whether others lack anything that it holds for
     /// them.
-    pub(in crate::node) fn bound(&self, owes: bool) -> Bound {
+    pub(in crate::node) fn bound(&self, owes: bool, found: Found) -> Bound {
         let begun = Epoch(self.bonds.begun.load(Ordering::Acquire));
         let is_compared = !owes && self.unsettled.look(Debts::has_compared_all);
         let compared = if is_compared { begun } else { Epoch(0) };
-        Bound { told: self.bonds.told.to_vec(), compared }
+        Bound { told: self.bonds.told.to_vec(), compared, found: Some(found) }
     }
 
     /// Since another contract counts, copies must be compared once nothing is under way any more by the one before.

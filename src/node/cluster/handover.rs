@@ -227,9 +227,10 @@ impl Cluster {
 
     /// Since when others may have the place of `peer`, where what that one had begun was promised to nobody: whatever is
     /// acknowledged, more than half of all nodes hold.
-    pub(in crate::node) fn replaced_since(&self, peer: PeerIndex) -> Option<Hlc> {
+    pub(in crate::node) fn replaced_since(&self, peer: PeerIndex, vnode: VnodeId) -> Option<Hlc> {
         let replaced = self.handovers.replaced[usize::from(peer)].load(Ordering::Acquire);
-        let is_majority = || 2 * usize::from(self.strictest().w_least()) > self.routes.members();
+        let is_majority =
+            || 2 * usize::from(self.strictest_at(vnode).w_least()) > self.routes.members();
         (replaced != 0 && is_majority()).then_some(Hlc(replaced))
     }
 

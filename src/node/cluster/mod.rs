@@ -27,8 +27,9 @@ use crate::coordinator::route::Reach;
 use crate::coordinator::routes::Routes;
 use crate::metrics::counters::Metrics;
 use crate::peer::options::Secret;
+use crate::ring::database::{home_of, name_of};
 use crate::ring::layout::Layout;
-use crate::ring::slot::{slot_of, vnode_of};
+use crate::ring::slot::slot_of;
 use crate::ring::topology::Topology;
 use crate::storage::life::Life;
 
@@ -96,7 +97,7 @@ impl Cluster {
             members: Members::new(id, &nodes, super::now()),
             handovers: Handovers::new(),
             fences: Fences::new(topology.epoch()),
-            unsettled: Unsettled::new(&routes, &topology, bonds.strictest(), apart),
+            unsettled: Unsettled::new(&routes, &topology, &bonds.contracts, apart),
             bonds,
             awaited: Mutex::default(),
             metrics: metrics.clone(),
@@ -121,8 +122,10 @@ impl Cluster {
         self.routes.index(node).map_or(Reach::Down, |peer| self.routes.reach(peer))
     }
 
-    /// Who runs a request for a key of a vnode now; `None`: nobody can.
-    pub fn runs(&self, key: &[u8], vnode: VnodeId, writes: bool) -> Option<NodeId> {
+    /// Who runs a request for a key of a slot now, by its own name or its stored one; `None`: nobody can.
+    pub fn runs(&self, key: &[u8], slot: Slot, writes: bool) -> Option<NodeId> {
+        let side = self.homes().ring_of(name_of(key));
+        let vnode = side.map_or_else(|| self.vnode_at(key, slot), |side| side.vnode_at(slot));
         self.admission(self.quorum_of(key)).runner(vnode, writes).map(|peer| self.routes.node(peer))
     }
 
@@ -146,14 +149,34 @@ impl Cluster {
         self.routes.order(vnode).iter().map(|&peer| self.routes.node(peer))
     }
 
-    /// The vnode of a key.
+    /// The vnode of a key, by the name that it is stored under.
     pub fn vnode_of(&self, key: &[u8]) -> VnodeId {
-        self.vnode_at(slot_of(key))
+        self.vnode_at(key, slot_of(key))
     }
 
-    /// The vnode of a slot.
-    pub fn vnode_at(&self, slot: Slot) -> VnodeId {
-        vnode_of(slot, self.routes.vnodes())
+    /// The same where its slot is known.
+    #[inline]
+    pub fn vnode_at(&self, key: &[u8], slot: Slot) -> VnodeId {
+        home_of(key, slot, self.routes.main_vnodes())
+    }
+
+    /// Whether one node coordinates all keys of a vnode's ring, so that any of them may be changed together.
+    pub(super) fn is_together_at(&self, vnode: VnodeId) -> bool {
+        match self.homes().ring_at(vnode) {
+            Some(side) => side.layout() == Layout::Together,
+            None => self.routes.is_together(),
+        }
+    }
+
+    /// The vnodes of all rings.
+    pub(super) fn vnodes(&self) -> impl Iterator<Item = VnodeId> + use<> {
+        (0..self.routes.vnodes()).map(VnodeId)
+    }
+
+    /// Those in which there may be keys.
+    pub(super) fn used_vnodes(&self) -> impl Iterator<Item = VnodeId> + '_ {
+        let homes = self.homes();
+        self.vnodes().filter(|&vnode| !homes.is_idle(vnode))
     }
 
     /// All peers.
@@ -165,13 +188,13 @@ impl Cluster {
     /// The vnodes that this node holds.
     pub(super) fn held_vnodes(&self) -> impl Iterator<Item = VnodeId> + '_ {
         let me = self.routes.me();
-        (0..self.routes.vnodes()).map(VnodeId).filter(move |&v| self.routes.holds(v, me))
+        self.vnodes().filter(move |&v| self.routes.holds(v, me))
     }
 
     /// Vnodes that this node has, or is to have.
     pub(super) fn kept_vnodes(&self) -> impl Iterator<Item = VnodeId> + '_ {
         let me = self.routes.me();
-        (0..self.routes.vnodes()).map(VnodeId).filter(move |&v| self.routes.keeps(v, me))
+        self.vnodes().filter(move |&v| self.routes.keeps(v, me))
     }
 
     /// Vnodes that both this node and `peer` hold.

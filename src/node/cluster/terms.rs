@@ -64,7 +64,7 @@ impl Terms {
             spread.put_u32(member.weight);
         }
         Terms {
-            vnodes: topology.vnodes(),
+            vnodes: topology.main_vnodes(),
             members: HashSeed(0).key(&members),
             spread: HashSeed(0).key(&spread),
             contracts,

@@ -7,11 +7,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::anti_entropy::debts::{Debts, Effect, Share};
+use crate::anti_entropy::debts::{Debts, Effect};
 use crate::anti_entropy::recovery::{PATIENCE_MS, Recovery};
+use crate::anti_entropy::share::{Demands, Share};
 use crate::base::id::{NodeId, Slot, VnodeId};
-use crate::coordinator::contract::Quorum;
+use crate::coordinator::contracts::Contracts;
 use crate::coordinator::routes::Routes;
+use crate::ring::slot::room_for;
 use crate::ring::topology::{Placement, Stage, Topology};
 
 use super::Cluster;
@@ -33,7 +35,7 @@ fn takes_over(row: &Placement, node: NodeId) -> bool {
 }
 
 /// What this node holds, and with whom.
-pub(super) fn share_of(routes: &Routes, topology: &Topology, quorum: Quorum) -> Share {
+pub(super) fn share_of(routes: &Routes, topology: &Topology, contracts: &Contracts) -> Share {
     let (me, node) = (routes.me(), routes.node(routes.me()));
     let joins = |vnode: VnodeId| {
         let row = topology.placement(vnode);
@@ -45,13 +47,22 @@ pub(super) fn share_of(routes: &Routes, topology: &Topology, quorum: Quorum) -> 
         (vnode, others.map(|&peer| routes.node(peer)).collect())
     };
     let held = vnodes().filter(|&vnode| routes.holds(vnode, me));
+    let sides = held.clone().filter(|vnode| vnode.0 >= routes.main_vnodes());
+    let sides = sides.map(|vnode| (vnode, contracts.strictest_at(vnode)));
+    // A single copy is never stale, and waits for nobody.
+    let is_strict = contracts.strictest().strict()
+        || sides.clone().any(|(vnode, quorum)| {
+            quorum.strict() && quorum.n > 1 && !contracts.homes().is_idle(vnode)
+        });
+    let sides = sides.map(|(vnode, quorum)| (vnode, quorum.quorums())).collect();
     Share {
+        born: BTreeSet::new(),
         joining: vnodes().filter_map(joins).collect(),
         beside: held.clone().filter(|&vnode| !routes.answers(vnode, me)).collect(),
         peers: routes.every().filter(|&peer| peer != me).map(|peer| routes.node(peer)).collect(),
         others: held.map(others).collect(),
-        quorums: quorum.quorums(),
-        patience_ms: (!quorum.strict()).then_some(PATIENCE_MS),
+        quorums: Demands { main: contracts.strictest().quorums(), sides },
+        patience_ms: (!is_strict).then_some(PATIENCE_MS),
     }
 }
 
@@ -61,15 +72,15 @@ impl Unsettled {
     pub(super) fn new(
         routes: &Routes,
         topology: &Topology,
-        quorum: Quorum,
+        contracts: &Contracts,
         apart: BTreeSet<NodeId>,
     ) -> Unsettled {
-        let Share { peers, others, quorums, patience_ms, joining, beside } =
-            share_of(routes, topology, quorum);
+        let Share { peers, others, quorums, patience_ms, joining, beside, .. } =
+            share_of(routes, topology, contracts);
         let mut debts = Debts::new(peers, others, quorums, Recovery::new(patience_ms, apart));
         debts.set_beside(joining, beside);
         let is_unsettled = |vnode| AtomicBool::new(debts.is_unsettled(VnodeId(vnode)));
-        let vnodes = (0..routes.vnodes()).map(is_unsettled).collect();
+        let vnodes = (0..room_for(routes.main_vnodes())).map(is_unsettled).collect();
         Unsettled { debts: Mutex::new(debts), vnodes }
     }
 
@@ -103,9 +114,9 @@ impl Cluster {
         effects
     }
 
-    /// Whether this node may have missed writes of a slot's keys, so that a read asks others, too.
-    pub fn is_unsettled(&self, slot: Slot) -> bool {
-        self.unsettled.contains(self.vnode_at(slot))
+    /// Whether this node may have missed writes of a stored key of this slot, so that a read asks others, too.
+    pub fn is_unsettled(&self, key: &[u8], slot: Slot) -> bool {
+        self.unsettled.contains(self.vnode_at(key, slot))
     }
 
     /// How many vnodes this node has to compare with a peer before it may answer for them alone.

@@ -16,6 +16,7 @@ use std::sync::atomic::Ordering;
 
 use tracing::{error, info, warn};
 
+use crate::base::id::VnodeId;
 use crate::node::engine::damaged::Losses;
 
 use super::Mend;
@@ -23,7 +24,7 @@ use super::Mend;
 impl Mend {
     /// Takes note of damaged vnodes that no other replica can restore.
     pub(in crate::node) fn note_damage(&self, losses: &Losses) {
-        for &vnode in &losses.damaged {
+        for &vnode in losses.damaged.range(..VnodeId(self.cluster.routes.vnodes())) {
             let alone = self.cluster.routes.replicas(vnode).len() == 1;
             if !alone {
                 warn!(vnode = vnode.0, "records are lost: restoring the vnode from its replicas");

@@ -62,7 +62,7 @@ impl Requests {
             sweeps.tick().await;
             self.begin(&mut batch);
             let (now, mut is_swept) = (batch.now, true);
-            for vnode in (0..self.cluster.routes.vnodes()).map(VnodeId) {
+            for vnode in self.cluster.vnodes() {
                 self.collect_ended(&mut batch, vnode).await;
                 is_swept &= !self.engine.store.ends_due(vnode, now);
             }

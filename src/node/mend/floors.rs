@@ -112,11 +112,13 @@ impl Mend {
         (remembered.keys > 0).then_some(remembered)
     }
 
-    /// Others are members from now on.
+    /// Others are members from now on, or there are more vnodes.
     pub(in crate::node) fn set_ground(&self) {
         let routes = &self.cluster.routes;
         let nodes: Vec<NodeId> = routes.every().map(|peer| routes.node(peer)).collect();
-        self.ground.floors.lock().set_members(&nodes);
+        let mut floors = self.ground.floors.lock();
+        floors.set_members(&nodes);
+        floors.set_vnodes(routes.vnodes());
     }
 
     /// This node comes to hold these vnodes, and has nothing of them yet.
@@ -159,7 +161,7 @@ impl Mend {
                 continue;
             }
             let mut turn = Instant::now();
-            for vnode in self.engine.vnodes() {
+            for vnode in self.cluster.vnodes() {
                 turn += SPREAD / u32::from(self.cluster.routes.vnodes());
                 let Some(floor) = self.find_floor(vnode) else { continue };
                 self.requests.begin(&mut batch);

@@ -131,7 +131,7 @@ impl Mend {
     fn count_hints(&self) {
         let (me, now) = (self.cluster.routes.me(), self.hints.now());
         let mut machine = self.hints.machine.lock();
-        for vnode in self.engine.vnodes() {
+        for vnode in self.cluster.vnodes() {
             if self.cluster.routes.holds(vnode, me) {
                 // It may have been held for others until now.
                 machine.on_held(vnode, &[], 0, 0, Hlc::ZERO);

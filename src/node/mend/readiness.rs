@@ -96,7 +96,8 @@ impl Mend {
     fn lacks_replicas(&self) -> Option<String> {
         let (mut unserved, mut gone) = (0, BTreeSet::new());
         let quorums = self.cluster.quorums();
-        for vnode in self.cluster.held_vnodes() {
+        let main = self.cluster.routes.main_vnodes();
+        for vnode in self.cluster.held_vnodes().take_while(|vnode| vnode.0 < main) {
             let replicas = self.cluster.routes.replicas(vnode);
             if !quorums.iter().any(|&quorum| self.is_served(vnode, quorum)) {
                 unserved += 1;
@@ -131,7 +132,7 @@ impl Mend {
         if due {
             unready.told = Some(now);
             drop(unready);
-            let strict = self.cluster.strictest().strict()
+            let strict = self.cluster.share().patience_ms.is_none()
                 && self.cluster.unsettled.look(|debts| !debts.recovery().awaited().is_empty());
             let help = if strict { "; if it never returns, see kvorum give-up --help" } else { "" };
             warn!("not ready: this node {why}{help}");

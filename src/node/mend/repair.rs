@@ -160,7 +160,7 @@ impl Mend {
         };
         let mut parts: Vec<(PeerIndex, Vec<VnodeId>)> = Vec::new();
         let mut alone = Found::default();
-        let all = (0..self.cluster.routes.vnodes()).map(VnodeId);
+        let all = self.cluster.vnodes();
         for vnode in all.filter(|vnode| one.is_none_or(|one| one == *vnode)) {
             let Some(peer) = self.cluster.routes.standing(vnode).coordinator else {
                 let replicas = self.cluster.routes.replicas(vnode).iter();

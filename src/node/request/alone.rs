@@ -44,7 +44,13 @@ impl Requests {
         out: &mut Reply,
     ) -> bool {
         let (Run::Slot(run), Some(slot)) = (request.spec.run, request.slot) else { return false };
-        let is_done = self.run_at_once(batch, request, self.cluster.vnode_at(slot), run, out);
+        let is_done = self.run_at_once(
+            batch,
+            request,
+            self.cluster.vnode_at(request.args[1], slot),
+            run,
+            out,
+        );
         if is_done {
             self.serve_ready(batch);
         }

@@ -185,7 +185,7 @@ impl Requests {
         spec: &Spec,
         keys: impl Iterator<Item = &'k [u8]>,
     ) -> Option<Holder> {
-        if self.is_together() && matches!(spec.run, Run::Together(_)) {
+        if self.cluster.routes.is_together() && matches!(spec.run, Run::Together(_)) {
             return self.running.holder(|_| true);
         }
         let mut vnodes = keys.map(|key| self.cluster.vnode_of(key));

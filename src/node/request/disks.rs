@@ -76,15 +76,16 @@ fn nodes_of(text: &str, ranked: &[PeerIndex]) -> Option<SeatSet> {
 
 impl Requests {
     /// Waits until so many disks hold all that was written before, or until that moment; how many do. `is_over`:
-    /// nobody waits any more.
+    /// nobody waits any more. `is_aside`: side rings count, too, which may have fewer copies.
     pub async fn await_disks(
         &self,
         wanted: usize,
+        is_aside: bool,
         until: Option<Instant>,
         is_over: impl Fn() -> bool,
     ) -> usize {
         loop {
-            let disks = self.disks(until).await;
+            let disks = self.disks(is_aside, until).await;
             let is_late = until.is_some_and(|until| Instant::now() + PAUSE >= until);
             if disks >= wanted || is_over() {
                 return disks;
@@ -100,7 +101,7 @@ impl Requests {
     }
 
     /// The fewest disks that hold what any vnode holds.
-    async fn disks(&self, until: Option<Instant>) -> usize {
+    async fn disks(&self, is_aside: bool, until: Option<Instant>) -> usize {
         let routes = &self.cluster.routes;
         let sent = self.ask_all(Word::Sent, until).await;
         let mut holding: Vec<PeerIndex> = routes.every().collect();
@@ -115,7 +116,8 @@ impl Requests {
         let kept = self.ask_all(Word::Kept, until).await;
         holding.retain(|&one| kept.iter().any(|(_, nodes)| nodes.has(one)));
         let disks = |vnode| holding.iter().filter(|&&node| routes.answers(vnode, node)).count();
-        (0..routes.vnodes()).map(|vnode| disks(VnodeId(vnode))).min().unwrap_or_default()
+        let counts = |vnode: &VnodeId| is_aside || vnode.0 < routes.main_vnodes();
+        self.cluster.used_vnodes().filter(counts).map(disks).min().unwrap_or_default()
     }
 
     /// What each node answers that does so in time.

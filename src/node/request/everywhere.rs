@@ -14,10 +14,10 @@ use crate::base::wire::Put;
 use crate::command::args::scan::Scan;
 use crate::command::row::does::Whole;
 use crate::command::row::spec::Merge;
-use crate::coordinator::gather::Also;
+use crate::coordinator::contract::Override;
 use crate::coordinator::route::admit;
-use crate::coordinator::stand_in::{Ask, StandIns};
-use crate::node::task::batch::{Batch, PeerIndex, ReplyTo};
+use crate::coordinator::stand_in::Ask;
+use crate::node::task::batch::{Batch, PeerIndex, Records, ReplyTo};
 use crate::node::task::gather::{Gathering, Rule};
 use crate::node::task::replies::ReplyBytes;
 use crate::node::task::{DONE, Outcome, Request, refuse};
@@ -61,7 +61,7 @@ impl Requests {
             Whole::Flush | Whole::FlushDb => Rule::Merge(Merge::Ok),
         };
         let mut parts: Vec<(PeerIndex, Vec<VnodeId>)> = Vec::new();
-        for vnode in (0..self.cluster.routes.vnodes()).map(VnodeId) {
+        for vnode in self.cluster.used_vnodes() {
             let Some(peer) = self.serves(vnode, request.writes()) else {
                 let text = "CLUSTERDOWN some vnodes have no reachable replica, nothing was done";
                 return self.cluster_down(out, text);
@@ -98,7 +98,10 @@ impl Requests {
     fn serves(&self, vnode: VnodeId, writes: bool) -> Option<PeerIndex> {
         let me = self.cluster.routes.me();
         let here = self.cluster.routes.answers(vnode, me) && self.cluster.routes.reach(me).counts();
-        if here && !writes && !self.cluster.unsettled.contains(vnode) {
+        if !writes
+            && (here && !self.cluster.unsettled.contains(vnode)
+                || self.cluster.homes().is_idle(vnode))
+        {
             return Some(me);
         }
         self.cluster.routes.standing(vnode).coordinator
@@ -172,31 +175,24 @@ impl Requests {
         if let Some(refusal) = self.engine.write_refusal(request.spec.flags, batch.now) {
             return refuse(out, refusal.to_string());
         }
-        let replicas = vnodes.iter().map(|&vnode| self.cluster.routes.replicas(vnode).len()).max();
-        let effective =
-            match self.cluster.strictest().effective(request.asked, replicas.unwrap_or(1)) {
-                Ok(effective) => effective,
-                Err(refusal) => return refuse(out, refusal.to_string()),
-            };
-        for &vnode in vnodes {
-            let counting = self.cluster.routes.standing(vnode).counting;
-            if let Err(refusal) = admit(counting, effective.w) {
-                return refuse(out, refusal.to_string());
-            }
-        }
-        let mut waiting: Vec<(VnodeId, crate::node::task::batch::Records)> = Vec::new();
+        let asks = vnodes.iter().map(|&vnode| self.ask_for_flush(vnode, request.asked));
+        let asks = match asks.collect::<Result<Vec<Ask>, String>>() {
+            Ok(asks) => asks,
+            Err(why) => return refuse(out, why),
+        };
+        let mut waiting: Vec<(VnodeId, Ask, Records)> = Vec::new();
         // The runtime's other tasks go on on another thread meanwhile.
         tokio::task::block_in_place(|| {
-            for &vnode in vnodes {
+            for (&vnode, ask) in vnodes.iter().zip(asks) {
                 self.flush_vnode(batch, vnode, only);
                 if !batch.records.ends.is_empty() {
-                    waiting.push((vnode, std::mem::take(&mut batch.records)));
+                    waiting.push((vnode, ask, std::mem::take(&mut batch.records)));
                 }
             }
         });
         batch.notices.cleared();
-        if effective.w <= 1 || waiting.is_empty() {
-            for (vnode, records) in waiting {
+        if waiting.iter().all(|(_, ask, _)| ask.effective.w <= 1) {
+            for (vnode, _, records) in waiting {
                 batch.records = records;
                 self.replicate(batch, vnode, &[], None, 1);
             }
@@ -204,11 +200,9 @@ impl Requests {
             return DONE;
         }
         let rule = Rule::Merge(Merge::Ok);
-        let usual = self.cluster.strictest().w;
-        let ask = Ask { effective, stand_ins: StandIns::new(), usual, also: Also::default() };
         let whole = Gathering::new(rule, request.protocol, true, waiting.len(), reply_to());
         let whole = Arc::new(whole);
-        for (index, (vnode, records)) in waiting.into_iter().enumerate() {
+        for (index, (vnode, ask, records)) in waiting.into_iter().enumerate() {
             batch.records = records;
             let reply_to = ReplyTo::Part { gathering: whole.clone(), index };
             let ok: ReplyBytes = SmallVec::from_slice(b"+OK\r\n");
@@ -217,10 +211,19 @@ impl Requests {
         Outcome::Pending
     }
 
+    /// What it asks of a vnode's replicas to delete all of its keys; `Err`: an error reply's text.
+    fn ask_for_flush(&self, vnode: VnodeId, asked: Override) -> Result<Ask, String> {
+        let (quorum, routes) = (self.cluster.strictest_at(vnode), &self.cluster.routes);
+        let effective = quorum.effective(asked, routes.replicas(vnode).len());
+        let effective = effective.map_err(|why| why.to_string())?;
+        admit(routes.standing(vnode).counting, effective.w).map_err(|why| why.to_string())?;
+        Ok(Ask::of_replicas(effective, quorum.w))
+    }
+
     fn flush_vnode(&self, batch: &mut Batch, vnode: VnodeId, only: Option<Database>) {
         let is_meant = |key: &Vec<u8>| is_flushed(only, key);
         // At level `quorum` replicas compare what they know of each key.
-        let marks = self.links.all_know_marks() && !self.cluster.strictest().strict();
+        let marks = self.links.all_know_marks() && !self.cluster.strictest_at(vnode).strict();
         let cleared = self.engine.store.write(vnode, batch.now, |keys| {
             let records = &mut batch.records;
             records.clear();

@@ -82,10 +82,13 @@ impl Requests {
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> Outcome {
+        if self.cluster.is_shifting(request) {
+            return self.turn_away(out, Refused::Shifting);
+        }
         match request.spec.run {
             Run::Slot(run) => match self.one_vnode(request) {
                 // Any key may be asked for where one node has them all.
-                Some(_) if self.looks_at_all(request) => {
+                Some(vnode) if self.looks_at_all(request, vnode) => {
                     self.execute_crossing(batch, request, out, reply_to)
                 }
                 Some(vnode) => {
@@ -120,20 +123,16 @@ impl Requests {
         }
     }
 
-    /// The vnode of a request all of whose keys lie in one slot.
+    /// The vnode of a request all of whose keys lie in one slot of one ring.
     pub(super) fn one_vnode(&self, request: &Request<'_>) -> Option<VnodeId> {
         // A row of the table always knows where its keys are.
         let mut keys = request.spec.keys_of(request.args).ok()?.into_iter();
-        let slot = match (keys.next()?, request.slot) {
-            (1, Some(slot)) => slot,
-            (place, _) => slot_of(request.args[place]),
-        };
-        for key in keys {
-            if slot_of(request.args[key]) != slot {
-                return None;
-            }
-        }
-        Some(self.cluster.vnode_at(slot))
+        let first = keys.next()?;
+        let known = request.slot.filter(|_| first == 1);
+        let slot = known.unwrap_or_else(|| slot_of(request.args[first]));
+        let vnode = self.cluster.vnode_at(request.args[first], slot);
+        let is_there = |key| slot_of(key) == slot && self.cluster.vnode_at(key, slot) == vnode;
+        keys.all(|place| is_there(request.args[place])).then_some(vnode)
     }
 
     /// Runs a request that miscounts its keys, so that nobody knows where they lie: what it is
@@ -200,7 +199,9 @@ impl Requests {
                 );
             }
             Refused::Nobody => self.metrics.clusterdown.bump(),
-            Refused::Awaited | Refused::Changing => self.metrics.tryagain.bump(),
+            Refused::Awaited | Refused::Changing | Refused::Shifting => {
+                self.metrics.tryagain.bump()
+            }
             Refused::Full | Refused::NoQuorum(_) => self.metrics.noquorum.bump(),
             Refused::Contract(_) => {}
         }
@@ -319,6 +320,9 @@ impl Requests {
         now: UnixMs,
         out: &mut Reply,
     ) -> Option<Outcome> {
+        if self.cluster.is_shifting(request) {
+            return Some(self.turn_away(out, Refused::Shifting));
+        }
         let mut damaged = None;
         let is_damaged = |vnode| {
             damaged = self.engine.damaged.contains(vnode).then_some(vnode);
@@ -653,7 +657,7 @@ impl Requests {
             let mut args: SmallVec<[&[u8]; 3]> = smallvec![name];
             args.extend_from_slice(keyed);
             let request = Request { args: &args, slot: Some(slot), ..*request };
-            let vnode = self.cluster.vnode_at(slot);
+            let vnode = self.cluster.vnode_at(keyed[0], slot);
             let mark = scratch.bytes.len();
             if is_alone && self.run_at_once(batch, &request, vnode, part, &mut scratch) {
                 ends.push((scratch.bytes.len(), FwdStatus::Ok));

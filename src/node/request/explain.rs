@@ -20,7 +20,7 @@ use super::Requests;
 pub struct Explanation {
     /// The key's slot.
     pub slot: u16,
-    /// The slot's vnode.
+    /// Its vnode.
     pub vnode: VnodeId,
     /// The prefix of its keyspace; empty: the default one.
     pub keyspace: Vec<u8>,
@@ -51,7 +51,7 @@ impl Requests {
     /// Explains a key from here.
     pub fn explain(&self, key: &[u8]) -> Explanation {
         let slot = slot_of(key);
-        let vnode = self.cluster.vnode_at(slot);
+        let vnode = self.cluster.vnode_at(key, slot);
         let replicas: Vec<NodeId> = self.cluster.order(vnode).collect();
         let holds = self.cluster.routes.holds(vnode, self.cluster.routes.me());
         let topology = self.cluster.topology();

@@ -59,7 +59,8 @@ impl Requests {
         bytes: &[u8],
         told: Hlc,
     ) -> Joined {
-        if self.engine.ignores_changes() {
+        // Of a side ring that it has not heard of yet, this node is given everything when it has.
+        if self.engine.ignores_changes() || vnode.0 >= self.cluster.routes.vnodes() {
             return Joined::default();
         }
         match bytes.len() > LONG {
@@ -75,7 +76,7 @@ impl Requests {
             return self.join_unit(batch, vnode, &parts.unwrap_or_default());
         }
         match record::decode_by(bytes, seed) {
-            Ok((key, mut record)) if record.verify() && vnode.0 < self.cluster.routes.vnodes() => {
+            Ok((key, mut record)) if record.verify() => {
                 record.keep_digest(seed, seed.key(key));
                 let merged = self.merge(batch, vnode, key, &record, bytes, told);
                 let is_news = merged == Merged::News;

@@ -182,7 +182,7 @@ impl Requests {
             let slot = slot_of(key);
             slots.push(slot);
             if !key.is_empty() {
-                places.push((self.cluster.vnode_at(slot), seed.key(key)));
+                places.push((self.cluster.vnode_at(key, slot), seed.key(key)));
             }
             last = key;
         }

@@ -235,7 +235,8 @@ impl Host<'_, '_, '_> {
     fn run(&mut self, spec: &'static Spec, args: &[&[u8]], reply: &mut Reply) -> Called {
         match spec.run {
             Run::Slot(_) | Run::Each { .. } => {
-                let renamed = match Renamed::of(spec, args, self.database, self.databases) {
+                let homes = self.steps.requests.cluster.homes();
+                let renamed = match Renamed::of(spec, args, self.database, self.databases, homes) {
                     Ok(renamed) => renamed,
                     Err(fault) => return Called::Refused(Refusal::Other(fault.line())),
                 };

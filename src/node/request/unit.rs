@@ -21,6 +21,7 @@ use crate::base::time::UnixMs;
 use crate::command::key::sort::looks_elsewhere;
 use crate::command::row::does::{Own, Together};
 use crate::command::row::event::Asked;
+use crate::command::row::fault::RINGS;
 use crate::command::row::flags::Flag;
 use crate::command::row::spec::{Call, Keyed, Run, Spec};
 use crate::command::table::named_by;
@@ -36,6 +37,7 @@ use crate::node::task::shown::Slow;
 use crate::node::task::{Missed, Outcome, Request, Task, keys_of, refuse};
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::Reply;
+use crate::ring::side::Ring;
 use crate::storage::store::touching::Touching;
 use crate::storage::store::unit::Unit;
 use crate::value::view::Views;
@@ -58,7 +60,9 @@ const LANES: &str = "CROSSSLOT the keys lie in several lanes of this node's log,
 /// What runs commands while all their keys are held.
 pub(super) struct Steps<'r, 'u> {
     pub(super) requests: &'r Requests,
-    /// Whether this node coordinates all keys, and no other unit runs.
+    /// Where all its keys lie.
+    ring: Ring,
+    /// Whether this node coordinates all keys of that ring, and no other unit runs there.
     pub(super) has_all: bool,
     /// What it was admitted by.
     quorum: Quorum,
@@ -83,16 +87,26 @@ pub(super) struct Steps<'r, 'u> {
 }
 
 impl Requests {
-    /// Whether one node coordinates all keys, so that any of them may be changed together.
+    /// Whether one node coordinates all keys that there are, so that any of them may be changed together.
     pub fn is_together(&self) -> bool {
-        self.cluster.routes.is_together()
+        self.cluster.routes.is_together() && !self.cluster.homes().uses_sides()
+    }
+
+    /// Whether one node coordinates these vnodes, which are in order; `Err` says why not.
+    fn check_together(&self, vnodes: &[VnodeId]) -> Result<(), &'static str> {
+        let homes = self.cluster.homes();
+        match *vnodes {
+            [first, .., last] if homes.ring_at(first) != homes.ring_at(last) => Err(RINGS),
+            [first, ..] if !self.cluster.is_together_at(first) => Err(CROSSSLOT),
+            _ => Ok(()),
+        }
     }
 
     /// Whether a request may look at keys that it does not name, and finds them.
-    pub(super) fn looks_at_all(&self, request: &Request<'_>) -> bool {
+    pub(super) fn looks_at_all(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
         request.spec.flags.has(Flag::Movablekeys)
             && looks_elsewhere(request.spec, request.args)
-            && self.is_together()
+            && self.cluster.is_together_at(vnode)
     }
 
     /// Whether a unit may change these vnodes. Of several lanes a power cut may take more of one than of
@@ -116,11 +130,11 @@ impl Requests {
             return Ok(Some(vnode));
         }
         let vnodes = self.vnodes_of(request);
+        self.check_together(&vnodes)?;
         match vnodes.first() {
-            Some(_) if !self.is_together() => Err(CROSSSLOT),
             Some(_) if !self.may_unite(&vnodes) => Err(LANES),
             // It may touch keys that nobody told of.
-            None if self.is_together() => Ok(Some(VnodeId(0))),
+            None if self.cluster.routes.is_together() => Ok(Some(VnodeId(0))),
             first => Ok(first.copied()),
         }
     }
@@ -133,10 +147,10 @@ impl Requests {
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> Outcome {
-        if !self.is_together() {
-            return refuse(out, CROSSSLOT);
-        }
         if request.spec.flags.has(Flag::Blocking) {
+            if let Err(why) = self.check_together(&self.vnodes_of(request)) {
+                return refuse(out, why);
+            }
             let (Run::Slot(run), Some(key)) = (request.spec.run, keys_of(request).next()) else {
                 unreachable!("{} waits for keys", request.spec.name)
             };
@@ -221,11 +235,14 @@ impl Requests {
         if !cold.is_empty() && what != Together::Watch {
             return Err(cold);
         }
-        let has_all = self.is_together();
+        let home = vnodes.first().copied().unwrap_or(VnodeId(0));
+        let (ring, has_all) =
+            (self.cluster.homes().ring_at(home), self.cluster.is_together_at(home));
         let is_script = !matches!(what, Together::Exec | Together::One | Together::Watch);
         let is_full = is_script && !store.has_room(now);
         let is_exec = what == Together::Exec;
-        let _one = has_all.then(|| self.alone());
+        // In a side ring that is one vnode, whose lock is enough.
+        let _one = (has_all && ring.is_none()).then(|| self.alone());
         let held = vnodes.clone();
         let changed = store.unit(&held, now, |unit| {
             if what == Together::Watch {
@@ -242,6 +259,7 @@ impl Requests {
             }
             let mut steps = Steps {
                 requests: self,
+                ring,
                 has_all,
                 quorum: self.cluster.quorum_for(request),
                 is_full,
@@ -361,8 +379,22 @@ impl Steps<'_, '_> {
     /// # Errors
     /// That cannot be; an error reply's text.
     pub(super) fn reach(&mut self, spec: &Spec, args: &[&[u8]]) -> Result<(), &'static str> {
+        let cluster = &self.requests.cluster;
+        let homes = cluster.homes();
         for place in spec.keys_of(args).into_iter().flatten() {
-            self.check_contract(self.requests.cluster.quorum_of(args[place]))?;
+            if !homes.is_plain() {
+                if homes.ring_at(cluster.vnode_of(args[place])) != self.ring {
+                    return Err(
+                        "ERR Script attempted to access a key of a keyspace with another N or LAYOUT",
+                    );
+                }
+                if !homes.serves(args[place]) {
+                    return Err(
+                        "ERR Script attempted to access a key whose keyspace is just made or dropped",
+                    );
+                }
+            }
+            self.check_contract(cluster.quorum_of(args[place]))?;
             if self.unit.read(args[place]).is_some() {
                 continue;
             }

@@ -348,10 +348,13 @@ impl Requests {
         }
     }
 
-    /// Requests whose vnode another node coordinates by now go there.
+    /// Requests whose vnode another node coordinates by now go there. Those whose keys go to another ring are refused.
     fn move_waits(&self, batch: &mut Batch) {
-        let moved =
-            |kept: &Kept| kept.coordinator != self.cluster.routes.standing(kept.vnode).coordinator;
+        let may_shift = !self.cluster.homes().is_plain();
+        let moved = |kept: &Kept| {
+            kept.coordinator != self.cluster.routes.standing(kept.vnode).coordinator
+                || may_shift && kept.request.with(|request| self.cluster.is_shifting(request))
+        };
         for kept in self.waiting.take(moved) {
             match kept.reply_to {
                 ReplyTo::Peer { .. } => {

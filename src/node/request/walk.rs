@@ -24,6 +24,10 @@ const SCAN_LOOKS_MIN: usize = 1 << 15;
 /// The same for each key that the client asks for.
 const SCAN_LOOKS_EACH: usize = 64;
 
+/// Positions that one SCAN passes of a large vnode, at the least, whatever its COUNT. Each call looks through the whole
+/// table, so ten keys at a time would take the square of its size.
+const SCAN_STEP_MIN: u64 = 1 << 8;
+
 /// Vnodes whose keys may be looked at.
 pub(super) trait Vnodes {
     /// How many keys with a value a vnode has of a database.
@@ -165,6 +169,7 @@ pub(super) fn scan(
         let missing = (scan.count - seen) as u64;
         let wanted = missing.saturating_mul(u64::from(POSITIONS));
         let step = wanted.div_ceil(live.max(1) as u64);
+        let step = if live > SCAN_LOOKS_MIN { step.max(SCAN_STEP_MIN) } else { step };
         let upto = POSITIONS.min(at.position.saturating_add(step.min(1 << 16) as u32));
         // A table is looked through as a whole, whatever part of it is wanted.
         looks += all.held(at.vnode);

@@ -24,7 +24,7 @@ impl Steps<'_, '_> {
             return out.error("ERR no database was chosen, nothing was done");
         };
         let database = Database(database);
-        let count = self.requests.cluster.routes.vnodes();
+        let count = self.requests.cluster.routes.main_vnodes();
         let vnodes: Vec<VnodeId> = (0..count).map(VnodeId).collect();
         if let Err(why) = self.hold_all(&vnodes) {
             return out.error(why);
@@ -48,7 +48,7 @@ impl Steps<'_, '_> {
     }
 
     fn hold_all(&mut self, vnodes: &[VnodeId]) -> Result<(), &'static str> {
-        if !self.has_all {
+        if !self.has_all || !self.requests.is_together() {
             return Err(
                 "ERR several nodes have the keys: no transaction or script sees all of them",
             );

@@ -37,6 +37,7 @@ use crate::base::limits::KEY_SIZE_MAX;
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::base::wire::{Cursor, Put, WireError};
 use crate::ring::database::cleared_by;
+use crate::ring::slot::room_for;
 use crate::storage::log::disk::{Disk, remove_if_there};
 use crate::storage::log::frame::{HEADER_SIZE, Kind};
 use crate::storage::log::place::Place;
@@ -314,7 +315,7 @@ impl KeyFile {
         Rows {
             cursor: Cursor::new(&self.bytes[PREFACE_SIZE..]),
             segment: self.head.number,
-            vnodes: self.head.vnodes,
+            vnodes: room_for(self.head.vnodes),
             end: HEAD_SIZE as u32,
             limit: self.segment_len,
         }

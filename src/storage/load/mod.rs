@@ -39,6 +39,7 @@ use crate::base::id::VnodeId;
 use crate::base::size::thousands;
 use crate::base::time::Hlc;
 use crate::base::wire::WireError;
+use crate::ring::slot::room_for;
 
 use super::life::Past;
 use super::log::scan::{Home, Opening, Piece, Scan, Suspect, was_closed};
@@ -191,7 +192,7 @@ impl Report {
             Suspect::Nobody => {}
             Suspect::Vnode(vnode) => drop(self.damaged.insert(vnode)),
             Suspect::Lane => {
-                let lane = (damage.lane..layout.vnodes).step_by(layout.lanes.into());
+                let lane = (damage.lane..room_for(layout.vnodes)).step_by(layout.lanes.into());
                 self.damaged.extend(lane.map(VnodeId));
             }
         }
@@ -282,7 +283,7 @@ pub(super) fn recover_by(
     parts.into_iter().for_each(|part| report.add(part));
     store.fit_tables();
     count_keys(store, layout, progress);
-    let seen = (0..layout.vnodes).map(|vnode| store.hlc(VnodeId(vnode)));
+    let seen = (0..room_for(layout.vnodes)).map(|vnode| store.hlc(VnodeId(vnode)));
     report.hlc_max = seen.fold(report.hlc_max, Hlc::max);
     report.damages.sort_by_key(|damage| (damage.lane, damage.segment, damage.range.start));
     report.seconds = begun.elapsed().as_secs_f64();
@@ -502,7 +503,7 @@ fn watch(store: &Store, layout: Layout, progress: &Progress, done: &Receiver<()>
 }
 
 fn count_keys(store: &Store, layout: Layout, progress: &Progress) {
-    let held = (0..layout.vnodes).map(|vnode| store.counts(VnodeId(vnode)).held as u64);
+    let held = (0..room_for(layout.vnodes)).map(|vnode| store.counts(VnodeId(vnode)).held as u64);
     progress.keys.store(held.sum(), Ordering::Relaxed);
 }
 

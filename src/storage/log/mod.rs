@@ -46,6 +46,7 @@ use smallvec::SmallVec;
 use crate::base::fsync::Fsync;
 use crate::base::id::VnodeId;
 use crate::base::time::Hlc;
+use crate::ring::slot::room_for;
 
 use ahead::Ahead;
 use disk::{Disk, copy, remove_if_there};
@@ -63,7 +64,7 @@ const BEAT: Duration = Duration::from_secs(1);
 /// What does not change while a data folder lives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Layout {
-    /// Vnodes of the cluster.
+    /// Vnodes of the cluster's main ring.
     pub vnodes: u16,
     /// Lanes; a vnode's lane is its number modulo this.
     pub lanes: u16,
@@ -214,7 +215,7 @@ impl Log {
             fsync: AtomicU8::new(0),
             has_begun: AtomicBool::new(false),
             core: Arc::new(core),
-            appended: (0..vnodes).map(|_| AtomicU64::new(0)).collect(),
+            appended: (0..room_for(vnodes)).map(|_| AtomicU64::new(0)).collect(),
             groups: Groups::default(),
             threads: Mutex::default(),
         };
@@ -291,7 +292,9 @@ impl Log {
 
     /// The vnodes of a lane.
     pub(super) fn vnodes_of(&self, lane: usize) -> impl Iterator<Item = VnodeId> + '_ {
-        (0..self.layout.vnodes).map(VnodeId).filter(move |vnode| self.lane(*vnode) == lane)
+        (0..room_for(self.layout.vnodes))
+            .map(VnodeId)
+            .filter(move |vnode| self.lane(*vnode) == lane)
     }
 
     fn lane_of(&self, vnode: VnodeId) -> &Lane {

@@ -19,6 +19,7 @@ use std::io;
 use std::ops::Range;
 
 use crate::base::id::VnodeId;
+use crate::ring::slot::room_for;
 
 use super::Layout;
 use super::frame::{HEADER_SIZE, Header, Kind};
@@ -72,7 +73,7 @@ impl Home {
         let VnodeId(vnode) = header.vnode;
         match header.kind {
             Kind::Mark => vnode == 0,
-            _ => vnode < self.layout.vnodes && vnode % self.layout.lanes == self.lane,
+            _ => vnode < room_for(self.layout.vnodes) && vnode % self.layout.lanes == self.lane,
         }
     }
 }
@@ -477,7 +478,7 @@ mod tests {
 
     #[test]
     fn a_frame_of_another_lane_is_not_believed() {
-        for (kind, vnode) in [(Kind::State, 2), (Kind::State, 17), (Kind::Mark, 1)] {
+        for (kind, vnode) in [(Kind::State, 2), (Kind::State, 33), (Kind::Mark, 1)] {
             let (bytes, starts) =
                 segment(&[(kind, vnode, b"stray".to_vec()), (Kind::State, 1, b"own".to_vec())]);
             let range = starts[0] as u64..starts[1] as u64;

@@ -16,12 +16,10 @@ use bytes::BytesMut;
 use smallvec::SmallVec;
 use tracing::error;
 
-use crate::base::id::Slot;
 use crate::base::id::{Actor, VnodeId};
 use crate::base::time::Dot;
 use crate::base::wire::Cursor;
 use crate::ring::database::{Database, cleared_by, mark_of};
-use crate::ring::slot::slots_of;
 use crate::value::change::{Change, Expire};
 use crate::value::entry::Entry;
 use crate::value::record::Record;
@@ -214,8 +212,7 @@ impl VnodeWrite<'_> {
             },
         };
         seen.join(&Context::up_to(Dot::new(self.vnode.hlc, actor), 0));
-        let slot = Slot(slots_of(self.journal.vnode, self.store.vnode_count()).start);
-        let (key, mut value) = (mark_of(slot, which), Vec::new());
+        let (key, mut value) = (mark_of(self.journal.vnode, self.store.main, which), Vec::new());
         if let Some((_, held)) = self.vnode.marks.0.iter().find(|(held, _)| *held == which) {
             seen.join(held);
         }
@@ -377,9 +374,13 @@ impl VnodeWrite<'_> {
 impl Store {
     /// The hashes of a vnode's marks: who is compared must have them first.
     pub fn marks(&self, vnode: VnodeId) -> Vec<u64> {
-        let slot = Slot(slots_of(vnode, self.vnode_count()).start);
         let state = self.vnodes[vnode.index()].lock();
-        state.marks.0.iter().map(|(which, _)| self.seed().key(&mark_of(slot, *which))).collect()
+        state
+            .marks
+            .0
+            .iter()
+            .map(|(which, _)| self.seed().key(&mark_of(vnode, self.main, *which)))
+            .collect()
     }
 
     /// What is known of a key that is not held: what was cleared with it.

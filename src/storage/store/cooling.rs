@@ -213,8 +213,8 @@ impl Store {
             let next = self.sweep.next.fetch_add(1, Ordering::Relaxed) % vnodes;
             let passed = steps / vnodes * BUCKETS_AT_ONCE;
             steps += 1;
-            if self.map.shards()[next].try_write().is_none() {
-                // A script may hold it for long.
+            if self.map.shards()[next].try_write().is_none_or(|table| table.is_empty()) {
+                // A script may hold it for long, or it is only room for a side ring.
                 idle += 1;
                 continue;
             }

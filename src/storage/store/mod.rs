@@ -77,6 +77,7 @@ use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::VnodeId;
 use crate::base::time::{Hlc, UnixMs};
 use crate::ring::database::Database;
+use crate::ring::slot::room_for;
 use crate::value::token::Seal;
 use crate::value::view::Missing;
 
@@ -120,6 +121,8 @@ impl Hash for Block {
 pub struct Store {
     pub(super) map: DashMap<Block, (), BuildHasherDefault<DefaultHasher>>,
     pub(super) vnodes: Box<[Mutex<Vnode>]>,
+    /// So many of them are the main ring; the others are room for side rings.
+    main: u16,
     /// The last millisecond up to which nothing is written any more, nor taken for alive that has ended by then.
     promised: AtomicU64,
     /// Whether this node is the only one: see [`counting`].
@@ -326,7 +329,7 @@ pub struct Keys {
 }
 
 impl Store {
-    /// An empty store of `vnodes` vnodes (a power of two, at least two), without a log.
+    /// An empty store whose main ring has `vnodes` vnodes (a power of two), without a log.
     pub fn new(vnodes: u16, seed: HashSeed) -> Store {
         Store::of(vnodes, seed, None)
     }
@@ -336,8 +339,10 @@ impl Store {
         Store::of(vnodes, seed, Some(log))
     }
 
-    fn of(vnodes: u16, seed: HashSeed, log: Option<Arc<Log>>) -> Store {
+    fn of(main: u16, seed: HashSeed, log: Option<Arc<Log>>) -> Store {
+        let vnodes = room_for(main);
         Store {
+            main,
             map: DashMap::with_capacity_and_hasher_and_shard_amount(
                 0,
                 BuildHasherDefault::default(),
@@ -368,7 +373,7 @@ impl Store {
         Store { seal, ..self }
     }
 
-    /// How many vnodes there are.
+    /// How many vnodes there is room for.
     pub fn vnode_count(&self) -> u16 {
         self.vnodes.len() as u16
     }
@@ -513,8 +518,10 @@ impl Store {
             0 => u64::MAX,
             budget => budget as u64 / KEY_SIZE_LEAST,
         };
-        let of_vnode = keys.min(fitting) / self.vnodes.len() as u64;
-        self.for_all(|vnode| vnode.reserve(of_vnode as usize));
+        let of_vnode = keys.min(fitting) / u64::from(self.main);
+        for vnode in (0..self.main).map(VnodeId) {
+            self.write(vnode, UnixMs(0), |keys| keys.reserve(of_vnode as usize));
+        }
     }
 
     /// Says that this node's actor wrote in an earlier process, too, and may have handed on and

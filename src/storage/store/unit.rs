@@ -21,8 +21,8 @@ use smallvec::SmallVec;
 
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
-use crate::ring::database::Database;
-use crate::ring::slot::{slot_of, vnode_of};
+use crate::ring::database::{Database, home_of};
+use crate::ring::slot::slot_of;
 use crate::storage::log::Log;
 use crate::storage::log::ahead::Ahead;
 use crate::storage::log::frame::{self, HEADER_SIZE, Header, Kind};
@@ -163,7 +163,7 @@ impl Store {
 
     /// The vnode of a key.
     pub fn vnode_of(&self, key: &[u8]) -> VnodeId {
-        vnode_of(slot_of(key), self.vnode_count())
+        home_of(key, slot_of(key), self.main)
     }
 }
 

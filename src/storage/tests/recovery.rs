@@ -13,6 +13,7 @@ use crate::base::fsync::Fsync;
 use crate::base::hash::HashSeed;
 use crate::base::id::{Actor, Boot, NodeId, VnodeId};
 use crate::base::time::{Hlc, UnixMs};
+use crate::ring::slot::room_for;
 use crate::storage::compaction::compaction_tests::{self as small, Rig, live_large};
 use crate::storage::compaction::{Compaction, Compactor, Stepped};
 use crate::storage::life::Past;
@@ -124,7 +125,7 @@ fn written(folder: &Path) -> State {
 }
 
 fn lane_vnodes(lane: u16) -> BTreeSet<VnodeId> {
-    (lane..LAYOUT.vnodes).step_by(LAYOUT.lanes.into()).map(VnodeId).collect()
+    (lane..room_for(LAYOUT.vnodes)).step_by(LAYOUT.lanes.into()).map(VnodeId).collect()
 }
 
 #[test]
