@@ -94,6 +94,8 @@ pub struct Routes {
     standings: Box<[AtomicU32]>,
     /// The list of who coordinates all vnodes while they are together, in order; an empty one if they cannot be.
     common: AtomicU32,
+    /// The same while none of them moves, else an empty one.
+    resting: AtomicU32,
     is_together: AtomicBool,
     /// How often all that follows from what is believed was worked out.
     worked_out: AtomicU64,
@@ -198,6 +200,7 @@ impl Routes {
             fallbacks: RwLock::default(),
             standings: (0..vnodes).map(|_| AtomicU32::new(0)).collect(),
             common: AtomicU32::new(0),
+            resting: AtomicU32::new(0),
             is_together: AtomicBool::new(false),
             worked_out: AtomicU64::new(0),
             steering: Mutex::new(()),
@@ -258,6 +261,8 @@ impl Routes {
         });
         *self.fallbacks.write() = fallbacks.collect();
         let common = Holders { replicas: common, ..Holders::default() };
+        let resting = if main_moves { Holders::default() } else { common.clone() };
+        self.resting.store(self.rows.number(resting), Ordering::Release);
         self.common.store(self.rows.number(common), Ordering::Release);
         for (row, number) in rows.into_iter().zip(&self.holders) {
             number.store(self.rows.number(row), Ordering::Release);
@@ -269,6 +274,12 @@ impl Routes {
     /// Who holds a vnode. What stands in it goes together: ask once where more than one thing of it matters.
     pub fn holders(&self, vnode: VnodeId) -> &Holders {
         self.rows.row(self.holders[vnode.index()].load(Ordering::Acquire))
+    }
+
+    /// Who holds all vnodes of the main ring, if they are together and none moves.
+    pub fn holders_of_all(&self) -> Option<&Holders> {
+        let holders = self.rows.row(self.resting.load(Ordering::Acquire));
+        (self.is_together() && !holders.replicas.is_empty()).then_some(holders)
     }
 
     fn member(&self, peer: PeerIndex) -> &Believed {

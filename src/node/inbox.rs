@@ -229,7 +229,7 @@ impl Inbox for NodeInbox {
             if ahead.is_empty() {
                 break;
             }
-            node.requests.approach(ahead.iter().filter_map(|(message, _)| key_of(message)));
+            node.approach(ahead.iter().map(|(message, _)| message));
             for (message, number) in &ahead {
                 node.message(reader, index, message, *number);
                 node.requests.serve_ready(&mut reader.batch);
@@ -331,6 +331,26 @@ impl Node {
         self.mend.begin_recovery(&Losses::everything());
         self.cluster.others().for_each(|peer| self.links.cut(peer));
         Ok(())
+    }
+
+    /// Fetches what these messages will touch. Most say the vnode of their key.
+    fn approach<'m>(&self, messages: impl Iterator<Item = &'m Message<'m>>) {
+        let store = &self.engine.store;
+        let mut places: SmallVec<[(VnodeId, u64); LOOK_AHEAD]> = SmallVec::new();
+        for message in messages {
+            let Some(key) = key_of(message) else { continue };
+            let vnode = match *message {
+                Message::Rep { vnode, .. } | Message::Check { vnode, .. } => vnode,
+                _ => self.cluster.vnode_of(key),
+            };
+            let place = (vnode, store.seed().key(key));
+            if vnode.0 < store.vnode_count() && places.last() != Some(&place) {
+                places.push(place);
+            }
+        }
+        if places.len() > 1 {
+            store.approach(&places);
+        }
     }
 
     /// The peer speaks, so it has seen what this node knew of its life, and stays: it is met. `false`:

@@ -386,9 +386,11 @@ impl<'a> Message<'a> {
     pub fn encode(&self, out: &mut BytesMut) {
         match *self {
             Message::Rep { vnode, record } => {
-                let mut head = Head::new(kind::REP);
-                head.put_u16(vnode.0);
-                head.seal(record, out);
+                // Most frames are such: a head of known length is written without a call.
+                let ([a, b, c, d], [low, high]) =
+                    (frame_size(3 + record.len()), vnode.0.to_le_bytes());
+                out.extend_from_slice(&[a, b, c, d, kind::REP, low, high]);
+                out.extend_from_slice(record);
             }
             Message::RepLater { vnode, size } => {
                 let mut head = Head::new(kind::REP_LATER);

@@ -20,8 +20,12 @@ use super::session::{Session, Talk};
 impl Session {
     /// Whether requests for one key may be [answered directly](Self::answer_directly) until another one was run.
     pub(super) fn is_direct(&self, server: &Server) -> bool {
-        let is_plain = self.pending == 0
-            && self.talk == Talk::On
+        self.pending == 0 && self.is_usual(server) && server.node.requests.is_alone(&self.batch)
+    }
+
+    /// Whether the connection is as most are: nothing is open, chosen, watched or shown.
+    pub(super) fn is_usual(&self, server: &Server) -> bool {
+        self.talk == Talk::On
             && self.database == Database::FIRST
             && self.asked == Override::default()
             && self.touches
@@ -33,11 +37,9 @@ impl Session {
             && self.blocked.is_none()
             && self.caching.is_none()
             && self.is_admitted()
-            && !self.unit.is_open();
-        is_plain
+            && !self.unit.is_open()
             && !server.node.engine.is_loading()
             && !server.node.channels.is_monitored()
-            && server.node.requests.is_alone(&self.batch)
     }
 
     /// Answers the first of these requests if it is for one key, or those that are [in a row](Self::dispatch_row)

@@ -176,7 +176,7 @@ impl Session {
     }
 
     /// A write is sent with these wishes: what WAIT may promise of it.
-    fn note_w(&mut self, server: &Server, request: &Request<'_>) {
+    pub(super) fn note_w(&mut self, server: &Server, request: &Request<'_>) {
         let w = server.node.cluster.least_w_for(request);
         self.wrote_aside |= server.node.cluster.is_aside(request);
         self.least_w = Some(self.least_w.map_or(w, |least| least.min(w)));

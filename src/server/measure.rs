@@ -67,6 +67,11 @@ impl Session {
         self.measured = Measured::default();
     }
 
+    /// Whether each command is measured alone.
+    pub(super) fn measures_each(&self) -> bool {
+        self.settings.slowlog_log_slower_than.is_some_and(|slow| slow < LONG)
+    }
+
     /// So many requests like this one were run; `next` comes behind them.
     pub(super) fn measure(
         &mut self,
@@ -80,7 +85,7 @@ impl Session {
         // A subcommand's name is longer than what a request begins with: it may be followed by another one.
         let goes_on = |next: &[&[u8]]| next[0] == args[0] && spec.name.len() == args[0].len();
         let slow = self.settings.slowlog_log_slower_than;
-        if next.is_some_and(goes_on) && slow.is_none_or(|slow| slow >= LONG) {
+        if next.is_some_and(goes_on) && !self.measures_each() {
             return;
         }
         let (now, calls) = (Instant::now(), std::mem::take(&mut self.measured.calls));

@@ -15,6 +15,7 @@ mod chart;
 mod client;
 mod cluster;
 mod connection;
+mod convoy;
 mod direct;
 mod dispatch;
 mod drawn;

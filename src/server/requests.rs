@@ -153,6 +153,7 @@ impl Session {
             let end = ahead.scan(&input[consumed..], scanner, &self.limits(), self.look_ahead());
             let slots = self.approach(server, ahead.keys());
             let mut is_direct = self.is_direct(server);
+            let mut may_convoy = !is_direct;
             let mut stopped = None;
             let mut left = &ahead.requests[..];
             while let [(args, _), ..] = left {
@@ -168,10 +169,16 @@ impl Session {
                     }
                     run = self.dispatch_row(server, left, &slots[at..], out);
                 }
+                if run == 0 && may_convoy {
+                    run = self.dispatch_convoy(server, left, &slots[at..], out);
+                    // What stands against one mostly stands against the next, too.
+                    may_convoy = run > 0;
+                }
                 if run == 0 {
                     self.dispatch(server, args, Some(slots[at]), out);
                     self.weigh(left[0].1);
                     is_direct = self.is_direct(server);
+                    may_convoy &= !is_direct;
                     run = 1;
                 }
                 let next = left.get(run).map(|(next, _)| &next[..]);

@@ -1,11 +1,13 @@
-//! Pipelines at level `quorum`: requests go side by side, and each client sees its keys change in the
+//! Pipelines in a cluster: requests go side by side, and each client sees its keys change in the
 //! order of its requests.
 
 use std::collections::BTreeMap;
 use std::thread;
+use std::time::Duration;
 
 use crate::support::client::{Client, Value};
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, Options};
+use crate::support::poll::until;
 
 /// Commands in one pipeline.
 const DEPTH: usize = 16;
@@ -95,7 +97,50 @@ fn play(client: &mut Client, seed: u64, rounds: usize) {
 
 #[test]
 fn a_pipeline_keeps_the_order_of_each_key() {
-    let cluster = Cluster::start(3, 3, 2, 2);
+    all_play(&Cluster::start(3, 3, 2, 2));
+}
+
+#[test]
+fn so_do_writes_that_wait_for_their_replicas_together() {
+    let cluster = Cluster::with(Options::new(3, 3, 1, 2).together());
+    cluster.await_settled();
+    all_play(&cluster);
+}
+
+#[test]
+fn each_write_of_a_convoy_has_its_reply_and_none_is_acknowledged_without_its_copies() {
+    let mut cluster = Cluster::with(Options::new(3, 3, 1, 2).together());
+    cluster.await_settled();
+    let (mut client, mut waiter) = (cluster.client(1), cluster.client(1));
+    let all = |lines: &str| -> Vec<Vec<String>> {
+        lines.split(", ").map(|line| line.split(' ').map(str::to_owned).collect()).collect()
+    };
+    assert_eq!(client.say("SET text t").expect("an answer"), Value::ok());
+    waiter.send(&["BLPOP", "q", "0"]).expect("it is sent");
+    until("it waits", Duration::from_secs(30), || {
+        match &*client.info("clients", "blocked_clients").expect("INFO") {
+            "1" => Ok(()),
+            other => Err(other.to_owned()),
+        }
+    });
+    let errors = count(&mut client, "total_error_replies");
+    let replies = client
+        .pipeline(all("RPUSH text a, RPUSH p a, RPUSH q a, RPUSH q b, RPUSH q c, RPUSH q"))
+        .expect("answers");
+    assert_eq!([0, 5].map(|at| replies[at].error_code()), [Some("WRONGTYPE"), Some("ERR")]);
+    assert_eq!(replies[1..5], [1, 1, 1, 2].map(Value::Integer), "who waits is served in between");
+    assert_eq!(waiter.receive().expect("an answer").last_string(), Some(&b"a"[..]));
+    assert_eq!(count(&mut client, "total_error_replies") - errors, 2);
+
+    cluster.stop(2);
+    cluster.stop(3);
+    let replies = client.pipeline(all("SET a 1, SET b 2, SET c 3, ECHO last")).expect("answers");
+    let has_failed = |reply: &Value| reply.error_code() == Some("UNCERTAIN") || reply.is_refusal();
+    assert!(replies[..3].iter().all(has_failed), "{replies:?}");
+    assert_eq!(replies[3], Value::bulk("last"));
+}
+
+fn all_play(cluster: &Cluster) {
     let players = (0..12).map(|seed| {
         let mut client = cluster.client(seed as usize % 3 + 1);
         thread::spawn(move || play(&mut client, seed, 40))

@@ -30,7 +30,7 @@ use crate::peer::burden::Burden;
 use super::Links;
 
 /// Requests and replies from so many bytes on are large.
-const LARGE: usize = 16 << 10;
+pub(in crate::node) const LARGE: usize = 16 << 10;
 
 /// What a replica may have left to confirm before large writes wait, in bytes.
 const UNCONFIRMED_MAX: usize = 4 << 20;

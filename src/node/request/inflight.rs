@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 use crate::base::time::UnixMs;
 use crate::coordinator::tally::Verdict;
 use crate::node::links::awaiting::{Decided, Waiting};
-use crate::node::task::batch::{Awaited, Batch, PeerIndex, Waiter};
+use crate::node::task::batch::{Awaited, Batch, PeerIndex, ReplyTo, Waiter};
 use crate::node::task::forwarded::Forwarded;
 use crate::node::task::replies::{LOST, Replies, ReplyBytes};
 use crate::node::task::slab::{Slab, Ticket};
@@ -198,7 +198,9 @@ impl Requests {
             match verdict {
                 Verdict::Reached => batch.settle(write.reply_to, FwdStatus::Ok, write.reply),
                 _ => {
-                    self.metrics.uncertain.bump();
+                    let writes =
+                        if let ReplyTo::Convoy { count, .. } = write.reply_to { count } else { 1 };
+                    self.metrics.uncertain.add(writes.into());
                     batch.settle(write.reply_to, FwdStatus::Uncertain, uncertain());
                 }
             }

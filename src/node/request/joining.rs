@@ -47,7 +47,7 @@ impl Requests {
     /// a broken memory at the other end: it is said and dropped, and the next exchange will show
     /// what is missing.
     pub(in crate::node) fn join(&self, batch: &mut Batch, vnode: VnodeId, bytes: &[u8]) -> bool {
-        self.join_told(batch, vnode, bytes, Hlc::ZERO).is_held
+        self.join_from(batch, vnode, bytes, None).is_held
     }
 
     /// The same of one that came beside the stream, whose sender stands on the floor `told`: see
@@ -58,6 +58,17 @@ impl Requests {
         vnode: VnodeId,
         bytes: &[u8],
         told: Hlc,
+    ) -> Joined {
+        self.join_from(batch, vnode, bytes, Some(told))
+    }
+
+    /// Without `told` nobody asks whether it is an orphan, which takes two locks.
+    fn join_from(
+        &self,
+        batch: &mut Batch,
+        vnode: VnodeId,
+        bytes: &[u8],
+        told: Option<Hlc>,
     ) -> Joined {
         // Of a side ring that it has not heard of yet, this node is given everything when it has.
         if self.engine.ignores_changes() || vnode.0 >= self.cluster.routes.vnodes() {
@@ -70,17 +81,27 @@ impl Requests {
         }
     }
 
-    fn join_now(&self, batch: &mut Batch, vnode: VnodeId, bytes: &[u8], told: Hlc) -> Joined {
+    fn join_now(
+        &self,
+        batch: &mut Batch,
+        vnode: VnodeId,
+        bytes: &[u8],
+        told: Option<Hlc>,
+    ) -> Joined {
         let seed = self.engine.store.seed();
         if let Some(parts) = record::decode_unit(bytes) {
             return self.join_unit(batch, vnode, &parts.unwrap_or_default());
         }
         match record::decode_by(bytes, seed) {
             Ok((key, mut record)) if record.verify() => {
-                record.keep_digest(seed, seed.key(key));
-                let merged = self.merge(batch, vnode, key, &record, bytes, told);
+                if !matches!(record, Record::Plain(_)) {
+                    record.keep_digest(seed, seed.key(key));
+                }
+                let merged =
+                    self.merge(batch, vnode, key, &record, bytes, told.unwrap_or_default());
                 let is_news = merged == Merged::News;
-                let is_orphan = is_news && self.has_lost_its_author(vnode, &record);
+                let is_orphan =
+                    is_news && told.is_some() && self.has_lost_its_author(vnode, &record);
                 return Joined { is_held: merged != Merged::Cold, is_orphan };
             }
             Ok(_) => error!(vnode = vnode.0, "a peer sent a record that does not verify"),

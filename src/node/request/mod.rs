@@ -7,6 +7,7 @@ mod asked;
 mod beside;
 mod cold;
 mod commit;
+pub mod convoy;
 mod disks;
 pub mod everywhere;
 pub(super) mod execute;

@@ -48,6 +48,8 @@ pub(in crate::node) type PeerIndex = routes::PeerIndex;
 pub(in crate::node) enum ReplyTo {
     /// A client of this node: a place among its connection's replies.
     Session { replies: Arc<Replies>, place: u64 },
+    /// The same for so many writes, from this place on: each has a reply of its own, or all fail alike.
+    Convoy { replies: Arc<Replies>, place: u64, count: u32 },
     /// A peer that forwarded the request, and its number there.
     Peer { peer: PeerIndex, id: u64 },
     /// A request of several parts: which of them this is.
@@ -307,6 +309,10 @@ impl Batch {
     ) {
         match reply_to {
             ReplyTo::Session { replies, place } => self.leaving.fill(replies, place, reply),
+            ReplyTo::Convoy { replies, place, count } => match status {
+                FwdStatus::Ok => self.leaving.fill_many(replies, place, count, reply),
+                _ => self.leaving.fill_each(&replies, place, count, &reply),
+            },
             ReplyTo::Peer { peer, id } => {
                 let reply = if reply.len() > FORWARD_SIZE_MAX { TOO_LONG } else { &reply };
                 self.to(peer).send(&Message::FwdReply { id, status, reply });

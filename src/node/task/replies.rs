@@ -89,9 +89,15 @@ pub struct Replies {
 impl Replies {
     /// Takes the next place, to be filled by [`Replies::fill`].
     pub fn reserve(&self) -> u64 {
+        self.reserve_many(1)
+    }
+
+    /// Takes so many places; the first of them.
+    pub(in crate::node) fn reserve_many(&self, count: u32) -> u64 {
         let mut ring = self.ring.lock();
-        ring.places.push_back(Place::Pending);
-        ring.next() - 1
+        let first = ring.next();
+        (0..count).for_each(|_| ring.places.push_back(Place::Pending));
+        first
     }
 
     /// Takes the next place for a reply that is known already.
@@ -142,9 +148,17 @@ impl Replies {
     /// Fills a place. `true`: the connection should be woken (see [`Replies::wake`]), which the
     /// caller does once for all the places that it fills.
     pub fn fill(&self, place: u64, reply: ReplyBytes) -> bool {
+        self.fill_many(place, 1, reply)
+    }
+
+    /// The same for so many places, whose replies are all in `reply`.
+    fn fill_many(&self, place: u64, count: usize, reply: ReplyBytes) -> bool {
         let mut ring = self.ring.lock();
         let index = (place - ring.front) as usize;
-        if index + 1 == ring.places.len() {
+        for behind in index + 1..index + count {
+            ring.places[behind] = Place::Ready(ReplyBytes::new());
+        }
+        if index + count == ring.places.len() {
             (ring.waits_at, ring.ending) = (None, None);
         }
         let place = &mut ring.places[index];
@@ -266,26 +280,57 @@ impl Replies {
 
 /// Replies that leave at the end of a batch: not before the log holds what they tell of.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Leaving(Vec<(Arc<Replies>, u64, ReplyBytes)>);
+pub(in crate::node) struct Leaving(Vec<Filling>);
+
+#[derive(Debug)]
+struct Filling {
+    replies: Arc<Replies>,
+    place: u64,
+    /// For how many places it is, if it is a convoy's: the errors of such were counted when they ran.
+    convoy: Option<u32>,
+    reply: ReplyBytes,
+}
 
 impl Leaving {
     /// The errors among them.
     pub(in crate::node) fn errors(&self) -> impl Iterator<Item = &[u8]> {
-        let is_error = |reply: &&[u8]| reply.first() == Some(&b'-');
-        self.0.iter().map(|(_, _, reply)| &reply[..]).filter(is_error)
+        let is_error = |one: &&Filling| one.convoy.is_none() && one.reply.first() == Some(&b'-');
+        self.0.iter().filter(is_error).map(|one| &one.reply[..])
     }
-}
 
-impl Leaving {
     pub(super) fn fill(&mut self, replies: Arc<Replies>, place: u64, reply: ReplyBytes) {
-        self.0.push((replies, place, reply));
+        self.0.push(Filling { replies, place, convoy: None, reply });
+    }
+
+    /// The replies of so many places, one behind the other.
+    pub(super) fn fill_many(
+        &mut self,
+        replies: Arc<Replies>,
+        place: u64,
+        count: u32,
+        reply: ReplyBytes,
+    ) {
+        self.0.push(Filling { replies, place, convoy: Some(count), reply });
+    }
+
+    /// The same reply for each of so many places.
+    pub(super) fn fill_each(
+        &mut self,
+        replies: &Arc<Replies>,
+        first: u64,
+        count: u32,
+        reply: &[u8],
+    ) {
+        for place in first..first + u64::from(count) {
+            self.fill(replies.clone(), place, ReplyBytes::from_slice(reply));
+        }
     }
 
     /// Fills the places, and wakes each connection whose turn it is.
     pub(in crate::node) fn leave(&mut self) {
         let mut wakes: SmallVec<[Arc<Replies>; 16]> = SmallVec::new();
-        for (replies, place, reply) in self.0.drain(..) {
-            if replies.fill(place, reply) {
+        for Filling { replies, place, convoy, reply } in self.0.drain(..) {
+            if replies.fill_many(place, convoy.unwrap_or(1) as usize, reply) {
                 wakes.push(replies);
             }
         }
@@ -296,8 +341,8 @@ impl Leaving {
 
     /// Nobody will hear any of it: `instead` is what they all are told.
     pub(in crate::node) fn abandon(&mut self, instead: &[u8]) {
-        for (_, _, reply) in &mut self.0 {
-            *reply = ReplyBytes::from_slice(instead);
+        for one in std::mem::take(&mut self.0) {
+            self.fill_each(&one.replies, one.place, one.convoy.unwrap_or(1), instead);
         }
         self.leave();
     }
