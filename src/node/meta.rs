@@ -296,10 +296,10 @@ impl Node {
                 _ = ticks.tick() => self.tell_group(&mut group, &mut away, &mut out),
             }
             if out.keeps {
-                let bytes = group.kept().to_bytes();
-                // It is written to disk. The runtime's other tasks go on on another thread meanwhile.
-                let kept = tokio::task::block_in_place(|| self.engine.life.keep_group(&bytes));
-                if let Err(why) = kept {
+                let (life, bytes) = (self.engine.life.clone(), group.kept().to_bytes());
+                // Several times a second while vnodes move: clients' tasks shall not change their thread for each.
+                let kept = tokio::task::spawn_blocking(move || life.keep_group(&bytes)).await;
+                if let Err(why) = kept.unwrap_or_else(|why| Err(io::Error::other(why))) {
                     warn!(%why, "what is decided about the topology cannot be kept: trying again");
                     return;
                 }

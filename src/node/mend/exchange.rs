@@ -654,7 +654,7 @@ impl Mend {
     pub(super) fn list_keys(&self, vnode: VnodeId, scope: Scope, span: Span) -> KeyList {
         let floor = self.engine.store.floor_of(vnode);
         let read = |keys: &VnodeRead<'_>| keys.list(scope, span, KEYS_MAX);
-        let list = self.at_work(|| self.engine.store.read(vnode, crate::node::now(), read));
+        let list = self.at_work(1, || self.engine.store.read(vnode, crate::node::now(), read));
         // It is lost before a vnode that others hold now is dropped: else all keys would look removed.
         list.on_floor(floor.min(self.engine.store.floor_of(vnode)))
     }
@@ -665,7 +665,7 @@ impl Mend {
         let mut sums = Box::new([Digest::NONE; BUCKETS]);
         for group in self.engine.store.bucket_groups(vnode) {
             let add = |keys: &VnodeRead<'_>| keys.add_sums(Scope::Whole, group, &mut sums);
-            self.at_work(|| self.engine.store.read(vnode, crate::node::now(), add));
+            self.at_work(1, || self.engine.store.read(vnode, crate::node::now(), add));
             match self.rest(peer) {
                 Some(rest) => sleep(rest).await,
                 None => yield_now().await,
@@ -674,11 +674,11 @@ impl Mend {
         Tree::of(sums)
     }
 
-    /// Does what takes time of a processor.
-    pub(super) fn at_work<T>(&self, work: impl FnOnce() -> T) -> T {
+    /// Does what takes time of a processor: with what follows from it, so many `times` its own.
+    pub(super) fn at_work<T>(&self, times: u32, work: impl FnOnce() -> T) -> T {
         let began = Instant::now();
         let done = work();
-        let (now, took) = (self.exchanges.began.elapsed(), began.elapsed());
+        let (now, took) = (self.exchanges.began.elapsed(), began.elapsed() * times);
         self.exchanges.effort.lock().on_work(now.as_micros() as u64, took.as_micros() as u64);
         done
     }

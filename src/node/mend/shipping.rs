@@ -43,6 +43,10 @@ const ENTRY_COST_GUESSED: usize = 2 << 10;
 /// What is listed and compared costs the processors more than its bytes: so many times as much.
 const LIST_COST: usize = 2;
 
+/// To send entries, and to store and log them at the peer, takes so many times as long as to gather them. The peer cannot
+/// rest in between: clients' frames wait behind them on the link.
+const SHIPPING_COST: u32 = 6;
+
 /// How long an answer to entries is waited for: the peer may be slow, but its link is watched.
 const ANSWER_WITHIN_MS: u64 = 30_000;
 
@@ -191,7 +195,7 @@ impl Mend {
             false => records.push(record),
             true => error!(vnode = vnode.0, bytes = record.len(), "an entry fits into no frame"),
         };
-        let cold = self.at_work(|| {
+        let cold = self.at_work(SHIPPING_COST, || {
             let now = crate::node::now();
             self.engine.store.read(vnode, now, |keys| keys.records_of(hashes, &mut gather))
         });
