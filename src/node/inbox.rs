@@ -30,7 +30,8 @@ use crate::peer::identity::Remote;
 use crate::peer::inbox::{Inbox, Introduced, Rejection, Settling};
 use crate::peer::incoming::But;
 use crate::peer::message::{
-    CHECK_ALL, FWD_READONLY, FWD_RESP3, FwdStatus, Message, PUT_EXCHANGED, PUT_UNASKED, Verdict,
+    CHECK_ALL, FWD_READONLY, FWD_RESP3, FwdStatus, Message, PUT_EXCHANGED, PUT_OFFERED,
+    PUT_UNASKED, Verdict,
 };
 use crate::peer::outbox::Outbox;
 use crate::peer::state::DownReason;
@@ -165,8 +166,10 @@ impl Inbox for NodeInbox {
         node.mend.begin_stream(index, &greeting, link);
         node.cluster.note_steps_back(index, greeting.steps_back);
         node.cluster.hear_clients_at(peer, greeting.clients_at.as_ref());
+        if !(greeting.replaces && node.requests.offer_units(index)) {
+            node.cluster.note_offered(index);
+        }
         if greeting.replaces {
-            node.requests.offer_units(index);
             node.cluster.hear_replaced(index, &node.engine);
         }
         let word = node.cluster.word_to(index, &node.engine);
@@ -423,6 +426,7 @@ impl Node {
                 self.take_aside(batch, peer, id, vnode, record, floor);
             }
             Message::Floors { body } => self.mend.floors_heard(peer, body),
+            Message::PutAck { id: PUT_OFFERED, .. } => self.cluster.note_offered(peer),
             Message::PutAck { id, ok } => match self.links.stored(peer, id) {
                 Some(Asked::Hint(sent)) => self.mend.hint_answered(&sent, ok),
                 Some(Asked::Shipped(shipped)) => self.mend.shipped_answered(&shipped),

@@ -124,6 +124,8 @@ pub(in crate::node) struct Handovers {
     awake: AtomicU64,
     /// When it last noticed that it had slept.
     woke: AtomicU64,
+    /// Whether its heir has read since then what it had begun.
+    has_offered: AtomicBool,
     /// How far it has stopped.
     leaving: AtomicU8,
     /// Peers that step back when they are asked to.
@@ -143,6 +145,7 @@ impl Handovers {
             doubts: AtomicBool::new(false),
             awake: AtomicU64::new(u64::MAX),
             woke: AtomicU64::new(0),
+            has_offered: AtomicBool::new(false),
             leaving: AtomicU8::new(STAYS),
             step_back: none(),
             wait: none(),
@@ -267,6 +270,7 @@ impl Cluster {
         let now = self.moment();
         let doubts = self.has_slept(now) && self.counts(engine);
         if doubts {
+            self.handovers.has_offered.store(false, Ordering::Release);
             self.handovers.woke.store(now.0, Ordering::Release);
             self.handovers.doubts.store(true, Ordering::Release);
             self.begin_handover(true);
@@ -276,10 +280,14 @@ impl Cluster {
         doubts
     }
 
-    /// Whom this node tells first of what it had begun, since it was replaced: its heir, for a while.
+    /// Whom this node tells first of what it had begun, since it was replaced: its heir, until that has read
+    /// it, or for a while.
     pub(in crate::node) fn heir(&self) -> Option<PeerIndex> {
         let woke = Moment(self.handovers.woke.load(Ordering::Acquire));
-        if !self.routes.is_together() || self.moment().since(woke) >= HEIR_MS {
+        if !self.routes.is_together()
+            || self.moment().since(woke) >= HEIR_MS
+            || self.handovers.has_offered.load(Ordering::Acquire)
+        {
             return None;
         }
         // A node that has just begun believes all to be gone.
@@ -287,6 +295,13 @@ impl Cluster {
             *peer != self.routes.me() && (woke.0 == 0 || self.routes.reach(*peer) != Reach::Down)
         };
         self.routes.order(VnodeId(0)).iter().copied().find(may_coordinate)
+    }
+
+    /// `peer` has read what this node had begun, or need not.
+    pub(in crate::node) fn note_offered(&self, peer: PeerIndex) {
+        if self.heir() == Some(peer) {
+            self.handovers.has_offered.store(true, Ordering::Release);
+        }
     }
 
     /// Whether this node slept before `now`, and does not know it yet.

@@ -11,7 +11,8 @@
 //! keys since, and else none of it: it writes once more what it holds.
 //!
 //! The stream brings such a change whole. Where that has a gap a comparison would bring it key by key, so a node that was
-//! replaced first offers its last transactions once more. Who has heard of them passes them over.
+//! replaced first offers its last transactions once more. Who has heard of them passes them over. It
+//! dials the others when its heir has answered: who asks them sooner would be told of these keys one by one.
 
 use std::collections::VecDeque;
 
@@ -23,7 +24,7 @@ use crate::base::id::VnodeId;
 use crate::base::time::Hlc;
 use crate::command::key::as_it_is;
 use crate::node::task::batch::{Batch, PeerIndex, Records};
-use crate::peer::message::{Message, PUT_UNASKED};
+use crate::peer::message::{Message, PUT_OFFERED, PUT_UNASKED};
 use crate::value::record::{self, LONG, Record};
 
 use super::Requests;
@@ -61,11 +62,11 @@ impl LastUnits {
 }
 
 impl Requests {
-    /// Whether somebody else must be told of this node's last transactions before `peer`: what that one learnt of them
+    /// Whether somebody else must have read this node's last transactions before `peer`: what that one learnt of them
     /// it would tell key by key.
     pub(in crate::node) fn meets_another_first(&self, peer: PeerIndex) -> bool {
-        let heir = self.cluster.heir().filter(|&heir| heir != peer && !self.links.is_linked(heir));
-        heir.is_some() && !self.last_units.0.lock().0.is_empty()
+        self.cluster.heir().is_some_and(|heir| heir != peer)
+            && !self.last_units.0.lock().0.is_empty()
     }
 
     /// Takes the last transactions of an earlier process for this node's own.
@@ -79,15 +80,18 @@ impl Requests {
         }
     }
 
-    /// Offers this node's last transactions to `peer`, which may have taken its place.
-    pub(in crate::node) fn offer_units(&self, peer: PeerIndex) {
-        if !self.links.has_units(peer) {
-            return;
-        }
-        let Some(link) = self.links.outbox(peer) else { return };
-        for (vnode, record) in &self.last_units.0.lock().0 {
-            let _ = link.send(&Message::Put { id: PUT_UNASKED, vnode: *vnode, record });
-        }
+    /// Offers this node's last transactions to `peer`, which may have taken its place. Whether it will answer.
+    pub(in crate::node) fn offer_units(&self, peer: PeerIndex) -> bool {
+        let Some(link) = self.links.outbox(peer).filter(|_| self.links.has_units(peer)) else {
+            return false;
+        };
+        let (units, _) = &*self.last_units.0.lock();
+        let offer = |id, (vnode, record): &(VnodeId, Bytes)| {
+            link.send(&Message::Put { id, vnode: *vnode, record }).is_ok()
+        };
+        // The second time it changes nothing.
+        units.iter().all(|unit| offer(PUT_UNASKED, unit))
+            && units.back().is_some_and(|unit| offer(PUT_OFFERED, unit))
     }
 
     /// Joins what a peer had begun before others took its place, which was then.
