@@ -25,7 +25,6 @@ use crate::storage::log::segment::HEAD_SIZE;
 use crate::storage::log::syncer::Lost;
 use crate::storage::store::Store;
 use crate::storage::store::block::{Block, TAGS};
-use crate::storage::store::table::block_at;
 use crate::storage::store::vnode_read::{fits_frame, record_of};
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::storage::store::warming::Patience;
@@ -170,7 +169,7 @@ impl VnodeWrite<'_> {
     fn reappend_if(&mut self, mut wanted: impl FnMut(&Block) -> bool) -> bool {
         let mut whole = true;
         for at in 0..self.table.buckets() {
-            let Some(block) = block_at(self.table, at).filter(|block| wanted(block)) else {
+            let Some(block) = self.table.block_at(at).filter(|block| wanted(block)) else {
                 continue;
             };
             if block.is_cold() || !fits_frame(block) {
@@ -184,7 +183,7 @@ impl VnodeWrite<'_> {
 
     /// Appends a State of the hot key in a bucket that is full: its bytes.
     pub(super) fn append_state(&mut self, at: usize) -> usize {
-        let block = block_at(self.table, at).expect("its bucket is full");
+        let block = self.table.block_at(at).expect("its bucket is full");
         let mut bytes = 0;
         let place = self.journal.append(Kind::State, |out| {
             let before = out.len();

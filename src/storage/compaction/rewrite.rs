@@ -29,7 +29,7 @@ use crate::base::time::UnixMs;
 use crate::storage::log::{Log, LogError, SegmentView};
 use crate::storage::store::Store;
 use crate::storage::store::block::{Block, TAGS};
-use crate::storage::store::table::{block_at, prefetch_start};
+use crate::storage::store::table::prefetch_start;
 use crate::storage::store::vnode_read::fits_frame;
 use crate::storage::store::vnode_write::VnodeWrite;
 
@@ -184,7 +184,7 @@ impl VnodeWrite<'_> {
     fn append_again(&mut self, tags: Range<usize>, last: u32, insists: bool) -> Appended {
         let mut found: SmallVec<[usize; 2 * KEYS_AT_ONCE]> = SmallVec::new();
         for at in 0..self.table.buckets() {
-            let block = block_at(self.table, at);
+            let block = self.table.block_at(at);
             if let Some(block) = block.filter(|block| tags.contains(&usize::from(block.tag()))) {
                 prefetch_start(block);
                 found.push(at);
@@ -192,7 +192,7 @@ impl VnodeWrite<'_> {
         }
         let (mut large, mut small) = (None, SmallVec::<[usize; 2 * KEYS_AT_ONCE]>::new());
         for at in found {
-            match block_at(self.table, at).filter(|block| is_told_before(block, last)) {
+            match self.table.block_at(at).filter(|block| is_told_before(block, last)) {
                 None => {}
                 Some(block) if block.is_cold() => return Appended::Cold,
                 Some(block) if !fits_frame(block) => return Appended::TooLong,

@@ -192,8 +192,8 @@ impl VnodeWrite<'_> {
         );
         let KeyFrame { hash, key, payload, .. } = *frame;
         let journal = self.journal;
-        let found = self.table.get_mut(hash, |(block, _)| block.is(hash, key));
-        let Some((block, _)) = found else { return true };
+        let found = self.table.find_mut(hash, key);
+        let Some(block) = found else { return true };
         if !fits_frame(block) {
             return false;
         }

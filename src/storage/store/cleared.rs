@@ -28,7 +28,6 @@ use crate::version::context::Context;
 
 use super::Store;
 use super::block::{Block, Form};
-use super::table::{blocks, visit_blocks};
 use super::vnode_read::context_of;
 use super::vnode_write::VnodeWrite;
 use super::warming::ColdRecord;
@@ -235,8 +234,7 @@ impl VnodeWrite<'_> {
             }
         };
         let (mut is_told, mut left) = (true, Left::default());
-        visit_blocks(
-            self.table,
+        self.table.visit_blocks(
             |_| true,
             |block| {
                 if !is_meant(which, block.key()) {
@@ -297,8 +295,7 @@ impl VnodeWrite<'_> {
             return self.clear_but(self.left_own(), which, seen);
         }
         let mut left = Left::default();
-        visit_blocks(
-            self.table,
+        self.table.visit_blocks(
             |_| true,
             |block| {
                 if !is_meant(which, block.key()) || !is_seen(block, seen) {
@@ -315,7 +312,7 @@ impl VnodeWrite<'_> {
         if !left.others {
             return self.clear_but_own(left.own);
         }
-        let meant = blocks(self.table).filter(|block| is_meant(which, block.key()));
+        let meant = self.table.blocks().filter(|block| is_meant(which, block.key()));
         let keys: Vec<(bool, Vec<u8>)> =
             meant.map(|block| (is_seen(block, seen), block.key().to_vec())).collect();
         for (is_seen, key) in keys {

@@ -18,7 +18,7 @@ use super::Vnode;
 use super::block::{Block, ColdEntry, Form};
 use super::cooling::ends_in_parts;
 use super::floor::{SLICE_MS, whole_end};
-use super::table::{FETCHED_AT_ONCE, prefetch_blocks};
+use super::table::FETCHED_AT_ONCE;
 use super::vnode_read::{first_end_of, is_alive, last_written};
 use super::vnode_write::VnodeWrite;
 use super::weight::decoded;
@@ -112,7 +112,7 @@ impl VnodeWrite<'_> {
             if hashes.is_empty() {
                 break;
             }
-            prefetch_blocks(self.table, &hashes);
+            self.table.prefetch_blocks(&hashes);
             ended.extend(hashes.iter().filter_map(|&hash| self.look_at_end(hash, ahead, &mut see)));
         }
         ended

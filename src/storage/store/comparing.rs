@@ -19,7 +19,7 @@ use crate::value::entry::Entry;
 
 use super::Store;
 use super::block::{Block, Form};
-use super::table::{FETCHED_AT_ONCE, prefetch_blocks, visit_blocks};
+use super::table::FETCHED_AT_ONCE;
 use super::vnode_read::{VnodeRead, record_of, state_digest};
 use super::warming::ColdRecord;
 use super::weight::decoded;
@@ -96,7 +96,7 @@ impl VnodeRead<'_> {
         let mut out = BytesMut::new();
         let mut cold = Vec::new();
         for hashes in hashes.chunks(FETCHED_AT_ONCE) {
-            prefetch_blocks(self.table, hashes);
+            self.table.prefetch_blocks(hashes);
             for &hash in hashes {
                 self.table.get(hash, |(block, _)| {
                     if block.is_of(self.seed, hash) {
@@ -117,7 +117,7 @@ impl VnodeRead<'_> {
 
     fn for_each(&self, buckets: BucketSet, mut visit: impl FnMut(u64, &Block)) {
         let wanted = |tag| buckets.contains(tag);
-        visit_blocks(self.table, wanted, |block| visit(self.seed.key(block.key()), block));
+        self.table.visit_blocks(wanted, |block| visit(self.seed.key(block.key()), block));
     }
 
     fn digest_of(&self, scope: Scope, hash: u64, block: &Block) -> Digest {

@@ -27,7 +27,6 @@ use crate::value::view::Kind as Type;
 
 use super::block::{Block, ColdEntry, Form};
 use super::footprint::Footprint;
-use super::table::{Table, block_at, table_size};
 use super::uses::Uses;
 use super::vnode_read::{fits_frame, record_of};
 use super::vnode_write::VnodeWrite;
@@ -157,7 +156,7 @@ impl Store {
     /// Looks how soon tables will grow, and frees the room for it ahead: to be told every now and
     /// then.
     ///
-    /// A table doubles at once, and since keys are spread evenly all tables do at about the same
+    /// A table grows by a step at once, and since keys are spread evenly all tables do at about the same
     /// time. Values that give way only then leave pages that are partly free, which the system
     /// does not get back. So a table counts as if it grew key by key.
     pub fn note_growth(&self, now: UnixMs) {
@@ -166,7 +165,9 @@ impl Store {
         self.sweep.vain.store(0, Ordering::Relaxed);
         self.sweep.largest.store(0, Ordering::Relaxed);
         let vnodes = (0..self.vnodes.len() as u16).map(VnodeId);
-        let growth = vnodes.map(|vnode| self.read(vnode, now, |keys| growth_of(keys.table))).sum();
+        let growth = vnodes
+            .map(|vnode| self.read(vnode, now, |keys| keys.table.growth(vnode.index())))
+            .sum();
         self.sweep.growth.store(growth, Ordering::Relaxed);
     }
 
@@ -213,7 +214,7 @@ impl Store {
             let next = self.sweep.next.fetch_add(1, Ordering::Relaxed) % vnodes;
             let passed = steps / vnodes * BUCKETS_AT_ONCE;
             steps += 1;
-            if self.map.shards()[next].try_write().is_none_or(|table| table.is_empty()) {
+            if self.map.try_write(VnodeId(next as u16)).is_none_or(|held| held.table().len() == 0) {
                 // A script may hold it for long, or it is only room for a side ring.
                 idle += 1;
                 continue;
@@ -268,14 +269,6 @@ impl Store {
     pub fn warmed(&self) -> u64 {
         self.sweep.warmed.load(Ordering::Relaxed)
     }
-}
-
-/// The part of a table's next doubling that is due: none just after the last one, all of it just
-/// before the next.
-fn growth_of(table: &Table) -> usize {
-    let half = table.capacity() / 2;
-    let beyond = table.len().saturating_sub(half);
-    if half == 0 { 0 } else { (table_size(table) as u128 * beyond as u128 / half as u128) as usize }
 }
 
 /// Bytes of a block's value as it is stored: the same whether it is hot or cold.
@@ -353,7 +346,7 @@ impl VnodeWrite<'_> {
             let at = self.vnode.hand % buckets;
             self.vnode.hand = at + 1;
             // Cold ones are told by the slot, without a look at the block.
-            let hot = block_at(self.table, at).filter(|block| !block.is_cold());
+            let hot = self.table.block_at(at).filter(|block| !block.is_cold());
             let Some(block) = hot else { continue };
             let before = block.footprint();
             match verdict(block, before, journal) {

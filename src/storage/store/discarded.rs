@@ -8,17 +8,14 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::Store;
-use super::table::{FETCHED_AT_ONCE, Table, prefetch_start};
+use super::table::{FETCHED_AT_ONCE, Taken, prefetch_start};
 
 /// Blocks that are freed in one step.
 const FREED_AT_ONCE: usize = 1_024;
 
 /// See the head of this file.
 #[derive(Default)]
-pub(super) struct Discarded(Mutex<Vec<Rest>>);
-
-/// Blocks of a table that are not freed yet.
-type Rest = <Table as IntoIterator>::IntoIter;
+pub(super) struct Discarded(Mutex<Vec<Taken>>);
 
 impl fmt::Debug for Discarded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -27,10 +24,10 @@ impl fmt::Debug for Discarded {
 }
 
 impl Store {
-    /// Leaves a table to be freed later. While the log is read nobody waits, and memory may be short.
-    pub(super) fn discard(&self, table: Table) {
-        if !table.is_empty() && !self.is_replaying() {
-            self.discarded.0.lock().push(table.into_iter());
+    /// Leaves what a table held to be freed later. While the log is read nobody waits, and memory may be short.
+    pub(super) fn discard(&self, blocks: Taken) {
+        if blocks.size_hint().0 > 0 && !self.is_replaying() {
+            self.discarded.0.lock().push(blocks);
         }
     }
 

@@ -38,7 +38,7 @@ use crate::value::plain::Plain;
 
 use super::Store;
 use super::block::{Block, Form};
-use super::table::{FETCHED_AT_ONCE, prefetch_blocks};
+use super::table::FETCHED_AT_ONCE;
 use super::vnode_read::{first_end_of, last_written};
 use super::vnode_write::{Told, VnodeWrite};
 use super::weight::decoded;
@@ -256,7 +256,7 @@ impl VnodeWrite<'_> {
     ) -> SmallVec<[u64; FETCHED_AT_ONCE]> {
         let waiting = iter::from_fn(|| take(&mut self.vnode.ground));
         let hashes: SmallVec<_> = waiting.take(FETCHED_AT_ONCE).collect();
-        prefetch_blocks(self.table, &hashes);
+        self.table.prefetch_blocks(&hashes);
         hashes
     }
 

@@ -84,7 +84,7 @@ impl VnodeWrite<'_> {
     pub(in crate::storage) fn end_state(&mut self, record: &[u8]) -> Option<usize> {
         let noted = self.vnode.meanwhile.take()?;
         let (hash, journal) = (noted.hash, self.journal);
-        let (block, _) = self.table.get_mut(hash, |(block, _)| block.is(hash, &noted.key))?;
+        let block = self.table.find_mut(hash, &noted.key)?;
         if block.is_cold() || block.place() != Some(noted.base) {
             return None;
         }

@@ -1,4 +1,4 @@
-//! The keys of a node: one shard of a `DashMap` for each vnode, so that one lock is one vnode.
+//! The keys of a node: shards of a `DashMap` under one lock for each vnode (see `table`).
 //!
 //! Under that lock a key, its vnode's hash tree, clock and counts change together, and the change
 //! is appended to the log; nothing awaits while it is held, which is why there is only a closure
@@ -60,14 +60,13 @@ mod collecting_tests;
 mod store_tests;
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasherDefault, DefaultHasher, Hash, Hasher};
+use std::hash::{Hash, Hasher};
 use std::ops::Deref;
 use std::ptr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::BytesMut;
-use dashmap::DashMap;
 use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 
@@ -93,7 +92,7 @@ use ends::Ends;
 use floor::{Ground, SLICE_MS};
 use footprint::Footprint;
 use meanwhile::Meanwhile;
-use table::{prefetch_block, prefetch_blocks, prefetch_place};
+use table::Tables;
 use unit::Staged;
 use vnode_read::VnodeRead;
 use vnode_write::VnodeWrite;
@@ -119,7 +118,7 @@ impl Hash for Block {
 /// Every key of a node.
 #[derive(Debug)]
 pub struct Store {
-    pub(super) map: DashMap<Block, (), BuildHasherDefault<DefaultHasher>>,
+    map: Tables,
     pub(super) vnodes: Box<[Mutex<Vnode>]>,
     /// So many of them are the main ring; the others are room for side rings.
     main: u16,
@@ -343,11 +342,7 @@ impl Store {
         let vnodes = room_for(main);
         Store {
             main,
-            map: DashMap::with_capacity_and_hasher_and_shard_amount(
-                0,
-                BuildHasherDefault::default(),
-                usize::from(vnodes),
-            ),
+            map: Tables::new(vnodes),
             vnodes: (0..usize::from(vnodes))
                 .map(|place| Mutex::new(Vnode { place, ..Vnode::default() }))
                 .collect(),
@@ -442,10 +437,10 @@ impl Store {
         look: impl FnOnce(&VnodeRead<'_>) -> T,
     ) -> T {
         let (missing, now) = (Missing::default(), self.moment(now));
-        let table = self.table_to_read(vnode);
+        let locked = self.table_to_read(vnode);
         let visits = self.sweep.has_budget();
         look(&VnodeRead {
-            table: &table,
+            table: locked.table(),
             seed: self.seed,
             seal: &self.seal,
             now,
@@ -463,10 +458,10 @@ impl Store {
         act: impl FnOnce(&mut VnodeWrite<'_>) -> T,
     ) -> T {
         let (missing, now) = (Missing::default(), self.moment(now));
-        let mut table = self.table_to_write(vnode);
+        let mut locked = self.table_to_write(vnode);
         let mut state = self.state(vnode);
         let done = act(&mut VnodeWrite {
-            table: &mut table,
+            table: locked.table_mut(),
             vnode: &mut state,
             store: self,
             journal: Journal { store: self, vnode, staged: None },
@@ -495,8 +490,8 @@ impl Store {
             self.approach_place(vnode, hash);
         }
         for &(vnode, hash) in keys {
-            if let Some(table) = self.map.shards()[vnode.index()].try_read() {
-                prefetch_block(&table, hash);
+            if let Some(locked) = self.map.try_read(vnode) {
+                locked.table().prefetch_block(hash);
             }
             if let Some(state) = self.vnodes[vnode.index()].try_lock() {
                 prefetch(ptr::from_ref(state.tree.bucket(hash)));
@@ -506,8 +501,8 @@ impl Store {
 
     /// Fetches the place of one key, without waiting for it or for who holds its vnode.
     pub fn approach_place(&self, vnode: VnodeId, hash: u64) {
-        if let Some(table) = self.map.shards()[vnode.index()].try_read() {
-            prefetch_place(&table, hash);
+        if let Some(locked) = self.map.try_read(vnode) {
+            locked.table().prefetch_place(hash);
         }
     }
 
@@ -543,7 +538,7 @@ impl Store {
 
     /// The same for keys of one vnode, by their hashes.
     pub(super) fn approach_in(&self, vnode: VnodeId, hashes: &[u64]) {
-        prefetch_blocks(&self.table_to_read(vnode), hashes);
+        self.table_to_read(vnode).table().prefetch_blocks(hashes);
     }
 
     /// Counts of one vnode.

@@ -6,12 +6,11 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use dashmap::{RwLockReadGuard, RwLockWriteGuard};
 use parking_lot::MutexGuard;
 
 use crate::base::id::VnodeId;
 
-use super::table::Table;
+use super::table::{Exclusive, Shared};
 use super::{Store, Vnode};
 
 /// Most scripts are over by then: to hand on tasks would cost more.
@@ -70,14 +69,12 @@ impl Store {
         self.patiently(|| state.try_lock(), || state.lock())
     }
 
-    pub(super) fn table_to_read(&self, vnode: VnodeId) -> RwLockReadGuard<'_, Table> {
-        let table = &self.map.shards()[vnode.index()];
-        self.patiently(|| table.try_read(), || table.read())
+    pub(in crate::storage) fn table_to_read(&self, vnode: VnodeId) -> Shared<'_> {
+        self.patiently(|| self.map.try_read(vnode), || self.map.read(vnode))
     }
 
-    pub(super) fn table_to_write(&self, vnode: VnodeId) -> RwLockWriteGuard<'_, Table> {
-        let table = &self.map.shards()[vnode.index()];
-        self.patiently(|| table.try_write(), || table.write())
+    pub(super) fn table_to_write(&self, vnode: VnodeId) -> Exclusive<'_> {
+        self.patiently(|| self.map.try_write(vnode), || self.map.write(vnode))
     }
 }
 

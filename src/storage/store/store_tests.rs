@@ -356,18 +356,18 @@ fn vnodes_grow_their_tables_one_after_the_other() {
     let mut out = BytesMut::new();
     for vnode in (0..64).map(VnodeId) {
         store.write(vnode, UnixMs(1), |keys| {
-            for key in 0..3_100u32 {
+            for key in 0..3_360u32 {
                 let put = Change::Put { value: Cow::Borrowed(b"v"), expire: Expire::Clear };
                 keys.apply(&key.to_le_bytes(), &put, actor, &mut out).unwrap();
                 out.clear();
             }
         });
-        let all = (0..3_100u32).all(|key| {
+        let all = (0..3_360u32).all(|key| {
             store.read(vnode, UnixMs(1), |keys| keys.view(&key.to_le_bytes()).is_some())
         });
         assert!(all, "no key is lost");
     }
-    let buckets = store.map.shards().iter().map(|table| table.read().buckets());
-    let grown = buckets.filter(|&buckets| buckets == 8_192).count();
+    let buckets = (0..64).map(|vnode| store.table_to_read(VnodeId(vnode)).table().buckets());
+    let grown = buckets.filter(|&buckets| buckets > 4_096).count();
     assert!((16..48).contains(&grown), "{grown} of 64 have grown");
 }

@@ -15,7 +15,6 @@ use std::io;
 use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
-use dashmap::RwLockWriteGuard;
 use parking_lot::MutexGuard;
 use smallvec::SmallVec;
 
@@ -32,7 +31,7 @@ use crate::value::record::decode_key;
 use crate::value::token::Seal;
 use crate::value::view::{Missing, Usage, View, Views};
 
-use super::table::Table;
+use super::table::Exclusive;
 use super::vnode_read::VnodeRead;
 use super::vnode_write::VnodeWrite;
 use super::{Journal, Store, Vnode};
@@ -87,7 +86,7 @@ struct Written {
 /// One vnode whose lock is held.
 struct Held<'a> {
     vnode: VnodeId,
-    table: RwLockWriteGuard<'a, Table>,
+    table: Exclusive<'a>,
     /// Taken when it is needed, and given back while a long unit only thinks.
     state: Option<MutexGuard<'a, Vnode>>,
 }
@@ -177,7 +176,7 @@ impl Unit<'_> {
     pub fn change(&mut self, vnode: VnodeId) -> Option<VnodeWrite<'_>> {
         let held = self.held.iter_mut().find(|held| held.vnode == vnode)?;
         Some(VnodeWrite {
-            table: &mut held.table,
+            table: held.table.table_mut(),
             vnode: held.state.get_or_insert_with(|| self.store.state(vnode)),
             store: self.store,
             journal: Journal { store: self.store, vnode, staged: self.staged.as_ref() },
@@ -196,7 +195,7 @@ impl Unit<'_> {
     pub fn look(&self, vnode: VnodeId) -> Option<VnodeRead<'_>> {
         let held = self.held.iter().find(|held| held.vnode == vnode)?;
         Some(VnodeRead {
-            table: &held.table,
+            table: held.table.table(),
             seed: self.store.seed(),
             seal: self.store.seal(),
             now: self.now,
@@ -375,8 +374,8 @@ impl Unit<'_> {
     fn relocate(&mut self, vnode: VnodeId, key: &[u8], from: Place, to: Place) {
         let hash = self.store.seed().key(key);
         let held = self.held.iter_mut().find(|held| held.vnode == vnode);
-        let table = &mut held.expect("what was changed is held").table;
-        if let Some((block, _)) = table.get_mut(hash, |(block, _)| block.is(hash, key))
+        let table = &mut held.expect("what was changed is held").table.table_mut();
+        if let Some(block) = table.find_mut(hash, key)
             && block.place() == Some(from)
         {
             block.relocate(to);

@@ -22,14 +22,14 @@ use crate::version::context::Context;
 use crate::version::known::{Known, Seen};
 
 use super::block::{Block, Form};
-use super::table::{Table, blocks, visit_blocks};
+use super::table::TableRef;
 use super::uses::Uses;
 use super::warming::{ColdRecord, Tier};
 use super::weight::{Weight, decoded, first_of};
 
 /// Reads of one vnode, whose lock is held.
 pub struct VnodeRead<'a> {
-    pub(in crate::storage) table: &'a Table,
+    pub(in crate::storage) table: TableRef<'a>,
     pub(in crate::storage) seed: HashSeed,
     pub(super) seal: &'a Seal,
     pub(super) now: UnixMs,
@@ -80,7 +80,7 @@ impl Views for VnodeRead<'_> {
 
 impl<'a> VnodeRead<'a> {
     pub(in crate::storage) fn find(&self, hash: u64, key: &[u8]) -> Option<&'a Block> {
-        find(self.table, hash, key)
+        self.table.find(hash, key)
     }
 
     /// What a command sees of a key, which is used by that.
@@ -207,7 +207,7 @@ impl<'a> VnodeRead<'a> {
     pub fn scan(&self, prefixes: Range<u32>, mut visit: impl FnMut(&[u8], &View<'_>)) {
         let tags = prefixes.start >> 8..=prefixes.end.saturating_sub(1) >> 8;
         let whole = prefixes.start & 0xFF == 0 && prefixes.end & 0xFF == 0;
-        for block in blocks(self.table) {
+        for block in self.table.blocks() {
             if tags.contains(&u32::from(block.tag()))
                 && (whole || prefixes.contains(&((self.seed.key(block.key()) >> 48) as u32)))
                 && let Some(view) = self.view_of(block)
@@ -228,7 +228,7 @@ impl<'a> VnodeRead<'a> {
     ) -> Vec<ColdRecord> {
         let mut out = BytesMut::new();
         let mut cold = Vec::new();
-        for block in blocks(self.table).filter(|block| wanted(block.tag())) {
+        for block in self.table.blocks().filter(|block| wanted(block.tag())) {
             out.clear();
             if record_of(block, &mut out) {
                 visit(block.key(), &out);
@@ -243,7 +243,7 @@ impl<'a> VnodeRead<'a> {
     /// one of `tags`.
     pub fn states(&self, tags: Range<u16>, mut visit: impl FnMut(&[u8], u64, Digest, usize)) {
         let wanted = |tag| tags.contains(&u16::from(tag));
-        visit_blocks(self.table, wanted, |block| {
+        self.table.visit_blocks(wanted, |block| {
             let hash = self.seed.key(block.key());
             let stored = Weight::of(self.seed, hash, block).stored;
             visit(block.key(), hash, state_digest(self.seed, hash, block), stored);
@@ -262,17 +262,13 @@ impl<'a> VnodeRead<'a> {
     /// Every key with a value, expired ones too.
     pub fn live_keys(&self) -> Vec<Vec<u8>> {
         let live = |block: &&Block| is_alive(&block.form());
-        blocks(self.table).filter(live).map(|block| block.key().to_vec()).collect()
+        self.table.blocks().filter(live).map(|block| block.key().to_vec()).collect()
     }
 
     /// How many blocks the vnode holds.
     pub fn held(&self) -> usize {
         self.table.len()
     }
-}
-
-pub(in crate::storage) fn find<'a>(table: &'a Table, hash: u64, key: &[u8]) -> Option<&'a Block> {
-    table.get(hash, |(block, _)| block.is(hash, key)).map(|(block, _)| block)
 }
 
 /// The digest of all that a block holds, its history included; `hash` is the key's.

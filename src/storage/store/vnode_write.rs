@@ -34,15 +34,15 @@ use crate::value::view::{Missing, View, Views};
 use super::block::{Block, Form};
 use super::footprint::Footprint;
 use super::meanwhile::note;
-use super::table::{self, Table, table_size};
-use super::vnode_read::{VnodeRead, find, state_digest};
+use super::table::TableMut;
+use super::vnode_read::{VnodeRead, state_digest};
 use super::warming::block_of;
 use super::weight::{Weight, decoded};
 use super::{Journal, Store, Vnode};
 
 /// Reads and changes of one vnode, whose lock is held.
 pub struct VnodeWrite<'a> {
-    pub(in crate::storage) table: &'a mut Table,
+    pub(in crate::storage) table: TableMut<'a>,
     pub(in crate::storage) vnode: &'a mut Vnode,
     pub(in crate::storage) store: &'a Store,
     pub(in crate::storage) journal: Journal<'a>,
@@ -112,7 +112,7 @@ impl VnodeWrite<'_> {
     /// This vnode for reading.
     pub fn read(&self) -> VnodeRead<'_> {
         VnodeRead {
-            table: self.table,
+            table: self.table.read(),
             seed: self.seed(),
             seal: self.store.seal(),
             now: self.now,
@@ -132,7 +132,7 @@ impl VnodeWrite<'_> {
     }
 
     pub(in crate::storage) fn find(&self, hash: u64, key: &[u8]) -> Option<&Block> {
-        find(self.table, hash, key)
+        self.table.read().find(hash, key)
     }
 
     /// Fetches what looking for these elements of a large collection will touch.
@@ -237,8 +237,8 @@ impl VnodeWrite<'_> {
         let (sole, seed, now, journal) = (self.vnode.sole, self.seed(), self.now, self.journal);
         let mut scratch = Vec::new();
         let value = pack(value, &mut scratch);
-        let found = self.table.get_mut(hash, |(block, _)| block.is(hash, key));
-        let Some((block, _)) = found else {
+        let found = self.table.find_mut(hash, key);
+        let Some(block) = found else {
             let expire_at = expire_after(None, expire, now);
             let plain = Plain { dot, n: 1, expire_at, value };
             let place = log_plain(journal, sole, key, &plain, out);
@@ -286,8 +286,8 @@ impl VnodeWrite<'_> {
         out: &mut BytesMut,
     ) -> bool {
         let (sole, seed, now, journal) = (self.vnode.sole, self.seed(), self.now, self.journal);
-        let found = self.table.get_mut(hash, |(block, _)| block.is(hash, key));
-        let Some((block, _)) = found else { return false };
+        let found = self.table.find_mut(hash, key);
+        let Some(block) = found else { return false };
         let Some(entry) = block.large_mut() else { return false };
         let (old, before) = entry.measure(seed, hash);
         let field_end = entry.first_field_end();
@@ -438,8 +438,8 @@ impl VnodeWrite<'_> {
     /// or [let go](Self::let_go), the block holds nothing.
     pub(in crate::storage) fn take_entry(&mut self, hash: u64, key: &[u8]) -> Entry {
         let seed = self.seed();
-        let found = self.table.get_mut(hash, |(block, _)| block.is(hash, key));
-        let Some((block, _)) = found else { return Entry::new() };
+        let found = self.table.find_mut(hash, key);
+        let Some(block) = found else { return Entry::new() };
         match block.form() {
             Form::Plain(plain) => return Entry::from_plain(&plain),
             Form::ColdPlain(stub) => return Entry::from_plain(&stub.plain),
@@ -482,8 +482,8 @@ impl VnodeWrite<'_> {
         whole: bool,
     ) {
         let seed = self.seed();
-        let found = self.table.get_mut(hash, |(block, _)| block.is(hash, key));
-        if let Some((block, _)) = found
+        let found = self.table.find_mut(hash, key);
+        if let Some(block) = found
             && matches!(block.form(), Form::Large(_))
         {
             let old = Weight::of(seed, hash, block);
@@ -513,8 +513,8 @@ impl VnodeWrite<'_> {
         place: Place,
     ) {
         let (seed, visits) = (self.seed(), self.visits);
-        match self.table.get_mut(hash, |(block, _)| block.is(hash, key)) {
-            Some((block, _)) => {
+        match self.table.find_mut(hash, key) {
+            Some(block) => {
                 let old = Weight::of(seed, hash, block);
                 let new = replace(block, seed, hash, key, plain, place, visits);
                 self.reweigh(hash, &old, &new);
@@ -549,8 +549,8 @@ impl VnodeWrite<'_> {
     /// Puts a block of this weight in the place of the key's block.
     pub(in crate::storage) fn store(&mut self, hash: u64, key: &[u8], fresh: Block, new: &Weight) {
         let (seed, visits) = (self.seed(), self.visits);
-        let old = match self.table.get_mut(hash, |(block, _)| block.is(hash, key)) {
-            Some((block, _)) => {
+        let old = match self.table.find_mut(hash, key) {
+            Some(block) => {
                 let old = Weight::of(seed, hash, block);
                 let again = visits && !block.is_cold();
                 *block = fresh;
@@ -570,9 +570,9 @@ impl VnodeWrite<'_> {
     pub(super) fn insert(&mut self, hash: u64, block: Block) {
         let seed = self.seed();
         let before = self.table.buckets();
-        table::insert(self.table, self.vnode.place, hash, block, |block| seed.key(block.key()));
+        self.table.insert(seed, self.vnode.place, hash, block);
         self.vnode.held += 1;
-        if self.table.buckets() != before || self.vnode.table == 0 {
+        if self.table.buckets() != before {
             self.weigh_table();
         }
     }
@@ -636,7 +636,7 @@ impl VnodeWrite<'_> {
 
     /// The same; answers the block.
     pub(super) fn take_block(&mut self, hash: u64, key: &[u8]) -> Option<Block> {
-        let (block, _) = self.table.remove_entry(hash, |(block, _)| block.is(hash, key))?;
+        let block = self.table.remove(hash, key)?;
         self.vnode.held -= 1;
         let old = Weight::of(self.seed(), hash, &block);
         self.reweigh(hash, &old, &Weight::NONE);
@@ -658,8 +658,7 @@ impl VnodeWrite<'_> {
     /// looks at every key.
     pub(super) fn reserve(&mut self, keys: usize) {
         let seed = self.seed();
-        let more = keys.saturating_sub(self.table.len());
-        self.table.reserve(more, |(block, _)| seed.key(block.key()));
+        self.table.reserve(seed, self.vnode.place, keys);
         self.weigh_table();
     }
 
@@ -667,7 +666,7 @@ impl VnodeWrite<'_> {
     pub(super) fn give_back_table(&mut self) {
         if self.table.buckets() > BUCKETS_KEPT && self.table.len() < self.table.buckets() / SPARSE {
             let (seed, room) = (self.seed(), 2 * self.table.len());
-            self.table.shrink_to(room, |(block, _)| seed.key(block.key()));
+            self.table.shrink_to(seed, self.vnode.place, room);
             self.weigh_table();
         }
     }
@@ -675,12 +674,12 @@ impl VnodeWrite<'_> {
     /// Gives back what the table has too much.
     pub(super) fn fit_table(&mut self) {
         let seed = self.seed();
-        self.table.shrink_to(0, |(block, _)| seed.key(block.key()));
+        self.table.shrink_to(seed, self.vnode.place, 0);
         self.weigh_table();
     }
 
     fn weigh_table(&mut self) {
-        let size = table_size(self.table);
+        let size = self.table.size();
         self.store.resize_tables(self.vnode.table, size);
         self.vnode.table = size;
     }
@@ -711,7 +710,7 @@ impl VnodeWrite<'_> {
     /// Takes all keys out of memory, as the frame at `place` says. However many there are, that is done at once.
     pub(in crate::storage) fn clear(&mut self, place: Place) {
         self.resize_blocks(self.vnode.blocks, Footprint::default());
-        self.store.discard(std::mem::replace(self.table, Table::new()));
+        self.store.discard(self.table.take());
         self.weigh_table();
         self.vnode.clear(place);
     }

@@ -218,8 +218,8 @@ impl VnodeWrite<'_> {
     fn warm_with(&mut self, cold: &ColdRecord, payload: &[u8]) -> Match {
         let (key, seed) = (&cold.key[..], self.seed());
         let hash = seed.key(key);
-        let found = self.table.get_mut(hash, |(block, _)| block.is(hash, key));
-        let Some((block, _)) = found.filter(|(block, _)| block.is_cold()) else {
+        let found = self.table.find_mut(hash, key);
+        let Some(block) = found.filter(|block| block.is_cold()) else {
             return Match::Done;
         };
         let place = block.place().expect("a cold key has a place");

@@ -22,7 +22,6 @@ use crate::storage::log::sim_disk::SimDisk;
 use crate::storage::log::syncer::Lost;
 use crate::storage::log::{Layout, Log, Options};
 use crate::storage::store::Store;
-use crate::storage::store::table::{blocks, table_size};
 use crate::storage::store::warming::{Patience, Tier, Warmed};
 use crate::value::change::{Amount, Change, Expire};
 use crate::value::plain::Plain;
@@ -104,9 +103,10 @@ fn tier(store: &Store, number: usize) -> Tier {
 }
 
 fn recount(store: &Store) -> usize {
-    let vnodes = store.map.shards().iter().map(|table| {
-        let table = table.read();
-        blocks(&table).map(|block| block.footprint().taken).sum::<usize>() + table_size(&table)
+    let vnodes = (0..store.vnode_count()).map(|vnode| {
+        let table = store.table_to_read(VnodeId(vnode));
+        table.table().blocks().map(|block| block.footprint().taken).sum::<usize>()
+            + table.table().size()
     });
     vnodes.sum()
 }
@@ -600,7 +600,7 @@ fn nothing_is_lost_between_threads() {
     assert_eq!(store.used(), recount(&store));
 }
 
-/// Tables double all at about the same time, so the room for it is made key by key.
+/// Tables grow all at about the same time, so the room for it is made key by key.
 #[test]
 fn room_for_the_next_growth_of_tables_is_made_ahead() {
     let folder = tempfile::tempdir().unwrap();
@@ -611,13 +611,13 @@ fn room_for_the_next_growth_of_tables_is_made_ahead() {
         if number % 64 > 0 || number < 2_000 {
             continue;
         }
-        // Together with what is kept free, tables take what so many keys take after a doubling.
+        // Together with what is kept free, tables take what so many keys take after a step.
         store.set_budget(1 << 30);
         store.note_growth(NOW);
         let free = (1 << 30) - store.room_limit() - (1 << 30) / 8;
         let ahead = (store.table_memory() + free) as f64 / number as f64;
         greatest = greatest.max(ahead);
-        assert!(ahead < 30.0 && ahead > 12.0, "{ahead} bytes a key at {number} keys");
+        assert!(ahead < 24.0 && ahead > 10.0, "{ahead} bytes a key at {number} keys");
     }
-    assert!(greatest > 15.0, "{greatest}");
+    assert!(greatest > 13.0, "{greatest}");
 }

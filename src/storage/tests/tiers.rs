@@ -26,7 +26,6 @@ use crate::storage::store::Store;
 use crate::storage::store::block::Form;
 use crate::storage::store::footprint::Footprint;
 use crate::storage::store::merging::Merged;
-use crate::storage::store::table::{blocks, table_size};
 use crate::storage::store::warming::{Patience, Tier, Warmed};
 use crate::storage::store::weight::Weight;
 use crate::value::change::{Amount, Change, Edit, Expire, Seen as WriteSeen};
@@ -293,8 +292,8 @@ fn check_sums(store: &Store) {
     let (mut size, mut stored, mut cold, mut tree) = (Footprint::default(), 0, 0, Tree::new());
     let mut inexact = 0;
     let frames = held(store).0;
-    let table = store.map.shards()[VNODE.index()].read();
-    for block in blocks(&table) {
+    let table = store.table_to_read(VNODE);
+    for block in table.table().blocks() {
         let hash = SEED.key(block.key());
         let weight = Weight::of(SEED, hash, block);
         size = size.plus(block.footprint());
@@ -320,7 +319,7 @@ fn check_sums(store: &Store) {
         cold += usize::from(block.is_cold());
         tree.add(hash, weight.digest);
     }
-    let tables = table_size(&table);
+    let tables = table.table().size();
     drop(table);
     assert_eq!((store.memory(), store.table_memory()), (size.taken, tables));
     assert_eq!(store.least(), size.least + tables);
@@ -352,9 +351,9 @@ fn check_log(store: &Store, frames: &[Frame]) {
         let of_key = frame.of_key();
         of_key.is_some_and(|of_key| store.write(VNODE, UnixMs(0), |keys| keys.is_live(&of_key)))
     };
-    let table = store.map.shards()[VNODE.index()].read();
+    let table = store.table_to_read(VNODE);
     let mut states = Vec::new();
-    for block in blocks(&table) {
+    for block in table.table().blocks() {
         let &(last, state) = newest.get(block.key()).expect("what is held is in the log");
         let state = state.expect("a Join stands on a State");
         states.push(state);
