@@ -64,6 +64,7 @@ pub trait Put {
         self.put_u8(value as u8);
     }
     /// Appends a varint length and the bytes.
+    #[inline]
     fn put_bytes(&mut self, bytes: &[u8]) {
         self.put_varint(bytes.len() as u64);
         self.put(bytes);
@@ -139,6 +140,25 @@ impl Put for Few {
 }
 
 impl Put for bytes::BytesMut {
+    #[inline]
+    fn put_varint(&mut self, mut value: u64) {
+        // Several bytes in one store, where there is room for that anyhow.
+        if (0x80..1 << 56).contains(&value) && self.capacity() - self.len() >= 8 {
+            let (len, more) = (self.len(), value.ilog2() / 7);
+            value = value & 0x0FFF_FFFF | (value & 0x00FF_FFFF_F000_0000) << 4;
+            value = value & 0x0000_3FFF_0000_3FFF | (value & 0x0FFF_C000_0FFF_C000) << 2;
+            value = value & 0x007F_007F_007F_007F | (value & 0x3F80_3F80_3F80_3F80) << 1;
+            self.put_u64(value | 0x8080_8080_8080_8080 >> (64 - 8 * more));
+            return self.truncate(len + more as usize + 1);
+        }
+        while value >= 0x80 {
+            self.put_u8(value as u8 | 0x80);
+            value >>= 7;
+        }
+        self.put_u8(value as u8);
+    }
+
+    #[inline]
     fn put(&mut self, bytes: &[u8]) {
         self.extend_from_slice(bytes);
     }
@@ -153,6 +173,11 @@ impl Put for bytes::BytesMut {
 pub struct Counted(pub usize);
 
 impl Put for Counted {
+    #[inline]
+    fn put_varint(&mut self, value: u64) {
+        self.0 += (value | 1).ilog2() as usize / 7 + 1;
+    }
+
     #[inline]
     fn put(&mut self, bytes: &[u8]) {
         self.0 += bytes.len();
@@ -254,6 +279,18 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
+        #[test]
+        fn a_varint_is_the_same_wherever_it_is_put(bits: u64, room in 0usize..20) {
+            for value in (0..64).map(|shift| bits >> shift) {
+                let (mut plain, mut counted) = (Vec::new(), Counted::default());
+                let mut quick = bytes::BytesMut::with_capacity(room);
+                plain.put_varint(value);
+                quick.put_varint(value);
+                counted.put_varint(value);
+                prop_assert_eq!((&quick[..], counted.0), (&plain[..], plain.len()));
+            }
+        }
+
         #[test]
         fn what_was_put_is_read(varint: u64, word: u64, bytes: Vec<u8>) {
             let mut out = Vec::new();

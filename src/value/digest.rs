@@ -45,15 +45,12 @@ impl Terms {
         out.put_u32(dot.actor.0);
     }
 
-    /// A term that is only a kind and a dot: the two of every plain string, so they are written
-    /// straight into place.
+    /// A term that is only a kind and a dot: the two of every plain string.
+    #[inline]
     fn short(self, kind: u8, dot: Dot) -> Digest {
-        let mut out = [0; 21];
-        out[..8].copy_from_slice(&self.key_hash.to_le_bytes());
-        out[8] = kind;
-        out[9..17].copy_from_slice(&dot.hlc.0.to_le_bytes());
-        out[17..].copy_from_slice(&dot.actor.0.to_le_bytes());
-        self.seed.digest(&out)
+        let (key, kind, hlc) = (self.key_hash, u64::from(kind), dot.hlc.0);
+        let last = [key >> 40 | kind << 24 | hlc << 32, hlc >> 32 | u64::from(dot.actor.0) << 32];
+        digest_of_words(self.seed, 21, [key, kind | hlc << 8], last)
     }
 
     /// The term of a live meta.
@@ -132,6 +129,33 @@ impl Terms {
     }
 }
 
+/// [`HashSeed::digest`] (XXH3, 128 bits) of 17 to 32 bytes, by their first sixteen and their last. Put together in
+/// memory and read again in other pieces, they would make the processor wait for all its earlier stores.
+#[inline]
+fn digest_of_words(HashSeed(seed): HashSeed, len: u64, first: [u64; 2], last: [u64; 2]) -> Digest {
+    const SECRET: [[u64; 2]; 2] = [
+        [0xBE4B_A423_396C_FEB8, 0x1CAD_21F7_2C81_017C],
+        [0xDB97_9083_E96D_D4DE, 0x1F67_B3B7_A4A4_4072],
+    ];
+    const PRIME_1: u64 = 0x9E37_79B1_85EB_CA87;
+    const PRIME_2: u64 = 0xC2B2_AE3D_27D4_EB4F;
+    const PRIME_4: u64 = 0x85EB_CA77_C2B2_AE63;
+    let mix = |[a, b]: [u64; 2], [x, y]: [u64; 2]| {
+        let product = u128::from(a ^ x.wrapping_add(seed)) * u128::from(b ^ y.wrapping_sub(seed));
+        product as u64 ^ (product >> 64) as u64
+    };
+    let avalanche = |word: u64| {
+        let word = (word ^ word >> 37).wrapping_mul(0x1656_6791_9E37_79F9);
+        word ^ word >> 32
+    };
+    let sum = |[a, b]: [u64; 2]| a.wrapping_add(b);
+    let low = sum([len.wrapping_mul(PRIME_1), mix(first, SECRET[0])]) ^ sum(last);
+    let high = mix(last, SECRET[1]) ^ sum(first);
+    let both = sum([low.wrapping_mul(PRIME_1), high.wrapping_mul(PRIME_4)]);
+    let upper = avalanche(sum([both, len.wrapping_sub(seed).wrapping_mul(PRIME_2)])).wrapping_neg();
+    Digest(u128::from(upper) << 64 | u128::from(avalanche(sum([low, high]))))
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -142,6 +166,14 @@ mod tests {
     use super::*;
 
     proptest! {
+        #[test]
+        fn a_short_term_is_the_digest_of_its_bytes(seed: u64, key_hash: u64, kind: u8, hlc: u64, actor: u32) {
+            let terms = Terms { seed: HashSeed(seed), key_hash };
+            let (mut bytes, dot) = (terms.begin(kind), Dot::new(Hlc(hlc), Actor(actor)));
+            Terms::dot(&mut bytes, dot);
+            prop_assert_eq!(terms.short(kind, dot), terms.seed.digest(&bytes));
+        }
+
         #[test]
         fn what_one_has_written_has_the_same_term_by_either_way(
             seed: u64,

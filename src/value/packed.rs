@@ -47,10 +47,15 @@ impl<'a> Packed<'a> {
 }
 
 /// Packs `raw` into `scratch` when that saves at least an eighth; otherwise the string as it came.
+#[inline]
 pub fn pack<'a>(raw: &'a [u8], scratch: &'a mut Vec<u8>) -> Packed<'a> {
     if raw.len() < PACK_SIZE_MIN {
         return Packed::raw(raw);
     }
+    pack_long(raw, scratch)
+}
+
+fn pack_long<'a>(raw: &'a [u8], scratch: &'a mut Vec<u8>) -> Packed<'a> {
     scratch.resize(lz4_flex::block::get_maximum_output_size(raw.len()), 0);
     match lz4_flex::block::compress_into(raw, scratch) {
         Ok(size) if size <= raw.len() - raw.len() / 8 => {

@@ -283,6 +283,7 @@ impl Header {
         }
     }
 
+    #[inline]
     fn read_plain(&self, bytes: &[u8]) -> Plain<'static> {
         let at = &mut self.fields.clone();
         let hlc = Hlc(u64::from_ne_bytes(take(bytes, at)));
@@ -563,6 +564,7 @@ impl Block {
     }
 
     /// What it holds.
+    #[inline(always)]
     pub(in crate::storage) fn form(&self) -> Form<'_> {
         let header = self.header();
         let bytes = self.bytes(header);
@@ -626,6 +628,7 @@ impl Block {
     }
 
     /// Whether another plain string of the same key can be written in this one's place.
+    #[inline]
     pub(super) fn fits(&self, plain: &Plain<'_>) -> bool {
         let header = self.header();
         let len = plain.value.bytes.len();

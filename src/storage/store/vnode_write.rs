@@ -515,6 +515,18 @@ impl VnodeWrite<'_> {
         let (seed, visits) = (self.seed(), self.visits);
         match self.table.find_mut(hash, key) {
             Some(block) => {
+                if !visits
+                    && block.fits(plain)
+                    && let Form::Plain(existing) = block.form()
+                {
+                    // In place, it takes of memory what it took.
+                    let weigh = |plain: &Plain<'_>| {
+                        Weight::of_value(seed, hash, key, plain, plain.value.bytes.len())
+                    };
+                    self.vnode.reweigh(hash, &weigh(&existing), &weigh(plain), self.now);
+                    block.overwrite(plain, place);
+                    return;
+                }
                 let old = Weight::of(seed, hash, block);
                 let new = replace(block, seed, hash, key, plain, place, visits);
                 self.reweigh(hash, &old, &new);

@@ -98,6 +98,7 @@ impl Weight {
     }
 
     /// The same without what the block takes: for a value that is put over another in its place.
+    #[inline]
     pub(super) fn of_value(
         seed: HashSeed,
         hash: u64,
