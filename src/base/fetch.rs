@@ -20,4 +20,6 @@ pub fn prefetch<T>(at: *const T) {
 #[inline]
 pub fn prefetch_all(bytes: &[u8]) {
     bytes.chunks(LINE).for_each(|line| prefetch(line.as_ptr()));
+    // They need not begin where a line does.
+    prefetch(bytes.as_ptr_range().end);
 }

@@ -416,7 +416,7 @@ impl Entry {
             &mut part.context,
         );
         for dot in named {
-            part.context.insert(dot, self.n_at(dot));
+            part.context.insert(dot, self.context.n_at(dot));
         }
         Fragment::new(dot, prev, part, gone)
     }
@@ -436,17 +436,11 @@ impl Entry {
             let (base, zero) = (sibling.dot, sibling.base == Base::Zero);
             sibling.increments.retain(|inc| is_own(inc.dot()) || (zero && inc.actor == base.actor));
             for inc in &sibling.increments {
-                context.insert(inc.dot(), self.n_at(inc.dot()));
+                context.insert(inc.dot(), self.context.n_at(inc.dot()));
             }
             told.push(sibling);
         }
         told
-    }
-
-    /// The count that goes with `dot`; zero when it is no longer known.
-    pub(super) fn n_at(&self, dot: Dot) -> u32 {
-        let mut known = self.context.vector().iter().chain(self.context.cloud());
-        known.find(|mark| mark.dot == dot).map_or(0, |mark| mark.n)
     }
 }
 

@@ -246,7 +246,7 @@ impl Entry {
         // What was swept and then made anew is not gone.
         gone.retain(|(kind, name)| part.body(*kind).is_none_or(|body| body.cell(name).is_none()));
         for &dot in &told.named {
-            part.context.insert(dot, self.n_at(dot));
+            part.context.insert(dot, self.context.n_at(dot));
         }
         for hlc in told.first.hlc.0..=told.last.hlc.0 {
             part.context.insert(Dot::new(Hlc(hlc), told.last.actor), told.n);

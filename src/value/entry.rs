@@ -53,7 +53,7 @@ const STRING: u8 = 128;
 
 /// A collection beyond either of these is kept in memory as what it is, not as bytes.
 const SMALL_SIZE_MAX: usize = 3_072;
-const SMALL_LEN_MAX: usize = 128;
+pub(super) const SMALL_LEN_MAX: usize = 128;
 
 /// What a key is, apart from what it holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

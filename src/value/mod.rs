@@ -19,6 +19,8 @@ pub mod record;
 pub mod register;
 mod short;
 mod single;
+pub mod step;
+pub mod steps;
 pub mod token;
 pub mod view;
 

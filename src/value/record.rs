@@ -32,7 +32,7 @@ use super::fragment::Fragment;
 use super::part::Part;
 use super::plain::Plain;
 use super::register::{decode_dot, decode_packed, encode_dot};
-use super::short::Short;
+use super::short::{Lent, Short};
 
 const PLAIN: u8 = 1;
 const WHOLE: u8 = 2;
@@ -208,6 +208,13 @@ fn encode_short(out: &mut impl Put, key: &[u8], short: &[u8]) {
     out.put_u8(SHORT);
     out.put_bytes(key);
     out.put(short);
+}
+
+/// The same of a short form that is not encoded yet.
+#[inline]
+pub(super) fn encode_step(out: &mut impl Put, key: &[u8], short: &Lent<'_>) {
+    encode_short(out, key, &[]);
+    short.encode(out);
 }
 
 /// Appends the record of a part.

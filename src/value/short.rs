@@ -21,6 +21,8 @@
 //!
 //! Each has one form of bytes: what could be told shorter and is not is refused.
 
+use std::ops::Deref;
+
 use smallvec::SmallVec;
 
 use crate::base::id::Actor;
@@ -57,21 +59,24 @@ const MALFORMED: WireError = WireError::Malformed("element's write");
 
 /// A fragment of one element, borrowed from its bytes. See the head of this file.
 #[derive(Clone, PartialEq, Debug)]
-pub(super) struct Short<'a> {
+pub(super) struct Short<'a, Marks = SmallVec<[Mark; 2]>, Name = SmallVec<[u8; 32]>> {
     /// The write, and its author's count of writes on the key.
     pub(super) dot: Dot,
     pub(super) n: u32,
     /// The author's write on the key before it; zero for none.
     pub(super) prev: Hlc,
     /// The writes that it replaces, sorted by dot; all are older.
-    pub(super) named: SmallVec<[Mark; 2]>,
+    pub(super) named: Marks,
     pub(super) kind: Kind,
-    pub(super) name: SmallVec<[u8; 32]>,
+    pub(super) name: Name,
     /// What the element holds now and when it expires; `None`: it is gone.
     pub(super) value: Option<(Packed<'a>, Option<UnixMs>)>,
 }
 
-impl<'a> Short<'a> {
+/// One that is only written need own nothing.
+pub(super) type Lent<'a> = Short<'a, &'a [Mark], &'a [u8]>;
+
+impl<Marks: Deref<Target = [Mark]>, Name: Deref<Target = [u8]>> Short<'_, Marks, Name> {
     /// The dot that a list's name may end with and need not say.
     fn told_dot(&self) -> Option<Dot> {
         match self.value {
@@ -125,7 +130,7 @@ impl<'a> Short<'a> {
         out.put_varint(u64::from(self.n));
         out.put_varint(self.dot.hlc.0 - self.prev.0);
         out.put_varint(self.named.len() as u64);
-        for mark in &self.named {
+        for mark in self.named.iter() {
             out.put_varint(self.dot.hlc.0 - mark.dot.hlc.0);
             if !is_own {
                 out.put_u32(mark.dot.actor.0);
@@ -150,7 +155,9 @@ impl<'a> Short<'a> {
             }
         }
     }
+}
 
+impl<'a> Short<'a> {
     /// Reads one from all of `bytes`.
     pub(super) fn decode(bytes: &'a [u8]) -> Result<Short<'a>, WireError> {
         let mut cursor = Cursor::new(bytes);
@@ -171,7 +178,8 @@ impl<'a> Short<'a> {
             }
             named.push(mark);
         }
-        let mut short = Short { dot, n, prev, named, kind, name: SmallVec::new(), value: None };
+        let mut short: Short<'_> =
+            Short { dot, n, prev, named, kind, name: SmallVec::new(), value: None };
         let form = head & FORM;
         if form != GONE {
             // For `told_dot`; what it really is comes below.
@@ -249,7 +257,7 @@ mod tests {
         named.dedup_by_key(|mark| mark.dot);
         let value =
             value.as_ref().map(|(value, expire_at)| (Packed::raw(value), expire_at.map(UnixMs)));
-        let mut short = Short {
+        let mut short: Short<'_> = Short {
             dot,
             n: 7,
             prev: Hlc(*prev),
@@ -300,7 +308,7 @@ mod tests {
     fn the_bytes_are_frozen() {
         let dot = Dot::new(Hlc(0x1_0010), Actor(1));
         let older = Mark { dot: Dot::new(Hlc(0x1_0000), Actor(1)), n: 0 };
-        let mut short = Short {
+        let mut short: Short<'_> = Short {
             dot,
             n: 5,
             prev: Hlc(0x1_000F),

@@ -62,10 +62,8 @@ impl Entry {
             }
             _ => return None,
         };
-        let prev = self.context.held(dot.actor);
-        let n = self.context.n(dot.actor).saturating_add(1);
         assert!(dot.hlc > self.context.hlc_max(), "a new dot is above every dot seen on the key");
-        self.context.advance(dot, n, Some(prev));
+        let (n, prev) = self.context.go_on(dot);
         named.sort_unstable();
         named.dedup();
         if named.contains(&meta.dot) {
@@ -75,7 +73,8 @@ impl Entry {
             let fragment = self.fragment_of(kind, &told, Some(prev), touched, Vec::new());
             return Some(Delta::Fragment(fragment));
         }
-        let named = named.iter().map(|&dot| Mark { dot, n: self.n_at(dot) }).collect();
+        let named: SmallVec<[Mark; 2]> =
+            named.iter().map(|&dot| Mark { dot, n: self.context.n_at(dot) }).collect();
         Some(Delta::Short(Short { dot, n, prev, named, kind, name, value }.encoded()))
     }
 }

@@ -205,6 +205,30 @@ impl Context {
         }
     }
 
+    /// Learns of the next write of an author who knows all of his own: its count, and when the one before was made.
+    #[inline]
+    pub fn go_on(&mut self, dot: Dot) -> (u32, Hlc) {
+        // Nearly always nothing waits.
+        if self.cloud.is_empty()
+            && self.early.is_empty()
+            && let Some(last) = self.vector.iter_mut().find(|last| last.dot.actor == dot.actor)
+        {
+            let (n, prev) = (last.n.saturating_add(1), last.dot.hlc.max(self.floor));
+            *last = Mark { dot, n };
+            return (n, prev);
+        }
+        let (n, prev) = (self.n(dot.actor).saturating_add(1), self.held(dot.actor));
+        self.advance(dot, n, Some(prev));
+        (n, prev)
+    }
+
+    /// The count that goes with `dot`; zero when it is no longer known.
+    #[inline]
+    pub fn n_at(&self, dot: Dot) -> u32 {
+        let mut known = self.vector.iter().chain(&self.cloud);
+        known.find(|mark| mark.dot == dot).map_or(0, |mark| mark.n)
+    }
+
     /// Takes writes into the vector that waited for one that has come.
     fn take_early(&mut self) {
         let next = |context: &Context| {

@@ -9,6 +9,7 @@ use crate::command::row::spec::{Keyed, Run, Spec};
 use crate::command::row::words::{
     CONSTANT, KEY, PER_ELEMENT, PER_NAMED, SCAN_COST, SCAN_OPTIONS, VALUE,
 };
+use crate::value::step::Step;
 
 use super::expiry;
 
@@ -67,6 +68,7 @@ const COUNT: &[KeySpec] = &[KeySpec::at(1, &[Rw, Shown, Update])];
 /// The rows.
 pub const ROWS: &[Spec] = &[
     row("hset", -4, &[Write, Denyoom, Fast, Blind], hash::hset)
+        .steps(|args| (args.len() == 4).then(|| Step::Field(args[2], args[3])))
         .keys(CHANGE)
         .docs(
             Group::Hash,

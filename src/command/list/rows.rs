@@ -6,6 +6,7 @@ use crate::command::row::flags::{Access, Category, Flag};
 use crate::command::row::keyspec::KeySpec;
 use crate::command::row::spec::{Run, Spec};
 use crate::command::row::words::{CONSTANT, KEY, KEYS, PER_NAMED};
+use crate::value::step::{Side, Step};
 
 use super::wait;
 
@@ -50,10 +51,12 @@ const SPAN: &[Arg] = &[KEY, Arg::integer("start"), Arg::integer("stop")];
 /// The rows.
 pub const ROWS: &[Spec] = &[
     row("lpush", -3, &[Write, Denyoom, Fast, Blind], Run::Slot(list::lpush))
+        .steps(|args| (args.len() == 3).then(|| Step::Push(Side::First, args[2])))
         .keys(PUSH)
         .docs(Group::List, "1.0.0", PER_NAMED, "Puts elements before a list, the last one first")
         .args(KEY_AND_ELEMENTS),
     row("rpush", -3, &[Write, Denyoom, Fast, Blind], Run::Slot(list::rpush))
+        .steps(|args| (args.len() == 3).then(|| Step::Push(Side::Last, args[2])))
         .keys(PUSH)
         .docs(Group::List, "1.0.0", PER_NAMED, "Puts elements behind a list")
         .args(KEY_AND_ELEMENTS),
@@ -66,10 +69,12 @@ pub const ROWS: &[Spec] = &[
         .docs(Group::List, "2.2.0", PER_NAMED, "Puts elements behind a list if there is one")
         .args(KEY_AND_ELEMENTS),
     row("lpop", -2, &[Write, Fast], Run::Slot(list::lpop))
+        .steps(|args| (args.len() == 2).then_some(Step::Pop(Side::First)))
         .keys(POP)
         .docs(Group::List, "1.0.0", PER_TAKEN, "Takes the first element, or some, from a list")
         .args(KEY_AND_COUNT),
     row("rpop", -2, &[Write, Fast], Run::Slot(list::rpop))
+        .steps(|args| (args.len() == 2).then_some(Step::Pop(Side::Last)))
         .keys(POP)
         .docs(Group::List, "1.0.0", PER_TAKEN, "Takes the last element, or some, from a list")
         .args(KEY_AND_COUNT),

@@ -7,5 +7,6 @@ pub mod fault;
 pub mod flags;
 pub mod keyspec;
 pub mod number;
+pub mod shortcut;
 pub mod spec;
 pub mod words;

@@ -11,6 +11,7 @@ use super::does::{Mending, Own, Together, Whole};
 use super::event::{Asked, Events, MISS};
 use super::flags::{Categories, Category, Flag, Flags};
 use super::keyspec::{KeyRange, KeySpec, Keyless, Places};
+use super::shortcut::{Shortcut, StepOf};
 
 /// One run of a keyed command. The function reads views, writes exactly one reply, and names the
 /// changes; it changes nothing itself.
@@ -102,6 +103,8 @@ pub struct Spec {
     pub run: Run,
     /// Whether this request asks something of the key's past, although the row is `Blind`: conditions do.
     pub looks_back: fn(&[&[u8]]) -> bool,
+    /// Its plainest form.
+    pub shortcut: Shortcut,
     /// What people are told.
     pub docs: Docs,
     /// The rows of its subcommands.
@@ -121,6 +124,7 @@ impl Spec {
             tips: &[],
             run,
             looks_back: |_| false,
+            shortcut: Shortcut::None,
             docs: Docs {
                 summary: "",
                 since: "",
@@ -145,6 +149,20 @@ impl Spec {
     #[must_use]
     pub const fn unless(mut self, looks_back: fn(&[&[u8]]) -> bool) -> Spec {
         self.looks_back = looks_back;
+        self
+    }
+
+    /// The row, some of whose requests are [steps](Shortcut::Step).
+    #[must_use]
+    pub const fn steps(mut self, step_of: StepOf) -> Spec {
+        self.shortcut = Shortcut::Step(step_of);
+        self
+    }
+
+    /// The row, whose plainest form [puts a string](Shortcut::Put).
+    #[must_use]
+    pub const fn puts(mut self) -> Spec {
+        self.shortcut = Shortcut::Put;
         self
     }
 

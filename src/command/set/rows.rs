@@ -9,6 +9,7 @@ use crate::command::row::words::{
     CONSTANT, KEY, KEYS, PER_ELEMENT, PER_NAMED, SCAN_COST, SCAN_OPTIONS,
 };
 use crate::command::set;
+use crate::value::step::Step;
 
 use super::algebra;
 
@@ -57,6 +58,7 @@ const FROM_OTHERS: KeySpec = KeySpec::from(2, 1, &[Ro, Shown]);
 /// The rows.
 pub const ROWS: &[Spec] = &[
     row("sadd", -3, &[Write, Denyoom, Fast, Blind], set::sadd)
+        .steps(|args| (args.len() == 3).then(|| Step::Member(args[2])))
         .keys(&[KeySpec::at(1, &[Rw, Insert])])
         .docs(
             Group::Set,

@@ -51,6 +51,7 @@ pub const ROWS: &[Spec] = &[
         .args(&[KEY]),
     row("set", -3, &[Write, Denyoom, Blind], Run::Slot(string::set))
         .unless(crate::command::row::words::set_looks_back)
+        .puts()
         .keys(&[KeySpec::at(1, &[Rw, Shown, Update, VariableFlags])
             .notes("RW and ACCESS due to the optional `GET` argument")])
         .docs(
@@ -114,6 +115,7 @@ pub const ROWS: &[Spec] = &[
         &[Write, Denyoom, Blind],
         Run::Each { stride: 2, merge: Merge::Ok, part: string::mset_part },
     )
+    .puts()
     .keys(&[KeySpec::from(1, 2, &[Ow, Update])])
     .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
     .docs(Group::String, "1.0.1", PER_KEY, "Writes several strings, each for itself")

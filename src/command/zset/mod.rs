@@ -25,6 +25,7 @@ use crate::resp::reply::{Protocol, Reply};
 use crate::value::change::{Amount, Change, Edit};
 use crate::value::element::Element;
 use crate::value::number::difference;
+use crate::value::step::Step;
 use crate::value::view::Kind;
 
 use super::args::collection::{self, drawn, elements, wanted};
@@ -151,6 +152,12 @@ impl<'a> Pair<'a> {
 /// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member [score member …]`.
 pub fn zadd(call: &mut Call<'_, '_>) {
     answer(call, |call| add(call, false));
+}
+
+/// `ZADD key score member`. No option reads as a score.
+fn zadd_step<'a>(args: &[&'a [u8]]) -> Option<Step<'a>> {
+    let [_, _, asked, name] = args else { return None };
+    Some(Step::Score(name, kept(score(asked).ok()?)))
 }
 
 /// `ZINCRBY key increment member`.

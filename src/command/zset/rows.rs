@@ -7,6 +7,7 @@ use crate::command::row::keyspec::KeySpec;
 use crate::command::row::spec::{Keyed, Run, Spec};
 use crate::command::row::words::{CONSTANT, KEY};
 use crate::command::zset;
+use crate::value::step::{Side, Step};
 
 use super::{algebra, pop, range};
 
@@ -93,6 +94,7 @@ const DIFF: &str = "O(N*K)+O(M*log(M)), N members of the first of K inputs and M
 pub const ROWS: &[Spec] = &[
     row("zadd", -4, &[Write, Denyoom, Fast, Blind], zset::zadd)
         .unless(crate::command::row::words::zadd_looks_back)
+        .steps(zset::zadd_step)
         .keys(&[KeySpec::at(1, &[Rw, Update])])
         .docs(
             Group::SortedSet,
@@ -256,10 +258,12 @@ pub const ROWS: &[Spec] = &[
         "Removes a range of names, if all members have one score",
     ),
     row("zpopmin", -2, &[Write, Fast], pop::zpopmin)
+        .steps(|args| (args.len() == 2).then_some(Step::PopScored(Side::First)))
         .keys(TAKEN)
         .docs(Group::SortedSet, "5.0.0", LOG_REMOVED, "Takes the members of the lowest scores")
         .args(&[KEY, Arg::integer("count").optional()]),
     row("zpopmax", -2, &[Write, Fast], pop::zpopmax)
+        .steps(|args| (args.len() == 2).then_some(Step::PopScored(Side::Last)))
         .keys(TAKEN)
         .docs(Group::SortedSet, "5.0.0", LOG_REMOVED, "Takes the members of the highest scores")
         .args(&[KEY, Arg::integer("count").optional()]),

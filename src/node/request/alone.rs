@@ -11,6 +11,7 @@
 
 use crate::base::id::VnodeId;
 use crate::command::row::flags::{Flag, Flags};
+use crate::command::row::shortcut::Shortcut;
 use crate::command::row::spec::{Keyed, Run};
 use crate::node::task::batch::Batch;
 use crate::node::task::{Request, Task};
@@ -73,6 +74,12 @@ impl Requests {
         if !request.writes() {
             return self.run_read(batch, task, out).is_ok();
         }
+        if let (Shortcut::Put, [_, key, value]) = (request.spec.shortcut, request.args)
+            && self.put_at_once(batch, vnode, key, value)
+        {
+            out.ok();
+            return true;
+        }
         if self.run_here(batch, task, out).is_err() {
             return false;
         }
@@ -81,5 +88,18 @@ impl Requests {
             self.replicate(batch, vnode, &[], None, 1);
         }
         true
+    }
+
+    /// A plain SET of which nobody is to be told. `false`: nothing was done.
+    fn put_at_once(&self, batch: &mut Batch, vnode: VnodeId, key: &[u8], value: &[u8]) -> bool {
+        let (store, actor, records) =
+            (&self.engine.store, self.engine.actor(), &mut batch.records.bytes);
+        let is_put = !batch.notices.is_on()
+            && store.write(vnode, batch.now, |keys| keys.put_sole(key, value, actor, records));
+        if is_put {
+            self.note_changed(batch, self.waiting.any().then_some(key));
+            self.engine.note(batch, vnode);
+        }
+        is_put
     }
 }

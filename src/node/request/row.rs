@@ -6,12 +6,16 @@
 //! ```
 //!
 //! They are routed once, and run under the vnode's lock one after the other. Each is a write of its
-//! own, with its dot, its record and its reply: nobody can tell a row from its requests.
+//! own, with its dot, its record and its reply: nobody can tell a row from its requests. Those at its front
+//! that are [steps](crate::value::step) are taken together.
+
+use smallvec::SmallVec;
 
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
 use crate::command::row::docs::Group;
 use crate::command::row::flags::Flag;
+use crate::command::row::shortcut::Shortcut;
 use crate::command::row::spec::Run;
 use crate::coordinator::contract::Effective;
 use crate::node::task::Request;
@@ -77,7 +81,16 @@ impl Requests {
             Group::SortedSet => args[2..].last().copied(),
             _ => args.get(2).copied(),
         };
+        let mut steps = SmallVec::<[_; 16]>::new();
+        if let Shortcut::Step(step_of) = request.spec.shortcut {
+            steps.extend(all.clone().map_while(step_of));
+        }
         self.engine.store.write(vnode, now, |keys| {
+            done = writing.take_steps(keys, request.args[1], &steps, full, out);
+            let all = all.skip(done);
+            if done > 0 && (out.bytes.len() >= full || all.clone().next().is_none()) {
+                return;
+            }
             keys.approach(request.args[1], all.clone().filter_map(element));
             for args in all {
                 let mark = out.bytes.len();
@@ -102,3 +115,7 @@ impl Requests {
         done
     }
 }
+
+#[cfg(test)]
+#[path = "shortcut_tests.rs"]
+mod tests;

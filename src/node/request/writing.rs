@@ -5,6 +5,7 @@ use smallvec::SmallVec;
 use crate::base::id::{Actor, VnodeId};
 use crate::base::time::UnixMs;
 use crate::command::row::event::{Asked, Events};
+use crate::command::row::shortcut::answer_step;
 use crate::command::row::spec::{Call, Keyed};
 use crate::node::task::Missed;
 use crate::node::task::batch::Records;
@@ -17,6 +18,7 @@ use crate::storage::store::unit::Unit;
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::apply::ApplyError;
 use crate::value::entry::Entry;
+use crate::value::step::Step;
 use crate::value::view::Views;
 
 use super::Requests;
@@ -72,6 +74,32 @@ impl Writing<'_> {
             one_before = Some(asked.0);
         }
         missed
+    }
+
+    /// Takes and answers steps on `key`, until `out` has `full` bytes. So many were; the next is to be
+    /// [run](Self::run).
+    pub(super) fn take_steps(
+        &mut self,
+        keys: &mut VnodeWrite<'_>,
+        key: &[u8],
+        steps: &[Step<'_>],
+        full: usize,
+        out: &mut Reply,
+    ) -> usize {
+        if steps.is_empty() || !self.is_replica || self.notices.is_on() || self.waiting.any() {
+            return 0;
+        }
+        let (taken, ends) =
+            keys.take_steps(key, steps, self.actor, &mut self.records.bytes, |stepped| {
+                answer_step(out, stepped);
+                out.bytes.len() < full
+            });
+        self.records.ends.extend_from_slice(&ends);
+        // Somebody may have begun to wait meanwhile.
+        if taken > 0 && self.waiting.any() {
+            self.changed.push(key.to_vec());
+        }
+        taken
     }
 
     fn apply(

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use smallvec::SmallVec;
 
+use crate::base::fetch::prefetch;
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
 use crate::storage::load::replay::KeyFrame;
@@ -96,6 +97,8 @@ struct Batch {
     /// By vnode and then by place: the vnode, and in the lower half the frame's index.
     order: Vec<u32>,
     next: usize,
+    /// Up to there in that order, what the store holds of their keys was fetched.
+    fetched: usize,
 }
 
 const _: () = assert!(BATCH_BYTES / HEADER_SIZE < 1 << 16, "an index fits half of what is sorted");
@@ -104,7 +107,7 @@ impl Batch {
     fn clear(&mut self) {
         self.frames.clear();
         self.order.clear();
-        self.next = 0;
+        (self.next, self.fetched) = (0, 0);
     }
 
     fn push(&mut self, vnode: VnodeId, found: Found) {
@@ -120,6 +123,20 @@ impl Batch {
 
     fn is_done(&self) -> bool {
         self.next == self.order.len()
+    }
+
+    /// Fetches what the store holds of the next `count` frames' keys, and of more with them: a vnode has only a
+    /// few here. Most are dead, and what tells so lies far apart in memory.
+    fn approach(&mut self, store: &Store, count: usize) {
+        if self.fetched < self.next + count {
+            let key = |one: &u32| {
+                (VnodeId((one >> 16) as u16), self.frames[(one & 0xFFFF) as usize].hash)
+            };
+            let keys: SmallVec<[_; LOCKED_FRAMES_MAX]> =
+                self.order[self.fetched..].iter().take(LOCKED_FRAMES_MAX).map(key).collect();
+            store.approach_sorted(&keys);
+            self.fetched += keys.len();
+        }
     }
 
     /// The next frames of one vnode, as many as may be looked at under its lock.
@@ -246,10 +263,8 @@ impl Walk {
         let Walk { batch, scan, segment, insists, .. } = self;
         let (vnode, run) = batch.run();
         let (mut looked, mut moved, mut too_long, mut long) = (0, 0, None, None);
-        // Most of it is dead, and what tells so lies far apart in memory.
-        let hashes: SmallVec<[u64; LOCKED_FRAMES_MAX]> =
-            run.iter().map(|found| found.hash).collect();
-        store.approach_in(vnode, &hashes);
+        batch.approach(store, run.len());
+        run.iter().for_each(|found| prefetch(scan.payload(found.offset, found.len).as_ptr()));
         let look = |keys: &mut VnodeWrite<'_>| {
             let began = Instant::now();
             for found in &run {

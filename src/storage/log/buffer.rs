@@ -71,7 +71,9 @@ impl Buffer {
         assert!(self.segment > 0, "the log has begun");
         self.bytes.truncate(self.whole);
         let is_first = self.is_fresh();
-        self.append_marks();
+        if self.before.is_some() || self.mark.is_some() {
+            self.append_marks();
+        }
         let start = self.whole;
         let size = write(&mut self.bytes);
         let offset = self.offset as usize + start;

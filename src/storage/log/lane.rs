@@ -343,6 +343,24 @@ impl Lane {
         (place, buffer.end())
     }
 
+    /// Appends a frame for each payload. Returns the last one's end.
+    pub(super) fn append_each<'p>(
+        &self,
+        kind: Kind,
+        vnode: VnodeId,
+        payloads: impl Iterator<Item = &'p [u8]>,
+    ) -> u64 {
+        let mut buffer = self.buffer.lock();
+        for payload in payloads {
+            buffer.append(self.next_size(), |out| {
+                out.extend_from_slice(&frame::header(kind, vnode, payload));
+                out.extend_from_slice(payload);
+                frame::HEADER_SIZE + payload.len()
+            });
+        }
+        buffer.end()
+    }
+
     /// Appends a frame that is [written](Ahead) already, and `frames` behind it, as one unit. Returns its
     /// place and the last one's end.
     pub(super) fn append_ahead(&self, ahead: Ahead, frames: &[u8]) -> (Place, u64) {

@@ -12,6 +12,7 @@
 //! Picture and lanes: see `lane`; the files' format: see [`self::segment`].
 
 pub mod ahead;
+mod appending;
 mod buffer;
 pub mod disk;
 pub mod frame;
@@ -39,7 +40,6 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use bytes::BytesMut;
 use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
@@ -48,9 +48,8 @@ use crate::base::id::VnodeId;
 use crate::base::time::Hlc;
 use crate::ring::slot::room_for;
 
-use ahead::Ahead;
 use disk::{Disk, copy, remove_if_there};
-use frame::{HEADER_SIZE, Header, Kind};
+use frame::{HEADER_SIZE, Header};
 use group::Groups;
 use lane::{Ground, Lane, Stage, Trouble, position};
 use place::Place;
@@ -299,51 +298,6 @@ impl Log {
 
     fn lane_of(&self, vnode: VnodeId) -> &Lane {
         &self.core.lanes[self.lane(vnode)]
-    }
-
-    /// Appends a frame to its vnode's lane; the vnode's lock is held. In memory until written.
-    pub fn append(&self, vnode: VnodeId, kind: Kind, write: impl FnOnce(&mut BytesMut)) -> Place {
-        let (place, end) = self.lane_of(vnode).append(kind, vnode, write);
-        self.appended[vnode.index()].store(end, Ordering::Release);
-        place
-    }
-
-    /// Writes a State of `vnode` before its lock is taken, if it is long: see [`Ahead`].
-    pub(super) fn write_ahead(&self, vnode: VnodeId, payload: &[u8]) -> Option<Ahead> {
-        let (disk, lane) = (&self.core.ground.disk, self.lane_of(vnode));
-        Ahead::write(disk, &lane.folder, lane.next_size(), vnode, payload)
-    }
-
-    /// Appends it with `frames` behind it, as [`Log::append_unit`]. Returns its place and that of the others.
-    pub(super) fn append_ahead(
-        &self,
-        vnodes: impl Iterator<Item = VnodeId> + Clone,
-        ahead: Ahead,
-        frames: &[u8],
-    ) -> (Place, Place) {
-        let lane = vnodes.clone().next().expect("a unit has a vnode");
-        let offset = ahead.len();
-        let (place, end) = self.lane_of(lane).append_ahead(ahead, frames);
-        for vnode in vnodes {
-            self.appended[vnode.index()].store(end, Ordering::Release);
-        }
-        (place, Place { offset: place.offset + offset, ..place })
-    }
-
-    /// Appends `frames` of vnodes of one lane, whose locks are held, so that a crash leaves all of them or
-    /// none. Returns the place of the first.
-    pub(super) fn append_unit(
-        &self,
-        vnodes: impl Iterator<Item = VnodeId> + Clone,
-        frames: &[u8],
-    ) -> Place {
-        let lane = vnodes.clone().next().expect("a unit has a vnode");
-        let (place, end) = self.lane_of(lane).append_unit(frames);
-        for vnode in vnodes {
-            debug_assert_eq!(self.lane(vnode), self.lane(lane), "a unit lies in one lane");
-            self.appended[vnode.index()].store(end, Ordering::Release);
-        }
-        place
     }
 
     /// Whether the frame at `place` can be read from its file.

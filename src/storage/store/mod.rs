@@ -13,6 +13,7 @@
 //! meanwhile    States of them, made while others change them
 //! unit         several changes as one, of several vnodes
 //! replay       from the log's frames to memory, and which of them still count
+//! stepping     the short ways of common writes
 //! counting     increments where there is nobody to add them up with
 //! cooling      from memory to the log, when memory is short    warming      back again
 //! ```
@@ -39,6 +40,7 @@ pub(super) mod footprint;
 mod meanwhile;
 pub mod merging;
 pub mod patience;
+mod stepping;
 pub(super) mod table;
 pub mod touching;
 pub mod unit;
@@ -92,7 +94,7 @@ use ends::Ends;
 use floor::{Ground, SLICE_MS};
 use footprint::Footprint;
 use meanwhile::Meanwhile;
-use table::Tables;
+use table::{FETCHED_AT_ONCE, TableRef, Tables, prefetch_from};
 use unit::Staged;
 use vnode_read::VnodeRead;
 use vnode_write::VnodeWrite;
@@ -483,19 +485,37 @@ impl Store {
     /// lie in far-apart lines; asked for one after the other, each costs a trip to memory, asked
     /// for together the trips overlap.
     pub fn approach(&self, keys: &[(VnodeId, u64)]) {
-        for &(vnode, hash) in keys {
-            let state = &raw const self.vnodes[vnode.index()];
-            prefetch(state.cast::<u8>());
-            prefetch(state.cast::<u8>().wrapping_add(64));
-            self.approach_place(vnode, hash);
-        }
-        for &(vnode, hash) in keys {
-            if let Some(locked) = self.map.try_read(vnode) {
-                locked.table().prefetch_block(hash);
+        for keys in keys.chunks(FETCHED_AT_ONCE) {
+            for &(vnode, _) in keys {
+                self.map.prefetch(vnode);
+                let state = ptr::from_ref(&self.vnodes[vnode.index()]);
+                (0..size_of::<Mutex<Vnode>>())
+                    .step_by(64)
+                    .for_each(|at| prefetch(state.wrapping_byte_add(at)));
             }
-            if let Some(state) = self.vnodes[vnode.index()].try_lock() {
-                prefetch(ptr::from_ref(state.tree.bucket(hash)));
+            // Addresses first: to take a lock waits for what is under way, and then no trips would overlap.
+            let mut places = [[ptr::null(); 4]; FETCHED_AT_ONCE];
+            let mut buckets = [ptr::null(); FETCHED_AT_ONCE];
+            for (at, &(vnode, hash)) in keys.iter().enumerate() {
+                if let Some(locked) = self.map.try_read(vnode) {
+                    places[at] = locked.table().place_of(hash);
+                }
+                if let Some(state) = self.vnodes[vnode.index()].try_lock() {
+                    buckets[at] = ptr::from_ref(state.tree.bucket(hash));
+                }
             }
+            places[..keys.len()].as_flattened().iter().copied().for_each(prefetch);
+            let (mut blocks, mut found) = ([ptr::null(); FETCHED_AT_ONCE], 0);
+            for &(vnode, hash) in keys {
+                if let Some(start) =
+                    self.map.try_read(vnode).and_then(|locked| locked.table().start_of(hash))
+                {
+                    blocks[found] = start;
+                    found += 1;
+                }
+            }
+            blocks[..found].iter().copied().for_each(prefetch_from);
+            buckets[..keys.len()].iter().copied().for_each(prefetch);
         }
     }
 
@@ -536,9 +556,17 @@ impl Store {
         }
     }
 
-    /// The same for keys of one vnode, by their hashes.
-    pub(super) fn approach_in(&self, vnode: VnodeId, hashes: &[u64]) {
-        self.table_to_read(vnode).table().prefetch_blocks(hashes);
+    /// Fetches the blocks of keys that are sorted by vnode.
+    pub(super) fn approach_sorted(&self, keys: &[(VnodeId, u64)]) {
+        let each = |fetch: fn(TableRef<'_>, u64)| {
+            for some in keys.chunk_by(|one, next| one.0 == next.0) {
+                if let Some(locked) = self.map.try_read(some[0].0) {
+                    some.iter().for_each(|&(_, hash)| fetch(locked.table(), hash));
+                }
+            }
+        };
+        each(|table, hash| table.prefetch_place(hash));
+        each(|table, hash| table.prefetch_block(hash));
     }
 
     /// Counts of one vnode.
@@ -645,6 +673,15 @@ impl<'a> Journal<'a> {
             return staged.append(self.vnode, kind, write);
         }
         self.log().map_or(Place::default(), |log| log.append(self.vnode, kind, write))
+    }
+
+    /// Appends a frame for each of these payloads.
+    fn copy_all<'p>(self, kind: Kind, payloads: impl Iterator<Item = &'p [u8]>) {
+        self.store.set_replaying(false);
+        match self.log() {
+            Some(log) if self.staged.is_none() => log.append_each(self.vnode, kind, payloads),
+            _ => payloads.for_each(|payload| _ = self.copy(kind, payload)),
+        }
     }
 
     /// Appends a frame with this payload.

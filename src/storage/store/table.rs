@@ -72,6 +72,14 @@ impl Tables {
         (&both[0], &both[1])
     }
 
+    /// Fetches a vnode's lock, and what tells where its slots are.
+    #[inline]
+    pub(super) fn prefetch(&self, vnode: VnodeId) {
+        let (main, annex) = self.shards(vnode);
+        prefetch(main);
+        prefetch(annex);
+    }
+
     pub(super) fn read(&self, vnode: VnodeId) -> Shared<'_> {
         let (main, annex) = self.shards(vnode);
         Locked { main: main.read(), annex }
@@ -233,26 +241,33 @@ impl<S: Deref<Target = Shard>> Table<S> {
         (step as u128 * self.len().saturating_sub(from) as u128 / (to - from) as u128) as usize
     }
 
-    /// Fetches where it will look first for a key of this hash.
+    /// Where it will look first for a key of this hash: addresses that are only good for fetching.
     #[inline]
-    pub(super) fn prefetch_place(&self, hash: u64) {
+    pub(super) fn place_of(&self, hash: u64) -> [*const u8; 4] {
         let shard = &self.0[self.side(hash)];
         let place = within(hash) as usize & (shard.buckets() - 1);
-        let slots = shard.data_end().as_ptr();
-        // A group of sixteen control bytes is looked at; their slots lie below `data_end`, downwards.
-        prefetch(slots.cast::<u8>().wrapping_add(place));
-        prefetch(slots.cast::<u8>().wrapping_add(place + 31));
-        prefetch(slots.wrapping_sub(place + 1));
-        prefetch(slots.wrapping_sub(place + 9));
+        let slots = shard.data_end().as_ptr().cast_const();
+        // Groups of sixteen control bytes are looked at; their slots lie below `data_end`, downwards.
+        let (control, slot) =
+            (slots.cast::<u8>().wrapping_add(place), slots.wrapping_sub(place).cast::<u8>());
+        [control, control.wrapping_add(47), slot.wrapping_sub(1), slot.wrapping_sub(65)]
     }
 
-    /// Fetches the block that it holds for a key of this hash, without looking into it.
+    /// The same of the block that it holds for a key of this hash, without looking into it.
+    #[inline]
+    pub(super) fn start_of(&self, hash: u64) -> Option<*const u8> {
+        let (block, _) = self.get(hash, |(block, _)| block.tag() == tag_of(hash))?;
+        Some(block.start().as_ptr())
+    }
+
+    #[inline]
+    pub(super) fn prefetch_place(&self, hash: u64) {
+        self.place_of(hash).into_iter().for_each(prefetch);
+    }
+
     #[inline]
     pub(super) fn prefetch_block(&self, hash: u64) {
-        let tag = tag_of(hash);
-        if let Some((block, _)) = self.get(hash, |(block, _)| block.tag() == tag) {
-            prefetch_start(block);
-        }
+        self.start_of(hash).into_iter().for_each(prefetch_from);
     }
 
     /// Fetches the blocks for keys of these hashes. Asked for one after the other, each costs a trip to memory.
@@ -344,12 +359,14 @@ impl TableMut<'_> {
         let main = buckets.checked_ilog2().map_or(0, |bits| 1 << bits);
         *self.0[0] = Shard::with_capacity(room_in(main));
         *self.0[1] = Shard::with_capacity(room_in(buckets - main));
-        let mut fetched = [const { None }; FETCHED_AT_ONCE];
-        for turn in 0..all.size_hint().0 + FETCHED_AT_ONCE {
-            let next = all.next().inspect(|(block, _)| prefetch_key(block));
-            if let Some(slot) = std::mem::replace(&mut fetched[turn % FETCHED_AT_ONCE], next) {
-                self.put(seed, seed.key(slot.0.key()), slot);
+        let mut some: SmallVec<[Slot; FETCHED_AT_ONCE]> = SmallVec::new();
+        loop {
+            some.extend(all.by_ref().take(FETCHED_AT_ONCE));
+            if some.is_empty() {
+                return;
             }
+            some.iter().for_each(|(block, _)| prefetch_key(block));
+            some.drain(..).for_each(|slot| self.put(seed, seed.key(slot.0.key()), slot));
         }
     }
 }
@@ -357,7 +374,12 @@ impl TableMut<'_> {
 /// Fetches what comes first of a block.
 #[inline]
 pub(in crate::storage) fn prefetch_start(block: &Block) {
-    let start = block.start().as_ptr();
+    prefetch_from(block.start().as_ptr());
+}
+
+/// The same by its address.
+#[inline]
+pub(super) fn prefetch_from(start: *const u8) {
     prefetch(start);
     prefetch(start.wrapping_add(64));
 }

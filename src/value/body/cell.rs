@@ -50,7 +50,7 @@ pub(super) fn expiry_of(cell: &Cell<'_>) -> Option<UnixMs> {
 }
 
 /// The score that a cell of a sorted set shows.
-pub(super) fn score_of(cell: &Cell<'_>) -> f64 {
+pub(in crate::value) fn score_of(cell: &Cell<'_>) -> f64 {
     match cell {
         Cell::Single { value, .. } => score_in(value),
         Cell::Register(_) => register_of(cell).score(),
@@ -58,7 +58,7 @@ pub(super) fn score_of(cell: &Cell<'_>) -> f64 {
 }
 
 /// The score that a value says.
-pub(super) fn score_in(value: &Packed<'_>) -> f64 {
+pub(in crate::value) fn score_in(value: &Packed<'_>) -> f64 {
     value.bytes.try_into().map_or(0.0, f64::from_le_bytes)
 }
 

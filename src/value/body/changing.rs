@@ -13,7 +13,7 @@ use super::rows::Spot;
 use super::{Body, Tally};
 
 /// An element that is in a leaf, in the sums of its body.
-struct Held {
+pub(super) struct Held {
     /// Where the next one begins.
     end: usize,
     digest: Digest,
@@ -95,12 +95,7 @@ impl Body {
     /// Takes a list's first element away, or its last one, and answers its name. There must be
     /// another.
     pub(in crate::value) fn pop(&mut self, first: bool, visit: impl FnMut(Dot)) -> ListName {
-        let spot = if first { self.rows.first() } else { self.rows.last() };
-        if !first && self.tail.is_empty() {
-            // Who takes one from the right will take those before it.
-            self.rows.run(spot).ends(self.kind, &mut self.tail);
-        }
-        let at = if first { 0 } else { self.last_offset() };
+        let (spot, at) = self.next_popped(first);
         let item = self.rows.run(spot).item(self.sight(), at);
         let name = ListName::from_slice(item.name.bytes());
         let held = self.held_in(&name, &item);
@@ -109,13 +104,27 @@ impl Body {
         name
     }
 
+    /// Where a list's first element begins, or its last one.
+    #[inline]
+    pub(super) fn next_popped(&mut self, first: bool) -> (Spot, usize) {
+        if first {
+            return (self.rows.first(), 0);
+        }
+        if self.tail.is_empty() {
+            // Who takes one from the right will take those before it.
+            self.rows.run(self.rows.last()).ends(self.kind, &mut self.tail);
+        }
+        (self.rows.last(), self.last_offset())
+    }
+
     /// Whether an author has, or may be given, a place in the table.
     fn knows(&self, actor: Actor) -> bool {
         self.actors.contains(&actor) || self.actors.len() < ACTORS_MAX
     }
 
     /// What an element is in the sums.
-    fn held_in(&self, name: &[u8], item: &Item<'_>) -> Held {
+    #[inline]
+    pub(super) fn held_in(&self, name: &[u8], item: &Item<'_>) -> Held {
         Held {
             end: item.end,
             digest: self
@@ -128,7 +137,14 @@ impl Body {
     }
 
     /// Writes an element into a leaf, from `start` on, in the place of what is `held` there.
-    fn put(&mut self, name: &[u8], spot: Spot, start: usize, held: Option<&Held>, new: &New<'_>) {
+    pub(super) fn put(
+        &mut self,
+        name: &[u8],
+        spot: Spot,
+        start: usize,
+        held: Option<&Held>,
+        new: &New<'_>,
+    ) {
         if let New::Single { dot, .. } = new
             && !self.actors.contains(&dot.actor)
             && self.actors.len() < ACTORS_MAX

@@ -100,7 +100,7 @@ pub(super) fn halved_by_hash(leaf: &Leaf, sight: Sight<'_>, seed: HashSeed) -> S
 fn middle_hash(runs: &[(u64, Range<usize>)], size: usize) -> Option<u64> {
     let mut sizes: SmallVec<[(u64, usize); 32]> =
         runs.iter().map(|(hash, run)| (*hash, run.len())).collect();
-    sizes.sort_unstable();
+    sizes.sort_unstable_by_key(|(hash, _)| *hash);
     let (mut below, mut middle) = (0, None);
     for pair in sizes.windows(2) {
         below += pair[0].1;

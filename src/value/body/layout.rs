@@ -9,7 +9,7 @@ use super::Body;
 use super::cell::score_of;
 use super::cut::{cut, cut_all_by_hash, cut_by_hash, halved_by_hash};
 use super::leaf::{Leaf, Name, Sight};
-use super::ranks::Ranks;
+use super::ranks::{Ranks, rising};
 use super::rows::{Rows, Spot};
 
 /// A body of one leaf is cut into several beyond this.
@@ -151,10 +151,4 @@ impl Body {
         self.room = rows.iter().map(|leaf| leaf.bytes.capacity()).sum();
         self.rows = rows;
     }
-}
-
-/// A number that rises with a score. The two zeros are one score.
-fn rising(score: f64) -> u64 {
-    let bits = (score + 0.0).to_bits();
-    if bits >> 63 == 0 { bits | 1 << 63 } else { !bits }
 }

@@ -19,6 +19,7 @@
 
 use std::ops::Range;
 
+use crate::base::fetch::prefetch_all;
 use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::base::wire::{Cursor, FEW_SIZE, Few, Put, WireError};
@@ -27,6 +28,7 @@ use crate::value::packed::Packed;
 use crate::value::register::{Register, decode_packed};
 use crate::value::view::Kind;
 
+use super::room::{fitted, rounded, splice, trim};
 use super::rows::Run;
 
 const FORM: u8 = 3;
@@ -157,8 +159,8 @@ impl New<'_> {
     }
 
     /// Whether it is written in not many bytes more than its name and its value have.
-    fn is_short(&self) -> bool {
-        matches!(self, New::Gone | New::Single { .. })
+    fn is_short(&self, sight: Sight<'_>) -> bool {
+        matches!(self, New::Single { dot, .. } if sight.actors.contains(&dot.actor))
     }
 }
 
@@ -176,6 +178,9 @@ const AROUND: usize = 48;
 
 /// Bytes that a list's element takes beside its value, about: its head, its position, its dot.
 const PUSHED: usize = 10;
+
+/// One of several leaves is longer only for a long element.
+const COMMON_SIZE_MAX: usize = 512;
 
 /// How far a value is from another, so that what is near is small.
 pub(in crate::value) fn zigzag(value: u64, from: u64) -> u64 {
@@ -230,11 +235,17 @@ impl Leaf {
 
     /// The same with room for so many bytes, of a leaf that will soon be full.
     pub(super) fn roomy(hlc: Hlc, lower: u64, size: usize) -> Leaf {
-        Leaf { bytes: Vec::with_capacity(size), ..Leaf::about(hlc, lower) }
+        Leaf { bytes: Vec::with_capacity(rounded(size)), ..Leaf::about(hlc, lower) }
     }
 
     pub(super) const fn begun(&self) -> Begun {
         Begun { hlc: self.hlc, lower: self.lower }
+    }
+
+    /// Fetches its bytes; of a long value only the beginning.
+    #[inline]
+    pub(super) fn approach(&self) {
+        prefetch_all(&self.bytes[..self.bytes.len().min(COMMON_SIZE_MAX)]);
     }
 
     /// The element at an offset.
@@ -349,7 +360,7 @@ impl Leaf {
     }
 
     /// Where an element ends whose name ends at an offset.
-    #[inline]
+    #[inline(always)]
     fn after_name(&self, kind: Kind, head: u8, mut at: usize) -> usize {
         let bytes = &self.bytes[..];
         if head & FORM != REGISTER {
@@ -442,23 +453,30 @@ impl Leaf {
         name: &[u8],
         new: &New<'_>,
     ) {
-        let (mut few, mut many) = (Few::new(), Vec::new());
-        let most = 2 * AROUND + name.len() + new.size();
-        let out = if most <= FEW_SIZE && new.is_short() {
-            self.encode(sight, name, new, &mut few);
-            few.bytes()
-        } else {
-            many.reserve(most);
-            self.encode(sight, name, new, &mut many);
-            &many
-        };
-        if start == self.bytes.len() {
+        let len = self.bytes.len();
+        if start == len {
             self.known = Known::at(self.count as usize, start);
         } else if start < usize::from(self.known.offset) {
             self.known = Known::default();
         }
-        self.splice(start, end, out);
-        self.count = self.count + u32::from(!out.is_empty()) - u32::from(end > start);
+        self.count -= u32::from(end > start);
+        if matches!(new, New::Keep | New::Gone) {
+            self.bytes.drain(start..end);
+        } else {
+            let (mut few, mut many) = (Few::new(), Vec::new());
+            let (value, head) = if AROUND + name.len() <= FEW_SIZE && new.is_short(sight) {
+                (self.encode(sight, name, new, &mut few), few.bytes())
+            } else {
+                (self.encode(sight, name, new, &mut many), &many[..])
+            };
+            splice(&mut self.bytes, start..end, head, value);
+            self.count += 1;
+        }
+        // Who pops will empty the leaf, or push again.
+        let is_pop = sight.kind == Kind::List && (start == 0 || end == len);
+        if self.bytes.len() < len && !(is_pop && self.bytes.capacity() <= COMMON_SIZE_MAX) {
+            trim(&mut self.bytes);
+        }
     }
 
     /// Appends all elements of another leaf of the same body. Where they are told from another moment
@@ -516,71 +534,50 @@ impl Leaf {
     /// Appends a new element.
     pub(super) fn push(&mut self, sight: Sight<'_>, name: &[u8], new: &New<'_>) {
         let mut bytes = std::mem::take(&mut self.bytes);
-        self.encode(sight, name, new, &mut bytes);
+        let value = self.encode(sight, name, new, &mut bytes);
+        bytes.extend_from_slice(value);
         self.bytes = bytes;
         self.count += 1;
     }
 
     /// The same in no more room than it needs.
     pub(super) fn fitted(&self) -> Leaf {
-        let mut bytes = Vec::with_capacity(rounded(self.bytes.len()));
-        bytes.extend_from_slice(&self.bytes);
-        Leaf { bytes, ..*self }
+        Leaf { bytes: fitted(&self.bytes), ..*self }
     }
 
     /// The elements of this leaf and of the one after it.
     pub(super) fn joined(&self, next: &Leaf, kind: Kind) -> Leaf {
         let size = self.bytes.len() + next.bytes.len();
-        let mut both = Leaf::roomy(Hlc(self.hlc), self.lower, rounded(size));
+        let mut both = Leaf::roomy(Hlc(self.hlc), self.lower, size);
         both.take_over_all(kind, self);
         both.take_over_all(kind, next);
         both
     }
 
-    fn splice(&mut self, start: usize, end: usize, with: &[u8]) {
-        let (len, gone) = (self.bytes.len(), end - start);
-        if with.len() > gone {
-            let more = with.len() - gone;
-            if self.bytes.capacity() - len < more {
-                // As the allocator rounds it, so that no room is lost twice.
-                let wanted = rounded(len + more);
-                self.bytes.reserve_exact(wanted - len);
-            }
-            if start == len {
-                self.bytes.extend_from_slice(with);
-                return;
-            }
-            self.bytes.resize(len + more, 0);
-            self.bytes.copy_within(end..len, end + more);
-        } else {
-            self.bytes.copy_within(end..len, start + with.len());
-            self.bytes.truncate(len - gone + with.len());
-            if self.bytes.capacity() > 2 * self.bytes.len() + 64 {
-                self.bytes.shrink_to(rounded(self.bytes.len()));
-            }
-        }
-        self.bytes[start..start + with.len()].copy_from_slice(with);
-    }
-
-    fn encode(&self, sight: Sight<'_>, name: &[u8], new: &New<'_>, out: &mut impl Put) {
+    /// Appends an element but for its last bytes, which are answered: so a value is copied once.
+    #[inline]
+    fn encode<'n>(
+        &self,
+        sight: Sight<'_>,
+        name: &[u8],
+        new: &New<'n>,
+        out: &mut impl Put,
+    ) -> &'n [u8] {
         match new {
             New::Keep | New::Gone => {}
             New::Single { dot, value, expire_at } => {
-                let author = sight.actors.iter().position(|actor| *actor == dot.actor);
-                match author {
-                    Some(author) => {
-                        self.encode_single(sight, name, *dot, author as u8, value, *expire_at, out);
-                    }
-                    None => {
-                        let register = Register::single(*dot, value, *expire_at);
-                        encode_register(sight.kind, name, &register, out);
-                    }
+                if let Some(author) = sight.actors.iter().position(|actor| *actor == dot.actor) {
+                    self.encode_single(sight, name, *dot, author as u8, value, *expire_at, out);
+                    return value.bytes;
                 }
+                encode_register(sight.kind, name, &Register::single(*dot, value, *expire_at), out);
             }
             New::Register(register) => encode_register(sight.kind, name, register, out),
         }
+        &[]
     }
 
+    #[inline]
     #[expect(clippy::too_many_arguments, reason = "all that an element is")]
     fn encode_single(
         &self,
@@ -615,10 +612,8 @@ impl Leaf {
         if form == LZ4 {
             out.put_varint(u64::from(value.raw_len));
         }
-        match form {
-            NOTHING => {}
-            _ if is_score => out.put(value.bytes),
-            _ => out.put_bytes(value.bytes),
+        if form != NOTHING && !is_score {
+            out.put_varint(value.bytes.len() as u64);
         }
     }
 
@@ -640,15 +635,6 @@ fn same(a: &[u8], b: &[u8]) -> bool {
         (Some(x), Some(y)) => u64::from_ne_bytes(*x) == u64::from_ne_bytes(*y) && a == b,
         _ => a == b,
     }
-}
-
-/// What the allocator makes of a size, about: so that what is left over can be used.
-fn rounded(size: usize) -> usize {
-    if size <= 128 {
-        return size.next_multiple_of(16);
-    }
-    let step = 1 << ((size - 1).ilog2() - 2);
-    size.next_multiple_of(step)
 }
 
 fn encode_register(kind: Kind, name: &[u8], register: &Register, out: &mut impl Put) {

@@ -29,13 +29,14 @@ mod layout;
 pub(super) mod leaf;
 pub(super) mod ranks;
 pub(super) mod reach;
+mod room;
 mod rows;
+mod stepping;
 
 use std::collections::HashMap;
 
 use smallvec::SmallVec;
 
-use crate::base::fetch::prefetch_all;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::Actor;
 use crate::base::time::UnixMs;
@@ -52,7 +53,7 @@ use ends::Ends;
 use layout::FEW_SIZE_MAX;
 use leaf::{ACTORS_MAX, Begun, Cell, Item, Leaf, Name, Sight};
 use ranks::Ranks;
-use rows::{Rows, Spot};
+use rows::{Each, Rows, Spot};
 
 /// A cursor has no room for these bits of a hash.
 pub(super) const SCAN_SHIFT: u32 = 12;
@@ -60,12 +61,19 @@ pub(super) const SCAN_SHIFT: u32 = 12;
 /// Two bodies with this many elements are compared by a table of names.
 const MANY: usize = 32;
 
+/// So many leaves before its turn one is fetched.
+const FETCHED_AHEAD: usize = 4;
+
 /// The digest of all elements, kept by difference.
 #[derive(Clone, Copy, Debug)]
 struct Tally {
     terms: Terms,
     sum: Digest,
 }
+
+/// The leaf that a name belonged to a moment ago.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Near(Spot);
 
 /// The elements of a collection. See the head of this file.
 #[derive(Clone, Debug)]
@@ -174,15 +182,14 @@ impl Body {
 
     /// Fetches the leaves in which these elements are, or would be: they lie far apart. First what tells where their
     /// bytes are, then those.
-    pub(super) fn approach<'n>(&self, names: impl Iterator<Item = &'n [u8]>) {
+    pub(super) fn approach<'n>(&self, names: impl Iterator<Item = &'n [u8]>) -> Each<Near> {
         if self.kind == Kind::List || !self.is_large() {
-            return;
+            return Each::new();
         }
-        let hashes: SmallVec<[u64; 16]> = names.map(|name| self.seed.key(name)).collect();
-        hashes.iter().for_each(|&hash| self.rows.approach(hash));
-        for &hash in &hashes {
-            prefetch_all(&self.rows.run(self.rows.find_hash(hash)).bytes);
-        }
+        let hashes: Each<u64> = names.map(|name| self.seed.key(name)).collect();
+        let spots = self.rows.find_hashes(&hashes);
+        spots.iter().for_each(|&spot| self.rows.run(spot).approach());
+        spots.iter().copied().map(Near).collect()
     }
 
     /// Where the element at a place of a leaf begins.
@@ -206,6 +213,12 @@ impl Body {
         let (spot, found) = self.find(name);
         let at = found.ok()?;
         Some(shown(self.kind, &self.rows.run(spot).item(self.sight(), at)))
+    }
+
+    /// All leaves, each fetched some turns before its own.
+    fn leaves(&self) -> impl Iterator<Item = &Leaf> {
+        let mut ahead = self.rows.iter().skip(FETCHED_AHEAD);
+        self.rows.iter().inspect(move |_| ahead.next().into_iter().for_each(Leaf::approach))
     }
 
     fn items(&self) -> impl Iterator<Item = Item<'_>> {
@@ -402,11 +415,11 @@ impl Body {
     /// first: they are gone through twice, for their length stands before them.
     fn encode_leaves(&self, begun: Begun, out: &mut impl Put) {
         let mut size = Counted::default();
-        self.rows.iter().for_each(|leaf| leaf.tell_all(self.kind, begun, &mut size));
+        self.leaves().for_each(|leaf| leaf.tell_all(self.kind, begun, &mut size));
         out.put_varint(size.0 as u64);
         out.expect(size.0);
         let mut told = Vec::new();
-        for leaf in self.rows.iter() {
+        for leaf in self.leaves() {
             told.clear();
             leaf.tell_all(self.kind, begun, &mut told);
             out.put(&told);

@@ -6,9 +6,11 @@
 
 use std::cmp::Ordering;
 
-use crate::base::wire::Put;
+use crate::base::fetch::prefetch_all;
+use crate::base::wire::{Few, Put};
 
-use super::rows::{Rows, Run, Spot};
+use super::room::{fitted, splice, trim};
+use super::rows::{Each, Rows, Run, Spot};
 
 /// A run is cut in two beyond this.
 const RUN_SIZE_MAX: usize = 512;
@@ -31,9 +33,20 @@ impl Run for Scores {
     fn count(&self) -> usize {
         self.count as usize
     }
+
+    #[inline]
+    fn lower(&self) -> u64 {
+        rising(self.first)
+    }
 }
 
 impl Scores {
+    /// Of so many members, whose bytes these are.
+    fn of(bytes: &[u8], count: u32) -> Scores {
+        let first = Items(bytes).next().map_or(0.0, |(score, _)| score);
+        Scores { bytes: fitted(bytes), count, first }
+    }
+
     fn items(&self) -> Items<'_> {
         Items(&self.bytes)
     }
@@ -57,6 +70,7 @@ struct Items<'a>(&'a [u8]);
 impl<'a> Iterator for Items<'a> {
     type Item = (f64, &'a [u8]);
 
+    #[inline]
     fn next(&mut self) -> Option<(f64, &'a [u8])> {
         let (score, rest) = self.0.split_first_chunk()?;
         let (mut len, mut shift, mut at) = (0, 0, 0);
@@ -76,8 +90,16 @@ impl<'a> Iterator for Items<'a> {
 }
 
 /// The order of a sorted set. Scores are never NaN, and the two zeros are one score.
+#[inline]
 pub(in crate::value) fn order(a: (f64, &[u8]), b: (f64, &[u8])) -> Ordering {
     a.0.partial_cmp(&b.0).unwrap_or(Ordering::Equal).then_with(|| a.1.cmp(b.1))
+}
+
+/// A number that rises with a score. The two zeros are one score.
+#[inline]
+pub(super) fn rising(score: f64) -> u64 {
+    let bits = (score + 0.0).to_bits();
+    bits ^ ((bits as i64 >> 63) as u64 | 1 << 63)
 }
 
 /// A sorted set's order. See the head of this file.
@@ -106,11 +128,35 @@ impl Ranks {
 
     /// The run in which a member is, or would be.
     fn spot(&self, score: f64, name: &[u8]) -> Spot {
-        self.rows.find(|run| match run.first.partial_cmp(&score) {
+        let begins = |run: &Scores| match run.first.partial_cmp(&score) {
             Some(Ordering::Less) => true,
             Some(Ordering::Equal) => run.first_name() <= name,
             _ => false,
-        })
+        };
+        // Queues take from the front.
+        let first = self.rows.first();
+        if self.rows.next(first).is_none_or(|second| !begins(self.rows.run(second))) {
+            return first;
+        }
+        // Names matter only where runs begin with this very score, and mostly that is one.
+        let last = self.rows.find_key(rising(score));
+        let fits = |spot: &Spot| begins(self.rows.run(*spot));
+        let near = Some(last).filter(fits).or_else(|| self.rows.previous(last).filter(fits));
+        near.unwrap_or_else(|| self.rows.find(begins))
+    }
+
+    /// Fetches the runs in which members of these scores are, or would be.
+    pub(super) fn approach(&self, scores: impl Iterator<Item = f64>) {
+        for &spot in &self.rows.find_keys(&scores.map(rising).collect::<Each<u64>>()) {
+            prefetch_all(&self.rows.run(spot).bytes);
+        }
+    }
+
+    /// The name of the first member, or of the last.
+    pub(super) fn outermost(&self, first: bool) -> Option<&[u8]> {
+        let mut items =
+            self.rows.run(if first { self.rows.first() } else { self.rows.last() }).items();
+        if first { items.next() } else { items.last() }.map(|(_, name)| name)
     }
 
     /// How many members come before that score and name.
@@ -131,10 +177,10 @@ impl Ranks {
     pub(super) fn insert(&mut self, score: f64, name: &[u8]) {
         let spot = self.spot(score, name);
         let run = self.rows.run(spot);
-        let mut item = Vec::with_capacity(10 + name.len());
-        item.put(&score.to_le_bytes());
-        item.put_bytes(name);
-        self.held += item.len();
+        let mut head = Few::new();
+        head.put(&score.to_le_bytes());
+        head.put_varint(name.len() as u64);
+        self.held += head.bytes().len() + name.len();
         let mut at = 0;
         let mut items = run.items();
         while let Some(next) = items.next() {
@@ -144,7 +190,7 @@ impl Ranks {
             at = run.bytes.len() - items.0.len();
         }
         self.rows.change(spot, |run| {
-            run.bytes.splice(at..at, item);
+            splice(&mut run.bytes, at..at, head.bytes(), name);
             run.count += 1;
             if at == 0 {
                 run.first = score;
@@ -163,13 +209,12 @@ impl Ranks {
         } else {
             run.bytes.len() / 2
         };
-        let (mut left, mut right) = (Scores::default(), Scores::default());
-        for (score, name) in run.items() {
-            let full = left.bytes.len() >= half && left.count > 0;
-            let into = if full { &mut right } else { &mut left };
-            into.push(score, name);
+        let (mut rest, mut count) = (run.items(), 0);
+        while run.bytes.len() - rest.0.len() < half && rest.next().is_some() {
+            count += 1;
         }
-        let both = [left, right];
+        let left = &run.bytes[..run.bytes.len() - rest.0.len()];
+        let both = [Scores::of(left, count), Scores::of(rest.0, run.count - count)];
         self.rows.replace(spot, both.into_iter().filter(|run| run.count > 0));
     }
 
@@ -193,9 +238,7 @@ impl Ranks {
             run.bytes.drain(at..end);
             run.count -= 1;
             run.first = run.items().next().map_or(0.0, |(score, _)| score);
-            if run.bytes.capacity() > 2 * run.bytes.len() + 64 {
-                run.bytes.shrink_to_fit();
-            }
+            trim(&mut run.bytes);
         });
         self.mend(spot);
     }

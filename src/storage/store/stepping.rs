@@ -1,0 +1,78 @@
+//! The short ways of a vnode's writes: [steps](crate::value::step) in a row, and a sole replica's plain SET.
+//!
+//! Memory, log and records are afterwards what [`VnodeWrite::apply`] would have made them, change by change.
+
+use bytes::BytesMut;
+use smallvec::SmallVec;
+
+use crate::base::id::Actor;
+use crate::base::time::Dot;
+use crate::storage::log::frame::Kind;
+use crate::value::change::Expire;
+use crate::value::step::{Step, Stepped};
+use crate::value::steps::Steps;
+
+use super::meanwhile::note;
+use super::vnode_write::VnodeWrite;
+
+impl VnodeWrite<'_> {
+    /// [Takes steps](Steps::take) on `key` as writes of `actor`, a replica: it is found, weighed and logged once
+    /// for all. So many were taken; records for other replicas were appended to `out`, and end at these places.
+    pub fn take_steps(
+        &mut self,
+        key: &[u8],
+        steps: &[Step<'_>],
+        actor: Actor,
+        out: &mut BytesMut,
+        answer: impl FnMut(Stepped<'_>) -> bool,
+    ) -> (usize, SmallVec<[usize; 16]>) {
+        let (seed, now, is_sole) = (self.seed(), self.now, self.vnode.sole);
+        let (hash, start) = (seed.key(key), out.len());
+        let Some(block) = self.table.find_mut(hash, key) else { return Default::default() };
+        let Some(entry) = block.large_mut() else { return Default::default() };
+        let (old, before) = entry.measure(seed, hash);
+        let last = Dot::new(self.vnode.hlc, actor);
+        let mut taking = Steps { key, last, now, is_sole, records: out, ends: SmallVec::new() };
+        let taken = taking.take(entry, steps, answer);
+        let Steps { last, mut ends, .. } = taking;
+        let (new, after) = entry.measure(seed, hash);
+        if self.visits {
+            (0..taken).for_each(|_| block.visit());
+            ends.iter().for_each(|_| self.store.sweep.uses.note(hash));
+        }
+        if ends.is_empty() {
+            return (taken, ends);
+        }
+        let records =
+            ends.iter().scan(start, |from, &to| Some(&out[std::mem::replace(from, to)..to]));
+        self.journal.copy_all(Kind::Join, records.clone());
+        for record in records {
+            note(&mut self.vnode.meanwhile, hash, key, |noted| noted.extend_from_slice(record));
+        }
+        if block.is_whole() {
+            block.unsettle(block.place().unwrap_or_default());
+        }
+        let beside = block.beside();
+        self.resize_blocks(beside.with(before), beside.with(after));
+        self.vnode.reweigh_elements(hash, old, new);
+        self.vnode.found.see_dot(last);
+        self.vnode.hlc = last.hlc;
+        if is_sole {
+            out.truncate(start);
+            ends.clear();
+        }
+        (taken, ends)
+    }
+
+    /// Makes `key` hold `value` for ever, if no other node holds it and it is a plain string or nothing. `false`:
+    /// nothing was done.
+    pub fn put_sole(&mut self, key: &[u8], value: &[u8], actor: Actor, out: &mut BytesMut) -> bool {
+        let (hash, dot) = (self.seed().key(key), Dot::new(self.vnode.hlc.next(self.now), actor));
+        let is_put =
+            self.vnode.sole && !self.visits && self.put(hash, key, value, Expire::Clear, dot, out);
+        if is_put {
+            self.vnode.hlc = dot.hlc;
+        }
+        is_put
+    }
+}
