@@ -69,6 +69,7 @@ impl<'a> Plain<'a> {
     }
 
     /// As [`Entry::digest`](super::entry::Entry::digest).
+    #[inline]
     pub fn digest(&self, seed: HashSeed, key_hash: u64) -> Digest {
         let terms = Terms { seed, key_hash };
         terms.meta(self.dot).plus(terms.value(self.dot))

@@ -179,6 +179,7 @@ pub fn encode_encoded(out: &mut impl Put, key: &[u8], entry: &[u8]) {
 
 /// Bytes of a plain string's record whose value is stored in `len` bytes (they need not be there)
 /// and whose key has `key_len`.
+#[inline]
 pub fn plain_size(key_len: usize, plain: &Plain<'_>, len: usize) -> usize {
     let key = varint_size(key_len as u64) + key_len;
     let expiry = plain.expire_at.map_or(0, |at| varint_size(at.0));

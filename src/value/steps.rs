@@ -23,6 +23,9 @@ use super::view::Kind;
 /// More than an element takes beside its name and its value.
 const AROUND: usize = 1 << 10;
 
+/// Long values gain nothing here, and their records would lie in memory all at once.
+const ADDED_MAX: usize = 128 << 10;
+
 /// Who takes steps, and what he has written.
 #[derive(Debug)]
 pub struct Steps<'a> {
@@ -64,6 +67,7 @@ impl Steps<'_> {
         let is_usual = steps.iter().all(|step| step.kind() == meta.kind)
             && !body.has_expiring()
             && body.len() > SMALL_LEN_MAX + steps.len()
+            && added <= ADDED_MAX
             && entry.size() + added <= COLLECTION_SIZE_MAX;
         if !is_usual {
             return 0;

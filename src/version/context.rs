@@ -206,6 +206,7 @@ impl Context {
     }
 
     /// Learns of the next write of an author who knows all of his own: its count, and when the one before was made.
+    /// `dot` is above all that are known.
     #[inline]
     pub fn go_on(&mut self, dot: Dot) -> (u32, Hlc) {
         // Nearly always nothing waits.

@@ -93,7 +93,7 @@ impl Header {
         let half = |at: usize| u16::from_le_bytes([head[at], head[at + 1]]);
         let word =
             |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
-        let crc_begun = crc32fast::hash(&head[..CHECKED]);
+        let crc_begun = crc_of_head(head);
         if check_of(crc_begun) != half(6) {
             return None;
         }
@@ -110,6 +110,25 @@ impl Header {
         crc.update(payload);
         (crc.finalize() == self.crc).then_some(payload)
     }
+}
+
+/// The CRC-32 of a header's first bytes. It is linear, so each byte's part is looked up by itself; nearly all
+/// that are looked up stay in the cache, for few lengths and kinds are common.
+#[inline]
+fn crc_of_head(head: &[u8; HEADER_SIZE]) -> u32 {
+    const CRC: crc::Crc<u32> = crc::Crc::<u32>::new(&crc::CRC_32_ISO_HDLC);
+    const OF_ZEROS: u32 = CRC.checksum(&[0; CHECKED]);
+    static PARTS: [[u32; 256]; CHECKED] = {
+        let (mut parts, mut nth) = ([[0; 256]; CHECKED], 0);
+        while nth < 256 * CHECKED {
+            let mut bytes = [0; CHECKED];
+            bytes[nth / 256] = nth as u8;
+            parts[nth / 256][nth % 256] = CRC.checksum(&bytes) ^ OF_ZEROS;
+            nth += 1;
+        }
+        parts
+    };
+    PARTS.iter().zip(head).fold(OF_ZEROS, |crc, (part, &byte)| crc ^ part[usize::from(byte)])
 }
 
 const fn check_of(crc: u32) -> u16 {
@@ -139,9 +158,8 @@ pub(super) fn header(kind: Kind, vnode: VnodeId, payload: &[u8]) -> [u8; HEADER_
     head[..4].copy_from_slice(&(payload.len() as u32).to_le_bytes());
     let whose = (kind as u16) << KIND_SHIFT | vnode.0;
     head[4..6].copy_from_slice(&whose.to_le_bytes());
-    let mut crc = crc32fast::Hasher::new();
-    crc.update(&head[..CHECKED]);
-    let check = check_of(crc.clone().finalize());
+    let begun = crc_of_head(&head);
+    let (check, mut crc) = (check_of(begun), crc32fast::Hasher::new_with_initial(begun));
     crc.update(payload);
     head[6..8].copy_from_slice(&check.to_le_bytes());
     head[8..].copy_from_slice(&crc.finalize().to_le_bytes());
@@ -202,6 +220,13 @@ mod tests {
             let header = Header::read(&bytes).unwrap();
             prop_assert_eq!((header.kind, header.vnode), (kind, VnodeId(vnode)));
             prop_assert_eq!(header.payload(&bytes), Some(&payload[..]));
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn the_check_of_a_head_is_its_crc(head: [u8; HEADER_SIZE]) {
+            assert_eq!(crc_of_head(&head), crc32fast::hash(&head[..CHECKED]));
         }
     }
 }

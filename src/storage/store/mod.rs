@@ -79,6 +79,8 @@ use crate::base::id::VnodeId;
 use crate::base::time::{Hlc, UnixMs};
 use crate::ring::database::Database;
 use crate::ring::slot::room_for;
+use crate::value::plain::Plain;
+use crate::value::record::plain_size;
 use crate::value::token::Seal;
 use crate::value::view::Missing;
 
@@ -228,6 +230,27 @@ impl Vnode {
         self.idle = 0;
     }
 
+    /// The same of a plain string that is written over another of its length, in place.
+    #[inline]
+    fn reweigh_value(
+        &mut self,
+        seed: HashSeed,
+        (hash, key): (u64, &[u8]),
+        old: &Plain<'_>,
+        new: &Plain<'_>,
+        now: UnixMs,
+    ) {
+        let len = new.value.bytes.len();
+        if old.expire_at.or(new.expire_at).is_some() || Database::of(key) != Database::FIRST {
+            let weigh = |plain| Weight::of_value(seed, hash, key, plain, len);
+            return self.reweigh(hash, &weigh(old), &weigh(new), now);
+        }
+        // No count changes, and nothing ends.
+        let weigh = |plain: &Plain<'_>| (plain.digest(seed, hash), plain_size(0, plain, len));
+        self.reweigh_elements(hash, weigh(old), weigh(new));
+        self.found.see_dot(new.dot);
+    }
+
     /// Counts a key in its database, or no longer.
     #[cold]
     fn recount(&mut self, hash: u64, weight: &Weight, comes: bool) {
@@ -273,7 +296,7 @@ impl Vnode {
         }
     }
 
-    /// Notes that elements of a collection changed and nothing else of its key: `old` and `new` are
+    /// Notes that a value or elements changed and nothing else of its key: `old` and `new` are
     /// their digests, and the bytes of a frame that holds the whole state.
     fn reweigh_elements(&mut self, hash: u64, old: (Digest, usize), new: (Digest, usize)) {
         self.tree.replace(hash, old.0, new.0);

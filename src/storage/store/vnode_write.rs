@@ -258,14 +258,12 @@ impl VnodeWrite<'_> {
         let expire_at = expire_after(Some(&existing), expire, now);
         let plain = Plain { dot, n, expire_at, value };
         if (!self.visits || block.is_located()) && block.fits(&plain) {
-            let old = Weight::of_value(seed, hash, key, &existing, len);
             let place = log_plain(journal, sole, key, &plain, out);
+            self.vnode.reweigh_value(seed, (hash, key), &existing, &plain, now);
             block.overwrite(&plain, place);
             if self.visits {
                 block.visit();
             }
-            let new = Weight::of_value(seed, hash, key, &plain, len);
-            self.vnode.reweigh(hash, &old, &new, self.now);
             return true;
         }
         let old = Weight::of_plain(seed, hash, key, &existing, len, block);
@@ -519,11 +517,7 @@ impl VnodeWrite<'_> {
                     && block.fits(plain)
                     && let Form::Plain(existing) = block.form()
                 {
-                    // In place, it takes of memory what it took.
-                    let weigh = |plain: &Plain<'_>| {
-                        Weight::of_value(seed, hash, key, plain, plain.value.bytes.len())
-                    };
-                    self.vnode.reweigh(hash, &weigh(&existing), &weigh(plain), self.now);
+                    self.vnode.reweigh_value(seed, (hash, key), &existing, plain, self.now);
                     block.overwrite(plain, place);
                     return;
                 }
