@@ -38,6 +38,7 @@ mod room;
 mod rows;
 mod scripts;
 mod siblings;
+mod stages;
 mod streams;
 mod support;
 mod together;
