@@ -441,6 +441,9 @@ impl Leaf {
         }
         let known = usize::from(self.known.place);
         let (from, at) = if known <= place { (known, self.known.offset) } else { (0, 0) };
+        if from < place {
+            self.approach();
+        }
         (from..place).fold(usize::from(at), |at, _| self.after(kind, at))
     }
 

@@ -281,8 +281,23 @@ impl<R: Run + Clone> Rows<R> {
         let mut sums = self.counts.chunks(ADDED_AT_ONCE).map(|some| some.iter().sum::<u32>());
         let from = sums.position(|sum| holds(sum as usize))? * ADDED_AT_ONCE;
         let chunk = from + self.counts[from..].iter().position(|&count| holds(count as usize))?;
-        let run = self.chunk(chunk).iter().position(|run| holds(run.count()))?;
-        Some((Spot { chunk, run }, place))
+        // From the nearer end: each run that is passed is a line of memory.
+        let (runs, count) = (self.chunk(chunk), self.counts[chunk] as usize);
+        let (front, back) = runs.split_at(runs.len() * place / count);
+        let is_front = front.len() < back.len();
+        let passed = if is_front { front } else { back };
+        passed.iter().for_each(|run| prefetch(run));
+        let mut before = if is_front { count_of(front) } else { count - count_of(back) };
+        let mut run = front.len();
+        while before > place {
+            run -= 1;
+            before -= runs[run].count();
+        }
+        while before + runs[run].count() <= place {
+            before += runs[run].count();
+            run += 1;
+        }
+        Some((Spot { chunk, run }, place - before))
     }
 
     /// How many elements stand before a run.
