@@ -340,19 +340,21 @@ impl Node {
     fn approach<'m>(&self, messages: impl Iterator<Item = &'m Message<'m>>) {
         let store = &self.engine.store;
         let mut places: SmallVec<[(VnodeId, u64); LOOK_AHEAD]> = SmallVec::new();
+        let mut writes = false;
         for message in messages {
             let Some(key) = key_of(message) else { continue };
             let vnode = match *message {
                 Message::Rep { vnode, .. } | Message::Check { vnode, .. } => vnode,
                 _ => self.cluster.vnode_of(key),
             };
+            writes |= !matches!(message, Message::Check { .. });
             let place = (vnode, store.seed().key(key));
             if vnode.0 < store.vnode_count() && places.last() != Some(&place) {
                 places.push(place);
             }
         }
         if places.len() > 1 {
-            store.approach(&places);
+            store.approach(&places, writes);
         }
     }
 

@@ -13,6 +13,8 @@ use smallvec::SmallVec;
 use tracing::warn;
 
 use crate::base::id::Slot;
+use crate::command::row::flags::Flag;
+use crate::command::table::resolve;
 use crate::resp::reply::Reply;
 use crate::resp::scanner::{Limits, ProtocolError, Scanner};
 use crate::ring::database::{Database, Stored};
@@ -121,6 +123,12 @@ impl<'b> Ahead<'b> {
         End::More
     }
 
+    /// Whether these are several that seem to write, by the first and the last.
+    fn writes(&self) -> bool {
+        let writes = |args: &[&[u8]]| resolve(args).is_ok_and(|spec| spec.flags.has(Flag::Write));
+        matches!(&self.requests[..], [(first, _), .., (last, _)] if writes(first) || writes(last))
+    }
+
     /// The first argument of each request, where most have their key; nothing if there is none.
     fn keys(&self) -> impl Iterator<Item = &'b [u8]> {
         self.requests.iter().map(|(args, _)| args.get(1).copied().unwrap_or_default())
@@ -151,7 +159,7 @@ impl Session {
         let pause = loop {
             let mut ahead = Ahead::new();
             let end = ahead.scan(&input[consumed..], scanner, &self.limits(), self.look_ahead());
-            let slots = self.approach(server, ahead.keys());
+            let slots = self.approach(server, ahead.keys(), ahead.writes());
             let mut is_direct = self.is_direct(server);
             let mut may_convoy = !is_direct;
             let mut stopped = None;
@@ -247,13 +255,14 @@ impl Session {
         &self,
         server: &Server,
         keys: impl Iterator<Item = &'a [u8]>,
+        writes: bool,
     ) -> SmallVec<[Slot; 32]> {
         if self.database == Database::FIRST {
-            return server.node.requests.approach(keys);
+            return server.node.requests.approach(keys, writes);
         }
         // A key and what it is stored under lie in one slot.
         let stored: SmallVec<[Stored; 1]> = keys.map(|key| self.database.stored(key)).collect();
-        server.node.requests.approach(stored.iter().map(|key| &key[..]))
+        server.node.requests.approach(stored.iter().map(|key| &key[..]), writes)
     }
 
     /// Whether the client has sent more than may wait; the log says so.

@@ -649,7 +649,7 @@ impl Requests {
         let mut scratch = Reply::new(request.protocol);
         scratch.bytes.reserve(PART_REPLY_SIZE * count);
         // The keys lie in far-apart lines of memory.
-        let slots = self.approach(parts.clone().map(|keyed| keyed[0]));
+        let slots = self.approach(parts.clone().map(|keyed| keyed[0]), request.writes());
         let mut ends: SmallVec<[(usize, FwdStatus); 16]> = SmallVec::new();
         let rule = Rule::Merge(merge);
         let is_alone = self.is_alone(batch);

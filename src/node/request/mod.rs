@@ -168,7 +168,11 @@ impl Requests {
 
     /// Fetches what requests for these keys will touch, before the first of them is run. The keys'
     /// slots are the answer, for the requests.
-    pub fn approach<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) -> SmallVec<[Slot; 32]> {
+    pub fn approach<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a [u8]>,
+        writes: bool,
+    ) -> SmallVec<[Slot; 32]> {
         let seed = self.engine.store.seed();
         let mut slots = SmallVec::<[Slot; 32]>::new();
         let mut places: SmallVec<[(VnodeId, u64); 32]> = SmallVec::new();
@@ -191,7 +195,7 @@ impl Requests {
             [] => {}
             // Its place is fetched while it is routed; to look for its block now would be to wait.
             [(vnode, hash)] => self.engine.store.approach_place(vnode, hash),
-            _ => self.engine.store.approach(&places),
+            _ => self.engine.store.approach(&places, writes),
         }
         slots
     }

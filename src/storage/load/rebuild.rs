@@ -223,7 +223,7 @@ impl Rebuild<'_> {
 
     fn flush(&mut self) {
         let mut batch = std::mem::take(&mut self.batch);
-        self.store.approach(&batch.keys);
+        self.store.approach(&batch.keys, true);
         for Waiting { kind, vnode, place, payload } in &batch.frames {
             self.apply(*kind, *vnode, *place, &batch.bytes[payload.clone()]);
         }

@@ -506,11 +506,12 @@ impl Store {
 
     /// Fetches into the processor's caches what the next commands will touch. The keys of a batch
     /// lie in far-apart lines; asked for one after the other, each costs a trip to memory, asked
-    /// for together the trips overlap.
-    pub fn approach(&self, keys: &[(VnodeId, u64)]) {
+    /// for together the trips overlap. Only who `writes` touches a vnode's sums and its tree.
+    pub fn approach(&self, keys: &[(VnodeId, u64)], writes: bool) {
         for keys in keys.chunks(FETCHED_AT_ONCE) {
-            for &(vnode, _) in keys {
-                self.map.prefetch(vnode);
+            keys.iter().for_each(|&(vnode, _)| self.map.prefetch(vnode));
+            let written = if writes { keys } else { &[] };
+            for &(vnode, _) in written {
                 let state = ptr::from_ref(&self.vnodes[vnode.index()]);
                 (0..size_of::<Mutex<Vnode>>())
                     .step_by(64)
@@ -523,7 +524,7 @@ impl Store {
                 if let Some(locked) = self.map.try_read(vnode) {
                     places[at] = locked.table().place_of(hash);
                 }
-                if let Some(state) = self.vnodes[vnode.index()].try_lock() {
+                if writes && let Some(state) = self.vnodes[vnode.index()].try_lock() {
                     buckets[at] = ptr::from_ref(state.tree.bucket(hash));
                 }
             }
@@ -538,7 +539,7 @@ impl Store {
                 }
             }
             blocks[..found].iter().copied().for_each(prefetch_from);
-            buckets[..keys.len()].iter().copied().for_each(prefetch);
+            buckets[..written.len()].iter().copied().for_each(prefetch);
         }
     }
 
