@@ -62,6 +62,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     bench.add_options(parser, "keys")
     parser.add_argument("--old", required=True, help="the binary to compare with")
+    parser.add_argument("--nodes", type=int, choices=[1, 3], help="only the loads on so many nodes")
     options = bench.parse(parser)
     old = copy.copy(options)
     old.kvorum = options.old
@@ -69,7 +70,8 @@ def main():
     out = [bench.headline(options, f"Kvorum beside `{options.old}` ({version.stdout.strip()})")]
     rows = []
     for contract, tests, pipelines in LOADS:
-        rows += measure(options, (options, old), contract, tests, pipelines)
+        if options.nodes in (None, contract[0]):
+            rows += measure(options, (options, old), contract, tests, pipelines)
     heads = ["load", "ratio", "new req/CPU s", "old req/CPU s", "ratio", "new req/s", "old req/s"]
     table(out, heads, rows)
     out.append(f"Median ratio per CPU second: {statistics.median(float(row[1]) for row in rows):.2f}")
