@@ -15,6 +15,7 @@ CHANGED_WITHIN = 600.0
 SLOTS = 1 << 14
 # The share of commands that may be refused and tried again.
 REFUSED_MAX = 0.001
+RETRYABLE = {"CLUSTERDOWN", "NOQUORUM", "TRYAGAIN"}
 # Whoever asks the node that the slot map names.
 BY_MAP = 0
 
@@ -186,6 +187,7 @@ async def one_level(options, report, level, contract):
         report.say(f"- p99 while vnodes move: {percentile(moving, 99) / percentile(quiet, 99):.2f} times that in quiet")
         report.expect(f"{share:.3%} of {len(history.operations)} commands were refused", share < REFUSED_MAX,
                       f"such as {refused[:2]}")
+        report.judge("each of them may be tried again", [str(op) for op in refused if op.code not in RETRYABLE])
         report.judge(f"no read of what never changes was wrong ({len(history.of('base'))} reads)",
                      judge.wrong_reads(history))
         for node in cluster.nodes:

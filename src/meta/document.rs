@@ -65,7 +65,8 @@ impl Side {
         Side { members: topology.members().to_vec(), lists: Assignment { lists } }
     }
 
-    fn has(&self, node: NodeId) -> bool {
+    /// Whether a node is a member.
+    pub fn has(&self, node: NodeId) -> bool {
         self.members.iter().any(|member| member.node == node)
     }
 

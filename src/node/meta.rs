@@ -331,7 +331,8 @@ impl Node {
         }
         group.on_topology(&self.cluster.topology());
         group.on_away(away.look(self, now));
-        group.on_owing(self.owes_others());
+        let is_busy = self.look_at_parting(group.document());
+        group.on_owing(is_busy || self.owes_others());
         group.on_bound(self.look_at_contracts());
         for (vnode, from, epoch) in self.cluster.taken() {
             group.on_taken(vnode, from, epoch);
@@ -379,6 +380,15 @@ impl Node {
         let wish = spare(group.document(), lost)?;
         warn!(%lost, "out of reach for {} s: it is removed, and what it held is made anew", after_ms / 1_000);
         Some(wish)
+    }
+
+    /// The version that removes this node ends its links, and nobody would know what became of writes that it had passed
+    /// on. So it passes on none once all vnodes have moved. Whether that version must still wait.
+    fn look_at_parting(&self, document: &Document) -> bool {
+        let leaving = document.change.as_ref().filter(|change| !change.to.has(self.cluster.id()));
+        let progress = leaving.map(|change| change.progress(&document.topology));
+        let has_parted = self.requests.part(progress.is_some_and(|(done, all)| done == all));
+        leaving.is_some() && !has_parted
     }
 
     /// Whether this node has anything for others that they have not confirmed.

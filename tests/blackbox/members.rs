@@ -343,3 +343,23 @@ fn copies_are_spread_over_the_zones_that_nodes_tell() {
     [1, 3].into_iter().for_each(|node| cluster.kill(node));
     [2, 4].into_iter().for_each(|node| check(cluster, node, 7));
 }
+
+/// Cluster clients go on asking a node that leaves until it refuses.
+#[test]
+fn no_write_is_left_uncertain_by_a_node_that_leaves() {
+    let cluster = &Cluster::with(Options::new(4, 3, 2, 2).args("--vnodes 8"));
+    commit(cluster, 1, "REMOVE n4");
+    let mut client = cluster.client(4);
+    until("it is no member", WITHIN, || {
+        let writes = (0..KEYS).map(|key| vec!["INCR".to_owned(), format!("key:{key}")]);
+        for reply in client.pipeline(writes).expect("answers") {
+            assert!(reply.error_code().is_none() || reply.is_refusal(), "{reply:?}");
+        }
+        let lines = status(cluster, 4)?;
+        lines
+            .iter()
+            .any(|line| line == "n4 is no member any more")
+            .then_some(())
+            .ok_or(lines.join(", "))
+    });
+}

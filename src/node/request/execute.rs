@@ -5,6 +5,7 @@
 //! a [`ReplyTo`] behind and the reply comes later.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use smallvec::{SmallVec, smallvec};
 
@@ -57,6 +58,9 @@ pub(in crate::node) const FWD_UNTOUCHED: u8 = 128;
 /// The reply to a request that fits into no frame.
 const TOO_LONG: &[u8] =
     b"-ERR the request is too long to be passed on: ask the key's coordinator (see KV.EXPLAIN)\r\n";
+
+/// The reply to a write at a node that is about to be removed. Cluster clients ask for the slots anew.
+const PARTING: &[u8] = b"-CLUSTERDOWN this node leaves its cluster, nothing was done\r\n";
 
 /// Bytes of the reply to one part of a command, about.
 const PART_REPLY_SIZE: usize = 8;
@@ -583,6 +587,12 @@ impl Requests {
         let may_go_around = detour.as_ref().is_some_and(|detour| detour.quorum.strict());
         let id = {
             let mut forwards = self.inflight.forwards.lock();
+            if writes && self.inflight.is_parting.load(Ordering::Relaxed) {
+                drop(forwards);
+                self.metrics.clusterdown.bump();
+                batch.settle(reply_to, FwdStatus::NotRun, ReplyBytes::from_slice(PARTING));
+                return Outcome::Pending;
+            }
             let waiter = abroad.is_some().then(|| session_of(&reply_to)).flatten();
             let id =
                 forwards.insert(Forwarded { reply_to, peer, writes, deadline, abroad, detour });

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -27,6 +28,8 @@ const QUEUE_MS_MAX: u64 = 60_000;
 pub(in crate::node) struct Inflight {
     pub(in crate::node) awaited: Mutex<Slab<Awaited>>,
     pub(in crate::node) forwards: Mutex<Slab<Forwarded>>,
+    /// Whether no write is passed on any more; read and written under the lock of `forwards`.
+    pub(super) is_parting: AtomicBool,
 }
 
 type Settled = SmallVec<[(Awaited, Verdict); 32]>;
@@ -124,6 +127,14 @@ impl Requests {
         let is_passed_on = |forward: &Forwarded| forward.reply_to.peer().is_some();
         !self.inflight.awaited.lock().is_empty()
             || !self.inflight.forwards.lock().tickets(is_passed_on).is_empty()
+    }
+
+    /// From now on no write is passed on, or they are again. Whether none is, and all that were are answered, but for
+    /// those that wait for a key.
+    pub(in crate::node) fn part(&self, is_parting: bool) -> bool {
+        let forwards = self.inflight.forwards.lock();
+        self.inflight.is_parting.store(is_parting, Ordering::Relaxed);
+        is_parting && forwards.tickets(|one| one.writes && one.abroad.is_none()).is_empty()
     }
 
     /// `peer` holds every change of the stream up to `upto`, `but` for some. Whether it has caught up by
