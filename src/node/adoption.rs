@@ -57,15 +57,14 @@ impl Node {
         }
         // It is written to disk. The runtime's other tasks go on on another thread meanwhile.
         let changed = tokio::task::block_in_place(|| self.take_over(topology));
+        if let Some(links) = self.links.running() {
+            links.meet(&addresses(&self.cluster.topology()));
+        }
         if let Err(why) = changed {
             warn!(epoch = epoch.0, %why, "a later topology is not taken over");
-            if let Some(links) = self.links.running() {
-                links.meet(&addresses(&self.cluster.topology()));
-            }
             return Err(why);
         }
-        if let Some(links) = self.links.running() {
-            links.meet(&members);
+        if self.links.running().is_some() {
             self.mend.spawn_exchanges();
         }
         info!(

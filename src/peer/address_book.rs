@@ -47,11 +47,13 @@ impl Page {
         if at == self.first {
             return;
         }
-        self.others.retain(|(other, _)| *other != at);
+        let known = self.others.iter().position(|(other, _)| *other == at);
+        // Hearsay does not undo what a process has said of itself.
+        let said = known.and_then(|nth| self.others.remove(nth).1);
         if self.others.len() == OTHERS_MAX {
             self.others.remove(0);
         }
-        self.others.push((at, run));
+        self.others.push((at, run.or(said)));
     }
 
     fn may_be_at(&self, run: Option<u64>) -> bool {
@@ -171,6 +173,16 @@ mod tests {
         assert!(book.may_be_at(PEER, "old:1") && !book.may_be_at(PEER, "inside:1"));
         hint(&book, "inside:1", Some(8));
         assert_eq!(tried(&book), ["old:1", "inside:1"], "it was started anew");
+    }
+
+    #[test]
+    fn a_peer_is_looked_for_where_it_says_that_it_is_whoever_says_so_too() {
+        for runs in [[Some(8), None], [None, Some(8)]] {
+            let book = book();
+            assert!(!book.found(PEER, "old:1", 7));
+            runs.into_iter().for_each(|run| hint(&book, "new:1", run));
+            assert_eq!(tried(&book), ["old:1", "new:1"], "{runs:?}");
+        }
     }
 
     #[test]

@@ -164,7 +164,11 @@ impl Cluster {
         self.bonds.adopt(&topology);
         let nodes: Vec<NodeId> = topology.members().iter().map(|member| member.node).collect();
         self.members.set(&nodes, self.moment());
-        *self.topology.write() = Arc::new(topology);
+        {
+            // A member may have been found elsewhere while the folder was written.
+            let mut own = self.topology.write();
+            *own = Arc::new(topology.reached_as(own.members()));
+        }
         self.catch_up();
     }
 
