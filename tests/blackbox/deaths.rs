@@ -8,8 +8,10 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crate::linearizability::coordinator;
+use crate::members::commit;
+use crate::stages::await_move;
 use crate::support::client::{Client, Value};
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
 
 /// Commands in one pipeline of the load.
@@ -285,4 +287,25 @@ fn a_read_outlives_who_was_to_answer_it() {
     assert!(replies[0].contains("TRYAGAIN"), "{replies:?}");
     assert!(replies[1].contains("UNCERTAIN"), "{replies:?}");
     assert_eq!(replies[2].trim_end(), ":1", "node 1 was frozen when it was asked");
+}
+
+/// Nobody takes the place of n2 before n4, which holds nothing, has said that it has lost it, too.
+#[test]
+fn keys_are_counted_and_listed_while_a_coordinator_is_waited_for() {
+    const KEYS: usize = 200;
+    let mut cluster = Cluster::with(Options::new(4, 2, 1, 2).cuttable().args("--vnodes 16"));
+    commit(&cluster, 1, "WEIGHT n4 0");
+    await_move(&cluster, 4);
+    let mut client = cluster.client(1);
+    let sets = (0..KEYS).map(|nth| vec!["SET".to_owned(), format!("k{nth}"), "v".to_owned()]);
+    assert_eq!(client.pipeline(sets).expect("answers"), vec![Value::ok(); KEYS]);
+    cluster.stop(4);
+    cluster.split(&[1], &[2]);
+    until("the link is lost", HEALED_WITHIN, || {
+        let peer = client.info("peers", "peer_n2").expect("an answer");
+        if peer.contains("link=down") { Ok(()) } else { Err(peer) }
+    });
+    assert_eq!(client.say("DBSIZE").expect("an answer"), Value::Integer(KEYS as i64));
+    let keys = client.say("KEYS *").expect("an answer");
+    assert!(matches!(&keys, Value::Array(keys) if keys.len() == KEYS), "{keys:?}");
 }

@@ -201,7 +201,14 @@ fn a_script_that_writes_very_many_keys_loses_none() {
             cluster.kill(node);
             cluster.restart(node);
         }
-        assert_eq!(cluster.client(nodes).say("DBSIZE").expect("an answer"), Value::Integer(KEYS));
+        // Links that have just come up may be dialed once more.
+        let count = until("the keys are counted", WITHIN, || {
+            match cluster.client(nodes).say("DBSIZE").expect("an answer") {
+                reply if reply.error_code() == Some("TRYAGAIN") => Err(reply.text()),
+                reply => Ok(reply),
+            }
+        });
+        assert_eq!(count, Value::Integer(KEYS));
     }
 }
 

@@ -29,7 +29,7 @@ fn stage_at(cluster: &Cluster, node: usize, taker: usize) -> Option<Stage> {
 }
 
 /// Waits until all know that `giver` holds nothing any more.
-fn await_move(cluster: &Cluster, giver: usize) {
+pub(crate) fn await_move(cluster: &Cluster, giver: usize) {
     for node in 1..=4 {
         let has_given =
             |line: &str| line.starts_with(&format!("n{giver} ")) && line.contains("holds 0 ");

@@ -94,17 +94,21 @@ impl Requests {
         Outcome::Pending
     }
 
-    /// Who answers for a vnode: its coordinator for a write, for a read this node if it can.
+    /// Who answers for a vnode: its coordinator for a write, for a read this node if it can. A read does not wait for a
+    /// coordinator whose link is lost: it goes to another replica.
     fn serves(&self, vnode: VnodeId, writes: bool) -> Option<PeerIndex> {
-        let me = self.cluster.routes.me();
-        let here = self.cluster.routes.answers(vnode, me) && self.cluster.routes.reach(me).counts();
-        if !writes
-            && (here && !self.cluster.unsettled.contains(vnode)
-                || self.cluster.homes().is_idle(vnode))
-        {
+        let routes = &self.cluster.routes;
+        let (me, coordinator) = (routes.me(), routes.standing(vnode).coordinator);
+        if writes {
+            return coordinator;
+        }
+        let counts = |peer: &PeerIndex| routes.reach(*peer).counts();
+        let here = routes.answers(vnode, me) && counts(&me);
+        if here && !self.cluster.unsettled.contains(vnode) || self.cluster.homes().is_idle(vnode) {
             return Some(me);
         }
-        self.cluster.routes.standing(vnode).coordinator
+        let others = routes.replicas(vnode).iter().copied().filter(|&peer| peer != me);
+        coordinator.into_iter().chain(others).chain(here.then_some(me)).find(counts).or(coordinator)
     }
 
     pub(in crate::node) fn ask_vnodes(
