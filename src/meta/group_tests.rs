@@ -21,6 +21,7 @@ use crate::ring::contract::Contract;
 use crate::ring::member::Member;
 use crate::ring::topology::{Epoch, Topology};
 
+use super::deaths_tests::{Deaths, Role};
 use super::document::Document;
 use super::group::{Group, Out};
 use super::kept::Kept;
@@ -65,6 +66,7 @@ struct World {
     asked: u64,
     done: u64,
     wiped: u64,
+    deaths: Deaths,
 }
 
 fn member(id: u16) -> Member {
@@ -96,6 +98,7 @@ impl World {
             asked: 0,
             done: 0,
             wiped: 0,
+            deaths: Deaths::default(),
         }
     }
 
@@ -400,7 +403,10 @@ impl World {
         let at = self.any();
         match self.below(8) {
             0 => {
-                self.nodes.get_mut(&at).expect("a node").group = None;
+                if let Some(group) = self.nodes.get_mut(&at).expect("a node").group.take() {
+                    let newest = self.documents.values().next_back().expect("the first one");
+                    self.deaths.note(newest, at, group.leader() == Some(at));
+                }
                 self.note(|| format!("{at} ends"));
             }
             1..=4 if self.nodes[&at].group.is_none() => return self.start(at),
@@ -508,17 +514,19 @@ impl World {
 /// `scripts/sim.sh --of members` runs more of them.
 #[test]
 fn there_is_one_document_whatever_fails() {
-    let (mut epochs, mut done, mut wiped) = (0, 0, 0);
+    let (mut epochs, mut done, mut wiped, mut deaths) = (0, 0, 0, Deaths::default());
     let are_many = run_seeds("meta::group_tests::there_is_one_document", 60, |seed| {
         let mut world = World::new(seed, None);
         let ended = world.run().map_err(|breach| format!("{breach}, at {} ms", world.now));
         epochs += world.documents.len();
         wiped += world.wiped;
         done += world.done;
+        deaths.add(&world.deaths);
         ended
     });
-    println!("sim: {epochs} versions, {done} changes, {wiped} disks lost");
-    assert!(done > 20 || !are_many, "{done}");
+    println!("sim: {epochs} versions, {done} changes, {wiped} disks lost, {deaths}");
+    let is_rich = done > 20 && deaths.has_all(&[Role::Gives, Role::Takes, Role::Leads]);
+    assert!(is_rich || !are_many, "{done}, {deaths}");
 }
 
 // ---- every rule is needed ------------------------------------------------------------------------------

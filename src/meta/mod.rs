@@ -23,6 +23,8 @@
 
 pub mod abandon;
 pub mod bound;
+#[cfg(test)]
+mod deaths_tests;
 pub mod document;
 pub mod filling;
 pub mod group;

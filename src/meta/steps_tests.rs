@@ -14,6 +14,7 @@ use crate::ring::contract::{Contract, Level};
 use crate::ring::member::Member;
 use crate::ring::topology::{Epoch, Placement, Stage, Topology};
 
+use super::deaths_tests::{Deaths, Role};
 use super::document::{Document, Side};
 use super::filling::Filling;
 use super::steps::{Heard, Known, Rule, Steps, next, sources};
@@ -76,6 +77,7 @@ struct World {
     /// Whether somebody wants to see what happens.
     is_told: bool,
     seen: Seen,
+    deaths: Deaths,
 }
 
 #[derive(Clone, Copy, Default, Debug)]
@@ -135,6 +137,7 @@ impl World {
             is_large: true,
             is_told: is_replay(),
             seen: Seen::default(),
+            deaths: Deaths::default(),
         };
         world.nodes.keys().copied().collect::<Vec<_>>().into_iter().for_each(|at| world.learn(at));
         world
@@ -456,6 +459,7 @@ impl World {
     fn die(&mut self) -> Result<(), Breach> {
         let at = self.any();
         self.nodes.get_mut(&at).expect("a node").is_dead = true;
+        self.deaths.note(&self.newest().clone(), at, false);
         if self.is_told {
             println!("{at} dies with {:?}", self.nodes[&at].values);
         }
@@ -523,7 +527,7 @@ impl World {
 /// `scripts/sim.sh --of moves` runs more of them.
 #[test]
 fn members_come_and_go_and_no_read_is_stale() {
-    let mut all = Seen::default();
+    let (mut all, mut deaths) = (Seen::default(), Deaths::default());
     let are_many = run_seeds("meta::steps_tests::members_come_and_go", 100, |seed| {
         let mut world = World::new(seed, Mutant::None);
         let ended = world.run().map_err(|breach| format!("{breach}, with {}", world.contract));
@@ -534,11 +538,13 @@ fn members_come_and_go_and_no_read_is_stale() {
         all.changes += seen.changes;
         all.aborts += seen.aborts;
         all.steps += seen.steps;
+        deaths.add(&world.deaths);
         ended
     });
-    println!("sim: {all:?}");
+    println!("sim: {all:?}, {deaths}");
     let is_rich = all.aborts > 0 && all.refused > 0 && all.steps > all.changes;
-    assert!(is_rich || !are_many, "{all:?}");
+    let is_rich = is_rich && deaths.has_all(&[Role::Gives, Role::Takes]);
+    assert!(is_rich || !are_many, "{all:?}, {deaths}");
 }
 
 #[test]

@@ -51,6 +51,52 @@ fn of_two_halves_only_one_can_change_the_members() {
     }
 }
 
+/// By all that n1 knows it coordinates a part of the keys, which have long been elsewhere.
+#[test]
+fn who_has_missed_a_change_acknowledges_nothing_by_its_old_version() {
+    let cluster = &mut Cluster::with(Options::new(4, 3, 2, 2).cuttable().args("--vnodes 16"));
+    write(cluster, 1, 0);
+    cluster.split(&[1], &[2, 3, 4]);
+    let since = commit(cluster, 2, "WEIGHT n1 0");
+    await_status(cluster, 2, |line| line.starts_with("n1 ") && line.contains("holds 0 "));
+    let mut client = cluster.client(1);
+    let mut answers = Vec::new();
+    let mut write_next = || {
+        let key = format!("late:{}", answers.len());
+        let reply = client.call(&["SET", &key, "1"]).expect("an answer");
+        answers.push((key, reply.clone()));
+        reply
+    };
+    for _ in 0..32 {
+        let reply = write_next();
+        assert!(
+            matches!(&reply, Value::Error(why) if why.contains("nothing was done")),
+            "{reply:?}"
+        );
+    }
+    assert!(epoch(cluster, 1) < since);
+    cluster.heal();
+    until("it takes writes again", WITHIN, || {
+        let replies = [(); 32].map(|()| write_next());
+        let refused = replies.iter().find(|reply| **reply != Value::ok());
+        refused.map_or(Ok(()), |reply| Err(format!("{reply:?}")))
+    });
+    await_status(cluster, 1, |line| line.starts_with("n1 ") && line.contains("holds 0 "));
+    cluster.kill(1);
+    let mut client = cluster.client(2);
+    for (key, reply) in answers.iter().filter(|(_, reply)| reply.error_code() != Some("UNCERTAIN"))
+    {
+        let held = until("a read is answered", WITHIN, || {
+            match client.call(&["EXISTS", key]).expect("an answer") {
+                Value::Integer(count) => Ok(count == 1),
+                other => Err(format!("{other:?}")),
+            }
+        });
+        assert_eq!(held, *reply == Value::ok(), "{key} was answered {reply:?}");
+    }
+    check(cluster, 2, 0);
+}
+
 /// Two of three lose their disks, and with them what they have decided together.
 #[test]
 fn voters_that_lost_their_disks_go_on_where_the_others_are() {

@@ -158,6 +158,31 @@ fn zones_that_suffice_hold_one_replica_each() {
 }
 
 #[test]
+fn two_zones_of_two_never_hold_both_replicas_in_one() {
+    let all = members(&[(1, 1, 0), (2, 1, 1), (3, 1, 0), (4, 1, 1)]);
+    let grown = plan(&all, 256, 2, Some(&plan(&all[..3], 256, 2, None)));
+    for list in plan(&all, 256, 2, None).lists.iter().chain(&grown.lists) {
+        assert_ne!(list[0].0 % 2, list[1].0 % 2, "{list:?}");
+    }
+}
+
+#[test]
+fn who_joins_equal_members_takes_its_share_and_nothing_else_moves() {
+    let all = members(&(1..=13).map(|id| (id, 1, 0)).collect::<Vec<_>>());
+    for (n, vnodes) in [(1, 1_024), (3, 256)] {
+        let mut before = plan(&all[..n], vnodes, n, None);
+        for k in n..all.len() {
+            let after = plan(&all[..=k], vnodes, n, Some(&before));
+            let share = f64::from(vnodes) * n as f64 / (k + 1) as f64;
+            let moves = after.moves_from(&before) as f64;
+            println!("N={n}, {k} members and one: {moves} copies move, {share:.1} are its share");
+            assert!((moves / share - 1.0).abs() < 0.02);
+            before = after;
+        }
+    }
+}
+
+#[test]
 fn a_zone_that_must_hold_everything_does_and_coordinators_stay_even() {
     let members = members(&[(1, 1, 0), (2, 1, 0), (3, 1, 0), (4, 1, 1), (5, 1, 2)]);
     let plan = plan(&members, 240_u16.next_power_of_two(), 3, None);
