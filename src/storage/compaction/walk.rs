@@ -134,7 +134,7 @@ impl Batch {
             };
             let keys: SmallVec<[_; LOCKED_FRAMES_MAX]> =
                 self.order[self.fetched..].iter().take(LOCKED_FRAMES_MAX).map(key).collect();
-            store.approach_sorted(&keys);
+            store.approach(&keys, false);
             self.fetched += keys.len();
         }
     }

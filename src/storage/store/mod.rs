@@ -518,28 +518,37 @@ impl Store {
                     .for_each(|at| prefetch(state.wrapping_byte_add(at)));
             }
             // Addresses first: to take a lock waits for what is under way, and then no trips would overlap.
-            let mut places = [[ptr::null(); 4]; FETCHED_AT_ONCE];
+            let (mut places, mut found) = ([[ptr::null(); 4]; FETCHED_AT_ONCE], 0);
+            self.each_free(keys, |table, hash| {
+                places[found] = table.place_of(hash);
+                found += 1;
+            });
             let mut buckets = [ptr::null(); FETCHED_AT_ONCE];
-            for (at, &(vnode, hash)) in keys.iter().enumerate() {
-                if let Some(locked) = self.map.try_read(vnode) {
-                    places[at] = locked.table().place_of(hash);
-                }
-                if writes && let Some(state) = self.vnodes[vnode.index()].try_lock() {
-                    buckets[at] = ptr::from_ref(state.tree.bucket(hash));
+            for (bucket, &(vnode, hash)) in buckets.iter_mut().zip(written) {
+                if let Some(state) = self.vnodes[vnode.index()].try_lock() {
+                    *bucket = ptr::from_ref(state.tree.bucket(hash));
                 }
             }
-            places[..keys.len()].as_flattened().iter().copied().for_each(prefetch);
+            places[..found].as_flattened().iter().copied().for_each(prefetch);
             let (mut blocks, mut found) = ([ptr::null(); FETCHED_AT_ONCE], 0);
-            for &(vnode, hash) in keys {
-                if let Some(start) =
-                    self.map.try_read(vnode).and_then(|locked| locked.table().start_of(hash))
-                {
+            self.each_free(keys, |table, hash| {
+                if let Some(start) = table.start_of(hash) {
                     blocks[found] = start;
                     found += 1;
                 }
-            }
+            });
             blocks[..found].iter().copied().for_each(prefetch_from);
             buckets[..written.len()].iter().copied().for_each(prefetch);
+        }
+    }
+
+    /// Visits the tables of these keys that nobody holds; neighbours of one vnode share its lock.
+    #[inline]
+    fn each_free(&self, keys: &[(VnodeId, u64)], mut visit: impl FnMut(TableRef<'_>, u64)) {
+        for some in keys.chunk_by(|one, next| one.0 == next.0) {
+            if let Some(locked) = self.map.try_read(some[0].0) {
+                some.iter().for_each(|&(_, hash)| visit(locked.table(), hash));
+            }
         }
     }
 
@@ -578,19 +587,6 @@ impl Store {
         for vnode in (0u16..).map(VnodeId).take(self.vnodes.len()) {
             self.write(vnode, UnixMs(0), &act);
         }
-    }
-
-    /// Fetches the blocks of keys that are sorted by vnode.
-    pub(super) fn approach_sorted(&self, keys: &[(VnodeId, u64)]) {
-        let each = |fetch: fn(TableRef<'_>, u64)| {
-            for some in keys.chunk_by(|one, next| one.0 == next.0) {
-                if let Some(locked) = self.map.try_read(some[0].0) {
-                    some.iter().for_each(|&(_, hash)| fetch(locked.table(), hash));
-                }
-            }
-        };
-        each(|table, hash| table.prefetch_place(hash));
-        each(|table, hash| table.prefetch_block(hash));
     }
 
     /// Counts of one vnode.
