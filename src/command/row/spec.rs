@@ -11,7 +11,7 @@ use super::does::{Mending, Own, Together, Whole};
 use super::event::{Asked, Events, MISS};
 use super::flags::{Categories, Category, Flag, Flags};
 use super::keyspec::{KeyRange, KeySpec, Keyless, Places};
-use super::shortcut::{Shortcut, StepOf};
+use super::shortcut::{AmountOf, Shortcut, StepOf};
 
 /// One run of a keyed command. The function reads views, writes exactly one reply, and names the
 /// changes; it changes nothing itself.
@@ -156,6 +156,20 @@ impl Spec {
     #[must_use]
     pub const fn steps(mut self, step_of: StepOf) -> Spec {
         self.shortcut = Shortcut::Step(step_of);
+        self
+    }
+
+    /// The row, whose plainest form [gets a string](Shortcut::Get).
+    #[must_use]
+    pub const fn gets(mut self) -> Spec {
+        self.shortcut = Shortcut::Get;
+        self
+    }
+
+    /// The row, whose plainest form [counts](Shortcut::Count).
+    #[must_use]
+    pub const fn counts(mut self, amount_of: AmountOf) -> Spec {
+        self.shortcut = Shortcut::Count(amount_of);
         self
     }
 

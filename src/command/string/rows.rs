@@ -6,6 +6,7 @@ use crate::command::row::keyspec::KeySpec;
 use crate::command::row::spec::{Merge, Run, Spec};
 use crate::command::row::words::{CONSTANT, KEY, KEYS, PER_KEY, PER_LENGTH, VALUE};
 use crate::command::string;
+use crate::value::number::parse_int;
 
 use super::{counter, lcs, range};
 
@@ -46,6 +47,7 @@ const CHANGE: &[KeySpec] = &[KeySpec::at(1, &[Rw, Shown, Update])];
 /// The rows.
 pub const ROWS: &[Spec] = &[
     row("get", 2, &[Readonly, Fast], Run::Slot(string::get))
+        .gets()
         .keys(READ)
         .docs(Group::String, "1.0.0", CONSTANT, "Reads a string")
         .args(&[KEY]),
@@ -105,6 +107,7 @@ pub const ROWS: &[Spec] = &[
         &[Readonly, Fast],
         Run::Each { stride: 1, merge: Merge::Array, part: string::mget_part },
     )
+    .gets()
     .keys(&[KeySpec::from(1, 1, &[Ro, Shown])])
     .tips(&["request_policy:multi_shard"])
     .docs(Group::String, "1.0.0", PER_KEY, "Reads several strings, each for itself")
@@ -151,18 +154,22 @@ pub const ROWS: &[Spec] = &[
         .docs(Group::String, "2.2.0", PER_LENGTH, "Overwrites a part of a string")
         .args(&[KEY, Arg::integer("offset"), VALUE]),
     row("incr", 2, &[Write, Denyoom, Fast, Blind], Run::Slot(counter::incr))
+        .counts(|_| Some(1))
         .keys(CHANGE)
         .docs(Group::String, "1.0.0", CONSTANT, "Adds one to a counter")
         .args(&[KEY]),
     row("incrby", 3, &[Write, Denyoom, Fast, Blind], Run::Slot(counter::incrby))
+        .counts(|args| parse_int(args[2]))
         .keys(CHANGE)
         .docs(Group::String, "1.0.0", CONSTANT, "Adds a whole number to a counter")
         .args(&[KEY, Arg::integer("increment")]),
     row("decr", 2, &[Write, Denyoom, Fast, Blind], Run::Slot(counter::decr))
+        .counts(|_| Some(-1))
         .keys(CHANGE)
         .docs(Group::String, "1.0.0", CONSTANT, "Takes one from a counter")
         .args(&[KEY]),
     row("decrby", 3, &[Write, Denyoom, Fast, Blind], Run::Slot(counter::decrby))
+        .counts(|args| parse_int(args[2])?.checked_neg())
         .keys(CHANGE)
         .docs(Group::String, "1.0.0", CONSTANT, "Takes a whole number from a counter")
         .args(&[KEY, Arg::integer("decrement")]),

@@ -11,11 +11,12 @@
 
 use crate::base::id::VnodeId;
 use crate::command::row::flags::{Flag, Flags};
-use crate::command::row::shortcut::Shortcut;
+use crate::command::row::shortcut::{Shortcut, answer_string};
 use crate::command::row::spec::{Keyed, Run};
 use crate::node::task::batch::Batch;
 use crate::node::task::{Request, Task};
 use crate::resp::reply::Reply;
+use crate::storage::store::vnode_read::VnodeRead;
 
 use super::Requests;
 
@@ -71,14 +72,11 @@ impl Requests {
             return false;
         }
         let task = Task { request, vnode, run };
+        if self.cut_short(batch, request, vnode, out).is_some() {
+            return true;
+        }
         if !request.writes() {
             return self.run_read(batch, task, out).is_ok();
-        }
-        if let (Shortcut::Put, [_, key, value]) = (request.spec.shortcut, request.args)
-            && self.put_at_once(batch, vnode, key, value)
-        {
-            out.ok();
-            return true;
         }
         if self.run_here(batch, task, out).is_err() {
             return false;
@@ -90,16 +88,44 @@ impl Requests {
         true
     }
 
-    /// A plain SET of which nobody is to be told. `false`: nothing was done.
-    fn put_at_once(&self, batch: &mut Batch, vnode: VnodeId, key: &[u8], value: &[u8]) -> bool {
-        let (store, actor, records) =
-            (&self.engine.store, self.engine.actor(), &mut batch.records.bytes);
-        let is_put = !batch.notices.is_on()
-            && store.write(vnode, batch.now, |keys| keys.put_sole(key, value, actor, records));
-        if is_put {
-            self.note_changed(batch, self.waiting.any().then_some(key));
-            self.engine.note(batch, vnode);
+    /// Takes the [shortcut](Shortcut) of a request of which nobody is to be told. `None`: nothing was done.
+    #[inline]
+    fn cut_short(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        vnode: VnodeId,
+        out: &mut Reply,
+    ) -> Option<()> {
+        if batch.notices.is_on() {
+            return None;
         }
-        is_put
+        let (store, now, records) = (&self.engine.store, batch.now, &mut batch.records.bytes);
+        let changed = match (request.spec.shortcut, request.args) {
+            (Shortcut::Get, [_, key]) => {
+                let answer =
+                    |keys: &VnodeRead<'_>| Some(answer_string(out, keys.plain_string(key)?));
+                batch.looked.note(store.read(vnode, now, answer)?);
+                None
+            }
+            (Shortcut::Put, [_, key, value]) => {
+                let actor = self.engine.actor();
+                store
+                    .write(vnode, now, |keys| keys.put_sole(key, value, actor, records))
+                    .then(|| out.ok())?;
+                Some(*key)
+            }
+            (Shortcut::Count(amount_of), [_, key, ..]) => {
+                let (by, actor) = (amount_of(request.args)?, self.engine.actor());
+                out.integer(
+                    store.write(vnode, now, |keys| keys.count_sole(key, by, actor, records))?,
+                );
+                Some(*key)
+            }
+            _ => return None,
+        };
+        self.note_changed(batch, changed.filter(|_| self.waiting.any()));
+        self.engine.note(batch, vnode);
+        Some(())
     }
 }

@@ -12,7 +12,7 @@ use crate::base::fsync::Fsync;
 use crate::base::hash::HashSeed;
 use crate::base::id::{Actor, VnodeId};
 use crate::base::time::{Hlc, UnixMs};
-use crate::command::row::shortcut::{Shortcut, answer_step};
+use crate::command::row::shortcut::{Shortcut, answer_step, answer_string};
 use crate::command::row::spec::{Call, Run};
 use crate::command::table::resolve;
 use crate::resp::reply::{Protocol, Reply};
@@ -27,12 +27,13 @@ const VNODE: VnodeId = VnodeId(1);
 const KEY: &[u8] = b"k";
 
 /// Requests by type; the first fills the key. `@` is a name, `$` a value, `#` a score.
-const FAMILIES: [&[&str]; 5] = [
+const FAMILIES: [&[&str]; 6] = [
     &["HSET k @ $", "HSET k @ # @ $", "HINCRBY k @ 1", "HDEL k @", "HSET k @ $"],
     &["SADD k @", "SADD k @ @", "SREM k @"],
     &["ZADD k # @", "ZPOPMIN k", "ZPOPMAX k", "ZINCRBY k 1 @", "ZADD k NX # @", "ZADD k # @"],
     &["RPUSH k $", "LPUSH k $", "LPOP k", "RPOP k", "LPUSH k $ $", "LSET k 0 $", "RPOP k 2"],
-    &["SET k $", "MSET k $", "SET k $ PX 5", "INCR k", "DEL k", "APPEND k $"],
+    &["SET k $", "MSET k $", "SET k $ PX 5", "INCR k", "DEL k", "APPEND k $", "GET k", "MGET k"],
+    &["SET k #", "INCR k", "DECR k", "INCRBY k #", "DECRBY k #", "GET k", "DEL k", "SET k # PX 5"],
 ];
 const RARE: [&str; 6] =
     ["PEXPIRE k 40", "HPEXPIRE k 3 FIELDS 1 @", "LPOP k", "SADD k @", "ZPOPMIN k 1", "SET k $"];
@@ -44,6 +45,7 @@ fn request(pattern: &str, random: &mut Rng) -> Vec<Vec<u8>> {
         ("$", 0) => "packs".repeat(random.usize(..200)),
         ("$", _) => (0..random.u8(..40)).map(|_| random.alphanumeric()).collect(),
         ("#", 0) => ["-0", "inf", "-inf", "nan", "NX", "1e-3"][random.usize(..6)].to_owned(),
+        ("#", 1) => [i64::MIN, i64::MAX][random.usize(..2)].to_string(),
         ("#", _) => random.i8(-3..4).to_string(),
         _ => word.to_owned(),
     };
@@ -80,6 +82,15 @@ impl Heard {
                 self.reply.ok();
                 1
             }
+            (Shortcut::Get, [_, key]) => {
+                let string = keys.read().plain_string(key);
+                string.map(|string| answer_string(&mut self.reply, string)).iter().len()
+            }
+            (Shortcut::Count(amount_of), args) => {
+                let sum =
+                    amount_of(args).and_then(|by| keys.count_sole(KEY, by, actor, &mut records));
+                sum.map(|sum| self.reply.integer(sum)).iter().len()
+            }
             (Shortcut::Step(step_of), _) => {
                 let steps: Vec<_> = row.iter().map_while(|args| step_of(args)).collect();
                 let (taken, ends) = keys.take_steps(KEY, &steps, actor, &mut records, |stepped| {
@@ -105,6 +116,7 @@ fn begun(is_sole: bool) -> Store {
     log.begin(Hlc::ZERO).unwrap();
     let store = Store::with_log(2, SEED, log);
     store.set_sole(VNODE, is_sole);
+    store.set_only(is_sole);
     store
 }
 

@@ -18,6 +18,13 @@ pub(in crate::node) struct Looked {
 }
 
 impl Looked {
+    /// Counts one more.
+    #[inline]
+    pub(in crate::node) fn note(&mut self, is_hit: bool) {
+        self.hits += u64::from(is_hit);
+        self.misses += u64::from(!is_hit);
+    }
+
     /// Adds the lookups to the counters and begins anew.
     pub(in crate::node) fn settle(&mut self, metrics: &Metrics) {
         let Looked { hits, misses } = std::mem::take(self);
@@ -50,6 +57,12 @@ impl<'a, V: Views> Counted<'a, V> {
         self.missing.as_ref().map(RefCell::take).unwrap_or_default()
     }
 
+    fn note(&self, is_hit: bool) {
+        let mut looked = self.looked.get();
+        looked.note(is_hit);
+        self.looked.set(looked);
+    }
+
     /// The lookups so far.
     pub(in crate::node) fn looked(&self) -> Looked {
         self.looked.get()
@@ -67,10 +80,7 @@ impl<V: Views> Views for Counted<'_, V> {
 
     fn glance(&self, key: &[u8]) -> Option<View<'_>> {
         let found = self.views.view(key);
-        let mut looked = self.looked.get();
-        looked.hits += u64::from(found.is_some());
-        looked.misses += u64::from(found.is_none());
-        self.looked.set(looked);
+        self.note(found.is_some());
         found
     }
 
@@ -89,11 +99,7 @@ impl<V: Views> Views for Counted<'_, V> {
 
     fn history(&self, key: &[u8]) -> Option<Entry> {
         let found = self.views.history(key);
-        let mut looked = self.looked.get();
-        let is_hit = found.as_ref().is_some_and(Entry::is_live);
-        looked.hits += u64::from(is_hit);
-        looked.misses += u64::from(!is_hit);
-        self.looked.set(looked);
+        self.note(found.as_ref().is_some_and(Entry::is_live));
         found
     }
 

@@ -24,7 +24,7 @@ impl Store {
 }
 
 impl VnodeWrite<'_> {
-    /// Counts `by` further, where that makes a plain string of what is nothing more. `false`: nothing was done, and
+    /// Counts `by` further, where that makes a plain string of what is nothing more: the sum. `None`: nothing was done, and
     /// it takes an entry.
     pub(super) fn count(
         &mut self,
@@ -33,9 +33,9 @@ impl VnodeWrite<'_> {
         by: i128,
         dot: Dot,
         out: &mut BytesMut,
-    ) -> bool {
+    ) -> Option<i64> {
         if !self.vnode.sole || !self.store.is_only.load(Ordering::Relaxed) {
-            return false;
+            return None;
         }
         let (number, expire) = match self.find(hash, key).map(Block::form) {
             None => (Some(0), Expire::Clear),
@@ -43,12 +43,11 @@ impl VnodeWrite<'_> {
             Some(Form::Plain(plain)) => {
                 (plain.value.unpack().and_then(|text| parse_int(&text)), Expire::Keep)
             }
-            Some(_) => return false,
+            Some(_) => return None,
         };
-        let sum = number.and_then(|number| i64::try_from(i128::from(number) + by).ok());
-        sum.is_some_and(|sum| {
-            self.put(hash, key, itoa::Buffer::new().format(sum).as_bytes(), expire, dot, out)
-        })
+        let sum = i64::try_from(i128::from(number?) + by).ok()?;
+        self.put(hash, key, itoa::Buffer::new().format(sum).as_bytes(), expire, dot, out)
+            .then_some(sum)
     }
 }
 

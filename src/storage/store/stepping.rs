@@ -1,4 +1,4 @@
-//! The short ways of a vnode's writes: [steps](crate::value::step) in a row, and a sole replica's plain SET.
+//! The short ways of a vnode's writes: [steps](crate::value::step) in a row, and a sole replica's plain SET and INCR.
 //!
 //! Memory, log and records are afterwards what [`VnodeWrite::apply`] would have made them, change by change.
 
@@ -67,12 +67,35 @@ impl VnodeWrite<'_> {
     /// Makes `key` hold `value` for ever, if no other node holds it and it is a plain string or nothing. `false`:
     /// nothing was done.
     pub fn put_sole(&mut self, key: &[u8], value: &[u8], actor: Actor, out: &mut BytesMut) -> bool {
-        let (hash, dot) = (self.seed().key(key), Dot::new(self.vnode.hlc.next(self.now), actor));
-        let is_put =
-            self.vnode.sole && !self.visits && self.put(hash, key, value, Expire::Clear, dot, out);
-        if is_put {
-            self.vnode.hlc = dot.hlc;
+        let put = |keys: &mut Self, hash, dot| {
+            keys.put(hash, key, value, Expire::Clear, dot, out).then_some(())
+        };
+        self.write_sole(key, actor, put).is_some()
+    }
+
+    /// Counts `key` further in the same way, at a node that is the only one: the sum. `None`: nothing was done.
+    pub fn count_sole(
+        &mut self,
+        key: &[u8],
+        by: i64,
+        actor: Actor,
+        out: &mut BytesMut,
+    ) -> Option<i64> {
+        self.write_sole(key, actor, |keys, hash, dot| keys.count(hash, key, by.into(), dot, out))
+    }
+
+    /// Gives `write` the key's hash and the next dot, which is used up if it answers anything.
+    #[inline]
+    fn write_sole<T>(
+        &mut self,
+        key: &[u8],
+        actor: Actor,
+        write: impl FnOnce(&mut Self, u64, Dot) -> Option<T>,
+    ) -> Option<T> {
+        if !self.vnode.sole || self.visits {
+            return None;
         }
-        is_put
+        let (hash, dot) = (self.seed().key(key), Dot::new(self.vnode.hlc.next(self.now), actor));
+        write(self, hash, dot).inspect(|_| self.vnode.hlc = dot.hlc)
     }
 }

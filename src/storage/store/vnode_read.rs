@@ -83,6 +83,22 @@ impl<'a> VnodeRead<'a> {
         self.table.find(hash, key)
     }
 
+    /// The string of `key`, or that there is none, where that takes no more than a look: it is plain and not packed, and
+    /// nobody notes that it is used.
+    #[inline]
+    pub fn plain_string(&self, key: &[u8]) -> Option<Option<&'a [u8]>> {
+        if self.visits {
+            return None;
+        }
+        match self.find(self.seed.key(key), key).map(Block::form) {
+            None => Some(None),
+            Some(Form::Plain(plain)) if !plain.value.lz4 => {
+                Some(plain.is_visible(self.now).then_some(plain.value.bytes))
+            }
+            Some(_) => None,
+        }
+    }
+
     /// What a command sees of a key, which is used by that.
     pub(super) fn look(&self, key: &[u8]) -> Option<View<'a>> {
         let hash = self.seed.key(key);

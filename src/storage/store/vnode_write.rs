@@ -205,7 +205,7 @@ impl VnodeWrite<'_> {
         let dot = Dot::new(after.next(self.now), actor);
         let (hash, now) = (self.seed().key(key), self.now);
         let applied = match change {
-            Change::Increment(Amount::Int(by)) if self.count(hash, key, *by, dot, out) => true,
+            Change::Increment(Amount::Int(by)) => self.count(hash, key, *by, dot, out).is_some(),
             Change::Put { value, expire } => self.put(hash, key, value, *expire, dot, out),
             Change::Delete if self.vnode.sole => {
                 self.forget_sole(hash, key, || tombstone(dot, now));
