@@ -332,6 +332,10 @@ Kvorum always writes its log. Ratios are Kvorum's figure to that of the server n
         requests = scaled(options, {1: requests // 10, 16: requests, 64: 2 * requests}[pipeline])
 
         def fill(servers):
+            if name.endswith("PUSH"):
+                # All rounds together would be more than a collection may hold.
+                ask(servers.ports[0], "DEL", "mylist")
+                await_idle(servers)
             if filler := FILLED_BY.get(name) or name.startswith("LRANGE") and "LPUSH":
                 ask(servers.ports[0], "DEL", "mylist", "myset", "myzset")
                 # Of so many names hardly two are the same.
