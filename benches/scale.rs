@@ -14,7 +14,7 @@ use kvorum::membership::heartbeat::{Message, Own};
 use kvorum::ring::contract::Contract;
 use kvorum::ring::member::Member;
 use kvorum::ring::planner::{Assignment, plan};
-use kvorum::ring::topology::Topology;
+use kvorum::ring::topology::{MEMBERS_MAX, Topology};
 
 const COPIES: usize = 3;
 
@@ -41,6 +41,23 @@ fn spread(plan: &Assignment, members: &[Member]) -> (usize, usize) {
     (loads.clone().min().unwrap_or(0), loads.max().unwrap_or(0))
 }
 
+/// Bytes of the document. Members beyond those that one may have would each take as many as the last one.
+fn topology_size(nodes: usize, vnodes: u16) -> usize {
+    let size = |nodes| {
+        let topology = Topology::from_members("scale", members(nodes), vnodes, Contract::default());
+        let mut bytes = Vec::new();
+        topology.expect("so many may be members").encode(&mut bytes);
+        bytes.len()
+    };
+    match nodes.checked_sub(MEMBERS_MAX) {
+        None | Some(0) => size(nodes),
+        Some(more) => {
+            let most = size(MEMBERS_MAX);
+            most + more * (most - size(MEMBERS_MAX - 1))
+        }
+    }
+}
+
 fn print_plans(sizes: &[usize]) {
     println!(
         "| nodes | vnodes | copies a node | topology | one joins: copies that move | least possible | one leaves | least possible | to plan |"
@@ -54,13 +71,7 @@ fn print_plans(sizes: &[usize]) {
         let took = began.elapsed();
         let left = plan(&all[1..nodes], vnodes, COPIES, Some(&before));
         let (least, most) = spread(&before, &all[..nodes]);
-        let contract = Contract::default();
-        let topology = Topology::from_members("scale", all[..nodes].to_vec(), vnodes, contract);
-        let size = topology.map_or("too many".to_owned(), |topology| {
-            let mut bytes = Vec::new();
-            topology.encode(&mut bytes);
-            format!("{:.0} KB", bytes.len() as f64 / 1_000.0)
-        });
+        let size = format!("{:.0} KB", topology_size(nodes, vnodes) as f64 / 1_000.0);
         println!(
             "| {nodes} | {vnodes} | {least} to {most} | {size} | {} | {} | {} | {} | {:.2} s |",
             joined.moves_from(&before),
