@@ -387,7 +387,11 @@ impl Node {
     fn look_at_parting(&self, document: &Document) -> bool {
         let leaving = document.change.as_ref().filter(|change| !change.to.has(self.cluster.id()));
         let progress = leaving.map(|change| change.progress(&document.topology));
-        let has_parted = self.requests.part(progress.is_some_and(|(done, all)| done == all));
+        // That version is decided a moment before the links end.
+        let is_removed = document.topology.member(self.cluster.id()).is_none()
+            && document.epoch() > self.cluster.topology().epoch();
+        let has_parted =
+            self.requests.part(is_removed || progress.is_some_and(|(done, all)| done == all));
         leaving.is_some() && !has_parted
     }
 
