@@ -128,7 +128,9 @@ fn a_restored_cluster_has_the_members_of_its_snapshots() {
     write(cluster, 1, round);
     commit(cluster, 2, "REMOVE n3");
     await_change(cluster, 1, &mut round);
-    let before = epoch(cluster, 1);
+    let lines = status(cluster, 1).expect("an answer");
+    let decided = lines.iter().find_map(|line| line.strip_prefix("epoch ")?.parse().ok());
+    let before: u64 = decided.expect("the status tells the epoch");
     for node in 1..=2 {
         // A snapshot has what the node goes by, which follows a moment after what it knows.
         until("it goes by the last version", WITHIN, || {
