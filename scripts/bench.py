@@ -135,6 +135,15 @@ def start_redis(replicas=0, name="Redis", appendonly="no", program="redis-server
     return servers
 
 
+def start_bare(options):
+    """Starts benches/bare_server.rs."""
+    servers = Servers("bare")
+    servers.ports = free_ports(1)
+    servers.spawn([options.bare_server, str(servers.ports[0])])
+    await_word(servers.ports[0], "OK", "PING")
+    return servers
+
+
 def start_kvorum(options, nodes, n, r, w):
     servers = Servers("Kvorum")
     servers.ports = free_ports(nodes)
@@ -268,6 +277,9 @@ COMMANDS = {
 # What must be there for a round: by which command, and how much more than is taken away.
 FILLED_BY = {"LPOP": "LPUSH", "RPOP": "LPUSH", "SPOP": "SADD", "ZPOPMIN": "ZADD"}
 
+# What the server that parses nothing is sent, too.
+BARE = ("SET", "GET", "PING_INLINE", "PING_MBULK")
+
 
 def send(servers, words, pipeline, requests, keyspace=MANY):
     """Requests per second of one command, which may have `__rand_int__` in it."""
@@ -312,11 +324,11 @@ def one_node(options, out):
 
 What `redis-benchmark` sends for its tests: {CLIENTS} clients, {SIZE}-byte values, {MANY:,} random keys and elements.
 Kvorum always writes its log. Ratios are Kvorum's figure to that of the server named; "log" writes its own, too
-(`appendfsync everysec`), the others persist nothing.
+(`appendfsync everysec`), the others persist nothing. "Bare" answers +OK without parsing.
 """)
     peers = start_peers(options)
     kvorum = start_kvorum(options, 1, 1, 1, 1)
-    everybody = (kvorum, *peers)
+    everybody, bare = (kvorum, *peers), start_bare(options)
     loads = [(name, pipeline) for name in ("SET", "GET") for pipeline in (1, 16, 64)]
     loads += [(name, 16) for name in COMMANDS if name not in ("SET", "GET")]
     wanted = [name.upper() for name in options.commands.split(",")] if options.commands else COMMANDS
@@ -332,30 +344,31 @@ Kvorum always writes its log. Ratios are Kvorum's figure to that of the server n
         requests = scaled(options, {1: requests // 10, 16: requests, 64: 2 * requests}[pipeline])
 
         def fill(servers):
-            if name.endswith("PUSH"):
-                # All rounds together would be more than a collection may hold.
-                ask(servers.ports[0], "DEL", "mylist")
-                await_idle(servers)
-            if filler := FILLED_BY.get(name) or name.startswith("LRANGE") and "LPUSH":
-                ask(servers.ports[0], "DEL", "mylist", "myset", "myzset")
+            filler = FILLED_BY.get(name) or name.startswith("LRANGE") and "LPUSH"
+            if not filler and not name.endswith("PUSH"):
+                return
+            # The pushes of all rounds together would be more than a collection may hold.
+            ask(servers.ports[0], "DEL", "mylist", "myset", "myzset")
+            if filler:
                 # Of so many names hardly two are the same.
                 send(servers, COMMANDS[filler][1], 64, requests, 1_000_000_000)
-                await_idle(servers)
+            await_idle(servers)
 
         contestants = {
             servers.name: (servers, lambda s=servers: send(s, words, pipeline, requests))
-            for servers in everybody
+            for servers in ((*everybody, bare) if name in BARE else everybody)
         }
         figures = compare(options, requests, contestants, fill)
         ours = figures["Kvorum"]
         rows.append([f"{name} -P {pipeline}"])
         rows[-1] += [ratio(ours.per_cpu, figures[peer.name].per_cpu) for peer in peers]
+        rows[-1] += [ratio(ours.per_cpu, figures["bare"].per_cpu) if name in BARE else ""]
         rows[-1] += [shown(figures[servers.name].per_cpu) for servers in everybody]
         rows[-1] += [ratio(ours.rps, figures[peer.name].rps) for peer in peers]
         progress(rows[-1])
-    for servers in everybody:
+    for servers in (*everybody, bare):
         servers.stop()
-    heads = ["load", *(f"to {peer.name}" for peer in peers)]
+    heads = ["load", *(f"to {peer.name}" for peer in (*peers, bare))]
     heads += [f"{servers.name} req/CPU s" for servers in everybody]
     table(out, heads + [f"req/s to {peer.name}" for peer in peers], rows)
 
@@ -530,6 +543,7 @@ def main():
     parser.add_argument("--valkey", help="the path of valkey-server (default: that on the PATH)")
     parser.add_argument("--commands", help="of one node, only these: set,get,incr …")
     parser.add_argument("--wait-load", default="target/release/examples/wait_load")
+    parser.add_argument("--bare-server", default="target/release/examples/bare_server")
     options = parse(parser)
     if "one" in options.only.split(",") and "valkey" in options.peers.split(","):
         options.valkey = valkey_of(options)

@@ -16,5 +16,5 @@ for program in cargo python3 redis-server redis-cli redis-benchmark; do
   command -v "$program" >/dev/null || { echo "bench.sh: $program is missing" >&2; exit 1; }
 done
 [[ " $* " == *' --kvorum '* || " $* " == *' --help '* ]] || cargo build --release --locked --bin kvorum
-[[ " $* " == *' --help '* ]] || cargo build --release --locked --example wait_load
+[[ " $* " == *' --help '* ]] || cargo build --release --locked --example wait_load --example bare_server
 exec python3 scripts/bench.py "$@"

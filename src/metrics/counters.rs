@@ -2,15 +2,20 @@
 //!
 //! Names follow Redis's `INFO` where the meaning is the same, so that dashboards made for Redis
 //! find them. Every counter has a cache line of its own: two threads that bump two counters do not
-//! disturb each other. Hot paths add once a batch, not once a command.
+//! disturb each other. What each batch counts is [spread](Spread) over a line for each thread.
 //!
 //! All operations are relaxed: a counter orders nothing and tells no other thread anything but
 //! itself.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::base::seat::seat;
+
 use super::commands::Commands;
 use super::errors::Errors;
+
+/// Lines of a spread counter: more threads than these share some.
+const SEATS: usize = 32;
 
 /// Only grows.
 #[derive(Debug, Default)]
@@ -18,6 +23,8 @@ use super::errors::Errors;
 pub struct Counter(AtomicU64);
 
 impl Counter {
+    const KIND: Kind = Kind::Counter;
+
     /// One more.
     pub fn bump(&self) {
         self.add(1);
@@ -38,12 +45,41 @@ impl Counter {
     }
 }
 
+/// A counter that all threads add to all the time: each on a line of its own.
+#[derive(Debug, Default)]
+pub struct Spread(Box<[Counter; SEATS]>);
+
+impl Spread {
+    const KIND: Kind = Kind::Counter;
+
+    /// One more.
+    pub fn bump(&self) {
+        self.add(1);
+    }
+
+    /// `count` more.
+    pub fn add(&self, count: u64) {
+        self.0[seat() % SEATS].add(count);
+    }
+
+    /// How many so far.
+    pub fn value(&self) -> u64 {
+        self.0.iter().map(Counter::value).sum()
+    }
+
+    fn reset(&self) {
+        self.0.iter().for_each(Counter::reset);
+    }
+}
+
 /// How many there are now.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 pub struct Gauge(AtomicU64);
 
 impl Gauge {
+    const KIND: Kind = Kind::Gauge;
+
     /// `count` came.
     pub fn add(&self, count: u64) {
         self.0.fetch_add(count, Ordering::Relaxed);
@@ -128,7 +164,7 @@ macro_rules! metrics {
                     name: stringify!($name),
                     meaning: $meaning,
                     section: Section::$section,
-                    kind: Kind::$kind,
+                    kind: $kind::KIND,
                     value: self.$name.value(),
                 },)*)*]
             }
@@ -170,22 +206,22 @@ metrics! {
     Stats {
         Counter total_connections_received: "Connections accepted.",
         Counter rejected_connections: "Connections refused at the limit of clients.",
-        Counter total_commands_processed: "Commands run, whoever coordinated them.",
-        Counter total_net_input_bytes: "Bytes read from clients.",
-        Counter total_net_output_bytes: "Bytes written to clients.",
-        Counter total_reads_processed: "read(2) calls on client sockets that brought bytes.",
-        Counter total_writes_processed: "write(2) calls on client sockets.",
+        Spread total_commands_processed: "Commands run, whoever coordinated them.",
+        Spread total_net_input_bytes: "Bytes read from clients.",
+        Spread total_net_output_bytes: "Bytes written to clients.",
+        Spread total_reads_processed: "read(2) calls on client sockets that brought bytes.",
+        Spread total_writes_processed: "write(2) calls on client sockets.",
         Counter total_error_replies: "Error replies sent.",
         Counter expired_keys: "Keys deleted because their time had come.",
         Counter evicted_keys: "Keys deleted to stay below maxmemory.",
-        Counter keyspace_hits: "Keys looked up by a read and found.",
-        Counter keyspace_misses: "Keys looked up by a read and not found.",
+        Spread keyspace_hits: "Keys looked up by a read and found.",
+        Spread keyspace_misses: "Keys looked up by a read and not found.",
     }
     Quorum {
-        Counter forwarded: "Commands sent on to another coordinator.",
-        Counter forwarded_here: "Commands run here for another node's client.",
-        Counter quorum_reads: "Reads that asked other replicas.",
-        Counter quorum_prechecks: "Writes that asked other replicas before they ran.",
+        Spread forwarded: "Commands sent on to another coordinator.",
+        Spread forwarded_here: "Commands run here for another node's client.",
+        Spread quorum_reads: "Reads that asked other replicas.",
+        Spread quorum_prechecks: "Writes that asked other replicas before they ran.",
         Counter quorum_slow: "Reads and writes that asked further replicas because one took long.",
         Counter checks_known: "Checks of long entries that were answered with what is known of them.",
         Counter checks_all: "Long entries that had to be sent whole to another coordinator.",
@@ -208,8 +244,8 @@ metrics! {
         Counter hints_acknowledged: "Those of them that the replica holds.",
         Counter hints_forgotten: "Entries handed on to all replicas, and forgotten.",
         Counter peer_links_lost: "Links to peers that broke.",
-        Counter deltas_received: "Changes received from coordinators.",
-        Counter deltas_sent: "Changes sent to other replicas.",
+        Spread deltas_received: "Changes received from coordinators.",
+        Spread deltas_sent: "Changes sent to other replicas.",
         Gauge stream_backlog_bytes: "Bytes of changes kept for peers that have not acknowledged them.",
         Gauge streams_with_gap: "Peers that must compare themselves before a stream is kept for them again.",
         Counter streams_resumed: "Links on which the stream of changes went on without a gap.",
@@ -251,6 +287,20 @@ mod tests {
         metrics.reset();
         assert_eq!(value("total_commands_processed"), 0);
         assert_eq!((value("connected_clients"), value("recovering_vnodes")), (2, 4));
+    }
+
+    #[test]
+    fn what_threads_count_apart_is_added_up_and_reset_together() {
+        let counter = Spread::default();
+        std::thread::scope(|scope| {
+            for _ in 0..2 * SEATS {
+                scope.spawn(|| counter.add(3));
+            }
+        });
+        assert!(counter.0.iter().filter(|line| line.value() > 0).count() > 1);
+        assert_eq!(counter.value(), 6 * SEATS as u64);
+        counter.reset();
+        assert_eq!(counter.value(), 0);
     }
 
     #[test]

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use crate::command::row::does;
 use crate::command::row::fault::Fault;
-use crate::command::row::number::{is, plain_integer};
+use crate::command::row::number::is;
 use crate::command::row::spec::Spec;
 use crate::command::table::refusal::unknown;
 use crate::coordinator::waiting::Ending;
 use crate::resp::reply::Reply;
+use crate::value::number::plain_integer;
 
 use super::Server;
 use super::caching;

@@ -6,13 +6,14 @@ use std::sync::atomic::Ordering;
 use crate::command::key::database::index;
 use crate::command::row::does::Connection;
 use crate::command::row::fault::Fault;
-use crate::command::row::number::{integer, plain_integer};
+use crate::command::row::number::integer;
 use crate::command::row::spec::Spec;
 use crate::command::table::refusal;
 use crate::coordinator::contract::Override;
 use crate::node::request::everywhere::ONE_DATABASE;
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::database::Database;
+use crate::value::number::plain_integer;
 
 use super::Server;
 use super::greeting;

@@ -6,8 +6,9 @@
 use tracing::warn;
 
 use crate::base::margin;
-use crate::command::row::number::{is, plain_integer};
+use crate::command::row::number::is;
 use crate::resp::reply::{Protocol, Reply};
+use crate::value::number::plain_integer;
 
 use super::Server;
 use super::client::{NAME_REFUSED, is_plain};

@@ -8,9 +8,9 @@
 //! Requests of a pipeline that ask the same share their time, or the clock would cost more than many a
 //! command. Where every command is to be logged that takes some microseconds, each is measured alone.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::base::seat::seat;
 use crate::command::row::flags::Flag;
 use crate::command::row::spec::Spec;
 use crate::command::table::refusal::Refusal;
@@ -35,15 +35,6 @@ const REFUSALS: [&[u8]; 9] = [
     b"CLUSTERDOWN",
     b"EXECABORT",
 ];
-
-/// This thread's sheet in [`crate::metrics::commands`].
-fn thread() -> usize {
-    static NEXT: AtomicUsize = AtomicUsize::new(0);
-    thread_local! {
-        static NUMBER: usize = NEXT.fetch_add(1, Ordering::Relaxed);
-    }
-    NUMBER.with(|number| *number)
-}
 
 /// What is measured now.
 #[derive(Debug)]
@@ -91,7 +82,7 @@ impl Session {
         let (now, calls) = (Instant::now(), std::mem::take(&mut self.measured.calls));
         let took = now.saturating_duration_since(self.measured.since);
         self.measured.since = now;
-        server.node.metrics().commands.ran(thread(), spec.name, calls, took);
+        server.node.metrics().commands.ran(seat(), spec.name, calls, took);
         let is_own = !self.batch.take_put_off() && !spec.flags.has(Flag::SkipSlowlog);
         if is_own && slow.is_some_and(|slow| took >= slow) {
             let slow = Slow::of(args, took);
@@ -113,7 +104,7 @@ impl Session {
 
     /// A command of a transaction is run with all the others, which share their time.
     pub(super) fn count_queued(&self, server: &Server, spec: &Spec) {
-        server.node.metrics().commands.note(thread(), spec.name, |cost| cost.calls += 1);
+        server.node.metrics().commands.note(seat(), spec.name, |cost| cost.calls += 1);
     }
 
     /// A request was answered with this error.
@@ -131,9 +122,9 @@ impl Session {
         };
         if is_refused {
             self.measured.ran = None;
-            metrics.commands.note(thread(), spec.name, |cost| cost.rejected += 1);
+            metrics.commands.note(seat(), spec.name, |cost| cost.rejected += 1);
         } else {
-            metrics.commands.note(thread(), spec.name, |cost| cost.failed += 1);
+            metrics.commands.note(seat(), spec.name, |cost| cost.failed += 1);
         }
     }
 }

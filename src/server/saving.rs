@@ -14,10 +14,11 @@ use tokio::time::Instant;
 
 use crate::command::row::does::Saving;
 use crate::command::row::fault::Fault;
-use crate::command::row::number::{integer, is, plain_integer};
+use crate::command::row::number::{integer, is};
 use crate::node::task::Submitted;
 use crate::node::task::replies::{Replies, ReplyBytes};
 use crate::resp::reply::{Protocol, Reply};
+use crate::value::number::plain_integer;
 
 use super::Server;
 use super::info::writes;

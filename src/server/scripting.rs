@@ -6,12 +6,13 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::command::row::does::{Function, Own, Script};
-use crate::command::row::number::{is, plain_integer};
+use crate::command::row::number::is;
 use crate::command::row::spec::Spec;
 use crate::command::unit::rows;
 use crate::node::request::long::Kind;
 use crate::resp::reply::Reply;
 use crate::script::source::Digest;
+use crate::value::number::plain_integer;
 
 use super::Server;
 use super::functions;

@@ -12,10 +12,11 @@ use std::sync::atomic::Ordering;
 use crate::command::args::glob;
 use crate::command::row::does::Config;
 use crate::command::row::fault::Fault;
-use crate::command::row::number::{is, plain_integer};
+use crate::command::row::number::is;
 use crate::config::row::Row;
 use crate::config::settings::{ROWS, Settings};
 use crate::resp::reply::Reply;
+use crate::value::number::plain_integer;
 
 use super::Server;
 use super::files;

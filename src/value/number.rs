@@ -28,19 +28,25 @@ const DIGITS_MAX: u32 = 37;
 const LONG_DOUBLE_MIN: i64 = -4_951;
 
 /// Reads an integer as strictly as Redis's `string2ll`: no plus, no spaces, no leading zeros.
-pub fn parse_int(text: &[u8]) -> Option<i64> {
-    let digits = text.strip_prefix(b"-").unwrap_or(text);
-    let negative = digits.len() < text.len();
-    let well_formed = match digits.first() {
-        None => false,
-        Some(b'0') => digits.len() == 1 && !negative,
-        Some(_) => digits.len() <= 19 && digits.iter().all(u8::is_ascii_digit),
+pub fn plain_integer(text: &[u8]) -> Option<i64> {
+    let (negative, digits) = match text.split_first()? {
+        (b'-', digits) => (true, digits),
+        _ => (false, text),
     };
-    if !well_formed {
-        return None;
+    match digits {
+        b"0" => return (!negative).then_some(0),
+        [b'1'..=b'9', ..] => {}
+        _ => return None,
     }
-    let size = digits.iter().fold(0i128, |sum, digit| sum * 10 + i128::from(digit - b'0'));
-    i64::try_from(if negative { -size } else { size }).ok()
+    // Counted downwards, because i64::MIN has no opposite.
+    let mut number: i64 = 0;
+    for &digit in digits {
+        if !digit.is_ascii_digit() {
+            return None;
+        }
+        number = number.checked_mul(10)?.checked_sub(i64::from(digit - b'0'))?;
+    }
+    if negative { Some(number) } else { number.checked_neg() }
 }
 
 /// Reads a float as Redis's `string2ld` does: all that C's `strtold` takes (signs, exponents, hex,
@@ -419,12 +425,12 @@ mod tests {
             ("-9223372036854775808", i64::MIN),
         ];
         for (text, value) in good {
-            assert_eq!(parse_int(text.as_bytes()), Some(value), "{text}");
+            assert_eq!(plain_integer(text.as_bytes()), Some(value), "{text}");
         }
         let bad = "|-|+1|01|-0|-01| 1|1 |1.0|1e3|0x1|9223372036854775808|-9223372036854775809|a\
-                   |10000000000000000000|--1|1-";
+                   |10000000000000000000|--1|1-|1\0";
         for text in bad.split('|') {
-            assert_eq!(parse_int(text.as_bytes()), None, "{text:?}");
+            assert_eq!(plain_integer(text.as_bytes()), None, "{text:?}");
         }
     }
 
@@ -483,8 +489,15 @@ mod tests {
 
     proptest! {
         #[test]
+        fn an_integer_is_read_only_as_it_prints(text in "[-+ 0-9]{0,21}") {
+            if let Some(number) = plain_integer(text.as_bytes()) {
+                prop_assert_eq!(number.to_string(), text);
+            }
+        }
+
+        #[test]
         fn integers_come_back(value: i64) {
-            prop_assert_eq!(parse_int(value.to_string().as_bytes()), Some(value));
+            prop_assert_eq!(plain_integer(value.to_string().as_bytes()), Some(value));
         }
 
         #[test]
@@ -528,7 +541,7 @@ mod tests {
 
         #[test]
         fn any_text_is_read_without_panic(text in prop::collection::vec(any::<u8>(), 0..40)) {
-            let _ = (parse_int(&text), parse_float(&text));
+            let _ = (plain_integer(&text), parse_float(&text));
         }
 
         #[test]

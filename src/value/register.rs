@@ -41,7 +41,7 @@ use crate::version::context::Context;
 use super::change::Amount;
 use super::number::{
     FLOAT_TEXT_SIZE_MAX, add_amounts, amount_text, bounded, is_finite, is_normal, parse_float,
-    parse_int,
+    plain_integer,
 };
 use super::packed::{Packed, pack};
 use super::view::Body;
@@ -162,7 +162,7 @@ impl Sibling {
             Base::Stored(stored) if stored.as_packed().len() >= FLOAT_TEXT_SIZE_MAX => None,
             Base::Stored(stored) => {
                 let text = stored.as_packed().unpack()?;
-                let int = parse_int(&text).map(|int| Amount::Int(i128::from(int)));
+                let int = plain_integer(&text).map(|int| Amount::Int(i128::from(int)));
                 // Infinity parses, but nothing can be added to it.
                 int.or_else(|| parse_float(&text).filter(|float| is_finite(*float)))
             }

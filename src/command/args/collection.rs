@@ -7,11 +7,12 @@ use crate::base::chance::Chance;
 use crate::base::limits::{DRAWS_MAX, VALUE_SIZE_MAX};
 use crate::command::row::event::Events;
 use crate::command::row::fault::Fault;
-use crate::command::row::number::{integer, plain_integer};
+use crate::command::row::number::integer;
 use crate::command::row::spec::Call;
 use crate::value::change::{Change, Edit};
 use crate::value::element::Element;
 use crate::value::fields::Fields;
+use crate::value::number::plain_integer;
 use crate::value::view::{Kind, View, WrongType};
 
 /// The elements of a key: none of a key that is not there.

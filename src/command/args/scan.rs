@@ -14,7 +14,8 @@
 use std::fmt;
 
 use crate::base::id::VnodeId;
-use crate::command::row::number::{is, plain_integer};
+use crate::command::row::number::is;
+use crate::value::number::plain_integer;
 use crate::value::view::Kind;
 
 /// How many keys a call looks at unless it says otherwise: Redis's default.

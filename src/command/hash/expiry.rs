@@ -19,10 +19,11 @@ use crate::command::args::collection::elements;
 use crate::command::args::time_unit::Unit;
 use crate::command::row::event::{Event, Events};
 use crate::command::row::fault::{Fault, answer};
-use crate::command::row::number::{integer, is, plain_integer};
+use crate::command::row::number::{integer, is};
 use crate::command::row::spec::Call;
 use crate::value::change::{Change, Edit};
 use crate::value::element::Element;
+use crate::value::number::plain_integer;
 use crate::value::view::Kind;
 
 const HEXPIRE: Events = &[Event::new(Class::Hash, "hexpire")];

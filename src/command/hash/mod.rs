@@ -17,13 +17,13 @@ use crate::resp::reply::Protocol;
 use crate::value::change::{Amount, Change, Edit};
 use crate::value::element::Element;
 use crate::value::fields::Fields;
-use crate::value::number::{is_finite, parse_float};
+use crate::value::number::{is_finite, parse_float, plain_integer};
 use crate::value::view::Kind;
 
 use super::args::collection::{count, drawn, elements, firsts, has, remove_named, wanted};
 use super::row::event::{Event, Events};
 use super::row::fault::{Fault, answer};
-use super::row::number::{integer, is, plain_integer};
+use super::row::number::{integer, is};
 use super::row::spec::Call;
 use super::string::counter::{added, float};
 

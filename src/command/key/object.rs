@@ -1,10 +1,11 @@
 //! How a key is kept: OBJECT, and MEMORY USAGE.
 
 use crate::command::row::fault::{Fault, answer};
-use crate::command::row::number::{integer, is, plain_integer};
+use crate::command::row::number::{integer, is};
 use crate::command::row::spec::{Call, Keyed};
 use crate::value::element::Element;
 use crate::value::fields::Fields;
+use crate::value::number::plain_integer;
 use crate::value::view::{Kind, Usage, View};
 
 /// Longest string that Redis keeps in one block with its header.

@@ -4,8 +4,10 @@
 //! `last`, counted from the end when negative. Finding them is three additions and no allocation;
 //! no argument is looked at. A few say in an argument how many keys follow it (`SINTERCARD 2 a b`).
 
+use crate::value::number::plain_integer;
+
 use super::flags::{Access, Accesses};
-use super::number::{is, plain_integer};
+use super::number::is;
 
 /// One rule of where keys are and what happens to them, as `COMMAND INFO` reports it.
 #[derive(Clone, Copy, Debug)]

@@ -17,9 +17,10 @@ use crate::base::events::Class;
 use crate::base::limits::VALUE_SIZE_MAX;
 use crate::command::row::event::{DEL, Event, Events};
 use crate::command::row::fault::{Fault, answer};
-use crate::command::row::number::{integer, is, plain_integer};
+use crate::command::row::number::{integer, is};
 use crate::command::row::spec::Call;
 use crate::value::change::{Change, Expire};
+use crate::value::number::plain_integer;
 use crate::value::view::View;
 
 use super::SET;

@@ -12,9 +12,10 @@ use std::borrow::Cow;
 
 use crate::base::limits::VALUE_SIZE_MAX;
 use crate::command::row::fault::{Fault, answer};
-use crate::command::row::number::{integer, is, plain_integer};
+use crate::command::row::number::{integer, is};
 use crate::command::row::spec::Call;
 use crate::value::change::Change;
+use crate::value::number::plain_integer;
 
 use super::bitmap::{BitmapError, SETBIT, allowed_offset, offset};
 use super::range::base;

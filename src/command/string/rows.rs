@@ -6,7 +6,7 @@ use crate::command::row::keyspec::KeySpec;
 use crate::command::row::spec::{Merge, Run, Spec};
 use crate::command::row::words::{CONSTANT, KEY, KEYS, PER_KEY, PER_LENGTH, VALUE};
 use crate::command::string;
-use crate::value::number::parse_int;
+use crate::value::number::plain_integer;
 
 use super::{counter, lcs, range};
 
@@ -159,7 +159,7 @@ pub const ROWS: &[Spec] = &[
         .docs(Group::String, "1.0.0", CONSTANT, "Adds one to a counter")
         .args(&[KEY]),
     row("incrby", 3, &[Write, Denyoom, Fast, Blind], Run::Slot(counter::incrby))
-        .counts(|args| parse_int(args[2]))
+        .counts(|args| plain_integer(args[2]))
         .keys(CHANGE)
         .docs(Group::String, "1.0.0", CONSTANT, "Adds a whole number to a counter")
         .args(&[KEY, Arg::integer("increment")]),
@@ -169,7 +169,7 @@ pub const ROWS: &[Spec] = &[
         .docs(Group::String, "1.0.0", CONSTANT, "Takes one from a counter")
         .args(&[KEY]),
     row("decrby", 3, &[Write, Denyoom, Fast, Blind], Run::Slot(counter::decrby))
-        .counts(|args| parse_int(args[2])?.checked_neg())
+        .counts(|args| plain_integer(args[2])?.checked_neg())
         .keys(CHANGE)
         .docs(Group::String, "1.0.0", CONSTANT, "Takes a whole number from a counter")
         .args(&[KEY, Arg::integer("decrement")]),

@@ -26,8 +26,8 @@ use std::collections::BTreeSet;
 use smallvec::SmallVec;
 
 use crate::base::hash::Digest;
+use crate::value::number::plain_integer;
 
-use super::row::number::plain_integer;
 use super::row::spec::Spec;
 
 /// What a unit is made of.

@@ -10,13 +10,14 @@ use crate::base::events::Class;
 use crate::command::args::blocking::timeout;
 use crate::command::row::event::{Event, Events};
 use crate::command::row::fault::{Fault, answer};
-use crate::command::row::number::{is, plain_integer};
+use crate::command::row::number::is;
 use crate::command::row::spec::Call;
 use crate::resp::reply::Protocol;
 use crate::ring::database::name_of;
 use crate::value::change::{Change, Edit};
 use crate::value::element::Element;
 use crate::value::fields::Fields;
+use crate::value::number::plain_integer;
 use crate::value::view::{Kind, View};
 
 use super::range::removal;

@@ -18,7 +18,6 @@ use smallvec::SmallVec;
 use crate::command::key::database::{Renamed, index};
 use crate::command::row::does::{Connection, Info, Own, Pubsub, Together};
 use crate::command::row::flags::Flag;
-use crate::command::row::number::plain_integer;
 use crate::command::row::spec::{Run, Spec};
 use crate::command::table::refusal::Refusal as Unfit;
 use crate::command::table::resolve;
@@ -33,6 +32,7 @@ use crate::script::calls::{Access, Called, Calls, Level, Pulse, Refusal};
 use crate::script::engine::{Engine, Options, Request};
 use crate::script::flags::Circumstances;
 use crate::script::source::{Digest, Script};
+use crate::value::number::plain_integer;
 
 use super::Requests;
 use super::long::Long;

@@ -12,8 +12,8 @@ use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
 use crate::command::row::does::Together;
-use crate::command::row::number::plain_integer;
 use crate::script::source::{Digest, Script};
+use crate::value::number::plain_integer;
 
 use super::libraries::{AsOf, Known};
 use super::replies::{Replies, ReplyBytes};

@@ -13,10 +13,11 @@
 //! leader that failed or was cancelled holds nobody up.
 
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Poll, Waker};
 
 use parking_lot::Mutex;
+
+use crate::base::seat::seat;
 
 /// Groups of a log. Threads beyond that share.
 const GROUPS: usize = 16;
@@ -86,20 +87,12 @@ async fn go_last() {
     .await;
 }
 
-/// The number of this thread among those that asked.
-fn seat() -> usize {
-    static SEATS: AtomicUsize = AtomicUsize::new(0);
-    thread_local! {
-        static SEAT: usize = SEATS.fetch_add(1, Ordering::Relaxed);
-    }
-    SEAT.with(|seat| *seat)
-}
-
 #[cfg(test)]
 mod tests {
     use std::pin::pin;
     use std::sync::Arc;
     use std::sync::atomic::AtomicBool;
+    use std::sync::atomic::{AtomicUsize, Ordering};
     use std::task::{Context, Wake};
 
     use super::*;

@@ -10,7 +10,7 @@ use bytes::BytesMut;
 
 use crate::base::time::Dot;
 use crate::value::change::Expire;
-use crate::value::number::parse_int;
+use crate::value::number::plain_integer;
 
 use super::Store;
 use super::block::{Block, Form};
@@ -41,7 +41,7 @@ impl VnodeWrite<'_> {
             None => (Some(0), Expire::Clear),
             Some(Form::Plain(plain)) if !plain.is_visible(self.now) => (Some(0), Expire::Clear),
             Some(Form::Plain(plain)) => {
-                (plain.value.unpack().and_then(|text| parse_int(&text)), Expire::Keep)
+                (plain.value.unpack().and_then(|text| plain_integer(&text)), Expire::Keep)
             }
             Some(_) => return None,
         };
