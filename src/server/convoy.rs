@@ -8,7 +8,7 @@ use crate::node::task::Submitted;
 use crate::resp::reply::Reply;
 
 use super::Server;
-use super::requests::Arguments;
+use super::requests::{Arguments, is_same};
 use super::session::Session;
 use super::window::Expected;
 
@@ -42,7 +42,7 @@ impl Session {
         let (homes, mut size) = (node.cluster.homes(), 0);
         for ((args, length), &slot) in requests.iter().zip(slots) {
             let (request, mark) = (self.request(spec, args, Some(slot)), out.bytes.len());
-            let is_run = args[0] == first[0]
+            let is_run = is_same(args[0], first[0])
                 && spec.accepts(args.len())
                 && is_plain(self.database, args[1], homes)
                 && node.requests.run_in_convoy(&mut self.batch, &mut convoy, &request, out);

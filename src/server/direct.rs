@@ -7,14 +7,16 @@
 
 use crate::base::id::Slot;
 use crate::command::key::database::is_plain;
+use crate::command::row::does::{Connection, Own};
 use crate::command::row::flags::Flag;
+use crate::command::row::spec::{Run, Spec};
 use crate::command::table::resolve;
 use crate::coordinator::contract::Override;
 use crate::resp::reply::Reply;
 use crate::ring::database::Database;
 
 use super::Server;
-use super::requests::Arguments;
+use super::requests::{Arguments, is_same};
 use super::session::{Session, Talk};
 
 impl Session {
@@ -42,8 +44,8 @@ impl Session {
             && !server.node.channels.is_monitored()
     }
 
-    /// Answers the first of these requests if it is for one key, or those that are [in a row](Self::dispatch_row)
-    /// with it; `slots` are those of their first arguments. So many were run: if none was, it must be
+    /// Answers the first of these requests if it is for one key or a PING, and those behind it that ask the same
+    /// command; `slots` are those of their first arguments. So many were run: if none was, it must be
     /// [dispatched](Self::dispatch).
     pub(super) fn answer_directly(
         &mut self,
@@ -52,35 +54,61 @@ impl Session {
         slots: &[Slot],
         out: &mut Reply,
     ) -> usize {
-        let ([(args, _), others @ ..], &[slot, ..]) = (requests, slots) else { return 0 };
-        if out.bytes.len() >= self.write_at {
+        let [(first, _), ..] = requests else { return 0 };
+        let Ok(spec) = resolve(first) else { return 0 };
+        let is_ping =
+            first.len() == 1 && matches!(spec.run, Run::Session(Own::Connection(Connection::Ping)));
+        if !is_ping && !spec.asks_one_key() {
             return 0;
         }
-        let is_next_alike = others.first().is_some_and(|(next, _)| next.get(1) == args.get(1));
-        let row = if is_next_alike { self.dispatch_row(server, requests, slots, out) } else { 0 };
-        if row > 0 { row } else { usize::from(self.answer_one(server, args, slot, out)) }
-    }
-
-    fn answer_one(&mut self, server: &Server, args: &[&[u8]], slot: Slot, out: &mut Reply) -> bool {
-        let Ok(spec) = resolve(args) else { return false };
-        if !spec.asks_one_key() || !is_plain(self.database, args[1], server.node.cluster.homes()) {
-            return false;
-        }
-        let request = self.request(spec, args, Some(slot));
         out.protocol = self.protocol;
-        let mark = out.bytes.len();
-        if !server.node.requests.answer_at_once(&mut self.batch, &request, out) {
-            return false;
+        let (writes, mut run) = (spec.flags.has(Flag::Write), 0);
+        let most =
+            if self.measures_each() || !spec.subcommands.is_empty() { 1 } else { requests.len() };
+        while run < most && out.bytes.len() < self.write_at {
+            let (args, mark) = (&requests[run].0, out.bytes.len());
+            if run > 0 && (args.len() != first.len() || !is_same(args[0], first[0])) {
+                break;
+            }
+            if writes && slots.get(run + 1) == Some(&slots[run]) {
+                // A row is measured by itself.
+                if run > 0 {
+                    break;
+                }
+                let row = self.dispatch_row(server, requests, slots, out);
+                if row > 0 {
+                    return row;
+                }
+            }
+            if is_ping {
+                out.simple("PONG");
+            } else if !self.answer_one(server, spec, args, slots[run], out) {
+                break;
+            }
+            (self.last, self.measured.ran, run) = (spec.name, Some(spec), run + 1);
+            if out.bytes.get(mark) == Some(&b'-') {
+                self.note_error(server, args, &out.bytes[mark..]);
+                break;
+            }
         }
-        self.last = spec.name;
-        self.measured.ran = Some(spec);
-        if spec.flags.has(Flag::Write) {
+        if writes && run > 0 {
             // There is one copy, and so much was waited for.
             self.least_w = Some(1);
         }
-        if out.bytes.get(mark) == Some(&b'-') {
-            self.note_error(server, args, &out.bytes[mark..]);
-        }
-        true
+        run
+    }
+
+    #[inline]
+    fn answer_one(
+        &mut self,
+        server: &Server,
+        spec: &'static Spec,
+        args: &[&[u8]],
+        slot: Slot,
+        out: &mut Reply,
+    ) -> bool {
+        let request = self.request(spec, args, Some(slot));
+        is_plain(self.database, args[1], server.node.cluster.homes())
+            && server.node.requests.answer_at_once(&mut self.batch, &request, out)
     }
 }

@@ -57,6 +57,12 @@ pub(super) enum Pause {
 /// The arguments of one request, in the connection's input.
 pub(super) type Arguments<'b> = SmallVec<[&'b [u8]; 8]>;
 
+/// Whether two names of commands are the same bytes. They are too short to pay for a call.
+#[inline]
+pub(super) fn is_same(one: &[u8], other: &[u8]) -> bool {
+    one.len() == other.len() && one.iter().zip(other).all(|(one, other)| one == other)
+}
+
 /// The next requests of a batch, scanned before the first of them is run, so that the memory
 /// they touch is fetched together.
 struct Ahead<'b> {
@@ -112,9 +118,7 @@ impl<'b> Ahead<'b> {
                     let length = length + std::mem::take(&mut self.blank);
                     self.requests.push((SmallVec::new(), length));
                     let (args, _) = self.requests.last_mut().expect("pushed above");
-                    for range in scanner.arguments().ranges() {
-                        args.push(&rest[range]);
-                    }
+                    args.extend(scanner.arguments().ranges().map(|range| &rest[range]));
                 }
                 Ok(None) => return End::Partial,
                 Err(error) => return End::Error(error),
@@ -159,8 +163,12 @@ impl Session {
         let pause = loop {
             let mut ahead = Ahead::new();
             let end = ahead.scan(&input[consumed..], scanner, &self.limits(), self.look_ahead());
-            let slots = self.approach(server, ahead.keys(), ahead.writes());
-            let mut is_direct = self.is_direct(server);
+            let (slots, mut is_direct) = match ahead.requests.is_empty() {
+                true => (SmallVec::new(), false),
+                false => {
+                    (self.approach(server, ahead.keys(), ahead.writes()), self.is_direct(server))
+                }
+            };
             let mut may_convoy = !is_direct;
             let mut stopped = None;
             let mut left = &ahead.requests[..];
@@ -216,7 +224,8 @@ impl Session {
                     stopped = self.must_pause(server, &args, out);
                     if stopped.is_none() {
                         self.dispatch(server, &args, None, out);
-                        self.measure(server, &args, 1, None);
+                        let is_repeated = rest[length..].starts_with(&rest[..length]);
+                        self.measure(server, &args, 1, is_repeated.then_some(&args));
                         self.weigh(length);
                         requests += 1;
                         consumed += length;

@@ -1,5 +1,5 @@
 //! Rows: writes of one key, one behind the other in a pipeline, are run in one go. Nobody can tell
-//! them from the same requests asked one by one.
+//! them from the same requests asked one by one, nor neighbours that ask one command of several keys.
 
 use fastrand::Rng;
 
@@ -92,4 +92,59 @@ fn a_row_is_answered_as_its_requests_are() {
     let replies = one.pipeline((0..16).map(|_| vec!["INCR", "text"])).expect("answers");
     assert!(replies.iter().all(|reply| matches!(reply, Value::Error(_))), "{replies:?}");
     assert_eq!(errors(&mut one), before + 16);
+}
+
+/// Requests whose keys `@` are one of a few; those of an MSET hold strings and other things by turns.
+const OF_MANY: [&str; 12] = [
+    "SET @ 1",
+    "set @ 2",
+    "SET @ x NX",
+    "SET @",
+    "GET @",
+    "INCR @",
+    "RPUSH @ a",
+    "DEL @",
+    "MSET @ 3 @ y @ 4",
+    "MGET @ @",
+    "PING",
+    "PING hello",
+];
+
+#[test]
+fn neighbours_of_one_command_are_answered_and_counted_as_each_alone() {
+    for nodes in [1, 3] {
+        let clusters = [(); 2].map(|()| Cluster::start(nodes, nodes, 1, nodes.min(2)));
+        let [mut one, mut two] = [0, 1].map(|nth| clusters[nth].client(1));
+        let mut chance = Rng::with_seed(1);
+        let before = [calls(&mut one), calls(&mut two)];
+        for round in 0..ROUNDS / 3 / nodes {
+            let mut requests: Vec<Vec<String>> = Vec::new();
+            for _ in 0..chance.usize(1..6) {
+                let words = OF_MANY[chance.usize(..OF_MANY.len())];
+                for _ in 0..chance.usize(1..20) {
+                    let mut key = || format!("key:{}", chance.u8(..12));
+                    requests.push(words.split(' ').map(|word| word.replace('@', &key())).collect());
+                }
+            }
+            let together = one.pipeline(requests.clone()).expect("answers");
+            let singly = requests.iter().map(|request| two.call(request).expect("an answer"));
+            assert_eq!(together, singly.collect::<Vec<_>>(), "round {round}: {requests:?}");
+        }
+        let since = |client: &mut Client, before: [u64; 4]| -> [u64; 4] {
+            let now = calls(client);
+            std::array::from_fn(|nth| now[nth] - before[nth])
+        };
+        let counted = since(&mut one, before[0]);
+        assert_eq!(counted, since(&mut two, before[1]));
+        assert!(!counted.contains(&0), "{counted:?}");
+    }
+}
+
+/// How often some commands were run.
+fn calls(client: &mut Client) -> [u64; 4] {
+    ["set", "incr", "mset", "ping"].map(|name| {
+        let told = client.info("commandstats", &format!("cmdstat_{name}")).expect("INFO");
+        let calls = told.split(',').find_map(|part| part.strip_prefix("calls="));
+        calls.map_or(0, |calls| calls.parse().expect("a number"))
+    })
 }

@@ -9,7 +9,7 @@
 //! hold it, who stands in for them, and what waits for the disk. At an only node that has nothing parked all of
 //! that is known beforehand.
 
-use crate::base::id::VnodeId;
+use crate::base::id::{Slot, VnodeId};
 use crate::command::row::flags::{Flag, Flags};
 use crate::command::row::shortcut::{Shortcut, answer_string};
 use crate::command::row::spec::{Keyed, Run};
@@ -17,6 +17,8 @@ use crate::node::task::batch::Batch;
 use crate::node::task::{Request, Task};
 use crate::resp::reply::Reply;
 use crate::storage::store::vnode_read::VnodeRead;
+use crate::storage::store::vnode_write::VnodeWrite;
+use crate::value::view::Views;
 
 use super::Requests;
 
@@ -88,6 +90,45 @@ impl Requests {
         true
     }
 
+    /// Takes the [shortcut](Shortcut::Put) for the pairs of a request, whose keys have these slots, as far as that goes:
+    /// so many were written.
+    pub(super) fn put_each(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        slots: &[Slot],
+    ) -> usize {
+        let is_put = matches!(request.spec.shortcut, Shortcut::Put);
+        if !is_put || batch.notices.is_on() || !self.cold.is_calm() {
+            return 0;
+        }
+        let pairs = request.args[1..].chunks_exact(2).zip(slots);
+        let put = |&(pair, &slot): &(&[&[u8]], &Slot)| {
+            self.put_alone(batch, self.cluster.vnode_at(pair[0], slot), pair[0], pair[1])
+        };
+        pairs.take_while(put).count()
+    }
+
+    #[inline]
+    fn put_alone(&self, batch: &mut Batch, vnode: VnodeId, key: &[u8], value: &[u8]) -> bool {
+        let (actor, records) = (self.engine.actor(), &mut batch.records.bytes);
+        let put = |keys: &mut VnodeWrite<'_>| {
+            keys.is_sole() && keys.put_plain(key, value, actor, records)
+        };
+        let is_done = self.engine.store.write(vnode, batch.now, put);
+        if is_done {
+            self.note_written(batch, vnode, key);
+        }
+        is_done
+    }
+
+    /// A shortcut has changed `key`.
+    #[inline]
+    pub(super) fn note_written(&self, batch: &mut Batch, vnode: VnodeId, key: &[u8]) {
+        self.note_changed(batch, self.waiting.any().then_some(key));
+        self.engine.note(batch, vnode);
+    }
+
     /// Takes the [shortcut](Shortcut) of a request of which nobody is to be told. `None`: nothing was done.
     #[inline]
     fn cut_short(
@@ -101,31 +142,25 @@ impl Requests {
             return None;
         }
         let (store, now, records) = (&self.engine.store, batch.now, &mut batch.records.bytes);
-        let changed = match (request.spec.shortcut, request.args) {
+        match (request.spec.shortcut, request.args) {
             (Shortcut::Get, [_, key]) => {
                 let answer =
                     |keys: &VnodeRead<'_>| Some(answer_string(out, keys.plain_string(key)?));
                 batch.looked.note(store.read(vnode, now, answer)?);
-                None
+                self.engine.note(batch, vnode);
             }
             (Shortcut::Put, [_, key, value]) => {
-                let actor = self.engine.actor();
-                store
-                    .write(vnode, now, |keys| keys.put_sole(key, value, actor, records))
-                    .then(|| out.ok())?;
-                Some(*key)
+                self.put_alone(batch, vnode, key, value).then(|| out.ok())?;
             }
             (Shortcut::Count(amount_of), [_, key, ..]) => {
                 let (by, actor) = (amount_of(request.args)?, self.engine.actor());
                 out.integer(
                     store.write(vnode, now, |keys| keys.count_sole(key, by, actor, records))?,
                 );
-                Some(*key)
+                self.note_written(batch, vnode, key);
             }
             _ => return None,
-        };
-        self.note_changed(batch, changed.filter(|_| self.waiting.any()));
-        self.engine.note(batch, vnode);
+        }
         Some(())
     }
 }

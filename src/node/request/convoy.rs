@@ -15,6 +15,7 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use crate::base::id::VnodeId;
+use crate::command::row::shortcut::Shortcut;
 use crate::command::row::spec::Run;
 use crate::coordinator::contract::Quorum;
 use crate::coordinator::routes::Recipient;
@@ -24,6 +25,7 @@ use crate::node::task::batch::{Awaited, Batch, ReplyTo, Wait, Waiter};
 use crate::node::task::replies::{Replies, ReplyBytes};
 use crate::node::task::{Request, Submitted, Task};
 use crate::resp::reply::Reply;
+use crate::storage::store::vnode_write::VnodeWrite;
 
 use super::Requests;
 
@@ -93,7 +95,10 @@ impl Requests {
             && !self.others_await(vnode)
             && !self.cluster.unsettled.contains(vnode)
             && self.cluster.quorum_for(request) == convoy.quorum;
-        if !fits || self.run_here(batch, Task { request, vnode, run }, out).is_err() {
+        let is_run = fits
+            && (self.put_in_convoy(batch, request, vnode, out)
+                || self.run_here(batch, Task { request, vnode, run }, out).is_ok());
+        if !is_run {
             return false;
         }
         for record in batch.records.iter() {
@@ -103,6 +108,34 @@ impl Requests {
         }
         convoy.size += batch.records.bytes.len();
         convoy.writes += 1;
+        true
+    }
+
+    /// Takes the [shortcut](Shortcut::Put) of a SET of which nobody is to be told. `false`: nothing was done.
+    #[inline]
+    fn put_in_convoy(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        vnode: VnodeId,
+        out: &mut Reply,
+    ) -> bool {
+        let (Shortcut::Put, [_, key, value]) = (request.spec.shortcut, request.args) else {
+            return false;
+        };
+        let routes = &self.cluster.routes;
+        if batch.notices.is_on() || !routes.holds(vnode, routes.me()) {
+            return false;
+        }
+        let (actor, records) = (self.engine.actor(), &mut batch.records);
+        records.clear();
+        let put = |keys: &mut VnodeWrite<'_>| keys.put_plain(key, value, actor, &mut records.bytes);
+        if !self.engine.store.write(vnode, batch.now, put) {
+            return false;
+        }
+        records.mark();
+        out.ok();
+        self.note_written(batch, vnode, key);
         true
     }
 

@@ -654,16 +654,25 @@ impl Requests {
             );
         }
         let count = parts.len();
+        // The keys lie in far-apart lines of memory.
+        let slots = self.approach(parts.clone().map(|keyed| keyed[0]), request.writes());
+        let is_alone = self.is_alone(batch);
+        let put = if is_alone { self.put_each(batch, request, &slots) } else { 0 };
+        if put > 0 && put == count {
+            out.ok();
+            return Outcome::Replied(FwdStatus::Ok);
+        }
         let mut gathering: Option<Arc<Gathering>> = None;
         let mut reply_to = Some(reply_to);
         let mut scratch = Reply::new(request.protocol);
         scratch.bytes.reserve(PART_REPLY_SIZE * count);
-        // The keys lie in far-apart lines of memory.
-        let slots = self.approach(parts.clone().map(|keyed| keyed[0]), request.writes());
         let mut ends: SmallVec<[(usize, FwdStatus); 16]> = SmallVec::new();
         let rule = Rule::Merge(merge);
-        let is_alone = self.is_alone(batch);
-        for ((index, keyed), &slot) in parts.enumerate().zip(&slots) {
+        for _ in 0..put {
+            scratch.ok();
+            ends.push((scratch.bytes.len(), FwdStatus::Ok));
+        }
+        for ((index, keyed), &slot) in parts.enumerate().zip(&slots).skip(put) {
             let mut args: SmallVec<[&[u8]; 3]> = smallvec![name];
             args.extend_from_slice(keyed);
             let request = Request { args: &args, slot: Some(slot), ..*request };

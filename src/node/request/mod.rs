@@ -178,7 +178,9 @@ impl Requests {
         let mut places: SmallVec<[(VnodeId, u64); 32]> = SmallVec::new();
         let mut last: &[u8] = &[];
         for key in keys {
-            if key == last
+            // Not for empty ones: memcmp(3) of nothing at no address takes some processors hundreds of cycles.
+            if key.len() == last.len()
+                && (key.is_empty() || key.last() == last.last() && key == last)
                 && let Some(&slot) = slots.last()
             {
                 slots.push(slot);

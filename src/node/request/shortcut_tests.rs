@@ -78,7 +78,8 @@ impl Heard {
     fn cut_short(&mut self, keys: &mut VnodeWrite<'_>, row: &[Vec<&[u8]>], actor: Actor) -> usize {
         let mut records = BytesMut::new();
         match (resolve(&row[0]).unwrap().shortcut, &row[0][..]) {
-            (Shortcut::Put, [_, key, value]) if keys.put_sole(key, value, actor, &mut records) => {
+            (Shortcut::Put, [_, key, value]) if keys.put_plain(key, value, actor, &mut records) => {
+                self.records.extend((!records.is_empty()).then(|| records.to_vec()));
                 self.reply.ok();
                 1
             }

@@ -1,4 +1,4 @@
-//! The short ways of a vnode's writes: [steps](crate::value::step) in a row, and a sole replica's plain SET and INCR.
+//! The short ways of a vnode's writes: [steps](crate::value::step) in a row, a plain SET, and an only node's INCR.
 //!
 //! Memory, log and records are afterwards what [`VnodeWrite::apply`] would have made them, change by change.
 
@@ -64,13 +64,19 @@ impl VnodeWrite<'_> {
         (taken, ends)
     }
 
-    /// Makes `key` hold `value` for ever, if no other node holds it and it is a plain string or nothing. `false`:
-    /// nothing was done.
-    pub fn put_sole(&mut self, key: &[u8], value: &[u8], actor: Actor, out: &mut BytesMut) -> bool {
+    /// Makes `key` hold `value` for ever as a write of `actor`, a replica, if it is a plain string or nothing; a record for
+    /// other replicas is appended to `out`. `false`: nothing was done.
+    pub fn put_plain(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        actor: Actor,
+        out: &mut BytesMut,
+    ) -> bool {
         let put = |keys: &mut Self, hash, dot| {
             keys.put(hash, key, value, Expire::Clear, dot, out).then_some(())
         };
-        self.write_sole(key, actor, put).is_some()
+        self.write_short(key, actor, put).is_some()
     }
 
     /// Counts `key` further in the same way, at a node that is the only one: the sum. `None`: nothing was done.
@@ -81,18 +87,18 @@ impl VnodeWrite<'_> {
         actor: Actor,
         out: &mut BytesMut,
     ) -> Option<i64> {
-        self.write_sole(key, actor, |keys, hash, dot| keys.count(hash, key, by.into(), dot, out))
+        self.write_short(key, actor, |keys, hash, dot| keys.count(hash, key, by.into(), dot, out))
     }
 
     /// Gives `write` the key's hash and the next dot, which is used up if it answers anything.
     #[inline]
-    fn write_sole<T>(
+    fn write_short<T>(
         &mut self,
         key: &[u8],
         actor: Actor,
         write: impl FnOnce(&mut Self, u64, Dot) -> Option<T>,
     ) -> Option<T> {
-        if !self.vnode.sole || self.visits {
+        if self.visits {
             return None;
         }
         let (hash, dot) = (self.seed().key(key), Dot::new(self.vnode.hlc.next(self.now), actor));
