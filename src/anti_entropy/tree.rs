@@ -152,6 +152,12 @@ impl BucketSet {
         self.0[usize::from(bucket >> 6)] |= 1 << (bucket & 63);
     }
 
+    /// Those of its buckets that are not in `others`.
+    #[must_use]
+    pub fn without(self, others: BucketSet) -> BucketSet {
+        BucketSet(std::array::from_fn(|word| self.0[word] & !others.0[word]))
+    }
+
     /// Whether `bucket` is in it.
     pub const fn contains(self, bucket: u8) -> bool {
         self.0[(bucket >> 6) as usize] >> (bucket & 63) & 1 == 1

@@ -201,6 +201,16 @@ fn a_lane_of_which_a_quarter_is_alive_is_walked() {
 }
 
 #[test]
+fn a_era_is_moved_only_where_the_lane_stays_small_enough() {
+    let weight = |all| LaneBytes { all: all * MIB, live: 100 * MIB, active: MIB, least: 64 * MIB };
+    assert_eq!(weight(200).with_moved(25 * MIB), Some(weight(225)));
+    assert_eq!(weight(201).with_moved(25 * MIB), None);
+    assert_eq!(weight(150).with_moved(26 * MIB), None, "so much is alive that a walk is as quick");
+    assert_eq!(weight(200).era_size(), Some(50 * MIB));
+    assert_eq!(LaneBytes { live: 15 * MIB, ..weight(70) }.era_size(), None);
+}
+
+#[test]
 fn what_ends_all_at_once_is_given_back_little_by_little() {
     let after = |seconds, live| eased(100 * MIB, live, Duration::from_secs(seconds));
     assert_eq!([after(0, 60 * MIB), after(60, 60 * MIB)], [100 * MIB, 60 * MIB]);
@@ -222,7 +232,7 @@ proptest! {
 pub(in crate::storage) const LAYOUT: Layout = Layout { vnodes: 8, lanes: 2, cluster: 5 };
 pub(in crate::storage) const SEED: HashSeed = HashSeed(7);
 pub(in crate::storage) const NOW: UnixMs = UnixMs(1_700_000_000_000);
-const ACTOR: Actor = Actor(1 << 16);
+pub(super) const ACTOR: Actor = Actor(1 << 16);
 const OTHER: Actor = Actor(2 << 16);
 pub(in crate::storage) const SOLE: VnodeId = VnodeId(6);
 
@@ -632,7 +642,7 @@ fn after_a_failed_sync_everything_is_moved_again() {
 }
 
 /// Opens where a failed sync has left a hole that was given up.
-fn reopened_after_loss(disk: SimDisk) -> Rig {
+pub(super) fn reopened_after_loss(disk: SimDisk) -> Rig {
     let log = Log::open(
         Arc::new(disk),
         folder().to_owned(),

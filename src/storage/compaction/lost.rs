@@ -183,6 +183,7 @@ impl VnodeWrite<'_> {
 
     /// Appends a State of the hot key in a bucket that is full: its bytes.
     pub(super) fn append_state(&mut self, at: usize) -> usize {
+        let era = self.era();
         let block = self.table.block_at(at).expect("its bucket is full");
         let mut bytes = 0;
         let place = self.journal.append(Kind::State, |out| {
@@ -191,6 +192,7 @@ impl VnodeWrite<'_> {
             bytes = out.len() - before;
         });
         block.settle(place);
+        block.date(era);
         bytes
     }
 }

@@ -9,15 +9,15 @@
 //!             └ dead: nothing     then: sync, remove the file and its key file
 //! ```
 //!
-//! Only a lane's oldest segment is ever compacted (a queue, as in Rosenblum and Ousterhout's log,
+//! A lane's segments go from the oldest on (a queue, as in Rosenblum and Ousterhout's log,
 //! 1992, at its simplest). That keeps the order of frames the order of states: whatever a Gone or a
 //! State supersedes lies before it, so in the oldest segment a Gone supersedes nothing any more.
 //! At twice the live bytes, uniform overwriting leaves a fifth of the oldest segment alive, and the
 //! worst case, data that is never touched again, costs one byte moved for each byte written.
 //!
-//! When and how fast: see `pace`. Where hardly anything is alive, the lane is not walked but
-//! [rewritten](self::rewrite), if there is room for all that is alive once more. On a full disk it is
-//! walked: that needs room for what is alive in one segment, and half of one is still set aside when
+//! When and how fast: see `pace`. Where hardly anything is alive in the lane, or little in its oldest [era](self::eras),
+//! that is not walked but [rewritten](self::rewrite), if there is room for what is alive in it once more. On a full disk
+//! it is walked: that needs room for what is alive in one segment, and half of one is still set aside when
 //! writes begin to be refused. A lane that has to wait for the disk lets the others go first.
 //!
 //! Invariants: a segment is removed only when each of its live frames has been written again and
@@ -28,7 +28,9 @@
 //! The thread has the same priority as all others, on purpose: one that is put aside while it holds
 //! a vnode's lock would make every client of that vnode wait.
 
+mod eras;
 mod key_files;
+mod lane;
 mod large;
 pub(super) mod lost;
 pub(super) mod rewrite;
@@ -37,6 +39,8 @@ pub(super) mod walk;
 
 #[cfg(test)]
 pub(super) mod compaction_tests;
+#[cfg(test)]
+mod era_tests;
 #[cfg(test)]
 mod key_file_tests;
 #[cfg(test)]
@@ -58,12 +62,13 @@ use parking_lot::{Condvar, Mutex};
 
 use super::load::key_file::key_file_name;
 use super::log::disk::remove_if_there;
-use super::log::pace::{LaneBytes, RATE_MIN, eased, lane_size_min, segment_size};
+use super::log::pace::{LaneBytes, RATE_MIN, lane_size_min, segment_size};
 use super::log::segment::{draft_name, lane_folder, segment_name};
 use super::log::{Log, SegmentView};
 use super::store::Store;
 
 use key_files::KeyFiles;
+use lane::Lane;
 use rewrite::{Rewrite, Stride};
 use walk::{Trouble, Walk};
 
@@ -255,71 +260,6 @@ pub enum Stepped {
     Waiting,
 }
 
-/// A turn: from one moment until every segment of that moment is gone. No live frame is moved
-/// twice in it.
-#[derive(Default)]
-struct Turn {
-    /// The last segment of the moment.
-    last: u32,
-    /// The lane's live bytes at the moment.
-    live: u64,
-    /// Bytes moved since.
-    moved: u64,
-}
-
-#[derive(Default)]
-struct Lane {
-    running: bool,
-    stuck: bool,
-    /// It cannot be rewritten.
-    is_walked: bool,
-    /// There was no room on the disk, and the lane has some to give back.
-    makes_room: bool,
-    /// The last segment that somebody asked for.
-    asked: Option<u32>,
-    /// A walk that waits for the disk, and how often it did in a row.
-    waiting: Option<Walk>,
-    waits: u32,
-    live: u64,
-    /// By which its rate goes, and of when that is.
-    eased: Option<(u64, Instant)>,
-    turn: Turn,
-    /// How often, on average, a live frame is there: a crash leaves those twice that were moved
-    /// and whose old segment was not removed yet, and only an overwrite makes both dead.
-    copies: f64,
-}
-
-impl Lane {
-    fn weigh(&mut self, stored: u64) {
-        self.live = (stored as f64 * self.copies.max(1.0)) as u64;
-    }
-
-    /// Its live bytes as far as haste goes.
-    fn ease(&mut self, now: Instant) -> u64 {
-        let (before, since) = self.eased.unwrap_or((self.live, now));
-        let live = eased(before, self.live, now.saturating_duration_since(since));
-        self.eased = Some((live, now));
-        live
-    }
-
-    /// All that was alive is there once, and `last` is the last sealed segment.
-    fn begin_anew(&mut self, last: u32, stored: u64) {
-        self.copies = 1.0;
-        self.turn = Turn { last, live: stored, moved: 0 };
-    }
-
-    /// Segment `number`, of which `moved` bytes were alive, is gone; `last` is the last sealed one.
-    fn count(&mut self, number: u32, moved: u64, last: u32, stored: u64) {
-        self.turn.moved += moved;
-        if number >= self.turn.last {
-            if self.turn.live > 0 {
-                self.copies = self.turn.moved as f64 / self.turn.live as f64;
-            }
-            self.turn = Turn { last, live: stored, moved: 0 };
-        }
-    }
-}
-
 /// What has begun and is not over.
 enum Work {
     Walk(Walk),
@@ -402,9 +342,13 @@ impl Compactor {
         let lane = &mut self.lanes[work.lane()];
         let least = if lane.asked.is_some() || lane.makes_room { RATE_ASKED } else { RATE_MIN };
         bytes.live = lane.ease(now);
-        if let Work::Walk(walk) = work {
-            bytes.all = bytes.all.saturating_sub(walk.position());
-        }
+        bytes.all = match work {
+            Work::Walk(walk) => bytes.all.saturating_sub(walk.position()),
+            Work::Rewrite(rewrite) if rewrite.only.is_some() => {
+                bytes.all + lane.left(rewrite.size, rewrite.moved).unwrap_or(0)
+            }
+            Work::Rewrite(_) => bytes.all,
+        };
         bytes.rate().max(least)
     }
 
@@ -442,18 +386,22 @@ impl Compactor {
             self.lanes[number].ease(Instant::now());
             let size = segment_size(self.lanes[number].live, self.segment_size);
             self.log.set_segment_size(number, size);
+            if let Some(size) = self.bytes(number).era_size() {
+                self.lanes[number].eras.go_on(&self.log, &self.store, number, size);
+            }
         }
         let mut most = None;
         let lacks_room = self.log.lacks_room();
         for number in 0..self.lanes.len() {
-            let bytes = self.bytes(number);
+            let now = self.bytes(number);
+            let bytes = self.with_oldest_moved(number).unwrap_or(now);
             let oldest = self.log.segments(number).first().copied();
             let is_stuck = self.lanes[number].stuck && !self.can_rewrite(number);
             let lane = &mut self.lanes[number];
             lane.asked =
                 lane.asked.filter(|last| oldest.is_some_and(|oldest| oldest.number <= *last));
             // One segment is room enough for a moment only.
-            lane.makes_room = (lacks_room || lane.makes_room) && bytes.has_dead();
+            lane.makes_room = (lacks_room || lane.makes_room) && now.has_dead();
             lane.running = bytes.wants(lane.running) || lane.makes_room;
             let Some(oldest) = oldest.filter(|_| !is_stuck) else { continue };
             let need = (Reverse(lane.waits), bytes.rate());
@@ -465,8 +413,15 @@ impl Compactor {
         self.end_request();
         let (lane, oldest, _) = most?;
         let begun = self.lanes[lane].waiting.take().filter(|walk| walk.segment == oldest);
-        if begun.is_none() && self.lanes[lane].running && self.can_rewrite(lane) {
+        let may_rewrite = begun.is_none() && self.lanes[lane].running;
+        let takes_oldest = may_rewrite && self.can_rewrite_oldest(lane);
+        let paused = self.lanes[lane].paused.take();
+        if may_rewrite && self.can_rewrite(lane) {
             return Rewrite::new(&self.log, lane).map(Work::Rewrite);
+        }
+        if let Some(oldest) = self.lanes[lane].eras.oldest().filter(|_| takes_oldest) {
+            let begin = || Rewrite::of_oldest(&self.log, lane, oldest);
+            return Some(Work::Rewrite(paused.unwrap_or_else(begin)));
         }
         let walk = begun.unwrap_or_else(|| Walk::new(&self.log, &self.store, lane, oldest));
         Some(Work::Walk(walk))
@@ -478,11 +433,36 @@ impl Compactor {
         let bytes = self.bytes(lane);
         let is_walked = self.lanes[lane].is_walked || self.has_cold(lane);
         let pays = bytes.is_mostly_dead() || self.lanes[lane].stuck;
-        if is_walked || !pays || self.log.refusal().is_some() {
-            return false;
+        !is_walked && pays && self.has_room(lane, bytes.live)
+    }
+
+    /// The same of its oldest era.
+    fn can_rewrite_oldest(&self, lane: usize) -> bool {
+        let moved = |then: LaneBytes| then.all.saturating_sub(self.log.lane_bytes(lane));
+        self.with_oldest_moved(lane).is_some_and(|then| self.has_room(lane, moved(then)))
+    }
+
+    /// What a lane will weigh when all that is alive in its oldest era is moved. `None`: it is not to be.
+    fn with_oldest_moved(&self, number: usize) -> Option<LaneBytes> {
+        let lane = &self.lanes[number];
+        if lane.is_walked || lane.stuck || lane.makes_room || !self.store.is_dated() {
+            return None;
         }
-        let free = self.log.disk().free(self.log.folder()).unwrap_or(0);
-        free > bytes.live + 2 * u64::from(segment_size(bytes.live, self.segment_size))
+        // What was moved notes a later era, also where a failed sync has lost it. Only a walk finds it again.
+        if self.log.health().failed_syncs > 0 {
+            return None;
+        }
+        let segments = lane.eras.oldest()?.segments(&self.log, number);
+        let size = segments.iter().map(|segment| segment.len).sum();
+        let moved = lane.paused.as_ref().map_or(0, |paused| paused.moved);
+        self.bytes(number).with_moved(lane.left(size, moved)?)
+    }
+
+    /// Whether so many bytes may be appended to a lane before any are given back.
+    fn has_room(&self, lane: usize, bytes: u64) -> bool {
+        let segment = segment_size(self.lanes[lane].live, self.segment_size);
+        let free = || self.log.disk().free(self.log.folder()).unwrap_or(0);
+        self.log.refusal().is_none() && free() > bytes + 2 * u64::from(segment)
     }
 
     fn has_cold(&self, lane: usize) -> bool {
@@ -538,7 +518,7 @@ impl Compactor {
             // It gives nothing back before it is through. What is left of the room is for walking.
             return Stepped::Walked { bytes: 0 };
         }
-        let mut appended = 0;
+        let (before, mut appended) = (rewrite.moved, 0);
         match rewrite.step(&self.store, &self.log) {
             Ok(Stride::Appended(bytes)) => appended = bytes as u64,
             Ok(Stride::Remove(segment)) => {
@@ -550,6 +530,14 @@ impl Compactor {
             Ok(Stride::Over) => {
                 let (last, stored) = self.last_and_stored(rewrite.lane, 0);
                 let lane = &mut self.lanes[rewrite.lane];
+                if let Some(oldest) = rewrite.only {
+                    lane.eras.end_oldest();
+                    lane.learn(rewrite.moved, rewrite.size);
+                    lane.count(oldest.last, rewrite.moved, last, stored);
+                    // An era is as much as is ever done in a row.
+                    lane.running &= rewrite.size == 0;
+                    return Stepped::Walked { bytes: 0 };
+                }
                 lane.begin_anew(last, stored);
                 lane.stuck = false;
                 self.shared.status.lock().stuck.retain(|stuck| stuck.lane != rewrite.lane);
@@ -562,7 +550,14 @@ impl Compactor {
             }
             Err(error) => return self.wait(&error, rewrite),
         }
-        self.work = Some(Work::Rewrite(rewrite));
+        // After each segment's worth it is asked anew which lane needs it most, and whether there is room to go on.
+        let lane = &mut self.lanes[rewrite.lane];
+        let segment = u64::from(segment_size(lane.live, self.segment_size));
+        if rewrite.only.is_some() && rewrite.moved / segment > before / segment {
+            lane.paused = Some(rewrite);
+        } else {
+            self.work = Some(Work::Rewrite(rewrite));
+        }
         let mut status = self.shared.status.lock();
         status.walked += appended;
         status.moved += appended;
@@ -596,6 +591,7 @@ impl Compactor {
         self.remove(walk.lane, walk.segment)?;
         let number = walk.segment.number;
         let (last, stored) = self.last_and_stored(walk.lane, number);
+        self.lanes[walk.lane].learn(walk.alive, walk.segment.len);
         self.lanes[walk.lane].count(number, walk.alive, last, stored);
         Ok(true)
     }
@@ -704,31 +700,5 @@ pub fn compact_always(mut compactor: Compactor) {
                 }
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// What is there twice must not be taken for dead: nothing would ever come of moving it.
-    #[test]
-    fn a_turn_tells_how_often_live_frames_are_there() {
-        let mut lane = Lane::default();
-        lane.count(1, 70, 3, 100);
-        lane.weigh(100);
-        assert_eq!(lane.live, 100, "nothing is known before the first whole turn");
-        lane.count(2, 80, 4, 100);
-        lane.weigh(100);
-        assert_eq!(lane.live, 100);
-        lane.count(3, 70, 5, 100);
-        lane.weigh(100);
-        assert_eq!(lane.live, 150, "a hundred bytes were moved as a hundred and fifty");
-        lane.weigh(0);
-        assert_eq!(lane.live, 0, "what was deleted is dead, however often it is there");
-        lane.count(4, 40, 6, 100);
-        lane.count(5, 40, 7, 100);
-        lane.weigh(100);
-        assert_eq!(lane.live, 100, "overwriting makes all copies dead");
     }
 }

@@ -191,7 +191,7 @@ impl VnodeWrite<'_> {
             "only what is live is moved"
         );
         let KeyFrame { hash, key, payload, .. } = *frame;
-        let journal = self.journal;
+        let (journal, era) = (self.journal, self.era());
         let found = self.table.find_mut(hash, key);
         let Some(block) = found else { return true };
         if !fits_frame(block) {
@@ -204,6 +204,7 @@ impl VnodeWrite<'_> {
             Form::ColdPlain(_) | Form::ColdEntry(_) => out.extend_from_slice(payload),
         });
         block.settle(moved);
+        block.date(era);
         true
     }
 }

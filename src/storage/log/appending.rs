@@ -30,6 +30,13 @@ impl Log {
         self.appended[vnode.index()].store(end, Ordering::Release);
     }
 
+    /// Appends frames of a vnode that are encoded already, and end at these places of `frames`, under one lock.
+    pub(in crate::storage) fn append_frames(&self, vnode: VnodeId, frames: &[u8], ends: &[usize]) {
+        let each = ends.iter().scan(0, |from, &to| Some(&frames[std::mem::replace(from, to)..to]));
+        let end = self.lane_of(vnode).append_frames(each);
+        self.appended[vnode.index()].store(end, Ordering::Release);
+    }
+
     /// Writes a State of `vnode` before its lock is taken, if it is long: see [`Ahead`].
     pub(in crate::storage) fn write_ahead(&self, vnode: VnodeId, payload: &[u8]) -> Option<Ahead> {
         let (disk, lane) = (&self.core.ground.disk, self.lane_of(vnode));

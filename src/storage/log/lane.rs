@@ -361,6 +361,18 @@ impl Lane {
         buffer.end()
     }
 
+    /// The same of whole frames.
+    pub(super) fn append_frames<'f>(&self, frames: impl Iterator<Item = &'f [u8]>) -> u64 {
+        let mut buffer = self.buffer.lock();
+        for frame in frames {
+            buffer.append(self.next_size(), |out| {
+                out.extend_from_slice(frame);
+                frame.len()
+            });
+        }
+        buffer.end()
+    }
+
     /// Appends a frame that is [written](Ahead) already, and `frames` behind it, as one unit. Returns its
     /// place and the last one's end.
     pub(super) fn append_ahead(&self, ahead: Ahead, frames: &[u8]) -> (Place, u64) {

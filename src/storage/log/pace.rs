@@ -10,6 +10,8 @@
 //! small it is.
 //!
 //! Where less than a quarter is alive, the lane is [rewritten](crate::storage::compaction::rewrite) instead of walked.
+//! Else its oldest era is, a quarter of the lane, if what is alive there is [little enough](LaneBytes::with_moved)
+//! to be on the disk twice for a while. That counts as if it were there already.
 //!
 //! Invariant: the rate only rises with the excess, so whatever the rate of writes, the excess
 //! settles where both are equal. Where many keys end at once the excess leaps, and clients would feel the hurry; so
@@ -82,6 +84,17 @@ impl LaneBytes {
     /// third of a byte for each that is given back.
     pub fn is_mostly_dead(&self) -> bool {
         self.all / 4 > self.live
+    }
+
+    /// How many bytes an era shall have. `None`: the lane is too small to need any.
+    pub fn era_size(&self) -> Option<u64> {
+        (self.live >= self.least / 4).then(|| self.start() / 4)
+    }
+
+    /// The lane when so many bytes have been moved and nothing is given back yet. `None`: that would be too much.
+    pub fn with_moved(self, moved: u64) -> Option<LaneBytes> {
+        let (all, spare) = (self.all + moved, self.start() / 8);
+        (moved <= spare && all <= self.start() + spare).then_some(LaneBytes { all, ..self })
     }
 
     /// Bytes a second to walk: it rises with the excess, until nobody can write faster.

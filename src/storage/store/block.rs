@@ -41,6 +41,8 @@
 //! 8 FRESH     warmed, and the command that it was warmed for has not looked at it yet
 //! ```
 //!
+//! Without a memory budget nobody needs VISITED and FRESH: there they are the [`Era`] of a block that has no place.
+//!
 //! # Why the `unsafe` here is sound
 //!
 //! * `Block` owns its allocation: it is made in [`Block::allocate`] only, freed in `Drop` only, is
@@ -124,6 +126,24 @@ pub(in crate::storage) enum Form<'a> {
     ColdPlain(ColdPlain),
     /// An entry that is in the log.
     ColdEntry(ColdEntry),
+}
+
+/// A run of its lane's segments: see `compaction::eras`. Their numbers go round.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(in crate::storage) struct Era(u8);
+
+impl Era {
+    /// How many can be told apart.
+    pub(in crate::storage) const COUNT: usize = 4;
+
+    /// The one so many later.
+    pub(in crate::storage) const fn after(self, count: usize) -> Era {
+        Era(((self.0 as usize + count) % Self::COUNT) as u8)
+    }
+
+    const fn flags(self) -> u8 {
+        [0, VISITED, FRESH, VISITED | FRESH][self.0 as usize % Self::COUNT]
+    }
 }
 
 /// A plain string without its value.
@@ -670,8 +690,23 @@ impl Block {
         self.slot() & COLD != 0
     }
 
+    /// Notes that its State has just been appended, in `era`. `None`: there is a memory budget.
+    #[inline]
+    pub(in crate::storage) fn date(&mut self, era: Option<Era>) {
+        let slot = self.0.get_mut();
+        if let Some(era) = era.filter(|_| *slot & LOCATED == 0) {
+            *slot = *slot & !(VISITED | FRESH) | era.flags();
+        }
+    }
+
+    /// Whether it has no place and notes this era. That means nothing once there was a memory budget.
+    #[inline]
+    pub(in crate::storage) fn is_dated(&self, era: Era) -> bool {
+        self.slot() & (LOCATED | VISITED | FRESH) == era.flags()
+    }
+
     /// Whether the block keeps a place.
-    pub(super) fn is_located(&self) -> bool {
+    pub(in crate::storage) fn is_located(&self) -> bool {
         self.slot() & LOCATED != 0
     }
 

@@ -11,7 +11,7 @@ use bytes::BytesMut;
 
 use crate::anti_entropy::keys::{Key, KeyList, Span};
 use crate::anti_entropy::message::Scope;
-use crate::anti_entropy::tree::{BUCKETS, BucketSet, fold};
+use crate::anti_entropy::tree::{BUCKETS, BucketSet, Tree, fold};
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::VnodeId;
 use crate::base::time::{Hlc, UnixMs};
@@ -170,14 +170,29 @@ impl Store {
         all.chunks(at_once).map(group).collect()
     }
 
+    /// The digest of everything alive in one vnode, and that of each of its buckets.
+    pub fn tree<T>(&self, vnode: VnodeId, look: impl FnOnce(&Tree) -> T) -> T {
+        if !self.state(vnode).stale.is_empty() {
+            self.bucket_groups(vnode)
+                .into_iter()
+                .for_each(|group| _ = self.mend_tree(vnode, group));
+        }
+        look(&self.state(vnode).tree)
+    }
+
     /// Works the sums of `buckets` out anew and puts them into the vnode's tree. Returns how many
-    /// were wrong, which no bucket ever should be.
+    /// were wrong and not known to be stale, which no bucket ever should be.
     pub fn mend_tree(&self, vnode: VnodeId, buckets: BucketSet) -> usize {
         let mut sums = Box::new([Digest::NONE; BUCKETS]);
         self.read(vnode, UnixMs(0), |keys| {
             keys.add_sums(Scope::Differing, buckets, &mut sums);
             // Who changes keys holds the table's lock, too: they are the same moment's.
-            self.state(vnode).tree.mend(buckets, &sums)
+            let mut state = self.state(vnode);
+            let kept = buckets.without(state.stale);
+            let wrong = state.tree.mend(kept, &sums);
+            state.tree.mend(buckets, &sums);
+            state.stale = state.stale.without(buckets);
+            wrong
         })
     }
 }
@@ -280,6 +295,27 @@ mod tests {
             store.bucket_groups(VNODE).iter().map(|&set| store.mend_tree(VNODE, set)).sum();
         assert_eq!(wrong, 1);
         assert_eq!(store.tree(VNODE, Clone::clone), right);
+    }
+
+    #[test]
+    fn what_an_only_node_has_overwritten_is_in_its_tree_when_somebody_looks() {
+        let (only, other) = (store(500), store(500));
+        only.set_only(true);
+        let overwrite = |keys: std::ops::Range<u32>| {
+            for (store, key) in keys.flat_map(|key| [(&only, key), (&other, key)]) {
+                let (key, actor) =
+                    (format!("key:{key}").into_bytes(), Actor::new(NodeId(1), Boot(1)));
+                store.write(VNODE, NOW, |keys| {
+                    keys.put_plain(&key, &key, actor, &mut BytesMut::new())
+                });
+            }
+            assert!(only.state(VNODE).tree != other.state(VNODE).tree, "it has saved the work");
+        };
+        overwrite(0..100);
+        assert_eq!(only.tree(VNODE, Clone::clone), other.tree(VNODE, Clone::clone));
+        overwrite(50..400);
+        assert_eq!(only.mend_tree(VNODE, BucketSet::ALL), 0, "stale is not wrong");
+        assert_eq!(only.state(VNODE).tree, other.state(VNODE).tree);
     }
 
     #[test]

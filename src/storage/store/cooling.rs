@@ -15,7 +15,7 @@
 //! [`BUCKETS_AT_ONCE`] buckets and appends [`APPENDED_AT_ONCE`] bytes, and then goes to the next
 //! vnode.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use crate::base::hash::HashSeed;
 use crate::base::id::VnodeId;
@@ -80,6 +80,8 @@ const FALL_PART: usize = 64;
 #[derive(Debug, Default)]
 pub(in crate::storage) struct Sweep {
     budget: AtomicUsize,
+    /// Whether there ever was one.
+    had_budget: AtomicBool,
     /// How much of the budget is left free, because the process takes more than what is counted.
     reserve: AtomicUsize,
     /// How much of it is kept free for the tables' next growth.
@@ -112,7 +114,7 @@ impl Sweep {
 
     /// In bytes; 0: none.
     pub(in crate::storage) fn budget(&self) -> usize {
-        self.budget.load(Ordering::Relaxed)
+        self.budget.load(Ordering::Acquire)
     }
 }
 
@@ -120,9 +122,15 @@ impl Store {
     /// Sets how many bytes blocks and tables may take; 0: as many as there are.
     pub fn set_budget(&self, bytes: u64) {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-        self.sweep.budget.store(bytes, Ordering::Relaxed);
+        self.sweep.had_budget.fetch_or(bytes > 0, Ordering::Relaxed);
+        self.sweep.budget.store(bytes, Ordering::Release);
         self.sweep.reserve.store(bytes / FIRST_RESERVE_PART, Ordering::Relaxed);
         self.sweep.vain.store(0, Ordering::Relaxed);
+    }
+
+    /// Whether slots tell eras: a budget takes their bits, for good. Under a vnode's lock it is sure of its keys.
+    pub(in crate::storage) fn is_dated(&self) -> bool {
+        !self.sweep.had_budget.load(Ordering::Relaxed)
     }
 
     /// What blocks and tables are held to at the moment, in bytes; 0: nothing.

@@ -21,6 +21,10 @@ impl Store {
     pub fn set_only(&self, only: bool) {
         self.is_only.store(only, Ordering::Relaxed);
     }
+
+    pub(super) fn is_only(&self) -> bool {
+        self.is_only.load(Ordering::Relaxed)
+    }
 }
 
 impl VnodeWrite<'_> {
@@ -34,7 +38,7 @@ impl VnodeWrite<'_> {
         dot: Dot,
         out: &mut BytesMut,
     ) -> Option<i64> {
-        if !self.vnode.sole || !self.store.is_only.load(Ordering::Relaxed) {
+        if !self.vnode.sole || !self.store.is_only() {
             return None;
         }
         let (number, expire) = match self.find(hash, key).map(Block::form) {

@@ -13,12 +13,13 @@
 //! meanwhile    States of them, made while others change them
 //! unit         several changes as one, of several vnodes
 //! replay       from the log's frames to memory, and which of them still count
+//! growing      a table's size
 //! stepping     the short ways of common writes
 //! counting     increments where there is nobody to add them up with
 //! cooling      from memory to the log, when memory is short    warming      back again
 //! ```
 //!
-//! Invariants: a vnode's tree, `live`, `expiring`, `cold` and `stored` are what a walk over its
+//! Invariants: a vnode's tree (but for its `stale` buckets), `live`, `expiring`, `cold` and `stored` are what a walk over its
 //! blocks would give. What the log says of a key is what memory holds of it, by invariant L:
 //!
 //! * the newest frame of a plain string is a State with exactly that string;
@@ -37,6 +38,7 @@ mod discarded;
 pub(super) mod ends;
 pub mod floor;
 pub(super) mod footprint;
+mod growing;
 mod meanwhile;
 pub mod merging;
 pub mod patience;
@@ -72,7 +74,7 @@ use bytes::BytesMut;
 use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 
-use crate::anti_entropy::tree::Tree;
+use crate::anti_entropy::tree::{BucketSet, Tree, bucket_of};
 use crate::base::fetch::prefetch;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::VnodeId;
@@ -88,7 +90,7 @@ use super::log::Log;
 use super::log::frame::Kind;
 use super::log::place::Place;
 
-use block::Block;
+use block::{Block, Era};
 use cleared::{Found, Marks};
 use cooling::Sweep;
 use discarded::Discarded;
@@ -172,6 +174,8 @@ impl<T> Deref for Apart<T> {
 pub(super) struct Vnode {
     pub(super) hlc: Hlc,
     tree: Tree,
+    /// The buckets of the tree that are to be worked out before anybody looks: an only node compares with nobody.
+    stale: BucketSet,
     pub(super) sole: bool,
     /// Whether keys may have gone while the log was read that were there when it was written.
     pub(super) is_patchy: bool,
@@ -189,6 +193,10 @@ pub(super) struct Vnode {
     meanwhile: Option<Box<Meanwhile>>,
     /// No frame before this place says anything of a key that is held: all were cleared there.
     pub(super) cleared: Place,
+    /// In which frames are appended now.
+    era: Era,
+    /// How often the table's blocks were laid out anew.
+    pub(super) layouts: u64,
     /// Its number.
     place: usize,
     /// Blocks in the table: who holds that for long must not hold up who counts.
@@ -234,20 +242,25 @@ impl Vnode {
     #[inline]
     fn reweigh_value(
         &mut self,
-        seed: HashSeed,
+        store: &Store,
         (hash, key): (u64, &[u8]),
         old: &Plain<'_>,
         new: &Plain<'_>,
         now: UnixMs,
     ) {
-        let len = new.value.bytes.len();
+        let (seed, len) = (store.seed, new.value.bytes.len());
         if old.expire_at.or(new.expire_at).is_some() || Database::of(key) != Database::FIRST {
             let weigh = |plain| Weight::of_value(seed, hash, key, plain, len);
             return self.reweigh(hash, &weigh(old), &weigh(new), now);
         }
         // No count changes, and nothing ends.
-        let weigh = |plain: &Plain<'_>| (plain.digest(seed, hash), plain_size(0, plain, len));
-        self.reweigh_elements(hash, weigh(old), weigh(new));
+        if store.is_only() {
+            self.stale.insert(bucket_of(hash));
+        } else {
+            self.tree.replace(hash, old.digest(seed, hash), new.digest(seed, hash));
+        }
+        self.resize_stored(plain_size(0, old, len), plain_size(0, new, len));
+        self.idle = 0;
         self.found.see_dot(new.dot);
     }
 
@@ -317,9 +330,10 @@ impl Vnode {
 
     /// Forgets all that is said of keys, and that any frame before `place` said anything.
     pub(super) fn clear(&mut self, cleared: Place) {
-        let Vnode { place, hlc, sole, table, forgotten, .. } = *self;
+        let Vnode { place, hlc, sole, table, forgotten, era, layouts, .. } = *self;
         let ground = self.ground.cleared();
         *self = Vnode { place, hlc, sole, table, forgotten, ground, cleared, ..Vnode::default() };
+        (self.era, self.layouts) = (era, layouts);
     }
 
     /// Whether any key is cold.
@@ -443,6 +457,11 @@ impl Store {
         self.vnodes.iter().map(|state| state.lock().cleared).collect()
     }
 
+    /// Says that a vnode's frames are of this era from now on.
+    pub(super) fn begin_era(&self, vnode: VnodeId, era: Era) {
+        self.state(vnode).era = era;
+    }
+
     /// Says whether this node alone holds `vnode`. A sole replica needs no tombstones and no
     /// history: nobody can come back with what it removed (DESIGN: the floor is its own clock).
     pub fn set_sole(&self, vnode: VnodeId, sole: bool) {
@@ -523,6 +542,7 @@ impl Store {
                 places[found] = table.place_of(hash);
                 found += 1;
             });
+            let written = if self.is_only() { &[] } else { written };
             let mut buckets = [ptr::null(); FETCHED_AT_ONCE];
             for (bucket, &(vnode, hash)) in buckets.iter_mut().zip(written) {
                 if let Some(state) = self.vnodes[vnode.index()].try_lock() {
@@ -606,11 +626,6 @@ impl Store {
     /// How many keys with a value one vnode has of a database.
     pub fn live_in(&self, vnode: VnodeId, database: Database) -> usize {
         self.state(vnode).live_in(database)
-    }
-
-    /// The digest of everything alive in one vnode, and that of each of its buckets.
-    pub fn tree<T>(&self, vnode: VnodeId, look: impl FnOnce(&Tree) -> T) -> T {
-        look(&self.state(vnode).tree)
     }
 
     /// The greatest timestamp this vnode has issued or seen.

@@ -21,7 +21,7 @@
 use std::fmt;
 use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::iter::Chain;
-use std::ops::{Deref, DerefMut};
+use std::ops::{Deref, DerefMut, Range};
 
 use dashmap::{DashMap, RwLock, RwLockReadGuard, RwLockWriteGuard, SharedValue};
 use hashbrown::raw::{RawIntoIter, RawTable};
@@ -225,6 +225,33 @@ impl<S: Deref<Target = Shard>> Table<S> {
         }
     }
 
+    /// Puts those of `buckets` into the front of `found` whose blocks are `wanted`, which must not look into them; so many
+    /// they are. No branch depends on a bucket: the processor would guess every other one wrong.
+    pub(in crate::storage) fn sieve(
+        &self,
+        buckets: Range<usize>,
+        wanted: impl Fn(&Block) -> bool,
+        found: &mut [usize],
+    ) -> usize {
+        let (mut first, mut count) = (0, 0);
+        for shard in &self.0 {
+            let (before, mut full) = (count, count);
+            for at in buckets.start.max(first)..buckets.end.min(first + buckets_of(shard)) {
+                found[full] = at;
+                // SAFETY: the bucket is one of the shard's.
+                full += usize::from(unsafe { shard.is_bucket_full(at - first) });
+            }
+            for nth in before..full {
+                let at = found[nth];
+                found[count] = at;
+                // SAFETY: it is one of the shard's and full, and is borrowed with all of the table.
+                count += usize::from(wanted(unsafe { &shard.bucket(at - first).as_ref().0 }));
+            }
+            first += buckets_of(shard);
+        }
+        count
+    }
+
     /// Bytes that its slots take.
     pub(in crate::storage) fn size(&self) -> usize {
         let sizes = self.0.iter().map(|shard| shard.allocation_info().1.size());
@@ -312,23 +339,27 @@ impl TableMut<'_> {
         unsafe { shard.is_bucket_full(at).then(|| &mut shard.bucket(at).as_mut().0) }
     }
 
-    /// Puts a block into the table of the vnode at `place`, which does not hold its key.
-    pub(super) fn insert(&mut self, seed: HashSeed, place: usize, hash: u64, block: Block) {
-        if self.len() >= limit_of(self.buckets(), place) {
+    /// Puts a block into the table of the vnode at `place`, which does not hold its key. Whether all were laid out anew
+    /// for that.
+    pub(super) fn insert(&mut self, seed: HashSeed, place: usize, hash: u64, block: Block) -> bool {
+        let is_full = self.len() >= limit_of(self.buckets(), place);
+        if is_full {
             self.resize(seed, step_from(self.buckets()));
         }
-        self.put(seed, hash, (block, SharedValue::new(())));
+        self.put(seed, hash, (block, SharedValue::new(()))) || is_full
     }
 
     #[inline]
-    fn put(&mut self, seed: HashSeed, hash: u64, mut slot: Slot) {
+    fn put(&mut self, seed: HashSeed, hash: u64, mut slot: Slot) -> bool {
+        let mut is_anew = false;
         while let Err(refused) = self.0[self.side(hash)].try_insert_no_grow(within(hash), slot) {
-            slot = refused;
+            (slot, is_anew) = (refused, true);
             // What was removed may leave its bucket unusable until all are laid out anew.
             let (shard, buckets) = (&self.0[self.side(hash)], self.buckets());
             let is_roomy = 4 * shard.len() < 3 * room_in(buckets_of(shard));
             self.resize(seed, if is_roomy { buckets } else { step_from(buckets) });
         }
+        is_anew
     }
 
     /// Makes it large enough for so many keys.
@@ -366,7 +397,7 @@ impl TableMut<'_> {
                 return;
             }
             some.iter().for_each(|(block, _)| prefetch_key(block));
-            some.drain(..).for_each(|slot| self.put(seed, seed.key(slot.0.key()), slot));
+            some.drain(..).for_each(|slot| _ = self.put(seed, seed.key(slot.0.key()), slot));
         }
     }
 }
@@ -419,6 +450,23 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(24))]
+
+        #[test]
+        fn the_sieve_finds_what_a_look_into_each_bucket_does(
+            keys in 0u32..3_000,
+            from in 0usize..4_000,
+            len in 0usize..2_000,
+        ) {
+            let tables = Tables::new(2);
+            let mut locked = tables.write(VnodeId(1));
+            let table = &mut locked.table_mut();
+            (0..keys).for_each(|number| insert(table, 0, number));
+            let (wanted, mut found) = (|block: &Block| block.tag() < 100, vec![0; len]);
+            let count = table.sieve(from..from + len, wanted, &mut found);
+            let buckets = from..table.buckets().min(from + len);
+            let seen = buckets.filter(|&at| table.block_at(at).is_some_and(|block| wanted(block)));
+            prop_assert_eq!(&found[..count], seen.collect::<Vec<_>>());
+        }
 
         #[test]
         fn is_a_set(

@@ -271,7 +271,7 @@ impl<'a> VnodeRead<'a> {
         match self.find(self.seed.key(key), key) {
             None => Tier::None,
             Some(block) if block.is_cold() => Tier::Cold,
-            Some(block) => Tier::Hot { visited: block.is_visited() },
+            Some(block) => Tier::Hot { visited: self.visits && block.is_visited() },
         }
     }
 

@@ -31,7 +31,7 @@ use crate::value::record::{encode_encoded, encode_made, encode_plain, encode_who
 use crate::value::token::Seal;
 use crate::value::view::{Missing, View, Views};
 
-use super::block::{Block, Form};
+use super::block::{Block, Era, Form};
 use super::footprint::Footprint;
 use super::meanwhile::note;
 use super::table::TableMut;
@@ -51,10 +51,6 @@ pub struct VnodeWrite<'a> {
     pub(super) missing: &'a Missing,
     pub(super) now: UnixMs,
 }
-
-/// A table of so many buckets is never made smaller, and no other that has fewer than so many for each key.
-const BUCKETS_KEPT: usize = 64;
-const SPARSE: usize = 8;
 
 /// Who writes here.
 #[derive(Clone, Copy)]
@@ -129,6 +125,11 @@ impl VnodeWrite<'_> {
 
     pub(in crate::storage) fn seed(&self) -> HashSeed {
         self.store.seed()
+    }
+
+    /// What a block is [dated](Block::date) whose State is appended now.
+    pub(in crate::storage) fn era(&self) -> Option<Era> {
+        (!self.visits).then_some(self.vnode.era)
     }
 
     pub(in crate::storage) fn find(&self, hash: u64, key: &[u8]) -> Option<&Block> {
@@ -236,7 +237,7 @@ impl VnodeWrite<'_> {
     ) -> bool {
         let (sole, seed, now, journal) = (self.vnode.sole, self.seed(), self.now, self.journal);
         let mut scratch = Vec::new();
-        let value = pack(value, &mut scratch);
+        let (value, era) = (pack(value, &mut scratch), self.era());
         let found = self.table.find_mut(hash, key);
         let Some(block) = found else {
             let expire_at = expire_after(None, expire, now);
@@ -259,8 +260,9 @@ impl VnodeWrite<'_> {
         let plain = Plain { dot, n, expire_at, value };
         if (!self.visits || block.is_located()) && block.fits(&plain) {
             let place = log_plain(journal, sole, key, &plain, out);
-            self.vnode.reweigh_value(seed, (hash, key), &existing, &plain, now);
+            self.vnode.reweigh_value(self.store, (hash, key), &existing, &plain, now);
             block.overwrite(&plain, place);
+            block.date(era);
             if self.visits {
                 block.visit();
             }
@@ -268,7 +270,7 @@ impl VnodeWrite<'_> {
         }
         let old = Weight::of_plain(seed, hash, key, &existing, len, block);
         let place = log_plain(journal, sole, key, &plain, out);
-        let new = replace(block, seed, hash, key, &plain, place, self.visits);
+        let new = replace(block, seed, hash, key, &plain, place, era);
         self.reweigh(hash, &old, &new);
         true
     }
@@ -510,19 +512,20 @@ impl VnodeWrite<'_> {
         plain: &Plain<'_>,
         place: Place,
     ) {
-        let (seed, visits) = (self.seed(), self.visits);
+        let (seed, era) = (self.seed(), self.era());
         match self.table.find_mut(hash, key) {
             Some(block) => {
-                if !visits
+                if !self.visits
                     && block.fits(plain)
                     && let Form::Plain(existing) = block.form()
                 {
-                    self.vnode.reweigh_value(seed, (hash, key), &existing, plain, self.now);
+                    self.vnode.reweigh_value(self.store, (hash, key), &existing, plain, self.now);
                     block.overwrite(plain, place);
+                    block.date(era);
                     return;
                 }
                 let old = Weight::of(seed, hash, block);
-                let new = replace(block, seed, hash, key, plain, place, visits);
+                let new = replace(block, seed, hash, key, plain, place, era);
                 self.reweigh(hash, &old, &new);
             }
             None => self.insert_plain(hash, key, plain, place),
@@ -530,7 +533,8 @@ impl VnodeWrite<'_> {
     }
 
     fn insert_plain(&mut self, hash: u64, key: &[u8], plain: &Plain<'_>, place: Place) {
-        let block = Block::plain(hash, key, plain, self.visits.then_some(place));
+        let mut block = Block::plain(hash, key, plain, self.visits.then_some(place));
+        block.date(self.era());
         let len = plain.value.bytes.len();
         let new = Weight::of_plain(self.seed(), hash, key, plain, len, &block);
         self.insert(hash, block);
@@ -571,16 +575,6 @@ impl VnodeWrite<'_> {
             }
         };
         self.reweigh(hash, &old, new);
-    }
-
-    pub(super) fn insert(&mut self, hash: u64, block: Block) {
-        let seed = self.seed();
-        let before = self.table.buckets();
-        self.table.insert(seed, self.vnode.place, hash, block);
-        self.vnode.held += 1;
-        if self.table.buckets() != before {
-            self.weigh_table();
-        }
     }
 
     /// Forgets what is held of `key` for others, if that is still the state with this digest: all
@@ -660,36 +654,6 @@ impl VnodeWrite<'_> {
         self.store.resize_blocks(old, new);
     }
 
-    /// Makes the table large enough for `keys` keys, so that it need not grow step by step: each step
-    /// looks at every key.
-    pub(super) fn reserve(&mut self, keys: usize) {
-        let seed = self.seed();
-        self.table.reserve(seed, self.vnode.place, keys);
-        self.weigh_table();
-    }
-
-    /// Gives back most of a table that is nearly empty. (Each look at its keys walks all of it.)
-    pub(super) fn give_back_table(&mut self) {
-        if self.table.buckets() > BUCKETS_KEPT && self.table.len() < self.table.buckets() / SPARSE {
-            let (seed, room) = (self.seed(), 2 * self.table.len());
-            self.table.shrink_to(seed, self.vnode.place, room);
-            self.weigh_table();
-        }
-    }
-
-    /// Gives back what the table has too much.
-    pub(super) fn fit_table(&mut self) {
-        let seed = self.seed();
-        self.table.shrink_to(seed, self.vnode.place, 0);
-        self.weigh_table();
-    }
-
-    fn weigh_table(&mut self) {
-        let size = self.table.size();
-        self.store.resize_tables(self.vnode.table, size);
-        self.vnode.table = size;
-    }
-
     /// Whether all keys with a value are of one database.
     pub fn holds_only(&self, database: Database) -> bool {
         self.vnode.live_in(database) == self.vnode.live
@@ -746,12 +710,14 @@ fn replace(
     key: &[u8],
     plain: &Plain<'_>,
     place: Place,
-    visits: bool,
+    era: Option<Era>,
 ) -> Weight {
+    let visits = era.is_none();
     let again = visits && !block.is_cold();
     if (visits && !block.is_located()) || !block.overwrite(plain, place) {
         *block = Block::plain(hash, key, plain, visits.then_some(place));
     }
+    block.date(era);
     if again {
         block.visit();
     }
