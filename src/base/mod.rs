@@ -8,7 +8,6 @@ pub mod hash;
 pub mod id;
 pub mod limits;
 pub mod margin;
-pub mod seat;
 #[cfg(test)]
 pub(crate) mod seed_tests;
 pub mod size;

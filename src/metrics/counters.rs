@@ -9,10 +9,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::base::seat::seat;
-
 use super::commands::Commands;
 use super::errors::Errors;
+use super::seat::seat;
 
 /// Lines of a spread counter: more threads than these share some.
 const SEATS: usize = 32;

@@ -10,11 +10,11 @@
 
 use std::time::{Duration, Instant};
 
-use crate::base::seat::seat;
 use crate::command::row::flags::Flag;
 use crate::command::row::spec::Spec;
 use crate::command::table::refusal::Refusal;
 use crate::command::table::resolve;
+use crate::metrics::seat::seat;
 use crate::node::task::shown::Slow;
 
 use super::Server;

@@ -17,7 +17,7 @@ use std::task::{Poll, Waker};
 
 use parking_lot::Mutex;
 
-use crate::base::seat::seat;
+use crate::metrics::seat::seat;
 
 /// Groups of a log. Threads beyond that share.
 const GROUPS: usize = 16;
