@@ -84,8 +84,10 @@ impl Requests {
         until: Option<Instant>,
         is_over: impl Fn() -> bool,
     ) -> usize {
+        let mut disks = 0;
         loop {
-            let disks = self.disks(is_aside, until).await;
+            // The last count may be cut short by `until`; what a disk held at an earlier one it holds still.
+            disks = disks.max(self.disks(is_aside, until).await);
             let is_late = until.is_some_and(|until| Instant::now() + PAUSE >= until);
             if disks >= wanted || is_over() {
                 return disks;
