@@ -13,7 +13,7 @@ use std::sync::{Condvar, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tempfile::TempDir;
 
 use super::client::{Client, Value};
@@ -391,9 +391,14 @@ impl Cluster {
         child.wait().expect("a killed child ends");
     }
 
-    /// Freezes the process: its sockets stay open and silent.
+    /// Freezes the process: its sockets stay open and silent. The signal reaches one thread first, and the others work
+    /// on until that one has run, so this waits for the last.
     pub(crate) fn stop(&mut self, node: usize) {
         self.signal(node, Signal::STOP);
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        let status = waitid(WaitId::Pid(Pid::from_child(self.child(node))), options);
+        let status = status.expect("a child of ours can be waited for");
+        assert!(status.is_some_and(|status| status.stopped()), "node {node} has ended");
     }
 
     /// Lets a frozen process go on.
