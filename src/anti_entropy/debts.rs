@@ -547,9 +547,11 @@ impl Debts {
         }
     }
 
-    /// What must be compared of `vnode`, if there is such a need.
-    pub fn scope(&self, vnode: VnodeId, need: Need) -> Scope {
+    /// What must be compared of `vnode`, if there is such a need. Where this node holds nothing of it, all costs no more
+    /// than what differs, and spares the second comparison that the first floor would wait for.
+    pub fn scope(&self, vnode: VnodeId, need: Need, is_empty: bool) -> Scope {
         match need {
+            Need::Owed if is_empty => Scope::Whole,
             Need::Recovering | Need::Unheard | Need::Asked => Scope::Whole,
             _ if self.recovery.is_missing(vnode) => Scope::Whole,
             Need::Owed | Need::Periodic => Scope::Differing,

@@ -187,8 +187,9 @@ fn what_was_lost_only_a_later_comparison_of_everything_restores() {
     assert!(world.tell(|debts, out| debts.on_lost(lost, out)).contains(&Effect::Counts));
     assert_eq!(world.debts.urgent(P, true, |_| false).recovering, Some(FIRST));
     assert_eq!(world.debts.urgent(P, false, |_| false).recovering, None, "it may lack the same");
-    assert_eq!(world.debts.scope(FIRST, Need::Owed), Scope::Whole);
-    assert_eq!(world.debts.scope(BOTH, Need::Owed), Scope::Differing);
+    assert_eq!(world.debts.scope(FIRST, Need::Owed, false), Scope::Whole);
+    assert_eq!(world.debts.scope(BOTH, Need::Owed, false), Scope::Differing);
+    assert_eq!(world.debts.scope(BOTH, Need::Owed, true), Scope::Whole, "it costs nothing");
     assert!(world.debts.mark_of_answer(FIRST, Scope::Differing).is_none());
     assert!(world.debts.mark_of_answer(BOTH, Scope::Differing).is_some());
     let began = world.debts.mark();
@@ -213,7 +214,7 @@ fn removals_that_may_have_been_missed_are_asked_for_when_they_are_to_be_forgotte
     assert_eq!(unheard(&world), None, "nobody wants to forget anything");
     assert_eq!(world.tell(Debts::on_forgetting), [Effect::Compare(P)]);
     assert_eq!(unheard(&world), Some(FIRST));
-    assert_eq!(world.debts.scope(FIRST, Need::Unheard), Scope::Whole);
+    assert_eq!(world.debts.scope(FIRST, Need::Unheard, false), Scope::Whole);
     world.compared(FIRST, P, began, true);
     assert!(world.debts.is_clean(FIRST));
     world.compared(BOTH, P, began, true);

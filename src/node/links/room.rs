@@ -63,6 +63,13 @@ impl Links {
         self.behind(vnode, || request.size()).is_some()
     }
 
+    /// Whether a peer that counts has so many bytes left to confirm.
+    pub(in crate::node) fn is_any_behind(&self, bytes: usize) -> bool {
+        let mut counting =
+            self.cluster.others().filter(|&peer| self.cluster.routes.reach(peer).counts());
+        counting.any(|peer| self.burden(peer).unconfirmed() >= bytes)
+    }
+
     /// A replica that is too far behind for a write of `size`.
     fn behind(&self, vnode: VnodeId, size: impl FnOnce() -> usize) -> Option<PeerIndex> {
         let me = self.cluster.routes.me();

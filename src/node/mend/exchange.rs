@@ -431,9 +431,10 @@ impl Mend {
     }
 
     async fn begin_exchange(self: &Arc<Mend>, walk: &mut Walk, vnode: VnodeId, why: Why) {
+        let is_empty = self.engine.store.counts(vnode).held == 0;
         let (began, scope) = self.cluster.unsettled.look(|debts| match why {
             Why::Look(_) => (debts.mark(), Scope::Look),
-            Why::Need(need) => (debts.mark(), debts.scope(vnode, need)),
+            Why::Need(need) => (debts.mark(), debts.scope(vnode, need, is_empty)),
         });
         let stood = self.engine.store.floor_of(vnode);
         walk.number = walk.number.wrapping_add(1);
@@ -489,6 +490,12 @@ impl Mend {
                 if !scope.compares_states() {
                     let answer = |tree: &Tree| respond(message, tree, floor, &mut effects);
                     self.engine.store.tree(vnode, answer);
+                } else if self.engine.store.counts(vnode).held == 0 {
+                    let floor = floor.min(self.engine.store.floor_of(vnode));
+                    respond(message, &Tree::new(), floor, &mut effects);
+                    if !is_same(&effects) {
+                        effects.clear();
+                    }
                 }
                 // Where nothing differs nobody need give way to anybody.
                 if !is_same(&effects) {

@@ -5,10 +5,14 @@
 //! delete that the vnode's coordinator alone writes, so that replicas never remove anything by their own clocks. So it
 //! is with a field of a hash, which takes the hash along if it was the last.
 //!
-//! Each vnode lists who ends when, so the cost follows the number of what has expired.
+//! Each vnode lists who ends when, so the cost follows the number of what has expired. In a cluster the sweep rests
+//! as long as it works, and while replicas lag: else a whole second's deletes would stand in the streams in front of
+//! clients' writes.
 
 use std::collections::HashSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+use tokio::time::sleep;
 
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
@@ -38,6 +42,14 @@ const TURNS_MAX: usize = 64;
 /// is looked at again.
 const PATIENCE_MS: u64 = 1_000;
 
+/// How long a sweep rests at least. Then it works as long as it has rested, up to [`WORK_MAX`].
+const REST: Duration = Duration::from_millis(2);
+const WORK_MAX: Duration = Duration::from_millis(10);
+
+/// It rests on while a replica has so many bytes left to confirm, but not for ever: they may all be clients'.
+const UNCONFIRMED_MAX: usize = 512 << 10;
+const REST_MAX: Duration = Duration::from_millis(40);
+
 /// Whether nothing but fields of a hash has ended, all of them.
 fn has_ended_by_fields(held: &VnodeWrite<'_>, key: &[u8]) -> bool {
     let ends = |entry: Entry| entry.meta().iter().any(|meta| meta.expire_at.is_some());
@@ -62,8 +74,9 @@ impl Requests {
             sweeps.tick().await;
             self.begin(&mut batch);
             let (now, mut is_swept) = (batch.now, true);
+            let mut rests_at = Instant::now() + WORK_MAX;
             for vnode in self.cluster.vnodes() {
-                self.collect_ended(&mut batch, vnode).await;
+                self.collect_ended(&mut batch, vnode, &mut rests_at).await;
                 is_swept &= !self.engine.store.ends_due(vnode, now);
             }
             if is_swept {
@@ -76,15 +89,16 @@ impl Requests {
 
     /// Removes what has expired of a vnode, if this node coordinates it. The others only see to it that
     /// whoever takes its place finds it.
-    async fn collect_ended(&self, batch: &mut Batch, vnode: VnodeId) {
+    async fn collect_ended(&self, batch: &mut Batch, vnode: VnodeId, rests_at: &mut Instant) {
         let (now, actor) = (batch.now, self.engine.actor());
         let later = UnixMs(now.0 + PATIENCE_MS);
-        let coordinates =
-            self.cluster.routes.standing(vnode).coordinator == Some(self.cluster.routes.me());
         for _ in 0..TURNS_MAX {
             if !self.engine.store.ends_due(vnode, now) {
                 return;
             }
+            self.begin_turn(batch, rests_at).await;
+            let coordinates =
+                self.cluster.routes.standing(vnode).coordinator == Some(self.cluster.routes.me());
             let refuses = self.engine.log.as_ref().is_some_and(|log| log.refusal().is_some());
             let (mut seen, notices) = (HashSet::new(), &mut batch.notices);
             let tells = coordinates && notices.is_on();
@@ -137,6 +151,20 @@ impl Requests {
             // What is not held is removed again after a restart.
             let _ = self.conclude(batch).await;
         }
+    }
+
+    /// Begins a batch anew that has left, after a rest if one is due.
+    async fn begin_turn(&self, batch: &mut Batch, rests_at: &mut Instant) {
+        let now = Instant::now();
+        if now >= *rests_at && self.cluster.others().next().is_some() {
+            batch.stay.leave();
+            sleep(REST).await;
+            while self.links.is_any_behind(UNCONFIRMED_MAX) && now.elapsed() < REST_MAX {
+                sleep(REST).await;
+            }
+            *rests_at = Instant::now() + now.elapsed().min(WORK_MAX);
+        }
+        self.begin(batch);
     }
 
     /// Brings what collecting `keys` must know of and is on disk.

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::support::client::Value;
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, Options};
 use crate::support::divergence::pairs;
 use crate::support::poll::until;
 
@@ -66,6 +66,18 @@ fn what_is_deleted_takes_no_memory_once_all_know_it() {
     fill(&mut cluster.client(1), "short", KEYS);
     forget(&cluster, "short", &[1, 2, 3]);
     assert_eq!((1..=3).map(memory).collect::<Vec<_>>(), empty);
+}
+
+/// By then the vnodes may be full and the nodes busy, and ended keys would wait for a long time.
+#[test]
+fn a_new_cluster_does_not_compare_everything_again_for_its_first_floor() {
+    let cluster = Cluster::with(Options::new(3, 3, 1, 2).args("--exchange-interval 0"));
+    cluster.await_settled();
+    let before = count(&cluster, &[1, 2, 3], "exchanges");
+    fill(&mut cluster.client(1), "short", KEYS);
+    forget(&cluster, "short", &[1, 2, 3]);
+    let more = count(&cluster, &[1, 2, 3], "exchanges") - before;
+    assert!(more < 256, "{more} comparisons");
 }
 
 fn wipe(cluster: &mut Cluster, node: usize) {
