@@ -201,10 +201,10 @@ fn a_lane_of_which_a_quarter_is_alive_is_walked() {
 }
 
 #[test]
-fn a_era_is_moved_only_where_the_lane_stays_small_enough() {
+fn an_era_is_moved_only_where_little_of_it_is_alive() {
     let weight = |all| LaneBytes { all: all * MIB, live: 100 * MIB, active: MIB, least: 64 * MIB };
     assert_eq!(weight(200).with_moved(25 * MIB), Some(weight(225)));
-    assert_eq!(weight(201).with_moved(25 * MIB), None);
+    assert_eq!(weight(240).with_moved(25 * MIB), Some(weight(265)), "also in haste");
     assert_eq!(weight(150).with_moved(26 * MIB), None, "so much is alive that a walk is as quick");
     assert_eq!(weight(200).era_size(), Some(50 * MIB));
     assert_eq!(LaneBytes { live: 15 * MIB, ..weight(70) }.era_size(), None);

@@ -91,10 +91,10 @@ impl LaneBytes {
         (self.live >= self.least / 4).then(|| self.start() / 4)
     }
 
-    /// The lane when so many bytes have been moved and nothing is given back yet. `None`: that would be too much.
+    /// The lane when so many bytes have been moved and nothing is given back yet. `None`: they would be too many. How
+    /// large it is already does not matter: where compaction has fallen behind, a walk would fall further.
     pub fn with_moved(self, moved: u64) -> Option<LaneBytes> {
-        let (all, spare) = (self.all + moved, self.start() / 8);
-        (moved <= spare && all <= self.start() + spare).then_some(LaneBytes { all, ..self })
+        (moved <= self.start() / 8).then_some(LaneBytes { all: self.all + moved, ..self })
     }
 
     /// Bytes a second to walk: it rises with the excess, until nobody can write faster.
