@@ -139,23 +139,27 @@ impl Put for Few {
     }
 }
 
+/// Appends a varint of several bytes: in one store, where there is room for that anyhow.
+fn put_long_varint(out: &mut bytes::BytesMut, mut value: u64) {
+    if value < 1 << 56 && out.capacity() - out.len() >= 8 {
+        let (len, more) = (out.len(), value.ilog2() / 7);
+        value = value & 0x0FFF_FFFF | (value & 0x00FF_FFFF_F000_0000) << 4;
+        value = value & 0x0000_3FFF_0000_3FFF | (value & 0x0FFF_C000_0FFF_C000) << 2;
+        value = value & 0x007F_007F_007F_007F | (value & 0x3F80_3F80_3F80_3F80) << 1;
+        out.put_u64(value | 0x8080_8080_8080_8080 >> (64 - 8 * more));
+        return out.truncate(len + more as usize + 1);
+    }
+    while value >= 0x80 {
+        out.put_u8(value as u8 | 0x80);
+        value >>= 7;
+    }
+    out.put_u8(value as u8);
+}
+
 impl Put for bytes::BytesMut {
-    #[inline]
-    fn put_varint(&mut self, mut value: u64) {
-        // Several bytes in one store, where there is room for that anyhow.
-        if (0x80..1 << 56).contains(&value) && self.capacity() - self.len() >= 8 {
-            let (len, more) = (self.len(), value.ilog2() / 7);
-            value = value & 0x0FFF_FFFF | (value & 0x00FF_FFFF_F000_0000) << 4;
-            value = value & 0x0000_3FFF_0000_3FFF | (value & 0x0FFF_C000_0FFF_C000) << 2;
-            value = value & 0x007F_007F_007F_007F | (value & 0x3F80_3F80_3F80_3F80) << 1;
-            self.put_u64(value | 0x8080_8080_8080_8080 >> (64 - 8 * more));
-            return self.truncate(len + more as usize + 1);
-        }
-        while value >= 0x80 {
-            self.put_u8(value as u8 | 0x80);
-            value >>= 7;
-        }
-        self.put_u8(value as u8);
+    #[inline(always)]
+    fn put_varint(&mut self, value: u64) {
+        if value < 0x80 { self.put_u8(value as u8) } else { put_long_varint(self, value) }
     }
 
     #[inline]

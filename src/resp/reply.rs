@@ -56,8 +56,20 @@ impl Reply {
                 let (hundreds, tens) = (digit(number / 100), digit(number / 10 % 10));
                 self.bytes.put(&[tag, hundreds, tens, digit(number % 10), b'\r', b'\n']);
             }
+            1_000..=9_999_999_999_999 => self.long_header(tag, number),
             _ => self.line(tag, itoa::Buffer::new().format(number).as_bytes()),
         }
+    }
+
+    /// The same of a number that has up to 13 digits: the line is put together in a register.
+    fn long_header(&mut self, tag: u8, mut number: i64) {
+        let (mut line, mut end) = (u128::from(u16::from_le_bytes(*b"\r\n")), self.bytes.len() + 3);
+        while number > 0 {
+            line = line << 8 | u128::from(digit(number % 10));
+            (number, end) = (number / 10, end + 1);
+        }
+        self.bytes.put(&(line << 8 | u128::from(tag)).to_le_bytes());
+        self.bytes.truncate(end);
     }
 
     /// `+OK`.

@@ -29,7 +29,7 @@ use crate::ring::database::HEAD_SIZE;
 use super::Server;
 use super::monitor::{ONLY_WATCHES, Shown, fits_watchers};
 use super::order::Asked;
-use super::requests::Arguments;
+use super::requests::{Arguments, is_same};
 use super::session::{Blocked, Session, Talk};
 use super::subscribers::{fits_listeners, is_pushed};
 use super::window::Expected;
@@ -114,7 +114,10 @@ impl Session {
     ) -> usize {
         let [(args, _), others @ ..] = requests else { return 0 };
         let is_alike = |other: &Arguments<'_>, slot: Slot| {
-            slot == slots[0] && other.len() > 1 && other[0] == args[0] && other[1] == args[1]
+            slot == slots[0]
+                && other.len() > 1
+                && is_same(other[0], args[0])
+                && is_same(other[1], args[1])
         };
         let others = others.iter().zip(&slots[1..]).map(|((other, _), &slot)| (other, slot));
         let mut alike = others.take_while(|(other, slot)| is_alike(other, *slot)).peekable();

@@ -57,10 +57,18 @@ pub(super) enum Pause {
 /// The arguments of one request, in the connection's input.
 pub(super) type Arguments<'b> = SmallVec<[&'b [u8]; 8]>;
 
-/// Whether two names of commands are the same bytes. They are too short to pay for a call.
+/// Whether two names, of commands or keys, are the same bytes. Most are too short to pay for a call.
 #[inline]
 pub(super) fn is_same(one: &[u8], other: &[u8]) -> bool {
-    one.len() == other.len() && one.iter().zip(other).all(|(one, other)| one == other)
+    match one.len() {
+        length if length != other.len() => false,
+        0..4 => one.iter().zip(other).all(|(one, other)| one == other),
+        4..=8 => {
+            one.first_chunk::<4>() == other.first_chunk()
+                && one.last_chunk::<4>() == other.last_chunk()
+        }
+        _ => one == other,
+    }
 }
 
 /// The next requests of a batch, scanned before the first of them is run, so that the memory
@@ -203,8 +211,6 @@ impl Session {
                 consumed += left[..run].iter().map(|(_, length)| length).sum::<usize>();
                 left = &left[run..];
             }
-            let blank = ahead.blank;
-            drop(ahead);
             if stopped.is_none() && self.closing {
                 stopped = Some(Pause::Close);
             }
@@ -212,7 +218,7 @@ impl Session {
                 stopped = Some(Pause::Blocked);
             }
             if stopped.is_none() {
-                consumed += blank;
+                consumed += ahead.blank;
             }
             match end {
                 _ if stopped.is_some() => {}
@@ -353,6 +359,25 @@ impl Session {
             self.window.enter(Expected::Known);
             self.window.weigh(out.bytes.len() - mark);
             out.bytes.truncate(mark);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_differ_by_any_byte_or_by_their_length() {
+        for length in 0..20 {
+            let name = vec![b'a'; length];
+            assert!(is_same(&name, &name.clone()));
+            assert!(!is_same(&name, &vec![b'a'; length + 1]));
+            for at in 0..length {
+                let mut other = name.clone();
+                other[at] = b'b';
+                assert!(!is_same(&name, &other), "{at} of {length}");
+            }
         }
     }
 }
