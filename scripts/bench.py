@@ -373,6 +373,45 @@ Kvorum always writes its log. Ratios are Kvorum's figure to that of the server n
     table(out, heads + [f"req/s to {peer.name}" for peer in peers], rows)
 
 
+def linger(options, out):
+    out.append("""## Lingering
+
+SETs without a pipeline at one node, with `--linger-us 100` and without. "At once": each client of
+`redis-benchmark` asks as soon as it is answered. A rate: 64 clients of `steady_load` ask by chance.
+""")
+    servers, rows = start_kvorum(options, 1, 1, 1, 1), []
+    requests, port = scaled(options, 60_000), str(servers.ports[0])
+
+    def at_once(clients):
+        command = ["redis-benchmark", "-p", port, "-c", str(clients), "-n", str(requests), "-r", str(KEYSPACE)]
+        lines = subprocess.check_output([*command, "--csv", "SET", *PAIR], text=True).splitlines()
+        found = dict(zip(*(line.replace('"', "").split(",") for line in lines[-2:])))
+        return float(found["rps"]), 1e3 * float(found["p50_latency_ms"])
+
+    def steady(rate):
+        words = subprocess.check_output([options.steady_load, port, "64", str(rate), str(requests)]).split()
+        return float(words[0]), float(words[1])
+
+    loads = [(f"{clients} at once", at_once, clients) for clients in (1, 16, 50, 200)]
+    loads += [(f"{rate:,} a second", steady, rate) for rate in (20_000, 30_000, 45_000)]
+    for name, load, amount in loads:
+        waits = {"100": [], "0": []}
+
+        def run(most):
+            ask(servers.ports[0], "CONFIG", "SET", "linger-us", most)
+            rps, wait = load(amount)
+            waits[most].append(wait)
+            return rps
+
+        figures = compare(options, requests, {most: (servers, lambda m=most: run(m)) for most in waits})
+        ours, none = figures["100"], figures["0"]
+        rows.append([name, ratio(ours.per_cpu, none.per_cpu), ratio(ours.rps, none.rps)])
+        rows[-1] += [f"{statistics.median(wait):,.0f}" for wait in waits.values()]
+        progress(rows[-1])
+    servers.stop()
+    table(out, ["load", "req/CPU s, ratio", "req/s, ratio", "median µs", "without"], rows)
+
+
 def three_nodes(options, out):
     out.append(f"""## Two copies before the answer
 
@@ -535,15 +574,16 @@ def publish(options, out):
 
 
 def main():
-    sections = {"one": one_node, "three": three_nodes, "memory": memory}
+    sections = {"one": one_node, "linger": linger, "three": three_nodes, "memory": memory}
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     add_options(parser, "keys")
-    parser.add_argument("--only", default=",".join(sections), help="of one,three,memory")
+    parser.add_argument("--only", default=",".join(sections), help="of one,linger,three,memory")
     parser.add_argument("--peers", default="valkey,redis", help="what one node is compared with: valkey,redis")
     parser.add_argument("--valkey", help="the path of valkey-server (default: that on the PATH)")
     parser.add_argument("--commands", help="of one node, only these: set,get,incr …")
     parser.add_argument("--wait-load", default="target/release/examples/wait_load")
     parser.add_argument("--bare-server", default="target/release/examples/bare_server")
+    parser.add_argument("--steady-load", default="target/release/examples/steady_load")
     options = parse(parser)
     if "one" in options.only.split(",") and "valkey" in options.peers.split(","):
         options.valkey = valkey_of(options)

@@ -116,6 +116,8 @@ pub struct Settings {
     pub uncertain_closes: bool,
     /// Which keyspace events the cluster tells of, if no client says otherwise.
     pub notify_keyspace_events: Classes,
+    /// The longest that a thread which serves a crowd lets requests collect.
+    pub linger: Duration,
     /// Commands that take as long are remembered; none: no command is.
     pub slowlog_log_slower_than: Option<Duration>,
     /// How many of them are.
@@ -395,6 +397,10 @@ pub static ROWS: &[Row] = &[
         help: "Which changes of keys are published on channels, in Redis's letters, such as KEA or Ex. CONFIG SET changes it at all nodes",
         read: |to, text| set(&mut to.notify_keyspace_events, event_classes(text)),
         print: |of| of.notify_keyspace_events.to_string(), ..CLIENTS },
+    Row { name: "linger-us", value: "MICROSECONDS", default: Text("0"),
+        help: "The longest that a thread which serves dozens of busy clients lets their requests collect, such as 100: it spares the processor, and replies come later",
+        read: |to, text| set(&mut to.linger, count(text, 0..=1_000).map(Duration::from_micros)),
+        print: |of| of.linger.as_micros().to_string(), ..CLIENTS },
     Row { name: "slowlog-log-slower-than", value: "MICROSECONDS", default: Text("10000"),
         help: "Commands that keep a node busy as long are remembered for SLOWLOG at their client's node; -1: none",
         read: |to, text| set(&mut to.slowlog_log_slower_than, micros(text)),

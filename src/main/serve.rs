@@ -16,7 +16,7 @@ use kvorum::peer::options::Secret;
 use kvorum::peer::stream::Bounds;
 use kvorum::ring::topology::Topology;
 use kvorum::script::engine::STACK_SIZE;
-use kvorum::server::{self, Server, output};
+use kvorum::server::{self, Server, linger, output};
 use kvorum::storage::life::Life;
 use kvorum::storage::life::claim::Claim;
 use kvorum::storage::life::moved::{AllMoved, Moved};
@@ -53,6 +53,8 @@ pub(crate) fn run_server(mut settings: Settings) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(settings.threads)
         .event_interval(POLLS_BEFORE_EVENTS)
+        .on_thread_start(linger::prepare)
+        .on_thread_park(linger::before_sleep)
         .thread_name("kvorum")
         .thread_stack_size(STACK_SIZE)
         .enable_all()

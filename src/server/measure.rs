@@ -17,8 +17,8 @@ use crate::command::table::resolve;
 use crate::metrics::seat::seat;
 use crate::node::task::shown::Slow;
 
-use super::Server;
 use super::session::Session;
+use super::{Server, linger};
 
 /// From here on a command is slow enough to be found among others.
 const LONG: Duration = Duration::from_millis(1);
@@ -55,7 +55,8 @@ impl Default for Measured {
 impl Session {
     /// A batch begins.
     pub(super) fn begin_measuring(&mut self) {
-        self.measured = Measured::default();
+        let last = std::mem::take(&mut self.measured).since;
+        linger::note(last, self.measured.since, self.settings.linger);
     }
 
     /// Whether each command is measured alone.

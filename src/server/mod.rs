@@ -7,6 +7,7 @@
 
 pub mod clients;
 pub mod files;
+pub mod linger;
 pub mod output;
 
 mod accepting;

@@ -425,7 +425,7 @@ fn a_child_reads_the_same_settings() {
         "--accept-damage", "yes", "--request-timeout-ms", "9", "--exchange-interval", "4", "--exchange-rate", "2mb", "--hints-max", "9mb", "--remove-lost-after", "9", "--requirepass", "p", "--maxclients", "8", "--timeout", "7",
         "--tcp-keepalive", "0", "--proto-max-bulk-len", "2mb", "--client-query-buffer-limit", "3mb",
         "--notify-keyspace-events", "KEA", "--slowlog-log-slower-than", "-1",
-        "--slowlog-max-len", "9", "--latency-monitor-threshold", "3", "--client-output-buffer-limit", "0", "--log", "debug", "--log-format", "json",
+        "--linger-us", "7", "--slowlog-max-len", "9", "--latency-monitor-threshold", "3", "--client-output-buffer-limit", "0", "--log", "debug", "--log-format", "json",
     ];
     let parent = read(&flags, &[]).unwrap();
     let arguments: Vec<String> =
