@@ -66,7 +66,7 @@ impl World {
         }
         let Some((vnode, need)) = self.next_vnode(at, peer) else { return };
         let is_hasty = need == Need::Unheard && self.is(Mutant::VouchUnheard);
-        let is_empty = self.nodes[at].store.counts(vnode).held == 0;
+        let is_empty = self.plan.minds_empty && self.nodes[at].store.counts(vnode).held == 0;
         let scope = match is_hasty || self.is(Mutant::NoWholeExchange) {
             true => Scope::Differing,
             false => self.nodes[at].debts.scope(vnode, need, is_empty),

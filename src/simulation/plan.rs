@@ -145,6 +145,8 @@ pub(super) struct Plan {
     pub(super) tuning: Tuning,
     /// Whether entries pass for long, so that replicas say what they know before what they hold.
     pub(super) is_long: bool,
+    /// Whether an empty vnode is compared whole at once.
+    pub(super) minds_empty: bool,
     /// How many bytes a node holds for others.
     pub(super) hints_max: u64,
     /// How often in a hundred a change takes long to join, and those behind it do not wait.
@@ -204,6 +206,7 @@ impl Plan {
             delay_ms: [2, 6, 20][chance.place(3)],
             stale: [0, 0, 3, 10][chance.place(4)],
             is_long: false,
+            minds_empty: false,
             hints_max: u64::MAX,
             apart: 0,
             tuning: Tuning {

@@ -196,7 +196,15 @@ impl World {
         // Room for one entry or two.
         let hints_max = if seed.is_multiple_of(3) { 60 } else { u64::MAX };
         let apart = if seed % 5 < 2 { 15 } else { 0 };
-        let plan = Plan { is_long, hints_max, apart, ..Plan::draw(&mut chance, mutant, focus) };
+        // No rule may depend on it. Worlds with a focus are after rare cases, which it makes rarer.
+        let minds_empty = focus.is_none() && seed % 7 < 3;
+        let plan = Plan {
+            is_long,
+            hints_max,
+            apart,
+            minds_empty,
+            ..Plan::draw(&mut chance, mutant, focus)
+        };
         let chart = chart(plan.nodes, plan.quorum.n);
         World {
             chart,
