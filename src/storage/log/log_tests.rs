@@ -27,6 +27,15 @@ fn open(disk: Arc<dyn Disk>, folder: &Path, options: Options) -> Arc<Log> {
     Log::open_with_beat(disk, folder.to_owned(), LAYOUT, options, BEAT).unwrap()
 }
 
+/// For tests of what is not written yet: a beat would write it at any moment. A lane's only one is over when it has
+/// been synced once.
+fn begun_with_one_beat(disk: Arc<dyn Disk>, folder: &Path, fsync: Fsync) -> Arc<Log> {
+    let beat = Duration::from_secs(3_600);
+    let log = Log::open_with_beat(disk, folder.to_owned(), LAYOUT, options(fsync), beat).unwrap();
+    log.begin(Hlc(5)).unwrap();
+    log
+}
+
 fn options(fsync: Fsync) -> Options {
     Options { segment_size: 1_000, fsync }
 }
@@ -68,14 +77,17 @@ fn frames(log: &Log, lane: usize, number: u32) -> (Vec<(u16, Vec<u8>)>, Vec<u64>
 fn what_was_appended_is_read_back_across_segments_and_starts() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path().join("log");
-    let log = open(Arc::new(RealDisk), &folder, options(Fsync::Everysec));
-    log.begin(Hlc(5)).unwrap();
+    let log = begun_with_one_beat(Arc::new(RealDisk), &folder, Fsync::Everysec);
     let mut places = Vec::new();
     for number in 0..200 {
         let vnode = number as u16 % 8;
         let place = append(&log, vnode, &payload(number));
-        assert!(!log.is_written(VnodeId(vnode), place));
         places.push((vnode, place));
+        if number < 8 {
+            log.sync().unwrap();
+            continue;
+        }
+        assert!(!log.is_written(VnodeId(vnode), place));
         if number % 10 == 9 {
             let commit = commit(&log, 0..8);
             assert!(!log.holds(&commit));
@@ -202,7 +214,8 @@ fn segments_have_a_size_and_a_greater_frame_has_one_of_its_own() {
 #[tokio::test]
 async fn batches_that_come_together_are_written_together() {
     let disk = SimDisk::default();
-    let log = begun(&disk, Fsync::Always);
+    let log = begun_with_one_beat(Arc::new(disk.clone()), Path::new("/log"), Fsync::Always);
+    put(&log, 0, b"first").unwrap();
     let (writes, syncs) = (disk.writes(), disk.syncs());
     let tasks: Vec<_> = (0..50)
         .map(|number| {
