@@ -251,7 +251,7 @@ metrics! {
         Counter stream_changes_resumed: "Changes sent again or late on such links.",
         Counter stream_gaps: "Links on which a peer was told to compare itself.",
         Counter stream_backlogs_dropped: "Backlogs dropped because they were over a bound.",
-        Counter late_changes_refused: "Changes of a replaced node that came late, against what was written since.",
+        Counter late_changes_refused: "Always 0: a late change is merged like any other. Kept for monitors that read it.",
         Counter exchanges: "Tree exchanges finished.",
         Counter exchanges_differing: "Tree exchanges that found a difference.",
         Counter exchange_keys_differing: "Keys that differed in exchanges that this node began.",

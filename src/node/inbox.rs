@@ -30,8 +30,7 @@ use crate::peer::identity::Remote;
 use crate::peer::inbox::{Inbox, Introduced, Rejection, Settling};
 use crate::peer::incoming::But;
 use crate::peer::message::{
-    CHECK_ALL, FWD_READONLY, FWD_RESP3, FwdStatus, Message, PUT_EXCHANGED, PUT_OFFERED,
-    PUT_UNASKED, Verdict,
+    CHECK_ALL, FWD_READONLY, FWD_RESP3, FwdStatus, Message, PUT_EXCHANGED, PUT_UNASKED, Verdict,
 };
 use crate::peer::outbox::Outbox;
 use crate::peer::state::DownReason;
@@ -40,7 +39,7 @@ use crate::resp::scanner::{Limits, Scanner};
 use crate::ring::database::Database;
 use crate::ring::topology::{Epoch, MEMBERS_MAX};
 use crate::value::entry::Entry;
-use crate::value::record::{self, encode_whole, is_unit};
+use crate::value::record::{self, encode_whole};
 
 use super::Node;
 use super::channels::watching::Hearer;
@@ -166,9 +165,6 @@ impl Inbox for NodeInbox {
         node.mend.begin_stream(index, &greeting, link);
         node.cluster.note_steps_back(index, greeting.steps_back);
         node.cluster.hear_clients_at(peer, greeting.clients_at.as_ref());
-        if !(greeting.replaces && node.requests.offer_units(index)) {
-            node.cluster.note_offered(index);
-        }
         if greeting.replaces {
             node.cluster.hear_replaced(index, &node.engine);
         }
@@ -268,11 +264,6 @@ impl Inbox for NodeInbox {
             }
             *readers[usize::from(index)].lock() = Some(reader);
         }))
-    }
-
-    fn may_dial(&self, peer: NodeId) -> bool {
-        let index = self.node.cluster.routes.index(peer);
-        index.is_none_or(|index| !self.node.requests.meets_another_first(index))
     }
 
     fn unreachable(&self, peer: NodeId, reason: &DownReason) {
@@ -391,10 +382,7 @@ impl Node {
             self.links.heard_answer(peer, batch.now);
         }
         match *message {
-            Message::Rep { vnode, record } => match self.cluster.replaced_since(peer, vnode) {
-                Some(since) => self.requests.join_late(batch, vnode, record, since),
-                None => drop(self.requests.join(batch, vnode, record)),
-            },
+            Message::Rep { vnode, record } => drop(self.requests.join(batch, vnode, record)),
             Message::RepLater { vnode, size } => {
                 let size = size as usize;
                 let record = Vec::with_capacity(size.min(COLLECTION_SIZE_MAX));
@@ -428,7 +416,6 @@ impl Node {
                 self.take_aside(batch, peer, id, vnode, record, floor);
             }
             Message::Floors { body } => self.mend.floors_heard(peer, body),
-            Message::PutAck { id: PUT_OFFERED, .. } => self.cluster.note_offered(peer),
             Message::PutAck { id, ok } => match self.links.stored(peer, id) {
                 Some(Asked::Hint(sent)) => self.mend.hint_answered(&sent, ok),
                 Some(Asked::Shipped(shipped)) => self.mend.shipped_answered(&shipped),
@@ -542,12 +529,6 @@ impl Node {
         record: &[u8],
         told: Hlc,
     ) {
-        if id == PUT_UNASKED
-            && is_unit(record)
-            && let Some(since) = self.cluster.replaced_since(peer, vnode)
-        {
-            return self.requests.join_late(batch, vnode, record, since);
-        }
         let joined = self.requests.join_told(batch, vnode, record, told);
         if joined.is_orphan {
             self.mend.pass_on(vnode);

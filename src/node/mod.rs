@@ -223,7 +223,6 @@ impl Node {
         let past = Past { away: losses.away, unmet: self.mend.is_unmet(), given_up };
         self.mend.tell_debts(|debts, out| debts.on_start(&past, self.cluster.moment(), out));
         self.mend.begin_recovery(losses);
-        self.requests.remember_units(&losses.last_units);
         let topology = self.cluster.topology();
         let secrets = &self.cluster.secrets;
         let options = peer::options::Options::new(

@@ -67,12 +67,6 @@ pub trait Inbox: Send + Sync + 'static {
     /// left in `batch` is dropped. The link reads on when what is returned is done.
     fn messages(&self, peer: NodeId, batch: &mut Batch<'_>) -> Option<Settling>;
 
-    /// Whether `peer` may be dialed now. It is asked again soon.
-    fn may_dial(&self, peer: NodeId) -> bool {
-        let _ = peer;
-        true
-    }
-
     /// An attempt to dial `peer` failed; `DownReason::ConnectionRefused` says at once that its
     /// process is gone. Only the node with the lower id dials.
     fn unreachable(&self, peer: NodeId, reason: &DownReason) {

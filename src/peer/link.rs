@@ -277,12 +277,6 @@ async fn dial_always(shared: Arc<Shared>, seat: Arc<Seat>) {
     let Options { redial_min, redial_max, .. } = shared.options;
     let mut wait = redial_min;
     loop {
-        while !shared.inbox.may_dial(seat.node) && !seat.is_stopped() {
-            tokio::select! {
-                () = shared.stopped() => return,
-                () = sleep(redial_min) => (),
-            }
-        }
         let attempt = tokio::select! {
             biased;
             () = shared.stopped() => return,

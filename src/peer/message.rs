@@ -33,9 +33,6 @@ pub const PUT_EXCHANGED: u64 = 1 << 63;
 /// The number of a [`Message::Put`] of an exchange that wants no answer.
 pub const PUT_UNASKED: u64 = u64::MAX;
 
-/// The number of the [`Message::Put`] behind the transactions that a node offers once more: its answer says that all are read.
-pub const PUT_OFFERED: u64 = u64::MAX - 1;
-
 /// Flag of [`Message::Fwd`]: the client's connection is in READONLY.
 pub const FWD_READONLY: u8 = 2;
 

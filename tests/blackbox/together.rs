@@ -162,7 +162,12 @@ fn money_is_neither_made_nor_lost_whoever_is_killed_or_frozen() {
         let bank = Bank::open(&mut cluster.client(1), asked("BANK_ACCOUNTS", 50));
         let addresses = [1, 2, 3].map(|node| cluster.address(node));
         let all = [1, 2, 3];
-        bank.trade(&addresses, asked("BANK_CLIENTS", 6), |trades| {
+        let clients = asked("BANK_CLIENTS", 6);
+        bank.trade(&addresses, clients, |trades| {
+            trades.go_on(100);
+            bank.await_sum(&cluster, &all, "with WATCH on a healthy cluster");
+        });
+        bank.by_increments().trade(&addresses, clients, |trades| {
             let first = coordinator(&mut cluster.client(1), "account:1");
             for node in [first, first % 3 + 1] {
                 trades.go_on(100);

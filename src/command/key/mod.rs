@@ -11,9 +11,8 @@ pub mod sort_rows;
 #[cfg(test)]
 mod dump_tests;
 
-use crate::base::time::UnixMs;
 use crate::value::change::{Change, Expire};
-use crate::value::view::{Kind, View, Views, WrongType};
+use crate::value::view::{Kind, View, WrongType};
 
 use super::row::event::{DEL, Event, Events, NEW};
 use super::row::fault::{Fault, answer};
@@ -56,28 +55,12 @@ fn transplant<'a>(
     key: &[u8],
     view: &View<'_>,
 ) -> Result<Change<'a>, WrongType> {
-    holding(call.views, call.now, key, view)
-}
-
-fn holding<'a>(
-    views: &dyn Views,
-    now: UnixMs,
-    key: &[u8],
-    view: &View<'_>,
-) -> Result<Change<'a>, WrongType> {
     if view.kind != Kind::String {
         return Ok(Change::copy(view.expire_at, &*view.fields(view.kind)?));
     }
-    let value = whole_string(views, key, now, view)?.into_owned().into();
+    let value = whole_string(call.views, key, call.now, view)?.into_owned().into();
     let expire = view.expire_at.map_or(Expire::Clear, Expire::At);
     Ok(Change::Put { value, expire })
-}
-
-/// The change after which `key` holds what it holds now, whatever is joined in between.
-pub fn as_it_is(views: &dyn Views, now: UnixMs, key: &[u8]) -> Change<'static> {
-    let view = views.view(key);
-    let held = view.and_then(|view| holding(views, now, key, &view).ok());
-    held.unwrap_or(Change::Delete)
 }
 
 /// `RENAME key newkey`.

@@ -9,11 +9,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tracing::warn;
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::{Hlc, Moment};
+use crate::base::id::NodeId;
+use crate::base::time::Moment;
 use crate::base::wire::Cursor;
 use crate::coordinator::handover::{Belief, Handover};
-use crate::coordinator::route::Reach;
 use crate::node::engine::Engine;
 use crate::node::task::batch::PeerIndex;
 use crate::ring::topology::{Epoch, MEMBERS_MAX};
@@ -28,9 +27,6 @@ const STEPPED_BACK: u8 = 2;
 /// A node whose heartbeats were not looked after for so many milliseconds has slept. Others give up who is silent
 /// for more than twice that.
 const DOZE_MS: u64 = 500;
-
-/// So long others are dialed only behind a node's heir: less than a starting node waits for them.
-const HEIR_MS: u64 = 700;
 
 /// So long is waited for the thread that looks after them, once this node is awake.
 const COME_TO_MS: u64 = 100;
@@ -122,18 +118,12 @@ pub(in crate::node) struct Handovers {
     doubts: AtomicBool,
     /// When heartbeats were last looked after, by this node's moments.
     awake: AtomicU64,
-    /// When it last noticed that it had slept.
-    woke: AtomicU64,
-    /// Whether its heir has read since then what it had begun.
-    has_offered: AtomicBool,
     /// How far it has stopped.
     leaving: AtomicU8,
     /// Peers that step back when they are asked to.
     step_back: [AtomicBool; MEMBERS_MAX],
     /// Peers that wait until this node has stepped back.
     wait: [AtomicBool; MEMBERS_MAX],
-    /// Since when each peer is lost, whose place others may have taken; 0: it counts.
-    replaced: [AtomicU64; MEMBERS_MAX],
 }
 
 impl Handovers {
@@ -144,12 +134,9 @@ impl Handovers {
             stands_by: AtomicBool::new(false),
             doubts: AtomicBool::new(false),
             awake: AtomicU64::new(u64::MAX),
-            woke: AtomicU64::new(0),
-            has_offered: AtomicBool::new(false),
             leaving: AtomicU8::new(STAYS),
             step_back: none(),
             wait: none(),
-            replaced: [const { AtomicU64::new(0) }; MEMBERS_MAX],
         }
     }
 
@@ -157,7 +144,6 @@ impl Handovers {
     pub(super) fn forget(&self, peer: PeerIndex) {
         self.step_back[usize::from(peer)].store(false, Ordering::Release);
         self.wait[usize::from(peer)].store(false, Ordering::Release);
-        self.replaced[usize::from(peer)].store(0, Ordering::Release);
     }
 }
 
@@ -215,28 +201,6 @@ impl Cluster {
         self.routes.reach(self.routes.me()).counts() && self.has_given_up(peer)
     }
 
-    /// `peer` is lost: what others write from now on in its place it has not seen.
-    pub(super) fn note_lost(&self, peer: PeerIndex) {
-        let replaced = &self.handovers.replaced[usize::from(peer)];
-        // Who was lost and did not count since was replaced before.
-        let now = Hlc::at(crate::node::now()).0;
-        let _ = replaced.compare_exchange(0, now, Ordering::AcqRel, Ordering::Acquire);
-    }
-
-    /// `peer` counts again.
-    pub(super) fn note_back(&self, peer: PeerIndex) {
-        self.handovers.replaced[usize::from(peer)].store(0, Ordering::Release);
-    }
-
-    /// Since when others may have the place of `peer`, where what that one had begun was promised to nobody: whatever is
-    /// acknowledged, more than half of all nodes hold.
-    pub(in crate::node) fn replaced_since(&self, peer: PeerIndex, vnode: VnodeId) -> Option<Hlc> {
-        let replaced = self.handovers.replaced[usize::from(peer)].load(Ordering::Acquire);
-        let is_majority =
-            || 2 * usize::from(self.strictest_at(vnode).w_least()) > self.routes.members();
-        (replaced != 0 && is_majority()).then_some(Hlc(replaced))
-    }
-
     /// Who may take changes of `lost` after this node has given it up.
     pub(super) fn followers_of(&self, lost: PeerIndex) -> impl Iterator<Item = PeerIndex> + '_ {
         let may_follow = move |peer: &PeerIndex| {
@@ -270,38 +234,12 @@ impl Cluster {
         let now = self.moment();
         let doubts = self.has_slept(now) && self.counts(engine);
         if doubts {
-            self.handovers.has_offered.store(false, Ordering::Release);
-            self.handovers.woke.store(now.0, Ordering::Release);
             self.handovers.doubts.store(true, Ordering::Release);
             self.begin_handover(true);
             self.steer_own(engine);
         }
         self.handovers.awake.store(now.0, Ordering::Release);
         doubts
-    }
-
-    /// Whom this node tells first of what it had begun, since it was replaced: its heir, until that has read
-    /// it, or for a while.
-    pub(in crate::node) fn heir(&self) -> Option<PeerIndex> {
-        let woke = Moment(self.handovers.woke.load(Ordering::Acquire));
-        if !self.routes.is_together()
-            || self.moment().since(woke) >= HEIR_MS
-            || self.handovers.has_offered.load(Ordering::Acquire)
-        {
-            return None;
-        }
-        // A node that has just begun believes all to be gone.
-        let may_coordinate = |peer: &PeerIndex| {
-            *peer != self.routes.me() && (woke.0 == 0 || self.routes.reach(*peer) != Reach::Down)
-        };
-        self.routes.order(VnodeId(0)).iter().copied().find(may_coordinate)
-    }
-
-    /// `peer` has read what this node had begun, or need not.
-    pub(in crate::node) fn note_offered(&self, peer: PeerIndex) {
-        if self.heir() == Some(peer) {
-            self.handovers.has_offered.store(true, Ordering::Release);
-        }
     }
 
     /// Whether this node slept before `now`, and does not know it yet.

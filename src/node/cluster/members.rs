@@ -224,7 +224,6 @@ impl Cluster {
         self.members.linked[usize::from(peer)].store(linked, Ordering::Release);
         // One that was coming back may have told others more than this node.
         if before != Standing::Down && standing == Standing::Down {
-            self.note_lost(peer);
             seat.succession.begin(self.followers_of(peer), now);
         } else if before != Standing::Up && standing == Standing::Up {
             seat.succession.end();
@@ -248,9 +247,6 @@ impl Cluster {
         if is_news {
             if reach == Reach::Down {
                 info!(peer = %self.routes.node(peer), "others may take a lost peer's place");
-            }
-            if reach.counts() {
-                self.note_back(peer);
             }
             self.routes.set_reach(peer, reach);
         }

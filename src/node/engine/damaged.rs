@@ -18,8 +18,6 @@ pub struct Losses {
     pub damaged: BTreeSet<VnodeId>,
     /// Nothing more than what happened while the node was away.
     pub away: bool,
-    /// The records of its last changes of several keys at once.
-    pub last_units: Vec<Vec<Vec<u8>>>,
 }
 
 impl Losses {

@@ -140,7 +140,7 @@ impl Engine {
         let away = self.life.is_resumed();
         let mut damaged = report.damaged;
         damaged.extend(self.life.damaged());
-        let losses = Losses { lost, damaged, away, last_units: report.last_units };
+        let losses = Losses { lost, damaged, away };
         match self.life.settle(losses.is_none(), &losses.damaged) {
             // The next start finds the same.
             Err(error)

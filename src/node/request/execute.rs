@@ -524,9 +524,6 @@ impl Requests {
         let (mut candidates, holders) = (0, self.cluster.routes.holders(vnode));
         let first = self.cluster.routes.first_to_hold(vnode, usize::from(w.max(2) - 1));
         let (outgoing, records) = (&mut batch.outgoing, &batch.records);
-        if records.is_of_unit && waiter.is_some() {
-            self.last_units.note(vnode, records);
-        }
         let is_here = records.ends.len() <= 1 && !records.is_of_unit;
         // What is no part of a unit any more goes where its key lies.
         let home = |record: &[u8]| match decode_key(record) {

@@ -16,7 +16,6 @@ mod function;
 mod inflight;
 mod joining;
 mod lasting;
-mod late;
 pub mod library;
 mod light;
 mod line;
@@ -60,7 +59,6 @@ use super::task::waits::Waiting;
 
 use cold::ColdRequests;
 use inflight::Inflight;
-use late::LastUnits;
 use line::Lines;
 use long::Running;
 use quorum::Operations;
@@ -99,7 +97,6 @@ pub struct Requests {
     running: Running,
     /// Held by the unit that runs, where it may touch any key.
     one_unit: Mutex<()>,
-    last_units: LastUnits,
     /// Of which expired keys was told.
     pub(in crate::node) ended: Ended,
     /// Whose changes may not be in the streams yet.
@@ -135,7 +132,6 @@ impl Requests {
             libraries: Arc::default(),
             running: Running::default(),
             one_unit: Mutex::default(),
-            last_units: LastUnits::default(),
             ended: Ended::default(),
             stays: Arc::default(),
         })

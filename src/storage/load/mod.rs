@@ -180,9 +180,6 @@ pub struct Report {
     pub hlc_max: Hlc,
     /// How long it took.
     pub seconds: f64,
-    /// The records of the last changes of several keys at once, where one lane holds them all: whoever wrote them may
-    /// have told nobody.
-    pub last_units: Vec<Vec<Vec<u8>>>,
 }
 
 impl Report {
@@ -209,7 +206,6 @@ impl Report {
         let room = LISTED_MAX - self.damages.len();
         self.damages.extend(other.damages.into_iter().take(room));
         self.hlc_max = self.hlc_max.max(other.hlc_max);
-        self.last_units.extend(other.last_units);
     }
 }
 
@@ -421,7 +417,6 @@ impl<'a> Lane<'a> {
             seen.push(self.look(plan[index])?);
             Ok::<_, io::Error>(seen[seen.len() - 1].clone())
         })?;
-        let youngest = seen.first().cloned();
         let mut seen = seen.iter();
         // The youngest goes first: what is left is always what was there up to some moment.
         for (segment, sight) in plan.drain(left.keep..).rev().zip(&mut seen) {
@@ -433,9 +428,6 @@ impl<'a> Lane<'a> {
             self.note_cut(report, segment.outline, sight, at);
             self.log.truncate(self.index(), segment.outline.number, at)?;
             segment.outline.len = at;
-        }
-        if self.home.layout.lanes == 1 {
-            report.last_units = youngest.map(Sight::units).unwrap_or_default();
         }
         Ok(())
     }

@@ -18,14 +18,12 @@
 //!
 //! What is torn within a unit is cut where the unit begins.
 
-use std::collections::VecDeque;
 use std::ops::Range;
 
 use crate::storage::life::Past;
 use crate::storage::log::frame::HEADER_SIZE;
 use crate::storage::log::frame::Kind;
 use crate::storage::log::segment::{read_mark, read_unit_mark};
-use crate::value::record::LONG;
 
 /// What was seen in one segment.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -43,12 +41,7 @@ pub(super) struct Sight {
     unit: Range<u64>,
     /// The units in which bad places are.
     halves: Vec<Range<u64>>,
-    /// The records of the last units; `None`: it is a long one.
-    units: VecDeque<Option<Vec<Vec<u8>>>>,
 }
-
-/// So many of the last units are kept.
-const UNITS_MAX: usize = 64;
 
 impl Sight {
     /// Nothing but the head, or not even that; or a segment that is not there at all.
@@ -92,22 +85,8 @@ impl Sight {
             if let Some(len) = read_unit_mark(payload) {
                 let head = (HEADER_SIZE + payload.len()) as u64;
                 self.unit = at..at.saturating_add(head).saturating_add(len);
-                self.units.push_back((len <= LONG as u64).then(Vec::new));
-                if self.units.len() > UNITS_MAX {
-                    self.units.pop_front();
-                }
             }
-        } else if matches!(kind, Kind::State | Kind::Join)
-            && self.unit.contains(&at)
-            && let Some(Some(records)) = self.units.back_mut()
-        {
-            records.push(payload.to_vec());
         }
-    }
-
-    /// The records of the last units, if all that was seen is whole.
-    pub(super) fn units(self) -> Vec<Vec<Vec<u8>>> {
-        if self.bad.is_empty() { self.units.into_iter().flatten().collect() } else { Vec::new() }
     }
 
     /// Whole frames.

@@ -10,7 +10,6 @@ use bytes::BytesMut;
 use smallvec::SmallVec;
 
 use crate::base::hash::{Digest, HashSeed};
-use crate::base::id::Actor;
 use crate::base::limits::CHECK_RECORD_SIZE_MAX;
 use crate::base::time::{Hlc, UnixMs};
 use crate::storage::log::frame::STATE_SIZE_MAX;
@@ -200,12 +199,6 @@ impl<'a> VnodeRead<'a> {
         let Some(block) = self.find(hash, key) else { return Some(Known::nothing()) };
         let context = context_of(block)?;
         Some(Known { digest: state_digest(self.seed, hash, block), context })
-    }
-
-    /// Whether `actor` has written `key` since then, for all that is in memory.
-    pub fn was_written(&self, key: &[u8], actor: Actor, since: Hlc) -> bool {
-        let context = self.find(self.seed.key(key), key).and_then(context_of);
-        context.is_some_and(|context| context.held(actor) >= since)
     }
 
     /// Appends the record of all that the node holds of `key`; `false` if it never heard of it, or

@@ -29,6 +29,8 @@ const MOVE: &str =
 #[derive(Debug)]
 pub(crate) struct Bank {
     accounts: u64,
+    /// Whether transactions use WATCH and SET instead of increments.
+    uses_watch: bool,
 }
 
 /// Money that moves.
@@ -68,7 +70,13 @@ impl Bank {
             let set = client.call(&["SET", &format!("account:{account}"), &MONEY.to_string()]);
             assert_eq!(set.expect("an answer"), Value::ok());
         }
-        Bank { accounts }
+        Bank { accounts, uses_watch: true }
+    }
+
+    /// Transfers use only increments. Those commute, so the sum also survives a transaction that a
+    /// deposed coordinator delivers late.
+    pub(crate) fn by_increments(&self) -> Bank {
+        Bank { accounts: self.accounts, uses_watch: false }
     }
 
     /// Lets clients of these nodes move money while `meanwhile` runs.
@@ -104,7 +112,8 @@ impl Bank {
             let keys = [from, to].map(|account| format!("account:{account}"));
             let amount = (step % 9) as i64;
             let done = match step % 2 {
-                0 => watched(open, &keys[0], &keys[1], amount),
+                0 if self.uses_watch => watched(open, &keys[0], &keys[1], amount),
+                0 => incremented(open, &keys[0], &keys[1], amount),
                 _ => scripted(open, &keys[0], &keys[1], amount),
             };
             match done {
@@ -170,9 +179,18 @@ fn watched(client: &mut Client, from: &str, to: &str, amount: i64) -> io::Result
         return Ok(false);
     }
     let sums = [number(&first) - amount, number(&second) + amount].map(|sum| sum.to_string());
+    exec(client, [["SET", from, &sums[0]], ["SET", to, &sums[1]]])
+}
+
+fn incremented(client: &mut Client, from: &str, to: &str, amount: i64) -> io::Result<bool> {
+    let amount = amount.to_string();
+    exec(client, [["DECRBY", from, &amount], ["INCRBY", to, &amount]])
+}
+
+/// Runs two commands as a transaction; whether it is known to have run.
+fn exec(client: &mut Client, commands: [[&str; 3]; 2]) -> io::Result<bool> {
     client.send(&["MULTI"])?;
-    client.send(&["SET", from, &sums[0]])?;
-    client.send(&["SET", to, &sums[1]])?;
+    commands.iter().try_for_each(|command| client.send(command))?;
     client.send(&["EXEC"])?;
     (0..3).try_for_each(|_| client.receive().map(drop))?;
     Ok(matches!(client.receive()?, Value::Array(_)))
