@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::client::{Client, Value, encode};
 use crate::support::cluster::{Cluster, Options};
+use crate::support::permits;
 use crate::support::poll::until;
 
 /// How long everything here may take on a busy machine.
@@ -136,6 +137,7 @@ fn beside(node: SocketAddr, work: impl FnOnce()) -> (Vec<Value>, Duration) {
 
 #[test]
 fn a_fast_writer_is_slowed_down_and_costs_others_little() {
+    let _machine = permits::exclusive();
     let cluster = Cluster::start(3, 3, 1, 2);
     let node = cluster.address(1);
     let (wrong, longest) = beside(node, || {
@@ -170,6 +172,7 @@ fn a_fast_writer_is_slowed_down_and_costs_others_little() {
 
 #[test]
 fn large_replies_come_through_any_node() {
+    let _machine = permits::exclusive();
     let cluster = Cluster::start(3, 3, 1, 2);
     let node = cluster.address(1);
     let value = noise(1_000_000);
@@ -199,6 +202,7 @@ fn large_replies_come_through_any_node() {
 /// The slowest replica decides how fast a client may write, and is neither given up nor buried.
 #[test]
 fn a_slow_replica_slows_who_writes_much() {
+    let _machine = permits::exclusive();
     let mut cluster = Cluster::with(Options::new(3, 3, 1, 2).cuttable());
     let node = cluster.address(1);
     cluster.slow(3, 10 << 20);

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options, SECRET, tool_at};
+use crate::support::permits;
 use crate::support::poll::until;
 
 /// A silent member must be given up within this, on a machine that has other things to do.
@@ -60,6 +61,7 @@ fn await_all_up(cluster: &Cluster, nodes: usize) {
 
 #[test]
 fn a_frozen_member_is_given_up_and_comes_back_by_itself() {
+    let _machine = permits::exclusive();
     let cluster = &mut Cluster::start(3, 3, 1, 2);
     await_all_up(cluster, 3);
     cluster.stop(3);
@@ -84,6 +86,7 @@ fn a_frozen_member_is_given_up_and_comes_back_by_itself() {
 
 #[test]
 fn a_killed_member_is_given_up_at_once_and_a_leaving_one_says_so() {
+    let _machine = permits::exclusive();
     let cluster = &mut Cluster::start(3, 3, 1, 2);
     await_all_up(cluster, 3);
     cluster.kill(3);

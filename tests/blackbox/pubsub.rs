@@ -11,6 +11,7 @@ use crate::support::bank::asked;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::news::{Load, Subscriber, publish};
+use crate::support::permits;
 use crate::support::poll::until;
 
 const WITHIN: Duration = Duration::from_secs(20);
@@ -56,6 +57,7 @@ fn who_is_answered_hears_what_is_published_at_any_node_from_then_on() {
 /// Ten publishers speak at three nodes, and many listen there; the last node is killed when a third has been
 /// published, or none is.
 fn spread_news(is_killed: bool) {
+    let _machine = permits::exclusive();
     let words = ["--client-output-buffer-limit", "pubsub 0 0 0"];
     let mut cluster = Cluster::with(Options::new(3, 3, 1, 2));
     cluster.set_words(&words);

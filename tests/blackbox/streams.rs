@@ -9,6 +9,7 @@ use std::time::Duration;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::filler::noise;
+use crate::support::permits;
 use crate::support::poll::until;
 
 /// Longest time until nodes that see each other again are through with it.
@@ -167,6 +168,7 @@ fn a_cut_link_is_resumed_and_nothing_is_exchanged() {
 
 #[test]
 fn a_receiver_killed_under_load_is_sent_what_it_missed() {
+    let _machine = permits::exclusive();
     let mut cluster = Cluster::with(options(""));
     await_calm(&cluster, &[1, 2, 3], 2);
     let gaps = total(&cluster, &[1, 2], "stream_gaps");

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::cluster::{Cluster, Options};
 use crate::support::load::{Judge, Work, Writer};
+use crate::support::permits;
 use crate::support::poll::until;
 
 /// Longest time from a restart until every acknowledged write is seen through every node.
@@ -167,6 +168,7 @@ fn await_batches(work: &Work, goal: u64) {
 
 /// Kills until there were enough: `kills` in an ordinary run.
 fn besiege(name: &str, kills: usize, options: Options, victims: impl Fn(u64) -> Vec<usize>) {
+    let _machine = permits::exclusive();
     let kills = number("KVORUM_SOAK_KILLS", kills);
     let end = Duration::from_secs(60 * number("KVORUM_SOAK_MINUTES", 10) as u64);
     let start = Instant::now();

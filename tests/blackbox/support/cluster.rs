@@ -9,7 +9,7 @@ use std::fs::{self, File, OpenOptions};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Condvar, Mutex};
+use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -18,6 +18,7 @@ use tempfile::TempDir;
 
 use super::client::{Client, Value};
 use super::links::Link;
+use super::permits::{self, Permit};
 use super::poll::until;
 
 /// How long a node may take from its start to serving, on a machine that is busy with tests.
@@ -25,9 +26,6 @@ const READY_WITHIN: Duration = Duration::from_secs(30);
 
 /// How often ports are drawn anew because another process took one in between.
 const STARTS_MAX: usize = 5;
-
-/// Most nodes alive at once over all tests: they would starve each other's clocks.
-const NODES_AT_ONCE_MAX: usize = 6;
 
 /// What to start.
 #[derive(Clone, Debug)]
@@ -132,7 +130,7 @@ pub(crate) struct Cluster {
     /// From node, to node (from 0), and the relay; empty unless links are cuttable.
     links: Vec<(usize, usize, Link)>,
     dir: TempDir,
-    _places: Places,
+    _permit: Permit,
 }
 
 #[derive(Debug)]
@@ -153,9 +151,8 @@ impl Cluster {
 
     /// Starts what `options` say, and waits until all serve and know each other.
     pub(crate) fn with(options: Options) -> Cluster {
-        let mut places = Some(Places::take(options.nodes + options.joiners));
         for attempt in 1.. {
-            let mut cluster = Cluster::prepare(&options, places.take().expect("put back below"));
+            let mut cluster = Cluster::prepare(&options);
             (1..=options.nodes).for_each(|node| cluster.spawn(node));
             match cluster.await_ready() {
                 Ok(()) => {
@@ -164,7 +161,6 @@ impl Cluster {
                 }
                 Err(what) if attempt < STARTS_MAX && what.contains("exited") => {
                     eprintln!("start {attempt}: {what}");
-                    places = Some(std::mem::replace(&mut cluster._places, Places(0)));
                 }
                 Err(what) => panic!("the cluster did not become ready: {what}"),
             }
@@ -172,8 +168,9 @@ impl Cluster {
         unreachable!("the loop only ends inside")
     }
 
-    fn prepare(options: &Options, places: Places) -> Cluster {
+    fn prepare(options: &Options) -> Cluster {
         let count = options.nodes + options.joiners;
+        let permit = permits::shared(count);
         let pairs = if options.are_links_cuttable { count * (count - 1) } else { 0 };
         let ports = free_ports(2 * count + pairs);
         let nodes: Vec<Node> = (0..count)
@@ -197,7 +194,7 @@ impl Cluster {
         }
         let dir = TempDir::with_prefix("kvorum-").expect("a directory for the nodes");
         let founders = options.nodes;
-        Cluster { options: options.clone(), founders, nodes, links, dir, _places: places }
+        Cluster { options: options.clone(), founders, nodes, links, dir, _permit: permit }
     }
 
     /// The members as node `i` (from 0) is told them: those with whom the cluster began, and itself.
@@ -701,29 +698,4 @@ pub(crate) fn free_ports(count: usize) -> Vec<u16> {
         held.extend(TcpListener::bind(local(port)));
     }
     held.iter().map(|held| held.local_addr().expect("it is bound").port()).collect()
-}
-
-/// The right to run so many nodes now.
-#[derive(Debug)]
-struct Places(usize);
-
-static TAKEN: (Mutex<usize>, Condvar) = (Mutex::new(0), Condvar::new());
-
-impl Places {
-    fn take(count: usize) -> Places {
-        assert!(count <= NODES_AT_ONCE_MAX);
-        let mut taken = TAKEN.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-        while *taken + count > NODES_AT_ONCE_MAX {
-            taken = TAKEN.1.wait(taken).unwrap_or_else(|poisoned| poisoned.into_inner());
-        }
-        *taken += count;
-        Places(count)
-    }
-}
-
-impl Drop for Places {
-    fn drop(&mut self) {
-        *TAKEN.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner()) -= self.0;
-        TAKEN.1.notify_all();
-    }
 }

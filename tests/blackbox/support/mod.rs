@@ -11,6 +11,7 @@ pub(crate) mod linearizable;
 pub(crate) mod links;
 pub(crate) mod load;
 pub(crate) mod news;
+pub(crate) mod permits;
 pub(crate) mod poll;
 pub(crate) mod transcript;
 pub(crate) mod volume;
