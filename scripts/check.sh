@@ -11,11 +11,14 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 step() { echo "== $*"; "$@"; }
-step cargo fmt --all --check
-step cargo clippy --quiet --locked --all-targets -- -D warnings
+step scripts/lint.sh
 # The pages show private items, too, so links to them lead somewhere.
 RUSTDOCFLAGS='-D warnings -A rustdoc::private-intra-doc-links' step cargo doc --quiet --locked --no-deps --document-private-items
 step scripts/licences.py
 step scripts/chaos.sh --self-test
 for script in scripts/*.sh .ci/run; do step bash -n "$script"; done
-[[ ${1-} == --quick ]] || step scripts/test.sh
+[[ ${1-} != --quick ]] || exit 0
+# test.sh leaves these out: it needs no benchmark program, and the documentation has no examples yet.
+step cargo build --quiet --locked --all-targets
+step cargo test --quiet --locked --doc
+step scripts/test.sh

@@ -5,6 +5,7 @@
 #   scripts/clients.sh                     against three Kvorum nodes (KVORUM_BIN, or a debug build)
 #   scripts/clients.sh PLAIN CLUSTER       against whatever serves at these addresses (HOST:PORT)
 #   scripts/clients.sh --redis             against redis-server: is the session itself right?
+#   scripts/clients.sh --install           only installs the libraries
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source scripts/processes.sh
@@ -41,6 +42,7 @@ install redis-rs cargo build --locked --manifest-path tests/clients/redis-rs/Car
   --example session --target-dir "$home/redis-rs"
 
 case ${1-} in
+  --install) exit ;;
   --redis)
     start_redis plain; plain=127.0.0.1:$STARTED
     start_redis_cluster; cluster=127.0.0.1:${REDIS_PORTS[0]} ;;

@@ -419,7 +419,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("sections", nargs="*", metavar="SECTION", help=f"of {', '.join(sections)}; all without")
     parser.add_argument("--keys", type=int, default=10_000_000, help="keys or elements of each load")
-    parser.add_argument("--only", nargs="*", help="of the deletes: DEL HDEL SREM ZREM LPOP")
+    parser.add_argument("--only", nargs="*", choices="DEL HDEL SREM ZREM LPOP".split(), help="of the deletes")
     parser.add_argument("--patience", type=int, default=30, help="seconds in which all must be given back")
     parser.add_argument("--hours", type=int, default=24, help="of the session store")
     parser.add_argument("--speed", type=int, default=120, help="how many times as fast it runs")

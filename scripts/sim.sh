@@ -12,6 +12,7 @@
 #     consensus  the log that the group agrees on
 set -euo pipefail
 cd "$(dirname "$0")/.."
+source scripts/stages.sh
 
 usage() { sed -n '2,12s/^# \{0,1\}//p' "$0"; }
 
@@ -29,7 +30,7 @@ while [[ ${1-} == --* ]]; do
 done
 [[ $# == 1 || $# == 2 ]] || { usage >&2; exit 2; }
 
-cargo test --quiet --locked --profile quick --lib --no-run
+require_tests "$test" --locked --profile quick --lib -- --exact
 run=(cargo test --quiet --locked --profile quick --lib -- --exact --nocapture "$test")
 
 if [[ $# == 1 ]]; then

@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
 # Every test there is, from a bare Debian or Ubuntu with cargo to the last assertion: installs what
 # is missing, asks Redis whether the blessed transcripts are right, plays real clients, and then
-# runs cargo's tests, whose closing lines end the output.
+# runs cargo's tests, whose closing lines end the output. Before those it prints the slowest tests
+# and the time of each stage.
 #
 #   scripts/test.sh [ARGUMENTS OF CARGO TEST…]
 set -euo pipefail
 cd "$(dirname "$0")/.."
+source scripts/stages.sh
 
 command -v cargo >/dev/null || { echo "test.sh: cargo is missing (https://rustup.rs)" >&2; exit 1; }
 
@@ -17,29 +19,31 @@ have python3 python3
 have node nodejs
 have npm npm
 python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
-if [[ ${#missing[@]} -gt 0 ]]; then
-  echo "test.sh: installing ${missing[*]}"
-  sudo=''
-  [[ $(id -u) == 0 ]] || sudo=sudo
-  $sudo apt-get update -qq
-  # Debian would start the redis-server it installs; the tests start their own.
-  $sudo env DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 apt-get install -y -qq --no-install-recommends \
-    "${missing[@]}" >/dev/null
-fi
+apt_install "${missing[@]}"
+
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+timings=$target/timings
+mkdir -p "$timings"
+STAGE_TIMES=$timings/stages
+: >"$STAGE_TIMES"
+: >"$timings/waits"
 
 failed=()
-step() { # name, command…
-  echo "== $1"
-  "${@:2}" || failed+=("$1")
-}
-step 'build' cargo build --quiet --all-targets
+step() { stage "$@" || failed+=("$1"); }
+
+# Downloads overlap with the build. If they fail, clients.sh tries again below and reports why.
+scripts/clients.sh --install >/dev/null 2>&1 &
+installer=$!
+step 'build' cargo test --quiet --no-run --tests --test bless
+wait "$installer" || true
 step 'transcripts against Redis' scripts/bless.sh
-step 'real clients' scripts/clients.sh
-# First, so that the last closing lines are those of the real tests: there are no examples to run yet.
-step 'documentation examples' cargo test --quiet --doc
+# A plain `cargo build` would resolve other features and compile the crate once more.
+step 'real clients' env KVORUM_BIN="${KVORUM_BIN:-$target/debug/kvorum}" scripts/clients.sh
 echo '== cargo test'
 status=0
-cargo test --lib --bins --tests "$@" || status=$?
+KVORUM_TEST_WAITS=$timings/waits \
+  cargo test --config "target.'cfg(all())'.runner = 'scripts/run_test_binary.sh'" --tests "$@" |
+  python3 scripts/timings.py "$timings" || status=$?
 
 # Nothing is printed after cargo's own closing lines unless something before them failed.
 [[ ${#failed[@]} == 0 ]] || { printf 'test.sh: FAILED before cargo test: %s\n' "${failed[@]}"; exit 1; }

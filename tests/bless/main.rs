@@ -49,6 +49,10 @@ fn main() -> ExitCode {
         undo(&transcript, address);
     }
     println!("bless: {count} transcripts against Redis, {differences} differ");
+    if count == 0 {
+        eprintln!("bless: no blessed transcript has {part:?} in its path");
+        return ExitCode::FAILURE;
+    }
     if differences == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 

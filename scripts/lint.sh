@@ -1,0 +1,43 @@
+#!/usr/bin/env bash
+# The linters: rustfmt and clippy; ruff on every Python file that ruff.toml does not exempt, and
+# mypy on those of them that are not tests. Installs ruff and mypy under target/lint.
+#
+#   scripts/lint.sh             everything
+#   scripts/lint.sh --python    only ruff and mypy
+set -euo pipefail
+cd "$(dirname "$0")/.."
+source scripts/stages.sh
+
+case ${1-} in
+  '' | --python) ;;
+  *) sed -n '2,6s/^# \{0,1\}//p' "$0"; [[ $1 == --help ]] && exit 0 || exit 2 ;;
+esac
+
+tools=$PWD/target/lint wanted=scripts/lint-requirements.txt
+if ! cmp -s "$wanted" "$tools/installed.txt"; then
+  python3 -c 'import ensurepip' 2>/dev/null || apt_install python3 python3-venv
+  python3 -m venv --clear "$tools"
+  "$tools/bin/pip" install --quiet --disable-pip-version-check -r "$wanted"
+  cp "$wanted" "$tools/installed.txt"
+fi
+
+check_types() {
+  local listed file files=()
+  listed=$("$tools/bin/ruff" check --show-files) || return
+  while read -r file; do
+    file=${file#"$(pwd -P)"/}
+    case /$file in
+      */tests/* | */test_*.py | *_test.py) ;;
+      *.py) files+=("$file") ;;
+    esac
+  done <<<"$listed"
+  # Exempt modules that these import are read for their types, but not reported on.
+  "$tools/bin/mypy" --strict --allow-untyped-calls --follow-imports=silent \
+    --cache-dir "$tools/mypy-cache" "${files[@]}"
+}
+
+stage ruff "$tools/bin/ruff" check --no-cache
+stage mypy check_types
+[[ ${1-} != --python ]] || exit 0
+stage rustfmt cargo fmt --all --check
+stage clippy cargo clippy --quiet --locked --all-targets -- -D warnings
