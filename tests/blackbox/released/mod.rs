@@ -7,6 +7,7 @@
 //! tests/released/VERSION/
 //!   alone.txt    one/node-1  killed/node-1       answers, and two nodes that gave them
 //!   three.txt    three/node-1 … node-3           the same for a cluster
+//!                grown/node-1 … node-4           from 32b84df on: that cluster after a node joined
 //!   flags.txt  commands.txt  config.txt  info.txt  settings.toml
 //! ```
 
@@ -14,6 +15,9 @@ mod offered;
 mod stored;
 
 use std::path::{Path, PathBuf};
+
+/// Every released version, oldest first.
+const RELEASES: [&str; 2] = ["056c764", "32b84df"];
 
 /// What is kept of version `name`.
 fn release(name: &str) -> PathBuf {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use super::release;
+use super::{RELEASES, release};
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options, tool_at};
 
@@ -17,12 +17,16 @@ const PROMISE: &str = "What a release offered goes on working. Bring it back, un
 /// Fails with what is missing.
 fn judge(list: &str, missing: &[String]) {
     let missing = missing.join("\n  ");
-    assert!(missing.is_empty(), "version 056c764 had these, see {list}:\n  {missing}\n{PROMISE}.");
+    assert!(
+        missing.is_empty(),
+        "a released version had these, see {list}:\n  {missing}\n{PROMISE}."
+    );
 }
 
-fn lines(list: &str) -> Vec<String> {
-    let text = fs::read_to_string(release("056c764").join(list)).expect("a list");
-    text.lines().map(str::to_owned).collect()
+/// The lines of a list in all releases, each once.
+fn lines(list: &str) -> BTreeSet<String> {
+    let texts = RELEASES.map(|name| fs::read_to_string(release(name).join(list)).expect("a list"));
+    texts.iter().flat_map(|text| text.lines()).map(str::to_owned).collect()
 }
 
 /// Whether the program knows a flag, given with its command (`server --port`), or a command. It is
@@ -215,7 +219,9 @@ fn note_what_is_offered() {
     note("flags.txt", flags);
     let (_cluster, mut client) = three_nodes();
     note("config.txt", settings(&mut client).into_iter().collect());
-    note("info.txt", fields(&mut client).into_iter().collect());
+    // Whether a probe was answered LOADING while the node started is a matter of timing.
+    let is_stable = |field: &String| !field.ends_with("errorstat_LOADING");
+    note("info.txt", fields(&mut client).into_iter().filter(is_stable).collect());
     let line = |(name, offer): (String, Offer)| {
         let words = offer.words.iter().map(|word| format!(" {word}")).collect::<String>();
         format!("{name} {}{words}", offer.arity)
@@ -229,13 +235,14 @@ fn note_flags(command: &str, found: &mut Vec<String>) {
     let (_, help) = tool_at(&words.collect::<Vec<_>>());
     let mut is_below_commands = false;
     for line in help.lines() {
-        let is_flag =
-            line.trim_start().starts_with('-') && line.len() - line.trim_start().len() < 8;
+        // A description that goes on in the next line is indented further.
+        let starts_entry = line.len() - line.trim_start().len() < 8;
+        let is_flag = starts_entry && line.trim_start().starts_with('-');
         let mut words = line.split([' ', ',', ']']).filter(|word| !word.is_empty());
         match words.next() {
             None => is_below_commands = false,
             Some("Commands:") => is_below_commands = true,
-            Some(name) if is_below_commands && name != "help" => {
+            Some(name) if is_below_commands && starts_entry && name != "help" => {
                 let name = format!("{command} {name}").trim().to_owned();
                 found.push(name.clone());
                 note_flags(&name, found);

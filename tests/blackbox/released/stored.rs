@@ -19,11 +19,14 @@ struct Opened {
     _copy: TempDir,
 }
 
-fn open(folder: &str, nodes: usize, joiners: usize, transcript: &str) -> Opened {
-    let release = release("056c764");
+fn open(version: &str, folder: &str, nodes: usize, joiners: usize, transcript: &str) -> Opened {
+    let release = release(version);
     let copy = TempDir::with_prefix("kvorum-").expect("a folder");
     copy_all(&release.join(folder), copy.path());
-    let options = Options::new(nodes, nodes, 1, nodes.min(2)).folder(copy.path()).joiners(joiners);
+    let options =
+        Options::new(nodes, nodes.min(3), 1, nodes.min(2)).folder(copy.path()).joiners(joiners);
+    // Each store is opened with the layout that was the default of its version.
+    let options = if version == "056c764" { options } else { options.together() };
     let options = options.secret("the secret of stored data");
     let options = options.args("--cluster compat --vnodes 256 --segment-size 1mb");
     let cluster = Cluster::with(options);
@@ -33,13 +36,13 @@ fn open(folder: &str, nodes: usize, joiners: usize, transcript: &str) -> Opened 
 
 /// Opens a copy of `folder` twice. Each time every question has the answer of the version that wrote
 /// it, whichever node is asked.
-fn answers_as_before(folder: &str, nodes: usize, transcript: &str) {
-    let Opened { mut cluster, transcript, _copy } = open(folder, nodes, 0, transcript);
+fn answers_as_before(version: &str, folder: &str, nodes: usize, transcript: &str) {
+    let Opened { mut cluster, transcript, _copy } = open(version, folder, nodes, 0, transcript);
     let addresses: Vec<SocketAddr> = (1..=nodes).map(|node| cluster.address(node)).collect();
     for start in 1..=2 {
         for node in 0..nodes {
             if let Err(difference) = transcript.replay(&addresses, Way::Stay(node)) {
-                panic!("{folder}, start {start}, node {}:\n{difference}", node + 1);
+                panic!("{version}/{folder}, start {start}, node {}:\n{difference}", node + 1);
             }
         }
         (1..=nodes).for_each(|node| assert!(cluster.terminate(node).success()));
@@ -63,23 +66,52 @@ fn copy_all(from: &Path, to: &Path) {
 
 #[test]
 fn a_node_that_was_stopped() {
-    answers_as_before("one", 1, "alone.txt");
+    answers_as_before("056c764", "one", 1, "alone.txt");
 }
 
 #[test]
 fn a_node_that_was_killed() {
-    answers_as_before("killed", 1, "alone.txt");
+    answers_as_before("056c764", "killed", 1, "alone.txt");
 }
 
 #[test]
 fn a_cluster_of_three() {
-    answers_as_before("three", 3, "three.txt");
+    answers_as_before("056c764", "three", 3, "three.txt");
+}
+
+#[test]
+fn a_cluster_whose_members_change_now() {
+    answers_after_members_change("056c764");
+}
+
+#[test]
+fn stopped_node_of_32b84df_answers_as_before() {
+    answers_as_before("32b84df", "one", 1, "alone.txt");
+}
+
+#[test]
+fn killed_node_of_32b84df_answers_as_before() {
+    answers_as_before("32b84df", "killed", 1, "alone.txt");
+}
+
+#[test]
+fn cluster_of_32b84df_answers_as_before() {
+    answers_as_before("32b84df", "three", 3, "three.txt");
+}
+
+#[test]
+fn grown_cluster_of_32b84df_answers_as_before() {
+    answers_as_before("32b84df", "grown", 4, "three.txt");
+}
+
+#[test]
+fn cluster_of_32b84df_answers_as_before_after_members_change() {
+    answers_after_members_change("32b84df");
 }
 
 /// One node joins and another leaves while clients write, as in a cluster of today.
-#[test]
-fn a_cluster_whose_members_change_now() {
-    let Opened { mut cluster, transcript, _copy } = open("three", 3, 1, "three.txt");
+fn answers_after_members_change(version: &str) {
+    let Opened { mut cluster, transcript, _copy } = open(version, "three", 3, 1, "three.txt");
     let (cluster, mut round) = (&mut cluster, 0);
     let joiner = launch_joiner(cluster, 2);
     cluster.await_all();
