@@ -17,6 +17,7 @@ from collections.abc import Iterator
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
 
+from jobs.growth import GrowingCluster  # noqa: E402
 from jobs.install import CACHE, Missing, command_of  # noqa: E402
 from jobs.servers import Kvorum, Redis, Servers  # noqa: E402
 from jobs.table import JOBS, Job  # noqa: E402
@@ -25,6 +26,8 @@ from jobs.table import JOBS, Job  # noqa: E402
 KILL_SECONDS = 8.0
 ALIVE, DEAD = 1.5, 1.0
 LONGEST = 90.0
+
+LEVELS = {"eventual": [], "quorum": ["--r", "2", "--w", "2"]}
 
 
 def main() -> int:
@@ -47,7 +50,7 @@ def main() -> int:
             unknown = [job for job in chosen if not all(map(under_test.knows, job.needs))]
             chosen = [job for job in chosen if job not in unknown]
         count = len(under_test.ports)
-        firsts = range(1, count + 1) if options.node == "all" else [int(options.node)]
+        firsts = list(map(str, range(1, count + 1))) if options.node == "all" else [options.node]
         for first in firsts:
             if len(firsts) > 1:
                 print(f"-- through node {first}")
@@ -58,8 +61,11 @@ def main() -> int:
                     print(f"SKIP  {job.name:26}        {why}", flush=True)
                     missing.append(job.name)
                     continue
-                ports = under_test.ports[first - 1], under_test.ports[first % count]
-                if not run(job, command, ports, under_test, options):
+                if options.grow:
+                    has_passed = run_growing(job, command, first, options)
+                else:
+                    has_passed = run(job, command, ports_of(under_test, first), under_test, options)
+                if not has_passed:
                     failed.append(job.name)
     if unknown:
         lacking = " ".join(job.name for job in unknown)
@@ -77,6 +83,8 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--list", action="store_true")
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--node", default="1")
+    parser.add_argument("--level", choices=LEVELS, default="eventual")
+    parser.add_argument("--grow", action="store_true")
     parser.add_argument("--kill", action="store_true")
     parser.add_argument("--redis", action="store_true")
     parser.add_argument("--port", type=int)
@@ -91,15 +99,45 @@ def arguments() -> argparse.Namespace:
         parser.error(f"no such job: {' '.join(sorted(unknown))}; --list names them")
     if options.kill and (options.port or options.redis or options.nodes < 3):
         parser.error("--kill wants a cluster of its own, of three nodes or more")
-    if options.node != "all" and options.node not in map(str, range(1, options.nodes + 1)):
-        parser.error(f"--node is one of 1 to {options.nodes}, or all")
+    if (options.grow or options.level != "eventual") and (options.port or options.redis):
+        parser.error("--grow and --level need a Kvorum cluster of their own")
+    if options.grow and (options.kill or options.node not in ("1", "forwarding")):
+        parser.error("--grow goes with --node 1 or forwarding, and not with --kill")
+    if options.node == "forwarding" and (options.redis or options.nodes < 2):
+        parser.error("--node forwarding needs a Kvorum cluster of two nodes or more")
+    if options.node not in ("all", "forwarding", *map(str, range(1, options.nodes + 1))):
+        parser.error(f"--node is one of 1 to {options.nodes}, forwarding, or all")
     return options
 
 
 def servers(options: argparse.Namespace) -> Servers:
     if options.port:
         return Servers([options.port, *filter(None, [options.other_port])])
-    return Redis() if options.redis else Kvorum(options.kvorum, options.nodes)
+    if options.redis:
+        return Redis()
+    # With --grow each job gets a cluster of its own, and this one only says what it knows.
+    return Kvorum(options.kvorum, 1 if options.grow else options.nodes, LEVELS[options.level])
+
+
+def ports_of(under_test: Servers, node: str) -> tuple[int, int]:
+    """The ports for a job and for its workers."""
+    if node == "forwarding":
+        return under_test.forwarding_ports()
+    ports = under_test.ports
+    return ports[int(node) - 1], ports[int(node) % len(ports)]
+
+
+def run_growing(job: Job, command: list[str], node: str, options: argparse.Namespace) -> bool:
+    """Runs a job again and again while the members of a new cluster change."""
+    logs = CACHE / "logs" / f"{job.name}-nodes"
+    try:
+        with GrowingCluster(options.kvorum, LEVELS[options.level], logs) as cluster:
+            return cluster.run_through_changes(
+                lambda phase: run(job, command, ports_of(cluster, node), cluster, options, phase)
+            )
+    except (OSError, RuntimeError, subprocess.TimeoutExpired) as why:
+        print(f"FAIL  {job.name:26}        {why}", flush=True)
+        return False
 
 
 def run(
@@ -108,6 +146,7 @@ def run(
     ports: tuple[int, int],
     under_test: Servers,
     options: argparse.Namespace,
+    phase: str = "",
 ) -> bool:
     """Runs a job in a process group of its own, and prints its line."""
     under_test.empty()
@@ -140,7 +179,8 @@ def run(
     took = time.monotonic() - began
     words = path.read_text(errors="replace").strip().splitlines() or ["it said nothing"]
     told = f"  {how}: {words[-1][:300]}" if how else ""
-    print(f"{'FAIL ' if how else 'ok   '} {job.name:26}{took:5.1f} s{told}", flush=True)
+    during = f"  {phase}" if phase else ""
+    print(f"{'FAIL ' if how else 'ok   '} {job.name:26}{took:5.1f} s{during}{told}", flush=True)
     return not how
 
 

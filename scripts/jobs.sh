@@ -6,7 +6,10 @@
 #
 #   --nodes N         against `kvorum dev` with so many nodes (default 3)
 #   --node K          the node that jobs talk to (default 1); their workers talk to the next one.
-#                     `all`: everything once with each
+#                     `all`: everything once with each. `forwarding`: nodes that do not coordinate
+#   --level LEVEL     eventual (R=1 W=2, the default) or quorum (R=2 W=2)
+#   --grow            each job runs over and over while a cluster of its own grows from 1 node to 3 and
+#                     to 5, and while its killed coordinator is replaced
 #   --kill            kills node 1 with SIGKILL during each job and starts it again, over and over:
 #                     locks and queues, which go on when a connection is lost
 #   --redis           against a redis-server of its own: is the job itself right?

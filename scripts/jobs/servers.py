@@ -26,6 +26,13 @@ def ask(port: int, *command: str, seconds: float = 30) -> str:
     return reply.decode(errors="replace")
 
 
+def info_number(port: int, field: str) -> int:
+    found = re.search(rf"\n{field}:(\d+)", ask(port, "INFO", "everything"))
+    if not found:
+        raise RuntimeError(f"the server on port {port} has no {field} in INFO")
+    return int(found[1])
+
+
 def await_reply(port: int, is_right: re.Pattern[str], *command: str) -> None:
     end = time.monotonic() + READY_WITHIN
     while time.monotonic() < end:
@@ -60,9 +67,21 @@ class Servers:
         pass
 
     def empty(self) -> None:
-        reply = ask(self.ports[0], "FLUSHALL")
+        end = time.monotonic() + READY_WITHIN
+        # It is no part of a job, and may be repeated while members change.
+        passing = ("-TRYAGAIN", "-NOQUORUM", "-UNCERTAIN")
+        while (reply := ask(self.ports[0], "FLUSHALL")).startswith(passing):
+            if time.monotonic() > end:
+                break
+            print(f"      FLUSHALL is repeated: {reply.strip()}", flush=True)
+            time.sleep(0.5)
         if not reply.startswith("+OK"):
             raise RuntimeError(f"FLUSHALL: {reply.strip()}")
+
+    def forwarding_ports(self) -> tuple[int, int]:
+        """The two nodes that coordinate least, the newest first; one twice if there are few."""
+        ports = sorted(self.ports[::-1], key=lambda port: info_number(port, "vnodes_coordinated"))
+        return ports[0], ports[1 if len(ports) > 2 else 0]
 
     def holds_keys(self) -> bool:
         return "keys=" in ask(self.ports[0], "INFO", "keyspace")
@@ -103,9 +122,9 @@ class Kvorum(Started):
 
     READY = re.compile(r" ready on 127\.0\.0\.1, ports? ([\d, ]+):")
 
-    def __init__(self, program: str, nodes: int) -> None:
+    def __init__(self, program: str, nodes: int, flags: list[str]) -> None:
         where = ["--port", str(free_port()), "--data-dir", "{folder}/data"]
-        super().__init__(program, "dev", "--nodes", str(nodes), *where)
+        super().__init__(program, "dev", "--nodes", str(nodes), *where, *flags)
         self.returned: dict[int, subprocess.Popen[bytes]] = {}
         end = time.monotonic() + READY_WITHIN
         while not (ready := self.READY.search(self.log.read_text())):
