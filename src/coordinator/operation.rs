@@ -165,6 +165,10 @@ impl Operation {
         wants: gather::Effects,
         out: &mut Vec<Effect>,
     ) -> Operation {
+        debug_assert!(
+            !seen.is_empty(),
+            "without a key no peer would be asked, and none would answer"
+        );
         let answers = SmallVec::new();
         let mut operation = Operation { machine, seen, answers, stand_ins, kept: None };
         operation.ask_for(wants, out);

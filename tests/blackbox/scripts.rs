@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::contracts::{await_promises, create};
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
@@ -28,6 +29,46 @@ fn a_script_that_one_node_was_told_runs_at_all_of_them() {
         let sum = cluster.client(node).call(&["EVALSHA", &sha, "1", "sum", "5"]);
         assert_eq!(sum.expect("an answer"), Value::Integer(5 * node as i64), "n{node}");
     }
+}
+
+fn assert_keyless_requests_run(cluster: &Cluster) {
+    for node in 1..=3 {
+        let mut client = cluster.client(node);
+        let mut call = |args: &[&str]| client.call(args).expect("an answer");
+        assert_eq!(call(&["EVAL", "return 1", "0"]), Value::Integer(1), "n{node}");
+        let write = "return redis.call('set', ARGV[1], ARGV[2])";
+        assert_eq!(call(&["EVAL", write, "0", "stock:1", &node.to_string()]), Value::ok());
+        let read = call(&["EVAL_RO", "return redis.call('get', ARGV[1])", "0", "stock:1"]);
+        assert_eq!(read, Value::bulk(node.to_string()));
+        call(&["MULTI"]);
+        call(&["DBSIZE"]);
+        call(&["KEYS", "*"]);
+        let keys = Value::Array(vec![Value::bulk("stock:1")]);
+        assert_eq!(call(&["EXEC"]), Value::Array(vec![Value::Integer(1), keys]), "n{node}");
+    }
+}
+
+#[test]
+fn keyless_requests_at_quorum_run_only_while_a_quorum_answers() {
+    let mut cluster = Cluster::with(Options::new(3, 3, 2, 2).together());
+    cluster.await_settled();
+    assert_keyless_requests_run(&cluster);
+
+    // The coordinator has not noticed yet, and must not answer from its own copy.
+    cluster.stop(2);
+    cluster.stop(3);
+    let read = ["EVAL_RO", "return redis.call('get', ARGV[1])", "0", "stock:1"];
+    let reply = cluster.client(1).call(&read).expect("an answer");
+    assert!(reply.is_refusal(), "{reply:?}");
+}
+
+#[test]
+fn keyless_requests_run_beside_a_quorum_keyspace() {
+    let cluster = Cluster::with(Options::new(3, 3, 1, 2).together());
+    cluster.await_settled();
+    create(&cluster, 1, "stock: LEVEL quorum");
+    await_promises(&cluster, &[1, 2, 3], 2);
+    assert_keyless_requests_run(&cluster);
 }
 
 /// How long a client waits that asks again.

@@ -1,4 +1,5 @@
-//! Every transcript, told to one node alone and to three nodes from every side.
+//! Every transcript, replayed against one node and against three: at both levels, in both layouts,
+//! and through nodes that do not coordinate.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,11 +14,14 @@ const SOON: Duration = Duration::from_secs(30);
 
 /// One cluster of `nodes` nodes hears every transcript that fits it, each in every way.
 fn replay(nodes: usize, fits: impl Fn(&Transcript) -> bool, ways: &[Way]) {
-    let cluster = Cluster::start(nodes, nodes.min(3), 1, nodes.min(2));
+    replay_on(&Cluster::start(nodes, nodes.min(3), 1, nodes.min(2)), nodes, fits, ways);
+}
+
+fn replay_on(cluster: &Cluster, nodes: usize, fits: impl Fn(&Transcript) -> bool, ways: &[Way]) {
     let mut differences = Vec::new();
     for transcript in transcript::all() {
         if transcript.password.is_none() && transcript.nodes.is_none_or(|n| n == nodes) {
-            differences.extend(told(&cluster, nodes, &transcript, ways, &fits));
+            differences.extend(told(cluster, nodes, &transcript, ways, &fits));
         }
     }
     assert!(differences.is_empty(), "{} differ:\n{}", differences.len(), differences.join("\n"));
@@ -52,10 +56,13 @@ fn one_node_alone() {
 /// What the room of Lua answers in `tests/lua`, asked through a node.
 #[test]
 fn scripts_at_one_node_alone() {
-    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--lanes 1"));
+    replay_scripts(&Cluster::with(Options::new(1, 1, 1, 1).args("--lanes 1")), 1, Way::Stay(0));
+}
+
+fn replay_scripts(cluster: &Cluster, nodes: usize, way: Way) {
     let mut differences = Vec::new();
     for transcript in transcript::under("tests/scripts") {
-        differences.extend(told(&cluster, 1, &transcript, &[Way::Stay(0)], |_| true));
+        differences.extend(told(cluster, nodes, &transcript, &[way], |_| true));
     }
     // The version is another one, and no command has that name yet.
     let is_known =
@@ -73,6 +80,31 @@ fn three_nodes_each_asked_alone() {
 #[test]
 fn three_nodes_in_turn() {
     replay(3, |transcript| !transcript.keeps_session, &[Way::Roam]);
+}
+
+#[test]
+fn three_spread_nodes_at_quorum() {
+    replay_on(&Cluster::start(3, 3, 2, 2), 3, |_| true, &[Way::Stay(1)]);
+}
+
+/// The first node coordinates every key, and the client talks to the second.
+fn replay_through_non_coordinator(r: usize) {
+    let cluster = Cluster::with(Options::new(3, 3, r, 2).together());
+    cluster.await_settled();
+    // The others expect CROSSSLOT, which this layout does not answer.
+    let fits = |transcript: &Transcript| !transcript.path.ends_with("crossslot.txt");
+    replay_on(&cluster, 3, fits, &[Way::Stay(1)]);
+    replay_scripts(&cluster, 3, Way::Stay(1));
+}
+
+#[test]
+fn through_a_non_coordinator_at_eventual() {
+    replay_through_non_coordinator(1);
+}
+
+#[test]
+fn through_a_non_coordinator_at_quorum() {
+    replay_through_non_coordinator(2);
 }
 
 /// Clients cannot tell under which names the keys of a keyspace with its own N are stored.

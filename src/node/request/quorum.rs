@@ -33,6 +33,11 @@ use super::Requests;
 use super::light::Light;
 use super::line::Place;
 
+/// The key that replicas are asked about on behalf of a script or transaction that declares none.
+/// Such a request is routed to vnode 0, where this key lies. Asking proves that a quorum is
+/// reachable, so a coordinator that is cut off refuses the request like any other.
+const PROBE_KEY: &[u8] = b"";
+
 /// Everything that asks other replicas at the moment.
 #[derive(Debug, Default)]
 pub(super) struct Operations(pub(super) Mutex<Slab<UnderWay>>);
@@ -108,7 +113,7 @@ impl Work {
     }
 
     pub(super) fn key(&self, index: u32) -> &[u8] {
-        &self.request.args[self.keys[index as usize] as usize]
+        self.keys.get(index as usize).map_or(PROBE_KEY, |&place| &self.request.args[place as usize])
     }
 
     /// The vnode of a key.
@@ -116,8 +121,9 @@ impl Work {
         self.vnodes.get(index as usize).copied().unwrap_or(self.vnode)
     }
 
-    fn each_key(&self) -> impl Iterator<Item = &[u8]> {
-        self.keys.iter().map(|&place| &self.request.args[place as usize][..])
+    /// The keys that replicas are asked about: at least one.
+    fn each_key(&self) -> impl ExactSizeIterator<Item = &[u8]> {
+        (0..self.keys.len().max(1) as u32).map(|index| self.key(index))
     }
 
     fn writes(&self) -> bool {
@@ -155,7 +161,8 @@ impl Requests {
         let work = Work { request: request_kept, keys, run, vnode, vnodes, w: ask.usual };
         let (mut reply, mut absent) = (ReplyBytes::new(), Absent::new());
         let seen = self.look(batch, &work, &mut reply, &mut absent);
-        let seen = seen.unwrap_or_else(|| SmallVec::from_elem(Seen::default(), work.keys.len()));
+        let seen =
+            seen.unwrap_or_else(|| SmallVec::from_elem(Seen::default(), work.each_key().len()));
         let (others, mut effects) = (self.cluster.routes.others(vnode), Vec::new());
         let mut machine = operation::Operation::start(writes, &others, ask, seen, &mut effects);
         let place = match work.keys[..] {
