@@ -30,6 +30,7 @@ pub(super) struct Writing<'b> {
     run: Keyed,
     actor: Actor,
     is_replica: bool,
+    has_peers: bool,
     records: &'b mut Records,
     pub(super) notices: &'b mut Notices,
     /// The keys that changed and that somebody waits for.
@@ -64,16 +65,35 @@ impl Writing<'_> {
         if self.notices.is_on() {
             self.notices.tell_all(told);
         }
-        let mut one_before = None;
-        for asked in &changes {
-            if let Err(error) = self.apply(keys, asked, one_before) {
-                out.bytes.truncate(mark);
-                out.error(error.to_string());
-                break;
-            }
-            one_before = Some(asked.0);
+        let applied = match &changes[..] {
+            [] => Ok(()),
+            [change] => self.apply(keys, change, None),
+            changes => self.apply_atomically(keys, changes),
+        };
+        if let Err(error) = applied {
+            out.bytes.truncate(mark);
+            out.error(error.to_string());
         }
         missed
+    }
+
+    /// Applies the changes of one command as one piece of the log and one record for the replicas.
+    fn apply_atomically(
+        &mut self,
+        keys: &mut VnodeWrite<'_>,
+        changes: &[Asked<'_>],
+    ) -> Result<(), ApplyError> {
+        let first_record = self.records.ends.len();
+        let applied = keys.atomically(|keys| {
+            let mut one_before = None;
+            changes
+                .iter()
+                .try_for_each(|asked| self.apply(keys, asked, one_before.replace(asked.0)))
+        });
+        if self.has_peers {
+            self.records.unite_from(first_record);
+        }
+        applied
     }
 
     /// Takes and answers steps on `key`, until `out` has `full` bytes. So many were; the next is to be
@@ -184,6 +204,7 @@ impl Requests {
             run,
             actor: self.engine.actor(),
             is_replica: self.cluster.routes.holds(vnode, self.cluster.routes.me()),
+            has_peers: self.cluster.routes.members() > 1,
             records,
             notices,
             changed: SmallVec::new(),

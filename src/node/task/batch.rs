@@ -180,11 +180,18 @@ impl Records {
 
     /// Makes one record of all, so that replicas take them as one change; unless they fit no frame.
     pub(in crate::node) fn unite(&mut self) {
-        if self.ends.len() > 1 && self.bytes.len() < UNITED_SIZE_MAX {
+        self.unite_from(0);
+    }
+
+    /// The same for the records from index `first` on.
+    pub(in crate::node) fn unite_from(&mut self, first: usize) {
+        let start = self.ends[..first].last().copied().unwrap_or(0);
+        if self.ends.len() > first + 1 && self.bytes.len() - start < UNITED_SIZE_MAX {
             let mut united = BytesMut::with_capacity(self.bytes.len() + 8 * self.ends.len());
-            encode_unit(&mut united, self.iter());
+            united.extend_from_slice(&self.bytes[..start]);
+            encode_unit(&mut united, self.iter().skip(first));
             self.bytes = united;
-            self.ends.clear();
+            self.ends.truncate(first);
             self.mark();
         }
     }

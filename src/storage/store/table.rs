@@ -133,6 +133,13 @@ pub(in crate::storage) struct Table<S>([S; 2]);
 pub(in crate::storage) type TableRef<'a> = Table<&'a Shard>;
 pub(in crate::storage) type TableMut<'a> = Table<&'a mut Shard>;
 
+impl TableMut<'_> {
+    /// The same table for a shorter time.
+    pub(super) fn reborrow(&mut self) -> TableMut<'_> {
+        Table(self.0.each_mut().map(|shard| &mut **shard))
+    }
+}
+
 /// A key's hash as a shard is told it. A shard tells keys apart by the top seven bits, and so does a block's
 /// tag: with other bits there, hardly any block of another key passes both.
 const fn within(hash: u64) -> u64 {

@@ -12,6 +12,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::io;
+use std::iter::once;
 use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
@@ -31,7 +32,7 @@ use crate::value::record::decode_key;
 use crate::value::token::Seal;
 use crate::value::view::{Missing, Usage, View, Views};
 
-use super::table::Exclusive;
+use super::table::{Exclusive, TableMut};
 use super::vnode_read::VnodeRead;
 use super::vnode_write::VnodeWrite;
 use super::{Journal, Store, Vnode};
@@ -268,14 +269,7 @@ impl Unit<'_> {
             self.relocate(vnode, &key, FIRST, place);
             return behind;
         }
-        match Header::read(frames) {
-            None => Place::default(),
-            Some(one) if one.frame_size() == frames.len() => {
-                let payload = &frames[HEADER_SIZE..];
-                log.append(one.vnode, one.kind, |out| out.extend_from_slice(payload))
-            }
-            Some(_) => log.append_unit(vnodes, frames),
-        }
+        append_atomically(log, vnodes, frames)
     }
 
     /// Gives the frames to the log, and their places to the keys.
@@ -315,6 +309,57 @@ impl Unit<'_> {
                 self.relocate(header.vnode, key, aside, places.of(from));
             }
         }
+    }
+}
+
+impl VnodeWrite<'_> {
+    /// Makes several changes to this vnode so that a crash leaves all of them or none.
+    pub fn atomically<T>(&mut self, act: impl FnOnce(&mut VnodeWrite<'_>) -> T) -> T {
+        let Some(log) = self.journal.log().filter(|_| self.journal.staged.is_none()) else {
+            return act(self);
+        };
+        let staged = Staged::default();
+        let done = act(&mut VnodeWrite {
+            table: self.table.reborrow(),
+            vnode: self.vnode,
+            journal: Journal { staged: Some(&staged), ..self.journal },
+            ..*self
+        });
+        let frames = staged.frames.into_inner();
+        let places = Moved::all(append_atomically(log, once(self.journal.vnode), &frames));
+        for (from, _, frame) in frames_of(&frames) {
+            if let Ok(key) = decode_key(&frame[HEADER_SIZE..]) {
+                let (hash, aside) =
+                    (self.store.seed().key(key), Place { segment: ASIDE, offset: from });
+                relocate_block(&mut self.table, hash, key, aside, places.of(from));
+            }
+        }
+        done
+    }
+}
+
+/// Appends frames of one lane as one piece; returns the place of the first.
+fn append_atomically(
+    log: &Log,
+    vnodes: impl Iterator<Item = VnodeId> + Clone,
+    frames: &[u8],
+) -> Place {
+    match Header::read(frames) {
+        None => Place::default(),
+        Some(one) if one.frame_size() == frames.len() => {
+            let payload = &frames[HEADER_SIZE..];
+            log.append(one.vnode, one.kind, |out| out.extend_from_slice(payload))
+        }
+        Some(_) => log.append_unit(vnodes, frames),
+    }
+}
+
+/// Points the block of `key` to `to` if its frame was at `from`.
+fn relocate_block(table: &mut TableMut<'_>, hash: u64, key: &[u8], from: Place, to: Place) {
+    if let Some(block) = table.find_mut(hash, key)
+        && block.place() == Some(from)
+    {
+        block.relocate(to);
     }
 }
 
@@ -375,11 +420,7 @@ impl Unit<'_> {
         let hash = self.store.seed().key(key);
         let held = self.held.iter_mut().find(|held| held.vnode == vnode);
         let table = &mut held.expect("what was changed is held").table.table_mut();
-        if let Some(block) = table.find_mut(hash, key)
-            && block.place() == Some(from)
-        {
-            block.relocate(to);
-        }
+        relocate_block(table, hash, key, from, to);
     }
 }
 

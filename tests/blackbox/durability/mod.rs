@@ -6,6 +6,7 @@
 //!  scarce   a full disk, a folder that may not be written
 //!  cold     ten times more data than memory
 //!  damage   flipped bits in segment files
+//!  torn_tail  a power cut within a command that changes two keys
 //! ```
 
 mod alone;
@@ -13,3 +14,4 @@ mod cold;
 mod damage;
 mod kills;
 mod scarce;
+mod torn_tail;
