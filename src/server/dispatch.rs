@@ -280,16 +280,11 @@ impl Session {
         } else if self.caching.is_some() {
             self.note_kept(server, spec, args);
         }
+        let routes_version = server.node.cluster.version();
+        self.batch.has_run = false;
         let submitted = submit(&server.node, &mut self.batch, &request, out, &self.replies);
-        if submitted == Submitted::Pending && self.keeps_order(server, &request) {
-            let asked = Asked {
-                spec,
-                args,
-                slot,
-                has_wishes: asked != Override::default(),
-                runner: runner(server),
-            };
-            self.order.note(&asked, self.pending);
+        if submitted == Submitted::Pending {
+            self.note_order(server, &request, routes_version);
         }
         if submitted == Submitted::Pending && matches!(spec.run, Run::Together(_)) {
             self.may_speak = true;
@@ -350,33 +345,51 @@ impl Session {
         }
     }
 
-    /// Whether requests ask several replicas, so that two for one key may overtake each other.
-    fn keeps_order(&self, server: &Server, request: &Request<'_>) -> bool {
+    /// Records a request whose reply comes later, if later ones may have to wait for it.
+    fn note_order(&mut self, server: &Server, request: &Request<'_>, routes_version: u64) {
+        let Request { spec, args, slot, asked, readonly, .. } = *request;
         let cluster = &server.node.cluster;
-        let first = request.args.get(1).zip(request.slot);
-        let asks_more = || first.is_some_and(|(key, slot)| cluster.is_unsettled(key, slot));
-        cluster.quorum_for(request).strict()
-            || request.asked.r.is_some_and(|r| r > 1)
-            || asks_more()
+        let asks_replicas = cluster.quorum_for(request).strict() || asked.r.is_some_and(|r| r > 1);
+        // Of a command in parts, only some may have run.
+        let is_whole = matches!(spec.run, Run::Slot(_) | Run::Together(_));
+        if self.batch.has_run && is_whole && !asks_replicas {
+            return;
+        }
+        // A later read runs on this replica under READONLY, or if it also names a `quorum` key.
+        let is_fifo = !asks_replicas && !readonly && !cluster.strictest().strict();
+        let (has_wishes, runner) = (asked != Override::default(), runner(server));
+        let asked = Asked { spec, args, slot, has_wishes, routes_version, runner };
+        self.order.note(&asked, self.pending, is_fifo);
     }
 
-    /// Whether an earlier request for one of these keys is still under way.
+    /// Whether a request must wait until the earlier ones are answered.
     pub(super) fn conflicts(&self, server: &Server, args: &[&[u8]]) -> bool {
         if self.pending == 0 || self.order.is_empty() && !self.unit.is_open() {
             return false;
         }
-        // What the connection answers by itself waits if it names a key, or has a command in it.
-        let waits = |spec: &Spec| {
-            !matches!(spec.run, Run::Session(own) if own != Own::Kv(Kv::Quorum))
-                || spec.keys_of(args).is_ok()
-        };
         let Ok(spec) = resolve(args) else { return false };
         if self.unit.is_open() {
-            return self.exec_waits(spec);
+            return self.exec_waits(server, spec);
         }
-        let has_wishes = self.asked != Override::default();
-        let asked = Asked { spec, args, slot: None, has_wishes, runner: runner(server) };
-        waits(spec) && self.order.conflicts(&asked)
+        if matches!(spec.run, Run::Session(Own::Kv(Kv::Quorum)))
+            && let Some((spec, args)) = kv::wrapped_command(args)
+        {
+            return self.must_follow(server, spec, args, true);
+        }
+        self.must_follow(server, spec, args, self.asked != Override::default())
+    }
+
+    /// The same for one command. `is_alone`: no coordinator keeps it in line with others of its key.
+    pub(super) fn must_follow(
+        &self,
+        server: &Server,
+        spec: &'static Spec,
+        args: &[&[u8]],
+        is_alone: bool,
+    ) -> bool {
+        let (routes_version, runner) = (server.node.cluster.version(), runner(server));
+        let asked = Asked { spec, args, slot: None, has_wishes: is_alone, routes_version, runner };
+        self.order.conflicts(&asked)
     }
 }
 

@@ -57,6 +57,14 @@ fn wishes<'a, 'b>(args: &'b [&'a [u8]]) -> Result<(Override, &'b [&'a [u8]]), Fa
     }
 }
 
+/// The command that a KV.QUORUM with these arguments runs, if there is one.
+pub(super) fn wrapped_command<'a, 'b>(
+    args: &'b [&'a [u8]],
+) -> Option<(&'static Spec, &'b [&'a [u8]])> {
+    let (_, command) = wishes(&args[1..]).ok().filter(|(_, command)| !command.is_empty())?;
+    Some((resolve(command).ok()?, command))
+}
+
 /// A number of replicas. What no byte holds is out of every contract's range, as 0 and 255 are.
 fn replicas<'a>(count: &[u8]) -> Result<u8, Fault<'a>> {
     Ok(integer(count)?.clamp(0, i64::from(u8::MAX)) as u8)

@@ -162,10 +162,14 @@ impl Session {
     }
 
     /// Whether EXEC must wait for earlier replies: they may be about its keys, or tell what those held.
-    pub(super) fn exec_waits(&self, spec: &Spec) -> bool {
-        self.pending > 0
-            && matches!(spec.run, Run::Session(Own::Transaction(Transaction::Exec)))
-            && (!self.order.is_empty() || !self.unit.watched.is_empty())
+    pub(super) fn exec_waits(&self, server: &Server, spec: &Spec) -> bool {
+        let must_follow = |(spec, args): &(&'static Spec, Vec<Vec<u8>>)| {
+            let args: SmallVec<[&[u8]; 8]> = args.iter().map(Vec::as_slice).collect();
+            self.must_follow(server, spec, &args, true)
+        };
+        let mut queued = self.unit.queue.iter().flat_map(|queue| &queue.commands);
+        matches!(spec.run, Run::Session(Own::Transaction(Transaction::Exec)))
+            && (!self.unit.watched.is_empty() || !self.order.is_empty() && queued.any(must_follow))
     }
 
     /// What a queued command is for the coordinator of its keys; `None`: it is answered here, in `out`.

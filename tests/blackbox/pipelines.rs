@@ -149,3 +149,85 @@ fn all_play(cluster: &Cluster) {
         player.join().expect("every reply is right");
     }
 }
+
+/// One command, or a whole transaction, on a few keys. No reply depends on time or on chance.
+fn draw_commands(random: &mut fastrand::Rng, is_together: bool) -> Vec<Vec<String>> {
+    const WRITE: &str = "return redis.call('INCRBY', KEYS[1] .. ARGV[1], 3)";
+    const READ: &str = "return redis.call('GET', KEYS[1] .. ARGV[1])";
+    let (tag, one, other) = (["{a}", "{b}"][random.usize(..2)], random.u8(..2), random.u8(..2));
+    let number = random.u16(..1_000);
+    let words = |line: String| line.split(' ').map(str::to_owned).collect::<Vec<_>>();
+    // A script that the coordinator has not seen yet runs on a thread of its own.
+    let comment = if random.bool() { format!(" -- {}", random.u64(..)) } else { String::new() };
+    let script = |text: &str| {
+        vec!["EVAL".into(), format!("{text}{comment}"), "1".into(), tag.into(), one.to_string()]
+    };
+    let transaction = |command| vec![words("MULTI".into()), command, words("EXEC".into())];
+    vec![match random.u8(..20) {
+        0..=2 => words(format!("SET {tag}{one} {number}")),
+        3..=5 => words(format!("GET {tag}{one}")),
+        6 => words(format!("INCR {tag}{one}")),
+        7 => words(format!("DEL {tag}{one} {{a}}{other}")),
+        8 => words(format!("MGET {{a}}{one} {{b}}{other}")),
+        9 => words(format!("RENAME {tag}{one} {tag}{other}")),
+        10 | 11 => script(WRITE),
+        12 => script(READ),
+        13 => return transaction(script(WRITE)),
+        14 => return transaction(words(format!("INCR {tag}{one}"))),
+        15 if is_together => return transaction(words("DBSIZE".into())),
+        15 | 16 => words("DBSIZE".into()),
+        17 => words(format!("KEYS {tag}{one}")),
+        18 => words(format!("KV.QUORUM R 2 GET {tag}{one}")),
+        _ => words(["FLUSHDB", "READONLY", "READWRITE"][random.usize(..3)].into()),
+    }]
+}
+
+/// Random pipelines through every node answer what the same commands answer one at a time.
+fn assert_pipelines_match_serial_execution(options: Options) {
+    let is_together = options.is_together;
+    let cluster = Cluster::with(options.args("--vnodes 16"));
+    cluster.await_settled();
+    for seed in 0..12 {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let mut commands = vec![vec!["FLUSHALL".to_owned()]];
+        commands.extend((0..60).flat_map(|_| draw_commands(&mut random, is_together)));
+        let node = seed as usize % 3 + 1;
+        let pipelined = cluster.client(node).pipeline(commands.clone()).expect("answers");
+        let mut client = cluster.client(node);
+        for (at, (command, reply)) in commands.iter().zip(pipelined).enumerate() {
+            let serial = client.call(command).expect("an answer");
+            assert!(!serial.is_refusal(), "{command:?}: {serial:?}");
+            assert_eq!(reply, serial, "seed {seed}, n{node}, the last of {:?}", &commands[..=at]);
+        }
+    }
+}
+
+#[test]
+fn random_pipelines_match_serial_execution_at_eventual() {
+    assert_pipelines_match_serial_execution(Options::new(3, 3, 1, 2).together());
+    assert_pipelines_match_serial_execution(Options::new(3, 3, 1, 2));
+}
+
+#[test]
+fn random_pipelines_match_serial_execution_at_quorum() {
+    assert_pipelines_match_serial_execution(Options::new(3, 3, 2, 2).together());
+    assert_pipelines_match_serial_execution(Options::new(3, 3, 2, 2));
+}
+
+#[test]
+fn publish_does_not_overtake_a_forwarded_write() {
+    let cluster = Cluster::with(Options::new(3, 3, 1, 2).together());
+    cluster.await_settled();
+    let [mut writer, mut subscriber, mut reader] = [2; 3].map(|node| cluster.client(node));
+    subscriber.say("SUBSCRIBE changed").expect("an answer");
+    // It reads this node's own copy, without a round trip that would hide the race.
+    assert_eq!(reader.say("READONLY").expect("an answer"), Value::ok());
+    for round in 0..50 {
+        let pipeline = format!("SET k {round}\r\nPUBLISH changed k\r\n");
+        writer.send_raw(pipeline.as_bytes()).expect("it is sent");
+        subscriber.receive().expect("a message");
+        assert_eq!(reader.say("GET k").expect("an answer"), Value::bulk(round.to_string()));
+        assert_eq!(writer.receive().expect("an answer"), Value::ok());
+        assert_eq!(writer.receive().expect("an answer"), Value::Integer(1));
+    }
+}

@@ -30,7 +30,7 @@ use crate::node::task::{DONE, Missed, Outcome, Request, Task, refuse};
 use crate::peer::message::{FWD_READONLY, FWD_RESP3, FwdStatus, Message};
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::slot::slot_of;
-use crate::value::record::{LONG, decode_key, decode_unit, is_unit};
+use crate::value::record::{decode_key, decode_unit, is_unit};
 use crate::value::view::{View, Views};
 
 use super::Requests;
@@ -434,17 +434,9 @@ impl Requests {
         if !missed.is_empty() {
             return Err(missed);
         }
-        self.unite_long(batch);
         self.note_changed(batch, changed.iter().map(Vec::as_slice));
         self.engine.note(batch, vnode);
         Ok(())
-    }
-
-    /// Others overtake a long record on its way to a replica: what its command changes beside goes with it.
-    fn unite_long(&self, batch: &mut Batch) {
-        if batch.records.bytes.len() > LONG && self.cluster.routes.members() > 1 {
-            batch.records.unite();
-        }
     }
 
     /// Counts a write that was run with these stand-ins.
@@ -467,6 +459,7 @@ impl Requests {
     ) -> Result<Outcome, Missed> {
         let (mark, vnode) = (out.bytes.len(), task.vnode);
         self.run_here(batch, task, out)?;
+        batch.has_run = true;
         if batch.records.ends.is_empty() {
             return Ok(self.answer(batch, mark, out, reply_to));
         }

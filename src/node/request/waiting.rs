@@ -149,7 +149,10 @@ impl Requests {
             batch.ready.extend(due);
         }
         while let Some(key) = batch.ready.pop_front() {
+            // Those are other clients' requests.
+            let has_run = batch.has_run;
             self.serve(batch, &key);
+            batch.has_run = has_run;
         }
     }
 

@@ -253,6 +253,8 @@ pub struct Batch {
     pub(in crate::node) slow: Vec<Slow>,
     /// Whether that runs later or elsewhere, and its time is taken there.
     pub(in crate::node) is_put_off: bool,
+    /// Set when the write being submitted has run on this node, so that only its reply is left.
+    pub has_run: bool,
     /// What the log must hold before anything of this leaves.
     pub(in crate::node) commit: Commit,
     pub(in crate::node) looked: Looked,
@@ -283,6 +285,7 @@ impl Batch {
             heard_at: SmallVec::new(),
             slow: Vec::new(),
             is_put_off: false,
+            has_run: false,
             commit: Commit::default(),
             looked: Looked::default(),
             ready: VecDeque::new(),
