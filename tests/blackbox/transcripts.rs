@@ -84,15 +84,16 @@ fn three_nodes_in_turn() {
 
 #[test]
 fn three_spread_nodes_at_quorum() {
-    replay_on(&Cluster::start(3, 3, 2, 2), 3, |_| true, &[Way::Stay(1)]);
+    replay_on(&Cluster::start(3, 3, 2, 2), 3, |one| !one.needs_eventual, &[Way::Stay(1)]);
 }
 
 /// The first node coordinates every key, and the client talks to the second.
 fn replay_through_non_coordinator(r: usize) {
     let cluster = Cluster::with(Options::new(3, 3, r, 2).together());
     cluster.await_settled();
-    // The others expect CROSSSLOT, which this layout does not answer.
-    let fits = |transcript: &Transcript| !transcript.path.ends_with("crossslot.txt");
+    // This layout never answers CROSSSLOT.
+    let fits =
+        |one: &Transcript| !one.path.ends_with("crossslot.txt") && (r == 1 || !one.needs_eventual);
     replay_on(&cluster, 3, fits, &[Way::Stay(1)]);
     replay_scripts(&cluster, 3, Way::Stay(1));
 }

@@ -50,9 +50,10 @@ fn tear(data_dir: &Path) {
 /// Runs `fill` and `command`, kills all nodes, tears the log of the last one and starts it alone.
 /// The source `{t}a` must then have both its elements, and no other key any.
 fn assert_undone_whole(nodes: usize, fill: &str, command: &str, count: &str) {
-    let mut cluster = Cluster::with(Options::new(nodes, nodes, 1, nodes).args(ARGS).together());
+    let mut cluster = Cluster::with(Options::new(nodes, nodes, 1, 1).args(ARGS).together());
     cluster.await_settled();
     let mut client = cluster.client(1);
+    assert_eq!(client.say(&format!("KV.QUORUM W {nodes}")).unwrap(), Value::ok());
     assert_eq!(client.say(&format!("{fill} {{t}}a x y")).unwrap(), Value::Integer(2));
     let reply = client.say(command).expect("an answer");
     assert!(reply.error_code().is_none() && !reply.is_nothing(), "{command}: {reply:?}");

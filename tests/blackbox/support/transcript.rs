@@ -20,6 +20,7 @@
 //! | `@redis`, `@redis-cluster` | blessed by a plain / by a cluster-enabled redis-server |
 //! | `@session` | the connection has a memory: keep to one node |
 //! | `@nodes 1` | only where so many nodes are |
+//! | `@eventual` | only at that level: it asks for an R or W that `quorum` refuses |
 //! | `@requirepass X` | nodes are started so |
 //!
 //! | in between | |
@@ -112,6 +113,7 @@ pub(crate) struct Transcript {
     pub(crate) path: PathBuf,
     pub(crate) oracle: Oracle,
     pub(crate) keeps_session: bool,
+    pub(crate) needs_eventual: bool,
     pub(crate) nodes: Option<usize>,
     pub(crate) password: Option<String>,
     steps: Vec<Step>,
@@ -155,6 +157,7 @@ impl Transcript {
             path: path.to_owned(),
             oracle: Oracle::Nobody,
             keeps_session: false,
+            needs_eventual: false,
             nodes: None,
             password: None,
             steps: Vec::new(),
@@ -181,6 +184,7 @@ impl Transcript {
             ("@redis", None) => self.oracle = Oracle::Redis,
             ("@redis-cluster", None) => self.oracle = Oracle::RedisCluster,
             ("@session", None) => self.keeps_session = true,
+            ("@eventual", None) => self.needs_eventual = true,
             ("@nodes", None) => self.nodes = Some(number_of(rest)?),
             ("@requirepass", None) => self.password = Some(rest.to_owned()),
             ("@sorted", Some(step)) => step.is_sorted = true,
