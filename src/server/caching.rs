@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::command::row::flags::Flag;
 use crate::command::row::number::{integer, is};
-use crate::command::row::spec::Spec;
+use crate::command::row::spec::{Run, Spec};
 use crate::node::channels::tracking::Tracker;
 use crate::resp::reply::{Protocol, Reply};
 
@@ -311,7 +311,10 @@ impl Session {
             Choice::In => caching.said == Some(true),
             Choice::Out => caching.said != Some(false),
         };
-        if keeps && caching.tracker.prefixes.is_none() && spec.flags.has(Flag::Readonly) {
+        let keeps = keeps && caching.tracker.prefixes.is_none();
+        if matches!(spec.run, Run::Together(_)) {
+            server.node.channels.track_script(&caching.tracker, keeps);
+        } else if keeps && spec.flags.has(Flag::Readonly) {
             for place in spec.keys_of(args).into_iter().flatten() {
                 server.node.channels.keep(&caching.tracker, args[place]);
             }

@@ -277,7 +277,8 @@ impl Session {
         let request = Request { asked, ..self.request(spec, args, slot) };
         if spec.flags.has(Flag::Write) {
             self.note_w(server, &request);
-        } else if self.caching.is_some() {
+        }
+        if self.caching.is_some() {
             self.note_kept(server, spec, args);
         }
         let routes_version = server.node.cluster.version();

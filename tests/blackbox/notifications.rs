@@ -1,9 +1,11 @@
 //! Keyspace events come once to whoever listens, at any node, whichever node was written to.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crate::support::client::{Client, Value};
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, Options};
+use crate::support::poll::until;
 
 const KEYS: usize = 60;
 
@@ -86,4 +88,40 @@ fn a_key_that_is_missed_is_told_of_once_however_many_replicas_are_asked() {
         assert_eq!(events.len(), KEYS, "R={r}: {events:?}");
         assert!(events.values().all(|&count| count == 1), "R={r}: {events:?}");
     }
+}
+
+#[test]
+fn each_expiry_is_announced_once_while_the_coordinator_restarts() {
+    const COUNT: usize = 1_500;
+    const EVERY_MS: usize = 4;
+    let args = "--vnodes 16 --notify-keyspace-events Ex";
+    let mut cluster = Cluster::with(Options::new(3, 3, 1, 2).together().args(args));
+    cluster.await_settled();
+    let (mut listener, mut client) = (cluster.client(2), cluster.client(2));
+    call(&mut listener, &["PSUBSCRIBE", "__keyevent@0__:*"]);
+    let set = |number: usize| {
+        let ttl_ms = 1_000 + number * EVERY_MS;
+        format!("SET key:{number} 1 PX {ttl_ms}").split(' ').map(str::to_owned).collect()
+    };
+    let replies = client.pipeline((0..COUNT).map(set)).expect("answers");
+    assert!(replies.iter().all(|reply| *reply == Value::ok()));
+    let mut await_expiry = |number: usize| {
+        until("the key expires", Duration::from_secs(60), || {
+            match call(&mut client, &["EXISTS", &format!("key:{number}")]) {
+                Value::Integer(0) => Ok(()),
+                reply => Err(format!("{reply:?}")),
+            }
+        });
+    };
+    await_expiry(100);
+    cluster.terminate(1);
+    await_expiry(400);
+    cluster.restart(1);
+    await_expiry(COUNT - 1);
+
+    // A later sweep announces this one.
+    assert_eq!(call(&mut client, &["SET", "last", "1", "PX", "1000"]), Value::ok());
+    let events = heard(&mut listener, "expired last");
+    let repeated: Vec<_> = events.iter().filter(|&(_, &count)| count > 1).collect();
+    assert_eq!((events.len(), repeated), (COUNT, vec![]));
 }

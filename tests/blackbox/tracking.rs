@@ -1,7 +1,7 @@
 //! Who keeps what he has read hears when it changes, whichever node he and the writer are connected to.
 
 use crate::support::client::{Client, Value};
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, Options};
 
 fn say(client: &mut Client, line: &str) -> Value {
     client.say(line).expect("an answer")
@@ -51,4 +51,43 @@ fn another_connection_may_hear_instead() {
     assert_eq!(hearer.receive().expect("a message"), told(Value::Array(vec![Value::bulk("kept")])));
     say(&mut writer, "FLUSHALL");
     assert_eq!(hearer.receive().expect("a message"), told(Value::NilArray));
+}
+
+#[test]
+fn keys_that_a_script_reads_are_tracked_at_any_node() {
+    const READ: &str = "return redis.call('GET', ARGV[1])";
+    const LIBRARY: &str = "#!lua name=l\nredis.register_function{function_name='read', \
+        callback=function(_, args) return redis.call('GET', args[1]) end, flags={'no-writes'}}";
+    for r in [1, 2] {
+        let cluster = Cluster::with(Options::new(3, 3, r, 2).together());
+        cluster.await_settled();
+        let mut writer = cluster.client(3);
+        assert_eq!(writer.call(&["FUNCTION", "LOAD", LIBRARY]).unwrap(), Value::bulk("l"));
+        for node in [1, 2] {
+            let mut keeper = cluster.client(node);
+            say(&mut keeper, "HELLO 3");
+            assert_eq!(say(&mut keeper, "CLIENT TRACKING ON OPTIN"), Value::ok());
+            for (call, is_queued) in [
+                (&["EVAL_RO", READ, "1", "kept", "kept"][..], false),
+                (&["EVAL", READ, "1", "other", "kept"], false),
+                (&["EVAL", READ, "0", "kept"], true),
+                (&["FCALL_RO", "read", "1", "kept", "kept"], false),
+            ] {
+                keeper.call(&["EVAL", READ, "0", "uncached"]).expect("an answer");
+                say(&mut keeper, "CLIENT CACHING YES");
+                if is_queued {
+                    say(&mut keeper, "MULTI");
+                }
+                assert_eq!(keeper.call(call).expect("an answer").error_code(), None);
+                if is_queued {
+                    say(&mut keeper, "EXEC");
+                }
+                for key in ["uncached", "other", "kept"] {
+                    assert_eq!(say(&mut writer, &format!("SET {key} 1")), Value::ok());
+                }
+                let push = keeper.receive().map_err(|why| why.kind());
+                assert_eq!(push, Ok(changed("kept")), "R={r}, n{node}: {call:?}");
+            }
+        }
+    }
 }

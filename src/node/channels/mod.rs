@@ -16,6 +16,7 @@ mod telling;
 pub mod tracking;
 mod wanted;
 pub(super) mod watching;
+mod watermarks;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,14 +32,16 @@ use crate::ring::topology::MEMBERS_MAX;
 use super::cluster::Cluster;
 use super::links::Links;
 use super::task::batch::Batch;
+use super::task::ended::Ended;
 use super::task::posts::{Kind, Said};
 use super::task::replies::Replies;
 
 use book::Book;
 use telling::{Told, Untold};
-use tracking::{CHANGED, CLEARED, Tracking};
+use tracking::{CHANGED, CLEARED, READ_BY_SCRIPT, Tracking};
 use wanted::Wanted;
 use watching::{CALLED, SLOW, Watching};
+use watermarks::WATERMARKS;
 
 /// See the head of this file.
 pub struct Channels {
@@ -56,6 +59,7 @@ pub struct Channels {
     wanted: Wanted,
     tracking: Tracking,
     watching: Watching,
+    pub(super) ended: Arc<Ended>,
 }
 
 /// Who hears a message.
@@ -81,6 +85,7 @@ impl Channels {
             wanted: Wanted::default(),
             tracking: Tracking::default(),
             watching: Watching::new(),
+            ended: Arc::default(),
         }
     }
 
@@ -179,6 +184,10 @@ impl Channels {
             CLEARED => return self.forget_all(),
             CALLED => return self.show(channel.to_vec()),
             SLOW => return self.hear_slow(channel, by),
+            READ_BY_SCRIPT => {
+                return by.into_iter().for_each(|by| self.keep_for_script(by, channel));
+            }
+            WATERMARKS => return self.merge_watermarks(channel),
             _ => {}
         }
         let Some(kind) = Kind::of(kind) else { return };
@@ -191,8 +200,7 @@ impl Channels {
     /// Publishes what a batch has changed, and what units have said that succeeded.
     pub(super) fn speak(&self, batch: &mut Batch) {
         for changed in std::mem::take(&mut batch.notices.changed) {
-            let by = batch.notices.session.clone();
-            self.tell_changed(batch, &changed, by.as_ref());
+            self.tell_changed(batch, &changed);
         }
         let notices = std::mem::take(&mut batch.notices.said);
         for Said { kind, channel, text } in

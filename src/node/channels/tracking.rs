@@ -8,18 +8,21 @@
 //! A key is noted before it is read, and what a connection is told comes behind the replies to all that it
 //! has asked: so no change is missed, and none is told of before the value that it replaces. Where a link breaks,
 //! changes may have been missed, and all who keep anything are told to forget everything.
+//!
+//! Which keys a script reads is known only where it runs. Its coordinator notes each of them, or sends it to the
+//! client's node, while it holds the key's lock: so the note precedes the news of any later change.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
 use crate::coordinator::seat_set::SharedSeats;
 use crate::node::task::batch::{Batch, PeerIndex};
-use crate::node::task::notices::Changed;
+use crate::node::task::notices::{Changed, Notices};
 use crate::node::task::posts::Kind;
 use crate::node::task::replies::Replies;
 use crate::peer::message::Message;
@@ -33,6 +36,9 @@ pub(super) const CHANGED: u8 = 3;
 
 /// And by this, that all keys are gone.
 pub(super) const CLEARED: u8 = 4;
+
+/// And by this, that a forwarded script has read a key. Earlier releases ignore it.
+pub(super) const READ_BY_SCRIPT: u8 = 7;
 
 /// The channel on which RESP2 connections are told.
 const CHANNEL: &[u8] = b"__redis__:invalidate";
@@ -84,6 +90,13 @@ pub(super) struct Tracking {
     all: RwLock<Vec<Arc<Tracker>>>,
     /// Who keeps which key, by the names that they are stored under.
     keys: Mutex<HashMap<Box<[u8]>, Keepers>>,
+    /// The connections that cache what their latest script reads, by [`connection_id`].
+    scripting: Mutex<HashMap<usize, Arc<Tracker>>>,
+}
+
+/// Identifies a connection for as long as its tracker holds it.
+fn connection_id(replies: &Arc<Replies>) -> usize {
+    Arc::as_ptr(replies).addr()
 }
 
 /// How much is kept.
@@ -107,6 +120,10 @@ impl Tracking {
 
     fn peers(&self) -> impl Iterator<Item = PeerIndex> + use<> {
         self.peers.load().iter()
+    }
+
+    fn is_at(&self, peer: PeerIndex) -> bool {
+        self.peers().any(|other| other == peer)
     }
 
     /// So many keep anything at a peer.
@@ -133,6 +150,7 @@ impl Channels {
     /// It keeps nothing any more.
     pub fn untrack(&self, tracker: &Arc<Tracker>) -> u64 {
         tracker.has_ended.store(true, Ordering::Relaxed);
+        self.track_script(tracker, false);
         self.change_trackers(|all| all.retain(|other| !Arc::ptr_eq(other, tracker)))
     }
 
@@ -185,15 +203,58 @@ impl Channels {
         }
     }
 
-    /// Tells of what a batch has changed.
-    pub(super) fn tell_changed(
+    /// Sets whether the keys are tracked that a connection's next script or transaction reads. Its
+    /// earlier ones have run by now (`server/order.rs`).
+    pub fn track_script(&self, tracker: &Arc<Tracker>, is_tracked: bool) {
+        let mut scripting = self.tracking.scripting.lock();
+        if is_tracked {
+            tracker.keeps_nothing.store(false, Ordering::Relaxed);
+            scripting.insert(connection_id(&tracker.own), tracker.clone());
+        } else {
+            scripting.remove(&connection_id(&tracker.own));
+        }
+    }
+
+    /// A script is about to read `keys`, whose locks it holds.
+    pub(in crate::node) fn note_script_reads<'k>(
         &self,
-        batch: &mut Batch,
-        changed: &Changed,
-        by: Option<&Arc<Replies>>,
+        notices: &Notices,
+        keys: impl Iterator<Item = &'k [u8]>,
     ) {
+        match (notices.forwarded, &notices.session) {
+            (Some((peer, id)), _) if self.tracking.is_at(peer) => {
+                let (text, mut frames) = (&id.to_le_bytes()[..], BytesMut::new());
+                for channel in keys {
+                    Message::Posted { kind: READ_BY_SCRIPT, channel, text }.encode(&mut frames);
+                }
+                self.send(peer, &frames);
+            }
+            (None, Some(by)) if self.trackers() > 0 => {
+                keys.for_each(|key| self.keep_for_script(by, key));
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn keep_for_script(&self, by: &Arc<Replies>, key: &[u8]) {
+        let tracker = self.tracking.scripting.lock().get(&connection_id(by)).cloned();
+        if let Some(tracker) = tracker {
+            self.keep(&tracker, key);
+        }
+    }
+
+    /// A script from `peer` is passed on to another coordinator, which cannot report its reads to
+    /// that peer: the clients there must drop their caches once they have the reply.
+    pub(in crate::node) fn lose_script_reads(&self, batch: &mut Batch, peer: PeerIndex) {
+        if self.tracking.is_at(peer) {
+            batch.to(peer).send(&Message::Posted { kind: CLEARED, channel: &[], text: &[] });
+        }
+    }
+
+    /// Tells of what a batch has changed.
+    pub(super) fn tell_changed(&self, batch: &mut Batch, changed: &Changed) {
         let (kind, channel, forwarded) = match changed {
-            Changed::Key(key, forwarded) => (CHANGED, &key[..], *forwarded),
+            Changed::Key(key, forwarded, _) => (CHANGED, &key[..], *forwarded),
             Changed::All => (CLEARED, &[][..], None),
         };
         for peer in self.tracking.peers() {
@@ -203,7 +264,7 @@ impl Channels {
             batch.to(peer).send(&Message::Posted { kind, channel, text });
         }
         match changed {
-            Changed::Key(key, _) => self.hear_changed(key, by),
+            Changed::Key(key, _, by) => self.hear_changed(key, by.as_ref()),
             Changed::All => self.forget_all(),
         }
     }

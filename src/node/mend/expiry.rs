@@ -8,6 +8,9 @@
 //! Each vnode lists who ends when, so the cost follows the number of what has expired. In a cluster the sweep rests
 //! as long as it works, and while replicas lag: else a whole second's deletes would stand in the streams in front of
 //! clients' writes.
+//!
+//! The coordinator announces each expiry, from the vnode's [watermark](crate::node::task::ended) on. A node that
+//! did not announce has left keys to the floor unseen, so it looks at those again when it begins to.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -15,6 +18,7 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 use crate::base::id::VnodeId;
+use crate::base::limits::VNODES_MAX;
 use crate::base::time::UnixMs;
 use crate::node::request::Requests;
 use crate::node::task::Missed;
@@ -70,17 +74,25 @@ impl Requests {
     pub(in crate::node) async fn expire_always(&self) {
         let mut batch = self.batch();
         let mut sweeps = tokio::time::interval(SWEEP);
+        // By vnode: whether the last look at it announced what had expired.
+        let mut announced = vec![false; usize::from(VNODES_MAX)];
         loop {
             sweeps.tick().await;
             self.begin(&mut batch);
             let (now, mut is_swept) = (batch.now, true);
             let mut rests_at = Instant::now() + WORK_MAX;
             for vnode in self.cluster.vnodes() {
-                self.collect_ended(&mut batch, vnode, &mut rests_at).await;
+                let announced = &mut announced[vnode.index()];
+                self.collect_ended(&mut batch, vnode, announced, &mut rests_at).await;
                 is_swept &= !self.engine.store.ends_due(vnode, now);
             }
             if is_swept {
                 self.ended.sweep(now);
+            }
+            if batch.notices.is_on() {
+                let own = self.cluster.vnodes().filter(|vnode| announced[vnode.index()]);
+                self.channels.share_watermarks(&mut batch, own);
+                self.flush(&mut batch);
             }
             // All that was done is concluded.
             batch.stay.leave();
@@ -89,23 +101,33 @@ impl Requests {
 
     /// Removes what has expired of a vnode, if this node coordinates it. The others only see to it that
     /// whoever takes its place finds it.
-    async fn collect_ended(&self, batch: &mut Batch, vnode: VnodeId, rests_at: &mut Instant) {
+    async fn collect_ended(
+        &self,
+        batch: &mut Batch,
+        vnode: VnodeId,
+        announced: &mut bool,
+        rests_at: &mut Instant,
+    ) {
         let (now, actor) = (batch.now, self.engine.actor());
         let later = UnixMs(now.0 + PATIENCE_MS);
         for _ in 0..TURNS_MAX {
+            let coordinates = self.take_role(batch, vnode, announced);
             if !self.engine.store.ends_due(vnode, now) {
+                if coordinates {
+                    self.ended.raise(vnode, now);
+                }
                 return;
             }
             self.begin_turn(batch, rests_at).await;
-            let coordinates =
-                self.cluster.routes.standing(vnode).coordinator == Some(self.cluster.routes.me());
+            let coordinates = self.take_role(batch, vnode, announced);
             let refuses = self.engine.log.as_ref().is_some_and(|log| log.refusal().is_some());
             let (mut seen, notices) = (HashSet::new(), &mut batch.notices);
-            let tells = coordinates && notices.is_on();
+            let tells = *announced;
             let keys = self.engine.store.write(vnode, now, |held| {
                 let keys = match notices.is_on() {
                     true => held.take_ended_seen(now, KEYS_MAX, |key, at| {
-                        if tells && seen.insert(key.to_vec()) && self.ended.is_news(key, at) {
+                        if tells && seen.insert(key.to_vec()) && self.ended.is_news(vnode, key, at)
+                        {
                             notices.expired(key);
                         }
                     }),
@@ -117,6 +139,11 @@ impl Requests {
                 }
                 keys
             });
+            if !seen.is_empty() && !self.engine.store.ends_due(vnode, now) {
+                // It leaves with the events: the next batch may already find another coordinator.
+                self.ended.raise(vnode, now);
+                self.channels.share_watermarks(batch, std::iter::once(vnode));
+            }
             if keys.is_empty() {
                 self.flush(batch);
                 continue;
@@ -151,6 +178,19 @@ impl Requests {
             // What is not held is removed again after a restart.
             let _ = self.conclude(batch).await;
         }
+    }
+
+    /// Returns whether this node coordinates `vnode`, and updates whether it announces its expiries.
+    fn take_role(&self, batch: &Batch, vnode: VnodeId, announced: &mut bool) -> bool {
+        let routes = &self.cluster.routes;
+        let coordinates = routes.standing(vnode).coordinator == Some(routes.me());
+        let announces = coordinates && batch.notices.is_on();
+        if announces && !*announced {
+            let since = self.ended.watermark(vnode);
+            self.engine.store.write(vnode, batch.now, |held| held.recall_ended(since));
+        }
+        *announced = announces;
+        coordinates
     }
 
     /// Begins a batch anew that has left, after a rest if one is due.

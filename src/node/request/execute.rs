@@ -560,6 +560,9 @@ impl Requests {
         let writes = request.writes();
         let (reply_to, abroad) = (reply_to(), Abroad::of(request));
         batch.is_put_off |= reply_to.is_whole() && self.channels.knows(peer);
+        if let Some(origin) = reply_to.peer().filter(|_| self.is_script(request)) {
+            self.channels.lose_script_reads(batch, origin);
+        }
         encode_request(request.args, &mut batch.records.bytes);
         if batch.records.bytes.len() > FORWARD_SIZE_MAX {
             batch.settle(reply_to, FwdStatus::NotRun, ReplyBytes::from_slice(TOO_LONG));

@@ -66,6 +66,26 @@ fn as_sent<'a>(spec: &Spec, args: &'a [&'a [u8]]) -> Option<Words<'a>> {
     }
 }
 
+/// Runs a request on behalf of `caller`, who need not own the batch. Client tracking depends on that:
+/// a script's reads are tracked for the caller, and NOLOOP exempts only the caller.
+#[inline]
+pub(super) fn with_caller<T>(
+    batch: &mut Batch,
+    caller: Option<&Hearer>,
+    run: impl FnOnce(&mut Batch) -> T,
+) -> T {
+    let (session, forwarded) = match caller {
+        Some(Hearer::Session(replies)) => (Some(replies.clone()), None),
+        Some(Hearer::Peer(peer, id)) => (None, Some((*peer, *id))),
+        None => (None, None),
+    };
+    let session = std::mem::replace(&mut batch.notices.session, session);
+    let forwarded = std::mem::replace(&mut batch.notices.forwarded, forwarded);
+    let ran = run(batch);
+    (batch.notices.session, batch.notices.forwarded) = (session, forwarded);
+    ran
+}
+
 impl Requests {
     /// Runs a request for `who`, and tells him if that takes long.
     pub(in crate::node) fn run_for<T>(
@@ -84,7 +104,7 @@ impl Requests {
         let begun = limit.map(|_| Instant::now());
         let before = std::mem::replace(&mut batch.asker, asks);
         batch.is_put_off = false;
-        let ran = run(batch);
+        let ran = with_caller(batch, who, run);
         batch.asker = before;
         let Some(who) = who else { return ran };
         if let Some(took) = begun.map(|begun| begun.elapsed())

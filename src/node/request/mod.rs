@@ -98,7 +98,7 @@ pub struct Requests {
     /// Held by the unit that runs, where it may touch any key.
     one_unit: Mutex<()>,
     /// Of which expired keys was told.
-    pub(in crate::node) ended: Ended,
+    pub(in crate::node) ended: Arc<Ended>,
     /// Whose changes may not be in the streams yet.
     pub(in crate::node) stays: Arc<Stays>,
 }
@@ -132,7 +132,7 @@ impl Requests {
             libraries: Arc::default(),
             running: Running::default(),
             one_unit: Mutex::default(),
-            ended: Ended::default(),
+            ended: channels.ended.clone(),
             stays: Arc::default(),
         })
     }

@@ -245,6 +245,10 @@ impl Host<'_, '_, '_> {
                     return Called::Refused(Refusal::Other(why.into()));
                 }
                 self.tell_holding();
+                if spec.flags.has(Flag::Readonly) {
+                    let keys = spec.keys_of(&args).into_iter().flatten().map(|place| args[place]);
+                    self.steps.requests.channels.note_script_reads(self.steps.notices, keys);
+                }
                 self.steps.run(spec, &args, reply);
             }
             Run::Everywhere(whole) => {

@@ -19,6 +19,7 @@ use crate::command::row::flags::Flag;
 use crate::command::row::spec::Keyed;
 use crate::coordinator::admission::{Asked, Fate, Refused};
 use crate::coordinator::waiting::Ending;
+use crate::node::channels::watching::Hearer;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::handover::Word;
 use crate::node::task::batch::{Batch, PeerIndex, ReplyTo};
@@ -30,6 +31,7 @@ use crate::resp::reply::Reply;
 
 use super::Requests;
 use super::execute::{FWD_PART, FWD_PASSED_ON, FWD_STAND_IN};
+use super::lasting::with_caller;
 use super::waiting::end;
 
 /// How often it is looked whether all that began before has left.
@@ -314,9 +316,10 @@ impl Requests {
         let Held { request, vnode, run, flags, reply_to, .. } = held;
         let mut reply = Reply::new(request.protocol);
         batch.asker = reply_to.peer();
+        let caller = Hearer::of(&reply_to);
         let mut reply_to = Some(reply_to);
         let take = || reply_to.take().expect("who asked is named once");
-        let outcome = request.with(|request| {
+        let run_now = |batch: &mut Batch, request: &Request<'_>| {
             let admission = self.cluster.admission_for(request);
             let task = Task { request, vnode, run };
             if batch.asker.is_some() {
@@ -334,7 +337,9 @@ impl Requests {
                 Fate::Refused(refused) => self.turn_away(&mut reply, refused),
                 _ => self.execute_at(batch, task, flags, &mut reply, take),
             }
-        });
+        };
+        let outcome = request
+            .with(|request| with_caller(batch, caller.as_ref(), |batch| run_now(batch, request)));
         batch.asker = None;
         if let (Outcome::Replied(status), Some(reply_to)) = (outcome, reply_to) {
             batch.settle(reply_to, status, ReplyBytes::from_slice(&reply.bytes));
@@ -371,6 +376,7 @@ impl Requests {
         let node = self.clone();
         tokio::spawn(async move {
             node.outlast_batches().await;
+            node.channels.hand_over_watermarks(peer);
             let word = node.cluster.word_to(peer, &node.engine);
             node.links.tell_word(peer, Word { stepped_back: true, ..word });
         });

@@ -38,6 +38,7 @@ use crate::resp::reply::{Protocol, Reply};
 use crate::value::view::Views;
 
 use super::Requests;
+use super::lasting::with_caller;
 
 /// How long a node that stops waits for the others to know who has to look elsewhere.
 const RELEASE_WAIT: Duration = Duration::from_millis(500);
@@ -151,7 +152,7 @@ impl Requests {
         while let Some(key) = batch.ready.pop_front() {
             // Those are other clients' requests.
             let has_run = batch.has_run;
-            self.serve(batch, &key);
+            with_caller(batch, None, |batch| self.serve(batch, &key));
             batch.has_run = has_run;
         }
     }

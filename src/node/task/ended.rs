@@ -1,8 +1,16 @@
-//! Keys that have expired and of which that was told, so that it is told once.
+//! Decides whether the expiry of a key is still to be announced, so that it is announced once.
 //!
 //! ```text
-//!  ──── swept ───────────┬─ now ─►     what ended before the last sweep was told then, by who coordinated it;
-//!                        └ noted       what ended since is told by the next sweep, or by a write before that
+//!  ── announced ──┬── announced by the next sweep, or by a write before it ──►  expiry time
+//!             watermark
+//! ```
+//!
+//! Each vnode has a watermark: every key that expired up to it has been announced. The vnode's
+//! coordinator raises it and sends it to its peers together with the events, so the next coordinator
+//! continues where this one stopped. On the wire watermarks are runs of vnodes:
+//!
+//! ```text
+//!  { first vnode u16 │ count u16 │ Unix milliseconds u64 } …
 //! ```
 
 use std::collections::HashMap;
@@ -10,28 +18,85 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
+use crate::base::id::VnodeId;
+use crate::base::limits::VNODES_MAX;
 use crate::base::time::UnixMs;
+use crate::base::wire::{Cursor, Put, WireError};
 
-/// See the head of this file.
-#[derive(Debug, Default)]
+/// How long an announced key is remembered if no watermark passes it.
+const NOTED_MS_MAX: u64 = 60_000;
+
+/// The expiries that have been announced.
+#[derive(Debug)]
 pub(in crate::node) struct Ended {
-    /// All that had ended by then was looked at.
+    /// When this node's last full sweep began.
     swept: AtomicU64,
-    /// What was told of since, with the moments at which it ended.
-    noted: Mutex<HashMap<Vec<u8>, UnixMs>>,
+    /// By vnode; zero while no coordinator has reported one.
+    watermarks: Box<[AtomicU64]>,
+    /// Keys announced above their vnode's watermark, with their expiry times.
+    noted: Mutex<HashMap<Vec<u8>, (VnodeId, UnixMs)>>,
+}
+
+impl Default for Ended {
+    fn default() -> Ended {
+        let watermarks = (0..VNODES_MAX).map(|_| AtomicU64::new(0)).collect();
+        Ended { swept: AtomicU64::new(0), watermarks, noted: Mutex::default() }
+    }
 }
 
 impl Ended {
-    /// Whether it must be told that `key` ended `at`. The key's vnode is held.
-    pub(in crate::node) fn is_news(&self, key: &[u8], at: UnixMs) -> bool {
-        at.0 > self.swept.load(Ordering::Relaxed)
-            && self.noted.lock().insert(key.to_vec(), at) != Some(at)
+    /// Whether it must be announced that `key` expired `at`. The caller holds the vnode's lock.
+    pub(in crate::node) fn is_news(&self, vnode: VnodeId, key: &[u8], at: UnixMs) -> bool {
+        at > self.watermark(vnode)
+            && self.noted.lock().insert(key.to_vec(), (vnode, at)) != Some((vnode, at))
+    }
+
+    /// Up to when the expiries of `vnode` have been announced. A coordinator of an earlier release
+    /// does not report that, and is assumed to keep pace with this node's sweeps.
+    pub(in crate::node) fn watermark(&self, vnode: VnodeId) -> UnixMs {
+        match self.watermarks[vnode.index()].load(Ordering::Relaxed) {
+            0 => UnixMs(self.swept.load(Ordering::Relaxed)),
+            reported => UnixMs(reported),
+        }
+    }
+
+    /// Every key of `vnode` that expired up to `to` has been announced.
+    pub(in crate::node) fn raise(&self, vnode: VnodeId, to: UnixMs) {
+        self.watermarks[vnode.index()].fetch_max(to.0, Ordering::Relaxed);
     }
 
     /// All keys were looked at that had ended by `now`.
     pub(in crate::node) fn sweep(&self, now: UnixMs) {
         self.swept.store(now.0, Ordering::Relaxed);
-        self.noted.lock().retain(|_, at| *at > now);
+        let is_needed =
+            |vnode, at: UnixMs| at > self.watermark(vnode) && at.0 + NOTED_MS_MAX > now.0;
+        self.noted.lock().retain(|_, &mut (vnode, at)| is_needed(vnode, at));
+    }
+
+    /// Encodes the known watermarks of `vnodes` for a peer.
+    pub(in crate::node) fn encode(&self, vnodes: impl Iterator<Item = VnodeId>) -> Vec<u8> {
+        let load =
+            |vnode: VnodeId| (vnode.0, self.watermarks[vnode.index()].load(Ordering::Relaxed));
+        let known: Vec<(u16, u64)> = vnodes.map(load).filter(|&(_, at)| at > 0).collect();
+        let mut out = Vec::new();
+        for run in known.chunk_by(|one, next| (one.0 + 1, one.1) == *next) {
+            out.put_u16(run[0].0);
+            out.put_u16(run.len() as u16);
+            out.put_u64(run[0].1);
+        }
+        out
+    }
+
+    /// Raises the watermarks to those that a peer has encoded.
+    pub(in crate::node) fn merge(&self, encoded: &[u8]) -> Result<(), WireError> {
+        let mut cursor = Cursor::new(encoded);
+        while !cursor.is_empty() {
+            let (first, count, to) = (cursor.u16()?, cursor.u16()?, UnixMs(cursor.u64()?));
+            let end = first.checked_add(count).filter(|&end| end <= VNODES_MAX);
+            let end = end.ok_or(WireError::Malformed("run of vnodes"))?;
+            (first..end).for_each(|vnode| self.raise(VnodeId(vnode), to));
+        }
+        Ok(())
     }
 }
 
@@ -42,10 +107,23 @@ mod tests {
     #[test]
     fn an_end_is_news_once() {
         let ended = Ended::default();
-        assert!(ended.is_news(b"a", UnixMs(5)) && !ended.is_news(b"a", UnixMs(5)));
-        assert!(ended.is_news(b"a", UnixMs(6)), "it was written between");
+        let is_news = |key: &[u8], at| ended.is_news(VnodeId(0), key, UnixMs(at));
+        assert!(is_news(b"a", 5) && !is_news(b"a", 5));
+        assert!(is_news(b"a", 6), "it was written between");
         ended.sweep(UnixMs(7));
-        assert!(!ended.is_news(b"a", UnixMs(5)) && !ended.is_news(b"b", UnixMs(7)));
-        assert!(ended.is_news(b"a", UnixMs(8)), "it was written again, and ended again");
+        assert!(!is_news(b"a", 5) && !is_news(b"b", 7));
+        assert!(is_news(b"a", 8), "it was written again, and ended again");
+    }
+
+    #[test]
+    fn next_coordinator_continues_at_the_reported_watermark() {
+        let (old, next) = (Ended::default(), Ended::default());
+        [1, 2].into_iter().for_each(|vnode| old.raise(VnodeId(vnode), UnixMs(5)));
+        let encoded = old.encode((0..4).map(VnodeId));
+        assert_eq!(encoded, [1, 0, 2, 0, 5, 0, 0, 0, 0, 0, 0, 0]);
+        next.merge(&encoded).unwrap();
+        next.sweep(UnixMs(9));
+        assert_eq!([0, 1, 2, 3].map(|vnode| next.watermark(VnodeId(vnode)).0), [9, 5, 5, 9]);
+        assert!(next.merge(&encoded[..11]).is_err() && next.merge(&[0xFF; 12]).is_err());
     }
 }

@@ -21,10 +21,11 @@ use super::posts::{Kind, Said};
 use super::replies::Replies;
 
 /// What those are told who keep what they have read.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub(in crate::node) enum Changed {
-    /// A key, as it is stored; and the request that changed it, if a peer forwarded that.
-    Key(Box<[u8]>, Option<(PeerIndex, u64)>),
+    /// A key, as it is stored; and the request that changed it, if a peer forwarded that, or else its
+    /// connection.
+    Key(Box<[u8]>, Option<(PeerIndex, u64)>, Option<Arc<Replies>>),
     /// All keys, of one database or of all.
     All,
 }
@@ -42,7 +43,7 @@ pub(in crate::node) struct Notices {
     pub(in crate::node) forwarded: Option<(PeerIndex, u64)>,
     /// Requests of connections that peers have answered in this batch.
     pub(in crate::node) answered: Vec<(u64, Arc<Replies>)>,
-    /// The connection whose batch it is, if it is one's.
+    /// The connection whose request is being run, if it is one of this node.
     pub(in crate::node) session: Option<Arc<Replies>>,
     /// Events, each on its channels.
     pub(in crate::node) said: Vec<Said>,
@@ -80,7 +81,7 @@ impl Notices {
         let is_there = keys.view(key).is_some();
         if !is_there
             && let Some(at) = keys.ended_at(key)
-            && ended.is_news(key, at)
+            && ended.is_news(keys.vnode_id(), key, at)
         {
             self.expired(key);
         }
@@ -90,7 +91,7 @@ impl Notices {
     /// A key is not what it was, for who keeps it.
     fn has_changed(&mut self, key: &[u8]) {
         if self.is_tracked {
-            self.changed.push(Changed::Key(key.into(), self.forwarded));
+            self.changed.push(Changed::Key(key.into(), self.forwarded, self.session.clone()));
         }
     }
 

@@ -8,7 +8,7 @@ use std::iter;
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
-use crate::base::id::Actor;
+use crate::base::id::{Actor, VnodeId};
 use crate::base::time::{Hlc, UnixMs};
 use crate::value::change::{Change, Edit, Seen};
 use crate::value::view::Kind;
@@ -153,6 +153,11 @@ impl VnodeWrite<'_> {
             self.vnode.ends.add(hash, at, now);
         }
         None
+    }
+
+    /// The vnode whose keys these are.
+    pub fn vnode_id(&self) -> VnodeId {
+        self.journal.vnode
     }
 
     /// When `key` has ended as a whole, if its bytes are still there.

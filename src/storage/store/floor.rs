@@ -175,6 +175,14 @@ impl VnodeWrite<'_> {
         self.vnode.ground.ended.entry(end.0 / SLICE_MS).or_default().push(hash);
     }
 
+    /// Makes the keys due again that were left to the floor and may end after `since`.
+    pub fn recall_ended(&mut self, since: UnixMs) {
+        let recalled = self.vnode.ground.ended.split_off(&(since.0 / SLICE_MS));
+        for hash in recalled.into_values().flatten() {
+            self.vnode.ends.add(hash, UnixMs(0), self.now);
+        }
+    }
+
     /// Drops keys that had ended by the floor, and looks at [`LOOKS_MAX`] at most; how many were dropped, and
     /// whether there may be more.
     pub fn drop_ended(&mut self) -> (usize, bool) {
