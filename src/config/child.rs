@@ -13,7 +13,8 @@ impl Settings {
         let mut arguments = vec![OsString::from("server")];
         for row in ROWS.iter().filter(|row| !row.secret && row.name != "config") {
             let text = (row.print)(self);
-            if !text.is_empty() {
+            // Naming the default layout would bind the cluster to it.
+            if !text.is_empty() && (row.name != "layout" || self.is_layout_given) {
                 arguments.extend([format!("--{}", row.name).into(), text.into()]);
             }
         }

@@ -70,8 +70,10 @@ pub struct Settings {
     pub secret_also: Option<Secret>,
     /// The number of vnodes, a power of two.
     pub vnodes: u16,
-    /// Who coordinates where every node holds every key.
+    /// Which nodes coordinate, unless the cluster has recorded a layout.
     pub layout: Layout,
+    /// Whether the operator named the layout; otherwise it follows from the number of members.
+    pub is_layout_given: bool,
     /// How many nodes hold a copy of a key; see [`Settings::contract`].
     pub n: usize,
     /// How many copies a read asks.

@@ -48,7 +48,7 @@ impl Settings {
         let founders = settings.part_from_founders(sources);
         settings.find_place(sources)?;
         settings.find_contract(sources)?;
-        settings.find_layout(sources, &founders)?;
+        settings.find_layout(sources, &founders);
         settings.find_sizes(sources, &founders);
         Ok(settings)
     }
@@ -149,24 +149,16 @@ impl Settings {
     }
 
     /// Who coordinates: one node, where that can be.
-    fn find_layout(&mut self, sources: &Sources, founders: &[Member]) -> Result<(), ConfigError> {
+    fn find_layout(&mut self, sources: &Sources, founders: &[Member]) {
         let members = self.members.iter().chain(founders);
         let holders = members.filter(|member| member.weight > 0).count();
-        let may_be_together = holders <= self.n;
-        match sources.get("layout") {
-            None if may_be_together => self.layout = Layout::Together,
-            Some(given) if self.layout == Layout::Together && !may_be_together => {
-                return Err(given.refuse(format!(
-                    "must be spread: {holders} nodes hold {} copies of a key, so none holds all keys",
-                    self.n
-                )));
-            }
-            _ => {}
+        self.is_layout_given = sources.get("layout").is_some();
+        if !self.is_layout_given && holders <= self.n {
+            self.layout = Layout::Together;
         }
         if sources.get("uncertain-closes").is_none() {
             self.uncertain_closes = self.layout == Layout::Together;
         }
-        Ok(())
     }
 
     /// Defaults that depend on the machine, the members and each other.

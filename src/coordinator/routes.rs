@@ -9,6 +9,7 @@ use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
 use crate::base::id::{NodeId, VnodeId};
+use crate::ring::layout::Layout;
 use crate::ring::slot::room_for;
 use crate::ring::topology::{MEMBERS_MAX, Placement, Stage, Topology};
 
@@ -97,6 +98,8 @@ pub struct Routes {
     /// The same while none of them moves, else an empty one.
     resting: AtomicU32,
     is_together: AtomicBool,
+    /// The layout that the topology records; it overrides what the members agree to.
+    layout: Mutex<Option<Layout>>,
     /// How often all that follows from what is believed was worked out.
     worked_out: AtomicU64,
     /// Held while what is believed of a member changes, or who holds what.
@@ -202,6 +205,7 @@ impl Routes {
             common: AtomicU32::new(0),
             resting: AtomicU32::new(0),
             is_together: AtomicBool::new(false),
+            layout: Mutex::new(None),
             worked_out: AtomicU64::new(0),
             steering: Mutex::new(()),
         };
@@ -233,10 +237,18 @@ impl Routes {
         let moves = rows.iter().any(|row| row.joint != 0);
         let main = &mut rows[..self.main.into()];
         let main_moves = main.iter().any(|row| row.joint != 0);
-        let common = match main_moves {
+        let mut common = match main_moves {
             false => list(&topology.common_order()),
             true => common_while_moving(topology, main, list),
         };
+        let is_aligned = topology.aligned_row().is_some();
+        if is_aligned {
+            // Earlier releases go by `common` where there is one and else by the row. Keeping that
+            // precedence makes all releases pick the same coordinator.
+            let rest = main[0].replicas.iter().copied().filter(|peer| !common.contains(peer));
+            common.extend(rest.collect::<Replicas>());
+        }
+        *self.layout.lock() = topology.layout();
         if main_moves && !common.is_empty() {
             // A unit of several vnodes goes where one of them does.
             let all: Replicas =
@@ -255,6 +267,9 @@ impl Routes {
             if row.replicas.is_empty() {
                 return Replicas::new();
             }
+            // A transaction over several vnodes goes to the fallbacks of one of them, so reads of
+            // the others must look there too.
+            let vnode = if is_aligned && vnode.0 < self.main { VnodeId(0) } else { vnode };
             let mut fallbacks = list(&topology.fallbacks(vnode));
             fallbacks.retain(|peer| !row.has(*peer));
             fallbacks
@@ -498,7 +513,11 @@ impl Routes {
             self.member(peer).joins.load(Ordering::Acquire) || self.reach(peer) == Reach::Down
         };
         let common = self.common();
-        let is_together = !common.is_empty() && self.every().all(agrees);
+        let is_wanted = match *self.layout.lock() {
+            Some(layout) => layout == Layout::Together || self.members() == 1,
+            None => self.every().all(agrees),
+        };
+        let is_together = !common.is_empty() && is_wanted;
         for (vnode, standing) in (0..).map(VnodeId).zip(&self.standings) {
             let order =
                 if is_together && vnode.0 < self.main { common } else { self.replicas(vnode) };

@@ -30,6 +30,9 @@ A wish is one of these, and several together are one change:
   replace n2 n4=HOST:PORT   n4 takes over just what n2 held; n2 may be dead
   weight n2 3               n2 holds three times as much as a member of weight 1
   zone n2 a                 n2 stands in zone a: the copies of a key are spread over zones
+  layout spread             all members share the keys and the work; transactions, scripts and
+                            commands over several keys then need a common {hash tag}
+  layout together           N members hold the keys and one runs all commands, at any cluster size
 
 A new node that is started with --join adds itself. The password of clients is taken from \
 KVORUM_REQUIREPASS.";

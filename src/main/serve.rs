@@ -14,6 +14,7 @@ use kvorum::meta::kept::Kept;
 use kvorum::node::{self, Node};
 use kvorum::peer::options::Secret;
 use kvorum::peer::stream::Bounds;
+use kvorum::ring::layout;
 use kvorum::ring::topology::Topology;
 use kvorum::script::engine::STACK_SIZE;
 use kvorum::server::{self, Server, linger, output};
@@ -157,7 +158,9 @@ async fn serve(settings: &Settings) -> io::Result<Ended> {
     let peers = listen(settings, settings.peer_port, "peer-port").await?;
     let secrets = secrets(settings);
     let (life, log) = open_folder(settings, &secrets)?;
-    let topology = latest(topology, &life)?;
+    let is_told_together = settings.is_layout_given && settings.layout == layout::Layout::Together;
+    let topology = latest(topology, is_told_together, &life)?;
+    warn_of_overridden_layout(settings, &topology);
     let moved = who_moved(settings, &topology, &life)?;
     let options = node::Options {
         node: settings.node,
@@ -182,6 +185,9 @@ async fn serve(settings: &Settings) -> io::Result<Ended> {
         remove_lost_after_ms: settings.remove_lost_after.as_millis() as u64,
     };
     let node = Node::new(options, Some(log), life.clone());
+    if is_told_together {
+        node.cluster.require_together();
+    }
     let server = Server::new(node.clone(), settings.clone());
     let (stop, stopping) = watch::channel(false);
     let told = told_to_stop(server.clone(), signals);
@@ -278,21 +284,41 @@ fn open_folder(settings: &Settings, secrets: &[Secret]) -> io::Result<(Arc<Life>
 
 /// The topology that this node had last, if it was changed since the cluster began; else `first`, that of the flags, with
 /// the contract that all have agreed on last.
-fn latest(first: Topology, life: &Life) -> io::Result<Topology> {
+///
+/// `is_told_together` places the keys only when a cluster is founded: a restart with another `--layout` must find
+/// them where they are.
+fn latest(first: Topology, is_told_together: bool, life: &Life) -> io::Result<Topology> {
     let Some(kept) = life.topology()?.filter(|kept| kept.epoch() > first.epoch()) else {
         let group = life.group()?.and_then(|bytes| Kept::decode(&bytes).ok());
         let agreed = group.and_then(|group| group.document()).map(|document| document.topology);
-        let is_same = |agreed: &Topology| agreed.placement_hash() == first.placement_hash();
-        return Ok(match agreed.filter(is_same) {
-            Some(agreed) => first.told(agreed.contract()),
-            None => first,
+        let together = first.clone().founded_together();
+        let known = agreed.and_then(|agreed| {
+            let is_same = |one: &&Topology| {
+                (one.placement_hash(), one.layout()) == (agreed.placement_hash(), agreed.layout())
+            };
+            Some([&first, &together].into_iter().find(is_same)?.clone().told(agreed.contract()))
         });
+        return Ok(known.unwrap_or(if is_told_together { together } else { first }));
     };
     tracing::info!(
         "members and what they hold are those of the cluster's topology of epoch {}, whatever --members says",
         kept.epoch().0
     );
     Ok(kept.reached_as(first.members()))
+}
+
+/// Warns if `--layout` names another layout than the cluster has.
+fn warn_of_overridden_layout(settings: &Settings, topology: &Topology) {
+    let is_large = topology.strongest_first().len() > settings.n;
+    let actual = topology.layout().or(is_large.then_some(layout::Layout::Spread));
+    if let Some(actual) =
+        actual.filter(|actual| settings.is_layout_given && *actual != settings.layout)
+    {
+        let (told, actual) = (settings.layout.name(), actual.name());
+        tracing::warn!(
+            "--layout {told} is ignored: the cluster's layout is {actual}; `kvorum cluster commit layout {told}` changes it"
+        );
+    }
 }
 
 /// Which members are elsewhere than the topology says, and where this node was when others first heard of it.

@@ -87,7 +87,9 @@ impl Document {
         let next = self.topology.after(members.clone(), copies, rows);
         let topology = next.map_err(|why| why.to_string())?.leaping(leap);
         let is_through = now == then && members.len() == goal.len();
-        let sides = [Side { members, lists: now }, Side { members: goal, lists: then }];
+        let layout = self.topology.layout();
+        let sides =
+            [Side { members, lists: now, layout }, Side { members: goal, lists: then, layout }];
         let change = (!is_through).then(|| {
             let [from, to] = sides;
             Change { from, to, is_abort: false, lost: BTreeSet::new() }

@@ -6,6 +6,7 @@
 //! ```text
 //!  format u8 = 1 │ topology │ contract n u8 r u8 w u8 │ 0   or   1 forth, 2 back │ two sides │ lost v × node u16
 //!  side: members v, then each as in a topology │ vnodes u16, then each: v × node u16
+//!  format 2, only where a side records a layout: as format 1 │ the layout of each side u8
 //! ```
 
 use std::collections::BTreeSet;
@@ -14,15 +15,20 @@ use crate::base::id::{NodeId, VnodeId};
 use crate::base::limits::REPLICAS_MAX;
 use crate::base::wire::{Cursor, Put, WireError};
 use crate::ring::contract::Contract;
+use crate::ring::layout::{Layout, decode_layout, encode_layout};
 use crate::ring::member::Member;
 use crate::ring::planner::Assignment;
 use crate::ring::shift::Failure;
+use crate::ring::topology::main_ring::is_same_set;
 use crate::ring::topology::{
     Epoch, MEMBERS_MAX, Placement, Topology, TopologyError, decode_member, encode_member,
 };
 
-/// The format written; reading knows this one only.
+/// The format that earlier releases read, too.
 const FORMAT: u8 = 1;
+
+/// The same with the layouts of a change at its end.
+const WITH_LAYOUTS: u8 = 2;
 
 /// Who is there and who holds what, before a change or behind it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -31,6 +37,8 @@ pub struct Side {
     pub members: Vec<Member>,
     /// By vnode.
     pub lists: Assignment,
+    /// The recorded layout of the main ring.
+    pub layout: Option<Layout>,
 }
 
 /// A change that is under way.
@@ -62,7 +70,14 @@ impl Side {
     pub fn of(topology: &Topology) -> Side {
         let vnodes = (0..topology.vnodes()).map(VnodeId);
         let lists = vnodes.map(|vnode| topology.replicas(vnode).to_vec()).collect();
-        Side { members: topology.members().to_vec(), lists: Assignment { lists } }
+        let (members, layout) = (topology.members().to_vec(), topology.layout());
+        Side { members, lists: Assignment { lists }, layout }
+    }
+
+    /// Whether all vnodes of the main ring lie on the same nodes.
+    pub fn is_on_one_set(&self, main_vnodes: u16) -> bool {
+        let main = &self.lists.lists[..main_vnodes.into()];
+        main.iter().all(|list| is_same_set(list, &main[0]))
     }
 
     /// Whether a node is a member.
@@ -89,7 +104,7 @@ impl Side {
         if cursor.u16()? != vnodes {
             return Err(WireError::Malformed("vnodes of a change"));
         }
-        let mut side = Side { members, lists: Assignment::default() };
+        let mut side = Side { members, lists: Assignment::default(), layout: None };
         for _ in 0..vnodes {
             let count = cursor.varint()?;
             if count == 0 || count > REPLICAS_MAX as u64 {
@@ -146,7 +161,8 @@ impl Document {
         // While lists of both lengths are in use, the longer ones set the tone; shorter ones are capped.
         let count = change.as_ref().map_or(0, |change| holders(&change.from.members));
         let contract = self.contract.capped(count.max(holders(&members)));
-        let topology = self.topology.after(members, contract, rows)?;
+        let layout = change.as_ref().map_or(self.topology.layout(), |change| change.to.layout);
+        let topology = self.topology.after(members, contract, rows)?.with_layout(layout);
         Ok(Document { topology, contract: self.contract, change })
     }
 
@@ -162,7 +178,9 @@ impl Document {
 
     /// Appends the document; equal documents have equal bytes.
     pub fn encode(&self, out: &mut impl Put) {
-        out.put_u8(FORMAT);
+        let layouts = self.change.as_ref().map(|change| [change.from.layout, change.to.layout]);
+        let layouts = layouts.filter(|layouts| *layouts != [None, None]);
+        out.put_u8(if layouts.is_some() { WITH_LAYOUTS } else { FORMAT });
         self.topology.encode(out);
         for part in [self.contract.n(), self.contract.r(), self.contract.w()] {
             out.put_u8(part as u8);
@@ -177,6 +195,7 @@ impl Document {
                 change.lost.iter().for_each(|node| out.put_u16(node.0));
             }
         }
+        layouts.into_iter().flatten().for_each(|layout| encode_layout(layout, out));
     }
 
     /// The document as bytes.
@@ -192,7 +211,8 @@ impl Document {
     /// It is none.
     pub fn decode(bytes: &[u8]) -> Result<Document, WireError> {
         let mut cursor = Cursor::new(bytes);
-        if cursor.u8()? != FORMAT {
+        let format = cursor.u8()?;
+        if ![FORMAT, WITH_LAYOUTS].contains(&format) {
             return Err(WireError::Malformed("format of a document"));
         }
         let topology = Topology::decode(&mut cursor)?;
@@ -200,7 +220,7 @@ impl Document {
         let contract = Contract::new(n.into(), r.into(), w.into())
             .map_err(|_| WireError::Malformed("contract"))?;
         let vnodes = topology.vnodes();
-        let change = match cursor.u8()? {
+        let mut change = match cursor.u8()? {
             0 => None,
             kind @ (1 | 2) => Some(Change {
                 from: Side::decode(&mut cursor, vnodes)?,
@@ -210,6 +230,11 @@ impl Document {
             }),
             _ => return Err(WireError::Malformed("change")),
         };
+        if format == WITH_LAYOUTS {
+            let change = change.as_mut().ok_or(WireError::Malformed("layouts without a change"))?;
+            change.from.layout = decode_layout(&mut cursor)?;
+            change.to.layout = decode_layout(&mut cursor)?;
+        }
         cursor.end()?;
         Ok(Document { topology, contract, change })
     }

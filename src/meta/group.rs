@@ -35,10 +35,10 @@ use super::bound::Bound;
 use super::document::{Change, Document, Side};
 use super::filling::Filling;
 use super::kept::Kept;
+use super::layout::LayoutFacts;
 use super::memory::{Circle, Memory, Past};
 use super::steps::{Heard, Known, next};
 use super::voters::voters;
-use super::wish::plan;
 use super::word::{Answer, Ask, Word};
 
 /// So many vnodes move at once at each member, to it or from it.
@@ -93,6 +93,7 @@ pub struct Group {
     filling: Filling,
     owes: bool,
     bound: Bound,
+    layout: LayoutFacts,
     known: Known,
     away: BTreeSet<NodeId>,
     proposed: Option<Proposed>,
@@ -147,6 +148,7 @@ impl Group {
             filling: Filling::default(),
             owes: true,
             bound: Bound::default(),
+            layout: LayoutFacts::default(),
             known: Known::new(),
             away: BTreeSet::new(),
             proposed: None,
@@ -235,6 +237,11 @@ impl Group {
         self.bound = bound;
     }
 
+    /// What this member knows about the layout.
+    pub fn on_layout(&mut self, facts: LayoutFacts) {
+        self.layout = facts;
+    }
+
     /// These members have been out of reach for long.
     pub fn on_away(&mut self, away: BTreeSet<NodeId>) {
         self.away = away;
@@ -268,7 +275,7 @@ impl Group {
         }
         // Where two are told so at once, each makes a version of its own, and the later one counts.
         let leap = LEAP + u64::from(self.me.0);
-        let next = self.base().without(lost, leap)?.document;
+        let next = self.layout.align(self.base().without(lost, leap)?.document);
         let members = next.topology.members();
         let voters = voters(members, &self.raft.members().voters);
         let learners = members.iter().map(|one| one.node).filter(|node| !voters.contains(node));
@@ -326,6 +333,8 @@ impl Group {
             Word::Answer(number, answer) => out.answers.push((number, answer)),
             Word::Past(past) => self.on_past(from, past, now, out),
             Word::Lent(log) => self.on_lent(from, log, now, out),
+            // The node keeps track of these, and passes the result to `on_layout`.
+            Word::Layout(_) => {}
         }
     }
 
@@ -582,10 +591,12 @@ impl Group {
             _ if !self.may_propose() => Err(BUSY.to_owned()),
             Ask::Commit(wishes) => {
                 let document = self.base();
-                plan(&document, wishes).map_err(|why| why.to_string()).and_then(|change| {
-                    let next = document.after(Some(change), document.rows());
-                    next.map_err(|why| why.to_string())
-                })
+                self.layout.plan(&document, wishes).map_err(|why| why.to_string()).and_then(
+                    |change| {
+                        let next = document.after(Some(change), document.rows());
+                        next.map_err(|why| why.to_string())
+                    },
+                )
             }
             Ask::Abort => self.base().aborted().ok_or_else(|| "nothing is under way".to_owned()),
             Ask::Create(prefix, contract, layout) => {
@@ -594,7 +605,7 @@ impl Group {
             Ask::Drop(prefix) => possible(self.base().without_keyspace(prefix)),
         };
         match next {
-            Ok(next) => self.propose(&next, Some(asker), now, out),
+            Ok(next) => self.propose(&self.layout.align(next), Some(asker), now, out),
             Err(why) => self.answer(asker, Err(why), out),
         }
     }

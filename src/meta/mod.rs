@@ -12,6 +12,7 @@
 //! | [`wish`] | what people want, and what becomes of it |
 //! | [`document`] | the topology, and the change that is under way |
 //! | [`steps`] | the next version |
+//! | [`layout`] | whether the main ring stays `together` through a change |
 //! | [`bound`] | by which contracts the members go, and when an earlier one is over |
 //! | [`shifting`] | how keyspaces are made and dropped |
 //! | [`filling`] | what a member must still take over, and from whom |
@@ -31,6 +32,7 @@ pub mod group;
 #[cfg(test)]
 mod group_tests;
 pub mod kept;
+pub mod layout;
 pub mod memory;
 mod shifting;
 pub mod steps;

@@ -21,11 +21,16 @@
 //! Nobody is waited for longer than the contract needs: a member that dies holds up what it was to be filled
 //! with, and nothing else. But the old replicas drop their copies only when enough of the new ones live: so many as
 //! another one would take the vnode over from. If those who are missing never return, it goes back to the old ones.
+//!
+//! An aligned main ring whose vnodes all go to the same nodes moves in lockstep: all its rows take each step in the
+//! same version. One node then coordinates it at every stage, and a transaction over several vnodes that meets the
+//! quorums of one row meets those of all.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::{NodeId, VnodeId};
 use crate::ring::contract::{Contract, Level};
+use crate::ring::topology::main_ring::{is_same_set, sort_by_priority};
 use crate::ring::topology::{Epoch, Placement, Stage};
 
 use super::bound::Bound;
@@ -74,11 +79,6 @@ pub(super) struct Steps<'a> {
 pub fn next(document: &Document, known: &Known, moving_max: usize) -> Option<Document> {
     let further = || Steps { document, known, moving_max, without: None }.next();
     document.shifted(known).or_else(further).or_else(|| document.settled(known))
-}
-
-/// Whether two lists name the same members.
-fn is_same_set(one: &[NodeId], other: &[NodeId]) -> bool {
-    one.len() == other.len() && one.iter().all(|node| other.contains(node))
 }
 
 /// How many of `replicas` must know a row, so that no write by the one before can be completed.
@@ -212,6 +212,14 @@ impl Steps<'_> {
         }
     }
 
+    /// How many rows, from the first, move in lockstep: those of the main ring, or none.
+    fn lockstep_rows(&self, change: &Change) -> usize {
+        let topology = &self.document.topology;
+        let main = topology.main_vnodes();
+        let is_lockstep = topology.aligned_row().is_some() && change.to.is_on_one_set(main);
+        if is_lockstep { main.into() } else { 0 }
+    }
+
     pub(super) fn next(&self) -> Option<Document> {
         let change = self.document.change.as_ref()?;
         let before = self.document.rows();
@@ -226,21 +234,28 @@ impl Steps<'_> {
                 *row = next;
             }
         }
+        let lockstep = self.lockstep_rows(change);
+        if rows.iter().zip(&before).take(lockstep).any(|(row, before)| row == before) {
+            rows[..lockstep].clone_from_slice(&before[..lockstep]);
+        }
         let mut moving = BTreeMap::<NodeId, usize>::new();
         for node in rows.iter().filter(|row| row.stage != Stage::Stable).flat_map(movers) {
             *moving.entry(node).or_default() += 1;
         }
-        for (row, goal) in rows.iter_mut().zip(goals).filter(|(row, _)| row.stage == Stage::Stable)
-        {
-            if row.replicas == *goal {
+        for (index, (row, goal)) in rows.iter_mut().zip(goals).enumerate() {
+            if row.stage != Stage::Stable || row.replicas == *goal {
                 continue;
             }
             if is_same_set(&row.replicas, goal) {
                 row.replicas.clone_from(goal);
                 continue;
             }
-            let next =
+            let mut next =
                 Placement { pending: goal.clone(), stage: Stage::BothReadOld, ..row.clone() };
+            let is_lockstep = index < lockstep;
+            if is_lockstep {
+                sort_by_priority(&mut next.pending, &change.to.members);
+            }
             let movers: Vec<NodeId> = movers(&next).collect();
             let has_room = |node| moving.get(node).is_none_or(|count| *count < self.moving_max);
             // From then on writes need W of both lists: who has not come yet must not be missed in them.
@@ -248,7 +263,7 @@ impl Steps<'_> {
                 row.replicas.contains(node)
                     || self.known.get(node).is_some_and(|heard| !heard.is_away)
             };
-            if movers.iter().all(has_room) && goal.iter().all(has_come) {
+            if (is_lockstep || movers.iter().all(has_room)) && goal.iter().all(has_come) {
                 movers.into_iter().for_each(|node| *moving.entry(node).or_default() += 1);
                 *row = next;
             }

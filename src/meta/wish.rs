@@ -5,6 +5,7 @@ use std::fmt;
 
 use crate::base::id::{NodeId, VnodeId};
 use crate::base::wire::{Cursor, Put, WireError};
+use crate::ring::layout::{Layout, decode_layout, encode_layout};
 use crate::ring::member::Member;
 use crate::ring::planner::Assignment;
 use crate::ring::topology::{MEMBERS_MAX, Topology, decode_member, encode_member, text};
@@ -24,6 +25,8 @@ pub enum Wish {
     Weight(NodeId, u32),
     /// This member stands there. The copies of a key are spread over zones.
     Zone(NodeId, String),
+    /// The main ring has this layout from now on, whatever the members' flags say.
+    Layout(Layout),
 }
 
 /// Why a wish comes to nothing. Nothing was changed.
@@ -39,6 +42,8 @@ pub enum Refused {
     Nobody,
     /// There would be more members than there can be.
     Many,
+    /// The change must record the layout, and this member's release could not read that.
+    Outdated(NodeId),
 }
 
 impl fmt::Display for Refused {
@@ -49,6 +54,11 @@ impl fmt::Display for Refused {
             Refused::Known(node) => write!(f, "{node} is a member already"),
             Refused::Nobody => f.write_str("nobody would be left to hold the data"),
             Refused::Many => write!(f, "a cluster has at most {MEMBERS_MAX} members"),
+            Refused::Outdated(node) => write!(
+                f,
+                "TRYAGAIN this change must record the layout, which the release on {node} cannot \
+                 read: upgrade every member first, nothing was done"
+            ),
         }
     }
 }
@@ -82,6 +92,10 @@ impl Wish {
                 out.put_u16(node.0);
                 out.put_bytes(zone.as_bytes());
             }
+            Wish::Layout(layout) => {
+                out.put_u8(6);
+                encode_layout(Some(*layout), out);
+            }
         }
     }
 
@@ -96,6 +110,7 @@ impl Wish {
             3 => Wish::Replace(NodeId(at.u16()?), decode_member(at)?),
             4 => Wish::Weight(NodeId(at.u16()?), at.u32()?),
             5 => Wish::Zone(NodeId(at.u16()?), text(at)?),
+            6 => Wish::Layout(decode_layout(at)?.ok_or(WireError::Malformed("layout"))?),
             _ => return Err(WireError::Malformed("wish")),
         })
     }
@@ -133,6 +148,7 @@ impl Wish {
                 let place = place(side, *node)?;
                 side.members[place].zone.clone_from(zone);
             }
+            Wish::Layout(layout) => side.layout = Some(*layout),
         }
         Ok(())
     }
@@ -161,7 +177,8 @@ pub fn plan(document: &Document, wishes: &[Wish]) -> Result<Change, Refused> {
         return Err(Refused::Many);
     }
     let copies = document.contract.capped(holders).n();
-    to.lists = document.topology.planned(&to.members, copies, &to.lists);
+    let topology = document.topology.clone().with_layout(to.layout);
+    to.lists = topology.planned(&to.members, copies, &to.lists);
     match to == before {
         true => Err(Refused::Nothing),
         false => Ok(Change { from, to, is_abort: false, lost: BTreeSet::new() }),
@@ -366,6 +383,7 @@ mod tests {
             Wish::Remove(NodeId(2)),
             Wish::Replace(NodeId(3), member(5)),
             Wish::Weight(NodeId(1), 70_000),
+            Wish::Layout(Layout::Spread),
         ];
         for wish in wishes {
             let mut bytes = Vec::new();

@@ -9,6 +9,7 @@
 //!          │ 4 answer: number u64 │ 0, epoch v   or   1, why s
 //!          │ 7 past: blank u8 │ term v │ last: term v, index v │ epoch v
 //!          │ 8 lent: log, as it is kept        (5 and 6: earlier builds, which told too little)
+//!          │ 16 layout: whether `together` is required u8        (earlier releases ignore it)
 //! ```
 
 use std::collections::BTreeSet;
@@ -65,6 +66,9 @@ pub enum Word {
     Past(Past),
     /// The sender's log, for who may have forgotten its own.
     Lent(Log),
+    /// Whether the sender knows `together` to be required ([`super::layout`]). Sending it also shows
+    /// that the sender can read a recorded layout.
+    Layout(bool),
 }
 
 impl Ask {
@@ -167,6 +171,10 @@ impl Word {
                 out.put_u8(8);
                 put_log(&mut out, log);
             }
+            Word::Layout(is_required) => {
+                out.put_u8(16);
+                out.put_u8(u8::from(*is_required));
+            }
         }
         out
     }
@@ -202,6 +210,7 @@ impl Word {
                 epoch: Epoch(at.varint()?),
             }),
             8 => Word::Lent(log(at)?),
+            16 => Word::Layout(at.u8()? != 0),
             _ => return Err(WireError::Malformed("word about the topology")),
         };
         cursor.end()?;
@@ -239,6 +248,7 @@ mod tests {
             Word::Heard(heard),
             Word::Ask(7, Ask::Commit(wishes)),
             Word::Ask(8, Ask::Abort),
+            Word::Layout(true),
             Word::Ask(9, Ask::Create(b"q:".to_vec(), Contract::default(), None)),
             Word::Ask(9, Ask::Create(b"q:".to_vec(), Contract::default(), Some(Layout::Together))),
             Word::Ask(10, Ask::Drop(b"q:".to_vec())),

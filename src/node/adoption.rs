@@ -182,7 +182,9 @@ impl Node {
         // Whoever comes to a vnode must miss nothing from the first moment on.
         self.engine.vnodes().for_each(|vnode| self.engine.store.set_sole(vnode, false));
         let closes = topology.shift().is_some_and(Shift::is_closed);
+        let (earlier, layout) = (self.cluster.topology(), self.cluster.layout());
         self.cluster.adopt(topology);
+        self.cluster.log_layout(&earlier, layout);
         if closes {
             self.forget_tracked();
         }

@@ -23,16 +23,17 @@ use crate::command::row::does::Mending;
 use crate::command::row::number::{integer, is};
 use crate::command::row::spec::Run;
 use crate::config::members::{member_of, zone};
-use crate::meta::wish::{Wish, plan};
+use crate::meta::wish::{Refused, Wish};
 use crate::meta::word::{Answer, Ask};
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
+use crate::ring::layout::Layout;
 use crate::ring::member::Member;
 use crate::ring::topology::{Epoch, Topology};
 
 use super::Node;
 use super::meta::{LEFT, View};
-use super::progress::told;
+use super::progress::{planned_layout, told};
 use super::task::batch::ReplyTo;
 use super::task::replies::ReplyBytes;
 use super::task::{DONE, Outcome, Request, refuse};
@@ -43,7 +44,7 @@ const ADOPTED_MAX: Duration = Duration::from_secs(10);
 /// A member of which others have heard so lately runs.
 const HEARD_MS: u64 = 3_000;
 
-const USAGE: &str = "ERR say ADD n4=HOST:PORT, REMOVE n2, REPLACE n2 n4=HOST:PORT, WEIGHT n2 3 or ZONE n2 a, several if wanted";
+const USAGE: &str = "ERR say ADD n4=HOST:PORT, REMOVE n2, REPLACE n2 n4=HOST:PORT, WEIGHT n2 3, ZONE n2 a or LAYOUT SPREAD, several if wanted";
 
 /// A member's name: `n2` or `2`.
 pub(super) fn node_of(word: &[u8]) -> Result<NodeId, String> {
@@ -72,6 +73,10 @@ fn wishes(mut words: &[&[u8]]) -> Result<Vec<Wish>, String> {
             [word, node, name, rest @ ..] if is(word, "zone") => {
                 let zone = zone(&String::from_utf8_lossy(name));
                 (Wish::Zone(node_of(node)?, zone.map_err(|why| format!("ERR {why}"))?), rest)
+            }
+            [word, name, rest @ ..] if is(word, "layout") => {
+                let layout = Layout::named(&String::from_utf8_lossy(name));
+                (Wish::Layout(layout.ok_or("ERR a layout is together or spread")?), rest)
             }
             _ => return Err(USAGE.to_owned()),
         };
@@ -137,11 +142,16 @@ impl Node {
                 return DONE;
             }
             [word, words @ ..] if is(word, "plan") => {
+                let facts = self.cluster.layout_facts();
                 let change = wishes(words).and_then(|wishes| {
-                    plan(&view.document, &wishes).map_err(|why| format!("ERR {why}"))
+                    facts.plan(&view.document, &wishes).map_err(|why| with_code(&why.to_string()))
                 });
                 match change {
-                    Ok(change) => say(&told(&change, &self.vnode_sizes()), out),
+                    Ok(change) => {
+                        let mut lines = told(&change, &self.vnode_sizes());
+                        lines.extend(planned_layout(&facts, &change, &view.document.topology));
+                        say(&lines, out);
+                    }
                     Err(why) => return refuse(out, why),
                 }
                 return DONE;
@@ -166,6 +176,13 @@ impl Node {
             },
             _ => return refuse(out, "ERR say INIT, PLAN, COMMIT, ABORT, ABANDON or STATUS"),
         };
+        // A leader of an earlier release could not read the request, and would never answer.
+        if let Ask::Commit(wishes) = &ask
+            && wishes.iter().any(|wish| matches!(wish, Wish::Layout(_)))
+            && let Some(&outdated) = self.cluster.layout_facts().outdated.first()
+        {
+            return refuse(out, Refused::Outdated(outdated).to_string());
+        }
         let node = self.clone();
         let decided = async move { node.ask_group(ask).await };
         self.answer_decided(request.protocol, reply_to(), decided)
@@ -325,6 +342,8 @@ mod tests {
             "weight n1 -1",
             "weight n1 1001",
             "zone n1 /",
+            "layout",
+            "layout alone",
         ] {
             assert!(read(text).unwrap_err().starts_with("ERR "), "{text}");
         }

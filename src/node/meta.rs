@@ -184,7 +184,22 @@ impl Node {
     /// There is a link to `peer`; `speaks`: it knows of the group.
     pub(super) fn meta_linked(&self, peer: PeerIndex, speaks: bool) {
         self.meta.speaks[usize::from(peer)].store(speaks, Ordering::Release);
-        let _ = self.meta.events.try_send(Event::Linked(self.cluster.routes.node(peer)));
+        let node = self.cluster.routes.node(peer);
+        self.cluster.expect_layout_report(node);
+        let _ = self.meta.events.try_send(Event::Linked(node));
+    }
+
+    fn report_layout(&self, to: NodeId) {
+        self.meta_say(to, &Word::Layout(self.cluster.is_together_required()));
+    }
+
+    /// Tells all peers that the layout `together` is required, and persists it.
+    async fn publish_together_required(&self) {
+        self.cluster.others().for_each(|peer| self.report_layout(self.cluster.routes.node(peer)));
+        let life = self.engine.life.clone();
+        if let Ok(Err(why)) = tokio::task::spawn_blocking(move || life.require_together()).await {
+            warn!(%why, "cannot persist that layout together is required; a restart of all nodes may forget it");
+        }
     }
 
     /// `peer` says something about the topology.
@@ -264,6 +279,7 @@ impl Node {
             tokio::select! {
                 event = coming.recv() => {
                     let now = self.cluster.moment();
+                    group.on_layout(self.cluster.layout_facts());
                     match event {
                         Some(Event::Left(epoch)) => self.note_left(epoch),
                         Some(Event::Asked(_, sender) | Event::Abandoned(_, sender))
@@ -274,10 +290,14 @@ impl Node {
                         // Who was removed must not decide anything with others that were.
                         Some(_) if self.cluster.agreement.has_left() => {}
                         Some(Event::Said(from, bytes)) => match Word::decode(&bytes) {
+                            Ok(Word::Layout(is_required)) => self.cluster.on_layout_report(from, is_required),
                             Ok(word) => group.on_word(from, word, now, &mut out),
                             Err(why) => debug!(%from, %why, "an unreadable word about the topology"),
                         },
-                        Some(Event::Linked(peer)) => group.on_linked(peer, now),
+                        Some(Event::Linked(peer)) => {
+                            self.report_layout(peer);
+                            group.on_linked(peer, now);
+                        }
                         Some(Event::Asked(ask, sender)) => {
                             waiting.retain(|_, sender| !sender.is_closed());
                             number += 1;
@@ -293,6 +313,7 @@ impl Node {
                         None => return,
                     }
                 }
+                () = self.cluster.together_newly_required() => self.publish_together_required().await,
                 _ = ticks.tick() => self.tell_group(&mut group, &mut away, &mut out),
             }
             if out.keeps {
@@ -330,6 +351,7 @@ impl Node {
             });
         }
         group.on_topology(&self.cluster.topology());
+        group.on_layout(self.cluster.layout_facts());
         group.on_away(away.look(self, now));
         let is_busy = self.look_at_parting(group.document());
         group.on_owing(is_busy || self.owes_others());

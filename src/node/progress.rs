@@ -10,7 +10,10 @@ use crate::base::size::short;
 use crate::base::time::Moment;
 use crate::coordinator::route::Reach;
 use crate::meta::document::{Change, Side};
-use crate::ring::member::DEFAULT_ZONE;
+use crate::meta::layout::LayoutFacts;
+use crate::ring::layout::{Layout, SPREAD_COMMAND, SPREAD_RESTRICTS};
+use crate::ring::member::{DEFAULT_ZONE, Member};
+use crate::ring::topology::main_ring::sort_by_priority;
 use crate::ring::topology::{Stage, Topology};
 
 use super::Node;
@@ -41,7 +44,7 @@ pub(super) fn names(nodes: impl IntoIterator<Item = NodeId>) -> String {
 fn fullest(side: &Side) -> f64 {
     let weights: u32 = side.members.iter().map(|member| member.weight).sum();
     let copies: usize = side.lists.lists.iter().map(Vec::len).sum();
-    let of = |member: &crate::ring::member::Member| {
+    let of = |member: &Member| {
         let even = copies as f64 * f64::from(member.weight) / f64::from(weights.max(1));
         side.lists.load(member.node) as f64 / even
     };
@@ -81,6 +84,42 @@ pub(super) fn told(change: &Change, sizes: &[u64]) -> Vec<String> {
         "the fullest member holds {before:.2} times its even share, then {after:.2} times"
     ));
     lines
+}
+
+/// Describes the layout `together` with the main ring on `ring`.
+fn together_lines(ring: &[NodeId], members: &[Member], is_kept: bool) -> Vec<String> {
+    let mut lines = vec![format!("layout together, the main ring on {}", names(ring.to_vec()))];
+    let others = members.iter().filter(|one| one.weight > 0 && !ring.contains(&one.node));
+    let others = names(others.map(|one| one.node));
+    if !others.is_empty() {
+        lines.push(format!(
+            "outside the main ring: {others} (forwarding requests, and holding keyspaces with their own N or layout)"
+        ));
+    }
+    lines.push(match is_kept {
+        true => format!("the layout stays together until `{SPREAD_COMMAND}`; after that {SPREAD_RESTRICTS}"),
+        false => "the layout becomes spread with more than N members, unless a client has used keys of \
+                  several slots in one request by then, or `kvorum cluster commit layout together` was run".to_owned(),
+    });
+    lines
+}
+
+/// Describes the layout after `change`.
+pub(super) fn planned_layout(
+    facts: &LayoutFacts,
+    change: &Change,
+    topology: &Topology,
+) -> Vec<String> {
+    let to = &change.to;
+    if facts.ends_together(change, topology.main_vnodes()) {
+        let mut ring = to.lists.lists[0].clone();
+        sort_by_priority(&mut ring, &to.members);
+        return together_lines(&ring, &to.members, to.layout.is_some() || facts.is_required);
+    }
+    vec![match facts.is_together {
+        true => format!("layout changes from together to spread: {SPREAD_RESTRICTS}"),
+        false => "layout spread".to_owned(),
+    }]
 }
 
 /// How far a change is, but for the time.
@@ -145,6 +184,23 @@ impl Node {
         Some(progress)
     }
 
+    /// Describes the layout in effect.
+    fn layout_lines(&self, view: &View) -> Vec<String> {
+        let (facts, topology) = (self.cluster.layout_facts(), self.cluster.topology());
+        if self.cluster.layout() == Layout::Spread {
+            return vec![format!("layout spread: {SPREAD_RESTRICTS}")];
+        }
+        if !facts.is_together {
+            return vec!["layout together while this node is alone, then spread".to_owned()];
+        }
+        let ring: Vec<NodeId> = self.cluster.order(VnodeId(0)).collect();
+        // Members that the ring is moving to are not outside it.
+        let goal = view.document.change.as_ref().map(|change| &change.to.lists.lists[0]);
+        let mut members = topology.members().to_vec();
+        members.retain(|one| goal.is_none_or(|goal| !goal.contains(&one.node)));
+        together_lines(&ring, &members, topology.layout().is_some() || facts.is_required)
+    }
+
     /// How far the group is, line by line.
     pub(super) fn status_lines(&self, view: &View) -> Vec<String> {
         let topology = &view.document.topology;
@@ -186,6 +242,7 @@ impl Node {
                 lines.push(format!("{node} is out of reach: what it is to hold waits for it"));
             }
         }
+        lines.extend(self.layout_lines(view));
         if self.cluster.agreement.has_left() {
             lines.push(format!("{} is no member any more", self.cluster.id()));
         } else if view.is_blank {
@@ -209,7 +266,6 @@ mod tests {
     use crate::meta::document::Document;
     use crate::meta::wish::{Wish, plan};
     use crate::ring::contract::Contract;
-    use crate::ring::member::Member;
 
     fn member(id: u16) -> Member {
         Member::new(NodeId(id), "h", id)

@@ -1,13 +1,22 @@
-//! Who coordinates where every node holds every key: each a part of them, or one node all of them.
+//! Which nodes coordinate a ring: each a part of its keys, or one node all of them.
 //!
 //! ```text
 //!  spread     vnode 0: a b c    vnode 1: b c a    vnode 2: c a b …    all coordinate
 //!  together   vnode 0: a b c    vnode 1: a b c    vnode 2: a b c …    a does, then b, then c
 //! ```
 //!
-//! Together, any keys can be changed as one unit. The copies lie where they lie in either layout, so a
-//! cluster goes from one to the other without moving anything. A keyspace can have a layout of its own in any
-//! cluster ([`super::side`]).
+//! Together, any keys can be changed in one transaction, and the ring lies on N nodes however many
+//! members there are. With up to N members the layout changes without moving any data. A keyspace
+//! can have a layout of its own in any cluster ([`super::side`]).
+
+use crate::base::wire::{Cursor, Put, WireError};
+
+/// What `spread` means for a program written for one Redis, for plans, status and logs.
+pub const SPREAD_RESTRICTS: &str = "transactions, scripts and commands such as RENAME or BRPOP \
+    answer CROSSSLOT unless their keys share a {hash tag}";
+
+/// The command by which an operator gives up `together`.
+pub const SPREAD_COMMAND: &str = "kvorum cluster commit layout spread";
 
 /// See the head of this file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -34,5 +43,27 @@ impl Layout {
     /// The one of that name, in any letter case.
     pub fn named(name: &str) -> Option<Layout> {
         Layout::ALL.into_iter().find(|layout| layout.name().eq_ignore_ascii_case(name))
+    }
+}
+
+/// Appends a recorded layout: 0 none, 1 `spread`, 2 `together`.
+pub fn encode_layout(layout: Option<Layout>, out: &mut impl Put) {
+    out.put_u8(match layout {
+        None => 0,
+        Some(Layout::Spread) => 1,
+        Some(Layout::Together) => 2,
+    });
+}
+
+/// Reads what [`encode_layout`] wrote.
+///
+/// # Errors
+/// The byte is missing or unknown.
+pub fn decode_layout(cursor: &mut Cursor<'_>) -> Result<Option<Layout>, WireError> {
+    match cursor.u8()? {
+        0 => Ok(None),
+        1 => Ok(Some(Layout::Spread)),
+        2 => Ok(Some(Layout::Together)),
+        _ => Err(WireError::Malformed("layout")),
     }
 }

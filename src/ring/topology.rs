@@ -8,6 +8,7 @@
 //! Layout (little-endian, `v` = varint, `s` = varint length and UTF-8):
 //!
 //! ```text
+//!  4, layout u8  │ only where a layout is recorded ([`main_ring`])
 //!  format u8     │ cluster s │ id u64 │ epoch u64 │ n u8 r u8 w u8
 //!  members v     │ then each: node u16, name s, host s, client u16, peer u16, zone s, weight u32
 //!  vnodes u16    │ then each: stage u8, epoch v, replicas v × node u16, pending v × node u16
@@ -15,6 +16,7 @@
 //!  side rings    │ in format 3 only, which is written where there are any, or a shift ([`rings`])
 //! ```
 
+pub mod main_ring;
 mod rings;
 
 use std::cmp::Reverse;
@@ -28,6 +30,7 @@ use crate::base::wire::{Cursor, Put, WireError};
 
 use super::contract::Contract;
 use super::keyspaces::Keyspaces;
+use super::layout::{Layout, decode_layout, encode_layout};
 use super::member::{Member, Whereabouts};
 use super::planner::{Assignment, plan};
 use super::shift::Shift;
@@ -50,6 +53,9 @@ const WITH_KEYSPACES: u8 = 2;
 
 /// The same with side rings behind them.
 const WITH_RINGS: u8 = 3;
+
+/// A recorded layout, followed by a document in one of the other formats.
+const WITH_LAYOUT: u8 = 4;
 
 /// The row of a vnode that only a later version has.
 static NO_ROW: Placement =
@@ -100,6 +106,7 @@ pub struct Topology {
     keyspaces: Keyspaces,
     sides: Vec<SideRing>,
     shift: Option<Shift>,
+    layout: Option<Layout>,
 }
 
 /// Why there is no such topology. Nothing was changed.
@@ -185,6 +192,7 @@ impl Topology {
             keyspaces: Keyspaces::default(),
             sides: Vec::new(),
             shift: None,
+            layout: None,
         })
     }
 
@@ -216,7 +224,19 @@ impl Topology {
         }
         let (cluster, keyspaces) = (self.cluster.clone(), self.keyspaces.clone());
         let (id, sides, shift) = (self.id, self.sides.clone(), self.shift.clone());
-        Ok(Topology { cluster, id, epoch, contract, members, table, keyspaces, sides, shift })
+        let layout = self.layout;
+        Ok(Topology {
+            cluster,
+            id,
+            epoch,
+            contract,
+            members,
+            table,
+            keyspaces,
+            sides,
+            shift,
+            layout,
+        })
     }
 
     /// The version after this one: other contracts.
@@ -417,6 +437,10 @@ impl Topology {
 
     /// Appends the document; equal documents have equal bytes.
     pub fn encode(&self, out: &mut impl Put) {
+        if self.layout.is_some() {
+            out.put_u8(WITH_LAYOUT);
+            encode_layout(self.layout, out);
+        }
         let format = match self.keyspaces.all() {
             _ if self.has_rings() => WITH_RINGS,
             [] => FORMAT,
@@ -443,7 +467,13 @@ impl Topology {
 
     /// Reads a document and checks everything that this file promises of one.
     pub fn decode(cursor: &mut Cursor<'_>) -> Result<Topology, WireError> {
-        let format = cursor.u8()?;
+        let (layout, format) = match cursor.u8()? {
+            WITH_LAYOUT => {
+                let layout = decode_layout(cursor)?.ok_or(WireError::Malformed("layout"))?;
+                (Some(layout), cursor.u8()?)
+            }
+            format => (None, format),
+        };
         if ![FORMAT, WITH_KEYSPACES, WITH_RINGS].contains(&format) {
             return Err(WireError::Malformed("topology format"));
         }
@@ -474,8 +504,18 @@ impl Topology {
             return Err(WireError::Malformed("no keyspaces"));
         }
         let (sides, shift) = (Vec::new(), None);
-        let mut topology =
-            Topology { cluster, id, epoch, contract, members, table, keyspaces, sides, shift };
+        let mut topology = Topology {
+            cluster,
+            id,
+            epoch,
+            contract,
+            members,
+            table,
+            keyspaces,
+            sides,
+            shift,
+            layout,
+        };
         if format == WITH_RINGS {
             topology.decode_rings(cursor)?;
         }

@@ -22,6 +22,7 @@ mod handover;
 mod healing;
 mod hostile_clients;
 mod hostile_peers;
+mod layout;
 mod linearizability;
 mod lost;
 mod members;

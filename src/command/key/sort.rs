@@ -118,14 +118,23 @@ pub fn looks_elsewhere(spec: &Spec, args: &[&[u8]]) -> bool {
     starts_of_patterns(spec, args).next().is_some()
 }
 
+/// Whether a pattern of a request makes keys outside the slot of the sorted key.
+pub fn leaves_slot(spec: &Spec, args: &[&[u8]]) -> bool {
+    patterns(spec, args).any(|pattern| pattern.contains(&b'*') && !stays_in_slot(pattern, args[1]))
+}
+
+/// The BY and GET patterns of a request.
+fn patterns<'a>(spec: &Spec, args: &[&'a [u8]]) -> impl Iterator<Item = &'a [u8]> {
+    let options = if matches!(spec.name, "sort" | "sort_ro") { &args[2..] } else { &[] };
+    options.windows(2).filter(|pair| is(pair[0], "BY") || is(pair[0], "GET")).map(|pair| pair[1])
+}
+
 /// What the keys begin with that each pattern of a request makes.
 pub(super) fn starts_of_patterns<'a>(
     spec: &Spec,
     args: &[&'a [u8]],
 ) -> impl Iterator<Item = &'a [u8]> {
-    let options = if matches!(spec.name, "sort" | "sort_ro") { &args[2..] } else { &[] };
-    let patterns = options.windows(2).filter(|pair| is(pair[0], "BY") || is(pair[0], "GET"));
-    patterns.filter_map(|pair| Some(&pair[1][..memchr::memchr(b'*', pair[1])?]))
+    patterns(spec, args).filter_map(|pattern| Some(&pattern[..memchr::memchr(b'*', pattern)?]))
 }
 
 /// Whether every key that a pattern makes lies in the slot of `key`: its tag is closed before what

@@ -86,7 +86,7 @@ fn nodes_that_hold_every_key_are_together_unless_told_otherwise() {
         ("", &["--layout", "spread"], Ok(Layout::Spread)),
         ("", &["--layout", "Together"], Ok(Layout::Together)),
         ("", &["--layout", "alone"], Err("must be together or spread")),
-        ("", &["--layout", "together", "--n", "2"], Err("must be spread: 3 nodes hold 2 copies")),
+        ("", &["--layout", "together", "--n", "2"], Ok(Layout::Together)),
     ] {
         let members = format!("{members}{more}");
         let all: Vec<&str> = ["--node-id", "1", "--members", &members]

@@ -10,6 +10,7 @@ pub(super) mod bound;
 pub(super) mod fences;
 pub(super) mod greeting;
 pub(super) mod handover;
+mod layout;
 pub mod members;
 pub(super) mod terms;
 pub(super) mod unsettled;
@@ -41,6 +42,7 @@ use announced::Announced;
 use bound::Bonds;
 use fences::Fences;
 use handover::Handovers;
+use layout::LayoutState;
 use members::Members;
 use unsettled::Unsettled;
 use whereabouts::{Moves, moved_on, own_place};
@@ -57,6 +59,7 @@ pub struct Cluster {
     bonds: Bonds,
     /// Whether this node lets one coordinate all vnodes.
     pub(super) joins: bool,
+    layout_state: LayoutState,
     /// The one in use first.
     pub(super) secrets: Vec<Secret>,
     /// By which keys are placed.
@@ -89,6 +92,7 @@ impl Cluster {
         Cluster {
             id,
             joins,
+            layout_state: LayoutState::new(options.layout, life.is_together_required()),
             secrets: options.secrets.clone(),
             seed: life.seed(),
             agreement: Agreement::new(nodes.len()),

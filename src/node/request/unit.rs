@@ -18,7 +18,7 @@ use crate::base::hash::Digest;
 use crate::base::id::{Actor, VnodeId};
 use crate::base::limits::PEER_FRAME_SIZE_MAX;
 use crate::base::time::UnixMs;
-use crate::command::key::sort::looks_elsewhere;
+use crate::command::key::sort::{leaves_slot, looks_elsewhere};
 use crate::command::row::does::{Own, Together};
 use crate::command::row::event::Asked;
 use crate::command::row::fault::RINGS;
@@ -102,6 +102,14 @@ impl Requests {
         }
     }
 
+    /// Records that a request over several slots of these vnodes is served, which the layout
+    /// `spread` would reject.
+    fn note_cross_slot(&self, vnodes: &[VnodeId]) {
+        if vnodes.first().is_some_and(|vnode| vnode.0 < self.cluster.routes.main_vnodes()) {
+            self.cluster.require_together();
+        }
+    }
+
     /// Whether a request may look at keys that it does not name, and finds them.
     pub(super) fn looks_at_all(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
         request.spec.flags.has(Flag::Movablekeys)
@@ -131,6 +139,7 @@ impl Requests {
         }
         let vnodes = self.vnodes_of(request);
         self.check_together(&vnodes)?;
+        self.note_cross_slot(&vnodes);
         match vnodes.first() {
             Some(_) if !self.may_unite(&vnodes) => Err(LANES),
             // It may touch keys that nobody told of.
@@ -148,9 +157,11 @@ impl Requests {
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> Outcome {
         if request.spec.flags.has(Flag::Blocking) {
-            if let Err(why) = self.check_together(&self.vnodes_of(request)) {
+            let vnodes = self.vnodes_of(request);
+            if let Err(why) = self.check_together(&vnodes) {
                 return refuse(out, why);
             }
+            self.note_cross_slot(&vnodes);
             let (Run::Slot(run), Some(key)) = (request.spec.run, keys_of(request).next()) else {
                 unreachable!("{} waits for keys", request.spec.name)
             };
@@ -426,6 +437,7 @@ impl Steps<'_, '_> {
         if !self.requests.may_unite(&all) {
             return Err(LANES);
         }
+        self.requests.note_cross_slot(vnodes);
         vnodes.iter().for_each(|&vnode| self.unit.hold_too(vnode));
         Ok(())
     }
@@ -438,6 +450,13 @@ impl Steps<'_, '_> {
         };
         if spec.flags.has(Flag::Write) && self.unit.size() > size_max {
             return out.error("ERR the transaction has changed too much: this command was not run");
+        }
+        if self.has_all
+            && self.ring.is_none()
+            && spec.flags.has(Flag::Movablekeys)
+            && leaves_slot(spec, args)
+        {
+            self.requests.cluster.require_together();
         }
         let reads = !spec.flags.has(Flag::Write);
         let _looks = spec.is_touch().then(|| Touching::begin(true));

@@ -11,6 +11,7 @@ use crate::ring::planner::{Assignment, plan};
 use crate::ring::shift::{Phase, Shift, put_shift, shift};
 use crate::ring::side::{Ring, SideRing, put_ring, ring};
 
+use super::main_ring::plan_together;
 use super::{Epoch, Placement, Topology, decode_placement, encode_placement};
 
 impl Topology {
@@ -58,6 +59,9 @@ impl Topology {
         let lists = rings.flat_map(|ring| {
             let Range { start, end } = self.vnodes_in(ring);
             let lists = previous.lists[start.into()..end.into()].to_vec();
+            if ring.is_none() && self.layout == Some(Layout::Together) {
+                return plan_together(members, end, n, &lists[0]).lists;
+            }
             let n = ring.map_or(n, SideRing::n);
             plan(members, end - start, n, Some(&Assignment { lists })).lists
         });
@@ -95,7 +99,9 @@ impl Topology {
         let mut next = Topology { epoch, shift: Some(shift), ..self.clone() };
         if let Some(side) = born {
             let together = self.sides.iter().filter(|side| side.layout() == Layout::Together);
-            let lists = together.map(|side| self.replicas(VnodeId(side.vnodes().start)).to_vec());
+            let main = (self.layout == Some(Layout::Together)).then_some(0);
+            let firsts = together.map(|side| side.vnodes().start).chain(main);
+            let lists = firsts.map(|first| self.replicas(VnodeId(first)).to_vec());
             let lists =
                 side.first_plan(&self.members, &Assignment { lists: lists.collect() }).lists;
             let stable = |replicas| Placement { replicas, epoch, ..Placement::default() };

@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use super::{FILE, GROUP, at, document, lock, met, moved};
+use super::{FILE, GROUP, TOGETHER, at, document, lock, met, moved};
 
 /// What a folder has of the group that decides about the topology; see [`super::Life::keep_group`].
 ///
@@ -49,7 +49,7 @@ pub fn is_noted(folder: &Path) -> io::Result<bool> {
 /// The folder cannot be written, or another process uses it. Some of it may be deleted.
 pub fn empty(folder: &Path) -> io::Result<()> {
     let _lock = lock(folder)?;
-    for name in [FILE, document::FILE, met::FILE, moved::FILE] {
+    for name in [FILE, document::FILE, met::FILE, moved::FILE, TOGETHER] {
         gone(fs::remove_file(folder.join(name)))?;
     }
     gone(fs::remove_dir_all(folder.join("log")))?;

@@ -38,6 +38,9 @@ use claim::{Claim, Claimed};
 use lived::{Lived, format, parse};
 
 const FILE: &str = "life";
+
+/// An empty file whose presence says that the layout `together` is required.
+const TOGETHER: &str = "together";
 const GROUP: &str = "group";
 const LOCK: &str = "lock";
 /// Names this boot of the machine.
@@ -223,6 +226,19 @@ impl Life {
     /// The folder cannot be written.
     pub fn note_left(&self, epoch: Epoch) -> io::Result<()> {
         replace(&self.folder, left::LEFT, format!("{}\n", epoch.0))
+    }
+
+    /// Persists that an operator or a client program depends on the layout `together`.
+    ///
+    /// # Errors
+    /// The directory cannot be written.
+    pub fn require_together(&self) -> io::Result<()> {
+        replace(&self.folder, TOGETHER, "")
+    }
+
+    /// Whether [`Life::require_together`] was ever called on this directory.
+    pub fn is_together_required(&self) -> bool {
+        self.folder.join(TOGETHER).exists()
     }
 
     /// What was [kept](Life::keep_group) of the group that decides about the topology.

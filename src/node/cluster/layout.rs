@@ -1,0 +1,115 @@
+//! Tracks whether the layout `together` is required ([`crate::meta::layout`]), and logs what
+//! becomes of the layout.
+//!
+//! The requirement is one flag that is only ever set. Every node persists it and sends it to its
+//! peers, so it outlives the node that served the request.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tracing::{info, warn};
+
+use crate::base::id::{NodeId, VnodeId};
+use crate::meta::layout::LayoutFacts;
+use crate::ring::layout::{Layout, SPREAD_COMMAND, SPREAD_RESTRICTS};
+use crate::ring::topology::Topology;
+
+use super::Cluster;
+
+/// This node's part of the [`LayoutFacts`].
+#[derive(Debug)]
+pub(super) struct LayoutState {
+    /// This node's `--layout`, given or by default.
+    setting: Layout,
+    is_required: AtomicBool,
+    newly_required: Notify,
+    /// Peers that have not reported on the layout since their link last came up.
+    outdated: Mutex<BTreeSet<NodeId>>,
+}
+
+impl LayoutState {
+    pub(super) fn new(setting: Layout, is_required: bool) -> LayoutState {
+        LayoutState {
+            setting,
+            is_required: AtomicBool::new(is_required),
+            newly_required: Notify::new(),
+            outdated: Mutex::default(),
+        }
+    }
+}
+
+impl Cluster {
+    /// Records that an operator or a client program depends on the layout `together`.
+    #[inline]
+    pub fn require_together(&self) {
+        let state = &self.layout_state;
+        if !self.is_together_required() && !state.is_required.swap(true, Ordering::AcqRel) {
+            state.newly_required.notify_one();
+        }
+    }
+
+    /// Whether any member is known to have called [`Cluster::require_together`].
+    #[inline]
+    pub(in crate::node) fn is_together_required(&self) -> bool {
+        self.layout_state.is_required.load(Ordering::Acquire)
+    }
+
+    /// Completes once, when `together` has become required.
+    pub(in crate::node) async fn together_newly_required(&self) {
+        self.layout_state.newly_required.notified().await;
+    }
+
+    /// A link to `peer` is up. Its release counts as outdated until it reports on the layout.
+    pub(in crate::node) fn expect_layout_report(&self, peer: NodeId) {
+        self.layout_state.outdated.lock().insert(peer);
+    }
+
+    /// `peer` reports whether `together` is required.
+    pub(in crate::node) fn on_layout_report(&self, peer: NodeId, is_required: bool) {
+        self.layout_state.outdated.lock().remove(&peer);
+        if is_required {
+            self.require_together();
+        }
+    }
+
+    /// What a membership change needs to know about the layout.
+    pub(in crate::node) fn layout_facts(&self) -> LayoutFacts {
+        let mut outdated = self.layout_state.outdated.lock();
+        outdated.retain(|node| self.routes.index(*node).is_some());
+        // A single node is `together` even if it was told `spread`, but must not stay so.
+        let is_wanted = self.topology().layout().unwrap_or(self.layout_state.setting);
+        LayoutFacts {
+            is_together: self.routes.is_together() && is_wanted == Layout::Together,
+            is_required: self.is_together_required(),
+            outdated: outdated.clone(),
+        }
+    }
+
+    /// Logs what the topology just applied means for the layout, which was `layout` under `before`.
+    pub(in crate::node) fn log_layout(&self, before: &Topology, layout: Layout) {
+        let now = self.topology();
+        let outside = |topology: &Topology| {
+            let row = topology.placement(VnodeId(0));
+            let members = topology.strongest_first().into_iter();
+            let is_large = members.len() > topology.contract().n();
+            members.filter(|node| is_large && !row.names(*node)).count()
+        };
+        match (layout, self.layout()) {
+            (Layout::Together, Layout::Spread)
+                if self.layout_state.setting == Layout::Together || before.layout().is_some() =>
+            {
+                warn!("layout changed from together to spread: {SPREAD_RESTRICTS}");
+            }
+            (Layout::Spread, Layout::Together) => info!("layout changed from spread to together"),
+            (_, Layout::Together) if outside(&now) > outside(before) => warn!(
+                forwarding_members = outside(&now),
+                "layout stays together: further members forward requests and hold only keyspaces \
+                 with their own N or layout; `{SPREAD_COMMAND}` uses all members, but then \
+                 {SPREAD_RESTRICTS}"
+            ),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! The layout of the main ring: what the topology records, and which nodes hold the ring while it
+//! is `together`.
+//!
+//! The main ring is *aligned* when all its rows have the same lists in the same order and are at
+//! the same stage. It then acts as a single vnode: one node coordinates it, and the quorums of any
+//! row hold for all rows. Nodes of earlier releases pick the same coordinator, because they use
+//! the first replica of each row.
+
+use std::cmp::Reverse;
+
+use crate::base::id::{NodeId, VnodeId};
+use crate::ring::layout::Layout;
+use crate::ring::member::Member;
+use crate::ring::planner::{Assignment, plan};
+
+use super::{Placement, Topology};
+
+/// Whether two lists name the same members.
+pub fn is_same_set(one: &[NodeId], other: &[NodeId]) -> bool {
+    one.len() == other.len() && one.iter().all(|node| other.contains(node))
+}
+
+/// Sorts `list` into the order in which its nodes coordinate: by weight, then by id.
+pub fn sort_by_priority(list: &mut [NodeId], members: &[Member]) {
+    let weight = |node| members.iter().find(|one| one.node == node).map_or(0, |one| one.weight);
+    list.sort_by_key(|&node| (Reverse(weight(node)), node));
+}
+
+/// Plans a ring whose `vnodes` vnodes all lie on the same `n` members. As many nodes of `previous`
+/// stay as weights and zones allow.
+pub(super) fn plan_together(
+    members: &[Member],
+    vnodes: u16,
+    n: usize,
+    previous: &[NodeId],
+) -> Assignment {
+    let previous = Assignment { lists: vec![previous.to_vec()] };
+    let mut list = plan(members, 1, n, Some(&previous)).lists.swap_remove(0);
+    sort_by_priority(&mut list, members);
+    Assignment { lists: vec![list; vnodes.into()] }
+}
+
+impl Topology {
+    /// The layout that the cluster has recorded. It overrides every node's `--layout`. `None`: the
+    /// flags and the number of members decide.
+    pub fn layout(&self) -> Option<Layout> {
+        self.layout
+    }
+
+    /// The same version with another recorded layout. No row changes.
+    #[must_use]
+    pub fn with_layout(self, layout: Option<Layout>) -> Topology {
+        Topology { layout, ..self }
+    }
+
+    /// Turns a first topology into that of a cluster founded with `--layout together`. With up to
+    /// N nodes nothing needs recording, and the topology stays readable by earlier releases.
+    #[must_use]
+    pub fn founded_together(mut self) -> Topology {
+        let (strongest, n) = (self.strongest_first(), self.contract.n());
+        if strongest.len() <= n {
+            return self;
+        }
+        let planned = plan_together(&self.members, self.main_vnodes(), n, &strongest[..n]);
+        self.table.iter_mut().zip(planned.lists).for_each(|(row, list)| row.replicas = list);
+        self.with_layout(Some(Layout::Together))
+    }
+
+    /// The row that all vnodes of the main ring share, if the ring is aligned.
+    pub fn aligned_row(&self) -> Option<&Placement> {
+        self.common_row(|one, other| one == other)
+    }
+
+    /// The same version with the main ring aligned, if its rows differ only in order. The row
+    /// epochs stay: they fence replica sets, and no set changes.
+    #[must_use]
+    pub fn aligned(mut self) -> Topology {
+        if self.common_row(is_same_set).is_some() {
+            let main = usize::from(self.main_vnodes());
+            for row in &mut self.table[..main] {
+                sort_by_priority(&mut row.replicas, &self.members);
+                sort_by_priority(&mut row.pending, &self.members);
+            }
+        }
+        self
+    }
+
+    fn common_row(&self, is_same: impl Fn(&[NodeId], &[NodeId]) -> bool) -> Option<&Placement> {
+        let first = self.placement(VnodeId(0));
+        let is_like_first = |row: &Placement| {
+            row.stage == first.stage
+                && is_same(&row.replicas, &first.replicas)
+                && is_same(&row.pending, &first.pending)
+        };
+        self.main_rows().iter().all(is_like_first).then_some(first)
+    }
+}
