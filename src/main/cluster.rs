@@ -112,6 +112,9 @@ pub(crate) fn run_cluster(flags: &ArgMatches) -> ExitCode {
         ["KV.CLUSTER", what].into_iter().chain(wishes.map(String::as_str)).chain(forever).collect();
     // A change that was only described does not begin.
     let watches = is_set("watch") && (what != "abandon" || forever.is_some());
+    if what == "commit" {
+        warn_of_spreading(host, port, &words[2..]);
+    }
     let done = ask(host, port, &words).and_then(|told| {
         if !watches || what != "status" {
             writeln!(io::stdout(), "{}", with_bar(&told))?;
@@ -124,6 +127,17 @@ pub(crate) fn run_cluster(flags: &ArgMatches) -> ExitCode {
             eprintln!("kvorum: {host}:{port}: {why}");
             ExitCode::FAILURE
         }
+    }
+}
+
+/// Prints the plan's warning if `wishes` end the layout `together`. Errors are left to the commit.
+fn warn_of_spreading(host: &str, port: u16, wishes: &[&str]) {
+    let words = [&["KV.CLUSTER", "plan"], wishes].concat();
+    let plan = Asked::connect(host, port).and_then(|mut asked| told(&asked.ask(&words)?));
+    if let Some(line) =
+        plan.unwrap_or_default().lines().find(|line| line.starts_with("layout changes"))
+    {
+        eprintln!("kvorum: {line}");
     }
 }
 

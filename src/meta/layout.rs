@@ -75,3 +75,125 @@ impl LayoutFacts {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::base::id::VnodeId;
+    use crate::meta::steps::{Heard, Known, next};
+    use crate::ring::contract::Contract;
+    use crate::ring::member::Member;
+    use crate::ring::topology::Topology;
+
+    const VNODES: u16 = 8;
+
+    fn member(id: u16) -> Member {
+        Member::new(NodeId(id), "h", id)
+    }
+
+    fn founding(members: u16) -> Document {
+        let (members, contract) = ((1..=members).map(member).collect(), Contract::default());
+        Document::founding(
+            Topology::from_members("t", members, VNODES, contract).unwrap(),
+            contract,
+        )
+    }
+
+    fn together(is_required: bool) -> LayoutFacts {
+        LayoutFacts { is_together: true, is_required, outdated: BTreeSet::new() }
+    }
+
+    fn commit(facts: &LayoutFacts, document: &Document, wish: Wish) -> Result<Document, Refused> {
+        let change = facts.plan(document, &[wish])?;
+        Ok(facts.align(document.after(Some(change), document.rows()).unwrap()))
+    }
+
+    /// The next version when all members are up to date and have filled the vnodes in `filled`.
+    fn step(document: &Document, filled: u8) -> Option<Document> {
+        let vnodes = (0..VNODES).filter(|vnode| filled >> vnode & 1 == 1).map(VnodeId);
+        let filled = vnodes.map(|vnode| (vnode, document.topology.placement(vnode).epoch));
+        let heard = Heard { epoch: document.epoch(), filled: filled.collect(), ..Heard::default() };
+        let members = document.topology.members().iter();
+        let known: Known = members.map(|member| (member.node, heard.clone())).collect();
+        next(document, &known, 2)
+    }
+
+    /// Whether nodes would route the main ring to one coordinator.
+    fn has_one_coordinator(document: &Document) -> bool {
+        document.topology.aligned_row().is_some() || !document.topology.common_order().is_empty()
+    }
+
+    /// Whether the document is written in the formats that the previous release reads.
+    fn is_in_released_format(document: &Document) -> bool {
+        document.to_bytes()[..2] == [1, 1]
+    }
+
+    #[test]
+    fn required_layout_is_recorded_and_a_fourth_member_moves_nothing() {
+        let next = commit(&together(true), &founding(3), Wish::Add(member(4))).unwrap();
+        assert_eq!(next.topology.layout(), Some(Layout::Together));
+        assert_eq!(next.change.as_ref().unwrap().moves(), []);
+        assert_eq!(next.to_bytes()[..4], [2, 4, 2, 1]);
+        assert_eq!(next.aborted().unwrap().topology.layout(), Some(Layout::Together));
+    }
+
+    #[test]
+    fn spread_cluster_stays_spread_whatever_was_required() {
+        let facts = LayoutFacts { is_together: false, ..together(true) };
+        for members in [3, 5] {
+            let next = commit(&facts, &founding(members), Wish::Add(member(9))).unwrap();
+            assert!(is_in_released_format(&next) && next.topology.aligned_row().is_none());
+        }
+    }
+
+    #[test]
+    fn nothing_is_recorded_while_a_member_runs_an_earlier_release() {
+        let facts = LayoutFacts { outdated: BTreeSet::from([NodeId(2)]), ..together(true) };
+        let replaced = commit(&facts, &founding(3), Wish::Replace(NodeId(3), member(4))).unwrap();
+        assert!(is_in_released_format(&replaced) && has_one_coordinator(&replaced));
+        for wish in [Wish::Add(member(4)), Wish::Layout(Layout::Spread)] {
+            assert_eq!(commit(&facts, &founding(3), wish), Err(Refused::Outdated(NodeId(2))));
+        }
+    }
+
+    proptest! {
+        /// Changes are begun, redirected and aborted at any stage, and vnodes fill in any order.
+        #[test]
+        fn every_version_has_one_coordinator(
+            members in 1..=3u16,
+            is_required: bool,
+            events in proptest::collection::vec((0..10u8, 1..=6u16, 1..=6u16, any::<u8>()), 1..40),
+        ) {
+            let (facts, mut document) = (together(is_required), founding(members));
+            for (kind, one, other, filled) in events {
+                let wish = match kind {
+                    0 => Some(Wish::Add(member(one))),
+                    1 => Some(Wish::Remove(NodeId(one))),
+                    2 => Some(Wish::Replace(NodeId(one), member(other))),
+                    3 => Some(Wish::Weight(NodeId(one), u32::from(other - 1))),
+                    _ => None,
+                };
+                let next = match (wish, kind) {
+                    (Some(wish), _) => commit(&facts, &document, wish).ok(),
+                    (None, 4) => document.aborted().map(|back| facts.align(back)),
+                    (None, 5) => step(&document, filled),
+                    (None, _) => step(&document, u8::MAX),
+                };
+                let may_spread = |next: &Document| next.topology.strongest_first().len() > 3;
+                if let Some(next) = next.filter(|next| is_required || !may_spread(next)) {
+                    prop_assert!(has_one_coordinator(&next), "{next:?}");
+                    prop_assert!(is_required || is_in_released_format(&next));
+                    prop_assert_eq!(Document::decode(&next.to_bytes()), Ok(next.clone()));
+                    document = next;
+                }
+            }
+            for _ in 0..12 {
+                document = step(&document, u8::MAX).unwrap_or(document);
+                prop_assert!(has_one_coordinator(&document), "{document:?}");
+            }
+            prop_assert_eq!(document.change, None);
+        }
+    }
+}

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tracing::{debug, error, info, warn};
 
@@ -20,6 +20,7 @@ use crate::anti_entropy::share::Share;
 use crate::base::id::VnodeId;
 use crate::base::wire::Cursor;
 use crate::peer::message::Message;
+use crate::ring::layout::Layout;
 use crate::ring::shift::Shift;
 use crate::ring::topology::{Epoch, Topology};
 
@@ -30,6 +31,10 @@ use super::task::batch::PeerIndex;
 
 /// How long a node that stops waits for a topology that is just being taken over.
 const LAST_MAX: Duration = Duration::from_secs(5);
+
+/// The longest that requests wait for peers to switch to another coordinator: half the default
+/// request timeout. A peer that takes longer is treated as in a network partition.
+const SWITCH_WAIT_MAX: Duration = Duration::from_secs(1);
 
 impl Node {
     /// Takes over a topology that is later than this node's. Call it on the runtime. Two calls wait for each other;
@@ -60,10 +65,13 @@ impl Node {
         if let Some(links) = self.links.running() {
             links.meet(&addresses(&self.cluster.topology()));
         }
-        if let Err(why) = changed {
-            warn!(epoch = epoch.0, %why, "a later topology is not taken over");
-            return Err(why);
-        }
+        let must_wait = match changed {
+            Ok(must_wait) => must_wait,
+            Err(why) => {
+                warn!(epoch = epoch.0, %why, "a later topology is not taken over");
+                return Err(why);
+            }
+        };
         if self.links.running().is_some() {
             self.mend.spawn_exchanges();
         }
@@ -79,7 +87,34 @@ impl Node {
             node.cluster.looks_fenced(|peer| node.links.is_linked(peer));
             node.links.tell_status(&node.engine);
         });
+        if must_wait {
+            // Once fenced, no linked peer runs requests by the previous topology, and the writes
+            // of the previous coordinator are here: they came before its status on the same link.
+            let deadline = Instant::now() + SWITCH_WAIT_MAX;
+            while self.cluster.fenced() < epoch && Instant::now() < deadline {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        }
+        self.requests.resume();
         Ok(())
+    }
+
+    /// Routes by `topology` from now on. Pauses requests if the main ring is or becomes
+    /// `together`, and returns whether its coordinator has changed. The caller resumes them.
+    fn switch_routes(&self, topology: Topology) -> bool {
+        let (cluster, earlier) = (&self.cluster, self.cluster.topology());
+        let layout = cluster.layout();
+        let is_together = layout == Layout::Together || topology.layout() == Some(Layout::Together);
+        let coordinators = || -> Vec<_> {
+            (0..earlier.main_vnodes()).map(|vnode| cluster.coordinator(VnodeId(vnode))).collect()
+        };
+        let before = is_together.then(|| {
+            self.requests.pause();
+            coordinators()
+        });
+        cluster.adopt(topology);
+        cluster.log_layout(&earlier, layout);
+        before.is_some_and(|before| before != coordinators())
     }
 
     /// Waits for what is just being taken over. From now on nothing is any more.
@@ -164,7 +199,8 @@ impl Node {
         }
     }
 
-    fn take_over(&self, topology: Topology) -> Result<(), NotAdopted> {
+    /// Returns what [`Node::switch_routes`] does.
+    fn take_over(&self, topology: Topology) -> Result<bool, NotAdopted> {
         // No link comes up meanwhile, and nobody notes that this node is whole.
         let _links = self.links.coming_up.lock();
         let born = self.cluster.born_vnodes(&topology);
@@ -182,9 +218,7 @@ impl Node {
         // Whoever comes to a vnode must miss nothing from the first moment on.
         self.engine.vnodes().for_each(|vnode| self.engine.store.set_sole(vnode, false));
         let closes = topology.shift().is_some_and(Shift::is_closed);
-        let (earlier, layout) = (self.cluster.topology(), self.cluster.layout());
-        self.cluster.adopt(topology);
-        self.cluster.log_layout(&earlier, layout);
+        let must_wait = self.switch_routes(topology);
         if closes {
             self.forget_tracked();
         }
@@ -200,6 +234,6 @@ impl Node {
             self.mend.begin_rounds(peer);
         }
         self.cluster.steer_own(&self.engine);
-        Ok(())
+        Ok(must_wait)
     }
 }

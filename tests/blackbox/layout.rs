@@ -18,6 +18,15 @@ const TOLD_TOGETHER: &str = "--vnodes 32 --layout together";
 
 const SPREAD_COMMAND: &str = "kvorum cluster commit layout spread";
 
+/// Stops client threads even if the test fails.
+struct StopOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::SeqCst);
+    }
+}
+
 /// Increments two counters of different slots and returns the reply to EXEC.
 fn increment_both(client: &mut Client) -> Value {
     for words in ["MULTI", "INCR a", "INCR b"] {
@@ -29,12 +38,6 @@ fn increment_both(client: &mut Client) -> Value {
 /// Runs `change` while a client of node `at` increments two counters in transactions. None may be
 /// rejected for its slots, and each must see both counters equal and above the last one's.
 fn under_transactions(cluster: &mut Cluster, at: usize, change: impl FnOnce(&mut Cluster)) {
-    struct StopOnDrop<'a>(&'a AtomicBool);
-    impl Drop for StopOnDrop<'_> {
-        fn drop(&mut self) {
-            self.0.store(true, Ordering::SeqCst);
-        }
-    }
     let mut client = Client::connect_within(cluster.address(at), WITHIN).expect("the node is up");
     let (is_over, mut last) = (AtomicBool::new(false), 0);
     let mut commit_one = || {
@@ -158,6 +161,47 @@ fn transactions_continue_while_a_dead_coordinator_is_replaced() {
     cluster.kill(2);
     check(cluster, 4, 0);
     check_cross_slot_requests(cluster, 4);
+}
+
+#[test]
+fn no_transaction_runs_on_stale_data_while_a_live_coordinator_hands_over() {
+    let cluster = &mut Cluster::with(Options::new(4, 3, 1, 2).together().args(TOLD_TOGETHER));
+    let is_over = AtomicBool::new(false);
+    let mut counts: Vec<i64> = thread::scope(|scope| {
+        let count_at = |node: usize| {
+            let mut client = Client::connect_within(cluster.address(node), WITHIN).expect("a node");
+            let is_over = &is_over;
+            scope.spawn(move || {
+                let mut counts = Vec::new();
+                while !is_over.load(Ordering::SeqCst) {
+                    match increment_both(&mut client) {
+                        Value::Array(both) => match both[..] {
+                            [Value::Integer(a), Value::Integer(b)] if a == b => counts.push(a),
+                            _ => panic!("{both:?} at n{node}"),
+                        },
+                        reply => assert_ne!(reply.error_code(), Some("CROSSSLOT")),
+                    }
+                }
+                counts
+            })
+        };
+        let clients = [1, 2, 3, 4].map(count_at);
+        let stop = StopOnDrop(&is_over);
+        // The heaviest member coordinates; the last two changes also move the ring.
+        for wish in ["n2 2", "n3 3", "n1 4", "n2 5", "n4 6", "n4 0"] {
+            let epoch = commit(cluster, 1, &format!("WEIGHT {wish}"));
+            await_status(cluster, 1, |line| {
+                line.strip_prefix("epoch ").is_some_and(|now| now.parse::<u64>().unwrap() > epoch)
+            });
+            await_members(cluster, 1, 4);
+        }
+        drop(stop);
+        clients.into_iter().flat_map(|client| client.join().expect("no failure")).collect()
+    });
+    counts.sort_unstable();
+    let twice: Vec<i64> =
+        counts.windows(2).filter(|two| two[0] == two[1]).map(|two| two[0]).collect();
+    assert!(counts.len() > 20 && twice.is_empty(), "of {} replies twice: {twice:?}", counts.len());
 }
 
 #[test]

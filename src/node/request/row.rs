@@ -35,6 +35,7 @@ impl Requests {
         let is_mine = standing.coordinator == Some(me) && self.cluster.routes.holds(vnode, me);
         let must_wait = request.spec.flags.has(Flag::Blocking)
             || self.must_queue(request)
+            || self.others_await(vnode)
             || self.cluster.routes.moves()
             || self.waiting.any()
             || self.must_refuse(request, vnode, now)

@@ -4,6 +4,10 @@
 //! that stops holds what its clients send until all that it did is on its way, and its peers are told. Where a
 //! coordinator dies, whoever sent its requests keeps those that come until that one is back, or another has taken
 //! over. Nobody is answered an error for it, and nothing is run at two places.
+//!
+//! A new topology can name another coordinator for the main ring while the old one is alive, and
+//! nodes apply it at different times. So each node *pauses* requests while it switches, until the
+//! old coordinator has switched too and its last writes have arrived ([`crate::node::adoption`]).
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -61,6 +65,8 @@ pub(super) struct Standby {
     awaited: Mutex<HashSet<VnodeId>>,
     /// Whether there are any.
     awaits: AtomicBool,
+    /// Whether all requests wait for a topology switch. Cleared only while `held` is locked.
+    is_paused: AtomicBool,
 }
 
 /// Why a peer sent a request with these flags.
@@ -140,7 +146,35 @@ impl Requests {
     /// Whether earlier requests for keys of `vnode` wait like that: who comes later does not pass them.
     pub(super) fn others_await(&self, vnode: VnodeId) -> bool {
         let standby = &self.standby;
-        standby.awaits.load(Ordering::Relaxed) && standby.awaited.lock().contains(&vnode)
+        self.is_paused()
+            || standby.awaits.load(Ordering::Relaxed) && standby.awaited.lock().contains(&vnode)
+    }
+
+    #[inline]
+    fn is_paused(&self) -> bool {
+        self.standby.is_paused.load(Ordering::Acquire)
+    }
+
+    /// Queues requests until [`Requests::resume`].
+    pub(in crate::node) fn pause(&self) {
+        self.standby.is_paused.store(true, Ordering::Release);
+    }
+
+    /// Runs the requests that were queued during the pause, in order, and ends it.
+    pub(in crate::node) fn resume(self: &Arc<Self>) {
+        if !self.is_paused() {
+            return;
+        }
+        let end_pause = || self.standby.is_paused.store(false, Ordering::Release);
+        if self.cluster.stands_by() || self.cluster.is_leaving() {
+            // The handover that is in progress runs them when it ends.
+            let _held = self.standby.held.lock();
+            return end_pause();
+        }
+        let mut batch = self.batch();
+        self.begin(&mut batch);
+        self.tend_awaited(&mut batch, end_pause);
+        self.conclude_later(batch);
     }
 
     /// Whether it still waits for a coordinator that is out of reach.
@@ -155,8 +189,9 @@ impl Requests {
         held.request.with(|request| fate(request)) == Fate::Refused(Refused::Awaited)
     }
 
-    /// Runs those whose coordinator is known again, and behind them what comes meanwhile.
-    fn tend_awaited(&self, batch: &mut Batch) {
+    /// Runs those whose coordinator is known again, and behind them what comes meanwhile. `drained`
+    /// is called when none is left, before another can be queued.
+    fn tend_awaited(&self, batch: &mut Batch, drained: impl FnOnce()) {
         loop {
             let ready: VecDeque<Held> = {
                 let mut held = self.standby.held.lock();
@@ -168,7 +203,7 @@ impl Requests {
                     let awaited: HashSet<VnodeId> = held.iter().map(|held| held.vnode).collect();
                     self.standby.awaits.store(!awaited.is_empty(), Ordering::Release);
                     *self.standby.awaited.lock() = awaited;
-                    return;
+                    return drained();
                 }
                 ready
             };
@@ -204,6 +239,13 @@ impl Requests {
         reply_to: ReplyTo,
     ) -> Outcome {
         let is_blocking = task.request.spec.flags.has(Flag::Blocking);
+        let is_paused = self.is_paused();
+        if is_paused && is_blocking {
+            // The sender routes it again.
+            return Outcome::Replied(FwdStatus::Unserved);
+        }
+        // The sender went by the previous topology, so the request may need another hop.
+        let flags = if is_paused { flags & !FWD_PASSED_ON } else { flags };
         if self.must_hold() && !is_blocking && flags & FWD_STAND_IN == 0 {
             return match self.hold(batch, task, flags, reply_to) {
                 Ok(()) => Outcome::Pending,
@@ -240,7 +282,7 @@ impl Requests {
     }
 
     fn must_hold(&self) -> bool {
-        self.cluster.stands_by() || self.cluster.is_leaving()
+        self.cluster.stands_by() || self.cluster.is_leaving() || self.is_paused()
     }
 
     /// Looks whether this node waits for anybody still, and runs what waited for that.
@@ -256,7 +298,7 @@ impl Requests {
             }
         }
         if !self.must_hold() {
-            return self.tend_awaited(batch);
+            return self.tend_awaited(batch, || ());
         }
         let late: VecDeque<Held> = {
             let mut held = self.standby.held.lock();
@@ -288,7 +330,7 @@ impl Requests {
         lost: impl Iterator<Item = PeerIndex>,
     ) {
         if self.cluster.hear_unfollowed(peer, lost) && !self.must_hold() {
-            self.tend_awaited(batch);
+            self.tend_awaited(batch, || ());
         }
     }
 
