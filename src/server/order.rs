@@ -143,14 +143,18 @@ impl Default for Order {
 }
 
 impl<F: Fn(&[u8], Slot, bool) -> Option<NodeId>> Asked<'_, F> {
-    /// `count`: of how many keys this is one.
-    fn kind(&self, at: usize, count: usize) -> Kind {
+    /// Whether each of its `count` keys is an operation of its own, which its coordinator keeps in line.
+    fn is_in_line(&self, count: usize) -> bool {
         let in_parts = match self.spec.run {
-            Run::Each { .. } => true,
+            Run::Each { .. } => !self.spec.writes_one_slot(self.args),
             Run::Slot(_) => count == 1,
             _ => false,
         };
-        if !in_parts || self.has_wishes || self.spec.flags.has(Flag::Blocking) {
+        in_parts && !self.has_wishes && !self.spec.flags.has(Flag::Blocking)
+    }
+
+    fn kind(&self, at: usize, is_in_line: bool) -> Kind {
+        if !is_in_line {
             return Kind::Alone;
         }
         let writes = self.spec.flags.has(Flag::Write);
@@ -183,13 +187,13 @@ impl Order {
             return;
         }
         let Ok(places) = asked.spec.keys_of(asked.args) else { return };
-        let count = places.count();
+        let is_in_line = !is_fifo && asked.is_in_line(places.count());
         for at in places {
             let key = self.seed.key(bare(asked.args[at]));
             if is_fifo {
                 self.reads.insert(key, place);
             } else {
-                self.keys.insert(key, Last { place, kind: asked.kind(at, count) });
+                self.keys.insert(key, Last { place, kind: asked.kind(at, is_in_line) });
             }
         }
     }
@@ -240,12 +244,13 @@ impl Order {
             return false;
         }
         let Ok(places) = asked.spec.keys_of(asked.args) else { return true };
+        let is_in_line = asked.is_in_line(places.count());
         places.into_iter().any(|at| {
             let key = self.seed.key(bare(asked.args[at]));
             let last = self.keys.get(&key).filter(|last| last.place >= self.passed);
             may_be_seen && self.reads.get(&key).is_some_and(|&place| place >= self.passed)
                 || last.is_some_and(|last| {
-                    last.kind == Kind::Alone || last.kind != asked.kind(at, places.count())
+                    last.kind == Kind::Alone || last.kind != asked.kind(at, is_in_line)
                 })
         })
     }
@@ -294,6 +299,7 @@ mod tests {
             ("get {t}d", false),
             ("mget {t}x c", true),
             ("del {t}x c", false),
+            ("del {t}x {t}a", true),
             ("copy {t}a {t}x", true),
             ("sort {t}x by {t}w_*", true),
             ("kv.quorum r 3 get x", true),

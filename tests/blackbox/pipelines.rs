@@ -164,7 +164,8 @@ fn draw_commands(random: &mut fastrand::Rng, is_together: bool) -> Vec<Vec<Strin
     };
     let transaction = |command| vec![words("MULTI".into()), command, words("EXEC".into())];
     vec![match random.u8(..20) {
-        0..=2 => words(format!("SET {tag}{one} {number}")),
+        0 => words(format!("MSET {tag}{one} {number} {{a}}{other} 0")),
+        1 | 2 => words(format!("SET {tag}{one} {number}")),
         3..=5 => words(format!("GET {tag}{one}")),
         6 => words(format!("INCR {tag}{one}")),
         7 => words(format!("DEL {tag}{one} {{a}}{other}")),

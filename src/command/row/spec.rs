@@ -4,6 +4,7 @@ use smallvec::SmallVec;
 
 use crate::base::time::UnixMs;
 use crate::resp::reply::Reply;
+use crate::ring::slot::slot_of;
 use crate::value::view::{View, Views};
 
 use super::docs::{Arg, Docs, Group};
@@ -274,6 +275,17 @@ impl Spec {
             && matches!(self.run, Run::Slot(_))
             && self.key_specs.len() == 1
             && !is_more.into_iter().any(|flag| self.flags.has(flag))
+    }
+
+    /// Whether this is a request of MSET, DEL or UNLINK for several different keys of one slot. It
+    /// runs as one atomic step, where other requests of these commands are split by key.
+    pub fn writes_one_slot(&self, args: &[&[u8]]) -> bool {
+        let Run::Each { stride, .. } = self.run else { return false };
+        let mut others = args.iter().skip(1 + stride).step_by(stride);
+        self.flags.has(Flag::Write) && others.clone().any(|key| *key != args[1]) && {
+            let slot = slot_of(args[1]);
+            others.all(|key| slot_of(key) == slot)
+        }
     }
 
     /// The places of the keys in a request that this row [`accepts`](Self::accepts).

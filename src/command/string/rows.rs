@@ -121,7 +121,12 @@ pub const ROWS: &[Spec] = &[
     .puts()
     .keys(&[KeySpec::from(1, 2, &[Ow, Update])])
     .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
-    .docs(Group::String, "1.0.1", PER_KEY, "Writes several strings, each for itself")
+    .docs(
+        Group::String,
+        "1.0.1",
+        PER_KEY,
+        "Writes several strings, atomically if all lie in one slot",
+    )
     .args(PAIRS),
     row("msetnx", -3, &[Write, Denyoom], Run::Slot(string::msetnx))
         .keys(&[KeySpec::from(1, 2, &[Ow, Insert])])

@@ -34,7 +34,7 @@ use crate::value::record::{decode_key, decode_unit, is_unit};
 use crate::value::view::{View, Views};
 
 use super::Requests;
-use super::unit::HELD;
+use super::unit::{HELD, warms_on_demand};
 use super::waiting::FOREVER;
 
 /// Flag of a forwarded request: one part of a command that crosses slots.
@@ -117,6 +117,9 @@ impl Requests {
                 }
                 Err(why) => refuse(out, why),
             },
+            Run::Each { .. } if self.is_atomic_write(request) => {
+                self.execute_crossing(batch, request, out, reply_to)
+            }
             Run::Each { stride, merge, part } => {
                 self.execute_each(batch, request, stride, merge, part, out, reply_to)
             }
@@ -365,6 +368,9 @@ impl Requests {
 
     /// `Err`: the keys whose values are on disk.
     fn all_warm(&self, request: &Request<'_>, vnode: VnodeId, now: UnixMs) -> Result<(), Missed> {
+        if warms_on_demand(request) {
+            return Ok(());
+        }
         let cold = self.engine.cold_among(self.engine.homes(request, vnode), now);
         if cold.is_empty() { Ok(()) } else { Err(cold) }
     }

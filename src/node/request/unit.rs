@@ -148,7 +148,20 @@ impl Requests {
         }
     }
 
-    /// Runs a command whose keys lie in several slots: together, one node coordinates them all.
+    /// Whether a command that is otherwise split by key runs as a unit. It is still split if it is
+    /// too large for one, or if no replica is reachable: fallback replicas take only single keys.
+    pub(super) fn is_atomic_write(&self, request: &Request<'_>) -> bool {
+        let routes = &self.cluster.routes;
+        let runs_units = |peer| peer == routes.me() || self.links.has_units(peer);
+        request.spec.writes_one_slot(request.args)
+            && request.size() <= SIZE_MAX
+            && self
+                .one_vnode(request)
+                .and_then(|vnode| routes.standing(vnode).coordinator)
+                .is_some_and(runs_units)
+    }
+
+    /// Runs a command as a unit. If its keys lie in several slots, one node must coordinate them all.
     pub(super) fn execute_crossing(
         &self,
         batch: &mut Batch,
@@ -243,7 +256,7 @@ impl Requests {
         batch.slow.clear();
         let homes = keys_of(request).map(|key| (self.cluster.vnode_of(key), key));
         let cold = self.engine.cold_among(homes, now);
-        if !cold.is_empty() && what != Together::Watch {
+        if !cold.is_empty() && what != Together::Watch && !warms_on_demand(request) {
             return Err(cold);
         }
         let home = vnodes.first().copied().unwrap_or(VnodeId(0));
@@ -313,6 +326,17 @@ impl Requests {
         self.note_changed(batch, changed.iter().map(Vec::as_slice));
         vnodes.iter().for_each(|&vnode| self.engine.note(batch, vnode));
     }
+}
+
+/// Whether a request is a unit of one MSET, DEL or UNLINK. Those rarely need the old values, which
+/// together may not fit in memory, so they are not loaded beforehand.
+pub(super) fn warms_on_demand(request: &Request<'_>) -> bool {
+    let is_split = |step: &Step<'_>| match step {
+        Step::Run(args) => named_by(args).is_ok_and(|spec| matches!(spec.run, Run::Each { .. })),
+        Step::Replied(_) => false,
+    };
+    matches!(request.spec.run, Run::Together(Together::One))
+        && unit::Unit::read(request.args).is_some_and(|unit| unit.steps.iter().all(is_split))
 }
 
 /// These vnodes, each once and in order, as their locks are taken.

@@ -48,13 +48,14 @@ fn tear(data_dir: &Path) {
 }
 
 /// Runs `fill` and `command`, kills all nodes, tears the log of the last one and starts it alone.
-/// The source `{t}a` must then have both its elements, and no other key any.
+/// The source `{t}a` must then have both its elements, and the target must not exist.
 fn assert_undone_whole(nodes: usize, fill: &str, command: &str, count: &str) {
     let mut cluster = Cluster::with(Options::new(nodes, nodes, 1, 1).args(ARGS).together());
     cluster.await_settled();
     let mut client = cluster.client(1);
     assert_eq!(client.say(&format!("KV.QUORUM W {nodes}")).unwrap(), Value::ok());
     assert_eq!(client.say(&format!("{fill} {{t}}a x y")).unwrap(), Value::Integer(2));
+    assert_eq!(client.say("SET {t}other 1").unwrap(), Value::ok());
     let reply = client.say(command).expect("an answer");
     assert!(reply.error_code().is_none() && !reply.is_nothing(), "{command}: {reply:?}");
     (1..=nodes).rev().for_each(|node| cluster.kill(node));
@@ -81,6 +82,8 @@ fn two_key_commands_in_one_slot_are_atomic_in_the_log() {
         "RENAME {t}a {t}b",
         "RENAMENX {t}a {t}b",
         "MOVE {t}a 1",
+        "MSET {t}b 1 {t}c 2",
+        "MSETNX {t}b 1 {t}c 2",
     ] {
         assert_undone_whole(1, "RPUSH", command, "LLEN");
     }
@@ -90,4 +93,5 @@ fn two_key_commands_in_one_slot_are_atomic_in_the_log() {
 #[test]
 fn two_key_commands_are_atomic_in_the_log_of_a_replica() {
     assert_undone_whole(2, "RPUSH", "LMOVE {t}a {t}b LEFT LEFT", "LLEN");
+    assert_undone_whole(2, "RPUSH", "DEL {t}a {t}other", "LLEN");
 }
