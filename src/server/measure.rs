@@ -96,6 +96,13 @@ impl Session {
         }
     }
 
+    /// A batch ends. Counts the requests that were left to be measured with the next one, which must wait.
+    pub(super) fn end_measuring(&self, server: &Server) {
+        if let Measured { since, ran: Some(spec), calls: calls @ 1.. } = self.measured {
+            server.node.metrics().commands.ran(seat(), spec.name, calls, since.elapsed());
+        }
+    }
+
     /// Logs what took long elsewhere, or later than it was measured here.
     pub(super) fn log_slow(&self, server: &Server) {
         for slow in self.replies.take_slow() {

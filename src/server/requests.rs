@@ -253,6 +253,7 @@ impl Session {
             }
         };
         input.advance(consumed);
+        self.end_measuring(server);
         debug_assert!(self.pending > 0 || self.order.is_empty(), "what is done is not waited for");
         if requests > 0 {
             self.client.active.store(self.batch.now().0, Ordering::Relaxed);
