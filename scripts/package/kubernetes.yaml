@@ -140,8 +140,8 @@ spec:
             # The password of clients, if the secret has one.
             - name: KVORUM_REQUIREPASS
               valueFrom: {secretKeyRef: {name: kvorum, key: password, optional: true}}
-            # From the fourth pod on all nodes share the work, and the keys of one command need a common {hash tag}.
-            # So it is from the first: for a cluster that stays at three, take this out.
+            # All nodes share the work, and the keys of one command need a common {hash tag}. Programs written for
+            # a single Redis need `together`: three pods then hold the keys, however many there are.
             - name: KVORUM_LAYOUT
               value: spread
             # Choose: half to three quarters of the memory below.

@@ -176,16 +176,23 @@ impl Node {
             },
             _ => return refuse(out, "ERR say INIT, PLAN, COMMIT, ABORT, ABANDON or STATUS"),
         };
-        // A leader of an earlier release could not read the request, and would never answer.
-        if let Ask::Commit(wishes) = &ask
-            && wishes.iter().any(|wish| matches!(wish, Wish::Layout(_)))
-            && let Some(&outdated) = self.cluster.layout_facts().outdated.first()
-        {
-            return refuse(out, Refused::Outdated(outdated).to_string());
-        }
         let node = self.clone();
-        let decided = async move { node.ask_group(ask).await };
+        let decided = async move { node.request_change(ask).await };
         self.answer_decided(request.protocol, reply_to(), decided)
+    }
+
+    /// Sends a change to the leader, unless it must record the layout during a rolling upgrade: a
+    /// leader of an earlier release would spread the cluster, or fail to read the request.
+    async fn request_change(&self, ask: Ask) -> Answer {
+        let facts = self.cluster.layout_facts();
+        if let Ask::Commit(wishes) = &ask
+            && !facts.outdated.is_empty()
+            && let Some(view) = self.topology_view()
+            && let Err(why @ Refused::Outdated(_)) = facts.plan(&view.document, wishes)
+        {
+            return Err(why.to_string());
+        }
+        self.ask_group(ask).await
     }
 
     /// Answers with the epoch of the topology that is `decided`, as soon as it is.
@@ -279,7 +286,7 @@ impl Node {
                 )),
                 // It comes back with another address, and without its folder.
                 Some(_) => Ok(epoch),
-                None => node.ask_group(Ask::Commit(vec![Wish::Add(member.clone())])).await,
+                None => node.request_change(Ask::Commit(vec![Wish::Add(member.clone())])).await,
             };
             match since {
                 Ok(since) => match node.topology_since(since).await {

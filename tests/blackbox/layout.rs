@@ -237,6 +237,26 @@ fn five_nodes_founded_together_stay_so_until_told_to_spread() {
 }
 
 #[test]
+fn member_outside_the_ring_hands_off_a_whole_transaction() {
+    let cluster = &mut Cluster::with(Options::new(5, 3, 1, 2).together().args(TOLD_TOGETHER));
+    [2, 3].into_iter().for_each(|node| cluster.kill(node));
+    let client = &mut cluster.client(5);
+    let words = ["EVAL", "for i = 1, 20 do redis.call('SET', 'k' .. i, i) end", "1", "k1"];
+    until("a fallback confirms it", WITHIN, || match client.call(&words).expect("a reply") {
+        Value::Error(why) => Err(why),
+        _ => Ok(()),
+    });
+    cluster.kill(1);
+    [2, 3].into_iter().for_each(|node| cluster.launch(node));
+    until("the replicas have all its keys", WITHIN, || {
+        match cluster.client(4).say("EVAL return(#redis.call('KEYS','*')) 1 k1") {
+            Ok(Value::Integer(20)) => Ok(()),
+            reply => Err(format!("{reply:?}")),
+        }
+    });
+}
+
+#[test]
 fn fourth_node_spreads_a_cluster_that_never_needed_together_with_a_warning() {
     let cluster = &mut Cluster::with(Options::new(3, 3, 1, 2).joiners(1).together().args(FEW));
     let client = &mut cluster.client(2);
