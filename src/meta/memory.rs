@@ -13,7 +13,8 @@
 //! Either way it knows by then all that those know who have spoken. *Enough* are so many that no majority which
 //! decided something with this member's help can have been without one of them.
 //!
-//! Invariant: who is sure stays so, for from then on its disk has what it promises.
+//! Invariant: a member that is sure stays so, because its disk has what it promises from then on.
+//! The exception is a disk that a peer proves to be an older copy: [`super::kept::Kept::forgotten`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -124,8 +125,11 @@ impl Memory {
     }
 
     fn is_led_back(&self, circle: &Circle<'_>) -> bool {
-        let remembers =
-            |node: &NodeId| self.heard.get(node).is_some_and(|(past, _)| !past.is_blank);
+        // Until `voids`, a voter may still join an election that this member's old vote decides,
+        // so its earlier reports do not show that election's term.
+        let remembers = |node: &NodeId| {
+            self.heard.get(node).is_some_and(|(past, at)| !past.is_blank && *at >= self.voids)
+        };
         let are_enough = |half: &BTreeSet<NodeId>| {
             let majority = half.len() / 2 + 1;
             // Those who decided with it were one less.
@@ -190,6 +194,19 @@ mod tests {
         assert!(!is_sure(5, Some(2), &[two[0], two[1], (4, false, 6)], LATER), "n4 knows more");
         assert!(!is_sure(5, Some(2), &[two[0], two[1], (4, true, 5)], LATER), "n4 forgot, too");
         assert!(!is_sure(5, None, &[two[0], two[1], (4, false, 1)], LATER), "nobody leads");
+    }
+
+    #[test]
+    fn reports_from_before_old_votes_expire_do_not_count() {
+        let all: BTreeSet<NodeId> = (1..=5).map(NodeId).collect();
+        let config = Config::of(all.iter().copied());
+        let (me, leader) = (NodeId(1), Some(NodeId(2)));
+        let circle = Circle { me, own: past(true, 5), config: &config, leader, members: &all };
+        let mut memory = Memory::new(true, LATER);
+        for (at, is_sure) in [(Moment(99), false), (LATER, true)] {
+            (2..=4).for_each(|node| memory.hear(NodeId(node), past(false, 5), at));
+            assert_eq!(memory.may_be_sure(&circle, LATER), is_sure);
+        }
     }
 
     #[test]

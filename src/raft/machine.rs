@@ -101,6 +101,8 @@ pub(super) enum Rule {
     Begun,
     /// While the members change, both the old and the new ones decide.
     Both,
+    /// A vote that arrives after the election timeout is not counted.
+    Timely,
 }
 
 /// See the head of this file.
@@ -381,8 +383,12 @@ impl Raft {
         now: Moment,
         out: &mut Vec<Effect>,
     ) {
+        // After a pause, messages may be handled before the tick that ends the election. A voter
+        // that lost its disk waits for one election timeout, and relies on its old vote being void.
+        let is_timely = now < self.due || !self.keeps(Rule::Timely);
         if let Role::Runs { asks, votes } = &mut self.role
             && *asks == asked
+            && is_timely
         {
             votes.insert(from, granted);
             self.count(now, out);

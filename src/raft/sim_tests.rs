@@ -68,6 +68,8 @@ struct World {
     /// Pairs that do not hear each other.
     cut: BTreeSet<(NodeId, NodeId)>,
     leaders: BTreeMap<Term, NodeId>,
+    /// When each candidate asked for the votes of a term.
+    campaigns: HashMap<(NodeId, Term), u64>,
     /// What was ever appended at a place: its bytes, and the term before it.
     entries: HashMap<Place, (u64, Term)>,
     /// What was applied, and what all up to there has made.
@@ -129,6 +131,7 @@ impl World {
             net: Vec::new(),
             cut: BTreeSet::new(),
             leaders: BTreeMap::new(),
+            campaigns: HashMap::new(),
             entries: HashMap::new(),
             decided: BTreeMap::new(),
             decided_in: BTreeMap::new(),
@@ -201,6 +204,10 @@ impl World {
         }
         if is_new {
             self.seen.elections += 1;
+            let took_ms = self.campaigns.get(&(at, term)).map_or(0, |began| self.now - began);
+            if took_ms > 2 * PACE.patience_ms {
+                return Err(format!("{at} leads in {term:?} by votes requested {took_ms} ms ago"));
+            }
             let log = self.nodes[&at].raft.as_ref().expect("it runs").log();
             for (index, (entry, _)) in self.decided.range(log.snapshot().last.index..) {
                 if self.decided_in[index] < term && log.term_at(*index) != Some(entry.term) {
@@ -287,6 +294,9 @@ impl World {
     }
 
     fn send(&mut self, from: NodeId, to: NodeId, message: Message) {
+        if let Body::Elect { .. } = message.body {
+            self.campaigns.insert((from, message.term), self.now);
+        }
         let mut delay = self.between(1, 9);
         if self.has_faults() {
             if self.below(100) < 5 {
@@ -500,6 +510,7 @@ const NEEDED: &[(Mutant, u64)] = &[
     (Mutant::Rule(Rule::Asks), 3_000),
     (Mutant::Rule(Rule::Begun), 1_000),
     (Mutant::Rule(Rule::Both), 1_000),
+    (Mutant::Rule(Rule::Timely), 1_000),
     (Mutant::Vow, 1_000),
     (Mutant::Entries, 1_000),
 ];
@@ -549,5 +560,19 @@ fn what_an_earlier_leader_left_is_not_decided_by_counting() {
         };
         assert_eq!(matches(2), Index(if rule.is_none() { 1 } else { 2 }));
         assert_eq!(matches(3), Index(3), "its own entry decides all before it");
+    }
+}
+
+#[test]
+fn vote_after_the_election_timeout_is_not_counted() {
+    for (delay_ms, leader) in [(0, Some(NodeId(1))), (600_000, None)] {
+        let log = Log::new(Snapshot::founding(Config::of((1..=3).map(NodeId)), Bytes::new()), []);
+        let mut raft = Raft::new(NodeId(1), Vow::default(), log, PACE, 1, Moment(0));
+        let (began, mut out) = (raft.deadline(), Vec::new());
+        raft.on_time(began, &mut out);
+        let vote = |asked| Message { term: Term(1), body: Body::Vote { asked, granted: true } };
+        raft.on_message(NodeId(2), vote(true), began, &mut out);
+        raft.on_message(NodeId(2), vote(false), Moment(began.0 + delay_ms), &mut out);
+        assert_eq!(raft.leader(), leader, "{delay_ms} ms late");
     }
 }
