@@ -31,6 +31,7 @@ use std::fmt;
 
 use crate::anti_entropy::recovery::Quorums;
 use crate::base::limits::REPLICAS_MAX;
+use crate::ring::contract::majority;
 
 /// A keyspace's contract: `n` copies, `r` asked by a read, `w` holding an acknowledged write. Or two
 /// contracts at once.
@@ -46,6 +47,8 @@ pub struct Quorum {
     w_least: u8,
     /// What is promised; `None`: nothing, at level `eventual`.
     promise: Option<Promise>,
+    /// Whether R and W stay majorities of a replica list that is shorter than `n`.
+    scales: bool,
 }
 
 /// The R of the contracts at level `quorum`: of the one, or the least and the greatest of two.
@@ -144,7 +147,8 @@ impl Override {
 
 impl Quorum {
     /// The contract of a keyspace for which nobody said anything: available, two copies sure.
-    pub const DEFAULT: Quorum = Quorum { n: 3, r: 1, w: 2, w_least: 2, promise: None };
+    pub const DEFAULT: Quorum =
+        Quorum { n: 3, r: 1, w: 2, w_least: 2, promise: None, scales: false };
 
     /// A contract, if its numbers fit each other.
     pub fn new(n: u8, r: u8, w: u8) -> Result<Quorum, Refusal> {
@@ -155,7 +159,15 @@ impl Quorum {
         in_range(Some(w), n, Refusal::Write { n })?;
         let is_strict = u16::from(r) + u16::from(w) > u16::from(n);
         let promise = is_strict.then_some(Promise { r_least: r, r_most: r, alone: true });
-        Ok(Quorum { n, r, w, w_least: w, promise })
+        Ok(Quorum { n, r, w, w_least: w, promise, scales: false })
+    }
+
+    /// The same for a contract of majorities, which asks a majority of shorter replica lists too.
+    /// Such lists exist while members join or leave.
+    #[must_use]
+    pub fn scaling(self) -> Quorum {
+        // Up to N=3 a majority of a shorter list is all of it.
+        Quorum { scales: self.n > 3, ..self }
     }
 
     /// What satisfies both contracts. Where their N differ they are of keys that are never asked for together.
@@ -175,6 +187,7 @@ impl Quorum {
             w: self.w.max(other.w),
             w_least: self.w_least.min(other.w_least),
             promise,
+            scales: self.scales && other.scales,
         }
     }
 
@@ -192,15 +205,16 @@ impl Quorum {
             None => (0, 0, 0),
             Some(Promise { r_least, r_most, alone }) => (1 + u8::from(alone), r_least, r_most),
         };
-        u64::from_le_bytes([self.n, self.r, self.w, self.w_least, level, r_least, r_most, 0])
+        let scales = u8::from(self.scales);
+        u64::from_le_bytes([self.n, self.r, self.w, self.w_least, level, r_least, r_most, scales])
     }
 
     /// The contract of [`Quorum::bits`].
     #[inline]
     pub fn of_bits(bits: u64) -> Quorum {
-        let [n, r, w, w_least, level, r_least, r_most, _] = bits.to_le_bytes();
+        let [n, r, w, w_least, level, r_least, r_most, scales] = bits.to_le_bytes();
         let promise = (level > 0).then_some(Promise { r_least, r_most, alone: level > 1 });
-        Quorum { n, r, w, w_least, promise }
+        Quorum { n, r, w, w_least, promise, scales: scales != 0 }
     }
 
     /// Whether no read is stale: level `quorum`, R + W > N.
@@ -258,8 +272,20 @@ impl Quorum {
     #[inline]
     pub fn usual(self, replicas: usize) -> Effective {
         let n = usize::from(self.n).min(replicas).max(1) as u8;
-        let hold = self.promise.map_or(1, |promise| n - promise.r_least.min(n) + 1);
-        Effective { n, r: self.r.min(n), w: self.w.min(n), hold, strict: self.strict() }
+        if n < self.n {
+            return self.shortened(n);
+        }
+        let hold = self.promise.map_or(1, |promise| n - promise.r_least + 1);
+        Effective { n, r: self.r, w: self.w, hold, strict: self.strict() }
+    }
+
+    /// The same for a replica list of only `n`.
+    fn shortened(self, n: u8) -> Effective {
+        let most = if self.scales { majority(n) } else { n };
+        // Even if this request does not scale, a later read of one of its keys may.
+        let r_next = |r: u8| r.min(if r <= majority(self.n) { majority(n) } else { n });
+        let hold = self.promise.map_or(1, |promise| n - r_next(promise.r_least) + 1);
+        Effective { n, r: self.r.min(most), w: self.w.min(most), hold, strict: self.strict() }
     }
 }
 

@@ -61,13 +61,17 @@ const NONE: u32 = 0;
 
 /// What satisfies all of `contracts`, with so many copies; others have none here.
 fn all_of(contracts: impl IntoIterator<Item = Contract>, copies: usize) -> Option<Quorum> {
-    let capped = contracts.into_iter().map(|contract| contract.capped(copies));
-    let fitting = capped.filter(|contract| contract.n() == copies);
+    let fitting = contracts.into_iter().filter(|contract| contract.n() >= copies);
     let quorums = fitting.map(|contract| {
-        Quorum::new(contract.n() as u8, contract.r() as u8, contract.w() as u8)
-            .expect("a contract is checked")
+        let quorum = quorum_of(contract.scaled(copies));
+        if contract.is_majority() { quorum.scaling() } else { quorum }
     });
     quorums.reduce(Quorum::and)
+}
+
+fn quorum_of(contract: Contract) -> Quorum {
+    Quorum::new(contract.n() as u8, contract.r() as u8, contract.w() as u8)
+        .expect("a contract is checked")
 }
 
 impl Contracts {
@@ -85,8 +89,10 @@ impl Contracts {
     /// Another topology counts.
     pub fn adopt(&self, topology: &Topology, told: &[Contract]) {
         let copies = topology.contract().n();
-        let usual = [topology.contract()].into_iter().chain(told.iter().copied());
-        let usual = all_of(usual, copies).expect("a topology's own contract fits");
+        // `--r` and `--w` are plain counts, which peers compare in the handshake: they do not scale.
+        let told = told.iter().filter(|contract| contract.n() >= copies);
+        let told = told.map(|contract| quorum_of(contract.capped(copies)));
+        let usual = told.fold(quorum_of(topology.contract()), Quorum::and);
         let mut rows: Vec<Row> = Vec::new();
         for keyspace in topology.keyspaces().all() {
             let around = rows.iter().rposition(|row| keyspace.prefix.starts_with(&row.prefix));
@@ -248,6 +254,18 @@ mod tests {
         assert_eq!(contracts.each(), [contracts.usual(), contracts.of(b"q:")]);
         let alone = Contracts::new(&topology(1, strict), &[]);
         assert_eq!(numbers(alone.of(b"q:a")), (1, 1, 1));
+    }
+
+    #[test]
+    fn majority_keyspace_asks_a_majority_of_any_replica_list() {
+        let majorities = Contract::new(5, 3, 3).unwrap();
+        assert_eq!(numbers(all_of([majorities], 3).unwrap()), (3, 2, 2));
+        // The cluster grows, and a vnode still has its three old replicas.
+        let growing = Quorum::of_bits(all_of([majorities], 5).unwrap().bits());
+        let asked = |quorum: Quorum| (quorum.usual(3).r, quorum.usual(3).w, quorum.usual(3).hold);
+        assert_eq!(asked(growing), (2, 2, 2));
+        let with_another = all_of([majorities, Contract::new(5, 4, 4).unwrap()], 5).unwrap();
+        assert_eq!(asked(with_another), (3, 3, 2));
     }
 
     proptest! {

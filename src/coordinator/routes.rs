@@ -446,7 +446,10 @@ impl Routes {
     /// How many others of the other list must have a write of `w` copies; the contract asks for `usual`.
     fn needed_also(&self, holders: &Holders, w: u8, usual: u8) -> u8 {
         // Where there are no more replicas, `w` is not all that was asked for.
-        let is_capped = usize::from(w) >= holders.replicas.len();
+        let (asked, replicas) = (usize::from(w), holders.replicas.len());
+        // Nor is a majority of the shorter list one of the longer list.
+        let is_scaled = 2 * asked > replicas && holders.joint.count_ones() as usize > replicas;
+        let is_capped = asked >= replicas || is_scaled;
         let w = if is_capped { w.max(usual) } else { w };
         let needed = w.min(holders.joint.count_ones() as u8);
         let has_own = holders.other().any(|peer| peer == self.me);
@@ -606,6 +609,22 @@ mod tests {
     use super::*;
     use crate::ring::contract::Contract;
     use crate::ring::member::Member;
+
+    #[test]
+    fn majority_of_a_short_list_needs_a_majority_of_the_longer_one() {
+        let members: Vec<Member> = (1..=5).map(|id| Member::new(NodeId(id), "h", id)).collect();
+        let contract = Contract::new(5, 3, 3).unwrap();
+        let first = Topology::from_members("t", members.clone(), 1, contract).unwrap();
+        let growing = Placement {
+            replicas: (1..=3).map(NodeId).collect(),
+            pending: (1..=5).map(NodeId).collect(),
+            stage: Stage::BothReadOld,
+            epoch: first.epoch(),
+        };
+        let routes =
+            Routes::new(&first.after(members, contract, vec![growing]).unwrap(), NodeId(1));
+        assert_eq!(routes.needed_also(routes.holders(VnodeId(0)), 2, 3), 2, "besides this node");
+    }
 
     /// n2 leaves, and only the first vnode is still on its way.
     #[test]

@@ -77,6 +77,12 @@ impl Bound {
 }
 
 impl Document {
+    /// Every contract that counts for any key of a vnode, both as it is capped to a list of so many
+    /// replicas and as it is scaled to one: requests may follow either, so fences must cover both.
+    fn contracts_on(&self, vnode: VnodeId, replicas: usize) -> impl Iterator<Item = Contract> + '_ {
+        self.contracts(vnode).flat_map(move |contract| [contract, contract.scaled(replicas)])
+    }
+
     /// Every contract that counts for any key of a vnode.
     fn contracts(&self, vnode: VnodeId) -> impl Iterator<Item = Contract> + '_ {
         let ring = self.topology.ring_at(vnode);
@@ -85,12 +91,15 @@ impl Document {
 
     /// From how many of `replicas` that know a row a new one takes the vnode over, whatever is in it: [`sources`].
     pub fn sources(&self, vnode: VnodeId, replicas: usize) -> usize {
-        self.contracts(vnode).map(|contract| sources(contract, replicas)).max().unwrap_or(replicas)
+        self.contracts_on(vnode, replicas)
+            .map(|contract| sources(contract, replicas))
+            .max()
+            .unwrap_or(replicas)
     }
 
     /// How many of `replicas` must know a row, so that no read by the one before can be completed, whatever it reads.
     pub fn read_fence(&self, vnode: VnodeId, replicas: usize) -> usize {
-        self.contracts(vnode)
+        self.contracts_on(vnode, replicas)
             .map(|contract| read_fence(contract, replicas))
             .max()
             .unwrap_or(replicas)
@@ -190,6 +199,14 @@ mod tests {
         );
         let gone = dropped.settled(&known(4, [&[old]; 3], 4)).expect("all have compared");
         assert!(gone.topology.keyspaces().all().is_empty());
+    }
+
+    #[test]
+    fn fences_cover_majorities_of_fewer_copies() {
+        let document = Document { contract: Contract::new(5, 3, 3).unwrap(), ..founding() };
+        let topology = document.topology.bound_by(contract(3, 3), Default::default());
+        let document = Document { topology, ..document };
+        assert_eq!((document.sources(VnodeId(0), 3), document.read_fence(VnodeId(0), 3)), (3, 2));
     }
 
     #[test]

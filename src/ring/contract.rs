@@ -147,6 +147,25 @@ impl Contract {
         }
         Contract { n, r, w }
     }
+
+    /// Whether this is level `quorum` with R and W of no more than a majority each.
+    pub fn is_majority(self) -> bool {
+        self.level() == Level::Quorum && self.r.max(self.w) <= majority(self.n)
+    }
+
+    /// How a keyspace's contract is kept with `nodes` nodes: [capped](Contract::capped), and
+    /// majorities of N become majorities of the copies that exist, so a minority may still be down.
+    #[must_use]
+    pub fn scaled(self, nodes: usize) -> Contract {
+        let Contract { n, r, w } = self.capped(nodes);
+        let most = if self.is_majority() { majority(n) } else { n };
+        Contract { n, r: r.min(most), w: w.min(most) }
+    }
+}
+
+/// The smallest majority of `copies`.
+pub const fn majority(copies: u8) -> u8 {
+    copies / 2 + 1
 }
 
 impl fmt::Display for Contract {
@@ -178,8 +197,8 @@ mod tests {
     }
 
     fn check_caps(asked: Contract) {
-        for nodes in 1..=8 {
-            let kept = asked.capped(nodes);
+        let both = |nodes| [(nodes, asked.capped(nodes)), (nodes, asked.scaled(nodes))];
+        for (nodes, kept) in (1..=8).flat_map(both) {
             assert_eq!(kept.n(), asked.n().min(nodes));
             assert!(Contract::new(kept.n(), kept.r(), kept.w()).is_ok());
             assert!(kept.r() <= asked.r() && kept.w() <= asked.w());
@@ -198,6 +217,18 @@ mod tests {
         assert_eq!(shown(1), "N=1 R=1 W=1 (quorum)");
         assert_eq!(shown(2), "N=2 R=1 W=1 (eventual)");
         assert_eq!(shown(3), "N=3 R=1 W=2 (eventual)");
+    }
+
+    #[test]
+    fn majorities_scale_with_the_copies_and_other_numbers_are_capped() {
+        let scaled = |n, r, w, nodes| {
+            let kept = Contract::new(n, r, w).unwrap().scaled(nodes);
+            (kept.r(), kept.w())
+        };
+        let of_five = [1, 2, 3, 4, 5].map(|nodes| scaled(5, 3, 3, nodes));
+        assert_eq!(of_five, [(1, 1), (2, 2), (2, 2), (3, 3), (3, 3)]);
+        assert_eq!([scaled(4, 2, 3, 3), scaled(7, 4, 4, 5)], [(2, 2), (3, 3)]);
+        assert_eq!([scaled(5, 1, 5, 3), scaled(5, 4, 4, 3)], [(1, 3), (3, 3)]);
     }
 
     #[test]

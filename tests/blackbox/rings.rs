@@ -9,7 +9,7 @@ use crate::linearizability::coordinator;
 use crate::members::{WITHIN, await_change, check, commit, launch_joiner, write};
 use crate::support::bank::Bank;
 use crate::support::client::{Client, Value};
-use crate::support::cluster::{Cluster, Options};
+use crate::support::cluster::{Cluster, Options, free_ports};
 use crate::support::poll::until;
 
 const FEW: &str = "--vnodes 32";
@@ -212,4 +212,30 @@ fn no_write_is_lost_to_a_shift() {
             reply => Err(format!("{reply:?}")),
         }
     });
+}
+
+#[test]
+fn quorum_keyspace_of_five_copies_on_three_nodes_outlives_one() {
+    let cluster = &mut Cluster::with(Options::new(3, 3, 1, 2).args(FEW));
+    let mut client = patient(cluster, 1);
+    assert_eq!(answer(&mut client, "KV.KEYSPACE CREATE ledger: N 5 LEVEL quorum"), Value::ok());
+    assert_eq!(answer(&mut client, "SET ledger:1 a"), Value::ok());
+    assert!(cluster.terminate(3).success());
+    let serves = |client: &mut Client, value: &str| {
+        for key in 2..20 {
+            assert_eq!(answer(client, &format!("SET ledger:{key} {value}")), Value::ok());
+            assert_eq!(answer(client, &format!("GET ledger:{key}")), Value::bulk(value));
+        }
+        assert_eq!(answer(client, "GET ledger:1"), Value::bulk("a"));
+    };
+    serves(&mut client, "b");
+    // With more members N is 5, while every vnode still has its three old replicas.
+    let ports = free_ports(4);
+    let add = |node, at: usize| format!("ADD n{node}=127.0.0.1:{}@{}", ports[at], ports[at + 1]);
+    let since = commit(cluster, 1, &format!("{} {}", add(4, 0), add(5, 2)));
+    until("n1 applies the change", WITHIN, || {
+        let epoch = client.info("quorum", "epoch").expect("INFO");
+        if epoch.parse::<u64>().is_ok_and(|epoch| epoch >= since) { Ok(()) } else { Err(epoch) }
+    });
+    serves(&mut client, "c");
 }
