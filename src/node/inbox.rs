@@ -156,7 +156,10 @@ impl Inbox for NodeInbox {
         });
         // A start is one process, and so is a boot; another one may have missed anything.
         let life = u64::from(greeting.own.start) << 16 | u64::from(boot.0);
-        let is_behind = node.cluster.meet_fence(index, greeting.fenced);
+        // A recovering node may have lost keyspaces too, and must not count before it has them.
+        let is_recovering = node.cluster.vnodes_recovering() > 0;
+        let required = if is_recovering { greeting.epoch } else { greeting.fenced };
+        let is_behind = node.cluster.meet_fence(index, required);
         if node.cluster.note_disowned(index, false) || is_behind {
             node.cluster.steer_own(&node.engine);
         }

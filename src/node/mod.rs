@@ -223,6 +223,7 @@ impl Node {
         let past = Past { away: losses.away, unmet: self.mend.is_unmet(), given_up };
         self.mend.tell_debts(|debts, out| debts.on_start(&past, self.cluster.moment(), out));
         self.mend.begin_recovery(losses);
+        self.mend.recover_if_new()?;
         let topology = self.cluster.topology();
         let secrets = &self.cluster.secrets;
         let options = peer::options::Options::new(

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use tracing::warn;
+use tracing::{info, warn};
 
 use crate::anti_entropy::recovery::{Lost, PATIENCE_MS};
 use crate::base::id::NodeId;
@@ -50,6 +50,24 @@ impl Mend {
             warn!("this node may have lost {what}: {recovering} vnodes are restored from peers");
         }
         self.cluster.steer_own(&self.engine);
+    }
+
+    /// A node with an empty data directory cannot tell a new cluster from one whose disks were
+    /// replaced, and neither can peers that are as empty. At level `quorum` it therefore recovers
+    /// like a node that lost everything, before it answers that a key does not exist.
+    ///
+    /// # Errors
+    /// The data directory cannot be written. The node must not serve.
+    pub(in crate::node) fn recover_if_new(&self) -> std::io::Result<()> {
+        if !self.is_unmet() || self.cluster.share().patience_ms.is_some() {
+            return Ok(());
+        }
+        // Meeting a peer ends `is_unmet`, so the next process must learn it from the directory.
+        self.engine.life.settle(false, &BTreeSet::new())?;
+        self.tell_debts(|debts, out| debts.on_lost(|_| Some(Lost::Anything), out));
+        self.cluster.steer_own(&self.engine);
+        info!("new data directory at level quorum; serving starts after a sync with the replicas");
+        Ok(())
     }
 
     /// Looks who is away for long.
