@@ -430,6 +430,7 @@ impl Node {
             Message::Status { body } => {
                 let word = Word::decode(body);
                 self.cluster.routes.set_full(peer, word.is_full);
+                self.cluster.set_log_failing(peer, word.is_log_failing);
                 if word.step_back {
                     self.cluster.owe_step(peer);
                 }

@@ -243,6 +243,9 @@ impl Node {
             }
         }
         lines.extend(self.layout_lines(view));
+        if view.document.change.is_some() {
+            lines.extend(self.disk_stall_lines());
+        }
         if self.cluster.agreement.has_left() {
             lines.push(format!("{} is no member any more", self.cluster.id()));
         } else if view.is_blank {

@@ -1,6 +1,7 @@
 //! What this node tells of each member, for KV.STATUS and INFO.
 
 use crate::base::id::NodeId;
+use crate::base::size::short;
 use crate::base::time::UnixMs;
 use crate::coordinator::route::Reach;
 use crate::membership::fullness::{Fullness, Part, fullest};
@@ -66,6 +67,24 @@ impl Node {
             fullest(all.iter().filter_map(|one| Some((one.node, part(one.own?.fullness?)))))
         };
         [of(|fullness| fullness.memory), of(|fullness| fullness.disk)]
+    }
+
+    /// One line for each member that cannot write to its disk, and so holds up a change of members.
+    pub(super) fn disk_stall_lines(&self) -> Vec<String> {
+        let line = |member: MemberStatus| {
+            let disk = member.own.and_then(|own| own.fullness).unwrap_or_default().disk;
+            // The WAL may still have preallocated space while no topology can be saved.
+            let is_full = disk.limit > 0 && disk.used >= disk.limit;
+            let usage = match disk.limit {
+                0 => String::new(),
+                limit => format!(" ({} of {} used)", short(disk.used), short(limit)),
+            };
+            let node = member.node;
+            (is_full || self.cluster.is_log_failing(node, &self.engine)).then(|| {
+                format!("{node} cannot write to its disk{usage}: vnodes that need it wait")
+            })
+        };
+        self.member_statuses().into_iter().filter_map(line).collect()
     }
 
     fn member_status(&self, node: NodeId) -> MemberStatus {

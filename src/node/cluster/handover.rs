@@ -23,6 +23,8 @@ use super::Cluster;
 const STEP_BACK: u8 = 1;
 /// This node has stepped back for the peer.
 const STEPPED_BACK: u8 = 2;
+/// This node's WAL is not writable. Earlier releases ignore the bit.
+const LOG_FAILING: u8 = 4;
 
 /// A node whose heartbeats were not looked after for so many milliseconds has slept. Others give up who is silent
 /// for more than twice that.
@@ -43,6 +45,8 @@ pub(in crate::node) struct Word {
     pub(in crate::node) counts: bool,
     /// It takes no more hints.
     pub(in crate::node) is_full: bool,
+    /// Its WAL is not writable.
+    pub(in crate::node) is_log_failing: bool,
     pub(in crate::node) step_back: bool,
     pub(in crate::node) stepped_back: bool,
     /// What it believes of a third one.
@@ -57,8 +61,9 @@ const WORD_SIZE: usize = 22;
 
 impl Word {
     pub(in crate::node) fn encode(self) -> [u8; WORD_SIZE] {
-        let handover =
-            (u8::from(self.step_back) * STEP_BACK) | (u8::from(self.stepped_back) * STEPPED_BACK);
+        let handover = (u8::from(self.step_back) * STEP_BACK)
+            | (u8::from(self.stepped_back) * STEPPED_BACK)
+            | (u8::from(self.is_log_failing) * LOG_FAILING);
         let (lost, belief) = match self.of_lost {
             None => (NodeId(0), 0),
             Some((lost, Belief::GaveUp)) => (lost, 1),
@@ -95,6 +100,7 @@ impl Word {
         Word {
             counts: body.first() == Some(&0),
             is_full: body.get(1) == Some(&1),
+            is_log_failing: handover & LOG_FAILING != 0,
             step_back: handover & STEP_BACK != 0,
             stepped_back: handover & STEPPED_BACK != 0,
             of_lost: body
@@ -309,6 +315,7 @@ impl Cluster {
         Word {
             counts: self.counts(engine) || is_silent,
             is_full: self.routes.is_full(self.routes.me()),
+            is_log_failing: engine.ignores_changes(),
             step_back: self.handovers.own.lock().waits_for(peer),
             stepped_back: false,
             of_lost: None,
@@ -324,20 +331,33 @@ mod tests {
 
     #[test]
     fn a_word_is_read_as_it_was_said_and_so_is_that_of_the_first_release() {
-        for bits in 0..16u8 {
-            let [counts, is_full, step_back, stepped_back] =
-                [1, 2, 4, 8].map(|bit| bits & bit != 0);
+        for bits in 0..32u8 {
+            let [counts, is_full, step_back, stepped_back, is_log_failing] =
+                [1, 2, 4, 8, 16].map(|bit| bits & bit != 0);
             for belief in [Belief::GaveUp, Belief::GaveUpToo, Belief::Hears] {
                 let of_lost = (bits != 0).then_some((NodeId(0x0100 | u16::from(bits)), belief));
                 let (goes_by, fenced) = (Epoch(u64::MAX - 1), Epoch(u64::from(bits)));
-                let word =
-                    Word { counts, is_full, step_back, stepped_back, of_lost, goes_by, fenced };
+                let word = Word {
+                    counts,
+                    is_full,
+                    is_log_failing,
+                    step_back,
+                    stepped_back,
+                    of_lost,
+                    goes_by,
+                    fenced,
+                };
                 assert_eq!(Word::decode(&word.encode()), word);
                 let none = Epoch(0);
                 let earlier = Word { goes_by: none, fenced: none, ..word };
                 assert_eq!(Word::decode(&word.encode()[..6]), earlier);
-                let before =
-                    Word { step_back: false, stepped_back: false, of_lost: None, ..earlier };
+                let before = Word {
+                    is_log_failing: false,
+                    step_back: false,
+                    stepped_back: false,
+                    of_lost: None,
+                    ..earlier
+                };
                 assert_eq!(Word::decode(&word.encode()[..2]), before);
             }
         }

@@ -72,6 +72,8 @@ pub(in crate::node) struct Members {
     heard: [AtomicBool; MEMBERS_MAX],
     /// To whom there is a link, whatever routing believes.
     linked: [AtomicBool; MEMBERS_MAX],
+    /// Peers whose last status said that their WAL is not writable.
+    log_failing: [AtomicBool; MEMBERS_MAX],
 }
 
 /// A word for what gossip believes, as clients are told it.
@@ -114,6 +116,7 @@ impl Members {
             load: Mutex::default(),
             heard: std::array::from_fn(|_| AtomicBool::new(false)),
             linked: std::array::from_fn(|_| AtomicBool::new(false)),
+            log_failing: std::array::from_fn(|_| AtomicBool::new(false)),
         }
     }
 
@@ -122,6 +125,7 @@ impl Members {
         *self.seats[usize::from(peer)].lock() = Seat::new();
         self.heard[usize::from(peer)].store(false, Ordering::Release);
         self.linked[usize::from(peer)].store(false, Ordering::Release);
+        self.log_failing[usize::from(peer)].store(false, Ordering::Release);
     }
 
     /// These are all members from now on.
@@ -160,6 +164,19 @@ impl Cluster {
     /// Whether there is a link to `peer`, though others may still keep its place for it.
     pub(in crate::node) fn has_link(&self, peer: PeerIndex) -> bool {
         self.members.linked[usize::from(peer)].load(Ordering::Acquire)
+    }
+
+    /// Records whether `peer` reports that its WAL is not writable.
+    pub(in crate::node) fn set_log_failing(&self, peer: PeerIndex, is_failing: bool) {
+        self.members.log_failing[usize::from(peer)].store(is_failing, Ordering::Release);
+    }
+
+    /// Whether the WAL of a member, which may be this node, is known not to be writable.
+    pub(in crate::node) fn is_log_failing(&self, node: NodeId, engine: &Engine) -> bool {
+        self.routes.index(node).is_some_and(|peer| match peer == self.routes.me() {
+            true => engine.ignores_changes(),
+            false => self.members.log_failing[usize::from(peer)].load(Ordering::Acquire),
+        })
     }
 
     /// Waits a moment for peers that were not heard.

@@ -2,10 +2,11 @@
 
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::members::{await_status, launch_joiner};
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::filler::noise;
@@ -249,4 +250,23 @@ fn a_node_that_cannot_write_answers_nothing_old() {
         })?;
         if old == 0 { Ok(()) } else { Err(format!("{old} values are old")) }
     });
+}
+
+#[test]
+fn status_names_a_joining_node_with_a_full_disk_and_the_move_ends_with_room() {
+    const KEYS: usize = 2_000;
+    let volume = Volume::mount(64);
+    volume.ballast("ballast", 60);
+    let options = Options::new(1, 2, 1, 1).joiners(1);
+    let cluster = &mut Cluster::with(options.args("--vnodes 16 --threads 2 --segment-size 1mb"));
+    let replies = cluster.client(1).pipeline((0..KEYS).map(set)).expect("answers");
+    assert!(replies.iter().all(|reply| *reply == Value::ok()));
+    symlink(volume.path(), cluster.data_dir(2)).expect("a link to the small disk");
+    launch_joiner(cluster, 1);
+    await_status(cluster, 1, |line| line.starts_with("n2 cannot write to its disk"));
+
+    volume.drop_ballast("ballast");
+    await_status(cluster, 1, |line| line == "change none");
+    cluster.await_all();
+    check(&mut cluster.client(2), &(0..KEYS).collect::<Vec<_>>(), KEYS);
 }
