@@ -38,11 +38,14 @@ use super::kept::Kept;
 use super::layout::LayoutFacts;
 use super::memory::{Circle, Memory, Past};
 use super::steps::{Heard, Known, next};
-use super::voters::voters;
+use super::voters::{Candidates, VoterPlanner, voters};
 use super::word::{Answer, Ask, Word};
 
 /// So many vnodes move at once at each member, to it or from it.
 const MOVING_MAX: usize = 24;
+
+/// How many election timeouts a learner gets to catch up. An amnesiac one needs more than two.
+const CATCH_UP_TIMEOUTS: u64 = 8;
 
 /// Entries that are kept behind the last version of the document.
 const ENTRIES_MAX: u64 = 64;
@@ -96,6 +99,7 @@ pub struct Group {
     layout: LayoutFacts,
     known: Known,
     away: BTreeSet<NodeId>,
+    planner: VoterPlanner,
     proposed: Option<Proposed>,
     /// When this member speaks of itself again.
     due: Moment,
@@ -151,6 +155,7 @@ impl Group {
             layout: LayoutFacts::default(),
             known: Known::new(),
             away: BTreeSet::new(),
+            planner: VoterPlanner::new(CATCH_UP_TIMEOUTS * pace.patience_ms),
             proposed: None,
             due: now,
             rests_until: now,
@@ -502,6 +507,7 @@ impl Group {
         if led != self.leads() {
             // What others said to the leader before this one, they say again.
             self.known.clear();
+            self.planner.reset();
             if let Some(Proposed { asker: Some(asker), .. }) = self.proposed.take() {
                 self.answer(asker, Err(SUPERSEDED.to_owned()), out);
             }
@@ -660,13 +666,19 @@ impl Group {
         // Who leaves is heard no more after the last step: it must not be missed among the voters then.
         let last = next.as_ref().filter(|next| next.change.is_none());
         let members = last.unwrap_or(&base).topology.members();
-        let wanted = voters(members, &self.raft.members().voters);
-        let all = base.topology.members().iter().map(|member| member.node);
-        let learners: BTreeSet<NodeId> = all.filter(|node| !wanted.contains(node)).collect();
         let config = self.raft.members();
+        let all = base.topology.members().iter().map(|member| member.node);
+        let caught_up = &all.clone().filter(|node| self.raft.is_caught_up(*node, now)).collect();
+        let candidates =
+            Candidates { members, voters: &config.voters, caught_up, away: &self.away };
+        let planned = self.planner.plan(&candidates, now);
+        // A change ends only with its final voters, so that its end means the promised fault tolerance.
+        let is_final = planned.is_some();
+        let wanted = planned.unwrap_or_else(|| config.voters.clone());
+        let learners: BTreeSet<NodeId> = all.filter(|node| !wanted.contains(node)).collect();
         let is_settled =
             (&config.voters, &config.learners, config.is_changing()) == (&wanted, &learners, false);
-        if let Some(next) = next.filter(|next| next.change.is_some() || is_settled) {
+        if let Some(next) = next.filter(|next| next.change.is_some() || is_settled && is_final) {
             self.rests_until = Moment(now.0 + self.pace.beat_ms);
             return self.propose(&next, None, now, out);
         }

@@ -5,7 +5,8 @@
 //! with an epoch was decided; in the end all go by the same one, and no change is under way.
 //!
 //! Any number of disks may be lost, one after the other or nearly at once, as long as one is left that has the newest
-//! topology, of a member that all others know.
+//! topology, of a member that all others know. A disk may also be replaced by an older copy, which
+//! the first handshake with a peer reveals.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,6 +30,9 @@ use super::memory::{Past, Rule};
 use super::wish::{Wish, plan};
 use super::word::{Ask, Word};
 
+#[path = "voters_tests.rs"]
+mod voters;
+
 const PACE: Pace = Pace { beat_ms: 50, patience_ms: 250 };
 const STEP_MS: u64 = 5;
 const FAULTS_MS: u64 = 15_000;
@@ -47,6 +51,10 @@ struct Node {
     topology: Option<Arc<Topology>>,
     /// It was told that it is none any more.
     has_left: bool,
+    /// A copy of its disk from an earlier incarnation.
+    backup: Option<(Kept, Arc<Topology>)>,
+    /// It runs on such a copy, and no peer has pointed that out yet.
+    is_stale: bool,
 }
 
 struct World {
@@ -60,6 +68,12 @@ struct World {
     cut: BTreeSet<(NodeId, NodeId)>,
     /// Members that do nothing; what they are told waits for them.
     frozen: BTreeSet<NodeId>,
+    /// Members that never start again, and those of them that count as unreachable by now.
+    dead: BTreeSet<NodeId>,
+    away: BTreeSet<NodeId>,
+    /// Whether a member that is found to run on an older copy becomes amnesiac.
+    marks_copies: bool,
+    restored: u64,
     faults_until: u64,
     is_traced: bool,
     documents: BTreeMap<Epoch, Document>,
@@ -75,13 +89,25 @@ fn member(id: u16) -> Member {
 
 impl Node {
     fn new() -> Node {
-        Node { group: None, disk: None, said: Epoch(0), topology: None, has_left: false }
+        Node {
+            group: None,
+            disk: None,
+            said: Epoch(0),
+            topology: None,
+            has_left: false,
+            backup: None,
+            is_stale: false,
+        }
     }
 }
 
 impl World {
     fn new(seed: u64, without: Option<Rule>) -> World {
-        let first = founding(FOUNDERS);
+        World::of(FOUNDERS, seed, without)
+    }
+
+    fn of(founders: u16, seed: u64, without: Option<Rule>) -> World {
+        let first = founding(founders);
         let node = |id| (NodeId(id), Node::new());
         World {
             chance: Chance::new(seed),
@@ -89,10 +115,14 @@ impl World {
             without,
             documents: BTreeMap::from([(first.epoch(), first.clone())]),
             first,
-            nodes: (1..=FOUNDERS).map(node).collect(),
+            nodes: (1..=founders).map(node).collect(),
             net: Vec::new(),
             cut: BTreeSet::new(),
             frozen: BTreeSet::new(),
+            dead: BTreeSet::new(),
+            away: BTreeSet::new(),
+            marks_copies: true,
+            restored: 0,
             faults_until: FAULTS_MS,
             is_traced: is_replay(),
             asked: 0,
@@ -125,7 +155,7 @@ impl World {
     fn start(&mut self, at: NodeId) -> Result<(), Breach> {
         self.frozen.remove(&at);
         let (seed, now) = (self.chance.draw(), Moment(self.now));
-        if self.nodes[&at].has_left {
+        if self.nodes[&at].has_left || self.dead.contains(&at) {
             return Ok(());
         }
         let on_disk = self.nodes[&at].topology.clone();
@@ -148,7 +178,7 @@ impl World {
     /// What a member begins with that has nothing on its disk. Founders work it out, others are told it by whomever
     /// they ask, and nothing of a change.
     fn first_of(&mut self, at: NodeId) -> Option<Arc<Topology>> {
-        if at.0 <= FOUNDERS {
+        if self.first.topology.member(at).is_some() {
             return Some(Arc::new(self.first.topology.clone()));
         }
         let other = self.any();
@@ -230,7 +260,7 @@ impl World {
             self.isolate(at);
             let other = self.any();
             if other != at && self.is_known_without(other) {
-                return self.wipe(other);
+                return self.restore(other);
             }
         }
         Ok(())
@@ -248,6 +278,40 @@ impl World {
         self.net.retain(|(_, from, ..)| *from != at);
         self.nodes.insert(at, Node::new());
         self.start(at)
+    }
+
+    fn back_up(&mut self, at: NodeId) {
+        let node = self.nodes.get_mut(&at).expect("a node");
+        node.backup = node.backup.take().or_else(|| node.disk.clone().zip(node.topology.clone()));
+    }
+
+    /// Starts `at` from its backup if it has one that a peer will recognise, else with an empty disk.
+    fn restore(&mut self, at: NodeId) -> Result<(), Breach> {
+        let newest = &self.documents.values().next_back().expect("the first one").topology;
+        let ids = |of: &Topology| of.members().iter().map(|one| one.node).collect::<Vec<_>>();
+        let needs_peers = |(kept, topology): &(Kept, Arc<Topology>)| {
+            ids(topology) == ids(newest) && !kept.log.members().0.is_majority(|node| node == at)
+        };
+        let Some((kept, topology)) = self.nodes[&at].backup.clone().filter(needs_peers) else {
+            return self.wipe(at);
+        };
+        self.restored += 1;
+        self.note(|| format!("{at} gets an older copy of its disk"));
+        self.net.retain(|(_, from, ..)| *from != at);
+        let (disk, topology) = (Some(kept), Some(topology));
+        self.nodes.insert(at, Node { disk, topology, is_stale: true, ..Node::new() });
+        self.start(at)
+    }
+
+    /// The handshake before any message. Returns whether it revealed that `at` runs on an older copy.
+    fn remind(&mut self, at: NodeId) -> Result<bool, Breach> {
+        let node = self.nodes.get_mut(&at).expect("a node");
+        if !(self.marks_copies && node.is_stale) {
+            return Ok(false);
+        }
+        (node.disk, node.is_stale) = (node.disk.take().map(Kept::forgotten), false);
+        self.net.retain(|(_, from, ..)| *from != at);
+        self.start(at).map(|()| true)
     }
 
     /// A later topology is on its disk, and then it goes by that.
@@ -269,8 +333,14 @@ impl World {
         let (due, later): (Vec<_>, Vec<_>) =
             net.into_iter().partition(|(at, from, to, _)| *at <= now && !waits(*from, *to));
         self.net = later;
+        let mut reminded = BTreeSet::new();
         for (_, from, to, bytes) in due {
             if self.are_linked(from, to) {
+                for at in [from, to] {
+                    reminded.extend(self.remind(at)?.then_some(at));
+                }
+            }
+            if self.are_linked(from, to) && !reminded.contains(&from) {
                 let word = Word::decode(&bytes).map_err(|why| why.to_string())?;
                 self.tell(to, |group, now, out| group.on_word(from, word, now, out))?;
             }
@@ -351,8 +421,9 @@ impl World {
         let Some(group) = &self.nodes[&at].group else { return Ok(()) };
         let knows = |from: &NodeId, epoch| self.nodes[from].said >= epoch;
         let taken = group.missing().filter(|(_, from, epoch)| knows(from, *epoch));
-        let taken: Vec<_> = taken.collect();
+        let (taken, away): (Vec<_>, _) = (taken.collect(), self.away.clone());
         self.tell(at, |group, _, _| {
+            group.on_away(away);
             taken.iter().for_each(|(vnode, from, epoch)| group.on_taken(*vnode, *from, *epoch));
             group.on_owing(false);
         })
@@ -407,6 +478,7 @@ impl World {
                     let newest = self.documents.values().next_back().expect("the first one");
                     self.deaths.note(newest, at, group.leader() == Some(at));
                 }
+                self.back_up(at);
                 self.note(|| format!("{at} ends"));
             }
             1..=4 if self.nodes[&at].group.is_none() => return self.start(at),
@@ -428,7 +500,7 @@ impl World {
                 self.cut.clear();
                 self.note(|| "nobody is cut off any more".to_owned());
             }
-            7 if self.is_known_without(at) => return self.wipe(at),
+            7 if self.is_known_without(at) => return self.restore(at),
             _ => {}
         }
         Ok(())
@@ -515,18 +587,22 @@ impl World {
 #[test]
 fn there_is_one_document_whatever_fails() {
     let (mut epochs, mut done, mut wiped, mut deaths) = (0, 0, 0, Deaths::default());
+    let mut restored = 0;
     let are_many = run_seeds("meta::group_tests::there_is_one_document", 60, |seed| {
         let mut world = World::new(seed, None);
         let ended = world.run().map_err(|breach| format!("{breach}, at {} ms", world.now));
         epochs += world.documents.len();
         wiped += world.wiped;
+        restored += world.restored;
         done += world.done;
         deaths.add(&world.deaths);
         ended
     });
-    println!("sim: {epochs} versions, {done} changes, {wiped} disks lost, {deaths}");
+    println!(
+        "sim: {epochs} versions, {done} changes, {wiped} disks lost, {restored} restored, {deaths}"
+    );
     let is_rich = done > 20 && deaths.has_all(&[Role::Gives, Role::Takes, Role::Leads]);
-    assert!(is_rich || !are_many, "{done}, {deaths}");
+    assert!(is_rich && restored > 0 || !are_many, "{done}, {restored}, {deaths}");
 }
 
 // ---- every rule is needed ------------------------------------------------------------------------------

@@ -42,6 +42,13 @@ pub(super) fn log(at: &mut Cursor<'_>) -> Result<Log, WireError> {
 }
 
 impl Kept {
+    /// The same state, read from a copy of the disk: the member may have voted or acknowledged
+    /// entries since the copy was made, so it must not count until it has caught up.
+    #[must_use]
+    pub fn forgotten(self) -> Kept {
+        Kept { is_blank: true, ..self }
+    }
+
     /// What the file holds.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut body = Vec::new();

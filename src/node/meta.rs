@@ -230,14 +230,18 @@ impl Node {
         tokio::spawn(async move {
             let mut coming = coming;
             while let Some(node) = node.upgrade() {
+                let start = node.engine.life.own().start;
                 match node.begin_group() {
-                    Ok(group) => node.decide(group, &mut coming).await,
+                    Ok(group) => node.decide(group, start, &mut coming).await,
                     Err(why) => {
                         error!(%why, "this node takes no part in deciding about the topology")
                     }
                 }
+                let has_failed = node.engine.life.own().start == start;
                 drop(node);
-                tokio::time::sleep(DISK_REST).await;
+                if has_failed {
+                    tokio::time::sleep(DISK_REST).await;
+                }
             }
         });
     }
@@ -267,8 +271,14 @@ impl Node {
             .ok_or_else(|| io::Error::other("the file `group` holds no topology"))
     }
 
-    /// Returns when the folder could not be written.
-    async fn decide(self: &Arc<Node>, mut group: Group, coming: &mut mpsc::Receiver<Event>) {
+    /// Drives `group`, which was loaded in the incarnation `start`. Returns when the data directory
+    /// cannot be written, or has turned out to be an older copy: the group must then be loaded again.
+    async fn decide(
+        self: &Arc<Node>,
+        mut group: Group,
+        start: u32,
+        coming: &mut mpsc::Receiver<Event>,
+    ) {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut waiting, mut away) =
@@ -319,11 +329,17 @@ impl Node {
             if out.keeps {
                 let (life, bytes) = (self.engine.life.clone(), group.kept().to_bytes());
                 // Several times a second while vnodes move: clients' tasks shall not change their thread for each.
-                let kept = tokio::task::spawn_blocking(move || life.keep_group(&bytes)).await;
+                let kept =
+                    tokio::task::spawn_blocking(move || life.keep_group_of(start, &bytes)).await;
                 if let Err(why) = kept.unwrap_or_else(|why| Err(io::Error::other(why))) {
                     warn!(%why, "what is decided about the topology cannot be kept: trying again");
                     return;
                 }
+            }
+            // A peer's handshake reveals an older copy before any of its messages arrives here, so
+            // the stale state never answers that peer.
+            if self.engine.life.own().start != start {
+                return;
             }
             out.said.iter().for_each(|(to, word)| self.meta_say(*to, word));
             for (number, answer) in out.answers {

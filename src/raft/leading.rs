@@ -87,6 +87,16 @@ impl Raft {
         }
     }
 
+    /// Whether this member leads, and `node` is responsive and has acknowledged every committed
+    /// entry. Only such a member is fit to be promoted (Ongaro's dissertation, 4.2.1).
+    pub fn is_caught_up(&self, node: NodeId, now: Moment) -> bool {
+        let Role::Leads(leads) = &self.role else { return false };
+        let is_current = |other: &Progress| {
+            other.matched >= self.committed && now.since(other.heard) < self.pace.patience_ms
+        };
+        node == self.me || leads.others.get(&node).is_some_and(is_current)
+    }
+
     fn others_now(&self) -> Vec<NodeId> {
         match &self.role {
             Role::Leads(leads) => leads.others.keys().copied().collect(),

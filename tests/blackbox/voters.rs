@@ -1,10 +1,11 @@
 //! Who decides about the members: never two of them apart, and nobody goes back, whatever was cut off or lost.
 
 use std::fs;
+use std::process::Command;
 
-use crate::members::{WITHIN, await_change, await_status, check, commit, status, write};
-use crate::support::client::Value;
-use crate::support::cluster::{Cluster, Options};
+use crate::members::{WITHIN, await_change, await_status, check, commit, named, status, write};
+use crate::support::client::{Client, Value};
+use crate::support::cluster::{Cluster, Options, free_ports};
 use crate::support::poll::until;
 
 fn epoch(cluster: &Cluster, at: usize) -> u64 {
@@ -158,4 +159,167 @@ fn a_restored_cluster_has_the_members_of_its_snapshots() {
     await_change(cluster, 2, &mut round);
     let lines = status(cluster, 2).expect("an answer");
     assert!(!lines.iter().any(|line| line.starts_with("n3 ")), "{lines:?}");
+}
+
+/// Waits until `node` takes part in a group that has a leader.
+fn await_voting(cluster: &Cluster, node: usize) {
+    until("it votes", WITHIN, || {
+        let lines = status(cluster, node)?;
+        let is_led = lines.iter().any(|line| line.starts_with("leader ") && line != "leader none");
+        let is_amnesiac = lines.iter().any(|line| line.contains("decides nothing yet"));
+        if is_led && !is_amnesiac { Ok(()) } else { Err(format!("n{node}: {lines:?}")) }
+    });
+}
+
+#[test]
+fn voter_with_older_directory_waits_for_the_member_that_knows_more() {
+    let cluster = &mut Cluster::with(Options::new(3, 3, 1, 2).args("--vnodes 16"));
+    (1..=3).for_each(|node| await_voting(cluster, node));
+    cluster.kill(2);
+    let (directory, copy) = (cluster.data_dir(2), cluster.data_dir(2).with_extension("copy"));
+    assert!(Command::new("cp").arg("-a").args([&directory, &copy]).status().unwrap().success());
+    let met = cluster.data_dir(3).join("met");
+    let met_before = fs::read(&met).expect("n3 has met its peers");
+    cluster.restart(2);
+    until("n3 records the new incarnation of n2", WITHIN, || match fs::read(&met) {
+        Ok(now) if now != met_before => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    cluster.kill(3);
+    let has_keyspace = |cluster: &Cluster, node| {
+        let list = cluster.client(node).say("KV.KEYSPACE LIST").expect("an answer").text();
+        if list.contains("decided:") { Ok(()) } else { Err(format!("n{node}: {list}")) }
+    };
+    until("n1 and n2 create a keyspace", WITHIN, || {
+        cluster.client(1).say("KV.KEYSPACE CREATE decided: LEVEL quorum").expect("an answer");
+        has_keyspace(cluster, 1)
+    });
+    [1, 2].into_iter().for_each(|node| cluster.kill(node));
+    fs::remove_dir_all(&directory).expect("a directory");
+    fs::rename(copy, directory).expect("the copy");
+
+    cluster.launch(3);
+    // After the restart no peer points out the copy again: n2 must have recorded it.
+    for _ in 0..2 {
+        cluster.launch(2);
+        until("n2 waits for n1", WITHIN, || {
+            let mut client = Client::connect(cluster.address(2)).map_err(|why| why.to_string())?;
+            let status = client.say("KV.CLUSTER STATUS").map_err(|why| why.to_string())?.text();
+            let is_led = status.contains("leader n2") || status.contains("leader n3");
+            assert!(!is_led, "n2 and n3 elected a leader: {status}");
+            let waits = status.lines().any(|line| line.contains("waits for n1"));
+            if waits { Ok(()) } else { Err(status) }
+        });
+        cluster.kill(2);
+    }
+    [1, 2].into_iter().for_each(|node| cluster.launch(node));
+    cluster.await_all();
+    for node in 1..=3 {
+        await_voting(cluster, node);
+        until("the keyspace is still there", WITHIN, || has_keyspace(cluster, node));
+    }
+}
+
+#[test]
+fn dead_member_can_be_removed_after_two_joined_at_once() {
+    let cluster = &mut Cluster::with(Options::new(3, 3, 1, 2).joiners(2).args("--vnodes 16"));
+    (1..=3).for_each(|node| await_voting(cluster, node));
+    write(cluster, 1, 0);
+    cluster.kill(3);
+    let joiners = [cluster.join(), cluster.join()];
+    commit(cluster, 1, &format!("ADD {} ADD {}", named(cluster, 4), named(cluster, 5)));
+    let host = cluster.address(1).to_string();
+    cluster.also(&["--join", &host]);
+    joiners.into_iter().for_each(|node| cluster.launch(node));
+    commit(cluster, 1, "REMOVE n3");
+    await_status(cluster, 1, |line| line == "change none");
+    let lines = status(cluster, 1).expect("an answer");
+    assert!(!lines.iter().any(|line| line.contains("n3")), "{lines:?}");
+    cluster.await_all();
+    check(cluster, 5, 0);
+}
+
+#[test]
+fn adding_an_unreachable_member_to_one_node_can_be_aborted() {
+    let cluster = &Cluster::with(Options::new(1, 3, 1, 2).args("--vnodes 16"));
+    let ports = free_ports(2);
+    commit(cluster, 1, &format!("ADD n2=127.0.0.1:{}@{}", ports[0], ports[1]));
+    until("the change is aborted", WITHIN, || {
+        let lines = status(cluster, 1)?;
+        assert!(lines.iter().any(|line| line == "voters n1"), "{lines:?}");
+        if lines.iter().any(|line| line.starts_with("change back")) {
+            return Ok(());
+        }
+        if lines.iter().any(|line| line.starts_with("n2 is out of reach")) {
+            cluster.client(1).say("KV.CLUSTER ABORT").expect("an answer");
+        }
+        Err(format!("{lines:?}"))
+    });
+    await_status(cluster, 1, |line| line == "change none");
+    let lines = status(cluster, 1).expect("an answer");
+    assert!(!lines.iter().any(|line| line.contains("n2")), "{lines:?}");
+}
+
+/// Kills all three nodes, empties the directories of n1 and n2, and starts those two until they wait.
+fn replace_two_disks(cluster: &mut Cluster) {
+    (1..=3).for_each(|node| cluster.kill(node));
+    for node in [1, 2] {
+        fs::remove_dir_all(cluster.data_dir(node)).expect("a directory");
+        cluster.launch(node);
+    }
+    for node in [1, 2] {
+        until("it has met the other, and waits for n3", WITHIN, || {
+            let (ready, said) = cluster.tool(node, &["health", "--ready"]);
+            assert!(!ready.success(), "n{node} serves without n3");
+            if said.contains("waits for n3") { Ok(()) } else { Err(said) }
+        });
+    }
+}
+
+#[test]
+fn two_empty_disks_at_quorum_answer_errors_until_the_third_is_back() {
+    let cluster = &mut Cluster::with(Options::new(3, 3, 2, 2).args("--vnodes 16"));
+    for command in ["KV.KEYSPACE CREATE queue: LAYOUT together", "KV.QUORUM W 3 SET queue:old 1"] {
+        until(command, WITHIN, || match cluster.client(3).say(command).expect("an answer") {
+            reply if reply == Value::ok() => Ok(()),
+            reply => Err(format!("{reply:?}")),
+        });
+    }
+    replace_two_disks(cluster);
+    // Having met each other must not satisfy them after a restart either.
+    cluster.kill(1);
+    cluster.launch(1);
+    until("n1 waits again", WITHIN, || match cluster.tool(1, &["health", "--ready"]) {
+        (_, said) if said.contains("waits for n3") => Ok(()),
+        (_, said) => Err(said),
+    });
+    for command in ["GET queue:old", "SET queue:new 1"] {
+        let reply = cluster.client(1).say(command).expect("an answer");
+        assert!(reply.is_refusal(), "{command}: {reply:?}");
+    }
+    cluster.launch(3);
+    let old =
+        until("a read is answered", WITHIN, || match cluster.client(1).say("GET queue:old") {
+            Ok(reply) if !reply.is_refusal() => Ok(reply),
+            other => Err(format!("{other:?}")),
+        });
+    assert_eq!(old, Value::bulk("1"));
+}
+
+#[test]
+fn two_empty_disks_at_quorum_serve_once_the_third_is_given_up() {
+    let cluster = &mut Cluster::with(Options::new(3, 3, 2, 2).args("--vnodes 16"));
+    replace_two_disks(cluster);
+    until("n3 is given up", WITHIN, || match cluster.tool(1, &["give-up", "n3"]) {
+        (status, _) if status.success() => Ok(()),
+        (_, said) => Err(said),
+    });
+    // n2 may have started later, and then still waited for n3 when it was told.
+    until("n2 serves", WITHIN, || {
+        cluster.tool(2, &["give-up", "n3"]);
+        let (ready, said) = cluster.tool(2, &["health", "--ready"]);
+        if ready.success() { Ok(()) } else { Err(said) }
+    });
+    write(cluster, 1, 0);
+    check(cluster, 2, 0);
 }

@@ -63,7 +63,19 @@ pub(in crate::storage) fn copy(from: &Path, to: &Path) -> io::Result<()> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(at(&path, &error)),
     };
-    replace(to, GROUP, Kept { is_blank: true, ..kept }.to_bytes())
+    replace(to, GROUP, kept.forgotten().to_bytes())
+}
+
+/// Marks the Raft state in `folder` as that of an older copy; durable when it returns. Without a
+/// readable state the node does not vote anyway.
+///
+/// # Errors
+/// The directory cannot be read or written. The state is unchanged.
+pub(super) fn mark_group_forgotten(folder: &Path) -> io::Result<()> {
+    match super::left::group(folder)?.and_then(|bytes| Kept::decode(&bytes).ok()) {
+        Some(kept) if !kept.is_blank => replace(folder, GROUP, kept.forgotten().to_bytes()),
+        _ => Ok(()),
+    }
 }
 
 fn format(topology: &Topology) -> Vec<u8> {

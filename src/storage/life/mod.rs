@@ -70,6 +70,8 @@ pub struct Life {
     folder: PathBuf,
     lived: Mutex<Lived>,
     met: Mutex<Lives>,
+    /// Orders writes of the file `group` with [`Life::remind`]. Taken before `lived`.
+    group_writes: Mutex<()>,
     layout: Layout,
     seed: HashSeed,
     claims: Vec<Claim>,
@@ -136,6 +138,7 @@ impl Life {
             folder: folder.to_owned(),
             lived: Mutex::new(lived),
             met: Mutex::new(met),
+            group_writes: Mutex::new(()),
             layout,
             seed,
             claims: claims.to_vec(),
@@ -257,6 +260,19 @@ impl Life {
         replace(&self.folder, GROUP, bytes)
     }
 
+    /// As [`Life::keep_group`], for state that was loaded in the incarnation `start`. Returns
+    /// `false`, and writes nothing, if [`Life::remind`] has begun another one since.
+    ///
+    /// # Errors
+    /// The directory cannot be written. The previous state stays.
+    pub fn keep_group_of(&self, start: u32, bytes: &[u8]) -> io::Result<bool> {
+        let _writes = self.group_writes.lock();
+        if self.own().start != start {
+            return Ok(false);
+        }
+        self.keep_group(bytes).map(|()| true)
+    }
+
     /// What the folder says of it.
     pub fn lived(&self) -> Lived {
         self.lived.lock().clone()
@@ -303,16 +319,20 @@ impl Life {
 
     /// A peer remembers this node in the life `met`. If this folder does not know of that life, it
     /// was wiped or replaced by an older one: another life begins, behind all that was met, that
-    /// knows what it lacks. Whether it does; it is durable then.
+    /// knows what it lacks, and whose Raft state is marked amnesiac. Whether it does; it is durable
+    /// then.
     ///
     /// # Errors
     /// The folder cannot be written, or 65,535 lives have been lived. The old life goes on, and must
     /// not.
     pub fn remind(&self, met: &Met) -> io::Result<bool> {
-        let mut lived = self.lived.lock();
-        if lived.starts.know(lived.boot, met) {
+        if self.look(|lived| lived.starts.know(lived.boot, met)) {
             return Ok(false);
         }
+        let _writes = self.group_writes.lock();
+        let mut lived = self.lived.lock();
+        // First: once the new incarnation is durable, no peer points out the loss again.
+        document::mark_group_forgotten(&self.folder)?;
         let boot = next(lived.boot.max(met.boot))?;
         let absences = Absences::default();
         let mut fresh = Lived { boot, whole: false, absences, ..lived.clone() };
