@@ -82,75 +82,81 @@ fn first_breach(mutant: Mutant, focus: Focus, mut seeds: Range<u64>) -> Option<(
     seeds.find_map(|seed| Some((seed, run(seed, mutant, Some(focus), false).breach?)))
 }
 
-/// Every rule is needed: without it something goes wrong with one of these seeds in such worlds. Where that is
-/// rare, they begin near the first that `SIM_MUTANT=… SIM_MUTANT_SEEDS=100000` has found.
-const NEEDED: &[(Mutant, Focus, Range<u64>)] = &[
-    (Mutant::SameActor, Focus::Losses, 5_800..6_000),
-    (Mutant::NoPrev, Focus::Losses, 0..400),
-    (Mutant::CountsTwice, Focus::Usual, 0..20),
-    (Mutant::NoPrecheck, Focus::Strict, 0..4_000),
-    (Mutant::NoWriteBack, Focus::Strict, 0..400),
-    (Mutant::LiveOnly, Focus::Removals, 0..1_000),
-    (Mutant::RecoveringCounts, Focus::Losses, 0..20),
-    (Mutant::NoWholeExchange, Focus::Losses, 0..50),
-    (Mutant::NoTombstones, Focus::Losses, 0..400),
-    (Mutant::NoNewBoot, Focus::Losses, 0..400),
-    (Mutant::MetInMemory, Focus::Losses, 600..700),
-    (Mutant::NumbersForMarks, Focus::Losses, 0..20),
-    (Mutant::UnmetCounts, Focus::Losses, 0..20),
-    (Mutant::MendingForgotten, Focus::Losses, 0..50),
-    (Mutant::RecoveryGoesOn, Focus::Refusals, 0..1_000),
-    (Mutant::AnswerRestores, Focus::Losses, 1_000..1_100),
-    (Mutant::LossyCounts, Focus::Refusals, 0..400),
-    (Mutant::AbsentAwaited, Focus::Absence, 0..50),
-    (Mutant::ApartUnsynced, Focus::Absence, 14_500..14_600),
-    (Mutant::ApartForGood, Focus::Absence, 0..4_000),
-    (Mutant::NotUnsettled, Focus::Losses, 0..1_000),
-    (Mutant::AckBeforeLog, Focus::Usual, 0..20),
-    (Mutant::ForwardRetried, Focus::Usual, 0..100),
-    (Mutant::NoExchange, Focus::Losses, 0..1_000),
-    (Mutant::StreamSkips, Focus::Usual, 0..20),
-    (Mutant::HintOneAck, Focus::StandIns, 0..100),
-    (Mutant::HintVector, Focus::StandIns, 0..4_000),
-    (Mutant::TimedCollection, Focus::Usual, 0..50),
-    (Mutant::UncertainDenied, Focus::Usual, 0..20),
-    (Mutant::BehindHolds, Focus::Removals, 0..1_000),
-    (Mutant::NoPromise, Focus::Floors, 18_500..18_600),
-    (Mutant::VouchOwing, Focus::StandIns, 0..400),
-    (Mutant::VouchUnheard, Focus::Absence, 1_300..1_400),
-    (Mutant::VouchHasty, Focus::Floors, 0..400),
-    (Mutant::NothingDead, Focus::Losses, 0..2_000),
-    (Mutant::NothingRegained, Focus::Disks, 0..4_000),
-    (Mutant::OwnFloor, Focus::Usual, 0..50),
-    (Mutant::NoHandover, Focus::Usual, 0..400),
-    (Mutant::FollowersIgnored, Focus::Usual, 0..4_000),
-    (Mutant::NothingLearnt, Focus::Usual, 11_200..11_400),
-    (Mutant::QuickRestart, Focus::Usual, 300..500),
-];
+/// One test for each mutant, so that they run in parallel, and the list of all that have one.
+macro_rules! mutant_tests {
+    ($($test:ident: $mutant:ident, $focus:ident, $seeds:expr;)*) => {
+        const TESTED_MUTANTS: &[Mutant] = &[$(Mutant::$mutant),*];
 
-/// Prints the table of what each rule's absence did, and when it was noticed. `SIM_MUTANT` looks at one.
+        mod mutant_is_detected {
+            use super::{Focus, Mutant, assert_detected};
+
+            $(#[test]
+            fn $test() {
+                assert_detected(Mutant::$mutant, Focus::$focus, $seeds);
+            })*
+        }
+    };
+}
+
+// Every rule is needed: without it something goes wrong with one of these seeds in such worlds.
+// Where that is rare, they begin near the first that `SIM_MUTANT_SEEDS=100000` has found.
+mutant_tests! {
+    same_actor: SameActor, Losses, 5_800..6_000;
+    no_prev: NoPrev, Losses, 0..400;
+    counts_twice: CountsTwice, Usual, 0..20;
+    no_precheck: NoPrecheck, Strict, 0..4_000;
+    no_write_back: NoWriteBack, Strict, 0..400;
+    live_only: LiveOnly, Removals, 0..1_000;
+    recovering_counts: RecoveringCounts, Losses, 0..20;
+    no_whole_exchange: NoWholeExchange, Losses, 0..50;
+    no_tombstones: NoTombstones, Losses, 0..400;
+    no_new_boot: NoNewBoot, Losses, 0..400;
+    met_in_memory: MetInMemory, Losses, 600..700;
+    numbers_for_marks: NumbersForMarks, Losses, 0..20;
+    unmet_counts: UnmetCounts, Losses, 0..20;
+    mending_forgotten: MendingForgotten, Losses, 0..50;
+    recovery_goes_on: RecoveryGoesOn, Refusals, 0..1_000;
+    answer_restores: AnswerRestores, Losses, 1_000..1_100;
+    lossy_counts: LossyCounts, Refusals, 0..400;
+    absent_awaited: AbsentAwaited, Absence, 0..50;
+    apart_unsynced: ApartUnsynced, Absence, 14_500..14_600;
+    apart_for_good: ApartForGood, Absence, 0..4_000;
+    not_unsettled: NotUnsettled, Losses, 0..1_000;
+    ack_before_log: AckBeforeLog, Usual, 0..20;
+    forward_retried: ForwardRetried, Usual, 0..100;
+    no_exchange: NoExchange, Losses, 0..1_000;
+    stream_skips: StreamSkips, Usual, 0..20;
+    hint_one_ack: HintOneAck, StandIns, 0..100;
+    hint_vector: HintVector, StandIns, 0..4_000;
+    timed_collection: TimedCollection, Usual, 0..50;
+    uncertain_denied: UncertainDenied, Usual, 0..20;
+    behind_holds: BehindHolds, Removals, 0..1_000;
+    no_promise: NoPromise, Floors, 18_500..18_600;
+    vouch_owing: VouchOwing, StandIns, 0..400;
+    vouch_unheard: VouchUnheard, Absence, 1_300..1_400;
+    vouch_hasty: VouchHasty, Floors, 0..400;
+    nothing_dead: NothingDead, Losses, 0..2_000;
+    nothing_regained: NothingRegained, Disks, 0..4_000;
+    own_floor: OwnFloor, Usual, 0..50;
+    no_handover: NoHandover, Usual, 0..400;
+    followers_ignored: FollowersIgnored, Usual, 0..4_000;
+    nothing_learnt: NothingLearnt, Usual, 11_200..11_400;
+    quick_restart: QuickRestart, Usual, 300..500;
+}
+
+/// Prints what the rule's absence did, and at which seed it was noticed.
+fn assert_detected(mutant: Mutant, focus: Focus, seeds: Range<u64>) {
+    let seeds = number("SIM_MUTANT_SEEDS").map_or(seeds, |most| 0..most);
+    let Some((seed, how)) = first_breach(mutant, focus, seeds.clone()) else {
+        panic!("{mutant:?} was not detected by seeds {seeds:?} of {focus:?}");
+    };
+    println!("{mutant:?} was detected by seed {seed} of {seeds:?} of {focus:?}: {how:.90}");
+}
+
 #[test]
-fn every_rule_is_needed() {
-    let rules: BTreeSet<usize> = NEEDED.iter().map(|(mutant, ..)| *mutant as usize).collect();
+fn every_mutant_has_a_test() {
+    let rules: BTreeSet<usize> = TESTED_MUTANTS.iter().map(|mutant| *mutant as usize).collect();
     assert_eq!(rules, (1..=Mutant::LAST as usize).collect(), "each rule has its line");
-    let most = number("SIM_MUTANT_SEEDS");
-    let mut unnoticed = Vec::new();
-    println!("{:17} {:9} {:>14} {:>6}  how", "without", "worlds", "within", "seed");
-    let only = std::env::var("SIM_MUTANT").ok();
-    let is_wanted =
-        |mutant: Mutant| only.as_ref().is_none_or(|name| format!("{mutant:?}") == *name);
-    for (mutant, focus, within) in NEEDED.iter().filter(|(mutant, ..)| is_wanted(*mutant)) {
-        let seeds = most.map_or_else(|| within.clone(), |most| 0..most);
-        let within = format!("{seeds:?}");
-        let breach = first_breach(*mutant, *focus, seeds);
-        let (seed, how) = breach.map_or(("-".to_owned(), String::new()), |(seed, how)| {
-            (seed.to_string(), how.chars().take(90).collect())
-        });
-        let (name, worlds) = (format!("{mutant:?}"), format!("{focus:?}"));
-        println!("{name:17} {worlds:9} {within:>14} {seed:>6}  {how}");
-        unnoticed.extend((seed == "-").then_some(*mutant));
-    }
-    assert!(unnoticed.is_empty(), "nobody noticed that these were missing: {unnoticed:?}");
 }
 
 /// Nothing but the seed decides: not the order of a table, not the machine.

@@ -12,19 +12,65 @@ use crate::support::transcript::{self, Transcript, Way};
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// One cluster of `nodes` nodes hears every transcript that fits it, each in every way.
-fn replay(nodes: usize, fits: impl Fn(&Transcript) -> bool, ways: &[Way]) {
-    replay_on(&Cluster::start(nodes, nodes.min(3), 1, nodes.min(2)), nodes, fits, ways);
+/// One test for each directory of `tests/scenarios`, so that they run in parallel.
+macro_rules! family_tests {
+    ($($family:ident)*) => {
+        const FAMILIES: &[&str] = &[$(stringify!($family)),*];
+
+        mod family {
+            $(#[test]
+            fn $family() {
+                super::replay_family(stringify!($family));
+            })*
+        }
+    };
 }
 
-fn replay_on(cluster: &Cluster, nodes: usize, fits: impl Fn(&Transcript) -> bool, ways: &[Way]) {
-    let mut differences = Vec::new();
-    for transcript in transcript::all() {
-        if transcript.password.is_none() && transcript.nodes.is_none_or(|n| n == nodes) {
-            differences.extend(told(cluster, nodes, &transcript, ways, &fits));
+family_tests! {
+    bitmaps channels cluster connection databases expiry functions hashes hyperloglogs keys
+    lists notifications repair server sets siblings strings tools tracking transactions
+    zsets
+}
+
+#[test]
+fn every_transcript_is_in_a_tested_family() {
+    let tested: usize = FAMILIES.iter().map(|family| transcripts_of(family).len()).sum();
+    assert_eq!(tested, transcript::all().len(), "add the new directory to family_tests!");
+}
+
+fn transcripts_of(family: &str) -> Vec<Transcript> {
+    transcript::under(&format!("tests/scenarios/{family}"))
+}
+
+/// Replays the transcripts of a family in every set-up that they fit.
+fn replay_family(family: &str) {
+    let all = transcripts_of(family);
+    let replay = |options: Options, fits: &dyn Fn(&Transcript, Way) -> bool, ways: &[Way]| {
+        let Options { nodes, r, w, is_together, .. } = options;
+        let cluster = Cluster::with(options);
+        let mut differences = Vec::new();
+        for &way in ways {
+            for one in &all {
+                if one.password.is_none() && one.nodes.is_none_or(|only| only == nodes) {
+                    differences.extend(told(&cluster, nodes, one, &[way], |one| fits(one, way)));
+                }
+            }
         }
+        let set_up = format!("{nodes} nodes, R={r} W={w}, together: {is_together}");
+        assert!(differences.is_empty(), "{set_up}:\n{}", differences.join("\n"));
+    };
+    replay(Options::new(1, 1, 1, 1), &|_, _| true, &[Way::Stay(0)]);
+    let ways = [Way::Stay(0), Way::Stay(1), Way::Stay(2), Way::Roam];
+    replay(Options::new(3, 3, 1, 2), &|one, way| way != Way::Roam || !one.keeps_session, &ways);
+    replay(Options::new(3, 3, 2, 2), &|one, _| !one.needs_eventual, &[Way::Stay(1)]);
+    // The first node coordinates every key, and the client talks to the second.
+    for r in [1, 2] {
+        // This layout never answers CROSSSLOT.
+        let fits = |one: &Transcript, _| {
+            !one.path.ends_with("crossslot.txt") && (r == 1 || !one.needs_eventual)
+        };
+        replay(Options::new(3, 3, r, 2).together(), &fits, &[Way::Stay(1)]);
     }
-    assert!(differences.is_empty(), "{} differ:\n{}", differences.len(), differences.join("\n"));
 }
 
 fn told(
@@ -48,11 +94,6 @@ fn told(
     differences
 }
 
-#[test]
-fn one_node_alone() {
-    replay(1, |_| true, &[Way::Stay(0)]);
-}
-
 /// What the room of Lua answers in `tests/lua`, asked through a node.
 #[test]
 fn scripts_at_one_node_alone() {
@@ -73,39 +114,13 @@ fn replay_scripts(cluster: &Cluster, nodes: usize, way: Way) {
 }
 
 #[test]
-fn three_nodes_each_asked_alone() {
-    replay(3, |_| true, &[Way::Stay(0), Way::Stay(1), Way::Stay(2)]);
+fn scripts_through_a_non_coordinator_at_eventual() {
+    replay_scripts(&Cluster::with(Options::new(3, 3, 1, 2).together()), 3, Way::Stay(1));
 }
 
 #[test]
-fn three_nodes_in_turn() {
-    replay(3, |transcript| !transcript.keeps_session, &[Way::Roam]);
-}
-
-#[test]
-fn three_spread_nodes_at_quorum() {
-    replay_on(&Cluster::start(3, 3, 2, 2), 3, |one| !one.needs_eventual, &[Way::Stay(1)]);
-}
-
-/// The first node coordinates every key, and the client talks to the second.
-fn replay_through_non_coordinator(r: usize) {
-    let cluster = Cluster::with(Options::new(3, 3, r, 2).together());
-    cluster.await_settled();
-    // This layout never answers CROSSSLOT.
-    let fits =
-        |one: &Transcript| !one.path.ends_with("crossslot.txt") && (r == 1 || !one.needs_eventual);
-    replay_on(&cluster, 3, fits, &[Way::Stay(1)]);
-    replay_scripts(&cluster, 3, Way::Stay(1));
-}
-
-#[test]
-fn through_a_non_coordinator_at_eventual() {
-    replay_through_non_coordinator(1);
-}
-
-#[test]
-fn through_a_non_coordinator_at_quorum() {
-    replay_through_non_coordinator(2);
+fn scripts_through_a_non_coordinator_at_quorum() {
+    replay_scripts(&Cluster::with(Options::new(3, 3, 2, 2).together()), 3, Way::Stay(1));
 }
 
 /// Clients cannot tell under which names the keys of a keyspace with its own N are stored.
@@ -129,8 +144,7 @@ fn keys_of_a_side_ring() {
         "transactions",
         "zsets",
     ];
-    let all =
-        families.iter().flat_map(|family| transcript::under(&format!("tests/scenarios/{family}")));
+    let all = families.into_iter().flat_map(transcripts_of);
     let fits = |one: &Transcript| one.nodes.is_none_or(|nodes| nodes == 3);
     let differences: Vec<String> =
         all.flat_map(|one| told(&cluster, 3, &one, &[Way::Stay(0)], fits)).collect();
