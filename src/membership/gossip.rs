@@ -245,6 +245,8 @@ pub struct Gossip {
     /// The last call.
     awake: Moment,
     clock: Clock,
+    /// Whether this node has said goodbye. Rounds go on until its links close, and must not revoke it.
+    is_leaving: bool,
     /// The pause after which things are still settling.
     pause: Option<Pause>,
     chance: Chance,
@@ -274,6 +276,7 @@ impl Gossip {
             next_round: Moment(now.0 + phase),
             awake: now,
             clock: Clock::new(options.clock),
+            is_leaving: false,
             pause: None,
             chance,
         };
@@ -373,7 +376,8 @@ impl Gossip {
     /// This node stops: everybody is told.
     pub fn leave(&mut self, wall: UnixMs, out: &mut Vec<Effect>) {
         self.pulse.counter += 1;
-        let message = Message { leaving: true, ..self.message(wall) };
+        self.is_leaving = true;
+        let message = self.message(wall);
         let to = |member: &Member| Effect::Send { to: member.node, message: message.clone() };
         out.extend(self.members.iter().map(to));
     }
@@ -576,7 +580,7 @@ impl Gossip {
         Message {
             pulse: self.pulse,
             wall,
-            leaving: false,
+            leaving: self.is_leaving,
             clock_off: self.clock.is_off(),
             own: self.own,
             suspects: suspects.map(suspect).collect(),

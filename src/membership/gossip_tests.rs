@@ -398,6 +398,19 @@ fn a_new_process_is_alive_at_once_even_if_its_clock_went_back() {
 }
 
 #[test]
+fn rounds_after_a_goodbye_do_not_revoke_it() {
+    let mut world = World::new(3, 4);
+    world.run(5_000);
+    let (wall, mut out) = (world.wall(0), Vec::new());
+    world.seats[0].gossip.leave(wall, &mut out);
+    world.carry_out(0, out);
+    world.run(1_000);
+    world.seats[0].running = false;
+    world.run(20_000);
+    assert_eq!((world.state(1, 0), world.state(2, 0)), (Left, Left));
+}
+
+#[test]
 fn a_goodbye_is_believed_by_those_too_whom_it_did_not_reach() {
     let mut world = World::new(3, 4);
     world.run(5_000);
