@@ -6,6 +6,7 @@
 use std::process::ExitCode;
 
 use clap::Command;
+use kvorum::config::redaction::redact_arguments;
 use kvorum::config::row::server_command;
 use kvorum::config::settings::Settings;
 use tikv_jemallocator::Jemalloc;
@@ -58,7 +59,7 @@ pub static ALLOCATOR_SETTINGS: &[u8; 82] =
 const EXIT_USAGE: u8 = 2;
 
 fn main() -> ExitCode {
-    let matches = command().get_matches();
+    let matches = command().try_get_matches().unwrap_or_else(|error| without_secrets(error).exit());
     match matches.subcommand() {
         Some(("server", flags)) => match Settings::from_command_line(flags) {
             Ok(settings) => serve::run_server(settings),
@@ -91,6 +92,17 @@ fn command() -> Command {
         .subcommand(log::log_command())
         .subcommand(give_up::give_up_command())
         .subcommand(repair::repair_command())
+}
+
+/// The parser quotes the argument that it rejects, which may be a secret or a part of one.
+fn without_secrets(error: clap::Error) -> clap::Error {
+    if !error.use_stderr() {
+        return error;
+    }
+    match command().try_get_matches_from(redact_arguments(std::env::args_os())) {
+        Err(redacted) if redacted.use_stderr() => redacted,
+        _ => clap::Error::new(error.kind()).with_cmd(&command()),
+    }
 }
 
 /// Says why nothing was started.

@@ -7,6 +7,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::nearest::nearest;
+use super::redaction::{HIDDEN, may_contain_secret};
 use super::row::{Row, row};
 use super::source::ConfigError;
 use super::text::{line_at, read_text};
@@ -22,9 +23,8 @@ pub(super) struct Entry {
 /// Reads all settings of the file at `path`, none twice.
 pub(super) fn read(path: &Path) -> Result<Vec<Entry>, ConfigError> {
     let text = read_text(path).map_err(|why| ConfigError::Unreadable(path.into(), why))?;
-    let table = DeTable::parse(&text).map_err(|why| {
-        ConfigError::NotToml(path.into(), format!("{why}{}", odd_space(&text).unwrap_or_default()))
-    })?;
+    let table = DeTable::parse(&text)
+        .map_err(|why| ConfigError::NotToml(path.into(), syntax_error(&text, &why)))?;
     let file = File { path, text: &text };
     let mut found: BTreeMap<&'static str, (&str, Entry)> = BTreeMap::new();
     for (key, value) in table.get_ref() {
@@ -50,11 +50,21 @@ pub(super) fn read(path: &Path) -> Result<Vec<Entry>, ConfigError> {
     Ok(found.into_values().map(|(_, entry)| entry).collect())
 }
 
+/// Where the text is not TOML, and why. The parser's own report quotes the line, which may hold a
+/// secret.
+fn syntax_error(text: &str, error: &toml::de::Error) -> String {
+    let line = error.span().map(|span| line_at(text.as_bytes(), span.start.min(text.len())));
+    let place = line.map(|line| format!("line {line}: ")).unwrap_or_default();
+    let hint =
+        odd_space(text).unwrap_or_else(|| "a setting is written name = \"value\"".to_owned());
+    format!("{place}{}; {hint}", error.message())
+}
+
 /// A space that is none to TOML, as pages and word processors have them: nobody sees it.
 fn odd_space(text: &str) -> Option<String> {
     let is_odd = |letter: char| letter.is_whitespace() && !letter.is_ascii();
     let line = line_at(text.as_bytes(), text.find(is_odd)?);
-    Some(format!("line {line} has a space that is none of TOML's: type it anew\n"))
+    Some(format!("line {line} has a space that is none of TOML's: type it anew"))
 }
 
 struct File<'a> {
@@ -73,6 +83,7 @@ impl File<'_> {
             (Some(row), _) => format!("; {} is one", row.name),
             (None, _) => String::new(),
         };
+        let name = if may_contain_secret(name) { HIDDEN } else { name };
         ConfigError::Line(self.path.into(), line, format!("{name} is no setting{hint}"))
     }
 

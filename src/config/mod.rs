@@ -16,6 +16,7 @@ mod file;
 pub mod members;
 mod nearest;
 pub mod output_limit;
+pub mod redaction;
 pub mod remarks;
 pub mod row;
 pub mod secret;

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use clap::ArgMatches;
 
+use super::redaction::{HIDDEN, may_contain_secret};
 use super::row::{Row, row};
 use super::settings::ROWS;
 use super::{environment, file};
@@ -122,16 +123,21 @@ impl fmt::Debug for Given {
 impl Given {
     /// The text, unless it is a secret.
     fn shown(&self) -> &str {
-        if self.row.secret { "***" } else { &self.text }
+        if self.row.secret || may_contain_secret(&self.text) { HIDDEN } else { &self.text }
     }
 
     /// The error that this value is not `allowed`.
     pub fn refuse(&self, allowed: impl Into<String>) -> ConfigError {
+        // The reason may quote parts of the text.
+        let allowed = match !self.row.secret && may_contain_secret(&self.text) {
+            true => "is not valid, and seems to contain a password or secret".to_owned(),
+            false => allowed.into(),
+        };
         ConfigError::Setting {
             name: self.row.name,
             value: self.shown().to_owned(),
             origin: self.origin.clone(),
-            allowed: allowed.into(),
+            allowed,
         }
     }
 }

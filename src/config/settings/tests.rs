@@ -420,7 +420,7 @@ fn a_child_reads_the_same_settings() {
         "--members", "1=[::1]:7000@9000;zone=a;weight=2,5=h:6379", "--node-id", "1", "--bind", "::1",
         "--peer-port", "9001", "--announce-host", "me", "--announce-client", "you:7", "--announce-peer", "[::1]", "--data-dir", "/d", "--threads", "3",
         "--cluster", "c", "--join", "h:7", "--zone", "b", "--secret", "s", "--vnodes", "64", "--n", "5", "--r", "3", "--w", "3",
-        "--secret-also", "t", "--r-also", "2", "--w-also", "4",
+        "--layout", "spread", "--secret-also", "t", "--r-also", "2", "--w-also", "4",
         "--maxmemory", "100mb", "--appendfsync", "always", "--segment-size", "2mb", "--lanes", "7",
         "--accept-damage", "yes", "--request-timeout-ms", "9", "--exchange-interval", "4", "--exchange-rate", "2mb", "--hints-max", "9mb", "--remove-lost-after", "9", "--requirepass", "p", "--maxclients", "8", "--timeout", "7",
         "--tcp-keepalive", "0", "--proto-max-bulk-len", "2mb", "--client-query-buffer-limit", "3mb",
@@ -448,7 +448,13 @@ fn a_child_reads_the_same_settings() {
 /// same, and may be given as flags or variables instead.
 #[test]
 fn settings_of_a_released_version_mean_the_same() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/056c764/settings.toml");
+    for version in ["056c764", "32b84df"] {
+        let root = env!("CARGO_MANIFEST_DIR");
+        assert_settings_mean_the_same(&format!("{root}/tests/released/{version}/settings.toml"));
+    }
+}
+
+fn assert_settings_mean_the_same(path: &str) {
     let told: toml::Table = std::fs::read_to_string(path).unwrap().parse().unwrap();
     let text = |value: &toml::Value| value.as_str().map_or(value.to_string(), str::to_owned);
     let told: BTreeMap<&str, String> =
