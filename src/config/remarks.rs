@@ -23,9 +23,13 @@ impl Settings {
             ));
         }
         if self.secret.is_none() && (self.members.len() > 1 || !self.bind.0.is_loopback()) {
-            remarks.push("there is no secret: whoever reaches the peer port is a peer".to_owned());
+            remarks.push(match self.requirepass {
+                Some(_) => "there is no secret: peers authenticate by the password".to_owned(),
+                None => "there is no secret: whoever reaches the peer port is a peer".to_owned(),
+            });
         }
-        if self.secret_also.as_ref().is_some_and(|also| also.reveal().is_empty()) {
+        let is_guarded = self.secret.is_some() && self.requirepass.is_some();
+        if !is_guarded && self.secret_also.as_ref().is_some_and(|also| also.reveal().is_empty()) {
             remarks
                 .push("secret-also is empty: whoever reaches the peer port is a peer".to_owned());
         }

@@ -27,6 +27,7 @@ use kvorum::config::settings::Settings;
 use kvorum::meta::kept::Kept;
 use kvorum::node::Node;
 use kvorum::node::changes::proof;
+use kvorum::peer::options::Secret;
 use kvorum::resp::nested::Nested;
 use kvorum::ring::member::Member;
 use kvorum::ring::topology::Topology;
@@ -52,7 +53,7 @@ pub(super) fn own_member(settings: &Settings) -> Member {
 ///
 /// # Errors
 /// It is not let in, or its folder cannot be written.
-pub(crate) fn join(settings: &Settings, waiting: &Waiting) -> io::Result<()> {
+pub(crate) fn join(settings: &Settings, secrets: &[Secret], waiting: &Waiting) -> io::Result<()> {
     let Some(hosts) = &settings.join else { return Ok(()) };
     let folder = &settings.data_dir;
     if settings.rejoin && has_left(settings)? {
@@ -62,13 +63,12 @@ pub(crate) fn join(settings: &Settings, waiting: &Waiting) -> io::Result<()> {
     if life::read(folder)?.is_some() || life::has_topology(folder)? {
         return Ok(());
     }
-    let secret = settings.secret.as_ref().map_or("", |secret| secret.reveal());
     let own = own_member(settings);
     waiting.begin();
     let (mut hosts, mut said) = (hosts.split(',').cycle(), String::new());
     let (host, topology) = loop {
         let host = hosts.next().expect("there is one at least");
-        match ask_to_join(host, secret, &own) {
+        match ask_to_join(host, secrets, &own) {
             Ok(topology) => break (host, topology),
             Err(why) if is_final(&why) => return Err(why),
             Err(why) => {
@@ -112,23 +112,44 @@ pub(super) fn asked_at(host: &str) -> io::Result<Asked> {
     Asked::connect(host, port.parse().map_err(io::Error::other)?)
 }
 
-fn ask_to_join(host: &str, secret: &str, own: &Member) -> io::Result<Topology> {
+fn ask_to_join(host: &str, secrets: &[Secret], own: &Member) -> io::Result<Topology> {
     let mut asked = asked_at(host)?;
     let is_hidden = own.host.parse::<IpAddr>().is_ok_and(|own| own.is_loopback());
     if is_hidden && !asked.is_on_this_machine() {
         let why = format!("ERR the others cannot reach {}: say --announce-host", own.host);
         return Err(io::Error::other(why));
     }
-    ask(&mut asked, secret, own, None)
+    ask(&mut asked, secrets, own, None)
 }
 
 /// `word`: whether this node is known to be a member.
-fn ask(asked: &mut Asked, secret: &str, own: &Member, word: Option<&str>) -> io::Result<Topology> {
+fn ask(
+    asked: &mut Asked,
+    secrets: &[Secret],
+    own: &Member,
+    word: Option<&str>,
+) -> io::Result<Topology> {
+    let (last, others) = secrets.split_last().expect("a secret, if an empty one");
+    for secret in others {
+        match ask_by(asked, secret, own, word) {
+            Err(why) if why.to_string().starts_with("WRONGPASS ") => {}
+            answer => return answer,
+        }
+    }
+    ask_by(asked, last, own, word)
+}
+
+fn ask_by(
+    asked: &mut Asked,
+    secret: &Secret,
+    own: &Member,
+    word: Option<&str>,
+) -> io::Result<Topology> {
     let own = member_text(own);
     let Nested::Integer(epoch) = asked.ask(&["KV.JOIN", &own])? else {
         return Err(io::Error::other("ERR an unexpected answer"));
     };
-    let shown = proof(secret.as_bytes(), epoch as u64, &own);
+    let shown = proof(&secret.0, epoch as u64, &own);
     let words: Vec<&str> = ["KV.JOIN", &own, &shown].into_iter().chain(word).collect();
     match asked.ask(&words)? {
         Nested::Bulk(bytes) => Topology::decode(&mut Cursor::new(&bytes))
@@ -140,6 +161,7 @@ fn ask(asked: &mut Asked, secret: &str, own: &Member, word: Option<&str>) -> io:
 /// Looks for members that this node has not found, as long as there are any: it and they may all have other addresses
 /// than they knew. `--join` is told new ones, and at old ones others may have heard more.
 pub(crate) fn look_for_moved(settings: &Settings, node: &Arc<Node>) {
+    let keyring = node.cluster.keyring.clone();
     let (settings, node) = (settings.clone(), Arc::downgrade(node));
     // A thread, because it waits for connections: the process ends with it.
     thread::spawn(move || {
@@ -156,7 +178,7 @@ pub(crate) fn look_for_moved(settings: &Settings, node: &Arc<Node>) {
             };
             let told = settings.join.iter().flat_map(|hosts| hosts.split(',').map(str::to_owned));
             for host in told.chain(others.iter().map(address_text)) {
-                let found = look_at(&settings, &host);
+                let found = look_at(&settings, &keyring.to_prove(None), &host);
                 if let (Ok(found), Some(node)) = (found, node.upgrade()) {
                     node.hear_whereabouts(&found);
                 }
@@ -165,9 +187,8 @@ pub(crate) fn look_for_moved(settings: &Settings, node: &Arc<Node>) {
     });
 }
 
-fn look_at(settings: &Settings, host: &str) -> io::Result<Topology> {
-    let secret = settings.secret.as_ref().map_or("", |secret| secret.reveal());
-    ask(&mut asked_at(host)?, secret, settings.own_member(), Some("KNOWN"))
+fn look_at(settings: &Settings, secrets: &[Secret], host: &str) -> io::Result<Topology> {
+    ask(&mut asked_at(host)?, secrets, settings.own_member(), Some("KNOWN"))
 }
 
 /// Whether it would be the same the next time.

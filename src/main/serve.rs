@@ -12,6 +12,7 @@ use kvorum::config::settings::Settings;
 use kvorum::config::word::LogFormat;
 use kvorum::meta::kept::Kept;
 use kvorum::node::{self, Node};
+use kvorum::peer::keyring::Keyring;
 use kvorum::peer::options::Secret;
 use kvorum::peer::stream::Bounds;
 use kvorum::ring::layout;
@@ -138,8 +139,10 @@ async fn serve(settings: &Settings) -> io::Result<Ended> {
     let clients = listen(settings, settings.port, "port").await?;
     let waiting = Arc::<Waiting>::default();
     let (joining, waits) = (settings.clone(), waiting.clone());
+    let keyring = keyring(settings);
+    let to_prove = keyring.to_prove(None);
     tokio::select! {
-        joined = tokio::task::spawn_blocking(move || join::join(&joining, &waits)) => {
+        joined = tokio::task::spawn_blocking(move || join::join(&joining, &to_prove, &waits)) => {
             joined.map_err(io::Error::other)??;
         }
         never = waiting::answer(&clients, settings, &waiting) => match never {},
@@ -162,12 +165,16 @@ async fn serve(settings: &Settings) -> io::Result<Ended> {
     let topology = latest(topology, is_told_together, &life)?;
     warn_of_overridden_layout(settings, &topology);
     let moved = who_moved(settings, &topology, &life)?;
+    let others = topology.members().iter().map(|member| member.node);
+    let others: Vec<_> = others.filter(|node| *node != settings.node).collect();
+    let keyring = Arc::new(keyring.stored_in(&life, &others)?);
     let options = node::Options {
         node: settings.node,
         topology,
         contract: settings.contract(),
         layout: settings.layout,
         secrets,
+        keyring,
         contract_also: settings.contract_also(),
         request_timeout_ms: u32::try_from(settings.request_timeout.as_millis()).unwrap_or(u32::MAX),
         accept_damage: settings.accept_damage,
@@ -263,6 +270,12 @@ fn secrets(settings: &Settings) -> Vec<Secret> {
     let also = settings.secret_also.as_ref().map(|secret| secret.reveal());
     let all = std::iter::once(first).chain(also.filter(|also| *also != first));
     all.map(|secret| Secret(secret.as_bytes().to_vec())).collect()
+}
+
+fn keyring(settings: &Settings) -> Keyring {
+    let password = settings.requirepass.as_ref().map(|password| password.reveal());
+    let is_also_empty = settings.secret_also.as_ref().is_some_and(|also| also.reveal().is_empty());
+    Keyring::new(secrets(settings), password, settings.secret.is_none() && is_also_empty)
 }
 
 /// Takes the data folder for this process, and opens the log in it.

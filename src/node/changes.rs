@@ -12,8 +12,8 @@
 //! ```
 //!
 //! A node that joins has no password of clients; it proves that it knows the cluster's secret, for the epoch at hand,
-//! so that a proof which somebody has overheard is worth nothing once it was used. A cluster without a secret lets in
-//! whoever can connect.
+//! so that a proof which somebody has overheard is worth nothing once it was used. Without a secret it proves the
+//! password instead ([`crate::peer::keyring`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -230,13 +230,17 @@ impl Node {
             // Hashes are compared in constant time.
             right == blake3::hash(shown)
         };
-        // Where there is no secret, whoever knows none is let in, as among peers.
-        if !self.cluster.secrets.iter().any(|secret| knows(&secret.0)) {
+        let member = member_of(&text);
+        let node = member.as_ref().ok().map(|member| member.node);
+        let mut accepted = self.cluster.keyring.accepted().into_iter();
+        if !accepted.any(|(only, secret)| (only.is_none() || only == node) && knows(&secret.0)) {
             return Err(
-                "WRONGPASS the secret is another one, or the topology has just changed".to_owned()
+                "WRONGPASS the secret is another one, or the topology has just changed (without a \
+                 secret, nodes must have the same password)"
+                    .to_owned(),
             );
         }
-        member_of(&text).map_err(|why| format!("ERR {why}"))
+        member.map_err(|why| format!("ERR {why}"))
     }
 
     /// A member has not found the others. It is answered where they are, as far as this node knows.

@@ -56,6 +56,7 @@ use crate::command::row::does::Mending;
 use crate::command::row::spec::Run;
 use crate::metrics::counters::Metrics;
 use crate::peer;
+use crate::peer::keyring::Keyring;
 use crate::peer::options::Secret;
 use crate::peer::stream::Bounds;
 use crate::resp::reply::Reply;
@@ -102,6 +103,8 @@ pub struct Options {
     pub layout: Layout,
     /// The cluster's shared secret, and behind it others that are accepted while it is changed.
     pub secrets: Vec<Secret>,
+    /// What authenticates peers: those secrets, with the password in the place of an empty one.
+    pub keyring: Arc<Keyring>,
     /// The contract that the topology's is changed to or from, if it is.
     pub contract_also: Option<Contract>,
     /// How long a request may wait for peers, in milliseconds.
@@ -233,7 +236,7 @@ impl Node {
             secrets[0].0.clone(),
             addresses(&topology),
         );
-        let options = peer::options::Options { secret_also: secrets.get(1).cloned(), ..options };
+        let options = peer::options::Options { keyring: self.cluster.keyring.clone(), ..options };
         let inbox = Arc::new(inbox::NodeInbox::new(self.clone()));
         self.links.start(peer::link::Links::start(options, inbox, peer_listener)?);
         self.spawn_gossip();

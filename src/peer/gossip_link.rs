@@ -44,7 +44,7 @@ use super::address_book::AddressBook;
 use super::counters::Count;
 use super::frame::{self, Batch};
 use super::handshake;
-use super::identity::{Channel, Remote};
+use super::identity::{Channel, Identity, Remote};
 use super::inbox::Inbox;
 use super::message::Message;
 use super::options::Options;
@@ -333,13 +333,18 @@ async fn dial_always(shared: Arc<Shared>, peer: Arc<Peer>) {
     let (redial_min, redial_max) = (shared.options.redial_min, shared.options.redial_max);
     let mut wait = redial_min;
     loop {
+        let mut password_changes = shared.options.keyring.changes();
         match dial(&shared, &peer).await {
             Ok((socket, format)) => {
                 let socket = Arc::new(socket);
                 let rest = BytesMut::new();
                 let sending = Sending { socket: Arc::clone(&socket), format, rest };
                 *peer.sending.lock() = Some(sending);
-                watch_end(&socket).await;
+                tokio::select! {
+                    () = watch_end(&socket) => {}
+                    // Only a new handshake lets both ends prove the new password.
+                    _ = password_changes.changed() => {}
+                }
                 *peer.sending.lock() = None;
                 // Whether its process is gone shows at once: by a refusal, or by none.
                 wait = redial_min;
@@ -369,7 +374,9 @@ async fn dial(shared: &Shared, peer: &Peer) -> Result<(TcpStream, u16), HelloErr
         if !shared.book.may_be_at(peer.node, &at) {
             continue;
         }
-        let meet = dial_at(shared, peer, &at, nth == 0);
+        let attempt = |me| dial_at(shared, me, peer, &at, nth == 0);
+        let wrong_secret = HelloError::Refused(Refusal::WrongSecret);
+        let meet = shared.own.dial_with_each_key(peer.node, wrong_secret, attempt);
         match timeout(shared.options.handshake_max, meet).await.unwrap_or(Err(HelloError::Timeout))
         {
             Ok(dialed) => return Ok(dialed),
@@ -384,6 +391,7 @@ async fn dial(shared: &Shared, peer: &Peer) -> Result<(TcpStream, u16), HelloErr
 /// `is_told`: it should be there, as far as this node was told.
 async fn dial_at(
     shared: &Shared,
+    me: Identity,
     peer: &Peer,
     at: &str,
     is_told: bool,
@@ -391,7 +399,7 @@ async fn dial_at(
     let broken = |error: io::Error| HelloError::Io(error.kind());
     let mut socket = TcpStream::connect(at).await.map_err(broken)?;
     set_up(&socket, shared.options.gossip_silence_max).map_err(broken)?;
-    let (me, nonce) = (shared.own.identity(), shared.own.nonce());
+    let nonce = shared.own.nonce();
     let ours = shared.inbox.introduction(peer.node, Some(at).filter(|_| !is_told));
     let dialed = handshake::dial(&mut socket, &me, peer.node, Channel::Gossip, nonce, &ours);
     let (remote, theirs) = dialed.await?;

@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 use crate::base::id::NodeId;
 
 use super::hello::{Acceptor, Dialer};
-use super::identity::{Channel, Identity, Remote};
+use super::identity::{Channel, Identity, ProofKey, Remote};
 use super::packet::{self, PACKET_HEAD_SIZE};
 use super::refusal::HelloError;
 
@@ -53,6 +53,11 @@ pub async fn hear(
 }
 
 impl Proved {
+    /// The key that the dialer has proved.
+    pub fn key(&self) -> &ProofKey {
+        self.acceptor.key()
+    }
+
     /// Proves this node in turn; then the link is up.
     pub async fn accept(&self, socket: &mut TcpStream, greeting: &[u8]) -> Result<(), HelloError> {
         send(socket, &self.acceptor.proof(greeting)).await

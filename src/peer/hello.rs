@@ -124,8 +124,8 @@ enum Role {
 struct Transcript {
     /// The key that this end proves itself by.
     key: ProofKey,
-    /// Another that the other end may prove itself by.
-    key_also: Option<ProofKey>,
+    /// Others that the other end may prove itself by.
+    keys_also: Vec<ProofKey>,
     dialer: Vec<u8>,
     acceptor: Vec<u8>,
 }
@@ -155,11 +155,8 @@ impl Transcript {
         let (proof, greeting) = (blake3::Hash::from_bytes(proof), at.rest());
         // Hashes compare in constant time.
         let is_by = |key: &ProofKey| self.hash(key, role, greeting) == proof;
-        let is_by_also = self.key_also.as_ref().is_some_and(is_by);
-        if !is_by(&self.key) {
-            let also = self.key_also.take().filter(|_| is_by_also);
-            self.key = also.ok_or(HelloError::WrongSecret)?;
-        }
+        let used = std::iter::once(&self.key).chain(&self.keys_also).find(|key| is_by(key));
+        self.key = used.ok_or(HelloError::WrongSecret)?.clone();
         Ok(greeting.to_vec())
     }
 }
@@ -192,7 +189,7 @@ impl Dialer {
         }
         let transcript = Transcript {
             key: self.me.key,
-            key_also: None,
+            keys_also: Vec::new(),
             dialer: self.hello,
             acceptor: packet.to_vec(),
         };
@@ -244,8 +241,10 @@ impl Acceptor {
             return Err(HelloError::WrongDirection);
         }
         let acceptor = Hello::new(me, remote.node, remote.channel, nonce).packet();
-        let (key, key_also) = (me.key.clone(), me.key_also.clone());
-        let transcript = Transcript { key, key_also, dialer: packet.to_vec(), acceptor };
+        let applicable =
+            me.keys_also.iter().filter(|(only, _)| only.is_none_or(|only| only == remote.node));
+        let (key, keys_also) = (me.key.clone(), applicable.map(|(_, key)| key.clone()).collect());
+        let transcript = Transcript { key, keys_also, dialer: packet.to_vec(), acceptor };
         Ok(Acceptor { remote, transcript })
     }
 
@@ -258,6 +257,11 @@ impl Acceptor {
     pub fn on_proof(&mut self, packet: &[u8]) -> Result<(Remote, Vec<u8>), HelloError> {
         let greeting = self.transcript.verify(Role::Dialer, packet)?;
         Ok((self.remote, greeting))
+    }
+
+    /// The key by which the dialer has proved itself, once it has.
+    pub fn key(&self) -> &ProofKey {
+        &self.transcript.key
     }
 
     /// The packet to send last: our proof and greeting. With it the link is up.
@@ -282,13 +286,13 @@ mod tests {
             boot: Boot(id + 10),
             run: u64::from(id) + 100,
             key: ProofKey::of(secret.as_bytes()),
-            key_also: None,
+            keys_also: Vec::new(),
         }
     }
 
     /// The same node, which takes another secret, too.
     fn also(node: Identity, secret: &str) -> Identity {
-        Identity { key_also: Some(ProofKey::of(secret.as_bytes())), ..node }
+        Identity { keys_also: vec![(None, ProofKey::of(secret.as_bytes()))], ..node }
     }
 
     fn pair() -> (Identity, Identity) {
@@ -383,6 +387,14 @@ mod tests {
         for stranger in [node(2, "c", "guess"), also(node(2, "c", "guess"), "another")] {
             assert_eq!(meet(&both, &stranger, |_, _| ()), Err(HelloError::WrongSecret));
         }
+    }
+
+    #[test]
+    fn key_of_one_member_is_refused_from_another() {
+        let keys_also = vec![(Some(NodeId(1)), ProofKey::of(b"old"))];
+        let acceptor = Identity { keys_also, ..node(2, "c", "new") };
+        let met = |id| meet(&node(id, "c", "old"), &acceptor, |_, _| ()).map(drop);
+        assert_eq!([met(1), met(0)], [Ok(()), Err(HelloError::WrongSecret)]);
     }
 
     /// Whoever knows only the secret that a dialer takes beside its own cannot answer for a member.

@@ -47,9 +47,9 @@ pub struct Identity {
     pub run: u64,
     /// The key of its proofs.
     pub key: ProofKey,
-    /// Another key whose proofs it takes, too, and answers alike: that of a secret which is being
-    /// changed.
-    pub key_also: Option<ProofKey>,
+    /// Other keys whose proofs it takes, too, and answers alike, each from any node or from one
+    /// only: those of a secret or password which is being changed.
+    pub keys_also: Vec<(Option<NodeId>, ProofKey)>,
 }
 
 /// What a connection between two nodes is for.

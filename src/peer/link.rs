@@ -29,13 +29,13 @@ use super::address_book::{AddressBook, Hint};
 use super::counters::{Count, Counters};
 use super::gossip_link::GossipLinks;
 use super::handshake::{self, Proved};
-use super::identity::{Channel, Remote};
+use super::identity::{Channel, Identity, Remote};
 use super::inbox::Inbox;
 use super::options::Options;
 use super::outbox::Outbox;
 use super::own::Own;
 use super::reader::Reader;
-use super::refusal::HelloError;
+use super::refusal::{HelloError, Refusal};
 use super::seat::{Seat, Sitting, Turn};
 use super::state::{DownReason, LinkState};
 use super::writer;
@@ -314,7 +314,9 @@ async fn dial(shared: &Shared, seat: &Arc<Seat>) -> Result<(Sitting, TcpStream),
         if !shared.book.may_be_at(seat.node, &at) {
             continue;
         }
-        match dial_at(shared, seat, &at).await {
+        let wrong_secret = DownReason::Handshake(HelloError::Refused(Refusal::WrongSecret));
+        let attempt = |me| dial_at(shared, me, seat, &at);
+        match shared.own.dial_with_each_key(seat.node, wrong_secret, attempt).await {
             Ok(linked) => return Ok(linked),
             // Its process is gone only if nobody listens anywhere.
             Err(why) if failed.as_ref().is_none_or(is_refused) => failed = Some(why),
@@ -326,6 +328,7 @@ async fn dial(shared: &Shared, seat: &Arc<Seat>) -> Result<(Sitting, TcpStream),
 
 async fn dial_at(
     shared: &Shared,
+    me: Identity,
     seat: &Arc<Seat>,
     at: &str,
 ) -> Result<(Sitting, TcpStream), DownReason> {
@@ -338,7 +341,7 @@ async fn dial_at(
         }
         Err(error) => return Err(DownReason::Unreachable(error.kind())),
     };
-    let met = timeout(limit, call(shared, seat, at, &mut socket)).await;
+    let met = timeout(limit, call(shared, me, seat, at, &mut socket)).await;
     match met.unwrap_or(Err(HelloError::Timeout)) {
         Ok(sitting) => Ok((sitting, socket)),
         Err(error) => {
@@ -351,12 +354,13 @@ async fn dial_at(
 /// The dialer's handshake.
 async fn call(
     shared: &Shared,
+    me: Identity,
     seat: &Arc<Seat>,
     at: &str,
     socket: &mut TcpStream,
 ) -> Result<Sitting, HelloError> {
     socket.set_nodelay(true).map_err(|error| HelloError::Io(error.kind()))?;
-    let (me, nonce) = (shared.own.identity(), shared.own.nonce());
+    let nonce = shared.own.nonce();
     let ours = shared.inbox.greeting(seat.node);
     let (remote, theirs) =
         handshake::dial(socket, &me, seat.node, Channel::Data, nonce, &ours).await?;
@@ -461,6 +465,7 @@ async fn answer(
     };
     let proved = handshake::hear(socket, &me, is_welcome, nonce).await?;
     let remote = proved.remote;
+    shared.options.keyring.on_proved(remote.node, proved.key());
     let introduction = || shared.inbox.introduction(remote.node, None);
     let Some(seat) = &shared.seat(remote.node) else {
         // Earlier builds say nothing of themselves, and would not understand it.

@@ -2,10 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::id::{Boot, NodeId};
 use crate::base::limits::PEER_FRAME_SIZE_MAX;
+
+use super::keyring::Keyring;
 
 /// The cluster's shared secret. It prints as nothing.
 #[derive(Clone, PartialEq, Eq)]
@@ -26,10 +29,8 @@ pub struct Options {
     pub boot: Boot,
     /// The cluster's name; nodes of other clusters are refused.
     pub cluster: String,
-    /// What all nodes of the cluster know and nobody else does.
-    pub secret: Secret,
-    /// Another secret whose holders are taken for members, too, while the secret is changed.
-    pub secret_also: Option<Secret>,
+    /// The secrets that this node proves and accepts.
+    pub keyring: Arc<Keyring>,
     /// Every node of the cluster and its peer address, `host:port`, resolved at every dial.
     /// This node itself may be among them.
     pub members: BTreeMap<NodeId, String>,
@@ -67,8 +68,7 @@ impl Options {
             node,
             boot,
             cluster: cluster.into(),
-            secret: Secret(secret.into()),
-            secret_also: None,
+            keyring: Arc::new(Keyring::new(vec![Secret(secret.into())], None, false)),
             members,
             handshake_max: Duration::from_secs(2),
             redial_min: Duration::from_millis(50),

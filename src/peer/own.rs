@@ -2,11 +2,13 @@
 
 use std::fs::File;
 use std::io::{self, Read};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 
 use crate::base::id::{Boot, NodeId};
 
 use super::identity::{ClusterId, Identity, ProofKey};
+use super::keyring::Keyring;
 use super::options::Options;
 
 /// Numbers that nobody can foresee and that never come twice: a keyed hash of a count, under a
@@ -31,7 +33,10 @@ impl Nonces {
 
 /// This node's identity, which may begin a new life, and its nonces.
 pub struct Own {
-    identity: Identity,
+    cluster: ClusterId,
+    node: NodeId,
+    run: u64,
+    keyring: Arc<Keyring>,
     boot: AtomicU16,
     nonces: Nonces,
 }
@@ -44,25 +49,52 @@ impl Own {
     pub fn new(options: &Options) -> io::Result<Own> {
         let nonces = Nonces::new()?;
         let [a, b, c, d, e, f, g, h, ..] = nonces.next();
-        let identity = Identity {
+        Ok(Own {
             cluster: ClusterId::of(&options.cluster),
             node: options.node,
-            boot: options.boot,
+            boot: AtomicU16::new(options.boot.0),
             run: u64::from_le_bytes([a, b, c, d, e, f, g, h]),
-            key: ProofKey::of(&options.secret.0),
-            key_also: options.secret_also.as_ref().map(|secret| ProofKey::of(&secret.0)),
-        };
-        Ok(Own { boot: AtomicU16::new(options.boot.0), identity, nonces })
+            keyring: Arc::clone(&options.keyring),
+            nonces,
+        })
     }
 
     /// This node.
     pub fn node(&self) -> NodeId {
-        self.identity.node
+        self.node
     }
 
-    /// Its identity in the life it lives now.
+    /// Its identity in the life it lives now, with all keys that it accepts.
     pub fn identity(&self) -> Identity {
-        Identity { boot: Boot(self.boot.load(Ordering::Acquire)), ..self.identity.clone() }
+        let accepted = self.keyring.accepted().into_iter();
+        let mut keys = accepted.map(|(only_for, secret)| (only_for, ProofKey::of(&secret.0)));
+        let (_, key) = keys.next().expect("a keyring has a secret, if an empty one");
+        self.identity_by(key, keys.collect())
+    }
+
+    /// Dials `peer` with each key that it may accept, until one is not refused as a wrong secret.
+    pub(super) async fn dial_with_each_key<T, E, F: Future<Output = Result<T, E>>>(
+        &self,
+        peer: NodeId,
+        wrong_secret: E,
+        mut dial: impl FnMut(Identity) -> F,
+    ) -> Result<T, E>
+    where
+        E: PartialEq,
+    {
+        for secret in self.keyring.to_prove(Some(peer)) {
+            let key = ProofKey::of(&secret.0);
+            match dial(self.identity_by(key.clone(), Vec::new())).await {
+                Err(error) if error == wrong_secret => {}
+                dialed => return dialed.inspect(|_| self.keyring.on_proved(peer, &key)),
+            }
+        }
+        Err(wrong_secret)
+    }
+
+    fn identity_by(&self, key: ProofKey, keys_also: Vec<(Option<NodeId>, ProofKey)>) -> Identity {
+        let boot = Boot(self.boot.load(Ordering::Acquire));
+        Identity { cluster: self.cluster, node: self.node, boot, run: self.run, key, keys_also }
     }
 
     /// It begins a new life.

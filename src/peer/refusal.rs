@@ -65,7 +65,8 @@ impl fmt::Display for HelloError {
             }
             HelloError::WrongCluster => f.write_str("the peer belongs to another cluster"),
             HelloError::WrongSecret => f.write_str(
-                "the peer does not know the cluster's secret, or has a space or line end around it",
+                "the peer does not know the cluster's secret, or has a space or line end around it \
+                 (without a secret, nodes must have the same password)",
             ),
             HelloError::BadChecksum => f.write_str("a packet of the handshake was damaged"),
             HelloError::TooLarge => f.write_str("a packet of the handshake is over the limit"),
@@ -146,7 +147,8 @@ impl fmt::Display for Refusal {
             Refusal::UnsupportedFormat => "no common format",
             Refusal::WrongCluster => "it belongs to another cluster",
             Refusal::WrongSecret => {
-                "it has another secret, or one with a space or line end around it"
+                "it has another secret, or one with a space or line end around it (without a \
+                 secret, nodes must have the same password)"
             }
             Refusal::UnknownNode => "this node is no member there",
             Refusal::DuplicateNode => "another process is up under this node's id",

@@ -13,7 +13,9 @@ use crate::peer::frame::{self, Batch};
 use crate::peer::gossip_link::Sent;
 use crate::peer::identity::{ClusterId, Identity, ProofKey};
 use crate::peer::inbox::{Rejection, Settling};
+use crate::peer::keyring::Keyring;
 use crate::peer::message::Message;
+use crate::peer::options::Secret;
 use crate::peer::outbox::OutboxError;
 use crate::peer::refusal::Refusal;
 
@@ -405,7 +407,7 @@ async fn by_hand_for(
         boot,
         run,
         key: ProofKey::of(b"secret"),
-        key_also: None,
+        keys_also: Vec::new(),
     };
     handshake::dial(&mut socket, &me, B, channel, [run as u8; 32], b"by hand").await?;
     Ok(socket)
@@ -510,7 +512,13 @@ async fn strangers_do_not_disturb_a_link() {
 async fn wrong_secrets_and_clusters_are_told_so_to_the_dialer() {
     type Change = fn(&mut Options);
     let cases: [(Change, Refusal); 3] = [
-        (|options| options.secret.0.push(b'!'), Refusal::WrongSecret),
+        (
+            |options| {
+                options.keyring =
+                    Arc::new(Keyring::new(vec![Secret(b"other".to_vec())], None, false))
+            },
+            Refusal::WrongSecret,
+        ),
         (|options| options.cluster.push('!'), Refusal::WrongCluster),
         (|options| _ = options.members.remove(&A), Refusal::UnknownNode),
     ];
@@ -642,7 +650,7 @@ async fn accept_gossip(listener: &TcpListener) -> TcpStream {
             boot: Boot(1),
             run: 1,
             key: ProofKey::of(b"secret"),
-            key_also: None,
+            keys_also: Vec::new(),
         };
         let Ok(proved) = handshake::hear(&mut socket, &me, |_| true, [3; 32]).await else {
             continue;

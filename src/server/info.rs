@@ -565,8 +565,11 @@ fn about_peers(server: &Server, text: &mut Text) {
         text.row("secret_also_unknown_to", names(&node.cluster.peers_without_secret_also()));
         text.row("secret_also_used_by", names(&node.cluster.peers_on_secret_also()));
     }
-    let Some(links) = node.links.running() else { return };
     let topology = node.cluster.topology();
+    let mut unproved = node.cluster.keyring.peers_on_previous_key();
+    unproved.retain(|peer| topology.member(*peer).is_some());
+    text.row("password_unproved_by", names(&unproved));
+    let Some(links) = node.links.running() else { return };
     for peer in links.peers() {
         let (Some(member), Some(counters), Some(state)) =
             (topology.member(peer), links.counters(peer), links.state(peer))

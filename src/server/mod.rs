@@ -68,6 +68,11 @@ fn tell(node: &Node, settings: &Settings) {
     node.channels.set_pushed_max(settings.client_output_buffer_limit.pubsub.hard);
     node.channels.log_slower_than(settings.slowlog_log_slower_than);
     node.requests.set_busy_after(settings.busy_reply_threshold);
+    let topology = node.cluster.topology();
+    let members = topology.members().iter().map(|member| member.node);
+    let peers: Vec<_> = members.filter(|member| *member != node.cluster.id()).collect();
+    let password = settings.requirepass.as_ref().map(|password| password.reveal());
+    node.cluster.keyring.set_password(password, &peers);
 }
 
 /// The client's door of one node.

@@ -30,6 +30,7 @@ mod membership;
 mod notifications;
 mod operators;
 mod package;
+mod passwords;
 mod pipelines;
 mod pubsub;
 mod released;

@@ -27,6 +27,7 @@ use crate::base::id::{NodeId, Slot, VnodeId};
 use crate::coordinator::route::Reach;
 use crate::coordinator::routes::Routes;
 use crate::metrics::counters::Metrics;
+use crate::peer::keyring::Keyring;
 use crate::peer::options::Secret;
 use crate::ring::database::{home_of, name_of};
 use crate::ring::layout::Layout;
@@ -62,6 +63,8 @@ pub struct Cluster {
     layout_state: LayoutState,
     /// The one in use first.
     pub(super) secrets: Vec<Secret>,
+    /// What authenticates peers.
+    pub keyring: Arc<Keyring>,
     /// By which keys are placed.
     seed: HashSeed,
     pub(super) agreement: Agreement,
@@ -94,6 +97,7 @@ impl Cluster {
             joins,
             layout_state: LayoutState::new(options.layout, life.is_together_required()),
             secrets: options.secrets.clone(),
+            keyring: options.keyring.clone(),
             seed: life.seed(),
             agreement: Agreement::new(nodes.len()),
             announced: Announced::new(id, clients_at),

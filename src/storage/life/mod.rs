@@ -15,6 +15,7 @@ pub mod left;
 pub mod lived;
 pub mod met;
 pub mod moved;
+pub mod peer_keys;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};

@@ -474,6 +474,11 @@ impl Cluster {
         self.set_args(words);
     }
 
+    /// Another password, or none, for every start and client from now on.
+    pub(crate) fn set_password(&mut self, password: Option<&str>) {
+        self.options.password = password.map(str::to_owned);
+    }
+
     /// Another N for every start from now on.
     pub(crate) fn set_n(&mut self, n: usize) {
         self.options.n = n;
