@@ -30,7 +30,9 @@ use crate::base::time::Moment;
 use super::message::Scope;
 use super::recovery::{Lost, Recovery};
 use super::schedule::{Need, Urgent};
-use super::share::{Demands, Share};
+use super::share::Demands;
+
+mod topology;
 
 /// A place in the order in which things came to be owed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -119,6 +121,11 @@ struct Peer {
     unsure: BTreeMap<VnodeId, Mark>,
     /// No write by an older topology can be completed with it any more, and since when.
     fenced: (u64, Mark),
+    /// The epoch at which it was fenced when it had caught up with this node's stream. `None`: it
+    /// has not caught up on the present link.
+    delivered_at: Option<u64>,
+    /// Vnodes that it has ceased to be a replica of, and whose last writes it may have coordinated.
+    former: BTreeSet<VnodeId>,
 }
 
 impl Peer {
@@ -130,6 +137,8 @@ impl Peer {
             unheard: BTreeMap::new(),
             unsure: BTreeMap::new(),
             fenced: (0, Mark::default()),
+            delivered_at: None,
+            former: BTreeSet::new(),
         }
     }
 
@@ -153,6 +162,7 @@ pub struct Debts {
     peers: BTreeMap<NodeId, Peer>,
     joining: BTreeMap<VnodeId, Joining>,
     beside: BTreeSet<VnodeId>,
+    moving: BTreeMap<VnodeId, u64>,
     mark: Mark,
     /// When something was lost last.
     lost: Mark,
@@ -185,6 +195,7 @@ impl Debts {
             peers: peers.into_iter().map(|node| (node, Peer::new(Stream::Awaited))).collect(),
             joining: BTreeMap::new(),
             beside: BTreeSet::new(),
+            moving: BTreeMap::new(),
             mark: Mark::default(),
             lost: Mark::default(),
             quorums: quorums.into(),
@@ -262,121 +273,6 @@ impl Debts {
         self.compare_what_is_owed(out);
     }
 
-    /// Others are members from now on, or hold something else. What this node comes to hold, it lacks until the other
-    /// replicas have restored it.
-    pub fn on_topology(&mut self, share: Share, now: Moment, out: &mut Vec<Effect>) {
-        let Share { peers, others, quorums, patience_ms, joining, beside, born } = share;
-        self.recovery.set_patience(patience_ms);
-        let gone = self.peers.keys().filter(|peer| !peers.contains(peer));
-        for peer in gone.copied().collect::<Vec<_>>() {
-            self.part_from(peer);
-        }
-        for &peer in &peers {
-            // Who is new has told nobody anything yet.
-            self.peers.entry(peer).or_insert_with(|| {
-                self.recovery.on_unlinked(peer, now);
-                Peer::new(Stream::GivenUp { unresolved: false })
-            });
-        }
-        self.set_joining(joining);
-        let before = std::mem::replace(&mut self.others, others);
-        let beside_before = std::mem::replace(&mut self.beside, beside);
-        self.quorums = quorums;
-        for (peer, known) in &mut self.peers {
-            known.keep(|vnode| self.others.get(&vnode).is_some_and(|all| all.contains(peer)));
-        }
-        for (&vnode, others) in &self.others {
-            if before.contains_key(&vnode) {
-                self.recovery.on_others(vnode, others, self.quorums.of(vnode));
-                if beside_before.contains(&vnode) && !self.beside.contains(&vnode) {
-                    // It was taken over, unless this node has lost something since.
-                    self.recovery.count_when_restored(vnode);
-                }
-                continue;
-            }
-            if self.beside.contains(&vnode) || born.contains(&vnode) {
-                continue;
-            }
-            self.recovery.begin_anew(vnode, others, self.quorums.of(vnode), Lost::Anything);
-            for peer in others {
-                owe(&mut self.peers, vnode, *peer, &mut self.mark);
-            }
-        }
-        self.recovery.keep(|vnode| self.others.contains_key(&vnode));
-        self.compare_what_is_owed(out);
-        for peer in peers {
-            self.look_whether_compared(peer, out);
-        }
-        self.look_whether_it_counts(out);
-    }
-
-    /// These vnodes are taken over from their other replicas, each since an epoch. What was taken already stands.
-    pub fn set_joining(&mut self, joining: BTreeMap<VnodeId, u64>) {
-        let mut before = std::mem::take(&mut self.joining);
-        self.joining = joining
-            .into_iter()
-            .map(|(vnode, epoch)| match before.remove(&vnode) {
-                Some(known) if known.epoch == epoch => (vnode, known),
-                _ => (vnode, Joining { epoch, taken: BTreeSet::new() }),
-            })
-            .collect();
-    }
-
-    /// The same where a process begins; `beside`: what it does not answer for.
-    pub fn set_beside(&mut self, joining: BTreeMap<VnodeId, u64>, beside: BTreeSet<VnodeId>) {
-        self.set_joining(joining);
-        self.beside = beside;
-    }
-
-    /// No write by a topology before `epoch` can be completed with `peer` any more: what it holds now is all that it
-    /// will ever have of those.
-    pub fn on_fenced(&mut self, peer: NodeId, epoch: u64, out: &mut Vec<Effect>) {
-        if let Some(known) = self.peers.get_mut(&peer)
-            && epoch > known.fenced.0
-        {
-            known.fenced = (epoch, self.mark.next());
-            out.push(Effect::Compare(peer));
-        }
-    }
-
-    /// What has been taken over, from whom, and since which epoch it was to be.
-    pub fn taken(&self) -> impl Iterator<Item = (VnodeId, NodeId, u64)> + '_ {
-        self.joining.iter().flat_map(|(&vnode, joining)| {
-            joining.taken.iter().map(move |&peer| (vnode, peer, joining.epoch))
-        })
-    }
-
-    /// How many vnodes were not taken over yet.
-    pub fn to_take_over(&self) -> usize {
-        self.joining.keys().filter(|&&vnode| !self.is_taken_over(vnode)).count()
-    }
-
-    /// Whether a vnode was taken over from as many as surely have all that must not be missed.
-    fn is_taken_over(&self, vnode: VnodeId) -> bool {
-        let Some(joining) = self.joining.get(&vnode) else { return true };
-        let others = self.others.get(&vnode).map_or(0, |others| others.len());
-        // This node has its own copy if it answers for the vnode already.
-        let own = usize::from(!self.beside.contains(&vnode));
-        joining.taken.len() + own >= self.quorums.of(vnode).covering(others + own)
-    }
-
-    /// Whether `vnode` is still to be taken over from `peer`.
-    fn lacks(&self, vnode: VnodeId, peer: NodeId) -> bool {
-        let is_other = || self.others.get(&vnode).is_some_and(|others| others.contains(&peer));
-        self.joining.get(&vnode).is_some_and(|joining| !joining.taken.contains(&peer)) && is_other()
-    }
-
-    /// `peer` is a member no more. Its last changes may have reached some of the others only.
-    fn part_from(&mut self, peer: NodeId) {
-        self.peers.remove(&peer);
-        self.recovery.part_from(peer);
-        for (&vnode, others) in self.others.iter().filter(|(_, others)| others.contains(&peer)) {
-            for &third in others.iter().filter(|&&third| third != peer) {
-                owe(&mut self.peers, vnode, third, &mut self.mark);
-            }
-        }
-    }
-
     /// Time passes.
     pub fn on_tick(&mut self, now: Moment, out: &mut Vec<Effect>) {
         self.rests_until = self.rests_until.filter(|until| now < *until);
@@ -396,6 +292,7 @@ impl Debts {
     pub fn on_link_lost(&mut self, peer: NodeId, now: Moment) {
         self.recovery.on_unlinked(peer, now);
         self.set_stream(peer, Stream::Awaited);
+        self.on_undelivered(peer);
         // What it was sent last may not have come.
         let unsure = self.peers.get_mut(&peer).map(|known| std::mem::take(&mut known.unsure));
         for vnode in unsure.into_iter().flatten().map(|(vnode, _)| vnode) {
@@ -424,6 +321,9 @@ impl Debts {
         }
         self.set_stream(peer, Stream::Through);
         self.owe_for_absent(peer);
+        if self.peers[&peer].gap.is_some() {
+            self.owe_former(peer, out);
+        }
         out.push(Effect::Compare(peer));
         self.look_whether_compared(peer, out);
         self.look_whether_it_counts(out);
@@ -475,6 +375,7 @@ impl Debts {
                 }
             }
         }
+        self.owe_former(peer, out);
         self.set_stream(peer, Stream::GivenUp { unresolved });
         self.compare_what_is_owed(out);
         self.look_whether_it_counts(out);
@@ -579,10 +480,14 @@ impl Debts {
     /// A comparison or a repair has brought news of a vnode by somebody who cannot tell the others any
     /// more: this node does.
     pub fn on_learned(&mut self, vnode: VnodeId, out: &mut Vec<Effect>) {
-        for peer in self.others.get(&vnode).cloned().into_iter().flatten() {
+        self.owe_replicas(vnode);
+        self.compare_what_is_owed(out);
+    }
+
+    fn owe_replicas(&mut self, vnode: VnodeId) {
+        for &peer in self.others.get(&vnode).into_iter().flatten() {
             owe(&mut self.peers, vnode, peer, &mut self.mark);
         }
-        self.compare_what_is_owed(out);
     }
 
     /// Removals are to be forgotten. What this node has not heard of them it must hear before, or a value that

@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::anti_entropy::recovery::Quorums;
+use crate::anti_entropy::share::Share;
 
 const BOTH: VnodeId = VnodeId(3);
 const FIRST: VnodeId = VnodeId(5);
@@ -244,6 +245,7 @@ fn share(held: &[(VnodeId, &[NodeId])], peers: &[NodeId]) -> Share {
         born: BTreeSet::new(),
         patience_ms: None,
         joining: BTreeMap::new(),
+        moving: BTreeMap::new(),
         beside: BTreeSet::new(),
     }
 }
@@ -253,10 +255,12 @@ fn who_is_new_is_waited_for_by_nobody_until_it_comes() {
     let mut world = World::settled();
     let next = share(&[(BOTH, &[P, Q, NodeId(4)]), (FIRST, &[P])], &[P, Q, NodeId(4)]);
     world.tell(|debts, out| debts.on_topology(next, T, out));
+    [P, Q].into_iter().for_each(|peer| _ = world.compared(BOTH, peer, world.debts.mark(), false));
     assert!(world.debts.is_settled() && world.debts.counts());
     world.debts.on_link_up(NodeId(4));
     assert!(world.debts.is_unsettled(BOTH) && !world.debts.is_unsettled(FIRST));
     world.tell(|debts, out| debts.on_caught_up(NodeId(4), out));
+    world.compared(BOTH, NodeId(4), world.debts.mark(), false);
     assert!(world.debts.is_settled());
 }
 
@@ -361,4 +365,73 @@ fn a_new_node_answers_for_what_it_has_taken_over_though_an_old_replica_is_gone()
     let next = share(&[(new, &[other, P])], &[P, Q, other]);
     world.tell(|debts, out| debts.on_topology(next, T, out));
     assert!(world.debts.counts());
+}
+
+const NEW: NodeId = NodeId(4);
+
+impl World {
+    /// `BOTH` has begun to move at epoch 7. `Q` had this node's stream when it was fenced at `at`.
+    fn moving(at: Option<u64>) -> World {
+        let mut world = World::settled();
+        world.debts.on_delivered(P);
+        if let Some(at) = at {
+            world.tell(|debts, out| debts.on_fenced(Q, at, out));
+            world.debts.on_delivered(Q);
+        }
+        let moving = BTreeMap::from([(BOTH, 7)]);
+        let next = Share { moving, ..share(&[(BOTH, &[P, Q])], &[P, Q, NEW]) };
+        world.tell(|debts, out| debts.on_topology(next, T, out));
+        world.meet(NEW);
+        world
+    }
+
+    /// `BOTH` is read from its new replicas, which include this node unless there are three others.
+    fn switch_to(&mut self, others: &[NodeId]) {
+        let beside = (others.len() == 3).then_some(BOTH).into_iter().collect();
+        let next = Share { beside, ..share(&[(BOTH, others)], &[P, Q, NEW]) };
+        self.tell(|debts, out| debts.on_topology(next, T, out));
+    }
+}
+
+#[test]
+fn old_replica_owes_the_new_one_unless_its_stream_was_delivered_before_the_move() {
+    for (delivered_at, is_owed) in [(Some(6), false), (Some(7), true), (None, true)] {
+        for others in [&[P, NEW][..], &[P, Q, NEW]] {
+            let mut world = World::moving(delivered_at);
+            world.switch_to(others);
+            assert_eq!(world.owes(BOTH, NEW), is_owed, "{delivered_at:?} {others:?}");
+            assert_eq!(world.debts.is_clean(BOTH), !is_owed, "{delivered_at:?} {others:?}");
+        }
+    }
+}
+
+#[test]
+fn leaving_replica_drops_its_copy_only_when_it_owes_nothing() {
+    let mut world = World::moving(None);
+    world.switch_to(&[P, Q, NEW]);
+    for peer in [P, Q, NEW] {
+        assert!(!world.debts.can_drop(BOTH));
+        world.compared(BOTH, peer, world.debts.mark(), false);
+    }
+    assert!(world.debts.can_drop(BOTH));
+    world.debts.on_link_lost(P, T);
+    assert!(!world.debts.can_drop(BOTH), "the end of its stream may be lost");
+
+    let mut restarted = World::new();
+    restarted.debts.set_beside(BTreeMap::new(), BTreeSet::from([BOTH]));
+    assert!(!restarted.debts.can_drop(BOTH));
+}
+
+#[test]
+fn replicas_compare_when_the_stream_of_a_former_replica_breaks_off() {
+    let gap = |world: &mut World| {
+        world.debts.on_gap(Q, 0);
+        world.meet(Q);
+    };
+    for break_off in [gap, |world: &mut World| world.lose(Q)] {
+        let mut world = World::moving(Some(6));
+        world.switch_to(&[P, NEW]);
+        break_off(&mut world);
+        assert!(world.owes(BOTH, P) && world.owes(BOTH, NEW));
+    }
 }

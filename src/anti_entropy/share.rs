@@ -21,6 +21,8 @@ pub struct Share {
     pub joining: BTreeMap<VnodeId, u64>,
     /// Vnodes that it holds, and does not answer for: yet, or any more.
     pub beside: BTreeSet<VnodeId>,
+    /// Vnodes that new replicas are copying, each with the epoch at which that began.
+    pub moving: BTreeMap<VnodeId, u64>,
     /// Vnodes that were just made: there is nothing that it could lack of them.
     pub born: BTreeSet<VnodeId>,
 }

@@ -125,8 +125,8 @@ impl Node {
         }
     }
 
-    /// Forgets those of these vnodes that this node does not hold any more. It did not answer for them, so others have all
-    /// that was ever acknowledged. (What it did answer for, it hands to them first, as it does with hints.)
+    /// Drops those of these vnodes that this node does not hold any more. The caller has shown that
+    /// the replicas have all of them; any other vnode that it ceases to hold is handed off as hints.
     fn drop_vnodes(&self, vnodes: &[VnodeId]) {
         let me = self.cluster.routes.me();
         let mut batch = self.requests.batch();

@@ -128,10 +128,12 @@ impl Cluster {
         self.kept_vnodes().filter(|vnode| !topology.placement(*vnode).names(self.id)).collect()
     }
 
-    /// What this node holds beside those who answer for it.
+    /// Vnodes that this node holds without answering for them, and of which the replicas have
+    /// everything that it holds.
     pub(in crate::node) fn held_beside(&self) -> Vec<VnodeId> {
         let me = self.routes.me();
-        self.held_vnodes().filter(|&vnode| !self.routes.answers(vnode, me)).collect()
+        let beside = self.held_vnodes().filter(|&vnode| !self.routes.answers(vnode, me));
+        self.unsettled.look(|debts| beside.filter(|&vnode| debts.can_drop(vnode)).collect())
     }
 
     /// How many vnodes this node has still to take over from those who hold them.

@@ -41,6 +41,10 @@ pub(super) fn share_of(routes: &Routes, topology: &Topology, contracts: &Contrac
         let row = topology.placement(vnode);
         takes_over(row, node).then_some((vnode, row.epoch.0))
     };
+    let moves = |vnode: VnodeId| {
+        let row = topology.placement(vnode);
+        (row.stage == Stage::BothReadOld).then_some((vnode, row.epoch.0))
+    };
     let vnodes = || (0..routes.vnodes()).map(VnodeId);
     let others = |vnode| {
         let others = routes.replicas(vnode).iter().filter(|&&peer| peer != me);
@@ -58,6 +62,7 @@ pub(super) fn share_of(routes: &Routes, topology: &Topology, contracts: &Contrac
     Share {
         born: BTreeSet::new(),
         joining: vnodes().filter_map(joins).collect(),
+        moving: held.clone().filter_map(moves).collect(),
         beside: held.clone().filter(|&vnode| !routes.answers(vnode, me)).collect(),
         peers: routes.every().filter(|&peer| peer != me).map(|peer| routes.node(peer)).collect(),
         others: held.map(others).collect(),

@@ -100,6 +100,8 @@ impl Mend {
     /// A peer that has what it missed counts.
     pub(in crate::node) fn look_whether_caught_up(&self, peer: PeerIndex) {
         if self.links.has_caught_up(peer) {
+            let node = self.cluster.routes.node(peer);
+            self.tell_debts_of(0..0, |debts, _| debts.on_delivered(node));
             self.steer(peer, Steering::on_caught_up);
         }
     }
