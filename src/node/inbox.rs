@@ -385,7 +385,9 @@ impl Node {
             self.links.heard_answer(peer, batch.now);
         }
         match *message {
-            Message::Rep { vnode, record } => drop(self.requests.join(batch, vnode, record)),
+            Message::Rep { vnode, record } => {
+                self.requests.join(batch, (peer, number), vnode, record)
+            }
             Message::RepLater { vnode, size } => {
                 let size = size as usize;
                 let record = Vec::with_capacity(size.min(COLLECTION_SIZE_MAX));

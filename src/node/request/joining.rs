@@ -8,7 +8,7 @@ use tracing::error;
 use crate::base::id::VnodeId;
 use crate::base::time::Hlc;
 use crate::node::task::Missed;
-use crate::node::task::batch::Batch;
+use crate::node::task::batch::{Batch, PeerIndex};
 use crate::storage::log::ahead::Ahead;
 use crate::storage::store::beside::{self, Snapshot};
 use crate::storage::store::merging::Merged;
@@ -43,14 +43,28 @@ impl Came<'_> {
 }
 
 impl Requests {
-    /// Joins a peer's record; whether this node holds it then. One that cannot be read is a bug or
-    /// a broken memory at the other end: it is said and dropped, and the next exchange will show
-    /// what is missing.
-    pub(in crate::node) fn join(&self, batch: &mut Batch, vnode: VnodeId, bytes: &[u8]) -> bool {
-        self.join_from(batch, vnode, bytes, None).is_held
+    /// Joins the change with this `number` of a peer's stream. One that cannot be joined, because it
+    /// or the value on disk is unreadable, is not acknowledged: it comes again on the next link.
+    pub(in crate::node) fn join(
+        &self,
+        batch: &mut Batch,
+        (peer, number): (PeerIndex, u64),
+        vnode: VnodeId,
+        bytes: &[u8],
+    ) {
+        if !self.join_from(batch, vnode, bytes, None).is_held && self.takes_changes_of(vnode) {
+            self.links.begin_apart(peer, number);
+            self.links.cut(peer);
+        }
     }
 
-    /// The same of one that came beside the stream, whose sender stands on the floor `told`: see
+    /// If not, this node is not quorum-eligible and recovers the vnode later: its WAL is failing,
+    /// or it has not heard of the vnode's ring yet.
+    fn takes_changes_of(&self, vnode: VnodeId) -> bool {
+        !self.engine.ignores_changes() && vnode.0 < self.cluster.routes.vnodes()
+    }
+
+    /// Joins a record that came beside the stream, whose sender stands on the floor `told`: see
     /// [`VnodeWrite::merge_told`].
     pub(in crate::node) fn join_told(
         &self,
@@ -70,8 +84,7 @@ impl Requests {
         bytes: &[u8],
         told: Option<Hlc>,
     ) -> Joined {
-        // Of a side ring that it has not heard of yet, this node is given everything when it has.
-        if self.engine.ignores_changes() || vnode.0 >= self.cluster.routes.vnodes() {
+        if !self.takes_changes_of(vnode) {
             return Joined::default();
         }
         match bytes.len() > LONG {

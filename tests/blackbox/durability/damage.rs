@@ -1,9 +1,11 @@
 //! Flipped bits in segment files: named by the tools and by the node, and never served.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use crate::linearizability::coordinator;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options, tool};
 use crate::support::filler::noise;
@@ -53,11 +55,12 @@ fn segments(folder: &Path) -> Vec<PathBuf> {
 fn damage(folder: &Path) -> PathBuf {
     let needle = value(VICTIM);
     for path in segments(&folder.join("log")) {
-        let mut bytes = fs::read(&path).expect("a segment can be read");
-        let found = bytes.windows(needle.len()).position(|window| window == needle);
+        let bytes = fs::read(&path).expect("a segment can be read");
+        let found = bytes.windows(needle.len()).rposition(|window| window == needle);
         if let Some(at) = found {
-            bytes[at + needle.len() / 2] ^= 0x10;
-            fs::write(&path, bytes).expect("a segment can be written");
+            let at = at + needle.len() / 2;
+            let file = fs::OpenOptions::new().write(true).open(&path).expect("a segment");
+            file.write_all_at(&[bytes[at] ^ 0x10], at as u64).expect("a segment can be written");
             return path;
         }
     }
@@ -189,4 +192,26 @@ fn a_damaged_member_never_answers_wrong_and_heals_from_the_others() {
         }
         Ok(())
     });
+}
+
+#[test]
+fn replica_does_not_acknowledge_a_change_to_a_value_it_cannot_read() {
+    let cluster = Cluster::with(Options::new(2, 2, 1, 2).together().args("--maxmemory 3mb"));
+    let coordinator = coordinator(&mut cluster.client(1), &key(VICTIM));
+    let (mut client, replica) = (cluster.client(coordinator), 3 - coordinator);
+    let hset = |i: usize, value| vec![b"HSET".to_vec(), key(i).into(), b"field".to_vec(), value];
+    assert_eq!(client.call(&hset(VICTIM, value(VICTIM))).expect("an answer"), Value::Integer(1));
+    // Asking about the value would load it again.
+    let mut fillers = KEYS..;
+    until("the replica has spilled its older values to disk", HEALED_WITHIN, || {
+        let more = fillers.by_ref().take(100).map(|i| hset(i, noise(i as u64, 10_000)));
+        client.pipeline(more).expect("answers");
+        let cold = cluster.client(replica).info("memory", "cold_keys").expect("INFO");
+        if cold.parse().is_ok_and(|cold: u32| cold > 900) { Ok(()) } else { Err(cold) }
+    });
+    damage(&cluster.data_dir(replica));
+    let reply = client.call(&["HSET", &key(VICTIM), "other", "1"]);
+    let errors = cluster.client(replica).info("everything", "cold_read_errors").expect("INFO");
+    assert_ne!(errors, "0", "the replica has noticed the damage");
+    assert!(!matches!(reply, Ok(Value::Integer(_))), "acknowledged at W=2 with one copy");
 }
