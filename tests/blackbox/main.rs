@@ -13,6 +13,7 @@ mod contracts;
 mod databases;
 mod deaths;
 mod durability;
+mod faults;
 mod founding;
 mod frozen;
 mod functions;

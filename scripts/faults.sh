@@ -1,0 +1,24 @@
+#!/usr/bin/env bash
+# The fault test of real nodes, for as long as you like: partitions, kills, pauses, restarts, lost
+# disks and membership changes, while clients write. Prints each round, and at the end the counts of
+# requests and faults. A cluster that fails keeps its logs and data, and the others go on.
+#
+#   scripts/faults.sh [SECONDS]   0, the default, runs each of the eight set-ups once
+#
+#   FAULT_SEED=17                 the first seed (default: the time)
+#   FAULT_SETUP=quorum-spread-5   only set-ups whose name contains this
+#   FAULT_CLUSTERS=2              how many clusters run at once (default: 4)
+#   FAULT_UPGRADE_FROM=BINARY     start on that build, and upgrade node by node under load first
+#   KVORUM_BIN=BINARY             test that build instead of this tree's
+set -euo pipefail
+cd "$(dirname "$0")/.."
+source scripts/stages.sh
+
+usage() { sed -n '2,12s/^# \{0,1\}//p' "$0"; }
+[[ ${1-} != --help ]] || { usage; exit; }
+[[ $# -le 1 && ${1-0} =~ ^[0-9]+$ ]] || { usage >&2; exit 2; }
+
+test=faults::no_acknowledged_write_is_lost
+require_tests "$test" --locked --test blackbox -- --exact
+FAULT_SECONDS=${1-0} FAULT_SEED=${FAULT_SEED:-$(date +%s)} \
+  exec cargo test --quiet --locked --test blackbox -- --exact --nocapture "$test"

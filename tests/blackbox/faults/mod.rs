@@ -1,0 +1,193 @@
+//! Real nodes under partitions, crashes and membership changes, while clients at every node write
+//! the same keys. No acknowledged write may be lost.
+//!
+//! ```text
+//!  seed ─► schedule ─► faults ─► nodes ◄─ proxy ─► nodes
+//!    └───► workload ─► clients ───┘└─► ledger ─► check, once the replicas have converged
+//! ```
+//!
+//! A run is one cluster, and consists of rounds. In a round clients write fresh keys, faults begin
+//! and heal, and the clients stop a little later. At the end of a run the keys of all rounds are
+//! checked again. The seed decides faults and requests, but not their timing.
+//!
+//! A feature that replicates anything adds its requests to [`workload`]. `scripts/faults.sh`
+//! explains the variables that make a run longer or select a set-up.
+
+mod check;
+mod ledger;
+mod nodes;
+mod proxy;
+mod schedule;
+mod workload;
+
+use std::collections::BTreeMap;
+use std::env;
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use fastrand::Rng;
+
+use crate::support::bank::asked;
+use crate::support::permits;
+
+use ledger::Ledger;
+use nodes::Nodes;
+use schedule::{Round, Schedule};
+
+/// A run starts no further round after this time.
+const RUN_SECONDS: u64 = 45;
+
+/// How long a healed cluster may take to serve, to converge or to finish a membership change.
+const WITHIN: Duration = Duration::from_secs(90);
+
+/// How a cluster is configured.
+#[derive(Clone, Copy, Debug)]
+struct Setup {
+    is_quorum: bool,
+    is_together: bool,
+    nodes: usize,
+}
+
+impl Setup {
+    fn all() -> impl Iterator<Item = Setup> {
+        (0..8).map(|bits| Setup {
+            is_quorum: bits & 1 != 0,
+            nodes: if bits & 2 != 0 { 5 } else { 3 },
+            is_together: bits & 4 == 0,
+        })
+    }
+
+    fn layout(self) -> &'static str {
+        if self.is_together { "together" } else { "spread" }
+    }
+}
+
+impl fmt::Display for Setup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let level = if self.is_quorum { "quorum" } else { "eventual" };
+        write!(f, "{level}-{}-{}", self.layout(), self.nodes)
+    }
+}
+
+/// Counts of requests and faults, by name.
+#[derive(Debug, Default)]
+struct Totals(Mutex<BTreeMap<&'static str, u64>>);
+
+impl Totals {
+    fn add(&self, name: &'static str, count: u64) {
+        *self.0.lock().unwrap().entry(name).or_default() += count;
+    }
+}
+
+#[test]
+fn no_acknowledged_write_is_lost() {
+    let filter = env::var("FAULT_SETUP").unwrap_or_default();
+    let setups: Vec<Setup> = Setup::all().filter(|s| s.to_string().contains(&filter)).collect();
+    assert!(!setups.is_empty(), "FAULT_SETUP={filter} selects no set-up");
+    let (first_seed, seconds) = (asked("FAULT_SEED", 0), asked("FAULT_SECONDS", 0));
+
+    let _machine = permits::exclusive();
+    let (start, next) = (Instant::now(), AtomicU64::new(0));
+    let (totals, failures) = (Totals::default(), Mutex::new(Vec::new()));
+    let worker = || {
+        loop {
+            // Every set-up runs once, and then again with further seeds until the time is over.
+            let nth = next.fetch_add(1, Ordering::SeqCst);
+            if nth >= setups.len() as u64 && start.elapsed().as_secs() >= seconds {
+                return;
+            }
+            let (setup, seed) = (setups[nth as usize % setups.len()], first_seed + nth);
+            if let Err(failure) = run(setup, seed, &totals) {
+                let failure = format!("FAULT_SETUP={setup} FAULT_SEED={seed}: {failure}");
+                println!("FAILED {failure}");
+                failures.lock().unwrap().push(failure);
+            }
+        }
+    };
+    thread::scope(|scope| (0..asked("FAULT_CLUSTERS", 4)).for_each(|_| drop(scope.spawn(worker))));
+
+    println!("{:.0?}: {:#?}", start.elapsed(), totals.0.lock().unwrap());
+    let failures = failures.into_inner().unwrap();
+    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
+}
+
+/// One cluster. If it fails, its logs and data directories are kept.
+fn run(setup: Setup, seed: u64, totals: &Totals) -> Result<(), String> {
+    let old_program = env::var_os("FAULT_UPGRADE_FROM").map(PathBuf::from);
+    let mut nodes = Nodes::new(setup, old_program);
+    let mut rounds = || {
+        nodes.start()?;
+        let mut schedule = Schedule::new(setup, seed);
+        let (start, mut ledgers) = (Instant::now(), Vec::new());
+        while schedule.must_continue(&nodes) || start.elapsed().as_secs() < RUN_SECONDS {
+            let round = schedule.next_round(&mut nodes);
+            let name = format!("round {} ({round})", round.number);
+            let ledger = play(&mut nodes, &round).map_err(|why| format!("{name}: {why}"))?;
+            let counts = ledger.counts();
+            println!("{setup}, seed {seed}, {name}: {counts:?}");
+            round.faults.iter().for_each(|fault| totals.add(fault.name(), 1));
+            totals.add("requests acknowledged", counts.acknowledged);
+            totals.add("requests rejected", counts.rejected);
+            totals.add("requests uncertain", counts.uncertain);
+            totals.add("rounds", 1);
+            ledgers.push((name, ledger));
+        }
+        ledgers.iter().try_for_each(|(name, ledger)| {
+            check::final_state(&nodes, ledger).map_err(|why| format!("{name}, at the end: {why}"))
+        })
+    };
+    rounds().map_err(|why| format!("{why}\nlogs and data: {}", nodes.keep().display()))
+}
+
+/// Stops the clients when it is dropped, also by a panic.
+struct Stop<'a>(&'a AtomicBool);
+
+impl Drop for Stop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::SeqCst);
+    }
+}
+
+fn play(nodes: &mut Nodes, round: &Round) -> Result<Ledger, String> {
+    let ledger = Ledger::new(nodes.setup, round.number, round.loses_a_disk());
+    let (is_over, mut rng) = (AtomicBool::new(false), Rng::with_seed(round.seed));
+    thread::scope(|scope| {
+        let _stop = Stop(&is_over);
+        for (node, address) in nodes.client_addresses() {
+            // A write at W=1 may be lost with one disk.
+            let may_ask_w1 = !nodes.setup.is_quorum && !round.loses_a_disk();
+            for asks_w1 in [false, may_ask_w1 && round.number % 2 == 1] {
+                let client = workload::Worker::new(&ledger, node, address, asks_w1, rng.fork());
+                scope.spawn(|| client.run(&is_over));
+            }
+        }
+        round.inject(nodes, &ledger)
+    })?;
+    nodes.await_convergence()?;
+    check::replies(&ledger)?;
+    check::final_state(nodes, &ledger)?;
+    Ok(ledger)
+}
+
+/// Polls until `ask` succeeds. Unlike `support::poll::until` it returns the failure, so that a long
+/// run goes on with its other clusters.
+fn eventually<T>(
+    what: &str,
+    within: Duration,
+    mut ask: impl FnMut() -> Result<T, String>,
+) -> Result<T, String> {
+    let start = Instant::now();
+    loop {
+        match ask() {
+            Err(why) if start.elapsed() > within => {
+                return Err(format!("not within {within:?}: {what}: {why}"));
+            }
+            Err(_) => thread::sleep(Duration::from_millis(100)),
+            done => return done,
+        }
+    }
+}

@@ -1,0 +1,291 @@
+//! The processes of one run. Unlike `support::cluster` it can add and remove members without
+//! bound, puts a proxy in front of each, and can mix two builds.
+
+use std::collections::BTreeMap;
+use std::fs::{self, OpenOptions};
+use std::io::Write;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+
+use crate::support::client::{Client, Value};
+use crate::support::cluster::{SECRET, free_ports, program};
+use crate::support::divergence::{pairs, text};
+
+use super::proxy::{Network, Proxy};
+use super::{Setup, WITHIN, eventually};
+
+/// Few vnodes keep membership changes short.
+const VNODES: i64 = 16;
+
+#[derive(Debug)]
+struct Node {
+    clients: SocketAddr,
+    peers: SocketAddr,
+    proxy: SocketAddr,
+    /// The build that it runs, if not the one under test.
+    old_program: Option<PathBuf>,
+    process: Option<(Child, Proxy)>,
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        if let Some((mut child, _)) = self.process.take() {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+}
+
+/// The members of a cluster, and nodes that are about to join it.
+#[derive(Debug)]
+pub(super) struct Nodes {
+    pub(super) setup: Setup,
+    pub(super) network: Arc<Network>,
+    nodes: BTreeMap<usize, Node>,
+    last_id: usize,
+    /// `--members` of the founders.
+    founders: String,
+    dir: TempDir,
+}
+
+impl Nodes {
+    pub(super) fn new(setup: Setup, old_program: Option<PathBuf>) -> Nodes {
+        let dir = TempDir::with_prefix("kvorum-faults-").expect("a temporary directory");
+        let (network, nodes, founders) = Default::default();
+        let mut new = Nodes { setup, network, nodes, last_id: 0, founders, dir };
+        let founders: Vec<usize> = (0..setup.nodes).map(|_| new.reserve()).collect();
+        new.founders = founders.iter().map(|&id| new.member(id)).collect::<Vec<_>>().join(",");
+        new.nodes.values_mut().for_each(|node| node.old_program.clone_from(&old_program));
+        new
+    }
+
+    pub(super) fn start(&mut self) -> Result<(), String> {
+        self.ids().into_iter().try_for_each(|id| self.launch(id))?;
+        self.await_convergence()
+    }
+
+    /// Gives a future member its id and addresses.
+    pub(super) fn reserve(&mut self) -> usize {
+        let ports = free_ports(3);
+        let [clients, peers, proxy] = [0, 1, 2].map(|i| (Ipv4Addr::LOCALHOST, ports[i]).into());
+        self.last_id += 1;
+        let node = Node { clients, peers, proxy, old_program: None, process: None };
+        self.nodes.insert(self.last_id, node);
+        self.last_id
+    }
+
+    pub(super) fn ids(&self) -> Vec<usize> {
+        self.nodes.keys().copied().collect()
+    }
+
+    pub(super) fn client_addresses(&self) -> Vec<(usize, SocketAddr)> {
+        self.nodes.iter().map(|(&id, node)| (id, node.clients)).collect()
+    }
+
+    /// A node as `--members` and `KV.CLUSTER` name it.
+    pub(super) fn member(&self, id: usize) -> String {
+        format!("{id}={}@{}", self.nodes[&id].clients, self.nodes[&id].proxy.port())
+    }
+
+    /// A node that still runs the old build.
+    pub(super) fn next_to_upgrade(&self) -> Option<usize> {
+        self.nodes.iter().find(|(_, node)| node.old_program.is_some()).map(|(&id, _)| id)
+    }
+
+    /// The node runs the build under test from its next start on.
+    pub(super) fn upgrade(&mut self, id: usize) {
+        self.node(id).old_program = None;
+    }
+
+    fn node(&mut self, id: usize) -> &mut Node {
+        self.nodes.get_mut(&id).expect("a node of this cluster")
+    }
+
+    fn data_dir(&self, id: usize) -> PathBuf {
+        self.dir.path().join(format!("node-{id}"))
+    }
+
+    fn append_to(&self, name: &str) -> fs::File {
+        let path = self.dir.path().join(name);
+        OpenOptions::new().create(true).append(true).open(path).expect("a log file")
+    }
+
+    /// Records a step of the schedule beside the nodes' logs.
+    pub(super) fn log(&self, event: &str) {
+        let now = SystemTime::UNIX_EPOCH.elapsed().expect("a time after 1970").as_millis();
+        let (minute, ms) = (now / 60_000, now % 60_000);
+        let (hour, minute) = (minute / 60 % 24, minute % 60);
+        let line = format!("{hour:02}:{minute:02}:{:02}.{:03} {event}", ms / 1_000, ms % 1_000);
+        writeln!(self.append_to("schedule.log"), "{line}").expect("a log file");
+    }
+
+    /// Starts a node and does not wait for it. Nodes other than the founders join.
+    pub(super) fn launch(&mut self, id: usize) -> Result<(), String> {
+        self.log(&format!("start n{id}"));
+        let Node { clients, peers, proxy, old_program, .. } = &self.nodes[&id];
+        let mut command = old_program.as_ref().map_or_else(program, Command::new);
+        let r = if self.setup.is_quorum { 2 } else { 1 };
+        let (port, peer_port, layout) = (clients.port(), peers.port(), self.setup.layout());
+        let flags = format!(
+            "server --node-id {id} --port {port} --peer-port {peer_port} --n 3 --r {r} --w 2 \
+             --layout {layout} --vnodes {VNODES}"
+        );
+        command.args(flags.split(' ')).args(["--secret", SECRET]);
+        command.arg("--data-dir").arg(self.data_dir(id));
+        let others = self.nodes.iter().filter(|(other, _)| **other != id);
+        let others: Vec<String> = others.map(|(_, node)| node.clients.to_string()).collect();
+        if id <= self.setup.nodes {
+            command.args(["--members", &self.founders]);
+        } else {
+            command.args(["--announce-peer", &proxy.to_string(), "--join", &others.join(",")]);
+        }
+        let log = self.append_to(&format!("node-{id}.log"));
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        // A child that another thread is forking may hold the old listener for a moment.
+        let open = || Proxy::open(&self.network, id, *proxy, *peers).map_err(|e| e.to_string());
+        let proxy = eventually("the proxy's port is free", WITHIN, open)?;
+        self.node(id).process = Some((command.spawn().expect("the program starts"), proxy));
+        Ok(())
+    }
+
+    pub(super) fn signal(&mut self, id: usize, signal: Signal) {
+        self.log(&format!("{signal:?} n{id}"));
+        let (child, _) = self.node(id).process.as_ref().expect("the node runs");
+        kill_process(Pid::from_child(child), signal).expect("a child can be signalled");
+    }
+
+    /// Ends a node with this signal and waits until it is gone.
+    pub(super) fn end(&mut self, id: usize, signal: Signal) -> Result<(), String> {
+        self.signal(id, signal);
+        let (child, _) = self.node(id).process.as_mut().expect("the node runs");
+        let mut exit = || child.try_wait().expect("a child can be polled").ok_or("it runs".into());
+        let status = eventually(&format!("n{id} exits"), WITHIN, &mut exit)?;
+        self.node(id).process = None;
+        match status.code() {
+            None | Some(0) => Ok(()),
+            Some(code) => Err(format!("n{id} exited with status {code}")),
+        }
+    }
+
+    /// Deletes the data directory of a node that is down.
+    pub(super) fn wipe(&self, id: usize) {
+        self.log(&format!("wipe n{id}"));
+        fs::remove_dir_all(self.data_dir(id)).expect("the node had a data directory");
+    }
+
+    pub(super) fn connect(&self, id: usize) -> Result<Client, String> {
+        Client::connect(self.nodes[&id].clients).map_err(|error| format!("n{id}: {error}"))
+    }
+
+    /// The reply to a command, unless that is an error.
+    pub(super) fn ask(&self, id: usize, command: &str) -> Result<Value, String> {
+        match self.connect(id)?.say(command) {
+            Ok(Value::Error(error)) => Err(format!("n{id}: {command}: {error}")),
+            reply => reply.map_err(|error| format!("n{id}: {command}: {error}")),
+        }
+    }
+
+    /// The member that coordinates a key.
+    pub(super) fn coordinator(&self, key: &str) -> Option<usize> {
+        let reply = self.ask(self.ids()[0], &format!("KV.EXPLAIN {key}")).ok()?;
+        text(&pairs(&reply)["coordinator"]).strip_prefix('n')?.parse().ok()
+    }
+
+    /// Commits a change that ends `leaver`'s membership, and repeats that until it has taken
+    /// effect: a request may be lost in the faults of the round.
+    pub(super) fn await_removal(&mut self, leaver: usize, change: &str) -> Result<(), String> {
+        let stays = *self.nodes.keys().find(|&&id| id != leaver).expect("another node");
+        eventually(&format!("{change} ends"), WITHIN, || {
+            let status = self.ask(stays, "KV.CLUSTER STATUS")?.text();
+            if !status.contains("change none") {
+                return Err(status);
+            }
+            if !status.contains(&format!("\"n{leaver} ")) {
+                return Ok(());
+            }
+            Err(format!("{:?}", self.ask(stays, &format!("KV.CLUSTER COMMIT {change}"))))
+        })?;
+        self.log(&format!("n{leaver} has left"));
+        self.nodes.remove(&leaver);
+        Ok(())
+    }
+
+    pub(super) fn await_ready(&mut self) -> Result<(), String> {
+        let is_ready = |nodes: &Nodes, id| nodes.ask(id, "KV.READY").map(drop);
+        self.await_state("all are ready", |all| {
+            all.ids().into_iter().try_for_each(|id| is_ready(all, id))
+        })
+    }
+
+    /// Waits until every node is a ready member and all replicas hold the same. It reads no key,
+    /// because read repair would hide a replica that has missed a write.
+    pub(super) fn await_convergence(&mut self) -> Result<(), String> {
+        self.await_state("the replicas have converged", Nodes::check_convergence)
+    }
+
+    fn await_state(
+        &mut self,
+        what: &str,
+        check: impl Fn(&Nodes) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let crash = eventually(what, WITHIN, || match self.crashed() {
+            Some(crash) => Ok(Some(crash)),
+            None => check(self).map(|()| None),
+        })?;
+        self.log(what);
+        crash.map_or(Ok(()), Err)
+    }
+
+    fn crashed(&mut self) -> Option<String> {
+        self.nodes.iter_mut().find_map(|(id, node)| {
+            let status = node.process.as_mut()?.0.try_wait().expect("a child can be polled")?;
+            Some(format!("n{id} has exited by itself: {status}"))
+        })
+    }
+
+    fn check_convergence(&self) -> Result<(), String> {
+        for id in self.ids() {
+            self.ask(id, "KV.READY")?;
+            let status = self.ask(id, "KV.CLUSTER STATUS")?.text();
+            let is_listed = |id: &usize| status.contains(&format!("\"n{id} "));
+            if !status.contains("change none") || !self.nodes.keys().all(is_listed) {
+                return Err(format!("n{id}: {status}"));
+            }
+            let info = text(&self.ask(id, "INFO everything")?);
+            for field in ["vnodes_unsettled", "streams_with_gap", "hints_keys"] {
+                let line = info.lines().find(|line| line.starts_with(&format!("{field}:")));
+                if line != Some(&format!("{field}:0")) {
+                    return Err(format!("n{id}: {field}: {line:?}"));
+                }
+            }
+        }
+        let found = pairs(&self.ask(self.ids()[0], "KV.DIVERGENCE")?);
+        let is_equal = found["vnodes-compared"] == Value::Integer(VNODES)
+            && found["keys-differing"] == Value::Integer(0)
+            && found["unreachable"] == Value::Array(vec![]);
+        if is_equal { Ok(()) } else { Err(format!("{found:?}")) }
+    }
+
+    /// Keeps the logs and data directories, and returns where they are.
+    pub(super) fn keep(&mut self) -> PathBuf {
+        for id in self.ids() {
+            let info = self.ask(id, "INFO everything").map_or_else(|why| why, |info| text(&info));
+            fs::write(self.dir.path().join(format!("node-{id}.info")), info).expect("a file");
+        }
+        self.dir.disable_cleanup(true);
+        self.dir.path().to_owned()
+    }
+}
+
+impl Drop for Nodes {
+    fn drop(&mut self) {
+        // Stalled relay threads end.
+        self.network.heal();
+    }
+}

@@ -1,0 +1,153 @@
+//! The network between the nodes: a TCP proxy in front of each node's peer port.
+//!
+//! Every node announces its proxy as its peer address, so nodes that join later use the proxies
+//! too. A proxy learns which node has connected from the first bytes of the handshake.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+/// Where the sender's id is in its first packet: behind the packet's head (7 bytes), two format
+/// numbers and the hash of the cluster's name.
+const NODE_ID_OFFSET: usize = 19;
+
+/// A direction between two nodes: from, to.
+pub(super) type Edge = (usize, usize);
+
+/// What a cut does to connections.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Cut {
+    /// Bytes are held back and arrive after the heal, as when packets are dropped and TCP resends.
+    Stall,
+    /// Connections end and bytes in flight are lost, as behind a firewall that rejects.
+    Reset,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    cuts: BTreeMap<Edge, Cut>,
+    connections: BTreeMap<u64, (Edge, [Arc<TcpStream>; 2])>,
+    next_id: u64,
+}
+
+impl State {
+    fn is_reset(&self, (from, to): Edge) -> bool {
+        [(from, to), (to, from)].iter().any(|edge| self.cuts.get(edge) == Some(&Cut::Reset))
+    }
+}
+
+/// The cuts that all proxies of a cluster obey.
+#[derive(Debug, Default)]
+pub(super) struct Network {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+impl Network {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no proxy panics")
+    }
+
+    /// Cuts these directions until the next [`Network::heal`].
+    pub(super) fn cut(&self, edges: &BTreeSet<Edge>, how: Cut) {
+        let mut state = self.state();
+        state.cuts.extend(edges.iter().map(|&edge| (edge, how)));
+        for (_, ends) in state.connections.values().filter(|(edge, _)| state.is_reset(*edge)) {
+            ends.iter().for_each(|end| drop(end.shutdown(Shutdown::Both)));
+        }
+    }
+
+    pub(super) fn heal(&self) {
+        self.state().cuts.clear();
+        self.changed.notify_all();
+    }
+
+    fn wait_while_stalled(&self, edge: Edge) {
+        let is_stalled = |state: &mut State| state.cuts.get(&edge) == Some(&Cut::Stall);
+        drop(self.changed.wait_while(self.state(), is_stalled).expect("no proxy panics"));
+    }
+
+    fn relay(&self, mut dialer: TcpStream, to: usize, target: SocketAddr) -> io::Result<()> {
+        let mut hello = [0; NODE_ID_OFFSET + 2];
+        dialer.read_exact(&mut hello)?;
+        assert!(hello.starts_with(b"KVPR"), "the handshake has another format: {hello:?}");
+        let from = u16::from_le_bytes([hello[NODE_ID_OFFSET], hello[NODE_ID_OFFSET + 1]]).into();
+        self.wait_while_stalled((from, to));
+        let ends = [dialer, TcpStream::connect(target)?].map(Arc::new);
+        ends.iter().try_for_each(|end| end.set_nodelay(true))?;
+        let id = {
+            let mut state = self.state();
+            if state.is_reset((from, to)) {
+                return Ok(());
+            }
+            state.next_id += 1;
+            let id = state.next_id;
+            state.connections.insert(id, ((from, to), ends.clone()));
+            id
+        };
+        let [dialer, acceptor] = [&*ends[0], &*ends[1]];
+        thread::scope(|scope| {
+            scope.spawn(|| self.pump((to, from), acceptor, dialer));
+            self.pump((from, to), (&hello[..]).chain(dialer), acceptor);
+        });
+        self.state().connections.remove(&id);
+        Ok(())
+    }
+
+    fn pump(&self, edge: Edge, mut source: impl Read, mut sink: &TcpStream) {
+        let mut buffer = vec![0; 16 << 10];
+        loop {
+            let len = source.read(&mut buffer).unwrap_or(0);
+            // The end of a connection does not cross a cut either.
+            self.wait_while_stalled(edge);
+            if len == 0 || sink.write_all(&buffer[..len]).is_err() {
+                break;
+            }
+        }
+        let _ = sink.shutdown(Shutdown::Both);
+    }
+}
+
+/// The listener in front of one node. It is dropped with the node's process, so that peers get
+/// "connection refused" as they would without it.
+#[derive(Debug)]
+pub(super) struct Proxy {
+    address: SocketAddr,
+    is_closed: Arc<AtomicBool>,
+    acceptor: Option<JoinHandle<()>>,
+}
+
+impl Proxy {
+    pub(super) fn open(
+        network: &Arc<Network>,
+        node: usize,
+        address: SocketAddr,
+        target: SocketAddr,
+    ) -> io::Result<Proxy> {
+        let listener = TcpListener::bind(address)?;
+        let is_closed = Arc::new(AtomicBool::new(false));
+        let (network, closed) = (network.clone(), is_closed.clone());
+        let acceptor = thread::spawn(move || {
+            let is_open = |_: &_| !closed.load(Ordering::SeqCst);
+            for dialer in listener.incoming().take_while(is_open).flatten() {
+                let network = network.clone();
+                thread::spawn(move || network.relay(dialer, node, target));
+            }
+        });
+        Ok(Proxy { address, is_closed, acceptor: Some(acceptor) })
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        self.is_closed.store(true, Ordering::SeqCst);
+        // A connection wakes the thread that accepts.
+        if TcpStream::connect_timeout(&self.address, Duration::from_secs(5)).is_ok() {
+            self.acceptor.take().map(JoinHandle::join);
+        }
+    }
+}

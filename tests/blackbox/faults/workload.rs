@@ -1,0 +1,275 @@
+//! The clients: which requests they send, and what they record of each reply.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::sleep;
+use std::time::Duration;
+
+use fastrand::Rng;
+
+use crate::support::client::{Client, Value, encode};
+use crate::support::divergence::text;
+
+use super::ledger::{Call, GROUPS, Item, Kind, Ledger, Outcome, RegisterOp, Write};
+
+/// Longer than any fault lasts.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The mean pause between two steps of a client. Several clusters share the processors.
+const PACE_MS: u64 = 12;
+
+/// Removals and reads choose among the latest writes, which are the most likely to be missed.
+const RECENT: usize = 300;
+
+const KINDS: [Kind; 8] = {
+    use Kind::*;
+    [Set, Set, Counter, Counter, Hash, SortedSet, List, Key]
+};
+
+/// Adds to a set, a list and a counter.
+const SCRIPT: &str = "redis.call('SADD', KEYS[1], ARGV[1]) redis.call('RPUSH', KEYS[2], ARGV[2]) \
+                      redis.call('INCRBY', KEYS[3], ARGV[3]) return 1";
+
+type Command = Vec<String>;
+
+fn command(words: &[&str]) -> Command {
+    words.iter().map(|&word| word.to_owned()).collect()
+}
+
+fn add(Item { kind, key, name }: &Item) -> Command {
+    match kind {
+        Kind::Set => command(&["SADD", key, name]),
+        Kind::Hash => command(&["HSET", key, name, "1"]),
+        Kind::SortedSet => command(&["ZADD", key, name, name]),
+        Kind::List => command(&["RPUSH", key, name]),
+        Kind::Key => command(&["SET", key, name]),
+        Kind::Counter => command(&["INCRBY", key, name]),
+    }
+}
+
+/// Answers 1 if it has removed the item, and 0 if it has not found it.
+fn remove(Item { kind, key, name }: &Item) -> Option<Command> {
+    Some(match kind {
+        Kind::Set => command(&["SREM", key, name]),
+        Kind::Hash => command(&["HDEL", key, name]),
+        Kind::SortedSet => command(&["ZREM", key, name]),
+        Kind::List => command(&["LREM", key, "0", name]),
+        Kind::Key => command(&["DEL", key]),
+        Kind::Counter => return None,
+    })
+}
+
+/// Answers 0 or nil if the item is absent.
+fn probe(Item { kind, key, name }: &Item) -> Option<Command> {
+    Some(match kind {
+        Kind::Set => command(&["SISMEMBER", key, name]),
+        Kind::Hash => command(&["HEXISTS", key, name]),
+        Kind::SortedSet => command(&["ZSCORE", key, name]),
+        Kind::Key => command(&["EXISTS", key]),
+        Kind::List | Kind::Counter => return None,
+    })
+}
+
+/// What a request is for. Numbers are indexes into the ledger's writes.
+#[derive(Debug)]
+enum Purpose {
+    Add(Vec<Item>),
+    Remove(usize),
+    Probe(usize),
+    Register { key: String, write: Option<u64> },
+}
+
+/// One connection to one node.
+#[derive(Debug)]
+pub(super) struct Worker<'a> {
+    ledger: &'a Ledger,
+    node: usize,
+    address: SocketAddr,
+    asks_w1: bool,
+    rng: Rng,
+}
+
+impl<'a> Worker<'a> {
+    pub(super) fn new(
+        ledger: &'a Ledger,
+        node: usize,
+        address: SocketAddr,
+        asks_w1: bool,
+        rng: Rng,
+    ) -> Worker<'a> {
+        Worker { ledger, node, address, asks_w1, rng }
+    }
+
+    pub(super) fn run(mut self, is_over: &AtomicBool) {
+        let mut connection = None;
+        while !is_over.load(Ordering::SeqCst) {
+            sleep(Duration::from_millis(self.rng.u64(..=2 * PACE_MS)));
+            connection = connection.or_else(|| self.connect()).and_then(|mut client| {
+                let step = match self.rng.u8(..10) {
+                    0 => self.transaction(&mut client),
+                    1 => self.pipeline(&mut client, 6),
+                    _ => self.pipeline(&mut client, 1),
+                };
+                step.ok().map(|()| client)
+            });
+        }
+    }
+
+    fn connect(&self) -> Option<Client> {
+        let mut client = Client::connect_within(self.address, REPLY_TIMEOUT).ok()?;
+        (!self.asks_w1 || client.say("KV.QUORUM W 1").ok()? == Value::ok()).then_some(client)
+    }
+
+    fn atomic_items(&mut self) -> Vec<Item> {
+        let group = self.rng.usize(..GROUPS);
+        [Kind::Set, Kind::List, Kind::Counter].map(|kind| self.ledger.new_item(kind, group)).into()
+    }
+
+    fn next_request(&mut self) -> (Command, Purpose) {
+        let group = self.rng.usize(..GROUPS);
+        let key = self.ledger.key(group, "register");
+        let request = match self.rng.u8(..20) {
+            0..2 => {
+                let value = self.ledger.unique();
+                let set = command(&["SET", &key, &value.to_string()]);
+                Some((set, Purpose::Register { key, write: Some(value) }))
+            }
+            2..5 => Some((command(&["GET", &key]), Purpose::Register { key, write: None })),
+            5..7 => {
+                let items = self.atomic_items();
+                let mut eval = command(&["EVAL", SCRIPT, "3"]);
+                eval.extend(items.iter().map(|item| item.key.clone()));
+                eval.extend(items.iter().map(|item| item.name.clone()));
+                Some((eval, Purpose::Add(items)))
+            }
+            7..10 => self.about_recent_write(true),
+            10..12 => self.about_recent_write(false),
+            _ => None,
+        };
+        request.unwrap_or_else(|| {
+            let item = self.ledger.new_item(KINDS[self.rng.usize(..KINDS.len())], group);
+            (add(&item), Purpose::Add(vec![item]))
+        })
+    }
+
+    /// Removes or looks for the item of an acknowledged write of any client.
+    fn about_recent_write(&mut self, removes: bool) -> Option<(Command, Purpose)> {
+        let mut entries = self.ledger.entries();
+        let count = entries.writes.len();
+        let index = self.rng.choice(count.saturating_sub(RECENT)..count)?;
+        let write = &mut entries.writes[index];
+        let ([item], Outcome::Acknowledged) = (&write.items[..], write.call.outcome) else {
+            return None;
+        };
+        if !removes {
+            return Some((probe(item)?, Purpose::Probe(index)));
+        }
+        let command = remove(item).filter(|_| write.removal.is_none())?;
+        write.removal = Some(self.call(self.ledger.now(), Outcome::Uncertain));
+        Some((command, Purpose::Remove(index)))
+    }
+
+    fn call(&self, sent: u64, outcome: Outcome) -> Call {
+        Call { node: self.node, outcome, sent, answered: self.ledger.now() }
+    }
+
+    fn pipeline(&mut self, client: &mut Client, depth: usize) -> io::Result<()> {
+        let requests: Vec<_> = (0..depth).map(|_| self.next_request()).collect();
+        let mut bytes = Vec::new();
+        requests.iter().for_each(|(command, _)| encode(command, &mut bytes));
+        let sent = self.ledger.now();
+        let mut state = client.send_raw(&bytes);
+        for (_, purpose) in requests {
+            let mut reply = None;
+            state = state.and_then(|()| client.receive()).map(|value| reply = Some(value));
+            self.record(purpose, sent, reply);
+        }
+        state
+    }
+
+    fn transaction(&mut self, client: &mut Client) -> io::Result<()> {
+        if client.say("MULTI")? != Value::ok() {
+            return Ok(());
+        }
+        let items = self.atomic_items();
+        let commands = items.iter().map(add).chain([command(&["EXEC"])]);
+        let sent = self.ledger.now();
+        let replies = client.pipeline(commands);
+        let reply = replies.as_ref().ok().and_then(|replies| {
+            // EXECABORT stands for the error of a queued command.
+            let error = replies.iter().find(|reply| reply.error_code().is_some());
+            error.or(replies.last()).cloned()
+        });
+        self.record(Purpose::Add(items), sent, reply);
+        replies.map(drop)
+    }
+
+    fn record(&self, purpose: Purpose, sent: u64, reply: Option<Value>) {
+        let is_error = |value: &Value| value.error_code().is_some();
+        let (outcome, is_expected) = match &reply {
+            None => (Outcome::Uncertain, true),
+            Some(reply) if reply.is_refusal() => (Outcome::Rejected, true),
+            Some(reply @ Value::Error(_)) => {
+                (Outcome::Uncertain, reply.error_code() == Some("UNCERTAIN"))
+            }
+            Some(Value::Array(replies)) => (Outcome::Acknowledged, !replies.iter().any(is_error)),
+            Some(reply) => (Outcome::Acknowledged, *reply != Value::NilArray),
+        };
+        let call = self.call(sent, outcome);
+        let entries = &mut *self.ledger.entries();
+        if !is_expected {
+            entries.violations.push(format!("{purpose:?} was answered {reply:?}: {call:?}"));
+        }
+        match outcome {
+            Outcome::Acknowledged => entries.counts.acknowledged += 1,
+            Outcome::Rejected => entries.counts.rejected += 1,
+            Outcome::Uncertain => entries.counts.uncertain += 1,
+        }
+        let answer = reply.filter(|_| outcome == Outcome::Acknowledged);
+        let is_absent = answer.as_ref().map(|v| v.is_nothing() || *v == Value::Integer(0));
+        // Only level `quorum` promises that a request sees the writes acknowledged before it.
+        let is_strict = self.ledger.setup.is_quorum;
+        match purpose {
+            Purpose::Add(items) => entries.writes.push(Write { items, call, removal: None }),
+            Purpose::Remove(index) => {
+                let write = &mut entries.writes[index];
+                let has_missed = is_absent == Some(true);
+                if has_missed && is_strict {
+                    entries.violations.push(format!("stale removal {call:?} of {write:?}"));
+                }
+                let outcome = if has_missed { Outcome::Rejected } else { outcome };
+                write.removal = Some(Call { outcome, ..call });
+            }
+            Purpose::Probe(index) => {
+                let write = &entries.writes[index];
+                let removal = write.removal.filter(|call| call.outcome != Outcome::Rejected);
+                let is_removed = removal.is_some_and(|removal| {
+                    removal.outcome == Outcome::Acknowledged && removal.answered < sent
+                });
+                let is_stale = match is_absent {
+                    Some(true) => removal.is_none(),
+                    Some(false) => is_removed,
+                    None => false,
+                };
+                if is_stale && is_strict {
+                    entries.violations.push(format!("stale read {call:?} of {write:?}"));
+                }
+            }
+            Purpose::Register { key, write: Some(value) } => {
+                let op = RegisterOp { key, is_write: true, value: Some(value), call };
+                entries.registers.push(op);
+            }
+            Purpose::Register { key, write: None } => {
+                let read = answer.map(|value| register_value(&value));
+                let op = read.map(|value| RegisterOp { key, is_write: false, value, call });
+                entries.registers.extend(op);
+            }
+        }
+    }
+}
+
+/// What a register holds. Text that is no number becomes 0, which is never written.
+pub(super) fn register_value(reply: &Value) -> Option<u64> {
+    (!reply.is_nothing()).then(|| text(reply).parse().unwrap_or(0))
+}
