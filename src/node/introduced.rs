@@ -52,7 +52,9 @@ impl Node {
 
     /// This node is no member any more.
     pub(super) fn go(&self) {
-        self.cluster.agreement.leave();
+        if !self.cluster.agreement.leave() {
+            return;
+        }
         error!("the cluster has gone on without this node: it counts in nothing any more");
         self.cluster.steer_own(&self.engine);
         self.links.tell_status(&self.engine);

@@ -100,9 +100,9 @@ impl Agreement {
         self.fits.load(Ordering::Acquire) && !self.has_left()
     }
 
-    /// This node is no member any more, and counts in nothing from now on.
-    pub(in crate::node) fn leave(&self) {
-        self.has_left.store(true, Ordering::Release);
+    /// This node is no member any more, and counts in nothing from now on. Returns whether that is new.
+    pub(in crate::node) fn leave(&self) -> bool {
+        !self.has_left.swap(true, Ordering::AcqRel)
     }
 
     /// Whether this node is no member any more.
