@@ -568,7 +568,7 @@ impl Steps<'_, '_> {
             self.records.mark();
             self.changed.push(key.to_vec());
             if let Some(before) = before {
-                self.notices.changed(self.unit, (key, events), before, one_before);
+                self.notices.changed(self.unit, (key, events), before, one_before, ended);
             }
             one_before = Some(*key);
         }

@@ -135,7 +135,7 @@ impl Writing<'_> {
         };
         self.changed(key);
         if let Some(before) = before {
-            self.notices.changed(keys, (key, events), before, one_before);
+            self.notices.changed(keys, (key, events), before, one_before, self.ended);
         }
         Ok(())
     }
@@ -171,7 +171,7 @@ impl Writing<'_> {
             before = keys.put_made(key, made, &self.records.bytes);
             self.changed(key);
             if self.notices.is_on() {
-                self.notices.changed(&keys, (key, events), was_there, None);
+                self.notices.changed(&keys, (key, events), was_there, None, self.ended);
             }
             one_before = Some(key);
         }

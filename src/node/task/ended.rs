@@ -35,20 +35,32 @@ pub(in crate::node) struct Ended {
     watermarks: Box<[AtomicU64]>,
     /// Keys announced above their vnode's watermark, with their expiry times.
     noted: Mutex<HashMap<Vec<u8>, (VnodeId, UnixMs)>>,
+    /// Keys that had expired by the time they were stored, so the watermark may have passed them.
+    overdue: Mutex<HashMap<Vec<u8>, UnixMs>>,
 }
 
 impl Default for Ended {
     fn default() -> Ended {
         let watermarks = (0..VNODES_MAX).map(|_| AtomicU64::new(0)).collect();
-        Ended { swept: AtomicU64::new(0), watermarks, noted: Mutex::default() }
+        let (swept, noted, overdue) = Default::default();
+        Ended { swept, watermarks, noted, overdue }
     }
 }
 
 impl Ended {
     /// Whether it must be announced that `key` expired `at`. The caller holds the vnode's lock.
     pub(in crate::node) fn is_news(&self, vnode: VnodeId, key: &[u8], at: UnixMs) -> bool {
-        at > self.watermark(vnode)
+        let is_overdue = self.overdue.lock().remove(key) == Some(at);
+        (is_overdue || at > self.watermark(vnode))
             && self.noted.lock().insert(key.to_vec(), (vnode, at)) != Some((vnode, at))
+    }
+
+    /// A write has stored `key`, which expires `at`. Its batch may have read the clock long before
+    /// `now`. The caller holds the vnode's lock.
+    pub(in crate::node) fn on_stored(&self, key: &[u8], at: UnixMs, now: UnixMs) {
+        if at <= now {
+            self.overdue.lock().insert(key.to_vec(), at);
+        }
     }
 
     /// Up to when the expiries of `vnode` have been announced. A coordinator of an earlier release
@@ -71,6 +83,7 @@ impl Ended {
         let is_needed =
             |vnode, at: UnixMs| at > self.watermark(vnode) && at.0 + NOTED_MS_MAX > now.0;
         self.noted.lock().retain(|_, &mut (vnode, at)| is_needed(vnode, at));
+        self.overdue.lock().retain(|_, at| at.0 + NOTED_MS_MAX > now.0);
     }
 
     /// Encodes the known watermarks of `vnodes` for a peer.
@@ -113,6 +126,15 @@ mod tests {
         ended.sweep(UnixMs(7));
         assert!(!is_news(b"a", 5) && !is_news(b"b", 7));
         assert!(is_news(b"a", 8), "it was written again, and ended again");
+    }
+
+    #[test]
+    fn key_stored_after_its_expiry_is_announced_once_below_the_watermark() {
+        let ended = Ended::default();
+        ended.raise(VnodeId(0), UnixMs(7));
+        ended.on_stored(b"a", UnixMs(5), UnixMs(8));
+        let is_news = || ended.is_news(VnodeId(0), b"a", UnixMs(5));
+        assert!(is_news() && !is_news());
     }
 
     #[test]

@@ -132,8 +132,13 @@ impl Notices {
         (key, events): (&[u8], Events),
         before: bool,
         one_before: Option<&[u8]>,
+        ended: &Ended,
     ) {
-        let is_there = views.view(key).is_some();
+        let view = views.view(key);
+        if let Some(at) = view.as_ref().and_then(|view| view.expire_at) {
+            ended.on_stored(key, at, crate::node::now());
+        }
+        let is_there = view.is_some();
         if events.is_empty() || !before && !is_there {
             return;
         }
