@@ -669,8 +669,9 @@ impl Group {
         let config = self.raft.members();
         let all = base.topology.members().iter().map(|member| member.node);
         let caught_up = &all.clone().filter(|node| self.raft.is_caught_up(*node, now)).collect();
+        let is_moving = base.change.is_some() && last.is_none();
         let candidates =
-            Candidates { members, voters: &config.voters, caught_up, away: &self.away };
+            Candidates { members, voters: &config.voters, caught_up, away: &self.away, is_moving };
         let planned = self.planner.plan(&candidates, now);
         // A change ends only with its final voters, so that its end means the promised fault tolerance.
         let is_final = planned.is_some();

@@ -50,6 +50,8 @@ pub(super) struct Candidates<'a> {
     pub(super) caught_up: &'a BTreeSet<NodeId>,
     /// Members that have been unreachable for long.
     pub(super) away: &'a BTreeSet<NodeId>,
+    /// Whether a change of members is under way and not at its last step.
+    pub(super) is_moving: bool,
 }
 
 impl Candidates<'_> {
@@ -58,6 +60,11 @@ impl Candidates<'_> {
     fn choose(&self, is_eligible: impl Fn(&NodeId) -> bool) -> Option<BTreeSet<NodeId>> {
         let eligible = self.members.iter().filter(|member| is_eligible(&member.node));
         let chosen = voters(&eligible.cloned().collect::<Vec<_>>(), self.voters);
+        // Two voters tolerate no failure. While one decides alone, it can still abort the change if
+        // the newcomer dies or its disk fills up.
+        if self.is_moving && (self.voters.len(), chosen.len()) == (1, 2) {
+            return Some(self.voters.clone());
+        }
         let can_vote = chosen.difference(self.voters).all(|node| self.caught_up.contains(node))
             && 2 * chosen.intersection(self.caught_up).count() > chosen.len();
         (can_vote || chosen == *self.voters).then_some(chosen)
@@ -131,6 +138,7 @@ mod tests {
             voters: &set(voters),
             caught_up: &set(caught_up),
             away: &set(away),
+            is_moving: false,
         };
         let mut planner = VoterPlanner::new(100);
         [0, 100].map(|now| {
@@ -144,6 +152,16 @@ mod tests {
         assert_eq!(plans(5, &[1, 2, 3], &[1, 2, 4], &[3]), [vec![], vec![1, 2, 3]]);
         assert_eq!(plans(2, &[1], &[1], &[]), [vec![], vec![1]]);
         assert_eq!(plans(2, &[1], &[1], &[2]), [[1]; 2], "an unreachable learner is not awaited");
+    }
+
+    #[test]
+    fn second_voter_is_promoted_only_at_the_end_of_the_change() {
+        let (one, both) = (BTreeSet::from([NodeId(1)]), BTreeSet::from([NodeId(1), NodeId(2)]));
+        let (members, away) = (&members(&["z"; 2]), &BTreeSet::new());
+        for (is_moving, wanted) in [(true, &one), (false, &both)] {
+            let from = Candidates { members, voters: &one, caught_up: &both, away, is_moving };
+            assert_eq!(VoterPlanner::new(100).plan(&from, Moment(0)).as_ref(), Some(wanted));
+        }
     }
 
     #[test]

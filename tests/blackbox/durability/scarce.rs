@@ -264,6 +264,8 @@ fn status_names_a_joining_node_with_a_full_disk_and_the_move_ends_with_room() {
     symlink(volume.path(), cluster.data_dir(2)).expect("a link to the small disk");
     launch_joiner(cluster, 1);
     await_status(cluster, 1, |line| line.starts_with("n2 cannot write to its disk"));
+    // n1 alone still decides, so an operator could abort the change.
+    await_status(cluster, 1, |line| line == "voters n1");
 
     volume.drop_ballast("ballast");
     await_status(cluster, 1, |line| line == "change none");
