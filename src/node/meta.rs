@@ -114,6 +114,9 @@ impl Meta {
 /// What is answered on a node that was removed.
 pub(super) const LEFT: &str = "this node is no member of its cluster any more, nothing was done";
 
+/// The reply to a request that cannot be forwarded. A new leader is elected within seconds.
+const LEADER_UNLINKED: &str = "TRYAGAIN the topology's leader is unreachable, nothing was done";
+
 /// Who has been out of reach since when, and when this node last looked for what it still lacks.
 #[derive(Default)]
 struct Away(BTreeMap<NodeId, Moment>, Moment);
@@ -214,6 +217,13 @@ impl Node {
         let _ = self.meta.events.try_send(Event::Left(epoch));
     }
 
+    /// Whether a request would be forwarded to a leader without a link, and so never be answered.
+    fn is_leader_unlinked(&self, group: &Group) -> bool {
+        let leader = group.leader().filter(|leader| *leader != self.cluster.id());
+        let peer = leader.and_then(|leader| self.cluster.routes.index(leader));
+        peer.is_some_and(|peer| !self.links.is_linked(peer))
+    }
+
     fn meta_say(&self, to: NodeId, word: &Word) {
         let peer = self.cluster.routes.index(to);
         let speaks =
@@ -307,6 +317,9 @@ impl Node {
                         Some(Event::Linked(peer)) => {
                             self.report_layout(peer);
                             group.on_linked(peer, now);
+                        }
+                        Some(Event::Asked(_, sender)) if self.is_leader_unlinked(&group) => {
+                            let _ = sender.send(Err(LEADER_UNLINKED.to_owned()));
                         }
                         Some(Event::Asked(ask, sender)) => {
                             waiting.retain(|_, sender| !sender.is_closed());

@@ -323,3 +323,22 @@ fn two_empty_disks_at_quorum_serve_once_the_third_is_given_up() {
     write(cluster, 1, 0);
     check(cluster, 2, 0);
 }
+
+#[test]
+fn change_requested_just_after_the_leader_died_can_be_retried() {
+    let cluster = &mut Cluster::with(Options::new(3, 3, 1, 2).args("--vnodes 16"));
+    (1..=3).for_each(|node| await_voting(cluster, node));
+    let leader = until("a leader is known", WITHIN, || {
+        let lines = status(cluster, 1)?;
+        let leader = (1..=3).find(|node| lines.contains(&format!("leader n{node}")));
+        leader.ok_or_else(|| format!("{lines:?}"))
+    });
+    let follower = leader % 3 + 1;
+    cluster.kill(leader);
+    until("the link is down", WITHIN, || {
+        let peers = cluster.client(follower).info("peers", "connected_peers").expect("INFO");
+        if peers == "1" { Ok(()) } else { Err(peers) }
+    });
+    let (status, said) = cluster.tool(follower, &["cluster", "commit", "weight", "n1", "2"]);
+    assert!(status.success(), "{said}");
+}

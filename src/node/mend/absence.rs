@@ -59,7 +59,9 @@ impl Mend {
     /// # Errors
     /// The data directory cannot be written. The node must not serve.
     pub(in crate::node) fn recover_if_new(&self) -> std::io::Result<()> {
-        if !self.is_unmet() || self.cluster.share().patience_ms.is_some() {
+        // A directory that is not whole, such as a joining node's, is recovered anyway.
+        let is_new = self.is_unmet() && self.engine.life.is_whole();
+        if !is_new || self.cluster.share().patience_ms.is_some() {
             return Ok(());
         }
         // Meeting a peer ends `is_unmet`, so the next process must learn it from the directory.
