@@ -274,17 +274,15 @@ impl Mend {
         self.metrics.exchange_bytes_received.add(body.len() as u64);
         self.heard_from(peer);
         match Message::decode(body) {
-            Ok(message) if vnode.0 < self.cluster.routes.vnodes() => {
-                self.exchanges.with(peer).post(vnode, message);
-            }
-            Ok(_) => warn!(vnode = vnode.0, "a peer exchanges a vnode that there is not"),
+            Ok(message) => self.exchanges.with(peer).post(vnode, message),
             Err(reason) => warn!(%reason, "a peer sent an unreadable exchange message"),
         }
     }
 
     fn is_shared(&self, vnode: VnodeId, peer: PeerIndex) -> bool {
         let routes = &self.cluster.routes;
-        routes.holds(vnode, routes.me()) && routes.holds(vnode, peer)
+        // The peer may know a keyspace ring that this node has yet to hear of.
+        vnode.0 < routes.vnodes() && routes.holds(vnode, routes.me()) && routes.holds(vnode, peer)
     }
 
     /// The peer speaks of a vnode that by this node's topology is not shared with it. One of the two has yet to hear of a
