@@ -190,7 +190,9 @@ impl Mend {
         // It does not come while it is given up.
         let links = self.links.coming_up.lock();
         let lacks = self.cluster.unsettled.look(|debts| debts.recovery().awaited().contains(&gone));
-        let decides = self.cluster.awaited.lock().contains(&gone);
+        // The metadata group hears of an earlier KV.GIVEUP only at its next tick.
+        let is_given_up = self.engine.life.absences().given_up.contains(&gone);
+        let decides = !is_given_up && self.cluster.awaited.lock().contains(&gone);
         let waits = lacks || decides;
         // What it decides about counts as one more.
         let left = if lacks { self.cluster.vnodes_recovering() } else { 0 } + usize::from(decides);
