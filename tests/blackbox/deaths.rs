@@ -261,32 +261,34 @@ fn every_node_may_be_restarted_in_turn() {
 fn a_read_outlives_who_was_to_answer_it() {
     let mut cluster = Cluster::start(3, 3, 1, 2);
     let [mut reader, mut writer, mut looker] = [(); 3].map(|()| cluster.client(2));
-    let key = (0..).map(|nth| format!("read:{nth}")).find(|key| coordinator(&mut looker, key) == 1);
-    let key = key.expect("a key of node 1");
-    assert_eq!(reader.call(&["SET", &key, "1"]).expect("an answer"), Value::ok());
+    let keys = (0..).map(|nth| format!("read:{nth}"));
+    let keys: Vec<_> = keys.filter(|key| coordinator(&mut looker, key) == 1).take(2).collect();
+    for key in &keys {
+        assert_eq!(reader.call(&["SET", key, "1"]).expect("an answer"), Value::ok());
+    }
     let mut forwarded = || {
         let text = looker.info("quorum", "forwarded").expect("an answer");
         text.parse::<u64>().expect("a number")
     };
-    // Before that a client's write waits for its read of the same key.
     cluster.await_settled();
     cluster.stop(1);
     let before = forwarded();
-    reader.send(&["GET", &key]).expect("a connection");
-    for words in [&["GET", &key][..], &["APPEND", &key, "2"], &["STRLEN", &key]] {
-        writer.send(words).expect("a connection");
-    }
-    until("all are sent on", HEALED_WITHIN, || match forwarded() - before {
-        4.. => Ok(()),
+    // The APPEND waits for the GET before it, so only the GET is forwarded.
+    reader.send(&["GET", &keys[0]]).expect("a connection");
+    reader.send(&["APPEND", &keys[0], "2"]).expect("a connection");
+    writer.send(&["APPEND", &keys[1], "2"]).expect("a connection");
+    writer.send(&["STRLEN", &keys[1]]).expect("a connection");
+    until("they are forwarded", HEALED_WITHIN, || match forwarded() - before {
+        3.. => Ok(()),
         sent => Err(sent.to_string()),
     });
     cluster.kill(1);
     assert_eq!(reader.receive().expect("an answer"), Value::bulk("1"));
-    // What may see a later write of its own client is not run again.
-    let replies = [(); 3].map(|()| writer.receive().expect("an answer").text());
-    assert!(replies[0].contains("TRYAGAIN"), "{replies:?}");
-    assert!(replies[1].contains("UNCERTAIN"), "{replies:?}");
-    assert_eq!(replies[2].trim_end(), ":1", "node 1 was frozen when it was asked");
+    assert_eq!(reader.receive().expect("an answer"), Value::Integer(2));
+    // A write that was forwarded is not run again.
+    let replies = [(); 2].map(|()| writer.receive().expect("an answer").text());
+    assert!(replies[0].contains("UNCERTAIN"), "{replies:?}");
+    assert_eq!(replies[1].trim_end(), ":1", "node 1 was frozen when it was asked");
 }
 
 /// Nobody takes the place of n2 before n4, which holds nothing, has said that it has lost it, too.

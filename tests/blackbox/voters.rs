@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::process::Command;
+use std::time::Duration;
 
 use crate::members::{WITHIN, await_change, await_status, check, commit, named, status, write};
 use crate::support::client::{Client, Value};
@@ -15,20 +16,25 @@ fn epoch(cluster: &Cluster, at: usize) -> u64 {
     })
 }
 
-#[test]
-fn of_two_halves_only_one_can_change_the_members() {
-    let options = Options::new(5, 3, 2, 2).cuttable().args("--vnodes 16");
-    let cluster = &Cluster::with(options);
-    let mut round = 0;
-    write(cluster, 3, round);
-    for node in 1..=5 {
-        await_status(cluster, node, |line| line.starts_with("leader n"));
+/// Waits until each of the first `nodes` nodes knows a leader and takes part in decisions.
+pub(crate) fn await_group(cluster: &Cluster, nodes: usize) {
+    for node in 1..=nodes {
+        await_status(cluster, node, |line| line.starts_with("leader n") && line != "leader none");
         until("it takes part", WITHIN, || {
             let lines = status(cluster, node)?;
             let is_new = lines.iter().any(|line| line.contains("decides nothing yet"));
             if is_new { Err(format!("{lines:?}")) } else { Ok(()) }
         });
     }
+}
+
+#[test]
+fn of_two_halves_only_one_can_change_the_members() {
+    let options = Options::new(5, 3, 2, 2).cuttable().args("--vnodes 16");
+    let cluster = &Cluster::with(options);
+    let mut round = 0;
+    write(cluster, 3, round);
+    await_group(cluster, 5);
     cluster.split(&[1, 2], &[3, 4, 5]);
     let since = commit(cluster, 4, "WEIGHT n5 3");
     until("the smaller half knows that it is one", WITHIN, || {
@@ -298,11 +304,13 @@ fn two_empty_disks_at_quorum_answer_errors_until_the_third_is_back() {
         assert!(reply.is_refusal(), "{command}: {reply:?}");
     }
     cluster.launch(3);
-    let old =
-        until("a read is answered", WITHIN, || match cluster.client(1).say("GET queue:old") {
+    // Less than an unanswered comparison is waited for.
+    let old = until("a read is answered", Duration::from_secs(45), || {
+        match cluster.client(1).say("GET queue:old") {
             Ok(reply) if !reply.is_refusal() => Ok(reply),
             other => Err(format!("{other:?}")),
-        });
+        }
+    });
     assert_eq!(old, Value::bulk("1"));
 }
 

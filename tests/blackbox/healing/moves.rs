@@ -7,6 +7,7 @@ use crate::support::client::Value;
 use crate::support::cluster::{Cluster, Options};
 use crate::support::divergence::await_equal;
 use crate::support::poll::until;
+use crate::voters::await_group;
 
 const KEYS: usize = 200;
 
@@ -17,6 +18,7 @@ fn writes_of_a_partitioned_replica_reach_the_new_replicas() {
     let options = Options::new(4, 3, 1, 2).cuttable().args("--vnodes 16 --exchange-interval 0");
     let cluster = &Cluster::with(options);
     let keys = || (0..KEYS).map(|key| format!("key:{key}"));
+    await_group(cluster, 4);
     cluster.split(&[1], &[2, 3, 4]);
     let mut alone = cluster.client(1);
     for key in keys() {
