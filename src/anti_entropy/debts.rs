@@ -183,7 +183,7 @@ pub struct Debts {
 }
 
 impl Debts {
-    /// The arguments are those of a [`Share`].
+    /// The arguments are those of a [`Share`](super::share::Share).
     pub fn new(
         peers: impl IntoIterator<Item = NodeId>,
         others: BTreeMap<VnodeId, Box<[NodeId]>>,
