@@ -191,7 +191,21 @@ fn look_at(settings: &Settings, secrets: &[Secret], host: &str) -> io::Result<To
     ask(&mut asked_at(host)?, secrets, settings.own_member(), Some("KNOWN"))
 }
 
-/// Whether it would be the same the next time.
+/// Whether it would be the same the next time. A request whose outcome is unknown, as when the
+/// metadata leader was partitioned, is repeated: a node that is a member already is let in again.
 fn is_final(why: &io::Error) -> bool {
-    why.to_string().starts_with("ERR ")
+    let why = why.to_string();
+    why.starts_with("ERR ") && !why.starts_with("ERR no answer")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn join_with_an_unknown_outcome_is_repeated() {
+        let is_final = |reply: &str| is_final(&io::Error::other(reply));
+        assert!(!is_final("ERR no answer: look whether it was done"));
+        assert!(is_final("ERR an unexpected answer"));
+    }
 }
