@@ -228,7 +228,11 @@ impl Node {
         self.mend.tell_debts(|debts, out| debts.on_topology(share, now, out));
         self.mend.set_ground();
         let begun = self.cluster.kept_vnodes().filter(|vnode| !before.contains(vnode));
-        self.mend.begin_ground(&begun.collect::<Vec<_>>());
+        let begun: Vec<VnodeId> = begun.collect();
+        self.mend.begin_ground(&begun);
+        // Hints of a vnode that this node now holds are not handed off, so repair must spread them.
+        let hinted = begun.iter().filter(|&&vnode| self.engine.store.counts(vnode).held > 0);
+        hinted.for_each(|&vnode| self.mend.pass_on(vnode));
         drop(floors);
         for peer in self.cluster.others().filter(|&peer| self.links.is_linked(peer)) {
             self.mend.begin_rounds(peer);

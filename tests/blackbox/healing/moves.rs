@@ -39,9 +39,13 @@ fn writes_of_a_partitioned_replica_reach_the_new_replicas() {
         if seen > epoch && hints == "0" { Ok(()) } else { Err(format!("{seen}, {hints}")) }
     });
 
+    (1..=4).for_each(|node| await_status(cluster, node, |line| line == "change none"));
     await_equal(cluster, 16, Duration::from_secs(30));
     let mut client = cluster.client(3);
-    let is_lost =
-        |key: &String| client.call(&["GET", key]).expect("an answer") != Value::bulk("kept");
-    assert_eq!(keys().filter(is_lost).count(), 0, "of {KEYS} acknowledged writes");
+    until("every acknowledged write is read", Duration::from_secs(30), || {
+        let replies = client.pipeline(keys().map(|key| vec!["GET".to_owned(), key]));
+        let mut wrong = replies.expect("answers");
+        wrong.retain(|reply| *reply != Value::bulk("kept"));
+        if wrong.is_empty() { Ok(()) } else { Err(format!("{} of {KEYS}: {wrong:?}", wrong.len())) }
+    });
 }
