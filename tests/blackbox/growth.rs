@@ -88,7 +88,13 @@ fn put_topology(folder: &Path, document: &[u8]) {
 fn set(cluster: &Cluster, at: usize, from: usize, to: usize) {
     let mut client = cluster.client(at);
     for key in from..to {
-        let reply = client.call(&["SET", &format!("key:{key}"), &key.to_string()]);
+        // Two nodes may briefly disagree about a coordinator while they apply a new topology.
+        let reply = until("the coordinator has changed", WITHIN, || {
+            match client.call(&["SET", &format!("key:{key}"), &key.to_string()]) {
+                Ok(Value::Error(why)) if why.contains("coordinator is changing") => Err(why),
+                reply => Ok(reply),
+            }
+        });
         assert_eq!(reply.expect("an answer"), Value::ok(), "key:{key} at n{at}");
     }
 }
