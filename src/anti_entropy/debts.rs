@@ -162,6 +162,8 @@ pub struct Debts {
     peers: BTreeMap<NodeId, Peer>,
     joining: BTreeMap<VnodeId, Joining>,
     beside: BTreeSet<VnodeId>,
+    /// Vnodes that this node does not serve, and whose copy may contain undelivered hints.
+    absorbed_hints: BTreeSet<VnodeId>,
     moving: BTreeMap<VnodeId, u64>,
     mark: Mark,
     /// When something was lost last.
@@ -195,6 +197,7 @@ impl Debts {
             peers: peers.into_iter().map(|node| (node, Peer::new(Stream::Awaited))).collect(),
             joining: BTreeMap::new(),
             beside: BTreeSet::new(),
+            absorbed_hints: BTreeSet::new(),
             moving: BTreeMap::new(),
             mark: Mark::default(),
             lost: Mark::default(),
@@ -611,6 +614,7 @@ impl Debts {
         };
         let lacks = |peer: &NodeId| self.lacks(vnode, *peer);
         !self.recovery.is_missing(vnode)
+            && !self.absorbed_hints.contains(&vnode)
             && !others.iter().any(lacks)
             && others.iter().filter_map(|peer| self.peers.get(peer)).all(is_through)
     }

@@ -435,3 +435,34 @@ fn replicas_compare_when_the_stream_of_a_former_replica_breaks_off() {
         assert!(world.owes(BOTH, P) && world.owes(BOTH, NEW));
     }
 }
+
+#[test]
+fn absorbed_hints_are_kept_until_the_node_serves_the_vnode_and_has_compared_it() {
+    let vnode = VnodeId(9);
+    let hold = |world: &mut World, others: &[NodeId], serves: bool| {
+        let beside = (!serves).then_some(vnode).into_iter().collect();
+        let next = Share { beside, ..share(&[(vnode, others)], &[P, Q, NEW]) };
+        world.tell(|debts, out| debts.on_topology(next, T, out));
+    };
+    let mut world = World::settled();
+    hold(&mut world, &[P, Q], false);
+    assert!(world.debts.can_drop(vnode), "a copy without hints holds only what replicas have");
+    world.tell(|debts, out| debts.on_hints_absorbed(vnode, out));
+    for peer in [P, Q] {
+        world.compared(vnode, peer, world.debts.mark(), true);
+    }
+    assert!(!world.debts.can_drop(vnode) && !world.debts.is_clean(vnode));
+
+    // The other new replica may have copied the vnode before the hints reached the old ones.
+    hold(&mut world, &[P, NEW], true);
+    world.meet(NEW);
+    assert!(world.owes(vnode, NEW));
+    for peer in [P, NEW] {
+        world.compared(vnode, peer, world.debts.mark(), true);
+    }
+    assert!(world.debts.is_clean(vnode));
+
+    let mut restarted = World::new();
+    restarted.debts.set_beside(BTreeMap::from([(BOTH, 7)]), BTreeSet::from([BOTH]));
+    assert!(!restarted.debts.can_drop(BOTH), "a joining copy may have begun as hints");
+}

@@ -414,6 +414,12 @@ impl Routes {
         self.holders(vnode).keep(peer)
     }
 
+    /// The replicas of a vnode and, while it moves, those of its other list.
+    pub fn keepers(&self, vnode: VnodeId) -> impl Iterator<Item = PeerIndex> + '_ {
+        let holders = self.holders(vnode);
+        holders.replicas.iter().chain(&holders.beside[..holders.keeping.into()]).copied()
+    }
+
     /// Whether this node holds it, and nobody else does or takes it over.
     pub fn is_alone(&self, vnode: VnodeId) -> bool {
         let holders = self.holders(vnode);

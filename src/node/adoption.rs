@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use tracing::{debug, error, info, warn};
 
+use crate::anti_entropy::debts::Debts;
 use crate::anti_entropy::share::Share;
 use crate::base::id::VnodeId;
 use crate::base::wire::Cursor;
@@ -211,6 +212,7 @@ impl Node {
         }
         let beside = self.cluster.held_beside();
         let before: BTreeSet<VnodeId> = self.cluster.kept_vnodes().collect();
+        let held_before: BTreeSet<VnodeId> = self.cluster.held_vnodes().collect();
         let floors = self.mend.hold_floors();
         // What it has dropped must not look removed to whoever still compares itself with it.
         let given_up = self.cluster.given_up(&topology);
@@ -230,9 +232,13 @@ impl Node {
         let begun = self.cluster.kept_vnodes().filter(|vnode| !before.contains(vnode));
         let begun: Vec<VnodeId> = begun.collect();
         self.mend.begin_ground(&begun);
-        // Hints of a vnode that this node now holds are not handed off, so repair must spread them.
-        let hinted = begun.iter().filter(|&&vnode| self.engine.store.counts(vnode).held > 0);
-        hinted.for_each(|&vnode| self.mend.pass_on(vnode));
+        // Also of vnodes that it holds only to receive whole transactions during a move.
+        for vnode in self.cluster.held_vnodes().filter(|vnode| !held_before.contains(vnode)) {
+            if self.engine.store.counts(vnode).held > 0 {
+                let absorb = |debts: &mut Debts, out: &mut _| debts.on_hints_absorbed(vnode, out);
+                self.mend.tell_debts_of(vnode.0..vnode.0 + 1, absorb);
+            }
+        }
         drop(floors);
         for peer in self.cluster.others().filter(|&peer| self.links.is_linked(peer)) {
             self.mend.begin_rounds(peer);

@@ -20,6 +20,17 @@ use crate::base::time::Moment;
 use super::{Debts, Effect, Joining, Peer, Stream, owe};
 
 impl Debts {
+    /// This node has begun to hold `vnode` while it stored hints of it, which are not handed off any
+    /// more. They may be the only copies. So the vnode is neither clean nor dropped until this node
+    /// serves it and has compared it with the replicas of that time. If it never comes to serve it,
+    /// the copy becomes hints again.
+    pub fn on_hints_absorbed(&mut self, vnode: VnodeId, out: &mut Vec<Effect>) {
+        if self.beside.contains(&vnode) {
+            self.absorbed_hints.insert(vnode);
+        }
+        self.on_learned(vnode, out);
+    }
+
     /// Others are members from now on, or hold something else. What this node comes to hold, it lacks until the other
     /// replicas have restored it.
     pub fn on_topology(&mut self, share: Share, now: Moment, out: &mut Vec<Effect>) {
@@ -46,6 +57,13 @@ impl Debts {
         }
         for (&vnode, old) in &before {
             self.on_replicas(vnode, old, !beside_before.contains(&vnode));
+        }
+        for vnode in std::mem::take(&mut self.absorbed_hints) {
+            if self.beside.contains(&vnode) {
+                self.absorbed_hints.insert(vnode);
+            } else {
+                self.owe_replicas(vnode);
+            }
         }
         self.moving = moving;
         for (&vnode, others) in &self.others {
@@ -88,6 +106,8 @@ impl Debts {
     /// The same where a process begins; `beside`: what it does not answer for.
     pub fn set_beside(&mut self, joining: BTreeMap<VnodeId, u64>, beside: BTreeSet<VnodeId>) {
         self.set_joining(joining);
+        // The log does not say whether a copy began as hints.
+        self.absorbed_hints.clone_from(&beside);
         self.beside = beside;
         self.owe_for_leaving(|_| true);
     }
@@ -194,6 +214,6 @@ impl Debts {
     pub fn can_drop(&self, vnode: VnodeId) -> bool {
         let is_pending =
             |known: &Peer| known.owed.contains_key(&vnode) || known.unsure.contains_key(&vnode);
-        !self.peers.values().any(is_pending)
+        !self.absorbed_hints.contains(&vnode) && !self.peers.values().any(is_pending)
     }
 }

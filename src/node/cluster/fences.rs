@@ -78,6 +78,12 @@ impl Cluster {
         self.fences.said[usize::from(peer)].store(epoch.0, Ordering::Release);
     }
 
+    /// Whether this node or a peer is known to have a later topology than that of `epoch`.
+    pub(in crate::node) fn is_outdated(&self, epoch: Epoch) -> bool {
+        let said = |peer: PeerIndex| self.fences.said[usize::from(peer)].load(Ordering::Acquire);
+        self.topology().epoch() > epoch || self.others().any(|peer| said(peer) > epoch.0)
+    }
+
     /// Looks whether all who are linked go by a later topology; whether that is news.
     pub(in crate::node) fn looks_fenced(&self, is_linked: impl Fn(PeerIndex) -> bool) -> bool {
         let said = |peer: PeerIndex| self.fences.said[usize::from(peer)].load(Ordering::Acquire);

@@ -31,6 +31,7 @@ use crate::handoff::pace;
 use crate::node::links::questions::{Asked, Sent};
 use crate::node::task::batch::{Batch, PeerIndex};
 use crate::peer::message::Message;
+use crate::ring::topology::Epoch;
 
 use super::Mend;
 
@@ -109,10 +110,11 @@ impl Mend {
 
     pub(in crate::node) async fn hand_on_always(&self) {
         let (mut batch, mut page) = (self.requests.batch(), Page::of(VnodeId(0)));
-        let mut counted: Option<Instant> = None;
+        let (mut counted, mut epoch): (Option<Instant>, _) = (None, Epoch::default());
         loop {
             if counted.is_none_or(|at| at.elapsed() >= COUNT_EVERY) {
                 counted = Some(Instant::now());
+                epoch = self.cluster.topology().epoch();
                 self.count_hints();
             }
             if self.metrics.hints_keys.value() == 0 {
@@ -120,7 +122,7 @@ impl Mend {
                 continue;
             }
             self.requests.begin(&mut batch);
-            let any = self.hand_on_some(&mut batch, &mut page);
+            let any = self.hand_on_some(&mut batch, &mut page, epoch);
             // What is not held here is not forgotten there: it is found and sent again.
             let _ = self.requests.conclude(&mut batch).await;
             sleep(if any { TURN } else { BEAT }).await;
@@ -138,13 +140,10 @@ impl Mend {
                 continue;
             }
             let counts = self.engine.store.counts(vnode);
-            let replicas: SmallVec<[NodeId; 8]> = self
-                .cluster
-                .routes
-                .replicas(vnode)
-                .iter()
-                .map(|&peer| self.cluster.routes.node(peer))
-                .collect();
+            // A new replica may have copied the vnode before the hint reaches the old ones.
+            let keepers = self.cluster.routes.keepers(vnode);
+            let replicas: SmallVec<[NodeId; 8]> =
+                keepers.map(|peer| self.cluster.routes.node(peer)).collect();
             let changed = self.engine.store.hlc(vnode);
             machine.on_held(vnode, &replicas, counts.held, counts.stored, changed);
         }
@@ -177,7 +176,7 @@ impl Mend {
     }
 
     /// Sends and forgets some of what is held for others; whether there was any.
-    fn hand_on_some(&self, batch: &mut Batch, page: &mut Page) -> bool {
+    fn hand_on_some(&self, batch: &mut Batch, page: &mut Page, epoch: Epoch) -> bool {
         let now = self.hints.now();
         let mut effects = Vec::new();
         {
@@ -198,6 +197,9 @@ impl Mend {
         for effect in &effects {
             match effect {
                 Effect::Send { nth, to } => self.send_hint(batch, page, *nth, *to),
+                // The recipients were chosen by `epoch`. A later topology may name a new replica
+                // that has already copied the vnode; the hint is then found and sent again.
+                Effect::Forget { .. } if self.cluster.is_outdated(epoch) => {}
                 Effect::Forget { nth } => self.forget_hint(batch, page, *nth),
                 Effect::Look { .. } => unreachable!("one page at a time"),
             }
