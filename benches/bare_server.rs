@@ -1,8 +1,8 @@
 //! A server that parses nothing: it answers `+OK` to each request, and keeps nothing.
 //!
-//! What it takes is what the kernel takes for the requests, so no server with a `recv` and a `send` for each batch
-//! can do more. It tells requests by one byte, which no key or value of its load may have: `*` or, where a connection
-//! begins with an inline request, the line end.
+//! What it takes is what the kernel takes for the requests, so no server with a `recv` and a `send`
+//! for each batch can do more. It tells requests by one byte, which no key or value of its load may
+//! have: `*` or, where a connection begins with an inline request, the line end.
 //!
 //! ```text
 //! bare_server PORT
@@ -25,8 +25,8 @@ struct Client {
 }
 
 impl Client {
-    /// Answers what has come with the front of `replies`. An error ends the connection, and so do replies that the
-    /// socket does not take at once.
+    /// Answers what has come with the front of `replies`. An error ends the connection, and so do
+    /// replies that the socket does not take at once.
     fn answer(&mut self, input: &mut [u8], replies: &[u8]) -> io::Result<()> {
         loop {
             let read = match self.stream.read(input) {

@@ -7,7 +7,8 @@
 //!               | :100 …    |  <--all replies before the next
 //! ```
 //!
-//! One thread drives all. Prints one line: deliveries per second, each message to each subscriber being one.
+//! One thread drives all. Prints one line: deliveries per second, each message to each subscriber
+//! being one.
 
 use std::error::Error;
 use std::rc::Rc;

@@ -1,4 +1,5 @@
-//! What clusters of many nodes cost, worked out by the planner and the gossip themselves, without processes.
+//! What clusters of many nodes cost, worked out by the planner and the gossip themselves, without
+//! processes.
 //!
 //! Run by `scripts/scale.sh`, which says more.
 
@@ -7,10 +8,10 @@ use std::env;
 use std::time::Instant;
 
 use kvorum::base::id::NodeId;
-use kvorum::base::time::{Moment, UnixMs};
-use kvorum::membership::fullness::Fullness;
+use kvorum::base::time::{MonotonicMs, UnixMs};
+use kvorum::membership::fullness::MemberUsage;
 use kvorum::membership::gossip::{Effect, Gossip, MemberState, Options};
-use kvorum::membership::heartbeat::{Message, Own};
+use kvorum::membership::heartbeat::{GossipReport, Message};
 use kvorum::ring::contract::Contract;
 use kvorum::ring::member::Member;
 use kvorum::ring::planner::{Assignment, plan};
@@ -41,7 +42,8 @@ fn spread(plan: &Assignment, members: &[Member]) -> (usize, usize) {
     (loads.clone().min().unwrap_or(0), loads.max().unwrap_or(0))
 }
 
-/// Bytes of the document. Members beyond those that one may have would each take as many as the last one.
+/// Bytes of the document. Members beyond those that one may have would each take as many as the
+/// last one.
 fn topology_size(nodes: usize, vnodes: u16) -> usize {
     let size = |nodes| {
         let topology = Topology::from_members("scale", members(nodes), vnodes, Contract::default());
@@ -99,7 +101,7 @@ impl World {
     fn new(count: usize) -> World {
         let ids: Vec<NodeId> = (1..=count as u16).map(NodeId).collect();
         let node = |id: &NodeId| {
-            Gossip::new(Options::default(), *id, 1, &ids, Moment(0), u64::from(id.0) * 7_919)
+            Gossip::new(Options::default(), *id, 1, &ids, MonotonicMs(0), u64::from(id.0) * 7_919)
         };
         World {
             now: 0,
@@ -134,7 +136,7 @@ impl World {
     fn run(&mut self, most_ms: u64, is_over: impl Fn(&World) -> bool) -> Option<u64> {
         let begun = self.now;
         while self.now < begun + most_ms {
-            let (moment, wall) = (Moment(self.now), UnixMs(1_700_000_000_000 + self.now));
+            let (moment, wall) = (MonotonicMs(self.now), UnixMs(1_700_000_000_000 + self.now));
             for (from, to, message) in self.on_way.remove(&self.now).unwrap_or_default() {
                 if self.dead == Some(to) {
                     continue;
@@ -152,9 +154,13 @@ impl World {
                 if self.dead == Some(at) || self.now % tick != at as u64 % tick {
                     continue;
                 }
-                let fullness = Some(Fullness::default());
-                let own =
-                    Own { counting: true, epoch: self.epochs[at], fullness, ..Own::default() };
+                let fullness = Some(MemberUsage::default());
+                let own = GossipReport {
+                    counting: true,
+                    epoch: self.epochs[at],
+                    fullness,
+                    ..GossipReport::default()
+                };
                 let mut out = Vec::new();
                 self.nodes[at].on_tick(moment, wall, &own, &mut out);
                 self.carry_out(at, out);

@@ -4,10 +4,10 @@
 use std::time::Instant;
 
 use kvorum::resp::reply::{Protocol, Reply};
-use kvorum::script::calls::{Access, Called, Calls, Level};
-use kvorum::script::engine::{Engine, Options, Request};
-use kvorum::script::flags::Circumstances;
-use kvorum::script::source::Script;
+use kvorum::script::calls::{CallOutcome, LuaHost, ScriptAccess, ScriptLogLevel};
+use kvorum::script::engine::{Options, ScriptEngine, ScriptRequest};
+use kvorum::script::flags::RunConditions;
+use kvorum::script::source::ScriptSource;
 
 const ROUNDS: usize = 40;
 const RUNS: u32 = 5_000;
@@ -27,8 +27,8 @@ const SCRIPTS: &[(&str, &str)] = &[
 
 struct Answers;
 
-impl Calls for Answers {
-    fn call(&mut self, args: &[&[u8]], _: Access, reply: &mut Reply) -> Called {
+impl LuaHost for Answers {
+    fn call(&mut self, args: &[&[u8]], _: ScriptAccess, reply: &mut Reply) -> CallOutcome {
         match args[0] {
             b"get" => reply.bulk(b"some value"),
             b"lrange" => {
@@ -37,25 +37,26 @@ impl Calls for Answers {
             }
             _ => reply.integer(1),
         }
-        Called::Replied
+        CallOutcome::Replied
     }
 
     fn may_call(&mut self, _: &[&[u8]]) -> Option<bool> {
         None
     }
 
-    fn log(&mut self, _: Level, _: &[u8]) {}
+    fn log(&mut self, _: ScriptLogLevel, _: &[u8]) {}
 }
 
 fn main() {
-    let mut engine = Engine::new(Options { memory_max: 64 << 20, version: "7.2.0".to_owned() });
+    let mut engine =
+        ScriptEngine::new(Options { memory_max: 64 << 20, version: "7.2.0".to_owned() });
     let json = br#"{"id":"abc","attempts":1,"data":{"x":[1,2,3],"y":null}}"#;
     let (keys, args): ([&[u8]; 1], [&[u8]; 2]) = ([b"key:1"], [b"60", json]);
-    let now = Circumstances::default();
-    let request = Request { keys: &keys, args: &args, now, random: 1 };
+    let now = RunConditions::default();
+    let request = ScriptRequest { keys: &keys, args: &args, now, random: 1 };
     let mut reply = Reply::new(Protocol::Resp2);
     for (name, text) in SCRIPTS {
-        let script = Script::new((*text).into()).expect("it declares nothing");
+        let script = ScriptSource::new((*text).into()).expect("it declares nothing");
         let mut best = f64::MAX;
         for _ in 0..ROUNDS {
             let start = Instant::now();

@@ -1,11 +1,12 @@
-//! SETs that come by chance at a steady rate, whenever their replies do: what many independent programs send.
+//! SETs that come by chance at a steady rate, whenever their replies do: what many independent
+//! programs send.
 //!
 //! ```text
 //! steady_load PORT CLIENTS REQUESTS_A_SECOND REQUESTS
 //! ```
 //!
-//! It never sleeps, so it takes a core. A request's time counts from when it was due. Prints the rate that was reached,
-//! the median and the 99th percentile in microseconds.
+//! It never sleeps, so it takes a core. A request's time counts from when it was due. Prints the
+//! rate that was reached, the median and the 99th percentile in microseconds.
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};

@@ -1,7 +1,7 @@
 //! A load generator for writes that must reach more than one copy.
 //!
-//! `redis-benchmark` cannot follow its SETs by `WAIT 1 0`, which is what Redis offers where
-//! Kvorum waits for W by itself; so both are loaded by this one, and the wait is a flag:
+//! `redis-benchmark` cannot follow its SETs by `WAIT 1 0`, which is what Redis offers where Kvorum
+//! waits for W by itself; so both are loaded by this one, and the wait is a flag:
 //!
 //! ```text
 //! wait_load --ports 7001[,7002…] --clients 50 --pipeline 16 --requests 200000 [--wait 1] [--cluster]
@@ -10,9 +10,9 @@
 //!           |  OK  OK …  OK  [:1]       |  <--all replies before the next batch
 //! ```
 //!
-//! With `--cluster` each client holds a connection to every port and sends a batch's commands
-//! to the owners that `CLUSTER SLOTS` names. One thread drives all clients: it must cost less than
-//! the servers. Prints one line: requests per second, and the p50 and p99 of a batch in ms.
+//! With `--cluster` each client holds a connection to every port and sends a batch's commands to
+//! the owners that `CLUSTER SLOTS` names. One thread drives all clients: it must cost less than the
+//! servers. Prints one line: requests per second, and the p50 and p99 of a batch in ms.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -84,7 +84,8 @@ async fn run(mut options: Options) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Reads `CLUSTER SLOTS` from the first port: makes `ports` the masters', and answers who owns what.
+/// Reads `CLUSTER SLOTS` from the first port: makes `ports` the masters', and answers who owns
+/// what.
 async fn learn(options: &mut Options) -> Result<Owners, Failure> {
     let mut stream = TcpStream::connect(("127.0.0.1", options.ports[0])).await?;
     stream.write_all(b"*2\r\n$7\r\nCLUSTER\r\n$5\r\nSLOTS\r\n").await?;

@@ -1,9 +1,9 @@
 //! Kvorum: a leaderless key-value store in the manner of Dynamo that speaks the Redis protocol.
 //!
-//! This page is the map of the house. Rooms stand in floors; a room uses only rooms on floors
-//! below its own, and rooms of one floor do not know each other. `tests/house` reads the
-//! sources and fails when an import runs upward or sideways. Rooms marked *pure* hold no socket,
-//! file, task, clock or chance of their own: time and randomness come in as arguments.
+//! This page is the map of the house. Rooms stand in floors; a room uses only rooms on floors below
+//! its own, and rooms of one floor do not know each other. `tests/house` reads the sources and
+//! fails when an import runs upward or sideways. Rooms marked *pure* hold no socket, file, task,
+//! clock or chance of their own: time and randomness come in as arguments.
 //!
 //! | floor | rooms |
 //! |---|---|

@@ -1,7 +1,7 @@
-//! The command line: `kvorum server` runs a node, `kvorum dev` a whole cluster to try, `kvorum
-//! health` asks whether a node answers, `kvorum status` who is there, `kvorum log` looks at the data
-//! on disk, `kvorum repair` has replicas compared and mended, `kvorum cluster` changes who is a member,
-//! `kvorum keyspace` gives some keys a contract of their own, and `kvorum give-up` says that a member never returns.
+//! The `kvorum` command line: `server` runs a node and `dev` a local cluster; `health` and `status`
+//! query a node; `log` inspects the data on disk; `repair` runs anti-entropy repair; `cluster`
+//! changes the membership; `keyspace` gives a prefix its own contract; `give-up` declares a member
+//! dead.
 
 use std::process::ExitCode;
 
@@ -38,24 +38,25 @@ mod status;
 #[path = "main/waiting.rs"]
 mod waiting;
 
-/// jemalloc gives memory back after a cluster shrank, which glibc's allocator does not.
+/// jemalloc returns memory to the system after a node's data has shrunk, which glibc's allocator
+/// does not.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
-/// Threads of the allocator's own return what is free after half a second, instead of whoever
-/// happens to allocate next after ten. Small allocations share runs of 64 KiB: what jemalloc notes of each
-/// run it never gives back.
+/// Background threads return free memory after half a second; by default the next allocating thread
+/// would, after ten seconds. Small allocations share slabs of 64 KiB, because jemalloc never frees
+/// its per-slab metadata.
 ///
 /// jemalloc reads this symbol before `main`, as a C pointer to a C string. Exporting a name is
-/// unsafe because two symbols of one name would be undefined behaviour; this name is the
-/// documented one of jemalloc's builds for Rust, weak there and defined nowhere else. A reference
-/// to an array is a plain pointer, and the text ends with NUL.
+/// unsafe because two symbols of one name would be undefined behaviour; this name is the documented
+/// one of jemalloc's builds for Rust, weak there and defined nowhere else. A reference to an array
+/// is a plain pointer, and the text ends with NUL.
 #[allow(unsafe_code)]
 #[unsafe(export_name = "_rjem_malloc_conf")]
 pub static ALLOCATOR_SETTINGS: &[u8; 82] =
     b"background_thread:true,dirty_decay_ms:500,muzzy_decay_ms:500,slab_sizes:1-4096:16\0";
 
-/// The exit code for a command line or settings that cannot be.
+/// The exit code for an invalid command line or invalid settings.
 const EXIT_USAGE: u8 = 2;
 
 fn main() -> ExitCode {
@@ -63,7 +64,7 @@ fn main() -> ExitCode {
     match matches.subcommand() {
         Some(("server", flags)) => match Settings::from_command_line(flags) {
             Ok(settings) => serve::run_server(settings),
-            Err(why) => refuse("server", &why),
+            Err(why) => usage_error("server", &why),
         },
         Some(("cluster", flags)) => cluster::run_cluster(flags),
         Some(("dev", flags)) => dev::run_dev(flags),
@@ -105,8 +106,8 @@ fn without_secrets(error: clap::Error) -> clap::Error {
     }
 }
 
-/// Says why nothing was started.
-fn refuse(subcommand: &str, why: &dyn std::fmt::Display) -> ExitCode {
+/// Prints why nothing was started, and returns the usage exit code.
+fn usage_error(subcommand: &str, why: &dyn std::fmt::Display) -> ExitCode {
     eprintln!("kvorum: {why}\nNothing was started. For all settings: kvorum {subcommand} --help");
     ExitCode::from(EXIT_USAGE)
 }

@@ -1,286 +1,299 @@
-//! What a node has to hear or to compare before it may answer for its vnodes alone, and when it counts.
+//! Tracks the replication streams and anti-entropy exchanges that a node must complete before it
+//! may serve its vnodes alone, and derives whether it is quorum-eligible.
 //!
-//! A replica that lost a link may have missed writes that others acknowledged: the peer that went may
-//! have told only a third replica of its last ones, and a peer that comes may have coordinated while
-//! it was out of sight. So what both hold waits for that peer's stream; where a stream is not enough,
-//! trees are *owed* a comparison. Until neither is so, a vnode is *unsettled*: a read asks as many
-//! replicas as it takes to meet every acknowledged write (N−W+1).
+//! A replica that lost a link may have missed acknowledged writes. A departed peer may have sent
+//! its last writes only to a third replica, and a returning peer may have coordinated while it was
+//! unreachable. So shared vnodes wait for that peer's stream, and where the stream is not enough,
+//! an exchange is *pending*. Until both are done the vnode is *unsettled*: a read consults enough
+//! replicas to overlap every acknowledged write (N−W+1).
 //!
 //! ```text
-//!              a link     ┌────────┐ nothing left to send again ┌─────────┐
-//!        ┌───────────────►│ coming ├───────────────────────────►│ through │ what is owed is compared;
-//!  ┌─────┴───┐            └───┬────┘ (a gap: everything is owed)└────┬────┘ after a gap the peer is
-//!  │ awaited │◄───────────────┴──────── the link is lost ────────────┘      told when that is done
-//!  └─────┬───┘
-//!        └── nobody waits for it ──► given up: its last changes may have reached third replicas only,
-//!                                    so those are owed a comparison with this node
+//!               link up   ┌────────────┐  backlog replayed  ┌──────────┐
+//!          ┌─────────────►│ CatchingUp ├───────────────────►│ CaughtUp │ pending exchanges
+//!  ┌───────┴──────┐       └─────┬──────┘ (after a gap, all  └────┬─────┘ run; after a gap
+//!  │ Disconnected │             │         vnodes are pending)    │       the peer is told
+//!  └───────┬──────┘◄────────────┴────────── link lost ───────────┘       when they are done
+//!          └──► DeclaredDead: its last writes may have reached only third replicas,
+//!                             so exchanges with those become pending
 //! ```
 //!
-//! A node that was away does not count until it has met somebody, and nothing is unsettled. One that
-//! has lost something does not count until its peers have restored it ([`super::recovery`]).
+//! A returning node is not quorum-eligible until it has met a peer and no vnode is unsettled. A
+//! node that lost data is not eligible until its peers have restored it ([`super::recovery`]).
 //!
-//! Invariants: a comparison settles only what was owed when it began, and restores only what was lost
-//! before. Debts to a peer that is given up are kept, but nobody waits for them.
+//! Invariants: an exchange settles only what was pending when it began, and restores only what was
+//! lost before that. Pending exchanges with a dead peer are kept, but nothing waits for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::Moment;
+use crate::base::time::MonotonicMs;
 
-use super::message::Scope;
-use super::recovery::{Lost, Recovery};
-use super::schedule::{Need, Urgent};
-use super::share::Demands;
+use super::message::ExchangeScope;
+use super::recovery::{LossExtent, Recovery};
+use super::schedule::{ExchangeTrigger, UrgentExchanges};
+use super::share::VnodeQuorums;
 
 mod topology;
 
-/// A place in the order in which things came to be owed.
+/// A sequence number that orders the events which make exchanges pending.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub struct Mark(u64);
+pub struct SyncSeq(u64);
 
-impl Mark {
-    fn next(&mut self) -> Mark {
+impl SyncSeq {
+    fn next(&mut self) -> SyncSeq {
         self.0 += 1;
         *self
     }
 }
 
-/// What the node must do.
+/// An action that the node must take.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// There may be something to compare with that peer.
-    Compare(NodeId),
-    /// That peer is told that everything was compared since its stream went on `after` that change.
-    /// What it need not remember any more must be in the log first.
-    Settled {
-        /// Who is told.
+    /// An exchange with this peer may be due.
+    StartExchange(NodeId),
+    /// Notify the peer that all vnodes have been compared since its stream resumed after a gap.
+    /// What the peer may then discard must be in the WAL first.
+    GapRepaired {
+        /// The peer to notify.
         peer: NodeId,
-        /// The change.
+        /// The stream position after which it resumed.
         after: u64,
     },
-    /// This node counts from now on, or does not any more ([`Debts::counts`]).
-    Counts,
+    /// This node's quorum eligibility has changed ([`PendingSync::is_quorum_eligible`]).
+    EligibilityChanged,
 }
 
-/// A comparison of a vnode that is through.
+/// A finished exchange of one vnode.
 #[derive(Clone, Copy, Debug)]
-pub struct Compared {
-    /// What was compared.
+pub struct CompletedExchange {
+    /// The vnode.
     pub vnode: VnodeId,
-    /// With whom.
+    /// The other replica.
     pub peer: NodeId,
-    /// [`Debts::mark`] when it began.
-    pub began: Mark,
-    /// Whether this node has compared all that it holds, with its history: else it restores nothing.
-    pub whole: bool,
-    /// Whether the peer counted from its start to its end.
-    pub counting: bool,
+    /// [`PendingSync::seq`] when the exchange began.
+    pub started_at: SyncSeq,
+    /// Whether it compared everything, including causal history. Otherwise it restores no lost
+    /// data.
+    pub is_full: bool,
+    /// Whether the peer was quorum-eligible throughout.
+    pub peer_was_eligible: bool,
 }
 
-/// What a process knows of its past when it begins.
+/// What a starting process knows about its node's past.
 #[derive(Clone, Debug, Default)]
-pub struct Past {
-    /// Whether there was one, so that it may have missed something.
-    pub away: bool,
-    /// Whether the node has others, and has met none of them since its folder was made. For all it
-    /// knows that was wiped.
-    pub unmet: bool,
-    /// Who was given up by an operator.
-    pub given_up: BTreeSet<NodeId>,
+pub struct StartupState {
+    /// Whether the node ran before, and so may have missed writes.
+    pub is_restart: bool,
+    /// Whether the node has peers but has met none since its data directory was created. The
+    /// directory may have been wiped.
+    pub has_met_no_peer: bool,
+    /// The peers that an operator has given up.
+    pub abandoned: BTreeSet<NodeId>,
 }
 
-/// A vnode that this node takes over.
+/// A vnode that is moving to this node.
 #[derive(Clone, Debug)]
-struct Joining {
+struct JoiningVnode {
     epoch: u64,
-    /// Whose copy of it was compared since that one went by the epoch.
-    taken: BTreeSet<NodeId>,
+    /// The peers whose copy was compared after they applied the epoch.
+    copied_from: BTreeSet<NodeId>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stream {
-    Awaited,
-    Coming,
-    Through,
-    /// `unresolved`: others that may know of its last changes were gone, too.
-    GivenUp {
+enum StreamState {
+    Disconnected,
+    CatchingUp,
+    CaughtUp,
+    /// `unresolved`: other replicas that may have its last writes were disconnected too.
+    DeclaredDead {
         unresolved: bool,
     },
 }
 
 #[derive(Clone, Debug)]
-struct Peer {
-    stream: Stream,
-    /// After which change its stream went on behind a gap.
+struct PeerSync {
+    stream: StreamState,
+    /// The position after which its stream resumed, if there was a gap.
     gap: Option<u64>,
-    owed: BTreeMap<VnodeId, Mark>,
-    /// The same of what it may know of that was removed: this node may still be sent it by others. Nobody
-    /// waits for that before removals are to be forgotten.
-    unheard: BTreeMap<VnodeId, Mark>,
-    /// What it was sent in comparisons, and has not confirmed.
-    unsure: BTreeMap<VnodeId, Mark>,
-    /// No write by an older topology can be completed with it any more, and since when.
-    fenced: (u64, Mark),
+    pending: BTreeMap<VnodeId, SyncSeq>,
+    /// Vnodes for which the peer may know of removals that this node missed, so that others could
+    /// still send it the removed values. Nothing waits for these until tombstones are to be
+    /// garbage-collected.
+    pending_removals: BTreeMap<VnodeId, SyncSeq>,
+    /// Vnodes whose entries it was sent in exchanges and has not confirmed.
+    unconfirmed: BTreeMap<VnodeId, SyncSeq>,
+    /// The epoch before which no write can complete on this peer any more, and since when.
+    fenced: (u64, SyncSeq),
     /// The epoch at which it was fenced when it had caught up with this node's stream. `None`: it
     /// has not caught up on the present link.
     delivered_at: Option<u64>,
-    /// Vnodes that it has ceased to be a replica of, and whose last writes it may have coordinated.
-    former: BTreeSet<VnodeId>,
+    /// Vnodes that it no longer replicates, and whose last writes it may have coordinated.
+    former_vnodes: BTreeSet<VnodeId>,
 }
 
-impl Peer {
-    fn new(stream: Stream) -> Peer {
-        Peer {
+impl PeerSync {
+    fn new(stream: StreamState) -> PeerSync {
+        PeerSync {
             stream,
             gap: None,
-            owed: BTreeMap::new(),
-            unheard: BTreeMap::new(),
-            unsure: BTreeMap::new(),
-            fenced: (0, Mark::default()),
+            pending: BTreeMap::new(),
+            pending_removals: BTreeMap::new(),
+            unconfirmed: BTreeMap::new(),
+            fenced: (0, SyncSeq::default()),
             delivered_at: None,
-            former: BTreeSet::new(),
+            former_vnodes: BTreeSet::new(),
         }
     }
 
-    /// Nothing is compared with it any more but vnodes that it holds.
-    fn keep(&mut self, is_shared: impl Fn(VnodeId) -> bool) {
-        for vnodes in [&mut self.owed, &mut self.unheard, &mut self.unsure] {
+    /// Drops the pending work for vnodes that are no longer shared with the peer.
+    fn retain_vnodes(&mut self, is_shared: impl Fn(VnodeId) -> bool) {
+        for vnodes in [&mut self.pending, &mut self.pending_removals, &mut self.unconfirmed] {
             vnodes.retain(|&vnode, _| is_shared(vnode));
         }
     }
 
     fn is_linked(&self) -> bool {
-        matches!(self.stream, Stream::Coming | Stream::Through)
+        matches!(self.stream, StreamState::CatchingUp | StreamState::CaughtUp)
     }
 }
 
-/// See the head of this file.
+/// The stream state and the pending exchanges for every peer, and this node's quorum eligibility.
 #[derive(Clone, Debug)]
-pub struct Debts {
-    /// The other replicas of each vnode that this node holds.
-    others: BTreeMap<VnodeId, Box<[NodeId]>>,
-    peers: BTreeMap<NodeId, Peer>,
-    joining: BTreeMap<VnodeId, Joining>,
-    beside: BTreeSet<VnodeId>,
+pub struct PendingSync {
+    /// The other replicas of each vnode that this node stores.
+    other_replicas: BTreeMap<VnodeId, Box<[NodeId]>>,
+    peers: BTreeMap<NodeId, PeerSync>,
+    joining: BTreeMap<VnodeId, JoiningVnode>,
+    non_serving: BTreeSet<VnodeId>,
     /// Vnodes that this node does not serve, and whose copy may contain undelivered hints.
     absorbed_hints: BTreeSet<VnodeId>,
     moving: BTreeMap<VnodeId, u64>,
-    mark: Mark,
-    /// When something was lost last.
-    lost: Mark,
-    quorums: Demands,
+    seq: SyncSeq,
+    /// When data was last lost.
+    last_loss: SyncSeq,
+    quorums: VnodeQuorums,
     recovery: Recovery,
-    /// Whether it was away, and has not yet compared itself with those in reach.
-    returning: bool,
-    unmet: bool,
-    /// Whether the peers were heard from, or waited for in vain.
-    greeted: bool,
-    rests_until: Option<Moment>,
-    /// Whether the log takes nothing, so that what peers send is not kept.
-    ignoring: bool,
-    /// Whether removals are to be forgotten, as soon as this node vouches for that.
-    forgetting: bool,
-    /// Whether it counted when that was last said.
-    counted: bool,
+    /// Whether the node was offline and has not yet synced with the reachable peers.
+    is_returning: bool,
+    has_met_no_peer: bool,
+    /// Whether the initial handshakes have completed or timed out.
+    handshakes_done: bool,
+    ineligible_until: Option<MonotonicMs>,
+    /// Whether the WAL is not writable, so that what peers send is dropped.
+    wal_unwritable: bool,
+    /// Whether tombstones are to be garbage-collected as soon as this node confirms that.
+    gc_requested: bool,
+    /// The eligibility that was last reported.
+    was_eligible: bool,
 }
 
-impl Debts {
-    /// The arguments are those of a [`Share`](super::share::Share).
+impl PendingSync {
+    /// The arguments are those of a [`Share`](super::share::Ownership).
     pub fn new(
         peers: impl IntoIterator<Item = NodeId>,
-        others: BTreeMap<VnodeId, Box<[NodeId]>>,
-        quorums: impl Into<Demands>,
+        other_replicas: BTreeMap<VnodeId, Box<[NodeId]>>,
+        quorums: impl Into<VnodeQuorums>,
         recovery: Recovery,
-    ) -> Debts {
-        Debts {
-            others,
-            peers: peers.into_iter().map(|node| (node, Peer::new(Stream::Awaited))).collect(),
+    ) -> PendingSync {
+        PendingSync {
+            other_replicas,
+            peers: peers
+                .into_iter()
+                .map(|node| (node, PeerSync::new(StreamState::Disconnected)))
+                .collect(),
             joining: BTreeMap::new(),
-            beside: BTreeSet::new(),
+            non_serving: BTreeSet::new(),
             absorbed_hints: BTreeSet::new(),
             moving: BTreeMap::new(),
-            mark: Mark::default(),
-            lost: Mark::default(),
+            seq: SyncSeq::default(),
+            last_loss: SyncSeq::default(),
             quorums: quorums.into(),
             recovery,
-            returning: false,
-            unmet: false,
-            greeted: false,
-            rests_until: None,
-            ignoring: false,
-            forgetting: false,
-            counted: true,
+            is_returning: false,
+            has_met_no_peer: false,
+            handshakes_done: false,
+            ineligible_until: None,
+            wal_unwritable: false,
+            gc_requested: false,
+            was_eligible: true,
         }
     }
 
     // ---- this node ----------------------------------------------------------------------------
 
-    /// A process begins: everybody is away.
-    pub fn on_start(&mut self, past: &Past, now: Moment, out: &mut Vec<Effect>) {
+    /// The process has started; all peers are disconnected.
+    pub fn on_start(&mut self, startup: &StartupState, now: MonotonicMs, out: &mut Vec<Effect>) {
         for &peer in self.peers.keys() {
             self.recovery.on_unlinked(peer, now);
-            if past.given_up.contains(&peer) {
-                self.recovery.give_up(peer);
+            if startup.abandoned.contains(&peer) {
+                self.recovery.abandon(peer);
             }
         }
-        (self.returning, self.unmet) = (past.away || past.unmet, past.unmet);
-        self.look_whether_it_counts(out);
+        (self.is_returning, self.has_met_no_peer) =
+            (startup.is_restart || startup.has_met_no_peer, startup.has_met_no_peer);
+        self.check_eligibility(out);
     }
 
-    /// The peers were heard from, or waited for long enough: who has not come is given up.
-    pub fn on_greeted(&mut self, out: &mut Vec<Effect>) {
+    /// The initial handshakes have completed or timed out. Peers that did not connect are declared
+    /// dead.
+    pub fn on_handshakes_done(&mut self, out: &mut Vec<Effect>) {
         let peers: Vec<NodeId> = self.peers.keys().copied().collect();
-        peers.into_iter().for_each(|peer| self.on_given_up(peer, out));
-        self.greeted = true;
-        self.look_whether_it_counts(out);
+        peers.into_iter().for_each(|peer| self.on_declared_dead(peer, out));
+        self.handshakes_done = true;
+        self.check_eligibility(out);
     }
 
-    /// A peer knows this node: its folder is not a new one any more.
-    pub fn on_met(&mut self, out: &mut Vec<Effect>) {
-        self.unmet = false;
-        self.look_whether_it_counts(out);
+    /// A peer knows this node, so its data directory is no longer new.
+    pub fn on_peer_met(&mut self, out: &mut Vec<Effect>) {
+        self.has_met_no_peer = false;
+        self.check_eligibility(out);
     }
 
-    /// This node slept, and others may have taken over what it coordinated. It comes back as one that
-    /// was away, not before `until`.
-    pub fn on_slept(&mut self, until: Moment, out: &mut Vec<Effect>) {
-        (self.returning, self.rests_until) = (true, Some(until));
-        self.look_whether_it_counts(out);
+    /// This process was paused, and others may have taken over its vnodes. It rejoins as a
+    /// returning node, not before `until`.
+    pub fn on_process_pause(&mut self, until: MonotonicMs, out: &mut Vec<Effect>) {
+        (self.is_returning, self.ineligible_until) = (true, Some(until));
+        self.check_eligibility(out);
     }
 
-    /// Something may be lost of what this node held, of each vnode what `lost` says. What was
-    /// exchanged before, or is under way, restores nothing of it.
-    pub fn on_lost(&mut self, lost: impl Fn(VnodeId) -> Option<Lost>, out: &mut Vec<Effect>) {
-        self.lost = self.mark.next();
-        self.joining.values_mut().for_each(|joining| joining.taken.clear());
-        for (&vnode, others) in &self.others {
+    /// This node may have lost data; `last_loss` says how much for each vnode. Earlier and running
+    /// exchanges do not restore it.
+    pub fn on_data_loss(
+        &mut self,
+        lost: impl Fn(VnodeId) -> Option<LossExtent>,
+        out: &mut Vec<Effect>,
+    ) {
+        self.last_loss = self.seq.next();
+        self.joining.values_mut().for_each(|joining| joining.copied_from.clear());
+        for (&vnode, others) in &self.other_replicas {
             if let Some(lost) = lost(vnode) {
-                self.recovery.begin_anew(vnode, others, self.quorums.of(vnode), lost);
-                if self.beside.contains(&vnode) {
-                    self.recovery.count_all_the_same(vnode);
+                self.recovery.restart(vnode, others, self.quorums.for_vnode(vnode), lost);
+                if self.non_serving.contains(&vnode) {
+                    self.recovery.set_non_serving(vnode);
                 }
-                // What the peers' streams had brought may be lost with it.
+                // What the peers' streams delivered may be lost too.
                 for peer in others {
-                    owe(&mut self.peers, vnode, *peer, &mut self.mark);
+                    schedule_sync(&mut self.peers, vnode, *peer, &mut self.seq);
                 }
             }
         }
-        self.compare_what_is_owed(out);
-        self.look_whether_it_counts(out);
+        self.start_pending_exchanges(out);
+        self.check_eligibility(out);
     }
 
-    /// The log takes nothing from now on, or takes writes again. What it then lacks is lost:
-    /// [`Debts::on_lost`] comes first, or it would count in between with all that it missed.
-    pub fn on_log(&mut self, takes: bool, out: &mut Vec<Effect>) {
-        self.ignoring = !takes;
-        self.compare_what_is_owed(out);
+    /// The WAL stopped or resumed accepting writes. What it missed counts as lost: call
+    /// [`PendingSync::on_data_loss`] first, or the node would be eligible in between despite the
+    /// missing writes.
+    pub fn on_wal_writable(&mut self, is_writable: bool, out: &mut Vec<Effect>) {
+        self.wal_unwritable = !is_writable;
+        self.start_pending_exchanges(out);
     }
 
-    /// Time passes.
-    pub fn on_tick(&mut self, now: Moment, out: &mut Vec<Effect>) {
-        self.rests_until = self.rests_until.filter(|until| now < *until);
+    /// Advances the timers.
+    pub fn on_tick(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
+        self.ineligible_until = self.ineligible_until.filter(|until| now < *until);
         self.recovery.on_tick(now);
-        self.look_whether_it_counts(out);
+        self.check_eligibility(out);
     }
 
     // ---- a peer and its stream ----------------------------------------------------------------
@@ -288,401 +301,448 @@ impl Debts {
     /// There is a link to `peer`.
     pub fn on_link_up(&mut self, peer: NodeId) {
         self.recovery.on_linked(peer);
-        self.set_stream(peer, Stream::Coming);
+        self.set_stream(peer, StreamState::CatchingUp);
     }
 
     /// The link to `peer` is gone.
-    pub fn on_link_lost(&mut self, peer: NodeId, now: Moment) {
+    pub fn on_link_lost(&mut self, peer: NodeId, now: MonotonicMs) {
         self.recovery.on_unlinked(peer, now);
-        self.set_stream(peer, Stream::Awaited);
+        self.set_stream(peer, StreamState::Disconnected);
         self.on_undelivered(peer);
-        // What it was sent last may not have come.
-        let unsure = self.peers.get_mut(&peer).map(|known| std::mem::take(&mut known.unsure));
-        for vnode in unsure.into_iter().flatten().map(|(vnode, _)| vnode) {
-            owe(&mut self.peers, vnode, peer, &mut self.mark);
+        // The entries that it was sent last may not have arrived.
+        let unconfirmed =
+            self.peers.get_mut(&peer).map(|state| std::mem::take(&mut state.unconfirmed));
+        for vnode in unconfirmed.into_iter().flatten().map(|(vnode, _)| vnode) {
+            schedule_sync(&mut self.peers, vnode, peer, &mut self.seq);
         }
     }
 
-    fn set_stream(&mut self, peer: NodeId, stream: Stream) {
-        if let Some(known) = self.peers.get_mut(&peer) {
-            known.stream = stream;
+    fn set_stream(&mut self, peer: NodeId, stream: StreamState) {
+        if let Some(state) = self.peers.get_mut(&peer) {
+            state.stream = stream;
         }
     }
 
-    /// The stream of `peer` goes on behind a gap, after that change.
+    /// The stream of `peer` resumes with a gap, after position `after`.
     pub fn on_gap(&mut self, peer: NodeId, after: u64) {
-        if let Some(known) = self.peers.get_mut(&peer) {
-            known.gap = Some(after);
-            self.owe_all(peer);
+        if let Some(state) = self.peers.get_mut(&peer) {
+            state.gap = Some(after);
+            self.schedule_all(peer);
         }
     }
 
-    /// `peer` has nothing more to send again: what it coordinated meanwhile is here, or owed.
+    /// `peer` has replayed its backlog: what it coordinated in the meantime has arrived, or an
+    /// exchange is pending.
     pub fn on_caught_up(&mut self, peer: NodeId, out: &mut Vec<Effect>) {
-        if !self.peers.get(&peer).is_some_and(Peer::is_linked) {
+        if !self.peers.get(&peer).is_some_and(PeerSync::is_linked) {
             return;
         }
-        self.set_stream(peer, Stream::Through);
-        self.owe_for_absent(peer);
+        self.set_stream(peer, StreamState::CaughtUp);
+        self.schedule_for_dead_peers(peer);
         if self.peers[&peer].gap.is_some() {
-            self.owe_former(peer, out);
+            self.schedule_former_vnodes(peer, out);
         }
-        out.push(Effect::Compare(peer));
-        self.look_whether_compared(peer, out);
-        self.look_whether_it_counts(out);
+        out.push(Effect::StartExchange(peer));
+        self.check_gap_repaired(peer, out);
+        self.check_eligibility(out);
     }
 
-    /// `peer` may know what others that are gone told nobody else here.
-    fn owe_for_absent(&mut self, peer: NodeId) {
-        let unresolved = |known: &Peer| known.stream == Stream::GivenUp { unresolved: true };
-        let absent = self.peers.iter().filter(|(_, known)| unresolved(known));
+    /// `peer` may have writes of dead peers that never reached this node.
+    fn schedule_for_dead_peers(&mut self, peer: NodeId) {
+        let unresolved =
+            |state: &PeerSync| state.stream == StreamState::DeclaredDead { unresolved: true };
+        let absent = self.peers.iter().filter(|(_, state)| unresolved(state));
         let absent: Vec<NodeId> = absent.map(|(node, _)| *node).collect();
-        for (&vnode, others) in self.others.iter().filter(|(_, others)| others.contains(&peer)) {
+        for (&vnode, others) in
+            self.other_replicas.iter().filter(|(_, others)| others.contains(&peer))
+        {
             if others.iter().any(|other| absent.contains(other)) {
-                owe(&mut self.peers, vnode, peer, &mut self.mark);
+                schedule_sync(&mut self.peers, vnode, peer, &mut self.seq);
             }
         }
     }
 
-    /// `peer` and this node do not agree on what it has sent: only a comparison shows what is missing.
-    pub fn on_miscounted(&mut self, peer: NodeId, out: &mut Vec<Effect>) {
-        self.owe_all(peer);
-        self.compare_what_is_owed(out);
+    /// `peer` and this node disagree on what it has sent. Only an exchange can show what is
+    /// missing.
+    pub fn on_stream_mismatch(&mut self, peer: NodeId, out: &mut Vec<Effect>) {
+        self.schedule_all(peer);
+        self.start_pending_exchanges(out);
     }
 
-    /// Another contract counts, and nothing is under way any more by the one before: all copies are compared.
-    pub fn on_bound(&mut self, out: &mut Vec<Effect>) {
+    /// A new contract applies, and no request under the old one is in flight: schedules exchanges
+    /// for all copies.
+    pub fn on_contract_changed(&mut self, out: &mut Vec<Effect>) {
         let peers: Vec<NodeId> = self.peers.keys().copied().collect();
-        peers.into_iter().for_each(|peer| self.owe_all(peer));
-        self.compare_what_is_owed(out);
+        peers.into_iter().for_each(|peer| self.schedule_all(peer));
+        self.start_pending_exchanges(out);
     }
 
-    fn owe_all(&mut self, peer: NodeId) {
-        for (&vnode, _) in self.others.iter().filter(|(_, others)| others.contains(&peer)) {
-            owe(&mut self.peers, vnode, peer, &mut self.mark);
+    fn schedule_all(&mut self, peer: NodeId) {
+        for (&vnode, _) in self.other_replicas.iter().filter(|(_, others)| others.contains(&peer)) {
+            schedule_sync(&mut self.peers, vnode, peer, &mut self.seq);
         }
     }
 
-    /// Nobody waits for `peer` any more. Its last changes may have reached third replicas only.
-    pub fn on_given_up(&mut self, peer: NodeId, out: &mut Vec<Effect>) {
-        if self.peers.get(&peer).is_none_or(|known| known.stream != Stream::Awaited) {
+    /// `peer` is declared dead. Its last writes may have reached only third replicas.
+    pub fn on_declared_dead(&mut self, peer: NodeId, out: &mut Vec<Effect>) {
+        if self.peers.get(&peer).is_none_or(|state| state.stream != StreamState::Disconnected) {
             return;
         }
         let mut unresolved = false;
-        for (&vnode, others) in self.others.iter().filter(|(_, others)| others.contains(&peer)) {
+        for (&vnode, others) in
+            self.other_replicas.iter().filter(|(_, others)| others.contains(&peer))
+        {
             for &third in others.iter().filter(|&&third| third != peer) {
-                if self.peers.get(&third).is_some_and(Peer::is_linked) {
-                    owe(&mut self.peers, vnode, third, &mut self.mark);
+                if self.peers.get(&third).is_some_and(PeerSync::is_linked) {
+                    schedule_sync(&mut self.peers, vnode, third, &mut self.seq);
                 } else {
                     unresolved = true;
                 }
             }
         }
-        self.owe_former(peer, out);
-        self.set_stream(peer, Stream::GivenUp { unresolved });
-        self.compare_what_is_owed(out);
-        self.look_whether_it_counts(out);
+        self.schedule_former_vnodes(peer, out);
+        self.set_stream(peer, StreamState::DeclaredDead { unresolved });
+        self.start_pending_exchanges(out);
+        self.check_eligibility(out);
     }
 
-    /// `third` takes nothing of `lost` any more: what it took until now is owed.
-    pub fn on_unfollowed(&mut self, lost: NodeId, third: NodeId, out: &mut Vec<Effect>) {
-        if self.peers.get(&lost).is_none_or(Peer::is_linked) {
+    /// `third` has fenced `last_loss`: schedules exchanges for what it accepted until now.
+    pub fn on_fenced_by(&mut self, lost: NodeId, third: NodeId, out: &mut Vec<Effect>) {
+        if self.peers.get(&lost).is_none_or(PeerSync::is_linked) {
             return;
         }
         let both = |others: &[NodeId]| others.contains(&lost) && others.contains(&third);
-        for (&vnode, _) in self.others.iter().filter(|(_, others)| both(others)) {
-            owe(&mut self.peers, vnode, third, &mut self.mark);
+        for (&vnode, _) in self.other_replicas.iter().filter(|(_, others)| both(others)) {
+            schedule_sync(&mut self.peers, vnode, third, &mut self.seq);
         }
-        self.compare_what_is_owed(out);
+        self.start_pending_exchanges(out);
     }
 
-    /// An operator says that `peer`, which is away, never returns.
-    pub fn on_never(&mut self, peer: NodeId, out: &mut Vec<Effect>) {
-        self.recovery.give_up(peer);
-        self.look_whether_it_counts(out);
+    /// An operator declares that the unreachable `peer` will never return.
+    pub fn on_abandoned(&mut self, peer: NodeId, out: &mut Vec<Effect>) {
+        self.recovery.abandon(peer);
+        self.check_eligibility(out);
     }
 
-    /// `peer` was back since this node's folder said that it is apart.
-    pub fn on_back(&mut self, peer: NodeId) {
-        self.recovery.on_back(peer);
+    /// `peer` has been back since this node's data directory recorded it as absent.
+    pub fn on_peer_returned(&mut self, peer: NodeId) {
+        self.recovery.on_peer_returned(peer);
     }
 
-    // ---- comparisons --------------------------------------------------------------------------
+    // ---- exchanges ----------------------------------------------------------------------------
 
-    /// For whoever begins a comparison now.
-    pub fn mark(&self) -> Mark {
-        self.mark
+    /// The current sequence number, to be recorded when an exchange begins.
+    pub fn seq(&self) -> SyncSeq {
+        self.seq
     }
 
-    /// What a comparison that `peer` begins now settles here when it is through; `None`: nothing.
-    /// Trees of states are worked out before they are compared, so what was owed in between may not
-    /// be in them; and what this node may have lost only a comparison of its own restores.
-    pub fn mark_of_answer(&self, vnode: VnodeId, scope: Scope) -> Option<Mark> {
-        let settles = !scope.compares_states() && !self.recovery.is_missing(vnode);
-        settles.then_some(self.mark)
+    /// The sequence number up to which an exchange that a peer begins now will settle the vnode
+    /// here; `None` if it settles nothing. Trees of full states are computed before they are
+    /// compared, so they may miss what became pending in between. Lost data is restored only by
+    /// this node's own exchanges.
+    pub fn responder_seq(&self, vnode: VnodeId, scope: ExchangeScope) -> Option<SyncSeq> {
+        let settles = !scope.compares_states() && !self.recovery.may_lack_data(vnode);
+        settles.then_some(self.seq)
     }
 
-    /// Whether anything may be compared with `peer` now. Streams bring most of what differs, and bring
-    /// it once; and what cannot be kept is not asked for.
-    pub fn may_compare(&self, peer: NodeId) -> bool {
-        let is_through = |known: &Peer| known.stream == Stream::Through;
-        self.peers.get(&peer).is_some_and(is_through) && !self.ignoring
+    /// Whether an exchange with `peer` may run now. Its stream goes first, since that delivers most
+    /// differences, and only once. Nothing is fetched while the WAL is not writable.
+    pub fn can_exchange(&self, peer: NodeId) -> bool {
+        let is_caught_up = |state: &PeerSync| state.stream == StreamState::CaughtUp;
+        self.peers.get(&peer).is_some_and(is_caught_up) && !self.wal_unwritable
     }
 
-    /// What must be compared with `peer` first; `counts`: whether it does.
-    pub fn urgent(&self, peer: NodeId, counts: bool, busy: impl Fn(VnodeId) -> bool) -> Urgent {
+    /// The most urgent exchanges with `peer`. `is_eligible`: whether that peer is quorum-eligible.
+    pub fn urgent(
+        &self,
+        peer: NodeId,
+        is_eligible: bool,
+        busy: impl Fn(VnodeId) -> bool,
+    ) -> UrgentExchanges {
         let wanted = |vnode: &VnodeId| {
-            !busy(*vnode) && self.recovery.wanted(*vnode).any(|other| other == peer)
+            !busy(*vnode) && self.recovery.sources(*vnode).any(|other| other == peer)
         };
-        let fenced = self.peers.get(&peer).map_or(0, |known| known.fenced.0);
+        let fenced = self.peers.get(&peer).map_or(0, |state| state.fenced.0);
         let joins = |vnode: &VnodeId| {
-            !busy(*vnode) && self.joining[vnode].epoch <= fenced && self.lacks(*vnode, peer)
+            !busy(*vnode)
+                && self.joining[vnode].epoch <= fenced
+                && self.needs_copy_from(*vnode, peer)
         };
-        let missing = || self.recovery.missing().find(wanted);
+        let missing = || self.recovery.incomplete().find(wanted);
         let joining = || self.joining.keys().copied().find(joins);
-        let mut owed = self.peers.get(&peer).into_iter().flat_map(|known| known.owed.keys());
-        let known = self.peers.get(&peer).filter(|_| self.forgetting);
-        let mut unheard = known.into_iter().flat_map(|known| known.unheard.keys());
-        Urgent {
-            // One that does not count may have forgotten the same. What is owed asks it all the same.
-            recovering: counts.then(|| missing().or_else(joining)).flatten(),
-            owed: owed.find(|vnode| !busy(**vnode)).copied(),
-            unheard: unheard.find(|vnode| !busy(**vnode)).copied(),
+        let mut pending = self.peers.get(&peer).into_iter().flat_map(|state| state.pending.keys());
+        let state = self.peers.get(&peer).filter(|_| self.gc_requested);
+        let mut pending_removals =
+            state.into_iter().flat_map(|state| state.pending_removals.keys());
+        UrgentExchanges {
+            // An ineligible peer may have lost the same data. Pending exchanges with it still run.
+            recovering: is_eligible.then(|| missing().or_else(joining)).flatten(),
+            pending: pending.find(|vnode| !busy(**vnode)).copied(),
+            pending_removals: pending_removals.find(|vnode| !busy(**vnode)).copied(),
         }
     }
 
-    /// What must be compared of `vnode`, if there is such a need. Where this node holds nothing of it, all costs no more
-    /// than what differs, and spares the second comparison that the first floor would wait for.
-    pub fn scope(&self, vnode: VnodeId, need: Need, is_empty: bool) -> Scope {
+    /// The scope of an exchange of `vnode` for the given need. If this node's copy is empty, a full
+    /// exchange costs no more than a live one, and saves the second exchange that the first GC
+    /// watermark would wait for.
+    pub fn scope(&self, vnode: VnodeId, need: ExchangeTrigger, is_empty: bool) -> ExchangeScope {
         match need {
-            Need::Owed if is_empty => Scope::Whole,
-            Need::Recovering | Need::Unheard | Need::Asked => Scope::Whole,
-            _ if self.recovery.is_missing(vnode) => Scope::Whole,
-            Need::Owed | Need::Periodic => Scope::Differing,
+            ExchangeTrigger::Pending if is_empty => ExchangeScope::Full,
+            ExchangeTrigger::Recovering
+            | ExchangeTrigger::PendingRemovals
+            | ExchangeTrigger::Manual => ExchangeScope::Full,
+            _ if self.recovery.may_lack_data(vnode) => ExchangeScope::Full,
+            ExchangeTrigger::Pending | ExchangeTrigger::Periodic => ExchangeScope::Live,
         }
     }
 
-    /// `peer` is sent something of a vnode in a comparison. The answer is for [`Debts::on_confirmed`].
-    pub fn on_sent(&mut self, vnode: VnodeId, peer: NodeId) -> Mark {
-        let mark = self.mark.next();
-        if let Some(known) = self.peers.get_mut(&peer) {
-            known.unsure.insert(vnode, mark);
+    /// Records that an exchange sends entries of `vnode` to `peer`. Pass the result to
+    /// [`PendingSync::on_confirmed`].
+    pub fn on_sent(&mut self, vnode: VnodeId, peer: NodeId) -> SyncSeq {
+        let seq = self.seq.next();
+        if let Some(state) = self.peers.get_mut(&peer) {
+            state.unconfirmed.insert(vnode, seq);
         }
-        mark
+        seq
     }
 
-    /// `peer` has what it was sent of a vnode, and all that it was sent before.
-    pub fn on_confirmed(&mut self, vnode: VnodeId, peer: NodeId, sent: Mark) {
-        if let Some(known) = self.peers.get_mut(&peer)
-            && known.unsure.get(&vnode).is_some_and(|last| *last <= sent)
+    /// `peer` has confirmed the entries of `vnode` up to and including `sent`.
+    pub fn on_confirmed(&mut self, vnode: VnodeId, peer: NodeId, sent: SyncSeq) {
+        if let Some(state) = self.peers.get_mut(&peer)
+            && state.unconfirmed.get(&vnode).is_some_and(|last| *last <= sent)
         {
-            known.unsure.remove(&vnode);
+            state.unconfirmed.remove(&vnode);
         }
     }
 
-    /// A comparison or a repair has brought news of a vnode by somebody who cannot tell the others any
-    /// more: this node does.
-    pub fn on_learned(&mut self, vnode: VnodeId, out: &mut Vec<Effect>) {
-        self.owe_replicas(vnode);
-        self.compare_what_is_owed(out);
+    /// An exchange or a repair brought writes whose author can no longer replicate them, so this
+    /// node passes them on.
+    pub fn on_orphan_writes(&mut self, vnode: VnodeId, out: &mut Vec<Effect>) {
+        self.schedule_replicas(vnode);
+        self.start_pending_exchanges(out);
     }
 
-    fn owe_replicas(&mut self, vnode: VnodeId) {
-        for &peer in self.others.get(&vnode).into_iter().flatten() {
-            owe(&mut self.peers, vnode, peer, &mut self.mark);
+    fn schedule_replicas(&mut self, vnode: VnodeId) {
+        for &peer in self.other_replicas.get(&vnode).into_iter().flatten() {
+            schedule_sync(&mut self.peers, vnode, peer, &mut self.seq);
         }
     }
 
-    /// Removals are to be forgotten. What this node has not heard of them it must hear before, or a value that
-    /// comes late would live on here: what lives does not tell of them.
-    pub fn on_forgetting(&mut self, out: &mut Vec<Effect>) {
-        let due = |known: &Peer| known.stream == Stream::Through && !known.unheard.is_empty();
-        if !self.forgetting && self.peers.values().any(due) {
-            self.forgetting = true;
-            let due = self.peers.iter().filter(|(_, known)| due(known));
-            out.extend(due.map(|(peer, _)| Effect::Compare(*peer)));
+    /// Tombstones are about to be garbage-collected. This node must first learn the removals that
+    /// it missed, or a late value would survive here. Comparing live values does not reveal them.
+    pub fn on_gc_requested(&mut self, out: &mut Vec<Effect>) {
+        let due = |state: &PeerSync| {
+            state.stream == StreamState::CaughtUp && !state.pending_removals.is_empty()
+        };
+        if !self.gc_requested && self.peers.values().any(due) {
+            self.gc_requested = true;
+            let due = self.peers.iter().filter(|(_, state)| due(state));
+            out.extend(due.map(|(peer, _)| Effect::StartExchange(*peer)));
         }
     }
 
-    /// Whether a comparison of all of a vnode that began then brings what this node lacks of it, whether that was lost or
-    /// is taken over.
-    pub fn is_filled_by(&self, vnode: VnodeId, began: Mark) -> bool {
-        let lacks = self.recovery.is_missing(vnode) || self.joining.contains_key(&vnode);
-        lacks && began >= self.lost && !self.ignoring
+    /// Whether a full exchange of `vnode` that started at `started_at` supplies what this node
+    /// lacks, after data loss or for a move.
+    pub fn is_filled_by(&self, vnode: VnodeId, started_at: SyncSeq) -> bool {
+        let lacks = self.recovery.may_lack_data(vnode) || self.joining.contains_key(&vnode);
+        lacks && started_at >= self.last_loss && !self.wal_unwritable
     }
 
-    /// A comparison is through. While the log took nothing, what came was dropped.
-    pub fn on_compared(&mut self, compared: &Compared, out: &mut Vec<Effect>) {
-        let Compared { vnode, peer, began, whole, counting } = *compared;
-        if self.ignoring {
+    /// An exchange has finished. It is ignored while the WAL is not writable, because its entries
+    /// were dropped.
+    pub fn on_exchange_done(&mut self, exchange: &CompletedExchange, out: &mut Vec<Effect>) {
+        let CompletedExchange { vnode, peer, started_at, is_full, peer_was_eligible } = *exchange;
+        if self.wal_unwritable {
             return;
         }
-        if let Some(known) = self.peers.get_mut(&peer)
-            && known.owed.get(&vnode).is_some_and(|owed| *owed <= began)
+        if let Some(state) = self.peers.get_mut(&peer)
+            && state.pending.get(&vnode).is_some_and(|pending| *pending <= started_at)
         {
-            known.owed.remove(&vnode);
+            state.pending.remove(&vnode);
         }
-        if let Some(known) = self.peers.get_mut(&peer)
-            && whole
-            && known.unheard.get(&vnode).is_some_and(|unheard| *unheard <= began)
+        if let Some(state) = self.peers.get_mut(&peer)
+            && is_full
+            && state
+                .pending_removals
+                .get(&vnode)
+                .is_some_and(|pending_removals| *pending_removals <= started_at)
         {
-            known.unheard.remove(&vnode);
-            self.forgetting = self.peers.values().any(|known| !known.unheard.is_empty());
+            state.pending_removals.remove(&vnode);
+            self.gc_requested = self.peers.values().any(|state| !state.pending_removals.is_empty());
         }
-        if whole && began >= self.lost {
-            self.recovery.on_exchanged(vnode, peer, counting);
-            self.take_over(vnode, peer, began, counting);
+        if is_full && started_at >= self.last_loss {
+            self.recovery.on_exchanged(vnode, peer, peer_was_eligible);
+            self.record_copied(vnode, peer, started_at, peer_was_eligible);
         }
-        self.look_whether_compared(peer, out);
-        self.look_whether_it_counts(out);
+        self.check_gap_repaired(peer, out);
+        self.check_eligibility(out);
     }
 
-    /// All that `peer` holds of a vnode is here, as of `began` at least.
-    fn take_over(&mut self, vnode: VnodeId, peer: NodeId, began: Mark, counting: bool) {
-        let Some(known) = self.peers.get(&peer).filter(|_| counting && self.lacks(vnode, peer))
+    /// This node now has all that `peer` stored of `vnode` as of `started_at`.
+    fn record_copied(
+        &mut self,
+        vnode: VnodeId,
+        peer: NodeId,
+        started_at: SyncSeq,
+        peer_was_eligible: bool,
+    ) {
+        let Some(state) = self
+            .peers
+            .get(&peer)
+            .filter(|_| peer_was_eligible && self.needs_copy_from(vnode, peer))
         else {
             return;
         };
-        let (fenced, since) = known.fenced;
+        let (fenced, since) = state.fenced;
         if let Some(joining) = self.joining.get_mut(&vnode)
             && joining.epoch <= fenced
-            && began >= since
+            && started_at >= since
         {
-            joining.taken.insert(peer);
-            if self.beside.contains(&vnode) && self.is_taken_over(vnode) {
-                // An empty folder lacked it, too.
-                self.recovery.keep(|other| other != vnode);
+            joining.copied_from.insert(peer);
+            if self.non_serving.contains(&vnode) && self.is_copied(vnode) {
+                // The copy also supplies what an empty data directory lacked.
+                self.recovery.retain(|other| other != vnode);
             }
         }
     }
 
-    // ---- what follows -------------------------------------------------------------------------
+    // ---- consequences -------------------------------------------------------------------------
 
-    fn compare_what_is_owed(&self, out: &mut Vec<Effect>) {
-        let due = |known: &Peer| known.stream == Stream::Through && !known.owed.is_empty();
-        let due = self.peers.iter().filter(|(_, known)| due(known));
-        out.extend(due.map(|(peer, _)| Effect::Compare(*peer)));
+    fn start_pending_exchanges(&self, out: &mut Vec<Effect>) {
+        let due =
+            |state: &PeerSync| state.stream == StreamState::CaughtUp && !state.pending.is_empty();
+        let due = self.peers.iter().filter(|(_, state)| due(state));
+        out.extend(due.map(|(peer, _)| Effect::StartExchange(*peer)));
     }
 
-    fn look_whether_compared(&mut self, peer: NodeId, out: &mut Vec<Effect>) {
-        if let Some(known) = self.peers.get_mut(&peer)
-            && known.stream == Stream::Through
-            && known.owed.is_empty()
-            && !self.ignoring
-            && let Some(after) = known.gap.take()
+    fn check_gap_repaired(&mut self, peer: NodeId, out: &mut Vec<Effect>) {
+        if let Some(state) = self.peers.get_mut(&peer)
+            && state.stream == StreamState::CaughtUp
+            && state.pending.is_empty()
+            && !self.wal_unwritable
+            && let Some(after) = state.gap.take()
         {
-            out.push(Effect::Settled { peer, after });
+            out.push(Effect::GapRepaired { peer, after });
         }
     }
 
-    fn look_whether_it_counts(&mut self, out: &mut Vec<Effect>) {
-        if self.returning
-            && self.greeted
-            && !self.unmet
-            && self.rests_until.is_none()
+    fn check_eligibility(&mut self, out: &mut Vec<Effect>) {
+        if self.is_returning
+            && self.handshakes_done
+            && !self.has_met_no_peer
+            && self.ineligible_until.is_none()
             && self.is_settled()
         {
-            self.returning = false;
+            self.is_returning = false;
         }
-        let counts = self.counts();
-        if counts != self.counted {
-            self.counted = counts;
-            out.push(Effect::Counts);
+        let is_eligible = self.is_quorum_eligible();
+        if is_eligible != self.was_eligible {
+            self.was_eligible = is_eligible;
+            out.push(Effect::EligibilityChanged);
         }
     }
 
-    // ---- how things stand ---------------------------------------------------------------------
+    // ---- queries ------------------------------------------------------------------------------
 
-    /// Whether `vnode` waits for anybody, or must be compared.
+    /// Whether `vnode` waits for a peer's stream or for an exchange.
     pub fn is_unsettled(&self, vnode: VnodeId) -> bool {
-        let others = self.others.get(&vnode).into_iter().flatten();
-        others.filter_map(|peer| self.peers.get(peer)).any(|known| match known.stream {
-            Stream::Awaited | Stream::Coming => true,
-            Stream::Through => known.owed.contains_key(&vnode),
-            Stream::GivenUp { .. } => false,
+        let others = self.other_replicas.get(&vnode).into_iter().flatten();
+        others.filter_map(|peer| self.peers.get(peer)).any(|state| match state.stream {
+            StreamState::Disconnected | StreamState::CatchingUp => true,
+            StreamState::CaughtUp => state.pending.contains_key(&vnode),
+            StreamState::DeclaredDead { .. } => false,
         })
     }
 
-    /// Whether this node knows of nothing of `vnode` that it or another replica might lack.
+    /// Whether, as far as this node knows, no replica of `vnode` lacks anything.
     pub fn is_clean(&self, vnode: VnodeId) -> bool {
-        let Some(others) = self.others.get(&vnode) else { return true };
-        let is_through = |known: &Peer| {
-            known.stream == Stream::Through
-                && !known.owed.contains_key(&vnode)
-                && !known.unheard.contains_key(&vnode)
-                && !known.unsure.contains_key(&vnode)
+        let Some(others) = self.other_replicas.get(&vnode) else { return true };
+        let is_caught_up = |state: &PeerSync| {
+            state.stream == StreamState::CaughtUp
+                && !state.pending.contains_key(&vnode)
+                && !state.pending_removals.contains_key(&vnode)
+                && !state.unconfirmed.contains_key(&vnode)
         };
-        let lacks = |peer: &NodeId| self.lacks(vnode, *peer);
-        !self.recovery.is_missing(vnode)
+        let lacks = |peer: &NodeId| self.needs_copy_from(vnode, *peer);
+        !self.recovery.may_lack_data(vnode)
             && !self.absorbed_hints.contains(&vnode)
             && !others.iter().any(lacks)
-            && others.iter().filter_map(|peer| self.peers.get(peer)).all(is_through)
+            && others.iter().filter_map(|peer| self.peers.get(peer)).all(is_caught_up)
     }
 
-    /// Whether others may have been told by `lost` what this node was not, or it may still be told more. Once that one
-    /// `is_back` it tells only what it had begun before.
-    pub fn may_lack_of(&self, lost: NodeId, is_back: bool) -> bool {
-        let stream = self.peers.get(&lost).map(|known| known.stream);
-        // Who was gone, too, when that one was given up, and is back, owes something as soon as its stream is through.
-        let is_open = stream == Some(Stream::GivenUp { unresolved: true });
-        let owes = |vnode: &VnodeId, third: &NodeId| {
-            let known = self.peers.get(third).filter(|_| *third != lost || is_back);
-            known.filter(|known| known.is_linked()).is_some_and(|known| {
-                known.owed.contains_key(vnode) || is_open && known.stream == Stream::Coming
+    /// Whether other replicas may have writes of `last_loss` that this node lacks, or more of them
+    /// may still arrive. If that node `is_rollback`, only the writes that it began earlier matter.
+    pub fn may_lack_writes_of(&self, lost: NodeId, is_back: bool) -> bool {
+        let stream = self.peers.get(&lost).map(|state| state.stream);
+        // A peer that was disconnected when `last_loss` was declared dead gets a pending exchange
+        // as soon as its stream has caught up.
+        let is_open = stream == Some(StreamState::DeclaredDead { unresolved: true });
+        let is_pending = |vnode: &VnodeId, third: &NodeId| {
+            let state = self.peers.get(third).filter(|_| *third != lost || is_back);
+            state.filter(|state| state.is_linked()).is_some_and(|state| {
+                state.pending.contains_key(vnode)
+                    || is_open && state.stream == StreamState::CatchingUp
             })
         };
-        let mut shared = self.others.iter().filter(|(_, others)| others.contains(&lost));
-        let may_tell = match stream {
-            Some(Stream::Coming) => true,
-            Some(Stream::Through) => !is_back,
+        let mut shared = self.other_replicas.iter().filter(|(_, others)| others.contains(&lost));
+        let may_send = match stream {
+            Some(StreamState::CatchingUp) => true,
+            Some(StreamState::CaughtUp) => !is_back,
             _ => false,
         };
-        may_tell || shared.any(|(vnode, others)| others.iter().any(|third| owes(vnode, third)))
+        may_send
+            || shared.any(|(vnode, others)| others.iter().any(|third| is_pending(vnode, third)))
     }
 
     /// Whether no vnode is unsettled.
     pub fn is_settled(&self) -> bool {
-        let answers = |vnode: &&VnodeId| !self.beside.contains(vnode);
-        !self.others.keys().filter(answers).any(|&vnode| self.is_unsettled(vnode))
+        let is_serving = |vnode: &&VnodeId| !self.non_serving.contains(vnode);
+        !self.other_replicas.keys().filter(is_serving).any(|&vnode| self.is_unsettled(vnode))
     }
 
-    /// Whether nothing is owed to anybody, who is away among them.
-    pub fn has_compared_all(&self) -> bool {
-        let is_equal = |known: &Peer| known.stream == Stream::Through && known.owed.is_empty();
-        self.recovery.is_over() && self.peers.values().all(is_equal)
+    /// Whether recovery is over, and every peer has caught up and has no pending exchange.
+    pub fn is_fully_synced(&self) -> bool {
+        let is_equal =
+            |state: &PeerSync| state.stream == StreamState::CaughtUp && state.pending.is_empty();
+        self.recovery.is_eligible() && self.peers.values().all(is_equal)
     }
 
-    /// Whether this node counts, as far as it has all that it should.
-    pub fn counts(&self) -> bool {
-        self.recovery.is_over() && !self.returning
+    /// Whether this node is quorum-eligible as far as its data is concerned.
+    pub fn is_quorum_eligible(&self) -> bool {
+        self.recovery.is_eligible() && !self.is_returning
     }
 
-    /// Whether the node has others, and has met none of them since its folder was made.
-    pub fn is_unmet(&self) -> bool {
-        self.unmet
+    /// Whether the node has peers but has met none since its data directory was created.
+    pub fn has_met_no_peer(&self) -> bool {
+        self.has_met_no_peer
     }
 
-    /// Whether it was away, and has not yet compared itself with those in reach.
+    /// Whether the node was offline and has not yet synced with the reachable peers.
     pub fn is_returning(&self) -> bool {
-        self.returning
+        self.is_returning
     }
 
-    /// Whether the peers were heard from, or waited for in vain.
-    pub fn is_greeted(&self) -> bool {
-        self.greeted
+    /// Whether the initial handshakes have completed or timed out.
+    pub fn are_handshakes_done(&self) -> bool {
+        self.handshakes_done
     }
 
-    /// What of its vnodes may be lost.
+    /// The recovery state of the vnodes that may have lost data.
     pub fn recovery(&self) -> &Recovery {
         &self.recovery
     }
 }
 
-fn owe(peers: &mut BTreeMap<NodeId, Peer>, vnode: VnodeId, peer: NodeId, mark: &mut Mark) {
-    if let Some(known) = peers.get_mut(&peer) {
-        let mark = mark.next();
-        known.owed.insert(vnode, mark);
-        known.unheard.insert(vnode, mark);
+fn schedule_sync(
+    peers: &mut BTreeMap<NodeId, PeerSync>,
+    vnode: VnodeId,
+    peer: NodeId,
+    seq: &mut SyncSeq,
+) {
+    if let Some(state) = peers.get_mut(&peer) {
+        let seq = seq.next();
+        state.pending.insert(vnode, seq);
+        state.pending_removals.insert(vnode, seq);
     }
 }
 

@@ -1,59 +1,62 @@
-//! How much of the processors' time comparisons take while clients are served.
+//! CPU budget for anti-entropy: limits the processor time that exchanges use while clients are
+//! being served.
 //!
 //! ```text
-//!  work  ▮        ▮   ▮             all peers' together: a share of the machine
-//!  free   ────────► ───────────►    until then clients have their turn
+//!  work   ▮        ▮   ▮             for all peers together: a share of the machine
+//!  pause   ────────► ───────────►    left to clients
 //! ```
 //!
-//! Where vnodes move, hundreds are due at the same moment, and clients would wait for all of them. Where nobody asks
-//! for anything, nobody is given way to.
+//! When vnodes move, hundreds of exchanges fall due at once, and clients would wait for all of
+//! them. Without client traffic there is no limit.
 
-/// Comparisons take one part in so many of what all processors do.
-const SHARE: u64 = 16;
+/// Exchanges may use one part in this many of the total processor time.
+const CPU_SHARE_DIVISOR: u64 = 16;
 
-/// So long a rest is not worth its while, in microseconds: work is done in pieces of about a millisecond.
-const REST_MIN_US: u64 = 2_000;
+/// Shorter pauses are skipped, in microseconds. Work is done in pieces of about a millisecond.
+const PAUSE_MIN_US: u64 = 2_000;
 
-/// Nobody is served who has not been for so long, in microseconds.
-const QUIET_US: u64 = 200_000;
+/// The node counts as idle after this long without client traffic, in microseconds.
+const IDLE_AFTER_US: u64 = 200_000;
 
-/// No piece of work, however long, is followed by a longer rest than this, in microseconds.
-const REST_MAX_US: u64 = 500_000;
+/// The longest pause that one piece of work can incur, in microseconds.
+const PAUSE_MAX_US: u64 = 500_000;
 
-/// See the head of this file. Times are microseconds since some moment.
+/// Throttles background work to a share of the processors. Times are microseconds since an
+/// arbitrary origin.
 #[derive(Clone, Debug)]
-pub struct Effort {
+pub struct CpuBudget {
     processors: u64,
-    /// When what was done is made up for.
-    even_at: u64,
-    /// How much clients had been served when that was last news.
+    /// When the work done so far has been paid for.
+    resume_at: u64,
+    /// The last value seen of the client activity counter.
     served: u64,
     served_at: u64,
 }
 
-impl Effort {
-    /// On a machine with so many processors.
-    pub const fn new(processors: usize) -> Effort {
-        Effort { processors: processors as u64, even_at: 0, served: 0, served_at: 0 }
+impl CpuBudget {
+    /// A budget for a machine with this many processors.
+    pub const fn new(processors: usize) -> CpuBudget {
+        CpuBudget { processors: processors as u64, resume_at: 0, served: 0, served_at: 0 }
     }
 
-    /// At `now` a piece of work is done that `took` so long.
-    pub fn on_work(&mut self, now: u64, took: u64) {
-        let rest = (took * SHARE / self.processors.max(1)).min(REST_MAX_US);
-        self.even_at = self.even_at.max(now.saturating_sub(took)) + rest;
+    /// Charges a piece of work that lasted `duration_us` and ended at `now`.
+    pub fn on_work(&mut self, now: u64, duration_us: u64) {
+        let pause = (duration_us * CPU_SHARE_DIVISOR / self.processors.max(1)).min(PAUSE_MAX_US);
+        self.resume_at = self.resume_at.max(now.saturating_sub(duration_us)) + pause;
     }
 
-    /// How long clients have their turn now; 0: work. `served` rises with whatever is done for them.
-    pub fn rest(&mut self, now: u64, served: u64) -> u64 {
+    /// How long to pause now; 0 means that work may proceed. `served` is a counter that rises with
+    /// all client activity.
+    pub fn pause_us(&mut self, now: u64, served: u64) -> u64 {
         if served != self.served {
             (self.served, self.served_at) = (served, now);
         }
-        if now.saturating_sub(self.served_at) > QUIET_US {
-            self.even_at = self.even_at.min(now);
+        if now.saturating_sub(self.served_at) > IDLE_AFTER_US {
+            self.resume_at = self.resume_at.min(now);
         }
-        match self.even_at.saturating_sub(now) {
-            0..REST_MIN_US => 0,
-            rest => rest,
+        match self.resume_at.saturating_sub(now) {
+            0..PAUSE_MIN_US => 0,
+            pause => pause,
         }
     }
 }
@@ -64,51 +67,51 @@ mod tests {
 
     use super::*;
 
-    /// Works whenever it may, in pieces of so many microseconds, for a second; how long it worked. Clients are served
-    /// all the time, or never.
+    /// Works whenever allowed for one second, in pieces of the given microseconds, and returns the
+    /// time worked. Clients are active either always or never.
     fn work(processors: usize, pieces: &[u64], is_busy: bool) -> u64 {
         const BEGIN: u64 = 1_000_000;
-        let (mut effort, mut now, mut worked) = (Effort::new(processors), BEGIN, 0);
+        let (mut budget, mut now, mut worked) = (CpuBudget::new(processors), BEGIN, 0);
         let mut pieces = pieces.iter().cycle();
         while now < BEGIN + 1_000_000 {
-            let rest = effort.rest(now, if is_busy { now } else { 0 });
-            if rest > 0 {
-                now += rest;
+            let pause = budget.pause_us(now, if is_busy { now } else { 0 });
+            if pause > 0 {
+                now += pause;
                 continue;
             }
-            let took = *pieces.next().expect("they never end");
-            (now, worked) = (now + took, worked + took);
-            effort.on_work(now, took);
+            let duration_us = *pieces.next().expect("they never end");
+            (now, worked) = (now + duration_us, worked + duration_us);
+            budget.on_work(now, duration_us);
         }
         worked
     }
 
     proptest! {
         #[test]
-        fn clients_have_the_rest(
+        fn work_stays_within_its_cpu_share(
             processors in 1..32_usize,
             pieces in proptest::collection::vec(1..5_000_u64, 1..20),
         ) {
-            let share = 1_000_000 * processors as u64 / SHARE;
+            let share = 1_000_000 * processors as u64 / CPU_SHARE_DIVISOR;
             let worked = work(processors, &pieces, true);
-            // What is begun in time is ended.
-            prop_assert!(worked <= share + REST_MIN_US * processors as u64 / SHARE + 5_000);
+            // A piece that starts in time runs to its end.
+            prop_assert!(worked <= share + PAUSE_MIN_US * processors as u64 / CPU_SHARE_DIVISOR + 5_000);
             prop_assert!(worked >= share.min(1_000_000) * 9 / 10 - 5_000);
         }
     }
 
     #[test]
-    fn where_nobody_is_served_nobody_is_given_way_to() {
+    fn work_is_not_throttled_without_clients() {
         assert!(work(2, &[1_000], false) >= 1_000_000);
     }
 
     #[test]
-    fn what_was_done_meanwhile_is_not_made_up_for() {
-        let mut effort = Effort::new(2);
+    fn work_done_while_idle_is_not_charged() {
+        let mut budget = CpuBudget::new(2);
         for now in (0..10_000_000).step_by(1_000) {
-            effort.on_work(now, 1_000);
-            effort.rest(now, 0);
+            budget.on_work(now, 1_000);
+            budget.pause_us(now, 0);
         }
-        assert!(effort.rest(10_000_000, 1) <= REST_MAX_US);
+        assert!(budget.pause_us(10_000_000, 1) <= PAUSE_MAX_US);
     }
 }

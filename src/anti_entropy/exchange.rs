@@ -1,366 +1,391 @@
-//! One exchange: two replicas compare what they hold of one vnode and send each other what differs.
+//! One anti-entropy exchange: two replicas compare their Merkle trees of one vnode and send each
+//! other the entries that differ.
 //!
-//! Invariant: when an exchange is done, each side has been sent every entry in which they differed
-//! when it began (by the digest that its scope compares), as far as the other held one. A tombstone
-//! is in no digest of what is alive, but it travels when the key lives on the other side, or the
-//! removed value would come back. Entries are joined, so sending too much or twice is harmless, and
-//! so is giving an exchange up half-way.
+//! Invariant: when an exchange is done, each side has been sent every entry that differed when it
+//! began (by the digest that its scope compares), provided that the other side had one. A tombstone
+//! is in no digest of live values, but it is sent when the key is live on the other side; otherwise
+//! the removed value would come back. Entries are merged, so it is harmless to send too much, to
+//! send twice, or to abort halfway.
 //!
 //! ```text
-//!   initiator                                   responder (keeps no state)
+//!   initiator                                   responder (stateless)
 //!      │ Root { scope, root } ─────────────────────► │
 //!      │ ◄──────────────────────────────────── Same  │   done
 //!      │ ◄───────────────────────────────── Buckets  │
-//!   ┌► │ Keys of buckets that differ, a piece ─────► │ compares them with its own
+//!   ┌► │ Keys of differing buckets, one page ──────► │ compares them with its own
 //!   │  │ ◄───────── (Put) its entries that differ    │
 //!   │  │ ◄──────────────────── Differ { upto, … }    │
 //!   │  │ entries that differ (Put) ────────────────► │
-//!   └──┴ the next piece, behind `upto`               │
-//!      │ Over ─────────────────────────────────────► │   done when none is left
+//!   └──┴ the next page, after `upto`                 │
+//!      │ Finished ─────────────────────────────────► │   done when no page is left
 //! ```
 //!
-//! **Large collections.** One that both hold is not sent by the responder: it says so (`Left`) before
-//! it says what differs. The initiator compares it in parts behind everything else of the piece
-//! ([`Effect::Compare`], see `parts`).
+//! **Large collections.** The responder does not send one that both sides have. It lists it
+//! (`ExchangeBody::Deferred`) before it reports the differences. The initiator syncs it by ranges
+//! after the rest of the page ([`Effect::SyncRanges`], see `parts`).
 //!
-//! Entries themselves travel as ordinary `Put` frames with their own flow control; the shell sends
-//! a message behind the entries that it was told to send before. (Dynamo §4.7.)
+//! The entries themselves are sent as ordinary `Put` frames with their own flow control. The driver
+//! sends each message after the entries that were requested before it (Dynamo §4.7).
 //!
-//! **Pieces.** A list has at most [`KEYS_MAX`] keys. The initiator's ends where it has so many, the
-//! responder compares as far as both lists go and says how far that is. So both hold one list at a
-//! time, however many keys a bucket has, and whichever side has more of them.
+//! **Pages.** A key list has at most [`KEYS_MAX`] keys. The initiator's list ends at that limit;
+//! the responder compares as far as both lists reach, and reports how far that is. So each side
+//! holds one list at a time, however large a bucket is and whichever side has more keys.
 //!
-//! **Floors.** Under its vnode's floor a side remembers no removals. So it says of which keys that differ it
-//! holds nothing (`Dead`), and what the other has of them up to there goes; and what it sends carries the
-//! floor, too. Who recovers is told the floor of whoever restores it in any case, for it must stand on that
-//! itself. See [`super::floors`].
+//! **GC watermarks.** A side keeps no tombstones below its vnode's watermark. It therefore reports
+//! the differing keys for which it has no entry (`ExchangeBody::Collected`), and the other side
+//! drops its values of them up to the watermark. The entries that it sends carry the watermark too.
+//! A recovering node always gets the watermark of the replica that restores it, because it must
+//! adopt it. See [`super::floors`].
 //!
-//! **Whole scope.** A node that may have forgotten acknowledged writes may also have forgotten
-//! *removals*, and no digest of what is alive shows that. If it then counted in a quorum together
-//! with a replica that missed the removal, a read would return what was deleted. So a recovering
-//! node compares digests of states: roots, buckets and keys are summed up over everything held,
-//! with its history. (These trees are not kept; both sides work them out when they are asked for.)
+//! **Full scope.** A node that may have lost acknowledged writes may also have lost *removals*,
+//! which no digest of live values shows. If it then formed a quorum with a replica that missed the
+//! removal, a read would return deleted data. So a recovering node compares state digests: roots,
+//! buckets and keys cover everything stored, including causal history. Both sides compute these
+//! trees on demand.
 //!
-//! **Look scope.** Nothing is sent; timestamps travel with the keys and tell who is behind.
+//! **Dry-run scope.** No entries are sent. The keys carry timestamps that show which side is
+//! behind.
 //!
-//! **Two at once.** Both sides may begin with the same vnode; then everything would be sent twice.
-//! The shell of one of them answers [`Body::Busy`], and the other side's exchange serves both: when
-//! the responder hears `Over`, it has been sent everything that differed when it answered the root.
+//! **Concurrent exchanges.** If both sides started on the same vnode, everything would be sent
+//! twice. One side's driver responds [`ExchangeBody::Busy`], and the other exchange serves both:
+//! when the responder receives `ExchangeBody::Finished`, it has been sent everything that differed
+//! when it answered the root.
 //!
-//! Every message names the exchange that the initiator gave a number, so an answer to one that was
-//! given up is not taken for an answer to the next.
+//! Every message carries the initiator's exchange number, so that a response to an aborted exchange
+//! is not mistaken for one to the next.
 
 use crate::base::time::Hlc;
 
-use super::keys::{KEYS_MAX, Key, KeyList, Span};
-use super::message::{Body, Lacks, Message, Scope};
-use super::tree::Tree;
+use super::keys::{KEYS_MAX, KeyDigest, KeyList, KeySpan};
+use super::message::{Divergence, ExchangeBody, ExchangeScope, Message};
+use super::tree::MerkleTree;
 
-const _: () = assert!(KEYS_MAX <= 1 << 16, "a list fits a frame beside others");
+const _: () = assert!(KEYS_MAX <= 1 << 16, "a key list must fit in a frame with other messages");
 
 /// What an exchange found.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Outcome {
-    /// Buckets that differed; 0 when the roots were the same.
+pub struct ExchangeOutcome {
+    /// The number of buckets that differed; 0 if the roots matched.
     pub buckets: u16,
-    /// Keys that differed; who lacks what is known only to a look.
-    pub lacks: Lacks,
-    /// The floor on which the responder stood all the time: it remembers nothing of what was removed up to there. Told
-    /// where states are compared.
-    pub floor: Hlc,
-    /// The same at the last. It may have risen.
-    pub risen: Hlc,
+    /// The keys that differed. Only a dry run determines which side is behind.
+    pub divergence: Divergence,
+    /// The responder's lowest GC watermark during the exchange: it keeps no tombstones up to there.
+    /// Reported when states are compared.
+    pub min_watermark: Hlc,
+    /// Its highest watermark, which may have risen during the exchange.
+    pub max_watermark: Hlc,
 }
 
-/// What an exchange asks of the shell, in order.
+/// An action that an exchange requests from the driver, in order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// Send this to the other side, behind everything sent before it.
+    /// Send this to the other side, after everything sent before it.
     Send(Message),
-    /// List what this side holds of a span, tombstones too: [`KEYS_MAX`] keys, or as far as it is.
-    /// The initiator is told by [`Exchange::on_keys`].
-    List {
-        /// What is compared: which digests to list.
-        scope: Scope,
-        /// Where; the list begins there and may end earlier.
-        span: Span,
+    /// List this side's keys in a span, including tombstones, up to [`KEYS_MAX`]. The initiator
+    /// gets the result through [`Exchange::on_keys`].
+    ListKeys {
+        /// Which digests to list.
+        scope: ExchangeScope,
+        /// The list begins at the start of this span and may end early.
+        span: KeySpan,
     },
-    /// Send whatever is held of the keys with these hashes, tombstones too. The initiator's shell
-    /// tells when the last is sent ([`Exchange::on_entries_sent`]).
+    /// Send the entries with these key hashes, including tombstones. The initiator's driver calls
+    /// [`Exchange::on_entries_sent`] after the last one.
     SendEntries(Vec<u64>),
-    /// Compare the entry with this hash in parts, and send each other what differs; or all, if one of
-    /// the two is not large. Then tell ([`Exchange::on_entries_sent`]).
-    Compare(u64),
-    /// The exchange is through.
-    Done(Outcome),
-    /// It was given up. What had been sent is joined and stays.
-    GivenUp,
+    /// Sync the entry with this hash range by range, or whole if one of the two copies is not
+    /// large. Then call [`Exchange::on_entries_sent`].
+    SyncRanges(u64),
+    /// The exchange has finished.
+    Done(ExchangeOutcome),
+    /// The exchange was aborted. Entries already sent stay merged.
+    Aborted,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Phase {
-    AwaitsBuckets,
+enum ExchangePhase {
+    AwaitingBuckets,
     /// Waits for this side's keys of the span.
-    Listing(Span),
-    /// Waits for word of the keys that it listed, which are the front of the span.
-    Comparing(Span),
-    /// Waits for entries to be sent; then goes on with the span.
-    Sending(Option<Span>),
-    Over,
+    Listing(KeySpan),
+    /// Waits for the response to its key list, which covers the front of the span.
+    Comparing(KeySpan),
+    /// Waits for entries to be sent, then continues with the span.
+    Sending(Option<KeySpan>),
+    Finished,
 }
 
 /// The initiator's side of one exchange.
 #[derive(Clone, Debug)]
 pub struct Exchange {
     number: u32,
-    scope: Scope,
-    phase: Phase,
-    outcome: Outcome,
-    /// What this side held of the keys being compared. What the other side sends of the rest is
+    scope: ExchangeScope,
+    phase: ExchangePhase,
+    outcome: ExchangeOutcome,
+    /// This side's keys in the current page. Entries that the other side sends for other keys are
     /// not sent back.
     list: Option<KeyList>,
-    /// Large keys of the piece that the responder has not sent.
-    left: Vec<u64>,
-    /// The floor that the responder tells with its next answer.
-    floor: Hlc,
-    /// Whether the responder waits for the end.
-    is_awaited: bool,
+    /// Large keys in the page that the responder has not sent.
+    deferred: Vec<u64>,
+    /// The GC watermark that the responder reported for its next response.
+    watermark: Hlc,
+    /// Whether the responder waits for the final message.
+    responder_waits: bool,
 }
 
 impl Exchange {
-    /// Begins an exchange. `number` tells it from earlier ones with the same peer; `tree` is ours,
-    /// of what `scope` compares.
-    pub fn start(number: u32, scope: Scope, tree: &Tree, out: &mut Vec<Effect>) -> Exchange {
-        let (phase, outcome) = (Phase::AwaitsBuckets, Outcome::default());
+    /// Starts an exchange. `number` distinguishes it from earlier ones with the same peer. `tree`
+    /// is this side's tree for `scope`.
+    pub fn start(
+        number: u32,
+        scope: ExchangeScope,
+        tree: &MerkleTree,
+        out: &mut Vec<Effect>,
+    ) -> Exchange {
+        let (phase, outcome) = (ExchangePhase::AwaitingBuckets, ExchangeOutcome::default());
         let exchange = Exchange {
             number,
             scope,
             phase,
             outcome,
             list: None,
-            left: Vec::new(),
-            floor: Hlc::ZERO,
-            is_awaited: false,
+            deferred: Vec::new(),
+            watermark: Hlc::ZERO,
+            responder_waits: false,
         };
-        exchange.send(Body::Root { scope, root: tree.root() }, out);
+        exchange.send(ExchangeBody::Root { scope, root: tree.root() }, out);
         exchange
     }
 
-    /// The responder said this; `tree` is ours as it is now, or was at the start. What does not fit
-    /// is ignored.
-    pub fn on_message(&mut self, message: &Message, tree: &Tree, out: &mut Vec<Effect>) {
+    /// Handles a message from the responder, ignoring unexpected ones. `tree` is this side's tree,
+    /// either current or from the start.
+    pub fn on_message(&mut self, message: &Message, tree: &MerkleTree, out: &mut Vec<Effect>) {
         if message.exchange != self.number {
             return;
         }
         match (&self.phase, &message.body) {
-            (_, Body::Dead(floor, _)) => self.floor = *floor,
-            (Phase::AwaitsBuckets, Body::Same) => {
-                self.note_floor();
+            (_, ExchangeBody::Collected(watermark, _)) => self.watermark = *watermark,
+            (ExchangePhase::AwaitingBuckets, ExchangeBody::Same) => {
+                self.record_watermark();
                 self.finish(out);
             }
-            (Phase::AwaitsBuckets, Body::Busy) => self.on_lost(out),
-            (Phase::AwaitsBuckets, Body::Buckets(theirs)) => {
-                self.note_floor();
-                self.is_awaited = true;
+            (ExchangePhase::AwaitingBuckets, ExchangeBody::Busy) => self.on_link_lost(out),
+            (ExchangePhase::AwaitingBuckets, ExchangeBody::Buckets(theirs)) => {
+                self.record_watermark();
+                self.responder_waits = true;
                 let buckets = tree.differing(theirs);
                 self.outcome.buckets = buckets.len();
-                let first = Span::of(buckets);
-                // None may be left: they became the same while the question was under way.
-                self.go_on((!buckets.is_empty()).then_some(first), out);
+                let first = KeySpan::whole(buckets);
+                // There may be none: the trees may have converged while the request was in flight.
+                self.resume((!buckets.is_empty()).then_some(first), out);
             }
-            (Phase::Comparing(_), Body::Left(hashes)) if self.scope != Scope::Look => {
-                self.left.clone_from(hashes);
-            }
-            (Phase::Comparing(span), Body::Differ { upto, hashes })
-                if self.is_within(*upto) && self.scope != Scope::Look =>
+            (ExchangePhase::Comparing(_), ExchangeBody::Deferred(hashes))
+                if self.scope != ExchangeScope::DryRun =>
             {
-                let rest = span.behind(*upto);
-                self.note_floor();
-                self.outcome.lacks.keys += hashes.len() as u32;
+                self.deferred.clone_from(hashes);
+            }
+            (ExchangePhase::Comparing(span), ExchangeBody::Differ { upto, hashes })
+                if self.is_listed_up_to(*upto) && self.scope != ExchangeScope::DryRun =>
+            {
+                let rest = span.after(*upto);
+                self.record_watermark();
+                self.outcome.divergence.keys += hashes.len() as u32;
                 let list = self.list.take();
-                let dead = list.as_ref().and_then(|list| list.lacking(hashes.iter().copied()));
-                if let Some((floor, hashes)) = dead {
-                    self.send(Body::Dead(floor, hashes), out);
+                let collected =
+                    list.as_ref().and_then(|list| list.collected(hashes.iter().copied()));
+                if let Some((watermark, hashes)) = collected {
+                    self.send(ExchangeBody::Collected(watermark, hashes), out);
                 }
-                let mut held = list.map_or(Vec::new(), |list| list.among(hashes));
-                held.retain(|hash| !self.left.contains(hash));
-                self.left.retain(|hash| hashes.contains(hash));
-                self.phase = Phase::Sending(rest);
-                if held.is_empty() {
+                let mut stored = list.map_or(Vec::new(), |list| list.filter_listed(hashes));
+                stored.retain(|hash| !self.deferred.contains(hash));
+                self.deferred.retain(|hash| hashes.contains(hash));
+                self.phase = ExchangePhase::Sending(rest);
+                if stored.is_empty() {
                     return self.on_entries_sent(out);
                 }
-                out.push(Effect::SendEntries(held));
+                out.push(Effect::SendEntries(stored));
             }
-            (Phase::Comparing(span), Body::Looked { upto, lacks })
-                if self.is_within(*upto) && self.scope == Scope::Look =>
+            (ExchangePhase::Comparing(span), ExchangeBody::DryRunResult { upto, divergence })
+                if self.is_listed_up_to(*upto) && self.scope == ExchangeScope::DryRun =>
             {
-                let rest = span.behind(*upto);
-                self.outcome.lacks.add(lacks);
-                self.go_on(rest, out);
+                let rest = span.after(*upto);
+                self.outcome.divergence.add(divergence);
+                self.resume(rest, out);
             }
             _ => {}
         }
     }
 
-    /// The keys that [`Effect::List`] asked for.
+    /// Delivers the keys that [`Effect::ListKeys`] requested.
     pub fn on_keys(&mut self, list: KeyList, out: &mut Vec<Effect>) {
-        if let Phase::Listing(span) = self.phase.clone()
+        if let ExchangePhase::Listing(span) = self.phase.clone()
             && list.span().from == span.from
         {
-            self.phase = Phase::Comparing(span);
+            self.phase = ExchangePhase::Comparing(span);
             self.list = Some(list.clone());
-            self.send(Body::Keys { scope: self.scope, list }, out);
+            self.send(ExchangeBody::Keys { scope: self.scope, list }, out);
         }
     }
 
-    /// The entries that [`Effect::SendEntries`] asked for are sent, or the one of
-    /// [`Effect::Compare`] is compared.
+    /// The entries of [`Effect::SendEntries`] have been sent, or the entry of
+    /// [`Effect::SyncRanges`] has been synced.
     pub fn on_entries_sent(&mut self, out: &mut Vec<Effect>) {
-        if let Phase::Sending(rest) = self.phase.clone() {
-            match self.left.pop() {
-                Some(hash) => out.push(Effect::Compare(hash)),
-                None => self.go_on(rest, out),
+        if let ExchangePhase::Sending(rest) = self.phase.clone() {
+            match self.deferred.pop() {
+                Some(hash) => out.push(Effect::SyncRanges(hash)),
+                None => self.resume(rest, out),
             }
         }
     }
 
     /// The link broke.
-    pub fn on_lost(&mut self, out: &mut Vec<Effect>) {
-        if !self.is_over() {
-            self.phase = Phase::Over;
-            out.push(Effect::GivenUp);
+    pub fn on_link_lost(&mut self, out: &mut Vec<Effect>) {
+        if !self.is_finished() {
+            self.phase = ExchangePhase::Finished;
+            out.push(Effect::Aborted);
         }
     }
 
-    /// Nothing has moved for too long.
+    /// There has been no progress for too long.
     pub fn on_deadline(&mut self, out: &mut Vec<Effect>) {
-        self.on_lost(out);
+        self.on_link_lost(out);
     }
 
-    /// Whether it is through or given up. Later events change nothing.
-    pub fn is_over(&self) -> bool {
-        self.phase == Phase::Over
+    /// Whether the exchange has finished or was aborted. Later events are ignored.
+    pub fn is_finished(&self) -> bool {
+        self.phase == ExchangePhase::Finished
     }
 
-    /// The number that tells it from others with the same peer.
+    /// The number that distinguishes it from other exchanges with the same peer.
     pub const fn number(&self) -> u32 {
         self.number
     }
 
     /// What is compared.
-    pub const fn scope(&self) -> Scope {
+    pub const fn scope(&self) -> ExchangeScope {
         self.scope
     }
 
-    /// The responder has answered. It said nothing of a floor if it has none, or none any more.
-    fn note_floor(&mut self) {
-        let (floor, outcome) = (std::mem::take(&mut self.floor), &mut self.outcome);
-        let is_first = self.phase == Phase::AwaitsBuckets;
-        outcome.floor = if is_first { floor } else { outcome.floor.min(floor) };
-        outcome.risen = outcome.risen.max(floor);
+    /// Records the watermark that came with a response. The responder reports none if it currently
+    /// has none.
+    fn record_watermark(&mut self) {
+        let (watermark, outcome) = (std::mem::take(&mut self.watermark), &mut self.outcome);
+        let is_first = self.phase == ExchangePhase::AwaitingBuckets;
+        outcome.min_watermark =
+            if is_first { watermark } else { outcome.min_watermark.min(watermark) };
+        outcome.max_watermark = outcome.max_watermark.max(watermark);
     }
 
-    /// Whether the keys that were listed go as far as `upto`.
-    fn is_within(&self, upto: u64) -> bool {
+    /// Whether `upto` lies within the listed keys' span.
+    fn is_listed_up_to(&self, upto: u64) -> bool {
         let span = self.list.as_ref().map(KeyList::span);
         span.is_some_and(|span| (span.from..=span.upto).contains(&upto))
     }
 
-    fn go_on(&mut self, rest: Option<Span>, out: &mut Vec<Effect>) {
+    fn resume(&mut self, rest: Option<KeySpan>, out: &mut Vec<Effect>) {
         match rest {
             Some(span) => {
-                self.phase = Phase::Listing(span);
-                out.push(Effect::List { scope: self.scope, span });
+                self.phase = ExchangePhase::Listing(span);
+                out.push(Effect::ListKeys { scope: self.scope, span });
             }
             None => self.finish(out),
         }
     }
 
-    fn send(&self, body: Body, out: &mut Vec<Effect>) {
+    fn send(&self, body: ExchangeBody, out: &mut Vec<Effect>) {
         out.push(Effect::Send(Message { exchange: self.number, body }));
     }
 
     fn finish(&mut self, out: &mut Vec<Effect>) {
-        self.phase = Phase::Over;
-        // Who answered the root by `Same` has nothing to wait for.
-        if self.is_awaited && self.scope != Scope::Look {
-            self.send(Body::Over, out);
+        self.phase = ExchangePhase::Finished;
+        // A responder that answered the root with `Same` is not waiting.
+        if self.responder_waits && self.scope != ExchangeScope::DryRun {
+            self.send(ExchangeBody::Finished, out);
         }
         out.push(Effect::Done(self.outcome));
     }
 }
 
-/// What the responder must gather before it can answer a message.
+/// What the responder must load before it can answer a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Needs {
-    /// The tree of what the scope compares, for [`respond`].
-    Tree(Scope),
-    /// A list of the keys of the span, as in [`Effect::List`], for [`compare`].
-    Keys(Scope, Span),
-    /// Nothing: the initiator is through.
-    Over,
+pub enum ResponderInput {
+    /// The tree of what the scope compares, for [`respond_to_root`].
+    Tree(ExchangeScope),
+    /// A list of the keys of the span, as in [`Effect::ListKeys`], for [`respond_to_keys`].
+    Keys(ExchangeScope, KeySpan),
+    /// Nothing: the initiator has finished.
+    Finished,
     /// Nothing: the message is not for the responder.
     Nothing,
 }
 
 /// What the responder needs in order to answer `message`.
-pub fn needs(message: &Message) -> Needs {
+pub fn responder_input(message: &Message) -> ResponderInput {
     match &message.body {
-        Body::Root { scope, .. } => Needs::Tree(*scope),
-        Body::Keys { scope, list } => Needs::Keys(*scope, *list.span()),
-        Body::Over => Needs::Over,
-        _ => Needs::Nothing,
+        ExchangeBody::Root { scope, .. } => ResponderInput::Tree(*scope),
+        ExchangeBody::Keys { scope, list } => ResponderInput::Keys(*scope, *list.span()),
+        ExchangeBody::Finished => ResponderInput::Finished,
+        _ => ResponderInput::Nothing,
     }
 }
 
-/// The responder's answer to a root; its vnode stands on `floor`. It keeps no state between messages, so an
-/// initiator that vanishes leaves nothing behind. Messages that need no tree are ignored.
-pub fn respond(message: &Message, tree: &Tree, floor: Hlc, out: &mut Vec<Effect>) {
-    if let Body::Root { scope, root } = message.body {
-        let say = |body| Effect::Send(Message { exchange: message.exchange, body });
-        if scope.compares_states() && floor > Hlc::ZERO {
-            out.push(say(Body::Dead(floor, Vec::new())));
+/// Answers a root message; `watermark` is the vnode's GC watermark. The responder keeps no state
+/// between messages, so a vanished initiator leaves nothing behind. Other messages are ignored.
+pub fn respond_to_root(
+    message: &Message,
+    tree: &MerkleTree,
+    watermark: Hlc,
+    out: &mut Vec<Effect>,
+) {
+    if let ExchangeBody::Root { scope, root } = message.body {
+        let reply = |body| Effect::Send(Message { exchange: message.exchange, body });
+        if scope.compares_states() && watermark > Hlc::ZERO {
+            out.push(reply(ExchangeBody::Collected(watermark, Vec::new())));
         }
-        out.push(say(if root == tree.root() { Body::Same } else { Body::Buckets(tree.sums()) }));
+        out.push(reply(if root == tree.root() {
+            ExchangeBody::Same
+        } else {
+            ExchangeBody::Buckets(tree.sums())
+        }));
     }
 }
 
-/// The responder's answer to a list of keys; `ours` begins where that list does.
-pub fn compare(message: &Message, ours: &KeyList, out: &mut Vec<Effect>) {
-    let Body::Keys { scope, list } = &message.body else { return };
-    debug_assert_eq!(ours.span().from, list.span().from, "both lists begin at one hash");
-    let mut lacks = Lacks::default();
-    let (mut hashes, mut held, mut left) = (Vec::new(), Vec::new(), Vec::new());
-    let say = |body| Effect::Send(Message { exchange: message.exchange, body });
+/// Answers a key list. `ours` must begin where that list does.
+pub fn respond_to_keys(message: &Message, ours: &KeyList, out: &mut Vec<Effect>) {
+    let ExchangeBody::Keys { scope, list } = &message.body else { return };
+    debug_assert_eq!(ours.span().from, list.span().from, "both lists must begin at the same hash");
+    let mut divergence = Divergence::default();
+    let (mut hashes, mut stored, mut deferred) = (Vec::new(), Vec::new(), Vec::new());
+    let reply = |body| Effect::Send(Message { exchange: message.exchange, body });
     let upto = list.differing(ours, |hash, initiator, responder| {
-        let hlc = |key: Option<&Key>| key.map_or(Hlc::ZERO, |key| key.hlc);
-        lacks.note(hlc(initiator), hlc(responder));
+        let hlc = |key: Option<&KeyDigest>| key.map_or(Hlc::ZERO, |key| key.hlc);
+        divergence.record(hlc(initiator), hlc(responder));
         hashes.push(hash);
         match initiator {
-            Some(_) if ours.is_large(hash) => left.push(hash),
-            _ => held.extend(responder.map(|_| hash)),
+            Some(_) if ours.is_large(hash) => deferred.push(hash),
+            _ => stored.extend(responder.map(|_| hash)),
         }
     });
-    let body = if *scope == Scope::Look {
-        Body::Looked { upto, lacks }
+    let body = if *scope == ExchangeScope::DryRun {
+        ExchangeBody::DryRunResult { upto, divergence }
     } else {
-        match ours.lacking(hashes.iter().copied()) {
-            Some((floor, hashes)) => out.push(say(Body::Dead(floor, hashes))),
-            // It may have risen since the root was answered.
-            None if scope.compares_states() && ours.floor() > Hlc::ZERO => {
-                out.push(say(Body::Dead(ours.floor(), Vec::new())));
+        match ours.collected(hashes.iter().copied()) {
+            Some((watermark, hashes)) => {
+                out.push(reply(ExchangeBody::Collected(watermark, hashes)))
+            }
+            // The watermark may have risen since the root was answered.
+            None if scope.compares_states() && ours.watermark() > Hlc::ZERO => {
+                out.push(reply(ExchangeBody::Collected(ours.watermark(), Vec::new())));
             }
             None => {}
         }
-        if !held.is_empty() {
-            out.push(Effect::SendEntries(held));
+        if !stored.is_empty() {
+            out.push(Effect::SendEntries(stored));
         }
-        if !left.is_empty() {
-            out.push(say(Body::Left(left)));
+        if !deferred.is_empty() {
+            out.push(reply(ExchangeBody::Deferred(deferred)));
         }
-        Body::Differ { upto, hashes }
+        ExchangeBody::Differ { upto, hashes }
     };
-    out.push(say(body));
+    out.push(reply(body));
 }
 
 #[cfg(test)]

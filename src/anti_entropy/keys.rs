@@ -1,29 +1,29 @@
-//! Lists of keys, by which two replicas find out which keys of a bucket differ.
+//! Key lists, by which two replicas find the keys that differ in a bucket of the Merkle tree.
 //!
-//! Invariant: the keys of a list are sorted by hash, each hash stands once, and all lie in the
-//! list's span. A side's own list has everything that it holds there; what travels may leave out
-//! keys of digest 0 (tombstones), which is also the digest of what is not held at all.
+//! Invariant: a list's keys are sorted by hash, unique, and within the list's span. A side's own
+//! list contains everything that it stores there. A list on the wire may omit keys with digest 0
+//! (tombstones), which is also the digest of an absent key.
 //!
 //! ```text
-//!  span   buckets {3, 9}, from hash a to hash b        what lies outside is neither said nor asked
-//!  ours     ●   ●       ●   ●                          differing = hashes whose digests differ,
-//!  theirs   ●       ●   ●   ◐                                      none held being 0
+//!  span   buckets {3, 9}, from hash a to hash b     nothing outside it is compared
+//!  ours     ●   ●       ●   ●                       differing = hashes whose digests differ,
+//!  theirs   ●       ●   ●   ◐                                   with 0 for an absent key
 //! ```
 //!
-//! A list holds a bounded number of keys; a vnode of millions is walked in pieces. A digest is 64 of
-//! the 128 bits: two that differ look equal once in 2⁶⁴, and the next exchange finds that pair
-//! again. Two keys of one hash are one item, whose digest is the sum.
+//! A list has a bounded number of keys, so a vnode with millions is compared page by page. Only 64
+//! of a digest's 128 bits are used: two different ones collide once in 2⁶⁴, and the next exchange
+//! finds that pair again. Two keys with the same hash form one item, whose digest is their sum.
 
 use crate::base::time::Hlc;
 
 use super::tree::{BucketSet, bucket_of};
 
-/// The most keys of one list.
+/// Maximum number of keys in a list.
 pub const KEYS_MAX: usize = 4096;
 
-/// A run of keys: those in `buckets` with hashes from `from` to `upto`, both included.
+/// A range of keys: those in `buckets` with hashes from `from` to `upto`, inclusive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Span {
+pub struct KeySpan {
     /// The buckets.
     pub buckets: BucketSet,
     /// The first hash.
@@ -32,43 +32,43 @@ pub struct Span {
     pub upto: u64,
 }
 
-impl Span {
+impl KeySpan {
     /// Everything in `buckets`.
-    pub const fn of(buckets: BucketSet) -> Span {
-        Span { buckets, from: 0, upto: u64::MAX }
+    pub const fn whole(buckets: BucketSet) -> KeySpan {
+        KeySpan { buckets, from: 0, upto: u64::MAX }
     }
 
-    /// Whether a key of this hash lies in it.
+    /// Whether the span contains this key hash.
     pub const fn contains(&self, hash: u64) -> bool {
         self.from <= hash && hash <= self.upto && self.buckets.contains(bucket_of(hash))
     }
 
-    /// The buckets that a key of it may lie in.
-    pub fn touched(&self) -> impl Iterator<Item = u8> {
+    /// The buckets that can contain keys of the span.
+    pub fn covered_buckets(&self) -> impl Iterator<Item = u8> {
         let (first, last) = (bucket_of(self.from), bucket_of(self.upto));
         self.buckets.iter().filter(move |bucket| (first..=last).contains(bucket))
     }
 
-    /// What is left of it behind `hash`; `None` if that is nothing.
-    pub fn behind(&self, hash: u64) -> Option<Span> {
+    /// The rest of the span after `hash`; `None` if it is empty.
+    pub fn after(&self, hash: u64) -> Option<KeySpan> {
         let from = hash.checked_add(1).filter(|&from| from <= self.upto)?;
-        let rest = Span { from, ..*self };
-        let first = rest.touched().next()?;
-        Some(Span { from: from.max(u64::from(first) << 56), ..rest })
+        let rest = KeySpan { from, ..*self };
+        let first = rest.covered_buckets().next()?;
+        Some(KeySpan { from: from.max(u64::from(first) << 56), ..rest })
     }
 
-    /// The front of it in which about `wanted` keys lie, if each bucket holds about
-    /// `per_bucket`. Hashes are spread evenly, so the guess is a good one.
+    /// The prefix of the span that contains about `wanted` keys, if each bucket has about
+    /// `per_bucket`. Hashes are uniform, so the estimate is good.
     #[must_use]
-    pub fn front(&self, wanted: usize, per_bucket: usize) -> Span {
+    pub fn front(&self, wanted: usize, per_bucket: usize) -> KeySpan {
         const WIDTH: u128 = 1 << 56;
         let mut left = (wanted as u128 * WIDTH) / per_bucket.max(1) as u128;
-        for bucket in self.touched() {
+        for bucket in self.covered_buckets() {
             let start = (u64::from(bucket) << 56).max(self.from);
             let end = ((u64::from(bucket) << 56) | (u64::MAX >> 8)).min(self.upto);
             let width = u128::from(end - start) + 1;
             if width >= left.max(1) {
-                return Span { upto: start + (left.max(1) - 1) as u64, ..*self };
+                return KeySpan { upto: start + (left.max(1) - 1) as u64, ..*self };
             }
             left -= width;
         }
@@ -76,33 +76,33 @@ impl Span {
     }
 }
 
-/// What is said of one key.
+/// One item of a key list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Key {
-    /// Its [`HashSeed::key`](crate::base::hash::HashSeed::key).
+pub struct KeyDigest {
+    /// Its [`HashSeed::hash_key`](crate::base::hash::HashSeed::hash_key).
     pub hash: u64,
-    /// What is compared, [folded](super::tree::fold); 0: nothing.
+    /// The [folded](super::tree::fold) digest; 0 if there is nothing to compare.
     pub digest: u64,
-    /// The greatest timestamp it knows. Travels only when somebody looks (see
-    /// [`Scope::Look`](super::message::Scope::Look)).
+    /// The greatest timestamp known for the key. Sent only in a dry run (see
+    /// [`Scope::DryRun`](super::message::ExchangeScope::DryRun)).
     pub hlc: Hlc,
 }
 
-/// The keys of a span. See the head of this file.
+/// The digests of the keys in a span, sorted by key hash.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeyList {
-    span: Span,
-    keys: Vec<Key>,
-    /// Hashes of keys that are compared in parts. Does not travel.
+    span: KeySpan,
+    keys: Vec<KeyDigest>,
+    /// Hashes of the keys that are synced by ranges. Not sent.
     large: Vec<u64>,
-    /// What the vnode stood on before they were listed. Does not travel.
-    floor: Hlc,
+    /// The vnode's GC watermark before the keys were listed. Not sent.
+    watermark: Hlc,
 }
 
 impl KeyList {
-    /// A list of all keys that were `found` in a span, in any order. If they are more than
-    /// `limit`, it ends earlier.
-    pub fn new(span: Span, mut found: Vec<Key>, limit: usize) -> KeyList {
+    /// Builds a list from all keys `found` in a span, in any order. If there are more than `limit`,
+    /// the list's span ends early.
+    pub fn new(span: KeySpan, mut found: Vec<KeyDigest>, limit: usize) -> KeyList {
         found.sort_unstable_by_key(|key| key.hash);
         found.dedup_by(|next, kept| {
             let same = next.hash == kept.hash;
@@ -112,93 +112,93 @@ impl KeyList {
             }
             same
         });
-        let mut list = KeyList { span, keys: found, large: Vec::new(), floor: Hlc::ZERO };
+        let mut list = KeyList { span, keys: found, large: Vec::new(), watermark: Hlc::ZERO };
         if let Some(last) = list.keys.get(limit.max(1) - 1).copied()
             && list.keys.len() > limit.max(1)
         {
-            list.cut(last.hash);
+            list.truncate(last.hash);
         }
         list
     }
 
-    /// A list that came from elsewhere; `None` if it is none.
-    pub fn checked(span: Span, keys: Vec<Key>) -> Option<KeyList> {
-        let rises = keys.windows(2).all(|pair| pair[0].hash < pair[1].hash);
+    /// Validates a received list; `None` if it is malformed.
+    pub fn checked(span: KeySpan, keys: Vec<KeyDigest>) -> Option<KeyList> {
+        let is_sorted = keys.windows(2).all(|pair| pair[0].hash < pair[1].hash);
         let inside = keys.iter().all(|key| span.contains(key.hash));
-        (rises && inside && span.from <= span.upto).then_some(KeyList {
+        (is_sorted && inside && span.from <= span.upto).then_some(KeyList {
             span,
             keys,
             large: Vec::new(),
-            floor: Hlc::ZERO,
+            watermark: Hlc::ZERO,
         })
     }
 
-    /// The same, in which the keys of these hashes are large.
+    /// Marks the keys with these hashes as large.
     #[must_use]
     pub fn with_large(self, large: Vec<u64>) -> KeyList {
         KeyList { large, ..self }
     }
 
-    /// The same of a vnode that stood on this floor before they were listed: see [`KeyList::lacking`].
+    /// Sets the vnode's GC watermark from before the keys were listed: see [`KeyList::collected`].
     #[must_use]
-    pub fn on_floor(self, floor: Hlc) -> KeyList {
-        KeyList { floor, ..self }
+    pub fn with_watermark(self, watermark: Hlc) -> KeyList {
+        KeyList { watermark, ..self }
     }
 
-    /// That floor; zero: it has none.
-    pub const fn floor(&self) -> Hlc {
-        self.floor
+    /// That watermark; zero if there is none.
+    pub const fn watermark(&self) -> Hlc {
+        self.watermark
     }
 
-    /// Those of these hashes, which are in order, of which nothing is held, and the floor under which they are
-    /// dead for that. None without a floor.
-    pub fn lacking(&self, hashes: impl Iterator<Item = u64>) -> Option<(Hlc, Vec<u64>)> {
+    /// Those of the sorted `hashes` that have no entry here, with the watermark below which their
+    /// values are therefore removed. `None` without a watermark or without such hashes.
+    pub fn collected(&self, hashes: impl Iterator<Item = u64>) -> Option<(Hlc, Vec<u64>)> {
         let is_listed = |hash: &u64| self.keys.binary_search_by_key(hash, |k| k.hash).is_ok();
         let lacking: Vec<u64> = hashes.filter(|hash| !is_listed(hash)).collect();
-        (self.floor > Hlc::ZERO && !lacking.is_empty()).then_some((self.floor, lacking))
+        (self.watermark > Hlc::ZERO && !lacking.is_empty()).then_some((self.watermark, lacking))
     }
 
-    /// Whether what this side holds of that hash is large: it is compared in parts.
+    /// Whether this side's entry for `hash` is large, and so is synced by ranges.
     pub fn is_large(&self, hash: u64) -> bool {
         self.large.contains(&hash)
     }
 
-    /// Where its keys lie.
-    pub const fn span(&self) -> &Span {
+    /// The span that the list covers.
+    pub const fn span(&self) -> &KeySpan {
         &self.span
     }
 
-    /// Its keys, by hash.
-    pub fn keys(&self) -> &[Key] {
+    /// The keys, sorted by hash.
+    pub fn keys(&self) -> &[KeyDigest] {
         &self.keys
     }
 
-    /// Those of these hashes, which are in order, that it lists.
-    pub fn among(&self, hashes: &[u64]) -> Vec<u64> {
+    /// Those of the sorted `hashes` that are in the list.
+    pub fn filter_listed(&self, hashes: &[u64]) -> Vec<u64> {
         let is_listed = |hash: &&u64| self.keys.binary_search_by_key(*hash, |k| k.hash).is_ok();
         hashes.iter().filter(is_listed).copied().collect()
     }
 
-    /// Ends it at `upto`.
-    fn cut(&mut self, upto: u64) {
+    /// Ends the list at `upto`.
+    fn truncate(&mut self, upto: u64) {
         self.span.upto = upto;
         self.keys.truncate(self.keys.partition_point(|key| key.hash <= upto));
     }
 
-    /// Compares it with another list that begins at the same hash, as far as both go, and tells of
-    /// each hash whose digests differ: `visit(hash, our key, their key)`, as far as they are listed.
-    /// Returns the last hash that was compared.
+    /// Compares this list with another that begins at the same hash, as far as both reach. Calls
+    /// `visit(hash, our key, their key)` for each hash whose digests differ, and returns the last
+    /// hash covered.
     pub fn differing(
         &self,
         theirs: &KeyList,
-        mut visit: impl FnMut(u64, Option<&Key>, Option<&Key>),
+        mut visit: impl FnMut(u64, Option<&KeyDigest>, Option<&KeyDigest>),
     ) -> u64 {
         let upto = self.span.upto.min(theirs.span.upto);
         let within = |list: &KeyList| list.keys.partition_point(|key| key.hash <= upto);
         let (mut ours, mut others) = (&self.keys[..within(self)], &theirs.keys[..within(theirs)]);
         while let Some(hash) = first_hash(ours, others) {
             let (own, other) = (take(&mut ours, hash), take(&mut others, hash));
-            let digest = |key: Option<&Key>| key.map_or(0, |key| key.digest);
+            let digest = |key: Option<&KeyDigest>| key.map_or(0, |key| key.digest);
             if digest(own) != digest(other) {
                 visit(hash, own, other);
             }
@@ -207,12 +207,12 @@ impl KeyList {
     }
 }
 
-fn first_hash(ours: &[Key], theirs: &[Key]) -> Option<u64> {
+fn first_hash(ours: &[KeyDigest], theirs: &[KeyDigest]) -> Option<u64> {
     ours.first().into_iter().chain(theirs.first()).map(|key| key.hash).min()
 }
 
-/// Takes the key of this hash off the front, if it stands there.
-fn take<'a>(keys: &mut &'a [Key], hash: u64) -> Option<&'a Key> {
+/// Pops the first key if it has this hash.
+fn take<'a>(keys: &mut &'a [KeyDigest], hash: u64) -> Option<&'a KeyDigest> {
     let (first, rest) = keys.split_first().filter(|(first, _)| first.hash == hash)?;
     *keys = rest;
     Some(first)
@@ -236,8 +236,8 @@ mod tests {
         (0u64..4, 0u64..6).prop_map(|(bucket, low)| bucket << 56 | low << 53)
     }
 
-    fn found() -> impl Strategy<Value = Vec<Key>> {
-        let key = (hash(), 0u64..3, 0u64..9).prop_map(|(hash, digest, hlc)| Key {
+    fn found() -> impl Strategy<Value = Vec<KeyDigest>> {
+        let key = (hash(), 0u64..3, 0u64..9).prop_map(|(hash, digest, hlc)| KeyDigest {
             hash,
             digest,
             hlc: Hlc(hlc),
@@ -245,7 +245,7 @@ mod tests {
         prop::collection::vec(key, 0..20)
     }
 
-    fn sums(found: &[Key]) -> BTreeMap<u64, u64> {
+    fn sums(found: &[KeyDigest]) -> BTreeMap<u64, u64> {
         let mut sums = BTreeMap::new();
         for key in found {
             *sums.entry(key.hash).or_insert(0) += key.digest;
@@ -255,10 +255,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_list_differs_from_another_exactly_where_their_keys_do(
+        fn lists_differ_exactly_where_their_keys_do(
             ours in found(), theirs in found(), limits in (1usize..9, 1usize..9),
         ) {
-            let span = Span::of(BucketSet::ALL);
+            let span = KeySpan::whole(BucketSet::ALL);
             let (mine, other) = (sums(&ours), sums(&theirs));
             let ours = KeyList::new(span, ours, limits.0);
             let theirs = KeyList::new(span, theirs, limits.1);
@@ -275,19 +275,19 @@ mod tests {
         }
 
         #[test]
-        fn pieces_are_the_whole(
+        fn pages_cover_the_whole_span(
             buckets in any::<[u64; 4]>(), wanted in 0usize..5000, per_bucket in 0usize..5000,
         ) {
-            let whole = Span::of(BucketSet::from_words(buckets));
+            let whole = KeySpan::whole(BucketSet::from_words(buckets));
             let mut rest = (!whole.buckets.is_empty()).then_some(whole);
             let mut steps = 0;
             while let Some(span) = rest.filter(|_| steps < 400) {
                 let piece = span.front(wanted.max(per_bucket), per_bucket);
                 prop_assert!(piece.from == span.from && (span.from..=span.upto).contains(&piece.upto));
-                rest = whole.behind(piece.upto);
-                // Nothing of it was left out.
+                rest = whole.after(piece.upto);
+                // No part of the span was skipped.
                 let next = rest.map_or(u64::MAX, |rest| rest.from);
-                let between = Span { from: piece.upto.saturating_add(1), upto: next - 1, ..whole };
+                let between = KeySpan { from: piece.upto.saturating_add(1), upto: next - 1, ..whole };
                 prop_assert!(piece.upto >= next || !whole.contains(between.upto) || between.upto < between.from);
                 steps += 1;
             }
@@ -296,20 +296,20 @@ mod tests {
     }
 
     #[test]
-    fn what_is_behind_a_hash_begins_in_the_next_bucket() {
-        let span = Span::of(set(&[2, 7]));
-        assert_eq!(span.behind(0).map(|rest| rest.from), Some(2 << 56));
-        assert_eq!(span.behind(2 << 56).map(|rest| rest.from), Some((2 << 56) + 1));
-        assert_eq!(span.behind((3 << 56) - 1).map(|rest| rest.from), Some(7 << 56));
-        assert_eq!(span.behind((8 << 56) - 1), None);
-        assert_eq!(span.behind(u64::MAX), None);
-        assert_eq!(Span::of(BucketSet::NONE).behind(0), None);
+    fn span_after_hash_skips_to_next_bucket() {
+        let span = KeySpan::whole(set(&[2, 7]));
+        assert_eq!(span.after(0).map(|rest| rest.from), Some(2 << 56));
+        assert_eq!(span.after(2 << 56).map(|rest| rest.from), Some((2 << 56) + 1));
+        assert_eq!(span.after((3 << 56) - 1).map(|rest| rest.from), Some(7 << 56));
+        assert_eq!(span.after((8 << 56) - 1), None);
+        assert_eq!(span.after(u64::MAX), None);
+        assert_eq!(KeySpan::whole(BucketSet::NONE).after(0), None);
     }
 
     #[test]
-    fn a_front_holds_about_what_is_wanted() {
-        let span = Span::of(set(&[0, 1, 5]));
-        assert_eq!(span.front(300, 100), Span { upto: (6 << 56) - 1, ..span });
+    fn front_holds_about_the_wanted_number_of_keys() {
+        let span = KeySpan::whole(set(&[0, 1, 5]));
+        assert_eq!(span.front(300, 100), KeySpan { upto: (6 << 56) - 1, ..span });
         assert_eq!(span.front(301, 100), span);
         assert_eq!(span.front(150, 100).upto, (1 << 56) + (1 << 55) - 1);
         assert_eq!(span.front(0, 100).upto, 0, "always something");
@@ -317,13 +317,13 @@ mod tests {
     }
 
     #[test]
-    fn foreign_lists_are_checked() {
-        let key = |hash| Key { hash, digest: 1, hlc: Hlc(0) };
-        let span = Span { buckets: set(&[0]), from: 2, upto: 9 };
+    fn received_lists_are_validated() {
+        let key = |hash| KeyDigest { hash, digest: 1, hlc: Hlc(0) };
+        let span = KeySpan { buckets: set(&[0]), from: 2, upto: 9 };
         assert!(KeyList::checked(span, vec![key(2), key(9)]).is_some());
         for wrong in [vec![key(1)], vec![key(10)], vec![key(3), key(3)], vec![key(4), key(3)]] {
             assert!(KeyList::checked(span, wrong).is_none());
         }
-        assert!(KeyList::checked(Span { from: 3, upto: 2, ..span }, vec![]).is_none());
+        assert!(KeyList::checked(KeySpan { from: 3, upto: 2, ..span }, vec![]).is_none());
     }
 }

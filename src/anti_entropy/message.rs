@@ -1,82 +1,82 @@
-//! What the two sides of an exchange say.
+//! The messages of an anti-entropy exchange.
 //!
-//! Layout, little-endian:
+//! Layout, little-endian: kind u8, exchange u32, then by kind:
 //!
 //! ```text
-//!   ┌──────┬─────────────┬───────────────────────────────────────────────────────────────┐
-//!   │ kind │ exchange u32│ 1 Root    scope u8, root u128                                 │
-//!   │  u8  │             │ 2 Same                                                        │
-//!   │      │             │ 3 Buckets 256 × u64                                           │
-//!   │      │             │ 4 Keys    scope u8, span, then for each key                   │
-//!   │      │             │           hash u64, digest u64 [, hlc u64 if the scope is 2]  │
-//!   │      │             │ 5 Differ  upto u64, then hash u64 for each that differs       │
-//!   │      │             │ 6 Looked  upto u64, keys u32, hlc u64, hlc u64                │
-//!   │      │             │ 7 Busy                                                        │
-//!   │      │             │ 8 Over                                                        │
-//!   │      │             │ 9 Left    hash u64 for each that is compared in parts         │
-//!   │      │             │ 10 Part   hash u64, then what is said of it: see `parts`      │
-//!   │      │             │ 11 Dead   floor u64, then hash u64 for each                   │
-//!   └──────┴─────────────┴───────────────────────────────────────────────────────────────┘
-//!   scope  0 Differing · 1 Whole · 2 Look        span  4 × u64 buckets, from u64, upto u64
+//!    1 Root          scope u8, root u128
+//!    2 Same
+//!    3 Buckets       256 × u64
+//!    4 Keys          scope u8, span, then for each key
+//!                    hash u64, digest u64 [, hlc u64 if the scope is 2]
+//!    5 Differ        upto u64, then hash u64 for each key that differs
+//!    6 DryRunResult  upto u64, keys u32, hlc u64, hlc u64
+//!    7 Busy
+//!    8 Finished
+//!    9 Deferred      hash u64 for each key that is synced by ranges
+//!   10 RangeSync     hash u64, then a range sync message: see `parts`
+//!   11 Collected     watermark u64, then hash u64 for each key
+//!
+//!   scope  0 Live · 1 Full · 2 DryRun        span  4 × u64 buckets, from u64, upto u64
 //! ```
 //!
-//! Invariant: a message that was read holds no more keys than [`KEYS_MAX`] (hashes: twice that),
-//! and they are in order.
+//! Invariant: a decoded message has at most [`KEYS_MAX`] keys (or twice as many hashes), and they
+//! are sorted.
 
 use crate::base::hash::Digest;
 use crate::base::time::Hlc;
-use crate::base::wire::{Cursor, Put, WireError};
+use crate::base::wire::{Cursor, WireError, WireWrite};
 
-use super::keys::{KEYS_MAX, Key, KeyList, Span};
-use super::parts::Word;
-use super::tree::{BUCKETS, BucketSet, Sums};
+use super::keys::{KEYS_MAX, KeyDigest, KeyList, KeySpan};
+use super::parts::RangeSyncMessage;
+use super::tree::{BUCKETS, BucketSet, BucketSums};
 
-/// What is compared, and what for.
+/// What an exchange compares, and whether it repairs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Scope {
-    /// What is alive, in order to send each other what differs.
-    Differing,
-    /// All of it, removals too, in order to send each other what differs.
-    Whole,
-    /// What is alive, in order to know what differs. Nothing is sent.
-    Look,
+pub enum ExchangeScope {
+    /// Compares live values and repairs the differences.
+    Live,
+    /// Compares everything, including removals, and repairs the differences.
+    Full,
+    /// Compares live values and only reports the differences.
+    DryRun,
 }
 
-impl Scope {
-    /// Whether digests of the whole state are compared, or digests of what is alive.
+impl ExchangeScope {
+    /// Whether digests cover the whole state rather than only live values.
     pub const fn compares_states(self) -> bool {
-        matches!(self, Scope::Whole)
+        matches!(self, ExchangeScope::Full)
     }
 
-    /// Whether keys with digest 0 travel in lists. For who looks, they tell who knows of a removal.
-    const fn tells_tombstones(self) -> bool {
-        matches!(self, Scope::Look)
+    /// Whether lists include keys with digest 0. In a dry run they show which side knows of a
+    /// removal.
+    const fn lists_tombstones(self) -> bool {
+        matches!(self, ExchangeScope::DryRun)
     }
 }
 
-/// One message. See the head of this file.
+/// One message of an exchange.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Message {
     /// The initiator's number for this exchange.
     pub exchange: u32,
-    /// What is said.
-    pub body: Body,
+    /// The payload.
+    pub body: ExchangeBody,
 }
 
-/// Who of the two lacks what, as far as timestamps tell.
+/// How two replicas differ, and which is behind as far as timestamps show.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Lacks {
-    /// Keys that differ.
+pub struct Divergence {
+    /// The number of keys that differ.
     pub keys: u32,
-    /// The oldest timestamp that the initiator should know and does not.
+    /// The oldest timestamp that the initiator is missing.
     pub initiator: Option<Hlc>,
-    /// The oldest timestamp that the responder should know and does not.
+    /// The oldest timestamp that the responder is missing.
     pub responder: Option<Hlc>,
 }
 
-impl Lacks {
-    /// Notes one key that differs.
-    pub fn note(&mut self, initiator: Hlc, responder: Hlc) {
+impl Divergence {
+    /// Records one differing key.
+    pub fn record(&mut self, initiator: Hlc, responder: Hlc) {
         let older = |kept: &mut Option<Hlc>, hlc: Hlc| {
             *kept = Some(kept.map_or(hlc, |kept| kept.min(hlc)));
         };
@@ -89,8 +89,8 @@ impl Lacks {
         }
     }
 
-    /// Adds what was found elsewhere.
-    pub fn add(&mut self, other: &Lacks) {
+    /// Adds another result.
+    pub fn add(&mut self, other: &Divergence) {
         let older = |a: Option<Hlc>, b: Option<Hlc>| a.into_iter().chain(b).min();
         self.keys = self.keys.saturating_add(other.keys);
         self.initiator = older(self.initiator, other.initiator);
@@ -100,49 +100,50 @@ impl Lacks {
 
 /// The body of a [`Message`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Body {
-    /// Initiator: this is my root.
+pub enum ExchangeBody {
+    /// Initiator: the root of its tree.
     Root {
         /// What is compared.
-        scope: Scope,
-        /// The root of that.
+        scope: ExchangeScope,
+        /// The root for that scope.
         root: Digest,
     },
-    /// Responder: mine is the same.
+    /// Responder: the roots match.
     Same,
-    /// Responder: mine differs; these are my buckets.
-    Buckets(Sums),
-    /// Initiator: these are my keys.
+    /// Responder: the roots differ; these are its bucket sums.
+    Buckets(BucketSums),
+    /// Initiator: one page of its keys.
     Keys {
         /// What is compared.
-        scope: Scope,
+        scope: ExchangeScope,
         /// The keys.
         list: KeyList,
     },
-    /// Responder: of your keys and mine up to this hash these differ, and I have sent mine.
+    /// Responder: the keys that differ up to a hash. It has already sent its entries for them.
     Differ {
-        /// How far was compared.
+        /// The last hash compared.
         upto: u64,
-        /// What differs.
+        /// The hashes of the differing keys.
         hashes: Vec<u64>,
     },
-    /// Responder, to one who looks: so much differs up to this hash.
-    Looked {
-        /// How far was compared.
+    /// Responder, in a dry run: the divergence up to a hash.
+    DryRunResult {
+        /// The last hash compared.
         upto: u64,
         /// What differs.
-        lacks: Lacks,
+        divergence: Divergence,
     },
-    /// Responder: I compare the same vnode with you. Mine goes first.
+    /// Responder: it is running its own exchange of this vnode, which takes precedence.
     Busy,
-    /// Initiator: everything that differed is sent.
-    Over,
-    /// Responder: these differ, and I have not sent them, for they are large.
-    Left(Vec<u64>),
-    /// Either: this of the large entry with this hash.
-    Part(u64, Word),
-    /// Either: of these I hold nothing, so what you have of them up to this floor is dead.
-    Dead(Hlc, Vec<u64>),
+    /// Initiator: all differing entries have been sent.
+    Finished,
+    /// Responder: these entries differ, but were not sent because they are large.
+    Deferred(Vec<u64>),
+    /// Either side: a range sync message for the large entry with this hash.
+    RangeSync(u64, RangeSyncMessage),
+    /// Either side: the sender has no entries for these hashes, so the receiver's values of them up
+    /// to this GC watermark are removed.
+    Collected(Hlc, Vec<u64>),
 }
 
 const ROOT: u8 = 1;
@@ -150,121 +151,128 @@ const SAME: u8 = 2;
 const BUCKET_SUMS: u8 = 3;
 const KEYS: u8 = 4;
 const DIFFER: u8 = 5;
-const LOOKED: u8 = 6;
+const DRY_RUN_RESULT: u8 = 6;
 const BUSY: u8 = 7;
-const OVER: u8 = 8;
-const LEFT: u8 = 9;
-const PART: u8 = 10;
-const DEAD: u8 = 11;
+const FINISHED: u8 = 8;
+const DEFERRED: u8 = 9;
+const RANGE_SYNC: u8 = 10;
+const COLLECTED: u8 = 11;
 
 impl Message {
     /// Whether it is for the responder's side.
-    pub const fn is_question(&self) -> bool {
+    pub const fn is_request(&self) -> bool {
         match &self.body {
-            Body::Root { .. } | Body::Keys { .. } | Body::Over => true,
-            Body::Part(_, word) => word.is_question(),
+            ExchangeBody::Root { .. } | ExchangeBody::Keys { .. } | ExchangeBody::Finished => true,
+            ExchangeBody::RangeSync(_, range_message) => range_message.is_request(),
             _ => false,
         }
     }
 
-    /// Whether its bytes count as those of entries do: lists that lead to entries. Who looks, as
-    /// often as he may, does not hold entries up.
-    pub const fn is_charged(&self) -> bool {
+    /// Whether its bytes count toward the rate limit, like entries. That applies to lists that lead
+    /// to entries; dry runs, however frequent, must not delay entries.
+    pub const fn is_rate_limited(&self) -> bool {
         match self.body {
-            Body::Keys { scope, .. } => !matches!(scope, Scope::Look),
-            Body::Differ { .. } | Body::Part(..) => true,
+            ExchangeBody::Keys { scope, .. } => !matches!(scope, ExchangeScope::DryRun),
+            ExchangeBody::Differ { .. } | ExchangeBody::RangeSync(..) => true,
             _ => false,
         }
     }
 
-    /// What a list of keys covers, if it is one.
-    pub fn listed(&self) -> Option<(Scope, Span)> {
+    /// For a key list, its scope and span.
+    pub fn listed_span(&self) -> Option<(ExchangeScope, KeySpan)> {
         match &self.body {
-            Body::Keys { scope, list } => Some((*scope, *list.span())),
+            ExchangeBody::Keys { scope, list } => Some((*scope, *list.span())),
             _ => None,
         }
     }
 
     /// Appends the message's bytes.
-    pub fn encode(&self, out: &mut impl Put) {
+    pub fn encode(&self, out: &mut impl WireWrite) {
         let kind = match &self.body {
-            Body::Root { .. } => ROOT,
-            Body::Same => SAME,
-            Body::Buckets(_) => BUCKET_SUMS,
-            Body::Keys { .. } => KEYS,
-            Body::Differ { .. } => DIFFER,
-            Body::Looked { .. } => LOOKED,
-            Body::Busy => BUSY,
-            Body::Over => OVER,
-            Body::Left(_) => LEFT,
-            Body::Part(..) => PART,
-            Body::Dead(..) => DEAD,
+            ExchangeBody::Root { .. } => ROOT,
+            ExchangeBody::Same => SAME,
+            ExchangeBody::Buckets(_) => BUCKET_SUMS,
+            ExchangeBody::Keys { .. } => KEYS,
+            ExchangeBody::Differ { .. } => DIFFER,
+            ExchangeBody::DryRunResult { .. } => DRY_RUN_RESULT,
+            ExchangeBody::Busy => BUSY,
+            ExchangeBody::Finished => FINISHED,
+            ExchangeBody::Deferred(_) => DEFERRED,
+            ExchangeBody::RangeSync(..) => RANGE_SYNC,
+            ExchangeBody::Collected(..) => COLLECTED,
         };
         out.put_u8(kind);
         out.put_u32(self.exchange);
         match &self.body {
-            Body::Same | Body::Busy | Body::Over => {}
-            Body::Root { scope, root } => {
+            ExchangeBody::Same | ExchangeBody::Busy | ExchangeBody::Finished => {}
+            ExchangeBody::Root { scope, root } => {
                 out.put_u8(scope_code(*scope));
                 out.put_u128(root.0);
             }
-            Body::Buckets(sums) => sums.iter().for_each(|sum| out.put_u64(*sum)),
-            Body::Keys { scope, list } => {
+            ExchangeBody::Buckets(sums) => sums.iter().for_each(|sum| out.put_u64(*sum)),
+            ExchangeBody::Keys { scope, list } => {
                 out.put_u8(scope_code(*scope));
                 encode_list(*scope, list, out);
             }
-            Body::Differ { upto, hashes } => {
+            ExchangeBody::Differ { upto, hashes } => {
                 out.put_u64(*upto);
                 hashes.iter().for_each(|hash| out.put_u64(*hash));
             }
-            Body::Left(hashes) => hashes.iter().for_each(|hash| out.put_u64(*hash)),
-            Body::Dead(floor, hashes) => {
-                out.put_u64(floor.0);
+            ExchangeBody::Deferred(hashes) => hashes.iter().for_each(|hash| out.put_u64(*hash)),
+            ExchangeBody::Collected(watermark, hashes) => {
+                out.put_u64(watermark.0);
                 hashes.iter().for_each(|hash| out.put_u64(*hash));
             }
-            Body::Part(hash, word) => {
+            ExchangeBody::RangeSync(hash, range_message) => {
                 out.put_u64(*hash);
-                word.encode(out);
+                range_message.encode(out);
             }
-            Body::Looked { upto, lacks } => {
+            ExchangeBody::DryRunResult { upto, divergence } => {
                 out.put_u64(*upto);
-                out.put_u32(lacks.keys);
-                out.put_u64(lacks.initiator.unwrap_or(Hlc::ZERO).0);
-                out.put_u64(lacks.responder.unwrap_or(Hlc::ZERO).0);
+                out.put_u32(divergence.keys);
+                out.put_u64(divergence.initiator.unwrap_or(Hlc::ZERO).0);
+                out.put_u64(divergence.responder.unwrap_or(Hlc::ZERO).0);
             }
         }
     }
 
-    /// Reads a message; anything but exactly one is refused.
+    /// Decodes exactly one message, and rejects anything else.
     pub fn decode(bytes: &[u8]) -> Result<Message, WireError> {
         let mut cursor = Cursor::new(bytes);
         let kind = cursor.u8()?;
         let exchange = cursor.u32()?;
         let body = match kind {
-            ROOT => Body::Root { scope: scope(&mut cursor)?, root: Digest(cursor.u128()?) },
-            SAME => Body::Same,
+            ROOT => ExchangeBody::Root { scope: scope(&mut cursor)?, root: Digest(cursor.u128()?) },
+            SAME => ExchangeBody::Same,
             BUCKET_SUMS => {
-                let mut sums: Sums = Box::new([0; BUCKETS]);
+                let mut sums: BucketSums = Box::new([0; BUCKETS]);
                 for sum in sums.iter_mut() {
                     *sum = cursor.u64()?;
                 }
-                Body::Buckets(sums)
+                ExchangeBody::Buckets(sums)
             }
             KEYS => {
                 let scope = scope(&mut cursor)?;
-                Body::Keys { scope, list: decode_list(&mut cursor, scope)? }
+                ExchangeBody::Keys { scope, list: decode_list(&mut cursor, scope)? }
             }
-            DIFFER => Body::Differ { upto: cursor.u64()?, hashes: decode_hashes(&mut cursor)? },
-            LOOKED => {
+            DIFFER => {
+                ExchangeBody::Differ { upto: cursor.u64()?, hashes: decode_hashes(&mut cursor)? }
+            }
+            DRY_RUN_RESULT => {
                 let (upto, keys) = (cursor.u64()?, cursor.u32()?);
-                let (initiator, responder) = (hlc(&mut cursor)?, hlc(&mut cursor)?);
-                Body::Looked { upto, lacks: Lacks { keys, initiator, responder } }
+                let (initiator, responder) = (decode_hlc(&mut cursor)?, decode_hlc(&mut cursor)?);
+                ExchangeBody::DryRunResult {
+                    upto,
+                    divergence: Divergence { keys, initiator, responder },
+                }
             }
-            BUSY => Body::Busy,
-            OVER => Body::Over,
-            LEFT => Body::Left(decode_hashes(&mut cursor)?),
-            PART => Body::Part(cursor.u64()?, Word::decode(&mut cursor)?),
-            DEAD => Body::Dead(Hlc(cursor.u64()?), decode_hashes(&mut cursor)?),
+            BUSY => ExchangeBody::Busy,
+            FINISHED => ExchangeBody::Finished,
+            DEFERRED => ExchangeBody::Deferred(decode_hashes(&mut cursor)?),
+            RANGE_SYNC => {
+                ExchangeBody::RangeSync(cursor.u64()?, RangeSyncMessage::decode(&mut cursor)?)
+            }
+            COLLECTED => ExchangeBody::Collected(Hlc(cursor.u64()?), decode_hashes(&mut cursor)?),
             _ => return Err(WireError::Malformed("exchange message")),
         };
         cursor.end()?;
@@ -272,57 +280,57 @@ impl Message {
     }
 }
 
-fn hlc(cursor: &mut Cursor<'_>) -> Result<Option<Hlc>, WireError> {
+fn decode_hlc(cursor: &mut Cursor<'_>) -> Result<Option<Hlc>, WireError> {
     Ok(Some(Hlc(cursor.u64()?)).filter(|hlc| *hlc != Hlc::ZERO))
 }
 
-const fn scope_code(scope: Scope) -> u8 {
+const fn scope_code(scope: ExchangeScope) -> u8 {
     match scope {
-        Scope::Differing => 0,
-        Scope::Whole => 1,
-        Scope::Look => 2,
+        ExchangeScope::Live => 0,
+        ExchangeScope::Full => 1,
+        ExchangeScope::DryRun => 2,
     }
 }
 
-fn scope(cursor: &mut Cursor<'_>) -> Result<Scope, WireError> {
+fn scope(cursor: &mut Cursor<'_>) -> Result<ExchangeScope, WireError> {
     match cursor.u8()? {
-        0 => Ok(Scope::Differing),
-        1 => Ok(Scope::Whole),
-        2 => Ok(Scope::Look),
+        0 => Ok(ExchangeScope::Live),
+        1 => Ok(ExchangeScope::Full),
+        2 => Ok(ExchangeScope::DryRun),
         _ => Err(WireError::Malformed("exchange scope")),
     }
 }
 
-fn encode_list(scope: Scope, list: &KeyList, out: &mut impl Put) {
+fn encode_list(scope: ExchangeScope, list: &KeyList, out: &mut impl WireWrite) {
     let span = list.span();
     span.buckets.words().iter().for_each(|word| out.put_u64(*word));
     out.put_u64(span.from);
     out.put_u64(span.upto);
-    let told = |key: &&Key| key.digest != 0 || scope.tells_tombstones();
-    for key in list.keys().iter().filter(told) {
+    let is_sent = |key: &&KeyDigest| key.digest != 0 || scope.lists_tombstones();
+    for key in list.keys().iter().filter(is_sent) {
         out.put_u64(key.hash);
         out.put_u64(key.digest);
-        if scope == Scope::Look {
+        if scope == ExchangeScope::DryRun {
             out.put_u64(key.hlc.0);
         }
     }
 }
 
-fn decode_list(cursor: &mut Cursor<'_>, scope: Scope) -> Result<KeyList, WireError> {
+fn decode_list(cursor: &mut Cursor<'_>, scope: ExchangeScope) -> Result<KeyList, WireError> {
     let mut words = [0; 4];
     for word in &mut words {
         *word = cursor.u64()?;
     }
     let buckets = BucketSet::from_words(words);
-    let span = Span { buckets, from: cursor.u64()?, upto: cursor.u64()? };
+    let span = KeySpan { buckets, from: cursor.u64()?, upto: cursor.u64()? };
     let mut keys = Vec::new();
     while !cursor.is_empty() {
         let (hash, digest) = (cursor.u64()?, cursor.u64()?);
-        let hlc = if scope == Scope::Look { Hlc(cursor.u64()?) } else { Hlc::ZERO };
+        let hlc = if scope == ExchangeScope::DryRun { Hlc(cursor.u64()?) } else { Hlc::ZERO };
         if keys.len() == KEYS_MAX {
             return Err(WireError::Malformed("number of keys"));
         }
-        keys.push(Key { hash, digest, hlc });
+        keys.push(KeyDigest { hash, digest, hlc });
     }
     KeyList::checked(span, keys).ok_or(WireError::Malformed("list of keys"))
 }
@@ -344,47 +352,59 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::anti_entropy::parts::Piece;
+    use crate::anti_entropy::parts::RangeDigest;
 
-    fn every_body() -> Vec<Body> {
-        let piece = |range| Piece { range, sum: 5, count: 0 };
-        let mut sums: Sums = Box::new([0; BUCKETS]);
+    fn every_body() -> Vec<ExchangeBody> {
+        let piece = |range| RangeDigest { range, sum: 5, count: 0 };
+        let mut sums: BucketSums = Box::new([0; BUCKETS]);
         sums[255] = 7;
         let mut buckets = BucketSet::NONE;
         buckets.insert(64);
-        let span = Span { buckets, from: 64 << 56, upto: (64 << 56) + 9 };
+        let span = KeySpan { buckets, from: 64 << 56, upto: (64 << 56) + 9 };
         let keys = |hlc| {
-            let key = |hash, hlc| Key { hash: (64u64 << 56) + hash, digest: 5, hlc: Hlc(hlc) };
+            let key =
+                |hash, hlc| KeyDigest { hash: (64u64 << 56) + hash, digest: 5, hlc: Hlc(hlc) };
             KeyList::checked(span, vec![key(1, hlc), key(9, 0)]).unwrap()
         };
-        let lacks = Lacks { keys: 3, initiator: None, responder: Some(Hlc(8)) };
+        let divergence = Divergence { keys: 3, initiator: None, responder: Some(Hlc(8)) };
         vec![
-            Body::Root { scope: Scope::Whole, root: Digest(0x0102) },
-            Body::Root { scope: Scope::Differing, root: Digest(u128::MAX) },
-            Body::Same,
-            Body::Buckets(sums),
-            Body::Keys { scope: Scope::Whole, list: keys(0) },
-            Body::Keys { scope: Scope::Look, list: keys(4) },
-            Body::Differ { upto: 9, hashes: vec![1, 2] },
-            Body::Looked { upto: 9, lacks },
-            Body::Busy,
-            Body::Over,
-            Body::Left(vec![4, 6]),
-            Body::Dead(Hlc(77), vec![4, 6]),
-            Body::Part(7, Word::Sums { kind: 2, pieces: vec![piece(0..=4), piece(9..=u64::MAX)] }),
-            Body::Part(7, Word::Differ { context: vec![1, 2], pieces: vec![true, false, true] }),
-            Body::Part(
+            ExchangeBody::Root { scope: ExchangeScope::Full, root: Digest(0x0102) },
+            ExchangeBody::Root { scope: ExchangeScope::Live, root: Digest(u128::MAX) },
+            ExchangeBody::Same,
+            ExchangeBody::Buckets(sums),
+            ExchangeBody::Keys { scope: ExchangeScope::Full, list: keys(0) },
+            ExchangeBody::Keys { scope: ExchangeScope::DryRun, list: keys(4) },
+            ExchangeBody::Differ { upto: 9, hashes: vec![1, 2] },
+            ExchangeBody::DryRunResult { upto: 9, divergence },
+            ExchangeBody::Busy,
+            ExchangeBody::Finished,
+            ExchangeBody::Deferred(vec![4, 6]),
+            ExchangeBody::Collected(Hlc(77), vec![4, 6]),
+            ExchangeBody::RangeSync(
                 7,
-                Word::Wanted { kind: 2, known: vec![3], base: vec![], ranges: vec![1..=2] },
+                RangeSyncMessage::Sums { kind: 2, pieces: vec![piece(0..=4), piece(9..=u64::MAX)] },
             ),
-            Body::Part(7, Word::AllWanted),
-            Body::Part(7, Word::Sent),
-            Body::Part(7, Word::AllSent),
+            ExchangeBody::RangeSync(
+                7,
+                RangeSyncMessage::Differ { context: vec![1, 2], pieces: vec![true, false, true] },
+            ),
+            ExchangeBody::RangeSync(
+                7,
+                RangeSyncMessage::Request {
+                    kind: 2,
+                    responder_context: vec![3],
+                    initiator_context: vec![],
+                    ranges: vec![1..=2],
+                },
+            ),
+            ExchangeBody::RangeSync(7, RangeSyncMessage::RequestAll),
+            ExchangeBody::RangeSync(7, RangeSyncMessage::Sent),
+            ExchangeBody::RangeSync(7, RangeSyncMessage::AllSent),
         ]
     }
 
     #[test]
-    fn what_is_encoded_is_decoded() {
+    fn messages_round_trip() {
         for body in every_body() {
             let message = Message { exchange: 0xDEAD_BEEF, body };
             let mut bytes = Vec::new();
@@ -400,9 +420,9 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_are_frozen() {
+    fn encoding_matches_golden_bytes() {
         let mut bytes = Vec::new();
-        let root = Body::Root { scope: Scope::Whole, root: Digest(0x0102) };
+        let root = ExchangeBody::Root { scope: ExchangeScope::Full, root: Digest(0x0102) };
         Message { exchange: 3, body: root }.encode(&mut bytes);
         let mut frozen = vec![1, 3, 0, 0, 0, 1, 2, 1];
         frozen.resize(22, 0);
@@ -415,39 +435,43 @@ mod tests {
     }
 
     #[test]
-    fn no_list_is_longer_than_allowed() {
+    fn oversized_lists_are_rejected() {
         let encoded = |body| {
             let mut bytes = Vec::new();
             Message { exchange: 1, body }.encode(&mut bytes);
             bytes
         };
         let keys = |count| {
-            let key = |hash| Key { hash, digest: 1, hlc: Hlc::ZERO };
-            let span = Span::of(BucketSet::ALL);
+            let key = |hash| KeyDigest { hash, digest: 1, hlc: Hlc::ZERO };
+            let span = KeySpan::whole(BucketSet::ALL);
             KeyList::checked(span, (0..count).map(key).collect()).unwrap()
         };
-        let of = |count| encoded(Body::Keys { scope: Scope::Differing, list: keys(count) });
+        let of =
+            |count| encoded(ExchangeBody::Keys { scope: ExchangeScope::Live, list: keys(count) });
         assert!(Message::decode(&of(KEYS_MAX as u64)).is_ok());
         assert!(Message::decode(&of(KEYS_MAX as u64 + 1)).is_err());
-        let of = |count| encoded(Body::Differ { upto: 0, hashes: (0..count).collect() });
+        let of = |count| encoded(ExchangeBody::Differ { upto: 0, hashes: (0..count).collect() });
         assert!(Message::decode(&of(2 * KEYS_MAX as u64)).is_ok());
         assert!(Message::decode(&of(2 * KEYS_MAX as u64 + 1)).is_err());
     }
 
     #[test]
-    fn who_lacks_what_is_told_by_timestamps() {
-        let mut lacks = Lacks::default();
-        lacks.note(Hlc(5), Hlc(0));
-        lacks.note(Hlc(9), Hlc(7));
-        assert_eq!(lacks, Lacks { keys: 2, initiator: None, responder: Some(Hlc(5)) });
-        lacks.note(Hlc(3), Hlc(3));
-        lacks.add(&Lacks { keys: 1, initiator: Some(Hlc(1)), responder: None });
-        assert_eq!(lacks, Lacks { keys: 4, initiator: Some(Hlc(1)), responder: Some(Hlc(3)) });
+    fn timestamps_show_which_side_is_behind() {
+        let mut divergence = Divergence::default();
+        divergence.record(Hlc(5), Hlc(0));
+        divergence.record(Hlc(9), Hlc(7));
+        assert_eq!(divergence, Divergence { keys: 2, initiator: None, responder: Some(Hlc(5)) });
+        divergence.record(Hlc(3), Hlc(3));
+        divergence.add(&Divergence { keys: 1, initiator: Some(Hlc(1)), responder: None });
+        assert_eq!(
+            divergence,
+            Divergence { keys: 4, initiator: Some(Hlc(1)), responder: Some(Hlc(3)) }
+        );
     }
 
     proptest! {
         #[test]
-        fn garbage_is_refused(kind in 0u8..12, scope in 0u8..4, bytes: Vec<u8>) {
+        fn only_canonical_bytes_decode(kind in 0u8..12, scope in 0u8..4, bytes: Vec<u8>) {
             for bytes in [bytes.clone(), [&[kind, 0, 0, 0, 0, scope], &bytes[..]].concat()] {
                 if let Ok(message) = Message::decode(&bytes) {
                     let mut again = Vec::new();

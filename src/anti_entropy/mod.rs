@@ -1,4 +1,5 @@
-//! Repair of lasting differences (Dynamo §4.7): hash trees and the exchange that walks two of them (pure).
+//! Anti-entropy (Dynamo §4.7), sans-I/O: Merkle trees, and the exchange that compares two of them
+//! to repair lasting differences.
 
 pub mod debts;
 pub mod effort;

@@ -1,106 +1,114 @@
-//! One large collection that two replicas hold: they compare ranges of its elements and send each
-//! other those that differ.
+//! Range sync of a large collection that two replicas store: they compare digests of element ranges
+//! and send each other the ranges that differ.
 //!
 //! ```text
-//!   initiator                                        responder (keeps no state)
+//!   initiator                                        responder (stateless)
 //!      │ Sums { ranges, each with its sum } ───────────► │
-//!      │ ◄──────────────── Differ { context, which }     │   or AllSent: it is not large here
+//!      │ ◄──────────────── Differ { context, which }     │   or AllSent: not large here
 //!      │ Sums { finer ranges of those } ───────────────► │
 //!      │ ◄──────────────── Differ { context, which }     │
-//!      │ (Put) its part of these ranges ───────────────► │
-//!      │ Wanted { ranges } ────────────────────────────► │
-//!      │ ◄──────────────────────── (Put) its part        │
+//!      │ (Put) its delta for these ranges ─────────────► │
+//!      │ Request { ranges } ───────────────────────────► │
+//!      │ ◄─────────────────────── (Put) its delta        │
 //!      │ ◄──────────────────────────────────── Sent      │
 //! ```
 //!
-//! A part claims that what its sender knew *before the first range was compared* is removed, where it
-//! is not told (see `value/part`). So the initiator keeps both contexts: its own of the beginning,
-//! and that of the responder's first answer, which it gives back with `Wanted`. Here they are bytes.
+//! A range delta implies that every element that it omits, and that its sender knew *before the
+//! first range was compared*, is removed (see `value/part`). So the initiator keeps both causal
+//! contexts: its own from the start, and the one from the responder's first response, which it
+//! returns in `RangeSyncMessage::Request`. This module treats them as bytes.
 //!
-//! Ranges are cut by the initiator, into as many elements each as it holds itself; they are bounded
-//! in number however large the collection is. Where more than half differs, all is sent.
+//! The initiator picks the ranges so that each holds the same number of its own elements. Their
+//! number is bounded, however large the collection is. If more than half differs, the whole
+//! collection is sent.
 //!
-//! Bytes: what u8, then
+//! Layout: tag u8, then
 //! ```text
-//! 0 Sums      type u8 │ { before varint, to u64, sum u64 } …      before: elements of the order left out
-//! 1 Differ    context, varint-prefixed │ count varint │ bits
-//! 2 Wanted    type u8 │ known, base: varint-prefixed │ { before varint, to u64 } …
-//! 3 AllWanted     4 Sent     5 AllSent
+//! 0 Sums        type u8 │ { gap varint, to u64, sum u64 } …    gap: positions skipped before
+//! 1 Differ      context, varint-prefixed │ count varint │ bits
+//! 2 Request     type u8 │ responder's, initiator's context: varint-prefixed │
+//!               { gap varint, to u64 } …
+//! 3 RequestAll     4 Sent     5 AllSent
 //! ```
 
 use std::ops::RangeInclusive;
 
-use crate::base::limits::PART_RANGES_MAX;
-use crate::base::wire::{Cursor, Put, WireError};
+use crate::base::limits::DELTA_RANGES_MAX;
+use crate::base::wire::{Cursor, WireError, WireWrite};
 
-/// Ranges into which a whole collection is cut at first, if it is not too large for so few.
-const FIRST_CUT: usize = 256;
+/// The number of ranges that a collection is first split into, unless it is too large for so few.
+const INITIAL_RANGES: usize = 256;
 
-/// The same of what differed.
-const NEXT_CUT: usize = 2048;
+/// The number of ranges that the differing part is split into.
+const REFINED_RANGES: usize = 2048;
 
-/// Elements of one range at most, so that no sum takes long.
+/// Maximum elements per range, so that no sum takes long.
 const RANGE_LEN_MAX: usize = 4096;
 
-/// Elements of a range that is not cut further.
+/// A range of this many elements is not split further.
 const RANGE_LEN_MIN: usize = 16;
 
-/// A range of elements, compared.
+/// The digest of a range of elements.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Piece {
-    /// Where in the order of elements.
+pub struct RangeDigest {
+    /// The range, in element order.
     pub range: RangeInclusive<u64>,
     /// Half of the digest of its elements.
     pub sum: u64,
-    /// How many its sender has; does not travel.
+    /// The sender's number of elements in the range. Not sent.
     pub count: usize,
 }
 
-/// What is said of one large entry.
+/// A message of the range sync of one large entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Word {
-    /// Initiator: these are my sums.
+pub enum RangeSyncMessage {
+    /// Initiator: its range digests.
     Sums {
-        /// The type's byte.
+        /// The collection's type tag.
         kind: u8,
-        /// Ranges that rise.
-        pieces: Vec<Piece>,
+        /// The ranges, in ascending order.
+        pieces: Vec<RangeDigest>,
     },
-    /// Responder: of these, mine differ.
+    /// Responder: which of these ranges differ.
     Differ {
-        /// What it knew before it summed up any of them.
+        /// Its causal context from before it computed any of the sums.
         context: Vec<u8>,
-        /// Of each piece, whether.
+        /// For each range, whether it differs.
         pieces: Vec<bool>,
     },
-    /// Initiator: send what you have of these ranges.
-    Wanted {
-        /// The type's byte.
+    /// Initiator: requests the responder's elements in these ranges.
+    Request {
+        /// The collection's type tag.
         kind: u8,
-        /// What the responder knew before the first was compared.
-        known: Vec<u8>,
-        /// What the initiator knew then.
-        base: Vec<u8>,
-        /// Ranges that rise.
+        /// The responder's causal context from before the first range was compared.
+        responder_context: Vec<u8>,
+        /// The initiator's causal context at that time.
+        initiator_context: Vec<u8>,
+        /// The ranges, in ascending order.
         ranges: Vec<RangeInclusive<u64>>,
     },
-    /// Initiator: send all that you have.
-    AllWanted,
-    /// Responder: what was wanted is sent.
+    /// Initiator: requests the whole entry.
+    RequestAll,
+    /// Responder: the requested data has been sent.
     Sent,
-    /// Responder: it cannot be compared in parts here; all is sent.
+    /// Responder: its entry cannot be synced by ranges, and has been sent whole.
     AllSent,
 }
 
-impl Word {
+impl RangeSyncMessage {
     /// Whether it is for the responder.
-    pub const fn is_question(&self) -> bool {
-        matches!(self, Word::Sums { .. } | Word::Wanted { .. } | Word::AllWanted)
+    pub const fn is_request(&self) -> bool {
+        matches!(
+            self,
+            RangeSyncMessage::Sums { .. }
+                | RangeSyncMessage::Request { .. }
+                | RangeSyncMessage::RequestAll
+        )
     }
 
-    pub(super) fn encode(&self, out: &mut impl Put) {
+    pub(super) fn encode(&self, out: &mut impl WireWrite) {
         match self {
-            Word::Sums { kind, pieces } => {
+            RangeSyncMessage::Sums { kind, pieces } => {
                 out.put_u8(0);
                 out.put_u8(*kind);
                 let mut from = 0;
@@ -109,7 +117,7 @@ impl Word {
                     out.put_u64(piece.sum);
                 }
             }
-            Word::Differ { context, pieces } => {
+            RangeSyncMessage::Differ { context, pieces } => {
                 out.put_u8(1);
                 out.put_bytes(context);
                 out.put_varint(pieces.len() as u64);
@@ -118,35 +126,35 @@ impl Word {
                     out.put_u8(eight.iter().enumerate().fold(0, bit));
                 }
             }
-            Word::Wanted { kind, known, base, ranges } => {
+            RangeSyncMessage::Request { kind, responder_context, initiator_context, ranges } => {
                 out.put_u8(2);
                 out.put_u8(*kind);
-                out.put_bytes(known);
-                out.put_bytes(base);
+                out.put_bytes(responder_context);
+                out.put_bytes(initiator_context);
                 let mut from = 0;
                 ranges.iter().for_each(|range| encode_range(&mut from, range, out));
             }
-            Word::AllWanted => out.put_u8(3),
-            Word::Sent => out.put_u8(4),
-            Word::AllSent => out.put_u8(5),
+            RangeSyncMessage::RequestAll => out.put_u8(3),
+            RangeSyncMessage::Sent => out.put_u8(4),
+            RangeSyncMessage::AllSent => out.put_u8(5),
         }
     }
 
-    pub(super) fn decode(cursor: &mut Cursor<'_>) -> Result<Word, WireError> {
+    pub(super) fn decode(cursor: &mut Cursor<'_>) -> Result<RangeSyncMessage, WireError> {
         let mut from = Some(0);
         Ok(match cursor.u8()? {
             0 => {
                 let (kind, mut pieces) = (cursor.u8()?, Vec::new());
                 while !cursor.is_empty() {
                     let range = decode_range(&mut from, pieces.len(), cursor)?;
-                    pieces.push(Piece { range, sum: cursor.u64()?, count: 0 });
+                    pieces.push(RangeDigest { range, sum: cursor.u64()?, count: 0 });
                 }
-                Word::Sums { kind, pieces }
+                RangeSyncMessage::Sums { kind, pieces }
             }
             1 => {
                 let context = cursor.bytes()?.to_vec();
                 let count = cursor.varint()?;
-                if count > PART_RANGES_MAX as u64 {
+                if count > DELTA_RANGES_MAX as u64 {
                     return Err(WireError::Malformed("number of ranges"));
                 }
                 let mut pieces = Vec::new();
@@ -158,26 +166,27 @@ impl Word {
                     }
                     pieces.extend((0..left).map(|at| byte >> at & 1 == 1));
                 }
-                Word::Differ { context, pieces }
+                RangeSyncMessage::Differ { context, pieces }
             }
             2 => {
                 let kind = cursor.u8()?;
-                let (known, base) = (cursor.bytes()?.to_vec(), cursor.bytes()?.to_vec());
+                let (responder_context, initiator_context) =
+                    (cursor.bytes()?.to_vec(), cursor.bytes()?.to_vec());
                 let mut ranges = Vec::new();
                 while !cursor.is_empty() {
                     ranges.push(decode_range(&mut from, ranges.len(), cursor)?);
                 }
-                Word::Wanted { kind, known, base, ranges }
+                RangeSyncMessage::Request { kind, responder_context, initiator_context, ranges }
             }
-            3 => Word::AllWanted,
-            4 => Word::Sent,
-            5 => Word::AllSent,
-            _ => return Err(WireError::Malformed("word of a part")),
+            3 => RangeSyncMessage::RequestAll,
+            4 => RangeSyncMessage::Sent,
+            5 => RangeSyncMessage::AllSent,
+            _ => return Err(WireError::Malformed("range sync message")),
         })
     }
 }
 
-fn encode_range(from: &mut u64, range: &RangeInclusive<u64>, out: &mut impl Put) {
+fn encode_range(from: &mut u64, range: &RangeInclusive<u64>, out: &mut impl WireWrite) {
     out.put_varint(range.start() - *from);
     out.put_u64(*range.end());
     *from = range.end().wrapping_add(1);
@@ -185,13 +194,13 @@ fn encode_range(from: &mut u64, range: &RangeInclusive<u64>, out: &mut impl Put)
 
 fn decode_range(
     from: &mut Option<u64>,
-    held: usize,
+    decoded: usize,
     cursor: &mut Cursor<'_>,
 ) -> Result<RangeInclusive<u64>, WireError> {
     const WRONG: WireError = WireError::Malformed("ranges");
     let start = from.and_then(|from| from.checked_add(cursor.varint().ok()?)).ok_or(WRONG)?;
     let end = cursor.u64()?;
-    if end < start || held >= PART_RANGES_MAX {
+    if end < start || decoded >= DELTA_RANGES_MAX {
         return Err(WRONG);
     }
     *from = end.checked_add(1);
@@ -200,57 +209,71 @@ fn decode_range(
 
 /// What the initiator does next.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Next {
-    /// Cut these ranges into pieces of about so many elements, and sum them up. Then
-    /// [`Parts::on_cut`].
-    Cut(Vec<RangeInclusive<u64>>, usize),
-    /// Send what this side has of these ranges, then ask for the other side's.
+pub enum RangeSyncStep {
+    /// Split these ranges into parts of about this many elements, compute their digests, and call
+    /// [`RangeSync::on_split`].
+    Split(Vec<RangeInclusive<u64>>, usize),
+    /// Send this side's elements in these ranges, then request the other side's.
     Exchange(Vec<RangeInclusive<u64>>),
-    /// Send all, and ask for all.
-    All,
-    /// Nothing: it is for nobody.
-    Nothing,
+    /// Send the whole entry, and request the other side's.
+    ExchangeAll,
+    /// Do nothing: the response does not match the request.
+    Ignore,
 }
 
-/// The initiator's comparison of one large entry.
+/// The initiator's state in the range sync of one large entry.
 #[derive(Clone, Debug)]
-pub struct Parts {
-    /// Of the key.
+pub struct RangeSync {
+    /// The key's hash.
     pub hash: u64,
-    /// The type's byte.
+    /// The collection's type tag.
     pub kind: u8,
-    /// What this side knew before the first range was compared.
-    pub known: Vec<u8>,
-    /// What the other side knew then.
-    pub theirs: Option<Vec<u8>>,
+    /// This side's causal context from before the first range was compared.
+    pub local_context: Vec<u8>,
+    /// The other side's causal context at that time.
+    pub peer_context: Option<Vec<u8>>,
     len: usize,
-    per: usize,
-    pieces: Vec<Piece>,
+    range_len: usize,
+    pieces: Vec<RangeDigest>,
 }
 
-impl Parts {
-    /// Begins with an entry of `len` elements.
-    pub fn start(hash: u64, kind: u8, known: Vec<u8>, len: usize) -> (Parts, Next) {
-        let per = len.div_ceil(FIRST_CUT).clamp(RANGE_LEN_MIN, RANGE_LEN_MAX);
-        let parts = Parts { hash, kind, known, theirs: None, len, per, pieces: Vec::new() };
-        (parts, Next::Cut(vec![0..=u64::MAX], per))
+impl RangeSync {
+    /// Starts the sync of an entry with `len` elements.
+    pub fn start(
+        hash: u64,
+        kind: u8,
+        local_context: Vec<u8>,
+        len: usize,
+    ) -> (RangeSync, RangeSyncStep) {
+        let range_len = len.div_ceil(INITIAL_RANGES).clamp(RANGE_LEN_MIN, RANGE_LEN_MAX);
+        let sync = RangeSync {
+            hash,
+            kind,
+            local_context,
+            peer_context: None,
+            len,
+            range_len,
+            pieces: Vec::new(),
+        };
+        (sync, RangeSyncStep::Split(vec![0..=u64::MAX], range_len))
     }
 
-    /// The pieces that were asked for; what to say, or `None` if they are too many.
-    pub fn on_cut(&mut self, pieces: Vec<Piece>) -> Option<Word> {
-        if pieces.len() > PART_RANGES_MAX {
+    /// Takes the requested range digests and returns the message to send, or `None` if there are
+    /// too many.
+    pub fn on_split(&mut self, pieces: Vec<RangeDigest>) -> Option<RangeSyncMessage> {
+        if pieces.len() > DELTA_RANGES_MAX {
             return None;
         }
         self.pieces.clone_from(&pieces);
-        Some(Word::Sums { kind: self.kind, pieces })
+        Some(RangeSyncMessage::Sums { kind: self.kind, pieces })
     }
 
-    /// The responder says which differ.
-    pub fn on_differ(&mut self, context: &[u8], differ: &[bool]) -> Next {
+    /// Handles the responder's list of differing ranges.
+    pub fn on_differ(&mut self, context: &[u8], differ: &[bool]) -> RangeSyncStep {
         if differ.len() != self.pieces.len() {
-            return Next::Nothing;
+            return RangeSyncStep::Ignore;
         }
-        self.theirs.get_or_insert_with(|| context.to_vec());
+        self.peer_context.get_or_insert_with(|| context.to_vec());
         let pieces = std::mem::take(&mut self.pieces).into_iter().zip(differ);
         let (mut ranges, mut count) = (Vec::<RangeInclusive<u64>>::new(), 0);
         for (piece, _) in pieces.filter(|(_, differs)| **differs) {
@@ -262,12 +285,16 @@ impl Parts {
                 _ => ranges.push(piece.range),
             }
         }
-        let finer = count.div_ceil(NEXT_CUT).clamp(RANGE_LEN_MIN, RANGE_LEN_MAX);
-        if count > 0 && finer * 2 <= self.per {
-            self.per = finer;
-            return Next::Cut(ranges, finer);
+        let finer = count.div_ceil(REFINED_RANGES).clamp(RANGE_LEN_MIN, RANGE_LEN_MAX);
+        if count > 0 && finer * 2 <= self.range_len {
+            self.range_len = finer;
+            return RangeSyncStep::Split(ranges, finer);
         }
-        if count > self.len / 2 { Next::All } else { Next::Exchange(ranges) }
+        if count > self.len / 2 {
+            RangeSyncStep::ExchangeAll
+        } else {
+            RangeSyncStep::Exchange(ranges)
+        }
     }
 }
 
@@ -275,42 +302,42 @@ impl Parts {
 mod tests {
     use super::*;
 
-    fn cut(ranges: &[RangeInclusive<u64>], per: usize, len: u64) -> Vec<Piece> {
-        // Elements stand at 0, 1, 2, …
+    fn split(ranges: &[RangeInclusive<u64>], range_len: usize, len: u64) -> Vec<RangeDigest> {
+        // The elements are at positions 0, 1, 2, …
         let mut pieces = Vec::new();
         for range in ranges {
             let mut from = *range.start();
             while from < len && from <= *range.end() {
-                let end = (from + per as u64 - 1).min(*range.end());
+                let end = (from + range_len as u64 - 1).min(*range.end());
                 let count = (end.min(len - 1) - from + 1) as usize;
                 let end = if end >= len - 1 { *range.end() } else { end };
-                pieces.push(Piece { range: from..=end, sum: 0, count });
+                pieces.push(RangeDigest { range: from..=end, sum: 0, count });
                 from = end.saturating_add(1);
             }
         }
         pieces
     }
 
-    fn walk(len: u64, differs: impl Fn(u64) -> bool) -> (Next, usize) {
-        let (mut parts, mut next) = Parts::start(1, 2, vec![7], len as usize);
+    fn walk(len: u64, differs: impl Fn(u64) -> bool) -> (RangeSyncStep, usize) {
+        let (mut sync, mut next) = RangeSync::start(1, 2, vec![7], len as usize);
         let mut bytes = Vec::new();
-        while let Next::Cut(ranges, per) = next {
-            let pieces = cut(&ranges, per, len);
-            let word = parts.on_cut(pieces.clone()).expect("not too many");
-            word.encode(&mut bytes);
+        while let RangeSyncStep::Split(ranges, range_len) = next {
+            let pieces = split(&ranges, range_len, len);
+            let message = sync.on_split(pieces.clone()).expect("not too many");
+            message.encode(&mut bytes);
             let is_hit =
-                |piece: &Piece| piece.range.clone().take_while(|at| *at < len).any(&differs);
+                |piece: &RangeDigest| piece.range.clone().take_while(|at| *at < len).any(&differs);
             let differ: Vec<bool> = pieces.iter().map(is_hit).collect();
-            next = parts.on_differ(&[9], &differ);
+            next = sync.on_differ(&[9], &differ);
         }
-        assert_eq!(parts.theirs, Some(vec![9]));
+        assert_eq!(sync.peer_context, Some(vec![9]));
         (next, bytes.len())
     }
 
     #[test]
-    fn one_element_of_a_million_is_found_by_some_kilobytes() {
+    fn one_element_in_a_million_costs_a_few_kilobytes() {
         let (next, bytes) = walk(1_000_000, |at| at == 77_777);
-        let Next::Exchange(ranges) = next else { panic!("{next:?}") };
+        let RangeSyncStep::Exchange(ranges) = next else { panic!("{next:?}") };
         assert!(
             matches!(&ranges[..], [range] if range.contains(&77_777) && range.clone().count() <= 16)
         );
@@ -318,22 +345,25 @@ mod tests {
     }
 
     #[test]
-    fn what_differs_in_many_places_is_sent_whole() {
-        assert_eq!(walk(100_000, |at| at % 5 == 0).0, Next::All);
+    fn widely_differing_collection_is_sent_whole() {
+        assert_eq!(walk(100_000, |at| at % 5 == 0).0, RangeSyncStep::ExchangeAll);
         let (next, _) = walk(100_000, |at| at % 2_000 == 0);
-        assert!(matches!(next, Next::Exchange(ranges) if ranges.len() == 50), "one range each");
+        assert!(
+            matches!(next, RangeSyncStep::Exchange(ranges) if ranges.len() == 50),
+            "one range each"
+        );
     }
 
     #[test]
-    fn where_nothing_differs_what_is_known_travels() {
-        assert_eq!(walk(5_000, |_| false).0, Next::Exchange(Vec::new()));
+    fn equal_collections_still_exchange_contexts() {
+        assert_eq!(walk(5_000, |_| false).0, RangeSyncStep::Exchange(Vec::new()));
     }
 
     #[test]
-    fn answers_that_do_not_fit_are_ignored() {
-        let (mut parts, _) = Parts::start(1, 2, Vec::new(), 2_000);
-        assert_eq!(parts.on_differ(&[], &[true]), Next::Nothing);
-        let piece = Piece { range: 0..=1, sum: 0, count: 1 };
-        assert!(parts.on_cut(vec![piece; PART_RANGES_MAX + 1]).is_none());
+    fn mismatched_responses_are_ignored() {
+        let (mut sync, _) = RangeSync::start(1, 2, Vec::new(), 2_000);
+        assert_eq!(sync.on_differ(&[], &[true]), RangeSyncStep::Ignore);
+        let piece = RangeDigest { range: 0..=1, sum: 0, count: 1 };
+        assert!(sync.on_split(vec![piece; DELTA_RANGES_MAX + 1]).is_none());
     }
 }

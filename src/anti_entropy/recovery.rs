@@ -1,68 +1,71 @@
-//! Recovery from amnesia: when may a node that has forgotten something count again?
+//! Recovery from data loss (amnesia): decides when a node that lost data is quorum-eligible again.
 //!
-//! A write on W of N replicas, this one perhaps among them, is on at least W−1 of the N−1 others; so
-//! N−W+1 of the others cannot all miss it.
+//! A write on W of N replicas, possibly including this one, is on at least W−1 of the N−1 others.
+//! So any N−W+1 of the others include one that has it.
 //!
 //! ```text
-//!              N−W+1 others that count, or
-//!   ┌────────────┐ all that are waited for ┌──────────────────────┐ the others, ┌───────┐
-//!   │ recovering ├────────────────────────►│ counts, and may lack ├────────────►│ whole │
-//!   └────────────┘      exchanged with     │ what those away hold │ when back   └───────┘
-//!     takes writes, counts in no R and W,  └──────────────────────┘
+//!              exchanged with N−W+1 eligible                    exchanged with
+//!   ┌────────────┐ peers, or with all   ┌────────────────────────┐ the rest ┌──────────┐
+//!   │ recovering ├─────────────────────►│ eligible, may lack what├─────────►│ complete │
+//!   └────────────┘  that are awaited    │ absent peers store     │          └──────────┘
+//!     accepts writes, is in no quorum,  └────────────────────────┘
 //!     never coordinates
 //! ```
 //!
-//! A peer that is recovering itself does not count among the N−W+1: it may have forgotten the same
-//! write. But once all others were exchanged with there is nobody left to learn from, so a cluster in
-//! which all lost power at once comes back too.
+//! A peer that is itself recovering is not one of the N−W+1, since it may have lost the same write.
+//! But after exchanges with all other replicas there is no further source, so a cluster also
+//! recovers when all nodes lost power at once.
 //!
-//! A peer that is away is not waited for
+//! An absent peer is not awaited
 //!
-//! * if it is *apart*: it was out of reach before this node's log was last synced. What a power cut
-//!   took was written after that, so another than this peer has it;
+//! * if it was already unreachable before this node's last WAL sync. What a power cut destroyed was
+//!   written after that, so another peer has it;
 //! * if an operator has given it up;
-//! * at level `eventual`, once it has been away for long: what it alone holds is missing until it is
-//!   back, as on one side of a split.
+//! * at level `eventual`, once it has been absent for long. What only it stores is missing until it
+//!   returns, as in a network partition.
 //!
-//! Invariant: at level `quorum`, while nobody is given up, a vnode counts again only when every write
-//! that W replicas had acknowledged was seen on some other replica, whatever this node lost.
+//! Invariant: at level `quorum`, unless a peer is given up, a vnode becomes eligible only after
+//! every write that W replicas acknowledged has been seen on another replica, whatever this node
+//! lost.
 //!
-//! W is the smallest W of the keyspaces that live in the vnode: it asks for the most peers. A read may also have
-//! answered a write that never reached W: N−R+1 replicas hold that, so R others are asked where R is greater. The
-//! exchanges must be of [`Scope::Whole`](super::message::Scope::Whole).
+//! W is the smallest W of the vnode's keyspaces, which requires the most peers. A read may also
+//! have returned a write that never reached W. N−R+1 replicas store that, so R other replicas are
+//! consulted if R is greater. The exchanges must have
+//! [`Scope::Full`](super::message::ExchangeScope::Full).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use smallvec::SmallVec;
 
 use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::Moment;
+use crate::base::time::MonotonicMs;
 
-/// How long a node of an `eventual` cluster waits for one that is away, in milliseconds. Machines that
-/// lost power together come back at about the same time, or much later.
-pub const PATIENCE_MS: u64 = 5_000;
+/// How long a node in an `eventual` cluster waits for an absent peer, in milliseconds. Machines
+/// that lost power together come back at about the same time, or much later.
+pub const ABSENCE_TIMEOUT_MS: u64 = 5_000;
 
 /// How much a node may have lost.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Lost {
-    /// What it wrote since its log was last synced.
+pub enum LossExtent {
+    /// What it wrote since the last WAL sync.
     Tail,
     /// Anything.
     Anything,
 }
 
-/// What the keyspaces of a cluster ask for.
+/// The quorum sizes that recovery must respect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Quorums {
-    /// The smallest W: so many replicas have a write that was acknowledged.
+pub struct RecoveryQuorums {
+    /// The smallest W: at least this many replicas store an acknowledged write.
     pub w: u8,
-    /// The greatest R: N−R+1 have what a read has answered.
+    /// The greatest R: N−R+1 replicas store what a read has returned.
     pub r: u8,
 }
 
-impl Quorums {
-    /// Of so many of a vnode's replicas one surely has it, whatever was acknowledged or read.
-    pub fn covering(self, replicas: usize) -> usize {
+impl RecoveryQuorums {
+    /// How many of a vnode's replicas must be consulted to find every write that was acknowledged
+    /// or read.
+    pub fn covering_count(self, replicas: usize) -> usize {
         let [w, r] = [self.w, self.r].map(|most| usize::from(most).min(replicas));
         r.max(replicas + 1 - w.max(1))
     }
@@ -70,283 +73,331 @@ impl Quorums {
 
 /// A peer without a link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Absent {
-    since: Moment,
-    given_up: bool,
-    /// Whether it has been away for longer than it is waited for.
-    late: bool,
+struct AbsentPeer {
+    since: MonotonicMs,
+    is_abandoned: bool,
+    /// Whether it has been absent for longer than the timeout.
+    timed_out: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Exchanged {
-    No,
-    /// While it was recovering itself.
-    Recovering,
-    /// While it counted.
-    Counting,
+enum ExchangeStatus {
+    NotDone,
+    /// Exchanged while the peer was itself recovering.
+    WhileRecovering,
+    /// Exchanged while the peer was quorum-eligible.
+    WhileEligible,
 }
 
 #[derive(Clone, Debug)]
-struct Missing {
-    others: SmallVec<[(NodeId, Exchanged); 4]>,
-    quorums: Quorums,
-    lost: Lost,
-    /// Whether it counts, although those who are away may hold what it lacks.
-    counts: bool,
-    /// Whether it does so because the node does not answer for it.
-    is_beside: bool,
+struct VnodeRecovery {
+    others: SmallVec<[(NodeId, ExchangeStatus); 4]>,
+    quorums: RecoveryQuorums,
+    lost: LossExtent,
+    /// Whether the vnode is eligible, although absent peers may store what it lacks.
+    is_eligible: bool,
+    /// Whether it is eligible only because this node does not serve it.
+    is_non_serving: bool,
 }
 
-impl Missing {
-    fn unheard(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.others.iter().filter(|(_, state)| *state == Exchanged::No).map(|(node, _)| *node)
+impl VnodeRecovery {
+    fn unsynced_peers(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.others
+            .iter()
+            .filter(|(_, state)| *state == ExchangeStatus::NotDone)
+            .map(|(node, _)| *node)
     }
 
-    /// Whether nothing that was acknowledged can be missing.
-    fn is_whole(&self, apart: &BTreeSet<NodeId>) -> bool {
+    /// Whether no acknowledged write can be missing.
+    fn is_complete(&self, absent_at_sync: &BTreeSet<NodeId>) -> bool {
         let done = |least| self.others.iter().filter(|(_, state)| *state >= least).count();
-        let needed = self.quorums.covering(self.others.len() + 1);
-        // Where W is above 2, one that is apart may hold what both this node and a peer have lost.
-        let sure = self.quorums.w <= 2 || done(Exchanged::Recovering) == done(Exchanged::Counting);
-        done(Exchanged::Counting) >= needed
-            || done(Exchanged::Recovering) == self.others.len()
-            || self.lost == Lost::Tail
+        let needed = self.quorums.covering_count(self.others.len() + 1);
+        // With W above 2, a peer absent at the last sync may store what both this node and another
+        // peer lost.
+        let sure = self.quorums.w <= 2
+            || done(ExchangeStatus::WhileRecovering) == done(ExchangeStatus::WhileEligible);
+        done(ExchangeStatus::WhileEligible) >= needed
+            || done(ExchangeStatus::WhileRecovering) == self.others.len()
+            || self.lost == LossExtent::Tail
                 && sure
-                // Only others can tell whether this node's folder is an older copy.
-                && done(Exchanged::Recovering) > 0
-                && self.unheard().all(|node| apart.contains(&node))
+                // Only a peer can tell whether this node's data directory is an older copy.
+                && done(ExchangeStatus::WhileRecovering) > 0
+                && self.unsynced_peers().all(|node| absent_at_sync.contains(&node))
     }
 
-    /// Whether it may do without those who are away.
-    fn may_count(&self, absent: &BTreeMap<NodeId, Absent>) -> bool {
-        let is = |fits: fn(&Absent) -> bool| move |node| absent.get(&node).is_some_and(fits);
-        // To serve nothing at all in the place of what was there would help nobody.
-        let empty = self.lost == Lost::Anything && self.unheard().count() == self.others.len();
-        self.unheard().all(is(|absent| absent.given_up))
-            || !empty && self.unheard().all(is(|absent| absent.given_up || absent.late))
+    /// Whether the vnode may become eligible without the absent peers.
+    fn can_skip_absent(&self, absent: &BTreeMap<NodeId, AbsentPeer>) -> bool {
+        let is = |fits: fn(&AbsentPeer) -> bool| move |node| absent.get(&node).is_some_and(fits);
+        // Serving an empty vnode in place of the lost data would be useless.
+        let empty =
+            self.lost == LossExtent::Anything && self.unsynced_peers().count() == self.others.len();
+        self.unsynced_peers().all(is(|absent| absent.is_abandoned))
+            || !empty
+                && self.unsynced_peers().all(is(|absent| absent.is_abandoned || absent.timed_out))
     }
 }
 
-/// The vnodes of one node of which something may be missing, whom they were exchanged with, and who is
-/// away.
+/// One node's recovery state: the vnodes that may lack data, the peers that they were exchanged
+/// with, and the absent peers.
 #[derive(Clone, Debug)]
 pub struct Recovery {
-    /// `None`: at level `quorum`, where time excuses nobody.
-    patience_ms: Option<u64>,
-    vnodes: BTreeMap<VnodeId, Missing>,
-    absent: BTreeMap<NodeId, Absent>,
-    apart: BTreeSet<NodeId>,
+    /// `None` at level `quorum`, where absent peers never time out.
+    absence_timeout_ms: Option<u64>,
+    vnodes: BTreeMap<VnodeId, VnodeRecovery>,
+    absent: BTreeMap<NodeId, AbsentPeer>,
+    absent_at_sync: BTreeSet<NodeId>,
 }
 
 impl Recovery {
-    /// Nothing to recover: a clean start. `patience_ms`: how long those who are away are waited for;
-    /// `None`: until they are back. `apart`: who was apart when the process before this one ended.
-    pub fn new(patience_ms: Option<u64>, apart: BTreeSet<NodeId>) -> Recovery {
-        Recovery { patience_ms, vnodes: BTreeMap::new(), absent: BTreeMap::new(), apart }
+    /// A state with nothing to recover. `absence_timeout_ms` is how long absent peers are awaited;
+    /// `None` means until they return. `absent_at_sync` are the peers that were unreachable at the
+    /// previous process's last WAL sync.
+    pub fn new(absence_timeout_ms: Option<u64>, absent_at_sync: BTreeSet<NodeId>) -> Recovery {
+        Recovery {
+            absence_timeout_ms,
+            vnodes: BTreeMap::new(),
+            absent: BTreeMap::new(),
+            absent_at_sync,
+        }
     }
 
-    /// `vnode` may have forgotten something; `others` are its other replicas. With no others it counts at once. Also
-    /// told when the topology changes: exchanges with peers that are still replicas stand.
-    pub fn begin(&mut self, vnode: VnodeId, others: &[NodeId], quorums: Quorums, lost: Lost) {
+    /// Starts the recovery of `vnode`, whose other replicas are `others`. Without any, it is
+    /// eligible at once. Also called on topology changes: exchanges with peers that are still
+    /// replicas remain valid.
+    pub fn begin(
+        &mut self,
+        vnode: VnodeId,
+        others: &[NodeId],
+        quorums: RecoveryQuorums,
+        lost: LossExtent,
+    ) {
         let before = self.vnodes.remove(&vnode);
         let state_of = |node: NodeId| {
-            let known = before.iter().flat_map(|missing| &missing.others);
+            let known = before.iter().flat_map(|vnode_state| &vnode_state.others);
             known.filter(|(peer, _)| *peer == node).map(|(_, state)| *state).next()
         };
-        let others = others.iter().map(|&node| (node, state_of(node).unwrap_or(Exchanged::No)));
-        let missing =
-            Missing { others: others.collect(), quorums, lost, counts: false, is_beside: false };
-        self.vnodes.insert(vnode, missing);
-        self.settle(vnode);
+        let others =
+            others.iter().map(|&node| (node, state_of(node).unwrap_or(ExchangeStatus::NotDone)));
+        let vnode_state = VnodeRecovery {
+            others: others.collect(),
+            quorums,
+            lost,
+            is_eligible: false,
+            is_non_serving: false,
+        };
+        self.vnodes.insert(vnode, vnode_state);
+        self.reevaluate(vnode);
     }
 
-    /// `vnode` may have forgotten something again, also of what was exchanged since the last time.
-    /// Otherwise as [`Recovery::begin`].
-    pub fn begin_anew(&mut self, vnode: VnodeId, others: &[NodeId], quorums: Quorums, lost: Lost) {
+    /// Like [`Recovery::begin`] after a new loss, which also voids the earlier exchanges.
+    pub fn restart(
+        &mut self,
+        vnode: VnodeId,
+        others: &[NodeId],
+        quorums: RecoveryQuorums,
+        lost: LossExtent,
+    ) {
         self.vnodes.remove(&vnode);
         self.begin(vnode, others, quorums, lost);
     }
 
-    /// `vnode` has other replicas than before, and may still lack something.
-    pub fn on_others(&mut self, vnode: VnodeId, others: &[NodeId], quorums: Quorums) {
-        let Some(&Missing { lost, counts, is_beside, .. }) = self.vnodes.get(&vnode) else {
+    /// The replicas of `vnode` have changed, and it may still lack data.
+    pub fn on_replicas_changed(
+        &mut self,
+        vnode: VnodeId,
+        others: &[NodeId],
+        quorums: RecoveryQuorums,
+    ) {
+        let Some(&VnodeRecovery { lost, is_eligible, is_non_serving, .. }) =
+            self.vnodes.get(&vnode)
+        else {
             return;
         };
         self.begin(vnode, others, quorums, lost);
-        if let Some(missing) = self.vnodes.get_mut(&vnode) {
-            missing.counts |= counts;
-            missing.is_beside = is_beside;
+        if let Some(vnode_state) = self.vnodes.get_mut(&vnode) {
+            vnode_state.is_eligible |= is_eligible;
+            vnode_state.is_non_serving = is_non_serving;
         }
     }
 
-    /// The node does not answer for `vnode`: it need not wait for what is missing.
-    pub fn count_all_the_same(&mut self, vnode: VnodeId) {
-        if let Some(missing) = self.vnodes.get_mut(&vnode) {
-            (missing.counts, missing.is_beside) = (true, true);
+    /// This node does not serve `vnode`, so its eligibility need not wait for the missing data.
+    pub fn set_non_serving(&mut self, vnode: VnodeId) {
+        if let Some(vnode_state) = self.vnodes.get_mut(&vnode) {
+            (vnode_state.is_eligible, vnode_state.is_non_serving) = (true, true);
         }
     }
 
-    /// From now on it does: what is missing must be restored first.
-    pub fn count_when_restored(&mut self, vnode: VnodeId) {
-        if let Some(missing) = self.vnodes.get_mut(&vnode) {
-            (missing.counts, missing.is_beside) = (false, false);
+    /// This node serves `vnode` from now on, so the missing data must be restored first.
+    pub fn set_serving(&mut self, vnode: VnodeId) {
+        if let Some(vnode_state) = self.vnodes.get_mut(&vnode) {
+            (vnode_state.is_eligible, vnode_state.is_non_serving) = (false, false);
         }
-        self.settle(vnode);
+        self.reevaluate(vnode);
     }
 
-    /// Nothing else is held any more.
-    pub fn keep(&mut self, is_held: impl Fn(VnodeId) -> bool) {
+    /// Drops the vnodes that this node no longer stores.
+    pub fn retain(&mut self, is_held: impl Fn(VnodeId) -> bool) {
         self.vnodes.retain(|&vnode, _| is_held(vnode));
     }
 
-    /// `peer` is a member no more.
-    pub fn part_from(&mut self, peer: NodeId) {
+    /// `peer` is no longer a member.
+    pub fn remove_peer(&mut self, peer: NodeId) {
         self.absent.remove(&peer);
-        self.apart.remove(&peer);
+        self.absent_at_sync.remove(&peer);
     }
 
-    /// The level of the keyspace is another. As for [`Recovery::new`].
-    pub fn set_patience(&mut self, patience_ms: Option<u64>) {
-        self.patience_ms = patience_ms;
+    /// Changes the absence timeout after a change of the keyspace's level. See [`Recovery::new`].
+    pub fn set_absence_timeout(&mut self, absence_timeout_ms: Option<u64>) {
+        self.absence_timeout_ms = absence_timeout_ms;
     }
 
-    /// A whole exchange of `vnode` with `peer` is done; `counting`: the peer counted from the
-    /// exchange's start to its end. Whether this made the vnode count again.
-    pub fn on_exchanged(&mut self, vnode: VnodeId, peer: NodeId, counting: bool) -> bool {
-        let Some(missing) = self.vnodes.get_mut(&vnode) else { return false };
-        let was_recovering = !missing.counts;
-        let now = if counting { Exchanged::Counting } else { Exchanged::Recovering };
-        for (node, state) in &mut missing.others {
+    /// A full exchange of `vnode` with `peer` has finished. `eligible`: the peer was eligible
+    /// throughout. Returns whether this made the vnode eligible again.
+    pub fn on_exchanged(&mut self, vnode: VnodeId, peer: NodeId, eligible: bool) -> bool {
+        let Some(vnode_state) = self.vnodes.get_mut(&vnode) else { return false };
+        let was_recovering = !vnode_state.is_eligible;
+        let now =
+            if eligible { ExchangeStatus::WhileEligible } else { ExchangeStatus::WhileRecovering };
+        for (node, state) in &mut vnode_state.others {
             if *node == peer {
                 *state = now.max(*state);
             }
         }
-        self.settle(vnode);
+        self.reevaluate(vnode);
         was_recovering && !self.is_recovering(vnode)
     }
 
-    /// There is a link to `peer`: it is waited for, whatever was said of it. A node that counts goes on; one that does not
-    /// yet has served nobody without that peer, and need not begin to.
+    /// `peer` is connected, so it is awaited even if it was given up or had timed out. An eligible
+    /// node stays eligible. One that is not yet has served no client without that peer, and need
+    /// not start to.
     pub fn on_linked(&mut self, peer: NodeId) {
-        if self.absent.remove(&peer).is_some() && !self.is_over() {
-            let lacks = |missing: &&mut Missing| missing.unheard().any(|node| node == peer);
-            for missing in self.vnodes.values_mut().filter(lacks) {
-                missing.counts = missing.is_beside;
+        if self.absent.remove(&peer).is_some() && !self.is_eligible() {
+            let lacks = |vnode_state: &&mut VnodeRecovery| {
+                vnode_state.unsynced_peers().any(|node| node == peer)
+            };
+            for vnode_state in self.vnodes.values_mut().filter(lacks) {
+                vnode_state.is_eligible = vnode_state.is_non_serving;
             }
-            self.settle_all();
+            self.reevaluate_all();
         }
     }
 
-    /// There is no link to `peer`, and was none since `now` or earlier.
-    pub fn on_unlinked(&mut self, peer: NodeId, now: Moment) {
-        let fresh = Absent { since: now, given_up: false, late: false };
+    /// `peer` has been disconnected since `now` or earlier.
+    pub fn on_unlinked(&mut self, peer: NodeId, now: MonotonicMs) {
+        let fresh = AbsentPeer { since: now, is_abandoned: false, timed_out: false };
         self.absent.entry(peer).or_insert(fresh);
     }
 
-    /// `peer` was back since it was said to be apart: the folder that says so is an older copy.
-    pub fn on_back(&mut self, peer: NodeId) {
-        self.apart.remove(&peer);
+    /// `peer` has been back since it was recorded as absent, so the data directory with that record
+    /// is an older copy.
+    pub fn on_peer_returned(&mut self, peer: NodeId) {
+        self.absent_at_sync.remove(&peer);
     }
 
-    /// An operator says that `peer`, which is away, never returns.
-    pub fn give_up(&mut self, peer: NodeId) {
+    /// An operator declares that the absent `peer` will never return.
+    pub fn abandon(&mut self, peer: NodeId) {
         if let Some(absent) = self.absent.get_mut(&peer) {
-            absent.given_up = true;
-            self.settle_all();
+            absent.is_abandoned = true;
+            self.reevaluate_all();
         }
     }
 
-    /// Time passes.
-    pub fn on_tick(&mut self, now: Moment) {
-        let Some(patience_ms) = self.patience_ms else { return };
+    /// Checks the absence timeouts.
+    pub fn on_tick(&mut self, now: MonotonicMs) {
+        let Some(absence_timeout_ms) = self.absence_timeout_ms else { return };
         let mut changed = false;
         for absent in self.absent.values_mut() {
-            let late = now.since(absent.since) >= patience_ms;
-            changed |= late != absent.late;
-            absent.late = late;
+            let timed_out = now.since(absent.since) >= absence_timeout_ms;
+            changed |= timed_out != absent.timed_out;
+            absent.timed_out = timed_out;
         }
         if changed {
-            self.settle_all();
+            self.reevaluate_all();
         }
     }
 
-    fn settle(&mut self, vnode: VnodeId) {
-        let Recovery { absent, apart, .. } = self;
-        let Some(missing) = self.vnodes.get_mut(&vnode) else { return };
-        missing.counts |= missing.may_count(absent);
-        if missing.is_whole(apart) {
+    fn reevaluate(&mut self, vnode: VnodeId) {
+        let Recovery { absent, absent_at_sync, .. } = self;
+        let Some(vnode_state) = self.vnodes.get_mut(&vnode) else { return };
+        vnode_state.is_eligible |= vnode_state.can_skip_absent(absent);
+        if vnode_state.is_complete(absent_at_sync) {
             self.vnodes.remove(&vnode);
         }
     }
 
-    fn settle_all(&mut self) {
+    fn reevaluate_all(&mut self) {
         let vnodes: Vec<VnodeId> = self.vnodes.keys().copied().collect();
-        vnodes.into_iter().for_each(|vnode| self.settle(vnode));
+        vnodes.into_iter().for_each(|vnode| self.reevaluate(vnode));
     }
 
-    /// Whether `vnode` does not count.
+    /// Whether `vnode` is not eligible.
     pub fn is_recovering(&self, vnode: VnodeId) -> bool {
-        self.vnodes.get(&vnode).is_some_and(|missing| !missing.counts)
+        self.vnodes.get(&vnode).is_some_and(|vnode_state| !vnode_state.is_eligible)
     }
 
-    /// Whether `vnode` may lack something, though it may count.
-    pub fn is_missing(&self, vnode: VnodeId) -> bool {
+    /// Whether `vnode` may lack data, even if it is eligible.
+    pub fn may_lack_data(&self, vnode: VnodeId) -> bool {
         self.vnodes.contains_key(&vnode)
     }
 
-    /// Whether every vnode counts.
-    pub fn is_over(&self) -> bool {
-        self.vnodes.values().all(|missing| missing.counts)
+    /// Whether every vnode is eligible.
+    pub fn is_eligible(&self) -> bool {
+        self.vnodes.values().all(|vnode_state| vnode_state.is_eligible)
     }
 
     /// Whether nothing is missing any more.
-    pub fn is_whole(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.vnodes.is_empty()
     }
 
-    /// The vnodes that do not count yet.
+    /// The vnodes that are not eligible yet.
     pub fn recovering(&self) -> impl Iterator<Item = VnodeId> + '_ {
-        self.vnodes.iter().filter(|(_, missing)| !missing.counts).map(|(vnode, _)| *vnode)
+        self.vnodes
+            .iter()
+            .filter(|(_, vnode_state)| !vnode_state.is_eligible)
+            .map(|(vnode, _)| *vnode)
     }
 
-    /// The vnodes that may lack something; those that do not count come first.
-    pub fn missing(&self) -> impl Iterator<Item = VnodeId> + '_ {
-        let lacking = self.vnodes.iter().filter(|(_, missing)| missing.counts);
+    /// The vnodes that may lack data, ineligible ones first.
+    pub fn incomplete(&self) -> impl Iterator<Item = VnodeId> + '_ {
+        let lacking = self.vnodes.iter().filter(|(_, vnode_state)| vnode_state.is_eligible);
         self.recovering().chain(lacking.map(|(vnode, _)| *vnode))
     }
 
-    /// Whom to exchange `vnode` with: peers not exchanged with while they counted.
-    pub fn wanted(&self, vnode: VnodeId) -> impl Iterator<Item = NodeId> + '_ {
-        let others = self.vnodes.get(&vnode).into_iter().flat_map(|missing| &missing.others);
-        others.filter(|(_, state)| *state != Exchanged::Counting).map(|(node, _)| *node)
+    /// The peers to exchange `vnode` with: those with no exchange yet while they were eligible.
+    pub fn sources(&self, vnode: VnodeId) -> impl Iterator<Item = NodeId> + '_ {
+        let others =
+            self.vnodes.get(&vnode).into_iter().flat_map(|vnode_state| &vnode_state.others);
+        others.filter(|(_, state)| *state != ExchangeStatus::WhileEligible).map(|(node, _)| *node)
     }
 
-    /// Who is away, and the vnodes that do not count wait for it.
-    pub fn awaited(&self) -> BTreeSet<NodeId> {
+    /// The absent peers that ineligible vnodes are waiting for.
+    pub fn awaited_peers(&self) -> BTreeSet<NodeId> {
         let mut awaited = BTreeSet::new();
-        for missing in self.vnodes.values().filter(|missing| !missing.counts) {
-            let proved = |node| missing.lost == Lost::Tail && self.apart.contains(&node);
-            // Those who are late are waited for only where there is nobody else.
-            let alone = missing.unheard().all(|node| self.absent.contains_key(&node));
-            awaited.extend(missing.unheard().filter(|&node| {
-                let absent = self.absent.get(&node).filter(|absent| !absent.given_up);
-                absent.is_some_and(|absent| (!absent.late || alone) && !proved(node))
+        for vnode_state in self.vnodes.values().filter(|vnode_state| !vnode_state.is_eligible) {
+            let proved =
+                |node| vnode_state.lost == LossExtent::Tail && self.absent_at_sync.contains(&node);
+            // Peers that timed out are awaited only if there is no other source.
+            let alone = vnode_state.unsynced_peers().all(|node| self.absent.contains_key(&node));
+            awaited.extend(vnode_state.unsynced_peers().filter(|&node| {
+                let absent = self.absent.get(&node).filter(|absent| !absent.is_abandoned);
+                absent.is_some_and(|absent| (!absent.timed_out || alone) && !proved(node))
             }));
         }
         awaited
     }
 
-    /// Who is away, and may hold what this node lacks although it counts.
-    pub fn lacking(&self) -> BTreeSet<NodeId> {
-        let counting = self.vnodes.values().filter(|missing| missing.counts);
+    /// The absent peers that may store data which this node lacks although it is eligible.
+    pub fn skipped_peers(&self) -> BTreeSet<NodeId> {
+        let eligible = self.vnodes.values().filter(|vnode_state| vnode_state.is_eligible);
         let absent = |node: &NodeId| self.absent.contains_key(node);
-        counting.flat_map(Missing::unheard).filter(absent).collect()
+        eligible.flat_map(VnodeRecovery::unsynced_peers).filter(absent).collect()
     }
 
-    /// Milliseconds until it can be said that `peer` is away and not only late; `None`: there is a link.
-    pub fn late_in_ms(&self, peer: NodeId, now: Moment) -> Option<u64> {
+    /// Milliseconds until `peer` counts as absent rather than just late; `None` if it is connected.
+    pub fn timeout_in_ms(&self, peer: NodeId, now: MonotonicMs) -> Option<u64> {
         let absent = self.absent.get(&peer)?;
-        Some(PATIENCE_MS.saturating_sub(now.since(absent.since)))
+        Some(ABSENCE_TIMEOUT_MS.saturating_sub(now.since(absent.since)))
     }
 }
 
@@ -355,92 +406,99 @@ mod tests {
     use super::*;
 
     const V: VnodeId = VnodeId(3);
-    const T: Moment = Moment(7_000);
+    const T: MonotonicMs = MonotonicMs(7_000);
 
     fn others(n: u16) -> Vec<NodeId> {
         (1..n).map(NodeId).collect()
     }
 
-    /// Of a cluster that reads one copy.
-    fn of(w: u16) -> Quorums {
-        Quorums { w: w as u8, r: 1 }
+    /// The quorums of a cluster with R=1.
+    fn of(w: u16) -> RecoveryQuorums {
+        RecoveryQuorums { w: w as u8, r: 1 }
     }
 
     fn strict() -> Recovery {
         Recovery::new(None, BTreeSet::new())
     }
 
-    fn late() -> Moment {
-        Moment(T.0 + PATIENCE_MS)
+    fn after_timeout() -> MonotonicMs {
+        MonotonicMs(T.0 + ABSENCE_TIMEOUT_MS)
     }
 
     fn nodes_of(set: u16) -> impl Iterator<Item = NodeId> {
         (0..16).filter(move |at| set >> at & 1 == 1).map(|at| NodeId(at + 1))
     }
 
-    /// A recovery of `n` replicas that was told of exchanges with peers that count, and others. (A set
-    /// of peers is a mask, node 1 its lowest bit.)
-    fn exchanged(mut recovery: Recovery, counting: u16, silent: u16) -> Recovery {
-        for peer in nodes_of(counting) {
+    /// Applies exchanges with eligible peers and with recovering ones. A set of peers is a mask
+    /// whose lowest bit is node 1.
+    fn exchanged(mut recovery: Recovery, eligible: u16, recovering_peers: u16) -> Recovery {
+        for peer in nodes_of(eligible) {
             recovery.on_exchanged(V, peer, true);
         }
-        for peer in nodes_of(silent) {
+        for peer in nodes_of(recovering_peers) {
             recovery.on_exchanged(V, peer, false);
         }
         recovery
     }
 
-    /// For every n and w and every set of peers exchanged with: a write that was acknowledged (any W of
-    /// the N have it) or read (N−R+1) can be missed only where that is unavoidable.
+    /// For every N, W and set of peers exchanged with, a write that was acknowledged (on any W of
+    /// the N) or read (on N−R+1) can be missed only where that is unavoidable.
     #[test]
-    fn it_counts_exactly_when_no_acknowledged_write_can_have_been_missed() {
+    fn vnode_is_eligible_exactly_when_no_acked_write_can_be_missing() {
         for n in 1u16..=5 {
             for (w, r) in (1..=n).flat_map(|w| (1..=n).map(move |r| (w, r))) {
-                let quorums = Quorums { w: w as u8, r: r as u8 };
-                for counting in 0u16..1 << (n - 1) {
-                    for silent in 0u16..1 << (n - 1) {
+                let quorums = RecoveryQuorums { w: w as u8, r: r as u8 };
+                for eligible in 0u16..1 << (n - 1) {
+                    for recovering_peers in 0u16..1 << (n - 1) {
                         let mut recovery = strict();
-                        recovery.begin(V, &others(n), quorums, Lost::Anything);
-                        let recovery = exchanged(recovery, counting, silent);
-                        let all = counting | silent == (1 << (n - 1)) - 1;
+                        recovery.begin(V, &others(n), quorums, LossExtent::Anything);
+                        let recovery = exchanged(recovery, eligible, recovering_peers);
+                        let all = eligible | recovering_peers == (1 << (n - 1)) - 1;
                         // A write is a set of nodes; this one is bit n−1.
                         let is_sure =
                             |nodes: &u16| [w, n - r + 1].contains(&(nodes.count_ones() as u16));
                         let missed =
-                            (0u16..1 << n).filter(is_sure).any(|nodes| nodes & counting == 0);
+                            (0u16..1 << n).filter(is_sure).any(|nodes| nodes & eligible == 0);
                         assert_eq!(recovery.is_recovering(V), missed && !all, "n={n} w={w} r={r}");
-                        assert_eq!(recovery.is_whole(), !recovery.is_recovering(V));
+                        assert_eq!(recovery.is_complete(), !recovery.is_recovering(V));
                     }
                 }
             }
         }
     }
 
-    /// What a power cut took was written while some peers were apart. Whoever coordinated it was not;
-    /// if that was this node, none of those who confirmed it was.
+    /// What a power cut destroyed was written while some peers were absent. Its coordinator was not
+    /// among them; if that was this node, neither were the replicas that acknowledged it.
     #[test]
-    fn one_that_is_apart_is_not_waited_for_and_nothing_is_missed() {
+    fn peer_absent_at_last_sync_is_skipped_safely() {
         let mut spared = 0;
         for n in 2u16..=5 {
             for w in 1..=n {
                 let sets = || 0u16..1 << (n - 1);
-                for (apart, counting) in sets().flat_map(|a| sets().map(move |c| (a, c))) {
-                    for silent in sets().filter(|silent| silent & counting == 0) {
-                        let mut recovery = Recovery::new(None, nodes_of(apart).collect());
-                        recovery.begin(V, &others(n), of(w), Lost::Tail);
-                        let recovery = exchanged(recovery, counting, silent);
+                for (absent_at_sync, eligible) in sets().flat_map(|a| sets().map(move |c| (a, c))) {
+                    for recovering_peers in
+                        sets().filter(|recovering_peers| recovering_peers & eligible == 0)
+                    {
+                        let mut recovery = Recovery::new(None, nodes_of(absent_at_sync).collect());
+                        recovery.begin(V, &others(n), of(w), LossExtent::Tail);
+                        let recovery = exchanged(recovery, eligible, recovering_peers);
                         let me = 1 << (n - 1);
                         let written = |nodes: &u16| {
-                            let here = nodes & apart == 0;
-                            nodes & me != 0 && (here || nodes & !me & !apart != 0)
+                            let here = nodes & absent_at_sync == 0;
+                            nodes & me != 0 && (here || nodes & !me & !absent_at_sync != 0)
                         };
                         let missed = (0u16..1 << n)
                             .filter(|nodes| nodes.count_ones() == u32::from(w) && written(nodes))
-                            .any(|nodes| nodes & counting == 0 && nodes & !me & !silent != 0);
-                        let all = counting | silent == me - 1;
+                            .any(|nodes| {
+                                nodes & eligible == 0 && nodes & !me & !recovering_peers != 0
+                            });
+                        let all = eligible | recovering_peers == me - 1;
                         let recovering = recovery.is_recovering(V);
-                        assert!(recovering || all || !missed, "n={n} w={w} apart={apart:b}");
-                        let before = n - w + 1 > counting.count_ones() as u16 && !all;
+                        assert!(
+                            recovering || all || !missed,
+                            "n={n} w={w} apart={absent_at_sync:b}"
+                        );
+                        let before = n - w + 1 > eligible.count_ones() as u16 && !all;
                         spared += u32::from(before && !recovering);
                     }
                 }
@@ -448,121 +506,128 @@ mod tests {
         }
         assert!(spared > 100, "{spared}");
         let mut recovery = Recovery::new(None, BTreeSet::from([NodeId(2)]));
-        recovery.begin(V, &others(3), of(2), Lost::Tail);
-        recovery.on_back(NodeId(2));
+        recovery.begin(V, &others(3), of(2), LossExtent::Tail);
+        recovery.on_peer_returned(NodeId(2));
         assert!(!recovery.on_exchanged(V, NodeId(1), true), "it was there since");
         let mut recovery = Recovery::new(None, BTreeSet::from([NodeId(2)]));
-        recovery.begin(V, &others(3), of(2), Lost::Anything);
+        recovery.begin(V, &others(3), of(2), LossExtent::Anything);
         assert!(!recovery.on_exchanged(V, NodeId(1), true), "older losses are another matter");
     }
 
     #[test]
-    fn who_is_away_for_long_is_waited_for_at_level_quorum_only() {
-        for patience_ms in [None, Some(PATIENCE_MS)] {
-            let mut recovery = Recovery::new(patience_ms, BTreeSet::new());
+    fn long_absent_peer_is_awaited_only_at_level_quorum() {
+        for absence_timeout_ms in [None, Some(ABSENCE_TIMEOUT_MS)] {
+            let mut recovery = Recovery::new(absence_timeout_ms, BTreeSet::new());
             recovery.on_unlinked(NodeId(2), T);
-            recovery.begin(V, &others(3), of(2), Lost::Tail);
+            recovery.begin(V, &others(3), of(2), LossExtent::Tail);
             recovery.on_exchanged(V, NodeId(1), false);
-            recovery.on_tick(Moment(late().0 - 1));
+            recovery.on_tick(MonotonicMs(after_timeout().0 - 1));
             assert!(recovery.is_recovering(V));
-            assert_eq!(recovery.awaited(), BTreeSet::from([NodeId(2)]));
-            recovery.on_unlinked(NodeId(2), late());
-            recovery.on_tick(late());
-            assert_eq!(recovery.is_over(), patience_ms.is_some());
-            assert!(recovery.is_missing(V), "what only the other holds is still missing");
-            assert_eq!(recovery.lacking().len(), usize::from(patience_ms.is_some()));
+            assert_eq!(recovery.awaited_peers(), BTreeSet::from([NodeId(2)]));
+            recovery.on_unlinked(NodeId(2), after_timeout());
+            recovery.on_tick(after_timeout());
+            assert_eq!(recovery.is_eligible(), absence_timeout_ms.is_some());
+            assert!(recovery.may_lack_data(V), "what only the other holds is still missing");
+            assert_eq!(recovery.skipped_peers().len(), usize::from(absence_timeout_ms.is_some()));
             recovery.on_linked(NodeId(2));
-            assert_eq!(recovery.is_over(), patience_ms.is_some(), "it goes on counting");
-            assert_eq!(recovery.wanted(V).collect::<Vec<_>>(), others(3));
+            assert_eq!(
+                recovery.is_eligible(),
+                absence_timeout_ms.is_some(),
+                "the node stays eligible"
+            );
+            assert_eq!(recovery.sources(V).collect::<Vec<_>>(), others(3));
             recovery.on_exchanged(V, NodeId(2), false);
-            assert!(recovery.is_whole());
+            assert!(recovery.is_complete());
         }
     }
 
     #[test]
-    fn who_is_back_before_the_node_counts_is_waited_for_again() {
+    fn peer_returning_before_eligibility_is_awaited_again() {
         const OTHER: VnodeId = VnodeId(4);
-        let mut recovery = Recovery::new(Some(PATIENCE_MS), BTreeSet::new());
+        let mut recovery = Recovery::new(Some(ABSENCE_TIMEOUT_MS), BTreeSet::new());
         recovery.on_unlinked(NodeId(2), T);
-        recovery.begin(V, &others(3), of(2), Lost::Tail);
-        recovery.begin(OTHER, &[NodeId(1), NodeId(3)], of(2), Lost::Tail);
+        recovery.begin(V, &others(3), of(2), LossExtent::Tail);
+        recovery.begin(OTHER, &[NodeId(1), NodeId(3)], of(2), LossExtent::Tail);
         recovery.on_exchanged(V, NodeId(1), false);
-        recovery.on_tick(late());
+        recovery.on_tick(after_timeout());
         assert_eq!(recovery.recovering().collect::<Vec<_>>(), [OTHER]);
         recovery.on_linked(NodeId(2));
-        assert!(recovery.is_recovering(V), "nobody was served without it");
+        assert!(recovery.is_recovering(V), "no client was served without that peer");
         recovery.on_exchanged(OTHER, NodeId(1), true);
         recovery.on_exchanged(OTHER, NodeId(3), true);
-        assert!(!recovery.is_over());
+        assert!(!recovery.is_eligible());
         recovery.on_exchanged(V, NodeId(2), false);
-        assert!(recovery.is_whole());
+        assert!(recovery.is_complete());
     }
 
     #[test]
-    fn one_that_has_nothing_waits_for_somebody_unless_all_are_given_up() {
-        let mut recovery = Recovery::new(Some(PATIENCE_MS), BTreeSet::new());
+    fn empty_node_waits_for_a_peer_unless_all_are_abandoned() {
+        let mut recovery = Recovery::new(Some(ABSENCE_TIMEOUT_MS), BTreeSet::new());
         others(3).into_iter().for_each(|peer| recovery.on_unlinked(peer, T));
-        recovery.begin(V, &others(3), of(2), Lost::Anything);
-        recovery.begin(VnodeId(4), &others(3), of(2), Lost::Tail);
-        recovery.on_tick(late());
+        recovery.begin(V, &others(3), of(2), LossExtent::Anything);
+        recovery.begin(VnodeId(4), &others(3), of(2), LossExtent::Tail);
+        recovery.on_tick(after_timeout());
         assert_eq!(recovery.recovering().collect::<Vec<_>>(), [V]);
-        assert_eq!(recovery.awaited().len(), 2, "any of them would do");
-        recovery.give_up(NodeId(1));
+        assert_eq!(recovery.awaited_peers().len(), 2, "any of them would do");
+        recovery.abandon(NodeId(1));
         assert!(recovery.is_recovering(V));
-        recovery.give_up(NodeId(2));
-        assert!(recovery.is_over() && !recovery.is_whole());
+        recovery.abandon(NodeId(2));
+        assert!(recovery.is_eligible() && !recovery.is_complete());
     }
 
     #[test]
-    fn who_is_given_up_is_not_waited_for_and_is_compared_when_it_returns() {
+    fn abandoned_peer_is_skipped_and_synced_on_return() {
         let mut recovery = strict();
-        recovery.give_up(NodeId(2));
-        assert_eq!(recovery.late_in_ms(NodeId(2), T), None, "there is a link");
+        recovery.abandon(NodeId(2));
+        assert_eq!(recovery.timeout_in_ms(NodeId(2), T), None, "there is a link");
         recovery.on_unlinked(NodeId(2), T);
-        assert_eq!(recovery.late_in_ms(NodeId(2), Moment(T.0 + 1_000)), Some(PATIENCE_MS - 1_000));
-        recovery.begin(V, &others(3), of(2), Lost::Anything);
-        recovery.give_up(NodeId(2));
-        assert!(recovery.is_recovering(V) && recovery.awaited().is_empty());
+        assert_eq!(
+            recovery.timeout_in_ms(NodeId(2), MonotonicMs(T.0 + 1_000)),
+            Some(ABSENCE_TIMEOUT_MS - 1_000)
+        );
+        recovery.begin(V, &others(3), of(2), LossExtent::Anything);
+        recovery.abandon(NodeId(2));
+        assert!(recovery.is_recovering(V) && recovery.awaited_peers().is_empty());
         assert!(recovery.on_exchanged(V, NodeId(1), false));
         recovery.on_linked(NodeId(2));
-        assert_eq!(recovery.missing().collect::<Vec<_>>(), [V]);
+        assert_eq!(recovery.incomplete().collect::<Vec<_>>(), [V]);
         recovery.on_exchanged(V, NodeId(2), true);
-        assert!(recovery.is_whole());
+        assert!(recovery.is_complete());
         recovery.on_unlinked(NodeId(2), T);
-        recovery.begin_anew(V, &others(3), of(2), Lost::Tail);
+        recovery.restart(V, &others(3), of(2), LossExtent::Tail);
         assert!(!recovery.on_exchanged(V, NodeId(1), true), "it was there since");
     }
 
     #[test]
-    fn alone_it_counts_at_once() {
+    fn only_replica_is_eligible_at_once() {
         let mut recovery = strict();
-        recovery.begin(V, &[], of(1), Lost::Anything);
-        assert!(recovery.is_over() && recovery.is_whole());
+        recovery.begin(V, &[], of(1), LossExtent::Anything);
+        assert!(recovery.is_eligible() && recovery.is_complete());
         assert!(!recovery.on_exchanged(V, NodeId(1), true));
     }
 
     #[test]
-    fn who_is_wanted_and_when_it_ends() {
+    fn recovery_lists_sources_and_reports_its_end_once() {
         let mut recovery = strict();
-        recovery.begin(V, &others(4), of(2), Lost::Anything);
+        recovery.begin(V, &others(4), of(2), LossExtent::Anything);
         assert!(!recovery.on_exchanged(V, NodeId(1), true));
         assert!(!recovery.on_exchanged(V, NodeId(1), false));
         assert!(!recovery.on_exchanged(V, NodeId(9), true));
         assert!(!recovery.on_exchanged(V, NodeId(2), false));
-        assert_eq!(recovery.wanted(V).collect::<Vec<_>>(), [NodeId(2), NodeId(3)]);
+        assert_eq!(recovery.sources(V).collect::<Vec<_>>(), [NodeId(2), NodeId(3)]);
         assert_eq!(recovery.recovering().collect::<Vec<_>>(), [V]);
         assert!(recovery.on_exchanged(V, NodeId(3), true), "all three others");
-        assert!(!recovery.on_exchanged(V, NodeId(3), true), "told once");
+        assert!(!recovery.on_exchanged(V, NodeId(3), true), "reported once");
     }
 
     #[test]
-    fn a_new_replica_list_keeps_what_still_holds() {
+    fn replica_change_keeps_exchanges_with_remaining_peers() {
         let mut recovery = strict();
-        recovery.begin(V, &others(4), of(3), Lost::Tail);
+        recovery.begin(V, &others(4), of(3), LossExtent::Tail);
         recovery.on_exchanged(V, NodeId(1), true);
-        recovery.begin(V, &[NodeId(1), NodeId(7), NodeId(8)], of(3), Lost::Tail);
-        assert_eq!(recovery.wanted(V).collect::<Vec<_>>(), [NodeId(7), NodeId(8)]);
-        recovery.begin(V, &[NodeId(1)], of(3), Lost::Tail);
-        assert!(recovery.is_over());
+        recovery.begin(V, &[NodeId(1), NodeId(7), NodeId(8)], of(3), LossExtent::Tail);
+        assert_eq!(recovery.sources(V).collect::<Vec<_>>(), [NodeId(7), NodeId(8)]);
+        recovery.begin(V, &[NodeId(1)], of(3), LossExtent::Tail);
+        assert!(recovery.is_eligible());
     }
 }

@@ -1,50 +1,51 @@
-//! What a topology says of one node: which vnodes it holds, with whom, and what is asked of them.
+//! One node's part of a topology: the vnodes that it stores, their other replicas, and their
+//! quorums.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::{NodeId, VnodeId};
 
-use super::recovery::Quorums;
+use super::recovery::RecoveryQuorums;
 
-/// See the head of this file.
+/// The vnodes that a topology assigns to one node, as anti-entropy needs them.
 #[derive(Clone, Debug)]
-pub struct Share {
+pub struct Ownership {
     /// All other members.
     pub peers: BTreeSet<NodeId>,
-    /// Those of them that hold each of the node's vnodes.
-    pub others: BTreeMap<VnodeId, Box<[NodeId]>>,
-    /// What its keyspaces ask for.
-    pub quorums: Demands,
-    /// How long those who are away are waited for, as for [`super::recovery::Recovery::new`].
-    pub patience_ms: Option<u64>,
-    /// Vnodes that the node takes over from these others, each with the epoch that says so.
+    /// The other replicas of each of the node's vnodes.
+    pub other_replicas: BTreeMap<VnodeId, Box<[NodeId]>>,
+    /// The quorums of its keyspaces.
+    pub quorums: VnodeQuorums,
+    /// How long absent peers are awaited, as for [`super::recovery::Recovery::new`].
+    pub absence_timeout_ms: Option<u64>,
+    /// Vnodes that the node is copying from their other replicas, each with the epoch of the move.
     pub joining: BTreeMap<VnodeId, u64>,
-    /// Vnodes that it holds, and does not answer for: yet, or any more.
-    pub beside: BTreeSet<VnodeId>,
+    /// Vnodes that it stores but does not serve, either not yet or no longer.
+    pub non_serving: BTreeSet<VnodeId>,
     /// Vnodes that new replicas are copying, each with the epoch at which that began.
     pub moving: BTreeMap<VnodeId, u64>,
-    /// Vnodes that were just made: there is nothing that it could lack of them.
-    pub born: BTreeSet<VnodeId>,
+    /// Vnodes that were just created, so that no data can be missing.
+    pub created: BTreeSet<VnodeId>,
 }
 
-/// What the keyspaces ask of each vnode.
+/// The quorums that the keyspaces require of each vnode.
 #[derive(Clone, Debug)]
-pub struct Demands {
-    /// Of those of the main ring.
-    pub main: Quorums,
-    /// Of the others.
-    pub sides: BTreeMap<VnodeId, Quorums>,
+pub struct VnodeQuorums {
+    /// For the vnodes of the main ring.
+    pub main: RecoveryQuorums,
+    /// For the vnodes of keyspace rings.
+    pub keyspace_rings: BTreeMap<VnodeId, RecoveryQuorums>,
 }
 
-impl From<Quorums> for Demands {
-    fn from(main: Quorums) -> Demands {
-        Demands { main, sides: BTreeMap::new() }
+impl From<RecoveryQuorums> for VnodeQuorums {
+    fn from(main: RecoveryQuorums) -> VnodeQuorums {
+        VnodeQuorums { main, keyspace_rings: BTreeMap::new() }
     }
 }
 
-impl Demands {
-    /// What is asked of a vnode.
-    pub fn of(&self, vnode: VnodeId) -> Quorums {
-        self.sides.get(&vnode).copied().unwrap_or(self.main)
+impl VnodeQuorums {
+    /// The quorums of one vnode.
+    pub fn for_vnode(&self, vnode: VnodeId) -> RecoveryQuorums {
+        self.keyspace_rings.get(&vnode).copied().unwrap_or(self.main)
     }
 }

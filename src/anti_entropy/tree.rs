@@ -1,71 +1,73 @@
-//! The hash tree of one vnode: 256 buckets of added-up digests, and their sum as the root.
+//! The Merkle tree of one vnode: 256 buckets that each sum up digests, and their sum as the root.
 //!
-//! Invariant: the tree is the one that would be computed afresh from the entries; so two replicas
-//! have equal roots exactly when they have equal live contents (digests being 128 keyed bits).
+//! Invariant: the tree equals the one that would be recomputed from the entries. So two replicas
+//! have equal roots exactly when their live contents are equal (digests are keyed and 128 bits
+//! wide).
 //!
 //! ```text
 //!   key hash:  bbbbbbbb ........ (48 more bits)
 //!              └──┬───┘
-//!               bucket (top 8 bits)        root = Σ bucket   bucket = Σ digest of its entries
+//!               bucket (top 8 bits)     root = Σ bucket   bucket = Σ digest of its entries
 //! ```
 //!
-//! The scan order is the top 16 bits of the same hash, so a bucket is one run of 256 scan places,
-//! and its entries are found without walking the whole vnode.
+//! The scan order is the top 16 bits of the same hash, so a bucket is one run of 256 scan
+//! positions, and its entries are found without scanning the whole vnode.
 //!
-//! Two levels, not Dynamo's many: a vnode is small, and a sum can be kept by difference under the
-//! lock that the change takes anyway, where hashes of hashes would have to be rebuilt. A digest
-//! must cover its key, or two keys of a bucket could swap contents unseen; it is keyed, so nobody
-//! can make entries that cancel out. Tombstones have no digest: [`Digest::NONE`] adds nothing.
+//! The tree has two levels, unlike Dynamo's. A vnode is small, and a sum can be updated
+//! incrementally under the lock that a write takes anyway, whereas hashes of hashes would have to
+//! be recomputed. A digest must cover its key, or two keys in a bucket could swap contents
+//! unnoticed. It is keyed, so clients cannot craft entries that cancel out. Tombstones have no
+//! digest: [`Digest::NONE`] adds nothing.
 
 use crate::base::hash::Digest;
 
-/// Buckets of a tree.
+/// The number of buckets in a tree.
 pub const BUCKETS: usize = 256;
 
 /// The sums of a tree's buckets, folded.
-pub type Sums = Box<[u64; BUCKETS]>;
+pub type BucketSums = Box<[u64; BUCKETS]>;
 
-/// The half of a digest that travels.
+/// The half of a digest that is sent to peers.
 pub const fn fold(digest: Digest) -> u64 {
     digest.0 as u64
 }
 
-/// The hash tree of one vnode: 4 KiB and a root.
+/// The Merkle tree of one vnode: 4 KiB and a root.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Tree {
+pub struct MerkleTree {
     root: Digest,
     buckets: Box<[Digest; BUCKETS]>,
 }
 
-impl Default for Tree {
-    fn default() -> Tree {
-        Tree { root: Digest::NONE, buckets: Box::new([Digest::NONE; BUCKETS]) }
+impl Default for MerkleTree {
+    fn default() -> MerkleTree {
+        MerkleTree { root: Digest::NONE, buckets: Box::new([Digest::NONE; BUCKETS]) }
     }
 }
 
-/// The bucket of a key, by its [`HashSeed::key`](crate::base::hash::HashSeed::key).
+/// The bucket of a key, by its [`HashSeed::hash_key`](crate::base::hash::HashSeed::hash_key).
 pub const fn bucket_of(key_hash: u64) -> u8 {
     (key_hash >> 56) as u8
 }
 
-impl Tree {
+impl MerkleTree {
     /// The tree of an empty vnode.
-    pub fn new() -> Tree {
-        Tree::default()
+    pub fn new() -> MerkleTree {
+        MerkleTree::default()
     }
 
-    /// The tree with these sums of buckets.
-    pub fn of(buckets: Box<[Digest; BUCKETS]>) -> Tree {
+    /// Builds a tree from its bucket sums.
+    pub fn from_buckets(buckets: Box<[Digest; BUCKETS]>) -> MerkleTree {
         let root = buckets.iter().fold(Digest::NONE, |sum, bucket| sum.plus(*bucket));
-        Tree { root, buckets }
+        MerkleTree { root, buckets }
     }
 
-    /// An entry with this digest came.
+    /// Adds an entry's digest.
     pub fn add(&mut self, key_hash: u64, digest: Digest) {
         self.replace(key_hash, Digest::NONE, digest);
     }
 
-    /// An entry with this digest went.
+    /// Removes an entry's digest.
     pub fn remove(&mut self, key_hash: u64, digest: Digest) {
         self.replace(key_hash, digest, Digest::NONE);
     }
@@ -77,13 +79,14 @@ impl Tree {
         self.root = self.root.minus(old).plus(new);
     }
 
-    /// The sum of the bucket of a key, by its [`HashSeed::key`](crate::base::hash::HashSeed::key).
+    /// The sum of the bucket of a key, by its
+    /// [`HashSeed::hash_key`](crate::base::hash::HashSeed::hash_key).
     pub fn bucket(&self, key_hash: u64) -> &Digest {
         &self.buckets[usize::from(bucket_of(key_hash))]
     }
 
-    /// Puts `sums` in the stead of the sums of `wanted`; how many of them were others.
-    pub fn mend(&mut self, wanted: BucketSet, sums: &[Digest; BUCKETS]) -> usize {
+    /// Overwrites the `wanted` buckets with `sums`, and returns how many were wrong.
+    pub fn repair_buckets(&mut self, wanted: BucketSet, sums: &[Digest; BUCKETS]) -> usize {
         let mut wrong = 0;
         for at in wanted.iter().map(usize::from) {
             wrong += usize::from(self.buckets[at] != sums[at]);
@@ -103,10 +106,10 @@ impl Tree {
         &self.buckets
     }
 
-    /// The sums of the buckets as they travel: 64 bits of each. Two that differ look equal once in
-    /// 2⁶⁴, and then the roots still tell that something differs.
-    pub fn sums(&self) -> Sums {
-        let mut sums: Sums = Box::new([0; BUCKETS]);
+    /// The bucket sums as sent to peers, 64 bits each. Two different ones collide once in 2⁶⁴, and
+    /// then the roots still show a difference.
+    pub fn sums(&self) -> BucketSums {
+        let mut sums: BucketSums = Box::new([0; BUCKETS]);
         for (sum, bucket) in sums.iter_mut().zip(self.buckets.iter()) {
             *sum = fold(*bucket);
         }
@@ -114,7 +117,7 @@ impl Tree {
     }
 
     /// The buckets in which the other tree, whose sums are `theirs`, differs.
-    pub fn differing(&self, theirs: &Sums) -> BucketSet {
+    pub fn differing(&self, theirs: &BucketSums) -> BucketSet {
         let mut set = BucketSet::NONE;
         for bucket in 0..=u8::MAX {
             let at = usize::from(bucket);
@@ -147,7 +150,7 @@ impl BucketSet {
         self.0
     }
 
-    /// Takes `bucket` in.
+    /// Adds `bucket`.
     pub fn insert(&mut self, bucket: u8) {
         self.0[usize::from(bucket >> 6)] |= 1 << (bucket & 63);
     }
@@ -187,11 +190,11 @@ mod tests {
 
     use super::*;
 
-    /// What a vnode holds: key hash → digest; a tombstone has none.
+    /// A vnode's contents: key hash → digest. A tombstone has none.
     type Vnode = BTreeMap<u64, Digest>;
 
-    fn afresh(vnode: &Vnode) -> Tree {
-        let mut tree = Tree::new();
+    fn recompute(vnode: &Vnode) -> MerkleTree {
+        let mut tree = MerkleTree::new();
         for (&key_hash, &digest) in vnode {
             tree.add(key_hash, digest);
         }
@@ -205,7 +208,7 @@ mod tests {
         prop::collection::vec((key, digest), 0..40)
     }
 
-    fn write(vnode: &mut Vnode, tree: &mut Tree, (key, digest): (u64, u128)) {
+    fn write(vnode: &mut Vnode, tree: &mut MerkleTree, (key, digest): (u64, u128)) {
         let new = Digest(digest);
         let old = vnode.insert(key, new).unwrap_or(Digest::NONE);
         tree.replace(key, old, new);
@@ -217,26 +220,26 @@ mod tests {
 
     proptest! {
         #[test]
-        fn kept_by_difference_it_is_the_tree_computed_afresh(all in writes()) {
-            let (mut vnode, mut tree) = (Vnode::new(), Tree::new());
+        fn incremental_tree_equals_recomputed_tree(all in writes()) {
+            let (mut vnode, mut tree) = (Vnode::new(), MerkleTree::new());
             for one in all {
                 write(&mut vnode, &mut tree, one);
-                prop_assert_eq!(&tree, &afresh(&vnode));
+                prop_assert_eq!(&tree, &recompute(&vnode));
                 let sum = tree.buckets().iter().fold(Digest::NONE, |sum, d| sum.plus(*d));
                 prop_assert_eq!(sum, tree.root());
             }
             for (key, digest) in vnode {
                 tree.remove(key, digest);
             }
-            prop_assert_eq!(tree, Tree::new());
+            prop_assert_eq!(tree, MerkleTree::new());
         }
 
         /// Digests here are the real ones: keyed hashes over key and content.
         #[test]
-        fn equal_live_contents_are_equal_roots_and_only_they(ours in writes(), theirs in writes()) {
+        fn roots_are_equal_exactly_when_live_contents_are(ours in writes(), theirs in writes()) {
             let seed = crate::base::hash::HashSeed(7);
             let of = |writes: Vec<(u64, u128)>| {
-                let (mut vnode, mut tree) = (Vnode::new(), Tree::new());
+                let (mut vnode, mut tree) = (Vnode::new(), MerkleTree::new());
                 for (key, content) in writes {
                     let bytes = [key.to_le_bytes().as_slice(), &content.to_le_bytes()].concat();
                     let digest = if content == 0 { 0 } else { seed.digest(&bytes).0 };
@@ -260,7 +263,7 @@ mod tests {
         }
 
         #[test]
-        fn a_bucket_set_is_a_set(buckets in prop::collection::btree_set(any::<u8>(), 0..20)) {
+        fn bucket_set_matches_btree_set(buckets in prop::collection::btree_set(any::<u8>(), 0..20)) {
             let mut set = BucketSet::NONE;
             for &bucket in &buckets {
                 set.insert(bucket);

@@ -1,169 +1,199 @@
-//! With whom a vnode is compared, and who gives way when two begin at once.
+//! Per-vnode exchange locks: which peer a vnode is being compared with, and which side yields when
+//! two start at once.
 //!
 //! ```text
-//!             begin                    the peer begins, too, and goes first
+//!             acquire                  the peer starts too, and takes precedence
 //!   free ──────────────► own exchange ──────────────────────────────┐
 //!    ▲ ▲                  │        │                                ▼
-//!    │ └── over, lost ────┘        └─ the peer is busy ─► rests   peer's exchange
-//!    └─────────────────────────────── over, lost ───────────────────┘
+//!    │ └── done, lost ────┘        └─ peer is busy ─► backoff   peer's exchange
+//!    └─────────────────────────────── done, lost ───────────────────┘
 //! ```
 //!
-//! With one peer at a time: two that both have what this node lacks would both send it. What has not
-//! moved for long keeps nobody from beginning. A vnode that a peer was busy with rests for a while
-//! where that peer is concerned: three that wait for each other must not all try again at once.
+//! A vnode is compared with one peer at a time, because two peers that both have what this node
+//! lacks would both send it. A stalled exchange blocks no other. After a peer reports that it is
+//! busy, the vnode backs off from that peer for a random time, so that three nodes that wait for
+//! each other do not all retry at once.
 //!
-//! Invariant: a vnode has one turn at most. Whoever gets it ends what this node had begun with the same
-//! peer.
+//! Invariant: a vnode has at most one lock. An exchange that acquires it ends the one that this
+//! node had started with the same peer.
 
 use std::collections::BTreeMap;
 
 use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::Moment;
+use crate::base::time::MonotonicMs;
 
-use super::debts::Mark;
-use super::schedule::begins;
+use super::debts::SyncSeq;
+use super::schedule::is_initiator;
 
-/// How long is waited for what does not move, in milliseconds.
+/// The timeouts of exchange locks, in milliseconds.
 #[derive(Clone, Copy, Debug)]
-pub struct Patience {
-    /// An exchange that stands still for so long loses its turn.
-    pub stuck_ms: u64,
-    /// A vnode rests for about so long.
-    pub rest_ms: u64,
+pub struct ExchangeLockTimeouts {
+    /// An exchange without progress for this long loses its lock.
+    pub stall_ms: u64,
+    /// The average backoff after a busy response.
+    pub backoff_ms: u64,
 }
 
-/// An exchange, by the number that its side gave it.
+/// Identifies an exchange by its initiator and the number that the initiator gave it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Begun {
-    /// This node began it.
-    Here(u32),
-    /// The peer did.
-    There(u32),
+pub enum ExchangeOrigin {
+    /// This node initiated it.
+    Local(u32),
+    /// The peer initiated it.
+    Remote(u32),
 }
 
-/// An exchange that keeps others from a vnode.
+/// The lock that an exchange holds on a vnode.
 #[derive(Clone, Copy, Debug)]
-pub struct Turn {
+pub struct ExchangeLock {
     peer: NodeId,
-    begun: Begun,
-    moved: Moment,
-    /// For an exchange of the peer's: up to where it settles what is owed; `None`: nothing.
-    pub settles: Option<Mark>,
+    origin: ExchangeOrigin,
+    progress_at: MonotonicMs,
+    /// For a peer's exchange: the sequence number up to which it settles pending syncs, if any.
+    pub settles_up_to: Option<SyncSeq>,
 }
 
-/// See the head of this file.
+/// The exchange locks and backoffs of all vnodes of this node.
 #[derive(Clone, Debug)]
-pub struct Turns {
+pub struct ExchangeLocks {
     me: NodeId,
-    patience: Patience,
-    turns: BTreeMap<VnodeId, Turn>,
+    timeouts: ExchangeLockTimeouts,
+    locks: BTreeMap<VnodeId, ExchangeLock>,
     /// Until when a vnode is not compared with a peer that was busy with it.
-    resting: BTreeMap<(NodeId, VnodeId), Moment>,
+    backoff_until: BTreeMap<(NodeId, VnodeId), MonotonicMs>,
 }
 
-impl Turns {
-    /// Nothing is compared yet.
-    pub fn new(me: NodeId, patience: Patience) -> Turns {
-        Turns { me, patience, turns: BTreeMap::new(), resting: BTreeMap::new() }
+impl ExchangeLocks {
+    /// A table without any locks.
+    pub fn new(me: NodeId, timeouts: ExchangeLockTimeouts) -> ExchangeLocks {
+        ExchangeLocks { me, timeouts, locks: BTreeMap::new(), backoff_until: BTreeMap::new() }
     }
 
     /// Whether this node may begin to compare `vnode` with `peer`.
-    pub fn is_free(&self, vnode: VnodeId, peer: NodeId, now: Moment) -> bool {
-        self.turn(vnode, now).is_none()
-            && self.resting.get(&(peer, vnode)).is_none_or(|until| *until <= now)
+    pub fn is_free(&self, vnode: VnodeId, peer: NodeId, now: MonotonicMs) -> bool {
+        self.active_lock(vnode, now).is_none()
+            && self.backoff_until.get(&(peer, vnode)).is_none_or(|until| *until <= now)
     }
 
-    fn turn(&self, vnode: VnodeId, now: Moment) -> Option<&Turn> {
-        let moves = |turn: &&Turn| now.since(turn.moved) < self.patience.stuck_ms;
-        self.turns.get(&vnode).filter(moves)
+    fn active_lock(&self, vnode: VnodeId, now: MonotonicMs) -> Option<&ExchangeLock> {
+        let is_active = |lock: &&ExchangeLock| now.since(lock.progress_at) < self.timeouts.stall_ms;
+        self.locks.get(&vnode).filter(is_active)
     }
 
-    /// This node begins its exchange `number` of `vnode` with `peer`, if that is free.
-    pub fn begin(&mut self, vnode: VnodeId, peer: NodeId, number: u32, now: Moment) -> bool {
-        let is_free = self.is_free(vnode, peer, now);
-        if is_free {
-            let turn = Turn { peer, begun: Begun::Here(number), moved: now, settles: None };
-            self.turns.insert(vnode, turn);
-        }
-        is_free
-    }
-
-    /// `peer` has begun its exchange `number` of `vnode`, and something differs: whether it goes on.
-    /// Otherwise the peer is told that the vnode is busy.
-    pub fn on_begun(
+    /// Acquires the lock for this node's exchange `number` of `vnode` with `peer`, if it is free.
+    pub fn try_acquire(
         &mut self,
         vnode: VnodeId,
         peer: NodeId,
         number: u32,
-        settles: Option<Mark>,
-        now: Moment,
+        now: MonotonicMs,
     ) -> bool {
-        let goes_first = |turn: &Turn| match turn.begun {
-            _ if turn.peer != peer => true,
-            Begun::Here(_) => begins(self.me, peer, vnode),
-            // The peer has begun anew.
-            Begun::There(_) => false,
+        let is_free = self.is_free(vnode, peer, now);
+        if is_free {
+            let lock = ExchangeLock {
+                peer,
+                origin: ExchangeOrigin::Local(number),
+                progress_at: now,
+                settles_up_to: None,
+            };
+            self.locks.insert(vnode, lock);
+        }
+        is_free
+    }
+
+    /// `peer` has started its exchange `number` of `vnode`, and the roots differ. Returns whether
+    /// it may continue; otherwise the peer gets a busy response.
+    pub fn try_acquire_for_peer(
+        &mut self,
+        vnode: VnodeId,
+        peer: NodeId,
+        number: u32,
+        settles_up_to: Option<SyncSeq>,
+        now: MonotonicMs,
+    ) -> bool {
+        let goes_first = |lock: &ExchangeLock| match lock.origin {
+            _ if lock.peer != peer => true,
+            ExchangeOrigin::Local(_) => is_initiator(self.me, peer, vnode),
+            // The peer has restarted its exchange.
+            ExchangeOrigin::Remote(_) => false,
         };
-        if self.turn(vnode, now).is_some_and(goes_first) {
+        if self.active_lock(vnode, now).is_some_and(goes_first) {
             return false;
         }
-        let turn = Turn { peer, begun: Begun::There(number), moved: now, settles };
-        self.turns.insert(vnode, turn);
+        let lock = ExchangeLock {
+            peer,
+            origin: ExchangeOrigin::Remote(number),
+            progress_at: now,
+            settles_up_to,
+        };
+        self.locks.insert(vnode, lock);
         true
     }
 
-    /// What is under way between `vnode` and `peer` has moved.
-    pub fn on_moved(&mut self, vnode: VnodeId, peer: NodeId, now: Moment) {
-        if let Some(turn) = self.turns.get_mut(&vnode).filter(|turn| turn.peer == peer) {
-            turn.moved = now;
+    /// The exchange of `vnode` with `peer` has made progress.
+    pub fn on_progress(&mut self, vnode: VnodeId, peer: NodeId, now: MonotonicMs) {
+        if let Some(lock) = self.locks.get_mut(&vnode).filter(|lock| lock.peer == peer) {
+            lock.progress_at = now;
         }
     }
 
-    /// An exchange has ended, well or not. If it had its turn until now, that is the answer, and
-    /// others may begin.
-    pub fn on_over(&mut self, vnode: VnodeId, peer: NodeId, begun: Begun) -> Option<Turn> {
-        let its = self.turns.get(&vnode).filter(|turn| (turn.peer, turn.begun) == (peer, begun));
-        its.is_some().then(|| self.turns.remove(&vnode)).flatten()
+    /// An exchange has ended, successfully or not. Releases and returns its lock, if it still held
+    /// it.
+    pub fn release(
+        &mut self,
+        vnode: VnodeId,
+        peer: NodeId,
+        origin: ExchangeOrigin,
+    ) -> Option<ExchangeLock> {
+        let held = self.locks.get(&vnode).filter(|lock| (lock.peer, lock.origin) == (peer, origin));
+        held.is_some().then(|| self.locks.remove(&vnode)).flatten()
     }
 
-    /// `peer` has begun to compare `vnode`, and nothing differs: an earlier exchange of its is over.
-    /// Whether there was one, so that others may begin.
+    /// `peer` has started an exchange of `vnode`, and the roots match, so any earlier exchange of
+    /// that peer is over. Returns whether a lock was released.
     pub fn on_same(&mut self, vnode: VnodeId, peer: NodeId) -> bool {
-        match self.turns.get(&vnode) {
-            Some(&Turn { peer: other, begun: begun @ Begun::There(_), .. }) if other == peer => {
-                self.on_over(vnode, peer, begun).is_some()
-            }
+        match self.locks.get(&vnode) {
+            Some(&ExchangeLock {
+                peer: other, origin: origin @ ExchangeOrigin::Remote(_), ..
+            }) if other == peer => self.release(vnode, peer, origin).is_some(),
             _ => false,
         }
     }
 
-    /// `peer` is busy with `vnode`. Answers until when it is left alone there; `chance` is any
-    /// number. (The exchange is over with that.)
-    pub fn on_busy(&mut self, vnode: VnodeId, peer: NodeId, chance: u64, now: Moment) -> Moment {
-        let rest_ms = self.patience.rest_ms;
-        let until = Moment(now.0 + rest_ms / 2 + chance % rest_ms);
-        self.resting.retain(|_, until| *until > now);
-        self.resting.insert((peer, vnode), until);
+    /// `peer` is busy with `vnode`, which ends the exchange. Returns the end of the backoff.
+    /// `random` is a random number.
+    pub fn on_busy(
+        &mut self,
+        vnode: VnodeId,
+        peer: NodeId,
+        random: u64,
+        now: MonotonicMs,
+    ) -> MonotonicMs {
+        let backoff_ms = self.timeouts.backoff_ms;
+        let until = MonotonicMs(now.0 + backoff_ms / 2 + random % backoff_ms);
+        self.backoff_until.retain(|_, until| *until > now);
+        self.backoff_until.insert((peer, vnode), until);
         until
     }
 
-    /// When the next vnode has rested where `peer` is concerned.
-    pub fn next_rested(&self, peer: NodeId, now: Moment) -> Option<Moment> {
-        let ours = self.resting.range((peer, VnodeId(0))..=(peer, VnodeId(u16::MAX)));
+    /// When the next backoff from `peer` ends.
+    pub fn next_backoff_end(&self, peer: NodeId, now: MonotonicMs) -> Option<MonotonicMs> {
+        let ours = self.backoff_until.range((peer, VnodeId(0))..=(peer, VnodeId(u16::MAX)));
         ours.map(|(_, until)| *until).filter(|until| *until > now).min()
     }
 
-    /// Only these vnodes are compared with `peer` from now on: of others it will say nothing more.
-    pub fn keep(&mut self, peer: NodeId, vnodes: &[VnodeId]) {
-        self.turns.retain(|vnode, turn| turn.peer != peer || vnodes.contains(vnode));
+    /// Releases the locks of `peer` on all but these vnodes, since it will send nothing more about
+    /// the others.
+    pub fn retain(&mut self, peer: NodeId, vnodes: &[VnodeId]) {
+        self.locks.retain(|vnode, lock| lock.peer != peer || vnodes.contains(vnode));
     }
 
-    /// The link to `peer` is gone, and all that was under way on it. Whether others may begin.
-    pub fn on_lost(&mut self, peer: NodeId) -> bool {
-        let before = self.turns.len();
-        self.turns.retain(|_, turn| turn.peer != peer);
-        self.resting.retain(|(other, _), _| *other != peer);
-        self.turns.len() < before
+    /// The link to `peer` is gone, with all its exchanges. Returns whether a lock was released.
+    pub fn on_link_lost(&mut self, peer: NodeId) -> bool {
+        let before = self.locks.len();
+        self.locks.retain(|_, lock| lock.peer != peer);
+        self.backoff_until.retain(|(other, _), _| *other != peer);
+        self.locks.len() < before
     }
 }
 
@@ -175,85 +205,96 @@ mod tests {
     const ME: NodeId = NodeId(1);
     const P: NodeId = NodeId(2);
     const Q: NodeId = NodeId(3);
-    const T: Moment = Moment(5_000);
+    const T: MonotonicMs = MonotonicMs(5_000);
 
-    fn turns(me: NodeId) -> Turns {
-        Turns::new(me, Patience { stuck_ms: 100, rest_ms: 10 })
+    fn locks(me: NodeId) -> ExchangeLocks {
+        ExchangeLocks::new(me, ExchangeLockTimeouts { stall_ms: 100, backoff_ms: 10 })
     }
 
-    fn after(ms: u64) -> Moment {
-        Moment(T.0 + ms)
+    fn after(ms: u64) -> MonotonicMs {
+        MonotonicMs(T.0 + ms)
     }
 
     #[test]
     fn a_vnode_is_compared_with_one_peer_at_a_time() {
-        let mut turns = turns(ME);
-        assert!(turns.begin(V, P, 7, T));
-        assert!(!turns.begin(V, Q, 1, T) && !turns.on_begun(V, Q, 1, None, T));
-        assert!(turns.begin(VnodeId(4), Q, 2, T), "others are free");
-        assert!(turns.on_over(V, P, Begun::Here(6)).is_none(), "an earlier one");
-        assert!(turns.on_over(V, P, Begun::There(7)).is_none(), "the peer's of that number");
+        let mut turns = locks(ME);
+        assert!(turns.try_acquire(V, P, 7, T));
+        assert!(!turns.try_acquire(V, Q, 1, T) && !turns.try_acquire_for_peer(V, Q, 1, None, T));
+        assert!(turns.try_acquire(VnodeId(4), Q, 2, T), "others are free");
+        assert!(turns.release(V, P, ExchangeOrigin::Local(6)).is_none(), "an earlier one");
+        assert!(
+            turns.release(V, P, ExchangeOrigin::Remote(7)).is_none(),
+            "the peer's of that number"
+        );
         assert!(!turns.is_free(V, Q, T));
-        assert!(turns.on_over(V, P, Begun::Here(7)).is_some());
-        assert!(turns.on_begun(V, Q, 1, Some(Mark::default()), T) && !turns.is_free(V, P, T));
-        let over = turns.on_over(V, Q, Begun::There(1));
-        assert_eq!(over.and_then(|turn| turn.settles), Some(Mark::default()));
+        assert!(turns.release(V, P, ExchangeOrigin::Local(7)).is_some());
+        assert!(
+            turns.try_acquire_for_peer(V, Q, 1, Some(SyncSeq::default()), T)
+                && !turns.is_free(V, P, T)
+        );
+        let over = turns.release(V, Q, ExchangeOrigin::Remote(1));
+        assert_eq!(over.and_then(|lock| lock.settles_up_to), Some(SyncSeq::default()));
     }
 
     #[test]
-    fn who_holds_a_vnode_no_more_keeps_nobody_from_it() {
-        let mut turns = turns(ME);
-        assert!(turns.on_begun(V, P, 1, None, T) && turns.begin(VnodeId(4), Q, 1, T));
-        turns.keep(P, &[V]);
+    fn former_replica_releases_its_lock() {
+        let mut turns = locks(ME);
+        assert!(
+            turns.try_acquire_for_peer(V, P, 1, None, T) && turns.try_acquire(VnodeId(4), Q, 1, T)
+        );
+        turns.retain(P, &[V]);
         assert!(!turns.is_free(V, Q, T));
-        turns.keep(P, &[]);
+        turns.retain(P, &[]);
         assert!(turns.is_free(V, Q, T) && !turns.is_free(VnodeId(4), P, T));
     }
 
     #[test]
-    fn of_two_that_begin_at_once_one_goes_on() {
+    fn exactly_one_of_two_concurrent_exchanges_continues() {
         for vnode in (0..16).map(VnodeId) {
-            let (mut ours, mut theirs) = (turns(ME), turns(P));
-            assert!(ours.begin(vnode, P, 1, T) && theirs.begin(vnode, ME, 1, T));
-            let gives_way = ours.on_begun(vnode, P, 1, None, T);
-            assert_ne!(gives_way, theirs.on_begun(vnode, ME, 1, None, T));
-            assert_eq!(gives_way, ours.on_over(vnode, P, Begun::Here(1)).is_none());
+            let (mut ours, mut theirs) = (locks(ME), locks(P));
+            assert!(ours.try_acquire(vnode, P, 1, T) && theirs.try_acquire(vnode, ME, 1, T));
+            let yields = ours.try_acquire_for_peer(vnode, P, 1, None, T);
+            assert_ne!(yields, theirs.try_acquire_for_peer(vnode, ME, 1, None, T));
+            assert_eq!(yields, ours.release(vnode, P, ExchangeOrigin::Local(1)).is_none());
         }
     }
 
     #[test]
-    fn what_does_not_move_keeps_nobody_away() {
-        let mut turns = turns(ME);
-        assert!(turns.begin(V, P, 1, T));
-        turns.on_moved(V, P, after(50));
-        turns.on_moved(V, Q, after(90));
+    fn stalled_exchange_loses_its_lock() {
+        let mut turns = locks(ME);
+        assert!(turns.try_acquire(V, P, 1, T));
+        turns.on_progress(V, P, after(50));
+        turns.on_progress(V, Q, after(90));
         assert!(!turns.is_free(V, Q, after(149)) && turns.is_free(V, Q, after(150)));
-        assert!(turns.on_begun(V, Q, 5, None, after(150)));
-        assert!(turns.on_over(V, P, Begun::Here(1)).is_none(), "it is no longer its turn");
+        assert!(turns.try_acquire_for_peer(V, Q, 5, None, after(150)));
+        assert!(
+            turns.release(V, P, ExchangeOrigin::Local(1)).is_none(),
+            "it no longer holds the lock"
+        );
         assert!(!turns.is_free(V, P, after(151)));
     }
 
     #[test]
-    fn a_peer_that_is_busy_is_left_alone_for_a_while() {
-        let mut turns = turns(ME);
-        for chance in 0..20 {
-            let until = turns.on_busy(V, P, chance, T);
+    fn busy_peer_causes_backoff() {
+        let mut turns = locks(ME);
+        for random in 0..20 {
+            let until = turns.on_busy(V, P, random, T);
             assert!((after(5)..after(15)).contains(&until));
-            assert_eq!(turns.next_rested(P, T), Some(until));
+            assert_eq!(turns.next_backoff_end(P, T), Some(until));
             assert!(!turns.is_free(V, P, T) && turns.is_free(V, Q, T));
-            assert!(turns.is_free(V, P, until) && turns.next_rested(P, until).is_none());
+            assert!(turns.is_free(V, P, until) && turns.next_backoff_end(P, until).is_none());
         }
-        assert!(turns.on_begun(V, P, 1, None, T), "it may begin itself");
-        assert!(turns.on_lost(P) && !turns.on_lost(P) && turns.is_free(V, P, T));
+        assert!(turns.try_acquire_for_peer(V, P, 1, None, T), "it may begin itself");
+        assert!(turns.on_link_lost(P) && !turns.on_link_lost(P) && turns.is_free(V, P, T));
     }
 
     #[test]
-    fn where_nothing_differs_any_more_the_peer_is_through() {
-        let mut turns = turns(ME);
-        assert!(turns.begin(V, P, 1, T) && !turns.on_same(V, P), "this node's own goes on");
-        assert!(turns.on_over(V, P, Begun::Here(1)).is_some());
-        assert!(turns.on_begun(V, P, 1, None, T) && !turns.on_same(V, Q));
-        assert!(turns.on_begun(V, P, 2, None, T), "the peer begins anew");
+    fn matching_root_releases_the_peers_lock() {
+        let mut turns = locks(ME);
+        assert!(turns.try_acquire(V, P, 1, T) && !turns.on_same(V, P), "this node's own goes on");
+        assert!(turns.release(V, P, ExchangeOrigin::Local(1)).is_some());
+        assert!(turns.try_acquire_for_peer(V, P, 1, None, T) && !turns.on_same(V, Q));
+        assert!(turns.try_acquire_for_peer(V, P, 2, None, T), "the peer restarts its exchange");
         assert!(turns.on_same(V, P) && turns.is_free(V, Q, T));
     }
 }

@@ -1,12 +1,12 @@
-//! Keyspace events: their classes, and which a node tells of (`notify-keyspace-events`).
+//! Keyspace event classes, and the set of them that a node publishes (`notify-keyspace-events`).
 
 use std::fmt;
 
-/// What kind of event it is.
+/// The class of a keyspace event.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub enum Class {
-    /// DEL, EXPIRE, RENAME and what else any key may meet.
+pub enum EventClass {
+    /// Type-independent commands: DEL, EXPIRE, RENAME, …
     Generic,
     /// Strings.
     String,
@@ -20,29 +20,29 @@ pub enum Class {
     Zset,
     /// A key has expired.
     Expired,
-    /// A key had to go because memory was full.
+    /// A key was evicted because memory was full.
     Evicted,
     /// Streams.
     Stream,
     /// Modules.
     Module,
-    /// A key is there that was not.
+    /// A key was created.
     New,
-    /// A key was read that is not there.
+    /// A read did not find its key.
     Miss,
     /// Not a class: events go to `__keyspace@0__:KEY`.
-    ByKey,
+    KeyspaceChannel,
     /// Not a class: events go to `__keyevent@0__:EVENT`.
-    ByEvent,
+    KeyeventChannel,
 }
 
-use Class::{
-    ByEvent, ByKey, Evicted, Expired, Generic, Hash, List, Miss, Module, New, Set, Stream, String,
-    Zset,
+use EventClass::{
+    Evicted, Expired, Generic, Hash, KeyeventChannel, KeyspaceChannel, List, Miss, Module, New,
+    Set, Stream, String, Zset,
 };
 
-/// In the order in which Redis shows them.
-const LETTERS: [(Class, char); 14] = [
+/// The flag letters, in the order in which Redis prints them.
+const LETTERS: [(EventClass, char); 14] = [
     (Generic, 'g'),
     (String, '$'),
     (List, 'l'),
@@ -54,73 +54,76 @@ const LETTERS: [(Class, char); 14] = [
     (Stream, 't'),
     (Module, 'd'),
     (New, 'n'),
-    (ByKey, 'K'),
-    (ByEvent, 'E'),
+    (KeyspaceChannel, 'K'),
+    (KeyeventChannel, 'E'),
     (Miss, 'm'),
 ];
 
-/// A set of [`Class`]es.
+/// A set of [`EventClass`]es.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Classes(u16);
+pub struct EventClassSet(u16);
 
-impl Classes {
+impl EventClassSet {
     /// No class.
-    pub const NONE: Classes = Classes(0);
+    pub const NONE: EventClassSet = EventClassSet(0);
 
     /// What `A` stands for.
-    const ALL: Classes =
-        Classes::of(&[Generic, String, List, Set, Hash, Zset, Expired, Evicted, Stream, Module]);
+    const ALL: EventClassSet = EventClassSet::from_slice(&[
+        Generic, String, List, Set, Hash, Zset, Expired, Evicted, Stream, Module,
+    ]);
 
-    const fn of(classes: &[Class]) -> Classes {
+    const fn from_slice(classes: &[EventClass]) -> EventClassSet {
         let (mut bits, mut at) = (0, 0);
         while at < classes.len() {
             bits |= 1 << classes[at] as u16;
             at += 1;
         }
-        Classes(bits)
+        EventClassSet(bits)
     }
 
     /// Reads the letters of `notify-keyspace-events`; `None` if one is unknown.
-    pub fn read(text: &str) -> Option<Classes> {
-        text.chars().try_fold(Classes::NONE, |Classes(all), letter| match letter {
-            'A' => Some(Classes(all | Classes::ALL.0)),
+    pub fn parse(text: &str) -> Option<EventClassSet> {
+        text.chars().try_fold(EventClassSet::NONE, |EventClassSet(all), letter| match letter {
+            'A' => Some(EventClassSet(all | EventClassSet::ALL.0)),
             _ => {
                 let (class, _) = LETTERS.iter().find(|(_, known)| *known == letter)?;
-                Some(Classes(all | 1 << *class as u16))
+                Some(EventClassSet(all | 1 << *class as u16))
             }
         })
     }
 
-    /// The set as one number, for peers.
+    /// The set as a bit mask, for sending to peers.
     pub const fn bits(self) -> u16 {
         self.0
     }
 
-    /// The set of a number that a peer has sent; it may know more classes.
-    pub const fn of_bits(bits: u16) -> Classes {
-        Classes(bits & ((1 << LETTERS.len()) - 1))
+    /// Decodes a peer's bit mask, ignoring classes that this version does not know.
+    pub const fn from_bits(bits: u16) -> EventClassSet {
+        EventClassSet(bits & ((1 << LETTERS.len()) - 1))
     }
 
-    /// Whether `class` is among them.
-    pub const fn has(self, class: Class) -> bool {
+    /// Whether the set contains `class`.
+    pub const fn contains(self, class: EventClass) -> bool {
         self.0 & 1 << class as u16 != 0
     }
 
-    /// Whether anybody could hear of any event.
-    pub const fn is_on(self) -> bool {
-        self.has(ByKey) || self.has(ByEvent)
+    /// Whether any notification channel is enabled.
+    pub const fn is_enabled(self) -> bool {
+        self.contains(KeyspaceChannel) || self.contains(KeyeventChannel)
     }
 }
 
-impl fmt::Display for Classes {
+impl fmt::Display for EventClassSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Redis shows no `n` beside an `A`.
-        let has_all = self.0 & Classes::ALL.0 == Classes::ALL.0;
-        let is_shown = |class: Class| !has_all || matches!(class, ByKey | ByEvent | Miss);
+        // Redis omits `n` when it prints `A`.
+        let has_all = self.0 & EventClassSet::ALL.0 == EventClassSet::ALL.0;
+        let is_shown = |class: EventClass| {
+            !has_all || matches!(class, KeyspaceChannel | KeyeventChannel | Miss)
+        };
         if has_all {
             f.write_str("A")?;
         }
-        let shown = LETTERS.iter().filter(|(class, _)| self.has(*class) && is_shown(*class));
+        let shown = LETTERS.iter().filter(|(class, _)| self.contains(*class) && is_shown(*class));
         shown.map(|(_, letter)| *letter).try_for_each(|letter| write!(f, "{letter}"))
     }
 }
@@ -130,8 +133,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn letters_are_shown_in_the_order_of_redis() {
-        for (asked, shown) in [
+    fn flags_print_in_redis_order() {
+        for (input, shown) in [
             ("KEA", "AKE"),
             ("g$lshzxetd", "A"),
             ("Kn", "nK"),
@@ -140,12 +143,12 @@ mod tests {
             ("Emn$", "$nEm"),
             ("", ""),
         ] {
-            let classes = Classes::read(asked).expect(asked);
+            let classes = EventClassSet::parse(input).expect(input);
             assert_eq!(classes.to_string(), shown);
-            assert_eq!(Classes::of_bits(classes.bits()), classes);
+            assert_eq!(EventClassSet::from_bits(classes.bits()), classes);
         }
-        assert_eq!(Classes::read("KQ"), None);
-        assert!(!Classes::read("A").expect("all").is_on());
-        assert!(Classes::read("AKEmn").expect("all").has(New));
+        assert_eq!(EventClassSet::parse("KQ"), None);
+        assert!(!EventClassSet::parse("A").expect("all").is_enabled());
+        assert!(EventClassSet::parse("AKEmn").expect("all").contains(New));
     }
 }

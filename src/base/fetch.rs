@@ -1,14 +1,15 @@
-//! Asking the processor for memory that will be needed soon: several trips at a time instead of one after the other.
+//! Software prefetching, so that several cache misses overlap instead of occurring one after the
+//! other.
 #![allow(unsafe_code)]
 
-/// Bytes that are fetched together.
-const LINE: usize = 64;
+/// Bytes per cache line.
+const CACHE_LINE_SIZE: usize = 64;
 
-/// Asks the processor to fetch a cache line that will be needed soon. Any address is legal.
+/// Prefetches a cache line that will be needed soon. Any address is allowed.
 #[inline]
 pub fn prefetch<T>(at: *const T) {
     #[cfg(target_arch = "x86_64")]
-    // SAFETY: a prefetch reads nothing and faults never.
+    // SAFETY: a prefetch reads nothing and never faults.
     unsafe {
         std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(at.cast());
     }
@@ -16,10 +17,10 @@ pub fn prefetch<T>(at: *const T) {
     let _ = at;
 }
 
-/// The same of all that `bytes` lie in.
+/// Prefetches all cache lines that `bytes` spans.
 #[inline]
 pub fn prefetch_all(bytes: &[u8]) {
-    bytes.chunks(LINE).for_each(|line| prefetch(line.as_ptr()));
-    // They need not begin where a line does.
+    bytes.chunks(CACHE_LINE_SIZE).for_each(|line| prefetch(line.as_ptr()));
+    // The slice may be unaligned and end in one more line.
     prefetch(bytes.as_ptr_range().end);
 }

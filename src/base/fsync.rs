@@ -1,33 +1,33 @@
-//! When what was written is made to survive the machine: Redis's `appendfsync`.
+//! The fsync policy, which decides when writes become durable: Redis's `appendfsync`.
 
-/// One of the three answers.
+/// When the WAL is synced to disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Fsync {
-    /// Before it is acknowledged.
+pub enum FsyncPolicy {
+    /// Before a write is acknowledged.
     Always,
     /// Once a second.
     #[default]
     Everysec,
-    /// When the system likes.
+    /// Whenever the operating system flushes.
     No,
 }
 
-impl Fsync {
-    /// All of them, in the order in which Redis names them.
-    pub const ALL: [Fsync; 3] = [Fsync::Everysec, Fsync::Always, Fsync::No];
+impl FsyncPolicy {
+    /// All policies, in the order in which Redis lists them.
+    pub const ALL: [FsyncPolicy; 3] = [FsyncPolicy::Everysec, FsyncPolicy::Always, FsyncPolicy::No];
 
-    /// Its name.
+    /// The setting value.
     pub const fn name(self) -> &'static str {
         match self {
-            Fsync::Always => "always",
-            Fsync::Everysec => "everysec",
-            Fsync::No => "no",
+            FsyncPolicy::Always => "always",
+            FsyncPolicy::Everysec => "everysec",
+            FsyncPolicy::No => "no",
         }
     }
 
-    /// The one called `name`, in any case.
-    pub fn named(name: &str) -> Option<Fsync> {
-        Fsync::ALL.into_iter().find(|fsync| fsync.name().eq_ignore_ascii_case(name))
+    /// Looks up a policy by name, ignoring case.
+    pub fn from_name(name: &str) -> Option<FsyncPolicy> {
+        FsyncPolicy::ALL.into_iter().find(|fsync| fsync.name().eq_ignore_ascii_case(name))
     }
 }
 
@@ -36,10 +36,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_is_found_by_its_name() {
-        for fsync in Fsync::ALL {
-            assert_eq!(Fsync::named(&fsync.name().to_uppercase()), Some(fsync));
+    fn policy_is_found_by_name() {
+        for fsync in FsyncPolicy::ALL {
+            assert_eq!(FsyncPolicy::from_name(&fsync.name().to_uppercase()), Some(fsync));
         }
-        assert_eq!(Fsync::named("often"), None);
+        assert_eq!(FsyncPolicy::from_name("often"), None);
     }
 }

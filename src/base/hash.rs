@@ -1,7 +1,8 @@
-//! Keyed hashes: one for the place of a key, one for the digest of what it holds.
+//! Keyed hashes: a 64-bit hash that places a key, and a 128-bit digest of its contents.
 //!
-//! All nodes of a cluster share the seed, so that trees and scan cursors mean the same
-//! everywhere; it is derived from the cluster's secret, so that strangers cannot aim at a bucket.
+//! All nodes of a cluster share the seed, so Merkle trees and scan cursors mean the same
+//! everywhere. The seed is derived from the cluster secret, so outsiders cannot craft keys that
+//! collide in one bucket (hash flooding).
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -12,15 +13,16 @@ use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128_with_seed};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HashSeed(pub u64);
 
-/// A 128-bit digest. Digests of a set add up (wrapping), so a tree can be kept by difference.
+/// A 128-bit digest. Digests combine by wrapping addition, so a Merkle tree can be updated
+/// incrementally.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Digest(pub u128);
 
 impl Digest {
-    /// The digest of nothing; adding it changes nothing.
+    /// The digest of the empty set: the additive identity.
     pub const NONE: Digest = Digest(0);
 
-    /// The digest of both (of disjoint things).
+    /// The digest of the union of two disjoint sets.
     #[must_use]
     pub const fn plus(self, other: Digest) -> Digest {
         Digest(self.0.wrapping_add(other.0))
@@ -33,17 +35,17 @@ impl Digest {
     }
 }
 
-/// Hashes what is a hash already.
+/// A pass-through hasher for keys that are already hashes.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Hashed(u64);
+pub struct IdentityHasher(u64);
 
-impl Hasher for Hashed {
+impl Hasher for IdentityHasher {
     fn finish(&self) -> u64 {
         self.0
     }
 
     fn write(&mut self, _: &[u8]) {
-        unreachable!("only hashes are looked up so");
+        unreachable!("only u64 hashes are used as keys");
     }
 
     fn write_u64(&mut self, hash: u64) {
@@ -51,13 +53,13 @@ impl Hasher for Hashed {
     }
 }
 
-/// A table by hashes.
-pub type ByHash<T> = HashMap<u64, T, BuildHasherDefault<Hashed>>;
+/// A hash map whose keys are already hashes.
+pub type PrehashedMap<T> = HashMap<u64, T, BuildHasherDefault<IdentityHasher>>;
 
 impl HashSeed {
-    /// Where a key stands: table slot, tree bucket and scan order come from its bits.
+    /// Hashes a key. Table slot, Merkle tree bucket and scan order are derived from the result.
     #[inline]
-    pub fn key(self, key: &[u8]) -> u64 {
+    pub fn hash_key(self, key: &[u8]) -> u64 {
         xxh3_64_with_seed(key, self.0)
     }
 

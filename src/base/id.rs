@@ -1,35 +1,38 @@
-//! Identities: nodes, boots, actors, slots and vnodes.
+//! Identifiers: nodes, boots, actors, slots and vnodes.
 //!
-//! An [`Actor`] is one life of one node. It, not the node, names a writer in every causal
-//! history: a node that came back without a clean-shutdown mark may have forgotten dots that it
-//! issued, so it must never write under the old name again (Riak's "doomstone" lesson).
+//! An [`Actor`] is one incarnation of one node. Causal contexts identify writers by actor, not by
+//! node: a node that restarts without a clean-shutdown marker may have lost dots that it issued, so
+//! it must never write under the old id again (the lesson of Riak's "doomstones").
 
 use std::fmt;
 
-/// A node of the cluster, for ever: a wiped node gets a new id.
+/// A member's index in this node's routing table. It means nothing to other nodes.
+pub type MemberIndex = u16;
+
+/// The permanent id of a node. A wiped node gets a new one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct NodeId(pub u16);
 
-/// How many lives a node has begun; it rises at every start without a clean-shutdown mark.
+/// A node's incarnation number. It increases on every start without a clean-shutdown marker.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Boot(pub u16);
 
-/// One life of one node: the writer's name in dots and version vectors.
+/// One incarnation of one node: the writer id in dots and version vectors.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Actor(pub u32);
 
 impl Actor {
-    /// The actor that `node` is in its life `boot`.
+    /// The actor of `node` in incarnation `boot`.
     pub const fn new(node: NodeId, boot: Boot) -> Self {
         Actor((node.0 as u32) << 16 | boot.0 as u32)
     }
 
-    /// The node this actor is a life of.
+    /// The actor's node.
     pub const fn node(self) -> NodeId {
         NodeId((self.0 >> 16) as u16)
     }
 
-    /// Which life of the node.
+    /// The actor's incarnation number.
     pub const fn boot(self) -> Boot {
         Boot(self.0 as u16)
     }
@@ -51,12 +54,13 @@ impl fmt::Display for NodeId {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Slot(pub u16);
 
-/// One fixed piece of the ring: a contiguous run of slots that members claim as a whole.
+/// A fixed partition of the ring: a contiguous range of slots that is assigned to members as a
+/// whole.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct VnodeId(pub u16);
 
 impl VnodeId {
-    /// This vnode's place in arrays that hold one thing a vnode.
+    /// This vnode's index in per-vnode arrays.
     pub const fn index(self) -> usize {
         self.0 as usize
     }

@@ -1,22 +1,22 @@
-//! What stands around a password or secret and is not seen: a byte-order mark, spaces, line ends.
+//! Invisible characters around a password or secret: a byte-order mark, spaces, line endings.
 //!
-//! It counts as part of the text, for there are nodes and clients that were all given it so. But when
-//! two texts differ in nothing else, people must be told.
+//! They count as part of the text, because existing nodes and clients may all be configured with
+//! them. But when two texts differ only in these characters, the operator must be warned.
 
-/// How UTF-8 files of Windows begin.
-const MARK: &[u8] = "\u{feff}".as_bytes();
+/// The UTF-8 byte-order mark, which Windows puts at the start of files.
+const BOM: &[u8] = "\u{feff}".as_bytes();
 
-/// The text without its margin.
-pub fn without(text: &[u8]) -> &[u8] {
-    text.strip_prefix(MARK).unwrap_or(text).trim_ascii()
+/// The text without surrounding invisible characters.
+pub fn strip(text: &[u8]) -> &[u8] {
+    text.strip_prefix(BOM).unwrap_or(text).trim_ascii()
 }
 
-/// What the margin is, as the end of a sentence that begins with the text's name.
-pub fn told(text: &[u8]) -> Option<&'static str> {
+/// Describes the invisible characters, as the rest of a sentence that starts with the text's name.
+pub fn describe(text: &[u8]) -> Option<&'static str> {
     let is_line_end = |byte: Option<&u8>| byte.is_some_and(|byte| b"\r\n".contains(byte));
     let is_space = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_whitespace);
     match text {
-        _ if text.starts_with(MARK) => Some("begins with a byte-order mark"),
+        _ if text.starts_with(BOM) => Some("begins with a byte-order mark"),
         _ if is_line_end(text.last()) => Some("ends with a line end"),
         _ if is_space(text.last()) => Some("ends with a space"),
         _ if is_space(text.first()) => Some("begins with a space"),
@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_margin_is_taken_off_and_told() {
+    fn invisible_characters_are_stripped_and_described() {
         for (text, why) in [
             ("a b", None),
             ("", None),
@@ -38,11 +38,8 @@ mod tests {
             ("a b ", Some("ends with a space")),
             ("\ta b", Some("begins with a space")),
         ] {
-            assert_eq!(told(text.as_bytes()), why, "{text:?}");
-            assert_eq!(
-                without(text.as_bytes()),
-                if text.is_empty() { "" } else { "a b" }.as_bytes()
-            );
+            assert_eq!(describe(text.as_bytes()), why, "{text:?}");
+            assert_eq!(strip(text.as_bytes()), if text.is_empty() { "" } else { "a b" }.as_bytes());
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Words every room shares: identities, hybrid logical time, limits, wire cursors, keyed hashes and chance (pure).
+//! Basic types shared by all modules: identifiers, hybrid logical clocks, limits, wire encoding,
+//! keyed hashes and random numbers. Sans-I/O.
 
 pub mod chance;
 pub mod events;

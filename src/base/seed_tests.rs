@@ -1,36 +1,40 @@
-//! Seeds for simulations, as `scripts/sim.sh` says which: many, or one that is replayed.
+//! Seed selection for simulation tests, driven by `scripts/sim.sh`: a range of seeds, or one to
+//! replay.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// What a variable says, if it is a number.
-pub(crate) fn number(name: &str) -> Option<u64> {
+/// The value of an environment variable, if it is a number.
+pub(crate) fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// Whether one seed is replayed, for somebody who wants to see what happens.
+/// Whether a single seed is being replayed for debugging.
 pub(crate) fn is_replay() -> bool {
-    number("SEED").is_some()
+    env_number("SEED").is_some()
 }
 
-/// Runs the seeds from `SIM_FROM` up to `SIM_TO` (the first `usual` ones, if nothing is said), or `SEED` alone, and
-/// fails if one was wrong. `test` is the path of who asks. Whether these were enough to look at sums over all of them.
+/// Runs the seeds from `SIM_FROM` up to `SIM_TO` (by default the first `default_count`), or only
+/// `SEED`, and panics if any fails. `test` is the calling test's path. Returns whether enough seeds
+/// ran to check aggregate statistics.
 pub(crate) fn run_seeds(
     test: &str,
-    usual: u64,
+    default_count: u64,
     mut run: impl FnMut(u64) -> Result<(), String>,
 ) -> bool {
-    let (from, to) = match number("SEED") {
+    let (from, to) = match env_number("SEED") {
         Some(seed) => (seed, seed + 1),
-        None => (number("SIM_FROM").unwrap_or(0), number("SIM_TO").unwrap_or(usual)),
+        None => {
+            (env_number("SIM_FROM").unwrap_or(0), env_number("SIM_TO").unwrap_or(default_count))
+        }
     };
-    let every = number("SIM_EVERY").unwrap_or(u64::MAX);
+    let every = env_number("SIM_EVERY").unwrap_or(u64::MAX);
     let mut wrong = 0;
     for seed in from..to {
-        let ended = catch_unwind(AssertUnwindSafe(|| run(seed)));
-        let ended = ended.unwrap_or_else(|_| Err("a machine's assertion failed".to_owned()));
-        if let Err(breach) = ended {
+        let outcome = catch_unwind(AssertUnwindSafe(|| run(seed)));
+        let outcome = outcome.unwrap_or_else(|_| Err("a machine's assertion failed".to_owned()));
+        if let Err(violation) = outcome {
             wrong += 1;
-            println!("seed {seed}: {breach}");
+            println!("seed {seed}: {violation}");
             println!("  replay: SEED={seed} cargo test --lib {test} -- --nocapture");
         }
         if (seed + 1 - from).is_multiple_of(every) {
@@ -39,5 +43,5 @@ pub(crate) fn run_seeds(
     }
     println!("sim: seeds {from} to {to}: {wrong} wrong");
     assert_eq!(wrong, 0, "of the seeds from {from} to {to}");
-    to - from >= usual
+    to - from >= default_count
 }

@@ -1,7 +1,7 @@
-//! Sizes as people write them, in Redis's units.
+//! Parsing and formatting of human-readable sizes, with Redis's units.
 
-/// A number of bytes: `k`, `m`, `g` are powers of a thousand, `kb`, `mb`, `gb` of 1,024.
-pub fn bytes(text: &str) -> Option<u64> {
+/// Parses a byte count: `k`, `m`, `g` are powers of 1,000; `kb`, `mb`, `gb` powers of 1,024.
+pub fn parse_bytes(text: &str) -> Option<u64> {
     let digits = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
     let unit: u64 = match text[digits..].to_ascii_lowercase().as_str() {
         "" | "b" => 1,
@@ -16,8 +16,8 @@ pub fn bytes(text: &str) -> Option<u64> {
     text[..digits].parse::<u64>().ok()?.checked_mul(unit)
 }
 
-/// A number with commas: 1,234,567.
-pub fn thousands(number: u64) -> String {
+/// Formats a number with thousands separators: 1,234,567.
+pub fn format_thousands(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::new();
     for (at, digit) in digits.chars().enumerate() {
@@ -29,8 +29,8 @@ pub fn thousands(number: u64) -> String {
     out
 }
 
-/// A number of bytes as people say it: 9.9 kB, 12 GB.
-pub fn short(bytes: u64) -> String {
+/// Formats a byte count for people: 9.9 kB, 12 GB.
+pub fn format_bytes(bytes: u64) -> String {
     let units = ["kB", "MB", "GB", "TB"];
     let mut size = bytes as f64 / 1_000.0;
     let mut unit = 0;
@@ -48,24 +48,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commas_stand_at_every_third_digit() {
-        let numbers = [0, 7, 999, 1_000, 12_345, 1_234_567].map(thousands);
+    fn commas_separate_thousands() {
+        let numbers = [0, 7, 999, 1_000, 12_345, 1_234_567].map(format_thousands);
         assert_eq!(numbers, ["0", "7", "999", "1,000", "12,345", "1,234,567"]);
     }
 
     #[test]
-    fn units_are_those_of_redis() {
+    fn units_match_redis() {
         for (text, size) in [("7", 7), ("7b", 7), ("2k", 2_000), ("2KB", 2_048), ("1gb", 1 << 30)] {
-            assert_eq!(bytes(text), Some(size), "{text}");
+            assert_eq!(parse_bytes(text), Some(size), "{text}");
         }
         for text in ["", "kb", "1tb", "-1", "1.5mb", "99999999999gb"] {
-            assert_eq!(bytes(text), None, "{text}");
+            assert_eq!(parse_bytes(text), None, "{text}");
         }
     }
 
     #[test]
-    fn sizes_are_short() {
-        let texts = [0, 9_940, 9_950, 999_400, 999_500, 12_345_678_901].map(short);
+    fn sizes_format_compactly() {
+        let texts = [0, 9_940, 9_950, 999_400, 999_500, 12_345_678_901].map(format_bytes);
         assert_eq!(texts, ["0.0 kB", "9.9 kB", "10 kB", "999 kB", "1.0 MB", "12 GB"]);
     }
 }

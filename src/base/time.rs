@@ -1,23 +1,24 @@
-//! Time: wall-clock milliseconds, hybrid logical clocks, and dots.
+//! Time: wall-clock and monotonic milliseconds, hybrid logical clocks (HLC), and dots.
 //!
-//! A hybrid logical clock (Kulkarni et al., 2014) is 48 bits of wall-clock milliseconds and 16
-//! bits of count. It never runs backwards and is raised above everything it sees, so comparing
-//! two of them agrees with causality, and follows the wall clock otherwise.
+//! A hybrid logical clock (Kulkarni et al., 2014) has 48 bits of wall-clock milliseconds and a
+//! 16-bit counter. It never runs backwards and advances past every timestamp it sees, so its order
+//! is consistent with causality and otherwise follows the wall clock.
 
 use super::id::Actor;
 
-/// Milliseconds since the Unix epoch. Comes in as an argument; pure rooms never ask for it.
+/// Milliseconds since the Unix epoch. Sans-I/O modules take it as an argument and never read the
+/// clock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct UnixMs(pub u64);
 
-/// Milliseconds on a clock of one node that never goes back. Its zero means nothing; two nodes'
-/// moments cannot be compared.
+/// Milliseconds on one node's monotonic clock. The origin is arbitrary, so values from different
+/// nodes cannot be compared.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub struct Moment(pub u64);
+pub struct MonotonicMs(pub u64);
 
-impl Moment {
+impl MonotonicMs {
     /// Milliseconds since `earlier`; 0 if that is later.
-    pub const fn since(self, earlier: Moment) -> u64 {
+    pub const fn since(self, earlier: MonotonicMs) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 }
@@ -40,8 +41,8 @@ impl Hlc {
         UnixMs(self.0 >> 16)
     }
 
-    /// The next timestamp of a clock that last read `self`, at wall-clock `now`: above `self`,
-    /// and at `now` if that is later. A full count carries into the milliseconds.
+    /// The next timestamp of a clock that last read `self`, at wall-clock time `now`: greater than
+    /// `self`, and at `now` if that is later. Counter overflow carries into the milliseconds.
     #[must_use]
     pub const fn next(self, now: UnixMs) -> Hlc {
         let wall = Hlc::at(now).0;
@@ -49,7 +50,7 @@ impl Hlc {
     }
 }
 
-/// One write: when, and by whom. The order of dots is the order of last-writer-wins.
+/// The unique id of a write: its timestamp and author. Dots sort in last-writer-wins order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Dot {
     /// Time first, so that the derived order is last-writer-wins.
@@ -70,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_rises_whatever_the_wall_does() {
+    fn hlc_increases_when_wall_clock_goes_back() {
         let first = Hlc::ZERO.next(UnixMs(1_000));
         assert_eq!(first.ms(), UnixMs(1_000));
         let back = first.next(UnixMs(10));
@@ -79,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_count_carries_into_the_milliseconds() {
+    fn counter_overflow_carries_into_milliseconds() {
         let full = Hlc(Hlc::at(UnixMs(5)).0 | 0xFFFF);
         assert_eq!(full.next(UnixMs(5)), Hlc::at(UnixMs(6)));
     }

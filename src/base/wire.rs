@@ -1,15 +1,16 @@
-//! Little-endian cursors for every byte that leaves the process: log, wire, snapshots.
+//! Little-endian encoding and decoding for all bytes that leave the process: WAL, wire, snapshots.
 //!
-//! Reading never panics and never trusts a length: every bound is checked against what is there.
+//! Decoding never panics and never trusts a length: every bound is checked against the available
+//! input.
 
 use std::fmt;
 
 use smallvec::SmallVec;
 
-/// Why bytes could not be read. Nothing was changed.
+/// Why decoding failed. Nothing was changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WireError {
-    /// The bytes end before the thing does.
+    /// The input ends too early.
     Truncated,
     /// A tag, flag or length that this version does not know or allow.
     Malformed(&'static str),
@@ -18,7 +19,7 @@ pub enum WireError {
 impl fmt::Display for WireError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            WireError::Truncated => f.write_str("the bytes end too early"),
+            WireError::Truncated => f.write_str("unexpected end of data"),
             WireError::Malformed(what) => write!(f, "malformed {what}"),
         }
     }
@@ -27,12 +28,13 @@ impl fmt::Display for WireError {
 impl std::error::Error for WireError {}
 
 /// Appends little-endian integers, LEB128 varints and length-prefixed bytes.
-pub trait Put {
+pub trait WireWrite {
     /// Appends raw bytes.
     fn put(&mut self, bytes: &[u8]);
 
-    /// So many bytes will be appended. Who holds many makes room for them at once.
-    fn expect(&mut self, _more: usize) {}
+    /// Announces that this many bytes will be appended, so that large buffers can reserve them at
+    /// once.
+    fn reserve_hint(&mut self, _more: usize) {}
 
     /// Appends one byte.
     fn put_u8(&mut self, value: u8) {
@@ -71,17 +73,17 @@ pub trait Put {
     }
 }
 
-impl Put for Vec<u8> {
+impl WireWrite for Vec<u8> {
     fn put(&mut self, bytes: &[u8]) {
         self.extend_from_slice(bytes);
     }
 
-    fn expect(&mut self, more: usize) {
+    fn reserve_hint(&mut self, more: usize) {
         self.reserve(more);
     }
 }
 
-impl<const N: usize> Put for SmallVec<[u8; N]>
+impl<const N: usize> WireWrite for SmallVec<[u8; N]>
 where
     [u8; N]: smallvec::Array<Item = u8>,
 {
@@ -94,38 +96,38 @@ where
     }
 }
 
-/// Room for a few bytes that are put together before they are copied to where they belong: that is
-/// cheaper than to append to something that may have to grow, each time.
+/// A small fixed-size buffer for assembling bytes before copying them to their destination. That is
+/// cheaper than many appends to a growable buffer.
 #[derive(Debug)]
-pub struct Few {
-    bytes: [u8; FEW_SIZE],
+pub struct StackBuffer {
+    bytes: [u8; STACK_BUFFER_SIZE],
     len: usize,
 }
 
-/// Bytes that [`Few`] has room for.
-pub const FEW_SIZE: usize = 256;
+/// Capacity of [`StackBuffer`] in bytes.
+pub const STACK_BUFFER_SIZE: usize = 256;
 
-impl Few {
-    /// None yet.
-    pub const fn new() -> Few {
-        Few { bytes: [0; FEW_SIZE], len: 0 }
+impl StackBuffer {
+    /// An empty buffer.
+    pub const fn new() -> StackBuffer {
+        StackBuffer { bytes: [0; STACK_BUFFER_SIZE], len: 0 }
     }
 
-    /// What was put there.
+    /// The bytes written so far.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes[..self.len]
     }
 }
 
-impl Default for Few {
-    fn default() -> Few {
-        Few::new()
+impl Default for StackBuffer {
+    fn default() -> StackBuffer {
+        StackBuffer::new()
     }
 }
 
 /// # Panics
-/// If there is no room.
-impl Put for Few {
+/// If the buffer is full.
+impl WireWrite for StackBuffer {
     #[inline]
     fn put(&mut self, bytes: &[u8]) {
         self.bytes[self.len..self.len + bytes.len()].copy_from_slice(bytes);
@@ -139,7 +141,7 @@ impl Put for Few {
     }
 }
 
-/// Appends a varint of several bytes: in one store, where there is room for that anyhow.
+/// Appends a multi-byte varint, with a single store if there is enough spare capacity.
 fn put_long_varint(out: &mut bytes::BytesMut, mut value: u64) {
     if value < 1 << 56 && out.capacity() - out.len() >= 8 {
         let (len, more) = (out.len(), value.ilog2() / 7);
@@ -156,7 +158,7 @@ fn put_long_varint(out: &mut bytes::BytesMut, mut value: u64) {
     out.put_u8(value as u8);
 }
 
-impl Put for bytes::BytesMut {
+impl WireWrite for bytes::BytesMut {
     #[inline(always)]
     fn put_varint(&mut self, value: u64) {
         if value < 0x80 { self.put_u8(value as u8) } else { put_long_varint(self, value) }
@@ -167,16 +169,16 @@ impl Put for bytes::BytesMut {
         self.extend_from_slice(bytes);
     }
 
-    fn expect(&mut self, more: usize) {
+    fn reserve_hint(&mut self, more: usize) {
         self.reserve(more);
     }
 }
 
-/// How many bytes were put, and nothing of them.
+/// A writer that only counts the bytes.
 #[derive(Debug, Default)]
-pub struct Counted(pub usize);
+pub struct ByteCounter(pub usize);
 
-impl Put for Counted {
+impl WireWrite for ByteCounter {
     #[inline]
     fn put_varint(&mut self, value: u64) {
         self.0 += (value | 1).ilog2() as usize / 7 + 1;
@@ -188,7 +190,7 @@ impl Put for Counted {
     }
 }
 
-/// Reads what [`Put`] wrote, front to back.
+/// Reads what [`WireWrite`] wrote, front to back.
 #[derive(Clone, Copy, Debug)]
 pub struct Cursor<'a> {
     rest: &'a [u8],
@@ -244,8 +246,7 @@ impl<'a> Cursor<'a> {
         Ok(u128::from_le_bytes(self.array()?))
     }
 
-    /// The next varint; one that is longer than it needs to be is refused, so that equal values
-    /// have equal bytes.
+    /// The next varint. Overlong encodings are rejected, so that equal values have equal bytes.
     pub fn varint(&mut self) -> Result<u64, WireError> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
@@ -271,7 +272,7 @@ impl<'a> Cursor<'a> {
         self.take(usize::try_from(len).map_err(|_| WireError::Truncated)?)
     }
 
-    /// Ends the reading: leftovers are malformed.
+    /// Finishes reading: trailing bytes are malformed.
     pub fn end(self) -> Result<(), WireError> {
         if self.is_empty() { Ok(()) } else { Err(WireError::Malformed("trailing bytes")) }
     }
@@ -284,10 +285,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_varint_is_the_same_wherever_it_is_put(bits: u64, room in 0usize..20) {
+        fn varint_encoding_is_identical_for_all_writers(bits: u64, capacity in 0usize..20) {
             for value in (0..64).map(|shift| bits >> shift) {
-                let (mut plain, mut counted) = (Vec::new(), Counted::default());
-                let mut quick = bytes::BytesMut::with_capacity(room);
+                let (mut plain, mut counted) = (Vec::new(), ByteCounter::default());
+                let mut quick = bytes::BytesMut::with_capacity(capacity);
                 plain.put_varint(value);
                 quick.put_varint(value);
                 counted.put_varint(value);
@@ -296,7 +297,7 @@ mod tests {
         }
 
         #[test]
-        fn what_was_put_is_read(varint: u64, word: u64, bytes: Vec<u8>) {
+        fn values_round_trip(varint: u64, word: u64, bytes: Vec<u8>) {
             let mut out = Vec::new();
             out.put_varint(varint);
             out.put_u64(word);

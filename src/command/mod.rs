@@ -1,17 +1,17 @@
-//! Commands: each a row and a pure function (pure).
+//! Commands (sans-I/O): each one is a command spec and a pure handler function.
 //!
-//! Routing, arity, quorum, ACL category, `COMMAND` and `COMMAND DOCS` all come from the row.
+//! Routing, arity, quorum, ACL categories, `COMMAND` and `COMMAND DOCS` all derive from the spec.
 //!
-//! To add a command: write its function and its row in the folder of its family, and let the test of
-//! docs/commands.md print the line that the page then lacks.
+//! To add a command, write its handler and its spec in its family's directory. The test of
+//! docs/commands.md then prints the line to add to that page.
 //!
 //! ```text
-//! table     finds a row; COMMAND, HELP, refusals
-//! string … zset, key, kv     a folder for each family: functions and `rows`
-//! unit      several commands as one step
-//! service   rows of what the server answers by itself
-//! args      what several families read in the same way
-//! row       what a row says, and what its function is given
+//! table                    spec lookup; COMMAND, HELP, lookup errors
+//! string … zset, key, kv   one directory per family: handlers and their specs
+//! txn                      transactions and scripts: several commands as one atomic step
+//! server_specs             specs of the commands that the server layer handles itself
+//! args                     argument parsing shared between families
+//! spec                     the command spec, and the context that a handler receives
 //! ```
 
 pub mod args;

@@ -1,102 +1,107 @@
-//! The variables `KVORUM_*`: settings, what others put there, and what is misspelt.
+//! Reads the `KVORUM_*` environment variables.
 //!
-//! | a variable that | |
+//! | a variable that | is |
 //! |---|---|
-//! | is a setting | is read |
-//! | is a setting and empty, as compose files make it | is not set; but nobody's password becomes none unseen |
-//! | Kubernetes makes for a service called `kvorum` | is passed over |
-//! | is nearly a setting | is refused |
-//! | is anything else | is remarked |
+//! | names a setting | read |
+//! | names a setting and is empty, as in compose files | ignored; an error for passwords and secrets |
+//! | Kubernetes creates for a service called `kvorum` | ignored |
+//! | nearly names a setting | an error |
+//! | is anything else | logged as a warning |
 
 use std::ffi::OsString;
 
-use super::nearest::nearest;
-use super::row::Row;
-use super::settings::ROWS;
-use super::source::{ConfigError, Given, Source};
-use super::value::{PORT, port};
+use super::nearest::suggest;
+use super::row::SettingDescriptor;
+use super::settings::SETTINGS;
+use super::source::{ConfigError, GivenSetting, SettingSource};
+use super::value::{DEFAULT_PORT, port};
 
-/// Set to 1 for a node that shall also stop when its standard input ends: a child whose parent
-/// was killed without a chance to say so.
+/// If set to 1, the node also stops when its standard input closes, so that a child exits when its
+/// parent is killed.
 pub const STOP_WITH_STDIN: &str = "KVORUM_STOP_WITH_STDIN";
 
-/// `always` colours the log although it is not written to a terminal (but through a pipe to one).
+/// `always` colours the log even if it is not written to a terminal, as when it is piped to one.
 pub const LOG_COLOR: &str = "KVORUM_LOG_COLOR";
 
-/// Variables that are no settings, and which mean something: the last to the project's scripts.
-const OTHERS: [&str; 3] = [STOP_WITH_STDIN, LOG_COLOR, "KVORUM_BIN"];
+/// Known variables that are not settings. The last is used by the project's scripts.
+const NON_SETTINGS: [&str; 3] = [STOP_WITH_STDIN, LOG_COLOR, "KVORUM_BIN"];
 
 const PREFIX: &str = "KVORUM_";
 
-/// What the environment says.
+/// The settings and warnings from the environment.
 #[derive(Default)]
-pub(super) struct Told {
-    pub(super) settings: Vec<(&'static Row, String)>,
-    pub(super) remarks: Vec<String>,
+pub(super) struct EnvironmentSettings {
+    pub(super) settings: Vec<(&'static SettingDescriptor, String)>,
+    pub(super) warnings: Vec<String>,
 }
 
 /// Reads all variables of the environment.
 pub(super) fn read(
     variables: impl IntoIterator<Item = (OsString, OsString)>,
-) -> Result<Told, ConfigError> {
-    let mut told = Told::default();
+) -> Result<EnvironmentSettings, ConfigError> {
+    let mut parsed = EnvironmentSettings::default();
     let mut aliases = Vec::new();
     for (name, value) in variables {
         let Ok(name) = name.into_string() else { continue };
-        let Some(rest) = rest_of(&name) else { continue };
-        let row = ROWS.iter().find(|row| row.variables().any(|variable| variable == name));
-        let Some(row) = row else {
-            if !OTHERS.contains(&name.as_str()) && !is_of_a_service(rest, &value.to_string_lossy())
+        let Some(rest) = strip_prefix(&name) else { continue };
+        let descriptor = SETTINGS
+            .iter()
+            .find(|descriptor| descriptor.variables().any(|variable| variable == name));
+        let Some(descriptor) = descriptor else {
+            if !NON_SETTINGS.contains(&name.as_str())
+                && !is_service_link(rest, &value.to_string_lossy())
             {
-                told.remarks.push(unknown(&name, rest)?);
+                parsed.warnings.push(check_unknown(&name, rest)?);
             }
             continue;
         };
         let text = value.into_string().map_err(|_| ConfigError::NotText(name.clone()))?;
-        if is_of_a_service(rest, &text) {
+        if is_service_link(rest, &text) {
             continue;
         }
         if text.is_empty() {
-            if row.is_door() {
-                let given = Given { row, text, origin: Source::Environment };
-                return Err(given.refuse("must not be empty; whoever wants none leaves it out"));
+            if descriptor.is_credential() {
+                let given = GivenSetting { descriptor, text, origin: SettingSource::Environment };
+                return Err(given.reject("must not be empty; unset it to run without one"));
             }
             continue;
         }
-        match name == row.variable() {
-            true => told.settings.push((row, text)),
-            false => aliases.push((row, text)),
+        match name == descriptor.variable() {
+            true => parsed.settings.push((descriptor, text)),
+            false => aliases.push((descriptor, text)),
         }
     }
-    told.settings.append(&mut aliases);
-    Ok(told)
+    parsed.settings.append(&mut aliases);
+    Ok(parsed)
 }
 
-/// What follows the prefix, in whatever case that is.
-fn rest_of(name: &str) -> Option<&str> {
+/// The name without the prefix, which may be in any case.
+fn strip_prefix(name: &str) -> Option<&str> {
     let (prefix, rest) = name.split_at_checked(PREFIX.len())?;
     prefix.eq_ignore_ascii_case(PREFIX).then_some(rest)
 }
 
-/// The remark on a variable that nobody knows, or the refusal of one that was meant as a setting.
-fn unknown(name: &str, rest: &str) -> Result<String, ConfigError> {
-    match nearest(rest) {
-        Some(row) => Err(ConfigError::UnknownVariable(name.to_owned(), row.variable())),
-        None => Ok(format!("the environment variable {name} is no setting, and means nothing")),
+/// A warning for an unknown variable, or an error if it looks like a misspelt setting.
+fn check_unknown(name: &str, rest: &str) -> Result<String, ConfigError> {
+    match suggest(rest) {
+        Some(descriptor) => {
+            Err(ConfigError::UnknownVariable(name.to_owned(), descriptor.variable()))
+        }
+        None => Ok(format!("the environment variable {name} is not a setting and is ignored")),
     }
 }
 
-/// The port that `KVORUM_PORT` tells a tool, by the rules of this file.
+/// Parses `KVORUM_PORT` for the command-line tools, by this module's rules.
 pub fn port_of(text: &str) -> Result<u16, String> {
-    match text.is_empty() || is_of_a_service("PORT", text) {
-        true => Ok(PORT),
+    match text.is_empty() || is_service_link("PORT", text) {
+        true => Ok(DEFAULT_PORT),
         false => port(text),
     }
 }
 
-/// Whether Kubernetes (or a link of Docker's) has made the variable for a service whose name is, or
-/// begins with, `kvorum`.
-fn is_of_a_service(rest: &str, value: &str) -> bool {
+/// Whether Kubernetes or a Docker link created the variable for a service whose name begins with
+/// `kvorum`.
+fn is_service_link(rest: &str, value: &str) -> bool {
     let schemes = ["tcp://", "udp://", "sctp://"];
     let of_a_port =
         |(_, port): (&str, &str)| port.starts_with(|first: char| first.is_ascii_digit());

@@ -1,4 +1,5 @@
-//! The settings file: TOML, each setting under the name of its flag, members also as tables.
+//! Reads the TOML configuration file. Each setting has the name of its flag; members may also be
+//! tables.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -6,46 +7,46 @@ use std::path::Path;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::nearest::nearest;
+use super::nearest::suggest;
 use super::redaction::{HIDDEN, may_contain_secret};
-use super::row::{Row, row};
+use super::row::{SettingDescriptor, find_setting};
 use super::source::ConfigError;
 use super::text::{line_at, read_text};
 
-/// A setting as the file has it.
-pub(super) struct Entry {
-    pub(super) row: &'static Row,
+/// A setting read from the file.
+pub(super) struct FileSetting {
+    pub(super) descriptor: &'static SettingDescriptor,
     pub(super) text: String,
-    /// Its line, from 1.
+    /// Its line number, from 1.
     pub(super) line: usize,
 }
 
-/// Reads all settings of the file at `path`, none twice.
-pub(super) fn read(path: &Path) -> Result<Vec<Entry>, ConfigError> {
+/// Reads all settings from the file at `path`, each at most once.
+pub(super) fn read(path: &Path) -> Result<Vec<FileSetting>, ConfigError> {
     let text = read_text(path).map_err(|why| ConfigError::Unreadable(path.into(), why))?;
     let table = DeTable::parse(&text)
         .map_err(|why| ConfigError::NotToml(path.into(), syntax_error(&text, &why)))?;
-    let file = File { path, text: &text };
-    let mut found: BTreeMap<&'static str, (&str, Entry)> = BTreeMap::new();
+    let file = ConfigFile { path, text: &text };
+    let mut found: BTreeMap<&'static str, (&str, FileSetting)> = BTreeMap::new();
     for (key, value) in table.get_ref() {
         let (name, line) = (key.get_ref().as_ref(), file.line(key));
         let (setting, text) = match (name, value.get_ref()) {
             ("member", DeValue::Array(rows)) => ("members", file.member_list(rows)?),
             (name, value) => (name, scalar(value)),
         };
-        let row = row(setting).filter(|row| row.name != "config");
-        let row = row.ok_or_else(|| file.unknown(name, line, value.get_ref()))?;
-        let entry = Entry { row, text, line };
-        if let Some((other, Entry { text, line: there, .. })) = found.get(row.name)
+        let descriptor = find_setting(setting).filter(|descriptor| descriptor.name != "config");
+        let descriptor = descriptor.ok_or_else(|| file.unknown(name, line, value.get_ref()))?;
+        let entry = FileSetting { descriptor, text, line };
+        if let Some((other, FileSetting { text, line: there, .. })) = found.get(descriptor.name)
             && *text != entry.text
         {
-            // They come in the order of their names.
+            // The table is sorted by name, not by line.
             let (here, there) = ((line, name), (*there, *other));
             let ((first, one), (last, other)) = (here.min(there), here.max(there));
             let why = format!("{one} (line {first}) and {other} are one setting: keep one of them");
             return Err(ConfigError::Line(path.into(), last, why));
         }
-        found.insert(row.name, (name, entry));
+        found.insert(descriptor.name, (name, entry));
     }
     Ok(found.into_values().map(|(_, entry)| entry).collect())
 }
@@ -55,36 +56,39 @@ pub(super) fn read(path: &Path) -> Result<Vec<Entry>, ConfigError> {
 fn syntax_error(text: &str, error: &toml::de::Error) -> String {
     let line = error.span().map(|span| line_at(text.as_bytes(), span.start.min(text.len())));
     let place = line.map(|line| format!("line {line}: ")).unwrap_or_default();
-    let hint =
-        odd_space(text).unwrap_or_else(|| "a setting is written name = \"value\"".to_owned());
+    let hint = non_ascii_space_hint(text)
+        .unwrap_or_else(|| "a setting is written name = \"value\"".to_owned());
     format!("{place}{}; {hint}", error.message())
 }
 
-/// A space that is none to TOML, as pages and word processors have them: nobody sees it.
-fn odd_space(text: &str) -> Option<String> {
+/// Points out a non-ASCII space, as pasted from web pages and word processors. It is invisible, and
+/// invalid in TOML.
+fn non_ascii_space_hint(text: &str) -> Option<String> {
     let is_odd = |letter: char| letter.is_whitespace() && !letter.is_ascii();
     let line = line_at(text.as_bytes(), text.find(is_odd)?);
-    Some(format!("line {line} has a space that is none of TOML's: type it anew"))
+    Some(format!("line {line} has a non-ASCII space: retype it"))
 }
 
-struct File<'a> {
+struct ConfigFile<'a> {
     path: &'a Path,
     text: &'a str,
 }
 
-impl File<'_> {
+impl ConfigFile<'_> {
     fn line<T>(&self, part: &Spanned<T>) -> usize {
         line_at(self.text.as_bytes(), part.span().start)
     }
 
     fn unknown(&self, name: &str, line: usize, value: &DeValue<'_>) -> ConfigError {
-        let hint = match (nearest(name), value) {
-            (_, DeValue::Table(_)) => "; settings stand under no heading".to_owned(),
-            (Some(row), _) => format!("; {} is one", row.name),
+        let hint = match (suggest(name), value) {
+            (_, DeValue::Table(_)) => {
+                "; settings must be at the top level, not in a table".to_owned()
+            }
+            (Some(row), _) => format!("; did you mean {}?", row.name),
             (None, _) => String::new(),
         };
         let name = if may_contain_secret(name) { HIDDEN } else { name };
-        ConfigError::Line(self.path.into(), line, format!("{name} is no setting{hint}"))
+        ConfigError::Line(self.path.into(), line, format!("{name} is not a setting{hint}"))
     }
 
     /// `[[member]]` tables as the text of `--members`.
@@ -96,7 +100,7 @@ impl File<'_> {
 
     fn member_text(&self, row: &Spanned<DeValue<'_>>) -> Result<String, ConfigError> {
         let Some(table) = row.get_ref().as_table() else {
-            let why = "a member is a table: [[member]], and below it id, host and port".to_owned();
+            let why = "a member must be a [[member]] table with id, host and port".to_owned();
             return Err(ConfigError::Line(self.path.into(), self.line(row), why));
         };
         let [mut id, mut host, mut port, mut options] = [const { String::new() }; 4];
@@ -111,7 +115,8 @@ impl File<'_> {
                 key @ ("zone" | "weight") => options.push_str(&format!(";{key}={text}")),
                 other => {
                     let why = format!(
-                        "a member has no {other}, but id, host, port, peer-port, zone and weight"
+                        "a member has no {other}; valid keys are id, host, port, peer-port, zone \
+                         and weight"
                     );
                     return Err(ConfigError::Line(self.path.into(), self.line(key), why));
                 }
@@ -122,11 +127,11 @@ impl File<'_> {
     }
 }
 
-/// The text that a flag would have for the same value.
+/// The value as it would be written in a flag.
 fn scalar(value: &DeValue<'_>) -> String {
     match value {
         DeValue::String(text) => text.to_string(),
-        // What no number can be is told as it was written.
+        // An out-of-range number is reported as written.
         DeValue::Integer(number) => i64::from_str_radix(number.as_str(), number.radix())
             .map_or_else(|_| number.to_string(), |number| number.to_string()),
         DeValue::Float(number) => number.to_string(),

@@ -1,4 +1,4 @@
-//! The members of a cluster as `--members` writes them.
+//! Parses and formats `--members`.
 
 use crate::base::id::NodeId;
 use crate::ring::member::{Address, Member};
@@ -6,22 +6,22 @@ use crate::ring::topology::MEMBERS_MAX;
 
 use super::value::{count, host, name, peer_port_of, port};
 
-/// How `--members` is written.
-const MEMBER_FORM: &str = "must be ID=HOST:PORT, with @PEERPORT, ;zone=NAME and ;weight=NUMBER \
-                           after it if wanted, members separated by commas";
+/// The syntax of `--members`, for errors.
+const MEMBER_FORM: &str = "must be ID=HOST:PORT, with @PEERPORT, ;zone=NAME and ;weight=NUMBER as optional suffixes, \
+     members separated by commas";
 
-/// The members, in the order of their ids. An entry without an id has its place, from 1.
+/// Parses a member list and sorts it by id. An entry without an id gets its position, from 1.
 pub fn members(text: &str) -> Result<Vec<Member>, String> {
     let entries = text.split(',').map(str::trim);
     let mut members: Vec<Member> = entries
         .zip(1u16..)
-        .map(|(entry, place)| {
-            member(entry, place).map_err(|why| format!("in {entry:?}: {why}; {MEMBER_FORM}"))
+        .map(|(entry, position)| {
+            member(entry, position).map_err(|why| format!("in {entry:?}: {why}; {MEMBER_FORM}"))
         })
         .collect::<Result<_, _>>()?;
     members.sort_by_key(|member| member.node);
-    for (place, member) in members.iter().enumerate() {
-        for other in &members[..place] {
+    for (position, member) in members.iter().enumerate() {
+        for other in &members[..position] {
             if other.node == member.node {
                 return Err(format!("two members have the id {}", member.node.0));
             }
@@ -39,24 +39,25 @@ pub fn members(text: &str) -> Result<Vec<Member>, String> {
     Ok(members)
 }
 
-/// One member: `4=host:6379` and what may follow, or `n4=…`.
+/// Parses one member: `4=host:6379` or `n4=…`, with optional suffixes.
 ///
 /// # Errors
-/// What is wrong with it.
-pub fn member_of(text: &str) -> Result<Member, String> {
+/// What is wrong with the text.
+pub fn parse_member(text: &str) -> Result<Member, String> {
     if !text.contains('=') || text.starts_with('=') {
-        return Err(format!("{text:?} is no member: say n4=HOST:PORT"));
+        return Err(format!("{text:?} is not a valid member: use n4=HOST:PORT"));
     }
     member(text.strip_prefix(['n', 'N']).unwrap_or(text), 1)
 }
 
-fn member(entry: &str, place: u16) -> Result<Member, String> {
+fn member(entry: &str, position: u16) -> Result<Member, String> {
     let mut parts = entry.split(';').map(str::trim);
     let address = parts.next().unwrap_or_default();
     let (id, address) = match address.split_once('=') {
-        None => (place, address),
+        None => (position, address),
         Some((id, address)) => {
-            let id = count(id, 1..=65_535).map_err(|why| format!("the id {}", why.at_start))?;
+            let id =
+                count(id, 1..=65_535).map_err(|why| format!("the id {}", why.startup_message))?;
             (id, address)
         }
     };
@@ -76,7 +77,8 @@ fn member(entry: &str, place: u16) -> Result<Member, String> {
             Some(("zone", text)) => member.zone = zone(text)?,
             Some(("weight", weight)) => {
                 let weight = count(weight, 0..=1_000);
-                member.weight = weight.map_err(|why| format!("the weight {}", why.at_start))?;
+                member.weight =
+                    weight.map_err(|why| format!("the weight {}", why.startup_message))?;
             }
             _ => return Err(format!("{option:?} is neither zone=NAME nor weight=NUMBER")),
         }
@@ -84,15 +86,15 @@ fn member(entry: &str, place: u16) -> Result<Member, String> {
     Ok(member)
 }
 
-/// The name of a zone.
+/// Parses a zone name.
 ///
 /// # Errors
-/// Why it is none.
+/// Why the name is invalid.
 pub fn zone(text: &str) -> Result<String, String> {
     name(text).map_err(|why| format!("the zone {why}"))
 }
 
-/// Where nodes of a running cluster listen for clients.
+/// Validates `--join`: the client addresses of nodes of a running cluster.
 pub(super) fn join(text: &str) -> Result<String, String> {
     for address in text.split(',') {
         let (host_text, port_text) = address.rsplit_once(':').ok_or("must be HOST:PORT")?;
@@ -102,12 +104,12 @@ pub(super) fn join(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// Where a member listens for clients, as `--join` writes it.
+/// A member's client address, in the syntax of `--join`.
 pub fn address_text(member: &Member) -> String {
     Address { host: member.host.clone(), port: member.client_port }.to_string()
 }
 
-/// A member as `--members` writes it.
+/// A member in the syntax of `--members`.
 pub fn member_text(member: &Member) -> String {
     let Member { node, peer_port, zone, weight, .. } = member;
     let address = address_text(member);
@@ -119,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_in_all_their_forms() {
+    fn members_parse_in_all_forms() {
         let list =
             members("3=c:1@2;zone=z;weight=4, 1=10.0.0.1:6379,2=[::1]:6380;weight=0").unwrap();
         let shown: Vec<String> = list.iter().map(member_text).collect();
@@ -138,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_are_none() {
+    fn invalid_members_are_rejected() {
         for (text, why) in [
             ("", "there is no port"),
             ("1=a", "there is no port"),

@@ -1,14 +1,10 @@
-//! Flags, environment and file, made into checked settings.
+//! Configuration: turns flags, environment variables and the file into validated settings.
 //!
-//! ```text
-//!  settings.rs   every setting once: its field and its row
-//!       │
-//!       ├─ row.rs         flags, help and names of variables
-//!       ├─ source.rs      flag ▷ KVORUM_* ▷ file: the first that is there decides
-//!       │                 (environment.rs, file.rs, and nearest.rs for what is misspelt)
-//!       ├─ value.rs …     text ──► value, or why not: at the start and for CONFIG SET
-//!       └─ start.rs       all texts ──► Settings
-//! ```
+//! - settings.rs defines every setting once, as a field and a descriptor.
+//! - descriptor.rs derives the flags, the help and the variable names from the descriptors.
+//! - source.rs picks each setting's text: a flag overrides `KVORUM_*`, which overrides the file.
+//! - parse.rs parses a text, at startup and for CONFIG SET.
+//! - resolve.rs resolves the defaults and builds the `Settings`.
 
 pub mod child;
 pub mod environment;

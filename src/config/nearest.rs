@@ -1,33 +1,34 @@
-//! What somebody meant who misspelt the name of a setting.
+//! Suggests a setting for a misspelt name.
 
-use super::row::Row;
-use super::settings::ROWS;
+use super::row::SettingDescriptor;
+use super::settings::SETTINGS;
 
-/// What people call a setting that has another name here, by a part of the word.
-const MEANT: [(&str, &str); 3] =
+/// Substrings of common names for a setting, each with the setting's name here.
+const SYNONYMS: [(&str, &str); 3] =
     [("pass", "requirepass"), ("auth", "requirepass"), ("secret", "secret")];
 
-/// The setting whose name is nearest to `word`, if it is near enough to have been meant.
-pub(super) fn nearest(word: &str) -> Option<&'static Row> {
-    let word = &plain(word);
-    let names = ROWS
-        .iter()
-        .flat_map(|row| row.names().map(move |name| (distance(word, &plain(name)), row)));
+/// The setting whose name is closest to `word`, if it is close enough.
+pub(super) fn suggest(word: &str) -> Option<&'static SettingDescriptor> {
+    let word = &normalize(word);
+    let names = SETTINGS.iter().flat_map(|descriptor| {
+        descriptor.names().map(move |name| (edit_distance(word, &normalize(name)), descriptor))
+    });
     let near = names.min_by_key(|(distance, _)| *distance);
-    let near = near.filter(|(distance, _)| *distance <= word.len() / 4).map(|(_, row)| row);
+    let near =
+        near.filter(|(distance, _)| *distance <= word.len() / 4).map(|(_, descriptor)| descriptor);
     near.or_else(|| {
-        let (_, meant) = MEANT.iter().find(|(part, _)| word.contains(part))?;
-        super::row::row(meant)
+        let (_, meant) = SYNONYMS.iter().find(|(part, _)| word.contains(part))?;
+        super::row::find_setting(meant)
     })
 }
 
-/// Without what is easily written another way.
-fn plain(name: &str) -> String {
+/// Lowercases a name and removes `-` and `_`.
+fn normalize(name: &str) -> String {
     name.to_lowercase().replace(['-', '_'], "")
 }
 
-/// How many letters must be added, left out, replaced or swapped with their neighbours.
-fn distance(one: &str, other: &str) -> usize {
+/// Edit distance, counting insertions, deletions, substitutions and adjacent transpositions.
+fn edit_distance(one: &str, other: &str) -> usize {
     let (one, other): (Vec<char>, Vec<char>) = (one.chars().collect(), other.chars().collect());
     let mut rows: Vec<Vec<usize>> = vec![(0..=other.len()).collect()];
     for i in 1..=one.len() {
@@ -50,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn misspelt_names_are_known_and_others_are_not() {
+    fn misspelt_names_get_suggestions_and_others_do_not() {
         for (word, meant) in [
             ("REQUIREPAS", Some("requirepass")),
             ("reqiurepass", Some("requirepass")),
@@ -65,7 +66,7 @@ mod tests {
             ("x", None),
             ("", None),
         ] {
-            assert_eq!(nearest(word).map(|row| row.name), meant, "{word}");
+            assert_eq!(suggest(word).map(|row| row.name), meant, "{word}");
         }
     }
 }

@@ -1,26 +1,26 @@
-//! How much of what it is sent a client may leave unread: `client-output-buffer-limit`.
+//! The `client-output-buffer-limit` setting: how much unread output a client may have.
 //!
-//! Redis writes it `class hard soft seconds`, for several classes of clients, and so does Kvorum. A size
-//! alone is the hard limit of ordinary ones.
+//! The syntax is Redis's, `class hard soft seconds` for each client class. A size alone is the hard
+//! limit of normal clients.
 
 use std::fmt;
 
 use crate::base::limits::OUTPUT_BUFFER_MAX;
 use crate::base::size;
 
-use super::value::Refusal;
+use super::value::InvalidValue;
 
-/// The limits of all clients.
+/// The limits of all client classes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OutputLimits {
-    /// Of those that ask and are answered.
+    /// For normal clients.
     pub normal: OutputLimit,
-    /// Of those that listen to channels.
+    /// For pub/sub subscribers.
     pub pubsub: OutputLimit,
 }
 
 impl Default for OutputLimits {
-    /// What is said for listeners if nothing is said.
+    /// The default limits: only subscribers have one here.
     fn default() -> OutputLimits {
         let soft = SoftLimit { bytes: 8 << 20, seconds: 60 };
         let pubsub = OutputLimit { hard: 32 << 20, soft };
@@ -28,21 +28,21 @@ impl Default for OutputLimits {
     }
 }
 
-/// The limit of one class of clients; a size of 0 is none.
+/// The limit of one client class. A size of 0 means no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct OutputLimit {
-    /// Beyond so many bytes the connection is closed at once.
+    /// Above this many bytes the connection is closed at once.
     pub hard: usize,
-    /// And this.
+    /// The soft limit.
     pub soft: SoftLimit,
 }
 
-/// Beyond so many bytes the connection is closed when it has been so for some time.
+/// A size above which a connection is closed after some time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SoftLimit {
-    /// The bytes; 0: no limit.
+    /// The size; 0 means no limit.
     pub bytes: usize,
-    /// The seconds on end.
+    /// How long it may be exceeded without interruption.
     pub seconds: u64,
 }
 
@@ -51,17 +51,17 @@ const COUNT: &str = "Wrong number of arguments in buffer limit configuration.";
 const NUMBERS: &str = "Error in hard, soft or soft_seconds setting in buffer limit configuration.";
 
 impl OutputLimits {
-    /// These limits, changed as the text says: classes that it does not name stay.
-    pub(super) fn changed_by(self, text: &str) -> Result<OutputLimits, Refusal> {
+    /// Applies `text` to these limits. Classes that it does not name are unchanged.
+    pub(super) fn updated_from(self, text: &str) -> Result<OutputLimits, InvalidValue> {
         let at_start = "must be a size such as 64mb, up to 1024gb, or CLASS HARD SOFT SECONDS, where \
                         CLASS is normal or pubsub";
-        self.parse(text).map_err(|in_redis| Refusal::new(at_start, in_redis))
+        self.parse(text).map_err(|in_redis| InvalidValue::new(at_start, in_redis))
     }
 
     fn parse(mut self, text: &str) -> Result<OutputLimits, &'static str> {
         let words: Vec<&str> = text.split_whitespace().collect();
         if let [only] = words[..]
-            && size::bytes(only).is_some()
+            && size::parse_bytes(only).is_some()
         {
             let hard = bytes(only).ok_or(NUMBERS)?;
             self.normal = OutputLimit { hard, soft: SoftLimit::default() };
@@ -78,7 +78,7 @@ impl OutputLimits {
             match name.to_ascii_lowercase().as_str() {
                 "normal" => self.normal = OutputLimit { hard, soft },
                 "pubsub" => self.pubsub = OutputLimit { hard, soft },
-                // There are no such clients.
+                // Kvorum has no replica clients.
                 "slave" | "replica" => {}
                 _ => return Err(CLASSES),
             }
@@ -88,7 +88,7 @@ impl OutputLimits {
 }
 
 fn bytes(text: &str) -> Option<usize> {
-    let bytes = usize::try_from(size::bytes(text)?).ok()?;
+    let bytes = usize::try_from(size::parse_bytes(text)?).ok()?;
     (bytes <= OUTPUT_BUFFER_MAX).then_some(bytes)
 }
 

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use super::settings::ROWS;
+use super::settings::SETTINGS;
 
 /// What is printed in the place of a secret.
 pub(super) const HIDDEN: &str = "***";
@@ -48,5 +48,5 @@ pub fn redact_arguments(arguments: impl IntoIterator<Item = OsString>) -> Vec<St
 }
 
 fn secret_names() -> impl Iterator<Item = &'static str> {
-    ROWS.iter().filter(|row| row.secret).map(|row| row.name)
+    SETTINGS.iter().filter(|descriptor| descriptor.secret).map(|descriptor| descriptor.name)
 }

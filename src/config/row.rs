@@ -1,47 +1,47 @@
-//! What a row of the table says of its setting, and what follows from all of them: the flags of
-//! `kvorum server` with their help, and the names of the environment variables.
+//! Setting descriptors, and what is derived from them: the flags and help of `kvorum server`, and
+//! the environment variable names.
 
 use clap::{Arg, Command};
 
-use super::settings::{ROWS, Settings};
-use super::value::Refusal;
+use super::settings::{SETTINGS, Settings};
+use super::value::InvalidValue;
 
-/// A setting.
+/// Describes one setting.
 #[derive(Debug)]
-pub struct Row {
+pub struct SettingDescriptor {
     /// Its name: `--name`, `KVORUM_NAME`, `name = …` in the file, `CONFIG GET name`.
     pub name: &'static str,
-    /// Another name for the same setting, wherever its name may stand.
+    /// An alternative name, accepted wherever the name is.
     pub alias: Option<&'static str>,
-    /// The heading it stands under in the help.
+    /// Its heading in the help.
     pub group: &'static str,
-    /// What stands for the value in the help.
+    /// The placeholder for its value in the help.
     pub value: &'static str,
-    /// What holds if nobody says anything.
-    pub default: Unsaid,
-    /// What it does.
+    /// Its default.
+    pub default: SettingDefault,
+    /// Its help text.
     pub help: &'static str,
-    /// Takes the value that a text says, if the setting may have it.
-    pub read: fn(&mut Settings, &str) -> Result<(), Refusal>,
-    /// The text that says the value; empty if there is none.
+    /// Parses and validates a text, and stores the value.
+    pub read: fn(&mut Settings, &str) -> Result<(), InvalidValue>,
+    /// Formats the value; empty if it is unset.
     pub print: fn(&Settings) -> String,
-    /// Whether `CONFIG SET` changes it while the node runs.
-    pub live: bool,
-    /// Whether its value must never stand in a log or a flag.
+    /// Whether `CONFIG SET` can change it at runtime.
+    pub is_mutable: bool,
+    /// Whether its value must never appear in a log or a flag.
     pub secret: bool,
 }
 
-/// What holds if nobody says anything.
+/// The default of a setting.
 #[derive(Clone, Copy, Debug)]
-pub enum Unsaid {
-    /// What this text says.
-    Text(&'static str),
-    /// What these words say: it depends on other settings or on the machine (see [`super::start`]), or
-    /// there is none.
-    Words(&'static str),
+pub enum SettingDefault {
+    /// A fixed text, parsed like a given value.
+    Value(&'static str),
+    /// Only a description for the help: the default depends on other settings or on the machine
+    /// (see [`super::start`]), or there is none.
+    Described(&'static str),
 }
 
-impl Row {
+impl SettingDescriptor {
     /// Its environment variable.
     pub fn variable(&self) -> String {
         variable_of(self.name)
@@ -52,19 +52,19 @@ impl Row {
         std::iter::once(self.name).chain(self.alias)
     }
 
-    /// The variables of its names.
+    /// The environment variables for its name and alias.
     pub fn variables(&self) -> impl Iterator<Item = String> + use<> {
         self.names().map(variable_of)
     }
 
-    /// Whether it says how nodes prove themselves to each other. No client is told that.
-    pub fn is_between_nodes(&self) -> bool {
+    /// Whether it configures node-to-node authentication, which is never shown to clients.
+    pub fn is_peer_secret(&self) -> bool {
         self.name.starts_with("secret")
     }
 
-    /// Whether it lets people or nodes in: nobody may unset it without meaning to.
-    pub fn is_door(&self) -> bool {
-        self.secret || self.is_between_nodes()
+    /// Whether it authenticates clients or nodes, and so must not be unset by accident.
+    pub fn is_credential(&self) -> bool {
+        self.secret || self.is_peer_secret()
     }
 
     /// Whether it is a whole number without a unit.
@@ -72,9 +72,9 @@ impl Row {
         matches!(self.value, "COUNT" | "SECONDS")
     }
 
-    /// Its default, as people are told it.
+    /// Its default as shown in the help.
     pub fn default_text(&self) -> &'static str {
-        let (Unsaid::Text(text) | Unsaid::Words(text)) = self.default;
+        let (SettingDefault::Value(text) | SettingDefault::Described(text)) = self.default;
         text
     }
 }
@@ -83,34 +83,33 @@ fn variable_of(name: &str) -> String {
     format!("KVORUM_{}", name.to_uppercase().replace('-', "_"))
 }
 
-/// The row called `name`, or whose alias it is.
-pub fn row(name: &str) -> Option<&'static Row> {
-    ROWS.iter().find(|row| row.names().any(|known| known == name))
+/// Finds a setting by name or alias.
+pub fn find_setting(name: &str) -> Option<&'static SettingDescriptor> {
+    SETTINGS.iter().find(|descriptor| descriptor.names().any(|known| known == name))
 }
 
-const AFTER: &str = "\
-Each setting may also be given as an environment variable (--peer-port as KVORUM_PEER_PORT) or in
-the file named by --config (peer-port = 16379). A flag goes before the environment, the environment
-before the file. SIZE is a number of bytes, or has a unit: 1k is 1000, 1kb is 1024; so m, mb, g, gb.
+const AFTER_HELP: &str = "Each setting may also be given as an environment variable (--peer-port as KVORUM_PEER_PORT) or in
+the file named by --config (peer-port = 16379). Flags override the environment, which overrides
+the file. SIZE is in bytes, or has a unit: 1k is 1000, 1kb is 1024; likewise m, mb, g, gb.
 
-Example, the first of three nodes on one machine (to have all three at once: kvorum dev):
+Example, the first of three nodes on one machine (kvorum dev starts all three):
 
   M=1=127.0.0.1:6379,2=127.0.0.1:6380,3=127.0.0.1:6381
   KVORUM_SECRET=change-me kvorum server --members $M --port 6379";
 
-/// `kvorum server` as the command line knows it. Values are texts; [`super::start`] reads them.
+/// The command-line definition of `kvorum server`. Values stay texts; [`super::start`] parses them.
 pub fn server_command() -> Command {
-    let arg = |row: &'static Row| {
-        Arg::new(row.name)
-            .long(row.name)
-            .visible_aliases(row.alias)
-            .value_name(row.value)
-            .help(format!("{} [default: {}]", row.help, row.default_text()))
-            .help_heading(row.group)
+    let arg = |descriptor: &'static SettingDescriptor| {
+        Arg::new(descriptor.name)
+            .long(descriptor.name)
+            .visible_aliases(descriptor.alias)
+            .value_name(descriptor.value)
+            .help(format!("{} [default: {}]", descriptor.help, descriptor.default_text()))
+            .help_heading(descriptor.group)
             .allow_negative_numbers(true)
     };
     Command::new("server")
-        .about("Runs one node until it is told to stop (Ctrl-C or SIGTERM)")
-        .args(ROWS.iter().map(arg))
-        .after_help(AFTER)
+        .about("Run one node until Ctrl-C or SIGTERM")
+        .args(SETTINGS.iter().map(arg))
+        .after_help(AFTER_HELP)
 }

@@ -1,10 +1,10 @@
-//! A text that nobody shall read by accident.
+//! Passwords and secrets that cannot be printed by accident.
 
 use std::fmt;
 use std::path::Path;
 
 use super::text::read_text;
-use super::value::Refusal;
+use super::value::InvalidValue;
 
 /// A password or shared secret. Neither `Debug` nor `Display` shows it.
 #[derive(Clone, PartialEq, Eq)]
@@ -16,7 +16,7 @@ impl Secret {
         Secret(text.into())
     }
 
-    /// The text itself: to compare or to hash, never to log.
+    /// The secret text, to compare or hash. Never log it.
     pub fn reveal(&self) -> &str {
         &self.0
     }
@@ -34,7 +34,7 @@ impl fmt::Display for Secret {
     }
 }
 
-/// The cluster's secret.
+/// Parses the cluster's secret.
 pub(super) fn secret(text: &str) -> Result<Secret, String> {
     match text {
         "" => Err("must not be empty".to_owned()),
@@ -42,18 +42,19 @@ pub(super) fn secret(text: &str) -> Result<Secret, String> {
     }
 }
 
-/// The other secret while it is changed. An empty one is that of a cluster that has none.
+/// Parses the second secret used during a rotation. An empty one stands for a cluster without a
+/// secret.
 pub(super) fn secret_also(text: &str) -> Result<Secret, String> {
     Ok(Secret::new(text))
 }
 
-/// Reads what `file` holds for the setting called `name`, unless that was given itself.
-pub(super) fn secret_in(
+/// Reads the setting `name` from `file`. Fails if the setting was also given directly.
+pub(super) fn read_secret_file(
     file: &str,
     name: &str,
     field: &mut Option<Secret>,
     secret: fn(&str) -> Result<Secret, String>,
-) -> Result<(), Refusal> {
+) -> Result<(), InvalidValue> {
     if field.is_some() {
         return Err(format!("cannot be given together with {name}").into());
     }

@@ -1,4 +1,4 @@
-//! Where the text of a setting comes from: flag, environment, file, in that order.
+//! The sources of a setting's text, in order of precedence: flag, environment, file.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -8,40 +8,40 @@ use std::path::PathBuf;
 use clap::ArgMatches;
 
 use super::redaction::{HIDDEN, may_contain_secret};
-use super::row::{Row, row};
-use super::settings::ROWS;
+use super::row::{SettingDescriptor, find_setting};
+use super::settings::SETTINGS;
 use super::{environment, file};
 
-/// Who said it.
+/// Where a setting's value came from.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Source {
+pub enum SettingSource {
     /// The command line.
     Flag,
     /// The environment.
     Environment,
     /// The file named by `--config`, and the line.
     File(PathBuf, usize),
-    /// Nobody.
+    /// The built-in default.
     Default,
 }
 
-/// Why there are no settings. Nothing was started, opened or written.
+/// Why the configuration is invalid. Nothing was started, opened or written.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ConfigError {
-    /// A value that the setting cannot have.
+    /// A setting has an invalid value.
     Setting {
         /// The setting.
         name: &'static str,
         /// Its value; `***` if it is a secret.
         value: String,
-        /// Who said it.
-        origin: Source,
-        /// What it may be.
+        /// Where the value came from.
+        origin: SettingSource,
+        /// What values are allowed.
         allowed: String,
     },
-    /// `--members` is given, but does not tell which of them this node is.
+    /// `--members` is given, but it is unclear which member this node is.
     NodeUnknown {
-        /// The address by which it was sought.
+        /// The address that was looked up.
         address: String,
     },
     /// An environment variable that is not UTF-8.
@@ -50,9 +50,9 @@ pub enum ConfigError {
     Unreadable(PathBuf, String),
     /// A file that is not TOML, and why.
     NotToml(PathBuf, String),
-    /// What is wrong in a line of the file.
+    /// An error in a line of the file.
     Line(PathBuf, usize, String),
-    /// An environment variable that is none of ours, and the one that it was meant to be.
+    /// An unknown environment variable, and the one that was probably meant.
     UnknownVariable(String, String),
 }
 
@@ -61,12 +61,12 @@ impl fmt::Display for ConfigError {
         match self {
             ConfigError::Setting { name, value, origin, allowed } => {
                 write!(f, "{name} = {value:?} ")?;
-                match (origin, row(name)) {
-                    (Source::Flag, _) => write!(f, "(flag --{name})")?,
-                    (Source::Environment, Some(row)) => {
-                        write!(f, "(environment variable {})", row.variable())?;
+                match (origin, find_setting(name)) {
+                    (SettingSource::Flag, _) => write!(f, "(flag --{name})")?,
+                    (SettingSource::Environment, Some(descriptor)) => {
+                        write!(f, "(environment variable {})", descriptor.variable())?;
                     }
-                    (Source::File(path, line), _) => {
+                    (SettingSource::File(path, line), _) => {
                         write!(f, "(file {}, line {line})", path.display())?;
                     }
                     _ => f.write_str("(default)")?,
@@ -75,8 +75,8 @@ impl fmt::Display for ConfigError {
             }
             ConfigError::NodeUnknown { address } => write!(
                 f,
-                "node-id is not given, and no member is {address}: \
-                 say which member this node is with --node-id"
+                "node-id is not given, and no member is {address}: set --node-id to this node's \
+                 id"
             ),
             ConfigError::NotText(variable) => write!(f, "{variable} is not UTF-8"),
             ConfigError::Unreadable(path, why) => {
@@ -87,7 +87,7 @@ impl fmt::Display for ConfigError {
                 write!(f, "{}, line {line}: {why}", path.display())
             }
             ConfigError::UnknownVariable(name, meant) => {
-                write!(f, "the environment variable {name} is no setting; {meant} is one")
+                write!(f, "the environment variable {name} is not a setting; did you mean {meant}?")
             }
         }
     }
@@ -95,77 +95,77 @@ impl fmt::Display for ConfigError {
 
 impl std::error::Error for ConfigError {}
 
-/// A setting that somebody gave.
+/// A setting's text and its source.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Given {
+pub struct GivenSetting {
     /// The setting.
-    pub row: &'static Row,
+    pub descriptor: &'static SettingDescriptor,
     /// The text as it was given.
     pub text: String,
-    /// Who gave it.
-    pub origin: Source,
+    /// Where it came from.
+    pub origin: SettingSource,
 }
 
-impl PartialEq for Row {
-    fn eq(&self, other: &Row) -> bool {
+impl PartialEq for SettingDescriptor {
+    fn eq(&self, other: &SettingDescriptor) -> bool {
         self.name == other.name
     }
 }
 
-impl Eq for Row {}
+impl Eq for SettingDescriptor {}
 
-impl fmt::Debug for Given {
+impl fmt::Debug for GivenSetting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} = {:?} ({:?})", self.row.name, self.shown(), self.origin)
+        write!(f, "{} = {:?} ({:?})", self.descriptor.name, self.redacted(), self.origin)
     }
 }
 
-impl Given {
+impl GivenSetting {
     /// The text, unless it is a secret.
-    fn shown(&self) -> &str {
-        if self.row.secret || may_contain_secret(&self.text) { HIDDEN } else { &self.text }
+    fn redacted(&self) -> &str {
+        if self.descriptor.secret || may_contain_secret(&self.text) { HIDDEN } else { &self.text }
     }
 
-    /// The error that this value is not `allowed`.
-    pub fn refuse(&self, allowed: impl Into<String>) -> ConfigError {
+    /// Builds the error for this value; `allowed` gives the reason.
+    pub fn reject(&self, allowed: impl Into<String>) -> ConfigError {
         // The reason may quote parts of the text.
-        let allowed = match !self.row.secret && may_contain_secret(&self.text) {
+        let allowed = match !self.descriptor.secret && may_contain_secret(&self.text) {
             true => "is not valid, and seems to contain a password or secret".to_owned(),
             false => allowed.into(),
         };
         ConfigError::Setting {
-            name: self.row.name,
-            value: self.shown().to_owned(),
+            name: self.descriptor.name,
+            value: self.redacted().to_owned(),
             origin: self.origin.clone(),
             allowed,
         }
     }
 }
 
-/// Everything that was given: the strongest source of each setting has won.
+/// All given settings, each from its source of highest precedence.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Sources {
-    given: BTreeMap<&'static str, Given>,
-    /// What was said to no effect: one line each, for the log.
+pub struct SettingSources {
+    given: BTreeMap<&'static str, GivenSetting>,
+    /// Warnings about input that has no effect, one log line each.
     pub remarks: Vec<String>,
 }
 
-impl Sources {
-    /// What flags, environment and the file that they name say.
+impl SettingSources {
+    /// Collects the settings from the flags, the environment and the file that they name.
     pub fn gather(
         flags: &ArgMatches,
         variables: impl IntoIterator<Item = (OsString, OsString)>,
-    ) -> Result<Sources, ConfigError> {
-        let mut sources = Sources::default();
-        for row in ROWS {
-            if let Some(text) = flags.get_one::<String>(row.name) {
-                sources.add(row, text.clone(), Source::Flag);
+    ) -> Result<SettingSources, ConfigError> {
+        let mut sources = SettingSources::default();
+        for descriptor in SETTINGS {
+            if let Some(text) = flags.get_one::<String>(descriptor.name) {
+                sources.add(descriptor, text.clone(), SettingSource::Flag);
             }
         }
-        let environment::Told { settings, remarks } = environment::read(variables)?;
-        sources.remarks = remarks;
-        for (row, text) in settings {
-            sources.add(row, text, Source::Environment);
+        let environment::EnvironmentSettings { settings, warnings } = environment::read(variables)?;
+        sources.remarks = warnings;
+        for (descriptor, text) in settings {
+            sources.add(descriptor, text, SettingSource::Environment);
         }
         if let Some(config) = sources.get("config") {
             let path = PathBuf::from(config.text);
@@ -173,31 +173,35 @@ impl Sources {
             if entries.is_empty() {
                 sources.remarks.push(format!("{} holds no setting", path.display()));
             }
-            for file::Entry { row, text, line } in entries {
-                sources.add(row, text, Source::File(path.clone(), line));
+            for file::FileSetting { descriptor, text, line } in entries {
+                sources.add(descriptor, text, SettingSource::File(path.clone(), line));
             }
         }
         Ok(sources)
     }
 
-    /// Settings by name, as if they were flags.
+    /// Builds sources from names and values, as if they were flags.
     ///
     /// # Panics
-    /// If a name is no setting's.
-    pub fn of<'a>(pairs: impl IntoIterator<Item = (&'a str, String)>) -> Sources {
-        let mut sources = Sources::default();
+    /// If a name is not a setting.
+    pub fn of<'a>(pairs: impl IntoIterator<Item = (&'a str, String)>) -> SettingSources {
+        let mut sources = SettingSources::default();
         for (name, text) in pairs {
-            sources.add(row(name).expect("the name of a setting"), text, Source::Flag);
+            sources.add(
+                find_setting(name).expect("the name of a setting"),
+                text,
+                SettingSource::Flag,
+            );
         }
         sources
     }
 
     /// What was given for `name`.
-    pub fn get(&self, name: &str) -> Option<Given> {
+    pub fn get(&self, name: &str) -> Option<GivenSetting> {
         self.given.get(name).cloned()
     }
 
-    fn add(&mut self, row: &'static Row, text: String, origin: Source) {
-        self.given.entry(row.name).or_insert(Given { row, text, origin });
+    fn add(&mut self, descriptor: &'static SettingDescriptor, text: String, origin: SettingSource) {
+        self.given.entry(descriptor.name).or_insert(GivenSetting { descriptor, text, origin });
     }
 }

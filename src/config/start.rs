@@ -1,10 +1,7 @@
-//! From what was said to the settings of a node, in two steps.
+//! Resolves a node's settings in two steps: each descriptor parses its given text or its default;
+//! then the values that depend on others are derived and validated.
 //!
-//! ```text
-//!  each row reads its text, or else its default ──► what depends on others is found, and checked
-//! ```
-//!
-//! In between, a number that is 0 and a list that is empty were not said by anybody.
+//! Between the two steps, a zero or an empty list means "not given".
 
 use std::mem;
 use std::path::PathBuf;
@@ -18,44 +15,47 @@ use crate::ring::member::Member;
 use crate::ring::slot::vnode_count_for;
 
 use super::members::address_text;
-use super::row::{Row, Unsaid, row};
-use super::settings::{LANES_MAX, ROWS, Settings};
-use super::source::{ConfigError, Given, Source, Sources};
-use super::value::{PORT, peer_port_of};
+use super::row::{SettingDefault, SettingDescriptor, find_setting};
+use super::settings::{LANES_MAX, SETTINGS, Settings};
+use super::source::{ConfigError, GivenSetting, SettingSource, SettingSources};
+use super::value::{DEFAULT_PORT, peer_port_of};
 
 impl Settings {
-    /// The settings that flags (of [`super::row::server_command`]), environment and file give.
+    /// Reads the settings from the flags (of [`super::row::server_command`]), the environment and
+    /// the file.
     pub fn from_command_line(flags: &ArgMatches) -> Result<Settings, ConfigError> {
-        Settings::read(&Sources::gather(flags, std::env::vars_os())?)
+        Settings::read(&SettingSources::gather(flags, std::env::vars_os())?)
     }
 
-    /// The settings that `sources` give. Reads the secret's file if one is named.
-    pub fn read(sources: &Sources) -> Result<Settings, ConfigError> {
+    /// Resolves the settings from `sources`. Reads secret files if any are named.
+    pub fn read(sources: &SettingSources) -> Result<Settings, ConfigError> {
         let mut settings = Settings::default();
-        for row in ROWS {
-            let given = match (sources.get(row.name), row.default) {
+        for descriptor in SETTINGS {
+            let given = match (sources.get(descriptor.name), descriptor.default) {
                 (Some(given), _) => given,
-                (None, Unsaid::Text(text)) => by_default(row, text),
-                (None, Unsaid::Words(_)) => continue,
+                (None, SettingDefault::Value(text)) => by_default(descriptor, text),
+                (None, SettingDefault::Described(_)) => continue,
             };
-            (row.read)(&mut settings, &given.text).map_err(|why| given.refuse(why.at_start))?;
+            (descriptor.read)(&mut settings, &given.text)
+                .map_err(|why| given.reject(why.startup_message))?;
         }
         settings.without_effect = sources.remarks.clone();
         if sources.get("requirepass").is_some_and(|given| given.text.is_empty()) {
-            let remark = "requirepass is empty: clients need no password".to_owned();
-            settings.without_effect.push(remark);
+            let warning = "requirepass is empty: clients need no password".to_owned();
+            settings.without_effect.push(warning);
         }
-        let founders = settings.part_from_founders(sources);
-        settings.find_place(sources)?;
-        settings.find_contract(sources)?;
-        settings.find_layout(sources, &founders);
-        settings.find_sizes(sources, &founders);
+        let founders = settings.split_off_founders(sources);
+        settings.resolve_identity(sources)?;
+        settings.resolve_contract(sources)?;
+        settings.resolve_layout(sources, &founders);
+        settings.resolve_sizes(sources, &founders);
         Ok(settings)
     }
 
-    /// `--members` says who founds the cluster. A node that is none of them joins it, through them if it is told no
-    /// other way: the founders are given back then, and it is a member alone until it is let in.
-    fn part_from_founders(&mut self, sources: &Sources) -> Vec<Member> {
+    /// `--members` lists the initial members. A node that is not among them joins the cluster,
+    /// through them unless `--join` is given. In that case they are returned, and the node is its
+    /// own only member until it is admitted.
+    fn split_off_founders(&mut self, sources: &SettingSources) -> Vec<Member> {
         let is_founder = self.members.iter().any(|member| member.node == self.node);
         if is_founder || sources.get("node-id").is_none() || self.members.is_empty() {
             return Vec::new();
@@ -67,12 +67,12 @@ impl Settings {
         founders
     }
 
-    /// Who this node is and where it is found.
-    fn find_place(&mut self, sources: &Sources) -> Result<(), ConfigError> {
+    /// Resolves this node's id and ports.
+    fn resolve_identity(&mut self, sources: &SettingSources) -> Result<(), ConfigError> {
         let announced = self.announce_peer.as_ref().map(|peer| &peer.host);
         let host = announced.or(self.announce_host.as_ref()).cloned();
         let host = host.unwrap_or_else(|| self.bind.reachable().to_string());
-        let port = if self.port == 0 { PORT } else { self.port };
+        let port = if self.port == 0 { DEFAULT_PORT } else { self.port };
         let is_alone = self.members.is_empty();
         let own = match is_alone {
             true => Member::new(NodeId(self.node.0.max(1)), &host, port),
@@ -82,7 +82,7 @@ impl Settings {
         if self.port == 0 {
             self.port = own.client_port;
         }
-        let refuse = |allowed: String| given_or(sources, "port", self.port).refuse(allowed);
+        let refuse = |allowed: String| given_or(sources, "port", self.port).reject(allowed);
         if self.peer_port == 0 {
             self.peer_port = match !is_alone && self.port == own.client_port {
                 true => own.peer_port,
@@ -97,12 +97,12 @@ impl Settings {
         if is_alone {
             self.members = vec![Member { peer_port: self.peer_port, ..own }];
         }
-        self.announce();
+        self.resolve_advertised();
         Ok(())
     }
 
-    /// Where this node is found from elsewhere: what it tells of itself to who joins it, or whom it joins.
-    fn announce(&mut self) {
+    /// Resolves the advertised addresses, which this node sends to other nodes during a join.
+    fn resolve_advertised(&mut self) {
         let or = |port, listens| if port == 0 { listens } else { port };
         let own = self.members.iter_mut().find(|member| member.node == self.node);
         let own = own.expect("it was found, or is the only one");
@@ -113,15 +113,20 @@ impl Settings {
         }
         if let Some(client) = &mut self.announce_client {
             client.port = or(client.port, self.port);
-            // Elsewhere it may be another one.
+            // On another host the port may be a different one.
             if client.host == own.host {
                 own.client_port = client.port;
             }
         }
     }
 
-    /// Which of the members this node is: by its id, or else by its address.
-    fn find_own(&self, sources: &Sources, host: &str, port: u16) -> Result<Member, ConfigError> {
+    /// Finds this node among the members: by id if given, otherwise by address.
+    fn find_own(
+        &self,
+        sources: &SettingSources,
+        host: &str,
+        port: u16,
+    ) -> Result<Member, ConfigError> {
         let is_given = sources.get("node-id").is_some();
         let is_own = |member: &&Member| match is_given {
             true => member.node == self.node,
@@ -133,27 +138,27 @@ impl Settings {
         }
     }
 
-    /// N, R and W, and what R and W are changed to or from.
-    fn find_contract(&mut self, sources: &Sources) -> Result<(), ConfigError> {
+    /// Resolves and validates N, R and W, and the second R and W.
+    fn resolve_contract(&mut self, sources: &SettingSources) -> Result<(), ConfigError> {
         if self.w == 0 {
-            // Who says only N gets a W that fits.
+            // If only N is given, choose a W that fits it.
             self.w = self.n.min(2);
         }
         let also = self.r_w_also();
         for ((r, w), names) in
             [((self.r, self.w), ["n", "r", "w"]), (also, ["n", "r-also", "w-also"])]
         {
-            Contract::new(self.n, r, w).map_err(|why| refuse_contract(sources, why, names))?;
+            Contract::new(self.n, r, w).map_err(|why| contract_error(sources, why, names))?;
         }
         Ok(())
     }
 
-    /// Who coordinates: one node, where that can be.
-    fn find_layout(&mut self, sources: &Sources, founders: &[Member]) {
+    /// Defaults the layout to `together` if every node holds every key.
+    fn resolve_layout(&mut self, sources: &SettingSources, founders: &[Member]) {
         let members = self.members.iter().chain(founders);
-        let holders = members.filter(|member| member.weight > 0).count();
+        let weighted_count = members.filter(|member| member.weight > 0).count();
         self.is_layout_given = sources.get("layout").is_some();
-        if !self.is_layout_given && holders <= self.n {
+        if !self.is_layout_given && weighted_count <= self.n {
             self.layout = Layout::Together;
         }
         if sources.get("uncertain-closes").is_none() {
@@ -162,12 +167,13 @@ impl Settings {
     }
 
     /// Defaults that depend on the machine, the members and each other.
-    fn find_sizes(&mut self, sources: &Sources, founders: &[Member]) {
+    fn resolve_sizes(&mut self, sources: &SettingSources, founders: &[Member]) {
         if self.threads == 0 {
-            self.threads = threads();
+            self.threads = default_threads();
         }
         if self.lanes == 0 {
-            // Together, units run over any keys, and one in several lanes may be torn by a power cut.
+            // With `together`, transactions span any keys, and a power cut can tear one that spans
+            // lanes.
             let lanes = if self.layout == Layout::Spread { self.threads / 2 } else { 1 };
             self.lanes = u16::try_from(lanes).unwrap_or(LANES_MAX).clamp(1, LANES_MAX);
         }
@@ -180,24 +186,24 @@ impl Settings {
     }
 }
 
-/// Threads when nobody says how many.
-/// One core is left to the kernel's share of the network work and to everyone else: measured, a
-/// node with a thread on every core spends the last one on waking threads.
-fn threads() -> usize {
+/// The default thread count. One core is left for the kernel's network processing and other
+/// processes: in measurements, a node with a thread on every core spent the last one on waking
+/// threads.
+fn default_threads() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| cores.get() - 1).max(1)
 }
 
-fn by_default(row: &'static Row, text: impl ToString) -> Given {
-    Given { row, text: text.to_string(), origin: Source::Default }
+fn by_default(descriptor: &'static SettingDescriptor, text: impl ToString) -> GivenSetting {
+    GivenSetting { descriptor, text: text.to_string(), origin: SettingSource::Default }
 }
 
-/// What was said of `name`, or that it is `value` although nobody said so.
-fn given_or(sources: &Sources, name: &str, value: impl ToString) -> Given {
-    sources.get(name).unwrap_or_else(|| by_default(row(name).expect("a setting"), value))
+/// The given setting `name`, or else `value` as its default.
+fn given_or(sources: &SettingSources, name: &str, value: impl ToString) -> GivenSetting {
+    sources.get(name).unwrap_or_else(|| by_default(find_setting(name).expect("a setting"), value))
 }
 
-fn refuse_contract(
-    sources: &Sources,
+fn contract_error(
+    sources: &SettingSources,
     why: ContractError,
     [n, r, w]: [&'static str; 3],
 ) -> ConfigError {
@@ -206,5 +212,5 @@ fn refuse_contract(
         ContractError::R { r: value, .. } => (r, value),
         ContractError::W { w: value, .. } => (w, value),
     };
-    given_or(sources, name, value).refuse(why.to_string())
+    given_or(sources, name, value).reject(why.to_string())
 }

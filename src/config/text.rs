@@ -1,8 +1,8 @@
-//! Files of settings and secrets as text. What is no UTF-8 is told by what it seems to be.
+//! Reads configuration and secret files as UTF-8, with a helpful error for other encodings.
 
 use std::path::Path;
 
-/// The text of a file, or why there is none.
+/// Reads a file as text.
 pub(super) fn read_text(path: &Path) -> Result<String, String> {
     let bytes = std::fs::read(path).map_err(|why| why.to_string())?;
     if is_utf16(&bytes) {
@@ -14,15 +14,15 @@ pub(super) fn read_text(path: &Path) -> Result<String, String> {
     })
 }
 
-/// The number of the line, from 1, at a place in a text.
-pub(super) fn line_at(text: &[u8], place: usize) -> usize {
-    1 + text[..place].iter().filter(|&&byte| byte == b'\n').count()
+/// The line number, from 1, of a byte offset.
+pub(super) fn line_at(text: &[u8], offset: usize) -> usize {
+    1 + text[..offset].iter().filter(|&&byte| byte == b'\n').count()
 }
 
-/// Whether a text begins with UTF-16's mark, or with letters each beside a zero.
+/// Whether a text starts with a UTF-16 byte order mark, or with alternating zero bytes.
 fn is_utf16(bytes: &[u8]) -> bool {
     let is_marked = bytes.starts_with(&[0xFF, 0xFE]) || bytes.starts_with(&[0xFE, 0xFF]);
-    let is_zero = |place| bytes.get(place).is_some_and(|&byte| byte == 0);
+    let is_zero = |offset| bytes.get(offset).is_some_and(|&byte| byte == 0);
     is_marked || (is_zero(0) && is_zero(2)) != (is_zero(1) && is_zero(3))
 }
 
@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_utf_8_or_told_to_be_saved_so() {
+    fn non_utf8_file_is_rejected_with_advice() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let utf16 = |mark: &[u8], unit: fn(u16) -> [u8; 2]| {
             [mark, &"port = 1".encode_utf16().flat_map(unit).collect::<Vec<u8>>()].concat()

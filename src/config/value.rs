@@ -1,98 +1,113 @@
-//! From the text of a setting to its value, for what several settings are: counts, sizes, periods,
-//! ports, names. Each function says what it would have allowed.
+//! Parsers for common kinds of setting: counts, sizes, periods, ports and names. Each error says
+//! what is allowed.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use crate::base::size::bytes;
+use crate::base::size::parse_bytes;
 use crate::ring::member::Address;
 
 /// The longest zone, cluster or host name, in bytes.
 const NAME_SIZE_MAX: usize = 253;
 
-/// The port of a node that is told none.
-pub(super) const PORT: u16 = 6_379;
+/// The default client port.
+pub(super) const DEFAULT_PORT: u16 = 6_379;
 
 /// Added to the client port when no peer port is given, as Redis Cluster does for its bus.
 const PEER_PORT_OFFSET: u16 = 10_000;
 
-/// Why a setting cannot have a value. Nothing was changed.
+/// Why a value is invalid for a setting. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Refusal {
-    /// As the start of a node says it: `must be …`.
-    pub at_start: String,
-    /// As Redis says it, in answer to `CONFIG SET`.
-    pub in_redis: String,
+pub struct InvalidValue {
+    /// The message at startup: `must be …`.
+    pub startup_message: String,
+    /// The message for `CONFIG SET`, in Redis's words.
+    pub redis_message: String,
 }
 
-impl Refusal {
-    pub(super) fn new(at_start: impl Into<String>, in_redis: impl Into<String>) -> Refusal {
-        Refusal { at_start: at_start.into(), in_redis: in_redis.into() }
+impl InvalidValue {
+    pub(super) fn new(
+        startup_message: impl Into<String>,
+        redis_message: impl Into<String>,
+    ) -> InvalidValue {
+        InvalidValue {
+            startup_message: startup_message.into(),
+            redis_message: redis_message.into(),
+        }
     }
 
-    fn outside(at_start: String, range: &RangeInclusive<u64>) -> Refusal {
+    fn out_of_range(startup_message: String, range: &RangeInclusive<u64>) -> InvalidValue {
         let (least, most) = (range.start(), range.end());
-        Refusal::new(at_start, format!("argument must be between {least} and {most} inclusive"))
+        InvalidValue::new(
+            startup_message,
+            format!("argument must be between {least} and {most} inclusive"),
+        )
     }
 }
 
-/// Of what Redis has no words for.
-impl From<String> for Refusal {
-    fn from(at_start: String) -> Refusal {
-        Refusal { in_redis: format!("argument {at_start}"), at_start }
+/// For errors that Redis has no message for.
+impl From<String> for InvalidValue {
+    fn from(startup_message: String) -> InvalidValue {
+        InvalidValue { redis_message: format!("argument {startup_message}"), startup_message }
     }
 }
 
-/// `number` as the type of its setting, if `range` allows it.
+/// Converts `number` to the setting's type, if it is within `range`.
 fn within<T: TryFrom<u64>>(number: Option<u64>, range: &RangeInclusive<u64>) -> Option<T> {
     number.filter(|number| range.contains(number)).and_then(|number| T::try_from(number).ok())
 }
 
-/// A time in microseconds; -1 is none.
-pub(super) fn micros(text: &str) -> Result<Option<Duration>, Refusal> {
+/// Parses a duration in microseconds; -1 means none.
+pub(super) fn micros(text: &str) -> Result<Option<Duration>, InvalidValue> {
     const AT_START: &str = "must be a whole number from -1 to 9223372036854775807";
     match text.parse::<i64>() {
-        Err(_) => Err(Refusal::new(AT_START, "argument couldn't be parsed into an integer")),
+        Err(_) => Err(InvalidValue::new(AT_START, "argument couldn't be parsed into an integer")),
         Ok(-1) => Ok(None),
         Ok(micros) => match u64::try_from(micros) {
             Ok(micros) => Ok(Some(Duration::from_micros(micros))),
             Err(_) => {
-                let in_redis = "argument must be between -1 and 9223372036854775807 inclusive";
-                Err(Refusal::new(AT_START, in_redis))
+                let redis_message = "argument must be between -1 and 9223372036854775807 inclusive";
+                Err(InvalidValue::new(AT_START, redis_message))
             }
         },
     }
 }
 
 /// A whole number within `range`.
-pub(super) fn count<T: TryFrom<u64>>(text: &str, range: RangeInclusive<u64>) -> Result<T, Refusal> {
+pub(super) fn count<T: TryFrom<u64>>(
+    text: &str,
+    range: RangeInclusive<u64>,
+) -> Result<T, InvalidValue> {
     let number = text.parse::<i64>();
     let allowed = || format!("must be a whole number from {} to {}", range.start(), range.end());
     match number {
-        Err(_) => Err(Refusal::new(allowed(), "argument couldn't be parsed into an integer")),
+        Err(_) => Err(InvalidValue::new(allowed(), "argument couldn't be parsed into an integer")),
         Ok(number) => within(u64::try_from(number).ok(), &range)
-            .ok_or_else(|| Refusal::outside(allowed(), &range)),
+            .ok_or_else(|| InvalidValue::out_of_range(allowed(), &range)),
     }
 }
 
 /// A number of bytes with one of Redis's units (`k` is 1,000, `kb` is 1,024), within `range`.
-pub(super) fn size<T: TryFrom<u64>>(text: &str, range: RangeInclusive<u64>) -> Result<T, Refusal> {
+pub(super) fn size<T: TryFrom<u64>>(
+    text: &str,
+    range: RangeInclusive<u64>,
+) -> Result<T, InvalidValue> {
     let allowed = || {
         format!(
             "must be a size such as 64mb (units k, kb, m, mb, g, gb), from {} to {}",
-            shown(*range.start()),
-            shown(*range.end())
+            format_size(*range.start()),
+            format_size(*range.end())
         )
     };
-    match bytes(text) {
-        None => Err(Refusal::new(allowed(), "argument must be a memory value")),
-        size => within(size, &range).ok_or_else(|| Refusal::outside(allowed(), &range)),
+    match parse_bytes(text) {
+        None => Err(InvalidValue::new(allowed(), "argument must be a memory value")),
+        size => within(size, &range).ok_or_else(|| InvalidValue::out_of_range(allowed(), &range)),
     }
 }
 
-/// A size as people write it.
-fn shown(size: u64) -> String {
+/// Formats a size with the largest unit that divides it.
+fn format_size(size: u64) -> String {
     match size {
         0 => "0".to_owned(),
         size if size % (1 << 30) == 0 => format!("{}gb", size >> 30),
@@ -101,18 +116,18 @@ fn shown(size: u64) -> String {
     }
 }
 
-/// A number of seconds; 0 is none.
-pub(super) fn period(text: &str) -> Result<Option<Duration>, Refusal> {
+/// Parses a number of seconds; 0 means none.
+pub(super) fn period(text: &str) -> Result<Option<Duration>, InvalidValue> {
     let seconds = count(text, 0..=i32::MAX as u64)?;
     Ok((seconds > 0).then_some(Duration::from_secs(seconds)))
 }
 
-/// `yes` or `no`, as Redis writes them, or what YAML makes of these.
-pub(super) fn yes_no(text: &str) -> Result<bool, Refusal> {
+/// Parses `yes` or `no`, and also `true` or `false`, into which YAML turns them.
+pub(super) fn yes_no(text: &str) -> Result<bool, InvalidValue> {
     match text.to_ascii_lowercase().as_str() {
         "yes" | "true" => Ok(true),
         "no" | "false" => Ok(false),
-        _ => Err(Refusal::new("must be yes or no", "argument must be 'yes' or 'no'")),
+        _ => Err(InvalidValue::new("must be yes or no", "argument must be 'yes' or 'no'")),
     }
 }
 
@@ -146,7 +161,7 @@ pub(super) fn name(text: &str) -> Result<String, String> {
     Err(format!("must be 1 to {NAME_SIZE_MAX} letters, digits, '-', '_' or '.'"))
 }
 
-/// A host name or an IP address; an IPv6 address may stand in brackets.
+/// Parses a host name or an IP address. An IPv6 address may be in brackets.
 pub(super) fn host(text: &str) -> Result<String, String> {
     let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
     if bare.parse::<std::net::Ipv6Addr>().is_ok() {
@@ -155,7 +170,7 @@ pub(super) fn host(text: &str) -> Result<String, String> {
     name(text).map_err(|_| "must be a host name or an IP address".to_owned())
 }
 
-/// `HOST` or `HOST:PORT`. A port of 0 was not said.
+/// Parses `HOST` or `HOST:DEFAULT_PORT`. A missing port becomes 0.
 pub(super) fn address(text: &str) -> Result<Address, String> {
     // An IPv6 address without brackets has colons of its own.
     if let Ok(host) = host(text) {
@@ -166,25 +181,25 @@ pub(super) fn address(text: &str) -> Result<Address, String> {
     Ok(Address { host: host(host_text)?, port })
 }
 
-/// The address that a node listens on: no other machine reaches it unless somebody says so.
+/// The address that a node listens on; loopback by default.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Bind(pub IpAddr);
+pub struct BindAddress(pub IpAddr);
 
-impl Default for Bind {
-    fn default() -> Bind {
-        Bind(IpAddr::from([127, 0, 0, 1]))
+impl Default for BindAddress {
+    fn default() -> BindAddress {
+        BindAddress(IpAddr::from([127, 0, 0, 1]))
     }
 }
 
-impl Bind {
-    pub(super) fn read(text: &str) -> Result<Bind, String> {
-        text.parse().map(Bind).map_err(|_| "must be an IP address to listen on".to_owned())
+impl BindAddress {
+    pub(super) fn read(text: &str) -> Result<BindAddress, String> {
+        text.parse().map(BindAddress).map_err(|_| "must be an IP address to listen on".to_owned())
     }
 
-    /// The address by which this machine reaches what listens here.
+    /// The address at which this machine reaches the listener.
     pub(super) fn reachable(self) -> IpAddr {
         match self.0 {
-            IpAddr::V4(address) if address.is_unspecified() => Bind::default().0,
+            IpAddr::V4(address) if address.is_unspecified() => BindAddress::default().0,
             IpAddr::V6(address) if address.is_unspecified() => std::net::Ipv6Addr::LOCALHOST.into(),
             address => address,
         }
@@ -214,7 +229,7 @@ mod tests {
             assert!(size::<u64>(text, 0..=1 << 30).is_err(), "{text}");
         }
         let refused = size::<u64>("1kb", 1 << 20..=512 << 20).unwrap_err();
-        assert!(refused.at_start.ends_with("from 1mb to 512mb"), "{refused:?}");
+        assert!(refused.startup_message.ends_with("from 1mb to 512mb"), "{refused:?}");
     }
 
     #[test]

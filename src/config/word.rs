@@ -1,15 +1,15 @@
-//! From the text of a setting to its value, for settings whose words are their own.
+//! Parsers for settings whose values are keywords.
 
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
-use crate::base::events::Classes;
-use crate::base::fsync::Fsync;
+use crate::base::events::EventClassSet;
+use crate::base::fsync::FsyncPolicy;
 use crate::base::limits::VNODES_MAX;
 use crate::ring::layout::Layout;
 use crate::ring::slot::is_vnode_count;
 
-use super::value::{Refusal, yes_no};
+use super::value::{InvalidValue, yes_no};
 
 /// How the log is written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -35,15 +35,15 @@ pub(super) fn log_format(text: &str) -> Result<LogFormat, String> {
     known.ok_or_else(|| "must be text or json".to_owned())
 }
 
-/// A filter of the log. `EnvFilter` takes a word that is no level for a part of the program, and would
-/// log nothing else: `warning` does that, and every misspelt level, and `info` after a space.
+/// Validates a log filter. `EnvFilter` takes any word that is not a level for a module name and
+/// then logs nothing else, as with `warning`, a misspelt level, or `info` after a space.
 pub(super) fn log_filter(text: &str) -> Result<String, String> {
     let parts: Vec<&str> = text.split(',').map(str::trim).collect();
     let is_clear = |part: &str| part.contains('=') || part.parse::<LevelFilter>().is_ok();
     if let Some(word) = parts.iter().find(|part| !is_clear(part)) {
         return Err(format!(
-            "{word:?} is no level: must be error, warn, info, debug, trace or off; for one \
-             part PART=LEVEL"
+            "{word:?} is not a log level: must be error, warn, info, debug, trace or off; for \
+             one module use MODULE=LEVEL"
         ));
     }
     let filter = parts.join(",");
@@ -53,17 +53,17 @@ pub(super) fn log_filter(text: &str) -> Result<String, String> {
     }
 }
 
-pub(super) fn event_classes(text: &str) -> Result<Classes, Refusal> {
+pub(super) fn event_classes(text: &str) -> Result<EventClassSet, InvalidValue> {
     const LETTERS: &str = "Ag$lshzxeKEtmdn";
     let refusal = || {
         let in_redis = format!("Invalid event class character. Use '{LETTERS}'.");
-        Refusal::new(format!("must be letters of {LETTERS}"), in_redis)
+        InvalidValue::new(format!("must be letters of {LETTERS}"), in_redis)
     };
-    Classes::read(text).ok_or_else(refusal)
+    EventClassSet::parse(text).ok_or_else(refusal)
 }
 
 pub(super) fn layout(text: &str) -> Result<Layout, String> {
-    Layout::named(text).ok_or_else(|| "must be together or spread".to_owned())
+    Layout::from_name(text).ok_or_else(|| "must be together or spread".to_owned())
 }
 
 pub(super) fn vnode_count(text: &str) -> Result<u16, String> {
@@ -71,31 +71,32 @@ pub(super) fn vnode_count(text: &str) -> Result<u16, String> {
     count.ok_or_else(|| format!("must be a power of two from 1 to {VNODES_MAX}"))
 }
 
-/// How Redis lists what a word may be.
+/// Redis's error for a value that is not one of `names`.
 fn one_of(names: &[&str]) -> String {
     format!("argument(s) must be one of the following: {}", names.join(", "))
 }
 
-pub(super) fn fsync(text: &str) -> Result<Fsync, Refusal> {
-    let names = Fsync::ALL.map(Fsync::name);
-    Fsync::named(text)
-        .ok_or_else(|| Refusal::new(format!("must be one of {}", names.join(", ")), one_of(&names)))
+pub(super) fn fsync(text: &str) -> Result<FsyncPolicy, InvalidValue> {
+    let names = FsyncPolicy::ALL.map(FsyncPolicy::name);
+    FsyncPolicy::from_name(text).ok_or_else(|| {
+        InvalidValue::new(format!("must be one of {}", names.join(", ")), one_of(&names))
+    })
 }
 
-/// Takes `yes`, all that `appendonly` may be.
-pub(super) fn only_yes(text: &str) -> Result<(), Refusal> {
+/// Accepts `yes`, the only value of `appendonly`.
+pub(super) fn only_yes(text: &str) -> Result<(), InvalidValue> {
     let at_start = "must be yes: the log is where the data is";
     match yes_no(text) {
         Ok(true) => Ok(()),
         Ok(false) => {
             let why = "the log is where the data is, it can't be turned off in Kvorum";
-            Err(Refusal::new(at_start, why))
+            Err(InvalidValue::new(at_start, why))
         }
-        Err(Refusal { in_redis, .. }) => Err(Refusal::new(at_start, in_redis)),
+        Err(InvalidValue { redis_message, .. }) => Err(InvalidValue::new(at_start, redis_message)),
     }
 }
 
-/// What Redis does when memory is full; the last is what Kvorum does.
+/// Redis's eviction policies. Kvorum supports only the last.
 const POLICIES: [&str; 8] = [
     "volatile-lru",
     "volatile-lfu",
@@ -107,8 +108,8 @@ const POLICIES: [&str; 8] = [
     "noeviction",
 ];
 
-/// Takes `noeviction`, all that `maxmemory-policy` may be.
-pub(super) fn only_noeviction(text: &str) -> Result<(), Refusal> {
+/// Accepts `noeviction`, the only value of `maxmemory-policy`.
+pub(super) fn only_noeviction(text: &str) -> Result<(), InvalidValue> {
     let known = POLICIES.iter().find(|policy| policy.eq_ignore_ascii_case(text));
     let in_redis = match known {
         Some(&"noeviction") => return Ok(()),
@@ -116,5 +117,5 @@ pub(super) fn only_noeviction(text: &str) -> Result<(), Refusal> {
         None => one_of(&POLICIES),
     };
     let at_start = "must be noeviction: Kvorum deletes no keys to save memory";
-    Err(Refusal::new(at_start, in_redis))
+    Err(InvalidValue::new(at_start, in_redis))
 }

@@ -1,289 +1,334 @@
-//! Whether a node runs a request, hands it on or refuses it; and what a request that it runs asks of
-//! others.
+//! Request admission: decides whether a node runs, forwards or rejects a request, and plans the
+//! quorum for a request that it runs.
 //!
 //! ```text
-//!  a client's ──► of_client ─┬─► Here ──► ask ──► this R, this W, these stand-ins ──► it runs
-//!                            ├─► Read: from what this node holds
-//!                            ├─► Forward ──► the other node: of_peer ─┬─► Here …
-//!                            └─► Refused ◄────────────────────────────┴─► Forward, once
+//!  client request
+//!    └► route_client_request ─┬─► Local ──► plan (R, W, fallback replicas) ──► run
+//!                             ├─► ReplicaRead: served from local data
+//!                             ├─► Forward ──► peer: route_peer_request ─┬─► Local …
+//!                             └─► Rejected ◄────────────────────────────┴─► Forward, once
 //! ```
 //!
-//! Nodes hear at different moments that another one coordinates from now on. Who is asked and knows of a better
-//! one passes the request on: two that coordinate a key at a time would each do what only one may.
+//! Nodes learn of a coordinator change at different times. A node that receives a forwarded request
+//! and knows of a better coordinator forwards it again, because two concurrent coordinators of a
+//! key would each do what only one may.
 //!
-//! Invariant: what is refused was not begun, and a request crosses at most two links.
+//! Invariant: a rejected request was never started, and a request crosses at most two links.
 
 use std::fmt;
 
-use crate::base::id::VnodeId;
+use crate::base::id::{MemberIndex, VnodeId};
 
-use super::contract::{self, Effective, Override, Quorum};
-use super::gather::Also;
+use super::contract::{self, EffectiveQuorum, Quorum, QuorumOverride};
+use super::gather::JointQuorum;
 use super::route::NoQuorum;
-use super::routes::{PeerIndex, Routes};
-use super::stand_in::{Ask, read_beside, recruit};
+use super::routes::RoutingTable;
+use super::stand_in::{QuorumPlan, pick_fallbacks, widen_read};
 
-/// What matters here of a request.
+/// The properties of a request that affect its routing.
 #[derive(Clone, Copy, Debug)]
-pub struct Wish<B> {
-    /// Whether it may change something.
+pub struct RequestTraits<B> {
+    /// Whether the request may modify data.
     pub writes: bool,
-    /// R and W that the client asked for.
-    pub asked: Override,
-    /// Whether any replica may answer it from what it holds.
+    /// R and W as requested by the client.
+    pub requested: QuorumOverride,
+    /// Whether any replica may serve the request from its local data.
     pub readonly: bool,
-    /// Whether it asks nothing of the key's past; only looked at if no replica counts.
+    /// Whether it is a blind write, independent of the key's previous value. Evaluated only if no
+    /// replica is quorum-eligible.
     pub is_blind: B,
 }
 
-/// Why a peer sends a request.
+/// Why a peer forwarded a request to this node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Asked {
-    /// It takes this node for the coordinator.
-    Coordinates,
-    /// The same, and it was itself taken for the coordinator.
-    PassedOn,
-    /// No replica counts.
-    StandsIn,
+pub enum ForwardReason {
+    /// The sender considers this node the coordinator.
+    AsCoordinator,
+    /// The same, and the request had already been forwarded to the sender.
+    Reforwarded,
+    /// No replica is quorum-eligible, so this node is to act as a fallback replica.
+    AsFallback,
 }
 
-/// What becomes of a request.
+/// The routing decision for a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Fate {
+pub enum RouteDecision {
     /// This node coordinates it.
-    Here,
-    /// This node answers it from what it holds.
-    Read,
-    /// Another one coordinates it.
+    Local,
+    /// This node serves the read from its local data.
+    ReplicaRead,
+    /// Another node coordinates it.
     Forward {
-        /// Who.
-        to: PeerIndex,
-        /// It is no replica: none counts.
-        stands_in: bool,
+        /// The target node.
+        to: MemberIndex,
+        /// The target is a fallback replica, because no replica is quorum-eligible.
+        is_fallback: bool,
     },
-    /// Nothing was done.
-    Refused(Refused),
+    /// The request is rejected without any effect.
+    Rejected(AdmissionError),
 }
 
-/// Why nothing was done.
+/// Why a request was rejected before it started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Refused {
-    /// The link to the coordinator is lost, and it is still waited for.
-    Awaited,
-    /// No replica counts, and nobody may stand in.
-    Nobody,
-    /// A peer takes this node for the coordinator; it is not, and knows of none.
-    Changing,
-    /// The key is to lie in another ring.
-    Shifting,
-    /// This node stands in, and holds as much for others as it may.
-    Full,
-    /// The contract does not allow what the client asked for.
-    Contract(contract::Refusal),
-    /// Too few replicas count.
+pub enum AdmissionError {
+    /// The link to the coordinator is down, and the coordinator has not been declared dead yet.
+    CoordinatorReconnecting,
+    /// No replica is quorum-eligible, and no fallback replica may take the request.
+    NoReplica,
+    /// A peer considers this node the coordinator, but it is not and knows of no other.
+    CoordinatorChanging,
+    /// The key's prefix is moving to another ring.
+    PrefixMoving,
+    /// This node is a fallback replica and has reached its limit for hints.
+    HintsFull,
+    /// The contract does not allow the requested R or W.
+    Contract(contract::QuorumError),
+    /// Too few replicas are quorum-eligible.
     NoQuorum(NoQuorum),
 }
 
-impl fmt::Display for Refused {
+impl fmt::Display for AdmissionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Refused::Awaited => {
+            AdmissionError::CoordinatorReconnecting => {
                 "TRYAGAIN the link to the key's coordinator is lost, nothing was done"
             }
-            Refused::Nobody => "CLUSTERDOWN no replica of the key is reachable, nothing was done",
-            Refused::Changing => "TRYAGAIN the key's coordinator is changing, nothing was done",
-            Refused::Shifting => {
-                "TRYAGAIN the key's keyspace is just made or dropped, nothing was done"
+            AdmissionError::NoReplica => {
+                "CLUSTERDOWN no replica of the key is reachable, nothing was done"
             }
-            Refused::Full => {
-                "NOQUORUM the key's stand-in holds as much for others as it may, nothing was done"
+            AdmissionError::CoordinatorChanging => {
+                "TRYAGAIN the key's coordinator is changing, nothing was done"
             }
-            Refused::Contract(refusal) => return refusal.fmt(f),
-            Refused::NoQuorum(refusal) => return refusal.fmt(f),
+            AdmissionError::PrefixMoving => {
+                "TRYAGAIN the key's keyspace is being created or dropped, nothing was done"
+            }
+            AdmissionError::HintsFull => {
+                "NOQUORUM the key's fallback replica has reached its limit for hints, nothing \
+                 was done"
+            }
+            AdmissionError::Contract(error) => return error.fmt(f),
+            AdmissionError::NoQuorum(error) => return error.fmt(f),
         })
     }
 }
 
-/// By what a node admits requests: the keyspace's contract, and what it believes of the others.
+/// The inputs of admission: the keyspace's contract and this node's view of the cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct Admission<'a> {
-    /// The contract.
+    /// The keyspace's contract.
     pub quorum: Quorum,
-    /// Who is there.
-    pub routes: &'a Routes,
+    /// The routing table.
+    pub routes: &'a RoutingTable,
 }
 
 impl Admission<'_> {
-    /// What becomes of a request that a client of this node sent.
+    /// Routes a request from a client of this node.
     #[inline]
-    pub fn of_client(&self, vnode: VnodeId, wish: &Wish<impl Fn() -> bool>) -> Fate {
+    pub fn route_client_request(
+        &self,
+        vnode: VnodeId,
+        request: &RequestTraits<impl Fn() -> bool>,
+    ) -> RouteDecision {
         let me = self.routes.me();
-        match self.runner(vnode, wish.writes) {
-            Some(peer) if peer == me => Fate::Here,
-            _ if self.may_read(vnode, wish) => Fate::Read,
-            Some(peer) if !self.routes.reach(peer).is_linked() => Fate::Refused(Refused::Awaited),
-            Some(to) => Fate::Forward { to, stands_in: false },
-            None => match self.routes.stand_in(vnode).filter(|_| self.may_stand_in(wish)) {
-                Some(peer) if peer == me => Fate::Here,
-                Some(to) => Fate::Forward { to, stands_in: true },
-                None => Fate::Refused(Refused::Nobody),
+        match self.executing_node(vnode, request.writes) {
+            Some(peer) if peer == me => RouteDecision::Local,
+            _ if self.can_read_locally(vnode, request) => RouteDecision::ReplicaRead,
+            Some(peer) if !self.routes.reachability(peer).is_linked() => {
+                RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting)
+            }
+            Some(to) => RouteDecision::Forward { to, is_fallback: false },
+            None => match self
+                .routes
+                .fallback_coordinator(vnode)
+                .filter(|_| self.can_use_fallback(request))
+            {
+                Some(peer) if peer == me => RouteDecision::Local,
+                Some(to) => RouteDecision::Forward { to, is_fallback: true },
+                None => RouteDecision::Rejected(AdmissionError::NoReplica),
             },
         }
     }
 
-    /// What becomes of a request that a peer forwarded.
-    pub fn of_peer(&self, vnode: VnodeId, wish: &Wish<impl Fn() -> bool>, why: Asked) -> Fate {
+    /// Routes a request that a peer forwarded.
+    pub fn route_peer_request(
+        &self,
+        vnode: VnodeId,
+        request: &RequestTraits<impl Fn() -> bool>,
+        reason: ForwardReason,
+    ) -> RouteDecision {
         let (me, routes) = (self.routes.me(), self.routes);
-        let counts = routes.reach(me).counts();
+        let is_eligible = routes.reachability(me).is_quorum_eligible();
         // At level `quorum` any replica may run a read.
-        if (wish.writes || !self.quorum.strict())
-            && why != Asked::StandsIn
-            && let Some(to) = routes.standing(vnode).coordinator
+        if (request.writes || !self.quorum.is_strict())
+            && reason != ForwardReason::AsFallback
+            && let Some(to) = routes.route(vnode).coordinator
             && to != me
         {
-            match routes.reach(to).is_linked() {
-                true if why == Asked::Coordinates || !counts => {
-                    return Fate::Forward { to, stands_in: false };
+            match routes.reachability(to).is_linked() {
+                true if reason == ForwardReason::AsCoordinator || !is_eligible => {
+                    return RouteDecision::Forward { to, is_fallback: false };
                 }
-                // Who asks has given that one up, and this node will soon have, too.
-                false => return Fate::Refused(Refused::Awaited),
+                // The sender has declared that coordinator dead, and this node soon will too.
+                false => return RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting),
                 true => {}
             }
         }
-        let stands_in = why == Asked::StandsIn && self.may_stand_in(wish);
-        match counts && (routes.answers(vnode, me) || stands_in) {
-            true => Fate::Here,
-            false => Fate::Refused(Refused::Changing),
+        let is_fallback = reason == ForwardReason::AsFallback && self.can_use_fallback(request);
+        match is_eligible && (routes.is_serving(vnode, me) || is_fallback) {
+            true => RouteDecision::Local,
+            false => RouteDecision::Rejected(AdmissionError::CoordinatorChanging),
         }
     }
 
-    /// What becomes of a request that was to be run here and had to wait for something.
-    pub fn again(&self, vnode: VnodeId, wish: &Wish<impl Fn() -> bool>) -> Fate {
-        match self.routes.standing(vnode).coordinator {
-            Some(peer) if peer == self.routes.me() => Fate::Here,
-            _ if self.may_read(vnode, wish) => Fate::Read,
-            Some(_) => self.of_peer(vnode, wish, Asked::Coordinates),
-            None => self.of_peer(vnode, wish, Asked::StandsIn),
-        }
-    }
-
-    /// Whether this node may keep what is written there: what it holds for others has a bound.
-    pub fn may_keep(&self, vnode: VnodeId) -> bool {
-        let me = self.routes.me();
-        !self.routes.is_full(me) || self.routes.holds(vnode, me)
-    }
-
-    /// What a request that runs here asks of others. `may_lack`: whether this node may have missed what
-    /// another coordinator acknowledged.
-    ///
-    /// # Errors
-    /// The contract forbids it, or there are too few nodes: nothing was done.
-    #[inline]
-    pub fn ask(
+    /// Routes a request again that was admitted locally but had to wait.
+    pub fn reroute(
         &self,
         vnode: VnodeId,
-        wish: &Wish<impl Fn() -> bool>,
-        may_lack: impl FnOnce() -> bool,
-    ) -> Result<Ask, Refused> {
-        let effective = self.effective(vnode, wish.asked, may_lack).map_err(Refused::Contract)?;
-        let ask = self.with_stand_ins(vnode, wish.writes, effective).map_err(Refused::NoQuorum)?;
-        match effective.strict && self.routes.moves() {
-            true => Ok(Ask { also: self.routes.hold_also(vnode, self.quorum), ..ask }),
-            false => Ok(ask),
+        request: &RequestTraits<impl Fn() -> bool>,
+    ) -> RouteDecision {
+        match self.routes.route(vnode).coordinator {
+            Some(peer) if peer == self.routes.me() => RouteDecision::Local,
+            _ if self.can_read_locally(vnode, request) => RouteDecision::ReplicaRead,
+            Some(_) => self.route_peer_request(vnode, request, ForwardReason::AsCoordinator),
+            None => self.route_peer_request(vnode, request, ForwardReason::AsFallback),
         }
     }
 
-    /// What it asks of the replicas, raised where this node `may_lack` something.
+    /// Whether this node may store a write to `vnode`: it is a replica, or it is below its limit
+    /// for hints.
+    pub fn can_store(&self, vnode: VnodeId) -> bool {
+        let me = self.routes.me();
+        !self.routes.is_hints_full(me) || self.routes.receives_writes(vnode, me)
+    }
+
+    /// Plans the quorum for a request that runs here. `may_be_stale` tells whether this node may
+    /// have missed writes that another coordinator acknowledged.
     ///
     /// # Errors
-    /// The contract forbids it.
+    /// The contract forbids the request, or too few nodes are available. Nothing was done.
+    #[inline]
+    pub fn plan(
+        &self,
+        vnode: VnodeId,
+        request: &RequestTraits<impl Fn() -> bool>,
+        may_be_stale: impl FnOnce() -> bool,
+    ) -> Result<QuorumPlan, AdmissionError> {
+        let effective = self
+            .effective(vnode, request.requested, may_be_stale)
+            .map_err(AdmissionError::Contract)?;
+        let plan = self
+            .plan_with_fallbacks(vnode, request.writes, effective)
+            .map_err(AdmissionError::NoQuorum)?;
+        match effective.strict && self.routes.is_moving() {
+            true => {
+                Ok(QuorumPlan { joint: self.routes.joint_read_quorum(vnode, self.quorum), ..plan })
+            }
+            false => Ok(plan),
+        }
+    }
+
+    /// The request's effective quorum. R is raised if this node may have missed writes
+    /// (`may_be_stale`).
+    ///
+    /// # Errors
+    /// The contract forbids the requested R or W.
     #[inline]
     pub fn effective(
         &self,
         vnode: VnodeId,
-        asked: Override,
-        may_lack: impl FnOnce() -> bool,
-    ) -> Result<Effective, contract::Refusal> {
+        requested: QuorumOverride,
+        may_be_stale: impl FnOnce() -> bool,
+    ) -> Result<EffectiveQuorum, contract::QuorumError> {
         let replicas = self.routes.replicas(vnode).len();
-        let mut effective = match asked == Override::default() {
-            true => self.quorum.usual(replicas),
-            false => self.quorum.effective(asked, replicas)?,
+        let mut effective = match requested == QuorumOverride::default() {
+            true => self.quorum.default_for(replicas),
+            false => self.quorum.effective(requested, replicas)?,
         };
-        if effective.r == 1 && may_lack() {
-            let counting = self.routes.standing(vnode).counting;
-            let covering = effective.n - self.quorum.w_least().min(effective.n) + 1;
-            effective.r = covering.min(counting).max(1);
+        if effective.r == 1 && may_be_stale() {
+            let eligible = self.routes.route(vnode).eligible;
+            let covering = effective.n - self.quorum.w_min().min(effective.n) + 1;
+            effective.r = covering.min(eligible).max(1);
         }
         Ok(effective)
     }
 
-    /// Who runs a request for keys of a vnode: its coordinator. A read at level `quorum` asks others wherever it
-    /// runs: this node runs it if it may, or another replica if the coordinator hangs.
-    pub fn runner(&self, vnode: VnodeId, writes: bool) -> Option<PeerIndex> {
-        let (me, coordinator) = (self.routes.me(), self.routes.standing(vnode).coordinator?);
-        if writes || coordinator == me || !self.quorum.strict() {
+    /// The node that runs a request for `vnode`, normally its coordinator. A read at level `quorum`
+    /// contacts other replicas wherever it runs, so this node runs it if it can, or another replica
+    /// does if the coordinator is slow.
+    pub fn executing_node(&self, vnode: VnodeId, writes: bool) -> Option<MemberIndex> {
+        let (me, coordinator) = (self.routes.me(), self.routes.route(vnode).coordinator?);
+        if writes || coordinator == me || !self.quorum.is_strict() {
             return Some(coordinator);
         }
-        let around = self.around(vnode);
-        let goes_around = around == Some(me) || self.routes.is_late(coordinator);
-        Some(around.filter(|_| goes_around).unwrap_or(coordinator))
+        let failover = self.failover_reader(vnode);
+        let fails_over = failover == Some(me) || self.routes.is_slow(coordinator);
+        Some(failover.filter(|_| fails_over).unwrap_or(coordinator))
     }
 
-    /// Whether who runs reads of a vnode is out of reach, and may still come back.
-    pub fn awaits(&self, vnode: VnodeId) -> bool {
+    /// Whether the node that runs reads of `vnode` is disconnected but may still reconnect.
+    pub fn is_reader_reconnecting(&self, vnode: VnodeId) -> bool {
         let me = self.routes.me();
-        let is_away = |peer| peer != me && !self.routes.reach(peer).is_linked();
-        self.runner(vnode, false).is_some_and(is_away)
+        let is_unreachable = |peer| peer != me && !self.routes.reachability(peer).is_linked();
+        self.executing_node(vnode, false).is_some_and(is_unreachable)
     }
 
-    /// A replica that counts and does not hang: this node if it is one. At level `quorum` it may run a read
-    /// in the coordinator's stead.
-    pub fn around(&self, vnode: VnodeId) -> Option<PeerIndex> {
+    /// A quorum-eligible replica that is not slow, preferably this node. At level `quorum` it may
+    /// run a read instead of the coordinator.
+    pub fn failover_reader(&self, vnode: VnodeId) -> Option<MemberIndex> {
         let (me, routes) = (self.routes.me(), self.routes);
-        let fits = |&peer: &PeerIndex| routes.reach(peer).counts() && !routes.is_late(peer);
+        let fits = |&peer: &MemberIndex| {
+            routes.reachability(peer).is_quorum_eligible() && !routes.is_slow(peer)
+        };
         let mut replicas = routes.replicas(vnode).iter().copied().filter(fits);
         let first = replicas.next()?;
         let is_mine = first == me || replicas.any(|peer| peer == me);
         Some(if is_mine { me } else { first })
     }
 
-    fn may_read<B>(&self, vnode: VnodeId, wish: &Wish<B>) -> bool {
+    fn can_read_locally<B>(&self, vnode: VnodeId, request: &RequestTraits<B>) -> bool {
         let me = self.routes.me();
-        wish.readonly
-            && !wish.writes
-            && wish.asked.r.unwrap_or(self.quorum.r) <= 1
-            && self.routes.answers(vnode, me)
-            && self.routes.reach(me).counts()
+        request.readonly
+            && !request.writes
+            && request.requested.r.unwrap_or(self.quorum.r) <= 1
+            && self.routes.is_serving(vnode, me)
+            && self.routes.reachability(me).is_quorum_eligible()
     }
 
-    fn may_stand_in(&self, wish: &Wish<impl Fn() -> bool>) -> bool {
-        !self.quorum.strict() && wish.writes && (wish.is_blind)()
+    fn can_use_fallback(&self, request: &RequestTraits<impl Fn() -> bool>) -> bool {
+        !self.quorum.is_strict() && request.writes && (request.is_blind)()
     }
 
-    /// Who takes part beside the replicas that count. What a read asks rises with them.
-    fn with_stand_ins(
+    /// Adds fallback replicas if too few replicas are quorum-eligible. A read's R rises with them.
+    fn plan_with_fallbacks(
         &self,
         vnode: VnodeId,
         writes: bool,
-        effective: Effective,
-    ) -> Result<Ask, NoQuorum> {
-        let (counting, usual) = (self.routes.standing(vnode).counting, self.quorum.w);
-        let stands_in = !self.routes.answers(vnode, self.routes.me());
-        let needs = if writes { effective.write_needs() } else { effective.read_needs() };
-        if !stands_in && counting >= needs.max(effective.w) {
-            return Ok(Ask::of_replicas(effective, usual));
+        effective: EffectiveQuorum,
+    ) -> Result<QuorumPlan, NoQuorum> {
+        let (eligible, contract_w) = (self.routes.route(vnode).eligible, self.quorum.w);
+        let is_fallback = !self.routes.is_serving(vnode, self.routes.me());
+        let needs = if writes { effective.write_required() } else { effective.read_required() };
+        if !is_fallback && eligible >= needs.max(effective.w) {
+            return Ok(QuorumPlan::replicas_only(effective, contract_w));
         }
-        let (reaches, fallbacks) = (self.routes.reaches(vnode), self.routes.fallbacks(vnode));
-        let with = |effective: Effective, needs| {
+        let (reaches, fallbacks) =
+            (self.routes.reachabilities(vnode), self.routes.fallbacks(vnode));
+        let with = |effective: EffectiveQuorum, needs| {
             let fallbacks = fallbacks.iter().copied();
-            let stand_ins = recruit(&reaches, fallbacks, stands_in, needs, effective.strict)?;
-            Ok(Ask { effective, stand_ins, usual, also: Also::default() })
+            let stand_ins =
+                pick_fallbacks(&reaches, fallbacks, is_fallback, needs, effective.strict)?;
+            Ok(QuorumPlan {
+                effective,
+                fallbacks: stand_ins,
+                contract_w,
+                joint: JointQuorum::default(),
+            })
         };
         if writes {
             return with(effective, needs);
         }
-        let beside = read_beside(effective, effective.w.saturating_sub(counting));
-        with(beside, beside.read_needs()).or_else(|_| with(effective, needs))
+        let sloppy = widen_read(effective, effective.w.saturating_sub(eligible));
+        with(sloppy, sloppy.read_required()).or_else(|_| with(effective, needs))
     }
 }
 
@@ -291,7 +336,7 @@ impl Admission<'_> {
 mod tests {
     use super::*;
     use crate::base::id::NodeId;
-    use crate::coordinator::route::Reach;
+    use crate::coordinator::route::Reachability;
     use crate::ring::contract::Contract;
     use crate::ring::member::Member;
     use crate::ring::topology::Topology;
@@ -299,147 +344,193 @@ mod tests {
     const MEMBERS: u16 = 5;
     const VNODE: VnodeId = VnodeId(0);
 
-    /// What `me` of five nodes with three copies believes, who is sure of itself: the others' bits in `up`
-    /// say whether they are.
-    fn routes(me: u16, up: u16) -> Routes {
+    /// The routing table of node `me` in a cluster of five with N=3. `me` is up; the bits of `up`
+    /// say which other nodes are.
+    fn routes(me: u16, up: u16) -> RoutingTable {
         let members = (1..=MEMBERS).map(|id| Member::new(NodeId(id), "h", 1_000 + id)).collect();
         let topology = Topology::from_members("t", members, 1, Contract::new(3, 1, 2).unwrap());
-        let routes = Routes::new(&topology.unwrap(), NodeId(me + 1));
-        for peer in routes.every() {
+        let routes = RoutingTable::new(&topology.unwrap(), NodeId(me + 1));
+        for peer in routes.all_members() {
             let is_up = up >> peer & 1 == 1 || peer == routes.me();
-            routes.set_reach(peer, if is_up { Reach::Up } else { Reach::Down });
+            routes
+                .set_reachability(peer, if is_up { Reachability::Up } else { Reachability::Down });
         }
         routes
     }
 
-    fn admission(routes: &Routes, r: u8, w: u8) -> Admission<'_> {
+    fn admission(routes: &RoutingTable, r: u8, w: u8) -> Admission<'_> {
         Admission { quorum: Quorum::new(3, r, w).unwrap(), routes }
     }
 
-    fn wish(writes: bool, blind: bool) -> Wish<impl Fn() -> bool> {
-        Wish { writes, asked: Override::default(), readonly: false, is_blind: move || blind }
+    fn request(writes: bool, blind: bool) -> RequestTraits<impl Fn() -> bool> {
+        RequestTraits {
+            writes,
+            requested: QuorumOverride::default(),
+            readonly: false,
+            is_blind: move || blind,
+        }
     }
 
-    /// Whoever is up, and wherever it is asked: a request is run at the first or the second node. Only
-    /// without any replica it is refused, unless it needs none.
+    /// For any set of live nodes and any entry node, a request runs on the first or second node
+    /// that it reaches. It is rejected only if no replica is up and it needs one.
     #[test]
-    fn a_request_crosses_one_link_where_all_believe_the_same() {
+    fn request_is_forwarded_at_most_once_when_views_agree() {
         for (up, me) in (0..1 << MEMBERS).flat_map(|up| (0..MEMBERS).map(move |me| (up, me))) {
             let here = routes(me, up);
-            let any_replica = here.replicas(VNODE).iter().any(|&peer| here.reach(peer).counts());
+            let any_replica = here
+                .replicas(VNODE)
+                .iter()
+                .any(|&peer| here.reachability(peer).is_quorum_eligible());
             for (writes, blind) in [(false, false), (true, false), (true, true)] {
-                let wish = wish(writes, blind);
-                match admission(&here, 1, 2).of_client(VNODE, &wish) {
-                    Fate::Here => {}
-                    Fate::Forward { to, stands_in } => {
+                let wish = request(writes, blind);
+                match admission(&here, 1, 2).route_client_request(VNODE, &wish) {
+                    RouteDecision::Local => {}
+                    RouteDecision::Forward { to, is_fallback } => {
                         let there = routes(to, up | 1 << me);
-                        let why = if stands_in { Asked::StandsIn } else { Asked::Coordinates };
-                        let taken = admission(&there, 1, 2).of_peer(VNODE, &wish, why);
-                        assert_eq!((taken, stands_in), (Fate::Here, !any_replica));
+                        let reason = if is_fallback {
+                            ForwardReason::AsFallback
+                        } else {
+                            ForwardReason::AsCoordinator
+                        };
+                        let taken =
+                            admission(&there, 1, 2).route_peer_request(VNODE, &wish, reason);
+                        assert_eq!((taken, is_fallback), (RouteDecision::Local, !any_replica));
                     }
-                    fate => {
-                        assert_eq!(fate, Fate::Refused(Refused::Nobody));
+                    decision => {
+                        assert_eq!(decision, RouteDecision::Rejected(AdmissionError::NoReplica));
                         assert!(!any_replica && !blind, "{up:b} at {me}");
                     }
                 }
-                let strict = admission(&here, 2, 2).of_client(VNODE, &wish);
-                assert_eq!(strict == Fate::Refused(Refused::Nobody), !any_replica);
+                let strict = admission(&here, 2, 2).route_client_request(VNODE, &wish);
+                assert_eq!(
+                    strict == RouteDecision::Rejected(AdmissionError::NoReplica),
+                    !any_replica
+                );
             }
         }
     }
 
     #[test]
-    fn who_knows_of_another_coordinator_passes_a_request_on_once() {
+    fn non_coordinator_forwards_request_at_most_once() {
         let first = routes(0, 0b11111).replicas(VNODE)[0];
         let second = routes(0, 0b11111).replicas(VNODE)[1];
         let here = routes(second, 0b11111);
-        let fate = |r, writes, why| admission(&here, r, 2).of_peer(VNODE, &wish(writes, true), why);
-        let passed_on = Fate::Forward { to: first, stands_in: false };
-        assert_eq!([false, true].map(|writes| fate(1, writes, Asked::Coordinates)), [passed_on; 2]);
-        assert_eq!([false, true].map(|writes| fate(1, writes, Asked::PassedOn)), [Fate::Here; 2]);
-        // A read of a quorum was sent here because the coordinator hangs.
-        assert_eq!(fate(2, false, Asked::Coordinates), Fate::Here);
-        assert_eq!(fate(2, true, Asked::Coordinates), passed_on);
-        here.set_reach(second, Reach::Recovering);
-        assert_eq!(fate(1, true, Asked::PassedOn), passed_on, "it cannot run it itself");
-        here.set_reach(first, Reach::Awaited);
-        assert_eq!(fate(1, true, Asked::Coordinates), Fate::Refused(Refused::Awaited));
-        assert_eq!(fate(2, true, Asked::Coordinates), Fate::Refused(Refused::Awaited));
-    }
-
-    #[test]
-    fn any_replica_answers_a_readonly_connection_that_asks_for_one() {
-        let first = routes(0, 0b11111).replicas(VNODE)[0];
-        let readonly = Wish { readonly: true, ..wish(false, false) };
-        for me in 0..MEMBERS {
-            let here = routes(me, 0b11111);
-            let fate = admission(&here, 1, 2).of_client(VNODE, &readonly);
-            let sent_on = Fate::Forward { to: first, stands_in: false };
-            let expected = match here.holds(VNODE, here.me()) {
-                true if here.me() == first => Fate::Here,
-                true => Fate::Read,
-                false => sent_on,
-            };
-            assert_eq!(fate, expected);
-            let both = admission(&here, 2, 2).of_client(VNODE, &readonly);
-            let runs = here.holds(VNODE, here.me());
-            assert_eq!(both, if runs { Fate::Here } else { sent_on }, "it asks others");
-        }
-    }
-
-    #[test]
-    fn reads_of_a_quorum_go_around_who_keeps_them_waiting() {
-        let stranger = routes(0, 0b11111).fallbacks(VNODE)[0];
-        let here = routes(stranger.0 - 1, 0b11111);
-        let [first, second, _] = here.replicas(VNODE)[..] else { unreachable!() };
-        here.set_late(first, true);
-        let runner = |r, writes| admission(&here, r, 2).runner(VNODE, writes);
-        assert_eq!([runner(2, false), runner(2, true)], [Some(second), Some(first)]);
-        assert_eq!(runner(1, false), Some(first));
-        let asked: Vec<_> = here.others(VNODE).iter().map(|&node| here.index(node)).collect();
-        assert_eq!((asked.len(), asked[2]), (3, Some(first)), "it is asked last");
-    }
-
-    #[test]
-    fn a_link_that_is_waited_for_is_said_so() {
-        let stranger = routes(0, 0b11111).fallbacks(VNODE)[0];
-        let here = routes(stranger.0 - 1, 0b11111);
-        here.set_reach(here.replicas(VNODE)[0], Reach::Awaited);
-        let fate = admission(&here, 1, 2).of_client(VNODE, &wish(true, true));
-        assert_eq!(fate, Fate::Refused(Refused::Awaited));
-    }
-
-    #[test]
-    fn a_read_asks_more_where_something_may_be_lacking() {
-        let first = routes(0, 0b11111).replicas(VNODE)[0];
-        let here = routes(first, 0b11111);
-        let asks = |may_lack, writes| {
-            let ask = admission(&here, 1, 2).ask(VNODE, &wish(writes, true), || may_lack).unwrap();
-            (ask.effective.r, ask.must_ask(writes))
+        let decision = |r, writes, reason| {
+            admission(&here, r, 2).route_peer_request(VNODE, &request(writes, true), reason)
         };
-        assert_eq!([asks(false, false), asks(true, false)], [(1, false), (2, true)]);
+        let passed_on = RouteDecision::Forward { to: first, is_fallback: false };
         assert_eq!(
-            asks(true, true),
-            (2, false),
-            "a write of an eventual keyspace asks nobody first"
+            [false, true].map(|writes| decision(1, writes, ForwardReason::AsCoordinator)),
+            [passed_on; 2]
+        );
+        assert_eq!(
+            [false, true].map(|writes| decision(1, writes, ForwardReason::Reforwarded)),
+            [RouteDecision::Local; 2]
+        );
+        // A quorum read was sent here because the coordinator is slow.
+        assert_eq!(decision(2, false, ForwardReason::AsCoordinator), RouteDecision::Local);
+        assert_eq!(decision(2, true, ForwardReason::AsCoordinator), passed_on);
+        here.set_reachability(second, Reachability::Recovering);
+        assert_eq!(
+            decision(1, true, ForwardReason::Reforwarded),
+            passed_on,
+            "a recovering node cannot run the request"
+        );
+        here.set_reachability(first, Reachability::Reconnecting);
+        assert_eq!(
+            decision(1, true, ForwardReason::AsCoordinator),
+            RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting)
+        );
+        assert_eq!(
+            decision(2, true, ForwardReason::AsCoordinator),
+            RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting)
         );
     }
 
     #[test]
-    fn who_is_full_stands_in_only_to_say_so() {
+    fn any_replica_serves_readonly_connection_at_r1() {
+        let first = routes(0, 0b11111).replicas(VNODE)[0];
+        let readonly = RequestTraits { readonly: true, ..request(false, false) };
+        for me in 0..MEMBERS {
+            let here = routes(me, 0b11111);
+            let decision = admission(&here, 1, 2).route_client_request(VNODE, &readonly);
+            let sent_on = RouteDecision::Forward { to: first, is_fallback: false };
+            let expected = match here.receives_writes(VNODE, here.me()) {
+                true if here.me() == first => RouteDecision::Local,
+                true => RouteDecision::ReplicaRead,
+                false => sent_on,
+            };
+            assert_eq!(decision, expected);
+            let both = admission(&here, 2, 2).route_client_request(VNODE, &readonly);
+            let runs = here.receives_writes(VNODE, here.me());
+            assert_eq!(
+                both,
+                if runs { RouteDecision::Local } else { sent_on },
+                "a quorum read contacts other replicas"
+            );
+        }
+    }
+
+    #[test]
+    fn quorum_read_bypasses_slow_coordinator() {
+        let non_replica = routes(0, 0b11111).fallbacks(VNODE)[0];
+        let here = routes(non_replica.0 - 1, 0b11111);
+        let [first, second, _] = here.replicas(VNODE)[..] else { unreachable!() };
+        here.set_slow(first, true);
+        let runner = |r, writes| admission(&here, r, 2).executing_node(VNODE, writes);
+        assert_eq!([runner(2, false), runner(2, true)], [Some(second), Some(first)]);
+        assert_eq!(runner(1, false), Some(first));
+        let requested: Vec<_> =
+            here.other_replicas(VNODE).iter().map(|&node| here.index(node)).collect();
+        assert_eq!(
+            (requested.len(), requested[2]),
+            (3, Some(first)),
+            "the slow replica is contacted last"
+        );
+    }
+
+    #[test]
+    fn request_is_rejected_while_coordinator_reconnects() {
+        let non_replica = routes(0, 0b11111).fallbacks(VNODE)[0];
+        let here = routes(non_replica.0 - 1, 0b11111);
+        here.set_reachability(here.replicas(VNODE)[0], Reachability::Reconnecting);
+        let decision = admission(&here, 1, 2).route_client_request(VNODE, &request(true, true));
+        assert_eq!(decision, RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting));
+    }
+
+    #[test]
+    fn read_raises_r_when_coordinator_may_be_stale() {
+        let first = routes(0, 0b11111).replicas(VNODE)[0];
+        let here = routes(first, 0b11111);
+        let asks = |may_be_stale, writes| {
+            let plan = admission(&here, 1, 2)
+                .plan(VNODE, &request(writes, true), || may_be_stale)
+                .unwrap();
+            (plan.effective.r, plan.needs_quorum_round(writes))
+        };
+        assert_eq!([asks(false, false), asks(true, false)], [(1, false), (2, true)]);
+        assert_eq!(asks(true, true), (2, false), "a write in an eventual keyspace has no precheck");
+    }
+
+    #[test]
+    fn full_fallback_is_chosen_last_and_rejects_writes() {
         let all = routes(0, 0b11111);
         let replicas = all.replicas(VNODE).iter().fold(0, |bits, peer| bits | 1 << peer);
         let [one, two] = all.fallbacks(VNODE)[..] else { unreachable!() };
         let here = routes(two.0 - 1, 0b11111 & !replicas);
-        let fate = || admission(&here, 1, 1).of_client(VNODE, &wish(true, true));
+        let decision = || admission(&here, 1, 1).route_client_request(VNODE, &request(true, true));
         let [one, two] = [one, two].map(|node| here.index(node).unwrap());
-        assert_eq!(fate(), Fate::Forward { to: one, stands_in: true });
-        here.set_full(one, true);
-        assert_eq!((fate(), admission(&here, 1, 1).may_keep(VNODE)), (Fate::Here, true));
-        here.set_full(two, true);
-        assert_eq!(fate(), Fate::Forward { to: one, stands_in: true });
-        assert!(!admission(&here, 1, 1).may_keep(VNODE));
-        let refused = admission(&here, 1, 2).ask(VNODE, &wish(true, true), || false).unwrap_err();
-        assert_eq!(refused, Refused::NoQuorum(NoQuorum { up: 1, needs: 2 }));
+        assert_eq!(decision(), RouteDecision::Forward { to: one, is_fallback: true });
+        here.set_hints_full(one, true);
+        assert_eq!(
+            (decision(), admission(&here, 1, 1).can_store(VNODE)),
+            (RouteDecision::Local, true)
+        );
+        here.set_hints_full(two, true);
+        assert_eq!(decision(), RouteDecision::Forward { to: one, is_fallback: true });
+        assert!(!admission(&here, 1, 1).can_store(VNODE));
+        let refused =
+            admission(&here, 1, 2).plan(VNODE, &request(true, true), || false).unwrap_err();
+        assert_eq!(refused, AdmissionError::NoQuorum(NoQuorum { available: 1, required: 2 }));
     }
 }

@@ -1,7 +1,9 @@
-//! By which contract each key goes on this node: that of its keyspace, and whatever else counts there for now.
+//! Maps each key to the contract in force on this node: its keyspace's, joined with any other that
+//! still applies during a change.
 //!
-//! Requests look it up in every step. Where there are no keyspaces, that is to read one word; else the row that
-//! stands last among those up to the key, or one that this lies in:
+//! Requests do this lookup at every step. Without keyspaces it reads one word. Otherwise it finds
+//! the last prefix that sorts at or before the key, and follows the enclosing prefixes until one
+//! matches:
 //!
 //! ```text
 //!   default       ▲ ▲ ▲
@@ -15,52 +17,53 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use crate::base::id::VnodeId;
 use crate::ring::contract::Contract;
 use crate::ring::database::{Database, name_of};
-use crate::ring::homes::Homes;
-use crate::ring::side::{Ring, SideRing};
+use crate::ring::homes::KeyPlacement;
+use crate::ring::side::{KeyspaceRing, Ring};
 use crate::ring::topology::Topology;
 
-use super::contract::{Override, Quorum, Refusal};
-use super::rows::Rows;
+use super::contract::{Quorum, QuorumError, QuorumOverride};
+use super::rows::AppendOnlyTable;
 
 /// One keyspace.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Row {
+struct KeyspaceEntry {
     prefix: Vec<u8>,
-    /// Its contract, as [`Quorum::bits`].
+    /// Its contract, as [`Quorum::to_bits`].
     bits: u64,
-    /// The place of the one that it lies in.
-    around: Option<usize>,
+    /// Index of the enclosing keyspace.
+    parent: Option<usize>,
     ring: Ring,
 }
 
-/// What follows from the keyspaces of one topology.
+/// The contracts and the key placement derived from one topology.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-struct Table {
-    rows: Vec<Row>,
-    homes: Homes,
-    /// What satisfies all contracts of each side ring, as [`Quorum::bits`].
-    sides: Vec<(SideRing, u64)>,
+struct ContractSnapshot {
+    entries: Vec<KeyspaceEntry>,
+    placement: KeyPlacement,
+    /// The joint contract of each keyspace ring, as [`Quorum::to_bits`].
+    keyspace_rings: Vec<(KeyspaceRing, u64)>,
 }
 
-/// See the head of this file.
+/// Lock-free lookup of a key's contract by longest prefix.
 #[derive(Debug)]
-pub struct Contracts {
-    /// That of the default keyspace.
-    usual: AtomicU64,
-    /// What satisfies all of the main ring.
+pub struct ContractTable {
+    /// The contract of the default keyspace.
+    default_contract: AtomicU64,
+    /// The joint contract of all keyspaces on the main ring.
     strictest: AtomicU64,
-    /// The number of the table that counts; [`NONE`]: there are no keyspaces.
+    /// Index of the current snapshot; [`NONE`] if there are no keyspaces.
     table: AtomicU32,
-    tables: Rows<Table>,
-    /// The table of [`NONE`], at hand.
-    empty: Table,
+    tables: AppendOnlyTable<ContractSnapshot>,
+    /// The snapshot for [`NONE`], kept inline for fast access.
+    empty: ContractSnapshot,
 }
 
-/// The number of the empty table.
+/// Index of the empty snapshot.
 const NONE: u32 = 0;
 
-/// What satisfies all of `contracts`, with so many copies; others have none here.
-fn all_of(contracts: impl IntoIterator<Item = Contract>, copies: usize) -> Option<Quorum> {
+/// The joint quorum of `contracts`, scaled to `copies` replicas. Contracts with a smaller N are
+/// ignored.
+fn joint_quorum(contracts: impl IntoIterator<Item = Contract>, copies: usize) -> Option<Quorum> {
     let fitting = contracts.into_iter().filter(|contract| contract.n() >= copies);
     let quorums = fitting.map(|contract| {
         let quorum = quorum_of(contract.scaled(copies));
@@ -71,88 +74,108 @@ fn all_of(contracts: impl IntoIterator<Item = Contract>, copies: usize) -> Optio
 
 fn quorum_of(contract: Contract) -> Quorum {
     Quorum::new(contract.n() as u8, contract.r() as u8, contract.w() as u8)
-        .expect("a contract is checked")
+        .expect("contracts are validated on creation")
 }
 
-impl Contracts {
-    /// By this topology, and by what the node was told of the default keyspace.
-    pub fn new(topology: &Topology, told: &[Contract]) -> Contracts {
-        let tables = Rows::default();
-        assert_eq!(tables.number(Table::default()), NONE, "the first has the first number");
-        let (usual, strictest, table) =
+impl ContractTable {
+    /// Builds the table from a topology and the contracts configured for the default keyspace.
+    pub fn new(topology: &Topology, configured: &[Contract]) -> ContractTable {
+        let tables = AppendOnlyTable::default();
+        assert_eq!(
+            tables.intern(ContractSnapshot::default()),
+            NONE,
+            "the empty snapshot must have index 0"
+        );
+        let (default_contract, strictest, table) =
             (AtomicU64::default(), AtomicU64::default(), AtomicU32::new(NONE));
-        let contracts = Contracts { usual, strictest, table, tables, empty: Table::default() };
-        contracts.adopt(topology, told);
+        let contracts = ContractTable {
+            default_contract,
+            strictest,
+            table,
+            tables,
+            empty: ContractSnapshot::default(),
+        };
+        contracts.apply_topology(topology, configured);
         contracts
     }
 
-    /// Another topology counts.
-    pub fn adopt(&self, topology: &Topology, told: &[Contract]) {
+    /// Rebuilds the table for a new topology.
+    pub fn apply_topology(&self, topology: &Topology, configured: &[Contract]) {
         let copies = topology.contract().n();
-        // `--r` and `--w` are plain counts, which peers compare in the handshake: they do not scale.
-        let told = told.iter().filter(|contract| contract.n() >= copies);
-        let told = told.map(|contract| quorum_of(contract.capped(copies)));
-        let usual = told.fold(quorum_of(topology.contract()), Quorum::and);
-        let mut rows: Vec<Row> = Vec::new();
+        // `--r` and `--w` are plain counts, which peers compare in the handshake: they do not
+        // scale.
+        let configured = configured.iter().filter(|contract| contract.n() >= copies);
+        let configured = configured.map(|contract| quorum_of(contract.capped(copies)));
+        let usual = configured.fold(quorum_of(topology.contract()), Quorum::and);
+        let mut entries: Vec<KeyspaceEntry> = Vec::new();
         for keyspace in topology.keyspaces().all() {
-            let around = rows.iter().rposition(|row| keyspace.prefix.starts_with(&row.prefix));
-            let (ring, copies) = (keyspace.ring, topology.copies_in(keyspace.ring));
-            let own = all_of(keyspace.contract, copies);
+            let parent =
+                entries.iter().rposition(|entry| keyspace.prefix.starts_with(&entry.prefix));
+            let (ring, copies) = (keyspace.ring, topology.replica_count_in(keyspace.ring));
+            let own = joint_quorum(keyspace.contract, copies);
             let own = own.unwrap_or_else(|| {
-                around.map_or(usual, |around| Quorum::of_bits(rows[around].bits))
+                parent.map_or(usual, |parent| Quorum::from_bits(entries[parent].bits))
             });
-            let before = all_of(keyspace.before.iter().copied(), copies);
-            let bits = before.map_or(own, |before| own.and(before)).bits();
-            rows.push(Row { prefix: keyspace.prefix.clone(), bits, around, ring });
+            let before = joint_quorum(keyspace.previous.iter().copied(), copies);
+            let bits = before.map_or(own, |before| own.and(before)).to_bits();
+            entries.push(KeyspaceEntry { prefix: keyspace.prefix.clone(), bits, parent, ring });
         }
-        let sides = topology.side_rings().iter().map(|&side| {
-            let all = all_of(topology.contracts_in(Some(side)), topology.copies_in(Some(side)));
-            (side, all.expect("the contracts of a ring have its N").bits())
+        let sides = topology.keyspace_rings().iter().map(|&side| {
+            let all = joint_quorum(
+                topology.contracts_in(Some(side)),
+                topology.replica_count_in(Some(side)),
+            );
+            (side, all.expect("the contracts of a ring have its N").to_bits())
         });
-        let main = rows.iter().filter(|row| row.ring.is_none());
-        let strictest = main.fold(usual, |all, row| all.and(Quorum::of_bits(row.bits)));
-        self.strictest.store(strictest.bits(), Ordering::Release);
-        self.usual.store(usual.bits(), Ordering::Release);
-        let table = Table { rows, homes: Homes::of(topology), sides: sides.collect() };
-        self.table.store(self.tables.number(table), Ordering::Release);
+        let main = entries.iter().filter(|entry| entry.ring.is_none());
+        let strictest = main.fold(usual, |all, entry| all.and(Quorum::from_bits(entry.bits)));
+        self.strictest.store(strictest.to_bits(), Ordering::Release);
+        self.default_contract.store(usual.to_bits(), Ordering::Release);
+        let table = ContractSnapshot {
+            entries,
+            placement: KeyPlacement::of(topology),
+            keyspace_rings: sides.collect(),
+        };
+        self.table.store(self.tables.intern(table), Ordering::Release);
     }
 
     #[inline]
-    fn table(&self) -> &Table {
+    fn table(&self) -> &ContractSnapshot {
         match self.table.load(Ordering::Acquire) {
             NONE => &self.empty,
-            number => self.tables.row(number),
+            number => self.tables.get(number),
         }
     }
 
-    /// Where keys lie.
+    /// The mapping from keys to rings and vnodes.
     #[inline]
-    pub fn homes(&self) -> &Homes {
-        &self.table().homes
+    pub fn placement(&self) -> &KeyPlacement {
+        &self.table().placement
     }
 
     /// The contract of the default keyspace.
     #[inline]
-    pub fn usual(&self) -> Quorum {
-        Quorum::of_bits(self.usual.load(Ordering::Acquire))
+    pub fn default_contract(&self) -> Quorum {
+        Quorum::from_bits(self.default_contract.load(Ordering::Acquire))
     }
 
-    /// What satisfies the contracts of all keyspaces of the main ring: for what is decided for many keys at once.
+    /// The joint contract of all keyspaces on the main ring, for decisions that cover many keys at
+    /// once.
     pub fn strictest(&self) -> Quorum {
-        Quorum::of_bits(self.strictest.load(Ordering::Acquire))
+        Quorum::from_bits(self.strictest.load(Ordering::Acquire))
     }
 
-    /// The same of a vnode's ring.
+    /// The same for the ring that contains `vnode`.
     pub fn strictest_at(&self, vnode: VnodeId) -> Quorum {
-        let side = self.table().sides.iter().find(|(side, _)| side.has(vnode));
-        side.map_or_else(|| self.strictest(), |(_, bits)| Quorum::of_bits(*bits))
+        let side = self.table().keyspace_rings.iter().find(|(side, _)| side.contains(vnode));
+        side.map_or_else(|| self.strictest(), |(_, bits)| Quorum::from_bits(*bits))
     }
 
-    /// Those of all keyspaces of the main ring, each once.
-    pub fn each(&self) -> Vec<Quorum> {
-        let mut all = vec![self.usual()];
-        for row in self.table().rows.iter().filter(|row| row.ring.is_none()) {
-            let quorum = Quorum::of_bits(row.bits);
+    /// The distinct contracts of the keyspaces on the main ring.
+    pub fn distinct(&self) -> Vec<Quorum> {
+        let mut all = vec![self.default_contract()];
+        for entry in self.table().entries.iter().filter(|entry| entry.ring.is_none()) {
+            let quorum = Quorum::from_bits(entry.bits);
             if !all.contains(&quorum) {
                 all.push(quorum);
             }
@@ -160,44 +183,45 @@ impl Contracts {
         all
     }
 
-    /// Whether there are any but the default one.
+    /// Whether any keyspace exists besides the default one.
     #[inline]
-    pub fn are_several(&self) -> bool {
+    pub fn has_keyspaces(&self) -> bool {
         self.table.load(Ordering::Acquire) != NONE
     }
 
-    /// The contract of a key, by the name that it is stored under.
-    pub fn of(&self, stored: &[u8]) -> Quorum {
-        let rows = &self.table().rows;
-        if rows.is_empty() || Database::of(stored) == Database::OWN {
-            return self.usual();
+    /// The contract of a key, given its stored name.
+    pub fn for_key(&self, stored: &[u8]) -> Quorum {
+        let entries = &self.table().entries;
+        if entries.is_empty() || Database::of(stored) == Database::INTERNAL {
+            return self.default_contract();
         }
         let key = name_of(stored);
-        let mut at = rows.partition_point(|row| row.prefix[..] <= *key).checked_sub(1);
-        while let Some(row) = at.map(|at| &rows[at]) {
-            if key.starts_with(&row.prefix) {
-                return Quorum::of_bits(row.bits);
+        let mut at = entries.partition_point(|entry| entry.prefix[..] <= *key).checked_sub(1);
+        while let Some(entry) = at.map(|at| &entries[at]) {
+            if key.starts_with(&entry.prefix) {
+                return Quorum::from_bits(entry.bits);
             }
-            at = row.around;
+            at = entry.parent;
         }
-        self.usual()
+        self.default_contract()
     }
 
-    /// Whether any keyspace grants these wishes.
+    /// Checks that at least one keyspace allows this override.
     ///
     /// # Errors
-    /// None does, and why the default one does not.
-    pub fn check(&self, asked: Override) -> Result<(), Refusal> {
-        let rows = &self.table().rows;
-        self.usual().check(asked).or_else(|why| {
-            let grants = |row: &Row| Quorum::of_bits(row.bits).check(asked).is_ok();
-            if rows.iter().any(grants) { Ok(()) } else { Err(why) }
+    /// No keyspace allows it. The error is that of the default keyspace.
+    pub fn check(&self, requested: QuorumOverride) -> Result<(), QuorumError> {
+        let entries = &self.table().entries;
+        self.default_contract().check(requested).or_else(|why| {
+            let grants =
+                |entry: &KeyspaceEntry| Quorum::from_bits(entry.bits).check(requested).is_ok();
+            if entries.iter().any(grants) { Ok(()) } else { Err(why) }
         })
     }
 
-    /// What satisfies the contracts of all these keys; `None`: there are none.
-    pub fn of_all<'k>(&self, stored: impl Iterator<Item = &'k [u8]>) -> Option<Quorum> {
-        stored.map(|key| self.of(key)).reduce(Quorum::and)
+    /// The joint contract of these keys; `None` if there are no keys.
+    pub fn for_keys<'k>(&self, stored: impl Iterator<Item = &'k [u8]>) -> Option<Quorum> {
+        stored.map(|key| self.for_key(key)).reduce(Quorum::and)
     }
 }
 
@@ -218,7 +242,7 @@ mod tests {
         let members = (1..=members).map(|id| Member::new(NodeId(id), "h", id)).collect();
         let first = Topology::from_members("t", members, 1, Contract::default()).unwrap();
         let contract = first.contract();
-        first.bound_by(contract, keyspaces)
+        first.next_with_contracts(contract, keyspaces)
     }
 
     fn numbers(quorum: Quorum) -> (u8, u8, u8) {
@@ -226,46 +250,52 @@ mod tests {
     }
 
     #[test]
-    fn without_keyspaces_there_is_one_contract() {
+    fn default_contract_applies_without_keyspaces() {
         let topology = topology(3, Keyspaces::default());
-        let contracts = Contracts::new(&topology, &[Contract::default()]);
-        assert!(!contracts.are_several());
-        assert_eq!([contracts.of(b"a"), contracts.strictest()], [Quorum::DEFAULT; 2]);
-        contracts.adopt(&topology, &[contract(2, 2)]);
-        assert_eq!(numbers(contracts.usual()), (3, 2, 2), "the flags go before the topology");
-        contracts.adopt(&topology, &[Contract::new(2, 2, 2).unwrap()]);
-        assert_eq!(contracts.usual(), Quorum::DEFAULT, "N is the cluster's");
+        let contracts = ContractTable::new(&topology, &[Contract::default()]);
+        assert!(!contracts.has_keyspaces());
+        assert_eq!([contracts.for_key(b"a"), contracts.strictest()], [Quorum::DEFAULT; 2]);
+        contracts.apply_topology(&topology, &[contract(2, 2)]);
+        assert_eq!(
+            numbers(contracts.default_contract()),
+            (3, 2, 2),
+            "flags take precedence over the topology"
+        );
+        contracts.apply_topology(&topology, &[Contract::new(2, 2, 2).unwrap()]);
+        assert_eq!(contracts.default_contract(), Quorum::DEFAULT, "N is the cluster's");
     }
 
     #[test]
-    fn keys_of_every_database_go_by_their_names() {
+    fn prefix_matches_key_name_in_every_database() {
         let strict = Keyspaces::default()
             .with(b"q:", contract(2, 2), Contract::default(), 2)
             .unwrap()
             .settled(|_| true)
             .unwrap();
-        let contracts = Contracts::new(&topology(3, strict.clone()), &[]);
+        let contracts = ContractTable::new(&topology(3, strict.clone()), &[]);
         for database in [0, 3] {
-            assert!(contracts.of(&Database(database).stored(b"q:a")).strict());
-            assert!(!contracts.of(&Database(database).stored(b"a")).strict());
+            assert!(contracts.for_key(&Database(database).stored(b"q:a")).is_strict());
+            assert!(!contracts.for_key(&Database(database).stored(b"a")).is_strict());
         }
-        assert!(!contracts.of(&Database::OWN.stored(b"q:a")).strict());
+        assert!(!contracts.for_key(&Database::INTERNAL.stored(b"q:a")).is_strict());
         assert_eq!(numbers(contracts.strictest()), (3, 2, 2));
-        assert_eq!(contracts.each(), [contracts.usual(), contracts.of(b"q:")]);
-        let alone = Contracts::new(&topology(1, strict), &[]);
-        assert_eq!(numbers(alone.of(b"q:a")), (1, 1, 1));
+        assert_eq!(contracts.distinct(), [contracts.default_contract(), contracts.for_key(b"q:")]);
+        let alone = ContractTable::new(&topology(1, strict), &[]);
+        assert_eq!(numbers(alone.for_key(b"q:a")), (1, 1, 1));
     }
 
     #[test]
-    fn majority_keyspace_asks_a_majority_of_any_replica_list() {
+    fn majority_keyspace_requires_majority_of_any_replica_list() {
         let majorities = Contract::new(5, 3, 3).unwrap();
-        assert_eq!(numbers(all_of([majorities], 3).unwrap()), (3, 2, 2));
+        assert_eq!(numbers(joint_quorum([majorities], 3).unwrap()), (3, 2, 2));
         // The cluster grows, and a vnode still has its three old replicas.
-        let growing = Quorum::of_bits(all_of([majorities], 5).unwrap().bits());
-        let asked = |quorum: Quorum| (quorum.usual(3).r, quorum.usual(3).w, quorum.usual(3).hold);
-        assert_eq!(asked(growing), (2, 2, 2));
-        let with_another = all_of([majorities, Contract::new(5, 4, 4).unwrap()], 5).unwrap();
-        assert_eq!(asked(with_another), (3, 3, 2));
+        let growing = Quorum::from_bits(joint_quorum([majorities], 5).unwrap().to_bits());
+        let requested = |quorum: Quorum| {
+            (quorum.default_for(3).r, quorum.default_for(3).w, quorum.default_for(3).read_copies)
+        };
+        assert_eq!(requested(growing), (2, 2, 2));
+        let with_another = joint_quorum([majorities, Contract::new(5, 4, 4).unwrap()], 5).unwrap();
+        assert_eq!(requested(with_another), (3, 3, 2));
     }
 
     proptest! {
@@ -281,8 +311,8 @@ mod tests {
             let all = all.settled(|_| true).unwrap_or(all);
             let found = all.of(key.as_bytes()).map(|one| one.contract.unwrap());
             let expected = found.map_or((3, 1, 2), |one| (3, one.r() as u8, one.w() as u8));
-            let contracts = Contracts::new(&topology(3, all), &[]);
-            prop_assert_eq!(numbers(contracts.of(key.as_bytes())), expected);
+            let contracts = ContractTable::new(&topology(3, all), &[]);
+            prop_assert_eq!(numbers(contracts.for_key(key.as_bytes())), expected);
         }
     }
 }

@@ -1,112 +1,128 @@
-//! Doubts about long entries: what follows when a replica answers a check with what it *knows*
-//! ([`crate::version::known`]) instead of what it holds.
+//! Quorum checks of large entries: what to do when a replica responds with a causal summary
+//! ([`crate::version::known`]) instead of its whole entry.
 //!
 //! ```text
-//!                        ┌─ nothing beyond ours ──► Same, Behind       (told to the machine)
-//!   check ──► it knows ──┼─ nothing beyond what came since ► LookAgain (and then it is)
-//!                        ├─ less, and something came since ► LookAgain
-//!                        ├─ more ──► AskAgain, after a pause; what it has may be on its way here
-//!                        └─ more, for long; or the same, and holds another thing ──► AskAll
+//!   check ──► summary ─┬─ nothing beyond our snapshot ──► Same, Behind (to the state machine)
+//!                      ├─ nothing beyond what arrived since ──► Reread (then as above)
+//!                      ├─ less, and something arrived since ──► Reread
+//!                      ├─ more ──► Retry after a pause; its writes may be in flight to us
+//!                      └─ more for too long, or same context but other data ──► FetchFull
 //!
-//!   write-back ──► it knows ─┬─ all of the state ──► Stored
-//!                            ├─ less ──► AskAgain; what it lacks may be on its way there
-//!                            └─ less, for long ──► SendAll
+//!   write-back ──► summary ─┬─ covers the state ──► Stored
+//!                           ├─ less ──► Retry; the missing writes may be in flight to it
+//!                           └─ less for too long ──► SendFull
 //! ```
 //!
-//! Changes travel by themselves, so a doubt mostly ends within a round trip. Only what does not is
-//! worth the whole entry.
+//! Writes are replicated anyway, so most differences disappear within a round trip. Only one that
+//! persists justifies sending the whole entry.
 //!
-//! Who knows less may also have forgotten a removal that everybody knows. This node heard of that before, so it can only be
-//! so if something came here since.
+//! A replica that knows less may also have garbage-collected a removal that all replicas know. This
+//! node received that removal earlier, so the case arises only if something arrived here since the
+//! snapshot.
 //!
-//! Invariant: a replica is said to have nothing beyond the operation's state only if the state covers
-//! what it knows, and to hold it only if what it knows covers the state.
+//! Invariant: a replica is reported to have nothing beyond the operation's state only if that state
+//! covers its summary, and to store the state only if its summary covers the state.
 
 use crate::base::hash::Digest;
-use crate::version::known::{Known, Seen, Standing};
+use crate::version::known::{EntrySummary, ObservedEntry, ReplicaRelation};
 
-/// How often a replica is asked again before all is sent.
-pub const TRIES_MAX: u8 = 10;
+/// How often a check is retried before the whole entry is transferred.
+pub const RETRIES_MAX: u8 = 10;
 
-/// What a check's answer means.
+/// The interpretation of a replica's response to a check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Learned {
-    /// The replica holds the operation's state, and nothing beyond.
+pub enum CheckVerdict {
+    /// The replica stores exactly the operation's state.
     Same,
-    /// It lacks some of it, and has nothing beyond.
+    /// The replica lacks part of that state and has nothing newer.
     Behind,
-    /// What it has has come here since: the operation's state must be taken anew.
-    LookAgain,
-    /// It has what is not here, perhaps not yet.
-    AskAgain,
-    /// It must send all that it holds.
-    AskAll,
+    /// The replica's writes have arrived here since: the operation must take a new snapshot.
+    Reread,
+    /// The replica has writes that have not arrived here, perhaps not yet.
+    Retry,
+    /// The replica must send its whole entry.
+    FetchFull,
 }
 
-/// What the answer to a check after a write-back means.
+/// The interpretation of a replica's response to a check after a write-back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Confirmed {
-    /// The replica holds the operation's state.
+pub enum WriteBackVerdict {
+    /// The replica stores the operation's state.
     Stored,
-    /// It lacks some of it, perhaps only for now.
-    AskAgain,
-    /// It must be sent all.
-    SendAll,
+    /// The replica lacks part of it, perhaps only for now.
+    Retry,
+    /// The replica must be sent the whole entry.
+    SendFull,
 }
 
-/// What a replica answers that is asked whether it holds what has a digest.
+/// A replica's response to a digest check.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Reply {
-    /// It does.
+pub enum CheckReply {
+    /// The digest matches.
     Same,
-    /// It holds another thing, and knows so much.
-    Knows(Box<Known>),
-    /// It holds another thing, and sends it whole.
-    All,
+    /// The digest differs; this is the replica's causal summary.
+    Summary(Box<EntrySummary>),
+    /// The digest differs, and the replica sends its whole entry.
+    FullEntry,
 }
 
-/// Answers a check for `digest` at a replica that has `seen` its own entry. `all`: what differs is wanted
-/// whole.
-pub fn reply(seen: Seen, digest: Digest, all: bool) -> Reply {
-    match seen.known {
-        _ if seen.digest == digest => Reply::Same,
-        Some(known) if !all => Reply::Knows(known),
-        _ => Reply::All,
+/// Answers a check for `digest` on a replica whose own entry is described by `seen`. With `all`, a
+/// differing entry is sent whole.
+pub fn answer_check(seen: ObservedEntry, digest: Digest, all: bool) -> CheckReply {
+    match seen.summary {
+        _ if seen.digest == digest => CheckReply::Same,
+        Some(known) if !all => CheckReply::Summary(known),
+        _ => CheckReply::FullEntry,
     }
 }
 
-/// A replica knows `theirs`; the operation's state knows `seen`, and this node `here` by now. It was
-/// asked again `tries` times.
-pub fn on_check(theirs: &Known, seen: &Known, here: &Known, tries: u8) -> Learned {
-    match theirs.standing(seen) {
-        Standing::Same => return Learned::Same,
-        Standing::Behind if here.standing(seen) == Standing::Same => return Learned::Behind,
-        Standing::Behind => return Learned::LookAgain,
-        Standing::Ahead | Standing::Beside | Standing::Apart => {}
+/// Interprets a replica's summary `theirs`, given the summary `seen` of the operation's state and
+/// this node's current summary `here`, after `retries` retries.
+pub fn on_check(
+    theirs: &EntrySummary,
+    seen: &EntrySummary,
+    here: &EntrySummary,
+    retries: u8,
+) -> CheckVerdict {
+    match theirs.relation_to(seen) {
+        ReplicaRelation::Same => return CheckVerdict::Same,
+        ReplicaRelation::Behind if here.relation_to(seen) == ReplicaRelation::Same => {
+            return CheckVerdict::Behind;
+        }
+        ReplicaRelation::Behind => return CheckVerdict::Reread,
+        ReplicaRelation::Ahead | ReplicaRelation::Concurrent | ReplicaRelation::DigestMismatch => {}
     }
-    match theirs.standing(here) {
-        Standing::Same | Standing::Behind => Learned::LookAgain,
-        Standing::Ahead | Standing::Beside if tries < TRIES_MAX => Learned::AskAgain,
-        Standing::Ahead | Standing::Beside | Standing::Apart => Learned::AskAll,
+    match theirs.relation_to(here) {
+        ReplicaRelation::Same | ReplicaRelation::Behind => CheckVerdict::Reread,
+        ReplicaRelation::Ahead | ReplicaRelation::Concurrent if retries < RETRIES_MAX => {
+            CheckVerdict::Retry
+        }
+        ReplicaRelation::Ahead | ReplicaRelation::Concurrent | ReplicaRelation::DigestMismatch => {
+            CheckVerdict::FetchFull
+        }
     }
 }
 
-/// A replica that a state was to be brought to knows `theirs`; the state knows `seen`. It was asked
-/// again `tries` times.
-pub fn on_write_back(theirs: &Known, seen: &Known, tries: u8) -> Confirmed {
-    match theirs.standing(seen) {
-        Standing::Same | Standing::Ahead => Confirmed::Stored,
-        Standing::Behind | Standing::Beside if tries < TRIES_MAX => Confirmed::AskAgain,
-        Standing::Behind | Standing::Beside | Standing::Apart => Confirmed::SendAll,
+/// Interprets the summary `theirs` of a write-back's target, given the summary `seen` of the state,
+/// after `retries` retries.
+pub fn on_write_back(theirs: &EntrySummary, seen: &EntrySummary, retries: u8) -> WriteBackVerdict {
+    match theirs.relation_to(seen) {
+        ReplicaRelation::Same | ReplicaRelation::Ahead => WriteBackVerdict::Stored,
+        ReplicaRelation::Behind | ReplicaRelation::Concurrent if retries < RETRIES_MAX => {
+            WriteBackVerdict::Retry
+        }
+        ReplicaRelation::Behind | ReplicaRelation::Concurrent | ReplicaRelation::DigestMismatch => {
+            WriteBackVerdict::SendFull
+        }
     }
 }
 
-/// How long to wait before a replica is asked again for the `tries`-th time (from 0), in milliseconds:
-/// at first not at all, then longer and longer, a quarter of a second in all.
-pub const fn pause_ms(tries: u8) -> u64 {
-    match tries {
+/// The backoff before retry number `retries` (from 0), in milliseconds: none at first, then
+/// exponential, a quarter of a second in total.
+pub const fn backoff_ms(retries: u8) -> u64 {
+    match retries {
         0 | 1 => 0,
-        tries => 1 << (tries - 2),
+        retries => 1 << (retries - 2),
     }
 }
 
@@ -116,14 +132,14 @@ mod tests {
     use crate::base::hash::Digest;
     use crate::base::id::Actor;
     use crate::base::time::{Dot, Hlc};
-    use crate::version::context::Context;
+    use crate::version::context::CausalContext;
 
-    /// After so many writes of one coordinator and so many of another.
-    fn known(one: u64, two: u64) -> Known {
-        let mut known = Known::nothing();
+    /// The summary after `one` writes by one coordinator and `two` by another.
+    fn known(one: u64, two: u64) -> EntrySummary {
+        let mut known = EntrySummary::absent();
         for (actor, count) in [(1, one), (2, two)] {
             if count > 0 {
-                known.context.join(&Context::up_to(Dot::new(Hlc(count), Actor(actor)), 1));
+                known.context.merge(&CausalContext::up_to(Dot::new(Hlc(count), Actor(actor)), 1));
             }
         }
         known.digest = Digest(u128::from(one * 100 + two));
@@ -131,52 +147,58 @@ mod tests {
     }
 
     #[test]
-    fn what_was_seen_is_judged_first_and_then_what_is_here_by_now() {
-        for (theirs, learned) in [
-            (known(3, 0), Learned::Same),
-            (known(2, 0), Learned::LookAgain),
-            (Known::nothing(), Learned::LookAgain),
-            (known(4, 0), Learned::LookAgain),
-            (known(5, 0), Learned::LookAgain),
-            (known(6, 0), Learned::AskAgain),
-            (known(3, 1), Learned::AskAgain),
+    fn check_compares_with_snapshot_then_with_current_state() {
+        for (theirs, verdict) in [
+            (known(3, 0), CheckVerdict::Same),
+            (known(2, 0), CheckVerdict::Reread),
+            (EntrySummary::absent(), CheckVerdict::Reread),
+            (known(4, 0), CheckVerdict::Reread),
+            (known(5, 0), CheckVerdict::Reread),
+            (known(6, 0), CheckVerdict::Retry),
+            (known(3, 1), CheckVerdict::Retry),
         ] {
-            assert_eq!(on_check(&theirs, &known(3, 0), &known(5, 0), 0), learned, "{theirs:?}");
+            assert_eq!(on_check(&theirs, &known(3, 0), &known(5, 0), 0), verdict, "{theirs:?}");
         }
-        assert_eq!(on_check(&known(6, 0), &known(3, 0), &known(5, 0), TRIES_MAX), Learned::AskAll);
-        for theirs in [known(2, 0), Known::nothing()] {
-            let learned = on_check(&theirs, &known(3, 0), &known(3, 0), 0);
-            assert_eq!(learned, Learned::Behind, "nothing was removed since");
+        assert_eq!(
+            on_check(&known(6, 0), &known(3, 0), &known(5, 0), RETRIES_MAX),
+            CheckVerdict::FetchFull
+        );
+        for theirs in [known(2, 0), EntrySummary::absent()] {
+            let verdict = on_check(&theirs, &known(3, 0), &known(3, 0), 0);
+            assert_eq!(verdict, CheckVerdict::Behind, "nothing was removed since");
         }
     }
 
     #[test]
-    fn who_knows_the_same_and_holds_another_thing_sends_all_at_once() {
-        let apart = Known { digest: Digest(1), ..known(3, 0) };
-        assert_eq!(on_check(&apart, &known(3, 0), &known(3, 0), 0), Learned::AskAll);
-        assert_eq!(on_check(&apart, &known(2, 0), &known(3, 0), 0), Learned::AskAll);
-        // Taken anew, it would be behind.
-        assert_eq!(on_check(&apart, &known(3, 0), &known(4, 0), 0), Learned::LookAgain);
-        assert_eq!(on_write_back(&apart, &known(3, 0), 0), Confirmed::SendAll);
+    fn same_context_with_different_digest_needs_full_entry() {
+        let diverged = EntrySummary { digest: Digest(1), ..known(3, 0) };
+        assert_eq!(on_check(&diverged, &known(3, 0), &known(3, 0), 0), CheckVerdict::FetchFull);
+        assert_eq!(on_check(&diverged, &known(2, 0), &known(3, 0), 0), CheckVerdict::FetchFull);
+        // Against a new snapshot the replica would be behind.
+        assert_eq!(on_check(&diverged, &known(3, 0), &known(4, 0), 0), CheckVerdict::Reread);
+        assert_eq!(on_write_back(&diverged, &known(3, 0), 0), WriteBackVerdict::SendFull);
     }
 
     #[test]
-    fn a_state_is_stored_where_all_of_it_is_known() {
-        for (theirs, confirmed) in [
-            (known(3, 2), Confirmed::Stored),
-            (known(9, 2), Confirmed::Stored),
-            (known(9, 1), Confirmed::AskAgain),
-            (known(1, 1), Confirmed::AskAgain),
-            (Known::nothing(), Confirmed::AskAgain),
+    fn write_back_is_confirmed_when_replica_context_covers_it() {
+        for (theirs, verdict) in [
+            (known(3, 2), WriteBackVerdict::Stored),
+            (known(9, 2), WriteBackVerdict::Stored),
+            (known(9, 1), WriteBackVerdict::Retry),
+            (known(1, 1), WriteBackVerdict::Retry),
+            (EntrySummary::absent(), WriteBackVerdict::Retry),
         ] {
-            assert_eq!(on_write_back(&theirs, &known(3, 2), 0), confirmed, "{theirs:?}");
+            assert_eq!(on_write_back(&theirs, &known(3, 2), 0), verdict, "{theirs:?}");
         }
-        assert_eq!(on_write_back(&known(1, 1), &known(3, 2), TRIES_MAX), Confirmed::SendAll);
+        assert_eq!(
+            on_write_back(&known(1, 1), &known(3, 2), RETRIES_MAX),
+            WriteBackVerdict::SendFull
+        );
     }
 
     #[test]
-    fn pauses_grow_and_end_within_a_quarter_of_a_second_and_a_bit() {
-        let pauses: Vec<u64> = (0..TRIES_MAX).map(pause_ms).collect();
+    fn backoff_grows_and_totals_255_ms() {
+        let pauses: Vec<u64> = (0..RETRIES_MAX).map(backoff_ms).collect();
         assert!(pauses.is_sorted() && pauses[..2] == [0, 0]);
         assert_eq!(pauses.iter().sum::<u64>(), 255);
     }

@@ -1,43 +1,43 @@
-//! Gathering: what the read and the write machine have in common. Ask other replicas whether they
-//! hold what we hold, join what they hold more, and write back what they lack, until enough have
-//! answered and enough are seen to hold the result.
+//! The quorum round shared by the read and write state machines: send digest checks to other
+//! replicas, merge what they have in addition, and write back what they lack (read repair), until
+//! enough have responded and enough are known to store the result.
 //!
-//! Invariant: a peer is a *holder* only while it was seen to hold the operation's newest revision
-//! or something above it. When the operation's state grows, every holder of the older revision is
-//! one no more.
+//! Invariant: a peer counts as a *copy* only while it is known to store the operation's newest
+//! revision or a later state. When the operation's state grows, copies of the older revision stop
+//! counting.
 //!
-//! The machine never sees an entry. The operation's **state** is what the key held at the
-//! coordinator when the shell last ran the command for it: at the start (revision 0), and again
-//! after each joined entry that left the key other than that. The reply of that run is the one
-//! that is sent; the digest of that state is the one that checks carry. So writes of others that
-//! land on the key in the meantime neither slip into an unconfirmed answer nor restart anything.
+//! The state machine never sees an entry. The operation's **state** is the key's value on the
+//! coordinator when the driver last ran the command: at the start (revision 0), and again after
+//! each merge that left the key different. The client gets the reply of that run, and checks carry
+//! the digest of that state. Concurrent writes to the key therefore neither leak into an
+//! unconfirmed reply nor restart the operation.
 //!
-//! Two things a strict keyspace asks of the shell, without which the rest proves nothing:
-//! - Digests in checks cover the context too: an incomplete delete that one replica knows must
-//!   not pass for the same as never having had the key.
-//! - A delete takes part in last-writer-wins. The visible value is the one whose dot is the
-//!   greatest *seen* on the key; when that one lives no more, a delete has won, and the key is
-//!   absent, even if values that the delete did not see live beside it. (Observed-remove alone
-//!   brings an older concurrent value back after a newer one was read and deleted; dropping losers
-//!   after each join instead lets a value vanish that was read after the delete.)
+//! A strict keyspace is correct only if the driver meets two requirements:
+//! - Digests in checks also cover the causal context. An incomplete delete that one replica knows
+//!   must not look the same as a key that never existed.
+//! - Deletes take part in last-writer-wins. The visible value is the one with the greatest dot
+//!   *seen* on the key. If that value has been removed, a delete has won and the key is absent,
+//!   even if concurrent values survive. (Observed-remove alone resurrects an older concurrent value
+//!   after a newer one was read and deleted. Dropping the losers after each merge instead can lose
+//!   a value that was read after the delete.)
 //!
-//! One peer's states (`revision` is the operation's, at the moment of the event):
+//! The states of one peer (`r` is the operation's revision at the time of the event):
 //!
 //! ```text
-//!            Check           Same                       the state grew
-//!   ┌──────┐ ───► ┌───────┐ ─────► ┌────────┐ ◄──────┐ ───────────────► counts as an answer,
-//!   │ Idle │      │ Asked │        │ Holds r│        │ Stored r          as a holder no more
-//!   └──────┘      └──┬──┬─┘        └────────┘ ┌──────┴─────┐
-//!                    │  │ Entry, and it lacks │ Writing r  │
-//!        refused,    │  └──────► ┌────────┐ ─►└────────────┘
-//!        link lost   ▼           │ Behind │  WriteBack
-//!   ┌──────┐ ◄───────┘           └────────┘
-//!   │ Out  │  another Idle one is asked instead; a late answer still counts
-//!   └──────┘
+//!            Check              Same                      the state grew
+//!   ┌──────┐ ───► ┌──────────┐ ─────► ┌──────────┐ ◄────┐ ──────────────► still a response,
+//!   │ Idle │      │ Checking │        │ Stores r │      │ Stored r        no longer a copy
+//!   └──────┘      └──┬──┬────┘        └──────────┘ ┌────┴──────────┐
+//!                    │  │ Entry, and it is behind  │ WritingBack r │
+//!        rejected,   │  └──────► ┌────────┐ ─────► └───────────────┘
+//!        link lost   │           │ Behind │ WriteBack
+//!   ┌─────────────┐ ◄┘           └────────┘
+//!   │ Unavailable │  an Idle peer is checked instead; a late response still counts
+//!   └─────────────┘
 //! ```
 //!
-//! Dynamo §4.5 and §5.2 (read repair); Attiya, Bar-Noy and Dolev 1995 for the write-back before
-//! an answer.
+//! See Dynamo §4.5 and §5.2 (read repair), and Attiya, Bar-Noy and Dolev 1995 for the write-back
+//! before a reply.
 
 use std::fmt;
 
@@ -45,15 +45,17 @@ use smallvec::SmallVec;
 
 use crate::base::id::NodeId;
 
-/// Which state of the operation: how often it grew.
+/// The version of an operation's state: the number of times it has grown.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Revision(pub u32);
 
-/// What a machine wants done, in order. Its [operation](super::operation) says it key by key.
+/// An action that a state machine requests, in order. Its [operation](super::operation) expands it
+/// per key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// Send the digest of the operation's state (strict: of its context too) to this replica. It
-    /// answers that it holds the same, or its whole entry, or that it does not count.
+    /// Send the digest of the operation's state (if strict, including its causal context) to a
+    /// replica. The replica responds with a match, with its whole entry, or that it is not
+    /// quorum-eligible.
     Check {
         /// The replica.
         to: NodeId,
@@ -62,155 +64,168 @@ pub enum Effect {
     WriteBack {
         /// The replica.
         to: NodeId,
-        /// What the acknowledgement is for.
+        /// The revision that the acknowledgement will confirm.
         revision: Revision,
     },
-    /// Run the command under the vnode's lock and, if it changes anything, replicate it; then tell
-    /// the machine ([`Write::on_ran`](super::write::Write::on_ran)).
+    /// Run the command under the vnode's lock, replicate any mutation, and then call
+    /// [`Write::on_executed`](super::write::QuorumWrite::on_executed).
     Run,
-    /// Send the reply of the last run. The machine is through.
-    Answer,
-    /// Send this error. The machine is through.
-    Fail(Reason),
+    /// Send the reply of the last run. The operation is finished.
+    Reply,
+    /// Send this error. The operation is finished.
+    Fail(QuorumFailure),
 }
 
-/// Most events have few.
-pub type Effects = SmallVec<[Effect; 4]>;
+/// The effects of one event, usually few.
+pub type RoundEffects = SmallVec<[Effect; 4]>;
 
-/// Why an operation failed, and what it left behind.
+/// Why an operation failed, and whether it had any effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Reason {
+pub enum QuorumFailure {
     /// A write did not find enough replicas to begin. Nothing was done.
     NoQuorum,
-    /// A read did not get enough answers. Nothing was done.
+    /// A read did not get enough responses. Nothing was done.
     TryAgain,
-    /// A write was run and too few replicas are known to have it. It may survive, it may not.
+    /// A write ran, but too few replicas acknowledged it. It may or may not survive.
     Uncertain,
 }
 
-impl fmt::Display for Reason {
+impl fmt::Display for QuorumFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Reason::NoQuorum => {
+            QuorumFailure::NoQuorum => {
                 "NOQUORUM too few replicas of the key answered in time, nothing was done"
             }
-            Reason::TryAgain => {
+            QuorumFailure::TryAgain => {
                 "TRYAGAIN too few replicas of the key answered in time, nothing was done"
             }
-            Reason::Uncertain => {
+            QuorumFailure::Uncertain => {
                 "UNCERTAIN too few replicas confirmed the write in time, it may have been done"
             }
         })
     }
 }
 
-impl std::error::Error for Reason {}
+impl std::error::Error for QuorumFailure {}
 
-/// How a gathering stands.
+/// The status of a quorum round.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Progress {
+pub(super) enum RoundProgress {
     Waiting,
-    /// Enough answered, enough hold it.
+    /// Enough replicas responded, and enough store the result.
     Complete,
     /// Too few replicas are left.
     Impossible,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum State {
+enum ReplicaState {
     Idle,
     /// The check carried this revision.
-    Asked(Revision),
-    /// Lost, or it does not count; with what it was asked, if the answer is still owed.
-    Out(Option<Revision>),
+    Checking(Revision),
+    /// Disconnected or not quorum-eligible. Carries the revision of an unanswered check.
+    Unavailable(Option<Revision>),
     Behind,
-    Writing(Revision),
-    Holds(Revision),
+    WritingBack(Revision),
+    Stores(Revision),
 }
 
-/// While a vnode moves it has two lists of replicas. Whatever is answered from the one must be held by enough of the
-/// other, too, or it is gone when that takes over.
+/// The second quorum of a moving vnode, which has two replica lists. A result served from one list
+/// must also be stored on enough of the other, or it is lost when that list takes over.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Also {
-    /// Those of the other list that count, without the coordinator.
+pub struct JointQuorum {
+    /// The quorum-eligible replicas of the other list, excluding the coordinator.
     pub nodes: SmallVec<[NodeId; 8]>,
-    /// So many of them.
-    pub hold: u8,
+    /// How many of them must store the result.
+    pub required: u8,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Peer {
+struct RoundPeer {
     node: NodeId,
-    /// It is one of those that answer for the key.
-    is_own: bool,
-    /// It is one of [`Also::nodes`].
-    is_other: bool,
-    /// What it holds, or held when asked, is in the operation's state.
+    /// The peer is in the list that serves the key.
+    is_serving: bool,
+    /// The peer is one of [`JointQuorum::nodes`].
+    is_joint: bool,
+    /// The operation's state includes what the peer stored when it was checked.
     answered: bool,
-    state: State,
+    state: ReplicaState,
 }
 
-/// The shared core. The coordinator itself counts as one answer and one holder throughout.
+/// The state of one quorum round. The coordinator always counts as one response and one copy.
 #[derive(Clone, Debug)]
-pub(super) struct Gather {
-    peers: SmallVec<[Peer; 4]>,
+pub(super) struct QuorumRound {
+    peers: SmallVec<[RoundPeer; 4]>,
     revision: Revision,
     answers_needed: u8,
-    holders_needed: u8,
-    others_needed: u8,
+    copies_needed: u8,
+    joint_copies_needed: u8,
 }
 
-impl Gather {
-    pub(super) fn new(others: &[NodeId], answers_needed: u8, holders_needed: u8) -> Gather {
-        let idle = |&node| Peer {
+impl QuorumRound {
+    pub(super) fn new(others: &[NodeId], answers_needed: u8, copies_needed: u8) -> QuorumRound {
+        let idle = |&node| RoundPeer {
             node,
-            is_own: true,
-            is_other: false,
+            is_serving: true,
+            is_joint: false,
             answered: false,
-            state: State::Idle,
+            state: ReplicaState::Idle,
         };
         let peers = others.iter().map(idle).collect();
-        let others_needed = 0;
-        Gather { peers, revision: Revision(0), answers_needed, holders_needed, others_needed }
+        let joint_copies_needed = 0;
+        QuorumRound {
+            peers,
+            revision: Revision(0),
+            answers_needed,
+            copies_needed,
+            joint_copies_needed,
+        }
     }
 
-    /// From now on so many of the other list must hold the operation's state, too.
-    pub(super) fn hold_also(&mut self, also: &Also) {
-        self.others_needed = also.hold;
-        if also.hold == 0 {
+    /// Additionally requires copies of the operation's state on the other replica list.
+    pub(super) fn require_joint(&mut self, joint: &JointQuorum) {
+        self.joint_copies_needed = joint.required;
+        if joint.required == 0 {
             return;
         }
-        for &node in &also.nodes {
+        for &node in &joint.nodes {
             if let Some(peer) = self.peer(node) {
-                peer.is_other = true;
+                peer.is_joint = true;
             } else {
-                let (answered, state) = (false, State::Idle);
-                self.peers.push(Peer { node, is_own: false, is_other: true, answered, state });
+                let (answered, state) = (false, ReplicaState::Idle);
+                self.peers.push(RoundPeer {
+                    node,
+                    is_serving: false,
+                    is_joint: true,
+                    answered,
+                    state,
+                });
             }
         }
     }
 
     pub(super) fn on_same(&mut self, from: NodeId) {
         if let Some(peer) = self.peer(from)
-            && let State::Asked(revision) | State::Out(Some(revision)) = peer.state
+            && let ReplicaState::Checking(revision) | ReplicaState::Unavailable(Some(revision)) =
+                peer.state
         {
             peer.answered = true;
-            peer.state = State::Holds(revision);
+            peer.state = ReplicaState::Stores(revision);
         }
     }
 
     pub(super) fn on_entry(&mut self, from: NodeId, behind: bool) {
         let revision = self.revision;
         if let Some(peer) = self.peer(from) {
-            // A stray of another operation, or a late copy of what the peer held before it
-            // stored ours, changes nothing.
-            if matches!(peer.state, State::Idle | State::Out(None))
-                || peer.state == State::Holds(revision)
+            // Ignore a stray response to another operation, and a late copy of what the peer had
+            // before it stored our state.
+            if matches!(peer.state, ReplicaState::Idle | ReplicaState::Unavailable(None))
+                || peer.state == ReplicaState::Stores(revision)
             {
                 return;
             }
             peer.answered = true;
-            peer.state = if behind { State::Behind } else { State::Holds(revision) };
+            peer.state = if behind { ReplicaState::Behind } else { ReplicaState::Stores(revision) };
         }
     }
 
@@ -220,111 +235,125 @@ impl Gather {
             && peer.answered
             && revision == newest
         {
-            peer.state = State::Holds(revision);
+            peer.state = ReplicaState::Stores(revision);
         }
     }
 
-    pub(super) fn on_out(&mut self, from: NodeId) {
+    pub(super) fn on_unavailable(&mut self, from: NodeId) {
         if let Some(peer) = self.peer(from) {
             peer.state = match peer.state {
-                State::Asked(revision) => State::Out(Some(revision)),
-                State::Idle | State::Behind | State::Writing(_) => State::Out(None),
-                // It did hold the state, and states only grow.
-                State::Holds(_) | State::Out(_) => peer.state,
+                ReplicaState::Checking(revision) => ReplicaState::Unavailable(Some(revision)),
+                ReplicaState::Idle | ReplicaState::Behind | ReplicaState::WritingBack(_) => {
+                    ReplicaState::Unavailable(None)
+                }
+                // The peer did store the state, and states only grow.
+                ReplicaState::Stores(_) | ReplicaState::Unavailable(_) => peer.state,
             };
         }
     }
 
-    /// The operation's state is another, which nobody else is known to hold.
-    pub(super) fn grow(&mut self) {
+    /// Records that the operation's state changed, so that no peer is known to store it.
+    pub(super) fn bump_revision(&mut self) {
         self.revision.0 += 1;
     }
 
-    /// From now on so many must hold the operation's state.
-    pub(super) fn hold(&mut self, holders_needed: u8) {
-        self.holders_needed = holders_needed;
+    /// Sets how many replicas must store the operation's state.
+    pub(super) fn require_copies(&mut self, holders_needed: u8) {
+        self.copies_needed = holders_needed;
     }
 
-    /// Asks and writes back as far as needed; called after every event.
-    pub(super) fn advance(&mut self, out: &mut Effects) -> Progress {
-        let count = |what: fn(&Peer, Revision) -> bool| {
-            let own = self.peers.iter().filter(|peer| peer.is_own);
+    /// Sends the checks and write-backs that are needed. Called after every event.
+    pub(super) fn advance(&mut self, out: &mut RoundEffects) -> RoundProgress {
+        let count = |what: fn(&RoundPeer, Revision) -> bool| {
+            let own = self.peers.iter().filter(|peer| peer.is_serving);
             1 + own.filter(|peer| what(peer, self.revision)).count() as u8
         };
-        let count_others = |what: fn(&Peer, Revision) -> bool| {
-            let others = self.peers.iter().filter(|peer| peer.is_other);
+        let count_others = |what: fn(&RoundPeer, Revision) -> bool| {
+            let others = self.peers.iter().filter(|peer| peer.is_joint);
             others.filter(|peer| what(peer, self.revision)).count() as u8
         };
         let answers = count(|peer, _| peer.answered);
-        let answers_hoped = count(|peer, _| peer.answered || peer.is_asked());
-        let holders = count(|peer, revision| peer.state == State::Holds(revision));
-        let holders_hoped = count(|peer, _| peer.answers_now() || peer.is_asked());
-        let others = count_others(|peer, revision| peer.state == State::Holds(revision));
+        let answers_expected = count(|peer, _| peer.answered || peer.is_checking());
+        let copies = count(|peer, revision| peer.state == ReplicaState::Stores(revision));
+        let copies_expected = count(|peer, _| peer.is_responsive() || peer.is_checking());
+        let others = count_others(|peer, revision| peer.state == ReplicaState::Stores(revision));
         if answers >= self.answers_needed
-            && holders >= self.holders_needed
-            && others >= self.others_needed
+            && copies >= self.copies_needed
+            && others >= self.joint_copies_needed
         {
-            return Progress::Complete;
+            return RoundProgress::Complete;
         }
-        let answers_wanted = self.answers_needed.saturating_sub(answers_hoped);
-        let holders_wanted = self.holders_needed.saturating_sub(holders_hoped);
-        if !self.ask(usize::from(answers_wanted.max(holders_wanted)), |peer| peer.is_own, out) {
-            return Progress::Impossible;
+        let answers_wanted = self.answers_needed.saturating_sub(answers_expected);
+        let copies_wanted = self.copies_needed.saturating_sub(copies_expected);
+        if !self.send_checks(
+            usize::from(answers_wanted.max(copies_wanted)),
+            |peer| peer.is_serving,
+            out,
+        ) {
+            return RoundProgress::Impossible;
         }
-        let others_hoped = self.peers.iter().filter(|peer| peer.is_other);
-        let others_hoped = others_hoped.filter(|peer| peer.answers_now() || peer.is_asked());
-        let others_wanted = usize::from(self.others_needed).saturating_sub(others_hoped.count());
-        if !self.ask(others_wanted, |peer| peer.is_other, out) {
-            return Progress::Impossible;
+        let joint_expected = self.peers.iter().filter(|peer| peer.is_joint);
+        let joint_expected =
+            joint_expected.filter(|peer| peer.is_responsive() || peer.is_checking());
+        let others_wanted =
+            usize::from(self.joint_copies_needed).saturating_sub(joint_expected.count());
+        if !self.send_checks(others_wanted, |peer| peer.is_joint, out) {
+            return RoundProgress::Impossible;
         }
-        // Not before: a write-back ahead of the last answer would have to be done again.
+        // A write-back sent before the last response might have to be repeated.
         if answers >= self.answers_needed {
             self.write_back(out);
         }
-        Progress::Waiting
+        RoundProgress::Waiting
     }
 
-    /// Asks everyone who was not asked yet: those that were are slow.
-    pub(super) fn ask_all(&mut self, out: &mut Effects) {
-        self.ask(self.peers.len(), |_| true, out);
+    /// Hedges: checks all remaining peers, because those already contacted are slow.
+    pub(super) fn check_all(&mut self, out: &mut RoundEffects) {
+        self.send_checks(self.peers.len(), |_| true, out);
     }
 
-    /// Writes to everyone who answered and is not known to hold, or be sent, the newest state.
-    pub(super) fn write_back(&mut self, out: &mut Effects) {
+    /// Sends the newest state to every peer that responded, unless it already stores it or is being
+    /// sent it.
+    pub(super) fn write_back(&mut self, out: &mut RoundEffects) {
         let revision = self.revision;
         for peer in &mut self.peers {
-            let current =
-                matches!(peer.state, State::Holds(r) | State::Writing(r) if r == revision);
-            if peer.answers_now() && !current {
-                peer.state = State::Writing(revision);
+            let current = matches!(peer.state, ReplicaState::Stores(r) | ReplicaState::WritingBack(r) if r == revision);
+            if peer.is_responsive() && !current {
+                peer.state = ReplicaState::WritingBack(revision);
                 out.push(Effect::WriteBack { to: peer.node, revision });
             }
         }
     }
 
-    /// The peers that were lost or do not count, by their place among the others.
-    pub(super) fn out(&self) -> impl Iterator<Item = usize> + '_ {
-        let is_out = |peer: &Peer| matches!(peer.state, State::Out(_));
+    /// Indices of the peers that are disconnected or not quorum-eligible.
+    pub(super) fn unavailable(&self) -> impl Iterator<Item = usize> + '_ {
+        let is_out = |peer: &RoundPeer| matches!(peer.state, ReplicaState::Unavailable(_));
         self.peers.iter().enumerate().filter(move |(_, peer)| is_out(peer)).map(|(i, _)| i)
     }
 
-    /// The place of `node` among the others.
-    pub(super) fn place(&self, node: NodeId) -> Option<usize> {
+    /// The index of `node` among the peers.
+    pub(super) fn index_of(&self, node: NodeId) -> Option<usize> {
         self.peers.iter().position(|peer| peer.node == node)
     }
 
-    fn peer(&mut self, node: NodeId) -> Option<&mut Peer> {
+    fn peer(&mut self, node: NodeId) -> Option<&mut RoundPeer> {
         self.peers.iter_mut().find(|peer| peer.node == node)
     }
 
-    /// Asks `count` idle peers of a list; whether there were that many. Who is in both lists answers for both.
-    fn ask(&mut self, count: usize, is_meant: fn(&Peer) -> bool, out: &mut Effects) -> bool {
+    /// Sends a check to `count` idle peers of one list, and returns whether there were that many.
+    /// Peers in both lists go first, since they count for both.
+    fn send_checks(
+        &mut self,
+        count: usize,
+        is_candidate: fn(&RoundPeer) -> bool,
+        out: &mut RoundEffects,
+    ) -> bool {
         let (revision, mut left) = (self.revision, count);
         for is_in_both in [true, false] {
-            let meant = self.peers.iter_mut().filter(|peer| is_meant(peer));
-            let idle = meant.filter(|peer| peer.state == State::Idle);
+            let candidates = self.peers.iter_mut().filter(|peer| is_candidate(peer));
+            let idle = candidates.filter(|peer| peer.state == ReplicaState::Idle);
             for peer in idle.filter(|peer| peer.is_in_both() == is_in_both).take(left) {
-                peer.state = State::Asked(revision);
+                peer.state = ReplicaState::Checking(revision);
                 out.push(Effect::Check { to: peer.node });
                 left -= 1;
             }
@@ -333,17 +362,20 @@ impl Gather {
     }
 }
 
-impl Peer {
+impl RoundPeer {
     fn is_in_both(&self) -> bool {
-        self.is_own && self.is_other
+        self.is_serving && self.is_joint
     }
 
-    fn is_asked(&self) -> bool {
-        matches!(self.state, State::Asked(_))
+    fn is_checking(&self) -> bool {
+        matches!(self.state, ReplicaState::Checking(_))
     }
 
-    /// It answered and is still there.
-    fn answers_now(&self) -> bool {
-        matches!(self.state, State::Behind | State::Writing(_) | State::Holds(_))
+    /// The peer has responded and is still available.
+    fn is_responsive(&self) -> bool {
+        matches!(
+            self.state,
+            ReplicaState::Behind | ReplicaState::WritingBack(_) | ReplicaState::Stores(_)
+        )
     }
 }

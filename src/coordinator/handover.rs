@@ -1,182 +1,194 @@
-//! Who coordinates again waits until the others have stepped back.
+//! Coordinator handover and failover.
+//!
+//! **Handover.** A returning coordinator waits until the other nodes have stepped down:
 //!
 //! ```text
-//!   n1 counts again ── step back ──► n2 sends what comes now to n1, and ends what it had begun
-//!      │  sends its clients' requests to n2,      │
-//!      │  holds those that come from there        │ its last changes, then: I have stepped back
-//!      ▼                                          │
-//!   n1 coordinates  ◄─────────────────────────────┘
+//!   n1 is eligible again ── step down ──► n2 forwards new requests to n1, finishes its own
+//!      │  forwards its clients' requests to n2,    │
+//!      │  queues those that come from n2           │ its last writes, then "stepped down"
+//!      ▼                                           │
+//!   n1 coordinates  ◄──────────────────────────────┘
 //! ```
 //!
-//! Who takes the place of a lost one waits as well, until the others take nothing of that one any more:
+//! **Failover.** The successor of a failed coordinator waits until the other nodes have fenced it,
+//! that is, accept nothing more from it:
 //!
 //! ```text
-//!   n1 is silent: n2 gives it up ── I have given n1 up ──► n3 does the same, and closes its link
-//!      │  keeps requests for n1's keys                        │
-//!      │  ◄───────────────────────────────────────────────────┘ so have I
-//!      │  compares itself with n3
+//!   n1 is silent: n2 declares it dead ── "n1 is dead" ──► n3 does too, and closes its link
+//!      │  queues requests for n1's keys                       │
+//!      │  ◄───────────────────────────────────────────────────┘ acknowledges
+//!      │  runs an exchange with n3
 //!      ▼
 //!   n2 coordinates in its place
 //! ```
 //!
-//! For n1 may only be frozen. What it had begun would else be acknowledged when it wakes, and the same lock be given
-//! twice. And n3 may have been told what n2 was not: with W=2 that was enough for an acknowledgement. So two nodes never
-//! coordinate a key at a time only because one comes or goes, and who takes over knows what was answered before. They
-//! still may where nodes disagree about who is there: n3 hears n1, and n2 does not. When n3 gives n1 up at last, n2 waits
-//! once more, until it has learned what the two have answered meanwhile. And n1 may be back before its loss was noticed:
-//! then it was lost all the same, and n2 hears from itself what it had begun.
+//! n1 may only be frozen. Without fencing, its in-flight writes would be acknowledged when it
+//! wakes, and the same lock could be granted twice. n3 may also have received writes that n2 did
+//! not, which at W=2 was enough to acknowledge them. So a node's arrival or departure alone never
+//! gives a key two coordinators, and a successor knows all acknowledged writes.
+//!
+//! Two coordinators remain possible when nodes disagree about reachability: n3 can reach n1, but n2
+//! cannot. When n3 finally declares n1 dead, n2 waits again until it has caught up on what those
+//! two acknowledged in the meantime. n1 may also return before its failure was detected. That still
+//! counts as a failure, and n2 gets n1's in-flight writes from n1 itself.
 
 use smallvec::SmallVec;
 
-use crate::base::time::Moment;
+use crate::base::time::MonotonicMs;
 
-use super::routes::PeerIndex;
+use crate::base::id::MemberIndex;
 
-/// Somebody who is linked and does not step back is not waited for longer.
-pub const PATIENCE_MS: u64 = 10_000;
+/// How long to wait for a connected peer to step down.
+pub const STEP_DOWN_TIMEOUT_MS: u64 = 10_000;
 
-/// Nor is somebody who does not say what it believes of a lost one: it may be lost as well.
-const LOSS_PATIENCE_MS: u64 = 1_000;
+/// How long to wait for a peer's vote on a failed node. That peer may have failed too.
+const FENCE_TIMEOUT_MS: u64 = 1_000;
 
-/// Nor is a comparison that has more to mend than the last moments of a lost one.
-const LEARNING_PATIENCE_MS: u64 = 5_000;
+/// How long to wait for the catch-up exchange, which may have more to repair than the failed node's
+/// last writes.
+const CATCH_UP_TIMEOUT_MS: u64 = 5_000;
 
-/// What a node believes of a third one that was lost.
+/// A node's opinion on whether a third node has failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Belief {
-    /// It has given it up, takes nothing of it any more, and wants to know whether the peer has, too.
-    GaveUp,
-    /// The same, as an answer.
-    GaveUpToo,
-    /// It hears that one, as an answer.
-    Hears,
+pub enum DeathVote {
+    /// The sender has declared it dead and fenced it, and asks whether the receiver has too.
+    Dead,
+    /// The same, sent as a response.
+    DeadAck,
+    /// Response: the sender can still reach that node.
+    Alive,
 }
 
-/// Whose word a node waits for before it coordinates.
+/// The peers whose confirmation a node awaits before it coordinates.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Handover {
-    /// Who may still coordinate.
-    others: SmallVec<[PeerIndex; 4]>,
-    until: Moment,
+pub struct CoordinatorHandover {
+    /// Peers that may still be coordinating.
+    pending: SmallVec<[MemberIndex; 4]>,
+    deadline: MonotonicMs,
 }
 
-impl Handover {
-    /// This node counts again, or may have been replaced without hearing of it. `others` may coordinate what is
-    /// this node's to coordinate.
-    pub fn begin(&mut self, others: impl Iterator<Item = PeerIndex>, now: Moment) {
-        *self = Handover { others: others.collect(), until: Moment(now.0 + PATIENCE_MS) };
+impl CoordinatorHandover {
+    /// Starts a handover: this node is quorum-eligible again, or may have been replaced without
+    /// noticing. `pending` may be coordinating its vnodes.
+    pub fn begin(&mut self, others: impl Iterator<Item = MemberIndex>, now: MonotonicMs) {
+        *self = CoordinatorHandover {
+            pending: others.collect(),
+            deadline: MonotonicMs(now.0 + STEP_DOWN_TIMEOUT_MS),
+        };
     }
 
-    /// `peer` has taken this node's place, which did not know that it was away.
-    pub fn also(&mut self, peer: PeerIndex, now: Moment) {
-        if !self.waits_for(peer) {
-            self.others.push(peer);
-            self.until = Moment(now.0 + PATIENCE_MS);
+    /// Also waits for `peer`, which took over while this node did not know that it was unreachable.
+    pub fn add_peer(&mut self, peer: MemberIndex, now: MonotonicMs) {
+        if !self.is_waiting_for(peer) {
+            self.pending.push(peer);
+            self.deadline = MonotonicMs(now.0 + STEP_DOWN_TIMEOUT_MS);
         }
     }
 
-    /// Whether this node leaves to others what they can coordinate.
-    pub fn stands_by(&self) -> bool {
-        !self.others.is_empty()
+    /// Whether this node still leaves coordination to others where they can do it.
+    pub fn is_pending(&self) -> bool {
+        !self.pending.is_empty()
     }
 
-    /// Whether `peer` is to step back.
-    pub fn waits_for(&self, peer: PeerIndex) -> bool {
-        self.others.contains(&peer)
+    /// Whether `peer` has yet to step down.
+    pub fn is_waiting_for(&self, peer: MemberIndex) -> bool {
+        self.pending.contains(&peer)
     }
 
-    /// `peer` has said what was waited for, or cannot.
-    pub fn on_stepped_back(&mut self, peer: PeerIndex) {
-        self.others.retain(|other| *other != peer);
+    /// `peer` has confirmed, or is no longer able to.
+    pub fn on_stepped_down(&mut self, peer: MemberIndex) {
+        self.pending.retain(|other| *other != peer);
     }
 
-    /// Time passes. Those whom it was waited for in vain are the answer.
-    pub fn on_tick(&mut self, now: Moment) -> SmallVec<[PeerIndex; 4]> {
-        if now < self.until { SmallVec::new() } else { std::mem::take(&mut self.others) }
+    /// Checks the deadline and returns the peers that timed out.
+    pub fn on_tick(&mut self, now: MonotonicMs) -> SmallVec<[MemberIndex; 4]> {
+        if now < self.deadline { SmallVec::new() } else { std::mem::take(&mut self.pending) }
     }
 }
 
-/// What a node waits for before anybody takes the place of a lost one.
+/// What a node waits for before any node may replace a failed coordinator.
 #[derive(Clone, Debug, Default)]
-pub struct Succession {
-    /// Who may still take changes of the lost one.
-    followers: Handover,
-    /// Until when this node learns from them what it was not told itself.
-    learns_until: Option<Moment>,
-    /// Who still takes changes of it, for all that was said.
-    unconvinced: SmallVec<[PeerIndex; 4]>,
-    /// Who has asked while this node's link to it was still ending.
-    askers: SmallVec<[PeerIndex; 4]>,
+pub struct Failover {
+    /// Peers that may still accept writes from the failed node.
+    followers: CoordinatorHandover,
+    /// Deadline for catching up from them on writes that this node missed.
+    catch_up_deadline: Option<MonotonicMs>,
+    /// Peers that are no longer awaited but have not fenced the failed node.
+    unfenced: SmallVec<[MemberIndex; 4]>,
+    /// Peers that asked for a vote while this node's link to the failed node was still closing.
+    requesters: SmallVec<[MemberIndex; 4]>,
 }
 
-impl Succession {
-    /// A node is lost of which `followers` may still take changes.
-    pub fn begin(&mut self, followers: impl Iterator<Item = PeerIndex>, now: Moment) {
-        let until = |patience| Moment(now.0 + patience);
-        self.followers = Handover { others: followers.collect(), until: until(LOSS_PATIENCE_MS) };
-        self.learns_until = self.followers.stands_by().then_some(until(LEARNING_PATIENCE_MS));
-        self.unconvinced.clear();
-        self.askers.clear();
+impl Failover {
+    /// Starts a failover. `followers` may still accept writes from the failed node.
+    pub fn begin(&mut self, followers: impl Iterator<Item = MemberIndex>, now: MonotonicMs) {
+        let until = |timeout| MonotonicMs(now.0 + timeout);
+        self.followers =
+            CoordinatorHandover { pending: followers.collect(), deadline: until(FENCE_TIMEOUT_MS) };
+        self.catch_up_deadline = self.followers.is_pending().then_some(until(CATCH_UP_TIMEOUT_MS));
+        self.unfenced.clear();
+        self.requesters.clear();
     }
 
-    /// The lost one counts again.
+    /// Ends the failover: the failed node is quorum-eligible again.
     pub fn end(&mut self) {
-        *self = Succession::default();
+        *self = Failover::default();
     }
 
-    /// `peer` has given the lost one up. What it took since it was asked is learned, too. It may have done so before it
-    /// was asked, and take changes again: only when it is asked `too`, it is not waited for any more.
-    pub fn on_given_up(&mut self, peer: PeerIndex, too: bool, now: Moment) {
-        if too {
-            self.followers.on_stepped_back(peer);
+    /// `peer` has declared the failed node dead. This node also catches up on what `peer` accepted
+    /// since it was asked. A vote sent before this node's request may be outdated, so only a
+    /// response (`is_ack`) ends the wait for `peer`.
+    pub fn on_declared_dead(&mut self, peer: MemberIndex, is_ack: bool, now: MonotonicMs) {
+        if is_ack {
+            self.followers.on_stepped_down(peer);
         }
-        if self.unconvinced.contains(&peer) {
-            self.unconvinced.retain(|other| *other != peer);
-            self.learns_until = Some(Moment(now.0 + LEARNING_PATIENCE_MS));
-        }
-    }
-
-    /// `peer` asks, and is answered when nothing comes from the lost one any more.
-    pub fn on_asked(&mut self, peer: PeerIndex) {
-        if !self.askers.contains(&peer) {
-            self.askers.push(peer);
+        if self.unfenced.contains(&peer) {
+            self.unfenced.retain(|other| *other != peer);
+            self.catch_up_deadline = Some(MonotonicMs(now.0 + CATCH_UP_TIMEOUT_MS));
         }
     }
 
-    /// Nothing comes from it any more. Who is to be answered.
-    pub fn take_askers(&mut self) -> SmallVec<[PeerIndex; 4]> {
-        std::mem::take(&mut self.askers)
-    }
-
-    /// `peer` is not waited for any more: it hears the lost one, or cannot say.
-    pub fn on_unfollowed(&mut self, peer: PeerIndex) {
-        if self.followers.waits_for(peer) {
-            self.followers.on_stepped_back(peer);
-            self.unconvinced.push(peer);
+    /// Queues the request of `peer` until nothing more can arrive from the failed node.
+    pub fn defer_reply(&mut self, peer: MemberIndex) {
+        if !self.requesters.contains(&peer) {
+            self.requesters.push(peer);
         }
     }
 
-    /// Whether nothing else is waited for than that this node learns what others know.
-    pub fn is_learning(&self) -> bool {
-        self.learns_until.is_some() && !self.followers.stands_by()
+    /// Takes the peers that await a response, once nothing more can arrive from the failed node.
+    pub fn take_requesters(&mut self) -> SmallVec<[MemberIndex; 4]> {
+        std::mem::take(&mut self.requesters)
     }
 
-    /// It has.
-    pub fn on_learnt(&mut self) {
-        self.learns_until = None;
+    /// Stops waiting for `peer`, which still reaches the failed node or cannot respond.
+    pub fn stop_waiting_for(&mut self, peer: MemberIndex) {
+        if self.followers.is_waiting_for(peer) {
+            self.followers.on_stepped_down(peer);
+            self.unfenced.push(peer);
+        }
     }
 
-    /// Time passes. Whether somebody was waited for in vain.
-    pub fn on_tick(&mut self, now: Moment) -> bool {
-        self.learns_until = self.learns_until.filter(|until| now < *until);
-        let in_vain = self.followers.on_tick(now);
-        self.unconvinced.extend_from_slice(&in_vain);
-        !in_vain.is_empty()
+    /// Whether only the catch-up remains.
+    pub fn is_catching_up(&self) -> bool {
+        self.catch_up_deadline.is_some() && !self.followers.is_pending()
     }
 
-    /// Whether somebody may take the place of the lost one.
-    pub fn is_open(&self) -> bool {
-        self.learns_until.is_none() && !self.followers.stands_by()
+    /// The catch-up has finished.
+    pub fn on_caught_up(&mut self) {
+        self.catch_up_deadline = None;
+    }
+
+    /// Checks the deadlines and returns whether a follower timed out.
+    pub fn on_tick(&mut self, now: MonotonicMs) -> bool {
+        self.catch_up_deadline = self.catch_up_deadline.filter(|until| now < *until);
+        let timed_out = self.followers.on_tick(now);
+        self.unfenced.extend_from_slice(&timed_out);
+        !timed_out.is_empty()
+    }
+
+    /// Whether a successor may replace the failed node.
+    pub fn can_take_over(&self) -> bool {
+        self.catch_up_deadline.is_none() && !self.followers.is_pending()
     }
 }
 
@@ -185,70 +197,77 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_over_when_nobody_else_may_coordinate() {
-        let mut handover = Handover::default();
-        assert!(!handover.stands_by());
-        handover.begin([1, 2, 5].into_iter(), Moment(7));
-        handover.on_stepped_back(2);
-        handover.on_stepped_back(4);
-        assert!(handover.waits_for(1) && !handover.waits_for(2));
-        handover.on_stepped_back(1);
-        assert!(handover.stands_by() && handover.on_tick(Moment(PATIENCE_MS)).is_empty());
-        assert_eq!(handover.on_tick(Moment(PATIENCE_MS + 7))[..], [5]);
-        assert!(!handover.stands_by());
-        handover.also(3, Moment(9));
-        handover.also(3, Moment(10));
-        handover.on_stepped_back(3);
-        assert!(!handover.stands_by());
+    fn handover_ends_when_all_peers_step_down_or_time_out() {
+        let mut handover = CoordinatorHandover::default();
+        assert!(!handover.is_pending());
+        handover.begin([1, 2, 5].into_iter(), MonotonicMs(7));
+        handover.on_stepped_down(2);
+        handover.on_stepped_down(4);
+        assert!(handover.is_waiting_for(1) && !handover.is_waiting_for(2));
+        handover.on_stepped_down(1);
+        assert!(
+            handover.is_pending() && handover.on_tick(MonotonicMs(STEP_DOWN_TIMEOUT_MS)).is_empty()
+        );
+        assert_eq!(handover.on_tick(MonotonicMs(STEP_DOWN_TIMEOUT_MS + 7))[..], [5]);
+        assert!(!handover.is_pending());
+        handover.add_peer(3, MonotonicMs(9));
+        handover.add_peer(3, MonotonicMs(10));
+        handover.on_stepped_down(3);
+        assert!(!handover.is_pending());
     }
 
     #[test]
-    fn nobody_takes_over_before_the_others_let_go_and_were_heard() {
-        let mut learns = Succession::default();
-        learns.begin([1, 2].into_iter(), Moment(0));
-        learns.on_unfollowed(1);
-        assert!(!learns.is_open() && !learns.is_learning());
-        learns.on_unfollowed(2);
-        assert!(learns.is_learning() && !learns.is_open());
-        assert!(!learns.on_tick(Moment(LEARNING_PATIENCE_MS - 1)) && !learns.is_open());
-        let mut in_vain = learns.clone();
-        in_vain.on_tick(Moment(LEARNING_PATIENCE_MS));
-        learns.on_learnt();
-        assert!(learns.is_open() && in_vain.is_open());
-        learns.begin([1].into_iter(), Moment(0));
-        assert!(!learns.is_open());
-        learns.end();
-        assert!(learns.is_open() && !learns.is_learning(), "it counts again");
-        learns.begin(std::iter::empty(), Moment(0));
-        assert!(learns.is_open(), "there is nobody to learn from");
+    fn failover_waits_for_fencing_and_catch_up() {
+        let mut failover = Failover::default();
+        failover.begin([1, 2].into_iter(), MonotonicMs(0));
+        failover.stop_waiting_for(1);
+        assert!(!failover.can_take_over() && !failover.is_catching_up());
+        failover.stop_waiting_for(2);
+        assert!(failover.is_catching_up() && !failover.can_take_over());
+        assert!(
+            !failover.on_tick(MonotonicMs(CATCH_UP_TIMEOUT_MS - 1)) && !failover.can_take_over()
+        );
+        let mut timed_out = failover.clone();
+        timed_out.on_tick(MonotonicMs(CATCH_UP_TIMEOUT_MS));
+        failover.on_caught_up();
+        assert!(failover.can_take_over() && timed_out.can_take_over());
+        failover.begin([1].into_iter(), MonotonicMs(0));
+        assert!(!failover.can_take_over());
+        failover.end();
+        assert!(
+            failover.can_take_over() && !failover.is_catching_up(),
+            "the failed node is eligible again"
+        );
+        failover.begin(std::iter::empty(), MonotonicMs(0));
+        assert!(failover.can_take_over(), "no follower to catch up from");
     }
 
     #[test]
-    fn who_lets_go_late_is_learned_from_once_more() {
-        let mut learns = Succession::default();
-        learns.begin([1, 2].into_iter(), Moment(0));
-        learns.on_given_up(1, true, Moment(1));
-        learns.on_unfollowed(2);
-        learns.on_learnt();
-        learns.on_given_up(1, true, Moment(2));
-        assert!(learns.is_open(), "that was known");
-        learns.on_given_up(2, false, Moment(3));
-        assert!(learns.is_learning() && !learns.is_open());
-        learns.on_learnt();
-        learns.on_given_up(2, false, Moment(4));
-        assert!(learns.is_open());
+    fn late_fencing_triggers_another_catch_up() {
+        let mut failover = Failover::default();
+        failover.begin([1, 2].into_iter(), MonotonicMs(0));
+        failover.on_declared_dead(1, true, MonotonicMs(1));
+        failover.stop_waiting_for(2);
+        failover.on_caught_up();
+        failover.on_declared_dead(1, true, MonotonicMs(2));
+        assert!(failover.can_take_over(), "a repeated vote changes nothing");
+        failover.on_declared_dead(2, false, MonotonicMs(3));
+        assert!(failover.is_catching_up() && !failover.can_take_over());
+        failover.on_caught_up();
+        failover.on_declared_dead(2, false, MonotonicMs(4));
+        assert!(failover.can_take_over());
     }
 
     #[test]
-    fn only_an_answer_is_one() {
-        let mut learns = Succession::default();
-        learns.begin([1].into_iter(), Moment(0));
-        learns.on_given_up(1, false, Moment(1));
-        assert!(!learns.is_learning(), "it was on its way when it was asked");
-        learns.on_given_up(1, true, Moment(2));
-        assert!(learns.is_learning());
-        learns.on_asked(1);
-        assert_eq!(learns.take_askers()[..], [1]);
-        assert!(learns.take_askers().is_empty());
+    fn only_an_ack_ends_the_wait_for_a_follower() {
+        let mut failover = Failover::default();
+        failover.begin([1].into_iter(), MonotonicMs(0));
+        failover.on_declared_dead(1, false, MonotonicMs(1));
+        assert!(!failover.is_catching_up(), "the vote was sent before the request arrived");
+        failover.on_declared_dead(1, true, MonotonicMs(2));
+        assert!(failover.is_catching_up());
+        failover.defer_reply(1);
+        assert_eq!(failover.take_requesters()[..], [1]);
+        assert!(failover.take_requesters().is_empty());
     }
 }

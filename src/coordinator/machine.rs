@@ -1,128 +1,154 @@
-//! The machine of an [operation](super::operation), and what it is told.
+//! The state machine of an [operation](super::operation), and its events.
 
 use smallvec::SmallVec;
 
 use crate::base::id::NodeId;
 
-use super::gather::{Effects, Revision};
-use super::read::Read;
-use super::survey::Survey;
-use super::write::{Ran, Write};
+use super::gather::{Revision, RoundEffects};
+use super::read::QuorumRead;
+use super::survey::ReplicaProbe;
+use super::write::{QuorumWrite, RunOutcome};
 
-/// See the head of this file.
+/// Dispatches events to a read, write or probe state machine.
 #[derive(Debug)]
-pub(super) enum Machine {
-    Read(Read),
-    Write(Write),
-    Survey(Survey),
+pub(super) enum OperationMachine {
+    Read(QuorumRead),
+    Write(QuorumWrite),
+    Probe(ReplicaProbe),
 }
 
-/// What happened to an operation.
+/// An input to an operation's state machine.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Event {
+pub(super) enum OperationEvent {
     Same(NodeId),
     Entry {
         from: NodeId,
         behind: bool,
     },
     Stored(NodeId, Revision),
-    Refused(NodeId),
-    Lost(NodeId),
+    Rejected(NodeId),
+    Disconnected(NodeId),
     Acknowledged(NodeId),
-    /// The answers take longer than they usually do.
+    /// The responses are slower than usual.
     Slow,
-    /// The one before it in its line is through.
-    Turn,
-    /// The command was run, as the machine asked.
-    Ran(Ran),
+    /// The preceding operation in its queue has finished.
+    Unblocked,
+    /// The driver ran the command, as the state machine requested.
+    Executed(RunOutcome),
     Deadline,
 }
 
-impl Machine {
-    pub(super) fn on(&mut self, event: Event, out: &mut Effects) {
+impl OperationMachine {
+    pub(super) fn handle(&mut self, event: OperationEvent, out: &mut RoundEffects) {
         match (self, event) {
-            (Machine::Read(read), Event::Same(from)) => read.on_same(from, out),
-            (Machine::Write(write), Event::Same(from)) => write.on_same(from, out),
-            (Machine::Read(read), Event::Entry { from, behind }) => {
+            (OperationMachine::Read(read), OperationEvent::Same(from)) => read.on_same(from, out),
+            (OperationMachine::Write(write), OperationEvent::Same(from)) => {
+                write.on_same(from, out)
+            }
+            (OperationMachine::Read(read), OperationEvent::Entry { from, behind }) => {
                 read.on_entry(from, behind, out);
             }
-            (Machine::Write(write), Event::Entry { from, behind }) => {
+            (OperationMachine::Write(write), OperationEvent::Entry { from, behind }) => {
                 write.on_entry(from, behind, out);
             }
-            (Machine::Read(read), Event::Stored(from, r)) => read.on_stored(from, r, out),
-            (Machine::Write(write), Event::Stored(from, r)) => write.on_stored(from, r, out),
-            (Machine::Read(read), Event::Refused(from)) => read.on_refused(from, out),
-            (Machine::Write(write), Event::Refused(from)) => write.on_refused(from, out),
-            (Machine::Read(read), Event::Lost(from)) => read.on_lost(from, out),
-            (Machine::Write(write), Event::Lost(from)) => write.on_lost(from, out),
-            (Machine::Read(_), Event::Acknowledged(_) | Event::Ran(_)) => {}
-            (Machine::Write(write), Event::Acknowledged(from)) => write.on_ack(from, out),
-            (Machine::Read(read), Event::Slow) => read.on_slow(out),
-            (Machine::Write(write), Event::Slow) => write.on_slow(out),
-            (Machine::Read(read), Event::Turn) => read.on_turn(out),
-            (Machine::Write(write), Event::Turn) => write.on_turn(out),
-            (Machine::Write(write), Event::Ran(ran)) => write.on_ran(ran, out),
-            // It has asked everybody, stands in no line and runs nothing.
-            (Machine::Survey(_), Event::Slow | Event::Turn | Event::Ran(_)) => {}
-            (Machine::Read(read), Event::Deadline) => read.on_deadline(out),
-            (Machine::Write(write), Event::Deadline) => write.on_deadline(out),
-            (Machine::Survey(survey), Event::Same(from)) => survey.on_same(from, out),
-            (Machine::Survey(survey), Event::Deadline) => survey.on_deadline(out),
+            (OperationMachine::Read(read), OperationEvent::Stored(from, r)) => {
+                read.on_stored(from, r, out)
+            }
+            (OperationMachine::Write(write), OperationEvent::Stored(from, r)) => {
+                write.on_stored(from, r, out)
+            }
+            (OperationMachine::Read(read), OperationEvent::Rejected(from)) => {
+                read.on_rejected(from, out)
+            }
+            (OperationMachine::Write(write), OperationEvent::Rejected(from)) => {
+                write.on_rejected(from, out)
+            }
+            (OperationMachine::Read(read), OperationEvent::Disconnected(from)) => {
+                read.on_disconnected(from, out)
+            }
+            (OperationMachine::Write(write), OperationEvent::Disconnected(from)) => {
+                write.on_disconnected(from, out)
+            }
             (
-                Machine::Survey(survey),
-                Event::Entry { from, .. }
-                | Event::Stored(from, _)
-                | Event::Refused(from)
-                | Event::Lost(from)
-                | Event::Acknowledged(from),
-            ) => survey.on_other(from, out),
+                OperationMachine::Read(_),
+                OperationEvent::Acknowledged(_) | OperationEvent::Executed(_),
+            ) => {}
+            (OperationMachine::Write(write), OperationEvent::Acknowledged(from)) => {
+                write.on_ack(from, out)
+            }
+            (OperationMachine::Read(read), OperationEvent::Slow) => read.on_slow(out),
+            (OperationMachine::Write(write), OperationEvent::Slow) => write.on_slow(out),
+            (OperationMachine::Read(read), OperationEvent::Unblocked) => read.on_unblocked(out),
+            (OperationMachine::Write(write), OperationEvent::Unblocked) => write.on_unblocked(out),
+            (OperationMachine::Write(write), OperationEvent::Executed(ran)) => {
+                write.on_executed(ran, out)
+            }
+            // A probe has already contacted every replica, is not queued and runs no command.
+            (
+                OperationMachine::Probe(_),
+                OperationEvent::Slow | OperationEvent::Unblocked | OperationEvent::Executed(_),
+            ) => {}
+            (OperationMachine::Read(read), OperationEvent::Deadline) => read.on_deadline(out),
+            (OperationMachine::Write(write), OperationEvent::Deadline) => write.on_deadline(out),
+            (OperationMachine::Probe(probe), OperationEvent::Same(from)) => {
+                probe.on_same(from, out)
+            }
+            (OperationMachine::Probe(probe), OperationEvent::Deadline) => probe.on_deadline(out),
+            (
+                OperationMachine::Probe(probe),
+                OperationEvent::Entry { from, .. }
+                | OperationEvent::Stored(from, _)
+                | OperationEvent::Rejected(from)
+                | OperationEvent::Disconnected(from)
+                | OperationEvent::Acknowledged(from),
+            ) => probe.on_mismatch(from, out),
         }
     }
 
-    /// Whether another state may take the place of the operation's.
-    pub(super) fn may_grow(&self) -> bool {
+    /// Whether the operation's state may still be replaced.
+    pub(super) fn can_grow(&self) -> bool {
         match self {
-            Machine::Read(read) => !read.is_done(),
-            Machine::Write(write) => write.is_preparing(),
-            Machine::Survey(_) => false,
+            OperationMachine::Read(read) => !read.is_done(),
+            OperationMachine::Write(write) => write.is_preparing(),
+            OperationMachine::Probe(_) => false,
         }
     }
 
-    /// The operation's state is another, which nobody else is known to hold.
+    /// The operation's state changed, so no peer is known to store it.
     pub(super) fn on_grown(&mut self) {
         match self {
-            Machine::Read(read) => read.on_grown(),
-            Machine::Write(write) => write.on_grown(),
-            Machine::Survey(_) => {}
+            OperationMachine::Read(read) => read.on_grown(),
+            OperationMachine::Write(write) => write.on_grown(),
+            OperationMachine::Probe(_) => {}
         }
     }
 
-    /// Another of its line may go first.
-    pub(super) fn behind(&mut self) {
+    /// Marks the operation as queued behind another one, which may go first.
+    pub(super) fn wait_for_predecessor(&mut self) {
         match self {
-            Machine::Read(read) => read.behind(),
-            Machine::Write(write) => write.behind(),
-            Machine::Survey(_) => {}
+            OperationMachine::Read(read) => read.wait_for_predecessor(),
+            OperationMachine::Write(write) => write.wait_for_predecessor(),
+            OperationMachine::Probe(_) => {}
         }
     }
 
-    /// How many must have what it changes.
+    /// How many replicas must store the operation's write; 0 if it is not a write.
     pub(super) fn w(&self) -> u8 {
-        if let Machine::Write(write) = self { write.w() } else { 0 }
+        if let OperationMachine::Write(write) = self { write.w() } else { 0 }
     }
 
-    /// The vnode of the command that it runs moves: see [`Write::also`].
-    pub(super) fn also(&mut self, others: SmallVec<[NodeId; 8]>, needed: u8) {
-        if let Machine::Write(write) = self {
-            write.also(others, needed);
+    /// The vnode of the running command is moving: see [`Write::joint_quorum`].
+    pub(super) fn require_joint(&mut self, others: SmallVec<[NodeId; 8]>, needed: u8) {
+        if let OperationMachine::Write(write) = self {
+            write.joint_quorum(others, needed);
         }
     }
 
     pub(super) fn is_done(&self) -> bool {
         match self {
-            Machine::Read(read) => read.is_done(),
-            Machine::Write(write) => write.is_done(),
-            Machine::Survey(survey) => survey.is_done(),
+            OperationMachine::Read(read) => read.is_done(),
+            OperationMachine::Write(write) => write.is_done(),
+            OperationMachine::Probe(probe) => probe.is_done(),
         }
     }
 }

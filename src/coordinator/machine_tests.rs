@@ -1,104 +1,111 @@
-//! The read and the write machine, event by event: the stories on their pages, and any schedule of
-//! answers, losses and doubles against a bookkeeper that only counts.
+//! Tests of the read and write state machines: scripted scenarios, and arbitrary schedules of
+//! responses, losses and duplicates against a counting model.
 
 use proptest::prelude::*;
 use smallvec::SmallVec;
 
 use crate::base::id::NodeId;
 
-use super::contract::{Effective, Override, Quorum};
-use super::gather::{Also, Effect, Effects, Reason, Revision};
-use super::read::Read;
-use super::write::{Ran, Write};
+use super::contract::{EffectiveQuorum, Quorum, QuorumOverride};
+use super::gather::{Effect, JointQuorum, QuorumFailure, Revision, RoundEffects};
+use super::read::QuorumRead;
+use super::write::{QuorumWrite, RunOutcome};
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
 const FIRST: Revision = Revision(0);
 const SECOND: Revision = Revision(1);
 
-fn ask(n: u8, r: u8, w: u8) -> Effective {
-    Quorum::new(n, r, w).unwrap().effective(Override::default(), n.into()).unwrap()
+fn quorum(n: u8, r: u8, w: u8) -> EffectiveQuorum {
+    Quorum::new(n, r, w).unwrap().effective(QuorumOverride::default(), n.into()).unwrap()
 }
 
 /// What one call adds to `out`.
-fn effects(call: impl FnOnce(&mut Effects)) -> Vec<Effect> {
-    let mut out = Effects::new();
+fn effects(call: impl FnOnce(&mut RoundEffects)) -> Vec<Effect> {
+    let mut out = RoundEffects::new();
     call(&mut out);
     out.into_vec()
 }
 
-fn read(ask: Effective) -> (Read, Vec<Effect>) {
-    let mut out = Effects::new();
-    (Read::start(&[A, B], ask, &Also::default(), &mut out), out.into_vec())
+fn read(ask: EffectiveQuorum) -> (QuorumRead, Vec<Effect>) {
+    let mut out = RoundEffects::new();
+    (QuorumRead::start(&[A, B], ask, &JointQuorum::default(), &mut out), out.into_vec())
 }
 
-fn write(ask: Effective) -> (Write, Vec<Effect>) {
-    let mut out = Effects::new();
-    (Write::start(&[A, B], ask, &Also::default(), &mut out), out.into_vec())
+fn write(ask: EffectiveQuorum) -> (QuorumWrite, Vec<Effect>) {
+    let mut out = RoundEffects::new();
+    (QuorumWrite::start(&[A, B], ask, &JointQuorum::default(), &mut out), out.into_vec())
 }
 
 #[test]
-fn a_healthy_quorum_read_is_one_round_trip() {
-    let (mut read, out) = read(ask(3, 2, 2));
+fn healthy_quorum_read_takes_one_round_trip() {
+    let (mut read, out) = read(quorum(3, 2, 2));
     assert_eq!(out, [Effect::Check { to: A }]);
-    assert_eq!(effects(|out| read.on_same(A, out)), [Effect::Answer]);
+    assert_eq!(effects(|out| read.on_same(A, out)), [Effect::Reply]);
     assert_eq!(effects(|out| read.on_same(A, out)), []);
     assert_eq!(effects(|out| read.on_deadline(out)), []);
 }
 
 #[test]
-fn what_only_we_hold_is_written_back_before_it_is_answered() {
-    let (mut read, _) = read(ask(3, 2, 2));
+fn read_writes_back_local_only_state_before_reply() {
+    let (mut read, _) = read(quorum(3, 2, 2));
     let out = effects(|out| read.on_entry(A, true, out));
     assert_eq!(out, [Effect::WriteBack { to: A, revision: FIRST }]);
-    assert_eq!(effects(|out| read.on_stored(A, FIRST, out)), [Effect::Answer]);
+    assert_eq!(effects(|out| read.on_stored(A, FIRST, out)), [Effect::Reply]);
 }
 
 /// The vnode moves from this node, A and B to this node, B and C.
 #[test]
-fn what_is_answered_while_a_vnode_moves_is_held_by_both_lists() {
+fn reply_during_vnode_move_needs_copies_on_both_lists() {
     const C: NodeId = NodeId(3);
-    let (ask, also) = (ask(3, 2, 2), Also { nodes: SmallVec::from_slice(&[B, C]), hold: 1 });
-    let mut out = Effects::new();
-    let mut read = Read::start(&[A, B], ask, &also, &mut out);
-    assert_eq!(out.into_vec(), [Effect::Check { to: B }], "it is in both");
+    let (ask, joint) =
+        (quorum(3, 2, 2), JointQuorum { nodes: SmallVec::from_slice(&[B, C]), required: 1 });
+    let mut out = RoundEffects::new();
+    let mut read = QuorumRead::start(&[A, B], ask, &joint, &mut out);
+    assert_eq!(out.into_vec(), [Effect::Check { to: B }], "B is in both lists");
     let mut short = read.clone();
-    assert_eq!(effects(|out| short.on_same(B, out)), [Effect::Answer]);
+    assert_eq!(effects(|out| short.on_same(B, out)), [Effect::Reply]);
     let instead = [A, C].map(|to| Effect::Check { to });
-    assert_eq!(effects(|out| read.on_lost(B, out)), instead);
+    assert_eq!(effects(|out| read.on_disconnected(B, out)), instead);
     assert_eq!(effects(|out| read.on_same(A, out)), []);
     let back = Effect::WriteBack { to: C, revision: FIRST };
     assert_eq!(effects(|out| read.on_entry(C, true, out)), [back]);
-    assert_eq!(effects(|out| read.on_stored(C, FIRST, out)), [Effect::Answer]);
+    assert_eq!(effects(|out| read.on_stored(C, FIRST, out)), [Effect::Reply]);
 
-    let mut out = Effects::new();
-    let mut write = Write::start(&[A, B], ask, &also, &mut out);
+    let mut out = RoundEffects::new();
+    let mut write = QuorumWrite::start(&[A, B], ask, &joint, &mut out);
     assert_eq!(out.into_vec(), [Effect::Check { to: A }]);
     assert_eq!(effects(|out| write.on_same(A, out)), [Effect::Run]);
-    assert_eq!(effects(|out| write.on_ran(Ran::Unchanged, out)), [Effect::Check { to: B }]);
-    assert_eq!(effects(|out| write.on_same(B, out)), [Effect::Answer]);
+    assert_eq!(
+        effects(|out| write.on_executed(RunOutcome::Unchanged, out)),
+        [Effect::Check { to: B }]
+    );
+    assert_eq!(effects(|out| write.on_same(B, out)), [Effect::Reply]);
 }
 
 #[test]
-fn what_only_the_peer_held_is_held_by_two_once_it_is_joined() {
-    let (mut read, _) = read(ask(3, 2, 2));
+fn merged_peer_state_needs_no_write_back() {
+    let (mut read, _) = read(quorum(3, 2, 2));
     read.on_grown();
-    assert_eq!(effects(|out| read.on_entry(A, false, out)), [Effect::Answer]);
+    assert_eq!(effects(|out| read.on_entry(A, false, out)), [Effect::Reply]);
 }
 
 #[test]
-fn a_lost_or_recovering_peer_is_replaced_and_its_late_answer_still_counts() {
-    let (mut read, _) = read(ask(3, 2, 2));
-    assert_eq!(effects(|out| read.on_refused(A, out)), [Effect::Check { to: B }]);
+fn unavailable_peer_is_replaced_and_its_late_response_counts() {
+    let (mut read, _) = read(quorum(3, 2, 2));
+    assert_eq!(effects(|out| read.on_rejected(A, out)), [Effect::Check { to: B }]);
     let mut other = read.clone();
-    assert_eq!(effects(|out| other.on_lost(B, out)), [Effect::Fail(Reason::TryAgain)]);
+    assert_eq!(
+        effects(|out| other.on_disconnected(B, out)),
+        [Effect::Fail(QuorumFailure::TryAgain)]
+    );
     assert!(other.is_done());
-    assert_eq!(effects(|out| read.on_same(A, out)), [Effect::Answer]);
+    assert_eq!(effects(|out| read.on_same(A, out)), [Effect::Reply]);
 }
 
 #[test]
-fn an_old_acknowledgement_is_none_for_the_newer_state() {
-    let (mut read, _) = read(ask(3, 2, 2));
+fn ack_of_old_revision_is_ignored() {
+    let (mut read, _) = read(quorum(3, 2, 2));
     effects(|out| read.on_entry(A, true, out));
     assert_eq!(effects(|out| read.on_slow(out)), [Effect::Check { to: B }]);
     read.on_grown();
@@ -106,123 +113,126 @@ fn an_old_acknowledgement_is_none_for_the_newer_state() {
     let again = [A, B].map(|to| Effect::WriteBack { to, revision: SECOND });
     assert_eq!(out, again);
     assert_eq!(effects(|out| read.on_stored(A, FIRST, out)), []);
-    assert_eq!(effects(|out| read.on_stored(B, SECOND, out)), [Effect::Answer]);
+    assert_eq!(effects(|out| read.on_stored(B, SECOND, out)), [Effect::Reply]);
 }
 
 #[test]
-fn an_eventual_read_repairs_behind_the_client() {
-    let (mut read, out) = read(Effective { r: 2, ..ask(3, 1, 2) });
+fn eventual_read_repairs_after_reply() {
+    let (mut read, out) = read(EffectiveQuorum { r: 2, ..quorum(3, 1, 2) });
     assert_eq!(out, [Effect::Check { to: A }]);
     read.on_grown();
     let out = effects(|out| read.on_entry(A, true, out));
-    assert_eq!(out, [Effect::Answer, Effect::WriteBack { to: A, revision: SECOND }]);
+    assert_eq!(out, [Effect::Reply, Effect::WriteBack { to: A, revision: SECOND }]);
 }
 
 #[test]
-fn with_one_replica_everything_is_local() {
-    let (read, out) = read(ask(1, 1, 1));
-    assert_eq!((read.is_done(), out), (true, vec![Effect::Answer]));
-    let (mut write, out) = write(ask(1, 1, 1));
+fn single_replica_operations_are_local() {
+    let (read, out) = read(quorum(1, 1, 1));
+    assert_eq!((read.is_done(), out), (true, vec![Effect::Reply]));
+    let (mut write, out) = write(quorum(1, 1, 1));
     assert_eq!(out, [Effect::Run]);
-    assert_eq!(effects(|out| write.on_ran(Ran::Changed, out)), [Effect::Answer]);
+    assert_eq!(effects(|out| write.on_executed(RunOutcome::Changed, out)), [Effect::Reply]);
 }
 
 #[test]
-fn a_quorum_write_asks_runs_and_counts() {
-    let (mut write, out) = write(ask(3, 2, 2));
+fn quorum_write_prechecks_runs_and_counts_acks() {
+    let (mut write, out) = write(quorum(3, 2, 2));
     assert_eq!(out, [Effect::Check { to: A }]);
     write.on_grown();
     assert_eq!(effects(|out| write.on_entry(A, true, out)), [Effect::Run]);
-    assert_eq!(effects(|out| write.on_ran(Ran::Changed, out)), []);
+    assert_eq!(effects(|out| write.on_executed(RunOutcome::Changed, out)), []);
     assert_eq!(effects(|out| write.on_same(A, out)), []);
     assert_eq!(effects(|out| write.on_ack(NodeId(9), out)), []);
-    assert_eq!(effects(|out| write.on_ack(B, out)), [Effect::Answer]);
+    assert_eq!(effects(|out| write.on_ack(B, out)), [Effect::Reply]);
     assert_eq!(effects(|out| write.on_ack(A, out)), []);
 }
 
 #[test]
-fn one_peer_twice_is_not_two() {
-    let (mut write, out) = write(ask(3, 1, 3));
-    assert_eq!(out, [Effect::Run], "R = 1 asks nobody");
-    effects(|out| write.on_ran(Ran::Changed, out));
+fn duplicate_ack_counts_once() {
+    let (mut write, out) = write(quorum(3, 1, 3));
+    assert_eq!(out, [Effect::Run], "R = 1 needs no precheck");
+    effects(|out| write.on_executed(RunOutcome::Changed, out));
     assert_eq!(effects(|out| write.on_ack(A, out)), []);
     assert_eq!(effects(|out| write.on_ack(A, out)), []);
-    assert_eq!(effects(|out| write.on_ack(B, out)), [Effect::Answer]);
+    assert_eq!(effects(|out| write.on_ack(B, out)), [Effect::Reply]);
 }
 
 #[test]
-fn a_failure_says_what_it_left_behind() {
-    let (mut before, _) = write(ask(3, 2, 2));
+fn failure_tells_whether_write_may_have_applied() {
+    let (mut before, _) = write(quorum(3, 2, 2));
     let mut after = before.clone();
-    assert_eq!(effects(|out| before.on_deadline(out)), [Effect::Fail(Reason::NoQuorum)]);
+    assert_eq!(effects(|out| before.on_deadline(out)), [Effect::Fail(QuorumFailure::NoQuorum)]);
     assert_eq!(effects(|out| before.on_same(A, out)), []);
     effects(|out| after.on_same(A, out));
-    effects(|out| after.on_ran(Ran::Changed, out));
-    assert_eq!(effects(|out| after.on_lost(A, out)), []);
-    assert_eq!(effects(|out| after.on_lost(B, out)), [Effect::Fail(Reason::Uncertain)]);
-    assert!(Reason::NoQuorum.to_string().ends_with("nothing was done"));
-    assert!(Reason::Uncertain.to_string().ends_with("it may have been done"));
+    effects(|out| after.on_executed(RunOutcome::Changed, out));
+    assert_eq!(effects(|out| after.on_disconnected(A, out)), []);
+    assert_eq!(
+        effects(|out| after.on_disconnected(B, out)),
+        [Effect::Fail(QuorumFailure::Uncertain)]
+    );
+    assert!(QuorumFailure::NoQuorum.to_string().ends_with("nothing was done"));
+    assert!(QuorumFailure::Uncertain.to_string().ends_with("it may have been done"));
 }
 
 #[test]
-fn a_write_that_can_no_more_be_acknowledged_does_not_run() {
-    let (mut write, _) = write(ask(3, 2, 3));
-    assert_eq!(effects(|out| write.on_lost(A, out)), [Effect::Check { to: B }]);
-    assert_eq!(effects(|out| write.on_same(B, out)), [Effect::Fail(Reason::NoQuorum)]);
+fn write_does_not_run_when_w_is_unreachable() {
+    let (mut write, _) = write(quorum(3, 2, 3));
+    assert_eq!(effects(|out| write.on_disconnected(A, out)), [Effect::Check { to: B }]);
+    assert_eq!(effects(|out| write.on_same(B, out)), [Effect::Fail(QuorumFailure::NoQuorum)]);
 }
 
 #[test]
-fn a_write_that_changed_nothing_is_confirmed_as_a_read_is() {
-    let (mut write, _) = write(ask(3, 2, 2));
+fn no_op_write_is_confirmed_like_a_read() {
+    let (mut write, _) = write(quorum(3, 2, 2));
     effects(|out| write.on_same(A, out));
     let mut other = write.clone();
-    assert_eq!(effects(|out| other.on_ran(Ran::Unchanged, out)), [Effect::Answer]);
+    assert_eq!(effects(|out| other.on_executed(RunOutcome::Unchanged, out)), [Effect::Reply]);
     write.on_grown();
-    let out = effects(|out| write.on_ran(Ran::Unchanged, out));
+    let out = effects(|out| write.on_executed(RunOutcome::Unchanged, out));
     assert_eq!(out, [Effect::WriteBack { to: A, revision: SECOND }]);
-    assert_eq!(effects(|out| write.on_lost(A, out)), [Effect::Check { to: B }]);
-    assert_eq!(effects(|out| write.on_same(B, out)), [Effect::Answer]);
+    assert_eq!(effects(|out| write.on_disconnected(A, out)), [Effect::Check { to: B }]);
+    assert_eq!(effects(|out| write.on_same(B, out)), [Effect::Reply]);
 }
 
-/// One thing a peer may do next.
+/// A peer's next action.
 #[derive(Clone, Copy, Debug)]
-enum Move {
+enum PeerAction {
     Same,
     Entry { grew: bool, behind: bool },
     Lost,
-    Refused,
+    Rejected,
 }
 
-fn moves() -> impl Strategy<Value = Vec<(usize, Move, bool)>> {
+fn peer_actions() -> impl Strategy<Value = Vec<(usize, PeerAction, bool)>> {
     let one = prop_oneof![
-        3 => Just(Move::Same),
-        3 => any::<(bool, bool)>().prop_map(|(grew, behind)| Move::Entry { grew, behind }),
-        1 => Just(Move::Lost),
-        1 => Just(Move::Refused),
+        3 => Just(PeerAction::Same),
+        3 => any::<(bool, bool)>().prop_map(|(grew, behind)| PeerAction::Entry { grew, behind }),
+        1 => Just(PeerAction::Lost),
+        1 => Just(PeerAction::Rejected),
     ];
     prop::collection::vec((0usize..64, one, prop::bool::weighted(0.2)), 64)
 }
 
-fn asks() -> impl Strategy<Value = Effective> {
+fn quorums() -> impl Strategy<Value = EffectiveQuorum> {
     (1u8..=5, 1u8..=5, 1u8..=5).prop_filter_map("R and W are up to N", |(n, r, w)| {
         let quorum = Quorum::new(n, r, w).ok()?;
-        quorum.effective(Override::default(), n.into()).ok()
+        quorum.effective(QuorumOverride::default(), n.into()).ok()
     })
 }
 
-/// Counts what was told, and holds the effects against it.
+/// Tracks the delivered events and checks the effects against them.
 #[derive(Default)]
-struct Bookkeeper {
+struct Model {
     in_flight: Vec<Effect>,
     checked: Vec<NodeId>,
     answered: Vec<NodeId>,
-    holders: Vec<NodeId>,
+    copies: Vec<NodeId>,
     revision: Revision,
     ended: Option<Effect>,
 }
 
-impl Bookkeeper {
-    fn take(&mut self, effects: Effects, ask: Effective) {
+impl Model {
+    fn verify(&mut self, effects: RoundEffects, ask: EffectiveQuorum) {
         for effect in effects {
             match effect {
                 Effect::Check { to } => {
@@ -232,17 +242,20 @@ impl Bookkeeper {
                 }
                 Effect::WriteBack { to, revision } => {
                     assert!(self.answered.contains(&to) && revision == self.revision);
-                    assert!(!self.holders.contains(&to), "it has it already");
+                    assert!(
+                        !self.copies.contains(&to),
+                        "write-back to a replica that is up to date"
+                    );
                     assert!(self.answered.len() + 1 >= ask.r.into());
                     self.in_flight.push(effect);
                 }
-                Effect::Answer => {
+                Effect::Reply => {
                     assert!(self.answered.len() + 1 >= ask.r.into());
-                    assert!(self.holders.len() + 1 >= ask.hold.into());
+                    assert!(self.copies.len() + 1 >= ask.read_copies.into());
                     assert_eq!(self.ended.replace(effect), None);
                 }
                 Effect::Fail(reason) => {
-                    assert_eq!(reason, Reason::TryAgain);
+                    assert_eq!(reason, QuorumFailure::TryAgain);
                     assert_eq!(self.checked.len() + 1, usize::from(ask.n), "everyone was asked");
                     assert_eq!(self.ended.replace(effect), None);
                 }
@@ -253,45 +266,45 @@ impl Bookkeeper {
 
     fn grow(&mut self) {
         self.revision.0 += 1;
-        self.holders.clear();
+        self.copies.clear();
     }
 
-    fn mark(list: &mut Vec<NodeId>, node: NodeId) {
+    fn add_once(list: &mut Vec<NodeId>, node: NodeId) {
         if !list.contains(&node) {
             list.push(node);
         }
     }
 }
 
-/// Lets `node` do `what` after a check that told of `revision`.
+/// Lets `node` respond with `action` to a check that carried revision `checked_at`.
 fn answer_check(
-    read: &mut Read,
-    book: &mut Bookkeeper,
+    read: &mut QuorumRead,
+    model: &mut Model,
     node: NodeId,
-    (told, what): (Revision, Move),
-) -> Effects {
-    let mut out = Effects::new();
-    match what {
-        Move::Same => {
-            Bookkeeper::mark(&mut book.answered, node);
-            if told == book.revision {
-                Bookkeeper::mark(&mut book.holders, node);
+    (checked_at, action): (Revision, PeerAction),
+) -> RoundEffects {
+    let mut out = RoundEffects::new();
+    match action {
+        PeerAction::Same => {
+            Model::add_once(&mut model.answered, node);
+            if checked_at == model.revision {
+                Model::add_once(&mut model.copies, node);
             }
             read.on_same(node, &mut out);
         }
-        Move::Entry { grew, behind } => {
-            Bookkeeper::mark(&mut book.answered, node);
+        PeerAction::Entry { grew, behind } => {
+            Model::add_once(&mut model.answered, node);
             if grew {
-                book.grow();
+                model.grow();
                 read.on_grown();
             }
             if !behind {
-                Bookkeeper::mark(&mut book.holders, node);
+                Model::add_once(&mut model.copies, node);
             }
             read.on_entry(node, behind, &mut out);
         }
-        Move::Lost => read.on_lost(node, &mut out),
-        Move::Refused => read.on_refused(node, &mut out),
+        PeerAction::Lost => read.on_disconnected(node, &mut out),
+        PeerAction::Rejected => read.on_rejected(node, &mut out),
     }
     out
 }
@@ -299,58 +312,58 @@ fn answer_check(
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    /// Whatever the peers do, the read ends once, ends rightly, and never waits for nothing: while
-    /// it is not done, something that it sent is still unanswered.
+    /// Whatever the peers do, the read finishes exactly once, correctly, and never stalls: until it
+    /// is done, one of its requests is still in flight.
     #[test]
-    fn any_schedule_ends_once_and_rightly(ask in asks(), moves in moves()) {
+    fn read_finishes_once_and_correctly_under_any_schedule(ask in quorums(), moves in peer_actions()) {
         let others: Vec<NodeId> = (1..u16::from(ask.n)).map(NodeId).collect();
-        let (mut book, mut out) = (Bookkeeper::default(), Effects::new());
-        let mut read = Read::start(&others, ask, &Also::default(), &mut out);
-        let mut told = [FIRST; 8];
-        for (which, what, again) in moves {
-            book.take(std::mem::take(&mut out), ask);
-            prop_assert_eq!(read.is_done(), book.ended.is_some());
+        let (mut model, mut out) = (Model::default(), RoundEffects::new());
+        let mut read = QuorumRead::start(&others, ask, &JointQuorum::default(), &mut out);
+        let mut checked_at = [FIRST; 8];
+        for (which, action, again) in moves {
+            model.verify(std::mem::take(&mut out), ask);
+            prop_assert_eq!(read.is_done(), model.ended.is_some());
             if read.is_done() {
                 break;
             }
-            prop_assert!(!book.in_flight.is_empty(), "it waits for nothing");
-            let at = which % book.in_flight.len();
-            let frame = book.in_flight[at];
+            prop_assert!(!model.in_flight.is_empty(), "the read is stalled with nothing in flight");
+            let at = which % model.in_flight.len();
+            let frame = model.in_flight[at];
             match frame {
                 Effect::Check { to } => {
-                    let revision = told[usize::from(to.0)];
-                    out = answer_check(&mut read, &mut book, to, (revision, what));
+                    let revision = checked_at[usize::from(to.0)];
+                    out = answer_check(&mut read, &mut model, to, (revision, action));
                 }
-                Effect::WriteBack { to, revision } => match what {
-                    Move::Lost | Move::Refused => read.on_lost(to, &mut out),
-                    Move::Same | Move::Entry { .. } => {
-                        if revision == book.revision {
-                            Bookkeeper::mark(&mut book.holders, to);
+                Effect::WriteBack { to, revision } => match action {
+                    PeerAction::Lost | PeerAction::Rejected => read.on_disconnected(to, &mut out),
+                    PeerAction::Same | PeerAction::Entry { .. } => {
+                        if revision == model.revision {
+                            Model::add_once(&mut model.copies, to);
                         }
                         read.on_stored(to, revision, &mut out);
                     }
                 },
                 _ => unreachable!("only frames are in flight"),
             }
-            // A double or late copy may follow, unless its content could be another by then.
-            let copies = matches!(frame, Effect::WriteBack { .. }) || matches!(what, Move::Lost);
+            // A duplicate or late copy may follow, unless its content could differ by then.
+            let copies = matches!(frame, Effect::WriteBack { .. }) || matches!(action, PeerAction::Lost);
             if !(again && copies) {
-                book.in_flight.swap_remove(at);
+                model.in_flight.swap_remove(at);
             }
             for effect in &out {
                 if let Effect::Check { to } = effect {
-                    told[usize::from(to.0)] = book.revision;
+                    checked_at[usize::from(to.0)] = model.revision;
                 }
             }
         }
-        // Once it is done, nothing moves it.
+        // A finished read ignores all events.
         if read.is_done() {
             out.clear();
             for node in others {
                 read.on_same(node, &mut out);
                 read.on_entry(node, true, &mut out);
-                read.on_stored(node, book.revision, &mut out);
-                read.on_lost(node, &mut out);
+                read.on_stored(node, model.revision, &mut out);
+                read.on_disconnected(node, &mut out);
             }
             read.on_slow(&mut out);
             read.on_deadline(&mut out);
@@ -360,25 +373,25 @@ proptest! {
 }
 
 #[test]
-fn a_read_behind_another_answers_in_turn_and_from_nothing_older() {
-    let (mut read, _) = read(ask(3, 2, 2));
-    read.behind();
+fn queued_read_replies_in_order_and_monotonically() {
+    let (mut read, _) = read(quorum(3, 2, 2));
+    read.wait_for_predecessor();
     assert_eq!(effects(|out| read.on_same(A, out)), []);
     let mut same = read.clone();
-    assert_eq!(effects(|out| same.on_turn(out)), [Effect::Answer]);
+    assert_eq!(effects(|out| same.on_unblocked(out)), [Effect::Reply]);
     let again = Effect::WriteBack { to: A, revision: SECOND };
     read.on_grown();
-    assert_eq!(effects(|out| read.on_turn(out)), [again]);
-    assert_eq!(effects(|out| read.on_stored(A, SECOND, out)), [Effect::Answer]);
+    assert_eq!(effects(|out| read.on_unblocked(out)), [again]);
+    assert_eq!(effects(|out| read.on_stored(A, SECOND, out)), [Effect::Reply]);
 }
 
 #[test]
-fn a_write_behind_another_runs_in_turn_or_did_nothing() {
-    let (mut write, _) = write(ask(3, 2, 2));
-    write.behind();
+fn queued_write_runs_in_order_or_not_at_all() {
+    let (mut write, _) = write(quorum(3, 2, 2));
+    write.wait_for_predecessor();
     assert_eq!(effects(|out| write.on_same(A, out)), []);
     let mut late = write.clone();
-    assert_eq!(effects(|out| late.on_deadline(out)), [Effect::Fail(Reason::NoQuorum)]);
-    assert_eq!(effects(|out| late.on_turn(out)), []);
-    assert_eq!(effects(|out| write.on_turn(out)), [Effect::Run]);
+    assert_eq!(effects(|out| late.on_deadline(out)), [Effect::Fail(QuorumFailure::NoQuorum)]);
+    assert_eq!(effects(|out| late.on_unblocked(out)), []);
+    assert_eq!(effects(|out| write.on_unblocked(out)), [Effect::Run]);
 }

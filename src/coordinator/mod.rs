@@ -1,4 +1,5 @@
-//! The quorum coordinator (Dynamo §4.5): who runs a request, whom it asks, and when it is answered (pure).
+//! The quorum coordinator (Dynamo §4.5), sans-I/O: decides which node runs a request, which
+//! replicas it contacts, and when the client gets its reply.
 
 pub mod admission;
 pub mod contract;

@@ -1,467 +1,514 @@
-//! An operation: whatever asks other replicas before it is answered. It remembers how it saw its keys,
-//! asks each peer for each of them, and tells its machine ([`read`](super::read),
-//! [`write`](super::write), [`survey`](super::survey)) what the answers come to.
+//! A quorum operation: any request that contacts other replicas before it replies. It keeps a
+//! snapshot of its keys, sends each peer one request per key, and aggregates the responses into
+//! events for its state machine ([`read`](super::read), [`write`](super::write),
+//! [`probe`](super::survey)).
 //!
 //! ```text
-//!   answers ──► of all keys? ──► machine ──► Check, Put ──► one question for each key ──► peers
+//!   responses ──► all keys? ──► state machine ──► Check, Put ──► a request per key ──► peers
 //!      │                          ▲   │
-//!      │ more than was seen       │   └────► Run, Answer, Fail
-//!      └──► Look ──► on_looked ───┘
+//!      │ newer than the snapshot  │   └────► Run, Reply, Fail
+//!      └──► Reread ──► on_reread ─┘
 //! ```
 //!
-//! The node does what the effects say, in order, and tells of nothing else before it has looked or run.
+//! The node applies the effects in order, and delivers no other event until it has finished a
+//! requested reread or run.
 //!
-//! Invariant: the machine hears of a peer when it has answered for all keys, and only of what it was asked
-//! last. The operation's state ([`super::gather`]) grows only by [`Effect::Look`], so the reply is
-//! always the one of that state; and of that the machine hears at once.
+//! Invariants: the state machine gets an event for a peer once that peer has responded for all
+//! keys, and only for the latest request. The operation's state ([`super::gather`]) grows only
+//! through [`Effect::Reread`], so the reply always belongs to that state, and the state machine is
+//! notified of the growth at once.
 
 use smallvec::SmallVec;
 
 use crate::base::hash::Digest;
 use crate::base::id::NodeId;
-use crate::version::known::{Known, Seen};
+use crate::version::known::{EntrySummary, ObservedEntry};
 
-use super::doubt::{self, Confirmed, Learned};
-use super::gather::{self, Reason, Revision};
-use super::machine::{Event, Machine};
-use super::read::Read;
-use super::stand_in::Ask;
-use super::survey::Survey;
-use super::write::{Ran, Write};
+use super::doubt::{self, CheckVerdict, WriteBackVerdict};
+use super::gather::{self, QuorumFailure, Revision};
+use super::machine::{OperationEvent, OperationMachine};
+use super::read::QuorumRead;
+use super::stand_in::QuorumPlan;
+use super::survey::ReplicaProbe;
+use super::write::{QuorumWrite, RunOutcome};
 
-/// How each key of an operation was seen; most have one.
-pub type States = SmallVec<[Seen; 2]>;
+/// The snapshot of each key of an operation. Most operations have one key.
+pub type KeySnapshots = SmallVec<[ObservedEntry; 2]>;
 
-/// What one peer is asked of one key.
+/// A request to one peer about one key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Question {
+pub struct ReplicaRequest {
     /// The peer.
     pub to: NodeId,
-    /// The key's place among the operation's.
-    pub key: u32,
-    /// Of a write-back: what its answer is for.
+    /// The key's index in the operation.
+    pub key_index: u32,
+    /// For a write-back, the revision that its response confirms.
     pub revision: Option<Revision>,
-    /// How often it was asked again.
-    pub tries: u8,
+    /// How often the request has been retried.
+    pub retries: u8,
 }
 
-impl Question {
-    /// Whether the time until it is answered tells how long replicas usually take.
+impl ReplicaRequest {
+    /// Whether the request's latency is a sample for the hedge delay.
     pub const fn is_timed(&self) -> bool {
-        self.revision.is_none() && self.tries == 0
+        self.revision.is_none() && self.retries == 0
     }
 }
 
-/// What a peer answers to a question.
+/// A peer's response to a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Said {
-    /// It holds what it was asked for, or has stored what it was sent.
+pub enum ReplicaResponse {
+    /// The peer's digest matches, or it has stored the write-back.
     Same,
-    /// It does not count, or has not stored it.
-    Refused,
-    /// It holds another thing, and knows so much.
-    Knows {
-        /// The peer.
-        theirs: Known,
-        /// This node by now; `None`: that is on disk.
-        here: Option<Known>,
+    /// The peer is not quorum-eligible, or did not store the write-back.
+    Rejected,
+    /// The peer's entry differs; it sent a causal summary.
+    Summary {
+        /// The peer's summary.
+        theirs: EntrySummary,
+        /// This node's current summary; `None` if its entry is on disk.
+        local: Option<EntrySummary>,
     },
-    /// It sent all that it holds, which has been joined here.
-    Holds {
-        /// What that was.
+    /// The peer sent its whole entry, which has been merged here.
+    Entry {
+        /// The digest of that entry.
         theirs: Digest,
-        /// The operation's keys as they are now.
-        now: States,
+        /// The current state of the operation's keys.
+        current: KeySnapshots,
     },
 }
 
-/// What an operation asks of its node, in order.
+/// An action that an operation requests from its node, in order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// Ask whether the peer holds the key as the operation saw it ([`Operation::digest`]).
+    /// Ask whether the peer's entry matches the operation's snapshot ([`QuorumOperation::digest`]).
     Check {
-        /// Whom, and what.
-        question: Question,
-        /// What differs is wanted whole, however long it is.
-        all: bool,
-        /// Not before so many milliseconds: what it lacks may be on its way.
-        after_ms: u64,
+        /// The peer and the key.
+        request: ReplicaRequest,
+        /// Request a differing entry in full, however large.
+        fetch_full: bool,
+        /// Delay before sending, because the missing writes may be in flight.
+        delay_ms: u64,
     },
-    /// Send all that is held of the key. If that is nothing, ask whether the peer holds nothing, either.
-    Put(Question),
-    /// Take the keys as they are now, and for a read its reply; then tell [`Operation::on_looked`].
-    Look,
-    /// Run the command and replicate what it changes; then tell [`Operation::on_ran`].
+    /// Send the key's whole entry. If there is none, check that the peer has none either.
+    Put(ReplicaRequest),
+    /// Take a new snapshot of the keys, and for a read compute its reply; then call
+    /// [`QuorumOperation::on_reread`].
+    Reread,
+    /// Run the command and replicate its mutations; then call [`QuorumOperation::on_executed`].
     Run,
-    /// Send the reply of the last run. The operation is through.
-    Answer,
-    /// Send this error. The operation is through.
-    Fail(Reason),
+    /// Send the reply of the last run. The operation is finished.
+    Reply,
+    /// Send this error. The operation is finished.
+    Fail(QuorumFailure),
 }
 
-/// What one peer has said of the keys so far.
+/// One peer's responses so far, aggregated over the keys.
 #[derive(Clone, Copy, Debug, Default)]
-struct Answers {
-    /// What it was asked last: its answers to anything earlier say nothing of that.
+struct PeerResponses {
+    /// The revision of the latest request. Responses to earlier requests are ignored.
     revision: Option<Revision>,
-    missing: u32,
-    /// It held another thing; and whether it lacked any of the state.
+    outstanding: u32,
+    /// Whether any entry differed; and whether the peer lacked part of the state.
     differs: bool,
-    behind: bool,
+    is_behind: bool,
 }
 
-/// What is to be told when the keys have been looked at.
+/// An event that is delivered after the keys have been reread.
 #[derive(Clone, Copy, Debug)]
-enum Kept {
-    /// A peer held so much.
-    Held(Question, Digest),
-    Turn,
+enum DeferredEvent {
+    /// A peer had an entry with this digest.
+    Entry(ReplicaRequest, Digest),
+    Unblocked,
 }
 
-/// See the head of this file.
+/// A read, write or probe of one or more keys that is waiting for other replicas.
 #[derive(Debug)]
-pub struct Operation {
-    machine: Machine,
-    seen: States,
-    answers: SmallVec<[(NodeId, Answers); 4]>,
-    /// Those of them that stand in for others.
-    stand_ins: SmallVec<[NodeId; 2]>,
-    kept: Option<Kept>,
+pub struct QuorumOperation {
+    machine: OperationMachine,
+    snapshots: KeySnapshots,
+    responses: SmallVec<[(NodeId, PeerResponses); 4]>,
+    /// The peers that are fallback replicas.
+    fallbacks: SmallVec<[NodeId; 2]>,
+    deferred: Option<DeferredEvent>,
 }
 
-impl Operation {
-    /// Begins a read or a write whose keys were just `seen`, and if it reads, its command run on them.
-    /// `others` are the other replicas that count, in the order in which to ask them.
+impl QuorumOperation {
+    /// Starts a read or a write from the fresh snapshot `snapshots`. A read's command must already
+    /// have run on it. `others` are the other quorum-eligible replicas, in the order in which to
+    /// contact them.
     pub fn start(
         writes: bool,
         others: &[NodeId],
-        ask: &Ask,
-        seen: States,
+        plan: &QuorumPlan,
+        seen: KeySnapshots,
         out: &mut Vec<Effect>,
-    ) -> Operation {
-        let stand_ins: SmallVec<[NodeId; 2]> = ask.stand_ins.iter().map(|one| one.node).collect();
+    ) -> QuorumOperation {
+        let fallbacks: SmallVec<[NodeId; 2]> = plan.fallbacks.iter().map(|one| one.node).collect();
         let mut peers: SmallVec<[NodeId; 8]> = SmallVec::from_slice(others);
-        peers.extend_from_slice(&stand_ins);
-        let mut wants = gather::Effects::new();
+        peers.extend_from_slice(&fallbacks);
+        let mut effects = gather::RoundEffects::new();
         let machine = match writes {
-            true => Machine::Write(Write::start(&peers, ask.effective, &ask.also, &mut wants)),
-            false => Machine::Read(Read::start(&peers, ask.effective, &ask.also, &mut wants)),
+            true => OperationMachine::Write(QuorumWrite::start(
+                &peers,
+                plan.effective,
+                &plan.joint,
+                &mut effects,
+            )),
+            false => OperationMachine::Read(QuorumRead::start(
+                &peers,
+                plan.effective,
+                &plan.joint,
+                &mut effects,
+            )),
         };
-        Operation::begun(machine, stand_ins, seen, wants, out)
+        QuorumOperation::with_machine(machine, fallbacks, seen, effects, out)
     }
 
-    /// Begins to ask `others` who holds the same of a key as was `seen`.
-    pub fn survey(others: &[NodeId], seen: Seen, out: &mut Vec<Effect>) -> Operation {
-        let mut wants = gather::Effects::new();
-        let machine = Machine::Survey(Survey::start(others, &mut wants));
+    /// Starts a probe that finds which of `others` store the same entry as `snapshots`.
+    pub fn probe(others: &[NodeId], seen: ObservedEntry, out: &mut Vec<Effect>) -> QuorumOperation {
+        let mut effects = gather::RoundEffects::new();
+        let machine = OperationMachine::Probe(ReplicaProbe::start(others, &mut effects));
         let seen = SmallVec::from_iter([seen]);
-        Operation::begun(machine, SmallVec::new(), seen, wants, out)
+        QuorumOperation::with_machine(machine, SmallVec::new(), seen, effects, out)
     }
 
-    fn begun(
-        machine: Machine,
-        stand_ins: SmallVec<[NodeId; 2]>,
-        seen: States,
-        wants: gather::Effects,
+    fn with_machine(
+        machine: OperationMachine,
+        fallbacks: SmallVec<[NodeId; 2]>,
+        snapshots: KeySnapshots,
+        effects: gather::RoundEffects,
         out: &mut Vec<Effect>,
-    ) -> Operation {
+    ) -> QuorumOperation {
         debug_assert!(
-            !seen.is_empty(),
-            "without a key no peer would be asked, and none would answer"
+            !snapshots.is_empty(),
+            "an operation without keys would never get a response"
         );
-        let answers = SmallVec::new();
-        let mut operation = Operation { machine, seen, answers, stand_ins, kept: None };
-        operation.ask_for(wants, out);
+        let responses = SmallVec::new();
+        let mut operation =
+            QuorumOperation { machine, snapshots, responses, fallbacks, deferred: None };
+        operation.expand_effects(effects, out);
         operation
     }
 
-    /// Another of its client's may go first: until [`on_turn`](Operation::on_turn) it neither runs nor
-    /// answers.
-    pub fn behind(&mut self) {
-        self.machine.behind();
+    /// Queues the operation behind another one of the same client. It neither runs nor replies
+    /// until [`on_unblocked`](QuorumOperation::on_unblocked).
+    pub fn wait_for_predecessor(&mut self) {
+        self.machine.wait_for_predecessor();
     }
 
-    /// Its turn has come. `now`: its keys, if the one before it may have seen more of them.
-    pub fn on_turn(&mut self, now: Option<States>, out: &mut Vec<Effect>) {
-        match now {
-            Some(now) if self.must_look(&now) => self.look(Kept::Turn, out),
-            _ => self.tell(Event::Turn, out),
+    /// The predecessor has finished. `current` is the current state of the keys, if the predecessor
+    /// may have seen a newer one.
+    pub fn on_unblocked(&mut self, current: Option<KeySnapshots>, out: &mut Vec<Effect>) {
+        match current {
+            Some(current) if self.needs_reread(&current) => {
+                self.reread(DeferredEvent::Unblocked, out)
+            }
+            _ => self.dispatch(OperationEvent::Unblocked, out),
         }
     }
 
-    /// Whether an entry that answers `question` is to be joined here. If not, only what its holder knows
-    /// is of interest.
-    pub fn takes_entry(&self, question: &Question) -> bool {
+    /// Whether an entry sent in response to `request` should be merged here. If not, only its
+    /// causal summary matters.
+    pub fn should_merge_entry(&self, request: &ReplicaRequest) -> bool {
         match self.machine {
-            // A look repairs nothing.
-            Machine::Survey(_) => false,
-            // What is long is brought by those who have it.
-            _ => question.revision.is_none() || self.seen[question.key as usize].known.is_none(),
+            // A probe repairs nothing.
+            OperationMachine::Probe(_) => false,
+            // Large entries are sent by the replicas that have them.
+            _ => {
+                request.revision.is_none()
+                    || self.snapshots[request.key_index as usize].summary.is_none()
+            }
         }
     }
 
-    /// A peer has answered `question`.
-    pub fn on_answer(&mut self, question: Question, said: Said, out: &mut Vec<Effect>) {
-        if self.answers(question.to).revision != question.revision {
+    /// Handles a peer's response to `request`.
+    pub fn on_response(
+        &mut self,
+        request: ReplicaRequest,
+        response: ReplicaResponse,
+        out: &mut Vec<Effect>,
+    ) {
+        if self.responses(request.to).revision != request.revision {
             return;
         }
-        let is_survey = matches!(self.machine, Machine::Survey(_));
-        match said {
-            Said::Same => self.count(question, out),
-            Said::Refused => self.tell(Event::Refused(question.to), out),
-            Said::Knows { .. } | Said::Holds { .. } if is_survey => {
-                self.tell(Event::Refused(question.to), out);
+        let is_probe = matches!(self.machine, OperationMachine::Probe(_));
+        match response {
+            ReplicaResponse::Same => self.record_response(request, out),
+            ReplicaResponse::Rejected => self.dispatch(OperationEvent::Rejected(request.to), out),
+            ReplicaResponse::Summary { .. } | ReplicaResponse::Entry { .. } if is_probe => {
+                self.dispatch(OperationEvent::Rejected(request.to), out);
             }
-            Said::Knows { theirs, here } if question.revision.is_some() => {
-                self.on_stored(question, &theirs, here.as_ref(), out);
+            ReplicaResponse::Summary { theirs, local } if request.revision.is_some() => {
+                self.on_write_back_summary(request, &theirs, local.as_ref(), out);
             }
-            Said::Knows { theirs, here } => self.on_known(question, &theirs, here.as_ref(), out),
-            // Nothing was held here that it could have stored.
-            Said::Holds { .. } if question.revision.is_some() => self.count(question, out),
-            Said::Holds { theirs, now } => {
-                let held = Kept::Held(question, theirs);
-                if self.must_look(&now) { self.look(held, out) } else { self.tell_kept(held, out) }
+            ReplicaResponse::Summary { theirs, local } => {
+                self.on_check_summary(request, &theirs, local.as_ref(), out)
+            }
+            // This node had no entry for the peer to store.
+            ReplicaResponse::Entry { .. } if request.revision.is_some() => {
+                self.record_response(request, out)
+            }
+            ReplicaResponse::Entry { theirs, current } => {
+                let event = DeferredEvent::Entry(request, theirs);
+                if self.needs_reread(&current) {
+                    self.reread(event, out)
+                } else {
+                    self.dispatch_deferred(event, out)
+                }
             }
         }
     }
 
-    /// The keys were taken anew, as [`Effect::Look`] asked.
-    pub fn on_looked(&mut self, now: States, out: &mut Vec<Effect>) {
-        self.grow(now);
-        if let Some(kept) = self.kept.take() {
-            self.tell_kept(kept, out);
+    /// The keys were reread, as [`Effect::Reread`] requested.
+    pub fn on_reread(&mut self, current: KeySnapshots, out: &mut Vec<Effect>) {
+        self.update_snapshots(current);
+        if let Some(deferred) = self.deferred.take() {
+            self.dispatch_deferred(deferred, out);
         }
     }
 
-    /// How many must have what its command changes.
+    /// How many replicas must store the command's mutation.
     pub fn w(&self) -> u8 {
         self.machine.w()
     }
 
-    /// The command that is run changes a vnode that moves: so many of `others` must have that, too.
-    pub fn also(&mut self, others: SmallVec<[NodeId; 8]>, needed: u8) {
-        self.machine.also(others, needed);
+    /// The running command modifies a moving vnode: `needed` of `others` must store the mutation
+    /// too.
+    pub fn require_joint(&mut self, others: SmallVec<[NodeId; 8]>, needed: u8) {
+        self.machine.require_joint(others, needed);
     }
 
-    /// The command was run, as [`Effect::Run`] asked. `unchanged`: it changed nothing, and left the keys
-    /// like that.
-    pub fn on_ran(&mut self, unchanged: Option<States>, out: &mut Vec<Effect>) {
+    /// The command ran, as [`Effect::Run`] requested. If it changed nothing, `unchanged` is the
+    /// state of the keys.
+    pub fn on_executed(&mut self, unchanged: Option<KeySnapshots>, out: &mut Vec<Effect>) {
         let ran = match unchanged {
-            None => Ran::Changed,
-            Some(now) => {
-                self.grow(now);
-                Ran::Unchanged
+            None => RunOutcome::Changed,
+            Some(current) => {
+                self.update_snapshots(current);
+                RunOutcome::Unchanged
             }
         };
-        self.tell(Event::Ran(ran), out);
+        self.dispatch(OperationEvent::Executed(ran), out);
     }
 
-    /// `from` has the change that the command made.
+    /// `from` has acknowledged the command's mutation.
     pub fn on_acknowledged(&mut self, from: NodeId, out: &mut Vec<Effect>) {
-        self.tell(Event::Acknowledged(from), out);
+        self.dispatch(OperationEvent::Acknowledged(from), out);
     }
 
-    /// Nothing will come from `from` any more: its link broke, or it was given up.
-    pub fn on_lost(&mut self, from: NodeId, out: &mut Vec<Effect>) {
-        self.tell(Event::Lost(from), out);
+    /// `from` will not respond: its link broke, or it was declared dead.
+    pub fn on_disconnected(&mut self, from: NodeId, out: &mut Vec<Effect>) {
+        self.dispatch(OperationEvent::Disconnected(from), out);
     }
 
-    /// The answers take longer than they usually do.
+    /// The hedge delay has elapsed.
     pub fn on_slow(&mut self, out: &mut Vec<Effect>) {
-        if self.owing().next().is_some() {
-            self.tell(Event::Slow, out);
+        if self.pending_peers().next().is_some() {
+            self.dispatch(OperationEvent::Slow, out);
         }
     }
 
-    /// The client has waited long enough.
+    /// The request has timed out.
     pub fn on_deadline(&mut self, out: &mut Vec<Effect>) {
-        self.tell(Event::Deadline, out);
+        self.dispatch(OperationEvent::Deadline, out);
     }
 
-    /// Whether the answer or the failure is out. Later events change nothing.
+    /// Whether the reply or the failure has been emitted. Later events are ignored.
     pub fn is_done(&self) -> bool {
         self.machine.is_done()
     }
 
-    /// The peers that have not answered for all keys.
-    pub fn owing(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.answers.iter().filter(|(_, answers)| answers.missing > 0).map(|(peer, _)| *peer)
+    /// The peers that have not responded for all keys.
+    pub fn pending_peers(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.responses
+            .iter()
+            .filter(|(_, responses)| responses.outstanding > 0)
+            .map(|(peer, _)| *peer)
     }
 
-    /// How the operation last saw its keys.
-    pub fn seen(&self) -> &States {
-        &self.seen
+    /// The operation's latest snapshot of its keys.
+    pub fn snapshots(&self) -> &KeySnapshots {
+        &self.snapshots
     }
 
-    /// The digest of a key as the operation last saw it.
+    /// The digest of one key in the latest snapshot.
     pub fn digest(&self, key: u32) -> Digest {
-        self.seen[key as usize].digest
+        self.snapshots[key as usize].digest
     }
 
-    /// What a read of one key answers from.
-    pub fn floor(&self) -> Option<Digest> {
-        match (&self.machine, &self.seen[..]) {
-            (Machine::Read(_), [seen]) => Some(seen.digest),
+    /// For a single-key read, the digest of the state that its reply is based on.
+    pub fn read_digest(&self) -> Option<Digest> {
+        match (&self.machine, &self.snapshots[..]) {
+            (OperationMachine::Read(_), [seen]) => Some(seen.digest),
             _ => None,
         }
     }
 
-    /// Who holds the same, if it is a survey.
-    pub fn same(&self) -> Option<&[NodeId]> {
+    /// For a probe, the replicas whose entry matches.
+    pub fn matching_replicas(&self) -> Option<&[NodeId]> {
         match &self.machine {
-            Machine::Survey(survey) => Some(survey.same()),
-            Machine::Read(_) | Machine::Write(_) => None,
+            OperationMachine::Probe(probe) => Some(probe.matching()),
+            OperationMachine::Read(_) | OperationMachine::Write(_) => None,
         }
     }
 
-    // ---- answers ------------------------------------------------------------------------------
+    // ---- responses ----------------------------------------------------------------------------
 
-    fn answers(&mut self, peer: NodeId) -> &mut Answers {
-        let place = self.answers.iter().position(|(from, _)| *from == peer).unwrap_or_else(|| {
-            self.answers.push((peer, Answers::default()));
-            self.answers.len() - 1
-        });
-        &mut self.answers[place].1
+    fn responses(&mut self, peer: NodeId) -> &mut PeerResponses {
+        let index =
+            self.responses.iter().position(|(from, _)| *from == peer).unwrap_or_else(|| {
+                self.responses.push((peer, PeerResponses::default()));
+                self.responses.len() - 1
+            });
+        &mut self.responses[index].1
     }
 
-    /// A peer that was asked for a key holds another thing, and knows `theirs`.
-    fn on_known(
+    /// Handles the summary `theirs` of a peer whose entry differed in a check.
+    fn on_check_summary(
         &mut self,
-        question: Question,
-        theirs: &Known,
-        here: Option<&Known>,
+        request: ReplicaRequest,
+        theirs: &EntrySummary,
+        here: Option<&EntrySummary>,
         out: &mut Vec<Effect>,
     ) {
-        let learned = here.map_or(Learned::AskAll, |here| {
-            let (seen, nothing) = (&self.seen[question.key as usize], Known::nothing());
-            // An entry that was short when it was seen is known only as it is by now.
-            let known = match &seen.known {
+        let verdict = here.map_or(CheckVerdict::FetchFull, |here| {
+            let (seen, nothing) =
+                (&self.snapshots[request.key_index as usize], EntrySummary::absent());
+            // An entry that was small at snapshot time has no summary other than the current one.
+            let known = match &seen.summary {
                 Some(known) => known,
                 None if seen.digest == here.digest => here,
                 None => &nothing,
             };
-            doubt::on_check(theirs, known, here, question.tries)
+            doubt::on_check(theirs, known, here, request.retries)
         });
-        match learned {
-            Learned::Same => self.count(question, out),
-            Learned::Behind => self.differs(question, true, out),
-            Learned::LookAgain if self.machine.may_grow() => {
-                self.look(Kept::Held(question, theirs.digest), out);
+        match verdict {
+            CheckVerdict::Same => self.record_response(request, out),
+            CheckVerdict::Behind => self.record_mismatch(request, true, out),
+            CheckVerdict::Reread if self.machine.can_grow() => {
+                self.reread(DeferredEvent::Entry(request, theirs.digest), out);
             }
-            Learned::LookAgain => self.differs(question, true, out),
-            Learned::AskAgain => ask_again(question, out),
-            Learned::AskAll => out.push(Effect::Check { question, all: true, after_ms: 0 }),
+            CheckVerdict::Reread => self.record_mismatch(request, true, out),
+            CheckVerdict::Retry => retry_check(request, out),
+            CheckVerdict::FetchFull => {
+                out.push(Effect::Check { request, fetch_full: true, delay_ms: 0 })
+            }
         }
     }
 
-    /// The same of a peer that the operation's state is to be brought to.
-    fn on_stored(
+    /// The same for the target of a write-back.
+    fn on_write_back_summary(
         &mut self,
-        question: Question,
-        theirs: &Known,
-        here: Option<&Known>,
+        request: ReplicaRequest,
+        theirs: &EntrySummary,
+        here: Option<&EntrySummary>,
         out: &mut Vec<Effect>,
     ) {
-        let seen = self.seen[question.key as usize].known.as_deref().or(here);
-        let all = Confirmed::SendAll;
-        match seen.map_or(all, |seen| doubt::on_write_back(theirs, seen, question.tries)) {
-            Confirmed::Stored => self.count(question, out),
-            Confirmed::AskAgain => ask_again(question, out),
-            Confirmed::SendAll => out.push(Effect::Put(question)),
+        let seen = self.snapshots[request.key_index as usize].summary.as_deref().or(here);
+        let all = WriteBackVerdict::SendFull;
+        match seen.map_or(all, |seen| doubt::on_write_back(theirs, seen, request.retries)) {
+            WriteBackVerdict::Stored => self.record_response(request, out),
+            WriteBackVerdict::Retry => retry_check(request, out),
+            WriteBackVerdict::SendFull => out.push(Effect::Put(request)),
         }
     }
 
-    fn differs(&mut self, question: Question, behind: bool, out: &mut Vec<Effect>) {
-        let answers = self.answers(question.to);
-        answers.differs = true;
-        answers.behind |= behind;
-        self.count(question, out);
+    fn record_mismatch(&mut self, request: ReplicaRequest, behind: bool, out: &mut Vec<Effect>) {
+        let responses = self.responses(request.to);
+        responses.differs = true;
+        responses.is_behind |= behind;
+        self.record_response(request, out);
     }
 
-    /// One of a peer's answers is there; the machine is told of the last.
-    fn count(&mut self, question: Question, out: &mut Vec<Effect>) {
-        let answers = self.answers(question.to);
-        answers.missing = answers.missing.saturating_sub(1);
-        if answers.missing > 0 {
+    /// Counts one response. The peer's last one produces an event for the state machine.
+    fn record_response(&mut self, request: ReplicaRequest, out: &mut Vec<Effect>) {
+        let responses = self.responses(request.to);
+        responses.outstanding = responses.outstanding.saturating_sub(1);
+        if responses.outstanding > 0 {
             return;
         }
-        let (from, Answers { differs, behind, .. }) = (question.to, std::mem::take(answers));
-        let event = match question.revision {
-            Some(revision) => Event::Stored(from, revision),
-            None if differs => Event::Entry { from, behind },
-            None => Event::Same(from),
+        let (from, PeerResponses { differs, is_behind, .. }) =
+            (request.to, std::mem::take(responses));
+        let event = match request.revision {
+            Some(revision) => OperationEvent::Stored(from, revision),
+            None if differs => OperationEvent::Entry { from, behind: is_behind },
+            None => OperationEvent::Same(from),
         };
-        self.tell(event, out);
+        self.dispatch(event, out);
     }
 
     // ---- the operation's state ----------------------------------------------------------------
 
-    fn must_look(&self, now: &States) -> bool {
-        self.machine.may_grow() && *now != self.seen
+    fn needs_reread(&self, current: &KeySnapshots) -> bool {
+        self.machine.can_grow() && *current != self.snapshots
     }
 
-    fn look(&mut self, kept: Kept, out: &mut Vec<Effect>) {
-        self.kept = Some(kept);
-        out.push(Effect::Look);
+    fn reread(&mut self, deferred: DeferredEvent, out: &mut Vec<Effect>) {
+        self.deferred = Some(deferred);
+        out.push(Effect::Reread);
     }
 
-    fn tell_kept(&mut self, kept: Kept, out: &mut Vec<Effect>) {
-        match kept {
-            Kept::Held(question, theirs) => {
-                let behind = theirs != self.digest(question.key);
-                self.differs(question, behind, out);
+    fn dispatch_deferred(&mut self, deferred: DeferredEvent, out: &mut Vec<Effect>) {
+        match deferred {
+            DeferredEvent::Entry(request, theirs) => {
+                let behind = theirs != self.digest(request.key_index);
+                self.record_mismatch(request, behind, out);
             }
-            Kept::Turn => self.tell(Event::Turn, out),
+            DeferredEvent::Unblocked => self.dispatch(OperationEvent::Unblocked, out),
         }
     }
 
-    fn grow(&mut self, now: States) {
-        if now == self.seen {
+    fn update_snapshots(&mut self, current: KeySnapshots) {
+        if current == self.snapshots {
             return;
         }
-        self.seen = now;
+        self.snapshots = current;
         self.machine.on_grown();
-        // Who has answered for some keys did so for what they were.
-        let keys = self.seen.len() as u32;
-        let halfway = self.answers.iter_mut().filter(|(_, a)| (1..keys).contains(&a.missing));
-        halfway.for_each(|(_, answers)| answers.behind = true);
+        // A peer that has responded for only some keys did so for the old snapshot.
+        let keys = self.snapshots.len() as u32;
+        let halfway = self.responses.iter_mut().filter(|(_, a)| (1..keys).contains(&a.outstanding));
+        halfway.for_each(|(_, responses)| responses.is_behind = true);
     }
 
-    // ---- the machine --------------------------------------------------------------------------
+    // ---- the state machine --------------------------------------------------------------------
 
-    fn tell(&mut self, event: Event, out: &mut Vec<Effect>) {
-        let mut wants = gather::Effects::new();
-        self.machine.on(event, &mut wants);
-        self.ask_for(wants, out);
+    fn dispatch(&mut self, event: OperationEvent, out: &mut Vec<Effect>) {
+        let mut effects = gather::RoundEffects::new();
+        self.machine.handle(event, &mut effects);
+        self.expand_effects(effects, out);
     }
 
-    fn ask_for(&mut self, wants: gather::Effects, out: &mut Vec<Effect>) {
-        for want in wants {
-            match want {
-                gather::Effect::Check { to } => self.ask(to, None, out),
-                // A stand-in would only have to hand it on. It repairs nothing, and nobody waits: in
-                // keyspaces that have stand-ins an answer does not depend on who holds it.
-                gather::Effect::WriteBack { to, .. } if self.stand_ins.contains(&to) => {}
-                gather::Effect::WriteBack { to, revision } => self.ask(to, Some(revision), out),
+    fn expand_effects(&mut self, effects: gather::RoundEffects, out: &mut Vec<Effect>) {
+        for effect in effects {
+            match effect {
+                gather::Effect::Check { to } => self.send_requests(to, None, out),
+                // A fallback replica would only have to hand the entry off again. That repairs
+                // nothing, and nothing waits for it: with a sloppy quorum, a reply does not depend
+                // on which nodes store it.
+                gather::Effect::WriteBack { to, .. } if self.fallbacks.contains(&to) => {}
+                gather::Effect::WriteBack { to, revision } => {
+                    self.send_requests(to, Some(revision), out)
+                }
                 gather::Effect::Run => out.push(Effect::Run),
-                gather::Effect::Answer => out.push(Effect::Answer),
+                gather::Effect::Reply => out.push(Effect::Reply),
                 gather::Effect::Fail(reason) => out.push(Effect::Fail(reason)),
             }
         }
     }
 
-    /// Asks a peer for every key, or brings the operation's state to it.
-    fn ask(&mut self, to: NodeId, revision: Option<Revision>, out: &mut Vec<Effect>) {
-        let missing = self.seen.len() as u32;
-        *self.answers(to) = Answers { revision, missing, ..Answers::default() };
-        for (key, seen) in (0..).zip(&self.seen) {
-            let question = Question { to, key, revision, tries: 0 };
-            let check = Effect::Check { question, all: false, after_ms: 0 };
-            match (revision, &seen.known) {
+    /// Sends a peer a check for every key, or a write-back of the operation's state.
+    fn send_requests(&mut self, to: NodeId, revision: Option<Revision>, out: &mut Vec<Effect>) {
+        let outstanding = self.snapshots.len() as u32;
+        *self.responses(to) = PeerResponses { revision, outstanding, ..PeerResponses::default() };
+        for (key_index, seen) in (0..).zip(&self.snapshots) {
+            let request = ReplicaRequest { to, key_index, revision, retries: 0 };
+            let check = Effect::Check { request, fetch_full: false, delay_ms: 0 };
+            match (revision, &seen.summary) {
                 (None, _) => out.push(check),
-                (Some(_), None) => out.push(Effect::Put(question)),
-                // What it lacks of a long entry is mostly on its way: it is asked first. If nobody
-                // waits for it, exchanges mend what stays.
+                (Some(_), None) => out.push(Effect::Put(request)),
+                // What the peer lacks of a large entry is usually in flight, so check first. If the
+                // reply does not wait for it, anti-entropy repairs any remaining difference.
                 (Some(_), Some(_)) if self.machine.is_done() => {}
                 (Some(_), Some(_)) => out.push(check),
             }
@@ -469,8 +516,8 @@ impl Operation {
     }
 }
 
-fn ask_again(question: Question, out: &mut Vec<Effect>) {
-    let after_ms = doubt::pause_ms(question.tries);
-    let question = Question { tries: question.tries + 1, ..question };
-    out.push(Effect::Check { question, all: false, after_ms });
+fn retry_check(request: ReplicaRequest, out: &mut Vec<Effect>) {
+    let delay_ms = doubt::backoff_ms(request.retries);
+    let request = ReplicaRequest { retries: request.retries + 1, ..request };
+    out.push(Effect::Check { request, fetch_full: false, delay_ms });
 }

@@ -1,58 +1,61 @@
-//! Operations, answer by answer: what peers say of keys, and what comes of it.
+//! Tests of quorum operations, response by response.
 
 use crate::base::hash::Digest;
 use crate::base::id::{Actor, NodeId};
 use crate::base::time::{Dot, Hlc};
-use crate::version::context::Context;
-use crate::version::known::{Known, Seen};
+use crate::version::context::CausalContext;
+use crate::version::known::{EntrySummary, ObservedEntry};
 
-use super::contract::{Override, Quorum};
-use super::doubt::TRIES_MAX;
+use super::contract::{Quorum, QuorumOverride};
+use super::doubt::RETRIES_MAX;
 use super::gather::Revision;
-use super::operation::{Effect, Operation, Question, Said, States};
-use super::stand_in::{Ask, StandIn, StandIns};
+use super::operation::{Effect, KeySnapshots, QuorumOperation, ReplicaRequest, ReplicaResponse};
+use super::stand_in::{Fallback, Fallbacks, QuorumPlan};
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
 const FIRST: Option<Revision> = Some(Revision(0));
 const SECOND: Option<Revision> = Some(Revision(1));
 
-fn ask(n: u8, r: u8, w: u8) -> Ask {
-    let effective = Quorum::new(n, r, w).unwrap().effective(Override::default(), n.into());
-    Ask::of_replicas(effective.unwrap(), w)
+fn plan(n: u8, r: u8, w: u8) -> QuorumPlan {
+    let effective = Quorum::new(n, r, w).unwrap().effective(QuorumOverride::default(), n.into());
+    QuorumPlan::replicas_only(effective.unwrap(), w)
 }
 
-/// Short entries with these digests.
-fn short(digests: &[u128]) -> States {
-    digests.iter().map(|&digest| Seen { digest: Digest(digest), known: None }).collect()
+/// Small entries with these digests.
+fn small(digests: &[u128]) -> KeySnapshots {
+    digests.iter().map(|&digest| ObservedEntry { digest: Digest(digest), summary: None }).collect()
 }
 
-/// What is known after so many writes of one coordinator.
-fn known(writes: u64) -> Known {
-    let context = Context::up_to(Dot::new(Hlc(writes), Actor(1)), 1);
-    Known { digest: Digest(writes.into()), context }
+/// The summary after `writes` writes by one coordinator.
+fn summary(writes: u64) -> EntrySummary {
+    let context = CausalContext::up_to(Dot::new(Hlc(writes), Actor(1)), 1);
+    EntrySummary { digest: Digest(writes.into()), context }
 }
 
-fn long(writes: u64) -> States {
-    let known = known(writes);
-    States::from_iter([Seen { digest: known.digest, known: Some(Box::new(known)) }])
+fn large(writes: u64) -> KeySnapshots {
+    let known = summary(writes);
+    KeySnapshots::from_iter([ObservedEntry {
+        digest: known.digest,
+        summary: Some(Box::new(known)),
+    }])
 }
 
-fn question(to: NodeId, key: u32, revision: Option<Revision>) -> Question {
-    Question { to, key, revision, tries: 0 }
+fn request(to: NodeId, key_index: u32, revision: Option<Revision>) -> ReplicaRequest {
+    ReplicaRequest { to, key_index, revision, retries: 0 }
 }
 
 fn check(to: NodeId, key: u32) -> Effect {
-    again(question(to, key, None), 0)
+    delayed_check(request(to, key, None), 0)
 }
 
-fn again(question: Question, after_ms: u64) -> Effect {
-    Effect::Check { question, all: false, after_ms }
+fn delayed_check(request: ReplicaRequest, delay_ms: u64) -> Effect {
+    Effect::Check { request, fetch_full: false, delay_ms }
 }
 
-fn begin(writes: bool, ask: &Ask, seen: States) -> (Operation, Vec<Effect>) {
+fn begin(writes: bool, plan: &QuorumPlan, seen: KeySnapshots) -> (QuorumOperation, Vec<Effect>) {
     let mut out = Vec::new();
-    (Operation::start(writes, &[A, B], ask, seen, &mut out), out)
+    (QuorumOperation::start(writes, &[A, B], plan, seen, &mut out), out)
 }
 
 /// What one call adds to `out`.
@@ -62,156 +65,175 @@ fn effects(call: impl FnOnce(&mut Vec<Effect>)) -> Vec<Effect> {
     out
 }
 
-fn answer(operation: &mut Operation, question: Question, said: Said) -> Vec<Effect> {
-    effects(|out| operation.on_answer(question, said, out))
+fn respond(
+    operation: &mut QuorumOperation,
+    request: ReplicaRequest,
+    response: ReplicaResponse,
+) -> Vec<Effect> {
+    effects(|out| operation.on_response(request, response, out))
 }
 
-/// A peer sent an entry, and after it was joined the keys are like `now`.
-fn holds(theirs: u128, now: &[u128]) -> Said {
-    Said::Holds { theirs: Digest(theirs), now: short(now) }
+/// A peer sent an entry, and `now` is the state of the keys after the merge.
+fn entry_response(theirs: u128, now: &[u128]) -> ReplicaResponse {
+    ReplicaResponse::Entry { theirs: Digest(theirs), current: small(now) }
 }
 
 #[test]
-fn a_peer_counts_when_it_has_answered_for_all_keys() {
-    let (mut read, out) = begin(false, &ask(3, 2, 2), short(&[7, 8]));
+fn peer_counts_once_it_responded_for_all_keys() {
+    let (mut read, out) = begin(false, &plan(3, 2, 2), small(&[7, 8]));
     assert_eq!(out, [check(A, 0), check(A, 1)]);
-    assert_eq!(answer(&mut read, question(A, 1, None), Said::Same), []);
-    assert_eq!(answer(&mut read, question(A, 0, None), Said::Same), [Effect::Answer]);
+    assert_eq!(respond(&mut read, request(A, 1, None), ReplicaResponse::Same), []);
+    assert_eq!(respond(&mut read, request(A, 0, None), ReplicaResponse::Same), [Effect::Reply]);
 }
 
-/// A node carries such reads out without an operation, as long as nothing else is said.
+/// The node runs such reads without an operation as long as the digest matches.
 #[test]
-fn a_read_that_asks_one_replica_is_answered_by_the_same() {
-    let mut light = Vec::new();
+fn single_peer_read_finishes_on_matching_digest() {
+    let mut digest_reads = Vec::new();
     for (n, r, w) in
         (1..=5).flat_map(|n| (1..=n).flat_map(move |r| (1..=n).map(move |w| (n, r, w))))
     {
-        let (mut read, out) = begin(false, &ask(n, r, w), short(&[7]));
-        if ask(n, r, w).asks_one_replica() {
+        let (mut read, out) = begin(false, &plan(n, r, w), small(&[7]));
+        if plan(n, r, w).needs_one_peer() {
             assert_eq!(out, [check(A, 0)]);
-            assert_eq!(answer(&mut read, question(A, 0, None), Said::Same), [Effect::Answer]);
-            light.push((n, r, w));
+            assert_eq!(
+                respond(&mut read, request(A, 0, None), ReplicaResponse::Same),
+                [Effect::Reply]
+            );
+            digest_reads.push((n, r, w));
         }
     }
-    assert!(light.contains(&(3, 2, 2)) && light.contains(&(2, 1, 2)), "{light:?}");
+    assert!(
+        digest_reads.contains(&(3, 2, 2)) && digest_reads.contains(&(2, 1, 2)),
+        "{digest_reads:?}"
+    );
 }
 
 #[test]
-fn a_read_is_run_again_on_what_a_peer_has_more() {
-    let (mut read, _) = begin(false, &ask(3, 2, 2), short(&[7]));
-    assert_eq!(answer(&mut read, question(A, 0, None), holds(8, &[8])), [Effect::Look]);
-    assert_eq!(effects(|out| read.on_looked(short(&[8]), out)), [Effect::Answer]);
+fn read_reruns_when_peer_has_newer_state() {
+    let (mut read, _) = begin(false, &plan(3, 2, 2), small(&[7]));
+    assert_eq!(respond(&mut read, request(A, 0, None), entry_response(8, &[8])), [Effect::Reread]);
+    assert_eq!(effects(|out| read.on_reread(small(&[8]), out)), [Effect::Reply]);
 }
 
 #[test]
-fn what_a_peer_lacks_is_brought_to_it_first() {
-    let (mut read, _) = begin(false, &ask(3, 2, 2), short(&[7]));
-    let put = question(A, 0, FIRST);
-    assert_eq!(answer(&mut read, question(A, 0, None), holds(6, &[7])), [Effect::Put(put)]);
-    // What it was asked before says nothing of that.
-    assert_eq!(answer(&mut read, question(A, 0, None), Said::Same), []);
-    assert_eq!(answer(&mut read, put, Said::Same), [Effect::Answer]);
+fn stale_peer_gets_write_back_before_reply() {
+    let (mut read, _) = begin(false, &plan(3, 2, 2), small(&[7]));
+    let put = request(A, 0, FIRST);
+    assert_eq!(
+        respond(&mut read, request(A, 0, None), entry_response(6, &[7])),
+        [Effect::Put(put)]
+    );
+    // A response to the earlier check does not confirm the write-back.
+    assert_eq!(respond(&mut read, request(A, 0, None), ReplicaResponse::Same), []);
+    assert_eq!(respond(&mut read, put, ReplicaResponse::Same), [Effect::Reply]);
 }
 
-/// One key grows while another peer has answered for that key and not yet for the other.
+/// One key grows after another peer has responded for that key but not for the second.
 #[test]
-fn half_an_answer_is_none_for_what_has_grown_since() {
-    let (mut read, _) = begin(false, &ask(3, 2, 2), short(&[7, 7]));
+fn partial_response_is_stale_after_state_grows() {
+    let (mut read, _) = begin(false, &plan(3, 2, 2), small(&[7, 7]));
     assert_eq!(effects(|out| read.on_slow(out)), [check(B, 0), check(B, 1)]);
-    assert_eq!(answer(&mut read, question(B, 0, None), Said::Same), []);
-    assert_eq!(answer(&mut read, question(A, 0, None), holds(8, &[8, 7])), [Effect::Look]);
-    assert_eq!(effects(|out| read.on_looked(short(&[8, 7]), out)), []);
-    let puts = [0, 1].map(|key| Effect::Put(question(B, key, SECOND)));
-    let mut other = begin(false, &ask(3, 2, 2), short(&[7, 7])).0;
-    assert_eq!(answer(&mut read, question(B, 1, None), Said::Same), puts);
-    // The same if it sends what it holds of the other key.
+    assert_eq!(respond(&mut read, request(B, 0, None), ReplicaResponse::Same), []);
+    assert_eq!(
+        respond(&mut read, request(A, 0, None), entry_response(8, &[8, 7])),
+        [Effect::Reread]
+    );
+    assert_eq!(effects(|out| read.on_reread(small(&[8, 7]), out)), []);
+    let puts = [0, 1].map(|key| Effect::Put(request(B, key, SECOND)));
+    let mut other = begin(false, &plan(3, 2, 2), small(&[7, 7])).0;
+    assert_eq!(respond(&mut read, request(B, 1, None), ReplicaResponse::Same), puts);
+    // The same if the peer sends its entry for the second key.
     effects(|out| other.on_slow(out));
-    answer(&mut other, question(B, 0, None), Said::Same);
-    answer(&mut other, question(A, 0, None), holds(8, &[8, 7]));
-    effects(|out| other.on_looked(short(&[8, 7]), out));
-    assert_eq!(answer(&mut other, question(B, 1, None), holds(7, &[8, 7])), puts);
+    respond(&mut other, request(B, 0, None), ReplicaResponse::Same);
+    respond(&mut other, request(A, 0, None), entry_response(8, &[8, 7]));
+    effects(|out| other.on_reread(small(&[8, 7]), out));
+    assert_eq!(respond(&mut other, request(B, 1, None), entry_response(7, &[8, 7])), puts);
 }
 
 #[test]
-fn only_who_keeps_it_waiting_makes_an_operation_slow() {
-    let (mut read, _) = begin(false, &ask(3, 2, 2), short(&[7]));
-    read.behind();
-    assert_eq!(read.owing().collect::<Vec<_>>(), [A]);
-    answer(&mut read, question(A, 0, None), Said::Same);
-    assert_eq!((read.owing().count(), effects(|out| read.on_slow(out))), (0, vec![]));
-    assert_eq!(effects(|out| read.on_turn(None, out)), [Effect::Answer]);
+fn operation_hedges_only_while_a_response_is_pending() {
+    let (mut read, _) = begin(false, &plan(3, 2, 2), small(&[7]));
+    read.wait_for_predecessor();
+    assert_eq!(read.pending_peers().collect::<Vec<_>>(), [A]);
+    respond(&mut read, request(A, 0, None), ReplicaResponse::Same);
+    assert_eq!((read.pending_peers().count(), effects(|out| read.on_slow(out))), (0, vec![]));
+    assert_eq!(effects(|out| read.on_unblocked(None, out)), [Effect::Reply]);
 }
 
 #[test]
-fn stand_ins_are_asked_last_and_not_repaired() {
-    let stand_ins = StandIns::from_iter([StandIn { place: 2, node: NodeId(9) }]);
-    let mut ask = Ask { stand_ins, ..ask(3, 1, 1) };
+fn fallbacks_are_checked_last_and_not_repaired() {
+    let fallbacks = Fallbacks::from_iter([Fallback { position: 2, node: NodeId(9) }]);
+    let mut ask = QuorumPlan { fallbacks, ..plan(3, 1, 1) };
     ask.effective.r = 3;
     let mut out = Vec::new();
-    let mut read = Operation::start(false, &[B, A], &ask, short(&[7]), &mut out);
+    let mut read = QuorumOperation::start(false, &[B, A], &ask, small(&[7]), &mut out);
     assert_eq!(out, [check(B, 0), check(A, 0)]);
-    assert_eq!(effects(|out| read.on_lost(A, out)), [check(NodeId(9), 0)]);
-    answer(&mut read, question(B, 0, None), holds(6, &[7]));
-    let out = answer(&mut read, question(NodeId(9), 0, None), holds(6, &[7]));
-    assert_eq!(out, [Effect::Answer, Effect::Put(question(B, 0, FIRST))]);
+    assert_eq!(effects(|out| read.on_disconnected(A, out)), [check(NodeId(9), 0)]);
+    respond(&mut read, request(B, 0, None), entry_response(6, &[7]));
+    let out = respond(&mut read, request(NodeId(9), 0, None), entry_response(6, &[7]));
+    assert_eq!(out, [Effect::Reply, Effect::Put(request(B, 0, FIRST))]);
 }
 
 #[test]
-fn a_read_in_line_answers_from_nothing_older_than_the_one_before() {
-    let (mut read, _) = begin(false, &ask(3, 2, 2), short(&[7]));
-    read.behind();
-    assert_eq!(answer(&mut read, question(A, 0, None), Said::Same), []);
-    assert_eq!(effects(|out| read.on_turn(Some(short(&[8])), out)), [Effect::Look]);
-    let put = question(A, 0, SECOND);
-    assert_eq!(effects(|out| read.on_looked(short(&[8]), out)), [Effect::Put(put)]);
-    assert_eq!(answer(&mut read, put, Said::Same), [Effect::Answer]);
+fn queued_read_sees_nothing_older_than_its_predecessor() {
+    let (mut read, _) = begin(false, &plan(3, 2, 2), small(&[7]));
+    read.wait_for_predecessor();
+    assert_eq!(respond(&mut read, request(A, 0, None), ReplicaResponse::Same), []);
+    assert_eq!(effects(|out| read.on_unblocked(Some(small(&[8])), out)), [Effect::Reread]);
+    let put = request(A, 0, SECOND);
+    assert_eq!(effects(|out| read.on_reread(small(&[8]), out)), [Effect::Put(put)]);
+    assert_eq!(respond(&mut read, put, ReplicaResponse::Same), [Effect::Reply]);
 }
 
 #[test]
-fn a_write_keeps_the_state_that_it_ran_on() {
-    let (mut write, _) = begin(true, &ask(3, 2, 2), short(&[7]));
-    assert_eq!(answer(&mut write, question(A, 0, None), holds(7, &[8])), [Effect::Look]);
-    assert_eq!(effects(|out| write.on_looked(short(&[8]), out)), [Effect::Run]);
-    // It changed nothing, and A lacks some of what it saw.
-    let put = question(A, 0, SECOND);
-    let out = effects(|out| write.on_ran(Some(short(&[8])), out));
+fn write_keeps_the_snapshot_it_ran_on() {
+    let (mut write, _) = begin(true, &plan(3, 2, 2), small(&[7]));
+    assert_eq!(respond(&mut write, request(A, 0, None), entry_response(7, &[8])), [Effect::Reread]);
+    assert_eq!(effects(|out| write.on_reread(small(&[8]), out)), [Effect::Run]);
+    // The write changed nothing, and A lacks part of what it saw.
+    let put = request(A, 0, SECOND);
+    let out = effects(|out| write.on_executed(Some(small(&[8])), out));
     assert_eq!(out, [Effect::Put(put)]);
     assert_eq!(effects(|out| write.on_slow(out)), [check(B, 0)]);
-    assert_eq!(answer(&mut write, question(B, 0, None), holds(9, &[9])).len(), 1);
+    assert_eq!(respond(&mut write, request(B, 0, None), entry_response(9, &[9])).len(), 1);
     assert_eq!(write.digest(0), Digest(8));
-    assert_eq!(answer(&mut write, put, Said::Same), [Effect::Answer]);
+    assert_eq!(respond(&mut write, put, ReplicaResponse::Same), [Effect::Reply]);
 }
 
 #[test]
-fn of_long_entries_peers_are_asked_what_they_know() {
-    let said = |theirs, here| Said::Knows { theirs: known(theirs), here: Some(known(here)) };
-    let (mut read, _) = begin(false, &ask(3, 2, 2), long(5));
-    let first = question(A, 0, None);
-    let asked_again = Question { tries: 1, ..first };
-    assert_eq!(answer(&mut read, first, said(6, 5)), [again(asked_again, 0)]);
-    let last = Question { tries: TRIES_MAX, ..first };
-    let all = Effect::Check { question: last, all: true, after_ms: 0 };
-    assert_eq!(answer(&mut read, last, said(6, 5)), [all]);
-    // It has come here meanwhile.
-    assert_eq!(answer(&mut read, last, said(6, 7)), [Effect::Look]);
-    // And A lacks what came then: that is on its way, and only asked for.
-    let stored = question(A, 0, SECOND);
-    assert_eq!(effects(|out| read.on_looked(long(7), out)), [again(stored, 0)]);
-    let late = Question { tries: TRIES_MAX, ..stored };
-    assert_eq!(answer(&mut read, late, said(6, 7)), [Effect::Put(late)]);
-    assert_eq!(answer(&mut read, stored, said(8, 7)), [Effect::Answer]);
-    assert!(!read.takes_entry(&stored) && read.takes_entry(&first));
+fn large_entries_are_compared_by_summary() {
+    let response = |theirs, here| ReplicaResponse::Summary {
+        theirs: summary(theirs),
+        local: Some(summary(here)),
+    };
+    let (mut read, _) = begin(false, &plan(3, 2, 2), large(5));
+    let first = request(A, 0, None);
+    let retry = ReplicaRequest { retries: 1, ..first };
+    assert_eq!(respond(&mut read, first, response(6, 5)), [delayed_check(retry, 0)]);
+    let last = ReplicaRequest { retries: RETRIES_MAX, ..first };
+    let all = Effect::Check { request: last, fetch_full: true, delay_ms: 0 };
+    assert_eq!(respond(&mut read, last, response(6, 5)), [all]);
+    // The peer's write has arrived here in the meantime.
+    assert_eq!(respond(&mut read, last, response(6, 7)), [Effect::Reread]);
+    // A lacks the later write. That one is in flight, so A is only checked.
+    let stored = request(A, 0, SECOND);
+    assert_eq!(effects(|out| read.on_reread(large(7), out)), [delayed_check(stored, 0)]);
+    let late = ReplicaRequest { retries: RETRIES_MAX, ..stored };
+    assert_eq!(respond(&mut read, late, response(6, 7)), [Effect::Put(late)]);
+    assert_eq!(respond(&mut read, stored, response(8, 7)), [Effect::Reply]);
+    assert!(!read.should_merge_entry(&stored) && read.should_merge_entry(&first));
 }
 
 #[test]
-fn a_survey_repairs_nothing() {
+fn probe_repairs_nothing() {
     let mut out = Vec::new();
-    let seen = Seen { digest: Digest(7), known: None };
-    let mut survey = Operation::survey(&[A, B], seen, &mut out);
+    let seen = ObservedEntry { digest: Digest(7), summary: None };
+    let mut probe = QuorumOperation::probe(&[A, B], seen, &mut out);
     assert_eq!(out, [check(A, 0), check(B, 0)]);
-    assert!(!survey.takes_entry(&question(A, 0, None)));
-    let said = Said::Knows { theirs: known(3), here: Some(known(2)) };
-    assert_eq!(answer(&mut survey, question(A, 0, None), said), []);
-    assert_eq!(answer(&mut survey, question(B, 0, None), Said::Same), [Effect::Answer]);
-    assert_eq!(survey.same(), Some(&[B][..]));
+    assert!(!probe.should_merge_entry(&request(A, 0, None)));
+    let response = ReplicaResponse::Summary { theirs: summary(3), local: Some(summary(2)) };
+    assert_eq!(respond(&mut probe, request(A, 0, None), response), []);
+    assert_eq!(respond(&mut probe, request(B, 0, None), ReplicaResponse::Same), [Effect::Reply]);
+    assert_eq!(probe.matching_replicas(), Some(&[B][..]));
 }

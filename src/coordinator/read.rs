@@ -1,131 +1,143 @@
-//! The read machine: a read that asks other replicas, because R > 1 or the keyspace is strict.
+//! The quorum read state machine, for reads that contact other replicas because R > 1 or the
+//! keyspace is strict.
 //!
-//! Invariant: one answer or one failure, ever. An answer joins R replicas, and N−R+1 replicas (in
-//! a strict keyspace) were seen to hold what it was computed from.
+//! Invariant: it emits exactly one reply or one failure. A reply merges R replicas, and in a strict
+//! keyspace N−R+1 replicas are known to store the state that it was computed from.
 //!
 //! ```text
-//!            start                        R answered, enough hold it
-//!   run ──► Check × (R or hold) − 1 ──► ┌───────────┐ ──────────────────► Answer, and repair
-//!                                       │ gathering │                     those behind
-//!     Same, Entry, Stored, lost,        └─┬──────▲──┘
-//!     refused, slow                       └──────┘  ──────────────────► Fail(TryAgain)
-//!                                                     deadline, or too few are left
+//!            start                          R responses, enough copies
+//!   run ──► Check × (R or copies) − 1 ──► ┌──────────────┐ ────────────► Reply, then
+//!                                         │ quorum round │               read repair
+//!     Same, Entry, Stored, disconnected,  └─┬──────▲─────┘
+//!     rejected, slow                        └──────┘     ────────────► Fail(TryAgain)
+//!                                                        deadline, or too few replicas left
 //! ```
 //!
-//! A read that stands [behind](Read::behind) another of its client gathers beside it, and answers when
-//! its turn has come, from nothing older than what that one answered.
+//! A read that is [queued behind](QuorumRead::wait_for_predecessor) another one of its client runs
+//! its round concurrently, but replies in order, and from a state no older than its predecessor's.
 //!
-//! Its [operation](super::operation) keeps what the command was run on, and has it run again when that
-//! has grown. What strict keyspaces ask of "digest" and of "visible" stands on the page of
-//! [`gather`](super::gather).
+//! Its [operation](super::operation) keeps the snapshot that the command ran on, and reruns the
+//! command when the state grows. [`round`](super::gather) states what strict keyspaces require of
+//! digests and of the visible value.
 
 use crate::base::id::NodeId;
 
-use super::contract::Effective;
-use super::gather::{Also, Effect, Effects, Gather, Progress, Reason, Revision};
+use super::contract::EffectiveQuorum;
+use super::gather::{
+    Effect, JointQuorum, QuorumFailure, QuorumRound, Revision, RoundEffects, RoundProgress,
+};
 
-/// One read.
+/// The state of one quorum read.
 #[derive(Clone, Debug)]
-pub struct Read {
-    gather: Gather,
-    /// Its turn has not come.
-    waits: bool,
+pub struct QuorumRead {
+    round: QuorumRound,
+    /// The read is waiting for its predecessor.
+    is_queued: bool,
     done: bool,
 }
 
-impl Read {
-    /// Begins a read whose command has just been run on the coordinator's own entry. `others` are
-    /// the other replicas that count, in the order in which to ask them, and `also` those of the other list.
-    pub fn start(others: &[NodeId], ask: Effective, also: &Also, out: &mut Effects) -> Read {
-        let mut read =
-            Read { gather: Gather::new(others, ask.r, ask.hold), waits: false, done: false };
-        read.gather.hold_also(also);
+impl QuorumRead {
+    /// Starts a read whose command has just run on the coordinator's own entry. `others` are the
+    /// other quorum-eligible replicas, in the order in which to contact them. `joint` covers the
+    /// second replica list of a moving vnode.
+    pub fn start(
+        others: &[NodeId],
+        quorum: EffectiveQuorum,
+        joint: &JointQuorum,
+        out: &mut RoundEffects,
+    ) -> QuorumRead {
+        let mut read = QuorumRead {
+            round: QuorumRound::new(others, quorum.r, quorum.read_copies),
+            is_queued: false,
+            done: false,
+        };
+        read.round.require_joint(joint);
         read.advance(out);
         read
     }
 
-    /// Another read goes first.
-    pub fn behind(&mut self) {
-        self.waits = true;
+    /// Queues this read behind another one.
+    pub fn wait_for_predecessor(&mut self) {
+        self.is_queued = true;
     }
 
-    /// The one before is over.
-    pub fn on_turn(&mut self, out: &mut Effects) {
-        self.waits = false;
+    /// The predecessor has finished.
+    pub fn on_unblocked(&mut self, out: &mut RoundEffects) {
+        self.is_queued = false;
         self.advance(out);
     }
 
-    /// The command was run again, on another state.
+    /// The command was rerun on a newer state.
     pub fn on_grown(&mut self) {
-        self.gather.grow();
+        self.round.bump_revision();
     }
 
-    /// `from` holds what the check it was sent told of.
-    pub fn on_same(&mut self, from: NodeId, out: &mut Effects) {
-        self.gather.on_same(from);
+    /// The entry of `from` matches the digest that it was sent.
+    pub fn on_same(&mut self, from: NodeId, out: &mut RoundEffects) {
+        self.round.on_same(from);
         self.advance(out);
     }
 
-    /// `from` sent its entry, which was joined. `behind`: it does not hold all of the operation's
-    /// state.
-    pub fn on_entry(&mut self, from: NodeId, behind: bool, out: &mut Effects) {
-        self.gather.on_entry(from, behind);
+    /// `from` sent its entry, which was merged. `wait_for_predecessor`: it lacks part of the
+    /// operation's state.
+    pub fn on_entry(&mut self, from: NodeId, behind: bool, out: &mut RoundEffects) {
+        self.round.on_entry(from, behind);
         self.advance(out);
     }
 
     /// `from` has stored the write-back of `revision`.
-    pub fn on_stored(&mut self, from: NodeId, revision: Revision, out: &mut Effects) {
-        self.gather.on_stored(from, revision);
+    pub fn on_stored(&mut self, from: NodeId, revision: Revision, out: &mut RoundEffects) {
+        self.round.on_stored(from, revision);
         self.advance(out);
     }
 
-    /// `from` is recovering: it does not count.
-    pub fn on_refused(&mut self, from: NodeId, out: &mut Effects) {
-        self.on_lost(from, out);
+    /// `from` is recovering and not quorum-eligible.
+    pub fn on_rejected(&mut self, from: NodeId, out: &mut RoundEffects) {
+        self.on_disconnected(from, out);
     }
 
     /// The link to `from` broke, or it is believed down.
-    pub fn on_lost(&mut self, from: NodeId, out: &mut Effects) {
-        self.gather.on_out(from);
+    pub fn on_disconnected(&mut self, from: NodeId, out: &mut RoundEffects) {
+        self.round.on_unavailable(from);
         self.advance(out);
     }
 
-    /// The answers take longer than they usually do: asks those not asked yet.
-    pub fn on_slow(&mut self, out: &mut Effects) {
+    /// The hedge delay has elapsed: checks the remaining replicas.
+    pub fn on_slow(&mut self, out: &mut RoundEffects) {
         if !self.done {
-            self.gather.ask_all(out);
+            self.round.check_all(out);
         }
     }
 
-    /// The client has waited long enough.
-    pub fn on_deadline(&mut self, out: &mut Effects) {
+    /// The request has timed out.
+    pub fn on_deadline(&mut self, out: &mut RoundEffects) {
         if !self.done {
-            self.finish(Effect::Fail(Reason::TryAgain), out);
+            self.finish(Effect::Fail(QuorumFailure::TryAgain), out);
         }
     }
 
-    /// Whether the answer or the failure is out. Later events change nothing.
+    /// Whether the reply or the failure has been emitted. Later events are ignored.
     pub const fn is_done(&self) -> bool {
         self.done
     }
 
-    fn advance(&mut self, out: &mut Effects) {
+    fn advance(&mut self, out: &mut RoundEffects) {
         if self.done {
             return;
         }
-        match self.gather.advance(out) {
-            Progress::Waiting => {}
-            Progress::Complete if self.waits => {}
-            Progress::Complete => {
-                self.finish(Effect::Answer, out);
+        match self.round.advance(out) {
+            RoundProgress::Waiting => {}
+            RoundProgress::Complete if self.is_queued => {}
+            RoundProgress::Complete => {
+                self.finish(Effect::Reply, out);
                 // Read repair: the client does not wait for it.
-                self.gather.write_back(out);
+                self.round.write_back(out);
             }
-            Progress::Impossible => self.finish(Effect::Fail(Reason::TryAgain), out),
+            RoundProgress::Impossible => self.finish(Effect::Fail(QuorumFailure::TryAgain), out),
         }
     }
 
-    fn finish(&mut self, effect: Effect, out: &mut Effects) {
+    fn finish(&mut self, effect: Effect, out: &mut RoundEffects) {
         self.done = true;
         out.push(effect);
     }

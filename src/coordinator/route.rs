@@ -1,108 +1,116 @@
-//! What is believed of a node, and which replica of a key coordinates it.
+//! Reachability of nodes, and the choice of a key's coordinator.
 //!
-//! Invariant: a node that is recovering never coordinates.
+//! Invariant: a recovering node never coordinates.
 //!
 //! ```text
 //!   replicas in order:   a (down)   b (recovering)   c (up)   d (up)
-//!   asked at x or d  ──────────────────────────────► c
+//!   request at x or d  ────────────────────────────► c
 //! ```
 //!
-//! Two nodes may believe different things about a third, so two replicas may coordinate one key
-//! at a time. That costs siblings in an `eventual` keyspace and nothing in a `quorum` one, whose
-//! machines do not rely on a single coordinator. (Dynamo §4.5, §4.6.)
+//! Two nodes may disagree about a third, so two replicas may coordinate one key at the same time.
+//! That creates siblings in an `eventual` keyspace and is harmless in a `quorum` keyspace, whose
+//! state machines do not rely on a single coordinator (Dynamo §4.5, §4.6).
 
 use std::fmt;
 
-use crate::membership::steering::Standing;
+use crate::membership::steering::PeerStatus;
 
-/// What is believed of a replica. The believing, with its hysteresis, is done elsewhere.
+/// This node's view of a replica. Failure detection and its hysteresis happen elsewhere.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Reach {
-    /// Reachable, and it counts in every R and W.
+pub enum Reachability {
+    /// Reachable and quorum-eligible.
     Up,
     /// Not reachable.
     Down,
-    /// Reachable, but it may have forgotten acknowledged writes: takes writes, counts in nothing.
+    /// Reachable, but it may have lost acknowledged writes. It receives writes but is not
+    /// quorum-eligible.
     Recovering,
-    /// Its link is lost, and it is still waited for: nobody takes its place as coordinator, and it
-    /// can be asked nothing.
-    Awaited,
-    /// Reachable, and it counts, but it coordinates only what nobody else can: its clock is off, or it has
-    /// another reason to give way.
-    Skewed,
+    /// Its link is down, but it has not been declared dead. It keeps its role as coordinator and
+    /// cannot be sent requests.
+    Reconnecting,
+    /// Reachable and quorum-eligible, but coordinates only if no other replica can: its clock is
+    /// skewed, or it yields for another reason.
+    LastResort,
 }
 
-impl Reach {
-    /// What is believed of a peer. `may_be_replaced`: if it is lost, another one may take its place
+impl Reachability {
+    /// The reachability of a peer. `may_be_replaced`: if it has failed, a successor may take over
     /// ([`super::handover`]).
     pub const fn of_peer(
-        standing: Standing,
+        status: PeerStatus,
         is_linked: bool,
         is_clock_off: bool,
         may_be_replaced: bool,
-    ) -> Reach {
-        match (standing, is_linked) {
-            (Standing::Down | Standing::Returning, _) if !may_be_replaced => Reach::Awaited,
-            (Standing::Down, _) => Reach::Down,
-            (Standing::Returning, _) => Reach::Recovering,
-            (Standing::Up, false) => Reach::Awaited,
-            (Standing::Up, true) if is_clock_off => Reach::Skewed,
-            (Standing::Up, true) => Reach::Up,
+    ) -> Reachability {
+        match (status, is_linked) {
+            (PeerStatus::Down | PeerStatus::Returning, _) if !may_be_replaced => {
+                Reachability::Reconnecting
+            }
+            (PeerStatus::Down, _) => Reachability::Down,
+            (PeerStatus::Returning, _) => Reachability::Recovering,
+            (PeerStatus::Up, false) => Reachability::Reconnecting,
+            (PeerStatus::Up, true) if is_clock_off => Reachability::LastResort,
+            (PeerStatus::Up, true) => Reachability::Up,
         }
     }
 
-    /// What a node believes of itself. `is_current`: it has all that it should hold. `gives_way`: others shall
-    /// coordinate if there are any, for its clock is off, what it holds grows old while its log takes nothing, or
-    /// they have not stepped back since it came.
-    pub const fn of_self(is_current: bool, gives_way: bool) -> Reach {
-        match (is_current, gives_way) {
-            (false, _) => Reach::Recovering,
-            (true, true) => Reach::Skewed,
-            (true, false) => Reach::Up,
+    /// The reachability of this node. `is_current`: it has all the data that it should. `yields`:
+    /// other nodes should coordinate if possible, because its clock is skewed, its data is going
+    /// stale while its WAL is not writable, or they have not stepped down since it returned.
+    pub const fn of_self(is_current: bool, yields: bool) -> Reachability {
+        match (is_current, yields) {
+            (false, _) => Reachability::Recovering,
+            (true, true) => Reachability::LastResort,
+            (true, false) => Reachability::Up,
         }
     }
 
-    /// Whether it counts in R and W now.
-    pub const fn counts(self) -> bool {
-        matches!(self, Reach::Up | Reach::Skewed)
+    /// Whether the node currently counts toward R and W.
+    pub const fn is_quorum_eligible(self) -> bool {
+        matches!(self, Reachability::Up | Reachability::LastResort)
     }
 
-    /// Whether there is a link to it.
+    /// Whether the node is connected.
     pub const fn is_linked(self) -> bool {
-        !matches!(self, Reach::Down | Reach::Awaited)
+        !matches!(self, Reachability::Down | Reachability::Reconnecting)
     }
 }
 
-/// The place of the replica that coordinates, if any can. `reaches` are the replicas', in order of
-/// preference.
-pub fn coordinator(reaches: &[Reach]) -> Option<usize> {
-    let sound = reaches.iter().position(|reach| matches!(reach, Reach::Up | Reach::Awaited));
-    sound.or_else(|| reaches.iter().position(|reach| reach.counts()))
+/// The index of the replica that coordinates, if any can. `reachabilities` is in preference order.
+pub fn pick_coordinator(reachabilities: &[Reachability]) -> Option<usize> {
+    let preferred = reachabilities
+        .iter()
+        .position(|reach| matches!(reach, Reachability::Up | Reachability::Reconnecting));
+    preferred.or_else(|| reachabilities.iter().position(|reach| reach.is_quorum_eligible()))
 }
 
-/// Fewer replicas count than the request needs. Nothing was done.
+/// Fewer replicas are quorum-eligible than the request needs. Nothing was done.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NoQuorum {
-    /// Replicas that count now, the coordinator included.
-    pub up: u8,
+    /// Quorum-eligible replicas, including the coordinator.
+    pub available: u8,
     /// Replicas that the request needs.
-    pub needs: u8,
+    pub required: u8,
 }
 
 impl fmt::Display for NoQuorum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let NoQuorum { up, needs } = self;
-        write!(f, "NOQUORUM {up} of the {needs} replicas needed are available, nothing was done")
+        let NoQuorum { available, required } = self;
+        write!(
+            f,
+            "NOQUORUM {available} of the {required} replicas needed are available, nothing was \
+             done"
+        )
     }
 }
 
 impl std::error::Error for NoQuorum {}
 
-/// Whether to begin, with `up` replicas that count (the coordinator included) and a request that
-/// cannot do without `needs` of them
-/// (see [`Effective::read_needs`](crate::coordinator::contract::Effective::read_needs)).
-pub const fn admit(up: u8, needs: u8) -> Result<(), NoQuorum> {
-    if up < needs { Err(NoQuorum { up, needs }) } else { Ok(()) }
+/// Checks that `available` quorum-eligible replicas (including the coordinator) suffice for a
+/// request that requires `required` (see
+/// [`EffectiveQuorum::read_required`](crate::coordinator::contract::EffectiveQuorum::read_required)).
+pub const fn check_quorum(available: u8, required: u8) -> Result<(), NoQuorum> {
+    if available < required { Err(NoQuorum { available, required }) } else { Ok(()) }
 }
 
 #[cfg(test)]
@@ -110,28 +118,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_that_counts_coordinates_and_a_skewed_one_is_the_last_resort() {
-        use Reach::{Awaited, Down, Recovering, Skewed, Up};
-        for (reaches, coordinates) in [
+    fn first_eligible_replica_coordinates_and_skewed_one_comes_last() {
+        use Reachability::{Down, LastResort, Reconnecting, Recovering, Up};
+        for (reachabilities, coordinates) in [
             ([Up, Up, Up], Some(0)),
             ([Down, Recovering, Up], Some(2)),
             ([Down, Recovering, Down], None),
-            // Who is awaited keeps its place.
-            ([Awaited, Up, Up], Some(0)),
-            ([Skewed, Up, Up], Some(1)),
-            ([Skewed, Awaited, Down], Some(1)),
-            ([Down, Skewed, Skewed], Some(1)),
+            // A reconnecting replica keeps its role.
+            ([Reconnecting, Up, Up], Some(0)),
+            ([LastResort, Up, Up], Some(1)),
+            ([LastResort, Reconnecting, Down], Some(1)),
+            ([Down, LastResort, LastResort], Some(1)),
         ] {
-            assert_eq!(coordinator(&reaches), coordinates, "{reaches:?}");
+            assert_eq!(pick_coordinator(&reachabilities), coordinates, "{reachabilities:?}");
         }
     }
 
     #[test]
-    fn too_few_are_refused_before_anything_is_done() {
-        assert_eq!(admit(2, 2), Ok(()));
-        let refusal = admit(1, 2).unwrap_err();
+    fn too_few_replicas_are_rejected_up_front() {
+        assert_eq!(check_quorum(2, 2), Ok(()));
+        let error = check_quorum(1, 2).unwrap_err();
         assert_eq!(
-            refusal.to_string(),
+            error.to_string(),
             "NOQUORUM 1 of the 2 replicas needed are available, nothing was done"
         );
     }

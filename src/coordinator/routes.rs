@@ -1,184 +1,192 @@
-//! Who holds each vnode, who coordinates it now, and how many of its replicas count.
+//! The routing table: each vnode's replicas, its current coordinator, and how many of its replicas
+//! are quorum-eligible.
 //!
-//! The answer is needed for every command and changes only when a link comes or goes, so it is
-//! worked out then, for all vnodes, and read as one atomic word a vnode.
+//! Every command needs this, and it changes only when a link comes up or goes down. It is therefore
+//! recomputed for all vnodes at that time, and read as one atomic word per vnode.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU32, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
-use crate::base::id::{NodeId, VnodeId};
+use crate::base::id::{MemberIndex, NodeId, VnodeId};
 use crate::ring::layout::Layout;
-use crate::ring::slot::room_for;
-use crate::ring::topology::{MEMBERS_MAX, Placement, Stage, Topology};
+use crate::ring::slot::vnode_capacity;
+use crate::ring::topology::{MEMBERS_MAX, MigrationStage, Placement, Topology};
 
 use super::contract::Quorum;
-use super::gather::Also;
-use super::route::{self, Reach};
-use super::rows::Rows;
-use super::seats::{Seat, Seats};
-use super::stand_in::StandIn;
-use super::tally::Tally;
+use super::gather::JointQuorum;
+use super::route::{self, Reachability};
+use super::rows::AppendOnlyTable;
+use super::seats::MemberIndexTable;
+use super::stand_in::Fallback;
+use super::tally::AckTally;
 
-/// A member by its seat.
-pub type PeerIndex = Seat;
+/// Sentinel for "no member".
+const NO_MEMBER: MemberIndex = MemberIndex::MAX;
 
-/// No member at all.
-const NOBODY: PeerIndex = PeerIndex::MAX;
+/// The member indexes of one vnode's replicas, in preference order.
+pub type ReplicaList = SmallVec<[MemberIndex; 8]>;
 
-/// The replicas of one vnode, by their seats, in order of preference.
-pub type Replicas = SmallVec<[PeerIndex; 8]>;
-
-/// Who holds one vnode.
+/// The nodes that store one vnode.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub struct Holders {
-    /// Who answers for it, in order of preference.
-    replicas: Replicas,
-    /// Others that are sent what changes, while vnodes move: places follow on those of the replicas.
-    beside: Replicas,
-    /// So many of them have it, or are to have it. The rest only takes what changes together with other vnodes.
-    keeping: u8,
-    /// Places of the other list, of which as many must hold a write as of the replicas; 0: the vnode does not move.
+pub struct ReplicaSet {
+    /// The replicas that serve it, in preference order.
+    replicas: ReplicaList,
+    /// Non-serving nodes that also receive its writes while vnodes move. Their positions follow
+    /// those of the replicas.
+    non_serving: ReplicaList,
+    /// How many of them have or will have a full copy. The rest only receive writes that span other
+    /// vnodes too.
+    full_copies: u8,
+    /// Bit set of the positions in the other replica list, which needs its own write quorum. 0 if
+    /// the vnode is not moving.
     joint: u16,
 }
 
-/// What is known of one vnode's replicas.
+/// The current route of one vnode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Standing {
-    /// Who coordinates; `None`: nobody can.
-    pub coordinator: Option<PeerIndex>,
-    /// Replicas that count now, this node included if it is one and counts.
-    pub counting: u8,
+pub struct VnodeRoute {
+    /// The coordinator; `None` if no replica can coordinate.
+    pub coordinator: Option<MemberIndex>,
+    /// The number of quorum-eligible replicas, which may include this node.
+    pub eligible: u8,
 }
 
-/// A node that is sent a change.
+/// A node that is sent a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Recipient {
-    /// The place that it takes in the vnode's list of replicas.
-    pub place: u8,
-    /// Who it is.
-    pub peer: PeerIndex,
-    /// Whether its copy is one of the W.
-    pub counts: bool,
+pub struct WriteRecipient {
+    /// The position that it fills in the vnode's replica list.
+    pub position: u8,
+    /// The node.
+    pub peer: MemberIndex,
+    /// Whether its copy counts toward W.
+    pub is_quorum_eligible: bool,
 }
 
-/// What is believed of a member.
+/// This node's view of a member.
 #[derive(Debug)]
-struct Believed {
-    reach: AtomicU8,
-    /// Whether it takes no more hints.
-    full: AtomicBool,
-    /// Whether it keeps somebody waiting.
-    late: AtomicBool,
-    /// Whether it lets all vnodes be together.
-    joins: AtomicBool,
+struct MemberView {
+    reachability: AtomicU8,
+    /// Whether it accepts no more hints.
+    hints_full: AtomicBool,
+    /// Whether a request to it is overdue.
+    is_slow: AtomicBool,
+    /// Whether it agrees to the `together` layout.
+    allows_together: AtomicBool,
 }
 
-/// See the head of this file.
+/// Maps vnodes to their replicas and coordinators, based on the topology and on each member's
+/// reachability.
 #[derive(Debug)]
-pub struct Routes {
-    me: PeerIndex,
-    seats: Seats,
-    /// By seats.
-    members: [Believed; MEMBERS_MAX],
-    rows: Rows<Holders>,
-    /// How many vnodes the main ring has, and how many all rings.
-    main: u16,
+pub struct RoutingTable {
+    me: MemberIndex,
+    member_indexes: MemberIndexTable,
+    /// Indexed by member index.
+    members: [MemberView; MEMBERS_MAX],
+    replica_sets: AppendOnlyTable<ReplicaSet>,
+    /// The number of vnodes on the main ring, and on all rings.
+    main_vnodes: u16,
     vnodes: AtomicU16,
-    /// The number of each vnode's row; nobody holds those that there is only room for.
-    holders: Box<[AtomicU32]>,
-    /// Whether any vnode moves.
-    moves: AtomicBool,
-    /// Who stands in for them, in order.
-    fallbacks: RwLock<Box<[Replicas]>>,
-    standings: Box<[AtomicU32]>,
-    /// The list of who coordinates all vnodes while they are together, in order; an empty one if they cannot be.
-    common: AtomicU32,
-    /// The same while none of them moves, else an empty one.
-    resting: AtomicU32,
+    /// The index of each vnode's replica set. Vnodes that are only reserved capacity have an empty
+    /// set.
+    replica_set: Box<[AtomicU32]>,
+    /// Whether any vnode is moving.
+    is_moving: AtomicBool,
+    /// Each vnode's fallback replicas, in order.
+    fallbacks: RwLock<Box<[ReplicaList]>>,
+    vnode_routes: Box<[AtomicU32]>,
+    /// Index of the coordinator order for all vnodes in the `together` layout. The list is empty if
+    /// that layout is not possible.
+    common_order: AtomicU32,
+    /// The same while no vnode of the main ring is moving, otherwise an empty list.
+    stable_order: AtomicU32,
     is_together: AtomicBool,
     /// The layout that the topology records; it overrides what the members agree to.
     layout: Mutex<Option<Layout>>,
-    /// How often all that follows from what is believed was worked out.
-    worked_out: AtomicU64,
-    /// Held while what is believed of a member changes, or who holds what.
-    steering: Mutex<()>,
+    /// How often the routes have been recomputed.
+    version: AtomicU64,
+    /// Serializes changes to member views and to placements.
+    update_lock: Mutex<()>,
 }
 
-impl Believed {
-    fn new() -> Believed {
-        Believed {
-            reach: AtomicU8::new(code(Reach::Down)),
-            full: AtomicBool::new(false),
-            late: AtomicBool::new(false),
-            joins: AtomicBool::new(true),
+impl MemberView {
+    fn new() -> MemberView {
+        MemberView {
+            reachability: AtomicU8::new(reachability_code(Reachability::Down)),
+            hints_full: AtomicBool::new(false),
+            is_slow: AtomicBool::new(false),
+            allows_together: AtomicBool::new(true),
         }
     }
 
-    /// Nothing is believed of who takes its seat next.
-    fn leave(&self) {
-        let Believed { reach, full, late, joins } = self;
-        reach.store(code(Reach::Down), Ordering::Release);
-        full.store(false, Ordering::Release);
-        late.store(false, Ordering::Release);
-        joins.store(true, Ordering::Release);
+    /// Resets the view for the next member that gets this index.
+    fn reset(&self) {
+        let MemberView { reachability, hints_full, is_slow, allows_together } = self;
+        reachability.store(reachability_code(Reachability::Down), Ordering::Release);
+        hints_full.store(false, Ordering::Release);
+        is_slow.store(false, Ordering::Release);
+        allows_together.store(true, Ordering::Release);
     }
 }
 
-const fn code(reach: Reach) -> u8 {
+const fn reachability_code(reach: Reachability) -> u8 {
     match reach {
-        Reach::Down => 0,
-        Reach::Recovering => 1,
-        Reach::Up => 2,
-        Reach::Awaited => 3,
-        Reach::Skewed => 4,
+        Reachability::Down => 0,
+        Reachability::Recovering => 1,
+        Reachability::Up => 2,
+        Reachability::Reconnecting => 3,
+        Reachability::LastResort => 4,
     }
 }
 
-impl Holders {
-    /// The other list.
-    fn other(&self) -> impl Iterator<Item = PeerIndex> + '_ {
-        let holders = (0u8..).zip(self.replicas.iter().chain(&self.beside));
-        holders.filter(|(place, _)| self.joint >> place & 1 == 1).map(|(_, &peer)| peer)
+impl ReplicaSet {
+    /// The members of the other replica list.
+    fn other_list(&self) -> impl Iterator<Item = MemberIndex> + '_ {
+        let replica_set = (0u8..).zip(self.replicas.iter().chain(&self.non_serving));
+        replica_set.filter(|(position, _)| self.joint >> position & 1 == 1).map(|(_, &peer)| peer)
     }
 
-    fn has(&self, peer: PeerIndex) -> bool {
-        self.replicas.contains(&peer) || self.beside.contains(&peer)
+    fn contains(&self, peer: MemberIndex) -> bool {
+        self.replicas.contains(&peer) || self.non_serving.contains(&peer)
     }
 
-    fn keep(&self, peer: PeerIndex) -> bool {
-        self.replicas.contains(&peer) || self.beside[..self.keeping.into()].contains(&peer)
+    fn has_full_copy(&self, peer: MemberIndex) -> bool {
+        self.replicas.contains(&peer) || self.non_serving[..self.full_copies.into()].contains(&peer)
     }
 }
 
-/// Who holds what a row of the topology says.
-fn holders_of(row: &Placement, list: impl Fn(&[NodeId]) -> Replicas) -> Holders {
+/// The replica set for one placement of the topology.
+fn replica_set_of(row: &Placement, list: impl Fn(&[NodeId]) -> ReplicaList) -> ReplicaSet {
     let (replicas, other) = match row.stage {
-        Stage::Stable => return Holders { replicas: list(&row.replicas), ..Holders::default() },
-        Stage::BothReadOld => (list(&row.replicas), list(&row.pending)),
-        Stage::BothReadNew => (list(&row.pending), list(&row.replicas)),
+        MigrationStage::Stable => {
+            return ReplicaSet { replicas: list(&row.replicas), ..ReplicaSet::default() };
+        }
+        MigrationStage::BothReadOld => (list(&row.replicas), list(&row.pending)),
+        MigrationStage::BothReadNew => (list(&row.pending), list(&row.replicas)),
     };
-    let beside: Replicas = other.iter().copied().filter(|peer| !replicas.contains(peer)).collect();
-    let places = (0u8..).zip(replicas.iter().chain(&beside));
-    let joint = places.filter(|(_, peer)| other.contains(peer));
-    let joint = joint.fold(0, |joint, (place, _)| joint | 1 << place);
-    let keeping = beside.len() as u8;
-    Holders { replicas, beside, keeping, joint }
+    let non_serving: ReplicaList =
+        other.iter().copied().filter(|peer| !replicas.contains(peer)).collect();
+    let positions = (0u8..).zip(replicas.iter().chain(&non_serving));
+    let joint = positions.filter(|(_, peer)| other.contains(peer));
+    let joint = joint.fold(0, |joint, (position, _)| joint | 1 << position);
+    let full_copies = non_serving.len() as u8;
+    ReplicaSet { replicas, non_serving, full_copies, joint }
 }
 
-/// Who can coordinate all vnodes while some move: where all will hold everything, those who answer for all already.
-fn common_while_moving(
+/// The nodes that can coordinate all vnodes during a move: if every node will store everything,
+/// those that already serve all vnodes.
+fn common_order_while_moving(
     topology: &Topology,
-    rows: &[Holders],
-    list: impl Fn(&[NodeId]) -> Replicas,
-) -> Replicas {
-    let holders = topology.strongest_first();
+    rows: &[ReplicaSet],
+    list: impl Fn(&[NodeId]) -> ReplicaList,
+) -> ReplicaList {
+    let nodes = topology.members_by_weight();
     let holds_all = |vnode: u16| {
         let row = topology.placement(VnodeId(vnode));
-        row.pending.len().max(row.replicas.len()) == holders.len()
+        row.pending.len().max(row.replicas.len()) == nodes.len()
     };
-    let mut common = list(&holders);
+    let mut common = list(&nodes);
     if !(0..topology.main_vnodes()).all(holds_all) {
         common.clear();
     }
@@ -186,152 +194,158 @@ fn common_while_moving(
     common
 }
 
-impl Routes {
-    /// Everybody but this node is down at first; this node is recovering until told otherwise.
-    pub fn new(topology: &Topology, me: NodeId) -> Routes {
-        let seats = Seats::new(topology.members().iter().map(|member| member.node));
-        let vnodes = room_for(topology.main_vnodes());
-        let routes = Routes {
-            me: seats.seat(me).expect("a node is a member of its own topology"),
-            seats,
-            members: std::array::from_fn(|_| Believed::new()),
-            rows: Rows::default(),
-            main: topology.main_vnodes(),
+impl RoutingTable {
+    /// Builds the table. All other members start as down, and this node as recovering.
+    pub fn new(topology: &Topology, me: NodeId) -> RoutingTable {
+        let member_indexes =
+            MemberIndexTable::new(topology.members().iter().map(|member| member.node));
+        let vnodes = vnode_capacity(topology.main_vnodes());
+        let routes = RoutingTable {
+            me: member_indexes.index_of(me).expect("a node is a member of its own topology"),
+            member_indexes,
+            members: std::array::from_fn(|_| MemberView::new()),
+            replica_sets: AppendOnlyTable::default(),
+            main_vnodes: topology.main_vnodes(),
             vnodes: AtomicU16::new(0),
-            moves: AtomicBool::new(false),
-            holders: (0..vnodes).map(|_| AtomicU32::new(0)).collect(),
+            is_moving: AtomicBool::new(false),
+            replica_set: (0..vnodes).map(|_| AtomicU32::new(0)).collect(),
             fallbacks: RwLock::default(),
-            standings: (0..vnodes).map(|_| AtomicU32::new(0)).collect(),
-            common: AtomicU32::new(0),
-            resting: AtomicU32::new(0),
+            vnode_routes: (0..vnodes).map(|_| AtomicU32::new(0)).collect(),
+            common_order: AtomicU32::new(0),
+            stable_order: AtomicU32::new(0),
             is_together: AtomicBool::new(false),
             layout: Mutex::new(None),
-            worked_out: AtomicU64::new(0),
-            steering: Mutex::new(()),
+            version: AtomicU64::new(0),
+            update_lock: Mutex::new(()),
         };
-        routes.place(topology);
-        routes.set_reach(routes.me, Reach::Recovering);
+        routes.load_placements(topology);
+        routes.set_reachability(routes.me, Reachability::Recovering);
         routes
     }
 
-    /// Others are members from now on, or hold something else: who is new is down at first. This node stays a
-    /// member. Nothing may be left of who was a member and is none now.
-    pub fn adopt(&self, topology: &Topology) {
-        let _one = self.steering.lock();
+    /// Applies new members and placements. New members start as down. This node must remain a
+    /// member, and no state may remain for removed members.
+    pub fn apply_topology(&self, topology: &Topology) {
+        let _one = self.update_lock.lock();
         let members: Vec<NodeId> = topology.members().iter().map(|member| member.node).collect();
-        for peer in self.every().filter(|&peer| !members.contains(&self.node(peer))) {
-            self.member(peer).leave();
+        for peer in self.all_members().filter(|&peer| !members.contains(&self.node(peer))) {
+            self.member(peer).reset();
         }
-        self.seats.change(&members);
-        self.place(topology);
-        self.work_out();
+        self.member_indexes.update(&members);
+        self.load_placements(topology);
+        self.recompute();
     }
 
-    /// Looks up who holds what.
-    fn place(&self, topology: &Topology) {
-        let seat = |node: NodeId| self.index(node).expect("replicas are members");
-        let list = |nodes: &[NodeId]| nodes.iter().map(|&node| seat(node)).collect::<Replicas>();
-        let vnodes = || (0..room_for(self.main)).map(VnodeId);
-        let mut rows: Vec<Holders> =
-            vnodes().map(|vnode| holders_of(topology.placement(vnode), list)).collect();
+    /// Rebuilds the replica sets from the topology.
+    fn load_placements(&self, topology: &Topology) {
+        let index_of = |node: NodeId| self.index(node).expect("replicas are members");
+        let list =
+            |nodes: &[NodeId]| nodes.iter().map(|&node| index_of(node)).collect::<ReplicaList>();
+        let vnodes = || (0..vnode_capacity(self.main_vnodes)).map(VnodeId);
+        let mut rows: Vec<ReplicaSet> =
+            vnodes().map(|vnode| replica_set_of(topology.placement(vnode), list)).collect();
         let moves = rows.iter().any(|row| row.joint != 0);
-        let main = &mut rows[..self.main.into()];
+        let main = &mut rows[..self.main_vnodes.into()];
         let main_moves = main.iter().any(|row| row.joint != 0);
         let mut common = match main_moves {
             false => list(&topology.common_order()),
-            true => common_while_moving(topology, main, list),
+            true => common_order_while_moving(topology, main, list),
         };
-        let is_aligned = topology.aligned_row().is_some();
+        let is_aligned = topology.aligned_placement().is_some();
         if is_aligned {
-            // Earlier releases go by `common` where there is one and else by the row. Keeping that
-            // precedence makes all releases pick the same coordinator.
+            // Earlier releases use `common_order` if there is one, and otherwise the placement.
+            // Keeping that precedence makes all releases pick the same coordinator.
             let rest = main[0].replicas.iter().copied().filter(|peer| !common.contains(peer));
-            common.extend(rest.collect::<Replicas>());
+            common.extend(rest.collect::<ReplicaList>());
         }
         *self.layout.lock() = topology.layout();
         if main_moves && !common.is_empty() {
-            // A unit of several vnodes goes where one of them does.
-            let all: Replicas =
-                self.every().filter(|&peer| main.iter().any(|row| row.has(peer))).collect();
+            // A transaction over several vnodes is sent to the recipients of one of them.
+            let all: ReplicaList = self
+                .all_members()
+                .filter(|&peer| main.iter().any(|row| row.contains(peer)))
+                .collect();
             for row in main {
-                let others = all.iter().copied().filter(|&peer| !row.has(peer));
-                let others: Replicas = others.collect();
-                row.beside.extend(others);
+                let others = all.iter().copied().filter(|&peer| !row.contains(peer));
+                let others: ReplicaList = others.collect();
+                row.non_serving.extend(others);
                 if row.joint == 0 {
-                    row.joint =
-                        (0..row.replicas.len() + row.beside.len()).fold(0, |all, at| all | 1 << at);
+                    row.joint = (0..row.replicas.len() + row.non_serving.len())
+                        .fold(0, |all, at| all | 1 << at);
                 }
             }
         }
         let fallbacks = vnodes().zip(&rows).map(|(vnode, row)| {
             if row.replicas.is_empty() {
-                return Replicas::new();
+                return ReplicaList::new();
             }
             // A transaction over several vnodes goes to the fallbacks of one of them, so reads of
             // the others must look there too.
-            let vnode = if is_aligned && vnode.0 < self.main { VnodeId(0) } else { vnode };
+            let vnode = if is_aligned && vnode.0 < self.main_vnodes { VnodeId(0) } else { vnode };
             let mut fallbacks = list(&topology.fallbacks(vnode));
-            fallbacks.retain(|peer| !row.has(*peer));
+            fallbacks.retain(|peer| !row.contains(*peer));
             fallbacks
         });
         *self.fallbacks.write() = fallbacks.collect();
-        let common = Holders { replicas: common, ..Holders::default() };
-        let resting = if main_moves { Holders::default() } else { common.clone() };
-        self.resting.store(self.rows.number(resting), Ordering::Release);
-        self.common.store(self.rows.number(common), Ordering::Release);
-        for (row, number) in rows.into_iter().zip(&self.holders) {
-            number.store(self.rows.number(row), Ordering::Release);
+        let common = ReplicaSet { replicas: common, ..ReplicaSet::default() };
+        let resting = if main_moves { ReplicaSet::default() } else { common.clone() };
+        self.stable_order.store(self.replica_sets.intern(resting), Ordering::Release);
+        self.common_order.store(self.replica_sets.intern(common), Ordering::Release);
+        for (row, number) in rows.into_iter().zip(&self.replica_set) {
+            number.store(self.replica_sets.intern(row), Ordering::Release);
         }
-        self.moves.store(moves, Ordering::Release);
+        self.is_moving.store(moves, Ordering::Release);
         self.vnodes.store(topology.vnodes(), Ordering::Release);
     }
 
-    /// Who holds a vnode. What stands in it goes together: ask once where more than one thing of it matters.
-    pub fn holders(&self, vnode: VnodeId) -> &Holders {
-        self.rows.row(self.holders[vnode.index()].load(Ordering::Acquire))
+    /// A vnode's replica set. It is a consistent snapshot: fetch it once if several of its
+    /// properties matter.
+    pub fn replica_set(&self, vnode: VnodeId) -> &ReplicaSet {
+        self.replica_sets.get(self.replica_set[vnode.index()].load(Ordering::Acquire))
     }
 
-    /// Who holds all vnodes of the main ring, if they are together and none moves.
-    pub fn holders_of_all(&self) -> Option<&Holders> {
-        let holders = self.rows.row(self.resting.load(Ordering::Acquire));
-        (self.is_together() && !holders.replicas.is_empty()).then_some(holders)
+    /// The replica set shared by all vnodes of the main ring, if the layout is `together` and none
+    /// is moving.
+    pub fn common_replica_set(&self) -> Option<&ReplicaSet> {
+        let replica_set = self.replica_sets.get(self.stable_order.load(Ordering::Acquire));
+        (self.is_together() && !replica_set.replicas.is_empty()).then_some(replica_set)
     }
 
-    fn member(&self, peer: PeerIndex) -> &Believed {
+    fn member(&self, peer: MemberIndex) -> &MemberView {
         &self.members[usize::from(peer)]
     }
 
     /// This node.
-    pub fn me(&self) -> PeerIndex {
+    pub fn me(&self) -> MemberIndex {
         self.me
     }
 
     /// How many members there are.
     pub fn members(&self) -> usize {
-        self.seats.count()
+        self.member_indexes.count()
     }
 
-    /// The seats of all members, this node's too.
-    pub fn every(&self) -> impl Iterator<Item = PeerIndex> + Clone + use<> {
-        self.seats.every()
+    /// The indexes of all members, including this node.
+    pub fn all_members(&self) -> impl Iterator<Item = MemberIndex> + Clone + use<> {
+        self.member_indexes.iter()
     }
 
-    /// The same in the order of ids: where members must be called by short numbers among nodes, these are their
-    /// places here.
-    pub fn ranked(&self) -> SmallVec<[PeerIndex; 8]> {
-        let mut ranked: SmallVec<[PeerIndex; 8]> = self.every().collect();
+    /// The same, sorted by node id. Where nodes exchange short member numbers, those are positions
+    /// in this list.
+    pub fn members_by_id(&self) -> SmallVec<[MemberIndex; 8]> {
+        let mut ranked: SmallVec<[MemberIndex; 8]> = self.all_members().collect();
         ranked.sort_unstable_by_key(|&peer| self.node(peer));
         ranked
     }
 
     /// The id of a member.
-    pub fn node(&self, peer: PeerIndex) -> NodeId {
-        self.seats.node(peer)
+    pub fn node(&self, peer: MemberIndex) -> NodeId {
+        self.member_indexes.node(peer)
     }
 
-    /// The seat of a node, if it is a member.
-    pub fn index(&self, node: NodeId) -> Option<PeerIndex> {
-        self.seats.seat(node)
+    /// The member index of a node, if it is a member.
+    pub fn index(&self, node: NodeId) -> Option<MemberIndex> {
+        self.member_indexes.index_of(node)
     }
 
     /// How many vnodes there are.
@@ -341,272 +355,316 @@ impl Routes {
 
     /// How many of them the main ring has.
     pub fn main_vnodes(&self) -> u16 {
-        self.main
+        self.main_vnodes
     }
 
-    /// Who holds a vnode and answers for it, in order of preference.
-    pub fn replicas(&self, vnode: VnodeId) -> &Replicas {
-        &self.holders(vnode).replicas
+    /// The replicas that serve a vnode, in preference order.
+    pub fn replicas(&self, vnode: VnodeId) -> &ReplicaList {
+        &self.replica_set(vnode).replicas
     }
 
-    /// The same as they would coordinate it now.
-    pub fn order(&self, vnode: VnodeId) -> &Replicas {
-        if self.is_together() && vnode.0 < self.main { self.common() } else { self.replicas(vnode) }
-    }
-
-    fn common(&self) -> &Replicas {
-        &self.rows.row(self.common.load(Ordering::Acquire)).replicas
-    }
-
-    /// A member takes no more hints, or takes some again.
-    pub fn set_full(&self, peer: PeerIndex, full: bool) {
-        self.member(peer).full.store(full, Ordering::Release);
-    }
-
-    /// Whether a member takes no more hints.
-    pub fn is_full(&self, peer: PeerIndex) -> bool {
-        self.member(peer).full.load(Ordering::Acquire)
-    }
-
-    /// A member keeps somebody waiting, or does not any more.
-    pub fn set_late(&self, peer: PeerIndex, late: bool) {
-        if self.is_late(peer) != late {
-            self.member(peer).late.store(late, Ordering::Relaxed);
+    /// The order in which they would currently coordinate it.
+    pub fn order(&self, vnode: VnodeId) -> &ReplicaList {
+        if self.is_together() && vnode.0 < self.main_vnodes {
+            self.common_order()
+        } else {
+            self.replicas(vnode)
         }
     }
 
-    /// Whether a member keeps somebody waiting.
-    pub fn is_late(&self, peer: PeerIndex) -> bool {
-        self.member(peer).late.load(Ordering::Relaxed)
+    fn common_order(&self) -> &ReplicaList {
+        &self.replica_sets.get(self.common_order.load(Ordering::Acquire)).replicas
     }
 
-    /// Who coordinates a blind write of a vnode none of whose replicas counts. If all of them are
-    /// full, one that will say so.
-    pub fn stand_in(&self, vnode: VnodeId) -> Option<PeerIndex> {
+    /// Records whether a member has stopped accepting hints.
+    pub fn set_hints_full(&self, peer: MemberIndex, full: bool) {
+        self.member(peer).hints_full.store(full, Ordering::Release);
+    }
+
+    /// Whether a member accepts no more hints.
+    pub fn is_hints_full(&self, peer: MemberIndex) -> bool {
+        self.member(peer).hints_full.load(Ordering::Acquire)
+    }
+
+    /// Records whether a request to a member is overdue.
+    pub fn set_slow(&self, peer: MemberIndex, late: bool) {
+        if self.is_slow(peer) != late {
+            self.member(peer).is_slow.store(late, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether a request to a member is overdue.
+    pub fn is_slow(&self, peer: MemberIndex) -> bool {
+        self.member(peer).is_slow.load(Ordering::Relaxed)
+    }
+
+    /// The fallback replica that coordinates a blind write when no replica of the vnode is
+    /// quorum-eligible. If all are full of hints, one that will reject the write.
+    pub fn fallback_coordinator(&self, vnode: VnodeId) -> Option<MemberIndex> {
         let fallbacks = self.fallbacks.read();
-        let mut there =
-            fallbacks[vnode.index()].iter().copied().filter(|&peer| self.reach(peer).counts());
+        let mut there = fallbacks[vnode.index()]
+            .iter()
+            .copied()
+            .filter(|&peer| self.reachability(peer).is_quorum_eligible());
         let first = there.clone().next();
-        there.find(|&peer| !self.is_full(peer)).or(first)
+        there.find(|&peer| !self.is_hints_full(peer)).or(first)
     }
 
-    /// Others that may be given something of a vnode that is not theirs, in order.
+    /// The other nodes that can currently act as fallback replicas for a vnode, in order.
     pub fn fallbacks(&self, vnode: VnodeId) -> SmallVec<[NodeId; 8]> {
-        let fits = |&&peer: &&PeerIndex| {
-            peer != self.me && self.reach(peer).counts() && !self.is_full(peer)
+        let fits = |&&peer: &&MemberIndex| {
+            peer != self.me
+                && self.reachability(peer).is_quorum_eligible()
+                && !self.is_hints_full(peer)
         };
         let fallbacks = self.fallbacks.read();
         fallbacks[vnode.index()].iter().filter(fits).map(|&peer| self.node(peer)).collect()
     }
 
-    /// What is believed of each replica of a vnode, in order of preference.
-    pub fn reaches(&self, vnode: VnodeId) -> SmallVec<[Reach; 8]> {
-        self.replicas(vnode).iter().map(|&peer| self.reach(peer)).collect()
+    /// The reachability of each replica of a vnode, in preference order.
+    pub fn reachabilities(&self, vnode: VnodeId) -> SmallVec<[Reachability; 8]> {
+        self.replicas(vnode).iter().map(|&peer| self.reachability(peer)).collect()
     }
 
-    /// Whether a member holds a vnode, or takes it over.
-    pub fn holds(&self, vnode: VnodeId, peer: PeerIndex) -> bool {
-        self.holders(vnode).has(peer)
+    /// Whether a member is in a vnode's replica set, serving or not.
+    pub fn receives_writes(&self, vnode: VnodeId, peer: MemberIndex) -> bool {
+        self.replica_set(vnode).contains(peer)
     }
 
-    /// Whether a member has all of a vnode, or is to have it.
-    pub fn keeps(&self, vnode: VnodeId, peer: PeerIndex) -> bool {
-        self.holders(vnode).keep(peer)
+    /// Whether a member has or will have a full copy of a vnode.
+    pub fn has_full_copy(&self, vnode: VnodeId, peer: MemberIndex) -> bool {
+        self.replica_set(vnode).has_full_copy(peer)
     }
 
     /// The replicas of a vnode and, while it moves, those of its other list.
-    pub fn keepers(&self, vnode: VnodeId) -> impl Iterator<Item = PeerIndex> + '_ {
-        let holders = self.holders(vnode);
-        holders.replicas.iter().chain(&holders.beside[..holders.keeping.into()]).copied()
+    pub fn keepers(&self, vnode: VnodeId) -> impl Iterator<Item = MemberIndex> + '_ {
+        let holders = self.replica_set(vnode);
+        holders.replicas.iter().chain(&holders.non_serving[..holders.full_copies.into()]).copied()
     }
 
-    /// Whether this node holds it, and nobody else does or takes it over.
-    pub fn is_alone(&self, vnode: VnodeId) -> bool {
-        let holders = self.holders(vnode);
-        holders.replicas[..] == [self.me] && holders.beside.is_empty()
+    /// Whether this node is the vnode's only replica, with no other node taking it over.
+    pub fn is_only_replica(&self, vnode: VnodeId) -> bool {
+        let replica_set = self.replica_set(vnode);
+        replica_set.replicas[..] == [self.me] && replica_set.non_serving.is_empty()
     }
 
-    /// Whether it answers for it.
-    pub fn answers(&self, vnode: VnodeId, peer: PeerIndex) -> bool {
+    /// Whether a member serves a vnode.
+    pub fn is_serving(&self, vnode: VnodeId, peer: MemberIndex) -> bool {
         self.replicas(vnode).contains(&peer)
     }
 
-    /// Whether any vnode moves: then no copy may be enough for a write.
-    pub fn moves(&self) -> bool {
-        self.moves.load(Ordering::Acquire)
+    /// Whether any vnode is moving. If so, a single copy may not suffice for a write.
+    pub fn is_moving(&self) -> bool {
+        self.is_moving.load(Ordering::Acquire)
     }
 
-    /// Who of these must have a write of `w` copies beside this node, which has it: `candidates` can. `None`: nobody.
-    /// `usual`: the contract's W.
-    pub fn tally(&self, holders: &Holders, candidates: u16, w: u8, usual: u8) -> Option<Tally> {
+    /// The acknowledgements that a write with `w` copies needs besides this node's own.
+    /// `candidates` is the bit set of positions that can acknowledge, and `contract_w` is the
+    /// contract's W. `None` if none are needed.
+    pub fn tally(
+        &self,
+        replica_set: &ReplicaSet,
+        candidates: u16,
+        w: u8,
+        contract_w: u8,
+    ) -> Option<AckTally> {
         let own = w.saturating_sub(1);
-        if holders.joint == 0 {
-            return (own > 0).then(|| Tally::new(candidates, own));
+        if replica_set.joint == 0 {
+            return (own > 0).then(|| AckTally::new(candidates, own));
         }
-        let replicas = (1u32 << holders.replicas.len()) - 1;
-        let also = self.needed_also(holders, w, usual);
+        let replicas = (1u32 << replica_set.replicas.len()) - 1;
+        let also = self.joint_acks_needed(replica_set, w, contract_w);
         (own > 0 || also > 0)
-            .then(|| Tally::joint(candidates, (replicas as u16, own), (holders.joint, also)))
+            .then(|| AckTally::joint(candidates, (replicas as u16, own), (replica_set.joint, also)))
     }
 
-    /// How many others of the other list must have a write of `w` copies; the contract asks for `usual`.
-    fn needed_also(&self, holders: &Holders, w: u8, usual: u8) -> u8 {
-        // Where there are no more replicas, `w` is not all that was asked for.
-        let (asked, replicas) = (usize::from(w), holders.replicas.len());
-        // Nor is a majority of the shorter list one of the longer list.
-        let is_scaled = 2 * asked > replicas && holders.joint.count_ones() as usize > replicas;
-        let is_capped = asked >= replicas || is_scaled;
-        let w = if is_capped { w.max(usual) } else { w };
-        let needed = w.min(holders.joint.count_ones() as u8);
-        let has_own = holders.other().any(|peer| peer == self.me);
+    /// How many other nodes of the other list must store a write with `w` copies. `contract_w` is
+    /// the contract's W.
+    fn joint_acks_needed(&self, replica_set: &ReplicaSet, w: u8, contract_w: u8) -> u8 {
+        // If `w` covers all replicas, it may have been capped below what was requested.
+        let (requested, replicas) = (usize::from(w), replica_set.replicas.len());
+        // A majority of the shorter list is not a majority of the longer one either.
+        let is_scaled =
+            2 * requested > replicas && replica_set.joint.count_ones() as usize > replicas;
+        let is_capped = requested >= replicas || is_scaled;
+        let w = if is_capped { w.max(contract_w) } else { w };
+        let needed = w.min(replica_set.joint.count_ones() as u8);
+        let has_own = replica_set.other_list().any(|peer| peer == self.me);
         needed - u8::from(has_own && needed > 0)
     }
 
-    /// The same for a write that counts nodes by their ids: those that can have it, and how many must. None and 0
-    /// while the vnode does not move.
-    pub fn also(&self, holders: &Holders, w: u8, usual: u8) -> (SmallVec<[NodeId; 8]>, u8) {
-        if holders.joint == 0 {
+    /// The same for a write that tracks nodes by id: the nodes that can store it, and how many
+    /// must. Empty and 0 unless the vnode is moving.
+    pub fn joint_write_quorum(
+        &self,
+        replica_set: &ReplicaSet,
+        w: u8,
+        contract_w: u8,
+    ) -> (SmallVec<[NodeId; 8]>, u8) {
+        if replica_set.joint == 0 {
             return (SmallVec::new(), 0);
         }
-        let others = holders.other().filter(|&peer| peer != self.me && self.reach(peer).counts());
-        (others.map(|peer| self.node(peer)).collect(), self.needed_also(holders, w, usual))
+        let others = replica_set
+            .other_list()
+            .filter(|&peer| peer != self.me && self.reachability(peer).is_quorum_eligible());
+        (
+            others.map(|peer| self.node(peer)).collect(),
+            self.joint_acks_needed(replica_set, w, contract_w),
+        )
     }
 
-    /// Who of the other list must hold what is answered, while the vnode moves.
-    pub fn hold_also(&self, vnode: VnodeId, quorum: Quorum) -> Also {
-        let holders = self.holders(vnode);
-        if holders.joint == 0 {
-            return Also::default();
+    /// The nodes of the other list that must store a read's result while the vnode is moving.
+    pub fn joint_read_quorum(&self, vnode: VnodeId, quorum: Quorum) -> JointQuorum {
+        let replica_set = self.replica_set(vnode);
+        if replica_set.joint == 0 {
+            return JointQuorum::default();
         }
-        let hold = quorum.usual(holders.joint.count_ones() as usize).hold;
-        let has_own = holders.other().any(|peer| peer == self.me);
-        let others = holders.other().filter(|&peer| peer != self.me && self.reach(peer).counts());
+        let hold = quorum.default_for(replica_set.joint.count_ones() as usize).read_copies;
+        let has_own = replica_set.other_list().any(|peer| peer == self.me);
+        let others = replica_set
+            .other_list()
+            .filter(|&peer| peer != self.me && self.reachability(peer).is_quorum_eligible());
         let nodes = others.map(|peer| self.node(peer)).collect();
-        Also { nodes, hold: hold - u8::from(has_own) }
+        JointQuorum { nodes, required: hold - u8::from(has_own) }
     }
 
-    /// What is believed of a member.
-    pub fn reach(&self, peer: PeerIndex) -> Reach {
-        match self.member(peer).reach.load(Ordering::Acquire) {
-            0 => Reach::Down,
-            1 => Reach::Recovering,
-            3 => Reach::Awaited,
-            4 => Reach::Skewed,
-            _ => Reach::Up,
+    /// A member's reachability.
+    pub fn reachability(&self, peer: MemberIndex) -> Reachability {
+        match self.member(peer).reachability.load(Ordering::Acquire) {
+            0 => Reachability::Down,
+            1 => Reachability::Recovering,
+            3 => Reachability::Reconnecting,
+            4 => Reachability::LastResort,
+            _ => Reachability::Up,
         }
     }
 
-    /// Believes something else of a member, and works every vnode out anew.
-    pub fn set_reach(&self, peer: PeerIndex, reach: Reach) {
-        // Of two that crossed the later could leave what it had read before the other.
-        let _one = self.steering.lock();
-        self.member(peer).reach.store(code(reach), Ordering::Release);
-        self.work_out();
+    /// Sets a member's reachability and recomputes the routes of all vnodes.
+    pub fn set_reachability(&self, peer: MemberIndex, reach: Reachability) {
+        // Without the lock, the later of two concurrent updates could store routes computed from
+        // stale reads.
+        let _one = self.update_lock.lock();
+        self.member(peer).reachability.store(reachability_code(reach), Ordering::Release);
+        self.recompute();
     }
 
-    /// A member lets one node coordinate all vnodes, or does not.
-    pub fn set_joins(&self, peer: PeerIndex, joins: bool) {
-        let _one = self.steering.lock();
-        self.member(peer).joins.store(joins, Ordering::Release);
-        self.work_out();
+    /// Records whether a member agrees to one node coordinating all vnodes.
+    pub fn set_allows_together(&self, peer: MemberIndex, joins: bool) {
+        let _one = self.update_lock.lock();
+        self.member(peer).allows_together.store(joins, Ordering::Release);
+        self.recompute();
     }
 
-    /// Whether one node coordinates all vnodes of the main ring, which all that are there agree to: any keys of it
-    /// can be changed as one unit.
+    /// Whether one node coordinates all vnodes of the main ring, with the agreement of all members
+    /// that are not down. Any keys on that ring can then be modified in one transaction.
     pub fn is_together(&self) -> bool {
         self.is_together.load(Ordering::Acquire)
     }
 
-    fn work_out(&self) {
-        let agrees = |peer: PeerIndex| {
-            self.member(peer).joins.load(Ordering::Acquire) || self.reach(peer) == Reach::Down
+    fn recompute(&self) {
+        let agrees = |peer: MemberIndex| {
+            self.member(peer).allows_together.load(Ordering::Acquire)
+                || self.reachability(peer) == Reachability::Down
         };
-        let common = self.common();
+        let common = self.common_order();
         let is_wanted = match *self.layout.lock() {
             Some(layout) => layout == Layout::Together || self.members() == 1,
-            None => self.every().all(agrees),
+            None => self.all_members().all(agrees),
         };
         let is_together = !common.is_empty() && is_wanted;
-        for (vnode, standing) in (0..).map(VnodeId).zip(&self.standings) {
-            let order =
-                if is_together && vnode.0 < self.main { common } else { self.replicas(vnode) };
-            let reaches: SmallVec<[Reach; 8]> = order.iter().map(|&p| self.reach(p)).collect();
-            let coordinator = route::coordinator(&reaches).map_or(NOBODY, |place| order[place]);
-            let counting = reaches.iter().filter(|reach| reach.counts()).count();
-            standing.store(u32::from(coordinator) << 8 | counting as u32, Ordering::Release);
+        for (vnode, route) in (0..).map(VnodeId).zip(&self.vnode_routes) {
+            let order = if is_together && vnode.0 < self.main_vnodes {
+                common
+            } else {
+                self.replicas(vnode)
+            };
+            let reachabilities: SmallVec<[Reachability; 8]> =
+                order.iter().map(|&p| self.reachability(p)).collect();
+            let coordinator = route::pick_coordinator(&reachabilities)
+                .map_or(NO_MEMBER, |position| order[position]);
+            let eligible = reachabilities.iter().filter(|reach| reach.is_quorum_eligible()).count();
+            route.store(u32::from(coordinator) << 8 | eligible as u32, Ordering::Release);
         }
         self.is_together.store(is_together, Ordering::Release);
-        self.worked_out.fetch_add(1, Ordering::Release);
+        self.version.fetch_add(1, Ordering::Release);
     }
 
-    /// Another number whenever anything may have changed of who holds what, coordinates it or is there. What was
-    /// looked up after it is as new, or newer.
+    /// A counter that changes whenever placement, coordinators or reachability may have changed.
+    /// Lookups made after reading it are at least as recent.
     pub fn version(&self) -> u64 {
-        self.worked_out.load(Ordering::Acquire)
+        self.version.load(Ordering::Acquire)
     }
 
-    /// Who coordinates a vnode now, and how many of its replicas count.
-    pub fn standing(&self, vnode: VnodeId) -> Standing {
-        let word = self.standings[vnode.index()].load(Ordering::Acquire);
-        let coordinator = (word >> 8) as PeerIndex;
-        Standing {
-            coordinator: (coordinator != NOBODY).then_some(coordinator),
-            counting: word as u8,
+    /// A vnode's current coordinator and its number of quorum-eligible replicas.
+    pub fn route(&self, vnode: VnodeId) -> VnodeRoute {
+        let word = self.vnode_routes[vnode.index()].load(Ordering::Acquire);
+        let coordinator = (word >> 8) as MemberIndex;
+        VnodeRoute {
+            coordinator: (coordinator != NO_MEMBER).then_some(coordinator),
+            eligible: word as u8,
         }
     }
 
-    /// The other replicas that count now, in the order in which to ask them: who keeps somebody waiting
-    /// is asked last.
-    pub fn others(&self, vnode: VnodeId) -> SmallVec<[NodeId; 8]> {
-        self.others_by_seat(vnode).iter().map(|&peer| self.node(peer)).collect()
+    /// The other quorum-eligible replicas, in the order in which to contact them. Slow replicas
+    /// come last.
+    pub fn other_replicas(&self, vnode: VnodeId) -> SmallVec<[NodeId; 8]> {
+        self.other_replica_indexes(vnode).iter().map(|&peer| self.node(peer)).collect()
     }
 
-    /// Where one node coordinates all vnodes, it asks the same one first for all of them: what goes there
-    /// together costs less.
-    fn others_by_seat(&self, vnode: VnodeId) -> Replicas {
-        let counts = |&&peer: &&PeerIndex| peer != self.me && self.reach(peer).counts();
-        let mut others: Replicas = self.replicas(vnode).iter().filter(counts).copied().collect();
+    /// A node that coordinates all vnodes contacts the same replica first for all of them, because
+    /// batched requests cost less.
+    fn other_replica_indexes(&self, vnode: VnodeId) -> ReplicaList {
+        let is_eligible =
+            |&&peer: &&MemberIndex| peer != self.me && self.reachability(peer).is_quorum_eligible();
+        let mut others: ReplicaList =
+            self.replicas(vnode).iter().filter(is_eligible).copied().collect();
         if others.len() > 1 {
             let order = self.order(vnode);
             let rank = |peer| order.iter().position(|&other| other == peer).unwrap_or(usize::MAX);
-            others.sort_by_key(|&peer| (self.is_late(peer), rank(peer)));
+            others.sort_by_key(|&peer| (self.is_slow(peer), rank(peer)));
         }
         others
     }
 
-    /// The first of [`Routes::others`].
-    pub fn first_to_ask(&self, vnode: VnodeId) -> Option<PeerIndex> {
-        self.others_by_seat(vnode).first().copied()
+    /// The first of [`RoutingTable::other_replicas`].
+    pub fn first_read_target(&self, vnode: VnodeId) -> Option<MemberIndex> {
+        self.other_replica_indexes(vnode).first().copied()
     }
 
-    /// So many of the others are to have a change of a vnode first; while any moves, all.
-    pub fn first_to_hold(&self, vnode: VnodeId, count: usize) -> Replicas {
-        let mut others = self.others_by_seat(vnode);
-        if !self.moves() {
+    /// The `count` other replicas that should get a write to `vnode` first; all of them while any
+    /// vnode is moving.
+    pub fn first_write_targets(&self, vnode: VnodeId, count: usize) -> ReplicaList {
+        let mut others = self.other_replica_indexes(vnode);
+        if !self.is_moving() {
             others.truncate(count);
         }
         others
     }
 
-    /// Who is sent a change that this node has made: every other replica, or its backlog while there is no
-    /// link, and the stand-ins.
+    /// The recipients of a write made on this node: every other replica (its backlog while it is
+    /// disconnected), and the fallback replicas.
     pub fn recipients<'a>(
         &'a self,
-        holders: &'a Holders,
-        stand_ins: &'a [StandIn],
-    ) -> impl Iterator<Item = Recipient> + 'a {
-        let is_replica = holders.has(self.me);
-        let all = holders.replicas.iter().chain(&holders.beside);
-        let replicas = (0u8..).zip(all).filter_map(move |(place, &peer)| {
-            let reach = self.reach(peer);
-            // What a stand-in writes, it holds until all have it: no need for a backlog, too.
+        replica_set: &'a ReplicaSet,
+        fallbacks: &'a [Fallback],
+    ) -> impl Iterator<Item = WriteRecipient> + 'a {
+        let is_replica = replica_set.contains(self.me);
+        let all = replica_set.replicas.iter().chain(&replica_set.non_serving);
+        let replicas = (0u8..).zip(all).filter_map(move |(position, &peer)| {
+            let reach = self.reachability(peer);
+            // A fallback replica keeps its writes as hints until all replicas have them, so it
+            // needs no backlog as well.
             let is_sent = peer != self.me && (is_replica || reach.is_linked());
-            is_sent.then_some(Recipient { place, peer, counts: reach.counts() })
+            is_sent.then_some(WriteRecipient {
+                position,
+                peer,
+                is_quorum_eligible: reach.is_quorum_eligible(),
+            })
         });
-        let beside = stand_ins.iter().filter_map(|&StandIn { place, node }| {
-            Some(Recipient { place, peer: self.index(node)?, counts: true })
+        let fallback_recipients = fallbacks.iter().filter_map(|&Fallback { position, node }| {
+            Some(WriteRecipient { position, peer: self.index(node)?, is_quorum_eligible: true })
         });
-        replicas.chain(beside)
+        replicas.chain(fallback_recipients)
     }
 }
 
@@ -624,17 +682,23 @@ mod tests {
         let growing = Placement {
             replicas: (1..=3).map(NodeId).collect(),
             pending: (1..=5).map(NodeId).collect(),
-            stage: Stage::BothReadOld,
+            stage: MigrationStage::BothReadOld,
             epoch: first.epoch(),
         };
-        let routes =
-            Routes::new(&first.after(members, contract, vec![growing]).unwrap(), NodeId(1));
-        assert_eq!(routes.needed_also(routes.holders(VnodeId(0)), 2, 3), 2, "besides this node");
+        let routes = RoutingTable::new(
+            &first.next_version(members, contract, vec![growing]).unwrap(),
+            NodeId(1),
+        );
+        assert_eq!(
+            routes.joint_acks_needed(routes.replica_set(VnodeId(0)), 2, 3),
+            2,
+            "besides this node"
+        );
     }
 
-    /// n2 leaves, and only the first vnode is still on its way.
+    /// n2 is leaving, and only the first vnode is still moving.
     #[test]
-    fn who_only_takes_changes_along_keeps_nothing() {
+    fn write_only_recipient_has_no_full_copy() {
         let members: Vec<Member> = (1..=4).map(|id| Member::new(NodeId(id), "h", id)).collect();
         let first = Topology::from_members("t", members.clone(), 2, Contract::default()).unwrap();
         let lists = |ids: &[u16]| ids.iter().copied().map(NodeId).collect::<Vec<_>>();
@@ -642,7 +706,7 @@ mod tests {
         let moving = Placement {
             replicas: old,
             pending: new.clone(),
-            stage: Stage::BothReadNew,
+            stage: MigrationStage::BothReadNew,
             epoch: first.epoch(),
         };
         let there = Placement { replicas: new, ..Placement::default() };
@@ -651,12 +715,16 @@ mod tests {
             _ => member,
         };
         let members = members.into_iter().map(leaving).collect();
-        let second = first.after(members, Contract::default(), vec![moving, there]).unwrap();
-        let routes = Routes::new(&second, NodeId(2));
-        let told = |vnode| {
+        let second = first.next_version(members, Contract::default(), vec![moving, there]).unwrap();
+        let routes = RoutingTable::new(&second, NodeId(2));
+        let roles = |vnode| {
             let (vnode, me) = (VnodeId(vnode), routes.me());
-            [routes.answers(vnode, me), routes.keeps(vnode, me), routes.holds(vnode, me)]
+            [
+                routes.is_serving(vnode, me),
+                routes.has_full_copy(vnode, me),
+                routes.receives_writes(vnode, me),
+            ]
         };
-        assert_eq!([told(0), told(1)], [[false, true, true], [false, false, true]]);
+        assert_eq!([roles(0), roles(1)], [[false, true, true], [false, false, true]]);
     }
 }

@@ -1,8 +1,9 @@
-//! Rows that are read without a lock while others are added, and never go.
+//! An append-only interning table: values are read without a lock while others are added, and are
+//! never removed.
 //!
-//! Requests look up the replicas of their vnode in every step, and hold the list while they walk over it. So a list
-//! is written once, and a vnode names its list by a number that changes. There are few different ones: equal lists
-//! are one, also those of long ago.
+//! Requests look up their vnode's replica list at every step and borrow it while they iterate. So
+//! each list is written once, and a vnode refers to its list by an index that can change. There are
+//! few distinct lists, and equal ones share an entry, however old.
 //!
 //! ```text
 //!   vnode 7 ──► 2 ┐     0: n1 n2 n3
@@ -15,54 +16,57 @@ use std::sync::OnceLock;
 
 use parking_lot::Mutex;
 
-/// The first shelf has so many places, and each next one as many as all before it and these.
-const FIRST: u32 = 64;
+/// Capacity of the first chunk. Each further chunk is twice as large as the previous one.
+const FIRST_CHUNK_LEN: u32 = 64;
 
-/// More than two billion rows.
-const SHELVES: usize = 26;
+/// Enough for more than two billion values.
+const CHUNKS: usize = 26;
 
-/// See the head of this file.
+/// Interned values with stable indexes and lock-free reads.
 #[derive(Debug)]
-pub(super) struct Rows<T> {
-    shelves: [OnceLock<Box<[OnceLock<T>]>>; SHELVES],
-    numbers: Mutex<BTreeMap<T, u32>>,
+pub(super) struct AppendOnlyTable<T> {
+    chunks: [OnceLock<Box<[OnceLock<T>]>>; CHUNKS],
+    indexes: Mutex<BTreeMap<T, u32>>,
 }
 
-/// On which shelf a row stands, and at what place.
-const fn place_of(number: u32) -> (usize, usize) {
-    let at = number + FIRST;
-    let shelf = at.ilog2() - FIRST.ilog2();
-    (shelf as usize, (at - (FIRST << shelf)) as usize)
+/// The chunk of an index, and the offset in that chunk.
+const fn locate(index: u32) -> (usize, usize) {
+    let at = index + FIRST_CHUNK_LEN;
+    let chunk = at.ilog2() - FIRST_CHUNK_LEN.ilog2();
+    (chunk as usize, (at - (FIRST_CHUNK_LEN << chunk)) as usize)
 }
 
-impl<T> Default for Rows<T> {
-    fn default() -> Rows<T> {
-        Rows { shelves: std::array::from_fn(|_| OnceLock::new()), numbers: Mutex::default() }
-    }
-}
-
-impl<T: Clone + Ord> Rows<T> {
-    /// The number of a row, which is added if it is new.
-    pub(super) fn number(&self, row: T) -> u32 {
-        let mut numbers = self.numbers.lock();
-        if let Some(&number) = numbers.get(&row) {
-            return number;
+impl<T> Default for AppendOnlyTable<T> {
+    fn default() -> AppendOnlyTable<T> {
+        AppendOnlyTable {
+            chunks: std::array::from_fn(|_| OnceLock::new()),
+            indexes: Mutex::default(),
         }
-        let number = numbers.len() as u32;
-        let (shelf, place) = place_of(number);
-        let shelf = self.shelves[shelf]
-            .get_or_init(|| (0..FIRST << shelf).map(|_| OnceLock::new()).collect());
-        assert!(shelf[place].set(row.clone()).is_ok(), "a row has a number of its own");
-        numbers.insert(row, number);
-        number
+    }
+}
+
+impl<T: Clone + Ord> AppendOnlyTable<T> {
+    /// The index of a value, which is added if it is new.
+    pub(super) fn intern(&self, value: T) -> u32 {
+        let mut indexes = self.indexes.lock();
+        if let Some(&index) = indexes.get(&value) {
+            return index;
+        }
+        let index = indexes.len() as u32;
+        let (chunk, offset) = locate(index);
+        let chunk = self.chunks[chunk]
+            .get_or_init(|| (0..FIRST_CHUNK_LEN << chunk).map(|_| OnceLock::new()).collect());
+        assert!(chunk[offset].set(value.clone()).is_ok(), "each index is assigned once");
+        indexes.insert(value, index);
+        index
     }
 
-    /// The row of a number that was answered.
+    /// The value at an index that this table returned.
     #[inline]
-    pub(super) fn row(&self, number: u32) -> &T {
-        let (shelf, place) = place_of(number);
-        let row = self.shelves[shelf].get().and_then(|shelf| shelf[place].get());
-        row.expect("whoever has a number has it of a row")
+    pub(super) fn get(&self, index: u32) -> &T {
+        let (chunk, offset) = locate(index);
+        let value = self.chunks[chunk].get().and_then(|chunk| chunk[offset].get());
+        value.expect("index was returned by intern")
     }
 }
 
@@ -71,29 +75,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_rows_are_one_and_all_stay() {
-        let rows = Rows::default();
-        let first = rows.number(vec![7]);
-        let held = rows.row(first);
+    fn equal_values_share_an_index_and_stay_valid() {
+        let table = AppendOnlyTable::default();
+        let first = table.intern(vec![7]);
+        let held = table.get(first);
         for round in 0..2 {
-            for number in 0..5_000 {
-                assert_eq!(rows.number(vec![number, 0]), number + 1, "round {round}");
+            for index in 0..5_000 {
+                assert_eq!(table.intern(vec![index, 0]), index + 1, "round {round}");
             }
         }
         assert_eq!(held, &[7]);
-        for number in 0..5_000 {
-            assert_eq!(rows.row(number + 1), &[number, 0]);
+        for index in 0..5_000 {
+            assert_eq!(table.get(index + 1), &[index, 0]);
         }
     }
 
     #[test]
-    fn shelves_are_filled_without_a_gap() {
+    fn chunks_fill_without_gaps() {
         let mut next = (0, 0);
-        for number in 0..10_000 {
-            assert_eq!(place_of(number), next);
-            let is_full = next.1 + 1 == (FIRST as usize) << next.0;
+        for index in 0..10_000 {
+            assert_eq!(locate(index), next);
+            let is_full = next.1 + 1 == (FIRST_CHUNK_LEN as usize) << next.0;
             next = if is_full { (next.0 + 1, 0) } else { (next.0, next.1 + 1) };
         }
-        assert!(place_of(u32::MAX - FIRST).0 < SHELVES + 1);
+        assert!(locate(u32::MAX - FIRST_CHUNK_LEN).0 < CHUNKS + 1);
     }
 }

@@ -1,67 +1,67 @@
-//! Some of the members, a bit for each seat.
+//! Sets of members, with one bit per member index.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use crate::ring::topology::MEMBERS_MAX;
 
-use super::seats::Seat;
+use crate::base::id::MemberIndex;
 
 const WORDS: usize = MEMBERS_MAX.div_ceil(u64::BITS as usize);
 
-/// See the head of this file.
+/// A bit set of member indexes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct SeatSet([u64; WORDS]);
+pub struct MemberSet([u64; WORDS]);
 
-/// The same for several threads at once.
+/// A bit set of member indexes that threads can share.
 #[derive(Debug, Default)]
-pub struct SharedSeats {
+pub struct AtomicMemberSet {
     words: [AtomicU64; WORDS],
     count: AtomicUsize,
 }
 
-const fn place(seat: Seat) -> (usize, u64) {
-    ((seat / u64::BITS as Seat) as usize, 1 << (seat % u64::BITS as Seat))
+const fn word_and_bit(member: MemberIndex) -> (usize, u64) {
+    ((member / u64::BITS as MemberIndex) as usize, 1 << (member % u64::BITS as MemberIndex))
 }
 
-impl SeatSet {
-    /// Puts a seat in.
-    pub fn insert(&mut self, seat: Seat) {
-        let (word, bit) = place(seat);
+impl MemberSet {
+    /// Adds a member.
+    pub fn insert(&mut self, member: MemberIndex) {
+        let (word, bit) = word_and_bit(member);
         self.0[word] |= bit;
     }
 
-    /// Whether a seat is in it.
-    pub fn has(&self, seat: Seat) -> bool {
-        let (word, bit) = place(seat);
+    /// Whether the set contains a member.
+    pub fn contains(&self, member: MemberIndex) -> bool {
+        let (word, bit) = word_and_bit(member);
         self.0[word] & bit != 0
     }
 
-    /// The seats in it, in order.
-    pub fn iter(self) -> impl Iterator<Item = Seat> + Clone {
+    /// The member indexes in ascending order.
+    pub fn iter(self) -> impl Iterator<Item = MemberIndex> + Clone {
         let words = (0..).zip(self.0).filter(|(_, word)| *word != 0);
         words.flat_map(|(nth, mut word)| {
             std::iter::from_fn(move || {
-                let seat = nth * u64::BITS as Seat + word.trailing_zeros() as Seat;
+                let member = nth * u64::BITS as MemberIndex + word.trailing_zeros() as MemberIndex;
                 let is_any = word != 0;
                 word &= word.wrapping_sub(1);
-                is_any.then_some(seat)
+                is_any.then_some(member)
             })
         })
     }
 }
 
-impl FromIterator<Seat> for SeatSet {
-    fn from_iter<I: IntoIterator<Item = Seat>>(seats: I) -> SeatSet {
-        let mut set = SeatSet::default();
-        seats.into_iter().for_each(|seat| set.insert(seat));
+impl FromIterator<MemberIndex> for MemberSet {
+    fn from_iter<I: IntoIterator<Item = MemberIndex>>(members: I) -> MemberSet {
+        let mut set = MemberSet::default();
+        members.into_iter().for_each(|member| set.insert(member));
         set
     }
 }
 
-impl SharedSeats {
-    /// Puts a seat in, or takes it out.
-    pub fn set(&self, seat: Seat, is_in: bool) {
-        let (word, bit) = place(seat);
+impl AtomicMemberSet {
+    /// Adds or removes a member.
+    pub fn set(&self, member: MemberIndex, is_in: bool) {
+        let (word, bit) = word_and_bit(member);
         let before = match is_in {
             true => self.words[word].fetch_or(bit, Ordering::AcqRel),
             false => self.words[word].fetch_and(!bit, Ordering::AcqRel),
@@ -73,14 +73,14 @@ impl SharedSeats {
         }
     }
 
-    /// How many are in it.
+    /// The number of members in the set.
     pub fn count(&self) -> usize {
         self.count.load(Ordering::Acquire)
     }
 
-    /// What is in it now.
-    pub fn load(&self) -> SeatSet {
-        SeatSet(std::array::from_fn(|word| self.words[word].load(Ordering::Acquire)))
+    /// The current contents.
+    pub fn load(&self) -> MemberSet {
+        MemberSet(std::array::from_fn(|word| self.words[word].load(Ordering::Acquire)))
     }
 }
 
@@ -94,18 +94,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_set(changes: Vec<(u16, bool)>) {
-            let (shared, mut model) = (SharedSeats::default(), BTreeSet::new());
-            for (seat, is_in) in changes {
-                let seat = seat % MEMBERS_MAX as Seat;
-                shared.set(seat, is_in);
-                if is_in { model.insert(seat) } else { model.remove(&seat) };
+        fn member_set_matches_btree_set(changes: Vec<(u16, bool)>) {
+            let (shared, mut model) = (AtomicMemberSet::default(), BTreeSet::new());
+            for (member, is_in) in changes {
+                let member = member % MEMBERS_MAX as MemberIndex;
+                shared.set(member, is_in);
+                if is_in { model.insert(member) } else { model.remove(&member) };
             }
             let set = shared.load();
             prop_assert_eq!(set.iter().collect::<Vec<_>>(), model.iter().copied().collect::<Vec<_>>());
             prop_assert_eq!(shared.count(), model.len());
             prop_assert_eq!(set, model.iter().copied().collect());
-            prop_assert!((0..MEMBERS_MAX as Seat).all(|seat| set.has(seat) == model.contains(&seat)));
+            prop_assert!((0..MEMBERS_MAX as MemberIndex).all(|member| set.contains(member) == model.contains(&member)));
         }
     }
 }

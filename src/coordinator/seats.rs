@@ -1,89 +1,87 @@
-//! Members by their seats: small numbers by which everything that is kept for each of them is found.
+//! Member indexes: small numbers that address all per-member state on this node.
 //!
 //! ```text
-//!   a node starts        n1 n2 n5        seats 0 1 2, in the order of ids
-//!   n3 comes, n2 leaves  n1 -- n5 n3     nobody else moves
-//!   n7 comes             n1 n7 n5 n3     all that was kept for n2 is gone by then
+//!   a node starts        n1 n2 n5        indexes 0 1 2, in id order
+//!   n3 joins, n2 leaves  n1 -- n5 n3     no other index changes
+//!   n7 joins             n1 n7 n5 n3     all state for n2 is gone by then
 //! ```
 //!
-//! Invariant: a member has one seat for as long as it is one. Seats mean nothing to other nodes, nor after a
-//! restart: ids travel, and are written down.
+//! Invariant: a member keeps its index for as long as it is a member. Indexes are meaningless to
+//! other nodes and after a restart; only node ids are sent and persisted.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::base::id::NodeId;
+use crate::base::id::{MemberIndex, NodeId};
 use crate::ring::topology::MEMBERS_MAX;
 
-use super::seat_set::SharedSeats;
+use super::seat_set::AtomicMemberSet;
 
-/// One of them.
-pub type Seat = u16;
-
-/// No node has sat there yet.
+/// Marks an index that has never been used.
 const EMPTY: u32 = u32::MAX;
 
-/// See the head of this file.
+/// The mapping between node ids and member indexes.
 #[derive(Debug)]
-pub struct Seats {
-    /// Who sits in each, or sat there last.
+pub struct MemberIndexTable {
+    /// The current or last node of each index.
     nodes: [AtomicU32; MEMBERS_MAX],
-    /// Those that are taken.
-    taken: SharedSeats,
+    /// The indexes in use.
+    in_use: AtomicMemberSet,
 }
 
-impl Seats {
-    /// Everybody sits in the order of ids.
-    pub fn new(members: impl IntoIterator<Item = NodeId>) -> Seats {
-        let seats = Seats {
+impl MemberIndexTable {
+    /// Assigns indexes in id order.
+    pub fn new(members: impl IntoIterator<Item = NodeId>) -> MemberIndexTable {
+        let table = MemberIndexTable {
             nodes: std::array::from_fn(|_| AtomicU32::new(EMPTY)),
-            taken: SharedSeats::default(),
+            in_use: AtomicMemberSet::default(),
         };
         let mut members: Vec<NodeId> = members.into_iter().collect();
         members.sort_unstable();
-        seats.change(&members);
-        seats
+        table.update(&members);
+        table
     }
 
-    /// Who is no member any more leaves its seat, and who is new takes one: one that nobody had before, if there is
-    /// any. At most [`MEMBERS_MAX`] are given.
-    pub fn change(&self, members: &[NodeId]) {
-        let gone = self.every().filter(|&seat| !members.contains(&self.node(seat)));
-        gone.for_each(|seat| self.taken.set(seat, false));
+    /// Frees the indexes of removed members and assigns one to each new member, preferring one that
+    /// was never used. `members` has at most [`MEMBERS_MAX`] elements.
+    pub fn update(&self, members: &[NodeId]) {
+        let gone = self.iter().filter(|&index| !members.contains(&self.node(index)));
+        gone.for_each(|index| self.in_use.set(index, false));
         for &node in members {
-            if self.seat(node).is_none() {
-                self.take(node);
+            if self.index_of(node).is_none() {
+                self.assign(node);
             }
         }
     }
 
-    fn take(&self, node: NodeId) {
-        let taken = self.taken.load();
-        let free = (0..MEMBERS_MAX as Seat).filter(|&seat| !taken.has(seat));
-        let is_new = |seat: &Seat| self.nodes[usize::from(*seat)].load(Ordering::Acquire) == EMPTY;
-        let seat = free.clone().find(is_new).or_else(|| free.clone().next());
-        let seat = seat.expect("there are no more members than seats");
-        self.nodes[usize::from(seat)].store(node.0.into(), Ordering::Release);
-        self.taken.set(seat, true);
+    fn assign(&self, node: NodeId) {
+        let taken = self.in_use.load();
+        let free = (0..MEMBERS_MAX as MemberIndex).filter(|&index| !taken.contains(index));
+        let is_new =
+            |index: &MemberIndex| self.nodes[usize::from(*index)].load(Ordering::Acquire) == EMPTY;
+        let index = free.clone().find(is_new).or_else(|| free.clone().next());
+        let index = index.expect("member count is at most MEMBERS_MAX");
+        self.nodes[usize::from(index)].store(node.0.into(), Ordering::Release);
+        self.in_use.set(index, true);
     }
 
-    /// How many are taken.
+    /// The number of indexes in use.
     pub fn count(&self) -> usize {
-        self.taken.count()
+        self.in_use.count()
     }
 
-    /// Those that are taken.
-    pub fn every(&self) -> impl Iterator<Item = Seat> + Clone + use<> {
-        self.taken.load().iter()
+    /// The indexes in use.
+    pub fn iter(&self) -> impl Iterator<Item = MemberIndex> + Clone + use<> {
+        self.in_use.load().iter()
     }
 
-    /// Who sits there, or sat there last.
-    pub fn node(&self, seat: Seat) -> NodeId {
-        NodeId(self.nodes[usize::from(seat)].load(Ordering::Acquire) as u16)
+    /// The current or last node with this index.
+    pub fn node(&self, index: MemberIndex) -> NodeId {
+        NodeId(self.nodes[usize::from(index)].load(Ordering::Acquire) as u16)
     }
 
-    /// The seat of a member.
-    pub fn seat(&self, node: NodeId) -> Option<Seat> {
-        self.every().find(|&seat| self.node(seat) == node)
+    /// The index of a member.
+    pub fn index_of(&self, node: NodeId) -> Option<MemberIndex> {
+        self.iter().find(|&index| self.node(index) == node)
     }
 }
 
@@ -95,29 +93,29 @@ mod tests {
         ids.iter().copied().map(NodeId).collect()
     }
 
-    fn seats_of_all(seats: &Seats) -> Vec<(Seat, u16)> {
-        seats.every().map(|seat| (seat, seats.node(seat).0)).collect()
+    fn assignments(table: &MemberIndexTable) -> Vec<(MemberIndex, u16)> {
+        table.iter().map(|index| (index, table.node(index).0)).collect()
     }
 
     #[test]
-    fn nobody_moves_when_others_come_and_go() {
-        let seats = Seats::new(nodes(&[5, 1, 2]));
-        assert_eq!(seats_of_all(&seats), [(0, 1), (1, 2), (2, 5)]);
-        seats.change(&nodes(&[1, 3, 5]));
-        assert_eq!(seats_of_all(&seats), [(0, 1), (2, 5), (3, 3)]);
-        assert_eq!((seats.seat(NodeId(2)), seats.seat(NodeId(3))), (None, Some(3)));
-        assert_eq!(seats.node(1), NodeId(2), "who looks late still learns who it was");
-        assert_eq!(seats.count(), 3);
+    fn indexes_are_stable_across_membership_changes() {
+        let table = MemberIndexTable::new(nodes(&[5, 1, 2]));
+        assert_eq!(assignments(&table), [(0, 1), (1, 2), (2, 5)]);
+        table.update(&nodes(&[1, 3, 5]));
+        assert_eq!(assignments(&table), [(0, 1), (2, 5), (3, 3)]);
+        assert_eq!((table.index_of(NodeId(2)), table.index_of(NodeId(3))), (None, Some(3)));
+        assert_eq!(table.node(1), NodeId(2), "a freed index still maps to its last node");
+        assert_eq!(table.count(), 3);
     }
 
     #[test]
-    fn a_seat_is_taken_again_when_all_others_were() {
+    fn index_is_reused_only_when_no_fresh_one_is_left() {
         let all: Vec<u16> = (1..=MEMBERS_MAX as u16).collect();
-        let seats = Seats::new(nodes(&all));
+        let table = MemberIndexTable::new(nodes(&all));
         let mut next = all.clone();
         next[9] = 7_000;
-        seats.change(&nodes(&next));
-        assert_eq!(seats.seat(NodeId(7_000)), Some(9));
-        assert_eq!(seats.count(), MEMBERS_MAX);
+        table.update(&nodes(&next));
+        assert_eq!(table.index_of(NodeId(7_000)), Some(9));
+        assert_eq!(table.count(), MEMBERS_MAX);
     }
 }

@@ -1,106 +1,112 @@
-//! Who stands in for replicas that do not count, so that a write still reaches W nodes: the sloppy
-//! quorum (Dynamo §4.6), for keyspaces of level `eventual`.
+//! Sloppy quorum (Dynamo §4.6) for `eventual` keyspaces: picks fallback replicas for those that are
+//! not quorum-eligible, so that a write still reaches W nodes.
 //!
-//! Invariant: W counts distinct nodes, and it is never lowered. A stand-in takes the *place* of one
-//! replica that does not count, so a tally of places is a tally of nodes.
+//! Invariant: W counts distinct nodes and is never lowered. A fallback replica fills the *position*
+//! of one ineligible replica, so counting positions counts nodes.
 //!
 //! ```text
 //!   replicas    a (up)   b (down)   c (recovering)       W = 3
-//!   places      0        1          2
+//!   positions   0        1          2
 //!   fallbacks            d (up)     e (down)   f (up)
-//!   the write   a        d          f                    three nodes hold it
+//!   the write   a        d          f                    three nodes store it
 //! ```
 //!
-//! As many are asked as are needed and no more: what they hold must be handed on. A replica that
-//! recovers is sent the write as well, but its place is the stand-in's for this write.
+//! Only as many fallbacks are used as needed, because their copies must be handed off later. A
+//! recovering replica is sent the write too, but for this write its position belongs to the
+//! fallback.
 
 use smallvec::SmallVec;
 
 use crate::base::id::NodeId;
 
-use super::contract::Effective;
-use super::gather::Also;
-use super::route::{NoQuorum, Reach, admit};
+use super::contract::EffectiveQuorum;
+use super::gather::JointQuorum;
+use super::route::{NoQuorum, Reachability, check_quorum};
 
-/// A stand-in for one write: the place that it takes, and who it is.
+/// A fallback replica for one write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct StandIn {
-    /// The place in the key's list of replicas.
-    pub place: u8,
-    /// Who takes it.
+pub struct Fallback {
+    /// The position that it fills in the key's replica list.
+    pub position: u8,
+    /// The node that fills it.
     pub node: NodeId,
 }
 
-/// Those who stand in for one write.
-pub type StandIns = SmallVec<[StandIn; 2]>;
+/// The fallback replicas of one write.
+pub type Fallbacks = SmallVec<[Fallback; 2]>;
 
-/// What a request asks of other nodes.
+/// What a request needs from other nodes.
 #[derive(Clone, Debug)]
-pub struct Ask {
-    /// How many replicas.
-    pub effective: Effective,
-    /// Who stands in for replicas that do not count.
-    pub stand_ins: StandIns,
+pub struct QuorumPlan {
+    /// The quorum sizes.
+    pub effective: EffectiveQuorum,
+    /// Fallbacks for replicas that are not quorum-eligible.
+    pub fallbacks: Fallbacks,
     /// The contract's W.
-    pub usual: u8,
-    /// Who must hold what is answered, too, while the vnode moves.
-    pub also: Also,
+    pub contract_w: u8,
+    /// The additional copies of a read's result that a moving vnode needs.
+    pub joint: JointQuorum,
 }
 
-impl Ask {
-    /// Asks the replicas alone.
-    pub fn of_replicas(effective: Effective, usual: u8) -> Ask {
-        Ask { effective, stand_ins: StandIns::new(), usual, also: Also::default() }
+impl QuorumPlan {
+    /// A plan without fallback replicas.
+    pub fn replicas_only(effective: EffectiveQuorum, contract_w: u8) -> QuorumPlan {
+        QuorumPlan {
+            effective,
+            fallbacks: Fallbacks::new(),
+            contract_w,
+            joint: JointQuorum::default(),
+        }
     }
 
-    /// Whether a read is through when one other replica holds what was seen here.
-    pub fn asks_one_replica(&self) -> bool {
-        self.effective.read_needs() == 2 && self.stand_ins.is_empty() && self.also.hold == 0
+    /// Whether a read is complete once one other replica matches the local state.
+    pub fn needs_one_peer(&self) -> bool {
+        self.effective.read_required() == 2 && self.fallbacks.is_empty() && self.joint.required == 0
     }
 
-    /// Whether others are asked before the request is run or answered. A write that changes nothing answers what it
-    /// saw, which others must hold as if it was read.
-    pub fn must_ask(&self, writes: bool) -> bool {
-        let asked = if writes { self.effective.precheck() } else { self.effective.r };
-        asked.max(self.effective.hold) > 1 || self.also.hold > 0
+    /// Whether other replicas must be contacted before the request runs or replies. A write that
+    /// changes nothing replies with what it saw, so others must store that as for a read.
+    pub fn needs_quorum_round(&self, writes: bool) -> bool {
+        let consulted = if writes { self.effective.precheck() } else { self.effective.r };
+        consulted.max(self.effective.read_copies) > 1 || self.joint.required > 0
     }
 }
 
-/// Whether and with whom a write may begin, that cannot do without `needs` nodes.
+/// Picks the fallback replicas for a write that requires `needs` nodes.
 ///
-/// `reaches` are the replicas', in order of preference; `fallbacks` those that may be asked now, in
-/// order, the coordinator not among them. A coordinator that is itself a stand-in (`stands_in`)
-/// takes the first place that is free; it is not in the answer.
+/// `reachabilities` describes the replicas in preference order. `fallbacks` are the available
+/// candidates in order, excluding the coordinator. A coordinator that is itself a fallback
+/// (`is_fallback`) fills the first free position and is not in the result.
 ///
 /// # Errors
-/// The level is `quorum`, or there are too few nodes: nothing was done.
-pub fn recruit(
-    reaches: &[Reach],
+/// Too few nodes are available; at level `quorum` fallbacks do not count. Nothing was done.
+pub fn pick_fallbacks(
+    reachabilities: &[Reachability],
     fallbacks: impl IntoIterator<Item = NodeId>,
-    stands_in: bool,
+    is_fallback: bool,
     needs: u8,
     strict: bool,
-) -> Result<StandIns, NoQuorum> {
-    let counting = reaches.iter().filter(|reach| reach.counts()).count() as u8;
-    let up = counting + u8::from(stands_in);
+) -> Result<Fallbacks, NoQuorum> {
+    let eligible = reachabilities.iter().filter(|reach| reach.is_quorum_eligible()).count() as u8;
+    let up = eligible + u8::from(is_fallback);
     if strict || up >= needs {
-        return admit(up, needs).map(|()| StandIns::new());
+        return check_quorum(up, needs).map(|()| Fallbacks::new());
     }
     let missing = usize::from(needs - up);
-    let places = (0u8..).zip(reaches).filter(|(_, reach)| !reach.counts());
-    let places = places.map(|(place, _)| place).skip(usize::from(stands_in));
-    let found = places.zip(fallbacks).map(|(place, node)| StandIn { place, node });
-    let found: StandIns = found.take(missing).collect();
-    admit(up + found.len() as u8, needs).map(|()| found)
+    let positions = (0u8..).zip(reachabilities).filter(|(_, reach)| !reach.is_quorum_eligible());
+    let positions = positions.map(|(position, _)| position).skip(usize::from(is_fallback));
+    let found = positions.zip(fallbacks).map(|(position, node)| Fallback { position, node });
+    let found: Fallbacks = found.take(missing).collect();
+    check_quorum(up + found.len() as u8, needs).map(|()| found)
 }
 
-/// What a read asks while writes need stand-ins: also as many of those as writes do, `extra`,
-/// or it would pass by what was just acknowledged. A read of one replica stays one.
-pub const fn read_beside(mut ask: Effective, extra: u8) -> Effective {
-    if ask.r > 1 && !ask.strict {
-        ask.r = if ask.r + extra < ask.n { ask.r + extra } else { ask.n };
+/// Raises a read's R by `extra`, the number of fallbacks that writes currently need, so that it
+/// does not miss a write that was just acknowledged. R=1 stays 1.
+pub const fn widen_read(mut quorum: EffectiveQuorum, extra: u8) -> EffectiveQuorum {
+    if quorum.r > 1 && !quorum.strict {
+        quorum.r = if quorum.r + extra < quorum.n { quorum.r + extra } else { quorum.n };
     }
-    ask
+    quorum
 }
 
 #[cfg(test)]
@@ -108,92 +114,106 @@ mod tests {
     use std::collections::HashSet;
 
     use super::*;
-    use crate::coordinator::contract::{Override, Quorum};
-    use crate::coordinator::tally::{Tally, Verdict};
+    use crate::coordinator::contract::{Quorum, QuorumOverride};
+    use crate::coordinator::tally::{AckTally, TallyOutcome};
 
-    const REACHES: [Reach; 3] = [Reach::Up, Reach::Down, Reach::Recovering];
+    const REACHABILITIES: [Reachability; 3] =
+        [Reachability::Up, Reachability::Down, Reachability::Recovering];
 
-    /// Every belief about `n` replicas.
-    fn beliefs(n: u32) -> impl Iterator<Item = Vec<Reach>> {
-        (0..3usize.pow(n))
-            .map(move |code| (0..n).map(|place| REACHES[code / 3usize.pow(place) % 3]).collect())
+    /// Every combination of reachabilities of `n` replicas.
+    fn all_views(n: u32) -> impl Iterator<Item = Vec<Reachability>> {
+        (0..3usize.pow(n)).map(move |code| {
+            (0..n).map(|position| REACHABILITIES[code / 3usize.pow(position) % 3]).collect()
+        })
     }
 
-    fn count(reaches: &[Reach]) -> u8 {
-        reaches.iter().filter(|&&reach| reach == Reach::Up).count() as u8
+    fn count(reachabilities: &[Reachability]) -> u8 {
+        reachabilities.iter().filter(|&&reach| reach == Reachability::Up).count() as u8
     }
 
-    /// Acknowledges in every order of places: the verdict falls with the last needed node.
-    fn tally_counts_nodes(candidates: &[(u8, NodeId)], needed: u8) {
-        let bits = candidates.iter().fold(0, |bits, (place, _)| bits | 1 << place);
+    /// Acknowledges in every rotation of the positions: the quorum is reached exactly with the last
+    /// needed node.
+    fn assert_tally_counts_nodes(candidates: &[(u8, NodeId)], needed: u8) {
+        let bits = candidates.iter().fold(0, |bits, (position, _)| bits | 1 << position);
         for first in 0..candidates.len() {
-            let (mut tally, mut nodes) = (Tally::new(bits, needed), HashSet::new());
+            let (mut tally, mut nodes) = (AckTally::new(bits, needed), HashSet::new());
             for turn in 0..candidates.len() {
-                let (place, node) = candidates[(first + turn) % candidates.len()];
+                let (position, node) = candidates[(first + turn) % candidates.len()];
                 nodes.insert(node);
-                let verdict = tally.ack(usize::from(place));
+                let verdict = tally.ack(usize::from(position));
                 let reached = nodes.len() == usize::from(needed);
-                assert_eq!(verdict == Verdict::Reached, reached);
-                // Heard twice, it is one node.
-                assert_ne!(tally.ack(usize::from(place)), Verdict::Reached);
+                assert_eq!(verdict == TallyOutcome::Reached, reached);
+                // A duplicate acknowledgement counts once.
+                assert_ne!(tally.ack(usize::from(position)), TallyOutcome::Reached);
             }
         }
     }
 
     #[test]
-    fn whatever_may_answer_what_it_saw_asks_others_in_a_quorum_keyspace() {
+    fn reads_and_writes_need_a_round_in_quorum_keyspace() {
         for (r, w) in [(1, 3), (2, 2), (3, 1)] {
             let quorum = Quorum::new(3, r, w).unwrap();
-            let must_ask =
-                |nodes, writes| Ask::of_replicas(quorum.usual(nodes), w).must_ask(writes);
+            let must_ask = |nodes, writes| {
+                QuorumPlan::replicas_only(quorum.default_for(nodes), w).needs_quorum_round(writes)
+            };
             for writes in [false, true] {
                 assert_eq!([1, 2, 3].map(|nodes| must_ask(nodes, writes)), [false, true, true]);
             }
         }
     }
 
-    /// Every belief, every number of fallbacks, every W, a replica or a stand-in coordinating.
+    /// Covers every view, number of fallbacks and W, with a replica or a fallback as coordinator.
     #[test]
     fn w_counts_distinct_nodes_and_is_never_lowered() {
         for n in 1..=5u32 {
-            for (reaches, spare) in beliefs(n).flat_map(|b| (0..4u16).map(move |s| (b.clone(), s)))
+            for (reachabilities, spare) in
+                all_views(n).flat_map(|b| (0..4u16).map(move |s| (b.clone(), s)))
             {
-                for (needs, stands_in) in (1..=n as u8).flat_map(|w| [(w, true), (w, false)]) {
-                    let counting = count(&reaches);
-                    // A replica coordinates only if it counts, a stand-in only if none does.
-                    if stands_in == (counting > 0) {
+                for (needs, is_fallback) in (1..=n as u8).flat_map(|w| [(w, true), (w, false)]) {
+                    let eligible = count(&reachabilities);
+                    // A replica coordinates only if it is eligible, a fallback only if no replica
+                    // is.
+                    if is_fallback == (eligible > 0) {
                         continue;
                     }
                     let fallbacks = (0..spare).map(|i| NodeId(100 + i));
-                    let found = recruit(&reaches, fallbacks, stands_in, needs, false);
-                    let there = counting + u8::from(stands_in) + spare as u8;
-                    assert_eq!(found.is_ok(), there >= needs, "{reaches:?} {spare} {needs}");
+                    let found =
+                        pick_fallbacks(&reachabilities, fallbacks, is_fallback, needs, false);
+                    let there = eligible + u8::from(is_fallback) + spare as u8;
+                    assert_eq!(found.is_ok(), there >= needs, "{reachabilities:?} {spare} {needs}");
                     let Ok(found) = found else { continue };
-                    let up = counting + u8::from(stands_in);
+                    let up = eligible + u8::from(is_fallback);
                     assert_eq!(
                         found.len(),
                         usize::from(needs.saturating_sub(up)),
                         "no more than needed"
                     );
-                    let replicas = (0u8..).zip(&reaches).filter(|(_, reach)| **reach == Reach::Up);
-                    let mut nodes: Vec<(u8, NodeId)> =
-                        replicas.map(|(place, _)| (place, NodeId(u16::from(place)))).collect();
-                    if stands_in {
-                        let free = reaches.iter().position(|&reach| reach != Reach::Up).unwrap();
+                    let replicas = (0u8..)
+                        .zip(&reachabilities)
+                        .filter(|(_, reach)| **reach == Reachability::Up);
+                    let mut nodes: Vec<(u8, NodeId)> = replicas
+                        .map(|(position, _)| (position, NodeId(u16::from(position))))
+                        .collect();
+                    if is_fallback {
+                        let free = reachabilities
+                            .iter()
+                            .position(|&reach| reach != Reachability::Up)
+                            .unwrap();
                         nodes.push((free as u8, NodeId(99)));
                     }
-                    nodes.extend(found.iter().map(|one| (one.place, one.node)));
-                    let places: HashSet<u8> = nodes.iter().map(|(place, _)| *place).collect();
-                    assert_eq!(places.len(), nodes.len(), "a place is one node's");
-                    assert!(places.iter().all(|&place| u32::from(place) < n));
+                    nodes.extend(found.iter().map(|one| (one.position, one.node)));
+                    let positions: HashSet<u8> =
+                        nodes.iter().map(|(position, _)| *position).collect();
+                    assert_eq!(positions.len(), nodes.len(), "each position belongs to one node");
+                    assert!(positions.iter().all(|&position| u32::from(position) < n));
                     // The coordinator has it already.
                     let rest = &nodes[..];
-                    let rest: Vec<_> = match stands_in {
+                    let rest: Vec<_> = match is_fallback {
                         true => rest.iter().copied().filter(|(_, node)| node.0 != 99).collect(),
                         false => rest[1..].to_vec(),
                     };
                     if needs > 1 {
-                        tally_counts_nodes(&rest, needs - 1);
+                        assert_tally_counts_nodes(&rest, needs - 1);
                     }
                 }
             }
@@ -201,27 +221,38 @@ mod tests {
     }
 
     #[test]
-    fn quorum_keyspaces_have_no_stand_ins() {
-        for reaches in beliefs(3) {
+    fn quorum_keyspaces_have_no_fallbacks() {
+        for reachabilities in all_views(3) {
             for needs in 1..=3 {
-                let found = recruit(&reaches, [NodeId(9), NodeId(8)], false, needs, true);
-                assert_eq!(found, admit(count(&reaches), needs).map(|()| StandIns::new()));
+                let found =
+                    pick_fallbacks(&reachabilities, [NodeId(9), NodeId(8)], false, needs, true);
+                assert_eq!(
+                    found,
+                    check_quorum(count(&reachabilities), needs).map(|()| Fallbacks::new())
+                );
             }
         }
     }
 
     #[test]
-    fn a_refusal_says_how_many_there_are_in_all() {
-        let refused = recruit(&[Reach::Up, Reach::Down, Reach::Down], [NodeId(4)], false, 3, false);
-        assert_eq!(refused, Err(NoQuorum { up: 2, needs: 3 }));
+    fn error_counts_replicas_and_fallbacks() {
+        let refused = pick_fallbacks(
+            &[Reachability::Up, Reachability::Down, Reachability::Down],
+            [NodeId(4)],
+            false,
+            3,
+            false,
+        );
+        assert_eq!(refused, Err(NoQuorum { available: 2, required: 3 }));
     }
 
     #[test]
-    fn reads_of_several_ask_stand_ins_too() {
-        let ask = |r| Quorum::new(5, 1, 3).unwrap().effective(Override { r: Some(r), w: None }, 5);
-        let beside = |r, extra| read_beside(ask(r).unwrap(), extra).r;
-        assert_eq!([beside(1, 2), beside(2, 0), beside(2, 2), beside(4, 3)], [1, 2, 4, 5]);
-        let strict = Quorum::new(3, 2, 2).unwrap().effective(Override::default(), 3).unwrap();
-        assert_eq!(read_beside(strict, 1), strict);
+    fn read_above_r1_includes_fallbacks() {
+        let quorum =
+            |r| Quorum::new(5, 1, 3).unwrap().effective(QuorumOverride { r: Some(r), w: None }, 5);
+        let widened = |r, extra| widen_read(quorum(r).unwrap(), extra).r;
+        assert_eq!([widened(1, 2), widened(2, 0), widened(2, 2), widened(4, 3)], [1, 2, 4, 5]);
+        let strict = Quorum::new(3, 2, 2).unwrap().effective(QuorumOverride::default(), 3).unwrap();
+        assert_eq!(widen_read(strict, 1), strict);
     }
 }

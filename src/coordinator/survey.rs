@@ -1,69 +1,69 @@
-//! A survey: which replicas hold the same of a key as the one that asks. It changes nothing, so
-//! it always answers, at the latest when its time is up, with those who said so by then.
+//! A replica probe: finds the replicas that store the same entry for a key as this node. It changes
+//! nothing and therefore always replies, at the latest at its deadline, with the matches so far.
 //!
-//! Invariant: a replica that did not say `Same` is not among those that hold the same.
+//! Invariant: only a replica that responded `Same` is reported as matching.
 
 use smallvec::SmallVec;
 
 use crate::base::id::NodeId;
 
-use super::gather::{Effect, Effects};
+use super::gather::{Effect, RoundEffects};
 
-/// See the head of this file.
+/// The state of one replica probe.
 #[derive(Debug)]
-pub struct Survey {
-    /// Who has not answered.
+pub struct ReplicaProbe {
+    /// Replicas that have not responded.
     waiting: SmallVec<[NodeId; 8]>,
-    same: SmallVec<[NodeId; 8]>,
+    matching: SmallVec<[NodeId; 8]>,
     done: bool,
 }
 
-impl Survey {
-    /// Asks `others`; with nobody to ask it is through at once.
-    pub fn start(others: &[NodeId], out: &mut Effects) -> Survey {
+impl ReplicaProbe {
+    /// Sends a check to `others`. If there are none, the probe finishes at once.
+    pub fn start(others: &[NodeId], out: &mut RoundEffects) -> ReplicaProbe {
         out.extend(others.iter().map(|&to| Effect::Check { to }));
-        let mut survey = Survey {
+        let mut probe = ReplicaProbe {
             waiting: others.iter().copied().collect(),
-            same: SmallVec::new(),
+            matching: SmallVec::new(),
             done: false,
         };
-        survey.finish_if_all_answered(out);
-        survey
+        probe.finish_if_all_answered(out);
+        probe
     }
 
-    /// `from` holds the same.
-    pub fn on_same(&mut self, from: NodeId, out: &mut Effects) {
+    /// The entry of `from` matches.
+    pub fn on_same(&mut self, from: NodeId, out: &mut RoundEffects) {
         if self.waiting.contains(&from) {
-            self.same.push(from);
+            self.matching.push(from);
         }
-        self.on_other(from, out);
+        self.on_mismatch(from, out);
     }
 
-    /// `from` holds something else, does not count, or will not answer.
-    pub fn on_other(&mut self, from: NodeId, out: &mut Effects) {
+    /// `from` has a different entry, is not quorum-eligible, or will not respond.
+    pub fn on_mismatch(&mut self, from: NodeId, out: &mut RoundEffects) {
         self.waiting.retain(|waiting| *waiting != from);
         self.finish_if_all_answered(out);
     }
 
-    /// Its time is up.
-    pub fn on_deadline(&mut self, out: &mut Effects) {
+    /// The probe has timed out.
+    pub fn on_deadline(&mut self, out: &mut RoundEffects) {
         self.waiting.clear();
         self.finish_if_all_answered(out);
     }
 
-    fn finish_if_all_answered(&mut self, out: &mut Effects) {
+    fn finish_if_all_answered(&mut self, out: &mut RoundEffects) {
         if self.waiting.is_empty() && !self.done {
             self.done = true;
-            out.push(Effect::Answer);
+            out.push(Effect::Reply);
         }
     }
 
-    /// Who holds the same, in the order of their answers.
-    pub fn same(&self) -> &[NodeId] {
-        &self.same
+    /// The matching replicas, in the order of their responses.
+    pub fn matching(&self) -> &[NodeId] {
+        &self.matching
     }
 
-    /// Whether it has answered.
+    /// Whether the probe has replied.
     pub fn is_done(&self) -> bool {
         self.done
     }
@@ -77,31 +77,31 @@ mod tests {
     const B: NodeId = NodeId(2);
 
     #[test]
-    fn it_answers_once_when_all_have() {
-        let mut out = Effects::new();
-        let mut survey = Survey::start(&[A, B], &mut out);
+    fn probe_replies_once_after_all_responses() {
+        let mut out = RoundEffects::new();
+        let mut probe = ReplicaProbe::start(&[A, B], &mut out);
         assert_eq!(out[..], [Effect::Check { to: A }, Effect::Check { to: B }]);
         out.clear();
-        survey.on_same(B, &mut out);
-        // Twice, and from a stranger.
-        survey.on_same(B, &mut out);
-        survey.on_same(NodeId(9), &mut out);
-        assert!(out.is_empty() && !survey.is_done());
-        survey.on_other(A, &mut out);
-        survey.on_same(A, &mut out);
-        survey.on_deadline(&mut out);
-        assert_eq!((&out[..], survey.same()), (&[Effect::Answer][..], &[B][..]));
+        probe.on_same(B, &mut out);
+        // A duplicate, and a response from an unknown node.
+        probe.on_same(B, &mut out);
+        probe.on_same(NodeId(9), &mut out);
+        assert!(out.is_empty() && !probe.is_done());
+        probe.on_mismatch(A, &mut out);
+        probe.on_same(A, &mut out);
+        probe.on_deadline(&mut out);
+        assert_eq!((&out[..], probe.matching()), (&[Effect::Reply][..], &[B][..]));
     }
 
     #[test]
-    fn it_answers_with_nobody_to_ask_and_when_its_time_is_up() {
-        let mut out = Effects::new();
-        assert!(Survey::start(&[], &mut out).is_done());
-        assert_eq!(out[..], [Effect::Answer]);
+    fn probe_replies_without_peers_and_at_deadline() {
+        let mut out = RoundEffects::new();
+        assert!(ReplicaProbe::start(&[], &mut out).is_done());
+        assert_eq!(out[..], [Effect::Reply]);
         out.clear();
-        let mut survey = Survey::start(&[A, B], &mut out);
-        survey.on_same(A, &mut out);
-        survey.on_deadline(&mut out);
-        assert_eq!((out.last(), survey.same()), (Some(&Effect::Answer), &[A][..]));
+        let mut probe = ReplicaProbe::start(&[A, B], &mut out);
+        probe.on_same(A, &mut out);
+        probe.on_deadline(&mut out);
+        assert_eq!((out.last(), probe.matching()), (Some(&Effect::Reply), &[A][..]));
     }
 }

@@ -1,14 +1,15 @@
-//! The tally of a write: who has it, and whether enough can still have it.
+//! Counts the acknowledgements of a write, and detects when its quorum is reached or has become
+//! impossible.
 //!
 //! Invariant: W counts distinct nodes, however often an acknowledgement is delivered, and the
-//! verdict is told once.
+//! outcome is reported once.
 //!
 //! ```text
-//!              ack: needed reached          ┌─────────┐
+//!              ack: quorum reached          ┌─────────┐
 //!            ┌─────────────────────────────►│ Reached │──┐
 //!  ┌─────────┴┐                             └─────────┘  │ any event
-//!  │ Waiting  │                                          ├───────────► Settled
-//!  └─────────┬┘  lost: needed out of reach  ┌─────────┐  │
+//!  │ Waiting  │                                          ├───────────► AlreadyDecided
+//!  └─────────┬┘  lost: quorum impossible    ┌─────────┐  │
 //!            └─────────────────────────────►│ Failed  │──┘
 //!                                           └─────────┘
 //! ```
@@ -16,98 +17,99 @@
 //! Dynamo §4.5: "if at least W−1 nodes respond then the write is considered successful"; the
 //! coordinator is the first of the W.
 
-/// What a tally says after an event.
+/// The state of a tally after an event.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
-    /// Not enough yet, and still possible.
+pub enum TallyOutcome {
+    /// The quorum is not reached yet, but still possible.
     Waiting,
-    /// Just now the last needed node acknowledged.
+    /// This event completed the quorum.
     Reached,
-    /// Just now too few are left.
+    /// This event left too few candidates.
     Failed,
-    /// The verdict was told at an earlier event.
-    Settled,
+    /// An earlier event decided the outcome.
+    AlreadyDecided,
 }
 
 /// Counts acknowledgements of one write by replica index (0 to 15).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Tally {
+pub struct AckTally {
     candidates: u16,
     acked: u16,
     /// Candidates that neither acknowledged nor were lost.
-    open: u16,
+    pending: u16,
     needed: u8,
-    settled: bool,
-    /// Of two lists of replicas, the places that count for the first; and those that count for the second, with how
-    /// many of them are needed, too.
-    own: u16,
-    other: u16,
-    needed_also: u8,
+    is_decided: bool,
+    /// For a joint quorum: the positions in the first list, those in the second, and how many of
+    /// the second are needed.
+    serving_mask: u16,
+    joint_mask: u16,
+    joint_needed: u8,
 }
 
-impl Tally {
-    /// Waits for `needed` of the replicas whose bits are set in `candidates`. If they are fewer
-    /// than that, the first event answers [`Verdict::Failed`].
-    pub const fn new(candidates: u16, needed: u8) -> Tally {
-        Tally::joint(candidates, (u16::MAX, needed), (0, 0))
+impl AckTally {
+    /// Waits for `needed` of the replicas whose bits are set in `candidates`. If there are fewer,
+    /// the first event returns [`TallyOutcome::Failed`].
+    pub const fn new(candidates: u16, needed: u8) -> AckTally {
+        AckTally::joint(candidates, (u16::MAX, needed), (0, 0))
     }
 
-    /// While a vnode moves there are two lists of replicas: `needed` of those at the places `own`, and `needed_also`
-    /// of those at the places `other`, which may be the same. One of them must be needed at least.
+    /// A joint quorum over the two replica lists of a moving vnode: `needed` of the positions in
+    /// `serving_mask`, and `joint_needed` of those in `joint_mask`. The sets may overlap. At least
+    /// one count must be positive.
     pub const fn joint(
         candidates: u16,
-        (own, needed): (u16, u8),
-        (other, needed_also): (u16, u8),
-    ) -> Tally {
-        assert!(needed > 0 || needed_also > 0, "a write that nobody needs to have");
-        Tally {
+        (serving_mask, needed): (u16, u8),
+        (joint_mask, joint_needed): (u16, u8),
+    ) -> AckTally {
+        assert!(needed > 0 || joint_needed > 0, "a tally needs at least one acknowledgement");
+        AckTally {
             candidates,
             acked: 0,
-            open: candidates,
+            pending: candidates,
             needed,
-            settled: false,
-            own,
-            other,
-            needed_also,
+            is_decided: false,
+            serving_mask,
+            joint_mask,
+            joint_needed,
         }
     }
 
-    /// Replica `index` has the write. A node that was given up and acknowledges after all counts:
-    /// it has it. One that is no candidate does not.
-    pub fn ack(&mut self, index: usize) -> Verdict {
+    /// Replica `index` has acknowledged. This counts even if it was reported lost, since it has the
+    /// write. Non-candidates are ignored.
+    pub fn ack(&mut self, index: usize) -> TallyOutcome {
         let bit = self.bit(index);
         self.acked |= bit;
-        self.open &= !bit;
-        self.judge()
+        self.pending &= !bit;
+        self.decide()
     }
 
-    /// No acknowledgement is to be expected from replica `index`. One it already gave stands.
-    pub fn lost(&mut self, index: usize) -> Verdict {
-        self.open &= !self.bit(index);
-        self.judge()
+    /// Replica `index` is not expected to acknowledge. An earlier acknowledgement still counts.
+    pub fn lost(&mut self, index: usize) -> TallyOutcome {
+        self.pending &= !self.bit(index);
+        self.decide()
     }
 
     fn bit(&self, index: usize) -> u16 {
         1u16.checked_shl(index as u32).unwrap_or(0) & self.candidates
     }
 
-    fn judge(&mut self) -> Verdict {
-        if self.settled {
-            return Verdict::Settled;
+    fn decide(&mut self) -> TallyOutcome {
+        if self.is_decided {
+            return TallyOutcome::AlreadyDecided;
         }
         let has = |by: u16| {
-            (by & self.own).count_ones() >= u32::from(self.needed)
-                && (by & self.other).count_ones() >= u32::from(self.needed_also)
+            (by & self.serving_mask).count_ones() >= u32::from(self.needed)
+                && (by & self.joint_mask).count_ones() >= u32::from(self.joint_needed)
         };
-        let (is_reached, is_possible) = (has(self.acked), has(self.acked | self.open));
-        self.settled = true;
+        let (is_reached, is_possible) = (has(self.acked), has(self.acked | self.pending));
+        self.is_decided = true;
         if is_reached {
-            Verdict::Reached
+            TallyOutcome::Reached
         } else if !is_possible {
-            Verdict::Failed
+            TallyOutcome::Failed
         } else {
-            self.settled = false;
-            Verdict::Waiting
+            self.is_decided = false;
+            TallyOutcome::Waiting
         }
     }
 }
@@ -118,16 +120,16 @@ mod tests {
 
     use super::*;
 
-    /// What really happened, counted the slow way.
+    /// A naive model of the tally.
     #[derive(Clone, Default, PartialEq, Eq, Hash)]
-    struct Told {
+    struct Model {
         acked: Vec<usize>,
         lost: Vec<usize>,
         over: bool,
     }
 
-    impl Told {
-        fn expect(&mut self, ack: bool, index: usize, n: usize, needed: usize) -> Verdict {
+    impl Model {
+        fn expect(&mut self, ack: bool, index: usize, n: usize, needed: usize) -> TallyOutcome {
             let list = if ack { &mut self.acked } else { &mut self.lost };
             if index < n && !list.contains(&index) {
                 list.push(index);
@@ -136,33 +138,33 @@ mod tests {
             let hopeful =
                 (0..n).filter(|i| self.acked.contains(i) || !self.lost.contains(i)).count();
             let verdict = match () {
-                () if self.over => Verdict::Settled,
-                () if self.acked.len() >= needed => Verdict::Reached,
-                () if hopeful < needed => Verdict::Failed,
-                () => Verdict::Waiting,
+                () if self.over => TallyOutcome::AlreadyDecided,
+                () if self.acked.len() >= needed => TallyOutcome::Reached,
+                () if hopeful < needed => TallyOutcome::Failed,
+                () => TallyOutcome::Waiting,
             };
-            self.over |= verdict != Verdict::Waiting;
+            self.over |= verdict != TallyOutcome::Waiting;
             verdict
         }
     }
 
     fn walk(
-        tally: Tally,
-        told: Told,
+        tally: AckTally,
+        model: Model,
         n: usize,
         needed: usize,
         seen: &mut HashSet<(Vec<usize>, Vec<usize>, bool)>,
     ) {
-        if !seen.insert((told.acked.clone(), told.lost.clone(), told.over)) {
+        if !seen.insert((model.acked.clone(), model.lost.clone(), model.over)) {
             return;
         }
-        // Index `n` is a stranger; indices already told are duplicates.
+        // Index `n` is not a candidate; repeated indices are duplicates.
         for index in 0..=n {
             for ack in [true, false] {
-                let (mut tally, mut told) = (tally, told.clone());
+                let (mut tally, mut model) = (tally, model.clone());
                 let got = if ack { tally.ack(index) } else { tally.lost(index) };
-                assert_eq!(got, told.expect(ack, index, n, needed), "n={n} needed={needed}");
-                walk(tally, told, n, needed, seen);
+                assert_eq!(got, model.expect(ack, index, n, needed), "n={n} needed={needed}");
+                walk(tally, model, n, needed, seen);
             }
         }
     }
@@ -170,46 +172,47 @@ mod tests {
     /// Every state that any order of acknowledgements, losses and duplicates can lead to, and
     /// every event in it.
     #[test]
-    fn every_order_of_every_event_is_judged_right() {
+    fn tally_matches_model_for_every_event_order() {
         for n in 1..=5 {
             for needed in 1..=n + 1 {
-                let tally = Tally::new((1 << n) - 1, needed as u8);
-                walk(tally, Told::default(), n, needed, &mut HashSet::new());
+                let tally = AckTally::new((1 << n) - 1, needed as u8);
+                walk(tally, Model::default(), n, needed, &mut HashSet::new());
             }
         }
     }
 
     #[test]
-    fn candidates_need_not_be_the_first() {
-        let mut tally = Tally::new(0b1000_0000_0000_0101, 2);
-        assert_eq!(tally.ack(1), Verdict::Waiting);
-        assert_eq!(tally.ack(15), Verdict::Waiting);
-        assert_eq!(tally.ack(99), Verdict::Waiting);
-        assert_eq!(tally.ack(0), Verdict::Reached);
+    fn candidates_may_have_any_positions() {
+        let mut tally = AckTally::new(0b1000_0000_0000_0101, 2);
+        assert_eq!(tally.ack(1), TallyOutcome::Waiting);
+        assert_eq!(tally.ack(15), TallyOutcome::Waiting);
+        assert_eq!(tally.ack(99), TallyOutcome::Waiting);
+        assert_eq!(tally.ack(0), TallyOutcome::Reached);
     }
 
     #[test]
-    fn a_tally_is_two_words() {
-        assert!(size_of::<Tally>() <= 16);
+    fn tally_fits_in_two_words() {
+        assert!(size_of::<AckTally>() <= 16);
     }
 
     /// Every order of acknowledgements, for every pair of overlapping lists.
     #[test]
-    fn a_write_while_a_vnode_moves_has_enough_in_both_lists() {
+    fn joint_tally_needs_a_quorum_in_both_lists() {
         let (old, new) = (0b0_0111, 0b1_1100);
         for acked in 0u16..1 << 5 {
-            let mut tally = Tally::joint(0b1_1111, (old, 2), (new, 2));
+            let mut tally = AckTally::joint(0b1_1111, (old, 2), (new, 2));
             let mut reached = false;
-            for place in (0..5).filter(|place| acked >> place & 1 == 1) {
-                reached |= tally.ack(place) == Verdict::Reached;
+            for position in (0..5).filter(|position| acked >> position & 1 == 1) {
+                reached |= tally.ack(position) == TallyOutcome::Reached;
             }
             let enough = |list: u16| (acked & list).count_ones() >= 2;
             assert_eq!(reached, enough(old) && enough(new), "{acked:b}");
             if !reached {
-                let rest = (0..5).filter(|place| acked >> place & 1 == 0);
-                let told =
-                    rest.map(|place| tally.lost(place)).filter(|told| *told == Verdict::Failed);
-                assert_eq!(told.count(), 1, "{acked:b}");
+                let rest = (0..5).filter(|position| acked >> position & 1 == 0);
+                let outcome = rest
+                    .map(|position| tally.lost(position))
+                    .filter(|outcome| *outcome == TallyOutcome::Failed);
+                assert_eq!(outcome.count(), 1, "{acked:b}");
             }
         }
     }

@@ -1,168 +1,178 @@
-//! Who waits for which key, in order of arrival (pure).
+//! FIFO queues of the clients that are blocked on keys (sans-I/O).
 //!
-//! A blocking command that finds nothing waits at its key's coordinator. When one of its keys
-//! changes, it is run again, as any command is. That may take a while (replicas may be asked first),
-//! and it may find nothing again:
+//! A blocking command that finds nothing waits on its key's coordinator. When one of its keys
+//! changes, it is rerun like any command. That can take a while, since replicas may be consulted
+//! first, and it may find nothing again:
 //!
 //! ```text
-//!              begin                    served
-//!  enter ──► queued ───────► running ───────────► gone
-//!              ▲                │ found nothing
-//!              │                ├─ its end was called meanwhile ──► gone, with that end
-//!              └────────────────┘ if a key changed meanwhile, to be looked at at once
+//!                start_next               served
+//!  enqueue ──► queued ───────► running ───────────► removed
+//!                ▲                │ found nothing
+//!                │                ├─ unblocked meanwhile ──► removed, with that reason
+//!                └────────────────┘ if a key changed meanwhile, recheck at once
 //! ```
 //!
-//! Invariants: of those who wait for one kind of value at one key, one runs at a time, the first of
-//! them, so nobody overtakes. A change is never lost: who runs while a key changes is told so when
-//! it comes back, and who is queued is found by whoever made the change. An end that is called while
-//! one runs takes effect only if the run finds nothing: what was taken is never thrown away.
+//! Invariants:
+//! - Among the waiters for one kind of value at one key, only the first runs, so none overtakes
+//!   another.
+//! - No wakeup is lost. A waiter that is running when a key changes learns of it on return, and a
+//!   queued waiter is found by the writer.
+//! - Unblocking a running waiter takes effect only if the run finds nothing, so a popped element is
+//!   never discarded.
 
 use std::collections::{BTreeSet, HashMap};
 
 use crate::resp::reply::{Protocol, Reply};
-use crate::value::view::Kind;
+use crate::value::view::ValueKind;
 
-/// Why a wait ends without having been served.
+/// Why a wait ends without being served.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ending {
-    /// Its time is over, or a client says so.
+pub enum UnblockReason {
+    /// The timeout expired, or `CLIENT UNBLOCK` simulated that.
     Timeout,
-    /// A client says that it failed.
+    /// `CLIENT UNBLOCK` with `ERROR`.
     Error,
-    /// Whoever waited is gone.
-    Gone,
+    /// The blocked client has disconnected.
+    Disconnected,
 }
 
-impl Ending {
-    /// What whoever waited is answered.
+impl UnblockReason {
+    /// The reply to the blocked client.
     pub fn reply(self, protocol: Protocol) -> Reply {
         let mut reply = Reply::new(protocol);
         match self {
-            Ending::Timeout | Ending::Gone => reply.null_array(),
-            Ending::Error => reply.error("UNBLOCKED client unblocked via CLIENT UNBLOCK"),
+            UnblockReason::Timeout | UnblockReason::Disconnected => reply.null_array(),
+            UnblockReason::Error => reply.error("UNBLOCKED client unblocked via CLIENT UNBLOCK"),
         }
         reply
     }
 
-    /// As peers carry it.
+    /// The wire encoding between peers.
     pub const fn code(self) -> u8 {
         match self {
-            Ending::Timeout => 0,
-            Ending::Error => 1,
-            Ending::Gone => 2,
+            UnblockReason::Timeout => 0,
+            UnblockReason::Error => 1,
+            UnblockReason::Disconnected => 2,
         }
     }
 
-    /// As a peer brought it.
-    pub const fn of(code: u8) -> Option<Ending> {
+    /// Decodes the wire encoding.
+    pub const fn from_code(code: u8) -> Option<UnblockReason> {
         match code {
-            0 => Some(Ending::Timeout),
-            1 => Some(Ending::Error),
-            2 => Some(Ending::Gone),
+            0 => Some(UnblockReason::Timeout),
+            1 => Some(UnblockReason::Error),
+            2 => Some(UnblockReason::Disconnected),
             _ => None,
         }
     }
 }
 
-/// A wait's number; later ones are higher.
-pub type WaitId = u64;
+/// Identifies a waiter. Later waiters have higher ids.
+pub type WaiterId = u64;
 
-/// A wait that has left.
+/// A waiter that was removed from its queues.
 #[derive(PartialEq, Eq, Debug)]
-pub struct Left<T> {
-    /// Its number.
-    pub id: WaitId,
-    /// What came with it.
-    pub wait: T,
-    /// Its keys at which others wait.
+pub struct RemovedWaiter<T> {
+    /// Its id.
+    pub id: WaiterId,
+    /// Its payload.
+    pub payload: T,
+    /// Those of its keys that still have waiters.
     pub keys: Vec<Vec<u8>>,
 }
 
-/// What becomes of a wait whose run found nothing.
+/// What happens to a waiter whose run found nothing.
 #[derive(PartialEq, Eq, Debug)]
-pub enum Returned<T> {
-    /// It goes on waiting.
-    Waits,
-    /// It goes on waiting, and a key changed while it ran: these are to be looked at.
-    Look(Vec<Vec<u8>>),
-    /// Its end was called while it ran.
-    Ended(Left<T>, Ending),
-    /// There is none of that number.
+pub enum RequeueOutcome<T> {
+    /// It is queued again.
+    Queued,
+    /// It is queued again, but a key changed during the run: these keys must be rechecked.
+    Recheck(Vec<Vec<u8>>),
+    /// It was unblocked during the run.
+    Unblocked(RemovedWaiter<T>, UnblockReason),
+    /// There is no waiter with that id.
     Unknown,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum State {
+enum WaiterState {
     Queued,
-    Running { changed: bool, ending: Option<Ending> },
+    Running { changed: bool, unblock: Option<UnblockReason> },
 }
 
 #[derive(Debug)]
-struct Wait<T> {
-    kind: Kind,
+struct BlockedWaiter<T> {
+    kind: ValueKind,
     keys: Vec<Vec<u8>>,
-    state: State,
-    inner: T,
+    state: WaiterState,
+    payload: T,
 }
 
-/// Everybody who waits. `T` is what comes with each.
+/// All blocked clients, queued by key. `T` is the payload of each waiter.
 #[derive(Debug)]
-pub struct Waits<T> {
-    next: WaitId,
-    waits: HashMap<WaitId, Wait<T>>,
-    queues: HashMap<Vec<u8>, BTreeSet<WaitId>>,
+pub struct BlockedQueue<T> {
+    next_id: WaiterId,
+    waiters: HashMap<WaiterId, BlockedWaiter<T>>,
+    queues: HashMap<Vec<u8>, BTreeSet<WaiterId>>,
 }
 
-impl<T> Default for Waits<T> {
+impl<T> Default for BlockedQueue<T> {
     fn default() -> Self {
-        Waits { next: 1, waits: HashMap::new(), queues: HashMap::new() }
+        BlockedQueue { next_id: 1, waiters: HashMap::new(), queues: HashMap::new() }
     }
 }
 
-impl<T> Waits<T> {
-    /// How many there are.
+impl<T> BlockedQueue<T> {
+    /// The number of waiters.
     pub fn len(&self) -> usize {
-        self.waits.len()
+        self.waiters.len()
     }
 
-    /// Whether nobody waits.
+    /// Whether there are no waiters.
     pub fn is_empty(&self) -> bool {
-        self.waits.is_empty()
+        self.waiters.is_empty()
     }
 
-    /// At how many keys somebody waits.
-    pub fn keys(&self) -> usize {
+    /// The number of keys that have waiters.
+    pub fn key_count(&self) -> usize {
         self.queues.len()
     }
 
-    /// Whether somebody waits at `key`.
-    pub fn has(&self, key: &[u8]) -> bool {
+    /// Whether `key` has waiters.
+    pub fn has_waiters(&self, key: &[u8]) -> bool {
         self.queues.contains_key(key)
     }
 
-    /// One comes last to all of its queues, running already or not.
-    pub fn enter(&mut self, kind: Kind, keys: &[&[u8]], runs: bool, inner: T) -> WaitId {
-        let id = self.next;
-        self.next += 1;
+    /// Appends a waiter to the queues of all its keys, as already running if `is_running`.
+    pub fn enqueue(
+        &mut self,
+        kind: ValueKind,
+        keys: &[&[u8]],
+        is_running: bool,
+        payload: T,
+    ) -> WaiterId {
+        let id = self.next_id;
+        self.next_id += 1;
         let mut own: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
         own.sort_unstable();
         own.dedup();
         for key in &own {
             self.queues.entry(key.clone()).or_default().insert(id);
         }
-        let state = match runs {
-            true => State::Running { changed: false, ending: None },
-            false => State::Queued,
+        let state = match is_running {
+            true => WaiterState::Running { changed: false, unblock: None },
+            false => WaiterState::Queued,
         };
-        self.waits.insert(id, Wait { kind, keys: own, state, inner });
+        self.waiters.insert(id, BlockedWaiter { kind, keys: own, state, payload });
         id
     }
 
-    /// A key has changed; whether somebody waits there, so that it is worth a look.
-    pub fn changed(&mut self, key: &[u8]) -> bool {
+    /// Records that `key` changed, and returns whether it has waiters.
+    pub fn on_key_changed(&mut self, key: &[u8]) -> bool {
         let Some(queue) = self.queues.get(key) else { return false };
         for id in queue {
-            if let Some(Wait { state: State::Running { changed, .. }, .. }) = self.waits.get_mut(id)
+            if let Some(BlockedWaiter { state: WaiterState::Running { changed, .. }, .. }) =
+                self.waiters.get_mut(id)
             {
                 *changed = true;
             }
@@ -170,38 +180,42 @@ impl<T> Waits<T> {
         true
     }
 
-    /// There is a value of that kind at `key`: the one whose turn it is runs from now on. None if
-    /// nobody waits for it, or somebody who came earlier runs already.
-    pub fn begin(&mut self, key: &[u8], kind: Kind) -> Option<(WaitId, &T)> {
+    /// `key` has a value of this kind: marks the first waiter for it as running. `None` if there is
+    /// no such waiter, or if it is running already.
+    pub fn start_next(&mut self, key: &[u8], kind: ValueKind) -> Option<(WaiterId, &T)> {
         let queue = self.queues.get(key)?;
-        let id = *queue.iter().find(|&id| self.waits[id].kind == kind)?;
-        let wait = self.waits.get_mut(&id)?;
-        if wait.state != State::Queued {
+        let id = *queue.iter().find(|&id| self.waiters[id].kind == kind)?;
+        let waiter = self.waiters.get_mut(&id)?;
+        if waiter.state != WaiterState::Queued {
             return None;
         }
-        wait.state = State::Running { changed: false, ending: None };
-        Some((id, &wait.inner))
+        waiter.state = WaiterState::Running { changed: false, unblock: None };
+        Some((id, &waiter.payload))
     }
 
-    /// A run found nothing.
-    pub fn returned(&mut self, id: WaitId) -> Returned<T> {
-        let Some(wait) = self.waits.get_mut(&id) else { return Returned::Unknown };
-        match wait.state {
-            State::Running { ending: Some(ending), .. } => match self.leave(id) {
-                Some(left) => Returned::Ended(left, ending),
-                None => Returned::Unknown,
+    /// Requeues a waiter whose run found nothing.
+    pub fn requeue(&mut self, id: WaiterId) -> RequeueOutcome<T> {
+        let Some(waiter) = self.waiters.get_mut(&id) else { return RequeueOutcome::Unknown };
+        match waiter.state {
+            WaiterState::Running { unblock: Some(reason), .. } => match self.remove(id) {
+                Some(removed) => RequeueOutcome::Unblocked(removed, reason),
+                None => RequeueOutcome::Unknown,
             },
-            State::Running { changed, .. } => {
-                wait.state = State::Queued;
-                if changed { Returned::Look(wait.keys.clone()) } else { Returned::Waits }
+            WaiterState::Running { changed, .. } => {
+                waiter.state = WaiterState::Queued;
+                if changed {
+                    RequeueOutcome::Recheck(waiter.keys.clone())
+                } else {
+                    RequeueOutcome::Queued
+                }
             }
-            State::Queued => Returned::Waits,
+            WaiterState::Queued => RequeueOutcome::Queued,
         }
     }
 
-    /// One leaves: it was served, or its run ended in an error.
-    pub fn leave(&mut self, id: WaitId) -> Option<Left<T>> {
-        let Wait { mut keys, inner: wait, .. } = self.waits.remove(&id)?;
+    /// Removes a waiter that was served or whose run failed.
+    pub fn remove(&mut self, id: WaiterId) -> Option<RemovedWaiter<T>> {
+        let BlockedWaiter { mut keys, payload: waiter, .. } = self.waiters.remove(&id)?;
         keys.retain(|key| {
             let Some(queue) = self.queues.get_mut(key) else { return false };
             queue.remove(&id);
@@ -211,41 +225,45 @@ impl<T> Waits<T> {
             }
             others
         });
-        Some(Left { id, wait, keys })
+        Some(RemovedWaiter { id, payload: waiter, keys })
     }
 
-    /// The end of a wait is called. One that is queued leaves at once; one that runs if it finds
-    /// nothing. Of several ends the first counts.
-    pub fn end(&mut self, id: WaitId, ending: Ending) -> Option<Left<T>> {
-        match &mut self.waits.get_mut(&id)?.state {
-            State::Queued => self.leave(id),
-            State::Running { ending: called, .. } => {
-                called.get_or_insert(ending);
+    /// Unblocks a waiter. A queued one is removed at once, a running one only if its run finds
+    /// nothing. The first reason wins.
+    pub fn unblock(&mut self, id: WaiterId, reason: UnblockReason) -> Option<RemovedWaiter<T>> {
+        match &mut self.waiters.get_mut(&id)?.state {
+            WaiterState::Queued => self.remove(id),
+            WaiterState::Running { unblock: pending, .. } => {
+                pending.get_or_insert(reason);
                 None
             }
         }
     }
 
-    /// What came with one.
-    pub fn find(&self, id: WaitId) -> Option<&T> {
-        self.waits.get(&id).map(|wait| &wait.inner)
+    /// A waiter's payload.
+    pub fn get(&self, id: WaiterId) -> Option<&T> {
+        self.waiters.get(&id).map(|waiter| &waiter.payload)
     }
 
-    /// The numbers of those that `wanted` says yes to, in order of arrival.
-    pub fn numbers(&self, mut wanted: impl FnMut(&T) -> bool) -> Vec<WaitId> {
-        let chosen = self.waits.iter().filter(|(_, wait)| wanted(&wait.inner));
-        let mut numbers: Vec<WaitId> = chosen.map(|(&id, _)| id).collect();
-        numbers.sort_unstable();
-        numbers
+    /// The ids of the waiters that match `wanted`, in arrival order.
+    pub fn ids_where(&self, mut wanted: impl FnMut(&T) -> bool) -> Vec<WaiterId> {
+        let chosen = self.waiters.iter().filter(|(_, waiter)| wanted(&waiter.payload));
+        let mut ids: Vec<WaiterId> = chosen.map(|(&id, _)| id).collect();
+        ids.sort_unstable();
+        ids
     }
 
-    /// Takes those that are queued and that `wanted` says yes to, in order of arrival.
-    pub fn take(&mut self, mut wanted: impl FnMut(&T) -> bool) -> Vec<Left<T>> {
-        let queued = |wait: &Wait<T>| wait.state == State::Queued;
-        let chosen = self.waits.iter().filter(|(_, wait)| queued(wait) && wanted(&wait.inner));
-        let mut numbers: Vec<WaitId> = chosen.map(|(&id, _)| id).collect();
-        numbers.sort_unstable();
-        numbers.into_iter().filter_map(|id| self.leave(id)).collect()
+    /// Removes the queued waiters that match `wanted`, in arrival order.
+    pub fn remove_queued_where(
+        &mut self,
+        mut wanted: impl FnMut(&T) -> bool,
+    ) -> Vec<RemovedWaiter<T>> {
+        let queued = |waiter: &BlockedWaiter<T>| waiter.state == WaiterState::Queued;
+        let chosen =
+            self.waiters.iter().filter(|(_, waiter)| queued(waiter) && wanted(&waiter.payload));
+        let mut ids: Vec<WaiterId> = chosen.map(|(&id, _)| id).collect();
+        ids.sort_unstable();
+        ids.into_iter().filter_map(|id| self.remove(id)).collect()
     }
 }
 
@@ -259,166 +277,179 @@ mod tests {
 
     const KEYS: [&[u8]; 3] = [b"a", b"b", b"c"];
 
-    fn lists(waits: &mut Waits<char>, keys: &[&[u8]], name: char) -> WaitId {
-        waits.enter(Kind::List, keys, false, name)
+    fn enqueue_list(blocked: &mut BlockedQueue<char>, keys: &[&[u8]], name: char) -> WaiterId {
+        blocked.enqueue(ValueKind::List, keys, false, name)
     }
 
-    fn begun(waits: &mut Waits<char>, key: &[u8]) -> Option<char> {
-        waits.begin(key, Kind::List).map(|(_, &name)| name)
-    }
-
-    #[test]
-    fn who_comes_first_is_served_first() {
-        let mut waits = Waits::default();
-        let first = lists(&mut waits, &[b"a"], '1');
-        lists(&mut waits, &[b"b", b"a", b"a"], '2');
-        assert_eq!(begun(&mut waits, b"a"), Some('1'));
-        assert_eq!(begun(&mut waits, b"a"), None, "one runs at a time");
-        assert_eq!(begun(&mut waits, b"b"), Some('2'), "at another key another one may");
-        let left = waits.leave(first).expect("it waited");
-        assert_eq!((left.wait, left.keys), ('1', vec![b"a".to_vec()]), "there somebody waits yet");
-        assert!(!waits.changed(b"c") && waits.changed(b"a"));
+    fn start_list(blocked: &mut BlockedQueue<char>, key: &[u8]) -> Option<char> {
+        blocked.start_next(key, ValueKind::List).map(|(_, &name)| name)
     }
 
     #[test]
-    fn kinds_do_not_stand_in_each_others_way() {
-        let mut waits = Waits::default();
-        waits.enter(Kind::Zset, &[b"a"], false, 'z');
-        lists(&mut waits, &[b"a"], 'l');
-        assert_eq!(waits.begin(b"a", Kind::String), None);
-        assert_eq!(begun(&mut waits, b"a"), Some('l'));
-        assert_eq!(waits.begin(b"a", Kind::Zset).map(|(_, &name)| name), Some('z'));
+    fn waiters_are_served_in_arrival_order() {
+        let mut blocked = BlockedQueue::default();
+        let first = enqueue_list(&mut blocked, &[b"a"], '1');
+        enqueue_list(&mut blocked, &[b"b", b"a", b"a"], '2');
+        assert_eq!(start_list(&mut blocked, b"a"), Some('1'));
+        assert_eq!(start_list(&mut blocked, b"a"), None, "one runs at a time");
+        assert_eq!(start_list(&mut blocked, b"b"), Some('2'), "at another key another one may");
+        let removed = blocked.remove(first).expect("it waited");
+        assert_eq!(
+            (removed.payload, removed.keys),
+            ('1', vec![b"a".to_vec()]),
+            "that key still has a waiter"
+        );
+        assert!(!blocked.on_key_changed(b"c") && blocked.on_key_changed(b"a"));
     }
 
     #[test]
-    fn who_finds_nothing_keeps_its_place() {
-        let mut waits = Waits::default();
-        let first = lists(&mut waits, &[b"a"], '1');
-        lists(&mut waits, &[b"a"], '2');
-        assert_eq!(begun(&mut waits, b"a"), Some('1'));
-        assert_eq!(waits.returned(first), Returned::Waits);
-        assert_eq!(begun(&mut waits, b"a"), Some('1'));
-        assert!(waits.changed(b"a"));
-        assert_eq!(waits.returned(first), Returned::Look(vec![b"a".to_vec()]));
-        assert_eq!(begun(&mut waits, b"a"), Some('1'));
-        assert_eq!(waits.returned(first), Returned::Waits, "that change was looked at");
+    fn waiters_for_other_kinds_do_not_block() {
+        let mut blocked = BlockedQueue::default();
+        blocked.enqueue(ValueKind::Zset, &[b"a"], false, 'z');
+        enqueue_list(&mut blocked, &[b"a"], 'l');
+        assert_eq!(blocked.start_next(b"a", ValueKind::String), None);
+        assert_eq!(start_list(&mut blocked, b"a"), Some('l'));
+        assert_eq!(blocked.start_next(b"a", ValueKind::Zset).map(|(_, &name)| name), Some('z'));
     }
 
     #[test]
-    fn an_end_takes_nothing_away() {
-        let mut waits = Waits::default();
-        let queued = lists(&mut waits, &[b"a"], 'q');
-        assert_eq!(waits.end(queued, Ending::Timeout).map(|left| left.wait), Some('q'));
-        assert_eq!(waits.end(queued, Ending::Timeout), None);
-        assert!(waits.is_empty() && !waits.has(b"a"));
-        let running = waits.enter(Kind::List, &[b"a"], true, 'r');
-        assert_eq!(waits.end(running, Ending::Error), None, "it may be served yet");
-        assert_eq!(waits.end(running, Ending::Timeout), None);
-        let Returned::Ended(left, ending) = waits.returned(running) else { panic!("it ends") };
-        assert_eq!((left.wait, ending), ('r', Ending::Error));
-        assert_eq!(waits.returned(running), Returned::Unknown);
-        let served = waits.enter(Kind::List, &[b"a"], true, 's');
-        assert_eq!(waits.end(served, Ending::Gone), None);
-        assert_eq!(waits.leave(served).map(|left| left.wait), Some('s'));
+    fn waiter_that_finds_nothing_keeps_its_position() {
+        let mut blocked = BlockedQueue::default();
+        let first = enqueue_list(&mut blocked, &[b"a"], '1');
+        enqueue_list(&mut blocked, &[b"a"], '2');
+        assert_eq!(start_list(&mut blocked, b"a"), Some('1'));
+        assert_eq!(blocked.requeue(first), RequeueOutcome::Queued);
+        assert_eq!(start_list(&mut blocked, b"a"), Some('1'));
+        assert!(blocked.on_key_changed(b"a"));
+        assert_eq!(blocked.requeue(first), RequeueOutcome::Recheck(vec![b"a".to_vec()]));
+        assert_eq!(start_list(&mut blocked, b"a"), Some('1'));
+        assert_eq!(
+            blocked.requeue(first),
+            RequeueOutcome::Queued,
+            "that change was already handled"
+        );
     }
 
     #[test]
-    fn those_of_a_lost_peer_are_taken_out() {
-        let mut waits = Waits::default();
+    fn unblock_does_not_cancel_a_running_waiter() {
+        let mut blocked = BlockedQueue::default();
+        let queued = enqueue_list(&mut blocked, &[b"a"], 'q');
+        assert_eq!(
+            blocked.unblock(queued, UnblockReason::Timeout).map(|removed| removed.payload),
+            Some('q')
+        );
+        assert_eq!(blocked.unblock(queued, UnblockReason::Timeout), None);
+        assert!(blocked.is_empty() && !blocked.has_waiters(b"a"));
+        let running = blocked.enqueue(ValueKind::List, &[b"a"], true, 'r');
+        assert_eq!(blocked.unblock(running, UnblockReason::Error), None, "it may be served yet");
+        assert_eq!(blocked.unblock(running, UnblockReason::Timeout), None);
+        let RequeueOutcome::Unblocked(removed, reason) = blocked.requeue(running) else {
+            panic!("it ends")
+        };
+        assert_eq!((removed.payload, reason), ('r', UnblockReason::Error));
+        assert_eq!(blocked.requeue(running), RequeueOutcome::Unknown);
+        let served = blocked.enqueue(ValueKind::List, &[b"a"], true, 's');
+        assert_eq!(blocked.unblock(served, UnblockReason::Disconnected), None);
+        assert_eq!(blocked.remove(served).map(|removed| removed.payload), Some('s'));
+    }
+
+    #[test]
+    fn waiters_of_a_lost_peer_are_removed() {
+        let mut blocked = BlockedQueue::default();
         for name in ['x', 'y', 'x'] {
-            lists(&mut waits, &[b"a"], name);
+            enqueue_list(&mut blocked, &[b"a"], name);
         }
-        let running = waits.enter(Kind::List, &[b"a"], true, 'x');
-        assert_eq!(waits.numbers(|&name| name == 'x'), [1, 3, 4]);
-        let taken = waits.take(|&name| name == 'x');
-        let taken: Vec<WaitId> = taken.into_iter().map(|left| left.id).collect();
+        let running = blocked.enqueue(ValueKind::List, &[b"a"], true, 'x');
+        assert_eq!(blocked.ids_where(|&name| name == 'x'), [1, 3, 4]);
+        let taken = blocked.remove_queued_where(|&name| name == 'x');
+        let taken: Vec<WaiterId> = taken.into_iter().map(|removed| removed.id).collect();
         assert_eq!(taken, [1, 3], "not the one that runs");
-        assert_eq!(waits.find(running), Some(&'x'));
-        assert_eq!(waits.len(), 2);
+        assert_eq!(blocked.get(running), Some(&'x'));
+        assert_eq!(blocked.len(), 2);
     }
 
     #[test]
-    fn endings_have_numbers() {
-        for ending in [Ending::Timeout, Ending::Error, Ending::Gone] {
-            assert_eq!(Ending::of(ending.code()), Some(ending));
+    fn unblock_reason_round_trips_through_code() {
+        for reason in [UnblockReason::Timeout, UnblockReason::Error, UnblockReason::Disconnected] {
+            assert_eq!(UnblockReason::from_code(reason.code()), Some(reason));
         }
-        assert_eq!(Ending::of(9), None);
+        assert_eq!(UnblockReason::from_code(9), None);
     }
 
-    /// A step of a small world: keys hold so many elements, and threads do one thing at a time.
+    /// A step of the model: keys hold element counts, and threads do one thing at a time.
     #[derive(Clone, Debug)]
     enum Step {
-        /// A new wait for these keys.
+        /// A new waiter for these keys.
         Arrive(Vec<usize>),
-        /// So many elements come to a key; who made the change looks later.
+        /// Elements are pushed to a key. The writer polls for waiters later.
         Push(usize, usize),
-        /// The oldest look that is due.
-        Look,
-        /// The oldest run that is under way ends.
+        /// The oldest pending poll runs.
+        Poll,
+        /// The oldest run in progress ends.
         Finish,
-        /// The end of one of the waits is called.
-        End(usize),
+        /// One of the waiters is unblocked.
+        Unblock(usize),
     }
 
     fn step() -> impl Strategy<Value = Step> {
         prop_oneof![
             proptest::collection::vec(0usize..3, 1..3).prop_map(Step::Arrive),
             (0usize..3, 1usize..3).prop_map(|(key, count)| Step::Push(key, count)),
-            Just(Step::Look),
-            Just(Step::Look),
+            Just(Step::Poll),
+            Just(Step::Poll),
             Just(Step::Finish),
             Just(Step::Finish),
-            (0usize..20).prop_map(Step::End),
+            (0usize..20).prop_map(Step::Unblock),
         ]
     }
 
-    /// See [`Step`].
+    /// The queue and its environment, driven by [`Step`].
     #[derive(Default)]
-    struct World {
-        waits: Waits<Vec<usize>>,
-        held: [usize; 3],
-        looks: VecDeque<usize>,
-        runs: VecDeque<WaitId>,
-        arrived: Vec<WaitId>,
-        served: Vec<(WaitId, usize)>,
+    struct Model {
+        queue: BlockedQueue<Vec<usize>>,
+        lengths: [usize; 3],
+        polls: VecDeque<usize>,
+        runs: VecDeque<WaiterId>,
+        arrived: Vec<WaiterId>,
+        served: Vec<(WaiterId, usize)>,
         ended: usize,
     }
 
-    impl World {
-        fn look_at(&mut self, keys: &[Vec<u8>]) {
+    impl Model {
+        fn schedule_polls(&mut self, keys: &[Vec<u8>]) {
             let index = |key: &Vec<u8>| KEYS.iter().position(|known| known == key);
-            self.looks.extend(keys.iter().filter_map(index));
+            self.polls.extend(keys.iter().filter_map(index));
         }
 
         fn act(&mut self, step: &Step) {
             match step {
                 Step::Arrive(keys) => {
                     let names: Vec<&[u8]> = keys.iter().map(|&key| KEYS[key]).collect();
-                    let id = self.waits.enter(Kind::List, &names, false, keys.clone());
+                    let id = self.queue.enqueue(ValueKind::List, &names, false, keys.clone());
                     self.arrived.push(id);
-                    // Something may have come before it stood in the queue.
-                    self.looks.extend(keys);
+                    // An element may have arrived before the waiter was queued.
+                    self.polls.extend(keys);
                 }
                 Step::Push(key, count) => {
-                    self.held[*key] += count;
-                    if self.waits.changed(KEYS[*key]) {
-                        self.looks.push_back(*key);
+                    self.lengths[*key] += count;
+                    if self.queue.on_key_changed(KEYS[*key]) {
+                        self.polls.push_back(*key);
                     }
                 }
-                Step::Look => {
-                    let Some(key) = self.looks.pop_front() else { return };
-                    if self.held[key] > 0
-                        && let Some((id, _)) = self.waits.begin(KEYS[key], Kind::List)
+                Step::Poll => {
+                    let Some(key) = self.polls.pop_front() else { return };
+                    if self.lengths[key] > 0
+                        && let Some((id, _)) = self.queue.start_next(KEYS[key], ValueKind::List)
                     {
                         self.runs.push_back(id);
                     }
                 }
                 Step::Finish => self.finish(),
-                Step::End(nth) => {
+                Step::Unblock(nth) => {
                     let Some(&id) = self.arrived.get(*nth) else { return };
-                    if let Some(left) = self.waits.end(id, Ending::Timeout) {
+                    if let Some(removed) = self.queue.unblock(id, UnblockReason::Timeout) {
                         self.ended += 1;
-                        self.look_at(&left.keys);
+                        self.schedule_polls(&removed.keys);
                     }
                 }
             }
@@ -426,45 +457,45 @@ mod tests {
 
         fn finish(&mut self) {
             let Some(id) = self.runs.pop_front() else { return };
-            let keys = self.waits.find(id).expect("it runs").clone();
-            match keys.into_iter().find(|&key| self.held[key] > 0) {
+            let keys = self.queue.get(id).expect("it runs").clone();
+            match keys.into_iter().find(|&key| self.lengths[key] > 0) {
                 Some(key) => {
-                    self.held[key] -= 1;
+                    self.lengths[key] -= 1;
                     self.served.push((id, key));
-                    let left = self.waits.leave(id).expect("it ran");
-                    self.look_at(&left.keys);
+                    let removed = self.queue.remove(id).expect("it ran");
+                    self.schedule_polls(&removed.keys);
                 }
-                None => match self.waits.returned(id) {
-                    Returned::Look(keys) => self.look_at(&keys),
-                    Returned::Ended(left, _) => {
+                None => match self.queue.requeue(id) {
+                    RequeueOutcome::Recheck(keys) => self.schedule_polls(&keys),
+                    RequeueOutcome::Unblocked(removed, _) => {
                         self.ended += 1;
-                        self.look_at(&left.keys);
+                        self.schedule_polls(&removed.keys);
                     }
-                    Returned::Waits => {}
-                    Returned::Unknown => panic!("it ran"),
+                    RequeueOutcome::Queued => {}
+                    RequeueOutcome::Unknown => panic!("it ran"),
                 },
             }
         }
     }
 
     proptest! {
-        /// When all is done nobody waits at a key that holds something, and of those who waited
-        /// for one key alone, none was served before one that came earlier.
+        /// At the end no client is blocked on a non-empty key, and single-key waiters were served
+        /// in arrival order.
         #[test]
-        fn nothing_is_forgotten(steps in proptest::collection::vec(step(), 1..80)) {
-            let mut world = World::default();
-            steps.iter().for_each(|step| world.act(step));
-            while !world.looks.is_empty() || !world.runs.is_empty() {
-                world.act(&Step::Look);
-                world.act(&Step::Finish);
+        fn no_wakeup_is_lost_and_order_is_fifo(steps in proptest::collection::vec(step(), 1..80)) {
+            let mut model = Model::default();
+            steps.iter().for_each(|step| model.act(step));
+            while !model.polls.is_empty() || !model.runs.is_empty() {
+                model.act(&Step::Poll);
+                model.act(&Step::Finish);
             }
             for (key, name) in KEYS.iter().enumerate() {
-                prop_assert!(world.held[key] == 0 || !world.waits.has(name), "{key} is forgotten");
+                prop_assert!(model.lengths[key] == 0 || !model.queue.has_waiters(name), "{key} is forgotten");
             }
-            prop_assert_eq!(world.arrived.len(), world.served.len() + world.ended + world.waits.len());
+            prop_assert_eq!(model.arrived.len(), model.served.len() + model.ended + model.queue.len());
             if steps.iter().all(|step| !matches!(step, Step::Arrive(keys) if keys.len() > 1)) {
                 for key in 0..KEYS.len() {
-                    let here = world.served.iter().filter(|served| served.1 == key);
+                    let here = model.served.iter().filter(|served| served.1 == key);
                     prop_assert!(here.map(|served| served.0).is_sorted());
                 }
             }

@@ -1,262 +1,277 @@
-//! The write machine: a write that waits for others, before it runs (strict) or after (W > 1).
+//! The quorum write state machine, for writes that wait for other replicas before they run (strict
+//! keyspace) or afterwards (W > 1).
 //!
-//! Invariant: one answer or one failure, ever. Before `Run` a failure means that nothing was done;
-//! after it, only [`Reason::Uncertain`] is honest. An answered change is on W distinct replicas.
+//! Invariant: it emits exactly one reply or one failure. A failure before `Run` means that nothing
+//! was done; after a mutation the only possible failure is [`QuorumFailure::Uncertain`]. An
+//! acknowledged mutation is on W distinct replicas.
 //!
 //! ```text
-//!                  R answered                    changed: W have it
-//!  ┌───────────┐               ┌─────────┐ on_ran ┌─────────────┐
-//!  │ preparing ├──────────────►│ running ├───────►│ replicating ├─────────► Answer
+//!                  R responses                   changed: W acks
+//!  ┌───────────┐               ┌─────────┐        ┌─────────────┐
+//!  │ preparing ├──────────────►│ running ├───────►│ replicating ├─────────► Reply
 //!  └─────┬─────┘      Run      └────┬────┘        └──────┬──────┘
 //!        │                          │ unchanged          └────────────────► Fail(Uncertain)
 //!        │                          ▼                     too few left, deadline
-//!        │                    ┌────────────┐   enough hold what it saw
-//!        │                    │ confirming ├──────────────────────────────► Answer
+//!        │                    ┌────────────┐   enough store what it saw
+//!        │                    │ confirming ├──────────────────────────────► Reply
 //!        │                    └─────┬──────┘
 //!        └──────────────────────────┴─────────────────────────────────────► Fail(NoQuorum)
 //!                                     too few left, deadline
 //! ```
 //!
-//! Preparing is a gathering of R answers, so that the write's dot is above every completed one.
-//! It is over at once in an `eventual` keyspace. A command that ran and changed nothing (SET NX on
-//! a key that is there) answered what it saw, so it is confirmed as a read is.
+//! Preparing is a quorum round of R responses, so that the write's dot is above that of every
+//! completed write. In an `eventual` keyspace it ends at once. A command that ran and changed
+//! nothing (SET NX on an existing key) replies with what it saw, so it is confirmed like a read.
 //!
-//! A write that stands [behind](Write::behind) another of its client prepares beside it, and runs when
-//! that one has run.
+//! A write that is [queued behind](QuorumWrite::wait_for_predecessor) another one of its client
+//! prepares concurrently, and runs after that one has run.
 
 use smallvec::SmallVec;
 
 use crate::base::id::NodeId;
 
-use super::contract::Effective;
-use super::gather::{Also, Effect, Effects, Gather, Progress, Reason, Revision};
-use super::tally::{Tally, Verdict};
+use super::contract::EffectiveQuorum;
+use super::gather::{
+    Effect, JointQuorum, QuorumFailure, QuorumRound, Revision, RoundEffects, RoundProgress,
+};
+use super::tally::{AckTally, TallyOutcome};
 
-/// What became of the command.
+/// The outcome of running the command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ran {
-    /// It changed the key, and the change is on its way to the other replicas.
+pub enum RunOutcome {
+    /// It changed the key, and the mutation is being replicated.
     Changed,
     /// It changed nothing.
     Unchanged,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Phase {
+enum WritePhase {
     Preparing,
     Replicating,
     Confirming,
     Done,
 }
 
-/// One write. Replica 0 of its tally is the coordinator, `i + 1` is `others[i]`.
+/// The state of one quorum write. In its tally, replica 0 is the coordinator and `i + 1` is
+/// `others[i]`.
 #[derive(Clone, Debug)]
-pub struct Write {
-    gather: Gather,
-    tally: Tally,
-    /// How many must have the change.
+pub struct QuorumWrite {
+    round: QuorumRound,
+    tally: AckTally,
+    /// How many replicas must store the mutation.
     w: u8,
-    hold: u8,
-    phase: Phase,
-    /// Its turn has not come.
-    waits: bool,
-    /// Whether enough of them have it.
-    has_own: bool,
-    /// While a vnode moves: who of its other list can have it still, and how many of them must.
-    also: (SmallVec<[NodeId; 8]>, u8),
-    /// The same for what it saw, if it changes nothing.
-    also_hold: Also,
+    read_copies: u8,
+    phase: WritePhase,
+    /// The write is waiting for its predecessor.
+    is_queued: bool,
+    /// Whether W of the serving replicas have acknowledged.
+    has_quorum: bool,
+    /// For a moving vnode: the nodes of the other list that may still acknowledge, and how many
+    /// must.
+    joint_quorum: (SmallVec<[NodeId; 8]>, u8),
+    /// The same for the state that the command saw, if it changes nothing.
+    joint_read: JointQuorum,
 }
 
-impl Write {
-    /// Begins a write. `others` are the other replicas that count, in the order in which to ask
-    /// them; acknowledgements of nobody else count.
-    pub fn start(others: &[NodeId], ask: Effective, also: &Also, out: &mut Effects) -> Write {
+impl QuorumWrite {
+    /// Starts a write. `others` are the other quorum-eligible replicas, in the order in which to
+    /// contact them. Only their acknowledgements count toward W.
+    pub fn start(
+        others: &[NodeId],
+        quorum: EffectiveQuorum,
+        joint: &JointQuorum,
+        out: &mut RoundEffects,
+    ) -> QuorumWrite {
         let candidates = ((1u32 << (others.len() + 1)) - 1) as u16;
-        let mut write = Write {
-            gather: Gather::new(others, ask.precheck(), 1),
-            tally: Tally::new(candidates, ask.w),
-            w: ask.w,
-            hold: ask.hold,
-            phase: Phase::Preparing,
-            waits: false,
-            has_own: false,
-            also: (SmallVec::new(), 0),
-            also_hold: also.clone(),
+        let mut write = QuorumWrite {
+            round: QuorumRound::new(others, quorum.precheck(), 1),
+            tally: AckTally::new(candidates, quorum.w),
+            w: quorum.w,
+            read_copies: quorum.read_copies,
+            phase: WritePhase::Preparing,
+            is_queued: false,
+            has_quorum: false,
+            joint_quorum: (SmallVec::new(), 0),
+            joint_read: joint.clone(),
         };
         write.advance(out);
         write
     }
 
-    /// The command runs while its vnode moves: so many of these must have the change, too.
-    pub fn also(&mut self, others: SmallVec<[NodeId; 8]>, needed: u8) {
-        self.also = (others, needed);
+    /// The command runs while its vnode is moving: `needed` of `others` must store the mutation
+    /// too.
+    pub fn joint_quorum(&mut self, others: SmallVec<[NodeId; 8]>, needed: u8) {
+        self.joint_quorum = (others, needed);
     }
 
-    /// How many must have the change.
+    /// How many replicas must store the mutation.
     pub fn w(&self) -> u8 {
         self.w
     }
 
-    /// Another write goes first.
-    pub fn behind(&mut self) {
-        self.waits = true;
+    /// Queues this write behind another one.
+    pub fn wait_for_predecessor(&mut self) {
+        self.is_queued = true;
     }
 
-    /// The one before has run, or never will.
-    pub fn on_turn(&mut self, out: &mut Effects) {
-        self.waits = false;
+    /// The predecessor has run, or never will.
+    pub fn on_unblocked(&mut self, out: &mut RoundEffects) {
+        self.is_queued = false;
         self.advance(out);
     }
 
-    /// `from` holds what the check it was sent told of.
-    pub fn on_same(&mut self, from: NodeId, out: &mut Effects) {
-        self.gather.on_same(from);
+    /// The entry of `from` matches the digest that it was sent.
+    pub fn on_same(&mut self, from: NodeId, out: &mut RoundEffects) {
+        self.round.on_same(from);
         self.advance(out);
     }
 
-    /// Whether the command has not run: from then on the operation's state is the one it ran on.
+    /// Whether the command has not run yet. Afterwards the operation's state is fixed to the one
+    /// that it ran on.
     pub fn is_preparing(&self) -> bool {
-        self.phase == Phase::Preparing
+        self.phase == WritePhase::Preparing
     }
 
-    /// The operation's state is another.
+    /// The operation's state has changed.
     pub fn on_grown(&mut self) {
-        self.gather.grow();
+        self.round.bump_revision();
     }
 
-    /// `from` sent its entry, which was joined. `behind`: it does not hold all of the operation's
-    /// state.
-    pub fn on_entry(&mut self, from: NodeId, behind: bool, out: &mut Effects) {
-        self.gather.on_entry(from, behind);
+    /// `from` sent its entry, which was merged. `wait_for_predecessor`: it lacks part of the
+    /// operation's state.
+    pub fn on_entry(&mut self, from: NodeId, behind: bool, out: &mut RoundEffects) {
+        self.round.on_entry(from, behind);
         self.advance(out);
     }
 
-    /// The command was run, as [`Effect::Run`] asked.
-    pub fn on_ran(&mut self, ran: Ran, out: &mut Effects) {
-        if self.phase != Phase::Replicating {
+    /// The command ran, as [`Effect::Run`] requested.
+    pub fn on_executed(&mut self, outcome: RunOutcome, out: &mut RoundEffects) {
+        if self.phase != WritePhase::Replicating {
             return;
         }
-        match ran {
-            Ran::Changed => {
-                let verdict = self.tally.ack(0);
-                self.judge(verdict, out);
+        match outcome {
+            RunOutcome::Changed => {
+                let tally_outcome = self.tally.ack(0);
+                self.apply_outcome(tally_outcome, out);
             }
-            Ran::Unchanged => {
-                self.phase = Phase::Confirming;
-                self.gather.hold(self.hold);
-                self.gather.hold_also(&self.also_hold);
+            RunOutcome::Unchanged => {
+                self.phase = WritePhase::Confirming;
+                self.round.require_copies(self.read_copies);
+                self.round.require_joint(&self.joint_read);
                 self.advance(out);
             }
         }
     }
 
-    /// `from` has the change.
-    pub fn on_ack(&mut self, from: NodeId, out: &mut Effects) {
-        if self.phase == Phase::Replicating {
-            if self.leaves_also(from) {
-                self.also.1 = self.also.1.saturating_sub(1);
+    /// `from` has acknowledged the mutation.
+    pub fn on_ack(&mut self, from: NodeId, out: &mut RoundEffects) {
+        if self.phase == WritePhase::Replicating {
+            if self.remove_joint_candidate(from) {
+                self.joint_quorum.1 = self.joint_quorum.1.saturating_sub(1);
             }
-            let place = self.gather.place(from);
-            let verdict = place.map_or(Verdict::Waiting, |place| self.tally.ack(place + 1));
-            self.judge(verdict, out);
+            let index = self.round.index_of(from);
+            let tally_outcome =
+                index.map_or(TallyOutcome::Waiting, |index| self.tally.ack(index + 1));
+            self.apply_outcome(tally_outcome, out);
         }
     }
 
     /// `from` has stored the write-back of `revision`.
-    pub fn on_stored(&mut self, from: NodeId, revision: Revision, out: &mut Effects) {
-        self.gather.on_stored(from, revision);
+    pub fn on_stored(&mut self, from: NodeId, revision: Revision, out: &mut RoundEffects) {
+        self.round.on_stored(from, revision);
         self.advance(out);
     }
 
-    /// `from` is recovering: it does not count.
-    pub fn on_refused(&mut self, from: NodeId, out: &mut Effects) {
-        self.on_lost(from, out);
+    /// `from` is recovering and not quorum-eligible.
+    pub fn on_rejected(&mut self, from: NodeId, out: &mut RoundEffects) {
+        self.on_disconnected(from, out);
     }
 
     /// The link to `from` broke, or it is believed down.
-    pub fn on_lost(&mut self, from: NodeId, out: &mut Effects) {
-        self.gather.on_out(from);
-        if self.phase != Phase::Replicating {
+    pub fn on_disconnected(&mut self, from: NodeId, out: &mut RoundEffects) {
+        self.round.on_unavailable(from);
+        if self.phase != WritePhase::Replicating {
             self.advance(out);
         } else {
-            self.leaves_also(from);
-            let place = self.gather.place(from);
-            let verdict = place.map_or(Verdict::Waiting, |place| self.tally.lost(place + 1));
-            self.judge(verdict, out);
+            self.remove_joint_candidate(from);
+            let index = self.round.index_of(from);
+            let tally_outcome =
+                index.map_or(TallyOutcome::Waiting, |index| self.tally.lost(index + 1));
+            self.apply_outcome(tally_outcome, out);
         }
     }
 
-    /// The answers take longer than they usually do: asks those not asked yet.
-    pub fn on_slow(&mut self, out: &mut Effects) {
-        if matches!(self.phase, Phase::Preparing | Phase::Confirming) {
-            self.gather.ask_all(out);
+    /// The hedge delay has elapsed: checks the remaining replicas.
+    pub fn on_slow(&mut self, out: &mut RoundEffects) {
+        if matches!(self.phase, WritePhase::Preparing | WritePhase::Confirming) {
+            self.round.check_all(out);
         }
     }
 
-    /// The client has waited long enough.
-    pub fn on_deadline(&mut self, out: &mut Effects) {
+    /// The request has timed out.
+    pub fn on_deadline(&mut self, out: &mut RoundEffects) {
         match self.phase {
-            Phase::Preparing | Phase::Confirming => {
-                self.finish(Effect::Fail(Reason::NoQuorum), out);
+            WritePhase::Preparing | WritePhase::Confirming => {
+                self.finish(Effect::Fail(QuorumFailure::NoQuorum), out);
             }
-            Phase::Replicating => self.finish(Effect::Fail(Reason::Uncertain), out),
-            Phase::Done => {}
+            WritePhase::Replicating => self.finish(Effect::Fail(QuorumFailure::Uncertain), out),
+            WritePhase::Done => {}
         }
     }
 
-    /// Whether the answer or the failure is out. Later events change nothing.
+    /// Whether the reply or the failure has been emitted. Later events are ignored.
     pub fn is_done(&self) -> bool {
-        self.phase == Phase::Done
+        self.phase == WritePhase::Done
     }
 
-    fn advance(&mut self, out: &mut Effects) {
-        if !matches!(self.phase, Phase::Preparing | Phase::Confirming) {
+    fn advance(&mut self, out: &mut RoundEffects) {
+        if !matches!(self.phase, WritePhase::Preparing | WritePhase::Confirming) {
             return;
         }
-        match self.gather.advance(out) {
-            Progress::Waiting => {}
-            Progress::Impossible => self.finish(Effect::Fail(Reason::NoQuorum), out),
-            Progress::Complete if self.waits => {}
-            Progress::Complete if self.phase == Phase::Preparing => self.run(out),
-            Progress::Complete => self.finish(Effect::Answer, out),
+        match self.round.advance(out) {
+            RoundProgress::Waiting => {}
+            RoundProgress::Impossible => self.finish(Effect::Fail(QuorumFailure::NoQuorum), out),
+            RoundProgress::Complete if self.is_queued => {}
+            RoundProgress::Complete if self.phase == WritePhase::Preparing => self.run(out),
+            RoundProgress::Complete => self.finish(Effect::Reply, out),
         }
     }
 
-    fn run(&mut self, out: &mut Effects) {
-        // Whoever was lost while we asked will hardly acknowledge: better to refuse now, while
-        // nothing is done, than to be uncertain at the deadline.
-        let mut verdict = Verdict::Waiting;
-        for place in self.gather.out() {
-            if verdict == Verdict::Waiting {
-                verdict = self.tally.lost(place + 1);
+    fn run(&mut self, out: &mut RoundEffects) {
+        // A replica that was lost during the precheck is unlikely to acknowledge. Rejecting now,
+        // before any effect, is better than an uncertain outcome at the deadline.
+        let mut tally_outcome = TallyOutcome::Waiting;
+        for index in self.round.unavailable() {
+            if tally_outcome == TallyOutcome::Waiting {
+                tally_outcome = self.tally.lost(index + 1);
             }
         }
-        if verdict == Verdict::Failed {
-            return self.finish(Effect::Fail(Reason::NoQuorum), out);
+        if tally_outcome == TallyOutcome::Failed {
+            return self.finish(Effect::Fail(QuorumFailure::NoQuorum), out);
         }
-        self.phase = Phase::Replicating;
+        self.phase = WritePhase::Replicating;
         out.push(Effect::Run);
     }
 
-    fn judge(&mut self, verdict: Verdict, out: &mut Effects) {
-        self.has_own |= verdict == Verdict::Reached;
-        let (left, needed) = (self.also.0.len(), usize::from(self.also.1));
-        if verdict == Verdict::Failed || left < needed {
-            self.finish(Effect::Fail(Reason::Uncertain), out);
-        } else if self.has_own && needed == 0 {
-            self.finish(Effect::Answer, out);
+    fn apply_outcome(&mut self, tally_outcome: TallyOutcome, out: &mut RoundEffects) {
+        self.has_quorum |= tally_outcome == TallyOutcome::Reached;
+        let (left, needed) = (self.joint_quorum.0.len(), usize::from(self.joint_quorum.1));
+        if tally_outcome == TallyOutcome::Failed || left < needed {
+            self.finish(Effect::Fail(QuorumFailure::Uncertain), out);
+        } else if self.has_quorum && needed == 0 {
+            self.finish(Effect::Reply, out);
         }
     }
 
-    /// Nothing more is heard of `from` for the other list; whether it was one of that.
-    fn leaves_also(&mut self, from: NodeId) -> bool {
-        let place = self.also.0.iter().position(|node| *node == from);
-        place.map(|place| self.also.0.swap_remove(place)).is_some()
+    /// Stops waiting for `from` on the other list, and returns whether it was on that list.
+    fn remove_joint_candidate(&mut self, from: NodeId) -> bool {
+        let index = self.joint_quorum.0.iter().position(|node| *node == from);
+        index.map(|index| self.joint_quorum.0.swap_remove(index)).is_some()
     }
 
-    fn finish(&mut self, effect: Effect, out: &mut Effects) {
-        self.phase = Phase::Done;
+    fn finish(&mut self, effect: Effect, out: &mut RoundEffects) {
+        self.phase = WritePhase::Done;
         out.push(effect);
     }
 }

@@ -1,26 +1,28 @@
-//! How a stand-in hands on what it holds for others (Dynamo §4.6).
+//! The hinted handoff state machine: delivers the hints that a fallback replica stores (Dynamo
+//! §4.6).
 //!
-//! An entry that is held for others is sent to each of its replicas, and forgotten when all of them
-//! have it: not one of them, for that one may lose it before it has told the others.
+//! A hint is sent to each of its replicas, and deleted once all of them have it. One is not enough,
+//! because it could lose the entry before passing it on.
 //!
 //! ```text
-//!  found ──► sent to each replica in reach ──► acknowledged by all ──► ripe ──► forgotten
-//!    ▲              │ no answer, lost              │ a replica went       │ it has changed
-//!    └──────────────┴───────────────────────────── ┴──────────────────────┘
+//!  scanned ──► sent to each reachable replica ──► acked by all ──► durable ──► deleted
+//!     ▲              │ no ack, link lost            │ a replica left  │ it has changed
+//!     └──────────────┴──────────────────────────────┴─────────────────┘
 //! ```
 //!
-//! An acknowledgement says that a replica's log holds the entry; that it survives the machine is
-//! sure only after the next sync. So an entry *ripens* ([`Options::forget_after_ms`]), and whoever
-//! went meanwhile is sent it again.
+//! An acknowledgement means that the entry is in the replica's WAL; it survives a machine crash
+//! only after the next sync. So deletion is delayed ([`Options::delete_after_ms`]), and a replica
+//! that disconnected in the meantime is sent the entry again.
 //!
-//! Entries are found by a walk over the vnodes held for others, a *page* at a time. Each replica
-//! goes through the page at its own pace: the shell says what room it has ([`Handoff::on_room`]), and
-//! nothing is looked at while nobody has any. What was acknowledged of which state is written in a
-//! ledger, about 50 bytes an entry. It lives in memory: after a restart all is sent again, and being
-//! told twice is being told once.
+//! Hints are found by scanning the vnodes stored for other nodes, one *page* at a time. Each
+//! replica works through the page at its own rate: the driver reports its allowance
+//! ([`HintedHandoff::set_allowance`]), and nothing is scanned while no replica has any. A progress
+//! table records which state each replica acknowledged, at about 50 bytes per hint. It is kept in
+//! memory only. After a restart everything is sent again, which is safe because delivery is
+//! idempotent.
 //!
-//! Invariant: what is forgotten is, in exactly the state that the shell finds when it forgets it,
-//! held by every replica of its vnode.
+//! Invariant: a hint is deleted only if every replica of its vnode stores it, in exactly the state
+//! that the driver finds at deletion.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -30,483 +32,508 @@ use smallvec::SmallVec;
 use crate::base::hash::Digest;
 use crate::base::id::{NodeId, VnodeId};
 use crate::base::limits::REPLICAS_MAX;
-use crate::base::time::{Hlc, Moment};
+use crate::base::time::{Hlc, MonotonicMs};
 
 use super::pace;
 
-/// Of the bound of what is held, the part that must be gone before more is taken again.
-const ROOM_AGAIN_PART: u64 = 10;
+/// Once full, the hints must shrink by one part in this many of the limit before more are accepted.
+const FULL_HYSTERESIS_DIVISOR: u64 = 10;
 
-/// Tags of a vnode: the first byte of a key's hash.
+/// The number of tags per vnode. A tag is the first byte of a key's hash.
 const TAGS: u16 = 256;
 
-/// Entries that are sent at a time.
-const TURN_MAX: usize = 64;
+/// Hints sent per batch.
+const BATCH_MAX: usize = 64;
 
-/// Entries that are forgotten at a time. Nobody waits for that, and each is a line in the log.
-const FORGOTTEN_MAX: usize = 16;
+/// Hints deleted per batch. Deletion is not urgent, and each one is a WAL record.
+const DELETE_BATCH_MAX: usize = 16;
 
-/// A page is left when nobody has had room for what is left of it for so long: others wait for
-/// the next one.
-const PATIENCE_MS: u64 = 250;
+/// A page is abandoned after this long without allowance for its remainder, because other replicas
+/// are waiting for the next page.
+const PAGE_STALL_TIMEOUT_MS: u64 = 250;
 
-/// How long a vnode whose walk is over is left alone.
-const REST_MS: u64 = 250;
+/// The pause between two scans of a vnode.
+const RESCAN_DELAY_MS: u64 = 250;
 
 const _: () = assert!(REPLICAS_MAX <= u16::BITS as usize);
 
-/// What may be chosen.
+/// Tuning parameters of hinted handoff.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// After so many milliseconds what a log holds survives its machine.
-    pub forget_after_ms: u64,
-    /// An entry that was not acknowledged for so many milliseconds is sent again.
+    /// Milliseconds after which an entry in a replica's WAL survives a machine crash.
+    pub delete_after_ms: u64,
+    /// Milliseconds after which an unacknowledged hint is sent again.
     pub retry_after_ms: u64,
-    /// Entries of one page, about. Clients wait while one is looked up.
+    /// Approximate number of hints per page. Clients wait while a page is scanned.
     pub page_keys: usize,
 }
 
 impl Default for Options {
     fn default() -> Options {
-        // A log is synced every second, and a sync may take its time.
-        Options { forget_after_ms: 2_000, retry_after_ms: 5_000, page_keys: 64 }
+        // The WAL is synced every second, and a sync can be slow.
+        Options { delete_after_ms: 2_000, retry_after_ms: 5_000, page_keys: 64 }
     }
 }
 
-/// An entry that is held for others, as it is now.
+/// The current state of one hint.
 #[derive(Clone, Copy, Debug)]
-pub struct Found {
+pub struct HintInfo {
     /// The hash of its key.
     pub hash: u64,
     /// The digest of its whole state.
     pub state: Digest,
-    /// Bytes of a frame that holds it, about.
+    /// The approximate size of its frame in bytes.
     pub bytes: usize,
 }
 
-impl Found {
+impl HintInfo {
     fn cost(&self) -> usize {
         pace::hint_cost(self.bytes)
     }
 }
 
-/// What the machine asks of the shell, in order.
+/// An action that the state machine requests from the driver, in order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// Look at what is held of the vnode under these tags, and tell it by [`Handoff::on_found`]. The
-    /// page before it is done with.
-    Look {
+    /// Scan the vnode's hints with these tags, and report them through
+    /// [`HintedHandoff::on_scanned`]. The previous page is finished.
+    Scan {
         /// The vnode.
         vnode: VnodeId,
         /// First bytes of hashes.
         tags: Range<u16>,
     },
-    /// Send the `nth` of what was found, as it is by now, and tell the answer.
+    /// Send the current state of the page's `nth` hint, and report the response.
     Send {
-        /// Its place in what was found last.
+        /// Its index in the last scanned page.
         nth: usize,
         /// The replica.
         to: NodeId,
     },
-    /// Forget the `nth` of what was found, unless it is in another state by now.
-    Forget {
-        /// Its place in what was found last.
+    /// Delete the page's `nth` hint, unless its state has changed.
+    Delete {
+        /// Its index in the last scanned page.
         nth: usize,
     },
 }
 
-/// An entry of which something is known.
+/// The delivery progress of one hint.
 #[derive(Clone, Copy, Debug)]
-struct Line {
-    /// [`half`] of the digest of the state that this is about.
+struct HintProgress {
+    /// [`short_digest`] of the state that this progress refers to.
     state: u64,
-    /// Replicas that have this state, by their places.
+    /// Bit set of the replica positions that acknowledged this state.
     acked: u16,
-    /// Replicas that were sent it and have not answered.
-    flying: u16,
+    /// Bit set of those that were sent it and have not responded.
+    in_flight: u16,
     bytes: u32,
     /// The last time it was sent or acknowledged.
-    at: Moment,
+    updated_at: MonotonicMs,
 }
 
 #[derive(Clone, Copy, Default, Debug)]
-struct Sum {
+struct HintTotals {
     keys: usize,
     bytes: usize,
 }
 
-/// What is held of one vnode for its replicas.
+/// The hints of one vnode.
 #[derive(Debug, Default)]
-struct Vault {
+struct VnodeHints {
     replicas: SmallVec<[NodeId; 4]>,
-    held: Sum,
-    changed: Hlc,
-    /// By the replicas' places: what each of them has acknowledged.
-    done: SmallVec<[Sum; 4]>,
-    ledger: BTreeMap<u64, Line>,
-    /// Where the walk is; `None`: it rests.
-    walk: Option<u16>,
-    rested: Moment,
-    /// Whether something may have changed since the last walk began.
-    fresh: bool,
-    /// When the first of the entries that all have may be forgotten.
-    ripe: Option<Moment>,
+    stored: HintTotals,
+    last_write: Hlc,
+    /// What each replica has acknowledged, by position.
+    acked_totals: SmallVec<[HintTotals; 4]>,
+    progress: BTreeMap<u64, HintProgress>,
+    /// The next tag to scan; `None` between scans.
+    scan_cursor: Option<u16>,
+    scan_ended_at: MonotonicMs,
+    /// Whether anything may have changed since the last scan began.
+    is_dirty: bool,
+    /// When the first fully acknowledged hint may be deleted.
+    deletable_at: Option<MonotonicMs>,
 }
 
-impl Vault {
-    fn all(&self) -> u16 {
+impl VnodeHints {
+    fn all_mask(&self) -> u16 {
         ((1u32 << self.replicas.len()) - 1) as u16
     }
 
-    fn place(&self, node: NodeId) -> Option<usize> {
+    fn position_of(&self, node: NodeId) -> Option<usize> {
         self.replicas.iter().position(|&replica| replica == node)
     }
 
-    /// Forgets what is written of an entry.
-    fn strike(&mut self, hash: u64) {
-        let Some(line) = self.ledger.remove(&hash) else { return };
-        for place in places(line.acked) {
-            self.uncount(place, &line);
+    /// Drops the recorded progress of a hint.
+    fn clear_progress(&mut self, hash: u64) {
+        let Some(progress) = self.progress.remove(&hash) else { return };
+        for position in positions(progress.acked) {
+            self.subtract_acked(position, &progress);
         }
     }
 
-    fn ripens(&mut self, at: Moment) {
-        self.ripe = Some(self.ripe.map_or(at, |ripe| ripe.min(at)));
+    fn set_deletable_at(&mut self, at: MonotonicMs) {
+        self.deletable_at = Some(self.deletable_at.map_or(at, |deletable_at| deletable_at.min(at)));
     }
 
-    fn uncount(&mut self, place: usize, line: &Line) {
-        let done = &mut self.done[place];
+    fn subtract_acked(&mut self, position: usize, progress: &HintProgress) {
+        let done = &mut self.acked_totals[position];
         done.keys = done.keys.saturating_sub(1);
-        done.bytes = done.bytes.saturating_sub(line.bytes as usize);
+        done.bytes = done.bytes.saturating_sub(progress.bytes as usize);
     }
 
-    /// Whether to look at it now: `up` says who is in reach, `open` who of them has room.
+    /// Whether to scan the vnode now. `is_up` tells which replicas are reachable, and
+    /// `has_allowance` which of those have allowance.
     fn is_due(
         &self,
         up: impl Fn(NodeId) -> bool,
-        open: impl Fn(NodeId) -> bool,
-        now: Moment,
+        has_allowance: impl Fn(NodeId) -> bool,
+        now: MonotonicMs,
     ) -> bool {
-        if self.walk.is_some() {
-            // What is looked at when nobody can be sent it is looked at in vain.
-            return self.replicas.iter().any(|&node| open(node))
+        if self.scan_cursor.is_some() {
+            // Scanning is wasted while no replica can be sent anything.
+            return self.replicas.iter().any(|&node| has_allowance(node))
                 || !self.replicas.iter().any(|&node| up(node));
         }
-        let lacks = |(place, node): (usize, &NodeId)| {
-            open(*node) && (self.fresh || self.done[place].keys < self.held.keys)
+        let lacks = |(position, node): (usize, &NodeId)| {
+            has_allowance(*node)
+                && (self.is_dirty || self.acked_totals[position].keys < self.stored.keys)
         };
-        now.since(self.rested) >= REST_MS
-            && self.held.keys > 0
+        now.since(self.scan_ended_at) >= RESCAN_DELAY_MS
+            && self.stored.keys > 0
             && (self.replicas.iter().enumerate().any(lacks)
-                || self.ripe.is_some_and(|ripe| ripe <= now))
+                || self.deletable_at.is_some_and(|deletable_at| deletable_at <= now))
     }
 
-    /// Whether the replica at `place` lacks an entry and is not being sent it.
-    fn lacks(&self, place: usize, entry: &Found) -> bool {
-        let line = self.ledger.get(&entry.hash).filter(|line| line.state == half(entry.state));
-        line.is_none_or(|line| (line.acked | line.flying) >> place & 1 == 0)
+    /// Whether the replica at `position` has neither acknowledged the hint nor has it in flight.
+    fn needs_send(&self, position: usize, entry: &HintInfo) -> bool {
+        let progress = self
+            .progress
+            .get(&entry.hash)
+            .filter(|progress| progress.state == short_digest(entry.state));
+        progress.is_none_or(|progress| (progress.acked | progress.in_flight) >> position & 1 == 0)
     }
 
-    /// The replica at `place` is sent an entry.
-    fn send(&mut self, place: usize, entry: &Found, now: Moment) {
-        let (state, bytes) = (half(entry.state), entry.bytes.min(u32::MAX as usize) as u32);
-        let fresh = Line { state, acked: 0, flying: 0, bytes, at: now };
-        let line = self.ledger.entry(entry.hash).or_insert(fresh);
-        line.flying |= 1 << place;
-        line.at = now;
+    /// Records that a hint is sent to the replica at `position`.
+    fn record_sent(&mut self, position: usize, entry: &HintInfo, now: MonotonicMs) {
+        let (state, bytes) = (short_digest(entry.state), entry.bytes.min(u32::MAX as usize) as u32);
+        let fresh = HintProgress { state, acked: 0, in_flight: 0, bytes, updated_at: now };
+        let progress = self.progress.entry(entry.hash).or_insert(fresh);
+        progress.in_flight |= 1 << position;
+        progress.updated_at = now;
     }
 
-    /// Whether all have an entry, and for long enough: then it is to be forgotten.
-    fn forgets(&mut self, entry: &Found, options: &Options, now: Moment) -> bool {
-        let line = self.ledger.get(&entry.hash).filter(|line| line.state == half(entry.state));
-        let Some(line) = line.filter(|line| line.acked == self.all()) else { return false };
-        let ripe = Moment(line.at.0 + options.forget_after_ms);
-        if now < ripe {
-            self.ripens(ripe);
+    /// Whether all replicas have had the hint for long enough to delete it. If so, drops its
+    /// progress.
+    fn take_if_deletable(&mut self, entry: &HintInfo, options: &Options, now: MonotonicMs) -> bool {
+        let progress = self
+            .progress
+            .get(&entry.hash)
+            .filter(|progress| progress.state == short_digest(entry.state));
+        let Some(progress) = progress.filter(|progress| progress.acked == self.all_mask()) else {
+            return false;
+        };
+        let deletable_at = MonotonicMs(progress.updated_at.0 + options.delete_after_ms);
+        if now < deletable_at {
+            self.set_deletable_at(deletable_at);
             return false;
         }
-        self.strike(entry.hash);
+        self.clear_progress(entry.hash);
         true
     }
 }
 
-/// Half of a digest: chance does not repeat it.
-fn half(state: Digest) -> u64 {
+/// Half of a digest, which is enough to rule out accidental collisions.
+fn short_digest(state: Digest) -> u64 {
     state.0 as u64
 }
 
-/// The places whose bits are set.
-fn places(bits: u16) -> impl Iterator<Item = usize> {
-    (0..REPLICAS_MAX).filter(move |place| bits >> place & 1 == 1)
+/// The positions whose bits are set.
+fn positions(bits: u16) -> impl Iterator<Item = usize> {
+    (0..REPLICAS_MAX).filter(move |position| bits >> position & 1 == 1)
 }
 
 #[derive(Clone, Copy, Default, Debug)]
-struct Peer {
-    up: bool,
-    /// What it may be sent now.
-    room: usize,
+struct HandoffPeer {
+    is_up: bool,
+    /// How much it may be sent now.
+    allowance: usize,
 }
 
-/// What was found last, and how far each replica has come in it.
+/// The last scanned page, and each replica's progress through it.
 #[derive(Debug)]
-struct Page {
+struct ScannedPage {
     vnode: VnodeId,
     tags: Range<u16>,
-    /// What is forgotten has left its place.
-    found: Vec<Option<Found>>,
-    /// By the replicas' places, and one more: the next entry to forget, if it may be.
+    /// Deleted hints are `None`.
+    hints: Vec<Option<HintInfo>>,
+    /// The next index for each replica position, plus one more for deletion.
     next: SmallVec<[usize; 5]>,
-    /// When it last brought anything.
-    moved: Moment,
+    /// When the page last produced an effect.
+    progress_at: MonotonicMs,
 }
 
-/// Everything that one node holds for others. See the head of this file.
+/// The delivery state of all hints on one node.
 #[derive(Debug)]
-pub struct Handoff {
+pub struct HintedHandoff {
     options: Options,
-    vaults: BTreeMap<VnodeId, Vault>,
-    peers: BTreeMap<NodeId, Peer>,
-    /// The vnode that was looked at last.
-    last: Option<VnodeId>,
-    page: Option<Page>,
+    vnodes: BTreeMap<VnodeId, VnodeHints>,
+    peers: BTreeMap<NodeId, HandoffPeer>,
+    /// The vnode that was scanned last.
+    last_scanned: Option<VnodeId>,
+    page: Option<ScannedPage>,
 }
 
-impl Handoff {
-    /// A node that holds nothing for anybody yet.
-    pub fn new(options: Options) -> Handoff {
-        let (vaults, peers) = (BTreeMap::new(), BTreeMap::new());
-        Handoff { options, vaults, peers, last: None, page: None }
+impl HintedHandoff {
+    /// The state of a node without hints.
+    pub fn new(options: Options) -> HintedHandoff {
+        let (vnodes, peers) = (BTreeMap::new(), BTreeMap::new());
+        HintedHandoff { options, vnodes, peers, last_scanned: None, page: None }
     }
 
-    /// This node holds so many keys and bytes of a vnode for `replicas`. `changed` rises with every
-    /// change of the vnode.
-    pub fn on_held(
+    /// Reports how many keys and bytes of `vnode` this node stores for `replicas`. `last_write`
+    /// rises with every write to the vnode.
+    pub fn set_stored(
         &mut self,
         vnode: VnodeId,
         replicas: &[NodeId],
         keys: usize,
         bytes: usize,
-        changed: Hlc,
+        last_write: Hlc,
     ) {
-        let known = self.vaults.get(&vnode);
-        // Of other replicas, places mean others.
-        if keys == 0 || known.is_some_and(|vault| vault.replicas[..] != *replicas) {
-            self.drop_vault(vnode);
+        let known = self.vnodes.get(&vnode);
+        // Positions are meaningless once the replicas change.
+        if keys == 0 || known.is_some_and(|hints| hints.replicas[..] != *replicas) {
+            self.remove_vnode(vnode);
         }
         if keys == 0 {
             return;
         }
-        assert!(matches!(replicas.len(), 1..=REPLICAS_MAX), "what is held is held for somebody");
-        let vault = self.vaults.entry(vnode).or_insert_with(|| Vault {
+        assert!(
+            matches!(replicas.len(), 1..=REPLICAS_MAX),
+            "hints need between 1 and REPLICAS_MAX replicas"
+        );
+        let hints = self.vnodes.entry(vnode).or_insert_with(|| VnodeHints {
             replicas: replicas.iter().copied().collect(),
-            done: replicas.iter().map(|_| Sum::default()).collect(),
-            ..Vault::default()
+            acked_totals: replicas.iter().map(|_| HintTotals::default()).collect(),
+            ..VnodeHints::default()
         });
-        vault.fresh |= vault.changed != changed;
-        vault.held = Sum { keys, bytes };
-        vault.changed = changed;
+        hints.is_dirty |= hints.last_write != last_write;
+        hints.stored = HintTotals { keys, bytes };
+        hints.last_write = last_write;
     }
 
-    fn drop_vault(&mut self, vnode: VnodeId) {
-        self.vaults.remove(&vnode);
+    fn remove_vnode(&mut self, vnode: VnodeId) {
+        self.vnodes.remove(&vnode);
         self.page.take_if(|page| page.vnode == vnode);
     }
 
-    /// `node` is in reach and counts, or is not.
-    pub fn on_reach(&mut self, node: NodeId, up: bool, now: Moment) {
+    /// Sets whether `node` is reachable and quorum-eligible.
+    pub fn set_reachable(&mut self, node: NodeId, up: bool, now: MonotonicMs) {
         let peer = self.peers.entry(node).or_default();
-        match (std::mem::replace(&mut peer.up, up), up) {
-            (false, true) => self.vaults.values_mut().for_each(|vault| vault.fresh = true),
-            (true, false) => self.on_lost(node, now),
+        match (std::mem::replace(&mut peer.is_up, up), up) {
+            (false, true) => self.vnodes.values_mut().for_each(|hints| hints.is_dirty = true),
+            (true, false) => self.on_link_lost(node, now),
             _ => {}
         }
     }
 
-    /// What `node` may be sent from now on, in [`pace::hint_cost`]: until it is told otherwise.
-    pub fn on_room(&mut self, node: NodeId, room: usize) {
-        self.peers.entry(node).or_default().room = room;
+    /// Sets how much `node` may be sent until the next call, in units of [`pace::hint_cost`].
+    pub fn set_allowance(&mut self, node: NodeId, allowance: usize) {
+        self.peers.entry(node).or_default().allowance = allowance;
     }
 
-    /// The link to `node` broke: it may have lost what its log held and was not synced.
-    pub fn on_lost(&mut self, node: NodeId, now: Moment) {
+    /// The link to `node` broke. It may have lost the unsynced part of its WAL.
+    pub fn on_link_lost(&mut self, node: NodeId, now: MonotonicMs) {
         if let Some(peer) = self.peers.get_mut(&node) {
-            peer.up = false;
+            peer.is_up = false;
         }
-        let sure_after = self.options.forget_after_ms;
-        for vault in self.vaults.values_mut() {
-            let Some(place) = vault.place(node) else { continue };
-            let bit = 1 << place;
-            let mut lost = Sum::default();
-            for line in vault.ledger.values_mut() {
-                line.flying &= !bit;
-                if line.acked & bit != 0 && now.since(line.at) < sure_after {
-                    line.acked &= !bit;
-                    lost = Sum { keys: lost.keys + 1, bytes: lost.bytes + line.bytes as usize };
+        let durable_after = self.options.delete_after_ms;
+        for hints in self.vnodes.values_mut() {
+            let Some(position) = hints.position_of(node) else { continue };
+            let bit = 1 << position;
+            let mut lost = HintTotals::default();
+            for progress in hints.progress.values_mut() {
+                progress.in_flight &= !bit;
+                if progress.acked & bit != 0 && now.since(progress.updated_at) < durable_after {
+                    progress.acked &= !bit;
+                    lost = HintTotals {
+                        keys: lost.keys + 1,
+                        bytes: lost.bytes + progress.bytes as usize,
+                    };
                 }
             }
-            let done = &mut vault.done[place];
+            let done = &mut hints.acked_totals[position];
             done.keys = done.keys.saturating_sub(lost.keys);
             done.bytes = done.bytes.saturating_sub(lost.bytes);
         }
     }
 
-    /// Time passes: sends and forgets some of what was found, or asks to look for more, if there is
-    /// anything to do.
-    pub fn on_tick(&mut self, now: Moment, out: &mut Vec<Effect>) {
+    /// Sends and deletes some hints of the current page, or requests the next page if there is work
+    /// to do.
+    pub fn on_tick(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
         if let Some(page) = self.page.take() {
-            self.turn(page, now, out);
+            self.process_page(page, now, out);
             if !out.is_empty() || self.page.is_some() {
                 return;
             }
         }
-        let after = self.last.map_or(0, |vnode| vnode.0.saturating_add(1));
-        let next = self.vaults.range(VnodeId(after)..).chain(self.vaults.range(..VnodeId(after)));
-        let up = |node| self.peers.get(&node).is_some_and(|peer| peer.up);
-        let open = |node| self.peers.get(&node).is_some_and(|peer| peer.up && peer.room > 0);
-        let due = next.into_iter().find(|(_, vault)| vault.is_due(up, open, now));
+        let after = self.last_scanned.map_or(0, |vnode| vnode.0.saturating_add(1));
+        let next = self.vnodes.range(VnodeId(after)..).chain(self.vnodes.range(..VnodeId(after)));
+        let up = |node| self.peers.get(&node).is_some_and(|peer| peer.is_up);
+        let has_allowance =
+            |node| self.peers.get(&node).is_some_and(|peer| peer.is_up && peer.allowance > 0);
+        let due = next.into_iter().find(|(_, hints)| hints.is_due(up, has_allowance, now));
         let Some((&vnode, _)) = due else { return };
-        self.last = Some(vnode);
-        let Some(vault) = self.vaults.get_mut(&vnode) else { return };
-        let first = vault.walk.unwrap_or(0);
-        if vault.walk.is_none() {
-            (vault.fresh, vault.ripe) = (false, None);
+        self.last_scanned = Some(vnode);
+        let Some(hints) = self.vnodes.get_mut(&vnode) else { return };
+        let first = hints.scan_cursor.unwrap_or(0);
+        if hints.scan_cursor.is_none() {
+            (hints.is_dirty, hints.deletable_at) = (false, None);
         }
-        vault.walk = Some(first);
-        let step = (usize::from(TAGS) * self.options.page_keys).div_ceil(vault.held.keys.max(1));
+        hints.scan_cursor = Some(first);
+        let step = (usize::from(TAGS) * self.options.page_keys).div_ceil(hints.stored.keys.max(1));
         let end = first + step.clamp(1, usize::from(TAGS - first)) as u16;
-        out.push(Effect::Look { vnode, tags: first..end });
+        out.push(Effect::Scan { vnode, tags: first..end });
     }
 
-    /// What was held under these tags of `vnode`, as [`Effect::Look`] asked.
-    pub fn on_found(
+    /// Delivers the hints with these tags that [`Effect::Scan`] requested.
+    pub fn on_scanned(
         &mut self,
         vnode: VnodeId,
         tags: Range<u16>,
-        found: &[Found],
-        now: Moment,
+        scanned: &[HintInfo],
+        now: MonotonicMs,
         out: &mut Vec<Effect>,
     ) {
-        let Some(vault) = self.vaults.get_mut(&vnode) else { return };
-        for entry in found {
-            let state = half(entry.state);
-            let known = vault.ledger.get_mut(&entry.hash);
+        let Some(hints) = self.vnodes.get_mut(&vnode) else { return };
+        for entry in scanned {
+            let state = short_digest(entry.state);
+            let known = hints.progress.get_mut(&entry.hash);
             match known {
-                Some(line) if line.state != state => vault.strike(entry.hash),
-                // Not answered: it is sent again.
-                Some(line) if now.since(line.at) >= self.options.retry_after_ms => line.flying = 0,
+                Some(progress) if progress.state != state => hints.clear_progress(entry.hash),
+                // Not acknowledged in time: send it again.
+                Some(progress) if now.since(progress.updated_at) >= self.options.retry_after_ms => {
+                    progress.in_flight = 0
+                }
                 _ => {}
             }
         }
-        let next = SmallVec::from_elem(0, vault.replicas.len() + 1);
-        let found = found.iter().copied().map(Some).collect();
-        self.turn(Page { vnode, tags, found, next, moved: now }, now, out);
+        let next = SmallVec::from_elem(0, hints.replicas.len() + 1);
+        let scanned = scanned.iter().copied().map(Some).collect();
+        self.process_page(
+            ScannedPage { vnode, tags, hints: scanned, next, progress_at: now },
+            now,
+            out,
+        );
     }
 
-    /// Goes on with a page, and keeps it unless it is through.
-    fn turn(&mut self, mut page: Page, now: Moment, out: &mut Vec<Effect>) {
-        let Handoff { options, vaults, peers, .. } = self;
-        let Some(vault) = vaults.get_mut(&page.vnode) else { return };
+    /// Processes one batch of a page, and keeps the page unless it is finished.
+    fn process_page(&mut self, mut page: ScannedPage, now: MonotonicMs, out: &mut Vec<Effect>) {
+        let HintedHandoff { options, vnodes, peers, .. } = self;
+        let Some(hints) = vnodes.get_mut(&page.vnode) else { return };
         let mut is_blocked = false;
-        for place in 0..vault.replicas.len() {
-            let peer = peers.entry(vault.replicas[place]).or_default();
-            let next = &mut page.next[place];
-            while *next < page.found.len() && out.len() < TURN_MAX && peer.up {
-                let lacked = page.found[*next].filter(|entry| vault.lacks(place, entry));
+        for position in 0..hints.replicas.len() {
+            let peer = peers.entry(hints.replicas[position]).or_default();
+            let next = &mut page.next[position];
+            while *next < page.hints.len() && out.len() < BATCH_MAX && peer.is_up {
+                let lacked = page.hints[*next].filter(|entry| hints.needs_send(position, entry));
                 if let Some(entry) = lacked {
-                    if peer.room == 0 {
+                    if peer.allowance == 0 {
                         is_blocked = true;
                         break;
                     }
-                    peer.room = peer.room.saturating_sub(entry.cost());
-                    vault.send(place, &entry, now);
-                    out.push(Effect::Send { nth: *next, to: vault.replicas[place] });
+                    peer.allowance = peer.allowance.saturating_sub(entry.cost());
+                    hints.record_sent(position, &entry, now);
+                    out.push(Effect::Send { nth: *next, to: hints.replicas[position] });
                 }
                 *next += 1;
             }
         }
-        let (next, sent) = (&mut page.next[vault.replicas.len()], out.len());
-        let most = TURN_MAX.min(sent + FORGOTTEN_MAX);
-        while *next < page.found.len() && out.len() < most {
-            let forgotten = page.found[*next].take_if(|entry| vault.forgets(entry, options, now));
-            if forgotten.is_some() {
-                out.push(Effect::Forget { nth: *next });
+        let (next, sent) = (&mut page.next[hints.replicas.len()], out.len());
+        let most = BATCH_MAX.min(sent + DELETE_BATCH_MAX);
+        while *next < page.hints.len() && out.len() < most {
+            let deleted =
+                page.hints[*next].take_if(|entry| hints.take_if_deletable(entry, options, now));
+            if deleted.is_some() {
+                out.push(Effect::Delete { nth: *next });
             }
             *next += 1;
         }
         if !out.is_empty() {
-            page.moved = now;
+            page.progress_at = now;
         }
-        // A full turn may have left anybody behind.
-        let is_through = out.len() < most && !is_blocked;
-        if !is_through && now.since(page.moved) < PATIENCE_MS {
+        // A full batch may have left work for any replica.
+        let is_finished = out.len() < most && !is_blocked;
+        if !is_finished && now.since(page.progress_at) < PAGE_STALL_TIMEOUT_MS {
             self.page = Some(page);
             return;
         }
-        vault.fresh |= !is_through;
-        vault.walk = (page.tags.end < TAGS).then_some(page.tags.end);
-        if vault.walk.is_none() {
-            vault.rested = now;
+        hints.is_dirty |= !is_finished;
+        hints.scan_cursor = (page.tags.end < TAGS).then_some(page.tags.end);
+        if hints.scan_cursor.is_none() {
+            hints.scan_ended_at = now;
         }
     }
 
-    /// `from` has answered for an entry that was sent when it was in `state`: its log holds it, or
-    /// (`held` is false) it does not.
-    pub fn on_answer(
+    /// `from` has responded to a hint that was sent in `state`. `is_stored` tells whether the entry
+    /// is in its WAL.
+    pub fn on_ack(
         &mut self,
         vnode: VnodeId,
         (hash, state): (u64, Digest),
         from: NodeId,
-        held: bool,
-        now: Moment,
+        is_stored: bool,
+        now: MonotonicMs,
     ) {
-        let Some(vault) = self.vaults.get_mut(&vnode) else { return };
-        let Some(place) = vault.place(from) else { return };
-        let (bit, all) = (1 << place, vault.all());
-        let Some(line) = vault.ledger.get_mut(&hash) else { return };
-        // What was asked of another state, or given up, or is told twice, means nothing.
-        if line.state != half(state) || line.flying & bit == 0 {
+        let Some(hints) = self.vnodes.get_mut(&vnode) else { return };
+        let Some(position) = hints.position_of(from) else { return };
+        let (bit, all) = (1 << position, hints.all_mask());
+        let Some(progress) = hints.progress.get_mut(&hash) else { return };
+        // Ignore responses for another state, for an abandoned send, and duplicates.
+        if progress.state != short_digest(state) || progress.in_flight & bit == 0 {
             return;
         }
-        line.flying &= !bit;
-        if !held {
-            // Asked again not at once, but with the next walk.
-            vault.fresh = true;
+        progress.in_flight &= !bit;
+        if !is_stored {
+            // Retry with the next scan rather than at once.
+            hints.is_dirty = true;
             return;
         }
-        line.acked |= bit;
-        line.at = now;
-        let (bytes, whole) = (line.bytes as usize, line.acked == all);
-        let done = &mut vault.done[place];
-        *done = Sum { keys: done.keys + 1, bytes: done.bytes + bytes };
-        if whole {
-            vault.ripens(Moment(now.0 + self.options.forget_after_ms));
+        progress.acked |= bit;
+        progress.updated_at = now;
+        let (bytes, all_acked) = (progress.bytes as usize, progress.acked == all);
+        let done = &mut hints.acked_totals[position];
+        *done = HintTotals { keys: done.keys + 1, bytes: done.bytes + bytes };
+        if all_acked {
+            hints.set_deletable_at(MonotonicMs(now.0 + self.options.delete_after_ms));
         }
     }
 
-    /// How many keys and bytes are held for `node` that it has not acknowledged.
+    /// The keys and bytes stored for `node` that it has not acknowledged.
     pub fn hints_for(&self, node: NodeId) -> (usize, usize) {
-        let mut sum = Sum::default();
-        for vault in self.vaults.values() {
-            let Some(place) = vault.place(node) else { continue };
-            sum.keys += vault.held.keys.saturating_sub(vault.done[place].keys);
-            sum.bytes += vault.held.bytes.saturating_sub(vault.done[place].bytes);
+        let mut sum = HintTotals::default();
+        for hints in self.vnodes.values() {
+            let Some(position) = hints.position_of(node) else { continue };
+            sum.keys += hints.stored.keys.saturating_sub(hints.acked_totals[position].keys);
+            sum.bytes += hints.stored.bytes.saturating_sub(hints.acked_totals[position].bytes);
         }
         (sum.keys, sum.bytes)
     }
 
-    /// Whether no more may be held for others, `max` bytes being the most. Once that `was` so, a part must
-    /// be gone first.
-    pub fn is_full(&self, max: u64, was: bool) -> bool {
-        let bytes = self.held().1 as u64;
-        match was {
-            true => bytes > max - max / ROOM_AGAIN_PART,
+    /// Whether the hints have reached the limit of `max` bytes. If the node `was_full` full, they
+    /// must shrink by a margin first.
+    pub fn is_full(&self, max: u64, was_full: bool) -> bool {
+        let bytes = self.stored().1 as u64;
+        match was_full {
+            true => bytes > max - max / FULL_HYSTERESIS_DIVISOR,
             false => bytes >= max && bytes > 0,
         }
     }
 
-    /// How many keys and bytes are held for others.
-    pub fn held(&self) -> (usize, usize) {
-        let sums = self.vaults.values().map(|vault| vault.held);
+    /// The total keys and bytes of all hints.
+    pub fn stored(&self) -> (usize, usize) {
+        let sums = self.vnodes.values().map(|hints| hints.stored);
         sums.fold((0, 0), |(keys, bytes), sum| (keys + sum.keys, bytes + sum.bytes))
     }
 }

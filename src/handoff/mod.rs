@@ -1,5 +1,5 @@
-//! Hinted handoff (Dynamo §4.6): what a stand-in keeps for replicas that are away, and how it is
-//! brought to them without their clients feeling it (pure).
+//! Hinted handoff (Dynamo §4.6), sans-I/O: tracks the hints that a fallback replica stores for
+//! unreachable replicas, and delivers them without slowing down those replicas' clients.
 
 pub mod machine;
 pub mod pace;

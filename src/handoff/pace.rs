@@ -1,86 +1,85 @@
-//! How fast one peer is sent what its clients do not wait for: a resumed stream, hints, an exchange.
+//! Rate control for background traffic to one peer: a resumed stream, hints and exchanges.
 //!
-//! The receiver's own latency rules (additive increase, multiplicative decrease: Chiu and Jain,
-//! 1989; with delay as the signal, as in LEDBAT, RFC 6817). What it answers with while it is left
-//! alone is its *quiet* value; when the mean of a round exceeds one and a half times that, the
-//! rate is halved, and while it stays below, the rate rises by a part of itself. The time that the
-//! entries themselves take at the greatest rate is no sign of load, and is excused: else many small ones
-//! that are written down together would look like a queue.
+//! The receiver's latency drives the rate (additive increase, multiplicative decrease: Chiu and
+//! Jain, 1989; with delay as the signal, as in LEDBAT, RFC 6817). Its latency when unloaded is the
+//! *base latency*. If a round's mean exceeds 1.5 times that, the rate is halved; while it stays
+//! below, the rate rises by a fraction of itself. The time that the entries themselves take at the
+//! maximum rate is not a sign of load and is subtracted. Otherwise many small entries that are
+//! logged together would look like a queue.
 //!
 //! ```text
-//!   answers ──► mean of the round ──► over 1.5 × quiet?  yes: rate ÷ 2
-//!      │                              no: rate + rate ÷ 8, if it was used up
-//!      └► least of the last minute or two = quiet
+//!   acks ──► mean of the round ──► over 1.5 × base?  yes: rate ÷ 2
+//!     │                            no: rate + rate ÷ 8, if it was used up
+//!     └► minimum of the last minute or two = base
 //!
 //!   rate × time ──► tokens (a few milliseconds' worth at most) ─┐
-//!   rate × (quiet + 20 ms) − what is on its way ───────────────┴─► allowance, once it is a grain
+//!   rate × (base + 20 ms) − bytes in flight ────────────────────┴─► allowance, if ≥ a quantum
 //! ```
 //!
-//! What is counted is not bytes alone: a small entry costs both ends nearly as much as a large one,
-//! so each counts [`ENTRY_COST`] more ([`cost`]).
+//! The cost is not bytes alone. A small entry costs both ends nearly as much as a large one, so
+//! each is charged [`ENTRY_COST`] extra ([`cost`]).
 //!
-//! **Small bursts.** Whoever sends what 50 ms allow in one go makes the receiver's clients wait for
-//! all of it, and measures its own queue as the receiver's load. So a burst is [`BURST_MIN`] or what
-//! two milliseconds bring, and of that no more is on its way than the road holds. Bursts may be too
-//! small as well: each wakes both ends and costs system calls, log writes and an answer. So what is
-//! less than a [`GRAIN`] waits for more.
+//! **Small bursts.** A sender that emits 50 ms' worth at once makes the receiver's clients wait for
+//! all of it, and measures its own queue as the receiver's load. So a burst is [`BURST_MIN`] or two
+//! milliseconds' worth, and the window bounds what is in flight. Bursts can also be too small,
+//! since each wakes both ends and costs system calls, WAL writes and a response. So an allowance
+//! below a [`SEND_QUANTUM`] waits for more.
 //!
-//! Invariant: the rate stays between its bounds, and over any stretch of time no more is allowed
-//! than the greatest rate times that stretch and one burst. What is sent above the allowance is
-//! owed: a single large entry is sent whole, and paid for by a longer rest after it.
+//! Invariant: the rate stays within its bounds, and over any interval the allowance is at most the
+//! maximum rate times that interval, plus one burst. Sending more than the allowance creates a
+//! deficit: a single large entry is sent whole, and followed by a longer pause.
 
-use crate::base::time::Moment;
+use crate::base::time::MonotonicMs;
 
-/// Time between two changes of the rate: the answers to what was sent before are in by then.
+/// Time between two rate changes, long enough for the earlier sends to be acknowledged.
 const ROUND_MS: u64 = 100;
 
-/// A rest's tokens are kept for this long: the most that goes out at once.
+/// Tokens accumulate for at most this long, which bounds a burst.
 const BURST_MS: u64 = 2;
 
-/// What goes at a time, at least: some dozens of small entries.
-pub const GRAIN: usize = 16 << 10;
+/// The minimum amount sent at a time: a few dozen small entries.
+pub const SEND_QUANTUM: usize = 16 << 10;
 
-/// The least that a burst holds. Whoever comes a little late for one grain finds the next.
-pub const BURST_MIN: usize = 2 * GRAIN;
+/// The minimum burst size: two quanta, so that a sender that wakes a little late loses nothing.
+pub const BURST_MIN: usize = 2 * SEND_QUANTUM;
 
-/// A grain in tokens.
-const GRAIN_TOKENS: i64 = GRAIN as i64 * 1_000;
+/// A quantum in tokens.
+const QUANTUM_TOKENS: i64 = SEND_QUANTUM as i64 * 1_000;
 
-/// What an entry costs beside its bytes.
+/// The cost of an entry in addition to its bytes.
 pub const ENTRY_COST: usize = 256;
 
-/// How much longer than in quiet what was sent may be on its way, in microseconds, at the full
-/// rate: a log that is synced takes its time.
-const ROAD_US: u64 = 20_000;
+/// How much longer than the base latency data may be in flight at full rate, in microseconds. A WAL
+/// sync takes time.
+const WINDOW_SLACK_US: u64 = 20_000;
 
-/// After this long the quiet value is measured anew, so that a slower road is believed in time.
-const QUIET_MS: u64 = 60_000;
+/// The base latency is measured again after this long, so that it adapts to a slower network path.
+const BASE_LATENCY_WINDOW_MS: u64 = 60_000;
 
-/// Latencies this far apart, in microseconds, are alike, whatever their ratio: a timer's grain and
-/// a scheduler's slice are no load.
+/// Latencies within this many microseconds count as equal, whatever their ratio. Timer resolution
+/// and scheduler slices are not load.
 const SLACK_US: u64 = 500;
 
-/// One answer counts as at most this many microseconds: a log that is synced once in a while makes
-/// one round slow, and not slower than that.
+/// Caps one sample, in microseconds, so that an occasional WAL sync does not dominate its round.
 const SAMPLE_US_MAX: u64 = 20_000;
 
-/// What entries of so many `bytes` together cost.
+/// The cost of `entries` entries with `bytes` bytes in total.
 pub const fn cost(entries: usize, bytes: usize) -> usize {
     bytes.saturating_add(entries.saturating_mul(ENTRY_COST))
 }
 
-/// What a hint of so many `bytes` costs: as much as two entries, for it is looked up, written down,
-/// answered and forgotten by itself.
+/// The cost of a hint of `bytes` bytes. It counts as two entries, because it is looked up, logged,
+/// acknowledged and deleted individually.
 pub const fn hint_cost(bytes: usize) -> usize {
     cost(2, bytes)
 }
 
-/// The bounds of a [`Pace`], all in [`cost`] a second.
+/// The bounds of a [`RateController`], all in [`cost`] per second.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Options {
-    /// Never slower: what is due must arrive at last.
+    /// The minimum rate, so that everything arrives eventually.
     pub rate_min: u64,
-    /// Never faster.
+    /// The maximum rate.
     pub rate_max: u64,
     /// The rate before anything was measured.
     pub rate_start: u64,
@@ -92,75 +91,76 @@ impl Default for Options {
     }
 }
 
-/// The least latency of the last one or two [`QUIET_MS`].
+/// The minimum latency over the last one or two [`BASE_LATENCY_WINDOW_MS`].
 #[derive(Clone, Copy, Debug)]
-struct Quiet {
-    since: Moment,
-    before_us: u64,
-    now_us: u64,
+struct BaseLatency {
+    since: MonotonicMs,
+    previous_us: u64,
+    current_us: u64,
 }
 
-impl Quiet {
-    fn on_latency(&mut self, us: u64, now: Moment) {
-        if now.since(self.since) >= QUIET_MS {
-            (self.since, self.before_us, self.now_us) = (now, self.now_us, us);
+impl BaseLatency {
+    fn on_latency(&mut self, us: u64, now: MonotonicMs) {
+        if now.since(self.since) >= BASE_LATENCY_WINDOW_MS {
+            (self.since, self.previous_us, self.current_us) = (now, self.current_us, us);
         }
-        self.now_us = self.now_us.min(us);
+        self.current_us = self.current_us.min(us);
     }
 
     fn us(&self) -> u64 {
-        self.before_us.min(self.now_us)
+        self.previous_us.min(self.current_us)
     }
 }
 
-/// The answers since the rate last changed.
+/// The latency samples of the current round.
 #[derive(Clone, Copy, Default, Debug)]
-struct Round {
-    began: Moment,
-    answers: u64,
-    us: u64,
-    /// What the entries would have taken by themselves.
-    own_us: u64,
+struct LatencyRound {
+    started_at: MonotonicMs,
+    samples: u64,
+    total_us: u64,
+    /// The time that the entries would have taken by themselves.
+    transfer_us: u64,
     /// Whether the allowance was used up.
-    used: bool,
+    was_saturated: bool,
 }
 
-/// The pace of one peer. See the head of this file.
+/// A latency-driven rate limiter for one peer.
 #[derive(Clone, Debug)]
-pub struct Pace {
+pub struct RateController {
     options: Options,
     rate: u64,
-    /// What may go, times a thousand: a low rate's milliseconds are no whole bytes.
+    /// The token balance, times 1,000, because a low rate earns fractions of a byte per
+    /// millisecond.
     tokens: i64,
-    filled: Option<Moment>,
-    /// What was sent and not answered.
-    flying: usize,
-    quiet: Option<Quiet>,
-    round: Round,
+    refilled_at: Option<MonotonicMs>,
+    /// The cost sent and not yet acknowledged.
+    in_flight: usize,
+    base_latency: Option<BaseLatency>,
+    round: LatencyRound,
     latency_us: u64,
 }
 
-impl Pace {
-    /// A pace of which nothing is known yet.
+impl RateController {
+    /// A controller without any measurements.
     ///
     /// # Panics
-    /// If the bounds contradict each other, or nothing would ever move.
-    pub fn new(options: Options) -> Pace {
+    /// If the minimum rate is 0 or above the maximum.
+    pub fn new(options: Options) -> RateController {
         let Options { rate_min, rate_max, rate_start } = options;
-        assert!(rate_min >= 1 && rate_min <= rate_max, "bounds of a pace");
-        Pace {
+        assert!(rate_min >= 1 && rate_min <= rate_max, "invalid rate bounds");
+        RateController {
             options,
             rate: rate_start.clamp(rate_min, rate_max),
             tokens: 0,
-            filled: None,
-            flying: 0,
-            quiet: None,
-            round: Round::default(),
+            refilled_at: None,
+            in_flight: 0,
+            base_latency: None,
+            round: LatencyRound::default(),
             latency_us: 0,
         }
     }
 
-    /// What is allowed in a second now.
+    /// The current rate per second.
     pub const fn rate(&self) -> u64 {
         self.rate
     }
@@ -170,110 +170,110 @@ impl Pace {
         self.latency_us
     }
 
-    /// The latency of the receiver left alone, in microseconds; 0 before the first answer.
-    pub fn quiet_us(&self) -> u64 {
-        self.quiet.map_or(0, |quiet| quiet.us())
+    /// The unloaded receiver's latency, in microseconds; 0 before the first acknowledgement.
+    pub fn base_latency_us(&self) -> u64 {
+        self.base_latency.map_or(0, |base| base.us())
     }
 
-    /// What was sent and not answered.
-    pub const fn flying(&self) -> usize {
-        self.flying
+    /// The cost sent and not yet acknowledged.
+    pub const fn in_flight(&self) -> usize {
+        self.in_flight
     }
 
-    /// What may be sent now: at least a [`GRAIN`], or 0: nothing.
-    pub fn allowance(&mut self, now: Moment) -> usize {
-        self.fill(now);
+    /// What may be sent now: at least a [`SEND_QUANTUM`], or 0.
+    pub fn allowance(&mut self, now: MonotonicMs) -> usize {
+        self.refill(now);
         let tokens = usize::try_from(self.tokens / 1_000).unwrap_or(0);
-        let allowed = tokens.min(self.window().saturating_sub(self.flying));
-        if allowed >= GRAIN { allowed } else { 0 }
+        let allowed = tokens.min(self.window().saturating_sub(self.in_flight));
+        if allowed >= SEND_QUANTUM { allowed } else { 0 }
     }
 
-    /// What may be on its way: what the rate brings while an answer is waited for.
+    /// The limit on data in flight: the rate times the expected round trip.
     fn window(&self) -> usize {
-        let road_us = u128::from(self.quiet_us().min(1_000_000) + ROAD_US);
-        let window = u128::from(self.rate) * road_us / 1_000_000;
+        let window_us = u128::from(self.base_latency_us().min(1_000_000) + WINDOW_SLACK_US);
+        let window = u128::from(self.rate) * window_us / 1_000_000;
         usize::try_from(window).unwrap_or(usize::MAX).max(BURST_MIN)
     }
 
-    /// Milliseconds until something may be sent, if no answer comes earlier.
-    pub fn wait_ms(&mut self, now: Moment) -> u64 {
-        self.fill(now);
-        if self.tokens >= GRAIN_TOKENS {
-            return if self.is_full() { ROAD_US / 1_000 } else { 0 };
+    /// Milliseconds until something may be sent, unless an acknowledgement arrives earlier.
+    pub fn wait_ms(&mut self, now: MonotonicMs) -> u64 {
+        self.refill(now);
+        if self.tokens >= QUANTUM_TOKENS {
+            return if self.is_window_full() { WINDOW_SLACK_US / 1_000 } else { 0 };
         }
-        GRAIN_TOKENS.saturating_sub(self.tokens).unsigned_abs().div_ceil(self.rate)
+        QUANTUM_TOKENS.saturating_sub(self.tokens).unsigned_abs().div_ceil(self.rate)
     }
 
-    /// Whether what is on its way leaves no room for a grain.
-    fn is_full(&self) -> bool {
-        self.window().saturating_sub(self.flying) < GRAIN
+    /// Whether the window has no room for a quantum.
+    fn is_window_full(&self) -> bool {
+        self.window().saturating_sub(self.in_flight) < SEND_QUANTUM
     }
 
-    /// What costs so much was sent, be it more than was allowed.
-    pub fn on_sent(&mut self, cost: usize, now: Moment) {
-        self.fill(now);
-        self.flying = self.flying.saturating_add(cost);
+    /// Charges a send, even one that exceeds the allowance.
+    pub fn on_sent(&mut self, cost: usize, now: MonotonicMs) {
+        self.refill(now);
+        self.in_flight = self.in_flight.saturating_add(cost);
         let cost = i64::try_from(cost).unwrap_or(i64::MAX);
         self.tokens = self.tokens.saturating_sub(cost.saturating_mul(1_000));
-        self.round.used |= self.tokens < GRAIN_TOKENS || self.is_full();
+        self.round.was_saturated |= self.tokens < QUANTUM_TOKENS || self.is_window_full();
     }
 
-    /// What cost so much has been answered after `us` microseconds.
-    pub fn on_answer(&mut self, cost: usize, us: u64, now: Moment) {
-        self.on_landed(cost);
-        let fresh = Quiet { since: now, before_us: u64::MAX, now_us: us };
-        let quiet = self.quiet.get_or_insert(fresh);
-        quiet.on_latency(us, now);
-        let quiet_us = quiet.us();
-        self.round.answers += 1;
-        let counted = us.min(SAMPLE_US_MAX.max(quiet_us.saturating_mul(8)));
-        self.round.us = self.round.us.saturating_add(counted);
-        self.round.own_us = self.round.own_us.saturating_add(self.own_us(cost));
-        if now.since(self.round.began) < ROUND_MS {
+    /// A send of this cost was acknowledged after `us` microseconds.
+    pub fn on_ack(&mut self, cost: usize, us: u64, now: MonotonicMs) {
+        self.release(cost);
+        let fresh = BaseLatency { since: now, previous_us: u64::MAX, current_us: us };
+        let base = self.base_latency.get_or_insert(fresh);
+        base.on_latency(us, now);
+        let base_us = base.us();
+        self.round.samples += 1;
+        let counted = us.min(SAMPLE_US_MAX.max(base_us.saturating_mul(8)));
+        self.round.total_us = self.round.total_us.saturating_add(counted);
+        self.round.transfer_us = self.round.transfer_us.saturating_add(self.transfer_us(cost));
+        if now.since(self.round.started_at) < ROUND_MS {
             return;
         }
-        // The tokens of the time before were earned at the rate of that time.
-        self.fill(now);
-        self.latency_us = self.round.us / self.round.answers;
-        let excused = (self.round.own_us / self.round.answers).saturating_add(quiet_us);
-        if self.latency_us > (quiet_us / 2).max(SLACK_US).saturating_add(excused) {
-            self.turn(self.rate / 2);
-        } else if self.round.used {
-            self.turn(self.rate.saturating_add((self.rate / 8).max(1)));
+        // Credit the elapsed time at the old rate.
+        self.refill(now);
+        self.latency_us = self.round.total_us / self.round.samples;
+        let expected_us = (self.round.transfer_us / self.round.samples).saturating_add(base_us);
+        if self.latency_us > (base_us / 2).max(SLACK_US).saturating_add(expected_us) {
+            self.set_rate(self.rate / 2);
+        } else if self.round.was_saturated {
+            self.set_rate(self.rate.saturating_add((self.rate / 8).max(1)));
         }
-        self.round = Round { began: now, ..Round::default() };
+        self.round = LatencyRound { started_at: now, ..LatencyRound::default() };
     }
 
-    /// What is written down in this time at the greatest rate, in microseconds.
-    fn own_us(&self, cost: usize) -> u64 {
+    /// The time that `cost` takes at the maximum rate, in microseconds.
+    fn transfer_us(&self, cost: usize) -> u64 {
         (cost as u64).saturating_mul(1_000_000) / self.options.rate_max
     }
 
-    /// What cost so much is on its way no more, and nobody knows how long it took.
-    pub fn on_landed(&mut self, cost: usize) {
-        self.flying = self.flying.saturating_sub(cost);
+    /// A send of this cost is no longer in flight; its latency is unknown.
+    pub fn release(&mut self, cost: usize) {
+        self.in_flight = self.in_flight.saturating_sub(cost);
     }
 
-    /// The link is gone, with all that was on its way.
-    pub fn on_lost(&mut self) {
-        self.flying = 0;
+    /// The link is gone, with everything in flight.
+    pub fn on_link_lost(&mut self) {
+        self.in_flight = 0;
     }
 
-    fn turn(&mut self, rate: u64) {
+    fn set_rate(&mut self, rate: u64) {
         self.rate = rate.clamp(self.options.rate_min, self.options.rate_max);
     }
 
-    fn fill(&mut self, now: Moment) {
+    fn refill(&mut self, now: MonotonicMs) {
         let burst = i64::try_from(self.rate.saturating_mul(BURST_MS)).unwrap_or(i64::MAX);
         let burst = burst.max(BURST_MIN as i64 * 1_000);
-        let Some(filled) = self.filled else {
-            (self.filled, self.tokens) = (Some(now), burst);
+        let Some(filled) = self.refilled_at else {
+            (self.refilled_at, self.tokens) = (Some(now), burst);
             return;
         };
         let earned = now.since(filled).saturating_mul(self.rate);
         let earned = i64::try_from(earned).unwrap_or(i64::MAX);
         self.tokens = self.tokens.saturating_add(earned).min(burst);
-        self.filled = Some(filled.max(now));
+        self.refilled_at = Some(filled.max(now));
     }
 }
 
@@ -286,167 +286,172 @@ mod tests {
     const OPTIONS: Options =
         Options { rate_min: 100_000, rate_max: 50_000_000, rate_start: 1_000_000 };
 
-    /// A receiver that serves its clients and, of what is sent to it, `room` a second without
-    /// anybody feeling it; beyond that its queue, and so its latency, grows. Says how much
-    /// arrived and the share of time over which its latency was above twice the quiet one.
-    fn receive(pace: &mut Pace, from_ms: u64, seconds: u64, room: u64) -> (u64, f64) {
+    /// Simulates a receiver with a spare capacity of `capacity` per second, beyond which its queue
+    /// and latency grow. Returns how much arrived, and the share of the time during which its
+    /// latency was high.
+    fn receive(
+        controller: &mut RateController,
+        from_ms: u64,
+        seconds: u64,
+        capacity: u64,
+    ) -> (u64, f64) {
         let (mut arrived, mut queue, mut slow) = (0u64, 0u64, 0u64);
-        pace.on_lost();
+        controller.on_link_lost();
         for ms in from_ms..from_ms + seconds * 1_000 {
-            let now = Moment(ms);
-            let allowed = pace.allowance(now);
+            let now = MonotonicMs(ms);
+            let allowed = controller.allowance(now);
             if allowed > 0 {
-                pace.on_sent(allowed, now);
+                controller.on_sent(allowed, now);
                 queue += allowed as u64;
             }
-            let served = queue.min(room / 1_000);
+            let served = queue.min(capacity / 1_000);
             queue -= served;
             arrived += served;
-            let latency_us = 500 + queue * 1_000_000 / room;
+            let latency_us = 500 + queue * 1_000_000 / capacity;
             slow += u64::from(latency_us > 2_000);
             if served > 0 {
-                pace.on_answer(served as usize, latency_us, now);
+                controller.on_ack(served as usize, latency_us, now);
             }
         }
         (arrived, slow as f64 / (seconds * 1_000) as f64)
     }
 
     #[test]
-    fn it_finds_the_room_there_is_and_leaves_clients_alone() {
-        let mut pace = Pace::new(OPTIONS);
-        let (arrived, slow) = receive(&mut pace, 0, 60, 40_000_000);
+    fn rate_adapts_to_spare_capacity() {
+        let mut controller = RateController::new(OPTIONS);
+        let (arrived, slow) = receive(&mut controller, 0, 60, 40_000_000);
         assert!(arrived > 60 * 12_000_000, "used too little: {arrived}");
         assert!(slow < 0.4, "slow for {slow} of the time");
-        let (arrived, slow) = receive(&mut pace, 60_000, 30, 10_000_000);
+        let (arrived, slow) = receive(&mut controller, 60_000, 30, 10_000_000);
         assert!(arrived > 30 * 3_000_000, "gave way too far: {arrived}");
         assert!(slow < 0.4, "slow for {slow} of the time");
-        assert!(pace.rate() < 20_000_000, "did not give way: {}", pace.rate());
+        assert!(controller.rate() < 20_000_000, "did not give way: {}", controller.rate());
     }
 
     #[test]
-    fn who_takes_long_for_a_grain_is_sent_no_more_than_must_be() {
-        let mut pace = Pace::new(OPTIONS);
-        receive(&mut pace, 0, 10, 2_000_000);
-        let (arrived, _) = receive(&mut pace, 10_000, 60, 2_000_000);
-        let floor = 60 * OPTIONS.rate_min;
-        assert!((floor * 9 / 10..floor * 3 / 2).contains(&arrived), "{arrived}");
+    fn slow_receiver_gets_the_minimum_rate() {
+        let mut controller = RateController::new(OPTIONS);
+        receive(&mut controller, 0, 10, 2_000_000);
+        let (arrived, _) = receive(&mut controller, 10_000, 60, 2_000_000);
+        let minimum = 60 * OPTIONS.rate_min;
+        assert!((minimum * 9 / 10..minimum * 3 / 2).contains(&arrived), "{arrived}");
     }
 
     #[test]
-    fn it_rises_to_the_most_when_nobody_minds() {
-        let mut pace = Pace::new(OPTIONS);
-        receive(&mut pace, 0, 20, 1 << 40);
-        assert_eq!(pace.rate(), OPTIONS.rate_max);
+    fn rate_reaches_maximum_without_load() {
+        let mut controller = RateController::new(OPTIONS);
+        receive(&mut controller, 0, 20, 1 << 40);
+        assert_eq!(controller.rate(), OPTIONS.rate_max);
     }
 
     #[test]
-    fn a_rate_that_is_not_used_does_not_rise() {
-        let mut pace = Pace::new(OPTIONS);
+    fn unused_rate_does_not_rise() {
+        let mut controller = RateController::new(OPTIONS);
         for ms in 0..10_000 {
-            pace.on_sent(1, Moment(ms));
-            pace.on_answer(1, 500, Moment(ms));
+            controller.on_sent(1, MonotonicMs(ms));
+            controller.on_ack(1, 500, MonotonicMs(ms));
         }
-        assert_eq!(pace.rate(), OPTIONS.rate_start);
+        assert_eq!(controller.rate(), OPTIONS.rate_start);
     }
 
     #[test]
-    fn what_entries_take_by_themselves_is_no_load() {
-        let mut pace = Pace::new(Options::default());
-        pace.on_answer(ENTRY_COST, 50, Moment(0));
-        let grain_us = 50 + 1_000_000 * BURST_MIN as u64 / Options::default().rate_max;
+    fn transfer_time_is_not_load() {
+        let mut controller = RateController::new(Options::default());
+        controller.on_ack(ENTRY_COST, 50, MonotonicMs(0));
+        let burst_us = 50 + 1_000_000 * BURST_MIN as u64 / Options::default().rate_max;
         for ms in 1..10_000 {
-            let allowed = pace.allowance(Moment(ms));
-            pace.on_sent(allowed, Moment(ms));
-            pace.on_answer(allowed, if allowed > 0 { grain_us } else { 50 }, Moment(ms));
+            let allowed = controller.allowance(MonotonicMs(ms));
+            controller.on_sent(allowed, MonotonicMs(ms));
+            controller.on_ack(allowed, if allowed > 0 { burst_us } else { 50 }, MonotonicMs(ms));
         }
-        assert_eq!(pace.rate(), Options::default().rate_max);
+        assert_eq!(controller.rate(), Options::default().rate_max);
     }
 
     #[test]
-    fn one_slow_answer_among_many_is_not_load() {
-        let mut pace = Pace::new(OPTIONS);
+    fn one_slow_ack_among_many_is_not_load() {
+        let mut controller = RateController::new(OPTIONS);
         for ms in 0..10_000 {
-            pace.allowance(Moment(ms));
-            pace.on_sent(40_000, Moment(ms));
-            pace.on_answer(40_000, if ms % 100 == 7 { 60_000 } else { 500 }, Moment(ms));
+            controller.allowance(MonotonicMs(ms));
+            controller.on_sent(40_000, MonotonicMs(ms));
+            controller.on_ack(40_000, if ms % 100 == 7 { 60_000 } else { 500 }, MonotonicMs(ms));
         }
-        assert!(pace.rate() > OPTIONS.rate_start, "{}", pace.rate());
+        assert!(controller.rate() > OPTIONS.rate_start, "{}", controller.rate());
     }
 
     #[test]
-    fn a_slower_road_becomes_the_quiet_one() {
-        let mut pace = Pace::new(OPTIONS);
-        (0..1_000).for_each(|ms| pace.on_answer(0, 500, Moment(ms)));
-        (1_000..10_000).for_each(|ms| pace.on_answer(0, 9_000, Moment(ms)));
-        assert_eq!(pace.rate(), OPTIONS.rate_min);
-        (10_000..200_000).for_each(|ms| pace.on_answer(0, 9_000, Moment(ms)));
-        assert_eq!(pace.quiet_us(), 9_000);
-        receive(&mut pace, 200_000, 1, 1 << 40);
-        assert!(pace.rate() > OPTIONS.rate_min);
+    fn base_latency_adapts_to_a_slower_path() {
+        let mut controller = RateController::new(OPTIONS);
+        (0..1_000).for_each(|ms| controller.on_ack(0, 500, MonotonicMs(ms)));
+        (1_000..10_000).for_each(|ms| controller.on_ack(0, 9_000, MonotonicMs(ms)));
+        assert_eq!(controller.rate(), OPTIONS.rate_min);
+        (10_000..200_000).for_each(|ms| controller.on_ack(0, 9_000, MonotonicMs(ms)));
+        assert_eq!(controller.base_latency_us(), 9_000);
+        receive(&mut controller, 200_000, 1, 1 << 40);
+        assert!(controller.rate() > OPTIONS.rate_min);
     }
 
     #[test]
-    fn what_is_sent_above_the_allowance_is_owed() {
-        let mut pace = Pace::new(OPTIONS);
-        let allowed = pace.allowance(Moment(7));
+    fn overdraft_delays_the_next_send() {
+        let mut controller = RateController::new(OPTIONS);
+        let allowed = controller.allowance(MonotonicMs(7));
         assert_eq!(allowed, BURST_MIN);
-        pace.on_sent(allowed + 1_000_000, Moment(7));
-        pace.on_landed(allowed + 1_000_000);
-        assert_eq!(pace.wait_ms(Moment(7)), 1_017, "a million, and a grain on top");
-        assert_eq!(pace.allowance(Moment(1_023)), 0);
-        assert_eq!(pace.wait_ms(Moment(1_023)), 1);
-        assert_eq!(pace.allowance(Moment(1_024)), 17_000);
-        assert_eq!(pace.wait_ms(Moment(1_024)), 0);
+        controller.on_sent(allowed + 1_000_000, MonotonicMs(7));
+        controller.release(allowed + 1_000_000);
+        assert_eq!(controller.wait_ms(MonotonicMs(7)), 1_017, "a million, plus one quantum");
+        assert_eq!(controller.allowance(MonotonicMs(1_023)), 0);
+        assert_eq!(controller.wait_ms(MonotonicMs(1_023)), 1);
+        assert_eq!(controller.allowance(MonotonicMs(1_024)), 17_000);
+        assert_eq!(controller.wait_ms(MonotonicMs(1_024)), 0);
     }
 
     #[test]
-    fn no_more_is_on_its_way_than_the_road_holds() {
-        let mut pace = Pace::new(OPTIONS);
+    fn in_flight_bytes_stay_within_the_window() {
+        let mut controller = RateController::new(OPTIONS);
         let mut sent = 0;
         for ms in 0..10_000 {
-            let allowed = pace.allowance(Moment(ms));
-            pace.on_sent(allowed, Moment(ms));
+            let allowed = controller.allowance(MonotonicMs(ms));
+            controller.on_sent(allowed, MonotonicMs(ms));
             sent += allowed;
         }
         assert_eq!(sent, BURST_MIN);
-        assert_eq!(pace.allowance(Moment(10_000)), 0);
-        pace.on_lost();
-        assert!(pace.allowance(Moment(10_000)) > 0);
+        assert_eq!(controller.allowance(MonotonicMs(10_000)), 0);
+        controller.on_link_lost();
+        assert!(controller.allowance(MonotonicMs(10_000)) > 0);
     }
 
     proptest! {
         #[test]
-        fn no_more_is_allowed_than_time_brings(
+        fn allowance_never_exceeds_maximum_rate(
             steps in prop::collection::vec((0u64..300, 0u64..40_000, any::<bool>()), 1..300),
         ) {
-            let mut pace = Pace::new(OPTIONS);
+            let mut controller = RateController::new(OPTIONS);
             let (mut now, mut sent) = (0u64, 0u64);
             for (pause, us, sends) in steps {
                 now += pause;
-                let allowed = pace.allowance(Moment(now));
+                let allowed = controller.allowance(MonotonicMs(now));
                 if sends {
-                    pace.on_sent(allowed, Moment(now));
+                    controller.on_sent(allowed, MonotonicMs(now));
                     sent += allowed as u64;
                 }
-                pace.on_answer(allowed, us, Moment(now));
-                prop_assert!((OPTIONS.rate_min..=OPTIONS.rate_max).contains(&pace.rate()));
+                controller.on_ack(allowed, us, MonotonicMs(now));
+                prop_assert!((OPTIONS.rate_min..=OPTIONS.rate_max).contains(&controller.rate()));
             }
             let burst = (OPTIONS.rate_max * BURST_MS / 1_000).max(BURST_MIN as u64);
             prop_assert!(sent <= OPTIONS.rate_max * now / 1_000 + burst);
         }
 
         #[test]
-        fn hostile_numbers_do_no_harm(
+        fn extreme_inputs_do_not_overflow(
             steps in prop::collection::vec((any::<u64>(), any::<usize>(), any::<u64>()), 1..40),
             rate_max in 1u64..,
         ) {
             let options = Options { rate_min: 1, rate_max, rate_start: rate_max / 8 };
-            let mut pace = Pace::new(options);
+            let mut controller = RateController::new(options);
             for (now, bytes, us) in steps {
-                pace.on_sent(bytes, Moment(now));
-                pace.on_answer(bytes / 2, us, Moment(now));
-                pace.allowance(Moment(now));
-                pace.wait_ms(Moment(now));
+                controller.on_sent(bytes, MonotonicMs(now));
+                controller.on_ack(bytes / 2, us, MonotonicMs(now));
+                controller.allowance(MonotonicMs(now));
+                controller.wait_ms(MonotonicMs(now));
             }
         }
     }

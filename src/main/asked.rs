@@ -1,5 +1,4 @@
-//! A connection to a node on which one request at a time is asked, for the tools of the command
-//! line, and what they say when there is no answer.
+//! A blocking RESP client for the command-line tools, with helpful error messages.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
@@ -8,59 +7,59 @@ use std::time::Duration;
 use clap::{Arg, value_parser};
 use kvorum::base::margin;
 use kvorum::resp::decode::decode;
-use kvorum::resp::nested::Nested;
+use kvorum::resp::nested::RespValue;
 use kvorum::resp::reply::Protocol;
 
-/// How long the node may take for one answer.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+/// Timeout for one reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longest reply that is read.
+/// Maximum size of a reply.
 const REPLY_SIZE_MAX: usize = 1 << 20;
 
-/// The connection.
-pub(crate) struct Asked(TcpStream);
+/// A connection to a node, with one request in flight at a time.
+pub(crate) struct Client(TcpStream);
 
-impl Asked {
-    /// Connects, and gives the password of `KVORUM_REQUIREPASS` if there is one.
+impl Client {
+    /// Connects, and authenticates with `KVORUM_REQUIREPASS` if that is set.
     ///
     /// # Errors
-    /// Nobody answers there, or the password is not taken.
-    pub(crate) fn connect(host: &str, port: u16) -> io::Result<Asked> {
-        let stream = reach(host, port).map_err(|why| told(why, ANSWER_MAX))?;
-        stream.set_read_timeout(Some(ANSWER_MAX))?;
-        stream.set_write_timeout(Some(ANSWER_MAX))?;
-        let mut node = Asked(stream);
+    /// The node is unreachable or rejects the password.
+    pub(crate) fn connect(host: &str, port: u16) -> io::Result<Client> {
+        let stream = connect_any(host, port).map_err(|why| explain_timeout(why, REPLY_TIMEOUT))?;
+        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
+        let mut node = Client(stream);
         if let Some(password) = password() {
-            node.ask(&["AUTH", &password])?;
+            node.call(&["AUTH", &password])?;
         }
         Ok(node)
     }
 
-    /// The same connection, for what may take so much longer.
+    /// Extends the reply timeout by `longer`.
     ///
     /// # Errors
-    /// It has broken.
-    pub(crate) fn patient(self, longer: Duration) -> io::Result<Asked> {
-        self.0.set_read_timeout(Some(ANSWER_MAX + longer))?;
+    /// The socket's timeout cannot be set.
+    pub(crate) fn with_extra_timeout(self, longer: Duration) -> io::Result<Client> {
+        self.0.set_read_timeout(Some(REPLY_TIMEOUT + longer))?;
         Ok(self)
     }
 
-    /// Whether the node runs on this machine, as its address tells.
-    pub(crate) fn is_on_this_machine(&self) -> bool {
+    /// Whether the node's address is a loopback address.
+    pub(crate) fn is_loopback(&self) -> bool {
         self.0.peer_addr().is_ok_and(|address| address.ip().is_loopback())
     }
 
-    /// The answer to a request.
+    /// Sends a request and returns the reply.
     ///
     /// # Errors
-    /// The connection broke, or the answer is an error.
-    pub(crate) fn ask(&mut self, words: &[&str]) -> io::Result<Nested> {
-        self.exchange(words).map_err(|why| told(why, ANSWER_MAX))
+    /// The connection failed, or the reply is an error.
+    pub(crate) fn call(&mut self, args: &[&str]) -> io::Result<RespValue> {
+        self.round_trip(args).map_err(|why| explain_timeout(why, REPLY_TIMEOUT))
     }
 
-    fn exchange(&mut self, words: &[&str]) -> io::Result<Nested> {
-        let mut request = format!("*{}\r\n", words.len());
-        words.iter().for_each(|word| request += &format!("${}\r\n{word}\r\n", word.len()));
+    fn round_trip(&mut self, args: &[&str]) -> io::Result<RespValue> {
+        let mut request = format!("*{}\r\n", args.len());
+        args.iter().for_each(|word| request += &format!("${}\r\n{word}\r\n", word.len()));
         self.0.write_all(request.as_bytes())?;
         let mut reply = Vec::new();
         while reply.len() < REPLY_SIZE_MAX {
@@ -71,33 +70,35 @@ impl Asked {
             }
             reply.extend_from_slice(&bytes[..read]);
             match decode(&reply, Protocol::Resp2).map_err(io::Error::other)? {
-                Some((Nested::Error(text), _)) => return Err(io::Error::other(refusal(&text))),
+                Some((RespValue::Error(text), _)) => {
+                    return Err(io::Error::other(explain_error(&text)));
+                }
                 Some((reply, _)) => return Ok(reply),
                 None => {}
             }
         }
-        Err(io::Error::new(ErrorKind::InvalidData, "the answer does not end"))
+        Err(io::Error::new(ErrorKind::InvalidData, "the reply is too long"))
     }
 }
 
-/// How a command is told the node to ask, where any of the cluster will do.
-pub(crate) fn any_node() -> [Arg; 2] {
+/// The `--host` and `--port` flags of a command that can use any node of the cluster.
+pub(crate) fn node_args() -> [Arg; 2] {
     let host = Arg::new("host").long("host").value_name("HOST").default_value("127.0.0.1");
     let port = Arg::new("port").long("port").value_name("PORT").env("KVORUM_PORT");
     [
-        host.global(true).help("Where any node of the cluster listens"),
+        host.global(true).help("Host of any node of the cluster"),
         port.global(true)
-            .help("The node's port for clients")
+            .help("The node's client port")
             .value_parser(value_parser!(u16).range(1..))
             .default_value("6379"),
     ]
 }
 
 /// Connects to the first of the host's addresses that answers.
-fn reach(host: &str, port: u16) -> io::Result<TcpStream> {
+fn connect_any(host: &str, port: u16) -> io::Result<TcpStream> {
     let mut refused = io::Error::new(ErrorKind::NotFound, "the host has no address");
     for address in (host, port).to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, ANSWER_MAX) {
+        match TcpStream::connect_timeout(&address, REPLY_TIMEOUT) {
             Ok(stream) => return Ok(stream),
             Err(why) => refused = why,
         }
@@ -105,15 +106,15 @@ fn reach(host: &str, port: u16) -> io::Result<TcpStream> {
     Err(refused)
 }
 
-/// The password to give; an empty variable is none.
+/// The client password. An empty variable counts as unset.
 fn password() -> Option<String> {
     std::env::var("KVORUM_REQUIREPASS").ok().filter(|password| !password.is_empty())
 }
 
-/// An error reply, and what helps against it.
-fn refusal(reply: &[u8]) -> String {
+/// Formats an error reply, with advice for authentication errors.
+fn explain_error(reply: &[u8]) -> String {
     let reply = String::from_utf8_lossy(reply);
-    let margin = password().and_then(|password| margin::told(password.as_bytes()));
+    let margin = password().and_then(|password| margin::describe(password.as_bytes()));
     let margin = margin.map_or(String::new(), |margin| format!(", and {margin}"));
     match reply.split(' ').next() {
         Some("NOAUTH") => format!("{reply} Give the password in KVORUM_REQUIREPASS."),
@@ -122,11 +123,11 @@ fn refusal(reply: &[u8]) -> String {
     }
 }
 
-/// An error as people need it: the system says of a silent node that a resource is unavailable.
-pub(crate) fn told(why: io::Error, patience: Duration) -> io::Error {
+/// Rewords a timeout, which the system reports as an unavailable resource.
+pub(crate) fn explain_timeout(why: io::Error, timeout: Duration) -> io::Error {
     match why.kind() {
         ErrorKind::WouldBlock | ErrorKind::TimedOut => {
-            let text = format!("no answer within {} s", patience.as_secs_f32());
+            let text = format!("no answer within {} s", timeout.as_secs_f32());
             io::Error::new(ErrorKind::TimedOut, text)
         }
         _ => why,
@@ -138,11 +139,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_tell_what_to_do() {
-        let silent = told(ErrorKind::WouldBlock.into(), Duration::from_secs(2));
+    fn errors_include_advice() {
+        let silent = explain_timeout(ErrorKind::WouldBlock.into(), Duration::from_secs(2));
         assert_eq!(silent.to_string(), "no answer within 2 s");
-        let locked = refusal(b"NOAUTH Authentication required.");
+        let locked = explain_error(b"NOAUTH Authentication required.");
         assert!(locked.ends_with("required. Give the password in KVORUM_REQUIREPASS."), "{locked}");
-        assert_eq!(refusal(b"ERR no"), "ERR no");
+        assert_eq!(explain_error(b"ERR no"), "ERR no");
     }
 }

@@ -1,4 +1,4 @@
-//! `kvorum cluster`: plans a change of who holds what, begins it, shows how far it is, and leads it back.
+//! `kvorum cluster`: plans, starts, monitors and rolls back topology changes.
 
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
@@ -6,120 +6,116 @@ use std::thread;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use kvorum::resp::nested::Nested;
+use kvorum::resp::nested::RespValue;
 
-use super::asked::{Asked, any_node};
+use super::asked::{Client, node_args};
 
-/// How often the status is shown anew.
-const EVERY: Duration = Duration::from_secs(1);
+/// Interval between status polls, and between retries.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long nobody may answer while it is watched: nodes restart, and may be busy.
-const SILENT_MAX: u32 = 60;
+/// Failed polls in a row that `--watch` tolerates: nodes restart, and may be busy.
+const FAILED_POLLS_MAX: u32 = 60;
 
-/// How often it is asked again while those who decide find each other.
+/// Retries after `-TRYAGAIN`, as during a leader election.
 const TRIES_MAX: u32 = 15;
 
-/// Letters of the bar.
-const BAR: usize = 40;
+/// Width of the progress bar, in characters.
+const BAR_WIDTH: usize = 40;
 
-const AFTER: &str = "\
-A wish is one of these, and several together are one change:
-  add n4=HOST:PORT          n4 becomes a member and takes its share; @PEERPORT, ';zone=NAME' and
+const AFTER_HELP: &str = "CHANGE is one of these; several can be combined:
+  add n4=HOST:PORT          add n4, which takes its share of the data; @PEERPORT, ';zone=NAME' and
                             ';weight=NUMBER' may follow, as in --members
-  remove n2                 n2 gives away all that it holds, and leaves
-  replace n2 n4=HOST:PORT   n4 takes over just what n2 held; n2 may be dead
+  remove n2                 decommission n2: it hands over its data and leaves
+  replace n2 n4=HOST:PORT   n4 takes over exactly n2's data; n2 may be dead
   weight n2 3               n2 holds three times as much as a member of weight 1
-  zone n2 a                 n2 stands in zone a: the copies of a key are spread over zones
-  layout spread             all members share the keys and the work; transactions, scripts and
+  zone n2 a                 put n2 in zone a; a key's replicas are spread over zones
+  layout spread             sharded, like Redis Cluster; transactions, scripts and
                             commands over several keys then need a common {hash tag}
-  layout together           N members hold the keys and one runs all commands, at any cluster size
+  layout together           a single coordinator, like standalone Redis; N members hold the keys
 
-A new node that is started with --join adds itself. The password of clients is taken from \
-KVORUM_REQUIREPASS.";
+A new node that is started with --join adds itself. The client password is read from KVORUM_REQUIREPASS.";
 
-const ABANDON: &str = "\
-Members are changed by a majority of those who decide (kvorum cluster status names the voters). If so many of \
-them are lost for good that none is left, the others serve what they can, but nobody can replace the lost ones. \
-This command says that they never return, and the others go on without them.
+const ABANDON_HELP: &str = "A membership change needs a majority of the voters (kvorum cluster status lists them). If that majority is permanently lost, the remaining nodes serve what they can, but the lost ones cannot be removed or replaced. This command declares them lost for good, and the remaining nodes continue without them.
 
-Without --forever it only tells what would be left. Name all members that are out of reach, and ask one that is \
-there. It is refused while a majority is in reach, while a named member is, and while others are missing, too.
+Without --forever it only shows what would remain. Name all unreachable members, and run it against a node that is up. It is rejected if a voter majority or a named member is reachable, or if other members are unreachable too.
 
-What it costs: writes that only the lost members had are gone, and all keys whose copies were all there. If they \
-are not lost but cut off, they go on by themselves until they hear of the others, and what they took meanwhile is \
-gone then. So stop them first, wherever they may still run. A node that returns is refused: let it join anew, with \
-an empty folder and a new number.";
+Data loss: writes that only the lost members had are gone, as are keys whose replicas were all on them. If they are only behind a network partition, they keep running until they reach the others, and the writes that they accepted meanwhile are then lost. So stop them first, wherever they may still run. A node that returns is rejected: let it join again with an empty data directory and a new --node-id.";
 
-/// `kvorum cluster` as the command line knows it.
+/// The command-line definition of `kvorum cluster`.
 pub(crate) fn cluster_command() -> Command {
-    let wishes = || {
+    let changes = || {
         Arg::new("wish")
-            .value_name("WISH")
+            .value_name("CHANGE")
             .required(true)
             .num_args(1..)
-            .help("What is wanted, as below")
+            .help("The change to make; see below")
     };
     let watch = || {
-        let help = "Shows how far it is until no change is under way";
+        let help = "Show progress until the change has finished";
         Arg::new("watch").long("watch").action(ArgAction::SetTrue).help(help)
     };
-    let plan = "Shows what a change would move, for each member and each vnode; changes nothing";
-    let init = "Tells a node that waits (--join) to begin a cluster, which the others join; once, and only if there is none";
+    let plan = "Show what a change would move, by member and by vnode, without changing anything";
+    let init = "Initialize a cluster on a node that waits with --join; the others then join it. Only if \
+         no cluster exists yet";
     Command::new("cluster")
-        .about("Begins a cluster; adds, removes, replaces and weighs members while it runs")
-        .after_help(AFTER)
+        .about(
+            "Initialize a cluster; add, remove and replace members and set weights while it runs",
+        )
+        .after_help(AFTER_HELP)
         .subcommand_required(true)
         .arg_required_else_help(true)
-        .args(any_node())
+        .args(node_args())
         .subcommand(Command::new("init").about(init))
-        .subcommand(Command::new("plan").about(plan).arg(wishes()).after_help(AFTER))
+        .subcommand(Command::new("plan").about(plan).arg(changes()).after_help(AFTER_HELP))
         .subcommand(
             Command::new("commit")
-                .about("Begins a change")
-                .args([wishes(), watch()])
-                .after_help(AFTER),
+                .about("Start a change")
+                .args([changes(), watch()])
+                .after_help(AFTER_HELP),
         )
-        .subcommand(
-            Command::new("abort").about("Leads the change that is under way back").arg(watch()),
-        )
+        .subcommand(Command::new("abort").about("Roll back the running change").arg(watch()))
         .subcommand(
             Command::new("abandon")
-                .about("Goes on without members that never return, if no majority is left")
-                .after_help(ABANDON)
-                .args([wishes().value_name("NODE").help("The lost members, such as n2"), watch()])
+                .about("Recover from the permanent loss of the voter majority")
+                .after_help(ABANDON_HELP)
+                .args([changes().value_name("NODE").help("The lost members, such as n2"), watch()])
                 .arg(
-                    Arg::new("forever")
-                        .long("forever")
-                        .action(ArgAction::SetTrue)
-                        .help("Does it. Without this, it is only told what would be left"),
+                    Arg::new("forever").long("forever").action(ArgAction::SetTrue).help(
+                        "Really abandon them. Without this flag, only show what would remain",
+                    ),
                 ),
         )
         .subcommand(
-            Command::new("status").about("Shows the members, and how far a change is").arg(watch()),
+            Command::new("status")
+                .about("Show the members and the progress of a running change")
+                .arg(watch()),
         )
 }
 
-/// Asks the cluster.
+/// Runs `kvorum cluster`.
 pub(crate) fn run_cluster(flags: &ArgMatches) -> ExitCode {
     let (what, flags) = flags.subcommand().expect("one is required");
     let host: &String = flags.get_one("host").expect("it has a default");
     let port: u16 = *flags.get_one("port").expect("it has a default");
-    let wishes = flags.try_get_many::<String>("wish").ok().flatten().into_iter().flatten();
+    let changes = flags.try_get_many::<String>("wish").ok().flatten().into_iter().flatten();
     let is_set =
         |flag| flags.try_get_one::<bool>(flag).ok().flatten().is_some_and(|is_set| *is_set);
     let forever = is_set("forever").then_some("FOREVER");
-    let words: Vec<&str> =
-        ["KV.CLUSTER", what].into_iter().chain(wishes.map(String::as_str)).chain(forever).collect();
-    // A change that was only described does not begin.
+    let words: Vec<&str> = ["KV.CLUSTER", what]
+        .into_iter()
+        .chain(changes.map(String::as_str))
+        .chain(forever)
+        .collect();
+    // Without `--forever` no change starts, so there is nothing to watch.
     let watches = is_set("watch") && (what != "abandon" || forever.is_some());
     if what == "commit" {
         warn_of_spreading(host, port, &words[2..]);
     }
-    let done = ask(host, port, &words).and_then(|told| {
+    let done = call_with_retry(host, port, &words).and_then(|text| {
         if !watches || what != "status" {
-            writeln!(io::stdout(), "{}", with_bar(&told))?;
+            writeln!(io::stdout(), "{}", with_bar(&text))?;
         }
-        if watches { watch(host, port, epoch(&told)) } else { Ok(()) }
+        if watches { watch(host, port, epoch(&text)) } else { Ok(()) }
     });
     match done {
         Ok(()) => ExitCode::SUCCESS,
@@ -130,10 +126,11 @@ pub(crate) fn run_cluster(flags: &ArgMatches) -> ExitCode {
     }
 }
 
-/// Prints the plan's warning if `wishes` end the layout `together`. Errors are left to the commit.
-fn warn_of_spreading(host: &str, port: u16, wishes: &[&str]) {
-    let words = [&["KV.CLUSTER", "plan"], wishes].concat();
-    let plan = Asked::connect(host, port).and_then(|mut asked| told(&asked.ask(&words)?));
+/// Prints the plan's warning if `changes` end the layout `together`. Errors are left to the commit.
+fn warn_of_spreading(host: &str, port: u16, changes: &[&str]) {
+    let words = [&["KV.CLUSTER", "plan"], changes].concat();
+    let plan =
+        Client::connect(host, port).and_then(|mut client| format_reply(&client.call(&words)?));
     if let Some(line) =
         plan.unwrap_or_default().lines().find(|line| line.starts_with("layout changes"))
     {
@@ -141,86 +138,86 @@ fn warn_of_spreading(host: &str, port: u16, wishes: &[&str]) {
     }
 }
 
-/// Asks once, and again where that is what the answer says: nothing was done then.
-fn ask(host: &str, port: u16, words: &[&str]) -> io::Result<String> {
+/// Sends a request, and retries on `-TRYAGAIN`, which means that nothing was done.
+fn call_with_retry(host: &str, port: u16, words: &[&str]) -> io::Result<String> {
     let mut tries = 0;
     loop {
-        let said = Asked::connect(host, port).and_then(|mut asked| asked.ask(words));
-        match said {
+        let reply = Client::connect(host, port).and_then(|mut client| client.call(words));
+        match reply {
             Err(why) if why.to_string().starts_with("TRYAGAIN ") && tries < TRIES_MAX => tries += 1,
-            said => return said.and_then(|said| told(&said)),
+            reply => return reply.and_then(|reply| format_reply(&reply)),
         }
-        thread::sleep(EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// The epoch that an answer tells: of a change that was begun, or of the status.
-fn epoch(told: &str) -> u64 {
-    let mut words = told.split([' ', ';', '\n']).skip_while(|word| *word != "epoch");
+/// Extracts the epoch from the reply to a commit or a status request.
+fn epoch(text: &str) -> u64 {
+    let mut words = text.split([' ', ';', '\n']).skip_while(|word| *word != "epoch");
     words.nth(1).and_then(|epoch| epoch.parse().ok()).unwrap_or(0)
 }
 
-/// Shows the status until no change is under way that began with that epoch or before: on a terminal in the same place, else how far it is whenever that
-/// has changed.
+/// Shows the status until the change that began at epoch `since` has ended. On a terminal it
+/// redraws in place; otherwise it prints the progress whenever that changes.
 fn watch(host: &str, port: u16, since: u64) -> io::Result<()> {
     let is_terminal = io::stdout().is_terminal();
-    let (mut silent, mut last) = (0, String::new());
+    let (mut failed_polls, mut last) = (0, String::new());
     loop {
-        match ask(host, port, &["KV.CLUSTER", "status"]) {
-            Ok(told) => {
-                silent = 0;
-                // The asked node may not have heard of it yet.
-                let is_through =
-                    epoch(&told) >= since && told.lines().any(|line| line == "change none");
-                let bar = bar(&told).unwrap_or_default();
+        match call_with_retry(host, port, &["KV.CLUSTER", "status"]) {
+            Ok(text) => {
+                failed_polls = 0;
+                // The queried node may not have seen the change yet.
+                let is_done =
+                    epoch(&text) >= since && text.lines().any(|line| line == "change none");
+                let bar = bar(&text).unwrap_or_default();
                 if is_terminal {
-                    writeln!(io::stdout(), "\x1b[2J\x1b[H{}", with_bar(&told))?;
-                } else if is_through {
-                    writeln!(io::stdout(), "{told}")?;
+                    writeln!(io::stdout(), "\x1b[2J\x1b[H{}", with_bar(&text))?;
+                } else if is_done {
+                    writeln!(io::stdout(), "{text}")?;
                 } else if bar != last {
                     writeln!(io::stdout(), "{bar}")?;
                     last = bar;
                 }
-                if is_through {
+                if is_done {
                     return Ok(());
                 }
             }
-            Err(why) if silent >= SILENT_MAX => return Err(why),
-            Err(_) => silent += 1,
+            Err(why) if failed_polls >= FAILED_POLLS_MAX => return Err(why),
+            Err(_) => failed_polls += 1,
         }
-        thread::sleep(EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// What was told, and a bar if a change is under way.
-fn with_bar(told: &str) -> String {
-    bar(told).map_or_else(|| told.to_owned(), |bar| format!("{told}\n{bar}"))
+/// The text, followed by a progress bar if a change is running.
+fn with_bar(text: &str) -> String {
+    bar(text).map_or_else(|| text.to_owned(), |bar| format!("{text}\n{bar}"))
 }
 
-/// `[#####·····] 52 %, sent about 5 MB of 10 MB`, by the lines of a status.
-fn bar(told: &str) -> Option<String> {
-    let way = told.lines().find_map(|line| line.strip_prefix("change "))?;
+/// Builds `[#####·····] 52 %, sent about 5 MB of 10 MB` from the status lines.
+fn bar(text: &str) -> Option<String> {
+    let way = text.lines().find_map(|line| line.strip_prefix("change "))?;
     let (_, counts) = way.split_once(", ")?;
     let mut words = counts.split(' ');
     let (done, all): (usize, usize) = (words.next()?.parse().ok()?, words.nth(1)?.parse().ok()?);
-    let full = (BAR * done).checked_div(all).unwrap_or(BAR).min(BAR);
+    let full = (BAR_WIDTH * done).checked_div(all).unwrap_or(BAR_WIDTH).min(BAR_WIDTH);
     let percent = (100 * done).checked_div(all).unwrap_or(100);
-    let sent = told.lines().find(|line| line.starts_with("sent "));
+    let sent = text.lines().find(|line| line.starts_with("sent "));
     let sent = sent.map_or(String::new(), |sent| format!(", {sent}"));
-    Some(format!("[{}{}] {percent} %{sent}", "#".repeat(full), ".".repeat(BAR - full)))
+    Some(format!("[{}{}] {percent} %{sent}", "#".repeat(full), ".".repeat(BAR_WIDTH - full)))
 }
 
-fn told(reply: &Nested) -> io::Result<String> {
-    let line = |line: &Nested| match line {
-        Nested::Bulk(text) => Some(String::from_utf8_lossy(text).into_owned()),
+fn format_reply(reply: &RespValue) -> io::Result<String> {
+    let line = |line: &RespValue| match line {
+        RespValue::Bulk(text) => Some(String::from_utf8_lossy(text).into_owned()),
         _ => None,
     };
     match reply {
-        Nested::Integer(epoch) => {
-            Ok(format!("begun with epoch {epoch}; kvorum cluster status tells how far it is"))
+        RespValue::Integer(epoch) => {
+            Ok(format!("change started at epoch {epoch}; see `kvorum cluster status` for progress"))
         }
-        Nested::Array(lines) => Ok(lines.iter().filter_map(line).collect::<Vec<_>>().join("\n")),
-        reply => Err(io::Error::other(format!("an unexpected answer: {reply:?}"))),
+        RespValue::Array(lines) => Ok(lines.iter().filter_map(line).collect::<Vec<_>>().join("\n")),
+        reply => Err(io::Error::other(format!("unexpected reply: {reply:?}"))),
     }
 }
 
@@ -229,16 +226,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_has_a_bar() {
-        let told = "epoch 7\nchange forth, 16 of 64 vnodes are there\nsent about 5 MB of 20 MB";
+    fn running_change_shows_progress_bar() {
+        let text = "epoch 7\nchange forth, 16 of 64 vnodes are there\nsent about 5 MB of 20 MB";
         let bar = format!("[{}{}] 25 %, sent about 5 MB of 20 MB", "#".repeat(10), ".".repeat(30));
-        assert_eq!(with_bar(told), format!("{told}\n{bar}"));
+        assert_eq!(with_bar(text), format!("{text}\n{bar}"));
         assert_eq!(with_bar("epoch 7\nchange none"), "epoch 7\nchange none");
-        assert_eq!([epoch(told), epoch("begun with epoch 12; and so on"), epoch("")], [7, 12, 0]);
+        assert_eq!(
+            [epoch(text), epoch("change started at epoch 12; and so on"), epoch("")],
+            [7, 12, 0]
+        );
     }
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn command_definition_is_valid() {
         cluster_command().debug_assert();
     }
 }

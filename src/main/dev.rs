@@ -1,16 +1,16 @@
-//! `kvorum dev`: a cluster to try, as child processes of one command.
+//! `kvorum dev`: a local cluster for experiments, run as child processes.
 //!
 //! ```text
-//!  find ports ─▶ start children ─▶ every one sees all up ─▶ say what to try
-//!                                                              │  a child ends: say so
-//!  folder away ◀─ SIGTERM, 5 s, SIGKILL ◀─ Ctrl-C, SIGTERM, no child left
+//!  find ports ─▶ start children ─▶ all see each other up ─▶ print what to try
+//!                                                              │  a child exits: report it
+//!  remove temporary data ◀─ SIGTERM, 5 s, SIGKILL ◀─ Ctrl-C, SIGTERM, no child left
 //! ```
 //!
-//! Invariant: when this process is gone, so are the children. If it is killed, their standard
-//! input ends, and they stop by themselves.
+//! Invariant: the children never outlive this process. If it is killed, their standard input closes
+//! and they stop by themselves.
 //!
-//! A folder that is kept holds one folder a node, and the cluster's `secret`: without it the nodes
-//! would be strangers to their own data at the next start.
+//! A persistent `--data-dir` holds one directory per node and the cluster's `secret`, without which
+//! the nodes would reject their own data at the next start.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -25,7 +25,7 @@ use clap::{Arg, ArgMatches, Command, value_parser};
 use kvorum::base::id::NodeId;
 use kvorum::config::environment::{LOG_COLOR, STOP_WITH_STDIN};
 use kvorum::config::settings::Settings;
-use kvorum::config::source::{ConfigError, Sources};
+use kvorum::config::source::{ConfigError, SettingSources};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -35,74 +35,74 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::ports::free_ports;
-use super::refuse;
+use super::usage_error;
 
-/// How long children may take until they serve.
-const READY_MAX: Duration = Duration::from_secs(30);
+/// How long the children may take to start serving.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long children may take to stop before they are killed.
-const STOP_MAX: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-const AFTER: &str = "\
-The nodes listen on 127.0.0.1, one after the other from --port up; ports that are taken are passed
-by. All of them stop with Ctrl-C. Without --data-dir the data goes with them; with it the same
-command, with as many --nodes, goes on where they stopped.
+const AFTER_HELP: &str =
+    "The nodes listen on 127.0.0.1, on consecutive ports from --port up; ports that are in use are
+skipped. Ctrl-C stops all nodes. Without --data-dir their data is then deleted; with it, the same
+command with the same --nodes restarts the cluster with its data.
 
 Example:
 
   kvorum dev --nodes 5 --n 3 --r 2 --w 2";
 
-/// The file of the cluster's secret, in the folder of its data.
-const SECRET: &str = "secret";
+/// Name of the secret's file in the cluster's data directory.
+const SECRET_FILE: &str = "secret";
 
-/// `kvorum dev` as the command line knows it.
+/// The command-line definition of `kvorum dev`.
 pub(crate) fn dev_command() -> Command {
     let arg = |name: &'static str, value: &'static str, help: &'static str| {
         Arg::new(name).long(name).value_name(value).help(help)
     };
-    let nodes = arg("nodes", "COUNT", "How many nodes, up to 32")
+    let nodes = arg("nodes", "COUNT", "Number of nodes, up to 32")
         .value_parser(value_parser!(u16).range(1..=32))
         .default_value("3");
-    let port = arg("port", "PORT", "The first port to try for clients")
+    let port = arg("port", "PORT", "The first client port to try")
         .value_parser(value_parser!(u16).range(1..))
         .default_value("6379");
     Command::new("dev")
-        .about("Runs a cluster of several nodes on this machine, to try things")
+        .about("Run a local cluster of several nodes, for experiments")
         .args([
             nodes,
             port,
-            arg("data-dir", "DIR", "Keeps the data here [default: a temporary folder]"),
-            arg("n", "COUNT", "N: copies of a key [default: 3]"),
-            arg("r", "COUNT", "R: copies that a read asks [default: 1]"),
-            arg("w", "COUNT", "W: copies that a write must reach [default: 2]"),
-            arg("log", "FILTER", "What the nodes log [default: info]"),
+            arg("data-dir", "DIR", "Keep the data here [default: a temporary directory]"),
+            arg("n", "COUNT", "N, the replication factor [default: 3]"),
+            arg("r", "COUNT", "R, the read quorum [default: 1]"),
+            arg("w", "COUNT", "W, the write quorum [default: 2]"),
+            arg("log", "FILTER", "The nodes' log filter [default: info]"),
         ])
-        .after_help(AFTER)
+        .after_help(AFTER_HELP)
 }
 
-/// Runs a cluster until it is told to stop.
+/// Runs a cluster until it is stopped.
 pub(crate) fn run_dev(flags: &ArgMatches) -> ExitCode {
     let (nodes, first) = (number(flags, "nodes"), number(flags, "port"));
     let ports = match free_ports(first, nodes.into()) {
         Ok(ports) => ports,
-        Err(why) => return refuse("dev", &why),
+        Err(why) => return usage_error("dev", &why),
     };
     if !ports.taken.is_empty() {
-        say(&format!("taken, passed by: {}", list(&ports.taken)));
+        print_line(&format!("skipped ports in use: {}", list(&ports.taken)));
     }
-    let folder = Folder::choose(flags.get_one::<String>("data-dir"));
-    if let Err(why) = folder.prepare(nodes.into()) {
-        return refuse("dev", &why);
+    let dir = DevDataDir::choose(flags.get_one::<String>("data-dir"));
+    if let Err(why) = dir.prepare(nodes.into()) {
+        return usage_error("dev", &why);
     }
-    let cluster = match settings(flags, &ports.free, &folder.path) {
+    let cluster = match settings(flags, &ports.free, &dir.path) {
         Ok(cluster) => cluster,
-        Err(why) => return refuse("dev", &why),
+        Err(why) => return usage_error("dev", &why),
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     match runtime.and_then(|runtime| runtime.block_on(run(&cluster))) {
         Ok(code) => code,
         Err(why) => {
-            say(&format!("stopped: {why}"));
+            print_line(&format!("stopped: {why}"));
             ExitCode::FAILURE
         }
     }
@@ -112,8 +112,8 @@ fn number(flags: &ArgMatches, name: &str) -> u16 {
     *flags.get_one(name).expect("it has a default")
 }
 
-/// A line of this command's own.
-fn say(line: &str) {
+/// Prints a line to standard output.
+fn print_line(line: &str) {
     // A closed standard output must not keep the children from being stopped.
     let _ = writeln!(std::io::stdout().lock(), "{line}");
 }
@@ -122,40 +122,40 @@ fn list(ports: &[u16]) -> String {
     ports.iter().map(u16::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Where the data goes.
-struct Folder {
+/// The directory for all nodes' data.
+struct DevDataDir {
     path: PathBuf,
     temporary: bool,
 }
 
-impl Folder {
-    fn choose(named: Option<&String>) -> Folder {
+impl DevDataDir {
+    fn choose(named: Option<&String>) -> DevDataDir {
         match named {
-            Some(named) => Folder { path: named.into(), temporary: false },
+            Some(named) => DevDataDir { path: named.into(), temporary: false },
             None => {
-                let name = format!("kvorum-dev-{}-{:08x}", std::process::id(), chance() as u32);
-                Folder { path: std::env::temp_dir().join(name), temporary: true }
+                let name = format!("kvorum-dev-{}-{:08x}", std::process::id(), random_u64() as u32);
+                DevDataDir { path: std::env::temp_dir().join(name), temporary: true }
             }
         }
     }
 
-    /// Makes the folder and draws the cluster's secret, if they are not there. A cluster that is
-    /// there must have as many nodes as are wanted: members cannot come or go yet.
+    /// Creates the directory and a random cluster secret if they are missing. An existing cluster
+    /// must have exactly `nodes` nodes: this command cannot change the membership.
     fn prepare(&self, nodes: usize) -> Result<(), String> {
         let shown = self.path.display();
         let failed = |why: std::io::Error| format!("{shown} cannot be used: {why}");
         std::fs::create_dir_all(&self.path).map_err(failed)?;
-        let there = (1..).take_while(|id| self.path.join(format!("n{id}")).exists()).count();
-        if there > 0 && there != nodes {
+        let existing = (1..).take_while(|id| self.path.join(format!("n{id}")).exists()).count();
+        if existing > 0 && existing != nodes {
             return Err(format!(
-                "{shown} holds a cluster of another size: start it with --nodes {there}, or choose \
+                "{shown} holds a cluster of another size: start it with --nodes {existing}, or choose \
                  another --data-dir"
             ));
         }
-        let secret = self.path.join(SECRET);
-        if there > 0 && !secret.exists() {
+        let secret = self.path.join(SECRET_FILE);
+        if existing > 0 && !secret.exists() {
             return Err(format!(
-                "{shown} holds nodes, but not the secret that they were made with"
+                "{shown} holds nodes, but not the secret that they were created with"
             ));
         }
         let mut made =
@@ -163,31 +163,27 @@ impl Folder {
                 Err(why) if why.kind() == ErrorKind::AlreadyExists => return Ok(()),
                 made => made.map_err(failed)?,
             };
-        writeln!(made, "{:016x}{:016x}", chance(), chance()).map_err(failed)
+        writeln!(made, "{:016x}{:016x}", random_u64(), random_u64()).map_err(failed)
     }
 }
 
-impl Drop for Folder {
+impl Drop for DevDataDir {
     fn drop(&mut self) {
         if self.temporary {
-            // Nothing is left to tell about a folder that cannot be removed.
+            // Best effort: the process is exiting.
             let _ = std::fs::remove_dir_all(&self.path);
         }
     }
 }
 
-/// 64 bits from the operating system's source of chance, through the keys it gives to std's maps.
-fn chance() -> u64 {
+/// 64 random bits from the operating system, by way of the keys of std's hash maps.
+fn random_u64() -> u64 {
     std::hash::RandomState::new().hash_one(std::process::id())
 }
 
-/// The settings of each node: they share members, contract and the secret in the folder.
-fn settings(
-    flags: &ArgMatches,
-    ports: &[u16],
-    folder: &Path,
-) -> Result<Vec<Settings>, ConfigError> {
-    let secret = folder.join(SECRET).display().to_string();
+/// The settings of each node. They share the members, the contract and the secret.
+fn settings(flags: &ArgMatches, ports: &[u16], dir: &Path) -> Result<Vec<Settings>, ConfigError> {
+    let secret = dir.join(SECRET_FILE).display().to_string();
     let members: Vec<String> =
         ports.iter().zip(1..).map(|(port, id)| format!("{id}=127.0.0.1:{port}")).collect();
     let one = |id: usize| {
@@ -195,40 +191,40 @@ fn settings(
             ("node-id", id.to_string()),
             ("members", members.join(",")),
             ("secret-file", secret.clone()),
-            ("data-dir", folder.join(format!("n{id}")).display().to_string()),
+            ("data-dir", dir.join(format!("n{id}")).display().to_string()),
             ("cluster", "dev".to_owned()),
         ];
         for name in ["n", "r", "w", "log"] {
             pairs.extend(flags.get_one::<String>(name).map(|text| (name, text.clone())));
         }
-        Settings::read(&Sources::of(pairs))
+        Settings::read(&SettingSources::of(pairs))
     };
     (1..=ports.len()).map(one).collect()
 }
 
-/// A child that was started and has not been seen to end.
-struct Running {
+/// A child that has not been seen to exit.
+struct ChildNode {
     pid: Option<Pid>,
-    /// Its standard input: the child stops when it ends.
+    /// The child stops when this pipe closes.
     _stdin: Option<ChildStdin>,
 }
 
-/// The children that still run, and where the ends of the others are told.
-struct Cluster {
-    running: BTreeMap<NodeId, Running>,
-    ended: mpsc::UnboundedReceiver<(NodeId, std::io::Result<ExitStatus>)>,
+/// The running children, and the channel on which their exits arrive.
+struct DevCluster {
+    running: BTreeMap<NodeId, ChildNode>,
+    exits: mpsc::UnboundedReceiver<(NodeId, std::io::Result<ExitStatus>)>,
 }
 
 async fn run(settings: &[Settings]) -> std::io::Result<ExitCode> {
     let (mut interrupt, mut terminate) =
         (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    let mut cluster = Cluster::start(settings)?;
+    let mut cluster = DevCluster::start(settings)?;
     let work = async {
         tokio::select! {
-            () = all_ready(settings) => say(&welcome(settings)),
-            () = cluster.all_ended() => return ExitCode::FAILURE,
+            () = wait_until_ready(settings) => print_line(&welcome(settings)),
+            () = cluster.wait_for_all() => return ExitCode::FAILURE,
         }
-        cluster.all_ended().await;
+        cluster.wait_for_all().await;
         ExitCode::FAILURE
     };
     let code = tokio::select! {
@@ -240,44 +236,44 @@ async fn run(settings: &[Settings]) -> std::io::Result<ExitCode> {
     Ok(code)
 }
 
-impl Cluster {
-    fn start(settings: &[Settings]) -> std::io::Result<Cluster> {
-        let (ends, ended) = mpsc::unbounded_channel();
-        let mut cluster = Cluster { running: BTreeMap::new(), ended };
+impl DevCluster {
+    fn start(settings: &[Settings]) -> std::io::Result<DevCluster> {
+        let (ends, exits) = mpsc::unbounded_channel();
+        let mut cluster = DevCluster { running: BTreeMap::new(), exits };
         let program = std::env::current_exe()?;
         for node in settings {
             let mut child = start(&program, node)?;
             let pid = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
-            let running = Running { pid, _stdin: child.stdin.take() };
+            let running = ChildNode { pid, _stdin: child.stdin.take() };
             cluster.running.insert(node.node, running);
             let (node, ends) = (node.node, ends.clone());
             tokio::spawn(async move {
                 let status = child.wait().await;
-                // Nobody listens any more once this command itself ends.
+                // The receiver is gone once this command is exiting.
                 let _ = ends.send((node, status));
             });
         }
         Ok(cluster)
     }
 
-    /// The next child that ends.
-    async fn one_ended(&mut self) -> Option<(NodeId, std::io::Result<ExitStatus>)> {
-        let (node, status) = self.ended.recv().await?;
+    /// Waits for the next child to exit.
+    async fn next_exit(&mut self) -> Option<(NodeId, std::io::Result<ExitStatus>)> {
+        let (node, status) = self.exits.recv().await?;
         self.running.remove(&node);
         Some((node, status))
     }
 
-    /// Reports children that end until none is left.
-    async fn all_ended(&mut self) {
+    /// Reports exits until no child is left.
+    async fn wait_for_all(&mut self) {
         while !self.running.is_empty() {
-            let Some((node, status)) = self.one_ended().await else { return };
+            let Some((node, status)) = self.next_exit().await else { return };
             let how = status.map_or_else(|why| why.to_string(), |status| status.to_string());
             let left = self.running.len();
-            say(&format!("{node} has ended ({how}); {left} still run"));
+            print_line(&format!("{node} has exited ({how}); {left} still running"));
         }
     }
 
-    /// Tells all to stop, waits, and kills those that do not.
+    /// Sends SIGTERM to all children, waits, and kills those that remain.
     async fn stop(&mut self) {
         for signal in [Signal::TERM, Signal::KILL] {
             if self.running.is_empty() {
@@ -287,8 +283,8 @@ impl Cluster {
                 // It may have ended a moment ago.
                 let _ = kill_process(pid, signal);
             }
-            let deadline = Instant::now() + STOP_MAX;
-            while !self.running.is_empty() && timeout_at(deadline, self.one_ended()).await.is_ok() {
+            let deadline = Instant::now() + STOP_TIMEOUT;
+            while !self.running.is_empty() && timeout_at(deadline, self.next_exit()).await.is_ok() {
             }
         }
     }
@@ -297,7 +293,7 @@ impl Cluster {
 fn start(program: &Path, settings: &Settings) -> std::io::Result<Child> {
     let coloured = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let mut command = tokio::process::Command::new(program);
-    // What is set for this command must not mean something to the children.
+    // This command's `KVORUM_*` variables must not configure the children.
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().to_uppercase().starts_with("KVORUM_") {
             command.env_remove(name);
@@ -315,39 +311,39 @@ fn start(program: &Path, settings: &Settings) -> std::io::Result<Child> {
     let mut child = command.spawn()?;
     let prefix = prefix(settings.node, coloured);
     if let Some(lines) = child.stdout.take() {
-        tokio::spawn(pass_on(prefix.clone(), lines));
+        tokio::spawn(forward_output(prefix.clone(), lines));
     }
     if let Some(lines) = child.stderr.take() {
-        tokio::spawn(pass_on(prefix, lines));
+        tokio::spawn(forward_output(prefix, lines));
     }
     Ok(child)
 }
 
-/// What a node's lines begin with, each node in a colour of its own.
+/// The prefix of a node's output lines, in its own colour.
 fn prefix(node: NodeId, coloured: bool) -> String {
     const COLOURS: [u8; 6] = [36, 33, 35, 32, 34, 31];
     let colour = COLOURS[(usize::from(node.0) - 1) % COLOURS.len()];
     if coloured { format!("\x1b[{colour}m{node} |\x1b[0m ") } else { format!("{node} | ") }
 }
 
-/// Writes a node's lines to standard output until they end.
-async fn pass_on(prefix: String, lines: impl AsyncRead + Unpin) {
+/// Copies a node's output to standard output, line by line.
+async fn forward_output(prefix: String, lines: impl AsyncRead + Unpin) {
     let mut lines = BufReader::new(lines);
     let mut line = Vec::new();
     while lines.read_until(b'\n', &mut line).await.is_ok_and(|read| read > 0) {
         let text = String::from_utf8_lossy(&line);
-        say(&format!("{prefix}{}", text.trim_end()));
+        print_line(&format!("{prefix}{}", text.trim_end()));
         line.clear();
     }
 }
 
-/// Until every node sees all others up, or the longest wait is over.
-async fn all_ready(settings: &[Settings]) {
-    let deadline = Instant::now() + READY_MAX;
+/// Waits until every node sees all others up, or the timeout expires.
+async fn wait_until_ready(settings: &[Settings]) {
+    let deadline = Instant::now() + READY_TIMEOUT;
     for node in settings {
-        while !serves(node.port).await {
+        while !sees_all_up(node.port).await {
             if Instant::now() > deadline {
-                say(&format!("{} does not see all others yet", node.node));
+                print_line(&format!("{} does not see all others yet", node.node));
                 break;
             }
             sleep(Duration::from_millis(50)).await;
@@ -355,14 +351,14 @@ async fn all_ready(settings: &[Settings]) {
     }
 }
 
-/// Whether a node sees every member up. One that only answers PING may not have met the others, and
-/// would refuse the first write.
-async fn serves(port: u16) -> bool {
+/// Whether a node sees every member up. A node that only answers PING may not be connected to its
+/// peers yet, and would reject the first write.
+async fn sees_all_up(port: u16) -> bool {
     let ask = async {
         let mut stream = BufReader::new(TcpStream::connect(("127.0.0.1", port)).await?);
         stream.write_all(b"INFO replication\r\n").await?;
         let mut lines = stream.lines();
-        // The text ends with a line end, and the reply with another.
+        // The text ends with a line break, and the reply with another.
         while let Some(line) = lines.next_line().await?.filter(|line| !line.is_empty()) {
             if line.starts_with("member_") && !line.contains(":state=up,") {
                 return Ok(false);
@@ -373,7 +369,7 @@ async fn serves(port: u16) -> bool {
     matches!(timeout(Duration::from_secs(1), ask).await, Ok(Ok(true)))
 }
 
-/// What to try first.
+/// The welcome text, with commands to try.
 fn welcome(settings: &[Settings]) -> String {
     let ports: Vec<u16> = settings.iter().map(|node| node.port).collect();
     let (first, last) = (ports[0], ports[ports.len() - 1]);
@@ -398,27 +394,27 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn a_folder_keeps_its_secret_and_its_size() {
+    fn data_dir_keeps_its_secret_and_node_count() {
         let kept = tempfile::tempdir().unwrap();
-        let folder = Folder { path: kept.path().join("new"), temporary: false };
-        let secret = folder.path.join(SECRET);
-        folder.prepare(2).unwrap();
+        let dir = DevDataDir { path: kept.path().join("new"), temporary: false };
+        let secret = dir.path.join(SECRET_FILE);
+        dir.prepare(2).unwrap();
         let drawn = std::fs::read_to_string(&secret).unwrap();
         assert_eq!(drawn.trim_end().len(), 32);
         assert_eq!(std::fs::metadata(&secret).unwrap().permissions().mode() & 0o777, 0o600);
-        folder.prepare(3).expect("no node has been there yet");
+        dir.prepare(3).expect("no node has been there yet");
         for node in ["n1", "n2"] {
-            std::fs::create_dir(folder.path.join(node)).unwrap();
+            std::fs::create_dir(dir.path.join(node)).unwrap();
         }
-        folder.prepare(2).unwrap();
+        dir.prepare(2).unwrap();
         assert_eq!(std::fs::read_to_string(&secret).unwrap(), drawn);
-        assert!(folder.prepare(3).unwrap_err().contains("start it with --nodes 2"));
+        assert!(dir.prepare(3).unwrap_err().contains("start it with --nodes 2"));
         std::fs::remove_file(&secret).unwrap();
-        assert!(folder.prepare(2).unwrap_err().contains("not the secret"));
+        assert!(dir.prepare(2).unwrap_err().contains("not the secret"));
     }
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn command_definition_is_valid() {
         dev_command().debug_assert();
     }
 }

@@ -1,17 +1,18 @@
-//! `kvorum health`: whether a node answers clients, as an exit code. For health checks of
-//! containers and service managers, where no other client may be installed.
+//! `kvorum health`: liveness and readiness probes as an exit code, for containers and service
+//! managers where no other client is installed.
 //!
 //! ```text
-//!  connect ──▶ PING ─────▶ "+PONG", or "-NOAUTH …": it answers            0
-//!     │          ├───────▶ "-LOADING …": it reads its log                  0, with --ready 1
-//!     │          └───────▶ refused, closed, silent, anything else          1
-//!     └ --ready ▶ KV.READY ▶ "+READY"                                      0
-//!                     └───▶ "-NOTREADY …": what it waits for               1
+//!  connect ──▶ PING ─────▶ "+PONG" or "-NOAUTH …": alive              0
+//!     │          ├───────▶ "-LOADING …": replaying its log            0, with --ready 1
+//!     │          └───────▶ refused, closed, timeout, anything else    1
+//!     └ --ready ▶ KV.READY ▶ "+READY"                                 0
+//!                     └───▶ "-NOTREADY …": with the reason            1
 //! ```
 //!
-//! A node that demands a password is told none with PING, and its refusal is an answer too. One that
-//! reads its log is well: whoever restarted it for that would have it begin again, for ever.
-//! Invariant: a silent node is waited for once, in all.
+//! PING is sent without a password, and `-NOAUTH` proves liveness too. A node that is replaying its
+//! log is healthy: restarting it would start the replay again, forever.
+//!
+//! Invariant: one timeout covers the whole probe.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
@@ -21,39 +22,39 @@ use std::time::{Duration, Instant};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use kvorum::config::environment::port_of;
 use kvorum::resp::decode::decode;
-use kvorum::resp::nested::Nested;
+use kvorum::resp::nested::RespValue;
 use kvorum::resp::reply::Protocol;
 
-use super::asked::told;
+use super::asked::explain_timeout;
 
-/// How long the node may take, from connecting to its answer.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+/// Timeout for the whole probe, from connecting to the reply.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Longest reply that is read: enough to say what came instead.
+/// Maximum size of a reply: enough to show an unexpected one.
 const REPLY_SIZE_MAX: usize = 4_096;
 
-const AFTER: &str = "\
-A node that still reads its log is healthy, for it must not be restarted; it answers clients with \
--LOADING. With --ready the exit code is 0 only if reads and writes of the node's keys are answered \
-now, also while other nodes are down; else it is 1, and what the node waits for is said. (It is told \
-only with the password of clients, which is taken from KVORUM_REQUIREPASS.)";
+const AFTER_HELP: &str = "A node that is still loading its log counts as healthy, because it must not be restarted; \
+     it answers clients with -LOADING. With --ready the exit code is 0 only if the node can serve \
+     reads and writes of its keys now, even if other nodes are down; otherwise it is 1, and the \
+     reason is printed. Printing the reason needs the client password, which is read from \
+     KVORUM_REQUIREPASS.";
 
-/// `kvorum health` as the command line knows it.
+/// The command-line definition of `kvorum health`.
 pub(crate) fn health_command() -> Command {
     let host = Arg::new("host").long("host").value_name("HOST").default_value("127.0.0.1");
     let port = Arg::new("port").long("port").value_name("PORT").env("KVORUM_PORT");
     let ready = Arg::new("ready").long("ready").action(ArgAction::SetTrue);
     Command::new("health")
-        .about("Asks a node for a PONG: exit code 0 if it answers, 1 if not")
-        .after_help(AFTER)
+        .about("Check that a node is alive: exit code 0 if it answers, 1 if not")
+        .after_help(AFTER_HELP)
         .args([
-            ready.help("Asks whether clients should be sent to it"),
-            host.help("Where the node listens"),
-            port.help("The node's port for clients").value_parser(port_of).default_value("6379"),
+            ready.help("Check readiness: whether clients should be sent to the node"),
+            host.help("The node's host"),
+            port.help("The node's client port").value_parser(port_of).default_value("6379"),
         ])
 }
 
-/// Asks the node once.
+/// Probes the node once.
 pub(crate) fn run_health(flags: &ArgMatches) -> ExitCode {
     let host: &String = flags.get_one("host").expect("it has a default");
     let port: u16 = *flags.get_one("port").expect("it has a default");
@@ -65,22 +66,24 @@ pub(crate) fn run_health(flags: &ArgMatches) -> ExitCode {
         requests.push(&auth);
     }
     requests.push(if wants_ready { &["KV.READY"] } else { &["PING"] });
-    let state = match answer((host, port), ANSWER_MAX, &requests) {
-        Ok(reply) => State::of(&reply).ok_or_else(|| format!("answers strangely: {reply:?}")),
-        Err(why) => Err(format!("does not answer: {}", told(why, ANSWER_MAX))),
+    let state = match probe((host, port), PROBE_TIMEOUT, &requests) {
+        Ok(reply) => {
+            HealthState::of(&reply).ok_or_else(|| format!("sent an unexpected reply: {reply:?}"))
+        }
+        Err(why) => Err(format!("does not answer: {}", explain_timeout(why, PROBE_TIMEOUT))),
     };
-    let said = match state {
-        Ok(State::Loading) if wants_ready => Err("still reads its log".to_owned()),
-        Ok(State::Loading) => Ok("reads its log"),
-        Ok(State::Alive) => Ok("answers"),
-        Ok(State::Ready) => Ok("is ready"),
-        Ok(State::Waits(why)) => Err(format!("is not ready: {why}")),
+    let message = match state {
+        Ok(HealthState::Loading) if wants_ready => Err("is still loading its log".to_owned()),
+        Ok(HealthState::Loading) => Ok("is loading its log"),
+        Ok(HealthState::Alive) => Ok("answers"),
+        Ok(HealthState::Ready) => Ok("is ready"),
+        Ok(HealthState::NotReady(why)) => Err(format!("is not ready: {why}")),
         Err(why) => Err(why),
     };
-    match said {
-        Ok(said) => {
-            // A closed standard output does not make the node ill.
-            let _ = writeln!(io::stdout(), "{host}:{port} {said}");
+    match message {
+        Ok(message) => {
+            // A closed standard output does not make the node unhealthy.
+            let _ = writeln!(io::stdout(), "{host}:{port} {message}");
             ExitCode::SUCCESS
         }
         Err(why) => {
@@ -90,63 +93,68 @@ pub(crate) fn run_health(flags: &ArgMatches) -> ExitCode {
     }
 }
 
-/// How a node is that is well.
+/// The state of a healthy node.
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum State {
-    /// It answers clients.
+enum HealthState {
+    /// It responds to clients.
     Alive,
-    /// It answers reads and writes.
+    /// It serves reads and writes.
     Ready,
-    /// It does not yet, and why.
-    Waits(String),
-    /// It reads its log.
+    /// It is not ready, for this reason.
+    NotReady(String),
+    /// It is replaying its log.
     Loading,
 }
 
-impl State {
-    /// What the answer to PING or KV.READY says; `None`: the node is ill, or it is none.
-    fn of(reply: &Nested) -> Option<State> {
+impl HealthState {
+    /// Interprets the reply to PING or KV.READY. `None` if the node is unhealthy or is not a Kvorum
+    /// node.
+    fn of(reply: &RespValue) -> Option<HealthState> {
         match reply {
-            Nested::Simple(text) if text == "PONG" => Some(State::Alive),
-            Nested::Simple(text) if text == "READY" => Some(State::Ready),
-            Nested::Error(text) if text.starts_with(b"NOAUTH ") => Some(State::Alive),
-            Nested::Error(text) if text.starts_with(b"NOTREADY ") => {
-                Some(State::Waits(String::from_utf8_lossy(&text[9..]).into_owned()))
+            RespValue::Simple(text) if text == "PONG" => Some(HealthState::Alive),
+            RespValue::Simple(text) if text == "READY" => Some(HealthState::Ready),
+            RespValue::Error(text) if text.starts_with(b"NOAUTH ") => Some(HealthState::Alive),
+            RespValue::Error(text) if text.starts_with(b"NOTREADY ") => {
+                Some(HealthState::NotReady(String::from_utf8_lossy(&text[9..]).into_owned()))
             }
-            // It is of no cluster yet.
-            Nested::Error(text) if text.starts_with(b"CLUSTERDOWN ") => {
-                Some(State::Waits(String::from_utf8_lossy(&text[12..]).into_owned()))
+            // It has not joined a cluster yet.
+            RespValue::Error(text) if text.starts_with(b"CLUSTERDOWN ") => {
+                Some(HealthState::NotReady(String::from_utf8_lossy(&text[12..]).into_owned()))
             }
-            Nested::Error(text) if text.starts_with(b"LOADING ") => Some(State::Loading),
+            RespValue::Error(text) if text.starts_with(b"LOADING ") => Some(HealthState::Loading),
             _ => None,
         }
     }
 }
 
-/// What the node answers to the last of `requests`.
-fn answer(address: (&str, u16), patience: Duration, requests: &[&[&str]]) -> io::Result<Nested> {
-    let deadline = Instant::now() + patience;
+/// Sends `requests` and returns the reply to the last one.
+fn probe(address: (&str, u16), timeout: Duration, requests: &[&[&str]]) -> io::Result<RespValue> {
+    let deadline = Instant::now() + timeout;
     let mut refused = io::Error::new(ErrorKind::NotFound, "the host has no address");
     for address in address.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, left(deadline)?) {
-            Ok(stream) => return ask(stream, deadline, requests),
+        match TcpStream::connect_timeout(&address, time_left(deadline)?) {
+            Ok(stream) => return send_requests(stream, deadline, requests),
             Err(why) => refused = why,
         }
     }
     Err(refused)
 }
 
-fn ask(mut stream: TcpStream, deadline: Instant, requests: &[&[&str]]) -> io::Result<Nested> {
+fn send_requests(
+    mut stream: TcpStream,
+    deadline: Instant,
+    requests: &[&[&str]],
+) -> io::Result<RespValue> {
     let mut bytes = String::new();
     for words in requests {
         bytes += &format!("*{}\r\n", words.len());
         words.iter().for_each(|word| bytes += &format!("${}\r\n{word}\r\n", word.len()));
     }
-    stream.set_write_timeout(Some(left(deadline)?))?;
+    stream.set_write_timeout(Some(time_left(deadline)?))?;
     stream.write_all(bytes.as_bytes())?;
     let (mut reply, mut missing) = (Vec::new(), requests.len());
     while reply.len() < REPLY_SIZE_MAX {
-        stream.set_read_timeout(Some(left(deadline)?))?;
+        stream.set_read_timeout(Some(time_left(deadline)?))?;
         let mut bytes = [0; REPLY_SIZE_MAX];
         let read = stream.read(&mut bytes)?;
         if read == 0 {
@@ -163,11 +171,11 @@ fn ask(mut stream: TcpStream, deadline: Instant, requests: &[&[&str]]) -> io::Re
             reply.drain(..size);
         }
     }
-    Err(io::Error::new(ErrorKind::InvalidData, "the answer does not end"))
+    Err(io::Error::new(ErrorKind::InvalidData, "the reply is too long"))
 }
 
-/// The time until `deadline`; it is never nothing, which would mean "no limit" to a socket.
-fn left(deadline: Instant) -> io::Result<Duration> {
+/// The time until `deadline`. Never zero, which a socket would take for "no timeout".
+fn time_left(deadline: Instant) -> io::Result<Duration> {
     let left = deadline.saturating_duration_since(Instant::now());
     if left.is_zero() { Err(ErrorKind::TimedOut.into()) } else { Ok(left) }
 }
@@ -179,8 +187,8 @@ mod tests {
     use std::net::TcpListener;
     use std::thread;
 
-    /// What is learned of a node that answers in these pieces and then says no more.
-    fn learned(pieces: &'static [&'static [u8]], closes: bool) -> io::Result<Nested> {
+    /// Probes a mock node that sends these pieces and then nothing more.
+    fn probe_mock(pieces: &'static [&'static [u8]], closes: bool) -> io::Result<RespValue> {
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
         let node = thread::spawn(move || {
@@ -189,46 +197,49 @@ mod tests {
             stream.read_exact(&mut request).unwrap();
             assert_eq!(request, *b"*1\r\n$4\r\nPING\r\n");
             for piece in pieces {
-                // The asker may have heard enough.
+                // The client may have disconnected already.
                 let _ = stream.write_all(piece);
             }
             (!closes).then_some(stream)
         });
-        let learned = answer(("127.0.0.1", port), Duration::from_millis(500), &[&["PING"]]);
+        let learned = probe(("127.0.0.1", port), Duration::from_millis(500), &[&["PING"]]);
         node.join().unwrap();
         learned
     }
 
     #[test]
-    fn a_node_that_answers_is_alive() {
+    fn known_replies_map_to_health_states() {
         let state = |pieces: &'static [&'static [u8]]| {
-            State::of(&learned(pieces, false).expect("an answer"))
+            HealthState::of(&probe_mock(pieces, false).expect("an answer"))
         };
-        assert_eq!(state(&[b"+PONG\r\n"]), Some(State::Alive));
-        assert_eq!(state(&[b"+PO", b"NG\r", b"\n"]), Some(State::Alive));
-        assert_eq!(state(&[b"-NOAUTH Authentication required.\r\n"]), Some(State::Alive));
-        assert_eq!(state(&[b"+READY\r\n"]), Some(State::Ready));
-        assert_eq!(state(&[b"-NOTREADY it waits\r\n"]), Some(State::Waits("it waits".to_owned())));
+        assert_eq!(state(&[b"+PONG\r\n"]), Some(HealthState::Alive));
+        assert_eq!(state(&[b"+PO", b"NG\r", b"\n"]), Some(HealthState::Alive));
+        assert_eq!(state(&[b"-NOAUTH Authentication required.\r\n"]), Some(HealthState::Alive));
+        assert_eq!(state(&[b"+READY\r\n"]), Some(HealthState::Ready));
+        assert_eq!(
+            state(&[b"-NOTREADY it waits\r\n"]),
+            Some(HealthState::NotReady("it waits".to_owned()))
+        );
         const DOWN: &[u8] = b"-CLUSTERDOWN it waits\r\n";
-        assert_eq!(state(&[DOWN]), Some(State::Waits("it waits".to_owned())));
+        assert_eq!(state(&[DOWN]), Some(HealthState::NotReady("it waits".to_owned())));
         const LOADING: &[u8] = b"-LOADING Redis is loading the dataset in memory\r\n";
-        assert_eq!(state(&[LOADING]), Some(State::Loading));
+        assert_eq!(state(&[LOADING]), Some(HealthState::Loading));
     }
 
     #[test]
-    fn anything_else_is_not() {
-        let full = learned(&[b"-ERR max number of clients reached\r\n"], true).unwrap();
-        assert_eq!(State::of(&full), None);
-        assert!(learned(&[&[b'x'; 4096]], false).is_err(), "no reply at all");
-        assert!(learned(&[b"+", &[b'x'; 4096]], false).is_err(), "a line without end");
-        assert_eq!(learned(&[b"+PONG"], true).unwrap_err().kind(), ErrorKind::UnexpectedEof);
-        assert!(learned(&[b"+PONG"], false).is_err(), "a node that stops in mid-line");
+    fn other_replies_are_unhealthy() {
+        let full = probe_mock(&[b"-ERR max number of clients reached\r\n"], true).unwrap();
+        assert_eq!(HealthState::of(&full), None);
+        assert!(probe_mock(&[&[b'x'; 4096]], false).is_err(), "no reply at all");
+        assert!(probe_mock(&[b"+", &[b'x'; 4096]], false).is_err(), "a line without end");
+        assert_eq!(probe_mock(&[b"+PONG"], true).unwrap_err().kind(), ErrorKind::UnexpectedEof);
+        assert!(probe_mock(&[b"+PONG"], false).is_err(), "a node that stops in mid-line");
         let port = TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port();
-        assert!(answer(("127.0.0.1", port), Duration::from_millis(500), &[&["PING"]]).is_err());
+        assert!(probe(("127.0.0.1", port), Duration::from_millis(500), &[&["PING"]]).is_err());
     }
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn command_definition_is_valid() {
         health_command().debug_assert();
     }
 }

@@ -1,19 +1,22 @@
-//! A new node asks a running cluster to let it in, and is told the topology by which it is a member.
+//! Joining a running cluster: a new node asks to be admitted, and receives a topology that includes
+//! it.
 //!
 //! ```text
-//!  KV.JOIN 4=host:6379        ──► the epoch to prove oneself for
-//!  KV.JOIN 4=host:6379 proof  ──► the topology: it goes into the empty folder, and the node starts as any other
+//!  KV.JOIN 4=host:6379        ──► the epoch to compute the proof for
+//!  KV.JOIN 4=host:6379 proof  ──► the topology; it is written to the empty data directory,
+//!                                 and the node starts as usual
 //! ```
 //!
-//! A member that comes back where it does not find the others asks in the same way where they are:
+//! A returning member that cannot find its peers discovers their addresses in the same way:
 //!
 //! ```text
-//!  KV.JOIN 4=host:6379 proof KNOWN  ──► the topology, with the addresses by which the others know each other now
+//!  KV.JOIN 4=host:6379 proof KNOWN  ──► the topology, with the peers' current addresses
 //! ```
 //!
-//! Where nobody is of a cluster yet, it waits, and may be told to begin one ([`super::waiting`]).
+//! If no cluster exists yet, the node waits and may be asked to initialize one
+//! ([`super::waiting`]).
 //!
-//! One that had left is new again if `--rejoin` says so. It has given away all that it held.
+//! With `--rejoin`, a removed node starts again as a new one. It has handed over all its data.
 
 use std::io;
 use std::net::IpAddr;
@@ -24,62 +27,68 @@ use std::time::Duration;
 use kvorum::base::wire::Cursor;
 use kvorum::config::members::{address_text, member_text};
 use kvorum::config::settings::Settings;
-use kvorum::meta::kept::Kept;
+use kvorum::meta::kept::PersistentState;
 use kvorum::node::Node;
-use kvorum::node::changes::proof;
-use kvorum::peer::options::Secret;
-use kvorum::resp::nested::Nested;
+use kvorum::node::changes::join_proof;
+use kvorum::peer::options::ClusterSecret;
+use kvorum::resp::nested::RespValue;
 use kvorum::ring::member::Member;
 use kvorum::ring::topology::Topology;
 use kvorum::storage::life::{self, left};
 
-use super::asked::Asked;
-use super::waiting::Waiting;
+use super::asked::Client;
+use super::waiting::PreJoinState;
 
-/// How long to wait where nobody answers, or something is just changing.
-const AGAIN: Duration = Duration::from_secs(1);
+/// Delay before retrying when a node is unreachable or busy with a change.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long at most between two looks for members that were not found.
-const LOOK_AGAIN_MAX: Duration = Duration::from_secs(30);
+/// Maximum interval between attempts to discover missing members.
+const DISCOVERY_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
-/// This node as it asks to be let in.
+/// This node as it presents itself in a join request.
 pub(super) fn own_member(settings: &Settings) -> Member {
     let own = settings.own_member().clone();
     Member { zone: settings.zone.clone().unwrap_or(own.zone), ..own }
 }
 
-/// Joins the cluster that `--join` names, if this node's folder is new. Blocks until it is let in, or told to begin
-/// one.
+/// Joins the cluster named by `--join` if the data directory is new. Blocks until the node is
+/// admitted or asked to initialize a cluster.
 ///
 /// # Errors
-/// It is not let in, or its folder cannot be written.
-pub(crate) fn join(settings: &Settings, secrets: &[Secret], waiting: &Waiting) -> io::Result<()> {
+/// The join is rejected, or the data directory cannot be written.
+pub(crate) fn join(
+    settings: &Settings,
+    secrets: &[ClusterSecret],
+    waiting: &PreJoinState,
+) -> io::Result<()> {
     let Some(hosts) = &settings.join else { return Ok(()) };
-    let folder = &settings.data_dir;
+    let dir = &settings.data_dir;
     if settings.rejoin && has_left(settings)? {
-        tracing::warn!("this node had left its cluster: it deletes what it held, and joins again");
-        left::empty(folder)?;
+        tracing::warn!(
+            "this node was removed from its cluster; deleting its data and joining again"
+        );
+        left::wipe(dir)?;
     }
-    if life::read(folder)?.is_some() || life::has_topology(folder)? {
+    if life::read(dir)?.is_some() || life::has_topology(dir)? {
         return Ok(());
     }
     let own = own_member(settings);
     waiting.begin();
-    let (mut hosts, mut said) = (hosts.split(',').cycle(), String::new());
+    let (mut hosts, mut last_warning) = (hosts.split(',').cycle(), String::new());
     let (host, topology) = loop {
         let host = hosts.next().expect("there is one at least");
-        match ask_to_join(host, secrets, &own) {
+        match request_join(host, secrets, &own) {
             Ok(topology) => break (host, topology),
-            Err(why) if is_final(&why) => return Err(why),
+            Err(why) if is_permanent(&why) => return Err(why),
             Err(why) => {
-                let why = format!("{host} does not let this node in yet: {why}");
-                if why != said {
+                let why = format!("cannot join through {host} yet, retrying: {why}");
+                if why != last_warning {
                     tracing::warn!("{why}");
-                    said = why;
+                    last_warning = why;
                 }
             }
         }
-        if waiting.pause(AGAIN) {
+        if waiting.pause(RETRY_INTERVAL) {
             return Ok(());
         }
     };
@@ -90,110 +99,110 @@ pub(crate) fn join(settings: &Settings, secrets: &[Secret], waiting: &Waiting) -
         );
         return Err(io::Error::other(why));
     }
-    life::join(folder, &topology)?;
-    tracing::info!("this node is let in by {host}, and takes its share");
+    life::join(dir, &topology)?;
+    tracing::info!("joined the cluster through {host}; receiving this node's share of the data");
     Ok(())
 }
 
-/// Whether the last that this node has heard of its cluster is that it is no member any more.
+/// Whether this node's last known state says that it was removed from the cluster.
 fn has_left(settings: &Settings) -> io::Result<bool> {
-    if left::is_noted(&settings.data_dir)? {
+    if left::is_decommissioned(&settings.data_dir)? {
         return Ok(true);
     }
-    let Some(group) = left::group(&settings.data_dir)? else { return Ok(false) };
-    let kept = Kept::decode(&group).map_err(io::Error::other)?;
-    Ok(kept.document().is_some_and(|last| last.topology.member(settings.node).is_none()))
+    let Some(group) = left::read_raft_state(&settings.data_dir)? else { return Ok(false) };
+    let state = PersistentState::decode(&group).map_err(io::Error::other)?;
+    Ok(state.document().is_some_and(|last| last.topology.member(settings.node).is_none()))
 }
 
-/// A connection to one of the nodes that `--join` names.
-pub(super) fn asked_at(host: &str) -> io::Result<Asked> {
+/// Connects to one of the nodes named by `--join`.
+pub(super) fn connect_to(host: &str) -> io::Result<Client> {
     let (host, port) = host.rsplit_once(':').expect("checked at the start");
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    Asked::connect(host, port.parse().map_err(io::Error::other)?)
+    Client::connect(host, port.parse().map_err(io::Error::other)?)
 }
 
-fn ask_to_join(host: &str, secrets: &[Secret], own: &Member) -> io::Result<Topology> {
-    let mut asked = asked_at(host)?;
+fn request_join(host: &str, secrets: &[ClusterSecret], own: &Member) -> io::Result<Topology> {
+    let mut client = connect_to(host)?;
     let is_hidden = own.host.parse::<IpAddr>().is_ok_and(|own| own.is_loopback());
-    if is_hidden && !asked.is_on_this_machine() {
-        let why = format!("ERR the others cannot reach {}: say --announce-host", own.host);
+    if is_hidden && !client.is_loopback() {
+        let why = format!("ERR other nodes cannot reach {}: set --announce-host", own.host);
         return Err(io::Error::other(why));
     }
-    ask(&mut asked, secrets, own, None)
+    join_with_any_secret(&mut client, secrets, own, None)
 }
 
-/// `word`: whether this node is known to be a member.
-fn ask(
-    asked: &mut Asked,
-    secrets: &[Secret],
+/// Tries each secret in turn. `option` is `KNOWN` if this node is already a member.
+fn join_with_any_secret(
+    client: &mut Client,
+    secrets: &[ClusterSecret],
     own: &Member,
-    word: Option<&str>,
+    option: Option<&str>,
 ) -> io::Result<Topology> {
     let (last, others) = secrets.split_last().expect("a secret, if an empty one");
     for secret in others {
-        match ask_by(asked, secret, own, word) {
+        match join_with_secret(client, secret, own, option) {
             Err(why) if why.to_string().starts_with("WRONGPASS ") => {}
             answer => return answer,
         }
     }
-    ask_by(asked, last, own, word)
+    join_with_secret(client, last, own, option)
 }
 
-fn ask_by(
-    asked: &mut Asked,
-    secret: &Secret,
+fn join_with_secret(
+    client: &mut Client,
+    secret: &ClusterSecret,
     own: &Member,
-    word: Option<&str>,
+    option: Option<&str>,
 ) -> io::Result<Topology> {
     let own = member_text(own);
-    let Nested::Integer(epoch) = asked.ask(&["KV.JOIN", &own])? else {
-        return Err(io::Error::other("ERR an unexpected answer"));
+    let RespValue::Integer(epoch) = client.call(&["KV.JOIN", &own])? else {
+        return Err(io::Error::other("ERR unexpected reply"));
     };
-    let shown = proof(&secret.0, epoch as u64, &own);
-    let words: Vec<&str> = ["KV.JOIN", &own, &shown].into_iter().chain(word).collect();
-    match asked.ask(&words)? {
-        Nested::Bulk(bytes) => Topology::decode(&mut Cursor::new(&bytes))
+    let signature = join_proof(&secret.0, epoch as u64, &own);
+    let words: Vec<&str> = ["KV.JOIN", &own, &signature].into_iter().chain(option).collect();
+    match client.call(&words)? {
+        RespValue::Bulk(bytes) => Topology::decode(&mut Cursor::new(&bytes))
             .map_err(|why| io::Error::other(format!("ERR {why}"))),
-        _ => Err(io::Error::other("ERR an unexpected answer")),
+        _ => Err(io::Error::other("ERR unexpected reply")),
     }
 }
 
-/// Looks for members that this node has not found, as long as there are any: it and they may all have other addresses
-/// than they knew. `--join` is told new ones, and at old ones others may have heard more.
-pub(crate) fn look_for_moved(settings: &Settings, node: &Arc<Node>) {
+/// Searches for members that this node has not reached, until none is left. Every address may have
+/// changed, so it queries both the `--join` addresses and the members' old ones.
+pub(crate) fn spawn_address_discovery(settings: &Settings, node: &Arc<Node>) {
     let keyring = node.cluster.keyring.clone();
     let (settings, node) = (settings.clone(), Arc::downgrade(node));
-    // A thread, because it waits for connections: the process ends with it.
+    // A thread, because connecting blocks. It ends with the process.
     thread::spawn(move || {
-        let mut rest = AGAIN;
+        let mut delay = RETRY_INTERVAL;
         loop {
-            thread::sleep(rest);
-            rest = (2 * rest).min(LOOK_AGAIN_MAX);
-            let Some(others) = node.upgrade().map(|node| node.whom_to_ask()) else { return };
+            thread::sleep(delay);
+            delay = (2 * delay).min(DISCOVERY_INTERVAL_MAX);
+            let Some(others) = node.upgrade().map(|node| node.members_to_query()) else { return };
             let others = match others {
                 Some(others) if others.is_empty() => return,
                 Some(others) => others,
-                // It still reads its log.
+                // The node is still loading its log.
                 None => continue,
             };
-            let told = settings.join.iter().flat_map(|hosts| hosts.split(',').map(str::to_owned));
-            for host in told.chain(others.iter().map(address_text)) {
-                let found = look_at(&settings, &keyring.to_prove(None), &host);
+            let seeds = settings.join.iter().flat_map(|hosts| hosts.split(',').map(str::to_owned));
+            for host in seeds.chain(others.iter().map(address_text)) {
+                let found = discover_at(&settings, &keyring.to_prove(None), &host);
                 if let (Ok(found), Some(node)) = (found, node.upgrade()) {
-                    node.hear_whereabouts(&found);
+                    node.on_member_addresses(&found);
                 }
             }
         }
     });
 }
 
-fn look_at(settings: &Settings, secrets: &[Secret], host: &str) -> io::Result<Topology> {
-    ask(&mut asked_at(host)?, secrets, settings.own_member(), Some("KNOWN"))
+fn discover_at(settings: &Settings, secrets: &[ClusterSecret], host: &str) -> io::Result<Topology> {
+    join_with_any_secret(&mut connect_to(host)?, secrets, settings.own_member(), Some("KNOWN"))
 }
 
-/// Whether it would be the same the next time. A request whose outcome is unknown, as when the
-/// metadata leader was partitioned, is repeated: a node that is a member already is let in again.
-fn is_final(why: &io::Error) -> bool {
+/// Whether a retry would fail in the same way. A request whose outcome is unknown, as when the
+/// metadata leader was partitioned, is retried: joining is idempotent.
+fn is_permanent(why: &io::Error) -> bool {
     let why = why.to_string();
     why.starts_with("ERR ") && !why.starts_with("ERR no answer")
 }
@@ -204,8 +213,8 @@ mod tests {
 
     #[test]
     fn join_with_an_unknown_outcome_is_repeated() {
-        let is_final = |reply: &str| is_final(&io::Error::other(reply));
+        let is_final = |reply: &str| is_permanent(&io::Error::other(reply));
         assert!(!is_final("ERR no answer: look whether it was done"));
-        assert!(is_final("ERR an unexpected answer"));
+        assert!(is_final("ERR unexpected reply"));
     }
 }

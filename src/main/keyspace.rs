@@ -1,48 +1,52 @@
-//! `kvorum keyspace`: gives the keys of a prefix an N, R, W or layout of their own, and lists who has them.
+//! `kvorum keyspace`: creates, drops and lists keyspaces, which are key prefixes with their own N,
+//! R, W or layout.
 
 use std::fmt::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command};
-use kvorum::node::shifts::SHIFT_MAX;
-use kvorum::resp::nested::Nested;
+use kvorum::node::shifts::PREFIX_MOVE_TIMEOUT;
+use kvorum::resp::nested::RespValue;
 
-use super::asked::{Asked, any_node};
+use super::asked::{Client, node_args};
 
-const AFTER: &str = "\
-Say LEVEL quorum for keys that must never be read stale, LEVEL eventual for those that must go on \
-while nodes are apart, or R 2 W 2 for numbers of your own. N 1 or N 5 gives them another number of \
-copies. LAYOUT together lets any of them be in one transaction or script, however many nodes there \
-are. These two are for a prefix that has no keys yet. The password of clients is taken from \
-KVORUM_REQUIREPASS.";
+const AFTER_HELP: &str = "Use LEVEL quorum for keys that must never be read stale, LEVEL eventual for keys that must \
+     stay available during a network partition, or R 2 W 2 for explicit quorums. N 1 or N 5 sets \
+     another replication factor. LAYOUT together lets one transaction or script use any of the \
+     keys, however many nodes there are. N and LAYOUT need a prefix that has no keys yet. The \
+     client password is read from KVORUM_REQUIREPASS.";
 
-/// `kvorum keyspace` as the command line knows it.
+/// The command-line definition of `kvorum keyspace`.
 pub(crate) fn keyspace_command() -> Command {
     let word = |name, value, help| Arg::new(name).value_name(value).required(true).help(help);
-    let prefix = || word("prefix", "PREFIX", "What the keys begin with");
-    let options = word("option", "OPTION", "Level, numbers or layout, as below").num_args(1..);
+    let prefix = || word("prefix", "PREFIX", "The key prefix");
+    let options =
+        word("option", "OPTION", "Consistency level, N, R, W or layout; see below").num_args(1..);
     Command::new("keyspace")
-        .about("Gives the keys of a prefix an N, R, W or layout of their own")
-        .after_help(AFTER)
+        .about("Give a key prefix its own N, R, W or layout")
+        .after_help(AFTER_HELP)
         .subcommand_required(true)
         .arg_required_else_help(true)
-        .args(any_node())
+        .args(node_args())
         .subcommand(
             Command::new("create")
-                .about("Makes a keyspace")
+                .about("Create a keyspace")
                 .args([prefix(), options])
-                .after_help(AFTER),
+                .after_help(AFTER_HELP),
         )
         .subcommand(
             Command::new("drop")
-                .about("Drops one; its keys stay. One with its own N or layout must be empty")
+                .about("Drop a keyspace; its keys stay. One with its own N or layout must be empty")
                 .arg(prefix()),
         )
-        .subcommand(Command::new("list").about("Shows all, and whether their promises hold"))
+        .subcommand(
+            Command::new("list")
+                .about("List the keyspaces, and whether their guarantees are in effect"),
+        )
 }
 
-/// Asks the cluster.
+/// Runs `kvorum keyspace`.
 pub(crate) fn run_keyspace(flags: &ArgMatches) -> ExitCode {
     let (what, flags) = flags.subcommand().expect("one is required");
     let host: &String = flags.get_one("host").expect("it has a default");
@@ -52,10 +56,12 @@ pub(crate) fn run_keyspace(flags: &ArgMatches) -> ExitCode {
         .flat_map(|name| flags.try_get_many::<String>(name).ok().flatten().into_iter().flatten());
     let words: Vec<&str> =
         ["KV.KEYSPACE", what].into_iter().chain(words.map(String::as_str)).collect();
-    let longer = if what == "list" { Duration::ZERO } else { SHIFT_MAX };
-    match Asked::connect(host, port).and_then(|asked| asked.patient(longer)?.ask(&words)) {
-        Ok(said) => {
-            println!("{}", told(&said));
+    let longer = if what == "list" { Duration::ZERO } else { PREFIX_MOVE_TIMEOUT };
+    match Client::connect(host, port)
+        .and_then(|client| client.with_extra_timeout(longer)?.call(&words))
+    {
+        Ok(reply) => {
+            println!("{}", format_reply(&reply));
             ExitCode::SUCCESS
         }
         Err(why) => {
@@ -65,26 +71,26 @@ pub(crate) fn run_keyspace(flags: &ArgMatches) -> ExitCode {
     }
 }
 
-/// A line for each keyspace.
-fn told(reply: &Nested) -> String {
-    let Nested::Array(all) = reply else {
-        return "it is decided; kvorum keyspace list tells when the promise holds".to_owned();
+/// Formats a confirmation, or one line per keyspace.
+fn format_reply(reply: &RespValue) -> String {
+    let RespValue::Array(all) = reply else {
+        return "change committed; `kvorum keyspace list` shows when it is in effect".to_owned();
     };
     let mut out = String::new();
     for one in all {
         let fields = match one {
-            Nested::Map(pairs) => pairs.iter().map(|(_, value)| value).collect(),
-            Nested::Array(flat) => flat.iter().skip(1).step_by(2).collect(),
+            RespValue::Map(pairs) => pairs.iter().map(|(_, value)| value).collect(),
+            RespValue::Array(flat) => flat.iter().skip(1).step_by(2).collect(),
             _ => Vec::new(),
         };
         let fields = fields.into_iter().map(|field| match field {
-            Nested::Bulk(text) => text.escape_ascii().to_string(),
-            Nested::Integer(number) => number.to_string(),
+            RespValue::Bulk(text) => text.escape_ascii().to_string(),
+            RespValue::Integer(number) => number.to_string(),
             _ => String::new(),
         });
         let fields: Vec<String> = fields.collect();
         if let [prefix, level, n, r, w, state, rest @ ..] = &fields[..] {
-            // Earlier builds tell none.
+            // Older builds send no layout.
             let layout = rest.first().map_or("", String::as_str);
             let shown = if prefix.is_empty() { "all other keys" } else { prefix };
             let _ = writeln!(out, "{shown:<24} {level:<8} N={n} R={r} W={w}  {layout:<8}  {state}");
@@ -98,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn command_definition_is_valid() {
         keyspace_command().debug_assert();
     }
 }

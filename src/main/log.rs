@@ -1,6 +1,6 @@
-//! `kvorum log`: what a data folder's log holds, and whether all of it can be read.
+//! `kvorum log`: inspects and verifies the write-ahead log in a data directory.
 //!
-//! Both commands only look, and lock nothing: they work on a running node's folder too.
+//! Both commands only read and take no locks, so they also work while a node is running.
 
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write as _};
@@ -9,57 +9,57 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use kvorum::base::size::thousands;
-use kvorum::storage::load::inspect::{Figures, Folder, Verdict};
-use kvorum::storage::load::{Cut, Damage};
-use kvorum::storage::log::scan::Suspect;
+use kvorum::base::size::format_thousands;
+use kvorum::storage::load::inspect::{LogInspector, SegmentStats, VerifyReport};
+use kvorum::storage::load::{CorruptRange, TornTail};
+use kvorum::storage::log::scan::AffectedVnodes;
 
 use super::EXIT_USAGE;
 
-/// Work that takes no longer says nothing of how far it is.
-const QUIET: Duration = Duration::from_secs(1);
+/// Progress is shown only for work that takes longer than this.
+const PROGRESS_DELAY: Duration = Duration::from_secs(1);
 
-const AFTER_INSPECT: &str = "\
-Live are the frames that a start would still need: of each key the newest state, and what is to be \
-joined into it. All else is dead, and goes when its segment is compacted. Memory is needed for every \
-key of a lane, about 60 bytes each.";
+const AFTER_INSPECT: &str = "Live frames are those that a restart still needs: each key's newest state and the changes \
+     to be merged into it. All others are dead and are removed when their segment is compacted. \
+     The command needs about 60 bytes of memory for each key of a lane.";
 
-const AFTER_VERIFY: &str = "\
-Every frame's checksum is tried, every record decoded, and every compressed value unpacked. What a \
-crash left unfinished at the end of a lane is no damage: the next start cuts it off.
+const AFTER_VERIFY: &str = "Checks every frame's checksum, decodes every record and decompresses every compressed value. An unfinished write that a crash left at the end of a lane is not damage: the next start truncates it.
 
 Exit code: 0 if nothing is damaged, 1 if something is, 2 if the log cannot be read at all.";
 
-/// `kvorum log` as the command line knows it.
+/// The command-line definition of `kvorum log`.
 pub(crate) fn log_command() -> Command {
-    let looking = |name: &'static str, about: &'static str, after: &'static str| {
-        let folder = Arg::new("dir").value_name("DIR").required(true);
+    let subcommand = |name: &'static str, about: &'static str, after: &'static str| {
+        let dir = Arg::new("dir").value_name("DIR").required(true);
         let json = Arg::new("json").long("json").action(ArgAction::SetTrue);
-        Command::new(name).about(about).after_help(after).args([
-            folder.help("A node's data folder (its --data-dir)"),
-            json.help("Answers in JSON, for other programs"),
-        ])
+        Command::new(name)
+            .about(about)
+            .after_help(after)
+            .args([dir.help("A node's data directory (its --data-dir)"), json.help("Print JSON")])
     };
     Command::new("log")
-        .about("Looks at the log in a data folder; a node may be running on it")
+        .about(
+            "Inspect or verify the write-ahead log in a data directory, even while a node is \
+             running",
+        )
         .subcommand_required(true)
         .arg_required_else_help(true)
-        .subcommand(looking("inspect", "Shows what each segment holds", AFTER_INSPECT))
-        .subcommand(looking("verify", "Reads and checks every record", AFTER_VERIFY))
+        .subcommand(subcommand("inspect", "Show what each segment holds", AFTER_INSPECT))
+        .subcommand(subcommand("verify", "Read and check every record", AFTER_VERIFY))
 }
 
 /// Runs `kvorum log inspect` or `kvorum log verify`.
 pub(crate) fn run_log(flags: &ArgMatches) -> ExitCode {
     let (name, flags) = flags.subcommand().expect("clap demands one");
-    let folder: &String = flags.get_one("dir").expect("clap demands it");
-    let (folder, json) = (Path::new(folder), flags.get_flag("json"));
-    let said = match name {
-        "inspect" => inspect(folder, json),
-        _ => verify(folder, json),
+    let dir: &String = flags.get_one("dir").expect("clap demands it");
+    let (dir, json) = (Path::new(dir), flags.get_flag("json"));
+    let output = match name {
+        "inspect" => inspect(dir, json),
+        _ => verify(dir, json),
     };
-    match said {
-        Ok(Said { text, damaged }) => {
-            // A reader that has seen enough is no error.
+    match output {
+        Ok(LogReport { text, damaged }) => {
+            // A closed pipe is not an error.
             let _ = io::stdout().write_all(text.as_bytes());
             if damaged { ExitCode::FAILURE } else { ExitCode::SUCCESS }
         }
@@ -70,85 +70,89 @@ pub(crate) fn run_log(flags: &ArgMatches) -> ExitCode {
     }
 }
 
-/// What goes to standard output, and whether it is bad news.
-struct Said {
+/// The output, and whether damage was found.
+struct LogReport {
     text: String,
     damaged: bool,
 }
 
-fn inspect(folder: &Path, json: bool) -> io::Result<Said> {
-    let folder = Folder::open(folder)?;
-    let mut ticker = Ticker::new();
-    let all = folder.inspect(&mut |done, total| ticker.tell(done, total))?;
-    ticker.end();
-    let text = if json { inspect_json(&folder, &all) } else { inspect_text(&folder, &all) };
-    Ok(Said { text, damaged: false })
+fn inspect(dir: &Path, json: bool) -> io::Result<LogReport> {
+    let dir = LogInspector::open(dir)?;
+    let mut progress = ProgressPrinter::new();
+    let all = dir.inspect(&mut |done, total| progress.update(done, total))?;
+    progress.finish();
+    let text = if json { inspect_json(&dir, &all) } else { inspect_text(&dir, &all) };
+    Ok(LogReport { text, damaged: false })
 }
 
-fn verify(folder: &Path, json: bool) -> io::Result<Said> {
-    let folder = Folder::open(folder)?;
-    let mut ticker = Ticker::new();
-    let verdict = folder.verify(&mut |done, total| ticker.tell(done, total))?;
-    ticker.end();
-    let text = if json { verify_json(&folder, &verdict) } else { verify_text(&folder, &verdict) };
-    Ok(Said { text, damaged: !verdict.damages.is_empty() })
+fn verify(dir: &Path, json: bool) -> io::Result<LogReport> {
+    let dir = LogInspector::open(dir)?;
+    let mut progress = ProgressPrinter::new();
+    let verdict = dir.verify(&mut |done, total| progress.update(done, total))?;
+    progress.finish();
+    let text = if json { verify_json(&dir, &verdict) } else { verify_text(&dir, &verdict) };
+    Ok(LogReport { text, damaged: !verdict.corruptions.is_empty() })
 }
 
-/// Tells on standard error how far long work is.
-struct Ticker {
-    begun: Instant,
-    said: Option<Instant>,
+/// Prints the progress of long work to standard error.
+struct ProgressPrinter {
+    started_at: Instant,
+    printed_at: Option<Instant>,
     is_terminal: bool,
 }
 
-impl Ticker {
-    fn new() -> Ticker {
-        Ticker { begun: Instant::now(), said: None, is_terminal: io::stderr().is_terminal() }
+impl ProgressPrinter {
+    fn new() -> ProgressPrinter {
+        ProgressPrinter {
+            started_at: Instant::now(),
+            printed_at: None,
+            is_terminal: io::stderr().is_terminal(),
+        }
     }
 
-    fn tell(&mut self, done: u64, total: u64) {
+    fn update(&mut self, done: u64, total: u64) {
         let pause = Duration::from_millis(if self.is_terminal { 200 } else { 5_000 });
-        let said_lately = self.said.is_some_and(|said| said.elapsed() < pause);
-        if self.begun.elapsed() < QUIET || said_lately {
+        let is_recent = self.printed_at.is_some_and(|output| output.elapsed() < pause);
+        if self.started_at.elapsed() < PROGRESS_DELAY || is_recent {
             return;
         }
-        self.said = Some(Instant::now());
+        self.printed_at = Some(Instant::now());
         let percent = (done * 100).checked_div(total).unwrap_or(100);
         let (start, end) = if self.is_terminal { ("\r", "") } else { ("", "\n") };
-        let [done, total] = [done, total].map(thousands);
+        let [done, total] = [done, total].map(format_thousands);
         eprint!("{start}read {done} of {total} bytes, {percent} %{end}");
     }
 
-    fn end(&self) {
-        if self.is_terminal && self.said.is_some() {
+    fn finish(&self) {
+        if self.is_terminal && self.printed_at.is_some() {
             eprintln!();
         }
     }
 }
 
-// ---- for people --------------------------------------------------------------------------------
+// ---- text output ----
 
-/// The folder in one line.
-fn heading(folder: &Folder, segments: u64, bytes: u64) -> String {
-    let (vnodes, lanes) = (folder.layout.vnodes, folder.layout.lanes);
-    let running = if folder.in_use { "; a node is running on it" } else { "" };
+/// A one-line summary of the directory.
+fn heading(dir: &LogInspector, segments: u64, bytes: u64) -> String {
+    let (vnodes, lanes) = (dir.layout.vnodes, dir.layout.lanes);
+    let running = if dir.in_use { "; a node is running on it" } else { "" };
     format!(
         "{}: {} bytes in {}, {vnodes} vnodes in {}{running}\n",
-        folder.log.display(),
-        thousands(bytes),
-        counted(segments, "segment"),
-        counted(lanes.into(), "lane"),
+        dir.log.display(),
+        format_thousands(bytes),
+        pluralize(segments, "segment"),
+        pluralize(lanes.into(), "lane"),
     )
 }
 
-fn counted(count: u64, what: &str) -> String {
+fn pluralize(count: u64, what: &str) -> String {
     let plural = if count == 1 { "" } else { "s" };
-    format!("{} {what}{plural}", thousands(count))
+    format!("{} {what}{plural}", format_thousands(count))
 }
 
-fn inspect_text(folder: &Folder, all: &[Figures]) -> String {
+fn inspect_text(dir: &LogInspector, all: &[SegmentStats]) -> String {
     let bytes = all.iter().map(|segment| segment.bytes).sum();
-    let mut text = heading(folder, all.len() as u64, bytes);
+    let mut text = heading(dir, all.len() as u64, bytes);
     text.push('\n');
     let names = [
         "lane", "segment", "bytes", "states", "joins", "gone", "marks", "live", "dead", "damaged",
@@ -171,26 +175,26 @@ fn inspect_text(folder: &Folder, all: &[Figures]) -> String {
     text
 }
 
-fn row(segment: &Figures) -> [String; 12] {
-    let [states, joins, gone, marks] = segment.frames.map(thousands);
+fn row(segment: &SegmentStats) -> [String; 12] {
+    let [states, joins, gone, marks] = segment.frames.map(format_thousands);
     [
         segment.lane.to_string(),
         segment.number.to_string(),
-        thousands(segment.bytes),
+        format_thousands(segment.bytes),
         states,
         joins,
         gone,
         marks,
-        thousands(segment.live),
-        thousands(segment.dead),
-        thousands(segment.damaged),
+        format_thousands(segment.live),
+        format_thousands(segment.dead),
+        format_thousands(segment.damaged),
         segment.ceiling.map_or("head damaged".to_owned(), |ceiling| date(ceiling.ms().0)),
         if segment.last { "last" } else { "sealed" }.to_owned(),
     ]
 }
 
-fn total(all: &[Figures]) -> [String; 12] {
-    let sum = |of: &dyn Fn(&Figures) -> u64| thousands(all.iter().map(of).sum());
+fn total(all: &[SegmentStats]) -> [String; 12] {
+    let sum = |of: &dyn Fn(&SegmentStats) -> u64| format_thousands(all.iter().map(of).sum());
     let kinds = [0, 1, 2, 3].map(|kind| sum(&|segment| segment.frames[kind]));
     let [states, joins, gone, marks] = kinds;
     [
@@ -209,8 +213,8 @@ fn total(all: &[Figures]) -> [String; 12] {
     ]
 }
 
-/// A moment in UTC, to the second; a dash for the beginning of time. The calendar's arithmetic is
-/// that of Hinnant's "chrono-Compatible Low-Level Date Algorithms".
+/// Formats a Unix time in UTC, to the second; a dash for 0. The calendar arithmetic is that of
+/// Hinnant's "chrono-Compatible Low-Level Date Algorithms".
 fn date(unix_ms: u64) -> String {
     if unix_ms == 0 {
         return "-".to_owned();
@@ -227,34 +231,34 @@ fn date(unix_ms: u64) -> String {
     format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}")
 }
 
-fn verify_text(folder: &Folder, verdict: &Verdict) -> String {
-    let mut text = heading(folder, verdict.segments, verdict.bytes);
-    for damage in &verdict.damages {
+fn verify_text(dir: &LogInspector, verdict: &VerifyReport) -> String {
+    let mut text = heading(dir, verdict.segments, verdict.bytes);
+    for damage in &verdict.corruptions {
         let _ = writeln!(text, "damaged: {damage}");
     }
     for cut in &verdict.torn {
-        let why = if folder.in_use { "still being written" } else { "the next start cuts it off" };
-        let _ = writeln!(text, "unfinished: {}; {why}", torn(cut));
+        let why = if dir.in_use { "still being written" } else { "the next start truncates it" };
+        let _ = writeln!(text, "unfinished: {}; {why}", format_torn_tail(cut));
     }
     if verdict.vanished > 0 {
-        let count = counted(verdict.vanished, "segment");
+        let count = pluralize(verdict.vanished, "segment");
         let _ = writeln!(text, "compacted meanwhile, not read: {count}");
     }
-    let frames = counted(verdict.frames, "whole frame");
-    let damages = counted(verdict.damages.len() as u64, "damage");
-    let verdict = if verdict.damages.is_empty() { "nothing is damaged" } else { &damages };
+    let frames = pluralize(verdict.frames, "whole frame");
+    let damages = pluralize(verdict.corruptions.len() as u64, "damage");
+    let verdict = if verdict.corruptions.is_empty() { "nothing is damaged" } else { &damages };
     let _ = writeln!(text, "{frames}; {verdict}");
     text
 }
 
-/// A tail that is not finished, as people read it.
-fn torn(cut: &Cut) -> String {
-    let Cut { lane, segment, at, bytes, frames } = cut;
+/// Describes a torn tail.
+fn format_torn_tail(cut: &TornTail) -> String {
+    let TornTail { lane, segment, at, bytes, frames } = cut;
     let frames = if *frames > 0 { format!(" ({frames} whole frames)") } else { String::new() };
     format!("lane {lane}, segment {segment}: {bytes} bytes from {at} on{frames}")
 }
 
-// ---- for programs ------------------------------------------------------------------------------
+// ---- JSON output ----
 
 fn json_text(text: &str) -> String {
     let mut out = String::from("\"");
@@ -276,20 +280,21 @@ fn json_list<T>(items: &[T], of: impl Fn(&T) -> String) -> String {
     format!("[{}]", items.join(","))
 }
 
-/// What both answers begin with.
-fn json_heading(folder: &Folder) -> String {
+/// The fields that both reports begin with.
+fn json_heading(dir: &LogInspector) -> String {
     format!(
         "\"log\":{},\"in_use\":{},\"vnodes\":{},\"lanes\":{}",
-        json_text(&folder.log.display().to_string()),
-        folder.in_use,
-        folder.layout.vnodes,
-        folder.layout.lanes,
+        json_text(&dir.log.display().to_string()),
+        dir.in_use,
+        dir.layout.vnodes,
+        dir.layout.lanes,
     )
 }
 
-fn inspect_json(folder: &Folder, all: &[Figures]) -> String {
+fn inspect_json(dir: &LogInspector, all: &[SegmentStats]) -> String {
     let segments = json_list(all, |segment| {
-        let Figures { lane, number, bytes, last, ceiling, frames, live, dead, damaged } = segment;
+        let SegmentStats { lane, number, bytes, last, ceiling, frames, live, dead, damaged } =
+            segment;
         let [states, joins, gone, marks] = frames;
         let ceiling = ceiling.map_or("null".to_owned(), |ceiling| ceiling.ms().0.to_string());
         format!(
@@ -298,36 +303,36 @@ fn inspect_json(folder: &Folder, all: &[Figures]) -> String {
              \"marks\":{marks},\"live\":{live},\"dead\":{dead},\"damaged\":{damaged}}}"
         )
     });
-    format!("{{{},\"segments\":{segments}}}\n", json_heading(folder))
+    format!("{{{},\"segments\":{segments}}}\n", json_heading(dir))
 }
 
-fn verify_json(folder: &Folder, verdict: &Verdict) -> String {
-    let damages = json_list(&verdict.damages, |damage| {
-        let Damage { lane, segment, range, suspect, flaw } = damage;
+fn verify_json(dir: &LogInspector, verdict: &VerifyReport) -> String {
+    let damages = json_list(&verdict.corruptions, |damage| {
+        let CorruptRange { lane, segment, range, suspect, corruption } = damage;
         let suspect = match suspect {
-            Suspect::Nobody => "\"suspect\":\"nobody\"".to_owned(),
-            Suspect::Vnode(vnode) => format!("\"suspect\":\"vnode\",\"vnode\":{}", vnode.0),
-            Suspect::Lane => "\"suspect\":\"lane\"".to_owned(),
+            AffectedVnodes::Nothing => "\"suspect\":\"nobody\"".to_owned(),
+            AffectedVnodes::Vnode(vnode) => format!("\"suspect\":\"vnode\",\"vnode\":{}", vnode.0),
+            AffectedVnodes::Lane => "\"suspect\":\"lane\"".to_owned(),
         };
         format!(
             "{{\"lane\":{lane},\"segment\":{segment},\"from\":{},\"to\":{},{suspect},\"flaw\":{}}}",
             range.start,
             range.end,
-            json_text(&flaw.to_string())
+            json_text(&corruption.to_string())
         )
     });
     let torn = json_list(&verdict.torn, |cut| {
-        let Cut { lane, segment, at, bytes, frames } = cut;
+        let TornTail { lane, segment, at, bytes, frames } = cut;
         format!(
             "{{\"lane\":{lane},\"segment\":{segment},\"from\":{at},\"bytes\":{bytes},\
              \"frames\":{frames}}}"
         )
     });
-    let Verdict { segments, bytes, frames, vanished, .. } = verdict;
+    let VerifyReport { segments, bytes, frames, vanished, .. } = verdict;
     format!(
         "{{{},\"segments\":{segments},\"bytes\":{bytes},\"frames\":{frames},\
          \"vanished\":{vanished},\"damages\":{damages},\"unfinished\":{torn}}}\n",
-        json_heading(folder)
+        json_heading(dir)
     )
 }
 
@@ -335,90 +340,93 @@ fn verify_json(folder: &Folder, verdict: &Verdict) -> String {
 mod tests {
     use super::*;
 
-    use kvorum::base::fsync::Fsync;
+    use kvorum::base::fsync::FsyncPolicy;
     use kvorum::base::id::VnodeId;
     use kvorum::base::time::Hlc;
     use kvorum::storage::log::disk::RealDisk;
-    use kvorum::storage::log::frame::Kind;
-    use kvorum::storage::log::{Layout, Log, Options};
+    use kvorum::storage::log::frame::FrameKind;
+    use kvorum::storage::log::{Log, LogLayout, Options};
     use std::fs;
     use std::sync::Arc;
 
-    const LAYOUT: Layout = Layout { vnodes: 4, lanes: 2, cluster: 1 };
+    const LAYOUT: LogLayout = LogLayout { vnodes: 4, lanes: 2, cluster: 1 };
 
-    /// A folder with two frames of vnode 1, the first of which the second supersedes.
-    fn folder() -> tempfile::TempDir {
-        let folder = tempfile::tempdir().unwrap();
-        let options = Options { segment_size: 1 << 20, fsync: Fsync::No };
-        let log = Log::open(Arc::new(RealDisk), folder.path().join("log"), LAYOUT, options);
+    /// A data directory with two frames of vnode 1, of which the second supersedes the first.
+    fn sample_data_dir() -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        let options = Options { segment_size: 1 << 20, fsync: FsyncPolicy::No };
+        let log = Log::open(Arc::new(RealDisk), dir.path().join("log"), LAYOUT, options);
         let log = log.unwrap();
-        log.begin(Hlc::ZERO).unwrap();
+        log.start(Hlc::ZERO).unwrap();
         let record = b"\x01\x01k\x01\0\0\0\0\0\0\0\x01\0\0\0\x01\x05value";
         for _ in 0..2 {
-            log.append(VnodeId(1), Kind::State, |out| out.extend_from_slice(record));
+            log.append(VnodeId(1), FrameKind::State, |out| out.extend_from_slice(record));
         }
         log.close().unwrap();
-        folder
+        dir
     }
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn command_definition_is_valid() {
         log_command().debug_assert();
     }
 
     #[test]
-    fn segments_are_shown_to_people_and_programs() {
-        let folder = folder();
-        let said = inspect(folder.path(), false).unwrap().text;
-        let lines: Vec<&str> = said.lines().collect();
-        assert!(lines[0].ends_with("log: 190 bytes in 2 segments, 4 vnodes in 2 lanes"), "{said}");
+    fn inspect_prints_text_and_json() {
+        let dir = sample_data_dir();
+        let output = inspect(dir.path(), false).unwrap().text;
+        let lines: Vec<&str> = output.lines().collect();
+        assert!(
+            lines[0].ends_with("log: 190 bytes in 2 segments, 4 vnodes in 2 lanes"),
+            "{output}"
+        );
         let row: Vec<&str> = lines[4].split_whitespace().collect();
         let expected = ["1", "1", "129", "2", "0", "0", "1", "34", "55", "0", "-", "last"];
-        assert_eq!(row, expected, "{said}");
+        assert_eq!(row, expected, "{output}");
         assert_eq!(lines[5].split_whitespace().take(2).collect::<Vec<_>>(), ["all", "190"]);
-        let said = inspect(folder.path(), true).unwrap().text;
-        assert!(said.contains("\"in_use\":false,\"vnodes\":4,\"lanes\":2"), "{said}");
+        let output = inspect(dir.path(), true).unwrap().text;
+        assert!(output.contains("\"in_use\":false,\"vnodes\":4,\"lanes\":2"), "{output}");
         assert!(
-            said.contains("\"states\":2,\"joins\":0") && said.contains("\"live\":34"),
-            "{said}"
+            output.contains("\"states\":2,\"joins\":0") && output.contains("\"live\":34"),
+            "{output}"
         );
     }
 
     #[test]
-    fn damage_is_told_with_its_place() {
-        let folder = folder();
-        let sound = verify(folder.path(), false).unwrap();
+    fn verify_reports_damage_with_its_position() {
+        let dir = sample_data_dir();
+        let sound = verify(dir.path(), false).unwrap();
         assert!(!sound.damaged && sound.text.ends_with("4 whole frames; nothing is damaged\n"));
-        let path = folder.path().join("log/lane-01/0000000001.seg");
+        let path = dir.path().join("log/lane-01/0000000001.seg");
         let mut bytes = fs::read(&path).unwrap();
         bytes[60] ^= 1;
         fs::write(&path, bytes).unwrap();
-        let bad = verify(folder.path(), false).unwrap();
-        // Without a life file a crash is taken for granted, and explains it.
+        let bad = verify(dir.path(), false).unwrap();
+        // Without a `life` file a crash is assumed, which explains the bad frame.
         assert!(!bad.damaged && bad.text.contains("lane 1, segment 1: 89 bytes from 40 on"));
         let life =
             "kvorum-life 2\nboot 1\nstart 1\nclean yes\nmachine m\nvnodes 4\nlanes 2\ncluster 1\n";
-        fs::write(folder.path().join("life"), life).unwrap();
-        let bad = verify(folder.path(), false).unwrap();
+        fs::write(dir.path().join("life"), life).unwrap();
+        let bad = verify(dir.path(), false).unwrap();
         let line =
             "lane-01/0000000001.seg, bytes 40..74: the payload is damaged; vnode 1 is suspect\n";
         assert!(bad.damaged && bad.text.contains(line), "{}", bad.text);
         assert!(bad.text.ends_with("3 whole frames; 1 damage\n"), "{}", bad.text);
-        let bad = verify(folder.path(), true).unwrap();
+        let bad = verify(dir.path(), true).unwrap();
         let damage = "{\"lane\":1,\"segment\":1,\"from\":40,\"to\":74,\"suspect\":\"vnode\",\
                       \"vnode\":1,\"flaw\":\"the payload is damaged\"}";
         assert!(bad.damaged && bad.text.contains(damage), "{}", bad.text);
     }
 
     #[test]
-    fn a_folder_without_a_log_is_an_error() {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(inspect(folder.path(), false).is_err());
-        assert!(verify(folder.path(), false).is_err());
+    fn directory_without_log_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(inspect(dir.path(), false).is_err());
+        assert!(verify(dir.path(), false).is_err());
     }
 
     #[test]
-    fn texts_and_dates_are_written_as_others_read_them() {
+    fn json_strings_and_dates_use_standard_formats() {
         assert_eq!(json_text("a\"b\\\n"), "\"a\\\"b\\\\\\u000a\"");
         assert_eq!(date(0), "-");
         assert_eq!(date(951_827_696_000), "2000-02-29 12:34:56");

@@ -1,16 +1,16 @@
-//! Free ports for nodes on this machine.
+//! Finds free ports for the nodes of a local cluster.
 
 use std::fmt;
 use std::net::{Ipv4Addr, TcpListener};
 
 use kvorum::config::value::peer_port_of;
 
-/// The client ports found, and those that were passed by.
+/// The free client ports that were found, and the ports that were skipped.
 #[derive(Debug)]
-pub(crate) struct Ports {
+pub(crate) struct PortScan {
     /// One for each node; its peer port is free too.
     pub(crate) free: Vec<u16>,
-    /// Ports that somebody listens on, in the order of trying.
+    /// Ports in use, in the order they were tried.
     pub(crate) taken: Vec<u16>,
 }
 
@@ -32,10 +32,10 @@ impl fmt::Display for PortsError {
     }
 }
 
-/// The next `wanted` client ports from `first` whose peer ports are free as well. A port may be
-/// taken between this look and its use; the node then says so.
-pub(crate) fn free_ports(first: u16, wanted: usize) -> Result<Ports, PortsError> {
-    let mut ports = Ports { free: Vec::new(), taken: Vec::new() };
+/// The next `wanted` client ports from `first` whose peer ports are free as well. Another program
+/// may take a port before it is used; the node then reports that.
+pub(crate) fn free_ports(first: u16, wanted: usize) -> Result<PortScan, PortsError> {
+    let mut ports = PortScan { free: Vec::new(), taken: Vec::new() };
     for client in first..=u16::MAX {
         if ports.free.len() == wanted {
             break;
@@ -59,20 +59,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn taken_ports_are_passed_by_and_named() {
+    fn ports_in_use_are_skipped_and_reported() {
         let held = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = held.local_addr().unwrap().port();
         // The ephemeral ports of Linux begin at 32,768: this one has room for a peer port, or
         // is itself the peer port of one.
         let first = port.saturating_sub(10_000);
         let ports = free_ports(first, 1).unwrap();
-        // Either is named: somebody else may hold the client port that belongs to it.
+        // Either may be reported: another program may hold the matching client port.
         assert!(ports.taken.contains(&port) || ports.taken.contains(&first));
         assert!(!ports.free.contains(&first));
     }
 
     #[test]
-    fn ports_end() {
+    fn running_out_of_ports_is_an_error() {
         assert!(free_ports(55_535, 2).is_err());
         assert!(free_ports(60_000, 1).is_err());
     }

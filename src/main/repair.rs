@@ -1,11 +1,11 @@
-//! `kvorum repair`: has a cluster's replicas compared and mended, and shows how far that is.
+//! `kvorum repair`: starts anti-entropy repair on a cluster and shows its progress.
 //!
 //! ```text
-//!  KV.REPAIR [vnode] ──▶ :comparisons ──▶ KV.REPAIR STATUS … until nothing is pending     0
-//!                                            └──▶ comparisons given up, or no answer      1
+//!  KV.REPAIR [vnode] ──▶ :exchanges ──▶ KV.REPAIR STATUS until none is pending    exit 0
+//!                                          └──▶ exchanges aborted, or no reply    exit 1
 //! ```
 //!
-//! The work is the nodes'; whoever stops this command stops nothing.
+//! The nodes do the work, so stopping this command does not stop the repair.
 
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
@@ -13,47 +13,50 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
-use kvorum::base::size::thousands;
+use kvorum::base::size::format_thousands;
 use kvorum::config::environment::port_of;
-use kvorum::resp::nested::Nested;
+use kvorum::resp::nested::RespValue;
 
-use super::asked::Asked;
+use super::asked::Client;
 
-/// How often progress is asked for.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// Interval between progress polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Characters of the bar.
+/// Width of the progress bar, in characters.
 const BAR_WIDTH: usize = 32;
 
-const AFTER: &str = "\
-Every vnode's coordinator compares it with all other replicas, twice, and both sides get what they \
-lack, deletes too. How fast is bounded by the nodes' --exchange-rate. The password of clients is \
-taken from KVORUM_REQUIREPASS. Stopping this command does not stop the repair.";
+const AFTER_HELP: &str = "Every vnode's coordinator compares it with all other replicas, twice, and both sides \
+     receive what they lack, including deletes. The nodes' --exchange-rate limits the speed. The \
+     client password is read from KVORUM_REQUIREPASS. Stopping this command does not stop the \
+     repair.";
 
-/// `kvorum repair` as the command line knows it.
+/// The command-line definition of `kvorum repair`.
 pub(crate) fn repair_command() -> Command {
     let host = Arg::new("host").long("host").value_name("HOST").default_value("127.0.0.1");
     let port = Arg::new("port").long("port").value_name("PORT").env("KVORUM_PORT");
     let vnode = Arg::new("vnode").long("vnode").value_name("NUMBER");
     Command::new("repair")
-        .about("Compares and mends all replicas of a cluster, or of one vnode, and waits for it")
-        .after_help(AFTER)
+        .about(
+            "Run anti-entropy repair on all replicas of the cluster, or of one vnode, and wait \
+             for it",
+        )
+        .after_help(AFTER_HELP)
         .args([
-            host.help("Where any node of the cluster listens"),
-            port.help("The node's port for clients").value_parser(port_of).default_value("6379"),
-            vnode.help("Only this vnode").value_parser(value_parser!(u16)),
+            host.help("Host of any node of the cluster"),
+            port.help("The node's client port").value_parser(port_of).default_value("6379"),
+            vnode.help("Repair only this vnode").value_parser(value_parser!(u16)),
         ])
 }
 
-/// Asks for the repair and waits until it is through.
+/// Starts the repair and waits until it has finished.
 pub(crate) fn run_repair(flags: &ArgMatches) -> ExitCode {
     let host: &String = flags.get_one("host").expect("it has a default");
     let port: u16 = *flags.get_one("port").expect("it has a default");
     let vnode: Option<u16> = flags.get_one("vnode").copied();
     match repair(host, port, vnode) {
         Ok(last) => {
-            println!("{}", last.told());
-            if last.given_up == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+            println!("{}", last.summary());
+            if last.aborted == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
         }
         Err(why) => {
             eprintln!("kvorum: {host}:{port}: {why}");
@@ -62,20 +65,20 @@ pub(crate) fn run_repair(flags: &ArgMatches) -> ExitCode {
     }
 }
 
-fn repair(host: &str, port: u16, vnode: Option<u16>) -> io::Result<Progress> {
-    let mut node = Asked::connect(host, port)?;
+fn repair(host: &str, port: u16, vnode: Option<u16>) -> io::Result<RepairStatus> {
+    let mut node = Client::connect(host, port)?;
     let which = vnode.map_or("ALL".to_owned(), |vnode| vnode.to_string());
-    if node.ask(&["KV.REPAIR", &which])? == Nested::Integer(0) {
-        let so_far = Progress::read(&node.ask(&["KV.REPAIR", "STATUS"])?)?;
+    if node.call(&["KV.REPAIR", &which])? == RespValue::Integer(0) {
+        let so_far = RepairStatus::read(&node.call(&["KV.REPAIR", "STATUS"])?)?;
         if so_far.pending == 0 {
-            return Ok(Progress::default());
+            return Ok(RepairStatus::default());
         }
     }
     let (started, terminal) = (Instant::now(), io::stderr().is_terminal());
     loop {
-        let progress = Progress::read(&node.ask(&["KV.REPAIR", "STATUS"])?)?;
+        let progress = RepairStatus::read(&node.call(&["KV.REPAIR", "STATUS"])?)?;
         if terminal {
-            // A terminal that is gone does not end the repair.
+            // A closed terminal does not end the repair.
             let _ = write!(io::stderr(), "\r{} ", progress.bar(started.elapsed()));
         }
         if progress.pending == 0 {
@@ -84,36 +87,36 @@ fn repair(host: &str, port: u16, vnode: Option<u16>) -> io::Result<Progress> {
             }
             return Ok(progress);
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// What `KV.REPAIR STATUS` tells.
+/// The reply of `KV.REPAIR STATUS`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-struct Progress {
+struct RepairStatus {
     pending: u64,
     done: u64,
-    given_up: u64,
+    aborted: u64,
     keys_differing: u64,
     keys_sent: u64,
     bytes_sent: u64,
 }
 
-impl Progress {
-    fn read(reply: &Nested) -> io::Result<Progress> {
-        let Nested::Array(items) = reply else { return Err(unexpected(reply)) };
+impl RepairStatus {
+    fn read(reply: &RespValue) -> io::Result<RepairStatus> {
+        let RespValue::Array(items) = reply else { return Err(unexpected(reply)) };
         let number = |name: &str| {
             let mut pairs = items.chunks_exact(2);
-            let pair = pairs.find(|pair| pair[0] == Nested::bulk(name.to_owned()));
+            let pair = pairs.find(|pair| pair[0] == RespValue::bulk(name.to_owned()));
             match pair.map(|pair| &pair[1]) {
-                Some(Nested::Integer(number)) => Ok((*number).max(0) as u64),
+                Some(RespValue::Integer(number)) => Ok((*number).max(0) as u64),
                 _ => Err(unexpected(reply)),
             }
         };
-        Ok(Progress {
+        Ok(RepairStatus {
             pending: number("pending")?,
             done: number("done")?,
-            given_up: number("given-up")?,
+            aborted: number("given-up")?,
             keys_differing: number("keys-differing")?,
             keys_sent: number("keys-sent")?,
             bytes_sent: number("bytes-sent")?,
@@ -121,41 +124,44 @@ impl Progress {
     }
 
     fn bar(&self, elapsed: Duration) -> String {
-        let over = self.done + self.given_up;
-        let total = (over + self.pending).max(1);
-        let full = (over as usize * BAR_WIDTH) / total as usize;
-        let left = match over {
+        let finished = self.done + self.aborted;
+        let total = (finished + self.pending).max(1);
+        let full = (finished as usize * BAR_WIDTH) / total as usize;
+        let left = match finished {
             0 => "…".to_owned(),
-            _ => format!("{} s left", elapsed.as_secs() * self.pending / over),
+            _ => format!("{} s left", elapsed.as_secs() * self.pending / finished),
         };
         format!(
-            "[{}{}] {over}/{total} comparisons, {} keys differ, {left}   ",
+            "[{}{}] {finished}/{total} comparisons, {} keys differ, {left}   ",
             "#".repeat(full),
             ".".repeat(BAR_WIDTH - full),
-            thousands(self.keys_differing),
+            format_thousands(self.keys_differing),
         )
     }
 
-    fn told(&self) -> String {
-        if self.done + self.given_up == 0 {
-            return "nothing to compare: no vnode has another replica in reach".to_owned();
+    fn summary(&self) -> String {
+        if self.done + self.aborted == 0 {
+            return "nothing to compare: no vnode has another reachable replica".to_owned();
         }
-        let mut told = format!(
+        let mut text = format!(
             "{} comparisons done: {} keys differed, {} entries ({} bytes) sent",
-            thousands(self.done),
-            thousands(self.keys_differing),
-            thousands(self.keys_sent),
-            thousands(self.bytes_sent),
+            format_thousands(self.done),
+            format_thousands(self.keys_differing),
+            format_thousands(self.keys_sent),
+            format_thousands(self.bytes_sent),
         );
-        if self.given_up > 0 {
-            told += &format!("; {} given up because a link broke", thousands(self.given_up));
+        if self.aborted > 0 {
+            text += &format!(
+                "; {} aborted because a peer connection failed",
+                format_thousands(self.aborted)
+            );
         }
-        told
+        text
     }
 }
 
-fn unexpected(reply: &Nested) -> io::Error {
-    io::Error::other(format!("an unexpected answer: {reply:?}"))
+fn unexpected(reply: &RespValue) -> io::Error {
+    io::Error::other(format!("unexpected reply: {reply:?}"))
 }
 
 #[cfg(test)]
@@ -174,17 +180,17 @@ mod tests {
             ("bytes-sent", 7),
             ("bytes-received", 6),
         ];
-        let items = pairs.map(|(name, number)| [Nested::bulk(name), Nested::Integer(number)]);
-        let progress = Progress::read(&Nested::Array(items.concat())).unwrap();
+        let items = pairs.map(|(name, number)| [RespValue::bulk(name), RespValue::Integer(number)]);
+        let progress = RepairStatus::read(&RespValue::Array(items.concat())).unwrap();
         assert_eq!((progress.pending, progress.keys_sent, progress.bytes_sent), (3, 9, 7));
         let bar = progress.bar(Duration::from_secs(4));
         assert!(bar.starts_with("[########........................] 1/4 comparisons, 1,234 keys"));
         assert!(bar.contains("12 s left"), "{bar}");
-        assert!(Progress::read(&Nested::error("ERR no")).is_err());
+        assert!(RepairStatus::read(&RespValue::error("ERR no")).is_err());
     }
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn command_definition_is_valid() {
         repair_command().debug_assert();
     }
 }

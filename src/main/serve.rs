@@ -1,4 +1,4 @@
-//! One node, from its settings to its end.
+//! `kvorum server`: runs one node from startup to shutdown.
 
 use std::io::{self, ErrorKind, IsTerminal, Read, Write};
 use std::net::SocketAddr;
@@ -10,20 +10,20 @@ use std::sync::Arc;
 use kvorum::config::environment::{LOG_COLOR, STOP_WITH_STDIN};
 use kvorum::config::settings::Settings;
 use kvorum::config::word::LogFormat;
-use kvorum::meta::kept::Kept;
+use kvorum::meta::kept::PersistentState;
 use kvorum::node::{self, Node};
 use kvorum::peer::keyring::Keyring;
-use kvorum::peer::options::Secret;
-use kvorum::peer::stream::Bounds;
+use kvorum::peer::options::ClusterSecret;
+use kvorum::peer::stream::BacklogLimits;
 use kvorum::ring::layout;
 use kvorum::ring::topology::Topology;
 use kvorum::script::engine::STACK_SIZE;
 use kvorum::server::{self, Server, linger, output};
-use kvorum::storage::life::Life;
-use kvorum::storage::life::claim::Claim;
-use kvorum::storage::life::moved::{AllMoved, Moved};
+use kvorum::storage::life::NodeState;
+use kvorum::storage::life::claim::ClusterIdentity;
+use kvorum::storage::life::moved::{AddressChange, AddressChangeMap};
 use kvorum::storage::log::disk::RealDisk;
-use kvorum::storage::log::{self, Layout, Log};
+use kvorum::storage::log::{self, Log, LogLayout};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -31,40 +31,40 @@ use tokio::sync::{oneshot, watch};
 use tracing_subscriber::EnvFilter;
 
 use super::join;
-use super::waiting::{self, Waiting};
+use super::waiting::{self, PreJoinState};
 
-/// Tasks that a thread runs before it asks the system for new events, as long as some are ready. Two
-/// for each of sixty sessions, the first to run a command and the second to answer it.
+/// How many ready tasks a thread polls before it checks for new I/O events. Two for each of sixty
+/// sessions: one to run a command and one to reply.
 const POLLS_BEFORE_EVENTS: u32 = 128;
 
-/// Why a node stops that is to begin anew.
-const ANEW: &str = "it begins anew";
+/// The stop reason of a node that restarts itself.
+const RESTART_REASON: &str = "restarting internally";
 
-/// Runs a node until it is told to stop.
+/// Runs a node until it is stopped.
 pub(crate) fn run_server(mut settings: Settings) -> ExitCode {
-    // People are told where the data and the settings are, wherever the node was started from.
+    // Report absolute paths, whatever the working directory.
     make_absolute(&mut settings.data_dir);
     if let Some(file) = &mut settings.config {
         make_absolute(file);
     }
-    begin_log(&settings);
+    init_logging(&settings);
     server::files::raise_limit();
-    for remark in settings.remarks() {
-        tracing::warn!("{remark}");
+    for warning in settings.warnings() {
+        tracing::warn!("{warning}");
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(settings.threads)
         .event_interval(POLLS_BEFORE_EVENTS)
-        .on_thread_start(linger::prepare)
+        .on_thread_start(linger::init_thread)
         .on_thread_park(linger::before_sleep)
         .thread_name("kvorum")
         .thread_stack_size(STACK_SIZE)
         .enable_all()
         .build();
     let outcome = runtime.and_then(|runtime| run_to_end(runtime, serve(&settings)));
-    let outcome = outcome.and_then(|ended| match ended {
-        Ended::ToStop => Ok(()),
-        Ended::ToBeginAnew => Err(begin_anew()),
+    let outcome = outcome.and_then(|action| match action {
+        ExitAction::Stop => Ok(()),
+        ExitAction::Restart => Err(exec_self()),
     });
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
@@ -72,7 +72,7 @@ pub(crate) fn run_server(mut settings: Settings) -> ExitCode {
             if tracing::enabled!(tracing::Level::ERROR) {
                 tracing::error!("{} cannot serve: {why}", settings.node);
             } else {
-                // Whatever the log leaves out, nobody shall have to guess why there is no node.
+                // Report a fatal error even if the log filter hides it.
                 let _ = writeln!(io::stderr(), "kvorum: {} cannot serve: {why}", settings.node);
             }
             ExitCode::FAILURE
@@ -80,8 +80,8 @@ pub(crate) fn run_server(mut settings: Settings) -> ExitCode {
     }
 }
 
-/// Runs `work`, which is all that this process is for. What still runs then ends with the process, and not before: a
-/// thread that waits for the disk, or for a script that has no end, would panic if it found the runtime gone.
+/// Runs the process's main future, then leaks the runtime. Remaining tasks end with the process: a
+/// thread blocked on the disk or in an endless script would panic if it found the runtime gone.
 fn run_to_end<T>(runtime: Runtime, work: impl Future<Output = T>) -> T {
     let done = runtime.block_on(work);
     std::mem::forget(runtime);
@@ -94,15 +94,16 @@ fn make_absolute(path: &mut PathBuf) {
     }
 }
 
-/// Why a node has ended in order.
-enum Ended {
-    ToStop,
-    /// Its folder was told what only another process can heed.
-    ToBeginAnew,
+/// What to do after an orderly shutdown.
+enum ExitAction {
+    Stop,
+    /// The data directory has changed in a way that only a new process can apply.
+    Restart,
 }
 
-/// Runs this program again in its place, with the same arguments. Returns only if that fails.
-fn begin_anew() -> io::Error {
+/// Replaces this process by a new run of the program with the same arguments. Returns only on
+/// failure.
+fn exec_self() -> io::Error {
     let program = match std::env::current_exe() {
         Ok(program) => program,
         Err(why) => return why,
@@ -110,34 +111,34 @@ fn begin_anew() -> io::Error {
     process::Command::new(program).args(std::env::args_os().skip(1)).exec()
 }
 
-fn begin_log(settings: &Settings) {
+fn init_logging(settings: &Settings) {
     let filter = EnvFilter::new(&settings.log);
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
-        // It would say on standard error that standard error cannot be written, and panic.
+        // It would report a failed write to standard error on standard error, and panic.
         .log_internal_errors(false);
     match settings.log_format {
-        LogFormat::Text => log.with_ansi(colours()).init(),
+        LogFormat::Text => log.with_ansi(use_colours()).init(),
         LogFormat::Json => log.json().init(),
     }
 }
 
-fn colours() -> bool {
+fn use_colours() -> bool {
     let asked = std::env::var_os(LOG_COLOR).is_some_and(|when| when == "always");
     let refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     asked || std::io::stderr().is_terminal() && !refused
 }
 
-/// Starts the node, opens the door, and closes both when told to. The door is open while the log is
-/// read: clients are told that the node is loading, and how far it is.
-async fn serve(settings: &Settings) -> io::Result<Ended> {
-    // A terminal that closes and whoever turns over log files send it. Once listened to, it ends no
-    // process any more.
+/// Starts the node and the client listener, and shuts both down on request. The listener is open
+/// during log replay, so that clients get `-LOADING` and can see the progress.
+async fn serve(settings: &Settings) -> io::Result<ExitAction> {
+    // Closing terminals and log rotation send SIGHUP. Once a handler is installed, it no longer
+    // ends the process.
     drop(signal(SignalKind::hangup())?);
     let mut signals = Signals::listen()?;
     let clients = listen(settings, settings.port, "port").await?;
-    let waiting = Arc::<Waiting>::default();
+    let waiting = Arc::<PreJoinState>::default();
     let (joining, waits) = (settings.clone(), waiting.clone());
     let keyring = keyring(settings);
     let to_prove = keyring.to_prove(None);
@@ -145,10 +146,10 @@ async fn serve(settings: &Settings) -> io::Result<Ended> {
         joined = tokio::task::spawn_blocking(move || join::join(&joining, &to_prove, &waits)) => {
             joined.map_err(io::Error::other)??;
         }
-        never = waiting::answer(&clients, settings, &waiting) => match never {},
-        why = signals.heard() => {
-            tracing::info!("stops before it has joined: {why}");
-            return Ok(Ended::ToStop);
+        never = waiting::serve(&clients, settings, &waiting) => match never {},
+        why = signals.recv() => {
+            tracing::info!("shutting down before joining a cluster: {why}");
+            return Ok(ExitAction::Stop);
         }
     }
     let topology = Topology::from_members(
@@ -160,14 +161,15 @@ async fn serve(settings: &Settings) -> io::Result<Ended> {
     .map_err(io::Error::other)?;
     let peers = listen(settings, settings.peer_port, "peer-port").await?;
     let secrets = secrets(settings);
-    let (life, log) = open_folder(settings, &secrets)?;
-    let is_told_together = settings.is_layout_given && settings.layout == layout::Layout::Together;
-    let topology = latest(topology, is_told_together, &life)?;
+    let (node_state, log) = open_data_dir(settings, &secrets)?;
+    let is_together_requested =
+        settings.is_layout_given && settings.layout == layout::Layout::Together;
+    let topology = startup_topology(topology, is_together_requested, &node_state)?;
     warn_of_overridden_layout(settings, &topology);
-    let moved = who_moved(settings, &topology, &life)?;
+    let moved_members = load_moved_addresses(settings, &topology, &node_state)?;
     let others = topology.members().iter().map(|member| member.node);
     let others: Vec<_> = others.filter(|node| *node != settings.node).collect();
-    let keyring = Arc::new(keyring.stored_in(&life, &others)?);
+    let keyring = Arc::new(keyring.stored_in(&node_state, &others)?);
     let options = node::Options {
         node: settings.node,
         topology,
@@ -175,10 +177,10 @@ async fn serve(settings: &Settings) -> io::Result<Ended> {
         layout: settings.layout,
         secrets,
         keyring,
-        contract_also: settings.contract_also(),
+        transition_contract: settings.contract_also(),
         request_timeout_ms: u32::try_from(settings.request_timeout.as_millis()).unwrap_or(u32::MAX),
         accept_damage: settings.accept_damage,
-        stream_backlog: Bounds {
+        stream_backlog: BacklogLimits {
             bytes_max: settings.stream_backlog_size,
             age_ms_max: settings.stream_backlog_age.as_millis() as u64,
         },
@@ -186,35 +188,35 @@ async fn serve(settings: &Settings) -> io::Result<Ended> {
         exchange_interval_ms: settings.exchange_interval.as_millis() as u64,
         exchange_rate: settings.exchange_rate,
         hints_max: settings.hints_max,
-        clients_at: settings.announce_client.clone(),
-        moved,
+        client_address: settings.announce_client.clone(),
+        moved_members,
         zone: settings.zone.clone(),
         remove_lost_after_ms: settings.remove_lost_after.as_millis() as u64,
     };
-    let node = Node::new(options, Some(log), life.clone());
-    if is_told_together {
+    let node = Node::new(options, Some(log), node_state.clone());
+    if is_together_requested {
         node.cluster.require_together();
     }
     let server = Server::new(node.clone(), settings.clone());
     let (stop, stopping) = watch::channel(false);
-    let told = told_to_stop(server.clone(), signals);
-    join::look_for_moved(settings, &node);
-    tokio::spawn(output::watch(server.clone()));
+    let stop_reason = stop_requested(server.clone(), signals);
+    join::spawn_address_discovery(settings, &node);
+    tokio::spawn(output::enforce_soft_limit_loop(server.clone()));
     let serving = tokio::spawn(server.serve(clients, stopping));
     let joining = node.clone();
-    let anew = async move {
-        joining.cluster.must_begin_anew().await;
-        ANEW
+    let restart = async move {
+        joining.cluster.wait_for_restart_request().await;
+        RESTART_REASON
     };
-    let told = async {
+    let stop_reason = async {
         tokio::select! {
-            why = told => why,
-            why = anew => why,
+            why = stop_reason => why,
+            why = restart => why,
         }
     };
-    tokio::pin!(told);
+    tokio::pin!(stop_reason);
     let why = tokio::select! {
-        why = &mut told => why,
+        why = &mut stop_reason => why,
         started = start(&node, peers) => {
             started?;
             let contracts = node.cluster.contracts();
@@ -227,27 +229,27 @@ async fn serve(settings: &Settings) -> io::Result<Ended> {
                 SocketAddr::new(settings.bind.0, settings.port),
                 settings.data_dir.display(),
             );
-            told.await
+            stop_reason.await
         }
     };
-    tracing::info!("stops: {why}");
+    tracing::info!("shutting down: {why}");
     node.leave().await;
     stop.send_replace(true);
     let _ = serving.await;
     node.shutdown().await;
     tokio::task::spawn_blocking(move || match node.engine.close() {
-        Ok(true) => life.end_cleanly(),
-        // Told to stop while it was loading: nothing was written, and nothing is known to be whole.
+        Ok(true) => node_state.record_clean_shutdown(),
+        // Stopped while loading: nothing was written, and the log is not known to be intact.
         Ok(false) => Ok(()),
         Err(why) => Err(io::Error::other(format!("the log was not closed: {why}"))),
     })
     .await
     .map_err(io::Error::other)??;
-    Ok(if why == ANEW { Ended::ToBeginAnew } else { Ended::ToStop })
+    Ok(if why == RESTART_REASON { ExitAction::Restart } else { ExitAction::Stop })
 }
 
-/// Listens on `port`, which the setting `flag` chooses. The system's own error names neither address
-/// nor port.
+/// Listens on `port`, which the setting `flag` configures. Adds the address and port, which the
+/// system's error lacks.
 async fn listen(settings: &Settings, port: u16, flag: &str) -> io::Result<TcpListener> {
     let address = SocketAddr::new(settings.bind.0, port);
     TcpListener::bind(address).await.map_err(|why| {
@@ -256,20 +258,23 @@ async fn listen(settings: &Settings, port: u16, flag: &str) -> io::Result<TcpLis
                 format!("{address} is taken by another program; choose another --{flag}")
             }
             ErrorKind::AddrNotAvailable => {
-                format!("{} is no address of this machine; choose another --bind", settings.bind.0)
+                format!(
+                    "{} is not an address of this machine; choose another --bind",
+                    settings.bind.0
+                )
             }
-            _ => format!("it cannot listen on {address}: {why}"),
+            _ => format!("cannot listen on {address}: {why}"),
         };
         io::Error::new(why.kind(), text)
     })
 }
 
-/// The cluster's secret, an empty one if it has none, and behind it the one that is accepted, too.
-fn secrets(settings: &Settings) -> Vec<Secret> {
+/// The cluster's secret (empty if it has none), followed by the second accepted secret.
+fn secrets(settings: &Settings) -> Vec<ClusterSecret> {
     let first = settings.secret.as_ref().map_or("", |secret| secret.reveal());
     let also = settings.secret_also.as_ref().map(|secret| secret.reveal());
     let all = std::iter::once(first).chain(also.filter(|also| *also != first));
-    all.map(|secret| Secret(secret.as_bytes().to_vec())).collect()
+    all.map(|secret| ClusterSecret(secret.as_bytes().to_vec())).collect()
 }
 
 fn keyring(settings: &Settings) -> Keyring {
@@ -278,78 +283,99 @@ fn keyring(settings: &Settings) -> Keyring {
     Keyring::new(secrets(settings), password, settings.secret.is_none() && is_also_empty)
 }
 
-/// Takes the data folder for this process, and opens the log in it.
-fn open_folder(settings: &Settings, secrets: &[Secret]) -> io::Result<(Arc<Life>, Arc<Log>)> {
-    let claim = |secret: &Secret| {
+/// Locks the data directory for this process and opens its write-ahead log.
+fn open_data_dir(
+    settings: &Settings,
+    secrets: &[ClusterSecret],
+) -> io::Result<(Arc<NodeState>, Arc<Log>)> {
+    let claim = |secret: &ClusterSecret| {
         let seed = node::hash_seed(&secret.0);
         let cluster = format!("{}\n{}", settings.cluster, seed.0);
-        Claim { cluster: xxhash_rust::xxh3::xxh3_64(cluster.as_bytes()), seed }
+        ClusterIdentity { cluster: xxhash_rust::xxh3::xxh3_64(cluster.as_bytes()), seed }
     };
-    let claims: Vec<Claim> = secrets.iter().map(claim).collect();
+    let claims: Vec<ClusterIdentity> = secrets.iter().map(claim).collect();
     let wanted =
-        Layout { vnodes: settings.vnodes, lanes: settings.lanes, cluster: claims[0].cluster };
-    let life = Arc::new(Life::begin(&settings.data_dir, wanted, &claims)?);
+        LogLayout { vnodes: settings.vnodes, lanes: settings.lanes, cluster: claims[0].cluster };
+    let node_state = Arc::new(NodeState::open(&settings.data_dir, wanted, &claims)?);
     let options = log::Options { segment_size: settings.segment_size, fsync: settings.fsync };
-    let folder = settings.data_dir.join("log");
-    let log = Log::open(Arc::new(RealDisk), folder, life.layout(), options)?;
-    Ok((life, log))
+    let dir = settings.data_dir.join("log");
+    let log = Log::open(Arc::new(RealDisk), dir, node_state.layout(), options)?;
+    Ok((node_state, log))
 }
 
-/// The topology that this node had last, if it was changed since the cluster began; else `first`, that of the flags, with
-/// the contract that all have agreed on last.
+/// The stored topology, if the cluster has changed since it was created. Otherwise `first`, from
+/// the flags, with the last committed contract.
 ///
-/// `is_told_together` places the keys only when a cluster is founded: a restart with another `--layout` must find
-/// them where they are.
-fn latest(first: Topology, is_told_together: bool, life: &Life) -> io::Result<Topology> {
-    let Some(kept) = life.topology()?.filter(|kept| kept.epoch() > first.epoch()) else {
-        let group = life.group()?.and_then(|bytes| Kept::decode(&bytes).ok());
+/// `is_together_requested` affects placement only when a cluster is created: a restart with another
+/// `--layout` must find the keys where they are.
+fn startup_topology(
+    first: Topology,
+    is_together_requested: bool,
+    node_state: &NodeState,
+) -> io::Result<Topology> {
+    let Some(stored) = node_state.topology()?.filter(|stored| stored.epoch() > first.epoch())
+    else {
+        let group = node_state.raft_state()?.and_then(|bytes| PersistentState::decode(&bytes).ok());
         let agreed = group.and_then(|group| group.document()).map(|document| document.topology);
-        let together = first.clone().founded_together();
+        let together = first.clone().with_initial_together();
         let known = agreed.and_then(|agreed| {
             let is_same = |one: &&Topology| {
                 (one.placement_hash(), one.layout()) == (agreed.placement_hash(), agreed.layout())
             };
-            Some([&first, &together].into_iter().find(is_same)?.clone().told(agreed.contract()))
+            Some(
+                [&first, &together]
+                    .into_iter()
+                    .find(is_same)?
+                    .clone()
+                    .with_contract(agreed.contract()),
+            )
         });
-        return Ok(known.unwrap_or(if is_told_together { together } else { first }));
+        return Ok(known.unwrap_or(if is_together_requested { together } else { first }));
     };
     tracing::info!(
-        "members and what they hold are those of the cluster's topology of epoch {}, whatever --members says",
-        kept.epoch().0
+        "using the stored topology of epoch {} for members and placement instead of --members",
+        stored.epoch().0
     );
-    Ok(kept.reached_as(first.members()))
+    Ok(stored.with_addresses_of(first.members()))
 }
 
 /// Warns if `--layout` names another layout than the cluster has.
 fn warn_of_overridden_layout(settings: &Settings, topology: &Topology) {
-    let is_large = topology.strongest_first().len() > settings.n;
+    let is_large = topology.members_by_weight().len() > settings.n;
     let actual = topology.layout().or(is_large.then_some(layout::Layout::Spread));
     if let Some(actual) =
         actual.filter(|actual| settings.is_layout_given && *actual != settings.layout)
     {
-        let (told, actual) = (settings.layout.name(), actual.name());
+        let (requested, actual) = (settings.layout.name(), actual.name());
         tracing::warn!(
-            "--layout {told} is ignored: the cluster's layout is {actual}; `kvorum cluster commit layout {told}` changes it"
+            "--layout {requested} is ignored: the cluster's layout is {actual}; `kvorum cluster \
+             commit layout {requested}` changes it"
         );
     }
 }
 
-/// Which members are elsewhere than the topology says, and where this node was when others first heard of it.
-fn who_moved(settings: &Settings, topology: &Topology, life: &Life) -> io::Result<AllMoved> {
-    let place = |topology: &Topology| Some(topology.member(settings.node)?.whereabouts());
-    let (mut moved, known) = (life.moved()?, life.topology()?.as_ref().and_then(place));
-    if let Some(to) = place(topology) {
+/// Loads the members whose addresses differ from the topology's, and records this node's original
+/// and current address.
+fn load_moved_addresses(
+    settings: &Settings,
+    topology: &Topology,
+    node_state: &NodeState,
+) -> io::Result<AddressChangeMap> {
+    let endpoints_in = |topology: &Topology| Some(topology.member(settings.node)?.endpoints());
+    let (mut moved, known) =
+        (node_state.address_changes()?, node_state.topology()?.as_ref().and_then(endpoints_in));
+    if let Some(to) = endpoints_in(topology) {
         let from = moved.get(&settings.node).map(|own| own.from.clone()).or(known);
-        let own = Moved { from: from.unwrap_or_else(|| to.clone()), to };
+        let own = AddressChange { from: from.unwrap_or_else(|| to.clone()), to };
         if moved.get(&settings.node) != Some(&own) {
             moved.insert(settings.node, own);
-            life.keep_moved(&moved)?;
+            node_state.persist_address_changes(&moved)?;
         }
     }
     Ok(moved)
 }
 
-/// Reads the log, and begins to talk to the peers.
+/// Replays the log and connects to the peers.
 async fn start(node: &Arc<Node>, peers: TcpListener) -> io::Result<()> {
     let loading = node.clone();
     let losses = tokio::task::spawn_blocking(move || loading.engine.load());
@@ -357,7 +383,8 @@ async fn start(node: &Arc<Node>, peers: TcpListener) -> io::Result<()> {
     node.start(peers, &losses).await
 }
 
-/// Ctrl-C and SIGTERM, from the moment on that they are listened to: neither ends the process by itself any more.
+/// Handlers for Ctrl-C and SIGTERM. Once they are installed, neither signal ends the process by
+/// itself.
 struct Signals {
     interrupt: Signal,
     terminate: Signal,
@@ -369,35 +396,36 @@ impl Signals {
         Ok(Signals { interrupt: signal(interrupt)?, terminate: signal(terminate)? })
     }
 
-    /// Waits for one. Says which it was.
-    async fn heard(&mut self) -> &'static str {
+    /// Waits for a signal and describes it.
+    async fn recv(&mut self) -> &'static str {
         tokio::select! {
             _ = self.interrupt.recv() => "interrupted",
-            _ = self.terminate.recv() => "told to terminate",
+            _ = self.terminate.recv() => "received SIGTERM",
         }
     }
 }
 
-/// Waits for a signal, a client's SHUTDOWN or, if asked for, the end of standard input. Says which it was.
-async fn told_to_stop(server: Arc<Server>, mut signals: Signals) -> &'static str {
-    let parent_gone = stdin_ended();
+/// Waits for a signal, a client's SHUTDOWN or, if enabled, the end of standard input. Returns the
+/// reason.
+async fn stop_requested(server: Arc<Server>, mut signals: Signals) -> &'static str {
+    let parent_gone = stdin_closed();
     tokio::select! {
-        why = signals.heard() => why,
-        () = server.asked_to_stop() => "a client asked for it",
-        Ok(()) = parent_gone => "the parent is gone",
+        why = signals.recv() => why,
+        () = server.shutdown_requested() => "a client sent SHUTDOWN",
+        Ok(()) = parent_gone => "the parent process has exited",
     }
 }
 
-/// Fires at the end of standard input; never if nobody asked for that.
-fn stdin_ended() -> oneshot::Receiver<()> {
-    let (ended, receiver) = oneshot::channel();
+/// Fires at the end of standard input, if that is enabled.
+fn stdin_closed() -> oneshot::Receiver<()> {
+    let (closed, receiver) = oneshot::channel();
     if std::env::var_os(STOP_WITH_STDIN).is_some_and(|value| value == "1") {
         // A thread, because a blocked read of standard input cannot be cancelled: the process
         // ends with it.
         std::thread::spawn(move || {
             let mut byte = [0];
             while std::io::stdin().read(&mut byte).is_ok_and(|read| read > 0) {}
-            ended.send(())
+            closed.send(())
         });
     }
     receiver
@@ -411,10 +439,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_still_blocks_at_the_end_finds_its_runtime() {
+    fn blocked_task_outlives_main_future_without_panic() {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(2).enable_all().build().unwrap();
-        let ((blocks, blocked), (go_on, goes_on), (end, ended)) =
+        let ((blocks, blocked), (go_on, goes_on), (end, finished)) =
             (oneshot::channel(), channel(), channel());
         let work = async move {
             tokio::spawn(async move {
@@ -429,6 +457,6 @@ mod tests {
         };
         run_to_end(runtime, work);
         go_on.send(()).unwrap();
-        assert_eq!(ended.recv_timeout(Duration::from_secs(60)), Ok(()), "it has panicked");
+        assert_eq!(finished.recv_timeout(Duration::from_secs(60)), Ok(()), "it has panicked");
     }
 }

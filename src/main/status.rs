@@ -1,8 +1,8 @@
-//! `kvorum status`: who is in the cluster and how they are, as one node sees it.
+//! `kvorum status`: the cluster's members and their state, as one node sees them.
 //!
 //! ```text
-//!  KV.STATUS ──▶ one row a member ──▶ a table, or JSON        0 all members up
-//!      └───────▶ no answer, or not all of them are up         1
+//!  KV.STATUS ──▶ one row per member ──▶ a table, or JSON      exit 0: all members are up
+//!      └───────▶ no reply, or a member is not up              exit 1
 //! ```
 
 use std::fmt::Write as _;
@@ -14,39 +14,38 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 use comfy_table::{CellAlignment, Table};
-use kvorum::base::size::short;
+use kvorum::base::size::format_bytes;
 use kvorum::config::environment::port_of;
-use kvorum::membership::fullness::{Part, fullest};
-use kvorum::resp::nested::Nested;
+use kvorum::membership::fullness::{ResourceUsage, fullest};
+use kvorum::resp::nested::RespValue;
 
-use super::asked::Asked;
+use super::asked::Client;
 
-const AFTER: &str = "\
-Exit code 0 if every member is up, 1 if not or if nobody answers. The password of clients is taken \
-from KVORUM_REQUIREPASS.";
+const AFTER_HELP: &str = "Exit code 0 if every member is up, 1 if not or if the node does not answer. The client \
+     password is read from KVORUM_REQUIREPASS.";
 
-/// `kvorum status` as the command line knows it.
+/// The command-line definition of `kvorum status`.
 pub(crate) fn status_command() -> Command {
     let host = Arg::new("host").long("host").value_name("HOST").default_value("127.0.0.1");
     let port = Arg::new("port").long("port").value_name("PORT").env("KVORUM_PORT");
     let json = Arg::new("json").long("json").action(ArgAction::SetTrue);
     let watch = Arg::new("watch").long("watch").value_name("SECONDS");
     Command::new("status")
-        .about("Shows the cluster's members as one node sees them")
-        .after_help(AFTER)
+        .about("Show the cluster's members as one node sees them")
+        .after_help(AFTER_HELP)
         .args([
-            host.help("Where the node listens"),
-            port.help("The node's port for clients").value_parser(port_of).default_value("6379"),
-            json.help("Prints JSON: an array of objects, one line"),
+            host.help("The node's host"),
+            port.help("The node's client port").value_parser(port_of).default_value("6379"),
+            json.help("Print JSON: an array of objects on one line"),
             watch
-                .help("Shows it again every so many seconds, 1 if none are named")
+                .help("Refresh at this interval; 1 second if no value is given")
                 .num_args(0..=1)
                 .default_missing_value("1")
                 .value_parser(value_parser!(u64).range(1..=3_600)),
         ])
 }
 
-/// Shows the status once, or again and again.
+/// Shows the status once, or repeatedly with `--watch`.
 pub(crate) fn run_status(flags: &ArgMatches) -> ExitCode {
     let host: &String = flags.get_one("host").expect("it has a default");
     let port: u16 = *flags.get_one("port").expect("it has a default");
@@ -75,38 +74,38 @@ pub(crate) fn run_status(flags: &ArgMatches) -> ExitCode {
     }
 }
 
-/// One member: its fields in the order in which they were told.
-type Fields = Vec<(String, Nested)>;
+/// One member's fields, in reply order.
+type MemberFields = Vec<(String, RespValue)>;
 
-fn members(host: &str, port: u16) -> io::Result<Vec<Fields>> {
-    read(&Asked::connect(host, port)?.ask(&["KV.STATUS"])?)
+fn members(host: &str, port: u16) -> io::Result<Vec<MemberFields>> {
+    read(&Client::connect(host, port)?.call(&["KV.STATUS"])?)
 }
 
-fn read(reply: &Nested) -> io::Result<Vec<Fields>> {
-    let strange = || io::Error::new(io::ErrorKind::InvalidData, "KV.STATUS is answered strangely");
-    let fields = |member: &Nested| {
-        let items = member.as_items().ok_or_else(strange)?;
-        let named = |pair: &[Nested]| {
-            let name = pair[0].as_bytes().ok_or_else(strange)?;
+fn read(reply: &RespValue) -> io::Result<Vec<MemberFields>> {
+    let malformed = || io::Error::new(io::ErrorKind::InvalidData, "unexpected reply to KV.STATUS");
+    let fields = |member: &RespValue| {
+        let items = member.as_items().ok_or_else(malformed)?;
+        let named = |pair: &[RespValue]| {
+            let name = pair[0].as_bytes().ok_or_else(malformed)?;
             Ok((String::from_utf8_lossy(name).into_owned(), pair[1].clone()))
         };
         items.chunks_exact(2).map(named).collect()
     };
-    reply.as_items().ok_or_else(strange)?.iter().map(fields).collect()
+    reply.as_items().ok_or_else(malformed)?.iter().map(fields).collect()
 }
 
-fn field<'a>(member: &'a Fields, name: &str) -> &'a Nested {
-    member.iter().find(|(field, _)| field == name).map_or(&Nested::Null, |(_, value)| value)
+fn field<'a>(member: &'a MemberFields, name: &str) -> &'a RespValue {
+    member.iter().find(|(field, _)| field == name).map_or(&RespValue::Null, |(_, value)| value)
 }
 
-fn all_up(members: &[Fields]) -> bool {
+fn all_up(members: &[MemberFields]) -> bool {
     members.iter().all(|member| field(member, "state").as_bytes() == Some(b"up"))
 }
 
-/// A value for people; what is not known is a dash.
-fn text(value: &Nested) -> String {
+/// Formats a value; an unknown one is a dash.
+fn text(value: &RespValue) -> String {
     match value {
-        Nested::Integer(number) => number.to_string(),
+        RespValue::Integer(number) => number.to_string(),
         value => match value.as_bytes() {
             Some(bytes) => String::from_utf8_lossy(bytes).into_owned(),
             None => "–".to_owned(),
@@ -114,27 +113,29 @@ fn text(value: &Nested) -> String {
     }
 }
 
-/// Milliseconds for people.
-fn duration(value: &Nested) -> String {
+/// Formats milliseconds with a suitable unit.
+fn duration(value: &RespValue) -> String {
     match value {
-        Nested::Integer(ms @ 0..10_000) => format!("{ms} ms"),
-        Nested::Integer(ms @ 10_000..600_000) => format!("{} s", ms / 1_000),
-        Nested::Integer(ms) => format!("{} min", ms / 60_000),
+        RespValue::Integer(ms @ 0..10_000) => format!("{ms} ms"),
+        RespValue::Integer(ms @ 10_000..600_000) => format!("{} s", ms / 1_000),
+        RespValue::Integer(ms) => format!("{} min", ms / 60_000),
         other => text(other),
     }
 }
 
-/// What routing believes, and gossip's doubt where it has one.
-fn state(member: &Fields) -> String {
+/// The routing state, with the gossip state if that is not `alive`.
+fn state(member: &MemberFields) -> String {
     let (state, gossip) = (text(field(member, "state")), text(field(member, "gossip")));
     match gossip.as_str() {
-        _ if *field(member, "given-up") == Nested::Integer(1) => format!("{state} (given up)"),
+        _ if *field(member, "given-up") == RespValue::Integer(1) => {
+            format!("{state} (declared dead)")
+        }
         "alive" => state,
         _ => format!("{state} ({gossip})"),
     }
 }
 
-fn table(members: &[Fields]) -> String {
+fn table(members: &[MemberFields]) -> String {
     let mut table = Table::new();
     table.load_style(UTF8_BORDERS_ONLY);
     table.set_header([
@@ -159,10 +160,10 @@ fn table(members: &[Fields]) -> String {
         }
     }
     for member in members {
-        let is_me = *field(member, "me") == Nested::Integer(1);
+        let is_me = *field(member, "me") == RespValue::Integer(1);
         let plain = |name| text(field(member, name));
         let last = match field(member, "last-exchange-ms") {
-            Nested::Null => "–".to_owned(),
+            RespValue::Null => "–".to_owned(),
             ms => format!("{} ago", duration(ms)),
         };
         table.add_row([
@@ -172,8 +173,8 @@ fn table(members: &[Fields]) -> String {
             plain("phi"),
             plain("processor-percent"),
             plain("commands-per-second"),
-            part(member, "memory").map_or("–".to_owned(), percent),
-            part(member, "disk").map_or("–".to_owned(), percent),
+            usage_of(member, "memory").map_or("–".to_owned(), percent),
+            usage_of(member, "disk").map_or("–".to_owned(), percent),
             plain("lag-changes"),
             duration(field(member, "lag-ms")),
             plain("hints"),
@@ -182,47 +183,50 @@ fn table(members: &[Fields]) -> String {
             duration(field(member, "clock-ms")),
         ]);
     }
-    let waits = members.iter().filter(|member| *field(member, "waits-for") != Nested::Null);
+    let waits = members.iter().filter(|member| *field(member, "waits-for") != RespValue::Null);
     let waits = waits.map(|member| {
         let (node, why) = (text(field(member, "node")), text(field(member, "waits-for")));
         format!("\n{node} is not ready: it {why}")
     });
-    let remember = members.iter().filter(|member| *field(member, "remembers") != Nested::Null);
+    let remember = members.iter().filter(|member| *field(member, "remembers") != RespValue::Null);
     let remember = remember.map(|member| {
         format!("\n{} {}", text(field(member, "node")), text(field(member, "remembers")))
     });
     let fullest = ["memory", "disk"].into_iter().filter_map(|what| {
-        let parts = members.iter().filter_map(|member| Some((member, part(member, what)?)));
-        let (member, part) = fullest(parts)?;
+        let usages = members.iter().filter_map(|member| Some((member, usage_of(member, what)?)));
+        let (member, usage) = fullest(usages)?;
         let (node, [used, limit]) =
-            (text(field(member, "node")), [part.used, part.limit].map(short));
-        Some(format!("\n{node} has the fullest {what}: {used} of {limit} are used"))
+            (text(field(member, "node")), [usage.used, usage.limit].map(format_bytes));
+        Some(format!("\nhighest {what} use: {node}, {used} of {limit}"))
     });
     table.to_string() + &fullest.chain(waits).chain(remember).collect::<String>()
 }
 
-/// How much a member has used of its memory or disk, if it says so.
-fn part(member: &Fields, what: &str) -> Option<Part> {
+/// A member's memory or disk usage, if it reports a limit.
+fn usage_of(member: &MemberFields, what: &str) -> Option<ResourceUsage> {
     let number = |name: &str| match field(member, &format!("{what}-{name}")) {
-        Nested::Integer(number) => u64::try_from(*number).ok(),
+        RespValue::Integer(number) => u64::try_from(*number).ok(),
         _ => None,
     };
-    Some(Part { used: number("used")?, limit: number("limit").filter(|&limit| limit > 0)? })
+    Some(ResourceUsage {
+        used: number("used")?,
+        limit: number("limit").filter(|&limit| limit > 0)?,
+    })
 }
 
-fn percent(part: Part) -> String {
-    format!("{:.0}", part.percent())
+fn percent(usage: ResourceUsage) -> String {
+    format!("{:.0}", usage.percent())
 }
 
-fn json(members: &[Fields]) -> String {
+fn json(members: &[MemberFields]) -> String {
     let rows: Vec<String> = members.iter().map(object).collect();
     format!("[{}]", rows.join(","))
 }
 
-fn object(member: &Fields) -> String {
-    let field = |(name, value): &(String, Nested)| {
+fn object(member: &MemberFields) -> String {
+    let field = |(name, value): &(String, RespValue)| {
         let value = match value {
-            // A number with a point comes as text, for RESP2 has none.
+            // RESP2 has no floating-point type, so this number arrives as text.
             value if name == "phi" => text(value),
             value => json_value(value),
         };
@@ -232,13 +236,13 @@ fn object(member: &Fields) -> String {
     format!("{{{}}}", fields.join(","))
 }
 
-fn json_value(value: &Nested) -> String {
+fn json_value(value: &RespValue) -> String {
     if let Some(items) = value.as_items() {
         let items: Vec<String> = items.iter().map(json_value).collect();
         return format!("[{}]", items.join(","));
     }
     match value {
-        Nested::Integer(number) => number.to_string(),
+        RespValue::Integer(number) => number.to_string(),
         value => value.as_bytes().map_or("null".to_owned(), quoted),
     }
 }
@@ -263,41 +267,38 @@ fn quoted(bytes: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    fn member(node: &'static str, state: &'static str) -> Nested {
-        Nested::array([
-            Nested::bulk("node"),
-            Nested::bulk(node),
-            Nested::bulk("state"),
-            Nested::bulk(state),
-            Nested::bulk("gossip"),
-            Nested::bulk(if state == "up" { "alive" } else { "confirmed" }),
-            Nested::bulk("phi"),
-            Nested::bulk("0.25"),
-            Nested::bulk("lag-ms"),
-            Nested::Integer(12_345),
-            Nested::bulk("last-exchange-ms"),
-            Nested::Null,
-            Nested::bulk("suspected-by"),
-            Nested::array([Nested::bulk("a \"b\"\n")]),
-            Nested::bulk("memory-used"),
-            Nested::Integer(if state == "up" { 800 } else { 1_300 }),
-            Nested::bulk("memory-limit"),
-            Nested::Integer(if state == "up" { 1_000 } else { 2_000 }),
+    fn member(node: &'static str, state: &'static str) -> RespValue {
+        RespValue::array([
+            RespValue::bulk("node"),
+            RespValue::bulk(node),
+            RespValue::bulk("state"),
+            RespValue::bulk(state),
+            RespValue::bulk("gossip"),
+            RespValue::bulk(if state == "up" { "alive" } else { "confirmed" }),
+            RespValue::bulk("phi"),
+            RespValue::bulk("0.25"),
+            RespValue::bulk("lag-ms"),
+            RespValue::Integer(12_345),
+            RespValue::bulk("last-exchange-ms"),
+            RespValue::Null,
+            RespValue::bulk("suspected-by"),
+            RespValue::array([RespValue::bulk("a \"b\"\n")]),
+            RespValue::bulk("memory-used"),
+            RespValue::Integer(if state == "up" { 800 } else { 1_300 }),
+            RespValue::bulk("memory-limit"),
+            RespValue::Integer(if state == "up" { 1_000 } else { 2_000 }),
         ])
     }
 
     #[test]
     fn members_are_read_and_shown() {
-        let reply = Nested::array([member("n1", "up"), member("n2", "down")]);
+        let reply = RespValue::array([member("n1", "up"), member("n2", "down")]);
         let members = read(&reply).expect("as told");
         assert!(!all_up(&members) && all_up(&members[..1]));
         let shown = table(&members);
         assert!(shown.contains("n1") && shown.contains("down (confirmed)"), "{shown}");
         assert!(shown.contains("12 s") && shown.contains("0.25"), "{shown}");
-        assert!(
-            shown.ends_with("\nn1 has the fullest memory: 0.8 kB of 1.0 kB are used"),
-            "{shown}"
-        );
+        assert!(shown.ends_with("\nhighest memory use: n1, 0.8 kB of 1.0 kB"), "{shown}");
         assert_eq!(
             json(&members[..1]),
             "[{\"node\":\"n1\",\"state\":\"up\",\"gossip\":\"alive\",\"phi\":0.25,\"lag-ms\":12345,\
@@ -307,13 +308,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_status_is_refused() {
-        assert!(read(&Nested::bulk("PONG")).is_err());
-        assert!(read(&Nested::array([Nested::bulk("n1")])).is_err());
+    fn malformed_status_is_rejected() {
+        assert!(read(&RespValue::bulk("PONG")).is_err());
+        assert!(read(&RespValue::array([RespValue::bulk("n1")])).is_err());
     }
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn command_definition_is_valid() {
         status_command().debug_assert();
     }
 }

@@ -1,15 +1,17 @@
-//! What a node answers while it waits to be let into a cluster, and how it is told to begin one.
+//! The minimal server that a node runs while it waits to join a cluster, including
+//! `KV.CLUSTER INIT`.
 //!
 //! ```text
-//!  KV.CLUSTER INIT ─► asks each of --join: are you of a cluster, or about to begin one?
-//!                      ├─ no, all of them wait, too ─► it begins one, and the others join it by themselves
-//!                      └─ yes, or nobody knows ──────► refused: nothing is done
-//!  KV.JOIN ──────────► -WAITING, or -FOUNDING while it asks
+//!  KV.CLUSTER INIT ─► asks each --join address whether it has or is creating a cluster
+//!                      ├─ no, all are waiting ─► creates one; the others join by themselves
+//!                      └─ yes, or unknown ─────► rejected: nothing is done
+//!  KV.JOIN ──────────► -WAITING, or -FOUNDING during that check
 //!  anything else ────► -CLUSTERDOWN
 //! ```
 //!
-//! Invariant: of nodes that name each other in `--join`, no two begin a cluster. Each is `Founds` before it asks the
-//! others, so of two that are told at the same moment one at least hears of the other.
+//! Invariant: of nodes that name each other in `--join`, no two create a cluster. Each enters
+//! `Founding` before it queries the others, so of two concurrent attempts at least one sees the
+//! other.
 
 use std::convert::Infallible;
 use std::io;
@@ -17,11 +19,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use kvorum::command::row::number::is;
+use kvorum::command::row::number::is_keyword;
 use kvorum::config::members::member_text;
 use kvorum::config::settings::Settings;
 use kvorum::resp::reply::Reply;
-use kvorum::resp::scanner::{Limits, Scanner};
+use kvorum::resp::scanner::{RequestLimits, RequestScanner};
 use parking_lot::{Condvar, Mutex};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -29,54 +31,55 @@ use tokio::sync::Notify;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use super::join::{asked_at, own_member};
+use super::join::{connect_to, own_member};
 
-/// The most connections at a time; the next ones wait for their turn.
-const TALKS_MAX: usize = 64;
+/// Maximum number of connections; further ones wait in the backlog.
+const CONNECTIONS_MAX: usize = 64;
 
-/// A connection that says nothing for so long is closed.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// A connection that is idle for this long is closed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long to wait where the system takes no connection, for want of files perhaps.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(50);
+/// Delay after a failed accept, as when file descriptors run out.
+const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
-const DOWN: &str =
-    "CLUSTERDOWN this node waits to be let into a cluster (kvorum cluster init begins one)";
-const WAITS: &str = "WAITING it waits itself; kvorum cluster init begins a cluster";
-const FOUNDS: &str = "FOUNDING it is about to begin a cluster";
+const CLUSTERDOWN_ERROR: &str =
+    "CLUSTERDOWN this node is waiting to join a cluster (kvorum cluster init creates one)";
+const WAITING_ERROR: &str =
+    "WAITING that node is waiting too; kvorum cluster init creates a cluster";
+const FOUNDING_ERROR: &str = "FOUNDING that node is initializing a cluster";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum Stage {
+enum PreJoinStage {
     #[default]
-    Waits,
-    /// It asks the others whether there is a cluster.
-    Founds,
-    /// It was told to begin one, and does.
+    Waiting,
+    /// Checking that no other node has a cluster.
+    Founding,
+    /// The node creates the cluster.
     Founded,
 }
 
-/// How far a node is that waits, between the thread that asks to be let in and those that answer.
+/// State shared between the thread that tries to join and the tasks that serve clients.
 #[derive(Debug, Default)]
-pub(crate) struct Waiting {
-    stage: Mutex<Stage>,
+pub(crate) struct PreJoinState {
+    stage: Mutex<PreJoinStage>,
     founded: Condvar,
     begun: Notify,
 }
 
-impl Waiting {
-    /// The node begins to wait.
+impl PreJoinState {
+    /// Signals that the node has started waiting.
     pub(crate) fn begin(&self) {
         self.begun.notify_one();
     }
 
-    /// Waits for so long, or until this node is to begin a cluster; whether it is.
-    pub(crate) fn pause(&self, most: Duration) -> bool {
+    /// Sleeps for up to `timeout`. Returns `true`, early, if this node is to create a cluster.
+    pub(crate) fn pause(&self, timeout: Duration) -> bool {
         let mut stage = self.stage.lock();
-        self.founded.wait_while_for(&mut stage, |stage| *stage != Stage::Founded, most);
-        *stage == Stage::Founded
+        self.founded.wait_while_for(&mut stage, |stage| *stage != PreJoinStage::Founded, timeout);
+        *stage == PreJoinStage::Founded
     }
 
-    fn turn(&self, from: Stage, to: Stage) -> bool {
+    fn transition(&self, from: PreJoinStage, to: PreJoinStage) -> bool {
         let mut stage = self.stage.lock();
         let is_right = *stage == from;
         if is_right {
@@ -87,45 +90,46 @@ impl Waiting {
     }
 }
 
-/// One node that waits, for its connections.
-struct Node {
-    waiting: Arc<Waiting>,
+/// The state shared by a waiting node's connections.
+struct PreJoinServer {
+    waiting: Arc<PreJoinState>,
     settings: Settings,
-    /// This node as it asks the others to let it in.
+    /// This node as it presents itself in a join request.
     own: String,
 }
 
-/// Answers clients for as long as the node waits. What is connected then is closed.
-pub(crate) async fn answer(
+/// Serves clients while the node waits. Dropping the future closes their connections.
+pub(crate) async fn serve(
     clients: &TcpListener,
     settings: &Settings,
-    waiting: &Arc<Waiting>,
+    waiting: &Arc<PreJoinState>,
 ) -> Infallible {
     waiting.begun.notified().await;
     let own = member_text(&own_member(settings));
-    let node = Arc::new(Node { waiting: waiting.clone(), settings: settings.clone(), own });
-    let mut talks = JoinSet::new();
+    let node =
+        Arc::new(PreJoinServer { waiting: waiting.clone(), settings: settings.clone(), own });
+    let mut connections = JoinSet::new();
     loop {
         match clients.accept().await {
-            Ok((socket, _)) => drop(talks.spawn(talk(node.clone(), socket))),
-            Err(_) => sleep(ACCEPT_AGAIN).await,
+            Ok((socket, _)) => drop(connections.spawn(serve_connection(node.clone(), socket))),
+            Err(_) => sleep(ACCEPT_RETRY).await,
         }
-        while talks.len() >= TALKS_MAX {
-            talks.join_next().await;
+        while connections.len() >= CONNECTIONS_MAX {
+            connections.join_next().await;
         }
-        while talks.try_join_next().is_some() {}
+        while connections.try_join_next().is_some() {}
     }
 }
 
-/// One connection, until it ends or says nothing that can be read.
-async fn talk(node: Arc<Node>, mut socket: TcpStream) -> io::Result<()> {
-    let (mut scanner, mut input) = (Scanner::new(), BytesMut::new());
-    let mut is_admitted = node.settings.requirepass.is_none();
+/// Serves one connection until it closes, times out or sends an invalid request.
+async fn serve_connection(node: Arc<PreJoinServer>, mut socket: TcpStream) -> io::Result<()> {
+    let (mut scanner, mut input) = (RequestScanner::new(), BytesMut::new());
+    let mut is_authenticated = node.settings.requirepass.is_none();
     loop {
         let mut out = Reply::default();
-        let consumed = match scanner.scan(&input, &Limits::unauthenticated()) {
+        let consumed = match scanner.scan(&input, &RequestLimits::unauthenticated()) {
             Ok(Some(consumed)) => consumed,
-            Ok(None) => match timeout(SILENCE_MAX, socket.read_buf(&mut input)).await?? {
+            Ok(None) => match timeout(IDLE_TIMEOUT, socket.read_buf(&mut input)).await?? {
                 0 => return Ok(()),
                 _ => continue,
             },
@@ -138,88 +142,89 @@ async fn talk(node: Arc<Node>, mut socket: TcpStream) -> io::Result<()> {
             scanner.arguments().slices(&input).into_iter().map(<[u8]>::to_vec).collect();
         input.advance(consumed);
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-        let founds = node.run(&args, &mut is_admitted, &mut out).await;
+        let is_founding = node.run(&args, &mut is_authenticated, &mut out).await;
         socket.write_all(&out.bytes).await?;
-        if founds {
-            // Only now, for connections end with that.
-            node.waiting.turn(Stage::Founds, Stage::Founded);
+        if is_founding {
+            // Only after the reply, because this closes all connections.
+            node.waiting.transition(PreJoinStage::Founding, PreJoinStage::Founded);
         }
     }
 }
 
-impl Node {
-    /// Answers one request. Whether the node is to begin a cluster.
-    async fn run(&self, args: &[&[u8]], is_admitted: &mut bool, out: &mut Reply) -> bool {
+impl PreJoinServer {
+    /// Handles one request. Returns whether the node is to create a cluster.
+    async fn run(&self, args: &[&[u8]], is_authenticated: &mut bool, out: &mut Reply) -> bool {
         match args {
             [] => {}
-            [word, member, ..] if is(word, "kv.join") => {
-                // Its own question, by another of its names: that is no other node.
+            [name, member, ..] if is_keyword(name, "kv.join") => {
+                // The node's own query, sent to another of its names, is not a conflict.
                 let is_own = *member == self.own.as_bytes();
-                let founds = *self.waiting.stage.lock() != Stage::Waits && !is_own;
-                out.error(if founds { FOUNDS } else { WAITS });
+                let is_founding = *self.waiting.stage.lock() != PreJoinStage::Waiting && !is_own;
+                out.error(if is_founding { FOUNDING_ERROR } else { WAITING_ERROR });
             }
-            [word, .., password] if is(word, "auth") => {
+            [name, .., password] if is_keyword(name, "auth") => {
                 let expected = self.settings.requirepass.as_ref().map(|secret| secret.reveal());
                 // Hashes are compared in constant time.
                 let is_right =
                     |expected: &str| blake3::hash(expected.as_bytes()) == blake3::hash(password);
                 match expected.is_none_or(is_right) {
                     true => {
-                        *is_admitted = true;
+                        *is_authenticated = true;
                         out.ok();
                     }
-                    false => out.error("WRONGPASS the password is another one"),
+                    false => out.error("WRONGPASS invalid password"),
                 }
             }
-            _ if !*is_admitted => out.error("NOAUTH Authentication required."),
-            [word, what] if is(word, "kv.cluster") && is(what, "init") => {
-                match self.found().await {
-                    Ok(said) => {
+            _ if !*is_authenticated => out.error("NOAUTH Authentication required."),
+            [name, what] if is_keyword(name, "kv.cluster") && is_keyword(what, "init") => {
+                match self.try_init().await {
+                    Ok(reply) => {
                         out.array(1);
-                        out.bulk(said.as_bytes());
+                        out.bulk(reply.as_bytes());
                         return true;
                     }
                     Err(why) => out.error(why),
                 }
             }
-            _ => out.error(DOWN),
+            _ => out.error(CLUSTERDOWN_ERROR),
         }
         false
     }
 
-    /// Looks whether this node may begin a cluster: what is said then, or why not.
-    async fn found(&self) -> Result<String, String> {
-        if !self.waiting.turn(Stage::Waits, Stage::Founds) {
-            return Err("TRYAGAIN this node is told so at this moment".to_owned());
+    /// Checks whether this node may create a cluster. Returns the reply text or the error.
+    async fn try_init(&self) -> Result<String, String> {
+        if !self.waiting.transition(PreJoinStage::Waiting, PreJoinStage::Founding) {
+            return Err("TRYAGAIN this node is already initializing a cluster".to_owned());
         }
         let (hosts, own) = (self.settings.join.clone().unwrap_or_default(), self.own.clone());
-        let looked = spawn_blocking(move || hosts.split(',').try_for_each(|host| look(host, &own)));
-        let looked = looked.await.unwrap_or_else(|why| Err(format!("ERR {why}")));
-        if let Err(why) = looked {
-            self.waiting.turn(Stage::Founds, Stage::Waits);
+        let checked = spawn_blocking(move || {
+            hosts.split(',').try_for_each(|host| check_no_cluster(host, &own))
+        });
+        let checked = checked.await.unwrap_or_else(|why| Err(format!("ERR {why}")));
+        if let Err(why) = checked {
+            self.waiting.transition(PreJoinStage::Founding, PreJoinStage::Waiting);
             return Err(format!("{why}. Nothing was done"));
         }
         let (node, cluster) = (self.settings.node, &self.settings.cluster);
-        tracing::info!("this node was told to begin the cluster {cluster}");
-        Ok(format!(
-            "{node} begins the cluster {cluster}; nodes that wait for it join by themselves"
-        ))
+        tracing::info!("initializing cluster {cluster}");
+        Ok(format!("{node} is initializing cluster {cluster}; waiting nodes join automatically"))
     }
 }
 
-/// Whether nobody at `host` is of a cluster, or about to begin one.
-fn look(host: &str, own: &str) -> Result<(), String> {
-    let said = asked_at(host).and_then(|mut asked| asked.ask(&["KV.JOIN", own]));
-    match said.map_err(|why| why.to_string()) {
-        Ok(_) => {
-            Err(format!("ERR {host} is of a cluster already, and lets this node in by itself"))
-        }
+/// Checks that the node at `host` neither belongs to a cluster nor is creating one.
+fn check_no_cluster(host: &str, own: &str) -> Result<(), String> {
+    let reply = connect_to(host).and_then(|mut client| client.call(&["KV.JOIN", own]));
+    match reply.map_err(|why| why.to_string()) {
+        Ok(_) => Err(format!(
+            "ERR {host} already belongs to a cluster, which this node joins automatically"
+        )),
         Err(why) if why.starts_with("WAITING ") => Ok(()),
         Err(why) if why.starts_with("FOUNDING ") => {
-            Err(format!("TRYAGAIN {host} is told to begin a cluster at this moment"))
+            Err(format!("TRYAGAIN {host} is initializing a cluster right now"))
         }
         Err(why) => Err(format!(
-            "ERR nobody knows whether {host} is of a cluster ({why}): start it, or leave it out of --join"
+            "ERR cannot tell whether {host} belongs to a cluster ({why}): start it, or leave it \
+             out of --join"
         )),
     }
 }

@@ -1,39 +1,42 @@
-//! How full a member's memory and disk are, by its own word, and which member is fullest (pure).
+//! Memory and disk usage as each member reports it, and the fullest member (sans-I/O).
 
-use crate::base::wire::{Cursor, Put, WireError};
+use crate::base::wire::{Cursor, WireError, WireWrite};
 
-/// What is used of something, in bytes.
+/// The usage of one resource, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Part {
-    /// So much of it is.
+pub struct ResourceUsage {
+    /// Bytes in use.
     pub used: u64,
-    /// There is so much of it; 0: nobody knows.
+    /// The capacity; 0 if unknown.
     pub limit: u64,
 }
 
-/// How full a member is.
+/// A member's memory and disk usage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Fullness {
-    /// What its keys take of `maxmemory`; without one, what its process takes of the memory that it may have.
-    pub memory: Part,
-    /// What is taken of the disk that its log lies on, by whomever.
-    pub disk: Part,
+pub struct MemberUsage {
+    /// Its keys' usage of `maxmemory`; without that limit, its process's usage of the memory
+    /// available to it.
+    pub memory: ResourceUsage,
+    /// The usage of the disk that holds its WAL, by all programs.
+    pub disk: ResourceUsage,
 }
 
-impl Part {
-    /// Of a hundred. More where the limit was lowered, or is not kept to the byte.
+impl ResourceUsage {
+    /// The usage in percent. It can exceed 100 if the limit was lowered or is not enforced exactly.
     pub fn percent(self) -> f64 {
         self.used as f64 * 100.0 / self.limit.max(1) as f64
     }
 }
 
-/// Who has used the greatest part, of those who have said so; of equals the first.
-pub fn fullest<Who>(parts: impl IntoIterator<Item = (Who, Part)>) -> Option<(Who, Part)> {
+/// The member with the highest percentage among those with a known limit; the first one on a tie.
+pub fn fullest<Who>(
+    parts: impl IntoIterator<Item = (Who, ResourceUsage)>,
+) -> Option<(Who, ResourceUsage)> {
     let known = parts.into_iter().filter(|(_, part)| part.limit > 0);
     known.reduce(|most, one| if one.1.percent() > most.1.percent() { one } else { most })
 }
 
-impl Fullness {
+impl MemberUsage {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         for part in [self.memory, self.disk] {
             out.put_u64(part.used);
@@ -41,9 +44,9 @@ impl Fullness {
         }
     }
 
-    pub(super) fn decode(cursor: &mut Cursor<'_>) -> Result<Fullness, WireError> {
-        let mut part = || Ok(Part { used: cursor.u64()?, limit: cursor.u64()? });
-        Ok(Fullness { memory: part()?, disk: part()? })
+    pub(super) fn decode(cursor: &mut Cursor<'_>) -> Result<MemberUsage, WireError> {
+        let mut part = || Ok(ResourceUsage { used: cursor.u64()?, limit: cursor.u64()? });
+        Ok(MemberUsage { memory: part()?, disk: part()? })
     }
 }
 
@@ -52,8 +55,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_fullest_has_used_the_greatest_part_not_the_most() {
-        let part = |node, used, limit| (node, Part { used, limit });
+    fn fullest_is_chosen_by_percentage_not_bytes() {
+        let part = |node, used, limit| (node, ResourceUsage { used, limit });
         let parts = [part(1, 900, 2_000), part(2, 80, 100), part(3, 8, 10), part(4, 7_000, 0)];
         assert_eq!(fullest(parts), Some(parts[1]));
         assert_eq!(fullest([parts[3]]), None);

@@ -1,60 +1,64 @@
-//! Who is alive: heartbeats from member to member, and suspicion that others must share (pure).
+//! The gossip failure detector (sans-I/O): heartbeats between members, and suspicion that other
+//! members must confirm.
 //!
-//! Every round a member tells some others how far its own life has come, whom it suspects, and what
-//! it knows of the rest. In a small cluster it tells everybody; in a large one a few in turn, and
-//! one that is suspected, so that a round costs the same whatever the cluster's size. Whoever is
-//! silent for longer than its rhythm explains ([`super::phi`]) is suspected, and given up when
-//! somebody else says the same. (Dynamo §4.8.2; van Renesse, Minsky and Hayden, "A gossip-style
-//! failure detection service", 1998; of SWIM the wish for a second opinion, Das, Gupta and
-//! Motivala 2002.)
+//! In every round a member sends some others its heartbeat version, its suspects, and what it knows
+//! of the rest. In a small cluster it sends to all. In a large one it sends to a few in rotation
+//! plus one suspect, so that a round's cost does not depend on the cluster's size. A member that is
+//! silent for longer than its heartbeat history explains ([`super::phi`]) is suspected, and
+//! declared dead once another member suspects it too. See Dynamo §4.8.2; van Renesse, Minsky and
+//! Hayden, "A gossip-style failure detection service", 1998; and, for the second opinion, SWIM
+//! (Das, Gupta and Motivala 2002).
 //!
 //! ```text
-//!            silent                 a second one says so too, or nobody else is left
+//!            silent                 a second member agrees, or no other is left
 //!   Alive ──────────► Suspect ─────────────────────────────────────► Confirmed
-//!     ▲ ▲      heard     │                                               │
-//!     │ └────────────────┘             some heartbeats, or a new life    │
+//!     ▲ ▲    heartbeat   │                                               │
+//!     │ └────────────────┘      several heartbeats, or a new generation  │
 //!     └──────────────────────────────────────────────────────────────────┘
-//!   any ── goodbye ──► Left ── heard anew ──► Alive
-//!   any ── nobody listens at its address, and it is silent too ──► Confirmed
+//!   any ── goodbye ──► Left ── new heartbeat ──► Alive
+//!   any ── connection refused, and silent too ──► Confirmed
 //! ```
 //!
-//! Invariants: only heartbeats of a member's own connection make it alive here, hearsay merely
-//! tells that it lives elsewhere; what this node slept through is held against nobody; a message's
-//! size is bounded, and so is the number of messages a round.
+//! Invariants: only heartbeats on a member's own connection make it alive here; rumours only show
+//! that it is alive elsewhere. A pause of this node is not counted against any member. The size of
+//! a message and the number of messages per round are bounded.
 
-use crate::base::chance::Chance;
+use crate::base::chance::SplitMix64;
 use crate::base::id::NodeId;
-use crate::base::time::{Moment, UnixMs};
+use crate::base::time::{MonotonicMs, UnixMs};
 
-use super::clock::{self, Clock};
-use super::heartbeat::{Message, Own, Pulse, RUMOURS_MAX, Rumour, SUSPECTS_MAX, Suspect};
-use super::phi::{self, Detector};
+use super::clock::{self, ClockSkewDetector};
+use super::heartbeat::{
+    GossipReport, HeartbeatVersion, Message, RUMOURS_MAX, Rumour, SUSPECTS_MAX, Suspect,
+};
+use super::phi::{self, PhiAccrualDetector};
 
-/// How gossip goes about. All nodes of a cluster should be given the same.
+/// Gossip parameters, which should be the same on all nodes of a cluster.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Options {
-    /// Milliseconds from one round to the next. A fifth of a second finds a silent member in
-    /// little more than one, at some 1.3 KB to each member a round at most.
+    /// Milliseconds between rounds. A fifth of a second detects a silent member in little more than
+    /// one second, at up to about 1.3 KB per member and round.
     pub round_ms: u64,
-    /// At most how long after the last event the machine expects the next call, in milliseconds.
+    /// The longest expected interval between two calls, in milliseconds.
     pub tick_ms: u64,
-    /// Up to so many others, all of them hear every round.
-    pub all_max: usize,
-    /// Beyond that, so many do, in turn.
+    /// With up to this many other members, every round goes to all of them.
+    pub broadcast_max: usize,
+    /// In larger clusters a round goes to this many, in rotation.
     pub fanout: usize,
     /// When a member's silence is suspicious.
     pub detector: phi::Options,
-    /// An own call that is later than this, in milliseconds, is a pause of this node: nobody could
-    /// be heard meanwhile.
+    /// A call that is late by more than this many milliseconds means that this node was paused and
+    /// could receive nothing.
     pub pause_ms: u64,
-    /// After a pause of so many milliseconds others have surely given this node up; after a shorter
-    /// one only if they say so.
-    pub away_ms: u64,
-    /// Heartbeats that bring back a member that was given up, so that a dying one does not flap.
-    pub beats_to_return: u8,
-    /// Members that must suspect one, this node included, as far as there are so many.
+    /// After a pause of this many milliseconds, other members have certainly declared this node
+    /// dead. After a shorter one, only if they say so.
+    pub long_pause_ms: u64,
+    /// Heartbeats needed to revive a member that was declared dead, so that a dying one does not
+    /// flap.
+    pub heartbeats_to_recover: u8,
+    /// Members that must share a suspicion, including this node, if there are that many.
     pub witnesses: usize,
-    /// How clocks are judged.
+    /// Clock skew detection.
     pub clock: clock::Options,
 }
 
@@ -63,152 +67,157 @@ impl Default for Options {
         Options {
             round_ms: 200,
             tick_ms: 50,
-            all_max: 5,
+            broadcast_max: 5,
             fanout: 3,
             detector: phi::Options::default(),
             pause_ms: 200,
-            away_ms: 3_000,
-            beats_to_return: 3,
+            long_pause_ms: 3_000,
+            heartbeats_to_recover: 3,
             witnesses: 2,
             clock: clock::Options::default(),
         }
     }
 }
 
-/// After a pause, what arrives has waited. For so long, in milliseconds, clocks are not compared,
-/// and whoever suspects this node does so for the pause.
+/// Messages that arrive just after a pause were delayed by it. For this many milliseconds clocks
+/// are not compared, and any suspicion of this node is attributed to the pause.
 const AFTER_PAUSE_MS: u64 = 1_000;
 
-/// Of so many members one more must suspect another.
-const WITNESSES_EACH: usize = 75;
+/// One more witness is required per this many members.
+const MEMBERS_PER_EXTRA_WITNESS: usize = 75;
 
-/// What is believed of a member.
+/// A member's state according to gossip.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MemberState {
-    /// It is heard.
+    /// Its heartbeats arrive.
     Alive,
-    /// It is not heard here, and nobody else says so.
+    /// It is silent here, but not enough other members agree.
     Suspect,
-    /// It is not heard, and others say so too.
+    /// It is silent, and other members agree.
     Confirmed,
-    /// It said goodbye.
+    /// It announced its shutdown.
     Left,
 }
 
-/// What the shell must do.
+/// An action or notification for the driver.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Effect {
     /// Send a heartbeat. If it cannot go out at once it is dropped, never queued.
     Send {
-        /// To whom.
+        /// The recipient.
         to: NodeId,
-        /// What.
+        /// The heartbeat.
         message: Message,
     },
-    /// A member's state is another now.
+    /// A member's state has changed.
     Changed {
-        /// Whose.
+        /// The member.
         node: NodeId,
-        /// Which.
+        /// Its new state.
         state: MemberState,
     },
-    /// Whether a clock is off is judged otherwise now: a member's by its own word, or this node's.
-    Clock {
-        /// Whose.
+    /// A clock's skew status has changed: a member's by its own report, or this node's.
+    ClockSkew {
+        /// The node.
         node: NodeId,
-        /// Whether it is off.
-        off: bool,
+        /// Whether its clock is skewed.
+        is_skewed: bool,
     },
-    /// This node slept, and for so long that others have given it up.
-    Away {
-        /// How long.
+    /// This node was paused for so long that others have declared it dead.
+    ResumedAfterPause {
+        /// The length of the pause.
         ms: u64,
     },
 }
 
-/// One member as it is seen from here.
+/// This node's view of one member.
 #[derive(Clone, PartialEq, Debug)]
-pub struct View {
-    /// What is believed of it.
+pub struct GossipView {
+    /// Its state.
     pub state: MemberState,
-    /// How sure it is that it is silent.
+    /// The suspicion level of the phi accrual detector.
     pub phi: f64,
-    /// Milliseconds since it was heard (or, if it never was, since it is waited for).
+    /// Milliseconds since its last heartbeat or, if there was none, since it was first expected.
     pub silence_ms: u64,
-    /// Milliseconds since others are known to have heard of it what this node has not; `None`:
-    /// nobody knows more than this node.
-    pub elsewhere_ms: Option<u64>,
-    /// How far its life is known; zeros if it was never heard.
-    pub pulse: Pulse,
-    /// What it says of itself.
-    pub own: Option<Own>,
-    /// Whether its clock is off, by its own word.
-    pub clock_off: bool,
+    /// Milliseconds since a rumour last showed a newer heartbeat than this node has received;
+    /// `None` if there is no newer one.
+    pub indirect_ms: Option<u64>,
+    /// Its latest heartbeat version; zeros if none was received.
+    pub version: HeartbeatVersion,
+    /// Its report about itself.
+    pub report: Option<GossipReport>,
+    /// Whether it reports its clock as skewed.
+    pub clock_skewed: bool,
     /// How far its clock is ahead of this node's.
-    pub clock_ms: Option<i64>,
-    /// Members heard here that suspect it.
+    pub clock_offset_ms: Option<i64>,
+    /// The live members that suspect it.
     pub suspected_by: Vec<NodeId>,
 }
 
 #[derive(Clone, Debug)]
-struct Member {
+struct GossipMember {
     node: NodeId,
     state: MemberState,
-    /// As it said itself.
-    pulse: Pulse,
-    /// As anybody said.
-    newest: Pulse,
-    /// With which heartbeat it said goodbye.
-    farewell: Option<Pulse>,
-    /// When hearsay last ran ahead of what it said itself.
-    hearsay: Option<Moment>,
-    direct: Detector,
-    /// Anybody's word counts here: notices the death of one that is seldom heard directly.
-    anywhere: Detector,
+    /// The latest version received directly.
+    version: HeartbeatVersion,
+    /// The latest version from any source.
+    newest: HeartbeatVersion,
+    /// The version of its goodbye heartbeat.
+    left_at: Option<HeartbeatVersion>,
+    /// When a rumour last ran ahead of its direct heartbeats.
+    indirect_at: Option<MonotonicMs>,
+    direct: PhiAccrualDetector,
+    /// Fed by rumours too, to detect the failure of a member that rarely sends directly.
+    any_source: PhiAccrualDetector,
     silent: bool,
-    /// Heartbeats since it was silent.
-    beats: u8,
-    /// Nobody listened at its address, and it was neither heard nor reached since.
+    /// Heartbeats since it was last silent.
+    heartbeats: u8,
+    /// Its address refused a connection, and there was no heartbeat or connection since.
     refused: bool,
-    own: Option<Own>,
-    clock_off: bool,
+    report: Option<GossipReport>,
+    clock_skewed: bool,
     suspects: Vec<Suspect>,
 }
 
-/// How often a member should be heard.
+/// The expected intervals between a member's heartbeats.
 #[derive(Clone, Copy, Debug)]
-struct Rhythm {
+struct HeartbeatIntervals {
     direct_ms: u64,
-    /// By anybody.
-    anywhere_ms: u64,
+    /// Including rumours.
+    any_source_ms: u64,
 }
 
-impl Rhythm {
-    fn of(others: usize, options: &Options) -> Rhythm {
-        let Options { round_ms, all_max, fanout, .. } = *options;
+impl HeartbeatIntervals {
+    fn for_cluster(others: usize, options: &Options) -> HeartbeatIntervals {
+        let Options { round_ms, broadcast_max, fanout, .. } = *options;
         let rounds = |at_once: usize| others.div_ceil(at_once.max(1)) as u64;
-        let direct = if others <= all_max { 1 } else { rounds(fanout) };
+        let direct = if others <= broadcast_max { 1 } else { rounds(fanout) };
         let anywhere = rounds(fanout * RUMOURS_MAX / 2).max(1);
-        Rhythm { direct_ms: round_ms * direct, anywhere_ms: round_ms * anywhere }
+        HeartbeatIntervals { direct_ms: round_ms * direct, any_source_ms: round_ms * anywhere }
     }
 }
 
-impl Member {
-    fn new(node: NodeId, options: &Options, rhythm: Rhythm, now: Moment) -> Member {
-        Member {
+impl GossipMember {
+    fn new(
+        node: NodeId,
+        options: &Options,
+        intervals: HeartbeatIntervals,
+        now: MonotonicMs,
+    ) -> GossipMember {
+        GossipMember {
             node,
             state: MemberState::Alive,
-            pulse: Pulse::default(),
-            newest: Pulse::default(),
-            farewell: None,
-            hearsay: None,
-            direct: Detector::new(options.detector, rhythm.direct_ms, now),
-            anywhere: Detector::new(options.detector, rhythm.anywhere_ms, now),
+            version: HeartbeatVersion::default(),
+            newest: HeartbeatVersion::default(),
+            left_at: None,
+            indirect_at: None,
+            direct: PhiAccrualDetector::new(options.detector, intervals.direct_ms, now),
+            any_source: PhiAccrualDetector::new(options.detector, intervals.any_source_ms, now),
             silent: false,
-            beats: 0,
+            heartbeats: 0,
             refused: false,
-            own: None,
-            clock_off: false,
+            report: None,
+            clock_skewed: false,
             suspects: Vec::new(),
         }
     }
@@ -221,257 +230,270 @@ impl Member {
 
 /// A pause of this node.
 #[derive(Clone, Copy, Debug)]
-struct Pause {
+struct ProcessPause {
     ms: u64,
-    /// Until when what arrives may have waited for its end.
-    settles: Moment,
-    /// Whether it was told that others have given this node up.
-    told: bool,
+    /// Until when arriving messages may have been delayed by it.
+    settles_at: MonotonicMs,
+    /// Whether the driver was notified that others have declared this node dead.
+    is_reported: bool,
 }
 
-/// One node's part in the gossip. See the head of this file.
+/// One node's gossip state machine.
 #[derive(Clone, Debug)]
 pub struct Gossip {
     options: Options,
     me: NodeId,
-    pulse: Pulse,
-    own: Own,
-    /// The others, by their ids.
-    members: Vec<Member>,
-    /// Places in `members`, in the order in which they have their turn.
-    turns: Vec<usize>,
-    turn: usize,
-    next_round: Moment,
-    /// The last call.
-    awake: Moment,
-    clock: Clock,
-    /// Whether this node has said goodbye. Rounds go on until its links close, and must not revoke it.
+    version: HeartbeatVersion,
+    report: GossipReport,
+    /// The other members, sorted by id.
+    members: Vec<GossipMember>,
+    /// Indices into `members`, in the order of rotation.
+    rotation: Vec<usize>,
+    rotation_index: usize,
+    next_round: MonotonicMs,
+    /// The time of the last call.
+    last_call: MonotonicMs,
+    clock: ClockSkewDetector,
+    /// Whether this node has said goodbye. Rounds continue until its links close, and must not
+    /// revoke it.
     is_leaving: bool,
-    /// The pause after which things are still settling.
-    pause: Option<Pause>,
-    chance: Chance,
+    /// A recent pause whose effects are still settling.
+    pause: Option<ProcessPause>,
+    rng: SplitMix64,
 }
 
 impl Gossip {
-    /// The part of `me`, in its life `generation` (later lives have greater ones), among `members`
-    /// (which may contain `me`). `seed` should differ from node to node.
+    /// Creates the state of `me` among `members`, which may contain `me`. `generation` must be
+    /// greater for later processes. `seed` should differ between nodes.
     pub fn new(
         options: Options,
         me: NodeId,
         generation: u64,
         members: &[NodeId],
-        now: Moment,
+        now: MonotonicMs,
         seed: u64,
     ) -> Gossip {
-        let mut chance = Chance::new(seed);
-        let phase = chance.place(options.round_ms as usize) as u64;
+        let mut rng = SplitMix64::new(seed);
+        let phase = rng.next_index(options.round_ms as usize) as u64;
         let mut gossip = Gossip {
             options,
             me,
-            pulse: Pulse { generation, counter: 0 },
-            own: Own::default(),
+            version: HeartbeatVersion { generation, counter: 0 },
+            report: GossipReport::default(),
             members: Vec::new(),
-            turns: Vec::new(),
-            turn: 0,
-            next_round: Moment(now.0 + phase),
-            awake: now,
-            clock: Clock::new(options.clock),
+            rotation: Vec::new(),
+            rotation_index: 0,
+            next_round: MonotonicMs(now.0 + phase),
+            last_call: now,
+            clock: ClockSkewDetector::new(options.clock),
             is_leaving: false,
             pause: None,
-            chance,
+            rng,
         };
         gossip.set_members(members, now);
         gossip
     }
 
-    /// Others come or go. What is known of those that stay, stays.
-    pub fn set_members(&mut self, members: &[NodeId], now: Moment) {
+    /// Updates the member list, keeping the state of the remaining members.
+    pub fn set_members(&mut self, members: &[NodeId], now: MonotonicMs) {
         let mut nodes: Vec<NodeId> = members.iter().copied().filter(|&n| n != self.me).collect();
         nodes.sort_unstable();
         nodes.dedup();
-        let rhythm = Rhythm::of(nodes.len(), &self.options);
+        let intervals = HeartbeatIntervals::for_cluster(nodes.len(), &self.options);
         let mut before = std::mem::take(&mut self.members);
         self.members = nodes
             .iter()
             .map(|&node| match before.iter().position(|member| member.node == node) {
                 Some(at) => before.swap_remove(at),
-                None => Member::new(node, &self.options, rhythm, now),
+                None => GossipMember::new(node, &self.options, intervals, now),
             })
             .collect();
         for gone in before {
             self.clock.forget(gone.node);
         }
-        self.turns = (0..self.members.len()).collect();
-        self.chance.shuffle(&mut self.turns);
-        self.turn = 0;
+        self.rotation = (0..self.members.len()).collect();
+        self.rng.shuffle(&mut self.rotation);
+        self.rotation_index = 0;
     }
 
-    fn place(&self, node: NodeId) -> Option<usize> {
+    fn index_of(&self, node: NodeId) -> Option<usize> {
         self.members.binary_search_by_key(&node, |member| member.node).ok()
     }
 
-    /// Time passes; to be called every [`Options::tick_ms`]. `wall`: the wall clock now; `own`:
-    /// what this node is like.
-    pub fn on_tick(&mut self, now: Moment, wall: UnixMs, own: &Own, out: &mut Vec<Effect>) {
-        self.wake(now, out);
-        self.own = *own;
-        if let Some(off) = self.clock.on_tick(now) {
-            out.push(Effect::Clock { node: self.me, off });
+    /// Advances time; call it every [`Options::tick_ms`]. `wall` is the current wall clock, and
+    /// `report` this node's report.
+    pub fn on_tick(
+        &mut self,
+        now: MonotonicMs,
+        wall: UnixMs,
+        report: &GossipReport,
+        out: &mut Vec<Effect>,
+    ) {
+        self.detect_pause(now, out);
+        self.report = *report;
+        if let Some(is_skewed) = self.clock.on_tick(now) {
+            out.push(Effect::ClockSkew { node: self.me, is_skewed });
         }
-        self.judge(now, out);
+        self.evaluate(now, out);
         if now >= self.next_round {
             self.round(wall, out);
-            // A round that is late does not make the next ones crowd.
-            let due = Moment(self.next_round.0 + self.options.round_ms);
+            // A late round does not cause a burst of further ones.
+            let due = MonotonicMs(self.next_round.0 + self.options.round_ms);
             let late = due <= now;
-            self.next_round = if late { Moment(now.0 + self.options.round_ms) } else { due };
+            self.next_round = if late { MonotonicMs(now.0 + self.options.round_ms) } else { due };
         }
     }
 
-    /// `from` says this on its own connection.
+    /// Handles a heartbeat that arrived on the connection of `from`.
     pub fn on_message(
         &mut self,
         from: NodeId,
         message: &Message,
-        now: Moment,
+        now: MonotonicMs,
         wall: UnixMs,
         out: &mut Vec<Effect>,
     ) {
-        self.wake(now, out);
-        let Some(at) = self.place(from) else { return };
-        if message.pulse > self.members[at].pulse {
-            self.heard(at, message, now, wall, out);
+        self.detect_pause(now, out);
+        let Some(at) = self.index_of(from) else { return };
+        if message.version > self.members[at].version {
+            self.on_heartbeat(at, message, now, wall, out);
         }
-        let given_up = |suspect: &Suspect| {
-            suspect.node == self.me && suspect.generation >= self.pulse.generation
+        let suspects_me = |suspect: &Suspect| {
+            suspect.node == self.me && suspect.generation >= self.version.generation
         };
-        if let Some(pause) = self.pause.filter(|pause| !pause.told)
-            && message.suspects.iter().any(given_up)
+        if let Some(pause) = self.pause.filter(|pause| !pause.is_reported)
+            && message.suspects.iter().any(suspects_me)
         {
-            self.pause = Some(Pause { told: true, ..pause });
-            out.push(Effect::Away { ms: pause.ms });
+            self.pause = Some(ProcessPause { is_reported: true, ..pause });
+            out.push(Effect::ResumedAfterPause { ms: pause.ms });
         }
         for rumour in &message.rumours {
-            self.hearsay(rumour, now, out);
+            self.on_rumour(rumour, now, out);
         }
-        self.judge(now, out);
+        self.evaluate(now, out);
     }
 
-    /// Nobody listens at the address of `node`: its process is gone, if it is not heard either.
-    pub fn on_refused(&mut self, node: NodeId, now: Moment, out: &mut Vec<Effect>) {
-        self.wake(now, out);
-        if let Some(at) = self.place(node) {
+    /// The address of `node` refused a connection. Its process is gone if it is silent too.
+    pub fn on_refused(&mut self, node: NodeId, now: MonotonicMs, out: &mut Vec<Effect>) {
+        self.detect_pause(now, out);
+        if let Some(at) = self.index_of(node) {
             self.members[at].refused = true;
-            self.judge(now, out);
+            self.evaluate(now, out);
         }
     }
 
-    /// Somebody listens at the address of `node` again.
+    /// The address of `node` accepts connections again.
     pub fn on_reached(&mut self, node: NodeId) {
-        if let Some(at) = self.place(node) {
+        if let Some(at) = self.index_of(node) {
             self.members[at].refused = false;
         }
     }
 
-    /// This node stops: everybody is told.
+    /// Announces this node's shutdown to all members.
     pub fn leave(&mut self, wall: UnixMs, out: &mut Vec<Effect>) {
-        self.pulse.counter += 1;
+        self.version.counter += 1;
         self.is_leaving = true;
         let message = self.message(wall);
-        let to = |member: &Member| Effect::Send { to: member.node, message: message.clone() };
+        let to = |member: &GossipMember| Effect::Send { to: member.node, message: message.clone() };
         out.extend(self.members.iter().map(to));
     }
 
-    /// Takes note of the time. A late call means that this node slept: what it did not hear
-    /// meanwhile was perhaps said.
-    fn wake(&mut self, now: Moment, out: &mut Vec<Effect>) {
-        let late_ms = now.since(self.awake).saturating_sub(self.options.tick_ms);
-        self.awake = self.awake.max(now);
-        self.pause = self.pause.filter(|pause| now < pause.settles);
+    /// Records the time of a call. A late call means that this node was paused, and may have missed
+    /// heartbeats that were sent.
+    fn detect_pause(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
+        let late_ms = now.since(self.last_call).saturating_sub(self.options.tick_ms);
+        self.last_call = self.last_call.max(now);
+        self.pause = self.pause.filter(|pause| now < pause.settles_at);
         if late_ms <= self.options.pause_ms {
             return;
         }
         for member in &mut self.members {
-            member.direct.excuse(late_ms, now);
-            member.anywhere.excuse(late_ms, now);
+            member.direct.discount_pause(late_ms, now);
+            member.any_source.discount_pause(late_ms, now);
         }
-        let told = late_ms >= self.options.away_ms;
-        self.pause = Some(Pause { ms: late_ms, settles: Moment(now.0 + AFTER_PAUSE_MS), told });
-        if told {
-            out.push(Effect::Away { ms: late_ms });
+        let is_reported = late_ms >= self.options.long_pause_ms;
+        self.pause = Some(ProcessPause {
+            ms: late_ms,
+            settles_at: MonotonicMs(now.0 + AFTER_PAUSE_MS),
+            is_reported,
+        });
+        if is_reported {
+            out.push(Effect::ResumedAfterPause { ms: late_ms });
         }
     }
 
-    /// A member spoke for itself, and it is news.
-    fn heard(
+    /// Handles a new direct heartbeat.
+    fn on_heartbeat(
         &mut self,
         at: usize,
         message: &Message,
-        now: Moment,
+        now: MonotonicMs,
         wall: UnixMs,
         out: &mut Vec<Effect>,
     ) {
         let options = self.options;
         let member = &mut self.members[at];
         let node = member.node;
-        if message.pulse.generation > member.pulse.generation {
-            // Another process: its rhythm and its clock are its own, and it is here.
+        if message.version.generation > member.version.generation {
+            // A new process: reset its heartbeat history and clock samples, and consider it alive
+            // at once.
             self.clock.forget(node);
-            member.direct = Detector::new(options.detector, member.direct.expected_ms(), now);
-            member.beats = options.beats_to_return;
+            member.direct =
+                PhiAccrualDetector::new(options.detector, member.direct.expected_ms(), now);
+            member.heartbeats = options.heartbeats_to_recover;
         } else {
-            member.direct.heard(now);
-            member.beats = member.beats.saturating_add(1);
+            member.direct.heartbeat(now);
+            member.heartbeats = member.heartbeats.saturating_add(1);
         }
-        member.pulse = message.pulse;
-        member.hearsay = None;
-        if message.pulse > member.newest {
-            member.newest = message.pulse;
-            member.anywhere.heard(now);
+        member.version = message.version;
+        member.indirect_at = None;
+        if message.version > member.newest {
+            member.newest = message.version;
+            member.any_source.heartbeat(now);
         }
         member.refused = false;
-        member.own = Some(message.own);
+        member.report = Some(message.own);
         member.suspects.clone_from(&message.suspects);
-        if member.clock_off != message.clock_off {
-            member.clock_off = message.clock_off;
-            out.push(Effect::Clock { node, off: message.clock_off });
+        if member.clock_skewed != message.clock_skewed {
+            member.clock_skewed = message.clock_skewed;
+            out.push(Effect::ClockSkew { node, is_skewed: message.clock_skewed });
         }
         if self.pause.is_none() {
             self.clock.on_heartbeat(node, message.wall, wall, now);
         }
         if message.leaving {
-            self.members[at].farewell = Some(message.pulse);
-            self.turn_to(at, MemberState::Left, out);
+            self.members[at].left_at = Some(message.version);
+            self.set_state(at, MemberState::Left, out);
         } else if self.members[at].state == MemberState::Left {
-            self.turn_to(at, MemberState::Alive, out);
+            self.set_state(at, MemberState::Alive, out);
         }
     }
 
-    fn hearsay(&mut self, rumour: &Rumour, now: Moment, out: &mut Vec<Effect>) {
+    fn on_rumour(&mut self, rumour: &Rumour, now: MonotonicMs, out: &mut Vec<Effect>) {
         if rumour.node == self.me {
-            // An earlier process of this node is remembered that came further: a clock that went
-            // back, or a wiped folder. What this one says must count as later.
-            if rumour.pulse > self.pulse
-                && let Some(generation) = rumour.pulse.generation.checked_add(1)
+            // Peers remember an earlier process of this node with a higher version: its clock went
+            // back, or its data directory was wiped. This process's heartbeats must rank later.
+            if rumour.version > self.version
+                && let Some(generation) = rumour.version.generation.checked_add(1)
             {
-                self.pulse.generation = generation;
+                self.version.generation = generation;
             }
             return;
         }
-        let Some(at) = self.place(rumour.node) else { return };
+        let Some(at) = self.index_of(rumour.node) else { return };
         let member = &mut self.members[at];
-        if rumour.pulse > member.newest {
-            member.newest = rumour.pulse;
-            member.anywhere.heard(now);
-            member.hearsay = Some(now);
+        if rumour.version > member.newest {
+            member.newest = rumour.version;
+            member.any_source.heartbeat(now);
+            member.indirect_at = Some(now);
         }
-        if rumour.left && rumour.pulse == member.newest && rumour.pulse > member.pulse {
-            member.farewell = Some(rumour.pulse);
-            self.turn_to(at, MemberState::Left, out);
+        if rumour.left && rumour.version == member.newest && rumour.version > member.version {
+            member.left_at = Some(rumour.version);
+            self.set_state(at, MemberState::Left, out);
         }
     }
 
-    fn turn_to(&mut self, at: usize, state: MemberState, out: &mut Vec<Effect>) {
+    fn set_state(&mut self, at: usize, state: MemberState, out: &mut Vec<Effect>) {
         let member = &mut self.members[at];
         if member.state != state {
             member.state = state;
@@ -479,142 +501,156 @@ impl Gossip {
         }
     }
 
-    /// Judges every member anew.
-    fn judge(&mut self, now: Moment, out: &mut Vec<Effect>) {
-        let by_hearsay = self.members.len() > self.options.all_max;
+    /// Re-evaluates every member.
+    fn evaluate(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
+        let uses_rumours = self.members.len() > self.options.broadcast_max;
         for member in &mut self.members {
-            // A refusal alone may come from a wrong address: somebody who is heard is there.
+            // A refusal alone may be due to a wrong address: a member whose heartbeats arrive is
+            // alive.
             let refused =
                 member.refused && member.direct.silence_ms(now) >= 2 * member.direct.expected_ms();
             member.silent = refused
                 || member.direct.is_silent(now)
-                || by_hearsay && member.anywhere.is_silent(now);
+                || uses_rumours && member.any_source.is_silent(now);
             if member.silent {
-                member.beats = 0;
+                member.heartbeats = 0;
             }
         }
         for at in 0..self.members.len() {
-            let state = self.verdict(at);
+            let state = self.next_state(at);
             if state == MemberState::Suspect && self.members[at].state == MemberState::Alive {
-                // Who else suspects it waits for this word.
+                // Send a round at once: other members that suspect it are waiting for confirmation.
                 self.next_round = self.next_round.min(now);
             }
-            self.turn_to(at, state, out);
+            self.set_state(at, state, out);
         }
     }
 
-    fn verdict(&self, at: usize) -> MemberState {
+    fn next_state(&self, at: usize) -> MemberState {
         let member = &self.members[at];
         match (member.state, member.silent) {
             (MemberState::Left, _) => MemberState::Left,
             (MemberState::Confirmed, true) => MemberState::Confirmed,
-            (MemberState::Confirmed, false) if member.beats < self.options.beats_to_return => {
+            (MemberState::Confirmed, false)
+                if member.heartbeats < self.options.heartbeats_to_recover =>
+            {
                 MemberState::Confirmed
             }
             (_, false) => MemberState::Alive,
             (_, true) if member.refused => MemberState::Confirmed,
             (_, true) => {
-                let others_alive = self.heard_members().count();
+                let others_alive = self.live_members().count();
                 let witnesses = 1 + self.witnesses_against(member).count();
-                // Of many, some are always wrong at the same time.
-                let needed = self.options.witnesses + self.members.len() / WITNESSES_EACH;
+                // In a large cluster, some members are always wrong at the same time.
+                let needed =
+                    self.options.witnesses + self.members.len() / MEMBERS_PER_EXTRA_WITNESS;
                 let needed = needed.min(1 + others_alive);
                 if witnesses >= needed { MemberState::Confirmed } else { MemberState::Suspect }
             }
         }
     }
 
-    fn heard_members(&self) -> impl Iterator<Item = &Member> {
+    fn live_members(&self) -> impl Iterator<Item = &GossipMember> {
         self.members.iter().filter(|member| !member.silent && member.state == MemberState::Alive)
     }
 
-    fn witnesses_against<'a>(&'a self, member: &'a Member) -> impl Iterator<Item = NodeId> + 'a {
-        let says_so = |other: &&Member| other.suspects(member.node, member.pulse.generation);
-        self.heard_members().filter(says_so).map(|other| other.node)
+    fn witnesses_against<'a>(
+        &'a self,
+        member: &'a GossipMember,
+    ) -> impl Iterator<Item = NodeId> + 'a {
+        let suspects_it =
+            |other: &&GossipMember| other.suspects(member.node, member.version.generation);
+        self.live_members().filter(suspects_it).map(|other| other.node)
     }
 
     fn round(&mut self, wall: UnixMs, out: &mut Vec<Effect>) {
-        self.pulse.counter += 1;
+        self.version.counter += 1;
         let message = self.message(wall);
-        for at in self.partners() {
+        for at in self.round_targets() {
             out.push(Effect::Send { to: self.members[at].node, message: message.clone() });
         }
     }
 
-    /// The places of those who are told this round.
-    fn partners(&mut self) -> Vec<usize> {
+    /// The indices of this round's recipients.
+    fn round_targets(&mut self) -> Vec<usize> {
         let count = self.members.len();
-        if count <= self.options.all_max {
+        if count <= self.options.broadcast_max {
             return (0..count).collect();
         }
-        let mut partners: Vec<usize> =
-            (0..self.options.fanout).map(|step| self.turns[(self.turn + step) % count]).collect();
-        self.turn = (self.turn + self.options.fanout) % count;
+        let mut targets: Vec<usize> = (0..self.options.fanout)
+            .map(|step| self.rotation[(self.rotation_index + step) % count])
+            .collect();
+        self.rotation_index = (self.rotation_index + self.options.fanout) % count;
         let silent: Vec<usize> =
-            (0..count).filter(|at| self.members[*at].silent && !partners.contains(at)).collect();
+            (0..count).filter(|at| self.members[*at].silent && !targets.contains(at)).collect();
         if !silent.is_empty() {
-            partners.push(silent[self.chance.place(silent.len())]);
+            targets.push(silent[self.rng.next_index(silent.len())]);
         }
-        partners
+        targets
     }
 
     fn message(&self, wall: UnixMs) -> Message {
-        let silent = |member: &&Member| member.silent && member.state != MemberState::Left;
+        let silent = |member: &&GossipMember| member.silent && member.state != MemberState::Left;
         let suspects = self.members.iter().filter(silent).take(SUSPECTS_MAX);
-        let suspect =
-            |member: &Member| Suspect { node: member.node, generation: member.newest.generation };
-        // What is newest first: the rest has come round by others.
-        let mut known: Vec<&Member> =
-            self.members.iter().filter(|member| member.newest != Pulse::default()).collect();
+        let suspect = |member: &GossipMember| Suspect {
+            node: member.node,
+            generation: member.newest.generation,
+        };
+        // Prefer the newest rumours; the rest have spread through other members.
+        let mut known: Vec<&GossipMember> = self
+            .members
+            .iter()
+            .filter(|member| member.newest != HeartbeatVersion::default())
+            .collect();
         if known.len() > RUMOURS_MAX {
             known.select_nth_unstable_by_key(RUMOURS_MAX, |member| {
-                std::cmp::Reverse(member.anywhere.heard_at())
+                std::cmp::Reverse(member.any_source.last_heartbeat_at())
             });
             known.truncate(RUMOURS_MAX);
         }
-        let rumour = |member: &Member| Rumour {
+        let rumour = |member: &GossipMember| Rumour {
             node: member.node,
-            pulse: member.newest,
-            left: member.farewell == Some(member.newest),
+            version: member.newest,
+            left: member.left_at == Some(member.newest),
         };
         Message {
-            pulse: self.pulse,
+            version: self.version,
             wall,
             leaving: self.is_leaving,
-            clock_off: self.clock.is_off(),
-            own: self.own,
+            clock_skewed: self.clock.is_skewed(),
+            own: self.report,
             suspects: suspects.map(suspect).collect(),
             rumours: known.into_iter().map(rumour).collect(),
         }
     }
 
-    /// How far this node's own life has come.
-    pub fn pulse(&self) -> Pulse {
-        self.pulse
+    /// This node's own heartbeat version.
+    pub fn version(&self) -> HeartbeatVersion {
+        self.version
     }
 
-    /// What is believed of a member; `None`: it is none, or this node.
+    /// A member's state; `None` for a non-member or this node.
     pub fn state(&self, node: NodeId) -> Option<MemberState> {
-        self.place(node).map(|at| self.members[at].state)
+        self.index_of(node).map(|at| self.members[at].state)
     }
 
-    /// This node's clock among the others'.
-    pub fn clock(&self) -> &Clock {
+    /// The skew detector of this node's clock.
+    pub fn clock(&self) -> &ClockSkewDetector {
         &self.clock
     }
 
-    /// One member as it is seen from here; `None`: it is none, or this node.
-    pub fn view(&self, node: NodeId, now: Moment) -> Option<View> {
-        let member = &self.members[self.place(node)?];
-        Some(View {
+    /// This node's view of a member; `None` for a non-member or this node.
+    pub fn view(&self, node: NodeId, now: MonotonicMs) -> Option<GossipView> {
+        let member = &self.members[self.index_of(node)?];
+        Some(GossipView {
             state: member.state,
             phi: member.direct.phi(now),
             silence_ms: member.direct.silence_ms(now),
-            elsewhere_ms: member.hearsay.map(|at| now.since(at)),
-            pulse: member.pulse,
-            own: member.own,
-            clock_off: member.clock_off,
-            clock_ms: self.clock.offset_ms(node),
+            indirect_ms: member.indirect_at.map(|at| now.since(at)),
+            version: member.version,
+            report: member.report,
+            clock_skewed: member.clock_skewed,
+            clock_offset_ms: self.clock.offset_ms(node),
             suspected_by: self.witnesses_against(member).collect(),
         })
     }

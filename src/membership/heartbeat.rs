@@ -1,105 +1,107 @@
-//! What members say to each other about themselves and the rest, and its bytes (pure).
+//! The gossip heartbeat and its wire format (sans-I/O).
 //!
-//! A heartbeat names its sender's life and count, what the sender is like now, whom it suspects, and
-//! the newest counts that it knows of some others, heard by itself or by hearsay. Its size is
-//! bounded whatever the size of the cluster.
+//! A heartbeat carries its sender's generation and counter, its current status, its suspects, and
+//! the newest versions that it knows of some other members, directly or by rumour. Its size is
+//! bounded for any cluster size.
 //!
 //! ```text
 //! | format u8 | flags u8 | generation u64 | counter u64 | wall clock u64 | epoch u64
 //! | processor u16 | commands u32 | recovering u16
 //! | n u16 | n × suspect { node u16, generation u64 }
 //! | n u16 | n × rumour  { node u16, flags u8, generation u64, counter u64 }
-//! | memory used u64 | of u64 | disk used u64 | of u64                          format 2 only
+//! | memory used u64 | limit u64 | disk used u64 | limit u64              format 2 only
 //! ```
 //!
-//! Format 2 is for who is known to read it: whoever says nothing of its fullness writes format 1.
+//! Format 2 is only for peers that are known to read it. A heartbeat without usage figures is
+//! written in format 1.
 //!
-//! Invariant: decoding what was encoded gives the same, and no bytes make it panic or allocate
-//! more than the limits below.
+//! Invariant: encoding round-trips, and no input makes decoding panic or allocate more than the
+//! limits below.
 
 use crate::base::id::NodeId;
 use crate::base::time::UnixMs;
-use crate::base::wire::{Cursor, Put, WireError};
+use crate::base::wire::{Cursor, WireError, WireWrite};
 
-use super::fullness::Fullness;
+use super::fullness::MemberUsage;
 
-/// The layouts above.
+/// The format bytes of the layouts above.
 const FORMAT: u8 = 1;
-const WITH_FULLNESS: u8 = 2;
+const FORMAT_WITH_USAGE: u8 = 2;
 
-/// Most suspects in one heartbeat. More than that is a split so wide that any are enough.
+/// Maximum suspects per heartbeat. More than that means a partition so wide that any subset will
+/// do.
 pub const SUSPECTS_MAX: usize = 64;
 
-/// Most rumours in one heartbeat; the rest have their turn in the next ones.
+/// Maximum rumours per heartbeat; the rest go into later ones.
 pub const RUMOURS_MAX: usize = 32;
 
-const COUNTING: u8 = 1;
+const ELIGIBLE: u8 = 1;
 const LEAVING: u8 = 2;
-const CLOCK_OFF: u8 = 4;
+const CLOCK_SKEWED: u8 = 4;
 
-/// What a member says of itself.
+/// A member's report about itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Own {
-    /// Whether it counts in R and W.
+pub struct GossipReport {
+    /// Whether it is quorum-eligible.
     pub counting: bool,
     /// Vnodes that it has not recovered yet.
     pub recovering: u16,
-    /// Processor time that it takes, in percent of one core.
+    /// Its processor usage, in percent of one core.
     pub processor_percent: u16,
     /// Commands that it ran in the last second.
     pub commands_per_s: u32,
     /// The epoch of its topology.
     pub epoch: u64,
-    /// How full it is; `None`: an earlier release does not say so.
-    pub fullness: Option<Fullness>,
+    /// Its memory and disk usage; `None` from an earlier release.
+    pub fullness: Option<MemberUsage>,
 }
 
-/// How far a member's life is known: a later generation is a later process, and in each it counts
-/// its heartbeats.
+/// The version of a heartbeat: the generation orders a member's processes, and the counter the
+/// heartbeats of one process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub struct Pulse {
+pub struct HeartbeatVersion {
     /// The process.
     pub generation: u64,
     /// Heartbeats of that process.
     pub counter: u64,
 }
 
-/// A member that the sender has not heard for too long.
+/// A member that has been silent for too long, as seen by the sender.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Suspect {
-    /// Who.
+    /// The suspected member.
     pub node: NodeId,
-    /// In which life; a later one is not meant.
+    /// Its generation; later ones are not suspected.
     pub generation: u64,
 }
 
-/// What the sender knows of another member's pulse.
+/// The latest heartbeat version that the sender knows of another member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Rumour {
-    /// Who.
+    /// The member.
     pub node: NodeId,
-    /// How far.
-    pub pulse: Pulse,
-    /// Whether it ended with a goodbye.
+    /// Its heartbeat version.
+    pub version: HeartbeatVersion,
+    /// Whether that heartbeat was a goodbye.
     pub left: bool,
 }
 
 /// One heartbeat.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Message {
-    /// The sender's.
-    pub pulse: Pulse,
+    /// The sender's heartbeat version.
+    pub version: HeartbeatVersion,
     /// The sender's wall clock.
     pub wall: UnixMs,
-    /// The sender stops: its last heartbeat.
+    /// The sender is shutting down.
     pub leaving: bool,
-    /// The sender's clock is off, so it does not coordinate.
-    pub clock_off: bool,
-    /// What the sender is like.
-    pub own: Own,
-    /// Whom it suspects; at most [`SUSPECTS_MAX`].
+    /// The sender's clock is skewed, so it does not coordinate.
+    pub clock_skewed: bool,
+    /// The sender's report about itself.
+    pub own: GossipReport,
+    /// The members that it suspects; at most [`SUSPECTS_MAX`].
     pub suspects: Vec<Suspect>,
-    /// What it knows of others; at most [`RUMOURS_MAX`].
+    /// What it knows of other members; at most [`RUMOURS_MAX`].
     pub rumours: Vec<Rumour>,
 }
 
@@ -107,14 +109,14 @@ impl Message {
     /// Appends the bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let flag = |set: bool, bit: u8| if set { bit } else { 0 };
-        out.put_u8(if self.own.fullness.is_some() { WITH_FULLNESS } else { FORMAT });
+        out.put_u8(if self.own.fullness.is_some() { FORMAT_WITH_USAGE } else { FORMAT });
         out.put_u8(
-            flag(self.own.counting, COUNTING)
+            flag(self.own.counting, ELIGIBLE)
                 | flag(self.leaving, LEAVING)
-                | flag(self.clock_off, CLOCK_OFF),
+                | flag(self.clock_skewed, CLOCK_SKEWED),
         );
-        out.put_u64(self.pulse.generation);
-        out.put_u64(self.pulse.counter);
+        out.put_u64(self.version.generation);
+        out.put_u64(self.version.counter);
         out.put_u64(self.wall.0);
         out.put_u64(self.own.epoch);
         out.put_u16(self.own.processor_percent);
@@ -131,29 +133,29 @@ impl Message {
         for rumour in rumours {
             out.put_u16(rumour.node.0);
             out.put_u8(flag(rumour.left, LEAVING));
-            out.put_u64(rumour.pulse.generation);
-            out.put_u64(rumour.pulse.counter);
+            out.put_u64(rumour.version.generation);
+            out.put_u64(rumour.version.counter);
         }
         if let Some(fullness) = &self.own.fullness {
             fullness.encode(out);
         }
     }
 
-    /// Reads one heartbeat.
+    /// Decodes one heartbeat.
     ///
     /// # Errors
-    /// The bytes are not one.
+    /// The bytes are not a valid heartbeat.
     pub fn decode(bytes: &[u8]) -> Result<Message, WireError> {
         let mut cursor = Cursor::new(bytes);
         let format = cursor.u8()?;
-        if ![FORMAT, WITH_FULLNESS].contains(&format) {
+        if ![FORMAT, FORMAT_WITH_USAGE].contains(&format) {
             return Err(WireError::Malformed("format of a heartbeat"));
         }
-        let flags = flags(cursor.u8()?, COUNTING | LEAVING | CLOCK_OFF)?;
-        let pulse = Pulse { generation: cursor.u64()?, counter: cursor.u64()? };
+        let flags = flags(cursor.u8()?, ELIGIBLE | LEAVING | CLOCK_SKEWED)?;
+        let version = HeartbeatVersion { generation: cursor.u64()?, counter: cursor.u64()? };
         let (wall, epoch) = (UnixMs(cursor.u64()?), cursor.u64()?);
-        let mut own = Own {
-            counting: flags & COUNTING != 0,
+        let mut own = GossipReport {
+            counting: flags & ELIGIBLE != 0,
             epoch,
             processor_percent: cursor.u16()?,
             commands_per_s: cursor.u32()?,
@@ -165,15 +167,15 @@ impl Message {
         })?;
         let rumours = list(&mut cursor, RUMOURS_MAX, |cursor| {
             let (node, flags) = (NodeId(cursor.u16()?), flags_of(cursor, LEAVING)?);
-            let pulse = Pulse { generation: cursor.u64()?, counter: cursor.u64()? };
-            Ok(Rumour { node, pulse, left: flags & LEAVING != 0 })
+            let version = HeartbeatVersion { generation: cursor.u64()?, counter: cursor.u64()? };
+            Ok(Rumour { node, version, left: flags & LEAVING != 0 })
         })?;
-        if format == WITH_FULLNESS {
-            own.fullness = Some(Fullness::decode(&mut cursor)?);
+        if format == FORMAT_WITH_USAGE {
+            own.fullness = Some(MemberUsage::decode(&mut cursor)?);
         }
         cursor.end()?;
-        let (leaving, clock_off) = (flags & LEAVING != 0, flags & CLOCK_OFF != 0);
-        Ok(Message { pulse, wall, leaving, clock_off, own, suspects, rumours })
+        let (leaving, clock_skewed) = (flags & LEAVING != 0, flags & CLOCK_SKEWED != 0);
+        Ok(Message { version, wall, leaving, clock_skewed, own, suspects, rumours })
     }
 }
 
@@ -199,41 +201,52 @@ fn list<T>(
 
 #[cfg(test)]
 mod tests {
-    use super::super::fullness::Part;
+    use super::super::fullness::ResourceUsage;
     use super::*;
     use proptest::prelude::*;
 
     fn message() -> impl Strategy<Value = Message> {
-        let pulse = || {
+        let version = || {
             (any::<u64>(), any::<u64>())
-                .prop_map(|(generation, counter)| Pulse { generation, counter })
+                .prop_map(|(generation, counter)| HeartbeatVersion { generation, counter })
         };
         let suspect = (any::<u16>(), any::<u64>())
             .prop_map(|(node, generation)| Suspect { node: NodeId(node), generation });
-        let rumour = (any::<u16>(), pulse(), any::<bool>())
-            .prop_map(|(node, pulse, left)| Rumour { node: NodeId(node), pulse, left });
-        let part = || (any::<u64>(), any::<u64>()).prop_map(|(used, limit)| Part { used, limit });
-        let fullness = (part(), part()).prop_map(|(memory, disk)| Fullness { memory, disk });
+        let rumour = (any::<u16>(), version(), any::<bool>())
+            .prop_map(|(node, version, left)| Rumour { node: NodeId(node), version, left });
+        let part =
+            || (any::<u64>(), any::<u64>()).prop_map(|(used, limit)| ResourceUsage { used, limit });
+        let fullness = (part(), part()).prop_map(|(memory, disk)| MemberUsage { memory, disk });
         let fullness = proptest::option::of(fullness);
         let own = (any::<bool>(), any::<u16>(), any::<u16>(), any::<u32>(), any::<u64>(), fullness)
             .prop_map(
-                |(counting, recovering, processor_percent, commands_per_s, epoch, fullness)| Own {
-                    counting,
-                    recovering,
-                    processor_percent,
-                    commands_per_s,
-                    epoch,
-                    fullness,
+                |(counting, recovering, processor_percent, commands_per_s, epoch, fullness)| {
+                    GossipReport {
+                        counting,
+                        recovering,
+                        processor_percent,
+                        commands_per_s,
+                        epoch,
+                        fullness,
+                    }
                 },
             );
         (
-            (pulse(), any::<u64>(), any::<bool>(), any::<bool>(), own),
+            (version(), any::<u64>(), any::<bool>(), any::<bool>(), own),
             proptest::collection::vec(suspect, 0..=SUSPECTS_MAX),
             proptest::collection::vec(rumour, 0..=RUMOURS_MAX),
         )
-            .prop_map(|((pulse, wall, leaving, clock_off, own), suspects, rumours)| {
-                Message { pulse, wall: UnixMs(wall), leaving, clock_off, own, suspects, rumours }
-            })
+            .prop_map(
+                |((version, wall, leaving, clock_skewed, own), suspects, rumours)| Message {
+                    version,
+                    wall: UnixMs(wall),
+                    leaving,
+                    clock_skewed,
+                    own,
+                    suspects,
+                    rumours,
+                },
+            )
     }
 
     fn bytes_of(message: &Message) -> Vec<u8> {
@@ -244,14 +257,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_encoded_is_decoded(message in message()) {
+        fn heartbeat_round_trips(message in message()) {
             let bytes = bytes_of(&message);
             prop_assert_eq!(Message::decode(&bytes), Ok(message));
             prop_assert!(bytes.len() < 1_400, "one packet: {}", bytes.len());
         }
 
         #[test]
-        fn no_truncation_is_taken_for_the_whole(message in message()) {
+        fn truncated_heartbeat_is_rejected(message in message()) {
             let bytes = bytes_of(&message);
             for end in 0..bytes.len() {
                 prop_assert!(Message::decode(&bytes[..end]).is_err());
@@ -261,7 +274,7 @@ mod tests {
         #[test]
         fn garbage_never_panics(mut bytes: Vec<u8>) {
             let _ = Message::decode(&bytes);
-            for format in [FORMAT, WITH_FULLNESS] {
+            for format in [FORMAT, FORMAT_WITH_USAGE] {
                 if let Some(first) = bytes.first_mut() {
                     *first = format;
                 }
@@ -271,13 +284,13 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_are_these() {
+    fn encoding_matches_golden_bytes() {
         let mut message = Message {
-            pulse: Pulse { generation: 1, counter: 2 },
+            version: HeartbeatVersion { generation: 1, counter: 2 },
             wall: UnixMs(3),
             leaving: false,
-            clock_off: true,
-            own: Own {
+            clock_skewed: true,
+            own: GossipReport {
                 counting: true,
                 recovering: 7,
                 processor_percent: 5,
@@ -288,7 +301,7 @@ mod tests {
             suspects: vec![Suspect { node: NodeId(8), generation: 9 }],
             rumours: vec![Rumour {
                 node: NodeId(10),
-                pulse: Pulse { generation: 11, counter: 12 },
+                version: HeartbeatVersion { generation: 11, counter: 12 },
                 left: true,
             }],
         };
@@ -302,8 +315,9 @@ mod tests {
             1, 0,  10, 0,  2,  11, 0, 0, 0, 0, 0, 0, 0,  12, 0, 0, 0, 0, 0, 0, 0,
         ];
         assert_eq!(bytes_of(&message), pinned);
-        let (memory, disk) = (Part { used: 13, limit: 14 }, Part { used: 15, limit: 16 });
-        message.own.fullness = Some(Fullness { memory, disk });
+        let (memory, disk) =
+            (ResourceUsage { used: 13, limit: 14 }, ResourceUsage { used: 15, limit: 16 });
+        message.own.fullness = Some(MemberUsage { memory, disk });
         let numbers = [13u64, 14, 15, 16].map(u64::to_le_bytes).concat();
         assert_eq!(bytes_of(&message), [&[2], &pinned[1..], &numbers].concat());
     }

@@ -1,187 +1,202 @@
-//! Which lives of which nodes have been met, and whether a node has forgotten one of its own (pure).
+//! Node incarnations (sans-I/O): detects that a node has lost its data directory or was restored
+//! from an older copy.
 //!
-//! A node can lose its folder, or get an older copy of it in its place, and cannot know that by
-//! itself. So every start draws a random *mark*, which the folder keeps, and others remember the
-//! last start of the node that they met. When they meet again they name it:
+//! A node cannot detect that by itself. So every start draws a random *nonce*, which is stored in
+//! the data directory, and peers remember the last start of the node that they met. They report it
+//! when they meet again:
 //!
 //! ```text
-//!              the folder's starts           a peer: "I met your start 3, marked 5c"
-//!   as it was  1:a7  2:19  3:5c  4:f0        3 is known: all is well
-//!   wiped      1:e0                          3 is not: the next life begins at 4
-//!   older      1:a7  2:19  3:d1  4:08        3 is another one: the next life begins at 5
+//!              starts in the directory       a peer: "I met your start 3, nonce 5c"
+//!   intact     1:a7  2:19  3:5c  4:f0        3 is known: all is well
+//!   wiped      1:e0                          3 is unknown: the next incarnation is 4
+//!   older      1:a7  2:19  3:d1  4:08        3 differs: the next incarnation is 5
 //! ```
 //!
-//! Numbers alone would not do: a folder that lost its later starts may have been started on again,
-//! unheard, until its number was above all that is remembered.
+//! Start numbers alone would not suffice. A directory that lost its later starts may have been
+//! started again in isolation, until its number exceeded all that peers remember.
 //!
-//! What others say of a third node's lives is believed where nothing is known: a node that has lost
-//! its own memory hears of everybody from the first that it meets. It never replaces what was met,
-//! for the third node may not have been asked about that.
+//! A peer's information about a third node is accepted where there is none yet, so a node that has
+//! lost its own table learns of all nodes from the first peer that it meets. It never replaces a
+//! direct record, because the third node may not have verified it.
 //!
-//! Invariant: a start is met only when the node that lives it has seen what is remembered of it,
-//! and found nothing there that it had forgotten.
+//! Invariant: a start is recorded only after its node has seen what the peer remembered of it, and
+//! found nothing there that it had lost.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::base::id::{Actor, Boot, NodeId};
-use crate::base::wire::{Cursor, Put, WireError};
+use crate::base::wire::{Cursor, WireError, WireWrite};
 
-/// Marks that a folder keeps. A peer that was away for more starts than that is not asked about.
-pub const MARKS_MAX: usize = 256;
+/// How many nonces a data directory keeps. What a peer remembers from before those is not verified.
+pub const NONCES_MAX: usize = 256;
 
-/// One life of a node, as others know it.
+/// One incarnation of a node, as its peers know it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Met {
-    /// How often its folder had been started on, that time included.
+pub struct Incarnation {
+    /// How often its data directory had been started, including this time.
     pub start: u32,
-    /// Its boot; the highest that was heard of, if that is another life's.
+    /// Its boot number, or a higher one reported for another incarnation.
     pub boot: Boot,
-    /// What the start drew.
-    pub mark: u64,
+    /// The random nonce of this start.
+    pub nonce: u64,
 }
 
-/// The starts of one node that its own folder knows of.
+/// The starts of one node, as recorded in its own data directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Starts {
-    /// The first whose mark is kept. What was before is known, or lost and mended.
+pub struct StartHistory {
+    /// The first start whose nonce is kept. Earlier ones count as known, or were lost and
+    /// recovered.
     first: u32,
-    marks: VecDeque<u64>,
+    nonces: VecDeque<u64>,
 }
 
-impl Starts {
-    /// Those of a folder that was started on so often, and kept no marks.
-    pub fn unmarked(starts: u32) -> Starts {
-        Starts { first: starts.saturating_add(1), marks: VecDeque::new() }
+impl StartHistory {
+    /// The history of a directory that was started `starts` times without recording nonces.
+    pub fn without_nonces(starts: u32) -> StartHistory {
+        StartHistory { first: starts.saturating_add(1), nonces: VecDeque::new() }
     }
 
-    /// Those from `first` on, with these marks; the last that can be kept of them.
-    pub fn marked(first: u32, marks: impl IntoIterator<Item = u64>) -> Starts {
-        let mut starts = Starts { first, marks: marks.into_iter().collect() };
-        starts.bound();
+    /// The history from start `first` on, with these nonces, trimmed to the newest that fit.
+    pub fn with_nonces(first: u32, nonces: impl IntoIterator<Item = u64>) -> StartHistory {
+        let mut starts = StartHistory { first, nonces: nonces.into_iter().collect() };
+        starts.trim();
         starts
     }
 
-    /// The first whose mark is kept, and the marks from there on.
-    pub fn kept(&self) -> (u32, impl Iterator<Item = u64> + '_) {
-        (self.first, self.marks.iter().copied())
+    /// The first start whose nonce is kept, and the nonces from there on.
+    pub fn retained(&self) -> (u32, impl Iterator<Item = u64> + '_) {
+        (self.first, self.nonces.iter().copied())
     }
 
-    /// The number of the last one.
+    /// The number of the last start.
     pub fn last(&self) -> u32 {
-        (self.first - 1).saturating_add(self.marks.len() as u32)
+        (self.first - 1).saturating_add(self.nonces.len() as u32)
     }
 
-    /// The mark of the last one; 0 if it has none.
-    pub fn mark(&self) -> u64 {
-        self.marks.back().copied().unwrap_or(0)
+    /// The nonce of the last start; 0 if it has none.
+    pub fn nonce(&self) -> u64 {
+        self.nonces.back().copied().unwrap_or(0)
     }
 
-    /// The folder is started on.
-    pub fn begin(&mut self, mark: u64) {
-        self.marks.push_back(mark);
-        self.bound();
+    /// Records a start.
+    pub fn record_start(&mut self, nonce: u64) {
+        self.nonces.push_back(nonce);
+        self.trim();
     }
 
-    /// A life that others have met is not among these: another begins, of which nobody can have
-    /// heard. What was before it need not be known any more.
-    pub fn begin_behind(&mut self, met: &Met, mark: u64) {
-        *self = Starts::marked(self.last().max(met.start).saturating_add(1), [mark]);
+    /// A peer has met an incarnation that is not in this history. Begins a new one that no peer can
+    /// know yet, and drops the earlier starts.
+    pub fn restart_after(&mut self, incarnation: &Incarnation, nonce: u64) {
+        *self = StartHistory::with_nonces(
+            self.last().max(incarnation.start).saturating_add(1),
+            [nonce],
+        );
     }
 
-    /// Whether the folder, which lives its life `boot` now, knows of a life that somebody has met.
-    pub fn know(&self, boot: Boot, met: &Met) -> bool {
-        let at = met.start.checked_sub(self.first);
-        let known = at.is_none_or(|at| self.marks.get(at as usize) == Some(&met.mark));
-        known && met.boot <= boot
+    /// Whether this directory, currently at boot number `boot`, knows an incarnation that a peer
+    /// has met.
+    pub fn recognizes(&self, boot: Boot, incarnation: &Incarnation) -> bool {
+        let at = incarnation.start.checked_sub(self.first);
+        let known = at.is_none_or(|at| self.nonces.get(at as usize) == Some(&incarnation.nonce));
+        known && incarnation.boot <= boot
     }
 
-    fn bound(&mut self) {
-        let over = self.marks.len().saturating_sub(MARKS_MAX);
-        self.marks.drain(..over);
+    fn trim(&mut self) {
+        let over = self.nonces.len().saturating_sub(NONCES_MAX);
+        self.nonces.drain(..over);
         self.first += over as u32;
     }
 }
 
-/// What a node knows of all nodes' lives.
+/// The last known incarnation of each node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Lives {
-    met: BTreeMap<NodeId, Met>,
+pub struct IncarnationTable {
+    by_node: BTreeMap<NodeId, Incarnation>,
 }
 
-impl Lives {
-    /// Whether none was ever met.
+impl IncarnationTable {
+    /// Whether no node was ever met.
     pub fn is_empty(&self) -> bool {
-        self.met.is_empty()
+        self.by_node.is_empty()
     }
 
-    /// What is known of a node.
-    pub fn of(&self, node: NodeId) -> Option<&Met> {
-        self.met.get(&node)
+    /// The last known incarnation of a node.
+    pub fn get(&self, node: NodeId) -> Option<&Incarnation> {
+        self.by_node.get(&node)
     }
 
-    /// Whether somebody's life is over, or was never heard of: nothing comes of it any more.
-    pub fn is_over(&self, actor: Actor) -> bool {
-        self.of(actor.node()).is_none_or(|met| met.boot != actor.boot())
+    /// Whether an actor's incarnation has ended or is unknown, so that no more writes will come
+    /// from it.
+    pub fn has_ended(&self, actor: Actor) -> bool {
+        self.get(actor.node()).is_none_or(|incarnation| incarnation.boot != actor.boot())
     }
 
-    /// All of it, in the order of the nodes.
-    pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Met)> {
-        self.met.iter().map(|(&node, met)| (node, met))
+    /// All entries, in node order.
+    pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Incarnation)> {
+        self.by_node.iter().map(|(&node, incarnation)| (node, incarnation))
     }
 
-    /// Nodes of which `others` know a later start than this does.
-    pub fn outlived<'a>(&'a self, others: &'a Lives) -> impl Iterator<Item = NodeId> + 'a {
-        let later = |(node, said): &(NodeId, &Met)| {
-            self.of(*node).is_none_or(|known| said.start > known.start)
+    /// The nodes for which `others` has a later start than this table.
+    pub fn restarted_in<'a>(
+        &'a self,
+        others: &'a IncarnationTable,
+    ) -> impl Iterator<Item = NodeId> + 'a {
+        let later = |(node, reported): &(NodeId, &Incarnation)| {
+            self.get(*node).is_none_or(|known| reported.start > known.start)
         };
         others.iter().filter(later).map(|(node, _)| node)
     }
 
-    /// A node was met in this life, and knows what was remembered of it. Whether that is news.
-    pub fn meet(&mut self, node: NodeId, met: Met) -> bool {
-        let boot = self.of(node).map_or(met.boot, |known| known.boot.max(met.boot));
-        let met = Met { boot, ..met };
-        self.met.insert(node, met) != Some(met)
+    /// Records an incarnation met directly, whose node has verified what was remembered of it.
+    /// Returns whether the table changed.
+    pub fn record(&mut self, node: NodeId, incarnation: Incarnation) -> bool {
+        let boot =
+            self.get(node).map_or(incarnation.boot, |known| known.boot.max(incarnation.boot));
+        let incarnation = Incarnation { boot, ..incarnation };
+        self.by_node.insert(node, incarnation) != Some(incarnation)
     }
 
-    /// Somebody else says what it knows, to the node `me`. Whether that is news.
-    pub fn hear(&mut self, me: NodeId, others: &Lives) -> bool {
+    /// Merges a peer's table into that of node `me`. Returns whether it changed.
+    pub fn merge_indirect(&mut self, me: NodeId, others: &IncarnationTable) -> bool {
         let before = self.clone();
-        for (node, said) in others.iter().filter(|&(node, _)| node != me) {
-            let known = self.met.entry(node).or_insert(*said);
-            known.boot = known.boot.max(said.boot);
+        for (node, reported) in others.iter().filter(|&(node, _)| node != me) {
+            let known = self.by_node.entry(node).or_insert(*reported);
+            known.boot = known.boot.max(reported.boot);
         }
         *self != before
     }
 
-    /// Appends it as it travels: `count u16 │ { node u16 · start u32 · boot u16 · mark u64 } …`.
+    /// Appends the wire format: `count u16 │ { node u16 · start u32 · boot u16 · nonce u64 } …`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u16(self.met.len() as u16);
-        for (node, Met { start, boot, mark }) in self.iter() {
+        out.put_u16(self.by_node.len() as u16);
+        for (node, Incarnation { start, boot, nonce }) in self.iter() {
             out.put_u16(node.0);
             out.put_u32(*start);
             out.put_u16(boot.0);
-            out.put_u64(*mark);
+            out.put_u64(*nonce);
         }
     }
 
-    /// Reads what was encoded.
+    /// Decodes the wire format.
     ///
     /// # Errors
-    /// It ends too early.
-    pub fn decode(at: &mut Cursor<'_>) -> Result<Lives, WireError> {
-        let mut met = BTreeMap::new();
+    /// The input is truncated.
+    pub fn decode(at: &mut Cursor<'_>) -> Result<IncarnationTable, WireError> {
+        let mut by_node = BTreeMap::new();
         for _ in 0..at.u16()? {
             let node = NodeId(at.u16()?);
-            met.insert(node, Met { start: at.u32()?, boot: Boot(at.u16()?), mark: at.u64()? });
+            by_node.insert(
+                node,
+                Incarnation { start: at.u32()?, boot: Boot(at.u16()?), nonce: at.u64()? },
+            );
         }
-        Ok(Lives { met })
+        Ok(IncarnationTable { by_node })
     }
 }
 
-impl FromIterator<(NodeId, Met)> for Lives {
-    fn from_iter<T: IntoIterator<Item = (NodeId, Met)>>(all: T) -> Lives {
-        Lives { met: all.into_iter().collect() }
+impl FromIterator<(NodeId, Incarnation)> for IncarnationTable {
+    fn from_iter<T: IntoIterator<Item = (NodeId, Incarnation)>>(all: T) -> IncarnationTable {
+        IncarnationTable { by_node: all.into_iter().collect() }
     }
 }
 
@@ -191,88 +206,102 @@ mod tests {
 
     const ME: NodeId = NodeId(9);
 
-    fn met(start: u32, boot: u16, mark: u64) -> Met {
-        Met { start, boot: Boot(boot), mark }
+    fn met(start: u32, boot: u16, nonce: u64) -> Incarnation {
+        Incarnation { start, boot: Boot(boot), nonce }
     }
 
     #[test]
-    fn others_tell_who_has_lived_again() {
+    fn other_table_reveals_restarted_nodes() {
         let (one, two, three) = (NodeId(1), NodeId(2), NodeId(3));
-        let known = Lives::from_iter([(one, met(4, 1, 7)), (two, met(4, 1, 7))]);
+        let known = IncarnationTable::from_iter([(one, met(4, 1, 7)), (two, met(4, 1, 7))]);
         let others = [(one, met(5, 1, 8)), (two, met(4, 2, 7)), (three, met(1, 1, 9))];
-        let outlived: Vec<_> = known.outlived(&Lives::from_iter(others)).collect();
-        assert_eq!(outlived, [one, three]);
+        let restarted: Vec<_> = known.restarted_in(&IncarnationTable::from_iter(others)).collect();
+        assert_eq!(restarted, [one, three]);
     }
 
     #[test]
-    fn a_folder_knows_its_own_starts_and_no_others() {
-        let mut starts = Starts::unmarked(0);
-        (1..=4).for_each(|start| starts.begin(start * 11));
-        assert_eq!((starts.last(), starts.mark()), (4, 44));
+    fn history_recognizes_only_its_own_starts() {
+        let mut starts = StartHistory::without_nonces(0);
+        (1..=4).for_each(|start| starts.record_start(start * 11));
+        assert_eq!((starts.last(), starts.nonce()), (4, 44));
         for start in 1..=4 {
-            assert!(starts.know(Boot(2), &met(start, 2, u64::from(start) * 11)));
-            assert!(!starts.know(Boot(2), &met(start, 2, 7)), "another folder's start {start}");
+            assert!(starts.recognizes(Boot(2), &met(start, 2, u64::from(start) * 11)));
+            assert!(
+                !starts.recognizes(Boot(2), &met(start, 2, 7)),
+                "another directory's start {start}"
+            );
         }
-        assert!(!starts.know(Boot(2), &met(5, 2, 55)), "a start that is lost");
-        assert!(!starts.know(Boot(2), &met(3, 3, 33)), "a boot that is lost");
+        assert!(!starts.recognizes(Boot(2), &met(5, 2, 55)), "a start that is lost");
+        assert!(!starts.recognizes(Boot(2), &met(3, 3, 33)), "a boot that is lost");
     }
 
     #[test]
-    fn a_number_that_has_overtaken_the_memory_of_others_helps_nobody() {
-        let mut copy = Starts::marked(1, [10, 20]);
-        (0..9).for_each(|again| copy.begin(100 + again));
+    fn higher_start_number_does_not_hide_a_restored_copy() {
+        let mut copy = StartHistory::with_nonces(1, [10, 20]);
+        (0..9).for_each(|again| copy.record_start(100 + again));
         let remembered = met(3, 1, 30);
-        assert!(copy.last() > remembered.start && !copy.know(Boot(9), &remembered));
+        assert!(copy.last() > remembered.start && !copy.recognizes(Boot(9), &remembered));
     }
 
     #[test]
-    fn a_life_begun_behind_a_lost_one_answers_for_all_before() {
-        let mut starts = Starts::marked(1, [1]);
-        starts.begin_behind(&met(8, 5, 80), 90);
-        assert_eq!((starts.last(), starts.mark()), (9, 90));
+    fn restart_after_loss_covers_all_earlier_starts() {
+        let mut starts = StartHistory::with_nonces(1, [1]);
+        starts.restart_after(&met(8, 5, 80), 90);
+        assert_eq!((starts.last(), starts.nonce()), (9, 90));
         for start in 0..9 {
-            assert!(starts.know(Boot(6), &met(start, 5, 7)), "start {start} is behind it");
+            assert!(starts.recognizes(Boot(6), &met(start, 5, 7)), "start {start} is behind it");
         }
-        assert!(starts.know(Boot(6), &met(9, 6, 90)) && !starts.know(Boot(6), &met(9, 6, 7)));
-        starts.begin_behind(&met(3, 7, 30), 100);
-        assert_eq!((starts.last(), starts.mark()), (10, 100), "it never goes back");
+        assert!(
+            starts.recognizes(Boot(6), &met(9, 6, 90))
+                && !starts.recognizes(Boot(6), &met(9, 6, 7))
+        );
+        starts.restart_after(&met(3, 7, 30), 100);
+        assert_eq!((starts.last(), starts.nonce()), (10, 100), "it never goes back");
     }
 
     #[test]
-    fn only_the_last_marks_are_kept() {
-        let mut starts = Starts::unmarked(40);
-        (0..MARKS_MAX as u64 + 5).for_each(|mark| starts.begin(mark));
-        let (first, marks) = starts.kept();
-        assert_eq!((first, marks.count(), starts.last()), (46, MARKS_MAX, 301));
-        assert!(starts.know(Boot(0), &met(45, 0, 999)) && !starts.know(Boot(0), &met(46, 0, 999)));
-        let (first, marks) = starts.kept();
-        assert_eq!(Starts::marked(first, marks), starts.clone());
+    fn only_the_last_nonces_are_kept() {
+        let mut starts = StartHistory::without_nonces(40);
+        (0..NONCES_MAX as u64 + 5).for_each(|nonce| starts.record_start(nonce));
+        let (first, nonces) = starts.retained();
+        assert_eq!((first, nonces.count(), starts.last()), (46, NONCES_MAX, 301));
+        assert!(
+            starts.recognizes(Boot(0), &met(45, 0, 999))
+                && !starts.recognizes(Boot(0), &met(46, 0, 999))
+        );
+        let (first, nonces) = starts.retained();
+        assert_eq!(StartHistory::with_nonces(first, nonces), starts.clone());
     }
 
     #[test]
-    fn what_was_met_is_not_replaced_by_what_was_heard() {
-        let mut lives = Lives::default();
-        assert!(lives.is_empty() && lives.meet(NodeId(1), met(3, 2, 30)));
-        assert!(!lives.meet(NodeId(1), met(3, 2, 30)));
+    fn direct_record_is_not_replaced_by_indirect_one() {
+        let mut table = IncarnationTable::default();
+        assert!(table.is_empty() && table.record(NodeId(1), met(3, 2, 30)));
+        assert!(!table.record(NodeId(1), met(3, 2, 30)));
         let others = [(NodeId(1), met(7, 4, 70)), (NodeId(2), met(5, 5, 50)), (ME, met(6, 6, 60))];
-        let others = Lives::from_iter(others);
-        assert!(lives.hear(ME, &others) && !lives.hear(ME, &others));
-        assert_eq!(lives.of(NodeId(1)), Some(&met(3, 4, 30)), "its own mark, and the highest boot");
-        assert_eq!((lives.of(NodeId(2)), lives.of(ME)), (Some(&met(5, 5, 50)), None));
-        assert!(lives.meet(NodeId(1), met(8, 1, 80)));
-        assert_eq!(lives.of(NodeId(1)), Some(&met(8, 4, 80)));
+        let others = IncarnationTable::from_iter(others);
+        assert!(table.merge_indirect(ME, &others) && !table.merge_indirect(ME, &others));
+        assert_eq!(
+            table.get(NodeId(1)),
+            Some(&met(3, 4, 30)),
+            "its own nonce, and the highest boot"
+        );
+        assert_eq!((table.get(NodeId(2)), table.get(ME)), (Some(&met(5, 5, 50)), None));
+        assert!(table.record(NodeId(1), met(8, 1, 80)));
+        assert_eq!(table.get(NodeId(1)), Some(&met(8, 4, 80)));
     }
 
     #[test]
-    fn it_is_read_as_it_was_written_and_no_other() {
-        let lives = Lives::from_iter([(NodeId(1), met(3, 2, 30)), (NodeId(700), met(5, 6, 50))]);
+    fn table_round_trips_and_rejects_truncation() {
+        let table =
+            IncarnationTable::from_iter([(NodeId(1), met(3, 2, 30)), (NodeId(700), met(5, 6, 50))]);
         let mut bytes = Vec::new();
-        lives.encode(&mut bytes);
+        table.encode(&mut bytes);
         assert_eq!(bytes[..2], [2, 0]);
         assert_eq!(bytes.len(), 2 + 2 * 16);
-        assert_eq!(Lives::decode(&mut Cursor::new(&bytes)), Ok(lives));
+        assert_eq!(IncarnationTable::decode(&mut Cursor::new(&bytes)), Ok(table));
         for cut in 0..bytes.len() {
-            assert!(Lives::decode(&mut Cursor::new(&bytes[..cut])).is_err());
+            assert!(IncarnationTable::decode(&mut Cursor::new(&bytes[..cut])).is_err());
         }
     }
 }

@@ -1,8 +1,10 @@
-//! Who is in the cluster and who is reachable: gossip, generations and phi-accrual suspicion (pure).
+//! Cluster membership and failure detection (sans-I/O): gossip, generations and phi accrual
+//! suspicion.
 //!
-//! [`gossip`] says who is heard, [`steering`] makes of that and of the links what routing may
-//! believe, [`clock`] judges this node's own clock. Suspicion steers routing, never ownership.
-//! [`lives`] finds out nodes that have lost their folders, [`fullness`] those that run out of room.
+//! [`gossip`] tracks which members are alive. [`steering`] combines that with link events into the
+//! peer status that routing uses. [`clock`] detects skew of this node's own clock. Suspicion
+//! affects routing, never ownership. [`lives`] detects nodes that have lost their data directory,
+//! and [`fullness`] those that are running out of memory or disk.
 
 pub mod clock;
 pub mod fullness;

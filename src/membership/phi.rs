@@ -1,15 +1,16 @@
-//! How sure one may be that a member has gone silent: an accrual failure detector (pure).
+//! The phi accrual failure detector (sans-I/O): how certain it is that a member has gone silent.
 //!
-//! Phi is the negative decimal logarithm of the chance that a heartbeat is merely late, judged by
-//! how irregular the ones before were: phi 1 is wrong once in ten times, phi 8 once in a hundred
-//! million. So one threshold fits a quiet network and a loaded machine. (Hayashibara, Défago, Yared
-//! and Katayama, "The φ accrual failure detector", 2004; the tail of the normal distribution is
-//! Bowling et al.'s logistic one, 2009; far out it is a little early: phi 8 at 5.2 deviations for 5.6.)
+//! Phi is the negative decimal logarithm of the probability that a heartbeat is merely late, given
+//! the variation of the earlier ones: phi 1 is wrong once in ten times, phi 8 once in a hundred
+//! million. So one threshold fits both a quiet network and a loaded machine (Hayashibara, Défago,
+//! Yared and Katayama, "The φ accrual failure detector", 2004). The normal distribution's tail uses
+//! the logistic approximation of Bowling et al., 2009, which is slightly early far out: phi 8 at
+//! 5.2 deviations instead of 5.6.
 //!
-//! Invariant: phi never falls while nothing is heard, and is finite.
+//! Invariant: phi is finite, and never falls while no heartbeat arrives.
 //!
 //! ```text
-//!   heard   heard  heard      heard ·············· now
+//!   beat    beat   beat       beat ··············· now
 //!     │       │      │          │◄──── silence ────►│
 //!     └───────┴──────┴──────────┘
 //!      window of intervals → mean, deviation        phi = −log10 P(interval > silence)
@@ -17,55 +18,61 @@
 
 use std::collections::VecDeque;
 
-use crate::base::time::Moment;
+use crate::base::time::MonotonicMs;
 
-/// What a detector goes by.
+/// Parameters of the detector.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Options {
-    /// Intervals that are remembered. More of them forget a busy hour more slowly.
+    /// The number of intervals kept. A larger window forgets a busy period more slowly.
     pub window: usize,
-    /// The deviation is at least this share of the expected interval: a silent network for an hour
-    /// does not make the first late heartbeat a suspect. With 1.0 and phi 8 about six intervals
-    /// may pass.
-    pub deviation_share_min: f64,
-    /// An interval counts as at most this many expected ones, so that a long outage that ended
-    /// does not blunt the detector, while many long intervals do widen it.
-    pub interval_share_max: f64,
-    /// Phi from which on a member is suspected.
+    /// The minimum deviation, as a multiple of the expected interval, so that the first late
+    /// heartbeat after a long calm causes no suspicion. With 1.0 and phi 8, about six intervals may
+    /// pass.
+    pub min_deviation_ratio: f64,
+    /// Caps an interval at this multiple of the expected one, so that one long outage does not
+    /// blunt the detector, while many long intervals do widen it.
+    pub max_interval_ratio: f64,
+    /// The phi at which a member is suspected.
     pub threshold: f64,
 }
 
 impl Default for Options {
     fn default() -> Options {
-        Options { window: 64, deviation_share_min: 1.0, interval_share_max: 8.0, threshold: 8.0 }
+        Options { window: 64, min_deviation_ratio: 1.0, max_interval_ratio: 8.0, threshold: 8.0 }
     }
 }
 
-/// One member's heartbeats as they arrive here.
+/// The failure detector for one member's heartbeats.
 #[derive(Clone, Debug)]
-pub struct Detector {
+pub struct PhiAccrualDetector {
     options: Options,
     expected_ms: u64,
     intervals: VecDeque<u64>,
     sum: u64,
     sum_of_squares: u64,
-    heard: Moment,
+    heartbeat: MonotonicMs,
 }
 
-impl Detector {
-    /// A member that should be heard every `expected_ms`, and counts as heard `now`.
-    pub fn new(options: Options, expected_ms: u64, now: Moment) -> Detector {
+impl PhiAccrualDetector {
+    /// A detector that expects a heartbeat every `expected_ms`, and assumes one at `now`.
+    pub fn new(options: Options, expected_ms: u64, now: MonotonicMs) -> PhiAccrualDetector {
         let expected_ms = expected_ms.max(1);
         let intervals = VecDeque::with_capacity(options.window.max(1));
-        let mut detector =
-            Detector { options, expected_ms, intervals, sum: 0, sum_of_squares: 0, heard: now };
-        // One sample of what is expected, so that there is a mean from the start.
-        detector.remember(expected_ms);
+        let mut detector = PhiAccrualDetector {
+            options,
+            expected_ms,
+            intervals,
+            sum: 0,
+            sum_of_squares: 0,
+            heartbeat: now,
+        };
+        // Seed with the expected interval, so that there is a mean from the start.
+        detector.record_interval(expected_ms);
         detector
     }
 
-    fn remember(&mut self, interval: u64) {
-        let most = self.expected_ms as f64 * self.options.interval_share_max;
+    fn record_interval(&mut self, interval: u64) {
+        let most = self.expected_ms as f64 * self.options.max_interval_ratio;
         let interval = interval.min(most as u64);
         if self.intervals.len() >= self.options.window.max(1)
             && let Some(oldest) = self.intervals.pop_front()
@@ -79,29 +86,29 @@ impl Detector {
     }
 
     /// A heartbeat arrived.
-    pub fn heard(&mut self, now: Moment) {
-        self.remember(now.since(self.heard));
-        self.heard = self.heard.max(now);
+    pub fn heartbeat(&mut self, now: MonotonicMs) {
+        self.record_interval(now.since(self.heartbeat));
+        self.heartbeat = self.heartbeat.max(now);
     }
 
-    /// The last `ms` are not held against the member: it was this node that did not listen.
-    pub fn excuse(&mut self, ms: u64, now: Moment) {
-        self.heard = Moment(self.heard.0.saturating_add(ms)).min(now);
+    /// Does not count the last `ms` as silence, because this node was paused.
+    pub fn discount_pause(&mut self, ms: u64, now: MonotonicMs) {
+        self.heartbeat = MonotonicMs(self.heartbeat.0.saturating_add(ms)).min(now);
     }
 
-    /// When the member was last heard, or excused.
-    pub fn heard_at(&self) -> Moment {
-        self.heard
+    /// The time of the last heartbeat, shifted by discounted pauses.
+    pub fn last_heartbeat_at(&self) -> MonotonicMs {
+        self.heartbeat
     }
 
-    /// How often the member should be heard, in milliseconds.
+    /// The expected heartbeat interval, in milliseconds.
     pub fn expected_ms(&self) -> u64 {
         self.expected_ms
     }
 
-    /// Milliseconds since the last heartbeat, without what was excused.
-    pub fn silence_ms(&self, now: Moment) -> u64 {
-        now.since(self.heard)
+    /// Milliseconds since the last heartbeat, excluding discounted pauses.
+    pub fn silence_ms(&self, now: MonotonicMs) -> u64 {
+        now.since(self.heartbeat)
     }
 
     /// The mean interval in milliseconds.
@@ -109,18 +116,18 @@ impl Detector {
         self.sum as f64 / self.intervals.len() as f64
     }
 
-    /// The deviation of intervals in milliseconds, never below its minimum.
+    /// The standard deviation of the intervals in milliseconds, never below its minimum.
     pub fn deviation_ms(&self) -> f64 {
         let mean = self.mean_ms();
         let squares = self.sum_of_squares as f64 / self.intervals.len() as f64;
-        let least = self.expected_ms as f64 * self.options.deviation_share_min;
+        let least = self.expected_ms as f64 * self.options.min_deviation_ratio;
         (squares - mean * mean).max(0.0).sqrt().max(least)
     }
 
-    /// How sure it is that the member has gone silent.
-    pub fn phi(&self, now: Moment) -> f64 {
-        let away = (self.silence_ms(now) as f64 - self.mean_ms()) / self.deviation_ms();
-        let logit = away * (1.597_6 + 0.070_566 * away * away);
+    /// The suspicion level at `now`.
+    pub fn phi(&self, now: MonotonicMs) -> f64 {
+        let deviations = (self.silence_ms(now) as f64 - self.mean_ms()) / self.deviation_ms();
+        let logit = deviations * (1.597_6 + 0.070_566 * deviations * deviations);
         // log10(1 + e^x), which is x / ln 10 long before e^x overflows.
         if logit > 500.0 {
             logit * std::f64::consts::LOG10_E
@@ -130,7 +137,7 @@ impl Detector {
     }
 
     /// Whether phi has reached the threshold.
-    pub fn is_silent(&self, now: Moment) -> bool {
+    pub fn is_silent(&self, now: MonotonicMs) -> bool {
         self.phi(now) >= self.options.threshold
     }
 }
@@ -140,52 +147,54 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn beating(intervals: &[u64]) -> (Detector, Moment) {
-        let mut now = Moment(5_000);
-        let mut detector = Detector::new(Options::default(), 200, now);
+    fn with_intervals(intervals: &[u64]) -> (PhiAccrualDetector, MonotonicMs) {
+        let mut now = MonotonicMs(5_000);
+        let mut detector = PhiAccrualDetector::new(Options::default(), 200, now);
         for interval in intervals {
-            now = Moment(now.0 + interval);
-            detector.heard(now);
+            now = MonotonicMs(now.0 + interval);
+            detector.heartbeat(now);
         }
         (detector, now)
     }
 
-    fn silent_after(detector: &Detector, now: Moment) -> u64 {
-        (0..1_000_000).find(|ms| detector.is_silent(Moment(now.0 + ms))).expect("some day")
+    fn silent_after(detector: &PhiAccrualDetector, now: MonotonicMs) -> u64 {
+        (0..1_000_000)
+            .find(|ms| detector.is_silent(MonotonicMs(now.0 + ms)))
+            .expect("phi reaches the threshold eventually")
     }
 
     #[test]
     fn a_regular_member_is_suspected_after_some_six_intervals() {
-        let (detector, now) = beating(&[200; 100]);
+        let (detector, now) = with_intervals(&[200; 100]);
         let after = silent_after(&detector, now);
         assert!((1_150..1_350).contains(&after), "{after}");
-        assert!(detector.phi(Moment(now.0 + 200)) < 0.5);
+        assert!(detector.phi(MonotonicMs(now.0 + 200)) < 0.5);
     }
 
     #[test]
-    fn an_irregular_one_is_given_more_time() {
+    fn irregular_member_gets_more_time() {
         let irregular: Vec<u64> = (0..100).map(|n| if n % 4 == 0 { 1_100 } else { 100 }).collect();
-        let (detector, now) = beating(&irregular);
+        let (detector, now) = with_intervals(&irregular);
         let after = silent_after(&detector, now);
         assert!((2_000..3_500).contains(&after), "{after}");
     }
 
     #[test]
-    fn one_long_outage_does_not_blunt_it() {
+    fn one_long_outage_does_not_blunt_the_detector() {
         let mut intervals = vec![200; 64];
         intervals.push(3_600_000);
-        let (detector, now) = beating(&intervals);
+        let (detector, now) = with_intervals(&intervals);
         assert!(silent_after(&detector, now) < 1_600);
     }
 
     #[test]
-    fn what_is_excused_is_not_held_against_a_member() {
-        let (mut detector, now) = beating(&[200; 10]);
-        let later = Moment(now.0 + 10_000);
+    fn local_pause_does_not_count_as_silence() {
+        let (mut detector, now) = with_intervals(&[200; 10]);
+        let later = MonotonicMs(now.0 + 10_000);
         assert!(detector.is_silent(later));
-        detector.excuse(9_900, later);
+        detector.discount_pause(9_900, later);
         assert_eq!(detector.silence_ms(later), 100);
-        detector.excuse(u64::MAX, later);
+        detector.discount_pause(u64::MAX, later);
         assert_eq!(detector.silence_ms(later), 0);
     }
 
@@ -193,10 +202,10 @@ mod tests {
     fn the_tail_is_that_of_a_normal_distribution() {
         // −log10 of the upper tail at 1 … 5 deviations.
         let known = [(1, 0.7995), (2, 1.6430), (3, 2.8697), (4, 4.4993), (5, 6.5426)];
-        let (detector, now) = beating(&[200; 64]);
-        for (away, phi) in known {
-            let said = detector.phi(Moment(now.0 + 200 + 200 * away));
-            assert!((said - phi).abs() / phi < 0.12, "{away}: {said} for {phi}");
+        let (detector, now) = with_intervals(&[200; 64]);
+        for (deviations, phi) in known {
+            let actual = detector.phi(MonotonicMs(now.0 + 200 + 200 * deviations));
+            assert!((actual - phi).abs() / phi < 0.12, "{deviations}: {actual} for {phi}");
         }
     }
 
@@ -206,12 +215,12 @@ mod tests {
             intervals in proptest::collection::vec(0u64..100_000, 0..200),
             silences in proptest::collection::vec(any::<u32>(), 2..20),
         ) {
-            let (detector, now) = beating(&intervals);
+            let (detector, now) = with_intervals(&intervals);
             let mut silences = silences;
             silences.sort_unstable();
             let mut before = 0.0;
             for silence in silences {
-                let phi = detector.phi(Moment(now.0 + u64::from(silence)));
+                let phi = detector.phi(MonotonicMs(now.0 + u64::from(silence)));
                 prop_assert!(phi.is_finite() && phi >= before);
                 before = phi;
             }
@@ -221,7 +230,7 @@ mod tests {
         fn sums_are_those_of_the_window(
             intervals in proptest::collection::vec(0u64..5_000, 0..200),
         ) {
-            let (detector, _) = beating(&intervals);
+            let (detector, _) = with_intervals(&intervals);
             prop_assert!(detector.intervals.len() <= 64);
             prop_assert_eq!(detector.sum, detector.intervals.iter().sum::<u64>());
             let squares: u64 = detector.intervals.iter().map(|ms| ms * ms).sum();

@@ -1,212 +1,216 @@
-//! What routing may believe of one peer: up, returning or down, with hysteresis (pure).
+//! The state machine of one peer's status for routing: up, returning or down, with hysteresis
+//! (sans-I/O).
 //!
-//! Moving a key's coordinator back and forth makes siblings for nothing, so a peer is left on good
-//! evidence only, and comes back only when it has what it missed. (Dynamo §4.6, §4.8.3.)
+//! Moving a key's coordinator back and forth creates needless siblings. So a peer is marked down
+//! only on strong evidence, and is up again only when it has what it missed (Dynamo §4.6, §4.8.3).
 //!
 //! ```text
-//!            refused · goodbye · suspicion confirmed · no link for `patience`
+//!            refused · goodbye · suspicion confirmed · reconnect timeout
 //!      ┌────────────────────────────────────────────────────────────────┐
 //!      │                                                                ▼
-//!  ┌───┴──┐  heard, caught up, counts by its own word ┌───────────┐  ┌──────┐
+//!  ┌───┴──┐  alive, caught up, and reports eligible   ┌───────────┐  ┌──────┐
 //!  │  Up  │◄──────────────────────────────────────────┤ Returning │◄─┤ Down │
 //!  └───┬──┘                                           └─────▲─────┘  └──────┘
-//!      └────────────── says it counts no more ──────────────┘   a new link
+//!      └─────────────── reports ineligible ─────────────────┘   a new link
 //! ```
 //!
-//! Who says that a peer has caught up? A process that was started anew knows that it was away, and
-//! does not call itself counting before it has compared itself with everybody in reach: its own
-//! word is enough. One that was merely cut off does not know what it missed, so there this node
-//! must have brought it up to date.
+//! A restarted process knows that it was offline, and does not report itself eligible before it has
+//! synced with all reachable peers, so its report proves that it has caught up. A process that was
+//! merely cut off does not know what it missed, so this node must have brought it up to date.
 //!
-//! A link that is lost and comes back within the patience, in the same life of the peer, changes
-//! nothing: what was under way fails as it must, and nobody takes over.
+//! A link that is lost and restored within the timeout, to the same incarnation, changes nothing:
+//! requests in flight fail, but no failover happens.
 //!
-//! Invariant: a peer is `Up` only after its own word that it counts, given on the present link or
-//! on the one whose loss is still being waited out.
+//! Invariant: a peer is `Up` only after it has reported itself eligible, on the current link or on
+//! the one whose reconnect timeout is still running.
 
-use crate::base::time::Moment;
+use crate::base::time::MonotonicMs;
 
-/// How long a peer without a link is waited for, in milliseconds.
-pub const PATIENCE_MS: u64 = 3_000;
+/// How long a disconnected peer is awaited, in milliseconds.
+pub const RECONNECT_TIMEOUT_MS: u64 = 3_000;
 
-/// What routing may believe.
+/// A peer's status for routing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Standing {
-    /// It counts, and coordinates where it is first.
+pub enum PeerStatus {
+    /// It is quorum-eligible, and coordinates where it is the first replica.
     Up,
-    /// It takes writes, counts in nothing and coordinates nothing.
+    /// It receives writes, but is not quorum-eligible and does not coordinate.
     Returning,
-    /// It is left out.
+    /// It is excluded from routing.
     Down,
 }
 
-/// What gossip says of the peer.
+/// The gossip verdict on the peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Suspicion {
-    /// Nothing against it.
+    /// It is not suspected.
     #[default]
     None,
-    /// This node has not heard it for too long; nobody else says so.
-    Mine,
-    /// Others say so too.
+    /// Only this node suspects it.
+    Local,
+    /// Other members suspect it too.
     Confirmed,
-    /// It said goodbye.
+    /// It announced its shutdown.
     Left,
 }
 
-/// One peer's standing. Every `on_…` may change it; [`Steering::standing`] tells.
+/// Tracks one peer's status. Any `on_…` call may change it; read it with
+/// [`PeerStateMachine::status`].
 #[derive(Clone, Debug)]
-pub struct Steering {
-    patience_ms: u64,
-    standing: Standing,
+pub struct PeerStateMachine {
+    reconnect_timeout_ms: u64,
+    status: PeerStatus,
     linked: bool,
-    /// When the link was lost whose loss is being waited out.
-    lost: Option<Moment>,
-    /// Nobody listens at its address, since the link was up last.
+    /// When the link was lost, while the reconnect timeout is running.
+    lost_at: Option<MonotonicMs>,
+    /// Its address has refused a connection since the link was last up.
     refused: bool,
-    /// On the present link it was given up, or said goodbye. Only another link, or being heard
-    /// again, makes up for that.
-    given_up: bool,
+    /// It was declared dead or said goodbye on the current link. Only a new link or new heartbeats
+    /// reset this.
+    declared_dead: bool,
     suspicion: Suspicion,
-    /// Its life as it was last met.
-    life: Option<u64>,
-    /// By its own word.
-    counts: bool,
-    /// Whether it said on this link that it does not count.
-    owned_up: bool,
+    /// Its last known incarnation.
+    incarnation: Option<u64>,
+    /// As reported by the peer itself.
+    is_eligible: bool,
+    /// Whether it has reported itself ineligible on this link.
+    reported_ineligible: bool,
     caught_up: bool,
 }
 
-impl Steering {
+impl PeerStateMachine {
     /// A peer that was never met.
-    pub fn new(patience_ms: u64) -> Steering {
-        Steering {
-            patience_ms,
-            standing: Standing::Down,
+    pub fn new(reconnect_timeout_ms: u64) -> PeerStateMachine {
+        PeerStateMachine {
+            reconnect_timeout_ms,
+            status: PeerStatus::Down,
             linked: false,
-            lost: None,
+            lost_at: None,
             refused: false,
-            given_up: false,
+            declared_dead: false,
             suspicion: Suspicion::None,
-            life: None,
-            counts: false,
-            owned_up: false,
+            incarnation: None,
+            is_eligible: false,
+            reported_ineligible: false,
             caught_up: false,
         }
     }
 
-    /// What routing may believe now.
-    pub fn standing(&self) -> Standing {
-        self.standing
+    /// The current status.
+    pub fn status(&self) -> PeerStatus {
+        self.status
     }
 
-    /// Whether there is a link. A peer that is `Up` without one is being waited for: it goes on
-    /// coordinating, and can be asked nothing.
+    /// Whether there is a link. A peer that is `Up` without one is awaited: it remains the
+    /// coordinator, but cannot be sent requests.
     pub fn is_linked(&self) -> bool {
         self.linked
     }
 
-    /// Whether what the peer missed has reached it since it was last down.
+    /// Whether the peer has received what it missed since it was last down.
     pub fn is_caught_up(&self) -> bool {
         self.caught_up
     }
 
-    /// Whether who greets in that life is not the process that is still waited for, or may have lost what that one held.
-    pub fn is_waited_for_in_vain(&self, life: u64, lossy: bool) -> bool {
-        let is_same = self.life == Some(life) && !lossy;
-        self.standing == Standing::Up && !self.linked && !is_same
+    /// Whether a handshake with this incarnation comes from another process than the awaited one,
+    /// or from one that may have lost its data.
+    pub fn replaces_awaited_process(&self, incarnation: u64, lossy: bool) -> bool {
+        let is_same = self.incarnation == Some(incarnation) && !lossy;
+        self.status == PeerStatus::Up && !self.linked && !is_same
     }
 
-    /// A link is up to the peer, which lives its life `life` (any number that differs from one
-    /// process to the next). `lossy`: it greets as one that may have lost what it held, or keeps
-    /// nothing.
-    pub fn on_link_up(&mut self, life: u64, lossy: bool, now: Moment) {
-        let met_before = self.life.replace(life);
-        let waited_for = self.standing == Standing::Up && met_before == Some(life);
+    /// A link to the peer is up. `incarnation` is any number that differs between its processes.
+    /// `lossy`: its handshake says that it may have lost data or cannot store any.
+    pub fn on_link_up(&mut self, incarnation: u64, lossy: bool, now: MonotonicMs) {
+        let previous = self.incarnation.replace(incarnation);
+        let waited_for = self.status == PeerStatus::Up && previous == Some(incarnation);
         self.linked = true;
-        self.owned_up = false;
+        self.reported_ineligible = false;
         self.refused = false;
-        self.given_up = false;
-        self.lost = None;
+        self.declared_dead = false;
+        self.lost_at = None;
         if !waited_for {
-            self.counts = false;
-            self.caught_up = met_before != Some(life);
-            self.standing = Standing::Down;
+            self.is_eligible = false;
+            self.caught_up = previous != Some(incarnation);
+            self.status = PeerStatus::Down;
         }
         if lossy {
-            // Not for a moment: writes that counted it would be held by fewer than they say.
-            (self.counts, self.owned_up) = (false, true);
+            // It must not be eligible even briefly: writes that counted it would have fewer copies
+            // than they claim.
+            (self.is_eligible, self.reported_ineligible) = (false, true);
         }
-        self.settle(now);
+        self.reevaluate(now);
     }
 
-    /// The link is lost, not by goodbye.
-    pub fn on_link_lost(&mut self, now: Moment) {
-        // Who hears of it twice has not waited less.
+    /// The link was lost without a goodbye.
+    pub fn on_link_lost(&mut self, now: MonotonicMs) {
+        // A repeated notification must not restart the timeout.
         let was_linked = std::mem::replace(&mut self.linked, false);
-        if was_linked && self.standing == Standing::Up {
-            self.lost = Some(now);
+        if was_linked && self.status == PeerStatus::Up {
+            self.lost_at = Some(now);
         }
-        self.settle(now);
+        self.reevaluate(now);
     }
 
-    /// The link is lost, for the peer said on it that it leaves.
-    pub fn on_goodbye(&mut self, now: Moment) {
-        (self.linked, self.given_up) = (false, true);
-        self.settle(now);
+    /// The link was closed because the peer announced its shutdown.
+    pub fn on_goodbye(&mut self, now: MonotonicMs) {
+        (self.linked, self.declared_dead) = (false, true);
+        self.reevaluate(now);
     }
 
-    /// Nobody listens at the peer's address. With a link this is put aside: the link's end will
-    /// show that the process is gone.
-    pub fn on_refused(&mut self, now: Moment) {
+    /// The peer's address refused a connection. While a link is up this has no effect yet; the
+    /// link's end will show that the process is gone.
+    pub fn on_refused(&mut self, now: MonotonicMs) {
         self.refused = true;
-        self.settle(now);
+        self.reevaluate(now);
     }
 
-    /// What gossip says has changed.
-    pub fn on_suspicion(&mut self, suspicion: Suspicion, now: Moment) {
+    /// The gossip verdict has changed.
+    pub fn on_suspicion(&mut self, suspicion: Suspicion, now: MonotonicMs) {
         self.suspicion = suspicion;
-        self.given_up = self.is_suspicion_enough();
-        self.settle(now);
+        self.declared_dead = self.is_suspicion_enough();
+        self.reevaluate(now);
     }
 
-    /// Another member has given the peer up. Whoever has reason to, does the same at once: else two would follow
-    /// different ones. `doubts`: it was not heard here lately.
-    pub fn on_given_up_elsewhere(&mut self, doubts: bool, now: Moment) {
-        if doubts || !self.linked || self.suspicion != Suspicion::None {
-            self.given_up = true;
-            self.settle(now);
+    /// Another member has declared the peer dead. This node follows at once if it has any reason
+    /// to, or the two would use different coordinators. `is_doubted`: no recent heartbeat has
+    /// arrived here.
+    pub fn on_declared_dead_elsewhere(&mut self, is_doubted: bool, now: MonotonicMs) {
+        if is_doubted || !self.linked || self.suspicion != Suspicion::None {
+            self.declared_dead = true;
+            self.reevaluate(now);
         }
     }
 
-    /// The peer's word, on the present link, whether it counts.
-    pub fn on_status(&mut self, counts: bool, now: Moment) {
-        // A late word of a lost link is none.
+    /// The peer reports on the current link whether it is quorum-eligible.
+    pub fn on_status(&mut self, is_eligible: bool, now: MonotonicMs) {
+        // Ignore a late report from a lost link.
         if self.linked {
-            // Whoever counts again has compared itself with everybody in reach, this node too.
-            self.caught_up |= self.owned_up && counts;
-            self.owned_up |= !counts;
-            self.counts = counts;
-            self.settle(now);
+            // A peer that is eligible again has synced with all reachable nodes, including this
+            // one.
+            self.caught_up |= self.reported_ineligible && is_eligible;
+            self.reported_ineligible |= !is_eligible;
+            self.is_eligible = is_eligible;
+            self.reevaluate(now);
         }
     }
 
-    /// All that the peer missed while it was down is with it.
-    pub fn on_caught_up(&mut self, now: Moment) {
+    /// The peer has received everything that it missed while it was down.
+    pub fn on_caught_up(&mut self, now: MonotonicMs) {
         if self.linked {
             self.caught_up = true;
-            self.settle(now);
+            self.reevaluate(now);
         }
     }
 
-    /// Time passes.
-    pub fn on_tick(&mut self, now: Moment) {
-        self.settle(now);
+    /// Checks the reconnect timeout.
+    pub fn on_tick(&mut self, now: MonotonicMs) {
+        self.reevaluate(now);
     }
 
-    fn leave(&mut self) {
-        self.standing = Standing::Down;
-        self.lost = None;
+    fn mark_down(&mut self) {
+        self.status = PeerStatus::Down;
+        self.lost_at = None;
         self.caught_up = false;
     }
 
@@ -214,24 +218,25 @@ impl Steering {
         matches!(self.suspicion, Suspicion::Confirmed | Suspicion::Left)
     }
 
-    /// Whether the peer cannot be waited for.
-    fn is_gone(&self, now: Moment) -> bool {
-        let waited_out = self.lost.is_none_or(|lost| now.since(lost) >= self.patience_ms);
-        self.given_up || !self.linked && (self.refused || waited_out)
+    /// Whether the peer can no longer be awaited.
+    fn is_gone(&self, now: MonotonicMs) -> bool {
+        let timed_out =
+            self.lost_at.is_none_or(|lost| now.since(lost) >= self.reconnect_timeout_ms);
+        self.declared_dead || !self.linked && (self.refused || timed_out)
     }
 
-    fn settle(&mut self, now: Moment) {
+    fn reevaluate(&mut self, now: MonotonicMs) {
         if self.is_gone(now) {
-            if self.standing != Standing::Down {
-                self.leave();
+            if self.status != PeerStatus::Down {
+                self.mark_down();
             }
         } else if self.linked {
-            // On a link that came while the peer is not heard yet, it takes writes already: what
-            // it is not sent now it would lack.
-            let up = self.counts && self.caught_up && !self.is_suspicion_enough();
-            self.standing = if up { Standing::Up } else { Standing::Returning };
-        } else if self.standing == Standing::Returning {
-            self.leave();
+            // A connected peer receives writes even before its heartbeats arrive, or it would miss
+            // them.
+            let up = self.is_eligible && self.caught_up && !self.is_suspicion_enough();
+            self.status = if up { PeerStatus::Up } else { PeerStatus::Returning };
+        } else if self.status == PeerStatus::Returning {
+            self.mark_down();
         }
     }
 }
@@ -241,185 +246,187 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    use Standing::{Down, Returning, Up};
+    use PeerStatus::{Down, Returning, Up};
 
-    const T: Moment = Moment(10_000);
+    const T: MonotonicMs = MonotonicMs(10_000);
 
-    fn later(ms: u64) -> Moment {
-        Moment(T.0 + ms)
+    fn later(ms: u64) -> MonotonicMs {
+        MonotonicMs(T.0 + ms)
     }
 
-    fn up() -> Steering {
-        let mut peer = Steering::new(PATIENCE_MS);
+    fn up() -> PeerStateMachine {
+        let mut peer = PeerStateMachine::new(RECONNECT_TIMEOUT_MS);
         peer.on_link_up(1, false, T);
         peer.on_status(true, T);
-        assert_eq!(peer.standing(), Up);
+        assert_eq!(peer.status(), Up);
         peer
     }
 
-    fn down() -> Steering {
+    fn down() -> PeerStateMachine {
         let mut peer = up();
         peer.on_refused(T);
         peer.on_link_lost(T);
-        assert_eq!(peer.standing(), Down);
+        assert_eq!(peer.status(), Down);
         peer
     }
 
     #[test]
-    fn a_new_peer_is_believed_by_its_word() {
-        let mut peer = Steering::new(PATIENCE_MS);
-        assert_eq!(peer.standing(), Down);
+    fn new_peer_follows_its_reported_status() {
+        let mut peer = PeerStateMachine::new(RECONNECT_TIMEOUT_MS);
+        assert_eq!(peer.status(), Down);
         peer.on_link_up(1, false, T);
-        assert_eq!(peer.standing(), Returning);
+        assert_eq!(peer.status(), Returning);
         peer.on_status(false, T);
-        assert_eq!(peer.standing(), Returning);
+        assert_eq!(peer.status(), Returning);
         peer.on_status(true, T);
-        assert_eq!(peer.standing(), Up);
+        assert_eq!(peer.status(), Up);
         peer.on_status(false, T);
-        assert_eq!(peer.standing(), Returning, "a full disk, for one");
+        assert_eq!(peer.status(), Returning, "a full disk, for one");
         peer.on_status(true, T);
-        assert_eq!(peer.standing(), Up, "it got all writes meanwhile");
+        assert_eq!(peer.status(), Up, "it got all writes meanwhile");
     }
 
     #[test]
-    fn a_blip_changes_nothing() {
+    fn brief_link_loss_keeps_peer_up() {
         let mut peer = up();
         peer.on_link_lost(T);
-        assert_eq!((peer.standing(), peer.is_linked()), (Up, false));
-        peer.on_tick(later(PATIENCE_MS - 1));
-        peer.on_suspicion(Suspicion::Mine, later(PATIENCE_MS - 1));
-        assert_eq!(peer.standing(), Up);
-        peer.on_link_up(1, false, later(PATIENCE_MS - 1));
-        assert_eq!((peer.standing(), peer.is_linked()), (Up, true));
-        peer.on_tick(later(PATIENCE_MS * 9));
-        assert_eq!(peer.standing(), Up);
+        assert_eq!((peer.status(), peer.is_linked()), (Up, false));
+        peer.on_tick(later(RECONNECT_TIMEOUT_MS - 1));
+        peer.on_suspicion(Suspicion::Local, later(RECONNECT_TIMEOUT_MS - 1));
+        assert_eq!(peer.status(), Up);
+        peer.on_link_up(1, false, later(RECONNECT_TIMEOUT_MS - 1));
+        assert_eq!((peer.status(), peer.is_linked()), (Up, true));
+        peer.on_tick(later(RECONNECT_TIMEOUT_MS * 9));
+        assert_eq!(peer.status(), Up);
     }
 
     #[test]
-    fn another_life_is_no_blip() {
+    fn new_incarnation_must_report_eligible_again() {
         let mut peer = up();
-        assert!(!peer.is_waited_for_in_vain(2, true), "its link still stands");
+        assert!(!peer.replaces_awaited_process(2, true), "its link still stands");
         peer.on_link_lost(T);
-        for (life, lossy, in_vain) in [(1, false, false), (1, true, true), (2, false, true)] {
-            assert_eq!(peer.is_waited_for_in_vain(life, lossy), in_vain);
+        for (incarnation, lossy, is_replaced) in
+            [(1, false, false), (1, true, true), (2, false, true)]
+        {
+            assert_eq!(peer.replaces_awaited_process(incarnation, lossy), is_replaced);
         }
         peer.on_link_up(2, false, later(100));
-        assert_eq!(peer.standing(), Returning);
+        assert_eq!(peer.status(), Returning);
         peer.on_status(false, later(100));
-        assert_eq!(peer.standing(), Returning);
+        assert_eq!(peer.status(), Returning);
         peer.on_status(true, later(200));
-        assert_eq!(peer.standing(), Up, "it knows when it has caught up");
+        assert_eq!(peer.status(), Up, "it knows when it has caught up");
     }
 
     #[test]
-    fn good_evidence_is_enough_at_once() {
+    fn strong_evidence_marks_peer_down_at_once() {
         let mut refused = up();
         refused.on_refused(T);
-        assert_eq!(refused.standing(), Up, "its link still stands");
+        assert_eq!(refused.status(), Up, "its link still stands");
         refused.on_link_lost(T);
-        assert_eq!(refused.standing(), Down);
+        assert_eq!(refused.status(), Down);
 
         let mut refused_later = up();
         refused_later.on_link_lost(T);
         refused_later.on_refused(T);
-        assert_eq!(refused_later.standing(), Down);
+        assert_eq!(refused_later.status(), Down);
 
         let mut goodbye = up();
         goodbye.on_goodbye(T);
         goodbye.on_tick(later(50));
-        assert_eq!(goodbye.standing(), Down);
+        assert_eq!(goodbye.status(), Down);
 
         for suspicion in [Suspicion::Confirmed, Suspicion::Left] {
             let mut silent = up();
-            silent.on_suspicion(Suspicion::Mine, T);
-            assert_eq!(silent.standing(), Up);
+            silent.on_suspicion(Suspicion::Local, T);
+            assert_eq!(silent.status(), Up);
             silent.on_suspicion(suspicion, T);
-            assert_eq!(silent.standing(), Down, "whatever the link says");
+            assert_eq!(silent.status(), Down, "whatever the link says");
         }
     }
 
     #[test]
-    fn who_is_doubted_is_given_up_with_the_others_and_nobody_else() {
+    fn remote_declaration_applies_only_to_a_doubted_peer() {
         let mut heard = up();
-        heard.on_given_up_elsewhere(false, T);
-        assert_eq!(heard.standing(), Up);
-        heard.on_given_up_elsewhere(true, T);
-        assert_eq!(heard.standing(), Down);
+        heard.on_declared_dead_elsewhere(false, T);
+        assert_eq!(heard.status(), Up);
+        heard.on_declared_dead_elsewhere(true, T);
+        assert_eq!(heard.status(), Down);
 
         let (mut silent, mut unlinked) = (up(), up());
-        silent.on_suspicion(Suspicion::Mine, T);
+        silent.on_suspicion(Suspicion::Local, T);
         unlinked.on_link_lost(T);
         for peer in [&mut silent, &mut unlinked] {
-            assert_eq!(peer.standing(), Up);
-            peer.on_given_up_elsewhere(false, T);
-            assert_eq!(peer.standing(), Down);
+            assert_eq!(peer.status(), Up);
+            peer.on_declared_dead_elsewhere(false, T);
+            assert_eq!(peer.status(), Down);
             peer.on_link_up(2, false, later(100));
             peer.on_suspicion(Suspicion::None, later(100));
             peer.on_status(true, later(200));
-            assert_eq!(peer.standing(), Up, "another link makes up for it");
+            assert_eq!(peer.status(), Up, "another link makes up for it");
         }
     }
 
     #[test]
-    fn patience_ends() {
+    fn peer_is_down_after_reconnect_timeout() {
         let mut peer = up();
         peer.on_link_lost(T);
-        peer.on_tick(later(PATIENCE_MS));
-        assert_eq!(peer.standing(), Down);
+        peer.on_tick(later(RECONNECT_TIMEOUT_MS));
+        assert_eq!(peer.status(), Down);
     }
 
     #[test]
-    fn coming_back_takes_a_link_being_heard_the_stream_and_its_word() {
+    fn return_needs_link_heartbeats_catch_up_and_status() {
         let mut peer = down();
         peer.on_suspicion(Suspicion::Confirmed, T);
-        assert_eq!(peer.standing(), Down);
+        assert_eq!(peer.status(), Down);
         peer.on_link_up(1, false, T);
-        assert_eq!(peer.standing(), Returning, "it takes writes");
+        assert_eq!(peer.status(), Returning, "it takes writes");
         peer.on_status(true, T);
-        assert_eq!(peer.standing(), Returning);
+        assert_eq!(peer.status(), Returning);
         peer.on_caught_up(T);
-        assert_eq!(peer.standing(), Returning, "not heard yet");
+        assert_eq!(peer.status(), Returning, "no heartbeat yet");
         peer.on_suspicion(Suspicion::None, T);
-        assert_eq!(peer.standing(), Up);
+        assert_eq!(peer.status(), Up);
     }
 
     #[test]
-    fn one_that_owned_up_is_believed_when_it_counts_again() {
+    fn peer_that_reported_ineligible_is_up_once_eligible() {
         let mut peer = down();
         peer.on_link_up(1, false, T);
         peer.on_status(false, T);
-        assert_eq!(peer.standing(), Returning);
+        assert_eq!(peer.status(), Returning);
         peer.on_status(true, T);
-        assert_eq!(peer.standing(), Up, "it slept, knew it, and has compared itself");
+        assert_eq!(peer.status(), Up, "it detected its pause and has synced");
     }
 
     #[test]
-    fn one_that_may_have_lost_something_counts_from_its_greeting_on_in_nothing() {
+    fn lossy_handshake_makes_peer_ineligible_at_once() {
         let mut peer = up();
         peer.on_link_lost(T);
         peer.on_link_up(1, true, later(100));
-        assert_eq!(peer.standing(), Returning);
+        assert_eq!(peer.status(), Returning);
         peer.on_status(true, later(200));
-        assert_eq!(peer.standing(), Up);
+        assert_eq!(peer.status(), Up);
     }
 
     #[test]
-    fn a_silent_link_that_speaks_again_must_catch_up() {
+    fn revived_silent_peer_must_catch_up() {
         let mut peer = up();
         peer.on_suspicion(Suspicion::Confirmed, T);
         peer.on_suspicion(Suspicion::None, later(500));
-        assert_eq!(peer.standing(), Returning);
+        assert_eq!(peer.status(), Returning);
         peer.on_caught_up(later(600));
-        assert_eq!(peer.standing(), Up);
+        assert_eq!(peer.status(), Up);
     }
 
     #[test]
     fn a_returning_peer_that_is_lost_is_not_waited_for() {
         let mut peer = down();
         peer.on_link_up(1, false, T);
-        assert_eq!(peer.standing(), Returning);
+        assert_eq!(peer.status(), Returning);
         peer.on_link_lost(T);
-        assert_eq!(peer.standing(), Down);
+        assert_eq!(peer.status(), Down);
     }
 
     #[derive(Clone, Copy, Debug)]
@@ -430,26 +437,27 @@ mod tests {
         Refused,
         Suspicion(Suspicion),
         Status(bool),
-        GivenUpElsewhere(bool),
+        DeclaredDeadElsewhere(bool),
         CaughtUp,
         Wait(u64),
     }
 
     fn event() -> impl Strategy<Value = Event> {
         prop_oneof![
-            (0u64..3, any::<bool>()).prop_map(|(life, lossy)| Event::LinkUp(life, lossy)),
+            (0u64..3, any::<bool>())
+                .prop_map(|(incarnation, lossy)| Event::LinkUp(incarnation, lossy)),
             Just(Event::LinkLost),
             Just(Event::Goodbye),
             Just(Event::Refused),
             prop_oneof![
                 Just(Suspicion::None),
-                Just(Suspicion::Mine),
+                Just(Suspicion::Local),
                 Just(Suspicion::Confirmed),
                 Just(Suspicion::Left)
             ]
             .prop_map(Event::Suspicion),
             any::<bool>().prop_map(Event::Status),
-            any::<bool>().prop_map(Event::GivenUpElsewhere),
+            any::<bool>().prop_map(Event::DeclaredDeadElsewhere),
             Just(Event::CaughtUp),
             (0u64..4_000).prop_map(Event::Wait),
         ]
@@ -457,24 +465,24 @@ mod tests {
 
     proptest! {
         #[test]
-        fn up_only_on_its_word_and_never_straight_from_down_without_catching_up(
+        fn up_implies_eligible_and_caught_up(
             events in proptest::collection::vec(event(), 0..60),
         ) {
-            let (mut peer, mut now) = (Steering::new(PATIENCE_MS), T);
+            let (mut peer, mut now) = (PeerStateMachine::new(RECONNECT_TIMEOUT_MS), T);
             let mut gone_for = 0;
             for event in events {
-                let before = peer.standing();
+                let before = peer.status();
                 match event {
-                    Event::LinkUp(life, lossy) => peer.on_link_up(life, lossy, now),
+                    Event::LinkUp(incarnation, lossy) => peer.on_link_up(incarnation, lossy, now),
                     Event::LinkLost => peer.on_link_lost(now),
                     Event::Goodbye => peer.on_goodbye(now),
                     Event::Refused => peer.on_refused(now),
                     Event::Suspicion(suspicion) => peer.on_suspicion(suspicion, now),
-                    Event::Status(counts) => peer.on_status(counts, now),
-                    Event::GivenUpElsewhere(doubts) => peer.on_given_up_elsewhere(doubts, now),
+                    Event::Status(is_eligible) => peer.on_status(is_eligible, now),
+                    Event::DeclaredDeadElsewhere(is_doubted) => peer.on_declared_dead_elsewhere(is_doubted, now),
                     Event::CaughtUp => peer.on_caught_up(now),
                     Event::Wait(ms) => {
-                        now = Moment(now.0 + ms);
+                        now = MonotonicMs(now.0 + ms);
                         peer.on_tick(now);
                         gone_for = if peer.is_linked() { 0 } else { gone_for + ms };
                     }
@@ -482,14 +490,14 @@ mod tests {
                 if peer.is_linked() {
                     gone_for = 0;
                 }
-                if peer.standing() == Up {
-                    prop_assert!(peer.counts && peer.caught_up);
-                    prop_assert!(gone_for < PATIENCE_MS);
+                if peer.status() == Up {
+                    prop_assert!(peer.is_eligible && peer.caught_up);
+                    prop_assert!(gone_for < RECONNECT_TIMEOUT_MS);
                 }
-                if peer.standing() == Returning {
+                if peer.status() == Returning {
                     prop_assert!(peer.is_linked());
                 }
-                if before == Down && peer.standing() == Up {
+                if before == Down && peer.status() == Up {
                     prop_assert!(peer.caught_up);
                 }
             }

@@ -1,80 +1,82 @@
-//! The topology, and the change that is under way.
+//! The topology document: the topology and the change in progress.
 //!
-//! Invariant: every version knows where it comes from and where it leads, so whoever leads the group can go on
-//! with a change that another one began, or lead it back.
+//! Invariant: every version records the start and the target of the change, so any leader can
+//! continue or roll back a change that another leader started.
 //!
 //! ```text
-//!  format u8 = 1 │ topology │ contract n u8 r u8 w u8 │ 0   or   1 forth, 2 back │ two sides │ lost v × node u16
-//!  side: members v, then each as in a topology │ vnodes u16, then each: v × node u16
-//!  format 2, only where a side records a layout: as format 1 │ the layout of each side u8
+//!  format u8 = 1 │ topology │ contract n u8 r u8 w u8 │ change
+//!  change:   0   or   1 forward, 2 rollback │ two ring states │ lost v × node u16
+//!  ring state: members v, each as in a topology │ vnodes u16, each: v × node u16
+//!  format 2, only if a ring state has a layout: as format 1 │ layout u8 of each state
 //! ```
 
 use std::collections::BTreeSet;
 
 use crate::base::id::{NodeId, VnodeId};
 use crate::base::limits::REPLICAS_MAX;
-use crate::base::wire::{Cursor, Put, WireError};
+use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::ring::contract::Contract;
 use crate::ring::layout::{Layout, decode_layout, encode_layout};
 use crate::ring::member::Member;
 use crate::ring::planner::Assignment;
-use crate::ring::shift::Failure;
+use crate::ring::shift::MoveFailure;
 use crate::ring::topology::main_ring::is_same_set;
 use crate::ring::topology::{
     Epoch, MEMBERS_MAX, Placement, Topology, TopologyError, decode_member, encode_member,
 };
 
-/// The format that earlier releases read, too.
+/// The format that older releases can read too.
 const FORMAT: u8 = 1;
 
-/// The same with the layouts of a change at its end.
-const WITH_LAYOUTS: u8 = 2;
+/// Format 1 followed by the layouts of the change.
+const FORMAT_WITH_LAYOUTS: u8 = 2;
 
-/// Who is there and who holds what, before a change or behind it.
+/// Members and vnode assignment before or after a change.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Side {
-    /// Everybody, in the order of ids.
+pub struct RingState {
+    /// All members, sorted by id.
     pub members: Vec<Member>,
-    /// By vnode.
+    /// The preference list of each vnode.
     pub lists: Assignment,
     /// The recorded layout of the main ring.
     pub layout: Option<Layout>,
 }
 
-/// A change that is under way.
+/// A topology change in progress.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Change {
-    /// What it leaves.
-    pub from: Side,
-    /// Where it leads.
-    pub to: Side,
-    /// Whether it leads back from one that was given up.
+pub struct TopologyChange {
+    /// The state before the change.
+    pub from: RingState,
+    /// The target state.
+    pub to: RingState,
+    /// Whether this is the rollback of an aborted change.
     pub is_abort: bool,
-    /// Who was told to leave while it was out of reach: nobody waits for it, or for what only it may hold.
+    /// Members that were unreachable while being removed. The change waits neither for them nor for
+    /// data that only they may hold.
     pub lost: BTreeSet<NodeId>,
 }
 
-/// See the head of this file.
+/// The state that the metadata Raft group replicates.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Document {
-    /// What all nodes go by.
+pub struct TopologyDocument {
+    /// The topology that all nodes route by.
     pub topology: Topology,
-    /// The contract that was asked for; the topology's is capped by the members there are.
+    /// The configured contract. The topology's contract is capped by the number of members.
     pub contract: Contract,
-    /// What is under way.
-    pub change: Option<Change>,
+    /// The change in progress, if any.
+    pub change: Option<TopologyChange>,
 }
 
-impl Side {
-    /// A topology as it stands, its rows at rest.
-    pub fn of(topology: &Topology) -> Side {
+impl RingState {
+    /// The current state of `topology`, ignoring pending replicas.
+    pub fn of(topology: &Topology) -> RingState {
         let vnodes = (0..topology.vnodes()).map(VnodeId);
         let lists = vnodes.map(|vnode| topology.replicas(vnode).to_vec()).collect();
         let (members, layout) = (topology.members().to_vec(), topology.layout());
-        Side { members, lists: Assignment { lists }, layout }
+        RingState { members, lists: Assignment { lists }, layout }
     }
 
-    /// Whether all vnodes of the main ring lie on the same nodes.
+    /// Whether all vnodes of the main ring have the same replica set.
     pub fn is_on_one_set(&self, main_vnodes: u16) -> bool {
         let main = &self.lists.lists[..main_vnodes.into()];
         main.iter().all(|list| is_same_set(list, &main[0]))
@@ -85,7 +87,7 @@ impl Side {
         self.members.iter().any(|member| member.node == node)
     }
 
-    fn encode(&self, out: &mut impl Put) {
+    fn encode(&self, out: &mut impl WireWrite) {
         out.put_varint(self.members.len() as u64);
         self.members.iter().for_each(|member| encode_member(member, out));
         out.put_u16(self.lists.lists.len() as u16);
@@ -95,7 +97,7 @@ impl Side {
         }
     }
 
-    fn decode(cursor: &mut Cursor<'_>, vnodes: u16) -> Result<Side, WireError> {
+    fn decode(cursor: &mut Cursor<'_>, vnodes: u16) -> Result<RingState, WireError> {
         let count = cursor.varint()?;
         if count > MEMBERS_MAX as u64 {
             return Err(WireError::Malformed("member count"));
@@ -104,7 +106,7 @@ impl Side {
         if cursor.u16()? != vnodes {
             return Err(WireError::Malformed("vnodes of a change"));
         }
-        let mut side = Side { members, lists: Assignment::default(), layout: None };
+        let mut side = RingState { members, lists: Assignment::default(), layout: None };
         for _ in 0..vnodes {
             let count = cursor.varint()?;
             if count == 0 || count > REPLICAS_MAX as u64 {
@@ -121,35 +123,35 @@ impl Side {
     }
 }
 
-impl Document {
-    /// What a cluster begins with.
-    pub fn founding(topology: Topology, contract: Contract) -> Document {
-        Document { topology, contract, change: None }
+impl TopologyDocument {
+    /// The first document of a cluster.
+    pub fn initial(topology: Topology, contract: Contract) -> TopologyDocument {
+        TopologyDocument { topology, contract, change: None }
     }
 
-    /// Its version: the topology's.
+    /// The document's version, which is the topology's epoch.
     pub fn epoch(&self) -> Epoch {
         self.topology.epoch()
     }
 
-    /// The rows of its table.
-    pub fn rows(&self) -> Vec<Placement> {
+    /// The placement of every vnode.
+    pub fn placements(&self) -> Vec<Placement> {
         (0..self.topology.vnodes()).map(|v| self.topology.placement(VnodeId(v)).clone()).collect()
     }
 
-    /// The next version: on its way by `change`, with these rows.
+    /// Builds the next version, with `change` in progress and these placements.
     ///
     /// # Errors
-    /// There can be none such.
-    pub fn after(
+    /// The resulting topology is invalid.
+    pub fn next_version(
         &self,
-        change: Option<Change>,
-        rows: Vec<Placement>,
-    ) -> Result<Document, TopologyError> {
+        change: Option<TopologyChange>,
+        placements: Vec<Placement>,
+    ) -> Result<TopologyDocument, TopologyError> {
         let present = self.topology.members();
         let members = match (&change, &self.change) {
-            // Whoever is there stays until it is over. Who leaves claims nothing any more.
-            (Some(Change { to, .. }), _) => {
+            // Leaving members stay until the change ends, with weight 0.
+            (Some(TopologyChange { to, .. }), _) => {
                 let leaving = present.iter().filter(|member| !to.has(member.node));
                 let leaving = leaving.map(|member| Member { weight: 0, ..member.clone() });
                 to.members.iter().cloned().chain(leaving).collect()
@@ -157,30 +159,34 @@ impl Document {
             (None, Some(done)) => done.to.members.clone(),
             (None, None) => present.to_vec(),
         };
-        let holders = |members: &[Member]| members.iter().filter(|one| one.weight > 0).count();
-        // While lists of both lengths are in use, the longer ones set the tone; shorter ones are capped.
-        let count = change.as_ref().map_or(0, |change| holders(&change.from.members));
-        let contract = self.contract.capped(count.max(holders(&members)));
+        let weighted_count =
+            |members: &[Member]| members.iter().filter(|one| one.weight > 0).count();
+        // While lists of both lengths are in use, the contract follows the longer ones and is
+        // capped for the shorter.
+        let count = change.as_ref().map_or(0, |change| weighted_count(&change.from.members));
+        let contract = self.contract.capped(count.max(weighted_count(&members)));
         let layout = change.as_ref().map_or(self.topology.layout(), |change| change.to.layout);
-        let topology = self.topology.after(members, contract, rows)?.with_layout(layout);
-        Ok(Document { topology, contract: self.contract, change })
+        let topology =
+            self.topology.next_version(members, contract, placements)?.with_layout(layout);
+        Ok(TopologyDocument { topology, contract: self.contract, change })
     }
 
-    /// The change or the shift given up: what it did is undone, and what an undoing did is done again. `None`: nothing is
-    /// under way.
-    pub fn aborted(&self) -> Option<Document> {
-        let Some(Change { from, to, is_abort, .. }) = self.change.clone() else {
-            return self.shift_failed(Failure::GivenUp);
+    /// Aborts the running change or prefix move. Aborting a rollback resumes the original change.
+    /// `None` if nothing is in progress.
+    pub fn aborted(&self) -> Option<TopologyDocument> {
+        let Some(TopologyChange { from, to, is_abort, .. }) = self.change.clone() else {
+            return self.fail_move(MoveFailure::Aborted);
         };
-        let back = Change { from: to, to: from, is_abort: !is_abort, lost: BTreeSet::new() };
-        self.after(Some(back), self.rows()).ok()
+        let back =
+            TopologyChange { from: to, to: from, is_abort: !is_abort, lost: BTreeSet::new() };
+        self.next_version(Some(back), self.placements()).ok()
     }
 
     /// Appends the document; equal documents have equal bytes.
-    pub fn encode(&self, out: &mut impl Put) {
+    pub fn encode(&self, out: &mut impl WireWrite) {
         let layouts = self.change.as_ref().map(|change| [change.from.layout, change.to.layout]);
         let layouts = layouts.filter(|layouts| *layouts != [None, None]);
-        out.put_u8(if layouts.is_some() { WITH_LAYOUTS } else { FORMAT });
+        out.put_u8(if layouts.is_some() { FORMAT_WITH_LAYOUTS } else { FORMAT });
         self.topology.encode(out);
         for part in [self.contract.n(), self.contract.r(), self.contract.w()] {
             out.put_u8(part as u8);
@@ -198,21 +204,21 @@ impl Document {
         layouts.into_iter().flatten().for_each(|layout| encode_layout(layout, out));
     }
 
-    /// The document as bytes.
+    /// Encodes the document.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.encode(&mut bytes);
         bytes
     }
 
-    /// Reads a document, which is all of `bytes`.
+    /// Decodes a document that fills all of `bytes`.
     ///
     /// # Errors
-    /// It is none.
-    pub fn decode(bytes: &[u8]) -> Result<Document, WireError> {
+    /// The input is malformed.
+    pub fn decode(bytes: &[u8]) -> Result<TopologyDocument, WireError> {
         let mut cursor = Cursor::new(bytes);
         let format = cursor.u8()?;
-        if ![FORMAT, WITH_LAYOUTS].contains(&format) {
+        if ![FORMAT, FORMAT_WITH_LAYOUTS].contains(&format) {
             return Err(WireError::Malformed("format of a document"));
         }
         let topology = Topology::decode(&mut cursor)?;
@@ -222,21 +228,21 @@ impl Document {
         let vnodes = topology.vnodes();
         let mut change = match cursor.u8()? {
             0 => None,
-            kind @ (1 | 2) => Some(Change {
-                from: Side::decode(&mut cursor, vnodes)?,
-                to: Side::decode(&mut cursor, vnodes)?,
+            kind @ (1 | 2) => Some(TopologyChange {
+                from: RingState::decode(&mut cursor, vnodes)?,
+                to: RingState::decode(&mut cursor, vnodes)?,
                 is_abort: kind == 2,
                 lost: lost(&mut cursor)?,
             }),
             _ => return Err(WireError::Malformed("change")),
         };
-        if format == WITH_LAYOUTS {
+        if format == FORMAT_WITH_LAYOUTS {
             let change = change.as_mut().ok_or(WireError::Malformed("layouts without a change"))?;
             change.from.layout = decode_layout(&mut cursor)?;
             change.to.layout = decode_layout(&mut cursor)?;
         }
         cursor.end()?;
-        Ok(Document { topology, contract, change })
+        Ok(TopologyDocument { topology, contract, change })
     }
 }
 
@@ -250,52 +256,56 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::meta::wish::{Wish, plan};
+    use crate::meta::wish::{TopologyOp, plan};
 
-    fn founding(members: u16) -> Document {
+    fn initial(members: u16) -> TopologyDocument {
         let members = (1..=members).map(|id| Member::new(NodeId(id), "h", id)).collect();
         let contract = Contract::default();
         let topology = Topology::from_members("test", members, 16, contract).unwrap();
-        Document::founding(topology, contract)
+        TopologyDocument::initial(topology, contract)
     }
 
     #[test]
-    fn a_document_is_read_as_it_was_written_and_no_other() {
-        let first = founding(3);
-        let change = plan(&first, &[Wish::Add(Member::new(NodeId(4), "h", 4))]).unwrap();
-        let second = first.after(Some(change), first.rows()).unwrap();
+    fn document_round_trips_and_rejects_truncation() {
+        let first = initial(3);
+        let change = plan(&first, &[TopologyOp::Add(Member::new(NodeId(4), "h", 4))]).unwrap();
+        let second = first.next_version(Some(change), first.placements()).unwrap();
         let third = second.aborted().unwrap();
         assert!(third.epoch() > second.epoch() && second.epoch() > first.epoch());
         for document in [first, second, third] {
             let bytes = document.to_bytes();
-            assert_eq!(Document::decode(&bytes), Ok(document));
+            assert_eq!(TopologyDocument::decode(&bytes), Ok(document));
             for cut in 0..bytes.len() {
-                assert!(Document::decode(&bytes[..cut]).is_err(), "{cut} of {}", bytes.len());
+                assert!(
+                    TopologyDocument::decode(&bytes[..cut]).is_err(),
+                    "{cut} of {}",
+                    bytes.len()
+                );
             }
         }
     }
 
     #[test]
-    fn the_contract_grows_with_the_members_there_are() {
-        let alone = founding(1);
-        let add = |id: u16| Wish::Add(Member::new(NodeId(id), "h", id));
+    fn contract_grows_with_member_count() {
+        let alone = initial(1);
+        let add = |id: u16| TopologyOp::Add(Member::new(NodeId(id), "h", id));
         let change = plan(&alone, &[add(2), add(3)]).unwrap();
-        let grown = alone.after(Some(change), alone.rows()).unwrap();
+        let grown = alone.next_version(Some(change), alone.placements()).unwrap();
         let copies = [&alone, &grown].map(|document| document.topology.contract().n());
         assert_eq!(copies, [1, 3]);
         let back = grown.aborted().unwrap();
         assert_eq!(back.topology.contract().n(), 3, "some may have three copies by now");
-        assert_eq!(back.after(None, back.rows()).unwrap().topology.contract().n(), 1);
+        assert_eq!(back.next_version(None, back.placements()).unwrap().topology.contract().n(), 1);
     }
 
     proptest! {
         #[test]
         fn garbage_never_panics(bytes: Vec<u8>, at: usize, with: u8) {
-            let _ = Document::decode(&bytes);
-            let mut bytes = founding(3).to_bytes();
+            let _ = TopologyDocument::decode(&bytes);
+            let mut bytes = initial(3).to_bytes();
             let at = at % bytes.len();
             bytes[at] = with;
-            let _ = Document::decode(&bytes);
+            let _ = TopologyDocument::decode(&bytes);
         }
     }
 }

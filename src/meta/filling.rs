@@ -1,125 +1,138 @@
-//! What a member must still take over, and from whom.
+//! Tracks the vnodes that a member must still fetch during a migration, and from which replicas.
 //!
 //! ```text
-//!  row says: n4 shall hold it ──► ask enough old replicas that know the row ──► filled: the leader is told
+//!  placement adds n4 ──► fetch from enough fenced old replicas ──► filled: report to leader
 //! ```
 //!
-//! Enough are N−W+1, which meet every write that was completed, and R, which meet whatever a read has answered: that may
-//! be an undecided write, which no more than N−R+1 have.
+//! Enough means at least N−W+1, which intersects every completed write, and at least R, which
+//! intersects every value that a read has returned. Such a value may be an undecided write that
+//! only N−R+1 replicas have.
 //!
-//! Invariant: what was taken from a replica before it knew the row does not count, for it may have taken writes
-//! since that only old replicas hold.
+//! Invariant: data fetched from a replica before it applied the placement does not count, because
+//! that replica may since have accepted writes that only old replicas hold.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::{NodeId, VnodeId};
-use crate::ring::topology::{Epoch, Stage};
+use crate::ring::topology::{Epoch, MigrationStage};
 
-use super::document::Document;
+use super::document::TopologyDocument;
 use super::steps::must_fill;
 
-/// One vnode that is to be taken over.
+/// Progress of one incoming vnode.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-struct Taken {
-    /// Of the row that says so.
+struct FetchProgress {
+    /// Epoch of the placement that requested the transfer.
     epoch: Epoch,
     from: BTreeSet<NodeId>,
     needed: usize,
 }
 
-/// See the head of this file.
+/// A member's incoming vnode transfers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Filling {
-    taken: BTreeMap<VnodeId, Taken>,
+pub struct VnodeTransfers {
+    transfers: BTreeMap<VnodeId, FetchProgress>,
 }
 
-impl Filling {
-    /// The member `me` goes by this document now.
-    pub fn on_document(&mut self, me: NodeId, document: &Document) {
-        let mut taken = BTreeMap::new();
+impl VnodeTransfers {
+    /// Updates the transfers after member `me` has applied `document`.
+    pub fn on_document(&mut self, me: NodeId, document: &TopologyDocument) {
+        let mut progress = BTreeMap::new();
         for vnode in (0..document.topology.vnodes()).map(VnodeId) {
-            let row = document.topology.placement(vnode);
-            if row.stage != Stage::BothReadOld || !must_fill(row).any(|node| node == me) {
+            let placement = document.topology.placement(vnode);
+            if placement.stage != MigrationStage::BothReadOld
+                || !must_fill(placement).any(|node| node == me)
+            {
                 continue;
             }
-            let known = self.taken.remove(&vnode).filter(|taken| taken.epoch == row.epoch);
+            let known =
+                self.transfers.remove(&vnode).filter(|progress| progress.epoch == placement.epoch);
             let lost = document.change.as_ref().map(|change| &change.lost);
-            let is_there = |node: &&NodeId| lost.is_none_or(|lost| !lost.contains(node));
-            let there = row.replicas.iter().filter(is_there).count();
-            let needed = document.sources(vnode, row.replicas.len()).min(there);
-            // Who is an old replica itself has its own copy.
-            let from = row.replicas.iter().copied().filter(|node| *node == me).collect();
+            let is_alive = |node: &&NodeId| lost.is_none_or(|lost| !lost.contains(node));
+            let alive = placement.replicas.iter().filter(is_alive).count();
+            let needed = document.sources(vnode, placement.replicas.len()).min(alive);
+            // A member that is itself an old replica counts its own copy.
+            let from = placement.replicas.iter().copied().filter(|node| *node == me).collect();
             let from = known.map_or(from, |known| known.from);
-            taken.insert(vnode, Taken { epoch: row.epoch, from, needed });
+            progress.insert(vnode, FetchProgress { epoch: placement.epoch, from, needed });
         }
-        self.taken = taken;
+        self.transfers = progress;
     }
 
-    /// Whom to take a vnode from next, for each that is not complete: the old replicas that have not given theirs,
-    /// and the version that they must know before.
+    /// For each incomplete vnode, the old replicas not yet fetched from and the epoch that they
+    /// must have applied first.
     pub fn missing<'a>(
         &'a self,
-        document: &'a Document,
+        document: &'a TopologyDocument,
     ) -> impl Iterator<Item = (VnodeId, NodeId, Epoch)> + 'a {
-        let open = self.taken.iter().filter(|(_, taken)| taken.from.len() < taken.needed);
-        open.flat_map(|(&vnode, taken)| {
+        let open =
+            self.transfers.iter().filter(|(_, progress)| progress.from.len() < progress.needed);
+        open.flat_map(|(&vnode, progress)| {
             let replicas = document.topology.replicas(vnode).iter().copied();
-            let left = replicas.filter(|node| !taken.from.contains(node));
-            left.map(move |node| (vnode, node, taken.epoch))
+            let left = replicas.filter(|node| !progress.from.contains(node));
+            left.map(move |node| (vnode, node, progress.epoch))
         })
     }
 
-    /// Has all that `from` held of a vnode when it went by `epoch` already.
-    pub fn on_taken(&mut self, vnode: VnodeId, from: NodeId, epoch: Epoch) {
-        if let Some(taken) = self.taken.get_mut(&vnode).filter(|taken| epoch >= taken.epoch) {
-            taken.from.insert(from);
+    /// Records that all of `from`'s copy of a vnode was fetched after `from` had applied `epoch`.
+    pub fn on_fetched(&mut self, vnode: VnodeId, from: NodeId, epoch: Epoch) {
+        if let Some(progress) =
+            self.transfers.get_mut(&vnode).filter(|progress| epoch >= progress.epoch)
+        {
+            progress.from.insert(from);
         }
     }
 
-    /// What was taken counts no more: this member has lost something.
-    pub fn on_lost(&mut self) {
-        self.taken.values_mut().for_each(|taken| taken.from.clear());
+    /// Resets all progress, because this member has lost data.
+    pub fn on_data_loss(&mut self) {
+        self.transfers.values_mut().for_each(|progress| progress.from.clear());
     }
 
-    /// What is complete, as the leader is told.
+    /// The completed transfers, as reported to the leader.
     pub fn filled(&self) -> BTreeSet<(VnodeId, Epoch)> {
-        let whole = self.taken.iter().filter(|(_, taken)| taken.from.len() >= taken.needed);
-        whole.map(|(vnode, taken)| (*vnode, taken.epoch)).collect()
+        let complete =
+            self.transfers.iter().filter(|(_, progress)| progress.from.len() >= progress.needed);
+        complete.map(|(vnode, progress)| (*vnode, progress.epoch)).collect()
     }
 
-    /// What was taken from one at least.
+    /// Transfers with at least one completed source.
     #[cfg(test)]
-    pub(super) fn begun(&self) -> impl Iterator<Item = (VnodeId, Epoch)> + '_ {
-        let begun = self.taken.iter().filter(|(_, taken)| !taken.from.is_empty());
-        begun.map(|(vnode, taken)| (*vnode, taken.epoch))
+    pub(super) fn started(&self) -> impl Iterator<Item = (VnodeId, Epoch)> + '_ {
+        let begun = self.transfers.iter().filter(|(_, progress)| !progress.from.is_empty());
+        begun.map(|(vnode, progress)| (*vnode, progress.epoch))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::wish::{Wish, plan};
+    use crate::meta::wish::{TopologyOp, plan};
     use crate::ring::contract::Contract;
     use crate::ring::member::Member;
     use crate::ring::topology::{Placement, Topology};
 
-    /// A read of two copies may have answered what n2 alone held. So n1 must have it before it is read alone.
+    /// A read with R=2 may have returned a value that only n2 held, so n1 must fetch it before it
+    /// serves reads alone.
     #[test]
-    fn who_is_left_takes_over_what_reads_have_answered() {
+    fn remaining_replica_fetches_values_that_reads_returned() {
         let contract = Contract::new(3, 2, 2).unwrap();
         let members = (1..=2).map(|id| Member::new(NodeId(id), "h", id)).collect();
         let topology = Topology::from_members("t", members, 1, contract).unwrap();
-        let first = Document::founding(topology, contract);
-        let change = plan(&first, &[Wish::Remove(NodeId(2))]).unwrap();
+        let first = TopologyDocument::initial(topology, contract);
+        let change = plan(&first, &[TopologyOp::Remove(NodeId(2))]).unwrap();
         let pending = vec![NodeId(1)];
-        let row = Placement { pending, stage: Stage::BothReadOld, ..first.rows()[0].clone() };
-        let moves = first.after(Some(change), vec![row]).unwrap();
-        let mut filling = Filling::default();
+        let placement = Placement {
+            pending,
+            stage: MigrationStage::BothReadOld,
+            ..first.placements()[0].clone()
+        };
+        let moves = first.next_version(Some(change), vec![placement]).unwrap();
+        let mut filling = VnodeTransfers::default();
         filling.on_document(NodeId(1), &moves);
         let missing: Vec<_> = filling.missing(&moves).collect();
         assert_eq!(missing, [(VnodeId(0), NodeId(2), moves.epoch())]);
         assert!(filling.filled().is_empty());
-        filling.on_taken(VnodeId(0), NodeId(2), moves.epoch());
+        filling.on_fetched(VnodeId(0), NodeId(2), moves.epoch());
         assert_eq!(filling.filled().len(), 1);
     }
 }

@@ -1,18 +1,19 @@
-//! A member of the group that keeps the document: it decides with the others on the next version, learns what was
-//! decided, and leads a change step by step if it leads the group.
+//! One member of the metadata Raft group, as a sans-I/O state machine. It replicates the topology
+//! document and, as leader, drives topology changes step by step.
 //!
 //! ```text
-//!  asked: add n4 ──► leader: plan ──► decided: version 2 ──► every member goes by it, and says so ─┐
-//!                            ▲                                                                     │
-//!                            └──────────── enough know it: version 3 ◄─────────────────────────────┘
+//!  request: add n4 ─► leader plans ─► commit version 2 ─► members apply it and report ─┐
+//!                           ▲                                                          │
+//!                           └────────── enough have applied it: version 3 ◄────────────┘
 //! ```
 //!
-//! Invariants: there is one document of each epoch. A member says that it goes by a version only once that is on
-//! its disk, so it never goes by an older one again. Without a majority nothing changes, and everybody goes on by
-//! what he knows.
+//! Invariants: there is one document per epoch. A member reports a version as applied only once it
+//! is on its disk, so it never routes by an older one again. Without a majority nothing changes,
+//! and every member keeps routing by the version it has.
 //!
-//! Who may have forgotten what it promised decides nothing until it is sure again ([`super::memory`]). If the newest
-//! version was on lost disks only, and others go by it, the next one is made from theirs.
+//! An amnesiac member does not vote until it has recovered ([`super::memory`]). If the newest
+//! version was committed only on disks that are lost, but other members route by it, the next
+//! version is built on their topology.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -21,678 +22,765 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::Moment;
-use crate::raft::config::Config;
-use crate::raft::log::{Entry, Index, Log, Place, Snapshot, Term, What};
-use crate::raft::machine::{Effect, Pace, Raft};
-use crate::raft::message::{Body, Message};
-use crate::ring::keyspaces::Refused;
+use crate::base::time::MonotonicMs;
+use crate::raft::config::RaftConfig;
+use crate::raft::log::{EntryPayload, LogEntry, LogId, LogIndex, RaftLog, RaftSnapshot, Term};
+use crate::raft::machine::{Effect, Raft, RaftTiming};
+use crate::raft::message::{Message, RaftRpc};
+use crate::ring::keyspaces::KeyspaceError;
 use crate::ring::member::Member;
-use crate::ring::topology::{Epoch, Stage, Topology};
+use crate::ring::topology::{Epoch, MigrationStage, Topology};
 
-use super::abandon::LEAP;
-use super::bound::Bound;
-use super::document::{Change, Document, Side};
-use super::filling::Filling;
-use super::kept::Kept;
+use super::abandon::EPOCH_JUMP;
+use super::bound::ContractReport;
+use super::document::{RingState, TopologyChange, TopologyDocument};
+use super::filling::VnodeTransfers;
+use super::kept::PersistentState;
 use super::layout::LayoutFacts;
-use super::memory::{Circle, Memory, Past};
-use super::steps::{Heard, Known, next};
-use super::voters::{Candidates, VoterPlanner, voters};
-use super::word::{Answer, Ask, Word};
+use super::memory::{AmnesiaGuard, GroupView, RecoveryStatus};
+use super::steps::{MigrationReport, MigrationReports, next_step};
+use super::voters::{VoterCandidates, VoterPlanner, select_voters};
+use super::word::{MetaMessage, MetaRequest, MetaResponse};
 
-/// So many vnodes move at once at each member, to it or from it.
+/// Maximum number of vnodes that move to or from one member at a time.
 const MOVING_MAX: usize = 24;
 
 /// How many election timeouts a learner gets to catch up. An amnesiac one needs more than two.
 const CATCH_UP_TIMEOUTS: u64 = 8;
 
-/// Entries that are kept behind the last version of the document.
+/// Log entries kept after the last snapshot before the log is compacted.
 const ENTRIES_MAX: u64 = 64;
 
-/// Whoever asked may ask again: these begin with a code that says so.
-const NOBODY_LEADS: &str = "TRYAGAIN no majority of the nodes that decide about the topology is in reach, nothing was done";
-const BUSY: &str = "TRYAGAIN the topology is just changing, nothing was done";
+/// Errors for the client. The leading code says whether it may retry.
+const NO_LEADER: &str =
+    "TRYAGAIN no majority of the metadata voters is reachable, nothing was done";
+const BUSY: &str = "TRYAGAIN another topology update is in progress, nothing was done";
 const SUPERSEDED: &str =
-    "UNCERTAIN the topology's leader has changed meanwhile: look whether it was done";
+    "UNCERTAIN the metadata leader changed during the request; check whether it was applied";
 
-/// What is to be done, in this order.
+/// Work for the driver, to be done in field order.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Out {
-    /// Keep [`Group::kept`] before anything else. If that fails, nothing else may be done, and the member must
-    /// begin anew with what was kept before.
-    pub keeps: bool,
-    /// Go by [`Group::document`] from now on, and say [`Group::on_adopted`].
-    pub adopts: bool,
-    /// Say this to members.
-    pub said: Vec<(NodeId, Word)>,
-    /// What was asked here is answered.
-    pub answers: Vec<(u64, Answer)>,
+pub struct Ready {
+    /// Persist [`MetaGroup::persistent_state`] first. If that fails, do nothing else and restart
+    /// the member from the previously persisted state.
+    pub must_persist: bool,
+    /// Apply [`MetaGroup::document`], then call [`MetaGroup::on_applied`].
+    pub must_apply: bool,
+    /// Messages to send to other members.
+    pub messages: Vec<(NodeId, MetaMessage)>,
+    /// Responses to requests submitted at this member.
+    pub responses: Vec<(u64, MetaResponse)>,
 }
 
-/// Something that the leader was asked and has proposed.
+/// A proposal of the leader that is not yet applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Proposed {
-    place: Place,
-    /// Who asked, and by which number; `None`: a step of a change.
-    asker: Option<(NodeId, u64)>,
+struct Proposal {
+    log_id: LogId,
+    /// The requesting member and its request number; `None` for a migration step.
+    requester: Option<(NodeId, u64)>,
 }
 
-/// See the head of this file.
+/// One member of the metadata Raft group.
 #[derive(Debug)]
-pub struct Group {
+pub struct MetaGroup {
     me: NodeId,
     raft: Raft,
-    pub(super) memory: Memory,
-    document: Document,
-    /// This is just a topology that the node was told when it joined. What is under way, the group knows.
-    is_hearsay: bool,
-    /// By what this member goes.
-    adopted: Epoch,
-    /// The newest one on its disk, of whoever decided it.
+    pub(super) amnesia: AmnesiaGuard,
+    document: TopologyDocument,
+    /// The document holds only the topology received on joining; the running change is not known
+    /// yet.
+    is_provisional: bool,
+    /// The epoch that this member routes by.
+    applied_epoch: Epoch,
+    /// The newest topology on this member's disk, from any source.
     topology: Arc<Topology>,
-    /// Who never returns, as operators say.
-    given_up: BTreeSet<NodeId>,
-    filling: Filling,
-    owes: bool,
-    bound: Bound,
+    /// Members that an operator has declared dead.
+    declared_dead: BTreeSet<NodeId>,
+    transfers: VnodeTransfers,
+    has_pending_sync: bool,
+    contracts: ContractReport,
     layout: LayoutFacts,
-    known: Known,
-    away: BTreeSet<NodeId>,
+    reports: MigrationReports,
+    unreachable: BTreeSet<NodeId>,
     planner: VoterPlanner,
-    proposed: Option<Proposed>,
-    /// When this member speaks of itself again.
-    due: Moment,
-    /// A change goes no step further before: each is a version that all members write to their disks, and clients wait
-    /// for these, too. So vnodes that are ready at about the same time go on together.
-    rests_until: Moment,
-    pace: Pace,
+    proposal: Option<Proposal>,
+    /// When this member next sends its report.
+    next_report_at: MonotonicMs,
+    /// No migration step is proposed before this time. Every member writes each version to disk,
+    /// which also delays clients, so vnodes that are ready at about the same time are batched.
+    next_step_at: MonotonicMs,
+    timing: RaftTiming,
 }
 
-impl Kept {
-    /// What a cluster begins with whose nodes all work out the same `document`.
-    pub fn founding(document: &Document) -> Kept {
+impl PersistentState {
+    /// The initial state of a cluster whose nodes all compute the same `document`.
+    pub fn initial(document: &TopologyDocument) -> PersistentState {
         let members = document.topology.members();
-        let voters = voters(members, &BTreeSet::new());
+        let voters = select_voters(members, &BTreeSet::new());
         let learners = members.iter().map(|one| one.node).filter(|node| !voters.contains(node));
-        let config = Config { learners: learners.collect(), ..Config::of(voters) };
+        let config = RaftConfig { learners: learners.collect(), ..RaftConfig::of(voters) };
         let state = Bytes::from(document.to_bytes());
-        let log = Log::new(Snapshot::founding(config, state), []);
-        Kept { is_blank: true, vow: Default::default(), log }
+        let log = RaftLog::new(RaftSnapshot::initial(config, state), []);
+        PersistentState { has_amnesia: true, hard_state: Default::default(), log }
     }
 
-    /// What a node begins with that was told the document and not yet the group's log. It may have been a voter
-    /// before, with another disk.
-    pub fn joining(document: &Document) -> Kept {
-        let snapshot = Snapshot { state: Bytes::from(document.to_bytes()), ..Snapshot::default() };
-        Kept { is_blank: true, vow: Default::default(), log: Log::new(snapshot, []) }
+    /// The initial state of a node that has received the document but not yet the Raft log. It may
+    /// have been a voter before, with another disk.
+    pub fn joining(document: &TopologyDocument) -> PersistentState {
+        let snapshot =
+            RaftSnapshot { state: Bytes::from(document.to_bytes()), ..RaftSnapshot::default() };
+        PersistentState {
+            has_amnesia: true,
+            hard_state: Default::default(),
+            log: RaftLog::new(snapshot, []),
+        }
     }
 
-    /// The newest version of the document that is known to be decided.
-    pub fn document(&self) -> Option<Document> {
-        Document::decode(&self.log.snapshot().state).ok()
+    /// The newest document known to be committed.
+    pub fn document(&self) -> Option<TopologyDocument> {
+        TopologyDocument::decode(&self.log.snapshot().state).ok()
     }
 }
 
-impl Group {
-    /// A member that begins, or goes on with what it kept. `None`: that holds no document.
-    pub fn new(me: NodeId, kept: Kept, pace: Pace, seed: u64, now: Moment) -> Option<Group> {
-        let document = kept.document()?;
-        Some(Group {
+impl MetaGroup {
+    /// Starts a member from its persistent state. `None` if that holds no document.
+    pub fn new(
+        me: NodeId,
+        persisted: PersistentState,
+        timing: RaftTiming,
+        seed: u64,
+        now: MonotonicMs,
+    ) -> Option<MetaGroup> {
+        let document = persisted.document()?;
+        Some(MetaGroup {
             me,
-            is_hearsay: kept.log.last() == Place::default(),
-            raft: Raft::new(me, kept.vow, kept.log, pace, seed, now),
-            // So long whoever wants to lead waits for votes, at most.
-            memory: Memory::new(kept.is_blank, Moment(now.0 + 2 * pace.patience_ms + pace.beat_ms)),
-            // What was decided may not have reached the rest of the node.
-            adopted: Epoch(0),
+            is_provisional: persisted.log.last() == LogId::default(),
+            raft: Raft::new(me, persisted.hard_state, persisted.log, timing, seed, now),
+            // Upper bound on how long a candidate waits for votes.
+            amnesia: AmnesiaGuard::new(
+                persisted.has_amnesia,
+                MonotonicMs(now.0 + 2 * timing.election_timeout_ms + timing.heartbeat_ms),
+            ),
+            // The rest of the node may not have applied the committed document.
+            applied_epoch: Epoch(0),
             topology: Arc::new(document.topology.clone()),
-            given_up: BTreeSet::new(),
+            declared_dead: BTreeSet::new(),
             document,
-            filling: Filling::default(),
-            owes: true,
-            bound: Bound::default(),
+            transfers: VnodeTransfers::default(),
+            has_pending_sync: true,
+            contracts: ContractReport::default(),
             layout: LayoutFacts::default(),
-            known: Known::new(),
-            away: BTreeSet::new(),
-            planner: VoterPlanner::new(CATCH_UP_TIMEOUTS * pace.patience_ms),
-            proposed: None,
-            due: now,
-            rests_until: now,
-            pace,
+            reports: MigrationReports::new(),
+            unreachable: BTreeSet::new(),
+            planner: VoterPlanner::new(CATCH_UP_TIMEOUTS * timing.election_timeout_ms),
+            proposal: None,
+            next_report_at: now,
+            next_step_at: now,
+            timing,
         })
     }
 
-    /// What must be on the disk.
-    pub fn kept(&self) -> Kept {
-        Kept {
-            is_blank: self.memory.is_blank(),
-            vow: self.raft.vow(),
+    /// The state to persist.
+    pub fn persistent_state(&self) -> PersistentState {
+        PersistentState {
+            has_amnesia: self.amnesia.has_amnesia(),
+            hard_state: self.raft.hard_state(),
             log: self.raft.log().clone(),
         }
     }
 
-    /// The newest version that is known to be decided.
-    pub fn document(&self) -> &Document {
+    /// The newest document known to be committed.
+    pub fn document(&self) -> &TopologyDocument {
         &self.document
     }
 
-    /// Who leads, as far as is known.
+    /// The current leader, if known.
     pub fn leader(&self) -> Option<NodeId> {
         self.raft.leader()
     }
 
-    /// Who votes.
-    pub fn members(&self) -> &Config {
+    /// The group's Raft configuration.
+    pub fn members(&self) -> &RaftConfig {
         self.raft.members()
     }
 
-    /// What the leader knows of the members; nothing elsewhere.
-    pub fn known(&self) -> &Known {
-        &self.known
+    /// The members' latest reports. Empty except on the leader.
+    pub fn reports(&self) -> &MigrationReports {
+        &self.reports
     }
 
-    /// When it is to be told of the time, at the latest.
-    pub fn deadline(&self) -> Moment {
-        if self.memory.is_blank() { self.due } else { self.due.min(self.raft.deadline()) }
+    /// The latest time at which `on_time` must be called.
+    pub fn deadline(&self) -> MonotonicMs {
+        if self.amnesia.has_amnesia() {
+            self.next_report_at
+        } else {
+            self.next_report_at.min(self.raft.deadline())
+        }
     }
 
-    fn leads(&self) -> bool {
+    fn is_leader(&self) -> bool {
         self.raft.leader() == Some(self.me)
     }
 
-    /// By which version this member goes.
-    pub fn adopted(&self) -> Epoch {
-        self.adopted
+    /// The epoch that this member routes by.
+    pub fn applied_epoch(&self) -> Epoch {
+        self.applied_epoch
     }
 
-    // ---- what this member does itself ---------------------------------------------------------------
+    // ---- local events ----
 
-    /// This member goes by the document of `epoch`, in all that it does.
-    pub fn on_adopted(&mut self, epoch: Epoch, now: Moment, out: &mut Out) {
-        self.adopted = self.adopted.max(epoch);
-        if self.document.epoch() <= self.adopted {
-            self.filling.on_document(self.me, &self.document);
+    /// Records that the whole node now routes by the document of `epoch`.
+    pub fn on_applied(&mut self, epoch: Epoch, now: MonotonicMs, out: &mut Ready) {
+        self.applied_epoch = self.applied_epoch.max(epoch);
+        if self.document.epoch() <= self.applied_epoch {
+            self.transfers.on_document(self.me, &self.document);
         }
-        self.speak(now, out);
+        self.send_report(now, out);
     }
 
-    /// Vnodes that are still to be taken over, from whom, and the version that the giver must go by.
+    /// Vnodes still to be fetched, each with a source and the epoch that the source must have
+    /// applied.
     pub fn missing(&self) -> impl Iterator<Item = (VnodeId, NodeId, Epoch)> + '_ {
-        self.filling.missing(&self.document)
+        self.transfers.missing(&self.document)
     }
 
-    /// Has all that `from` held of a vnode when it went by `epoch` already.
-    pub fn on_taken(&mut self, vnode: VnodeId, from: NodeId, epoch: Epoch) {
-        self.filling.on_taken(vnode, from, epoch);
+    /// Records that all of `from`'s copy of a vnode was fetched after `from` had applied `epoch`.
+    pub fn on_fetched(&mut self, vnode: VnodeId, from: NodeId, epoch: Epoch) {
+        self.transfers.on_fetched(vnode, from, epoch);
     }
 
-    /// A member is in reach again: what was on its way there may be lost.
-    pub fn on_linked(&mut self, node: NodeId, now: Moment) {
-        self.raft.on_forgotten(node, now);
+    /// A member has reconnected; messages in flight to it may be lost.
+    pub fn on_connected(&mut self, node: NodeId, now: MonotonicMs) {
+        self.raft.reset_progress(node, now);
     }
 
-    /// Whether it holds something for others that they do not have.
-    pub fn on_owing(&mut self, owes: bool) {
-        self.owes = owes;
+    /// Sets whether this member holds data that other members still lack.
+    pub fn on_pending_sync(&mut self, has_pending_sync: bool) {
+        self.has_pending_sync = has_pending_sync;
     }
 
-    /// By which contracts it goes.
-    pub fn on_bound(&mut self, bound: Bound) {
-        self.bound = bound;
+    /// Sets this member's contract report.
+    pub fn on_contracts(&mut self, bound: ContractReport) {
+        self.contracts = bound;
     }
 
-    /// What this member knows about the layout.
+    /// Sets what this member knows about the layout.
     pub fn on_layout(&mut self, facts: LayoutFacts) {
         self.layout = facts;
     }
 
-    /// These members have been out of reach for long.
-    pub fn on_away(&mut self, away: BTreeSet<NodeId>) {
-        self.away = away;
+    /// Sets the members that have been unreachable for a long time.
+    pub fn on_unreachable(&mut self, unreachable: BTreeSet<NodeId>) {
+        self.unreachable = unreachable;
     }
 
-    /// Tells the leader what it goes by and what it has.
-    fn speak(&mut self, now: Moment, out: &mut Out) {
-        let filled = self.filling.filled();
-        let (epoch, owes, bound) = (self.adopted, self.owes, self.bound.clone());
-        let heard = Heard { epoch, filled, owes, is_away: false, bound };
+    /// Reports the applied epoch and transfer progress to the leader.
+    fn send_report(&mut self, now: MonotonicMs, out: &mut Ready) {
+        let filled = self.transfers.filled();
+        let (epoch, has_pending_sync, contracts) =
+            (self.applied_epoch, self.has_pending_sync, self.contracts.clone());
+        let report =
+            MigrationReport { epoch, filled, has_pending_sync, is_unreachable: false, contracts };
         match self.raft.leader() {
             Some(leader) if leader == self.me => {
-                self.known.insert(self.me, heard);
+                self.reports.insert(self.me, report);
                 self.advance(now, out);
             }
-            Some(leader) => out.said.push((leader, Word::Heard(heard))),
+            Some(leader) => out.messages.push((leader, MetaMessage::Report(report))),
             None => {}
         }
     }
 
-    // ---- without most of the others -----------------------------------------------------------------
+    // ---- loss of the majority ----
 
-    /// An operator says that `lost` never return. They are so many that without them nobody can decide: from now on
-    /// the others do, by what this member knows. Since which version.
+    /// Forces a new configuration without `lost`, whom an operator has declared permanently lost
+    /// and without whom there is no majority. The survivors continue from this member's state.
+    /// Returns the new epoch.
     ///
     /// # Errors
-    /// Why nothing was done.
-    pub fn abandon(&mut self, lost: &BTreeSet<NodeId>, now: Moment, out: &mut Out) -> Answer {
+    /// The reason why nothing was changed.
+    pub fn abandon(
+        &mut self,
+        lost: &BTreeSet<NodeId>,
+        now: MonotonicMs,
+        out: &mut Ready,
+    ) -> MetaResponse {
         if let Some(leader) = self.raft.leader() {
-            return Err(format!("{leader} leads those who decide: remove or replace who is lost"));
+            return Err(format!(
+                "the voter majority is intact ({leader} leads); use `kvorum cluster commit \
+                 remove` or `replace`"
+            ));
         }
-        // Where two are told so at once, each makes a version of its own, and the later one counts.
-        let leap = LEAP + u64::from(self.me.0);
-        let next = self.layout.align(self.base().without(lost, leap)?.document);
+        // If two members are forced at once, their epochs differ and the higher one wins.
+        let epoch_jump = EPOCH_JUMP + u64::from(self.me.0);
+        let next = self.layout.align(self.base_document().without(lost, epoch_jump)?.document);
         let members = next.topology.members();
-        let voters = voters(members, &self.raft.members().voters);
+        let voters = select_voters(members, &self.raft.members().voters);
         let learners = members.iter().map(|one| one.node).filter(|node| !voters.contains(node));
-        let config = Config { learners: learners.collect(), ..Config::of(voters) };
+        let config = RaftConfig { learners: learners.collect(), ..RaftConfig::of(voters) };
         let (term, known) = (self.raft.term(), self.raft.log().last().index);
-        // Above all that the others have in their logs, so that they take this one.
-        let last = Place { term: Term(term.0 + leap), index: Index(known.0 + leap) };
+        // Ahead of every other member's log, so that they accept this one.
+        let last = LogId { term: Term(term.0 + epoch_jump), index: LogIndex(known.0 + epoch_jump) };
         let state = Bytes::from(next.to_bytes());
         self.learn_term(self.me, last.term, now, out);
-        let snapshot = Snapshot { last, members: config, state: state.clone() };
-        self.raft.begin_with(Log::new(snapshot, []), now);
-        self.memory.be_sure();
-        self.decided(&state, out);
-        out.keeps = true;
+        let snapshot = RaftSnapshot { last, members: config, state: state.clone() };
+        self.raft.replace_log(RaftLog::new(snapshot, []), now);
+        self.amnesia.mark_recovered();
+        self.on_committed(&state, out);
+        out.must_persist = true;
         Ok(self.document.epoch())
     }
 
-    // ---- time and words -----------------------------------------------------------------------------
+    // ---- timers and messages ----
 
-    /// Time has passed.
-    pub fn on_time(&mut self, now: Moment, out: &mut Out) {
-        if self.memory.is_blank() {
+    /// Advances the clock.
+    pub fn on_time(&mut self, now: MonotonicMs, out: &mut Ready) {
+        if self.amnesia.has_amnesia() {
             self.raft.forget_silent_leader(now);
         } else {
-            self.tell(now, out, |raft, now, effects| raft.on_time(now, effects));
+            self.drive_raft(now, out, |raft, now, effects| raft.on_time(now, effects));
         }
-        if now < self.due {
+        if now < self.next_report_at {
             return;
         }
-        self.due = Moment(now.0 + self.pace.beat_ms);
-        if self.memory.is_blank() {
-            // Who does not answer any more may know more by now.
-            self.memory.forget_before(Moment(now.0.saturating_sub(3 * self.pace.beat_ms)));
+        self.next_report_at = MonotonicMs(now.0 + self.timing.heartbeat_ms);
+        if self.amnesia.has_amnesia() {
+            // A member that has stopped answering may have learned more since.
+            self.amnesia
+                .expire_before(MonotonicMs(now.0.saturating_sub(3 * self.timing.heartbeat_ms)));
             let voters = self.raft.members().members();
-            let asked: BTreeSet<NodeId> =
+            let peers: BTreeSet<NodeId> =
                 self.others().chain(voters).filter(|node| *node != self.me).collect();
-            let past = self.past();
-            out.said.extend(asked.into_iter().map(|node| (node, Word::Past(past))));
-            self.remember(now, out);
+            let status = self.recovery_status();
+            out.messages
+                .extend(peers.into_iter().map(|node| (node, MetaMessage::Recovery(status))));
+            self.try_end_amnesia(now, out);
         }
-        self.speak(now, out);
+        self.send_report(now, out);
     }
 
-    /// A member has said something.
-    pub fn on_word(&mut self, from: NodeId, word: Word, now: Moment, out: &mut Out) {
+    /// Handles a message from another member.
+    pub fn on_meta_message(
+        &mut self,
+        from: NodeId,
+        word: MetaMessage,
+        now: MonotonicMs,
+        out: &mut Ready,
+    ) {
         match word {
-            Word::Group(message) => self.on_message(from, message, now, out),
-            Word::Heard(heard) => {
-                if self.leads() {
-                    self.known.insert(from, heard);
+            MetaMessage::Raft(message) => self.on_raft_message(from, message, now, out),
+            MetaMessage::Report(report) => {
+                if self.is_leader() {
+                    self.reports.insert(from, report);
                     self.advance(now, out);
                 }
             }
-            Word::Ask(number, ask) => self.on_ask((from, number), &ask, now, out),
-            Word::Answer(number, answer) => out.answers.push((number, answer)),
-            Word::Past(past) => self.on_past(from, past, now, out),
-            Word::Lent(log) => self.on_lent(from, log, now, out),
+            MetaMessage::Request(number, request) => {
+                self.on_request((from, number), &request, now, out)
+            }
+            MetaMessage::Response(number, answer) => out.responses.push((number, answer)),
+            MetaMessage::Recovery(status) => self.on_recovery_status(from, status, now, out),
+            MetaMessage::LogCopy(log) => self.on_log_copy(from, log, now, out),
             // The node keeps track of these, and passes the result to `on_layout`.
-            Word::Layout(_) => {}
+            MetaMessage::Layout(_) => {}
         }
     }
 
-    fn on_message(&mut self, from: NodeId, message: Message, now: Moment, out: &mut Out) {
-        let wants_votes =
-            matches!(message.body, Body::Ask { .. } | Body::Elect { .. } | Body::TakeOver);
-        if !(wants_votes && self.memory.is_blank()) {
-            self.tell(now, out, |raft, now, effects| raft.on_message(from, message, now, effects));
+    fn on_raft_message(
+        &mut self,
+        from: NodeId,
+        message: Message,
+        now: MonotonicMs,
+        out: &mut Ready,
+    ) {
+        let wants_votes = matches!(
+            message.body,
+            RaftRpc::PreVote { .. } | RaftRpc::RequestVote { .. } | RaftRpc::TimeoutNow
+        );
+        if !(wants_votes && self.amnesia.has_amnesia()) {
+            self.drive_raft(now, out, |raft, now, effects| {
+                raft.on_message(from, message, now, effects)
+            });
         }
     }
 
-    // ---- what may have been forgotten ---------------------------------------------------------------
+    // ---- amnesia ----
 
-    /// The disk has this topology, whoever told it.
+    /// Records that this topology is on disk, whatever its source.
     pub fn on_topology(&mut self, topology: &Arc<Topology>) {
         if topology.epoch() > self.topology.epoch() {
             self.topology = topology.clone();
         }
     }
 
-    /// These members never return, as operators say.
-    pub fn on_given_up(&mut self, given_up: BTreeSet<NodeId>) {
-        self.given_up = given_up;
+    /// Sets the members that an operator has declared dead.
+    pub fn on_declared_dead(&mut self, declared_dead: BTreeSet<NodeId>) {
+        self.declared_dead = declared_dead;
     }
 
-    /// Whether it may have forgotten something, and decides nothing yet.
-    pub fn is_blank(&self) -> bool {
-        self.memory.is_blank()
+    /// Whether this member may have lost Raft state and therefore must not vote yet.
+    pub fn has_amnesia(&self) -> bool {
+        self.amnesia.has_amnesia()
     }
 
-    /// Whom this member waits for before it decides anything, for they may know what it has forgotten.
+    /// The members that this amnesiac member waits for, because they may know what it has lost.
     pub fn awaited(&self) -> BTreeSet<NodeId> {
         let members = self.others().collect();
-        match self.memory.is_blank() {
-            true => self.memory.silent(&self.circle(&members)),
+        match self.amnesia.has_amnesia() {
+            true => self.amnesia.silent_members(&self.group_view(&members)),
             false => BTreeSet::new(),
         }
     }
 
-    /// All other members that may return.
+    /// All other members that are not declared dead.
     fn others(&self) -> impl Iterator<Item = NodeId> + '_ {
         let members = self.topology.members().iter().map(|member| member.node);
-        members.filter(|node| *node != self.me && !self.given_up.contains(node))
+        members.filter(|node| *node != self.me && !self.declared_dead.contains(node))
     }
 
-    fn past(&self) -> Past {
-        Past {
-            is_blank: self.memory.is_blank(),
+    fn recovery_status(&self) -> RecoveryStatus {
+        RecoveryStatus {
+            has_amnesia: self.amnesia.has_amnesia(),
             term: self.raft.term(),
             last: self.raft.log().last(),
             epoch: self.topology.epoch(),
         }
     }
 
-    fn circle<'a>(&'a self, members: &'a BTreeSet<NodeId>) -> Circle<'a> {
+    fn group_view<'a>(&'a self, members: &'a BTreeSet<NodeId>) -> GroupView<'a> {
         let (config, leader) = (self.raft.members(), self.raft.leader());
-        Circle { me: self.me, own: self.past(), config, leader, members }
+        GroupView { me: self.me, own: self.recovery_status(), config, leader, members }
     }
 
-    fn on_past(&mut self, from: NodeId, past: Past, now: Moment, out: &mut Out) {
-        if past.is_blank {
-            // Whatever it was known to have, it may have no more.
-            self.raft.on_forgotten(from, now);
-            if !self.memory.is_blank() {
-                out.said.push((from, Word::Past(self.past())));
+    fn on_recovery_status(
+        &mut self,
+        from: NodeId,
+        status: RecoveryStatus,
+        now: MonotonicMs,
+        out: &mut Ready,
+    ) {
+        if status.has_amnesia {
+            // The sender may have lost entries that it had acknowledged.
+            self.raft.reset_progress(from, now);
+            if !self.amnesia.has_amnesia() {
+                out.messages.push((from, MetaMessage::Recovery(self.recovery_status())));
             }
-            // A leader gives it everything. Where there can be none, anybody does.
-            if self.raft.leader().is_none() && self.raft.log().last() > past.last {
-                out.said.push((from, Word::Lent(self.raft.log().clone())));
+            // A leader would replicate its log. Without one, any member that is ahead sends a copy.
+            if self.raft.leader().is_none() && self.raft.log().last() > status.last {
+                out.messages.push((from, MetaMessage::LogCopy(self.raft.log().clone())));
             }
         }
-        if self.memory.is_blank() {
-            self.memory.hear(from, past, now);
-            self.learn_term(from, past.term, now, out);
-            self.remember(now, out);
+        if self.amnesia.has_amnesia() {
+            self.amnesia.record(from, status, now);
+            self.learn_term(from, status.term, now, out);
+            self.try_end_amnesia(now, out);
         }
     }
 
-    fn learn_term(&mut self, from: NodeId, term: Term, now: Moment, out: &mut Out) {
-        let late = Message { term, body: Body::Late };
-        self.tell(now, out, |raft, now, effects| raft.on_message(from, late, now, effects));
+    fn learn_term(&mut self, from: NodeId, term: Term, now: MonotonicMs, out: &mut Ready) {
+        let late = Message { term, body: RaftRpc::StaleTerm };
+        self.drive_raft(now, out, |raft, now, effects| raft.on_message(from, late, now, effects));
     }
 
-    /// Another member's log, which knows more than this one's.
-    fn on_lent(&mut self, from: NodeId, log: Log, now: Moment, out: &mut Out) {
+    /// Handles a copy of another member's log, and adopts it if it is ahead of the local one.
+    fn on_log_copy(&mut self, from: NodeId, log: RaftLog, now: MonotonicMs, out: &mut Ready) {
         let has_leader = self.raft.leader().is_some();
-        if !self.memory.is_blank() || has_leader || log.last() <= self.raft.log().last() {
+        if !self.amnesia.has_amnesia() || has_leader || log.last() <= self.raft.log().last() {
             return;
         }
         self.learn_term(from, log.last().term, now, out);
-        self.decided(&log.snapshot().state.clone(), out);
-        self.raft.begin_with(log, now);
-        out.keeps = true;
-        self.remember(now, out);
+        self.on_committed(&log.snapshot().state.clone(), out);
+        self.raft.replace_log(log, now);
+        out.must_persist = true;
+        self.try_end_amnesia(now, out);
     }
 
-    /// Looks whether this member knows by now all that it may have forgotten.
-    fn remember(&mut self, now: Moment, out: &mut Out) {
+    /// Ends the amnesia if this member has recovered everything it may have lost.
+    fn try_end_amnesia(&mut self, now: MonotonicMs, out: &mut Ready) {
         let members = self.others().collect();
-        if !self.memory.is_blank() || !self.memory.may_be_sure(&self.circle(&members), now) {
+        if !self.amnesia.has_amnesia() || !self.amnesia.can_recover(&self.group_view(&members), now)
+        {
             return;
         }
         if self.raft.members().voters.is_empty() {
-            // Nobody has the group's log any more, or it was not in the snapshots that all began with.
-            self.raft.begin_with(Kept::founding(&self.base()).log, now);
+            // No member has the Raft log any more, or it was not in the snapshots that all were
+            // restored from.
+            self.raft.replace_log(PersistentState::initial(&self.base_document()).log, now);
         }
-        self.memory.be_sure();
-        self.tell(now, out, |raft, now, effects| raft.abstain(now, effects));
-        out.keeps = true;
+        self.amnesia.mark_recovered();
+        self.drive_raft(now, out, |raft, now, effects| raft.abstain(now, effects));
+        out.must_persist = true;
     }
 
-    /// What the next version is made from: the newest that anybody goes by, also if those who decided it have lost
-    /// their disks.
-    fn base(&self) -> Document {
+    /// The base for the next version: the newest topology in use, even if the voters that committed
+    /// it have lost their disks.
+    fn base_document(&self) -> TopologyDocument {
         let topology = &self.topology;
-        if topology.epoch() <= self.document.epoch() && !self.is_hearsay {
+        if topology.epoch() <= self.document.epoch() && !self.is_provisional {
             return self.document.clone();
         }
-        // Each member reaches the others by addresses of its own.
+        // Addresses may differ from member to member.
         let is_there = |member: &Member| {
-            topology.member(member.node).is_some_and(|known| known.is_like(member))
+            topology.member(member.node).is_some_and(|known| known.eq_ignoring_endpoints(member))
         };
-        let is_same = |change: &Change| {
+        let is_same = |change: &TopologyChange| {
             change.to.members.iter().all(is_there)
                 && change.to.lists.lists.len() == usize::from(topology.vnodes())
         };
         let vnodes = (0..topology.vnodes()).map(VnodeId);
-        let is_moving = vnodes.into_iter().any(|v| topology.placement(v).stage != Stage::Stable);
-        // Where a change was to lead is lost, too: what it has begun ends where it came from.
+        let is_moving =
+            vnodes.into_iter().any(|v| topology.placement(v).stage != MigrationStage::Stable);
+        // The change's target is lost too, so roll back the moves that it started.
         let back = || {
-            let side = Side::of(topology);
-            Change { from: side.clone(), to: side, is_abort: true, lost: BTreeSet::new() }
+            let side = RingState::of(topology);
+            TopologyChange { from: side.clone(), to: side, is_abort: true, lost: BTreeSet::new() }
         };
         let change = self.document.change.clone().filter(is_same);
-        Document {
+        TopologyDocument {
             topology: (**topology).clone(),
             contract: self.document.contract,
             change: change.or_else(|| is_moving.then(back)),
         }
     }
 
-    /// Tells the consensus something, and does what it says.
-    fn tell(
+    /// Feeds an input to Raft and handles the resulting effects.
+    fn drive_raft(
         &mut self,
-        now: Moment,
-        out: &mut Out,
-        what: impl FnOnce(&mut Raft, Moment, &mut Vec<Effect>),
+        now: MonotonicMs,
+        out: &mut Ready,
+        what: impl FnOnce(&mut Raft, MonotonicMs, &mut Vec<Effect>),
     ) {
-        let (mut effects, led) = (Vec::new(), self.leads());
+        let (mut effects, was_leader) = (Vec::new(), self.is_leader());
         what(&mut self.raft, now, &mut effects);
         for effect in effects {
             match effect {
-                Effect::Vow(_) | Effect::Append(..) | Effect::Compact(_) => out.keeps = true,
-                Effect::Restore { snapshot, .. } => {
-                    out.keeps = true;
-                    self.decided(&snapshot.state, out);
+                Effect::SaveHardState(_) | Effect::Append(..) | Effect::Compact(_) => {
+                    out.must_persist = true
                 }
-                Effect::Send(_, Message { body: Body::Matches { .. }, .. })
-                    if !self.memory.counts() => {}
-                Effect::Send(to, message) => out.said.push((to, Word::Group(message))),
+                Effect::Restore { snapshot, .. } => {
+                    out.must_persist = true;
+                    self.on_committed(&snapshot.state, out);
+                }
+                Effect::Send(_, Message { body: RaftRpc::AppendAccepted { .. }, .. })
+                    if !self.amnesia.can_acknowledge() => {}
+                Effect::Send(to, message) => out.messages.push((to, MetaMessage::Raft(message))),
                 Effect::Apply(index, entry) => self.apply(index, &entry, out),
-                Effect::Read(_) | Effect::Unread(_) => {}
+                Effect::ReadReady(_) | Effect::ReadAborted(_) => {}
             }
         }
-        if led != self.leads() {
-            // What others said to the leader before this one, they say again.
-            self.known.clear();
+        if was_leader != self.is_leader() {
+            // Members report again to the new leader.
+            self.reports.clear();
             self.planner.reset();
-            if let Some(Proposed { asker: Some(asker), .. }) = self.proposed.take() {
-                self.answer(asker, Err(SUPERSEDED.to_owned()), out);
+            if let Some(Proposal { requester: Some(requester), .. }) = self.proposal.take() {
+                self.respond(requester, Err(SUPERSEDED.to_owned()), out);
             }
         }
     }
 
-    fn apply(&mut self, index: Index, entry: &Entry, out: &mut Out) {
-        let place = Place { term: entry.term, index };
-        let is_ours = self.proposed.as_ref().is_some_and(|proposed| proposed.place.index <= index);
-        let proposed = if is_ours { self.proposed.take() } else { None };
-        let mut is_news = false;
-        if let What::Wish(bytes) = &entry.what {
-            is_news = self.decided(bytes, out);
+    fn apply(&mut self, index: LogIndex, entry: &LogEntry, out: &mut Ready) {
+        let log_id = LogId { term: entry.term, index };
+        let is_ours = self.proposal.as_ref().is_some_and(|proposed| proposed.log_id.index <= index);
+        let proposed = if is_ours { self.proposal.take() } else { None };
+        let mut is_new = false;
+        if let EntryPayload::Command(bytes) = &entry.payload {
+            is_new = self.on_committed(bytes, out);
         }
-        if is_news || index.0 > self.raft.log().snapshot().last.index.0 + ENTRIES_MAX {
-            // The disk has the entry, and follows with the next one: another write would keep clients waiting.
+        if is_new || index.0 > self.raft.log().snapshot().last.index.0 + ENTRIES_MAX {
+            // The entry is on disk, so persist the snapshot with the next one. An extra write would
+            // delay clients.
             let state = Bytes::from(self.document.to_bytes());
             self.raft.compact(index, state, &mut Vec::new());
         }
-        if let Some(Proposed { place: wanted, asker: Some(asker) }) = proposed {
-            let is_done = wanted == place && is_news;
+        if let Some(Proposal { log_id: wanted, requester: Some(requester) }) = proposed {
+            let is_done = wanted == log_id && is_new;
             let answer = if is_done { Ok(self.document.epoch()) } else { Err(BUSY.to_owned()) };
-            self.answer(asker, answer, out);
+            self.respond(requester, answer, out);
         }
     }
 
-    /// A version was decided. It counts if it is a later one: of two that were made of the same one, the first.
-    fn decided(&mut self, bytes: &[u8], out: &mut Out) -> bool {
-        let Ok(document) = Document::decode(bytes) else { return false };
+    /// Handles a committed document. Only a newer epoch is accepted: of two versions with the same
+    /// base, the first wins.
+    fn on_committed(&mut self, bytes: &[u8], out: &mut Ready) -> bool {
+        let Ok(document) = TopologyDocument::decode(bytes) else { return false };
         let (epoch, known) = (document.epoch(), self.document.epoch());
-        let is_next = epoch > known || epoch == known && self.is_hearsay;
+        let is_next = epoch > known || epoch == known && self.is_provisional;
         if is_next {
-            (self.document, self.is_hearsay) = (document, false);
-            out.adopts = true;
-            // It may have come another way before.
-            if epoch <= self.adopted {
-                self.filling.on_document(self.me, &self.document);
+            (self.document, self.is_provisional) = (document, false);
+            out.must_apply = true;
+            // The topology may already have arrived by another route.
+            if epoch <= self.applied_epoch {
+                self.transfers.on_document(self.me, &self.document);
             }
         }
         is_next
     }
 
-    // ---- leading ------------------------------------------------------------------------------------
+    // ---- leader ----
 
-    /// Something is asked by a client of this member. The answer has its number.
-    pub fn ask(&mut self, number: u64, ask: Ask, now: Moment, out: &mut Out) {
+    /// Submits a request from a local client. The response carries `number`.
+    pub fn submit(&mut self, number: u64, request: MetaRequest, now: MonotonicMs, out: &mut Ready) {
         match self.raft.leader() {
-            Some(leader) if leader == self.me => self.on_ask((self.me, number), &ask, now, out),
-            Some(leader) => out.said.push((leader, Word::Ask(number, ask))),
-            None => out.answers.push((number, Err(self.why_nobody_leads()))),
+            Some(leader) if leader == self.me => {
+                self.on_request((self.me, number), &request, now, out)
+            }
+            Some(leader) => out.messages.push((leader, MetaMessage::Request(number, request))),
+            None => out.responses.push((number, Err(self.no_leader_error()))),
         }
     }
 
-    fn why_nobody_leads(&self) -> String {
+    fn no_leader_error(&self) -> String {
         let awaited: Vec<String> = self.awaited().iter().map(ToString::to_string).collect();
         match awaited.is_empty() {
-            true => NOBODY_LEADS.to_owned(),
+            true => NO_LEADER.to_owned(),
             false => format!(
-                "TRYAGAIN {} may know of later changes and is out of reach, nothing was done",
+                "TRYAGAIN {} may have newer metadata and is unreachable, nothing was done",
                 awaited.join(", ")
             ),
         }
     }
 
-    fn answer(&self, (node, number): (NodeId, u64), answer: Answer, out: &mut Out) {
+    fn respond(&self, (node, number): (NodeId, u64), answer: MetaResponse, out: &mut Ready) {
         if node == self.me {
-            out.answers.push((number, answer));
+            out.responses.push((number, answer));
         } else {
-            out.said.push((node, Word::Answer(number, answer)));
+            out.messages.push((node, MetaMessage::Response(number, answer)));
         }
     }
 
-    /// Whether it leads, and knows all that was decided before.
-    fn may_propose(&self) -> bool {
+    /// Whether this member leads, has committed an entry of its term and has no open proposal.
+    fn can_propose(&self) -> bool {
         let log = self.raft.log();
         let is_own = log.term_at(self.raft.committed()) == Some(self.raft.term());
-        self.leads() && self.proposed.is_none() && is_own
+        self.is_leader() && self.proposal.is_none() && is_own
     }
 
-    fn on_ask(&mut self, asker: (NodeId, u64), ask: &Ask, now: Moment, out: &mut Out) {
-        let possible = |next: Result<Document, Refused>| {
+    fn on_request(
+        &mut self,
+        requester: (NodeId, u64),
+        request: &MetaRequest,
+        now: MonotonicMs,
+        out: &mut Ready,
+    ) {
+        let possible = |next: Result<TopologyDocument, KeyspaceError>| {
             let next = next.map_err(|why| why.to_string())?;
-            next.if_possible(&self.known).map_err(|why| why.to_string())
+            next.check_feasible(&self.reports).map_err(|why| why.to_string())
         };
-        let next = match ask {
-            _ if !self.leads() => Err(NOBODY_LEADS.to_owned()),
-            _ if !self.may_propose() => Err(BUSY.to_owned()),
-            Ask::Commit(wishes) => {
-                let document = self.base();
-                self.layout.plan(&document, wishes).map_err(|why| why.to_string()).and_then(
-                    |change| {
-                        let next = document.after(Some(change), document.rows());
-                        next.map_err(|why| why.to_string())
-                    },
-                )
+        let next = match request {
+            _ if !self.is_leader() => Err(NO_LEADER.to_owned()),
+            _ if !self.can_propose() => Err(BUSY.to_owned()),
+            MetaRequest::Commit(ops) => {
+                let document = self.base_document();
+                self.layout.plan(&document, ops).map_err(|why| why.to_string()).and_then(|change| {
+                    let next = document.next_version(Some(change), document.placements());
+                    next.map_err(|why| why.to_string())
+                })
             }
-            Ask::Abort => self.base().aborted().ok_or_else(|| "nothing is under way".to_owned()),
-            Ask::Create(prefix, contract, layout) => {
-                possible(self.base().with_keyspace(prefix, *contract, *layout))
+            MetaRequest::Abort => {
+                self.base_document().aborted().ok_or_else(|| "no change is in progress".to_owned())
             }
-            Ask::Drop(prefix) => possible(self.base().without_keyspace(prefix)),
+            MetaRequest::Create(prefix, contract, layout) => {
+                possible(self.base_document().with_keyspace(prefix, *contract, *layout))
+            }
+            MetaRequest::Drop(prefix) => possible(self.base_document().without_keyspace(prefix)),
         };
         match next {
-            Ok(next) => self.propose(&self.layout.align(next), Some(asker), now, out),
-            Err(why) => self.answer(asker, Err(why), out),
+            Ok(next) => self.propose(&self.layout.align(next), Some(requester), now, out),
+            Err(why) => self.respond(requester, Err(why), out),
         }
     }
 
     fn propose(
         &mut self,
-        next: &Document,
-        asker: Option<(NodeId, u64)>,
-        now: Moment,
-        out: &mut Out,
+        next: &TopologyDocument,
+        requester: Option<(NodeId, u64)>,
+        now: MonotonicMs,
+        out: &mut Ready,
     ) {
         let state = Bytes::from(next.to_bytes());
         let mut taken = None;
-        // A group of one decides at once: what was asked must be known before.
-        let place = Place { term: self.raft.term(), index: self.raft.log().last().index.next() };
-        self.proposed = Some(Proposed { place, asker });
-        self.tell(now, out, |raft, now, effects| taken = raft.propose(state, now, effects).ok());
+        // A single-voter group commits at once, so record the proposal first.
+        let log_id = LogId { term: self.raft.term(), index: self.raft.log().last().index.next() };
+        self.proposal = Some(Proposal { log_id, requester });
+        self.drive_raft(now, out, |raft, now, effects| {
+            taken = raft.propose(state, now, effects).ok()
+        });
         if taken.is_none()
-            && let Some(Proposed { asker: Some(asker), .. }) = self.proposed.take()
+            && let Some(Proposal { requester: Some(requester), .. }) = self.proposal.take()
         {
-            self.answer(asker, Err(BUSY.to_owned()), out);
+            self.respond(requester, Err(BUSY.to_owned()), out);
         }
     }
 
-    /// The next step, if this member leads and enough is known.
-    fn advance(&mut self, now: Moment, out: &mut Out) {
-        if !self.may_propose() {
+    /// Proposes the next step, if this member leads and the reports allow it.
+    fn advance(&mut self, now: MonotonicMs, out: &mut Ready) {
+        if !self.can_propose() {
             return;
         }
-        if now < self.rests_until {
-            self.due = self.due.min(self.rests_until);
+        if now < self.next_step_at {
+            self.next_report_at = self.next_report_at.min(self.next_step_at);
             return;
         }
-        let mut known = mem::take(&mut self.known);
-        for (node, heard) in &mut known {
-            heard.is_away = self.away.contains(node);
+        let mut reports = mem::take(&mut self.reports);
+        for (node, report) in &mut reports {
+            report.is_unreachable = self.unreachable.contains(node);
         }
-        for node in &self.away {
-            known.entry(*node).or_insert_with(|| Heard { is_away: true, ..Heard::default() });
+        for node in &self.unreachable {
+            reports.entry(*node).or_insert_with(|| MigrationReport {
+                is_unreachable: true,
+                ..MigrationReport::default()
+            });
         }
-        self.known = known;
-        // Before anything was decided, whoever tells nodes a later topology knows what he does.
+        self.reports = reports;
+        // Before the first committed change, a newer topology was installed on purpose; leave it
+        // alone.
         let base = match self.document.epoch() {
             Epoch(0..=1) => self.document.clone(),
-            _ => self.base(),
+            _ => self.base_document(),
         };
-        let next = next(&base, &self.known, MOVING_MAX).or_else(|| {
-            // Those who decided the newest version have lost it: it is decided once more.
+        let next = next_step(&base, &self.reports, MOVING_MAX).or_else(|| {
+            // The voters have lost the newest version, so commit it again.
             let is_lost = base.epoch() > self.document.epoch();
-            is_lost.then(|| base.after(base.change.clone(), base.rows()).ok()).flatten()
+            is_lost
+                .then(|| base.next_version(base.change.clone(), base.placements()).ok())
+                .flatten()
         });
-        // Who leaves is heard no more after the last step: it must not be missed among the voters then.
+        // Leaving members go silent after the last step, so they must not be voters by then.
         let last = next.as_ref().filter(|next| next.change.is_none());
         let members = last.unwrap_or(&base).topology.members();
         let config = self.raft.members();
         let all = base.topology.members().iter().map(|member| member.node);
         let caught_up = &all.clone().filter(|node| self.raft.is_caught_up(*node, now)).collect();
         let is_moving = base.change.is_some() && last.is_none();
-        let candidates =
-            Candidates { members, voters: &config.voters, caught_up, away: &self.away, is_moving };
+        let candidates = VoterCandidates {
+            members,
+            current_voters: &config.voters,
+            caught_up,
+            unreachable: &self.unreachable,
+            is_moving,
+        };
         let planned = self.planner.plan(&candidates, now);
-        // A change ends only with its final voters, so that its end means the promised fault tolerance.
+        // A change ends only with its final voters, so that its end means the promised fault
+        // tolerance.
         let is_final = planned.is_some();
         let wanted = planned.unwrap_or_else(|| config.voters.clone());
         let learners: BTreeSet<NodeId> = all.filter(|node| !wanted.contains(node)).collect();
         let is_settled =
-            (&config.voters, &config.learners, config.is_changing()) == (&wanted, &learners, false);
+            (&config.voters, &config.learners, config.is_joint()) == (&wanted, &learners, false);
         if let Some(next) = next.filter(|next| next.change.is_some() || is_settled && is_final) {
-            self.rests_until = Moment(now.0 + self.pace.beat_ms);
+            self.next_step_at = MonotonicMs(now.0 + self.timing.heartbeat_ms);
             return self.propose(&next, None, now, out);
         }
         if !is_settled {
-            // Refused while another such change is under way: the next beat tries again.
-            self.tell(now, out, |raft, now, effects| {
-                _ = raft.change(wanted, learners, now, effects);
+            // Rejected while another configuration change runs; the next heartbeat retries.
+            self.drive_raft(now, out, |raft, now, effects| {
+                _ = raft.change_members(wanted, learners, now, effects);
             });
         }
     }
 
-    /// How far the members are, for people who look.
+    /// The epoch that each member has applied, for status output.
     pub fn epochs(&self) -> BTreeMap<NodeId, Epoch> {
-        self.known.iter().map(|(node, heard)| (*node, heard.epoch)).collect()
+        self.reports.iter().map(|(node, report)| (*node, report.epoch)).collect()
     }
 }

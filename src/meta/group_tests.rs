@@ -1,98 +1,99 @@
-//! Groups in one thread, from one seed: members crash, lose their disks, are cut off, join and leave while changes
-//! are asked for.
+//! Deterministic simulation of the metadata group: members crash, lose their disks, are
+//! partitioned, join and leave while changes are requested.
 //!
-//! Judged are: there is one document of each epoch; nobody goes by an older one than he said; what was answered
-//! with an epoch was decided; in the end all go by the same one, and no change is under way.
+//! Checked: there is one document per epoch; no member routes by an older epoch than it reported;
+//! every epoch returned to a client was committed; in the end all members have the same document
+//! and no change is running.
 //!
-//! Any number of disks may be lost, one after the other or nearly at once, as long as one is left that has the newest
-//! topology, of a member that all others know. A disk may also be replaced by an older copy, which
+//! Any number of disks may be lost, in sequence or nearly at once, as long as one member known to
+//! all others still has the newest topology. A disk may also be replaced by an older copy, which
 //! the first handshake with a peer reveals.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::base::chance::Chance;
+use crate::base::chance::SplitMix64;
 use crate::base::id::NodeId;
 use crate::base::seed_tests::{is_replay, run_seeds};
-use crate::base::time::Moment;
-use crate::raft::log::{Entry, Log, Term, What};
-use crate::raft::machine::Pace;
-use crate::raft::message::{Body, Message};
+use crate::base::time::MonotonicMs;
+use crate::raft::log::{EntryPayload, LogEntry, RaftLog, Term};
+use crate::raft::machine::RaftTiming;
+use crate::raft::message::{Message, RaftRpc};
 use crate::ring::contract::Contract;
 use crate::ring::member::Member;
 use crate::ring::topology::{Epoch, Topology};
 
-use super::deaths_tests::{Deaths, Role};
-use super::document::Document;
-use super::group::{Group, Out};
-use super::kept::Kept;
-use super::memory::{Past, Rule};
-use super::wish::{Wish, plan};
-use super::word::{Ask, Word};
+use super::deaths_tests::{CrashCoverage, MigrationRole};
+use super::document::TopologyDocument;
+use super::group::{MetaGroup, Ready};
+use super::kept::PersistentState;
+use super::memory::{AmnesiaRule, RecoveryStatus};
+use super::wish::{TopologyOp, plan};
+use super::word::{MetaMessage, MetaRequest};
 
 #[path = "voters_tests.rs"]
 mod voters;
 
-const PACE: Pace = Pace { beat_ms: 50, patience_ms: 250 };
+const TIMING: RaftTiming = RaftTiming { heartbeat_ms: 50, election_timeout_ms: 250 };
 const STEP_MS: u64 = 5;
 const FAULTS_MS: u64 = 15_000;
 
-/// They know each other from the start; later ones join them.
+/// Number of initial members; others join later.
 const FOUNDERS: u16 = 3;
 
-type Breach = String;
+type Violation = String;
 
-struct Node {
-    group: Option<Group>,
-    disk: Option<Kept>,
-    /// What it has told others that it goes by.
-    said: Epoch,
-    /// What its folder says of who is a member.
+struct SimNode {
+    group: Option<MetaGroup>,
+    disk: Option<PersistentState>,
+    /// The applied epoch that it has reported.
+    reported_epoch: Epoch,
+    /// The topology in its data directory.
     topology: Option<Arc<Topology>>,
-    /// It was told that it is none any more.
+    /// It has learned that it was removed.
     has_left: bool,
     /// A copy of its disk from an earlier incarnation.
-    backup: Option<(Kept, Arc<Topology>)>,
+    backup: Option<(PersistentState, Arc<Topology>)>,
     /// It runs on such a copy, and no peer has pointed that out yet.
     is_stale: bool,
 }
 
-struct World {
-    chance: Chance,
+struct Simulation {
+    rng: SplitMix64,
     now: u64,
-    without: Option<Rule>,
-    first: Document,
-    nodes: BTreeMap<NodeId, Node>,
+    disabled_rule: Option<AmnesiaRule>,
+    first: TopologyDocument,
+    nodes: BTreeMap<NodeId, SimNode>,
     net: Vec<(u64, NodeId, NodeId, Vec<u8>)>,
     /// Pairs that cannot reach each other.
     cut: BTreeSet<(NodeId, NodeId)>,
-    /// Members that do nothing; what they are told waits for them.
+    /// Paused members; their messages are queued.
     frozen: BTreeSet<NodeId>,
     /// Members that never start again, and those of them that count as unreachable by now.
     dead: BTreeSet<NodeId>,
-    away: BTreeSet<NodeId>,
+    unreachable: BTreeSet<NodeId>,
     /// Whether a member that is found to run on an older copy becomes amnesiac.
-    marks_copies: bool,
+    detects_rollback: bool,
     restored: u64,
     faults_until: u64,
     is_traced: bool,
-    documents: BTreeMap<Epoch, Document>,
-    asked: u64,
+    documents: BTreeMap<Epoch, TopologyDocument>,
+    requests: u64,
     done: u64,
     wiped: u64,
-    deaths: Deaths,
+    deaths: CrashCoverage,
 }
 
 fn member(id: u16) -> Member {
     Member::new(NodeId(id), "h", id)
 }
 
-impl Node {
-    fn new() -> Node {
-        Node {
+impl SimNode {
+    fn new() -> SimNode {
+        SimNode {
             group: None,
             disk: None,
-            said: Epoch(0),
+            reported_epoch: Epoch(0),
             topology: None,
             has_left: false,
             backup: None,
@@ -101,18 +102,18 @@ impl Node {
     }
 }
 
-impl World {
-    fn new(seed: u64, without: Option<Rule>) -> World {
-        World::of(FOUNDERS, seed, without)
+impl Simulation {
+    fn new(seed: u64, without: Option<AmnesiaRule>) -> Simulation {
+        Simulation::of(FOUNDERS, seed, without)
     }
 
-    fn of(founders: u16, seed: u64, without: Option<Rule>) -> World {
-        let first = founding(founders);
-        let node = |id| (NodeId(id), Node::new());
-        World {
-            chance: Chance::new(seed),
+    fn of(founders: u16, seed: u64, disabled_rule: Option<AmnesiaRule>) -> Simulation {
+        let first = initial_document(founders);
+        let node = |id| (NodeId(id), SimNode::new());
+        Simulation {
+            rng: SplitMix64::new(seed),
             now: 0,
-            without,
+            disabled_rule,
             documents: BTreeMap::from([(first.epoch(), first.clone())]),
             first,
             nodes: (1..=founders).map(node).collect(),
@@ -120,19 +121,19 @@ impl World {
             cut: BTreeSet::new(),
             frozen: BTreeSet::new(),
             dead: BTreeSet::new(),
-            away: BTreeSet::new(),
-            marks_copies: true,
+            unreachable: BTreeSet::new(),
+            detects_rollback: true,
             restored: 0,
             faults_until: FAULTS_MS,
             is_traced: is_replay(),
-            asked: 0,
+            requests: 0,
             done: 0,
             wiped: 0,
-            deaths: Deaths::default(),
+            deaths: CrashCoverage::default(),
         }
     }
 
-    fn note(&self, what: impl FnOnce() -> String) {
+    fn trace(&self, what: impl FnOnce() -> String) {
         if self.is_traced {
             println!("{:>6} ms  {}", self.now, what());
         }
@@ -143,18 +144,18 @@ impl World {
     }
 
     fn below(&mut self, bound: u64) -> u64 {
-        self.chance.draw() % bound
+        self.rng.next_u64() % bound
     }
 
     fn any(&mut self) -> NodeId {
-        let place = self.chance.place(self.nodes.len());
+        let place = self.rng.next_index(self.nodes.len());
         *self.nodes.keys().nth(place).expect("a node")
     }
 
-    /// Starts a member; nobody else has a place in the cluster.
-    fn start(&mut self, at: NodeId) -> Result<(), Breach> {
+    /// Starts a node if it is a member.
+    fn start(&mut self, at: NodeId) -> Result<(), Violation> {
         self.frozen.remove(&at);
-        let (seed, now) = (self.chance.draw(), Moment(self.now));
+        let (seed, now) = (self.rng.next_u64(), MonotonicMs(self.now));
         if self.nodes[&at].has_left || self.dead.contains(&at) {
             return Ok(());
         }
@@ -162,28 +163,28 @@ impl World {
         let Some(topology) = on_disk.or_else(|| self.first_of(at)) else { return Ok(()) };
         let node = self.nodes.get_mut(&at).expect("a node");
         let is_founding = topology.epoch() == Epoch(1);
-        let begin = if is_founding { Kept::founding } else { Kept::joining };
-        let begun = || begin(&Document::founding((*topology).clone(), Contract::default()));
-        let kept = node.disk.get_or_insert_with(begun).clone();
+        let begin = if is_founding { PersistentState::initial } else { PersistentState::joining };
+        let begun = || begin(&TopologyDocument::initial((*topology).clone(), Contract::default()));
+        let persisted = node.disk.get_or_insert_with(begun).clone();
         node.topology = Some(topology.clone());
-        node.said = node.said.max(topology.epoch());
-        let mut group = Group::new(at, kept, PACE, seed, now).expect("a document");
-        group.memory.without = self.without;
+        node.reported_epoch = node.reported_epoch.max(topology.epoch());
+        let mut group = MetaGroup::new(at, persisted, TIMING, seed, now).expect("a document");
+        group.amnesia.disabled_rule = self.disabled_rule;
         group.on_topology(&topology);
         node.group = Some(group);
-        self.note(|| format!("{at} starts by {:?}", topology.epoch()));
-        self.tell(at, |group, now, out| group.on_adopted(topology.epoch(), now, out))
+        self.trace(|| format!("{at} starts by {:?}", topology.epoch()));
+        self.drive(at, |group, now, out| group.on_applied(topology.epoch(), now, out))
     }
 
-    /// What a member begins with that has nothing on its disk. Founders work it out, others are told it by whomever
-    /// they ask, and nothing of a change.
+    /// The topology of a member with an empty disk. Initial members compute it; others get it from
+    /// a peer, without the running change.
     fn first_of(&mut self, at: NodeId) -> Option<Arc<Topology>> {
         if self.first.topology.member(at).is_some() {
             return Some(Arc::new(self.first.topology.clone()));
         }
         let other = self.any();
-        let told = self.nodes[&other].topology.clone().filter(|_| self.can_ask(at, other));
-        told.filter(|told| told.member(at).is_some())
+        let received = self.nodes[&other].topology.clone().filter(|_| self.can_ask(at, other));
+        received.filter(|received| received.member(at).is_some())
     }
 
     fn can_ask(&self, at: NodeId, other: NodeId) -> bool {
@@ -191,52 +192,55 @@ impl World {
         is_there && !self.cut.contains(&(at.min(other), at.max(other)))
     }
 
-    fn tell(
+    fn drive(
         &mut self,
         at: NodeId,
-        what: impl FnOnce(&mut Group, Moment, &mut Out),
-    ) -> Result<(), Breach> {
-        let now = Moment(self.now);
+        what: impl FnOnce(&mut MetaGroup, MonotonicMs, &mut Ready),
+    ) -> Result<(), Violation> {
+        let now = MonotonicMs(self.now);
         let crashes = self.has_faults() && self.below(3_000) == 0;
         let node = self.nodes.get_mut(&at).expect("a node");
         let Some(group) = &mut node.group else { return Ok(()) };
-        let mut out = Out::default();
+        let mut out = Ready::default();
         what(group, now, &mut out);
         if crashes {
-            if self.chance.place(2) == 0 && out.keeps {
-                node.disk = Some(group.kept());
+            if self.rng.next_index(2) == 0 && out.must_persist {
+                node.disk = Some(group.persistent_state());
             }
             node.group = None;
-            self.note(|| format!("{at} crashes"));
+            self.trace(|| format!("{at} crashes"));
             return Ok(());
         }
-        if out.keeps {
-            node.disk = Some(group.kept());
+        if out.must_persist {
+            node.disk = Some(group.persistent_state());
         }
-        if out.adopts {
+        if out.must_apply {
             let document = group.document().clone();
-            let (leader, is_blank) = (group.leader(), group.is_blank());
+            let (leader, is_blank) = (group.leader(), group.has_amnesia());
             let epoch = document.epoch();
-            self.note(|| format!("{at} knows {epoch:?}, {leader:?} leads, blank: {is_blank}"));
+            self.trace(|| format!("{at} knows {epoch:?}, {leader:?} leads, blank: {is_blank}"));
             if *self.documents.entry(epoch).or_insert_with(|| document.clone()) != document {
                 return Err(format!("{at} has another document of {epoch:?}"));
             }
         }
-        for (to, word) in out.said {
-            let delay = 1 + self.chance.draw() % 9;
-            let is_lost = self.has_faults() && self.chance.place(20) == 0;
-            if let Word::Heard(heard) = &word {
+        for (to, message) in out.messages {
+            let delay = 1 + self.rng.next_u64() % 9;
+            let is_lost = self.has_faults() && self.rng.next_index(20) == 0;
+            if let MetaMessage::Report(report) = &message {
                 let node = self.nodes.get_mut(&at).expect("a node");
-                if heard.epoch < node.said {
-                    return Err(format!("{at} went by {:?} before {:?}", node.said, heard.epoch));
+                if report.epoch < node.reported_epoch {
+                    return Err(format!(
+                        "{at} went by {:?} before {:?}",
+                        node.reported_epoch, report.epoch
+                    ));
                 }
-                node.said = heard.epoch;
+                node.reported_epoch = report.epoch;
             }
             if !is_lost {
-                self.net.push((self.now + delay, at, to, word.to_bytes()));
+                self.net.push((self.now + delay, at, to, message.to_bytes()));
             }
         }
-        for (_, answer) in out.answers {
+        for (_, answer) in out.responses {
             if let Ok(epoch) = answer {
                 self.done += 1;
                 if !self.documents.contains_key(&epoch) {
@@ -244,19 +248,19 @@ impl World {
                 }
             }
         }
-        if out.adopts && self.has_faults() && self.below(16) == 0 {
-            return self.strike(at);
+        if out.must_apply && self.has_faults() && self.below(16) == 0 {
+            return self.inject_worst_case(at);
         }
         Ok(())
     }
 
-    /// The worst moment: `at` alone is sure to know what was just decided when it is cut off, and another one that
-    /// has helped to decide it loses its disk.
-    fn strike(&mut self, at: NodeId) -> Result<(), Breach> {
+    /// Worst case: partitions `at` when only it is sure to know the latest commit, and takes the
+    /// disk of another member that may have acknowledged it.
+    fn inject_worst_case(&mut self, at: NodeId) -> Result<(), Violation> {
         let group = self.nodes[&at].group.as_ref().expect("it has just spoken");
         let topology = Arc::new(group.document().topology.clone());
         if topology.member(at).is_some() {
-            self.go_by(at, topology)?;
+            self.apply_topology(at, topology)?;
             self.isolate(at);
             let other = self.any();
             if other != at && self.is_known_without(other) {
@@ -267,16 +271,16 @@ impl World {
     }
 
     fn isolate(&mut self, at: NodeId) {
-        self.note(|| format!("{at} is cut off"));
+        self.trace(|| format!("{at} is cut off"));
         let all: Vec<NodeId> = self.nodes.keys().copied().collect();
         self.cut.extend(all.into_iter().map(|other| (at.min(other), at.max(other))));
     }
 
-    fn wipe(&mut self, at: NodeId) -> Result<(), Breach> {
+    fn wipe(&mut self, at: NodeId) -> Result<(), Violation> {
         self.wiped += 1;
-        self.note(|| format!("{at} loses its disk"));
+        self.trace(|| format!("{at} loses its disk"));
         self.net.retain(|(_, from, ..)| *from != at);
-        self.nodes.insert(at, Node::new());
+        self.nodes.insert(at, SimNode::new());
         self.start(at)
     }
 
@@ -285,48 +289,51 @@ impl World {
         node.backup = node.backup.take().or_else(|| node.disk.clone().zip(node.topology.clone()));
     }
 
-    /// Starts `at` from its backup if it has one that a peer will recognise, else with an empty disk.
-    fn restore(&mut self, at: NodeId) -> Result<(), Breach> {
+    /// Starts `at` from its backup if it has one that a peer will recognise, else with an empty
+    /// disk.
+    fn restore(&mut self, at: NodeId) -> Result<(), Violation> {
         let newest = &self.documents.values().next_back().expect("the first one").topology;
         let ids = |of: &Topology| of.members().iter().map(|one| one.node).collect::<Vec<_>>();
-        let needs_peers = |(kept, topology): &(Kept, Arc<Topology>)| {
-            ids(topology) == ids(newest) && !kept.log.members().0.is_majority(|node| node == at)
+        let needs_peers = |(persisted, topology): &(PersistentState, Arc<Topology>)| {
+            ids(topology) == ids(newest)
+                && !persisted.log.members().0.is_majority(|node| node == at)
         };
-        let Some((kept, topology)) = self.nodes[&at].backup.clone().filter(needs_peers) else {
+        let Some((persisted, topology)) = self.nodes[&at].backup.clone().filter(needs_peers) else {
             return self.wipe(at);
         };
         self.restored += 1;
-        self.note(|| format!("{at} gets an older copy of its disk"));
+        self.trace(|| format!("{at} gets an older copy of its disk"));
         self.net.retain(|(_, from, ..)| *from != at);
-        let (disk, topology) = (Some(kept), Some(topology));
-        self.nodes.insert(at, Node { disk, topology, is_stale: true, ..Node::new() });
+        let (disk, topology) = (Some(persisted), Some(topology));
+        self.nodes.insert(at, SimNode { disk, topology, is_stale: true, ..SimNode::new() });
         self.start(at)
     }
 
-    /// The handshake before any message. Returns whether it revealed that `at` runs on an older copy.
-    fn remind(&mut self, at: NodeId) -> Result<bool, Breach> {
+    /// The handshake before any message. Returns whether it revealed that `at` runs on an older
+    /// copy.
+    fn handshake(&mut self, at: NodeId) -> Result<bool, Violation> {
         let node = self.nodes.get_mut(&at).expect("a node");
-        if !(self.marks_copies && node.is_stale) {
+        if !(self.detects_rollback && node.is_stale) {
             return Ok(false);
         }
-        (node.disk, node.is_stale) = (node.disk.take().map(Kept::forgotten), false);
+        (node.disk, node.is_stale) = (node.disk.take().map(PersistentState::with_amnesia), false);
         self.net.retain(|(_, from, ..)| *from != at);
         self.start(at).map(|()| true)
     }
 
-    /// A later topology is on its disk, and then it goes by that.
-    fn go_by(&mut self, at: NodeId, topology: Arc<Topology>) -> Result<(), Breach> {
+    /// Persists a newer topology and applies it.
+    fn apply_topology(&mut self, at: NodeId, topology: Arc<Topology>) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&at).expect("a node");
-        node.said = node.said.max(topology.epoch());
+        node.reported_epoch = node.reported_epoch.max(topology.epoch());
         node.topology = Some(topology.clone());
-        self.note(|| format!("{at} goes by {:?}", topology.epoch()));
-        self.tell(at, |group, now, out| {
+        self.trace(|| format!("{at} goes by {:?}", topology.epoch()));
+        self.drive(at, |group, now, out| {
             group.on_topology(&topology);
-            group.on_adopted(topology.epoch(), now, out);
+            group.on_applied(topology.epoch(), now, out);
         })
     }
 
-    fn step(&mut self) -> Result<(), Breach> {
+    fn step(&mut self) -> Result<(), Violation> {
         let now = self.now;
         let net = std::mem::take(&mut self.net);
         let waits = |from, to| self.frozen.contains(&to) && self.are_linked(from, to);
@@ -337,45 +344,45 @@ impl World {
         for (_, from, to, bytes) in due {
             if self.are_linked(from, to) {
                 for at in [from, to] {
-                    reminded.extend(self.remind(at)?.then_some(at));
+                    reminded.extend(self.handshake(at)?.then_some(at));
                 }
             }
             if self.are_linked(from, to) && !reminded.contains(&from) {
-                let word = Word::decode(&bytes).map_err(|why| why.to_string())?;
-                self.tell(to, |group, now, out| group.on_word(from, word, now, out))?;
+                let message = MetaMessage::decode(&bytes).map_err(|why| why.to_string())?;
+                self.drive(to, |group, now, out| group.on_meta_message(from, message, now, out))?;
             }
         }
         let awake = self.nodes.keys().copied().filter(|at| !self.frozen.contains(at));
         for at in awake.collect::<Vec<_>>() {
             if !self.has_faults() && self.nodes[&at].group.is_none() {
-                // Who was wanted again while it left begins anew.
+                // A node that was added again while leaving starts with an empty disk.
                 let newest = self.documents.values().next_back().expect("the first one");
                 if self.nodes[&at].has_left && newest.topology.member(at).is_some() {
-                    self.nodes.insert(at, Node::new());
+                    self.nodes.insert(at, SimNode::new());
                 }
                 self.start(at)?;
             }
-            self.tell(at, |group, now, out| {
+            self.drive(at, |group, now, out| {
                 if now >= group.deadline() {
                     group.on_time(now, out);
                 }
             })?;
             if self.below(8) == 0 {
-                self.live(at)?;
+                self.run_node(at)?;
             }
         }
         if self.has_faults() {
             if self.below(60) == 0 {
-                self.ask()?;
+                self.submit_request()?;
             }
             if self.below(100) == 0 {
-                self.fail()?;
+                self.inject_fault()?;
             }
         }
         Ok(())
     }
 
-    fn pass(&mut self, ms: u64) -> Result<(), Breach> {
+    fn run_for(&mut self, ms: u64) -> Result<(), Violation> {
         let until = self.now + ms;
         while self.now < until {
             self.step()?;
@@ -384,11 +391,11 @@ impl World {
         Ok(())
     }
 
-    fn join(&mut self, one: NodeId, other: NodeId) {
+    fn reconnect(&mut self, one: NodeId, other: NodeId) {
         self.cut.remove(&(one.min(other), one.max(other)));
     }
 
-    /// Whether they can reach each other, and take each other for members.
+    /// Whether two nodes can reach each other and regard each other as members.
     fn are_linked(&self, one: NodeId, other: NodeId) -> bool {
         let knows = |at: NodeId, other| {
             let topology = self.nodes.get(&at).and_then(|node| node.topology.as_ref());
@@ -399,106 +406,111 @@ impl World {
             && knows(other, one)
     }
 
-    /// The rest of the node: it goes by the newest that it hears of, and takes over what it lacks.
-    fn live(&mut self, at: NodeId) -> Result<(), Breach> {
+    /// Simulates the rest of the node: applies the newest known topology and fetches missing
+    /// vnodes.
+    fn run_node(&mut self, at: NodeId) -> Result<(), Violation> {
         let other = self.any();
         let Some(group) = &self.nodes[&at].group else { return Ok(()) };
         let decided = Some(Arc::new(group.document().topology.clone()));
-        // Also who is none any more is told so.
-        let told = self.nodes[&other].topology.clone().filter(|_| self.can_ask(at, other));
+        // A removed node also learns of its removal.
+        let received = self.nodes[&other].topology.clone().filter(|_| self.can_ask(at, other));
         let own = self.nodes[&at].topology.as_ref().map_or(Epoch(0), |own| own.epoch());
-        let news = [decided, told].into_iter().flatten().max_by_key(|one| one.epoch());
+        let news = [decided, received].into_iter().flatten().max_by_key(|one| one.epoch());
         let news = news.filter(|news| news.epoch() > own);
         if let Some(news) = news {
             if news.member(at).is_none() {
                 let node = self.nodes.get_mut(&at).expect("a node");
                 (node.group, node.has_left) = (None, true);
-                self.note(|| format!("{at} has left"));
+                self.trace(|| format!("{at} has left"));
                 return Ok(());
             }
-            self.go_by(at, news)?;
+            self.apply_topology(at, news)?;
         }
         let Some(group) = &self.nodes[&at].group else { return Ok(()) };
-        let knows = |from: &NodeId, epoch| self.nodes[from].said >= epoch;
+        let knows = |from: &NodeId, epoch| self.nodes[from].reported_epoch >= epoch;
         let taken = group.missing().filter(|(_, from, epoch)| knows(from, *epoch));
-        let (taken, away): (Vec<_>, _) = (taken.collect(), self.away.clone());
-        self.tell(at, |group, _, _| {
-            group.on_away(away);
-            taken.iter().for_each(|(vnode, from, epoch)| group.on_taken(*vnode, *from, *epoch));
-            group.on_owing(false);
+        let (taken, away): (Vec<_>, _) = (taken.collect(), self.unreachable.clone());
+        self.drive(at, |group, _, _| {
+            group.on_unreachable(away);
+            taken.iter().for_each(|(vnode, from, epoch)| group.on_fetched(*vnode, *from, *epoch));
+            group.on_pending_sync(false);
         })
     }
 
-    fn ask(&mut self) -> Result<(), Breach> {
-        self.asked += 1;
-        let (at, number) = (self.any(), self.asked);
+    fn submit_request(&mut self) -> Result<(), Violation> {
+        self.requests += 1;
+        let (at, number) = (self.any(), self.requests);
         let newest = self.documents.values().next_back().expect("the first one").clone();
         let members = newest.topology.members();
-        let node = members[self.chance.place(members.len())].node;
+        let node = members[self.rng.next_index(members.len())].node;
         let ask = match self.below(8) {
-            0 => Ask::Abort,
-            1 | 2 if members.len() > 3 => Ask::Commit(vec![Wish::Remove(node)]),
-            3 => Ask::Commit(vec![Wish::Weight(node, 1 + self.chance.place(3) as u32)]),
+            0 => MetaRequest::Abort,
+            1 | 2 if members.len() > 3 => MetaRequest::Commit(vec![TopologyOp::Remove(node)]),
+            3 => MetaRequest::Commit(vec![TopologyOp::Weight(
+                node,
+                1 + self.rng.next_index(3) as u32,
+            )]),
             _ => {
-                // A new one, or one that had left and has an empty disk now.
+                // A new node, or one that left and now has an empty disk.
                 let is_new = |id: &NodeId| {
-                    let is_unused = |node: &Node| node.has_left || node.topology.is_none();
+                    let is_unused = |node: &SimNode| node.has_left || node.topology.is_none();
                     newest.topology.member(*id).is_none()
                         && self.nodes.get(id).is_none_or(is_unused)
                 };
                 let Some(id) = (FOUNDERS + 1..=8).map(NodeId).find(is_new) else { return Ok(()) };
                 self.net.retain(|(_, from, ..)| *from != id);
-                self.nodes.insert(id, Node::new());
-                Ask::Commit(vec![Wish::Add(member(id.0))])
+                self.nodes.insert(id, SimNode::new());
+                MetaRequest::Commit(vec![TopologyOp::Add(member(id.0))])
             }
         };
-        self.note(|| format!("{at} is asked: {ask:?}"));
-        // What comes first when it wakes up may be this.
+        self.trace(|| format!("{at} is asked: {ask:?}"));
+        // This request may be the first event after it resumes.
         self.frozen.remove(&at);
-        self.tell(at, |group, now, out| group.ask(number, ask, now, out))
+        self.drive(at, |group, now, out| group.submit(number, ask, now, out))
     }
 
-    /// Who looks whether all is as it was asked for, and sees that it is not.
-    fn ask_again(&mut self) -> Result<(), Breach> {
+    /// Simulates an operator who sees that the cluster has not converged and submits another
+    /// request.
+    fn resubmit(&mut self) -> Result<(), Violation> {
         let newest = self.documents.values().next_back().expect("the first one").clone();
         let node = newest.topology.members()[0].node;
-        self.tell(node, |group, now, out| {
+        self.drive(node, |group, now, out| {
             if group.document() != &newest {
-                let wish = Wish::Weight(node, 5 + newest.epoch().0 as u32);
-                group.ask(u64::MAX, Ask::Commit(vec![wish]), now, out);
+                let op = TopologyOp::Weight(node, 5 + newest.epoch().0 as u32);
+                group.submit(u64::MAX, MetaRequest::Commit(vec![op]), now, out);
             }
         })
     }
 
-    fn fail(&mut self) -> Result<(), Breach> {
+    fn inject_fault(&mut self) -> Result<(), Violation> {
         let at = self.any();
         match self.below(8) {
             0 => {
                 if let Some(group) = self.nodes.get_mut(&at).expect("a node").group.take() {
                     let newest = self.documents.values().next_back().expect("the first one");
-                    self.deaths.note(newest, at, group.leader() == Some(at));
+                    self.deaths.record(newest, at, group.leader() == Some(at));
                 }
                 self.back_up(at);
-                self.note(|| format!("{at} ends"));
+                self.trace(|| format!("{at} ends"));
             }
             1..=4 if self.nodes[&at].group.is_none() => return self.start(at),
             1 | 2 => {
                 self.frozen.insert(at);
-                self.note(|| format!("{at} freezes"));
+                self.trace(|| format!("{at} freezes"));
             }
             3 | 4 => {
                 self.frozen.clear();
-                self.note(|| "nobody is frozen any more".to_owned());
+                self.trace(|| "nobody is frozen any more".to_owned());
             }
             5 => {
                 let other = self.any();
                 self.cut.insert((at.min(other), at.max(other)));
-                self.note(|| format!("{at} and {other} are cut from each other"));
+                self.trace(|| format!("{at} and {other} are cut from each other"));
             }
             6 => self.isolate(at),
             7 if self.below(3) == 0 => {
                 self.cut.clear();
-                self.note(|| "nobody is cut off any more".to_owned());
+                self.trace(|| "nobody is cut off any more".to_owned());
             }
             7 if self.is_known_without(at) => return self.restore(at),
             _ => {}
@@ -506,10 +518,11 @@ impl World {
         Ok(())
     }
 
-    /// Whether the newest topology is on the disk of another one that all know, also who begins anew.
+    /// Whether the newest topology is on the disk of another member that all nodes know, including
+    /// one that restarts empty.
     fn is_known_without(&self, at: NodeId) -> bool {
         let newest = self.documents.keys().next_back();
-        let knows = |(other, node): (&NodeId, &Node)| {
+        let knows = |(other, node): (&NodeId, &SimNode)| {
             let own = node.topology.as_ref().map(|own| own.epoch());
             *other != at && !node.has_left && own.as_ref() == newest
         };
@@ -521,46 +534,50 @@ impl World {
         !self.nodes[&at].has_left && self.nodes.iter().any(|other| knows(other) && is_met(*other.0))
     }
 
-    fn run(&mut self) -> Result<(), Breach> {
+    fn run(&mut self) -> Result<(), Violation> {
         for id in 1..=FOUNDERS {
             self.start(NodeId(id))?;
         }
-        self.pass(FAULTS_MS)?;
+        self.run_for(FAULTS_MS)?;
         self.cut.clear();
         self.frozen.clear();
         for second in 1..20 {
-            self.pass(1_000)?;
-            // What was asked last may still be on its way.
-            if second > 2 && self.check_rest().is_ok() {
+            self.run_for(1_000)?;
+            // The last request may still be in flight.
+            if second > 2 && self.check_converged().is_ok() {
                 return Ok(());
             }
             if second == 10 {
-                self.ask_again()?;
+                self.resubmit()?;
             }
         }
-        self.check_rest()
+        self.check_converged()
     }
 
-    /// All go by the same version, and nothing is under way.
-    fn check_rest(&self) -> Result<(), Breach> {
+    /// Checks that all members have the same document and no change is running.
+    fn check_converged(&self) -> Result<(), Violation> {
         let newest = self.documents.values().next_back().expect("the first one");
         if newest.change.is_some() {
-            return Err(format!("a change does not end: {:?}\n{}", newest.epoch(), self.told()));
+            return Err(format!(
+                "a change does not end: {:?}\n{}",
+                newest.epoch(),
+                self.describe()
+            ));
         }
         for member in newest.topology.members() {
             let group = self.nodes[&member.node].group.as_ref().expect("it runs");
             if group.document() != newest {
                 let epochs = (group.document().epoch(), newest.epoch());
-                let told = self.told();
-                return Err(format!("{} is left behind: {epochs:?}\n{told}", member.node));
+                let received = self.describe();
+                return Err(format!("{} is left behind: {epochs:?}\n{received}", member.node));
             }
         }
         Ok(())
     }
 
-    /// How all members are, for who replays a seed.
-    fn told(&self) -> String {
-        let of = |(at, node): (&NodeId, &Node)| {
+    /// Describes all members, for debugging a seed.
+    fn describe(&self) -> String {
+        let of = |(at, node): (&NodeId, &SimNode)| {
             let has = node.topology.as_ref().map_or(Epoch(0), |own| own.epoch());
             let Some(group) = &node.group else {
                 return format!("  {at} is away, has left: {}, has {has:?}\n", node.has_left);
@@ -571,9 +588,9 @@ impl World {
                  goes by {:?}, knows that {:?} was decided, with a change: {}, lacks {:?}\n",
                 group.leader(),
                 group.members(),
-                group.is_blank(),
+                group.has_amnesia(),
                 group.awaited(),
-                group.adopted(),
+                group.applied_epoch(),
                 decided.epoch(),
                 decided.change.is_some(),
                 group.missing().collect::<Vec<_>>(),
@@ -583,193 +600,198 @@ impl World {
     }
 }
 
-/// `scripts/sim.sh --of members` runs more of them.
+/// `scripts/sim.sh --of members` runs more seeds.
 #[test]
 fn there_is_one_document_whatever_fails() {
-    let (mut epochs, mut done, mut wiped, mut deaths) = (0, 0, 0, Deaths::default());
+    let (mut epochs, mut done, mut wiped, mut deaths) = (0, 0, 0, CrashCoverage::default());
     let mut restored = 0;
     let are_many = run_seeds("meta::group_tests::there_is_one_document", 60, |seed| {
-        let mut world = World::new(seed, None);
-        let ended = world.run().map_err(|breach| format!("{breach}, at {} ms", world.now));
-        epochs += world.documents.len();
-        wiped += world.wiped;
-        restored += world.restored;
-        done += world.done;
-        deaths.add(&world.deaths);
+        let mut sim = Simulation::new(seed, None);
+        let ended = sim.run().map_err(|violation| format!("{violation}, at {} ms", sim.now));
+        epochs += sim.documents.len();
+        wiped += sim.wiped;
+        restored += sim.restored;
+        done += sim.done;
+        deaths.add(&sim.deaths);
         ended
     });
     println!(
         "sim: {epochs} versions, {done} changes, {wiped} disks lost, {restored} restored, {deaths}"
     );
-    let is_rich = done > 20 && deaths.has_all(&[Role::Gives, Role::Takes, Role::Leads]);
+    let is_rich = done > 20
+        && deaths.has_all(&[MigrationRole::Source, MigrationRole::Target, MigrationRole::Leader]);
     assert!(is_rich && restored > 0 || !are_many, "{done}, {restored}, {deaths}");
 }
 
-// ---- every rule is needed ------------------------------------------------------------------------------
+// ---- every rule is needed ----
 
-/// Three members and no faults but those that are told.
-struct Story {
-    world: World,
+/// Three members with scripted faults only.
+struct Scenario {
+    world: Simulation,
     leader: NodeId,
     others: [NodeId; 2],
 }
 
-impl Story {
-    fn begin(without: Option<Rule>) -> Result<Story, Breach> {
-        let world = World { faults_until: 0, ..World::new(1, without) };
-        let mut story = Story { world, leader: NodeId(0), others: [NodeId(0); 2] };
+impl Scenario {
+    fn begin(without: Option<AmnesiaRule>) -> Result<Scenario, Violation> {
+        let sim = Simulation { faults_until: 0, ..Simulation::new(1, without) };
+        let mut scenario = Scenario { world: sim, leader: NodeId(0), others: [NodeId(0); 2] };
         for id in 1..=3 {
-            story.world.start(NodeId(id))?;
+            scenario.world.start(NodeId(id))?;
         }
-        story.world.pass(2_000)?;
-        let leader = |node: &Node| node.group.as_ref().and_then(Group::leader);
-        story.leader = story.world.nodes.values().find_map(leader).ok_or("nobody leads")?;
-        let others: Vec<NodeId> = (1..=3).map(NodeId).filter(|at| *at != story.leader).collect();
-        story.others = [others[0], others[1]];
-        Ok(story)
+        scenario.world.run_for(2_000)?;
+        let leader = |node: &SimNode| node.group.as_ref().and_then(MetaGroup::leader);
+        scenario.leader = scenario.world.nodes.values().find_map(leader).ok_or("nobody leads")?;
+        let others: Vec<NodeId> = (1..=3).map(NodeId).filter(|at| *at != scenario.leader).collect();
+        scenario.others = [others[0], others[1]];
+        Ok(scenario)
     }
 
-    fn wish(&mut self, at: NodeId, weight: u32) -> Result<(), Breach> {
-        let wish = Ask::Commit(vec![Wish::Weight(at, weight)]);
-        self.world.tell(at, |group, now, out| group.ask(1, wish, now, out))
+    fn set_weight(&mut self, at: NodeId, weight: u32) -> Result<(), Violation> {
+        let op = MetaRequest::Commit(vec![TopologyOp::Weight(at, weight)]);
+        self.world.drive(at, |group, now, out| group.submit(1, op, now, out))
     }
 
-    /// All is well again, and all agree.
-    fn end(&mut self) -> Result<(), Breach> {
+    /// Heals the network and checks convergence.
+    fn end(&mut self) -> Result<(), Violation> {
         self.world.cut.clear();
-        self.world.pass(20_000)?;
-        self.world.check_rest()
+        self.world.run_for(20_000)?;
+        self.world.check_converged()
     }
 }
 
-/// The second version is with the leader, who is cut off, and with one that loses its disk. The third member knows
-/// nothing of it.
-fn who_helped_to_decide_forgets(without: Option<Rule>) -> Result<(), Breach> {
-    let mut story = Story::begin(without)?;
-    let (leader, [helper, other]) = (story.leader, story.others);
-    story.world.isolate(other);
-    story.wish(leader, 2)?;
-    story.world.pass(50)?;
-    story.world.isolate(leader);
-    story.world.wipe(helper)?;
-    story.world.join(helper, other);
-    story.world.pass(3_000)?;
-    story.wish(other, 3)?;
-    story.world.pass(1_000)?;
-    story.end()
+/// Only the partitioned leader and a follower that then loses its disk have the second version. The
+/// third member never saw it.
+fn acknowledging_follower_loses_disk(without: Option<AmnesiaRule>) -> Result<(), Violation> {
+    let mut scenario = Scenario::begin(without)?;
+    let (leader, [helper, other]) = (scenario.leader, scenario.others);
+    scenario.world.isolate(other);
+    scenario.set_weight(leader, 2)?;
+    scenario.world.run_for(50)?;
+    scenario.world.isolate(leader);
+    scenario.world.wipe(helper)?;
+    scenario.world.reconnect(helper, other);
+    scenario.world.run_for(3_000)?;
+    scenario.set_weight(other, 3)?;
+    scenario.world.run_for(1_000)?;
+    scenario.end()
 }
 
-/// The leader freezes, and another one is elected. Who has voted for that one loses its disk, and follows the first
-/// again when that wakes up.
-fn who_voted_for_another_forgets(without: Option<Rule>) -> Result<(), Breach> {
-    let mut story = Story::begin(without)?;
-    let first = story.leader;
-    story.world.isolate(first);
-    story.world.frozen.insert(first);
-    story.world.pass(2_000)?;
-    let leader = |at: &NodeId| story.world.nodes[at].group.as_ref().and_then(Group::leader);
-    let second = leader(&story.others[0]).ok_or("nobody leads")?;
-    let voter = story.others.into_iter().find(|at| *at != second).ok_or("it follows itself")?;
-    story.world.isolate(second);
-    story.world.wipe(voter)?;
-    story.world.join(first, voter);
-    story.world.pass(20)?;
-    story.world.frozen.clear();
-    story.world.pass(STEP_MS)?;
-    story.wish(first, 2)?;
-    story.world.pass(60)?;
-    story.world.isolate(first);
-    story.world.join(second, voter);
-    story.wish(second, 3)?;
-    story.world.pass(50)?;
-    story.end()
+/// The leader pauses and another is elected. A member that voted for the new leader loses its disk,
+/// and follows the old one when that resumes.
+fn voter_loses_disk_after_election(without: Option<AmnesiaRule>) -> Result<(), Violation> {
+    let mut scenario = Scenario::begin(without)?;
+    let first = scenario.leader;
+    scenario.world.isolate(first);
+    scenario.world.frozen.insert(first);
+    scenario.world.run_for(2_000)?;
+    let leader = |at: &NodeId| scenario.world.nodes[at].group.as_ref().and_then(MetaGroup::leader);
+    let second = leader(&scenario.others[0]).ok_or("nobody leads")?;
+    let voter = scenario.others.into_iter().find(|at| *at != second).ok_or("it follows itself")?;
+    scenario.world.isolate(second);
+    scenario.world.wipe(voter)?;
+    scenario.world.reconnect(first, voter);
+    scenario.world.run_for(20)?;
+    scenario.world.frozen.clear();
+    scenario.world.run_for(STEP_MS)?;
+    scenario.set_weight(first, 2)?;
+    scenario.world.run_for(60)?;
+    scenario.world.isolate(first);
+    scenario.world.reconnect(second, voter);
+    scenario.set_weight(second, 3)?;
+    scenario.world.run_for(50)?;
+    scenario.end()
 }
 
 #[test]
-fn every_rule_for_who_may_have_forgotten_is_needed() {
-    type Told = fn(Option<Rule>) -> Result<(), Breach>;
-    let stories: [(Rule, Told); 3] = [
-        (Rule::Waits, who_helped_to_decide_forgets),
-        (Rule::Everybody, who_helped_to_decide_forgets),
-        (Rule::Counts, who_voted_for_another_forgets),
+fn every_amnesia_rule_is_needed() {
+    type Told = fn(Option<AmnesiaRule>) -> Result<(), Violation>;
+    let scenarios: [(AmnesiaRule, Told); 3] = [
+        (AmnesiaRule::WaitForRecovery, acknowledging_follower_loses_disk),
+        (AmnesiaRule::AllMembers, acknowledging_follower_loses_disk),
+        (AmnesiaRule::WithholdAcks, voter_loses_disk_after_election),
     ];
-    for (rule, story) in stories {
-        assert_eq!(story(None), Ok(()), "with {rule:?}");
-        let breach = story(Some(rule)).expect_err("somebody notices that it is missing");
-        assert!(breach.contains("another document"), "without {rule:?}: {breach}");
+    for (rule, scenario) in scenarios {
+        assert_eq!(scenario(None), Ok(()), "with {rule:?}");
+        let violation = scenario(Some(rule)).expect_err("the missing rule is detected");
+        assert!(violation.contains("another document"), "without {rule:?}: {violation}");
     }
 }
 
-// ---- what the seeds have found, as small as it gets ----------------------------------------------------
+// ---- minimised regressions ----
 
-fn founding(members: u16) -> Document {
+fn initial_document(members: u16) -> TopologyDocument {
     let (members, contract) = ((1..=members).map(member).collect(), Contract::default());
-    Document::founding(Topology::from_members("t", members, 8, contract).unwrap(), contract)
+    TopologyDocument::initial(Topology::from_members("t", members, 8, contract).unwrap(), contract)
 }
 
-fn said(from: u16, word: Word, group: &mut Group, now: u64) {
-    group.on_word(NodeId(from), word, Moment(now), &mut Out::default());
+fn deliver(from: u16, message: MetaMessage, group: &mut MetaGroup, now: u64) {
+    group.on_meta_message(NodeId(from), message, MonotonicMs(now), &mut Ready::default());
 }
 
-/// It is told the topology when it joins, and nothing of the change that lets it in. If it leads one day, it must go
-/// on with that.
+/// A joining member receives the topology but not the change that adds it. It must be able to
+/// continue that change as leader.
 #[test]
-fn who_joins_learns_of_the_change_that_lets_it_in() {
-    let first = founding(3);
-    let change = plan(&first, &[Wish::Add(member(4))]).unwrap();
-    let second = first.after(Some(change), first.rows()).unwrap();
-    let told = Document::founding(second.topology.clone(), second.contract);
-    let mut group = Group::new(NodeId(4), Kept::joining(&told), PACE, 1, Moment(0)).unwrap();
-    let log = Kept::founding(&second).log;
-    let body = Body::Install { snapshot: log.snapshot().clone(), round: 1 };
-    said(1, Word::Group(Message { term: Term(1), body }), &mut group, 1);
+fn joining_member_learns_the_change_that_adds_it() {
+    let first = initial_document(3);
+    let change = plan(&first, &[TopologyOp::Add(member(4))]).unwrap();
+    let second = first.next_version(Some(change), first.placements()).unwrap();
+    let received = TopologyDocument::initial(second.topology.clone(), second.contract);
+    let mut group =
+        MetaGroup::new(NodeId(4), PersistentState::joining(&received), TIMING, 1, MonotonicMs(0))
+            .unwrap();
+    let log = PersistentState::initial(&second).log;
+    let body = RaftRpc::InstallSnapshot { snapshot: log.snapshot().clone(), round: 1 };
+    deliver(1, MetaMessage::Raft(Message { term: Term(1), body }), &mut group, 1);
     assert_eq!(group.document(), &second);
 }
 
-/// It speaks, but leads no more: who waits for it would wait for ever.
+/// The former leader still responds, but waiting for it to lead would never end.
 #[test]
-fn who_may_have_forgotten_does_not_wait_for_a_leader_that_was() {
-    let kept = Kept::founding(&founding(3));
-    let mut group = Group::new(NodeId(2), kept.clone(), PACE, 1, Moment(0)).unwrap();
-    let before = kept.log.last();
-    let body = Body::Append { before, entries: vec![], committed: before.index, round: 1 };
-    said(1, Word::Group(Message { term: Term(1), body }), &mut group, 1);
+fn amnesiac_does_not_wait_for_former_leader() {
+    let persisted = PersistentState::initial(&initial_document(3));
+    let mut group =
+        MetaGroup::new(NodeId(2), persisted.clone(), TIMING, 1, MonotonicMs(0)).unwrap();
+    let prev = persisted.log.last();
+    let body = RaftRpc::Append { prev, entries: vec![], committed: prev.index, round: 1 };
+    deliver(1, MetaMessage::Raft(Message { term: Term(1), body }), &mut group, 1);
     assert_eq!(group.leader(), Some(NodeId(1)));
-    let entry = Entry { term: Term(1), what: What::Begun };
-    let log = Log::new(kept.log.snapshot().clone(), [entry]);
-    for now in (0..20).map(|beat| beat * PACE.beat_ms) {
-        let past = Past { term: Term(1), last: log.last(), epoch: Epoch(1), is_blank: false };
-        said(1, Word::Past(past), &mut group, now);
-        group.on_time(Moment(now), &mut Out::default());
+    let entry = LogEntry { term: Term(1), payload: EntryPayload::Noop };
+    let log = RaftLog::new(persisted.log.snapshot().clone(), [entry]);
+    for now in (0..20).map(|beat| beat * TIMING.heartbeat_ms) {
+        let past =
+            RecoveryStatus { term: Term(1), last: log.last(), epoch: Epoch(1), has_amnesia: false };
+        deliver(1, MetaMessage::Recovery(past), &mut group, now);
+        group.on_time(MonotonicMs(now), &mut Ready::default());
     }
-    said(1, Word::Lent(log.clone()), &mut group, 1_000);
-    assert_eq!(group.kept().log, log);
+    deliver(1, MetaMessage::LogCopy(log.clone()), &mut group, 1_000);
+    assert_eq!(group.persistent_state().log, log);
 }
 
-/// An operator has taken them for lost, but they were only cut off, and have gone on.
+/// An operator abandoned members that were only partitioned and kept committing.
 #[test]
-fn who_goes_on_without_the_others_is_right_when_they_return() {
-    let mut story = Story::begin(None).expect("they agree");
-    let (leader, [alone, other]) = (story.leader, story.others);
+fn abandon_wins_when_abandoned_members_return() {
+    let mut scenario = Scenario::begin(None).expect("they agree");
+    let (leader, [alone, other]) = (scenario.leader, scenario.others);
     let lost = BTreeSet::from([leader, other]);
-    let abandon = |group: &mut Group, now, out: &mut Out| group.abandon(&lost, now, out);
-    let refused = |group: &mut Group, now: Moment, out: &mut Out| {
+    let abandon = |group: &mut MetaGroup, now, out: &mut Ready| group.abandon(&lost, now, out);
+    let refused = |group: &mut MetaGroup, now: MonotonicMs, out: &mut Ready| {
         assert!(abandon(group, now, out).is_err(), "there is a leader");
     };
-    story.world.tell(alone, refused).unwrap();
-    story.world.isolate(alone);
-    story.world.pass(2_000).unwrap();
-    story.wish(leader, 2).unwrap();
-    let done = |group: &mut Group, now: Moment, out: &mut Out| {
-        abandon(group, now, out).expect("nobody leads it");
+    scenario.world.drive(alone, refused).unwrap();
+    scenario.world.isolate(alone);
+    scenario.world.run_for(2_000).unwrap();
+    scenario.set_weight(leader, 2).unwrap();
+    let done = |group: &mut MetaGroup, now: MonotonicMs, out: &mut Ready| {
+        abandon(group, now, out).expect("there is no leader");
     };
-    story.world.tell(alone, done).unwrap();
-    story.world.pass(1_000).unwrap();
-    story.wish(alone, 3).unwrap();
-    assert_eq!(story.end(), Ok(()));
-    let newest = story.world.documents.values().next_back().unwrap();
+    scenario.world.drive(alone, done).unwrap();
+    scenario.world.run_for(1_000).unwrap();
+    scenario.set_weight(alone, 3).unwrap();
+    assert_eq!(scenario.end(), Ok(()));
+    let newest = scenario.world.documents.values().next_back().unwrap();
     let members: Vec<_> =
         newest.topology.members().iter().map(|one| (one.node, one.weight)).collect();
     assert_eq!(members, [(alone, 3)]);
-    assert!([leader, other].iter().all(|at| story.world.nodes[at].has_left));
+    assert!([leader, other].iter().all(|at| scenario.world.nodes[at].has_left));
 }

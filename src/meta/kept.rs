@@ -1,60 +1,60 @@
-//! What a member of the group keeps on its disk, as bytes: a file that is replaced as a whole.
+//! The persistent state of a metadata group member: one file that is replaced as a whole.
 //!
 //! ```text
 //!  "KVMETA" │ format u16 = 1 │ size u32 │ crc32 u32 │ size bytes:
-//!    blank u8 │ term v │ voted u8, node u16 if 1 │ snapshot │ entries v × entry
+//!    amnesia u8 │ term v │ voted u8, node u16 if 1 │ snapshot │ entries v × entry
 //! ```
 
 use crate::base::id::NodeId;
-use crate::base::wire::{Cursor, Put, WireError};
-use crate::raft::log::{Log, Term};
-use crate::raft::machine::Vow;
-use crate::raft::message::{entry, put_entry, put_snapshot, snapshot};
+use crate::base::wire::{Cursor, WireError, WireWrite};
+use crate::raft::log::{RaftLog, Term};
+use crate::raft::machine::HardState;
+use crate::raft::message::{decode_entry, decode_snapshot, put_entry, put_snapshot};
 
-const HEAD: &[u8] = b"KVMETA";
+const MAGIC: &[u8] = b"KVMETA";
 
-/// The format written; reading knows this one only.
+/// The only format that is written and read.
 const FORMAT: u16 = 1;
 
-/// See the head of this file.
+/// What a member of the metadata group persists.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Kept {
-    /// Whether it may have forgotten what it promised, and so must not vote yet.
-    pub is_blank: bool,
-    /// What it has promised.
-    pub vow: Vow,
-    /// The group's log.
-    pub log: Log,
+pub struct PersistentState {
+    /// Whether the member may have lost votes or entries, and so must not vote yet.
+    pub has_amnesia: bool,
+    /// Its term and vote.
+    pub hard_state: HardState,
+    /// The Raft log.
+    pub log: RaftLog,
 }
 
-pub(super) fn put_log(out: &mut Vec<u8>, log: &Log) {
+pub(super) fn put_log(out: &mut Vec<u8>, log: &RaftLog) {
     put_snapshot(out, log.snapshot());
-    let entries = log.behind(log.snapshot().last.index, usize::MAX);
+    let entries = log.entries_after(log.snapshot().last.index, usize::MAX);
     out.put_varint(entries.len() as u64);
     entries.iter().for_each(|entry| put_entry(out, entry));
 }
 
-pub(super) fn log(at: &mut Cursor<'_>) -> Result<Log, WireError> {
-    let snapshot = snapshot(at)?;
+pub(super) fn log(at: &mut Cursor<'_>) -> Result<RaftLog, WireError> {
+    let snapshot = decode_snapshot(at)?;
     let count = at.varint()?;
-    let entries = (0..count).map(|_| entry(at)).collect::<Result<Vec<_>, _>>()?;
-    Ok(Log::new(snapshot, entries))
+    let entries = (0..count).map(|_| decode_entry(at)).collect::<Result<Vec<_>, _>>()?;
+    Ok(RaftLog::new(snapshot, entries))
 }
 
-impl Kept {
+impl PersistentState {
     /// The same state, read from a copy of the disk: the member may have voted or acknowledged
     /// entries since the copy was made, so it must not count until it has caught up.
     #[must_use]
-    pub fn forgotten(self) -> Kept {
-        Kept { is_blank: true, ..self }
+    pub fn with_amnesia(self) -> PersistentState {
+        PersistentState { has_amnesia: true, ..self }
     }
 
-    /// What the file holds.
+    /// Encodes the file.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut body = Vec::new();
-        body.put_u8(u8::from(self.is_blank));
-        body.put_varint(self.vow.term.0);
-        match self.vow.voted {
+        body.put_u8(u8::from(self.has_amnesia));
+        body.put_varint(self.hard_state.term.0);
+        match self.hard_state.voted_for {
             None => body.put_u8(0),
             Some(node) => {
                 body.put_u8(1);
@@ -62,7 +62,7 @@ impl Kept {
             }
         }
         put_log(&mut body, &self.log);
-        let mut out = HEAD.to_vec();
+        let mut out = MAGIC.to_vec();
         out.put_u16(FORMAT);
         out.put_u32(body.len() as u32);
         out.put_u32(crc32fast::hash(&body));
@@ -70,14 +70,14 @@ impl Kept {
         out
     }
 
-    /// Reads a file.
+    /// Decodes the file.
     ///
     /// # Errors
-    /// It is damaged, or none of ours.
-    pub fn decode(bytes: &[u8]) -> Result<Kept, WireError> {
+    /// The file is corrupt or has another format.
+    pub fn decode(bytes: &[u8]) -> Result<PersistentState, WireError> {
         let mut head = Cursor::new(bytes);
-        if head.take(HEAD.len())? != HEAD || head.u16()? != FORMAT {
-            return Err(WireError::Malformed("head: it is of another program or version"));
+        if head.take(MAGIC.len())? != MAGIC || head.u16()? != FORMAT {
+            return Err(WireError::Malformed("header (written by another program or version)"));
         }
         let (size, crc) = (head.u32()? as usize, head.u32()?);
         let body = head.take(size)?;
@@ -87,12 +87,12 @@ impl Kept {
         }
         let mut cursor = Cursor::new(body);
         let at = &mut cursor;
-        let is_blank = at.u8()? != 0;
+        let has_amnesia = at.u8()? != 0;
         let term = Term(at.varint()?);
-        let voted = if at.u8()? == 0 { None } else { Some(NodeId(at.u16()?)) };
+        let voted_for = if at.u8()? == 0 { None } else { Some(NodeId(at.u16()?)) };
         let log = log(at)?;
         cursor.end()?;
-        Ok(Kept { is_blank, vow: Vow { term, voted }, log })
+        Ok(PersistentState { has_amnesia, hard_state: HardState { term, voted_for }, log })
     }
 }
 
@@ -101,25 +101,31 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::raft::config::Config;
-    use crate::raft::log::{Entry, Snapshot, What};
+    use crate::raft::config::RaftConfig;
+    use crate::raft::log::{EntryPayload, LogEntry, RaftSnapshot};
 
     #[test]
-    fn a_file_is_read_as_it_was_written_and_no_other() {
-        let wish = What::Wish(Bytes::from_static(b"a document"));
-        let entries = [What::Begun, wish].map(|what| Entry { term: Term(2), what });
-        let founding = Snapshot::founding(Config::of([NodeId(1)]), Bytes::from_static(b"state"));
-        let vow = Vow { term: Term(300), voted: Some(NodeId(2)) };
-        let kept = Kept { is_blank: false, vow, log: Log::new(founding, entries) };
-        let bytes = kept.to_bytes();
-        assert_eq!(Kept::decode(&bytes), Ok(kept));
+    fn state_file_round_trips_and_rejects_corruption() {
+        let command = EntryPayload::Command(Bytes::from_static(b"a document"));
+        let entries =
+            [EntryPayload::Noop, command].map(|payload| LogEntry { term: Term(2), payload });
+        let founding =
+            RaftSnapshot::initial(RaftConfig::of([NodeId(1)]), Bytes::from_static(b"state"));
+        let hard_state = HardState { term: Term(300), voted_for: Some(NodeId(2)) };
+        let state = PersistentState {
+            has_amnesia: false,
+            hard_state,
+            log: RaftLog::new(founding, entries),
+        };
+        let bytes = state.to_bytes();
+        assert_eq!(PersistentState::decode(&bytes), Ok(state));
         for cut in 0..bytes.len() {
-            assert!(Kept::decode(&bytes[..cut]).is_err());
+            assert!(PersistentState::decode(&bytes[..cut]).is_err());
         }
         for bit in 0..8 * bytes.len() {
             let mut bytes = bytes.clone();
             bytes[bit / 8] ^= 1 << (bit % 8);
-            assert!(Kept::decode(&bytes).is_err(), "bit {bit}");
+            assert!(PersistentState::decode(&bytes).is_err(), "bit {bit}");
         }
     }
 }

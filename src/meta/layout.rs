@@ -7,7 +7,7 @@
 //! | `together` and required | `together`, recorded | `together` on N nodes, recorded |
 //!
 //! `together` is *required* once a member was started with `--layout together`, or has served a
-//! request that `spread` would reject. A recorded layout changes only by [`Wish::Layout`].
+//! request that `spread` would reject. A recorded layout changes only by [`TopologyOp::Layout`].
 //!
 //! Invariant: a ring that stays `together` is aligned by the version that begins the change, and
 //! moves in lockstep from then on ([`super::steps`]).
@@ -17,8 +17,8 @@ use std::collections::BTreeSet;
 use crate::base::id::NodeId;
 use crate::ring::layout::Layout;
 
-use super::document::{Change, Document};
-use super::wish::{Refused, Wish, plan};
+use super::document::{TopologyChange, TopologyDocument};
+use super::wish::{PlanError, TopologyOp, plan};
 
 /// What a node knows about the layout that the document does not say.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -32,24 +32,28 @@ pub struct LayoutFacts {
 }
 
 impl LayoutFacts {
-    /// The change that `wishes` come to. It records `together` if that is required.
+    /// Plans the change for `ops`, and records `together` in it if that is required.
     ///
     /// # Errors
-    /// See [`Refused`].
-    pub fn plan(&self, document: &Document, wishes: &[Wish]) -> Result<Change, Refused> {
-        let change = plan(document, wishes)?;
+    /// See [`PlanError`].
+    pub fn plan(
+        &self,
+        document: &TopologyDocument,
+        ops: &[TopologyOp],
+    ) -> Result<TopologyChange, PlanError> {
+        let change = plan(document, ops)?;
         let main = document.topology.main_vnodes();
-        let is_asked = change.to.layout != document.topology.layout();
+        let is_requested = change.to.layout != document.topology.layout();
         let must_record = self.is_together && self.is_required && change.to.layout.is_none();
         if let Some(&node) = self.outdated.first() {
             // Up to N nodes stay together without a record; a later change makes it.
-            let needs_record = is_asked || must_record && !change.to.is_on_one_set(main);
-            return if needs_record { Err(Refused::Outdated(node)) } else { Ok(change) };
+            let needs_record = is_requested || must_record && !change.to.is_on_one_set(main);
+            return if needs_record { Err(PlanError::Outdated(node)) } else { Ok(change) };
         }
         if !must_record {
             return Ok(change);
         }
-        let mut change = plan(document, &[wishes, &[Wish::Layout(Layout::Together)]].concat())?;
+        let mut change = plan(document, &[ops, &[TopologyOp::Layout(Layout::Together)]].concat())?;
         if change.from.is_on_one_set(main) {
             // An abort must not lose the layout either.
             change.from.layout = Some(Layout::Together);
@@ -58,7 +62,7 @@ impl LayoutFacts {
     }
 
     /// Whether the main ring is `together` once `change` has ended.
-    pub fn ends_together(&self, change: &Change, main_vnodes: u16) -> bool {
+    pub fn ends_together(&self, change: &TopologyChange, main_vnodes: u16) -> bool {
         match change.to.layout {
             Some(layout) => layout == Layout::Together,
             None => self.is_together && change.to.is_on_one_set(main_vnodes),
@@ -67,10 +71,10 @@ impl LayoutFacts {
 
     /// Aligns the main ring in `next`, a version that begins or redirects a change, if the ring
     /// is to be `together`.
-    pub fn align(&self, next: Document) -> Document {
+    pub fn align(&self, next: TopologyDocument) -> TopologyDocument {
         let main = next.topology.main_vnodes();
         match next.change.as_ref().is_some_and(|change| self.ends_together(change, main)) {
-            true => Document { topology: next.topology.aligned(), ..next },
+            true => TopologyDocument { topology: next.topology.aligned(), ..next },
             false => next,
         }
     }
@@ -82,7 +86,7 @@ mod tests {
 
     use super::*;
     use crate::base::id::VnodeId;
-    use crate::meta::steps::{Heard, Known, next};
+    use crate::meta::steps::{MigrationReport, MigrationReports, next_step};
     use crate::ring::contract::Contract;
     use crate::ring::member::Member;
     use crate::ring::topology::Topology;
@@ -93,9 +97,9 @@ mod tests {
         Member::new(NodeId(id), "h", id)
     }
 
-    fn founding(members: u16) -> Document {
+    fn founding(members: u16) -> TopologyDocument {
         let (members, contract) = ((1..=members).map(member).collect(), Contract::default());
-        Document::founding(
+        TopologyDocument::initial(
             Topology::from_members("t", members, VNODES, contract).unwrap(),
             contract,
         )
@@ -105,34 +109,44 @@ mod tests {
         LayoutFacts { is_together: true, is_required, outdated: BTreeSet::new() }
     }
 
-    fn commit(facts: &LayoutFacts, document: &Document, wish: Wish) -> Result<Document, Refused> {
-        let change = facts.plan(document, &[wish])?;
-        Ok(facts.align(document.after(Some(change), document.rows()).unwrap()))
+    fn commit(
+        facts: &LayoutFacts,
+        document: &TopologyDocument,
+        op: TopologyOp,
+    ) -> Result<TopologyDocument, PlanError> {
+        let change = facts.plan(document, &[op])?;
+        Ok(facts.align(document.next_version(Some(change), document.placements()).unwrap()))
     }
 
     /// The next version when all members are up to date and have filled the vnodes in `filled`.
-    fn step(document: &Document, filled: u8) -> Option<Document> {
+    fn step(document: &TopologyDocument, filled: u8) -> Option<TopologyDocument> {
         let vnodes = (0..VNODES).filter(|vnode| filled >> vnode & 1 == 1).map(VnodeId);
         let filled = vnodes.map(|vnode| (vnode, document.topology.placement(vnode).epoch));
-        let heard = Heard { epoch: document.epoch(), filled: filled.collect(), ..Heard::default() };
+        let report = MigrationReport {
+            epoch: document.epoch(),
+            filled: filled.collect(),
+            ..MigrationReport::default()
+        };
         let members = document.topology.members().iter();
-        let known: Known = members.map(|member| (member.node, heard.clone())).collect();
-        next(document, &known, 2)
+        let reports: MigrationReports =
+            members.map(|member| (member.node, report.clone())).collect();
+        next_step(document, &reports, 2)
     }
 
     /// Whether nodes would route the main ring to one coordinator.
-    fn has_one_coordinator(document: &Document) -> bool {
-        document.topology.aligned_row().is_some() || !document.topology.common_order().is_empty()
+    fn has_one_coordinator(document: &TopologyDocument) -> bool {
+        document.topology.aligned_placement().is_some()
+            || !document.topology.common_order().is_empty()
     }
 
     /// Whether the document is written in the formats that the previous release reads.
-    fn is_in_released_format(document: &Document) -> bool {
+    fn is_in_released_format(document: &TopologyDocument) -> bool {
         document.to_bytes()[..2] == [1, 1]
     }
 
     #[test]
     fn required_layout_is_recorded_and_a_fourth_member_moves_nothing() {
-        let next = commit(&together(true), &founding(3), Wish::Add(member(4))).unwrap();
+        let next = commit(&together(true), &founding(3), TopologyOp::Add(member(4))).unwrap();
         assert_eq!(next.topology.layout(), Some(Layout::Together));
         assert_eq!(next.change.as_ref().unwrap().moves(), []);
         assert_eq!(next.to_bytes()[..4], [2, 4, 2, 1]);
@@ -143,18 +157,19 @@ mod tests {
     fn spread_cluster_stays_spread_whatever_was_required() {
         let facts = LayoutFacts { is_together: false, ..together(true) };
         for members in [3, 5] {
-            let next = commit(&facts, &founding(members), Wish::Add(member(9))).unwrap();
-            assert!(is_in_released_format(&next) && next.topology.aligned_row().is_none());
+            let next = commit(&facts, &founding(members), TopologyOp::Add(member(9))).unwrap();
+            assert!(is_in_released_format(&next) && next.topology.aligned_placement().is_none());
         }
     }
 
     #[test]
     fn nothing_is_recorded_while_a_member_runs_an_earlier_release() {
         let facts = LayoutFacts { outdated: BTreeSet::from([NodeId(2)]), ..together(true) };
-        let replaced = commit(&facts, &founding(3), Wish::Replace(NodeId(3), member(4))).unwrap();
+        let replaced =
+            commit(&facts, &founding(3), TopologyOp::Replace(NodeId(3), member(4))).unwrap();
         assert!(is_in_released_format(&replaced) && has_one_coordinator(&replaced));
-        for wish in [Wish::Add(member(4)), Wish::Layout(Layout::Spread)] {
-            assert_eq!(commit(&facts, &founding(3), wish), Err(Refused::Outdated(NodeId(2))));
+        for op in [TopologyOp::Add(member(4)), TopologyOp::Layout(Layout::Spread)] {
+            assert_eq!(commit(&facts, &founding(3), op), Err(PlanError::Outdated(NodeId(2))));
         }
     }
 
@@ -168,24 +183,24 @@ mod tests {
         ) {
             let (facts, mut document) = (together(is_required), founding(members));
             for (kind, one, other, filled) in events {
-                let wish = match kind {
-                    0 => Some(Wish::Add(member(one))),
-                    1 => Some(Wish::Remove(NodeId(one))),
-                    2 => Some(Wish::Replace(NodeId(one), member(other))),
-                    3 => Some(Wish::Weight(NodeId(one), u32::from(other - 1))),
+                let op = match kind {
+                    0 => Some(TopologyOp::Add(member(one))),
+                    1 => Some(TopologyOp::Remove(NodeId(one))),
+                    2 => Some(TopologyOp::Replace(NodeId(one), member(other))),
+                    3 => Some(TopologyOp::Weight(NodeId(one), u32::from(other - 1))),
                     _ => None,
                 };
-                let next = match (wish, kind) {
-                    (Some(wish), _) => commit(&facts, &document, wish).ok(),
+                let next = match (op, kind) {
+                    (Some(op), _) => commit(&facts, &document, op).ok(),
                     (None, 4) => document.aborted().map(|back| facts.align(back)),
                     (None, 5) => step(&document, filled),
                     (None, _) => step(&document, u8::MAX),
                 };
-                let may_spread = |next: &Document| next.topology.strongest_first().len() > 3;
+                let may_spread = |next: &TopologyDocument| next.topology.members_by_weight().len() > 3;
                 if let Some(next) = next.filter(|next| is_required || !may_spread(next)) {
                     prop_assert!(has_one_coordinator(&next), "{next:?}");
                     prop_assert!(is_required || is_in_released_format(&next));
-                    prop_assert_eq!(Document::decode(&next.to_bytes()), Ok(next.clone()));
+                    prop_assert_eq!(TopologyDocument::decode(&next.to_bytes()), Ok(next.clone()));
                     document = next;
                 }
             }

@@ -1,26 +1,26 @@
-//! How the topology document changes while the cluster runs (Dynamo §4.2 and §6.2). The reasons are in
-//! `docs/design/topology.md`.
+//! Cluster metadata: how the topology document changes while the cluster runs (Dynamo §4.2 and
+//! §6.2). The rationale is in `docs/design/topology.md`.
 //!
 //! ```text
-//!  wishes ──plan──► change ──steps──► versions of the document ──group──► every node
-//!  add n4           who holds what    each one a little further,          adopts it, and says so:
-//!  remove n2        then              as soon as enough nodes know         the next step may follow
+//!  operations ─plan─► change ─steps─► document versions ─Raft group─► every node applies
+//!  add n4             target          each one step further, once     each and reports it;
+//!  remove n2          placement       enough nodes have the last      then the next follows
 //! ```
 //!
-//! | room | what |
+//! | module | purpose |
 //! |---|---|
-//! | [`wish`] | what people want, and what becomes of it |
-//! | [`document`] | the topology, and the change that is under way |
-//! | [`steps`] | the next version |
-//! | [`layout`] | whether the main ring stays `together` through a change |
-//! | [`bound`] | by which contracts the members go, and when an earlier one is over |
-//! | [`shifting`] | how keyspaces are made and dropped |
-//! | [`filling`] | what a member must still take over, and from whom |
-//! | [`voters`] | who decides |
-//! | [`abandon`] | what becomes of a cluster whose majority is lost |
-//! | [`memory`] | whether a member remembers what it has promised |
-//! | [`group`] | all of it together: a member that decides, learns and leads |
-//! | [`kept`], [`word`] | what is on disk, what members say to each other |
+//! | [`wish`] | operator requests and the change they produce |
+//! | [`document`] | the topology and the change in progress |
+//! | [`steps`] | vnode migration: computes the next version |
+//! | [`layout`] | whether the main ring stays `together` during a change |
+//! | [`bound`] | the members' contracts, and retiring old ones |
+//! | [`shifting`] | creating and dropping keyspaces |
+//! | [`filling`] | vnodes that a member must still fetch, and their sources |
+//! | [`voters`] | voter selection |
+//! | [`abandon`] | recovery from the loss of the voter majority |
+//! | [`memory`] | voting safety after a member has lost its disk |
+//! | [`group`] | one member of the metadata Raft group |
+//! | [`kept`], [`word`] | disk format and wire format |
 
 pub mod abandon;
 pub mod bound;

@@ -1,125 +1,165 @@
-//! The versions by which keyspaces are made and dropped, and those of a [shift](crate::ring::shift) where that takes one.
+//! Document versions that create and drop keyspaces, including the phases of a [prefix
+//! move](crate::ring::shift) where one is needed.
 //!
-//! Invariant: a shift goes from one phase to the next only by what every member has found since it was fenced by that
-//! phase. No vnode moves meanwhile, and no other keyspace changes.
+//! Invariant: a prefix move advances only on checks that every member made after the current phase
+//! fenced it. Meanwhile no vnode moves and no other keyspace changes.
 
 use crate::base::id::NodeId;
 use crate::ring::contract::Contract;
-use crate::ring::keyspaces::{Keyspaces, Refused};
+use crate::ring::keyspaces::{KeyspaceError, Keyspaces};
 use crate::ring::layout::Layout;
-use crate::ring::shift::{Failure, Phase, Shift};
+use crate::ring::shift::{MoveFailure, MovePhase, PrefixMove};
 use crate::ring::side::Ring;
 use crate::ring::topology::Topology;
 
-use super::bound::Found;
-use super::document::Document;
-use super::steps::Known;
+use super::bound::PrefixCheck;
+use super::document::TopologyDocument;
+use super::steps::MigrationReports;
 
-impl Document {
-    /// The next version with one more keyspace, or on its way to it. `layout`: that of a side ring for it; `None`: its
-    /// keys stay where they lie.
+impl TopologyDocument {
+    /// The next version, which adds a keyspace or starts the prefix move for it. `layout` is that
+    /// of its keyspace ring; with `None` its keys stay in their current ring.
     ///
     /// # Errors
-    /// Why there is none.
+    /// The reason why the keyspace cannot be created.
     pub(super) fn with_keyspace(
         &self,
         prefix: &[u8],
         contract: Contract,
         layout: Option<Layout>,
-    ) -> Result<Document, Refused> {
-        let before = self.keyspaces_at_rest()?;
+    ) -> Result<TopologyDocument, KeyspaceError> {
+        let before = self.idle_keyspaces()?;
         let Some(layout) = layout else {
             let with = before.with(prefix, contract, self.contract, self.epoch().0 + 1)?;
-            return Ok(self.by(self.topology.bound_by(self.topology.contract(), with)));
+            return Ok(self
+                .with_topology(self.topology.next_with_contracts(self.topology.contract(), with)));
         };
         before.check_new(prefix)?;
-        let side = self.topology.side_ring_for(contract.n(), layout).ok_or(Refused::NoRoom)?;
-        self.asking(prefix, Some(contract), Some(side))
+        let ring = self
+            .topology
+            .keyspace_ring_for(contract.n(), layout)
+            .ok_or(KeyspaceError::NoVnodesLeft)?;
+        self.start_move(prefix, Some(contract), Some(ring))
     }
 
-    /// The next version without a keyspace, or on its way to it.
+    /// The next version, which drops a keyspace or starts the prefix move for that.
     ///
     /// # Errors
-    /// Why there is none.
-    pub(super) fn without_keyspace(&self, prefix: &[u8]) -> Result<Document, Refused> {
-        let before = self.keyspaces_at_rest()?;
+    /// The reason why the keyspace cannot be dropped.
+    pub(super) fn without_keyspace(
+        &self,
+        prefix: &[u8],
+    ) -> Result<TopologyDocument, KeyspaceError> {
+        let before = self.idle_keyspaces()?;
         let without = before.without(prefix, self.contract, self.epoch().0 + 1)?;
-        let around = before.ring_of(&prefix[..prefix.len() - 1]);
-        match around == before.ring_of(prefix) {
-            true => Ok(self.by(self.topology.bound_by(self.topology.contract(), without))),
-            false => self.asking(prefix, None, around),
+        let enclosing = before.ring_of(&prefix[..prefix.len() - 1]);
+        match enclosing == before.ring_of(prefix) {
+            true => Ok(self.with_topology(
+                self.topology.next_with_contracts(self.topology.contract(), without),
+            )),
+            false => self.start_move(prefix, None, enclosing),
         }
     }
 
-    fn shift(&self) -> Option<&Shift> {
-        self.topology.shift().filter(|shift| shift.is_under_way())
+    fn active_move(&self) -> Option<&PrefixMove> {
+        self.topology.prefix_move().filter(|prefix_move| prefix_move.is_running())
     }
 
-    fn keyspaces_at_rest(&self) -> Result<&Keyspaces, Refused> {
-        self.shift().map_or(Ok(self.topology.keyspaces()), |_| Err(Refused::Unsettled))
+    fn idle_keyspaces(&self) -> Result<&Keyspaces, KeyspaceError> {
+        self.active_move().map_or(Ok(self.topology.keyspaces()), |_| Err(KeyspaceError::Unsettled))
     }
 
-    fn by(&self, topology: Topology) -> Document {
-        Document { topology, contract: self.contract, change: self.change.clone() }
+    fn with_topology(&self, topology: Topology) -> TopologyDocument {
+        TopologyDocument { topology, contract: self.contract, change: self.change.clone() }
     }
 
-    fn asking(
+    fn start_move(
         &self,
         prefix: &[u8],
         contract: Option<Contract>,
         to: Ring,
-    ) -> Result<Document, Refused> {
-        // One that is ending goes by the keyspace around it, which must stay in its ring.
+    ) -> Result<TopologyDocument, KeyspaceError> {
+        // A keyspace being dropped follows the enclosing keyspace, which must stay in its ring.
         if self.topology.keyspaces().unsettled().is_some() {
-            return Err(Refused::Unsettled);
+            return Err(KeyspaceError::Unsettled);
         }
-        let shift = Shift { prefix: prefix.to_vec(), contract, to, phase: Phase::Asked, since: 0 };
-        Ok(self.by(self.topology.shifting(&shift, Phase::Asked)))
+        let prefix_move = PrefixMove {
+            prefix: prefix.to_vec(),
+            contract,
+            to,
+            phase: MovePhase::Requested,
+            since: 0,
+        };
+        Ok(self
+            .with_topology(self.topology.next_with_move_phase(&prefix_move, MovePhase::Requested)))
     }
 
     fn nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.topology.members().iter().map(|member| member.node)
     }
 
-    /// This version, unless it begins a shift that cannot be done. An earlier release could not even read it.
+    /// Returns this version unless it starts a prefix move that cannot succeed. An older release
+    /// could not even decode it.
     ///
     /// # Errors
-    /// Why it cannot.
-    pub(super) fn if_possible(self, known: &Known) -> Result<Document, Failure> {
-        let unheard = || self.nodes().find(|node| !known.contains_key(node)).map(Failure::Away);
-        let failure = self.shift().and_then(|_| self.hindrance(known).or_else(unheard));
+    /// The reason why the move cannot succeed.
+    pub(super) fn check_feasible(
+        self,
+        reports: &MigrationReports,
+    ) -> Result<TopologyDocument, MoveFailure> {
+        let unreported =
+            || self.nodes().find(|node| !reports.contains_key(node)).map(MoveFailure::Unavailable);
+        let failure = self.active_move().and_then(|_| self.obstacle(reports).or_else(unreported));
         failure.map_or(Ok(self), Err)
     }
 
-    fn hindrance(&self, known: &Known) -> Option<Failure> {
-        let cannot_look = |node: &NodeId| {
-            known.get(node).is_some_and(|heard| heard.is_away || heard.bound.found.is_none())
+    fn obstacle(&self, reports: &MigrationReports) -> Option<MoveFailure> {
+        let cannot_check = |node: &NodeId| {
+            reports.get(node).is_some_and(|report| {
+                report.is_unreachable || report.contracts.prefix_check.is_none()
+            })
         };
         match self.change {
-            Some(_) => Some(Failure::GivenUp),
-            None => self.nodes().find(cannot_look).map(Failure::Away),
+            Some(_) => Some(MoveFailure::Aborted),
+            None => self.nodes().find(cannot_check).map(MoveFailure::Unavailable),
         }
     }
 
-    /// The next version, by which the shift that is under way has failed; `None`: there is none.
-    pub(super) fn shift_failed(&self, why: Failure) -> Option<Document> {
-        Some(self.by(self.topology.shifting(self.shift()?, Phase::Failed(why))))
+    /// The next version, in which the running prefix move has failed. `None` if none is running.
+    pub(super) fn fail_move(&self, why: MoveFailure) -> Option<TopologyDocument> {
+        Some(self.with_topology(
+            self.topology.next_with_move_phase(self.active_move()?, MovePhase::Failed(why)),
+        ))
     }
 
-    /// The next version of the shift that is under way. `None`: there is none, or somebody has not looked yet.
-    pub(super) fn shifted(&self, known: &Known) -> Option<Document> {
-        let shift = self.shift()?;
-        let found = |node| known.get(&node)?.bound.found.filter(|one| one.since.0 == shift.since);
-        let all: Vec<Option<Found>> = self.nodes().map(found).collect();
-        let occupied = all.iter().flatten().any(|one| one.has_keys).then_some(Failure::Occupied);
-        if let Some(why) = occupied.or_else(|| self.hindrance(known)) {
-            return self.shift_failed(why);
+    /// The next version of the running prefix move. `None` if none is running, or a member has not
+    /// checked yet.
+    pub(super) fn advance_move(&self, reports: &MigrationReports) -> Option<TopologyDocument> {
+        let prefix_move = self.active_move()?;
+        let found = |node| {
+            reports
+                .get(&node)?
+                .contracts
+                .prefix_check
+                .filter(|one| one.since.0 == prefix_move.since)
+        };
+        let all: Vec<Option<PrefixCheck>> = self.nodes().map(found).collect();
+        let occupied =
+            all.iter().flatten().any(|one| one.has_keys).then_some(MoveFailure::KeysExist);
+        if let Some(why) = occupied.or_else(|| self.obstacle(reports)) {
+            return self.fail_move(why);
         }
         all.iter().all(Option::is_some).then(|| {
-            self.by(match shift.phase {
-                Phase::Asked => self.topology.shifting(shift, Phase::Closed),
-                Phase::Closed => self.topology.shifting(shift, Phase::Drained),
-                Phase::Drained | Phase::Failed(_) => self.topology.shifted(shift),
+            self.with_topology(match prefix_move.phase {
+                MovePhase::Requested => {
+                    self.topology.next_with_move_phase(prefix_move, MovePhase::Closed)
+                }
+                MovePhase::Closed => {
+                    self.topology.next_with_move_phase(prefix_move, MovePhase::Drained)
+                }
+                MovePhase::Drained | MovePhase::Failed(_) => {
+                    self.topology.next_with_move_done(prefix_move)
+                }
             })
         })
     }

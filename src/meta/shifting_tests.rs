@@ -1,14 +1,14 @@
-//! Keyspaces with rings of their own come and go, while members do, too.
+//! Tests of creating and dropping keyspaces with their own rings while the membership changes.
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::base::id::VnodeId;
-use crate::meta::bound::Bound;
-use crate::meta::steps::{Heard, next};
-use crate::meta::wish::{Wish, plan};
-use crate::ring::database::{Database, home_of, name_of};
-use crate::ring::homes::Homes;
+use crate::meta::bound::ContractReport;
+use crate::meta::steps::{MigrationReport, next_step};
+use crate::meta::wish::{TopologyOp, plan};
+use crate::ring::database::{Database, name_of, vnode_of_key};
+use crate::ring::homes::KeyPlacement;
 use crate::ring::member::Member;
 use crate::ring::slot::slot_of;
 use crate::ring::topology::Epoch;
@@ -19,102 +19,117 @@ fn member(id: u16) -> Member {
     Member::new(NodeId(id), "h", id)
 }
 
-fn founding(members: u16) -> Document {
+fn initial_document(members: u16) -> TopologyDocument {
     let members = (1..=members).map(member).collect();
     let topology = Topology::from_members("t", members, VNODES, Contract::default()).unwrap();
-    Document::founding(topology, Contract::default())
+    TopologyDocument::initial(topology, Contract::default())
 }
 
 fn copies(n: usize) -> Contract {
     Contract::new(n, 1, 1).unwrap()
 }
 
-/// All have done whatever this version asks of them, and have found no key.
-fn willing(document: &Document) -> Known {
+/// Reports in which every member has completed this version's work and found no key.
+fn ready_reports(document: &TopologyDocument) -> MigrationReports {
     let epoch = document.epoch();
-    let since = Epoch(document.shift().map_or(0, |shift| shift.since));
-    let found = Some(Found { since, has_keys: false });
-    let bound = Bound { told: vec![document.contract], compared: epoch, found };
-    let filled = (0..).map(VnodeId).zip(document.rows().iter().map(|row| row.epoch)).collect();
-    let heard = Heard { epoch, filled, bound, ..Heard::default() };
-    document.nodes().map(|node| (node, heard.clone())).collect()
+    let since = Epoch(document.active_move().map_or(0, |shift| shift.since));
+    let prefix_check = Some(PrefixCheck { since, has_keys: false });
+    let contracts =
+        ContractReport { configured: vec![document.contract], synced_since: epoch, prefix_check };
+    let filled =
+        (0..).map(VnodeId).zip(document.placements().iter().map(|row| row.epoch)).collect();
+    let report = MigrationReport { epoch, filled, contracts, ..MigrationReport::default() };
+    document.nodes().map(|node| (node, report.clone())).collect()
 }
 
-/// This version and all that follow by themselves.
-fn versions(first: Document) -> Vec<Document> {
-    std::iter::successors(Some(first), |last| next(last, &willing(last), 64)).collect()
+/// This version and all that follow automatically.
+fn versions(first: TopologyDocument) -> Vec<TopologyDocument> {
+    std::iter::successors(Some(first), |last| next_step(last, &ready_reports(last), 64)).collect()
 }
 
-fn made(before: &Document, prefix: &[u8], n: usize, layout: Layout) -> Document {
+fn create_keyspace(
+    before: &TopologyDocument,
+    prefix: &[u8],
+    n: usize,
+    layout: Layout,
+) -> TopologyDocument {
     versions(before.with_keyspace(prefix, copies(n), Some(layout)).unwrap()).pop().unwrap()
 }
 
-/// Under which name a version serves a key.
-fn served(document: &Document, name: &[u8]) -> Option<Vec<u8>> {
-    let homes = Homes::of(&document.topology);
+/// The stored name under which a version serves a key.
+fn served_name(document: &TopologyDocument, name: &[u8]) -> Option<Vec<u8>> {
+    let homes = KeyPlacement::of(&document.topology);
     let stored = homes.stored(Database::FIRST, name);
     homes.serves(&stored).then(|| stored.to_vec())
 }
 
 #[test]
-fn any_member_holds_up_or_ends_any_phase() {
-    let before = founding(3);
+fn any_member_can_block_or_fail_any_phase() {
+    let before = initial_document(3);
     let mut all = versions(before.with_keyspace(b"q:", copies(2), Some(Layout::Spread)).unwrap());
     all.pop();
     assert_eq!(all.len(), 3);
     for version in all {
-        let after = |bend: &dyn Fn(&mut Heard)| {
-            let mut known = willing(&version);
-            bend(known.get_mut(&NodeId(2)).unwrap());
-            let next = next(&version, &known, 64)?;
-            assert_eq!(served(&next, b"q:a"), served(&before, b"q:a"));
-            Some(next.topology.shift()?.phase)
+        let after = |modify: &dyn Fn(&mut MigrationReport)| {
+            let mut reports = ready_reports(&version);
+            modify(reports.get_mut(&NodeId(2)).unwrap());
+            let next = next_step(&version, &reports, 64)?;
+            assert_eq!(served_name(&next, b"q:a"), served_name(&before, b"q:a"));
+            Some(next.topology.prefix_move()?.phase)
         };
         let finds = |since: u64, has_keys| {
-            after(&|heard| heard.bound.found = Some(Found { since: Epoch(since), has_keys }))
+            after(&|report| {
+                report.contracts.prefix_check = Some(PrefixCheck { since: Epoch(since), has_keys })
+            })
         };
         assert_eq!(finds(version.epoch().0 - 1, false), None, "that was the phase before");
-        assert_eq!(finds(version.epoch().0, true), Some(Phase::Failed(Failure::Occupied)));
-        let away = Some(Phase::Failed(Failure::Away(NodeId(2))));
-        assert_eq!(after(&|heard| heard.is_away = true), away);
-        assert_eq!(after(&|heard| heard.bound.found = None), away);
-        assert_eq!(version.with_keyspace(b"x", copies(3), None), Err(Refused::Unsettled));
+        assert_eq!(finds(version.epoch().0, true), Some(MovePhase::Failed(MoveFailure::KeysExist)));
+        let away = Some(MovePhase::Failed(MoveFailure::Unavailable(NodeId(2))));
+        assert_eq!(after(&|report| report.is_unreachable = true), away);
+        assert_eq!(after(&|report| report.contracts.prefix_check = None), away);
+        assert_eq!(version.with_keyspace(b"x", copies(3), None), Err(KeyspaceError::Unsettled));
 
-        let change = plan(&version, &[Wish::Add(member(4))]).unwrap();
-        let grown = versions(version.after(Some(change), version.rows()).unwrap());
-        assert_eq!(grown[1].topology.shift().unwrap().phase, Phase::Failed(Failure::GivenUp));
-        assert_eq!(served(&version.aborted().unwrap(), b"q:a"), served(&before, b"q:a"));
+        let change = plan(&version, &[TopologyOp::Add(member(4))]).unwrap();
+        let grown = versions(version.next_version(Some(change), version.placements()).unwrap());
+        assert_eq!(
+            grown[1].topology.prefix_move().unwrap().phase,
+            MovePhase::Failed(MoveFailure::Aborted)
+        );
+        assert_eq!(served_name(&version.aborted().unwrap(), b"q:a"), served_name(&before, b"q:a"));
     }
 }
 
 #[test]
-fn none_begins_while_a_member_may_not_know_of_rings() {
-    let before = founding(3);
-    let mut known = willing(&before);
-    known.remove(&NodeId(3));
+fn prefix_move_needs_reports_from_all_members() {
+    let before = initial_document(3);
+    let mut reports = ready_reports(&before);
+    reports.remove(&NodeId(3));
     let begun =
-        |layout| before.with_keyspace(b"q:", copies(3), layout).unwrap().if_possible(&known);
-    assert_eq!(begun(Some(Layout::Together)), Err(Failure::Away(NodeId(3))));
+        |layout| before.with_keyspace(b"q:", copies(3), layout).unwrap().check_feasible(&reports);
+    assert_eq!(begun(Some(Layout::Together)), Err(MoveFailure::Unavailable(NodeId(3))));
     assert!(begun(None).is_ok());
 }
 
 #[test]
-fn keyspaces_that_are_together_have_coordinators_of_their_own_until_there_is_no_room() {
-    let add = |document, prefix: u8| made(&document, &[prefix], 2, Layout::Together);
-    let full = (0..VNODES as u8).fold(founding(4), add);
+fn together_keyspaces_get_balanced_coordinators_until_vnodes_run_out() {
+    let add = |document, prefix: u8| create_keyspace(&document, &[prefix], 2, Layout::Together);
+    let full = (0..VNODES as u8).fold(initial_document(4), add);
     for node in full.nodes() {
         let is_its = |&vnode: &u16| full.topology.replicas(VnodeId(vnode))[0] == node;
         assert_eq!((VNODES..2 * VNODES).filter(is_its).count(), 4, "{node}");
     }
-    assert_eq!(full.with_keyspace(b"x", copies(2), Some(Layout::Together)), Err(Refused::NoRoom));
+    assert_eq!(
+        full.with_keyspace(b"x", copies(2), Some(Layout::Together)),
+        Err(KeyspaceError::NoVnodesLeft)
+    );
     let freed = versions(full.without_keyspace(&[3]).unwrap()).pop().unwrap();
     let ring = add(freed, b'x').topology.keyspaces().ring_of(b"x");
     assert_eq!(ring, full.topology.keyspaces().ring_of(&[3]));
 }
 
 #[test]
-fn a_side_ring_has_fences_of_its_own() {
-    let document = made(&founding(5), b"c:", 5, Layout::Spread);
+fn keyspace_ring_has_its_own_fences() {
+    let document = create_keyspace(&initial_document(5), b"c:", 5, Layout::Spread);
     assert_eq!(document.sources(VnodeId(0), 3), 2);
     assert_eq!(document.sources(VnodeId(VNODES), 5), 5);
 }
@@ -123,7 +138,7 @@ fn a_side_ring_has_fences_of_its_own() {
 enum Step {
     Create(Vec<u8>, usize, Option<Layout>),
     Drop(Vec<u8>),
-    Change(Wish),
+    Change(TopologyOp),
 }
 
 fn text() -> impl Strategy<Value = Vec<u8>> {
@@ -135,21 +150,21 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         3 => (text(), 1usize..=5, layout).prop_map(|(at, n, layout)| Step::Create(at, n, layout)),
         2 => text().prop_map(Step::Drop),
-        1 => (1u16..7).prop_map(|id| Step::Change(Wish::Add(member(id)))),
-        1 => (1u16..7).prop_map(|id| Step::Change(Wish::Remove(NodeId(id)))),
+        1 => (1u16..7).prop_map(|id| Step::Change(TopologyOp::Add(member(id)))),
+        1 => (1u16..7).prop_map(|id| Step::Change(TopologyOp::Remove(NodeId(id)))),
     ]
 }
 
-fn history(steps: &[Step]) -> Vec<Document> {
-    let mut all = vec![founding(3)];
+fn history(steps: &[Step]) -> Vec<TopologyDocument> {
+    let mut all = vec![initial_document(3)];
     for step in steps {
         let last = all.last().unwrap();
         let begun = match step {
             Step::Create(at, n, layout) => last.with_keyspace(at, copies(*n), *layout).ok(),
             Step::Drop(at) => last.without_keyspace(at).ok(),
-            Step::Change(wish) => plan(last, std::slice::from_ref(wish))
+            Step::Change(op) => plan(last, std::slice::from_ref(op))
                 .ok()
-                .map(|change| last.after(Some(change), last.rows()).unwrap()),
+                .map(|change| last.next_version(Some(change), last.placements()).unwrap()),
         };
         all.extend(begun.into_iter().flat_map(versions));
     }
@@ -157,40 +172,40 @@ fn history(steps: &[Step]) -> Vec<Document> {
 }
 
 proptest! {
-    /// Members are at most one version of a shift apart.
+    /// Members are at most one version of a prefix move apart.
     #[test]
-    fn no_two_versions_in_a_row_serve_a_key_under_two_names(
+    fn consecutive_versions_never_serve_a_key_under_two_names(
         steps in proptest::collection::vec(step(), 0..12), key in text()
     ) {
-        let names: Vec<_> = history(&steps).iter().map(|one| served(one, &key)).collect();
+        let names: Vec<_> = history(&steps).iter().map(|one| served_name(one, &key)).collect();
         for two in names.windows(2) {
             prop_assert!(two.contains(&None) || two[0] == two[1]);
         }
     }
 
     #[test]
-    fn a_key_has_as_many_copies_as_its_keyspace_says(
+    fn key_has_replication_factor_of_its_keyspace(
         steps in proptest::collection::vec(step(), 0..12), key in text()
     ) {
         let last = history(&steps).pop().unwrap();
-        let stored = served(&last, &key).expect("nothing stays closed");
+        let stored = served_name(&last, &key).expect("nothing stays closed");
         prop_assert_eq!(name_of(&stored), &key[..]);
         let own = last.topology.keyspaces().of(&key).and_then(|one| one.contract);
-        let replicas = last.topology.replicas(home_of(&stored, slot_of(&stored), VNODES));
+        let replicas = last.topology.replicas(vnode_of_key(&stored, slot_of(&stored), VNODES));
         prop_assert_eq!(replicas.len(), own.unwrap_or(last.contract).n().min(last.nodes().count()));
     }
 
     #[test]
-    fn every_version_is_read_as_it_was_written(
+    fn every_version_round_trips(
         steps in proptest::collection::vec(step(), 0..8), at: usize, with: u8
     ) {
         for version in history(&steps) {
             let mut bytes = version.to_bytes();
-            prop_assert_eq!(Document::decode(&bytes), Ok(version));
+            prop_assert_eq!(TopologyDocument::decode(&bytes), Ok(version));
             let at = at % bytes.len();
-            prop_assert!(Document::decode(&bytes[..at]).is_err());
+            prop_assert!(TopologyDocument::decode(&bytes[..at]).is_err());
             bytes[at] = with;
-            if let Ok(other) = Document::decode(&bytes) {
+            if let Ok(other) = TopologyDocument::decode(&bytes) {
                 prop_assert!(other.topology.vnodes() <= 2 * other.topology.main_vnodes());
             }
         }

@@ -1,7 +1,7 @@
-//! Who decides over the document: up to five members, spread over zones.
+//! Voter selection for the metadata group: up to five members, spread over zones.
 //!
-//! Invariant: who votes goes on to as long as it is a member, unless a zone without a voter could have one. A vote
-//! that moves is a change of the group, and each of these needs a majority.
+//! Invariant: a voter keeps its vote while it is a member, unless a zone without a voter could get
+//! one. Moving a vote is a Raft configuration change, and each of those needs a majority.
 //!
 //! A new set of voters takes effect as soon as the leader appends it. If that set cannot form a
 //! majority, the group cannot even take the change back. So [`VoterPlanner`] proposes only sets
@@ -10,64 +10,66 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::NodeId;
-use crate::base::time::Moment;
+use crate::base::time::MonotonicMs;
 use crate::ring::member::Member;
 
-/// Most voters: of five any two may be lost, and more would only be slower.
+/// Five voters tolerate two failures; more would only be slower.
 const VOTERS_MAX: usize = 5;
 
-/// Who votes, where `before` did until now.
-pub fn voters(members: &[Member], before: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-    // An even number bears no more losses than the one below it. Two are the exception: each has a copy then.
+/// Selects the voters among `members`, preferring the current ones in `before`.
+pub fn select_voters(members: &[Member], before: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    // An even count tolerates no more failures than the odd one below it. Two is the exception, so
+    // that both have a copy.
     let count = match members.len() {
         count @ 0..=2 => count,
         count => (count - 1 + count % 2).min(VOTERS_MAX),
     };
-    // Who leaves has no weight, and should have no vote.
+    // A leaving member has weight 0 and should not vote.
     let mut left: Vec<&Member> = members.iter().collect();
     left.sort_by_key(|member| (member.weight == 0, !before.contains(&member.node), member.node));
-    let mut held = BTreeMap::<&str, usize>::new();
+    let mut per_zone = BTreeMap::<&str, usize>::new();
     let mut chosen = BTreeSet::new();
     while chosen.len() < count {
-        let of_zone = |member: &Member| held.get(&*member.zone).copied().unwrap_or_default();
-        let place = (0..left.len())
-            .min_by_key(|&place| (left[place].weight == 0, of_zone(left[place]), place));
-        let Some(place) = place else { break };
-        let member = left.remove(place);
-        *held.entry(&member.zone).or_default() += 1;
+        let of_zone = |member: &Member| per_zone.get(&*member.zone).copied().unwrap_or_default();
+        let index = (0..left.len())
+            .min_by_key(|&index| (left[index].weight == 0, of_zone(left[index]), index));
+        let Some(index) = index else { break };
+        let member = left.remove(index);
+        *per_zone.entry(&member.zone).or_default() += 1;
         chosen.insert(member.node);
     }
     chosen
 }
 
 /// What the leader knows of the members when it chooses voters.
-pub(super) struct Candidates<'a> {
+pub(super) struct VoterCandidates<'a> {
     pub(super) members: &'a [Member],
-    /// The voters now.
-    pub(super) voters: &'a BTreeSet<NodeId>,
+    /// The current voters.
+    pub(super) current_voters: &'a BTreeSet<NodeId>,
     /// Members that respond and have acknowledged the committed log. An amnesiac member
     /// acknowledges nothing, so it is never among them.
     pub(super) caught_up: &'a BTreeSet<NodeId>,
     /// Members that have been unreachable for long.
-    pub(super) away: &'a BTreeSet<NodeId>,
-    /// Whether a change of members is under way and not at its last step.
+    pub(super) unreachable: &'a BTreeSet<NodeId>,
+    /// Whether a membership change is in progress and not at its last step.
     pub(super) is_moving: bool,
 }
 
-impl Candidates<'_> {
+impl VoterCandidates<'_> {
     /// The voters chosen from the eligible members, if that set can vote at once: every promoted
     /// member has caught up, and so has a majority.
     fn choose(&self, is_eligible: impl Fn(&NodeId) -> bool) -> Option<BTreeSet<NodeId>> {
         let eligible = self.members.iter().filter(|member| is_eligible(&member.node));
-        let chosen = voters(&eligible.cloned().collect::<Vec<_>>(), self.voters);
+        let chosen = select_voters(&eligible.cloned().collect::<Vec<_>>(), self.current_voters);
         // Two voters tolerate no failure. While one decides alone, it can still abort the change if
         // the newcomer dies or its disk fills up.
-        if self.is_moving && (self.voters.len(), chosen.len()) == (1, 2) {
-            return Some(self.voters.clone());
+        if self.is_moving && (self.current_voters.len(), chosen.len()) == (1, 2) {
+            return Some(self.current_voters.clone());
         }
-        let can_vote = chosen.difference(self.voters).all(|node| self.caught_up.contains(node))
-            && 2 * chosen.intersection(self.caught_up).count() > chosen.len();
-        (can_vote || chosen == *self.voters).then_some(chosen)
+        let can_vote =
+            chosen.difference(self.current_voters).all(|node| self.caught_up.contains(node))
+                && 2 * chosen.intersection(self.caught_up).count() > chosen.len();
+        (can_vote || chosen == *self.current_voters).then_some(chosen)
     }
 }
 
@@ -76,7 +78,7 @@ impl Candidates<'_> {
 pub(super) struct VoterPlanner {
     /// How long the preferred voters get to catch up before the group does without them.
     timeout_ms: u64,
-    waiting_since: Option<Moment>,
+    waiting_since: Option<MonotonicMs>,
 }
 
 impl VoterPlanner {
@@ -84,14 +86,19 @@ impl VoterPlanner {
         VoterPlanner { timeout_ms, waiting_since: None }
     }
 
-    /// Restarts the timeout: a new leader has not heard from the members yet.
+    /// Restarts the timeout: a new leader has no responses from the members yet.
     pub(super) fn reset(&mut self) {
         self.waiting_since = None;
     }
 
     /// The voters that the group should have now; `None` while it waits for members to catch up.
-    pub(super) fn plan(&mut self, from: &Candidates<'_>, now: Moment) -> Option<BTreeSet<NodeId>> {
-        let preferred = from.choose(|node| from.voters.contains(node) || !from.away.contains(node));
+    pub(super) fn plan(
+        &mut self,
+        from: &VoterCandidates<'_>,
+        now: MonotonicMs,
+    ) -> Option<BTreeSet<NodeId>> {
+        let preferred = from
+            .choose(|node| from.current_voters.contains(node) || !from.unreachable.contains(node));
         if preferred.is_some() {
             self.reset();
             return preferred;
@@ -99,7 +106,7 @@ impl VoterPlanner {
         if now.since(*self.waiting_since.get_or_insert(now)) < self.timeout_ms {
             return None;
         }
-        from.choose(|node| from.voters.contains(node) || from.caught_up.contains(node))
+        from.choose(|node| from.current_voters.contains(node) || from.caught_up.contains(node))
             .or_else(|| from.choose(|node| from.caught_up.contains(node)))
     }
 }
@@ -118,11 +125,11 @@ mod tests {
 
     fn chosen(members: &[Member], before: &[u16]) -> Vec<u16> {
         let before = before.iter().copied().map(NodeId).collect();
-        voters(members, &before).into_iter().map(|node| node.0).collect()
+        select_voters(members, &before).into_iter().map(|node| node.0).collect()
     }
 
     #[test]
-    fn an_odd_number_of_voters_stays_who_they_are() {
+    fn voter_count_is_odd_and_voters_are_kept() {
         let of = |count: usize| members(&vec!["z"; count]);
         let counts: Vec<usize> = (0..9).map(|count| chosen(&of(count), &[]).len()).collect();
         assert_eq!(counts, [0, 1, 2, 3, 3, 5, 5, 5, 5]);
@@ -131,18 +138,23 @@ mod tests {
     }
 
     /// The plan for members 1 to `count`: at first, and after the timeout.
-    fn plans(count: usize, voters: &[u16], caught_up: &[u16], away: &[u16]) -> [Vec<u16>; 2] {
+    fn plans(
+        count: usize,
+        voters: &[u16],
+        caught_up: &[u16],
+        unreachable: &[u16],
+    ) -> [Vec<u16>; 2] {
         let set = |nodes: &[u16]| nodes.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
-        let from = Candidates {
+        let from = VoterCandidates {
             members: &members(&vec!["z"; count]),
-            voters: &set(voters),
+            current_voters: &set(voters),
             caught_up: &set(caught_up),
-            away: &set(away),
+            unreachable: &set(unreachable),
             is_moving: false,
         };
         let mut planner = VoterPlanner::new(100);
         [0, 100].map(|now| {
-            planner.plan(&from, Moment(now)).into_iter().flatten().map(|node| node.0).collect()
+            planner.plan(&from, MonotonicMs(now)).into_iter().flatten().map(|node| node.0).collect()
         })
     }
 
@@ -157,10 +169,16 @@ mod tests {
     #[test]
     fn second_voter_is_promoted_only_at_the_end_of_the_change() {
         let (one, both) = (BTreeSet::from([NodeId(1)]), BTreeSet::from([NodeId(1), NodeId(2)]));
-        let (members, away) = (&members(&["z"; 2]), &BTreeSet::new());
+        let (members, unreachable) = (&members(&["z"; 2]), &BTreeSet::new());
         for (is_moving, wanted) in [(true, &one), (false, &both)] {
-            let from = Candidates { members, voters: &one, caught_up: &both, away, is_moving };
-            assert_eq!(VoterPlanner::new(100).plan(&from, Moment(0)).as_ref(), Some(wanted));
+            let from = VoterCandidates {
+                members,
+                current_voters: &one,
+                caught_up: &both,
+                unreachable,
+                is_moving,
+            };
+            assert_eq!(VoterPlanner::new(100).plan(&from, MonotonicMs(0)).as_ref(), Some(wanted));
         }
     }
 
@@ -171,14 +189,14 @@ mod tests {
     }
 
     #[test]
-    fn zones_share_the_votes() {
+    fn voters_are_spread_over_zones() {
         let members = members(&["a", "a", "a", "b", "b", "c"]);
         let chosen = chosen(&members, &[1, 2, 3]);
         assert_eq!(chosen, [1, 2, 4, 5, 6]);
     }
 
     #[test]
-    fn who_leaves_votes_only_where_there_is_nobody_else() {
+    fn leaving_member_votes_only_as_last_resort() {
         let mut members = members(&["a", "b", "c", "d"]);
         members[0].weight = 0;
         assert_eq!(chosen(&members, &[1, 2, 3]), [2, 3, 4]);

@@ -1,7 +1,7 @@
-//! What commands cost: how often each was run, how long that took, how often it failed.
+//! Per-command statistics: calls, latency and failures.
 //!
-//! Each thread counts on a sheet of its own, and all are added up when somebody asks: so two threads never
-//! write to the same line of memory.
+//! Each thread updates its own shard, and the shards are summed on read, so that threads do not
+//! write to the same cache line.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,103 +9,115 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 
-/// The longest time that is told from longer ones, in nanoseconds.
-const LONGEST_NS: u64 = 1_000_000_000;
+/// The histogram's upper bound, in nanoseconds. Longer latencies are clamped to it.
+const LATENCY_MAX_NS: u64 = 1_000_000_000;
 
-/// Times are kept with so many digits.
-const DIGITS: u8 = 2;
+/// Significant digits of the histogram.
+const SIGNIFICANT_DIGITS: u8 = 2;
 
-/// Sheets: more threads than these share some.
-const SHEETS: usize = 64;
+/// Number of shards; further threads share them.
+const SHARDS: usize = 64;
 
-/// What is known of one command.
+/// The statistics of one command.
 #[derive(Clone, Debug)]
-pub struct Cost {
-    /// How often it was run.
+pub struct CommandStats {
+    /// Number of calls.
     pub calls: u64,
-    /// How long all runs took together.
-    pub took: Duration,
-    /// How often it was refused before it was run.
+    /// Total time of all calls.
+    pub total_time: Duration,
+    /// Calls that were rejected before they ran.
     pub rejected: u64,
-    /// How often it was run and answered an error.
+    /// Calls that ran and returned an error.
     pub failed: u64,
-    /// How long single runs took, in nanoseconds.
-    pub times: Histogram<u32>,
+    /// Latency histogram, in nanoseconds.
+    pub latencies: Histogram<u32>,
 }
 
-impl Default for Cost {
-    fn default() -> Cost {
-        let times = Histogram::new_with_bounds(1, LONGEST_NS, DIGITS).expect("bounds that fit");
-        Cost { calls: 0, took: Duration::ZERO, rejected: 0, failed: 0, times }
+impl Default for CommandStats {
+    fn default() -> CommandStats {
+        let latencies = Histogram::new_with_bounds(1, LATENCY_MAX_NS, SIGNIFICANT_DIGITS)
+            .expect("bounds that fit");
+        CommandStats { calls: 0, total_time: Duration::ZERO, rejected: 0, failed: 0, latencies }
     }
 }
 
-impl Cost {
-    fn add(&mut self, other: &Cost) {
+impl CommandStats {
+    fn add(&mut self, other: &CommandStats) {
         self.calls += other.calls;
-        self.took += other.took;
+        self.total_time += other.total_time;
         self.rejected += other.rejected;
         self.failed += other.failed;
-        self.times += &other.times;
+        self.latencies += &other.latencies;
     }
 }
 
 #[derive(Debug, Default)]
 #[repr(align(128))]
-struct Sheet(Mutex<Vec<(&'static str, Cost)>>);
+struct CommandStatsShard(Mutex<Vec<(&'static str, CommandStats)>>);
 
-/// See the head of this file.
+/// The statistics of all commands, sharded by thread.
 #[derive(Debug)]
-pub struct Commands {
-    sheets: Box<[Sheet]>,
+pub struct CommandStatsTable {
+    shards: Box<[CommandStatsShard]>,
 }
 
-impl Default for Commands {
-    fn default() -> Commands {
-        Commands { sheets: (0..SHEETS).map(|_| Sheet::default()).collect() }
+impl Default for CommandStatsTable {
+    fn default() -> CommandStatsTable {
+        CommandStatsTable { shards: (0..SHARDS).map(|_| CommandStatsShard::default()).collect() }
     }
 }
 
-impl Commands {
-    /// Changes what is known of a command, on the sheet of the thread with this number.
-    pub fn note(&self, thread: usize, command: &'static str, change: impl FnOnce(&mut Cost)) {
-        let mut sheet = self.sheets[thread % SHEETS].0.lock();
-        // There are few, and most of the time it is one of the first.
-        let found = sheet.iter().position(|(known, _)| std::ptr::eq(*known, command));
+impl CommandStatsTable {
+    /// Updates a command's statistics in the shard of the given thread.
+    pub fn update(
+        &self,
+        thread: usize,
+        command: &'static str,
+        change: impl FnOnce(&mut CommandStats),
+    ) {
+        let mut shard = self.shards[thread % SHARDS].0.lock();
+        // Linear search: the list is short, and frequent commands move to the front.
+        let found = shard.iter().position(|(known, _)| std::ptr::eq(*known, command));
         let at = found.unwrap_or_else(|| {
-            sheet.push((command, Cost::default()));
-            sheet.len() - 1
+            shard.push((command, CommandStats::default()));
+            shard.len() - 1
         });
-        change(&mut sheet[at].1);
+        change(&mut shard[at].1);
         if at > 0 {
-            sheet.swap(at - 1, at);
+            shard.swap(at - 1, at);
         }
     }
 
-    /// A command was run so often in a row, which took so long.
-    pub fn ran(&self, thread: usize, command: &'static str, calls: u64, took: Duration) {
-        let each = (took.as_nanos() as u64 / calls.max(1)).clamp(1, LONGEST_NS);
-        self.note(thread, command, |cost| {
-            cost.calls += calls;
-            cost.took += took;
-            cost.times.saturating_record_n(each, calls as u32);
+    /// Records `calls` consecutive calls that took `elapsed` in total.
+    pub fn record_calls(
+        &self,
+        thread: usize,
+        command: &'static str,
+        calls: u64,
+        elapsed: Duration,
+    ) {
+        let each = (elapsed.as_nanos() as u64 / calls.max(1)).clamp(1, LATENCY_MAX_NS);
+        self.update(thread, command, |stats| {
+            stats.calls += calls;
+            stats.total_time += elapsed;
+            stats.latencies.saturating_record_n(each, calls as u32);
         });
     }
 
-    /// What is known of all commands, by their names.
-    pub fn all(&self) -> BTreeMap<&'static str, Cost> {
-        let mut all: BTreeMap<&'static str, Cost> = BTreeMap::new();
-        for sheet in &self.sheets {
-            for (command, cost) in &*sheet.0.lock() {
-                all.entry(command).or_default().add(cost);
+    /// The summed statistics of all commands, by name.
+    pub fn snapshot(&self) -> BTreeMap<&'static str, CommandStats> {
+        let mut all: BTreeMap<&'static str, CommandStats> = BTreeMap::new();
+        for shard in &self.shards {
+            for (command, stats) in &*shard.0.lock() {
+                all.entry(command).or_default().add(stats);
             }
         }
         all
     }
 
-    /// Forgets everything.
+    /// Clears all statistics.
     pub fn reset(&self) {
-        self.sheets.iter().for_each(|sheet| sheet.0.lock().clear());
+        self.shards.iter().for_each(|shard| shard.0.lock().clear());
     }
 }
 
@@ -114,19 +126,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_threads_have_noted_is_added_up() {
-        let (commands, us) = (Commands::default(), Duration::from_micros);
-        commands.ran(0, "get", 3, us(9));
-        commands.ran(1, "get", 1, us(5));
-        commands.ran(SHEETS, "set", 1, us(40));
-        commands.note(1, "get", |cost| cost.failed += 1);
-        let all = commands.all();
+    fn per_thread_stats_are_summed() {
+        let (commands, us) = (CommandStatsTable::default(), Duration::from_micros);
+        commands.record_calls(0, "get", 3, us(9));
+        commands.record_calls(1, "get", 1, us(5));
+        commands.record_calls(SHARDS, "set", 1, us(40));
+        commands.update(1, "get", |stats| stats.failed += 1);
+        let all = commands.snapshot();
         assert_eq!(all.keys().copied().collect::<Vec<_>>(), ["get", "set"]);
         let get = &all["get"];
-        assert_eq!((get.calls, get.took, get.failed), (4, us(14), 1));
-        let micros = |part| get.times.value_at_quantile(part) / 1_000;
-        assert_eq!((get.times.len(), micros(0.5), micros(1.0)), (4, 3, 5));
+        assert_eq!((get.calls, get.total_time, get.failed), (4, us(14), 1));
+        let micros = |part| get.latencies.value_at_quantile(part) / 1_000;
+        assert_eq!((get.latencies.len(), micros(0.5), micros(1.0)), (4, 3, 5));
         commands.reset();
-        assert!(commands.all().is_empty());
+        assert!(commands.snapshot().is_empty());
     }
 }

@@ -1,40 +1,39 @@
-//! What a node counts: one list, from which `INFO`, the operator's door and the tests read.
+//! The node's metrics: one registry, read by `INFO`, the admin API and the tests.
 //!
-//! Names follow Redis's `INFO` where the meaning is the same, so that dashboards made for Redis
-//! find them. Every counter has a cache line of its own: two threads that bump two counters do not
-//! disturb each other. What each batch counts is [spread](Spread) over a line for each thread.
+//! Names follow Redis's `INFO` where the meaning is the same, so that Redis dashboards work. Each
+//! counter has its own cache line, to avoid false sharing. Counters that every batch updates are
+//! [sharded](ShardedCounter) by thread.
 //!
-//! All operations are relaxed: a counter orders nothing and tells no other thread anything but
-//! itself.
+//! All operations use relaxed ordering: a counter synchronizes nothing.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::commands::Commands;
-use super::errors::Errors;
-use super::seat::seat;
+use super::commands::CommandStatsTable;
+use super::errors::ErrorStats;
+use super::seat::thread_slot;
 
-/// Lines of a spread counter: more threads than these share some.
-const SEATS: usize = 32;
+/// Shards of a sharded counter; further threads share them.
+const SHARDS: usize = 32;
 
-/// Only grows.
+/// A monotonically increasing counter.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    const KIND: Kind = Kind::Counter;
+    const KIND: MetricKind = MetricKind::Counter;
 
-    /// One more.
+    /// Adds one.
     pub fn bump(&self) {
         self.add(1);
     }
 
-    /// `count` more.
+    /// Adds `count`.
     pub fn add(&self, count: u64) {
         self.0.fetch_add(count, Ordering::Relaxed);
     }
 
-    /// How many so far.
+    /// The current value.
     pub fn value(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -44,24 +43,24 @@ impl Counter {
     }
 }
 
-/// A counter that all threads add to all the time: each on a line of its own.
+/// A counter for hot paths: each thread updates its own cache line.
 #[derive(Debug, Default)]
-pub struct Spread(Box<[Counter; SEATS]>);
+pub struct ShardedCounter(Box<[Counter; SHARDS]>);
 
-impl Spread {
-    const KIND: Kind = Kind::Counter;
+impl ShardedCounter {
+    const KIND: MetricKind = MetricKind::Counter;
 
-    /// One more.
+    /// Adds one.
     pub fn bump(&self) {
         self.add(1);
     }
 
-    /// `count` more.
+    /// Adds `count`.
     pub fn add(&self, count: u64) {
-        self.0[seat() % SEATS].add(count);
+        self.0[thread_slot() % SHARDS].add(count);
     }
 
-    /// How many so far.
+    /// The sum of all shards.
     pub fn value(&self) -> u64 {
         self.0.iter().map(Counter::value).sum()
     }
@@ -71,50 +70,50 @@ impl Spread {
     }
 }
 
-/// How many there are now.
+/// A value that goes up and down.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 pub struct Gauge(AtomicU64);
 
 impl Gauge {
-    const KIND: Kind = Kind::Gauge;
+    const KIND: MetricKind = MetricKind::Gauge;
 
-    /// `count` came.
+    /// Adds `count`.
     pub fn add(&self, count: u64) {
         self.0.fetch_add(count, Ordering::Relaxed);
     }
 
-    /// `count` of those that came went.
+    /// Subtracts `count`, which must have been added before.
     pub fn sub(&self, count: u64) {
         self.0.fetch_sub(count, Ordering::Relaxed);
     }
 
-    /// There are `count`.
+    /// Sets the value.
     pub fn set(&self, count: u64) {
         self.0.store(count, Ordering::Relaxed);
     }
 
-    /// How many there are.
+    /// The current value.
     pub fn value(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// `CONFIG RESETSTAT` leaves what is there now.
+    /// `CONFIG RESETSTAT` does not affect gauges.
     fn reset(&self) {}
 }
 
-/// What a row of the list is.
+/// The type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub enum MetricKind {
     /// Only grows, until `CONFIG RESETSTAT`.
     Counter,
     /// Goes up and down.
     Gauge,
 }
 
-/// Where `INFO` shows a row.
+/// The `INFO` section of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Section {
+pub enum MetricSection {
     /// `# Clients`.
     Clients,
     /// `# Memory`, after Redis's fields.
@@ -123,24 +122,24 @@ pub enum Section {
     Persistence,
     /// `# Stats`, as Redis has it.
     Stats,
-    /// What Redis has no word for: quorums, forwarding, repair.
+    /// Metrics that Redis does not have: quorums, forwarding, repair.
     Quorum,
     /// Links to peers.
     Peers,
 }
 
-/// One row of the list, as it is now.
+/// One metric with its current value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Row {
+pub struct MetricSample {
     /// Its name in `INFO`.
     pub name: &'static str,
-    /// What it counts, in a sentence.
+    /// A one-sentence description.
     pub meaning: &'static str,
     /// Where it is shown.
-    pub section: Section,
+    pub section: MetricSection,
     /// Counter or gauge.
-    pub kind: Kind,
-    /// How many.
+    pub kind: MetricKind,
+    /// The current value.
     pub value: u64,
 }
 
@@ -150,19 +149,19 @@ macro_rules! metrics {
         #[derive(Debug, Default)]
         pub struct Metrics {
             $($(#[doc = $meaning] pub $name: $kind,)*)*
-            /// What commands cost.
-            pub commands: Commands,
-            /// The errors that clients were answered.
-            pub errors: Errors,
+            /// Per-command statistics.
+            pub commands: CommandStatsTable,
+            /// Error replies by error code.
+            pub errors: ErrorStats,
         }
 
         impl Metrics {
-            /// Every row, section by section, as it is now.
-            pub fn rows(&self) -> Vec<Row> {
-                vec![$($(Row {
+            /// All metrics with their current values, section by section.
+            pub fn rows(&self) -> Vec<MetricSample> {
+                vec![$($(MetricSample {
                     name: stringify!($name),
                     meaning: $meaning,
-                    section: Section::$section,
+                    section: MetricSection::$section,
                     kind: $kind::KIND,
                     value: self.$name.value(),
                 },)*)*]
@@ -171,7 +170,7 @@ macro_rules! metrics {
             /// Counts an error reply.
             pub fn note_error(&self, reply: &[u8]) {
                 self.total_error_replies.bump();
-                self.errors.note(reply);
+                self.errors.record(reply);
             }
 
             /// Sets every counter to zero (`CONFIG RESETSTAT`); gauges stay.
@@ -190,79 +189,83 @@ metrics! {
     }
     Memory {
         Counter cold_reads: "Values fetched from disk because a command asked for them.",
-        Counter cold_reads_waited: "Those of them that the system's cache did not hold.",
-        Counter cold_read_errors: "Those of them that failed.",
-        Counter cooled: "Values that left memory and are on disk only.",
-        Counter warmed: "Values that came back into memory.",
-        Counter oom: "-OOM replies: memory is full and nothing can leave it, nothing done.",
+        Counter cold_reads_waited: "Cold reads that missed the page cache.",
+        Counter cold_read_errors: "Cold reads that failed.",
+        Counter cooled: "Values spilled from memory to disk.",
+        Counter warmed: "Values loaded back into memory.",
+        Counter oom: "-OOM replies: memory is full and nothing can be freed; not executed.",
     }
     Persistence {
-        Gauge damaged_vnodes: "Vnodes whose log lost records that no replica has restored yet.",
+        Gauge damaged_vnodes: "Vnodes whose WAL lost records that no replica has restored yet.",
         Counter log_segments_compacted: "Segments compacted and removed.",
         Counter log_bytes_moved: "Bytes that compaction wrote again because they were live.",
-        Counter misconf: "-MISCONF replies: the log cannot be written, nothing done.",
+        Counter misconf: "-MISCONF replies: the WAL is not writable; not executed.",
     }
     Stats {
         Counter total_connections_received: "Connections accepted.",
         Counter rejected_connections: "Connections refused at the limit of clients.",
-        Spread total_commands_processed: "Commands run, whoever coordinated them.",
-        Spread total_net_input_bytes: "Bytes read from clients.",
-        Spread total_net_output_bytes: "Bytes written to clients.",
-        Spread total_reads_processed: "read(2) calls on client sockets that brought bytes.",
-        Spread total_writes_processed: "write(2) calls on client sockets.",
+        ShardedCounter total_commands_processed: "Commands processed, regardless of the coordinator.",
+        ShardedCounter total_net_input_bytes: "Bytes read from clients.",
+        ShardedCounter total_net_output_bytes: "Bytes written to clients.",
+        ShardedCounter total_reads_processed: "read(2) calls on client sockets that brought bytes.",
+        ShardedCounter total_writes_processed: "write(2) calls on client sockets.",
         Counter total_error_replies: "Error replies sent.",
-        Counter expired_keys: "Keys deleted because their time had come.",
+        Counter expired_keys: "Keys deleted because their TTL elapsed.",
         Counter evicted_keys: "Keys deleted to stay below maxmemory.",
-        Spread keyspace_hits: "Keys looked up by a read and found.",
-        Spread keyspace_misses: "Keys looked up by a read and not found.",
+        ShardedCounter keyspace_hits: "Keys looked up by a read and found.",
+        ShardedCounter keyspace_misses: "Keys looked up by a read and not found.",
     }
     Quorum {
-        Spread forwarded: "Commands sent on to another coordinator.",
-        Spread forwarded_here: "Commands run here for another node's client.",
-        Spread quorum_reads: "Reads that asked other replicas.",
-        Spread quorum_prechecks: "Writes that asked other replicas before they ran.",
-        Counter quorum_slow: "Reads and writes that asked further replicas because one took long.",
-        Counter checks_known: "Checks of long entries that were answered with what is known of them.",
-        Counter checks_all: "Long entries that had to be sent whole to another coordinator.",
-        Counter read_repairs: "Entries written back to replicas that a read saw behind.",
-        Counter sloppy_writes: "Writes that stand-ins took part in, because replicas were away.",
-        Counter blind_writes: "Writes coordinated here for replicas none of which counted.",
-        Counter noquorum: "-NOQUORUM replies: too few replicas, nothing done.",
-        Counter tryagain: "-TRYAGAIN replies: too few answers in time, nothing done.",
-        Counter clusterdown: "-CLUSTERDOWN replies: nobody could coordinate, nothing done.",
+        ShardedCounter forwarded: "Commands forwarded to another coordinator.",
+        ShardedCounter forwarded_here: "Commands run here for another node's client.",
+        ShardedCounter quorum_reads: "Reads that asked other replicas.",
+        ShardedCounter quorum_prechecks: "Writes that asked other replicas before they ran.",
+        Counter quorum_slow: "Reads and writes hedged to further replicas because one was slow.",
+        Counter checks_known: "Digest checks of large entries that were answered with a summary.",
+        Counter checks_all: "Large entries that had to be sent in full to another coordinator.",
+        Counter read_repairs: "Entries written back to stale replicas by read repair.",
+        Counter sloppy_writes: "Writes that used fallback replicas because replicas were \
+             unreachable.",
+        Counter blind_writes: "Writes coordinated here because no replica was quorum-eligible.",
+        Counter noquorum: "-NOQUORUM replies: too few replicas; not executed.",
+        Counter tryagain: "-TRYAGAIN replies: too few responses in time; not executed.",
+        Counter clusterdown: "-CLUSTERDOWN replies: no coordinator was available; not executed.",
         Counter uncertain: "-UNCERTAIN replies: a write that may or may not survive.",
     }
     Peers {
-        Counter suspicions: "Times that a member was not heard for longer than its rhythm explains.",
-        Counter sleeps: "Times that this node slept so long that others may have given it up.",
+        Counter suspicions: "Times that the failure detector suspected a member.",
+        Counter sleeps: "Times that this node was paused so long that peers may have declared it \
+             dead.",
         Gauge connected_peers: "Peers with a link now.",
-        Gauge recovering_vnodes: "Vnodes that do not count yet after an unclean start.",
-        Gauge hints_keys: "Keys held for replicas that were away.",
-        Gauge hints_bytes: "Bytes held for replicas that were away.",
-        Counter hints_sent: "Entries sent to the replicas that they were held for.",
-        Counter hints_acknowledged: "Those of them that the replica holds.",
-        Counter hints_forgotten: "Entries handed on to all replicas, and forgotten.",
+        Gauge recovering_vnodes: "Vnodes that are not yet quorum-eligible after an unclean start.",
+        Gauge hints_keys: "Keys stored as hints for unreachable replicas.",
+        Gauge hints_bytes: "Bytes stored as hints for unreachable replicas.",
+        Counter hints_sent: "Hints sent to their replicas.",
+        Counter hints_acknowledged: "Hints that their replica acknowledged.",
+        Counter hints_forgotten: "Hints dropped after delivery to all replicas.",
         Counter peer_links_lost: "Links to peers that broke.",
-        Spread deltas_received: "Changes received from coordinators.",
-        Spread deltas_sent: "Changes sent to other replicas.",
+        ShardedCounter deltas_received: "Changes received from coordinators.",
+        ShardedCounter deltas_sent: "Changes sent to other replicas.",
         Gauge stream_backlog_bytes: "Bytes of changes kept for peers that have not acknowledged them.",
-        Gauge streams_with_gap: "Peers that must compare themselves before a stream is kept for them again.",
-        Counter streams_resumed: "Links on which the stream of changes went on without a gap.",
+        Gauge streams_with_gap: "Peers that need anti-entropy repair before a backlog is kept \
+             for them again.",
+        Counter streams_resumed: "Links on which the replication stream resumed without a gap.",
         Counter stream_changes_resumed: "Changes sent again or late on such links.",
-        Counter stream_gaps: "Links on which a peer was told to compare itself.",
+        Counter stream_gaps: "Links on which a gap was reported to the peer.",
         Counter stream_backlogs_dropped: "Backlogs dropped because they were over a bound.",
         Counter late_changes_refused: "Always 0: a late change is merged like any other. Kept for monitors that read it.",
-        Counter exchanges: "Tree exchanges finished.",
-        Counter exchanges_differing: "Tree exchanges that found a difference.",
+        Counter exchanges: "Merkle tree exchanges finished.",
+        Counter exchanges_differing: "Merkle tree exchanges that found a difference.",
         Counter exchange_keys_differing: "Keys that differed in exchanges that this node began.",
         Counter exchange_entries_sent: "Entries sent in exchanges.",
         Counter exchange_entries_received: "Entries received in exchanges.",
         Counter exchange_bytes_sent: "Bytes of entries and trees sent in exchanges.",
-        Counter exchange_walk_bytes_sent: "Those of them that were trees and lists of keys, not entries.",
+        Counter exchange_walk_bytes_sent: "Bytes of trees and key lists, without entries, sent \
+             in exchanges.",
         Counter exchange_bytes_received: "Bytes of entries and trees received in exchanges.",
-        Counter removals_forgotten: "Deleted keys of which nothing is remembered any more.",
-        Counter tree_buckets_checked: "Buckets of hash trees worked out anew, to see whether they are right.",
-        Counter tree_buckets_mended: "Those of them that were wrong.",
+        Counter removals_forgotten: "Tombstones removed by garbage collection.",
+        Counter tree_buckets_checked: "Merkle tree buckets recomputed for verification.",
+        Counter tree_buckets_mended: "Merkle tree buckets that were wrong and were corrected.",
     }
 }
 
@@ -273,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counters_count_and_gauges_swing() {
+    fn reset_clears_counters_but_not_gauges() {
         let metrics = Metrics::default();
         metrics.total_commands_processed.add(16);
         metrics.total_commands_processed.bump();
@@ -289,21 +292,21 @@ mod tests {
     }
 
     #[test]
-    fn what_threads_count_apart_is_added_up_and_reset_together() {
-        let counter = Spread::default();
+    fn sharded_counter_sums_and_resets_all_shards() {
+        let counter = ShardedCounter::default();
         std::thread::scope(|scope| {
-            for _ in 0..2 * SEATS {
+            for _ in 0..2 * SHARDS {
                 scope.spawn(|| counter.add(3));
             }
         });
         assert!(counter.0.iter().filter(|line| line.value() > 0).count() > 1);
-        assert_eq!(counter.value(), 6 * SEATS as u64);
+        assert_eq!(counter.value(), 6 * SHARDS as u64);
         counter.reset();
         assert_eq!(counter.value(), 0);
     }
 
     #[test]
-    fn every_row_has_its_own_name_and_its_meaning() {
+    fn every_metric_has_unique_name_and_description() {
         let rows = Metrics::default().rows();
         let names: BTreeSet<_> = rows.iter().map(|row| row.name).collect();
         assert_eq!(names.len(), rows.len());
@@ -311,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_counter_has_a_cache_line() {
+    fn counter_fills_one_cache_line() {
         assert_eq!((size_of::<Counter>(), align_of::<Gauge>()), (64, 64));
     }
 }

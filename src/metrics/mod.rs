@@ -1,4 +1,4 @@
-//! Counters and gauges of one node: plain atomics that any room above may bump (pure).
+//! Per-node counters and gauges: plain atomics that any higher layer may update. Sans-I/O.
 
 pub mod commands;
 pub mod counters;

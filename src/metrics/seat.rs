@@ -1,13 +1,13 @@
-//! A number for each thread, by which it finds a line of memory that other threads do not write.
+//! A small per-thread index, which selects a cache line that other threads do not write.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The number of this thread among those that asked.
+/// This thread's index, assigned on first use.
 #[inline]
-pub fn seat() -> usize {
-    static SEATS: AtomicUsize = AtomicUsize::new(0);
+pub fn thread_slot() -> usize {
+    static NEXT_SLOT: AtomicUsize = AtomicUsize::new(0);
     thread_local! {
-        static SEAT: usize = SEATS.fetch_add(1, Ordering::Relaxed);
+        static SLOT: usize = NEXT_SLOT.fetch_add(1, Ordering::Relaxed);
     }
-    SEAT.with(|seat| *seat)
+    SLOT.with(|slot| *slot)
 }

@@ -1,30 +1,33 @@
-//! `KV.CLUSTER` and `KV.JOIN`: what people ask of the topology, and how a node that joins is let in.
+//! `KV.CLUSTER` and `KV.JOIN`: operator commands that change the topology, and admission of joining
+//! nodes.
 //!
 //! ```text
-//!  KV.CLUSTER PLAN ADD n4=host:6379     what would move             nothing is done
-//!  KV.CLUSTER COMMIT ADD n4=host:6379   the same begins             answered as soon as that is decided
-//!  KV.CLUSTER ABORT                     all goes back
-//!  KV.CLUSTER ABANDON n2 [FOREVER]      a majority is lost: the others go on ([`super::abandon`])
-//!  KV.CLUSTER STATUS                    how far it is
-//!  KV.CLUSTER INIT                      refused: only a node that waits for a cluster can begin one
-//!  KV.JOIN 4=host:6379 [proof]          the epoch to prove oneself for, then the topology
-//!  KV.JOIN 4=host:6379 proof KNOWN      the same for a member that has not found the others: nothing is done
+//!  KV.CLUSTER PLAN ADD n4=host:6379     dry run: reports what would move
+//!  KV.CLUSTER COMMIT ADD n4=host:6379   starts the change; replies once it is committed
+//!  KV.CLUSTER ABORT                     rolls the change back
+//!  KV.CLUSTER ABANDON n2 [FOREVER]      continues after the loss of the voter majority
+//!  KV.CLUSTER STATUS                    reports progress
+//!  KV.CLUSTER INIT                      rejected: only for a node without a cluster
+//!  KV.JOIN 4=host:6379 [proof]          the epoch for the proof; with it, the topology
+//!  KV.JOIN 4=host:6379 proof KNOWN      read-only, for a member that cannot find its peers
 //! ```
 //!
-//! A node that joins has no password of clients; it proves that it knows the cluster's secret, for the epoch at hand,
-//! so that a proof which somebody has overheard is worth nothing once it was used. Without a secret it proves the
-//! password instead ([`crate::peer::keyring`]).
+//! See [`super::abandon`] for ABANDON.
+//!
+//! A joining node does not use the client password. It proves knowledge of the cluster secret for
+//! the current epoch, so an intercepted proof cannot be replayed once it has been used. Without a
+//! secret it proves the password instead ([`crate::peer::keyring`]).
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::id::NodeId;
-use crate::command::row::does::Mending;
-use crate::command::row::number::{integer, is};
-use crate::command::row::spec::Run;
-use crate::config::members::{member_of, zone};
-use crate::meta::wish::{Refused, Wish};
-use crate::meta::word::{Answer, Ask};
+use crate::command::row::does::AdminCommand;
+use crate::command::row::number::{is_keyword, parse_i64};
+use crate::command::row::spec::ExecKind;
+use crate::config::members::{parse_member, zone};
+use crate::meta::wish::{PlanError, TopologyOp};
+use crate::meta::word::{MetaRequest, MetaResponse};
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::layout::Layout;
@@ -32,67 +35,79 @@ use crate::ring::member::Member;
 use crate::ring::topology::{Epoch, Topology};
 
 use super::Node;
-use super::meta::{LEFT, View};
-use super::progress::{planned_layout, told};
+use super::meta::{MetaView, REMOVED_ERROR};
+use super::progress::{describe_change, planned_layout};
 use super::task::batch::ReplyTo;
 use super::task::replies::ReplyBytes;
-use super::task::{DONE, Outcome, Request, refuse};
+use super::task::{DONE, Request, RequestOutcome, reply_error};
 
-/// How long a node that joins waits until the one that it asked has the topology.
-const ADOPTED_MAX: Duration = Duration::from_secs(10);
+/// How long a joining node waits for the contacted node to apply the new topology.
+const APPLY_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// A member of which others have heard so lately runs.
-const HEARD_MS: u64 = 3_000;
+/// A member that any node has seen this recently is considered running.
+const ALIVE_WINDOW_MS: u64 = 3_000;
 
-const USAGE: &str = "ERR say ADD n4=HOST:PORT, REMOVE n2, REPLACE n2 n4=HOST:PORT, WEIGHT n2 3, ZONE n2 a or LAYOUT SPREAD, several if wanted";
+const USAGE: &str = "ERR usage: ADD n4=HOST:PORT, REMOVE n2, REPLACE n2 n4=HOST:PORT, WEIGHT n2 3, ZONE n2 a or \
+     LAYOUT SPREAD; changes can be combined";
 
-/// A member's name: `n2` or `2`.
-pub(super) fn node_of(word: &[u8]) -> Result<NodeId, String> {
-    let text = String::from_utf8_lossy(word);
+/// Parses a member name: `n2` or `2`.
+pub(super) fn parse_node_id(arg: &[u8]) -> Result<NodeId, String> {
+    let text = String::from_utf8_lossy(arg);
     let number = text.strip_prefix(['n', 'N']).unwrap_or(&text);
-    number.parse().map(NodeId).map_err(|_| format!("ERR {text:?} is no node, such as n2"))
+    number.parse().map(NodeId).map_err(|_| format!("ERR {text:?} is not a node id such as n2"))
 }
 
-fn wishes(mut words: &[&[u8]]) -> Result<Vec<Wish>, String> {
-    let member =
-        |word: &[u8]| member_of(&String::from_utf8_lossy(word)).map_err(|why| format!("ERR {why}"));
-    let mut wishes = Vec::new();
-    while !words.is_empty() {
-        let (wish, rest) = match words {
-            [word, new, rest @ ..] if is(word, "add") => (Wish::Add(member(new)?), rest),
-            [word, node, rest @ ..] if is(word, "remove") => (Wish::Remove(node_of(node)?), rest),
-            [word, node, new, rest @ ..] if is(word, "replace") => {
-                (Wish::Replace(node_of(node)?, member(new)?), rest)
+fn parse_topology_ops(mut args: &[&[u8]]) -> Result<Vec<TopologyOp>, String> {
+    let member = |arg: &[u8]| {
+        parse_member(&String::from_utf8_lossy(arg)).map_err(|why| format!("ERR {why}"))
+    };
+    let mut ops = Vec::new();
+    while !args.is_empty() {
+        let (op, rest) = match args {
+            [arg, new, rest @ ..] if is_keyword(arg, "add") => {
+                (TopologyOp::Add(member(new)?), rest)
             }
-            [word, node, weight, rest @ ..] if is(word, "weight") => {
-                let weight = integer(weight).ok().and_then(|weight| u32::try_from(weight).ok());
+            [arg, node, rest @ ..] if is_keyword(arg, "remove") => {
+                (TopologyOp::Remove(parse_node_id(node)?), rest)
+            }
+            [arg, node, new, rest @ ..] if is_keyword(arg, "replace") => {
+                (TopologyOp::Replace(parse_node_id(node)?, member(new)?), rest)
+            }
+            [arg, node, weight, rest @ ..] if is_keyword(arg, "weight") => {
+                let weight = parse_i64(weight).ok().and_then(|weight| u32::try_from(weight).ok());
                 let weight = weight.filter(|weight| *weight <= 1_000);
                 let weight = weight.ok_or("ERR a weight is a number from 0 to 1000")?;
-                (Wish::Weight(node_of(node)?, weight), rest)
+                (TopologyOp::Weight(parse_node_id(node)?, weight), rest)
             }
-            [word, node, name, rest @ ..] if is(word, "zone") => {
+            [arg, node, name, rest @ ..] if is_keyword(arg, "zone") => {
                 let zone = zone(&String::from_utf8_lossy(name));
-                (Wish::Zone(node_of(node)?, zone.map_err(|why| format!("ERR {why}"))?), rest)
+                (
+                    TopologyOp::Zone(
+                        parse_node_id(node)?,
+                        zone.map_err(|why| format!("ERR {why}"))?,
+                    ),
+                    rest,
+                )
             }
-            [word, name, rest @ ..] if is(word, "layout") => {
-                let layout = Layout::named(&String::from_utf8_lossy(name));
-                (Wish::Layout(layout.ok_or("ERR a layout is together or spread")?), rest)
+            [arg, name, rest @ ..] if is_keyword(arg, "layout") => {
+                let layout = Layout::from_name(&String::from_utf8_lossy(name));
+                (TopologyOp::Layout(layout.ok_or("ERR a layout is together or spread")?), rest)
             }
             _ => return Err(USAGE.to_owned()),
         };
-        wishes.push(wish);
-        words = rest;
+        ops.push(op);
+        args = rest;
     }
-    if wishes.is_empty() { Err(USAGE.to_owned()) } else { Ok(wishes) }
+    if ops.is_empty() { Err(USAGE.to_owned()) } else { Ok(ops) }
 }
 
-pub(super) fn say(lines: &[String], out: &mut Reply) {
+pub(super) fn write_lines(lines: &[String], out: &mut Reply) {
     out.array(lines.len());
     lines.iter().for_each(|line| out.bulk(line.as_bytes()));
 }
 
-/// What proves that who wants to join by this `member` knows the secret.
-pub fn proof(secret: &[u8], epoch: u64, member: &str) -> String {
+/// Computes the proof that a node joining as `member` knows the secret.
+pub fn join_proof(secret: &[u8], epoch: u64, member: &str) -> String {
     let key = blake3::derive_key("kvorum 2026-12 a node joins", secret);
     let mut hasher = blake3::Hasher::new_keyed(&key);
     hasher.update(&epoch.to_le_bytes());
@@ -100,154 +115,169 @@ pub fn proof(secret: &[u8], epoch: u64, member: &str) -> String {
     hasher.finalize().to_hex().to_string()
 }
 
-/// A refusal of the group as clients are told it.
-pub(super) fn with_code(why: &str) -> String {
+/// Turns a rejection by the metadata group into a client error, adding `ERR` if it has no code.
+pub(super) fn with_error_code(why: &str) -> String {
     let has_code = ["TRYAGAIN ", "UNCERTAIN "].iter().any(|code| why.starts_with(code));
     if has_code { why.to_owned() } else { format!("ERR {why}") }
 }
 
 impl Node {
     /// Runs KV.CLUSTER.
-    pub(super) fn execute_changes(
+    pub(super) fn execute_cluster_command(
         self: &Arc<Node>,
         request: &Request<'_>,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
-    ) -> Outcome {
+    ) -> RequestOutcome {
         let Some(view) = self.topology_view() else {
-            return refuse(out, "TRYAGAIN the node is just starting, nothing was done");
+            return reply_error(out, "TRYAGAIN the node is just starting, nothing was done");
         };
-        if let Run::Mend(Mending::Join) = request.spec.run {
+        if let ExecKind::Admin(AdminCommand::Join) = request.spec.run {
             return match request.args {
                 [_, _] => {
                     out.integer(view.document.epoch().0 as i64);
                     DONE
                 }
-                [_, member, shown] => match self.proved(&view, member, shown) {
-                    Ok(member) => self.let_in(&view, member, request.protocol, reply_to()),
-                    Err(why) => refuse(out, why),
+                [_, member, presented] => match self.verify_join_proof(&view, member, presented) {
+                    Ok(member) => self.admit_member(&view, member, request.protocol, reply_to()),
+                    Err(why) => reply_error(out, why),
                 },
-                [_, member, shown, word] if is(word, "known") => {
-                    match self.proved(&view, member, shown) {
-                        Ok(member) => self.tell_whereabouts(&member, out),
-                        Err(why) => refuse(out, why),
+                [_, member, presented, arg] if is_keyword(arg, "known") => {
+                    match self.verify_join_proof(&view, member, presented) {
+                        Ok(member) => self.reply_with_topology(&member, out),
+                        Err(why) => reply_error(out, why),
                     }
                 }
-                _ => refuse(out, "ERR say the member and its proof"),
+                _ => reply_error(out, "ERR expected a member and its proof"),
             };
         }
-        let ask = match &request.args[1..] {
-            [word] if is(word, "status") => {
-                say(&self.status_lines(&view), out);
+        let proposal = match &request.args[1..] {
+            [arg] if is_keyword(arg, "status") => {
+                write_lines(&self.status_lines(&view), out);
                 return DONE;
             }
-            [word, words @ ..] if is(word, "plan") => {
+            [arg, args @ ..] if is_keyword(arg, "plan") => {
                 let facts = self.cluster.layout_facts();
-                let change = wishes(words).and_then(|wishes| {
-                    facts.plan(&view.document, &wishes).map_err(|why| with_code(&why.to_string()))
+                let change = parse_topology_ops(args).and_then(|ops| {
+                    facts
+                        .plan(&view.document, &ops)
+                        .map_err(|why| with_error_code(&why.to_string()))
                 });
                 match change {
                     Ok(change) => {
-                        let mut lines = told(&change, &self.vnode_sizes());
+                        let mut lines = describe_change(&change, &self.vnode_sizes());
                         lines.extend(planned_layout(&facts, &change, &view.document.topology));
-                        say(&lines, out);
+                        write_lines(&lines, out);
                     }
-                    Err(why) => return refuse(out, why),
+                    Err(why) => return reply_error(out, why),
                 }
                 return DONE;
             }
-            [word] if is(word, "init") => {
+            [arg] if is_keyword(arg, "init") => {
                 let (me, topology) = (self.cluster.id(), &view.document.topology);
                 let (cluster, count) = (topology.cluster(), topology.members().len());
-                return refuse(
+                return reply_error(
                     out,
                     format!(
-                        "ERR {me} is of the cluster {cluster} already, which has {count} members. Nothing was done"
+                        "ERR {me} already belongs to cluster {cluster}, which has {count} \
+                         members. Nothing was done"
                     ),
                 );
             }
-            [word] if is(word, "abort") => Ask::Abort,
-            [word, words @ ..] if is(word, "abandon") => {
-                return self.execute_abandon(&view, request, words, out, reply_to);
+            [arg] if is_keyword(arg, "abort") => MetaRequest::Abort,
+            [arg, args @ ..] if is_keyword(arg, "abandon") => {
+                return self.execute_abandon(&view, request, args, out, reply_to);
             }
-            [word, words @ ..] if is(word, "commit") => match wishes(words) {
-                Ok(wishes) => Ask::Commit(wishes),
-                Err(why) => return refuse(out, why),
+            [arg, args @ ..] if is_keyword(arg, "commit") => match parse_topology_ops(args) {
+                Ok(ops) => MetaRequest::Commit(ops),
+                Err(why) => return reply_error(out, why),
             },
-            _ => return refuse(out, "ERR say INIT, PLAN, COMMIT, ABORT, ABANDON or STATUS"),
+            _ => {
+                return reply_error(
+                    out,
+                    "ERR expected INIT, PLAN, COMMIT, ABORT, ABANDON or STATUS",
+                );
+            }
         };
         let node = self.clone();
-        let decided = async move { node.request_change(ask).await };
-        self.answer_decided(request.protocol, reply_to(), decided)
+        let committed = async move { node.request_change(proposal).await };
+        self.reply_when_committed(request.protocol, reply_to(), committed)
     }
 
     /// Sends a change to the leader, unless it must record the layout during a rolling upgrade: a
     /// leader of an earlier release would spread the cluster, or fail to read the request.
-    async fn request_change(&self, ask: Ask) -> Answer {
+    async fn request_change(&self, proposal: MetaRequest) -> MetaResponse {
         let facts = self.cluster.layout_facts();
-        if let Ask::Commit(wishes) = &ask
+        if let MetaRequest::Commit(ops) = &proposal
             && !facts.outdated.is_empty()
             && let Some(view) = self.topology_view()
-            && let Err(why @ Refused::Outdated(_)) = facts.plan(&view.document, wishes)
+            && let Err(why @ PlanError::Outdated(_)) = facts.plan(&view.document, ops)
         {
             return Err(why.to_string());
         }
-        self.ask_group(ask).await
+        self.propose(proposal).await
     }
 
-    /// Answers with the epoch of the topology that is `decided`, as soon as it is.
-    pub(super) fn answer_decided(
+    /// Replies with the new topology's epoch once `committed` resolves.
+    pub(super) fn reply_when_committed(
         self: &Arc<Node>,
         protocol: Protocol,
         reply_to: ReplyTo,
-        decided: impl Future<Output = Answer> + Send + 'static,
-    ) -> Outcome {
+        committed: impl Future<Output = MetaResponse> + Send + 'static,
+    ) -> RequestOutcome {
         let node = self.clone();
         tokio::spawn(async move {
             let mut reply = Reply::new(protocol);
-            match decided.await {
+            match committed.await {
                 Ok(epoch) => reply.integer(epoch.0 as i64),
-                Err(why) => reply.error(with_code(&why)),
+                Err(why) => reply.error(with_error_code(&why)),
             }
-            node.settle_late(reply_to, &reply);
+            node.complete_deferred(reply_to, &reply);
         });
-        Outcome::Pending
+        RequestOutcome::Pending
     }
 
-    pub(super) fn settle_late(&self, reply_to: ReplyTo, reply: &Reply) {
-        let mut batch = self.requests.batch();
-        self.requests.begin(&mut batch);
-        batch.settle(reply_to, FwdStatus::Ok, ReplyBytes::from_slice(&reply.bytes));
-        self.requests.conclude_later(batch);
+    pub(super) fn complete_deferred(&self, reply_to: ReplyTo, reply: &Reply) {
+        let mut batch = self.executor.batch();
+        self.executor.begin(&mut batch);
+        batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from_slice(&reply.bytes));
+        self.executor.spawn_commit(batch);
     }
 
-    /// The member that proves that it knows the secret.
-    fn proved(&self, view: &View, member: &[u8], shown: &[u8]) -> Result<Member, String> {
+    /// Checks a join proof and returns the member that it authenticates.
+    fn verify_join_proof(
+        &self,
+        view: &MetaView,
+        member: &[u8],
+        presented: &[u8],
+    ) -> Result<Member, String> {
         let text = String::from_utf8_lossy(member).into_owned();
         let epoch = view.document.epoch().0;
-        let knows = |secret: &[u8]| {
-            let right = blake3::hash(proof(secret, epoch, &text).as_bytes());
+        let matches_secret = |secret: &[u8]| {
+            let expected = blake3::hash(join_proof(secret, epoch, &text).as_bytes());
             // Hashes are compared in constant time.
-            right == blake3::hash(shown)
+            expected == blake3::hash(presented)
         };
-        let member = member_of(&text);
+        let member = parse_member(&text);
         let node = member.as_ref().ok().map(|member| member.node);
         let mut accepted = self.cluster.keyring.accepted().into_iter();
-        if !accepted.any(|(only, secret)| (only.is_none() || only == node) && knows(&secret.0)) {
+        if !accepted
+            .any(|(only, secret)| (only.is_none() || only == node) && matches_secret(&secret.0))
+        {
             return Err(
-                "WRONGPASS the secret is another one, or the topology has just changed (without a \
-                 secret, nodes must have the same password)"
+                "WRONGPASS the cluster secret does not match, or the topology has just changed \
+                 (without a secret, nodes must have the same password)"
                     .to_owned(),
             );
         }
         member.map_err(|why| format!("ERR {why}"))
     }
 
-    /// A member has not found the others. It is answered where they are, as far as this node knows.
-    fn tell_whereabouts(&self, member: &Member, out: &mut Reply) -> Outcome {
+    /// Sends the topology, with the addresses known here, to a member that cannot find its peers.
+    fn reply_with_topology(&self, member: &Member, out: &mut Reply) -> RequestOutcome {
         let topology = self.cluster.topology();
         if topology.member(member.node).is_none() {
-            return refuse(out, format!("ERR {} is no member", member.node));
+            return reply_error(out, format!("ERR {} is no member", member.node));
         }
         let mut bytes = Vec::new();
         topology.encode(&mut bytes);
@@ -255,62 +285,66 @@ impl Node {
         DONE
     }
 
-    /// Whether somebody has just heard of a process that runs as this member.
-    pub(super) fn is_there(&self, node: NodeId) -> bool {
+    /// Whether a process with this member id is linked or was seen recently by any node.
+    pub(super) fn is_member_alive(&self, node: NodeId) -> bool {
         let is_linked =
-            self.cluster.routes.index(node).is_some_and(|peer| self.links.is_linked(peer));
+            self.cluster.routes.index(node).is_some_and(|peer| self.replication.is_linked(peer));
         node == self.cluster.id()
             || is_linked
-            || self.cluster.heard_elsewhere(node).is_some_and(|ms| ms < HEARD_MS)
+            || self.cluster.seen_by_others_ms(node).is_some_and(|ms| ms < ALIVE_WINDOW_MS)
     }
 
-    /// A node wants to join. It is answered the topology by which it is a member.
-    fn let_in(
+    /// Admits a joining node and replies with a topology that lists it.
+    fn admit_member(
         self: &Arc<Node>,
-        view: &View,
+        view: &MetaView,
         member: Member,
         protocol: Protocol,
         reply_to: ReplyTo,
-    ) -> Outcome {
+    ) -> RequestOutcome {
         let (node, epoch) = (self.clone(), view.document.epoch());
         let known = view.document.topology.member(member.node);
-        // Where others find it now.
+        // Use the member's current address.
         let known =
             known.map(|known| self.cluster.topology().member(member.node).unwrap_or(known).clone());
         tokio::spawn(async move {
             let mut reply = Reply::new(protocol);
             let since = match known {
-                _ if node.cluster.agreement.has_left() => Err(LEFT.to_owned()),
-                // It has asked before and missed the answer, or was added by hand, perhaps with a weight.
-                Some(known) if known.whereabouts() == member.whereabouts() => Ok(epoch),
-                Some(known) if node.is_there(known.node) => Err(format!(
-                    "TRYAGAIN {} runs at {}: a new node needs a number that nobody had",
+                _ if node.cluster.config_check.is_removed() => Err(REMOVED_ERROR.to_owned()),
+                // A retry after a lost reply, or a member added by an operator, possibly with a
+                // weight.
+                Some(known) if known.endpoints() == member.endpoints() => Ok(epoch),
+                Some(known) if node.is_member_alive(known.node) => Err(format!(
+                    "TRYAGAIN {} runs at {}: a new node needs an id that was never used",
                     known.node,
-                    known.whereabouts().for_clients()
+                    known.endpoints().for_clients()
                 )),
-                // It comes back with another address, and without its folder.
+                // The member returns with a new address and without its data directory.
                 Some(_) => Ok(epoch),
-                None => node.request_change(Ask::Commit(vec![Wish::Add(member.clone())])).await,
+                None => {
+                    node.request_change(MetaRequest::Commit(vec![TopologyOp::Add(member.clone())]))
+                        .await
+                }
             };
             match since {
-                Ok(since) => match node.topology_since(since).await {
+                Ok(since) => match node.wait_for_topology(since).await {
                     Some(topology) => {
                         let mut bytes = Vec::new();
                         topology.encode(&mut bytes);
                         reply.bulk(&bytes);
                     }
-                    None => reply.error("TRYAGAIN the topology is on its way"),
+                    None => reply.error("TRYAGAIN the new topology has not reached this node yet"),
                 },
-                Err(why) => reply.error(with_code(&why)),
+                Err(why) => reply.error(with_error_code(&why)),
             }
-            node.settle_late(reply_to, &reply);
+            node.complete_deferred(reply_to, &reply);
         });
-        Outcome::Pending
+        RequestOutcome::Pending
     }
 
-    /// This node's topology, once it is of `epoch` or later.
-    pub(super) async fn topology_since(&self, epoch: Epoch) -> Option<Arc<Topology>> {
-        let deadline = tokio::time::Instant::now() + ADOPTED_MAX;
+    /// Returns this node's topology once it has reached `epoch`, or `None` on timeout.
+    pub(super) async fn wait_for_topology(&self, epoch: Epoch) -> Option<Arc<Topology>> {
+        let deadline = tokio::time::Instant::now() + APPLY_WAIT_MAX;
         while tokio::time::Instant::now() < deadline {
             let topology = self.cluster.topology();
             if topology.epoch() >= epoch {
@@ -326,22 +360,22 @@ impl Node {
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<Vec<Wish>, String> {
-        let words: Vec<&[u8]> = text.split(' ').map(str::as_bytes).collect();
-        wishes(&words)
+    fn parse(text: &str) -> Result<Vec<TopologyOp>, String> {
+        let args: Vec<&[u8]> = text.split(' ').map(str::as_bytes).collect();
+        parse_topology_ops(&args)
     }
 
     #[test]
-    fn wishes_are_read() {
+    fn topology_ops_parse_and_invalid_ones_are_rejected() {
         let new = Member { peer_port: 17_001, ..Member::new(NodeId(4), "10.0.0.4", 7_001) };
         let all =
-            read("add n4=10.0.0.4:7001 REMOVE 2 replace n3 4=10.0.0.4:7001 weight n1 5 zone n1 b");
+            parse("add n4=10.0.0.4:7001 REMOVE 2 replace n3 4=10.0.0.4:7001 weight n1 5 zone n1 b");
         let expected = [
-            Wish::Add(new.clone()),
-            Wish::Remove(NodeId(2)),
-            Wish::Replace(NodeId(3), new),
-            Wish::Weight(NodeId(1), 5),
-            Wish::Zone(NodeId(1), "b".to_owned()),
+            TopologyOp::Add(new.clone()),
+            TopologyOp::Remove(NodeId(2)),
+            TopologyOp::Replace(NodeId(3), new),
+            TopologyOp::Weight(NodeId(1), 5),
+            TopologyOp::Zone(NodeId(1), "b".to_owned()),
         ];
         assert_eq!(all.unwrap(), expected);
         for text in [
@@ -356,7 +390,7 @@ mod tests {
             "layout",
             "layout alone",
         ] {
-            assert!(read(text).unwrap_err().starts_with("ERR "), "{text}");
+            assert!(parse(text).unwrap_err().starts_with("ERR "), "{text}");
         }
     }
 }

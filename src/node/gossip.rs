@@ -1,4 +1,4 @@
-//! Heartbeats: gossip is given time, and told what it hears; what it wants is carried out.
+//! Gossip driver: feeds ticks and heartbeats to the gossip state machine and applies its effects.
 //!
 //! Heartbeats and ticks run on the gossip thread, so that a busy runtime delays neither.
 
@@ -8,26 +8,25 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
 
-use crate::base::id::NodeId;
-use crate::base::time::Moment;
+use crate::base::id::{MemberIndex, NodeId};
+use crate::base::time::MonotonicMs;
 use crate::membership::gossip::{Effect, Gossip, MemberState, Options};
 use crate::membership::heartbeat::Message;
-use crate::membership::steering::{Steering, Suspicion};
-use crate::peer::packet::TELLS_FULLNESS;
+use crate::membership::steering::{PeerStateMachine, Suspicion};
+use crate::peer::packet::FORMAT_WITH_USAGE;
 use crate::ring::topology::Epoch;
 
 use super::Node;
 use super::cluster::members::state_name;
-use super::task::batch::PeerIndex;
 
-/// After a long sleep this node counts in nothing for at least so long: the links that broke
-/// meanwhile must be seen first.
-const REST_AFTER_SLEEP_MS: u64 = 1_000;
+/// Minimum time that this node is not quorum-eligible after a long process pause, so that it first
+/// detects the links that broke meanwhile.
+const INELIGIBLE_AFTER_PAUSE_MS: u64 = 1_000;
 
 const fn suspicion_of(state: MemberState) -> Suspicion {
     match state {
         MemberState::Alive => Suspicion::None,
-        MemberState::Suspect => Suspicion::Mine,
+        MemberState::Suspect => Suspicion::Local,
         MemberState::Confirmed => Suspicion::Confirmed,
         MemberState::Left => Suspicion::Left,
     }
@@ -36,12 +35,12 @@ const fn suspicion_of(state: MemberState) -> Suspicion {
 impl Node {
     /// Ticks on the gossip thread for as long as the links live.
     pub(super) fn spawn_gossip(self: &Arc<Node>) {
-        let Some(links) = self.links.running() else { return };
+        let Some(links) = self.replication.running() else { return };
         let node = Arc::downgrade(self);
         links.gossip().runtime().spawn(async move {
             let mut ticks =
                 tokio::time::interval(Duration::from_millis(Options::default().tick_ms));
-            // After a pause there is nothing to catch up with.
+            // Do not replay the ticks missed during a pause.
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
                 ticks.tick().await;
@@ -52,118 +51,127 @@ impl Node {
     }
 
     fn gossip_tick(&self) {
-        if self.cluster.wake(&self.engine) {
-            self.links.tell_status(&self.engine);
+        if self.cluster.detect_pause(&self.engine) {
+            self.replication.broadcast_status(&self.engine);
         }
-        let own = self.own_word();
-        let now = self.cluster.moment();
-        self.tell_gossip(|gossip, out| gossip.on_tick(now, super::now(), &own, out));
-        for peer in self.cluster.others() {
-            self.mend.steer(peer, Steering::on_tick);
+        let own = self.own_report();
+        let now = self.cluster.monotonic_now();
+        self.update_gossip(|gossip, out| gossip.on_tick(now, super::now(), &own, out));
+        for peer in self.cluster.peers() {
+            self.repair.update_peer_state(peer, PeerStateMachine::on_tick);
         }
     }
 
-    /// A heartbeat came on the gossip connection of `peer`.
-    pub(super) fn gossip_heard(&self, peer: NodeId, body: &[u8]) {
+    /// Handles a heartbeat from the gossip connection of `peer`.
+    pub(super) fn on_gossip_message(&self, peer: NodeId, body: &[u8]) {
         match Message::decode(body) {
             Ok(message) => {
-                let now = self.cluster.moment();
+                let now = self.cluster.monotonic_now();
                 if let Some(index) = self.cluster.routes.index(peer) {
-                    self.hear_epoch(index, Epoch(message.own.epoch));
+                    self.on_peer_epoch(index, Epoch(message.own.epoch));
                 }
-                self.tell_gossip(|gossip, out| {
+                self.update_gossip(|gossip, out| {
                     gossip.on_message(peer, &message, now, super::now(), out);
                 });
             }
-            Err(reason) => debug!(%peer, %reason, "an unreadable heartbeat"),
+            Err(reason) => debug!(%peer, %reason, "cannot decode a heartbeat"),
         }
     }
 
-    /// Nobody listens at the address of `peer`.
-    pub(super) fn peer_refused(&self, peer: NodeId) {
-        let now = self.cluster.moment();
-        self.tell_gossip(|gossip, out| gossip.on_refused(peer, now, out));
+    /// Handles a refused connection: nothing listens at the address of `peer`.
+    pub(super) fn on_peer_refused(&self, peer: NodeId) {
+        let now = self.cluster.monotonic_now();
+        self.update_gossip(|gossip, out| gossip.on_refused(peer, now, out));
         if let Some(index) = self.cluster.routes.index(peer) {
-            self.mend.steer(index, Steering::on_refused);
+            self.repair.update_peer_state(index, PeerStateMachine::on_refused);
         }
     }
 
-    /// There is a link to `peer`, which lives its life `life`.
-    pub(super) fn peer_linked(&self, peer: NodeId, index: PeerIndex, life: u64, lossy: bool) {
-        self.tell_gossip(|gossip, _| gossip.on_reached(peer));
-        // The process before it may have told others what it did not tell this node.
-        self.mend.steer(index, |peer, now| {
-            if peer.is_waited_for_in_vain(life, lossy) {
+    /// Handles a new link to `peer`, whose incarnation is `incarnation`.
+    pub(super) fn on_peer_linked(
+        &self,
+        peer: NodeId,
+        index: MemberIndex,
+        incarnation: u64,
+        lossy: bool,
+    ) {
+        self.update_gossip(|gossip, _| gossip.on_reached(peer));
+        // The previous process may have sent others writes that it did not send to this node.
+        self.repair.update_peer_state(index, |peer, now| {
+            if peer.replaces_awaited_process(incarnation, lossy) {
                 peer.on_refused(now);
             }
         });
-        self.mend.steer(index, |peer, now| peer.on_link_up(life, lossy, now));
+        self.repair.update_peer_state(index, |peer, now| peer.on_link_up(incarnation, lossy, now));
     }
 
-    /// Tells everybody that this node stops.
-    pub(super) fn say_goodbye(&self) {
-        self.tell_gossip(|gossip, out| gossip.leave(super::now(), out));
+    /// Announces to all peers that this node is shutting down.
+    pub(super) fn announce_shutdown(&self) {
+        self.update_gossip(|gossip, out| gossip.leave(super::now(), out));
     }
 
-    fn tell_gossip(&self, tell: impl FnOnce(&mut Gossip, &mut Vec<Effect>)) {
-        self.cluster.tell_gossip(tell, |effect| self.carry_out_gossip(effect));
+    fn update_gossip(&self, update: impl FnOnce(&mut Gossip, &mut Vec<Effect>)) {
+        self.cluster.update_gossip(update, |effect| self.apply_gossip_effect(effect));
     }
 
-    fn carry_out_gossip(&self, effect: Effect) {
+    fn apply_gossip_effect(&self, effect: Effect) {
         match effect {
             Effect::Send { to, mut message } => {
-                let Some(links) = self.links.running() else { return };
-                if links.gossip().format(to) < TELLS_FULLNESS {
+                let Some(links) = self.replication.running() else { return };
+                if links.gossip().format(to) < FORMAT_WITH_USAGE {
                     message.own.fullness = None;
                 }
                 let mut bytes = Vec::new();
                 message.encode(&mut bytes);
-                // What does not go out at once is worth nothing later.
+                // A heartbeat that cannot be sent now is useless later.
                 let _ = links.gossip().send(to, &bytes);
             }
             Effect::Changed { node, state } => {
-                let told = match state {
+                let label = match state {
                     MemberState::Confirmed => "down",
                     state => state_name(state),
                 };
-                info!(peer = %node, state = told, "a member's state changed");
+                info!(peer = %node, state = label, "member state changed");
                 if matches!(state, MemberState::Suspect) {
                     self.metrics.suspicions.bump();
                 }
                 if let Some(index) = self.cluster.routes.index(node) {
                     let suspicion = suspicion_of(state);
-                    self.mend.steer(index, |peer, now| peer.on_suspicion(suspicion, now));
+                    self.repair
+                        .update_peer_state(index, |peer, now| peer.on_suspicion(suspicion, now));
                 }
             }
-            Effect::Clock { node, off } => self.clock_judged(node, off),
-            Effect::Away { ms } => self.slept(ms),
+            Effect::ClockSkew { node, is_skewed } => self.on_clock_skew_changed(node, is_skewed),
+            Effect::ResumedAfterPause { ms } => self.on_process_pause(ms),
         }
     }
 
-    fn clock_judged(&self, node: NodeId, off: bool) {
+    fn on_clock_skew_changed(&self, node: NodeId, is_skewed: bool) {
         let Some(index) = self.cluster.routes.index(node) else { return };
-        self.cluster.note_clock(index, off);
+        self.cluster.set_clock_skewed(index, is_skewed);
         if index == self.cluster.routes.me() {
-            match off {
-                true => warn!("this node's clock is off the others': it coordinates nothing"),
-                false => info!("this node's clock agrees with the others' again"),
+            match is_skewed {
+                true => {
+                    warn!("local clock is skewed against the peers; this node stops coordinating")
+                }
+                false => info!("local clock agrees with the peers again"),
             }
-            self.cluster.steer_own(&self.engine);
+            self.cluster.update_local_state(&self.engine);
         } else {
-            self.mend.steer(index, |_, _| {});
+            self.repair.update_peer_state(index, |_, _| {});
         }
     }
 
-    /// This node slept so long that others may have taken over what it coordinates. It comes back
-    /// as one that was away.
-    fn slept(&self, ms: u64) {
-        // Alone, nobody can have taken anything over.
+    /// Handles a process pause long enough for other nodes to have taken over coordination. The
+    /// node rejoins as if it had been unreachable.
+    fn on_process_pause(&self, ms: u64) {
+        // A single node cannot have been replaced.
         if self.cluster.routes.members() < 2 {
             return;
         }
         self.metrics.sleeps.bump();
-        warn!(ms, "this node slept: it counts again when it has caught up");
-        let until = Moment(self.cluster.moment().0 + REST_AFTER_SLEEP_MS);
-        self.mend.tell_debts(|debts, out| debts.on_slept(until, out));
+        warn!(ms, "process was paused; not counting toward quorums until caught up");
+        let until = MonotonicMs(self.cluster.monotonic_now().0 + INELIGIBLE_AFTER_PAUSE_MS);
+        self.repair.update_pending_sync(|pending, out| pending.on_process_pause(until, out));
     }
 }

@@ -1,4 +1,5 @@
-//! What peers say: changes to join, acknowledgements, requests to run, questions to answer.
+//! Handles link events and messages from peers: replicated writes, acknowledgements, forwarded
+//! requests and RPCs.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -10,85 +11,86 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tracing::{debug, error};
 
-use crate::anti_entropy::debts::Debts;
+use crate::anti_entropy::debts::PendingSync;
 use crate::base::hash::Digest;
-use crate::base::id::{Actor, Boot, NodeId, VnodeId};
+use crate::base::id::{Actor, Boot, MemberIndex, NodeId, VnodeId};
 use crate::base::limits::COLLECTION_SIZE_MAX;
 use crate::base::time::Hlc;
 use crate::base::wire::Cursor;
-use crate::command::row::does::{Mending, Own, Script};
-use crate::command::row::spec::Run;
-use crate::command::table::named_by;
-use crate::command::unit::rows::on_its_way;
-use crate::coordinator::admission::Refused;
-use crate::coordinator::contract::Override;
+use crate::command::row::does::{AdminCommand, Script, SessionCommand};
+use crate::command::row::spec::ExecKind;
+use crate::command::table::lookup_spec;
+use crate::command::unit::rows::internal_spec;
+use crate::coordinator::admission::AdmissionError;
+use crate::coordinator::contract::QuorumOverride;
 use crate::coordinator::doubt;
-use crate::coordinator::handover::Belief;
-use crate::membership::lives::{Lives, Met};
+use crate::coordinator::handover::DeathVote;
+use crate::membership::lives::{Incarnation, IncarnationTable};
 use crate::peer::frame;
-use crate::peer::identity::Remote;
-use crate::peer::inbox::{Inbox, Introduced, Rejection, Settling};
-use crate::peer::incoming::But;
+use crate::peer::identity::RemoteIdentity;
+use crate::peer::inbox::{GossipHelloOutcome, LinkRejection, PeerHandler, PersistFuture};
+use crate::peer::incoming::PendingSeqs;
 use crate::peer::message::{
-    CHECK_ALL, FWD_READONLY, FWD_RESP3, FwdStatus, Message, PUT_EXCHANGED, PUT_UNASKED, Verdict,
+    CHECK_FULL_RECORD, CheckResponse, FWD_READONLY, FWD_RESP3, FwdStatus, Message,
+    PUT_FROM_EXCHANGE, PUT_NO_ACK,
 };
 use crate::peer::outbox::Outbox;
 use crate::peer::state::DownReason;
 use crate::resp::reply::{Protocol, Reply};
-use crate::resp::scanner::{Limits, Scanner};
+use crate::resp::scanner::{RequestLimits, RequestScanner};
 use crate::ring::database::Database;
 use crate::ring::topology::{Epoch, MEMBERS_MAX};
 use crate::value::entry::Entry;
-use crate::value::record::{self, encode_whole};
+use crate::value::record::{self, encode_full_state};
 
 use super::Node;
-use super::channels::watching::Hearer;
-use super::cluster::greeting::Greeting;
-use super::cluster::handover::Word;
-use super::engine::damaged::Losses;
-use super::links::questions::Asked;
-use super::request::apart::Coming;
-use super::request::execute::{FWD_ASKED_R, FWD_ASKED_W, FWD_PART, FWD_UNTOUCHED, FWD_VNODES};
-use super::request::unit::HELD;
-use super::task::batch::{Batch, PeerIndex, ReplyTo};
-use super::task::{DONE, Outcome, Request, Task, refuse};
+use super::channels::watching::RequestOrigin;
+use super::cluster::greeting::HandshakeInfo;
+use super::cluster::handover::StatusMessage;
+use super::engine::damaged::DataLoss;
+use super::links::questions::PendingRpc;
+use super::request::apart::PartialRecord;
+use super::request::execute::{FWD_NO_TOUCH, FWD_OVERRIDE_R, FWD_OVERRIDE_W, FWD_PART, FWD_VNODES};
+use super::request::unit::TXN_PLACEHOLDER;
+use super::task::batch::{Batch, ReplyTo};
+use super::task::{DONE, Request, RequestOutcome, VnodeRequest, reply_error};
 
-/// The node's side of its links.
+/// The node's handler for its peer links.
 #[derive(Debug)]
-pub(super) struct NodeInbox {
+pub(super) struct NodePeerHandler {
     node: Arc<Node>,
-    /// By seats.
-    readers: Arc<[Mutex<Option<Reader>>]>,
+    /// Indexed by member index.
+    readers: Arc<[Mutex<Option<LinkReader>>]>,
 }
 
 /// The buffers of one link's reader task.
 #[derive(Debug)]
-struct Reader {
+struct LinkReader {
     batch: Batch,
-    scanner: Scanner,
+    scanner: RequestScanner,
     reply: Reply,
-    /// Whether the peer was told at this link's start that this node counts in nothing.
-    told_lossy: bool,
-    /// Whether the batch must be acknowledged although no change is in it.
+    /// Whether this link's handshake announced that this node is not quorum-eligible.
+    announced_lossy: bool,
+    /// Whether the batch must be acknowledged although it contains no write.
     must_ack: bool,
-    /// Long changes that have not come whole, in order.
-    coming: VecDeque<Coming>,
-    /// The peer's life, and what it knows of others', until it speaks.
-    greeted: Option<(Met, Lives)>,
+    /// Partially received large records, in order.
+    partial_records: VecDeque<PartialRecord>,
+    /// The peer's incarnation and its record of other nodes' incarnations, until its first message.
+    pending_handshake: Option<(Incarnation, IncarnationTable)>,
 }
 
-impl NodeInbox {
-    pub(super) fn new(node: Arc<Node>) -> NodeInbox {
+impl NodePeerHandler {
+    pub(super) fn new(node: Arc<Node>) -> NodePeerHandler {
         let readers = (0..MEMBERS_MAX).map(|_| Mutex::default()).collect();
-        NodeInbox { node, readers }
+        NodePeerHandler { node, readers }
     }
 }
 
-/// Messages that are read before the first of them is handled, so that the memory they touch is
-/// fetched together.
-const LOOK_AHEAD: usize = 16;
+/// Number of messages decoded ahead of handling, so that the memory they touch is prefetched
+/// together.
+const PREFETCH_WINDOW: usize = 16;
 
-/// The key that a message is about, if it is cheap to say.
+/// Returns the key of a message if it is cheap to extract.
 fn key_of<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
     match *message {
         Message::Rep { record, .. } => record::decode_key(record).ok(),
@@ -105,7 +107,7 @@ fn key_of<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
 }
 
 /// A forwarded request's fixed fields.
-struct Forward<'a> {
+struct IncomingForward<'a> {
     id: u64,
     flags: u8,
     r: u8,
@@ -113,227 +115,249 @@ struct Forward<'a> {
     request: &'a [u8],
 }
 
-impl Inbox for NodeInbox {
-    /// This node's life, and the lives of others that it has met: a peer that does not know the one
-    /// met of its own has forgotten it, and whatever else it knew. And up to where this node holds
-    /// the peer's stream.
-    fn greeting(&self, to: NodeId) -> Vec<u8> {
+impl PeerHandler for NodePeerHandler {
+    /// Builds the handshake: this node's incarnation, the incarnations it has seen of other nodes,
+    /// and its position in the peer's stream. A peer that does not recognize the incarnation
+    /// recorded for it has lost its state.
+    fn handshake_payload(&self, to: NodeId) -> Vec<u8> {
         let node = &self.node;
-        node.links.greeting_to(node.cluster.routes.index(to), &node.engine).encode()
+        node.replication.handshake_for(node.cluster.routes.index(to), &node.engine).encode()
     }
 
-    fn link_up(
+    fn on_link_up(
         &self,
         peer: NodeId,
         boot: Boot,
-        greeting: &[u8],
+        handshake: &[u8],
         link: &Arc<Outbox>,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), LinkRejection> {
         let node = &self.node;
         let index = node.cluster.routes.index(peer).ok_or("not a member")?;
-        let greeting = Greeting::decode(greeting).map_err(|error| error.to_string())?;
-        node.cluster.agree(&node.engine.life, index, &greeting)?;
-        node.cluster.routes.set_joins(index, greeting.joins);
-        let _one = node.links.coming_up.lock();
-        if let Some(met) = greeting.lives.of(node.cluster.id()) {
-            node.remember(met).map_err(|error| error.to_string())?;
+        let handshake = HandshakeInfo::decode(handshake).map_err(|error| error.to_string())?;
+        node.cluster.check_peer_config(&node.engine.node_state, index, &handshake)?;
+        node.cluster.routes.set_allows_together(index, handshake.allows_together);
+        let _one = node.replication.link_up_lock.lock();
+        if let Some(incarnation) = handshake.incarnations.get(node.cluster.id()) {
+            node.check_own_incarnation(incarnation).map_err(|error| error.to_string())?;
         }
-        let (told_start, told_lossy) = node.links.told(index);
-        if told_start != node.engine.life.own().start {
-            return Err("this node had lost a life that others remember; it comes again".into());
+        let (announced_start, announced_lossy) = node.replication.announced_state(index);
+        if announced_start != node.engine.node_state.incarnation().start {
+            return Err(
+                "handshake rejected: local incarnation changed during the handshake; reconnecting"
+                    .into(),
+            );
         }
-        if node.engine.ignores_changes() && !told_lossy {
-            return Err("the log has stopped taking changes; the peer must be told first".into());
+        if node.engine.is_ignoring_changes() && !announced_lossy {
+            return Err(
+                "handshake rejected: the WAL became unwritable during the handshake; reconnecting"
+                    .into(),
+            );
         }
-        *self.readers[usize::from(index)].lock() = Some(Reader {
-            batch: node.requests.batch(),
-            scanner: Scanner::new(),
+        *self.readers[usize::from(index)].lock() = Some(LinkReader {
+            batch: node.executor.batch(),
+            scanner: RequestScanner::new(),
             reply: Reply::default(),
-            told_lossy,
+            announced_lossy,
             must_ack: false,
-            coming: VecDeque::new(),
-            greeted: Some((greeting.own, greeting.lives.clone())),
+            partial_records: VecDeque::new(),
+            pending_handshake: Some((handshake.incarnation, handshake.incarnations.clone())),
         });
-        // A start is one process, and so is a boot; another one may have missed anything.
-        let life = u64::from(greeting.own.start) << 16 | u64::from(boot.0);
-        // A recovering node may have lost keyspaces too, and must not count before it has them.
+        // Start and boot number together identify a process; a new process may have missed any
+        // write.
+        let life = u64::from(handshake.incarnation.start) << 16 | u64::from(boot.0);
+        // A recovering node may have lost keyspaces too, and must not be quorum-eligible before it
+        // has them.
         let is_recovering = node.cluster.vnodes_recovering() > 0;
-        let required = if is_recovering { greeting.epoch } else { greeting.fenced };
-        let is_behind = node.cluster.meet_fence(index, required);
-        if node.cluster.note_disowned(index, false) || is_behind {
-            node.cluster.steer_own(&node.engine);
+        let required = if is_recovering { handshake.epoch } else { handshake.fenced };
+        let is_behind = node.cluster.check_peer_fence(index, required);
+        if node.cluster.set_disowned(index, false) || is_behind {
+            node.cluster.update_local_state(&node.engine);
         }
-        node.links.note_link_up(index);
-        node.peer_linked(peer, index, life, greeting.lossy);
-        node.mend.begin_stream(index, &greeting, link);
-        node.cluster.note_steps_back(index, greeting.steps_back);
-        node.cluster.hear_clients_at(peer, greeting.clients_at.as_ref());
-        if greeting.replaces {
-            node.cluster.hear_replaced(index, &node.engine);
+        node.replication.record_link_up(index);
+        node.on_peer_linked(peer, index, life, handshake.is_lossy);
+        node.repair.begin_stream(index, &handshake, link);
+        node.cluster.set_supports_handover(index, handshake.has_handover);
+        node.cluster.set_client_address(peer, handshake.client_address.as_ref());
+        if handshake.has_replaced_peer {
+            node.cluster.on_replaced(index, &node.engine);
         }
-        let word = node.cluster.word_to(index, &node.engine);
-        let _ = link.send(&Message::Status { body: &word.encode() });
-        node.hear_epoch(index, greeting.epoch);
-        node.meta_linked(index, greeting.epoch > Epoch(0));
-        node.mend.floors_linked(index, greeting.has_floors);
-        node.channels.link_up(index, greeting.has_channels);
+        let status = node.cluster.status_for(index, &node.engine);
+        let _ = link.send(&Message::Status { body: &status.encode() });
+        node.on_peer_epoch(index, handshake.epoch);
+        node.on_meta_link_up(index, handshake.epoch > Epoch(0));
+        node.repair.on_gc_link_up(index, handshake.has_gc_watermarks);
+        node.pubsub.link_up(index, handshake.has_pubsub);
         node.metrics.connected_peers.add(1);
-        debug!(%peer, boot = boot.0, "a peer is there");
+        debug!(%peer, boot = boot.0, "peer connected");
         Ok(())
     }
 
-    fn link_down(&self, peer: NodeId, reason: &DownReason) {
+    fn on_link_down(&self, peer: NodeId, reason: &DownReason) {
         let node = &self.node;
         let Some(index) = node.cluster.routes.index(peer) else { return };
-        debug!(%peer, %reason, "a peer is gone");
+        debug!(%peer, %reason, "peer disconnected");
         node.metrics.connected_peers.sub(1);
         node.metrics.peer_links_lost.bump();
-        node.channels.link_down(index);
-        node.mend.end_stream(index);
-        node.mend.end_rounds(index);
+        node.pubsub.link_down(index);
+        node.repair.end_stream(index);
+        node.repair.stop_exchanges_with(index);
         let goodbye = *reason == DownReason::Goodbye;
-        node.mend.steer(index, |peer, now| match goodbye {
+        node.repair.update_peer_state(index, |peer, now| match goodbye {
             true => peer.on_goodbye(now),
             false => peer.on_link_lost(now),
         });
-        if node.cluster.has_given_up(index) {
-            node.mend.pass_by(index);
+        if node.cluster.has_declared_dead(index) {
+            node.repair.on_peer_dead(index);
         }
-        node.look_whether_fenced();
-        let mut batch = node.requests.batch();
-        node.requests.begin(&mut batch);
-        node.requests.waits_lost(index);
-        node.requests.stream_lost(&mut batch, index);
-        node.requests.operations_lost(&mut batch, index);
-        node.requests.hear_stepped_back(&mut batch, index);
-        node.requests.hear_unfollowed(&mut batch, index, node.cluster.others());
-        node.mend.hints_lost(index);
-        node.requests.conclude_later(batch);
+        node.check_fenced();
+        let mut batch = node.executor.batch();
+        node.executor.begin(&mut batch);
+        node.executor.drop_blocked_of_peer(index);
+        node.executor.on_stream_lost(&mut batch, index);
+        node.executor.on_operations_link_lost(&mut batch, index);
+        node.executor.on_stepped_back(&mut batch, index);
+        node.executor.on_unfollowed(&mut batch, index, node.cluster.peers());
+        node.repair.on_hint_link_lost(index);
+        node.executor.spawn_commit(batch);
     }
 
-    fn messages(&self, peer: NodeId, messages: &mut frame::Batch<'_>) -> Option<Settling> {
+    fn on_messages(
+        &self,
+        peer: NodeId,
+        messages: &mut frame::MessageBatch<'_>,
+    ) -> Option<PersistFuture> {
         let node = &self.node;
         let index = node.cluster.routes.index(peer)?;
-        let mut seat = self.readers[usize::from(index)].lock();
-        let reader = seat.as_mut()?;
-        if !node.meet(reader, index) {
+        let mut reader_slot = self.readers[usize::from(index)].lock();
+        let reader = reader_slot.as_mut()?;
+        if !node.record_peer_incarnation(reader, index) {
             return None;
         }
-        node.requests.begin(&mut reader.batch);
-        let mut ahead: SmallVec<[(Message<'_>, u64); LOOK_AHEAD]> = SmallVec::new();
+        node.executor.begin(&mut reader.batch);
+        let mut ahead: SmallVec<[(Message<'_>, u64); PREFETCH_WINDOW]> = SmallVec::new();
         loop {
             ahead.clear();
-            while ahead.len() < LOOK_AHEAD
+            while ahead.len() < PREFETCH_WINDOW
                 && let Some(message) = messages.next()
             {
-                ahead.push((message, messages.reps()));
+                ahead.push((message, messages.stream_seq()));
             }
             if ahead.is_empty() {
                 break;
             }
-            node.approach(ahead.iter().map(|(message, _)| message));
+            node.prefetch(ahead.iter().map(|(message, _)| message));
             for (message, number) in &ahead {
-                node.message(reader, index, message, *number);
-                node.requests.serve_ready(&mut reader.batch);
+                node.handle_message(reader, index, message, *number);
+                node.executor.serve_blocked_clients(&mut reader.batch);
             }
         }
-        if messages.miscounted() {
-            node.mend.stream_miscounted(index);
+        if messages.has_seq_mismatch() {
+            node.repair.on_stream_miscounted(index);
         }
-        let upto = messages.reps();
-        node.metrics.deltas_received.add(messages.heard());
-        let keeps = !node.engine.ignores_changes();
-        let must_ack = std::mem::take(&mut reader.must_ack) || messages.heard() > 0;
-        if must_ack && (keeps || reader.told_lossy) {
-            node.links.acknowledge_to(index, upto, reader.batch.to(index));
+        let upto = messages.stream_seq();
+        node.metrics.deltas_received.add(messages.change_count());
+        let is_durable = !node.engine.is_ignoring_changes();
+        let must_ack = std::mem::take(&mut reader.must_ack) || messages.change_count() > 0;
+        if must_ack && (is_durable || reader.announced_lossy) {
+            node.replication.acknowledge_to(index, upto, reader.batch.to(index));
         }
-        if node.engine.is_held(&reader.batch) {
-            if must_ack && keeps {
-                node.links.held(index, upto);
+        if node.engine.is_committed(&reader.batch) {
+            if must_ack && is_durable {
+                node.replication.record_committed(index, upto);
             }
-            node.requests.flush(&mut reader.batch);
+            node.executor.flush(&mut reader.batch);
             return None;
         }
-        let mut reader = seat.take()?;
+        let mut reader = reader_slot.take()?;
         let (node, readers) = (node.clone(), self.readers.clone());
         Some(Box::pin(async move {
-            match node.requests.conclude(&mut reader.batch).await {
-                Ok(()) if must_ack && keeps => node.links.held(index, upto),
+            match node.executor.commit_batch(&mut reader.batch).await {
+                Ok(()) if must_ack && is_durable => node.replication.record_committed(index, upto),
                 Ok(()) => {}
-                // A peer that was told so waits for nothing that this node should keep, and without
-                // links it would believe itself alone and answer what is old.
-                Err(_) if reader.told_lossy && node.engine.ignores_changes() => {}
-                Err(_) => node.links.cut(index),
+                // Keep the link: the peer expects no durability from this node, and without links
+                // this node would consider itself alone and serve stale data.
+                Err(_) if reader.announced_lossy && node.engine.is_ignoring_changes() => {}
+                Err(_) => node.replication.close_link(index),
             }
             *readers[usize::from(index)].lock() = Some(reader);
         }))
     }
 
-    fn unreachable(&self, peer: NodeId, reason: &DownReason) {
-        debug!(%peer, %reason, "cannot reach");
+    fn on_unreachable(&self, peer: NodeId, reason: &DownReason) {
+        debug!(%peer, %reason, "peer unreachable");
         if let Some(index) = self.node.cluster.routes.index(peer)
             && matches!(reason, DownReason::ConnectionRefused)
         {
-            self.node.cluster.note_heard(index);
-            self.node.peer_refused(peer);
+            self.node.cluster.mark_contacted(index);
+            self.node.on_peer_refused(peer);
         }
     }
 
-    fn introduction(&self, to: NodeId, at: Option<&str>) -> Vec<u8> {
-        self.node.cluster.introduction(to, at).encode()
+    fn gossip_hello(&self, to: NodeId, at: Option<&str>) -> Vec<u8> {
+        self.node.cluster.gossip_hello(to, at).encode()
     }
 
-    fn introduced(&self, peer: &Remote, from: Option<IpAddr>, said: &[u8]) -> Introduced {
-        self.node.introduced(peer, from, said)
+    fn on_gossip_hello(
+        &self,
+        peer: &RemoteIdentity,
+        from: Option<IpAddr>,
+        said: &[u8],
+    ) -> GossipHelloOutcome {
+        self.node.on_gossip_hello(peer, from, said)
     }
 
-    fn moved(&self, peer: NodeId, at: &str) {
+    fn on_peer_moved(&self, peer: NodeId, at: &str) {
         if let Ok(at) = at.parse() {
-            self.node.cluster.note_moved(peer, &at);
+            self.node.cluster.record_address(peer, &at);
         }
     }
 
-    fn gossip(&self, peer: NodeId, body: &[u8]) {
-        self.node.gossip_heard(peer, body);
+    fn on_gossip(&self, peer: NodeId, body: &[u8]) {
+        self.node.on_gossip_message(peer, body);
     }
 
-    fn disowned(&self, peer: NodeId) {
+    fn on_not_member(&self, peer: NodeId) {
         let node = &self.node;
         if let Some(index) = node.cluster.routes.index(peer)
-            && node.cluster.note_disowned(index, true)
+            && node.cluster.set_disowned(index, true)
         {
-            node.cluster.steer_own(&node.engine);
+            node.cluster.update_local_state(&node.engine);
         }
     }
 
-    fn refused(&self, peer: NodeId) {
-        self.unreachable(peer, &DownReason::ConnectionRefused);
+    fn on_connection_refused(&self, peer: NodeId) {
+        self.on_unreachable(peer, &DownReason::ConnectionRefused);
     }
 }
 
 impl Node {
-    /// A peer has met this node in the life `met`. If this folder knows nothing of it, it was wiped or
-    /// replaced by an older one: the node takes a life that nobody has seen, and counts in nothing
-    /// until it has recovered. All links begin anew and are told.
-    fn remember(&self, met: &Met) -> std::io::Result<()> {
-        if !self.engine.life.remind(met)? {
+    /// Checks the incarnation `incarnation` that a peer has recorded for this node. If the data
+    /// directory does not know it, the directory was wiped or restored from an older copy. The node
+    /// then takes a fresh incarnation, restarts all links to announce it, and is not
+    /// quorum-eligible until it has recovered.
+    fn check_own_incarnation(&self, incarnation: &Incarnation) -> std::io::Result<()> {
+        if !self.engine.node_state.check_incarnation(incarnation)? {
             return Ok(());
         }
-        let boot = self.engine.life.boot();
-        error!(boot = boot.0, "a peer remembers a life that this folder does not: recovering");
+        let boot = self.engine.node_state.boot();
+        error!(
+            boot = boot.0,
+            "data directory is older than a peer's record of this node (wiped or restored?); \
+             recovering from replicas"
+        );
         self.engine.actor.store(Actor::new(self.cluster.id(), boot).0, Ordering::Release);
-        if let Some(links) = self.links.running() {
+        if let Some(links) = self.replication.running() {
             links.set_boot(boot);
         }
-        self.mend.begin_recovery(&Losses::everything());
-        self.cluster.others().for_each(|peer| self.links.cut(peer));
+        self.repair.begin_recovery(&DataLoss::everything());
+        self.cluster.peers().for_each(|peer| self.replication.close_link(peer));
         Ok(())
     }
 
-    /// Fetches what these messages will touch. Most say the vnode of their key.
-    fn approach<'m>(&self, messages: impl Iterator<Item = &'m Message<'m>>) {
+    /// Prefetches the keys of these messages. Most messages carry their key's vnode.
+    fn prefetch<'m>(&self, messages: impl Iterator<Item = &'m Message<'m>>) {
         let store = &self.engine.store;
-        let mut places: SmallVec<[(VnodeId, u64); LOOK_AHEAD]> = SmallVec::new();
+        let mut targets: SmallVec<[(VnodeId, u64); PREFETCH_WINDOW]> = SmallVec::new();
         let mut writes = false;
         for message in messages {
             let Some(key) = key_of(message) else { continue };
@@ -342,135 +366,153 @@ impl Node {
                 _ => self.cluster.vnode_of(key),
             };
             writes |= !matches!(message, Message::Check { .. });
-            let place = (vnode, store.seed().key(key));
-            if vnode.0 < store.vnode_count() && places.last() != Some(&place) {
-                places.push(place);
+            let target = (vnode, store.seed().hash_key(key));
+            if vnode.0 < store.vnode_count() && targets.last() != Some(&target) {
+                targets.push(target);
             }
         }
-        if places.len() > 1 {
-            store.approach(&places, writes);
+        if targets.len() > 1 {
+            store.prefetch(&targets, writes);
         }
     }
 
-    /// The peer speaks, so it has seen what this node knew of its life, and stays: it is met. `false`:
-    /// that could not be noted, so nothing it says must be heard.
-    fn meet(&self, reader: &mut Reader, peer: PeerIndex) -> bool {
-        let Some((life, heard)) = &reader.greeted else { return true };
-        let note = || {
-            let node = self.cluster.routes.node(peer);
-            self.mend.hear_absent(node, heard)?;
-            self.engine.life.meet(self.cluster.id(), node, *life, heard)
+    /// Persists the peer's incarnation on its first message, which shows that it has accepted this
+    /// node's record of it. Returns `false` if that fails; the peer's messages must then be
+    /// ignored.
+    fn record_peer_incarnation(&self, reader: &mut LinkReader, peer: MemberIndex) -> bool {
+        let Some((incarnation, known_incarnations)) = &reader.pending_handshake else {
+            return true;
         };
-        // It may have to be written. The runtime's other tasks go on on another thread meanwhile.
-        if let Err(why) = tokio::task::block_in_place(note) {
-            error!(%why, "not noted that a peer was met: the link is closed");
-            self.links.cut(peer);
+        let persist = || {
+            let node = self.cluster.routes.node(peer);
+            self.repair.on_peer_present(node, known_incarnations)?;
+            self.engine.node_state.record_peer(
+                self.cluster.id(),
+                node,
+                *incarnation,
+                known_incarnations,
+            )
+        };
+        // This may write to disk, so move the runtime's other tasks to another thread.
+        if let Err(why) = tokio::task::block_in_place(persist) {
+            error!(%why, "cannot persist a peer's incarnation; closing the link");
+            self.replication.close_link(peer);
             return false;
         }
-        reader.greeted = None;
-        self.mend.tell_debts(Debts::on_met);
+        reader.pending_handshake = None;
+        self.repair.update_pending_sync(PendingSync::on_peer_met);
         true
     }
 
-    /// `number`: of the last change of the peer's stream, this one among them.
-    fn message(
+    /// Handles one message. `number` is the sequence number of the latest write in the peer's
+    /// stream, including this message.
+    fn handle_message(
         self: &Arc<Node>,
-        reader: &mut Reader,
-        peer: PeerIndex,
+        reader: &mut LinkReader,
+        peer: MemberIndex,
         message: &Message<'_>,
         number: u64,
     ) {
         let batch = &mut reader.batch;
-        if message.is_answer() {
-            self.links.heard_answer(peer, batch.now);
+        if message.is_response() {
+            self.replication.record_reply(peer, batch.now);
         }
         match *message {
             Message::Rep { vnode, record } => {
-                self.requests.join(batch, (peer, number), vnode, record)
+                self.executor.merge_replicated(batch, (peer, number), vnode, record)
             }
-            Message::RepLater { vnode, size } => {
+            Message::RepDeferred { vnode, size } => {
                 let size = size as usize;
                 let record = Vec::with_capacity(size.min(COLLECTION_SIZE_MAX));
-                let apart = self.links.begin_apart(peer, number);
-                reader.coming.push_back(Coming { apart, vnode, size, record });
+                let large = self.replication.begin_large_record(peer, number);
+                reader.partial_records.push_back(PartialRecord {
+                    position: large,
+                    vnode,
+                    size,
+                    record,
+                });
             }
-            Message::Part { bytes } => self.part(reader, peer, bytes),
-            Message::RepAck { upto } => self.acknowledged(batch, peer, upto, &[]),
-            Message::RepAckBut { upto, but } => {
-                let numbers = but.chunks_exact(8).filter_map(|bytes| Cursor::new(bytes).u64().ok());
-                self.acknowledged(batch, peer, upto, &numbers.collect::<But>());
+            Message::RepPart { bytes } => self.on_record_part(reader, peer, bytes),
+            Message::RepAck { upto } => self.on_replication_ack(batch, peer, upto, &[]),
+            Message::RepAckExcept { upto, pending: except } => {
+                let numbers =
+                    except.chunks_exact(8).filter_map(|bytes| Cursor::new(bytes).u64().ok());
+                self.on_replication_ack(batch, peer, upto, &numbers.collect::<PendingSeqs>());
             }
             Message::Fwd { id, flags, r, w, request, .. } => {
-                self.run_forwarded(reader, peer, &Forward { id, flags, r, w, request });
+                self.run_forwarded(reader, peer, &IncomingForward { id, flags, r, w, request });
             }
             Message::FwdReply { id, status, reply } => {
-                self.cluster.routes.set_late(peer, false);
-                self.requests.forward_answered(batch, id, status, reply);
+                self.cluster.routes.set_slow(peer, false);
+                self.executor.on_forward_reply(batch, id, status, reply);
             }
-            Message::FwdEnd { id, ending } => self.requests.forward_ended(batch, peer, id, ending),
+            Message::FwdCancel { id, reason } => {
+                self.executor.on_forward_end(batch, peer, id, reason)
+            }
             Message::Check { id, vnode, flags, digest, key } => {
                 self.answer_check(batch, peer, id, vnode, flags, digest, key);
             }
             Message::CheckReply { id, verdict } => {
-                self.requests.check_answered(batch, peer, id, verdict)
+                self.executor.on_check_reply(batch, peer, id, verdict)
             }
             Message::Put { id, vnode, record } => {
-                self.take_aside(batch, peer, id, vnode, record, Hlc::ZERO);
+                self.on_direct_put(batch, peer, id, vnode, record, Hlc::ZERO);
             }
-            Message::PutOn { id, vnode, floor, record } => {
-                self.take_aside(batch, peer, id, vnode, record, floor);
+            Message::PutWithWatermark { id, vnode, gc_watermark: watermark, record } => {
+                self.on_direct_put(batch, peer, id, vnode, record, watermark);
             }
-            Message::Floors { body } => self.mend.floors_heard(peer, body),
-            Message::PutAck { id, ok } => match self.links.stored(peer, id) {
-                Some(Asked::Hint(sent)) => self.mend.hint_answered(&sent, ok),
-                Some(Asked::Shipped(shipped)) => self.mend.shipped_answered(&shipped),
-                Some(Asked::Question(_)) | None => {
-                    self.requests.put_answered(batch, peer, id, ok);
+            Message::GcWatermarks { body } => self.repair.on_gc_watermarks(peer, body),
+            Message::PutAck { id, ok } => match self.replication.take_put_rpc(peer, id) {
+                Some(PendingRpc::Hint(sent)) => self.repair.on_hint_ack(&sent, ok),
+                Some(PendingRpc::Transfer(shipped)) => self.repair.on_transfer_ack(&shipped),
+                Some(PendingRpc::Quorum(_)) | None => {
+                    self.executor.on_put_ack(batch, peer, id, ok);
                 }
             },
-            Message::Tree { vnode, body, .. } => self.mend.tree_message(peer, vnode, body),
+            Message::Tree { vnode, body, .. } => self.repair.on_tree_message(peer, vnode, body),
             Message::Status { body } => {
-                let word = Word::decode(body);
-                self.cluster.routes.set_full(peer, word.is_full);
+                let word = StatusMessage::decode(body);
+                self.cluster.routes.set_hints_full(peer, word.is_full);
                 self.cluster.set_log_failing(peer, word.is_log_failing);
                 if word.step_back {
-                    self.cluster.owe_step(peer);
+                    self.cluster.on_step_back_request(peer);
                 }
-                self.mend.steer(peer, |peer, now| peer.on_status(word.counts, now));
-                self.hear_topologies(peer, &word);
-                self.cluster.note_heard(peer);
-                if word.counts {
-                    self.mend.exchanges.with(peer).wake();
+                self.repair
+                    .update_peer_state(peer, |peer, now| peer.on_status(word.is_eligible, now));
+                self.on_topology_status(peer, &word);
+                self.cluster.mark_contacted(peer);
+                if word.is_eligible {
+                    self.repair.exchanges.mailbox(peer).wake();
                 }
                 if word.stepped_back {
-                    self.requests.hear_stepped_back(batch, peer);
+                    self.executor.on_stepped_back(batch, peer);
                 }
-                if let Some((lost, belief)) = word.of_lost
+                if let Some((lost, belief)) = word.lost_member
                     && let Some(lost) = self.cluster.routes.index(lost)
                 {
-                    self.hear_of_lost(batch, peer, lost, belief);
+                    self.on_lost_member_report(batch, peer, lost, belief);
                 }
             }
-            Message::Resume { after, gap } => self.mend.stream_resumes(peer, after, gap),
+            Message::Resume { after, gap } => self.repair.on_stream_resumed(peer, after, gap),
             Message::CaughtUp { .. } => {
                 reader.must_ack = true;
-                self.mend.stream_caught_up(peer);
+                self.repair.on_stream_caught_up(peer);
             }
-            Message::Settled { after } => {
-                self.links.settled(peer, after);
-                self.mend.look_whether_caught_up(peer);
+            Message::GapRepaired { after } => {
+                self.replication.on_settled(peer, after);
+                self.repair.check_caught_up(peer);
             }
-            Message::Listeners { upto, body } => {
-                self.channels.hear_listeners(batch, peer, upto, body);
+            Message::Subscriptions { upto, body } => {
+                self.pubsub.on_peer_subscriptions(batch, peer, upto, body);
             }
-            Message::ListenersKnown { upto } => self.channels.confirmed(peer, upto),
-            Message::Topology { body } => self.topology_heard(peer, body),
-            Message::Meta { body } => self.meta_heard(peer, body),
-            Message::Posted { kind, channel, text } => {
-                let by = self.requests.asker_of(batch, text);
-                self.channels.hear(batch, (kind, channel, text), by.as_ref());
+            Message::SubscriptionsAck { upto } => self.pubsub.on_subscriptions_ack(peer, upto),
+            Message::Topology { body } => self.on_topology_message(peer, body),
+            Message::Meta { body } => self.on_meta_message(peer, body),
+            Message::Publish { kind, channel, text } => {
+                let by = self.executor.client_of_forward(batch, text);
+                self.pubsub.on_peer_publish(batch, (kind, channel, text), by.as_ref());
             }
-            // The links keep these to themselves.
+            // Handled inside the link layer.
             Message::Ping { .. }
             | Message::Pong { .. }
             | Message::Gossip { .. }
@@ -478,73 +520,88 @@ impl Node {
         }
     }
 
-    /// `peer` believes something of a third member that was lost.
-    fn hear_of_lost(&self, batch: &mut Batch, peer: PeerIndex, lost: PeerIndex, belief: Belief) {
+    /// Handles the view that `peer` has of a third member, `lost`.
+    fn on_lost_member_report(
+        &self,
+        batch: &mut Batch,
+        peer: MemberIndex,
+        lost: MemberIndex,
+        belief: DeathVote,
+    ) {
         if lost == self.cluster.routes.me() {
             return;
         }
-        if belief != Belief::Hears {
-            self.mend.unfollowed(peer, lost, belief == Belief::GaveUpToo);
+        if belief != DeathVote::Alive {
+            self.repair.on_declared_dead_by(peer, lost, belief == DeathVote::DeadAck);
         }
-        if belief != Belief::GaveUp {
-            self.requests.hear_unfollowed(batch, peer, std::iter::once(lost));
+        if belief != DeathVote::Dead {
+            self.executor.on_unfollowed(batch, peer, std::iter::once(lost));
         } else {
-            let doubts = self.cluster.doubts(lost);
-            self.mend.steer(lost, |lost, now| lost.on_given_up_elsewhere(doubts, now));
-            if !self.cluster.has_given_up(lost) {
-                self.links.tell_of_lost(peer, lost, Belief::Hears, &self.engine);
+            let doubts = self.cluster.may_have_paused(lost);
+            self.repair
+                .update_peer_state(lost, |lost, now| lost.on_declared_dead_elsewhere(doubts, now));
+            if !self.cluster.has_declared_dead(lost) {
+                self.replication.send_lost_member_report(
+                    peer,
+                    lost,
+                    DeathVote::Alive,
+                    &self.engine,
+                );
             } else {
-                self.cluster.note_asker(peer, lost);
-                // Else something may still come from it: the end of its link answers.
-                if self.links.is_gone(lost) {
-                    self.mend.answer_askers(lost);
+                self.cluster.record_death_query(peer, lost);
+                // Otherwise messages may still arrive from it; the reply is sent when its link
+                // closes.
+                if self.replication.is_dead_and_unlinked(lost) {
+                    self.repair.answer_death_queries(lost);
                 }
             }
         }
     }
 
-    /// Some of the first record that has not come whole.
-    fn part(&self, reader: &mut Reader, peer: PeerIndex, bytes: &[u8]) {
-        // The next ones wait for that.
+    /// Appends a fragment to the oldest partially received record.
+    fn on_record_part(&self, reader: &mut LinkReader, peer: MemberIndex, bytes: &[u8]) {
+        // The sender waits for this acknowledgement before it sends more fragments.
         reader.must_ack = true;
-        let Some(coming) = reader.coming.front_mut() else { return };
-        coming.record.extend_from_slice(bytes);
-        if coming.record.len() >= coming.size
-            && let Some(came) = reader.coming.pop_front()
+        let Some(partial) = reader.partial_records.front_mut() else { return };
+        partial.record.extend_from_slice(bytes);
+        if partial.record.len() >= partial.size
+            && let Some(complete) = reader.partial_records.pop_front()
         {
-            let mend = self.mend.clone();
-            let pass_on = move |vnode| mend.pass_on(vnode);
-            self.requests.join_apart(peer, came, reader.told_lossy, pass_on);
+            let repair = self.repair.clone();
+            let pass_on = move |vnode| repair.schedule_propagation(vnode);
+            self.executor.merge_large_record(peer, complete, reader.announced_lossy, pass_on);
         }
     }
 
-    fn acknowledged(&self, batch: &mut Batch, peer: PeerIndex, upto: u64, but: &[u64]) {
-        if self.requests.acknowledged(batch, peer, upto, but) {
-            self.mend.look_whether_caught_up(peer);
-            self.mend.exchanges.with(peer).wake();
+    fn on_replication_ack(&self, batch: &mut Batch, peer: MemberIndex, upto: u64, except: &[u64]) {
+        if self.executor.on_replication_ack(batch, peer, upto, except) {
+            self.repair.check_caught_up(peer);
+            self.repair.exchanges.mailbox(peer).wake();
         }
     }
 
-    /// A record came beside the stream, from who stands on the floor `told`.
-    fn take_aside(
+    /// Merges a record sent outside the replication stream. `peer_watermark` is the sender's GC
+    /// watermark.
+    fn on_direct_put(
         &self,
         batch: &mut Batch,
-        peer: PeerIndex,
+        peer: MemberIndex,
         id: u64,
         vnode: VnodeId,
         record: &[u8],
-        told: Hlc,
+        peer_watermark: Hlc,
     ) {
-        let joined = self.requests.join_told(batch, vnode, record, told);
-        if joined.is_orphan {
-            self.mend.pass_on(vnode);
+        let merged = self.executor.merge_direct(batch, vnode, record, peer_watermark);
+        if merged.is_orphan {
+            self.repair.schedule_propagation(vnode);
         }
-        if id & PUT_EXCHANGED != 0 {
-            self.mend.entry_came(peer, record.len());
+        if id & PUT_FROM_EXCHANGE != 0 {
+            self.repair.on_entry_received(peer, record.len());
         }
-        if id != PUT_UNASKED {
-            let counts = self.cluster.routes.reach(self.cluster.routes.me()).counts();
-            batch.to(peer).send(&Message::PutAck { id, ok: joined.is_held && counts });
+        if id != PUT_NO_ACK {
+            let is_eligible =
+                self.cluster.routes.reachability(self.cluster.routes.me()).is_quorum_eligible();
+            batch.to(peer).send(&Message::PutAck { id, ok: merged.is_stored && is_eligible });
         }
     }
 
@@ -552,93 +609,102 @@ impl Node {
     fn answer_check(
         &self,
         batch: &mut Batch,
-        peer: PeerIndex,
+        peer: MemberIndex,
         id: u64,
         vnode: VnodeId,
         flags: u8,
         digest: Digest,
         key: &[u8],
     ) {
-        let counts = self.cluster.routes.reach(self.cluster.routes.me()).counts();
-        if !counts || vnode.0 >= self.cluster.routes.vnodes() {
-            let verdict = Verdict::NotCounting;
+        let is_eligible =
+            self.cluster.routes.reachability(self.cluster.routes.me()).is_quorum_eligible();
+        if !is_eligible || vnode.0 >= self.cluster.routes.vnodes() {
+            let verdict = CheckResponse::NotQuorumEligible;
             return batch.to(peer).send(&Message::CheckReply { id, verdict });
         }
-        let mut held = BytesMut::new();
-        let seen = self.engine.store.read(vnode, batch.now, |keys| keys.seen(key));
-        // What changes between the two looks is no older than what was asked for.
-        let verdict = match doubt::reply(seen, digest, flags & CHECK_ALL != 0) {
-            doubt::Reply::Same => Verdict::Same,
-            doubt::Reply::Knows(known) => {
+        let mut payload = BytesMut::new();
+        let seen = self.engine.store.read(vnode, batch.now, |keys| keys.read_summary(key));
+        // A write between the two reads only makes the result newer than required.
+        let verdict = match doubt::answer_check(seen, digest, flags & CHECK_FULL_RECORD != 0) {
+            doubt::CheckReply::Same => CheckResponse::Same,
+            doubt::CheckReply::Summary(known) => {
                 self.metrics.checks_known.bump();
-                known.encode(&mut held);
-                Verdict::Knows(&held)
+                known.encode(&mut payload);
+                CheckResponse::Summary(&payload)
             }
-            doubt::Reply::All => match self.engine.record_of(batch, vnode, key, &mut held) {
-                Ok(false) => {
-                    // Whoever has not heard of it holds what was cleared.
-                    if let Some(seen) = self.engine.store.cleared_of(vnode, key) {
-                        encode_whole(&mut held, key, &Entry::knowing(seen));
+            doubt::CheckReply::FullEntry => {
+                match self.engine.encode_record(batch, vnode, key, &mut payload) {
+                    Ok(false) => {
+                        // A replica that has missed the flush still stores the cleared value.
+                        if let Some(seen) = self.engine.store.flushed_context(vnode, key) {
+                            encode_full_state(&mut payload, key, &Entry::from_context(seen));
+                        }
+                        CheckResponse::Differs(&payload)
                     }
-                    Verdict::Differs(&held)
+                    Ok(true) => CheckResponse::Differs(&payload),
+                    Err(_) => CheckResponse::NotQuorumEligible,
                 }
-                Ok(true) => Verdict::Differs(&held),
-                Err(_) => Verdict::NotCounting,
-            },
+            }
         };
-        // After the look: what it saw must be in the log before the peer hears of it.
-        self.engine.note(batch, vnode);
+        // After the read: what it saw must be in the WAL before the reply is sent.
+        self.engine.require_commit(batch, vnode);
         batch.to(peer).send(&Message::CheckReply { id, verdict });
     }
 
-    fn run_forwarded(&self, reader: &mut Reader, peer: PeerIndex, forward: &Forward<'_>) {
+    fn run_forwarded(
+        &self,
+        reader: &mut LinkReader,
+        peer: MemberIndex,
+        forward: &IncomingForward<'_>,
+    ) {
         self.metrics.forwarded_here.bump();
-        let Reader { batch, scanner, reply, .. } = reader;
+        let LinkReader { batch, scanner, reply, .. } = reader;
         reply.bytes.clear();
         reply.protocol =
             if forward.flags & FWD_RESP3 != 0 { Protocol::Resp3 } else { Protocol::Resp2 };
-        // The peer checked the request; what cannot be read now is a peer gone mad.
-        let limits = Limits::default();
+        // The peer validated the request, so a parse error means that the peer is faulty.
+        let limits = RequestLimits::default();
         let outcome = match scanner.scan(forward.request, &limits) {
             Ok(Some(_)) => {
                 let mut args: SmallVec<[&[u8]; 8]> = SmallVec::new();
                 scanner.arguments().fill(forward.request, &mut args);
-                batch.notices.forwarded = Some((peer, forward.id));
+                batch.events.forwarded = Some((peer, forward.id));
                 let outcome = self.run_arguments(batch, peer, forward, &args, reply);
-                batch.notices.forwarded = None;
+                batch.events.forwarded = None;
                 outcome
             }
             _ => {
-                *scanner = Scanner::new();
-                refuse(reply, "ERR a peer forwarded what cannot be read")
+                *scanner = RequestScanner::new();
+                reply_error(reply, "ERR a peer forwarded a malformed request")
             }
         };
-        if let Outcome::Replied(status) = outcome {
+        if let RequestOutcome::Replied(status) = outcome {
             let id = forward.id;
             batch.to(peer).send(&Message::FwdReply { id, status, reply: &reply.bytes });
         }
     }
 
-    /// Runs what a peer forwarded.
+    /// Runs a request that a peer forwarded.
     fn run_arguments(
         &self,
         batch: &mut Batch,
-        peer: PeerIndex,
-        forward: &Forward<'_>,
+        peer: MemberIndex,
+        forward: &IncomingForward<'_>,
         args: &[&[u8]],
         reply: &mut Reply,
-    ) -> Outcome {
-        // A part has fewer arguments than the row wants; its sender checked the whole.
-        let spec = match on_its_way(args[0]).map_or_else(|| named_by(args), Ok) {
+    ) -> RequestOutcome {
+        // A partial request may have fewer arguments than the spec requires; the sender validated
+        // the full one.
+        let spec = match internal_spec(args[0]).map_or_else(|| lookup_spec(args), Ok) {
             Ok(spec) => spec,
             Err(refusal) => {
                 refusal.write(args, reply);
-                return Outcome::Replied(FwdStatus::NotRun);
+                return RequestOutcome::Replied(FwdStatus::NotRun);
             }
         };
-        let asked = Override {
-            r: (forward.flags & FWD_ASKED_R != 0).then_some(forward.r & !FWD_UNTOUCHED),
-            w: (forward.flags & FWD_ASKED_W != 0).then_some(forward.w),
+        let quorum_override = QuorumOverride {
+            r: (forward.flags & FWD_OVERRIDE_R != 0).then_some(forward.r & !FWD_NO_TOUCH),
+            w: (forward.flags & FWD_OVERRIDE_W != 0).then_some(forward.w),
         };
         let readonly = forward.flags & FWD_READONLY != 0;
         let request = Request {
@@ -647,62 +713,68 @@ impl Node {
             database: Database::FIRST,
             slot: None,
             protocol: reply.protocol,
-            asked,
+            quorum_override,
             readonly,
-            touches: forward.r & FWD_UNTOUCHED == 0,
+            touches: forward.r & FWD_NO_TOUCH == 0,
         };
         let reply_to = || ReplyTo::Peer { peer, id: forward.id };
         let run = match spec.run {
-            Run::Session(Own::Script(Script::Kill)) => {
-                self.requests.obey_peer(args, reply);
+            ExecKind::Session(SessionCommand::Script(Script::Kill)) => {
+                self.executor.run_script_control_for_peer(args, reply);
                 return DONE;
             }
-            Run::Session(Own::Script(_)) => {
-                self.requests.tell_script(args, reply);
+            ExecKind::Session(SessionCommand::Script(_)) => {
+                self.executor.reply_with_script(args, reply);
                 return DONE;
             }
-            Run::Session(Own::Connection(_)) => {
-                self.requests.tell_disks(args, reply_to());
-                return Outcome::Pending;
+            ExecKind::Session(SessionCommand::Connection(_)) => {
+                self.executor.answer_durability_query(args, reply_to());
+                return RequestOutcome::Pending;
             }
-            Run::Everywhere(_) | Run::Mend(_) if forward.flags & FWD_VNODES != 0 => {
-                return self.everywhere_part(batch, &request, reply, reply_to);
+            ExecKind::FanOut(_) | ExecKind::Admin(_) if forward.flags & FWD_VNODES != 0 => {
+                return self.run_fan_out_part(batch, &request, reply, reply_to);
             }
-            Run::Slot(run) => run,
-            Run::Together(_) => HELD,
-            Run::Each { part, .. } if forward.flags & FWD_PART != 0 => part,
-            _ => return refuse(reply, "ERR a peer forwarded what it must run itself"),
+            ExecKind::Slot(run) => run,
+            ExecKind::Atomic(_) => TXN_PLACEHOLDER,
+            ExecKind::PerKey { part, .. } if forward.flags & FWD_PART != 0 => part,
+            _ => {
+                return reply_error(
+                    reply,
+                    "ERR a peer forwarded a command that cannot be forwarded",
+                );
+            }
         };
         let vnode = match spec.run {
-            Run::Together(_) => self.requests.home_of(&request).ok().flatten(),
+            ExecKind::Atomic(_) => self.executor.routing_vnode(&request).ok().flatten(),
             _ => request.args.get(request.first_key()).map(|key| self.cluster.vnode_of(key)),
         };
         let Some(vnode) = vnode else {
-            return refuse(reply, Refused::Changing.to_string());
+            return reply_error(reply, AdmissionError::CoordinatorChanging.to_string());
         };
-        let (task, who) = (Task { request: &request, vnode, run }, Hearer::Peer(peer, forward.id));
-        self.requests.run_for(batch, Some(&who), &request, |batch| {
-            self.requests.execute_for_peer(batch, task, forward.flags, reply, reply_to())
+        let (task, source) =
+            (VnodeRequest { request: &request, vnode, run }, RequestOrigin::Peer(peer, forward.id));
+        self.executor.run_timed(batch, Some(&source), &request, |batch| {
+            self.executor.execute_for_peer(batch, task, forward.flags, reply, reply_to())
         })
     }
 
-    /// Runs a peer's part of what all nodes do: the vnodes are the last argument.
-    fn everywhere_part(
+    /// Runs this node's part of a fan-out request. The last argument lists the vnodes.
+    fn run_fan_out_part(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
-    ) -> Outcome {
+    ) -> RequestOutcome {
         let Some((list, args)) = request.args.split_last() else {
-            return refuse(out, "ERR a peer forwarded no vnodes");
+            return reply_error(out, "ERR a peer forwarded no vnodes");
         };
-        if !request.spec.accepts(args.len()) {
-            return refuse(out, "ERR a peer forwarded too few arguments or too many");
+        if !request.spec.accepts_arg_count(args.len()) {
+            return reply_error(out, "ERR a peer forwarded the wrong number of arguments");
         }
-        if let Run::Mend(Mending::GiveUp) = request.spec.run {
-            // Those who count in nothing are whom it is about.
-            return self.mend.give_up_part(args, out);
+        if let ExecKind::Admin(AdminCommand::GiveUp) = request.spec.run {
+            // No eligibility check: this command is meant for nodes that are not quorum-eligible.
+            return self.repair.give_up_part(args, out);
         }
         let mut cursor = Cursor::new(list);
         let mut vnodes = Vec::new();
@@ -712,18 +784,20 @@ impl Node {
         let database = cursor.u8().map_or(Database::FIRST, Database);
         let me = self.cluster.routes.me();
         let known = |vnode: &VnodeId| {
-            vnode.0 < self.cluster.routes.vnodes() && self.cluster.routes.answers(*vnode, me)
+            vnode.0 < self.cluster.routes.vnodes() && self.cluster.routes.is_serving(*vnode, me)
         };
-        if !vnodes.iter().all(known) || !self.cluster.routes.reach(me).counts() {
-            return refuse(out, "TRYAGAIN the vnodes' owner is changing, nothing was done");
+        if !vnodes.iter().all(known) || !self.cluster.routes.reachability(me).is_quorum_eligible() {
+            return reply_error(out, "TRYAGAIN the vnodes' owner is changing, nothing was done");
         }
         let request = Request { args, database, ..*request };
         match request.spec.run {
-            Run::Mend(what) => self.mend.mend_part(batch, &request, what, &vnodes, out, reply_to),
-            Run::Everywhere(whole) => {
-                self.requests.vnodes_here(batch, &request, whole, &vnodes, out, reply_to)
+            ExecKind::Admin(what) => {
+                self.repair.run_repair_part(batch, &request, what, &vnodes, out, reply_to)
             }
-            _ => refuse(out, "ERR a peer forwarded what it must run itself"),
+            ExecKind::FanOut(whole) => {
+                self.executor.run_vnode_part(batch, &request, whole, &vnodes, out, reply_to)
+            }
+            _ => reply_error(out, "ERR a peer forwarded a command that cannot be forwarded"),
         }
     }
 }

@@ -1,102 +1,104 @@
-//! What follows from what a peer says where a connection for gossip begins: where members are by now, and whether this
-//! node is one still.
+//! Handles the hello that opens a gossip connection. It reports the members' current addresses and
+//! whether this node is still a member.
 //!
-//! Several nodes may be removed while they are away, and then come back together. None of them could be told by the
-//! others, but this tells each, before it counts.
+//! Several nodes may be removed while they are down and then return together. The remaining members
+//! could not notify them, so the hello does, before they become quorum-eligible.
 
 use std::net::IpAddr;
 
 use tracing::{debug, error, warn};
 
-use crate::node::cluster::whereabouts::Introduction;
-use crate::peer::address_book::Hint;
-use crate::peer::identity::Remote;
-use crate::peer::inbox::Introduced;
+use crate::node::cluster::whereabouts::GossipHello;
+use crate::peer::address_book::AddressHint;
+use crate::peer::identity::RemoteIdentity;
+use crate::peer::inbox::GossipHelloOutcome;
 use crate::ring::member::Member;
 use crate::ring::topology::{Epoch, Topology};
 
 use super::Node;
 
 impl Node {
-    /// `peer` has proved itself, and said that; `from`: whence it came, if it has dialed.
-    pub(super) fn introduced(
+    /// Handles the hello `payload` of an authenticated `peer`. `from` is its source address if it
+    /// opened the connection.
+    pub(super) fn on_gossip_hello(
         &self,
-        peer: &Remote,
+        peer: &RemoteIdentity,
         from: Option<IpAddr>,
-        said: &[u8],
-    ) -> Introduced {
-        if said.is_empty() {
-            // An earlier build, which may have moved all the same.
-            let hints = self.cluster.hear_silent(peer, from).into_iter().collect();
-            return Introduced { hints, ..Introduced::default() };
+        payload: &[u8],
+    ) -> GossipHelloOutcome {
+        if payload.is_empty() {
+            // An older build sends no hello, but its address may still have changed.
+            let hints = self.cluster.hint_from_source(peer, from).into_iter().collect();
+            return GossipHelloOutcome { hints, ..GossipHelloOutcome::default() };
         }
-        let introduction = match Introduction::decode(said) {
-            Ok(introduction) => introduction,
+        let hello = match GossipHello::decode(payload) {
+            Ok(hello) => hello,
             Err(why) => {
-                debug!(peer = %peer.node, %why, "an unreadable introduction");
-                return Introduced::default();
+                debug!(peer = %peer.node, %why, "cannot decode a gossip hello");
+                return GossipHelloOutcome::default();
             }
         };
-        let (epoch, is_disowned) = (introduction.epoch, !introduction.knows);
-        // One that knows an older topology has not heard of this node yet.
-        if is_disowned
+        let (epoch, is_not_member) = (hello.epoch, !hello.lists_receiver);
+        // A peer with an older topology simply has not learned of this node yet.
+        if is_not_member
             && epoch > self.cluster.topology().epoch()
-            && !self.cluster.agreement.has_left()
+            && !self.cluster.config_check.is_removed()
         {
-            self.go();
-            self.meta_left(epoch);
+            self.mark_removed();
+            self.queue_removal(epoch);
         }
-        let hints = self.cluster.hear_introduction(peer, from, introduction);
-        Introduced { is_disowned, hints }
+        let hints = self.cluster.on_gossip_hello(peer, from, hello);
+        GossipHelloOutcome { is_not_member, hints }
     }
 
-    /// This node is no member any more.
-    pub(super) fn go(&self) {
-        if !self.cluster.agreement.leave() {
+    /// Marks this node as no longer a member.
+    pub(super) fn mark_removed(&self) {
+        if !self.cluster.config_check.mark_removed() {
             return;
         }
-        error!("the cluster has gone on without this node: it counts in nothing any more");
-        self.cluster.steer_own(&self.engine);
-        self.links.tell_status(&self.engine);
+        error!("this node was removed from the cluster; it no longer counts toward quorums");
+        self.cluster.update_local_state(&self.engine);
+        self.replication.broadcast_status(&self.engine);
     }
 
-    /// The folder shall say so, too. Call it on the runtime.
-    pub(super) fn note_left(&self, epoch: Epoch) {
-        // It is written to disk. The runtime's other tasks go on on another thread meanwhile.
-        let noted = tokio::task::block_in_place(|| self.engine.life.note_left(epoch));
-        if let Err(why) = noted {
-            warn!(%why, "it is not noted that this node has left");
+    /// Persists the removal in the data directory. Must run on the runtime.
+    pub(super) fn persist_removal(&self, epoch: Epoch) {
+        // This writes to disk, so move the runtime's other tasks to another thread.
+        let persisted =
+            tokio::task::block_in_place(|| self.engine.node_state.record_decommission(epoch));
+        if let Err(why) = persisted {
+            warn!(%why, "cannot persist this node's removal from the cluster");
         }
     }
 
-    /// Whom to ask where members are: all others, if there was no link to some of them since this node began. `None`:
-    /// it does not look for them yet.
-    pub fn whom_to_ask(&self) -> Option<Vec<Member>> {
-        self.links.running()?;
-        let is_missed = |peer| self.links.links_so_far(peer) == 0;
-        if self.cluster.agreement.has_left() || !self.cluster.others().any(is_missed) {
+    /// Returns the members to query for addresses: all others, if any of them has not been linked
+    /// since startup. `None` if the links have not started yet.
+    pub fn members_to_query(&self) -> Option<Vec<Member>> {
+        self.replication.running()?;
+        let is_missed = |peer| self.replication.link_count(peer) == 0;
+        if self.cluster.config_check.is_removed() || !self.cluster.peers().any(is_missed) {
             return Some(Vec::new());
         }
         let (me, topology) = (self.cluster.id(), self.cluster.topology());
         Some(topology.members().iter().filter(|member| member.node != me).cloned().collect())
     }
 
-    /// Somebody says that the members are there.
-    pub fn hear_whereabouts(&self, topology: &Topology) {
-        let Some(links) = self.links.running() else { return };
+    /// Passes the addresses in `topology` to the link layer as hints.
+    pub fn on_member_addresses(&self, topology: &Topology) {
+        let Some(links) = self.replication.running() else { return };
         for member in topology.members() {
-            let at = member.whereabouts().for_peers().to_string();
-            links.hint(Hint { node: member.node, at, run: None });
+            let address = member.endpoints().for_peers().to_string();
+            links.add_address_hint(AddressHint { node: member.node, address, run_id: None });
         }
     }
 
-    /// Keeps for the next process who has moved, if that is news.
-    pub(super) fn keep_moved(&self) {
-        if let Some(moved) = self.cluster.take_moved() {
-            let life = self.engine.life.clone();
+    /// Persists the members' changed addresses, if there are new ones.
+    pub(super) fn persist_moved_members(&self) {
+        if let Some(moved) = self.cluster.take_unpersisted_addresses() {
+            let node_state = self.engine.node_state.clone();
             tokio::task::spawn_blocking(move || {
-                if let Err(why) = life.keep_moved(&moved) {
-                    warn!(%why, "it is not noted who has moved");
+                if let Err(why) = node_state.persist_address_changes(&moved) {
+                    warn!(%why, "cannot persist changed member addresses");
                 }
             });
         }

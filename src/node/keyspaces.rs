@@ -1,63 +1,63 @@
-//! `KV.KEYSPACE`, and what follows where another contract has come to count.
+//! `KV.KEYSPACE`, and this node's part in a contract change.
 //!
 //! ```text
-//!  made or dropped ─► decided ─► all go by it ─► nothing is under way by the one before ─► all copies are compared
-//!                                               the earlier contract is over: the promise holds ◄────────┘
+//!  create or drop ─► committed ─► applied by all nodes ─► older requests drained
+//!       new contract active, old one retired ◄─ all replicas compared ◄─┘
 //! ```
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::anti_entropy::debts::Debts;
-use crate::command::kv::keyspace::{Unread, contract};
-use crate::command::row::number::is;
+use crate::anti_entropy::debts::PendingSync;
+use crate::command::kv::keyspace::{KeyspaceOptionError, parse_contract};
+use crate::command::row::number::is_keyword;
 use crate::coordinator::contract::Quorum;
-use crate::meta::bound::Bound;
-use crate::meta::word::Ask;
+use crate::meta::bound::ContractReport;
+use crate::meta::word::MetaRequest;
 use crate::resp::reply::Reply;
-use crate::ring::contract::{Contract, Level};
+use crate::ring::contract::{ConsistencyLevel, Contract};
 use crate::ring::layout::Layout;
-use crate::ring::side::{Ring, SideRing};
+use crate::ring::side::{KeyspaceRing, Ring};
 
 use super::Node;
-use super::changes::with_code;
+use super::changes::with_error_code;
 use super::task::batch::ReplyTo;
-use super::task::{DONE, Outcome, Request, refuse};
+use super::task::{DONE, Request, RequestOutcome, reply_error};
 
-/// A keyspace as this node goes by it.
+/// A keyspace as currently applied on this node.
 #[derive(Clone, Debug)]
-pub struct Shown {
-    /// What its keys begin with; empty: the default one.
+pub struct KeyspaceInfo {
+    /// The key prefix; empty for the default keyspace.
     pub prefix: Vec<u8>,
-    /// What counts for them now.
+    /// The quorum currently in effect.
     pub quorum: Quorum,
-    /// Who coordinates them.
+    /// How its coordinators are assigned.
     pub layout: Layout,
-    /// How far it is: `holds`, `settling` while an earlier contract counts, too, `ending`, or `shifting` while its keys
-    /// are to get another N or layout.
+    /// `holds`; `settling` while an earlier contract also applies; `ending`; or `shifting` while
+    /// its keys move to another N or layout.
     pub state: &'static str,
 }
 
-impl Shown {
-    /// The level that it keeps.
-    pub const fn level(&self) -> Level {
-        if self.quorum.strict() { Level::Quorum } else { Level::Eventual }
+impl KeyspaceInfo {
+    /// The consistency level that the quorum provides.
+    pub const fn level(&self) -> ConsistencyLevel {
+        if self.quorum.is_strict() { ConsistencyLevel::Quorum } else { ConsistencyLevel::Eventual }
     }
 }
 
 impl Node {
-    /// Has copies compared where another contract has come to count, and tells how far that is.
-    pub(super) fn look_at_contracts(self: &Arc<Node>) -> Bound {
-        if let Some(since) = self.cluster.must_compare() {
-            self.mend.tell_debts(Debts::on_bound);
-            self.cluster.note_comparing(since);
+    /// Schedules the exchanges that a contract change requires, and reports their progress.
+    pub(super) fn poll_contract_change(self: &Arc<Node>) -> ContractReport {
+        if let Some(since) = self.cluster.comparison_due() {
+            self.repair.update_pending_sync(PendingSync::on_contract_changed);
+            self.cluster.record_comparison_start(since);
         }
-        let lacks = |peer| self.mend.hints_for(self.cluster.routes.node(peer)).0 > 0;
-        self.cluster.bound(self.cluster.others().any(lacks), self.look_at_shift())
+        let has_hints = |peer| self.repair.hints_for(self.cluster.routes.node(peer)).0 > 0;
+        self.cluster.contract_report(self.cluster.peers().any(has_hints), self.poll_prefix_move())
     }
 
     /// All keyspaces, the default one first.
-    pub fn keyspaces(&self) -> Vec<Shown> {
+    pub fn keyspaces(&self) -> Vec<KeyspaceInfo> {
         let state = if self.cluster.contracts().len() > 1 { "settling" } else { "holds" };
         let topology = self.cluster.topology();
         let keyspaces = topology.keyspaces();
@@ -65,25 +65,25 @@ impl Node {
         for one in keyspaces.all() {
             let state = match one.contract {
                 None => "ending",
-                Some(_) if !one.before.is_empty() => "settling",
+                Some(_) if !one.previous.is_empty() => "settling",
                 Some(_) => "holds",
             };
             states.insert(&one.prefix, state);
         }
-        if let Some(shift) = topology.shift().filter(|shift| shift.is_under_way()) {
+        if let Some(shift) = topology.prefix_move().filter(|shift| shift.is_running()) {
             states.insert(&shift.prefix, "shifting");
         }
-        let shown = |(prefix, state): (&[u8], _)| Shown {
+        let info = |(prefix, state): (&[u8], _)| KeyspaceInfo {
             prefix: prefix.to_vec(),
             quorum: self.cluster.quorum_of(prefix),
             layout: self.layout_of(keyspaces.ring_of(prefix)),
             state,
         };
-        states.into_iter().map(shown).collect()
+        states.into_iter().map(info).collect()
     }
 
     fn layout_of(&self, ring: Ring) -> Layout {
-        ring.map_or_else(|| self.cluster.layout(), SideRing::layout)
+        ring.map_or_else(|| self.cluster.layout(), KeyspaceRing::layout)
     }
 
     /// Runs KV.KEYSPACE.
@@ -92,72 +92,80 @@ impl Node {
         request: &Request<'_>,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
-    ) -> Outcome {
-        let ask = match request.args {
-            [_, what] if is(what, "list") => {
+    ) -> RequestOutcome {
+        let proposal = match request.args {
+            [_, what] if is_keyword(what, "list") => {
                 self.list_keyspaces(out);
                 return DONE;
             }
-            [_, what, prefix] if is(what, "drop") => Ask::Drop(prefix.to_vec()),
+            [_, what, prefix] if is_keyword(what, "drop") => MetaRequest::Drop(prefix.to_vec()),
             [_, _, prefix, options @ ..] => {
                 let Some(view) = self.topology_view() else {
-                    return refuse(out, "TRYAGAIN the node is just starting, nothing was done");
+                    return reply_error(
+                        out,
+                        "TRYAGAIN the node is just starting, nothing was done",
+                    );
                 };
-                match self.ask_to_create(prefix, options, view.document.contract) {
-                    Ok(ask) => ask,
-                    Err(why) => return refuse(out, format!("ERR {why}")),
+                match self.create_keyspace_request(prefix, options, view.document.contract) {
+                    Ok(proposal) => proposal,
+                    Err(why) => return reply_error(out, format!("ERR {why}")),
                 }
             }
-            _ => return refuse(out, "ERR syntax error"),
+            _ => return reply_error(out, "ERR syntax error"),
         };
         let (node, reply_to, protocol) = (self.clone(), reply_to(), request.protocol);
         let prefix = request.args[2].to_vec();
         tokio::spawn(async move {
             let mut reply = Reply::new(protocol);
-            match node.change_keyspace(&prefix, ask).await {
+            match node.change_keyspace(&prefix, proposal).await {
                 Ok(()) => reply.ok(),
-                Err(why) => reply.error(with_code(&why)),
+                Err(why) => reply.error(with_error_code(&why)),
             }
-            node.settle_late(reply_to, &reply);
+            node.complete_deferred(reply_to, &reply);
         });
-        Outcome::Pending
+        RequestOutcome::Pending
     }
 
-    /// What is asked of the group for a new keyspace. `default`: the contract of the default one.
-    fn ask_to_create(
+    /// Builds the metadata group request that creates a keyspace. `default` is the default
+    /// keyspace's contract.
+    fn create_keyspace_request(
         &self,
         prefix: &[u8],
         options: &[&[u8]],
         default: Contract,
-    ) -> Result<Ask, Unread> {
+    ) -> Result<MetaRequest, KeyspaceOptionError> {
         let topology = self.cluster.topology();
-        let around =
+        let enclosing =
             topology.keyspaces().all().iter().filter(|one| prefix.starts_with(&one.prefix));
-        let around = around.rev().find_map(|one| one.contract).unwrap_or(default);
-        let (contract, layout) = contract(options, around)?;
+        let enclosing = enclosing.rev().find_map(|one| one.contract).unwrap_or(default);
+        let (contract, layout) = parse_contract(options, enclosing)?;
         let ring = topology.keyspaces().ring_of(prefix);
-        let stays = contract.n() == around.n()
+        let keeps_ring = contract.n() == enclosing.n()
             && match layout {
                 None => true,
                 // The main ring is together only until the cluster grows.
                 Some(Layout::Together) if ring.is_none() => false,
                 Some(layout) => layout == self.layout_of(ring),
             };
-        Ok(Ask::Create(prefix.to_vec(), contract, (!stays).then(|| layout.unwrap_or_default())))
+        Ok(MetaRequest::Create(
+            prefix.to_vec(),
+            contract,
+            (!keeps_ring).then(|| layout.unwrap_or_default()),
+        ))
     }
 
-    /// Has a keyspace made or dropped. Who is answered may count on it at this node.
-    async fn change_keyspace(&self, prefix: &[u8], ask: Ask) -> Result<(), String> {
-        let contract = match ask {
-            Ask::Create(_, contract, _) => Some(contract),
+    /// Creates or drops a keyspace. On success the change is in effect on this node.
+    async fn change_keyspace(&self, prefix: &[u8], proposal: MetaRequest) -> Result<(), String> {
+        let contract = match proposal {
+            MetaRequest::Create(_, contract, _) => Some(contract),
             _ => None,
         };
-        let epoch = self.ask_group(ask).await?;
-        let topology = self.topology_since(epoch).await;
-        let topology =
-            topology.ok_or("UNCERTAIN it is decided, and this node does not go by it yet")?;
-        let is_shift = topology.shift().is_some_and(|shift| shift.since >= epoch.0);
-        if is_shift { self.await_shift(prefix, contract).await } else { Ok(()) }
+        let epoch = self.propose(proposal).await?;
+        let topology = self.wait_for_topology(epoch).await;
+        let topology = topology
+            .ok_or("UNCERTAIN the change is committed, but this node has not applied it yet")?;
+        let is_prefix_move = topology.prefix_move().is_some_and(|shift| shift.since >= epoch.0);
+        if is_prefix_move { self.wait_for_prefix_move(prefix, contract).await } else { Ok(()) }
     }
 
     fn list_keyspaces(&self, out: &mut Reply) {

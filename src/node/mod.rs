@@ -1,26 +1,27 @@
-//! The shell of one node: tasks, clock and wiring. It decides nothing; the machines below do.
+//! One running node: its tasks, timers and request paths, and the drivers of the sans-I/O state
+//! machines in the lower layers.
 //!
 //! ```text
-//!  session ──► execute ──► store (one vnode's lock)          link ──► inbox
-//!                 │             │                                          │
-//!                 │         records ──► outgoing ──► flush ──► outboxes    │ Rep: merge
-//!                 ▼                                    │                   │ RepAck: inflight
-//!              replies ◄── settle ◄── inflight ◄───────┘◄──────────────────┘ Fwd: execute
+//!  session ──► execute ──► store (one vnode's lock)         link ──► peer handler
+//!                 │             │                                      │
+//!                 │         records ──► outgoing ──► flush ──► outboxes│ Rep: merge
+//!                 ▼                                    │               │ RepAck: inflight
+//!              replies ◄── complete ◄── inflight ◄─────┘◄──────────────┘ Fwd: execute
 //! ```
 //!
-//! The folders stand in floors, from below:
+//! The submodules are layered, lowest first:
 //! ```text
-//!  task      what is handed around: requests, batches, replies
-//!  engine    this node's keys and log
-//!  cluster   who is there, and what all agree on
-//!  links     what is on its way to peers and back
-//!  channels  who listens to what is published
-//!  request   one command from its arrival to its reply
-//!  mend      comparisons, hand-off, expiry, recovery
+//!  common       shared types: requests, batches, replies
+//!  engine       the local store and write-ahead log (WAL)
+//!  cluster      membership, routing and shared configuration
+//!  replication  replication streams and pending RPCs
+//!  pubsub       subscriptions, client tracking and MONITOR
+//!  request      one command from its arrival to its reply
+//!  repair       anti-entropy, hinted handoff, tombstone GC, recovery
 //! ```
 //!
-//! Invariant: no lock of a vnode, stream or table of what is under way is held over an await, and
-//! nothing here awaits while it handles a batch.
+//! Invariant: no lock of a vnode, stream or in-flight table is held across an await, and nothing
+//! here awaits while it handles a batch.
 
 mod abandon;
 pub mod adoption;
@@ -48,109 +49,109 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::net::TcpListener;
 
-use crate::anti_entropy::debts::{Debts, Past};
+use crate::anti_entropy::debts::{PendingSync, StartupState};
 use crate::base::hash::HashSeed;
 use crate::base::id::{Actor, NodeId};
 use crate::base::time::UnixMs;
-use crate::command::row::does::Mending;
-use crate::command::row::spec::Run;
+use crate::command::row::does::AdminCommand;
+use crate::command::row::spec::ExecKind;
 use crate::metrics::counters::Metrics;
 use crate::peer;
 use crate::peer::keyring::Keyring;
-use crate::peer::options::Secret;
-use crate::peer::stream::Bounds;
+use crate::peer::options::ClusterSecret;
+use crate::peer::stream::BacklogLimits;
 use crate::resp::reply::Reply;
 use crate::ring::contract::Contract;
 use crate::ring::layout::Layout;
 use crate::ring::member::Address;
 use crate::ring::topology::Topology;
-use crate::storage::life::Life;
-use crate::storage::life::moved::AllMoved;
+use crate::storage::life::NodeState;
+use crate::storage::life::moved::AddressChangeMap;
 use crate::storage::log::Log;
 use crate::storage::store::Store;
-use crate::value::token::Seal;
+use crate::value::token::TokenSigner;
 
-use channels::Channels;
-use channels::watching::Hearer;
+use channels::PubSub;
+use channels::watching::RequestOrigin;
 use cluster::Cluster;
-use cluster::adoption::addresses;
+use cluster::adoption::peer_addresses;
 use engine::Engine;
-use engine::damaged::Losses;
-use links::Links;
-use mend::Mend;
-use request::Requests;
+use engine::damaged::DataLoss;
+use links::Replication;
+use mend::RepairService;
+use request::Executor;
 use task::batch::{Batch, ReplyTo};
-use task::replies::Replies;
-use task::watches::Watches;
-use task::{Outcome, Request, Submitted};
+use task::replies::ReplyQueue;
+use task::watches::WatchedKeys;
+use task::{Request, RequestOutcome, Submitted};
 
-/// How often what has waited too long, and keys that have expired, are looked for.
+/// Interval between checks for timeouts and expired keys.
 const TICK: Duration = Duration::from_millis(50);
 
-/// Ticks between two looks at the engine's counts: what it takes to gather them is not nothing.
-const COUNT_EVERY: u32 = 10;
+/// Ticks between two samples of the engine's statistics, which are not free to collect.
+const STATS_EVERY_TICKS: u32 = 10;
 
-/// What a node must be told before it can start.
+/// Startup configuration of a node.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// Who the members are and who holds what.
+    /// The members and the placement of vnodes.
     pub topology: Topology,
-    /// The contract of the default keyspace, however few members there are.
+    /// The contract of the default keyspace, regardless of the number of members.
     pub contract: Contract,
-    /// What this node agrees to. All are spread as long as one of them is to be.
+    /// The layout that this node accepts. The cluster stays `spread` while any node is set to it.
     pub layout: Layout,
-    /// The cluster's shared secret, and behind it others that are accepted while it is changed.
-    pub secrets: Vec<Secret>,
-    /// What authenticates peers: those secrets, with the password in the place of an empty one.
+    /// The cluster's shared secret, followed by others that are accepted during rotation.
+    pub secrets: Vec<ClusterSecret>,
+    /// Keys for peer authentication: the secrets, with the password replacing an empty one.
     pub keyring: Arc<Keyring>,
-    /// The contract that the topology's is changed to or from, if it is.
-    pub contract_also: Option<Contract>,
+    /// During a contract change, the contract that the topology's is changing to or from.
+    pub transition_contract: Option<Contract>,
     /// How long a request may wait for peers, in milliseconds.
     pub request_timeout_ms: u32,
     /// Serve vnodes whose log lost records although no replica can restore them.
     pub accept_damage: bool,
-    /// What is kept for a peer that does not acknowledge.
-    pub stream_backlog: Bounds,
-    /// The most that a segment of the log takes, in bytes.
+    /// Limits on the replication backlog for a peer that does not acknowledge.
+    pub stream_backlog: BacklogLimits,
+    /// Maximum size of a WAL segment, in bytes.
     pub segment_size: u32,
-    /// In how many milliseconds each vnode is compared once with each other replica; 0: only when
-    /// something may have been missed.
+    /// Anti-entropy interval per vnode and replica, in milliseconds; 0: only when writes may have
+    /// been missed.
     pub exchange_interval_ms: u64,
-    /// The most bytes a second that exchanges send to all peers together; 0: no limit.
+    /// Rate limit for exchanges with all peers together, in bytes per second; 0: no limit.
     pub exchange_rate: u64,
-    /// The most bytes that this node holds for others that are away.
+    /// Maximum bytes of hints stored for unreachable replicas.
     pub hints_max: u64,
-    /// Where clients find this node, if that is elsewhere than for its peers.
-    pub clients_at: Option<Address>,
-    /// Which members are elsewhere than the topology says, and where this node was first.
-    pub moved: AllMoved,
-    /// Where this node stands; none: as the cluster knows it.
+    /// The address advertised to clients, if it differs from the one for peers.
+    pub client_address: Option<Address>,
+    /// Members whose address differs from the topology's, and this node's original address.
+    pub moved_members: AddressChangeMap,
+    /// This node's zone; `None` keeps the one that the cluster has recorded.
     pub zone: Option<String>,
-    /// After so many milliseconds a lost member is removed; 0: only by people.
+    /// Milliseconds after which a lost member is removed; 0: only by an operator.
     pub remove_lost_after_ms: u64,
 }
 
-/// One running node: its parts, each of which knows only those that stand before it.
+/// One running node. Each of its six components uses only those declared before it.
 pub struct Node {
     metrics: Arc<Metrics>,
-    meta: meta::Meta,
-    search: shifts::Search,
-    /// Held while a topology is taken over.
-    adopting: tokio::sync::Mutex<()>,
-    /// The keys of this node and their log.
+    meta: meta::MetaDriver,
+    prefix_search: shifts::PrefixSearch,
+    /// Held while a topology is applied.
+    apply_lock: tokio::sync::Mutex<()>,
+    /// The local store and WAL.
     pub engine: Arc<Engine>,
-    /// Who is there, and what all agree on.
+    /// Membership, routing and shared configuration.
     pub cluster: Arc<Cluster>,
-    /// The streams to the peers.
-    pub links: Arc<Links>,
-    /// Who listens to what is published.
-    pub channels: Arc<Channels>,
-    /// What clients and peers have asked for.
-    pub requests: Arc<Requests>,
-    /// What brings replicas together again.
-    pub mend: Arc<Mend>,
+    /// The replication streams to the peers.
+    pub replication: Arc<Replication>,
+    /// Subscriptions, client tracking and monitors.
+    pub pubsub: Arc<PubSub>,
+    /// Executes the requests of clients and peers.
+    pub executor: Arc<Executor>,
+    /// Anti-entropy, hinted handoff and recovery.
+    pub repair: Arc<RepairService>,
 }
 
 impl std::fmt::Debug for Node {
@@ -172,61 +173,70 @@ pub fn now() -> UnixMs {
 }
 
 impl Node {
-    /// A node that knows nothing yet and talks to nobody. Without a log it keeps values in memory
-    /// only.
-    pub fn new(options: Options, log: Option<Arc<Log>>, life: Arc<Life>) -> Arc<Node> {
-        let seed = life.seed();
-        let mut by = options.secrets.iter().map(|secret| hash_seed(&secret.0));
-        let seal = Seal::of(seed).by(by.next().expect("a secret, if an empty one"), by.next());
+    /// Creates a node that has loaded no data and has no links yet. Without a WAL it keeps values
+    /// in memory only.
+    pub fn new(options: Options, log: Option<Arc<Log>>, node_state: Arc<NodeState>) -> Arc<Node> {
+        let seed = node_state.seed();
+        let mut seeds = options.secrets.iter().map(|secret| hash_seed(&secret.0));
+        let signer = TokenSigner::new(seed)
+            .with_secrets(seeds.next().expect("a secret, if an empty one"), seeds.next());
         let store = match &log {
             Some(log) => Store::with_log(options.topology.main_vnodes(), seed, log.clone()),
             None => Store::new(options.topology.main_vnodes(), seed),
         };
-        let store = Arc::new(store.sealed_by(seal));
-        let actor = Actor::new(options.node, life.boot());
+        let store = Arc::new(store.with_token_signer(signer));
+        let actor = Actor::new(options.node, node_state.boot());
         let metrics = Arc::<Metrics>::default();
-        let engine = Engine::new(store, log, life, actor, options.segment_size, &metrics);
+        let engine = Engine::new(store, log, node_state, actor, options.segment_size, &metrics);
         let engine = Arc::new(engine);
-        let cluster = Arc::new(Cluster::new(&options, &engine.life, &metrics));
-        cluster.note_sole(&engine);
+        let cluster = Arc::new(Cluster::new(&options, &engine.node_state, &metrics));
+        cluster.mark_only_replicas(&engine);
         let timeout_ms = options.request_timeout_ms;
-        let links = Links::new(&cluster, options.stream_backlog, timeout_ms, &metrics);
-        let links = Arc::new(links);
-        let channels = Arc::new(Channels::new(&cluster, &links));
-        let requests = Requests::new(&engine, &cluster, &links, &channels, timeout_ms, &metrics);
-        let mend = Arc::new(Mend::new(&requests, &options));
-        let adopting = tokio::sync::Mutex::new(());
-        let meta = meta::Meta::new(options.contract, options.remove_lost_after_ms, options.zone);
+        let replication = Replication::new(&cluster, options.stream_backlog, timeout_ms, &metrics);
+        let replication = Arc::new(replication);
+        let pubsub = Arc::new(PubSub::new(&cluster, &replication));
+        let executor =
+            Executor::new(&engine, &cluster, &replication, &pubsub, timeout_ms, &metrics);
+        let repair = Arc::new(RepairService::new(&executor, &options));
+        let apply_lock = tokio::sync::Mutex::new(());
+        let meta =
+            meta::MetaDriver::new(options.contract, options.remove_lost_after_ms, options.zone);
         Arc::new(Node {
             meta,
-            search: shifts::Search::default(),
+            prefix_search: shifts::PrefixSearch::default(),
             metrics,
-            adopting,
+            apply_lock,
             engine,
             cluster,
-            links,
-            channels,
-            requests,
-            mend,
+            replication,
+            pubsub,
+            executor,
+            repair,
         })
     }
 
-    /// Begins to talk to the peers, and returns when they were heard from or do not answer.
-    /// `losses`: what this node may have lost since it last ran.
+    /// Connects to the peers, and returns once each has responded or timed out. `losses` is the
+    /// data that this node may have lost since it last ran.
     ///
     /// # Errors
-    /// The system gives no randomness. Nothing was started.
+    /// The system's random source failed. Nothing was started.
     pub async fn start(
         self: &Arc<Node>,
         peer_listener: TcpListener,
-        losses: &Losses,
+        losses: &DataLoss,
     ) -> std::io::Result<()> {
-        self.mend.note_damage(losses);
-        let given_up = self.engine.life.absences().given_up;
-        let past = Past { away: losses.away, unmet: self.mend.is_unmet(), given_up };
-        self.mend.tell_debts(|debts, out| debts.on_start(&past, self.cluster.moment(), out));
-        self.mend.begin_recovery(losses);
-        self.mend.recover_if_new()?;
+        self.repair.record_damage(losses);
+        let declared_dead = self.engine.node_state.absent_peers().declared_dead;
+        let past = StartupState {
+            is_restart: losses.was_down,
+            has_met_no_peer: self.repair.has_never_met_peer(),
+            abandoned: declared_dead,
+        };
+        self.repair.update_pending_sync(|pending, out| {
+            pending.on_start(&past, self.cluster.monotonic_now(), out)
+        });
+        self.repair.begin_recovery(losses);
+        self.repair.recover_if_new()?;
         let topology = self.cluster.topology();
         let secrets = &self.cluster.secrets;
         let options = peer::options::Options::new(
@@ -234,128 +244,129 @@ impl Node {
             self.engine.boot(),
             topology.cluster(),
             secrets[0].0.clone(),
-            addresses(&topology),
+            peer_addresses(&topology),
         );
         let options = peer::options::Options { keyring: self.cluster.keyring.clone(), ..options };
-        let inbox = Arc::new(inbox::NodeInbox::new(self.clone()));
-        self.links.start(peer::link::Links::start(options, inbox, peer_listener)?);
+        let inbox = Arc::new(inbox::NodePeerHandler::new(self.clone()));
+        self.replication.start(peer::link::PeerLinks::start(options, inbox, peer_listener)?);
         self.spawn_gossip();
-        self.mend.spawn_exchanges();
-        let handing_on = self.mend.clone();
-        tokio::spawn(async move { handing_on.hand_on_always().await });
-        let (tending, cluster) = (self.engine.clone(), self.cluster.clone());
-        tokio::spawn(
-            async move { tending.tend_trees_always(|| cluster.held_vnodes().collect()).await },
-        );
+        self.repair.spawn_exchanges();
+        let repair = self.repair.clone();
+        tokio::spawn(async move { repair.handoff_loop().await });
+        let (engine, cluster) = (self.engine.clone(), self.cluster.clone());
+        tokio::spawn(async move {
+            engine.scrub_trees_loop(|| cluster.replica_vnodes().collect()).await
+        });
         let freeing = self.engine.clone();
-        tokio::spawn(async move { freeing.free_always().await });
+        tokio::spawn(async move { freeing.lazy_free_loop().await });
         let ticking = self.clone();
-        tokio::spawn(async move { ticking.tick_always().await });
-        let watching = self.requests.clone();
-        tokio::spawn(async move { watching.watch_slow_always().await });
-        let expiring = self.requests.clone();
-        tokio::spawn(async move { expiring.expire_always().await });
-        let forgetting = self.mend.clone();
-        tokio::spawn(async move { forgetting.raise_floors_always().await });
-        self.cluster.hear_from_peers().await;
-        self.mend.tell_debts(Debts::on_greeted);
-        self.mend.watch_agreement();
-        self.look_whether_fenced();
+        tokio::spawn(async move { ticking.tick_loop().await });
+        let watching = self.executor.clone();
+        tokio::spawn(async move { watching.hedge_loop().await });
+        let expiring = self.executor.clone();
+        tokio::spawn(async move { expiring.expire_loop().await });
+        let collecting = self.repair.clone();
+        tokio::spawn(async move { collecting.tombstone_gc_loop().await });
+        self.cluster.wait_for_peer_contact().await;
+        self.repair.update_pending_sync(PendingSync::on_handshakes_done);
+        self.repair.poll_config_check();
+        self.check_fenced();
         self.spawn_meta();
         self.engine.loading.store(false, Ordering::Release);
         Ok(())
     }
 
-    /// Leaves to others what this node coordinates, before it closes its door.
+    /// Hands coordination of this node's vnodes over to other replicas. Call before closing the
+    /// listener.
     pub async fn leave(&self) {
-        self.requests.leave().await;
+        self.executor.leave().await;
     }
 
-    /// Closes all links after sending what waits.
+    /// Sends what is queued and closes all links.
     pub async fn shutdown(&self) {
-        self.end_adopting().await;
-        self.requests.release_waits().await;
-        self.say_goodbye();
-        if let Some(links) = self.links.running() {
-            links.shutdown().await;
+        self.stop_applying_topologies().await;
+        self.executor.release_blocked().await;
+        self.announce_shutdown();
+        if let Some(replication) = self.replication.running() {
+            replication.shutdown().await;
         }
     }
 
-    async fn tick_always(self: &Arc<Node>) {
-        let mut batch = self.requests.batch();
+    async fn tick_loop(self: &Arc<Node>) {
+        let mut batch = self.executor.batch();
         let mut ticks = tokio::time::interval(TICK);
-        for beat in 0u32.. {
+        for tick in 0u32.. {
             ticks.tick().await;
-            self.requests.begin(&mut batch);
-            self.requests.expire_inflight(&mut batch);
-            self.requests.expire_operations(&mut batch);
-            self.requests.tend_waits(&mut batch);
-            self.requests.tend_held(&mut batch);
-            self.mend.watch_log();
-            self.links.tick();
-            self.mend.watch_agreement();
-            self.mend.watch_absent();
-            self.mend.watch_recovery();
-            self.engine.watch_memory();
-            if beat.is_multiple_of(COUNT_EVERY) {
-                self.engine.count_upkeep();
-                self.engine.measure_fullness();
-                if self.engine.may_shrink_log() {
+            self.executor.begin(&mut batch);
+            self.executor.expire_inflight(&mut batch);
+            self.executor.expire_operations(&mut batch);
+            self.executor.poll_blocked(&mut batch);
+            self.executor.poll_handover_queue(&mut batch);
+            self.repair.poll_log_health();
+            self.replication.tick();
+            self.repair.poll_config_check();
+            self.repair.poll_absent_peers();
+            self.repair.poll_recovery();
+            self.engine.poll_memory();
+            if tick.is_multiple_of(STATS_EVERY_TICKS) {
+                self.engine.update_maintenance_metrics();
+                self.engine.measure_usage();
+                if self.engine.should_shrink_log() {
                     self.begin_rewrite();
                 }
-                self.links.reassure(&self.engine);
-                self.mend.watch_readiness();
-                self.keep_moved();
+                self.replication.send_keepalives(&self.engine);
+                self.repair.poll_readiness();
+                self.persist_moved_members();
             }
-            // Whoever waits is told by the next deadline.
-            let _ = self.requests.conclude(&mut batch).await;
+            // On failure, waiting requests are answered at their next deadline.
+            let _ = self.executor.commit_batch(&mut batch).await;
         }
     }
 
-    /// Runs a client's request. Either the reply is in `out` now, or it will come to the next
-    /// place of `replies`.
+    /// Runs a client's request. The reply is either in `out` on return, or delivered later to the
+    /// next position in `replies`.
     pub fn submit(
         self: &Arc<Node>,
         batch: &mut Batch,
         request: &Request<'_>,
         out: &mut Reply,
-        replies: &Arc<Replies>,
+        replies: &Arc<ReplyQueue>,
     ) -> Submitted {
-        let place = || ReplyTo::Session { replies: replies.clone(), place: replies.reserve() };
+        let place = || ReplyTo::Session { replies: replies.clone(), position: replies.reserve() };
         let outcome = match request.spec.run {
-            Run::Mend(Mending::Cluster | Mending::Join) => {
-                self.execute_changes(request, out, place)
+            ExecKind::Admin(AdminCommand::Cluster | AdminCommand::Join) => {
+                self.execute_cluster_command(request, out, place)
             }
-            Run::Mend(Mending::Keyspace) => self.execute_keyspace(request, out, place),
-            Run::Mend(what) => self.mend.execute(batch, request, what, out, place),
-            _ => self.requests.execute(batch, request, out, place),
+            ExecKind::Admin(AdminCommand::Keyspace) => self.execute_keyspace(request, out, place),
+            ExecKind::Admin(what) => self.repair.execute(batch, request, what, out, place),
+            _ => self.executor.execute(batch, request, out, place),
         };
         if !batch.slow.is_empty() {
-            self.requests.tell_slow(batch, &Hearer::Session(replies.clone()));
+            self.executor.report_slow(batch, &RequestOrigin::Session(replies.clone()));
         }
-        self.requests.serve_ready(batch);
+        self.executor.serve_blocked_clients(batch);
         outcome.into()
     }
 
-    /// Runs the request of a client that watches keys; what they hold comes to `watched`.
+    /// Runs a WATCH request; the current state of the keys is recorded in `watched`.
     pub fn watch(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
         out: &mut Reply,
-        replies: &Arc<Replies>,
-        watched: &Arc<Watches>,
+        replies: &Arc<ReplyQueue>,
+        watched: &Arc<WatchedKeys>,
         from: usize,
     ) -> Submitted {
         let (mark, replies) = (out.bytes.len(), replies.clone());
         let reply_to = || {
-            let place = replies.reserve();
-            let reply_to = Box::new(ReplyTo::Session { replies, place });
+            let position = replies.reserve();
+            let reply_to = Box::new(ReplyTo::Session { replies, position });
             ReplyTo::Watch { watched: watched.clone(), from, reply_to }
         };
-        let outcome = self.requests.execute(batch, request, out, reply_to);
-        if let Outcome::Replied(_) = outcome {
-            let reply = watched.hear(from, &out.bytes[mark..]);
+        let outcome = self.executor.execute(batch, request, out, reply_to);
+        if let RequestOutcome::Replied(_) = outcome {
+            let reply = watched.on_digests(from, &out.bytes[mark..]);
             out.bytes.truncate(mark);
             out.bytes.extend_from_slice(&reply);
         }

@@ -1,53 +1,53 @@
-//! What an operator may begin: a snapshot, and a compaction of the whole log. Each runs on a thread that
-//! may wait.
+//! Background jobs that an operator can start: a snapshot and a full WAL compaction. Each runs on a
+//! blocking thread.
 
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::engine::jobs::Turn;
+use super::engine::jobs::JobGuard;
 use super::{Node, now};
 
-/// A snapshot that was begun and not made yet.
+/// A snapshot that has been reserved but not written yet.
 #[derive(Debug)]
-pub struct Saving {
+pub struct PendingSnapshot {
     node: Arc<Node>,
-    turn: Turn,
+    guard: JobGuard,
 }
 
-impl Saving {
-    /// Makes the snapshot in `folder` on a thread that may wait, and tells `done` how it ended.
-    pub fn run(self, folder: PathBuf, done: impl FnOnce(io::Result<()>) + Send + 'static) {
-        let Saving { node, turn } = self;
+impl PendingSnapshot {
+    /// Writes the snapshot to `dir` on a blocking thread and calls `done` with the result.
+    pub fn run(self, dir: PathBuf, done: impl FnOnce(io::Result<()>) + Send + 'static) {
+        let PendingSnapshot { node, guard } = self;
         tokio::task::spawn_blocking(move || {
-            let outcome = node.engine.take_snapshot(&folder);
+            let outcome = node.engine.take_snapshot(&dir);
             match &outcome {
-                Ok(()) => tracing::info!(folder = %folder.display(), "snapshot made"),
-                Err(error) => tracing::error!(%error, "no snapshot"),
+                Ok(()) => tracing::info!(folder = %dir.display(), "snapshot written"),
+                Err(error) => tracing::error!(%error, "snapshot failed"),
             }
-            turn.end(outcome.is_ok());
+            guard.end(outcome.is_ok());
             done(outcome);
         });
     }
 }
 
 impl Node {
-    /// Begins a snapshot; none if one is under way.
-    pub fn begin_save(self: &Arc<Node>) -> Option<Saving> {
-        let turn = self.engine.snapshot.begin(now())?;
-        Some(Saving { node: self.clone(), turn })
+    /// Reserves a snapshot. Returns `None` if one is in progress.
+    pub fn begin_save(self: &Arc<Node>) -> Option<PendingSnapshot> {
+        let guard = self.engine.snapshot.begin(now())?;
+        Some(PendingSnapshot { node: self.clone(), guard })
     }
 
-    /// Begins to compact the whole log on a thread that may wait; `false` if that is under way.
+    /// Starts a full WAL compaction on a blocking thread. Returns `false` if one is in progress.
     pub fn begin_rewrite(self: &Arc<Node>) -> bool {
-        let Some(turn) = self.engine.rewrite.begin(now()) else { return false };
+        let Some(guard) = self.engine.rewrite.begin(now()) else { return false };
         let node = self.clone();
         tokio::task::spawn_blocking(move || {
             let outcome = node.engine.rewrite_log();
             if let Err(error) = &outcome {
-                tracing::error!(%error, "the log was not compacted");
+                tracing::error!(%error, "WAL compaction failed");
             }
-            turn.end(outcome.is_ok());
+            guard.end(outcome.is_ok());
         });
         true
     }

@@ -1,4 +1,5 @@
-//! This node's part in a [shift](crate::ring::shift): it looks for keys of the prefix, and tells who asked how it ended.
+//! This node's part in a [prefix move](crate::ring::shift): it searches for keys with the prefix
+//! and reports the outcome to the client.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,108 +9,114 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::base::id::VnodeId;
-use crate::meta::bound::Found;
+use crate::meta::bound::PrefixCheck;
 use crate::ring::contract::Contract;
 use crate::ring::database::{Database, name_of};
-use crate::ring::shift::Phase;
+use crate::ring::shift::MovePhase;
 use crate::ring::topology::{Epoch, Topology};
 
 use super::Node;
 
-/// So long is waited for a shift's end: every member looks at all of its keys twice.
-pub const SHIFT_MAX: Duration = Duration::from_secs(120);
+/// Timeout for a prefix move, in which every member scans all of its keys twice.
+pub const PREFIX_MOVE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How often it is looked whether that has come.
-const LOOK: Duration = Duration::from_millis(20);
+/// Interval between checks for completion.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What the node keeps for this file.
+/// State of the local search for keys with the moving prefix.
 #[derive(Debug, Default)]
-pub(super) struct Search {
-    /// For the phase since which epoch it was last begun.
-    begun: AtomicU64,
-    found: Mutex<Found>,
+pub(super) struct PrefixSearch {
+    /// The epoch of the phase for which the last search was started.
+    started_epoch: AtomicU64,
+    result: Mutex<PrefixCheck>,
 }
 
-impl Search {
-    fn note(&self, found: Found) {
-        let mut last = self.found.lock();
-        if found.since > last.since {
-            *last = found;
+impl PrefixSearch {
+    fn record(&self, result: PrefixCheck) {
+        let mut last = self.result.lock();
+        if result.since > last.since {
+            *last = result;
         }
     }
 }
 
 impl Node {
-    /// Does what the phase of a shift asks for, and tells what was found last.
-    pub(super) fn look_at_shift(self: &Arc<Node>) -> Found {
+    /// Does the local work of the current phase, and returns the latest search result.
+    pub(super) fn poll_prefix_move(self: &Arc<Node>) -> PrefixCheck {
         let topology = self.cluster.topology();
-        if let Some(shift) = topology.shift().filter(|one| one.since <= self.cluster.fenced().0) {
-            let since = Epoch(shift.since);
-            let is_new = || self.search.begun.swap(since.0, Ordering::AcqRel) != since.0;
-            match shift.phase {
-                Phase::Closed if !self.holds_hints() => {
-                    self.search.note(Found { since, has_keys: false });
+        if let Some(prefix_move) =
+            topology.prefix_move().filter(|one| one.since <= self.cluster.fenced().0)
+        {
+            let since = Epoch(prefix_move.since);
+            let is_new =
+                || self.prefix_search.started_epoch.swap(since.0, Ordering::AcqRel) != since.0;
+            match prefix_move.phase {
+                MovePhase::Closed if !self.has_hints() => {
+                    self.prefix_search.record(PrefixCheck { since, has_keys: false });
                 }
-                Phase::Asked | Phase::Drained if is_new() => {
+                MovePhase::Requested | MovePhase::Drained if is_new() => {
                     let (node, topology, prefix) =
-                        (self.clone(), topology.clone(), shift.prefix.clone());
+                        (self.clone(), topology.clone(), prefix_move.prefix.clone());
                     tokio::task::spawn_blocking(move || {
                         let has_keys = node.has_keys(&topology, &prefix);
-                        node.search.note(Found { since, has_keys });
+                        node.prefix_search.record(PrefixCheck { since, has_keys });
                     });
                 }
                 _ => {}
             }
         }
-        *self.search.found.lock()
+        *self.prefix_search.result.lock()
     }
 
-    fn holds_hints(&self) -> bool {
+    fn has_hints(&self) -> bool {
         let routes = &self.cluster.routes;
-        let mut others = self.cluster.vnodes().filter(|&vnode| !routes.holds(vnode, routes.me()));
-        others.any(|vnode| self.engine.store.counts(vnode).held > 0)
+        let mut others =
+            self.cluster.vnodes().filter(|&vnode| !routes.receives_writes(vnode, routes.me()));
+        others.any(|vnode| self.engine.store.counts(vnode).key_count > 0)
     }
 
-    /// Whether this node has a key of a prefix in any database, but for those of keyspaces with longer ones.
+    /// Whether this node stores a key with `prefix` in any database, ignoring keyspaces with longer
+    /// prefixes.
     fn has_keys(&self, topology: &Topology, prefix: &[u8]) -> bool {
         let keyspaces = topology.keyspaces();
-        let is_meant = |stored: &[u8]| {
+        let is_match = |stored: &[u8]| {
             let name = name_of(stored);
             name.starts_with(prefix)
-                && Database::of(stored) != Database::OWN
+                && Database::of(stored) != Database::INTERNAL
                 && keyspaces.of(name).is_none_or(|one| one.prefix.len() <= prefix.len())
         };
         topology.vnodes_in(keyspaces.ring_of(prefix)).any(|vnode| {
             let mut is_any = false;
             self.engine.store.read(VnodeId(vnode), super::now(), |keys| {
-                keys.scan(0..1 << 16, |key, _| is_any |= is_meant(key));
+                keys.scan(0..1 << 16, |key, _| is_any |= is_match(key));
             });
             is_any
         })
     }
 
-    /// Waits until all nodes in reach go by the end of a shift, by which a prefix has this contract, or none.
+    /// Waits until all reachable nodes have applied the end of the prefix move that gives `prefix`
+    /// this contract, or none.
     ///
     /// # Errors
-    /// It has failed, or nobody knows; an error reply's text.
-    pub(super) async fn await_shift(
+    /// The move failed or its outcome is unknown; the text of the error reply.
+    pub(super) async fn wait_for_prefix_move(
         &self,
         prefix: &[u8],
         contract: Option<Contract>,
     ) -> Result<(), String> {
-        let deadline = Instant::now() + SHIFT_MAX;
+        let deadline = Instant::now() + PREFIX_MOVE_TIMEOUT;
         while Instant::now() < deadline {
             let topology = self.cluster.topology();
             let own = topology.keyspaces().of(prefix).filter(|one| one.prefix == prefix);
             let is_done = own.and_then(|one| one.contract) == contract;
-            match topology.shift().filter(|one| one.prefix == prefix).map(|one| one.phase) {
+            match topology.prefix_move().filter(|one| one.prefix == prefix).map(|one| one.phase) {
                 _ if is_done && self.cluster.fenced() >= topology.epoch() => return Ok(()),
-                Some(Phase::Failed(why)) if !is_done => return Err(why.to_string()),
-                // The next one has begun already.
+                Some(MovePhase::Failed(why)) if !is_done => return Err(why.to_string()),
+                // The next move has already started.
                 None if !is_done => break,
-                _ => sleep(LOOK).await,
+                _ => sleep(POLL_INTERVAL).await,
             }
         }
-        Err("UNCERTAIN it was begun: KV.KEYSPACE LIST tells whether it was done".to_owned())
+        Err("UNCERTAIN the change was started: check KV.KEYSPACE LIST for its result".to_owned())
     }
 }

@@ -1,56 +1,57 @@
-//! What this node tells of each member, for KV.STATUS and INFO.
+//! Per-member status for KV.STATUS and INFO.
 
 use crate::base::id::NodeId;
-use crate::base::size::short;
+use crate::base::size::format_bytes;
 use crate::base::time::UnixMs;
-use crate::coordinator::route::Reach;
-use crate::membership::fullness::{Fullness, Part, fullest};
-use crate::membership::gossip::{MemberState, View};
-use crate::membership::heartbeat::Own;
-use crate::peer::stream::Lag;
+use crate::coordinator::route::Reachability;
+use crate::membership::fullness::{MemberUsage, ResourceUsage, fullest};
+use crate::membership::gossip::{GossipView, MemberState};
+use crate::membership::heartbeat::GossipReport;
+use crate::peer::stream::ReplicationLag;
 
 use super::Node;
 
 /// One member as this node sees it, for reports.
 #[derive(Clone, PartialEq, Debug)]
 pub struct MemberStatus {
-    /// Which.
+    /// The member's id.
     pub node: NodeId,
     /// Whether it is this node.
     pub is_me: bool,
-    /// What routing believes.
-    pub reach: Reach,
-    /// What gossip believes; of this node only that it is alive.
+    /// Its reachability in the routing table.
+    pub reachability: Reachability,
+    /// Its gossip state; always alive for this node.
     pub state: MemberState,
-    /// How sure it is that it is silent; 0 of this node.
+    /// The phi accrual suspicion level; 0 for this node.
     pub phi: f64,
-    /// Milliseconds since it was heard.
+    /// Milliseconds since its last heartbeat.
     pub silence_ms: u64,
-    /// What it says of itself; `None`: it was never heard.
-    pub own: Option<Own>,
-    /// How far its clock is ahead of this node's; of this node: how far the median of all is.
-    pub clock_ms: Option<i64>,
-    /// Whether it says that its clock is off.
-    pub clock_off: bool,
-    /// Milliseconds since others heard of it what this node has not.
-    pub elsewhere_ms: Option<u64>,
-    /// Members that suspect it, too.
+    /// Its latest report about itself; `None` if none has arrived.
+    pub report: Option<GossipReport>,
+    /// How far its clock is ahead of this node's; for this node, how far the median of all clocks
+    /// is.
+    pub clock_offset_ms: Option<i64>,
+    /// Whether it reports that its clock is skewed.
+    pub is_clock_skewed: bool,
+    /// Milliseconds since other members received a heartbeat from it that this node did not.
+    pub seen_by_others_ms: Option<u64>,
+    /// Other members that suspect it.
     pub suspected_by: Vec<NodeId>,
-    /// Changes it has not acknowledged.
+    /// Replicated writes that it has not acknowledged.
     pub lag_changes: u64,
-    /// Milliseconds that the oldest of them has waited.
+    /// Age of the oldest unacknowledged write, in milliseconds.
     pub lag_ms: u64,
-    /// Keys that this node holds for it until it is back.
+    /// Keys for which this node stores hints for it.
     pub hints: u64,
-    /// When an exchange with it was last through.
+    /// When the last exchange with it completed.
     pub last_exchange: Option<UnixMs>,
 }
 
 impl Node {
-    /// What this node says of itself.
-    pub(super) fn own_word(&self) -> Own {
-        let own = self.cluster.own_word(self.cluster.counts(&self.engine));
-        Own { fullness: Some(self.engine.fullness()), ..own }
+    /// This node's report about itself.
+    pub(super) fn own_report(&self) -> GossipReport {
+        let own = self.cluster.own_report(self.cluster.is_quorum_eligible(&self.engine));
+        GossipReport { fullness: Some(self.engine.usage()), ..own }
     }
 
     /// All members as this node sees them, in the order of their ids.
@@ -59,25 +60,26 @@ impl Node {
         topology.members().iter().map(|member| self.member_status(member.node)).collect()
     }
 
-    /// The member that has used the greatest part of its memory, and the one of its disk. Who is away counts with what it
-    /// said last, or a cluster would seem to have room whenever its fullest node restarts.
-    pub fn fullest(&self) -> [Option<(NodeId, Part)>; 2] {
+    /// The members with the highest relative memory use and disk use. An unreachable member counts
+    /// with its last report; otherwise the cluster would seem to have space whenever its fullest
+    /// node restarts.
+    pub fn highest_usage(&self) -> [Option<(NodeId, ResourceUsage)>; 2] {
         let all = self.member_statuses();
-        let of = |part: fn(Fullness) -> Part| {
-            fullest(all.iter().filter_map(|one| Some((one.node, part(one.own?.fullness?)))))
+        let of = |part: fn(MemberUsage) -> ResourceUsage| {
+            fullest(all.iter().filter_map(|one| Some((one.node, part(one.report?.fullness?)))))
         };
-        [of(|fullness| fullness.memory), of(|fullness| fullness.disk)]
+        [of(|usage| usage.memory), of(|usage| usage.disk)]
     }
 
     /// One line for each member that cannot write to its disk, and so holds up a change of members.
     pub(super) fn disk_stall_lines(&self) -> Vec<String> {
         let line = |member: MemberStatus| {
-            let disk = member.own.and_then(|own| own.fullness).unwrap_or_default().disk;
+            let disk = member.report.and_then(|own| own.fullness).unwrap_or_default().disk;
             // The WAL may still have preallocated space while no topology can be saved.
             let is_full = disk.limit > 0 && disk.used >= disk.limit;
             let usage = match disk.limit {
                 0 => String::new(),
-                limit => format!(" ({} of {} used)", short(disk.used), short(limit)),
+                limit => format!(" ({} of {} used)", format_bytes(disk.used), format_bytes(limit)),
             };
             let node = member.node;
             (is_full || self.cluster.is_log_failing(node, &self.engine)).then(|| {
@@ -88,38 +90,38 @@ impl Node {
     }
 
     fn member_status(&self, node: NodeId) -> MemberStatus {
-        let now = self.cluster.moment();
-        let view = self.cluster.view(node, now);
+        let now = self.cluster.monotonic_now();
+        let view = self.cluster.gossip_view(node, now);
         let is_me = node == self.cluster.id();
-        let lag = if is_me { Lag::default() } else { self.links.lag_of(node) };
-        let own_view = || self.cluster.own_view(self.own_word(), now);
-        let View {
+        let lag = if is_me { ReplicationLag::default() } else { self.replication.lag_of(node) };
+        let own_view = || self.cluster.own_gossip_view(self.own_report(), now);
+        let GossipView {
             state,
             phi,
             silence_ms,
-            elsewhere_ms,
-            own,
-            clock_off,
-            clock_ms,
+            indirect_ms: seen_by_others_ms,
+            report,
+            clock_skewed: is_clock_skewed,
+            clock_offset_ms,
             suspected_by,
             ..
         } = view.unwrap_or_else(own_view);
         MemberStatus {
             node,
             is_me,
-            reach: self.cluster.reach(node),
+            reachability: self.cluster.reachability(node),
             state,
             phi,
             silence_ms,
-            own,
-            clock_ms,
-            clock_off,
-            elsewhere_ms,
+            report,
+            clock_offset_ms,
+            is_clock_skewed,
+            seen_by_others_ms,
             suspected_by,
             lag_changes: lag.changes,
             lag_ms: lag.ms,
-            hints: self.mend.hints_for(node).0 as u64,
-            last_exchange: self.mend.last_exchange(node),
+            hints: self.repair.hints_for(node).0 as u64,
+            last_exchange: self.repair.last_exchange(node),
         }
     }
 }

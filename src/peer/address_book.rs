@@ -1,13 +1,14 @@
-//! Where each peer is dialed: where this node was told that it is, and where else it may be by now.
+//! Peer addresses: the configured address of each peer, and alternates to which it may have moved.
 //!
 //! ```text
-//!  told ──► dialed first ──fails──► elsewhere, as the peer or others say ──found──► that is dialed first from then on
+//!  configured ──► tried first ──fails──► alternates from hints ──found──► new primary
 //! ```
 //!
-//! Whoever answers proves that it is the peer, so a wrong address costs an attempt and nothing else.
+//! The handshake authenticates the peer, so a wrong address only costs an attempt.
 //!
-//! Invariant: a process that was found where it was told is not looked for elsewhere. Nodes may reach each other by
-//! addresses of their own, and a network that is cut is no peer that has moved.
+//! Invariant: a process that was found at its primary address is not sought elsewhere. Nodes may
+//! reach each other through private addresses, and a network partition must not be mistaken for a
+//! move.
 
 use std::collections::BTreeMap;
 
@@ -15,114 +16,116 @@ use parking_lot::Mutex;
 
 use crate::base::id::NodeId;
 
-/// Most addresses that are kept for a peer beside the first.
-const OTHERS_MAX: usize = 4;
+/// Maximum alternate addresses per peer.
+const ALTERNATES_MAX: usize = 4;
 
-/// An address where a peer may be, `host:port`.
+/// An address at which a peer may be reachable.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Hint {
-    /// Who may be there.
+pub struct AddressHint {
+    /// The peer.
     pub node: NodeId,
-    /// Where.
-    pub at: String,
-    /// The run of its process, if that says so itself.
-    pub run: Option<u64>,
+    /// The address, `host:port`.
+    pub address: String,
+    /// The run id of the peer's process, if that process reported the address itself.
+    pub run_id: Option<u64>,
 }
 
 #[derive(Debug, Default)]
-struct Page {
-    first: String,
-    /// The run of its process that was found there last.
-    found: Option<u64>,
-    /// The newest last.
-    others: Vec<(String, Option<u64>)>,
+struct PeerAddresses {
+    primary: String,
+    /// The run id of the process last found at the primary address.
+    confirmed_run_id: Option<u64>,
+    /// Oldest first.
+    alternates: Vec<(String, Option<u64>)>,
 }
 
-/// See the head of this file.
+/// The primary and alternate addresses of all peers.
 #[derive(Debug, Default)]
-pub struct AddressBook(Mutex<BTreeMap<NodeId, Page>>);
+pub struct AddressBook(Mutex<BTreeMap<NodeId, PeerAddresses>>);
 
-impl Page {
-    fn note(&mut self, at: String, run: Option<u64>) {
-        if at == self.first {
+impl PeerAddresses {
+    fn add_alternate(&mut self, address: String, run_id: Option<u64>) {
+        if address == self.primary {
             return;
         }
-        let known = self.others.iter().position(|(other, _)| *other == at);
-        // Hearsay does not undo what a process has said of itself.
-        let said = known.and_then(|nth| self.others.remove(nth).1);
-        if self.others.len() == OTHERS_MAX {
-            self.others.remove(0);
+        let known = self.alternates.iter().position(|(other, _)| *other == address);
+        // A third-party hint does not erase what the process reported itself.
+        let reported = known.and_then(|nth| self.alternates.remove(nth).1);
+        if self.alternates.len() == ALTERNATES_MAX {
+            self.alternates.remove(0);
         }
-        self.others.push((at, run.or(said)));
+        self.alternates.push((address, run_id.or(reported)));
     }
 
-    fn may_be_at(&self, run: Option<u64>) -> bool {
-        match run {
-            Some(run) => self.found != Some(run),
-            None => self.found.is_none(),
+    fn is_worth_trying(&self, run_id: Option<u64>) -> bool {
+        match run_id {
+            Some(run_id) => self.confirmed_run_id != Some(run_id),
+            None => self.confirmed_run_id.is_none(),
         }
     }
 }
 
 impl AddressBook {
-    /// These are there, as this node is told.
-    pub fn tell(&self, members: &BTreeMap<NodeId, String>) {
-        let mut pages = self.0.lock();
-        for (&node, at) in members {
-            let page = pages.entry(node).or_default();
-            if page.first != *at {
-                let before = std::mem::replace(&mut page.first, at.clone());
-                page.others.retain(|(other, _)| other != at);
-                page.found = None;
+    /// Sets the configured addresses of these members.
+    pub fn set_configured(&self, members: &BTreeMap<NodeId, String>) {
+        let mut peers = self.0.lock();
+        for (&node, address) in members {
+            let peer = peers.entry(node).or_default();
+            if peer.primary != *address {
+                let before = std::mem::replace(&mut peer.primary, address.clone());
+                peer.alternates.retain(|(other, _)| other != address);
+                peer.confirmed_run_id = None;
                 if !before.is_empty() {
-                    page.note(before, None);
+                    peer.add_alternate(before, None);
                 }
             }
         }
     }
 
-    /// A peer may be there. Of strangers nothing is noted.
-    pub fn hint(&self, hint: Hint) {
-        if let Some(page) = self.0.lock().get_mut(&hint.node) {
-            page.note(hint.at, hint.run);
+    /// Adds an alternate address for a peer. Hints about non-members are ignored.
+    pub fn add_hint(&self, hint: AddressHint) {
+        if let Some(peer) = self.0.lock().get_mut(&hint.node) {
+            peer.add_alternate(hint.address, hint.run_id);
         }
     }
 
-    /// `node` is no member any more.
-    pub fn forget(&self, node: NodeId) {
+    /// Removes a node that is no longer a member.
+    pub fn remove(&self, node: NodeId) {
         self.0.lock().remove(&node);
     }
 
-    /// Where `node` is dialed first; empty for strangers.
-    pub fn first(&self, node: NodeId) -> String {
-        self.0.lock().get(&node).map_or(String::new(), |page| page.first.clone())
+    /// The address at which `node` is tried first; empty for non-members.
+    pub fn primary(&self, node: NodeId) -> String {
+        self.0.lock().get(&node).map_or(String::new(), |peer| peer.primary.clone())
     }
 
-    /// Where to look for `node`, one after the other. What is heard meanwhile is for the next attempt: it may only have
-    /// begun to listen since this one failed.
-    pub fn places(&self, node: NodeId) -> Vec<String> {
-        let pages = self.0.lock();
-        let Some(page) = pages.get(&node) else { return Vec::new() };
-        let others = page.others.iter().rev().filter(|(_, run)| page.may_be_at(*run));
-        std::iter::once(&page.first).chain(others.map(|(at, _)| at)).cloned().collect()
+    /// The addresses to try for `node`, in order. Hints that arrive during an attempt are for the
+    /// next one: the peer may have started listening only after this attempt failed.
+    pub fn candidates(&self, node: NodeId) -> Vec<String> {
+        let peers = self.0.lock();
+        let Some(peer) = peers.get(&node) else { return Vec::new() };
+        let others =
+            peer.alternates.iter().rev().filter(|(_, run_id)| peer.is_worth_trying(*run_id));
+        std::iter::once(&peer.primary).chain(others.map(|(address, _)| address)).cloned().collect()
     }
 
-    /// Whether `node` may still be there, after the places before did not do.
-    pub fn may_be_at(&self, node: NodeId, at: &str) -> bool {
-        self.places(node).iter().any(|place| place == at)
+    /// Whether an address is still worth trying, after the earlier ones failed.
+    pub fn is_candidate(&self, node: NodeId, address: &str) -> bool {
+        self.candidates(node).iter().any(|candidate| candidate == address)
     }
 
-    /// `node`, in this `run` of its process, has answered there. Whether it is dialed there first only from now on.
-    pub fn found(&self, node: NodeId, at: &str, run: u64) -> bool {
-        let mut pages = self.0.lock();
-        let Some(page) = pages.get_mut(&node) else { return false };
-        page.found = Some(run);
-        if page.first == at {
+    /// Records that process `run_id` of `node` responded at this address. Returns whether the
+    /// primary address changed.
+    pub fn record_found(&self, node: NodeId, address: &str, run_id: u64) -> bool {
+        let mut peers = self.0.lock();
+        let Some(peer) = peers.get_mut(&node) else { return false };
+        peer.confirmed_run_id = Some(run_id);
+        if peer.primary == address {
             return false;
         }
-        page.others.retain(|(other, _)| other != at);
-        let before = std::mem::replace(&mut page.first, at.to_owned());
-        page.note(before, None);
+        peer.alternates.retain(|(other, _)| other != address);
+        let before = std::mem::replace(&mut peer.primary, address.to_owned());
+        peer.add_alternate(before, None);
         true
     }
 }
@@ -135,69 +138,69 @@ mod tests {
 
     fn book() -> AddressBook {
         let book = AddressBook::default();
-        book.tell(&BTreeMap::from([(PEER, "old:1".to_owned())]));
+        book.set_configured(&BTreeMap::from([(PEER, "old:1".to_owned())]));
         book
     }
 
-    fn hint(book: &AddressBook, at: &str, run: Option<u64>) {
-        book.hint(Hint { node: PEER, at: at.to_owned(), run });
+    fn hint(book: &AddressBook, address: &str, run_id: Option<u64>) {
+        book.add_hint(AddressHint { node: PEER, address: address.to_owned(), run_id });
     }
 
     fn tried(book: &AddressBook) -> Vec<String> {
-        book.places(PEER)
+        book.candidates(PEER)
     }
 
     #[test]
-    fn a_peer_that_has_moved_is_dialed_where_it_was_found() {
+    fn moved_peer_is_contacted_at_new_address() {
         let book = book();
         hint(&book, "new:1", Some(7));
         assert_eq!(tried(&book), ["old:1", "new:1"]);
-        assert!(book.found(PEER, "new:1", 7));
+        assert!(book.record_found(PEER, "new:1", 7));
         assert_eq!(
-            (tried(&book), book.first(PEER)),
+            (tried(&book), book.primary(PEER)),
             (vec!["new:1".to_owned()], "new:1".to_owned())
         );
-        assert!(!book.found(PEER, "new:1", 8));
-        // A later process of it may be anywhere, also where it was first.
+        assert!(!book.record_found(PEER, "new:1", 8));
+        // A later process of the peer may be anywhere, including its original address.
         hint(&book, "old:1", Some(9));
         assert_eq!(tried(&book), ["new:1", "old:1"]);
     }
 
     #[test]
-    fn one_that_was_found_where_it_was_told_is_looked_for_nowhere_else() {
+    fn peer_found_at_primary_is_not_sought_elsewhere() {
         let book = book();
         hint(&book, "inside:1", Some(7));
         hint(&book, "elsewhere:1", None);
-        assert!(!book.found(PEER, "old:1", 7));
-        assert_eq!(tried(&book), ["old:1"], "the network may be cut");
-        assert!(book.may_be_at(PEER, "old:1") && !book.may_be_at(PEER, "inside:1"));
+        assert!(!book.record_found(PEER, "old:1", 7));
+        assert_eq!(tried(&book), ["old:1"], "this may be a network partition");
+        assert!(book.is_candidate(PEER, "old:1") && !book.is_candidate(PEER, "inside:1"));
         hint(&book, "inside:1", Some(8));
-        assert_eq!(tried(&book), ["old:1", "inside:1"], "it was started anew");
+        assert_eq!(tried(&book), ["old:1", "inside:1"], "the peer restarted");
     }
 
     #[test]
-    fn a_peer_is_looked_for_where_it_says_that_it_is_whoever_says_so_too() {
+    fn self_reported_address_survives_third_party_hint() {
         for runs in [[Some(8), None], [None, Some(8)]] {
             let book = book();
-            assert!(!book.found(PEER, "old:1", 7));
-            runs.into_iter().for_each(|run| hint(&book, "new:1", run));
+            assert!(!book.record_found(PEER, "old:1", 7));
+            runs.into_iter().for_each(|run_id| hint(&book, "new:1", run_id));
             assert_eq!(tried(&book), ["old:1", "new:1"], "{runs:?}");
         }
     }
 
     #[test]
-    fn what_the_node_is_told_anew_comes_first() {
+    fn newly_configured_address_is_tried_first() {
         let book = book();
-        assert!(!book.found(PEER, "old:1", 7));
-        book.tell(&BTreeMap::from([(PEER, "told:1".to_owned())]));
+        assert!(!book.record_found(PEER, "old:1", 7));
+        book.set_configured(&BTreeMap::from([(PEER, "told:1".to_owned())]));
         assert_eq!(tried(&book), ["told:1", "old:1"]);
-        book.forget(PEER);
+        book.remove(PEER);
         hint(&book, "new:1", None);
         assert!(tried(&book).is_empty());
     }
 
     #[test]
-    fn few_addresses_are_kept() {
+    fn alternate_addresses_are_bounded() {
         let book = book();
         (0..9).for_each(|port| hint(&book, &format!("h:{port}"), None));
         assert_eq!(tried(&book), ["old:1", "h:8", "h:7", "h:6", "h:5"]);

@@ -1,8 +1,9 @@
-//! What one peer has still to take: how much waits for its socket, and how much it has not confirmed.
+//! Per-peer queue depth for backpressure: the bytes waiting for the socket, and the bytes not yet
+//! acknowledged.
 //!
-//! Whoever has much to send looks here first and waits: a peer that is slower than the clients who
-//! write must slow them down, not let memory fill up. The link's [`super::outbox::Outbox`] keeps the
-//! numbers; they cost it two stores, and a wake-up only where somebody waits.
+//! Senders check it and wait, so that a slow peer slows down the writing clients instead of
+//! exhausting memory. The link's [`super::outbox::Outbox`] updates the numbers, at the cost of two
+//! stores and, only if a task is waiting, a wake-up.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -10,47 +11,48 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// How long somebody waits before he looks again by himself: a peer may also be given up.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+/// How often a waiter rechecks without being woken, since the peer may also be declared dead.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// See the head of this file.
+/// The queued and unacknowledged bytes of one peer.
 #[derive(Debug, Default)]
-pub struct Burden {
+pub struct QueueDepth {
     queued: AtomicUsize,
-    unconfirmed: AtomicUsize,
-    is_awaited: AtomicBool,
-    eased: Notify,
+    unacked: AtomicUsize,
+    has_waiter: AtomicBool,
+    drained: Notify,
 }
 
-impl Burden {
-    /// Bytes of any kind that wait for the socket.
+impl QueueDepth {
+    /// Bytes of any kind waiting for the socket.
     pub fn queued(&self) -> usize {
         self.queued.load(Ordering::Relaxed)
     }
 
-    /// Bytes of changes that the peer has not confirmed, sent or not.
-    pub fn unconfirmed(&self) -> usize {
-        self.unconfirmed.load(Ordering::Relaxed)
+    /// Bytes of changes, sent or not, that the peer has not acknowledged.
+    pub fn unacked(&self) -> usize {
+        self.unacked.load(Ordering::Relaxed)
     }
 
-    /// It is so much now.
-    pub(super) fn set(&self, queued: usize, unconfirmed: usize) {
+    /// Publishes the current values.
+    pub(super) fn set(&self, queued: usize, unacked: usize) {
         self.queued.store(queued, Ordering::Relaxed);
-        self.unconfirmed.store(unconfirmed, Ordering::Relaxed);
-        if self.is_awaited.load(Ordering::Relaxed) {
-            self.eased.notify_one();
+        self.unacked.store(unacked, Ordering::Relaxed);
+        if self.has_waiter.load(Ordering::Relaxed) {
+            self.drained.notify_one();
         }
     }
 
-    /// Waits until `is_eased` says that it is little enough. For one at a time: the others keep their
-    /// turn elsewhere.
-    pub async fn eased(&self, is_eased: impl Fn() -> bool) {
-        // Before the first look, or what is taken between the look and the wait would wake nobody.
-        self.is_awaited.store(true, Ordering::SeqCst);
-        while !is_eased() {
-            let _ = timeout(LOOK_AGAIN, self.eased.notified()).await;
+    /// Waits until `is_drained` returns true. Supports one waiter at a time; others must queue
+    /// elsewhere.
+    pub async fn drained(&self, is_drained: impl Fn() -> bool) {
+        // Set the flag before the first check, or a drain between the check and the wait would be a
+        // lost wake-up.
+        self.has_waiter.store(true, Ordering::SeqCst);
+        while !is_drained() {
+            let _ = timeout(RECHECK_INTERVAL, self.drained.notified()).await;
         }
-        self.is_awaited.store(false, Ordering::Relaxed);
+        self.has_waiter.store(false, Ordering::Relaxed);
     }
 }
 
@@ -61,16 +63,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_waits_goes_on_when_enough_was_taken() {
-        let burden = Arc::new(Burden::default());
-        burden.set(100, 7);
-        let waiting = burden.clone();
-        let waiting = tokio::spawn(async move { waiting.eased(|| waiting.queued() < 50).await });
+    async fn waiter_resumes_when_queue_drains() {
+        let depth = Arc::new(QueueDepth::default());
+        depth.set(100, 7);
+        let waiting = depth.clone();
+        let waiting = tokio::spawn(async move { waiting.drained(|| waiting.queued() < 50).await });
         for left in (0..100).rev() {
             tokio::task::yield_now().await;
-            burden.set(left, 7);
+            depth.set(left, 7);
         }
-        waiting.await.expect("it goes on");
-        assert_eq!((burden.queued(), burden.unconfirmed()), (0, 7));
+        waiting.await.expect("the waiter finishes");
+        assert_eq!((depth.queued(), depth.unacked()), (0, 7));
     }
 }

@@ -1,23 +1,23 @@
-//! What one peer's links have done so far: plain counters, never reset.
+//! Per-peer link statistics: plain counters that are never reset.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A counter that only statistics read: it orders nothing.
+/// A relaxed counter for statistics only: it synchronizes nothing.
 #[derive(Debug, Default)]
-pub struct Count(AtomicU64);
+pub struct LinkCounter(AtomicU64);
 
-impl Count {
-    /// Counts `more`.
-    pub fn add(&self, more: u64) {
-        self.0.fetch_add(more, Ordering::Relaxed);
+impl LinkCounter {
+    /// Adds to the counter.
+    pub fn add(&self, count: u64) {
+        self.0.fetch_add(count, Ordering::Relaxed);
     }
 
-    /// Replaces the reading (of a gauge).
-    pub fn set(&self, reading: u64) {
-        self.0.store(reading, Ordering::Relaxed);
+    /// Sets the value, for use as a gauge.
+    pub fn set(&self, value: u64) {
+        self.0.store(value, Ordering::Relaxed);
     }
 
-    /// The reading.
+    /// The current value.
     pub fn read(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -25,25 +25,25 @@ impl Count {
 
 /// The counters of one peer, over all of its links.
 #[derive(Debug, Default)]
-pub struct Counters {
+pub struct PeerCounters {
     /// Bytes received after the handshake.
-    pub bytes_in: Count,
+    pub bytes_in: LinkCounter,
     /// Bytes sent after the handshake.
-    pub bytes_out: Count,
+    pub bytes_out: LinkCounter,
     /// Messages received, pings included.
-    pub frames_in: Count,
+    pub frames_in: LinkCounter,
     /// Messages sent, pings included.
-    pub frames_out: Count,
+    pub frames_out: LinkCounter,
     /// Reads from the socket that returned bytes.
-    pub reads: Count,
+    pub reads: LinkCounter,
     /// Writes to the socket.
-    pub flushes: Count,
+    pub flushes: LinkCounter,
     /// Links that came up.
-    pub links_up: Count,
+    pub links_up: LinkCounter,
     /// Links that went down.
-    pub links_down: Count,
-    /// Attempts to dial or to shake hands that failed.
-    pub attempts_failed: Count,
+    pub links_down: LinkCounter,
+    /// Failed connection or handshake attempts.
+    pub attempts_failed: LinkCounter,
     /// The last round trip of a ping, in microseconds; 0 before the first.
-    pub round_trip_us: Count,
+    pub round_trip_us: LinkCounter,
 }

@@ -1,15 +1,15 @@
-//! How messages lie on an open link: envelopes of whole frames.
+//! Framing on an established link: checksummed envelopes of whole frames.
 //!
 //! ```text
 //! | size u32 | crc32 of the frames u32 | crc32 of these eight bytes u32 | frames … |
 //! ```
 //!
-//! One flush is one envelope, cut where it grows past [`ENVELOPE_SIZE`] (a larger single frame
-//! travels alone in a larger envelope). The head has a checksum of its own, so that a damaged size
-//! is found at once, and not after waiting for bytes that nobody sends.
+//! One flush is one envelope, split where it exceeds [`ENVELOPE_SIZE`]; a larger single frame gets
+//! a larger envelope of its own. The header has its own checksum, so a corrupt size is detected
+//! immediately instead of after waiting for bytes that never come.
 //!
-//! Invariant: no byte of an envelope is looked at before its checksum was found right, and
-//! nothing is ever reserved because of a claimed size alone.
+//! Invariants: no byte of an envelope is interpreted before its checksum is verified, and no memory
+//! is reserved on the basis of a declared size alone.
 
 use std::fmt;
 
@@ -17,63 +17,63 @@ use crate::base::wire::{Cursor, WireError};
 
 use super::message::{Message, SIZE_PREFIX};
 
-/// Bytes of an envelope's head.
-pub const HEAD_SIZE: usize = 12;
+/// Size of an envelope header in bytes.
+pub const HEADER_SIZE: usize = 12;
 
-/// Where a flush is cut into several envelopes, in bytes: the reader holds one back until it is
-/// whole, so a long one costs latency.
+/// The size in bytes at which a flush is split into several envelopes. The reader buffers an
+/// envelope until it is complete, so large ones add latency.
 pub const ENVELOPE_SIZE: usize = 256 << 10;
 
-/// Why arriving bytes end the link. What was delivered before stays delivered.
+/// Why received bytes close the link. Messages delivered earlier stay delivered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FrameError {
     /// A checksum does not match.
     BadChecksum,
     /// An envelope or frame is larger than agreed.
     TooLarge {
-        /// The size it claims, in bytes.
+        /// The declared size in bytes.
         size: usize,
     },
-    /// A frame that cannot be read, or of an unknown kind.
+    /// A frame is malformed or of an unknown kind.
     Wire(WireError),
 }
 
 impl fmt::Display for FrameError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            FrameError::BadChecksum => f.write_str("a checksum does not match"),
+            FrameError::BadChecksum => f.write_str("checksum mismatch"),
             FrameError::TooLarge { size } => write!(f, "a frame of {size} bytes is over the limit"),
-            FrameError::Wire(error) => write!(f, "a frame cannot be read: {error}"),
+            FrameError::Wire(error) => write!(f, "malformed frame: {error}"),
         }
     }
 }
 
 impl std::error::Error for FrameError {}
 
-/// The head of the envelope that carries `frames`.
-pub fn head(frames: &[u8]) -> [u8; HEAD_SIZE] {
+/// The header of the envelope that carries `frames`.
+pub fn envelope_header(frames: &[u8]) -> [u8; HEADER_SIZE] {
     let size = u32::try_from(frames.len()).expect("an envelope is smaller than 4 GiB");
-    let mut head = [0; HEAD_SIZE];
-    head[..4].copy_from_slice(&size.to_le_bytes());
-    head[4..8].copy_from_slice(&crc32fast::hash(frames).to_le_bytes());
-    let check = crc32fast::hash(&head[..8]);
-    head[8..].copy_from_slice(&check.to_le_bytes());
-    head
+    let mut header = [0; HEADER_SIZE];
+    header[..4].copy_from_slice(&size.to_le_bytes());
+    header[4..8].copy_from_slice(&crc32fast::hash(frames).to_le_bytes());
+    let check = crc32fast::hash(&header[..8]);
+    header[8..].copy_from_slice(&check.to_le_bytes());
+    header
 }
 
-fn word(bytes: &[u8], at: usize) -> Option<u32> {
+fn read_u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     let word = bytes.get(at..at + 4)?;
     Some(u32::from_le_bytes(word.try_into().expect("four bytes were cut")))
 }
 
-/// The frame that `frames` begins with, its size prefix included. `None`: no whole frame.
+/// The first frame in `frames`, including its size prefix; `None` if it is incomplete.
 fn first_frame(frames: &[u8]) -> Option<&[u8]> {
-    let size = word(frames, 0)? as usize;
+    let size = read_u32_at(frames, 0)? as usize;
     frames.get(..SIZE_PREFIX.checked_add(size)?)
 }
 
-/// The largest frame of a run, without its size prefix, or `None` when they are not whole frames.
-pub fn largest(mut frames: &[u8]) -> Option<usize> {
+/// The size of the largest frame, without its prefix; `None` if the input is not whole frames.
+pub fn largest_frame_size(mut frames: &[u8]) -> Option<usize> {
     let mut largest = 0;
     while !frames.is_empty() {
         let frame = first_frame(frames)?;
@@ -83,18 +83,18 @@ pub fn largest(mut frames: &[u8]) -> Option<usize> {
     Some(largest)
 }
 
-/// Whole frames, one by one; what was not asked for stays in the slice they are cut from.
+/// An iterator over whole frames. Unconsumed frames stay in the underlying slice.
 #[derive(Debug)]
-pub struct Frames<'a, 'b>(&'b mut &'a [u8]);
+pub struct FrameIter<'a, 'b>(&'b mut &'a [u8]);
 
-impl<'a, 'b> Frames<'a, 'b> {
-    /// The frames of `frames`: our own, so anything but whole ones is a bug.
-    pub const fn of(frames: &'b mut &'a [u8]) -> Frames<'a, 'b> {
-        Frames(frames)
+impl<'a, 'b> FrameIter<'a, 'b> {
+    /// Iterates over `frames`. They are produced locally, so an incomplete frame is a bug.
+    pub const fn new(frames: &'b mut &'a [u8]) -> FrameIter<'a, 'b> {
+        FrameIter(frames)
     }
 }
 
-impl<'a> Iterator for Frames<'a, '_> {
+impl<'a> Iterator for FrameIter<'a, '_> {
     type Item = &'a [u8];
 
     fn next(&mut self) -> Option<&'a [u8]> {
@@ -107,22 +107,22 @@ impl<'a> Iterator for Frames<'a, '_> {
     }
 }
 
-/// Cuts whole frames into the runs that each go into one envelope.
+/// Splits whole frames into groups that each fill one envelope.
 #[derive(Debug)]
-pub struct Runs<'a> {
+pub struct EnvelopeSplitter<'a> {
     rest: &'a [u8],
-    /// Frames handed out so far.
+    /// Frames yielded so far.
     pub frames: u64,
 }
 
-impl<'a> Runs<'a> {
-    /// The runs of `frames`, which are whole frames: our own, so anything else is a bug.
-    pub const fn of(frames: &'a [u8]) -> Runs<'a> {
-        Runs { rest: frames, frames: 0 }
+impl<'a> EnvelopeSplitter<'a> {
+    /// Splits `frames`. They are produced locally, so an incomplete frame is a bug.
+    pub const fn new(frames: &'a [u8]) -> EnvelopeSplitter<'a> {
+        EnvelopeSplitter { rest: frames, frames: 0 }
     }
 }
 
-impl<'a> Iterator for Runs<'a> {
+impl<'a> Iterator for EnvelopeSplitter<'a> {
     type Item = &'a [u8];
 
     fn next(&mut self) -> Option<&'a [u8]> {
@@ -141,28 +141,28 @@ impl<'a> Iterator for Runs<'a> {
     }
 }
 
-/// What the front of a read buffer holds.
+/// The result of scanning the front of a read buffer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Scan {
-    /// Bytes of whole and undamaged envelopes.
-    pub whole: usize,
-    /// Bytes that the envelope behind them claims to need still. Only a claim.
+pub struct EnvelopeScan {
+    /// Bytes of complete, verified envelopes.
+    pub complete: usize,
+    /// Bytes still missing from the next envelope, according to its untrusted header.
     pub missing: usize,
 }
 
-/// Looks for whole envelopes at the front of `buffer` and checks them.
-/// Frames may be `frame_size_max` bytes (without their size prefix).
-pub fn scan(buffer: &[u8], frame_size_max: usize) -> Result<Scan, FrameError> {
+/// Finds and verifies the complete envelopes at the front of `buffer`. Frames may have up to
+/// `frame_size_max` bytes, without their size prefix.
+pub fn scan(buffer: &[u8], frame_size_max: usize) -> Result<EnvelopeScan, FrameError> {
     let size_max = ENVELOPE_SIZE.max(frame_size_max.saturating_add(SIZE_PREFIX));
-    let mut whole = 0;
+    let mut complete = 0;
     loop {
-        let rest = &buffer[whole..];
-        let Some(envelope) = rest.split_first_chunk::<HEAD_SIZE>() else {
-            return Ok(Scan { whole, missing: HEAD_SIZE - rest.len() });
+        let rest = &buffer[complete..];
+        let Some(envelope) = rest.split_first_chunk::<HEADER_SIZE>() else {
+            return Ok(EnvelopeScan { complete, missing: HEADER_SIZE - rest.len() });
         };
-        let (head, frames) = envelope;
-        let [size, crc, check] = [0, 4, 8].map(|at| word(head, at).expect("twelve bytes"));
-        if crc32fast::hash(&head[..8]) != check {
+        let (header, frames) = envelope;
+        let [size, crc, check] = [0, 4, 8].map(|at| read_u32_at(header, at).expect("twelve bytes"));
+        if crc32fast::hash(&header[..8]) != check {
             return Err(FrameError::BadChecksum);
         }
         let size = size as usize;
@@ -170,92 +170,93 @@ pub fn scan(buffer: &[u8], frame_size_max: usize) -> Result<Scan, FrameError> {
             return Err(FrameError::TooLarge { size });
         }
         let Some(frames) = frames.get(..size) else {
-            return Ok(Scan { whole, missing: size - frames.len() });
+            return Ok(EnvelopeScan { complete, missing: size - frames.len() });
         };
         if crc32fast::hash(frames) != crc {
             return Err(FrameError::BadChecksum);
         }
-        whole += HEAD_SIZE + size;
+        complete += HEADER_SIZE + size;
     }
 }
 
 /// The messages of one read, in the order they were sent.
 ///
-/// Pings, pongs and goodbyes are the link's own affair and do not show up. A frame that cannot be read
-/// ends the batch; the link is closed afterwards.
+/// Pings, pongs and goodbyes are handled by the link and not yielded. A malformed frame ends the
+/// batch, and the link is then closed.
 #[derive(Debug)]
-pub struct Batch<'a> {
-    /// Envelopes not begun yet; [`scan`] found them whole.
+pub struct MessageBatch<'a> {
+    /// Envelopes not opened yet, all verified by [`scan`].
     envelopes: &'a [u8],
-    /// What is left of the one begun.
+    /// The rest of the current envelope.
     frames: Cursor<'a>,
     frame_size_max: usize,
-    reps: u64,
+    stream_seq: u64,
     /// Changes read so far.
-    heard: u64,
-    miscounted: bool,
+    change_count: u64,
+    has_seq_mismatch: bool,
     /// Frames read so far, pings included.
     pub(crate) count: u64,
     pub(crate) ping: Option<u64>,
     pub(crate) pong: Option<u64>,
-    /// Whether the sender said that it leaves.
+    /// Whether the sender announced a graceful shutdown.
     pub(crate) goodbye: bool,
-    pub(crate) fault: Option<FrameError>,
+    pub(crate) error: Option<FrameError>,
 }
 
-impl<'a> Batch<'a> {
-    /// The messages of `envelopes`, which [`scan`] found whole. `reps` were received before.
-    pub(crate) const fn of_envelopes(
+impl<'a> MessageBatch<'a> {
+    /// The messages of `envelopes`, which [`scan`] has verified. `stream_seq` is the stream
+    /// sequence number so far.
+    pub(crate) const fn from_envelopes(
         envelopes: &'a [u8],
-        reps: u64,
+        stream_seq: u64,
         frame_size_max: usize,
-    ) -> Batch<'a> {
-        Batch {
+    ) -> MessageBatch<'a> {
+        MessageBatch {
             envelopes,
             frames: Cursor::new(&[]),
             frame_size_max,
-            reps,
-            heard: 0,
-            miscounted: false,
+            stream_seq,
+            change_count: 0,
+            has_seq_mismatch: false,
             count: 0,
             ping: None,
             pong: None,
             goodbye: false,
-            fault: None,
+            error: None,
         }
     }
 
-    /// The messages of bare `frames` as [`Message::encode`] makes them, after `reps` replicated
-    /// changes: for driving an inbox without a link.
-    pub const fn of_frames(frames: &'a [u8], reps: u64) -> Batch<'a> {
-        let mut batch = Batch::of_envelopes(&[], reps, usize::MAX);
+    /// The messages of bare `frames` as produced by [`Message::encode`], after `stream_seq`
+    /// replicated changes. For driving an inbox without a link.
+    pub const fn from_frames(frames: &'a [u8], stream_seq: u64) -> MessageBatch<'a> {
+        let mut batch = MessageBatch::from_envelopes(&[], stream_seq, usize::MAX);
         batch.frames = Cursor::new(frames);
         batch
     }
 
-    /// The stream sequence number of the last [`Message::Rep`] that this batch (or one before
-    /// it) gave out; 0 before the first. [`Message::Resume`] sets where it goes on, and
-    /// [`Message::CaughtUp`] says where the sender is.
-    pub const fn reps(&self) -> u64 {
-        self.reps
+    /// The stream sequence number of the last [`Message::Rep`] yielded by this batch or an earlier
+    /// one; 0 before the first. [`Message::Resume`] sets where it continues, and
+    /// [`Message::CaughtUp`] reports the sender's position.
+    pub const fn stream_seq(&self) -> u64 {
+        self.stream_seq
     }
 
-    /// How many changes this batch gave out so far.
-    pub const fn heard(&self) -> u64 {
-        self.heard
+    /// Number of changes that this batch has yielded so far.
+    pub const fn change_count(&self) -> u64 {
+        self.change_count
     }
 
-    /// Whether the sender, when it had nothing to send again, had counted other changes than came
-    /// here. The two count alike from then on.
-    pub const fn miscounted(&self) -> bool {
-        self.miscounted
+    /// Whether the sender's sequence number at the end of its backlog differed from the one counted
+    /// here. Both ends agree from then on.
+    pub const fn has_seq_mismatch(&self) -> bool {
+        self.has_seq_mismatch
     }
 
     fn open_envelope(&mut self) -> Option<()> {
-        let size = word(self.envelopes, 0)? as usize;
-        let (envelope, rest) = self.envelopes.split_at(HEAD_SIZE + size);
+        let size = read_u32_at(self.envelopes, 0)? as usize;
+        let (envelope, rest) = self.envelopes.split_at(HEADER_SIZE + size);
         self.envelopes = rest;
-        self.frames = Cursor::new(&envelope[HEAD_SIZE..]);
+        self.frames = Cursor::new(&envelope[HEADER_SIZE..]);
         Some(())
     }
 
@@ -269,13 +270,13 @@ impl<'a> Batch<'a> {
     }
 }
 
-impl<'a> Iterator for Batch<'a> {
+impl<'a> Iterator for MessageBatch<'a> {
     type Item = Message<'a>;
 
     #[inline]
     fn next(&mut self) -> Option<Message<'a>> {
         loop {
-            if self.fault.is_some() {
+            if self.error.is_some() {
                 return None;
             }
             if self.frames.is_empty() {
@@ -284,29 +285,29 @@ impl<'a> Iterator for Batch<'a> {
             }
             let message = match self.read() {
                 Ok(message) => message,
-                Err(fault) => {
-                    self.fault = Some(fault);
+                Err(error) => {
+                    self.error = Some(error);
                     return None;
                 }
             };
             self.count += 1;
             match message {
-                Message::Ping { moment } => self.ping = Some(moment),
-                Message::Pong { moment } => self.pong = Some(moment),
+                Message::Ping { sent_at_us } => self.ping = Some(sent_at_us),
+                Message::Pong { sent_at_us } => self.pong = Some(sent_at_us),
                 Message::Goodbye => self.goodbye = true,
-                Message::Rep { .. } | Message::RepLater { .. } => {
-                    // The number comes from the peer.
-                    self.reps = self.reps.wrapping_add(1);
-                    self.heard += 1;
+                Message::Rep { .. } | Message::RepDeferred { .. } => {
+                    // The number comes from the peer, so it may wrap.
+                    self.stream_seq = self.stream_seq.wrapping_add(1);
+                    self.change_count += 1;
                     return Some(message);
                 }
                 Message::Resume { after, .. } => {
-                    self.reps = after;
+                    self.stream_seq = after;
                     return Some(message);
                 }
                 Message::CaughtUp { upto } => {
-                    self.miscounted |= upto != self.reps;
-                    self.reps = upto;
+                    self.has_seq_mismatch |= upto != self.stream_seq;
+                    self.stream_seq = upto;
                     return Some(message);
                 }
                 _ => return Some(message),
@@ -321,30 +322,30 @@ mod tests {
     use proptest::prelude::*;
 
     use crate::base::id::VnodeId;
-    use crate::base::wire::Put;
-    use crate::peer::message::tests::{Said, said};
+    use crate::base::wire::WireWrite;
+    use crate::peer::message::tests::{OwnedTestMessage, any_message};
 
     use super::*;
 
     const MAX: usize = 1 << 20;
 
-    fn frames_of(said: &[Said]) -> BytesMut {
+    fn frames_of(messages: &[OwnedTestMessage]) -> BytesMut {
         let mut frames = BytesMut::new();
-        said.iter().for_each(|said| said.message().encode(&mut frames));
+        messages.iter().for_each(|messages| messages.message().encode(&mut frames));
         frames
     }
 
-    fn sealed(frames: &[u8]) -> Vec<u8> {
+    fn to_envelopes(frames: &[u8]) -> Vec<u8> {
         let mut wire = Vec::new();
-        for run in Runs::of(frames) {
-            wire.put(&head(run));
+        for run in EnvelopeSplitter::new(frames) {
+            wire.put(&envelope_header(run));
             wire.put(run);
         }
         wire
     }
 
-    fn visible<'a>(said: &'a [Said]) -> Vec<Message<'a>> {
-        let all = said.iter().map(Said::message);
+    fn visible<'a>(messages: &'a [OwnedTestMessage]) -> Vec<Message<'a>> {
+        let all = messages.iter().map(OwnedTestMessage::message);
         let hidden = |m: &Message<'_>| {
             matches!(m, Message::Ping { .. } | Message::Pong { .. } | Message::Goodbye)
         };
@@ -353,87 +354,87 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_batch_is_what_was_sent(
-            first in proptest::collection::vec(said(), 0..20),
-            second in proptest::collection::vec(said(), 0..20),
-            tail in 0usize..HEAD_SIZE,
+        fn batch_yields_sent_messages(
+            first in proptest::collection::vec(any_message(), 0..20),
+            second in proptest::collection::vec(any_message(), 0..20),
+            tail in 0usize..HEADER_SIZE,
         ) {
-            let mut wire = sealed(&frames_of(&first));
-            wire.extend(sealed(&frames_of(&second)));
+            let mut wire = to_envelopes(&frames_of(&first));
+            wire.extend(to_envelopes(&frames_of(&second)));
             let end = wire.len();
-            wire.extend(&head(b"more")[..tail]);
+            wire.extend(&envelope_header(b"more")[..tail]);
             let found = scan(&wire, MAX).expect("undamaged");
-            prop_assert_eq!(found, Scan { whole: end, missing: HEAD_SIZE - tail });
-            let mut batch = Batch::of_envelopes(&wire[..end], 5, MAX);
-            let heard: Vec<_> = batch.by_ref().collect();
+            prop_assert_eq!(found, EnvelopeScan { complete: end, missing: HEADER_SIZE - tail });
+            let mut batch = MessageBatch::from_envelopes(&wire[..end], 5, MAX);
+            let received: Vec<_> = batch.by_ref().collect();
             let mut sent = visible(&first);
             sent.extend(visible(&second));
-            let (mut reps, mut changes, mut miscounted) = (5u64, 0, false);
+            let (mut stream_seq, mut changes, mut miscounted) = (5u64, 0, false);
             for message in &sent {
                 match message {
-                    Message::Rep { .. } | Message::RepLater { .. } => {
-                        (reps, changes) = (reps.wrapping_add(1), changes + 1)
+                    Message::Rep { .. } | Message::RepDeferred { .. } => {
+                        (stream_seq, changes) = (stream_seq.wrapping_add(1), changes + 1)
                     }
-                    Message::Resume { after, .. } => reps = *after,
+                    Message::Resume { after, .. } => stream_seq = *after,
                     Message::CaughtUp { upto } => {
-                        miscounted |= *upto != reps;
-                        reps = *upto;
+                        miscounted |= *upto != stream_seq;
+                        stream_seq = *upto;
                     }
                     _ => {}
                 }
             }
-            prop_assert_eq!(heard, sent);
-            prop_assert_eq!(batch.miscounted(), miscounted);
-            prop_assert_eq!((batch.reps(), batch.heard()), (reps, changes));
-            prop_assert_eq!(batch.fault, None);
+            prop_assert_eq!(received, sent);
+            prop_assert_eq!(batch.has_seq_mismatch(), miscounted);
+            prop_assert_eq!((batch.stream_seq(), batch.change_count()), (stream_seq, changes));
+            prop_assert_eq!(batch.error, None);
             prop_assert_eq!(batch.count, (first.len() + second.len()) as u64);
         }
 
         #[test]
-        fn a_cut_envelope_waits_for_exactly_its_rest(
-            said in proptest::collection::vec(said(), 1..10),
+        fn truncated_envelope_reports_missing_bytes(
+            messages in proptest::collection::vec(any_message(), 1..10),
             at in any::<proptest::sample::Index>(),
         ) {
-            let wire = sealed(&frames_of(&said));
+            let wire = to_envelopes(&frames_of(&messages));
             let cut = at.index(wire.len());
             let found = scan(&wire[..cut], MAX).expect("undamaged");
-            prop_assert_eq!(found.whole, 0);
-            let missing = if cut < HEAD_SIZE { HEAD_SIZE } else { wire.len() } - cut;
+            prop_assert_eq!(found.complete, 0);
+            let missing = if cut < HEADER_SIZE { HEADER_SIZE } else { wire.len() } - cut;
             prop_assert_eq!(found.missing, missing);
         }
 
         #[test]
-        fn every_flipped_bit_is_found(
-            said in proptest::collection::vec(said(), 1..4),
+        fn every_flipped_bit_is_detected(
+            messages in proptest::collection::vec(any_message(), 1..4),
             at in any::<proptest::sample::Index>(),
             bit in 0u32..8,
         ) {
-            let mut wire = sealed(&frames_of(&said));
+            let mut wire = to_envelopes(&frames_of(&messages));
             let at = at.index(wire.len());
             wire[at] ^= 1 << bit;
             prop_assert_eq!(scan(&wire, MAX), Err(FrameError::BadChecksum));
         }
 
         #[test]
-        fn garbage_with_a_right_checksum_is_no_panic(garbage: Vec<u8>) {
-            let mut wire = head(&garbage).to_vec();
+        fn garbage_with_valid_checksum_does_not_panic(garbage: Vec<u8>) {
+            let mut wire = envelope_header(&garbage).to_vec();
             wire.put(&garbage);
             let found = scan(&wire, MAX).expect("the checksum is right");
-            prop_assert_eq!(found.whole, wire.len());
-            let mut batch = Batch::of_envelopes(&wire, 0, MAX);
+            prop_assert_eq!(found.complete, wire.len());
+            let mut batch = MessageBatch::from_envelopes(&wire, 0, MAX);
             while batch.next().is_some() {}
             prop_assert_eq!(batch.next(), None);
         }
 
         #[test]
-        fn garbage_is_no_panic(garbage: Vec<u8>) {
+        fn garbage_does_not_panic(garbage: Vec<u8>) {
             let _ = scan(&garbage, MAX);
-            let _ = largest(&garbage);
+            let _ = largest_frame_size(&garbage);
         }
     }
 
     #[test]
-    fn long_flushes_are_cut_between_frames() {
+    fn large_flush_is_split_at_frame_boundaries() {
         let record = vec![7; 1000];
         let mut frames = BytesMut::new();
         for _ in 0..1000 {
@@ -441,31 +442,34 @@ mod tests {
         }
         let huge = vec![8; ENVELOPE_SIZE + 1];
         Message::Status { body: &huge }.encode(&mut frames);
-        let mut runs = Runs::of(&frames);
+        let mut runs = EnvelopeSplitter::new(&frames);
         let sizes: Vec<usize> = runs.by_ref().map(<[u8]>::len).collect();
         assert_eq!(runs.frames, 1001);
         assert_eq!(sizes.iter().sum::<usize>(), frames.len());
         assert!(sizes[..sizes.len() - 1].iter().all(|&size| size <= ENVELOPE_SIZE));
         assert_eq!(sizes.last(), Some(&(SIZE_PREFIX + 1 + huge.len())));
-        assert_eq!(largest(&frames), Some(1 + huge.len()));
-        assert_eq!(largest(&frames[1..]), None);
+        assert_eq!(largest_frame_size(&frames), Some(1 + huge.len()));
+        assert_eq!(largest_frame_size(&frames[1..]), None);
     }
 
     #[test]
-    fn claims_over_the_limit_are_refused_from_the_head_alone() {
+    fn oversized_envelope_is_rejected_from_header() {
         let huge = vec![0; ENVELOPE_SIZE + 1];
-        assert_eq!(scan(&head(&huge), 10), Err(FrameError::TooLarge { size: ENVELOPE_SIZE + 1 }));
+        assert_eq!(
+            scan(&envelope_header(&huge), 10),
+            Err(FrameError::TooLarge { size: ENVELOPE_SIZE + 1 })
+        );
         let mut frames = BytesMut::new();
         Message::Status { body: &[0; 20] }.encode(&mut frames);
-        let wire = sealed(&frames);
-        let mut batch = Batch::of_envelopes(&wire, 0, 10);
+        let wire = to_envelopes(&frames);
+        let mut batch = MessageBatch::from_envelopes(&wire, 0, 10);
         assert_eq!(batch.next(), None);
-        assert_eq!(batch.fault, Some(FrameError::TooLarge { size: 21 }));
+        assert_eq!(batch.error, Some(FrameError::TooLarge { size: 21 }));
     }
 
     #[test]
-    fn the_head_is_frozen() {
-        let bytes = head(b"kvorum");
+    fn header_matches_golden_bytes() {
+        let bytes = envelope_header(b"kvorum");
         assert_eq!(bytes[..4], [6, 0, 0, 0]);
         assert_eq!(bytes[4..8], crc32fast::hash(b"kvorum").to_le_bytes());
         assert_eq!(bytes[8..], crc32fast::hash(&bytes[..8]).to_le_bytes());

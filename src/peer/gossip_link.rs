@@ -1,24 +1,28 @@
-//! Connections for gossip alone, on a thread of their own.
+//! Dedicated gossip connections, served by their own thread.
 //!
 //! ```text
-//!  main runtime            gossip thread (one, with a runtime of its own)
-//!    accept, shake hands ───► read until closed ──► Inbox::gossip
-//!                             dial each peer ─────► Inbox::refused
-//!    send ──► socket          watch for the end, dial again
+//!  main runtime            gossip thread (single, with its own runtime)
+//!    accept, handshake ─────► read until closed ─────► inbox: gossip received
+//!                             connect to each peer ──► inbox: connection refused
+//!    send ──► socket          wait for close, reconnect
 //! ```
 //!
-//! A heartbeat tells something only if it comes in time. On the data link it would wait behind
-//! megabytes of changes, and on the main runtime behind whatever its threads are busy with. So
-//! each node dials a connection of its own to every peer and only writes there; the acceptor only
-//! reads. What comes, and the membership machine's own ticks ([`GossipLinks::runtime`]), run on
+//! A heartbeat is useful only if it arrives on time. On the data link it would queue behind
+//! megabytes of changes (head-of-line blocking), and on the main runtime behind other tasks. So
+//! each node opens its own connection to every peer and only writes to it; the acceptor only reads.
+//! Received gossip and the ticks of the membership state machine ([`GossipLinks::runtime`]) run on
 //! this thread.
 //!
-//! Invariants: rounds never wait for each other. One that the socket does not take at once is
-//! dropped, for the next one says more; only the rest of one that was begun is kept. The socket's
-//! buffers are small for the same reason. A connection that the network does not confirm is given
-//! up and dialed anew, because TCP would wait longer and longer between its own attempts. While a
-//! data link sits in a peer's [`Seat`], no other process under its id is heard here: a double would
-//! take the member's place in gossip, and the member would be given up.
+//! Invariants:
+//!
+//! - Gossip messages never queue. One that the socket does not accept at once is dropped, since the
+//!   next one supersedes it; only the remainder of a partly written one is kept. The socket buffers
+//!   are small for the same reason.
+//! - A connection whose data is not acknowledged is closed and reopened, because TCP's
+//!   retransmission backoff would wait ever longer.
+//! - While a peer's [`LinkSlot`] has a data link, gossip from any other process with its id is
+//!   rejected. A duplicate would take the member's place in gossip, and the member would be
+//!   declared dead.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -41,115 +45,116 @@ use crate::base::id::NodeId;
 use crate::base::limits::GOSSIP_SIZE_MAX;
 
 use super::address_book::AddressBook;
-use super::counters::Count;
-use super::frame::{self, Batch};
+use super::counters::LinkCounter;
+use super::frame::{self, MessageBatch};
 use super::handshake;
-use super::identity::{Channel, Identity, Remote};
-use super::inbox::Inbox;
+use super::identity::{HandshakeIdentity, LinkChannel, RemoteIdentity};
+use super::inbox::PeerHandler;
 use super::message::Message;
 use super::options::Options;
-use super::own::Own;
-use super::refusal::{HelloError, Refusal};
-use super::seat::Seat;
+use super::own::LocalIdentity;
+use super::refusal::{HandshakeError, RejectReason};
+use super::seat::LinkSlot;
 
-/// What the system may hold of gossip in each direction, in bytes: some rounds, not some minutes.
+/// Socket buffer size in each direction, in bytes: a few messages, not minutes of them.
 const SOCKET_BUFFER_SIZE: usize = 8 << 10;
 
-/// Longest frame: a round and its kind.
+/// Maximum frame size: one gossip message and its kind byte.
 const FRAME_SIZE_MAX: usize = GOSSIP_SIZE_MAX + 1;
 
-/// A connection that brings nothing for this long is closed; its dialer dials again when it has
-/// something to say.
+/// A connection that is idle for this long is closed. The peer reconnects when it has something to
+/// send.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
-/// What became of a round.
+/// The outcome of sending a gossip message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Sent {
-    /// The system has taken it.
-    Taken,
-    /// The socket is full: it was dropped.
+pub enum GossipSendResult {
+    /// The kernel accepted it.
+    Queued,
+    /// Dropped because the socket is full.
     Dropped,
-    /// There is no connection: it was dropped.
+    /// Dropped because there is no connection.
     NoLink,
 }
 
-/// What gossip with one peer has come to so far.
+/// Gossip statistics for one peer.
 #[derive(Debug, Default)]
 pub struct GossipCounters {
-    /// Rounds that the system has taken.
-    pub sent: Count,
-    /// Rounds that were dropped because an earlier one was in the way, or no connection there.
-    pub dropped: Count,
-    /// Rounds that came.
-    pub received: Count,
-    /// Attempts to dial that nobody listened to.
-    pub refused: Count,
+    /// Messages that the kernel accepted.
+    pub sent: LinkCounter,
+    /// Messages dropped because the socket was full or there was no connection.
+    pub dropped: LinkCounter,
+    /// Messages received.
+    pub received: LinkCounter,
+    /// Connection attempts that were refused.
+    pub refused: LinkCounter,
 }
 
-/// The gossip connections of one node. Dropping it ends them.
+/// The gossip connections of one node. Dropping it closes them.
 pub struct GossipLinks {
-    shared: Arc<Shared>,
-    accepted: mpsc::UnboundedSender<Accepted>,
+    shared: Arc<GossipShared>,
+    accepted: mpsc::UnboundedSender<AcceptedGossip>,
     runtime: Handle,
     stop: watch::Sender<bool>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 #[derive(Debug)]
-struct Peer {
+struct GossipPeer {
     node: NodeId,
     counters: Arc<GossipCounters>,
-    sending: Mutex<Option<Sending>>,
-    /// Its tasks: that dials it, and that reads what it has dialed.
-    dialing: Mutex<Option<AbortHandle>>,
-    reading: Mutex<Option<AbortHandle>>,
+    outgoing: Mutex<Option<OutgoingGossip>>,
+    /// The tasks that connect to the peer and that read its incoming connection.
+    connect_task: Mutex<Option<AbortHandle>>,
+    read_task: Mutex<Option<AbortHandle>>,
 }
 
-/// A connection that a peer has dialed.
-struct Accepted {
-    /// The place of the peer's data link.
-    seat: Arc<Seat>,
-    /// Who dialed, in which run.
-    remote: Remote,
+/// An incoming gossip connection.
+struct AcceptedGossip {
+    /// The slot of the peer's data link.
+    slot: Arc<LinkSlot>,
+    /// The connecting node and its run id.
+    remote: RemoteIdentity,
     socket: StdStream,
 }
 
-/// The connection that this node has dialed.
+/// This node's outgoing gossip connection to a peer.
 #[derive(Debug)]
-struct Sending {
+struct OutgoingGossip {
     socket: Arc<TcpStream>,
-    /// The newest format that both ends speak.
+    /// The newest protocol format that both ends support.
     format: u16,
-    /// What the socket has not taken yet of a round that was begun.
-    rest: BytesMut,
+    /// The remainder of a partly written message.
+    unsent: BytesMut,
 }
 
-/// What the gossip thread needs.
-struct Shared {
-    peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
+/// State shared with the gossip thread.
+struct GossipShared {
+    peers: RwLock<BTreeMap<NodeId, Arc<GossipPeer>>>,
     options: Options,
-    own: Arc<Own>,
-    book: Arc<AddressBook>,
-    inbox: Arc<dyn Inbox>,
+    identity: Arc<LocalIdentity>,
+    addresses: Arc<AddressBook>,
+    inbox: Arc<dyn PeerHandler>,
 }
 
 impl GossipLinks {
-    /// Starts the thread, which dials every other member of `options`.
+    /// Starts the gossip thread, which connects to every other member in `options`.
     ///
     /// # Errors
-    /// The system gives no thread or no runtime. Nothing was started.
+    /// The thread or its runtime could not be created. Nothing was started.
     pub fn start(
         options: &Options,
-        own: Arc<Own>,
-        book: Arc<AddressBook>,
-        inbox: Arc<dyn Inbox>,
+        identity: Arc<LocalIdentity>,
+        addresses: Arc<AddressBook>,
+        inbox: Arc<dyn PeerHandler>,
     ) -> io::Result<GossipLinks> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let (accepted, arriving) = mpsc::unbounded_channel();
         let (stop, stopping) = watch::channel(false);
         let (peers, options_here) = (RwLock::default(), options.clone());
-        let shared = Arc::new(Shared { peers, options: options_here, own, book, inbox });
+        let shared =
+            Arc::new(GossipShared { peers, options: options_here, identity, addresses, inbox });
         let running = Arc::clone(&shared);
         let thread = thread::Builder::new()
             .name("gossip".to_owned())
@@ -160,64 +165,63 @@ impl GossipLinks {
         Ok(links)
     }
 
-    /// These are all members: others are neither dialed nor heard any more.
+    /// Sets the member list. Other nodes are no longer contacted or accepted.
     pub(super) fn set_members(&self, members: &BTreeMap<NodeId, String>) {
         let mut peers = self.shared.peers.write();
         peers.retain(|node, peer| {
             let stays = members.contains_key(node);
             if !stays {
-                peer.end();
+                peer.disconnect();
             }
             stays
         });
-        for &node in members.keys().filter(|node| **node != self.shared.own.node()) {
+        for &node in members.keys().filter(|node| **node != self.shared.identity.node()) {
             peers.entry(node).or_insert_with(|| {
-                let peer = Arc::new(Peer::new(node));
-                let dialing = dial_always(Arc::clone(&self.shared), Arc::clone(&peer));
-                *peer.dialing.lock() = Some(self.runtime.spawn(dialing).abort_handle());
+                let peer = Arc::new(GossipPeer::new(node));
+                let connect_task = connect_loop(Arc::clone(&self.shared), Arc::clone(&peer));
+                *peer.connect_task.lock() = Some(self.runtime.spawn(connect_task).abort_handle());
                 peer
             });
         }
     }
 
-    fn peer(&self, node: NodeId) -> Option<Arc<Peer>> {
+    fn peer(&self, node: NodeId) -> Option<Arc<GossipPeer>> {
         self.shared.peers.read().get(&node).cloned()
     }
 
-    /// Sends one round, at most [`GOSSIP_SIZE_MAX`] bytes, or drops it. Never waits; may be called
-    /// on any thread.
-    pub fn send(&self, to: NodeId, body: &[u8]) -> Sent {
-        assert!(body.len() <= GOSSIP_SIZE_MAX, "a round of gossip is short");
-        self.peer(to).map_or(Sent::NoLink, |peer| peer.send(body))
+    /// Sends one gossip message of at most [`GOSSIP_SIZE_MAX`] bytes, or drops it. Never blocks;
+    /// may be called from any thread.
+    pub fn send(&self, to: NodeId, body: &[u8]) -> GossipSendResult {
+        assert!(body.len() <= GOSSIP_SIZE_MAX, "a gossip message fits the size limit");
+        self.peer(to).map_or(GossipSendResult::NoLink, |peer| peer.send(body))
     }
 
-    /// The newest format that both this node and `node` speak; 0 without a connection.
+    /// The newest protocol format that this node and `node` both support; 0 without a connection.
     pub fn format(&self, node: NodeId) -> u16 {
-        let format = |peer: Arc<Peer>| Some(peer.sending.lock().as_ref()?.format);
+        let format = |peer: Arc<GossipPeer>| Some(peer.outgoing.lock().as_ref()?.format);
         self.peer(node).and_then(format).unwrap_or(0)
     }
 
-    /// Where to run what must not wait for anything else: the gossip thread's runtime.
+    /// The gossip thread's runtime, for tasks that must not wait behind others.
     pub fn runtime(&self) -> &Handle {
         &self.runtime
     }
 
-    /// What was sent to and heard from `node`; `None` for strangers and this node itself.
+    /// Gossip statistics for `node`; `None` for non-members and this node itself.
     pub fn counters(&self, node: NodeId) -> Option<Arc<GossipCounters>> {
         Some(Arc::clone(&self.peer(node)?.counters))
     }
 
-    /// Whether this node's own connection to `node` is there.
+    /// Whether this node's outgoing connection to `node` is up.
     pub fn is_up(&self, node: NodeId) -> bool {
-        self.peer(node).is_some_and(|peer| peer.sending.lock().is_some())
+        self.peer(node).is_some_and(|peer| peer.outgoing.lock().is_some())
     }
 
-    /// Takes over a connection that `remote`, the peer of `seat`, has dialed for gossip, and has
-    /// proved itself on.
-    pub(super) fn accept(&self, seat: Arc<Seat>, remote: Remote, socket: TcpStream) {
-        // A socket that cannot change its runtime is dropped, and dialed again.
+    /// Takes over an authenticated incoming gossip connection from `remote`, the peer of `slot`.
+    pub(super) fn accept(&self, slot: Arc<LinkSlot>, remote: RemoteIdentity, socket: TcpStream) {
+        // A socket that cannot be moved to another runtime is dropped; the peer reconnects.
         if let Ok(socket) = socket.into_std() {
-            let _ = self.accepted.send(Accepted { seat, remote, socket });
+            let _ = self.accepted.send(AcceptedGossip { slot, remote, socket });
         }
     }
 
@@ -226,75 +230,79 @@ impl GossipLinks {
         self.stop.send_replace(true);
         let thread = self.thread.lock().take();
         if let Some(thread) = thread {
-            // A panic there was told by the thread.
+            // The thread has already reported any panic.
             let _ = tokio::task::spawn_blocking(move || thread.join()).await;
         }
     }
 }
 
-impl Peer {
-    fn new(node: NodeId) -> Peer {
-        Peer {
+impl GossipPeer {
+    fn new(node: NodeId) -> GossipPeer {
+        GossipPeer {
             node,
             counters: Arc::default(),
-            sending: Mutex::new(None),
-            dialing: Mutex::new(None),
-            reading: Mutex::new(None),
+            outgoing: Mutex::new(None),
+            connect_task: Mutex::new(None),
+            read_task: Mutex::new(None),
         }
     }
 
-    /// Nothing is said to it or heard of it any more.
-    fn end(&self) {
-        for task in [&self.dialing, &self.reading] {
+    /// Stops sending to and receiving from this peer.
+    fn disconnect(&self) {
+        for task in [&self.connect_task, &self.read_task] {
             if let Some(task) = task.lock().take() {
                 task.abort();
             }
         }
-        *self.sending.lock() = None;
+        *self.outgoing.lock() = None;
     }
 
-    fn send(&self, body: &[u8]) -> Sent {
-        let mut sending = self.sending.lock();
+    fn send(&self, body: &[u8]) -> GossipSendResult {
+        let mut sending = self.outgoing.lock();
         let sent = match sending.as_mut().map(|sending| sending.send(body)) {
-            None => Sent::NoLink,
+            None => GossipSendResult::NoLink,
             Some(Ok(sent)) => sent,
             Some(Err(_)) => {
-                // The task that dialed sees the same and dials again.
+                // The connect task sees the same error and reconnects.
                 *sending = None;
-                Sent::NoLink
+                GossipSendResult::NoLink
             }
         };
         drop(sending);
-        let count = if sent == Sent::Taken { &self.counters.sent } else { &self.counters.dropped };
+        let count = if sent == GossipSendResult::Queued {
+            &self.counters.sent
+        } else {
+            &self.counters.dropped
+        };
         count.add(1);
         sent
     }
 }
 
-impl Sending {
-    fn send(&mut self, body: &[u8]) -> io::Result<Sent> {
+impl OutgoingGossip {
+    fn send(&mut self, body: &[u8]) -> io::Result<GossipSendResult> {
         self.write()?;
-        if !self.rest.is_empty() {
-            return Ok(Sent::Dropped);
+        if !self.unsent.is_empty() {
+            return Ok(GossipSendResult::Dropped);
         }
-        let mut round = BytesMut::new();
-        Message::Gossip { body }.encode(&mut round);
-        self.rest.extend_from_slice(&frame::head(&round));
-        self.rest.extend_from_slice(&round);
-        let whole = self.rest.len();
+        let mut frame_bytes = BytesMut::new();
+        Message::Gossip { body }.encode(&mut frame_bytes);
+        self.unsent.extend_from_slice(&frame::envelope_header(&frame_bytes));
+        self.unsent.extend_from_slice(&frame_bytes);
+        let whole = self.unsent.len();
         self.write()?;
-        if self.rest.len() < whole {
-            return Ok(Sent::Taken);
+        if self.unsent.len() < whole {
+            return Ok(GossipSendResult::Queued);
         }
-        self.rest.clear();
-        Ok(Sent::Dropped)
+        self.unsent.clear();
+        Ok(GossipSendResult::Dropped)
     }
 
     fn write(&mut self) -> io::Result<()> {
-        while !self.rest.is_empty() {
-            match self.socket.try_write(&self.rest) {
+        while !self.unsent.is_empty() {
+            match self.socket.try_write(&self.unsent) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
-                Ok(count) => self.rest.advance(count),
+                Ok(count) => self.unsent.advance(count),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
                 Err(error) => return Err(error),
             }
@@ -306,150 +314,160 @@ impl Sending {
 /// The gossip thread.
 fn run(
     runtime: &Runtime,
-    shared: &Arc<Shared>,
-    mut arriving: mpsc::UnboundedReceiver<Accepted>,
+    shared: &Arc<GossipShared>,
+    mut arriving: mpsc::UnboundedReceiver<AcceptedGossip>,
     mut stopping: watch::Receiver<bool>,
 ) {
     runtime.block_on(async {
         loop {
             let accepted = tokio::select! {
                 biased;
-                // An error says that nobody holds these links any more.
+                // An error means that the links were dropped.
                 _ = stopping.wait_for(|stop| *stop) => return,
                 Some(arrived) = arriving.recv() => arrived,
             };
             let peers = shared.peers.read();
             let Some(peer) = peers.get(&accepted.remote.node) else { continue };
             let reading = tokio::spawn(read_all(Arc::clone(shared), Arc::clone(peer), accepted));
-            // A node has one connection: it dials again only when the last one was lost.
-            if let Some(old) = peer.reading.lock().replace(reading.abort_handle()) {
+            // A peer has one connection: it reconnects only after losing the previous one.
+            if let Some(old) = peer.read_task.lock().replace(reading.abort_handle()) {
                 old.abort();
             }
         }
     });
 }
 
-async fn dial_always(shared: Arc<Shared>, peer: Arc<Peer>) {
-    let (redial_min, redial_max) = (shared.options.redial_min, shared.options.redial_max);
-    let mut wait = redial_min;
+async fn connect_loop(shared: Arc<GossipShared>, peer: Arc<GossipPeer>) {
+    let (reconnect_min, reconnect_max) =
+        (shared.options.reconnect_min, shared.options.reconnect_max);
+    let mut wait = reconnect_min;
     loop {
         let mut password_changes = shared.options.keyring.changes();
-        match dial(&shared, &peer).await {
+        match connect(&shared, &peer).await {
             Ok((socket, format)) => {
                 let socket = Arc::new(socket);
-                let rest = BytesMut::new();
-                let sending = Sending { socket: Arc::clone(&socket), format, rest };
-                *peer.sending.lock() = Some(sending);
+                let unsent = BytesMut::new();
+                let sending = OutgoingGossip { socket: Arc::clone(&socket), format, unsent };
+                *peer.outgoing.lock() = Some(sending);
                 tokio::select! {
-                    () = watch_end(&socket) => {}
+                    () = wait_for_close(&socket) => {}
                     // Only a new handshake lets both ends prove the new password.
                     _ = password_changes.changed() => {}
                 }
-                *peer.sending.lock() = None;
-                // Whether its process is gone shows at once: by a refusal, or by none.
-                wait = redial_min;
+                *peer.outgoing.lock() = None;
+                // Reconnect at once: a refused connection shows immediately that the process is
+                // gone.
+                wait = reconnect_min;
                 continue;
             }
-            Err(HelloError::Io(ErrorKind::ConnectionRefused)) => {
+            Err(HandshakeError::Io(ErrorKind::ConnectionRefused)) => {
                 peer.counters.refused.add(1);
-                shared.inbox.refused(peer.node);
+                shared.inbox.on_connection_refused(peer.node);
             }
             Err(reason) => {
-                tracing::debug!(peer = %peer.node, %reason, "no gossip link");
-                if reason == HelloError::Refused(Refusal::UnknownNode) {
-                    shared.inbox.disowned(peer.node);
+                tracing::debug!(peer = %peer.node, %reason, "gossip connection failed");
+                if reason == HandshakeError::RejectedByPeer(RejectReason::UnknownNode) {
+                    shared.inbox.on_not_member(peer.node);
                 }
             }
         }
         sleep(wait.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
-        wait = (wait * 2).min(redial_max);
+        wait = (wait * 2).min(reconnect_max);
     }
 }
 
-/// A connection to `peer`, wherever it is, and the format that both ends speak.
-async fn dial(shared: &Shared, peer: &Peer) -> Result<(TcpStream, u16), HelloError> {
-    let is_refused = |why: &HelloError| *why == HelloError::Io(ErrorKind::ConnectionRefused);
+/// Connects to `peer` at any of its addresses. Returns the socket and the negotiated format.
+async fn connect(
+    shared: &GossipShared,
+    peer: &GossipPeer,
+) -> Result<(TcpStream, u16), HandshakeError> {
+    let is_refused =
+        |why: &HandshakeError| *why == HandshakeError::Io(ErrorKind::ConnectionRefused);
     let mut failed = None;
-    for (nth, at) in shared.book.places(peer.node).into_iter().enumerate() {
-        if !shared.book.may_be_at(peer.node, &at) {
+    for (nth, at) in shared.addresses.candidates(peer.node).into_iter().enumerate() {
+        if !shared.addresses.is_candidate(peer.node, &at) {
             continue;
         }
-        let attempt = |me| dial_at(shared, me, peer, &at, nth == 0);
-        let wrong_secret = HelloError::Refused(Refusal::WrongSecret);
-        let meet = shared.own.dial_with_each_key(peer.node, wrong_secret, attempt);
-        match timeout(shared.options.handshake_max, meet).await.unwrap_or(Err(HelloError::Timeout))
+        let attempt = |me| connect_at(shared, me, peer, &at, nth == 0);
+        let wrong_secret = HandshakeError::RejectedByPeer(RejectReason::WrongSecret);
+        let handshake_result =
+            shared.identity.connect_with_each_key(peer.node, wrong_secret, attempt);
+        match timeout(shared.options.handshake_timeout, handshake_result)
+            .await
+            .unwrap_or(Err(HandshakeError::Timeout))
         {
-            Ok(dialed) => return Ok(dialed),
-            // Its process is gone only if nobody listens anywhere.
+            Ok(connected) => return Ok(connected),
+            // The process is gone only if every address refuses the connection.
             Err(why) if failed.as_ref().is_none_or(is_refused) => failed = Some(why),
             Err(_) => {}
         }
     }
-    Err(failed.unwrap_or(HelloError::UnknownNode(peer.node)))
+    Err(failed.unwrap_or(HandshakeError::UnknownNode(peer.node)))
 }
 
-/// `is_told`: it should be there, as far as this node was told.
-async fn dial_at(
-    shared: &Shared,
-    me: Identity,
-    peer: &Peer,
+/// Connects to one address; `is_primary` means that it is the peer's primary address.
+async fn connect_at(
+    shared: &GossipShared,
+    me: HandshakeIdentity,
+    peer: &GossipPeer,
     at: &str,
-    is_told: bool,
-) -> Result<(TcpStream, u16), HelloError> {
-    let broken = |error: io::Error| HelloError::Io(error.kind());
+    is_primary: bool,
+) -> Result<(TcpStream, u16), HandshakeError> {
+    let broken = |error: io::Error| HandshakeError::Io(error.kind());
     let mut socket = TcpStream::connect(at).await.map_err(broken)?;
-    set_up(&socket, shared.options.gossip_silence_max).map_err(broken)?;
-    let nonce = shared.own.nonce();
-    let ours = shared.inbox.introduction(peer.node, Some(at).filter(|_| !is_told));
-    let dialed = handshake::dial(&mut socket, &me, peer.node, Channel::Gossip, nonce, &ours);
-    let (remote, theirs) = dialed.await?;
-    let moved = shared.book.found(peer.node, at, remote.run);
-    let met = shared.inbox.introduced(&remote, None, &theirs);
-    met.hints.into_iter().for_each(|hint| shared.book.hint(hint));
+    configure_socket(&socket, shared.options.gossip_ack_timeout).map_err(broken)?;
+    let nonce = shared.identity.nonce();
+    let ours = shared.inbox.gossip_hello(peer.node, Some(at).filter(|_| !is_primary));
+    let connected =
+        handshake::initiate(&mut socket, &me, peer.node, LinkChannel::Gossip, nonce, &ours);
+    let (remote, theirs) = connected.await?;
+    let moved = shared.addresses.record_found(peer.node, at, remote.run_id);
+    let introduction = shared.inbox.on_gossip_hello(&remote, None, &theirs);
+    introduction.hints.into_iter().for_each(|hint| shared.addresses.add_hint(hint));
     if moved {
-        shared.inbox.moved(peer.node, at);
+        shared.inbox.on_peer_moved(peer.node, at);
     }
-    match met.is_disowned {
-        true => Err(HelloError::Refused(Refusal::UnknownNode)),
+    match introduction.is_not_member {
+        true => Err(HandshakeError::RejectedByPeer(RejectReason::UnknownNode)),
         false => Ok((socket, remote.format)),
     }
 }
 
-/// Small buffers, no waiting for more to send, and an end to what the network does not confirm.
-fn set_up(socket: &TcpStream, unconfirmed_max: Duration) -> io::Result<()> {
+/// Sets small buffers, disables Nagle's algorithm, and sets a timeout for unacknowledged data.
+fn configure_socket(socket: &TcpStream, ack_timeout: Duration) -> io::Result<()> {
     socket.set_nodelay(true)?;
     let socket = SockRef::from(socket);
     socket.set_send_buffer_size(SOCKET_BUFFER_SIZE)?;
     socket.set_recv_buffer_size(SOCKET_BUFFER_SIZE)?;
     #[cfg(target_os = "linux")]
-    socket.set_tcp_user_timeout(Some(unconfirmed_max))?;
+    socket.set_tcp_user_timeout(Some(ack_timeout))?;
     #[cfg(not(target_os = "linux"))]
-    let _ = unconfirmed_max;
+    let _ = ack_timeout;
     Ok(())
 }
 
-/// Waits until a connection that only this node writes to is gone.
-async fn watch_end(socket: &TcpStream) {
-    let mut nothing = [0; 16];
+/// Waits until a write-only connection is closed.
+async fn wait_for_close(socket: &TcpStream) {
+    let mut discard = [0; 16];
     while socket.readable().await.is_ok() {
-        match socket.try_read(&mut nothing) {
+        match socket.try_read(&mut discard) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-            // Closed, broken, or a peer that says what it should not.
+            // Closed, broken, or unexpected data from the peer.
             _ => return,
         }
     }
 }
 
-async fn read_all(shared: Arc<Shared>, peer: Arc<Peer>, accepted: Accepted) {
-    let Accepted { seat, remote, socket } = accepted;
+async fn read_all(shared: Arc<GossipShared>, peer: Arc<GossipPeer>, accepted: AcceptedGossip) {
+    let AcceptedGossip { slot, remote, socket } = accepted;
     let Ok(mut socket) = TcpStream::from_std(socket) else { return };
-    if set_up(&socket, shared.options.gossip_silence_max).is_err() {
+    if configure_socket(&socket, shared.options.gossip_ack_timeout).is_err() {
         return;
     }
     let mut buffer = BytesMut::with_capacity(SOCKET_BUFFER_SIZE);
     while let Ok(Ok(count)) = timeout(IDLE_MAX, socket.read_buf(&mut buffer)).await {
-        // The link of another process may have come after this connection.
-        if count == 0 || seat.check_double(&remote).is_err() {
+        // Another process may have established the data link after this connection.
+        if count == 0 || slot.check_duplicate(&remote).is_err() {
             break;
         }
         if deliver(&shared, &peer, &mut buffer).is_none() {
@@ -458,21 +476,21 @@ async fn read_all(shared: Arc<Shared>, peer: Arc<Peer>, accepted: Accepted) {
     }
 }
 
-/// Hands over the rounds that are whole; `None`: the peer talks nonsense.
-fn deliver(shared: &Shared, peer: &Peer, buffer: &mut BytesMut) -> Option<()> {
+/// Delivers the complete gossip messages. Returns `None` on a protocol error.
+fn deliver(shared: &GossipShared, peer: &GossipPeer, buffer: &mut BytesMut) -> Option<()> {
     let found = frame::scan(buffer, FRAME_SIZE_MAX).ok()?;
-    if buffer.len() - found.whole + found.missing > 2 * FRAME_SIZE_MAX {
+    if buffer.len() - found.complete + found.missing > 2 * FRAME_SIZE_MAX {
         return None;
     }
-    let mut batch = Batch::of_envelopes(&buffer[..found.whole], 0, FRAME_SIZE_MAX);
+    let mut batch = MessageBatch::from_envelopes(&buffer[..found.complete], 0, FRAME_SIZE_MAX);
     for message in batch.by_ref() {
         let Message::Gossip { body } = message else { return None };
         peer.counters.received.add(1);
-        shared.inbox.gossip(peer.node, body);
+        shared.inbox.on_gossip(peer.node, body);
     }
-    if batch.fault.is_some() {
+    if batch.error.is_some() {
         return None;
     }
-    buffer.advance(found.whole);
+    buffer.advance(found.complete);
     Some(())
 }

@@ -1,86 +1,91 @@
-//! The handshake on a socket: reads and sends the packets of [`super::hello`].
+//! The handshake driver: sends and receives the packets of [`super::hello`] on a socket.
 //!
-//! Nothing here waits on its own clock: the caller puts the whole handshake under one deadline.
+//! It has no timeouts of its own: the caller puts the whole handshake under one deadline.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::base::id::NodeId;
 
-use super::hello::{Acceptor, Dialer};
-use super::identity::{Channel, Identity, ProofKey, Remote};
-use super::packet::{self, PACKET_HEAD_SIZE};
-use super::refusal::HelloError;
+use super::hello::{Acceptor, Initiator};
+use super::identity::{HandshakeIdentity, LinkChannel, ProofKey, RemoteIdentity};
+use super::packet::{self, PACKET_HEADER_SIZE};
+use super::refusal::HandshakeError;
 
-/// Shakes hands as the one who dialed `to` for `channel`: who is there, and its greeting.
-pub async fn dial(
+/// Runs the handshake as the side that connected to `to` for `channel`. Returns the peer's identity
+/// and handshake payload.
+pub async fn initiate(
     socket: &mut TcpStream,
-    me: &Identity,
+    me: &HandshakeIdentity,
     to: NodeId,
-    channel: Channel,
+    channel: LinkChannel,
     nonce: [u8; 32],
-    greeting: &[u8],
-) -> Result<(Remote, Vec<u8>), HelloError> {
-    let dialer = Dialer::new(me, to, channel, nonce);
-    send(socket, dialer.hello()).await?;
-    let proving = dialer.on_hello(&receive(socket).await?)?;
-    send(socket, &proving.proof(greeting)).await?;
+    payload: &[u8],
+) -> Result<(RemoteIdentity, Vec<u8>), HandshakeError> {
+    let initiator = Initiator::new(me, to, channel, nonce);
+    send(socket, initiator.hello()).await?;
+    let proving = initiator.on_hello(&receive(socket).await?)?;
+    send(socket, &proving.proof(payload)).await?;
     proving.on_proof(&receive(socket).await?)
 }
 
-/// A dialer that has proved itself and now waits for our proof.
+/// An initiator that has authenticated and is waiting for our proof.
 #[derive(Debug)]
-pub struct Proved {
+pub struct AuthenticatedPeer {
     acceptor: Acceptor,
-    /// Who dialed.
-    pub remote: Remote,
-    /// Its greeting.
-    pub greeting: Vec<u8>,
+    /// The initiator's identity.
+    pub remote: RemoteIdentity,
+    /// Its handshake payload.
+    pub payload: Vec<u8>,
 }
 
-/// Hears out whoever connected, up to its proof.
-pub async fn hear(
+/// Runs the acceptor's side of the handshake, up to verifying the initiator's proof.
+pub async fn authenticate(
     socket: &mut TcpStream,
-    me: &Identity,
-    is_welcome: impl FnOnce(&Remote) -> bool,
+    me: &HandshakeIdentity,
+    is_allowed: impl FnOnce(&RemoteIdentity) -> bool,
     nonce: [u8; 32],
-) -> Result<Proved, HelloError> {
+) -> Result<AuthenticatedPeer, HandshakeError> {
     let packet = receive(socket).await?;
-    let mut acceptor = Acceptor::on_hello(me, is_welcome, nonce, &packet)?;
+    let mut acceptor = Acceptor::on_hello(me, is_allowed, nonce, &packet)?;
     send(socket, acceptor.hello()).await?;
-    let (remote, greeting) = acceptor.on_proof(&receive(socket).await?)?;
-    Ok(Proved { acceptor, remote, greeting })
+    let (remote, payload) = acceptor.on_proof(&receive(socket).await?)?;
+    Ok(AuthenticatedPeer { acceptor, remote, payload })
 }
 
-impl Proved {
-    /// The key that the dialer has proved.
+impl AuthenticatedPeer {
+    /// The key with which the initiator authenticated.
     pub fn key(&self) -> &ProofKey {
         self.acceptor.key()
     }
 
-    /// Proves this node in turn; then the link is up.
-    pub async fn accept(&self, socket: &mut TcpStream, greeting: &[u8]) -> Result<(), HelloError> {
-        send(socket, &self.acceptor.proof(greeting)).await
+    /// Sends this node's proof, which completes the handshake.
+    pub async fn accept(
+        &self,
+        socket: &mut TcpStream,
+        payload: &[u8],
+    ) -> Result<(), HandshakeError> {
+        send(socket, &self.acceptor.proof(payload)).await
     }
 }
 
-/// Tells the other end why, if it would understand. Whether it hears is its own luck.
-pub async fn refuse(socket: &mut TcpStream, error: &HelloError) {
-    if let Some(refusal) = error.refusal() {
-        let _ = send(socket, &packet::refusal_packet(refusal)).await;
+/// Sends the reason for a rejection, if the other end would understand it. Best effort.
+pub async fn send_rejection(socket: &mut TcpStream, error: &HandshakeError) {
+    if let Some(reason) = error.reject_reason() {
+        let _ = send(socket, &packet::rejection_packet(reason)).await;
     }
 }
 
-async fn send(socket: &mut TcpStream, packet: &[u8]) -> Result<(), HelloError> {
-    socket.write_all(packet).await.map_err(|error| HelloError::Io(error.kind()))
+async fn send(socket: &mut TcpStream, packet: &[u8]) -> Result<(), HandshakeError> {
+    socket.write_all(packet).await.map_err(|error| HandshakeError::Io(error.kind()))
 }
 
-async fn receive(socket: &mut TcpStream) -> Result<Vec<u8>, HelloError> {
-    let broken = |error: std::io::Error| HelloError::Io(error.kind());
-    let mut head = [0; PACKET_HEAD_SIZE];
-    socket.read_exact(&mut head).await.map_err(broken)?;
-    let mut whole = head.to_vec();
-    whole.resize(packet::packet_size(&head)?, 0);
-    socket.read_exact(&mut whole[PACKET_HEAD_SIZE..]).await.map_err(broken)?;
+async fn receive(socket: &mut TcpStream) -> Result<Vec<u8>, HandshakeError> {
+    let broken = |error: std::io::Error| HandshakeError::Io(error.kind());
+    let mut header = [0; PACKET_HEADER_SIZE];
+    socket.read_exact(&mut header).await.map_err(broken)?;
+    let mut whole = header.to_vec();
+    whole.resize(packet::packet_size(&header)?, 0);
+    socket.read_exact(&mut whole[PACKET_HEADER_SIZE..]).await.map_err(broken)?;
     Ok(whole)
 }

@@ -1,59 +1,66 @@
-//! How two nodes prove to each other who they are, without a socket.
+//! The peer handshake: mutual challenge-response authentication with a shared secret. Sans-I/O.
 //!
 //! ```text
-//!   dialer                              acceptor
-//!     | -------- hello (nonce a) ---------> |  right cluster, known member, right direction?
+//!  initiator                           acceptor
+//!     | -------- hello (nonce a) ---------> |  right cluster, known member, direction?
 //!     | <------- hello (nonce b) ---------- |
-//!     | -------- proof, greeting ---------> |  knows the secret: no stranger any more
-//!     | <------- proof, greeting ---------- |  or a refusal, at any step
+//!     | -------- proof, payload ----------> |  the initiator is authenticated
+//!     | <------- proof, payload ----------- |  or a rejection, at any step
 //!
-//!   in packets ([`super::packet`]):
-//!   hello:  | format u16 | format_min u16 | cluster u64 | node u16 | to u16 | boot u16 | run u64
-//!           | nonce 32 bytes | channel u8 |
-//!   proof:  | keyed BLAKE3 of role, both hellos and the greeting: 32 bytes | greeting |
+//!   hello:  | format u16 | format_min u16 | cluster u64 | node u16 | to u16 | boot u16
+//!           | run id u64 | nonce 32 bytes | channel u8 |
+//!   proof:  | keyed BLAKE3 of role, both hellos and the payload: 32 bytes | payload |
 //! ```
 //!
-//! The secret never travels. Both nonces are under both proofs, so a recorded proof is worth
-//! nothing later; the role is, too, so a proof cannot be sent back to its maker. The dialer
-//! proves first: whoever only connects learns nothing that depends on the secret. What follows
-//! on the link is not encrypted: the peer port belongs on a trusted network.
+//! Each is sent as one packet ([`super::packet`]).
 //!
-//! While the secret is changed, a node knows two. As a dialer it proves itself by its first, and takes
-//! that alone for the answer; as an acceptor it takes either, and answers by the one that it was
-//! given. So nobody can talk a node into a secret that it does not use, and who knows only one of the
-//! two is as good as a member until it is dropped.
+//! The secret is never sent. Both proofs cover both nonces, which prevents replay, and the role,
+//! which prevents reflection. The initiator proves first, so merely connecting reveals nothing that
+//! depends on the secret. The link is not encrypted afterwards: the peer port belongs on a trusted
+//! network.
 //!
-//! Invariant: until its proof is right, a stranger costs [`PEER_HELLO_SIZE_MAX`](crate::base::limits::PEER_HELLO_SIZE_MAX) bytes a packet
-//! and has seen no greeting.
+//! During secret rotation a node has two secrets. As initiator it proves with its first and accepts
+//! only that one in the response. As acceptor it accepts either and responds with the one that was
+//! used. A node therefore cannot be induced to use another secret, and knowing either of the two is
+//! enough to act as a member until that one is dropped.
+//!
+//! Invariant: until its proof is verified, a peer costs at most
+//! [`PEER_HELLO_SIZE_MAX`](crate::base::limits::PEER_HELLO_SIZE_MAX) bytes per packet and sees no
+//! payload.
 
 use crate::base::id::{Boot, NodeId};
-use crate::base::wire::{Cursor, Put};
+use crate::base::wire::{Cursor, WireWrite};
 
-use super::identity::{Channel, ClusterId, Identity, ProofKey, Remote};
+use super::identity::{ClusterNameHash, HandshakeIdentity, LinkChannel, ProofKey, RemoteIdentity};
 use super::packet::{
-    FORMAT, FORMAT_MIN, GREETING_SIZE_MAX, PROOF_SIZE, PacketKind, body_of, packet,
+    FORMAT, FORMAT_MIN, HANDSHAKE_PAYLOAD_MAX, PROOF_SIZE, PacketKind, body_of, packet,
 };
-use super::refusal::HelloError;
+use super::refusal::HandshakeError;
 
-/// The first word of either end.
+/// The first packet from either end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Hello {
+struct HelloPacket {
     format: u16,
     format_min: u16,
-    cluster: ClusterId,
+    cluster: ClusterNameHash,
     node: NodeId,
     to: NodeId,
     boot: Boot,
-    run: u64,
+    run_id: u64,
     nonce: [u8; 32],
-    channel: Channel,
+    channel: LinkChannel,
 }
 
-impl Hello {
-    fn new(me: &Identity, to: NodeId, channel: Channel, nonce: [u8; 32]) -> Hello {
-        let Identity { cluster, node, boot, run, .. } = *me;
+impl HelloPacket {
+    fn new(
+        me: &HandshakeIdentity,
+        to: NodeId,
+        channel: LinkChannel,
+        nonce: [u8; 32],
+    ) -> HelloPacket {
+        let HandshakeIdentity { cluster, node, boot, run_id, .. } = *me;
         let (format, format_min) = (FORMAT, FORMAT_MIN);
-        Hello { format, format_min, cluster, node, to, boot, run, nonce, channel }
+        HelloPacket { format, format_min, cluster, node, to, boot, run_id, nonce, channel }
     }
 
     fn packet(&self) -> Vec<u8> {
@@ -64,115 +71,120 @@ impl Hello {
         body.put_u16(self.node.0);
         body.put_u16(self.to.0);
         body.put_u16(self.boot.0);
-        body.put_u64(self.run);
+        body.put_u64(self.run_id);
         body.put(&self.nonce);
         body.put_u8(self.channel.code());
         packet(PacketKind::Hello, &body)
     }
 
-    fn read(packet: &[u8]) -> Result<Hello, HelloError> {
+    fn read(packet: &[u8]) -> Result<HelloPacket, HandshakeError> {
         let mut at = Cursor::new(body_of(PacketKind::Hello, packet)?);
         let (format, format_min) = (at.u16()?, at.u16()?);
         if format < FORMAT_MIN {
-            // Its hello may be shorter; all that counts of it has been read.
-            return Err(HelloError::UnsupportedFormat { format, format_min });
+            // An old hello may be shorter; the fields that matter have been read.
+            return Err(HandshakeError::UnsupportedFormat { format, format_min });
         }
-        let hello = Hello {
+        let hello = HelloPacket {
             format,
             format_min,
-            cluster: ClusterId(at.u64()?),
+            cluster: ClusterNameHash(at.u64()?),
             node: NodeId(at.u16()?),
             to: NodeId(at.u16()?),
             boot: Boot(at.u16()?),
-            run: at.u64()?,
+            run_id: at.u64()?,
             nonce: at.take(32)?.try_into().expect("32 bytes were taken"),
-            channel: Channel::of(at.u8()?)?,
+            channel: LinkChannel::from_code(at.u8()?)?,
         };
-        // What a later format appends is under the proofs all the same; it is not for us.
+        // Fields appended by later formats are ignored, but the proofs still cover them.
         Ok(hello)
     }
 
-    /// What both ends ask of the other's hello.
-    fn check(&self, me: &Identity) -> Result<Remote, HelloError> {
+    /// The checks that both ends apply to the other's hello.
+    fn check(&self, me: &HandshakeIdentity) -> Result<RemoteIdentity, HandshakeError> {
         let format = self.format.min(FORMAT);
         if format < self.format_min.max(FORMAT_MIN) {
             let (format, format_min) = (self.format, self.format_min);
-            return Err(HelloError::UnsupportedFormat { format, format_min });
+            return Err(HandshakeError::UnsupportedFormat { format, format_min });
         }
         if self.cluster != me.cluster {
-            return Err(HelloError::WrongCluster);
+            return Err(HandshakeError::WrongCluster);
         }
         if self.node == me.node {
-            return Err(HelloError::SelfConnection);
+            return Err(HandshakeError::SelfConnection);
         }
         if self.to != me.node {
-            return Err(HelloError::UnknownNode(self.to));
+            return Err(HandshakeError::UnknownNode(self.to));
         }
-        let Hello { node, boot, run, channel, .. } = *self;
-        Ok(Remote { node, boot, run, format, channel })
+        let HelloPacket { node, boot, run_id, channel, .. } = *self;
+        Ok(RemoteIdentity { node, boot, run_id, format, channel })
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Role {
-    Dialer,
+enum HandshakeRole {
+    Initiator,
     Acceptor,
 }
 
-/// Both hellos as they were sent, and the keys over them.
+/// Both hellos as they were sent, and the keys for the proofs over them.
 #[derive(Debug)]
-struct Transcript {
-    /// The key that this end proves itself by.
+struct HandshakeTranscript {
+    /// The key with which this end proves itself.
     key: ProofKey,
-    /// Others that the other end may prove itself by.
-    keys_also: Vec<ProofKey>,
-    dialer: Vec<u8>,
+    /// Further keys that the other end may use.
+    alternate_keys: Vec<ProofKey>,
+    initiator: Vec<u8>,
     acceptor: Vec<u8>,
 }
 
-impl Transcript {
-    /// The hellos carry their own lengths, so no two transcripts have the same bytes.
-    fn hash(&self, key: &ProofKey, role: Role, greeting: &[u8]) -> blake3::Hash {
+impl HandshakeTranscript {
+    /// The hellos include their lengths, so the hashed input is unambiguous.
+    fn hash(&self, key: &ProofKey, role: HandshakeRole, payload: &[u8]) -> blake3::Hash {
         let mut hasher = blake3::Hasher::new_keyed(&key.0);
         hasher.update(&[role as u8]);
-        hasher.update(&self.dialer);
+        hasher.update(&self.initiator);
         hasher.update(&self.acceptor);
-        hasher.update(greeting);
+        hasher.update(payload);
         hasher.finalize()
     }
 
-    fn prove(&self, role: Role, greeting: &[u8]) -> Vec<u8> {
-        assert!(greeting.len() <= GREETING_SIZE_MAX, "a greeting fits its packet");
-        let mut body = self.hash(&self.key, role, greeting).as_bytes().to_vec();
-        body.put(greeting);
+    fn prove(&self, role: HandshakeRole, payload: &[u8]) -> Vec<u8> {
+        assert!(payload.len() <= HANDSHAKE_PAYLOAD_MAX, "the handshake payload fits its packet");
+        let mut body = self.hash(&self.key, role, payload).as_bytes().to_vec();
+        body.put(payload);
         packet(PacketKind::Proof, &body)
     }
 
-    /// The greeting under a right proof. From then on this end proves itself by the same key.
-    fn verify(&mut self, role: Role, packet: &[u8]) -> Result<Vec<u8>, HelloError> {
+    /// Verifies a proof and returns its payload. From then on this end uses the same key.
+    fn verify(&mut self, role: HandshakeRole, packet: &[u8]) -> Result<Vec<u8>, HandshakeError> {
         let mut at = Cursor::new(body_of(PacketKind::Proof, packet)?);
         let proof: [u8; PROOF_SIZE] = at.take(PROOF_SIZE)?.try_into().expect("bytes were taken");
-        let (proof, greeting) = (blake3::Hash::from_bytes(proof), at.rest());
+        let (proof, payload) = (blake3::Hash::from_bytes(proof), at.rest());
         // Hashes compare in constant time.
-        let is_by = |key: &ProofKey| self.hash(key, role, greeting) == proof;
-        let used = std::iter::once(&self.key).chain(&self.keys_also).find(|key| is_by(key));
-        self.key = used.ok_or(HelloError::WrongSecret)?.clone();
-        Ok(greeting.to_vec())
+        let is_by = |key: &ProofKey| self.hash(key, role, payload) == proof;
+        let used = std::iter::once(&self.key).chain(&self.alternate_keys).find(|key| is_by(key));
+        self.key = used.ok_or(HandshakeError::WrongSecret)?.clone();
+        Ok(payload.to_vec())
     }
 }
 
-/// The dialing end, waiting for the other's hello.
+/// The connecting side of a handshake, waiting for the acceptor's hello.
 #[derive(Debug)]
-pub struct Dialer {
-    me: Identity,
+pub struct Initiator {
+    me: HandshakeIdentity,
     to: NodeId,
     hello: Vec<u8>,
 }
 
-impl Dialer {
-    /// Dials `to` for `channel`; `nonce` is fresh chance.
-    pub fn new(me: &Identity, to: NodeId, channel: Channel, nonce: [u8; 32]) -> Dialer {
-        Dialer { me: me.clone(), to, hello: Hello::new(me, to, channel, nonce).packet() }
+impl Initiator {
+    /// Starts a handshake with `to` for `channel`. `nonce` must be fresh and random.
+    pub fn new(
+        me: &HandshakeIdentity,
+        to: NodeId,
+        channel: LinkChannel,
+        nonce: [u8; 32],
+    ) -> Initiator {
+        Initiator { me: me.clone(), to, hello: HelloPacket::new(me, to, channel, nonce).packet() }
     }
 
     /// The packet to send first.
@@ -180,71 +192,75 @@ impl Dialer {
         &self.hello
     }
 
-    /// Takes the other's hello.
-    pub fn on_hello(self, packet: &[u8]) -> Result<DialerProving, HelloError> {
-        let hello = Hello::read(packet)?;
+    /// Handles the acceptor's hello.
+    pub fn on_hello(self, packet: &[u8]) -> Result<InitiatorAwaitingProof, HandshakeError> {
+        let hello = HelloPacket::read(packet)?;
         let remote = hello.check(&self.me)?;
         if remote.node != self.to {
-            return Err(HelloError::UnknownNode(remote.node));
+            return Err(HandshakeError::UnknownNode(remote.node));
         }
-        let transcript = Transcript {
+        let transcript = HandshakeTranscript {
             key: self.me.key,
-            keys_also: Vec::new(),
-            dialer: self.hello,
+            alternate_keys: Vec::new(),
+            initiator: self.hello,
             acceptor: packet.to_vec(),
         };
-        Ok(DialerProving { remote, transcript })
+        Ok(InitiatorAwaitingProof { remote, transcript })
     }
 }
 
-/// The dialing end, waiting for the other's proof.
+/// The connecting side of a handshake, waiting for the acceptor's proof.
 #[derive(Debug)]
-pub struct DialerProving {
-    remote: Remote,
-    transcript: Transcript,
+pub struct InitiatorAwaitingProof {
+    remote: RemoteIdentity,
+    transcript: HandshakeTranscript,
 }
 
-impl DialerProving {
-    /// The packet to send second: our proof and greeting.
-    pub fn proof(&self, greeting: &[u8]) -> Vec<u8> {
-        self.transcript.prove(Role::Dialer, greeting)
+impl InitiatorAwaitingProof {
+    /// The packet to send second: our proof and payload.
+    pub fn proof(&self, payload: &[u8]) -> Vec<u8> {
+        self.transcript.prove(HandshakeRole::Initiator, payload)
     }
 
-    /// Takes the other's proof: who it is, and its greeting.
-    pub fn on_proof(mut self, packet: &[u8]) -> Result<(Remote, Vec<u8>), HelloError> {
-        let greeting = self.transcript.verify(Role::Acceptor, packet)?;
-        Ok((self.remote, greeting))
+    /// Verifies the acceptor's proof. Returns its identity and payload.
+    pub fn on_proof(mut self, packet: &[u8]) -> Result<(RemoteIdentity, Vec<u8>), HandshakeError> {
+        let payload = self.transcript.verify(HandshakeRole::Acceptor, packet)?;
+        Ok((self.remote, payload))
     }
 }
 
-/// The accepting end, waiting for the other's proof.
+/// The accepting side of a handshake, waiting for the initiator's proof.
 #[derive(Debug)]
 pub struct Acceptor {
-    remote: Remote,
-    transcript: Transcript,
+    remote: RemoteIdentity,
+    transcript: HandshakeTranscript,
 }
 
 impl Acceptor {
-    /// Takes the dialer's hello; `nonce` is fresh chance.
+    /// Handles the initiator's hello. `nonce` must be fresh and random.
     pub fn on_hello(
-        me: &Identity,
-        is_welcome: impl FnOnce(&Remote) -> bool,
+        me: &HandshakeIdentity,
+        is_allowed: impl FnOnce(&RemoteIdentity) -> bool,
         nonce: [u8; 32],
         packet: &[u8],
-    ) -> Result<Acceptor, HelloError> {
-        let hello = Hello::read(packet)?;
+    ) -> Result<Acceptor, HandshakeError> {
+        let hello = HelloPacket::read(packet)?;
         let remote = hello.check(me)?;
-        if !is_welcome(&remote) {
-            return Err(HelloError::UnknownNode(remote.node));
+        if !is_allowed(&remote) {
+            return Err(HandshakeError::UnknownNode(remote.node));
         }
-        if remote.channel == Channel::Data && remote.node > me.node {
-            return Err(HelloError::WrongDirection);
+        if remote.channel == LinkChannel::Data && remote.node > me.node {
+            return Err(HandshakeError::WrongDirection);
         }
-        let acceptor = Hello::new(me, remote.node, remote.channel, nonce).packet();
-        let applicable =
-            me.keys_also.iter().filter(|(only, _)| only.is_none_or(|only| only == remote.node));
-        let (key, keys_also) = (me.key.clone(), applicable.map(|(_, key)| key.clone()).collect());
-        let transcript = Transcript { key, keys_also, dialer: packet.to_vec(), acceptor };
+        let acceptor = HelloPacket::new(me, remote.node, remote.channel, nonce).packet();
+        let applicable = me
+            .alternate_keys
+            .iter()
+            .filter(|(only, _)| only.is_none_or(|only| only == remote.node));
+        let (key, alternate_keys) =
+            (me.key.clone(), applicable.map(|(_, key)| key.clone()).collect());
+        let transcript =
+            HandshakeTranscript { key, alternate_keys, initiator: packet.to_vec(), acceptor };
         Ok(Acceptor { remote, transcript })
     }
 
@@ -253,20 +269,20 @@ impl Acceptor {
         &self.transcript.acceptor
     }
 
-    /// Takes the dialer's proof: who it is, and its greeting.
-    pub fn on_proof(&mut self, packet: &[u8]) -> Result<(Remote, Vec<u8>), HelloError> {
-        let greeting = self.transcript.verify(Role::Dialer, packet)?;
-        Ok((self.remote, greeting))
+    /// Verifies the initiator's proof. Returns its identity and payload.
+    pub fn on_proof(&mut self, packet: &[u8]) -> Result<(RemoteIdentity, Vec<u8>), HandshakeError> {
+        let payload = self.transcript.verify(HandshakeRole::Initiator, packet)?;
+        Ok((self.remote, payload))
     }
 
-    /// The key by which the dialer has proved itself, once it has.
+    /// The key with which the initiator authenticated; valid once it has.
     pub fn key(&self) -> &ProofKey {
         &self.transcript.key
     }
 
-    /// The packet to send last: our proof and greeting. With it the link is up.
-    pub fn proof(&self, greeting: &[u8]) -> Vec<u8> {
-        self.transcript.prove(Role::Acceptor, greeting)
+    /// The packet to send last: our proof and payload. It completes the handshake.
+    pub fn proof(&self, payload: &[u8]) -> Vec<u8> {
+        self.transcript.prove(HandshakeRole::Acceptor, payload)
     }
 }
 
@@ -274,227 +290,241 @@ impl Acceptor {
 mod tests {
     use proptest::prelude::*;
 
-    use crate::peer::packet::{CRC_SIZE, PACKET_HEAD_SIZE, packet_size, refusal_packet};
-    use crate::peer::refusal::REFUSALS;
+    use crate::peer::packet::{CRC_SIZE, PACKET_HEADER_SIZE, packet_size, rejection_packet};
+    use crate::peer::refusal::REJECT_REASONS;
 
     use super::*;
 
-    fn node(id: u16, cluster: &str, secret: &str) -> Identity {
-        Identity {
-            cluster: ClusterId::of(cluster),
+    fn node(id: u16, cluster: &str, secret: &str) -> HandshakeIdentity {
+        HandshakeIdentity {
+            cluster: ClusterNameHash::from_name(cluster),
             node: NodeId(id),
             boot: Boot(id + 10),
-            run: u64::from(id) + 100,
-            key: ProofKey::of(secret.as_bytes()),
-            keys_also: Vec::new(),
+            run_id: u64::from(id) + 100,
+            key: ProofKey::from_secret(secret.as_bytes()),
+            alternate_keys: Vec::new(),
         }
     }
 
-    /// The same node, which takes another secret, too.
-    fn also(node: Identity, secret: &str) -> Identity {
-        Identity { keys_also: vec![(None, ProofKey::of(secret.as_bytes()))], ..node }
+    /// The same node, accepting one more secret.
+    fn with_alternate(node: HandshakeIdentity, secret: &str) -> HandshakeIdentity {
+        HandshakeIdentity {
+            alternate_keys: vec![(None, ProofKey::from_secret(secret.as_bytes()))],
+            ..node
+        }
     }
 
-    fn pair() -> (Identity, Identity) {
+    fn pair() -> (HandshakeIdentity, HandshakeIdentity) {
         (node(1, "c", "s"), node(2, "c", "s"))
     }
 
-    type Met = ((Remote, Vec<u8>), (Remote, Vec<u8>));
+    type HandshakeOutcome = ((RemoteIdentity, Vec<u8>), (RemoteIdentity, Vec<u8>));
 
     /// A whole handshake; `on_wire` may change each of the four packets.
-    fn meet(
-        dialer: &Identity,
-        acceptor: &Identity,
+    fn run_handshake(
+        initiator: &HandshakeIdentity,
+        acceptor: &HandshakeIdentity,
         mut on_wire: impl FnMut(usize, &mut Vec<u8>),
-    ) -> Result<Met, HelloError> {
-        let mut send = |turn, packet: &[u8]| {
+    ) -> Result<HandshakeOutcome, HandshakeError> {
+        let mut send = |step, packet: &[u8]| {
             let mut packet = packet.to_vec();
-            on_wire(turn, &mut packet);
+            on_wire(step, &mut packet);
             packet
         };
-        let calling = Dialer::new(dialer, NodeId(2), Channel::Data, [1; 32]);
-        let packet = send(0, calling.hello());
+        let initiating = Initiator::new(initiator, NodeId(2), LinkChannel::Data, [1; 32]);
+        let packet = send(0, initiating.hello());
         let mut accepting = Acceptor::on_hello(acceptor, |one| one.node.0 < 10, [2; 32], &packet)?;
         let packet = send(1, accepting.hello());
-        let proving = calling.on_hello(&packet)?;
+        let proving = initiating.on_hello(&packet)?;
         let packet = send(2, &proving.proof(b"from the dialer"));
-        let heard = accepting.on_proof(&packet)?;
+        let at_acceptor = accepting.on_proof(&packet)?;
         let packet = send(3, &accepting.proof(b"from the acceptor"));
-        Ok((heard, proving.on_proof(&packet)?))
+        Ok((at_acceptor, proving.on_proof(&packet)?))
     }
 
     #[test]
-    fn two_nodes_of_one_cluster_meet() {
+    fn nodes_of_one_cluster_complete_handshake() {
         let (one, two) = pair();
-        let (heard, told) = meet(&one, &two, |_, _| ()).expect("they meet");
-        let met = Remote { format: FORMAT, channel: Channel::Data, ..heard.0 };
-        let one = Remote { node: NodeId(1), boot: Boot(11), run: 101, ..met };
-        let two = Remote { node: NodeId(2), boot: Boot(12), run: 102, ..met };
-        assert_eq!(heard, (one, b"from the dialer".to_vec()));
-        assert_eq!(told, (two, b"from the acceptor".to_vec()));
+        let (at_acceptor, at_initiator) =
+            run_handshake(&one, &two, |_, _| ()).expect("the handshake succeeds");
+        let result = RemoteIdentity { format: FORMAT, channel: LinkChannel::Data, ..at_acceptor.0 };
+        let one = RemoteIdentity { node: NodeId(1), boot: Boot(11), run_id: 101, ..result };
+        let two = RemoteIdentity { node: NodeId(2), boot: Boot(12), run_id: 102, ..result };
+        assert_eq!(at_acceptor, (one, b"from the dialer".to_vec()));
+        assert_eq!(at_initiator, (two, b"from the acceptor".to_vec()));
     }
 
     #[test]
-    fn gossip_may_be_dialed_by_the_higher_id() {
+    fn higher_id_may_initiate_gossip_connection() {
         let (one, two) = (node(3, "c", "s"), node(2, "c", "s"));
-        let calling = Dialer::new(&one, NodeId(2), Channel::Gossip, [1; 32]);
-        let met = Acceptor::on_hello(&two, |_| true, [2; 32], calling.hello()).expect("a hello");
-        assert_eq!(met.remote.channel, Channel::Gossip);
-        assert!(calling.on_hello(met.hello()).is_ok());
+        let initiating = Initiator::new(&one, NodeId(2), LinkChannel::Gossip, [1; 32]);
+        let result =
+            Acceptor::on_hello(&two, |_| true, [2; 32], initiating.hello()).expect("a hello");
+        assert_eq!(result.remote.channel, LinkChannel::Gossip);
+        assert!(initiating.on_hello(result.hello()).is_ok());
     }
 
     #[test]
-    fn a_node_of_the_first_format_is_told_which_formats_there_are() {
+    fn format_one_hello_is_rejected_as_unsupported() {
         let (one, two) = pair();
-        let mut hello = Hello::new(&one, two.node, Channel::Data, [0; 32]);
+        let mut hello = HelloPacket::new(&one, two.node, LinkChannel::Data, [0; 32]);
         (hello.format, hello.format_min) = (1, 1);
-        let mut old = hello.packet()[PACKET_HEAD_SIZE..].to_vec();
+        let mut old = hello.packet()[PACKET_HEADER_SIZE..].to_vec();
         old.truncate(old.len() - CRC_SIZE - 1);
-        let met = Acceptor::on_hello(&two, |_| true, [2; 32], &packet(PacketKind::Hello, &old));
-        let error = HelloError::UnsupportedFormat { format: 1, format_min: 1 };
-        assert_eq!(met.map(drop), Err(error));
+        let result = Acceptor::on_hello(&two, |_| true, [2; 32], &packet(PacketKind::Hello, &old));
+        let error = HandshakeError::UnsupportedFormat { format: 1, format_min: 1 };
+        assert_eq!(result.map(drop), Err(error));
     }
 
     #[test]
-    fn strangers_are_named() {
+    fn invalid_peers_get_specific_errors() {
         let (one, two) = pair();
-        let no = |one: &Identity, two: &Identity| meet(one, two, |_, _| ()).expect_err("no link");
-        assert_eq!(no(&node(1, "other", "s"), &two), HelloError::WrongCluster);
-        assert_eq!(no(&node(1, "c", "guess"), &two), HelloError::WrongSecret);
-        assert_eq!(no(&node(2, "c", "s"), &two), HelloError::SelfConnection);
-        assert_eq!(no(&node(12, "c", "s"), &two), HelloError::UnknownNode(NodeId(12)));
-        assert_eq!(no(&node(5, "c", "s"), &two), HelloError::WrongDirection);
-        assert_eq!(no(&one, &node(3, "c", "s")), HelloError::UnknownNode(NodeId(2)));
+        let no = |one: &HandshakeIdentity, two: &HandshakeIdentity| {
+            run_handshake(one, two, |_, _| ()).expect_err("no link")
+        };
+        assert_eq!(no(&node(1, "other", "s"), &two), HandshakeError::WrongCluster);
+        assert_eq!(no(&node(1, "c", "guess"), &two), HandshakeError::WrongSecret);
+        assert_eq!(no(&node(2, "c", "s"), &two), HandshakeError::SelfConnection);
+        assert_eq!(no(&node(12, "c", "s"), &two), HandshakeError::UnknownNode(NodeId(12)));
+        assert_eq!(no(&node(5, "c", "s"), &two), HandshakeError::WrongDirection);
+        assert_eq!(no(&one, &node(3, "c", "s")), HandshakeError::UnknownNode(NodeId(2)));
     }
 
     #[test]
-    fn nodes_meet_at_every_step_of_a_change_of_the_secret() {
+    fn handshake_succeeds_at_every_step_of_secret_rotation() {
         let steps = |id| {
             let (old, new) = (node(id, "c", "old"), node(id, "c", "new"));
-            [old.clone(), also(old, "new"), also(new.clone(), "old"), new]
+            [old.clone(), with_alternate(old, "new"), with_alternate(new.clone(), "old"), new]
         };
         for (a, one) in steps(1).iter().enumerate() {
             for (b, two) in steps(2).iter().enumerate() {
-                let met = meet(one, two, |_, _| ()).map(drop);
+                let result = run_handshake(one, two, |_, _| ()).map(drop);
                 if a.abs_diff(b) <= 1 {
-                    assert_eq!(met, Ok(()), "{a} {b}");
-                } else if met.is_err() {
-                    assert_eq!(met, Err(HelloError::WrongSecret), "{a} {b}");
+                    assert_eq!(result, Ok(()), "{a} {b}");
+                } else if result.is_err() {
+                    assert_eq!(result, Err(HandshakeError::WrongSecret), "{a} {b}");
                 }
             }
         }
-        let both = also(node(1, "c", "new"), "old");
-        for stranger in [node(2, "c", "guess"), also(node(2, "c", "guess"), "another")] {
-            assert_eq!(meet(&both, &stranger, |_, _| ()), Err(HelloError::WrongSecret));
+        let both = with_alternate(node(1, "c", "new"), "old");
+        for outsider in [node(2, "c", "guess"), with_alternate(node(2, "c", "guess"), "another")] {
+            assert_eq!(
+                run_handshake(&both, &outsider, |_, _| ()),
+                Err(HandshakeError::WrongSecret)
+            );
         }
     }
 
     #[test]
     fn key_of_one_member_is_refused_from_another() {
-        let keys_also = vec![(Some(NodeId(1)), ProofKey::of(b"old"))];
-        let acceptor = Identity { keys_also, ..node(2, "c", "new") };
-        let met = |id| meet(&node(id, "c", "old"), &acceptor, |_, _| ()).map(drop);
-        assert_eq!([met(1), met(0)], [Ok(()), Err(HelloError::WrongSecret)]);
+        let alternate_keys = vec![(Some(NodeId(1)), ProofKey::from_secret(b"old"))];
+        let acceptor = HandshakeIdentity { alternate_keys, ..node(2, "c", "new") };
+        let result = |id| run_handshake(&node(id, "c", "old"), &acceptor, |_, _| ()).map(drop);
+        assert_eq!([result(1), result(0)], [Ok(()), Err(HandshakeError::WrongSecret)]);
     }
 
-    /// Whoever knows only the secret that a dialer takes beside its own cannot answer for a member.
+    /// Knowing only an initiator's alternate secret is not enough to impersonate the acceptor.
     #[test]
-    fn a_dialer_is_answered_by_the_secret_that_it_uses() {
-        let (old, both) = (node(2, "c", "old"), also(node(1, "c", "new"), "old"));
-        let calling = Dialer::new(&both, NodeId(2), Channel::Data, [1; 32]);
+    fn initiator_accepts_only_the_secret_it_used() {
+        let (old, both) = (node(2, "c", "old"), with_alternate(node(1, "c", "new"), "old"));
+        let initiating = Initiator::new(&both, NodeId(2), LinkChannel::Data, [1; 32]);
         let forging =
-            Acceptor::on_hello(&old, |_| true, [2; 32], calling.hello()).expect("a hello");
-        let proving = calling.on_hello(forging.hello()).expect("a hello");
-        assert_eq!(proving.on_proof(&forging.proof(b"")), Err(HelloError::WrongSecret));
+            Acceptor::on_hello(&old, |_| true, [2; 32], initiating.hello()).expect("a hello");
+        let proving = initiating.on_hello(forging.hello()).expect("a hello");
+        assert_eq!(proving.on_proof(&forging.proof(b"")), Err(HandshakeError::WrongSecret));
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_found() {
+    fn corrupt_or_truncated_packets_are_rejected() {
         let (one, two) = pair();
-        for turn in 0..4 {
+        for step in 0..4 {
             let mut len = 0;
-            meet(&one, &two, |at, packet| {
-                if at == turn {
+            run_handshake(&one, &two, |at, packet| {
+                if at == step {
                     len = packet.len()
                 }
             })
             .expect("meets");
             for bit in 0..len * 8 {
                 let flip = |at, packet: &mut Vec<u8>| {
-                    if at == turn {
+                    if at == step {
                         packet[bit / 8] ^= 1 << (bit % 8);
                     }
                 };
-                assert!(meet(&one, &two, flip).is_err(), "bit {bit} of packet {turn}");
+                assert!(run_handshake(&one, &two, flip).is_err(), "bit {bit} of packet {step}");
             }
             for cut in 0..len {
                 let cut = |at, packet: &mut Vec<u8>| {
-                    if at == turn {
+                    if at == step {
                         packet.truncate(cut);
                     }
                 };
-                assert!(meet(&one, &two, cut).is_err());
+                assert!(run_handshake(&one, &two, cut).is_err());
             }
         }
     }
 
     #[test]
-    fn a_forged_greeting_under_a_right_checksum_is_a_wrong_proof() {
+    fn altered_payload_with_valid_checksum_fails_proof() {
         let (one, two) = pair();
         let forge = |at, wire: &mut Vec<u8>| {
             if at == 2 {
-                let mut body = wire[PACKET_HEAD_SIZE..wire.len() - CRC_SIZE].to_vec();
+                let mut body = wire[PACKET_HEADER_SIZE..wire.len() - CRC_SIZE].to_vec();
                 *body.last_mut().expect("a greeting") ^= 1;
                 *wire = packet(PacketKind::Proof, &body);
             }
         };
-        assert_eq!(meet(&one, &two, forge).expect_err("forged"), HelloError::WrongSecret);
+        assert_eq!(
+            run_handshake(&one, &two, forge).expect_err("forged"),
+            HandshakeError::WrongSecret
+        );
     }
 
     #[test]
     fn replayed_and_reflected_proofs_fail() {
         let (one, two) = pair();
         let mut recorded = Vec::new();
-        meet(&one, &two, |_, packet| recorded.push(packet.clone())).expect("they meet");
+        run_handshake(&one, &two, |_, packet| recorded.push(packet.clone()))
+            .expect("the handshake succeeds");
         // Replay against a fresh nonce.
         let mut again = Acceptor::on_hello(&two, |_| true, [9; 32], &recorded[0]).expect("a hello");
-        assert_eq!(again.on_proof(&recorded[2]), Err(HelloError::WrongSecret));
-        // Reflection: the dialer's own proof comes back.
-        let calling = Dialer::new(&one, NodeId(2), Channel::Data, [1; 32]);
-        let proving = calling.on_hello(&recorded[1]).expect("a hello");
+        assert_eq!(again.on_proof(&recorded[2]), Err(HandshakeError::WrongSecret));
+        // Reflection: the initiator receives its own proof.
+        let initiating = Initiator::new(&one, NodeId(2), LinkChannel::Data, [1; 32]);
+        let proving = initiating.on_hello(&recorded[1]).expect("a hello");
         let own = proving.proof(b"");
-        assert_eq!(proving.on_proof(&own), Err(HelloError::WrongSecret));
+        assert_eq!(proving.on_proof(&own), Err(HandshakeError::WrongSecret));
     }
 
     #[test]
-    fn a_refusal_is_heard_at_every_step() {
+    fn every_rejection_reason_reaches_initiator() {
         let (one, _) = pair();
-        for refusal in REFUSALS {
-            let calling = Dialer::new(&one, NodeId(2), Channel::Data, [1; 32]);
-            let heard = calling.on_hello(&refusal_packet(refusal)).expect_err("refused");
-            assert_eq!(heard, HelloError::Refused(refusal));
+        for reason in REJECT_REASONS {
+            let initiating = Initiator::new(&one, NodeId(2), LinkChannel::Data, [1; 32]);
+            let error = initiating.on_hello(&rejection_packet(reason)).expect_err("refused");
+            assert_eq!(error, HandshakeError::RejectedByPeer(reason));
         }
     }
 
     #[test]
-    fn formats_meet_where_they_overlap() {
+    fn overlapping_format_ranges_negotiate() {
         let (one, two) = pair();
-        let mut hello = Hello::new(&one, two.node, Channel::Data, [0; 32]);
+        let mut hello = HelloPacket::new(&one, two.node, LinkChannel::Data, [0; 32]);
         hello.format = 9;
         assert_eq!(hello.check(&two).map(|remote| remote.format), Ok(FORMAT));
         hello.format_min = 8;
-        let error = HelloError::UnsupportedFormat { format: 9, format_min: 8 };
+        let error = HandshakeError::UnsupportedFormat { format: 9, format_min: 8 };
         assert_eq!(hello.check(&two), Err(error));
         (hello.format, hello.format_min) = (0, 0);
         assert!(hello.check(&two).is_err());
     }
 
     #[test]
-    fn the_hello_is_frozen() {
-        let me = Identity { run: 3, ..node(1, "c", "s") };
-        let packet = Hello::new(&me, NodeId(2), Channel::Gossip, [7; 32]).packet();
+    fn hello_matches_golden_bytes() {
+        let me = HandshakeIdentity { run_id: 3, ..node(1, "c", "s") };
+        let packet = HelloPacket::new(&me, NodeId(2), LinkChannel::Gossip, [7; 32]).packet();
         assert_eq!(packet[..11], [b'K', b'V', b'P', b'R', 1, 59, 0, 5, 0, 4, 0]);
-        assert_eq!(packet[11..19], ClusterId::of("c").0.to_le_bytes());
+        assert_eq!(packet[11..19], ClusterNameHash::from_name("c").0.to_le_bytes());
         assert_eq!(packet[19..33], [1, 0, 2, 0, 11, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(packet[33..65], [7; 32]);
         assert_eq!(packet[65], 1);
@@ -502,20 +532,20 @@ mod tests {
     }
 
     #[test]
-    fn claims_over_the_limit_are_refused() {
-        assert_eq!(packet_size(b"KVPR\x01\xFF\xFF"), Err(HelloError::TooLarge));
-        assert_eq!(packet_size(b"GET / H"), Err(HelloError::WrongMagic));
+    fn oversized_packet_is_rejected() {
+        assert_eq!(packet_size(b"KVPR\x01\xFF\xFF"), Err(HandshakeError::TooLarge));
+        assert_eq!(packet_size(b"GET / H"), Err(HandshakeError::WrongMagic));
     }
 
     proptest! {
         #[test]
-        fn garbage_is_no_panic(garbage: Vec<u8>) {
+        fn garbage_does_not_panic(garbage: Vec<u8>) {
             let (one, two) = pair();
             prop_assert!(Acceptor::on_hello(&two, |_| true, [0; 32], &garbage).is_err());
-            prop_assert!(Dialer::new(&one, NodeId(2), Channel::Data, [1; 32]).on_hello(&garbage).is_err());
-            for kind in [PacketKind::Hello, PacketKind::Proof, PacketKind::Refusal] {
+            prop_assert!(Initiator::new(&one, NodeId(2), LinkChannel::Data, [1; 32]).on_hello(&garbage).is_err());
+            for kind in [PacketKind::Hello, PacketKind::Proof, PacketKind::Rejection] {
                 let packet = packet(kind, &garbage);
-                prop_assert!(Dialer::new(&one, NodeId(2), Channel::Data, [1; 32]).on_hello(&packet).is_err());
+                prop_assert!(Initiator::new(&one, NodeId(2), LinkChannel::Data, [1; 32]).on_hello(&packet).is_err());
             }
         }
     }

@@ -1,29 +1,29 @@
-//! Who a node says that it is, and by what it proves it.
+//! Node identities in the handshake, and the keys that authenticate them.
 
 use std::fmt;
 
 use crate::base::id::{Boot, NodeId};
 use crate::base::wire::{Cursor, WireError};
 
-/// The number of a cluster: a hash of its name.
+/// A hash of the cluster's name, by which the handshake detects nodes of other clusters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ClusterId(pub u64);
+pub struct ClusterNameHash(pub u64);
 
-impl ClusterId {
-    /// The number of the cluster called `name`.
-    pub fn of(name: &str) -> ClusterId {
+impl ClusterNameHash {
+    /// Hashes a cluster name.
+    pub fn from_name(name: &str) -> ClusterNameHash {
         let hash = blake3::hash(name.as_bytes());
-        ClusterId(Cursor::new(hash.as_bytes()).u64().expect("a hash has 32 bytes"))
+        ClusterNameHash(Cursor::new(hash.as_bytes()).u64().expect("a hash has 32 bytes"))
     }
 }
 
-/// The key of the proofs, derived from the cluster's secret. It prints as nothing.
+/// The key for handshake proofs, derived from the cluster secret. `Debug` does not show it.
 #[derive(Clone)]
 pub struct ProofKey(pub(super) [u8; 32]);
 
 impl ProofKey {
-    /// The key that follows from `secret`.
-    pub fn of(secret: &[u8]) -> ProofKey {
+    /// Derives the key from `secret`.
+    pub fn from_secret(secret: &[u8]) -> ProofKey {
         ProofKey(blake3::derive_key("kvorum 2026 proof between peers", secret))
     }
 }
@@ -34,61 +34,61 @@ impl fmt::Debug for ProofKey {
     }
 }
 
-/// Who this node says that it is, and how it proves it.
+/// The identity that this node presents in a handshake, with its keys.
 #[derive(Clone, Debug)]
-pub struct Identity {
+pub struct HandshakeIdentity {
     /// Its cluster.
-    pub cluster: ClusterId,
+    pub cluster: ClusterNameHash,
     /// The node.
     pub node: NodeId,
-    /// Its life.
+    /// Its incarnation.
     pub boot: Boot,
-    /// This run of its process, at random: two processes under one id differ in it.
-    pub run: u64,
+    /// Random id of this process. It distinguishes two processes with the same node id.
+    pub run_id: u64,
     /// The key of its proofs.
     pub key: ProofKey,
-    /// Other keys whose proofs it takes, too, and answers alike, each from any node or from one
-    /// only: those of a secret or password which is being changed.
-    pub keys_also: Vec<(Option<NodeId>, ProofKey)>,
+    /// Further keys that it accepts and then also responds with, each from any node or from one
+    /// node only. Used while a secret or password is being rotated.
+    pub alternate_keys: Vec<(Option<NodeId>, ProofKey)>,
 }
 
 /// What a connection between two nodes is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Channel {
-    /// The link of the pair: everything but gossip, in both directions.
+pub enum LinkChannel {
+    /// The pair's data link: everything but gossip, in both directions.
     Data,
-    /// Gossip, from the dialer to the acceptor only. Either node may dial.
+    /// Gossip, from initiator to acceptor only. Either node may connect.
     Gossip,
 }
 
-impl Channel {
+impl LinkChannel {
     pub(super) const fn code(self) -> u8 {
         match self {
-            Channel::Data => 0,
-            Channel::Gossip => 1,
+            LinkChannel::Data => 0,
+            LinkChannel::Gossip => 1,
         }
     }
 
-    pub(super) const fn of(code: u8) -> Result<Channel, WireError> {
+    pub(super) const fn from_code(code: u8) -> Result<LinkChannel, WireError> {
         match code {
-            0 => Ok(Channel::Data),
-            1 => Ok(Channel::Gossip),
+            0 => Ok(LinkChannel::Data),
+            1 => Ok(LinkChannel::Gossip),
             _ => Err(WireError::Malformed("channel")),
         }
     }
 }
 
-/// Who is at the other end.
+/// The identity of the other end of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Remote {
+pub struct RemoteIdentity {
     /// The node.
     pub node: NodeId,
-    /// Its life.
+    /// Its incarnation.
     pub boot: Boot,
-    /// The run of its process.
-    pub run: u64,
-    /// The newest format that both speak.
+    /// The run id of its process.
+    pub run_id: u64,
+    /// The newest protocol format that both ends support.
     pub format: u16,
-    /// What its dialer wants the connection for.
-    pub channel: Channel,
+    /// The channel that the initiator requested.
+    pub channel: LinkChannel,
 }

@@ -1,4 +1,4 @@
-//! What the node gives to the peer room: who is told when links come, speak and go.
+//! The callbacks through which the transport reports link events and messages to the node.
 
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -6,105 +6,115 @@ use std::sync::Arc;
 
 use crate::base::id::{Boot, NodeId};
 
-use super::address_book::Hint;
-use super::frame::Batch;
-use super::identity::Remote;
+use super::address_book::AddressHint;
+use super::frame::MessageBatch;
+use super::identity::RemoteIdentity;
 use super::outbox::Outbox;
 use super::state::DownReason;
 
-/// What must be waited for before a link reads on: that what it brought is safe.
-pub type Settling = Pin<Box<dyn Future<Output = ()> + Send>>;
+/// A future that the link awaits before it reads on, until the received data is safely stored.
+pub type PersistFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Why a node does not want a link to a peer that has proved itself.
+/// Why a node rejects a link to an authenticated peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Rejection {
-    /// Not now, and why.
-    Later(String),
-    /// The two were told different things that must be the same, and which. The peer is told what
-    /// this node was told, so that both can say it.
-    Differ(String),
+pub enum LinkRejection {
+    /// Not now, with the reason.
+    Temporary(String),
+    /// The two nodes disagree on settings that must match, with a description. This node still
+    /// sends its handshake payload, so that both can report the mismatch.
+    ConfigMismatch(String),
 }
 
-impl<T: Into<String>> From<T> for Rejection {
-    fn from(why: T) -> Rejection {
-        Rejection::Later(why.into())
+impl<T: Into<String>> From<T> for LinkRejection {
+    fn from(why: T) -> LinkRejection {
+        LinkRejection::Temporary(why.into())
     }
 }
 
-/// What follows from what a peer has said where a connection for gossip begins.
+/// What follows from a peer's payload in a gossip handshake.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Introduced {
-    /// This node is no member there.
-    pub is_disowned: bool,
-    /// Where peers may be.
-    pub hints: Vec<Hint>,
+pub struct GossipHelloOutcome {
+    /// The peer does not list this node as a member.
+    pub is_not_member: bool,
+    /// Addresses at which peers may be reachable.
+    pub hints: Vec<AddressHint>,
 }
 
-/// The node's side of all links.
+/// The node's handler for all links.
 ///
-/// For one peer, `link_up`, `messages` and `link_down` are called one after the other, never at
-/// once; `link_down` exactly once after every `link_up` that returned `Ok`. Different peers'
-/// calls run side by side. All are called on tasks of the runtime and must not block.
-pub trait Inbox: Send + Sync + 'static {
-    /// What the node says to `to` when they meet (at most `GREETING_SIZE_MAX` bytes); the peer's
-    /// `link_up` gets it. Only a peer that proved to know the secret sees an acceptor's.
-    fn greeting(&self, to: NodeId) -> Vec<u8>;
+/// For one peer, `on_link_up`, `on_messages` and `on_link_down` are called sequentially, never
+/// concurrently, and `on_link_down` is called exactly once after each `on_link_up` that returned
+/// `Ok`. Calls for different peers run concurrently. All run on runtime tasks and must not block.
+pub trait PeerHandler: Send + Sync + 'static {
+    /// The handshake payload for `to` (at most `HANDSHAKE_PAYLOAD_MAX` bytes), which the peer's
+    /// `on_link_up` receives. An acceptor sends it only to an authenticated peer.
+    fn handshake_payload(&self, to: NodeId) -> Vec<u8>;
 
-    /// There is a link to `peer`, which lives its life `boot`. What is appended to `link` from
-    /// now on arrives in order, until the link is down. `Err` refuses the link, and says why.
-    fn link_up(
+    /// A link to `peer`, in incarnation `boot`, is up. Whatever is appended to `link` from now on
+    /// arrives in order, until the link goes down. `Err` rejects the link with a reason.
+    fn on_link_up(
         &self,
         peer: NodeId,
         boot: Boot,
-        greeting: &[u8],
+        payload: &[u8],
         link: &Arc<Outbox>,
-    ) -> Result<(), Rejection>;
+    ) -> Result<(), LinkRejection>;
 
-    /// The link to `peer` is down; its outbox takes nothing any more.
-    fn link_down(&self, peer: NodeId, reason: &DownReason);
+    /// The link to `peer` is down; its outbox accepts nothing more.
+    fn on_link_down(&self, peer: NodeId, reason: &DownReason);
 
-    /// One read's messages, on the link's reader task: answers belong into one append. What is
-    /// left in `batch` is dropped. The link reads on when what is returned is done.
-    fn messages(&self, peer: NodeId, batch: &mut Batch<'_>) -> Option<Settling>;
+    /// Handles the messages of one read, on the link's reader task. Responses should go into a
+    /// single append. Messages left in `batch` are dropped. The link reads on once the returned
+    /// future completes.
+    fn on_messages(&self, peer: NodeId, batch: &mut MessageBatch<'_>) -> Option<PersistFuture>;
 
-    /// An attempt to dial `peer` failed; `DownReason::ConnectionRefused` says at once that its
-    /// process is gone. Only the node with the lower id dials.
-    fn unreachable(&self, peer: NodeId, reason: &DownReason) {
+    /// An attempt to connect to `peer` failed. `DownReason::ConnectionRefused` means that its
+    /// process is gone. Only the node with the lower id connects.
+    fn on_unreachable(&self, peer: NodeId, reason: &DownReason) {
         let _ = (peer, reason);
     }
 
-    /// What the node says to `to` where a connection for gossip begins (at most `GREETING_SIZE_MAX` bytes), also to
-    /// one that is no member. `at`: where it dials that one, if that is elsewhere than it was told.
-    fn introduction(&self, to: NodeId, at: Option<&str>) -> Vec<u8> {
-        let _ = (to, at);
+    /// The gossip handshake payload for `to` (at most `HANDSHAKE_PAYLOAD_MAX` bytes), which is sent
+    /// even to non-members. `address` is the address being tried, if that is not the peer's primary
+    /// address.
+    fn gossip_hello(&self, to: NodeId, address: Option<&str>) -> Vec<u8> {
+        let _ = (to, address);
         Vec::new()
     }
 
-    /// A peer has proved itself and said that; `from`: whence it came, if it has dialed. On either thread.
-    fn introduced(&self, peer: &Remote, from: Option<IpAddr>, said: &[u8]) -> Introduced {
-        let _ = (peer, from, said);
-        Introduced::default()
+    /// An authenticated peer sent this gossip handshake payload. `from` is its source address if it
+    /// initiated the connection. Called on the main runtime or the gossip thread.
+    fn on_gossip_hello(
+        &self,
+        peer: &RemoteIdentity,
+        from: Option<IpAddr>,
+        payload: &[u8],
+    ) -> GossipHelloOutcome {
+        let _ = (peer, from, payload);
+        GossipHelloOutcome::default()
     }
 
-    /// `peer` was not where this node was told, but `at` this address, `host:port`. On either thread.
-    fn moved(&self, peer: NodeId, at: &str) {
-        let _ = (peer, at);
+    /// `peer` was found at the address `address` (`host:port`) instead of its primary one. Called
+    /// on the main runtime or the gossip thread.
+    fn on_peer_moved(&self, peer: NodeId, address: &str) {
+        let _ = (peer, address);
     }
 
-    /// A round of gossip that `peer` itself has sent, on the gossip thread: whatever the other
-    /// threads are busy with, this comes in time. It must be as short.
-    fn gossip(&self, peer: NodeId, body: &[u8]) {
+    /// Handles a gossip message directly from `peer`. Called on the gossip thread, so it is not
+    /// delayed by other work, and must itself be quick.
+    fn on_gossip(&self, peer: NodeId, body: &[u8]) {
         let _ = (peer, body);
     }
 
-    /// `peer` says that this node is no member of its cluster. On either thread, once an attempt.
-    fn disowned(&self, peer: NodeId) {
+    /// `peer` reports that this node is not a member of its cluster. Called once per attempt, on
+    /// the main runtime or the gossip thread.
+    fn on_not_member(&self, peer: NodeId) {
         let _ = peer;
     }
 
-    /// Nobody listens at `peer`'s address: its process is gone, or not there yet. On the gossip
-    /// thread, once an attempt; both nodes of a pair dial for gossip.
-    fn refused(&self, peer: NodeId) {
+    /// The connection to `peer` was refused: its process is gone or not started yet. Called on the
+    /// gossip thread, once per attempt. Both nodes of a pair connect for gossip.
+    fn on_connection_refused(&self, peer: NodeId) {
         let _ = peer;
     }
 }

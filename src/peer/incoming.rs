@@ -1,115 +1,129 @@
-//! What this node holds of a peer's stream: pure arithmetic.
+//! The receiving side of a peer's replication stream: tracks which changes are in the WAL.
+//! Sans-I/O.
 //!
 //! ```text
-//!    1 2 3 4 5 6 7 8 9        numbers of changes, as they came
-//!    ■ ■ ■ · ■ ■ · ■ ■        · apart: it takes long, and those behind it go on
-//!        └ held          └ heard      said to the peer: all up to 9, but for 4 and 7
+//!    1 2 3 4 5 6 7 8 9     sequence numbers, in arrival order
+//!    ■ ■ ■ · ■ ■ · ■ ■     · pending: a large record, merged in the background
+//!        │           └ received     acknowledged: all up to 9, except 4 and 7
+//!        └ contiguous
 //! ```
 //!
-//! Invariant: what is said is in this node's log, and stays so. It may be said in any order.
+//! Invariant: whatever is acknowledged is in this node's WAL and stays there. Acknowledgements may
+//! be sent in any order.
 
 use smallvec::SmallVec;
 
-/// Numbers of changes that are not held, although later ones are.
-pub type But = SmallVec<[u64; 2]>;
+/// Sequence numbers of changes that are not logged yet, although later ones are.
+pub type PendingSeqs = SmallVec<[u64; 2]>;
 
-/// A change that takes long to join.
+/// A large change that is merged in the background.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Apart {
-    /// Which of the peer's links it came on: on the next one the same number may be another change.
+pub struct BackgroundMerge {
+    /// The link on which it arrived: on the next link, the same number may be another change.
     link: u32,
-    number: u64,
+    seq: u64,
 }
 
-/// See the head of this file.
+/// This node's position in one peer's replication stream.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Incoming {
-    /// The run of the peer's process whose stream it is; 0: none yet.
-    run: u64,
-    /// The number up to which this node's log holds it, but for what is apart.
-    heard: u64,
-    /// Changes that take long, in order.
-    apart: But,
-    /// Whether one of them is held that was said to be apart, and nobody has told the peer.
-    untold: bool,
-    /// How many links there were.
-    links: u32,
-    /// Changes that have come whole and are being joined, whatever became of their links.
-    joining: usize,
+pub struct StreamReceiver {
+    /// The run id of the sending process; 0 if there is none yet.
+    run_id: u64,
+    /// The sequence number up to which the WAL has all changes except the pending ones.
+    received: u64,
+    /// Changes being merged in the background, in ascending order.
+    pending: PendingSeqs,
+    /// Whether a change reported as pending has since been logged, and the peer has not been
+    /// notified.
+    needs_ack: bool,
+    /// Number of links so far.
+    link_count: u32,
+    /// Fully received changes that are being merged, regardless of their link's state.
+    merges_running: usize,
 }
 
-impl Incoming {
-    /// The number up to which everything is held.
-    fn held(&self) -> u64 {
-        self.apart.first().map_or(self.heard, |&first| self.heard.min(first - 1))
+impl StreamReceiver {
+    /// The sequence number up to which all changes are logged.
+    fn contiguous_seq(&self) -> u64 {
+        self.pending.first().map_or(self.received, |&first| self.received.min(first - 1))
     }
 
-    /// What to greet the peer with: the run known, and up to where its stream is held.
-    pub fn greeting(&self) -> (u64, u64) {
-        (self.run, self.held())
+    /// The position to send in the handshake: the known run id, and the sequence number up to which
+    /// its stream is logged.
+    pub fn resume_position(&self) -> (u64, u64) {
+        (self.run_id, self.contiguous_seq())
     }
 
-    /// There is a link to the peer, in this `run` of its process. What was apart comes again.
-    pub fn link_up(&mut self, run: u64) {
-        let heard = if run == self.run { self.held() } else { 0 };
-        let (links, joining) = (self.links + 1, self.joining);
-        *self = Incoming { run, heard, links, joining, ..Incoming::default() };
+    /// A link to process `run_id` of the peer is up. Pending changes will be resent.
+    pub fn on_link_up(&mut self, run_id: u64) {
+        let received = if run_id == self.run_id { self.contiguous_seq() } else { 0 };
+        let (link_count, merges_running) = (self.link_count + 1, self.merges_running);
+        *self = StreamReceiver {
+            run_id,
+            received,
+            link_count,
+            merges_running,
+            ..StreamReceiver::default()
+        };
     }
 
-    /// The peer goes on after the change of that number, with or without a `gap` before it. Answers
-    /// whether something may be missing.
+    /// The peer resumes after this sequence number, with or without a `gap` before it. Returns
+    /// whether changes may be missing.
     pub fn on_resume(&mut self, after: u64, gap: bool) -> bool {
-        // What this process holds is what it has said, so a hole is never right, but never lost.
-        let hole = self.heard > 0 && after > self.heard;
-        // More may be held since the greeting: that is said when it has come again, for both ends count what comes.
-        self.heard = after;
+        // The peer resumes from what this process acknowledged, so a hole should not occur; if it
+        // does, treat it as a gap.
+        let hole = self.received > 0 && after > self.received;
+        // More may have been logged since the handshake. It is acknowledged when it is resent,
+        // because both ends count arrivals.
+        self.received = after;
         gap || hole
     }
 
-    /// The log holds every change up to `upto`, but for what is apart. What is to be said of it was formed
-    /// before; answers whether there is more to [say](Self::said) since.
-    pub fn on_held(&mut self, upto: u64) -> bool {
-        self.heard = self.heard.max(upto);
-        std::mem::take(&mut self.untold)
+    /// The WAL has every change up to `upto`, except the pending ones. The acknowledgement for them
+    /// was built earlier; returns whether there is more to [acknowledge](Self::ack) since.
+    pub fn on_logged(&mut self, upto: u64) -> bool {
+        self.received = self.received.max(upto);
+        std::mem::take(&mut self.needs_ack)
     }
 
-    /// The change of that number takes long: those behind it go on.
-    pub fn begin_apart(&mut self, number: u64) -> Apart {
-        let at = self.apart.partition_point(|&other| other < number);
-        self.apart.insert(at, number);
-        Apart { link: self.links, number }
+    /// Marks this change as pending, so that later ones need not wait for it.
+    pub fn defer(&mut self, seq: u64) -> BackgroundMerge {
+        let at = self.pending.partition_point(|&other| other < seq);
+        self.pending.insert(at, seq);
+        BackgroundMerge { link: self.link_count, seq }
     }
 
-    /// One of them has come whole, and is being joined.
-    pub fn begin_join(&mut self) {
-        self.joining += 1;
+    /// A pending change has been fully received, and its merge starts.
+    pub fn begin_merge(&mut self) {
+        self.merges_running += 1;
     }
 
-    /// That is over; `is_held`: the log holds it. Answers whether that is to be [said](Self::said) now: not if the
-    /// change comes again on another link, nor before those that came with it are held.
-    pub fn end_join(&mut self, ended: Apart, is_held: bool) -> bool {
-        self.joining -= 1;
-        let Apart { link, number } = ended;
-        let at = self.apart.iter().position(|&other| other == number);
-        let Some(at) = at.filter(|_| is_held && link == self.links) else { return false };
-        self.apart.remove(at);
-        self.untold |= self.heard < number;
-        self.heard >= number
+    /// The merge has ended; `is_logged` means that the change is in the WAL. Returns whether to
+    /// [acknowledge](Self::ack) it now: not if it will be resent on another link, and not before
+    /// the changes that arrived with it are logged.
+    pub fn end_merge(&mut self, merge: BackgroundMerge, is_logged: bool) -> bool {
+        self.merges_running -= 1;
+        let BackgroundMerge { link, seq } = merge;
+        let at = self.pending.iter().position(|&other| other == seq);
+        let Some(at) = at.filter(|_| is_logged && link == self.link_count) else { return false };
+        self.pending.remove(at);
+        self.needs_ack |= self.received < seq;
+        self.received >= seq
     }
 
-    /// What is to be said: everything up to there is held, but for these.
-    pub fn said(&self) -> (u64, But) {
-        (self.heard, self.but(self.heard))
+    /// The acknowledgement to send: a sequence number, and the pending changes that it excludes.
+    pub fn ack(&self) -> (u64, PendingSeqs) {
+        (self.received, self.pending_up_to(self.received))
     }
 
-    /// What is apart up to `upto`.
-    pub fn but(&self, upto: u64) -> But {
-        self.apart.iter().copied().take_while(|&number| number <= upto).collect()
+    /// The pending changes up to `upto`.
+    pub fn pending_up_to(&self, upto: u64) -> PendingSeqs {
+        self.pending.iter().copied().take_while(|&seq| seq <= upto).collect()
     }
 
-    /// Whether any change is apart, or will be held that came on an earlier link.
-    pub fn is_any_apart(&self) -> bool {
-        !self.apart.is_empty() || self.joining > 0
+    /// Whether any change is pending, including merges that started on an earlier link.
+    pub fn has_pending(&self) -> bool {
+        !self.pending.is_empty() || self.merges_running > 0
     }
 }
 
@@ -121,82 +135,86 @@ mod tests {
 
     const RUN: u64 = 3;
 
-    fn incoming(heard: u64) -> Incoming {
-        let mut incoming = Incoming::default();
-        incoming.link_up(RUN);
-        incoming.on_held(heard);
+    fn incoming(received: u64) -> StreamReceiver {
+        let mut incoming = StreamReceiver::default();
+        incoming.on_link_up(RUN);
+        incoming.on_logged(received);
         incoming
     }
 
-    fn apart(incoming: &mut Incoming, number: u64) -> Apart {
-        incoming.begin_join();
-        incoming.begin_apart(number)
+    fn apart(incoming: &mut StreamReceiver, seq: u64) -> BackgroundMerge {
+        incoming.begin_merge();
+        incoming.defer(seq)
     }
 
     #[test]
-    fn what_is_behind_a_long_change_is_held_before_it() {
+    fn changes_after_large_one_are_acked_first() {
         let mut incoming = incoming(3);
         let (four, seven) = (apart(&mut incoming, 4), apart(&mut incoming, 7));
-        assert!(!incoming.on_held(9));
-        assert_eq!(incoming.said(), (9, smallvec![4, 7]));
-        assert_eq!(incoming.greeting(), (RUN, 3));
-        assert!(incoming.end_join(four, true));
-        assert_eq!((incoming.said(), incoming.greeting()), ((9, smallvec![7]), (RUN, 6)));
-        assert!(incoming.end_join(seven, true));
-        assert_eq!((incoming.said(), incoming.greeting()), ((9, smallvec![]), (RUN, 9)));
-        assert!(!incoming.is_any_apart());
+        assert!(!incoming.on_logged(9));
+        assert_eq!(incoming.ack(), (9, smallvec![4, 7]));
+        assert_eq!(incoming.resume_position(), (RUN, 3));
+        assert!(incoming.end_merge(four, true));
+        assert_eq!((incoming.ack(), incoming.resume_position()), ((9, smallvec![7]), (RUN, 6)));
+        assert!(incoming.end_merge(seven, true));
+        assert_eq!((incoming.ack(), incoming.resume_position()), ((9, smallvec![]), (RUN, 9)));
+        assert!(!incoming.has_pending());
     }
 
     #[test]
-    fn one_that_is_held_before_what_came_with_it_is_told_with_that() {
+    fn large_change_merged_early_is_acked_with_its_batch() {
         let mut incoming = incoming(3);
         let four = apart(&mut incoming, 4);
-        assert_eq!(incoming.but(5)[..], [4], "so it is said of what came");
-        assert!(!incoming.end_join(four, true));
-        assert_eq!(incoming.greeting(), (RUN, 3));
-        assert!(incoming.on_held(5));
-        assert_eq!(incoming.said(), (5, smallvec![]));
-        assert!(!incoming.on_held(6));
+        assert_eq!(incoming.pending_up_to(5)[..], [4], "the batch's acknowledgement excludes it");
+        assert!(!incoming.end_merge(four, true));
+        assert_eq!(incoming.resume_position(), (RUN, 3));
+        assert!(incoming.on_logged(5));
+        assert_eq!(incoming.ack(), (5, smallvec![]));
+        assert!(!incoming.on_logged(6));
     }
 
     #[test]
-    fn one_that_is_joined_behind_the_greeting_is_counted_when_it_comes_again() {
+    fn change_merged_after_handshake_counts_when_resent() {
         let mut incoming = incoming(3);
         let four = apart(&mut incoming, 4);
-        incoming.on_held(6);
-        assert_eq!(incoming.greeting(), (RUN, 3));
-        incoming.end_join(four, true);
-        incoming.link_up(RUN);
+        incoming.on_logged(6);
+        assert_eq!(incoming.resume_position(), (RUN, 3));
+        incoming.end_merge(four, true);
+        incoming.on_link_up(RUN);
         assert!(!incoming.on_resume(3, false));
-        assert_eq!(incoming.said(), (3, smallvec![]), "who hears more sends less again");
+        assert_eq!(
+            incoming.ack(),
+            (3, smallvec![]),
+            "a higher acknowledgement would make the peer resend too little"
+        );
     }
 
     #[test]
-    fn what_is_apart_when_the_link_breaks_comes_again() {
+    fn pending_change_is_resent_after_link_loss() {
         let mut incoming = incoming(3);
         let four = apart(&mut incoming, 4);
-        incoming.on_held(6);
-        incoming.link_up(RUN);
+        incoming.on_logged(6);
+        incoming.on_link_up(RUN);
         assert!(!incoming.on_resume(3, false));
-        assert!(incoming.is_any_apart(), "it is not held yet, and will be");
-        assert!(!incoming.end_join(four, true), "it was that of the old link");
-        assert!(!incoming.is_any_apart());
-        assert_eq!(incoming.greeting(), (RUN, 3));
-        incoming.on_held(6);
-        assert_eq!(incoming.said(), (6, smallvec![]));
+        assert!(incoming.has_pending(), "its merge is still running");
+        assert!(!incoming.end_merge(four, true), "it arrived on the old link");
+        assert!(!incoming.has_pending());
+        assert_eq!(incoming.resume_position(), (RUN, 3));
+        incoming.on_logged(6);
+        assert_eq!(incoming.ack(), (6, smallvec![]));
     }
 
     #[test]
-    fn a_change_of_an_ended_process_is_not_taken_for_one_of_the_next() {
+    fn change_from_old_process_is_not_confused_with_new_one() {
         let mut incoming = incoming(3);
         let old = apart(&mut incoming, 4);
-        incoming.link_up(RUN + 1);
+        incoming.on_link_up(RUN + 1);
         incoming.on_resume(3, true);
         let new = apart(&mut incoming, 4);
-        incoming.on_held(5);
-        assert!(!incoming.end_join(old, true));
-        assert_eq!(incoming.said(), (5, smallvec![4]));
-        assert!(incoming.end_join(new, true));
-        assert_eq!(incoming.said(), (5, smallvec![]));
+        incoming.on_logged(5);
+        assert!(!incoming.end_merge(old, true));
+        assert_eq!(incoming.ack(), (5, smallvec![4]));
+        assert!(incoming.end_merge(new, true));
+        assert_eq!(incoming.ack(), (5, smallvec![]));
     }
 }

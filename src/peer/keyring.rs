@@ -20,21 +20,22 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::base::id::NodeId;
-use crate::storage::life::Life;
+use crate::storage::life::NodeState;
 use crate::storage::life::peer_keys::PeerKeys;
 
 use super::identity::ProofKey;
-use super::options::Secret;
+use super::options::ClusterSecret;
 
 /// The secrets of one node. `Debug` shows none of them.
 pub struct Keyring {
-    /// The one that is proved comes first. An empty one stands for the keys of the password.
-    configured: Vec<Secret>,
+    /// The first is the one that this node proves. An empty one stands for the password-derived
+    /// keys.
+    configured: Vec<ClusterSecret>,
     /// Whether the operator admits peers that know no password, whatever they proved before.
     is_open: bool,
     keys: Mutex<PeerKeys>,
     /// Where the keys are stored.
-    life: Option<Arc<Life>>,
+    node_state: Option<Arc<NodeState>>,
     changed: watch::Sender<()>,
 }
 
@@ -45,10 +46,10 @@ impl fmt::Debug for Keyring {
 }
 
 impl Keyring {
-    /// The keyring of a node without a past. `configured` is not empty.
-    pub fn new(configured: Vec<Secret>, password: Option<&str>, is_open: bool) -> Keyring {
-        let keys = Mutex::new(PeerKeys { own: key_of(password), ..PeerKeys::default() });
-        Keyring { configured, is_open, keys, life: None, changed: watch::Sender::new(()) }
+    /// A keyring without stored keys. `configured` must not be empty.
+    pub fn new(configured: Vec<ClusterSecret>, password: Option<&str>, is_open: bool) -> Keyring {
+        let keys = Mutex::new(PeerKeys { own: password_key(password), ..PeerKeys::default() });
+        Keyring { configured, is_open, keys, node_state: None, changed: watch::Sender::new(()) }
     }
 
     /// Continues from the keys in a data directory, and stores changes there. `peers` are the
@@ -56,14 +57,18 @@ impl Keyring {
     ///
     /// # Errors
     /// The stored keys cannot be read.
-    pub fn stored_in(mut self, life: &Arc<Life>, peers: &[NodeId]) -> io::Result<Keyring> {
+    pub fn stored_in(
+        mut self,
+        node_state: &Arc<NodeState>,
+        peers: &[NodeId],
+    ) -> io::Result<Keyring> {
         if !self.uses_password() {
             return Ok(self);
         }
-        self.life = Some(Arc::clone(life));
-        let stored = life.peer_keys()?;
+        self.node_state = Some(Arc::clone(node_state));
+        let stored = node_state.peer_keys()?;
         let mut keys = self.keys.lock();
-        if life.is_resumed() {
+        if node_state.is_resumed() {
             *keys = rotated(&stored, keys.own.clone(), peers);
         }
         if *keys != stored {
@@ -76,7 +81,7 @@ impl Keyring {
 
     /// Follows a change of the password in a running node. `peers` are the other members.
     pub fn set_password(&self, password: Option<&str>, peers: &[NodeId]) {
-        let (own, mut keys) = (key_of(password), self.keys.lock());
+        let (own, mut keys) = (password_key(password), self.keys.lock());
         if self.uses_password() && own != keys.own {
             *keys = rotated(&keys, own, peers);
             self.store(&keys);
@@ -90,8 +95,8 @@ impl Keyring {
         self.changed.subscribe()
     }
 
-    /// The secrets to try, in order, at `peer`; `None`: at whichever member answers.
-    pub fn to_prove(&self, peer: Option<NodeId>) -> Vec<Secret> {
+    /// The secrets to try, in order, with `peer`; `None` means any member.
+    pub fn to_prove(&self, peer: Option<NodeId>) -> Vec<ClusterSecret> {
         let mut secrets = Vec::new();
         for (only_for, secret) in self.expand(&self.configured[0]) {
             let applies = only_for.is_none() || peer.is_none() || only_for == peer;
@@ -103,14 +108,14 @@ impl Keyring {
     }
 
     /// The secrets that are accepted, each from any node or from one member only.
-    pub fn accepted(&self) -> Vec<(Option<NodeId>, Secret)> {
+    pub fn accepted(&self) -> Vec<(Option<NodeId>, ClusterSecret)> {
         self.configured.iter().flat_map(|secret| self.expand(secret)).collect()
     }
 
     /// Records that `peer` has proved `key` in a handshake.
     pub(super) fn on_proved(&self, peer: NodeId, key: &ProofKey) {
         let mut keys = self.keys.lock();
-        if key.0 == ProofKey::of(&keys.own).0 && keys.previous.remove(&peer).is_some() {
+        if key.0 == ProofKey::from_secret(&keys.own).0 && keys.previous.remove(&peer).is_some() {
             self.store(&keys);
             tracing::info!(%peer, "peer proved the current password; its previous key is revoked");
         }
@@ -125,26 +130,30 @@ impl Keyring {
         self.configured.iter().any(|secret| secret.0.is_empty())
     }
 
-    fn expand(&self, configured: &Secret) -> Vec<(Option<NodeId>, Secret)> {
+    fn expand(&self, configured: &ClusterSecret) -> Vec<(Option<NodeId>, ClusterSecret)> {
         if !configured.0.is_empty() {
             return vec![(None, configured.clone())];
         }
         let keys = self.keys.lock();
-        let mut secrets = vec![(None, Secret(keys.own.clone()))];
-        secrets.extend(keys.previous.iter().map(|(peer, key)| (Some(*peer), Secret(key.clone()))));
-        secrets.extend(self.is_open.then(|| (None, Secret(Vec::new()))));
+        let mut secrets = vec![(None, ClusterSecret(keys.own.clone()))];
+        secrets.extend(
+            keys.previous.iter().map(|(peer, key)| (Some(*peer), ClusterSecret(key.clone()))),
+        );
+        secrets.extend(self.is_open.then(|| (None, ClusterSecret(Vec::new()))));
         secrets
     }
 
     /// A full disk must not keep a node from its peers, so a failure is only logged.
     fn store(&self, keys: &PeerKeys) {
-        if let Some(Err(error)) = self.life.as_ref().map(|life| life.store_peer_keys(keys)) {
+        if let Some(Err(error)) =
+            self.node_state.as_ref().map(|node_state| node_state.store_peer_keys(keys))
+        {
             tracing::error!(%error, "cannot store peer keys; a restart accepts the old ones again");
         }
     }
 }
 
-fn key_of(password: Option<&str>) -> Vec<u8> {
+fn password_key(password: Option<&str>) -> Vec<u8> {
     let derive = |password: &str| {
         blake3::derive_key("kvorum 2026-12 peer secret from the password", password.as_bytes())
     };
@@ -176,13 +185,13 @@ mod tests {
     const PEERS: [NodeId; 2] = [NodeId(2), NodeId(3)];
 
     fn keyring(secrets: &[&str], password: Option<&str>) -> Keyring {
-        let secrets = secrets.iter().map(|secret| Secret(secret.as_bytes().to_vec()));
+        let secrets = secrets.iter().map(|secret| ClusterSecret(secret.as_bytes().to_vec()));
         Keyring::new(secrets.collect(), password, false)
     }
 
     fn accepts(keyring: &Keyring, peer: u16, password: Option<&str>) -> bool {
         keyring.accepted().iter().any(|(only_for, secret)| {
-            only_for.is_none_or(|only| only.0 == peer) && secret.0 == key_of(password)
+            only_for.is_none_or(|only| only.0 == peer) && secret.0 == password_key(password)
         })
     }
 
@@ -191,13 +200,13 @@ mod tests {
         let keyring = keyring(&[""], None);
         keyring.set_password(Some("a"), &PEERS);
         assert_eq!([2, 3, 4].map(|peer| accepts(&keyring, peer, None)), [true, true, false]);
-        keyring.on_proved(NodeId(2), &ProofKey::of(&key_of(Some("a"))));
-        keyring.on_proved(NodeId(3), &ProofKey::of(&key_of(None)));
+        keyring.on_proved(NodeId(2), &ProofKey::from_secret(&password_key(Some("a"))));
+        keyring.on_proved(NodeId(3), &ProofKey::from_secret(&password_key(None)));
         assert_eq!([2, 3].map(|peer| accepts(&keyring, peer, None)), [false, true]);
 
         keyring.set_password(Some("b"), &PEERS);
         assert_eq!([2, 3].map(|peer| accepts(&keyring, peer, Some("a"))), [true, false]);
-        let to_prove = [Some("b"), None].map(|password| Secret(key_of(password)));
+        let to_prove = [Some("b"), None].map(|password| ClusterSecret(password_key(password)));
         assert_eq!(keyring.to_prove(Some(NodeId(3))), to_prove);
     }
 
@@ -205,7 +214,7 @@ mod tests {
     fn password_is_no_key_where_a_secret_is_configured() {
         let with_secret = keyring(&["s"], Some("a"));
         with_secret.set_password(Some("b"), &PEERS);
-        assert_eq!(with_secret.accepted(), [(None, Secret(b"s".to_vec()))]);
+        assert_eq!(with_secret.accepted(), [(None, ClusterSecret(b"s".to_vec()))]);
         let changing = keyring(&["s", ""], Some("a"));
         assert!(accepts(&changing, 2, Some("a")) && !accepts(&changing, 2, None));
     }

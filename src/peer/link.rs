@@ -1,14 +1,14 @@
-//! All links of a node: one TCP connection a pair, which the node with the lower id dials.
+//! The link manager: one TCP connection per pair of nodes, opened by the node with the lower id.
 //!
 //! ```text
-//!  dial task (a higher peer)          accept task
-//!    connect, shake hands               one task a connection: shake hands
-//!    sit, read until down               sit, read until down
-//!    wait a little, again
+//!  connect task (per higher peer)     accept task
+//!    connect, handshake                 one task per connection: handshake
+//!    take the slot, read until down     take the slot, read until down
+//!    back off, repeat
 //! ```
 //!
-//! The task that shook hands reads the link; a second one writes it. Nothing here decides what a
-//! message means: the [`Inbox`] does.
+//! The task that ran the handshake reads the link; a second task writes it. Messages are
+//! interpreted not here but by the [`PeerHandler`].
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -25,196 +25,199 @@ use tokio::time::{sleep, timeout};
 
 use crate::base::id::{Boot, NodeId};
 
-use super::address_book::{AddressBook, Hint};
-use super::counters::{Count, Counters};
+use super::address_book::{AddressBook, AddressHint};
+use super::counters::{LinkCounter, PeerCounters};
 use super::gossip_link::GossipLinks;
-use super::handshake::{self, Proved};
-use super::identity::{Channel, Identity, Remote};
-use super::inbox::Inbox;
+use super::handshake::{self, AuthenticatedPeer};
+use super::identity::{HandshakeIdentity, LinkChannel, RemoteIdentity};
+use super::inbox::PeerHandler;
 use super::options::Options;
 use super::outbox::Outbox;
-use super::own::Own;
-use super::reader::Reader;
-use super::refusal::{HelloError, Refusal};
-use super::seat::{Seat, Sitting, Turn};
+use super::own::LocalIdentity;
+use super::reader::LinkReadHalf;
+use super::refusal::{HandshakeError, RejectReason};
+use super::seat::{ActiveLink, LinkSlot, SlotGuard};
 use super::state::{DownReason, LinkState};
 use super::writer;
 
-/// How long a closing link may take to send what waits.
-const FAREWELL_MAX: Duration = Duration::from_millis(500);
+/// How long a closing link may take to flush its queue.
+const CLOSE_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long [`Links::shutdown`] waits for all tasks.
-const SHUTDOWN_MAX: Duration = Duration::from_secs(2);
+/// How long [`PeerLinks::shutdown`] waits for all tasks.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long to rest after the system refused to accept (too many open files, mostly).
-const ACCEPT_REST: Duration = Duration::from_millis(100);
+/// Pause after a failed accept (usually too many open files).
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// How often at most the log tells of nodes that were turned away.
-const TELL_REFUSAL_EVERY: Duration = Duration::from_secs(10);
+/// Minimum interval between warnings about rejected nodes.
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// All links of one node. Clones are the same links.
+/// All peer links of one node. Clones share the same links.
 #[derive(Clone)]
-pub struct Links {
-    shared: Arc<Shared>,
+pub struct PeerLinks {
+    shared: Arc<LinksShared>,
 }
 
-struct Shared {
+struct LinksShared {
     options: Options,
-    own: Arc<Own>,
+    identity: Arc<LocalIdentity>,
     gossip: GossipLinks,
-    book: Arc<AddressBook>,
-    inbox: Arc<dyn Inbox>,
-    seats: RwLock<BTreeMap<NodeId, Arc<Seat>>>,
-    strangers: Arc<Semaphore>,
-    strangers_refused: Count,
-    /// When a node that was turned away was told of last.
-    told_refusal: Mutex<Option<Instant>>,
+    addresses: Arc<AddressBook>,
+    inbox: Arc<dyn PeerHandler>,
+    slots: RwLock<BTreeMap<NodeId, Arc<LinkSlot>>>,
+    handshake_permits: Arc<Semaphore>,
+    rejected_connections: LinkCounter,
+    /// When a rejected node was last logged.
+    rejection_logged_at: Mutex<Option<Instant>>,
     stop: watch::Sender<bool>,
     tasks: Mutex<JoinSet<()>>,
 }
 
-impl Links {
-    /// Starts to accept on `listener` and to dial every member with a higher id; call it on the
-    /// runtime. The links live until [`Links::shutdown`].
+impl PeerLinks {
+    /// Starts accepting on `listener` and connecting to every member with a higher id. Call it on
+    /// the runtime. The links live until [`PeerLinks::shutdown`].
     ///
     /// # Errors
-    /// The system gives no randomness or no thread. Nothing was started.
+    /// No randomness or no thread is available. Nothing was started.
     pub fn start(
         options: Options,
-        inbox: Arc<dyn Inbox>,
+        inbox: Arc<dyn PeerHandler>,
         listener: TcpListener,
-    ) -> io::Result<Links> {
-        let own = Arc::new(Own::new(&options)?);
-        let (book, members) = (Arc::<AddressBook>::default(), options.members.clone());
-        book.tell(&members);
-        let (its_own, its_inbox) = (Arc::clone(&own), Arc::clone(&inbox));
-        let gossip = GossipLinks::start(&options, its_own, Arc::clone(&book), its_inbox)?;
-        let shared = Arc::new(Shared {
-            own,
+    ) -> io::Result<PeerLinks> {
+        let identity = Arc::new(LocalIdentity::new(&options)?);
+        let (addresses, members) = (Arc::<AddressBook>::default(), options.members.clone());
+        addresses.set_configured(&members);
+        let (gossip_identity, gossip_inbox) = (Arc::clone(&identity), Arc::clone(&inbox));
+        let gossip =
+            GossipLinks::start(&options, gossip_identity, Arc::clone(&addresses), gossip_inbox)?;
+        let shared = Arc::new(LinksShared {
+            identity,
             gossip,
-            book,
+            addresses,
             inbox,
-            seats: RwLock::default(),
-            strangers: Arc::new(Semaphore::new(options.strangers_max)),
-            strangers_refused: Count::default(),
-            told_refusal: Mutex::default(),
+            slots: RwLock::default(),
+            handshake_permits: Arc::new(Semaphore::new(options.pending_handshakes_max)),
+            rejected_connections: LinkCounter::default(),
+            rejection_logged_at: Mutex::default(),
             stop: watch::Sender::new(false),
             tasks: Mutex::default(),
             options,
         });
-        shared.tasks.lock().spawn(accept_all(Arc::clone(&shared), listener));
-        let links = Links { shared };
-        links.seat_all(&members);
+        shared.tasks.lock().spawn(accept_loop(Arc::clone(&shared), listener));
+        let links = PeerLinks { shared };
+        links.create_slots(&members);
         Ok(links)
     }
 
-    /// These are members, at these addresses: those that are new are dialed, or let in. Call it on the runtime.
-    pub fn meet(&self, members: &BTreeMap<NodeId, String>) {
-        self.shared.book.tell(members);
-        self.seat_all(members);
+    /// Sets the members' addresses, and starts connecting to or accepting the new ones. Call it on
+    /// the runtime.
+    pub fn add_members(&self, members: &BTreeMap<NodeId, String>) {
+        self.shared.addresses.set_configured(members);
+        self.create_slots(members);
         self.shared.gossip.set_members(members);
     }
 
-    fn seat_all(&self, members: &BTreeMap<NodeId, String>) {
+    fn create_slots(&self, members: &BTreeMap<NodeId, String>) {
         let shared = &self.shared;
-        let mut seats = shared.seats.write();
+        let mut slots = shared.slots.write();
         for &node in members.keys().filter(|node| **node != shared.options.node) {
-            if seats.contains_key(&node) {
+            if slots.contains_key(&node) {
                 continue;
             }
-            let seat = Arc::new(Seat::new(node));
-            seats.insert(node, Arc::clone(&seat));
+            let slot = Arc::new(LinkSlot::new(node));
+            slots.insert(node, Arc::clone(&slot));
             let mut tasks = shared.tasks.lock();
             if node > shared.options.node && !*shared.stop.borrow() {
-                tasks.spawn(dial_always(Arc::clone(shared), seat));
+                tasks.spawn(connect_loop(Arc::clone(shared), slot));
             }
         }
     }
 
-    /// Ends the links to all but `members`, and waits until the inbox has heard of it. They are strangers from
-    /// then on.
-    pub async fn part(&self, members: &BTreeMap<NodeId, String>) {
-        let mut gone = Vec::new();
-        self.shared.seats.write().retain(|node, seat| {
+    /// Closes the links to all nodes but `members`, and waits until the handler has been notified.
+    /// They are non-members from then on.
+    pub async fn retain_members(&self, members: &BTreeMap<NodeId, String>) {
+        let mut removed = Vec::new();
+        self.shared.slots.write().retain(|node, slot| {
             let stays = members.contains_key(node);
             if !stays {
-                gone.push(Arc::clone(seat));
+                removed.push(Arc::clone(slot));
             }
             stays
         });
-        for seat in &gone {
-            seat.stop();
-            self.shared.book.forget(seat.node);
+        for slot in &removed {
+            slot.stop();
+            self.shared.addresses.remove(slot.node);
         }
-        for seat in gone {
-            seat.emptied().await;
+        for slot in removed {
+            slot.wait_until_empty().await;
         }
     }
 
-    fn seat(&self, node: NodeId) -> Option<Arc<Seat>> {
-        self.shared.seat(node)
+    fn slot(&self, node: NodeId) -> Option<Arc<LinkSlot>> {
+        self.shared.slot(node)
     }
 
     /// The outbox of the link to `node`, while there is one.
     pub fn outbox(&self, node: NodeId) -> Option<Arc<Outbox>> {
-        self.seat(node)?.outbox()
+        self.slot(node)?.outbox()
     }
 
     /// Whether there is a link to `node`.
     pub fn is_up(&self, node: NodeId) -> bool {
-        self.seat(node).is_some_and(|seat| seat.is_up())
+        self.slot(node).is_some_and(|slot| slot.is_up())
     }
 
-    /// What the link to `node` is; `None` for strangers and this node itself.
+    /// The state of the link to `node`; `None` for non-members and this node itself.
     pub fn state(&self, node: NodeId) -> Option<LinkState> {
-        Some(self.seat(node)?.state())
+        Some(self.slot(node)?.state())
     }
 
-    /// What the links to `node` have done; `None` for strangers and this node itself.
-    pub fn counters(&self, node: NodeId) -> Option<Arc<Counters>> {
-        Some(Arc::clone(&self.seat(node)?.counters))
+    /// Link statistics for `node`; `None` for non-members and this node itself.
+    pub fn counters(&self, node: NodeId) -> Option<Arc<PeerCounters>> {
+        Some(Arc::clone(&self.slot(node)?.counters))
     }
 
     /// All peers, linked or not, in the order of their ids.
     pub fn peers(&self) -> impl Iterator<Item = NodeId> + use<> {
-        self.shared.seats.read().keys().copied().collect::<Vec<_>>().into_iter()
+        self.shared.slots.read().keys().copied().collect::<Vec<_>>().into_iter()
     }
 
-    /// A peer may be there, if it is not where this node was told.
-    pub fn hint(&self, hint: Hint) {
-        self.shared.book.hint(hint);
+    /// Adds an address to try if a peer is not at its configured one.
+    pub fn add_address_hint(&self, hint: AddressHint) {
+        self.shared.addresses.add_hint(hint);
     }
 
-    /// The connections that are for gossip alone.
+    /// The dedicated gossip connections.
     pub fn gossip(&self) -> &GossipLinks {
         &self.shared.gossip
     }
 
-    /// Connections that were refused before they proved anything.
-    pub fn strangers_refused(&self) -> u64 {
-        self.shared.strangers_refused.read()
+    /// Number of incoming connections rejected before the handshake completed.
+    pub fn rejected_connections(&self) -> u64 {
+        self.shared.rejected_connections.read()
     }
 
-    /// This node begins a new life: links that come up from now on say so.
+    /// Sets this node's new incarnation, which later handshakes announce.
     pub fn set_boot(&self, boot: Boot) {
-        self.shared.own.set_boot(boot);
+        self.shared.identity.set_boot(boot);
     }
 
-    /// Sends what waits, closes all links, and waits until their tasks are gone; no longer than
-    /// two seconds. A second call does nothing.
+    /// Flushes and closes all links, and waits up to two seconds for their tasks. A second call
+    /// does nothing.
     pub async fn shutdown(&self) {
         self.shared.stop.send_replace(true);
-        self.shared.seats.read().values().for_each(|seat| seat.stop());
+        self.shared.slots.read().values().for_each(|slot| slot.stop());
         let mut tasks = std::mem::take(&mut *self.shared.tasks.lock());
-        let _ = timeout(SHUTDOWN_MAX, async { while tasks.join_next().await.is_some() {} }).await;
+        let _ =
+            timeout(SHUTDOWN_TIMEOUT, async { while tasks.join_next().await.is_some() {} }).await;
         tasks.shutdown().await;
         self.shared.gossip.shutdown().await;
     }
 }
 
-impl Shared {
-    fn seat(&self, node: NodeId) -> Option<Arc<Seat>> {
-        self.seats.read().get(&node).cloned()
+impl LinksShared {
+    fn slot(&self, node: NodeId) -> Option<Arc<LinkSlot>> {
+        self.slots.read().get(&node).cloned()
     }
 
     async fn stopped(&self) {
@@ -222,103 +225,107 @@ impl Shared {
         let _ = self.stop.subscribe().wait_for(|stop| *stop).await;
     }
 
-    fn outbox_to(&self, node: NodeId) -> Arc<Outbox> {
+    fn new_outbox(&self, node: NodeId) -> Arc<Outbox> {
         let Options { outbox_bytes_max, frame_size_max, .. } = self.options;
         Arc::new(Outbox::new(node, outbox_bytes_max, frame_size_max))
     }
 
-    fn sit(
+    fn activate_link(
         &self,
-        seat: &Arc<Seat>,
-        turn: Turn,
-        remote: &Remote,
-        greeting: &[u8],
-    ) -> Result<Sitting, HelloError> {
-        let (outbox, inbox) = (self.outbox_to(seat.node), Arc::clone(&self.inbox));
-        seat.sit(turn, remote, greeting, outbox, inbox)
+        slot: &Arc<LinkSlot>,
+        guard: SlotGuard,
+        remote: &RemoteIdentity,
+        payload: &[u8],
+    ) -> Result<ActiveLink, HandshakeError> {
+        let (outbox, inbox) = (self.new_outbox(slot.node), Arc::clone(&self.inbox));
+        slot.activate(guard, remote, payload, outbox, inbox)
     }
 
-    /// Reads and writes a link until it is down; says whether anything ever arrived.
-    async fn run(&self, sitting: Sitting, socket: TcpStream) -> bool {
-        let seat = sitting.seat();
-        tracing::info!(peer = %seat.node, "link up");
-        let bytes_before = seat.counters.bytes_in.read();
+    /// Reads and writes a link until it is down. Returns whether anything was received.
+    async fn run(&self, link: ActiveLink, socket: TcpStream) -> bool {
+        let slot = link.slot();
+        tracing::info!(peer = %slot.node, "link up");
+        let bytes_before = slot.counters.bytes_in.read();
         let (mut reading, writing) = socket.into_split();
-        // A set, because it ends its task when this one ends, however that may be.
+        // A join set, because it aborts the writer however this task ends.
         let mut writer = JoinSet::new();
-        writer.spawn(write(writing, Arc::clone(seat), Arc::clone(&sitting.outbox)));
-        let reader = Reader {
-            peer: seat.node,
-            inbox: sitting.inbox(),
-            outbox: &sitting.outbox,
-            counters: &seat.counters,
+        writer.spawn(write(writing, Arc::clone(slot), Arc::clone(&link.outbox)));
+        let reader = LinkReadHalf {
+            peer: slot.node,
+            inbox: link.inbox(),
+            outbox: &link.outbox,
+            counters: &slot.counters,
             frame_size_max: self.options.frame_size_max,
-            ping_every: self.options.ping_every,
-            silence_max: self.options.silence_max,
+            ping_interval: self.options.ping_interval,
+            idle_timeout: self.options.idle_timeout,
         };
         let reason = reader.read_all(&mut reading).await;
-        if reason == DownReason::Asked {
-            let _ = timeout(FAREWELL_MAX, writer.join_next()).await;
+        if reason == DownReason::ClosedLocally {
+            let _ = timeout(CLOSE_FLUSH_TIMEOUT, writer.join_next()).await;
         }
-        tracing::info!(peer = %seat.node, %reason, "link down");
-        sitting.outbox.close(reason);
-        seat.counters.bytes_in.read() > bytes_before
+        tracing::info!(peer = %slot.node, %reason, "link down");
+        link.outbox.close(reason);
+        slot.counters.bytes_in.read() > bytes_before
     }
 }
 
-async fn write(mut socket: OwnedWriteHalf, seat: Arc<Seat>, outbox: Arc<Outbox>) {
-    let written = writer::write_all(&mut socket, &outbox, &seat.counters).await;
+async fn write(mut socket: OwnedWriteHalf, slot: Arc<LinkSlot>, outbox: Arc<Outbox>) {
+    let written = writer::write_all(&mut socket, &outbox, &slot.counters).await;
     if let Err(error) = written {
         outbox.close(DownReason::Broken(error.kind()));
     }
 }
 
-async fn dial_always(shared: Arc<Shared>, seat: Arc<Seat>) {
-    let Options { redial_min, redial_max, .. } = shared.options;
-    let mut wait = redial_min;
+async fn connect_loop(shared: Arc<LinksShared>, slot: Arc<LinkSlot>) {
+    let Options { reconnect_min, reconnect_max, .. } = shared.options;
+    let mut wait = reconnect_min;
     loop {
         let attempt = tokio::select! {
             biased;
             () = shared.stopped() => return,
-            attempt = dial(&shared, &seat) => attempt,
+            attempt = connect(&shared, &slot) => attempt,
         };
         match attempt {
-            Ok((sitting, socket)) => {
-                if shared.run(sitting, socket).await {
-                    wait = redial_min;
+            Ok((link, socket)) => {
+                if shared.run(link, socket).await {
+                    wait = reconnect_min;
                 }
             }
             Err(reason) => {
-                if seat.attempt_failed(&reason) {
-                    tracing::warn!(peer = %seat.node, at = shared.book.first(seat.node), %reason, "no link");
+                if slot.record_failed_attempt(&reason) {
+                    tracing::warn!(peer = %slot.node, at = shared.addresses.primary(slot.node), %reason, "cannot connect to peer");
                 }
-                shared.inbox.unreachable(seat.node, &reason);
+                shared.inbox.on_unreachable(slot.node, &reason);
             }
         }
         tokio::select! {
             () = shared.stopped() => return,
             () = sleep(wait.mul_f64(0.5 + fastrand::f64() / 2.0)) => (),
         }
-        wait = (wait * 2).min(redial_max);
-        if seat.is_stopped() {
+        wait = (wait * 2).min(reconnect_max);
+        if slot.is_stopped() {
             return;
         }
     }
 }
 
-/// Looks for a peer wherever it may be.
-async fn dial(shared: &Shared, seat: &Arc<Seat>) -> Result<(Sitting, TcpStream), DownReason> {
+/// Tries each of a peer's candidate addresses.
+async fn connect(
+    shared: &LinksShared,
+    slot: &Arc<LinkSlot>,
+) -> Result<(ActiveLink, TcpStream), DownReason> {
     let is_refused = |why: &DownReason| *why == DownReason::ConnectionRefused;
     let mut failed = None;
-    for at in shared.book.places(seat.node) {
-        if !shared.book.may_be_at(seat.node, &at) {
+    for at in shared.addresses.candidates(slot.node) {
+        if !shared.addresses.is_candidate(slot.node, &at) {
             continue;
         }
-        let wrong_secret = DownReason::Handshake(HelloError::Refused(Refusal::WrongSecret));
-        let attempt = |me| dial_at(shared, me, seat, &at);
-        match shared.own.dial_with_each_key(seat.node, wrong_secret, attempt).await {
+        let wrong_secret =
+            DownReason::Handshake(HandshakeError::RejectedByPeer(RejectReason::WrongSecret));
+        let attempt = |me| connect_at(shared, me, slot, &at);
+        match shared.identity.connect_with_each_key(slot.node, wrong_secret, attempt).await {
             Ok(linked) => return Ok(linked),
-            // Its process is gone only if nobody listens anywhere.
+            // The process is gone only if every address refuses the connection.
             Err(why) if failed.as_ref().is_none_or(is_refused) => failed = Some(why),
             Err(_) => {}
         }
@@ -326,13 +333,13 @@ async fn dial(shared: &Shared, seat: &Arc<Seat>) -> Result<(Sitting, TcpStream),
     Err(failed.unwrap_or(DownReason::Untried))
 }
 
-async fn dial_at(
-    shared: &Shared,
-    me: Identity,
-    seat: &Arc<Seat>,
+async fn connect_at(
+    shared: &LinksShared,
+    me: HandshakeIdentity,
+    slot: &Arc<LinkSlot>,
     at: &str,
-) -> Result<(Sitting, TcpStream), DownReason> {
-    let limit = shared.options.handshake_max;
+) -> Result<(ActiveLink, TcpStream), DownReason> {
+    let limit = shared.options.handshake_timeout;
     let connected = timeout(limit, TcpStream::connect(at)).await;
     let mut socket = match connected.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
         Ok(socket) => socket,
@@ -341,37 +348,38 @@ async fn dial_at(
         }
         Err(error) => return Err(DownReason::Unreachable(error.kind())),
     };
-    let met = timeout(limit, call(shared, me, seat, at, &mut socket)).await;
-    match met.unwrap_or(Err(HelloError::Timeout)) {
-        Ok(sitting) => Ok((sitting, socket)),
+    let outcome = timeout(limit, initiate_handshake(shared, me, slot, at, &mut socket)).await;
+    match outcome.unwrap_or(Err(HandshakeError::Timeout)) {
+        Ok(link) => Ok((link, socket)),
         Err(error) => {
-            let _ = timeout(FAREWELL_MAX, handshake::refuse(&mut socket, &error)).await;
+            let _ =
+                timeout(CLOSE_FLUSH_TIMEOUT, handshake::send_rejection(&mut socket, &error)).await;
             Err(DownReason::Handshake(error))
         }
     }
 }
 
-/// The dialer's handshake.
-async fn call(
-    shared: &Shared,
-    me: Identity,
-    seat: &Arc<Seat>,
+/// The initiator's handshake.
+async fn initiate_handshake(
+    shared: &LinksShared,
+    me: HandshakeIdentity,
+    slot: &Arc<LinkSlot>,
     at: &str,
     socket: &mut TcpStream,
-) -> Result<Sitting, HelloError> {
-    socket.set_nodelay(true).map_err(|error| HelloError::Io(error.kind()))?;
-    let nonce = shared.own.nonce();
-    let ours = shared.inbox.greeting(seat.node);
+) -> Result<ActiveLink, HandshakeError> {
+    socket.set_nodelay(true).map_err(|error| HandshakeError::Io(error.kind()))?;
+    let nonce = shared.identity.nonce();
+    let ours = shared.inbox.handshake_payload(slot.node);
     let (remote, theirs) =
-        handshake::dial(socket, &me, seat.node, Channel::Data, nonce, &ours).await?;
-    if shared.book.found(seat.node, at, remote.run) {
-        shared.inbox.moved(seat.node, at);
+        handshake::initiate(socket, &me, slot.node, LinkChannel::Data, nonce, &ours).await?;
+    if shared.addresses.record_found(slot.node, at, remote.run_id) {
+        shared.inbox.on_peer_moved(slot.node, at);
     }
-    let turn = seat.admit(&remote).await?;
-    shared.sit(seat, turn, &remote, &theirs)
+    let guard = slot.admit(&remote).await?;
+    shared.activate_link(slot, guard, &remote, &theirs)
 }
 
-async fn accept_all(shared: Arc<Shared>, listener: TcpListener) {
+async fn accept_loop(shared: Arc<LinksShared>, listener: TcpListener) {
     loop {
         let accepted = tokio::select! {
             biased;
@@ -379,17 +387,17 @@ async fn accept_all(shared: Arc<Shared>, listener: TcpListener) {
             accepted = listener.accept() => accepted,
         };
         let Ok((socket, from)) = accepted else {
-            sleep(ACCEPT_REST).await;
+            sleep(ACCEPT_BACKOFF).await;
             continue;
         };
-        let Ok(permit) = Arc::clone(&shared.strangers).try_acquire_owned() else {
-            shared.strangers_refused.add(1);
-            tracing::debug!(%from, "too many strangers");
+        let Ok(permit) = Arc::clone(&shared.handshake_permits).try_acquire_owned() else {
+            shared.rejected_connections.add(1);
+            tracing::debug!(%from, "too many pending handshakes; connection dropped");
             continue;
         };
         let mut tasks = shared.tasks.lock();
         while tasks.try_join_next().is_some() {}
-        // Asked under the lock under which a shutdown takes the tasks: none is left behind.
+        // Checked under the lock with which shutdown takes the tasks, so that none is left behind.
         if *shared.stop.borrow() {
             return;
         }
@@ -398,110 +406,111 @@ async fn accept_all(shared: Arc<Shared>, listener: TcpListener) {
 }
 
 async fn accept(
-    shared: Arc<Shared>,
+    shared: Arc<LinksShared>,
     mut socket: TcpStream,
     from: SocketAddr,
     permit: OwnedSemaphorePermit,
 ) {
-    let mut named = None;
-    let answered = answer(&shared, &mut socket, from, &mut named);
-    let met = tokio::select! {
+    let mut claimed_node = None;
+    let answered = accept_handshake(&shared, &mut socket, from, &mut claimed_node);
+    let outcome = tokio::select! {
         biased;
         () = shared.stopped() => return,
-        met = timeout(shared.options.handshake_max, answered) => met,
+        outcome = timeout(shared.options.handshake_timeout, answered) => outcome,
     };
-    match met.unwrap_or(Err(HelloError::Timeout)) {
-        Ok(Met::Data(sitting)) => {
+    match outcome.unwrap_or(Err(HandshakeError::Timeout)) {
+        Ok(AcceptedLink::Data(link)) => {
             drop(permit);
-            shared.run(sitting, socket).await;
+            shared.run(link, socket).await;
         }
-        Ok(Met::Gossip(seat, remote)) => shared.gossip.accept(seat, remote, socket),
+        Ok(AcceptedLink::Gossip(slot, remote)) => shared.gossip.accept(slot, remote, socket),
         Err(error) => {
-            shared.strangers_refused.add(1);
-            if error.is_for_operators() && shared.may_tell_refusal() {
-                let who =
-                    named.map_or_else(|| "a node".to_owned(), |node: NodeId| node.to_string());
-                tracing::warn!(%from, %error, "{who} was turned away");
+            shared.rejected_connections.add(1);
+            if error.suggests_misconfiguration() && shared.should_log_rejection() {
+                let who = claimed_node
+                    .map_or_else(|| "a node".to_owned(), |node: NodeId| node.to_string());
+                tracing::warn!(%from, %error, "connection from {who} was rejected");
             } else {
-                tracing::debug!(%from, %error, "a connection was refused");
+                tracing::debug!(%from, %error, "incoming peer connection rejected");
             }
-            let _ = timeout(FAREWELL_MAX, handshake::refuse(&mut socket, &error)).await;
+            let _ =
+                timeout(CLOSE_FLUSH_TIMEOUT, handshake::send_rejection(&mut socket, &error)).await;
         }
     }
 }
 
-impl Shared {
-    /// Whether the log may tell of one more node that was turned away: strangers shall not fill it.
-    fn may_tell_refusal(&self) -> bool {
-        let mut told = self.told_refusal.lock();
-        let may = told.is_none_or(|told| told.elapsed() >= TELL_REFUSAL_EVERY);
+impl LinksShared {
+    /// Rate-limits rejection warnings, so that unauthenticated connections cannot flood the log.
+    fn should_log_rejection(&self) -> bool {
+        let mut logged_at = self.rejection_logged_at.lock();
+        let may = logged_at.is_none_or(|logged_at| logged_at.elapsed() >= REJECTION_LOG_INTERVAL);
         if may {
-            *told = Some(Instant::now());
+            *logged_at = Some(Instant::now());
         }
         may
     }
 }
 
-/// What a connection that was accepted turned out to be for.
-enum Met {
-    Data(Sitting),
-    Gossip(Arc<Seat>, Remote),
+/// An accepted connection, by channel.
+enum AcceptedLink {
+    Data(ActiveLink),
+    Gossip(Arc<LinkSlot>, RemoteIdentity),
 }
 
-/// The acceptor's handshake.
-/// `named`: who it says that it is, proved or not.
-async fn answer(
-    shared: &Shared,
+/// The acceptor's handshake. `claimed_node` is set to the node id that the peer claims, whether or
+/// not it authenticates.
+async fn accept_handshake(
+    shared: &LinksShared,
     socket: &mut TcpStream,
     from: SocketAddr,
-    named: &mut Option<NodeId>,
-) -> Result<Met, HelloError> {
-    socket.set_nodelay(true).map_err(|error| HelloError::Io(error.kind()))?;
-    let (me, nonce) = (shared.own.identity(), shared.own.nonce());
-    let is_welcome = |remote: &Remote| {
-        *named = Some(remote.node);
-        // One that was removed while it was away is told so, once it has proved itself.
-        remote.channel == Channel::Gossip || shared.seat(remote.node).is_some()
+    claimed_node: &mut Option<NodeId>,
+) -> Result<AcceptedLink, HandshakeError> {
+    socket.set_nodelay(true).map_err(|error| HandshakeError::Io(error.kind()))?;
+    let (me, nonce) = (shared.identity.identity(), shared.identity.nonce());
+    let is_allowed = |remote: &RemoteIdentity| {
+        *claimed_node = Some(remote.node);
+        // A node that was removed while it was down learns of that once it has authenticated.
+        remote.channel == LinkChannel::Gossip || shared.slot(remote.node).is_some()
     };
-    let proved = handshake::hear(socket, &me, is_welcome, nonce).await?;
-    let remote = proved.remote;
-    shared.options.keyring.on_proved(remote.node, proved.key());
-    let introduction = || shared.inbox.introduction(remote.node, None);
-    let Some(seat) = &shared.seat(remote.node) else {
-        // Earlier builds say nothing of themselves, and would not understand it.
-        if !proved.greeting.is_empty() {
-            proved.accept(socket, &introduction()).await?;
+    let peer = handshake::authenticate(socket, &me, is_allowed, nonce).await?;
+    let remote = peer.remote;
+    shared.options.keyring.on_proved(remote.node, peer.key());
+    let introduction = || shared.inbox.gossip_hello(remote.node, None);
+    let Some(slot) = &shared.slot(remote.node) else {
+        // Older versions send no gossip payload and would not understand ours.
+        if !peer.payload.is_empty() {
+            peer.accept(socket, &introduction()).await?;
         }
-        return Err(HelloError::UnknownNode(remote.node));
+        return Err(HandshakeError::UnknownNode(remote.node));
     };
-    if remote.channel == Channel::Gossip {
-        seat.check_double(&remote)?;
-        proved.accept(socket, &introduction()).await?;
-        let met = shared.inbox.introduced(&remote, Some(from.ip()), &proved.greeting);
-        met.hints.into_iter().for_each(|hint| shared.book.hint(hint));
-        return Ok(Met::Gossip(Arc::clone(seat), remote));
+    if remote.channel == LinkChannel::Gossip {
+        slot.check_duplicate(&remote)?;
+        peer.accept(socket, &introduction()).await?;
+        let outcome = shared.inbox.on_gossip_hello(&remote, Some(from.ip()), &peer.payload);
+        outcome.hints.into_iter().for_each(|hint| shared.addresses.add_hint(hint));
+        return Ok(AcceptedLink::Gossip(Arc::clone(slot), remote));
     }
-    let welcomed = welcome(shared, seat, &proved, socket).await;
-    if let Err(error) = &welcomed {
-        seat.attempt_failed(&DownReason::Handshake(error.clone()));
+    let accepted = accept_data_link(shared, slot, &peer, socket).await;
+    if let Err(error) = &accepted {
+        slot.record_failed_attempt(&DownReason::Handshake(error.clone()));
     }
-    welcomed.map(Met::Data)
+    accepted.map(AcceptedLink::Data)
 }
 
-/// Seats a dialer that has proved itself, then proves this node.
-async fn welcome(
-    shared: &Shared,
-    seat: &Arc<Seat>,
-    proved: &Proved,
+/// Gives an authenticated initiator its link slot, then sends this node's proof.
+async fn accept_data_link(
+    shared: &LinksShared,
+    slot: &Arc<LinkSlot>,
+    peer: &AuthenticatedPeer,
     socket: &mut TcpStream,
-) -> Result<Sitting, HelloError> {
-    let turn = seat.admit(&proved.remote).await?;
-    let greeting = shared.inbox.greeting(seat.node);
-    let sitting = shared.sit(seat, turn, &proved.remote, &proved.greeting);
-    if matches!(sitting, Ok(_) | Err(HelloError::Differ(_))) {
-        proved.accept(socket, &greeting).await?;
+) -> Result<ActiveLink, HandshakeError> {
+    let guard = slot.admit(&peer.remote).await?;
+    let payload = shared.inbox.handshake_payload(slot.node);
+    let link = shared.activate_link(slot, guard, &peer.remote, &peer.payload);
+    if matches!(link, Ok(_) | Err(HandshakeError::ConfigMismatch(_))) {
+        peer.accept(socket, &payload).await?;
     }
-    sitting
+    link
 }
 
 #[cfg(test)]

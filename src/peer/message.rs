@@ -1,49 +1,50 @@
-//! What two nodes say to each other, and its bytes.
+//! The messages of the peer protocol, and their encoding.
 //!
 //! A message is one frame:
 //!
 //! ```text
-//! | size u32 | kind u8 | fixed fields, little-endian | at most one run of bytes, to the end |
-//!            '------------------ size counts these ---------------------------------------'
+//! | size u32 | kind u8 | fixed fields, little-endian | at most one byte string, to the end |
+//!            '------------------ size counts these ----------------------------------------'
 //! ```
 //!
-//! Decoding borrows from the read buffer and encoding appends to a buffer that is there already,
-//! so a frame costs no allocation on either side. What the inner bytes mean (records, requests,
-//! exchanges, gossip) belongs to the rooms that made them; this room only carries them.
+//! Decoding borrows from the read buffer and encoding appends to an existing buffer, so a frame
+//! needs no allocation on either side. The payloads (records, requests, exchanges, gossip) are
+//! opaque here; the modules that produce them define their meaning.
 
 use bytes::BytesMut;
 
 use crate::base::hash::Digest;
 use crate::base::id::VnodeId;
 use crate::base::time::Hlc;
-use crate::base::wire::{Cursor, Put, WireError};
+use crate::base::wire::{Cursor, WireError, WireWrite};
 
 /// Bytes before the kind: the frame's size.
 pub const SIZE_PREFIX: usize = 4;
 
 /// Largest size prefix, kind and fixed fields of any message ([`Message::Check`]'s 32 bytes fit).
-const HEAD_SIZE_MAX: usize = 48;
+const HEADER_SIZE_MAX: usize = 48;
 
 /// Flag of [`Message::Fwd`]: the client speaks RESP3 and the reply must, too.
 pub const FWD_RESP3: u8 = 1;
 
-/// Flag of [`Message::Put`]'s number: the record is part of an exchange.
-pub const PUT_EXCHANGED: u64 = 1 << 63;
+/// Flag in the id of a [`Message::Put`]: the record is part of an exchange.
+pub const PUT_FROM_EXCHANGE: u64 = 1 << 63;
 
-/// The number of a [`Message::Put`] of an exchange that wants no answer.
-pub const PUT_UNASKED: u64 = u64::MAX;
+/// The id of an exchange's [`Message::Put`] that needs no acknowledgement.
+pub const PUT_NO_ACK: u64 = u64::MAX;
 
 /// Flag of [`Message::Fwd`]: the client's connection is in READONLY.
 pub const FWD_READONLY: u8 = 2;
 
-/// Flag of [`Message::Posted`]'s kind: the receiver is to publish it, for its own client's unit has.
-pub const POSTED_FOR_ALL: u8 = 128;
+/// Flag in the kind of a [`Message::Publish`]: the receiver must publish it to all nodes, because
+/// it comes from a transaction of the receiver's own client.
+pub const PUBLISH_TO_ALL: u8 = 128;
 
-/// Flag of [`Message::Check`]: what differs is wanted whole, however long it is.
-pub const CHECK_ALL: u8 = 1;
+/// Flag of [`Message::Check`]: on a mismatch, return the full record however large it is.
+pub const CHECK_FULL_RECORD: u8 = 1;
 
-/// Flag of [`Message::Check`]'s number, for who sent it: a light read asks.
-pub const CHECK_LIGHT: u64 = 1 << 63;
+/// Flag in the id of a [`Message::Check`], for the sender's own use: it belongs to a digest read.
+pub const CHECK_DIGEST_READ: u64 = 1 << 63;
 
 mod kind {
     pub(super) const REP: u8 = 1;
@@ -62,30 +63,30 @@ mod kind {
     pub(super) const GOODBYE: u8 = 14;
     pub(super) const RESUME: u8 = 15;
     pub(super) const CAUGHT_UP: u8 = 16;
-    pub(super) const SETTLED: u8 = 17;
-    pub(super) const FWD_END: u8 = 18;
-    pub(super) const PUT_ON: u8 = 19;
-    pub(super) const FLOORS: u8 = 20;
-    pub(super) const REP_ACK_BUT: u8 = 21;
-    pub(super) const REP_LATER: u8 = 22;
-    pub(super) const PART: u8 = 23;
-    pub(super) const LISTENERS: u8 = 24;
-    pub(super) const LISTENERS_KNOWN: u8 = 25;
-    pub(super) const POSTED: u8 = 26;
+    pub(super) const GAP_REPAIRED: u8 = 17;
+    pub(super) const FWD_CANCEL: u8 = 18;
+    pub(super) const PUT_WITH_WATERMARK: u8 = 19;
+    pub(super) const GC_WATERMARKS: u8 = 20;
+    pub(super) const REP_ACK_EXCEPT: u8 = 21;
+    pub(super) const REP_DEFERRED: u8 = 22;
+    pub(super) const REP_PART: u8 = 23;
+    pub(super) const SUBSCRIPTIONS: u8 = 24;
+    pub(super) const SUBSCRIPTIONS_ACK: u8 = 25;
+    pub(super) const PUBLISH: u8 = 26;
     pub(super) const TOPOLOGY: u8 = 27;
     pub(super) const META: u8 = 28;
 }
 
-/// What became of a forwarded request.
+/// The outcome of a forwarded request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FwdStatus {
-    /// It ran; the reply (which may be an error of the command) is the client's.
+    /// It ran; the reply, which may be a command error, goes to the client.
     Ok,
-    /// Nothing was done: the client may be told to retry, or another node be asked.
+    /// It did not run: the client may retry, or another node may be tried.
     NotRun,
-    /// It may have been done.
+    /// It may have run.
     Uncertain,
-    /// It waited, nothing was done, and it waits no more: whoever coordinates now is to be asked.
+    /// It was blocked and has been released without running: retry at the current coordinator.
     Unserved,
 }
 
@@ -99,7 +100,7 @@ impl FwdStatus {
         }
     }
 
-    const fn of(code: u8) -> Result<FwdStatus, WireError> {
+    const fn from_code(code: u8) -> Result<FwdStatus, WireError> {
         match code {
             0 => Ok(FwdStatus::Ok),
             1 => Ok(FwdStatus::NotRun),
@@ -110,232 +111,234 @@ impl FwdStatus {
     }
 }
 
-/// What a replica answers to a [`Message::Check`].
+/// A replica's response to a [`Message::Check`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict<'a> {
-    /// It holds the same.
+pub enum CheckResponse<'a> {
+    /// The replica has the same state.
     Same,
-    /// It holds this record instead; no bytes mean that it holds nothing.
+    /// The replica has this record instead; empty if it has nothing.
     Differs(&'a [u8]),
-    /// It holds something else that is long; these are the bytes of what it knows
-    /// ([`crate::version::known::Known`]).
-    Knows(&'a [u8]),
-    /// It is recovering: its answer counts in no quorum.
-    NotCounting,
+    /// The replica has a different, large entry; this is its encoded summary
+    /// ([`crate::version::known::EntrySummary`]).
+    Summary(&'a [u8]),
+    /// The replica is recovering: its response does not count toward any quorum.
+    NotQuorumEligible,
 }
 
 /// One message between peers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Message<'a> {
-    /// A change to apply. Every `Rep` has a stream sequence number that both ends count: from 1 in
-    /// each run of the sender's process, and where a link begins, from what `Resume` says.
+    /// A replicated change. Every `Rep` has an implicit stream sequence number that both ends
+    /// count: from 1 in each sender process, and on a new link from the number in `Resume`.
     Rep {
         /// The vnode of the record's key.
         vnode: VnodeId,
-        /// The change, as the log holds it.
+        /// The record, as stored in the WAL.
         record: &'a [u8],
     },
-    /// The place of a change in the stream whose record comes in [`Part`](Self::Part)s, with others in
-    /// between: it counts as a `Rep`. Only for who is known to read it.
-    RepLater {
+    /// A placeholder in the stream for a change whose record follows in [`RepPart`](Self::RepPart)
+    /// messages, interleaved with others. It counts as a `Rep`. Sent only to peers that support it.
+    RepDeferred {
         /// The vnode of the record's key.
         vnode: VnodeId,
-        /// The record's bytes.
+        /// The record's size in bytes.
         size: u32,
     },
-    /// The next bytes of the first record that has not come whole.
-    Part {
-        /// As they are.
+    /// The next bytes of the oldest incomplete record.
+    RepPart {
+        /// The raw bytes.
         bytes: &'a [u8],
     },
-    /// Every `Rep` up to this stream sequence number is held.
+    /// Cumulative acknowledgement: every `Rep` up to this stream sequence number is stored.
     RepAck {
-        /// The highest number that is held, with all before it.
+        /// The highest number that is stored together with all earlier ones.
         upto: u64,
     },
-    /// The same, but for some that take longer. Only for who is known to read it.
-    RepAckBut {
-        /// As of a `RepAck`.
+    /// Like `RepAck`, except for some changes that take longer. Sent only to peers that support it.
+    RepAckExcept {
+        /// As in `RepAck`.
         upto: u64,
-        /// The numbers of those that are not held yet: u64 each.
-        but: &'a [u8],
+        /// The sequence numbers that are not stored yet, a u64 each.
+        pending: &'a [u8],
     },
-    /// A client's request for the vnode's coordinator to run.
+    /// A client request forwarded to the vnode's coordinator.
     Fwd {
-        /// The sender's number for the reply.
+        /// The request id, echoed in the reply.
         id: u64,
-        /// [`FWD_RESP3`], [`FWD_READONLY`]; other bits are the node room's to give.
+        /// [`FWD_RESP3`], [`FWD_READONLY`]; the `node` module defines the other bits.
         flags: u8,
-        /// Replicas that a read asks.
+        /// The read quorum.
         r: u8,
-        /// Replicas that a write needs.
+        /// The write quorum.
         w: u8,
-        /// Milliseconds left until the client is given up on; 0: it waits until [`Self::FwdEnd`].
+        /// Milliseconds until the request times out; 0: it blocks until [`Self::FwdCancel`].
         deadline_ms: u32,
         /// The request as the client sent it, in RESP.
         request: &'a [u8],
     },
-    /// Whoever asked this `Fwd` waits no longer: it is answered at once, unless it was before.
-    FwdEnd {
-        /// The request's number.
+    /// The sender of a `Fwd` has stopped waiting. The receiver replies at once, unless it already
+    /// has.
+    FwdCancel {
+        /// The request id.
         id: u64,
-        /// Why; the node room's to give.
-        ending: u8,
+        /// The reason, defined by the `node` module.
+        reason: u8,
     },
-    /// The answer to a `Fwd`.
+    /// The reply to a `Fwd`.
     FwdReply {
-        /// The request's number.
+        /// The request id.
         id: u64,
         /// Whether it ran.
         status: FwdStatus,
         /// The reply in RESP.
         reply: &'a [u8],
     },
-    /// A question: do you hold the same of this key?
+    /// A digest check: asks whether the receiver has the same state of this key.
     Check {
-        /// The sender's number for the reply.
+        /// The request id, echoed in the reply.
         id: u64,
         /// The key's vnode.
         vnode: VnodeId,
-        /// [`CHECK_ALL`].
+        /// [`CHECK_FULL_RECORD`].
         flags: u8,
-        /// The digest of what the sender holds.
+        /// The digest of the sender's state.
         digest: Digest,
         /// The key.
         key: &'a [u8],
     },
-    /// The answer to a `Check`.
+    /// The reply to a `Check`.
     CheckReply {
-        /// The question's number.
+        /// The request id.
         id: u64,
-        /// Same, or what is held instead.
-        verdict: Verdict<'a>,
+        /// Whether the state matches, or what the replica has instead.
+        verdict: CheckResponse<'a>,
     },
-    /// A record to join (write-back, repair) outside of the stream of `Rep`s.
+    /// A record to merge outside the replication stream (write-back, repair).
     Put {
-        /// The sender's number for the acknowledgement, with [`PUT_EXCHANGED`], or [`PUT_UNASKED`].
+        /// The id for the acknowledgement, possibly with [`PUT_FROM_EXCHANGE`], or [`PUT_NO_ACK`].
         id: u64,
         /// The vnode of the record's key.
         vnode: VnodeId,
         /// The whole record.
         record: &'a [u8],
     },
-    /// A `Put` of a comparison, whose sender holds nothing else of the key up to its floor. Only for who
-    /// [knows](Self::Floors) of floors.
-    PutOn {
-        /// As of a `Put`.
+    /// A `Put` in an exchange, whose sender has no other data for the key up to its GC watermark.
+    /// Sent only to peers that support [watermarks](Self::GcWatermarks).
+    PutWithWatermark {
+        /// As in `Put`.
         id: u64,
-        /// As of a `Put`.
+        /// As in `Put`.
         vnode: VnodeId,
-        /// The floor of the vnode.
-        floor: Hlc,
-        /// As of a `Put`.
+        /// The sender's GC watermark for the vnode.
+        gc_watermark: Hlc,
+        /// As in `Put`.
         record: &'a [u8],
     },
-    /// What the sender says of its vnodes' floors ([`crate::anti_entropy::floors::Word`]). The first release
-    /// does not know this one.
-    Floors {
-        /// The word.
+    /// A message about the GC watermarks of the sender's vnodes
+    /// ([`crate::anti_entropy::floors::WatermarkMessage`]). The first release does not support it.
+    GcWatermarks {
+        /// The encoded message.
         body: &'a [u8],
     },
-    /// The answer to a `Put`.
+    /// The acknowledgement of a `Put`.
     PutAck {
-        /// The `Put`'s number.
+        /// The id of the `Put`.
         id: u64,
-        /// Whether the record is held and the replica counts.
+        /// Whether the record is stored and the replica is quorum-eligible.
         ok: bool,
     },
-    /// A step of an exchange of two hash trees.
+    /// One step of a Merkle tree exchange.
     Tree {
-        /// Whose trees.
+        /// The vnode being compared.
         vnode: VnodeId,
-        /// Which step; the machine's to give.
+        /// The kind of step, defined by the exchange state machine.
         kind: u8,
-        /// The step.
+        /// The encoded step.
         body: &'a [u8],
     },
-    /// "Are you there?" The link itself sends, answers and hides these.
+    /// A keepalive probe. The link sends and answers these itself; the handler never sees them.
     Ping {
-        /// The sender's moment in microseconds; it comes back in the `Pong`.
-        moment: u64,
+        /// The sender's monotonic time in microseconds, echoed in the `Pong`.
+        sent_at_us: u64,
     },
-    /// The answer to a `Ping`.
+    /// The reply to a `Ping`.
     Pong {
-        /// The `Ping`'s moment.
-        moment: u64,
+        /// The time from the `Ping`.
+        sent_at_us: u64,
     },
-    /// A node's word about itself (recovering or not, …).
+    /// A node's own status (recovering or not, …).
     Status {
-        /// What it says; the node room's to give.
+        /// The encoded status, defined by the `node` module.
         body: &'a [u8],
     },
-    /// A round of gossip, on the connection that is for it.
+    /// A gossip message, sent on the gossip connection.
     Gossip {
-        /// What the membership machine made.
+        /// The payload from the membership state machine.
         body: &'a [u8],
     },
-    /// How many clients of the sender listen to which channels and patterns, where that has changed; at
-    /// first, all of them. Only for who is known to read it, as the next two.
-    Listeners {
-        /// How often that has changed so far.
+    /// Changes in the sender's subscriber counts per channel and pattern; the first message has all
+    /// of them. Like the next two, sent only to peers that support it.
+    Subscriptions {
+        /// The number of changes so far.
         upto: u64,
-        /// What has; the node room's to give.
+        /// The encoded changes, defined by the `node` module.
         body: &'a [u8],
     },
-    /// The answer to a `Listeners`.
-    ListenersKnown {
-        /// As it said.
+    /// The acknowledgement of a `Subscriptions` message.
+    SubscriptionsAck {
+        /// The number from that message.
         upto: u64,
     },
-    /// A message for clients of the receiver.
-    Posted {
-        /// Which sort of channel; the node room's to give.
+    /// A pub/sub message for the receiver's clients.
+    Publish {
+        /// The kind of channel, defined by the `node` module.
         kind: u8,
         /// The channel's name.
         channel: &'a [u8],
         /// The message.
         text: &'a [u8],
     },
-    /// "I am leaving in order": the last word on a link. The link itself hears and hides it.
+    /// Announces a graceful shutdown; the last message on a link. The link handles it itself.
     Goodbye,
-    /// The sender's stream goes on with the change after this one.
+    /// The sender's replication stream resumes after this change.
     Resume {
         /// The stream sequence number of the last change before the next one.
         after: u64,
-        /// Whether changes before it may never have been sent, so that the receiver must compare
-        /// itself with the sender.
+        /// Whether earlier changes may never have been sent, so that the receiver must run
+        /// anti-entropy with the sender.
         gap: bool,
     },
-    /// All that had to be sent again was sent before this. Acknowledged by a `RepAck` at any rate.
+    /// Marks the end of the resent backlog. Always acknowledged by a `RepAck`.
     CaughtUp {
         /// The stream sequence number of the last change so far.
         upto: u64,
     },
-    /// The sender of this has compared itself with its receiver, which had told of a gap.
-    Settled {
-        /// What that `Resume` said.
+    /// The sender has completed anti-entropy with the receiver, which had reported a gap.
+    GapRepaired {
+        /// The sequence number from the `Resume` that reported it.
         after: u64,
     },
-    /// The sender's topology document; without any bytes it asks for the receiver's. Said only to who has said that
-    /// it knows of a later one, or has asked.
+    /// The sender's topology document; if empty, a request for the receiver's. Sent only to peers
+    /// that have requested it or have reported knowing of a later one.
     Topology {
         /// The document ([`crate::ring::topology`]).
         body: &'a [u8],
     },
-    /// For those who decide about the topology ([`crate::meta::word`]). Only for who is known to read it.
+    /// A message for the metadata Raft group ([`crate::meta::word`]). Sent only to peers that
+    /// support it.
     Meta {
-        /// What is said.
+        /// The encoded message.
         body: &'a [u8],
     },
 }
 
-/// The start of a frame, gathered on the stack so that a frame is two copies.
-struct Head {
-    bytes: [u8; HEAD_SIZE_MAX],
+/// A frame's header, assembled on the stack so that a frame takes two copies.
+struct MessageHeader {
+    bytes: [u8; HEADER_SIZE_MAX],
     len: usize,
 }
 
-impl Put for Head {
+impl WireWrite for MessageHeader {
     #[inline]
     fn put(&mut self, bytes: &[u8]) {
         self.bytes[self.len..][..bytes.len()].copy_from_slice(bytes);
@@ -343,17 +346,17 @@ impl Put for Head {
     }
 }
 
-impl Head {
+impl MessageHeader {
     #[inline]
-    fn new(kind: u8) -> Head {
-        let mut head = Head { bytes: [0; HEAD_SIZE_MAX], len: SIZE_PREFIX };
-        head.put_u8(kind);
-        head
+    fn new(kind: u8) -> MessageHeader {
+        let mut header = MessageHeader { bytes: [0; HEADER_SIZE_MAX], len: SIZE_PREFIX };
+        header.put_u8(kind);
+        header
     }
 
-    /// Appends the frame of this head and `tail`.
+    /// Appends the frame made of this header and `tail`.
     #[inline]
-    fn seal(mut self, tail: &[u8], out: &mut BytesMut) {
+    fn finish(mut self, tail: &[u8], out: &mut BytesMut) {
         let size = frame_size(self.len - SIZE_PREFIX + tail.len());
         self.bytes[..SIZE_PREFIX].copy_from_slice(&size);
         out.reserve(self.len + tail.len());
@@ -363,17 +366,17 @@ impl Head {
 }
 
 fn frame_size(size: usize) -> [u8; SIZE_PREFIX] {
-    // Far above every limit of the house: whoever built such a frame has a bug.
+    // Far above every limit: such a frame would be a bug.
     u32::try_from(size).expect("a frame is smaller than 4 GiB").to_le_bytes()
 }
 
 impl<'a> Message<'a> {
-    /// Whether the sender says it because it was asked, or to say that it works on that.
-    pub const fn is_answer(&self) -> bool {
+    /// Whether this is a response to a request, or a sign that the sender is working on one.
+    pub const fn is_response(&self) -> bool {
         matches!(
             self,
             Message::RepAck { .. }
-                | Message::RepAckBut { .. }
+                | Message::RepAckExcept { .. }
                 | Message::FwdReply { .. }
                 | Message::CheckReply { .. }
                 | Message::PutAck { .. }
@@ -386,90 +389,104 @@ impl<'a> Message<'a> {
     pub fn encode(&self, out: &mut BytesMut) {
         match *self {
             Message::Rep { vnode, record } => {
-                // Most frames are such: a head of known length is written without a call.
+                // Hot path: write the fixed-size header inline.
                 let ([a, b, c, d], [low, high]) =
                     (frame_size(3 + record.len()), vnode.0.to_le_bytes());
                 out.extend_from_slice(&[a, b, c, d, kind::REP, low, high]);
                 out.extend_from_slice(record);
             }
-            Message::RepLater { vnode, size } => {
-                let mut head = Head::new(kind::REP_LATER);
-                head.put_u16(vnode.0);
-                head.put_u32(size);
-                head.seal(&[], out);
+            Message::RepDeferred { vnode, size } => {
+                let mut header = MessageHeader::new(kind::REP_DEFERRED);
+                header.put_u16(vnode.0);
+                header.put_u32(size);
+                header.finish(&[], out);
             }
-            Message::Part { bytes } => Head::new(kind::PART).seal(bytes, out),
-            Message::RepAck { upto } => number(kind::REP_ACK, upto).seal(&[], out),
-            Message::RepAckBut { upto, but } => number(kind::REP_ACK_BUT, upto).seal(but, out),
+            Message::RepPart { bytes } => MessageHeader::new(kind::REP_PART).finish(bytes, out),
+            Message::RepAck { upto } => header_with_u64(kind::REP_ACK, upto).finish(&[], out),
+            Message::RepAckExcept { upto, pending } => {
+                header_with_u64(kind::REP_ACK_EXCEPT, upto).finish(pending, out)
+            }
             Message::Fwd { id, flags, r, w, deadline_ms, request } => {
-                let mut head = number(kind::FWD, id);
-                head.put(&[flags, r, w]);
-                head.put_u32(deadline_ms);
-                head.seal(request, out);
+                let mut header = header_with_u64(kind::FWD, id);
+                header.put(&[flags, r, w]);
+                header.put_u32(deadline_ms);
+                header.finish(request, out);
             }
-            Message::FwdEnd { id, ending } => {
-                let mut head = number(kind::FWD_END, id);
-                head.put_u8(ending);
-                head.seal(&[], out);
+            Message::FwdCancel { id, reason } => {
+                let mut header = header_with_u64(kind::FWD_CANCEL, id);
+                header.put_u8(reason);
+                header.finish(&[], out);
             }
             Message::FwdReply { id, status, reply } => {
-                let mut head = number(kind::FWD_REPLY, id);
-                head.put_u8(status.code());
-                head.seal(reply, out);
+                let mut header = header_with_u64(kind::FWD_REPLY, id);
+                header.put_u8(status.code());
+                header.finish(reply, out);
             }
             Message::Check { id, vnode, flags, digest, key } => {
-                let mut head = number(kind::CHECK, id);
-                head.put_u16(vnode.0);
-                head.put_u8(flags);
-                head.put_u128(digest.0);
-                head.seal(key, out);
+                let mut header = header_with_u64(kind::CHECK, id);
+                header.put_u16(vnode.0);
+                header.put_u8(flags);
+                header.put_u128(digest.0);
+                header.finish(key, out);
             }
-            Message::CheckReply { id, verdict } => check_reply(id, verdict, out),
+            Message::CheckReply { id, verdict } => encode_check_reply(id, verdict, out),
             Message::Put { id, vnode, record } => {
-                let mut head = number(kind::PUT, id);
-                head.put_u16(vnode.0);
-                head.seal(record, out);
+                let mut header = header_with_u64(kind::PUT, id);
+                header.put_u16(vnode.0);
+                header.finish(record, out);
             }
-            Message::PutOn { id, vnode, floor, record } => {
-                let mut head = number(kind::PUT_ON, id);
-                head.put_u16(vnode.0);
-                head.put_u64(floor.0);
-                head.seal(record, out);
+            Message::PutWithWatermark { id, vnode, gc_watermark, record } => {
+                let mut header = header_with_u64(kind::PUT_WITH_WATERMARK, id);
+                header.put_u16(vnode.0);
+                header.put_u64(gc_watermark.0);
+                header.finish(record, out);
             }
-            Message::Floors { body } => Head::new(kind::FLOORS).seal(body, out),
+            Message::GcWatermarks { body } => {
+                MessageHeader::new(kind::GC_WATERMARKS).finish(body, out)
+            }
             Message::PutAck { id, ok } => {
-                let mut head = number(kind::PUT_ACK, id);
-                head.put_u8(u8::from(ok));
-                head.seal(&[], out);
+                let mut header = header_with_u64(kind::PUT_ACK, id);
+                header.put_u8(u8::from(ok));
+                header.finish(&[], out);
             }
             Message::Tree { vnode, kind, body } => {
-                let mut head = Head::new(kind::TREE);
-                head.put_u16(vnode.0);
-                head.put_u8(kind);
-                head.seal(body, out);
+                let mut header = MessageHeader::new(kind::TREE);
+                header.put_u16(vnode.0);
+                header.put_u8(kind);
+                header.finish(body, out);
             }
-            Message::Ping { moment } => number(kind::PING, moment).seal(&[], out),
-            Message::Pong { moment } => number(kind::PONG, moment).seal(&[], out),
-            Message::Status { body } => Head::new(kind::STATUS).seal(body, out),
-            Message::Gossip { body } => Head::new(kind::GOSSIP).seal(body, out),
-            Message::Goodbye => Head::new(kind::GOODBYE).seal(&[], out),
+            Message::Ping { sent_at_us } => {
+                header_with_u64(kind::PING, sent_at_us).finish(&[], out)
+            }
+            Message::Pong { sent_at_us } => {
+                header_with_u64(kind::PONG, sent_at_us).finish(&[], out)
+            }
+            Message::Status { body } => MessageHeader::new(kind::STATUS).finish(body, out),
+            Message::Gossip { body } => MessageHeader::new(kind::GOSSIP).finish(body, out),
+            Message::Goodbye => MessageHeader::new(kind::GOODBYE).finish(&[], out),
             Message::Resume { after, gap } => {
-                let mut head = number(kind::RESUME, after);
-                head.put_u8(u8::from(gap));
-                head.seal(&[], out);
+                let mut header = header_with_u64(kind::RESUME, after);
+                header.put_u8(u8::from(gap));
+                header.finish(&[], out);
             }
-            Message::CaughtUp { upto } => number(kind::CAUGHT_UP, upto).seal(&[], out),
-            Message::Settled { after } => number(kind::SETTLED, after).seal(&[], out),
-            Message::Listeners { upto, body } => number(kind::LISTENERS, upto).seal(body, out),
-            Message::ListenersKnown { upto } => number(kind::LISTENERS_KNOWN, upto).seal(&[], out),
-            Message::Topology { body } => Head::new(kind::TOPOLOGY).seal(body, out),
-            Message::Meta { body } => Head::new(kind::META).seal(body, out),
-            Message::Posted { kind, channel, text } => {
+            Message::CaughtUp { upto } => header_with_u64(kind::CAUGHT_UP, upto).finish(&[], out),
+            Message::GapRepaired { after } => {
+                header_with_u64(kind::GAP_REPAIRED, after).finish(&[], out)
+            }
+            Message::Subscriptions { upto, body } => {
+                header_with_u64(kind::SUBSCRIPTIONS, upto).finish(body, out)
+            }
+            Message::SubscriptionsAck { upto } => {
+                header_with_u64(kind::SUBSCRIPTIONS_ACK, upto).finish(&[], out)
+            }
+            Message::Topology { body } => MessageHeader::new(kind::TOPOLOGY).finish(body, out),
+            Message::Meta { body } => MessageHeader::new(kind::META).finish(body, out),
+            Message::Publish { kind, channel, text } => {
                 let start = out.len();
-                let mut head = Head::new(kind::POSTED);
-                head.put_u8(kind);
-                head.put_u32(u32::try_from(channel.len()).expect("a name is short"));
-                head.seal(channel, out);
+                let mut header = MessageHeader::new(kind::PUBLISH);
+                header.put_u8(kind);
+                header.put_u32(u32::try_from(channel.len()).expect("a channel name fits in u32"));
+                header.finish(channel, out);
                 out.extend_from_slice(text);
                 let size = frame_size(out.len() - start - SIZE_PREFIX);
                 out[start..start + SIZE_PREFIX].copy_from_slice(&size);
@@ -477,91 +494,101 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// The message of one frame's kind and body (without its size).
+    /// Decodes a frame's kind and body (without the size prefix).
     ///
-    /// Whatever the bytes, nothing panics and nothing is allocated.
+    /// Never panics or allocates, whatever the input.
     #[inline]
     pub fn decode(frame: &'a [u8]) -> Result<Message<'a>, WireError> {
-        let mut at = Cursor::new(frame);
-        Ok(match at.u8()? {
-            kind::REP => Message::Rep { vnode: VnodeId(at.u16()?), record: at.rest() },
-            kind::REP_LATER => {
-                let (vnode, size) = (VnodeId(at.u16()?), at.u32()?);
-                at.end()?;
-                Message::RepLater { vnode, size }
+        let mut cursor = Cursor::new(frame);
+        Ok(match cursor.u8()? {
+            kind::REP => Message::Rep { vnode: VnodeId(cursor.u16()?), record: cursor.rest() },
+            kind::REP_DEFERRED => {
+                let (vnode, size) = (VnodeId(cursor.u16()?), cursor.u32()?);
+                cursor.end()?;
+                Message::RepDeferred { vnode, size }
             }
-            kind::PART => Message::Part { bytes: at.rest() },
-            kind::REP_ACK => Message::RepAck { upto: last(at)? },
-            kind::REP_ACK_BUT => Message::RepAckBut { upto: at.u64()?, but: at.rest() },
+            kind::REP_PART => Message::RepPart { bytes: cursor.rest() },
+            kind::REP_ACK => Message::RepAck { upto: read_final_u64(cursor)? },
+            kind::REP_ACK_EXCEPT => {
+                Message::RepAckExcept { upto: cursor.u64()?, pending: cursor.rest() }
+            }
             kind::FWD => Message::Fwd {
-                id: at.u64()?,
-                flags: at.u8()?,
-                r: at.u8()?,
-                w: at.u8()?,
-                deadline_ms: at.u32()?,
-                request: at.rest(),
+                id: cursor.u64()?,
+                flags: cursor.u8()?,
+                r: cursor.u8()?,
+                w: cursor.u8()?,
+                deadline_ms: cursor.u32()?,
+                request: cursor.rest(),
             },
-            kind::FWD_END => {
-                let (id, ending) = (at.u64()?, at.u8()?);
-                at.end()?;
-                Message::FwdEnd { id, ending }
+            kind::FWD_CANCEL => {
+                let (id, reason) = (cursor.u64()?, cursor.u8()?);
+                cursor.end()?;
+                Message::FwdCancel { id, reason }
             }
             kind::FWD_REPLY => Message::FwdReply {
-                id: at.u64()?,
-                status: FwdStatus::of(at.u8()?)?,
-                reply: at.rest(),
+                id: cursor.u64()?,
+                status: FwdStatus::from_code(cursor.u8()?)?,
+                reply: cursor.rest(),
             },
             kind::CHECK => Message::Check {
-                id: at.u64()?,
-                vnode: VnodeId(at.u16()?),
-                flags: at.u8()?,
-                digest: Digest(at.u128()?),
-                key: at.rest(),
+                id: cursor.u64()?,
+                vnode: VnodeId(cursor.u16()?),
+                flags: cursor.u8()?,
+                digest: Digest(cursor.u128()?),
+                key: cursor.rest(),
             },
-            kind::CHECK_REPLY => Message::CheckReply { id: at.u64()?, verdict: verdict(at)? },
-            kind::PUT => {
-                Message::Put { id: at.u64()?, vnode: VnodeId(at.u16()?), record: at.rest() }
+            kind::CHECK_REPLY => {
+                Message::CheckReply { id: cursor.u64()?, verdict: verdict(cursor)? }
             }
-            kind::PUT_ON => Message::PutOn {
-                id: at.u64()?,
-                vnode: VnodeId(at.u16()?),
-                floor: Hlc(at.u64()?),
-                record: at.rest(),
+            kind::PUT => Message::Put {
+                id: cursor.u64()?,
+                vnode: VnodeId(cursor.u16()?),
+                record: cursor.rest(),
             },
-            kind::FLOORS => Message::Floors { body: at.rest() },
-            kind::PUT_ACK => Message::PutAck { id: at.u64()?, ok: truth(at)? },
-            kind::TREE => {
-                Message::Tree { vnode: VnodeId(at.u16()?), kind: at.u8()?, body: at.rest() }
+            kind::PUT_WITH_WATERMARK => Message::PutWithWatermark {
+                id: cursor.u64()?,
+                vnode: VnodeId(cursor.u16()?),
+                gc_watermark: Hlc(cursor.u64()?),
+                record: cursor.rest(),
+            },
+            kind::GC_WATERMARKS => Message::GcWatermarks { body: cursor.rest() },
+            kind::PUT_ACK => Message::PutAck { id: cursor.u64()?, ok: read_final_bool(cursor)? },
+            kind::TREE => Message::Tree {
+                vnode: VnodeId(cursor.u16()?),
+                kind: cursor.u8()?,
+                body: cursor.rest(),
+            },
+            kind::PING => Message::Ping { sent_at_us: read_final_u64(cursor)? },
+            kind::PONG => Message::Pong { sent_at_us: read_final_u64(cursor)? },
+            kind::STATUS => Message::Status { body: cursor.rest() },
+            kind::GOSSIP => Message::Gossip { body: cursor.rest() },
+            kind::GOODBYE => cursor.end().map(|()| Message::Goodbye)?,
+            kind::RESUME => Message::Resume { after: cursor.u64()?, gap: read_final_bool(cursor)? },
+            kind::CAUGHT_UP => Message::CaughtUp { upto: read_final_u64(cursor)? },
+            kind::GAP_REPAIRED => Message::GapRepaired { after: read_final_u64(cursor)? },
+            kind::SUBSCRIPTIONS => {
+                Message::Subscriptions { upto: cursor.u64()?, body: cursor.rest() }
             }
-            kind::PING => Message::Ping { moment: last(at)? },
-            kind::PONG => Message::Pong { moment: last(at)? },
-            kind::STATUS => Message::Status { body: at.rest() },
-            kind::GOSSIP => Message::Gossip { body: at.rest() },
-            kind::GOODBYE => at.end().map(|()| Message::Goodbye)?,
-            kind::RESUME => Message::Resume { after: at.u64()?, gap: truth(at)? },
-            kind::CAUGHT_UP => Message::CaughtUp { upto: last(at)? },
-            kind::SETTLED => Message::Settled { after: last(at)? },
-            kind::LISTENERS => Message::Listeners { upto: at.u64()?, body: at.rest() },
-            kind::LISTENERS_KNOWN => Message::ListenersKnown { upto: last(at)? },
-            kind::TOPOLOGY => Message::Topology { body: at.rest() },
-            kind::META => Message::Meta { body: at.rest() },
-            kind::POSTED => {
-                let (kind, name_size) = (at.u8()?, at.u32()? as usize);
-                Message::Posted { kind, channel: at.take(name_size)?, text: at.rest() }
+            kind::SUBSCRIPTIONS_ACK => Message::SubscriptionsAck { upto: read_final_u64(cursor)? },
+            kind::TOPOLOGY => Message::Topology { body: cursor.rest() },
+            kind::META => Message::Meta { body: cursor.rest() },
+            kind::PUBLISH => {
+                let (kind, name_size) = (cursor.u8()?, cursor.u32()? as usize);
+                Message::Publish { kind, channel: cursor.take(name_size)?, text: cursor.rest() }
             }
             _ => return Err(WireError::Malformed("kind of message")),
         })
     }
 }
 
-/// Whether a frame, size prefix and all, is a [`Message::Rep`].
+/// Whether a frame, including its size prefix, is a [`Message::Rep`].
 #[inline]
 pub(super) fn is_rep(frame: &[u8]) -> bool {
     frame.get(SIZE_PREFIX) == Some(&kind::REP)
 }
 
-/// The vnode and the record of a frame, size prefix and all, if it is a [`Message::Rep`].
-pub(super) fn change_in(frame: &[u8]) -> Option<(VnodeId, &[u8])> {
+/// The vnode and record of a frame, including its size prefix, if it is a [`Message::Rep`].
+pub(super) fn decode_rep(frame: &[u8]) -> Option<(VnodeId, &[u8])> {
     match Message::decode(frame.get(SIZE_PREFIX..)?) {
         Ok(Message::Rep { vnode, record }) => Some((vnode, record)),
         _ => None,
@@ -569,48 +596,48 @@ pub(super) fn change_in(frame: &[u8]) -> Option<(VnodeId, &[u8])> {
 }
 
 #[inline]
-fn number(kind: u8, number: u64) -> Head {
-    let mut head = Head::new(kind);
-    head.put_u64(number);
-    head
+fn header_with_u64(kind: u8, number: u64) -> MessageHeader {
+    let mut header = MessageHeader::new(kind);
+    header.put_u64(number);
+    header
 }
 
-fn check_reply(id: u64, verdict: Verdict<'_>, out: &mut BytesMut) {
-    let mut head = number(kind::CHECK_REPLY, id);
+fn encode_check_reply(id: u64, verdict: CheckResponse<'_>, out: &mut BytesMut) {
+    let mut header = header_with_u64(kind::CHECK_REPLY, id);
     let (code, record): (u8, &[u8]) = match verdict {
-        Verdict::Same => (0, &[]),
-        Verdict::Differs(record) => (1, record),
-        Verdict::NotCounting => (2, &[]),
-        Verdict::Knows(known) => (3, known),
+        CheckResponse::Same => (0, &[]),
+        CheckResponse::Differs(record) => (1, record),
+        CheckResponse::NotQuorumEligible => (2, &[]),
+        CheckResponse::Summary(summary) => (3, summary),
     };
-    head.put_u8(code);
-    head.seal(record, out);
+    header.put_u8(code);
+    header.finish(record, out);
 }
 
-fn verdict(mut at: Cursor<'_>) -> Result<Verdict<'_>, WireError> {
-    match at.u8()? {
-        0 => at.end().map(|()| Verdict::Same),
-        1 => Ok(Verdict::Differs(at.rest())),
-        2 => at.end().map(|()| Verdict::NotCounting),
-        3 => Ok(Verdict::Knows(at.rest())),
+fn verdict(mut cursor: Cursor<'_>) -> Result<CheckResponse<'_>, WireError> {
+    match cursor.u8()? {
+        0 => cursor.end().map(|()| CheckResponse::Same),
+        1 => Ok(CheckResponse::Differs(cursor.rest())),
+        2 => cursor.end().map(|()| CheckResponse::NotQuorumEligible),
+        3 => Ok(CheckResponse::Summary(cursor.rest())),
         _ => Err(WireError::Malformed("verdict")),
     }
 }
 
-fn truth(mut at: Cursor<'_>) -> Result<bool, WireError> {
-    let byte = at.u8()?;
-    at.end()?;
-    if byte > 1 { Err(WireError::Malformed("truth")) } else { Ok(byte == 1) }
+fn read_final_bool(mut cursor: Cursor<'_>) -> Result<bool, WireError> {
+    let byte = cursor.u8()?;
+    cursor.end()?;
+    if byte > 1 { Err(WireError::Malformed("boolean")) } else { Ok(byte == 1) }
 }
 
-fn last(mut at: Cursor<'_>) -> Result<u64, WireError> {
-    let number = at.u64()?;
-    at.end()?;
+fn read_final_u64(mut cursor: Cursor<'_>) -> Result<u64, WireError> {
+    let number = cursor.u64()?;
+    cursor.end()?;
     Ok(number)
 }
 
-/// Appends the frame of a [`Message::FwdReply`] whose reply `fill` writes in place and whose
-/// status `fill` returns: the reply of a command is encoded once, where it is sent from.
+/// Appends a [`Message::FwdReply`] frame. `fill` writes the reply in place and returns the status,
+/// so that the reply is encoded once, directly into the send buffer.
 pub fn encode_fwd_reply_with(
     out: &mut BytesMut,
     id: u64,
@@ -632,7 +659,7 @@ pub(crate) mod tests {
 
     /// A message that owns its bytes.
     #[derive(Clone, Debug)]
-    pub(crate) struct Said {
+    pub(crate) struct OwnedTestMessage {
         which: u8,
         id: u64,
         vnode: u16,
@@ -641,9 +668,9 @@ pub(crate) mod tests {
         bytes: Vec<u8>,
     }
 
-    impl Said {
+    impl OwnedTestMessage {
         pub(crate) fn message(&self) -> Message<'_> {
-            let Said { id, wide, .. } = *self;
+            let OwnedTestMessage { id, wide, .. } = *self;
             let (vnode, bytes, [a, b, c]) = (VnodeId(self.vnode), &self.bytes[..], self.small);
             match self.which {
                 1 => Message::Rep { vnode, record: bytes },
@@ -668,74 +695,81 @@ pub(crate) mod tests {
                 5 => Message::Check { id, vnode, flags: a, digest: Digest(wide), key: bytes },
                 6 => {
                     let verdicts = [
-                        Verdict::Same,
-                        Verdict::Differs(bytes),
-                        Verdict::NotCounting,
-                        Verdict::Knows(bytes),
+                        CheckResponse::Same,
+                        CheckResponse::Differs(bytes),
+                        CheckResponse::NotQuorumEligible,
+                        CheckResponse::Summary(bytes),
                     ];
                     Message::CheckReply { id, verdict: verdicts[a as usize % 4] }
                 }
                 7 => Message::Put { id, vnode, record: bytes },
                 8 => Message::PutAck { id, ok: a & 1 == 1 },
                 9 => Message::Tree { vnode, kind: a, body: bytes },
-                10 => Message::Ping { moment: id },
-                11 => Message::Pong { moment: id },
+                10 => Message::Ping { sent_at_us: id },
+                11 => Message::Pong { sent_at_us: id },
                 12 => Message::Gossip { body: bytes },
                 13 => Message::Goodbye,
                 14 => Message::Resume { after: id, gap: a & 1 == 1 },
                 15 => Message::CaughtUp { upto: id },
-                16 => Message::Settled { after: id },
-                17 => Message::FwdEnd { id, ending: a },
-                18 => Message::RepAckBut { upto: id, but: bytes },
-                19 => Message::RepLater { vnode, size: wide as u32 },
-                20 => Message::Part { bytes },
+                16 => Message::GapRepaired { after: id },
+                17 => Message::FwdCancel { id, reason: a },
+                18 => Message::RepAckExcept { upto: id, pending: bytes },
+                19 => Message::RepDeferred { vnode, size: wide as u32 },
+                20 => Message::RepPart { bytes },
                 21 => Message::Topology { body: bytes },
                 25 => Message::Meta { body: bytes },
-                22 => Message::Listeners { upto: id, body: bytes },
-                23 => Message::ListenersKnown { upto: id },
+                22 => Message::Subscriptions { upto: id, body: bytes },
+                23 => Message::SubscriptionsAck { upto: id },
                 24 => {
                     let (channel, text) = bytes.split_at(bytes.len() / 2);
-                    Message::Posted { kind: a, channel, text }
+                    Message::Publish { kind: a, channel, text }
                 }
                 _ => Message::Status { body: bytes },
             }
         }
     }
 
-    pub(crate) fn said() -> impl Strategy<Value = Said> {
+    pub(crate) fn any_message() -> impl Strategy<Value = OwnedTestMessage> {
         let bytes = proptest::collection::vec(any::<u8>(), 0..64);
         (1u8..=25, any::<u64>(), any::<u16>(), any::<[u8; 3]>(), any::<u128>(), bytes).prop_map(
-            |(which, id, vnode, small, wide, bytes)| Said { which, id, vnode, small, wide, bytes },
+            |(which, id, vnode, small, wide, bytes)| OwnedTestMessage {
+                which,
+                id,
+                vnode,
+                small,
+                wide,
+                bytes,
+            },
         )
     }
 
     proptest! {
         #[test]
-        fn what_is_said_is_heard(said in said()) {
+        fn messages_round_trip(sample in any_message()) {
             let mut out = BytesMut::new();
-            said.message().encode(&mut out);
+            sample.message().encode(&mut out);
             let size = u32::from_le_bytes(out[..4].try_into().expect("four bytes"));
             prop_assert_eq!(size as usize, out.len() - SIZE_PREFIX);
-            prop_assert_eq!(Message::decode(&out[SIZE_PREFIX..]), Ok(said.message()));
+            prop_assert_eq!(Message::decode(&out[SIZE_PREFIX..]), Ok(sample.message()));
         }
 
         #[test]
-        fn a_cut_message_is_another_or_none(said in said(), cut in 1usize..80) {
+        fn truncated_message_does_not_decode_to_original(sample in any_message(), cut in 1usize..80) {
             let mut out = BytesMut::new();
-            said.message().encode(&mut out);
+            sample.message().encode(&mut out);
             let frame = &out[SIZE_PREFIX..];
             let cut = &frame[..frame.len().saturating_sub(cut)];
-            prop_assert_ne!(Message::decode(cut), Ok(said.message()));
+            prop_assert_ne!(Message::decode(cut), Ok(sample.message()));
         }
 
         #[test]
-        fn garbage_is_no_panic(frame: Vec<u8>) {
+        fn garbage_does_not_panic(frame: Vec<u8>) {
             let _ = Message::decode(&frame);
         }
     }
 
     #[test]
-    fn the_layout_is_frozen() {
+    fn layout_matches_golden_bytes() {
         let mut out = BytesMut::new();
         Message::Rep { vnode: VnodeId(0x0102), record: b"ab" }.encode(&mut out);
         Message::RepAck { upto: 7 }.encode(&mut out);
@@ -746,7 +780,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_reply_written_in_place_is_the_same_frame() {
+    fn in_place_reply_equals_encoded_reply() {
         let (mut whole, mut placed) = (BytesMut::new(), BytesMut::new());
         let reply = FwdStatus::NotRun;
         Message::FwdReply { id: 9, status: reply, reply: b"+OK\r\n" }.encode(&mut whole);
@@ -758,7 +792,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn unknown_kinds_and_leftovers_are_refused() {
+    fn unknown_kinds_and_trailing_bytes_are_rejected() {
         assert!(Message::decode(&[]).is_err());
         assert!(Message::decode(&[0]).is_err());
         assert!(Message::decode(&[200, 1, 2]).is_err());

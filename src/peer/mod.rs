@@ -1,11 +1,16 @@
-//! Node-to-node frames and links.
+//! The node-to-node transport: frames and links.
 //!
-//! Bottom up: [`message`] is what is said, [`frame`] how it lies on the wire, [`hello`] how two
-//! nodes prove who they are (with [`identity`], [`keyring`], [`packet`] and [`refusal`]), [`stream`] what outlives a link, [`incoming`] what is held of the peer's, and [`paced`] how fast it is made up for,
-//! [`outbox`] what waits to be sent, [`inbox`] what the node gives to be told of arrivals,
-//! [`reader`] and [`writer`] the two halves of one connection, [`seat`] the place
-//! that one peer's link takes, [`address_book`] where it is dialed, and [`link`] all of them together. [`gossip_link`] is a second, smaller
-//! connection in each direction, for heartbeats alone.
+//! From the bottom up:
+//!
+//! - [`message`]: the peer protocol's messages; [`frame`]: their framing on the wire.
+//! - [`hello`]: mutual authentication, with [`identity`], [`keyring`], [`packet`] and [`refusal`].
+//! - [`stream`]: the outgoing replication stream, which outlives links; [`incoming`]: the receiving
+//!   side; [`paced`]: the rate limit for catching up.
+//! - [`outbox`]: the send queue; [`inbox`]: the node's callbacks for incoming traffic.
+//! - [`reader`] and [`writer`]: the two halves of a connection.
+//! - [`seat`]: the slot for one peer's link; [`address_book`]: its addresses; [`link`]: all links
+//!   together.
+//! - [`gossip_link`]: a second, smaller connection in each direction, for heartbeats only.
 
 pub mod address_book;
 pub mod burden;

@@ -1,4 +1,4 @@
-//! What the peer room must be told before it can start.
+//! Configuration of the peer transport.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,11 +10,11 @@ use crate::base::limits::PEER_FRAME_SIZE_MAX;
 
 use super::keyring::Keyring;
 
-/// The cluster's shared secret. It prints as nothing.
+/// The cluster's shared secret. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Secret(pub Vec<u8>);
+pub struct ClusterSecret(pub Vec<u8>);
 
-impl fmt::Debug for Secret {
+impl fmt::Debug for ClusterSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret(…)")
     }
@@ -25,38 +25,39 @@ impl fmt::Debug for Secret {
 pub struct Options {
     /// This node.
     pub node: NodeId,
-    /// Its life.
+    /// Its incarnation.
     pub boot: Boot,
-    /// The cluster's name; nodes of other clusters are refused.
+    /// The cluster's name; nodes of other clusters are rejected.
     pub cluster: String,
     /// The secrets that this node proves and accepts.
     pub keyring: Arc<Keyring>,
-    /// Every node of the cluster and its peer address, `host:port`, resolved at every dial.
-    /// This node itself may be among them.
+    /// Every node of the cluster with its peer address, `host:port`, which is resolved on every
+    /// connection attempt. May include this node.
     pub members: BTreeMap<NodeId, String>,
-    /// Longest time to connect, and longest time from the first byte to two proofs.
-    pub handshake_max: Duration,
-    /// The first wait before dialing again; it doubles up to `redial_max`, less a random part.
-    pub redial_min: Duration,
-    /// The longest wait before dialing again.
-    pub redial_max: Duration,
+    /// Timeout for connecting, and separately for the whole handshake.
+    pub handshake_timeout: Duration,
+    /// Initial reconnect backoff. It doubles up to `reconnect_max`, minus random jitter.
+    pub reconnect_min: Duration,
+    /// Maximum reconnect backoff.
+    pub reconnect_max: Duration,
     /// A link that has sent nothing for this long sends a ping.
-    pub ping_every: Duration,
+    pub ping_interval: Duration,
     /// A link on which nothing arrives for this long is closed.
-    pub silence_max: Duration,
-    /// Bytes that may wait in one peer's outbox before it is full.
+    pub idle_timeout: Duration,
+    /// Capacity of one peer's outbox, in bytes.
     pub outbox_bytes_max: usize,
-    /// Longest frame to send or to take, in bytes.
+    /// Maximum frame size to send or receive, in bytes.
     pub frame_size_max: usize,
-    /// How long gossip that was sent may go unconfirmed by the network before its connection is
-    /// given up and dialed anew.
-    pub gossip_silence_max: Duration,
-    /// Most connections at once that have not proved anything yet.
-    pub strangers_max: usize,
+    /// How long sent gossip may stay unacknowledged by TCP before the connection is closed and
+    /// reopened.
+    pub gossip_ack_timeout: Duration,
+    /// Maximum concurrent connections that have not authenticated yet.
+    pub pending_handshakes_max: usize,
 }
 
 impl Options {
-    /// The defaults for `node` in its life `boot`, in the cluster of that name, secret and members.
+    /// The defaults for `node` in incarnation `boot`, with the given cluster name, secret and
+    /// members.
     pub fn new(
         node: NodeId,
         boot: Boot,
@@ -68,17 +69,17 @@ impl Options {
             node,
             boot,
             cluster: cluster.into(),
-            keyring: Arc::new(Keyring::new(vec![Secret(secret.into())], None, false)),
+            keyring: Arc::new(Keyring::new(vec![ClusterSecret(secret.into())], None, false)),
             members,
-            handshake_max: Duration::from_secs(2),
-            redial_min: Duration::from_millis(50),
-            redial_max: Duration::from_secs(1),
-            ping_every: Duration::from_millis(500),
-            silence_max: Duration::from_secs(3),
+            handshake_timeout: Duration::from_secs(2),
+            reconnect_min: Duration::from_millis(50),
+            reconnect_max: Duration::from_secs(1),
+            ping_interval: Duration::from_millis(500),
+            idle_timeout: Duration::from_secs(3),
             outbox_bytes_max: 128 << 20,
             frame_size_max: PEER_FRAME_SIZE_MAX,
-            gossip_silence_max: Duration::from_secs(2),
-            strangers_max: 64,
+            gossip_ack_timeout: Duration::from_secs(2),
+            pending_handshakes_max: 64,
         }
     }
 }

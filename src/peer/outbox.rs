@@ -1,21 +1,22 @@
-//! What waits to be sent to one peer over one link.
+//! The send queue of one link to one peer.
 //!
-//! Many tasks append whole runs of encoded frames, each run under one lock; one writer takes what
-//! has gathered and sends it with one write. So the longer a write takes, the more the next one
-//! carries, and a frame costs a copy, but no allocation and no wake-up: the writer is woken only
-//! by the append that finds it asleep.
+//! Many tasks append runs of encoded frames, each under one lock acquisition. A single writer takes
+//! what has accumulated and sends it with one write, so the longer a write takes, the larger the
+//! next batch. A frame costs a copy, but no allocation and no wake-up: only the append that finds
+//! the writer asleep wakes it.
 //!
 //! ```text
 //!  appends --> [ stream: open chunk ] -- take --> write(2)
-//!                      └ kept until acknowledged ┘
+//!                      └ retained until acknowledged ┘
 //!  link down: the stream goes back to the node, which gives it to the next link
 //! ```
 //!
-//! Invariants: the waiting bytes are whole frames; the stream ([`super::stream`]) is at one place
-//! at a time, here or with the node. A closed outbox that has it still keeps changes in it.
+//! Invariants: the queued bytes are whole frames. The replication stream ([`super::stream`]) has
+//! one owner at a time, the outbox or the node. A closed outbox that still owns it keeps adding
+//! changes to it.
 //!
-//! Changes that nobody waits for may leave [soon](Outbox::append_soon) instead of at once: then one write, one
-//! wake-up of the peer and one acknowledgement do for all of some milliseconds.
+//! Changes that no client waits for may be [coalesced](Outbox::append_coalesced) for a few
+//! milliseconds, so that they share one write, one wake-up of the peer and one acknowledgement.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -29,23 +30,24 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::base::id::NodeId;
-use crate::base::time::Moment;
+use crate::base::time::MonotonicMs;
 use crate::handoff::pace;
 
 use super::frame;
 use super::message::Message;
-use super::paced::Paced;
+use super::paced::PeerRateLimiter;
 use super::state::DownReason;
-use super::stream::{Begun, Bounds, Lag, Stream, Taken};
+use super::stream::{BacklogLimits, ReplicationLag, ReplicationStream, ResumeInfo, SendBuffers};
 
-/// Why frames were not taken. Nothing will be sent on this link.
+/// Why frames were rejected. They will not be sent on this link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OutboxError {
-    /// The link is down. Changes are kept for the next one if the outbox still has the stream.
+    /// The link is down. Changes are retained for the next link if the outbox still owns the
+    /// stream.
     Closed,
-    /// As many bytes as may wait, or more, wait already.
+    /// The queue is at or above its capacity.
     Full,
-    /// A frame is over the limit that the peer takes.
+    /// A frame exceeds the size that the peer accepts.
     TooLarge,
 }
 
@@ -61,111 +63,115 @@ impl fmt::Display for OutboxError {
 
 impl std::error::Error for OutboxError {}
 
-/// What may leave soon leaves after so long, if nothing else takes it along.
-const SOON: Duration = Duration::from_millis(2);
+/// Maximum delay of coalesced changes, unless other frames flush them earlier.
+const COALESCE_DELAY: Duration = Duration::from_millis(2);
 
-/// So many bytes leave at once.
-const SOON_SIZE_MAX: usize = 32 << 10;
+/// Coalescing ends once this many bytes are queued.
+const COALESCE_SIZE_MAX: usize = 32 << 10;
 
 /// Whole frames.
-enum Run<'a> {
-    Copied(&'a [u8]),
-    Given(BytesMut),
+enum OutboxFrames<'a> {
+    Borrowed(&'a [u8]),
+    Owned(BytesMut),
 }
 
-impl Deref for Run<'_> {
+impl Deref for OutboxFrames<'_> {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
         match self {
-            Run::Copied(frames) => frames,
-            Run::Given(frames) => frames,
+            OutboxFrames::Borrowed(frames) => frames,
+            OutboxFrames::Owned(frames) => frames,
         }
     }
 }
 
-/// What an acknowledgement has brought.
+/// The effect of an acknowledgement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Acknowledged {
-    /// Whether it was the last of what had to be sent again.
+pub struct AckOutcome {
+    /// Whether it completed the resent backlog.
     pub caught_up: bool,
-    /// What had not been acknowledged before may be missing there up to this change, although the peer
-    /// counts on behind it: see [`Stream::acknowledge`].
+    /// Previously unacknowledged changes up to this number may be missing on the peer, although it
+    /// acknowledges later ones: see [`ReplicationStream::acknowledge`].
     pub skipped: u64,
 }
 
 #[derive(Debug)]
-struct Queue {
+struct OutboxQueue {
     /// None once the node has taken it back.
-    stream: Option<Stream>,
+    stream: Option<ReplicationStream>,
     /// Whether the writer sleeps until it is woken.
-    asleep: bool,
-    /// Why the link is down; the first reason stays.
+    is_writer_asleep: bool,
+    /// Why the link is down; the first reason wins.
     closed: Option<DownReason>,
-    /// How fast a backlog is sent again.
-    paced: Arc<Paced>,
-    /// What was sent again: up to which change, what it cost, and when.
-    on_way: VecDeque<(u64, usize, Instant)>,
-    /// What may be sent again beside the pace: twice what was appended behind the backlog. Or
-    /// clients that write faster than their peer is paced would make it longer and longer.
-    inflow: usize,
-    /// Bytes of the longest run that waits, if that alone would make the outbox full.
+    /// Limits the rate at which a backlog is resent.
+    rate_limiter: Arc<PeerRateLimiter>,
+    /// Resent batches awaiting acknowledgement: last sequence number, cost, and send time.
+    in_flight: VecDeque<(u64, usize, Instant)>,
+    /// Extra resend allowance beyond the rate limit: twice what was appended behind the backlog.
+    /// Otherwise clients that write faster than the limit would grow the backlog without bound.
+    resend_credit: usize,
+    /// Size of the largest queued run, if that alone would fill the outbox.
     oversize: usize,
-    /// Since when nothing waits but what may leave soon, and how long that may wait.
-    unhurried: Option<Instant>,
-    soon: Duration,
-    /// Runs that were appended, that the writer has taken, and that it has sent.
-    runs: Runs,
+    /// Since when only coalesced changes are queued, and how long they may wait.
+    coalescing_since: Option<Instant>,
+    coalesce_delay: Duration,
+    /// Counts of the runs appended, taken by the writer, and sent.
+    runs: RunCounters,
 }
 
-/// See [`Queue::runs`]. Only counted while nothing is sent again.
+/// See [`OutboxQueue::runs`]. Counted only while no backlog is being resent.
 #[derive(Clone, Copy, Debug, Default)]
-struct Runs {
+struct RunCounters {
     appended: u64,
     taken: u64,
     sent: u64,
-    /// Whether anybody waits until some are sent.
-    is_awaited: bool,
+    /// Whether a task is waiting for runs to be sent.
+    has_waiter: bool,
 }
 
-impl Queue {
+impl OutboxQueue {
     /// Whether the writer has anything to take.
-    fn waits(&self) -> bool {
-        self.stream.as_ref().is_some_and(Stream::waits)
+    fn has_pending(&self) -> bool {
+        self.stream.as_ref().is_some_and(ReplicationStream::has_unsent)
     }
 
-    fn is_short(&self) -> bool {
-        self.stream.as_ref().is_some_and(|stream| stream.queued_bytes() < SOON_SIZE_MAX)
+    fn is_below_coalesce_size(&self) -> bool {
+        self.stream.as_ref().is_some_and(|stream| stream.queued_bytes() < COALESCE_SIZE_MAX)
     }
 
-    /// How long what waits may do so still, if that is nothing but what may leave soon.
-    fn has_time(&self) -> Option<Duration> {
-        let since = self.unhurried.filter(|_| self.closed.is_none())?;
-        self.soon.checked_sub(since.elapsed()).filter(|left| !left.is_zero())
+    /// The remaining delay, if only coalesced changes are queued.
+    fn coalesce_time_left(&self) -> Option<Duration> {
+        let since = self.coalescing_since.filter(|_| self.closed.is_none())?;
+        self.coalesce_delay.checked_sub(since.elapsed()).filter(|left| !left.is_zero())
     }
 
-    /// Tells those who have much to send how much there is.
-    fn weigh(&self) {
-        let weigh = |stream: &Stream| (stream.queued_bytes(), stream.unconfirmed_bytes());
-        let (queued, unconfirmed) = self.stream.as_ref().map_or((0, 0), weigh);
-        self.paced.burden.set(queued, unconfirmed);
+    /// Publishes the queue depth, for backpressure.
+    fn update_queue_depth(&self) {
+        let depth = |stream: &ReplicationStream| (stream.queued_bytes(), stream.unacked_bytes());
+        let (queued, unacked) = self.stream.as_ref().map_or((0, 0), depth);
+        self.rate_limiter.queue_depth.set(queued, unacked);
     }
 
-    /// Takes some of what is sent again; how long to wait for more that could go.
-    fn take_again(&mut self, out: &mut Taken) -> Option<Duration> {
-        let Queue { stream: Some(stream), paced, on_way, inflow, .. } = self else { return None };
+    /// Takes part of the backlog to resend. Returns how long to wait if the rate limit holds back
+    /// more.
+    fn take_resend(&mut self, out: &mut SendBuffers) -> Option<Duration> {
+        let OutboxQueue { stream: Some(stream), rate_limiter, in_flight, resend_credit, .. } = self
+        else {
+            return None;
+        };
         let (_, before) = stream.resent();
-        stream.take(paced.allowance().saturating_add(*inflow), out);
+        stream.take(rate_limiter.allowance().saturating_add(*resend_credit), out);
         let (last, after) = stream.resent();
         let cost = (after - before) as usize;
         if cost > 0 {
-            // All of it is on its way, but what made room for itself is not owed.
-            let free = cost.min(*inflow);
-            *inflow -= free;
-            paced.on_sent(cost - free);
-            on_way.push_back((last, cost - free, Instant::now()));
+            // All of it is in flight, but the part covered by the extra allowance is not charged.
+            let free = cost.min(*resend_credit);
+            *resend_credit -= free;
+            rate_limiter.on_sent(cost - free);
+            in_flight.push_back((last, cost - free, Instant::now()));
         }
-        stream.waits_for_allowance().then(|| paced.wait())
+        stream.waits_for_allowance().then(|| rate_limiter.wait_time())
     }
 }
 
@@ -175,42 +181,42 @@ pub struct Outbox {
     peer: NodeId,
     bytes_max: usize,
     frame_size_max: usize,
-    queue: Mutex<Queue>,
+    queue: Mutex<OutboxQueue>,
     wake_writer: Notify,
     wake_reader: Notify,
-    /// Told when runs were sent, or will not be.
+    /// Notified when runs have been sent, or never will be.
     sent: Notify,
 }
 
-/// What the writer finds.
+/// The result of polling the outbox.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Found {
+pub(super) enum OutboxPoll {
     /// Frames to send.
     Frames,
     /// Nothing; sleep until woken.
-    Nothing,
-    /// Nothing yet; sleep until woken, and not longer than that.
-    Paced(Duration),
-    /// Nothing, and nothing will come.
+    Empty,
+    /// Nothing yet; sleep until woken, at most this long.
+    Delayed(Duration),
+    /// Closed and drained.
     Closed,
 }
 
 impl Outbox {
-    /// An empty outbox to `peer` that is full when `bytes_max` bytes wait, and takes no frame
-    /// longer than `frame_size_max`. Its stream begins and ends with it, until another is adopted.
+    /// An empty outbox to `peer` with a capacity of `bytes_max` bytes, which rejects frames larger
+    /// than `frame_size_max`. It has a stream of its own until another is attached.
     pub fn new(peer: NodeId, bytes_max: usize, frame_size_max: usize) -> Outbox {
-        let stream = Some(Stream::flowing(Bounds::default()));
-        let queue = Queue {
+        let stream = Some(ReplicationStream::live(BacklogLimits::default()));
+        let queue = OutboxQueue {
             stream,
-            asleep: false,
+            is_writer_asleep: false,
             closed: None,
-            paced: Arc::default(),
-            on_way: VecDeque::new(),
-            inflow: 0,
+            rate_limiter: Arc::default(),
+            in_flight: VecDeque::new(),
+            resend_credit: 0,
             oversize: 0,
-            unhurried: None,
-            soon: SOON,
-            runs: Runs::default(),
+            coalescing_since: None,
+            coalesce_delay: COALESCE_DELAY,
+            runs: RunCounters::default(),
         };
         Outbox {
             peer,
@@ -223,98 +229,111 @@ impl Outbox {
         }
     }
 
-    /// Whom this goes to.
+    /// The destination.
     pub const fn peer(&self) -> NodeId {
         self.peer
     }
 
-    /// Goes on with `stream` on this link, before anything is appended to it; see
-    /// [`Stream::resume`]. What must be sent again is `paced`.
-    pub fn adopt(
+    /// Continues `stream` on this link; call it before appending anything. See
+    /// [`ReplicationStream::resume`]. `rate_limiter` limits the rate of resending.
+    pub fn attach_stream(
         &self,
-        mut stream: Stream,
-        held: Option<u64>,
+        mut stream: ReplicationStream,
+        peer_seq: Option<u64>,
         lossy: bool,
-        paced: &Arc<Paced>,
-    ) -> Begun {
-        let begun = stream.resume(held, lossy);
-        // What was on its way on another link is not any more.
-        paced.on_lost();
+        rate_limiter: &Arc<PeerRateLimiter>,
+    ) -> ResumeInfo {
+        let start = stream.resume(peer_seq, lossy);
+        // Nothing that was in flight on an earlier link still is.
+        rate_limiter.on_link_lost();
         let mut queue = self.queue.lock();
-        queue.paced = paced.clone();
+        queue.rate_limiter = rate_limiter.clone();
         if queue.closed.is_some() {
-            stream.unlink();
+            stream.on_link_down();
         }
         queue.stream = Some(stream);
-        queue.weigh();
+        queue.update_queue_depth();
         self.wake(queue);
-        begun
+        start
     }
 
     /// Gives the stream back when the link is down.
-    pub fn release(&self) -> Option<Stream> {
+    pub fn detach_stream(&self) -> Option<ReplicationStream> {
         let mut queue = self.queue.lock();
         let mut stream = queue.stream.take()?;
-        queue.weigh();
+        queue.update_queue_depth();
         drop(queue);
-        stream.unlink();
+        stream.on_link_down();
         Some(stream)
     }
 
-    /// Looks at the stream, if it is here; `look` runs under the outbox's lock and must be short.
-    pub fn stream<T>(&self, look: impl FnOnce(&mut Stream) -> T) -> Option<T> {
-        self.queue.lock().stream.as_mut().map(look)
+    /// Runs `action` on the stream, if the outbox owns it. It runs under the outbox's lock and must
+    /// be short.
+    pub fn with_stream<T>(&self, action: impl FnOnce(&mut ReplicationStream) -> T) -> Option<T> {
+        self.queue.lock().stream.as_mut().map(action)
     }
 
-    /// Appends encoded `frames`, `reps` of which are [`Message::Rep`]s. The answer is the stream
-    /// sequence number of the last change appended so far: of the last among `frames`, if any.
+    /// Appends encoded `frames`, `change_count` of which are [`Message::Rep`]s. Returns the stream
+    /// sequence number of the last change appended so far, which is the last among `frames` if
+    /// there is one.
     ///
-    /// A run of any length is taken as long as the outbox is not full before it, and one that is longer
-    /// than all that may wait makes it full for nobody else.
-    pub fn append(&self, frames: &[u8], reps: u64) -> Result<u64, OutboxError> {
-        self.append_run(Run::Copied(frames), reps, false)
+    /// A run of any length is accepted if the outbox is not already full. A run larger than the
+    /// whole capacity does not make the outbox full for others.
+    pub fn append(&self, frames: &[u8], change_count: u64) -> Result<u64, OutboxError> {
+        self.append_run(OutboxFrames::Borrowed(frames), change_count, false)
     }
 
-    /// The same of changes that may leave some milliseconds later.
-    pub fn append_soon(&self, frames: &[u8], reps: u64) -> Result<u64, OutboxError> {
-        self.append_run(Run::Copied(frames), reps, true)
+    /// Like `Outbox::append`, for changes that may be delayed by a few milliseconds.
+    pub fn append_coalesced(&self, frames: &[u8], change_count: u64) -> Result<u64, OutboxError> {
+        self.append_run(OutboxFrames::Borrowed(frames), change_count, true)
     }
 
-    /// The same of a long run, which is not copied.
-    pub fn append_long(&self, frames: BytesMut, reps: u64) -> Result<u64, OutboxError> {
-        self.append_run(Run::Given(frames), reps, false)
+    /// Like `Outbox::append`, for a large run, which is not copied.
+    pub fn append_owned(&self, frames: BytesMut, change_count: u64) -> Result<u64, OutboxError> {
+        self.append_run(OutboxFrames::Owned(frames), change_count, false)
     }
 
-    fn append_run(&self, frames: Run<'_>, reps: u64, may_wait: bool) -> Result<u64, OutboxError> {
+    fn append_run(
+        &self,
+        frames: OutboxFrames<'_>,
+        change_count: u64,
+        may_wait: bool,
+    ) -> Result<u64, OutboxError> {
         if !self.fits(&frames) {
             return Err(OutboxError::TooLarge);
         }
         let (mut queue, is_empty) = (self.queue.lock(), frames.is_empty());
-        let (was_unhurried, waits) = (queue.unhurried.is_some(), queue.waits());
-        let upto = self.append_to(&mut queue, frames, reps)?;
-        queue.weigh();
+        let (was_coalescing, has_pending) = (queue.coalescing_since.is_some(), queue.has_pending());
+        let upto = self.append_to(&mut queue, frames, change_count)?;
+        queue.update_queue_depth();
         if is_empty {
             return Ok(upto);
         }
-        if may_wait && (was_unhurried || !waits) && queue.is_short() {
-            if was_unhurried {
+        if may_wait && (was_coalescing || !has_pending) && queue.is_below_coalesce_size() {
+            if was_coalescing {
                 return Ok(upto);
             }
-            queue.unhurried = Some(Instant::now());
+            queue.coalescing_since = Some(Instant::now());
         } else {
-            queue.unhurried = None;
+            queue.coalescing_since = None;
         }
         self.wake(queue);
         Ok(upto)
     }
 
-    fn append_to(&self, queue: &mut Queue, frames: Run<'_>, reps: u64) -> Result<u64, OutboxError> {
-        let Queue { stream: Some(stream), closed, inflow, oversize, runs, .. } = queue else {
+    fn append_to(
+        &self,
+        queue: &mut OutboxQueue,
+        frames: OutboxFrames<'_>,
+        change_count: u64,
+    ) -> Result<u64, OutboxError> {
+        let OutboxQueue { stream: Some(stream), closed, resend_credit, oversize, runs, .. } = queue
+        else {
             return Err(OutboxError::Closed);
         };
         if closed.is_some() {
-            if reps > 0 {
-                stream.sort_in(&frames, false);
+            if change_count > 0 {
+                stream.append_by_kind(&frames, false);
             }
             return Err(OutboxError::Closed);
         }
@@ -329,86 +348,86 @@ impl Outbox {
             *oversize = frames.len().max(*oversize);
         }
         runs.appended += 1;
-        if stream.is_flowing() {
+        if stream.is_live() {
             return Ok(match frames {
-                Run::Given(frames) => stream.append_long(frames),
-                Run::Copied(frames) => {
-                    stream.place(frames.len()).extend_from_slice(frames);
-                    stream.appended_in_place(reps)
+                OutboxFrames::Owned(frames) => stream.append_owned(frames),
+                OutboxFrames::Borrowed(frames) => {
+                    stream.append_buffer(frames.len()).extend_from_slice(frames);
+                    stream.commit_appended(change_count)
                 }
             });
         }
-        *inflow += 2 * pace::cost(reps as usize, frames.len());
-        Ok(stream.sort_in(&frames, true))
+        *resend_credit += 2 * pace::cost(change_count as usize, frames.len());
+        Ok(stream.append_by_kind(&frames, true))
     }
 
     /// Appends one message; as [`Outbox::append`].
     pub fn send(&self, message: &Message<'_>) -> Result<u64, OutboxError> {
-        // A few words, for most messages: the one allocation is the price of saying them alone.
+        // Most messages are tiny; one allocation is the price of sending one on its own.
         let mut frame = BytesMut::new();
         message.encode(&mut frame);
         self.append(&frame, u64::from(matches!(message, Message::Rep { .. })))
     }
 
-    fn wake(&self, mut queue: MutexGuard<'_, Queue>) {
-        let asleep = mem::replace(&mut queue.asleep, false);
+    fn wake(&self, mut queue: MutexGuard<'_, OutboxQueue>) {
+        let asleep = mem::replace(&mut queue.is_writer_asleep, false);
         drop(queue);
         if asleep {
             self.wake_writer.notify_one();
         }
     }
 
-    /// A run shorter than the limit holds no frame over it: the usual case costs one comparison.
+    /// A run within the limit has no frame above it, so the common case costs one comparison.
     fn fits(&self, frames: &[u8]) -> bool {
         if frames.len() <= self.frame_size_max {
             return true;
         }
-        frame::largest(frames).expect("whole frames are appended") <= self.frame_size_max
+        frame::largest_frame_size(frames).expect("whole frames are appended") <= self.frame_size_max
     }
 
-    /// The peer holds every change up to `upto`.
-    pub fn acknowledge(&self, upto: u64) -> Acknowledged {
+    /// The peer has acknowledged every change up to `upto`.
+    pub fn acknowledge(&self, upto: u64) -> AckOutcome {
         let mut queue = self.queue.lock();
-        let Queue { stream: Some(stream), paced, on_way, .. } = &mut *queue else {
-            return Acknowledged::default();
+        let OutboxQueue { stream: Some(stream), rate_limiter, in_flight, .. } = &mut *queue else {
+            return AckOutcome::default();
         };
-        let was_through = stream.is_through();
+        let was_caught_up = stream.is_caught_up();
         let skipped = stream.acknowledge(upto);
-        let (through, waits) = (stream.is_through(), stream.waits_for_acknowledgement());
-        while let Some(&(last, cost, at)) = on_way.front()
+        let (is_caught_up, needs_ack) = (stream.is_caught_up(), stream.waits_for_acknowledgement());
+        while let Some(&(last, cost, at)) = in_flight.front()
             && last <= upto
         {
-            on_way.pop_front();
-            paced.on_answer(cost, at.elapsed());
+            in_flight.pop_front();
+            rate_limiter.on_ack(cost, at.elapsed());
         }
-        queue.weigh();
-        if waits {
-            // What comes next was waiting for this.
+        queue.update_queue_depth();
+        if needs_ack {
+            // The next data was waiting for this acknowledgement.
             self.wake(queue);
         }
-        Acknowledged { caught_up: through && !was_through, skipped }
+        AckOutcome { caught_up: is_caught_up && !was_caught_up, skipped }
     }
 
-    /// Whether the peer holds all that had to be sent again on this link.
-    pub fn is_through(&self) -> bool {
-        self.stream(|stream| stream.is_through()).unwrap_or(false)
+    /// Whether the peer has acknowledged the whole backlog resent on this link.
+    pub fn is_caught_up(&self) -> bool {
+        self.with_stream(|stream| stream.is_caught_up()).unwrap_or(false)
     }
 
-    /// Waits until all that was appended so far is with the system, or will never be: it outlives this process. While
-    /// much is sent again nobody waits.
-    pub async fn until_sent(&self) {
+    /// Waits until everything appended so far has been handed to the kernel, where it outlives this
+    /// process, or never will be. Does not wait while a backlog is being resent.
+    pub async fn wait_until_sent(&self) {
         let upto = self.queue.lock().runs.appended;
         loop {
             let mut sent = std::pin::pin!(self.sent.notified());
             sent.as_mut().enable();
             {
                 let mut queue = self.queue.lock();
-                let flows = queue.stream.as_ref().is_some_and(Stream::is_flowing);
-                if queue.runs.sent >= upto || queue.closed.is_some() || !flows {
+                let is_live = queue.stream.as_ref().is_some_and(ReplicationStream::is_live);
+                if queue.runs.sent >= upto || queue.closed.is_some() || !is_live {
                     return;
                 }
-                queue.runs.is_awaited = true;
-                if queue.unhurried.take().is_some() {
+                queue.runs.has_waiter = true;
+                if queue.coalescing_since.take().is_some() {
                     self.wake(queue);
                 }
             }
@@ -416,60 +435,61 @@ impl Outbox {
         }
     }
 
-    /// Closes the link, because something that belongs into the stream was not appended: the next
-    /// link begins with a gap.
-    pub fn break_off(&self) {
-        self.stream(Stream::break_off);
-        self.close(DownReason::Asked);
+    /// Closes the link because a change could not be appended to the stream. The next link starts
+    /// with a gap.
+    pub fn close_with_gap(&self) {
+        self.with_stream(ReplicationStream::force_gap);
+        self.close(DownReason::ClosedLocally);
     }
 
     /// How far the peer is behind.
-    pub fn lag(&self, now: Moment) -> Lag {
-        self.stream(|stream| stream.lag(now)).unwrap_or_default()
+    pub fn lag(&self, now: MonotonicMs) -> ReplicationLag {
+        self.with_stream(|stream| stream.lag(now)).unwrap_or_default()
     }
 
-    /// Bytes that wait or are being sent, without what is sent again.
+    /// Bytes queued or being sent, excluding the backlog to resend.
     pub fn queued_bytes(&self) -> usize {
-        self.stream(|stream| stream.queued_bytes()).unwrap_or(0)
+        self.with_stream(|stream| stream.queued_bytes()).unwrap_or(0)
     }
 
     /// Changes appended so far: the stream sequence number of the last one.
-    pub fn reps(&self) -> u64 {
-        self.stream(|stream| stream.appended()).unwrap_or(0)
+    pub fn last_seq(&self) -> u64 {
+        self.with_stream(|stream| stream.appended()).unwrap_or(0)
     }
 
-    /// Whether the link is down: nothing is taken any more.
+    /// Whether the link is down and accepts nothing more.
     pub fn is_closed(&self) -> bool {
         self.queue.lock().closed.is_some()
     }
 
-    /// Takes the link down for `reason`, unless it is down already. What waits is sent only if
-    /// the link still works and `reason` is [`DownReason::Asked`].
+    /// Closes the link for `reason`, unless it is already closed. Queued frames are still sent only
+    /// if the link works and `reason` is [`DownReason::ClosedLocally`].
     pub fn close(&self, reason: DownReason) {
         self.close_queue(self.queue.lock(), reason);
     }
 
-    /// Says goodbye and takes the link down: at once, for the peer that hears it closes the link.
-    pub fn leave(&self) {
+    /// Sends a goodbye and closes the link in one step, because the peer closes it on receiving the
+    /// goodbye.
+    pub fn close_gracefully(&self) {
         let mut goodbye = BytesMut::new();
         Message::Goodbye.encode(&mut goodbye);
         let mut queue = self.queue.lock();
-        // A peer that does not hear it finds the link closed.
-        let _ = self.append_to(&mut queue, Run::Copied(&goodbye), 0);
-        self.close_queue(queue, DownReason::Asked);
+        // A peer that does not receive it just sees the link close.
+        let _ = self.append_to(&mut queue, OutboxFrames::Borrowed(&goodbye), 0);
+        self.close_queue(queue, DownReason::ClosedLocally);
     }
 
-    fn close_queue(&self, mut queue: MutexGuard<'_, Queue>, reason: DownReason) {
+    fn close_queue(&self, mut queue: MutexGuard<'_, OutboxQueue>, reason: DownReason) {
         if queue.closed.is_some() {
             return;
         }
-        if reason != DownReason::Asked
+        if reason != DownReason::ClosedLocally
             && let Some(stream) = &mut queue.stream
         {
-            stream.unlink();
+            stream.on_link_down();
         }
         queue.closed = Some(reason);
-        queue.asleep = false;
+        queue.is_writer_asleep = false;
         drop(queue);
         self.sent.notify_waiters();
         self.wake_writer.notify_one();
@@ -477,40 +497,40 @@ impl Outbox {
     }
 
     /// Why the link is down, once it is.
-    pub fn closed(&self) -> Option<DownReason> {
+    pub fn close_reason(&self) -> Option<DownReason> {
         self.queue.lock().closed.clone()
     }
 
-    /// For the writer: what was taken before is sent; puts what waits into `out`. What is sent
-    /// again comes as fast as the peer's own answers allow.
-    pub(super) fn take(&self, out: &mut Taken) -> Found {
+    /// For the writer: marks what it took before as sent, and moves queued frames into `out`. A
+    /// backlog is released as fast as the peer's acknowledgements allow.
+    pub(super) fn take(&self, out: &mut SendBuffers) -> OutboxPoll {
         out.clear();
         let mut queue = self.queue.lock();
         let mut wait = None;
         queue.runs.sent = queue.runs.taken;
-        if std::mem::take(&mut queue.runs.is_awaited) {
+        if std::mem::take(&mut queue.runs.has_waiter) {
             self.sent.notify_waiters();
         }
-        if queue.stream.as_ref().is_some_and(Stream::is_flowing) {
-            if let Some(left) = queue.has_time() {
-                queue.asleep = true;
-                return Found::Paced(left);
+        if queue.stream.as_ref().is_some_and(ReplicationStream::is_live) {
+            if let Some(left) = queue.coalesce_time_left() {
+                queue.is_writer_asleep = true;
+                return OutboxPoll::Delayed(left);
             }
-            queue.unhurried = None;
+            queue.coalescing_since = None;
             queue.stream.iter_mut().for_each(|stream| stream.take(0, out));
             queue.runs.taken = queue.runs.appended;
         } else {
-            wait = queue.take_again(out);
+            wait = queue.take_resend(out);
         }
-        queue.weigh();
+        queue.update_queue_depth();
         if !out.is_empty() {
-            return Found::Frames;
+            return OutboxPoll::Frames;
         }
         if queue.closed.is_some() {
-            return Found::Closed;
+            return OutboxPoll::Closed;
         }
-        queue.asleep = true;
-        wait.map_or(Found::Nothing, Found::Paced)
+        queue.is_writer_asleep = true;
+        wait.map_or(OutboxPoll::Empty, OutboxPoll::Delayed)
     }
 
     /// For the writer: how many runs were appended so far.
@@ -519,21 +539,21 @@ impl Outbox {
     }
 
     /// For the writer: waits until there is something to [`Outbox::take`].
-    pub(super) async fn filled(&self) {
+    pub(super) async fn wait_for_frames(&self) {
         self.wake_writer.notified().await;
     }
 
     /// For the reader: waits until the link is closed.
-    pub(super) async fn gone(&self) {
+    pub(super) async fn wait_for_close(&self) {
         self.wake_reader.notified().await;
     }
 
-    /// For the reader: appends a ping if nothing else is on its way.
-    pub(super) fn ping(&self, moment: u64) {
-        let asleep = self.queue.lock().asleep;
+    /// For the reader: appends a ping if the writer is idle.
+    pub(super) fn ping(&self, sent_at_us: u64) {
+        let asleep = self.queue.lock().is_writer_asleep;
         if asleep {
             // A link that went down meanwhile needs no ping.
-            let _ = self.send(&Message::Ping { moment });
+            let _ = self.send(&Message::Ping { sent_at_us });
         }
     }
 }
@@ -555,55 +575,61 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_numbered_from_one_and_other_frames_are_not() {
+    fn only_changes_get_sequence_numbers() {
         let outbox = outbox();
         assert_eq!(outbox.append(&rep(b"a"), 1), Ok(1));
         assert_eq!(outbox.send(&Message::RepAck { upto: 9 }), Ok(1));
         assert_eq!(outbox.send(&Message::Rep { vnode: VnodeId(1), record: b"b" }), Ok(2));
         let two = [rep(b"c"), rep(b"d")].concat();
         assert_eq!(outbox.append(&two, 2), Ok(4));
-        assert_eq!(outbox.reps(), 4);
+        assert_eq!(outbox.last_seq(), 4);
     }
 
     #[test]
-    fn the_burden_is_what_waits_and_what_is_not_confirmed() {
+    fn queue_depth_tracks_queued_and_unacked_bytes() {
         let outbox = outbox();
-        let paced = Arc::default();
-        outbox.adopt(Stream::new(Bounds::default()), None, false, &paced);
+        let rate_limiter = Arc::default();
+        outbox.attach_stream(
+            ReplicationStream::new(BacklogLimits::default()),
+            None,
+            false,
+            &rate_limiter,
+        );
         outbox.append(&rep(&[7; 20]), 1).expect("not full");
-        let (queued, unconfirmed) = (paced.burden.queued(), paced.burden.unconfirmed());
-        assert!(queued >= 20 && unconfirmed >= 20, "{queued} {unconfirmed}");
-        let mut sending = Taken::new();
-        assert_eq!(outbox.take(&mut sending), Found::Frames);
-        assert_eq!(outbox.take(&mut sending), Found::Nothing);
-        assert_eq!(paced.burden.queued(), 0, "all is in the socket");
-        assert!(paced.burden.unconfirmed() >= 20);
+        let (queued, unacked) =
+            (rate_limiter.queue_depth.queued(), rate_limiter.queue_depth.unacked());
+        assert!(queued >= 20 && unacked >= 20, "{queued} {unacked}");
+        let mut sending = SendBuffers::new();
+        assert_eq!(outbox.take(&mut sending), OutboxPoll::Frames);
+        assert_eq!(outbox.take(&mut sending), OutboxPoll::Empty);
+        assert_eq!(rate_limiter.queue_depth.queued(), 0, "all is in the socket");
+        assert!(rate_limiter.queue_depth.unacked() >= 20);
         outbox.acknowledge(1);
-        assert_eq!(paced.burden.unconfirmed(), 0);
+        assert_eq!(rate_limiter.queue_depth.unacked(), 0);
         outbox.append(&rep(&[7; 20]), 1).expect("not full");
-        outbox.close(DownReason::Silent);
-        outbox.release().expect("it was here");
-        let left = (paced.burden.queued(), paced.burden.unconfirmed());
-        assert_eq!(left, (0, 0), "nobody waits for a peer without a link");
+        outbox.close(DownReason::IdleTimeout);
+        outbox.detach_stream().expect("it was here");
+        let left = (rate_limiter.queue_depth.queued(), rate_limiter.queue_depth.unacked());
+        assert_eq!(left, (0, 0), "a peer without a link causes no backpressure");
     }
 
     #[test]
-    fn a_full_outbox_takes_nothing_until_its_bytes_are_sent() {
+    fn full_outbox_rejects_until_bytes_are_sent() {
         let outbox = outbox();
         while outbox.queued_bytes() < 100 {
             outbox.append(&rep(&[0; 20]), 1).expect("not full yet");
         }
-        let reps = outbox.reps();
+        let change_count = outbox.last_seq();
         assert_eq!(outbox.append(&rep(b"x"), 1), Err(OutboxError::Full));
-        let mut sending = Taken::new();
-        assert_eq!(outbox.take(&mut sending), Found::Frames);
+        let mut sending = SendBuffers::new();
+        assert_eq!(outbox.take(&mut sending), OutboxPoll::Frames);
         assert_eq!(outbox.append(&rep(b"x"), 1), Err(OutboxError::Full), "still being sent");
-        assert_eq!(outbox.take(&mut sending), Found::Nothing);
-        assert_eq!(outbox.append(&rep(b"x"), 1), Ok(reps + 1));
+        assert_eq!(outbox.take(&mut sending), OutboxPoll::Empty);
+        assert_eq!(outbox.append(&rep(b"x"), 1), Ok(change_count + 1));
     }
 
     #[test]
-    fn a_run_longer_than_all_that_may_wait_leaves_room_for_others() {
+    fn oversized_run_leaves_room_for_others() {
         let outbox = outbox();
         let long: Vec<u8> = (0..20).flat_map(|_| rep(b"abc")).collect();
         assert_eq!(outbox.append(&long, 20), Ok(20));
@@ -614,7 +640,7 @@ mod tests {
         }
         let more = outbox.queued_bytes() - long.len();
         assert!((100..150).contains(&more) && taken > 22, "{more} bytes behind it");
-        let mut sent = Taken::new();
+        let mut sent = SendBuffers::new();
         outbox.take(&mut sent);
         outbox.take(&mut sent);
         while outbox.append(&rep(b"x"), 1).is_ok() {}
@@ -622,91 +648,93 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_over_the_limit_leaves_no_trace() {
+    fn oversized_frame_is_rejected_without_effect() {
         let outbox = outbox();
         assert_eq!(outbox.append(&rep(&[0; 60]), 1), Err(OutboxError::TooLarge));
-        assert_eq!((outbox.queued_bytes(), outbox.reps()), (0, 0));
+        assert_eq!((outbox.queued_bytes(), outbox.last_seq()), (0, 0));
         let many: Vec<u8> = (0..20).flat_map(|_| rep(b"abc")).collect();
         assert_eq!(outbox.append(&many, 20), Ok(20), "a long run of short frames is fine");
     }
 
     #[test]
-    fn the_writer_is_woken_once() {
+    fn writer_is_woken_once() {
         let outbox = outbox();
-        let mut sent = Taken::new();
-        assert_eq!(outbox.take(&mut sent), Found::Nothing);
-        assert!(outbox.queue.lock().asleep);
+        let mut sent = SendBuffers::new();
+        assert_eq!(outbox.take(&mut sent), OutboxPoll::Empty);
+        assert!(outbox.queue.lock().is_writer_asleep);
         outbox.append(&rep(b"a"), 1).expect("open");
-        assert!(!outbox.queue.lock().asleep);
+        assert!(!outbox.queue.lock().is_writer_asleep);
         outbox.append(&rep(b"b"), 1).expect("open");
-        assert_eq!(outbox.take(&mut sent), Found::Frames);
+        assert_eq!(outbox.take(&mut sent), OutboxPoll::Frames);
         assert_eq!(sent.concat(), [rep(b"a"), rep(b"b")].concat());
     }
 
     /// Nothing here depends on how long anything takes.
     #[test]
-    fn what_may_leave_soon_waits_for_company_or_its_time() {
+    fn coalesced_frames_wait_for_urgent_frame_or_timeout() {
         let outbox = outbox();
-        let (hour, mut sent) = (Duration::from_secs(3600), Taken::new());
-        outbox.queue.lock().soon = hour;
-        assert_eq!(outbox.take(&mut sent), Found::Nothing);
-        outbox.append_soon(&rep(b"a"), 1).expect("open");
-        assert!(!outbox.queue.lock().asleep, "the writer is to look at the time");
-        assert!(matches!(outbox.take(&mut sent), Found::Paced(left) if left <= hour));
-        outbox.append_soon(&rep(b"b"), 1).expect("open");
-        assert!(outbox.queue.lock().asleep, "and once is enough");
+        let (hour, mut sent) = (Duration::from_secs(3600), SendBuffers::new());
+        outbox.queue.lock().coalesce_delay = hour;
+        assert_eq!(outbox.take(&mut sent), OutboxPoll::Empty);
+        outbox.append_coalesced(&rep(b"a"), 1).expect("open");
+        assert!(!outbox.queue.lock().is_writer_asleep, "the writer must start its timer");
+        assert!(matches!(outbox.take(&mut sent), OutboxPoll::Delayed(left) if left <= hour));
+        outbox.append_coalesced(&rep(b"b"), 1).expect("open");
+        assert!(outbox.queue.lock().is_writer_asleep, "and once is enough");
         outbox.append(&rep(b"c"), 1).expect("open");
-        assert!(!outbox.queue.lock().asleep);
-        outbox.append_soon(&rep(b"d"), 1).expect("open");
-        assert_eq!(outbox.take(&mut sent), Found::Frames);
+        assert!(!outbox.queue.lock().is_writer_asleep);
+        outbox.append_coalesced(&rep(b"d"), 1).expect("open");
+        assert_eq!(outbox.take(&mut sent), OutboxPoll::Frames);
         assert_eq!(sent.concat(), [b"a", b"b", b"c", b"d"].map(|one| rep(one)).concat());
-        outbox.append_soon(&rep(b"e"), 1).expect("open");
-        outbox.queue.lock().soon = Duration::ZERO;
-        assert_eq!(outbox.take(&mut sent), Found::Frames, "its time has come");
-        assert_eq!(outbox.take(&mut sent), Found::Nothing);
-        outbox.queue.lock().soon = hour;
-        outbox.append_soon(&rep(b"f"), 1).expect("open");
-        outbox.close(DownReason::Asked);
-        assert_eq!(outbox.take(&mut sent), Found::Frames, "there is nothing to wait for");
+        outbox.append_coalesced(&rep(b"e"), 1).expect("open");
+        outbox.queue.lock().coalesce_delay = Duration::ZERO;
+        assert_eq!(outbox.take(&mut sent), OutboxPoll::Frames, "the delay has elapsed");
+        assert_eq!(outbox.take(&mut sent), OutboxPoll::Empty);
+        outbox.queue.lock().coalesce_delay = hour;
+        outbox.append_coalesced(&rep(b"f"), 1).expect("open");
+        outbox.close(DownReason::ClosedLocally);
+        assert_eq!(outbox.take(&mut sent), OutboxPoll::Frames, "there is nothing to wait for");
     }
 
     #[test]
-    fn who_leaves_says_so_last() {
+    fn goodbye_is_last_frame() {
         let outbox = outbox();
         outbox.append(&rep(b"a"), 1).expect("open");
-        outbox.leave();
-        assert_eq!(outbox.closed(), Some(DownReason::Asked));
-        let mut sent = Taken::new();
-        assert_eq!(outbox.take(&mut sent), Found::Frames);
+        outbox.close_gracefully();
+        assert_eq!(outbox.close_reason(), Some(DownReason::ClosedLocally));
+        let mut sent = SendBuffers::new();
+        assert_eq!(outbox.take(&mut sent), OutboxPoll::Frames);
         let mut goodbye = BytesMut::new();
         Message::Goodbye.encode(&mut goodbye);
         assert_eq!(sent.concat(), [rep(b"a"), goodbye].concat());
-        assert_eq!(outbox.take(&mut sent), Found::Closed);
+        assert_eq!(outbox.take(&mut sent), OutboxPoll::Closed);
     }
 
     #[test]
-    fn the_first_reason_stays_and_what_waits_goes_only_when_asked() {
+    fn first_close_reason_wins_and_only_local_close_flushes() {
         let (asked, broken) = (outbox(), outbox());
-        let mut sent = Taken::new();
-        for (outbox, reason) in [(&asked, DownReason::Asked), (&broken, DownReason::Silent)] {
+        let mut sent = SendBuffers::new();
+        for (outbox, reason) in
+            [(&asked, DownReason::ClosedLocally), (&broken, DownReason::IdleTimeout)]
+        {
             outbox.append(&rep(b"a"), 1).expect("open");
             outbox.close(reason.clone());
             outbox.close(DownReason::Closed);
-            assert_eq!(outbox.closed(), Some(reason));
+            assert_eq!(outbox.close_reason(), Some(reason));
             assert_eq!(outbox.append(&rep(b"b"), 1), Err(OutboxError::Closed));
         }
-        assert_eq!(asked.take(&mut sent), Found::Frames);
-        assert_eq!(asked.take(&mut sent), Found::Closed);
-        assert_eq!(broken.take(&mut sent), Found::Closed);
+        assert_eq!(asked.take(&mut sent), OutboxPoll::Frames);
+        assert_eq!(asked.take(&mut sent), OutboxPoll::Closed);
+        assert_eq!(broken.take(&mut sent), OutboxPoll::Closed);
         for outbox in [asked, broken] {
-            let mut stream = outbox.release().expect("it was here");
+            let mut stream = outbox.detach_stream().expect("it was here");
             assert_eq!(stream.appended(), 2, "changes are kept for the next link");
             assert_eq!(outbox.append(&rep(b"c"), 1), Err(OutboxError::Closed));
             let next = self::outbox();
-            stream.tick(Moment(1));
-            let begun = next.adopt(stream, None, false, &Arc::default());
-            assert_eq!((begun.after, begun.changes, begun.gap), (0, 2, false));
-            assert_eq!(next.reps(), 2);
+            stream.tick(MonotonicMs(1));
+            let start = next.attach_stream(stream, None, false, &Arc::default());
+            assert_eq!((start.after, start.changes, start.gap), (0, 2, false));
+            assert_eq!(next.last_seq(), 2);
         }
     }
 }

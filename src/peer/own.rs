@@ -1,4 +1,4 @@
-//! What this node says of itself in every handshake, whichever channel it is for.
+//! The identity that this node presents in every handshake, on any channel.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -7,22 +7,22 @@ use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 
 use crate::base::id::{Boot, NodeId};
 
-use super::identity::{ClusterId, Identity, ProofKey};
+use super::identity::{ClusterNameHash, HandshakeIdentity, ProofKey};
 use super::keyring::Keyring;
 use super::options::Options;
 
-/// Numbers that nobody can foresee and that never come twice: a keyed hash of a count, under a
-/// key from the system's chance.
-struct Nonces {
+/// Generates unpredictable, non-repeating nonces: a keyed hash of a counter, with a key from the
+/// system's random source.
+struct NonceGenerator {
     key: [u8; 32],
     count: AtomicU64,
 }
 
-impl Nonces {
-    fn new() -> io::Result<Nonces> {
+impl NonceGenerator {
+    fn new() -> io::Result<NonceGenerator> {
         let mut key = [0; 32];
         File::open("/dev/urandom")?.read_exact(&mut key)?;
-        Ok(Nonces { key, count: AtomicU64::new(0) })
+        Ok(NonceGenerator { key, count: AtomicU64::new(0) })
     }
 
     fn next(&self) -> [u8; 32] {
@@ -31,29 +31,29 @@ impl Nonces {
     }
 }
 
-/// This node's identity, which may begin a new life, and its nonces.
-pub struct Own {
-    cluster: ClusterId,
+/// This node's identity, whose incarnation may change, and its nonce generator.
+pub struct LocalIdentity {
+    cluster: ClusterNameHash,
     node: NodeId,
-    run: u64,
+    run_id: u64,
     keyring: Arc<Keyring>,
     boot: AtomicU16,
-    nonces: Nonces,
+    nonces: NonceGenerator,
 }
 
-impl Own {
-    /// Who the node of `options` is, in a run of its process that gets a random number.
+impl LocalIdentity {
+    /// The identity of the node in `options`, with a random run id for this process.
     ///
     /// # Errors
-    /// The system gives no randomness.
-    pub fn new(options: &Options) -> io::Result<Own> {
-        let nonces = Nonces::new()?;
+    /// The system's random source is unavailable.
+    pub fn new(options: &Options) -> io::Result<LocalIdentity> {
+        let nonces = NonceGenerator::new()?;
         let [a, b, c, d, e, f, g, h, ..] = nonces.next();
-        Ok(Own {
-            cluster: ClusterId::of(&options.cluster),
+        Ok(LocalIdentity {
+            cluster: ClusterNameHash::from_name(&options.cluster),
             node: options.node,
             boot: AtomicU16::new(options.boot.0),
-            run: u64::from_le_bytes([a, b, c, d, e, f, g, h]),
+            run_id: u64::from_le_bytes([a, b, c, d, e, f, g, h]),
             keyring: Arc::clone(&options.keyring),
             nonces,
         })
@@ -64,45 +64,58 @@ impl Own {
         self.node
     }
 
-    /// Its identity in the life it lives now, with all keys that it accepts.
-    pub fn identity(&self) -> Identity {
+    /// The identity in the current incarnation, with all accepted keys.
+    pub fn identity(&self) -> HandshakeIdentity {
         let accepted = self.keyring.accepted().into_iter();
-        let mut keys = accepted.map(|(only_for, secret)| (only_for, ProofKey::of(&secret.0)));
+        let mut keys =
+            accepted.map(|(only_for, secret)| (only_for, ProofKey::from_secret(&secret.0)));
         let (_, key) = keys.next().expect("a keyring has a secret, if an empty one");
-        self.identity_by(key, keys.collect())
+        self.identity_with(key, keys.collect())
     }
 
-    /// Dials `peer` with each key that it may accept, until one is not refused as a wrong secret.
-    pub(super) async fn dial_with_each_key<T, E, F: Future<Output = Result<T, E>>>(
+    /// Connects to `peer` with each key that it may accept, until one is not rejected as a wrong
+    /// secret.
+    pub(super) async fn connect_with_each_key<T, E, F: Future<Output = Result<T, E>>>(
         &self,
         peer: NodeId,
         wrong_secret: E,
-        mut dial: impl FnMut(Identity) -> F,
+        mut connect: impl FnMut(HandshakeIdentity) -> F,
     ) -> Result<T, E>
     where
         E: PartialEq,
     {
         for secret in self.keyring.to_prove(Some(peer)) {
-            let key = ProofKey::of(&secret.0);
-            match dial(self.identity_by(key.clone(), Vec::new())).await {
+            let key = ProofKey::from_secret(&secret.0);
+            match connect(self.identity_with(key.clone(), Vec::new())).await {
                 Err(error) if error == wrong_secret => {}
-                dialed => return dialed.inspect(|_| self.keyring.on_proved(peer, &key)),
+                result => return result.inspect(|_| self.keyring.on_proved(peer, &key)),
             }
         }
         Err(wrong_secret)
     }
 
-    fn identity_by(&self, key: ProofKey, keys_also: Vec<(Option<NodeId>, ProofKey)>) -> Identity {
+    fn identity_with(
+        &self,
+        key: ProofKey,
+        alternate_keys: Vec<(Option<NodeId>, ProofKey)>,
+    ) -> HandshakeIdentity {
         let boot = Boot(self.boot.load(Ordering::Acquire));
-        Identity { cluster: self.cluster, node: self.node, boot, run: self.run, key, keys_also }
+        HandshakeIdentity {
+            cluster: self.cluster,
+            node: self.node,
+            boot,
+            run_id: self.run_id,
+            key,
+            alternate_keys,
+        }
     }
 
-    /// It begins a new life.
+    /// Sets a new incarnation.
     pub fn set_boot(&self, boot: Boot) {
         self.boot.store(boot.0, Ordering::Release);
     }
 
-    /// Chance for one handshake.
+    /// A fresh nonce for one handshake.
     pub fn nonce(&self) -> [u8; 32] {
         self.nonces.next()
     }

@@ -1,83 +1,83 @@
-//! The pace of one peer, shared by all that is sent to it while its clients do not wait for it: a
-//! resumed stream, hints, entries of an exchange. What each would send alone adds up at the peer.
+//! The rate limiter for all background traffic to one peer: a resumed stream, hints, and the
+//! entries of exchanges. They share it because their load adds up at the peer.
 //!
-//! It outlives links: how fast the peer was a moment ago is worth knowing. Its lock is held for some
-//! arithmetic only, and no other is taken meanwhile.
+//! It outlives links, since the peer's recent speed stays relevant. Its lock is held only for
+//! arithmetic, and no other lock is taken under it.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::base::time::Moment;
-use crate::handoff::pace::{Options, Pace};
+use crate::base::time::MonotonicMs;
+use crate::handoff::pace::{Options, RateController};
 
-use super::burden::Burden;
+use super::burden::QueueDepth;
 
-/// See the head of this file.
+/// The shared, adaptive rate limiter for background traffic to one peer.
 #[derive(Debug)]
-pub struct Paced {
-    /// The zero of the pace's moments.
-    began: Instant,
-    pace: Mutex<Pace>,
-    /// What it has still to take of everything, clients' writes among it.
-    pub burden: Burden,
+pub struct PeerRateLimiter {
+    /// The origin of the controller's monotonic time.
+    started_at: Instant,
+    controller: Mutex<RateController>,
+    /// The peer's queue depth for all traffic, including client writes.
+    pub queue_depth: QueueDepth,
 }
 
-impl Default for Paced {
-    fn default() -> Paced {
-        Paced {
-            began: Instant::now(),
-            pace: Mutex::new(Pace::new(Options::default())),
-            burden: Burden::default(),
+impl Default for PeerRateLimiter {
+    fn default() -> PeerRateLimiter {
+        PeerRateLimiter {
+            started_at: Instant::now(),
+            controller: Mutex::new(RateController::new(Options::default())),
+            queue_depth: QueueDepth::default(),
         }
     }
 }
 
-impl Paced {
-    fn now(&self) -> Moment {
-        Moment(self.began.elapsed().as_millis() as u64)
+impl PeerRateLimiter {
+    fn now(&self) -> MonotonicMs {
+        MonotonicMs(self.started_at.elapsed().as_millis() as u64)
     }
 
-    /// What may be sent now, in [`crate::handoff::pace::cost`].
+    /// How much may be sent now, in units of [`crate::handoff::pace::cost`].
     pub fn allowance(&self) -> usize {
-        self.pace.lock().allowance(self.now())
+        self.controller.lock().allowance(self.now())
     }
 
-    /// How long to wait until something may be sent; it may have to be answered for first.
-    pub fn wait(&self) -> Duration {
-        Duration::from_millis(self.pace.lock().wait_ms(self.now()).max(1))
+    /// How long to wait before sending more; an acknowledgement may be needed first.
+    pub fn wait_time(&self) -> Duration {
+        Duration::from_millis(self.controller.lock().wait_ms(self.now()).max(1))
     }
 
-    /// What costs so much was done for it, and is not answered.
+    /// Charges for work that gets no acknowledgement.
     pub fn on_spent(&self, cost: usize) {
         self.on_sent(cost);
-        self.on_landed(cost);
+        self.on_unacked_done(cost);
     }
 
-    /// What costs so much was sent.
+    /// Charges for data that was sent.
     pub fn on_sent(&self, cost: usize) {
-        self.pace.lock().on_sent(cost, self.now());
+        self.controller.lock().on_sent(cost, self.now());
     }
 
-    /// What cost so much has been answered.
-    pub fn on_answer(&self, cost: usize, took: Duration) {
-        let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        self.pace.lock().on_answer(cost, us, self.now());
+    /// Data of this cost was acknowledged.
+    pub fn on_ack(&self, cost: usize, latency: Duration) {
+        let us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
+        self.controller.lock().on_ack(cost, us, self.now());
     }
 
-    /// What cost so much will not be answered.
-    pub fn on_landed(&self, cost: usize) {
-        self.pace.lock().on_landed(cost);
+    /// Data of this cost will not be acknowledged.
+    pub fn on_unacked_done(&self, cost: usize) {
+        self.controller.lock().release(cost);
     }
 
-    /// The link is gone.
-    pub fn on_lost(&self) {
-        self.pace.lock().on_lost();
+    /// The link went down.
+    pub fn on_link_lost(&self) {
+        self.controller.lock().on_link_lost();
     }
 
-    /// What is allowed in a second now, and the latencies in microseconds: of late, and in quiet.
-    pub fn measured(&self) -> (u64, u64, u64) {
-        let pace = self.pace.lock();
-        (pace.rate(), pace.latency_us(), pace.quiet_us())
+    /// The current allowance per second, and the recent and idle latencies in microseconds.
+    pub fn stats(&self) -> (u64, u64, u64) {
+        let controller = self.controller.lock();
+        (controller.rate(), controller.latency_us(), controller.base_latency_us())
     }
 }

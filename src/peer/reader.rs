@@ -1,8 +1,8 @@
-//! The receiving half of a link: reads as much as there is, and hands over whole envelopes.
+//! The receiving half of a link: reads all available bytes and delivers complete envelopes.
 //!
-//! The reader also keeps the link's time: it asks the outbox for a ping when nothing was sent
-//! for a while, and gives the link up when nothing arrives for too long. Silence counts only
-//! while the reader waits: a slow inbox does not kill its own link.
+//! The reader also runs the link's keepalive: it requests a ping when nothing was sent for a while,
+//! and closes the link when nothing arrives for too long. Idle time counts only while the reader is
+//! waiting, so a slow handler does not close its own link.
 
 use std::mem;
 use std::time::{Duration, Instant};
@@ -14,61 +14,61 @@ use tokio::time::MissedTickBehavior;
 
 use crate::base::id::NodeId;
 
-use super::counters::Counters;
-use super::frame::{self, Batch};
-use super::inbox::{Inbox, Settling};
+use super::counters::PeerCounters;
+use super::frame::{self, MessageBatch};
+use super::inbox::{PeerHandler, PersistFuture};
 use super::message::Message;
 use super::outbox::Outbox;
 use super::state::DownReason;
 
-/// What a link's read buffer begins with: a busy link's batch fits into one read.
+/// Initial size of the read buffer: a busy link's batch fits in one read.
 const BUFFER_SIZE: usize = 256 << 10;
 
-/// Free bytes that a read finds at least.
+/// Minimum free space for a read.
 const READ_SIZE_MIN: usize = 64 << 10;
 
-/// A buffer that grew beyond this many bytes is given back once it is empty.
-const KEEP_SIZE_MAX: usize = 4 << 20;
+/// A buffer that has grown beyond this size is freed once it is empty.
+const RETAINED_SIZE_MAX: usize = 4 << 20;
 
-/// What the reader needs to know.
-pub struct Reader<'a> {
+/// The receiving half of one link.
+pub struct LinkReadHalf<'a> {
     /// The other end.
     pub peer: NodeId,
-    /// Whom to tell.
-    pub inbox: &'a dyn Inbox,
-    /// The link's outbox: answers to pings go there, and it says when to stop.
+    /// The handler for received messages.
+    pub inbox: &'a dyn PeerHandler,
+    /// The link's outbox: it takes the replies to pings and signals when to stop.
     pub outbox: &'a Outbox,
-    /// What to count in.
-    pub counters: &'a Counters,
-    /// Longest frame to take.
+    /// The peer's statistics.
+    pub counters: &'a PeerCounters,
+    /// Maximum frame size to accept.
     pub frame_size_max: usize,
-    /// After how long without sending to ping.
-    pub ping_every: Duration,
-    /// After how long without receiving to give up.
-    pub silence_max: Duration,
+    /// Send a ping after this long without sending.
+    pub ping_interval: Duration,
+    /// Close the link after this long without receiving.
+    pub idle_timeout: Duration,
 }
 
-impl Reader<'_> {
-    /// Reads until the link is down, and says why it is.
+impl LinkReadHalf<'_> {
+    /// Reads until the link is down, and returns the reason.
     pub async fn read_all(self, socket: &mut OwnedReadHalf) -> DownReason {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let mut buffer = BytesMut::with_capacity(BUFFER_SIZE);
-        let mut reps = 0;
-        let mut watch = Watch::new(self.counters);
-        let mut tick = tokio::time::interval(self.ping_every);
+        let mut stream_seq = 0;
+        let mut idle = IdleTracker::new(self.counters);
+        let mut tick = tokio::time::interval(self.ping_interval);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let gone = self.outbox.gone();
-        tokio::pin!(gone);
+        let closed = self.outbox.wait_for_close();
+        tokio::pin!(closed);
         loop {
             let read = tokio::select! {
                 biased;
-                () = &mut gone => return self.outbox.closed().unwrap_or(DownReason::Asked),
+                () = &mut closed => return self.outbox.close_reason().unwrap_or(DownReason::ClosedLocally),
                 _ = tick.tick() => {
-                    if self.ping_every * watch.silent_ticks(self.counters) > self.silence_max {
-                        return DownReason::Silent;
+                    if self.ping_interval * idle.silent_ticks(self.counters) > self.idle_timeout {
+                        return DownReason::IdleTimeout;
                     }
-                    if watch.sent_nothing(self.counters) {
-                        self.outbox.ping(begun.elapsed().as_micros() as u64);
+                    if idle.sent_nothing(self.counters) {
+                        self.outbox.ping(started_at.elapsed().as_micros() as u64);
                     }
                     continue;
                 }
@@ -79,14 +79,14 @@ impl Reader<'_> {
                 Ok(count) => self.count_read(count),
                 Err(error) => return DownReason::Broken(error.kind()),
             }
-            match self.deliver(&mut buffer, reps, begun) {
-                Ok(Delivered { reps: upto, settling, fault }) => {
-                    reps = upto;
-                    if let Some(settling) = settling {
-                        settling.await;
+            match self.deliver(&mut buffer, stream_seq, started_at) {
+                Ok(DeliveryOutcome { stream_seq: upto, persist, close_reason }) => {
+                    stream_seq = upto;
+                    if let Some(persist) = persist {
+                        persist.await;
                     }
-                    if let Some(fault) = fault {
-                        return fault;
+                    if let Some(close_reason) = close_reason {
+                        return close_reason;
                     }
                 }
                 Err(reason) => return reason,
@@ -99,91 +99,100 @@ impl Reader<'_> {
         self.counters.bytes_in.add(bytes as u64);
     }
 
-    /// Hands over what is whole and makes room for what is missing.
+    /// Delivers the complete envelopes and reserves space for the rest.
     fn deliver(
         &self,
         buffer: &mut BytesMut,
-        reps: u64,
-        begun: Instant,
-    ) -> Result<Delivered, DownReason> {
+        stream_seq: u64,
+        started_at: Instant,
+    ) -> Result<DeliveryOutcome, DownReason> {
         let found = frame::scan(buffer, self.frame_size_max).map_err(DownReason::Malformed)?;
-        if found.whole == 0 {
-            make_room(buffer, found.missing);
-            return Ok(Delivered { reps, settling: None, fault: None });
+        if found.complete == 0 {
+            reserve_for_read(buffer, found.missing);
+            return Ok(DeliveryOutcome { stream_seq, persist: None, close_reason: None });
         }
-        let mut batch = Batch::of_envelopes(&buffer[..found.whole], reps, self.frame_size_max);
-        let settling = self.inbox.messages(self.peer, &mut batch);
-        // What the inbox left counts all the same, or the two ends' numbers would part.
+        let mut batch = MessageBatch::from_envelopes(
+            &buffer[..found.complete],
+            stream_seq,
+            self.frame_size_max,
+        );
+        let persist = self.inbox.on_messages(self.peer, &mut batch);
+        // Count the messages that the handler left too, or the two ends' sequence numbers would
+        // diverge.
         batch.by_ref().for_each(drop);
         self.counters.frames_in.add(batch.count);
-        if let Some(fault) = batch.fault {
-            let fault = Some(DownReason::Malformed(fault));
-            return Ok(Delivered { reps, settling, fault });
+        if let Some(close_reason) = batch.error {
+            let close_reason = Some(DownReason::Malformed(close_reason));
+            return Ok(DeliveryOutcome { stream_seq, persist, close_reason });
         }
-        if let Some(moment) = batch.pong {
-            let now = begun.elapsed().as_micros() as u64;
-            self.counters.round_trip_us.set(now.saturating_sub(moment));
+        if let Some(sent_at_us) = batch.pong {
+            let now = started_at.elapsed().as_micros() as u64;
+            self.counters.round_trip_us.set(now.saturating_sub(sent_at_us));
         }
-        let (ping, reps, goodbye) = (batch.ping, batch.reps(), batch.goodbye);
-        if let Some(moment) = ping {
-            // A link that is down or full answers no ping; it has worse troubles.
-            let _ = self.outbox.send(&Message::Pong { moment });
+        let (ping, stream_seq, goodbye) = (batch.ping, batch.stream_seq(), batch.goodbye);
+        if let Some(sent_at_us) = ping {
+            // A closed or full outbox cannot send the pong, which is the lesser problem.
+            let _ = self.outbox.send(&Message::Pong { sent_at_us });
         }
-        consume(buffer, found.whole);
-        make_room(buffer, found.missing);
-        Ok(Delivered { reps, settling, fault: goodbye.then_some(DownReason::Goodbye) })
+        consume(buffer, found.complete);
+        reserve_for_read(buffer, found.missing);
+        Ok(DeliveryOutcome {
+            stream_seq,
+            persist,
+            close_reason: goodbye.then_some(DownReason::Goodbye),
+        })
     }
 }
 
-/// What became of one read.
-struct Delivered {
-    /// Changes handed over since the link began.
-    reps: u64,
-    /// To be waited for before anything else.
-    settling: Option<Settling>,
-    /// What ends the link after that.
-    fault: Option<DownReason>,
+/// The outcome of delivering one read.
+struct DeliveryOutcome {
+    /// The stream sequence number of the last change delivered.
+    stream_seq: u64,
+    /// Must complete before the reader continues.
+    persist: Option<PersistFuture>,
+    /// Why the link closes after that, if it does.
+    close_reason: Option<DownReason>,
 }
 
 fn consume(buffer: &mut BytesMut, whole: usize) {
     if whole < buffer.len() {
         buffer.advance(whole);
-    } else if buffer.capacity() > KEEP_SIZE_MAX {
+    } else if buffer.capacity() > RETAINED_SIZE_MAX {
         *buffer = BytesMut::with_capacity(BUFFER_SIZE);
     } else {
         buffer.clear();
     }
 }
 
-/// Makes room for a read: for what is missing, but never for more than there is already, so that
-/// a claimed size alone reserves nothing.
-fn make_room(buffer: &mut BytesMut, missing: usize) {
+/// Reserves space for a read: the missing bytes, but no more than are already buffered, so that a
+/// declared size alone allocates nothing.
+fn reserve_for_read(buffer: &mut BytesMut, missing: usize) {
     buffer.reserve(missing.min(buffer.len()).max(READ_SIZE_MIN));
 }
 
-/// What had happened at the last tick.
-struct Watch {
+/// The byte counts at the last tick, for idle detection.
+struct IdleTracker {
     bytes_in: u64,
     bytes_out: u64,
-    /// Ticks in a row that saw nothing arrive. Counted, not timed: a process that was stopped
-    /// for a while looks at what has arrived before it judges.
+    /// Consecutive ticks without received data. Counted rather than timed, so that a process that
+    /// was paused reads pending data before it times out.
     silent: u32,
 }
 
-impl Watch {
-    fn new(counters: &Counters) -> Watch {
+impl IdleTracker {
+    fn new(counters: &PeerCounters) -> IdleTracker {
         let (bytes_in, bytes_out) = (counters.bytes_in.read(), counters.bytes_out.read());
-        Watch { bytes_in, bytes_out, silent: 0 }
+        IdleTracker { bytes_in, bytes_out, silent: 0 }
     }
 
-    /// How many ticks there was silence, with this one.
-    fn silent_ticks(&mut self, counters: &Counters) -> u32 {
+    /// The number of consecutive idle ticks, including this one.
+    fn silent_ticks(&mut self, counters: &PeerCounters) -> u32 {
         let before = mem::replace(&mut self.bytes_in, counters.bytes_in.read());
         self.silent = if before == self.bytes_in { self.silent + 1 } else { 0 };
         self.silent
     }
 
-    fn sent_nothing(&mut self, counters: &Counters) -> bool {
+    fn sent_nothing(&mut self, counters: &PeerCounters) -> bool {
         let before = mem::replace(&mut self.bytes_out, counters.bytes_out.read());
         before == self.bytes_out
     }
@@ -194,21 +203,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn room_is_made_by_what_came_and_not_by_what_is_claimed() {
+    fn buffer_grows_with_received_bytes_not_declared_size() {
         let mut buffer = BytesMut::with_capacity(BUFFER_SIZE);
         buffer.extend_from_slice(&[0; 100]);
-        make_room(&mut buffer, 700 << 20);
+        reserve_for_read(&mut buffer, 700 << 20);
         assert!(buffer.capacity() <= 2 * BUFFER_SIZE);
         buffer.resize(1 << 20, 0);
-        make_room(&mut buffer, 700 << 20);
+        reserve_for_read(&mut buffer, 700 << 20);
         assert!(buffer.capacity() >= 2 << 20);
         assert!(buffer.capacity() <= 4 << 20);
     }
 
     #[test]
-    fn a_grown_buffer_is_given_back() {
-        let mut buffer = BytesMut::zeroed(KEEP_SIZE_MAX + 1);
-        consume(&mut buffer, KEEP_SIZE_MAX + 1);
+    fn oversized_buffer_is_released() {
+        let mut buffer = BytesMut::zeroed(RETAINED_SIZE_MAX + 1);
+        consume(&mut buffer, RETAINED_SIZE_MAX + 1);
         assert!(buffer.is_empty() && buffer.capacity() <= BUFFER_SIZE);
     }
 }

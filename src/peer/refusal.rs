@@ -1,4 +1,4 @@
-//! Why two nodes do not come together, and what the one that is refused is told of it.
+//! Handshake errors, and the reasons that are sent to a rejected peer.
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -8,193 +8,198 @@ use crate::base::wire::WireError;
 
 use super::packet::{FORMAT, FORMAT_MIN};
 
-/// Why a handshake failed. There is no link, and nobody was told of one.
+/// Why a handshake failed. No link was established, and none was reported to the handler.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum HelloError {
-    /// The other end speaks something else.
+pub enum HandshakeError {
+    /// The other end speaks another protocol.
     WrongMagic,
-    /// The other end speaks none of our formats.
+    /// The other end supports none of our formats.
     UnsupportedFormat {
-        /// Its newest.
+        /// Its newest format.
         format: u16,
-        /// Its oldest.
+        /// Its oldest format.
         format_min: u16,
     },
     /// The other end belongs to another cluster.
     WrongCluster,
     /// The other end does not know the secret.
     WrongSecret,
-    /// A packet was damaged on its way.
+    /// A packet was corrupted in transit.
     BadChecksum,
-    /// A packet claims more than [`PEER_HELLO_SIZE_MAX`](crate::base::limits::PEER_HELLO_SIZE_MAX) bytes.
+    /// A packet declares more than
+    /// [`PEER_HELLO_SIZE_MAX`](crate::base::limits::PEER_HELLO_SIZE_MAX) bytes.
     TooLarge,
-    /// A packet that cannot be read.
+    /// A packet is malformed.
     Malformed(WireError),
-    /// A packet out of turn.
-    OutOfTurn,
-    /// The handshake took too long.
+    /// A packet arrived out of sequence.
+    UnexpectedPacket,
+    /// The handshake timed out.
     Timeout,
-    /// Another process is up under this node's id.
+    /// Another process is running with this node id.
     DuplicateNode(NodeId),
-    /// Not a member, or not the one that was dialed.
+    /// Not a member, or not the node that was expected.
     UnknownNode(NodeId),
-    /// A node dialed itself.
+    /// A node connected to itself.
     SelfConnection,
-    /// The node with the higher id dialed.
+    /// The node with the higher id opened the connection.
     WrongDirection,
-    /// This node did not want the link, and why.
+    /// This node rejected the link, with the reason.
     Rejected(String),
-    /// The two nodes were told different things that must be the same, and which. Both know it, for
-    /// each has heard the other's greeting.
-    Differ(String),
-    /// The other end refused.
-    Refused(Refusal),
+    /// The two nodes disagree on settings that must match, with a description. Both know it,
+    /// because each has received the other's handshake payload.
+    ConfigMismatch(String),
+    /// The other end rejected the link.
+    RejectedByPeer(RejectReason),
     /// This node is shutting down.
     Stopping,
     /// The connection broke.
     Io(ErrorKind),
 }
 
-impl fmt::Display for HelloError {
+impl fmt::Display for HandshakeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            HelloError::WrongMagic => f.write_str("the other end does not speak this protocol"),
-            HelloError::UnsupportedFormat { format, format_min } => {
+            HandshakeError::WrongMagic => f.write_str("the other end does not speak this protocol"),
+            HandshakeError::UnsupportedFormat { format, format_min } => {
                 write!(f, "the peer speaks formats {format_min} to {format}")?;
                 write!(f, ", this node {FORMAT_MIN} to {FORMAT}")
             }
-            HelloError::WrongCluster => f.write_str("the peer belongs to another cluster"),
-            HelloError::WrongSecret => f.write_str(
+            HandshakeError::WrongCluster => f.write_str("the peer belongs to another cluster"),
+            HandshakeError::WrongSecret => f.write_str(
                 "the peer does not know the cluster's secret, or has a space or line end around it \
                  (without a secret, nodes must have the same password)",
             ),
-            HelloError::BadChecksum => f.write_str("a packet of the handshake was damaged"),
-            HelloError::TooLarge => f.write_str("a packet of the handshake is over the limit"),
-            HelloError::Malformed(error) => write!(f, "a packet cannot be read: {error}"),
-            HelloError::OutOfTurn => f.write_str("a packet of the handshake came out of turn"),
-            HelloError::Timeout => f.write_str("the handshake took too long"),
-            HelloError::DuplicateNode(node) => {
-                write!(f, "another process is up as {node}")
+            HandshakeError::BadChecksum => f.write_str("handshake packet has a bad checksum"),
+            HandshakeError::TooLarge => f.write_str("handshake packet exceeds the size limit"),
+            HandshakeError::Malformed(error) => write!(f, "malformed handshake packet: {error}"),
+            HandshakeError::UnexpectedPacket => f.write_str("unexpected handshake packet"),
+            HandshakeError::Timeout => f.write_str("the handshake timed out"),
+            HandshakeError::DuplicateNode(node) => {
+                write!(f, "another process is running as {node}")
             }
-            HelloError::UnknownNode(node) => write!(f, "{node} is not expected here"),
-            HelloError::SelfConnection => f.write_str("the node has reached itself"),
-            HelloError::WrongDirection => f.write_str("the node with the lower id has to dial"),
-            HelloError::Rejected(why) => write!(f, "this node rejects the link: {why}"),
-            HelloError::Differ(how) => f.write_str(how),
-            HelloError::Refused(refusal) => write!(f, "the peer refuses: {refusal}"),
-            HelloError::Stopping => f.write_str("this node is shutting down"),
-            HelloError::Io(kind) => write!(f, "the connection broke: {kind}"),
+            HandshakeError::UnknownNode(node) => write!(f, "{node} is not expected here"),
+            HandshakeError::SelfConnection => f.write_str("the node connected to itself"),
+            HandshakeError::WrongDirection => {
+                f.write_str("the node with the lower id must open the connection")
+            }
+            HandshakeError::Rejected(why) => write!(f, "this node rejected the connection: {why}"),
+            HandshakeError::ConfigMismatch(how) => f.write_str(how),
+            HandshakeError::RejectedByPeer(refusal) => {
+                write!(f, "the peer rejected the connection: {refusal}")
+            }
+            HandshakeError::Stopping => f.write_str("this node is shutting down"),
+            HandshakeError::Io(kind) => write!(f, "the connection broke: {kind}"),
         }
     }
 }
 
-impl std::error::Error for HelloError {}
+impl std::error::Error for HandshakeError {}
 
-impl From<WireError> for HelloError {
-    fn from(error: WireError) -> HelloError {
-        HelloError::Malformed(error)
+impl From<WireError> for HandshakeError {
+    fn from(error: WireError) -> HandshakeError {
+        HandshakeError::Malformed(error)
     }
 }
 
-/// What a node is told when it is refused, so that its operator need not guess.
+/// The reason sent to a rejected node, so that its operator need not guess.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Refusal {
+pub enum RejectReason {
     /// No common format.
     UnsupportedFormat,
     /// Another cluster.
     WrongCluster,
     /// A wrong proof.
     WrongSecret,
-    /// Not a member here, or meant for another.
+    /// Not a member here, or the connection was meant for another node.
     UnknownNode,
-    /// Another process is up under that id.
+    /// Another process is running with that id.
     DuplicateNode,
-    /// It is oneself.
+    /// The node connected to itself.
     SelfConnection,
-    /// The lower id has to dial.
+    /// The node with the lower id must open the connection.
     WrongDirection,
-    /// The node does not want the link now.
+    /// The node does not accept the link at the moment.
     Rejected,
     /// Anything else.
     Other,
 }
 
-pub(super) const REFUSALS: [Refusal; 9] = [
-    Refusal::Other,
-    Refusal::UnsupportedFormat,
-    Refusal::WrongCluster,
-    Refusal::WrongSecret,
-    Refusal::UnknownNode,
-    Refusal::DuplicateNode,
-    Refusal::SelfConnection,
-    Refusal::WrongDirection,
-    Refusal::Rejected,
+pub(super) const REJECT_REASONS: [RejectReason; 9] = [
+    RejectReason::Other,
+    RejectReason::UnsupportedFormat,
+    RejectReason::WrongCluster,
+    RejectReason::WrongSecret,
+    RejectReason::UnknownNode,
+    RejectReason::DuplicateNode,
+    RejectReason::SelfConnection,
+    RejectReason::WrongDirection,
+    RejectReason::Rejected,
 ];
 
-impl Refusal {
+impl RejectReason {
     pub(super) fn code(self) -> u8 {
-        REFUSALS.iter().position(|&refusal| refusal == self).unwrap_or(0) as u8
+        REJECT_REASONS.iter().position(|&refusal| refusal == self).unwrap_or(0) as u8
     }
 
-    pub(super) fn of(code: u8) -> Refusal {
-        REFUSALS.get(code as usize).copied().unwrap_or(Refusal::Other)
+    pub(super) fn from_code(code: u8) -> RejectReason {
+        REJECT_REASONS.get(code as usize).copied().unwrap_or(RejectReason::Other)
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for RejectReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Refusal::UnsupportedFormat => "no common format",
-            Refusal::WrongCluster => "it belongs to another cluster",
-            Refusal::WrongSecret => {
+            RejectReason::UnsupportedFormat => "no common format",
+            RejectReason::WrongCluster => "it belongs to another cluster",
+            RejectReason::WrongSecret => {
                 "it has another secret, or one with a space or line end around it (without a \
                  secret, nodes must have the same password)"
             }
-            Refusal::UnknownNode => "this node is no member there",
-            Refusal::DuplicateNode => "another process is up under this node's id",
-            Refusal::SelfConnection => "it is the same node",
-            Refusal::WrongDirection => "the node with the lower id has to dial",
-            Refusal::Rejected => "it does not want the link now",
-            Refusal::Other => "no reason given",
+            RejectReason::UnknownNode => "this node is no member there",
+            RejectReason::DuplicateNode => "another process is running with this node's id",
+            RejectReason::SelfConnection => "it is the same node",
+            RejectReason::WrongDirection => "the node with the lower id must open the connection",
+            RejectReason::Rejected => "it is not accepting the link at the moment",
+            RejectReason::Other => "no reason given",
         })
     }
 }
 
-impl HelloError {
-    /// Whether a node that should be a member may have been started wrongly, at either end.
-    pub fn is_for_operators(&self) -> bool {
+impl HandshakeError {
+    /// Whether the error suggests that an intended member, at either end, is misconfigured.
+    pub fn suggests_misconfiguration(&self) -> bool {
         matches!(
             self,
-            HelloError::UnsupportedFormat { .. }
-                | HelloError::WrongCluster
-                | HelloError::WrongSecret
-                | HelloError::UnknownNode(_)
-                | HelloError::DuplicateNode(_)
-                | HelloError::Rejected(_)
-                | HelloError::Differ(_)
+            HandshakeError::UnsupportedFormat { .. }
+                | HandshakeError::WrongCluster
+                | HandshakeError::WrongSecret
+                | HandshakeError::UnknownNode(_)
+                | HandshakeError::DuplicateNode(_)
+                | HandshakeError::Rejected(_)
+                | HandshakeError::ConfigMismatch(_)
         )
     }
 
-    /// What the other end is told; `None` when it would not understand or is not there.
-    pub fn refusal(&self) -> Option<Refusal> {
+    /// The reason to send to the other end; `None` if it would not understand it or is gone.
+    pub fn reject_reason(&self) -> Option<RejectReason> {
         Some(match self {
-            HelloError::UnsupportedFormat { .. } => Refusal::UnsupportedFormat,
-            HelloError::WrongCluster => Refusal::WrongCluster,
-            HelloError::WrongSecret => Refusal::WrongSecret,
-            HelloError::UnknownNode(_) => Refusal::UnknownNode,
-            HelloError::DuplicateNode(_) => Refusal::DuplicateNode,
-            HelloError::SelfConnection => Refusal::SelfConnection,
-            HelloError::WrongDirection => Refusal::WrongDirection,
-            HelloError::Rejected(_) | HelloError::Stopping => Refusal::Rejected,
-            HelloError::BadChecksum | HelloError::Malformed(_) | HelloError::OutOfTurn => {
-                Refusal::Other
-            }
-            HelloError::WrongMagic
-            | HelloError::TooLarge
-            | HelloError::Timeout
-            | HelloError::Refused(_)
-            | HelloError::Differ(_)
-            | HelloError::Io(_) => return None,
+            HandshakeError::UnsupportedFormat { .. } => RejectReason::UnsupportedFormat,
+            HandshakeError::WrongCluster => RejectReason::WrongCluster,
+            HandshakeError::WrongSecret => RejectReason::WrongSecret,
+            HandshakeError::UnknownNode(_) => RejectReason::UnknownNode,
+            HandshakeError::DuplicateNode(_) => RejectReason::DuplicateNode,
+            HandshakeError::SelfConnection => RejectReason::SelfConnection,
+            HandshakeError::WrongDirection => RejectReason::WrongDirection,
+            HandshakeError::Rejected(_) | HandshakeError::Stopping => RejectReason::Rejected,
+            HandshakeError::BadChecksum
+            | HandshakeError::Malformed(_)
+            | HandshakeError::UnexpectedPacket => RejectReason::Other,
+            HandshakeError::WrongMagic
+            | HandshakeError::TooLarge
+            | HandshakeError::Timeout
+            | HandshakeError::RejectedByPeer(_)
+            | HandshakeError::ConfigMismatch(_)
+            | HandshakeError::Io(_) => return None,
         })
     }
 }

@@ -1,14 +1,14 @@
-//! The place of one peer: at most one link sits in it.
+//! The link slot of one peer, which holds at most one link.
 //!
 //! ```text
-//!            admit                link_up ok
-//!   Down ------------> waiting ----------------> Up ----------> Down
-//!                      (turn)   link_down once <-- its Sitting is dropped
+//!            admit                  on_link_up ok
+//!   Down ------------> waiting --------------------> Up ----------> Down
+//!                      (guard)    on_link_down once <-- its ActiveLink is dropped
 //! ```
 //!
-//! Invariants: whoever holds the `turn` is the only one who calls the inbox for this peer, so
-//! those calls are serial; `link_down` follows every successful `link_up` exactly once, because
-//! dropping the [`Sitting`] is the only way out, even for a task that panics or is aborted.
+//! Invariants: only the holder of the `SlotGuard` calls the handler for this peer, so those calls
+//! are serialized. `on_link_down` follows every successful `on_link_up` exactly once, because
+//! dropping the [`ActiveLink`] is the only way out, even for a task that panics or is aborted.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,60 +19,60 @@ use tokio::sync::OwnedMutexGuard;
 
 use crate::base::id::{Boot, NodeId};
 
-use super::counters::Counters;
-use super::identity::Remote;
-use super::inbox::{Inbox, Rejection};
+use super::counters::PeerCounters;
+use super::identity::RemoteIdentity;
+use super::inbox::{LinkRejection, PeerHandler};
 use super::outbox::Outbox;
-use super::refusal::HelloError;
+use super::refusal::HandshakeError;
 use super::state::{DownReason, LinkState};
 
-/// The right to speak for one peer.
-pub type Turn = OwnedMutexGuard<()>;
+/// The exclusive right to run a link for one peer.
+pub type SlotGuard = OwnedMutexGuard<()>;
 
 #[derive(Debug)]
-struct Standing {
+struct LinkSlotState {
     state: LinkState,
-    /// Whose link sits here, or is about to.
-    sitter: Option<(Boot, u64)>,
+    /// Incarnation and run id of the process whose link occupies the slot, or is about to.
+    occupant: Option<(Boot, u64)>,
     outbox: Option<Arc<Outbox>>,
-    /// Whether this node is shutting down: nobody sits down any more.
+    /// Whether this node is shutting down and admits no more links.
     stopped: bool,
 }
 
-impl Standing {
-    fn check_double(&self, remote: &Remote) -> Result<(), HelloError> {
-        match self.sitter {
-            Some((boot, run)) if run != remote.run && boot >= remote.boot => {
-                Err(HelloError::DuplicateNode(remote.node))
+impl LinkSlotState {
+    fn check_duplicate(&self, remote: &RemoteIdentity) -> Result<(), HandshakeError> {
+        match self.occupant {
+            Some((boot, run_id)) if run_id != remote.run_id && boot >= remote.boot => {
+                Err(HandshakeError::DuplicateNode(remote.node))
             }
             _ => Ok(()),
         }
     }
 }
 
-/// One peer, linked or not.
+/// The slot for one peer's link, occupied or not.
 #[derive(Debug)]
-pub struct Seat {
+pub struct LinkSlot {
     /// The peer.
     pub node: NodeId,
-    /// What its links have done.
-    pub counters: Arc<Counters>,
-    turn: Arc<tokio::sync::Mutex<()>>,
+    /// Statistics of its links.
+    pub counters: Arc<PeerCounters>,
+    ownership: Arc<tokio::sync::Mutex<()>>,
     up: AtomicBool,
-    standing: Mutex<Standing>,
+    inner: Mutex<LinkSlotState>,
 }
 
-impl Seat {
-    /// The empty place of `node`.
-    pub fn new(node: NodeId) -> Seat {
+impl LinkSlot {
+    /// An empty slot for `node`.
+    pub fn new(node: NodeId) -> LinkSlot {
         let state = LinkState::Down { reason: DownReason::Untried, since: Instant::now() };
-        let standing = Standing { state, sitter: None, outbox: None, stopped: false };
-        Seat {
+        let inner = LinkSlotState { state, occupant: None, outbox: None, stopped: false };
+        LinkSlot {
             node,
             counters: Arc::default(),
-            turn: Arc::default(),
+            ownership: Arc::default(),
             up: AtomicBool::new(false),
-            standing: Mutex::new(standing),
+            inner: Mutex::new(inner),
         }
     }
 
@@ -81,9 +81,9 @@ impl Seat {
         self.up.load(Ordering::Acquire)
     }
 
-    /// What the link is, and since when.
+    /// The link's state, and since when.
     pub fn state(&self) -> LinkState {
-        self.standing.lock().state.clone()
+        self.inner.lock().state.clone()
     }
 
     /// The link's outbox, while there is one.
@@ -91,14 +91,15 @@ impl Seat {
         if !self.is_up() {
             return None;
         }
-        self.standing.lock().outbox.clone()
+        self.inner.lock().outbox.clone()
     }
 
-    /// Whether anything happened to the reason; attempts that fail alike are one story.
-    pub fn attempt_failed(&self, reason: &DownReason) -> bool {
+    /// Records a failed attempt. Returns whether the reason changed, so that repeated failures are
+    /// logged once.
+    pub fn record_failed_attempt(&self, reason: &DownReason) -> bool {
         self.counters.attempts_failed.add(1);
-        let mut standing = self.standing.lock();
-        match &mut standing.state {
+        let mut inner = self.inner.lock();
+        match &mut inner.state {
             LinkState::Down { reason: known, .. } if known != reason => {
                 *known = reason.clone();
                 true
@@ -107,120 +108,122 @@ impl Seat {
         }
     }
 
-    /// Says goodbye on the link that sits here, if any, and closes it; lets nobody sit down after.
+    /// Closes the current link, if any, with a goodbye, and admits no more links.
     pub fn stop(&self) {
         let outbox = {
-            let mut standing = self.standing.lock();
-            standing.stopped = true;
-            standing.outbox.clone()
+            let mut inner = self.inner.lock();
+            inner.stopped = true;
+            inner.outbox.clone()
         };
         if let Some(outbox) = outbox {
-            outbox.leave();
+            outbox.close_gracefully();
         }
     }
 
-    /// Whether nobody will sit here any more.
+    /// Whether the slot admits no more links.
     pub fn is_stopped(&self) -> bool {
-        self.standing.lock().stopped
+        self.inner.lock().stopped
     }
 
-    /// Waits until whoever sits here is gone, and the inbox has heard of it.
-    pub async fn emptied(&self) {
-        drop(self.turn.lock().await);
+    /// Waits until the current link is gone and the handler has been notified.
+    pub async fn wait_until_empty(&self) {
+        drop(self.ownership.lock().await);
     }
 
-    /// Whether `remote`, which has proved itself, may speak for the peer beside the link that sits
-    /// here: not when that is another process's, of this life or a later one.
+    /// Checks that the authenticated `remote` may act as this peer alongside the current link. It
+    /// may not if that link belongs to another process of the same or a later incarnation.
     ///
     /// # Errors
-    /// [`HelloError::DuplicateNode`].
-    pub fn check_double(&self, remote: &Remote) -> Result<(), HelloError> {
-        self.standing.lock().check_double(remote)
+    /// [`HandshakeError::DuplicateNode`].
+    pub fn check_duplicate(&self, remote: &RemoteIdentity) -> Result<(), HandshakeError> {
+        self.inner.lock().check_duplicate(remote)
     }
 
-    /// Waits until `remote`, which has proved itself, may sit down. An older link of it is
-    /// closed: a process dials again only when it has lost its link, and a newer life ends the
-    /// older one. Another process that is up under the same id is left alone.
-    pub async fn admit(&self, remote: &Remote) -> Result<Turn, HelloError> {
+    /// Waits until the authenticated `remote` may take the slot. Its older link is closed: a
+    /// process reconnects only after losing its link, and a newer incarnation supersedes an older
+    /// one. The link of another running process with the same id is left alone.
+    pub async fn admit(&self, remote: &RemoteIdentity) -> Result<SlotGuard, HandshakeError> {
         let old = {
-            let standing = self.standing.lock();
-            standing.check_double(remote)?;
-            standing.outbox.clone()
+            let inner = self.inner.lock();
+            inner.check_duplicate(remote)?;
+            inner.outbox.clone()
         };
         if let Some(old) = old {
             old.close(DownReason::Replaced);
         }
-        Ok(Arc::clone(&self.turn).lock_owned().await)
+        Ok(Arc::clone(&self.ownership).lock_owned().await)
     }
 
-    /// Sits down, if the inbox agrees.
-    pub fn sit(
+    /// Occupies the slot, if the handler accepts the link.
+    pub fn activate(
         self: &Arc<Self>,
-        turn: Turn,
-        remote: &Remote,
-        greeting: &[u8],
+        guard: SlotGuard,
+        remote: &RemoteIdentity,
+        payload: &[u8],
         outbox: Arc<Outbox>,
-        inbox: Arc<dyn Inbox>,
-    ) -> Result<Sitting, HelloError> {
-        if self.standing.lock().stopped {
-            return Err(HelloError::Stopping);
+        inbox: Arc<dyn PeerHandler>,
+    ) -> Result<ActiveLink, HandshakeError> {
+        if self.inner.lock().stopped {
+            return Err(HandshakeError::Stopping);
         }
-        inbox.link_up(self.node, remote.boot, greeting, &outbox).map_err(|error| match error {
-            Rejection::Later(why) => HelloError::Rejected(why),
-            Rejection::Differ(how) => HelloError::Differ(how),
-        })?;
+        inbox.on_link_up(self.node, remote.boot, payload, &outbox).map_err(
+            |error| match error {
+                LinkRejection::Temporary(why) => HandshakeError::Rejected(why),
+                LinkRejection::ConfigMismatch(how) => HandshakeError::ConfigMismatch(how),
+            },
+        )?;
         self.counters.links_up.add(1);
-        let sitting = Sitting { seat: Arc::clone(self), outbox, inbox, _turn: turn };
-        let mut standing = self.standing.lock();
-        standing.state = LinkState::Up { boot: remote.boot, since: Instant::now() };
-        standing.sitter = Some((remote.boot, remote.run));
-        standing.outbox = Some(Arc::clone(&sitting.outbox));
+        let link = ActiveLink { slot: Arc::clone(self), outbox, inbox, _guard: guard };
+        let mut inner = self.inner.lock();
+        inner.state = LinkState::Up { boot: remote.boot, since: Instant::now() };
+        inner.occupant = Some((remote.boot, remote.run_id));
+        inner.outbox = Some(Arc::clone(&link.outbox));
         self.up.store(true, Ordering::Release);
-        let stopped = standing.stopped;
-        drop(standing);
+        let stopped = inner.stopped;
+        drop(inner);
         if stopped {
-            sitting.outbox.close(DownReason::Asked);
+            link.outbox.close(DownReason::ClosedLocally);
         }
-        Ok(sitting)
+        Ok(link)
     }
 
-    fn empty(&self, reason: &DownReason) {
-        let mut standing = self.standing.lock();
+    fn clear(&self, reason: &DownReason) {
+        let mut inner = self.inner.lock();
         self.up.store(false, Ordering::Release);
-        standing.state = LinkState::Down { reason: reason.clone(), since: Instant::now() };
-        standing.sitter = None;
-        standing.outbox = None;
+        inner.state = LinkState::Down { reason: reason.clone(), since: Instant::now() };
+        inner.occupant = None;
+        inner.outbox = None;
         self.counters.links_down.add(1);
     }
 }
 
-/// A link that is up. Dropping it takes it down and tells the inbox.
-pub struct Sitting {
-    seat: Arc<Seat>,
+/// An established link. Dropping it closes the link and notifies the handler.
+pub struct ActiveLink {
+    slot: Arc<LinkSlot>,
     /// The link's outbox.
     pub outbox: Arc<Outbox>,
-    inbox: Arc<dyn Inbox>,
-    /// Held until the inbox was told that the link is down.
-    _turn: Turn,
+    inbox: Arc<dyn PeerHandler>,
+    /// Held until the handler has been notified that the link is down.
+    _guard: SlotGuard,
 }
 
-impl Sitting {
-    /// Whose link this is.
-    pub fn seat(&self) -> &Arc<Seat> {
-        &self.seat
+impl ActiveLink {
+    /// The slot that this link occupies.
+    pub fn slot(&self) -> &Arc<LinkSlot> {
+        &self.slot
     }
 
-    /// Who is told of its messages.
-    pub fn inbox(&self) -> &dyn Inbox {
+    /// The handler for its messages.
+    pub fn inbox(&self) -> &dyn PeerHandler {
         &*self.inbox
     }
 }
 
-impl Drop for Sitting {
+impl Drop for ActiveLink {
     fn drop(&mut self) {
         self.outbox.close(DownReason::Aborted);
-        let reason = self.outbox.closed().unwrap_or(DownReason::Aborted);
-        self.seat.empty(&reason);
-        self.inbox.link_down(self.seat.node, &reason);
+        let reason = self.outbox.close_reason().unwrap_or(DownReason::Aborted);
+        self.slot.clear(&reason);
+        self.inbox.on_link_down(self.slot.node, &reason);
     }
 }

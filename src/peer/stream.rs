@@ -1,34 +1,36 @@
-//! The stream of changes to one peer: pure arithmetic.
+//! The replication stream to one peer, with its resend backlog. Sans-I/O.
 //!
-//! Every change that this node coordinates for a peer is a `Rep` of one stream, numbered from 1
-//! for as long as the process lives, over all links. What the peer has not acknowledged is kept,
-//! so that a link that broke is resumed and not mended by comparing everything (the hint of
-//! Dynamo §4.6 in its ordinary form: held by the coordinator, in order).
+//! Every change that this node coordinates for a peer is a `Rep` in one stream, numbered from 1 for
+//! the life of the process, across all links. Unacknowledged changes are retained, so a broken link
+//! is resumed instead of repaired by a full comparison. This is the common case of hinted handoff
+//! (Dynamo §4.6): the coordinator keeps the hints, in order.
 //!
 //! ```text
-//!            resume: nothing to send again
-//!          ┌──────────────────────────────────────────┐
-//!          │    resume        backlog is through      ▼
-//!  Parked ─┴──────────► Resuming ─────────────────► Flowing
-//!    ▲ changes are kept,    changes behind the backlog,   everything in one run,
-//!    │ the rest is dropped  the rest at once              as it was appended
-//!    └───────────── unlink ──┴────────────────────────────┘
+//!                  resume: nothing to resend
+//!                ┌───────────────────────────────────────────┐
+//!                │   resume            backlog is sent       ▼
+//!  Disconnected ─┴──────────► Resuming ───────────────────► Live
+//!    ▲ changes are retained,   changes queue behind the     all frames in
+//!    │ the rest is dropped     backlog, the rest go at once append order
+//!    └────────── link down ───────┴──────────────────────────┘
 //!
-//!  kept:   | acked │ sent, not acked ──────────── │ resent up to here │ to be resent | open
+//!  retained: | acked │ sent, not acked ──── │ resent up to here │ to be resent | open
 //! ```
 //!
-//! **No price while a link is up.** Frames are appended in place to an open chunk; the writer is
-//! given a counted reference to what it sends, and the same reference is kept until the
-//! acknowledgement passes it. No byte is copied again and nothing is allocated but one chunk per
-//! [`CHUNK_SIZE`] bytes. What is neither change nor acknowledged travels along in those chunks and
-//! is skipped when they are sent again: a request must never run twice.
+//! **No overhead while a link is up.** Frames are appended in place to an open chunk. The writer
+//! gets a reference-counted slice of what it sends, and the same slice is retained until it is
+//! acknowledged. No byte is copied again, and the only allocation is one chunk per [`CHUNK_SIZE`]
+//! bytes. Frames other than changes share these chunks and are skipped when resending: a request
+//! must never run twice.
 //!
-//! **Long changes** hold nobody up. One that takes long to join leaves in parts, with all others in between;
-//! where it stands in the stream goes a word that it comes later. What is sent again is sent whole.
+//! **Large changes** cause no head-of-line blocking. One that is slow to merge is sent in parts,
+//! interleaved with other frames, and a placeholder takes its position in the stream. Resent
+//! changes are always sent whole.
 //!
-//! Invariant: a change is acknowledged by the peer, or kept, or the stream has a *gap*. A gap
-//! stays, over links and the peer's restarts, until the peer says that it has compared itself
-//! with this node since it heard of it. So nothing that a backlog lost is forgotten.
+//! Invariant: every change is acknowledged by the peer, or retained, or the stream has a *gap*. A
+//! gap persists across links and peer restarts, until the peer reports that it has run anti-entropy
+//! with this node since learning of it. Changes dropped from a backlog are thus never lost
+//! unnoticed.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -36,262 +38,264 @@ use std::mem;
 use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 
-use crate::base::time::Moment;
+use crate::base::time::MonotonicMs;
 use crate::handoff::pace;
-use crate::value::record::takes_long;
+use crate::value::record::is_slow_to_merge;
 
-use super::frame::Frames;
-use super::message::{Message, change_in, is_rep};
+use super::frame::FrameIter;
+use super::message::{Message, decode_rep, is_rep};
 
-/// Bytes of one chunk: large enough that its allocation does not count, small enough that the one
-/// in use stays in a processor's cache.
+/// Chunk size: large enough to amortize its allocation, small enough that the current chunk stays
+/// in the CPU cache.
 pub const CHUNK_SIZE: usize = 64 << 10;
 
-/// Bytes that are sent again, or in parts, at most without an acknowledgement, whatever the pace.
+/// Maximum unacknowledged bytes of resent changes or of parts, regardless of the rate limit.
 pub const RESUME_WINDOW_BYTES: usize = 512 << 10;
 
-/// What the writer is given at a time.
-pub type Taken = SmallVec<[Bytes; 4]>;
+/// The buffers that the writer gets at a time.
+pub type SendBuffers = SmallVec<[Bytes; 4]>;
 
-/// How much a stream keeps for a peer that does not acknowledge.
+/// Limits on the backlog for a peer that does not acknowledge.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Bounds {
-    /// Bytes of changes kept that were sent, or cannot be. How much may wait to be sent for the
-    /// first time is the outbox's to say.
+pub struct BacklogLimits {
+    /// Maximum bytes of retained changes that were sent or cannot be. The outbox limits those
+    /// waiting to be sent for the first time.
     pub bytes_max: usize,
-    /// Milliseconds that the oldest change may wait without a link.
+    /// Maximum age of the oldest change while there is no link, in milliseconds.
     pub age_ms_max: u64,
 }
 
-impl Default for Bounds {
-    fn default() -> Bounds {
-        Bounds { bytes_max: 64 << 20, age_ms_max: 600_000 }
+impl Default for BacklogLimits {
+    fn default() -> BacklogLimits {
+        BacklogLimits { bytes_max: 64 << 20, age_ms_max: 600_000 }
     }
 }
 
-/// Whole frames that lie together, some of them changes.
+/// Contiguous whole frames, some of which are changes.
 #[derive(Debug)]
-struct Piece {
+struct StreamPiece {
     bytes: Bytes,
-    /// The number of the last change before them.
+    /// The sequence number of the last change before them.
     before: u64,
-    /// The number of the last change among them.
+    /// The sequence number of the last change among them.
     last: u64,
-    /// Whether they are one change that leaves in parts.
-    is_long: bool,
+    /// Whether this is a single change that is sent in parts.
+    is_large: bool,
 }
 
-/// The next frame to look at for sending again.
+/// The position of the next frame to consider for resending.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Place {
+struct ResendCursor {
     /// The piece, counted since the stream began.
     piece: u64,
-    /// Where in it.
+    /// The byte offset in it.
     offset: usize,
-    /// The number of the last change before that frame.
+    /// The sequence number of the last change before that frame.
     before: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Phase {
-    Parked,
+enum StreamPhase {
+    Disconnected,
     Resuming {
-        next: Place,
-        /// Changes up to this number are not sent again: the peer holds them.
-        held: u64,
+        next: ResendCursor,
+        /// Changes up to this number are not resent: the peer has them.
+        peer_seq: u64,
     },
-    Flowing,
+    Live,
 }
 
-/// How a stream begins on a new link.
+/// How a stream resumes on a new link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Begun {
-    /// The number of the last change before what is sent now.
+pub struct ResumeInfo {
+    /// The sequence number after which sending resumes.
     pub after: u64,
-    /// Whether the peer may lack some of what was before.
+    /// Whether the peer may lack earlier changes.
     pub gap: bool,
-    /// Changes to send again.
+    /// Number of changes to resend.
     pub changes: u64,
-    /// About as many bytes.
+    /// Their approximate size in bytes.
     pub bytes: usize,
 }
 
 /// How far a peer is behind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Lag {
+pub struct ReplicationLag {
     /// Changes that the peer has not acknowledged.
     pub changes: u64,
-    /// Bytes kept for it.
+    /// Bytes retained for the peer.
     pub bytes: usize,
     /// Milliseconds that the oldest of those changes has waited.
     pub ms: u64,
 }
 
-/// The stream to one peer. See the head of this file.
+/// The numbered, resumable stream of changes to one peer.
 #[derive(Debug)]
-pub struct Stream {
-    bounds: Bounds,
-    /// The number of the last change appended.
+pub struct ReplicationStream {
+    limits: BacklogLimits,
+    /// The sequence number of the last change appended.
     appended: u64,
-    /// The number up to which the peer holds everything.
+    /// The sequence number up to which the peer has acknowledged everything.
     acked: u64,
-    /// Everything after this number is kept.
-    kept_from: u64,
-    /// The number at which a gap was last noticed.
+    /// All changes after this number are retained.
+    retained_from: u64,
+    /// The sequence number at which a gap was last recorded.
     gap: Option<u64>,
-    /// The last change that was dropped while there was this link; 0: none.
+    /// The last change dropped during the current link; 0 if none.
     skipped: u64,
-    /// Sent on this link or before it, not acknowledged.
-    kept: VecDeque<Piece>,
-    kept_bytes: usize,
+    /// Sent on this link or an earlier one, and not acknowledged.
+    retained: VecDeque<StreamPiece>,
+    retained_bytes: usize,
     /// Pieces that were acknowledged or dropped since the stream began.
-    passed: u64,
-    /// Closed and not sent; only while flowing.
-    ready: VecDeque<Piece>,
+    pieces_released: u64,
+    /// Closed and not yet sent; only in the live phase.
+    ready: VecDeque<StreamPiece>,
     ready_bytes: usize,
-    /// What is being appended to, and the number of the last change before it.
+    /// The chunk being appended to, and the sequence number of the last change before it.
     open: BytesMut,
     open_before: u64,
-    /// Frames of this link that do not wait for the backlog.
-    aside: BytesMut,
-    /// Bytes the writer has taken and not come back for.
+    /// This link's frames that bypass the backlog.
+    control_frames: BytesMut,
+    /// Bytes that the writer has taken and may still be sending.
     sending: usize,
-    /// Whether the peer reads parts, and what is left of long records.
+    /// Whether the peer supports parts, and the unsent remainders of large records.
     sends_parts: bool,
     parts: VecDeque<Bytes>,
-    /// Bytes of them that were sent since the peer last acknowledged anything.
-    parts_on_way: usize,
-    phase: Phase,
-    /// The number that must be acknowledged for the backlog to be through.
-    marker: u64,
+    /// Bytes of parts sent since the peer's last acknowledgement.
+    part_bytes_in_flight: usize,
+    phase: StreamPhase,
+    /// The sequence number that the peer must acknowledge to be caught up.
+    catch_up_seq: u64,
     backlogs_dropped: u64,
-    /// What was sent again and not acknowledged: (last change in it, bytes).
-    on_way: VecDeque<(u64, usize)>,
-    on_way_bytes: usize,
-    /// What all that was ever sent again cost.
+    /// Resent, unacknowledged batches: (last sequence number, bytes).
+    in_flight: VecDeque<(u64, usize)>,
+    in_flight_bytes: usize,
+    /// The total cost of everything ever resent.
     resent: u64,
-    /// (the last change by then, when): a few hundred at most.
-    marks: VecDeque<(u64, Moment)>,
+    /// Samples of (last sequence number, time) for measuring lag; a few hundred at most.
+    time_samples: VecDeque<(u64, MonotonicMs)>,
 }
 
-impl Stream {
-    /// The stream of a process that has just started: what an earlier one had not sent is unknown,
-    /// so it begins with a gap, and without a link.
-    pub fn new(bounds: Bounds) -> Stream {
-        Stream {
-            bounds,
+impl ReplicationStream {
+    /// The stream of a newly started process. What an earlier process left unsent is unknown, so it
+    /// starts with a gap, and without a link.
+    pub fn new(limits: BacklogLimits) -> ReplicationStream {
+        ReplicationStream {
+            limits,
             appended: 0,
             acked: 0,
-            kept_from: 0,
+            retained_from: 0,
             gap: Some(0),
             skipped: 0,
-            kept: VecDeque::new(),
-            kept_bytes: 0,
-            passed: 0,
+            retained: VecDeque::new(),
+            retained_bytes: 0,
+            pieces_released: 0,
             ready: VecDeque::new(),
             ready_bytes: 0,
             open: BytesMut::new(),
             open_before: 0,
-            aside: BytesMut::new(),
+            control_frames: BytesMut::new(),
             sending: 0,
             sends_parts: false,
             parts: VecDeque::new(),
-            parts_on_way: 0,
-            phase: Phase::Parked,
-            marker: 0,
+            part_bytes_in_flight: 0,
+            phase: StreamPhase::Disconnected,
+            catch_up_seq: 0,
             backlogs_dropped: 0,
-            on_way: VecDeque::new(),
-            on_way_bytes: 0,
+            in_flight: VecDeque::new(),
+            in_flight_bytes: 0,
             resent: 0,
-            marks: VecDeque::new(),
+            time_samples: VecDeque::new(),
         }
     }
 
-    /// A stream that flows at once and says nothing of its beginning, for a link that is driven
-    /// without a node.
-    pub fn flowing(bounds: Bounds) -> Stream {
-        Stream { phase: Phase::Flowing, gap: None, ..Stream::new(bounds) }
+    /// A stream that is live at once and sends no `Resume`, for a link that is driven without a
+    /// node.
+    pub fn live(limits: BacklogLimits) -> ReplicationStream {
+        ReplicationStream { phase: StreamPhase::Live, gap: None, ..ReplicationStream::new(limits) }
     }
 
-    /// The number of the last change appended.
+    /// The sequence number of the last change appended.
     pub const fn appended(&self) -> u64 {
         self.appended
     }
 
-    /// The number up to which the peer holds everything.
+    /// The sequence number up to which the peer has acknowledged everything.
     pub const fn acked(&self) -> u64 {
         self.acked
     }
 
-    /// Whether the peer has to compare itself with this node.
+    /// Whether the peer must run anti-entropy with this node.
     pub const fn has_gap(&self) -> bool {
         self.gap.is_some()
     }
 
-    /// How often a backlog was dropped because it was over a bound.
+    /// How often a backlog was dropped for exceeding a limit.
     pub const fn backlogs_dropped(&self) -> u64 {
         self.backlogs_dropped
     }
 
-    /// Whether all that was to be sent again on this link is held by the peer.
-    pub fn is_through(&self) -> bool {
-        self.phase == Phase::Flowing && self.acked >= self.marker
+    /// Whether the peer has acknowledged the whole backlog resent on this link.
+    pub fn is_caught_up(&self) -> bool {
+        self.phase == StreamPhase::Live && self.acked >= self.catch_up_seq
     }
 
-    /// Bytes on their way into the socket, without what is to be sent again.
+    /// Bytes queued for the socket, excluding the backlog to resend.
     pub fn queued_bytes(&self) -> usize {
-        let open = if self.phase == Phase::Flowing { self.open.len() } else { 0 };
-        self.ready_bytes + open + self.aside.len() + self.sending
+        let open = if self.phase == StreamPhase::Live { self.open.len() } else { 0 };
+        self.ready_bytes + open + self.control_frames.len() + self.sending
     }
 
-    /// Whether there is anything that could be sent for the first time.
-    pub fn waits(&self) -> bool {
+    /// Whether anything is waiting to be sent for the first time.
+    pub fn has_unsent(&self) -> bool {
         let is_any = !self.ready.is_empty() || !self.open.is_empty();
-        is_any || !self.aside.is_empty() || !self.parts.is_empty()
+        is_any || !self.control_frames.is_empty() || !self.parts.is_empty()
     }
 
-    /// Bytes that hold changes which the peer has not confirmed.
-    pub fn unconfirmed_bytes(&self) -> usize {
-        self.kept_bytes + self.ready_bytes + self.open.len()
+    /// Bytes of the buffers that contain unacknowledged changes.
+    pub fn unacked_bytes(&self) -> usize {
+        self.retained_bytes + self.ready_bytes + self.open.len()
     }
 
-    /// Where frames are appended in place while [`Stream::is_flowing`], with room for `size` bytes
-    /// of them. Say how many changes they were by [`Stream::appended_in_place`].
-    pub fn place(&mut self, size: usize) -> &mut BytesMut {
-        self.make_room(size);
+    /// The buffer for appending frames in place while [`ReplicationStream::is_live`], with room for
+    /// `size` bytes. Afterwards, report the number of changes with
+    /// [`ReplicationStream::commit_appended`].
+    pub fn append_buffer(&mut self, size: usize) -> &mut BytesMut {
+        self.reserve(size);
         &mut self.open
     }
 
-    /// Whether an acknowledgement lets more be sent.
+    /// Whether an acknowledgement would allow more to be sent.
     pub fn waits_for_acknowledgement(&self) -> bool {
-        !self.is_flowing() || !self.parts.is_empty()
+        !self.is_live() || !self.parts.is_empty()
     }
 
-    /// Whether everything is appended in one run.
-    pub fn is_flowing(&self) -> bool {
-        self.phase == Phase::Flowing
+    /// Whether the stream is live: linked, with no backlog left to resend.
+    pub fn is_live(&self) -> bool {
+        self.phase == StreamPhase::Live
     }
 
-    /// `reps` of the frames that were appended to [`Stream::place`] are changes.
-    pub fn appended_in_place(&mut self, reps: u64) -> u64 {
-        self.appended += reps;
-        self.bound();
+    /// Records that `change_count` of the frames appended through
+    /// [`ReplicationStream::append_buffer`] are changes.
+    pub fn commit_appended(&mut self, change_count: u64) -> u64 {
+        self.appended += change_count;
+        self.enforce_size_limit();
         self.appended
     }
 
-    /// From now on, on this link, long changes leave in parts.
-    pub fn send_parts(&mut self) {
+    /// Sends large changes in parts for the rest of this link.
+    pub fn enable_parts(&mut self) {
         self.sends_parts = true;
     }
 
-    /// The same as by [`Stream::place`], without a copy of what is long.
-    pub fn append_long(&mut self, frames: BytesMut) -> u64 {
+    /// Appends frames like [`ReplicationStream::append_buffer`], but without copying large changes.
+    pub fn append_owned(&mut self, frames: BytesMut) -> u64 {
         let frames = frames.freeze();
         let mut rest = &frames[..];
-        for frame in Frames::of(&mut rest) {
-            let change = change_in(frame);
-            if !(self.sends_parts && change.is_some_and(|(_, record)| takes_long(record))) {
-                self.place(frame.len()).extend_from_slice(frame);
+        for frame in FrameIter::new(&mut rest) {
+            let change = decode_rep(frame);
+            if !(self.sends_parts && change.is_some_and(|(_, record)| is_slow_to_merge(record))) {
+                self.append_buffer(frame.len()).extend_from_slice(frame);
                 self.appended += u64::from(change.is_some());
                 continue;
             }
@@ -300,42 +304,48 @@ impl Stream {
             self.appended += 1;
             self.open_before = self.appended;
             self.ready_bytes += bytes.len();
-            self.ready.push_back(Piece { bytes, before, last: self.appended, is_long: true });
+            self.ready.push_back(StreamPiece {
+                bytes,
+                before,
+                last: self.appended,
+                is_large: true,
+            });
         }
-        self.bound();
+        self.enforce_size_limit();
         self.appended
     }
 
-    /// Appends whole `frames` when not flowing, or when there is no link any more although nobody
-    /// has said so yet: changes are kept, and the others go out at once if `linked`.
-    pub fn sort_in(&mut self, mut frames: &[u8], linked: bool) -> u64 {
-        for frame in Frames::of(&mut frames) {
+    /// Appends whole `frames` when the stream is not live, or when the link is down but the stream
+    /// has not been notified yet. Changes are retained; other frames are sent at once if `linked`.
+    pub fn append_by_kind(&mut self, mut frames: &[u8], linked: bool) -> u64 {
+        for frame in FrameIter::new(&mut frames) {
             if is_rep(frame) {
                 if self.is_dropping() {
                     self.appended += 1;
-                    self.kept_from = self.appended;
+                    self.retained_from = self.appended;
                     self.open_before = self.appended;
                 } else {
-                    // Counted when it lies there: a piece that room closes ends before it.
-                    self.make_room(frame.len());
+                    // Count the change only after appending it: reserving may close a piece, which
+                    // must end before it.
+                    self.reserve(frame.len());
                     self.open.extend_from_slice(frame);
                     self.appended += 1;
                 }
             } else if linked {
-                let out = if self.is_flowing() { &mut self.open } else { &mut self.aside };
+                let out = if self.is_live() { &mut self.open } else { &mut self.control_frames };
                 out.extend_from_slice(frame);
             }
         }
-        self.bound();
+        self.enforce_size_limit();
         self.appended
     }
 
-    /// Whether there is nobody to keep changes for: the peer will compare itself anyway.
+    /// Whether retaining changes is pointless, because the peer will run anti-entropy anyway.
     fn is_dropping(&self) -> bool {
-        self.phase == Phase::Parked && self.gap.is_some()
+        self.phase == StreamPhase::Disconnected && self.gap.is_some()
     }
 
-    fn make_room(&mut self, size: usize) {
+    fn reserve(&mut self, size: usize) {
         if self.open.capacity() - self.open.len() >= size {
             return;
         }
@@ -343,196 +353,198 @@ impl Stream {
         self.open = BytesMut::with_capacity(size.max(CHUNK_SIZE));
     }
 
-    /// What was appended becomes a piece.
+    /// Turns the appended frames into a piece.
     fn close_open(&mut self) {
         if self.open.is_empty() {
             return;
         }
         let bytes = self.open.split().freeze();
         let (before, last) = (self.open_before, self.appended);
-        let piece = Piece { bytes, before, last, is_long: false };
+        let piece = StreamPiece { bytes, before, last, is_large: false };
         self.open_before = self.appended;
-        if self.phase == Phase::Flowing {
+        if self.phase == StreamPhase::Live {
             self.ready_bytes += piece.bytes.len();
             self.ready.push_back(piece);
         } else {
-            self.keep(piece);
+            self.retain_piece(piece);
         }
     }
 
-    fn keep(&mut self, piece: Piece) {
+    fn retain_piece(&mut self, piece: StreamPiece) {
         if piece.last > piece.before && piece.last > self.acked {
-            self.kept_bytes += piece.bytes.len();
-            self.kept.push_back(piece);
+            self.retained_bytes += piece.bytes.len();
+            self.retained.push_back(piece);
         }
     }
 
-    fn forget_first(&mut self) {
-        if let Some(piece) = self.kept.pop_front() {
-            self.kept_bytes -= piece.bytes.len();
-            self.passed += 1;
+    fn release_first(&mut self) {
+        if let Some(piece) = self.retained.pop_front() {
+            self.retained_bytes -= piece.bytes.len();
+            self.pieces_released += 1;
         }
     }
 
-    /// Holds the stream to its bound of bytes.
-    fn bound(&mut self) {
-        if self.kept_bytes + self.ready_bytes + self.open.len() < self.bounds.bytes_max {
+    /// Enforces the backlog's byte limit.
+    fn enforce_size_limit(&mut self) {
+        if self.retained_bytes + self.ready_bytes + self.open.len() < self.limits.bytes_max {
             return;
         }
-        if self.phase != Phase::Flowing {
+        if self.phase != StreamPhase::Live {
             self.drop_backlog();
             return;
         }
-        // What is sent is on its way all the same. Only if this link breaks before it is
-        // acknowledged there is a gap.
-        while let Some(first) = self.kept.front()
-            && self.kept_bytes + self.ready_bytes + self.open.len() >= self.bounds.bytes_max
+        // Sent data is still in flight. There is a gap only if this link breaks before it is
+        // acknowledged.
+        while let Some(first) = self.retained.front()
+            && self.retained_bytes + self.ready_bytes + self.open.len() >= self.limits.bytes_max
         {
-            self.kept_from = first.last;
-            self.forget_first();
+            self.retained_from = first.last;
+            self.release_first();
         }
     }
 
     fn drop_backlog(&mut self) {
         self.backlogs_dropped += 1;
-        self.note_gap();
-        if matches!(self.phase, Phase::Resuming { .. }) {
+        self.record_gap();
+        if matches!(self.phase, StreamPhase::Resuming { .. }) {
             self.skipped = self.appended;
-            self.say_begin();
-            self.say_through();
+            self.send_resume();
+            self.send_caught_up();
         }
     }
 
-    /// The peer lacks something of what was appended so far, so the rest is not worth keeping.
-    fn note_gap(&mut self) {
-        while !self.kept.is_empty() {
-            self.forget_first();
+    /// Records a gap. The peer is missing some changes, so the rest are not worth retaining.
+    fn record_gap(&mut self) {
+        while !self.retained.is_empty() {
+            self.release_first();
         }
-        if self.phase != Phase::Flowing {
+        if self.phase != StreamPhase::Live {
             self.open.clear();
             self.open_before = self.appended;
         }
-        self.kept_from = self.appended;
+        self.retained_from = self.appended;
         self.gap = Some(self.appended);
     }
 
-    /// Something that belongs into the stream was never appended: the peer will have to compare
-    /// itself. The link should be closed, so that it learns of it.
-    pub fn break_off(&mut self) {
-        if self.phase == Phase::Parked {
-            self.note_gap();
+    /// Records a gap because a change was never appended, so the peer must run anti-entropy. The
+    /// caller should close the link, so that the peer learns of it.
+    pub fn force_gap(&mut self) {
+        if self.phase == StreamPhase::Disconnected {
+            self.record_gap();
         }
         self.gap = Some(self.appended);
     }
 
-    /// There is a link. `held`: up to where the peer says that it holds this very stream, if it
-    /// knows it. `lossy`: it may have lost what it held.
+    /// Resumes the stream on a new link. `peer_seq` is the position that the peer reports for this
+    /// very stream, if it knows it. `lossy` means that the peer may have lost data.
     ///
     /// # Panics
-    /// If there is one already.
-    pub fn resume(&mut self, held: Option<u64>, lossy: bool) -> Begun {
-        assert_eq!(self.phase, Phase::Parked, "one link at a time");
-        // A peer cannot hold what does not exist; whoever says so knows another stream.
-        let nonsense = held.is_some_and(|held| held > self.appended);
-        if !nonsense {
-            self.acknowledge(held.unwrap_or(0));
+    /// If the stream already has a link.
+    pub fn resume(&mut self, peer_seq: Option<u64>, lossy: bool) -> ResumeInfo {
+        assert_eq!(self.phase, StreamPhase::Disconnected, "one link at a time");
+        // A position beyond the end must refer to another stream.
+        let is_impossible = peer_seq.is_some_and(|peer_seq| peer_seq > self.appended);
+        if !is_impossible {
+            self.acknowledge(peer_seq.unwrap_or(0));
         }
-        if lossy || nonsense || self.gap.is_some() || self.acked < self.kept_from {
-            self.note_gap();
+        if lossy || is_impossible || self.gap.is_some() || self.acked < self.retained_from {
+            self.record_gap();
         }
         self.close_open();
         self.skipped = 0;
         let gap = self.gap.is_some();
         let after = if gap { self.appended } else { self.acked };
-        // What is new on this link counts from there.
+        // Acknowledgements on this link count from here.
         self.acknowledge(after);
-        let begun = Begun { after, gap, changes: self.appended - after, bytes: self.kept_bytes };
-        self.say_begin();
-        match self.kept.front() {
+        let info =
+            ResumeInfo { after, gap, changes: self.appended - after, bytes: self.retained_bytes };
+        self.send_resume();
+        match self.retained.front() {
             Some(first) => {
-                let next = Place { piece: self.passed, offset: 0, before: first.before };
-                self.phase = Phase::Resuming { next, held: after };
-                self.marker = u64::MAX;
+                let next =
+                    ResendCursor { piece: self.pieces_released, offset: 0, before: first.before };
+                self.phase = StreamPhase::Resuming { next, peer_seq: after };
+                self.catch_up_seq = u64::MAX;
             }
-            None => self.say_through(),
+            None => self.send_caught_up(),
         }
-        begun
+        info
     }
 
-    fn say_begin(&mut self) {
+    fn send_resume(&mut self) {
         let (after, gap) = match self.gap {
             Some(_) => (self.appended, true),
             None => (self.acked, false),
         };
-        Message::Resume { after, gap }.encode(&mut self.aside);
+        Message::Resume { after, gap }.encode(&mut self.control_frames);
     }
 
-    /// Everything is on its way: from now on all frames go in one run.
-    fn say_through(&mut self) {
-        self.marker = self.appended;
-        Message::CaughtUp { upto: self.appended }.encode(&mut self.aside);
-        self.phase = Phase::Flowing;
-        // The link's other frames come first, as they were said.
-        let said = mem::take(&mut self.aside);
-        self.make_room(said.len());
-        self.open.extend_from_slice(&said);
+    /// The whole backlog is in flight: switch to the live phase.
+    fn send_caught_up(&mut self) {
+        self.catch_up_seq = self.appended;
+        Message::CaughtUp { upto: self.appended }.encode(&mut self.control_frames);
+        self.phase = StreamPhase::Live;
+        // The frames that bypassed the backlog come first, in their original order.
+        let control = mem::take(&mut self.control_frames);
+        self.reserve(control.len());
+        self.open.extend_from_slice(&control);
     }
 
-    /// The link is gone.
-    pub fn unlink(&mut self) {
-        if self.phase == Phase::Parked {
+    /// Handles the loss of the link.
+    pub fn on_link_down(&mut self) {
+        if self.phase == StreamPhase::Disconnected {
             return;
         }
         self.close_open();
-        self.phase = Phase::Parked;
+        self.phase = StreamPhase::Disconnected;
         self.ready_bytes = 0;
         for piece in mem::take(&mut self.ready) {
-            self.keep(piece);
+            self.retain_piece(piece);
         }
-        self.aside = BytesMut::new();
+        self.control_frames = BytesMut::new();
         self.sending = 0;
         self.sends_parts = false;
         self.parts.clear();
-        self.parts_on_way = 0;
-        self.on_way.clear();
-        self.on_way_bytes = 0;
+        self.part_bytes_in_flight = 0;
+        self.in_flight.clear();
+        self.in_flight_bytes = 0;
         if self.gap.is_some() {
-            self.note_gap();
+            self.record_gap();
         }
     }
 
-    /// The peer holds every change up to `upto`, but for those that were dropped while there was this
-    /// link: it counts on behind them. Answers up to which number it may lack what it had not
-    /// acknowledged before; mostly that is 0.
+    /// The peer has every change up to `upto`, except those dropped during this link, which it
+    /// counts past. Returns the sequence number up to which it may lack previously unacknowledged
+    /// changes; usually 0.
     pub fn acknowledge(&mut self, upto: u64) -> u64 {
-        self.parts_on_way = 0;
+        self.part_bytes_in_flight = 0;
         let passes = self.acked < self.skipped && self.skipped <= upto;
         let skipped = if passes { self.skipped } else { 0 };
         self.acked = self.acked.max(upto.min(self.appended));
-        while self.kept.front().is_some_and(|first| first.last <= self.acked) {
-            self.forget_first();
+        while self.retained.front().is_some_and(|first| first.last <= self.acked) {
+            self.release_first();
         }
-        while self.marks.front().is_some_and(|&(upto, _)| upto <= self.acked) {
-            self.marks.pop_front();
+        while self.time_samples.front().is_some_and(|&(upto, _)| upto <= self.acked) {
+            self.time_samples.pop_front();
         }
-        while let Some(&(last, bytes)) = self.on_way.front()
+        while let Some(&(last, bytes)) = self.in_flight.front()
             && last <= self.acked
         {
-            self.on_way.pop_front();
-            self.on_way_bytes -= bytes;
+            self.in_flight.pop_front();
+            self.in_flight_bytes -= bytes;
         }
-        if let Phase::Resuming { next, .. } = &mut self.phase
-            && next.piece < self.passed
+        if let StreamPhase::Resuming { next, .. } = &mut self.phase
+            && next.piece < self.pieces_released
         {
-            let before = self.kept.front().map_or(self.acked, |first| first.before);
-            *next = Place { piece: self.passed, offset: 0, before };
+            let before = self.retained.front().map_or(self.acked, |first| first.before);
+            *next = ResendCursor { piece: self.pieces_released, offset: 0, before };
         }
         skipped
     }
 
-    /// The peer has compared itself with this node since it was told that the stream goes on
-    /// `after`. Answers whether that closes the gap.
-    pub fn settled(&mut self, after: u64) -> bool {
+    /// The peer has run anti-entropy with this node since it received a `Resume` at `after`.
+    /// Returns whether that closes the gap.
+    pub fn on_gap_repaired(&mut self, after: u64) -> bool {
         let closes = self.gap.is_some_and(|at| after >= at);
         if closes {
             self.gap = None;
@@ -540,139 +552,140 @@ impl Stream {
         closes
     }
 
-    /// Forgets a backlog whose oldest change has waited too long, and notes the time.
-    pub fn tick(&mut self, now: Moment) {
-        let oldest = self.marks.front().map_or(now, |&(_, at)| at);
-        if self.phase == Phase::Parked
+    /// Drops a backlog whose oldest change is too old, and samples the time.
+    pub fn tick(&mut self, now: MonotonicMs) {
+        let oldest = self.time_samples.front().map_or(now, |&(_, at)| at);
+        if self.phase == StreamPhase::Disconnected
             && self.gap.is_none()
-            && now.since(oldest) > self.bounds.age_ms_max
+            && now.since(oldest) > self.limits.age_ms_max
         {
             self.drop_backlog();
         }
         if self.appended > self.acked
-            && self.marks.back().is_none_or(|&(upto, at)| {
-                // The longer the peer is behind, the less the milliseconds matter.
+            && self.time_samples.back().is_none_or(|&(upto, at)| {
+                // The further behind the peer is, the coarser the samples may be.
                 upto < self.appended && now.since(at) > now.since(oldest) / 32
             })
         {
-            self.marks.push_back((self.appended, now));
+            self.time_samples.push_back((self.appended, now));
         }
     }
 
     /// How far the peer is behind.
-    pub fn lag(&self, now: Moment) -> Lag {
-        let oldest = self.marks.front().map_or(now, |&(_, at)| at);
-        Lag {
+    pub fn lag(&self, now: MonotonicMs) -> ReplicationLag {
+        let oldest = self.time_samples.front().map_or(now, |&(_, at)| at);
+        ReplicationLag {
             changes: self.appended - self.acked,
-            bytes: self.unconfirmed_bytes(),
+            bytes: self.unacked_bytes(),
             ms: now.since(oldest),
         }
     }
 
-    /// What to send now; what is sent again of it costs at most `allowance`, but one change always
-    /// fits. What was taken before is sent.
-    pub fn take(&mut self, allowance: usize, out: &mut Taken) {
+    /// Takes what to send now. The resent part costs at most `allowance`, but one change always
+    /// fits. Whatever was taken before counts as sent.
+    pub fn take(&mut self, allowance: usize, out: &mut SendBuffers) {
         out.clear();
         self.resend(allowance, out);
-        if self.phase == Phase::Flowing {
+        if self.phase == StreamPhase::Live {
             self.close_open();
             self.ready_bytes = 0;
             for piece in mem::take(&mut self.ready) {
-                out.push(if piece.is_long {
+                out.push(if piece.is_large {
                     self.begin_parts(&piece)
                 } else {
                     piece.bytes.clone()
                 });
-                self.keep(piece);
+                self.retain_piece(piece);
             }
             out.extend(self.next_part());
         }
         self.sending = out.iter().map(Bytes::len).sum();
     }
 
-    /// What goes where a long change stands; the rest of it follows.
-    fn begin_parts(&mut self, piece: &Piece) -> Bytes {
-        let (vnode, record) = change_in(&piece.bytes).expect("a long piece is a change");
+    /// Returns the placeholder for a large change, and queues its record to be sent in parts.
+    fn begin_parts(&mut self, piece: &StreamPiece) -> Bytes {
+        let (vnode, record) = decode_rep(&piece.bytes).expect("a long piece is a change");
         self.parts.push_back(piece.bytes.slice_ref(record));
         let mut frame = BytesMut::new();
-        // A frame has a size of 32 bits, and so has what lies in it.
-        Message::RepLater { vnode, size: record.len() as u32 }.encode(&mut frame);
+        // A frame's size fits in 32 bits, so the record's does too.
+        Message::RepDeferred { vnode, size: record.len() as u32 }.encode(&mut frame);
         frame.freeze()
     }
 
     fn next_part(&mut self) -> Option<Bytes> {
-        if self.parts_on_way >= RESUME_WINDOW_BYTES {
-            // What is sent now would stand behind them in the system's buffers.
+        if self.part_bytes_in_flight >= RESUME_WINDOW_BYTES {
+            // Otherwise new frames would queue behind the parts in the kernel's buffers.
             return None;
         }
         let rest = self.parts.front_mut()?;
         let bytes = rest.split_to(rest.len().min(CHUNK_SIZE));
-        self.parts_on_way += bytes.len();
+        self.part_bytes_in_flight += bytes.len();
         if rest.is_empty() {
             self.parts.pop_front();
         }
         let mut frame = BytesMut::new();
-        Message::Part { bytes: &bytes }.encode(&mut frame);
+        Message::RepPart { bytes: &bytes }.encode(&mut frame);
         Some(frame.freeze())
     }
 
-    /// The last change that was sent again on this link and not acknowledged (0: none), and what
-    /// everything that was ever sent again cost.
+    /// The last unacknowledged change resent on this link (0 if none), and the total cost of
+    /// everything ever resent.
     pub fn resent(&self) -> (u64, u64) {
-        (self.on_way.back().map_or(0, |&(last, _)| last), self.resent)
+        (self.in_flight.back().map_or(0, |&(last, _)| last), self.resent)
     }
 
-    /// Whether a larger allowance would bring more to send at once.
+    /// Whether a larger allowance would release more data at once.
     pub fn waits_for_allowance(&self) -> bool {
-        matches!(self.phase, Phase::Resuming { .. }) && self.on_way_bytes < RESUME_WINDOW_BYTES
+        matches!(self.phase, StreamPhase::Resuming { .. })
+            && self.in_flight_bytes < RESUME_WINDOW_BYTES
     }
 
-    fn resend(&mut self, allowance: usize, out: &mut Taken) {
-        if !self.aside.is_empty() {
-            out.push(self.aside.split().freeze());
+    fn resend(&mut self, allowance: usize, out: &mut SendBuffers) {
+        if !self.control_frames.is_empty() {
+            out.push(self.control_frames.split().freeze());
         }
-        let Phase::Resuming { mut next, held } = self.phase else { return };
-        let room = RESUME_WINDOW_BYTES.saturating_sub(self.on_way_bytes);
-        let limit = CHUNK_SIZE.min(room);
-        let (mut again, mut spent) = (BytesMut::new(), 0);
-        while again.len() < limit && spent < allowance && self.find_piece(next.piece) {
-            let piece = &self.kept[(next.piece - self.passed) as usize];
+        let StreamPhase::Resuming { mut next, peer_seq } = self.phase else { return };
+        let window_left = RESUME_WINDOW_BYTES.saturating_sub(self.in_flight_bytes);
+        let limit = CHUNK_SIZE.min(window_left);
+        let (mut resend, mut spent) = (BytesMut::new(), 0);
+        while resend.len() < limit && spent < allowance && self.ensure_piece(next.piece) {
+            let piece = &self.retained[(next.piece - self.pieces_released) as usize];
             let mut rest = &piece.bytes[next.offset..];
-            for frame in Frames::of(&mut rest).filter(|frame| is_rep(frame)) {
+            for frame in FrameIter::new(&mut rest).filter(|frame| is_rep(frame)) {
                 next.before += 1;
-                if next.before > held {
-                    again.extend_from_slice(frame);
+                if next.before > peer_seq {
+                    resend.extend_from_slice(frame);
                     spent += pace::cost(1, frame.len());
                 }
-                if again.len() >= limit || spent >= allowance {
+                if resend.len() >= limit || spent >= allowance {
                     break;
                 }
             }
             next.offset = piece.bytes.len() - rest.len();
             if rest.is_empty() {
-                next = Place { piece: next.piece + 1, offset: 0, before: piece.last };
+                next = ResendCursor { piece: next.piece + 1, offset: 0, before: piece.last };
             }
         }
-        self.phase = Phase::Resuming { next, held };
-        if !again.is_empty() {
-            self.on_way_bytes += again.len();
-            self.on_way.push_back((next.before, again.len()));
+        self.phase = StreamPhase::Resuming { next, peer_seq };
+        if !resend.is_empty() {
+            self.in_flight_bytes += resend.len();
+            self.in_flight.push_back((next.before, resend.len()));
             self.resent += spent as u64;
-            out.push(again.freeze());
+            out.push(resend.freeze());
         }
-        let at_end = (next.piece - self.passed) as usize == self.kept.len();
+        let at_end = (next.piece - self.pieces_released) as usize == self.retained.len();
         if at_end && self.open.is_empty() {
-            self.say_through();
+            self.send_caught_up();
         }
     }
 
-    /// Whether there is a piece of that number; what is being appended becomes one if need be.
-    fn find_piece(&mut self, piece: u64) -> bool {
-        let index = (piece - self.passed) as usize;
-        if index == self.kept.len() {
+    /// Whether this piece exists, closing the open chunk to create it if necessary.
+    fn ensure_piece(&mut self, piece: u64) -> bool {
+        let index = (piece - self.pieces_released) as usize;
+        if index == self.retained.len() {
             self.close_open();
         }
-        index < self.kept.len()
+        index < self.retained.len()
     }
 }
 

@@ -1,4 +1,4 @@
-//! The sending half of a link: takes what waits in the outbox and writes it, one write(2) a flush.
+//! The sending half of a link: drains the outbox into the socket, with one write(2) per flush.
 
 use std::io::{self, IoSlice};
 use std::time::{Duration, Instant};
@@ -8,86 +8,91 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::time::timeout;
 
-use super::counters::Counters;
-use super::frame::{self, HEAD_SIZE, Runs};
-use super::outbox::{Found, Outbox};
-use super::stream::Taken;
+use super::counters::PeerCounters;
+use super::frame::{self, EnvelopeSplitter, HEADER_SIZE};
+use super::outbox::{Outbox, OutboxPoll};
+use super::stream::SendBuffers;
 
-/// Most envelopes in one write: their checksums are computed before its first byte leaves, so
-/// this bounds what a long queue adds to the wait.
+/// Maximum envelopes per write. Their checksums are computed before the first byte is sent, so this
+/// bounds the latency that a long queue adds.
 const ENVELOPES_PER_WRITE: usize = 8;
 
-/// How long frames wait at most for those of requests that are ready to run.
-const GATHER_MAX: Duration = Duration::from_micros(200);
+/// Maximum time that frames wait for those of other runnable requests.
+const BATCH_DELAY_MAX: Duration = Duration::from_micros(200);
 
 /// Sends what is appended to `outbox` until it is closed or the connection breaks.
 pub async fn write_all(
     socket: &mut OwnedWriteHalf,
     outbox: &Outbox,
-    counters: &Counters,
+    counters: &PeerCounters,
 ) -> io::Result<()> {
-    let mut sending = Taken::new();
+    let mut sending = SendBuffers::new();
     loop {
         match outbox.take(&mut sending) {
-            Found::Frames => {
+            OutboxPoll::Frames => {
                 for frames in &sending {
                     flush(socket, frames, counters).await?;
                 }
             }
-            Found::Nothing => {
-                outbox.filled().await;
-                gather(outbox).await;
+            OutboxPoll::Empty => {
+                outbox.wait_for_frames().await;
+                wait_for_batch(outbox).await;
             }
-            // The receiver's clients come first, or nobody waits for it.
-            Found::Paced(wait) => {
-                if timeout(wait, outbox.filled()).await.is_ok() {
-                    gather(outbox).await;
+            // Rate-limited in favour of the receiver's clients, or coalescing changes that no
+            // client waits for.
+            OutboxPoll::Delayed(wait) => {
+                if timeout(wait, outbox.wait_for_frames()).await.is_ok() {
+                    wait_for_batch(outbox).await;
                 }
             }
-            Found::Closed => return Ok(()),
+            OutboxPoll::Closed => return Ok(()),
         }
     }
 }
 
-/// Whoever woke the writer is one of many that became ready together: the others append first, and one write
-/// carries them all. A write costs both ends more than to run dozens of requests, so as long as this thread has
-/// such it goes on with them.
-async fn gather(outbox: &Outbox) {
-    let (begun, mut before) = (Instant::now(), outbox.runs());
+/// Yields so that other runnable tasks can append first, and one write carries all their frames. A
+/// write costs both ends more than running dozens of requests, so the writer keeps yielding while
+/// frames keep coming.
+async fn wait_for_batch(outbox: &Outbox) {
+    let (started_at, mut before) = (Instant::now(), outbox.runs());
     loop {
         tokio::task::yield_now().await;
         let runs = outbox.runs();
-        if runs == before || begun.elapsed() >= GATHER_MAX {
+        if runs == before || started_at.elapsed() >= BATCH_DELAY_MAX {
             return;
         }
         before = runs;
     }
 }
 
-async fn flush(socket: &mut OwnedWriteHalf, frames: &[u8], counters: &Counters) -> io::Result<()> {
-    let mut runs = Runs::of(frames);
+async fn flush(
+    socket: &mut OwnedWriteHalf,
+    frames: &[u8],
+    counters: &PeerCounters,
+) -> io::Result<()> {
+    let mut runs = EnvelopeSplitter::new(frames);
     loop {
-        let some: SmallVec<[&[u8]; ENVELOPES_PER_WRITE]> =
+        let group: SmallVec<[&[u8]; ENVELOPES_PER_WRITE]> =
             runs.by_ref().take(ENVELOPES_PER_WRITE).collect();
-        if some.is_empty() {
+        if group.is_empty() {
             counters.frames_out.add(runs.frames);
             return Ok(());
         }
-        write_envelopes(socket, &some, counters).await?;
+        write_envelopes(socket, &group, counters).await?;
     }
 }
 
 async fn write_envelopes(
     socket: &mut OwnedWriteHalf,
     runs: &[&[u8]],
-    counters: &Counters,
+    counters: &PeerCounters,
 ) -> io::Result<()> {
-    let heads: SmallVec<[[u8; HEAD_SIZE]; ENVELOPES_PER_WRITE]> =
-        runs.iter().map(|run| frame::head(run)).collect();
-    let mut slices: SmallVec<[IoSlice<'_>; 2 * ENVELOPES_PER_WRITE]> = heads
+    let headers: SmallVec<[[u8; HEADER_SIZE]; ENVELOPES_PER_WRITE]> =
+        runs.iter().map(|run| frame::envelope_header(run)).collect();
+    let mut slices: SmallVec<[IoSlice<'_>; 2 * ENVELOPES_PER_WRITE]> = headers
         .iter()
         .zip(runs)
-        .flat_map(|(head, run)| [IoSlice::new(head), IoSlice::new(run)])
+        .flat_map(|(header, run)| [IoSlice::new(header), IoSlice::new(run)])
         .collect();
     let mut rest = &mut slices[..];
     while !rest.is_empty() {

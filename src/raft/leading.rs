@@ -1,7 +1,8 @@
-//! A member that leads: it appends, counts who has what, and changes the group.
+//! The leader half of Raft: log replication, commit, ReadIndex reads, configuration changes and
+//! leadership transfer.
 //!
 //! ```text
-//!  wish ─► appended ─► sent to all ─► a majority has it ─► decided ─► all are told
+//!  proposal ─► appended ─► sent to all ─► on a majority ─► committed ─► commit broadcast
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -9,334 +10,355 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 
 use crate::base::id::NodeId;
-use crate::base::time::Moment;
+use crate::base::time::MonotonicMs;
 
-use super::log::{Entry, Index, Place, What};
-use super::machine::{Effect, Raft, Refused, Role, Rule};
-use super::message::Body;
-use super::progress::Progress;
+use super::log::{EntryPayload, LogEntry, LogId, LogIndex};
+use super::machine::{Effect, ProposalError, Raft, RaftRole, RaftRule};
+use super::message::RaftRpc;
+use super::progress::FollowerProgress;
 
-/// Bytes of entries in one message, more or less.
+/// Approximate maximum size of the entries in one message, in bytes.
 const APPEND_SIZE: usize = if cfg!(test) { 20 } else { 1 << 20 };
 
-/// So many times the patience a snapshot may take to come and be kept.
-const INSTALLING: u64 = 4;
+/// How many election timeouts a snapshot may take to arrive and be persisted.
+const SNAPSHOT_TIMEOUTS: u64 = 4;
 
-/// A read that waits until the others still follow.
+/// A read that waits for a heartbeat round to confirm leadership.
 #[derive(Clone, Copy, Debug)]
-struct Read {
-    ticket: u64,
+struct PendingRead {
+    read_id: u64,
     round: u64,
 }
 
-/// What a leader knows.
+/// State that only a leader has.
 #[derive(Clone, Debug)]
-pub(super) struct Leads {
-    /// Of each other member.
-    pub(super) others: BTreeMap<NodeId, Progress>,
-    /// Its first entry. Only what is decided with it is known to be decided.
-    begun: Index,
-    /// Counts how often it called all of them.
+pub(super) struct LeaderState {
+    /// The progress of every other member.
+    pub(super) followers: BTreeMap<NodeId, FollowerProgress>,
+    /// The leader's first entry. The commit index is known to be current only once this entry is
+    /// committed.
+    first_index: LogIndex,
+    /// Number of heartbeat rounds sent.
     round: u64,
-    reads: VecDeque<Read>,
-    /// Who shall lead instead, and until when that may take.
-    pub(super) heir: Option<(NodeId, Moment)>,
+    reads: VecDeque<PendingRead>,
+    /// The target and deadline of a leadership transfer.
+    pub(super) transfer_target: Option<(NodeId, MonotonicMs)>,
 }
 
-impl Leads {
-    pub(super) fn new(begun: Index) -> Leads {
-        let (others, reads) = (BTreeMap::new(), VecDeque::new());
-        Leads { others, begun, round: 0, reads, heir: None }
+impl LeaderState {
+    pub(super) fn new(first_index: LogIndex) -> LeaderState {
+        let (followers, reads) = (BTreeMap::new(), VecDeque::new());
+        LeaderState { followers, first_index, round: 0, reads, transfer_target: None }
     }
 
-    /// What becomes of its reads when it leads no more.
-    pub(super) fn unread(self) -> impl Iterator<Item = Effect> {
-        self.reads.into_iter().map(|read| Effect::Unread(read.ticket))
+    /// Fails the pending reads when the leader steps down.
+    pub(super) fn abort_reads(self) -> impl Iterator<Item = Effect> {
+        self.reads.into_iter().map(|read| Effect::ReadAborted(read.read_id))
     }
 }
 
 impl Raft {
-    /// Appends an entry of its own.
-    pub(super) fn add(&mut self, what: What, now: Moment, out: &mut Vec<Effect>) -> Place {
-        let entry = Entry { term: self.vow.term, what };
+    /// Appends and replicates an entry of the current term.
+    pub(super) fn append_own(
+        &mut self,
+        payload: EntryPayload,
+        now: MonotonicMs,
+        out: &mut Vec<Effect>,
+    ) -> LogId {
+        let entry = LogEntry { term: self.hard_state.term, payload };
         self.append(self.log.last().index, vec![entry], out);
-        self.meet(now);
+        self.sync_followers(now);
         self.send_to_all(now, out);
-        self.decide(now, out);
+        self.advance_commit(now, out);
         self.log.last()
     }
 
-    /// Speaks to whom the newest entry counts among the members, and to nobody else.
-    fn meet(&mut self, now: Moment) {
+    /// Tracks exactly the members of the newest configuration.
+    fn sync_followers(&mut self, now: MonotonicMs) {
         let members = self.log.members().0.members();
-        let Role::Leads(leads) = &mut self.role else { return };
-        leads.others.retain(|node, _| members.contains(node));
-        let before = Index(leads.begun.0 - 1);
+        let RaftRole::Leader(leader) = &mut self.role else { return };
+        leader.followers.retain(|node, _| members.contains(node));
+        let before = LogIndex(leader.first_index.0 - 1);
         for node in members.into_iter().filter(|node| *node != self.me) {
-            leads.others.entry(node).or_insert_with(|| Progress::new(before, now));
+            leader.followers.entry(node).or_insert_with(|| FollowerProgress::new(before, now));
         }
     }
 
-    /// `node` has lost what it had: nothing is known of its log any more.
-    pub fn on_forgotten(&mut self, node: NodeId, now: Moment) {
+    /// Forgets what is known of `node`'s log, because it may have lost entries.
+    pub fn reset_progress(&mut self, node: NodeId, now: MonotonicMs) {
         let last = self.log.last().index;
-        if let Role::Leads(leads) = &mut self.role
-            && let Some(other) = leads.others.get_mut(&node)
+        if let RaftRole::Leader(leader) = &mut self.role
+            && let Some(follower) = leader.followers.get_mut(&node)
         {
-            *other = Progress::new(last, now);
+            *follower = FollowerProgress::new(last, now);
         }
     }
 
     /// Whether this member leads, and `node` is responsive and has acknowledged every committed
     /// entry. Only such a member is fit to be promoted (Ongaro's dissertation, 4.2.1).
-    pub fn is_caught_up(&self, node: NodeId, now: Moment) -> bool {
-        let Role::Leads(leads) = &self.role else { return false };
-        let is_current = |other: &Progress| {
-            other.matched >= self.committed && now.since(other.heard) < self.pace.patience_ms
+    pub fn is_caught_up(&self, node: NodeId, now: MonotonicMs) -> bool {
+        let RaftRole::Leader(leader) = &self.role else { return false };
+        let is_current = |follower: &FollowerProgress| {
+            follower.matched >= self.committed
+                && now.since(follower.responded_at) < self.timing.election_timeout_ms
         };
-        node == self.me || leads.others.get(&node).is_some_and(is_current)
+        node == self.me || leader.followers.get(&node).is_some_and(is_current)
     }
 
-    fn others_now(&self) -> Vec<NodeId> {
+    fn follower_ids(&self) -> Vec<NodeId> {
         match &self.role {
-            Role::Leads(leads) => leads.others.keys().copied().collect(),
+            RaftRole::Leader(leader) => leader.followers.keys().copied().collect(),
             _ => Vec::new(),
         }
     }
 
-    /// Sends everybody what is new, as far as they can take it.
-    fn send_to_all(&mut self, now: Moment, out: &mut Vec<Effect>) {
-        for node in self.others_now() {
+    /// Sends new entries to every follower, subject to flow control.
+    fn send_to_all(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
+        for node in self.follower_ids() {
             self.send(node, false, now, out);
         }
     }
 
-    /// Tells everybody that it leads, and what is decided. Answers prove that they follow.
-    pub(super) fn call(&mut self, now: Moment, out: &mut Vec<Effect>) {
-        if let Role::Leads(leads) = &mut self.role {
-            leads.round += 1;
-            leads.others.values_mut().for_each(Progress::on_beat);
+    /// Sends a heartbeat with the commit index to all followers. Their responses confirm
+    /// leadership.
+    pub(super) fn broadcast_heartbeat(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
+        if let RaftRole::Leader(leader) = &mut self.role {
+            leader.round += 1;
+            leader.followers.values_mut().for_each(FollowerProgress::on_heartbeat);
         }
-        for node in self.others_now() {
+        for node in self.follower_ids() {
             self.send(node, true, now, out);
         }
     }
 
-    /// Sends what comes next; with nothing new only if it `must`.
-    fn send(&mut self, to: NodeId, must: bool, now: Moment, out: &mut Vec<Effect>) {
+    /// Sends the next entries or a snapshot. Sends an empty append only if `force` is set.
+    fn send(&mut self, to: NodeId, force: bool, now: MonotonicMs, out: &mut Vec<Effect>) {
         let (log, committed) = (&self.log, self.committed);
-        let Role::Leads(leads) = &mut self.role else { return };
-        let (round, patience_ms) = (leads.round, self.pace.patience_ms);
-        let Some(other) = leads.others.get_mut(&to) else { return };
-        let at = Index(other.next.0 - 1);
+        let RaftRole::Leader(leader) = &mut self.role else { return };
+        let (round, timeout_ms) = (leader.round, self.timing.election_timeout_ms);
+        let Some(follower) = leader.followers.get_mut(&to) else { return };
+        let at = LogIndex(follower.next.0 - 1);
         let body = match log.term_at(at) {
             Some(term) => {
-                let entries = match other.may_send() {
-                    true => log.behind(at, APPEND_SIZE),
+                let entries = match follower.can_send() {
+                    true => log.entries_after(at, APPEND_SIZE),
                     false => Vec::new(),
                 };
-                if entries.is_empty() && !must {
+                if entries.is_empty() && !force {
                     return;
                 }
-                other.on_sent(entries.len());
-                Body::Append { before: Place { term, index: at }, entries, committed, round }
+                follower.on_sent(entries.len());
+                RaftRpc::Append { prev: LogId { term, index: at }, entries, committed, round }
             }
-            None if other.installs(now) => return,
+            None if follower.is_installing(now) => return,
             None => {
                 let snapshot = log.snapshot().clone();
-                other.on_installing(snapshot.last.index, Moment(now.0 + INSTALLING * patience_ms));
-                Body::Install { snapshot, round }
+                follower.on_snapshot_sent(
+                    snapshot.last.index,
+                    MonotonicMs(now.0 + SNAPSHOT_TIMEOUTS * timeout_ms),
+                );
+                RaftRpc::InstallSnapshot { snapshot, round }
             }
         };
-        self.say(to, body, out);
+        self.send_body(to, body, out);
     }
 
-    pub(super) fn on_match(
+    pub(super) fn on_append_accepted(
         &mut self,
         from: NodeId,
-        index: Index,
+        index: LogIndex,
         round: u64,
-        now: Moment,
+        now: MonotonicMs,
         out: &mut Vec<Effect>,
     ) {
         let last = self.log.last().index;
-        let Role::Leads(leads) = &mut self.role else { return };
-        let Some(other) = leads.others.get_mut(&from) else { return };
-        other.on_answer(round, now);
-        other.on_match(index.min(last));
-        let inherits = leads.heir.is_some_and(|(heir, _)| heir == from) && other.matched == last;
-        self.decide(now, out);
-        self.answer_reads(out);
-        if inherits {
-            self.say(from, Body::TakeOver, out);
+        let RaftRole::Leader(leader) = &mut self.role else { return };
+        let Some(follower) = leader.followers.get_mut(&from) else { return };
+        follower.on_response(round, now);
+        follower.on_accepted(index.min(last));
+        let can_take_over = leader.transfer_target.is_some_and(|(target, _)| target == from)
+            && follower.matched == last;
+        self.advance_commit(now, out);
+        self.complete_reads(out);
+        if can_take_over {
+            self.send_body(from, RaftRpc::TimeoutNow, out);
         }
         self.send(from, false, now, out);
     }
 
-    pub(super) fn on_differ(
+    pub(super) fn on_append_rejected(
         &mut self,
         from: NodeId,
-        at: Index,
-        hint: Index,
+        at: LogIndex,
+        hint: LogIndex,
         round: u64,
-        now: Moment,
+        now: MonotonicMs,
         out: &mut Vec<Effect>,
     ) {
-        let Role::Leads(leads) = &mut self.role else { return };
-        let Some(other) = leads.others.get_mut(&from) else { return };
-        other.on_answer(round, now);
-        let is_news = other.on_differ(at, hint, now);
-        self.answer_reads(out);
-        if is_news {
+        let RaftRole::Leader(leader) = &mut self.role else { return };
+        let Some(follower) = leader.followers.get_mut(&from) else { return };
+        follower.on_response(round, now);
+        let is_new = follower.on_rejected(at, hint, now);
+        self.complete_reads(out);
+        if is_new {
             self.send(from, true, now, out);
         }
     }
 
-    /// Commits what a majority keeps.
-    fn decide(&mut self, now: Moment, out: &mut Vec<Effect>) {
-        let Role::Leads(leads) = &self.role else { return };
-        let (members, told) = self.log.members();
-        let matched = |node| match leads.others.get(&node) {
-            Some(other) => other.matched,
+    /// Commits the entries that a majority has persisted.
+    fn advance_commit(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
+        let RaftRole::Leader(leader) = &self.role else { return };
+        let (members, config_index) = self.log.members();
+        let matched = |node| match leader.followers.get(&node) {
+            Some(follower) => follower.matched,
             None if node == self.me => self.log.last().index,
-            None => Index(0),
+            None => LogIndex(0),
         };
-        let reached = match self.keeps(Rule::Both) {
-            true => members.reached(matched),
-            false => members.end().reached(matched),
+        let reached = match self.is_enabled(RaftRule::JointQuorum) {
+            true => members.quorum_value(matched),
+            false => members.leave_joint().quorum_value(matched),
         };
-        // An older one may be taken back by a later leader, however many have it (the paper's figure 8).
-        let is_own = self.log.term_at(reached) == Some(self.vow.term);
-        if reached <= self.committed || !is_own && self.keeps(Rule::OwnTerm) {
+        // A later leader may overwrite an entry of an older term, however many members have it
+        // (figure 8 of the paper).
+        let is_own = self.log.term_at(reached) == Some(self.hard_state.term);
+        if reached <= self.committed || !is_own && self.is_enabled(RaftRule::OwnTerm) {
             return;
         }
         self.commit(reached, out);
-        let is_settled = told <= self.committed;
-        self.answer_reads(out);
-        self.tell_decided(now, out);
-        if is_settled {
-            self.on_members_settled(now, out);
+        let is_config_committed = config_index <= self.committed;
+        self.complete_reads(out);
+        self.broadcast_commit(now, out);
+        if is_config_committed {
+            self.on_config_committed(now, out);
         }
     }
 
-    /// All learn at once what is decided, not only with the next beat.
-    fn tell_decided(&mut self, now: Moment, out: &mut Vec<Effect>) {
-        for node in self.others_now() {
+    /// Sends the commit index at once instead of with the next heartbeat.
+    fn broadcast_commit(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
+        for node in self.follower_ids() {
             self.send(node, true, now, out);
         }
     }
 
-    /// The newest change of the members is decided.
-    fn on_members_settled(&mut self, now: Moment, out: &mut Vec<Effect>) {
+    /// Runs when the newest configuration is committed.
+    fn on_config_committed(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
         let members = self.members().clone();
-        if members.is_changing() {
-            self.add(What::Members(members.end()), now, out);
+        if members.is_joint() {
+            self.append_own(EntryPayload::Members(members.leave_joint()), now, out);
         } else if !members.is_voter(self.me) {
-            // It led the group out of its own hands.
-            self.follow(None, now, out);
+            // The leader is no longer a voter, so it steps down.
+            self.become_follower(None, now, out);
         }
     }
 
-    pub(super) fn answer_reads(&mut self, out: &mut Vec<Effect>) {
-        let (asks, begins) = (self.keeps(Rule::Asks), self.keeps(Rule::Begun));
+    pub(super) fn complete_reads(&mut self, out: &mut Vec<Effect>) {
+        let (asks, begins) =
+            (self.is_enabled(RaftRule::ReadQuorum), self.is_enabled(RaftRule::ReadAfterNoop));
         let (me, committed, members) = (self.me, self.committed, self.log.members().0);
-        let Role::Leads(leads) = &mut self.role else { return };
-        while let Some(read) = leads.reads.front() {
+        let RaftRole::Leader(leader) = &mut self.role else { return };
+        while let Some(read) = leader.reads.front() {
             let follows = |node| {
-                let round = leads.others.get(&node).map_or(0, |other| other.round);
+                let round = leader.followers.get(&node).map_or(0, |follower| follower.round);
                 node == me || round >= read.round
             };
-            if begins && committed < leads.begun || asks && !members.is_majority(follows) {
+            if begins && committed < leader.first_index || asks && !members.is_majority(follows) {
                 return;
             }
-            out.push(Effect::Read(read.ticket));
-            leads.reads.pop_front();
+            out.push(Effect::ReadReady(read.read_id));
+            leader.reads.pop_front();
         }
     }
 
-    // ---- wishes ------------------------------------------------------------------------------------
+    // ---- client requests ----
 
-    fn leads(&mut self) -> Result<&mut Leads, Refused> {
+    fn leader_state(&mut self) -> Result<&mut LeaderState, ProposalError> {
         let leader = self.leader();
         match &mut self.role {
-            Role::Leads(leads) => Ok(leads),
-            _ => Err(Refused::Follows(leader)),
+            RaftRole::Leader(leads) => Ok(leads),
+            _ => Err(ProposalError::NotLeader(leader)),
         }
     }
 
-    /// Wants this in the log. It is decided when an entry with this very place is applied, and will never be
-    /// if another one has its index.
+    /// Proposes a command. It is committed when an entry with the returned id is applied, and never
+    /// will be if another entry takes its index.
     ///
     /// # Errors
-    /// See [`Refused`].
+    /// See [`ProposalError`].
     pub fn propose(
         &mut self,
-        wish: Bytes,
-        now: Moment,
+        command: Bytes,
+        now: MonotonicMs,
         out: &mut Vec<Effect>,
-    ) -> Result<Place, Refused> {
-        if self.leads()?.heir.is_some() {
-            return Err(Refused::Changing);
+    ) -> Result<LogId, ProposalError> {
+        if self.leader_state()?.transfer_target.is_some() {
+            return Err(ProposalError::ChangeInProgress);
         }
-        Ok(self.add(What::Wish(wish), now, out))
+        Ok(self.append_own(EntryPayload::Command(command), now, out))
     }
 
-    /// Wants to know when all that is decided by now has been applied here.
+    /// Starts a linearizable read (ReadIndex). It completes once everything committed by now is
+    /// applied locally.
     ///
     /// # Errors
-    /// See [`Refused`].
-    pub fn read(&mut self, ticket: u64, now: Moment, out: &mut Vec<Effect>) -> Result<(), Refused> {
-        let leads = self.leads()?;
-        let round = leads.round + 1;
-        leads.reads.push_back(Read { ticket, round });
-        self.call(now, out);
-        self.answer_reads(out);
+    /// See [`ProposalError`].
+    pub fn read(
+        &mut self,
+        read_id: u64,
+        now: MonotonicMs,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), ProposalError> {
+        let leader = self.leader_state()?;
+        let round = leader.round + 1;
+        leader.reads.push_back(PendingRead { read_id, round });
+        self.broadcast_heartbeat(now, out);
+        self.complete_reads(out);
         Ok(())
     }
 
-    /// Wants these members. They decide alone once no change is under way any more.
+    /// Starts a configuration change. The new voters decide alone once the joint phase has ended.
     ///
     /// # Errors
-    /// See [`Refused`].
-    pub fn change(
+    /// See [`ProposalError`].
+    pub fn change_members(
         &mut self,
         voters: BTreeSet<NodeId>,
         learners: BTreeSet<NodeId>,
-        now: Moment,
+        now: MonotonicMs,
         out: &mut Vec<Effect>,
-    ) -> Result<Place, Refused> {
-        let is_busy = self.leads()?.heir.is_some();
-        let (members, told) = self.log.members();
+    ) -> Result<LogId, ProposalError> {
+        let is_busy = self.leader_state()?.transfer_target.is_some();
+        let (members, config_index) = self.log.members();
         if voters.is_empty() {
-            return Err(Refused::Nobody);
+            return Err(ProposalError::NoVoter);
         }
-        if is_busy || members.is_changing() || told > self.committed {
-            return Err(Refused::Changing);
+        if is_busy || members.is_joint() || config_index > self.committed {
+            return Err(ProposalError::ChangeInProgress);
         }
-        let next = members.begin(voters, learners);
-        Ok(self.add(What::Members(next), now, out))
+        let next = members.enter_joint(voters, learners);
+        Ok(self.append_own(EntryPayload::Members(next), now, out))
     }
 
-    /// Wants another voter to lead, as soon as that one has everything.
+    /// Transfers leadership to another voter as soon as it has the whole log.
     ///
     /// # Errors
-    /// See [`Refused`].
-    pub fn hand_over(
+    /// See [`ProposalError`].
+    pub fn transfer_leadership(
         &mut self,
-        heir: NodeId,
-        now: Moment,
+        target: NodeId,
+        now: MonotonicMs,
         out: &mut Vec<Effect>,
-    ) -> Result<(), Refused> {
-        let (last, until) = (self.log.last().index, Moment(now.0 + self.pace.patience_ms));
-        let may_lead = self.members().is_voter(heir);
-        let leads = self.leads()?;
-        let Some(other) = leads.others.get(&heir).filter(|_| may_lead) else {
-            return Err(Refused::Nobody);
+    ) -> Result<(), ProposalError> {
+        let (last, until) =
+            (self.log.last().index, MonotonicMs(now.0 + self.timing.election_timeout_ms));
+        let may_lead = self.members().is_voter(target);
+        let leader = self.leader_state()?;
+        let Some(follower) = leader.followers.get(&target).filter(|_| may_lead) else {
+            return Err(ProposalError::NoVoter);
         };
-        let is_ready = other.matched == last;
-        leads.heir = Some((heir, until));
+        let is_ready = follower.matched == last;
+        leader.transfer_target = Some((target, until));
         if is_ready {
-            self.say(heir, Body::TakeOver, out);
+            self.send_body(target, RaftRpc::TimeoutNow, out);
         }
         Ok(())
     }

@@ -1,12 +1,12 @@
-//! The log of a group: entries behind a snapshot.
+//! The Raft log: a snapshot and the entries after it.
 //!
 //! ```text
-//!  snapshot: what all entries up to here made │ entry │ entry │ … │ last
-//!                                         last ┘
+//!  snapshot: state after all entries up to here │ entry │ entry │ … │ last
+//!                                          last ┘
 //! ```
 //!
-//! A member goes by the newest [`Config`] in its log, committed or not: entries that are taken back take theirs
-//! with them.
+//! A member uses the newest [`RaftConfig`] in its log, committed or not. Truncating an entry also
+//! reverts its configuration.
 
 use std::collections::VecDeque;
 
@@ -14,200 +14,203 @@ use bytes::Bytes;
 
 use crate::base::id::NodeId;
 
-use super::config::Config;
+use super::config::RaftConfig;
 
-/// The time of one leader, at most.
+/// A Raft term. Each has at most one leader.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Term(pub u64);
 
-/// The number of an entry. The first is 1.
+/// The index of a log entry. The first is 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub struct Index(pub u64);
+pub struct LogIndex(pub u64);
 
-impl Index {
-    /// The one behind it.
+impl LogIndex {
+    /// The following index.
     #[must_use]
-    pub const fn next(self) -> Index {
-        Index(self.0 + 1)
+    pub const fn next(self) -> LogIndex {
+        LogIndex(self.0 + 1)
     }
 }
 
-/// One entry among all logs: two that have the same place are the same, and so is all before them.
-/// Of two logs, that with the greater last place knows more.
+/// Identifies an entry across all logs: entries with the same id are equal, and so are all entries
+/// before them. The log with the greater last id is more up to date.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub struct Place {
-    /// When it was made.
+pub struct LogId {
+    /// The term in which the entry was created.
     pub term: Term,
-    /// Its number.
-    pub index: Index,
+    /// The entry's index.
+    pub index: LogIndex,
 }
 
-/// What an entry says.
+/// The content of a log entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum What {
-    /// A leader begins.
-    Begun,
-    /// The group's members are these.
-    Members(Config),
-    /// Whatever the log is about.
-    Wish(Bytes),
+pub enum EntryPayload {
+    /// The no-op that a new leader appends.
+    Noop,
+    /// A new configuration.
+    Members(RaftConfig),
+    /// An opaque command for the application.
+    Command(Bytes),
 }
 
-/// An entry.
+/// A log entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Entry {
-    /// When it was made.
+pub struct LogEntry {
+    /// The term in which it was created.
     pub term: Term,
-    /// What it says.
-    pub what: What,
+    /// Its content.
+    pub payload: EntryPayload,
 }
 
-impl Entry {
-    /// Bytes that it takes, more or less.
+impl LogEntry {
+    /// Approximate size in bytes.
     fn size(&self) -> usize {
-        match &self.what {
-            What::Begun | What::Members(_) => 64,
-            What::Wish(bytes) => 16 + bytes.len(),
+        match &self.payload {
+            EntryPayload::Noop | EntryPayload::Members(_) => 64,
+            EntryPayload::Command(bytes) => 16 + bytes.len(),
         }
     }
 }
 
-/// What the entries up to a place have made.
+/// The state after applying a prefix of the log.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Snapshot {
-    /// The last of them.
-    pub last: Place,
-    /// The members at that place.
-    pub members: Config,
-    /// What they made of what the log is about.
+pub struct RaftSnapshot {
+    /// The last included entry.
+    pub last: LogId,
+    /// The configuration at that entry.
+    pub members: RaftConfig,
+    /// The application state.
     pub state: Bytes,
 }
 
-impl Snapshot {
-    /// What a group begins with, on each of its first members alike.
-    pub fn founding(members: Config, state: Bytes) -> Snapshot {
-        // Above the empty log of who joins later, so that it is sent this.
-        Snapshot { last: Place { term: Term(0), index: Index(1) }, members, state }
+impl RaftSnapshot {
+    /// The initial snapshot, identical on all initial members.
+    pub fn initial(members: RaftConfig, state: Bytes) -> RaftSnapshot {
+        // Ahead of the empty log of a later joiner, so that the joiner is sent this snapshot.
+        RaftSnapshot { last: LogId { term: Term(0), index: LogIndex(1) }, members, state }
     }
 }
 
-/// See the head of this file.
+/// A snapshot and the entries after it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Log {
-    snapshot: Snapshot,
-    entries: VecDeque<Entry>,
-    /// Where its entries speak of members.
-    members: Vec<Index>,
+pub struct RaftLog {
+    snapshot: RaftSnapshot,
+    entries: VecDeque<LogEntry>,
+    /// Indexes of the configuration entries.
+    members: Vec<LogIndex>,
 }
 
-impl Log {
-    /// A snapshot, and what came after it.
-    pub fn new(snapshot: Snapshot, entries: impl IntoIterator<Item = Entry>) -> Log {
-        let mut log = Log { snapshot, ..Log::default() };
+impl RaftLog {
+    /// Creates a log from a snapshot and the entries after it.
+    pub fn new(snapshot: RaftSnapshot, entries: impl IntoIterator<Item = LogEntry>) -> RaftLog {
+        let mut log = RaftLog { snapshot, ..RaftLog::default() };
         log.append(entries);
         log
     }
 
-    /// What it begins with.
-    pub fn snapshot(&self) -> &Snapshot {
+    /// The snapshot that the log starts with.
+    pub fn snapshot(&self) -> &RaftSnapshot {
         &self.snapshot
     }
 
-    /// The place of the newest entry.
-    pub fn last(&self) -> Place {
-        let index = Index(self.snapshot.last.index.0 + self.entries.len() as u64);
+    /// The id of the last entry.
+    pub fn last(&self) -> LogId {
+        let index = LogIndex(self.snapshot.last.index.0 + self.entries.len() as u64);
         let term = self.entries.back().map_or(self.snapshot.last.term, |entry| entry.term);
-        Place { term, index }
+        LogId { term, index }
     }
 
-    fn position(&self, index: Index) -> Option<usize> {
+    fn position(&self, index: LogIndex) -> Option<usize> {
         Some(index.0.checked_sub(self.snapshot.last.index.0 + 1)? as usize)
     }
 
-    /// An entry; `None` if it is not there, or in the snapshot.
-    pub fn entry(&self, index: Index) -> Option<&Entry> {
+    /// The entry at `index`; `None` if it is missing or compacted.
+    pub fn entry(&self, index: LogIndex) -> Option<&LogEntry> {
         self.entries.get(self.position(index)?)
     }
 
-    /// When an entry was made; `None` if that is not known here.
-    pub fn term_at(&self, index: Index) -> Option<Term> {
+    /// The term of the entry at `index`, if known.
+    pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index == self.snapshot.last.index {
             return Some(self.snapshot.last.term);
         }
         self.entry(index).map(|entry| entry.term)
     }
 
-    /// The last entry up to `index` that is of another term than that one, or what the snapshot ends with.
-    pub fn before_term_of(&self, index: Index) -> Index {
+    /// The last index before `index` that has a different term, or the end of the snapshot.
+    pub fn before_term_of(&self, index: LogIndex) -> LogIndex {
         let term = self.term_at(index);
         let mut at = index;
         while at > self.snapshot.last.index && self.term_at(at) == term {
-            at = Index(at.0 - 1);
+            at = LogIndex(at.0 - 1);
         }
         at
     }
 
-    /// The members by the newest entry that tells them, and its number.
-    pub fn members(&self) -> (&Config, Index) {
-        let told = self.members.last().and_then(|index| match &self.entry(*index)?.what {
-            What::Members(config) => Some((config, *index)),
+    /// The newest configuration and its index.
+    pub fn members(&self) -> (&RaftConfig, LogIndex) {
+        let newest = self.members.last().and_then(|index| match &self.entry(*index)?.payload {
+            EntryPayload::Members(config) => Some((config, *index)),
             _ => None,
         });
-        told.unwrap_or((&self.snapshot.members, self.snapshot.last.index))
+        newest.unwrap_or((&self.snapshot.members, self.snapshot.last.index))
     }
 
-    /// Whether `node` votes by the members at `index`, or by any that were told since.
-    pub fn is_voter_since(&self, index: Index, node: NodeId) -> bool {
-        let told = |index: Index| match &self.entry(index)?.what {
-            What::Members(config) => Some(config),
-            What::Begun | What::Wish(_) => None,
+    /// Whether `node` is a voter in the configuration at `index` or in any later one.
+    pub fn is_voter_since(&self, index: LogIndex, node: NodeId) -> bool {
+        let config_at = |index: LogIndex| match &self.entry(index)?.payload {
+            EntryPayload::Members(config) => Some(config),
+            EntryPayload::Noop | EntryPayload::Command(_) => None,
         };
-        let before = self.members.partition_point(|told| *told <= index);
-        let at = before.checked_sub(1).and_then(|at| told(self.members[at]));
-        let since = self.members[before..].iter().filter_map(|index| told(*index));
+        let before = self.members.partition_point(|config_at| *config_at <= index);
+        let at = before.checked_sub(1).and_then(|at| config_at(self.members[at]));
+        let since = self.members[before..].iter().filter_map(|index| config_at(*index));
         since.chain([at.unwrap_or(&self.snapshot.members)]).any(|config| config.is_voter(node))
     }
 
-    /// Entries behind `index`: as many as `bytes` have room for, one at least.
-    pub fn behind(&self, index: Index, bytes: usize) -> Vec<Entry> {
+    /// The entries after `index`, up to about `bytes` in size, but at least one if there is any.
+    pub fn entries_after(&self, index: LogIndex, bytes: usize) -> Vec<LogEntry> {
         let Some(from) = self.position(index.next()) else { return Vec::new() };
-        let mut room = bytes.max(1);
-        let fits = |entry: &&Entry| {
-            let fits = room > 0;
-            room = room.saturating_sub(entry.size());
+        let mut budget = bytes.max(1);
+        let fits = |entry: &&LogEntry| {
+            let fits = budget > 0;
+            budget = budget.saturating_sub(entry.size());
             fits
         };
         self.entries.iter().skip(from).take_while(fits).cloned().collect()
     }
 
     /// Appends entries.
-    pub fn append(&mut self, entries: impl IntoIterator<Item = Entry>) {
+    pub fn append(&mut self, entries: impl IntoIterator<Item = LogEntry>) {
         for entry in entries {
-            if matches!(entry.what, What::Members(_)) {
+            if matches!(entry.payload, EntryPayload::Members(_)) {
                 self.members.push(self.last().index.next());
             }
             self.entries.push_back(entry);
         }
     }
 
-    /// Takes back what stands behind `index`.
-    pub fn cut(&mut self, index: Index) {
+    /// Removes the entries after `index`.
+    pub fn truncate_after(&mut self, index: LogIndex) {
         let keep = self.position(index.next()).unwrap_or_default();
         self.entries.truncate(keep);
-        self.members.retain(|told| *told <= index);
+        self.members.retain(|at| *at <= index);
     }
 
-    /// Entries up to `index` have made `state`, and need not be kept. `false`: they are not there.
-    pub fn compact(&mut self, index: Index, state: Bytes) -> bool {
+    /// Replaces the entries up to `index` by a snapshot of `state`. Returns `false` if `index` is
+    /// not in the log.
+    pub fn compact(&mut self, index: LogIndex, state: Bytes) -> bool {
         let Some(term) = self.term_at(index) else { return false };
         let mut members = self.snapshot.members.clone();
         for _ in self.snapshot.last.index.0..index.0 {
-            if let Some(Entry { what: What::Members(told), .. }) = self.entries.pop_front() {
-                members = told;
+            if let Some(LogEntry { payload: EntryPayload::Members(newer), .. }) =
+                self.entries.pop_front()
+            {
+                members = newer;
             }
         }
-        self.members.retain(|told| *told > index);
-        self.snapshot = Snapshot { last: Place { term, index }, members, state };
+        self.members.retain(|newer| *newer > index);
+        self.snapshot = RaftSnapshot { last: LogId { term, index }, members, state };
         true
     }
 }
@@ -216,67 +219,70 @@ impl Log {
 mod tests {
     use super::*;
 
-    fn entry(term: u64, what: What) -> Entry {
-        Entry { term: Term(term), what }
+    fn entry(term: u64, payload: EntryPayload) -> LogEntry {
+        LogEntry { term: Term(term), payload }
     }
 
-    fn of(node: u16) -> Config {
-        Config::of([NodeId(node)])
+    fn of(node: u16) -> RaftConfig {
+        RaftConfig::of([NodeId(node)])
     }
 
-    fn log() -> Log {
+    fn log() -> RaftLog {
         let entries = [
-            entry(1, What::Begun),
-            entry(1, What::Members(of(2))),
-            entry(3, What::Wish(Bytes::from_static(b"a wish"))),
-            entry(3, What::Members(of(3))),
+            entry(1, EntryPayload::Noop),
+            entry(1, EntryPayload::Members(of(2))),
+            entry(3, EntryPayload::Command(Bytes::from_static(b"a wish"))),
+            entry(3, EntryPayload::Members(of(3))),
         ];
-        Log::new(Snapshot::founding(of(1), Bytes::new()), entries)
+        RaftLog::new(RaftSnapshot::initial(of(1), Bytes::new()), entries)
     }
 
     #[test]
-    fn members_are_those_of_the_newest_entry_that_is_left() {
+    fn config_follows_newest_remaining_entry() {
         let mut log = log();
-        assert_eq!(log.members(), (&of(3), Index(5)));
-        let voters = |log: &Log, since| {
+        assert_eq!(log.members(), (&of(3), LogIndex(5)));
+        let voters = |log: &RaftLog, since| {
             (1..=3)
-                .filter(|node| log.is_voter_since(Index(since), NodeId(*node)))
+                .filter(|node| log.is_voter_since(LogIndex(since), NodeId(*node)))
                 .collect::<Vec<_>>()
         };
         assert_eq!(
             [1, 2, 3, 4, 5].map(|since| voters(&log, since)),
             [vec![1, 2, 3], vec![1, 2, 3], vec![2, 3], vec![2, 3], vec![3]]
         );
-        log.cut(Index(4));
-        assert_eq!(log.members(), (&of(2), Index(3)));
-        log.cut(Index(2));
-        assert_eq!(log.members(), (&of(1), Index(1)));
-        assert_eq!(log.last(), Place { term: Term(1), index: Index(2) });
+        log.truncate_after(LogIndex(4));
+        assert_eq!(log.members(), (&of(2), LogIndex(3)));
+        log.truncate_after(LogIndex(2));
+        assert_eq!(log.members(), (&of(1), LogIndex(1)));
+        assert_eq!(log.last(), LogId { term: Term(1), index: LogIndex(2) });
     }
 
     #[test]
-    fn a_compacted_log_says_the_same_of_what_is_left() {
+    fn compaction_preserves_remaining_entries() {
         let whole = log();
-        for index in (1..=5).map(Index) {
+        for index in (1..=5).map(LogIndex) {
             let mut log = whole.clone();
             assert!(log.compact(index, Bytes::from_static(b"made")));
             assert_eq!((log.last(), log.members().0), (whole.last(), whole.members().0));
-            for later in (index.0..=6).map(Index) {
+            for later in (index.0..=6).map(LogIndex) {
                 assert_eq!(log.term_at(later), whole.term_at(later));
-                assert_eq!(log.behind(later, usize::MAX), whole.behind(later, usize::MAX));
+                assert_eq!(
+                    log.entries_after(later, usize::MAX),
+                    whole.entries_after(later, usize::MAX)
+                );
             }
-            assert!(!log.compact(Index(6), Bytes::new()));
+            assert!(!log.compact(LogIndex(6), Bytes::new()));
         }
     }
 
     #[test]
-    fn entries_go_as_room_allows_and_one_always() {
+    fn entries_after_respects_size_but_returns_at_least_one() {
         let log = log();
-        assert_eq!(log.behind(Index(1), 0).len(), 1);
-        assert_eq!(log.behind(Index(1), 1).len(), 1);
-        assert_eq!(log.behind(Index(1), 65).len(), 2);
-        assert_eq!(log.behind(Index(5), 100), []);
-        assert_eq!(log.before_term_of(Index(5)), Index(3));
-        assert_eq!(log.before_term_of(Index(3)), Index(1));
+        assert_eq!(log.entries_after(LogIndex(1), 0).len(), 1);
+        assert_eq!(log.entries_after(LogIndex(1), 1).len(), 1);
+        assert_eq!(log.entries_after(LogIndex(1), 65).len(), 2);
+        assert_eq!(log.entries_after(LogIndex(5), 100), []);
+        assert_eq!(log.before_term_of(LogIndex(5)), LogIndex(3));
+        assert_eq!(log.before_term_of(LogIndex(3)), LogIndex(1));
     }
 }

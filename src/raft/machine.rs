@@ -1,378 +1,421 @@
-//! A member of a group. See [`super`] for its states.
+//! The Raft state machine of one member. See [`super`] for its states.
 //!
-//! Invariants: what it is told to keep, it has kept before anything that it is told later leaves. Who cannot
-//! do one of the effects does none of those behind it, and stops as if the power had failed. At most one
-//! leader in a term; what is committed is in every later leader's log.
+//! Invariants: the driver handles effects in order, so state is persisted before any later message
+//! is sent. If an effect fails, the driver skips all later ones and stops as if the power had
+//! failed. There is at most one leader per term, and every committed entry is in every later
+//! leader's log.
 
 use std::collections::BTreeMap;
 use std::mem;
 
 use bytes::Bytes;
 
-use crate::base::chance::Chance;
+use crate::base::chance::SplitMix64;
 use crate::base::id::NodeId;
-use crate::base::time::Moment;
+use crate::base::time::MonotonicMs;
 
-use super::config::Config;
-use super::leading::Leads;
-use super::log::{Entry, Index, Log, Place, Snapshot, Term, What};
-use super::message::{Body, Message};
+use super::config::RaftConfig;
+use super::leading::LeaderState;
+use super::log::{EntryPayload, LogEntry, LogId, LogIndex, RaftLog, RaftSnapshot, Term};
+use super::message::{Message, RaftRpc};
 
-/// What a member has promised for a term. It is kept on disk.
+/// The term and vote, which must be persisted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Vow {
-    /// The newest term that it knows.
+pub struct HardState {
+    /// The current term.
     pub term: Term,
-    /// For whom it voted then.
-    pub voted: Option<NodeId>,
+    /// The candidate voted for in that term.
+    pub voted_for: Option<NodeId>,
 }
 
-/// How long the members wait for each other.
+/// Raft's timeouts.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
-    /// A leader speaks to all so often, in ms.
-    pub beat_ms: u64,
-    /// Who hears nothing of a leader for so long, and up to twice as long, wants to be one.
-    pub patience_ms: u64,
+pub struct RaftTiming {
+    /// Interval between a leader's heartbeats.
+    pub heartbeat_ms: u64,
+    /// A follower campaigns after one to two times this long without a leader.
+    pub election_timeout_ms: u64,
 }
 
-/// What is to be done, in this order.
+/// Work for the driver, to be done in order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// Keep this in place of the last one.
-    Vow(Vow),
-    /// Keep these entries behind this one, in place of whatever stands there.
-    Append(Index, Vec<Entry>),
-    /// Keep this in place of the log up to its last entry.
-    Compact(Snapshot),
-    /// The same for another member's snapshot. What the log is about becomes what this says.
+    /// Persist the term and vote.
+    SaveHardState(HardState),
+    /// Persist these entries after this index, replacing any that are there.
+    Append(LogIndex, Vec<LogEntry>),
+    /// Persist this snapshot in place of the entries that it covers.
+    Compact(RaftSnapshot),
+    /// Persist a snapshot from the leader, and reset the application state to it.
     Restore {
-        /// What is to be kept.
-        snapshot: Snapshot,
-        /// It takes the place of the entries behind it, too.
-        is_all: bool,
+        /// The snapshot.
+        snapshot: RaftSnapshot,
+        /// Whether the entries after the snapshot are discarded too.
+        replaces_log: bool,
     },
-    /// Say this to a member.
+    /// Send this message to a member.
     Send(NodeId, Message),
-    /// This entry is decided: do what it says.
-    Apply(Index, Entry),
-    /// All that was decided before this read was asked for has been applied.
-    Read(u64),
-    /// This read is not known to see all: it is to be asked for again.
-    Unread(u64),
+    /// Apply this committed entry.
+    Apply(LogIndex, LogEntry),
+    /// Everything committed before this read started has been applied.
+    ReadReady(u64),
+    /// Leadership was lost before this read was confirmed; the caller must retry it.
+    ReadAborted(u64),
 }
 
-/// Why a wish was not taken. Nothing was changed.
+/// Why a request was rejected. Nothing was changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Refused {
-    /// Another one leads, if that is known.
-    Follows(Option<NodeId>),
-    /// The group's members are changing, or the leader hands over.
-    Changing,
-    /// There would be nobody to decide.
-    Nobody,
+pub enum ProposalError {
+    /// This member is not the leader. Holds the leader, if known.
+    NotLeader(Option<NodeId>),
+    /// A configuration change or leadership transfer is in progress.
+    ChangeInProgress,
+    /// The new configuration has no voters, or the transfer target is not another voter.
+    NoVoter,
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Role {
-    Follows {
+pub(super) enum RaftRole {
+    Follower {
         leader: Option<NodeId>,
     },
-    /// It asks, or has asked, for votes.
-    Runs {
-        asks: bool,
+    /// Campaigning, in the pre-vote phase or the election itself.
+    Candidate {
+        is_pre_vote: bool,
         votes: BTreeMap<NodeId, bool>,
     },
-    Leads(Leads),
+    Leader(LeaderState),
 }
 
-/// What the simulation takes away to see that it is needed.
+/// Safety rules that the simulation disables to prove that they are needed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Rule {
-    /// Only entries of the leader's own term are decided by counting who has them.
+pub(super) enum RaftRule {
+    /// Only entries of the leader's own term are committed by counting replicas.
     OwnTerm,
-    /// Only who knows as much as the voter is voted for.
-    Knows,
-    /// One vote a term.
+    /// A vote is granted only to a candidate whose log is at least as up to date.
+    UpToDateLog,
+    /// One vote per term.
     OneVote,
-    /// Reads wait until a majority still follows.
-    Asks,
-    /// Reads wait until the leader knows what is decided.
-    Begun,
-    /// While the members change, both the old and the new ones decide.
-    Both,
+    /// A read waits until a majority confirms leadership.
+    ReadQuorum,
+    /// A read waits until the leader's first entry is committed.
+    ReadAfterNoop,
+    /// A joint configuration needs majorities of both the old and the new voters.
+    JointQuorum,
     /// A vote that arrives after the election timeout is not counted.
-    Timely,
+    VoteDeadline,
 }
 
-/// See the head of this file.
+/// One member of a Raft group.
 #[derive(Clone, Debug)]
 pub struct Raft {
     pub(super) me: NodeId,
-    pub(super) pace: Pace,
-    chance: Chance,
-    pub(super) vow: Vow,
-    pub(super) log: Log,
-    pub(super) committed: Index,
-    pub(super) role: Role,
-    /// When it does something by itself.
-    pub(super) due: Moment,
-    /// When a leader last spoke.
-    heard: Option<Moment>,
+    pub(super) timing: RaftTiming,
+    rng: SplitMix64,
+    pub(super) hard_state: HardState,
+    pub(super) log: RaftLog,
+    pub(super) committed: LogIndex,
+    pub(super) role: RaftRole,
+    /// When the election or heartbeat timer fires.
+    pub(super) timer_at: MonotonicMs,
+    /// When the last message from a leader arrived.
+    leader_seen_at: Option<MonotonicMs>,
     #[cfg(test)]
-    pub(super) without: Option<Rule>,
+    pub(super) disabled_rule: Option<RaftRule>,
 }
 
 impl Raft {
-    /// A member that begins, or goes on with what it kept. All that it applied is applied again, from the
-    /// snapshot on.
-    pub fn new(me: NodeId, vow: Vow, log: Log, pace: Pace, seed: u64, now: Moment) -> Raft {
+    /// Starts a member from its persistent state. Entries after the snapshot will be applied again.
+    pub fn new(
+        me: NodeId,
+        hard_state: HardState,
+        log: RaftLog,
+        timing: RaftTiming,
+        seed: u64,
+        now: MonotonicMs,
+    ) -> Raft {
         let mut raft = Raft {
             me,
-            pace,
-            chance: Chance::new(seed),
-            vow,
+            timing,
+            rng: SplitMix64::new(seed),
+            hard_state,
             committed: log.snapshot().last.index,
             log,
-            role: Role::Follows { leader: None },
-            due: now,
-            heard: None,
+            role: RaftRole::Follower { leader: None },
+            timer_at: now,
+            leader_seen_at: None,
             #[cfg(test)]
-            without: None,
+            disabled_rule: None,
         };
-        raft.wait(now);
+        raft.reset_election_timer(now);
         raft
     }
 
     #[cfg(test)]
-    pub(super) fn keeps(&self, rule: Rule) -> bool {
-        self.without != Some(rule)
+    pub(super) fn is_enabled(&self, rule: RaftRule) -> bool {
+        self.disabled_rule != Some(rule)
     }
 
     #[cfg(not(test))]
     #[expect(clippy::unused_self, reason = "the simulation takes rules away")]
-    pub(super) const fn keeps(&self, _rule: Rule) -> bool {
+    pub(super) const fn is_enabled(&self, _rule: RaftRule) -> bool {
         true
     }
 
-    // ---- what it is --------------------------------------------------------------------------------
+    // ---- accessors ----
 
-    /// When it is to be told of the time, at the latest.
-    pub fn deadline(&self) -> Moment {
-        self.due
+    /// The latest time at which `on_time` must be called.
+    pub fn deadline(&self) -> MonotonicMs {
+        self.timer_at
     }
 
-    /// What it has promised.
-    pub fn vow(&self) -> Vow {
-        self.vow
+    /// The term and vote.
+    pub fn hard_state(&self) -> HardState {
+        self.hard_state
     }
 
-    /// The newest term that it knows.
+    /// The current term.
     pub fn term(&self) -> Term {
-        self.vow.term
+        self.hard_state.term
     }
 
-    /// Who leads, as far as is known.
+    /// The current leader, if known.
     pub fn leader(&self) -> Option<NodeId> {
         match &self.role {
-            Role::Follows { leader } => *leader,
-            Role::Runs { .. } => None,
-            Role::Leads(_) => Some(self.me),
+            RaftRole::Follower { leader } => *leader,
+            RaftRole::Candidate { .. } => None,
+            RaftRole::Leader(_) => Some(self.me),
         }
     }
 
-    /// Its log.
-    pub fn log(&self) -> &Log {
+    /// The log.
+    pub fn log(&self) -> &RaftLog {
         &self.log
     }
 
-    /// What is decided.
-    pub fn committed(&self) -> Index {
+    /// The commit index.
+    pub fn committed(&self) -> LogIndex {
         self.committed
     }
 
-    /// The members, by the newest entry that tells them.
-    pub fn members(&self) -> &Config {
+    /// The newest configuration in the log.
+    pub fn members(&self) -> &RaftConfig {
         self.log.members().0
     }
 
-    /// How far each other member is, if this one leads.
-    pub fn others(&self) -> impl Iterator<Item = (NodeId, Index)> + '_ {
+    /// The match index of every other member; empty unless this one leads.
+    pub fn follower_progress(&self) -> impl Iterator<Item = (NodeId, LogIndex)> + '_ {
         let others = match &self.role {
-            Role::Leads(leads) => Some(&leads.others),
+            RaftRole::Leader(leader) => Some(&leader.followers),
             _ => None,
         };
         others.into_iter().flatten().map(|(node, progress)| (*node, progress.matched))
     }
 
-    /// It may have voted in this term and not know for whom: it does so for nobody else.
-    pub fn abstain(&mut self, now: Moment, out: &mut Vec<Effect>) {
-        let voted = self.vow.voted.or(Some(self.me));
-        self.swear(Vow { voted, ..self.vow }, out);
-        self.wait(now);
+    /// Gives up the vote of this term, for a member that may have cast it and lost the record.
+    pub fn abstain(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
+        let voted_for = self.hard_state.voted_for.or(Some(self.me));
+        self.set_hard_state(HardState { voted_for, ..self.hard_state }, out);
+        self.reset_election_timer(now);
     }
 
-    /// Goes on with another member's log in place of its own, which is to be kept. Only for one that has promised
-    /// nothing since it began.
-    pub fn begin_with(&mut self, log: Log, now: Moment) {
+    /// Replaces the log by another member's; the caller must persist it. Only valid if this member
+    /// has neither voted nor acknowledged entries since it started.
+    pub fn replace_log(&mut self, log: RaftLog, now: MonotonicMs) {
         (self.committed, self.log) = (log.snapshot().last.index, log);
-        self.role = Role::Follows { leader: None };
-        self.wait(now);
+        self.role = RaftRole::Follower { leader: None };
+        self.reset_election_timer(now);
     }
 
-    // ---- time --------------------------------------------------------------------------------------
+    // ---- timers ----
 
-    /// Waits anew for a leader, by chance for another time than the others.
-    pub(super) fn wait(&mut self, now: Moment) {
-        let patience = self.pace.patience_ms;
-        self.due = Moment(now.0 + patience + self.chance.draw() % (patience + 1));
+    /// Restarts the election timer with a randomised timeout.
+    pub(super) fn reset_election_timer(&mut self, now: MonotonicMs) {
+        let timeout_ms = self.timing.election_timeout_ms;
+        self.timer_at = MonotonicMs(now.0 + timeout_ms + self.rng.next_u64() % (timeout_ms + 1));
     }
 
-    /// Time has passed.
-    pub fn on_time(&mut self, now: Moment, out: &mut Vec<Effect>) {
-        if now < self.due {
+    /// Advances the clock: campaigns or sends heartbeats when the timer has fired.
+    pub fn on_time(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
+        if now < self.timer_at {
             return;
         }
-        let Role::Leads(leads) = &mut self.role else {
-            return self.run(true, now, out);
+        let RaftRole::Leader(leader) = &mut self.role else {
+            return self.campaign(true, now, out);
         };
-        if leads.heir.is_some_and(|(_, until)| until <= now) {
-            leads.heir = None;
+        if leader.transfer_target.is_some_and(|(_, until)| until <= now) {
+            leader.transfer_target = None;
         }
-        let is_heard = |node| {
-            let heard = leads.others.get(&node).map(|other| other.heard);
-            node == self.me || heard.is_some_and(|heard| now.since(heard) < self.pace.patience_ms)
+        let is_responsive = |node| {
+            let seen_at = leader.followers.get(&node).map(|other| other.responded_at);
+            node == self.me
+                || seen_at
+                    .is_some_and(|seen_at| now.since(seen_at) < self.timing.election_timeout_ms)
         };
-        if !self.log.members().0.is_majority(is_heard) {
-            // Others may have a leader of their own by now.
-            self.follow(None, now, out);
+        if !self.log.members().0.is_majority(is_responsive) {
+            // Check quorum: the others may have elected another leader by now.
+            self.become_follower(None, now, out);
             return;
         }
-        self.due = Moment(now.0 + self.pace.beat_ms);
-        self.call(now, out);
+        self.timer_at = MonotonicMs(now.0 + self.timing.heartbeat_ms);
+        self.broadcast_heartbeat(now, out);
     }
 
-    /// Time has passed for one that must not lead: it only waits for a leader no longer than others do.
-    pub fn forget_silent_leader(&mut self, now: Moment) {
-        if now >= self.due {
-            self.role = Role::Follows { leader: None };
-            self.wait(now);
+    /// Advances the clock of a member that must not campaign: it only forgets the leader after the
+    /// election timeout.
+    pub fn forget_silent_leader(&mut self, now: MonotonicMs) {
+        if now >= self.timer_at {
+            self.role = RaftRole::Follower { leader: None };
+            self.reset_election_timer(now);
         }
     }
 
-    // ---- elections ---------------------------------------------------------------------------------
+    // ---- elections ----
 
-    pub(super) fn say(&self, to: NodeId, body: Body, out: &mut Vec<Effect>) {
-        out.push(Effect::Send(to, Message { term: self.vow.term, body }));
+    pub(super) fn send_body(&self, to: NodeId, body: RaftRpc, out: &mut Vec<Effect>) {
+        out.push(Effect::Send(to, Message { term: self.hard_state.term, body }));
     }
 
-    fn swear(&mut self, vow: Vow, out: &mut Vec<Effect>) {
-        if self.vow != vow {
-            self.vow = vow;
-            out.push(Effect::Vow(vow));
+    fn set_hard_state(&mut self, hard_state: HardState, out: &mut Vec<Effect>) {
+        if self.hard_state != hard_state {
+            self.hard_state = hard_state;
+            out.push(Effect::SaveHardState(hard_state));
         }
     }
 
-    /// Follows whoever leads in this term.
-    pub(super) fn follow(&mut self, leader: Option<NodeId>, now: Moment, out: &mut Vec<Effect>) {
-        let before = mem::replace(&mut self.role, Role::Follows { leader });
-        if let Role::Leads(leads) = before {
-            out.extend(leads.unread());
+    /// Becomes a follower in the current term.
+    pub(super) fn become_follower(
+        &mut self,
+        leader: Option<NodeId>,
+        now: MonotonicMs,
+        out: &mut Vec<Effect>,
+    ) {
+        let before = mem::replace(&mut self.role, RaftRole::Follower { leader });
+        if let RaftRole::Leader(leads) = before {
+            out.extend(leads.abort_reads());
         }
-        self.wait(now);
+        self.reset_election_timer(now);
     }
 
-    /// Whether a leader spoke so lately that nobody needs another one.
-    fn has_leader(&self, now: Moment) -> bool {
-        let is_fresh = self.heard.is_some_and(|heard| now.since(heard) < self.pace.patience_ms);
-        matches!(self.role, Role::Leads(_)) || self.leader().is_some() && is_fresh
+    /// Whether a leader was active recently enough to reject other candidates.
+    fn has_leader(&self, now: MonotonicMs) -> bool {
+        let is_fresh = self
+            .leader_seen_at
+            .is_some_and(|seen_at| now.since(seen_at) < self.timing.election_timeout_ms);
+        matches!(self.role, RaftRole::Leader(_)) || self.leader().is_some() && is_fresh
     }
 
-    /// Wants to lead. First it `asks` whether it would be elected: a member that was cut off disturbs nobody.
-    fn run(&mut self, asks: bool, now: Moment, out: &mut Vec<Effect>) {
-        self.wait(now);
-        if !self.may_lead() {
-            self.role = Role::Follows { leader: None };
+    /// Starts a campaign. With `is_pre_vote` it begins with a pre-vote, so that a partitioned
+    /// member does not disrupt the group.
+    fn campaign(&mut self, is_pre_vote: bool, now: MonotonicMs, out: &mut Vec<Effect>) {
+        self.reset_election_timer(now);
+        if !self.can_lead() {
+            self.role = RaftRole::Follower { leader: None };
             return;
         }
-        self.poll(asks, false, now, out);
+        self.request_votes(is_pre_vote, false, now, out);
     }
 
-    /// Whether it votes by what is decided, or by what may be. Who is put out of the group may be the only one
-    /// that knows of it: without that one, those who stay would wait for ever.
-    fn may_lead(&self) -> bool {
+    /// Whether this member is a voter in the committed configuration or a later one. A member being
+    /// removed may be the only one with that entry; if it could not campaign, the rest would wait
+    /// forever.
+    fn can_lead(&self) -> bool {
         self.log.is_voter_since(self.committed, self.me)
     }
 
-    fn poll(&mut self, asks: bool, called: bool, now: Moment, out: &mut Vec<Effect>) {
-        let (mut term, last) = (Term(self.vow.term.0 + 1), self.log.last());
-        if !asks {
-            self.swear(Vow { term, voted: Some(self.me) }, out);
-            term = self.vow.term;
+    fn request_votes(
+        &mut self,
+        is_pre_vote: bool,
+        is_transfer: bool,
+        now: MonotonicMs,
+        out: &mut Vec<Effect>,
+    ) {
+        let (mut term, last) = (Term(self.hard_state.term.0 + 1), self.log.last());
+        if !is_pre_vote {
+            self.set_hard_state(HardState { term, voted_for: Some(self.me) }, out);
+            term = self.hard_state.term;
         }
-        self.role = Role::Runs { asks, votes: BTreeMap::from([(self.me, true)]) };
+        self.role = RaftRole::Candidate { is_pre_vote, votes: BTreeMap::from([(self.me, true)]) };
         for node in self.members().members() {
             if node != self.me && self.members().is_voter(node) {
-                let body = if asks { Body::Ask { last } } else { Body::Elect { last, called } };
+                let body = if is_pre_vote {
+                    RaftRpc::PreVote { last }
+                } else {
+                    RaftRpc::RequestVote { last, is_transfer }
+                };
                 out.push(Effect::Send(node, Message { term, body }));
             }
         }
-        self.count(now, out);
+        self.count_votes(now, out);
     }
 
     /// Counts the votes.
-    fn count(&mut self, now: Moment, out: &mut Vec<Effect>) {
-        let Role::Runs { asks, votes } = &self.role else { return };
-        let (asks, members) = (*asks, self.log.members().0);
-        if self.decides(members, |node| votes.get(&node) == Some(&true)) {
-            if asks { self.poll(false, false, now, out) } else { self.lead(now, out) }
+    fn count_votes(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
+        let RaftRole::Candidate { is_pre_vote, votes } = &self.role else { return };
+        let (is_pre_vote, members) = (*is_pre_vote, self.log.members().0);
+        if self.has_quorum(members, |node| votes.get(&node) == Some(&true)) {
+            if is_pre_vote {
+                self.request_votes(false, false, now, out)
+            } else {
+                self.become_leader(now, out)
+            }
         } else if !members.is_majority(|node| votes.get(&node) != Some(&false)) {
-            self.role = Role::Follows { leader: None };
+            self.role = RaftRole::Follower { leader: None };
         }
     }
 
-    pub(super) fn decides(&self, members: &Config, agrees: impl Fn(NodeId) -> bool) -> bool {
-        match self.keeps(Rule::Both) {
+    pub(super) fn has_quorum(&self, members: &RaftConfig, agrees: impl Fn(NodeId) -> bool) -> bool {
+        match self.is_enabled(RaftRule::JointQuorum) {
             true => members.is_majority(agrees),
-            false => members.end().is_majority(agrees),
+            false => members.leave_joint().is_majority(agrees),
         }
     }
 
-    /// It was elected.
-    fn lead(&mut self, now: Moment, out: &mut Vec<Effect>) {
+    /// Takes over after winning an election.
+    fn become_leader(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
         let last = self.log.last().index;
-        self.role = Role::Leads(Leads::new(last.next()));
-        self.due = Moment(now.0 + self.pace.beat_ms);
-        self.add(What::Begun, now, out);
+        self.role = RaftRole::Leader(LeaderState::new(last.next()));
+        self.timer_at = MonotonicMs(now.0 + self.timing.heartbeat_ms);
+        self.append_own(EntryPayload::Noop, now, out);
     }
 
-    /// Whether a member whose newest entry is `last` knows all that may be decided.
-    fn is_behind(&self, last: Place) -> bool {
-        last >= self.log.last() || !self.keeps(Rule::Knows)
+    /// Whether a log that ends with `last` is at least as up to date as the local one.
+    fn is_up_to_date(&self, last: LogId) -> bool {
+        last >= self.log.last() || !self.is_enabled(RaftRule::UpToDateLog)
     }
 
-    fn on_ask(
+    fn on_pre_vote(
         &mut self,
         from: NodeId,
         term: Term,
-        last: Place,
-        now: Moment,
+        last: LogId,
+        now: MonotonicMs,
         out: &mut Vec<Effect>,
     ) {
-        let granted = term > self.vow.term && self.is_behind(last) && !self.has_leader(now);
-        // Who is refused learns the newest term, which it may have missed.
-        let term = if granted { term } else { self.vow.term };
-        out.push(Effect::Send(from, Message { term, body: Body::Vote { asked: true, granted } }));
+        let granted =
+            term > self.hard_state.term && self.is_up_to_date(last) && !self.has_leader(now);
+        // A rejection carries the current term, which the candidate may have missed.
+        let term = if granted { term } else { self.hard_state.term };
+        out.push(Effect::Send(
+            from,
+            Message { term, body: RaftRpc::Vote { is_pre_vote: true, granted } },
+        ));
     }
 
-    fn on_elect(&mut self, from: NodeId, last: Place, now: Moment, out: &mut Vec<Effect>) {
-        let is_free = self.vow.voted.is_none_or(|voted| voted == from);
-        let granted = (is_free || !self.keeps(Rule::OneVote)) && self.is_behind(last);
+    fn on_request_vote(
+        &mut self,
+        from: NodeId,
+        last: LogId,
+        now: MonotonicMs,
+        out: &mut Vec<Effect>,
+    ) {
+        let is_free = self.hard_state.voted_for.is_none_or(|voted| voted == from);
+        let granted = (is_free || !self.is_enabled(RaftRule::OneVote)) && self.is_up_to_date(last);
         if granted {
-            self.swear(Vow { voted: Some(from), ..self.vow }, out);
-            self.wait(now);
+            self.set_hard_state(HardState { voted_for: Some(from), ..self.hard_state }, out);
+            self.reset_election_timer(now);
         }
-        self.say(from, Body::Vote { asked: false, granted }, out);
+        self.send_body(from, RaftRpc::Vote { is_pre_vote: false, granted }, out);
     }
 
     fn on_vote(
@@ -380,147 +423,165 @@ impl Raft {
         from: NodeId,
         asked: bool,
         granted: bool,
-        now: Moment,
+        now: MonotonicMs,
         out: &mut Vec<Effect>,
     ) {
         // After a pause, messages may be handled before the tick that ends the election. A voter
         // that lost its disk waits for one election timeout, and relies on its old vote being void.
-        let is_timely = now < self.due || !self.keeps(Rule::Timely);
-        if let Role::Runs { asks, votes } = &mut self.role
-            && *asks == asked
+        let is_timely = now < self.timer_at || !self.is_enabled(RaftRule::VoteDeadline);
+        if let RaftRole::Candidate { is_pre_vote, votes } = &mut self.role
+            && *is_pre_vote == asked
             && is_timely
         {
             votes.insert(from, granted);
-            self.count(now, out);
+            self.count_votes(now, out);
         }
     }
 
-    // ---- messages ----------------------------------------------------------------------------------
+    // ---- messages ----
 
-    /// A message has come.
+    /// Handles a message from another member.
     pub fn on_message(
         &mut self,
         from: NodeId,
         message: Message,
-        now: Moment,
+        now: MonotonicMs,
         out: &mut Vec<Effect>,
     ) {
         let Message { term, body } = message;
         match body {
-            Body::Ask { last } => return self.on_ask(from, term, last, now, out),
-            Body::Vote { asked: true, granted: true } => {
-                if term.0 == self.vow.term.0 + 1 {
+            RaftRpc::PreVote { last } => return self.on_pre_vote(from, term, last, now, out),
+            RaftRpc::Vote { is_pre_vote: true, granted: true } => {
+                if term.0 == self.hard_state.term.0 + 1 {
                     self.on_vote(from, true, true, now, out);
                 }
                 return;
             }
-            // A member that was put out of the group goes on asking for votes.
-            Body::Elect { called: false, .. } if self.has_leader(now) => return,
+            // A removed member may keep requesting votes.
+            RaftRpc::RequestVote { is_transfer: false, .. } if self.has_leader(now) => return,
             _ => {}
         }
-        if term > self.vow.term {
-            self.swear(Vow { term, voted: None }, out);
-            self.follow(None, now, out);
+        if term > self.hard_state.term {
+            self.set_hard_state(HardState { term, voted_for: None }, out);
+            self.become_follower(None, now, out);
         }
-        if term < self.vow.term {
-            if matches!(body, Body::Elect { .. } | Body::Append { .. } | Body::Install { .. }) {
-                self.say(from, Body::Late, out);
+        if term < self.hard_state.term {
+            if matches!(
+                body,
+                RaftRpc::RequestVote { .. }
+                    | RaftRpc::Append { .. }
+                    | RaftRpc::InstallSnapshot { .. }
+            ) {
+                self.send_body(from, RaftRpc::StaleTerm, out);
             }
             return;
         }
         match body {
-            Body::Ask { .. } | Body::Late => {}
-            Body::Elect { last, .. } => self.on_elect(from, last, now, out),
-            Body::Vote { asked, granted } => self.on_vote(from, asked, granted, now, out),
-            Body::Append { before, entries, committed, round } => {
-                if self.is_led_by(from, now, out) {
-                    let body = self.take(before, entries, committed, round, out);
-                    self.say(from, body, out);
+            RaftRpc::PreVote { .. } | RaftRpc::StaleTerm => {}
+            RaftRpc::RequestVote { last, .. } => self.on_request_vote(from, last, now, out),
+            RaftRpc::Vote { is_pre_vote, granted } => {
+                self.on_vote(from, is_pre_vote, granted, now, out)
+            }
+            RaftRpc::Append { prev, entries, committed, round } => {
+                if self.accept_leader(from, now, out) {
+                    let body = self.accept_entries(prev, entries, committed, round, out);
+                    self.send_body(from, body, out);
                 }
             }
-            Body::Install { snapshot, round } => {
-                if self.is_led_by(from, now, out) {
+            RaftRpc::InstallSnapshot { snapshot, round } => {
+                if self.accept_leader(from, now, out) {
                     let index = self.install(snapshot, out);
-                    self.say(from, Body::Matches { index, round }, out);
+                    self.send_body(from, RaftRpc::AppendAccepted { index, round }, out);
                 }
             }
-            Body::Matches { index, round } => self.on_match(from, index, round, now, out),
-            Body::Differs { at, hint, round } => self.on_differ(from, at, hint, round, now, out),
-            Body::TakeOver => {
-                if self.may_lead() && !matches!(self.role, Role::Leads(_)) {
-                    self.wait(now);
-                    self.poll(false, true, now, out);
+            RaftRpc::AppendAccepted { index, round } => {
+                self.on_append_accepted(from, index, round, now, out)
+            }
+            RaftRpc::AppendRejected { at, hint, round } => {
+                self.on_append_rejected(from, at, hint, round, now, out)
+            }
+            RaftRpc::TimeoutNow => {
+                if self.can_lead() && !matches!(self.role, RaftRole::Leader(_)) {
+                    self.reset_election_timer(now);
+                    self.request_votes(false, true, now, out);
                 }
             }
         }
     }
 
-    // ---- following ---------------------------------------------------------------------------------
+    // ---- follower ----
 
-    /// Who speaks as a leader of this term is it. `false`: that is this member itself, and the other one lies.
-    fn is_led_by(&mut self, from: NodeId, now: Moment, out: &mut Vec<Effect>) -> bool {
-        if matches!(self.role, Role::Leads(_)) {
+    /// Accepts the sender as the leader of this term. Returns `false` if this member is that leader
+    /// itself.
+    fn accept_leader(&mut self, from: NodeId, now: MonotonicMs, out: &mut Vec<Effect>) -> bool {
+        if matches!(self.role, RaftRole::Leader(_)) {
             return false;
         }
-        self.follow(Some(from), now, out);
-        self.heard = Some(now);
+        self.become_follower(Some(from), now, out);
+        self.leader_seen_at = Some(now);
         true
     }
 
-    /// Keeps what is new of a leader's entries; the answer.
-    fn take(
+    /// Appends those of the leader's entries that are new, and returns the response.
+    fn accept_entries(
         &mut self,
-        before: Place,
-        entries: Vec<Entry>,
-        committed: Index,
+        before: LogId,
+        entries: Vec<LogEntry>,
+        committed: LogIndex,
         round: u64,
         out: &mut Vec<Effect>,
-    ) -> Body {
+    ) -> RaftRpc {
         let at = before.index;
-        // What is decided is the same everywhere.
+        // Committed entries are the same everywhere.
         if at > self.committed && self.log.term_at(at) != Some(before.term) {
             let last = self.log.last().index;
             let hint = if last < at { last } else { self.log.before_term_of(at) };
-            return Body::Differs { at, hint: hint.max(self.committed), round };
+            return RaftRpc::AppendRejected { at, hint: hint.max(self.committed), round };
         }
-        let index = Index(at.0 + entries.len() as u64);
-        let is_known = |(nth, entry): &(u64, &Entry)| {
-            let index = Index(at.0 + 1 + nth);
+        let index = LogIndex(at.0 + entries.len() as u64);
+        let is_known = |(nth, entry): &(u64, &LogEntry)| {
+            let index = LogIndex(at.0 + 1 + nth);
             index <= self.committed || self.log.term_at(index) == Some(entry.term)
         };
         let known = (0..).zip(&entries).take_while(is_known).count();
-        let new: Vec<Entry> = entries.into_iter().skip(known).collect();
+        let new: Vec<LogEntry> = entries.into_iter().skip(known).collect();
         if !new.is_empty() {
-            self.append(Index(at.0 + known as u64), new, out);
+            self.append(LogIndex(at.0 + known as u64), new, out);
         }
         self.commit(committed.min(index), out);
-        Body::Matches { index, round }
+        RaftRpc::AppendAccepted { index, round }
     }
 
-    pub(super) fn append(&mut self, behind: Index, entries: Vec<Entry>, out: &mut Vec<Effect>) {
-        self.log.cut(behind);
+    pub(super) fn append(
+        &mut self,
+        after: LogIndex,
+        entries: Vec<LogEntry>,
+        out: &mut Vec<Effect>,
+    ) {
+        self.log.truncate_after(after);
         self.log.append(entries.iter().cloned());
-        out.push(Effect::Append(behind, entries));
+        out.push(Effect::Append(after, entries));
     }
 
-    /// Takes a leader's snapshot, if it tells anything; up to where the logs are the same then.
-    fn install(&mut self, snapshot: Snapshot, out: &mut Vec<Effect>) -> Index {
+    /// Installs the leader's snapshot if it is ahead of the commit index. Returns the index up to
+    /// which the logs then match.
+    fn install(&mut self, snapshot: RaftSnapshot, out: &mut Vec<Effect>) -> LogIndex {
         let last = snapshot.last;
         if last.index <= self.committed {
             return self.committed;
         }
-        let is_all = self.log.term_at(last.index) != Some(last.term);
-        if is_all {
-            self.log = Log::new(snapshot.clone(), []);
+        let replaces_log = self.log.term_at(last.index) != Some(last.term);
+        if replaces_log {
+            self.log = RaftLog::new(snapshot.clone(), []);
         } else {
             self.log.compact(last.index, snapshot.state.clone());
         }
         self.committed = last.index;
-        out.push(Effect::Restore { snapshot, is_all });
+        out.push(Effect::Restore { snapshot, replaces_log });
         last.index
     }
 
-    pub(super) fn commit(&mut self, index: Index, out: &mut Vec<Effect>) {
+    pub(super) fn commit(&mut self, index: LogIndex, out: &mut Vec<Effect>) {
         while self.committed < index {
             let next = self.committed.next();
             let Some(entry) = self.log.entry(next) else { return };
@@ -529,8 +590,8 @@ impl Raft {
         }
     }
 
-    /// Entries up to `index`, which were applied, have made `state`: they need not be kept.
-    pub fn compact(&mut self, index: Index, state: Bytes, out: &mut Vec<Effect>) {
+    /// Replaces the applied entries up to `index` by a snapshot of `state`.
+    pub fn compact(&mut self, index: LogIndex, state: Bytes, out: &mut Vec<Effect>) {
         let is_new = index > self.log.snapshot().last.index && index <= self.committed;
         if is_new && self.log.compact(index, state) {
             out.push(Effect::Compact(self.log.snapshot().clone()));

@@ -1,10 +1,10 @@
-//! What members of a group say to each other, and what each of them keeps, as bytes.
+//! Raft messages, and the encoding of messages, entries and snapshots.
 //!
 //! ```text
-//!  message: term v │ kind u8 │ what the kind has, in its order
+//!  message: term v │ kind u8 │ the fields of that kind
 //!  entry:   term v │ 0   or   1 members   or   2 bytes
-//!  members: voters, leaving, learners: each v × node u16
-//!  place:   term v │ index v                                  (v = varint, bytes = varint length and bytes)
+//!  members: voters, outgoing, learners: each v × node u16
+//!  log id:  term v │ index v             (v = varint, bytes = varint length and bytes)
 //! ```
 
 use std::collections::BTreeSet;
@@ -12,255 +12,254 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::base::id::NodeId;
-use crate::base::wire::{Cursor, Put, WireError};
+use crate::base::wire::{Cursor, WireError, WireWrite};
 
-use super::config::Config;
-use super::log::{Entry, Index, Place, Snapshot, Term, What};
+use super::config::RaftConfig;
+use super::log::{EntryPayload, LogEntry, LogId, LogIndex, RaftSnapshot, Term};
 
-/// A message of a member of `term`.
+/// A Raft message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Message {
-    /// The sender's term; in what is only asked, the one that it would begin.
+    /// The sender's term; in a pre-vote, the term that the candidate would start.
     pub term: Term,
-    /// What it says.
-    pub body: Body,
+    /// The content.
+    pub body: RaftRpc,
 }
 
-/// See the head of this file. What answers a leader repeats its `round`.
+/// The kinds of Raft message. A response to the leader echoes its `round`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Body {
-    /// Would you vote for me? Nobody's term changes.
-    Ask {
-        /// The newest entry of who asks.
-        last: Place,
+pub enum RaftRpc {
+    /// Asks whether the receiver would grant its vote. No term changes.
+    PreVote {
+        /// The candidate's last entry.
+        last: LogId,
     },
-    /// Vote for me.
-    Elect {
-        /// The newest entry of who asks.
-        last: Place,
-        /// The leader itself wants it, so nobody waits for that one.
-        called: bool,
+    /// Requests a vote.
+    RequestVote {
+        /// The candidate's last entry.
+        last: LogId,
+        /// The leader has requested this election, so voters do not wait for it to time out.
+        is_transfer: bool,
     },
-    /// The answer to either.
+    /// The response to a pre-vote or a vote request.
     Vote {
-        /// Whether it was only asked.
-        asked: bool,
-        /// Yes.
+        /// Whether it responds to a pre-vote.
+        is_pre_vote: bool,
+        /// Whether the vote is granted.
         granted: bool,
     },
-    /// Keep these entries.
+    /// Replicates entries (`AppendEntries`).
     Append {
-        /// The one before them.
-        before: Place,
-        /// None: the leader is still there.
-        entries: Vec<Entry>,
-        /// So far a majority keeps the log.
-        committed: Index,
-        /// Counts the leader's calls.
+        /// The entry before them.
+        prev: LogId,
+        /// Empty in a heartbeat.
+        entries: Vec<LogEntry>,
+        /// The leader's commit index.
+        committed: LogIndex,
+        /// The leader's heartbeat round.
         round: u64,
     },
-    /// The log is the leader's up to there.
-    Matches {
-        /// The last entry that is known to be the same.
-        index: Index,
-        /// Of what is answered.
+    /// The follower's log matches the leader's up to `index`.
+    AppendAccepted {
+        /// The last entry known to match.
+        index: LogIndex,
+        /// The round of the request.
         round: u64,
     },
-    /// The log has another entry, or none, where it was to go on.
-    Differs {
-        /// There.
-        at: Index,
-        /// The last one that may be the same.
-        hint: Index,
-        /// Of what is answered.
+    /// The follower lacks the preceding entry, or has a different one.
+    AppendRejected {
+        /// The index of that entry.
+        at: LogIndex,
+        /// The last index that may match.
+        hint: LogIndex,
+        /// The round of the request.
         round: u64,
     },
-    /// Forget your log: this stands for all entries up to its last.
-    Install {
-        /// What they made.
-        snapshot: Snapshot,
-        /// Counts the leader's calls.
+    /// Replaces the follower's log up to the snapshot's last entry.
+    InstallSnapshot {
+        /// The snapshot.
+        snapshot: RaftSnapshot,
+        /// The leader's heartbeat round.
         round: u64,
     },
-    /// Be elected, now.
-    TakeOver,
-    /// Who asked is behind the term of this message.
-    Late,
+    /// Leadership transfer: start an election now.
+    TimeoutNow,
+    /// The request's term is older than this message's.
+    StaleTerm,
 }
 
-fn put_place(out: &mut impl Put, place: Place) {
-    out.put_varint(place.term.0);
-    out.put_varint(place.index.0);
+fn put_log_id(out: &mut impl WireWrite, log_id: LogId) {
+    out.put_varint(log_id.term.0);
+    out.put_varint(log_id.index.0);
 }
 
-/// A term or the number of an entry. None is ever so great that the next one would not fit.
+/// Decodes a term or an index, bounded so that incrementing it cannot overflow.
 ///
 /// # Errors
-/// It is none.
-pub fn number(at: &mut Cursor<'_>) -> Result<u64, WireError> {
+/// The input is malformed.
+pub fn decode_number(at: &mut Cursor<'_>) -> Result<u64, WireError> {
     let number = at.varint()?;
-    if number < 1 << 62 {
-        Ok(number)
-    } else {
-        Err(WireError::Malformed("number of a group's entry"))
-    }
+    if number < 1 << 62 { Ok(number) } else { Err(WireError::Malformed("Raft term or index")) }
 }
 
-fn place(at: &mut Cursor<'_>) -> Result<Place, WireError> {
-    Ok(Place { term: Term(number(at)?), index: Index(number(at)?) })
+fn decode_log_id(at: &mut Cursor<'_>) -> Result<LogId, WireError> {
+    Ok(LogId { term: Term(decode_number(at)?), index: LogIndex(decode_number(at)?) })
 }
 
-fn put_members(out: &mut impl Put, config: &Config) {
-    for nodes in [&config.voters, &config.leaving, &config.learners] {
+fn put_members(out: &mut impl WireWrite, config: &RaftConfig) {
+    for nodes in [&config.voters, &config.outgoing, &config.learners] {
         out.put_varint(nodes.len() as u64);
         nodes.iter().for_each(|node| out.put_u16(node.0));
     }
 }
 
-fn members(at: &mut Cursor<'_>) -> Result<Config, WireError> {
+fn decode_members(at: &mut Cursor<'_>) -> Result<RaftConfig, WireError> {
     let mut nodes = || {
         let count = at.varint()?;
         (0..count).map(|_| Ok(NodeId(at.u16()?))).collect::<Result<BTreeSet<NodeId>, WireError>>()
     };
-    Ok(Config { voters: nodes()?, leaving: nodes()?, learners: nodes()? })
+    Ok(RaftConfig { voters: nodes()?, outgoing: nodes()?, learners: nodes()? })
 }
 
 /// Appends an entry.
-pub fn put_entry(out: &mut impl Put, entry: &Entry) {
+pub fn put_entry(out: &mut impl WireWrite, entry: &LogEntry) {
     out.put_varint(entry.term.0);
-    match &entry.what {
-        What::Begun => out.put_u8(0),
-        What::Members(config) => {
+    match &entry.payload {
+        EntryPayload::Noop => out.put_u8(0),
+        EntryPayload::Members(config) => {
             out.put_u8(1);
             put_members(out, config);
         }
-        What::Wish(bytes) => {
+        EntryPayload::Command(bytes) => {
             out.put_u8(2);
             out.put_bytes(bytes);
         }
     }
 }
 
-/// Reads an entry.
+/// Decodes an entry.
 ///
 /// # Errors
-/// There is none.
-pub fn entry(at: &mut Cursor<'_>) -> Result<Entry, WireError> {
-    let term = Term(number(at)?);
-    let what = match at.u8()? {
-        0 => What::Begun,
-        1 => What::Members(members(at)?),
-        2 => What::Wish(Bytes::copy_from_slice(at.bytes()?)),
-        _ => return Err(WireError::Malformed("entry of a group")),
+/// The input is malformed.
+pub fn decode_entry(at: &mut Cursor<'_>) -> Result<LogEntry, WireError> {
+    let term = Term(decode_number(at)?);
+    let payload = match at.u8()? {
+        0 => EntryPayload::Noop,
+        1 => EntryPayload::Members(decode_members(at)?),
+        2 => EntryPayload::Command(Bytes::copy_from_slice(at.bytes()?)),
+        _ => return Err(WireError::Malformed("Raft entry")),
     };
-    Ok(Entry { term, what })
+    Ok(LogEntry { term, payload })
 }
 
 /// Appends a snapshot.
-pub fn put_snapshot(out: &mut impl Put, snapshot: &Snapshot) {
-    put_place(out, snapshot.last);
+pub fn put_snapshot(out: &mut impl WireWrite, snapshot: &RaftSnapshot) {
+    put_log_id(out, snapshot.last);
     put_members(out, &snapshot.members);
     out.put_bytes(&snapshot.state);
 }
 
-/// Reads a snapshot.
+/// Decodes a snapshot.
 ///
 /// # Errors
-/// There is none.
-pub fn snapshot(at: &mut Cursor<'_>) -> Result<Snapshot, WireError> {
-    Ok(Snapshot {
-        last: place(at)?,
-        members: members(at)?,
+/// The input is malformed.
+pub fn decode_snapshot(at: &mut Cursor<'_>) -> Result<RaftSnapshot, WireError> {
+    Ok(RaftSnapshot {
+        last: decode_log_id(at)?,
+        members: decode_members(at)?,
         state: Bytes::copy_from_slice(at.bytes()?),
     })
 }
 
 impl Message {
     /// Appends the message.
-    pub fn encode(&self, out: &mut impl Put) {
+    pub fn encode(&self, out: &mut impl WireWrite) {
         out.put_varint(self.term.0);
         match &self.body {
-            Body::Ask { last } => {
+            RaftRpc::PreVote { last } => {
                 out.put_u8(1);
-                put_place(out, *last);
+                put_log_id(out, *last);
             }
-            Body::Elect { last, called } => {
+            RaftRpc::RequestVote { last, is_transfer } => {
                 out.put_u8(2);
-                put_place(out, *last);
-                out.put_u8(u8::from(*called));
+                put_log_id(out, *last);
+                out.put_u8(u8::from(*is_transfer));
             }
-            Body::Vote { asked, granted } => {
+            RaftRpc::Vote { is_pre_vote, granted } => {
                 out.put_u8(3);
-                out.put_u8(u8::from(*asked) | u8::from(*granted) << 1);
+                out.put_u8(u8::from(*is_pre_vote) | u8::from(*granted) << 1);
             }
-            Body::Append { before, entries, committed, round } => {
+            RaftRpc::Append { prev, entries, committed, round } => {
                 out.put_u8(4);
-                put_place(out, *before);
+                put_log_id(out, *prev);
                 out.put_varint(committed.0);
                 out.put_varint(*round);
                 out.put_varint(entries.len() as u64);
                 entries.iter().for_each(|entry| put_entry(out, entry));
             }
-            Body::Matches { index, round } => {
+            RaftRpc::AppendAccepted { index, round } => {
                 out.put_u8(5);
                 out.put_varint(index.0);
                 out.put_varint(*round);
             }
-            Body::Differs { at, hint, round } => {
+            RaftRpc::AppendRejected { at, hint, round } => {
                 out.put_u8(6);
                 out.put_varint(at.0);
                 out.put_varint(hint.0);
                 out.put_varint(*round);
             }
-            Body::Install { snapshot, round } => {
+            RaftRpc::InstallSnapshot { snapshot, round } => {
                 out.put_u8(7);
                 out.put_varint(*round);
                 put_snapshot(out, snapshot);
             }
-            Body::TakeOver => out.put_u8(8),
-            Body::Late => out.put_u8(9),
+            RaftRpc::TimeoutNow => out.put_u8(8),
+            RaftRpc::StaleTerm => out.put_u8(9),
         }
     }
 
-    /// Reads a message, which is all of `bytes`.
+    /// Decodes a message that fills all of `bytes`.
     ///
     /// # Errors
-    /// It is none.
+    /// The input is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Message, WireError> {
         let mut cursor = Cursor::new(bytes);
         let at = &mut cursor;
         let flags = |byte: u8, most: u8| {
-            if byte <= most {
-                Ok(byte)
-            } else {
-                Err(WireError::Malformed("flags of a group's message"))
-            }
+            if byte <= most { Ok(byte) } else { Err(WireError::Malformed("Raft message flags")) }
         };
-        let term = Term(number(at)?);
+        let term = Term(decode_number(at)?);
         let body = match at.u8()? {
-            1 => Body::Ask { last: place(at)? },
-            2 => Body::Elect { last: place(at)?, called: flags(at.u8()?, 1)? == 1 },
+            1 => RaftRpc::PreVote { last: decode_log_id(at)? },
+            2 => RaftRpc::RequestVote {
+                last: decode_log_id(at)?,
+                is_transfer: flags(at.u8()?, 1)? == 1,
+            },
             3 => {
                 let flags = flags(at.u8()?, 3)?;
-                Body::Vote { asked: flags & 1 != 0, granted: flags & 2 != 0 }
+                RaftRpc::Vote { is_pre_vote: flags & 1 != 0, granted: flags & 2 != 0 }
             }
             4 => {
-                let (before, committed, round) = (place(at)?, Index(number(at)?), at.varint()?);
-                let entries = (0..at.varint()?).map(|_| entry(at)).collect::<Result<_, _>>()?;
-                Body::Append { before, entries, committed, round }
+                let (prev, committed, round) =
+                    (decode_log_id(at)?, LogIndex(decode_number(at)?), at.varint()?);
+                let entries =
+                    (0..at.varint()?).map(|_| decode_entry(at)).collect::<Result<_, _>>()?;
+                RaftRpc::Append { prev, entries, committed, round }
             }
-            5 => Body::Matches { index: Index(number(at)?), round: at.varint()? },
+            5 => {
+                RaftRpc::AppendAccepted { index: LogIndex(decode_number(at)?), round: at.varint()? }
+            }
             6 => {
-                let (there, hint) = (Index(number(at)?), Index(number(at)?));
-                Body::Differs { at: there, hint, round: at.varint()? }
+                let (there, hint) = (LogIndex(decode_number(at)?), LogIndex(decode_number(at)?));
+                RaftRpc::AppendRejected { at: there, hint, round: at.varint()? }
             }
             7 => {
                 let round = at.varint()?;
-                Body::Install { snapshot: snapshot(at)?, round }
+                RaftRpc::InstallSnapshot { snapshot: decode_snapshot(at)?, round }
             }
-            8 => Body::TakeOver,
-            9 => Body::Late,
-            _ => return Err(WireError::Malformed("kind of a group's message")),
+            8 => RaftRpc::TimeoutNow,
+            9 => RaftRpc::StaleTerm,
+            _ => return Err(WireError::Malformed("Raft message kind")),
         };
         cursor.end()?;
         Ok(Message { term, body })
@@ -277,16 +276,16 @@ mod tests {
         0..1 << 62
     }
 
-    fn places() -> impl Strategy<Value = Place> {
+    fn log_ids() -> impl Strategy<Value = LogId> {
         (numbers(), numbers())
-            .prop_map(|(term, index)| Place { term: Term(term), index: Index(index) })
+            .prop_map(|(term, index)| LogId { term: Term(term), index: LogIndex(index) })
     }
 
-    fn configs() -> impl Strategy<Value = Config> {
+    fn configs() -> impl Strategy<Value = RaftConfig> {
         let nodes = || proptest::collection::btree_set(any::<u16>().prop_map(NodeId), 0..5);
-        (nodes(), nodes(), nodes()).prop_map(|(voters, leaving, learners)| Config {
+        (nodes(), nodes(), nodes()).prop_map(|(voters, outgoing, learners)| RaftConfig {
             voters,
-            leaving,
+            outgoing,
             learners,
         })
     }
@@ -295,43 +294,45 @@ mod tests {
         proptest::collection::vec(any::<u8>(), 0..200).prop_map(Bytes::from)
     }
 
-    fn entries() -> impl Strategy<Value = Entry> {
-        let what = prop_oneof![
-            Just(What::Begun),
-            configs().prop_map(What::Members),
-            bytes().prop_map(What::Wish)
+    fn entries() -> impl Strategy<Value = LogEntry> {
+        let payload = prop_oneof![
+            Just(EntryPayload::Noop),
+            configs().prop_map(EntryPayload::Members),
+            bytes().prop_map(EntryPayload::Command)
         ];
-        (numbers(), what).prop_map(|(term, what)| Entry { term: Term(term), what })
+        (numbers(), payload).prop_map(|(term, payload)| LogEntry { term: Term(term), payload })
     }
 
-    fn bodies() -> impl Strategy<Value = Body> {
-        let snapshots = (places(), configs(), bytes())
-            .prop_map(|(last, members, state)| Snapshot { last, members, state });
+    fn bodies() -> impl Strategy<Value = RaftRpc> {
+        let snapshots = (log_ids(), configs(), bytes())
+            .prop_map(|(last, members, state)| RaftSnapshot { last, members, state });
         prop_oneof![
-            places().prop_map(|last| Body::Ask { last }),
-            (places(), any::<bool>()).prop_map(|(last, called)| Body::Elect { last, called }),
-            any::<(bool, bool)>().prop_map(|(asked, granted)| Body::Vote { asked, granted }),
-            (places(), proptest::collection::vec(entries(), 0..5), (numbers(), any::<u64>()))
-                .prop_map(|(before, entries, (committed, round))| {
-                    Body::Append { before, entries, committed: Index(committed), round }
+            log_ids().prop_map(|last| RaftRpc::PreVote { last }),
+            (log_ids(), any::<bool>())
+                .prop_map(|(last, is_transfer)| RaftRpc::RequestVote { last, is_transfer }),
+            any::<(bool, bool)>()
+                .prop_map(|(is_pre_vote, granted)| RaftRpc::Vote { is_pre_vote, granted }),
+            (log_ids(), proptest::collection::vec(entries(), 0..5), (numbers(), any::<u64>()))
+                .prop_map(|(prev, entries, (committed, round))| {
+                    RaftRpc::Append { prev, entries, committed: LogIndex(committed), round }
                 }),
-            (numbers(), any::<u64>())
-                .prop_map(|(index, round)| Body::Matches { index: Index(index), round }),
-            (numbers(), numbers(), any::<u64>()).prop_map(|(at, hint, round)| Body::Differs {
-                at: Index(at),
-                hint: Index(hint),
+            (numbers(), any::<u64>()).prop_map(|(index, round)| RaftRpc::AppendAccepted {
+                index: LogIndex(index),
                 round
             }),
+            (numbers(), numbers(), any::<u64>()).prop_map(|(at, hint, round)| {
+                RaftRpc::AppendRejected { at: LogIndex(at), hint: LogIndex(hint), round }
+            }),
             (snapshots, any::<u64>())
-                .prop_map(|(snapshot, round)| Body::Install { snapshot, round }),
-            Just(Body::TakeOver),
-            Just(Body::Late),
+                .prop_map(|(snapshot, round)| RaftRpc::InstallSnapshot { snapshot, round }),
+            Just(RaftRpc::TimeoutNow),
+            Just(RaftRpc::StaleTerm),
         ]
     }
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(term in numbers(), body in bodies()) {
+        fn messages_round_trip(term in numbers(), body in bodies()) {
             let message = Message { term: Term(term), body };
             let mut bytes = Vec::new();
             message.encode(&mut bytes);
@@ -342,7 +343,7 @@ mod tests {
         }
 
         #[test]
-        fn strange_bytes_are_refused_and_harm_nothing(bytes in proptest::collection::vec(any::<u8>(), 0..99)) {
+        fn garbage_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..99)) {
             let _ = Message::decode(&bytes);
         }
     }

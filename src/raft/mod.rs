@@ -1,23 +1,23 @@
-//! Consensus: a group of nodes agrees on one log (Raft, by Ongaro and Ousterhout).
+//! Raft consensus (Ongaro and Ousterhout), with pre-vote, joint consensus and ReadIndex reads.
 //!
 //! ```text
-//!                    no leader heard            a majority would        a majority does
-//!  ┌─► follower ───────────────────► candidate ────────────────► vow ────────────────► leader
-//!  │      ▲ └ votes, keeps, applies      │ asks whether it                  │        │ appends, commits,
-//!  │      └──────────────────────────────┘ would be elected                 │        │ changes the group
-//!  └──────────────── a newer term, or a leader ◄────────────────────────────┴────────┘ no majority answers
+//!           election timeout           pre-vote majority           vote majority
+//!  follower ────────────────► pre-candidate ──────────► candidate ──────────────► leader
+//!     ▲                            │                        │                        │
+//!     └────────────────────────────┴────────────────────────┴────────────────────────┘
+//!             a newer term or a leader; as leader, also when no majority responds
 //! ```
 //!
-//! [`machine::Raft`] is told of time, messages and wishes, and says what is to be done. It knows nothing of
-//! what the log is about: it carries the topology document, and will carry `linear` keyspaces.
+//! [`machine::Raft`] is sans-I/O: it takes time, messages and proposals, and returns effects. Log
+//! entries are opaque to it; they currently carry the topology document.
 //!
-//! | room | what |
+//! | module | purpose |
 //! |---|---|
-//! | [`config`] | who decides, also while that changes |
-//! | [`log`] | entries behind a snapshot |
-//! | [`message`] | what members say to each other, as bytes |
-//! | [`progress`] | how far the leader believes each member to be |
-//! | [`machine`] | all of it together; who leads does what stands in `leading` |
+//! | [`config`] | voters and learners, joint consensus |
+//! | [`log`] | a snapshot and the entries after it |
+//! | [`message`] | messages and their wire format |
+//! | [`progress`] | the leader's replication state for each follower |
+//! | [`machine`] | the state machine; its leader half is in `leading` |
 
 pub mod config;
 mod leading;

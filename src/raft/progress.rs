@@ -1,105 +1,106 @@
-//! How far a leader believes one member to be, and what it sends next.
+//! The leader's replication state for one follower.
 //!
 //! ```text
-//!  probing ──matches──► streaming: entries leave as they are made
+//!  probing ──accepted──► streaming: entries are sent as they are appended
 //!     ▲ one message at a time │
-//!     └──────differs──────────┘      behind the snapshot: that is sent first
+//!     └──────rejected─────────┘      behind the snapshot: that is sent first
 //! ```
 //!
-//! Messages are lost, doubled and late: an answer may only raise what is known to match.
+//! Messages may be lost, duplicated or delayed, so a response may only raise the match index.
 
-use crate::base::time::Moment;
+use crate::base::time::MonotonicMs;
 
-use super::log::Index;
+use super::log::LogIndex;
 
-/// Entries that may be on their way to one member.
-const AHEAD_MAX: u64 = 1_024;
+/// Maximum number of unacknowledged entries per follower.
+const IN_FLIGHT_MAX: u64 = 1_024;
 
-/// See the head of this file.
+/// What the leader knows of one follower's log.
 #[derive(Clone, Debug)]
-pub(super) struct Progress {
-    /// Up to there its log is the leader's.
-    pub(super) matched: Index,
-    /// What it is sent next.
-    pub(super) next: Index,
-    /// Where the logs part is not known yet.
+pub(super) struct FollowerProgress {
+    /// The follower's log matches the leader's up to here.
+    pub(super) matched: LogIndex,
+    /// The next index to send.
+    pub(super) next: LogIndex,
+    /// The point where the logs diverge is not known yet.
     is_probing: bool,
-    /// It was sent something that it has not answered, and gets no more until the next beat.
-    has_question: bool,
-    /// When it answered last.
-    pub(super) heard: Moment,
-    /// The last call of the leader that it answered.
+    /// A probe or snapshot is unanswered; no entries are sent until the next heartbeat.
+    is_paused: bool,
+    /// When the follower last responded.
+    pub(super) responded_at: MonotonicMs,
+    /// The latest heartbeat round that it has responded to.
     pub(super) round: u64,
-    /// Until then it is busy with a snapshot.
-    installs_until: Moment,
+    /// Until then it may be installing a snapshot.
+    snapshot_deadline: MonotonicMs,
 }
 
-impl Progress {
-    /// A member of whom only the leader's own end of the log is known.
-    pub(super) fn new(last: Index, now: Moment) -> Progress {
-        Progress {
-            matched: Index(0),
+impl FollowerProgress {
+    /// Starts probing from the end of the leader's log.
+    pub(super) fn new(last: LogIndex, now: MonotonicMs) -> FollowerProgress {
+        FollowerProgress {
+            matched: LogIndex(0),
             next: last.next(),
             is_probing: true,
-            has_question: false,
-            // It has as long as all others to say something.
-            heard: now,
+            is_paused: false,
+            // Give it a full timeout to respond.
+            responded_at: now,
             round: 0,
-            installs_until: Moment(0),
+            snapshot_deadline: MonotonicMs(0),
         }
     }
 
-    /// It has answered.
-    pub(super) fn on_answer(&mut self, round: u64, now: Moment) {
-        self.heard = now;
+    /// Records a response.
+    pub(super) fn on_response(&mut self, round: u64, now: MonotonicMs) {
+        self.responded_at = now;
         self.round = self.round.max(round);
     }
 
-    pub(super) fn on_match(&mut self, index: Index) {
+    pub(super) fn on_accepted(&mut self, index: LogIndex) {
         self.matched = self.matched.max(index);
         self.next = self.next.max(self.matched.next());
-        (self.is_probing, self.has_question, self.installs_until) = (false, false, Moment(0));
+        (self.is_probing, self.is_paused, self.snapshot_deadline) = (false, false, MonotonicMs(0));
     }
 
-    /// The logs are not the same `at` this place, and may be up to `hint`. `false`: that is old news.
-    pub(super) fn on_differ(&mut self, at: Index, hint: Index, now: Moment) -> bool {
-        if at <= self.matched || now < self.installs_until {
+    /// Handles a mismatch at `at`; the logs may match up to `hint`. Returns `false` if the
+    /// rejection is stale.
+    pub(super) fn on_rejected(&mut self, at: LogIndex, hint: LogIndex, now: MonotonicMs) -> bool {
+        if at <= self.matched || now < self.snapshot_deadline {
             return false;
         }
-        let hint = hint.min(Index(at.0 - 1));
+        let hint = hint.min(LogIndex(at.0 - 1));
         self.next = hint.max(self.matched).next();
-        (self.is_probing, self.has_question) = (true, false);
+        (self.is_probing, self.is_paused) = (true, false);
         true
     }
 
-    /// Whether entries are sent before the next beat.
-    pub(super) fn may_send(&self) -> bool {
-        let is_near = self.next.0 - self.matched.0 <= AHEAD_MAX;
-        !self.has_question && (self.is_probing || is_near)
+    /// Whether entries may be sent before the next heartbeat.
+    pub(super) fn can_send(&self) -> bool {
+        let is_near = self.next.0 - self.matched.0 <= IN_FLIGHT_MAX;
+        !self.is_paused && (self.is_probing || is_near)
     }
 
-    /// So many entries are on their way.
+    /// Records that `count` entries were sent.
     pub(super) fn on_sent(&mut self, count: usize) {
         if self.is_probing {
-            self.has_question = count > 0;
+            self.is_paused = count > 0;
         } else {
             self.next.0 += count as u64;
         }
     }
 
-    /// A snapshot that ends with `last` is on its way, and is waited for that long.
-    pub(super) fn on_installing(&mut self, last: Index, until: Moment) {
-        (self.next, self.installs_until) = (last.next(), until);
-        (self.is_probing, self.has_question) = (true, true);
+    /// Records that a snapshot up to `last` was sent, and waits for it until `until`.
+    pub(super) fn on_snapshot_sent(&mut self, last: LogIndex, until: MonotonicMs) {
+        (self.next, self.snapshot_deadline) = (last.next(), until);
+        (self.is_probing, self.is_paused) = (true, true);
     }
 
-    /// Whether it has been sent a snapshot and may still be busy with it.
-    pub(super) fn installs(&self, now: Moment) -> bool {
-        now < self.installs_until
+    /// Whether the follower may still be installing a snapshot.
+    pub(super) fn is_installing(&self, now: MonotonicMs) -> bool {
+        now < self.snapshot_deadline
     }
 
-    /// A beat: what was not answered is asked again.
-    pub(super) fn on_beat(&mut self) {
-        self.has_question = false;
+    /// Allows an unanswered probe to be sent again.
+    pub(super) fn on_heartbeat(&mut self) {
+        self.is_paused = false;
     }
 }

@@ -1,99 +1,100 @@
-//! Groups in one thread, from one seed: members crash between any two effects, messages are lost, doubled and
-//! late, paths are cut, members come and go.
+//! Deterministic Raft simulation: members crash between any two effects, messages are lost,
+//! duplicated and delayed, the network is partitioned, and the membership changes.
 //!
-//! Judged are Raft's five properties, after every event, and that reads see all that was decided before them.
-//! Each rule is also taken away, and somebody must notice: a test that cannot fail proves nothing.
+//! Checked after every event: Raft's five safety properties, and that a read sees everything
+//! committed before it. Each rule is also disabled in turn, which a check must detect.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
-use crate::base::chance::Chance;
+use crate::base::chance::SplitMix64;
 use crate::base::id::NodeId;
 use crate::base::seed_tests::run_seeds;
-use crate::base::time::Moment;
+use crate::base::time::MonotonicMs;
 use bytes::Bytes;
 
-use super::config::Config;
-use super::log::{Entry, Index, Log, Place, Snapshot, Term, What};
-use super::machine::{Effect, Pace, Raft, Rule, Vow};
-use super::message::{Body, Message};
+use super::config::RaftConfig;
+use super::log::{EntryPayload, LogEntry, LogId, LogIndex, RaftLog, RaftSnapshot, Term};
+use super::machine::{Effect, HardState, Raft, RaftRule, RaftTiming};
+use super::message::{Message, RaftRpc};
 
 const NODES: u16 = 5;
-const PACE: Pace = Pace { beat_ms: 50, patience_ms: 250 };
+const TIMING: RaftTiming = RaftTiming { heartbeat_ms: 50, election_timeout_ms: 250 };
 const STEP_MS: u64 = 5;
 
-/// Faults end here, and then all must come to rest.
+/// Faults stop at this time, and the group must then converge.
 const FAULTS_MS: u64 = 12_000;
 const END_MS: u64 = FAULTS_MS + 6_000;
 
-/// What is missing.
+/// A deliberately injected bug.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Mutant {
     None,
-    /// The machine goes without it.
-    Rule(Rule),
-    /// Vows are not kept.
-    Vow,
-    /// Entries are kept later than what follows them.
-    Entries,
+    /// The state machine skips this rule.
+    Rule(RaftRule),
+    /// The term and vote are not persisted.
+    NoHardState,
+    /// Entries are persisted after the effects that follow them.
+    LateSync,
 }
 
-type Breach = String;
+type Violation = String;
 
 /// What one member has on its disk.
 #[derive(Clone, Default)]
 struct Disk {
-    vow: Vow,
-    log: Log,
+    hard_state: HardState,
+    log: RaftLog,
 }
 
-struct Node {
+struct SimNode {
     raft: Option<Raft>,
     disk: Disk,
-    /// What a power cut takes, if something is missing.
+    /// The disk's state after a power cut, if entries were not synced.
     unsynced: Option<Disk>,
-    applied: Index,
+    applied: LogIndex,
     state: u64,
-    /// Its clock is behind the others' by so much.
+    /// How far its clock lags.
     behind_ms: u64,
-    /// Until then it does nothing, or until a client wakes it.
+    /// Paused until then, or until a client request arrives.
     frozen_until: u64,
 }
 
-struct World {
-    chance: Chance,
+struct Simulation {
+    rng: SplitMix64,
     mutant: Mutant,
     now: u64,
-    nodes: BTreeMap<NodeId, Node>,
+    nodes: BTreeMap<NodeId, SimNode>,
     net: Vec<(u64, NodeId, NodeId, Message)>,
-    /// Pairs that do not hear each other.
+    /// Directed links that drop messages.
     cut: BTreeSet<(NodeId, NodeId)>,
     leaders: BTreeMap<Term, NodeId>,
     /// When each candidate asked for the votes of a term.
     campaigns: HashMap<(NodeId, Term), u64>,
-    /// What was ever appended at a place: its bytes, and the term before it.
-    entries: HashMap<Place, (u64, Term)>,
-    /// What was applied, and what all up to there has made.
-    decided: BTreeMap<Index, (Entry, u64)>,
-    /// In which term: who was elected in an earlier one, and hears of it late, need not know of it.
-    decided_in: BTreeMap<Index, Term>,
-    /// What was decided when a read was asked for.
-    reads: HashMap<u64, Index>,
-    tickets: u64,
-    seen: Seen,
+    /// For each log id ever appended: the entry's digest and the preceding term.
+    entries: HashMap<LogId, (u64, Term)>,
+    /// The applied entries, each with the resulting state.
+    committed: BTreeMap<LogIndex, (LogEntry, u64)>,
+    /// The term of each commit: a leader elected in an earlier term, whose votes arrived late, need
+    /// not have the entry.
+    committed_in: BTreeMap<LogIndex, Term>,
+    /// The commit index when each read started.
+    reads: HashMap<u64, LogIndex>,
+    next_id: u64,
+    stats: RunStats,
 }
 
-/// What happened, so that nobody takes an empty world for a sound one.
+/// Event counts, to show that a passing run did something.
 #[derive(Clone, Copy, Default, Debug)]
-struct Seen {
+struct RunStats {
     crashes: u64,
     elections: u64,
-    wishes: u64,
+    proposals: u64,
     reads: u64,
     changes: u64,
     installed: u64,
 }
 
-fn digest(entry: &Entry) -> u64 {
+fn digest(entry: &LogEntry) -> u64 {
     let mut bytes = Vec::new();
     super::message::put_entry(&mut bytes, entry);
     mix(&bytes)
@@ -105,26 +106,28 @@ fn mix(bytes: &[u8]) -> u64 {
     })
 }
 
-fn after(state: u64, entry: &Entry) -> u64 {
+fn after(state: u64, entry: &LogEntry) -> u64 {
     mix(&[state.to_le_bytes(), digest(entry).to_le_bytes()].concat())
 }
 
-impl World {
-    fn new(seed: u64, mutant: Mutant) -> World {
-        let mut chance = Chance::new(seed);
-        let founding = Snapshot::founding(Config::of((1..=3).map(NodeId)), state_bytes(0));
+impl Simulation {
+    fn new(seed: u64, mutant: Mutant) -> Simulation {
+        let mut rng = SplitMix64::new(seed);
+        let founding = RaftSnapshot::initial(RaftConfig::of((1..=3).map(NodeId)), state_bytes(0));
         let nodes = (1..=NODES).map(|node| {
-            let log = if node <= 3 { Log::new(founding.clone(), []) } else { Log::default() };
-            let disk = Disk { vow: Vow::default(), log };
-            let behind_ms = chance.draw() % 1_000;
+            let log =
+                if node <= 3 { RaftLog::new(founding.clone(), []) } else { RaftLog::default() };
+            let disk = Disk { hard_state: HardState::default(), log };
+            let behind_ms = rng.next_u64() % 1_000;
             let applied = disk.log.snapshot().last.index;
             let (raft, unsynced) = (None, None);
-            let made = Node { raft, disk, unsynced, applied, state: 0, behind_ms, frozen_until: 0 };
+            let made =
+                SimNode { raft, disk, unsynced, applied, state: 0, behind_ms, frozen_until: 0 };
             (NodeId(node), made)
         });
         let nodes = nodes.collect();
-        World {
-            chance,
+        Simulation {
+            rng,
             mutant,
             now: 0,
             nodes,
@@ -133,16 +136,16 @@ impl World {
             leaders: BTreeMap::new(),
             campaigns: HashMap::new(),
             entries: HashMap::new(),
-            decided: BTreeMap::new(),
-            decided_in: BTreeMap::new(),
+            committed: BTreeMap::new(),
+            committed_in: BTreeMap::new(),
             reads: HashMap::new(),
-            tickets: 0,
-            seen: Seen::default(),
+            next_id: 0,
+            stats: RunStats::default(),
         }
     }
 
-    fn moment(&self, at: NodeId) -> Moment {
-        Moment(1_000 + self.now - self.nodes[&at].behind_ms.min(1_000))
+    fn clock(&self, at: NodeId) -> MonotonicMs {
+        MonotonicMs(1_000 + self.now - self.nodes[&at].behind_ms.min(1_000))
     }
 
     fn has_faults(&self) -> bool {
@@ -150,20 +153,20 @@ impl World {
     }
 
     fn start(&mut self, at: NodeId) {
-        let (now, seed, mutant) = (self.moment(at), self.chance.draw(), self.mutant);
+        let (now, seed, mutant) = (self.clock(at), self.rng.next_u64(), self.mutant);
         let node = self.nodes.get_mut(&at).expect("a node");
-        let Disk { vow, log } = node.disk.clone();
-        let Snapshot { last, state, .. } = log.snapshot();
+        let Disk { hard_state, log } = node.disk.clone();
+        let RaftSnapshot { last, state, .. } = log.snapshot();
         (node.applied, node.state) = (last.index, state_of(state));
-        let mut raft = Raft::new(at, vow, log, PACE, seed, now);
+        let mut raft = Raft::new(at, hard_state, log, TIMING, seed, now);
         if let Mutant::Rule(rule) = mutant {
-            raft.without = Some(rule);
+            raft.disabled_rule = Some(rule);
         }
         node.raft = Some(raft);
     }
 
     fn crash(&mut self, at: NodeId) {
-        self.seen.crashes += 1;
+        self.stats.crashes += 1;
         let node = self.nodes.get_mut(&at).expect("a node");
         node.raft = None;
         if let Some(disk) = node.unsynced.take() {
@@ -171,13 +174,13 @@ impl World {
         }
     }
 
-    /// Tells a member something, and does what it says.
-    fn tell(
+    /// Feeds an input to a member and handles its effects.
+    fn drive(
         &mut self,
         at: NodeId,
-        what: impl FnOnce(&mut Raft, Moment, &mut Vec<Effect>),
-    ) -> Result<(), Breach> {
-        let now = self.moment(at);
+        what: impl FnOnce(&mut Raft, MonotonicMs, &mut Vec<Effect>),
+    ) -> Result<(), Violation> {
+        let now = self.clock(at);
         let Some(raft) = self.nodes.get_mut(&at).and_then(|node| node.raft.as_mut()) else {
             return Ok(());
         };
@@ -192,25 +195,25 @@ impl World {
                 self.crash(at);
                 break;
             }
-            self.act(at, effect, before == (leads, term) && leads)?;
+            self.apply_effect(at, effect, before == (leads, term) && leads)?;
         }
         Ok(())
     }
 
-    fn check_leader(&mut self, at: NodeId, term: Term, is_new: bool) -> Result<(), Breach> {
+    fn check_leader(&mut self, at: NodeId, term: Term, is_new: bool) -> Result<(), Violation> {
         let first = *self.leaders.entry(term).or_insert(at);
         if first != at {
             return Err(format!("{first} and {at} both lead in {term:?}"));
         }
         if is_new {
-            self.seen.elections += 1;
+            self.stats.elections += 1;
             let took_ms = self.campaigns.get(&(at, term)).map_or(0, |began| self.now - began);
-            if took_ms > 2 * PACE.patience_ms {
+            if took_ms > 2 * TIMING.election_timeout_ms {
                 return Err(format!("{at} leads in {term:?} by votes requested {took_ms} ms ago"));
             }
             let log = self.nodes[&at].raft.as_ref().expect("it runs").log();
-            for (index, (entry, _)) in self.decided.range(log.snapshot().last.index..) {
-                if self.decided_in[index] < term && log.term_at(*index) != Some(entry.term) {
+            for (index, (entry, _)) in self.committed.range(log.snapshot().last.index..) {
+                if self.committed_in[index] < term && log.term_at(*index) != Some(entry.term) {
                     return Err(format!(
                         "{at} leads in {term:?} without {index:?}, which is decided"
                     ));
@@ -220,29 +223,31 @@ impl World {
         Ok(())
     }
 
-    fn act(&mut self, at: NodeId, effect: Effect, has_led: bool) -> Result<(), Breach> {
+    fn apply_effect(&mut self, at: NodeId, effect: Effect, has_led: bool) -> Result<(), Violation> {
         let mutant = self.mutant;
         let node = self.nodes.get_mut(&at).expect("a node");
         match effect {
-            Effect::Vow(vow) if mutant != Mutant::Vow => node.disk.vow = vow,
-            Effect::Vow(_) => {}
+            Effect::SaveHardState(hard_state) if mutant != Mutant::NoHardState => {
+                node.disk.hard_state = hard_state
+            }
+            Effect::SaveHardState(_) => {}
             Effect::Append(behind, entries) => {
                 if has_led && behind != node.disk.log.last().index {
                     return Err(format!(
                         "{at} leads, and takes back what stands behind {behind:?}"
                     ));
                 }
-                if mutant == Mutant::Entries {
+                if mutant == Mutant::LateSync {
                     node.unsynced = Some(node.disk.clone());
                 }
-                node.disk.log.cut(behind);
+                node.disk.log.truncate_after(behind);
                 node.disk.log.append(entries.iter().cloned());
                 let mut before = node.disk.log.term_at(behind);
-                for (index, entry) in (behind.0 + 1..).map(Index).zip(&entries) {
-                    let place = Place { term: entry.term, index };
-                    let told = (digest(entry), before.unwrap_or_default());
-                    if *self.entries.entry(place).or_insert(told) != told {
-                        return Err(format!("{at} has another entry at {place:?}, or before it"));
+                for (index, entry) in (behind.0 + 1..).map(LogIndex).zip(&entries) {
+                    let log_id = LogId { term: entry.term, index };
+                    let observed = (digest(entry), before.unwrap_or_default());
+                    if *self.entries.entry(log_id).or_insert(observed) != observed {
+                        return Err(format!("{at} has another entry at {log_id:?}, or before it"));
                     }
                     before = Some(entry.term);
                 }
@@ -250,16 +255,16 @@ impl World {
             Effect::Compact(snapshot) => {
                 node.disk.log.compact(snapshot.last.index, snapshot.state);
             }
-            Effect::Restore { snapshot, is_all } => {
-                self.seen.installed += 1;
+            Effect::Restore { snapshot, replaces_log } => {
+                self.stats.installed += 1;
                 let (index, state) = (snapshot.last.index, state_of(&snapshot.state));
-                if is_all {
-                    node.disk.log = Log::new(snapshot, []);
+                if replaces_log {
+                    node.disk.log = RaftLog::new(snapshot, []);
                 } else {
                     node.disk.log.compact(index, snapshot.state);
                 }
                 (node.applied, node.state) = (index, state);
-                if self.decided.get(&index).is_some_and(|(_, right)| *right != state) {
+                if self.committed.get(&index).is_some_and(|(_, right)| *right != state) {
                     return Err(format!("{at} was told something else of {index:?}"));
                 }
             }
@@ -270,31 +275,33 @@ impl World {
                 }
                 node.applied = index;
                 node.state = after(node.state, &entry);
-                let told = (entry, node.state);
+                let observed = (entry, node.state);
                 let term = node.raft.as_ref().map_or(Term::default(), Raft::term);
-                self.decided_in.entry(index).or_insert(term);
-                let right = self.decided.entry(index).or_insert_with(|| told.clone());
-                if *right != told {
-                    return Err(format!("{at} applies {told:?} at {index:?}, another {right:?}"));
+                self.committed_in.entry(index).or_insert(term);
+                let right = self.committed.entry(index).or_insert_with(|| observed.clone());
+                if *right != observed {
+                    return Err(format!(
+                        "{at} applies {observed:?} at {index:?}, another {right:?}"
+                    ));
                 }
             }
-            Effect::Read(ticket) => {
-                self.seen.reads += 1;
-                let least = self.reads.remove(&ticket).ok_or("a read is answered twice")?;
+            Effect::ReadReady(id) => {
+                self.stats.reads += 1;
+                let least = self.reads.remove(&id).ok_or("a read is answered twice")?;
                 if node.applied < least {
                     let applied = node.applied;
                     return Err(format!("{at} reads at {applied:?}, and {least:?} was decided"));
                 }
             }
-            Effect::Unread(ticket) => {
-                self.reads.remove(&ticket).ok_or("a read is answered twice")?;
+            Effect::ReadAborted(id) => {
+                self.reads.remove(&id).ok_or("a read is answered twice")?;
             }
         }
         Ok(())
     }
 
     fn send(&mut self, from: NodeId, to: NodeId, message: Message) {
-        if let Body::Elect { .. } = message.body {
+        if let RaftRpc::RequestVote { .. } = message.body {
             self.campaigns.insert((from, message.term), self.now);
         }
         let mut delay = self.between(1, 9);
@@ -313,7 +320,7 @@ impl World {
         self.net.push((self.now + delay, from, to, message));
     }
 
-    fn step(&mut self) -> Result<(), Breach> {
+    fn step(&mut self) -> Result<(), Violation> {
         let now = self.now;
         let nodes = &self.nodes;
         let is_due = |at: u64, to: NodeId| at.max(nodes[&to].frozen_until) <= now;
@@ -322,25 +329,25 @@ impl World {
         let mut due: VecDeque<_> = Vec::into(due);
         while let Some((_, from, to, message)) = due.pop_front() {
             if !self.cut.contains(&(from, to)) {
-                self.tell(to, |raft, now, out| raft.on_message(from, message, now, out))?;
+                self.drive(to, |raft, now, out| raft.on_message(from, message, now, out))?;
             }
         }
         for node in (1..=NODES).map(NodeId) {
             if self.nodes[&node].frozen_until <= now {
-                self.tell(node, |raft, now, out| raft.on_time(now, out))?;
+                self.drive(node, |raft, now, out| raft.on_time(now, out))?;
             }
         }
         if self.below(6) == 0 {
-            self.wish()?;
+            self.submit_request()?;
         }
         if self.has_faults() && self.below(60) == 0 {
-            self.fail();
+            self.inject_fault();
         }
         Ok(())
     }
 
     fn below(&mut self, bound: u64) -> u64 {
-        self.chance.draw() % bound
+        self.rng.next_u64() % bound
     }
 
     fn between(&mut self, low: u64, high: u64) -> u64 {
@@ -351,27 +358,27 @@ impl World {
         NodeId(self.between(1, NODES.into()) as u16)
     }
 
-    /// A client, or an operator, wants something of a member.
-    fn wish(&mut self) -> Result<(), Breach> {
+    /// Submits a random client or operator request.
+    fn submit_request(&mut self) -> Result<(), Violation> {
         let (at, kind, faults) = (self.any_node(), self.below(100), self.has_faults());
-        self.tickets += 1;
-        let ticket = self.tickets;
+        self.next_id += 1;
+        let id = self.next_id;
         self.nodes.get_mut(&at).expect("a node").frozen_until = 0;
-        let seen = &mut self.seen;
+        let seen = &mut self.stats;
         match kind {
             0..50 => {
-                let wish = Bytes::copy_from_slice(&ticket.to_le_bytes());
-                seen.wishes += 1;
-                self.tell(at, |raft, now, out| _ = raft.propose(wish, now, out))
+                let command = Bytes::copy_from_slice(&id.to_le_bytes());
+                seen.proposals += 1;
+                self.drive(at, |raft, now, out| _ = raft.propose(command, now, out))
             }
             50..80 => {
-                let least = self.decided.keys().next_back().copied().unwrap_or_default();
-                self.reads.insert(ticket, least);
+                let least = self.committed.keys().next_back().copied().unwrap_or_default();
+                self.reads.insert(id, least);
                 let mut is_taken = false;
                 // It may be answered at once.
-                self.tell(at, |raft, now, out| is_taken = raft.read(ticket, now, out).is_ok())?;
+                self.drive(at, |raft, now, out| is_taken = raft.read(id, now, out).is_ok())?;
                 if !is_taken {
-                    self.reads.remove(&ticket);
+                    self.reads.remove(&id);
                 }
                 Ok(())
             }
@@ -383,29 +390,29 @@ impl World {
                 let (voters, learners): (BTreeSet<NodeId>, BTreeSet<NodeId>) = (pick(), pick());
                 let learners = learners.difference(&voters).copied().collect();
                 let mut is_taken = false;
-                self.tell(at, |raft, now, out| {
-                    is_taken = raft.change(voters, learners, now, out).is_ok();
+                self.drive(at, |raft, now, out| {
+                    is_taken = raft.change_members(voters, learners, now, out).is_ok();
                 })?;
-                self.seen.changes += u64::from(is_taken);
+                self.stats.changes += u64::from(is_taken);
                 Ok(())
             }
             90..95 if self.now + 2_000 < END_MS => {
-                let heir = self.any_node();
-                self.tell(at, |raft, now, out| _ = raft.hand_over(heir, now, out))
+                let target = self.any_node();
+                self.drive(at, |raft, now, out| _ = raft.transfer_leadership(target, now, out))
             }
             _ => {
                 let node = &self.nodes[&at];
                 let (applied, state) = (node.applied, state_bytes(node.state));
-                self.tell(at, |raft, _, out| raft.compact(applied, state, out))
+                self.drive(at, |raft, _, out| raft.compact(applied, state, out))
             }
         }
     }
 
-    fn fail(&mut self) {
-        let leads = |(at, node): (&NodeId, &Node)| {
+    fn inject_fault(&mut self) {
+        let leads = |(at, node): (&NodeId, &SimNode)| {
             node.raft.as_ref().is_some_and(|raft| raft.leader() == Some(*at)).then_some(*at)
         };
-        // Leaders have the most to lose.
+        // Faults at the leader are the most revealing.
         let leader = self.nodes.iter().find_map(leads);
         let leader = leader.filter(|_| self.below(2) == 0);
         let at = leader.unwrap_or_else(|| self.any_node());
@@ -431,8 +438,8 @@ impl World {
         }
     }
 
-    /// All can hear each other, and have had time.
-    fn check_rest(&self) -> Result<(), Breach> {
+    /// Checks convergence after the network has healed.
+    fn check_converged(&self) -> Result<(), Violation> {
         let rafts = || self.nodes.values().filter_map(|node| node.raft.as_ref());
         let newest = rafts().max_by_key(|raft| (raft.committed(), raft.term())).expect("nodes");
         let Some(leader) = newest.leader() else { return Err("nobody leads".to_owned()) };
@@ -449,7 +456,7 @@ impl World {
         Ok(())
     }
 
-    fn run(&mut self) -> Result<(), Breach> {
+    fn run(&mut self) -> Result<(), Violation> {
         for node in (1..=NODES).map(NodeId) {
             self.start(node);
         }
@@ -457,7 +464,7 @@ impl World {
         while self.now < END_MS {
             if self.now == FAULTS_MS {
                 self.cut.clear();
-                decided = self.decided.len();
+                decided = self.committed.len();
                 for node in (1..=NODES).map(NodeId) {
                     if self.nodes[&node].raft.is_none() {
                         self.start(node);
@@ -467,8 +474,8 @@ impl World {
             self.step()?;
             self.now += STEP_MS;
         }
-        self.check_rest()?;
-        if self.decided.len() < decided + 5 {
+        self.check_converged()?;
+        if self.committed.len() < decided + 5 {
             return Err("hardly anything is decided any more".to_owned());
         }
         Ok(())
@@ -483,96 +490,103 @@ fn state_of(bytes: &Bytes) -> u64 {
     bytes[..].try_into().map_or(0, u64::from_le_bytes)
 }
 
-/// `scripts/sim.sh --of consensus` runs more of them.
+/// `scripts/sim.sh --of consensus` runs more seeds.
 #[test]
 fn groups_agree_whatever_fails() {
-    let (mut all, mut worlds) = (Seen::default(), 0);
+    let (mut all, mut runs) = (RunStats::default(), 0);
     run_seeds("raft::sim_tests::groups_agree_whatever_fails", 300, |seed| {
-        let mut world = World::new(seed, Mutant::None);
-        let ended = world.run().map_err(|breach| format!("{breach}, at {} ms", world.now));
-        let seen = world.seen;
-        worlds += 1;
+        let mut sim = Simulation::new(seed, Mutant::None);
+        let ended = sim.run().map_err(|violation| format!("{violation}, at {} ms", sim.now));
+        let seen = sim.stats;
+        runs += 1;
         all.crashes += seen.crashes;
         all.elections += seen.elections;
-        all.wishes += seen.wishes;
+        all.proposals += seen.proposals;
         all.reads += seen.reads;
         all.changes += seen.changes;
         all.installed += seen.installed;
         ended
     });
-    println!("sim: {worlds} worlds: {all:?}");
+    println!("sim: {runs} worlds: {all:?}");
 }
 
-/// Within so many worlds it shows that something is missing.
+/// Each mutant, and the number of seeds within which it must be detected.
 const NEEDED: &[(Mutant, u64)] = &[
-    (Mutant::Rule(Rule::Knows), 50),
-    (Mutant::Rule(Rule::OneVote), 200),
-    (Mutant::Rule(Rule::Asks), 3_000),
-    (Mutant::Rule(Rule::Begun), 1_000),
-    (Mutant::Rule(Rule::Both), 1_000),
-    (Mutant::Rule(Rule::Timely), 1_000),
-    (Mutant::Vow, 1_000),
-    (Mutant::Entries, 1_000),
+    (Mutant::Rule(RaftRule::UpToDateLog), 50),
+    (Mutant::Rule(RaftRule::OneVote), 200),
+    (Mutant::Rule(RaftRule::ReadQuorum), 3_000),
+    (Mutant::Rule(RaftRule::ReadAfterNoop), 1_000),
+    (Mutant::Rule(RaftRule::JointQuorum), 1_000),
+    (Mutant::Rule(RaftRule::VoteDeadline), 1_000),
+    (Mutant::NoHardState, 1_000),
+    (Mutant::LateSync, 1_000),
 ];
 
 #[test]
-fn every_rule_of_consensus_is_needed() {
+fn every_raft_rule_is_needed() {
     let mut unnoticed = Vec::new();
     for &(mutant, within) in NEEDED {
         let found = (0..within).find_map(|seed| {
-            let breach = World::new(seed, mutant).run().err()?;
-            Some((seed, breach))
+            let violation = Simulation::new(seed, mutant).run().err()?;
+            Some((seed, violation))
         });
         println!("without {mutant:?}: {found:?}");
         if found.is_none() {
             unnoticed.push(mutant);
         }
     }
-    assert!(unnoticed.is_empty(), "nobody noticed that these were missing: {unnoticed:?}");
+    assert!(unnoticed.is_empty(), "no check detected these mutants: {unnoticed:?}");
 }
 
-/// Chance hardly ever finds the paper's figure 8, so it is told: an entry of an earlier leader is with a majority,
-/// and one without it may still be elected.
+/// Random runs rarely find figure 8 of the paper, so it is scripted: a majority has an entry of an
+/// earlier term, but a member without it can still be elected.
 #[test]
-fn what_an_earlier_leader_left_is_not_decided_by_counting() {
-    for rule in [None, Some(Rule::OwnTerm)] {
-        let members = Config::of((1..=5).map(NodeId));
-        let left = Entry { term: Term(2), what: What::Wish(Bytes::from_static(b"left")) };
-        let log = Log::new(Snapshot::founding(members, Bytes::new()), [left]);
-        let vow = Vow { term: Term(3), voted: None };
-        let mut raft = Raft::new(NodeId(1), vow, log, PACE, 1, Moment(0));
-        raft.without = rule;
+fn entry_of_earlier_term_is_not_committed_by_counting() {
+    for rule in [None, Some(RaftRule::OwnTerm)] {
+        let members = RaftConfig::of((1..=5).map(NodeId));
+        let left =
+            LogEntry { term: Term(2), payload: EntryPayload::Command(Bytes::from_static(b"left")) };
+        let log = RaftLog::new(RaftSnapshot::initial(members, Bytes::new()), [left]);
+        let hard_state = HardState { term: Term(3), voted_for: None };
+        let mut raft = Raft::new(NodeId(1), hard_state, log, TIMING, 1, MonotonicMs(0));
+        raft.disabled_rule = rule;
         let (now, mut out) = (raft.deadline(), Vec::new());
         raft.on_time(now, &mut out);
-        for asked in [true, false] {
+        for is_pre_vote in [true, false] {
             for voter in [2, 3] {
-                let body = Body::Vote { asked, granted: true };
+                let body = RaftRpc::Vote { is_pre_vote, granted: true };
                 raft.on_message(NodeId(voter), Message { term: Term(4), body }, now, &mut out);
             }
         }
         assert_eq!(raft.leader(), Some(NodeId(1)));
         let mut matches = |index| {
             for follower in [2, 3] {
-                let body = Body::Matches { index: Index(index), round: 0 };
+                let body = RaftRpc::AppendAccepted { index: LogIndex(index), round: 0 };
                 raft.on_message(NodeId(follower), Message { term: Term(4), body }, now, &mut out);
             }
             raft.committed()
         };
-        assert_eq!(matches(2), Index(if rule.is_none() { 1 } else { 2 }));
-        assert_eq!(matches(3), Index(3), "its own entry decides all before it");
+        assert_eq!(matches(2), LogIndex(if rule.is_none() { 1 } else { 2 }));
+        assert_eq!(matches(3), LogIndex(3), "its own entry decides all before it");
     }
 }
 
 #[test]
 fn vote_after_the_election_timeout_is_not_counted() {
     for (delay_ms, leader) in [(0, Some(NodeId(1))), (600_000, None)] {
-        let log = Log::new(Snapshot::founding(Config::of((1..=3).map(NodeId)), Bytes::new()), []);
-        let mut raft = Raft::new(NodeId(1), Vow::default(), log, PACE, 1, Moment(0));
+        let log = RaftLog::new(
+            RaftSnapshot::initial(RaftConfig::of((1..=3).map(NodeId)), Bytes::new()),
+            [],
+        );
+        let mut raft = Raft::new(NodeId(1), HardState::default(), log, TIMING, 1, MonotonicMs(0));
         let (began, mut out) = (raft.deadline(), Vec::new());
         raft.on_time(began, &mut out);
-        let vote = |asked| Message { term: Term(1), body: Body::Vote { asked, granted: true } };
+        let vote = |is_pre_vote| Message {
+            term: Term(1),
+            body: RaftRpc::Vote { is_pre_vote, granted: true },
+        };
         raft.on_message(NodeId(2), vote(true), began, &mut out);
-        raft.on_message(NodeId(2), vote(false), Moment(began.0 + delay_ms), &mut out);
+        raft.on_message(NodeId(2), vote(false), MonotonicMs(began.0 + delay_ms), &mut out);
         assert_eq!(raft.leader(), leader, "{delay_ms} ms late");
     }
 }

@@ -1,47 +1,47 @@
-//! Doubles as Redis 7.2 prints them, in `,` replies and in the bulk strings of scores.
+//! Formats doubles as Redis 7.2 does, in `,` replies and in the bulk strings of scores.
 //!
-//! The digits are the fewest that read back as the same double. Whole numbers up to 2^62 are written
-//! out; beyond that, and for fractions, the layout is that of Redis's number printer: plain while
-//! few zeros are needed, else scientific with a signed exponent of at least one digit. (Redis 7.0
-//! still printed 17 digits: 3.1 came as 3.1000000000000001.)
+//! The digits are the shortest that round-trip. Integers up to 2^62 are written in full. Larger
+//! numbers and fractions follow Redis's layout: fixed notation if few zeros are needed, otherwise
+//! scientific with a signed exponent of at least one digit. (Redis 7.0 printed 17 digits, so 3.1
+//! became 3.1000000000000001.)
 //!
-//! Redis finds the digits by Grisu2, which for about one double in a thousand is a digit longer or
-//! ends in another digit than the shortest; both texts read back as the same double.
+//! Redis uses Grisu2, which for about one double in a thousand gives one more digit or a different
+//! last digit than the shortest form. Both texts parse to the same double.
 
 use std::fmt::Write;
 
 use smallvec::SmallVec;
 
-/// The text of a double; never longer than this in fact.
-pub type Text = SmallVec<[u8; 32]>;
+/// The text of a double. It always fits the inline capacity.
+pub type DoubleText = SmallVec<[u8; 32]>;
 
 /// Above this magnitude Redis no longer prints a whole number as an integer.
-const WHOLE_MAX: f64 = (i64::MAX / 2) as f64;
+const INTEGER_MAX: f64 = (i64::MAX / 2) as f64;
 
-/// The text of `number`.
-pub fn text(number: f64) -> Text {
+/// Formats `number`.
+pub fn format(number: f64) -> DoubleText {
     if number.is_nan() {
-        return Text::from_slice(b"nan");
+        return DoubleText::from_slice(b"nan");
     }
     if number.is_infinite() {
-        return Text::from_slice(if number > 0.0 { b"inf" } else { b"-inf" });
+        return DoubleText::from_slice(if number > 0.0 { b"inf" } else { b"-inf" });
     }
     if number == 0.0 {
-        return Text::from_slice(if number.is_sign_negative() { b"-0" } else { b"0" });
+        return DoubleText::from_slice(if number.is_sign_negative() { b"-0" } else { b"0" });
     }
-    if number.abs() <= WHOLE_MAX && number.fract() == 0.0 {
-        return Text::from_slice(itoa::Buffer::new().format(number as i64).as_bytes());
+    if number.abs() <= INTEGER_MAX && number.fract() == 0.0 {
+        return DoubleText::from_slice(itoa::Buffer::new().format(number as i64).as_bytes());
     }
-    fraction(number)
+    format_non_integer(number)
 }
 
-/// The text of a number that is not a plain integer.
-fn fraction(number: f64) -> Text {
-    let Scientific { digits, exponent } = Scientific::of(number.abs());
+/// Formats a number that is not printed as an integer.
+fn format_non_integer(number: f64) -> DoubleText {
+    let ShortestDigits { digits, exponent } = ShortestDigits::of(number.abs());
     let count = digits.len() as i32;
     // The number is `digits` × 10^shift.
     let shift = exponent - (count - 1);
-    let mut text = Text::new();
+    let mut text = DoubleText::new();
     if number < 0.0 {
         text.push(b'-');
     }
@@ -49,15 +49,16 @@ fn fraction(number: f64) -> Text {
         text.extend_from_slice(&digits);
         text.resize(text.len() + shift as usize, b'0');
     } else if shift < 0 && (shift > -7 || exponent.abs() < 4) {
-        plain(&mut text, &digits, count + shift);
+        write_fixed(&mut text, &digits, count + shift);
     } else {
-        scientific(&mut text, &digits, exponent);
+        write_scientific(&mut text, &digits, exponent);
     }
     text
 }
 
-/// Writes `digits` with the point after the first `whole` of them, or before them and `-whole` zeros.
-fn plain(text: &mut Text, digits: &[u8], whole: i32) {
+/// Writes `digits` with the point after the first `whole` of them or, if `whole` is not positive,
+/// after `0.` and `-whole` zeros.
+fn write_fixed(text: &mut DoubleText, digits: &[u8], whole: i32) {
     if whole > 0 {
         let (front, back) = digits.split_at(whole as usize);
         text.extend_from_slice(front);
@@ -70,7 +71,7 @@ fn plain(text: &mut Text, digits: &[u8], whole: i32) {
     }
 }
 
-fn scientific(text: &mut Text, digits: &[u8], exponent: i32) {
+fn write_scientific(text: &mut DoubleText, digits: &[u8], exponent: i32) {
     text.push(digits[0]);
     if digits.len() > 1 {
         text.push(b'.');
@@ -81,29 +82,29 @@ fn scientific(text: &mut Text, digits: &[u8], exponent: i32) {
 }
 
 /// The shortest digits of a positive double, d.ddd × 10^exponent.
-struct Scientific {
+struct ShortestDigits {
     digits: SmallVec<[u8; 24]>,
     exponent: i32,
 }
 
-impl Scientific {
-    fn of(number: f64) -> Scientific {
-        let mut written = Written(SmallVec::new());
+impl ShortestDigits {
+    fn of(number: f64) -> ShortestDigits {
+        let mut written = DigitBuffer(SmallVec::new());
         // The standard library's form is "d.ddde-7".
         write!(written, "{number:e}").expect("writing to memory");
         let mut digits = written.0;
-        let mark = digits.iter().position(|&byte| byte == b'e').expect("an exponent");
-        let exponent = std::str::from_utf8(&digits[mark + 1..]).expect("ASCII");
+        let e_index = digits.iter().position(|&byte| byte == b'e').expect("an exponent");
+        let exponent = std::str::from_utf8(&digits[e_index + 1..]).expect("ASCII");
         let exponent = exponent.parse().expect("a small number");
-        digits.truncate(mark);
+        digits.truncate(e_index);
         digits.retain(|byte| *byte != b'.');
-        Scientific { digits, exponent }
+        ShortestDigits { digits, exponent }
     }
 }
 
-struct Written(SmallVec<[u8; 24]>);
+struct DigitBuffer(SmallVec<[u8; 24]>);
 
-impl Write for Written {
+impl Write for DigitBuffer {
     fn write_str(&mut self, part: &str) -> std::fmt::Result {
         self.0.extend_from_slice(part.as_bytes());
         Ok(())
@@ -115,12 +116,12 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn shown(number: f64) -> String {
-        String::from_utf8(text(number).to_vec()).unwrap()
+    fn formatted(number: f64) -> String {
+        String::from_utf8(format(number).to_vec()).unwrap()
     }
 
     #[test]
-    fn as_redis_prints_them() {
+    fn doubles_format_as_in_redis() {
         for (number, expected) in [
             (0.0, "0"),
             (-0.0, "-0"),
@@ -150,15 +151,15 @@ mod tests {
             (f64::INFINITY, "inf"),
             (f64::NEG_INFINITY, "-inf"),
         ] {
-            assert_eq!(shown(number), expected);
+            assert_eq!(formatted(number), expected);
         }
     }
 
     proptest! {
         #[test]
-        fn every_double_reads_back(bits: u64, whole in -1_000_000i64..1_000_000, scale in -20..20i32) {
+        fn every_double_round_trips(bits: u64, whole in -1_000_000i64..1_000_000, scale in -20..20i32) {
             for number in [f64::from_bits(bits), whole as f64 * 10f64.powi(scale)] {
-                let shown = shown(number);
+                let shown = formatted(number);
                 prop_assert!(shown.len() <= 26, "{}", shown);
                 let back: f64 = shown.parse().unwrap();
                 prop_assert!(back == number || number.is_nan());

@@ -1,41 +1,46 @@
-//! Words of a line that a person typed: the quoting rules of Redis's inline requests.
+//! Splits an inline request into words, following Redis's quoting rules.
 //!
-//! Words are parted by white space. Inside `"…"` a backslash escapes (`\n \r \t \b \a`, `\xHH`, any
-//! other byte itself); inside `'…'` only `\'` does. A closing quote must end the word. Anything
-//! else would be a guess, so it is refused whole: no word of a refused line is used.
+//! Words are separated by whitespace. Inside `"…"` a backslash starts an escape (`\n \r \t \b \a`,
+//! `\xHH`, or any other byte as itself); inside `'…'` only `\'` is an escape. A closing quote must
+//! end the word. Otherwise the whole line is rejected and none of its words is used.
 //!
-//! Redis reads the line as a C string and stops at a zero byte; here a zero byte is a byte.
+//! Redis reads the line as a C string and stops at a zero byte; here a zero byte is ordinary data.
 
 use smallvec::SmallVec;
 
-/// Ranges of words in a text; most requests have few.
-pub type Ranges = SmallVec<[(u32, u32); 8]>;
+/// Byte ranges of the words in a buffer. Most requests have few.
+pub type ArgRanges = SmallVec<[(u32, u32); 8]>;
 
-/// A quote was not closed, or its closing quote does not end the word. Nothing of the line is valid.
+/// A quote is not closed, or a closing quote does not end the word. The whole line is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Unbalanced;
+pub struct UnbalancedQuotes;
 
-/// Splits `line` (without its line end): appends the words, unescaped, to `text`, and where they
-/// lie in it to `ranges`.
+/// Splits `line` (without its line end). Appends the unescaped words to `text` and their byte
+/// ranges to `ranges`.
 ///
-/// The words together are never longer than the line, so a line under 4 GiB fits the ranges.
-pub fn split(line: &[u8], text: &mut Vec<u8>, ranges: &mut Ranges) -> Result<(), Unbalanced> {
+/// The words together are never longer than the line, so the ranges cannot overflow for a line
+/// under 4 GiB.
+pub fn split(
+    line: &[u8],
+    text: &mut Vec<u8>,
+    ranges: &mut ArgRanges,
+) -> Result<(), UnbalancedQuotes> {
     let mut rest = trim_start(line);
     while !rest.is_empty() {
         let start = text.len() as u32;
-        rest = trim_start(word(rest, text)?);
+        rest = trim_start(read_word(rest, text)?);
         ranges.push((start, text.len() as u32));
     }
     Ok(())
 }
 
-/// Appends the word that starts `rest`; answers what follows it.
-fn word<'a>(mut rest: &'a [u8], text: &mut Vec<u8>) -> Result<&'a [u8], Unbalanced> {
+/// Appends the word at the start of `rest` and returns the remainder.
+fn read_word<'a>(mut rest: &'a [u8], text: &mut Vec<u8>) -> Result<&'a [u8], UnbalancedQuotes> {
     while let [byte, after @ ..] = rest {
         match byte {
             b' ' | b'\n' | b'\r' | b'\t' => break,
-            b'"' => return closed(double_quoted(after, text)?),
-            b'\'' => return closed(single_quoted(after, text)?),
+            b'"' => return check_after_quote(double_quoted(after, text)?),
+            b'\'' => return check_after_quote(single_quoted(after, text)?),
             &plain => text.push(plain),
         }
         rest = after;
@@ -43,12 +48,12 @@ fn word<'a>(mut rest: &'a [u8], text: &mut Vec<u8>) -> Result<&'a [u8], Unbalanc
     Ok(rest)
 }
 
-/// What follows a closing quote must be white space or nothing.
-fn closed(rest: &[u8]) -> Result<&[u8], Unbalanced> {
-    if rest.first().is_none_or(|&byte| is_space(byte)) { Ok(rest) } else { Err(Unbalanced) }
+/// A closing quote must be followed by whitespace or the end of the line.
+fn check_after_quote(rest: &[u8]) -> Result<&[u8], UnbalancedQuotes> {
+    if rest.first().is_none_or(|&byte| is_space(byte)) { Ok(rest) } else { Err(UnbalancedQuotes) }
 }
 
-fn double_quoted<'a>(mut rest: &'a [u8], text: &mut Vec<u8>) -> Result<&'a [u8], Unbalanced> {
+fn double_quoted<'a>(mut rest: &'a [u8], text: &mut Vec<u8>) -> Result<&'a [u8], UnbalancedQuotes> {
     loop {
         let (byte, after) = match rest {
             [b'"', after @ ..] => return Ok(after),
@@ -59,20 +64,20 @@ fn double_quoted<'a>(mut rest: &'a [u8], text: &mut Vec<u8>) -> Result<&'a [u8],
             }
             [b'\\', escaped, after @ ..] => (unescape(*escaped), after),
             [byte, after @ ..] => (*byte, after),
-            [] => return Err(Unbalanced),
+            [] => return Err(UnbalancedQuotes),
         };
         text.push(byte);
         rest = after;
     }
 }
 
-fn single_quoted<'a>(mut rest: &'a [u8], text: &mut Vec<u8>) -> Result<&'a [u8], Unbalanced> {
+fn single_quoted<'a>(mut rest: &'a [u8], text: &mut Vec<u8>) -> Result<&'a [u8], UnbalancedQuotes> {
     loop {
         let (byte, after) = match rest {
             [b'\'', after @ ..] => return Ok(after),
             [b'\\', b'\'', after @ ..] => (b'\'', after),
             [byte, after @ ..] => (*byte, after),
-            [] => return Err(Unbalanced),
+            [] => return Err(UnbalancedQuotes),
         };
         text.push(byte);
         rest = after;
@@ -97,8 +102,8 @@ fn nibble(digit: u8) -> u8 {
     }
 }
 
-/// C's `isspace`: unlike Rust's ASCII white space it holds the vertical tab. Such a byte is skipped
-/// between words and may follow a closing quote, but it does not end a bare word: Redis is so.
+/// C's `isspace`, which unlike Rust's ASCII whitespace includes the vertical tab. As in Redis, that
+/// byte is skipped between words and may follow a closing quote, but does not end an unquoted word.
 fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | 0x09..=0x0D)
 }
@@ -113,14 +118,14 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, Unbalanced> {
-        let (mut text, mut ranges) = (Vec::new(), Ranges::new());
+    fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, UnbalancedQuotes> {
+        let (mut text, mut ranges) = (Vec::new(), ArgRanges::new());
         split(line, &mut text, &mut ranges)?;
         Ok(ranges.iter().map(|&(start, end)| text[start as usize..end as usize].to_vec()).collect())
     }
 
     #[test]
-    fn words_are_parted_by_white_space() {
+    fn words_are_separated_by_whitespace() {
         assert_eq!(words(b""), Ok(vec![]));
         assert_eq!(words(b" \t\x0b "), Ok(vec![]));
         assert_eq!(words(b"\x0bPING\x0c"), Ok(vec![b"PING\x0c".to_vec()]));
@@ -141,11 +146,11 @@ mod tests {
     }
 
     #[test]
-    fn unbalanced_quotes_are_refused() {
+    fn unbalanced_quotes_are_rejected() {
         for line in
             [r#""PING"#, "'PING", r#""PING"x"#, "'PING'x", r#"P"IN"G"#, r#"a"b"#, r#""a\"#, "'a\\'"]
         {
-            assert_eq!(words(line.as_bytes()), Err(Unbalanced), "{line}");
+            assert_eq!(words(line.as_bytes()), Err(UnbalancedQuotes), "{line}");
         }
     }
 
@@ -158,7 +163,7 @@ mod tests {
 
         #[test]
         fn words_are_no_longer_than_the_line(line in "[a-c \"'\\\\x0-9\\t]{0,40}") {
-            let (mut text, mut ranges) = (Vec::new(), Ranges::new());
+            let (mut text, mut ranges) = (Vec::new(), ArgRanges::new());
             let _ = split(line.as_bytes(), &mut text, &mut ranges);
             prop_assert!(text.len() <= line.len());
         }

@@ -1,4 +1,5 @@
-//! The Redis wire (RESP2 and RESP3): request scanner, reply encoder, nested replies, reply decoder (pure).
+//! The Redis protocol, RESP2 and RESP3 (sans-I/O): request scanner, reply encoder, reply values and
+//! reply decoder.
 
 pub mod decode;
 pub mod double;

@@ -1,8 +1,9 @@
-//! The request scanner: bytes a client sent → argument ranges, without copying or allocating.
+//! The request scanner: an incremental parser from client bytes to argument ranges, without copying
+//! or allocating.
 //!
-//! It is told the whole unfinished request each time and goes on where it stopped, so the work is
-//! linear in the bytes however they are cut. It keeps nothing but offsets (and the unescaped words
-//! of an inline request), and reserves nothing for what a header merely claims.
+//! Each call receives the whole unfinished request and resumes where the last one stopped, so the
+//! work is linear however the bytes are split. The scanner stores only offsets (and the unescaped
+//! words of an inline request), and reserves no memory for sizes that a header merely declares.
 //!
 //! ```text
 //!            '*'                    N > 0                    N bulks read
@@ -12,11 +13,13 @@
 //!     └───────────────▶ inline line ───┴──────────────────────────────────────┘
 //! ```
 //!
-//! It follows Redis 7.2 byte for byte, with four stricter choices, all of them against frames that
-//! no client sends: a bulk must be followed by CRLF (Redis skips two bytes unseen, and so takes a
-//! wrong length for the next request); CR in a header line must be followed by LF; a line over the
-//! limit is refused even when its end came in the same read; one request holds at most
-//! [`REQUEST_ARGUMENTS_MAX`] arguments (Redis's bound until 7.0).
+//! It follows Redis 7.2 byte for byte, except for four stricter rules that affect no real client:
+//!
+//! - A bulk must be followed by CRLF. Redis skips two bytes unchecked, so a wrong length misframes
+//!   the next request.
+//! - A CR in a header line must be followed by LF.
+//! - A line over the limit is rejected even if its end arrived in the same read.
+//! - A request has at most [`REQUEST_ARGUMENTS_MAX`] arguments (Redis's limit before 7.0).
 
 use std::fmt;
 use std::ops::Range;
@@ -26,29 +29,30 @@ use smallvec::SmallVec;
 use crate::base::limits::{
     INLINE_SIZE_MAX, QUERY_BUFFER_MAX, REQUEST_ARGUMENTS_MAX, VALUE_SIZE_MAX,
 };
-use crate::resp::inline::{self, Ranges};
+use crate::resp::inline::{self, ArgRanges};
 use crate::resp::reply::Reply;
 
-/// Most arguments of a request before the client has authenticated.
+/// Maximum number of arguments before the client has authenticated.
 const UNAUTHENTICATED_ARGUMENTS_MAX: usize = 10;
 /// Longest bulk before the client has authenticated, in bytes.
 const UNAUTHENTICATED_BULK_MAX: usize = 16 << 10;
-/// Ranges (and bytes of inline words) kept from one request to the next; a longer request gives its
-/// memory back.
-const KEPT_MAX: usize = 4 << 10;
-/// The least that [`Scanner::needed`] may ask for at once, in bytes.
+/// Capacity for ranges (and for inline bytes) that is retained between requests. A larger buffer is
+/// freed.
+const RETAINED_CAPACITY_MAX: usize = 4 << 10;
+/// The lowest cap on the result of [`RequestScanner::needed`], in bytes.
 const NEEDED_STEP: usize = 64 << 10;
-/// Digits that the quick path reads: no overflow, and every length Redis allows.
-const QUICK_DIGITS: usize = 9;
+/// Maximum digits on the fast path: too few to overflow, and enough for every length that Redis
+/// allows.
+const FAST_DIGITS_MAX: usize = 9;
 
-// Ranges are 32-bit: half the memory of a long request.
+// Ranges are 32-bit, which halves the memory of a long request.
 const _: () = assert!(QUERY_BUFFER_MAX <= u32::MAX as usize);
 const _: () = assert!(REQUEST_ARGUMENTS_MAX <= u32::MAX as usize);
 
-/// What one request may hold. A field may change between two calls of [`Scanner::scan`].
+/// Size limits of one request. They may change between two calls of [`RequestScanner::scan`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Limits {
-    /// Most arguments.
+pub struct RequestLimits {
+    /// Maximum number of arguments.
     pub arguments: usize,
     /// Longest argument in bytes: `proto-max-bulk-len`.
     pub bulk: usize,
@@ -56,14 +60,14 @@ pub struct Limits {
     pub inline: usize,
     /// Longest request in bytes, headers included; capped at [`QUERY_BUFFER_MAX`].
     pub request: usize,
-    /// Whether the client may use all of this; if not, 10 arguments of 16 KiB are the most, so that
-    /// strangers cannot fill the memory.
+    /// Whether the client has authenticated. If not, it is limited to 10 arguments of 16 KiB, so
+    /// that it cannot exhaust memory.
     pub authenticated: bool,
 }
 
-impl Default for Limits {
-    fn default() -> Limits {
-        Limits {
+impl Default for RequestLimits {
+    fn default() -> RequestLimits {
+        RequestLimits {
             arguments: REQUEST_ARGUMENTS_MAX,
             bulk: VALUE_SIZE_MAX,
             inline: INLINE_SIZE_MAX,
@@ -73,19 +77,20 @@ impl Default for Limits {
     }
 }
 
-impl Limits {
+impl RequestLimits {
     /// For a client that still has to authenticate.
-    pub fn unauthenticated() -> Limits {
-        Limits { authenticated: false, ..Limits::default() }
+    pub fn unauthenticated() -> RequestLimits {
+        RequestLimits { authenticated: false, ..RequestLimits::default() }
     }
 
-    /// Why an argument of `len` bytes at `position` may not come, if so.
+    /// The error, if any, for an argument of `len` bytes at `position`.
     #[inline]
-    fn refusal(&self, position: usize, len: usize) -> Option<ProtocolError> {
-        let stranger = if self.authenticated { usize::MAX } else { UNAUTHENTICATED_BULK_MAX };
+    fn check_bulk(&self, position: usize, len: usize) -> Option<ProtocolError> {
+        let unauthenticated_max =
+            if self.authenticated { usize::MAX } else { UNAUTHENTICATED_BULK_MAX };
         if len > self.bulk {
             Some(ProtocolError::BulkLength)
-        } else if len > stranger {
+        } else if len > unauthenticated_max {
             Some(ProtocolError::BulkUnauthenticated)
         } else if (position + 2).saturating_add(len) > self.request.min(QUERY_BUFFER_MAX) {
             Some(ProtocolError::Request)
@@ -95,31 +100,31 @@ impl Limits {
     }
 }
 
-/// Why a connection's bytes are no request. The connection answers it and closes: what follows in
-/// the buffer has no meaning any more. Nothing of the request was run.
+/// A malformed request. The connection replies with the error and closes, because the rest of the
+/// buffer cannot be framed. No part of the request was run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ProtocolError {
-    /// The count of arguments is no number or too great.
+    /// The argument count is not a number or is too large.
     Count,
-    /// More arguments than a stranger may send.
+    /// Too many arguments for an unauthenticated client.
     CountUnauthenticated,
-    /// The count line does not end.
+    /// The count line is too long.
     CountLine,
     /// An argument starts with this byte instead of `$`.
     Bulk(u8),
-    /// The length of an argument is no number or too great.
+    /// An argument's length is not a number or is too large.
     BulkLength,
-    /// A longer argument than a stranger may send.
+    /// An argument is too long for an unauthenticated client.
     BulkUnauthenticated,
-    /// The length line does not end.
+    /// The length line is too long.
     BulkLine,
-    /// An argument is not followed by CRLF: its length was wrong. (Redis does not look.)
+    /// An argument is not followed by CRLF, so its length was wrong. Redis does not check this.
     BulkEnd,
-    /// The inline request does not end.
+    /// The inline request is too long.
     InlineLine,
     /// The inline request has unbalanced quotes.
     Quotes,
-    /// The request is longer than the query buffer may grow. (Redis closes without a word.)
+    /// The request exceeds the query buffer limit. Redis closes the connection without a reply.
     Request,
 }
 
@@ -129,7 +134,7 @@ impl ProtocolError {
         reply.error(self.text());
     }
 
-    /// The error reply's code and text, as Redis words it; the offending byte stands in it raw.
+    /// The error reply's code and text, in Redis's wording. The offending byte is included raw.
     pub fn text(&self) -> Vec<u8> {
         let mut text = b"ERR Protocol error: ".to_vec();
         text.extend_from_slice(match self {
@@ -160,18 +165,18 @@ impl fmt::Display for ProtocolError {
 
 impl std::error::Error for ProtocolError {}
 
-/// Where the arguments of the last complete request lie: in the buffer that was scanned, or, if the
-/// request was inline, unescaped in here. Valid until the next [`Scanner::scan`].
+/// The arguments of the last complete request: ranges into the scanned buffer or, for an inline
+/// request, into an unescaped copy. Valid until the next [`RequestScanner::scan`].
 #[derive(Debug, Default)]
-pub struct Arguments {
-    ranges: Ranges,
+pub struct ScannedArgs {
+    ranges: ArgRanges,
     /// The words of an inline request.
     text: Vec<u8>,
     /// Whether `ranges` point into `text`.
     inline: bool,
 }
 
-impl Arguments {
+impl ScannedArgs {
     /// How many arguments there are.
     pub fn len(&self) -> usize {
         self.ranges.len()
@@ -182,12 +187,12 @@ impl Arguments {
         self.ranges.is_empty()
     }
 
-    /// What [`ranges`](Arguments::ranges) point into: the scanned `buffer`, or the inline words.
+    /// What [`ranges`](ScannedArgs::ranges) point into: the scanned `buffer`, or the inline words.
     pub fn source<'b>(&'b self, buffer: &'b [u8]) -> &'b [u8] {
         if self.inline { &self.text } else { buffer }
     }
 
-    /// The arguments' places in their [`source`](Arguments::source).
+    /// The arguments' byte ranges in their [`source`](ScannedArgs::source).
     pub fn ranges(&self) -> impl ExactSizeIterator<Item = Range<usize>> + '_ {
         self.ranges.iter().map(|&(start, end)| start as usize..end as usize)
     }
@@ -201,7 +206,7 @@ impl Arguments {
     }
 
     /// Appends the arguments to `slices`; `buffer` is the one that was scanned. (Cheaper than
-    /// [`slices`](Arguments::slices) on the hot path: the list is not moved.)
+    /// [`slices`](ScannedArgs::slices) on the hot path: the list is not moved.)
     #[inline]
     pub fn fill<'b>(&'b self, buffer: &'b [u8], slices: &mut SmallVec<[&'b [u8]; 8]>) {
         let source = self.source(buffer);
@@ -212,10 +217,10 @@ impl Arguments {
     }
 
     fn clear(&mut self) {
-        if self.ranges.spilled() && self.ranges.capacity() > KEPT_MAX {
-            self.ranges = Ranges::new();
+        if self.ranges.spilled() && self.ranges.capacity() > RETAINED_CAPACITY_MAX {
+            self.ranges = ArgRanges::new();
         }
-        if self.text.capacity() > KEPT_MAX {
+        if self.text.capacity() > RETAINED_CAPACITY_MAX {
             self.text = Vec::new();
         }
         self.ranges.clear();
@@ -224,38 +229,43 @@ impl Arguments {
     }
 }
 
-/// One connection's scanner. See the head of the file.
+/// The incremental request parser of one connection.
 #[derive(Debug, Default)]
-pub struct Scanner {
-    /// The first byte of the unfinished request that is not yet understood.
+pub struct RequestScanner {
+    /// Offset of the first unparsed byte of the unfinished request.
     position: usize,
-    /// No line end lies before this byte; only ever ahead of `position` within one line.
+    /// There is no line end before this offset. It is ahead of `position` only within one line.
     searched: usize,
     /// Arguments still to come; 0 between requests and in the first line of one.
-    missing: usize,
+    remaining: usize,
     /// The length of the argument at `position`, once its header is read.
     bulk: Option<usize>,
-    arguments: Arguments,
+    arguments: ScannedArgs,
 }
 
-impl Scanner {
+impl RequestScanner {
     /// A scanner at the start of a request.
-    pub fn new() -> Scanner {
-        Scanner::default()
+    pub fn new() -> RequestScanner {
+        RequestScanner::default()
     }
 
-    /// Scans on in `buffer`, which starts at the first byte of the unfinished request and holds all
-    /// that was received since.
+    /// Continues scanning `buffer`, which starts at the first byte of the unfinished request and
+    /// includes everything received since.
     ///
-    /// - `Ok(Some(consumed))`: one request is complete and lies in [`arguments`](Self::arguments).
-    ///   The caller runs it, then drops `consumed` bytes from the front; the next call starts a new
-    ///   request. **A blank request** (an empty line, `*0`, `*-1`) **is complete with no
-    ///   arguments**: it gets no reply.
-    /// - `Ok(None)`: more bytes are needed; the buffer must keep what it holds.
-    /// - `Err`: the connection answers the error and closes; the scanner must not be used again.
-    pub fn scan(&mut self, buffer: &[u8], limits: &Limits) -> Result<Option<usize>, ProtocolError> {
+    /// - `Ok(IfHasTtl(consumed))`: a request is complete and available from
+    ///   [`arguments`](Self::arguments). The caller runs it, then drops `consumed` bytes from the
+    ///   front; the next call starts a new request. **A blank request** (an empty line, `*0`,
+    ///   `*-1`) **is complete with no arguments** and gets no reply.
+    /// - `Ok(None)`: more bytes are needed; the caller must keep the buffer's contents.
+    /// - `Err`: the connection replies with the error and closes; the scanner must not be used
+    ///   again.
+    pub fn scan(
+        &mut self,
+        buffer: &[u8],
+        limits: &RequestLimits,
+    ) -> Result<Option<usize>, ProtocolError> {
         debug_assert!(buffer.len() >= self.position, "the buffer lost bytes of the request");
-        if self.missing == 0 {
+        if self.remaining == 0 {
             self.arguments.clear();
             match buffer.first() {
                 None => return Ok(None),
@@ -265,48 +275,48 @@ impl Scanner {
             match self.scan_count(buffer, limits)? {
                 None => return Ok(None),
                 Some(0) => return Ok(Some(self.finish(self.position))),
-                Some(count) => self.missing = count,
+                Some(count) => self.remaining = count,
             }
         }
         self.scan_bulks(buffer, limits)
     }
 
-    /// The last complete request's arguments. Before a request is complete it means nothing.
-    pub fn arguments(&self) -> &Arguments {
+    /// The arguments of the last complete request. Meaningless while a request is incomplete.
+    pub fn arguments(&self) -> &ScannedArgs {
         &self.arguments
     }
 
-    /// How many bytes more than `buffered` to make room for: what the current argument lacks, or 0
-    /// if that is not known. A claimed length is not believed at once: the answer at most doubles
-    /// what has already come (64 KiB at least), so reserving it is linear and bounded.
+    /// How many bytes to reserve beyond `buffered`: what the current argument lacks, or 0 if
+    /// unknown. A declared length is not trusted: the result is capped at the larger of `buffered`
+    /// and 64 KiB, so growth is bounded and its cost linear.
     pub fn needed(&self, buffered: usize) -> usize {
         let Some(len) = self.bulk else { return 0 };
         let missing = (self.position + len + 2).saturating_sub(buffered);
         missing.min(buffered.max(NEEDED_STEP))
     }
 
-    /// Makes ready for the next request.
+    /// Resets the scanner for the next request.
     fn finish(&mut self, consumed: usize) -> usize {
         self.position = 0;
         self.searched = 0;
         consumed
     }
 
-    /// Reads the count line; `Some(0)` if the request is blank.
+    /// Reads the count line; `IfHasTtl(0)` if the request is blank.
     #[inline]
     fn scan_count(
         &mut self,
         buffer: &[u8],
-        limits: &Limits,
+        limits: &RequestLimits,
     ) -> Result<Option<usize>, ProtocolError> {
-        let count = match quick_number(buffer, 0, b'*') {
+        let count = match fast_number(buffer, 0, b'*') {
             Some((count, next)) => {
                 self.position = next;
                 count
             }
             None => match self.line(buffer, limits, ProtocolError::CountLine)? {
                 None => return Ok(None),
-                Some(line) => match number(&line[1..]).ok_or(ProtocolError::Count)? {
+                Some(line) => match parse_number(&line[1..]).ok_or(ProtocolError::Count)? {
                     ..0 => 0,
                     count => usize::try_from(count).map_err(|_| ProtocolError::Count)?,
                 },
@@ -321,12 +331,12 @@ impl Scanner {
         Ok(Some(count))
     }
 
-    /// Reads arguments until none is missing. The quick turn of the loop keeps its place in
-    /// registers; a length or argument that is cut is left to the fields.
+    /// Reads the remaining arguments. The fast path of the loop keeps its position in registers;
+    /// the state is saved to the fields only if a length or an argument is incomplete.
     fn scan_bulks(
         &mut self,
         buffer: &[u8],
-        limits: &Limits,
+        limits: &RequestLimits,
     ) -> Result<Option<usize>, ProtocolError> {
         let mut position = self.position;
         let mut known = self.bulk.take();
@@ -334,14 +344,14 @@ impl Scanner {
             let len = match known.take() {
                 Some(len) => len,
                 None => {
-                    let (len, next) = match quick_number(buffer, position, b'$') {
+                    let (len, next) = match fast_number(buffer, position, b'$') {
                         Some(header) => header,
                         None => match self.scan_length(position, buffer, limits)? {
                             Some(len) => (len, self.position),
                             None => return Ok(None),
                         },
                     };
-                    if let Some(error) = limits.refusal(next, len) {
+                    if let Some(error) = limits.check_bulk(next, len) {
                         return Err(error);
                     }
                     position = next;
@@ -360,41 +370,41 @@ impl Scanner {
             }
             self.arguments.ranges.push((position as u32, end as u32));
             position = end + 2;
-            self.missing -= 1;
-            if self.missing == 0 {
+            self.remaining -= 1;
+            if self.remaining == 0 {
                 return Ok(Some(self.finish(position)));
             }
         }
     }
 
-    /// Reads the header of the argument at `position` the slow way: its length; `self.position` is
-    /// then its first byte.
+    /// Slow path for the header of the argument at `position`. Returns its length and leaves
+    /// `self.position` at its first byte.
     #[cold]
     fn scan_length(
         &mut self,
         position: usize,
         buffer: &[u8],
-        limits: &Limits,
+        limits: &RequestLimits,
     ) -> Result<Option<usize>, ProtocolError> {
         self.position = position;
         match self.line(buffer, limits, ProtocolError::BulkLine)? {
             None => Ok(None),
             Some([b'$', digits @ ..]) => {
-                let len = number(digits).and_then(|len| usize::try_from(len).ok());
+                let len = parse_number(digits).and_then(|len| usize::try_from(len).ok());
                 len.map(Some).ok_or(ProtocolError::BulkLength)
             }
-            // An empty line: what stands in the length's place is the line end.
+            // In an empty line, the offending byte is the line end.
             Some(line) => Err(ProtocolError::Bulk(*line.first().unwrap_or(&b'\r'))),
         }
     }
 
-    /// The header line at `position`, without its CRLF, once it has ended; `position` goes past it.
-    /// Only lines that are cut, wrong or very long come here.
+    /// Returns the header line at `position` without its CRLF once it is complete, and advances
+    /// `position` past it. Only incomplete, malformed or very long lines get here.
     #[cold]
     fn line<'b>(
         &mut self,
         buffer: &'b [u8],
-        limits: &Limits,
+        limits: &RequestLimits,
         too_long: ProtocolError,
     ) -> Result<Option<&'b [u8]>, ProtocolError> {
         let start = self.position;
@@ -408,7 +418,7 @@ impl Scanner {
                 self.position = end + 2;
                 Ok(Some(&buffer[start..end]))
             }
-            // CR and no LF: the line is given with its CR, which no number may hold.
+            // CR without LF: return the line with its CR, so that it fails to parse as a number.
             Some(_) => {
                 self.position = end + 2;
                 Ok(Some(&buffer[start..end + 1]))
@@ -416,7 +426,8 @@ impl Scanner {
         }
     }
 
-    /// Where `end` is in the line at `position`, or the buffer's end; searches no byte twice.
+    /// The offset of `end` in the line at `position`, or the buffer's length. No byte is searched
+    /// twice.
     fn search(&mut self, end: u8, buffer: &[u8]) -> usize {
         let from = self.position.max(self.searched);
         let rest = &buffer[from..];
@@ -427,12 +438,12 @@ impl Scanner {
     fn scan_inline(
         &mut self,
         buffer: &[u8],
-        limits: &Limits,
+        limits: &RequestLimits,
     ) -> Result<Option<usize>, ProtocolError> {
         let end = self.search(b'\n', buffer);
         let complete = end < buffer.len();
-        // A CR at the end is the line end's own, also while its LF is on the way: what is too long
-        // must not depend on how the bytes are cut.
+        // A trailing CR counts as part of the line end even before its LF arrives, so that the
+        // limit does not depend on how the bytes are split.
         let line = buffer[..end].strip_suffix(b"\r").unwrap_or(&buffer[..end]);
         if line.len() > limits.inline.min(QUERY_BUFFER_MAX) {
             return Err(ProtocolError::InlineLine);
@@ -440,20 +451,20 @@ impl Scanner {
         if !complete {
             return Ok(None);
         }
-        let Arguments { ranges, text, inline } = &mut self.arguments;
+        let ScannedArgs { ranges, text, inline } = &mut self.arguments;
         *inline = true;
         inline::split(line, text, ranges).map_err(|_| ProtocolError::Quotes)?;
         Ok(Some(self.finish(end + 1)))
     }
 }
 
-/// The number line at `from`, if it is whole, plain and short: tag, digits, CRLF. Answers the number
-/// and where the line ends. All else (cut, wrong, negative, padded with zeros) is left to
-/// [`Scanner::line`] and [`number`].
+/// Fast path for a complete, canonical and short number line at `from`: tag, digits, CRLF. Returns
+/// the number and the end of the line. Anything else (incomplete, malformed, negative, zero-padded)
+/// is left to [`RequestScanner::line`] and [`parse_number`].
 #[inline(always)]
-fn quick_number(buffer: &[u8], from: usize, tag: u8) -> Option<(usize, usize)> {
+fn fast_number(buffer: &[u8], from: usize, tag: u8) -> Option<(usize, usize)> {
     let line = buffer.get(from..)?;
-    // Nearly every number has one or two digits: those are looked at as whole words.
+    // Nearly every number has one or two digits; those are matched as a single 32-bit word.
     if let Some(&[first, tens, ones, cr, lf]) = line.first_chunk() {
         let word = u32::from_le_bytes([first, tens, ones, cr]);
         let (tens, ones) = (tens.wrapping_sub(b'0'), ones.wrapping_sub(b'0'));
@@ -468,12 +479,12 @@ fn quick_number(buffer: &[u8], from: usize, tag: u8) -> Option<(usize, usize)> {
             return Some((usize::from(tens) * 10 + usize::from(ones), from + 5));
         }
     }
-    quick_digits(line, tag).map(|(value, len)| (value, from + len))
+    fast_digits(line, tag).map(|(value, len)| (value, from + len))
 }
 
-/// [`quick_number`] of any length up to [`QUICK_DIGITS`]; answers the number and the line's length.
+/// [`fast_number`] for up to [`FAST_DIGITS_MAX`] digits. Returns the number and the line's length.
 #[inline(never)]
-fn quick_digits(line: &[u8], tag: u8) -> Option<(usize, usize)> {
+fn fast_digits(line: &[u8], tag: u8) -> Option<(usize, usize)> {
     let [first, digits @ ..] = line else { return None };
     if *first != tag {
         return None;
@@ -482,7 +493,7 @@ fn quick_digits(line: &[u8], tag: u8) -> Option<(usize, usize)> {
     for (count, &byte) in digits.iter().enumerate() {
         let digit = byte.wrapping_sub(b'0');
         if digit <= 9 {
-            if count == QUICK_DIGITS || (count == 1 && value == 0) {
+            if count == FAST_DIGITS_MAX || (count == 1 && value == 0) {
                 return None;
             }
             value = value * 10 + usize::from(digit);
@@ -495,8 +506,9 @@ fn quick_digits(line: &[u8], tag: u8) -> Option<(usize, usize)> {
     None
 }
 
-/// A number as Redis reads it: an optional minus, digits without leading zeros, within 64 bits.
-fn number(digits: &[u8]) -> Option<i64> {
+/// Parses a number as Redis does: an optional minus and digits without leading zeros, within 64
+/// bits.
+fn parse_number(digits: &[u8]) -> Option<i64> {
     let magnitude = digits.strip_prefix(b"-").unwrap_or(digits);
     match magnitude {
         b"0" => return (magnitude.len() == digits.len()).then_some(0),

@@ -1,35 +1,37 @@
-//! The contract of a keyspace: N copies, R of them asked by a read, W of them told by a write.
+//! A keyspace's contract: the replication factor N, the read quorum R and the write quorum W.
 //!
-//! Dynamo §4.5: when R + W > N every read quorum meets every write quorum, so a read sees the
-//! last completed write. The level follows from the numbers; only `linear` must be asked for.
+//! Dynamo §4.5: when R + W > N, every read quorum intersects every write quorum, so a read sees the
+//! last completed write. The consistency level follows from the numbers; only `linear` must be
+//! requested.
 
 use std::fmt;
 
 use crate::base::limits::REPLICAS_MAX;
 
-/// What a keyspace promises; see the table in the design.
+/// The consistency that a keyspace guarantees.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Level {
-    /// R + W ≤ N: every side of a split goes on; sides merge afterwards.
+pub enum ConsistencyLevel {
+    /// R + W ≤ N: every side of a network partition keeps serving; the sides merge afterwards.
     Eventual,
-    /// R + W > N: no stale read; a side without a quorum answers errors.
+    /// R + W > N: no stale reads; a side without a quorum returns errors.
     Quorum,
-    /// Asked for, never a matter of numbers: every command is linearizable, by consensus.
+    /// Requested explicitly, never derived from the numbers: every command is linearizable, by
+    /// consensus.
     Linear,
 }
 
-impl Level {
+impl ConsistencyLevel {
     /// Its name, as users see it.
     pub const fn name(self) -> &'static str {
         match self {
-            Level::Eventual => "eventual",
-            Level::Quorum => "quorum",
-            Level::Linear => "linear",
+            ConsistencyLevel::Eventual => "eventual",
+            ConsistencyLevel::Quorum => "quorum",
+            ConsistencyLevel::Linear => "linear",
         }
     }
 }
 
-impl fmt::Display for Level {
+impl fmt::Display for ConsistencyLevel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
@@ -43,23 +45,23 @@ pub struct Contract {
     w: u8,
 }
 
-/// Why three numbers are no contract. Nothing was changed.
+/// Why N, R and W do not form a valid contract. Nothing was changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ContractError {
     /// N is not from 1 to [`REPLICAS_MAX`].
     N(usize),
     /// R is not from 1 to N.
     R {
-        /// The R asked for.
+        /// The requested R.
         r: usize,
-        /// The N asked for.
+        /// The requested N.
         n: usize,
     },
     /// W is not from 1 to N.
     W {
-        /// The W asked for.
+        /// The requested W.
         w: usize,
-        /// The N asked for.
+        /// The requested N.
         n: usize,
     },
 }
@@ -100,7 +102,7 @@ impl Default for Contract {
 }
 
 impl Contract {
-    /// The contract of `n` copies, reads from `r` and writes to `w` of them.
+    /// Creates a contract with replication factor `n`, read quorum `r` and write quorum `w`.
     pub const fn new(n: usize, r: usize, w: usize) -> Result<Contract, ContractError> {
         if n == 0 || n > REPLICAS_MAX {
             return Err(ContractError::N(n));
@@ -114,34 +116,34 @@ impl Contract {
         Ok(Contract { n: n as u8, r: r as u8, w: w as u8 })
     }
 
-    /// Copies of a key.
+    /// The replication factor.
     pub const fn n(self) -> usize {
         self.n as usize
     }
 
-    /// Copies that a read asks, the coordinator's own among them.
+    /// Replicas that a read consults, including the coordinator.
     pub const fn r(self) -> usize {
         self.r as usize
     }
 
-    /// Copies that a write reaches before it is acknowledged, the coordinator's own among them.
+    /// Replicas that must have a write before it is acknowledged, including the coordinator.
     pub const fn w(self) -> usize {
         self.w as usize
     }
 
     /// The level that follows from the numbers.
-    pub const fn level(self) -> Level {
-        if self.r + self.w > self.n { Level::Quorum } else { Level::Eventual }
+    pub const fn level(self) -> ConsistencyLevel {
+        if self.r + self.w > self.n { ConsistencyLevel::Quorum } else { ConsistencyLevel::Eventual }
     }
 
-    /// The contract that can be kept with `nodes` nodes: N, R and W are at most their number.
-    /// An `eventual` contract stays one where it can (first W, then R goes down), so that two
-    /// nodes with the default go on when one of them is away; one node alone has only 1, 1, 1.
+    /// The effective contract on `nodes` nodes: N, R and W are at most that number. An `eventual`
+    /// contract stays eventual where possible (W is lowered first, then R), so two nodes with the
+    /// default keep serving when one is down. A single node has 1, 1, 1.
     #[must_use]
     pub fn capped(self, nodes: usize) -> Contract {
         let n = self.n.min(u8::try_from(nodes.max(1)).unwrap_or(u8::MAX));
         let (mut r, mut w) = (self.r.min(n), self.w.min(n));
-        if self.level() == Level::Eventual {
+        if self.level() == ConsistencyLevel::Eventual {
             w = w.min(n.saturating_sub(r)).max(1);
             r = r.min(n.saturating_sub(w)).max(1);
         }
@@ -150,11 +152,12 @@ impl Contract {
 
     /// Whether this is level `quorum` with R and W of no more than a majority each.
     pub fn is_majority(self) -> bool {
-        self.level() == Level::Quorum && self.r.max(self.w) <= majority(self.n)
+        self.level() == ConsistencyLevel::Quorum && self.r.max(self.w) <= majority(self.n)
     }
 
-    /// How a keyspace's contract is kept with `nodes` nodes: [capped](Contract::capped), and
-    /// majorities of N become majorities of the copies that exist, so a minority may still be down.
+    /// A keyspace's effective contract on `nodes` nodes: [capped](Contract::capped), with
+    /// majorities of N turned into majorities of the existing replicas, so that a minority may
+    /// still be down.
     #[must_use]
     pub fn scaled(self, nodes: usize) -> Contract {
         let Contract { n, r, w } = self.capped(nodes);
@@ -179,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_contract_of_seven_copies() {
+    fn contracts_up_to_n_7_are_validated_and_capped() {
         for n in 0..=7usize {
             for r in 0..=8usize {
                 for w in 0..=8usize {
@@ -189,30 +192,34 @@ mod tests {
                         continue;
                     };
                     assert!(legal);
-                    assert_eq!(contract.level() == Level::Quorum, r + w > n);
+                    assert_eq!(contract.level() == ConsistencyLevel::Quorum, r + w > n);
                     check_caps(contract);
                 }
             }
         }
     }
 
-    fn check_caps(asked: Contract) {
-        let both = |nodes| [(nodes, asked.capped(nodes)), (nodes, asked.scaled(nodes))];
-        for (nodes, kept) in (1..=8).flat_map(both) {
-            assert_eq!(kept.n(), asked.n().min(nodes));
-            assert!(Contract::new(kept.n(), kept.r(), kept.w()).is_ok());
-            assert!(kept.r() <= asked.r() && kept.w() <= asked.w());
-            if kept.n() > 1 {
-                assert_eq!(kept.level(), asked.level(), "{asked} with {nodes} nodes");
+    fn check_caps(configured: Contract) {
+        let both = |nodes| [(nodes, configured.capped(nodes)), (nodes, configured.scaled(nodes))];
+        for (nodes, effective) in (1..=8).flat_map(both) {
+            assert_eq!(effective.n(), configured.n().min(nodes));
+            assert!(Contract::new(effective.n(), effective.r(), effective.w()).is_ok());
+            assert!(effective.r() <= configured.r() && effective.w() <= configured.w());
+            if effective.n() > 1 {
+                assert_eq!(
+                    effective.level(),
+                    configured.level(),
+                    "{configured} with {nodes} nodes"
+                );
             }
-            if nodes >= asked.n() {
-                assert_eq!(kept, asked);
+            if nodes >= configured.n() {
+                assert_eq!(effective, configured);
             }
         }
     }
 
     #[test]
-    fn the_default_on_few_nodes() {
+    fn default_contract_is_capped_on_small_clusters() {
         let shown = |nodes| Contract::default().capped(nodes).to_string();
         assert_eq!(shown(1), "N=1 R=1 W=1 (quorum)");
         assert_eq!(shown(2), "N=2 R=1 W=1 (eventual)");
@@ -222,8 +229,8 @@ mod tests {
     #[test]
     fn majorities_scale_with_the_copies_and_other_numbers_are_capped() {
         let scaled = |n, r, w, nodes| {
-            let kept = Contract::new(n, r, w).unwrap().scaled(nodes);
-            (kept.r(), kept.w())
+            let effective = Contract::new(n, r, w).unwrap().scaled(nodes);
+            (effective.r(), effective.w())
         };
         let of_five = [1, 2, 3, 4, 5].map(|nodes| scaled(5, 3, 3, nodes));
         assert_eq!(of_five, [(1, 1), (2, 2), (2, 2), (3, 3), (3, 3)]);

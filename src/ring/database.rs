@@ -1,19 +1,20 @@
-//! Databases: to which one a key belongs, told by the name that it is stored under.
+//! Logical databases (SELECT): the database is encoded in the name under which a key is stored.
 //!
-//! A key of database 0 is stored under its own name. That of any other has a head before it:
+//! A key of database 0 is stored under its own name. Keys of other databases get a header:
 //!
 //! ```text
 //!  ┌────┬───┬───────┬───┬────┬────────┐   n    the database
-//!  │ FF │ { │ t   t │ } │ n  │ name … │   t t  two bytes that lie in the slot of the name
+//!  │ FF │ { │ t   t │ } │ n  │ name … │   t t  a hash tag with the same slot as the name
 //!  └────┴───┴───────┴───┴────┴────────┘
 //! ```
 //!
-//! So a key lies in the slot of its name in every database, and whoever finds slots, keeps keys or brings
-//! them to other nodes knows of no databases. The two bytes are a checksum, too: one name in 2⁴⁰, if it is
-//! made by chance, looks as if it had a head. In database 0 such a name is given one, with n = 0. No two keys
-//! are stored under one name, but for keys of such a name that the first release has written.
+//! So a key has the slot of its name in every database, and routing, storage and replication need
+//! not know about databases. The tag also acts as a checksum: one random name in 2⁴⁰ looks as if it
+//! had a header. In database 0 such a name is escaped by a header with n = 0. No two keys share a
+//! stored name, except for keys with such a name written by the first release.
 //!
-//! A key of a [side ring](super::side) has a head in every database, which says its vnode, too:
+//! A key in a [keyspace ring](super::side) has a header in every database, which also holds its
+//! vnode:
 //!
 //! ```text
 //!  ┌────┬───┬───────┬───┬────┬───────────┬────────┐
@@ -28,21 +29,21 @@ use smallvec::SmallVec;
 use crate::base::id::{Slot, VnodeId};
 use crate::base::limits::{SLOTS, VNODES_MAX};
 
-use super::slot::{room_for, slot_of, slots_of, vnode_of};
+use super::slot::{slot_of, slots_of, vnode_capacity, vnode_of};
 
-/// What a head begins with.
-const MARK: [u8; 2] = [0xFF, b'{'];
+/// The first bytes of a header in the main ring.
+const HEADER_MAGIC: [u8; 2] = [0xFF, b'{'];
 
-/// What one begins with that says a vnode.
-const SIDE_MARK: [u8; 2] = [0xFE, b'{'];
+/// The first bytes of a header that holds a vnode.
+const RING_HEADER_MAGIC: [u8; 2] = [0xFE, b'{'];
 
-/// Bytes of a head in the main ring.
-pub const HEAD_SIZE: usize = 6;
+/// Size of a header in the main ring.
+pub const HEADER_SIZE: usize = 6;
 
-/// The name that a key is stored under. Most are short.
-pub type Stored = SmallVec<[u8; 48]>;
+/// The name under which a key is stored. Short ones are inline.
+pub type StoredKey = SmallVec<[u8; 48]>;
 
-/// One of a node's databases.
+/// The number of a logical database.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Database(pub u8);
 
@@ -53,40 +54,51 @@ impl fmt::Display for Database {
 }
 
 impl Database {
-    /// The first one, in which every connection begins.
+    /// Database 0, in which every connection starts.
     pub const FIRST: Database = Database(0);
 
-    /// The house's own, which no client can choose: what is kept for all nodes and is no key.
-    pub const OWN: Database = Database(u8::MAX);
+    /// Holds replicated internal records. Clients cannot select it.
+    pub const INTERNAL: Database = Database(u8::MAX);
 
-    /// Whether a key of this name is stored under it in this database: nearly all are in the first. May
-    /// say no where it is so.
-    pub fn keeps(self, name: &[u8]) -> bool {
-        self == Database::FIRST && !name.starts_with(&MARK) && !name.starts_with(&SIDE_MARK)
+    /// Whether `name` is stored without a header in this database, as nearly all names in database
+    /// 0 are. May return false negatives.
+    pub fn is_stored_verbatim(self, name: &[u8]) -> bool {
+        self == Database::FIRST
+            && !name.starts_with(&HEADER_MAGIC)
+            && !name.starts_with(&RING_HEADER_MAGIC)
     }
 
-    /// The name that a key of the main ring is stored under.
-    pub fn stored(self, name: &[u8]) -> Stored {
-        let mut stored = Stored::new();
+    /// The stored name of a key in the main ring.
+    pub fn stored(self, name: &[u8]) -> StoredKey {
+        let mut stored = StoredKey::new();
         if self != Database::FIRST || split(name).is_some() {
             let [first, second] = tag(slot_of(name));
-            stored.extend_from_slice(&[MARK[0], MARK[1], first, second, b'}', self.0]);
+            stored.extend_from_slice(&[
+                HEADER_MAGIC[0],
+                HEADER_MAGIC[1],
+                first,
+                second,
+                b'}',
+                self.0,
+            ]);
         }
         stored.extend_from_slice(name);
         stored
     }
 
-    /// The same in this vnode of a side ring, if one is named.
-    pub fn stored_in(self, side: Option<VnodeId>, name: &[u8]) -> Stored {
-        let Some(vnode) = side else { return self.stored(name) };
+    /// The stored name of a key in vnode `ring_vnode` of a keyspace ring, or in the main ring if
+    /// that is `None`.
+    pub fn stored_in(self, ring_vnode: Option<VnodeId>, name: &[u8]) -> StoredKey {
+        let Some(vnode) = ring_vnode else { return self.stored(name) };
         let ([first, second], [low, high]) = (tag(slot_of(name)), vnode.0.to_le_bytes());
-        let head = [SIDE_MARK[0], SIDE_MARK[1], first, second, b'}', self.0, low, high];
-        let mut stored = Stored::from_slice(&head);
+        let header =
+            [RING_HEADER_MAGIC[0], RING_HEADER_MAGIC[1], first, second, b'}', self.0, low, high];
+        let mut stored = StoredKey::from_slice(&header);
         stored.extend_from_slice(name);
         stored
     }
 
-    /// The name by which clients call a stored key, if it is of this database.
+    /// The client-visible name of a stored key, if it belongs to this database.
     pub fn name(self, stored: &[u8]) -> Option<&[u8]> {
         match split(stored) {
             Some((database, name)) => (database == self).then_some(name),
@@ -100,13 +112,13 @@ impl Database {
     }
 }
 
-/// The name by which clients call a stored key.
+/// The client-visible name of a stored key.
 pub fn name_of(stored: &[u8]) -> &[u8] {
     split(stored).map_or(stored, |(_, name)| name)
 }
 
-/// What is left of a name without any heads: the same for a key's name and for what it is stored under.
-pub fn bare(name: &[u8]) -> &[u8] {
+/// Strips all headers. The result is the same for a key's name and for its stored name.
+pub fn strip_headers(name: &[u8]) -> &[u8] {
     let mut bare = name;
     while let Some((_, name)) = split(bare) {
         bare = name;
@@ -114,7 +126,7 @@ pub fn bare(name: &[u8]) -> &[u8] {
     bare
 }
 
-/// Database and name, if the key has a head.
+/// Splits a stored key into database and name, if it has a header.
 fn split(stored: &[u8]) -> Option<(Database, &[u8])> {
     let [mark, b'{', first, second, b'}', database, rest @ ..] = stored else { return None };
     let name = match (mark, rest) {
@@ -125,44 +137,48 @@ fn split(stored: &[u8]) -> Option<(Database, &[u8])> {
     (tag(slot_of(name)) == [*first, *second]).then_some((Database(*database), name))
 }
 
-/// The vnode of a stored key, if it lies in a side ring.
+/// The vnode of a stored key, if it is in a keyspace ring.
 #[inline]
-pub fn side_vnode(stored: &[u8]) -> Option<VnodeId> {
+pub fn keyspace_vnode(stored: &[u8]) -> Option<VnodeId> {
     let [0xFE, _, _, _, _, _, low, high, ..] = *stored else { return None };
     split(stored).map(|_| VnodeId(u16::from_le_bytes([low, high])))
 }
 
-/// The vnode of a stored key of this slot, where the main ring has `main`. Whatever the name, a node has room for it.
+/// The vnode of a stored key with this slot, given `main` vnodes in the main ring. It is within the
+/// node's vnode capacity for any name.
 #[inline]
-pub fn home_of(stored: &[u8], slot: Slot, main: u16) -> VnodeId {
-    let side = side_vnode(stored).filter(|vnode| (main..room_for(main)).contains(&vnode.0));
-    side.unwrap_or_else(|| vnode_of(slot, main))
+pub fn vnode_of_key(stored: &[u8], slot: Slot, main: u16) -> VnodeId {
+    let ring_vnode =
+        keyspace_vnode(stored).filter(|vnode| (main..vnode_capacity(main)).contains(&vnode.0));
+    ring_vnode.unwrap_or_else(|| vnode_of(slot, main))
 }
 
-/// Under which name it is noted that a vnode was cleared, where the main ring has `main`: of one database, or of all.
-pub fn mark_of(vnode: VnodeId, main: u16, which: Option<Database>) -> Stored {
-    let side = (vnode.0 >= main).then_some(vnode);
-    let slot = if side.is_some() { 0 } else { slots_of(vnode, main).start };
-    let ([first, second], which) = (tag(Slot(slot)), which.unwrap_or(Database::OWN));
-    Database::OWN.stored_in(side, &[b'{', first, second, b'}', which.0])
+/// The key of a vnode's flush marker, for one database or for all. `main` is the main ring's vnode
+/// count.
+pub fn flush_marker_key(vnode: VnodeId, main: u16, which: Option<Database>) -> StoredKey {
+    let ring_vnode = (vnode.0 >= main).then_some(vnode);
+    let slot = if ring_vnode.is_some() { 0 } else { slots_of(vnode, main).start };
+    let ([first, second], which) = (tag(Slot(slot)), which.unwrap_or(Database::INTERNAL));
+    Database::INTERNAL.stored_in(ring_vnode, &[b'{', first, second, b'}', which.0])
 }
 
-/// What is noted to be cleared under a name: one database, or all. None if it is no such name.
-pub fn cleared_by(stored: &[u8]) -> Option<Option<Database>> {
-    let [b'{', _, _, b'}', which] = *Database::OWN.name(stored)? else { return None };
-    Some(Some(Database(which)).filter(|which| *which != Database::OWN))
+/// The scope of a flush marker: one database, or all (`IfHasTtl(None)`). `None` if `stored` is not
+/// a flush marker.
+pub fn flush_marker_scope(stored: &[u8]) -> Option<Option<Database>> {
+    let [b'{', _, _, b'}', which] = *Database::INTERNAL.name(stored)? else { return None };
+    Some(Some(Database(which)).filter(|which| *which != Database::INTERNAL))
 }
 
-/// Two bytes that lie in `slot`, neither of them a `}`.
+/// A two-byte hash tag that maps to `slot` and contains no `}`.
 fn tag(slot: Slot) -> [u8; 2] {
     let sums = (0..=u16::MAX / SLOTS).map(|high| slot.0 + high * SLOTS);
-    let tags = sums.map(|sum| unsummed(sum).to_be_bytes());
+    let tags = sums.map(|sum| invert_crc16(sum).to_be_bytes());
     let mut fitting = tags.filter(|tag| !tag.contains(&b'}'));
-    fitting.next().expect("a test has looked at every slot")
+    fitting.next().expect("every slot has a tag (tested exhaustively)")
 }
 
-/// The two bytes whose CRC16/XMODEM is `sum`: its register, turned back bit by bit.
-fn unsummed(sum: u16) -> u16 {
+/// The two bytes whose CRC16/XMODEM is `sum`, found by running the shift register backwards.
+fn invert_crc16(sum: u16) -> u16 {
     (0..u16::BITS).fold(sum, |sum, _| match sum & 1 {
         0 => sum >> 1,
         _ => (sum ^ 0x1021) >> 1 | 0x8000,
@@ -183,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_name_has_this_form_for_ever() {
+    fn stored_key_format_is_frozen() {
         assert_eq!(Database(0).stored(b"foo")[..], b"foo"[..]);
         assert_eq!(Database(3).stored(b"foo")[..], b"\xff{\xeb\x1f}\x03foo"[..]);
         let aside = Database(3).stored_in(Some(VnodeId(258)), b"foo");
@@ -192,51 +208,52 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_lies_in_its_vnode() {
-        for vnode in (0..room_for(16)).map(VnodeId) {
-            let mark = mark_of(vnode, 16, Some(Database(2)));
-            assert_eq!(home_of(&mark, slot_of(&mark), 16), vnode);
-            assert_eq!(cleared_by(&mark), Some(Some(Database(2))));
+    fn flush_marker_maps_to_its_vnode() {
+        for vnode in (0..vnode_capacity(16)).map(VnodeId) {
+            let mark = flush_marker_key(vnode, 16, Some(Database(2)));
+            assert_eq!(vnode_of_key(&mark, slot_of(&mark), 16), vnode);
+            assert_eq!(flush_marker_scope(&mark), Some(Some(Database(2))));
         }
     }
 
-    fn side() -> impl Strategy<Value = Option<VnodeId>> {
+    fn ring_vnode() -> impl Strategy<Value = Option<VnodeId>> {
         proptest::option::of((16u16..18).prop_map(VnodeId))
     }
 
-    /// Names of every kind: with tags, and with heads of their own.
+    /// Names of every kind, including hash tags and header lookalikes.
     fn name() -> impl Strategy<Value = Vec<u8>> {
         let plain = prop_oneof![
             proptest::collection::vec(any::<u8>(), 0..12),
             proptest::string::bytes_regex("[ab{}]{0,8}").expect("a pattern"),
         ];
         plain.prop_recursive(3, 8, 1, |inner| {
-            (0u8..3, side(), inner).prop_map(|(database, side, name)| {
+            (0u8..3, ring_vnode(), inner).prop_map(|(database, side, name)| {
                 if side.is_some() {
                     return Database(database).stored_in(side, &name).to_vec();
                 }
                 let [first, second] = tag(slot_of(&name));
-                [&[MARK[0], MARK[1], first, second, b'}', database], &name[..]].concat()
+                [&[HEADER_MAGIC[0], HEADER_MAGIC[1], first, second, b'}', database], &name[..]]
+                    .concat()
             })
         })
     }
 
     proptest! {
         #[test]
-        fn names_come_back_and_no_two_collide(
-            one in (0u8..3, name(), side()), other in (0u8..3, name(), side())
+        fn stored_keys_round_trip_and_never_collide(
+            one in (0u8..3, name(), ring_vnode()), other in (0u8..3, name(), ring_vnode())
         ) {
             let (database, name) = (Database(one.0), &one.1[..]);
             let stored = database.stored_in(one.2, name);
-            prop_assert_eq!(side_vnode(&stored), one.2);
+            prop_assert_eq!(keyspace_vnode(&stored), one.2);
             prop_assert_eq!(Database::of(&stored), database);
             prop_assert_eq!(name_of(&stored), name);
             prop_assert_eq!(database.name(&stored), Some(name));
             prop_assert_eq!(Database(other.0).name(&stored), (one.0 == other.0).then_some(name));
             prop_assert_eq!(slot_of(&stored), slot_of(name));
-            prop_assert_eq!(bare(&stored), bare(name));
+            prop_assert_eq!(strip_headers(&stored), strip_headers(name));
             prop_assert_eq!(stored == Database(other.0).stored_in(other.2, &other.1), one == other);
-            if database.keeps(name) && one.2.is_none() {
+            if database.is_stored_verbatim(name) && one.2.is_none() {
                 prop_assert_eq!(&stored[..], name);
             }
         }

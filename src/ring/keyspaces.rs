@@ -1,277 +1,287 @@
-//! Keyspaces: key prefixes with contracts of their own. Of several that a key begins with, the longest counts. Keys
-//! without one are in the default keyspace, which the flags describe.
+//! Keyspaces: key prefixes with their own contracts. The longest matching prefix wins. Other keys
+//! are in the default keyspace, which the flags configure.
 //!
-//! Whoever makes or drops one changes what was promised of keys that are there already. So what was promised before
-//! counts, too, until every member knows the new contract and has compared its copies since:
+//! Creating or dropping a keyspace changes the guarantees for existing keys. So the previous
+//! contract stays in force until every member has applied the new one and has since run
+//! anti-entropy:
 //!
 //! ```text
-//!  created: the new one and the one before ──► settled: the new one
-//!  dropped: the keyspace around it and its own ──► settled: gone
+//!  created: new and previous contract   ──► settled: the new one
+//!  dropped: enclosing and own contract  ──► settled: removed
 //! ```
 //!
-//! That is for keys which stay in their ring. Another N or layout takes a [shift](super::shift).
+//! This holds for keys that stay in their ring. Another N or layout needs a [prefix
+//! move](super::shift).
 //!
-//! Invariant: they stand in the order of their prefixes, each once, so one stands before all that lie in it.
+//! Invariant: keyspaces are unique and sorted by prefix, so each precedes all that are nested in
+//! it.
 
 use std::fmt;
 
-use crate::base::wire::{Cursor, Put, WireError};
+use crate::base::wire::{Cursor, WireError, WireWrite};
 
 use super::contract::Contract;
-use super::shift::Shift;
-use super::side::{Ring, SideRing, ring};
+use super::shift::PrefixMove;
+use super::side::{KeyspaceRing, Ring, decode_ring};
 
-/// Most keyspaces beside the default one: each node knows them all, and every version tells them anew.
+/// Maximum number of keyspaces besides the default one. Every topology version carries them all to
+/// every node.
 pub const KEYSPACES_MAX: usize = 64;
 
 /// Longest prefix, in bytes.
 pub const PREFIX_SIZE_MAX: usize = 128;
 
-/// Most contracts from before that may still count in one keyspace.
-const BEFORE_MAX: usize = 8;
+/// Maximum number of previous contracts in force for one keyspace.
+const PREVIOUS_MAX: usize = 8;
 
-/// One of them.
+/// A key prefix with its own contract.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Keyspace {
-    /// What its keys begin with.
+    /// The prefix of its keys.
     pub prefix: Vec<u8>,
-    /// Its contract; `None`: it was dropped, and goes by that of the keyspace around it.
+    /// Its contract. `None` if it is being dropped and follows the enclosing keyspace.
     pub contract: Option<Contract>,
-    /// What was promised before, and counts, too.
-    pub before: Vec<Contract>,
-    /// The epoch of the topology that has changed it last.
+    /// Previous contracts that are still in force.
+    pub previous: Vec<Contract>,
+    /// The epoch of its last change.
     pub since: u64,
-    /// Where its keys lie.
+    /// The ring that holds its keys.
     pub ring: Ring,
 }
 
-/// See the head of this file.
+/// All keyspaces of a cluster, sorted by prefix.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Keyspaces(Vec<Keyspace>);
 
-/// Why there is no such keyspace. Nothing was changed.
+/// Why a keyspace cannot be created or dropped. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Refused {
-    /// The prefix is empty: that is the default keyspace.
-    Default,
-    /// The prefix has so many bytes.
-    Long(usize),
-    /// There are as many as there can be.
-    Many,
-    /// There is one with this contract.
-    There(Contract),
-    /// There is none with this prefix.
-    Missing,
-    /// Side rings have all the vnodes that there is room for.
-    NoRoom,
-    /// Too much has just changed, and is not settled yet.
+pub enum KeyspaceError {
+    /// The empty prefix is the default keyspace.
+    EmptyPrefix,
+    /// The prefix is too long; holds its size.
+    PrefixTooLong(usize),
+    /// The keyspace limit is reached.
+    TooMany,
+    /// The keyspace exists, with this contract.
+    AlreadyExists(Contract),
+    /// No keyspace has this prefix.
+    NotFound,
+    /// No vnodes are left for another keyspace ring.
+    NoVnodesLeft,
+    /// Earlier changes have not settled yet.
     Unsettled,
 }
 
-impl fmt::Display for Refused {
+impl fmt::Display for KeyspaceError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refused::Default => f.write_str(
+            KeyspaceError::EmptyPrefix => f.write_str(
                 "the empty prefix is the default keyspace: its R and W are those of --r and --w",
             ),
-            Refused::Long(size) => {
+            KeyspaceError::PrefixTooLong(size) => {
                 write!(f, "a prefix has at most {PREFIX_SIZE_MAX} bytes, not {size}")
             }
-            Refused::Many => write!(f, "a cluster has at most {KEYSPACES_MAX} keyspaces"),
-            Refused::There(contract) => {
-                write!(f, "there is such a keyspace with {contract}: drop it first")
+            KeyspaceError::TooMany => write!(f, "a cluster has at most {KEYSPACES_MAX} keyspaces"),
+            KeyspaceError::AlreadyExists(contract) => {
+                write!(f, "the keyspace already exists with {contract}: drop it first")
             }
-            Refused::Missing => f.write_str("there is no keyspace with this prefix"),
-            Refused::NoRoom => f.write_str(
-                "no vnodes are left for another N or LAYOUT: take an N that a spread keyspace has, or had",
+            KeyspaceError::NotFound => f.write_str("there is no keyspace with this prefix"),
+            KeyspaceError::NoVnodesLeft => f.write_str(
+                "no vnodes are left for another N or LAYOUT: use the N of an existing or dropped \
+                 spread keyspace",
             ),
-            Refused::Unsettled => f.write_str(
-                "TRYAGAIN earlier changes of keyspaces are not settled yet, nothing was done",
+            KeyspaceError::Unsettled => f.write_str(
+                "TRYAGAIN earlier keyspace changes are not settled yet, nothing was done",
             ),
         }
     }
 }
 
-impl std::error::Error for Refused {}
+impl std::error::Error for KeyspaceError {}
 
 impl Keyspaces {
-    /// All, in the order of their prefixes.
+    /// All keyspaces, sorted by prefix.
     pub fn all(&self) -> &[Keyspace] {
         &self.0
     }
 
-    /// The keyspace of a key; `None`: the default one.
+    /// The keyspace of a key; `None` for the default one.
     pub fn of(&self, key: &[u8]) -> Option<&Keyspace> {
         self.0.iter().rev().find(|one| key.starts_with(&one.prefix))
     }
 
-    /// Where a key lies.
+    /// The ring of a key.
     pub fn ring_of(&self, key: &[u8]) -> Ring {
         self.of(key)?.ring
     }
 
-    /// Whether any lies in this side ring.
-    pub fn uses(&self, side: SideRing) -> bool {
-        self.0.iter().any(|one| one.ring == Some(side))
+    /// Whether any keyspace uses this ring.
+    pub fn uses(&self, keyspace_ring: KeyspaceRing) -> bool {
+        self.0.iter().any(|one| one.ring == Some(keyspace_ring))
     }
 
-    /// Every contract that counts in those of a ring.
+    /// Every contract in force for the keyspaces of a ring.
     pub(super) fn contracts_in(&self, ring: Ring) -> impl Iterator<Item = Contract> + '_ {
         let there = self.0.iter().filter(move |one| one.ring == ring);
-        there.flat_map(|one| one.contract.iter().chain(&one.before).copied())
+        there.flat_map(|one| one.contract.iter().chain(&one.previous).copied())
     }
 
-    /// Since which epoch the latest of them waits to be settled; `None`: nothing does.
+    /// The epoch of the latest unsettled change, if there is one.
     pub fn unsettled(&self) -> Option<u64> {
-        self.0.iter().filter(|one| !one.before.is_empty()).map(|one| one.since).max()
+        self.0.iter().filter(|one| !one.previous.is_empty()).map(|one| one.since).max()
     }
 
-    /// The keyspace around the one at `place`, or around a prefix that would stand there.
-    fn around(&self, place: usize, prefix: &[u8]) -> Option<usize> {
-        self.0[..place].iter().rposition(|one| prefix.starts_with(&one.prefix))
+    /// The keyspace that encloses `prefix`, which is or would be at `index`.
+    fn enclosing(&self, index: usize, prefix: &[u8]) -> Option<usize> {
+        self.0[..index].iter().rposition(|one| prefix.starts_with(&one.prefix))
     }
 
-    /// What counts for keys of the one at `place`; `None`: of the default one.
-    fn counting(&self, place: Option<usize>, default: Contract) -> Vec<Contract> {
-        let Some(place) = place else { return vec![default] };
-        let one = &self.0[place];
+    /// The contracts in force for the keyspace at `index`, or for the default one if that is
+    /// `None`.
+    fn contracts_in_force(&self, index: Option<usize>, default: Contract) -> Vec<Contract> {
+        let Some(index) = index else { return vec![default] };
+        let one = &self.0[index];
         let mut all = match one.contract {
             Some(contract) => vec![contract],
-            None => self.counting(self.around(place, &one.prefix), default),
+            None => self.contracts_in_force(self.enclosing(index, &one.prefix), default),
         };
-        all.extend(&one.before);
+        all.extend(&one.previous);
         all
     }
 
-    fn place(&self, prefix: &[u8]) -> Result<usize, usize> {
+    fn position(&self, prefix: &[u8]) -> Result<usize, usize> {
         self.0.binary_search_by(|one| one.prefix[..].cmp(prefix))
     }
 
-    /// These and one more whose keys stay where they lie, from the epoch `since` on. `default`: the contract of the default keyspace.
+    /// Adds a keyspace whose keys stay in their ring, as of epoch `since`. `default` is the default
+    /// keyspace's contract.
     ///
     /// # Errors
-    /// There can be none such.
+    /// The keyspace cannot be created.
     pub fn with(
         &self,
         prefix: &[u8],
         contract: Contract,
         default: Contract,
         since: u64,
-    ) -> Result<Keyspaces, Refused> {
+    ) -> Result<Keyspaces, KeyspaceError> {
         self.check_new(prefix)?;
         let ring = self.ring_of(prefix);
-        if contract.n() != ring.map_or(default.n(), SideRing::n) {
-            // Who asks has not heard yet that the keyspace around it has changed.
-            return Err(Refused::Unsettled);
+        if contract.n() != ring.map_or(default.n(), KeyspaceRing::n) {
+            // The requester has not yet seen a change of the enclosing keyspace.
+            return Err(KeyspaceError::Unsettled);
         }
         let mut all = self.clone();
-        let (place, before) = match self.place(prefix) {
-            Ok(place) => {
-                all.0.remove(place);
-                (place, self.counting(Some(place), default))
+        let (index, previous) = match self.position(prefix) {
+            Ok(index) => {
+                all.0.remove(index);
+                (index, self.contracts_in_force(Some(index), default))
             }
-            Err(place) => (place, self.counting(self.around(place, prefix), default)),
+            Err(index) => (index, self.contracts_in_force(self.enclosing(index, prefix), default)),
         };
-        let before = others(before, &[contract])?;
+        let previous = distinct_except(previous, &[contract])?;
         all.0.insert(
-            place,
-            Keyspace { prefix: prefix.to_vec(), contract: Some(contract), before, since, ring },
+            index,
+            Keyspace { prefix: prefix.to_vec(), contract: Some(contract), previous, since, ring },
         );
         Ok(all)
     }
 
-    /// Whether there can be one more with this prefix.
+    /// Checks that a keyspace with this prefix can be added.
     ///
     /// # Errors
-    /// There cannot.
-    pub fn check_new(&self, prefix: &[u8]) -> Result<(), Refused> {
-        match self.place(prefix) {
-            _ if prefix.is_empty() => Err(Refused::Default),
-            _ if prefix.len() > PREFIX_SIZE_MAX => Err(Refused::Long(prefix.len())),
-            Ok(place) => self.0[place].contract.map_or(Ok(()), |there| Err(Refused::There(there))),
-            Err(_) if self.0.len() >= KEYSPACES_MAX => Err(Refused::Many),
+    /// The prefix is invalid or taken, or the limit is reached.
+    pub fn check_new(&self, prefix: &[u8]) -> Result<(), KeyspaceError> {
+        match self.position(prefix) {
+            _ if prefix.is_empty() => Err(KeyspaceError::EmptyPrefix),
+            _ if prefix.len() > PREFIX_SIZE_MAX => Err(KeyspaceError::PrefixTooLong(prefix.len())),
+            Ok(index) => self.0[index]
+                .contract
+                .map_or(Ok(()), |there| Err(KeyspaceError::AlreadyExists(there))),
+            Err(_) if self.0.len() >= KEYSPACES_MAX => Err(KeyspaceError::TooMany),
             Err(_) => Ok(()),
         }
     }
 
-    /// These when a shift is done, from the epoch `since` on. It found no keys, so nothing was promised before.
-    pub(super) fn shifted(&self, shift: &Shift, since: u64) -> Keyspaces {
-        let Shift { ref prefix, contract, to: ring, .. } = *shift;
+    /// The keyspaces after a prefix move, as of epoch `since`. The move found no keys, so no
+    /// previous contract applies.
+    pub(super) fn after_move(&self, prefix_move: &PrefixMove, since: u64) -> Keyspaces {
+        let PrefixMove { ref prefix, contract, to: ring, .. } = *prefix_move;
         let mut all = self.clone();
         all.0.retain(|one| one.prefix != *prefix);
-        if let (Some(_), Err(place)) = (contract, all.place(prefix)) {
-            let (prefix, before) = (prefix.clone(), Vec::new());
-            all.0.insert(place, Keyspace { prefix, contract, before, since, ring });
+        if let (Some(_), Err(index)) = (contract, all.position(prefix)) {
+            let (prefix, previous) = (prefix.clone(), Vec::new());
+            all.0.insert(index, Keyspace { prefix, contract, previous, since, ring });
         }
         all
     }
 
-    /// These without that one, from the epoch `since` on.
+    /// Drops a keyspace, as of epoch `since`.
     ///
     /// # Errors
-    /// There is none such.
+    /// It does not exist, or too many previous contracts would be in force.
     pub fn without(
         &self,
         prefix: &[u8],
         default: Contract,
         since: u64,
-    ) -> Result<Keyspaces, Refused> {
-        let place = self.place(prefix).map_err(|_| Refused::Missing)?;
-        if self.0[place].contract.is_none() {
-            return Err(Refused::Missing);
+    ) -> Result<Keyspaces, KeyspaceError> {
+        let index = self.position(prefix).map_err(|_| KeyspaceError::NotFound)?;
+        if self.0[index].contract.is_none() {
+            return Err(KeyspaceError::NotFound);
         }
-        let around = self.counting(self.around(place, prefix), default);
-        let before = others(self.counting(Some(place), default), &around)?;
+        let enclosing = self.contracts_in_force(self.enclosing(index, prefix), default);
+        let before = distinct_except(self.contracts_in_force(Some(index), default), &enclosing)?;
         let mut all = self.clone();
         if before.is_empty() {
-            all.0.remove(place);
+            all.0.remove(index);
         } else {
-            let one = &mut all.0[place];
-            (one.contract, one.before, one.since) = (None, before, since);
+            let one = &mut all.0[index];
+            (one.contract, one.previous, one.since) = (None, before, since);
         }
         Ok(all)
     }
 
-    /// The same, where all members have compared their copies since the epochs for which `is_compared`. `None`: nothing
-    /// is settled by that.
-    pub fn settled(&self, is_compared: impl Fn(u64) -> bool) -> Option<Keyspaces> {
-        let is_due = |one: &Keyspace| !one.before.is_empty() && is_compared(one.since);
+    /// Retires previous contracts. `is_synced` says whether all members have synced since an epoch.
+    /// `None` if nothing settles.
+    pub fn settled(&self, is_synced: impl Fn(u64) -> bool) -> Option<Keyspaces> {
+        let is_due = |one: &Keyspace| !one.previous.is_empty() && is_synced(one.since);
         if !self.0.iter().any(is_due) {
             return None;
         }
         let mut all = self.clone();
         all.0.retain(|one| one.contract.is_some() || !is_due(one));
         for one in all.0.iter_mut().filter(|one| is_due(one)) {
-            one.before.clear();
+            one.previous.clear();
         }
         Some(all)
     }
 
-    /// Reads where each lies.
+    /// Decodes the ring of each keyspace.
     pub(super) fn decode_rings(&mut self, cursor: &mut Cursor<'_>) -> Result<(), WireError> {
-        self.0.iter_mut().try_for_each(|one| ring(cursor).map(|ring| one.ring = ring))
+        self.0.iter_mut().try_for_each(|one| decode_ring(cursor).map(|ring| one.ring = ring))
     }
 
-    /// Appends them, without their rings; equal ones have equal bytes.
-    pub fn encode(&self, out: &mut impl Put) {
+    /// Appends the keyspaces without their rings. Equal values have equal bytes.
+    pub fn encode(&self, out: &mut impl WireWrite) {
         out.put_varint(self.0.len() as u64);
         for one in &self.0 {
             out.put_bytes(&one.prefix);
             out.put_varint(one.since);
             out.put_u8(u8::from(one.contract.is_some()));
             one.contract.iter().for_each(|contract| put_contract(*contract, out));
-            out.put_varint(one.before.len() as u64);
-            one.before.iter().for_each(|contract| put_contract(*contract, out));
+            out.put_varint(one.previous.len() as u64);
+            one.previous.iter().for_each(|contract| put_contract(*contract, out));
         }
     }
 
-    /// Reads them and checks everything that this file promises.
+    /// Decodes the keyspaces and validates this module's invariants.
     ///
     /// # Errors
-    /// There are none.
+    /// The input is malformed.
     pub fn decode(cursor: &mut Cursor<'_>) -> Result<Keyspaces, WireError> {
-        let count = bounded(cursor, KEYSPACES_MAX)?;
-        let all = (0..count).map(|_| keyspace(cursor)).collect::<Result<Vec<_>, _>>()?;
+        let count = decode_count(cursor, KEYSPACES_MAX)?;
+        let all = (0..count).map(|_| decode_keyspace(cursor)).collect::<Result<Vec<_>, _>>()?;
         match all.is_sorted_by(|a, b| a.prefix < b.prefix) {
             true => Ok(Keyspaces(all)),
             false => Err(WireError::Malformed("order of keyspaces")),
@@ -279,55 +289,56 @@ impl Keyspaces {
     }
 }
 
-/// Those of `all` that are none of `known`, each once.
-fn others(all: Vec<Contract>, known: &[Contract]) -> Result<Vec<Contract>, Refused> {
+/// The distinct contracts of `all` that are not in `known`.
+fn distinct_except(all: Vec<Contract>, known: &[Contract]) -> Result<Vec<Contract>, KeyspaceError> {
     let mut others: Vec<Contract> = Vec::new();
     for contract in all {
         if !known.contains(&contract) && !others.contains(&contract) {
             others.push(contract);
         }
     }
-    if others.len() > BEFORE_MAX { Err(Refused::Unsettled) } else { Ok(others) }
+    if others.len() > PREVIOUS_MAX { Err(KeyspaceError::Unsettled) } else { Ok(others) }
 }
 
-fn bounded(cursor: &mut Cursor<'_>, most: usize) -> Result<usize, WireError> {
+fn decode_count(cursor: &mut Cursor<'_>, most: usize) -> Result<usize, WireError> {
     match usize::try_from(cursor.varint()?) {
         Ok(count) if count <= most => Ok(count),
         _ => Err(WireError::Malformed("count of keyspaces")),
     }
 }
 
-fn keyspace(cursor: &mut Cursor<'_>) -> Result<Keyspace, WireError> {
+fn decode_keyspace(cursor: &mut Cursor<'_>) -> Result<Keyspace, WireError> {
     let prefix = cursor.bytes()?.to_vec();
     let since = cursor.varint()?;
     let contract = match cursor.u8()? {
         0 => None,
-        1 => Some(contract(cursor)?),
+        1 => Some(decode_contract(cursor)?),
         _ => return Err(WireError::Malformed("contract of a keyspace")),
     };
-    let count = bounded(cursor, BEFORE_MAX)?;
-    let before = (0..count).map(|_| self::contract(cursor)).collect::<Result<Vec<_>, _>>()?;
-    let is_sound = !prefix.is_empty()
+    let count = decode_count(cursor, PREVIOUS_MAX)?;
+    let previous =
+        (0..count).map(|_| self::decode_contract(cursor)).collect::<Result<Vec<_>, _>>()?;
+    let is_valid = !prefix.is_empty()
         && prefix.len() <= PREFIX_SIZE_MAX
-        && (contract.is_some() || !before.is_empty());
-    match is_sound {
-        true => Ok(Keyspace { prefix, contract, before, since, ring: None }),
+        && (contract.is_some() || !previous.is_empty());
+    match is_valid {
+        true => Ok(Keyspace { prefix, contract, previous, since, ring: None }),
         false => Err(WireError::Malformed("keyspace")),
     }
 }
 
 /// Appends a contract.
-pub fn put_contract(contract: Contract, out: &mut impl Put) {
+pub fn put_contract(contract: Contract, out: &mut impl WireWrite) {
     for part in [contract.n(), contract.r(), contract.w()] {
         out.put_u8(part as u8);
     }
 }
 
-/// Reads a contract.
+/// Decodes a contract.
 ///
 /// # Errors
-/// There is none.
-pub fn contract(cursor: &mut Cursor<'_>) -> Result<Contract, WireError> {
+/// The input is malformed.
+pub fn decode_contract(cursor: &mut Cursor<'_>) -> Result<Contract, WireError> {
     let (n, r, w) = (cursor.u8()?, cursor.u8()?, cursor.u8()?);
     Contract::new(n.into(), r.into(), w.into()).map_err(|_| WireError::Malformed("contract"))
 }

@@ -1,4 +1,4 @@
-//! The laws of keyspaces, on prefixes of few letters that often lie in each other.
+//! Property tests of keyspaces, with short prefixes that often nest.
 
 use proptest::prelude::*;
 
@@ -18,14 +18,14 @@ fn contracts() -> impl Strategy<Value = (usize, usize)> {
     (1usize..=3, 1usize..=3)
 }
 
-/// A prefix, its contract unless it is dropped, and whether all is settled then.
+/// A prefix, its contract (`None` drops it), and whether to settle afterwards.
 type Step = (Vec<u8>, Option<(usize, usize)>, bool);
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     proptest::collection::vec((text(), proptest::option::of(contracts()), any::<bool>()), 0..12)
 }
 
-fn grown(steps: &[Step]) -> Keyspaces {
+fn build(steps: &[Step]) -> Keyspaces {
     let mut all = Keyspaces::default();
     for (since, (prefix, contract, settles)) in (2..).zip(steps) {
         let next = match contract {
@@ -40,49 +40,49 @@ fn grown(steps: &[Step]) -> Keyspaces {
     all
 }
 
-fn counting(all: &Keyspaces, key: &[u8]) -> Vec<Contract> {
-    let place = all.of(key).map(|one| all.place(&one.prefix).unwrap());
-    all.counting(place, of(DEFAULT))
+fn contracts_in_force(all: &Keyspaces, key: &[u8]) -> Vec<Contract> {
+    let place = all.of(key).map(|one| all.position(&one.prefix).unwrap());
+    all.contracts_in_force(place, of(DEFAULT))
 }
 
 proptest! {
     #[test]
-    fn the_longest_prefix_counts(steps in steps(), key in text()) {
-        let all = grown(&steps);
+    fn longest_prefix_wins(steps in steps(), key in text()) {
+        let all = build(&steps);
         let longest = all.all().iter().filter(|one| key.starts_with(&one.prefix));
         prop_assert_eq!(all.of(&key), longest.max_by_key(|one| one.prefix.len()));
         prop_assert!(all.all().windows(2).all(|two| two[0].prefix < two[1].prefix));
     }
 
-    /// Two nodes of which one does not know the latest version yet have all in common that counted before it.
+    /// Two nodes one version apart share every contract that was in force before the change.
     #[test]
-    fn what_counted_before_a_step_counts_behind_it(
+    fn contracts_stay_in_force_across_a_change(
         steps in steps(), prefix in text(), contract in proptest::option::of(contracts()), key in text()
     ) {
-        let before = grown(&steps);
+        let before = build(&steps);
         let after = match contract {
             Some(contract) => before.with(&prefix, of(contract), of(DEFAULT), 99),
             None => before.without(&prefix, of(DEFAULT), 99),
         };
         if let Ok(after) = after {
-            let now = counting(&after, &key);
-            prop_assert!(counting(&before, &key).iter().all(|one| now.contains(one)));
+            let now = contracts_in_force(&after, &key);
+            prop_assert!(contracts_in_force(&before, &key).iter().all(|one| now.contains(one)));
             let is_new = after.of(&key).is_some_and(|one| one.prefix == prefix);
             prop_assert!(!is_new || contract.is_none_or(|contract| now.contains(&of(contract))));
         }
     }
 
     #[test]
-    fn settled_ones_go_by_one_contract(steps in steps(), key in text()) {
-        let all = grown(&steps);
+    fn settled_keyspace_has_one_contract(steps in steps(), key in text()) {
+        let all = build(&steps);
         let all = all.settled(|_| true).unwrap_or(all);
-        prop_assert_eq!(counting(&all, &key).len(), 1);
+        prop_assert_eq!(contracts_in_force(&all, &key).len(), 1);
         prop_assert_eq!((all.unsettled(), all.settled(|_| true)), (None, None));
     }
 
     #[test]
-    fn they_are_read_as_they_were_written(steps in steps(), garbage: Vec<u8>) {
-        let (all, mut bytes) = (grown(&steps), Vec::new());
+    fn keyspaces_round_trip(steps in steps(), garbage: Vec<u8>) {
+        let (all, mut bytes) = (build(&steps), Vec::new());
         all.encode(&mut bytes);
         let mut cursor = Cursor::new(&bytes);
         prop_assert_eq!(Keyspaces::decode(&mut cursor), Ok(all));
@@ -95,25 +95,25 @@ proptest! {
 }
 
 #[test]
-fn what_cannot_be_is_refused() {
+fn invalid_changes_are_rejected() {
     let (none, default) = (Keyspaces::default(), of(DEFAULT));
     let with = |prefix: &[u8], contract| none.with(prefix, contract, default, 2);
-    assert_eq!(with(b"", default), Err(Refused::Default));
-    assert_eq!(with(&[b'a'; 129], default), Err(Refused::Long(129)));
-    assert_eq!(with(b"a", Contract::new(5, 1, 2).unwrap()), Err(Refused::Unsettled));
-    assert_eq!(none.without(b"a", default, 2), Err(Refused::Missing));
+    assert_eq!(with(b"", default), Err(KeyspaceError::EmptyPrefix));
+    assert_eq!(with(&[b'a'; 129], default), Err(KeyspaceError::PrefixTooLong(129)));
+    assert_eq!(with(b"a", Contract::new(5, 1, 2).unwrap()), Err(KeyspaceError::Unsettled));
+    assert_eq!(none.without(b"a", default, 2), Err(KeyspaceError::NotFound));
     let one = with(b"a", of((2, 2))).unwrap();
-    assert_eq!(one.with(b"a", default, default, 3), Err(Refused::There(of((2, 2)))));
+    assert_eq!(one.with(b"a", default, default, 3), Err(KeyspaceError::AlreadyExists(of((2, 2)))));
     let dropped = one.without(b"a", default, 3).unwrap();
-    assert_eq!(dropped.without(b"a", default, 4), Err(Refused::Missing));
+    assert_eq!(dropped.without(b"a", default, 4), Err(KeyspaceError::NotFound));
     assert!(dropped.with(b"a", default, default, 4).is_ok());
     let add = |all: Keyspaces, number: u8| all.with(&[number], default, default, 2).unwrap();
     let full = (0..KEYSPACES_MAX as u8).fold(none, add);
-    assert_eq!(full.with(b"zz", default, default, 3), Err(Refused::Many));
+    assert_eq!(full.with(b"zz", default, default, 3), Err(KeyspaceError::TooMany));
 }
 
 #[test]
-fn nothing_is_awaited_where_nothing_changes() {
+fn unchanged_contract_needs_no_settling() {
     let (none, default) = (Keyspaces::default(), of(DEFAULT));
     let same = none.with(b"a", default, default, 2).unwrap();
     assert_eq!(same.unsettled(), None);

@@ -1,15 +1,16 @@
-//! Which nodes coordinate a ring: each a part of its keys, or one node all of them.
+//! The layout of a ring: sharded over all nodes (`spread`), or with a single coordinator
+//! (`together`).
 //!
 //! ```text
 //!  spread     vnode 0: a b c    vnode 1: b c a    vnode 2: c a b …    all coordinate
-//!  together   vnode 0: a b c    vnode 1: a b c    vnode 2: a b c …    a does, then b, then c
+//!  together   vnode 0: a b c    vnode 1: a b c    vnode 2: a b c …    a, then b, then c
 //! ```
 //!
-//! Together, any keys can be changed in one transaction, and the ring lies on N nodes however many
-//! members there are. With up to N members the layout changes without moving any data. A keyspace
-//! can have a layout of its own in any cluster ([`super::side`]).
+//! With `together`, one transaction can change any keys, and the ring is on N nodes however many
+//! members there are. With up to N members the layout changes without moving data. A keyspace can
+//! have its own layout in any cluster ([`super::side`]).
 
-use crate::base::wire::{Cursor, Put, WireError};
+use crate::base::wire::{Cursor, WireError, WireWrite};
 
 /// What `spread` means for a program written for one Redis, for plans, status and logs.
 pub const SPREAD_RESTRICTS: &str = "transactions, scripts and commands such as RENAME or BRPOP \
@@ -18,18 +19,18 @@ pub const SPREAD_RESTRICTS: &str = "transactions, scripts and commands such as R
 /// The command by which an operator gives up `together`.
 pub const SPREAD_COMMAND: &str = "kvorum cluster commit layout spread";
 
-/// See the head of this file.
+/// How coordination is distributed over the nodes of a ring.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Layout {
-    /// Each vnode has its own order of replicas.
+    /// Sharded, like Redis Cluster: each vnode has its own replica order.
     #[default]
     Spread,
-    /// All vnodes have one.
+    /// A single coordinator, like standalone Redis: all vnodes have the same replica order.
     Together,
 }
 
 impl Layout {
-    /// Both.
+    /// All layouts.
     pub const ALL: [Layout; 2] = [Layout::Spread, Layout::Together];
 
     /// Its name, as users see it.
@@ -40,14 +41,14 @@ impl Layout {
         }
     }
 
-    /// The one of that name, in any letter case.
-    pub fn named(name: &str) -> Option<Layout> {
+    /// Parses a layout name, ignoring case.
+    pub fn from_name(name: &str) -> Option<Layout> {
         Layout::ALL.into_iter().find(|layout| layout.name().eq_ignore_ascii_case(name))
     }
 }
 
 /// Appends a recorded layout: 0 none, 1 `spread`, 2 `together`.
-pub fn encode_layout(layout: Option<Layout>, out: &mut impl Put) {
+pub fn encode_layout(layout: Option<Layout>, out: &mut impl WireWrite) {
     out.put_u8(match layout {
         None => 0,
         Some(Layout::Spread) => 1,

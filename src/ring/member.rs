@@ -1,19 +1,19 @@
-//! A member: a node as the roster knows it.
+//! Cluster members and their addresses.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::base::id::NodeId;
 
-/// Where members stand of whom nobody says it.
+/// The zone of a member that has none configured.
 pub const DEFAULT_ZONE: &str = "default";
 
-/// Where something listens.
+/// A host and a port.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Address {
     /// A name or an IP address.
     pub host: String,
-    /// The port there.
+    /// The TCP port.
     pub port: u16,
 }
 
@@ -31,69 +31,69 @@ impl FromStr for Address {
         let (host, port) = text.rsplit_once(':').ok_or(())?;
         let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         let is_word = |byte: u8| byte.is_ascii_graphic() && byte != b',';
-        // It is shown in lines, among other words.
+        // Hosts appear in lines separated by spaces and commas.
         let is_host = !host.is_empty() && host.bytes().all(is_word);
         let port = port.parse().ok().filter(|port| *port > 0 && is_host).ok_or(())?;
         Ok(Address { host: host.to_owned(), port })
     }
 }
 
-/// Where a member is found: by clients, and by its peers.
+/// Where clients and peers reach a member.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Whereabouts {
+pub struct Endpoints {
     /// A name or an IP address.
     pub host: String,
-    /// The port that speaks RESP.
+    /// The client (RESP) port.
     pub client_port: u16,
-    /// The port that speaks to peers.
+    /// The peer port.
     pub peer_port: u16,
 }
 
-impl Whereabouts {
-    /// Where peers dial it.
+impl Endpoints {
+    /// The address for peers.
     pub fn for_peers(&self) -> Address {
         Address { host: self.host.clone(), port: self.peer_port }
     }
 
-    /// Where clients do.
+    /// The address for clients.
     pub fn for_clients(&self) -> Address {
         Address { host: self.host.clone(), port: self.client_port }
     }
 }
 
-impl fmt::Display for Whereabouts {
+impl fmt::Display for Endpoints {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.for_clients(), self.peer_port)
     }
 }
 
-impl FromStr for Whereabouts {
+impl FromStr for Endpoints {
     type Err = ();
 
-    fn from_str(text: &str) -> Result<Whereabouts, ()> {
+    fn from_str(text: &str) -> Result<Endpoints, ()> {
         let (clients, peer_port) = text.rsplit_once('@').ok_or(())?;
         let Address { host, port: client_port } = clients.parse()?;
         let peer_port = peer_port.parse().ok().filter(|port| *port > 0).ok_or(())?;
-        Ok(Whereabouts { host, client_port, peer_port })
+        Ok(Endpoints { host, client_port, peer_port })
     }
 }
 
-/// A node of the cluster: who it is, where it is found and how much it can take.
+/// A node of the cluster: its identity, addresses and capacity.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member {
-    /// Its identity, for ever.
+    /// Its permanent id.
     pub node: NodeId,
-    /// What people call it (`n1`).
+    /// Its display name (`n1`).
     pub name: String,
-    /// Where peers find it, and clients unless it has told otherwise: a name or an address.
+    /// Host name or address for peers, and for clients unless it announces another.
     pub host: String,
-    /// The port that speaks RESP.
+    /// The client (RESP) port.
     pub client_port: u16,
-    /// The port that speaks to peers.
+    /// The peer port.
     pub peer_port: u16,
-    /// What fails together: a rack, a room, a data centre. Replicas spread over zones.
+    /// Its failure domain, such as a rack or a data centre. Replicas are spread over zones.
     pub zone: String,
-    /// Its capacity relative to the others; 0 claims nothing (a node about to leave).
+    /// Its capacity relative to the others. With 0 it is assigned no vnodes, as when it is leaving.
     pub weight: u32,
 }
 
@@ -111,21 +111,21 @@ impl Member {
         }
     }
 
-    /// Where it is found.
-    pub fn whereabouts(&self) -> Whereabouts {
+    /// Its host and ports.
+    pub fn endpoints(&self) -> Endpoints {
         let (host, client_port, peer_port) = (self.host.clone(), self.client_port, self.peer_port);
-        Whereabouts { host, client_port, peer_port }
+        Endpoints { host, client_port, peer_port }
     }
 
-    /// Whether the two are alike, wherever each is found.
-    pub fn is_like(&self, other: &Member) -> bool {
+    /// Whether the two are equal apart from host and ports.
+    pub fn eq_ignoring_endpoints(&self, other: &Member) -> bool {
         let mut moved = self.clone();
-        moved.move_to(&other.whereabouts());
+        moved.set_endpoints(&other.endpoints());
         moved == *other
     }
 
-    /// It is found there.
-    pub fn move_to(&mut self, at: &Whereabouts) {
+    /// Sets its host and ports.
+    pub fn set_endpoints(&mut self, at: &Endpoints) {
         self.host.clone_from(&at.host);
         (self.client_port, self.peer_port) = (at.client_port, at.peer_port);
     }
@@ -136,13 +136,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whereabouts_are_read_as_they_are_written() {
+    fn endpoints_round_trip() {
         for text in ["10.0.0.1:6379@16379", "[::1]:1@2", "cache.example:7001@65535"] {
-            assert_eq!(text.parse().map(|at: Whereabouts| at.to_string()), Ok(text.to_owned()));
+            assert_eq!(text.parse().map(|at: Endpoints| at.to_string()), Ok(text.to_owned()));
         }
         for text in ["", "h:1", "h@2", "h:0@2", "h:1@0", ":1@2", "a b:1@2", "h:1@2@3", "h:70000@1"]
         {
-            assert!(text.parse::<Whereabouts>().is_err(), "{text:?}");
+            assert!(text.parse::<Endpoints>().is_err(), "{text:?}");
         }
     }
 }

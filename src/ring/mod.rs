@@ -1,9 +1,10 @@
-//! Consistent hashing (Dynamo §4.2–4.3): slots, vnodes, the planner and the topology document (pure).
+//! Consistent hashing (Dynamo §4.2–4.3): slots, vnodes, the placement planner and the topology.
+//! Sans-I/O.
 //!
 //! ```text
-//!  key ──CRC16──▶ slot ──run of slots──▶ vnode ──explicit list──▶ replicas
-//!   slot.rs                                        │
-//!                     planner.rs makes the lists ──┘ topology.rs keeps them
+//!  key ──CRC16──▶ slot ──slot range──▶ vnode ──preference list──▶ replicas
+//!                                                     │
+//!                the planner computes the lists ──────┘ the topology stores them
 //! ```
 
 pub mod contract;

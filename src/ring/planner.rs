@@ -1,36 +1,37 @@
-//! The planner: which members hold which vnode, in which order.
+//! The placement planner: computes each vnode's preference list.
 //!
-//! Dynamo §6.2, strategy 3: vnodes are equal, fixed pieces, and members claim whole ones. A plan
-//! is an explicit list for every vnode; the first of the list coordinates. In three steps:
+//! Dynamo §6.2, strategy 3: vnodes are fixed partitions of equal size, and members own whole ones.
+//! A plan has an explicit list for every vnode, whose first node coordinates. There are three
+//! steps:
 //!
 //! ```text
-//!  wish    the previous plan, or a walk over the consistent-hash ring (walk.rs)
-//!  who     least-cost flow: source ─▶ vnode ─▶ zone of the vnode ─▶ member ─▶ sink
-//!                                  N      even part      once     its share, rounded
-//!          a replica where it was costs 0, a moved one 1
-//!  first   least-cost flow: vnode ─▶ one of its replicas ─▶ its share of first places
+//!  preference   the previous plan, or a walk over the consistent-hash token ring
+//!  replicas     min-cost flow: source ─▶ vnode ─▶ zone of the vnode ─▶ member ─▶ sink
+//!                                     N      even part        once     its share, rounded
+//!               a replica that stays costs 0, one that moves 1
+//!  coordinator  min-cost flow: vnode ─▶ one of its replicas ─▶ its share of coordinators
 //! ```
 //!
-//! Invariants: replicas of a vnode are distinct; zones hold even parts of each; a member is in
-//! as many lists as its share (share.rs) rounded down or up; no plan with these loads moves
-//! less; equal arguments give equal plans, everywhere.
+//! Invariants: a vnode's replicas are distinct and spread evenly over zones; each member is in as
+//! many lists as its fair share, rounded down or up; no plan with these loads moves less; equal
+//! arguments give equal plans on every node.
 
 use crate::base::id::{NodeId, VnodeId};
 
-use super::flow::{ArcId, Flow, Point};
+use super::flow::{ArcId, MinCostFlow, Vertex};
 use super::member::Member;
-use super::share::{Claimant, Spread, around, shares};
-use super::walk::{Walker, affinity, walk};
+use super::share::{WeightedMember, ZoneSpread, floor_and_ceil, shares};
+use super::walk::{TokenOwner, affinity, walk};
 
 /// An ordered replica list for every vnode.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Assignment {
-    /// By vnode. The first of a list is its coordinator.
+    /// The preference lists, indexed by vnode. The first node of a list coordinates.
     pub lists: Vec<Vec<NodeId>>,
 }
 
 impl Assignment {
-    /// In how many lists `node` is.
+    /// The number of lists that contain `node`.
     pub fn load(&self, node: NodeId) -> usize {
         self.lists.iter().filter(|list| list.contains(&node)).count()
     }
@@ -40,7 +41,7 @@ impl Assignment {
         self.lists.iter().filter(|list| list.first() == Some(&node)).count()
     }
 
-    /// How many replicas must be filled to come here from `previous`.
+    /// How many replicas must be transferred to get here from `previous`.
     pub fn moves_from(&self, previous: &Assignment) -> usize {
         let moved = |(vnode, list): (usize, &Vec<NodeId>)| {
             let old = previous.lists.get(vnode).map_or(&[][..], Vec::as_slice);
@@ -50,79 +51,80 @@ impl Assignment {
     }
 }
 
-/// What a replica costs that was not there before.
-const MOVE: i64 = 1;
+/// The cost of a replica that has to move.
+const MOVE_COST: i64 = 1;
 
-/// What a unit above the rounded-down share costs: more than any chain of moves that avoids it.
-const ABOVE_SHARE: i64 = 1 << 24;
+/// The cost of a unit above the rounded-down share: more than any chain of moves that avoids it.
+const ABOVE_SHARE_COST: i64 = 1 << 24;
 
-/// Plans `n` replicas of each of `vnodes` vnodes (a power of two) on `members`, moving as little
-/// as possible from `previous`. Members of weight 0 get nothing; N is capped by the number of
-/// the others. A `previous` of another number of vnodes is not heeded.
+/// Plans `n` replicas for each of `vnodes` vnodes (a power of two) on `members`, moving as little
+/// as possible from `previous`. Members of weight 0 get nothing, and N is capped by the number of
+/// the others. A `previous` with a different vnode count is ignored.
 pub fn plan(
     members: &[Member],
     vnodes: u16,
     n: usize,
     previous: Option<&Assignment>,
 ) -> Assignment {
-    let site = Site::new(members, n, vnodes);
-    let wish = previous
+    let planner = Planner::new(members, n, vnodes);
+    let preferred = previous
         .filter(|previous| previous.lists.len() == usize::from(vnodes))
-        .map_or_else(|| site.walked(), |previous| site.known(previous));
-    let sets = site.choose(&wish);
-    let firsts = site.choose_firsts(&sets, &wish);
+        .map_or_else(|| planner.token_ring_lists(), |previous| planner.previous_lists(previous));
+    let sets = planner.choose_replicas(&preferred);
+    let firsts = planner.choose_coordinators(&sets, &preferred);
     Assignment {
         lists: (0..vnodes)
-            .map(|vnode| site.list(VnodeId(vnode), &sets[vnode as usize], firsts[vnode as usize]))
+            .map(|vnode| {
+                planner.list(VnodeId(vnode), &sets[vnode as usize], firsts[vnode as usize])
+            })
             .collect(),
     }
 }
 
-/// Lists by index into [`Site::walkers`].
+/// Lists of indexes into [`Planner::owners`].
 type Lists = Vec<Vec<usize>>;
 
-/// The members that claim, with zones as numbers.
-struct Site {
-    walkers: Vec<Walker>,
-    spread: Spread,
+/// The planner's input: the members with a weight above 0, with zones as indexes.
+struct Planner {
+    owners: Vec<TokenOwner>,
+    spread: ZoneSpread,
     n: usize,
     vnodes: u16,
 }
 
-impl Site {
-    fn new(members: &[Member], n: usize, vnodes: u16) -> Site {
+impl Planner {
+    fn new(members: &[Member], n: usize, vnodes: u16) -> Planner {
         let mut claiming: Vec<&Member> = members.iter().filter(|one| one.weight > 0).collect();
         claiming.sort_by_key(|member| member.node);
         let mut zones: Vec<&str> = claiming.iter().map(|member| member.zone.as_str()).collect();
         zones.sort_unstable();
         zones.dedup();
-        let walkers: Vec<Walker> = claiming
+        let owners: Vec<TokenOwner> = claiming
             .iter()
-            .map(|member| Walker {
+            .map(|member| TokenOwner {
                 node: member.node,
                 weight: member.weight,
                 zone: zones.partition_point(|zone| *zone < member.zone.as_str()),
             })
             .collect();
         let mut sizes = vec![0; zones.len()];
-        walkers.iter().for_each(|walker| sizes[walker.zone] += 1);
-        let n = n.min(walkers.len());
-        Site { spread: Spread::new(&sizes, n), walkers, n, vnodes }
+        owners.iter().for_each(|owner| sizes[owner.zone] += 1);
+        let n = n.min(owners.len());
+        Planner { spread: ZoneSpread::new(&sizes, n), owners, n, vnodes }
     }
 
-    fn walked(&self) -> Lists {
-        walk(&self.walkers, &self.spread, self.n, self.vnodes)
+    fn token_ring_lists(&self) -> Lists {
+        walk(&self.owners, &self.spread, self.n, self.vnodes)
     }
 
-    /// What of a previous plan is still there.
-    fn known(&self, previous: &Assignment) -> Lists {
-        let index =
-            |node: &NodeId| self.walkers.binary_search_by_key(node, |walker| walker.node).ok();
+    /// A previous plan, restricted to the current members.
+    fn previous_lists(&self, previous: &Assignment) -> Lists {
+        let index = |node: &NodeId| self.owners.binary_search_by_key(node, |owner| owner.node).ok();
         previous.lists.iter().map(|list| list.iter().filter_map(index).collect()).collect()
     }
 
-    /// Vnodes in an order that keeps neighbours apart, so that what the flow decides by order is
-    /// not decided alike for a whole stretch of the ring.
+    /// The vnodes in bit-reversed order, so that ties broken by order do not go the same way for a
+    /// whole range of the ring.
     fn scattered(&self) -> impl Iterator<Item = usize> {
         let bits = self.vnodes.trailing_zeros();
         (0..u32::from(self.vnodes)).map(move |place| {
@@ -130,108 +132,109 @@ impl Site {
         })
     }
 
-    /// Walkers in the order of their affinity to `vnode`.
+    /// Member indexes, sorted by their affinity to `vnode`.
     fn by_affinity(&self, vnode: VnodeId) -> Vec<usize> {
-        let mut order: Vec<usize> = (0..self.walkers.len()).collect();
-        order.sort_by_cached_key(|&walker| affinity(vnode, self.walkers[walker].node));
+        let mut order: Vec<usize> = (0..self.owners.len()).collect();
+        order.sort_by_cached_key(|&owner| affinity(vnode, self.owners[owner].node));
         order
     }
 
-    /// Who holds which vnode.
-    fn choose(&self, wish: &Lists) -> Lists {
+    /// Chooses the replica set of each vnode.
+    fn choose_replicas(&self, preferred: &Lists) -> Lists {
         let (zones, vnodes) = (self.spread.base.len(), usize::from(self.vnodes));
         let (source, sink, members) = (0, 1, 2);
-        let vnode_points = members + self.walkers.len();
+        let vnode_points = members + self.owners.len();
         let stride = 2 + zones;
-        let mut flow = Flow::new(vnode_points + vnodes * stride);
+        let mut flow = MinCostFlow::new(vnode_points + vnodes * stride);
         let mut replicas: Vec<Vec<(usize, ArcId)>> = vec![Vec::new(); vnodes];
         for vnode in self.scattered() {
             let point = vnode_points + vnode * stride;
-            flow.arc(source, point, self.n as u32, 0);
+            flow.add_arc(source, point, self.n as u32, 0);
             let zone_points = self.spread_over_zones(&mut flow, point);
-            for walker in self.by_affinity(VnodeId(vnode as u16)) {
-                let zone = zone_points + self.walkers[walker].zone;
-                let cost = if wish[vnode].contains(&walker) { 0 } else { MOVE };
-                replicas[vnode].push((walker, flow.arc(zone, members + walker, 1, cost)));
+            for owner in self.by_affinity(VnodeId(vnode as u16)) {
+                let zone = zone_points + self.owners[owner].zone;
+                let cost = if preferred[vnode].contains(&owner) { 0 } else { MOVE_COST };
+                replicas[vnode].push((owner, flow.add_arc(zone, members + owner, 1, cost)));
             }
         }
-        for (walker, share) in self.shares().into_iter().enumerate() {
-            let (least, most) = around(share);
-            flow.arc(members + walker, sink, least, 0);
-            flow.arc(members + walker, sink, most - least, ABOVE_SHARE);
+        for (owner, share) in self.shares().into_iter().enumerate() {
+            let (least, most) = floor_and_ceil(share);
+            flow.add_arc(members + owner, sink, least, 0);
+            flow.add_arc(members + owner, sink, most - least, ABOVE_SHARE_COST);
         }
         let sent = flow.run(source, sink);
-        // Shares themselves are a way to send everything, and where real numbers fit, whole
-        // numbers around them fit (all walls are whole).
+        // The shares are a fractional flow that places everything, and all bounds are integers, so
+        // an integral flow exists too.
         assert_eq!(sent, (vnodes * self.n) as u64, "the shares leave room for every replica");
         chosen(&flow, &replicas)
     }
 
-    /// Lays the zones' even parts of one vnode: `base` each, one more for `extras` of them.
-    /// Returns the point of the first zone.
-    fn spread_over_zones(&self, flow: &mut Flow, vnode: Point) -> Point {
+    /// Adds the arcs that spread one vnode over the zones: `base` each, and one more for `extras`
+    /// of them. Returns the vertex of the first zone.
+    fn spread_over_zones(&self, flow: &mut MinCostFlow, vnode: Vertex) -> Vertex {
         let (more, zone_points) = (vnode + 1, vnode + 2);
-        flow.arc(vnode, more, self.spread.extras as u32, 0);
+        flow.add_arc(vnode, more, self.spread.extras as u32, 0);
         for (zone, &base) in self.spread.base.iter().enumerate() {
-            flow.arc(vnode, zone_points + zone, base as u32, 0);
-            if self.spread.may_more[zone] {
-                flow.arc(more, zone_points + zone, 1, 0);
+            flow.add_arc(vnode, zone_points + zone, base as u32, 0);
+            if self.spread.can_take_extra[zone] {
+                flow.add_arc(more, zone_points + zone, 1, 0);
             }
         }
         zone_points
     }
 
     fn shares(&self) -> Vec<f64> {
-        let claimants: Vec<Claimant> = self
-            .walkers
+        let weights: Vec<WeightedMember> = self
+            .owners
             .iter()
-            .map(|walker| Claimant { weight: walker.weight, zone: walker.zone })
+            .map(|owner| WeightedMember { weight: owner.weight, zone: owner.zone })
             .collect();
-        shares(&claimants, &self.spread, usize::from(self.vnodes))
+        shares(&weights, &self.spread, usize::from(self.vnodes))
     }
 
-    /// Who of each set comes first. Where sets make a share impossible (a small zone, a strong
-    /// member), the surplus costs more with each unit and so spreads over many.
-    fn choose_firsts(&self, sets: &Lists, wish: &Lists) -> Vec<Option<usize>> {
+    /// Chooses each set's coordinator. Where the sets make a fair share impossible (a small zone, a
+    /// heavy member), each surplus unit costs more, so the surplus spreads over many members.
+    fn choose_coordinators(&self, sets: &Lists, preferred: &Lists) -> Vec<Option<usize>> {
         let (source, sink, members) = (0, 1, 2);
-        let vnode_points = members + self.walkers.len();
-        let mut flow = Flow::new(vnode_points + sets.len());
+        let vnode_points = members + self.owners.len();
+        let mut flow = MinCostFlow::new(vnode_points + sets.len());
         let mut places: Vec<Vec<(usize, ArcId)>> = vec![Vec::new(); sets.len()];
         for vnode in self.scattered() {
-            flow.arc(source, vnode_points + vnode, 1, 0);
-            for &walker in &sets[vnode] {
-                let cost = if wish[vnode].first() == Some(&walker) { 0 } else { MOVE };
-                let arc = flow.arc(vnode_points + vnode, members + walker, 1, cost);
-                places[vnode].push((walker, arc));
+            flow.add_arc(source, vnode_points + vnode, 1, 0);
+            for &owner in &sets[vnode] {
+                let cost = if preferred[vnode].first() == Some(&owner) { 0 } else { MOVE_COST };
+                let arc = flow.add_arc(vnode_points + vnode, members + owner, 1, cost);
+                places[vnode].push((owner, arc));
             }
         }
-        let weights: f64 = self.walkers.iter().map(|walker| f64::from(walker.weight)).sum();
-        for (walker, Walker { weight, .. }) in self.walkers.iter().enumerate() {
-            let (least, most) = around(f64::from(self.vnodes) * f64::from(*weight) / weights);
-            let held = sets.iter().filter(|set| set.contains(&walker)).count() as u32;
-            flow.arc(members + walker, sink, least, 0);
+        let weights: f64 = self.owners.iter().map(|owner| f64::from(owner.weight)).sum();
+        for (owner, TokenOwner { weight, .. }) in self.owners.iter().enumerate() {
+            let (least, most) =
+                floor_and_ceil(f64::from(self.vnodes) * f64::from(*weight) / weights);
+            let held = sets.iter().filter(|set| set.contains(&owner)).count() as u32;
+            flow.add_arc(members + owner, sink, least, 0);
             for above in least..held.max(least) {
                 let steps = i64::from(above.saturating_sub(most.saturating_sub(1)));
-                flow.arc(members + walker, sink, 1, ABOVE_SHARE * (1 + steps));
+                flow.add_arc(members + owner, sink, 1, ABOVE_SHARE_COST * (1 + steps));
             }
         }
         flow.run(source, sink);
         chosen(&flow, &places).into_iter().map(|one| one.first().copied()).collect()
     }
 
-    /// The first, then the others by affinity: a later plan with the same set has the same list,
-    /// and the stand-ins of one member's vnodes are many.
+    /// The coordinator, then the others by affinity. A later plan with the same set then has the
+    /// same list, and a failed member's vnodes go to many successors.
     fn list(&self, vnode: VnodeId, set: &[usize], first: Option<usize>) -> Vec<NodeId> {
-        let mut list: Vec<NodeId> = set.iter().map(|&walker| self.walkers[walker].node).collect();
-        let first = first.map(|walker| self.walkers[walker].node);
+        let mut list: Vec<NodeId> = set.iter().map(|&owner| self.owners[owner].node).collect();
+        let first = first.map(|owner| self.owners[owner].node);
         list.sort_by_key(|&node| (Some(node) != first, affinity(vnode, node)));
         list
     }
 }
 
-/// The walkers whose arcs carry a unit.
-fn chosen(flow: &Flow, arcs: &[Vec<(usize, ArcId)>]) -> Lists {
-    let carrying = |&(walker, arc): &(usize, ArcId)| (flow.units(arc) > 0).then_some(walker);
+/// The members whose arcs carry flow.
+fn chosen(flow: &MinCostFlow, arcs: &[Vec<(usize, ArcId)>]) -> Lists {
+    let carrying = |&(owner, arc): &(usize, ArcId)| (flow.units(arc) > 0).then_some(owner);
     arcs.iter().map(|arcs| arcs.iter().filter_map(carrying).collect()).collect()
 }
 

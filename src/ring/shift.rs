@@ -1,135 +1,141 @@
-//! A shift: the keys of a prefix are to lie in another [ring](super::side), because a keyspace is made or dropped.
+//! Prefix moves: assigning a prefix to another [ring](super::side) when a keyspace is created or
+//! dropped.
 //!
-//! Nothing is carried over, so there must be no such key, and none may come while members disagree where it belongs:
+//! No data is migrated, so the prefix must have no keys, and none may be written while members
+//! disagree on its ring:
 //!
 //! ```text
-//!  Asked ── nobody has one ──► Closed ── nobody holds hints ──► Drained ── nobody has one ──► done
-//!    │                           │      requests are refused       │
-//!    └───────────────────────────┴──────────► Failed ◄─────────────┘     all is as it was
+//!  Requested ── no keys ──► Closed ── no hints ──► Drained ── no keys ──► done
+//!     │                       │ requests are rejected │
+//!     └───────────────────────┴────────► Failed ◄─────┘     nothing has changed
 //! ```
 //!
-//! The first look spares clients of a prefix that is in use. The last one decides: by then nothing is under way, and
-//! no key can pass from a member that has not looked yet to one that has.
+//! The first check avoids disturbing clients of a prefix that is in use. The last one decides: by
+//! then no write is in flight, so no key can pass from a member that has not checked yet to one
+//! that has.
 
 use std::fmt;
 
 use crate::base::id::NodeId;
-use crate::base::wire::{Cursor, Put, WireError};
+use crate::base::wire::{Cursor, WireError, WireWrite};
 
 use super::contract::Contract;
-use super::keyspaces::{PREFIX_SIZE_MAX, contract, put_contract};
-use super::side::{Ring, put_ring, ring};
+use super::keyspaces::{PREFIX_SIZE_MAX, decode_contract, put_contract};
+use super::side::{Ring, decode_ring, put_ring};
 
-/// See the head of this file.
+/// The assignment of an empty prefix to another ring.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Shift {
-    /// What the keys begin with.
+pub struct PrefixMove {
+    /// The prefix.
     pub prefix: Vec<u8>,
-    /// The contract of the keyspace that is made; `None`: it is dropped.
+    /// The contract of the new keyspace; `None` if the keyspace is being dropped.
     pub contract: Option<Contract>,
-    /// Where they are to lie. A new side ring has its rows from [`Phase::Closed`] on.
+    /// The target ring. A new keyspace ring has placements from [`MovePhase::Closed`] on.
     pub to: Ring,
-    /// How far it is.
-    pub phase: Phase,
-    /// The epoch of the topology that said so first.
+    /// The current phase.
+    pub phase: MovePhase,
+    /// The epoch that started this phase.
     pub since: u64,
 }
 
-/// How far a shift is.
+/// The phase of a prefix move.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Phase {
-    /// Members look for keys, and clients notice nothing.
-    Asked,
-    /// Members refuse requests, and hand on what they hold for others.
+pub enum MovePhase {
+    /// Members check for keys; clients are not affected.
+    Requested,
+    /// Members reject requests for the prefix and deliver their hints.
     Closed,
-    /// They look once more.
+    /// Members check for keys again.
     Drained,
-    /// It is over. That stands until the next one, so that whoever asked can be told.
-    Failed(Failure),
+    /// The move has failed. This stays until the next move, so that the requester can learn the
+    /// reason.
+    Failed(MoveFailure),
 }
 
-/// Why a shift came to nothing. Nothing was changed.
+/// Why a prefix move failed. Nothing was changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Failure {
-    /// A member has a key of the prefix.
-    Occupied,
-    /// This member cannot look.
-    Away(NodeId),
-    /// Members change, or an operator has said so.
-    GivenUp,
+pub enum MoveFailure {
+    /// A member has a key with the prefix.
+    KeysExist,
+    /// This member is unreachable or runs an older release.
+    Unavailable(NodeId),
+    /// The membership is changing, or an operator aborted the move.
+    Aborted,
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for MoveFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Failure::Occupied => f.write_str(
-                "there are keys with this prefix, and N or LAYOUT changes only where there are none: nothing was done",
+            MoveFailure::KeysExist => f.write_str(
+                "there are keys with this prefix, and N or LAYOUT can change only for an empty \
+                 prefix: nothing was done",
             ),
-            Failure::Away(node) => write!(
+            MoveFailure::Unavailable(node) => write!(
                 f,
-                "TRYAGAIN another N or LAYOUT takes all members, and {node} is out of reach or of an earlier \
-                 release, nothing was done"
+                "TRYAGAIN changing N or LAYOUT needs all members, and {node} is unreachable or \
+                 runs an older release, nothing was done"
             ),
-            Failure::GivenUp => {
-                f.write_str("TRYAGAIN members are changing, or it was aborted, nothing was done")
-            }
+            MoveFailure::Aborted => f.write_str(
+                "TRYAGAIN the membership is changing or the request was aborted, nothing was \
+                     done",
+            ),
         }
     }
 }
 
-impl Shift {
-    /// Whether it has not ended.
-    pub const fn is_under_way(&self) -> bool {
-        !matches!(self.phase, Phase::Failed(_))
+impl PrefixMove {
+    /// Whether the move is still in progress.
+    pub const fn is_running(&self) -> bool {
+        !matches!(self.phase, MovePhase::Failed(_))
     }
 
-    /// Whether requests for its keys are refused.
+    /// Whether requests for its keys are rejected.
     pub const fn is_closed(&self) -> bool {
-        matches!(self.phase, Phase::Closed | Phase::Drained)
+        matches!(self.phase, MovePhase::Closed | MovePhase::Drained)
     }
 }
 
-/// Appends a shift: `0`, or `phase u8 (5: and node u16) │ prefix s │ since v │ ring │ 0, or 1 and a contract`.
-pub(super) fn put_shift(shift: Option<&Shift>, out: &mut impl Put) {
-    let Some(shift) = shift else { return out.put_u8(0) };
-    match shift.phase {
-        Phase::Asked => out.put_u8(1),
-        Phase::Closed => out.put_u8(2),
-        Phase::Drained => out.put_u8(3),
-        Phase::Failed(Failure::Occupied) => out.put_u8(4),
-        Phase::Failed(Failure::Away(node)) => {
+/// Appends a prefix move: `0`, or `phase u8 (5: and node u16) │ prefix s │ since v │ ring │ 0, or 1 and a contract`.
+pub(super) fn put_prefix_move(prefix_move: Option<&PrefixMove>, out: &mut impl WireWrite) {
+    let Some(prefix_move) = prefix_move else { return out.put_u8(0) };
+    match prefix_move.phase {
+        MovePhase::Requested => out.put_u8(1),
+        MovePhase::Closed => out.put_u8(2),
+        MovePhase::Drained => out.put_u8(3),
+        MovePhase::Failed(MoveFailure::KeysExist) => out.put_u8(4),
+        MovePhase::Failed(MoveFailure::Unavailable(node)) => {
             out.put_u8(5);
             out.put_u16(node.0);
         }
-        Phase::Failed(Failure::GivenUp) => out.put_u8(6),
+        MovePhase::Failed(MoveFailure::Aborted) => out.put_u8(6),
     }
-    out.put_bytes(&shift.prefix);
-    out.put_varint(shift.since);
-    put_ring(shift.to, out);
-    out.put_u8(u8::from(shift.contract.is_some()));
-    shift.contract.iter().for_each(|contract| put_contract(*contract, out));
+    out.put_bytes(&prefix_move.prefix);
+    out.put_varint(prefix_move.since);
+    put_ring(prefix_move.to, out);
+    out.put_u8(u8::from(prefix_move.contract.is_some()));
+    prefix_move.contract.iter().for_each(|contract| put_contract(*contract, out));
 }
 
-/// Reads a shift, or that there is none.
-pub(super) fn shift(cursor: &mut Cursor<'_>) -> Result<Option<Shift>, WireError> {
+/// Decodes an optional prefix move.
+pub(super) fn decode_prefix_move(cursor: &mut Cursor<'_>) -> Result<Option<PrefixMove>, WireError> {
     let phase = match cursor.u8()? {
         0 => return Ok(None),
-        1 => Phase::Asked,
-        2 => Phase::Closed,
-        3 => Phase::Drained,
-        4 => Phase::Failed(Failure::Occupied),
-        5 => Phase::Failed(Failure::Away(NodeId(cursor.u16()?))),
-        6 => Phase::Failed(Failure::GivenUp),
-        _ => return Err(WireError::Malformed("phase of a shift")),
+        1 => MovePhase::Requested,
+        2 => MovePhase::Closed,
+        3 => MovePhase::Drained,
+        4 => MovePhase::Failed(MoveFailure::KeysExist),
+        5 => MovePhase::Failed(MoveFailure::Unavailable(NodeId(cursor.u16()?))),
+        6 => MovePhase::Failed(MoveFailure::Aborted),
+        _ => return Err(WireError::Malformed("prefix move phase")),
     };
-    let (prefix, since, to) = (cursor.bytes()?.to_vec(), cursor.varint()?, ring(cursor)?);
+    let (prefix, since, to) = (cursor.bytes()?.to_vec(), cursor.varint()?, decode_ring(cursor)?);
     let contract = match cursor.u8()? {
         0 => None,
-        1 => Some(contract(cursor)?),
-        _ => return Err(WireError::Malformed("contract of a shift")),
+        1 => Some(decode_contract(cursor)?),
+        _ => return Err(WireError::Malformed("prefix move contract")),
     };
     match (1..=PREFIX_SIZE_MAX).contains(&prefix.len()) {
-        true => Ok(Some(Shift { prefix, contract, to, phase, since })),
-        false => Err(WireError::Malformed("prefix of a shift")),
+        true => Ok(Some(PrefixMove { prefix, contract, to, phase, since })),
+        false => Err(WireError::Malformed("prefix move prefix")),
     }
 }

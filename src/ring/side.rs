@@ -1,60 +1,68 @@
-//! Side rings: vnodes beside the cluster's own, for keyspaces with another N or another layout.
+//! Keyspace rings: extra vnodes after the main ring's, for keyspaces with their own N or layout.
 //!
-//! Everything is kept, compared and moved by vnodes, so keys that are to have other replicas need other vnodes. Each
-//! ring covers all slots. One of a single vnode is `together`, however many members there are.
+//! Data is stored, repaired and moved by vnode, so keys with different replicas need different
+//! vnodes. Each ring covers all slots. A ring of one vnode is `together` however many members there
+//! are.
 //!
 //! ```text
-//!  vnodes  0 ………………………… 255 │ 256 ……… 319 │ 320 │ 321 │ …… room, up to 511
+//!  vnodes  0 ………………………… 255 │ 256 ……… 319 │ 320 │ 321 │ …… free, up to 511
 //!          the main ring       N=1, spread    N=3, together, each
 //! ```
 //!
-//! Invariants: side rings follow the main one and each other without a gap. None ever goes, for replicas may remember
-//! what was deleted there; one that no keyspace uses waits for the next.
+//! Invariants: keyspace rings follow the main ring and each other without gaps. None is ever
+//! removed, because replicas may still remember deletes in it; an unused ring is reused by a later
+//! keyspace.
 
 use std::cmp::Ordering;
 use std::ops::Range;
 
 use crate::base::id::{NodeId, Slot, VnodeId};
 use crate::base::limits::{REPLICAS_MAX, VNODES_MAX};
-use crate::base::wire::{Cursor, Put, WireError};
+use crate::base::wire::{Cursor, WireError, WireWrite};
 
 use super::contract::Contract;
 use super::layout::Layout;
 use super::member::Member;
 use super::planner::{Assignment, plan};
-use super::slot::{is_vnode_count, room_for, vnode_of};
+use super::slot::{is_vnode_count, vnode_capacity, vnode_of};
 
-/// The main ring has so many times the vnodes of a spread side ring: three such leave room for many that are together.
-const SPREAD_PART: u16 = 4;
+/// A spread keyspace ring has the main ring's vnode count divided by this. Three of them leave
+/// space for many `together` rings.
+const SPREAD_DIVISOR: u16 = 4;
 
-/// See the head of this file.
+/// A range of vnodes with its own replication factor.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct SideRing {
+pub struct KeyspaceRing {
     first: u16,
     count: u16,
     n: u8,
 }
 
-/// Where keys lie: in a side ring, or in the main one.
-pub type Ring = Option<SideRing>;
+/// A keyspace ring, or `None` for the main ring.
+pub type Ring = Option<KeyspaceRing>;
 
-impl SideRing {
-    /// The next one of a cluster with `main` vnodes of its own and `all` together; `None`: there is no room.
-    pub(super) fn behind(main: u16, all: u16, n: usize, layout: Layout) -> Option<SideRing> {
+impl KeyspaceRing {
+    /// The next ring of a cluster with `main` vnodes in the main ring and `all` in total. `None` if
+    /// no vnodes are left.
+    pub(super) fn allocate(main: u16, all: u16, n: usize, layout: Layout) -> Option<KeyspaceRing> {
         let count = match layout {
             Layout::Together => 1,
-            Layout::Spread => (main / SPREAD_PART).max(2),
+            Layout::Spread => (main / SPREAD_DIVISOR).max(2),
         };
-        (all + count <= room_for(main)).then_some(SideRing { first: all, count, n: n as u8 })
+        (all + count <= vnode_capacity(main)).then_some(KeyspaceRing {
+            first: all,
+            count,
+            n: n as u8,
+        })
     }
 
-    /// The numbers of its vnodes.
+    /// Its range of vnode ids.
     pub const fn vnodes(self) -> Range<u16> {
         self.first..self.first + self.count
     }
 
-    /// Whether a vnode is one of them.
-    pub fn has(self, vnode: VnodeId) -> bool {
+    /// Whether `vnode` belongs to this ring.
+    pub fn contains(self, vnode: VnodeId) -> bool {
         self.vnodes().contains(&vnode.0)
     }
 
@@ -63,7 +71,7 @@ impl SideRing {
         VnodeId(self.first + vnode_of(slot, self.count).0)
     }
 
-    /// Copies of each, where there are enough members.
+    /// Its replication factor, given enough members.
     pub const fn n(self) -> usize {
         self.n as usize
     }
@@ -73,43 +81,46 @@ impl SideRing {
         if self.count == 1 { Layout::Together } else { Layout::Spread }
     }
 
-    /// What counts while no keyspace uses it: majorities, so that nobody waits for a single member on its account.
+    /// The contract while no keyspace uses the ring: majorities, so that it never forces a wait for
+    /// one particular member.
     pub(super) fn idle_contract(self) -> Contract {
         let n = self.n();
         Contract::new(n, n - n / 2, n / 2 + 1).expect("N is checked")
     }
 
-    /// Who holds it at first. `taken`: the lists of the others that are together, whose coordinators have work already.
-    pub(super) fn first_plan(self, members: &[Member], taken: &Assignment) -> Assignment {
-        let mut idlest: Vec<&Member> = members.iter().filter(|one| one.weight > 0).collect();
+    /// The ring's first placement. `taken` holds the lists of the other `together` rings, whose
+    /// coordinators already have load.
+    pub(super) fn initial_plan(self, members: &[Member], taken: &Assignment) -> Assignment {
+        let mut least_loaded: Vec<&Member> = members.iter().filter(|one| one.weight > 0).collect();
         let by = |count: fn(&Assignment, NodeId) -> usize, a: &Member, b: &Member| -> Ordering {
             let with = |one: &Member| count(taken, one.node) as u64 + 1;
             (with(a) * u64::from(b.weight)).cmp(&(with(b) * u64::from(a.weight)))
         };
-        idlest.sort_by(|a, b| by(Assignment::coordinated, a, b).then(by(Assignment::load, a, b)));
-        let lists = vec![idlest.iter().take(self.n()).map(|one| one.node).collect()];
-        let wish = (self.layout() == Layout::Together).then_some(Assignment { lists });
-        plan(members, self.count, self.n(), wish.as_ref())
+        least_loaded
+            .sort_by(|a, b| by(Assignment::coordinated, a, b).then(by(Assignment::load, a, b)));
+        let lists = vec![least_loaded.iter().take(self.n()).map(|one| one.node).collect()];
+        let preferred = (self.layout() == Layout::Together).then_some(Assignment { lists });
+        plan(members, self.count, self.n(), preferred.as_ref())
     }
 }
 
-/// Appends where keys lie: `0`, or `n u8 │ first u16 │ count u16`.
-pub(super) fn put_ring(ring: Ring, out: &mut impl Put) {
-    let Some(SideRing { first, count, n }) = ring else { return out.put_u8(0) };
+/// Appends a ring: `0`, or `n u8 │ first u16 │ count u16`.
+pub(super) fn put_ring(ring: Ring, out: &mut impl WireWrite) {
+    let Some(KeyspaceRing { first, count, n }) = ring else { return out.put_u8(0) };
     out.put_u8(n);
     out.put_u16(first);
     out.put_u16(count);
 }
 
-/// Reads where keys lie.
-pub(super) fn ring(cursor: &mut Cursor<'_>) -> Result<Ring, WireError> {
+/// Decodes a ring.
+pub(super) fn decode_ring(cursor: &mut Cursor<'_>) -> Result<Ring, WireError> {
     let n = cursor.u8()?;
     if n == 0 {
         return Ok(None);
     }
     let (first, count) = (cursor.u16()?, cursor.u16()?);
     match usize::from(n) <= REPLICAS_MAX && is_vnode_count(count) && first < VNODES_MAX {
-        true => Ok(Some(SideRing { first, count, n })),
-        false => Err(WireError::Malformed("side ring")),
+        true => Ok(Some(KeyspaceRing { first, count, n })),
+        false => Err(WireError::Malformed("keyspace ring")),
     }
 }

@@ -1,9 +1,9 @@
-//! From a key to its slot, from a slot to its vnode.
+//! Maps a key to its hash slot, and a slot to its vnode.
 //!
-//! Slots are Redis Cluster's, so that cluster-aware clients compute the same: CRC16/XMODEM of
-//! the key modulo 16,384, or of the text between the first `{` and the next `}` if there is any.
-//! A vnode is a contiguous run of slots; the number of vnodes is a power of two that never
-//! changes in the life of a cluster.
+//! Slots are Redis Cluster's, so that cluster-aware clients compute the same: CRC16/XMODEM modulo
+//! 16,384 of the key, or of its hash tag (the text between the first `{` and the next `}`, if there
+//! is any). A vnode is a contiguous range of slots. The vnode count is a power of two and is fixed
+//! when the cluster is created.
 //!
 //! ```text
 //!  slots   0 ……… 63 │ 64 ……… 127 │ … │ 16,320 ……… 16,383
@@ -36,8 +36,8 @@ pub fn slot_of(key: &[u8]) -> Slot {
     Slot(CRC16.checksum(hashed_part(key)) & (SLOTS - 1))
 }
 
-/// The part of a key that decides its slot: what stands between the first `{` and the first `}`
-/// after it, or the whole key if there is no such pair or nothing between.
+/// The part of a key that determines its slot: the hash tag between the first `{` and the next `}`,
+/// or the whole key if there is no tag or it is empty.
 fn hashed_part(key: &[u8]) -> &[u8] {
     let Some(open) = memchr::memchr(b'{', key) else { return key };
     let rest = &key[open + 1..];
@@ -57,9 +57,9 @@ pub const fn vnode_count_for(members: usize) -> u16 {
     if members > MEMBERS_FEW_MAX { VNODES_MANY } else { VNODES_FEW }
 }
 
-/// How many vnodes a node has room for whose main ring has `count`: as many again for [side rings](super::side), as far
-/// as the log can number them.
-pub const fn room_for(count: u16) -> u16 {
+/// The total vnode capacity for a main ring of `count`: as many again for [keyspace
+/// rings](super::side), within the limit of the log format.
+pub const fn vnode_capacity(count: u16) -> u16 {
     if count < VNODES_MAX { 2 * count } else { count }
 }
 
@@ -138,7 +138,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_table_agrees_with_the_definition(key: Vec<u8>) {
+        fn crc_table_matches_bitwise_definition(key: Vec<u8>) {
             let slot = Slot(crc16_by_bits(hashed_part(&key)) % SLOTS);
             prop_assert_eq!(slot_of(&key), slot);
         }

@@ -1,19 +1,19 @@
-//! The topology document: who is in the cluster, and who holds what. One value.
+//! The topology: the cluster's members and the placement of every vnode, as one versioned value.
 //!
-//! Every replica operation carries the epoch of its vnode; an older one is refused. Invariant of
-//! every [`Topology`] there is, made here or read from bytes: members are in the order of their
-//! ids and distinct, lists name members only and none twice, the number of vnodes is a legal
-//! one, and no vnode's epoch is above the document's.
+//! Every replica operation carries the epoch of its vnode, and an older epoch is rejected.
+//! Invariants of every [`Topology`], whether built or decoded: members are distinct and sorted by
+//! id, replica lists name only members and none twice, the vnode count is valid, and no vnode's
+//! epoch exceeds the topology's.
 //!
-//! Layout (little-endian, `v` = varint, `s` = varint length and UTF-8):
+//! Encoding (little-endian, `v` = varint, `s` = varint length and UTF-8):
 //!
 //! ```text
-//!  4, layout u8  │ only where a layout is recorded ([`main_ring`])
-//!  format u8     │ cluster s │ id u64 │ epoch u64 │ n u8 r u8 w u8
-//!  members v     │ then each: node u16, name s, host s, client u16, peer u16, zone s, weight u32
-//!  vnodes u16    │ then each: stage u8, epoch v, replicas v × node u16, pending v × node u16
-//!  keyspaces     │ from format 2 on, which is written where there are any
-//!  side rings    │ in format 3 only, which is written where there are any, or a shift ([`rings`])
+//!  4, layout u8   │ only if a layout is recorded
+//!  format u8      │ cluster s │ id u64 │ epoch u64 │ n u8 r u8 w u8
+//!  members v      │ each: node u16, name s, host s, client u16, peer u16, zone s, weight u32
+//!  vnodes u16     │ each: stage u8, epoch v, replicas v × node u16, pending v × node u16
+//!  keyspaces      │ formats 2 and 3; 2 is written if there are keyspaces
+//!  keyspace rings │ format 3 only, written if there are such rings or a prefix move
 //! ```
 
 pub mod main_ring;
@@ -26,53 +26,57 @@ use std::ops::Range;
 use crate::base::hash::HashSeed;
 use crate::base::id::{NodeId, Slot, VnodeId};
 use crate::base::limits::REPLICAS_MAX;
-use crate::base::wire::{Cursor, Put, WireError};
+use crate::base::wire::{Cursor, WireError, WireWrite};
 
 use super::contract::Contract;
 use super::keyspaces::Keyspaces;
 use super::layout::{Layout, decode_layout, encode_layout};
-use super::member::{Member, Whereabouts};
+use super::member::{Endpoints, Member};
 use super::planner::{Assignment, plan};
-use super::shift::Shift;
-use super::side::SideRing;
+use super::shift::PrefixMove;
+use super::side::KeyspaceRing;
 use super::slot::{is_vnode_count, slots_of, vnode_of};
 use super::walk::affinity;
 
-/// Most members of a cluster: a greeting tells the lives of all, and gossip still knows in time who is silent. A
-/// claimed count above it is refused before anything is allocated.
+/// Maximum cluster size: a handshake lists every member's incarnation, and gossip must still detect
+/// failures in time. A larger count in the input is rejected before anything is allocated.
 pub const MEMBERS_MAX: usize = 250;
 
 /// Longest name, host or zone, in bytes (a DNS name has at most 253).
 pub const TEXT_SIZE_MAX: usize = 255;
 
-/// The format of a document without keyspaces, which earlier builds read, too.
+/// The format without keyspaces, which older builds can read too.
 const FORMAT: u8 = 1;
 
-/// The same with keyspaces at its end.
-const WITH_KEYSPACES: u8 = 2;
+/// Format 1 followed by the keyspaces.
+const FORMAT_WITH_KEYSPACES: u8 = 2;
 
-/// The same with side rings behind them.
-const WITH_RINGS: u8 = 3;
+/// Format 2 followed by the keyspace rings.
+const FORMAT_WITH_RINGS: u8 = 3;
 
 /// A recorded layout, followed by a document in one of the other formats.
-const WITH_LAYOUT: u8 = 4;
+const FORMAT_WITH_LAYOUT: u8 = 4;
 
-/// The row of a vnode that only a later version has.
-static NO_ROW: Placement =
-    Placement { replicas: Vec::new(), pending: Vec::new(), stage: Stage::Stable, epoch: Epoch(0) };
+/// The placement of a vnode that exists only in a later version.
+static NO_PLACEMENT: Placement = Placement {
+    replicas: Vec::new(),
+    pending: Vec::new(),
+    stage: MigrationStage::Stable,
+    epoch: Epoch(0),
+};
 
-/// The version of a topology document, or of one vnode's row in it. The first is 1.
+/// The version of a topology, or of one vnode's placement in it. The first is 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Epoch(pub u64);
 
-/// A cluster, for ever: nodes with another one do not talk to each other.
+/// A cluster's permanent id. Nodes with different ids do not talk to each other.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct ClusterId(pub u64);
 
-/// Where a vnode is on its way from old replicas to new ones.
+/// The stage of a vnode's migration from old replicas to new ones.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
-pub enum Stage {
-    /// It stays where it is; nothing is pending.
+pub enum MigrationStage {
+    /// Not migrating; no replicas are pending.
     #[default]
     Stable,
     /// Writes go to old and new replicas, reads to the old.
@@ -81,20 +85,20 @@ pub enum Stage {
     BothReadNew,
 }
 
-/// One vnode's row.
+/// The replicas of one vnode.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Placement {
-    /// Who holds it; the first coordinates.
+    /// The preference list; its first node coordinates.
     pub replicas: Vec<NodeId>,
-    /// Who shall hold it; empty when stable.
+    /// The future replicas; empty when stable.
     pub pending: Vec<NodeId>,
-    /// How far the move is.
-    pub stage: Stage,
-    /// When this row last changed.
+    /// The stage of the migration.
+    pub stage: MigrationStage,
+    /// The epoch of this placement's last change.
     pub epoch: Epoch,
 }
 
-/// The document.
+/// The members, vnode placements and keyspaces of a cluster at one epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Topology {
     cluster: String,
@@ -104,12 +108,12 @@ pub struct Topology {
     members: Vec<Member>,
     table: Vec<Placement>,
     keyspaces: Keyspaces,
-    sides: Vec<SideRing>,
-    shift: Option<Shift>,
+    keyspace_rings: Vec<KeyspaceRing>,
+    prefix_move: Option<PrefixMove>,
     layout: Option<Layout>,
 }
 
-/// Why there is no such topology. Nothing was changed.
+/// Why a topology is invalid. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TopologyError {
     /// Not a power of two from 1 to `VNODES_MAX`.
@@ -117,11 +121,12 @@ pub enum TopologyError {
     /// No member, more than [`MEMBERS_MAX`], or none of a weight above 0.
     Members(usize),
     /// Two members have this id.
-    NodeTwice(NodeId),
+    DuplicateNode(NodeId),
     /// A member's name, host or zone, or the cluster's name, is longer than [`TEXT_SIZE_MAX`].
     TextTooLong(String),
-    /// The table has another number of rows, or this row names strangers, one twice, or nobody.
-    Row(VnodeId),
+    /// The table has the wrong length, or this vnode's list is empty or has a non-member or a
+    /// duplicate.
+    BadPlacement(VnodeId),
 }
 
 impl fmt::Display for TopologyError {
@@ -138,37 +143,39 @@ impl fmt::Display for TopologyError {
                 f,
                 "{count} members: must be from 1 to {MEMBERS_MAX}, one of them with a weight above 0"
             ),
-            TopologyError::NodeTwice(node) => write!(f, "two members are called {node}"),
+            TopologyError::DuplicateNode(node) => write!(f, "two members are called {node}"),
             TopologyError::TextTooLong(text) => {
                 write!(f, "{text:?} is longer than {TEXT_SIZE_MAX} bytes")
             }
-            TopologyError::Row(vnode) => write!(f, "nobody can hold vnode {} so", vnode.0),
+            TopologyError::BadPlacement(vnode) => {
+                write!(f, "vnode {} has an invalid replica list", vnode.0)
+            }
         }
     }
 }
 
 impl std::error::Error for TopologyError {}
 
-/// A run of slots whose replicas are the same: a row of `CLUSTER SLOTS`.
+/// A range of slots with the same replicas: one entry of `CLUSTER SLOTS`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SlotRun<'a> {
     /// The slots.
     pub slots: Range<u16>,
-    /// Who holds them; the first coordinates.
+    /// Their replicas; the first coordinates.
     pub replicas: &'a [NodeId],
 }
 
 impl Placement {
-    /// Whether this node holds the vnode, or is to hold it.
+    /// Whether `node` is a current or pending replica.
     pub fn names(&self, node: NodeId) -> bool {
         self.replicas.contains(&node) || self.pending.contains(&node)
     }
 }
 
 impl Topology {
-    /// The first topology (epoch 1) of a cluster: a fresh plan of `vnodes` vnodes (a power of
-    /// two) over `members`. Nodes that are given the same arguments, members in any order, make
-    /// equal documents. The contract is capped by the members that hold anything.
+    /// Builds a cluster's first topology (epoch 1): a fresh plan of `vnodes` vnodes (a power of
+    /// two) over `members`. The same arguments, with members in any order, give equal topologies.
+    /// The contract is capped by the number of members with a weight above 0.
     pub fn from_members(
         cluster: &str,
         mut members: Vec<Member>,
@@ -177,31 +184,31 @@ impl Topology {
     ) -> Result<Topology, TopologyError> {
         members.sort_by_key(|member| member.node);
         check(cluster, &members, vnodes)?;
-        let holders = members.iter().filter(|member| member.weight > 0).count();
-        let contract = contract.capped(holders);
+        let weighted = members.iter().filter(|member| member.weight > 0).count();
+        let contract = contract.capped(weighted);
         let epoch = Epoch(1);
         let Assignment { lists } = plan(&members, vnodes, contract.n(), None);
         let stable = |replicas| Placement { replicas, epoch, ..Placement::default() };
         Ok(Topology {
             cluster: cluster.to_owned(),
-            id: ClusterId(HashSeed(0).key(cluster.as_bytes())),
+            id: ClusterId(HashSeed(0).hash_key(cluster.as_bytes())),
             epoch,
             contract,
             members,
             table: lists.into_iter().map(stable).collect(),
             keyspaces: Keyspaces::default(),
-            sides: Vec::new(),
-            shift: None,
+            keyspace_rings: Vec::new(),
+            prefix_move: None,
             layout: None,
         })
     }
 
-    /// The version after this one: other members, another contract, other rows. A row that is another one than
-    /// before gets the new epoch; whatever epoch it has in `table` is not heeded.
+    /// Builds the next version with these members, contract and placements. A changed placement
+    /// gets the new epoch; the epochs in `table` are ignored.
     ///
     /// # Errors
     /// See [`TopologyError`].
-    pub fn after(
+    pub fn next_version(
         &self,
         mut members: Vec<Member>,
         contract: Contract,
@@ -210,20 +217,23 @@ impl Topology {
         members.sort_by_key(|member| member.node);
         check(&self.cluster, &members, self.main_vnodes())?;
         if table.len() != self.table.len() {
-            return Err(TopologyError::Row(VnodeId(0)));
+            return Err(TopologyError::BadPlacement(VnodeId(0)));
         }
         let epoch = Epoch(self.epoch.0 + 1);
-        for (vnode, (row, before)) in (0..).map(VnodeId).zip(table.iter_mut().zip(&self.table)) {
-            if !is_sound(row, &members) {
-                return Err(TopologyError::Row(vnode));
+        for (vnode, (placement, before)) in
+            (0..).map(VnodeId).zip(table.iter_mut().zip(&self.table))
+        {
+            if !is_valid_placement(placement, &members) {
+                return Err(TopologyError::BadPlacement(vnode));
             }
-            row.epoch = before.epoch;
-            if row != before {
-                row.epoch = epoch;
+            placement.epoch = before.epoch;
+            if placement != before {
+                placement.epoch = epoch;
             }
         }
         let (cluster, keyspaces) = (self.cluster.clone(), self.keyspaces.clone());
-        let (id, sides, shift) = (self.id, self.sides.clone(), self.shift.clone());
+        let (id, keyspace_rings, prefix_move) =
+            (self.id, self.keyspace_rings.clone(), self.prefix_move.clone());
         let layout = self.layout;
         Ok(Topology {
             cluster,
@@ -233,45 +243,49 @@ impl Topology {
             members,
             table,
             keyspaces,
-            sides,
-            shift,
+            keyspace_rings,
+            prefix_move,
             layout,
         })
     }
 
-    /// The version after this one: other contracts.
+    /// The next version, with other contracts.
     #[must_use]
-    pub fn bound_by(&self, contract: Contract, keyspaces: Keyspaces) -> Topology {
+    pub fn next_with_contracts(&self, contract: Contract, keyspaces: Keyspaces) -> Topology {
         Topology { epoch: Epoch(self.epoch.0 + 1), contract, keyspaces, ..self.clone() }
     }
 
-    /// The same as a version that is later by so many.
+    /// Raises the epoch by `by`.
     #[must_use]
-    pub fn leaping(self, by: u64) -> Topology {
+    pub fn skip_epochs(self, by: u64) -> Topology {
         Topology { epoch: Epoch(self.epoch.0 + by), ..self }
     }
 
-    /// The same version, as one has it who was told another contract.
+    /// The same version with another contract.
     #[must_use]
-    pub fn told(self, contract: Contract) -> Topology {
+    pub fn with_contract(self, contract: Contract) -> Topology {
         Topology { contract, ..self }
     }
 
-    /// The same with the addresses at which `known` reaches these members: each node may have its own.
+    /// Takes the members' addresses from `known`. Each node may reach a member by a different
+    /// address.
     #[must_use]
-    pub fn reached_as(mut self, known: &[Member]) -> Topology {
+    pub fn with_addresses_of(mut self, known: &[Member]) -> Topology {
         for member in &mut self.members {
             if let Some(known) = known.iter().find(|known| known.node == member.node) {
-                member.move_to(&known.whereabouts());
+                member.set_endpoints(&known.endpoints());
             }
         }
         self
     }
 
-    /// The same with `node` at another place.
+    /// Sets the address of `node`.
     #[must_use]
-    pub fn found_at(mut self, node: NodeId, at: &Whereabouts) -> Topology {
-        self.members.iter_mut().filter(|one| one.node == node).for_each(|one| one.move_to(at));
+    pub fn with_endpoints(mut self, node: NodeId, at: &Endpoints) -> Topology {
+        self.members
+            .iter_mut()
+            .filter(|one| one.node == node)
+            .for_each(|one| one.set_endpoints(at));
         self
     }
 
@@ -285,12 +299,12 @@ impl Topology {
         self.id
     }
 
-    /// The document's version.
+    /// The topology's version.
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// The default keyspace's N, R and W, as they can be kept by these members.
+    /// The default keyspace's N, R and W, capped by the number of members.
     pub fn contract(&self) -> Contract {
         self.contract
     }
@@ -300,15 +314,15 @@ impl Topology {
         &self.keyspaces
     }
 
-    /// Everybody, in the order of ids.
+    /// All members, sorted by id.
     pub fn members(&self) -> &[Member] {
         &self.members
     }
 
-    /// The member that is `node`.
+    /// The member with id `node`.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
-        let place = self.members.binary_search_by_key(&node, |member| member.node).ok()?;
-        Some(&self.members[place])
+        let index = self.members.binary_search_by_key(&node, |member| member.node).ok()?;
+        Some(&self.members[index])
     }
 
     /// The number of vnodes of all rings.
@@ -321,42 +335,42 @@ impl Topology {
         vnode_of(slot, self.main_vnodes())
     }
 
-    /// The row of `vnode`. That of one which this version does not know names nobody.
+    /// The placement of `vnode`; empty if this version has no such vnode.
     pub fn placement(&self, vnode: VnodeId) -> &Placement {
-        self.table.get(vnode.index()).unwrap_or(&NO_ROW)
+        self.table.get(vnode.index()).unwrap_or(&NO_PLACEMENT)
     }
 
-    fn main_rows(&self) -> &[Placement] {
+    fn main_placements(&self) -> &[Placement] {
         &self.table[..self.main_vnodes().into()]
     }
 
-    /// Who holds `vnode`; the first coordinates.
+    /// The preference list of `vnode`; its first node coordinates.
     pub fn replicas(&self, vnode: VnodeId) -> &[NodeId] {
         &self.placement(vnode).replicas
     }
 
-    /// The order in which its members coordinate all vnodes of the main ring where they are
-    /// [together](super::layout::Layout::Together): the strongest first. Empty unless all of them that hold
-    /// anything hold everything.
+    /// The coordinator order for the whole main ring in layout
+    /// [together](super::layout::Layout::Together): highest weight first. Empty unless the members
+    /// with a weight above 0 are exactly the replicas of every vnode.
     pub fn common_order(&self) -> Vec<NodeId> {
-        let holders = self.strongest_first();
-        // Who is to leave still holds vnodes that others have yet to get.
+        let weighted = self.members_by_weight();
+        // A leaving member still holds vnodes that others have yet to fetch.
         let holds_all = |placement: &Placement| {
-            placement.replicas.len() == holders.len()
-                && holders.iter().all(|node| placement.replicas.contains(node))
+            placement.replicas.len() == weighted.len()
+                && weighted.iter().all(|node| placement.replicas.contains(node))
         };
-        if self.main_rows().iter().all(holds_all) { holders } else { Vec::new() }
+        if self.main_placements().iter().all(holds_all) { weighted } else { Vec::new() }
     }
 
-    /// The members that are to hold anything, the strongest first.
-    pub fn strongest_first(&self) -> Vec<NodeId> {
-        let mut holders: Vec<&Member> = self.members.iter().filter(|one| one.weight > 0).collect();
-        holders.sort_by_key(|member| (Reverse(member.weight), member.node));
-        holders.into_iter().map(|member| member.node).collect()
+    /// The members with a weight above 0, highest weight first.
+    pub fn members_by_weight(&self) -> Vec<NodeId> {
+        let mut weighted: Vec<&Member> = self.members.iter().filter(|one| one.weight > 0).collect();
+        weighted.sort_by_key(|member| (Reverse(member.weight), member.node));
+        weighted.into_iter().map(|member| member.node).collect()
     }
 
-    /// A hash of who holds what. It is equal on nodes that were told the same members, zones, weights, vnodes
-    /// and N, by whatever addresses they reach each other.
+    /// A hash of the placement. It is equal on nodes configured with the same members, zones,
+    /// weights, vnode count and N, whatever addresses they use.
     pub fn placement_hash(&self) -> u64 {
         let mut placement = Vec::new();
         for vnode in (0..self.vnodes()).map(VnodeId) {
@@ -368,12 +382,12 @@ impl Topology {
         for member in &self.members {
             placement.extend_from_slice(&member.node.0.to_le_bytes());
         }
-        HashSeed(0).key(&placement)
+        HashSeed(0).hash_key(&placement)
     }
 
-    /// Who stands in for replicas of `vnode` that are away, in order: every other member that holds
-    /// anything at all. Each vnode has an order of its own, so that the load of a lost node falls
-    /// on many; zones that have fewer of the vnode come first. (Dynamo §4.6.)
+    /// The fallback replicas of `vnode` for a sloppy quorum (Dynamo §4.6), in order: every other
+    /// member with a weight above 0. Each vnode has its own order, so that a failed node's load
+    /// spreads over many. Zones with fewer of the vnode's replicas come first.
     pub fn fallbacks(&self, vnode: VnodeId) -> Vec<NodeId> {
         let replicas = self.replicas(vnode);
         let mut left: Vec<&Member> = self
@@ -389,7 +403,7 @@ impl Topology {
             let of_zone =
                 |member: &Member| zones.iter().filter(|zone| **zone == member.zone).count();
             let places = 0..left.len();
-            let next = places.min_by_key(|&place| of_zone(left[place])).unwrap_or(0);
+            let next = places.min_by_key(|&index| of_zone(left[index])).unwrap_or(0);
             let member = left.remove(next);
             zones.push(&member.zone);
             order.push(member.node);
@@ -402,7 +416,7 @@ impl Topology {
         (0..self.vnodes()).map(VnodeId).filter(move |&vnode| self.replicas(vnode).contains(&node))
     }
 
-    /// All slots in order, neighbours with the same replicas as one run: `CLUSTER SLOTS`.
+    /// All slots in order, with adjacent ranges of the same replicas merged, for `CLUSTER SLOTS`.
     pub fn slot_runs(&self) -> Vec<SlotRun<'_>> {
         let mut runs: Vec<SlotRun<'_>> = Vec::new();
         for vnode in (0..self.main_vnodes()).map(VnodeId) {
@@ -415,7 +429,7 @@ impl Topology {
         runs
     }
 
-    /// The slots that `node` coordinates, neighbours joined: `CLUSTER SHARDS`, `CLUSTER NODES`.
+    /// The merged slot ranges that `node` coordinates, for `CLUSTER SHARDS` and `CLUSTER NODES`.
     pub fn coordinated_slots(&self, node: NodeId) -> Vec<Range<u16>> {
         let mut ranges: Vec<Range<u16>> = Vec::new();
         for run in self.slot_runs() {
@@ -436,15 +450,15 @@ impl Topology {
     }
 
     /// Appends the document; equal documents have equal bytes.
-    pub fn encode(&self, out: &mut impl Put) {
+    pub fn encode(&self, out: &mut impl WireWrite) {
         if self.layout.is_some() {
-            out.put_u8(WITH_LAYOUT);
+            out.put_u8(FORMAT_WITH_LAYOUT);
             encode_layout(self.layout, out);
         }
         let format = match self.keyspaces.all() {
-            _ if self.has_rings() => WITH_RINGS,
+            _ if self.has_rings() => FORMAT_WITH_RINGS,
             [] => FORMAT,
-            _ => WITH_KEYSPACES,
+            _ => FORMAT_WITH_KEYSPACES,
         };
         out.put_u8(format);
         out.put_bytes(self.cluster.as_bytes());
@@ -456,28 +470,28 @@ impl Topology {
         out.put_varint(self.members.len() as u64);
         self.members.iter().for_each(|member| encode_member(member, out));
         out.put_u16(self.main_vnodes());
-        self.main_rows().iter().for_each(|row| encode_placement(row, out));
+        self.main_placements().iter().for_each(|placement| encode_placement(placement, out));
         if format != FORMAT {
             self.keyspaces.encode(out);
         }
-        if format == WITH_RINGS {
+        if format == FORMAT_WITH_RINGS {
             self.encode_rings(out);
         }
     }
 
-    /// Reads a document and checks everything that this file promises of one.
+    /// Decodes a topology and validates this module's invariants.
     pub fn decode(cursor: &mut Cursor<'_>) -> Result<Topology, WireError> {
         let (layout, format) = match cursor.u8()? {
-            WITH_LAYOUT => {
+            FORMAT_WITH_LAYOUT => {
                 let layout = decode_layout(cursor)?.ok_or(WireError::Malformed("layout"))?;
                 (Some(layout), cursor.u8()?)
             }
             format => (None, format),
         };
-        if ![FORMAT, WITH_KEYSPACES, WITH_RINGS].contains(&format) {
+        if ![FORMAT, FORMAT_WITH_KEYSPACES, FORMAT_WITH_RINGS].contains(&format) {
             return Err(WireError::Malformed("topology format"));
         }
-        let cluster = text(cursor)?;
+        let cluster = decode_text(cursor)?;
         let (id, epoch) = (ClusterId(cursor.u64()?), Epoch(cursor.u64()?));
         let (n, r, w) = (cursor.u8()?, cursor.u8()?, cursor.u8()?);
         let contract = Contract::new(n.into(), r.into(), w.into())
@@ -500,10 +514,10 @@ impl Topology {
             FORMAT => Keyspaces::default(),
             _ => Keyspaces::decode(cursor)?,
         };
-        if format == WITH_KEYSPACES && keyspaces.all().is_empty() {
+        if format == FORMAT_WITH_KEYSPACES && keyspaces.all().is_empty() {
             return Err(WireError::Malformed("no keyspaces"));
         }
-        let (sides, shift) = (Vec::new(), None);
+        let (keyspace_rings, prefix_move) = (Vec::new(), None);
         let mut topology = Topology {
             cluster,
             id,
@@ -512,18 +526,18 @@ impl Topology {
             members,
             table,
             keyspaces,
-            sides,
-            shift,
+            keyspace_rings,
+            prefix_move,
             layout,
         };
-        if format == WITH_RINGS {
+        if format == FORMAT_WITH_RINGS {
             topology.decode_rings(cursor)?;
         }
         Ok(topology)
     }
 }
 
-/// What must hold of members (in the order of ids) and vnodes.
+/// Validates the names, the members (sorted by id) and the vnode count.
 fn check(cluster: &str, members: &[Member], vnodes: u16) -> Result<(), TopologyError> {
     if !is_vnode_count(vnodes) {
         return Err(TopologyError::Vnodes(vnodes));
@@ -532,7 +546,7 @@ fn check(cluster: &str, members: &[Member], vnodes: u16) -> Result<(), TopologyE
         return Err(TopologyError::Members(members.len()));
     }
     if let Some(two) = members.windows(2).find(|two| two[0].node == two[1].node) {
-        return Err(TopologyError::NodeTwice(two[0].node));
+        return Err(TopologyError::DuplicateNode(two[0].node));
     }
     let texts = members.iter().flat_map(|one| [&*one.name, &*one.host, &*one.zone]);
     match texts.chain([cluster]).find(|text| text.len() > TEXT_SIZE_MAX) {
@@ -541,27 +555,27 @@ fn check(cluster: &str, members: &[Member], vnodes: u16) -> Result<(), TopologyE
     }
 }
 
-/// What must hold of a row but for its epoch.
-fn is_sound(row: &Placement, members: &[Member]) -> bool {
+/// Validates a placement, except for its epoch.
+fn is_valid_placement(placement: &Placement, members: &[Member]) -> bool {
     let is_known = |node: &NodeId| members.binary_search_by_key(node, |member| member.node).is_ok();
     let is_list = |list: &[NodeId]| {
-        let is_first = |(place, node): (usize, &NodeId)| !list[..place].contains(node);
+        let is_first = |(index, node): (usize, &NodeId)| !list[..index].contains(node);
         list.len() <= REPLICAS_MAX
             && list.iter().all(is_known)
             && list.iter().enumerate().all(is_first)
     };
-    let is_moving = row.stage != Stage::Stable;
-    !row.replicas.is_empty()
-        && is_list(&row.replicas)
-        && is_list(&row.pending)
-        && row.pending.is_empty() != is_moving
+    let is_moving = placement.stage != MigrationStage::Stable;
+    !placement.replicas.is_empty()
+        && is_list(&placement.replicas)
+        && is_list(&placement.pending)
+        && placement.pending.is_empty() != is_moving
 }
 
-/// Reads a name of a member or what belongs to it.
+/// Decodes a name, host or zone.
 ///
 /// # Errors
-/// There is none, or it is too long.
-pub fn text(cursor: &mut Cursor<'_>) -> Result<String, WireError> {
+/// The text is malformed or too long.
+pub fn decode_text(cursor: &mut Cursor<'_>) -> Result<String, WireError> {
     let bytes = cursor.bytes()?;
     if bytes.len() > TEXT_SIZE_MAX {
         return Err(WireError::Malformed("length of a text"));
@@ -571,7 +585,7 @@ pub fn text(cursor: &mut Cursor<'_>) -> Result<String, WireError> {
 }
 
 /// Appends a member.
-pub fn encode_member(member: &Member, out: &mut impl Put) {
+pub fn encode_member(member: &Member, out: &mut impl WireWrite) {
     out.put_u16(member.node.0);
     out.put_bytes(member.name.as_bytes());
     out.put_bytes(member.host.as_bytes());
@@ -581,30 +595,30 @@ pub fn encode_member(member: &Member, out: &mut impl Put) {
     out.put_u32(member.weight);
 }
 
-/// Reads a member.
+/// Decodes a member.
 ///
 /// # Errors
-/// There is none.
+/// The input is malformed.
 pub fn decode_member(cursor: &mut Cursor<'_>) -> Result<Member, WireError> {
     Ok(Member {
         node: NodeId(cursor.u16()?),
-        name: text(cursor)?,
-        host: text(cursor)?,
+        name: decode_text(cursor)?,
+        host: decode_text(cursor)?,
         client_port: cursor.u16()?,
         peer_port: cursor.u16()?,
-        zone: text(cursor)?,
+        zone: decode_text(cursor)?,
         weight: cursor.u32()?,
     })
 }
 
-fn encode_placement(row: &Placement, out: &mut impl Put) {
-    out.put_u8(match row.stage {
-        Stage::Stable => 0,
-        Stage::BothReadOld => 1,
-        Stage::BothReadNew => 2,
+fn encode_placement(placement: &Placement, out: &mut impl WireWrite) {
+    out.put_u8(match placement.stage {
+        MigrationStage::Stable => 0,
+        MigrationStage::BothReadOld => 1,
+        MigrationStage::BothReadNew => 2,
     });
-    out.put_varint(row.epoch.0);
-    for list in [&row.replicas, &row.pending] {
+    out.put_varint(placement.epoch.0);
+    for list in [&placement.replicas, &placement.pending] {
         out.put_varint(list.len() as u64);
         list.iter().for_each(|node| out.put_u16(node.0));
     }
@@ -616,20 +630,21 @@ fn decode_placement(
     newest: Epoch,
 ) -> Result<Placement, WireError> {
     let stage = match cursor.u8()? {
-        0 => Stage::Stable,
-        1 => Stage::BothReadOld,
-        2 => Stage::BothReadNew,
+        0 => MigrationStage::Stable,
+        1 => MigrationStage::BothReadOld,
+        2 => MigrationStage::BothReadNew,
         _ => return Err(WireError::Malformed("stage")),
     };
     let epoch = Epoch(cursor.varint()?);
-    let row = Placement { replicas: nodes(cursor)?, pending: nodes(cursor)?, stage, epoch };
-    match epoch <= newest && is_sound(&row, members) {
-        true => Ok(row),
+    let placement =
+        Placement { replicas: decode_nodes(cursor)?, pending: decode_nodes(cursor)?, stage, epoch };
+    match epoch <= newest && is_valid_placement(&placement, members) {
+        true => Ok(placement),
         false => Err(WireError::Malformed("placement")),
     }
 }
 
-fn nodes(cursor: &mut Cursor<'_>) -> Result<Vec<NodeId>, WireError> {
+fn decode_nodes(cursor: &mut Cursor<'_>) -> Result<Vec<NodeId>, WireError> {
     let count = cursor.varint()?;
     if count > REPLICAS_MAX as u64 {
         return Err(WireError::Malformed("replica count"));

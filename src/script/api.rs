@@ -1,27 +1,27 @@
-//! The table `redis` that scripts see.
+//! The `redis_table` table that scripts see.
 
 use std::rc::Rc;
 
 use mlua::{Lua, LuaString, Table, Value};
 
-use super::args::{Args, function, numeric};
-use super::calls::Level;
+use super::args::{LuaArgs, lua_function, to_number};
+use super::calls::ScriptLogLevel;
 use super::caught;
 use super::native;
-use super::number::integer;
-use super::run::{Run, is_running, with};
-use super::source::Digest;
-use super::thrown::{ReplyError, reply};
+use super::number::to_c_integer;
+use super::run::{RunContext, is_running, with_host};
+use super::source::ScriptSha;
+use super::thrown::{ScriptReplyError, reply_error};
 use crate::resp::reply::Protocol;
 
-/// The error that a function returns, and does not throw.
-fn returned(args: &Args<'_>, text: &str) -> mlua::Result<Value> {
+/// An error table that a function returns instead of throwing.
+fn error_value(args: &LuaArgs<'_>, text: &str) -> mlua::Result<Value> {
     let text = format!("ERR {text}").into_bytes();
-    caught::table(args.lua, &ReplyError { text, is_counted: false })
+    caught::error_table(args.lua, &ScriptReplyError { text, is_counted: false })
 }
 
-/// `text` with a code: its first word, or `ERR` if it has but one.
-fn coded(text: &[u8]) -> Vec<u8> {
+/// Gives `text` an error code: its first word, or `ERR` if it is a single word.
+fn with_error_code(text: &[u8]) -> Vec<u8> {
     let is_end = |byte: &u8| matches!(byte, b'\r' | b'\n');
     let (code, rest) = match memchr::memchr(b' ', text) {
         Some(space) => (&text[..space], &text[space + 1..]),
@@ -32,96 +32,101 @@ fn coded(text: &[u8]) -> Vec<u8> {
     [code, b" ", &rest[begin..end]].concat()
 }
 
-fn error_reply(args: &Args<'_>) -> mlua::Result<Value> {
+fn error_reply(args: &LuaArgs<'_>) -> mlua::Result<Value> {
     match args.value(1) {
         Value::String(text) if args.len() == 1 => {
             let text = text.as_bytes();
             let text = caught::until_nul(text.strip_prefix(b"-").unwrap_or(&text));
-            let error = ReplyError { text: coded(text), is_counted: false };
-            caught::table(args.lua, &error)
+            let error = ScriptReplyError { text: with_error_code(text), is_counted: false };
+            caught::error_table(args.lua, &error)
         }
-        _ => returned(args, "wrong number or type of arguments"),
+        _ => error_value(args, "wrong number or type of arguments"),
     }
 }
 
-fn status_reply(args: &Args<'_>) -> mlua::Result<Value> {
+fn status_reply(args: &LuaArgs<'_>) -> mlua::Result<Value> {
     match args.value(1) {
         text @ Value::String(_) if args.len() == 1 => {
             let table = args.lua.create_table()?;
             table.raw_set("ok", text)?;
             Ok(Value::Table(table))
         }
-        _ => returned(args, "wrong number or type of arguments"),
+        _ => error_value(args, "wrong number or type of arguments"),
     }
 }
 
-fn sha1hex(args: &Args<'_>) -> mlua::Result<String> {
+fn sha1hex(args: &LuaArgs<'_>) -> mlua::Result<String> {
     if args.len() != 1 {
-        return Err(reply("wrong number of arguments"));
+        return Err(reply_error("wrong number of arguments"));
     }
-    // What is no string has no bytes.
+    // A value that is not a string or number hashes as the empty string.
     let text = args.lua.coerce_string(args.value(1).clone())?;
     let text = text.as_ref().map(LuaString::as_bytes);
-    Ok(Digest::of(text.as_deref().unwrap_or_default()).text())
+    Ok(ScriptSha::of(text.as_deref().unwrap_or_default()).text())
 }
 
-fn set_repl(args: &Args<'_>) -> mlua::Result<()> {
+fn set_repl(args: &LuaArgs<'_>) -> mlua::Result<()> {
     if !is_running() {
-        return Err(reply("redis.set_repl can only be called inside a script invocation"));
+        return Err(reply_error("redis.set_repl can only be called inside a script invocation"));
     }
     if args.len() != 1 {
-        return Err(reply("redis.set_repl() requires two arguments."));
+        return Err(reply_error("redis.set_repl() requires two arguments."));
     }
-    let flags = integer(numeric(args.lua, args.value(1))?.unwrap_or(0.0)) as i32;
+    let flags = to_c_integer(to_number(args.lua, args.value(1))?.unwrap_or(0.0)) as i32;
     if flags & !3 != 0 {
         let text = "Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.";
-        return Err(reply(text));
+        return Err(reply_error(text));
     }
-    // What a script writes always reaches every replica: there is no way to be told otherwise.
+    // The flags are ignored: a script's writes always go to every replica.
     Ok(())
 }
 
-fn setresp(args: &Args<'_>, run: &Run) -> mlua::Result<()> {
+fn setresp(args: &LuaArgs<'_>, run: &RunContext) -> mlua::Result<()> {
     if !is_running() {
-        return Err(reply("redis.setresp can only be called inside a script invocation"));
+        return Err(reply_error("redis.setresp can only be called inside a script invocation"));
     }
     if args.len() != 1 {
-        return Err(reply("redis.setresp() requires one argument."));
+        return Err(reply_error("redis.setresp() requires one argument."));
     }
-    run.protocol.set(match integer(numeric(args.lua, args.value(1))?.unwrap_or(0.0)) as i32 {
-        2 => Protocol::Resp2,
-        3 => Protocol::Resp3,
-        _ => return Err(reply("RESP version must be 2 or 3.")),
-    });
+    run.protocol.set(
+        match to_c_integer(to_number(args.lua, args.value(1))?.unwrap_or(0.0)) as i32 {
+            2 => Protocol::Resp2,
+            3 => Protocol::Resp3,
+            _ => return Err(reply_error("RESP version must be 2 or 3.")),
+        },
+    );
     Ok(())
 }
 
-fn acl_check_cmd(args: &Args<'_>) -> mlua::Result<bool> {
+fn acl_check_cmd(args: &LuaArgs<'_>) -> mlua::Result<bool> {
     if !is_running() {
-        return Err(reply("redis.acl_check_cmd can only be called inside a script invocation"));
+        return Err(reply_error(
+            "redis.acl_check_cmd can only be called inside a script invocation",
+        ));
     }
     if args.len() == 0 {
-        return Err(reply("Please specify at least one argument for this redis lib call"));
+        return Err(reply_error("Please specify at least one argument for this redis lib call"));
     }
-    let words = args.values().map(|word| match word {
+    let command = args.values().map(|arg| match arg {
         Value::String(_) | Value::Integer(_) | Value::Number(_) => {
-            Ok(args.lua.coerce_string(word.clone())?.map(|word| word.as_bytes().to_vec()))
+            Ok(args.lua.coerce_string(arg.clone())?.map(|arg| arg.as_bytes().to_vec()))
         }
-        _ => Err(reply("Lua redis lib command arguments must be strings or integers")),
+        _ => Err(reply_error("Lua redis lib command arguments must be strings or integers")),
     });
-    let words: Vec<Vec<u8>> = words.filter_map(Result::transpose).collect::<Result<_, _>>()?;
-    let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-    with(|calls| calls.may_call(&words))
-        .ok_or_else(|| reply("Invalid command passed to redis.acl_check_cmd()"))
+    let command: Vec<Vec<u8>> = command.filter_map(Result::transpose).collect::<Result<_, _>>()?;
+    let command: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
+    with_host(|calls| calls.may_call(&command))
+        .ok_or_else(|| reply_error("Invalid command passed to redis.acl_check_cmd()"))
 }
 
-fn log(args: &Args<'_>) -> mlua::Result<()> {
+fn log(args: &LuaArgs<'_>) -> mlua::Result<()> {
     if args.len() < 2 {
-        return Err(reply("redis.log() requires two arguments or more."));
+        return Err(reply_error("redis.log() requires two arguments or more."));
     }
-    let level = numeric(args.lua, args.value(1))?
-        .ok_or_else(|| reply("First argument must be a number (log level)."))?;
-    let level = Level::of(integer(level)).ok_or_else(|| reply("Invalid debug level."))?;
+    let level = to_number(args.lua, args.value(1))?
+        .ok_or_else(|| reply_error("First argument must be a number (log level)."))?;
+    let level = ScriptLogLevel::from_number(to_c_integer(level))
+        .ok_or_else(|| reply_error("Invalid debug level."))?;
     let mut line = Vec::new();
     for (at, value) in args.values().enumerate().skip(1) {
         if let Some(text) = args.lua.coerce_string(value.clone())? {
@@ -132,59 +137,59 @@ fn log(args: &Args<'_>) -> mlua::Result<()> {
         }
     }
     if is_running() {
-        with(|calls| calls.log(level, &line));
+        with_host(|calls| calls.log(level, &line));
     }
     Ok(())
 }
 
-/// Where a table `redis` is seen.
+/// The context in which a `redis_table` table is visible.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::script) enum Where {
-    /// In scripts that EVAL runs.
+pub(in crate::script) enum SandboxKind {
+    /// In EVAL scripts.
     Eval,
-    /// In functions of libraries.
+    /// In library functions.
     Functions,
     /// While a library is loaded.
     Loading,
 }
 
-/// The table `redis` as it is seen `place`, without `register_function`.
-pub(in crate::script) fn redis(
+/// Builds the `redis_table` table for `kind`, without `register_function`.
+pub(in crate::script) fn redis_table(
     lua: &Lua,
-    run: &Rc<Run>,
+    run: &Rc<RunContext>,
     version: &str,
-    place: Where,
+    kind: SandboxKind,
 ) -> mlua::Result<Table> {
     let redis = lua.create_table()?;
-    redis.raw_set("log", function(lua, log)?)?;
+    redis.raw_set("log", lua_function(lua, log)?)?;
     for (name, level) in ["LOG_DEBUG", "LOG_VERBOSE", "LOG_NOTICE", "LOG_WARNING"].iter().zip(0..) {
         redis.raw_set(*name, level)?;
     }
     redis.raw_set("REDIS_VERSION", version)?;
     redis.raw_set("REDIS_VERSION_NUM", version_number(version))?;
-    if place == Where::Loading {
+    if kind == SandboxKind::Loading {
         return Ok(redis);
     }
     let [call, pcall] = native::functions(lua)?;
     redis.raw_set("call", call)?;
     redis.raw_set("pcall", pcall)?;
     let of = Rc::clone(run);
-    redis.raw_set("setresp", function(lua, move |args| setresp(args, &of))?)?;
-    redis.raw_set("sha1hex", function(lua, sha1hex)?)?;
-    redis.raw_set("error_reply", function(lua, error_reply)?)?;
-    redis.raw_set("status_reply", function(lua, status_reply)?)?;
-    redis.raw_set("set_repl", function(lua, set_repl)?)?;
-    redis.raw_set("acl_check_cmd", function(lua, acl_check_cmd)?)?;
+    redis.raw_set("setresp", lua_function(lua, move |args| setresp(args, &of))?)?;
+    redis.raw_set("sha1hex", lua_function(lua, sha1hex)?)?;
+    redis.raw_set("error_reply", lua_function(lua, error_reply)?)?;
+    redis.raw_set("status_reply", lua_function(lua, status_reply)?)?;
+    redis.raw_set("set_repl", lua_function(lua, set_repl)?)?;
+    redis.raw_set("acl_check_cmd", lua_function(lua, acl_check_cmd)?)?;
     for (name, flags) in
         [("REPL_NONE", 0), ("REPL_AOF", 1), ("REPL_SLAVE", 2), ("REPL_REPLICA", 2), ("REPL_ALL", 3)]
     {
         redis.raw_set(name, flags)?;
     }
-    if place == Where::Eval {
-        // There is no debugger, and these say what they say outside of Redis's.
-        redis.raw_set("breakpoint", function(lua, |_| Ok(false))?)?;
-        redis.raw_set("debug", function(lua, |_| Ok(()))?)?;
-        redis.raw_set("replicate_commands", function(lua, |_| Ok(true))?)?;
+    if kind == SandboxKind::Eval {
+        // There is no debugger. These return what they do in Redis outside a debugging session.
+        redis.raw_set("breakpoint", lua_function(lua, |_| Ok(false))?)?;
+        redis.raw_set("debug", lua_function(lua, |_| Ok(()))?)?;
+        redis.raw_set("replicate_commands", lua_function(lua, |_| Ok(true))?)?;
     }
     Ok(redis)
 }

@@ -1,32 +1,33 @@
-//! The arguments of functions that scripts call, checked and refused as Lua's own library does it.
+//! Argument access for Rust functions that scripts call, with the same checks and errors as Lua's
+//! standard library.
 
 use mlua::{Function, IntoLuaMulti, Lua, LuaString, MultiValue, Value};
 
-use super::number::integer;
-use super::run::Unbounded;
-use super::thrown::argument;
+use super::number::to_c_integer;
+use super::run::UnlimitedMemoryGuard;
+use super::thrown::argument_error;
 
 /// The arguments of a call.
 #[derive(Debug)]
-pub(in crate::script) struct Args<'a> {
-    /// The state that calls.
+pub(in crate::script) struct LuaArgs<'a> {
+    /// The calling Lua state.
     pub(in crate::script) lua: &'a Lua,
     values: MultiValue,
 }
 
-/// A function for scripts.
-pub(in crate::script) fn function<R: IntoLuaMulti>(
+/// Wraps a Rust closure as a Lua function. It runs with the memory limit lifted.
+pub(in crate::script) fn lua_function<R: IntoLuaMulti>(
     lua: &Lua,
-    body: impl Fn(&Args<'_>) -> mlua::Result<R> + 'static,
+    body: impl Fn(&LuaArgs<'_>) -> mlua::Result<R> + 'static,
 ) -> mlua::Result<Function> {
     lua.create_function(move |lua, values: MultiValue| {
-        let _unbounded = Unbounded::new(lua);
-        body(&Args { lua, values })
+        let _unbounded = UnlimitedMemoryGuard::new(lua);
+        body(&LuaArgs { lua, values })
     })
 }
 
-impl Args<'_> {
-    /// How many there are.
+impl LuaArgs<'_> {
+    /// The number of arguments.
     pub(in crate::script) fn len(&self) -> usize {
         self.values.len()
     }
@@ -36,21 +37,21 @@ impl Args<'_> {
         self.values.get(number - 1).unwrap_or(&Value::Nil)
     }
 
-    /// All of them.
+    /// All arguments.
     pub(in crate::script) fn values(&self) -> impl Iterator<Item = &Value> {
         self.values.iter()
     }
 
-    /// A complaint about argument `number`.
-    pub(in crate::script) fn refuse(&self, number: usize, text: &str) -> mlua::Error {
-        argument(self.lua, number, text)
+    /// An error about argument `number`.
+    pub(in crate::script) fn argument_error(&self, number: usize, text: &str) -> mlua::Error {
+        argument_error(self.lua, number, text)
     }
 
-    /// The complaint that argument `number` is no `expected`.
+    /// The error that argument `number` is not of type `expected`.
     #[cold]
-    pub(in crate::script) fn mistyped(&self, number: usize, expected: &str) -> mlua::Error {
+    pub(in crate::script) fn type_error(&self, number: usize, expected: &str) -> mlua::Error {
         let got = self.values.get(number - 1).map_or("no value", type_name);
-        argument(self.lua, number, format_args!("{expected} expected, got {got}"))
+        argument_error(self.lua, number, format_args!("{expected} expected, got {got}"))
     }
 
     /// A string, or a number as its text.
@@ -59,18 +60,18 @@ impl Args<'_> {
         if let Value::String(text) = value {
             return Ok(text.clone());
         }
-        self.lua.coerce_string(value.clone())?.ok_or_else(|| self.mistyped(number, "string"))
+        self.lua.coerce_string(value.clone())?.ok_or_else(|| self.type_error(number, "string"))
     }
 
-    /// A number, or a string that says one.
+    /// A number, or a string that parses as one.
     pub(in crate::script) fn number(&self, number: usize) -> mlua::Result<f64> {
-        let is = numeric(self.lua, self.value(number))?;
-        is.ok_or_else(|| self.mistyped(number, "number"))
+        let parsed = to_number(self.lua, self.value(number))?;
+        parsed.ok_or_else(|| self.type_error(number, "number"))
     }
 
-    /// A number without its fraction.
+    /// A number, truncated to an integer.
     pub(in crate::script) fn integer(&self, number: usize) -> mlua::Result<i64> {
-        self.number(number).map(integer)
+        self.number(number).map(to_c_integer)
     }
 
     /// The low 32 bits of an integer, as C's `int`.
@@ -78,14 +79,14 @@ impl Args<'_> {
         self.integer(number).map(|integer| integer as i32)
     }
 
-    /// An integer, or `otherwise` if the argument is nil or was not given.
-    pub(in crate::script) fn integer_or(&self, number: usize, otherwise: i64) -> mlua::Result<i64> {
-        if self.value(number).is_nil() { Ok(otherwise) } else { self.integer(number) }
+    /// An integer, or `default` if the argument is nil or was not given.
+    pub(in crate::script) fn integer_or(&self, number: usize, default: i64) -> mlua::Result<i64> {
+        if self.value(number).is_nil() { Ok(default) } else { self.integer(number) }
     }
 }
 
-/// The number that a value is, or says as a string.
-pub(in crate::script) fn numeric(lua: &Lua, value: &Value) -> mlua::Result<Option<f64>> {
+/// Converts a number or a numeric string to a number.
+pub(in crate::script) fn to_number(lua: &Lua, value: &Value) -> mlua::Result<Option<f64>> {
     match value {
         Value::Integer(number) => Ok(Some(*number as f64)),
         Value::Number(number) => Ok(Some(*number)),
@@ -94,7 +95,7 @@ pub(in crate::script) fn numeric(lua: &Lua, value: &Value) -> mlua::Result<Optio
     }
 }
 
-/// What Lua calls the type of `value`.
+/// Lua's name for the type of `value`.
 pub(in crate::script) fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Nil => "nil",

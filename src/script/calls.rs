@@ -1,102 +1,109 @@
-//! What scripts ask of the house: to run a command, to say whether they may go on, to log.
+//! The interface from scripts to their host: running commands, checking for a kill, and logging.
 
 use crate::resp::reply::Reply;
 
-/// Whoever runs a script's commands. It lives as long as one run.
-pub trait Calls {
-    /// Runs the command `args` (the first is its name) and writes exactly one reply, in the
-    /// protocol of `reply`, which is empty.
-    fn call(&mut self, args: &[&[u8]], access: Access, reply: &mut Reply) -> Called;
+/// Runs a script's commands. It lives for one run.
+pub trait LuaHost {
+    /// Runs the command `args`, whose first element is the name, and writes exactly one reply to
+    /// the empty `reply`, in its protocol.
+    fn call(&mut self, args: &[&[u8]], access: ScriptAccess, reply: &mut Reply) -> CallOutcome;
 
-    /// Asked now and then while a script runs, between its commands too. The node may let others be
-    /// served meanwhile, and says here that the script is to be killed.
-    fn pulse(&mut self) -> Pulse {
-        Pulse::GoOn
+    /// Called periodically while a script runs, also between its commands. The node may serve other
+    /// clients meanwhile, and signals here that the script must be killed.
+    fn pulse(&mut self) -> Interrupt {
+        Interrupt::Continue
     }
 
     /// Whether the user may run `args`; `None` if there is no such command.
     fn may_call(&mut self, args: &[&[u8]]) -> Option<bool>;
 
-    /// Takes a line for the log.
-    fn log(&mut self, level: Level, text: &[u8]);
+    /// Writes a line to the server log.
+    fn log(&mut self, level: ScriptLogLevel, text: &[u8]);
 }
 
 /// What a script may do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Access {
-    /// Whatever commands do.
+pub enum ScriptAccess {
+    /// Any command.
     All,
-    /// Only what changes nothing: it was called so, or declares it.
+    /// Only read commands, because it was called read-only or declares `no-writes`.
     ReadOnly,
 }
 
-/// What became of a command.
+/// The outcome of a command that a script called.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Called {
-    /// It ran, and its reply is written; an error is a reply too.
+pub enum CallOutcome {
+    /// It ran and its reply, possibly an error, has been written.
     Replied,
-    /// It did not run, and the script hears why.
-    Refused(Refusal),
-    /// The script ends here and nothing in it can prevent that. Its caller knows why, and may run it
-    /// again from the beginning.
+    /// It was rejected, and the script receives the error.
+    Refused(ScriptCallError),
+    /// The script is aborted and cannot catch this. The caller knows the reason and may rerun the
+    /// script from the start.
     Stop,
 }
 
-/// Why a command did not run.
+/// Why a script's command was rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Refusal {
-    /// There is none of that name.
+pub enum ScriptCallError {
+    /// Unknown command.
     Unknown,
-    /// It takes another number of arguments.
+    /// Wrong number of arguments.
     Arity,
     /// Scripts may not call it.
     NotInScripts,
-    /// It writes, and the script may only read.
+    /// It is a write, and the script is read-only.
     Writes,
-    /// Something else: an error reply's text, its code in front.
+    /// Any other error: the reply text, starting with its code.
     Other(Vec<u8>),
 }
 
-impl Refusal {
-    /// The error reply's text, its code in front.
+impl ScriptCallError {
+    /// The error reply's text, starting with its code.
     pub(in crate::script) fn text(&self) -> &[u8] {
         match self {
-            Refusal::Unknown => b"ERR Unknown Redis command called from script",
-            Refusal::Arity => b"ERR Wrong number of args calling Redis command from script",
-            Refusal::NotInScripts => b"ERR This Redis command is not allowed from script",
-            Refusal::Writes => b"ERR Write commands are not allowed from read-only scripts.",
-            Refusal::Other(text) => text,
+            ScriptCallError::Unknown => b"ERR Unknown Redis command called from script",
+            ScriptCallError::Arity => b"ERR Wrong number of args calling Redis command from script",
+            ScriptCallError::NotInScripts => b"ERR This Redis command is not allowed from script",
+            ScriptCallError::Writes => {
+                b"ERR Write commands are not allowed from read-only scripts."
+            }
+            ScriptCallError::Other(text) => text,
         }
     }
 }
 
-/// Whether a script may go on.
+/// Whether a running script may continue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Pulse {
-    /// It may.
-    GoOn,
-    /// Somebody killed it.
+pub enum Interrupt {
+    /// It may continue.
+    Continue,
+    /// It was killed.
     Kill,
 }
 
-/// How much a line of the log matters, as `redis.LOG_DEBUG` and its kin say it.
+/// The level of `redis.log`, as given by `redis.LOG_DEBUG` and the related constants.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Level {
-    /// 0
+pub enum ScriptLogLevel {
+    /// `redis.LOG_DEBUG` (0).
     Debug,
-    /// 1
+    /// `redis.LOG_VERBOSE` (1).
     Verbose,
-    /// 2
+    /// `redis.LOG_NOTICE` (2).
     Notice,
-    /// 3
+    /// `redis.LOG_WARNING` (3).
     Warning,
 }
 
-impl Level {
-    /// The level of a number, if it has one.
-    pub(in crate::script) fn of(number: i64) -> Option<Level> {
-        [Level::Debug, Level::Verbose, Level::Notice, Level::Warning]
-            .get(usize::try_from(number).ok()?)
-            .copied()
+impl ScriptLogLevel {
+    /// The level with this number, if any.
+    pub(in crate::script) fn from_number(number: i64) -> Option<ScriptLogLevel> {
+        [
+            ScriptLogLevel::Debug,
+            ScriptLogLevel::Verbose,
+            ScriptLogLevel::Notice,
+            ScriptLogLevel::Warning,
+        ]
+        .get(usize::try_from(number).ok()?)
+        .copied()
     }
 }

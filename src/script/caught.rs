@@ -1,12 +1,13 @@
-//! What scripts see of errors that they catch, and what clients see of those that they do not.
+//! Error reporting: the values that scripts see for caught errors, and the replies that clients get
+//! for uncaught ones.
 
 use mlua::{IntoLuaMulti, Lua, MultiValue, Value};
 
-use super::run::{NO_MEMORY, Run};
-use super::thrown::{Failure, PRELUDE, ReplyError, Thrown};
+use super::run::{NO_MEMORY, RunContext};
+use super::thrown::{PRELUDE, ScriptError, ScriptFailure, ScriptReplyError};
 
 /// An error reply as a table.
-pub(in crate::script) fn table(lua: &Lua, error: &ReplyError) -> mlua::Result<Value> {
+pub(in crate::script) fn error_table(lua: &Lua, error: &ScriptReplyError) -> mlua::Result<Value> {
     let table = lua.create_table()?;
     table.raw_set("err", lua.create_string(until_nul(&error.text))?)?;
     if error.is_counted {
@@ -15,28 +16,32 @@ pub(in crate::script) fn table(lua: &Lua, error: &ReplyError) -> mlua::Result<Va
     Ok(Value::Table(table))
 }
 
-/// The text up to its first zero byte, where C's strings end.
+/// The text up to its first zero byte, where a C string would end.
 pub(in crate::script) fn until_nul(text: &[u8]) -> &[u8] {
     memchr::memchr(0, text).map_or(text, |end| &text[..end])
 }
 
-/// A caught error as the value that a script would see. The end of the run is thrown on.
-pub(in crate::script) fn plain(lua: &Lua, run: &Run, value: Value) -> mlua::Result<Value> {
-    if run.over().is_some() {
-        return Err(Thrown::Over.into());
+/// Converts a caught error to the value that a script sees. An abort of the run is rethrown.
+pub(in crate::script) fn to_lua_value(
+    lua: &Lua,
+    run: &RunContext,
+    value: Value,
+) -> mlua::Result<Value> {
+    if run.abort_reason().is_some() {
+        return Err(ScriptError::Aborted.into());
     }
     let Value::Error(error) = value else { return Ok(value) };
-    match error.downcast_ref::<Thrown>() {
-        Some(Thrown::Text(text)) => Ok(Value::String(lua.create_string(text)?)),
-        Some(Thrown::Reply(error)) => table(lua, error),
-        Some(Thrown::Value(value)) => Ok(value.clone()),
-        Some(Thrown::Over) => Err(Thrown::Over.into()),
-        None => Ok(Value::String(lua.create_string(own_words(&error))?)),
+    match error.downcast_ref::<ScriptError>() {
+        Some(ScriptError::Text(text)) => Ok(Value::String(lua.create_string(text)?)),
+        Some(ScriptError::Reply(error)) => error_table(lua, error),
+        Some(ScriptError::Value(value)) => Ok(value.clone()),
+        Some(ScriptError::Aborted) => Err(ScriptError::Aborted.into()),
+        None => Ok(Value::String(lua.create_string(root_message(&error))?)),
     }
 }
 
-/// An error that `mlua` or Lua made, without what `mlua` adds for people.
-pub(in crate::script) fn own_words(error: &mlua::Error) -> String {
+/// The message of an `mlua` or Lua error, without the context and traceback that `mlua` adds.
+pub(in crate::script) fn root_message(error: &mlua::Error) -> String {
     let mut inner = error;
     while let Some(parent) = inner.parent() {
         inner = parent;
@@ -52,10 +57,14 @@ pub(in crate::script) fn own_words(error: &mlua::Error) -> String {
     text.split("\nstack traceback:").next().unwrap_or_default().to_owned()
 }
 
-/// What the script's own `pcall` gives for an error. Redis 7 throws tables where its elders threw
-/// strings, and so that old scripts go on working hands out the string in them.
-pub(in crate::script) fn by_pcall(lua: &Lua, run: &Run, value: Value) -> mlua::Result<MultiValue> {
-    let value = plain(lua, run, value)?;
+/// The result of a script's `pcall` for an error. Redis 7 throws tables where earlier versions
+/// threw strings, and returns the string inside so that old scripts keep working.
+pub(in crate::script) fn pcall_result(
+    lua: &Lua,
+    run: &RunContext,
+    value: Value,
+) -> mlua::Result<MultiValue> {
+    let value = to_lua_value(lua, run, value)?;
     let Value::Table(table) = &value else { return value.into_lua_multi(lua) };
     let text: Value = table.get("err")?;
     if matches!(text, Value::String(_) | Value::Integer(_) | Value::Number(_)) {
@@ -64,15 +73,20 @@ pub(in crate::script) fn by_pcall(lua: &Lua, run: &Run, value: Value) -> mlua::R
     (value, text).into_lua_multi(lua)
 }
 
-/// Notes the error that ends a script, and where it came from. Lua calls this where the error was
-/// thrown, with the stack as it was.
-pub(in crate::script) fn note(lua: &Lua, run: &Run, value: Value) -> mlua::Result<()> {
-    // Functions of the library have no lines: the nearest function that has says more.
-    let place = (1..).map_while(|level| place(lua, level)).find(|place| !place.is_inner);
-    let value = if run.over().is_some() {
+/// Records the error that ends a script, and its location. Lua calls this as the message handler at
+/// the point of the throw, before the stack unwinds.
+pub(in crate::script) fn record_failure(
+    lua: &Lua,
+    run: &RunContext,
+    value: Value,
+) -> mlua::Result<()> {
+    // Library functions have no line numbers, so report the nearest frame that has one.
+    let location =
+        (1..).map_while(|level| location_at(lua, level)).find(|location| !location.is_internal);
+    let value = if run.abort_reason().is_some() {
         Value::String(lua.create_string("Script killed by user with SCRIPT KILL...")?)
     } else {
-        plain(lua, run, value)?
+        to_lua_value(lua, run, value)?
     };
     let text = match value {
         Value::Table(table) => match table.raw_get("err")? {
@@ -82,18 +96,18 @@ pub(in crate::script) fn note(lua: &Lua, run: &Run, value: Value) -> mlua::Resul
             _ => None,
         }
         .unwrap_or_else(|| b"ERR unknown error".to_vec()),
-        value => [b"ERR ", shown(lua, value)?.as_slice()].concat(),
+        value => [b"ERR ", to_display_bytes(lua, value)?.as_slice()].concat(),
     };
-    let place = place.map(|place| (place.source, place.line));
-    *run.failure.borrow_mut() = Some(Failure { text: until_nul(&text).to_vec(), place });
+    let location = location.map(|location| (location.source, location.line));
+    *run.failure.borrow_mut() = Some(ScriptFailure { text: until_nul(&text).to_vec(), location });
     Ok(())
 }
 
-/// What Lua's `tostring` makes of a value that is no table.
-fn shown(lua: &Lua, value: Value) -> mlua::Result<Vec<u8>> {
+/// What Lua's `tostring` returns for a value other than a table.
+fn to_display_bytes(lua: &Lua, value: Value) -> mlua::Result<Vec<u8>> {
     Ok(match value {
         Value::Nil => b"nil".to_vec(),
-        Value::Boolean(truth) => truth.to_string().into_bytes(),
+        Value::Boolean(flag) => flag.to_string().into_bytes(),
         value => match lua.coerce_string(value.clone())? {
             Some(text) => text.as_bytes().to_vec(),
             None => format!("{}: {:p}", value.type_name(), value.to_pointer()).into_bytes(),
@@ -101,19 +115,19 @@ fn shown(lua: &Lua, value: Value) -> mlua::Result<Vec<u8>> {
     })
 }
 
-struct Place {
+struct SourceLocation {
     source: String,
     line: i64,
-    /// Whether it lies in a function of the library, or in the prelude that stands for such.
-    is_inner: bool,
+    /// Whether it is in a library function, or in the prelude, which poses as one.
+    is_internal: bool,
 }
 
-fn place(lua: &Lua, level: usize) -> Option<Place> {
+fn location_at(lua: &Lua, level: usize) -> Option<SourceLocation> {
     lua.inspect_stack(level, |frame| {
         let source = frame.source();
         let name = source.source.map(|source| source.into_owned()).unwrap_or_default();
-        Place {
-            is_inner: matches!(source.what, "C" | "tail") || name == PRELUDE,
+        SourceLocation {
+            is_internal: matches!(source.what, "C" | "tail") || name == PRELUDE,
             source: name,
             line: frame.current_line().map_or(-1, |line| line as i64),
         }

@@ -1,17 +1,17 @@
-//! `math.random`: the generator that Redis brings, so that a seed gives the same numbers everywhere.
+//! `math.random`: the same generator as in Redis, so that a seed gives the same numbers everywhere.
 //!
-//! Every run begins with a seed that its caller drew. (Redis's server goes on where the last script
-//! stopped; here that would give two threads the same numbers.)
+//! Every run starts from a random seed that its caller supplies. Redis instead continues from where
+//! the last script stopped, which here would give two threads the same numbers.
 
 use std::rc::Rc;
 
 use mlua::{Lua, Table};
 
-use super::args::{Args, function};
-use super::run::{Run, is_running};
-use super::thrown::error;
+use super::args::{LuaArgs, lua_function};
+use super::run::{RunContext, is_running};
+use super::thrown::lua_error;
 
-/// The generator's states are numbers of 48 bits.
+/// The generator's state has 48 bits.
 const MASK: u64 = (1 << 48) - 1;
 
 /// The state after `seed`, as `srand48` sets it.
@@ -19,55 +19,62 @@ fn seeded(seed: i32) -> u64 {
     (u64::from(seed as u32) << 16) | 0x330e
 }
 
-/// The next number, of 31 bits, and the state behind it.
+/// The next 31-bit number and the new state.
 fn next(state: u64) -> (u32, u64) {
     let state = state.wrapping_mul(0x5_deec_e66d).wrapping_add(0xb) & MASK;
     ((state >> 17) as u32, state)
 }
 
-fn random(args: &Args<'_>, run: &Run) -> mlua::Result<f64> {
+fn random(args: &LuaArgs<'_>, run: &RunContext) -> mlua::Result<f64> {
     if !is_running() {
-        return Err(error(args.lua, "math.random can only be called inside a script invocation"));
+        return Err(lua_error(
+            args.lua,
+            "math.random can only be called inside a script invocation",
+        ));
     }
-    let (number, state) = next(run.chance.get());
-    run.chance.set(state);
+    let (number, state) = next(run.rng.get());
+    run.rng.set(state);
     let max = i32::MAX as u32;
-    let part = f64::from(number % max) / f64::from(max);
+    let fraction = f64::from(number % max) / f64::from(max);
     match args.len() {
-        0 => Ok(part),
+        0 => Ok(fraction),
         1 => {
             let to = args.int(1)?;
             if to < 1 {
-                return Err(args.refuse(1, "interval is empty"));
+                return Err(args.argument_error(1, "interval is empty"));
             }
-            Ok((part * f64::from(to)).floor() + 1.0)
+            Ok((fraction * f64::from(to)).floor() + 1.0)
         }
         2 => {
             let (from, to) = (args.int(1)?, args.int(2)?);
             if from > to {
-                return Err(args.refuse(2, "interval is empty"));
+                return Err(args.argument_error(2, "interval is empty"));
             }
-            // C's `int` goes round, too.
+            // C's `int` wraps around too.
             let count = to.wrapping_sub(from).wrapping_add(1);
-            Ok((part * f64::from(count)).floor() + f64::from(from))
+            Ok((fraction * f64::from(count)).floor() + f64::from(from))
         }
-        _ => Err(error(args.lua, "wrong number of arguments")),
+        _ => Err(lua_error(args.lua, "wrong number of arguments")),
     }
 }
 
-fn randomseed(args: &Args<'_>, run: &Run) -> mlua::Result<()> {
+fn randomseed(args: &LuaArgs<'_>, run: &RunContext) -> mlua::Result<()> {
     if !is_running() {
         let text = "math.randomseed can only be called inside a script invocation";
-        return Err(error(args.lua, text));
+        return Err(lua_error(args.lua, text));
     }
-    run.chance.set(seeded(args.int(1)?));
+    run.rng.set(seeded(args.int(1)?));
     Ok(())
 }
 
-/// Puts these functions into `math`.
-pub(in crate::script) fn install(lua: &Lua, run: &Rc<Run>, math: &Table) -> mlua::Result<()> {
+/// Installs these functions into `math`.
+pub(in crate::script) fn install(
+    lua: &Lua,
+    run: &Rc<RunContext>,
+    math: &Table,
+) -> mlua::Result<()> {
     let of = Rc::clone(run);
-    math.raw_set("random", function(lua, move |args| random(args, &of))?)?;
+    math.raw_set("random", lua_function(lua, move |args| random(args, &of))?)?;
     let of = Rc::clone(run);
-    math.raw_set("randomseed", function(lua, move |args| randomseed(args, &of))?)
+    math.raw_set("randomseed", lua_function(lua, move |args| randomseed(args, &of))?)
 }

@@ -1,13 +1,13 @@
-//! What was encoded is decoded to the same, and bytes of any kind are harmless.
+//! Property tests of the codecs: values round-trip, and arbitrary input does no harm.
 
 use std::cell::RefCell;
 
 use proptest::prelude::*;
 
-use super::engine::{Ending, Engine};
-use super::hostile_tests::{Host, engine, run};
+use super::engine::{ScriptEngine, ScriptOutcome};
+use super::hostile_tests::{MockHost, engine, run};
 
-/// A value as Lua's source text. Keys are texts, so that tables are not taken for arrays with holes.
+/// A value as Lua source. Keys are strings, so that tables are not mistaken for sparse arrays.
 fn value() -> impl Strategy<Value = String> {
     let text = proptest::collection::vec(any::<u8>(), 0..12);
     let text = text.prop_map(|bytes| quoted(&bytes));
@@ -35,31 +35,31 @@ fn quoted(bytes: &[u8]) -> String {
     format!("\"{escaped}\"")
 }
 
-/// Lua that compares two values of any kind.
+/// Lua code for a deep comparison of two values.
 const SAME: &str = "local function same(a, b) \
      if type(a) ~= 'table' or type(b) ~= 'table' then return a == b end \
      for k, v in pairs(a) do if not same(v, b[k]) then return false end end \
      for k in pairs(b) do if a[k] == nil then return false end end return true end ";
 
-fn answer(engine: &RefCell<Engine>, text: impl AsRef<[u8]>) -> String {
-    let (ending, reply) = run(&mut engine.borrow_mut(), &mut Host::default(), text);
-    assert_eq!(ending, Ending::Replied);
+fn reply_of(engine: &RefCell<ScriptEngine>, text: impl AsRef<[u8]>) -> String {
+    let (ending, reply) = run(&mut engine.borrow_mut(), &mut MockHost::default(), text);
+    assert_eq!(ending, ScriptOutcome::Replied);
     reply
 }
 
 #[test]
-fn what_was_encoded_is_decoded_to_the_same() {
+fn json_and_msgpack_round_trip() {
     let engine = RefCell::new(engine());
     proptest!(ProptestConfig::with_cases(300), |(value in value())| {
         for codec in ["cjson.decode(cjson.encode(v))", "cmsgpack.unpack(cmsgpack.pack(v))"] {
             let text = format!("{SAME} local v = {value} return same(v, {codec})");
-            prop_assert_eq!(answer(&engine, &text), ":1\r\n", "{}", text);
+            prop_assert_eq!(reply_of(&engine, &text), ":1\r\n", "{}", text);
         }
     });
 }
 
 #[test]
-fn structures_come_back() {
+fn struct_pack_round_trips() {
     let engine = RefCell::new(engine());
     let option = prop_oneof![
         any::<i8>().prop_map(|n| ("b", n.to_string())),
@@ -84,20 +84,20 @@ fn structures_come_back() {
              return same(v, r) and last == #s + 1",
             values.join(",")
         );
-        prop_assert_eq!(answer(&engine, &text), ":1\r\n", "{}", text);
+        prop_assert_eq!(reply_of(&engine, &text), ":1\r\n", "{}", text);
     });
 }
 
 #[test]
-fn bytes_of_any_kind_are_harmless() {
+fn arbitrary_input_does_not_crash() {
     let engine = RefCell::new(engine());
     let bytes = proptest::collection::vec(any::<u8>(), 0..60);
     let near = "[{\"a\":1.5e3,tfn\\u00e]}:, -]{x%bfd+*-?.$^()".as_bytes();
     let near = proptest::collection::vec(proptest::sample::select(near), 0..40);
     let bytes = prop_oneof![bytes, near];
     proptest!(ProptestConfig::with_cases(1000), |(bytes in bytes, other in "[-%.a-c()*+?$^\\[\\]]{0,12}")| {
-        answer(&engine, &bytes);
-        answer(&engine, [b"#!lua ", bytes.as_slice(), b"\nreturn 1"].concat());
+        reply_of(&engine, &bytes);
+        reply_of(&engine, [b"#!lua ", bytes.as_slice(), b"\nreturn 1"].concat());
         let (text, other) = (quoted(&bytes), quoted(other.as_bytes()));
         for call in [
             format!("cjson.decode({text})"),
@@ -113,7 +113,7 @@ fn bytes_of_any_kind_are_harmless() {
             format!("loadstring({text})"),
             format!("string.format({text}, 1, 2, 3)"),
         ] {
-            answer(&engine, format!("return {{pcall(function() return {call} end)}}"));
+            reply_of(&engine, format!("return {{pcall(function() return {call} end)}}"));
         }
     });
 }

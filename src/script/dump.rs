@@ -1,4 +1,4 @@
-//! FUNCTION DUMP's format, which is Redis's own, so that libraries move between the two.
+//! The FUNCTION DUMP payload. It is Redis's format, so libraries can be moved in both directions.
 //!
 //! ```text
 //! ┌─ for each library ──┐┌ version ┐┌ CRC-64 of all ┐
@@ -6,8 +6,8 @@
 //! └─────────────────────┘└─────────┘└───────────────┘
 //! ```
 //!
-//! A length is 6 bits behind `00`, 14 bits behind `01`, or 4 or 8 big-endian bytes behind `80` or `81`.
-//! Redis packs texts with LZF (`c3`); that is read here, not written.
+//! A length is 6 bits after `00`, 14 bits after `01`, or 4 or 8 big-endian bytes after `80` or
+//! `81`. Redis compresses texts with LZF (`c3`), which is read here but never written.
 
 use std::fmt;
 
@@ -15,40 +15,40 @@ use crc::{CRC_64_REDIS, Crc, Table};
 
 static CRC64: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
-/// A library follows.
+/// The opcode that precedes a library.
 const LIBRARY: u8 = 0xf5;
 
-/// The version that is written: Redis 7.0's, which every later one reads.
+/// The RDB version that is written: Redis 7.0's, which all later versions read.
 const VERSION: u16 = 10;
 
-/// The newest version whose libraries look so: Redis 8's.
+/// The newest RDB version with this library encoding: Redis 8's.
 const VERSION_MAX: u16 = 12;
 
-/// Longest text of a library, whatever a payload claims.
+/// Maximum decompressed size of a library, whatever the payload declares.
 const TEXT_SIZE_MAX: usize = 64 << 20;
 
-/// Why bytes are no dump.
+/// Why a payload is not a valid dump.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::script) enum DumpError {
-    /// They are damaged, or too new.
+pub(in crate::script) enum FunctionDumpError {
+    /// The checksum is wrong or the version is too new.
     Footer,
-    /// Something else is in them than libraries.
+    /// It contains something other than libraries.
     Type,
-    /// A text cannot be read.
+    /// A library's text cannot be decoded.
     Text,
 }
 
-impl fmt::Display for DumpError {
+impl fmt::Display for FunctionDumpError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            DumpError::Footer => "DUMP payload version or checksum are wrong",
-            DumpError::Type => "given type is not a function",
-            DumpError::Text => "Failed loading library payload",
+            FunctionDumpError::Footer => "DUMP payload version or checksum are wrong",
+            FunctionDumpError::Type => "given type is not a function",
+            FunctionDumpError::Text => "Failed loading library payload",
         })
     }
 }
 
-/// The dump of libraries with these texts.
+/// Serializes libraries with these source texts.
 pub(in crate::script) fn write<'a>(texts: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     let mut out = Vec::new();
     for text in texts {
@@ -69,21 +69,21 @@ pub(in crate::script) fn write<'a>(texts: impl Iterator<Item = &'a [u8]>) -> Vec
     out
 }
 
-/// The texts of the libraries in a dump.
-pub(in crate::script) fn read(payload: &[u8]) -> Result<Vec<Vec<u8>>, DumpError> {
-    let (summed, sum) = payload.split_last_chunk::<8>().ok_or(DumpError::Footer)?;
-    let (mut rest, version) = summed.split_last_chunk::<2>().ok_or(DumpError::Footer)?;
+/// The source texts of the libraries in a dump.
+pub(in crate::script) fn read(payload: &[u8]) -> Result<Vec<Vec<u8>>, FunctionDumpError> {
+    let (summed, sum) = payload.split_last_chunk::<8>().ok_or(FunctionDumpError::Footer)?;
+    let (mut rest, version) = summed.split_last_chunk::<2>().ok_or(FunctionDumpError::Footer)?;
     let is_known = u16::from_le_bytes(*version) <= VERSION_MAX;
     if !is_known || u64::from_le_bytes(*sum) != CRC64.checksum(summed) {
-        return Err(DumpError::Footer);
+        return Err(FunctionDumpError::Footer);
     }
     let mut texts = Vec::new();
     while let Some((&tag, after)) = rest.split_first() {
         if tag != LIBRARY {
-            return Err(DumpError::Type);
+            return Err(FunctionDumpError::Type);
         }
         rest = after;
-        texts.push(text(&mut rest).ok_or(DumpError::Text)?);
+        texts.push(read_string(&mut rest).ok_or(FunctionDumpError::Text)?);
     }
     Ok(texts)
 }
@@ -99,8 +99,8 @@ fn big_endian(rest: &mut &[u8], size: usize) -> Option<usize> {
     usize::try_from(take(rest, size)?.iter().fold(0, join)).ok()
 }
 
-/// A length that begins with `tag`.
-fn length(tag: u8, rest: &mut &[u8]) -> Option<usize> {
+/// Reads a length whose first byte is `tag`.
+fn read_length(tag: u8, rest: &mut &[u8]) -> Option<usize> {
     match tag {
         0x00..0x40 => Some(tag.into()),
         0x40..0x80 => Some(usize::from(tag & 0x3f) << 8 | big_endian(rest, 1)?),
@@ -110,37 +110,37 @@ fn length(tag: u8, rest: &mut &[u8]) -> Option<usize> {
     }
 }
 
-fn text(rest: &mut &[u8]) -> Option<Vec<u8>> {
+fn read_string(rest: &mut &[u8]) -> Option<Vec<u8>> {
     let tag = take(rest, 1)?[0];
     if tag == 0xc3 {
         let tag = take(rest, 1)?[0];
-        let packed = length(tag, rest)?;
+        let compressed = read_length(tag, rest)?;
         let tag = take(rest, 1)?[0];
-        let size = length(tag, rest)?;
-        return unpacked(take(rest, packed)?, size);
+        let size = read_length(tag, rest)?;
+        return lzf_decompress(take(rest, compressed)?, size);
     }
-    let size = length(tag, rest)?;
+    let size = read_length(tag, rest)?;
     take(rest, size).map(<[u8]>::to_vec)
 }
 
-/// What LZF packed into `packed`: runs of plain bytes, and copies of what came before.
-fn unpacked(mut packed: &[u8], size: usize) -> Option<Vec<u8>> {
+/// Decompresses LZF: literal runs and back-references.
+fn lzf_decompress(mut compressed: &[u8], size: usize) -> Option<Vec<u8>> {
     if size > TEXT_SIZE_MAX {
         return None;
     }
     let mut out = Vec::new();
-    while let Some((&control, after)) = packed.split_first() {
-        packed = after;
+    while let Some((&control, after)) = compressed.split_first() {
+        compressed = after;
         if control < 32 {
-            out.extend_from_slice(take(&mut packed, usize::from(control) + 1)?);
+            out.extend_from_slice(take(&mut compressed, usize::from(control) + 1)?);
         } else {
             let mut len = usize::from(control >> 5);
             if len == 7 {
-                len += big_endian(&mut packed, 1)?;
+                len += big_endian(&mut compressed, 1)?;
             }
-            let back = (usize::from(control & 31) << 8 | big_endian(&mut packed, 1)?) + 1;
+            let back = (usize::from(control & 31) << 8 | big_endian(&mut compressed, 1)?) + 1;
             let from = out.len().checked_sub(back)?;
-            // A copy may run into what it writes.
+            // A back-reference may overlap its own output.
             for at in from..from + len + 2 {
                 out.push(out[at]);
             }
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_length_comes_back() {
+    fn every_length_encoding_round_trips() {
         for size in [0, 63, 64, 16_383, 16_384, 100_000] {
             let text = vec![b'x'; size];
             let dump = write([text.as_slice(), b"b"].into_iter());
@@ -169,24 +169,24 @@ mod tests {
     }
 
     #[test]
-    fn copies_may_overlap() {
-        assert_eq!(unpacked(&[0, b'a', 0xe0, 1, 0], 11).as_deref(), Some(&[b'a'; 11][..]));
-        assert_eq!(unpacked(&[0, b'a', 0x20, 9], 4), None);
+    fn lzf_back_references_may_overlap() {
+        assert_eq!(lzf_decompress(&[0, b'a', 0xe0, 1, 0], 11).as_deref(), Some(&[b'a'; 11][..]));
+        assert_eq!(lzf_decompress(&[0, b'a', 0x20, 9], 4), None);
     }
 
     #[test]
-    fn a_flipped_bit_is_found() {
+    fn flipped_bit_fails_checksum() {
         let dump = write([b"some text".as_slice()].into_iter());
         for bit in 0..dump.len() * 8 {
             let mut damaged = dump.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(read(&damaged), Err(DumpError::Footer), "{bit}");
+            assert_eq!(read(&damaged), Err(FunctionDumpError::Footer), "{bit}");
         }
     }
 
     proptest! {
         #[test]
-        fn bytes_of_any_kind_are_read_or_refused(body in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn read_does_not_panic_on_arbitrary_body(body in proptest::collection::vec(any::<u8>(), 0..200)) {
             let mut payload = [&[LIBRARY], body.as_slice(), &VERSION.to_le_bytes()].concat();
             payload.extend(CRC64.checksum(&payload).to_le_bytes());
             let _ = read(&payload);

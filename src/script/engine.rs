@@ -1,4 +1,4 @@
-//! Runs scripts: one engine for each thread, which keeps what it has compiled.
+//! The script engine. Each thread has one, which caches compiled scripts and libraries.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -6,92 +6,92 @@ use std::hash::BuildHasherDefault;
 
 use mlua::{BString, Function, Table, Value};
 
-use super::base::{compile, refusal};
-use super::calls::Calls;
+use super::base::{compile, error_message};
+use super::calls::LuaHost;
 use super::caught::until_nul;
-use super::flags::{Circumstances, Flags};
-use super::library::{Described, Library, load};
-use super::run::{NO_MEMORY, Over, Unbounded, lend};
-use super::source::{Digest, Script};
-use super::state::State;
-use super::thrown::Failure;
+use super::flags::{RunConditions, ScriptFlags};
+use super::library::{FunctionInfo, FunctionLibrary, load};
+use super::run::{AbortReason, NO_MEMORY, UnlimitedMemoryGuard, with_run};
+use super::source::{ScriptSha, ScriptSource};
+use super::state::LuaSandbox;
+use super::thrown::ScriptFailure;
 use super::to_reply::write;
-use crate::base::hash::Hashed;
+use crate::base::hash::IdentityHasher;
 use crate::resp::reply::Reply;
 
-/// Most scripts, and most libraries, that an engine keeps compiled.
+/// Maximum number of compiled scripts, and of libraries, that an engine caches.
 const COMPILED_MAX: usize = 500;
 
-/// The stack that a thread needs to run scripts of any kind: what threads have by default, but more in
-/// builds without optimisation.
+/// The stack size that a thread needs to run any script: the default thread stack, but more in
+/// unoptimized builds.
 pub const STACK_SIZE: usize = if cfg!(debug_assertions) { 16 << 20 } else { 2 << 20 };
 
-/// So many runs go by between two steps of the collector that Lua did not ask for.
-const RUNS_A_STEP: u32 = 50;
+/// Number of runs between two explicit garbage collector steps.
+const RUNS_PER_GC_STEP: u32 = 50;
 
-/// What a script is called with.
+/// The inputs of a script run.
 #[derive(Clone, Copy, Debug)]
-pub struct Request<'a> {
+pub struct ScriptRequest<'a> {
     /// `KEYS`.
     pub keys: &'a [&'a [u8]],
     /// `ARGV`.
     pub args: &'a [&'a [u8]],
-    /// How things are.
-    pub now: Circumstances,
-    /// A number drawn by chance: what `math.random` begins with.
+    /// The conditions under which it runs.
+    pub now: RunConditions,
+    /// The seed of `math.random`.
     pub random: u64,
 }
 
 /// How a run ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ending {
-    /// One reply is written; it may be an error.
+pub enum ScriptOutcome {
+    /// One reply has been written; it may be an error.
     Replied,
-    /// [`super::calls::Called::Stop`] ended it, and nothing is written. It can be run again from the
-    /// beginning.
+    /// [`super::calls::CallOutcome::Stop`] aborted it and nothing has been written. It can be rerun
+    /// from the start.
     Stopped,
 }
 
-/// What an engine may take, and how it presents itself.
+/// Configuration of an engine.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Options {
-    /// Most bytes that its Lua may hold. A script that needs more ends with an error.
+    /// Memory limit of the Lua state, in bytes. A script that exceeds it fails with an error.
     pub memory_max: usize,
     /// `redis.REDIS_VERSION`.
     pub version: String,
 }
 
-/// A thread's Lua.
+/// One thread's Lua state and compilation caches.
 #[derive(Debug)]
-pub struct Engine {
+pub struct ScriptEngine {
     options: Options,
-    state: State,
-    scripts: Compiled<Function>,
-    libraries: Compiled<Table>,
+    state: LuaSandbox,
+    scripts: CompiledCache<Function>,
+    libraries: CompiledCache<Table>,
     runs: u32,
 }
 
-/// What is compiled, by the digest of its text.
+/// An LRU cache of compiled code, keyed by the digest of its source.
 #[derive(Debug)]
-struct Compiled<T> {
-    by_digest: HashMap<Digest, (T, u64), BuildHasherDefault<Hashed>>,
-    /// Counts uses, so that the one least lately used is known.
+struct CompiledCache<T> {
+    by_digest: HashMap<ScriptSha, (T, u64), BuildHasherDefault<IdentityHasher>>,
+    /// Access counter, used to find the least recently used entry.
     uses: u64,
 }
 
-impl<T: Clone> Compiled<T> {
-    fn new() -> Compiled<T> {
-        Compiled { by_digest: HashMap::default(), uses: 0 }
+impl<T: Clone> CompiledCache<T> {
+    fn new() -> CompiledCache<T> {
+        CompiledCache { by_digest: HashMap::default(), uses: 0 }
     }
 
-    fn get(&mut self, digest: &Digest) -> Option<T> {
+    fn get(&mut self, digest: &ScriptSha) -> Option<T> {
         let (compiled, used) = self.by_digest.get_mut(digest)?;
         self.uses += 1;
         *used = self.uses;
         Some(compiled.clone())
     }
 
-    fn put(&mut self, digest: Digest, compiled: T) {
+    fn put(&mut self, digest: ScriptSha, compiled: T) {
         if self.by_digest.len() >= COMPILED_MAX {
             let oldest = self.by_digest.iter().min_by_key(|(_, (_, used))| *used);
             if let Some(oldest) = oldest.map(|(digest, _)| *digest) {
@@ -103,41 +103,41 @@ impl<T: Clone> Compiled<T> {
     }
 }
 
-impl Engine {
-    /// A new engine.
+impl ScriptEngine {
+    /// Creates an engine.
     ///
     /// # Panics
     ///
-    /// When Lua cannot be set up: `memory_max` is under a megabyte.
-    pub fn new(options: Options) -> Engine {
-        let state = State::new(options.memory_max, &options.version)
-            .expect("Lua fits the memory that it may take");
-        let (scripts, libraries) = (Compiled::new(), Compiled::new());
-        Engine { options, state, scripts, libraries, runs: 0 }
+    /// If Lua cannot be initialized because `memory_max` is under a megabyte.
+    pub fn new(options: Options) -> ScriptEngine {
+        let state = LuaSandbox::new(options.memory_max, &options.version)
+            .expect("Lua initializes within its memory limit");
+        let (scripts, libraries) = (CompiledCache::new(), CompiledCache::new());
+        ScriptEngine { options, state, scripts, libraries, runs: 0 }
     }
 
-    /// Most bytes that its Lua may hold.
+    /// Memory limit of the Lua state, in bytes.
     pub fn memory_max(&self) -> usize {
         self.options.memory_max
     }
 
-    /// The bytes that its Lua holds.
+    /// Memory in use by the Lua state, in bytes.
     pub fn used_memory(&self) -> usize {
         self.state.lua.used_memory()
     }
 
-    /// Compiles `script`, or answers the error reply's text.
-    pub fn check(&mut self, script: &Script) -> Result<(), String> {
+    /// Compiles `script`. The error is the reply text.
+    pub fn check(&mut self, script: &ScriptSource) -> Result<(), String> {
         self.script(script).map(|_| ())
     }
 
-    fn script(&mut self, script: &Script) -> Result<Function, String> {
+    fn script(&mut self, script: &ScriptSource) -> Result<Function, String> {
         if let Some(compiled) = self.scripts.get(&script.digest) {
             return Ok(compiled);
         }
         let compiled = compile(&self.state.lua, script.code(), "@user_script", &self.state.eval);
         let compiled = compiled.map_err(|error| {
-            format!("ERR Error compiling script (new function): {}", refusal(&error))
+            format!("ERR Error compiling script (new function): {}", error_message(&error))
         })?;
         self.scripts.put(script.digest, compiled.clone());
         Ok(compiled)
@@ -146,33 +146,38 @@ impl Engine {
     /// Runs `script` and writes its reply.
     pub fn eval(
         &mut self,
-        script: &Script,
-        request: &Request<'_>,
-        calls: &mut dyn Calls,
+        script: &ScriptSource,
+        request: &ScriptRequest<'_>,
+        calls: &mut dyn LuaHost,
         reply: &mut Reply,
-    ) -> Ending {
+    ) -> ScriptOutcome {
         let compiled = match self.script(script) {
             Ok(compiled) => compiled,
             Err(text) => {
                 reply.error(text);
-                return Ending::Replied;
+                return ScriptOutcome::Replied;
             }
         };
-        let name = Name::Script(script.digest);
-        self.run(&Ready { function: compiled, name, flags: script.flags }, request, calls, reply)
+        let name = ScriptName::Script(script.digest);
+        self.run(
+            &PreparedScript { function: compiled, name, flags: script.flags },
+            request,
+            calls,
+            reply,
+        )
     }
 
     /// Runs the function `name` of `library` and writes its reply.
     pub fn call(
         &mut self,
-        library: &Library,
+        library: &FunctionLibrary,
         name: &[u8],
-        request: &Request<'_>,
-        calls: &mut dyn Calls,
+        request: &ScriptRequest<'_>,
+        calls: &mut dyn LuaHost,
         reply: &mut Reply,
-    ) -> Ending {
+    ) -> ScriptOutcome {
         let found = library.function(name).ok_or_else(|| "ERR Function not found".to_owned());
-        let found = found.and_then(|described| {
+        let found = found.and_then(|info| {
             let functions = match self.libraries.get(&library.digest) {
                 Some(functions) => functions,
                 None => {
@@ -182,132 +187,132 @@ impl Engine {
                 }
             };
             let function: mlua::Result<Function> =
-                functions.raw_get(BString::from(described.name.as_slice()));
-            Ok((described, function.map_err(|_| "ERR Function not found")?))
+                functions.raw_get(BString::from(info.name.as_slice()));
+            Ok((info, function.map_err(|_| "ERR Function not found")?))
         });
         match found {
-            Ok((described, function)) => {
-                let name = Name::Function(&described.name);
-                let ready = Ready { function, name, flags: described.flags };
+            Ok((info, function)) => {
+                let name = ScriptName::Function(&info.name);
+                let ready = PreparedScript { function, name, flags: info.flags };
                 self.run(&ready, request, calls, reply)
             }
             Err(text) => {
                 reply.error(text);
-                Ending::Replied
+                ScriptOutcome::Replied
             }
         }
     }
 
-    /// Runs the code of a library, which registers its functions: what they say of themselves.
-    /// `is_late` is asked now and then whether that takes too long.
+    /// Runs a library's code, which registers its functions, and returns their metadata.
+    /// `is_timed_out` is polled for a timeout.
     pub(in crate::script) fn load(
         &mut self,
-        digest: Digest,
+        digest: ScriptSha,
         code: &[u8],
-        is_late: &mut dyn FnMut() -> bool,
-    ) -> Result<Vec<Described>, String> {
-        let (described, functions) = load(&self.state, code, is_late)?;
+        is_timed_out: &mut dyn FnMut() -> bool,
+    ) -> Result<Vec<FunctionInfo>, String> {
+        let (info, functions) = load(&self.state, code, is_timed_out)?;
         self.libraries.put(digest, functions);
-        Ok(described)
+        Ok(info)
     }
 
     fn run(
         &mut self,
-        ready: &Ready<'_>,
-        request: &Request<'_>,
-        calls: &mut dyn Calls,
+        ready: &PreparedScript<'_>,
+        request: &ScriptRequest<'_>,
+        calls: &mut dyn LuaHost,
         reply: &mut Reply,
-    ) -> Ending {
-        if let Some(text) = ready.flags.refusal(request.now) {
+    ) -> ScriptOutcome {
+        if let Some(text) = ready.flags.rejection(request.now) {
             reply.error(text);
-            return Ending::Replied;
+            return ScriptOutcome::Replied;
         }
         self.state.run.begin(ready.flags.access(request.now), request.random);
         let start = reply.bytes.len();
-        let ran = lend(&self.state.run, calls, || self.ran(ready, request, reply));
+        let result = with_run(&self.state.run, calls, || self.execute(ready, request, reply));
         let run = &self.state.run;
         let failure = run.failure.take();
-        if run.over() == Some(Over::Stopped) {
+        if run.abort_reason() == Some(AbortReason::Stopped) {
             reply.bytes.truncate(start);
-            self.tidy();
-            return Ending::Stopped;
+            self.collect_garbage();
+            return ScriptOutcome::Stopped;
         }
-        if let Err(error) = ran {
+        if let Err(error) = result {
             reply.bytes.truncate(start);
-            reply.error(told(&ready.name, failure, &error));
+            reply.error(error_reply_text(&ready.name, failure, &error));
         }
-        self.tidy();
-        Ending::Replied
+        self.collect_garbage();
+        ScriptOutcome::Replied
     }
 
-    /// Runs `function`, and writes what it returns.
-    fn ran(
+    /// Runs `function` and writes its result as the reply.
+    fn execute(
         &self,
-        ready: &Ready<'_>,
-        request: &Request<'_>,
+        ready: &PreparedScript<'_>,
+        request: &ScriptRequest<'_>,
         reply: &mut Reply,
     ) -> Result<(), String> {
         let state = &self.state;
-        let _unbounded = Unbounded::new(&state.lua);
+        let _unbounded = UnlimitedMemoryGuard::new(&state.lua);
         let ended = match ready.name {
-            Name::Script(_) => state.eval(&ready.function, request.keys, request.args),
-            Name::Function(_) => state.call(&ready.function, request.keys, request.args),
+            ScriptName::Script(_) => state.eval(&ready.function, request.keys, request.args),
+            ScriptName::Function(_) => state.call(&ready.function, request.keys, request.args),
         };
-        match ended.map_err(|error| refusal(&error))? {
+        match ended.map_err(|error| error_message(&error))? {
             (true, value) => {
                 let protocol = state.run.protocol.get();
-                write(&state.lua, &value, protocol, reply).map_err(|error| refusal(&error))
+                write(&state.lua, &value, protocol, reply).map_err(|error| error_message(&error))
             }
             (false, Value::String(text)) => Err(text.to_string_lossy()),
             (false, _) => Err("execution failure".to_owned()),
         }
     }
 
-    /// Leaves Lua as the next script expects it.
-    fn tidy(&mut self) {
+    /// Collects garbage after a run, and rebuilds the engine if too much memory remains in use.
+    fn collect_garbage(&mut self) {
         self.runs += 1;
         let half = self.options.memory_max / 2;
-        if self.runs.is_multiple_of(RUNS_A_STEP) {
-            // The step may end a cycle; whatever goes wrong in it is seen below.
+        if self.runs.is_multiple_of(RUNS_PER_GC_STEP) {
+            // The step may finish a cycle. If it fails, the check below catches the effect.
             let _ = self.state.lua.gc_step();
         }
         if self.used_memory() > half {
             let _ = self.state.lua.gc_collect();
             if self.used_memory() > half {
-                *self = Engine::new(self.options.clone());
+                *self = ScriptEngine::new(self.options.clone());
             }
         }
     }
 }
 
 /// A function that is ready to run.
-struct Ready<'a> {
+struct PreparedScript<'a> {
     function: Function,
-    name: Name<'a>,
-    flags: Flags,
+    name: ScriptName<'a>,
+    flags: ScriptFlags,
 }
 
-/// What errors call a script.
-enum Name<'a> {
-    Script(Digest),
+/// How errors refer to a script.
+enum ScriptName<'a> {
+    Script(ScriptSha),
     Function(&'a [u8]),
 }
 
-impl fmt::Display for Name<'_> {
+impl fmt::Display for ScriptName<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Name::Script(digest) => f.write_str(&digest.text()),
-            Name::Function(name) => f.write_str(&String::from_utf8_lossy(name)),
+            ScriptName::Script(digest) => f.write_str(&digest.text()),
+            ScriptName::Function(name) => f.write_str(&String::from_utf8_lossy(name)),
         }
     }
 }
 
-/// The error reply's text for a script that ended in an error.
-fn told(name: &Name<'_>, failure: Option<Failure>, error: &str) -> Vec<u8> {
-    let Some(Failure { mut text, place }) = failure.filter(|_| error != NO_MEMORY) else {
+/// The error reply's text for a script that failed.
+fn error_reply_text(name: &ScriptName<'_>, failure: Option<ScriptFailure>, error: &str) -> Vec<u8> {
+    let Some(ScriptFailure { mut text, location }) = failure.filter(|_| error != NO_MEMORY) else {
         return format!("ERR Error running script {name}, {error}").into_bytes();
     };
-    if let Some((source, line)) = place {
+    if let Some((source, line)) = location {
         text.extend_from_slice(format!(" script: {name}, on {source}:{line}.").as_bytes());
     }
     until_nul(&text).to_vec()

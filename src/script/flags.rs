@@ -1,16 +1,16 @@
-//! What scripts and functions declare of themselves, and whether they may run as things are.
+//! Flags of scripts and functions, and the check whether they may run under the current conditions.
 
-use super::calls::Access;
+use super::calls::ScriptAccess;
 use crate::resp::inline;
 
-/// What a script declares in its first line, a function when it is registered.
+/// The flags that a script declares in its shebang line, or a function when it is registered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Flags(u8);
+pub struct ScriptFlags(u8);
 
-/// One of them.
+/// One script flag.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub enum Flag {
+pub enum ScriptFlag {
     /// It writes nothing.
     NoWrites = 1,
     /// It may run while memory is full.
@@ -21,65 +21,66 @@ pub enum Flag {
     NoCluster = 8,
     /// Its keys may lie in several slots.
     AllowCrossSlotKeys = 16,
-    /// It declares nothing, as all scripts did before Redis 7: its commands are judged one by one.
+    /// It has no shebang, like all scripts before Redis 7, so its commands are checked one by one.
     Undeclared = 32,
 }
 
 /// The flags that have names, in the order in which Redis lists them.
-const NAMED: [(&str, Flag); 5] = [
-    ("no-writes", Flag::NoWrites),
-    ("allow-oom", Flag::AllowOom),
-    ("allow-stale", Flag::AllowStale),
-    ("no-cluster", Flag::NoCluster),
-    ("allow-cross-slot-keys", Flag::AllowCrossSlotKeys),
+const NAMED: [(&str, ScriptFlag); 5] = [
+    ("no-writes", ScriptFlag::NoWrites),
+    ("allow-oom", ScriptFlag::AllowOom),
+    ("allow-stale", ScriptFlag::AllowStale),
+    ("no-cluster", ScriptFlag::NoCluster),
+    ("allow-cross-slot-keys", ScriptFlag::AllowCrossSlotKeys),
 ];
 
-/// How things are when a script is to run.
+/// The conditions under which a script is about to run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Circumstances {
-    /// It was called by a command that only reads: `EVAL_RO` and its kin.
+pub struct RunConditions {
+    /// It was called by a read-only command such as `EVAL_RO`.
     pub is_read_only: bool,
-    /// Clients are told that this is a cluster.
+    /// The node presents itself to clients as a cluster.
     pub is_cluster: bool,
     /// Memory is full.
     pub is_full: bool,
 }
 
-impl Flags {
-    /// Whether `flag` is among them.
-    pub fn has(self, flag: Flag) -> bool {
+impl ScriptFlags {
+    /// Whether `flag` is set.
+    pub fn has(self, flag: ScriptFlag) -> bool {
         self.0 & flag as u8 != 0
     }
 
-    /// These and `flag`.
+    /// These flags plus `flag`.
     #[must_use]
-    pub fn with(self, flag: Flag) -> Flags {
-        Flags(self.0 | flag as u8)
+    pub fn with(self, flag: ScriptFlag) -> ScriptFlags {
+        ScriptFlags(self.0 | flag as u8)
     }
 
-    /// The names of these.
+    /// The names of the flags that are set.
     pub fn names(self) -> impl Iterator<Item = &'static str> {
         NAMED.into_iter().filter(move |&(_, flag)| self.has(flag)).map(|(name, _)| name)
     }
 
-    /// These and the one called `name`, if there is one.
-    pub(in crate::script) fn with_named(self, name: &[u8]) -> Option<Flags> {
+    /// These flags plus the one called `name`; `None` if that is unknown.
+    pub(in crate::script) fn with_named(self, name: &[u8]) -> Option<ScriptFlags> {
         let named = NAMED.iter().find(|(known, _)| known.as_bytes() == name);
         named.map(|&(_, flag)| self.with(flag))
     }
 
-    /// The error reply's text if what declares these may not run now.
-    pub fn refusal(self, now: Circumstances) -> Option<&'static str> {
-        if self.has(Flag::Undeclared) {
+    /// The error reply's text if a script with these flags may not run under these conditions.
+    pub fn rejection(self, conditions: RunConditions) -> Option<&'static str> {
+        if self.has(ScriptFlag::Undeclared) {
             return None;
         }
-        if self.has(Flag::NoCluster) && now.is_cluster {
+        if self.has(ScriptFlag::NoCluster) && conditions.is_cluster {
             return Some("ERR Can not run script on cluster, 'no-cluster' flag is set.");
         }
-        if !self.has(Flag::NoWrites) && now.is_read_only {
+        if !self.has(ScriptFlag::NoWrites) && conditions.is_read_only {
             return Some("ERR Can not execute a script with write flag using *_ro command.");
         }
-        if now.is_full && !self.has(Flag::NoWrites) && !self.has(Flag::AllowOom) {
+        if conditions.is_full && !self.has(ScriptFlag::NoWrites) && !self.has(ScriptFlag::AllowOom)
+        {
             return Some(
                 "OOM allow-oom flag is not set on the script, \
                  can not run it when used memory > 'maxmemory'",
@@ -88,50 +89,50 @@ impl Flags {
         None
     }
 
-    /// What its commands may do.
-    pub(in crate::script) fn access(self, now: Circumstances) -> Access {
-        let reads = now.is_read_only || self.has(Flag::NoWrites);
-        if reads { Access::ReadOnly } else { Access::All }
+    /// What the script's commands may do.
+    pub(in crate::script) fn access(self, conditions: RunConditions) -> ScriptAccess {
+        let reads = conditions.is_read_only || self.has(ScriptFlag::NoWrites);
+        if reads { ScriptAccess::ReadOnly } else { ScriptAccess::All }
     }
 }
 
-/// The words of a line; `None` if its quotes are wrong.
-type Words = Option<Vec<Vec<u8>>>;
+/// The words of a line; `None` if its quotes are unbalanced.
+type ShebangWords = Option<Vec<Vec<u8>>>;
 
-/// The words of a first line that begins with `#!`, and what follows it: the line's end and the
-/// rest, so that lines keep their numbers. `None` if the line does not end.
-pub(in crate::script) fn first_line(text: &[u8]) -> Option<(Words, &[u8])> {
+/// Splits off a shebang (`#!`) line. Returns its words and the rest, which includes the line end so
+/// that line numbers are preserved. `None` if there is no line end.
+pub(in crate::script) fn split_shebang(text: &[u8]) -> Option<(ShebangWords, &[u8])> {
     let end = memchr::memchr(b'\n', text)?;
-    let (mut unescaped, mut ranges) = (Vec::new(), inline::Ranges::new());
+    let (mut unescaped, mut ranges) = (Vec::new(), inline::ArgRanges::new());
     let split = inline::split(&text[..end], &mut unescaped, &mut ranges);
     let word = |&(start, end): &(u32, u32)| unescaped[start as usize..end as usize].to_vec();
     Some((split.is_ok().then(|| ranges.iter().map(word).collect()), &text[end..]))
 }
 
-/// What an EVAL script declares, and its code.
-pub(in crate::script) fn declared(text: &[u8]) -> Result<(Flags, &[u8]), String> {
+/// Parses an EVAL script into its flags and its code.
+pub(in crate::script) fn parse_shebang(text: &[u8]) -> Result<(ScriptFlags, &[u8]), String> {
     if !text.starts_with(b"#!") {
-        return Ok((Flags::default().with(Flag::Undeclared), text));
+        return Ok((ScriptFlags::default().with(ScriptFlag::Undeclared), text));
     }
-    let (words, code) = first_line(text).ok_or("Invalid script shebang")?;
+    let (words, code) = split_shebang(text).ok_or("Invalid script shebang")?;
     let words = words.ok_or("Invalid engine in script shebang")?;
-    let said = String::from_utf8_lossy;
+    let lossy = String::from_utf8_lossy;
     let (engine, options) = words.split_first().ok_or("Invalid engine in script shebang")?;
     if engine != b"#!lua" {
-        return Err(format!("Unexpected engine in script shebang: {}", said(engine)));
+        return Err(format!("Unexpected engine in script shebang: {}", lossy(engine)));
     }
-    let mut flags = Flags::default();
+    let mut flags = ScriptFlags::default();
     for option in options {
         let names = option
             .strip_prefix(b"flags=")
-            .ok_or_else(|| format!("Unknown lua shebang option: {}", said(option)))?;
+            .ok_or_else(|| format!("Unknown lua shebang option: {}", lossy(option)))?;
         if names.is_empty() {
             continue;
         }
         for name in names.split(|&byte| byte == b',') {
             let with = flags.with_named(name);
             flags =
-                with.ok_or_else(|| format!("Unexpected flag in script shebang: {}", said(name)))?;
+                with.ok_or_else(|| format!("Unexpected flag in script shebang: {}", lossy(name)))?;
         }
     }
     Ok((flags, code))
@@ -142,12 +143,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scripts_declare_flags() {
-        let of = |text: &'static str| declared(text.as_bytes());
+    fn shebang_declares_flags() {
+        let of = |text: &'static str| parse_shebang(text.as_bytes());
         let (flags, code) = of("#!lua flags=no-writes,allow-stale\nreturn 1").unwrap();
         assert_eq!(flags.names().collect::<Vec<_>>(), ["no-writes", "allow-stale"]);
         assert_eq!(code, b"\nreturn 1");
-        assert!(of("return 1").unwrap().0.has(Flag::Undeclared));
+        assert!(of("return 1").unwrap().0.has(ScriptFlag::Undeclared));
         for (text, error) in [
             ("#!lua", "Invalid script shebang"),
             ("#!\"lua\n", "Invalid engine in script shebang"),
@@ -160,14 +161,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_declared_decides_whether_it_runs() {
-        let now = Circumstances { is_read_only: true, ..Circumstances::default() };
-        let none = Flags::default();
-        assert!(none.refusal(now).unwrap().contains("*_ro"));
-        assert_eq!(none.with(Flag::NoWrites).refusal(now), None);
-        assert_eq!(none.with(Flag::Undeclared).refusal(now), None);
-        let full = Circumstances { is_full: true, ..Circumstances::default() };
-        assert!(none.refusal(full).unwrap().starts_with("OOM "));
-        assert_eq!(none.with(Flag::AllowOom).refusal(full), None);
+    fn flags_decide_whether_script_may_run() {
+        let conditions = RunConditions { is_read_only: true, ..RunConditions::default() };
+        let none = ScriptFlags::default();
+        assert!(none.rejection(conditions).unwrap().contains("*_ro"));
+        assert_eq!(none.with(ScriptFlag::NoWrites).rejection(conditions), None);
+        assert_eq!(none.with(ScriptFlag::Undeclared).rejection(conditions), None);
+        let full = RunConditions { is_full: true, ..RunConditions::default() };
+        assert!(none.rejection(full).unwrap().starts_with("OOM "));
+        assert_eq!(none.with(ScriptFlag::AllowOom).rejection(full), None);
     }
 }

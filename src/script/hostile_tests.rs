@@ -1,72 +1,73 @@
-//! Scripts that have no end, take everything or cannot be stopped by ordinary means.
+//! Tests with hostile scripts: endless loops, memory exhaustion, deep recursion and attempts to
+//! catch an abort.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread;
 
-use super::calls::{Access, Called, Calls, Level, Pulse};
-use super::engine::{Ending, Engine, Options, Request, STACK_SIZE};
-use super::flags::Circumstances;
-use super::source::Script;
+use super::calls::{CallOutcome, Interrupt, LuaHost, ScriptAccess, ScriptLogLevel};
+use super::engine::{Options, STACK_SIZE, ScriptEngine, ScriptOutcome, ScriptRequest};
+use super::flags::RunConditions;
+use super::source::ScriptSource;
 use crate::resp::reply::{Protocol, Reply};
 
 const MEMORY_MAX: usize = 16 << 20;
 
-/// Answers every command with a status, ends the run at `stop`, kills it after some pulses.
+/// Replies to every command with a status, aborts the run at `stop`, and kills it after some polls.
 #[derive(Default)]
-pub(in crate::script) struct Host {
-    /// Pulses until the script is killed; none if zero.
-    patience: u32,
+pub(in crate::script) struct MockHost {
+    /// Number of polls until the script is killed; 0 means never.
+    kill_after_polls: u32,
     pub(in crate::script) calls: u32,
-    pulses: Cell<u32>,
+    polls: Cell<u32>,
 }
 
-impl Calls for Host {
-    fn call(&mut self, args: &[&[u8]], _: Access, reply: &mut Reply) -> Called {
+impl LuaHost for MockHost {
+    fn call(&mut self, args: &[&[u8]], _: ScriptAccess, reply: &mut Reply) -> CallOutcome {
         self.calls += 1;
         match args[0] {
-            b"stop" => return Called::Stop,
-            b"panic" => panic!("as told"),
+            b"stop" => return CallOutcome::Stop,
+            b"panic" => panic!("injected panic"),
             _ => {}
         }
         reply.simple("PONG");
-        Called::Replied
+        CallOutcome::Replied
     }
 
-    fn pulse(&mut self) -> Pulse {
-        self.pulses.set(self.pulses.get() + 1);
-        let is_late = self.patience > 0 && self.pulses.get() >= self.patience;
-        if is_late { Pulse::Kill } else { Pulse::GoOn }
+    fn pulse(&mut self) -> Interrupt {
+        self.polls.set(self.polls.get() + 1);
+        let should_kill = self.kill_after_polls > 0 && self.polls.get() >= self.kill_after_polls;
+        if should_kill { Interrupt::Kill } else { Interrupt::Continue }
     }
 
     fn may_call(&mut self, _: &[&[u8]]) -> Option<bool> {
         Some(true)
     }
 
-    fn log(&mut self, _: Level, _: &[u8]) {}
+    fn log(&mut self, _: ScriptLogLevel, _: &[u8]) {}
 }
 
-pub(in crate::script) fn engine() -> Engine {
-    Engine::new(Options { memory_max: MEMORY_MAX, version: "7.2.0".to_owned() })
+pub(in crate::script) fn engine() -> ScriptEngine {
+    ScriptEngine::new(Options { memory_max: MEMORY_MAX, version: "7.2.0".to_owned() })
 }
 
-/// Runs `text`: how it ended, and its reply.
+/// Runs `text` and returns its outcome and reply.
 pub(in crate::script) fn run(
-    engine: &mut Engine,
-    host: &mut Host,
+    engine: &mut ScriptEngine,
+    host: &mut MockHost,
     text: impl AsRef<[u8]>,
-) -> (Ending, String) {
+) -> (ScriptOutcome, String) {
     let mut reply = Reply::new(Protocol::Resp2);
-    let script = match Script::new(text.as_ref().to_vec().into()) {
+    let script = match ScriptSource::new(text.as_ref().to_vec().into()) {
         Ok(script) => script,
-        Err(error) => return (Ending::Replied, error),
+        Err(error) => return (ScriptOutcome::Replied, error),
     };
-    let request = Request { keys: &[], args: &[], now: Circumstances::default(), random: 1 };
-    let ending = engine.eval(&script, &request, host, &mut reply);
-    (ending, String::from_utf8_lossy(&reply.bytes).into_owned())
+    let request = ScriptRequest { keys: &[], args: &[], now: RunConditions::default(), random: 1 };
+    let outcome = engine.eval(&script, &request, host, &mut reply);
+    (outcome, String::from_utf8_lossy(&reply.bytes).into_owned())
 }
 
-/// Does `work` with the stack that scripts are promised.
+/// Runs `work` on a thread with the stack size that scripts require.
 fn with_stack(work: impl FnOnce() + Send + 'static) {
     let thread = thread::Builder::new().stack_size(STACK_SIZE).spawn(work).expect("a thread");
     if let Err(panic) = thread.join() {
@@ -75,7 +76,7 @@ fn with_stack(work: impl FnOnce() + Send + 'static) {
 }
 
 #[test]
-fn a_script_without_an_end_is_killed() {
+fn endless_script_is_killed() {
     with_stack(|| {
         let mut engine = engine();
         for text in [
@@ -102,20 +103,20 @@ fn a_script_without_an_end_is_killed() {
             "('x'):gsub('x', function() while true do end end)",
             "pcall(string.gsub, 'x', 'x', function() while true do end end) while true do end",
         ] {
-            let mut host = Host { patience: 20, ..Host::default() };
-            let (ending, reply) = run(&mut engine, &mut host, text);
-            assert_eq!(ending, Ending::Replied, "{text}");
+            let mut host = MockHost { kill_after_polls: 20, ..MockHost::default() };
+            let (outcome, reply) = run(&mut engine, &mut host, text);
+            assert_eq!(outcome, ScriptOutcome::Replied, "{text}");
             let killed = "-ERR Script killed by user with SCRIPT KILL...";
             let is_full = reply.contains("not enough memory");
             assert!(reply.starts_with(killed) || is_full, "{text}: {reply}");
         }
-        let (_, reply) = run(&mut engine, &mut Host::default(), "return redis.call('ping')");
+        let (_, reply) = run(&mut engine, &mut MockHost::default(), "return redis.call('ping')");
         assert_eq!(reply, "+PONG\r\n");
     });
 }
 
 #[test]
-fn nothing_catches_a_stop() {
+fn script_cannot_catch_abort() {
     with_stack(|| {
         let mut engine = engine();
         for text in [
@@ -135,10 +136,10 @@ fn nothing_catches_a_stop() {
             "local t = setmetatable({}, {__index = function() redis.call('stop') end}) \
              pcall(function() return t.x end) redis.call('late')",
         ] {
-            let mut host = Host::default();
+            let mut host = MockHost::default();
             assert_eq!(
                 run(&mut engine, &mut host, text),
-                (Ending::Stopped, String::new()),
+                (ScriptOutcome::Stopped, String::new()),
                 "{text}"
             );
             assert_eq!(host.calls, 1, "{text}");
@@ -147,20 +148,20 @@ fn nothing_catches_a_stop() {
 }
 
 #[test]
-fn a_panic_passes_through_and_leaves_a_sound_engine() {
+fn host_panic_propagates_and_engine_stays_usable() {
     let mut engine = engine();
     for text in ["redis.call('panic')", "pcall(redis.pcall, 'panic') redis.call('late')"] {
-        let mut host = Host::default();
+        let mut host = MockHost::default();
         let ran = catch_unwind(AssertUnwindSafe(|| run(&mut engine, &mut host, text)));
-        assert_eq!(ran.unwrap_err().downcast_ref(), Some(&"as told"));
+        assert_eq!(ran.unwrap_err().downcast_ref(), Some(&"injected panic"));
         assert_eq!(host.calls, 1);
-        let (_, reply) = run(&mut engine, &mut Host::default(), "return redis.call('ping')");
+        let (_, reply) = run(&mut engine, &mut MockHost::default(), "return redis.call('ping')");
         assert_eq!(reply, "+PONG\r\n");
     }
 }
 
 #[test]
-fn a_script_that_takes_all_memory_ends_and_frees_it() {
+fn memory_exhaustion_fails_script_and_frees_memory() {
     with_stack(|| {
         let mut engine = engine();
         for text in [
@@ -182,12 +183,12 @@ fn a_script_that_takes_all_memory_ends_and_frees_it() {
             "local function f() local s = ('x'):rep(1e5) .. math.random() return f() .. s end f()",
             "while true do local t = {pcall(string.rep, 'x', 1e9)} local u = {} for i = 1, 1e9 do u[i] = i end end",
         ] {
-            let (ending, reply) = run(&mut engine, &mut Host::default(), text);
-            assert_eq!(ending, Ending::Replied, "{text}");
+            let (outcome, reply) = run(&mut engine, &mut MockHost::default(), text);
+            assert_eq!(outcome, ScriptOutcome::Replied, "{text}");
             assert!(reply.contains("not enough memory"), "{text}: {:.200}", reply);
             assert!(engine.used_memory() < MEMORY_MAX / 2, "{text}: {}", engine.used_memory());
         }
-        let (_, reply) = run(&mut engine, &mut Host::default(), "return ('x'):rep(3)");
+        let (_, reply) = run(&mut engine, &mut MockHost::default(), "return ('x'):rep(3)");
         assert_eq!(reply, "$3\r\nxxx\r\n");
     });
 }
@@ -219,22 +220,22 @@ fn deep_recursion_ends_in_an_error() {
             "return cmsgpack.unpack(('\\145'):rep(1000000))",
             "return cmsgpack.unpack(('\\129\\1'):rep(1000000))",
         ] {
-            let mut host = Host { patience: 5000, ..Host::default() };
-            let (ending, reply) = run(&mut engine, &mut host, text);
-            assert_eq!(ending, Ending::Replied, "{text}");
+            let mut host = MockHost { kill_after_polls: 5000, ..MockHost::default() };
+            let (outcome, reply) = run(&mut engine, &mut host, text);
+            assert_eq!(outcome, ScriptOutcome::Replied, "{text}");
             assert!(reply.starts_with("-ERR"), "{text}: {:.200}", reply);
         }
-        // What cannot fail is written as far as clients read.
+        // Reply conversion cannot fail: a value is written down to the depth limit.
         let text = "local t = {} for i = 1, 100000 do t = {t} end return t";
-        let (_, reply) = run(&mut engine, &mut Host::default(), text);
+        let (_, reply) = run(&mut engine, &mut MockHost::default(), text);
         assert!(reply.ends_with("-ERR reached lua stack limit\r\n"), "{:.200}", reply);
     });
 }
 
 #[test]
-fn what_one_script_leaves_the_next_does_not_see() {
+fn state_does_not_leak_between_scripts() {
     let mut engine = engine();
-    let mut answer = |text: &str| run(&mut engine, &mut Host::default(), text).1;
+    let mut answer = |text: &str| run(&mut engine, &mut MockHost::default(), text).1;
     assert_eq!(
         answer("KEYS.x = 1 ARGV[1] = 2 pcall(function() leaked = 1 end) return 1"),
         ":1\r\n"

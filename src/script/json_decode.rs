@@ -1,5 +1,5 @@
-//! JSON as values, made on Lua's own stack. Tables that lie in one another are kept there too, not on
-//! the machine's.
+//! JSON decoder that builds values directly on the Lua stack. Nested tables are tracked there too,
+//! so it does not recurse on the native stack.
 #![allow(unsafe_code)]
 
 use std::borrow::Cow;
@@ -9,18 +9,18 @@ use std::ptr;
 use mlua::ffi::{self, lua_State};
 use mlua::{Lua, Value};
 
-use super::json::Settings;
-use super::number::read;
-use super::run::{NO_MEMORY, Run};
+use super::json::JsonSettings;
+use super::number::strtod;
+use super::run::{NO_MEMORY, RunContext};
 use super::stack::push_string;
-use super::thrown::{Thrown, error};
+use super::thrown::{ScriptError, lua_error};
 
-/// How deep tables may lie in one another whatever a script sets: Lua's stack ends.
+/// Hard limit on nesting depth, whatever a script configures, because the Lua stack is finite.
 const DEPTH_MAX: usize = 3900;
 
-/// What stands next in the text.
+/// A JSON token.
 #[derive(Debug)]
-enum Token<'a> {
+enum JsonToken<'a> {
     ObjectBegin,
     ObjectEnd,
     ArrayBegin,
@@ -32,98 +32,98 @@ enum Token<'a> {
     Colon,
     Comma,
     End,
-    /// Nothing that JSON has: what is wrong.
+    /// Invalid input, with a description.
     Error(&'static str),
 }
 
-impl Token<'_> {
-    /// Its name in errors.
+impl JsonToken<'_> {
+    /// The token's name in errors.
     fn name(&self) -> &'static str {
         match self {
-            Token::ObjectBegin => "T_OBJ_BEGIN",
-            Token::ObjectEnd => "T_OBJ_END",
-            Token::ArrayBegin => "T_ARR_BEGIN",
-            Token::ArrayEnd => "T_ARR_END",
-            Token::String(_) => "T_STRING",
-            Token::Number(_) => "T_NUMBER",
-            Token::Boolean(_) => "T_BOOLEAN",
-            Token::Null => "T_NULL",
-            Token::Colon => "T_COLON",
-            Token::Comma => "T_COMMA",
-            Token::End => "T_END",
-            Token::Error(what) => what,
+            JsonToken::ObjectBegin => "T_OBJ_BEGIN",
+            JsonToken::ObjectEnd => "T_OBJ_END",
+            JsonToken::ArrayBegin => "T_ARR_BEGIN",
+            JsonToken::ArrayEnd => "T_ARR_END",
+            JsonToken::String(_) => "T_STRING",
+            JsonToken::Number(_) => "T_NUMBER",
+            JsonToken::Boolean(_) => "T_BOOLEAN",
+            JsonToken::Null => "T_NULL",
+            JsonToken::Colon => "T_COLON",
+            JsonToken::Comma => "T_COMMA",
+            JsonToken::End => "T_END",
+            JsonToken::Error(what) => what,
         }
     }
 }
 
-struct Reader<'a> {
+struct JsonLexer<'a> {
     text: &'a [u8],
-    /// The byte that is read next.
+    /// Offset of the next byte to read.
     at: usize,
-    /// Where the last token began, or what is wrong with it stands.
+    /// Offset of the last token, or of the error in it.
     token_at: usize,
-    reads_invalid: bool,
+    allows_invalid_numbers: bool,
 }
 
-impl<'a> Reader<'a> {
-    /// A byte, or zero behind the end.
+impl<'a> JsonLexer<'a> {
+    /// The byte at `at`, or zero past the end.
     fn byte(&self, at: usize) -> u8 {
         self.text.get(at).copied().unwrap_or(0)
     }
 
-    fn next(&mut self) -> Token<'a> {
+    fn next(&mut self) -> JsonToken<'a> {
         while matches!(self.byte(self.at), b' ' | b'\t' | b'\n' | b'\r') {
             self.at += 1;
         }
         self.token_at = self.at;
         let rest = self.text.get(self.at..).unwrap_or_default();
         let single = match self.byte(self.at) {
-            b'{' => Token::ObjectBegin,
-            b'}' => Token::ObjectEnd,
-            b'[' => Token::ArrayBegin,
-            b']' => Token::ArrayEnd,
-            b',' => Token::Comma,
-            b':' => Token::Colon,
+            b'{' => JsonToken::ObjectBegin,
+            b'}' => JsonToken::ObjectEnd,
+            b'[' => JsonToken::ArrayBegin,
+            b']' => JsonToken::ArrayEnd,
+            b',' => JsonToken::Comma,
+            b':' => JsonToken::Colon,
             // A zero byte ends the text, as in C.
-            0 => return Token::End,
+            0 => return JsonToken::End,
             b'"' => return self.string(),
             b'-' | b'0'..=b'9' => {
-                if !self.reads_invalid && is_invalid(rest) {
-                    return Token::Error("invalid number");
+                if !self.allows_invalid_numbers && is_invalid_number(rest) {
+                    return JsonToken::Error("invalid number");
                 }
                 return self.number(rest);
             }
-            b'f' | b'i' | b'I' | b'n' | b'N' | b't' | b'+' => return self.word(rest),
-            _ => return Token::Error("invalid token"),
+            b'f' | b'i' | b'I' | b'n' | b'N' | b't' | b'+' => return self.keyword(rest),
+            _ => return JsonToken::Error("invalid token"),
         };
         self.at += 1;
         single
     }
 
-    fn word(&mut self, rest: &[u8]) -> Token<'a> {
+    fn keyword(&mut self, rest: &[u8]) -> JsonToken<'a> {
         for (word, token) in [
-            ("true", Token::Boolean(true)),
-            ("false", Token::Boolean(false)),
-            ("null", Token::Null),
+            ("true", JsonToken::Boolean(true)),
+            ("false", JsonToken::Boolean(false)),
+            ("null", JsonToken::Null),
         ] {
             if rest.starts_with(word.as_bytes()) {
                 self.at += word.len();
                 return token;
             }
         }
-        if self.reads_invalid && is_invalid(rest) {
+        if self.allows_invalid_numbers && is_invalid_number(rest) {
             return self.number(rest);
         }
-        Token::Error("invalid token")
+        JsonToken::Error("invalid token")
     }
 
-    fn number(&mut self, rest: &[u8]) -> Token<'a> {
-        let (number, taken) = read(rest);
+    fn number(&mut self, rest: &[u8]) -> JsonToken<'a> {
+        let (number, taken) = strtod(rest);
         self.at += taken;
-        if taken == 0 { Token::Error("invalid number") } else { Token::Number(number) }
+        if taken == 0 { JsonToken::Error("invalid number") } else { JsonToken::Number(number) }
     }
 
-    fn string(&mut self) -> Token<'a> {
+    fn string(&mut self) -> JsonToken<'a> {
         let begin = self.at + 1;
         let special = |from: usize| {
             let found = memchr::memchr3(b'"', b'\\', 0, &self.text[from..]);
@@ -135,7 +135,7 @@ impl<'a> Reader<'a> {
             match self.byte(at) {
                 b'"' => {
                     self.at = at + 1;
-                    return Token::String(decoded);
+                    return JsonToken::String(decoded);
                 }
                 b'\\' => match escape(&self.text[at..]) {
                     Ok((bytes, taken)) => {
@@ -147,37 +147,38 @@ impl<'a> Reader<'a> {
                     }
                     Err(what) => {
                         self.token_at = at;
-                        return Token::Error(what);
+                        return JsonToken::Error(what);
                     }
                 },
                 _ => {
                     self.token_at = at;
-                    return Token::Error("unexpected end of string");
+                    return JsonToken::Error("unexpected end of string");
                 }
             }
         }
     }
 }
 
-/// Whether `strtod` reads a number here that JSON does not have.
-fn is_invalid(text: &[u8]) -> bool {
+/// Whether the text starts with a number that `strtod` accepts but JSON does not.
+fn is_invalid_number(text: &[u8]) -> bool {
     let text = match text {
         [b'+', ..] => return true,
         [b'-', rest @ ..] => rest,
         text => text,
     };
-    let says = |word: &[u8]| text.get(..3).is_some_and(|text| text.eq_ignore_ascii_case(word));
+    let starts_with =
+        |word: &[u8]| text.get(..3).is_some_and(|text| text.eq_ignore_ascii_case(word));
     match text {
         [b'0', b'x' | b'X' | b'0'..=b'9', ..] => true,
         [..=b'9', ..] => false,
-        _ => says(b"inf") || says(b"nan"),
+        _ => starts_with(b"inf") || starts_with(b"nan"),
     }
 }
 
-type Escaped = smallvec::SmallVec<[u8; 4]>;
+type UnescapedBytes = smallvec::SmallVec<[u8; 4]>;
 
-/// What the escape at the front of `text` stands for, and its length.
-fn escape(text: &[u8]) -> Result<(Escaped, usize), &'static str> {
+/// Decodes the escape at the front of `text`. Returns its bytes and its length.
+fn escape(text: &[u8]) -> Result<(UnescapedBytes, usize), &'static str> {
     let byte = match text.get(1) {
         Some(&byte @ (b'"' | b'\\' | b'/')) => byte,
         Some(b'b') => 0x08,
@@ -188,11 +189,11 @@ fn escape(text: &[u8]) -> Result<(Escaped, usize), &'static str> {
         Some(b'u') => return unicode(text).ok_or("invalid unicode escape code"),
         _ => return Err("invalid escape code"),
     };
-    Ok((Escaped::from_slice(&[byte]), 2))
+    Ok((UnescapedBytes::from_slice(&[byte]), 2))
 }
 
-/// `\uXXXX`, or a pair of them.
-fn unicode(text: &[u8]) -> Option<(Escaped, usize)> {
+/// `\uXXXX`, or a surrogate pair.
+fn unicode(text: &[u8]) -> Option<(UnescapedBytes, usize)> {
     let unit = |at: usize| {
         let digits = text.get(at..at + 4)?;
         let digit = |value: u32, &digit: &u8| Some(value << 4 | char::from(digit).to_digit(16)?);
@@ -210,92 +211,93 @@ fn unicode(text: &[u8]) -> Option<(Escaped, usize)> {
     };
     let mut buffer = [0; 4];
     let text = char::from_u32(code)?.encode_utf8(&mut buffer);
-    Some((Escaped::from_slice(text.as_bytes()), taken))
+    Some((UnescapedBytes::from_slice(text.as_bytes()), taken))
 }
 
-/// Where the value on top of the stack goes.
+/// Where the value on top of the stack is to be stored.
 #[derive(Clone, Copy)]
-enum Place {
-    /// To this index of the table below it.
+enum JsonTarget {
+    /// At this index of the table below it.
     Index(c_int),
-    /// To the key below it, in the table below that.
+    /// Under the key below it, in the table below that.
     Key,
 }
 
-/// Why a text is no JSON.
+/// Why decoding failed.
 #[derive(Clone, Copy)]
-enum Fault {
+enum JsonDecodeError {
     /// Something else was expected at this byte.
     Unexpected { expected: &'static str, found: &'static str, at: usize },
-    /// Tables lie in so many others, up to this byte.
+    /// Nesting reached this depth at this byte.
     Depth { depth: usize, at: usize },
-    /// Lua holds more than it may.
+    /// Lua's memory limit is exceeded.
     Memory,
-    /// The run is over.
-    Over,
+    /// The run was aborted.
+    Aborted,
 }
 
-/// The value that `text` says.
+/// Decodes `text` to a Lua value.
 pub(in crate::script) fn decode(
     lua: &Lua,
-    run: &Run,
-    settings: &Settings,
+    run: &RunContext,
+    settings: &JsonSettings,
     text: &[u8],
 ) -> mlua::Result<Value> {
     if text.len() >= 2 && (text[0] == 0 || text[1] == 0) {
-        return Err(error(lua, "JSON parser does not support UTF-16 or UTF-32"));
+        return Err(lua_error(lua, "JSON parser does not support UTF-16 or UTF-32"));
     }
-    let reads_invalid = settings.decode_invalid.get();
-    let reader = Reader { text, at: 0, token_at: 0, reads_invalid };
+    let allows_invalid_numbers = settings.decode_invalid.get();
+    let reader = JsonLexer { text, at: 0, token_at: 0, allows_invalid_numbers };
     let depth_max = (settings.decode_depth_max.get() as usize).min(DEPTH_MAX);
-    let mut decoder = Decoder { lua, run, reader, depth_max, open: Vec::new() };
+    let mut decoder = JsonDecoder { lua, run, reader, depth_max, open: Vec::new() };
     let mut done = Ok(());
-    // SAFETY: the bound on Lua's memory is lifted, and no key is refused: nothing can throw.
+    // SAFETY: Lua's memory limit is lifted and every key is valid for a table, so nothing can
+    // throw.
     let value = unsafe { lua.exec_raw((), |state| done = decoder.decode(state))? };
-    done.map(|()| value).map_err(|fault| match fault {
-        Fault::Unexpected { expected, found, at } => {
-            error(lua, format!("Expected {expected} but found {found} at character {at}"))
+    done.map(|()| value).map_err(|failure| match failure {
+        JsonDecodeError::Unexpected { expected, found, at } => {
+            lua_error(lua, format!("Expected {expected} but found {found} at character {at}"))
         }
-        Fault::Depth { depth, at } => {
+        JsonDecodeError::Depth { depth, at } => {
             let text = format!("Found too many nested data structures ({depth}) at character {at}");
-            error(lua, text)
+            lua_error(lua, text)
         }
-        Fault::Memory => mlua::Error::MemoryError(NO_MEMORY.to_owned()),
-        Fault::Over => Thrown::Over.into(),
+        JsonDecodeError::Memory => mlua::Error::MemoryError(NO_MEMORY.to_owned()),
+        JsonDecodeError::Aborted => ScriptError::Aborted.into(),
     })
 }
 
-struct Decoder<'a> {
+struct JsonDecoder<'a> {
     lua: &'a Lua,
-    run: &'a Run,
-    reader: Reader<'a>,
+    run: &'a RunContext,
+    reader: JsonLexer<'a>,
     depth_max: usize,
-    /// The tables that the next value lies in, the outermost first. They are on the stack.
-    open: Vec<Place>,
+    /// The open tables that enclose the next value, outermost first. They are on the Lua stack.
+    open: Vec<JsonTarget>,
 }
 
-impl<'a> Decoder<'a> {
-    fn unexpected(&self, expected: &'static str, found: &Token<'_>) -> Fault {
-        Fault::Unexpected { expected, found: found.name(), at: self.reader.token_at + 1 }
+impl<'a> JsonDecoder<'a> {
+    fn unexpected(&self, expected: &'static str, found: &JsonToken<'_>) -> JsonDecodeError {
+        JsonDecodeError::Unexpected { expected, found: found.name(), at: self.reader.token_at + 1 }
     }
 
-    /// Pushes the value that the text says.
+    /// Pushes the decoded value.
     ///
     /// # Safety
     ///
-    /// `state` is Lua's, with the bound on its memory lifted.
-    unsafe fn decode(&mut self, state: *mut lua_State) -> Result<(), Fault> {
+    /// `state` is a valid Lua state with its memory limit lifted.
+    unsafe fn decode(&mut self, state: *mut lua_State) -> Result<(), JsonDecodeError> {
         let mut token = self.reader.next();
         loop {
-            self.run.step().map_err(|_| Fault::Over)?;
+            self.run.step().map_err(|_| JsonDecodeError::Aborted)?;
             // `token` begins a value.
             match token {
-                Token::String(text) => unsafe { push_string(state, &text) },
-                Token::Number(number) => unsafe { ffi::lua_pushnumber(state, number) },
-                Token::Boolean(truth) => unsafe { ffi::lua_pushboolean(state, truth.into()) },
-                Token::Null => unsafe { ffi::lua_pushlightuserdata(state, ptr::null_mut()) },
-                Token::ObjectBegin | Token::ArrayBegin => {
-                    let is_object = matches!(token, Token::ObjectBegin);
+                JsonToken::String(text) => unsafe { push_string(state, &text) },
+                JsonToken::Number(number) => unsafe { ffi::lua_pushnumber(state, number) },
+                JsonToken::Boolean(flag) => unsafe { ffi::lua_pushboolean(state, flag.into()) },
+                JsonToken::Null => unsafe { ffi::lua_pushlightuserdata(state, ptr::null_mut()) },
+                JsonToken::ObjectBegin | JsonToken::ArrayBegin => {
+                    let is_object = matches!(token, JsonToken::ObjectBegin);
                     if let Some(first) = unsafe { self.begin(state, is_object)? } {
                         token = first;
                         continue;
@@ -303,85 +305,92 @@ impl<'a> Decoder<'a> {
                 }
                 other => return Err(self.unexpected("value", &other)),
             }
-            match unsafe { self.place(state)? } {
+            match unsafe { self.store_value(state)? } {
                 Some(next) => token = next,
                 None => return Ok(()),
             }
         }
     }
 
-    /// Puts the value on top where it belongs, and the table with it if that ends, and so on. Answers
-    /// the token that begins the next value, or `None` at the text's end.
-    unsafe fn place(&mut self, state: *mut lua_State) -> Result<Option<Token<'a>>, Fault> {
+    /// Stores the top value in its enclosing table, and repeats that for each table that ends.
+    /// Returns the first token of the next value, or `None` at the end of the text.
+    unsafe fn store_value(
+        &mut self,
+        state: *mut lua_State,
+    ) -> Result<Option<JsonToken<'a>>, JsonDecodeError> {
         loop {
             let is_object = match self.open.last_mut() {
                 None => {
                     return match self.reader.next() {
-                        Token::End => Ok(None),
+                        JsonToken::End => Ok(None),
                         other => Err(self.unexpected("the end", &other)),
                     };
                 }
-                Some(Place::Index(index)) => {
+                Some(JsonTarget::Index(index)) => {
                     unsafe { ffi::lua_rawseti(state, -2, (*index).into()) };
                     *index += 1;
                     false
                 }
-                Some(Place::Key) => {
+                Some(JsonTarget::Key) => {
                     unsafe { ffi::lua_rawset(state, -3) };
                     true
                 }
             };
             match (self.reader.next(), is_object) {
-                (Token::ObjectEnd, true) | (Token::ArrayEnd, false) => {
+                (JsonToken::ObjectEnd, true) | (JsonToken::ArrayEnd, false) => {
                     self.open.pop();
                 }
-                (Token::Comma, true) => {
+                (JsonToken::Comma, true) => {
                     let key = self.reader.next();
                     unsafe { self.key(state, key)? };
                     return Ok(Some(self.reader.next()));
                 }
-                (Token::Comma, false) => return Ok(Some(self.reader.next())),
+                (JsonToken::Comma, false) => return Ok(Some(self.reader.next())),
                 (other, true) => return Err(self.unexpected("comma or object end", &other)),
                 (other, false) => return Err(self.unexpected("comma or array end", &other)),
             }
         }
     }
 
-    /// Pushes a table and reads up to its first value; `None` if it has none.
+    /// Pushes a table and reads up to its first value; `None` if it is empty.
     unsafe fn begin(
         &mut self,
         state: *mut lua_State,
         is_object: bool,
-    ) -> Result<Option<Token<'a>>, Fault> {
+    ) -> Result<Option<JsonToken<'a>>, JsonDecodeError> {
         let depth = self.open.len() + 1;
         if depth > self.depth_max || unsafe { ffi::lua_checkstack(state, 4) } == 0 {
-            return Err(Fault::Depth { depth, at: self.reader.at });
+            return Err(JsonDecodeError::Depth { depth, at: self.reader.at });
         }
-        self.run.has_room(self.lua).map_err(|_| Fault::Memory)?;
+        self.run.check_memory(self.lua).map_err(|_| JsonDecodeError::Memory)?;
         unsafe { ffi::lua_createtable(state, 0, 0) };
         match self.reader.next() {
-            Token::ObjectEnd if is_object => Ok(None),
-            Token::ArrayEnd if !is_object => Ok(None),
+            JsonToken::ObjectEnd if is_object => Ok(None),
+            JsonToken::ArrayEnd if !is_object => Ok(None),
             key if is_object => {
                 unsafe { self.key(state, key)? };
-                self.open.push(Place::Key);
+                self.open.push(JsonTarget::Key);
                 Ok(Some(self.reader.next()))
             }
             first => {
-                self.open.push(Place::Index(1));
+                self.open.push(JsonTarget::Index(1));
                 Ok(Some(first))
             }
         }
     }
 
-    /// Pushes an object's key, and reads the colon behind it.
-    unsafe fn key(&mut self, state: *mut lua_State, token: Token<'_>) -> Result<(), Fault> {
-        let Token::String(key) = token else {
+    /// Pushes an object's key and reads the colon after it.
+    unsafe fn key(
+        &mut self,
+        state: *mut lua_State,
+        token: JsonToken<'_>,
+    ) -> Result<(), JsonDecodeError> {
+        let JsonToken::String(key) = token else {
             return Err(self.unexpected("object key string", &token));
         };
         unsafe { push_string(state, &key) };
         match self.reader.next() {
-            Token::Colon => Ok(()),
+            JsonToken::Colon => Ok(()),
             other => Err(self.unexpected("colon", &other)),
         }
     }

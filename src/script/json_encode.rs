@@ -1,4 +1,4 @@
-//! Values as JSON, read from Lua's own stack.
+//! JSON encoder that reads values directly from the Lua stack.
 #![allow(unsafe_code)]
 
 use std::ffi::c_int;
@@ -6,45 +6,49 @@ use std::ffi::c_int;
 use mlua::ffi::{self, lua_State};
 use mlua::{Lua, Value};
 
-use super::json::{Invalid, Settings};
-use super::number::text;
-use super::run::{NO_MEMORY, Run};
+use super::json::{JsonSettings, NonFinitePolicy};
+use super::number::format_g;
+use super::run::{NO_MEMORY, RunContext};
 use super::stack::{pop, string};
-use super::thrown::{Thrown, error};
+use super::thrown::{ScriptError, lua_error};
 
-/// How deep tables may lie in one another whatever a script sets: the machine's stack ends.
+/// Hard limit on nesting depth, whatever a script configures, because the native stack is finite.
 const DEPTH_MAX: i32 = 1000;
 
-/// Why a value has no JSON. A plain value: Lua may jump over frames that hold it.
+/// Why encoding failed. It needs no drop, because Lua may `longjmp` over frames that hold it.
 #[derive(Clone, Copy)]
-enum Fault {
-    /// A value of this type cannot be written, and why.
+enum JsonEncodeError {
+    /// A value of this type cannot be encoded, and the reason.
     Type(c_int, &'static str),
-    /// Tables lie in so many others.
+    /// Nesting reached this depth.
     Depth(i32),
-    /// The text is longer than it may be.
+    /// The output exceeds the memory limit.
     Memory,
-    /// The run is over.
-    Over,
+    /// The run was aborted.
+    Aborted,
 }
 
 /// Writes `value` to `out`.
 pub(in crate::script) fn encode(
     lua: &Lua,
-    run: &Run,
-    settings: &Settings,
+    run: &RunContext,
+    settings: &JsonSettings,
     value: &Value,
     out: &mut Vec<u8>,
 ) -> mlua::Result<()> {
-    let mut encoder = Encoder { run, settings, out };
+    let mut encoder = JsonEncoder { run, settings, out };
     let mut done = Ok(());
-    // SAFETY: the value is on top of the stack, where `value` wants it.
+    // SAFETY: the value is on top of the stack, as `value` requires.
     unsafe { lua.exec_raw::<()>(value, |state| done = encoder.value(state, 0))? };
-    done.map_err(|fault| match fault {
-        Fault::Type(of, why) => error(lua, format!("Cannot serialise {}: {why}", type_name(of))),
-        Fault::Depth(depth) => error(lua, format!("Cannot serialise, excessive nesting ({depth})")),
-        Fault::Memory => mlua::Error::MemoryError(NO_MEMORY.to_owned()),
-        Fault::Over => Thrown::Over.into(),
+    done.map_err(|failure| match failure {
+        JsonEncodeError::Type(of, why) => {
+            lua_error(lua, format!("Cannot serialise {}: {why}", type_name(of)))
+        }
+        JsonEncodeError::Depth(depth) => {
+            lua_error(lua, format!("Cannot serialise, excessive nesting ({depth})"))
+        }
+        JsonEncodeError::Memory => mlua::Error::MemoryError(NO_MEMORY.to_owned()),
+        JsonEncodeError::Aborted => ScriptError::Aborted.into(),
     })
 }
 
@@ -59,28 +63,32 @@ fn type_name(of: c_int) -> &'static str {
     }
 }
 
-struct Encoder<'a> {
-    run: &'a Run,
-    settings: &'a Settings,
+struct JsonEncoder<'a> {
+    run: &'a RunContext,
+    settings: &'a JsonSettings,
     out: &'a mut Vec<u8>,
 }
 
-impl Encoder<'_> {
-    /// Counts a step of what may be long work.
-    fn step(&self) -> Result<(), Fault> {
-        self.run.step().map_err(|_| Fault::Over)
+impl JsonEncoder<'_> {
+    /// Counts a step of potentially long work, so that it can be killed.
+    fn step(&self) -> Result<(), JsonEncodeError> {
+        self.run.step().map_err(|_| JsonEncodeError::Aborted)
     }
 
-    fn fits(&self, more: usize) -> Result<(), Fault> {
-        if self.out.len() + more > self.run.size_max { Err(Fault::Memory) } else { Ok(()) }
+    fn check_size(&self, more: usize) -> Result<(), JsonEncodeError> {
+        if self.out.len() + more > self.run.memory_max {
+            Err(JsonEncodeError::Memory)
+        } else {
+            Ok(())
+        }
     }
 
-    /// Writes the value on top of the stack, which lies in `depth` tables, and leaves it there.
+    /// Writes the value on top of the stack, at nesting level `depth`, and leaves it there.
     ///
     /// # Safety
     ///
-    /// `state` has a value on top, and is in a call that catches what Lua throws.
-    unsafe fn value(&mut self, state: *mut lua_State, depth: i32) -> Result<(), Fault> {
+    /// `state` has a value on top and is inside a protected call.
+    unsafe fn value(&mut self, state: *mut lua_State, depth: i32) -> Result<(), JsonEncodeError> {
         unsafe {
             match ffi::lua_type(state, -1) {
                 ffi::LUA_TSTRING => self.string(string(state, -1))?,
@@ -94,14 +102,14 @@ impl Encoder<'_> {
                 ffi::LUA_TLIGHTUSERDATA if ffi::lua_touserdata(state, -1).is_null() => {
                     self.out.extend_from_slice(b"null");
                 }
-                other => return Err(Fault::Type(other, "type not supported")),
+                other => return Err(JsonEncodeError::Type(other, "type not supported")),
             }
         }
         Ok(())
     }
 
-    fn string(&mut self, bytes: &[u8]) -> Result<(), Fault> {
-        self.fits(bytes.len())?;
+    fn string(&mut self, bytes: &[u8]) -> Result<(), JsonEncodeError> {
+        self.check_size(bytes.len())?;
         self.out.push(b'"');
         let mut plain = 0;
         for (at, &byte) in bytes.iter().enumerate() {
@@ -128,32 +136,32 @@ impl Encoder<'_> {
         Ok(())
     }
 
-    fn number(&mut self, number: f64) -> Result<(), Fault> {
+    fn number(&mut self, number: f64) -> Result<(), JsonEncodeError> {
         let digits = if number.is_finite() {
             self.settings.digits.get() as usize
         } else {
             match self.settings.encode_invalid.get() {
-                Invalid::Error => {
-                    return Err(Fault::Type(ffi::LUA_TNUMBER, "must not be NaN or Inf"));
+                NonFinitePolicy::Error => {
+                    return Err(JsonEncodeError::Type(ffi::LUA_TNUMBER, "must not be NaN or Inf"));
                 }
-                Invalid::Null => {
+                NonFinitePolicy::Null => {
                     self.out.extend_from_slice(b"null");
                     return Ok(());
                 }
-                Invalid::Written => 14,
+                NonFinitePolicy::Literal => 14,
             }
         };
         let number = if number.is_nan() { f64::NAN.abs() } else { number };
-        self.out.extend_from_slice(&text(number, digits));
+        self.out.extend_from_slice(&format_g(number, digits));
         Ok(())
     }
 
-    unsafe fn table(&mut self, state: *mut lua_State, depth: i32) -> Result<(), Fault> {
-        self.fits(0)?;
+    unsafe fn table(&mut self, state: *mut lua_State, depth: i32) -> Result<(), JsonEncodeError> {
+        self.check_size(0)?;
         let depth_max = self.settings.encode_depth_max.get().min(DEPTH_MAX);
         unsafe {
             if depth > depth_max || ffi::lua_checkstack(state, 4) == 0 {
-                return Err(Fault::Depth(depth));
+                return Err(JsonEncodeError::Depth(depth));
             }
             match self.array_len(state)? {
                 Some(len) if len > 0 => self.array(state, len, depth),
@@ -162,8 +170,8 @@ impl Encoder<'_> {
         }
     }
 
-    /// The greatest key if all are integers from 1 on.
-    unsafe fn array_len(&self, state: *mut lua_State) -> Result<Option<usize>, Fault> {
+    /// The largest key, if all keys are positive integers.
+    unsafe fn array_len(&self, state: *mut lua_State) -> Result<Option<usize>, JsonEncodeError> {
         let (mut max, mut count) = (0.0f64, 0.0);
         unsafe {
             ffi::lua_pushnil(state);
@@ -185,19 +193,24 @@ impl Encoder<'_> {
             if self.settings.sparse_converts.get() {
                 return Ok(None);
             }
-            return Err(Fault::Type(ffi::LUA_TTABLE, "excessively sparse array"));
+            return Err(JsonEncodeError::Type(ffi::LUA_TTABLE, "excessively sparse array"));
         }
         Ok(Some(max as usize))
     }
 
-    unsafe fn array(&mut self, state: *mut lua_State, len: usize, depth: i32) -> Result<(), Fault> {
+    unsafe fn array(
+        &mut self,
+        state: *mut lua_State,
+        len: usize,
+        depth: i32,
+    ) -> Result<(), JsonEncodeError> {
         self.out.push(b'[');
         for index in 1..=len {
             if index > 1 {
                 self.out.push(b',');
             }
             self.step()?;
-            self.fits(0)?;
+            self.check_size(0)?;
             unsafe {
                 ffi::lua_pushnumber(state, index as f64);
                 ffi::lua_rawget(state, -2);
@@ -209,7 +222,7 @@ impl Encoder<'_> {
         Ok(())
     }
 
-    unsafe fn object(&mut self, state: *mut lua_State, depth: i32) -> Result<(), Fault> {
+    unsafe fn object(&mut self, state: *mut lua_State, depth: i32) -> Result<(), JsonEncodeError> {
         self.out.push(b'{');
         let mut is_first = true;
         unsafe {
@@ -228,7 +241,10 @@ impl Encoder<'_> {
                         self.out.push(b'"');
                     }
                     other => {
-                        return Err(Fault::Type(other, "table key must be a number or string"));
+                        return Err(JsonEncodeError::Type(
+                            other,
+                            "table key must be a number or string",
+                        ));
                     }
                 }
                 self.out.push(b':');

@@ -1,4 +1,5 @@
-//! All libraries of functions, as data: what FUNCTION changes, and what is stored and replicated.
+//! The set of all function libraries as data: what FUNCTION modifies, and what is stored and
+//! replicated.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,58 +7,58 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::dump;
-use super::engine::Engine;
-use super::library::{Library, name_of};
+use super::engine::ScriptEngine;
+use super::library::{FunctionLibrary, parse_library_name};
 
-/// The libraries, by name. A copy is cheap.
+/// The libraries, by name. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Libraries {
-    by_name: BTreeMap<String, Arc<Library>>,
+pub struct FunctionLibraries {
+    by_name: BTreeMap<String, Arc<FunctionLibrary>>,
 }
 
-/// What FUNCTION RESTORE does with libraries that are there.
+/// How FUNCTION RESTORE treats existing libraries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Policy {
-    /// One of the same name is an error.
+pub enum RestorePolicy {
+    /// A library with the same name is an error.
     Append,
-    /// One of the same name goes.
+    /// A library with the same name is replaced.
     Replace,
-    /// All go.
+    /// All existing libraries are deleted.
     Flush,
 }
 
-impl Libraries {
+impl FunctionLibraries {
     /// The libraries, in the order of their names.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<Library>> {
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<FunctionLibrary>> {
         self.by_name.values()
     }
 
     /// The library that has the function `name`.
-    pub fn with_function(&self, name: &[u8]) -> Option<&Arc<Library>> {
+    pub fn with_function(&self, name: &[u8]) -> Option<&Arc<FunctionLibrary>> {
         self.iter().find(|library| library.function(name).is_some())
     }
 
-    /// Loads the library of `text`, and answers its name; or the error reply's text, and nothing has
-    /// changed. `is_late` is asked now and then whether its code runs for too long.
+    /// Loads the library in `text` and returns its name. On error returns the reply text and
+    /// changes nothing. `is_timed_out` is polled for a timeout while the library's code runs.
     pub fn load(
         &mut self,
-        engine: &mut Engine,
+        engine: &mut ScriptEngine,
         text: Bytes,
         replaces: bool,
-        is_late: &mut dyn FnMut() -> bool,
+        is_timed_out: &mut dyn FnMut() -> bool,
     ) -> Result<String, String> {
-        let name = name_of(&text).map_err(coded)?;
+        let name = parse_library_name(&text).map_err(with_error_code)?;
         if self.by_name.contains_key(&name) && !replaces {
             return Err(format!("ERR Library '{name}' already exists"));
         }
-        let library = Library::load(engine, text, is_late)?;
-        self.refuse_doubles(&library)?;
+        let library = FunctionLibrary::load(engine, text, is_timed_out)?;
+        self.check_name_conflicts(&library)?;
         self.by_name.insert(name.clone(), Arc::new(library));
         Ok(name)
     }
 
-    /// Refuses a function's name that another library has.
-    fn refuse_doubles(&self, library: &Library) -> Result<(), String> {
+    /// Rejects a function name that another library already has.
+    fn check_name_conflicts(&self, library: &FunctionLibrary) -> Result<(), String> {
         for function in &library.functions {
             let other = self.with_function(&function.name);
             if other.is_some_and(|other| other.name != library.name) {
@@ -73,32 +74,36 @@ impl Libraries {
         std::str::from_utf8(name).is_ok_and(|name| self.by_name.remove(name).is_some())
     }
 
-    /// What FUNCTION DUMP answers.
+    /// The payload of FUNCTION DUMP.
     pub fn dump(&self) -> Vec<u8> {
         dump::write(self.iter().map(|library| &*library.text))
     }
 
-    /// Loads what FUNCTION DUMP answered, here or in Redis; or answers the error reply's text, and
-    /// nothing has changed. `is_late` is asked as by [`load`](Self::load).
+    /// Loads a FUNCTION DUMP payload from Kvorum or Redis. On error returns the reply text and
+    /// changes nothing. `is_timed_out` is polled as in [`load`](Self::load).
     pub fn restore(
         &mut self,
-        engine: &mut Engine,
+        engine: &mut ScriptEngine,
         payload: &[u8],
-        policy: Policy,
-        is_late: &mut dyn FnMut() -> bool,
+        policy: RestorePolicy,
+        is_timed_out: &mut dyn FnMut() -> bool,
     ) -> Result<(), String> {
-        let mut restored = Libraries::default();
-        for text in dump::read(payload).map_err(|what| coded(what.to_string()))? {
-            restored.load(engine, text.into(), false, is_late)?;
+        let mut restored = FunctionLibraries::default();
+        for text in dump::read(payload).map_err(|what| with_error_code(what.to_string()))? {
+            restored.load(engine, text.into(), false, is_timed_out)?;
         }
-        let mut all = if policy == Policy::Flush { Libraries::default() } else { self.clone() };
+        let mut all = if policy == RestorePolicy::Flush {
+            FunctionLibraries::default()
+        } else {
+            self.clone()
+        };
         for library in restored.iter() {
-            if all.by_name.remove(&library.name).is_some() && policy == Policy::Append {
+            if all.by_name.remove(&library.name).is_some() && policy == RestorePolicy::Append {
                 return Err(format!("ERR Library {} already exists", library.name));
             }
         }
         for library in restored.iter() {
-            all.refuse_doubles(library)?;
+            all.check_name_conflicts(library)?;
         }
         all.by_name.append(&mut restored.by_name);
         *self = all;
@@ -106,14 +111,14 @@ impl Libraries {
     }
 }
 
-impl FromIterator<Arc<Library>> for Libraries {
-    fn from_iter<I: IntoIterator<Item = Arc<Library>>>(libraries: I) -> Libraries {
-        let named = |library: Arc<Library>| (library.name.clone(), library);
-        Libraries { by_name: libraries.into_iter().map(named).collect() }
+impl FromIterator<Arc<FunctionLibrary>> for FunctionLibraries {
+    fn from_iter<I: IntoIterator<Item = Arc<FunctionLibrary>>>(libraries: I) -> FunctionLibraries {
+        let named = |library: Arc<FunctionLibrary>| (library.name.clone(), library);
+        FunctionLibraries { by_name: libraries.into_iter().map(named).collect() }
     }
 }
 
-/// An error's text with its code.
-fn coded(text: String) -> String {
+/// Prefixes an error text with `ERR`.
+fn with_error_code(text: String) -> String {
     format!("ERR {text}")
 }

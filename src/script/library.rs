@@ -1,4 +1,4 @@
-//! A library of functions: its code, and what its functions say of themselves.
+//! A function library: its code and the metadata of its functions.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -6,59 +6,61 @@ use std::rc::Rc;
 use bytes::Bytes;
 use mlua::{BString, Function, Lua, Table, Value};
 
-use super::args::Args;
-use super::base::{Caller, compile, refusal};
-use super::calls::{Access, Called, Calls, Level, Pulse, Refusal};
-use super::caught::plain;
-use super::engine::Engine;
-use super::flags::{Flags, first_line};
-use super::run::lend;
-use super::source::Digest;
-use super::state::State;
-use super::thrown::{Thrown, reply};
+use super::args::LuaArgs;
+use super::base::{CallbackInvoker, compile, error_message};
+use super::calls::{
+    CallOutcome, Interrupt, LuaHost, ScriptAccess, ScriptCallError, ScriptLogLevel,
+};
+use super::caught::to_lua_value;
+use super::engine::ScriptEngine;
+use super::flags::{ScriptFlags, split_shebang};
+use super::run::with_run;
+use super::source::ScriptSha;
+use super::state::LuaSandbox;
+use super::thrown::{ScriptError, reply_error};
 use crate::resp::reply::Reply;
 
-/// A library that was loaded.
+/// A loaded function library.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Library {
+pub struct FunctionLibrary {
     /// Its name.
     pub name: String,
-    /// All of its text.
+    /// Its full source text.
     pub text: Bytes,
-    /// The digest of its text.
-    pub digest: Digest,
-    /// Its functions, by name.
-    pub functions: Vec<Described>,
+    /// The digest of its source text.
+    pub digest: ScriptSha,
+    /// Its functions, sorted by name.
+    pub functions: Vec<FunctionInfo>,
 }
 
-/// What a function says of itself.
+/// The metadata that a function was registered with.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Described {
+pub struct FunctionInfo {
     /// Its name: letters, digits and underscores.
     pub name: Vec<u8>,
-    /// What it does.
+    /// Its description.
     pub description: Option<Vec<u8>>,
-    /// What it declares.
-    pub flags: Flags,
+    /// Its flags.
+    pub flags: ScriptFlags,
 }
 
-/// The only engine that there is.
+/// The only supported engine.
 const ENGINE: &str = "LUA";
 
-/// What is wrong with a name that has other characters than letters, digits and underscores.
+/// The error for a name that is empty or has characters other than letters, digits and underscores.
 const BAD_NAME: &str = "Library names can only contain letters, numbers, or underscores(_) \
                         and must be at least one character long";
 
-fn is_name(name: &[u8]) -> bool {
+fn is_valid_name(name: &[u8]) -> bool {
     !name.is_empty() && name.iter().all(|&byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
-/// The name that a library's first line gives it.
-pub(in crate::script) fn name_of(text: &[u8]) -> Result<String, String> {
+/// Parses the library's name from its shebang line.
+pub(in crate::script) fn parse_library_name(text: &[u8]) -> Result<String, String> {
     if !text.starts_with(b"#!") {
         return Err("Missing library metadata".to_owned());
     }
-    let words = first_line(text).and_then(|(words, _)| words).filter(|words| !words.is_empty());
+    let words = split_shebang(text).and_then(|(words, _)| words).filter(|words| !words.is_empty());
     let words = words.ok_or("Invalid library metadata")?;
     let mut name = None;
     for word in &words[1..] {
@@ -73,7 +75,7 @@ pub(in crate::script) fn name_of(text: &[u8]) -> Result<String, String> {
         }
     }
     let name = name.ok_or("Library name was not given")?;
-    if !is_name(name) {
+    if !is_valid_name(name) {
         return Err(BAD_NAME.to_owned());
     }
     let engine = &words[0][2..];
@@ -83,35 +85,35 @@ pub(in crate::script) fn name_of(text: &[u8]) -> Result<String, String> {
     Ok(String::from_utf8_lossy(name).into_owned())
 }
 
-/// The code of `text`: what follows its first line, and that line's end.
+/// The code in `text`: everything from the end of the first line on, including that line end.
 fn code_of(text: &[u8]) -> &[u8] {
     memchr::memchr(b'\n', text).map_or(b"", |end| &text[end..])
 }
 
-impl Library {
-    /// The library of `text`, whose code is run; or the error reply's text. `is_late` is asked now and then
-    /// whether that takes too long.
+impl FunctionLibrary {
+    /// Loads a library by running the code in `text`. The error is the reply text. `is_timed_out`
+    /// is polled for a timeout.
     pub fn load(
-        engine: &mut Engine,
+        engine: &mut ScriptEngine,
         text: Bytes,
-        is_late: &mut dyn FnMut() -> bool,
-    ) -> Result<Library, String> {
-        let name = name_of(&text).map_err(|what| format!("ERR {what}"))?;
-        let digest = Digest::of(&text);
-        let functions = engine.load(digest, code_of(&text), is_late)?;
-        Ok(Library { name, text, digest, functions })
+        is_timed_out: &mut dyn FnMut() -> bool,
+    ) -> Result<FunctionLibrary, String> {
+        let name = parse_library_name(&text).map_err(|what| format!("ERR {what}"))?;
+        let digest = ScriptSha::of(&text);
+        let functions = engine.load(digest, code_of(&text), is_timed_out)?;
+        Ok(FunctionLibrary { name, text, digest, functions })
     }
 
     pub(in crate::script) fn code(&self) -> &[u8] {
         code_of(&self.text)
     }
 
-    /// The function that FCALL calls `name`: case does not matter.
-    pub fn function(&self, name: &[u8]) -> Option<&Described> {
+    /// Looks up a function by name, ignoring case, as FCALL does.
+    pub fn function(&self, name: &[u8]) -> Option<&FunctionInfo> {
         self.functions.iter().find(|function| function.name.eq_ignore_ascii_case(name))
     }
 
-    /// Writes what FUNCTION LIST says of it, its code too if `with_code`.
+    /// Writes the library's FUNCTION LIST entry, including its code if `with_error_code`.
     pub fn describe(&self, with_code: bool, reply: &mut Reply) {
         reply.map(3 + usize::from(with_code));
         reply.bulk(b"library_name");
@@ -142,41 +144,47 @@ impl Library {
 
 /// Functions that a library registers while its code runs.
 #[derive(Debug, Default)]
-pub(in crate::script) struct Registered {
-    described: Vec<Described>,
+pub(in crate::script) struct RegisteredFunctions {
+    infos: Vec<FunctionInfo>,
     functions: Vec<Function>,
 }
 
 /// What `redis.register_function` fills while a library is loaded.
-pub(in crate::script) type Register = Rc<RefCell<Option<Registered>>>;
+pub(in crate::script) type FunctionRegistry = Rc<RefCell<Option<RegisteredFunctions>>>;
 
-/// `redis.register_function`, by place or by name.
-pub(in crate::script) fn register(args: &Args<'_>, register: &Register) -> mlua::Result<()> {
-    let mut register = register.borrow_mut();
-    let registered = register.as_mut().ok_or_else(|| {
-        reply("redis.register_function can only be called on FUNCTION LOAD command")
+/// `redis.register_function`, with positional or named arguments.
+pub(in crate::script) fn register_function(
+    args: &LuaArgs<'_>,
+    registry: &FunctionRegistry,
+) -> mlua::Result<()> {
+    let mut registry = registry.borrow_mut();
+    let registered = registry.as_mut().ok_or_else(|| {
+        reply_error("redis.register_function can only be called on FUNCTION LOAD command")
     })?;
-    let (described, function) = match args.len() {
-        1 => named(args)?,
+    let (info, function) = match args.len() {
+        1 => parse_named_args(args)?,
         2 => {
             let name = text(args.lua, args.value(1))?.ok_or_else(|| {
-                reply("first argument to redis.register_function must be a string")
+                reply_error("first argument to redis.register_function must be a string")
             })?;
             let Value::Function(function) = args.value(2) else {
                 let text = "second argument to redis.register_function must be a function";
-                return Err(reply(text));
+                return Err(reply_error(text));
             };
-            (Described { name, description: None, flags: Flags::default() }, function.clone())
+            (
+                FunctionInfo { name, description: None, flags: ScriptFlags::default() },
+                function.clone(),
+            )
         }
-        _ => return Err(reply("wrong number of arguments to redis.register_function")),
+        _ => return Err(reply_error("wrong number of arguments to redis.register_function")),
     };
-    if !is_name(&described.name) {
-        return Err(reply(BAD_NAME));
+    if !is_valid_name(&info.name) {
+        return Err(reply_error(BAD_NAME));
     }
-    if registered.described.iter().any(|other| other.name == described.name) {
-        return Err(reply("Function already exists in the library"));
+    if registered.infos.iter().any(|other| other.name == info.name) {
+        return Err(reply_error("Function already exists in the library"));
     }
-    registered.described.push(described);
+    registered.infos.push(info);
     registered.functions.push(function);
     Ok(())
 }
@@ -188,25 +196,26 @@ fn text(lua: &Lua, value: &Value) -> mlua::Result<Option<Vec<u8>>> {
     Ok(lua.coerce_string(value.clone())?.map(|text| text.as_bytes().to_vec()))
 }
 
-/// The arguments of a table with names.
-fn named(args: &Args<'_>) -> mlua::Result<(Described, Function)> {
+/// Parses named arguments from a table.
+fn parse_named_args(args: &LuaArgs<'_>) -> mlua::Result<(FunctionInfo, Function)> {
     let Value::Table(table) = args.value(1) else {
-        return Err(reply(
+        return Err(reply_error(
             "calling redis.register_function with a single argument is only applicable to Lua \
              table (representing named arguments).",
         ));
     };
-    let (mut name, mut description, mut function, mut flags) = (None, None, None, Flags::default());
+    let (mut name, mut description, mut function, mut flags) =
+        (None, None, None, ScriptFlags::default());
     for pair in table.pairs::<Value, Value>() {
         let (key, value) = pair?;
         let key = text(args.lua, &key)?.ok_or_else(|| {
-            reply("named argument key given to redis.register_function is not a string")
+            reply_error("named argument key given to redis.register_function is not a string")
         })?;
         match key.to_ascii_lowercase().as_slice() {
             b"function_name" => {
                 let text = text(args.lua, &value)?;
                 name = Some(text.ok_or_else(|| {
-                    reply(
+                    reply_error(
                         "function_name argument given to redis.register_function must be a string",
                     )
                 })?);
@@ -214,12 +223,14 @@ fn named(args: &Args<'_>) -> mlua::Result<(Described, Function)> {
             b"description" => {
                 let text = text(args.lua, &value)?;
                 description = Some(text.ok_or_else(|| {
-                    reply("description argument given to redis.register_function must be a string")
+                    reply_error(
+                        "description argument given to redis.register_function must be a string",
+                    )
                 })?);
             }
             b"callback" => {
                 let Value::Function(callback) = value else {
-                    return Err(reply(
+                    return Err(reply_error(
                         "callback argument given to redis.register_function must be a function",
                     ));
                 };
@@ -227,7 +238,7 @@ fn named(args: &Args<'_>) -> mlua::Result<(Described, Function)> {
             }
             b"flags" => {
                 let Value::Table(names) = value else {
-                    return Err(reply(
+                    return Err(reply_error(
                         "flags argument to redis.register_function must be a table \
                          representing function flags",
                     ));
@@ -235,83 +246,87 @@ fn named(args: &Args<'_>) -> mlua::Result<(Described, Function)> {
                 for name in names.sequence_values::<Value>() {
                     let name = text(args.lua, &name?)?.unwrap_or_default().to_ascii_lowercase();
                     let with = flags.with_named(&name);
-                    flags = with.ok_or_else(|| reply("unknown flag given"))?;
+                    flags = with.ok_or_else(|| reply_error("unknown flag given"))?;
                 }
             }
-            _ => return Err(reply("unknown argument given to redis.register_function")),
+            _ => return Err(reply_error("unknown argument given to redis.register_function")),
         }
     }
-    let name =
-        name.ok_or_else(|| reply("redis.register_function must get a function name argument"))?;
-    let function =
-        function.ok_or_else(|| reply("redis.register_function must get a callback argument"))?;
-    Ok((Described { name, description, flags }, function))
+    let name = name
+        .ok_or_else(|| reply_error("redis.register_function must get a function name argument"))?;
+    let function = function
+        .ok_or_else(|| reply_error("redis.register_function must get a callback argument"))?;
+    Ok((FunctionInfo { name, description, flags }, function))
 }
 
-/// Runs the code of a library: what its functions say of themselves, and the functions by name.
+/// Runs a library's code. Returns the metadata of its functions and a table of the functions by
+/// name.
 pub(in crate::script) fn load(
-    state: &State,
+    state: &LuaSandbox,
     code: &[u8],
-    is_late: &mut dyn FnMut() -> bool,
-) -> Result<(Vec<Described>, Table), String> {
+    is_timed_out: &mut dyn FnMut() -> bool,
+) -> Result<(Vec<FunctionInfo>, Table), String> {
     let lua = &state.lua;
     let chunk = compile(lua, code, "@user_function", &state.functions)
-        .map_err(|error| format!("ERR Error compiling function: {}", refusal(&error)))?;
-    state.run.begin(Access::ReadOnly, 0);
-    *state.register.borrow_mut() = Some(Registered::default());
-    let ran = lend(&state.run, &mut Loading(is_late), || {
-        state.loading(|| Caller::new(lua, &state.run)?.call(lua, &chunk, ()).map(|_| ()))
+        .map_err(|error| format!("ERR Error compiling function: {}", error_message(&error)))?;
+    state.run.begin(ScriptAccess::ReadOnly, 0);
+    *state.registry.borrow_mut() = Some(RegisteredFunctions::default());
+    let result = with_run(&state.run, &mut LoadHost(is_timed_out), || {
+        state.with_load_globals(|| {
+            CallbackInvoker::new(lua, &state.run)?.call(lua, &chunk, ()).map(|_| ())
+        })
     });
-    let registered = state.register.borrow_mut().take().unwrap_or_default();
+    let registered = state.registry.borrow_mut().take().unwrap_or_default();
     let failed = |error: mlua::Error| {
-        let text = thrown(state, error);
+        let text = load_error_text(state, error);
         format!("ERR Error registering functions: {text}")
     };
-    ran.map_err(failed)?;
-    if registered.described.is_empty() {
+    result.map_err(failed)?;
+    if registered.infos.is_empty() {
         return Err("ERR No functions registered".to_owned());
     }
     let by_name = || -> mlua::Result<Table> {
         let table = lua.create_table()?;
-        for (described, function) in registered.described.iter().zip(&registered.functions) {
-            table.raw_set(BString::from(described.name.as_slice()), function)?;
+        for (infos, function) in registered.infos.iter().zip(&registered.functions) {
+            table.raw_set(BString::from(infos.name.as_slice()), function)?;
         }
         Ok(table)
     };
     let functions = by_name().map_err(failed)?;
-    let mut described = registered.described;
-    described.sort_by(|a, b| a.name.cmp(&b.name));
-    Ok((described, functions))
+    let mut infos = registered.infos;
+    infos.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok((infos, functions))
 }
 
 /// The text of an error that a library's code threw.
-fn thrown(state: &State, error: mlua::Error) -> String {
-    if state.run.over().is_some() {
+fn load_error_text(state: &LuaSandbox, error: mlua::Error) -> String {
+    if state.run.abort_reason().is_some() {
         return "ERR FUNCTION LOAD timeout".to_owned();
     }
-    if let Some(Thrown::Reply(error)) = error.downcast_ref::<Thrown>() {
+    if let Some(ScriptError::Reply(error)) = error.downcast_ref::<ScriptError>() {
         return String::from_utf8_lossy(&error.text).into_owned();
     }
-    let value = plain(&state.lua, &state.run, Value::Error(Box::new(error))).unwrap_or_default();
+    let value =
+        to_lua_value(&state.lua, &state.run, Value::Error(Box::new(error))).unwrap_or_default();
     let text = text(&state.lua, &value).ok().flatten().unwrap_or_else(|| b"unknown error".to_vec());
     format!("ERR {}", String::from_utf8_lossy(&text))
 }
 
-/// Answers for a library that is being loaded: it can call nothing.
-struct Loading<'a>(&'a mut dyn FnMut() -> bool);
+/// The host while a library is loaded. It rejects every command.
+struct LoadHost<'a>(&'a mut dyn FnMut() -> bool);
 
-impl Calls for Loading<'_> {
-    fn call(&mut self, _: &[&[u8]], _: Access, _: &mut Reply) -> Called {
-        Called::Refused(Refusal::NotInScripts)
+impl LuaHost for LoadHost<'_> {
+    fn call(&mut self, _: &[&[u8]], _: ScriptAccess, _: &mut Reply) -> CallOutcome {
+        CallOutcome::Refused(ScriptCallError::NotInScripts)
     }
 
-    fn pulse(&mut self) -> Pulse {
-        if (self.0)() { Pulse::Kill } else { Pulse::GoOn }
+    fn pulse(&mut self) -> Interrupt {
+        if (self.0)() { Interrupt::Kill } else { Interrupt::Continue }
     }
 
     fn may_call(&mut self, _: &[&[u8]]) -> Option<bool> {
         None
     }
 
-    fn log(&mut self, _: Level, _: &[u8]) {}
+    fn log(&mut self, _: ScriptLogLevel, _: &[u8]) {}
 }

@@ -1,12 +1,12 @@
-//! Lua scripts and functions, as Redis 7 runs them (pure).
+//! Lua scripts and functions, compatible with Redis 7 (sans-I/O).
 //!
-//! A script sees Lua 5.1 in a sandbox. Its commands go to whoever implements [`calls::Calls`]; the
-//! room knows nothing of keys, nodes or clocks. A run changes nothing here that the next one sees, so
-//! it can be ended at any command and begun anew.
+//! A script runs in a Lua 5.1 sandbox. Its commands go to an implementation of [`calls::LuaHost`];
+//! this module knows nothing of keys, nodes or clocks. A run leaves no state that affects the next
+//! one, so it can be aborted at any command and restarted.
 //!
 //! ```text
-//! Script, Library ──► engine ──► state ──► api, base, strings, json, … ──► Calls
-//!   (data)            compiled   sandbox    what scripts call
+//! script, library ──► engine ──► sandbox ──► redis, string, cjson, … ──► host
+//!     (data)          compiled               the API that scripts call
 //! ```
 
 mod api;

@@ -1,4 +1,4 @@
-//! The table `cmsgpack`: values in MessagePack's format, read from and made on Lua's own stack.
+//! The `cmsgpack` library: a MessagePack codec that works directly on the Lua stack.
 #![allow(unsafe_code)]
 
 use std::rc::Rc;
@@ -6,92 +6,92 @@ use std::rc::Rc;
 use mlua::ffi::{self, lua_State};
 use mlua::{Lua, LuaString, MultiValue, Table, Value};
 
-use super::args::{Args, function};
-use super::number::integer;
-use super::run::{NO_MEMORY, Run};
+use super::args::{LuaArgs, lua_function};
+use super::number::to_c_integer;
+use super::run::{NO_MEMORY, RunContext};
 use super::stack::{pop, push_string, string};
 use super::structs::RESULTS_MAX;
-use super::thrown::{Thrown, argument, error};
+use super::thrown::{ScriptError, argument_error, lua_error};
 
-/// Tables that lie deeper are written as nil.
+/// Tables nested deeper than this are encoded as nil.
 const PACK_DEPTH_MAX: usize = 16;
 
-/// How deep tables may lie in one another when they are read: each level takes some of the machine's
-/// stack.
+/// Maximum nesting depth when decoding, because each level uses native stack.
 const UNPACK_DEPTH_MAX: usize = 1000;
 
-/// Why values are not packed, or bytes not unpacked. A plain value: Lua may jump over frames that hold it.
+/// Why packing or unpacking failed. It needs no drop, because Lua may `longjmp` over frames that
+/// hold it.
 #[derive(Clone, Copy)]
-enum Fault {
-    /// The bytes end too early.
-    Short,
-    /// A byte that begins nothing.
+enum MsgpackError {
+    /// The input is truncated.
+    Truncated,
+    /// An unknown type tag.
     Format,
-    /// More values, or tables in one another, than Lua's stack takes.
+    /// More values or deeper nesting than the Lua stack can hold.
     Stack,
-    /// A key that no table takes.
+    /// A key that is invalid in a Lua table.
     Key(&'static str),
-    /// More bytes than there may be.
+    /// The memory limit is exceeded.
     Memory,
-    /// The run is over.
-    Over,
+    /// The run was aborted.
+    Aborted,
 }
 
-impl Fault {
+impl MsgpackError {
     fn error(self, lua: &Lua) -> mlua::Error {
         match self {
-            Fault::Short => error(lua, "Missing bytes in input."),
-            Fault::Format => error(lua, "Bad data format in input."),
-            Fault::Stack => error(
+            MsgpackError::Truncated => lua_error(lua, "Missing bytes in input."),
+            MsgpackError::Format => lua_error(lua, "Bad data format in input."),
+            MsgpackError::Stack => lua_error(
                 lua,
                 "stack overflow (too many return values at once; \
                  use unpack_one or unpack_limit instead.)",
             ),
             // Lua throws this one itself, without a position.
-            Fault::Key(text) => Thrown::Text(text.into()).into(),
-            Fault::Memory => mlua::Error::MemoryError(NO_MEMORY.to_owned()),
-            Fault::Over => Thrown::Over.into(),
+            MsgpackError::Key(text) => ScriptError::Text(text.into()).into(),
+            MsgpackError::Memory => mlua::Error::MemoryError(NO_MEMORY.to_owned()),
+            MsgpackError::Aborted => ScriptError::Aborted.into(),
         }
     }
 }
 
-fn pack(args: &Args<'_>, run: &Run) -> mlua::Result<LuaString> {
+fn pack(args: &LuaArgs<'_>, run: &RunContext) -> mlua::Result<LuaString> {
     if args.len() == 0 {
-        return Err(argument(args.lua, 0, "MessagePack pack needs input."));
+        return Err(argument_error(args.lua, 0, "MessagePack pack needs input."));
     }
-    let mut packer = Packer { run, out: Vec::new() };
+    let mut packer = MsgpackEncoder { run, out: Vec::new() };
     for value in args.values() {
         let mut done = Ok(());
-        // SAFETY: the value is on top of the stack, where `value` wants it.
+        // SAFETY: the value is on top of the stack, as `value` requires.
         unsafe { args.lua.exec_raw::<()>(value, |state| done = packer.value(state, 0))? };
-        done.map_err(|fault| fault.error(args.lua))?;
+        done.map_err(|failure| failure.error(args.lua))?;
     }
     args.lua.create_string(packer.out)
 }
 
-struct Packer<'a> {
-    run: &'a Run,
+struct MsgpackEncoder<'a> {
+    run: &'a RunContext,
     out: Vec<u8>,
 }
 
-/// Whether a double is an integer that MessagePack can say.
-fn whole(number: f64) -> Option<i64> {
-    let whole = integer(number);
+/// The number as an integer, if it is exactly representable as one.
+fn exact_integer(number: f64) -> Option<i64> {
+    let whole = to_c_integer(number);
     (whole as f64 == number).then_some(whole)
 }
 
-impl Packer<'_> {
-    fn fits(&self, more: usize) -> Result<(), Fault> {
-        if self.out.len() + more > self.run.size_max { Err(Fault::Memory) } else { Ok(()) }
+impl MsgpackEncoder<'_> {
+    fn check_size(&self, more: usize) -> Result<(), MsgpackError> {
+        if self.out.len() + more > self.run.memory_max { Err(MsgpackError::Memory) } else { Ok(()) }
     }
 
-    /// Writes the value on top of the stack, which lies in `depth` tables, and pops it.
+    /// Writes the value on top of the stack, at nesting level `depth`, and pops it.
     ///
     /// # Safety
     ///
-    /// `state` has a value on top, and is in a call that catches what Lua throws.
-    unsafe fn value(&mut self, state: *mut lua_State, depth: usize) -> Result<(), Fault> {
-        self.run.step().map_err(|_| Fault::Over)?;
+    /// `state` has a value on top and is inside a protected call.
+    unsafe fn value(&mut self, state: *mut lua_State, depth: usize) -> Result<(), MsgpackError> {
+        self.run.step().map_err(|_| MsgpackError::Aborted)?;
         unsafe {
             match ffi::lua_type(state, -1) {
                 ffi::LUA_TSTRING => self.string(string(state, -1))?,
@@ -100,7 +100,7 @@ impl Packer<'_> {
                 }
                 ffi::LUA_TNUMBER => {
                     let number = ffi::lua_tonumber(state, -1);
-                    match whole(number) {
+                    match exact_integer(number) {
                         Some(number) => self.integer(number),
                         None => self.double(number),
                     }
@@ -113,8 +113,8 @@ impl Packer<'_> {
         Ok(())
     }
 
-    fn string(&mut self, text: &[u8]) -> Result<(), Fault> {
-        self.fits(text.len())?;
+    fn string(&mut self, text: &[u8]) -> Result<(), MsgpackError> {
+        self.check_size(text.len())?;
         match text.len() {
             len @ 0..32 => self.out.push(0xa0 | len as u8),
             len @ 32..0x100 => self.out.extend([0xd9, len as u8]),
@@ -124,7 +124,7 @@ impl Packer<'_> {
         Ok(())
     }
 
-    /// A count that takes two bytes behind `tag`, or four behind the next tag.
+    /// Writes a count as two bytes after `tag`, or as four bytes after the next tag.
     fn count(&mut self, count: usize, tag: u8) {
         if let Ok(count) = u16::try_from(count) {
             self.out.push(tag);
@@ -146,7 +146,7 @@ impl Packer<'_> {
         }
     }
 
-    /// An integer in as few bytes as hold it.
+    /// Writes an integer in its shortest encoding.
     fn integer(&mut self, number: i64) {
         let (tag, size) = match number {
             -32..0x80 => return self.out.push(number as u8),
@@ -163,10 +163,10 @@ impl Packer<'_> {
         self.out.extend_from_slice(&number.to_be_bytes()[8 - size..]);
     }
 
-    unsafe fn table(&mut self, state: *mut lua_State, depth: usize) -> Result<(), Fault> {
-        self.fits(0)?;
+    unsafe fn table(&mut self, state: *mut lua_State, depth: usize) -> Result<(), MsgpackError> {
+        self.check_size(0)?;
         if unsafe { ffi::lua_checkstack(state, 4) } == 0 {
-            return Err(Fault::Stack);
+            return Err(MsgpackError::Stack);
         }
         let (count, is_array) = unsafe { self.shape(state)? };
         let (few, many) = if is_array { (0x90, 0xdc) } else { (0x80, 0xde) };
@@ -195,14 +195,14 @@ impl Packer<'_> {
         Ok(())
     }
 
-    /// How many pairs the table on top has, and whether their keys are 1 up to that.
-    unsafe fn shape(&self, state: *mut lua_State) -> Result<(usize, bool), Fault> {
+    /// The number of pairs in the table on top, and whether its keys are exactly 1 to that number.
+    unsafe fn shape(&self, state: *mut lua_State) -> Result<(usize, bool), MsgpackError> {
         let (mut count, mut max, mut is_array) = (0usize, 0.0f64, true);
         unsafe {
             ffi::lua_pushnil(state);
             while ffi::lua_next(state, -2) != 0 {
                 pop(state);
-                self.run.step().map_err(|_| Fault::Over)?;
+                self.run.step().map_err(|_| MsgpackError::Aborted)?;
                 count += 1;
                 let is_number = ffi::lua_type(state, -1) == ffi::LUA_TNUMBER;
                 let key = if is_number { ffi::lua_tonumber(state, -1) } else { 0.0 };
@@ -214,21 +214,21 @@ impl Packer<'_> {
     }
 }
 
-struct Unpacker<'a> {
+struct MsgpackDecoder<'a> {
     lua: &'a Lua,
-    run: &'a Run,
+    run: &'a RunContext,
     rest: &'a [u8],
 }
 
-impl<'a> Unpacker<'a> {
-    fn take(&mut self, size: usize) -> Result<&'a [u8], Fault> {
-        let (taken, rest) = self.rest.split_at_checked(size).ok_or(Fault::Short)?;
+impl<'a> MsgpackDecoder<'a> {
+    fn take(&mut self, size: usize) -> Result<&'a [u8], MsgpackError> {
+        let (taken, rest) = self.rest.split_at_checked(size).ok_or(MsgpackError::Truncated)?;
         self.rest = rest;
         Ok(taken)
     }
 
     /// An unsigned number of `size` bytes.
-    fn number(&mut self, size: usize) -> Result<u64, Fault> {
+    fn number(&mut self, size: usize) -> Result<u64, MsgpackError> {
         Ok(self.take(size)?.iter().fold(0, |number, &byte| number << 8 | u64::from(byte)))
     }
 
@@ -236,9 +236,9 @@ impl<'a> Unpacker<'a> {
     ///
     /// # Safety
     ///
-    /// `state` is Lua's, with the bound on its memory lifted.
-    unsafe fn value(&mut self, state: *mut lua_State, depth: usize) -> Result<(), Fault> {
-        self.run.step().map_err(|_| Fault::Over)?;
+    /// `state` is a valid Lua state with its memory limit lifted.
+    unsafe fn value(&mut self, state: *mut lua_State, depth: usize) -> Result<(), MsgpackError> {
+        self.run.step().map_err(|_| MsgpackError::Aborted)?;
         let tag = self.take(1)?[0];
         let number = match tag {
             0x00..0x80 => f64::from(tag),
@@ -252,14 +252,19 @@ impl<'a> Unpacker<'a> {
                 ((self.number(size)? << unused) as i64 >> unused) as f64
             }
             0xe0.. => f64::from(tag as i8),
-            _ => return unsafe { self.other(state, tag, depth) },
+            _ => return unsafe { self.non_number(state, tag, depth) },
         };
         unsafe { ffi::lua_pushnumber(state, number) };
         Ok(())
     }
 
-    /// Pushes what is no number.
-    unsafe fn other(&mut self, state: *mut lua_State, tag: u8, depth: usize) -> Result<(), Fault> {
+    /// Pushes a value that is not a number.
+    unsafe fn non_number(
+        &mut self,
+        state: *mut lua_State,
+        tag: u8,
+        depth: usize,
+    ) -> Result<(), MsgpackError> {
         let (size, is_map) = match tag {
             0x80..0x90 => (u64::from(tag & 15), true),
             0x90..0xa0 => (u64::from(tag & 15), false),
@@ -282,21 +287,21 @@ impl<'a> Unpacker<'a> {
                 unsafe { push_string(state, text) };
                 return Ok(());
             }
-            _ => return Err(Fault::Format),
+            _ => return Err(MsgpackError::Format),
         };
         if depth == UNPACK_DEPTH_MAX || unsafe { ffi::lua_checkstack(state, 4) } == 0 {
-            return Err(Fault::Stack);
+            return Err(MsgpackError::Stack);
         }
-        self.run.has_room(self.lua).map_err(|_| Fault::Memory)?;
+        self.run.check_memory(self.lua).map_err(|_| MsgpackError::Memory)?;
         unsafe {
             ffi::lua_createtable(state, 0, 0);
             for index in 1..=size {
                 if is_map {
                     self.value(state, depth + 1)?;
                     match ffi::lua_type(state, -1) {
-                        ffi::LUA_TNIL => return Err(Fault::Key("table index is nil")),
+                        ffi::LUA_TNIL => return Err(MsgpackError::Key("table index is nil")),
                         ffi::LUA_TNUMBER if ffi::lua_tonumber(state, -1).is_nan() => {
-                            return Err(Fault::Key("table index is NaN"));
+                            return Err(MsgpackError::Key("table index is NaN"));
                         }
                         _ => {}
                     }
@@ -311,33 +316,38 @@ impl<'a> Unpacker<'a> {
     }
 }
 
-/// Reads up to `limit` values from `offset` on. With neither, reads all, and answers only them;
-/// else the next offset comes first, -1 at the end.
-fn unpack(args: &Args<'_>, run: &Run, limit: i64, offset: i64) -> mlua::Result<MultiValue> {
+/// Decodes up to `limit` values starting at `offset`. If both are 0, decodes all values and returns
+/// only them. Otherwise the first result is the next offset, or -1 at the end.
+fn unpack(
+    args: &LuaArgs<'_>,
+    run: &RunContext,
+    limit: i64,
+    offset: i64,
+) -> mlua::Result<MultiValue> {
     let reads_all = limit == 0 && offset == 0;
     let text = args.string(1)?;
     let text = text.as_bytes();
     if offset < 0 || limit < 0 {
         let len = text.len();
         let text = format!("Invalid request to unpack with offset of {offset} and limit of {len}.");
-        return Err(error(args.lua, text));
+        return Err(lua_error(args.lua, text));
     }
     let rest = usize::try_from(offset).ok().and_then(|offset| text.get(offset..));
     let rest = rest.ok_or_else(|| {
         let len = text.len();
-        error(args.lua, format!("Start offset {offset} greater than input length {len}."))
+        lua_error(args.lua, format!("Start offset {offset} greater than input length {len}."))
     })?;
-    let mut unpacker = Unpacker { lua: args.lua, run, rest };
+    let mut unpacker = MsgpackDecoder { lua: args.lua, run, rest };
     let mut found = Vec::new();
     while !unpacker.rest.is_empty() && (reads_all || found.len() < limit as usize) {
         if found.len() == RESULTS_MAX {
-            return Err(Fault::Stack.error(args.lua));
+            return Err(MsgpackError::Stack.error(args.lua));
         }
         let mut done = Ok(());
-        // SAFETY: the bound on Lua's memory is lifted, and keys that a table refuses are refused
-        // before: nothing can throw.
+        // SAFETY: Lua's memory limit is lifted and invalid table keys are rejected beforehand, so
+        // nothing can throw.
         let value = unsafe { args.lua.exec_raw((), |state| done = unpacker.value(state, 0))? };
-        done.map_err(|fault| fault.error(args.lua))?;
+        done.map_err(|failure| failure.error(args.lua))?;
         found.push(value);
     }
     if !reads_all {
@@ -348,19 +358,20 @@ fn unpack(args: &Args<'_>, run: &Run, limit: i64, offset: i64) -> mlua::Result<M
     Ok(MultiValue::from_vec(found))
 }
 
-/// The table.
-pub(in crate::script) fn table(lua: &Lua, run: &Rc<Run>) -> mlua::Result<Table> {
+/// Builds the library table.
+pub(in crate::script) fn table(lua: &Lua, run: &Rc<RunContext>) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     let of = Rc::clone(run);
-    table.raw_set("pack", function(lua, move |args| pack(args, &of))?)?;
+    table.raw_set("pack", lua_function(lua, move |args| pack(args, &of))?)?;
     let of = Rc::clone(run);
-    table.raw_set("unpack", function(lua, move |args| unpack(args, &of, 0, 0))?)?;
+    table.raw_set("unpack", lua_function(lua, move |args| unpack(args, &of, 0, 0))?)?;
     let of = Rc::clone(run);
-    let one = move |args: &Args<'_>| unpack(args, &of, 1, args.integer_or(2, 0)?);
-    table.raw_set("unpack_one", function(lua, one)?)?;
+    let one = move |args: &LuaArgs<'_>| unpack(args, &of, 1, args.integer_or(2, 0)?);
+    table.raw_set("unpack_one", lua_function(lua, one)?)?;
     let of = Rc::clone(run);
-    let some = move |args: &Args<'_>| unpack(args, &of, args.integer(2)?, args.integer_or(3, 0)?);
-    table.raw_set("unpack_limit", function(lua, some)?)?;
+    let some =
+        move |args: &LuaArgs<'_>| unpack(args, &of, args.integer(2)?, args.integer_or(3, 0)?);
+    table.raw_set("unpack_limit", lua_function(lua, some)?)?;
     for (name, text) in [
         ("_NAME", "cmsgpack"),
         ("_VERSION", "lua-cmsgpack 0.4.0"),

@@ -1,46 +1,46 @@
-//! Numbers as C's library prints and reads them, which is what scripts see.
+//! Number formatting and parsing that match the C library, whose behaviour scripts can observe.
 
 use smallvec::SmallVec;
 
-/// The text of a number; `%.17g` needs no more.
-pub(in crate::script) type Text = SmallVec<[u8; 32]>;
+/// The text of a number; large enough for `%.17g`.
+pub(in crate::script) type NumberText = SmallVec<[u8; 32]>;
 
-/// The digits with which Lua itself prints a number.
+/// The precision with which Lua prints a number.
 pub(in crate::script) const LUA_DIGITS: usize = 14;
 
-/// The digits with which every double reads back as the same double.
+/// The precision with which every double round-trips.
 pub(in crate::script) const ALL_DIGITS: usize = 17;
 
 /// What `printf("%.*g", digits, number)` writes; `digits` is at least 1.
-pub(in crate::script) fn text(number: f64, digits: usize) -> Text {
+pub(in crate::script) fn format_g(number: f64, digits: usize) -> NumberText {
     if number.is_nan() {
-        return Text::from_slice(if number.is_sign_negative() { b"-nan" } else { b"nan" });
+        return NumberText::from_slice(if number.is_sign_negative() { b"-nan" } else { b"nan" });
     }
     if number.is_infinite() {
-        return Text::from_slice(if number > 0.0 { b"inf" } else { b"-inf" });
+        return NumberText::from_slice(if number > 0.0 { b"inf" } else { b"-inf" });
     }
     if number.fract() == 0.0
         && number.abs() < 1e14
         && digits >= LUA_DIGITS
         && !is_minus_zero(number)
     {
-        return Text::from_slice(itoa::Buffer::new().format(number as i64).as_bytes());
+        return NumberText::from_slice(itoa::Buffer::new().format(number as i64).as_bytes());
     }
     let scientific = format!("{number:.*e}", digits - 1);
     let (mantissa, exponent) = scientific.split_once('e').expect("the form has an exponent");
     let exponent: i32 = exponent.parse().expect("an exponent is a number");
-    let mut text = Text::new();
+    let mut text = NumberText::new();
     let is_negative = mantissa.starts_with('-');
     if is_negative {
         text.push(b'-');
     }
     let all: SmallVec<[u8; 24]> = mantissa.bytes().filter(u8::is_ascii_digit).collect();
     let end = all.iter().rposition(|&digit| digit != b'0').map_or(1, |last| last + 1);
-    let kept = &all[..end];
+    let significant = &all[..end];
     if exponent < -4 || exponent >= digits as i32 {
-        with_exponent(&mut text, kept, exponent);
+        write_scientific(&mut text, significant, exponent);
     } else {
-        plain(&mut text, kept, exponent);
+        write_fixed(&mut text, significant, exponent);
     }
     text
 }
@@ -50,7 +50,7 @@ fn is_minus_zero(number: f64) -> bool {
 }
 
 /// Writes `digits` as `d.ddde+xx`.
-fn with_exponent(text: &mut Text, digits: &[u8], exponent: i32) {
+fn write_scientific(text: &mut NumberText, digits: &[u8], exponent: i32) {
     text.push(digits[0]);
     if digits.len() > 1 {
         text.push(b'.');
@@ -58,15 +58,15 @@ fn with_exponent(text: &mut Text, digits: &[u8], exponent: i32) {
     }
     text.push(b'e');
     text.push(if exponent < 0 { b'-' } else { b'+' });
-    let size = exponent.unsigned_abs();
-    if size < 10 {
+    let magnitude = exponent.unsigned_abs();
+    if magnitude < 10 {
         text.push(b'0');
     }
-    text.extend_from_slice(itoa::Buffer::new().format(size).as_bytes());
+    text.extend_from_slice(itoa::Buffer::new().format(magnitude).as_bytes());
 }
 
-/// Writes `digits`, the first of which stands for 10^`exponent`, without an exponent.
-fn plain(text: &mut Text, digits: &[u8], exponent: i32) {
+/// Writes `digits` in fixed notation; the first digit has the weight 10^`exponent`.
+fn write_fixed(text: &mut NumberText, digits: &[u8], exponent: i32) {
     if exponent < 0 {
         text.extend_from_slice(b"0.");
         text.extend(std::iter::repeat_n(b'0', (-exponent - 1) as usize));
@@ -84,40 +84,41 @@ fn plain(text: &mut Text, digits: &[u8], exponent: i32) {
     }
 }
 
-/// A double as C casts it to a 64-bit integer on the machines that Redis runs on: the fraction is
-/// cut off, and what does not fit is the smallest integer.
-pub(in crate::script) fn integer(number: f64) -> i64 {
+/// Casts a double to a 64-bit integer as C does on x86-64: the fraction is truncated, and an
+/// out-of-range value gives the minimum integer.
+pub(in crate::script) fn to_c_integer(number: f64) -> i64 {
     const LIMIT: f64 = 9_223_372_036_854_775_808.0;
     if (-LIMIT..LIMIT).contains(&number) { number as i64 } else { i64::MIN }
 }
 
-/// The number that `strtod` reads at the front of `text`, and the bytes it took; 0 bytes if there
-/// is none. Leading white space is not skipped.
-pub(in crate::script) fn read(text: &[u8]) -> (f64, usize) {
+/// Parses a number at the front of `format_g` like `strtod`. Returns it and the number of bytes
+/// consumed, which is 0 if there is none. Leading whitespace is not skipped.
+pub(in crate::script) fn strtod(text: &[u8]) -> (f64, usize) {
     let sign = usize::from(matches!(text.first(), Some(b'+' | b'-')));
     let is_negative = text.first() == Some(&b'-');
-    let (size, taken) = read_unsigned(&text[sign..]);
-    if taken == 0 {
+    let (magnitude, consumed) = read_unsigned(&text[sign..]);
+    if consumed == 0 {
         return (0.0, 0);
     }
-    (if is_negative { -size } else { size }, sign + taken)
+    (if is_negative { -magnitude } else { magnitude }, sign + consumed)
 }
 
 fn read_unsigned(text: &[u8]) -> (f64, usize) {
-    let says = |word: &[u8]| text.get(..word.len()).is_some_and(|t| t.eq_ignore_ascii_case(word));
-    if says(b"infinity") {
+    let starts_with =
+        |word: &[u8]| text.get(..word.len()).is_some_and(|t| t.eq_ignore_ascii_case(word));
+    if starts_with(b"infinity") {
         return (f64::INFINITY, 8);
     }
-    if says(b"inf") {
+    if starts_with(b"inf") {
         return (f64::INFINITY, 3);
     }
-    if says(b"nan") {
+    if starts_with(b"nan") {
         return (f64::NAN, 3);
     }
-    if says(b"0x") {
-        let (number, taken) = read_hexadecimal(&text[2..]);
+    if starts_with(b"0x") {
+        let (number, consumed) = read_hexadecimal(&text[2..]);
         // "0x" alone is a zero, followed by a letter.
-        return if taken == 0 { (0.0, 1) } else { (number, 2 + taken) };
+        return if consumed == 0 { (0.0, 1) } else { (number, 2 + consumed) };
     }
     let digits = |from: usize| text[from..].iter().take_while(|byte| byte.is_ascii_digit()).count();
     let whole = digits(0);
@@ -143,7 +144,7 @@ fn read_unsigned(text: &[u8]) -> (f64, usize) {
     (number.unwrap_or(0.0), end)
 }
 
-/// Reads what stands behind `0x`: digits, perhaps with a point, perhaps an exponent of two.
+/// Parses what follows `0x`: hex digits with an optional point and binary exponent.
 fn read_hexadecimal(text: &[u8]) -> (f64, usize) {
     let (mut number, mut exponent, mut digits, mut end) = (0.0f64, 0i32, 0, 0);
     let mut has_point = false;
@@ -183,12 +184,12 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn prints(number: f64, digits: usize, expected: &str) {
-        assert_eq!(String::from_utf8_lossy(&text(number, digits)), expected, "{number:?}");
+    fn assert_formats(number: f64, digits: usize, expected: &str) {
+        assert_eq!(String::from_utf8_lossy(&format_g(number, digits)), expected, "{number:?}");
     }
 
     #[test]
-    fn numbers_are_printed_as_by_c() {
+    fn numbers_format_like_printf() {
         for (number, expected) in [
             (0.0, "0"),
             (-0.0, "-0"),
@@ -205,18 +206,18 @@ mod tests {
             (f64::INFINITY, "inf"),
             (f64::NEG_INFINITY, "-inf"),
         ] {
-            prints(number, LUA_DIGITS, expected);
+            assert_formats(number, LUA_DIGITS, expected);
         }
-        prints(0.1, ALL_DIGITS, "0.10000000000000001");
-        prints(1e15, ALL_DIGITS, "1000000000000000");
-        prints(1e17, ALL_DIGITS, "1e+17");
-        prints(12_345.0, 3, "1.23e+04");
-        prints(0.5, 1, "0.5");
+        assert_formats(0.1, ALL_DIGITS, "0.10000000000000001");
+        assert_formats(1e15, ALL_DIGITS, "1000000000000000");
+        assert_formats(1e17, ALL_DIGITS, "1e+17");
+        assert_formats(12_345.0, 3, "1.23e+04");
+        assert_formats(0.5, 1, "0.5");
     }
 
     #[test]
-    fn numbers_are_read_as_by_c() {
-        for (text, number, taken) in [
+    fn numbers_parse_like_strtod() {
+        for (text, number, consumed) in [
             ("12", 12.0, 2),
             ("-12.50x", -12.5, 6),
             ("+.5", 0.5, 3),
@@ -233,16 +234,16 @@ mod tests {
             ("", 0.0, 0),
             ("e5", 0.0, 0),
         ] {
-            assert_eq!(read(text.as_bytes()), (number, taken), "{text}");
+            assert_eq!(strtod(text.as_bytes()), (number, consumed), "{text}");
         }
-        assert!(read(b"nan").0.is_nan());
+        assert!(strtod(b"nan").0.is_nan());
     }
 
     #[test]
-    fn what_does_not_fit_is_the_smallest_integer() {
-        assert_eq!(integer(3.99), 3);
-        assert_eq!(integer(-3.99), -3);
-        assert_eq!(integer(1e300), i64::MIN);
-        assert_eq!(integer(f64::NAN), i64::MIN);
+    fn out_of_range_cast_gives_min_integer() {
+        assert_eq!(to_c_integer(3.99), 3);
+        assert_eq!(to_c_integer(-3.99), -3);
+        assert_eq!(to_c_integer(1e300), i64::MIN);
+        assert_eq!(to_c_integer(f64::NAN), i64::MIN);
     }
 }

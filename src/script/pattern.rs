@@ -1,20 +1,21 @@
-//! Lua's patterns.
+//! Lua pattern matching.
 //!
-//! Lua's own matcher can recurse until the machine's stack ends, and can try for years without
-//! looking up. This one stops at a depth and asks now and then whether the script may go on.
+//! Lua's own matcher can overflow the native stack, and can backtrack indefinitely without being
+//! interruptible. This one limits its depth and polls periodically for a kill.
 //!
 //! A pattern ends at its first zero byte, as in Lua 5.1.
 
 use mlua::{Lua, Value};
 use smallvec::SmallVec;
 
-use super::run::Run;
-use super::thrown::error;
+use super::run::RunContext;
+use super::thrown::lua_error;
 
-/// Most captures of a pattern.
+/// Maximum number of captures in a pattern.
 const CAPTURES_MAX: usize = 32;
 
-/// How deep a match may recurse: a level for every capture, `*`, `+`, `-` and `?` on the way.
+/// Maximum recursion depth of a match: one level for each capture, `*`, `+`, `-` and `?` on the
+/// path.
 const DEPTH_MAX: usize = 1000;
 
 const ESCAPE: u8 = b'%';
@@ -22,44 +23,44 @@ const ESCAPE: u8 = b'%';
 #[derive(Clone, Copy, Debug)]
 struct Capture {
     start: usize,
-    len: Len,
+    len: CaptureLen,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Len {
-    /// Its end is not reached.
+enum CaptureLen {
+    /// The capture is not closed yet.
     Open,
-    /// `()`: it says where it is.
+    /// `()`: a position capture.
     Position,
     Bytes(usize),
 }
 
-/// A pattern at work on a text.
-pub(in crate::script) struct Matcher<'a> {
+/// The state of matching one pattern against one text.
+pub(in crate::script) struct PatternMatcher<'a> {
     lua: &'a Lua,
-    run: &'a Run,
+    run: &'a RunContext,
     text: &'a [u8],
     pattern: &'a [u8],
     captures: SmallVec<[Capture; 4]>,
     depth: usize,
 }
 
-type Matched = mlua::Result<Option<usize>>;
+type MatchResult = mlua::Result<Option<usize>>;
 
-impl<'a> Matcher<'a> {
-    /// A matcher of `pattern`, which has no anchor.
+impl<'a> PatternMatcher<'a> {
+    /// Creates a matcher. `pattern` has had its anchor removed.
     pub(in crate::script) fn new(
         lua: &'a Lua,
-        run: &'a Run,
+        run: &'a RunContext,
         text: &'a [u8],
         pattern: &'a [u8],
-    ) -> Matcher<'a> {
+    ) -> PatternMatcher<'a> {
         let pattern = super::caught::until_nul(pattern);
-        Matcher { lua, run, text, pattern, captures: SmallVec::new(), depth: 0 }
+        PatternMatcher { lua, run, text, pattern, captures: SmallVec::new(), depth: 0 }
     }
 
-    /// Where a match that begins at `at` ends.
-    pub(in crate::script) fn match_at(&mut self, at: usize) -> Matched {
+    /// The end of the match that starts at `at`, if there is one.
+    pub(in crate::script) fn match_at(&mut self, at: usize) -> MatchResult {
         self.captures.clear();
         self.depth = 0;
         self.matches(at, 0)
@@ -67,17 +68,17 @@ impl<'a> Matcher<'a> {
 
     #[cold]
     fn error(&self, text: &str) -> mlua::Error {
-        error(self.lua, text)
+        lua_error(self.lua, text)
     }
 
-    /// The pattern's byte, or zero behind its end.
+    /// The pattern's byte, or zero past its end.
     #[inline]
-    fn at(&self, place: usize) -> u8 {
-        self.pattern.get(place).copied().unwrap_or(0)
+    fn at(&self, index: usize) -> u8 {
+        self.pattern.get(index).copied().unwrap_or(0)
     }
 
-    /// Matches the pattern from `p` on at `s`, one level deeper.
-    fn deeper(&mut self, s: usize, p: usize) -> Matched {
+    /// Matches the pattern from `p` against the text from `s`, one level deeper.
+    fn recurse(&mut self, s: usize, p: usize) -> MatchResult {
         if self.depth == DEPTH_MAX {
             return Err(self.error("pattern too complex"));
         }
@@ -87,18 +88,20 @@ impl<'a> Matcher<'a> {
         end
     }
 
-    fn matches(&mut self, mut s: usize, mut p: usize) -> Matched {
+    fn matches(&mut self, mut s: usize, mut p: usize) -> MatchResult {
         loop {
             self.run.step()?;
             match self.at(p) {
                 0 => return Ok(Some(s)),
-                b'(' if self.at(p + 1) == b')' => return self.open(s, p + 2, Len::Position),
-                b'(' => return self.open(s, p + 1, Len::Open),
-                b')' => return self.close(s, p + 1),
+                b'(' if self.at(p + 1) == b')' => {
+                    return self.open_capture(s, p + 2, CaptureLen::Position);
+                }
+                b'(' => return self.open_capture(s, p + 1, CaptureLen::Open),
+                b')' => return self.close_capture(s, p + 1),
                 b'$' if self.at(p + 1) == 0 => {
                     return Ok((s == self.text.len()).then_some(s));
                 }
-                ESCAPE if self.at(p + 1) == b'b' => match self.balanced(s, p + 2)? {
+                ESCAPE if self.at(p + 1) == b'b' => match self.match_balanced(s, p + 2)? {
                     Some(end) => (s, p) = (end, p + 4),
                     None => return Ok(None),
                 },
@@ -116,24 +119,26 @@ impl<'a> Matcher<'a> {
                     p = end;
                 }
                 ESCAPE if self.at(p + 1).is_ascii_digit() => {
-                    match self.again(s, self.at(p + 1))? {
+                    match self.match_back_reference(s, self.at(p + 1))? {
                         Some(end) => (s, p) = (end, p + 2),
                         None => return Ok(None),
                     }
                 }
                 _ => {
                     let end = self.class_end(p)?;
-                    let is_one = s < self.text.len() && self.is_single(self.text[s], p, end);
+                    let is_one = s < self.text.len() && self.matches_single(self.text[s], p, end);
                     match self.at(end) {
                         b'?' => {
-                            if is_one && let Some(end) = self.deeper(s + 1, end + 1)? {
+                            if is_one && let Some(end) = self.recurse(s + 1, end + 1)? {
                                 return Ok(Some(end));
                             }
                             p = end + 1;
                         }
-                        b'*' => return self.most(s, p, end),
-                        b'+' => return if is_one { self.most(s + 1, p, end) } else { Ok(None) },
-                        b'-' => return self.least(s, p, end),
+                        b'*' => return self.match_greedy(s, p, end),
+                        b'+' => {
+                            return if is_one { self.match_greedy(s + 1, p, end) } else { Ok(None) };
+                        }
+                        b'-' => return self.match_lazy(s, p, end),
                         _ if is_one => (s, p) = (s + 1, end),
                         _ => return Ok(None),
                     }
@@ -149,7 +154,7 @@ impl<'a> Matcher<'a> {
             ESCAPE => Ok(p + 2),
             b'[' => {
                 let mut end = p + 1 + usize::from(self.at(p + 1) == b'^');
-                // The first byte of a set is one of it, even if it is `]`.
+                // The first byte of a set is a member, even if it is `]`.
                 loop {
                     match self.at(end) {
                         0 => return Err(self.error("malformed pattern (missing ']')")),
@@ -165,12 +170,12 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    fn is_single(&self, byte: u8, p: usize, end: usize) -> bool {
+    fn matches_single(&self, byte: u8, p: usize, end: usize) -> bool {
         match self.pattern[p] {
             b'.' => true,
             ESCAPE => is_of_class(byte, self.pattern[p + 1]),
             b'[' => self.in_set(byte, p, end - 1),
-            own => own == byte,
+            literal => literal == byte,
         }
     }
 
@@ -200,15 +205,15 @@ impl<'a> Matcher<'a> {
         is_inverse
     }
 
-    /// `*`: as many as there are, then fewer.
-    fn most(&mut self, s: usize, p: usize, end: usize) -> Matched {
+    /// `*`: takes as many as possible, then backtracks.
+    fn match_greedy(&mut self, s: usize, p: usize, end: usize) -> MatchResult {
         let mut count = 0;
-        while s + count < self.text.len() && self.is_single(self.text[s + count], p, end) {
+        while s + count < self.text.len() && self.matches_single(self.text[s + count], p, end) {
             count += 1;
             self.run.step()?;
         }
         loop {
-            if let Some(end) = self.deeper(s + count, end + 1)? {
+            if let Some(end) = self.recurse(s + count, end + 1)? {
                 return Ok(Some(end));
             }
             if count == 0 {
@@ -218,45 +223,45 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// `-`: as few as do.
-    fn least(&mut self, mut s: usize, p: usize, end: usize) -> Matched {
+    /// `-`: takes as few as possible.
+    fn match_lazy(&mut self, mut s: usize, p: usize, end: usize) -> MatchResult {
         loop {
-            if let Some(end) = self.deeper(s, end + 1)? {
+            if let Some(end) = self.recurse(s, end + 1)? {
                 return Ok(Some(end));
             }
-            if s == self.text.len() || !self.is_single(self.text[s], p, end) {
+            if s == self.text.len() || !self.matches_single(self.text[s], p, end) {
                 return Ok(None);
             }
             s += 1;
         }
     }
 
-    fn open(&mut self, s: usize, p: usize, len: Len) -> Matched {
+    fn open_capture(&mut self, s: usize, p: usize, len: CaptureLen) -> MatchResult {
         if self.captures.len() == CAPTURES_MAX {
             return Err(self.error("too many captures"));
         }
         let count = self.captures.len();
         self.captures.push(Capture { start: s, len });
-        let end = self.deeper(s, p)?;
+        let end = self.recurse(s, p)?;
         if end.is_none() {
             self.captures.truncate(count);
         }
         Ok(end)
     }
 
-    fn close(&mut self, s: usize, p: usize) -> Matched {
-        let open = self.captures.iter().rposition(|capture| capture.len == Len::Open);
+    fn close_capture(&mut self, s: usize, p: usize) -> MatchResult {
+        let open = self.captures.iter().rposition(|capture| capture.len == CaptureLen::Open);
         let open = open.ok_or_else(|| self.error("invalid pattern capture"))?;
-        self.captures[open].len = Len::Bytes(s - self.captures[open].start);
-        let end = self.deeper(s, p)?;
+        self.captures[open].len = CaptureLen::Bytes(s - self.captures[open].start);
+        let end = self.recurse(s, p)?;
         if end.is_none() {
-            self.captures[open].len = Len::Open;
+            self.captures[open].len = CaptureLen::Open;
         }
         Ok(end)
     }
 
     /// `%bxy`: from an x to the y that balances it.
-    fn balanced(&self, s: usize, p: usize) -> Matched {
+    fn match_balanced(&self, s: usize, p: usize) -> MatchResult {
         let (opens, closes) = (self.at(p), self.at(p + 1));
         if opens == 0 || closes == 0 {
             return Err(self.error("unbalanced pattern"));
@@ -279,16 +284,16 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    /// `%1`: what the first capture holds, once more.
-    fn again(&self, s: usize, digit: u8) -> Matched {
+    /// `%1` to `%9`: a back-reference to a capture.
+    fn match_back_reference(&self, s: usize, digit: u8) -> MatchResult {
         let capture = usize::from(digit).checked_sub(usize::from(b'1'));
         match capture.and_then(|capture| self.captures.get(capture)) {
-            Some(&Capture { start, len: Len::Bytes(len) }) => {
+            Some(&Capture { start, len: CaptureLen::Bytes(len) }) => {
                 let text = &self.text[start..start + len];
                 Ok(self.text[s..].starts_with(text).then_some(s + len))
             }
-            // A position has no bytes that could come again.
-            Some(Capture { len: Len::Position, .. }) => Ok(None),
+            // A position capture has no text to match.
+            Some(Capture { len: CaptureLen::Position, .. }) => Ok(None),
             _ => Err(self.error("invalid capture index")),
         }
     }
@@ -303,7 +308,7 @@ impl<'a> Matcher<'a> {
     }
 
     /// The captures, none if the pattern has none.
-    pub(in crate::script) fn own_captures(&self) -> mlua::Result<SmallVec<[Value; 4]>> {
+    pub(in crate::script) fn explicit_captures(&self) -> mlua::Result<SmallVec<[Value; 4]>> {
         (0..self.captures.len()).map(|index| self.capture(index, 0, 0)).collect()
     }
 
@@ -317,9 +322,11 @@ impl<'a> Matcher<'a> {
         let text = match self.captures.get(index) {
             None if index == 0 => &self.text[start..end],
             None => return Err(self.error("invalid capture index")),
-            Some(Capture { len: Len::Open, .. }) => return Err(self.error("unfinished capture")),
+            Some(Capture { len: CaptureLen::Open, .. }) => {
+                return Err(self.error("unfinished capture"));
+            }
             Some(capture) => match capture.len {
-                Len::Bytes(len) => &self.text[capture.start..capture.start + len],
+                CaptureLen::Bytes(len) => &self.text[capture.start..capture.start + len],
                 _ => return Ok(Value::Integer(capture.start as i64 + 1)),
             },
         };
@@ -327,9 +334,9 @@ impl<'a> Matcher<'a> {
     }
 }
 
-/// Whether `byte` is what `%class` means, in the C locale.
+/// Whether `byte` is in `%class`, in the C locale.
 fn is_of_class(byte: u8, class: u8) -> bool {
-    let is = match class.to_ascii_lowercase() {
+    let is_match = match class.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),
         b'c' => byte.is_ascii_control(),
         b'd' => byte.is_ascii_digit(),
@@ -342,5 +349,5 @@ fn is_of_class(byte: u8, class: u8) -> bool {
         b'z' => byte == 0,
         _ => return class == byte,
     };
-    is != class.is_ascii_uppercase()
+    is_match != class.is_ascii_uppercase()
 }

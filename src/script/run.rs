@@ -1,7 +1,7 @@
-//! The run that a thread is in: who answers its commands, and whether it is over.
+//! The context of the script run on the current thread: its host, and whether it was aborted.
 //!
-//! Lua's functions outlive every run, and who answers a script's commands lives only as long as one.
-//! So it is lent to the thread for that time.
+//! Lua functions outlive every run, but the host lives for only one. It is therefore put in a
+//! scoped thread-local for the duration of the run.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -10,113 +10,113 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use mlua::Lua;
 use scoped_tls_hkt::scoped_thread_local;
 
-use super::calls::{Access, Calls, Pulse};
-use super::thrown::{Failure, Thrown};
+use super::calls::{Interrupt, LuaHost, ScriptAccess};
+use super::thrown::{ScriptError, ScriptFailure};
 use crate::resp::reply::{Protocol, Reply};
 
-scoped_thread_local!(static mut CALLS: for<'a> &'a mut (dyn Calls + 'a));
-scoped_thread_local!(static RUN: Run);
+scoped_thread_local!(static mut CALLS: for<'a> &'a mut (dyn LuaHost + 'a));
+scoped_thread_local!(static RUN: RunContext);
 
-/// How many steps of long work in Rust go by between two pulses.
-const STEPS: u32 = 1 << 16;
+/// Number of steps of long-running Rust work between two interrupt polls.
+const STEPS_PER_POLL: u32 = 1 << 16;
 
-/// A reply's room is kept from one run to the next up to this size.
-const REPLY_KEPT: usize = 64 << 10;
+/// The reply buffer is retained between runs up to this capacity.
+const RETAINED_REPLY_MAX: usize = 64 << 10;
 
-/// What a state's functions share about the run they are in.
+/// Per-run state shared by the functions of one Lua state.
 #[derive(Debug)]
-pub(in crate::script) struct Run {
+pub(in crate::script) struct RunContext {
     /// What the script may do.
-    pub(in crate::script) access: Cell<Access>,
-    /// The protocol in which it wants replies.
+    pub(in crate::script) access: Cell<ScriptAccess>,
+    /// The protocol in which the script wants its commands' replies.
     pub(in crate::script) protocol: Cell<Protocol>,
-    /// Why it is over although it has not ended.
-    over: Cell<Option<Over>>,
-    /// The error that ended it.
-    pub(in crate::script) failure: RefCell<Option<Failure>>,
-    /// Where replies are written before they become values.
+    /// Why the run was aborted, if it was.
+    abort_reason: Cell<Option<AbortReason>>,
+    /// The error that ended the run.
+    pub(in crate::script) failure: RefCell<Option<ScriptFailure>>,
+    /// Buffer for command replies before they are converted to Lua values.
     pub(in crate::script) reply: RefCell<Reply>,
-    /// What panicked while Lua's frames were below.
+    /// A panic that was caught above Lua's frames, to be resumed after the run.
     pub(in crate::script) panic: RefCell<Option<Box<dyn Any + Send>>>,
-    /// Steps until the next pulse.
+    /// Steps until the next interrupt poll.
     steps: Cell<u32>,
     /// The state of `math.random`.
-    pub(in crate::script) chance: Cell<u64>,
-    /// Most bytes that Lua may hold, and that a function may gather outside.
-    pub(in crate::script) size_max: usize,
+    pub(in crate::script) rng: Cell<u64>,
+    /// Limit in bytes on Lua's memory, and on what a Rust function may buffer outside it.
+    pub(in crate::script) memory_max: usize,
 }
 
-/// Why a script is over that has not ended.
+/// Why a script was aborted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::script) enum Over {
-    /// Its caller said so.
+pub(in crate::script) enum AbortReason {
+    /// The host stopped it.
     Stopped,
-    /// Somebody killed it.
+    /// It was killed.
     Killed,
 }
 
-impl Run {
-    /// What a state shares whose functions may gather `size_max` bytes.
-    pub(in crate::script) fn new(size_max: usize) -> Run {
-        Run {
-            access: Cell::new(Access::All),
+impl RunContext {
+    /// Creates a context with a memory limit of `memory_max` bytes.
+    pub(in crate::script) fn new(memory_max: usize) -> RunContext {
+        RunContext {
+            access: Cell::new(ScriptAccess::All),
             protocol: Cell::new(Protocol::Resp2),
-            over: Cell::new(None),
+            abort_reason: Cell::new(None),
             failure: RefCell::new(None),
             reply: RefCell::default(),
             panic: RefCell::new(None),
-            steps: Cell::new(STEPS),
-            chance: Cell::new(0),
-            size_max,
+            steps: Cell::new(STEPS_PER_POLL),
+            rng: Cell::new(0),
+            memory_max,
         }
     }
 
-    /// Begins another run.
-    pub(in crate::script) fn begin(&self, access: Access, random: u64) {
+    /// Resets the context for a new run.
+    pub(in crate::script) fn begin(&self, access: ScriptAccess, random: u64) {
         let mut reply = self.reply.borrow_mut();
-        if reply.bytes.capacity() > REPLY_KEPT {
+        if reply.bytes.capacity() > RETAINED_REPLY_MAX {
             *reply = Reply::default();
         }
         self.access.set(access);
         self.protocol.set(Protocol::Resp2);
-        self.over.set(None);
+        self.abort_reason.set(None);
         self.failure.take();
-        self.chance.set(random);
+        self.rng.set(random);
     }
 
-    /// Why the run is over, if it is.
-    pub(in crate::script) fn over(&self) -> Option<Over> {
-        self.over.get()
+    /// Why the run was aborted, if it was.
+    pub(in crate::script) fn abort_reason(&self) -> Option<AbortReason> {
+        self.abort_reason.get()
     }
 
-    /// Ends the run: the error that does it, which nothing catches.
-    pub(in crate::script) fn end(&self, over: Over) -> mlua::Error {
-        if self.over.get().is_none() {
-            self.over.set(Some(over));
+    /// Aborts the run. Returns the error to throw, which scripts cannot catch.
+    pub(in crate::script) fn abort(&self, reason: AbortReason) -> mlua::Error {
+        if self.abort_reason.get().is_none() {
+            self.abort_reason.set(Some(reason));
         }
-        Thrown::Over.into()
+        ScriptError::Aborted.into()
     }
 
-    /// Asks whether the script may go on.
-    pub(in crate::script) fn pulse(&self) -> mlua::Result<()> {
-        if self.over.get().is_some() {
-            return Err(Thrown::Over.into());
+    /// Asks the host whether the script may continue.
+    pub(in crate::script) fn poll_interrupt(&self) -> mlua::Result<()> {
+        if self.abort_reason.get().is_some() {
+            return Err(ScriptError::Aborted.into());
         }
         if !CALLS.is_set() {
             return Ok(());
         }
-        // Frames of Lua may lie below, through which no panic can pass.
-        match catch_unwind(AssertUnwindSafe(|| CALLS.with(|calls| calls.pulse()))) {
-            Ok(Pulse::GoOn) => Ok(()),
-            Ok(Pulse::Kill) => Err(self.end(Over::Killed)),
+        // Lua frames may be on the stack, and a panic must not unwind through them.
+        match catch_unwind(AssertUnwindSafe(|| CALLS.with(|host| host.pulse()))) {
+            Ok(Interrupt::Continue) => Ok(()),
+            Ok(Interrupt::Kill) => Err(self.abort(AbortReason::Killed)),
             Err(panic) => {
                 *self.panic.borrow_mut() = Some(panic);
-                Err(self.end(Over::Stopped))
+                Err(self.abort(AbortReason::Stopped))
             }
         }
     }
 
-    /// Counts a step of long work, and asks now and then whether it may go on.
+    /// Counts a step of long-running work, and periodically polls for an interrupt.
     #[inline]
     pub(in crate::script) fn step(&self) -> mlua::Result<()> {
         let left = self.steps.get() - 1;
@@ -124,64 +124,67 @@ impl Run {
             self.steps.set(left);
             return Ok(());
         }
-        self.steps.set(STEPS);
-        self.pulse()
+        self.steps.set(STEPS_PER_POLL);
+        self.poll_interrupt()
     }
 
-    /// Refuses to go on while Lua holds more than it may.
-    pub(in crate::script) fn has_room(&self, lua: &Lua) -> mlua::Result<()> {
-        self.fits(lua.used_memory())
+    /// Fails if Lua's memory use exceeds the limit.
+    pub(in crate::script) fn check_memory(&self, lua: &Lua) -> mlua::Result<()> {
+        self.check_size(lua.used_memory())
     }
 
-    /// Refuses to gather more than `size_max` bytes.
+    /// Fails if `size` exceeds `memory_max`.
     #[inline]
-    pub(in crate::script) fn fits(&self, size: usize) -> mlua::Result<()> {
-        if size > self.size_max { Err(no_memory()) } else { Ok(()) }
+    pub(in crate::script) fn check_size(&self, size: usize) -> mlua::Result<()> {
+        if size > self.memory_max { Err(no_memory()) } else { Ok(()) }
     }
 }
 
-/// What Lua says when it gets no memory.
+/// Lua's out-of-memory message.
 pub(in crate::script) const NO_MEMORY: &str = "not enough memory";
 
 fn no_memory() -> mlua::Error {
     mlua::Error::MemoryError(NO_MEMORY.to_owned())
 }
 
-/// Lifts the bound on Lua's memory until it is dropped.
+/// Lifts Lua's memory limit until it is dropped.
 ///
-/// With a bound, each string and table that Rust makes may fail, and `mlua` makes it in a way that
-/// takes several times as long. So functions of ours work without, and only while a script's own
-/// code runs there is one. What they make is bounded by what they are given, or they ask
-/// [`Run::has_room`].
-pub(in crate::script) struct Unbounded<'a> {
+/// Under a limit, every string or table that Rust creates can fail, and `mlua` then uses a path
+/// that is several times slower. So the limit applies only while a script's own code runs. Our
+/// functions allocate an amount bounded by their input, or call [`RunContext::check_memory`].
+pub(in crate::script) struct UnlimitedMemoryGuard<'a> {
     lua: &'a Lua,
-    bound: usize,
+    saved_limit: usize,
 }
 
-impl Unbounded<'_> {
-    /// Lifts the bound of `lua`.
-    pub(in crate::script) fn new(lua: &Lua) -> Unbounded<'_> {
-        Unbounded { lua, bound: lua.set_memory_limit(0).unwrap_or_default() }
+impl UnlimitedMemoryGuard<'_> {
+    /// Lifts the limit of `lua`.
+    pub(in crate::script) fn new(lua: &Lua) -> UnlimitedMemoryGuard<'_> {
+        UnlimitedMemoryGuard { lua, saved_limit: lua.set_memory_limit(0).unwrap_or_default() }
     }
 }
 
-impl Drop for Unbounded<'_> {
+impl Drop for UnlimitedMemoryGuard<'_> {
     fn drop(&mut self) {
-        let _ = self.lua.set_memory_limit(self.bound);
+        let _ = self.lua.set_memory_limit(self.saved_limit);
     }
 }
 
-/// Lends `calls` and `run` to this thread while `work` is done.
-pub(in crate::script) fn lend<T>(run: &Run, calls: &mut dyn Calls, work: impl FnOnce() -> T) -> T {
-    let done = CALLS.set(calls, || RUN.set(run, work));
+/// Makes `host` and `run` current on this thread while `work` runs.
+pub(in crate::script) fn with_run<T>(
+    run: &RunContext,
+    host: &mut dyn LuaHost,
+    work: impl FnOnce() -> T,
+) -> T {
+    let result = CALLS.set(host, || RUN.set(run, work));
     if let Some(panic) = run.panic.take() {
         resume_unwind(panic);
     }
-    done
+    result
 }
 
-/// The run that this thread is in.
-pub(in crate::script) fn running() -> Option<*const Run> {
+/// The current run of this thread.
+pub(in crate::script) fn current_run() -> Option<*const RunContext> {
     RUN.is_set().then(|| RUN.with(std::ptr::from_ref))
 }
 
@@ -190,7 +193,7 @@ pub(in crate::script) fn is_running() -> bool {
     CALLS.is_set()
 }
 
-/// Hands whoever answers the running script to `ask`.
-pub(in crate::script) fn with<T>(ask: impl FnOnce(&mut dyn Calls) -> T) -> T {
-    CALLS.with(|calls| ask(calls))
+/// Calls `action` with the host of the running script.
+pub(in crate::script) fn with_host<T>(action: impl FnOnce(&mut dyn LuaHost) -> T) -> T {
+    CALLS.with(|host| action(host))
 }

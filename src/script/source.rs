@@ -1,38 +1,38 @@
-//! A script of EVAL's as data: its text, its name and what it declares.
+//! An EVAL script as data: its source, SHA-1 and flags.
 
 use std::hash::{Hash, Hasher};
 
 use bytes::Bytes;
 use sha1::{Digest as _, Sha1};
 
-use super::flags::{Flags, declared};
+use super::flags::{ScriptFlags, parse_shebang};
 
-/// A SHA-1: what scripts are called by.
+/// The SHA-1 that identifies a script.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Digest(pub [u8; 20]);
+pub struct ScriptSha(pub [u8; 20]);
 
-impl Hash for Digest {
+impl Hash for ScriptSha {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        let first = self.0.first_chunk().expect("a digest is longer");
+        let first = self.0.first_chunk().expect("a digest has more than 8 bytes");
         state.write_u64(u64::from_le_bytes(*first));
     }
 }
 
-impl Digest {
+impl ScriptSha {
     /// The digest of `text`.
-    pub fn of(text: &[u8]) -> Digest {
-        Digest(Sha1::digest(text).into())
+    pub fn of(text: &[u8]) -> ScriptSha {
+        ScriptSha(Sha1::digest(text).into())
     }
 
-    /// The digest that 40 hexadecimal digits say, as EVALSHA is given it.
-    pub fn parse(digits: &[u8]) -> Option<Digest> {
+    /// Parses 40 hexadecimal digits, as given to EVALSHA.
+    pub fn parse(digits: &[u8]) -> Option<ScriptSha> {
         let digits: &[u8; 40] = digits.try_into().ok()?;
         let digit = |digit: u8| char::from(digit).to_digit(16);
         let mut bytes = [0; 20];
         for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
             *byte = (digit(pair[0])? << 4 | digit(pair[1])?) as u8;
         }
-        Some(Digest(bytes))
+        Some(ScriptSha(bytes))
     }
 
     /// Its 40 hexadecimal digits, in lower case.
@@ -43,30 +43,30 @@ impl Digest {
     }
 }
 
-/// A script.
+/// The source of a script.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Script {
-    /// What it is called by.
-    pub digest: Digest,
-    /// What it declares.
-    pub flags: Flags,
-    /// All of its text.
+pub struct ScriptSource {
+    /// Its SHA-1.
+    pub digest: ScriptSha,
+    /// Its declared flags.
+    pub flags: ScriptFlags,
+    /// Its full source text.
     pub text: Bytes,
-    /// Where its code begins, behind a first line that declares something.
-    code_at: usize,
+    /// Offset of the code, after any shebang line.
+    code_offset: usize,
 }
 
-impl Script {
-    /// The script of `text`, or the error reply's text if its first line is wrong.
-    pub fn new(text: Bytes) -> Result<Script, String> {
-        let (flags, code) = declared(&text).map_err(|what| format!("ERR {what}"))?;
-        let code_at = text.len() - code.len();
-        Ok(Script { digest: Digest::of(&text), flags, text, code_at })
+impl ScriptSource {
+    /// Parses a script. If its shebang line is invalid, the error is the reply text.
+    pub fn new(text: Bytes) -> Result<ScriptSource, String> {
+        let (flags, code) = parse_shebang(&text).map_err(|what| format!("ERR {what}"))?;
+        let code_offset = text.len() - code.len();
+        Ok(ScriptSource { digest: ScriptSha::of(&text), flags, text, code_offset })
     }
 
     /// Its code.
     pub(in crate::script) fn code(&self) -> &[u8] {
-        &self.text[self.code_at..]
+        &self.text[self.code_offset..]
     }
 }
 
@@ -75,11 +75,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn digests_are_read_in_either_case() {
-        let digest = Digest::of(b"return 1");
+    fn sha_parses_in_either_case() {
+        let digest = ScriptSha::of(b"return 1");
         assert_eq!(digest.text(), "e0e1f9fabfc9d4800c877a703b823ac0578ff8db");
-        assert_eq!(Digest::parse(digest.text().to_uppercase().as_bytes()), Some(digest));
-        assert_eq!(Digest::parse(b"e0e1"), None);
-        assert_eq!(Digest::parse(&[b'g'; 40]), None);
+        assert_eq!(ScriptSha::parse(digest.text().to_uppercase().as_bytes()), Some(digest));
+        assert_eq!(ScriptSha::parse(b"e0e1"), None);
+        assert_eq!(ScriptSha::parse(&[b'g'; 40]), None);
     }
 }

@@ -1,10 +1,11 @@
-//! Strings on Lua's own stack, for code that works there: what a command says and answers, replies,
-//! JSON. By way of `mlua`'s values each item costs a thousand instructions, and such code sees many.
+//! Raw Lua stack access for hot paths: command arguments, replies and JSON. Going through `mlua`
+//! values costs about a thousand instructions per item, and these paths handle many items.
 //!
-//! **Lua throws by jumping over frames, and what lives in them is never dropped.** So that code either
-//! holds plain values while it asks Lua for anything, or asks only for what cannot fail: it works with
-//! the bound on Lua's memory lifted ([`Unbounded`](super::run::Unbounded)), and uses no keys that a
-//! table refuses. A panic must not pass through Lua's frames either.
+//! **Lua throws with `longjmp`, which skips destructors.** Code that uses the raw stack must
+//! therefore either hold only values that need no drop while it calls Lua, or make only calls that
+//! cannot fail: with the memory limit lifted
+//! ([`UnlimitedMemoryGuard`](super::run::UnlimitedMemoryGuard)) and no invalid table keys. A panic
+//! must not unwind through Lua's frames either.
 #![allow(unsafe_code)]
 
 use std::ffi::{c_char, c_int};
@@ -38,7 +39,7 @@ pub(in crate::script) unsafe fn push_string(state: *mut lua_State, bytes: &[u8])
 ///
 /// # Safety
 ///
-/// There is one.
+/// The stack is not empty.
 pub(in crate::script) unsafe fn pop(state: *mut lua_State) {
     unsafe { ffi::lua_settop(state, -2) };
 }

@@ -1,11 +1,12 @@
-//! One thread's Lua: its libraries, and what scripts see of them.
+//! One thread's Lua sandbox: its libraries, and the view that scripts have of them.
 //!
-//! Scripts may change nothing that the next one sees. Redis's Lua has tables that cannot be written;
-//! plain Lua has not, so scripts get empty tables that show the real ones and refuse writes.
+//! A script must not change anything that the next one sees. Redis's Lua has read-only tables but
+//! stock Lua does not, so scripts get empty proxy tables that read through to the real ones and
+//! reject writes.
 //!
 //! ```text
-//! a script's globals ──► what there is ──► an error: "nonexistent global variable"
-//!      (empty)           string ──► (empty) ──► find, format, …
+//! a script's globals ──► real globals ──► an error: "nonexistent global variable"
+//!      (proxy)           string ──► (proxy) ──► find, format, …
 //! ```
 
 use std::rc::Rc;
@@ -16,45 +17,45 @@ use mlua::{
 
 use smallvec::SmallVec;
 
-use super::api::{Where, redis};
-use super::args::{Args, function};
+use super::api::{SandboxKind, redis_table};
+use super::args::{LuaArgs, lua_function};
 use super::base::{compile, install, natives};
 use super::caught::until_nul;
-use super::library::{Register, register};
-use super::run::Run;
-use super::thrown::{PRELUDE, error};
+use super::library::{FunctionRegistry, register_function};
+use super::run::RunContext;
+use super::thrown::{PRELUDE, lua_error};
 use super::{bits, chance, json, msgpack, strings, structs};
 
-/// How many of Lua's instructions go by between two pulses: some tens of microseconds.
-const INSTRUCTIONS: u32 = 20_000;
+/// Number of Lua instructions between two interrupt polls: some tens of microseconds.
+const INSTRUCTIONS_PER_POLL: u32 = 20_000;
 
 /// A Lua state with everything that scripts need.
 #[derive(Debug)]
-pub(in crate::script) struct State {
+pub(in crate::script) struct LuaSandbox {
     pub(in crate::script) lua: Lua,
-    pub(in crate::script) run: Rc<Run>,
-    /// The globals of EVAL's scripts, as they see them.
+    pub(in crate::script) run: Rc<RunContext>,
+    /// The read-only proxy of the globals of EVAL scripts.
     pub(in crate::script) eval: Table,
-    /// The same, as they are: KEYS and ARGV are put here.
+    /// The real table behind that proxy. KEYS and ARGV are set here.
     eval_real: Table,
-    /// The globals of libraries, as their functions see them.
+    /// The read-only proxy of the globals of library functions.
     pub(in crate::script) functions: Table,
-    /// What says what `functions` shows.
-    functions_shown: Table,
+    /// The metatable of `functions`, which selects the real table behind it.
+    functions_metatable: Table,
     functions_real: Table,
-    /// What a library registers while it is loaded.
-    pub(in crate::script) register: Register,
+    /// Collects the functions that a library registers while it is loaded.
+    pub(in crate::script) registry: FunctionRegistry,
     loading_real: Table,
     names: [LuaString; 2],
-    /// Lua's own `xpcall`, and what notes the error that ends a script.
+    /// Lua's own `xpcall`, and the message handler that records the error that ends a script.
     xpcall: Function,
-    note: Function,
-    /// Makes a function without arguments of a library's function and its two.
+    error_handler: Function,
+    /// Binds a library function to its two arguments, giving a function without arguments.
     bind: Function,
 }
 
-/// A table of strings. Those that are text, which most are, cost less.
-fn strings(lua: &Lua, strings: &[&[u8]]) -> mlua::Result<Table> {
+/// Builds a table of strings. Valid UTF-8, the common case, takes a cheaper path.
+fn string_table(lua: &Lua, strings: &[&[u8]]) -> mlua::Result<Table> {
     let texts: Result<SmallVec<[&str; 16]>, _> =
         strings.iter().map(|string| std::str::from_utf8(string)).collect();
     match texts {
@@ -63,55 +64,55 @@ fn strings(lua: &Lua, strings: &[&[u8]]) -> mlua::Result<Table> {
     }
 }
 
-/// What a script hears that reads a global that is not there.
-fn missing(lua: &Lua, (_, name): (Value, Value)) -> mlua::Result<()> {
+/// The error for reading a global that does not exist.
+fn missing_global(lua: &Lua, (_, name): (Value, Value)) -> mlua::Result<()> {
     let name = match lua.coerce_string(name)? {
         Some(name) => String::from_utf8_lossy(until_nul(&name.as_bytes())).into_owned(),
         None => {
             let text = "Second argument to luaProtectedTableError must be a string or number";
-            return Err(error(lua, text));
+            return Err(lua_error(lua, text));
         }
     };
     let text = format!("Script attempted to access nonexistent global variable '{name}'");
-    Err(error(lua, text))
+    Err(lua_error(lua, text))
 }
 
 /// The parts of a sandbox that is being built.
-struct Builder {
+struct SandboxBuilder {
     lua: Lua,
-    run: Rc<Run>,
-    /// What `prelude.lua` made.
-    own: Table,
-    register: Register,
+    run: Rc<RunContext>,
+    /// The table that `prelude.lua` returned.
+    prelude_exports: Table,
+    registry: FunctionRegistry,
     version: String,
 }
 
-impl Builder {
-    /// An empty table that shows `table` and cannot be written.
-    fn guard(&self, table: &Table) -> mlua::Result<Table> {
-        self.own.raw_get::<Function>("guard")?.call(table)
+impl SandboxBuilder {
+    /// An empty proxy that reads through to `table` and rejects writes.
+    fn read_only_proxy(&self, table: &Table) -> mlua::Result<Table> {
+        self.prelude_exports.raw_get::<Function>("guard")?.call(table)
     }
 
-    /// Makes reading what `table` lacks an error.
-    fn strict(&self, table: &Table) -> mlua::Result<()> {
+    /// Makes reading a missing field of `table` an error.
+    fn make_strict(&self, table: &Table) -> mlua::Result<()> {
         let metatable = self.lua.create_table()?;
-        metatable.raw_set("__index", self.lua.create_function(missing)?)?;
+        metatable.raw_set("__index", self.lua.create_function(missing_global)?)?;
         table.set_metatable(Some(metatable))
     }
 
-    /// Globals, as they are and as they are seen.
-    fn globals(&self, place: Where) -> mlua::Result<(Table, Table)> {
+    /// Builds the real globals and their read-only proxy.
+    fn globals(&self, kind: SandboxKind) -> mlua::Result<(Table, Table)> {
         let (lua, run) = (&self.lua, &self.run);
         let real = lua.create_table()?;
-        let seen = self.guard(&real)?;
-        let redis = redis(lua, run, &self.version, place)?;
-        if place == Where::Loading {
-            let into = Rc::clone(&self.register);
-            let body = move |args: &Args<'_>| register(args, &into);
-            redis.raw_set("register_function", function(lua, body)?)?;
-            self.strict(&redis)?;
+        let proxy = self.read_only_proxy(&real)?;
+        let redis = redis_table(lua, run, &self.version, kind)?;
+        if kind == SandboxKind::Loading {
+            let into = Rc::clone(&self.registry);
+            let body = move |args: &LuaArgs<'_>| register_function(args, &into);
+            redis.raw_set("register_function", lua_function(lua, body)?)?;
+            self.make_strict(&redis)?;
         } else {
-            install(lua, run, &self.own, &seen, &real)?;
+            install(lua, run, &self.prelude_exports, &proxy, &real)?;
             let [string, math, table] =
                 ["string", "math", "table"].map(|name| lua.globals().raw_get::<Table>(name));
             let coroutine = lua.create_table()?;
@@ -120,7 +121,7 @@ impl Builder {
                 coroutine.raw_set(name, plain.raw_get::<Value>(name)?)?;
             }
             for name in ["resume", "wrap"] {
-                coroutine.raw_set(name, self.own.raw_get::<Value>(name)?)?;
+                coroutine.raw_set(name, self.prelude_exports.raw_get::<Value>(name)?)?;
             }
             for (name, library) in [
                 ("string", string?),
@@ -132,68 +133,73 @@ impl Builder {
                 ("cjson", json::table(lua, run)?),
                 ("cmsgpack", msgpack::table(lua, run)?),
             ] {
-                real.raw_set(name, self.guard(&library)?)?;
+                real.raw_set(name, self.read_only_proxy(&library)?)?;
             }
         }
-        real.raw_set("redis", self.guard(&redis)?)?;
-        self.strict(&real)?;
-        Ok((real, seen))
+        real.raw_set("redis", self.read_only_proxy(&redis)?)?;
+        self.make_strict(&real)?;
+        Ok((real, proxy))
     }
 }
 
-impl State {
-    /// A new state that takes at most `memory_max` bytes and calls itself Redis `version`.
-    pub(in crate::script) fn new(memory_max: usize, version: &str) -> mlua::Result<State> {
+impl LuaSandbox {
+    /// Creates a sandbox that uses at most `memory_max` bytes and reports Redis `version`.
+    pub(in crate::script) fn new(memory_max: usize, version: &str) -> mlua::Result<LuaSandbox> {
         let libraries = StdLib::STRING | StdLib::TABLE | StdLib::MATH;
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
-        let run = Rc::new(Run::new(memory_max));
+        let run = Rc::new(RunContext::new(memory_max));
         let globals = lua.globals();
         strings::install(&lua, &run, &globals.raw_get("string")?)?;
         chance::install(&lua, &run, &globals.raw_get("math")?)?;
         let prelude = compile(&lua, include_bytes!("prelude.lua"), PRELUDE, &globals)?;
-        let own: Table = prelude.call(natives(&lua, &run)?)?;
-        let (register, version) = (Register::default(), version.to_owned());
-        let builder = Builder { lua, run, own, register, version };
-        let (eval_real, eval) = builder.globals(Where::Eval)?;
-        let (functions_real, functions) = builder.globals(Where::Functions)?;
-        let (loading_real, _) = builder.globals(Where::Loading)?;
-        let functions_shown = functions.metatable().expect("a guarded table has one");
-        let Builder { lua, run, own, register, .. } = builder;
-        let pulse = Rc::clone(&run);
-        let triggers = HookTriggers::new().every_nth_instruction(INSTRUCTIONS);
-        lua.set_global_hook(triggers, move |_, _| pulse.pulse().map(|()| VmState::Continue))?;
+        let prelude_exports: Table = prelude.call(natives(&lua, &run)?)?;
+        let (registry, version) = (FunctionRegistry::default(), version.to_owned());
+        let builder = SandboxBuilder { lua, run, prelude_exports, registry, version };
+        let (eval_real, eval) = builder.globals(SandboxKind::Eval)?;
+        let (functions_real, functions) = builder.globals(SandboxKind::Functions)?;
+        let (loading_real, _) = builder.globals(SandboxKind::Loading)?;
+        let functions_metatable = functions.metatable().expect("a proxy has a metatable");
+        let SandboxBuilder { lua, run, prelude_exports, registry, .. } = builder;
+        let hook_run = Rc::clone(&run);
+        let triggers = HookTriggers::new().every_nth_instruction(INSTRUCTIONS_PER_POLL);
+        lua.set_global_hook(triggers, move |_, _| {
+            hook_run.poll_interrupt().map(|()| VmState::Continue)
+        })?;
         let names = [lua.create_string("KEYS")?, lua.create_string("ARGV")?];
-        let (xpcall, note, bind) =
-            (globals.raw_get("xpcall")?, own.raw_get("note")?, own.raw_get("bind")?);
+        let (xpcall, error_handler, bind) = (
+            globals.raw_get("xpcall")?,
+            prelude_exports.raw_get("note")?,
+            prelude_exports.raw_get("bind")?,
+        );
         lua.gc_collect()?;
         lua.set_memory_limit(memory_max)?;
-        Ok(State {
+        Ok(LuaSandbox {
             lua,
             run,
             eval,
             eval_real,
             functions,
-            functions_shown,
+            functions_metatable,
             functions_real,
-            register,
+            registry,
             loading_real,
             names,
             xpcall,
-            note,
+            error_handler,
             bind,
         })
     }
 
-    /// Runs a script with `KEYS` and `ARGV`: whether it ended well, and its first result.
+    /// Runs a script with `KEYS` and `ARGV`. Returns whether it succeeded, and its first result.
     pub(in crate::script) fn eval(
         &self,
         script: &Function,
         keys: &[&[u8]],
         args: &[&[u8]],
     ) -> mlua::Result<(bool, Value)> {
-        self.eval_real.raw_set(&self.names[0], strings(&self.lua, keys)?)?;
-        self.eval_real.raw_set(&self.names[1], strings(&self.lua, args)?)?;
-        self.bounded(script)
+        self.eval_real.raw_set(&self.names[0], string_table(&self.lua, keys)?)?;
+        self.eval_real.raw_set(&self.names[1], string_table(&self.lua, args)?)?;
+        self.call_with_limit(script)
     }
 
     /// Runs a library's function.
@@ -203,27 +209,27 @@ impl State {
         keys: &[&[u8]],
         args: &[&[u8]],
     ) -> mlua::Result<(bool, Value)> {
-        let (keys, args) = (strings(&self.lua, keys)?, strings(&self.lua, args)?);
+        let (keys, args) = (string_table(&self.lua, keys)?, string_table(&self.lua, args)?);
         let bound: Function = self.bind.call((function, keys, args))?;
-        self.bounded(&bound)
+        self.call_with_limit(&bound)
     }
 
-    /// Runs code of a script, with the bound on its memory.
-    fn bounded(&self, script: &Function) -> mlua::Result<(bool, Value)> {
-        let bound = self.lua.set_memory_limit(self.run.size_max)?;
-        let ended = self.xpcall.call((script, &self.note));
-        self.lua.set_memory_limit(bound)?;
+    /// Runs script code under the memory limit.
+    fn call_with_limit(&self, script: &Function) -> mlua::Result<(bool, Value)> {
+        let previous_limit = self.lua.set_memory_limit(self.run.memory_max)?;
+        let ended = self.xpcall.call((script, &self.error_handler));
+        self.lua.set_memory_limit(previous_limit)?;
         ended
     }
 
-    /// Shows libraries only what they may use while they are loaded, which `work` does.
-    pub(in crate::script) fn loading<T>(
+    /// Runs `work`, which loads a library, with the restricted globals of the loading phase.
+    pub(in crate::script) fn with_load_globals<T>(
         &self,
         work: impl FnOnce() -> mlua::Result<T>,
     ) -> mlua::Result<T> {
-        self.functions_shown.raw_set("__index", &self.loading_real)?;
-        let done = work();
-        self.functions_shown.raw_set("__index", &self.functions_real)?;
-        done
+        self.functions_metatable.raw_set("__index", &self.loading_real)?;
+        let result = work();
+        self.functions_metatable.raw_set("__index", &self.functions_real)?;
+        result
     }
 }

@@ -5,25 +5,25 @@ use std::rc::Rc;
 
 use mlua::{Function, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value};
 
-use super::args::{Args, function, type_name};
-use super::base::Caller;
+use super::args::{LuaArgs, lua_function, type_name};
+use super::base::CallbackInvoker;
 use super::caught::until_nul;
-use super::pattern::Matcher;
-use super::run::Run;
-use super::thrown::error;
+use super::pattern::PatternMatcher;
+use super::run::RunContext;
+use super::thrown::lua_error;
 
-/// Bytes that mean something in a pattern.
+/// Bytes with a special meaning in a pattern.
 const SPECIALS: &[u8] = b"^$*+?.([%-";
 
 /// A pattern without its anchor, and whether it had one.
-fn anchored(pattern: &[u8]) -> (&[u8], bool) {
+fn strip_anchor(pattern: &[u8]) -> (&[u8], bool) {
     match pattern {
         [b'^', rest @ ..] => (rest, true),
         pattern => (pattern, false),
     }
 }
 
-fn search(args: &Args<'_>, run: &Run, finds: bool) -> mlua::Result<MultiValue> {
+fn search(args: &LuaArgs<'_>, run: &RunContext, finds: bool) -> mlua::Result<MultiValue> {
     let (text, pattern) = (args.string(1)?, args.string(2)?);
     let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
     let from = args.integer_or(3, 1)?;
@@ -37,15 +37,15 @@ fn search(args: &Args<'_>, run: &Run, finds: bool) -> mlua::Result<MultiValue> {
         };
         return (from + start + 1, from + start + pattern.len()).into_lua_multi(args.lua);
     }
-    let (pattern, is_anchored) = anchored(&pattern);
-    let mut matcher = Matcher::new(args.lua, run, &text, pattern);
+    let (pattern, is_anchored) = strip_anchor(&pattern);
+    let mut matcher = PatternMatcher::new(args.lua, run, &text, pattern);
     for start in from..=text.len() {
         if let Some(end) = matcher.match_at(start)? {
             if !finds {
                 return Ok(MultiValue::from_iter(matcher.captures(start, end)?));
             }
-            let places = [start + 1, end].map(|place| Value::Integer(place as i64));
-            return Ok(places.into_iter().chain(matcher.own_captures()?).collect());
+            let positions = [start + 1, end].map(|position| Value::Integer(position as i64));
+            return Ok(positions.into_iter().chain(matcher.explicit_captures()?).collect());
         }
         if is_anchored {
             break;
@@ -54,12 +54,12 @@ fn search(args: &Args<'_>, run: &Run, finds: bool) -> mlua::Result<MultiValue> {
     Value::Nil.into_lua_multi(args.lua)
 }
 
-fn gmatch(args: &Args<'_>, run: &Rc<Run>) -> mlua::Result<Function> {
+fn gmatch(args: &LuaArgs<'_>, run: &Rc<RunContext>) -> mlua::Result<Function> {
     let (text, pattern) = (args.string(1)?, args.string(2)?);
     let (next, run) = (Cell::new(0), Rc::clone(run));
     args.lua.create_function(move |lua, ()| {
         let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
-        let mut matcher = Matcher::new(lua, &run, &text, &pattern);
+        let mut matcher = PatternMatcher::new(lua, &run, &text, &pattern);
         for start in next.get()..=text.len() {
             if let Some(end) = matcher.match_at(start)? {
                 next.set(end + usize::from(end == start));
@@ -71,24 +71,30 @@ fn gmatch(args: &Args<'_>, run: &Rc<Run>) -> mlua::Result<Function> {
     })
 }
 
-fn gsub(args: &Args<'_>, run: &Run, caller: &Caller) -> mlua::Result<(LuaString, i64)> {
+fn gsub(
+    args: &LuaArgs<'_>,
+    run: &RunContext,
+    caller: &CallbackInvoker,
+) -> mlua::Result<(LuaString, i64)> {
     let (text, pattern) = (args.string(1)?, args.string(2)?);
     let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
-    let by = match args.value(3) {
+    let replacement = match args.value(3) {
         Value::Integer(_) | Value::Number(_) => Value::String(args.string(3)?),
-        by @ (Value::String(_) | Value::Function(_) | Value::Table(_)) => by.clone(),
-        _ => return Err(args.refuse(3, "string/function/table expected")),
+        replacement @ (Value::String(_) | Value::Function(_) | Value::Table(_)) => {
+            replacement.clone()
+        }
+        _ => return Err(args.argument_error(3, "string/function/table expected")),
     };
-    let most = args.integer_or(4, text.len() as i64 + 1)? as i32;
-    let (pattern, is_anchored) = anchored(&pattern);
-    let mut matcher = Matcher::new(args.lua, run, &text, pattern);
+    let max_count = args.integer_or(4, text.len() as i64 + 1)? as i32;
+    let (pattern, is_anchored) = strip_anchor(&pattern);
+    let mut matcher = PatternMatcher::new(args.lua, run, &text, pattern);
     let (mut out, mut at, mut count) = (Vec::with_capacity(text.len()), 0, 0);
-    while count < most {
+    while count < max_count {
         let end = matcher.match_at(at)?;
         if let Some(end) = end {
             count += 1;
-            replace(args.lua, caller, &matcher, &text, (at, end), &by, &mut out)?;
-            run.fits(out.len())?;
+            replace(args.lua, caller, &matcher, &text, (at, end), &replacement, &mut out)?;
+            run.check_size(out.len())?;
         }
         match end {
             Some(end) if end > at => at = end,
@@ -106,19 +112,19 @@ fn gsub(args: &Args<'_>, run: &Run, caller: &Caller) -> mlua::Result<(LuaString,
     Ok((args.lua.create_string(out)?, count.into()))
 }
 
-/// Writes what stands in place of the match from `start` to `end`.
+/// Writes the replacement for the match from `start` to `end`.
 fn replace(
     lua: &Lua,
-    caller: &Caller,
-    matcher: &Matcher<'_>,
+    caller: &CallbackInvoker,
+    matcher: &PatternMatcher<'_>,
     text: &[u8],
     (start, end): (usize, usize),
-    by: &Value,
+    replacement: &Value,
     out: &mut Vec<u8>,
 ) -> mlua::Result<()> {
-    let value = match by {
+    let value = match replacement {
         Value::String(template) => {
-            return fill(lua, matcher, text, (start, end), &template.as_bytes(), out);
+            return expand_template(lua, matcher, text, (start, end), &template.as_bytes(), out);
         }
         Value::Table(table) => table.get(matcher.capture(0, start, end)?)?,
         Value::Function(body) => {
@@ -135,16 +141,16 @@ fn replace(
         }
         other => {
             let what = type_name(&other);
-            return Err(error(lua, format!("invalid replacement value (a {what})")));
+            return Err(lua_error(lua, format!("invalid replacement value (a {what})")));
         }
     }
     Ok(())
 }
 
 /// Writes `template`, in which `%0` to `%9` stand for captures.
-fn fill(
+fn expand_template(
     lua: &Lua,
-    matcher: &Matcher<'_>,
+    matcher: &PatternMatcher<'_>,
     text: &[u8],
     (start, end): (usize, usize),
     template: &[u8],
@@ -170,26 +176,30 @@ fn fill(
     Ok(())
 }
 
-fn rep(args: &Args<'_>, run: &Run) -> mlua::Result<LuaString> {
+fn rep(args: &LuaArgs<'_>, run: &RunContext) -> mlua::Result<LuaString> {
     let (text, count) = (args.string(1)?, args.int(2)?);
     let (text, count) = (text.as_bytes(), usize::try_from(count).unwrap_or(0));
-    run.fits(text.len().saturating_mul(count))?;
+    run.check_size(text.len().saturating_mul(count))?;
     args.lua.create_string(text.repeat(count))
 }
 
-/// Puts these functions into `string`.
-pub(in crate::script) fn install(lua: &Lua, run: &Rc<Run>, string: &Table) -> mlua::Result<()> {
+/// Installs these functions into `string`.
+pub(in crate::script) fn install(
+    lua: &Lua,
+    run: &Rc<RunContext>,
+    string: &Table,
+) -> mlua::Result<()> {
     let of = Rc::clone(run);
-    string.raw_set("find", function(lua, move |args| search(args, &of, true))?)?;
+    string.raw_set("find", lua_function(lua, move |args| search(args, &of, true))?)?;
     let of = Rc::clone(run);
-    string.raw_set("match", function(lua, move |args| search(args, &of, false))?)?;
+    string.raw_set("match", lua_function(lua, move |args| search(args, &of, false))?)?;
     let of = Rc::clone(run);
-    let gmatch = function(lua, move |args| gmatch(args, &of))?;
+    let gmatch = lua_function(lua, move |args| gmatch(args, &of))?;
     string.raw_set("gmatch", &gmatch)?;
     // Its name in Lua 5.0.
     string.raw_set("gfind", gmatch)?;
-    let (of, caller) = (Rc::clone(run), Caller::new(lua, run)?);
-    string.raw_set("gsub", function(lua, move |args| gsub(args, &of, &caller))?)?;
+    let (of, caller) = (Rc::clone(run), CallbackInvoker::new(lua, run)?);
+    string.raw_set("gsub", lua_function(lua, move |args| gsub(args, &of, &caller))?)?;
     let of = Rc::clone(run);
-    string.raw_set("rep", function(lua, move |args| rep(args, &of))?)
+    string.raw_set("rep", lua_function(lua, move |args| rep(args, &of))?)
 }

@@ -1,118 +1,119 @@
-//! Errors thrown into scripts, as Lua's own library would throw them.
+//! Errors thrown into scripts, in the form that Lua's standard library would throw them.
 //!
-//! `mlua` hands an error of ours through Lua as an object. Scripts never see it: whatever catches
-//! errors for them turns it into the string or table that it stands for (`caught.rs`).
+//! `mlua` carries our errors through Lua as opaque objects. Scripts never see those: every place
+//! that catches errors for a script converts the object to the string or table that it represents
+//! (`caught.rs`).
 
 use std::fmt;
 
 use mlua::{Lua, Value};
 
-/// An error of ours on its way through Lua.
+/// An error raised by Rust code, while it propagates through Lua.
 #[derive(Clone, Debug)]
-pub(in crate::script) enum Thrown {
+pub(in crate::script) enum ScriptError {
     /// A string.
     Text(Vec<u8>),
     /// A table whose field `err` is an error reply's text.
-    Reply(ReplyError),
-    /// Whatever a function of the script threw while a function of ours called it.
+    Reply(ScriptReplyError),
+    /// A value that a script function threw while Rust code was calling it.
     Value(Value),
-    /// The run is over, and no script catches this.
-    Over,
+    /// The run was aborted. Scripts cannot catch this.
+    Aborted,
 }
 
 /// An error reply as scripts see it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::script) struct ReplyError {
+pub(in crate::script) struct ScriptReplyError {
     /// Code and text.
     pub(in crate::script) text: Vec<u8>,
-    /// Whether a command said it, which has counted it already.
+    /// Whether it came from a command, which has already counted it in the error statistics.
     pub(in crate::script) is_counted: bool,
 }
 
 /// The error that ended a script.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::script) struct Failure {
+pub(in crate::script) struct ScriptFailure {
     /// Code and text.
     pub(in crate::script) text: Vec<u8>,
     /// Where it came from: the chunk's name and the line.
-    pub(in crate::script) place: Option<(String, i64)>,
+    pub(in crate::script) location: Option<(String, i64)>,
 }
 
-impl fmt::Display for Thrown {
+impl fmt::Display for ScriptError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Thrown::Text(text) => f.write_str(&String::from_utf8_lossy(text)),
-            Thrown::Reply(error) => f.write_str(&String::from_utf8_lossy(&error.text)),
-            Thrown::Value(value) => write!(f, "{value:?}"),
-            Thrown::Over => f.write_str("the script is over"),
+            ScriptError::Text(text) => f.write_str(&String::from_utf8_lossy(text)),
+            ScriptError::Reply(error) => f.write_str(&String::from_utf8_lossy(&error.text)),
+            ScriptError::Value(value) => write!(f, "{value:?}"),
+            ScriptError::Aborted => f.write_str("the script was aborted"),
         }
     }
 }
 
-impl std::error::Error for Thrown {}
+impl std::error::Error for ScriptError {}
 
-impl From<Thrown> for mlua::Error {
-    fn from(thrown: Thrown) -> mlua::Error {
-        mlua::Error::external(thrown)
+impl From<ScriptError> for mlua::Error {
+    fn from(error: ScriptError) -> mlua::Error {
+        mlua::Error::external(error)
     }
 }
 
-/// The caller of the function that runs, as levels of Lua's stack are counted.
+/// The Lua stack level of the current function's caller.
 pub(in crate::script) const CALLER: usize = 1;
 
-/// `chunk:line: ` of the function at `level`, or nothing if it has no lines.
+/// `chunk:line: ` for the function at `level`, or nothing if it has no line information.
 fn position(lua: &Lua, level: usize) -> Vec<u8> {
-    let place = lua.inspect_stack(level, |frame| {
+    let location = lua.inspect_stack(level, |frame| {
         let line = frame.current_line().filter(|&line| line > 0)?;
         let source = frame.source();
         Some(format!("{}:{line}: ", source.short_src.as_deref().unwrap_or("?")))
     });
-    place.flatten().unwrap_or_default().into_bytes()
+    location.flatten().unwrap_or_default().into_bytes()
 }
 
-/// A string error with the caller's position in front.
+/// A string error prefixed with the caller's position.
 #[cold]
-pub(in crate::script) fn error(lua: &Lua, text: impl AsRef<[u8]>) -> mlua::Error {
+pub(in crate::script) fn lua_error(lua: &Lua, text: impl AsRef<[u8]>) -> mlua::Error {
     error_at(lua, CALLER, text)
 }
 
-/// A string error with the position of the function at `level` in front.
+/// A string error prefixed with the position of the function at `level`.
 #[cold]
 pub(in crate::script) fn error_at(lua: &Lua, level: usize, text: impl AsRef<[u8]>) -> mlua::Error {
     let mut message = position(lua, level);
     message.extend_from_slice(text.as_ref());
-    Thrown::Text(message).into()
+    ScriptError::Text(message).into()
 }
 
-/// The name of the chunk that `prelude.lua` is.
+/// The chunk name of `prelude.lua`.
 pub(in crate::script) const PRELUDE: &str = "=prelude";
 
-/// A string error with the position of whoever called the function of `prelude.lua` that runs: to
-/// scripts those are functions of Lua's library.
+/// A string error prefixed with the position of the nearest caller outside `prelude.lua`, whose
+/// functions pose as part of Lua's library.
 #[cold]
-pub(in crate::script) fn error_outside(lua: &Lua, text: impl AsRef<[u8]>) -> mlua::Error {
+pub(in crate::script) fn error_outside_prelude(lua: &Lua, text: impl AsRef<[u8]>) -> mlua::Error {
     let is_inside = |level: usize| {
-        let is_own =
+        let is_prelude =
             |source: Option<&str>| source == Some(PRELUDE) || source == Some("=(tail call)");
-        lua.inspect_stack(level, |frame| is_own(frame.source().source.as_deref())) == Some(true)
+        lua.inspect_stack(level, |frame| is_prelude(frame.source().source.as_deref())) == Some(true)
     };
     let level = (CALLER..).find(|&level| !is_inside(level)).unwrap_or(CALLER);
     error_at(lua, level, text)
 }
 
-/// A complaint about argument `number` (from 1) of the function that runs.
+/// An error about argument `number` (from 1) of the current function.
 #[cold]
-pub(in crate::script) fn argument(
+pub(in crate::script) fn argument_error(
     lua: &Lua,
     number: usize,
     text: impl fmt::Display,
 ) -> mlua::Error {
-    argument_at(lua, 0, number, text)
+    argument_error_at(lua, 0, number, text)
 }
 
-/// A complaint about an argument of the function at `level`.
+/// An error about an argument of the function at `level`.
 #[cold]
-pub(in crate::script) fn argument_at(
+pub(in crate::script) fn argument_error_at(
     lua: &Lua,
     level: usize,
     number: usize,
@@ -133,9 +134,9 @@ pub(in crate::script) fn argument_at(
     error_at(lua, level + 1, text)
 }
 
-/// A table with the field `err`; `text` gets the code `ERR` in front.
+/// An error table with the field `err`, holding `text` prefixed with `ERR`.
 #[cold]
-pub(in crate::script) fn reply(text: &str) -> mlua::Error {
+pub(in crate::script) fn reply_error(text: &str) -> mlua::Error {
     let text = format!("ERR {text}").into_bytes();
-    Thrown::Reply(ReplyError { text, is_counted: false }).into()
+    ScriptError::Reply(ScriptReplyError { text, is_counted: false }).into()
 }

@@ -1,4 +1,5 @@
-//! What a script returns, as the reply to its client. Tables are read from Lua's own stack.
+//! Converts a script's return value to the client's reply. Tables are read directly from the Lua
+//! stack.
 #![allow(unsafe_code)]
 
 use std::ffi::c_int;
@@ -7,16 +8,16 @@ use mlua::ffi::{self, lua_State};
 use mlua::{Lua, Value};
 
 use super::caught::until_nul;
-use super::number::integer;
+use super::number::to_c_integer;
 use super::stack::{pop, push_string, string};
 use crate::resp::reply::{Protocol, Reply};
 
-/// How deep tables may lie in one another. Redis stops where Lua's stack ends, some thousand deeper
-/// than any client reads.
+/// Maximum nesting depth. Redis stops only at the Lua stack limit, thousands of levels deeper than
+/// any client reads.
 const DEPTH_MAX: usize = 256;
 
-/// Writes `value` as one reply. `script` is the protocol that the script chose for itself: it decides
-/// what a boolean says.
+/// Writes `value` as one reply. `script` is the protocol that the script selected, which determines
+/// how booleans are converted.
 pub(in crate::script) fn write(
     lua: &Lua,
     value: &Value,
@@ -26,11 +27,11 @@ pub(in crate::script) fn write(
     match value {
         Value::String(text) => reply.bulk(&text.as_bytes()),
         Value::Integer(number) => reply.integer(*number),
-        Value::Number(number) => reply.integer(integer(*number)),
-        Value::Boolean(truth) => boolean(*truth, script, reply),
+        Value::Number(number) => reply.integer(to_c_integer(*number)),
+        Value::Boolean(flag) => boolean(*flag, script, reply),
         Value::Table(table) => {
-            let mut writer = Writer { script, reply };
-            // SAFETY: the table is on top of the stack, where `value` wants it.
+            let mut writer = LuaReplyWriter { script, reply };
+            // SAFETY: the table is on top of the stack, as `value` requires.
             return unsafe { lua.exec_raw(table, |state| writer.value(state, 0)) };
         }
         _ => reply.null(),
@@ -38,21 +39,21 @@ pub(in crate::script) fn write(
     Ok(())
 }
 
-fn boolean(truth: bool, script: Protocol, reply: &mut Reply) {
-    match (script, truth) {
-        (Protocol::Resp3, truth) => reply.boolean(truth),
+fn boolean(flag: bool, script: Protocol, reply: &mut Reply) {
+    match (script, flag) {
+        (Protocol::Resp3, flag) => reply.boolean(flag),
         (Protocol::Resp2, true) => reply.integer(1),
         (Protocol::Resp2, false) => reply.null(),
     }
 }
 
-struct Writer<'a> {
+struct LuaReplyWriter<'a> {
     script: Protocol,
     reply: &'a mut Reply,
 }
 
-/// Pushes what the table on top of the stack has under `name`, and answers its type.
-unsafe fn field(state: *mut lua_State, name: &[u8]) -> c_int {
+/// Pushes the field `name` of the table on top of the stack and returns its type.
+unsafe fn push_field(state: *mut lua_State, name: &[u8]) -> c_int {
     unsafe {
         push_string(state, name);
         ffi::lua_rawget(state, -2);
@@ -60,17 +61,17 @@ unsafe fn field(state: *mut lua_State, name: &[u8]) -> c_int {
     }
 }
 
-impl Writer<'_> {
-    /// Writes the value on top of the stack, which lies in `depth` tables, and pops it.
+impl LuaReplyWriter<'_> {
+    /// Writes the value on top of the stack, at nesting level `depth`, and pops it.
     ///
     /// # Safety
     ///
-    /// `state` has a value on top, and is in a call that catches what Lua throws.
+    /// `state` has a value on top and is inside a protected call.
     unsafe fn value(&mut self, state: *mut lua_State, depth: usize) {
         unsafe {
             match ffi::lua_type(state, -1) {
                 ffi::LUA_TSTRING => self.reply.bulk(string(state, -1)),
-                ffi::LUA_TNUMBER => self.reply.integer(integer(ffi::lua_tonumber(state, -1))),
+                ffi::LUA_TNUMBER => self.reply.integer(to_c_integer(ffi::lua_tonumber(state, -1))),
                 ffi::LUA_TBOOLEAN => {
                     boolean(ffi::lua_toboolean(state, -1) != 0, self.script, self.reply);
                 }
@@ -79,7 +80,7 @@ impl Writer<'_> {
                 }
                 ffi::LUA_TTABLE => {
                     let top = ffi::lua_gettop(state);
-                    if !self.special(state, depth + 1) {
+                    if !self.write_typed_table(state, depth + 1) {
                         ffi::lua_settop(state, top);
                         self.array(state, depth + 1);
                     }
@@ -91,49 +92,49 @@ impl Writer<'_> {
         }
     }
 
-    /// Writes the table on top of the stack if one of its fields says that it is more than an array.
-    /// Leaves anything above it.
-    unsafe fn special(&mut self, state: *mut lua_State, depth: usize) -> bool {
+    /// Writes the table on top of the stack if one of its fields marks it as a reply type other
+    /// than array. May leave extra values above it.
+    unsafe fn write_typed_table(&mut self, state: *mut lua_State, depth: usize) -> bool {
         unsafe {
             let top = ffi::lua_gettop(state);
-            if field(state, b"err") == ffi::LUA_TSTRING {
+            if push_field(state, b"err") == ffi::LUA_TSTRING {
                 self.reply.error(until_nul(string(state, -1)));
                 return true;
             }
             ffi::lua_settop(state, top);
-            if field(state, b"ok") == ffi::LUA_TSTRING {
+            if push_field(state, b"ok") == ffi::LUA_TSTRING {
                 self.reply.status(until_nul(string(state, -1)));
                 return true;
             }
             ffi::lua_settop(state, top);
-            if field(state, b"double") == ffi::LUA_TNUMBER {
+            if push_field(state, b"double") == ffi::LUA_TNUMBER {
                 self.reply.double(ffi::lua_tonumber(state, -1));
                 return true;
             }
             ffi::lua_settop(state, top);
-            if field(state, b"big_number") == ffi::LUA_TSTRING {
+            if push_field(state, b"big_number") == ffi::LUA_TSTRING {
                 self.reply.big_number(string(state, -1));
                 return true;
             }
             ffi::lua_settop(state, top);
-            if field(state, b"verbatim_string") == ffi::LUA_TTABLE
-                && field(state, b"format") == ffi::LUA_TSTRING
+            if push_field(state, b"verbatim_string") == ffi::LUA_TTABLE
+                && push_field(state, b"format") == ffi::LUA_TSTRING
             {
                 ffi::lua_insert(state, -2);
-                if field(state, b"string") == ffi::LUA_TSTRING {
+                if push_field(state, b"string") == ffi::LUA_TSTRING {
                     self.reply.verbatim_as(string(state, -3), string(state, -1));
                     return true;
                 }
             }
             ffi::lua_settop(state, top);
-            if field(state, b"map") == ffi::LUA_TTABLE {
+            if push_field(state, b"map") == ffi::LUA_TTABLE {
                 let count = self.count(state);
                 self.reply.map(count);
                 self.pairs(state, true, depth);
                 return true;
             }
             ffi::lua_settop(state, top);
-            if field(state, b"set") == ffi::LUA_TTABLE {
+            if push_field(state, b"set") == ffi::LUA_TTABLE {
                 let count = self.count(state);
                 self.reply.set(count);
                 self.pairs(state, false, depth);
@@ -174,10 +175,10 @@ impl Writer<'_> {
 
     /// Writes the values of the table on top of the stack, from 1 up to the first nil.
     unsafe fn array(&mut self, state: *mut lua_State, depth: usize) {
-        // Lua's length is right unless there are holes; then the head is written anew.
+        // Lua's length is correct unless the table has holes. In that case the header is rewritten.
         let start = self.reply.bytes.len();
-        let claimed = unsafe { ffi::lua_objlen(state, -1) };
-        self.reply.array(claimed);
+        let declared_len = unsafe { ffi::lua_objlen(state, -1) };
+        self.reply.array(declared_len);
         let body = self.reply.bytes.len();
         let mut count = 0;
         unsafe {
@@ -191,7 +192,7 @@ impl Writer<'_> {
                 count += 1;
             }
         }
-        if count != claimed {
+        if count != declared_len {
             let items = self.reply.bytes.split_off(body);
             self.reply.bytes.truncate(start);
             self.reply.array(count);

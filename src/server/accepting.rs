@@ -1,4 +1,5 @@
-//! Letting clients in, or telling them that there is no room.
+//! The accept loop: starts a session for each client, or rejects it when file descriptors run
+//! short.
 
 use std::io::{self, ErrorKind, Write};
 use std::sync::Arc;
@@ -9,33 +10,33 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tracing::{debug, warn};
 
-use super::files::{self, Spare};
+use super::files::{self, SpareFd};
 use super::{Server, session};
 
-/// What a client is told for which there is no room.
-pub(super) const FULL: &[u8] = b"-ERR max number of clients reached\r\n";
+/// The reply to a client over the connection limit.
+pub(super) const MAX_CLIENTS_ERROR: &[u8] = b"-ERR max number of clients reached\r\n";
 
-/// How long to rest when the system accepts nobody.
-const REST: Duration = Duration::from_millis(50);
+/// Delay after a failed accept.
+const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
-/// How often at most the log tells that files are short.
-const TELL_EVERY: Duration = Duration::from_secs(10);
+/// Minimum interval between warnings about the file descriptor limit.
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The longest that Linux waits between probes.
+/// The longest keepalive interval that Linux accepts.
 const KEEPALIVE_MAX: Duration = Duration::from_secs(32_767);
 
-/// How often it is looked whether all clients have gone.
-const LOOK_EVERY: Duration = Duration::from_millis(1);
+/// Interval at which shutdown checks whether all clients have gone.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Probes without an answer after which a connection is given up, as in Redis.
-const PROBES: u32 = 3;
+/// Unanswered keepalive probes after which a connection is closed, as in Redis.
+const KEEPALIVE_PROBES: u32 = 3;
 
 impl Server {
-    /// Accepts clients until `stop` says so, then lets them finish what they have begun.
+    /// Accepts clients until `stop` is set, then lets them finish their running requests.
     pub async fn serve(self: Arc<Server>, listener: TcpListener, mut stop: watch::Receiver<bool>) {
-        let rates = tokio::spawn(self.clone().watch_rates());
-        let mut spare = Spare::new();
-        let mut told: Option<Instant> = None;
+        let rates = tokio::spawn(self.clone().sample_rates_loop());
+        let mut spare = SpareFd::new();
+        let mut warned_at: Option<Instant> = None;
         loop {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
@@ -43,63 +44,63 @@ impl Server {
             };
             match accepted {
                 Ok((stream, peer)) => {
-                    // There may be room again since the spare was given up.
-                    spare.take_up();
-                    if spare.is_given_up() || files::takes_kept(&stream) {
-                        self.turn_away(stream);
-                        spare.take_up();
-                        if told.is_none_or(|told| told.elapsed() >= TELL_EVERY) {
-                            warn!("clients are turned away: this process may not open more files");
-                            told = Some(Instant::now());
+                    // Descriptors may have become free since the spare one was released.
+                    spare.reopen();
+                    if spare.is_released() || files::uses_reserved_fd(&stream) {
+                        self.reject(stream);
+                        spare.reopen();
+                        if warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARN_INTERVAL) {
+                            warn!("open file limit reached; rejecting new clients");
+                            warned_at = Some(Instant::now());
                         }
                         continue;
                     }
-                    if let Err(error) = self.prepare(&stream) {
-                        debug!(%peer, %error, "the system refuses an option of a connection");
+                    if let Err(error) = self.configure_socket(&stream) {
+                        debug!(%peer, %error, "cannot set a socket option on a client connection");
                     }
                     tokio::spawn(session::run(self.clone(), stream, peer));
                 }
-                // The next try takes its place.
-                Err(error) if files::ran_out(&error) && spare.give_up() => {}
+                // The next accept uses the released descriptor.
+                Err(error) if files::is_out_of_fds(&error) && spare.release() => {}
                 Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
                 Err(error) => {
                     warn!(%error, "cannot accept a client");
-                    tokio::time::sleep(REST).await;
-                    spare.take_up();
+                    tokio::time::sleep(ACCEPT_RETRY).await;
+                    spare.reopen();
                 }
             }
         }
         rates.abort();
-        self.clients.finish();
-        let deadline = Instant::now() + session::FINISH_MAX;
+        self.clients.drain();
+        let deadline = Instant::now() + session::DRAIN_TIMEOUT;
         while !self.clients.is_empty() && Instant::now() < deadline {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
     }
 
-    fn turn_away(&self, stream: TcpStream) {
+    fn reject(&self, stream: TcpStream) {
         let metrics = self.node.metrics();
         metrics.total_connections_received.bump();
         metrics.rejected_connections.bump();
-        // A new socket has room for a line, so this waits for nobody.
-        let _ = stream.into_std().and_then(|mut stream| stream.write_all(FULL));
+        // A new socket's buffer has space for one line, so this does not block.
+        let _ = stream.into_std().and_then(|mut stream| stream.write_all(MAX_CLIENTS_ERROR));
     }
 
-    /// Sets the options of a new connection. It goes on without those that the system refuses.
-    fn prepare(&self, stream: &TcpStream) -> io::Result<()> {
+    /// Sets the socket options of a new connection. A failure is not fatal.
+    fn configure_socket(&self, stream: &TcpStream) -> io::Result<()> {
         let kept_alive = match self.settings().tcp_keepalive {
             None => Ok(()),
-            Some(every) => SockRef::from(stream).set_tcp_keepalive(&keepalive(every)),
+            Some(interval) => SockRef::from(stream).set_tcp_keepalive(&keepalive(interval)),
         };
         stream.set_nodelay(true).and(kept_alive)
     }
 }
 
-/// The first probe after so long a silence, the others faster.
-fn keepalive(every: Duration) -> TcpKeepalive {
-    let every = every.min(KEEPALIVE_MAX);
+/// The first probe after `interval` of idleness, the following ones faster.
+fn keepalive(interval: Duration) -> TcpKeepalive {
+    let interval = interval.min(KEEPALIVE_MAX);
     TcpKeepalive::new()
-        .with_time(every)
-        .with_interval((every / 3).max(Duration::from_secs(1)))
-        .with_retries(PROBES)
+        .with_time(interval)
+        .with_interval((interval / 3).max(Duration::from_secs(1)))
+        .with_retries(KEEPALIVE_PROBES)
 }

@@ -1,42 +1,42 @@
-//! CLIENT TRACKING and its kin: a client that keeps what it has read, and wants to hear when that changes.
+//! Client-side caching: CLIENT TRACKING, CACHING, GETREDIR and TRACKINGINFO.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use crate::command::row::flags::Flag;
-use crate::command::row::number::{integer, is};
-use crate::command::row::spec::{Run, Spec};
+use crate::command::row::number::{is_keyword, parse_i64};
+use crate::command::row::spec::{ExecKind, Spec};
 use crate::node::channels::tracking::Tracker;
 use crate::resp::reply::{Protocol, Reply};
 
 use super::Server;
-use super::client::{Refused, syntax};
+use super::client::{ErrorLine, syntax_error};
 use super::session::Session;
 
-/// Which of the keys that are read a client keeps.
+/// Which of a client's reads are tracked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Choice {
+enum TrackingMode {
     All,
-    /// Only those behind CACHING YES.
-    In,
-    /// All but those behind CACHING NO.
-    Out,
+    /// Only those after CACHING YES.
+    OptIn,
+    /// All except those after CACHING NO.
+    OptOut,
 }
 
-/// What a connection has asked for.
+/// The tracking state of a connection.
 #[derive(Debug)]
-pub(super) struct Caching {
+pub(super) struct TrackingState {
     tracker: Arc<Tracker>,
-    choice: Choice,
-    /// The number of the connection that is told instead; 0: none.
+    mode: TrackingMode,
+    /// The id of the client that receives the invalidations instead; 0 if none.
     redirect: u64,
-    /// What CLIENT CACHING has said of the next command.
-    said: Option<bool>,
+    /// What CLIENT CACHING has set for the next command.
+    caching_override: Option<bool>,
 }
 
 #[derive(Default)]
-struct Wish {
+struct TrackingOptions {
     redirect: u64,
     prefixes: Vec<Bytes>,
     is_broadcast: bool,
@@ -45,52 +45,52 @@ struct Wish {
     no_loop: bool,
 }
 
-impl Wish {
-    fn parse(server: &Server, mut words: &[&[u8]]) -> Result<Wish, Refused> {
-        let mut wish = Wish::default();
+impl TrackingOptions {
+    fn parse(server: &Server, mut words: &[&[u8]]) -> Result<TrackingOptions, ErrorLine> {
+        let mut options = TrackingOptions::default();
         while let [word, rest @ ..] = words {
             words = rest;
             match (*word, rest) {
-                (word, [id, rest @ ..]) if is(word, "redirect") => {
-                    if wish.redirect > 0 {
+                (word, [id, rest @ ..]) if is_keyword(word, "redirect") => {
+                    if options.redirect > 0 {
                         return Err(
                             b"ERR A client can only redirect to a single other client".to_vec()
                         );
                     }
-                    let id = integer(id).map_err(|fault| fault.line())?;
-                    wish.redirect = u64::try_from(id).unwrap_or_default();
-                    let is_there = server.clients.find(wish.redirect).is_some();
-                    if !is_there {
+                    let id = parse_i64(id).map_err(|error| error.line())?;
+                    options.redirect = u64::try_from(id).unwrap_or_default();
+                    let exists = server.clients.find(options.redirect).is_some();
+                    if !exists {
                         return Err(
                             b"ERR The client ID you want redirect to does not exist".to_vec()
                         );
                     }
                     words = rest;
                 }
-                (word, [prefix, rest @ ..]) if is(word, "prefix") => {
-                    wish.prefixes.push(Bytes::copy_from_slice(prefix));
+                (word, [prefix, rest @ ..]) if is_keyword(word, "prefix") => {
+                    options.prefixes.push(Bytes::copy_from_slice(prefix));
                     words = rest;
                 }
-                (word, _) if is(word, "bcast") => wish.is_broadcast = true,
-                (word, _) if is(word, "optin") => wish.opt_in = true,
-                (word, _) if is(word, "optout") => wish.opt_out = true,
-                (word, _) if is(word, "noloop") => wish.no_loop = true,
-                _ => return Err(syntax()),
+                (word, _) if is_keyword(word, "bcast") => options.is_broadcast = true,
+                (word, _) if is_keyword(word, "optin") => options.opt_in = true,
+                (word, _) if is_keyword(word, "optout") => options.opt_out = true,
+                (word, _) if is_keyword(word, "noloop") => options.no_loop = true,
+                _ => return Err(syntax_error()),
             }
         }
-        Ok(wish)
+        Ok(options)
     }
 
-    fn choice(&self) -> Choice {
+    fn mode(&self) -> TrackingMode {
         match () {
-            () if self.opt_in => Choice::In,
-            () if self.opt_out => Choice::Out,
-            () => Choice::All,
+            () if self.opt_in => TrackingMode::OptIn,
+            () if self.opt_out => TrackingMode::OptOut,
+            () => TrackingMode::All,
         }
     }
 
-    /// What does not go together, with itself or with what was asked for before.
-    fn check(&self, before: Option<&Caching>) -> Result<(), Refused> {
+    /// Rejects options that conflict with each other or with the current mode.
+    fn check(&self, before: Option<&TrackingState>) -> Result<(), ErrorLine> {
         let refused = |why: &str| Err(why.as_bytes().to_vec());
         if !self.is_broadcast && !self.prefixes.is_empty() {
             return refused("ERR PREFIX option requires BCAST mode to be enabled");
@@ -107,10 +107,11 @@ impl Wish {
         if self.opt_in && self.opt_out {
             return refused("ERR You can't specify both OPTIN mode and OPTOUT mode");
         }
-        let (choice, before) = (self.choice(), before.map(|before| before.choice));
+        let (mode, before) = (self.mode(), before.map(|before| before.mode));
         if matches!(
-            (choice, before),
-            (Choice::In, Some(Choice::Out)) | (Choice::Out, Some(Choice::In))
+            (mode, before),
+            (TrackingMode::OptIn, Some(TrackingMode::OptOut))
+                | (TrackingMode::OptOut, Some(TrackingMode::OptIn))
         ) {
             return refused(
                 "ERR You can't switch OPTIN/OPTOUT mode before disabling tracking for this client, and \
@@ -121,8 +122,8 @@ impl Wish {
     }
 }
 
-/// Refuses prefixes one of which begins with another: such keys would be told of twice.
-fn check_prefixes(old: &[Bytes], new: &[Bytes]) -> Result<(), Refused> {
+/// Rejects overlapping prefixes, whose keys would be invalidated twice.
+fn check_prefixes(old: &[Bytes], new: &[Bytes]) -> Result<(), ErrorLine> {
     let overlap = |one: &[u8], other: &[u8]| one.starts_with(other) || other.starts_with(one);
     let refused = |one: &[u8], other: &[u8], end: &[u8]| {
         Err([
@@ -148,80 +149,86 @@ fn check_prefixes(old: &[Bytes], new: &[Bytes]) -> Result<(), Refused> {
 }
 
 /// Runs CLIENT TRACKING.
-pub(super) fn track(
+pub(super) fn client_tracking(
     server: &Server,
     session: &mut Session,
     args: &[&[u8]],
     out: &mut Reply,
-) -> Result<(), Refused> {
-    let wish = Wish::parse(server, &args[3..])?;
+) -> Result<(), ErrorLine> {
+    let options = TrackingOptions::parse(server, &args[3..])?;
     match args[2] {
-        word if is(word, "on") => {
-            wish.check(session.caching.as_deref())?;
-            session.begin_caching(server, wish)?;
+        word if is_keyword(word, "on") => {
+            options.check(session.tracking.as_deref())?;
+            session.start_tracking(server, options)?;
         }
-        word if is(word, "off") => session.stop_caching(server),
-        _ => return Err(syntax()),
+        word if is_keyword(word, "off") => session.stop_tracking(server),
+        _ => return Err(syntax_error()),
     }
     out.ok();
     Ok(())
 }
 
 /// Runs CLIENT CACHING.
-pub(super) fn choose(
+pub(super) fn client_caching(
     session: &mut Session,
     args: &[&[u8]],
     out: &mut Reply,
-) -> Result<(), Refused> {
-    let Some(caching) = &mut session.caching else {
+) -> Result<(), ErrorLine> {
+    let Some(caching) = &mut session.tracking else {
         return Err(b"ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or \
                      OPTOUT mode enabled"
             .to_vec());
     };
-    let keeps = match args[2] {
-        word if is(word, "yes") => true,
-        word if is(word, "no") => false,
-        _ => return Err(syntax()),
+    let is_cached = match args[2] {
+        word if is_keyword(word, "yes") => true,
+        word if is_keyword(word, "no") => false,
+        _ => return Err(syntax_error()),
     };
-    match (keeps, caching.choice) {
-        (true, Choice::Out | Choice::All) => {
+    match (is_cached, caching.mode) {
+        (true, TrackingMode::OptOut | TrackingMode::All) => {
             return Err(
                 b"ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode."
                     .to_vec(),
             );
         }
-        (false, Choice::In | Choice::All) => {
+        (false, TrackingMode::OptIn | TrackingMode::All) => {
             return Err(
                 b"ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode."
                     .to_vec(),
             );
         }
-        _ => caching.said = Some(keeps),
+        _ => caching.caching_override = Some(is_cached),
     }
     out.ok();
     Ok(())
 }
 
 /// Runs CLIENT GETREDIR.
-pub(super) fn redirect(session: &Session, out: &mut Reply) {
-    out.integer(session.caching.as_ref().map_or(-1, |caching| caching.redirect as i64));
+pub(super) fn client_getredir(session: &Session, out: &mut Reply) {
+    out.integer(session.tracking.as_ref().map_or(-1, |caching| caching.redirect as i64));
 }
 
 /// Runs CLIENT TRACKINGINFO.
-pub(super) fn info(session: &Session, out: &mut Reply) {
+pub(super) fn client_trackinginfo(session: &Session, out: &mut Reply) {
     let mut flags = Vec::new();
-    match &session.caching {
+    match &session.tracking {
         None => flags.push("off"),
         Some(caching) => {
             flags.push("on");
             let is_broadcast = caching.tracker.prefixes.is_some();
             let all = [
                 (is_broadcast, "bcast"),
-                (caching.choice == Choice::In, "optin"),
-                (caching.choice == Choice::In && caching.said == Some(true), "caching-yes"),
-                (caching.choice == Choice::Out, "optout"),
-                (caching.choice == Choice::Out && caching.said == Some(false), "caching-no"),
-                (caching.tracker.is_deaf_to_itself, "noloop"),
+                (caching.mode == TrackingMode::OptIn, "optin"),
+                (
+                    caching.mode == TrackingMode::OptIn && caching.caching_override == Some(true),
+                    "caching-yes",
+                ),
+                (caching.mode == TrackingMode::OptOut, "optout"),
+                (
+                    caching.mode == TrackingMode::OptOut && caching.caching_override == Some(false),
+                    "caching-no",
+                ),
+                (caching.tracker.is_noloop, "noloop"),
             ];
             flags.extend(all.into_iter().filter_map(|(is_so, flag)| is_so.then_some(flag)));
         }
@@ -231,10 +238,10 @@ pub(super) fn info(session: &Session, out: &mut Reply) {
     out.set(flags.len());
     flags.iter().for_each(|flag| out.bulk(flag.as_bytes()));
     out.bulk(b"redirect");
-    redirect(session, out);
+    client_getredir(session, out);
     out.bulk(b"prefixes");
     let prefixes: Vec<&Bytes> = session
-        .caching
+        .tracking
         .iter()
         .flat_map(|caching| caching.tracker.prefixes.iter().flatten())
         .collect();
@@ -243,80 +250,85 @@ pub(super) fn info(session: &Session, out: &mut Reply) {
 }
 
 impl Session {
-    fn begin_caching(&mut self, server: &Server, wish: Wish) -> Result<(), Refused> {
-        let before = self.caching.as_ref().and_then(|caching| caching.tracker.prefixes.clone());
-        let prefixes = match wish.is_broadcast {
+    fn start_tracking(
+        &mut self,
+        server: &Server,
+        options: TrackingOptions,
+    ) -> Result<(), ErrorLine> {
+        let before = self.tracking.as_ref().and_then(|caching| caching.tracker.prefixes.clone());
+        let prefixes = match options.is_broadcast {
             false => None,
             true => {
                 let mut all = before.unwrap_or_default();
-                check_prefixes(&all, &wish.prefixes)?;
-                all.extend(wish.prefixes.iter().cloned());
+                check_prefixes(&all, &options.prefixes)?;
+                all.extend(options.prefixes.iter().cloned());
                 if all.is_empty() {
                     all.push(Bytes::new());
                 }
                 Some(all)
             }
         };
-        let choice = wish.choice();
-        let to = match wish.redirect {
+        let mode = options.mode();
+        let to = match options.redirect {
             0 => self.replies.clone(),
             id => server
                 .clients
                 .find(id)
                 .map_or_else(|| self.replies.clone(), |other| other.replies.clone()),
         };
-        let tracker = Arc::new(Tracker::new(self.replies.clone(), to, prefixes, wish.no_loop));
+        let tracker = Arc::new(Tracker::new(self.replies.clone(), to, prefixes, options.no_loop));
         if self.protocol == Protocol::Resp3 {
-            self.begin_to_hear();
+            self.enable_pushes();
         }
-        self.stop_caching(server);
-        self.listening.untold = Some(server.node.channels.track(&tracker));
-        self.client.words.lock().tracks = Some((wish.redirect, wish.is_broadcast));
-        let redirect = wish.redirect;
-        self.caching = Some(Box::new(Caching { tracker, choice, redirect, said: None }));
+        self.stop_tracking(server);
+        self.subscriptions.unconfirmed_change = Some(server.node.pubsub.track(&tracker));
+        self.client.attributes.lock().tracking = Some((options.redirect, options.is_broadcast));
+        let redirect = options.redirect;
+        self.tracking =
+            Some(Box::new(TrackingState { tracker, mode, redirect, caching_override: None }));
         Ok(())
     }
 
-    /// Keeps nothing any more.
-    pub(super) fn stop_caching(&mut self, server: &Server) {
-        if let Some(caching) = self.caching.take() {
-            server.node.channels.untrack(&caching.tracker);
-            self.client.words.lock().tracks = None;
+    /// Turns tracking off.
+    pub(super) fn stop_tracking(&mut self, server: &Server) {
+        if let Some(caching) = self.tracking.take() {
+            server.node.pubsub.untrack(&caching.tracker);
+            self.client.attributes.lock().tracking = None;
         }
     }
 
-    /// Another command comes. What CLIENT CACHING has said is about the next one, or about a whole transaction;
-    /// CLIENT's subcommands do not count.
-    pub(super) fn turn_caching(&mut self) {
-        if let Some(caching) = &mut self.caching
-            && !self.unit.is_open()
-            && !self.last.starts_with("client|")
+    /// Called before each command. CLIENT CACHING applies to the next command or to a whole
+    /// transaction; CLIENT subcommands do not count.
+    pub(super) fn reset_caching_override(&mut self) {
+        if let Some(caching) = &mut self.tracking
+            && !self.multi.is_open()
+            && !self.last_command.starts_with("client|")
         {
-            caching.said = None;
+            caching.caching_override = None;
         }
     }
 
-    /// The same of a command of a transaction, with keys as the client calls them.
-    pub(super) fn note_queued(&self, server: &Server, spec: &'static Spec, args: &[&[u8]]) {
+    /// Tracks the reads of a command queued in a transaction, given client-visible key names.
+    pub(super) fn track_queued_reads(&self, server: &Server, spec: &'static Spec, args: &[&[u8]]) {
         if let Ok(renamed) = self.renamed(server, spec, args) {
-            self.note_kept(server, spec, &renamed.put(args));
+            self.track_reads(server, spec, &renamed.apply(args));
         }
     }
 
-    /// A command is about to be run, with keys as they are stored: what it reads, the client may keep.
-    pub(super) fn note_kept(&self, server: &Server, spec: &Spec, args: &[&[u8]]) {
-        let Some(caching) = &self.caching else { return };
-        let keeps = match caching.choice {
-            Choice::All => true,
-            Choice::In => caching.said == Some(true),
-            Choice::Out => caching.said != Some(false),
+    /// Tracks the keys that a command is about to read, given stored key names.
+    pub(super) fn track_reads(&self, server: &Server, spec: &Spec, args: &[&[u8]]) {
+        let Some(caching) = &self.tracking else { return };
+        let is_cached = match caching.mode {
+            TrackingMode::All => true,
+            TrackingMode::OptIn => caching.caching_override == Some(true),
+            TrackingMode::OptOut => caching.caching_override != Some(false),
         };
-        let keeps = keeps && caching.tracker.prefixes.is_none();
-        if matches!(spec.run, Run::Together(_)) {
-            server.node.channels.track_script(&caching.tracker, keeps);
-        } else if keeps && spec.flags.has(Flag::Readonly) {
-            for place in spec.keys_of(args).into_iter().flatten() {
-                server.node.channels.keep(&caching.tracker, args[place]);
+        let is_cached = is_cached && caching.tracker.prefixes.is_none();
+        if matches!(spec.run, ExecKind::Atomic(_)) {
+            server.node.pubsub.track_script(&caching.tracker, is_cached);
+        } else if is_cached && spec.flags.has(Flag::Readonly) {
+            for index in spec.key_positions(args).into_iter().flatten() {
+                server.node.pubsub.track_key(&caching.tracker, args[index]);
             }
         }
     }
@@ -327,7 +339,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_key_is_told_of_twice() {
+    fn overlapping_prefixes_are_rejected() {
         let all = |words: &[&'static str]| -> Vec<Bytes> {
             words.iter().map(|word| Bytes::from_static(word.as_bytes())).collect()
         };

@@ -1,59 +1,62 @@
-//! The ring as cluster clients draw it: which slots, served by whom, at this moment.
+//! The slot map shown to Redis Cluster clients: CLUSTER SLOTS, SHARDS, NODES and INFO.
 //!
-//! A client of Redis Cluster believes in masters and replicas. Here any node serves any key, so
-//! the picture only tells it where a request need not be passed on: the "master" of a slot is
-//! who coordinates it *now*, and when a coordinator is lost the next picture shows its successor.
+//! Those clients expect masters and replicas. Here any node serves any key, so the map only tells
+//! them where a request needs no forwarding: the "master" of a slot is its *current* coordinator,
+//! and after a coordinator fails the next map shows its successor.
 //!
-//! Where one node coordinates all slots, the others are its replicas; else every node is a master.
+//! If one node coordinates all slots, the others appear as its replicas; otherwise every node is a
+//! master.
 //!
-//! Invariant: every slot is in exactly one run, and runs are in the order of slots.
+//! Invariant: every slot is in exactly one range, and the ranges are in slot order.
 
 use std::fmt::Write;
 use std::net::IpAddr;
 use std::ops::Range;
 
 use crate::base::id::{NodeId, VnodeId};
-use crate::coordinator::route::Reach;
-use crate::node::cluster::announced::ClientsAt;
-use crate::resp::nested::Nested;
+use crate::coordinator::route::Reachability;
+use crate::node::cluster::announced::ClientAddresses;
+use crate::resp::nested::RespValue;
 use crate::ring::member::{Address, Member};
 use crate::ring::slot::slots_of;
 use crate::ring::topology::Topology;
 
-/// Neighbouring slots that the same nodes hold and the same one coordinates.
+/// Adjacent slots with the same replicas and coordinator.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Run {
+pub(super) struct SlotRange {
     /// The slots.
     pub(super) slots: Range<u16>,
-    /// Who holds them: who coordinates first, then the others in order of preference.
+    /// The replicas: the coordinator first, then the others in order of preference.
     pub(super) nodes: Vec<NodeId>,
-    /// Whether anybody can coordinate; if not, the first node is who would.
-    pub(super) served: bool,
+    /// Whether there is a coordinator. If not, the first node is the preferred one.
+    pub(super) is_served: bool,
 }
 
-/// Where a client stands that asks for the picture.
+/// What determines the addresses shown to one client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Standpoint<'a> {
-    /// The node that it asks.
-    pub(super) at: NodeId,
-    /// The address by which it has reached that node.
-    pub(super) by: IpAddr,
-    /// Where that node says it is found, if it was told to.
+pub(super) struct ClientViewpoint<'a> {
+    /// The node that the client is connected to.
+    pub(super) local_node: NodeId,
+    /// The address that the client connected to.
+    pub(super) local_ip: IpAddr,
+    /// That node's `--announce-host`, if set.
     pub(super) announced: Option<&'a str>,
-    /// Where members are for clients that are elsewhere for peers.
-    pub(super) clients_at: &'a ClientsAt,
+    /// The members' client addresses, where they differ from the peer addresses.
+    pub(super) client_addresses: &'a ClientAddresses,
 }
 
-impl Standpoint<'_> {
-    /// Where the client finds a member. One that is known by a loopback address runs on the machine of
-    /// this node; a client of another machine finds it where it has found this one.
+impl ClientViewpoint<'_> {
+    /// The address of `member` for this client. A member with a loopback address runs on this
+    /// node's machine, so a remote client is given the address that it connected to.
     fn address_of(&self, member: &Member) -> Address {
-        if let Some(address) = self.clients_at.get(&member.node) {
+        if let Some(address) = self.client_addresses.get(&member.node) {
             return address.clone();
         }
         let host = match self.announced {
-            Some(host) if member.node == self.at => host.to_owned(),
-            _ if is_loopback(&member.host) && !self.by.is_loopback() => self.by.to_string(),
+            Some(host) if member.node == self.local_node => host.to_owned(),
+            _ if is_loopback(&member.host) && !self.local_ip.is_loopback() => {
+                self.local_ip.to_string()
+            }
             _ => member.host.clone(),
         };
         Address { host, port: member.client_port }
@@ -64,28 +67,28 @@ fn is_loopback(host: &str) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
-/// See the head of this file.
-pub(super) struct Chart<'a> {
+/// A snapshot of the slot ranges and their nodes, as shown to one client.
+pub(super) struct SlotMap<'a> {
     topology: &'a Topology,
-    from: Standpoint<'a>,
-    /// What is believed of each member, in the order of members.
-    reach: Vec<Reach>,
-    runs: Vec<Run>,
+    viewpoint: ClientViewpoint<'a>,
+    /// The reachability of each member, in member order.
+    reachability: Vec<Reachability>,
+    ranges: Vec<SlotRange>,
 }
 
-impl<'a> Chart<'a> {
-    /// The picture for this client, by a node that believes this of coordinators and members. `order`: who
-    /// holds a vnode, as they would coordinate it.
+impl<'a> SlotMap<'a> {
+    /// Builds the map from this node's view of coordinators and reachability. `order` gives a
+    /// vnode's replicas in coordinator order.
     pub(super) fn new(
         topology: &'a Topology,
-        from: Standpoint<'a>,
+        viewpoint: ClientViewpoint<'a>,
         order: impl Fn(VnodeId) -> Vec<NodeId>,
         coordinator: impl Fn(VnodeId) -> Option<NodeId>,
-        reach: impl Fn(NodeId) -> Reach,
-    ) -> Chart<'a> {
-        let mut runs: Vec<Run> = Vec::new();
+        reachability: impl Fn(NodeId) -> Reachability,
+    ) -> SlotMap<'a> {
+        let mut ranges: Vec<SlotRange> = Vec::new();
         for vnode in (0..topology.main_vnodes()).map(VnodeId) {
-            // Whoever is asked may have a later topology by now.
+            // The callbacks may already use a newer topology.
             let is_known = |node: &NodeId| topology.member(*node).is_some();
             let (slots, mut replicas) = (slots_of(vnode, topology.main_vnodes()), order(vnode));
             replicas.retain(is_known);
@@ -93,30 +96,31 @@ impl<'a> Chart<'a> {
             let first = coordinator(vnode).or_else(|| replicas.first().copied());
             let others = replicas.iter().copied().filter(|&node| Some(node) != first);
             let nodes: Vec<NodeId> = first.into_iter().chain(others).collect();
-            let served = coordinator(vnode).is_some();
-            match runs.last_mut() {
-                Some(run) if run.nodes == nodes && run.served == served => {
+            let is_served = coordinator(vnode).is_some();
+            match ranges.last_mut() {
+                Some(run) if run.nodes == nodes && run.is_served == is_served => {
                     run.slots.end = slots.end
                 }
-                _ => runs.push(Run { slots, nodes, served }),
+                _ => ranges.push(SlotRange { slots, nodes, is_served }),
             }
         }
-        let reach = topology.members().iter().map(|member| reach(member.node)).collect();
-        Chart { topology, from, reach, runs }
+        let reachability =
+            topology.members().iter().map(|member| reachability(member.node)).collect();
+        SlotMap { topology, viewpoint, reachability, ranges }
     }
 
-    fn members(&self) -> impl Iterator<Item = (&Member, Reach)> {
-        self.topology.members().iter().zip(self.reach.iter().copied())
+    fn members(&self) -> impl Iterator<Item = (&Member, Reachability)> {
+        self.topology.members().iter().zip(self.reachability.iter().copied())
     }
 
-    fn member(&self, node: NodeId) -> (&Member, Reach) {
+    fn member(&self, node: NodeId) -> (&Member, Reachability) {
         self.members().find(|(member, _)| member.node == node).expect("replicas are members")
     }
 
-    /// The slots that `node` coordinates, neighbours joined.
+    /// The merged slot ranges that `node` coordinates.
     fn slots_of(&self, node: NodeId) -> Vec<Range<u16>> {
         let mut ranges: Vec<Range<u16>> = Vec::new();
-        for run in self.runs.iter().filter(|run| run.nodes.first() == Some(&node)) {
+        for run in self.ranges.iter().filter(|run| run.nodes.first() == Some(&node)) {
             match ranges.last_mut() {
                 Some(range) if range.end == run.slots.start => range.end = run.slots.end,
                 _ => ranges.push(run.slots.clone()),
@@ -125,16 +129,18 @@ impl<'a> Chart<'a> {
         ranges
     }
 
-    /// Whose replica a node is, if one node coordinates all slots and this one only holds them.
+    /// The master of `node`, if one node coordinates all slots and `node` is one of their other
+    /// replicas.
     fn master_of(&self, node: NodeId) -> Option<NodeId> {
-        let [Run { nodes, .. }] = &self.runs[..] else { return None };
+        let [SlotRange { nodes, .. }] = &self.ranges[..] else { return None };
         let (master, replicas) = nodes.split_first()?;
         replicas.contains(&node).then_some(*master)
     }
 
-    /// `CLUSTER REPLICAS`: the lines of who is a replica of `node`.
+    /// `CLUSTER REPLICAS`: one line for each replica of `node`.
     pub(super) fn replicas_of(&self, node: NodeId) -> Vec<String> {
-        let is_its = |(member, _): &(&Member, Reach)| self.master_of(member.node) == Some(node);
+        let is_its =
+            |(member, _): &(&Member, Reachability)| self.master_of(member.node) == Some(node);
         self.members().filter(is_its).map(|(member, reach)| self.line(member, reach)).collect()
     }
 
@@ -144,15 +150,17 @@ impl<'a> Chart<'a> {
         lines.collect()
     }
 
-    fn line(&self, member: &Member, reach: Reach) -> String {
+    fn line(&self, member: &Member, reach: Reachability) -> String {
         let Member { node, peer_port, .. } = member;
-        let Address { host, port } = self.from.address_of(member);
+        let Address { host, port } = self.viewpoint.address_of(member);
         let (id, epoch) = (self.topology.redis_id(*node), self.topology.epoch().0);
-        let myself = if *node == self.from.at { "myself," } else { "" };
+        let myself = if *node == self.viewpoint.local_node { "myself," } else { "" };
         let (fail, link) = match reach {
-            Reach::Down => (",fail", "disconnected"),
-            Reach::Awaited => (",fail?", "disconnected"),
-            Reach::Up | Reach::Recovering | Reach::Skewed => ("", "connected"),
+            Reachability::Down => (",fail", "disconnected"),
+            Reachability::Reconnecting => (",fail?", "disconnected"),
+            Reachability::Up | Reachability::Recovering | Reachability::LastResort => {
+                ("", "connected")
+            }
         };
         let (role, master) = match self.master_of(*node) {
             Some(master) => ("slave", self.topology.redis_id(master)),
@@ -171,11 +179,11 @@ impl<'a> Chart<'a> {
         text
     }
 
-    /// `CLUSTER INFO`, with how many messages went to peers and came from them.
+    /// `CLUSTER INFO`, given the numbers of messages sent to and received from peers.
     pub(super) fn summary_text(&self, sent: u64, received: u64) -> String {
-        let served = |run: &&Run| run.served;
-        let ok: u32 = self.runs.iter().filter(served).map(|run| run.slots.len() as u32).sum();
-        let all: u32 = self.runs.iter().map(|run| run.slots.len() as u32).sum();
+        let served = |run: &&SlotRange| run.is_served;
+        let ok: u32 = self.ranges.iter().filter(served).map(|run| run.slots.len() as u32).sum();
+        let all: u32 = self.ranges.iter().map(|run| run.slots.len() as u32).sum();
         let masters = self.members().filter(|(one, _)| !self.slots_of(one.node).is_empty()).count();
         let state = if ok == all { "ok" } else { "fail" };
         let epoch = self.topology.epoch().0;
@@ -197,73 +205,73 @@ impl<'a> Chart<'a> {
         )
     }
 
-    /// `CLUSTER SLOTS`: of each run the coordinator, then the others that are reachable.
-    pub(super) fn slots(&self) -> Nested {
-        Nested::array(self.runs.iter().map(|run| {
-            let reachable = |&(place, (_, reach)): &(usize, (&Member, Reach))| {
-                place == 0 || reach != Reach::Down
+    /// `CLUSTER SLOTS`: for each range the coordinator, then the reachable replicas.
+    pub(super) fn slots(&self) -> RespValue {
+        RespValue::array(self.ranges.iter().map(|run| {
+            let reachable = |&(index, (_, reach)): &(usize, (&Member, Reachability))| {
+                index == 0 || reach != Reachability::Down
             };
             let nodes = run.nodes.iter().map(|&node| self.member(node)).enumerate();
             let nodes = nodes.filter(reachable).map(|(_, (member, _))| self.address(member));
-            Nested::Array(range(&run.slots).into_iter().chain(nodes).collect())
+            RespValue::Array(range(&run.slots).into_iter().chain(nodes).collect())
         }))
     }
 
-    fn address(&self, member: &Member) -> Nested {
-        let Address { host, port } = self.from.address_of(member);
-        Nested::array([
-            Nested::bulk(host),
-            Nested::Integer(i64::from(port)),
-            Nested::bulk(self.topology.redis_id(member.node)),
-            // Names of other kinds; the host above is the only one there is.
-            Nested::Map(Vec::new()),
+    fn address(&self, member: &Member) -> RespValue {
+        let Address { host, port } = self.viewpoint.address_of(member);
+        RespValue::array([
+            RespValue::bulk(host),
+            RespValue::Integer(i64::from(port)),
+            RespValue::bulk(self.topology.redis_id(member.node)),
+            // Additional endpoint metadata; there is none.
+            RespValue::Map(Vec::new()),
         ])
     }
 
-    /// `CLUSTER SHARDS`: runs of the same nodes together, wherever they lie.
-    pub(super) fn shards(&self) -> Nested {
-        let mut shards: Vec<(&[NodeId], Vec<Nested>)> = Vec::new();
-        for run in &self.runs {
+    /// `CLUSTER SHARDS`: the ranges, grouped by their node lists.
+    pub(super) fn shards(&self) -> RespValue {
+        let mut shards: Vec<(&[NodeId], Vec<RespValue>)> = Vec::new();
+        for run in &self.ranges {
             match shards.iter_mut().find(|(nodes, _)| *nodes == run.nodes) {
                 Some((_, slots)) => slots.extend(range(&run.slots)),
                 None => shards.push((&run.nodes, range(&run.slots).into())),
             }
         }
-        Nested::array(shards.into_iter().map(|(nodes, slots)| {
-            let role = |place| if place == 0 { "master" } else { "replica" };
+        RespValue::array(shards.into_iter().map(|(nodes, slots)| {
+            let role = |index| if index == 0 { "master" } else { "replica" };
             let nodes = nodes.iter().enumerate();
-            let nodes = nodes.map(|(place, &node)| self.shard_node(node, role(place)));
-            Nested::Map(vec![
-                (Nested::bulk("slots"), Nested::Array(slots)),
-                (Nested::bulk("nodes"), Nested::array(nodes)),
+            let nodes = nodes.map(|(index, &node)| self.shard_node(node, role(index)));
+            RespValue::Map(vec![
+                (RespValue::bulk("slots"), RespValue::Array(slots)),
+                (RespValue::bulk("nodes"), RespValue::array(nodes)),
             ])
         }))
     }
 
-    fn shard_node(&self, node: NodeId, role: &'static str) -> Nested {
+    fn shard_node(&self, node: NodeId, role: &'static str) -> RespValue {
         let (member, reach) = self.member(node);
         let health = match reach {
-            Reach::Up | Reach::Skewed => "online",
-            Reach::Recovering => "loading",
-            Reach::Down | Reach::Awaited => "fail",
+            Reachability::Up | Reachability::LastResort => "online",
+            Reachability::Recovering => "loading",
+            Reachability::Down | Reachability::Reconnecting => "fail",
         };
-        let Address { host, port } = self.from.address_of(member);
+        let Address { host, port } = self.viewpoint.address_of(member);
         let rows = [
-            ("id", Nested::bulk(self.topology.redis_id(node))),
-            ("port", Nested::Integer(i64::from(port))),
-            ("ip", Nested::bulk(host.clone())),
-            ("endpoint", Nested::bulk(host)),
-            ("role", Nested::bulk(role)),
-            ("replication-offset", Nested::Integer(0)),
-            ("health", Nested::bulk(health)),
+            ("id", RespValue::bulk(self.topology.redis_id(node))),
+            ("port", RespValue::Integer(i64::from(port))),
+            ("ip", RespValue::bulk(host.clone())),
+            ("endpoint", RespValue::bulk(host)),
+            ("role", RespValue::bulk(role)),
+            ("replication-offset", RespValue::Integer(0)),
+            ("health", RespValue::bulk(health)),
         ];
-        Nested::Map(rows.map(|(name, value)| (Nested::bulk(name), value)).into())
+        RespValue::Map(rows.map(|(name, value)| (RespValue::bulk(name), value)).into())
     }
 }
 
 /// The first and the last slot.
-fn range(slots: &Range<u16>) -> [Nested; 2] {
-    [Nested::Integer(i64::from(slots.start)), Nested::Integer(i64::from(slots.end - 1))]
+fn range(slots: &Range<u16>) -> [RespValue; 2] {
+    [RespValue::Integer(i64::from(slots.start)), RespValue::Integer(i64::from(slots.end - 1))]
 }
 
 #[cfg(test)]
@@ -278,12 +286,12 @@ mod tests {
     use crate::ring::contract::Contract;
 
     const ME: NodeId = NodeId(1);
-    static NOWHERE: ClientsAt = ClientsAt::new();
-    const FROM: Standpoint<'_> = Standpoint {
-        at: ME,
-        by: IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)),
+    static NOWHERE: ClientAddresses = ClientAddresses::new();
+    const FROM: ClientViewpoint<'_> = ClientViewpoint {
+        local_node: ME,
+        local_ip: IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)),
         announced: None,
-        clients_at: &NOWHERE,
+        client_addresses: &NOWHERE,
     };
 
     fn topology(members: u16, vnodes: u16) -> Topology {
@@ -297,13 +305,14 @@ mod tests {
         Topology::from_members("test", members, vnodes, Contract::default()).expect("a topology")
     }
 
-    /// The picture when the nodes of `down` are down.
-    fn chart<'a>(topology: &'a Topology, down: &'a [NodeId]) -> Chart<'a> {
-        let reach = |node| if down.contains(&node) { Reach::Down } else { Reach::Up };
-        let first =
-            |vnode| topology.replicas(vnode).iter().copied().find(|&node| reach(node) == Reach::Up);
+    /// The slot map when the nodes in `down` are down.
+    fn slot_map<'a>(topology: &'a Topology, down: &'a [NodeId]) -> SlotMap<'a> {
+        let reach = |node| if down.contains(&node) { Reachability::Down } else { Reachability::Up };
+        let first = |vnode| {
+            topology.replicas(vnode).iter().copied().find(|&node| reach(node) == Reachability::Up)
+        };
         let order = |vnode| topology.replicas(vnode).to_vec();
-        Chart::new(topology, FROM, order, first, reach)
+        SlotMap::new(topology, FROM, order, first, reach)
     }
 
     fn written(protocol: Protocol, write: impl Fn(&mut Reply)) -> String {
@@ -313,17 +322,17 @@ mod tests {
     }
 
     #[test]
-    fn one_node_alone_is_one_run() {
+    fn single_node_has_one_range() {
         let topology = topology(1, 256);
-        let chart = chart(&topology, &[]);
+        let map = slot_map(&topology, &[]);
         let id = topology.redis_id(ME);
         let line = format!("{id} 10.0.0.1:6379@16379 myself,master - 0 0 1 connected 0-16383\n");
-        assert_eq!(chart.nodes_text(), line);
+        assert_eq!(map.nodes_text(), line);
         let [two, three] = [Protocol::Resp2, Protocol::Resp3]
-            .map(|p| written(p, |out| nested::encode(&chart.slots(), out)));
+            .map(|p| written(p, |out| nested::encode(&map.slots(), out)));
         let slots = format!("*1 *3 :0 :16383 *4 $8 10.0.0.1 :6379 $40 {id}");
         assert_eq!((two, three), (format!("{slots} *0 "), format!("{slots} %0 ")));
-        let shards = written(Protocol::Resp3, |out| nested::encode(&chart.shards(), out));
+        let shards = written(Protocol::Resp3, |out| nested::encode(&map.shards(), out));
         assert_eq!(
             shards,
             format!(
@@ -335,15 +344,15 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_sent_where_they_can_go() {
+    fn clients_get_addresses_that_they_can_reach() {
         let member = |node, host: &str| Member::new(NodeId(node), host, 6379);
         let outside = FROM;
-        let inside = Standpoint { by: Ipv4Addr::LOCALHOST.into(), ..FROM };
-        let announced = Standpoint { announced: Some("cache.example"), ..FROM };
+        let inside = ClientViewpoint { local_ip: Ipv4Addr::LOCALHOST.into(), ..FROM };
+        let announced = ClientViewpoint { announced: Some("cache.example"), ..FROM };
         let port = |host: &str, port| Address { host: host.to_owned(), port };
         let clients_at = [(NodeId(1), port("nat", 1)), (NodeId(2), port("nat", 2))].into();
-        let translated = Standpoint { clients_at: &clients_at, ..announced };
-        for (from, node, host, found) in [
+        let translated = ClientViewpoint { client_addresses: &clients_at, ..announced };
+        for (viewpoint, node, host, found) in [
             (outside, 1, "127.0.0.1", "10.0.0.1"),
             (outside, 2, "localhost", "10.0.0.1"),
             (outside, 1, "10.0.0.7", "10.0.0.7"),
@@ -354,8 +363,8 @@ mod tests {
             (announced, 2, "10.0.0.2", "10.0.0.2"),
             (translated, 3, "10.0.0.3", "10.0.0.3"),
         ] {
-            let address = from.address_of(&member(node, host));
-            assert_eq!(address, port(found, 6379), "{from:?} {node} {host}");
+            let address = viewpoint.address_of(&member(node, host));
+            assert_eq!(address, port(found, 6379), "{viewpoint:?} {node} {host}");
         }
         for node in [1, 2] {
             let address = translated.address_of(&member(node, "127.0.0.1"));
@@ -364,15 +373,15 @@ mod tests {
     }
 
     #[test]
-    fn runs_cover_every_slot_and_follow_the_coordinator() {
+    fn ranges_cover_every_slot_and_follow_the_coordinator() {
         let topology = topology(5, 64);
         for down in [&[][..], &[NodeId(2)], &[NodeId(2), NodeId(4)]] {
-            let chart = chart(&topology, down);
+            let map = slot_map(&topology, down);
             let mut next = 0;
-            for run in &chart.runs {
+            for run in &map.ranges {
                 assert_eq!(run.slots.start, next);
                 next = run.slots.end;
-                assert!(run.served && !down.contains(&run.nodes[0]));
+                assert!(run.is_served && !down.contains(&run.nodes[0]));
                 let mut replicas = topology.replicas(VnodeId(run.slots.start / 256)).to_vec();
                 let mut nodes = run.nodes.clone();
                 replicas.sort();
@@ -381,7 +390,7 @@ mod tests {
             }
             assert_eq!(next, 16_384);
             let shown: u32 = (1..=5)
-                .flat_map(|node| chart.slots_of(NodeId(node)))
+                .flat_map(|node| map.slots_of(NodeId(node)))
                 .map(|range| range.len() as u32)
                 .sum();
             assert_eq!(shown, 16_384);
@@ -389,27 +398,27 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_node_owns_nothing_and_is_no_replica() {
+    fn down_node_owns_no_slots_and_is_not_listed_as_replica() {
         let topology = topology(3, 16);
         let lost = NodeId(3);
         let down = [lost];
-        let chart = chart(&topology, &down);
-        let nodes = chart.nodes_text();
+        let map = slot_map(&topology, &down);
+        let nodes = map.nodes_text();
         let line = nodes.lines().last().expect("three lines");
         assert!(line.ends_with("master,fail - 0 0 1 disconnected"), "{line}");
-        let slots = written(Protocol::Resp2, |out| nested::encode(&chart.slots(), out));
+        let slots = written(Protocol::Resp2, |out| nested::encode(&map.slots(), out));
         assert!(!slots.contains(&topology.redis_id(lost)), "{slots}");
-        let shards = written(Protocol::Resp2, |out| nested::encode(&chart.shards(), out));
+        let shards = written(Protocol::Resp2, |out| nested::encode(&map.shards(), out));
         assert!(shards.contains("$6 health $4 fail"), "{shards}");
-        assert!(chart.summary_text(0, 0).starts_with("cluster_state:ok\r\n"));
+        assert!(map.summary_text(0, 0).starts_with("cluster_state:ok\r\n"));
     }
 
     #[test]
-    fn slots_that_nobody_serves_fail_the_cluster() {
+    fn unserved_slots_fail_the_cluster() {
         let topology = topology(4, 16);
         let down = [NodeId(2), NodeId(3), NodeId(4)];
-        let chart = chart(&topology, &down);
-        let text = chart.summary_text(7, 8);
+        let map = slot_map(&topology, &down);
+        let text = map.summary_text(7, 8);
         let field = |name: &str| {
             let line = text.lines().find_map(|line| line.strip_prefix(name));
             line.unwrap_or_default().trim_start_matches(':').to_owned()

@@ -1,31 +1,31 @@
-//! CLIENT: what a connection says of itself, and what it may see of and do to the others.
+//! The CLIENT command: connection attributes, and listing, pausing, unblocking and killing clients.
 
 use std::time::Duration;
 
 use crate::command::row::does;
-use crate::command::row::fault::Fault;
-use crate::command::row::number::is;
+use crate::command::row::fault::CommandError;
+use crate::command::row::number::is_keyword;
 use crate::command::row::spec::Spec;
-use crate::command::table::refusal::unknown;
-use crate::coordinator::waiting::Ending;
+use crate::command::table::refusal::subcommand_syntax_error;
+use crate::coordinator::waiting::UnblockReason;
 use crate::resp::reply::Reply;
-use crate::value::number::plain_integer;
+use crate::value::number::parse_strict_integer;
 
 use super::Server;
 use super::caching;
-use super::clients::{Client, Told};
-use super::pauses::Held;
-use super::session::{Session, Talk};
+use super::clients::{ClientInfo, CloseRequest};
+use super::pauses::PauseMode;
+use super::session::{ReplyMode, Session};
 
-/// Longer than anybody waits, and not more than a clock can show.
+/// Longer than any real pause, and small enough not to overflow the clock.
 const PAUSE_MAX: Duration = Duration::from_secs(1 << 32);
 
-/// Why a name was not taken. Nothing was changed.
-pub(super) const NAME_REFUSED: &str =
+/// The error for an invalid client name.
+pub(super) const INVALID_NAME: &str =
     "ERR Client names cannot contain spaces, newlines or special characters.";
 
-/// Why a CLIENT command was refused: the error's line. Nothing was done.
-pub(super) type Refused = Vec<u8>;
+/// The error reply of a rejected CLIENT command. Nothing was done.
+pub(super) type ErrorLine = Vec<u8>;
 
 /// Runs one of CLIENT's subcommands.
 pub(super) fn run(
@@ -36,14 +36,14 @@ pub(super) fn run(
     args: &[&[u8]],
     out: &mut Reply,
 ) {
-    session.show(spec.name);
+    session.set_last_command(spec.name);
     let done = match what {
         does::Client::Id => {
             out.integer(session.client.id as i64);
             Ok(())
         }
         does::Client::GetName => {
-            match session.client.words.lock().name.as_str() {
+            match session.client.attributes.lock().name.as_str() {
                 "" => out.null(),
                 name => out.bulk(name.as_bytes()),
             }
@@ -59,14 +59,14 @@ pub(super) fn run(
         does::Client::Kill => kill(server, session, args, out),
         does::Client::Reply => reply(session, args, out),
         does::Client::Unblock => unblock(server, args, out),
-        does::Client::Caching => caching::choose(session, args, out),
+        does::Client::Caching => caching::client_caching(session, args, out),
         does::Client::GetRedir => {
-            caching::redirect(session, out);
+            caching::client_getredir(session, out);
             Ok(())
         }
-        does::Client::Tracking => caching::track(server, session, args, out),
+        does::Client::Tracking => caching::client_tracking(server, session, args, out),
         does::Client::TrackingInfo => {
-            caching::info(session, out);
+            caching::client_trackinginfo(session, out);
             Ok(())
         }
         does::Client::Pause => pause(server, args, out),
@@ -75,48 +75,50 @@ pub(super) fn run(
             out.ok();
             Ok(())
         }
-        does::Client::NoEvict => switch(args, out, |on| session.client.words.lock().no_evict = on),
+        does::Client::NoEvict => {
+            switch(args, out, |on| session.client.attributes.lock().no_evict = on)
+        }
         does::Client::NoTouch => switch(args, out, |on| {
             session.touches = !on;
-            session.client.words.lock().no_touch = on;
+            session.client.attributes.lock().no_touch = on;
         }),
     };
-    if let Err(refused) = done {
-        out.error(refused);
+    if let Err(error) = done {
+        out.error(error);
     }
 }
 
-pub(super) fn syntax() -> Refused {
-    Fault::Syntax.line()
+pub(super) fn syntax_error() -> ErrorLine {
+    CommandError::Syntax.line()
 }
 
 /// Whether a text would not break the lines and fields of CLIENT LIST.
-pub(super) fn is_plain(text: &[u8]) -> bool {
+pub(super) fn is_valid_name(text: &[u8]) -> bool {
     text.iter().all(|byte| (b'!'..=b'~').contains(byte))
 }
 
-fn set_name(session: &Session, args: &[&[u8]], out: &mut Reply) -> Result<(), Refused> {
-    if !is_plain(args[2]) {
-        return Err(NAME_REFUSED.into());
+fn set_name(session: &Session, args: &[&[u8]], out: &mut Reply) -> Result<(), ErrorLine> {
+    if !is_valid_name(args[2]) {
+        return Err(INVALID_NAME.into());
     }
-    session.client.words.lock().name = text(args[2]);
+    session.client.attributes.lock().name = text(args[2]);
     out.ok();
     Ok(())
 }
 
-fn set_library(session: &Session, args: &[&[u8]], out: &mut Reply) -> Result<(), Refused> {
+fn set_library(session: &Session, args: &[&[u8]], out: &mut Reply) -> Result<(), ErrorLine> {
     let (attribute, value) = (args[2], args[3]);
-    let mut words = session.client.words.lock();
-    let place = match attribute {
-        word if is(word, "lib-name") => &mut words.library,
-        word if is(word, "lib-ver") => &mut words.library_version,
+    let mut attributes = session.client.attributes.lock();
+    let field = match attribute {
+        word if is_keyword(word, "lib-name") => &mut attributes.library,
+        word if is_keyword(word, "lib-ver") => &mut attributes.library_version,
         _ => return Err([b"ERR Unrecognized option '", attribute, b"'"].concat()),
     };
-    if !is_plain(value) {
+    if !is_valid_name(value) {
         let why = b" cannot contain spaces, newlines or special characters.";
         return Err([b"ERR ", attribute, why].concat());
     }
-    *place = text(value);
+    *field = text(value);
     out.ok();
     Ok(())
 }
@@ -125,55 +127,55 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-fn switch(args: &[&[u8]], out: &mut Reply, set: impl FnOnce(bool)) -> Result<(), Refused> {
+fn switch(args: &[&[u8]], out: &mut Reply, set: impl FnOnce(bool)) -> Result<(), ErrorLine> {
     match args[2] {
-        word if is(word, "on") => set(true),
-        word if is(word, "off") => set(false),
-        _ => return Err(syntax()),
+        word if is_keyword(word, "on") => set(true),
+        word if is_keyword(word, "off") => set(false),
+        _ => return Err(syntax_error()),
     }
     out.ok();
     Ok(())
 }
 
-fn pause(server: &Server, args: &[&[u8]], out: &mut Reply) -> Result<(), Refused> {
-    let held = match args[3..] {
-        [] => Held::All,
-        [word] if is(word, "all") => Held::All,
-        [word] if is(word, "write") => Held::Writes,
+fn pause(server: &Server, args: &[&[u8]], out: &mut Reply) -> Result<(), ErrorLine> {
+    let mode = match args[3..] {
+        [] => PauseMode::All,
+        [word] if is_keyword(word, "all") => PauseMode::All,
+        [word] if is_keyword(word, "write") => PauseMode::Writes,
         [_] => return Err(b"ERR CLIENT PAUSE mode must be WRITE or ALL".to_vec()),
-        _ => return Err(unknown(args, "CLIENT")),
+        _ => return Err(subcommand_syntax_error(args, "CLIENT")),
     };
-    let time = match plain_integer(args[2]) {
+    let time = match parse_strict_integer(args[2]) {
         None => return Err(b"ERR timeout is not an integer or out of range".to_vec()),
         Some(..0) => return Err(b"ERR timeout is negative".to_vec()),
         Some(time) => Duration::from_millis(time as u64),
     };
-    server.pauses.begin(held, time.min(PAUSE_MAX));
+    server.pauses.begin(mode, time.min(PAUSE_MAX));
     out.ok();
     Ok(())
 }
 
-/// What is not said now is not said later either: see [`Session::dispatch`].
-fn reply(session: &mut Session, args: &[&[u8]], out: &mut Reply) -> Result<(), Refused> {
+/// Runs CLIENT REPLY. Suppressed replies are dropped, not deferred: see [`Session::dispatch`].
+fn reply(session: &mut Session, args: &[&[u8]], out: &mut Reply) -> Result<(), ErrorLine> {
     match args[2] {
-        word if is(word, "on") => {
-            session.talk = Talk::On;
+        word if is_keyword(word, "on") => {
+            session.reply_mode = ReplyMode::On;
             out.ok();
         }
-        word if is(word, "off") => session.talk = Talk::Off,
-        word if is(word, "skip") => {
-            if session.talk != Talk::Off {
-                session.talk = Talk::SkipNext;
+        word if is_keyword(word, "off") => session.reply_mode = ReplyMode::Off,
+        word if is_keyword(word, "skip") => {
+            if session.reply_mode != ReplyMode::Off {
+                session.reply_mode = ReplyMode::SkipNext;
             }
         }
-        _ => return Err(syntax()),
+        _ => return Err(syntax_error()),
     }
     Ok(())
 }
 
-/// What a type of clients asks: whether they listen to channels. Nobody replicates at this door, so there
-/// may be none.
-fn listens(kind: &[u8]) -> Result<Option<bool>, Refused> {
+/// Parses a client type into whether it selects subscribers. `None` for the replication types,
+/// which match no client here.
+fn parse_client_type(kind: &[u8]) -> Result<Option<bool>, ErrorLine> {
     match kind.to_ascii_lowercase().as_slice() {
         b"normal" => Ok(Some(false)),
         b"pubsub" => Ok(Some(true)),
@@ -187,97 +189,97 @@ fn list(
     session: &Session,
     args: &[&[u8]],
     out: &mut Reply,
-) -> Result<(), Refused> {
+) -> Result<(), ErrorLine> {
     let mut clients = server.clients.all();
     match &args[2..] {
         [] => {}
-        [word, kind] if is(word, "type") => {
-            let listens = listens(kind)?;
-            clients.retain(|client| Some(client.listens()) == listens);
+        [word, kind] if is_keyword(word, "type") => {
+            let is_subscriber = parse_client_type(kind)?;
+            clients.retain(|client| Some(client.is_subscriber()) == is_subscriber);
         }
-        [word, ids @ ..] if is(word, "id") && !ids.is_empty() => {
+        [word, ids @ ..] if is_keyword(word, "id") && !ids.is_empty() => {
             let ids = ids
                 .iter()
-                .map(|id| plain_integer(id).ok_or_else(|| b"ERR Invalid client ID".to_vec()))
-                .collect::<Result<Vec<i64>, Refused>>()?;
+                .map(|id| parse_strict_integer(id).ok_or_else(|| b"ERR Invalid client ID".to_vec()))
+                .collect::<Result<Vec<i64>, ErrorLine>>()?;
             let position = |id: u64| ids.iter().position(|&asked| asked as u64 == id);
             clients.retain(|client| position(client.id).is_some());
             clients.sort_by_key(|client| position(client.id));
         }
-        _ => return Err(syntax()),
+        _ => return Err(syntax_error()),
     }
     let mut text = String::new();
     for client in clients {
-        let asks = if client.id == session.client.id { args } else { &[] };
-        text += &client.line(session.batch.now(), asks);
+        let current_args = if client.id == session.client.id { args } else { &[] };
+        text += &client.line(session.batch.now(), current_args);
         text.push('\n');
     }
     out.verbatim(&text);
     Ok(())
 }
 
-/// Ends what another client waits for, as if its time were over or in an error.
-fn unblock(server: &Server, args: &[&[u8]], out: &mut Reply) -> Result<(), Refused> {
+/// Runs CLIENT UNBLOCK: ends another client's blocking command with a timeout or an error.
+fn unblock(server: &Server, args: &[&[u8]], out: &mut Reply) -> Result<(), ErrorLine> {
     let ending = match args[3..] {
-        [] => Ending::Timeout,
-        [word] if is(word, "timeout") => Ending::Timeout,
-        [word] if is(word, "error") => Ending::Error,
+        [] => UnblockReason::Timeout,
+        [word] if is_keyword(word, "timeout") => UnblockReason::Timeout,
+        [word] if is_keyword(word, "error") => UnblockReason::Error,
         [_] => return Err(b"ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR".to_vec()),
         _ => {
             let why = "ERR unknown subcommand or wrong number of arguments for '";
             return Err([why.as_bytes(), args[1], b"'. Try CLIENT HELP."].concat());
         }
     };
-    let id = plain_integer(args[2]).ok_or_else(|| Fault::NotInteger.line())?;
+    let id = parse_strict_integer(args[2]).ok_or_else(|| CommandError::NotInteger.line())?;
     let client = u64::try_from(id).ok().and_then(|id| server.clients.find(id));
     let unblocked =
-        client.is_some_and(|client| server.node.requests.unblock(&client.replies, ending));
+        client.is_some_and(|client| server.node.executor.unblock(&client.replies, ending));
     out.integer(i64::from(unblocked));
     Ok(())
 }
 
-/// Whom CLIENT KILL is after.
+/// The filters of CLIENT KILL.
 #[derive(Default)]
-struct Wanted<'a> {
+struct KillFilter<'a> {
     id: Option<u64>,
     address: Option<&'a [u8]>,
     local: Option<&'a [u8]>,
-    /// One of its [`listens`].
+    /// The TYPE filter, as parsed by [`parse_client_type`].
     kind: Option<Option<bool>>,
-    with_me: bool,
+    includes_self: bool,
 }
 
-impl<'a> Wanted<'a> {
-    fn parse(filters: &[&'a [u8]]) -> Result<Wanted<'a>, Refused> {
-        let mut wanted = Wanted::default();
+impl<'a> KillFilter<'a> {
+    fn parse(filters: &[&'a [u8]]) -> Result<KillFilter<'a>, ErrorLine> {
+        let mut kill_filter = KillFilter::default();
         for filter in filters.chunks(2) {
-            let [word, value] = *filter else { return Err(syntax()) };
+            let [word, value] = *filter else { return Err(syntax_error()) };
             match word.to_ascii_lowercase().as_slice() {
-                b"id" => match plain_integer(value) {
-                    Some(id @ 1..) => wanted.id = Some(id as u64),
+                b"id" => match parse_strict_integer(value) {
+                    Some(id @ 1..) => kill_filter.id = Some(id as u64),
                     _ => return Err(b"ERR client-id should be greater than 0".to_vec()),
                 },
-                b"type" => wanted.kind = Some(listens(value)?),
-                b"addr" => wanted.address = Some(value),
-                b"laddr" => wanted.local = Some(value),
+                b"type" => kill_filter.kind = Some(parse_client_type(value)?),
+                b"addr" => kill_filter.address = Some(value),
+                b"laddr" => kill_filter.local = Some(value),
                 b"user" if value == b"default" => {}
                 b"user" => return Err([b"ERR No such user '", value, b"'"].concat()),
-                b"skipme" if is(value, "yes") => wanted.with_me = false,
-                b"skipme" if is(value, "no") => wanted.with_me = true,
-                _ => return Err(syntax()),
+                b"skipme" if is_keyword(value, "yes") => kill_filter.includes_self = false,
+                b"skipme" if is_keyword(value, "no") => kill_filter.includes_self = true,
+                _ => return Err(syntax_error()),
             }
         }
-        Ok(wanted)
+        Ok(kill_filter)
     }
 
-    fn is(&self, client: &Client) -> bool {
-        let stands_at = |address: std::net::SocketAddr, asked: Option<&[u8]>| {
+    fn matches(&self, client: &ClientInfo) -> bool {
+        let is_at = |address: std::net::SocketAddr, asked: Option<&[u8]>| {
             asked.is_none_or(|asked| address.to_string().as_bytes() == asked)
         };
-        self.kind.is_none_or(|listens| Some(client.listens()) == listens)
+        self.kind.is_none_or(|is_subscriber| Some(client.is_subscriber()) == is_subscriber)
             && self.id.is_none_or(|id| client.id == id)
-            && stands_at(client.address, self.address)
-            && stands_at(client.local, self.local)
+            && is_at(client.address, self.address)
+            && is_at(client.local, self.local)
     }
 }
 
@@ -286,19 +288,19 @@ fn kill(
     session: &mut Session,
     args: &[&[u8]],
     out: &mut Reply,
-) -> Result<(), Refused> {
-    // The old form names one address, and may name one's own.
+) -> Result<(), ErrorLine> {
+    // The old form takes one address, which may be the caller's own.
     let old = args.len() == 3;
-    let wanted = if old {
-        Wanted { address: Some(args[2]), with_me: true, ..Wanted::default() }
+    let kill_filter = if old {
+        KillFilter { address: Some(args[2]), includes_self: true, ..KillFilter::default() }
     } else {
-        Wanted::parse(&args[2..])?
+        KillFilter::parse(&args[2..])?
     };
     let mut killed = 0;
-    for client in server.clients.all().iter().filter(|client| wanted.is(client)) {
+    for client in server.clients.all().iter().filter(|client| kill_filter.matches(client)) {
         if client.id != session.client.id {
-            client.tell(Told::Close);
-        } else if wanted.with_me {
+            client.request_close(CloseRequest::Kill);
+        } else if kill_filter.includes_self {
             session.closing = true;
         } else {
             continue;
@@ -319,17 +321,17 @@ mod tests {
 
     use super::*;
     use crate::base::time::UnixMs;
-    use crate::server::clients::Clients;
+    use crate::server::clients::ClientRegistry;
 
-    fn parse<'a>(filters: &[&'a str]) -> Result<Wanted<'a>, String> {
+    fn parse<'a>(filters: &[&'a str]) -> Result<KillFilter<'a>, String> {
         let filters: Vec<&[u8]> = filters.iter().map(|word| word.as_bytes()).collect();
-        Wanted::parse(&filters).map_err(|text| String::from_utf8(text).expect("UTF-8"))
+        KillFilter::parse(&filters).map_err(|text| String::from_utf8(text).expect("UTF-8"))
     }
 
     #[test]
     fn filters_are_joined_by_and() {
         let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
-        let client = Clients::default().enter(address(5000), address(6379), 3, UnixMs(0));
+        let client = ClientRegistry::default().register(address(5000), address(6379), 3, UnixMs(0));
         for (filters, expected) in [
             (&["ID", "1"][..], true),
             (&["id", "2"], false),
@@ -338,12 +340,15 @@ mod tests {
             (&["type", "normal", "skipme", "no"], true),
             (&["type", "pubsub"], false),
         ] {
-            assert_eq!(parse(filters).map(|wanted| wanted.is(&client)), Ok(expected));
+            assert_eq!(
+                parse(filters).map(|kill_filter| kill_filter.matches(&client)),
+                Ok(expected)
+            );
         }
     }
 
     #[test]
-    fn filters_that_are_none() {
+    fn invalid_filters_are_rejected() {
         for (filters, expected) in [
             (&["id", "0"][..], "ERR client-id should be greater than 0"),
             (&["id", "x"], "ERR client-id should be greater than 0"),
@@ -359,9 +364,9 @@ mod tests {
 
     #[test]
     fn names_do_not_break_the_list() {
-        assert!(is_plain(b"") && is_plain(b"worker-1"));
+        assert!(is_valid_name(b"") && is_valid_name(b"worker-1"));
         for name in [&b"a b"[..], b"a\nb", b"\x7f", "ä".as_bytes()] {
-            assert!(!is_plain(name));
+            assert!(!is_valid_name(name));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Who is connected: what `CLIENT LIST`, `CLIENT INFO` and `CLIENT KILL` know.
+//! The registry of connected clients, for `CLIENT LIST`, `CLIENT INFO` and `CLIENT KILL`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,57 +9,57 @@ use std::task::Waker;
 use parking_lot::Mutex;
 
 use crate::base::time::UnixMs;
-use crate::node::task::replies::Replies;
+use crate::node::task::replies::ReplyQueue;
 use crate::ring::database::Database;
 
-/// What others may see of one connection. The connection's task keeps it up to date.
+/// The part of a connection's state that other tasks can see. The connection's task updates it.
 #[derive(Debug)]
-pub struct Client {
-    /// Its number, never used again.
+pub struct ClientInfo {
+    /// The client id, never reused.
     pub id: u64,
     /// The client's address.
     pub address: SocketAddr,
     /// The address it connected to.
     pub local: SocketAddr,
-    /// The system's number of its socket.
+    /// The socket's file descriptor.
     pub fd: i32,
     /// When it connected.
-    pub since: UnixMs,
+    pub connected_at: UnixMs,
     /// When it last sent a request, in milliseconds since the epoch.
-    pub active: AtomicU64,
+    pub last_active_ms: AtomicU64,
     /// Requests so far.
     pub requests: AtomicU64,
     /// Unscanned bytes of input.
     pub input: AtomicU64,
-    /// Bytes of replies that it has not taken yet.
+    /// Bytes of replies not yet written to the socket.
     pub unread: AtomicU64,
-    /// Room for more input.
-    pub room: AtomicU64,
-    /// Commands that are queued since MULTI; -1: there was none.
+    /// Free space in the input buffer.
+    pub input_free: AtomicU64,
+    /// Commands queued since MULTI; -1 outside a transaction.
     pub queued: AtomicI64,
-    /// How many channels, patterns and channels of SSUBSCRIBE it listens to.
-    pub listening: [AtomicU32; 3],
-    /// What changes rarely.
-    pub words: Mutex<Words>,
-    told: AtomicU8,
-    listener: Mutex<Option<Waker>>,
-    /// What it still waits for.
-    pub replies: Arc<Replies>,
+    /// The numbers of its channel, pattern and shard channel subscriptions.
+    pub subscriptions: [AtomicU32; 3],
+    /// Attributes that change rarely.
+    pub attributes: Mutex<ClientAttributes>,
+    close_request: AtomicU8,
+    waker: Mutex<Option<Waker>>,
+    /// Its pending replies.
+    pub replies: Arc<ReplyQueue>,
 }
 
-/// What a connection can be told from outside. The later is the stronger.
+/// A request to a connection to close. A later variant overrides an earlier one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub enum Told {
-    /// To finish what it has begun, and to close.
+pub enum CloseRequest {
+    /// Finish the running requests, then close.
     Finish = 1,
-    /// To close at once.
-    Close = 2,
+    /// Close at once.
+    Kill = 2,
 }
 
-/// What a client said about itself.
+/// Attributes that a client has set on its connection.
 #[derive(Clone, Debug, Default)]
-pub struct Words {
+pub struct ClientAttributes {
     /// `CLIENT SETNAME`.
     pub name: String,
     /// `CLIENT SETINFO LIB-NAME`.
@@ -70,7 +70,7 @@ pub struct Words {
     pub command: &'static str,
     /// SELECT.
     pub database: Database,
-    /// 2 or 3.
+    /// The RESP version, 2 or 3.
     pub protocol: u8,
     /// `CLIENT NO-EVICT`.
     pub no_evict: bool,
@@ -79,24 +79,24 @@ pub struct Words {
     /// READONLY.
     pub readonly: bool,
     /// MONITOR.
-    pub monitors: bool,
-    /// CLIENT TRACKING: who is told instead, or 0, and whether of all keys with some prefixes.
-    pub tracks: Option<(u64, bool)>,
+    pub is_monitor: bool,
+    /// CLIENT TRACKING: the redirect target or 0, and whether BCAST is on.
+    pub tracking: Option<(u64, bool)>,
 }
 
-impl Words {
-    /// One letter for each thing that is special, or `N`.
-    fn flags(&self, listens: bool, blocked: bool, queues: bool) -> String {
+impl ClientAttributes {
+    /// The `flags` field of CLIENT LIST; `N` if none is set.
+    fn flags(&self, is_subscriber: bool, blocked: bool, is_in_multi: bool) -> String {
         let letters = [
-            (self.monitors, 'O'),
-            (listens, 'P'),
-            (queues, 'x'),
+            (self.is_monitor, 'O'),
+            (is_subscriber, 'P'),
+            (is_in_multi, 'x'),
             (blocked, 'b'),
             (self.readonly, 'r'),
             (self.no_evict, 'e'),
             (self.no_touch, 'T'),
-            (self.tracks.is_some(), 't'),
-            (self.tracks.is_some_and(|(_, is_broadcast)| is_broadcast), 'B'),
+            (self.tracking.is_some(), 't'),
+            (self.tracking.is_some_and(|(_, is_broadcast)| is_broadcast), 'B'),
         ];
         let flags: String =
             letters.into_iter().filter_map(|(set, letter)| set.then_some(letter)).collect();
@@ -104,138 +104,146 @@ impl Words {
     }
 }
 
-impl Client {
-    /// Bytes that its connection takes, about.
+impl ClientInfo {
+    /// The connection's approximate memory use, in bytes.
     pub fn memory(&self) -> u64 {
-        let buffers = self.input.load(Ordering::Relaxed) + self.room.load(Ordering::Relaxed);
-        buffers + self.unread() + size_of::<Client>() as u64
+        let buffers = self.input.load(Ordering::Relaxed) + self.input_free.load(Ordering::Relaxed);
+        buffers + self.unread() + size_of::<ClientInfo>() as u64
     }
 
-    /// The line by which Redis describes a client, without its end. What this node has no word
-    /// for (buffers kept apart) is told as 0. `asks`: the request that it is running, if that is known.
-    pub fn line(&self, now: UnixMs, asks: &[&[u8]]) -> String {
-        let words = self.words.lock();
+    /// The client's line in CLIENT LIST, without the line break. Buffers that Kvorum does not have
+    /// are reported as 0. `current_args` is the running request, if known.
+    pub fn line(&self, now: UnixMs, current_args: &[&[u8]]) -> String {
+        let attributes = self.attributes.lock();
         let since = |then: u64| now.0.saturating_sub(then) / 1_000;
-        let (age, idle) = (since(self.since.0), since(self.active.load(Ordering::Relaxed)));
+        let (age, idle) =
+            (since(self.connected_at.0), since(self.last_active_ms.load(Ordering::Relaxed)));
         let queued = self.queued.load(Ordering::Relaxed);
-        let arguments: usize = asks.iter().map(|arg| arg.len()).sum();
-        let input = self.input.load(Ordering::Relaxed) + request_size(asks) as u64;
-        let room = self.room.load(Ordering::Relaxed);
+        let arguments: usize = current_args.iter().map(|arg| arg.len()).sum();
+        let input = self.input.load(Ordering::Relaxed) + request_size(current_args) as u64;
+        let input_free = self.input_free.load(Ordering::Relaxed);
         let unread = self.unread();
-        let Client { id, address, local, fd, .. } = self;
-        let Words { name, command, database, protocol, library, library_version, .. } = &*words;
-        let flags = words.flags(self.listens(), self.replies.is_blocked(), queued >= 0);
+        let ClientInfo { id, address, local, fd, .. } = self;
+        let ClientAttributes {
+            name, command, database, protocol, library, library_version, ..
+        } = &*attributes;
+        let flags = attributes.flags(self.is_subscriber(), self.replies.is_blocked(), queued >= 0);
         let memory = self.memory();
-        let redirect = words.tracks.map_or(-1, |(to, _)| to as i64);
-        let [sub, psub, ssub] = self.listening.each_ref().map(|n| n.load(Ordering::Relaxed));
+        let redirect = attributes.tracking.map_or(-1, |(to, _)| to as i64);
+        let [sub, psub, ssub] = self.subscriptions.each_ref().map(|n| n.load(Ordering::Relaxed));
         format!(
             "id={id} addr={address} laddr={local} fd={fd} name={name} age={age} idle={idle} \
-             flags={flags} db={database} sub={sub} psub={psub} ssub={ssub} multi={queued} qbuf={input} qbuf-free={room} argv-mem={arguments} \
+             flags={flags} db={database} sub={sub} psub={psub} ssub={ssub} multi={queued} qbuf={input} qbuf-free={input_free} argv-mem={arguments} \
              multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem={unread} tot-mem={memory} events=r cmd={command} \
              user=default redir={redirect} resp={protocol} lib-name={library} lib-ver={library_version}"
         )
     }
 
-    /// Whether it listens to any channel.
-    pub fn listens(&self) -> bool {
-        self.listening.iter().any(|count| count.load(Ordering::Relaxed) > 0)
+    /// Whether it has any subscription.
+    pub fn is_subscriber(&self) -> bool {
+        self.subscriptions.iter().any(|count| count.load(Ordering::Relaxed) > 0)
     }
 
-    /// Bytes that it has not taken yet.
+    /// Bytes of replies and pushes not yet written to the socket.
     pub fn unread(&self) -> u64 {
-        let pushed = self.replies.pushed_size() as u64;
+        let pushed = self.replies.queued_push_size() as u64;
         self.unread.load(Ordering::Relaxed) + pushed
     }
 
-    /// Tells the connection something. It looks the next time that its task runs, which is soon.
-    pub fn tell(&self, told: Told) {
-        self.told.fetch_max(told as u8, Ordering::AcqRel);
-        if let Some(listener) = &*self.listener.lock() {
-            listener.wake_by_ref();
+    /// Asks the connection to close, and wakes its task.
+    pub fn request_close(&self, request: CloseRequest) {
+        self.close_request.fetch_max(request as u8, Ordering::AcqRel);
+        if let Some(waker) = &*self.waker.lock() {
+            waker.wake_by_ref();
         }
     }
 
-    /// What it was told. Who waits to be told must [listen](Self::listen) before this is asked.
-    pub fn told(&self) -> Option<Told> {
-        match self.told.load(Ordering::Acquire) {
+    /// The pending close request. A task that waits for one must [set its waker](Self::set_waker)
+    /// before calling this.
+    pub fn close_request(&self) -> Option<CloseRequest> {
+        match self.close_request.load(Ordering::Acquire) {
             0 => None,
-            1 => Some(Told::Finish),
-            _ => Some(Told::Close),
+            1 => Some(CloseRequest::Finish),
+            _ => Some(CloseRequest::Kill),
         }
     }
 
-    /// From now on `listener` is woken when the connection is told something.
-    pub fn listen(&self, listener: Waker) {
-        *self.listener.lock() = Some(listener);
+    /// Sets the waker that a close request wakes.
+    pub fn set_waker(&self, waker: Waker) {
+        *self.waker.lock() = Some(waker);
     }
 }
 
-/// Bytes of a request as clients write it.
+/// The size of a request in RESP.
 fn request_size(args: &[&[u8]]) -> usize {
     let header = |number: usize| 1 + number.to_string().len() + 2;
     let all: usize = args.iter().map(|arg| header(arg.len()) + arg.len() + 2).sum();
     if args.is_empty() { 0 } else { header(args.len()) + all }
 }
 
-/// Every connection.
+/// All client connections of a node.
 #[derive(Debug, Default)]
-pub struct Clients {
+pub struct ClientRegistry {
     next: AtomicU64,
-    /// Whether new ones are told to finish, too.
-    finishing: AtomicBool,
-    all: Mutex<BTreeMap<u64, Arc<Client>>>,
+    /// Whether new connections are asked to finish too.
+    is_draining: AtomicBool,
+    all: Mutex<BTreeMap<u64, Arc<ClientInfo>>>,
 }
 
-impl Clients {
-    /// A new connection.
-    pub fn enter(
+impl ClientRegistry {
+    /// Registers a new connection.
+    pub fn register(
         &self,
         address: SocketAddr,
         local: SocketAddr,
         fd: i32,
         now: UnixMs,
-    ) -> Arc<Client> {
+    ) -> Arc<ClientInfo> {
         let id = self.next.fetch_add(1, Ordering::Relaxed) + 1;
-        let client = Arc::new(Client {
+        let client = Arc::new(ClientInfo {
             id,
             address,
             local,
             fd,
-            since: now,
-            active: AtomicU64::new(now.0),
+            connected_at: now,
+            last_active_ms: AtomicU64::new(now.0),
             requests: AtomicU64::new(0),
             input: AtomicU64::new(0),
             unread: AtomicU64::new(0),
-            room: AtomicU64::new(0),
+            input_free: AtomicU64::new(0),
             queued: AtomicI64::new(-1),
-            listening: Default::default(),
-            words: Mutex::new(Words { protocol: 2, command: "NULL", ..Words::default() }),
-            told: AtomicU8::new(0),
-            listener: Mutex::default(),
+            subscriptions: Default::default(),
+            attributes: Mutex::new(ClientAttributes {
+                protocol: 2,
+                command: "NULL",
+                ..ClientAttributes::default()
+            }),
+            close_request: AtomicU8::new(0),
+            waker: Mutex::default(),
             replies: Arc::default(),
         });
         let mut all = self.all.lock();
         all.insert(id, client.clone());
-        if self.finishing.load(Ordering::Acquire) {
-            client.tell(Told::Finish);
+        if self.is_draining.load(Ordering::Acquire) {
+            client.request_close(CloseRequest::Finish);
         }
         drop(all);
         client
     }
 
-    /// Tells all connections, and all that are to come, to finish what they have begun.
-    pub fn finish(&self) {
+    /// Asks all current and future connections to finish their requests and close.
+    pub fn drain(&self) {
         let all = self.all.lock();
-        self.finishing.store(true, Ordering::Release);
-        all.values().for_each(|client| client.tell(Told::Finish));
+        self.is_draining.store(true, Ordering::Release);
+        all.values().for_each(|client| client.request_close(CloseRequest::Finish));
     }
 
-    /// A connection has ended.
-    pub fn leave(&self, id: u64) {
+    /// Removes a closed connection.
+    pub fn unregister(&self, id: u64) {
         self.all.lock().remove(&id);
     }
 
-    /// How many there are.
+    /// The number of connections.
     pub fn len(&self) -> usize {
         self.all.lock().len()
     }
@@ -245,23 +253,23 @@ impl Clients {
         self.len() == 0
     }
 
-    /// The one of that number.
-    pub fn find(&self, id: u64) -> Option<Arc<Client>> {
+    /// The client with this id.
+    pub fn find(&self, id: u64) -> Option<Arc<ClientInfo>> {
         self.all.lock().get(&id).cloned()
     }
 
-    /// How many wait for a key to change.
+    /// The number of clients in a blocking command.
     pub fn blocked(&self) -> usize {
         self.all.lock().values().filter(|client| client.replies.is_blocked()).count()
     }
 
-    /// How many listen to channels.
-    pub fn listening(&self) -> usize {
-        self.all.lock().values().filter(|client| client.listens()).count()
+    /// The number of subscribers.
+    pub fn subscribers(&self) -> usize {
+        self.all.lock().values().filter(|client| client.is_subscriber()).count()
     }
 
-    /// All of them, oldest first.
-    pub fn all(&self) -> Vec<Arc<Client>> {
+    /// All clients, oldest first.
+    pub fn all(&self) -> Vec<Arc<ClientInfo>> {
         self.all.lock().values().cloned().collect()
     }
 }
@@ -276,10 +284,10 @@ mod tests {
 
     #[test]
     fn a_client_is_described_as_redis_does() {
-        let clients = Clients::default();
-        clients.enter(address(1), address(6379), 7, UnixMs(0));
-        let client = clients.enter(address(5000), address(6379), 8, UnixMs(10_000));
-        *client.words.lock() = Words {
+        let clients = ClientRegistry::default();
+        clients.register(address(1), address(6379), 7, UnixMs(0));
+        let client = clients.register(address(5000), address(6379), 8, UnixMs(10_000));
+        *client.attributes.lock() = ClientAttributes {
             name: "worker".to_owned(),
             library: "redis-py".to_owned(),
             library_version: "5.0".to_owned(),
@@ -287,9 +295,9 @@ mod tests {
             protocol: 3,
             readonly: true,
             no_touch: true,
-            ..Words::default()
+            ..ClientAttributes::default()
         };
-        client.active.store(14_999, Ordering::Relaxed);
+        client.last_active_ms.store(14_999, Ordering::Relaxed);
         let line = client.line(UnixMs(15_000), &[b"client", b"list"]);
         assert!(
             line.starts_with(
@@ -305,32 +313,32 @@ mod tests {
     }
 
     #[test]
-    fn who_listens_is_woken_and_the_stronger_word_stays() {
-        struct Bell(AtomicU64);
-        impl std::task::Wake for Bell {
+    fn close_request_wakes_session_and_kill_overrides_finish() {
+        struct CountingWaker(AtomicU64);
+        impl std::task::Wake for CountingWaker {
             fn wake(self: Arc<Self>) {
                 self.0.fetch_add(1, Ordering::Relaxed);
             }
         }
-        let clients = Clients::default();
-        let client = clients.enter(address(1), address(2), 3, UnixMs(0));
-        let bell = Arc::new(Bell(AtomicU64::new(0)));
-        client.listen(Waker::from(bell.clone()));
-        assert_eq!(client.told(), None);
-        client.tell(Told::Close);
-        clients.finish();
-        assert_eq!(client.told(), Some(Told::Close));
+        let clients = ClientRegistry::default();
+        let client = clients.register(address(1), address(2), 3, UnixMs(0));
+        let bell = Arc::new(CountingWaker(AtomicU64::new(0)));
+        client.set_waker(Waker::from(bell.clone()));
+        assert_eq!(client.close_request(), None);
+        client.request_close(CloseRequest::Kill);
+        clients.drain();
+        assert_eq!(client.close_request(), Some(CloseRequest::Kill));
         assert_eq!(bell.0.load(Ordering::Relaxed), 2);
-        let late = clients.enter(address(1), address(2), 3, UnixMs(0));
-        assert_eq!(late.told(), Some(Told::Finish), "no more is begun");
+        let late = clients.register(address(1), address(2), 3, UnixMs(0));
+        assert_eq!(late.close_request(), Some(CloseRequest::Finish), "no more is begun");
     }
 
     #[test]
-    fn numbers_are_never_used_again() {
-        let clients = Clients::default();
-        let first = clients.enter(address(1), address(2), 3, UnixMs(0)).id;
-        clients.leave(first);
-        let second = clients.enter(address(1), address(2), 3, UnixMs(0)).id;
+    fn client_ids_are_never_reused() {
+        let clients = ClientRegistry::default();
+        let first = clients.register(address(1), address(2), 3, UnixMs(0)).id;
+        clients.unregister(first);
+        let second = clients.register(address(1), address(2), 3, UnixMs(0)).id;
         assert_eq!((first, second, clients.len()), (1, 2, 1));
     }
 }

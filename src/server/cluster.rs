@@ -1,15 +1,15 @@
-//! CLUSTER, READONLY and READWRITE: what makes cluster clients of Redis feel at home.
+//! CLUSTER, READONLY and READWRITE, for compatibility with Redis Cluster clients.
 //!
-//! Nothing here changes anything but the connection: the topology is changed at the operator's
-//! door. No node ever answers MOVED, for each passes on what another coordinates.
+//! These commands change nothing but the connection; the topology is changed with `KV.CLUSTER`. No
+//! node ever replies MOVED, because each forwards requests to their coordinator.
 
 use std::time::Instant;
 
 use crate::base::id::{NodeId, Slot};
 use crate::base::limits::SLOTS;
 use crate::command::row::does::Cluster;
-use crate::command::row::fault::Fault;
-use crate::command::row::number::integer;
+use crate::command::row::fault::CommandError;
+use crate::command::row::number::parse_i64;
 use crate::peer::state::LinkState;
 use crate::resp::nested;
 use crate::resp::reply::Reply;
@@ -18,67 +18,71 @@ use crate::ring::slot::slot_of;
 use crate::ring::topology::Topology;
 
 use super::Server;
-use super::chart::{Chart, Standpoint};
-use super::drawn::{Question, State};
+use super::chart::{ClientViewpoint, SlotMap};
+use super::drawn::{SlotMapKey, SlotMapVersion};
 use super::session::Session;
 
-/// Runs one of this file's commands.
+/// Runs one of this module's commands.
 pub(super) fn run(
     server: &Server,
     session: &mut Session,
-    what: Cluster,
+    command: Cluster,
     args: &[&[u8]],
     out: &mut Reply,
 ) {
     let node = &server.node;
-    // Before all by which is drawn.
+    // Read the version before the state that it covers.
     let routes = node.cluster.version();
     let topology = node.cluster.topology();
-    let (settings, clients_at) = (server.settings(), node.cluster.clients_at());
-    let from = Standpoint {
-        at: node.cluster.id(),
-        by: session.client.local.ip().to_canonical(),
+    let (settings, clients_at) = (server.settings(), node.cluster.client_addresses());
+    let viewpoint = ClientViewpoint {
+        local_node: node.cluster.id(),
+        local_ip: session.client.local.ip().to_canonical(),
         announced: settings.announce_host.as_deref(),
-        clients_at: &clients_at,
+        client_addresses: &clients_at,
     };
-    let chart = || {
-        Chart::new(
+    let slot_map = || {
+        SlotMap::new(
             &topology,
-            from,
-            |vnode| node.cluster.order(vnode).collect(),
+            viewpoint,
+            |vnode| node.cluster.preference_list(vnode).collect(),
             |vnode| node.cluster.coordinator(vnode),
-            |member| node.cluster.reach(member),
+            |member| node.cluster.reachability(member),
         )
     };
-    let once = |out: &mut Reply, draw: &dyn Fn(&mut Reply)| {
-        let state = State { routes, topology: topology.epoch(), clients_at: clients_at.clone() };
-        let question = Question { what, protocol: out.protocol, by: from.by };
-        server.drawn.answer(state, question, out, draw);
+    let cached = |out: &mut Reply, render: &dyn Fn(&mut Reply)| {
+        let state = SlotMapVersion {
+            routes,
+            topology: topology.epoch(),
+            client_addresses: clients_at.clone(),
+        };
+        let key = SlotMapKey { command, protocol: out.protocol, local_ip: viewpoint.local_ip };
+        server.slot_map_cache.write_reply(state, key, out, render);
     };
-    match what {
+    match command {
         Cluster::ReadOnly => set_readonly(session, true, out),
         Cluster::ReadWrite => set_readonly(session, false, out),
-        // Each node shows itself alone in its shard, so the two have one name.
+        // Each node appears alone in its shard, so both have the same id.
         Cluster::MyId | Cluster::MyShardId => {
             out.bulk(topology.redis_id(node.cluster.id()).as_bytes())
         }
         Cluster::KeySlot => out.integer(i64::from(slot_of(args[2]).0)),
         Cluster::Info => {
-            let (sent, received) = messages(server);
-            out.verbatim(&chart().summary_text(sent, received));
+            let (sent, received) = message_counts(server);
+            out.verbatim(&slot_map().summary_text(sent, received));
         }
-        Cluster::Nodes => once(out, &|out| out.verbatim(&chart().nodes_text())),
-        Cluster::Slots => once(out, &|out| nested::encode(&chart().slots(), out)),
-        Cluster::Shards => once(out, &|out| nested::encode(&chart().shards(), out)),
+        Cluster::Nodes => cached(out, &|out| out.verbatim(&slot_map().nodes_text())),
+        Cluster::Slots => cached(out, &|out| nested::encode(&slot_map().slots(), out)),
+        Cluster::Shards => cached(out, &|out| nested::encode(&slot_map().shards(), out)),
         Cluster::Links => write_links(server, out),
-        Cluster::Replicas => replicas(&chart(), &topology, args[2], out),
-        Cluster::CountKeysInSlot => answer(count_keys(server, session, args, out), out),
-        Cluster::GetKeysInSlot => answer(list_keys(server, session, args, out), out),
+        Cluster::Replicas => replicas(&slot_map(), &topology, args[2], out),
+        Cluster::CountKeysInSlot => write_error(count_keys(server, session, args, out), out),
+        Cluster::GetKeysInSlot => write_error(list_keys(server, session, args, out), out),
     }
 }
 
-/// What clients are told that this is. A plain client that hears of a cluster may refuse keys of several
-/// slots by itself; who asks for CLUSTER SLOTS is answered in any case.
+/// The `redis_mode` reported to clients. A plain client that sees `cluster` may reject cross-slot
+/// commands by itself. CLUSTER SLOTS works in either mode.
 pub(super) fn mode(server: &Server) -> &'static str {
     match server.node.cluster.layout() {
         Layout::Together => "standalone",
@@ -86,30 +90,30 @@ pub(super) fn mode(server: &Server) -> &'static str {
     }
 }
 
-fn answer(done: Result<(), Fault<'_>>, out: &mut Reply) {
-    if let Err(fault) = done {
-        out.error(fault.line());
+fn write_error(done: Result<(), CommandError<'_>>, out: &mut Reply) {
+    if let Err(error) = done {
+        out.error(error.line());
     }
 }
 
 fn set_readonly(session: &mut Session, readonly: bool, out: &mut Reply) {
     session.readonly = readonly;
-    session.client.words.lock().readonly = readonly;
+    session.client.attributes.lock().readonly = readonly;
     out.ok();
 }
 
 /// Messages sent to peers and received from them.
-fn messages(server: &Server) -> (u64, u64) {
-    let Some(links) = server.node.links.running() else { return (0, 0) };
+fn message_counts(server: &Server) -> (u64, u64) {
+    let Some(links) = server.node.replication.running() else { return (0, 0) };
     let counters = links.peers().filter_map(|peer| links.counters(peer));
     counters.fold((0, 0), |(sent, received), peer| {
         (sent + peer.frames_out.read(), received + peer.frames_in.read())
     })
 }
 
-/// One link a peer, which both ends use: Redis would call it one of two.
+/// Runs CLUSTER LINKS. There is one bidirectional link per peer, where Redis has two.
 fn write_links(server: &Server, out: &mut Reply) {
-    let Some(links) = server.node.links.running() else { return out.array(0) };
+    let Some(links) = server.node.replication.running() else { return out.array(0) };
     let up: Vec<_> = links
         .peers()
         .filter_map(|peer| match links.state(peer)? {
@@ -138,11 +142,11 @@ fn write_links(server: &Server, out: &mut Reply) {
     }
 }
 
-fn replicas(chart: &Chart<'_>, topology: &Topology, id: &[u8], out: &mut Reply) {
+fn replicas(slot_map: &SlotMap<'_>, topology: &Topology, id: &[u8], out: &mut Reply) {
     let is_meant = |node: &NodeId| topology.redis_id(*node).as_bytes().eq_ignore_ascii_case(id);
     match topology.members().iter().map(|member| member.node).find(is_meant) {
         Some(node) => {
-            let lines = chart.replicas_of(node);
+            let lines = slot_map.replicas_of(node);
             out.array(lines.len());
             lines.iter().for_each(|line| out.bulk(line.as_bytes()));
         }
@@ -155,10 +159,10 @@ fn slot(number: i64) -> Option<Slot> {
 }
 
 /// Visits the visible keys of `slot` that this node holds.
-fn keys_of(server: &Server, session: &Session, slot: Slot, mut visit: impl FnMut(&[u8])) {
+fn visit_keys(server: &Server, session: &Session, slot: Slot, mut visit: impl FnMut(&[u8])) {
     let topology = server.node.cluster.topology();
-    let sides = topology.side_rings().iter().map(|side| side.vnode_at(slot));
-    for vnode in sides.chain([topology.vnode_of(slot)]) {
+    let ring_vnodes = topology.keyspace_rings().iter().map(|ring| ring.vnode_at(slot));
+    for vnode in ring_vnodes.chain([topology.vnode_of(slot)]) {
         server.node.engine.store().read(vnode, session.batch.now(), |keys| {
             keys.scan(0..1 << 16, |key, _| {
                 if slot_of(key) == slot
@@ -176,11 +180,11 @@ fn count_keys<'a>(
     session: &Session,
     args: &[&'a [u8]],
     out: &mut Reply,
-) -> Result<(), Fault<'a>> {
-    match slot(integer(args[2])?) {
+) -> Result<(), CommandError<'a>> {
+    match slot(parse_i64(args[2])?) {
         Some(slot) => {
             let mut count = 0;
-            keys_of(server, session, slot, |_| count += 1);
+            visit_keys(server, session, slot, |_| count += 1);
             out.integer(count);
         }
         None => out.error("ERR Invalid slot"),
@@ -193,15 +197,15 @@ fn list_keys<'a>(
     session: &Session,
     args: &[&'a [u8]],
     out: &mut Reply,
-) -> Result<(), Fault<'a>> {
-    let (slot, most) = (slot(integer(args[2])?), usize::try_from(integer(args[3])?));
-    let (Some(slot), Ok(most)) = (slot, most) else {
+) -> Result<(), CommandError<'a>> {
+    let (slot, count) = (slot(parse_i64(args[2])?), usize::try_from(parse_i64(args[3])?));
+    let (Some(slot), Ok(count)) = (slot, count) else {
         out.error("ERR Invalid slot or number of keys");
         return Ok(());
     };
     let mut found: Vec<Vec<u8>> = Vec::new();
-    keys_of(server, session, slot, |key| {
-        if found.len() < most {
+    visit_keys(server, session, slot, |key| {
+        if found.len() < count {
             found.push(key.to_vec());
         }
     });

@@ -1,29 +1,29 @@
-//! What a connection answers about itself: PING, ECHO, SELECT, SWAPDB, WAIT, QUIT, RESET, and the ways
-//! to HELLO and AUTH.
+//! Connection commands: PING, ECHO, SELECT, SWAPDB, WAIT, QUIT and RESET, and dispatch to HELLO and
+//! AUTH.
 
 use std::sync::atomic::Ordering;
 
-use crate::command::key::database::index;
+use crate::command::key::database::parse_db_index;
 use crate::command::row::does::Connection;
-use crate::command::row::fault::Fault;
-use crate::command::row::number::integer;
+use crate::command::row::fault::CommandError;
+use crate::command::row::number::parse_i64;
 use crate::command::row::spec::Spec;
 use crate::command::table::refusal;
-use crate::coordinator::contract::Override;
-use crate::node::request::everywhere::ONE_DATABASE;
+use crate::coordinator::contract::QuorumOverride;
+use crate::node::request::everywhere::ONE_DATABASE_ERROR;
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::database::Database;
-use crate::value::number::plain_integer;
+use crate::value::number::parse_strict_integer;
 
 use super::Server;
 use super::greeting;
 use super::saving;
-use super::session::{Session, Talk};
+use super::session::{ReplyMode, Session};
 
 const NO_SWAP: &str = "ERR SWAPDB is not supported: no two nodes could exchange databases at the same \
      moment, nothing was done";
 
-/// Runs one of this file's commands.
+/// Runs one of this module's commands.
 pub(super) fn run(
     server: &Server,
     session: &mut Session,
@@ -33,7 +33,7 @@ pub(super) fn run(
     out: &mut Reply,
 ) {
     let done = match what {
-        Connection::Ping => ping(session.only_listens(), spec, args, out),
+        Connection::Ping => ping(session.is_subscriber_mode(), spec, args, out),
         Connection::Echo => {
             out.bulk(args[1]);
             Ok(())
@@ -44,9 +44,9 @@ pub(super) fn run(
             Ok(())
         }
         Connection::Reset => {
-            session.stop_listening(server);
-            session.stop_watching(server);
-            session.stop_caching(server);
+            session.unsubscribe_all(server);
+            session.stop_monitor(server);
+            session.stop_tracking(server);
             session.replies.take_pushes(&mut out.bytes);
             reset(session, out);
             Ok(())
@@ -57,7 +57,7 @@ pub(super) fn run(
             Ok(())
         }
         Connection::Wait => wait(server, session, args, out),
-        Connection::WaitAof => saving::wait(server, session, args, out),
+        Connection::WaitAof => saving::waitaof(server, session, args, out),
         Connection::Hello => {
             greeting::hello(server, session, args, out);
             Ok(())
@@ -67,50 +67,51 @@ pub(super) fn run(
             Ok(())
         }
     };
-    if let Err(fault) = done {
-        out.error(fault.line());
+    if let Err(error) = done {
+        out.error(error.line());
     }
 }
 
-/// In RESP2 a client that `only_listens` could take a plain reply for a part of a message.
+/// In RESP2 subscriber mode the reply is an array, because a client could mistake a plain reply for
+/// part of a message.
 fn ping<'a>(
-    only_listens: bool,
+    is_subscriber_mode: bool,
     spec: &Spec,
     args: &[&'a [u8]],
     out: &mut Reply,
-) -> Result<(), Fault<'a>> {
+) -> Result<(), CommandError<'a>> {
     match args {
-        [_] | [_, _] if only_listens => {
+        [_] | [_, _] if is_subscriber_mode => {
             out.array(2);
             out.bulk(b"pong");
             out.bulk(args.get(1).copied().unwrap_or_default());
         }
         [_] => out.simple("PONG"),
         [_, message] => out.bulk(message),
-        _ => refusal::arity(spec, out),
+        _ => refusal::write_arity_error(spec, out),
     }
     Ok(())
 }
 
-/// Makes the connection as it was when new; its number and what it said of its library stay.
+/// Resets the connection to its initial state, except for its id and library information.
 fn reset(session: &mut Session, out: &mut Reply) {
     session.authenticated = session.settings.requirepass.is_none();
     session.protocol = Protocol::Resp2;
-    session.replies.speak(Protocol::Resp2);
-    session.asked = Override::default();
+    session.replies.set_protocol(Protocol::Resp2);
+    session.quorum_override = QuorumOverride::default();
     session.readonly = false;
     session.touches = true;
-    choose(session, Database::FIRST);
-    session.talk = Talk::On;
-    session.unit.clear();
+    set_database(session, Database::FIRST);
+    session.reply_mode = ReplyMode::On;
+    session.multi.clear();
     session.client.queued.store(-1, Ordering::Relaxed);
-    (session.least_w, session.wrote_aside) = (None, false);
-    let mut words = session.client.words.lock();
-    words.name.clear();
-    words.protocol = 2;
-    words.readonly = false;
-    words.no_evict = false;
-    words.no_touch = false;
+    (session.min_w, session.wrote_keyspace_ring) = (None, false);
+    let mut attributes = session.client.attributes.lock();
+    attributes.name.clear();
+    attributes.protocol = 2;
+    attributes.readonly = false;
+    attributes.no_evict = false;
+    attributes.no_touch = false;
     out.simple("RESET");
 }
 
@@ -119,38 +120,39 @@ fn select<'a>(
     session: &mut Session,
     args: &[&'a [u8]],
     out: &mut Reply,
-) -> Result<(), Fault<'a>> {
-    let database = index(args[1], session.settings.databases)?;
-    if database != Database::FIRST && !server.node.links.all_know_databases() {
-        out.error(ONE_DATABASE);
+) -> Result<(), CommandError<'a>> {
+    let database = parse_db_index(args[1], session.settings.databases)?;
+    if database != Database::FIRST && !server.node.replication.all_support_databases() {
+        out.error(ONE_DATABASE_ERROR);
         return Ok(());
     }
-    choose(session, database);
+    set_database(session, database);
     out.ok();
     Ok(())
 }
 
-fn choose(session: &mut Session, database: Database) {
+fn set_database(session: &mut Session, database: Database) {
     session.database = database;
-    session.client.words.lock().database = database;
+    session.client.attributes.lock().database = database;
 }
 
-/// Answers at once: every write of this connection that was acknowledged is held by the least W that any of
-/// them was sent with, so by one less beside its coordinator; and one that was not has been answered with an
-/// error before this reply. Waiting longer could only tell of copies that nobody promised.
+/// Runs WAIT, which never blocks. Every acknowledged write of this connection is on at least the
+/// smallest W that any was sent with, so on W−1 replicas besides its coordinator; any other write
+/// got an error before this reply. Waiting longer could only report copies that were not
+/// guaranteed.
 fn wait<'a>(
     server: &Server,
     session: &Session,
     args: &[&'a [u8]],
     out: &mut Reply,
-) -> Result<(), Fault<'a>> {
-    integer(args[1])?;
-    match plain_integer(args[2]) {
+) -> Result<(), CommandError<'a>> {
+    parse_i64(args[1])?;
+    match parse_strict_integer(args[2]) {
         None => out.error("ERR timeout is not an integer or out of range"),
         Some(..0) => out.error("ERR timeout is negative"),
         Some(_) => {
             let quorum = server.node.cluster.quorum();
-            let least = session.least_w.unwrap_or(quorum.w);
+            let least = session.min_w.unwrap_or(quorum.w);
             out.integer(i64::from(least) - 1);
         }
     }

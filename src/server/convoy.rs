@@ -1,8 +1,8 @@
-//! Which of a connection's requests go as a [convoy](crate::node::request::convoy): neighbours that ask the same write
-//! of one key each.
+//! Forms [write groups](crate::node::request::convoy): consecutive requests with the same
+//! single-key write command.
 
 use crate::base::id::Slot;
-use crate::command::key::database::is_plain;
+use crate::command::key::database::is_stored_verbatim;
 use crate::command::table::resolve;
 use crate::node::task::Submitted;
 use crate::resp::reply::Reply;
@@ -10,11 +10,12 @@ use crate::resp::reply::Reply;
 use super::Server;
 use super::requests::{Arguments, is_same};
 use super::session::Session;
-use super::window::Expected;
+use super::window::ExpectedReply;
 
 impl Session {
-    /// Runs as many of these requests as can be a convoy; `slots` are those of their first arguments. So many were run.
-    pub(super) fn dispatch_convoy(
+    /// Runs as many of `requests` as can form a write group, and returns their number. `slots`
+    /// holds the slots of their first arguments.
+    pub(super) fn dispatch_write_group(
         &mut self,
         server: &Server,
         requests: &[(Arguments<'_>, usize)],
@@ -24,49 +25,49 @@ impl Session {
         let [(first, _), (second, _), ..] = requests else { return 0 };
         if first[0] != second[0]
             || !self.order.is_empty()
-            || !self.is_usual(server)
+            || !self.has_default_state(server)
             || self.measures_each()
         {
             return 0;
         }
         let spec = match resolve(first) {
-            Ok(spec) if spec.writes_one_key() && spec.asks_one_key() => spec,
+            Ok(spec) if spec.is_single_key_write() && spec.is_single_key_nonblocking() => spec,
             _ => return 0,
         };
         let (node, mark) = (&server.node, out.bytes.len());
         let leading = self.request(spec, first, Some(slots[0]));
-        let Some(mut convoy) = node.requests.begin_convoy(&self.batch, &leading, out) else {
+        let Some(mut group) = node.executor.begin_write_group(&self.batch, &leading, out) else {
             return 0;
         };
         out.protocol = self.protocol;
-        let (homes, mut size) = (node.cluster.homes(), 0);
+        let (placement, mut size) = (node.cluster.key_placement(), 0);
         for ((args, length), &slot) in requests.iter().zip(slots) {
             let (request, mark) = (self.request(spec, args, Some(slot)), out.bytes.len());
             let is_run = is_same(args[0], first[0])
-                && spec.accepts(args.len())
-                && is_plain(self.database, args[1], homes)
-                && node.requests.run_in_convoy(&mut self.batch, &mut convoy, &request, out);
+                && spec.accepts_arg_count(args.len())
+                && is_stored_verbatim(self.database, args[1], placement)
+                && node.executor.run_in_write_group(&mut self.batch, &mut group, &request, out);
             if !is_run {
                 break;
             }
             size += length;
             if out.bytes.get(mark) == Some(&b'-') {
-                self.note_error(server, args, &out.bytes[mark..]);
+                self.record_error(server, args, &out.bytes[mark..]);
             }
         }
-        if convoy.writes() == 0 {
+        if group.writes() == 0 {
             return 0;
         }
-        self.last = spec.name;
-        self.measured.ran = Some(spec);
-        self.note_w(server, &leading);
-        match node.requests.end_convoy(&mut self.batch, &convoy, out, &self.replies) {
-            Submitted::Replied => self.place(out, mark),
+        self.last_command = spec.name;
+        self.timer.ran = Some(spec);
+        self.record_w(server, &leading);
+        match node.executor.end_write_group(&mut self.batch, &group, out, &self.replies) {
+            Submitted::Replied => self.queue_reply(out, mark),
             pending => {
-                (0..convoy.writes()).for_each(|_| self.submitted(pending, Expected::Write));
-                self.window.weigh(size);
+                (0..group.writes()).for_each(|_| self.track_pending(pending, ExpectedReply::Write));
+                self.window.account(size);
             }
         }
-        convoy.writes()
+        group.writes()
     }
 }

@@ -1,4 +1,5 @@
-//! One request: its row, its permission, and who runs it.
+//! Dispatches one request: looks up its command spec, checks that it may run, and passes it to a
+//! handler or the executor.
 
 use std::sync::Arc;
 
@@ -7,40 +8,40 @@ use tracing::warn;
 
 use crate::base::id::{NodeId, Slot};
 use crate::base::limits::KEY_SIZE_MAX;
-use crate::command::args::blocking::patience;
-use crate::command::key::database::{Renamed, is_plain};
-use crate::command::row::does::{Kv, Own};
-use crate::command::row::fault::Fault;
+use crate::command::args::blocking::block_timeout;
+use crate::command::key::database::{KeyRewrite, is_stored_verbatim};
+use crate::command::row::does::{Kv, SessionCommand};
+use crate::command::row::fault::CommandError;
 use crate::command::row::flags::Flag;
-use crate::command::row::number::is;
-use crate::command::row::spec::{Run, Spec};
+use crate::command::row::number::is_keyword;
+use crate::command::row::spec::{ExecKind, Spec};
 use crate::command::table::help;
 use crate::command::table::introspect;
 use crate::command::table::refusal;
 use crate::command::table::{self, resolve};
-use crate::coordinator::contract::Override;
+use crate::coordinator::contract::QuorumOverride;
 use crate::node::Node;
 use crate::node::task::batch::Batch;
-use crate::node::task::replies::Replies;
+use crate::node::task::replies::ReplyQueue;
 use crate::node::task::{Request, Submitted};
 use crate::resp::reply::Reply;
-use crate::ring::database::HEAD_SIZE;
+use crate::ring::database::HEADER_SIZE;
 
 use super::Server;
-use super::monitor::{ONLY_WATCHES, Shown, fits_watchers};
-use super::order::Asked;
+use super::monitor::{MONITOR_ONLY_ERROR, MonitorTiming, is_allowed_for_monitor};
+use super::order::OrderedRequest;
 use super::requests::{Arguments, is_same};
-use super::session::{Blocked, Session, Talk};
-use super::subscribers::{fits_listeners, is_pushed};
-use super::window::Expected;
+use super::session::{BlockingWait, ReplyMode, Session};
+use super::subscribers::{has_push_reply, is_allowed_for_subscriber};
+use super::window::ExpectedReply;
 use super::{
     client, cluster, connection, functions, info, kv, latency, memory, saving, scripting, settings,
     slowlog, subscribers, transaction,
 };
 
 impl Session {
-    /// Runs one request. Its reply is in `out`, or in the connection's ring, now or later.
-    /// `slot` is that of the first argument, if it is known.
+    /// Runs one request. Its reply goes to `out`, or to the connection's reply queue now or later.
+    /// `slot` is the slot of the first argument, if known.
     pub(super) fn dispatch(
         &mut self,
         server: &Server,
@@ -50,18 +51,20 @@ impl Session {
     ) {
         out.protocol = self.protocol;
         let mark = out.bytes.len();
-        if self.caching.is_some() {
-            self.turn_caching();
+        if self.tracking.is_some() {
+            self.reset_caching_override();
         }
-        if self.talk == Talk::SkipNext {
-            self.talk = Talk::Skip;
+        if self.reply_mode == ReplyMode::SkipNext {
+            self.reply_mode = ReplyMode::Skip;
         }
         match resolve(args) {
-            _ if self.unit.is_open() && !is_http(args[0]) && self.queues(server, args, out) => {
-                self.measured.ran = None;
+            _ if self.multi.is_open() && !is_http(args[0]) && self.try_queue(server, args, out) => {
+                self.timer.ran = None;
             }
-            Ok(spec) if self.monitors && !fits_watchers(spec) => out.error(ONLY_WATCHES),
-            Ok(spec) if self.only_listens() && !fits_listeners(spec) => {
+            Ok(spec) if self.is_monitor && !is_allowed_for_monitor(spec) => {
+                out.error(MONITOR_ONLY_ERROR)
+            }
+            Ok(spec) if self.is_subscriber_mode() && !is_allowed_for_subscriber(spec) => {
                 out.error(format!(
                     "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / \
                      RESET are allowed in this context",
@@ -69,43 +72,47 @@ impl Session {
                 ));
             }
             Ok(spec) => {
-                self.last = spec.name;
-                self.measured.ran = Some(spec);
-                let is_shown = server.node.channels.is_monitored() && self.is_admitted();
-                let shown = if is_shown { Shown::of(spec) } else { Shown::Never };
-                if shown == Shown::Before {
-                    self.show_monitors(server, args);
+                self.last_command = spec.name;
+                self.timer.ran = Some(spec);
+                let is_monitored = server.node.pubsub.is_monitored() && self.is_authenticated();
+                let timing =
+                    if is_monitored { MonitorTiming::of(spec) } else { MonitorTiming::Never };
+                if timing == MonitorTiming::Before {
+                    self.feed_monitors(server, args);
                 }
-                self.run(server, spec, args, slot, self.asked, out);
-                if shown == Shown::After {
-                    self.show_monitors(server, args);
+                self.run(server, spec, args, slot, self.quorum_override, out);
+                if timing == MonitorTiming::After {
+                    self.feed_monitors(server, args);
                 }
             }
-            // A web page can make its reader's browser send this to any address. The next lines, which
-            // the page has written, must not be taken for requests.
+            // A web page can make a browser send HTTP to any address. The following lines, which
+            // the page controls, must not run as commands.
             Err(_) if is_http(args[0]) => {
-                warn!(client = self.client.id, "a client speaks HTTP: its connection is closed");
+                warn!(
+                    client = self.client.id,
+                    "client sent an HTTP request; closing its connection"
+                );
                 self.closing = true;
             }
-            Err(refusal) => refusal.write(args, out),
+            Err(error) => error.write(args, out),
         }
         if out.bytes.get(mark) == Some(&b'-') {
-            self.note_error(server, args, &out.bytes[mark..]);
+            self.record_error(server, args, &out.bytes[mark..]);
         }
-        if self.is_hushed() && !resolve(args).is_ok_and(is_pushed) {
+        if self.is_reply_suppressed() && !resolve(args).is_ok_and(has_push_reply) {
             out.bytes.truncate(mark);
         }
-        if self.talk == Talk::Skip {
-            self.talk = Talk::On;
+        if self.reply_mode == ReplyMode::Skip {
+            self.reply_mode = ReplyMode::On;
         }
-        self.place(out, mark);
+        self.queue_reply(out, mark);
     }
 
-    /// Runs as many of these requests as ask the same command of the same key, if they are several and
-    /// nothing stands against running them in one go. So many were run and answered.
+    /// Runs a same-key run: several consecutive requests with the same command and key, if they can
+    /// be executed together. Returns how many were run and answered.
     ///
-    /// `slots` are those of their first arguments.
-    pub(super) fn dispatch_row(
+    /// `slots` holds the slots of their first arguments.
+    pub(super) fn dispatch_same_key(
         &mut self,
         server: &Server,
         requests: &[(Arguments<'_>, usize)],
@@ -122,44 +129,50 @@ impl Session {
         let others = others.iter().zip(&slots[1..]).map(|((other, _), &slot)| (other, slot));
         let mut alike = others.take_while(|(other, slot)| is_alike(other, *slot)).peekable();
         let is_open =
-            self.is_admitted() && !self.unit.is_open() && !server.node.engine.is_loading();
+            self.is_authenticated() && !self.multi.is_open() && !server.node.engine.is_loading();
         if alike.peek().is_none()
             || !is_open
-            || self.only_listens()
-            || self.monitors
-            || server.node.channels.is_monitored()
+            || self.is_subscriber_mode()
+            || self.is_monitor
+            || server.node.pubsub.is_monitored()
             || self.pending > 0
             || !self.touches
-            || self.talk != Talk::On
+            || self.reply_mode != ReplyMode::On
         {
             return 0;
         }
         let Ok(spec) = resolve(args) else { return 0 };
-        if !spec.writes_one_key()
-            || args[1].len() > KEY_SIZE_MAX - HEAD_SIZE
-            || !server.node.cluster.homes().keeps(args[1])
+        if !spec.is_single_key_write()
+            || args[1].len() > KEY_SIZE_MAX - HEADER_SIZE
+            || !server.node.cluster.key_placement().is_open_in_main_ring(args[1])
         {
             return 0;
         }
-        self.last = spec.name;
-        self.measured.ran = Some(spec);
+        self.last_command = spec.name;
+        self.timer.ran = Some(spec);
         out.protocol = self.protocol;
         let request = self.request(spec, args, Some(slots[0]));
-        self.note_w(server, &request);
+        self.record_w(server, &request);
         let others = alike.map(|(args, _)| &args[..]);
-        let others = others.take_while(|args| spec.accepts(args.len()));
-        let (requests, batch, full) = (&server.node.requests, &mut self.batch, self.write_at);
-        if self.database.keeps(args[1]) {
-            return requests.submit_row(batch, &request, others, full, out);
+        let others = others.take_while(|args| spec.accepts_arg_count(args.len()));
+        let (requests, batch, full) = (&server.node.executor, &mut self.batch, self.write_at);
+        if self.database.is_stored_verbatim(args[1]) {
+            return requests.submit_same_key_run(batch, &request, others, full, out);
         }
         let key = self.database.stored(args[1]);
-        let (first, others) = (about(&key, args), others.map(|args| about(&key, args)));
+        let (first, others) = (with_key(&key, args), others.map(|args| with_key(&key, args)));
         let others: Vec<Arguments<'_>> = others.collect();
         let request = Request { args: &first, ..request };
-        requests.submit_row(batch, &request, others.iter().map(|args| &args[..]), full, out)
+        requests.submit_same_key_run(
+            batch,
+            &request,
+            others.iter().map(|args| &args[..]),
+            full,
+            out,
+        )
     }
 
-    /// A request of this connection for the node.
+    /// Builds an executor request with this connection's options.
     pub(super) fn request<'a>(
         &self,
         spec: &'static Spec,
@@ -172,244 +185,264 @@ impl Session {
             slot,
             database: self.database,
             protocol: self.protocol,
-            asked: self.asked,
+            quorum_override: self.quorum_override,
             readonly: self.readonly,
             touches: self.touches || spec.is_touch(),
         }
     }
 
-    /// A write is sent with these wishes: what WAIT may promise of it.
-    pub(super) fn note_w(&mut self, server: &Server, request: &Request<'_>) {
-        let w = server.node.cluster.least_w_for(request);
-        self.wrote_aside |= server.node.cluster.is_aside(request);
-        self.least_w = Some(self.least_w.map_or(w, |least| least.min(w)));
+    /// Records the W of a write, which bounds what WAIT may report.
+    pub(super) fn record_w(&mut self, server: &Server, request: &Request<'_>) {
+        let w = server.node.cluster.min_w_for(request);
+        self.wrote_keyspace_ring |= server.node.cluster.uses_keyspace_ring(request);
+        self.min_w = Some(self.min_w.map_or(w, |least| least.min(w)));
     }
 
-    /// Whether the client does not want this command's reply (`CLIENT REPLY`).
-    fn is_hushed(&self) -> bool {
-        matches!(self.talk, Talk::Off | Talk::Skip)
+    /// Whether `CLIENT REPLY` suppresses this command's reply.
+    fn is_reply_suppressed(&self) -> bool {
+        matches!(self.reply_mode, ReplyMode::Off | ReplyMode::Skip)
     }
 
-    /// Runs a request whose row is known, with these wishes for R and W.
+    /// Runs a request whose spec is known, with the R and W overrides in `quorum`.
     pub(super) fn run(
         &mut self,
         server: &Server,
         spec: &'static Spec,
         args: &[&[u8]],
         slot: Option<Slot>,
-        asked: Override,
+        quorum: QuorumOverride,
         out: &mut Reply,
     ) {
-        if !self.is_admitted() && !spec.flags.has(Flag::NoAuth) {
+        if !self.is_authenticated() && !spec.flags.has(Flag::NoAuth) {
             return out.error("NOAUTH Authentication required.");
         }
         if server.node.engine.is_loading() && !spec.flags.has(Flag::Loading) {
             return out.error("LOADING Redis is loading the dataset in memory");
         }
-        let homes = server.node.cluster.homes();
+        let placement = server.node.cluster.key_placement();
         let is_as_sent = || {
-            args.iter().all(|arg| is_plain(self.database, arg, homes))
-                && !spec.names_database()
-                && (homes.is_plain() || !spec.derives_keys())
+            args.iter().all(|arg| is_stored_verbatim(self.database, arg, placement))
+                && !spec.can_name_database()
+                && (placement.is_main_ring_only() || !spec.has_derived_keys())
         };
-        // The keys of a unit are found one command after the other.
-        let is_unit = matches!(spec.run, Run::Together(_));
-        if is_unit || is_as_sent() {
-            return self.run_stored(server, spec, args, slot, asked, out);
+        // A transaction's or script's keys are translated command by command.
+        let is_txn = matches!(spec.run, ExecKind::Atomic(_));
+        if is_txn || is_as_sent() {
+            return self.run_stored(server, spec, args, slot, quorum, out);
         }
         match self.renamed(server, spec, args) {
             Ok(renamed) => {
-                self.run_stored(server, spec, &renamed.put(args), slot, asked, out);
+                self.run_stored(server, spec, &renamed.apply(args), slot, quorum, out);
             }
-            Err(fault) => out.error(fault.line()),
+            Err(error) => out.error(error.line()),
         }
     }
 
-    /// The arguments of a request that are other ones where it is run.
+    /// The arguments that must be replaced by stored key names.
     pub(super) fn renamed<'a>(
         &self,
         server: &Server,
         spec: &Spec,
         args: &[&'a [u8]],
-    ) -> Result<Renamed, Fault<'a>> {
-        Renamed::of(spec, args, self.database, self.databases(server), server.node.cluster.homes())
+    ) -> Result<KeyRewrite, CommandError<'a>> {
+        KeyRewrite::for_request(
+            spec,
+            args,
+            self.database,
+            self.databases(server),
+            server.node.cluster.key_placement(),
+        )
     }
 
-    /// How many databases a command may name: one while a node of the cluster knows of no more.
+    /// The number of usable databases: one while any node lacks support for more.
     pub(super) fn databases(&self, server: &Server) -> u16 {
-        if server.node.links.all_know_databases() { self.settings.databases } else { 1 }
+        if server.node.replication.all_support_databases() { self.settings.databases } else { 1 }
     }
 
-    /// Runs a request whose keys have the names that they are stored under.
+    /// Runs a request whose keys already have their stored names.
     fn run_stored(
         &mut self,
         server: &Server,
         spec: &'static Spec,
         args: &[&[u8]],
         slot: Option<Slot>,
-        asked: Override,
+        quorum: QuorumOverride,
         out: &mut Reply,
     ) {
-        if let Run::Session(own) = spec.run {
-            return self.run_here(server, spec, own, args, out);
+        if let ExecKind::Session(command) = spec.run {
+            return self.run_session_command(server, spec, command, args, out);
         }
-        self.submit(server, spec, args, slot, asked, out, Node::submit);
+        self.submit(server, spec, args, slot, quorum, out, Node::submit);
     }
 
-    /// Hands a request to the node by `submit`.
-    #[expect(clippy::too_many_arguments, reason = "a request, and who takes it")]
+    /// Passes a request to the node through `submit`.
+    #[expect(clippy::too_many_arguments, reason = "a request and its submit function")]
     pub(super) fn submit(
         &mut self,
         server: &Server,
         spec: &'static Spec,
         args: &[&[u8]],
         slot: Option<Slot>,
-        asked: Override,
+        quorum: QuorumOverride,
         out: &mut Reply,
         submit: impl FnOnce(
             &Arc<Node>,
             &mut Batch,
             &Request<'_>,
             &mut Reply,
-            &Arc<Replies>,
+            &Arc<ReplyQueue>,
         ) -> Submitted,
     ) {
-        let request = Request { asked, ..self.request(spec, args, slot) };
+        let request = Request { quorum_override: quorum, ..self.request(spec, args, slot) };
         if spec.flags.has(Flag::Write) {
-            self.note_w(server, &request);
+            self.record_w(server, &request);
         }
-        if self.caching.is_some() {
-            self.note_kept(server, spec, args);
+        if self.tracking.is_some() {
+            self.track_reads(server, spec, args);
         }
         let routes_version = server.node.cluster.version();
         self.batch.has_run = false;
         let submitted = submit(&server.node, &mut self.batch, &request, out, &self.replies);
         if submitted == Submitted::Pending {
-            self.note_order(server, &request, routes_version);
+            self.record_order(server, &request, routes_version);
         }
-        if submitted == Submitted::Pending && matches!(spec.run, Run::Together(_)) {
-            self.may_speak = true;
+        if submitted == Submitted::Pending && matches!(spec.run, ExecKind::Atomic(_)) {
+            self.may_publish = true;
         }
         if submitted == Submitted::Pending && spec.flags.has(Flag::Blocking) {
             // More than a clock can show is for ever.
-            let patience = patience(spec, args);
-            let until = patience.and_then(|patience| Instant::now().checked_add(patience));
-            self.blocked = Some(Blocked { until });
+            let timeout = block_timeout(spec, args);
+            let until = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+            self.blocked = Some(BlockingWait { until });
         }
         let expected = match spec.flags.has(Flag::Write) {
-            true => Expected::Write,
-            false => Expected::Read,
+            true => ExpectedReply::Write,
+            false => ExpectedReply::Read,
         };
-        self.submitted(submitted, expected);
+        self.track_pending(submitted, expected);
     }
 
-    /// Takes note of a reply that comes later.
-    pub(super) fn submitted(&mut self, submitted: Submitted, expected: Expected) {
+    /// Accounts for a reply that will arrive later.
+    pub(super) fn track_pending(&mut self, submitted: Submitted, expected: ExpectedReply) {
         if submitted == Submitted::Pending {
             self.pending += 1;
-            self.window.enter(expected);
-            if self.is_hushed() {
-                self.replies.hush_last();
+            self.window.add(expected);
+            if self.is_reply_suppressed() {
+                self.replies.suppress_last();
             }
         }
     }
 
-    /// Commands that the connection answers by itself.
-    pub(super) fn run_here(
+    /// Runs a command that the session handles itself.
+    pub(super) fn run_session_command(
         &mut self,
         server: &Server,
         spec: &'static Spec,
-        own: Own,
+        command: SessionCommand,
         args: &[&[u8]],
         out: &mut Reply,
     ) {
-        match own {
-            // Its length is right only with a subcommand, which has a row of its own.
-            Own::Container => refusal::arity(spec, out),
-            Own::Help => help_of(args[0], out),
-            Own::Connection(what) => connection::run(server, self, what, spec, args, out),
-            Own::Client(what) => client::run(server, self, what, spec, args, out),
-            Own::Introspect(what) => introspect::run(what, args, out),
-            Own::Config(what) => settings::run(server, self, what, args, out),
-            Own::Cluster(what) => cluster::run(server, self, what, args, out),
-            Own::Info(what) => info::run(server, what, args, out),
-            Own::Saving(what) => saving::run(server, self, what, args, out),
-            Own::Kv(what) => kv::run(server, self, what, spec, args, out),
-            Own::Script(what) => scripting::run(server, self, what, args, out),
-            Own::Function(what) => functions::run(server, self, what, spec, args, out),
-            Own::Transaction(what) => transaction::run(server, self, what, args, out),
-            Own::Pubsub(what) => subscribers::run(server, self, what, args, out),
-            Own::Monitor => self.watch_commands(server, out),
-            Own::Slowlog(what) => slowlog::run(server, what, args, out),
-            Own::Latency(what) => latency::run(server, what, args, out),
-            Own::Memory(what) => memory::run(server, what, out),
+        match command {
+            // A container command is valid only with a subcommand, which has its own spec.
+            SessionCommand::Container => refusal::write_arity_error(spec, out),
+            SessionCommand::Help => help_of(args[0], out),
+            SessionCommand::Connection(what) => {
+                connection::run(server, self, what, spec, args, out)
+            }
+            SessionCommand::Client(what) => client::run(server, self, what, spec, args, out),
+            SessionCommand::Introspect(what) => introspect::run(what, args, out),
+            SessionCommand::Config(what) => settings::run(server, self, what, args, out),
+            SessionCommand::Cluster(what) => cluster::run(server, self, what, args, out),
+            SessionCommand::Info(what) => info::run(server, what, args, out),
+            SessionCommand::Persistence(what) => saving::run(server, self, what, args, out),
+            SessionCommand::Kv(what) => kv::run(server, self, what, spec, args, out),
+            SessionCommand::Script(what) => scripting::run(server, self, what, args, out),
+            SessionCommand::Function(what) => functions::run(server, self, what, spec, args, out),
+            SessionCommand::Transaction(what) => transaction::run(server, self, what, args, out),
+            SessionCommand::Pubsub(what) => subscribers::run(server, self, what, args, out),
+            SessionCommand::Monitor => self.start_monitor(server, out),
+            SessionCommand::Slowlog(what) => slowlog::run(server, what, args, out),
+            SessionCommand::Latency(what) => latency::run(server, what, args, out),
+            SessionCommand::Memory(what) => memory::run(server, what, out),
         }
     }
 
     /// Records a request whose reply comes later, if later ones may have to wait for it.
-    fn note_order(&mut self, server: &Server, request: &Request<'_>, routes_version: u64) {
-        let Request { spec, args, slot, asked, readonly, .. } = *request;
+    fn record_order(&mut self, server: &Server, request: &Request<'_>, routes_version: u64) {
+        let Request { spec, args, slot, quorum_override: ordered, readonly, .. } = *request;
         let cluster = &server.node.cluster;
-        let asks_replicas = cluster.quorum_for(request).strict() || asked.r.is_some_and(|r| r > 1);
-        // Of a command in parts, only some may have run.
-        let is_whole = matches!(spec.run, Run::Slot(_) | Run::Together(_));
+        let asks_replicas =
+            cluster.quorum_for(request).is_strict() || ordered.r.is_some_and(|r| r > 1);
+        // Of a command that is split by key, only some parts may have run.
+        let is_whole = matches!(spec.run, ExecKind::Slot(_) | ExecKind::Atomic(_));
         if self.batch.has_run && is_whole && !asks_replicas {
             return;
         }
         // A later read runs on this replica under READONLY, or if it also names a `quorum` key.
-        let is_fifo = !asks_replicas && !readonly && !cluster.strictest().strict();
-        let (has_wishes, runner) = (asked != Override::default(), runner(server));
-        let asked = Asked { spec, args, slot, has_wishes, routes_version, runner };
-        self.order.note(&asked, self.pending, is_fifo);
+        let is_fifo = !asks_replicas && !readonly && !cluster.strictest().is_strict();
+        let (has_override, executor_of) =
+            (ordered != QuorumOverride::default(), executor_lookup(server));
+        let ordered =
+            OrderedRequest { spec, args, slot, has_override, routes_version, executor_of };
+        self.order.record(&ordered, self.pending, is_fifo);
     }
 
     /// Whether a request must wait until the earlier ones are answered.
     pub(super) fn conflicts(&self, server: &Server, args: &[&[u8]]) -> bool {
-        if self.pending == 0 || self.order.is_empty() && !self.unit.is_open() {
+        if self.pending == 0 || self.order.is_empty() && !self.multi.is_open() {
             return false;
         }
         let Ok(spec) = resolve(args) else { return false };
-        if self.unit.is_open() {
-            return self.exec_waits(server, spec);
+        if self.multi.is_open() {
+            return self.exec_must_wait(server, spec);
         }
-        if matches!(spec.run, Run::Session(Own::Kv(Kv::Quorum)))
+        if matches!(spec.run, ExecKind::Session(SessionCommand::Kv(Kv::Quorum)))
             && let Some((spec, args)) = kv::wrapped_command(args)
         {
             return self.must_follow(server, spec, args, true);
         }
-        self.must_follow(server, spec, args, self.asked != Override::default())
+        self.must_follow(server, spec, args, self.quorum_override != QuorumOverride::default())
     }
 
-    /// The same for one command. `is_alone`: no coordinator keeps it in line with others of its key.
+    /// The same for one command. `is_unordered` means that no coordinator orders it with other
+    /// requests for its key.
     pub(super) fn must_follow(
         &self,
         server: &Server,
         spec: &'static Spec,
         args: &[&[u8]],
-        is_alone: bool,
+        is_unordered: bool,
     ) -> bool {
-        let (routes_version, runner) = (server.node.cluster.version(), runner(server));
-        let asked = Asked { spec, args, slot: None, has_wishes: is_alone, routes_version, runner };
-        self.order.conflicts(&asked)
+        let (routes_version, executor_of) =
+            (server.node.cluster.version(), executor_lookup(server));
+        let ordered = OrderedRequest {
+            spec,
+            args,
+            slot: None,
+            has_override: is_unordered,
+            routes_version,
+            executor_of,
+        };
+        self.order.conflicts(&ordered)
     }
 }
 
-/// The same request for another key, which is its first argument.
-fn about<'a>(key: &'a [u8], args: &[&'a [u8]]) -> Arguments<'a> {
+/// The same request with `key` as its first argument.
+fn with_key<'a>(key: &'a [u8], args: &[&'a [u8]]) -> Arguments<'a> {
     let mut args = Arguments::from_slice(args);
     args[1] = key;
     args
 }
 
-/// Who runs requests for a key now.
-fn runner(server: &Server) -> impl Fn(&[u8], Slot, bool) -> Option<NodeId> {
+/// Looks up which node currently executes requests for a key.
+fn executor_lookup(server: &Server) -> impl Fn(&[u8], Slot, bool) -> Option<NodeId> {
     let cluster = &server.node.cluster;
-    |key, slot, writes| cluster.runs(key, slot, writes)
+    |key, slot, writes| cluster.executing_node(key, slot, writes)
 }
 
-/// Whether this is the first word of a line that only HTTP has.
+/// Whether this word starts a line that only HTTP has.
 fn is_http(name: &[u8]) -> bool {
-    is(name, "post") || is(name, "host:")
+    is_keyword(name, "post") || is_keyword(name, "host:")
 }
 
 fn help_of(container: &[u8], out: &mut Reply) {

@@ -1,7 +1,8 @@
-//! What cluster clients ask in crowds after a change, drawn once for all who ask the same: CLUSTER SLOTS, SHARDS and
-//! NODES. With a hundred members an answer has hundreds of kilobytes, and drawing it takes far longer than copying it.
+//! Caches the replies to CLUSTER SLOTS, SHARDS and NODES, which many clients request at once after
+//! a change. With a hundred members a reply has hundreds of kilobytes, and rendering it takes far
+//! longer than copying it.
 //!
-//! Invariant: an answer is given only while all holds that it was drawn by.
+//! Invariant: a cached reply is used only while all its inputs are unchanged.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,61 +11,63 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::command::row::does::Cluster;
-use crate::node::cluster::announced::ClientsAt;
+use crate::node::cluster::announced::ClientAddresses;
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::topology::Epoch;
 
-/// The most answers that are kept: of each command in each protocol, for some addresses of this node.
-const KEPT_MAX: usize = 24;
+/// Maximum number of cached replies: each command in each protocol, for a few local addresses.
+const ENTRIES_MAX: usize = 24;
 
-/// By what an answer is drawn. Look it up before you draw: what changes meanwhile makes another one.
+/// The inputs of a reply. Read them before rendering, so that a concurrent change invalidates the
+/// result.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct State {
-    /// How often who coordinates, and who is there, was worked out.
+pub(super) struct SlotMapVersion {
+    /// The routing table's version.
     pub(super) routes: u64,
     pub(super) topology: Epoch,
-    pub(super) clients_at: Arc<ClientsAt>,
+    pub(super) client_addresses: Arc<ClientAddresses>,
 }
 
-/// What is asked, and by which address of this node: clients are sent to what they can reach.
+/// The cache key. It includes the local address, because clients are given addresses that they can
+/// reach.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Question {
-    pub(super) what: Cluster,
+pub(super) struct SlotMapKey {
+    pub(super) command: Cluster,
     pub(super) protocol: Protocol,
-    pub(super) by: IpAddr,
+    pub(super) local_ip: IpAddr,
 }
 
-/// The answers to what was asked since the last change.
+/// The replies rendered since the last change.
 #[derive(Debug, Default)]
-pub(super) struct Drawn(Mutex<(State, Vec<(Question, Bytes)>)>);
+pub(super) struct SlotMapCache(Mutex<(SlotMapVersion, Vec<(SlotMapKey, Bytes)>)>);
 
-impl Drawn {
-    /// Writes the answer to `question`, which `draw` draws if nobody has asked since `state` began. Who asks meanwhile
-    /// waits for it.
-    pub(super) fn answer(
+impl SlotMapCache {
+    /// Writes the reply for `key`, rendering it with `render` unless it is cached for `version`.
+    /// Concurrent callers wait for that.
+    pub(super) fn write_reply(
         &self,
-        state: State,
-        question: Question,
+        version: SlotMapVersion,
+        key: SlotMapKey,
         out: &mut Reply,
-        draw: impl FnOnce(&mut Reply),
+        render: impl FnOnce(&mut Reply),
     ) {
-        let mut drawn = self.0.lock();
-        let (of, answers) = &mut *drawn;
-        if *of != state {
-            *of = state;
-            answers.clear();
+        let mut cache = self.0.lock();
+        let (of, replies) = &mut *cache;
+        if *of != version {
+            *of = version;
+            replies.clear();
         }
-        if let Some((_, answer)) = answers.iter().find(|(asked, _)| *asked == question) {
-            let answer = answer.clone();
-            drop(drawn);
-            return out.bytes.extend_from_slice(&answer);
+        if let Some((_, reply)) = replies.iter().find(|(asked, _)| *asked == key) {
+            let reply = reply.clone();
+            drop(cache);
+            return out.bytes.extend_from_slice(&reply);
         }
         let mark = out.bytes.len();
-        draw(out);
-        if answers.len() == KEPT_MAX {
-            answers.clear();
+        render(out);
+        if replies.len() == ENTRIES_MAX {
+            replies.clear();
         }
-        answers.push((question, Bytes::copy_from_slice(&out.bytes[mark..])));
+        replies.push((key, Bytes::copy_from_slice(&out.bytes[mark..])));
     }
 }
 
@@ -76,31 +79,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_drawn_once_for_each_state() {
-        let (drawn, times) = (Drawn::default(), Cell::new(0));
-        let question = |by: u8| Question {
-            what: Cluster::Slots,
+    fn reply_is_rendered_once_per_version() {
+        let (cache, times) = (SlotMapCache::default(), Cell::new(0));
+        let key = |by: u8| SlotMapKey {
+            command: Cluster::Slots,
             protocol: Protocol::Resp2,
-            by: Ipv4Addr::new(10, 0, 0, by).into(),
+            local_ip: Ipv4Addr::new(10, 0, 0, by).into(),
         };
-        let ask = |state: &State, question: Question| {
+        let ask = |version: &SlotMapVersion, key: SlotMapKey| {
             let mut out = Reply::default();
             out.ok();
-            drawn.answer(state.clone(), question, &mut out, |out| {
+            cache.write_reply(version.clone(), key, &mut out, |out| {
                 times.set(times.get() + 1);
                 out.integer(times.get());
             });
             String::from_utf8(out.bytes.to_vec()).unwrap().replace("\r\n", " ")
         };
-        let first = State::default();
-        assert_eq!([ask(&first, question(1)), ask(&first, question(1))], ["+OK :1 "; 2]);
-        assert_eq!(ask(&first, question(2)), "+OK :2 ");
-        let next = State { routes: 1, ..first.clone() };
-        assert_eq!([ask(&next, question(1)), ask(&next, question(1))], ["+OK :3 "; 2]);
-        assert_eq!(ask(&first, question(1)), "+OK :4 ", "an earlier one is none any more");
+        let first = SlotMapVersion::default();
+        assert_eq!([ask(&first, key(1)), ask(&first, key(1))], ["+OK :1 "; 2]);
+        assert_eq!(ask(&first, key(2)), "+OK :2 ");
+        let next = SlotMapVersion { routes: 1, ..first.clone() };
+        assert_eq!([ask(&next, key(1)), ask(&next, key(1))], ["+OK :3 "; 2]);
+        assert_eq!(ask(&first, key(1)), "+OK :4 ", "an earlier one is none any more");
         for by in 0..=u8::MAX {
-            ask(&first, question(by));
+            ask(&first, key(by));
         }
-        assert!(drawn.0.lock().1.len() <= KEPT_MAX);
+        assert!(cache.0.lock().1.len() <= ENTRIES_MAX);
     }
 }

@@ -1,67 +1,68 @@
 //! FCALL, FCALL_RO and FUNCTION.
 //!
-//! What changes the libraries goes to the coordinator of the key that holds them; what asks for them is answered
-//! here, when they have been read. A function that is called travels like a script: with the text of its library.
+//! Commands that change the libraries go to the coordinator of the key that stores them. Queries
+//! are answered locally, after the libraries have been read. A function call is sent like a script,
+//! with its library's source.
 
 use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use crate::command::row::does::{Function, Own};
+use crate::command::row::does::{Function, SessionCommand};
 use crate::command::row::flags::Flag;
-use crate::command::row::spec::{Run, Spec};
+use crate::command::row::spec::{ExecKind, Spec};
 use crate::command::unit::rows;
-use crate::node::request::library::{ask, stats};
-use crate::node::request::long::Kind;
-use crate::node::task::libraries::KEY;
+use crate::node::request::library::{query, stats};
+use crate::node::request::long::ScriptKind;
+use crate::node::task::libraries::LIBRARIES_KEY;
 use crate::resp::reply::Reply;
-use crate::script::library::Library;
+use crate::script::library::FunctionLibrary;
 
 use super::Server;
-use super::hearing::Libraries;
-use super::scripting::{Called, call};
+use super::hearing::LibraryFreshness;
+use super::scripting::{ScriptCall, call};
 use super::session::Session;
 
-/// What is answered while an earlier release would take the libraries for a key of its clients.
+/// The error while a node of an older release would treat the libraries as a client's key.
 pub(super) const TOO_OLD: &str = "ERR a node of the cluster runs an earlier release, which has no \
                                   functions: upgrade it first, nothing was done";
 
-/// Whether a command asks which libraries there are.
-pub(super) fn asks(spec: &Spec) -> bool {
+/// Whether a command reads the list of libraries.
+pub(super) fn reads_libraries(spec: &Spec) -> bool {
     const ASK: [Function; 3] = [Function::Dump, Function::List, Function::Stats];
-    matches!(spec.run, Run::Session(Own::Function(what)) if ASK.contains(&what))
+    matches!(spec.run, ExecKind::Session(SessionCommand::Function(what)) if ASK.contains(&what))
 }
 
-/// The unit that runs a subcommand of FUNCTION; none if that is answered by the node that is asked. `holds`:
-/// it stands behind one that changes the libraries.
-pub(super) fn unit<'a>(
+/// The transaction that runs a FUNCTION subcommand, or `None` if this node answers it.
+/// `changes_libraries` means that it follows a command that changes the libraries.
+pub(super) fn as_txn<'a>(
     spec: &Spec,
     args: &[&'a [u8]],
-    holds: bool,
+    changes_libraries: bool,
 ) -> Option<(&'static Spec, SmallVec<[&'a [u8]; 8]>)> {
-    let is_own = matches!(spec.run, Run::Session(Own::Function(_)));
-    if !is_own || !(spec.flags.has(Flag::Write) || holds && asks(spec)) {
+    let is_own = matches!(spec.run, ExecKind::Session(SessionCommand::Function(_)));
+    if !is_own || !(spec.flags.has(Flag::Write) || changes_libraries && reads_libraries(spec)) {
         return None;
     }
     let grows = spec.flags.has(Flag::Denyoom);
-    let unit = if grows { &rows::FUNCTION_GROWS } else { &rows::FUNCTION };
+    let txn_spec = if grows { &rows::FUNCTION_GROWS } else { &rows::FUNCTION };
     let mut request: SmallVec<[&[u8]; 8]> = SmallVec::new();
-    request.extend([unit.name.as_bytes(), b"1", &KEY]);
+    request.extend([txn_spec.name.as_bytes(), b"1", &LIBRARIES_KEY]);
     request.extend_from_slice(args);
-    Some((unit, request))
+    Some((txn_spec, request))
 }
 
-/// The library of a function.
+/// Finds the library of a function.
 ///
 /// # Errors
-/// There is none, or nobody can tell; the error reply's text.
-pub(super) fn find(server: &Server, function: &[u8]) -> Result<Arc<Library>, Vec<u8>> {
-    let (libraries, trouble) = server.node.requests.libraries();
+/// The error reply, if the function does not exist or the libraries cannot be read.
+pub(super) fn find(server: &Server, function: &[u8]) -> Result<Arc<FunctionLibrary>, Vec<u8>> {
+    let (libraries, error) = server.node.executor.libraries();
     let found = libraries.with_function(function).cloned();
-    found.ok_or_else(|| trouble.unwrap_or_else(|| b"ERR Function not found".to_vec()))
+    found.ok_or_else(|| error.unwrap_or_else(|| b"ERR Function not found".to_vec()))
 }
 
-/// Runs one of this file's commands.
+/// Runs one of this module's commands.
 pub(super) fn run(
     server: &Server,
     session: &mut Session,
@@ -70,29 +71,29 @@ pub(super) fn run(
     args: &[&[u8]],
     out: &mut Reply,
 ) {
-    if let Some(called) = Called::of(Own::Function(what)) {
-        return call(server, session, called, args, out);
+    if let Some(script_call) = ScriptCall::of(SessionCommand::Function(what)) {
+        return call(server, session, script_call, args, out);
     }
-    let requests = &server.node.requests;
+    let requests = &server.node.executor;
     match what {
-        Function::Kill => session.kill(server, Kind::Function, out),
+        Function::Kill => session.kill(server, ScriptKind::Function, out),
         Function::Stats => {
-            let running = session.running(server);
+            let running = session.running_function(server);
             stats(&requests.libraries().0, running.as_ref(), out);
         }
         Function::Dump | Function::List => match requests.libraries() {
-            (_, Some(trouble)) => out.error(trouble),
-            (libraries, None) => ask(what, &libraries, args, out),
+            (_, Some(error)) => out.error(error),
+            (libraries, None) => query(what, &libraries, args, out),
         },
-        _ if !server.node.links.all_know_databases() => out.error(TOO_OLD),
+        _ if !server.node.replication.all_support_databases() => out.error(TOO_OLD),
         _ => {
-            if let Some((unit, args)) = unit(spec, args, false) {
-                let mut asked = session.asked;
+            if let Some((txn_spec, args)) = as_txn(spec, args, false) {
+                let mut quorum = session.quorum_override;
                 if spec.flags.has(Flag::Write) {
-                    session.hearing.libraries = Libraries::Changed;
-                    asked = requests.wish_for_libraries(asked);
+                    session.script_fetch.libraries = LibraryFreshness::Changed;
+                    quorum = requests.library_write_override(quorum);
                 }
-                session.run(server, unit, &args, None, asked, out);
+                session.run(server, txn_spec, &args, None, quorum, out);
             }
         }
     }

@@ -1,22 +1,23 @@
-//! HELLO and AUTH: which protocol, and who is speaking.
+//! HELLO and AUTH: protocol negotiation and client authentication.
 //!
-//! There is one user, `default`, and its password is `requirepass`; without one anybody is let
-//! in. Invariant: how long a refusal takes does not depend on how much of a guess was right.
+//! There is one user, `default`, whose password is `requirepass`; without it every client is
+//! accepted. Invariant: the time a rejection takes does not depend on how much of the password was
+//! right.
 
 use tracing::warn;
 
 use crate::base::margin;
-use crate::command::row::number::is;
+use crate::command::row::number::is_keyword;
 use crate::resp::reply::{Protocol, Reply};
-use crate::value::number::plain_integer;
+use crate::value::number::parse_strict_integer;
 
 use super::Server;
-use super::client::{NAME_REFUSED, is_plain};
+use super::client::{INVALID_NAME, is_valid_name};
 use super::cluster;
 use super::session::Session;
 
-/// The version that clients are told, since they choose by it what they may send. INFO tells
-/// Kvorum's own.
+/// The Redis version reported to clients, which use it to decide what they may send. INFO also
+/// reports Kvorum's own.
 pub(super) const REDIS_VERSION: &str = "7.2.0";
 
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
@@ -36,53 +37,53 @@ pub(super) fn auth(session: &mut Session, args: &[&[u8]], out: &mut Reply) {
         [_, user, password] => (*user, password),
         _ => return out.error("ERR syntax error"),
     };
-    if admit(session, user, password) {
+    if authenticate(session, user, password) {
         out.ok();
     } else {
         out.error(WRONG_PASSWORD);
     }
 }
 
-/// Lets the connection in if this is who may come in.
-fn admit(session: &mut Session, user: &[u8], password: &[u8]) -> bool {
+/// Authenticates the session if the credentials are right.
+fn authenticate(session: &mut Session, user: &[u8], password: &[u8]) -> bool {
     let known = match &session.settings.requirepass {
         Some(expected) => {
             let expected = expected.reveal().as_bytes();
             let is_known = is_password(expected, password);
-            if !is_known && is_password(margin::without(expected), margin::without(password)) {
+            if !is_known && is_password(margin::strip(expected), margin::strip(password)) {
                 warn!(
                     client = session.client.id,
-                    "a client's password is right but for spaces, line ends or a mark around it"
+                    "client password rejected: it matches except for surrounding spaces, line \
+                     breaks or a byte-order mark"
                 );
             }
             is_known
         }
         None => true,
     };
-    let admitted = known && user == b"default";
-    session.authenticated |= admitted;
-    admitted
+    let is_accepted = known && user == b"default";
+    session.authenticated |= is_accepted;
+    is_accepted
 }
 
-/// Compares by keyed-hash digests, whose bytes tell a guesser nothing about the password's, and
-/// those in constant time.
+/// Compares the BLAKE3 digests in constant time, so timing reveals nothing about the password.
 fn is_password(expected: &[u8], given: &[u8]) -> bool {
     blake3::hash(expected) == blake3::hash(given)
 }
 
-/// What HELLO's arguments ask.
+/// The parsed arguments of HELLO.
 #[derive(Default)]
-struct Greeting<'a> {
+struct HelloArgs<'a> {
     protocol: Option<Protocol>,
     login: Option<(&'a [u8], &'a [u8])>,
     name: Option<&'a [u8]>,
 }
 
-impl<'a> Greeting<'a> {
-    fn parse(args: &[&'a [u8]]) -> Result<Greeting<'a>, Vec<u8>> {
-        let mut greeting = Greeting::default();
-        let [_, version, options @ ..] = args else { return Ok(greeting) };
-        greeting.protocol = Some(match plain_integer(version) {
+impl<'a> HelloArgs<'a> {
+    fn parse(args: &[&'a [u8]]) -> Result<HelloArgs<'a>, Vec<u8>> {
+        let mut hello_args = HelloArgs::default();
+        let [_, version, options @ ..] = args else { return Ok(hello_args) };
+        hello_args.protocol = Some(match parse_strict_integer(version) {
             Some(2) => Protocol::Resp2,
             Some(3) => Protocol::Resp3,
             Some(_) => return Err(b"NOPROTO unsupported protocol version".to_vec()),
@@ -93,16 +94,16 @@ impl<'a> Greeting<'a> {
         let mut rest = options;
         loop {
             rest = match rest {
-                [] => return Ok(greeting),
-                [word, user, password, rest @ ..] if is(word, "auth") => {
-                    greeting.login = Some((user, password));
+                [] => return Ok(hello_args),
+                [word, user, password, rest @ ..] if is_keyword(word, "auth") => {
+                    hello_args.login = Some((user, password));
                     rest
                 }
-                [word, name, rest @ ..] if is(word, "setname") => {
-                    if !is_plain(name) {
-                        return Err(NAME_REFUSED.into());
+                [word, name, rest @ ..] if is_keyword(word, "setname") => {
+                    if !is_valid_name(name) {
+                        return Err(INVALID_NAME.into());
                     }
-                    greeting.name = Some(name);
+                    hello_args.name = Some(name);
                     rest
                 }
                 [word, ..] => {
@@ -113,33 +114,33 @@ impl<'a> Greeting<'a> {
     }
 }
 
-/// HELLO [version [AUTH user password] [SETNAME name]]: all of it is done, or nothing.
+/// HELLO [version [AUTH user password] [SETNAME name]]. Takes effect entirely or not at all.
 pub(super) fn hello(server: &Server, session: &mut Session, args: &[&[u8]], out: &mut Reply) {
-    let greeting = match Greeting::parse(args) {
-        Ok(greeting) => greeting,
+    let hello_args = match HelloArgs::parse(args) {
+        Ok(hello_args) => hello_args,
         Err(text) => return out.error(text),
     };
-    if let Some((user, password)) = greeting.login
-        && !admit(session, user, password)
+    if let Some((user, password)) = hello_args.login
+        && !authenticate(session, user, password)
     {
         return out.error(WRONG_PASSWORD);
     }
-    if !session.is_admitted() {
+    if !session.is_authenticated() {
         return out.error(NOT_AUTHENTICATED);
     }
-    let mut words = session.client.words.lock();
-    if let Some(name) = greeting.name {
-        words.name = String::from_utf8_lossy(name).into_owned();
+    let mut attributes = session.client.attributes.lock();
+    if let Some(name) = hello_args.name {
+        attributes.name = String::from_utf8_lossy(name).into_owned();
     }
-    if let Some(protocol) = greeting.protocol {
-        if session.hears {
+    if let Some(protocol) = hello_args.protocol {
+        if session.accepts_pushes {
             session.replies.take_pushes(&mut out.bytes);
-            session.replies.speak(protocol);
+            session.replies.set_protocol(protocol);
         }
         session.protocol = protocol;
     }
     let version = if session.protocol == Protocol::Resp3 { 3 } else { 2 };
-    words.protocol = version;
+    attributes.protocol = version;
     out.protocol = session.protocol;
     out.map(7);
     let text = |out: &mut Reply, name: &str, value: &str| {
@@ -164,14 +165,14 @@ mod tests {
 
     fn refused(args: &[&str]) -> String {
         let args: Vec<&[u8]> = args.iter().map(|arg| arg.as_bytes()).collect();
-        match Greeting::parse(&args) {
+        match HelloArgs::parse(&args) {
             Ok(_) => "granted".to_owned(),
             Err(text) => String::from_utf8(text).expect("UTF-8"),
         }
     }
 
     #[test]
-    fn a_greeting_is_read_as_redis_reads_it() {
+    fn hello_arguments_are_parsed_as_in_redis() {
         for (args, expected) in [
             (&["hello"][..], "granted"),
             (&["hello", "3", "SetName", "a", "AUTH", "u", "p"], "granted"),

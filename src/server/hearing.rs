@@ -1,137 +1,165 @@
-//! What a connection must hear from other nodes before its next request runs: scripts that they know, the
-//! libraries of functions, what runs there for long.
+//! Fetches what a request needs from other nodes before it runs: scripts that only they have
+//! cached, the function libraries, and the state of long-running scripts.
 //!
 //! ```text
-//!  request ─► is all known? ─ yes ─► it runs
-//!                 └ no ─► others are asked ─► their answers come as an empty reply ─► look again
+//!  request ─► all known? ─ yes ─► run it
+//!                 └ no ─► query the peers ─► an empty reply signals the end ─► check again
 //! ```
 
 use std::sync::Arc;
 
-use crate::command::row::number::is;
+use crate::command::row::number::is_keyword;
 use crate::command::table::resolve;
-use crate::node::request::library::Running;
-use crate::node::request::long::{Kind, NONE_RUNS, Word};
+use crate::node::request::library::RunningFunction;
+use crate::node::request::long::{NOT_BUSY_ERROR, ScriptControl, ScriptKind};
 use crate::node::task::Submitted;
-use crate::node::task::scripts::Heard;
+use crate::node::task::scripts::PeerReplies;
 use crate::resp::decode::decode;
-use crate::resp::nested::Nested;
+use crate::resp::nested::RespValue;
 use crate::resp::reply::{Protocol, Reply};
-use crate::script::source::Digest;
+use crate::script::source::ScriptSha;
 
 use super::Server;
-use super::functions::asks;
-use super::scripting::is_flush;
+use super::functions::reads_libraries;
+use super::scripting::is_valid_flush;
 use super::session::Session;
-use super::window::Expected;
+use super::window::ExpectedReply;
 
-/// What a connection knows of the libraries.
+/// How current the function libraries are for one connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Libraries {
-    /// What its node knows.
-    Usual,
-    /// That it has changed them: its node may not have heard of that.
+pub(super) enum LibraryFreshness {
+    /// The node's cached copy applies.
+    Cached,
+    /// This connection has changed them, and its node may not have the change yet.
     Changed,
-    /// They were read for the next request.
-    Read,
+    /// They have been read again for the next request.
+    Refreshed,
 }
 
-/// What a connection has heard for its next request.
+/// What a connection has fetched for its next request.
 #[derive(Debug)]
-pub(super) struct Hearing {
-    /// Scripts that other nodes were asked for.
-    sought: Vec<Digest>,
-    /// What it knows of the libraries of functions.
-    pub(super) libraries: Libraries,
-    /// What others have said of the scripts that run there.
-    told: Option<Arc<Heard>>,
+pub(super) struct ScriptFetch {
+    /// Scripts already requested from other nodes.
+    requested: Vec<ScriptSha>,
+    /// How current the function libraries are.
+    pub(super) libraries: LibraryFreshness,
+    /// The peers' replies about their running scripts.
+    peer_replies: Option<Arc<PeerReplies>>,
 }
 
-impl Default for Hearing {
-    fn default() -> Hearing {
-        Hearing { sought: Vec::new(), libraries: Libraries::Usual, told: None }
+impl Default for ScriptFetch {
+    fn default() -> ScriptFetch {
+        ScriptFetch {
+            requested: Vec::new(),
+            libraries: LibraryFreshness::Cached,
+            peer_replies: None,
+        }
     }
 }
 
 impl Session {
-    /// Whether a request must wait for what others are asked.
-    pub(super) fn must_hear(&mut self, server: &Server, args: &[&[u8]]) -> bool {
-        self.seeks_script(server, args)
-            || self.seeks_libraries(server, args)
-            || self.asks_about_scripts(server, args)
+    /// Whether a request must wait for a fetch, which this starts.
+    pub(super) fn must_fetch(&mut self, server: &Server, args: &[&[u8]]) -> bool {
+        self.fetch_scripts(server, args)
+            || self.fetch_libraries(server, args)
+            || self.query_peer_scripts(server, args)
     }
 
-    /// Whether a request must wait because it names scripts that only other nodes may know: they are asked.
-    fn seeks_script(&mut self, server: &Server, args: &[&[u8]]) -> bool {
+    /// Requests scripts that this node lacks from the peers. Returns whether the request must wait.
+    fn fetch_scripts(&mut self, server: &Server, args: &[&[u8]]) -> bool {
         let digests = match args {
-            [name, digest, ..] if is(name, "evalsha") || is(name, "evalsha_ro") => &[*digest][..],
-            [name, what, digests @ ..] if is(name, "script") && is(what, "exists") => digests,
+            [name, digest, ..] if is_keyword(name, "evalsha") || is_keyword(name, "evalsha_ro") => {
+                &[*digest][..]
+            }
+            [name, what, digests @ ..]
+                if is_keyword(name, "script") && is_keyword(what, "exists") =>
+            {
+                digests
+            }
             _ => return false,
         };
-        let requests = &server.node.requests;
+        let executor = &server.node.executor;
         for digest in digests {
-            let Some(digest) = Digest::parse(digest) else { continue };
-            if requests.scripts.known(&digest).is_some() || self.hearing.sought.contains(&digest) {
+            let Some(digest) = ScriptSha::parse(digest) else { continue };
+            if executor.scripts.get(&digest).is_some()
+                || self.script_fetch.requested.contains(&digest)
+            {
                 continue;
             }
-            self.hearing.sought.push(digest);
-            if requests.seek_script(&mut self.batch, digest, &self.replies) {
-                self.submitted(Submitted::Pending, Expected::Read);
+            self.script_fetch.requested.push(digest);
+            if executor.fetch_script(&mut self.batch, digest, &self.replies) {
+                self.track_pending(Submitted::Pending, ExpectedReply::Read);
                 return true;
             }
         }
-        self.hearing.sought.clear();
+        self.script_fetch.requested.clear();
         false
     }
 
-    /// Whether a request must wait because the libraries may have changed since this node read them: they
-    /// are read anew.
-    fn seeks_libraries(&mut self, server: &Server, args: &[&[u8]]) -> bool {
-        let requests = &server.node.requests;
-        let knows = |function: &[u8]| requests.libraries().0.with_function(function).is_some();
+    /// Reads the libraries again if they may have changed. Returns whether the request must wait.
+    fn fetch_libraries(&mut self, server: &Server, args: &[&[u8]]) -> bool {
+        let executor = &server.node.executor;
+        let knows = |function: &[u8]| executor.libraries().0.with_function(function).is_some();
         let must_know = match args {
-            [name, function, ..] if is(name, "fcall") || is(name, "fcall_ro") => {
-                !self.unit.is_open() && (!requests.knows_libraries(&self.batch) || !knows(function))
+            [name, function, ..] if is_keyword(name, "fcall") || is_keyword(name, "fcall_ro") => {
+                !self.multi.is_open()
+                    && (!executor.has_fresh_libraries(&self.batch) || !knows(function))
             }
-            [name, ..] if is(name, "function") => {
-                !self.unit.is_open() && resolve(args).is_ok_and(asks)
+            [name, ..] if is_keyword(name, "function") => {
+                !self.multi.is_open() && resolve(args).is_ok_and(reads_libraries)
             }
-            [name] if is(name, "exec") => {
-                let mut functions = self.unit.functions().peekable();
-                self.unit.asks_for_libraries()
-                    || functions.peek().is_some() && !requests.knows_libraries(&self.batch)
+            [name] if is_keyword(name, "exec") => {
+                let mut functions = self.multi.functions().peekable();
+                self.multi.reads_libraries()
+                    || functions.peek().is_some() && !executor.has_fresh_libraries(&self.batch)
                     || !functions.all(knows)
             }
             _ => return false,
         };
-        match self.hearing.libraries {
-            Libraries::Read => {
-                self.hearing.libraries = Libraries::Usual;
+        match self.script_fetch.libraries {
+            LibraryFreshness::Refreshed => {
+                self.script_fetch.libraries = LibraryFreshness::Cached;
                 return false;
             }
-            // It may be on its way.
-            Libraries::Changed if self.pending > 0 => return true,
-            Libraries::Usual if !must_know => return false,
-            Libraries::Changed | Libraries::Usual => {}
+            // The change may still be in flight.
+            LibraryFreshness::Changed if self.pending > 0 => return true,
+            LibraryFreshness::Cached if !must_know => return false,
+            LibraryFreshness::Changed | LibraryFreshness::Cached => {}
         }
-        let submitted = requests.learn_libraries(&mut self.batch, &self.replies);
-        self.submitted(submitted, Expected::Read);
+        let submitted = executor.fetch_libraries(&mut self.batch, &self.replies);
+        self.track_pending(submitted, ExpectedReply::Read);
         let is_pending = submitted == Submitted::Pending;
-        self.hearing.libraries = if is_pending { Libraries::Read } else { Libraries::Usual };
+        self.script_fetch.libraries =
+            if is_pending { LibraryFreshness::Refreshed } else { LibraryFreshness::Cached };
         is_pending
     }
 
-    /// Whether a request must wait because it concerns the scripts that run at all nodes.
-    fn asks_about_scripts(&mut self, server: &Server, args: &[&[u8]]) -> bool {
+    /// Sends a command that concerns the scripts on all nodes to the peers. Returns whether the
+    /// request must wait.
+    fn query_peer_scripts(&mut self, server: &Server, args: &[&[u8]]) -> bool {
         let [name, what, ..] = args else { return false };
-        let word = match () {
-            () if is(name, "script") && is(what, "kill") => Word::Kill(Kind::Script),
-            () if is(name, "script") && is(what, "flush") && is_flush(args) => Word::Flush,
-            () if is(name, "function") && is(what, "kill") => Word::Kill(Kind::Function),
-            () if is(name, "function") && is(what, "stats") => Word::Tell,
+        let control = match () {
+            () if is_keyword(name, "script") && is_keyword(what, "kill") => {
+                ScriptControl::Kill(ScriptKind::Script)
+            }
+            () if is_keyword(name, "script")
+                && is_keyword(what, "flush")
+                && is_valid_flush(args) =>
+            {
+                ScriptControl::Flush
+            }
+            () if is_keyword(name, "function") && is_keyword(what, "kill") => {
+                ScriptControl::Kill(ScriptKind::Function)
+            }
+            () if is_keyword(name, "function") && is_keyword(what, "stats") => {
+                ScriptControl::Report
+            }
             () => return false,
         };
-        if self.hearing.told.is_some() || self.unit.is_open() || !self.is_admitted() {
+        if self.script_fetch.peer_replies.is_some()
+            || self.multi.is_open()
+            || !self.is_authenticated()
+        {
             return false;
         }
         if resolve(args).is_err() {
@@ -140,61 +168,67 @@ impl Session {
         if self.pending > 0 {
             return true;
         }
-        let (heard, requests) = (Arc::default(), &server.node.requests);
-        let is_asked = requests.ask_about_scripts(&mut self.batch, word, &heard, &self.replies);
-        self.hearing.told = Some(heard);
+        let (replies, executor) = (Arc::default(), &server.node.executor);
+        let is_asked =
+            executor.broadcast_script_control(&mut self.batch, control, &replies, &self.replies);
+        self.script_fetch.peer_replies = Some(replies);
         if is_asked {
-            self.submitted(Submitted::Pending, Expected::Read);
+            self.track_pending(Submitted::Pending, ExpectedReply::Read);
         }
         is_asked
     }
 
-    /// What others have said; each is asked once for each request.
-    fn told(&mut self) -> Vec<Nested> {
-        let heard = self.hearing.told.take().map(|heard| heard.replies()).unwrap_or_default();
+    /// Takes the peers' replies. Each peer is queried once per request.
+    fn take_peer_replies(&mut self) -> Vec<RespValue> {
+        let replies = self
+            .script_fetch
+            .peer_replies
+            .take()
+            .map(|replies| replies.replies())
+            .unwrap_or_default();
         let read = |reply| decode(reply, Protocol::Resp2).ok().flatten();
-        heard.iter().filter_map(|reply| Some(read(reply)?.0)).collect()
+        replies.iter().filter_map(|reply| Some(read(reply)?.0)).collect()
     }
 
-    /// Forgets the scripts of EVALSHA, as the others have.
-    pub(super) fn have_forgotten(&mut self, server: &Server, out: &mut Reply) {
-        self.hearing.told = None;
-        server.node.requests.obey(Word::Flush, out);
+    /// Flushes the local script cache, after the peers have flushed theirs.
+    pub(super) fn flush_scripts(&mut self, server: &Server, out: &mut Reply) {
+        self.script_fetch.peer_replies = None;
+        server.node.executor.run_script_control(ScriptControl::Flush, out);
     }
 
-    /// Ends what runs for long here, and answers for all nodes.
-    pub(super) fn kill(&mut self, server: &Server, kind: Kind, out: &mut Reply) {
-        let mut here = Reply::new(Protocol::Resp2);
-        server.node.requests.obey(Word::Kill(kind), &mut here);
-        let mut all = self.told();
-        all.extend(decode(&here.bytes, Protocol::Resp2).ok().flatten().map(|(reply, _)| reply));
-        // One that was ended matters most, then one that cannot be.
-        if all.iter().any(|reply| matches!(reply, Nested::Simple(_))) {
+    /// Kills a long-running local script, and replies for all nodes.
+    pub(super) fn kill(&mut self, server: &Server, kind: ScriptKind, out: &mut Reply) {
+        let mut local = Reply::new(Protocol::Resp2);
+        server.node.executor.run_script_control(ScriptControl::Kill(kind), &mut local);
+        let mut all = self.take_peer_replies();
+        all.extend(decode(&local.bytes, Protocol::Resp2).ok().flatten().map(|(reply, _)| reply));
+        // A successful kill takes precedence, then a script that cannot be killed.
+        if all.iter().any(|reply| matches!(reply, RespValue::Simple(_))) {
             return out.ok();
         }
         let matters = |why: &&[u8]| why.starts_with(b"UNKILLABLE") || why.starts_with(b"BUSY");
         let mut errors = all.iter().filter_map(|reply| match reply {
-            Nested::Error(why) => Some(&why[..]),
+            RespValue::Error(why) => Some(&why[..]),
             _ => None,
         });
-        out.error(errors.find(matters).unwrap_or(NONE_RUNS.as_bytes()));
+        out.error(errors.find(matters).unwrap_or(NOT_BUSY_ERROR.as_bytes()));
     }
 
-    /// A function that runs for long at any node.
-    pub(super) fn running(&mut self, server: &Server) -> Option<Running> {
-        let mut here = Reply::new(Protocol::Resp2);
-        server.node.requests.obey(Word::Tell, &mut here);
-        let mut all = self.told();
-        all.extend(decode(&here.bytes, Protocol::Resp2).ok().flatten().map(|(reply, _)| reply));
+    /// A long-running function on any node.
+    pub(super) fn running_function(&mut self, server: &Server) -> Option<RunningFunction> {
+        let mut local = Reply::new(Protocol::Resp2);
+        server.node.executor.run_script_control(ScriptControl::Report, &mut local);
+        let mut all = self.take_peer_replies();
+        all.extend(decode(&local.bytes, Protocol::Resp2).ok().flatten().map(|(reply, _)| reply));
         all.into_iter().find_map(|reply| {
-            let Nested::Array(words) = reply else { return None };
+            let RespValue::Array(words) = reply else { return None };
             let mut words = words.into_iter().filter_map(|word| match word {
-                Nested::Bulk(word) => Some(word.to_vec()),
+                RespValue::Bulk(word) => Some(word.to_vec()),
                 _ => None,
             });
             let duration_ms = String::from_utf8(words.next()?).ok()?.parse().ok()?;
             let command: Vec<Vec<u8>> = words.collect();
-            Some(Running { name: command.get(1)?.clone(), command, duration_ms })
+            Some(RunningFunction { name: command.get(1)?.clone(), command, duration_ms })
         })
     }
 }

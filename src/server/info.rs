@@ -1,7 +1,7 @@
-//! INFO, ROLE and TIME: this node's state in sections, under Redis's names where Redis has them.
+//! INFO, ROLE and TIME: this node's state in sections, under Redis's field names where they exist.
 //!
-//! A field that would be meaningless here (forks, scripts, replication backlogs) is left out
-//! rather than told as 0, except where clients wait for it (`loading`, `role`, `maxmemory`).
+//! Redis fields that have no meaning here are left out, except those that clients wait for
+//! (`loading`, `role`, `maxmemory`) or dashboards read.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
@@ -14,31 +14,31 @@ use crate::command::row::does::Info;
 use crate::command::row::flags::Flag;
 use crate::command::table::lookup;
 use crate::coordinator::contract::Quorum;
-use crate::coordinator::route::Reach;
-use crate::metrics::commands::Cost;
-use crate::metrics::counters::Section as Counted;
-use crate::node::engine::Loading;
-use crate::node::engine::jobs::Work;
-use crate::node::task::posts::Kind;
+use crate::coordinator::route::Reachability;
+use crate::metrics::commands::CommandStats;
+use crate::metrics::counters::MetricSection as Counted;
+use crate::node::engine::LoadingStats;
+use crate::node::engine::jobs::JobStats;
+use crate::node::task::posts::ChannelKind;
 use crate::peer::state::LinkState;
 use crate::resp::reply::Reply;
 use crate::ring::database::Database;
-use crate::storage::store::Keys;
+use crate::storage::store::KeyCounts;
 
 use super::Server;
-use super::clients::Client;
+use super::clients::ClientInfo;
 use super::cluster;
 use super::greeting::REDIS_VERSION;
 use super::kv::level_of;
 use super::process;
 use super::status;
 
-/// Runs one of this file's commands.
+/// Runs one of this module's commands.
 pub(super) fn run(server: &Server, what: Info, args: &[&[u8]], out: &mut Reply) {
     match what {
         Info::Time => time(out),
         Info::Role => role(out),
-        // There are none, and none can be loaded.
+        // Modules are not supported.
         Info::Modules => out.array(0),
         Info::Info => out.verbatim(&report(server, &args[1..])),
     }
@@ -51,7 +51,8 @@ fn time(out: &mut Reply) {
     out.bulk(since.subsec_micros().to_string().as_bytes());
 }
 
-/// What `INFO replication` says too. Clients that look for the one that takes writes find any node.
+/// Runs ROLE, consistent with `INFO replication`. Every node is a master, because every node
+/// accepts writes.
 fn role(out: &mut Reply) {
     out.array(3);
     out.bulk(b"master");
@@ -59,31 +60,31 @@ fn role(out: &mut Reply) {
     out.array(0);
 }
 
-/// One section: its name, and what fills it.
-type Section = (&'static str, fn(&Server, &mut Text));
+/// A section's name and the function that writes it.
+type InfoSection = (&'static str, fn(&Server, &mut InfoWriter));
 
 /// All sections, in the order in which they are shown.
-const SECTIONS: &[Section] = &[
-    ("Server", about_server),
-    ("Clients", about_clients),
-    ("Memory", about_memory),
-    ("Persistence", about_persistence),
-    ("Stats", about_stats),
-    ("Replication", about_replication),
-    ("CPU", about_cpu),
+const SECTIONS: &[InfoSection] = &[
+    ("Server", write_server),
+    ("Clients", write_clients),
+    ("Memory", write_memory),
+    ("Persistence", write_persistence),
+    ("Stats", write_stats),
+    ("Replication", write_replication),
+    ("CPU", write_cpu),
     ("Modules", |_, _| {}),
-    ("Commandstats", about_commands),
-    ("Errorstats", about_errors),
-    ("Latencystats", about_latencies),
-    ("Quorum", about_quorum),
-    ("Peers", about_peers),
-    ("Cluster", about_cluster),
-    ("Keyspace", about_keyspace),
+    ("Commandstats", write_commandstats),
+    ("Errorstats", write_errorstats),
+    ("Latencystats", write_latencystats),
+    ("Quorum", write_quorum),
+    ("Peers", write_peers),
+    ("Cluster", write_cluster),
+    ("Keyspace", write_keyspace),
 ];
 
-/// What dashboards read, and what never happens here: nothing is forked, moved in memory or freed later,
-/// there are no modules and no replicas of whole nodes.
-const NEVER: [(&str, &[&str]); 4] = [
+/// Fields that dashboards read and that are always 0 here, such as those for forks,
+/// defragmentation, modules and Redis replicas.
+const ZERO_FIELDS: [(&str, &[&str]); 4] = [
     (
         "Memory",
         &[
@@ -135,21 +136,21 @@ const NEVER: [(&str, &[&str]); 4] = [
     ),
 ];
 
-/// The part of a log that counts as read when it is estimated how long the rest will take.
+/// The loading ETA counts one part in this many of the log as already read.
 const HEAD_START_PART: u64 = 16;
 
-/// Words that ask for every section.
+/// Arguments that select every section.
 const ALL: [&[u8]; 2] = [b"all", b"everything"];
 
-/// Sections with a line for each command, which are shown only to who asks.
-const LONG: [&str; 2] = ["Commandstats", "Latencystats"];
+/// Sections with a line per command, which are shown only on request.
+const NON_DEFAULT_SECTIONS: [&str; 2] = ["Commandstats", "Latencystats"];
 
-/// The parts of a command's runs whose longest time is told, and their names.
-const PARTS: [(f64, &str); 3] = [(0.5, "p50"), (0.99, "p99"), (0.999, "p99.9")];
+/// The reported latency percentiles and their names.
+const PERCENTILES: [(f64, &str); 3] = [(0.5, "p50"), (0.99, "p99"), (0.999, "p99.9")];
 
-fn report(server: &Server, asked: &[&[u8]]) -> String {
-    let mut text = Text::default();
-    for (name, fill) in SECTIONS.iter().filter(|(name, _)| is_asked(name, asked)) {
+fn report(server: &Server, requested: &[&[u8]]) -> String {
+    let mut text = InfoWriter::default();
+    for (name, fill) in SECTIONS.iter().filter(|(name, _)| is_requested(name, requested)) {
         if !text.0.is_empty() {
             text.0.push_str("\r\n");
         }
@@ -157,67 +158,68 @@ fn report(server: &Server, asked: &[&[u8]]) -> String {
         text.0.push_str(name);
         text.0.push_str("\r\n");
         fill(server, &mut text);
-        let never = NEVER.iter().filter(|(section, _)| section == name).flat_map(|(_, rows)| *rows);
-        never.for_each(|row| text.row(row, 0));
+        let never =
+            ZERO_FIELDS.iter().filter(|(section, _)| section == name).flat_map(|(_, rows)| *rows);
+        never.for_each(|row| text.field(row, 0));
     }
     text.0
 }
 
-fn is_asked(name: &str, asked: &[&[u8]]) -> bool {
+fn is_requested(name: &str, requested: &[&[u8]]) -> bool {
     let names = |word: &&[u8]| {
         word.eq_ignore_ascii_case(name.as_bytes())
             || ALL.iter().any(|all| word.eq_ignore_ascii_case(all))
     };
     let is_default =
-        asked.is_empty() || asked.iter().any(|word| word.eq_ignore_ascii_case(b"default"));
-    is_default && !LONG.contains(&name) || asked.iter().any(names)
+        requested.is_empty() || requested.iter().any(|word| word.eq_ignore_ascii_case(b"default"));
+    is_default && !NON_DEFAULT_SECTIONS.contains(&name) || requested.iter().any(names)
 }
 
-/// Lines `name:value`.
+/// Builds lines of the form `name:value`.
 #[derive(Default)]
-struct Text(String);
+struct InfoWriter(String);
 
-impl Text {
-    fn row(&mut self, name: &str, value: impl Display) {
+impl InfoWriter {
+    fn field(&mut self, name: &str, value: impl Display) {
         // Writing to a string cannot fail.
         let _ = write!(self.0, "{name}:{value}\r\n");
     }
 
-    /// A number of bytes, and again for people.
+    /// Writes a byte count and its `_human` form.
     fn size(&mut self, name: &str, bytes: u64) {
-        self.row(name, bytes);
-        self.row(&format!("{name}_human"), human(bytes));
+        self.field(name, bytes);
+        self.field(&format!("{name}_human"), human(bytes));
     }
 
-    /// How far the log has been read, in Redis's words.
-    fn progress(&mut self, loading: &Loading) {
-        let Loading { done, total, started, took } = *loading;
-        // What is left takes as long as what is done took; 1 while nothing is known. The first bytes come
-        // slowly and would promise too much, and who waits for too short a time may ask again: so
-        // a part counts as done from the beginning.
+    /// Writes the progress of log replay in Redis's fields.
+    fn progress(&mut self, loading: &LoadingStats) {
+        let LoadingStats { done, total, started, elapsed } = *loading;
+        // Extrapolate linearly; 1 while nothing is known. The first bytes are slow and would
+        // inflate the estimate, and a client that waits too briefly can ask again, so a part counts
+        // as done from the start.
         let eta_s = match done {
             0 => 1.0,
             done => {
                 let left = total.saturating_sub(done) as f64;
-                took.as_secs_f64() * left / (done + total / HEAD_START_PART) as f64
+                elapsed.as_secs_f64() * left / (done + total / HEAD_START_PART) as f64
             }
         };
-        self.row("loading_start_time", started.0 / 1_000);
-        self.row("loading_total_bytes", total);
-        self.row("loading_loaded_bytes", done);
+        self.field("loading_start_time", started.0 / 1_000);
+        self.field("loading_total_bytes", total);
+        self.field("loading_loaded_bytes", done);
         let share = done as f64 * 100.0 / total.max(1) as f64;
-        self.row("loading_loaded_perc", format_args!("{share:.2}"));
-        self.row("loading_eta_seconds", eta_s as u64);
+        self.field("loading_loaded_perc", format_args!("{share:.2}"));
+        self.field("loading_eta_seconds", eta_s as u64);
     }
 
     fn counters(&mut self, server: &Server, section: Counted) {
         for row in server.node.metrics().rows().iter().filter(|row| row.section == section) {
-            self.row(row.name, row.value);
+            self.field(row.name, row.value);
         }
     }
 }
 
-/// A number of bytes as Redis writes it for people.
+/// Formats a byte count as in Redis's `_human` fields.
 fn human(bytes: u64) -> String {
     const UNITS: [char; 5] = ['K', 'M', 'G', 'T', 'P'];
     if bytes < 1_024 {
@@ -231,7 +233,7 @@ fn human(bytes: u64) -> String {
     format!("{size:.2}{}", UNITS[unit])
 }
 
-/// Forty hexadecimal digits that name this process among all others.
+/// Forty hexadecimal digits that identify this process.
 fn run_id(server: &Server) -> String {
     let node = &server.node;
     let process = format!(
@@ -244,16 +246,16 @@ fn run_id(server: &Server) -> String {
     blake3::hash(process.as_bytes()).to_hex()[..40].to_owned()
 }
 
-fn about_cluster(server: &Server, text: &mut Text) {
-    // Cluster clients are answered in either layout.
-    text.row("cluster_enabled", 1);
-    text.row("cluster_layout", server.node.cluster.layout().name());
-    // For who decides how many nodes there are to be, and asks any one.
-    for (what, fullest) in ["memory", "disk"].into_iter().zip(server.node.fullest()) {
+fn write_cluster(server: &Server, text: &mut InfoWriter) {
+    // Cluster clients are supported in either layout.
+    text.field("cluster_enabled", 1);
+    text.field("cluster_layout", server.node.cluster.layout().name());
+    // Lets an autoscaler query any one node.
+    for (what, fullest) in ["memory", "disk"].into_iter().zip(server.node.highest_usage()) {
         let (node, part) = fullest.unzip();
         let part = part.unwrap_or_default();
         let mut row =
-            |name, value: &dyn Display| text.row(&format!("fullest_{what}_{name}"), value);
+            |name, value: &dyn Display| text.field(&format!("fullest_{what}_{name}"), value);
         row("node", &node.map_or(String::new(), |node| node.to_string()));
         row("used", &part.used);
         row("limit", &part.limit);
@@ -261,130 +263,131 @@ fn about_cluster(server: &Server, text: &mut Text) {
     }
 }
 
-fn about_server(server: &Server, text: &mut Text) {
+fn write_server(server: &Server, text: &mut InfoWriter) {
     let settings = server.settings();
     let now = crate::node::now();
     let uptime_s = now.0.saturating_sub(server.node.engine.started().0) / 1_000;
-    text.row("redis_version", REDIS_VERSION);
-    text.row("kvorum_version", env!("CARGO_PKG_VERSION"));
-    text.row("redis_mode", cluster::mode(server));
-    text.row("os", process::system());
-    text.row("arch_bits", usize::BITS);
-    text.row("multiplexing_api", "epoll");
-    text.row("process_id", std::process::id());
-    text.row("run_id", run_id(server));
-    text.row("tcp_port", settings.port);
-    text.row("server_time_usec", now.0 * 1_000);
-    text.row("uptime_in_seconds", uptime_s);
-    text.row("uptime_in_days", uptime_s / 86_400);
+    text.field("redis_version", REDIS_VERSION);
+    text.field("kvorum_version", env!("CARGO_PKG_VERSION"));
+    text.field("redis_mode", cluster::mode(server));
+    text.field("os", process::system());
+    text.field("arch_bits", usize::BITS);
+    text.field("multiplexing_api", "epoll");
+    text.field("process_id", std::process::id());
+    text.field("run_id", run_id(server));
+    text.field("tcp_port", settings.port);
+    text.field("server_time_usec", now.0 * 1_000);
+    text.field("uptime_in_seconds", uptime_s);
+    text.field("uptime_in_days", uptime_s / 86_400);
     let executable = std::env::current_exe().unwrap_or_default();
-    text.row("executable", executable.display());
-    text.row("config_file", settings.config.clone().unwrap_or_default().display());
+    text.field("executable", executable.display());
+    text.field("config_file", settings.config.clone().unwrap_or_default().display());
 }
 
-fn about_clients(server: &Server, text: &mut Text) {
+fn write_clients(server: &Server, text: &mut InfoWriter) {
     text.counters(server, Counted::Clients);
-    let (waits, keys) = server.node.requests.waits();
-    text.row("blocked_clients", server.clients.blocked());
-    text.row("total_blocking_keys", keys);
-    text.row("tracking_clients", server.node.channels.kept().clients);
-    text.row("pubsub_clients", server.clients.listening());
-    text.row("coordinated_waits", waits);
-    text.row("cluster_connections", peers_up(server));
-    text.row("maxclients", server.settings().maxclients);
+    let (waits, keys) = server.node.executor.blocked_counts();
+    text.field("blocked_clients", server.clients.blocked());
+    text.field("total_blocking_keys", keys);
+    text.field("tracking_clients", server.node.pubsub.tracking_stats().clients);
+    text.field("pubsub_clients", server.clients.subscribers());
+    text.field("coordinated_waits", waits);
+    text.field("cluster_connections", peers_up(server));
+    text.field("maxclients", server.settings().maxclients);
     let clients = server.clients.all();
-    let most =
-        |bytes: fn(&Client) -> u64| clients.iter().map(|client| bytes(client)).max().unwrap_or(0);
-    let input = |client: &Client| client.input.load(Ordering::Relaxed);
-    text.row("client_recent_max_input_buffer", most(input));
-    text.row("client_recent_max_output_buffer", most(Client::unread));
-    text.row("clients_in_timeout_table", server.clients.blocked());
+    let most = |bytes: fn(&ClientInfo) -> u64| {
+        clients.iter().map(|client| bytes(client)).max().unwrap_or(0)
+    };
+    let input = |client: &ClientInfo| client.input.load(Ordering::Relaxed);
+    text.field("client_recent_max_input_buffer", most(input));
+    text.field("client_recent_max_output_buffer", most(ClientInfo::unread));
+    text.field("clients_in_timeout_table", server.clients.blocked());
 }
 
-fn about_memory(server: &Server, text: &mut Text) {
+fn write_memory(server: &Server, text: &mut InfoWriter) {
     let memory = server.node.engine.memory();
     let resident = process::resident();
     text.size("used_memory", memory.used);
     text.size("used_memory_rss", resident);
     text.size("used_memory_rss_peak", process::resident_peak());
     text.size("used_memory_peak", memory.peak);
-    text.row("used_memory_peak_perc", percent(memory.used, memory.peak));
-    text.row("used_memory_overhead", memory.tables);
-    text.row("used_memory_dataset", memory.blocks);
-    text.row("used_memory_dataset_perc", percent(memory.blocks, memory.used));
+    text.field("used_memory_peak_perc", percent(memory.used, memory.peak));
+    text.field("used_memory_overhead", memory.tables);
+    text.field("used_memory_dataset", memory.blocks);
+    text.field("used_memory_dataset_perc", percent(memory.blocks, memory.used));
     text.size("total_system_memory", process::machine_memory());
     text.size("maxmemory", memory.budget);
-    text.row("maxmemory_policy", "noeviction");
-    text.row("mem_fragmentation_ratio", ratio(resident, memory.used));
-    text.row("mem_fragmentation_bytes", resident as i64 - memory.used as i64);
-    text.row("mem_aof_buffer", server.node.engine.persistence().pending_bytes);
+    text.field("maxmemory_policy", "noeviction");
+    text.field("mem_fragmentation_ratio", ratio(resident, memory.used));
+    text.field("mem_fragmentation_bytes", resident as i64 - memory.used as i64);
+    text.field("mem_aof_buffer", server.node.engine.persistence().pending_bytes);
     let clients = server.clients.all();
-    text.row("mem_clients_normal", clients.iter().map(|client| client.memory()).sum::<u64>());
-    text.row("number_of_cached_scripts", server.node.requests.scripts.count());
-    text.row("mem_allocator", "jemalloc");
-    text.row("hot_keys", memory.hot_keys);
-    text.row("cold_keys", memory.cold_keys);
+    text.field("mem_clients_normal", clients.iter().map(|client| client.memory()).sum::<u64>());
+    text.field("number_of_cached_scripts", server.node.executor.scripts.count());
+    text.field("mem_allocator", "jemalloc");
+    text.field("hot_keys", memory.hot_keys);
+    text.field("cold_keys", memory.cold_keys);
     text.counters(server, Counted::Memory);
 }
 
-fn about_stats(server: &Server, text: &mut Text) {
+fn write_stats(server: &Server, text: &mut InfoWriter) {
     text.counters(server, Counted::Stats);
-    let rate = server.rates.now();
-    text.row("instantaneous_ops_per_sec", rate.commands.round());
-    text.row("instantaneous_input_kbps", format_args!("{:.2}", rate.input_bytes / 1_024.0));
-    text.row("instantaneous_output_kbps", format_args!("{:.2}", rate.output_bytes / 1_024.0));
-    let channels = &server.node.channels;
-    let kept = channels.kept();
-    text.row("tracking_total_keys", kept.keys);
-    text.row("tracking_total_items", kept.items);
-    text.row("tracking_total_prefixes", kept.prefixes);
-    text.row("pubsub_channels", channels.names_here(Kind::Channel));
-    text.row("pubsub_patterns", channels.names_here(Kind::Pattern));
-    text.row("pubsubshard_channels", channels.names_here(Kind::Shard));
+    let rate = server.rates.current();
+    text.field("instantaneous_ops_per_sec", rate.commands.round());
+    text.field("instantaneous_input_kbps", format_args!("{:.2}", rate.input_bytes / 1_024.0));
+    text.field("instantaneous_output_kbps", format_args!("{:.2}", rate.output_bytes / 1_024.0));
+    let pubsub = &server.node.pubsub;
+    let tracking = pubsub.tracking_stats();
+    text.field("tracking_total_keys", tracking.keys);
+    text.field("tracking_total_items", tracking.items);
+    text.field("tracking_total_prefixes", tracking.prefixes);
+    text.field("pubsub_channels", pubsub.local_name_count(ChannelKind::Channel));
+    text.field("pubsub_patterns", pubsub.local_name_count(ChannelKind::Pattern));
+    text.field("pubsubshard_channels", pubsub.local_name_count(ChannelKind::Shard));
 }
 
-fn about_commands(server: &Server, text: &mut Text) {
-    for (command, cost) in server.node.metrics().commands.all() {
-        let Cost { calls, rejected, failed, took, .. } = cost;
-        let each = took.as_secs_f64() * 1e6 / calls.max(1) as f64;
-        text.row(
+fn write_commandstats(server: &Server, text: &mut InfoWriter) {
+    for (command, cost) in server.node.metrics().commands.snapshot() {
+        let CommandStats { calls, rejected, failed, total_time, .. } = cost;
+        let each = total_time.as_secs_f64() * 1e6 / calls.max(1) as f64;
+        text.field(
             &format!("cmdstat_{command}"),
             format_args!(
                 "calls={calls},usec={},usec_per_call={each:.2},rejected_calls={rejected},failed_calls={failed}",
-                took.as_micros()
+                total_time.as_micros()
             ),
         );
     }
 }
 
-fn about_latencies(server: &Server, text: &mut Text) {
-    for (command, cost) in server.node.metrics().commands.all() {
-        if cost.times.is_empty() {
+fn write_latencystats(server: &Server, text: &mut InfoWriter) {
+    for (command, cost) in server.node.metrics().commands.snapshot() {
+        if cost.latencies.is_empty() {
             continue;
         }
         let longest = |(part, name): (f64, &str)| {
-            format!("{name}={:.3}", cost.times.value_at_quantile(part) as f64 / 1e3)
+            format!("{name}={:.3}", cost.latencies.value_at_quantile(part) as f64 / 1e3)
         };
-        let parts = PARTS.map(longest).join(",");
-        text.row(&format!("latency_percentiles_usec_{command}"), parts);
+        let parts = PERCENTILES.map(longest).join(",");
+        text.field(&format!("latency_percentiles_usec_{command}"), parts);
     }
 }
 
-fn about_errors(server: &Server, text: &mut Text) {
-    for (word, count) in server.node.metrics().errors.all() {
-        text.row(&format!("errorstat_{word}"), format_args!("count={count}"));
+fn write_errorstats(server: &Server, text: &mut InfoWriter) {
+    for (word, count) in server.node.metrics().errors.snapshot() {
+        text.field(&format!("errorstat_{word}"), format_args!("count={count}"));
     }
 }
 
-/// How many commands that write have been run.
-pub(super) fn writes(server: &Server) -> u64 {
+/// The number of write commands run so far.
+pub(super) fn write_count(server: &Server) -> u64 {
     let writes =
         |name: &str| lookup(name.as_bytes()).is_some_and(|spec| spec.flags.has(Flag::Write));
-    let all = server.node.metrics().commands.all();
+    let all = server.node.metrics().commands.snapshot();
     all.iter().filter(|(name, _)| writes(name)).map(|(_, cost)| cost.calls).sum()
 }
 
-/// Without data nothing is in fragments.
+/// The fragmentation ratio; 0 without data.
 fn ratio(resident: u64, used: u64) -> String {
     match used {
         0 => "0.00".to_owned(),
@@ -396,46 +399,48 @@ fn percent(part: u64, whole: u64) -> String {
     format!("{:.2}%", part as f64 * 100.0 / whole.max(1) as f64)
 }
 
-/// What dashboards and clients ask before they trust a node. Redis's `aof_` fields tell of the
-/// log, its `rdb_` fields of snapshots.
-fn about_persistence(server: &Server, text: &mut Text) {
+/// Redis's `aof_` fields describe the write-ahead log, and its `rdb_` fields the snapshots.
+fn write_persistence(server: &Server, text: &mut InfoWriter) {
     let node = &server.node;
     let (now, log) = (crate::node::now(), node.engine.persistence());
-    text.row("loading", u8::from(log.loading.is_some()));
-    text.row("async_loading", 0);
+    text.field("loading", u8::from(log.loading.is_some()));
+    text.field("async_loading", 0);
     let saved = server.saved_writes.load(Ordering::Relaxed);
-    text.row("rdb_changes_since_last_save", (writes(server) as i64 - saved).max(0));
-    text.row("rdb_bgsave_in_progress", u8::from(log.snapshot.since.is_some()));
-    text.row("rdb_last_save_time", node.engine.last_save().0 / 1_000);
-    text.row("rdb_last_bgsave_status", verdict(log.snapshot.last.is_none_or(|(_, good)| good)));
-    text.row("rdb_last_bgsave_time_sec", last_seconds(&log.snapshot));
-    text.row("rdb_current_bgsave_time_sec", seconds_under_way(&log.snapshot, now));
-    text.row("rdb_saves", log.snapshot.done);
-    text.row("aof_enabled", 1);
-    text.row("aof_rewrite_in_progress", u8::from(log.rewrite.since.is_some()));
-    text.row("aof_rewrite_scheduled", 0);
-    text.row("aof_last_rewrite_time_sec", last_seconds(&log.rewrite));
-    text.row("aof_current_rewrite_time_sec", seconds_under_way(&log.rewrite, now));
-    text.row("aof_last_bgrewrite_status", verdict(log.rewrite.last.is_none_or(|(_, good)| good)));
-    text.row("aof_rewrites", log.rewrite.done);
+    text.field("rdb_changes_since_last_save", (write_count(server) as i64 - saved).max(0));
+    text.field("rdb_bgsave_in_progress", u8::from(log.snapshot.running_since.is_some()));
+    text.field("rdb_last_save_time", node.engine.last_save().0 / 1_000);
+    text.field("rdb_last_bgsave_status", ok_or_err(log.snapshot.last.is_none_or(|(_, good)| good)));
+    text.field("rdb_last_bgsave_time_sec", last_seconds(&log.snapshot));
+    text.field("rdb_current_bgsave_time_sec", seconds_running(&log.snapshot, now));
+    text.field("rdb_saves", log.snapshot.succeeded);
+    text.field("aof_enabled", 1);
+    text.field("aof_rewrite_in_progress", u8::from(log.rewrite.running_since.is_some()));
+    text.field("aof_rewrite_scheduled", 0);
+    text.field("aof_last_rewrite_time_sec", last_seconds(&log.rewrite));
+    text.field("aof_current_rewrite_time_sec", seconds_running(&log.rewrite, now));
+    text.field(
+        "aof_last_bgrewrite_status",
+        ok_or_err(log.rewrite.last.is_none_or(|(_, good)| good)),
+    );
+    text.field("aof_rewrites", log.rewrite.succeeded);
     let error = log.last_write_error.as_ref().or(log.last_sync_error.as_ref());
-    text.row("aof_last_write_status", verdict(error.is_none()));
-    text.row("aof_current_size", log.log_bytes);
-    text.row("aof_buffer_length", log.pending_bytes);
-    text.row("aof_pending_bio_fsync", log.syncs);
-    text.row("aof_delayed_fsync", log.syncs_delayed);
-    text.row("log_fsync", log.fsync.name());
-    text.row("log_lanes", log.lanes);
-    text.row("log_segments", log.segments);
-    text.row("log_live_bytes", log.live_bytes);
-    text.row("log_unsynced_bytes", log.unsynced_bytes);
+    text.field("aof_last_write_status", ok_or_err(error.is_none()));
+    text.field("aof_current_size", log.log_bytes);
+    text.field("aof_buffer_length", log.pending_bytes);
+    text.field("aof_pending_bio_fsync", log.syncs);
+    text.field("aof_delayed_fsync", log.syncs_delayed);
+    text.field("log_fsync", log.fsync.name());
+    text.field("log_lanes", log.lanes);
+    text.field("log_segments", log.segments);
+    text.field("log_live_bytes", log.live_bytes);
+    text.field("log_unsynced_bytes", log.unsynced_bytes);
     for (name, why) in [
         ("log_last_write_error", &log.last_write_error),
         ("log_last_fsync_error", &log.last_sync_error),
         ("log_compaction_error", &log.compaction_error),
     ] {
-        // A line end would begin a field of its own.
-        text.row(name, why.as_deref().unwrap_or_default().replace(['\r', '\n'], " "));
+        // A line break would start a new field.
+        text.field(name, why.as_deref().unwrap_or_default().replace(['\r', '\n'], " "));
     }
     text.counters(server, Counted::Persistence);
     if let Some(loading) = &log.loading {
@@ -443,100 +448,107 @@ fn about_persistence(server: &Server, text: &mut Text) {
     }
 }
 
-fn verdict(good: bool) -> &'static str {
+fn ok_or_err(good: bool) -> &'static str {
     if good { "ok" } else { "err" }
 }
 
 /// Whole seconds that the last job of its kind took; -1: there was none.
-fn last_seconds(work: &Work) -> i64 {
+fn last_seconds(work: &JobStats) -> i64 {
     work.last.map_or(-1, |(ms, _)| (ms / 1_000) as i64)
 }
 
-/// Whole seconds since a job began; -1: none is under way.
-fn seconds_under_way(work: &Work, now: UnixMs) -> i64 {
-    work.since.map_or(-1, |since| (now.0.saturating_sub(since.0) / 1_000) as i64)
+/// Whole seconds since the running job started; -1 if none is running.
+fn seconds_running(work: &JobStats, now: UnixMs) -> i64 {
+    work.running_since.map_or(-1, |since| (now.0.saturating_sub(since.0) / 1_000) as i64)
 }
 
-fn about_replication(server: &Server, text: &mut Text) {
-    text.row("role", "master");
-    text.row("connected_slaves", 0);
-    text.row("master_failover_state", "no-failover");
-    text.row("master_replid", run_id(server));
-    text.row("master_repl_offset", 0);
-    text.row("second_repl_offset", -1);
-    text.row("connected_members", peers_up(server));
+fn write_replication(server: &Server, text: &mut InfoWriter) {
+    text.field("role", "master");
+    text.field("connected_slaves", 0);
+    text.field("master_failover_state", "no-failover");
+    text.field("master_replid", run_id(server));
+    text.field("master_repl_offset", 0);
+    text.field("second_repl_offset", -1);
+    text.field("connected_members", peers_up(server));
     for status in server.node.member_statuses() {
-        let (name, fields) = status::line(&status);
-        text.row(&name, fields);
+        let (name, fields) = status::info_line(&status);
+        text.field(&name, fields);
     }
 }
 
-fn about_cpu(_: &Server, text: &mut Text) {
-    let (system, user) = process::processor_time();
-    text.row("used_cpu_sys", format_args!("{system:.6}"));
-    text.row("used_cpu_user", format_args!("{user:.6}"));
+fn write_cpu(_: &Server, text: &mut InfoWriter) {
+    let (system, user) = process::cpu_time();
+    text.field("used_cpu_sys", format_args!("{system:.6}"));
+    text.field("used_cpu_user", format_args!("{user:.6}"));
 }
 
-fn about_quorum(server: &Server, text: &mut Text) {
+fn write_quorum(server: &Server, text: &mut InfoWriter) {
     let node = &server.node;
     let (topology, quorum) = (node.cluster.topology(), node.cluster.quorum());
-    text.row("node", node.cluster.id());
-    text.row("boot", node.engine.boot().0);
-    text.row("cluster", topology.cluster());
-    text.row("epoch", topology.epoch().0);
-    text.row("n", quorum.n);
-    text.row("r", quorum.r);
-    text.row("w", quorum.w);
-    text.row("level", level_of(quorum));
+    text.field("node", node.cluster.id());
+    text.field("boot", node.engine.boot().0);
+    text.field("cluster", topology.cluster());
+    text.field("epoch", topology.epoch().0);
+    text.field("n", quorum.n);
+    text.field("r", quorum.r);
+    text.field("w", quorum.w);
+    text.field("level", level_of(quorum));
     let contracts = node.cluster.contracts();
     if contracts.len() > 1 {
         let contracts: Vec<String> = contracts.iter().map(ToString::to_string).collect();
-        text.row("contracts", contracts.join(", "));
+        text.field("contracts", contracts.join(", "));
     }
-    if node.cluster.contract_also().is_some() {
-        text.row("contract_also_unknown_to", names(&node.cluster.peers_without_contract_also()));
+    if node.cluster.transition_contract().is_some() {
+        text.field(
+            "contract_also_unknown_to",
+            names(&node.cluster.peers_without_transition_contract()),
+        );
     }
     let keyspaces = node.keyspaces();
-    text.row("keyspaces", keyspaces.len());
+    text.field("keyspaces", keyspaces.len());
     for (number, one) in keyspaces.iter().enumerate().skip(1) {
         let (prefix, level, state) = (one.prefix.escape_ascii(), one.level(), one.state);
         let Quorum { n, r, w, .. } = one.quorum;
-        text.row(
+        text.field(
             &format!("keyspace{number}"),
             format_args!("prefix=\"{prefix}\",level={level},n={n},r={r},w={w},state={state}"),
         );
     }
     let coordinated =
         all_vnodes(server).filter(|&v| node.cluster.coordinator(v) == Some(node.cluster.id()));
-    text.row("vnodes", topology.main_vnodes());
-    text.row("vnodes_of_keyspaces", topology.vnodes() - topology.main_vnodes());
-    text.row("vnodes_held", topology.vnodes_of(node.cluster.id()).count());
-    text.row("vnodes_to_take_over", node.cluster.vnodes_to_take_over());
-    text.row("fenced_epoch", node.cluster.fenced().0);
+    text.field("vnodes", topology.main_vnodes());
+    text.field("vnodes_of_keyspaces", topology.vnodes() - topology.main_vnodes());
+    text.field("vnodes_held", topology.vnodes_of(node.cluster.id()).count());
+    text.field("vnodes_to_take_over", node.cluster.vnodes_to_transfer());
+    text.field("fenced_epoch", node.cluster.fenced().0);
     let change = node.change_progress();
-    let way = change.map_or("none", |change| if change.is_back { "back" } else { "forth" });
+    let way = change.map_or("none", |change| if change.is_rollback { "back" } else { "forth" });
     let change = change.unwrap_or_default();
-    text.row("change", way);
-    text.row("change_vnodes", change.vnodes);
-    text.row("change_vnodes_done", change.vnodes_done);
-    text.row("change_bytes", change.bytes);
-    text.row("change_bytes_done", change.bytes_done);
-    text.row("change_eta_seconds", change.left_s.map_or(-1, |left| left as i64));
-    text.row("vnodes_coordinated", coordinated.count());
-    text.row("vnodes_unsettled", node.cluster.vnodes_unsettled());
-    let waits_for = node.mend.waits_for();
-    text.row("ready", u8::from(waits_for.is_none()));
-    text.row("waits_for", status::one_line(&waits_for.unwrap_or_default()));
-    let remembered = node.mend.remembered();
-    text.row("deletes_remembered", remembered.as_ref().map_or(0, |remembered| remembered.keys));
-    text.row("deletes_remembered_ms", remembered.as_ref().map_or(0, |remembered| remembered.ms));
+    text.field("change", way);
+    text.field("change_vnodes", change.vnodes);
+    text.field("change_vnodes_done", change.vnodes_done);
+    text.field("change_bytes", change.bytes);
+    text.field("change_bytes_done", change.bytes_done);
+    text.field("change_eta_seconds", change.remaining_s.map_or(-1, |left| left as i64));
+    text.field("vnodes_coordinated", coordinated.count());
+    text.field("vnodes_unsettled", node.cluster.vnodes_unsettled());
+    let waits_for = node.repair.unready_reason();
+    text.field("ready", u8::from(waits_for.is_none()));
+    text.field("waits_for", status::one_line(&waits_for.unwrap_or_default()));
+    let remembered = node.repair.tombstone_backlog();
+    text.field("deletes_remembered", remembered.as_ref().map_or(0, |remembered| remembered.keys));
+    text.field(
+        "deletes_remembered_ms",
+        remembered.as_ref().map_or(0, |remembered| remembered.age_ms),
+    );
     let until = remembered.iter().flat_map(|remembered| &remembered.waits_for);
-    text.row(
+    text.field(
         "deletes_remembered_for",
         until.map(ToString::to_string).collect::<Vec<_>>().join(","),
     );
-    let given_up: Vec<String> = node.mend.given_up().iter().map(ToString::to_string).collect();
-    text.row("given_up", given_up.join(","));
+    let declared_dead: Vec<String> =
+        node.repair.given_up().iter().map(ToString::to_string).collect();
+    text.field("given_up", declared_dead.join(","));
     text.counters(server, Counted::Quorum);
 }
 
@@ -545,7 +557,7 @@ fn all_vnodes(server: &Server) -> impl Iterator<Item = VnodeId> + use<> {
 }
 
 fn peers_up(server: &Server) -> usize {
-    let links = server.node.links.running();
+    let links = server.node.replication.running();
     links.map_or(0, |links| links.peers().filter(|&peer| links.is_up(peer)).count())
 }
 
@@ -553,23 +565,23 @@ fn names(nodes: &[NodeId]) -> String {
     nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(",")
 }
 
-fn about_peers(server: &Server, text: &mut Text) {
+fn write_peers(server: &Server, text: &mut InfoWriter) {
     let node = &server.node;
     let metrics = node.metrics();
     metrics.connected_peers.set(peers_up(server) as u64);
     metrics.recovering_vnodes.set(node.cluster.vnodes_recovering() as u64);
-    metrics.streams_with_gap.set(node.links.streams_with_gap() as u64);
+    metrics.streams_with_gap.set(node.replication.streams_with_gap() as u64);
     text.counters(server, Counted::Peers);
-    text.row("settings_differ_from", names(&node.cluster.differing_peers()));
-    if node.cluster.knows_secret_also() {
-        text.row("secret_also_unknown_to", names(&node.cluster.peers_without_secret_also()));
-        text.row("secret_also_used_by", names(&node.cluster.peers_on_secret_also()));
+    text.field("settings_differ_from", names(&node.cluster.differing_peers()));
+    if node.cluster.has_secondary_secret() {
+        text.field("secret_also_unknown_to", names(&node.cluster.peers_without_secondary_secret()));
+        text.field("secret_also_used_by", names(&node.cluster.peers_using_secondary_secret()));
     }
     let topology = node.cluster.topology();
     let mut unproved = node.cluster.keyring.peers_on_previous_key();
     unproved.retain(|peer| topology.member(*peer).is_some());
-    text.row("password_unproved_by", names(&unproved));
-    let Some(links) = node.links.running() else { return };
+    text.field("password_unproved_by", names(&unproved));
+    let Some(links) = node.replication.running() else { return };
     for peer in links.peers() {
         let (Some(member), Some(counters), Some(state)) =
             (topology.member(peer), links.counters(peer), links.state(peer))
@@ -589,16 +601,16 @@ fn about_peers(server: &Server, text: &mut Text) {
                 format!("link=down,age_s={},why={why}", seconds(since))
             }
         };
-        let (rate, us, quiet_us) = node.links.pace_of(peer);
-        text.row(
+        let (rate, us, quiet_us) = node.replication.rate_limit_of(peer);
+        text.field(
             &format!("pace_{peer}"),
             format_args!("rate={rate},latency_us={us},quiet_us={quiet_us}"),
         );
-        let (keys, bytes) = node.mend.hints_for(peer);
-        text.row(&format!("hints_for_{peer}"), format_args!("keys={keys},bytes={bytes}"));
-        let state = reach_name(node.cluster.reach(peer));
+        let (keys, bytes) = node.repair.hints_for(peer);
+        text.field(&format!("hints_for_{peer}"), format_args!("keys={keys},bytes={bytes}"));
+        let state = reachability_name(node.cluster.reachability(peer));
         let (received, sent) = (counters.bytes_in.read(), counters.bytes_out.read());
-        text.row(
+        text.field(
             &format!("peer_{peer}"),
             format_args!(
                 "host={},port={},state={state},{link},bytes_in={received},bytes_out={sent}",
@@ -612,34 +624,34 @@ fn seconds(since: Instant) -> u64 {
     Instant::now().saturating_duration_since(since).as_secs()
 }
 
-/// What is believed of a member, in a word.
-pub(super) fn reach_name(reach: Reach) -> &'static str {
+/// A member's reachability as shown in INFO and `KV.STATUS`.
+pub(super) fn reachability_name(reach: Reachability) -> &'static str {
     match reach {
-        Reach::Up => "up",
-        Reach::Down => "down",
-        Reach::Recovering => "recovering",
-        Reach::Awaited => "awaited",
-        Reach::Skewed => "skewed",
+        Reachability::Up => "up",
+        Reachability::Down => "down",
+        Reachability::Recovering => "recovering",
+        Reachability::Reconnecting => "awaited",
+        Reachability::LastResort => "skewed",
     }
 }
 
-/// The keys that this node holds as a replica, whoever coordinates them.
-pub(super) fn keys_by_database(server: &Server) -> BTreeMap<Database, Keys> {
-    let mut all: BTreeMap<Database, Keys> = BTreeMap::new();
+/// The counts of the keys that this node holds as a replica, whichever node coordinates them.
+pub(super) fn keys_by_database(server: &Server) -> BTreeMap<Database, KeyCounts> {
+    let mut all: BTreeMap<Database, KeyCounts> = BTreeMap::new();
     for vnode in server.node.cluster.topology().vnodes_of(server.node.cluster.id()) {
         for (database, keys) in server.node.engine.store().databases(vnode) {
             let sum = all.entry(database).or_default();
             (sum.live, sum.expiring) = (sum.live + keys.live, sum.expiring + keys.expiring);
         }
     }
-    all.remove(&Database::OWN);
+    all.remove(&Database::INTERNAL);
     all.retain(|_, keys| keys.live > 0);
     all
 }
 
-fn about_keyspace(server: &Server, text: &mut Text) {
-    for (database, Keys { live, expiring }) in keys_by_database(server) {
-        text.row(
+fn write_keyspace(server: &Server, text: &mut InfoWriter) {
+    for (database, KeyCounts { live, expiring }) in keys_by_database(server) {
+        text.field(
             &format!("db{database}"),
             format_args!("keys={live},expires={expiring},avg_ttl=0"),
         );
@@ -653,37 +665,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sections_are_asked_for_by_name_in_any_case() {
-        assert!(is_asked("CPU", &[]) && is_asked("CPU", &[b"cpu"]));
-        assert!(is_asked("CPU", &[b"foo", b"ALL"]) && is_asked("CPU", &[b"Everything"]));
-        assert!(!is_asked("CPU", &[b"server", b"foo"]));
-        assert!(!is_asked("Commandstats", &[]) && !is_asked("Latencystats", &[b"default"]));
+    fn sections_are_selected_by_name_in_any_case() {
+        assert!(is_requested("CPU", &[]) && is_requested("CPU", &[b"cpu"]));
+        assert!(is_requested("CPU", &[b"foo", b"ALL"]) && is_requested("CPU", &[b"Everything"]));
+        assert!(!is_requested("CPU", &[b"server", b"foo"]));
+        assert!(!is_requested("Commandstats", &[]) && !is_requested("Latencystats", &[b"default"]));
         assert!(
-            is_asked("Commandstats", &[b"commandstats"]) && is_asked("Latencystats", &[b"all"])
+            is_requested("Commandstats", &[b"commandstats"])
+                && is_requested("Latencystats", &[b"all"])
         );
     }
 
     #[test]
-    fn progress_is_told_in_the_words_of_redis() {
-        let (started, took) = (UnixMs(7_000), Duration::from_millis(2_500));
-        let mut text = Text::default();
-        text.progress(&Loading { done: 250, total: 1_000, started, took });
+    fn loading_progress_uses_redis_fields() {
+        let (started, elapsed) = (UnixMs(7_000), Duration::from_millis(2_500));
+        let mut text = InfoWriter::default();
+        text.progress(&LoadingStats { done: 250, total: 1_000, started, elapsed });
         assert_eq!(
             text.0,
             "loading_start_time:7\r\nloading_total_bytes:1000\r\nloading_loaded_bytes:250\r\n\
              loading_loaded_perc:25.00\r\nloading_eta_seconds:6\r\n"
         );
-        let mut text = Text::default();
-        text.progress(&Loading { done: 0, total: 0, started, took });
+        let mut text = InfoWriter::default();
+        text.progress(&LoadingStats { done: 0, total: 0, started, elapsed });
         assert!(text.0.ends_with("loading_loaded_perc:0.00\r\nloading_eta_seconds:1\r\n"));
     }
 
     #[test]
-    fn jobs_are_told_in_whole_seconds() {
-        let none = Work::default();
-        assert_eq!((last_seconds(&none), seconds_under_way(&none, UnixMs(9))), (-1, -1));
-        let some = Work { since: Some(UnixMs(1_000)), last: Some((2_900, true)), ..none };
-        assert_eq!((last_seconds(&some), seconds_under_way(&some, UnixMs(4_999))), (2, 3));
+    fn job_times_are_whole_seconds() {
+        let none = JobStats::default();
+        assert_eq!((last_seconds(&none), seconds_running(&none, UnixMs(9))), (-1, -1));
+        let some =
+            JobStats { running_since: Some(UnixMs(1_000)), last: Some((2_900, true)), ..none };
+        assert_eq!((last_seconds(&some), seconds_running(&some, UnixMs(4_999))), (2, 3));
     }
 
     #[test]

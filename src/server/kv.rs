@@ -1,25 +1,25 @@
-//! Kvorum's own commands that a session runs: how many replicas a connection or one command asks,
-//! where a key stands and why, and how two context tokens stand to each other.
+//! The `KV.*` commands that a session runs itself: R and W overrides (KV.QUORUM), a key's placement
+//! (KV.EXPLAIN), and the comparison of context tokens (KV.COMPARE).
 
 use crate::command::kv::siblings::compare;
-use crate::command::row::does::{Kv, Own};
-use crate::command::row::fault::Fault;
-use crate::command::row::number::{integer, is};
-use crate::command::row::spec::{Run, Spec};
+use crate::command::row::does::{Kv, SessionCommand};
+use crate::command::row::fault::CommandError;
+use crate::command::row::number::{is_keyword, parse_i64};
+use crate::command::row::spec::{ExecKind, Spec};
 use crate::command::table::resolve;
-use crate::coordinator::contract::{Override, Quorum};
-use crate::node::request::explain::{Explanation, Held};
-use crate::resp::nested::{self, Nested};
+use crate::coordinator::contract::{Quorum, QuorumOverride};
+use crate::node::request::explain::{KeyExplanation, LocalKeyState};
+use crate::resp::nested::{self, RespValue};
 use crate::resp::reply::Reply;
-use crate::ring::contract::Level;
+use crate::ring::contract::ConsistencyLevel;
 
 use super::Server;
-use super::info::reach_name;
+use super::info::reachability_name;
 use super::session::Session;
 use super::status;
-use super::window::Expected;
+use super::window::ExpectedReply;
 
-/// Runs one of this file's commands.
+/// Runs one of this module's commands.
 pub(super) fn run(
     server: &Server,
     session: &mut Session,
@@ -30,29 +30,33 @@ pub(super) fn run(
 ) {
     match what {
         Kv::Status => status::run(server, out),
-        Kv::Ready => status::ready(server, session.is_admitted(), out),
+        Kv::Ready => status::ready(server, session.is_authenticated(), out),
         Kv::Explain => explain(server, session, spec, args, out),
-        Kv::Compare => compare(*server.node.engine.store().seal(), args, out),
+        Kv::Compare => compare(*server.node.engine.store().token_signer(), args, out),
         Kv::Quorum => quorum(server, session, args, out),
     }
 }
 
-/// What KV.QUORUM's arguments begin with: wishes. What follows them is a command, or nothing.
-fn wishes<'a, 'b>(args: &'b [&'a [u8]]) -> Result<(Override, &'b [&'a [u8]]), Fault<'a>> {
-    let mut asked = Override::default();
+/// Parses the leading R and W overrides of KV.QUORUM. The rest is a command, or empty.
+fn parse_overrides<'a, 'b>(
+    args: &'b [&'a [u8]],
+) -> Result<(QuorumOverride, &'b [&'a [u8]]), CommandError<'a>> {
+    let mut overrides = QuorumOverride::default();
     let mut rest = args;
     loop {
         rest = match rest {
-            [word, count, rest @ ..] if is(word, "r") => {
-                asked.r = Some(replicas(count)?);
+            [word, count, rest @ ..] if is_keyword(word, "r") => {
+                overrides.r = Some(replicas(count)?);
                 rest
             }
-            [word, count, rest @ ..] if is(word, "w") => {
-                asked.w = Some(replicas(count)?);
+            [word, count, rest @ ..] if is_keyword(word, "w") => {
+                overrides.w = Some(replicas(count)?);
                 rest
             }
-            [word] if is(word, "r") || is(word, "w") => return Err(Fault::Syntax),
-            _ => return Ok((asked, rest)),
+            [word] if is_keyword(word, "r") || is_keyword(word, "w") => {
+                return Err(CommandError::Syntax);
+            }
+            _ => return Ok((overrides, rest)),
         };
     }
 }
@@ -61,53 +65,54 @@ fn wishes<'a, 'b>(args: &'b [&'a [u8]]) -> Result<(Override, &'b [&'a [u8]]), Fa
 pub(super) fn wrapped_command<'a, 'b>(
     args: &'b [&'a [u8]],
 ) -> Option<(&'static Spec, &'b [&'a [u8]])> {
-    let (_, command) = wishes(&args[1..]).ok().filter(|(_, command)| !command.is_empty())?;
+    let (_, command) =
+        parse_overrides(&args[1..]).ok().filter(|(_, command)| !command.is_empty())?;
     Some((resolve(command).ok()?, command))
 }
 
-/// A number of replicas. What no byte holds is out of every contract's range, as 0 and 255 are.
-fn replicas<'a>(count: &[u8]) -> Result<u8, Fault<'a>> {
-    Ok(integer(count)?.clamp(0, i64::from(u8::MAX)) as u8)
+/// Parses a replica count. It is clamped to a byte; 0 and 255 are invalid for every contract.
+fn replicas<'a>(count: &[u8]) -> Result<u8, CommandError<'a>> {
+    Ok(parse_i64(count)?.clamp(0, i64::from(u8::MAX)) as u8)
 }
 
 /// KV.QUORUM, KV.QUORUM DEFAULT, KV.QUORUM [R r] [W w] and KV.QUORUM [R r] [W w] command …
 fn quorum(server: &Server, session: &mut Session, args: &[&[u8]], out: &mut Reply) {
     match args {
-        [_] => return tell_quorum(server, session.asked, out),
-        [_, word] if is(word, "default") => {
-            session.asked = Override::default();
+        [_] => return write_quorum(server, session.quorum_override, out),
+        [_, word] if is_keyword(word, "default") => {
+            session.quorum_override = QuorumOverride::default();
             return out.ok();
         }
         _ => {}
     }
-    let (asked, command) = match wishes(&args[1..]) {
+    let (overrides, command) = match parse_overrides(&args[1..]) {
         Ok(read) => read,
         Err(fault) => return out.error(fault.line()),
     };
-    let merged = asked.or(session.asked);
-    if let Err(refusal) = server.node.cluster.check_wish(merged) {
-        return out.error(refusal.to_string());
+    let merged = overrides.or(session.quorum_override);
+    if let Err(error) = server.node.cluster.check_quorum_override(merged) {
+        return out.error(error.to_string());
     }
     if command.is_empty() {
-        session.asked = merged;
+        session.quorum_override = merged;
         return out.ok();
     }
     match resolve(command) {
-        // Within itself it would mean nothing, and go as deep as the request is long.
-        Ok(Spec { run: Run::Session(Own::Kv(Kv::Quorum)), .. }) => {
-            out.error("ERR KV.QUORUM cannot stand before itself");
+        // Nesting would be pointless, and would recurse as deep as the request is long.
+        Ok(Spec { run: ExecKind::Session(SessionCommand::Kv(Kv::Quorum)), .. }) => {
+            out.error("ERR KV.QUORUM cannot be nested");
         }
         Ok(spec) => session.run(server, spec, command, None, merged, out),
-        Err(refusal) => refusal.write(command, out),
+        Err(error) => error.write(command, out),
     }
 }
 
-/// The level that a contract keeps.
-pub(super) const fn level_of(quorum: Quorum) -> Level {
-    if quorum.strict() { Level::Quorum } else { Level::Eventual }
+/// The consistency level that a contract provides.
+pub(super) const fn level_of(quorum: Quorum) -> ConsistencyLevel {
+    if quorum.is_strict() { ConsistencyLevel::Quorum } else { ConsistencyLevel::Eventual }
 }
 
-fn tell_quorum(server: &Server, asked: Override, out: &mut Reply) {
+fn write_quorum(server: &Server, overrides: QuorumOverride, out: &mut Reply) {
     let quorum = server.node.cluster.quorum();
     out.map(6);
     for (name, count) in [("n", quorum.n), ("r", quorum.r), ("w", quorum.w)] {
@@ -116,7 +121,7 @@ fn tell_quorum(server: &Server, asked: Override, out: &mut Reply) {
     }
     out.bulk(b"level");
     out.bulk(level_of(quorum).name().as_bytes());
-    for (name, count) in [("asked-r", asked.r), ("asked-w", asked.w)] {
+    for (name, count) in [("asked-r", overrides.r), ("asked-w", overrides.w)] {
         out.bulk(name.as_bytes());
         match count {
             Some(count) => out.integer(i64::from(count)),
@@ -125,8 +130,8 @@ fn tell_quorum(server: &Server, asked: Override, out: &mut Reply) {
     }
 }
 
-/// KV.EXPLAIN key. The last field names the replicas that hold the same as this one, and waits for
-/// their word; where this node holds nothing of the key's vnode there is nothing to compare.
+/// KV.EXPLAIN key. The last field lists the replicas whose copy equals the local one, and waits for
+/// their replies. If this node does not replicate the key's vnode, there is nothing to compare.
 fn explain(
     server: &Server,
     session: &mut Session,
@@ -134,80 +139,80 @@ fn explain(
     args: &[&[u8]],
     out: &mut Reply,
 ) {
-    let explanation = server.node.requests.explain(args[1]);
+    let explanation = server.node.executor.explain(args[1]);
     let mark = out.bytes.len();
     out.map(8);
-    let mut told = place(&explanation);
-    told.push(("asked", Nested::bulk(server.node.cluster.id().to_string())));
-    let Some(held) = &explanation.held else {
-        told.extend([("held", Nested::Null), ("confirmed", Nested::Null)]);
-        return write_rows(told, out);
+    let mut fields = placement_fields(&explanation);
+    fields.push(("asked", RespValue::bulk(server.node.cluster.id().to_string())));
+    let Some(held) = &explanation.local else {
+        fields.extend([("held", RespValue::Null), ("confirmed", RespValue::Null)]);
+        return write_fields(fields, out);
     };
-    told.push(("held", what_is_held(held)));
-    write_rows(told, out);
+    fields.push(("held", entry_fields(held)));
+    write_fields(fields, out);
     out.bulk(b"confirmed");
     let request = session.request(spec, args, None);
     let (batch, replies) = (&mut session.batch, &session.replies);
     let submitted =
-        server.node.requests.confirm(batch, &request, held, &out.bytes[mark..], replies);
+        server.node.executor.probe_replicas(batch, &request, held, &out.bytes[mark..], replies);
     out.bytes.truncate(mark);
-    session.submitted(submitted, Expected::Read);
+    session.track_pending(submitted, ExpectedReply::Read);
 }
 
-fn write_rows(rows: Vec<(&'static str, Nested)>, out: &mut Reply) {
+fn write_fields(rows: Vec<(&'static str, RespValue)>, out: &mut Reply) {
     for (name, value) in rows {
         out.bulk(name.as_bytes());
         nested::encode(&value, out);
     }
 }
 
-fn text_or_null(text: Option<String>) -> Nested {
-    text.map_or(Nested::Null, Nested::bulk)
+fn text_or_null(text: Option<String>) -> RespValue {
+    text.map_or(RespValue::Null, RespValue::bulk)
 }
 
-fn place(explanation: &Explanation) -> Vec<(&'static str, Nested)> {
-    let Explanation { slot, vnode, keyspace, replicas, coordinator, held: _ } = explanation;
+fn placement_fields(explanation: &KeyExplanation) -> Vec<(&'static str, RespValue)> {
+    let KeyExplanation { slot, vnode, keyspace, replicas, coordinator, local: _ } = explanation;
     let replicas = replicas.iter().map(|(node, reach)| {
-        Nested::Map(vec![
-            (Nested::bulk("node"), Nested::bulk(node.to_string())),
-            (Nested::bulk("state"), Nested::bulk(reach_name(*reach))),
+        RespValue::Map(vec![
+            (RespValue::bulk("node"), RespValue::bulk(node.to_string())),
+            (RespValue::bulk("state"), RespValue::bulk(reachability_name(*reach))),
         ])
     });
     vec![
-        ("slot", Nested::Integer(i64::from(*slot))),
-        ("vnode", Nested::Integer(i64::from(vnode.0))),
-        ("keyspace", Nested::bulk(keyspace.clone())),
-        ("replicas", Nested::array(replicas)),
+        ("slot", RespValue::Integer(i64::from(*slot))),
+        ("vnode", RespValue::Integer(i64::from(vnode.0))),
+        ("keyspace", RespValue::bulk(keyspace.clone())),
+        ("replicas", RespValue::array(replicas)),
         ("coordinator", text_or_null(coordinator.map(|node| node.to_string()))),
     ]
 }
 
-fn what_is_held(held: &Held) -> Nested {
+fn entry_fields(held: &LocalKeyState) -> RespValue {
     let dot = held.dot.map(|dot| format!("{}@{:?}", dot.hlc.0, dot.actor));
     let rows = [
         ("dot", text_or_null(dot)),
-        ("context", Nested::bulk(held.context.clone())),
-        ("siblings", Nested::Integer(held.siblings as i64)),
-        ("tier", Nested::bulk(held.tier)),
+        ("context", RespValue::bulk(held.context.clone())),
+        ("siblings", RespValue::Integer(held.siblings as i64)),
+        ("tier", RespValue::bulk(held.tier)),
     ];
-    Nested::Map(rows.map(|(name, value)| (Nested::bulk(name), value)).into())
+    RespValue::Map(rows.map(|(name, value)| (RespValue::bulk(name), value)).into())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn read<'a>(words: &[&'a [u8]]) -> Result<(Option<u8>, Option<u8>, usize), Fault<'a>> {
-        wishes(words).map(|(asked, rest)| (asked.r, asked.w, rest.len()))
+    fn read<'a>(words: &[&'a [u8]]) -> Result<(Option<u8>, Option<u8>, usize), CommandError<'a>> {
+        parse_overrides(words).map(|(overrides, rest)| (overrides.r, overrides.w, rest.len()))
     }
 
     #[test]
-    fn wishes_stand_before_the_command() {
+    fn overrides_precede_the_command() {
         assert_eq!(read(&[b"R", b"2", b"w", b"1"]), Ok((Some(2), Some(1), 0)));
         assert_eq!(read(&[b"w", b"3", b"GET", b"r"]), Ok((None, Some(3), 2)));
         assert_eq!(read(&[b"GET", b"w", b"1"]), Ok((None, None, 3)));
         assert_eq!(read(&[b"r", b"-5", b"r", b"999"]), Ok((Some(255), None, 0)));
-        assert_eq!(read(&[b"r"]), Err(Fault::Syntax));
-        assert_eq!(read(&[b"r", b"GET", b"k"]), Err(Fault::NotInteger));
+        assert_eq!(read(&[b"r"]), Err(CommandError::Syntax));
+        assert_eq!(read(&[b"r", b"GET", b"k"]), Err(CommandError::NotInteger));
     }
 }

@@ -1,4 +1,5 @@
-//! LATENCY: delays of at least `latency-monitor-threshold` milliseconds, by kinds; and how long commands took.
+//! LATENCY: spikes of at least `latency-monitor-threshold` milliseconds by event, and per-command
+//! latency histograms.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -6,12 +7,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 
 use crate::command::row::does;
-use crate::metrics::commands::Cost;
+use crate::metrics::commands::CommandStats;
 use crate::resp::reply::Reply;
 
 use super::Server;
 
-/// So many delays of each kind are remembered, the longest of each second.
+/// Samples kept per event: the longest spike of each second.
 const SAMPLES_MAX: usize = 160;
 
 /// The columns of a graph.
@@ -32,30 +33,30 @@ const QUIET: &str = "Dave, no latency spike was observed during the lifetime of 
      the slightest bit. I honestly think you ought to sit down calmly, take a stress pill, and think things \
      over.\n";
 
-/// One delay.
+/// One latency spike.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Sample {
+struct LatencySample {
     /// Unix seconds.
     at: u64,
     ms: u64,
 }
 
 #[derive(Debug, Default)]
-struct Series {
-    samples: VecDeque<Sample>,
+struct LatencySeries {
+    samples: VecDeque<LatencySample>,
     longest: u64,
 }
 
-/// See the head of this file.
+/// The recorded latency spikes, by event.
 #[derive(Debug, Default)]
-pub(super) struct Latency(Mutex<BTreeMap<&'static str, Series>>);
+pub(super) struct LatencyMonitor(Mutex<BTreeMap<&'static str, LatencySeries>>);
 
 fn seconds_now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
-impl Series {
-    fn note(&mut self, new: Sample) {
+impl LatencySeries {
+    fn record(&mut self, new: LatencySample) {
         self.longest = self.longest.max(new.ms);
         match self.samples.back_mut() {
             Some(last) if last.at == new.at => last.ms = last.ms.max(new.ms),
@@ -66,7 +67,7 @@ impl Series {
         }
     }
 
-    /// The graph of LATENCY GRAPH: under each column stands how long ago it was.
+    /// Renders LATENCY GRAPH. Each column is labelled with its age.
     fn graph(&self, event: &str, now: u64) -> String {
         let all = || self.samples.iter().map(|sample| sample.ms);
         let (high, low) = (all().max().unwrap_or(0), all().min().unwrap_or(0));
@@ -75,14 +76,14 @@ impl Series {
             self.longest,
             "-".repeat(COLUMNS)
         );
-        let samples: Vec<Sample> = self.samples.iter().copied().collect();
+        let samples: Vec<LatencySample> = self.samples.iter().copied().collect();
         for part in samples.chunks(COLUMNS) {
             part_of_graph(part, (low, high), now, &mut text);
         }
         text
     }
 
-    /// What LATENCY DOCTOR says of it.
+    /// This event's line in LATENCY DOCTOR.
     fn report(&self, event: &str) -> String {
         let count = self.samples.len() as u64;
         let average = self.samples.iter().map(|sample| sample.ms).sum::<u64>() / count.max(1);
@@ -101,7 +102,7 @@ impl Series {
     }
 }
 
-fn part_of_graph(samples: &[Sample], (low, high): (u64, u64), now: u64, text: &mut String) {
+fn part_of_graph(samples: &[LatencySample], (low, high): (u64, u64), now: u64, text: &mut String) {
     let steps = (MARKS.len() * ROWS) as u64;
     let step = |ms: u64| ((ms - low) * steps / (high - low).max(1)).min(steps - 1) as usize;
     let mut line = |marks: Vec<char>| {
@@ -135,11 +136,11 @@ fn age(seconds: u64) -> String {
     }
 }
 
-impl Latency {
-    /// Notes a delay.
-    pub(super) fn note(&self, event: &'static str, took: Duration) {
-        let sample = Sample { at: seconds_now(), ms: took.as_millis() as u64 };
-        self.0.lock().entry(event).or_default().note(sample);
+impl LatencyMonitor {
+    /// Records a latency spike.
+    pub(super) fn record(&self, event: &'static str, took: Duration) {
+        let sample = LatencySample { at: seconds_now(), ms: took.as_millis() as u64 };
+        self.0.lock().entry(event).or_default().record(sample);
     }
 
     fn doctor(&self, is_on: bool) -> String {
@@ -168,8 +169,8 @@ pub(super) fn run(server: &Server, what: does::Latency, args: &[&[u8]], out: &mu
     use does::Latency::{Doctor, Graph, Histogram, History, Latest, Reset};
     let latency = &server.latency;
     let mut events = latency.0.lock();
-    let asked = args.get(2).copied().unwrap_or_default();
-    let series = events.iter().find(|(event, _)| event.as_bytes().eq_ignore_ascii_case(asked));
+    let requested = args.get(2).copied().unwrap_or_default();
+    let series = events.iter().find(|(event, _)| event.as_bytes().eq_ignore_ascii_case(requested));
     match what {
         Doctor => {
             drop(events);
@@ -179,7 +180,7 @@ pub(super) fn run(server: &Server, what: does::Latency, args: &[&[u8]], out: &mu
             Some((event, series)) => out.verbatim(&series.graph(event, seconds_now())),
             None => {
                 let (text, end) = (b"ERR No samples available for event '", b"'");
-                out.error([&text[..], asked, end].concat());
+                out.error([&text[..], requested, end].concat());
             }
         },
         Histogram => histograms(server, &args[2..], out),
@@ -195,7 +196,7 @@ pub(super) fn run(server: &Server, what: does::Latency, args: &[&[u8]], out: &mu
         Latest => {
             out.array(events.len());
             for (event, series) in &*events {
-                let last = series.samples.back().copied().unwrap_or(Sample { at: 0, ms: 0 });
+                let last = series.samples.back().copied().unwrap_or(LatencySample { at: 0, ms: 0 });
                 out.array(4);
                 out.bulk(event.as_bytes());
                 out.integer(last.at as i64);
@@ -215,18 +216,18 @@ pub(super) fn run(server: &Server, what: does::Latency, args: &[&[u8]], out: &mu
     }
 }
 
-fn histograms(server: &Server, asked: &[&[u8]], out: &mut Reply) {
-    let mut all = server.node.metrics().commands.all();
-    if !asked.is_empty() {
+fn histograms(server: &Server, requested: &[&[u8]], out: &mut Reply) {
+    let mut all = server.node.metrics().commands.snapshot();
+    if !requested.is_empty() {
         all.retain(|command, _| {
             let is_it = |name: &&[u8]| {
-                // A container stands for its subcommands.
+                // A container command selects its subcommands.
                 let container = command.split('|').next().unwrap_or(command);
                 [*command, container]
                     .iter()
                     .any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
             };
-            asked.iter().any(is_it)
+            requested.iter().any(is_it)
         });
     }
     all.retain(|_, cost| cost.calls > 0);
@@ -237,11 +238,11 @@ fn histograms(server: &Server, asked: &[&[u8]], out: &mut Reply) {
     }
 }
 
-/// How many runs took up to each power of two of microseconds, wherever that is more than before.
-fn histogram(cost: &Cost, out: &mut Reply) {
+/// Writes the cumulative call counts for power-of-two microsecond buckets, skipping empty buckets.
+fn histogram(cost: &CommandStats, out: &mut Reply) {
     let mut steps: Vec<(u64, u64)> = Vec::new();
     let mut sum = 0;
-    for step in cost.times.iter_log(1_024, 2.0) {
+    for step in cost.latencies.iter_log(1_024, 2.0) {
         if step.count_since_last_iteration() > 0 {
             sum += step.count_since_last_iteration();
             steps.push((step.value_iterated_to() / 1_000, sum));
@@ -263,26 +264,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_one_second_the_longest_delay_counts() {
-        let mut series = Series::default();
+    fn longest_spike_of_each_second_is_kept() {
+        let mut series = LatencySeries::default();
         for (at, ms) in [(1, 5), (1, 9), (1, 7), (4, 3)] {
-            series.note(Sample { at, ms });
+            series.record(LatencySample { at, ms });
         }
-        assert_eq!(series.samples, [Sample { at: 1, ms: 9 }, Sample { at: 4, ms: 3 }]);
+        assert_eq!(
+            series.samples,
+            [LatencySample { at: 1, ms: 9 }, LatencySample { at: 4, ms: 3 }]
+        );
         assert_eq!(
             series.report("command"),
             "command: 2 latency spikes (average 6ms, mean deviation 3ms, period 1.50 sec). Worst all \
              time event 9ms."
         );
-        (0..500).for_each(|at| series.note(Sample { at: 5 + at, ms: 1 }));
+        (0..500).for_each(|at| series.record(LatencySample { at: 5 + at, ms: 1 }));
         assert_eq!((series.samples.len(), series.longest), (SAMPLES_MAX, 9));
     }
 
     #[test]
     fn a_graph_has_a_column_for_each_delay() {
-        let mut series = Series::default();
+        let mut series = LatencySeries::default();
         for (at, ms) in [(1_000, 10), (4_590, 130), (4_600, 50)] {
-            series.note(Sample { at, ms });
+            series.record(LatencySample { at, ms });
         }
         let graph = series.graph("command", 4_605);
         let (head, rest) = graph.split_once(&format!("{}\n", "-".repeat(80))).expect("a line");

@@ -1,68 +1,77 @@
-//! Lingering: a thread that serves a crowd lets some requests collect before it sleeps until the next one.
+//! Request coalescing (`--linger-us`): a thread with many busy clients pauses briefly before it
+//! parks, so that requests accumulate.
 //!
 //! ```text
-//!  woken for each:  wake ─ GET ─ sleep   wake ─ SET ─ write(2) ─ sleep   wake ─ SET ─ write(2) ─ sleep
-//!  lingering:       … a moment …         GET ─ SET ─ SET ─ write(2)      … a moment …
+//!  woken for each:  wake ─ GET ─ sleep   wake ─ SET ─ write(2) ─ sleep   wake ─ SET ─ …
+//!  lingering:       … pause …   GET ─ SET ─ SET ─ write(2)   … pause …
 //! ```
 //!
-//! Waking a thread costs more than most commands, for the sender as well, and requests that are run together share a
-//! write to the log. Network cards moderate their interrupts for the same reason. The price is latency, which is why
-//! an operator has to ask for it.
+//! Waking a thread costs more than most commands, for the sender too, and requests that run
+//! together share one log write. Network cards moderate interrupts for the same reason. The price
+//! is latency, so this is opt-in.
 //!
-//! Invariants: a thread lingers for a small part of its clients' round, the time from one batch of a connection to its
-//! next, so few clients that ask as fast as they are answered are not held up; and only if several batches are to be
-//! expected meanwhile.
+//! Invariants: a thread lingers for only a small part of its clients' round (the time between two
+//! batches of a connection), so a few clients in a closed loop are not slowed down; and only if
+//! several batches are expected meanwhile.
 
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
-/// A thread decides anew after so many batches, or after so long.
+/// The estimate is renewed after this many batches, or after this long.
 const BATCHES: u32 = 128;
 const SPAN_MAX: Duration = Duration::from_millis(10);
 
-/// It lingers for one part in so many of a round.
-const PARTS: f32 = 8.0;
+/// A thread lingers for at most a round divided by this.
+const ROUND_DIVISOR: f32 = 8.0;
 
-/// Batches that must be expected of it.
+/// The number of batches that must be expected during a pause.
 const EXPECTED_MIN: f32 = 2.5;
 
 thread_local! {
-    static CROWD: RefCell<Crowd> = const { RefCell::new(Crowd::NONE) };
+    static ESTIMATOR: RefCell<LingerEstimator> = const { RefCell::new(LingerEstimator::NONE) };
 }
 
-/// The batches that one thread has run lately.
+/// Estimates from a thread's recent batches how long it should linger.
 #[derive(Debug)]
-struct Crowd {
+struct LingerEstimator {
     since: Option<Instant>,
     batches: u32,
-    /// The sum of one over each round, in seconds: the harmonic mean is that of whoever asks most often.
-    haste: f32,
-    /// What was decided of the batches before these.
+    /// The sum of 1/round, with rounds in seconds. The harmonic mean is dominated by the fastest
+    /// clients.
+    inverse_rounds: f32,
+    /// The duration chosen from the previous window.
     linger: Duration,
-    /// Whether one was run since the thread lingered.
+    /// Whether a batch has run since the thread last lingered.
     is_fresh: bool,
 }
 
-impl Crowd {
-    const NONE: Crowd =
-        Crowd { since: None, batches: 0, haste: 0.0, linger: Duration::ZERO, is_fresh: false };
+impl LingerEstimator {
+    const NONE: LingerEstimator = LingerEstimator {
+        since: None,
+        batches: 0,
+        inverse_rounds: 0.0,
+        linger: Duration::ZERO,
+        is_fresh: false,
+    };
 
-    fn note(&mut self, last: Instant, now: Instant, most: Duration) {
-        if most.is_zero() {
+    fn record_batch(&mut self, last: Instant, now: Instant, linger_max: Duration) {
+        if linger_max.is_zero() {
             return;
         }
         self.is_fresh = true;
         self.batches += 1;
-        self.haste += now.saturating_duration_since(last).as_secs_f32().max(1e-5).recip();
+        self.inverse_rounds += now.saturating_duration_since(last).as_secs_f32().max(1e-5).recip();
         let span = now.saturating_duration_since(*self.since.get_or_insert(now));
         if self.batches < BATCHES && span < SPAN_MAX {
             return;
         }
         let batches = self.batches as f32;
-        let linger = (batches / self.haste / PARTS).min(most.as_secs_f32());
+        let linger = (batches / self.inverse_rounds / ROUND_DIVISOR).min(linger_max.as_secs_f32());
         let pays = linger * batches > EXPECTED_MIN * span.as_secs_f32();
-        let linger = if pays { Duration::from_secs_f32(linger).min(most) } else { Duration::ZERO };
-        *self = Crowd { since: Some(now), linger, is_fresh: true, ..Crowd::NONE };
+        let linger =
+            if pays { Duration::from_secs_f32(linger).min(linger_max) } else { Duration::ZERO };
+        *self =
+            LingerEstimator { since: Some(now), linger, is_fresh: true, ..LingerEstimator::NONE };
     }
 
     /// How long to linger now.
@@ -71,20 +80,21 @@ impl Crowd {
     }
 }
 
-/// This thread runs a batch `now`, of a connection whose `last` one was then. It may linger for at `most` so long.
-pub(super) fn note(last: Instant, now: Instant, most: Duration) {
-    CROWD.with_borrow_mut(|crowd| crowd.note(last, now, most));
+/// Records a batch that starts `now`, on a connection whose previous one started at `last`.
+/// `linger_max` limits the linger time.
+pub(super) fn record_batch(last: Instant, now: Instant, linger_max: Duration) {
+    ESTIMATOR.with_borrow_mut(|estimator| estimator.record_batch(last, now, linger_max));
 }
 
-/// For a thread of the runtime that begins: by default Linux lets each sleep last 50 µs longer.
-pub fn prepare() {
+/// Reduces a new runtime thread's timer slack: by default Linux may extend each sleep by 50 µs.
+pub fn init_thread() {
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1_000));
 }
 
-/// For a thread of the runtime that has nothing left to run.
+/// Called when a runtime thread has nothing left to run.
 pub fn before_sleep() {
-    let linger = CROWD.with_borrow_mut(Crowd::take);
+    let linger = ESTIMATOR.with_borrow_mut(LingerEstimator::take);
     if !linger.is_zero() {
         std::thread::sleep(linger);
     }
@@ -96,64 +106,68 @@ mod tests {
 
     use super::*;
 
-    const MOST: Duration = Duration::from_micros(100);
+    const LINGER_MAX: Duration = Duration::from_micros(100);
 
-    /// Has so many clients ask in turn, a batch `every` so many microseconds; when that ends.
+    /// Simulates `clients` in turn, one batch per `every` microseconds. Returns the end time.
     fn serve(
-        crowd: &mut Crowd,
+        estimator: &mut LingerEstimator,
         from: Instant,
         clients: u32,
         every: u64,
-        most: Duration,
+        linger_max: Duration,
     ) -> Instant {
         let every = Duration::from_micros(every);
         for nth in 0..3 * BATCHES {
-            crowd.note(from + every * nth, from + every * (nth + clients), most);
+            estimator.record_batch(from + every * nth, from + every * (nth + clients), linger_max);
         }
         from + every * (3 * BATCHES + clients)
     }
 
-    fn lingers(clients: u32, every: u64, most: Duration) -> Duration {
-        let mut crowd = Crowd::NONE;
-        serve(&mut crowd, Instant::now(), clients, every, most);
-        crowd.take()
+    fn lingers(clients: u32, every: u64, linger_max: Duration) -> Duration {
+        let mut estimator = LingerEstimator::NONE;
+        serve(&mut estimator, Instant::now(), clients, every, linger_max);
+        estimator.take()
     }
 
     #[test]
-    fn only_a_busy_crowd_is_lingered_for() {
-        assert_eq!(lingers(50, 20, MOST), MOST);
-        assert_eq!(lingers(50, 5, MOST).as_micros(), 31, "an eighth of a round");
-        assert_eq!(lingers(16, 20, MOST), Duration::ZERO, "they would be held up");
-        assert_eq!(lingers(5_000, 50, MOST), Duration::ZERO, "too few would come meanwhile");
+    fn thread_lingers_only_for_many_busy_clients() {
+        assert_eq!(lingers(50, 20, LINGER_MAX), LINGER_MAX);
+        assert_eq!(lingers(50, 5, LINGER_MAX).as_micros(), 31, "an eighth of a round");
+        assert_eq!(lingers(16, 20, LINGER_MAX), Duration::ZERO, "they would be held up");
+        assert_eq!(lingers(5_000, 50, LINGER_MAX), Duration::ZERO, "too few would come meanwhile");
         assert_eq!(lingers(50, 20, Duration::ZERO), Duration::ZERO);
     }
 
     #[test]
-    fn one_hasty_client_among_them_ends_it() {
-        let (mut crowd, from) = (Crowd::NONE, Instant::now());
+    fn one_fast_client_disables_lingering() {
+        let (mut estimator, from) = (LingerEstimator::NONE, Instant::now());
         for nth in 0..3 * BATCHES {
             let round = Duration::from_micros(if nth % 3 == 0 { 40 } else { 2_000 });
             let now = from + Duration::from_micros(2_000 + 20 * u64::from(nth));
-            crowd.note(now - round, now, MOST);
+            estimator.record_batch(now - round, now, LINGER_MAX);
         }
-        assert_eq!(crowd.take(), Duration::ZERO);
+        assert_eq!(estimator.take(), Duration::ZERO);
     }
 
     #[test]
-    fn it_ends_with_the_crowd() {
-        let mut crowd = Crowd::NONE;
-        let end = serve(&mut crowd, Instant::now(), 50, 20, MOST);
-        assert_eq!([crowd.take(), crowd.take()], [MOST, Duration::ZERO], "woken by a timer");
-        crowd.note(end, end + SPAN_MAX, MOST);
-        assert_eq!(crowd.take(), Duration::ZERO);
+    fn lingering_ends_when_load_ends() {
+        let mut estimator = LingerEstimator::NONE;
+        let end = serve(&mut estimator, Instant::now(), 50, 20, LINGER_MAX);
+        assert_eq!(
+            [estimator.take(), estimator.take()],
+            [LINGER_MAX, Duration::ZERO],
+            "woken by a timer"
+        );
+        estimator.record_batch(end, end + SPAN_MAX, LINGER_MAX);
+        assert_eq!(estimator.take(), Duration::ZERO);
     }
 
     proptest! {
         #[test]
-        fn it_is_a_small_part_of_a_round(clients in 1..500_u32, every in 1..100_u64, most in 0..1_000_u64) {
-            let most = Duration::from_micros(most);
-            let linger = lingers(clients, every, most);
-            prop_assert!(linger <= most);
+        fn linger_is_a_small_part_of_a_round(clients in 1..500_u32, every in 1..100_u64, linger_max in 0..1_000_u64) {
+            let linger_max = Duration::from_micros(linger_max);
+            let linger = lingers(clients, every, linger_max);
+            prop_assert!(linger <= linger_max);
             let round = Duration::from_micros(every) * clients;
             prop_assert!(linger <= round / 7);
         }

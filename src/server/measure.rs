@@ -1,30 +1,31 @@
-//! What a client's commands cost: how long they took, how often they failed, which were slow.
+//! Per-command statistics: durations, failures, the slow log and the latency monitor.
 //!
 //! ```text
 //!  a batch: │ GET │ GET │ GET │ SET │ LPUSH │
-//!           t0                t1    t2      t3      the clock is read where the command changes
+//!           t0                t1    t2      t3    the clock is read when the command changes
 //! ```
 //!
-//! Requests of a pipeline that ask the same share their time, or the clock would cost more than many a
-//! command. Where every command is to be logged that takes some microseconds, each is measured alone.
+//! Consecutive requests with the same command share one measurement, because reading the clock
+//! costs more than many commands. If the slow log's threshold is below a millisecond, each request
+//! is timed on its own.
 
 use std::time::{Duration, Instant};
 
 use crate::command::row::flags::Flag;
 use crate::command::row::spec::Spec;
-use crate::command::table::refusal::Refusal;
+use crate::command::table::refusal::LookupError;
 use crate::command::table::resolve;
-use crate::metrics::seat::seat;
-use crate::node::task::shown::Slow;
+use crate::metrics::seat::thread_slot;
+use crate::node::task::shown::SlowCommand;
 
 use super::session::Session;
 use super::{Server, linger};
 
-/// From here on a command is slow enough to be found among others.
-const LONG: Duration = Duration::from_millis(1);
+/// From this duration on, a slow command stands out in a shared measurement.
+const INDIVIDUAL_TIMING_BELOW: Duration = Duration::from_millis(1);
 
-/// What an error begins with that says that nothing was run.
-const REFUSALS: [&[u8]; 9] = [
+/// Error codes that mean the command was not run.
+const REJECTION_CODES: [&[u8]; 9] = [
     b"NOAUTH",
     b"OOM",
     b"LOADING",
@@ -36,35 +37,35 @@ const REFUSALS: [&[u8]; 9] = [
     b"EXECABORT",
 ];
 
-/// What is measured now.
+/// The measurement in progress.
 #[derive(Debug)]
-pub(super) struct Measured {
+pub(super) struct CommandTimer {
     since: Instant,
-    /// The command that was run last, unless it was refused.
+    /// The last command run, unless it was rejected.
     pub(super) ran: Option<&'static Spec>,
     /// Requests since the clock was read.
     calls: u64,
 }
 
-impl Default for Measured {
-    fn default() -> Measured {
-        Measured { since: Instant::now(), ran: None, calls: 0 }
+impl Default for CommandTimer {
+    fn default() -> CommandTimer {
+        CommandTimer { since: Instant::now(), ran: None, calls: 0 }
     }
 }
 
 impl Session {
-    /// A batch begins.
+    /// Starts timing a batch.
     pub(super) fn begin_measuring(&mut self) {
-        let last = std::mem::take(&mut self.measured).since;
-        linger::note(last, self.measured.since, self.settings.linger);
+        let last = std::mem::take(&mut self.timer).since;
+        linger::record_batch(last, self.timer.since, self.settings.linger);
     }
 
-    /// Whether each command is measured alone.
+    /// Whether each request is timed on its own.
     pub(super) fn measures_each(&self) -> bool {
-        self.settings.slowlog_log_slower_than.is_some_and(|slow| slow < LONG)
+        self.settings.slowlog_log_slower_than.is_some_and(|slow| slow < INDIVIDUAL_TIMING_BELOW)
     }
 
-    /// So many requests like this one were run; `next` comes behind them.
+    /// Records that `calls` requests like this one have run. `next` is the following request.
     pub(super) fn measure(
         &mut self,
         server: &Server,
@@ -72,67 +73,75 @@ impl Session {
         calls: usize,
         next: Option<&[&[u8]]>,
     ) {
-        let Some(spec) = self.measured.ran else { return };
-        self.measured.calls += calls as u64;
-        // A subcommand's name is longer than what a request begins with: it may be followed by another one.
-        let goes_on = |next: &[&[u8]]| next[0] == args[0] && spec.name.len() == args[0].len();
+        let Some(spec) = self.timer.ran else { return };
+        self.timer.calls += calls as u64;
+        // A subcommand's full name is longer than the first argument, and the next request may be
+        // another subcommand.
+        let is_same_command =
+            |next: &[&[u8]]| next[0] == args[0] && spec.name.len() == args[0].len();
         let slow = self.settings.slowlog_log_slower_than;
-        if next.is_some_and(goes_on) && !self.measures_each() {
+        if next.is_some_and(is_same_command) && !self.measures_each() {
             return;
         }
-        let (now, calls) = (Instant::now(), std::mem::take(&mut self.measured.calls));
-        let took = now.saturating_duration_since(self.measured.since);
-        self.measured.since = now;
-        server.node.metrics().commands.ran(seat(), spec.name, calls, took);
-        let is_own = !self.batch.take_put_off() && !spec.flags.has(Flag::SkipSlowlog);
+        let (now, calls) = (Instant::now(), std::mem::take(&mut self.timer.calls));
+        let took = now.saturating_duration_since(self.timer.since);
+        self.timer.since = now;
+        server.node.metrics().commands.record_calls(thread_slot(), spec.name, calls, took);
+        let is_own = !self.batch.take_deferred() && !spec.flags.has(Flag::SkipSlowlog);
         if is_own && slow.is_some_and(|slow| took >= slow) {
-            let slow = Slow::of(args, took);
-            server.slowlog.note(&self.client, slow, self.settings.slowlog_max_len);
+            let slow = SlowCommand::of(args, took);
+            server.slowlog.record(&self.client, slow, self.settings.slowlog_max_len);
         }
         let threshold = self.settings.latency_monitor_threshold;
         if !threshold.is_zero() && took >= threshold {
             let is_fast = spec.flags.has(Flag::Fast);
-            server.latency.note(if is_fast { "fast-command" } else { "command" }, took);
+            server.latency.record(if is_fast { "fast-command" } else { "command" }, took);
         }
     }
 
-    /// A batch ends. Counts the requests that were left to be measured with the next one, which must wait.
+    /// Ends a batch. Counts the requests whose measurement was still open because the next one has
+    /// to wait.
     pub(super) fn end_measuring(&self, server: &Server) {
-        if let Measured { since, ran: Some(spec), calls: calls @ 1.. } = self.measured {
-            server.node.metrics().commands.ran(seat(), spec.name, calls, since.elapsed());
+        if let CommandTimer { since, ran: Some(spec), calls: calls @ 1.. } = self.timer {
+            server.node.metrics().commands.record_calls(
+                thread_slot(),
+                spec.name,
+                calls,
+                since.elapsed(),
+            );
         }
     }
 
-    /// Logs what took long elsewhere, or later than it was measured here.
+    /// Adds slow commands that ran on another node, or after they were timed here, to the slow log.
     pub(super) fn log_slow(&self, server: &Server) {
         for slow in self.replies.take_slow() {
-            server.slowlog.note(&self.client, slow, self.settings.slowlog_max_len);
+            server.slowlog.record(&self.client, slow, self.settings.slowlog_max_len);
         }
     }
 
-    /// A command of a transaction is run with all the others, which share their time.
+    /// Counts a call of a queued command. Its time is part of the transaction's.
     pub(super) fn count_queued(&self, server: &Server, spec: &Spec) {
-        server.node.metrics().commands.note(seat(), spec.name, |cost| cost.calls += 1);
+        server.node.metrics().commands.update(thread_slot(), spec.name, |cost| cost.calls += 1);
     }
 
-    /// A request was answered with this error.
-    pub(super) fn note_error(&mut self, server: &Server, args: &[&[u8]], error: &[u8]) {
+    /// Records that a request got this error.
+    pub(super) fn record_error(&mut self, server: &Server, args: &[&[u8]], error: &[u8]) {
         let metrics = server.node.metrics();
         metrics.note_error(error);
-        let is_refused = REFUSALS.iter().any(|word| error[1..].starts_with(word));
-        let (spec, is_refused) = match resolve(args) {
-            Ok(spec) => (spec, is_refused),
-            Err(Refusal::Arity(spec)) => (spec, true),
+        let is_rejected = REJECTION_CODES.iter().any(|word| error[1..].starts_with(word));
+        let (spec, is_rejected) = match resolve(args) {
+            Ok(spec) => (spec, is_rejected),
+            Err(LookupError::Arity(spec)) => (spec, true),
             Err(_) => {
-                self.measured.ran = None;
+                self.timer.ran = None;
                 return;
             }
         };
-        if is_refused {
-            self.measured.ran = None;
-            metrics.commands.note(seat(), spec.name, |cost| cost.rejected += 1);
+        if is_rejected {
+            self.timer.ran = None;
+            metrics.commands.update(thread_slot(), spec.name, |cost| cost.rejected += 1);
         } else {
-            metrics.commands.note(seat(), spec.name, |cost| cost.failed += 1);
+            metrics.commands.update(thread_slot(), spec.name, |cost| cost.failed += 1);
         }
     }
 }

@@ -1,7 +1,7 @@
-//! MEMORY's reports: what this node's memory is used for, and whether anything is wrong with it.
+//! MEMORY DOCTOR, STATS, MALLOC-STATS and PURGE.
 
 use crate::command::row::does;
-use crate::node::engine::Memory;
+use crate::node::engine::MemoryStats;
 use crate::resp::reply::Reply;
 use crate::ring::database::Database;
 
@@ -9,17 +9,18 @@ use super::Server;
 use super::info::keys_by_database;
 use super::process;
 
-/// Less tells nothing.
-const LITTLE: u64 = 5 << 20;
+/// Below this much memory there is nothing to diagnose.
+const DIAGNOSIS_MIN: u64 = 5 << 20;
 
 const EMPTY: &str = "Hi Sam, this instance is empty or is using very little memory, my issues detector can't \
      be used in these conditions. Please, leave for your mission on Earth and fill it with some data. The new \
      Sam and I will be back to our programming as soon as I finished rebooting.\n";
 
-const WELL: &str = "Hi Sam, I can't find any memory issue in your instance. I can only account for what occurs \
+const NO_ISSUES: &str = "Hi Sam, I can't find any memory issue in your instance. I can only account for what occurs \
      on this base.\n";
 
-const ILL: &str = "Sam, I detected a few issues in this Redis instance memory implants:\n\n";
+const ISSUES_HEADING: &str =
+    "Sam, I detected a few issues in this Redis instance memory implants:\n\n";
 
 /// Runs one of MEMORY's reports.
 pub(super) fn run(server: &Server, what: does::Memory, out: &mut Reply) {
@@ -39,8 +40,8 @@ pub(super) fn run(server: &Server, what: does::Memory, out: &mut Reply) {
     }
 }
 
-fn advice(memory: &Memory, resident: u64) -> String {
-    if memory.used < LITTLE {
+fn advice(memory: &MemoryStats, resident: u64) -> String {
+    if memory.used < DIAGNOSIS_MIN {
         return EMPTY.to_owned();
     }
     let mut issues = String::new();
@@ -48,7 +49,7 @@ fn advice(memory: &Memory, resident: u64) -> String {
         issues += " * Peak memory: this node once used more than 150% of what it uses now. What is free is given \
                    back to the system by and by.\n\n";
     }
-    if resident > memory.used / 5 * 7 && resident - memory.used > 2 * LITTLE {
+    if resident > memory.used / 5 * 7 && resident - memory.used > 2 * DIAGNOSIS_MIN {
         issues += " * High total RSS: this process takes more than 1.4 times what its keys and tables do. \
                    Connections, changes kept for other nodes, and fragments are the rest: see INFO memory and \
                    INFO peers.\n\n";
@@ -57,14 +58,14 @@ fn advice(memory: &Memory, resident: u64) -> String {
         issues += " * Cold values: most values are on disk only, because maxmemory is reached. Reads of them \
                    take longer.\n\n";
     }
-    if issues.is_empty() { WELL.to_owned() } else { ILL.to_owned() + &issues }
+    if issues.is_empty() { NO_ISSUES.to_owned() } else { ISSUES_HEADING.to_owned() + &issues }
 }
 
-fn part(part: u64, whole: u64) -> f64 {
+fn percentage(part: u64, whole: u64) -> f64 {
     part as f64 * 100.0 / whole.max(1) as f64
 }
 
-fn stats(server: &Server, memory: &Memory, out: &mut Reply) {
+fn stats(server: &Server, memory: &MemoryStats, out: &mut Reply) {
     let clients: u64 = server.clients.all().iter().map(|client| client.memory()).sum();
     let resident = process::resident();
     let keys = memory.hot_keys + memory.cold_keys;
@@ -82,8 +83,8 @@ fn stats(server: &Server, memory: &Memory, out: &mut Reply) {
         ("dataset.bytes", memory.blocks),
     ];
     let shares = [
-        ("dataset.percentage", part(memory.blocks, memory.used)),
-        ("peak.percentage", part(memory.used, memory.peak)),
+        ("dataset.percentage", percentage(memory.blocks, memory.used)),
+        ("peak.percentage", percentage(memory.used, memory.peak)),
         ("fragmentation", resident as f64 / memory.used.max(1) as f64),
     ];
     out.map(numbers.len() + databases.len() + shares.len() + 1);
@@ -91,7 +92,7 @@ fn stats(server: &Server, memory: &Memory, out: &mut Reply) {
         out.bulk(name.as_bytes());
         out.integer(number as i64);
     }
-    // One table finds the keys of all databases.
+    // All databases share one table.
     let all: u64 = databases.values().map(|keys| keys.live as u64).sum();
     for (Database(number), keys) in databases {
         out.bulk(format!("db.{number}").as_bytes());
@@ -112,12 +113,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_wrong_is_told() {
-        let memory = Memory { used: 100 << 20, peak: 110 << 20, ..Memory::default() };
-        assert_eq!(advice(&Memory::default(), 50 << 20), EMPTY);
-        assert_eq!(advice(&memory, 120 << 20), WELL);
-        let said = advice(&Memory { peak: 200 << 20, ..memory }, 200 << 20);
-        assert!(said.starts_with(ILL) && said.contains("Peak") && said.contains("RSS"), "{said}");
-        assert!(!said.contains("Cold"), "{said}");
+    fn doctor_reports_only_actual_issues() {
+        let memory = MemoryStats { used: 100 << 20, peak: 110 << 20, ..MemoryStats::default() };
+        assert_eq!(advice(&MemoryStats::default(), 50 << 20), EMPTY);
+        assert_eq!(advice(&memory, 120 << 20), NO_ISSUES);
+        let report = advice(&MemoryStats { peak: 200 << 20, ..memory }, 200 << 20);
+        assert!(
+            report.starts_with(ISSUES_HEADING) && report.contains("Peak") && report.contains("RSS"),
+            "{report}"
+        );
+        assert!(!report.contains("Cold"), "{report}");
     }
 }

@@ -1,8 +1,8 @@
-//! The client's door: sessions that speak RESP.
+//! The client-facing server: the listener and the RESP sessions.
 //!
 //! ```text
-//!  accept ──► session: read ──► scan ──► dispatch ──► node (keys)      ──► replies ──► write
-//!                                           └───────► connection, cluster, info, settings, saving, kv
+//!  accept ─► session: read ─► scan ─► dispatch ─► node (key commands) ─► replies ─► write
+//!                                        └──────► handlers (CLIENT, CLUSTER, INFO, KV.* …)
 //! ```
 
 pub mod clients;
@@ -54,20 +54,20 @@ use tracing::warn;
 use crate::config::settings::Settings;
 use crate::node::Node;
 
-use clients::Clients;
-use drawn::Drawn;
-use latency::Latency;
-use pauses::Pauses;
-use rates::Rates;
+use clients::ClientRegistry;
+use drawn::SlotMapCache;
+use latency::LatencyMonitor;
+use pauses::ClientPause;
+use rates::ThroughputSampler;
 use slowlog::Slowlog;
 
-/// Tells the engine what it has to know of the settings.
-fn tell(node: &Node, settings: &Settings) {
+/// Passes the runtime settings to the node.
+fn apply_settings(node: &Node, settings: &Settings) {
     node.engine.set_maxmemory(settings.maxmemory);
     node.engine.set_fsync(settings.fsync);
-    node.channels.set_pushed_max(settings.client_output_buffer_limit.pubsub.hard);
-    node.channels.log_slower_than(settings.slowlog_log_slower_than);
-    node.requests.set_busy_after(settings.busy_reply_threshold);
+    node.pubsub.set_push_limit(settings.client_output_buffer_limit.pubsub.hard);
+    node.pubsub.set_slowlog_threshold(settings.slowlog_log_slower_than);
+    node.executor.set_busy_after(settings.busy_reply_threshold);
     let topology = node.cluster.topology();
     let members = topology.members().iter().map(|member| member.node);
     let peers: Vec<_> = members.filter(|member| *member != node.cluster.id()).collect();
@@ -75,58 +75,58 @@ fn tell(node: &Node, settings: &Settings) {
     node.cluster.keyring.set_password(password, &peers);
 }
 
-/// The client's door of one node.
+/// The state that all client sessions of a node share.
 #[derive(Debug)]
 pub struct Server {
     pub(super) node: Arc<Node>,
-    /// What the node was told; `CONFIG SET` changes some of it.
+    /// The current settings; `CONFIG SET` replaces them.
     settings: RwLock<Arc<Settings>>,
-    /// Rises with every `CONFIG SET`, so that a session knows when to look again.
-    pub(super) generation: AtomicU64,
-    pub(super) clients: Clients,
+    /// Incremented by every `CONFIG SET`, so that sessions know when to reload the settings.
+    pub(super) settings_generation: AtomicU64,
+    pub(super) clients: ClientRegistry,
     slowlog: Slowlog,
-    latency: Latency,
-    pauses: Pauses,
-    rates: Rates,
-    drawn: Drawn,
-    /// The writes up to the last snapshot.
+    latency: LatencyMonitor,
+    pauses: ClientPause,
+    rates: ThroughputSampler,
+    slot_map_cache: SlotMapCache,
+    /// The write count at the last snapshot.
     pub(super) saved_writes: Arc<AtomicI64>,
-    /// Told when a client wants the node to stop.
+    /// Notified when a client sends SHUTDOWN.
     pub(super) stop: Arc<Notify>,
 }
 
 impl Server {
-    /// A door to `node`.
+    /// Creates the server for `node`.
     pub fn new(node: Arc<Node>, mut settings: Settings) -> Arc<Server> {
-        let (asked, possible) = (settings.maxclients, files::clients_max(0));
-        if asked > possible {
+        let (configured, possible) = (settings.maxclients, files::clients_max(0));
+        if configured > possible {
             warn!(
-                "maxclients is {possible} instead of {asked}: the system lets this process open no \
+                "maxclients is {possible} instead of {configured}: the system lets this process open no \
                  more files (see ulimit -n, or LimitNOFILE of systemd)"
             );
             settings.maxclients = possible;
         }
-        tell(&node, &settings);
-        node.channels.want(settings.notify_keyspace_events);
+        apply_settings(&node, &settings);
+        node.pubsub.set_notify_classes(settings.notify_keyspace_events);
         let settings = RwLock::new(Arc::new(settings));
-        let (clients, stop) = (Clients::default(), Arc::default());
+        let (clients, stop) = (ClientRegistry::default(), Arc::default());
         Arc::new(Server {
             node,
             settings,
-            generation: AtomicU64::new(0),
+            settings_generation: AtomicU64::new(0),
             clients,
             slowlog: Slowlog::default(),
-            latency: Latency::default(),
-            pauses: Pauses::default(),
-            rates: Rates::default(),
-            drawn: Drawn::default(),
+            latency: LatencyMonitor::default(),
+            pauses: ClientPause::default(),
+            rates: ThroughputSampler::default(),
+            slot_map_cache: SlotMapCache::default(),
             saved_writes: Arc::default(),
             stop,
         })
     }
 
-    /// Waits until a client wants the node to stop.
-    pub async fn asked_to_stop(&self) {
+    /// Waits until a client sends SHUTDOWN.
+    pub async fn shutdown_requested(&self) {
         self.stop.notified().await;
     }
 
@@ -134,13 +134,13 @@ impl Server {
         self.settings.read().clone()
     }
 
-    /// Changes settings; sessions see it with their next batch, the engine at once.
-    pub(super) fn change(&self, change: impl FnOnce(&mut Settings)) {
+    /// Updates the settings. The engine sees the change at once, sessions with their next batch.
+    pub(super) fn update_settings(&self, change: impl FnOnce(&mut Settings)) {
         let mut current = self.settings.write();
         let mut next = (**current).clone();
         change(&mut next);
-        tell(&self.node, &next);
+        apply_settings(&self.node, &next);
         *current = Arc::new(next);
-        self.generation.fetch_add(1, Ordering::Release);
+        self.settings_generation.fetch_add(1, Ordering::Release);
     }
 }

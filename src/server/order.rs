@@ -1,36 +1,38 @@
-//! The order of one connection's requests: which ones must wait until earlier ones are answered.
+//! Pipeline ordering: which of a connection's requests must wait until earlier ones are answered.
 //!
-//! A pipeline must have the effects and replies of the same commands sent one at a time. So a request
-//! waits for all earlier ones that have not run yet, unless one of these arguments applies:
+//! A pipeline must have the effects and replies of the same commands sent one at a time. So a
+//! request waits for all earlier ones that have not run yet, unless one of these arguments applies:
 //!
 //! | it need not wait for | because |
 //! |---|---|
-//! | anything, if its [`Scope`] is `Connection` | it neither reads nor changes shared state |
+//! | anything, if its [`RequestScope`] is `Connection` | it neither reads nor changes shared state |
 //! | a write that has run here and only awaits its replicas | later requests for its keys run here, too |
 //! | a request for other keys, if both name all their keys | they commute |
-//! | a write of the same key at level `eventual` | both take one FIFO link to one coordinator, which queues what it parks by key (`node/request/cold.rs`) |
+//! | a write of the same key at level `eventual` | both take one FIFO link to one coordinator, which queues parked requests by key |
 //! | a read of the same key at that level, if it reads too | they commute |
-//! | a write behind writes, or a read behind reads, of one key at level `quorum` | the node that runs both keeps them in line (`node/request/line.rs`) |
+//! | a write after writes, or a read after reads, of one key at level `quorum` | the node that runs both orders them by key |
 //!
 //! The last four hold only while the routes stay as they were when the earlier request was sent.
 
-use crate::base::hash::{ByHash, HashSeed};
+use crate::base::hash::{HashSeed, PrehashedMap};
 use crate::base::id::{NodeId, Slot};
-use crate::command::row::does::{Client, Connection, Info, Own, Script, Together, Transaction};
+use crate::command::row::does::{
+    AtomicCommand, Client, Connection, Info, Script, SessionCommand, Transaction,
+};
 use crate::command::row::flags::Flag;
-use crate::command::row::spec::{Run, Spec};
-use crate::command::table::named_by;
-use crate::command::unit::{Step, Unit};
-use crate::ring::database::bare;
+use crate::command::row::spec::{ExecKind, Spec};
+use crate::command::table::lookup_spec;
+use crate::command::unit::{TxnRequest, TxnStep};
+use crate::ring::database::strip_headers;
 use crate::ring::slot::slot_of;
 
-/// So many entries are not worth being looked through.
-const FEW: usize = 64;
+/// Tables of up to this size are not worth pruning.
+const PRUNE_MIN: usize = 64;
 
 /// What a request may read or change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Scope {
-    /// Nothing that a request under way reads or changes.
+enum RequestScope {
+    /// Nothing that an in-flight request reads or changes.
     Connection,
     /// The keys that it names.
     Keys,
@@ -38,183 +40,189 @@ enum Scope {
     Everything,
 }
 
-impl Scope {
+impl RequestScope {
     #[inline]
-    fn of(spec: &Spec, args: &[&[u8]]) -> Scope {
+    fn of(spec: &Spec, args: &[&[u8]]) -> RequestScope {
         match spec.run {
-            Run::Slot(_) | Run::Each { .. } if !spec.derives_keys() => Scope::Keys,
-            Run::Together(Together::Watch) => Scope::Keys,
-            Run::Together(Together::Exec) if names_all_keys(args) => Scope::Keys,
-            Run::Session(own) => Scope::of_own(own),
-            _ => Scope::Everything,
+            ExecKind::Slot(_) | ExecKind::PerKey { .. } if !spec.has_derived_keys() => {
+                RequestScope::Keys
+            }
+            ExecKind::Atomic(AtomicCommand::Watch) => RequestScope::Keys,
+            ExecKind::Atomic(AtomicCommand::Exec) if names_all_keys(args) => RequestScope::Keys,
+            ExecKind::Session(own) => RequestScope::of_session_command(own),
+            _ => RequestScope::Everything,
         }
     }
 
-    fn of_own(own: Own) -> Scope {
+    fn of_session_command(own: SessionCommand) -> RequestScope {
         use Client::{Caching, GetName, GetRedir, Id, NoEvict, NoTouch, Reply, SetInfo, SetName};
         use Connection::{Auth, Echo, Hello, Ping, Quit, Select};
         match own {
-            Own::Container
-            | Own::Help
-            | Own::Introspect(_)
-            | Own::Connection(Auth | Echo | Hello | Ping | Quit | Select)
-            | Own::Client(Caching | GetName | GetRedir | Id | NoEvict | NoTouch)
-            | Own::Client(Reply | SetInfo | SetName)
-            | Own::Info(Info::Time)
-            // A script's text travels with each call.
-            | Own::Script(Script::Exists | Script::Load)
-            | Own::Transaction(Transaction::Discard | Transaction::Multi | Transaction::Unwatch) => {
-                Scope::Connection
+            SessionCommand::Container
+            | SessionCommand::Help
+            | SessionCommand::Introspect(_)
+            | SessionCommand::Connection(Auth | Echo | Hello | Ping | Quit | Select)
+            | SessionCommand::Client(Caching | GetName | GetRedir | Id | NoEvict | NoTouch)
+            | SessionCommand::Client(Reply | SetInfo | SetName)
+            | SessionCommand::Info(Info::Time)
+            // A script's source is sent with each call.
+            | SessionCommand::Script(Script::Exists | Script::Load)
+            | SessionCommand::Transaction(Transaction::Discard | Transaction::Multi | Transaction::Unwatch) => {
+                RequestScope::Connection
             }
-            Own::Transaction(Transaction::Watch) => Scope::Keys,
-            _ => Scope::Everything,
+            SessionCommand::Transaction(Transaction::Watch) => RequestScope::Keys,
+            _ => RequestScope::Everything,
         }
     }
 }
 
 /// Whether every command of the transaction with these arguments names all its keys.
 fn names_all_keys(args: &[&[u8]]) -> bool {
-    let is_named = |step: &Step<'_>| match step {
-        Step::Run(args) => named_by(args).is_ok_and(|spec| Scope::of(spec, args) == Scope::Keys),
-        Step::Replied(_) => true,
+    let is_named = |step: &TxnStep<'_>| match step {
+        TxnStep::Command(args) => {
+            lookup_spec(args).is_ok_and(|spec| RequestScope::of(spec, args) == RequestScope::Keys)
+        }
+        TxnStep::Replied(_) => true,
     };
-    Unit::read(args).is_some_and(|unit| unit.steps.iter().all(is_named))
+    TxnRequest::decode(args).is_some_and(|txn| txn.steps.iter().all(is_named))
 }
 
-/// Who keeps a request behind others of the same.
+/// The node that orders a request after earlier ones of the same kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Kind {
+enum OrderedBy {
     Reads(NodeId),
     Writes(NodeId),
-    /// Nobody does.
-    Alone,
+    /// No node orders it.
+    Unordered,
 }
 
-/// The last request about a key.
+/// The last request for a key.
 #[derive(Clone, Copy, Debug)]
-struct Last {
-    place: u64,
-    kind: Kind,
+struct LastRequest {
+    position: u64,
+    kind: OrderedBy,
 }
 
-/// The requests under way that later ones may have to wait for. They are known by their places among the replies.
+/// The in-flight requests that later ones may have to wait for, identified by their positions in
+/// the reply order.
 #[derive(Debug)]
-pub(super) struct Order {
-    /// At random: a client cannot choose keys that are slow to look up.
+pub(super) struct KeyOrder {
+    /// Random, so that a client cannot choose colliding keys.
     seed: HashSeed,
-    /// How many replies have had their turn.
-    passed: u64,
-    /// By the hashes of the keys' bare names. Two keys with one cost their client a pause.
-    keys: ByHash<Last>,
-    /// The last request that may be about any key.
+    /// The number of replies delivered.
+    completed: u64,
+    /// By the hash of the key without headers. A collision only makes the client wait.
+    keys: PrehashedMap<LastRequest>,
+    /// The last request that may touch any key.
     any: Option<u64>,
     /// The last read of each key at level `eventual`, by the same hashes.
-    reads: ByHash<u64>,
-    /// The last request of any kind, and the version of the routes by which it was sent.
+    reads: PrehashedMap<u64>,
+    /// The last request of any kind, and the routing version that it was sent with.
     last: Option<u64>,
     routes_version: u64,
 }
 
-/// A request, and who runs those that read or write a key now.
-pub(super) struct Asked<'r, F> {
+/// A request, with a lookup of the node that currently executes reads or writes of a key.
+pub(super) struct OrderedRequest<'r, F> {
     pub(super) spec: &'static Spec,
     pub(super) args: &'r [&'r [u8]],
     /// The slot of the first argument, if it is known.
     pub(super) slot: Option<Slot>,
-    /// Whether it has wishes of its own for R and W.
-    pub(super) has_wishes: bool,
+    /// Whether it overrides R or W.
+    pub(super) has_override: bool,
     pub(super) routes_version: u64,
-    pub(super) runner: F,
+    pub(super) executor_of: F,
 }
 
-impl Default for Order {
-    fn default() -> Order {
+impl Default for KeyOrder {
+    fn default() -> KeyOrder {
         let seed = HashSeed(fastrand::u64(..));
-        Order {
+        KeyOrder {
             seed,
-            passed: 0,
-            keys: ByHash::default(),
+            completed: 0,
+            keys: PrehashedMap::default(),
             any: None,
-            reads: ByHash::default(),
+            reads: PrehashedMap::default(),
             last: None,
             routes_version: 0,
         }
     }
 }
 
-impl<F: Fn(&[u8], Slot, bool) -> Option<NodeId>> Asked<'_, F> {
-    /// Whether each of its `count` keys is an operation of its own, which its coordinator keeps in line.
-    fn is_in_line(&self, count: usize) -> bool {
+impl<F: Fn(&[u8], Slot, bool) -> Option<NodeId>> OrderedRequest<'_, F> {
+    /// Whether each of its `count` keys is a separate operation, which that key's coordinator
+    /// orders.
+    fn is_ordered_by_key(&self, count: usize) -> bool {
         let in_parts = match self.spec.run {
-            Run::Each { .. } => !self.spec.writes_one_slot(self.args),
-            Run::Slot(_) => count == 1,
+            ExecKind::PerKey { .. } => !self.spec.is_single_slot_write(self.args),
+            ExecKind::Slot(_) => count == 1,
             _ => false,
         };
-        in_parts && !self.has_wishes && !self.spec.flags.has(Flag::Blocking)
+        in_parts && !self.has_override && !self.spec.flags.has(Flag::Blocking)
     }
 
-    fn kind(&self, at: usize, is_in_line: bool) -> Kind {
-        if !is_in_line {
-            return Kind::Alone;
+    fn kind(&self, at: usize, is_ordered: bool) -> OrderedBy {
+        if !is_ordered {
+            return OrderedBy::Unordered;
         }
         let writes = self.spec.flags.has(Flag::Write);
         let slot = self.slot.filter(|_| at == 1).unwrap_or_else(|| slot_of(self.args[at]));
-        match (self.runner)(self.args[at], slot, writes) {
-            Some(node) if writes => Kind::Writes(node),
-            Some(node) => Kind::Reads(node),
-            None => Kind::Alone,
+        match (self.executor_of)(self.args[at], slot, writes) {
+            Some(node) if writes => OrderedBy::Writes(node),
+            Some(node) => OrderedBy::Reads(node),
+            None => OrderedBy::Unordered,
         }
     }
 }
 
-impl Order {
-    /// Records a request that is under way behind `pending` others. `is_fifo`: it is at level
+impl KeyOrder {
+    /// Records an in-flight request that follows `pending` others. `is_fifo`: it is at level
     /// `eventual`, and every later request for its keys will take the same path.
-    pub(super) fn note(
+    pub(super) fn record(
         &mut self,
-        asked: &Asked<'_, impl Fn(&[u8], Slot, bool) -> Option<NodeId>>,
+        ordered: &OrderedRequest<'_, impl Fn(&[u8], Slot, bool) -> Option<NodeId>>,
         pending: usize,
         is_fifo: bool,
     ) {
-        let place = self.passed + pending as u64;
-        self.last = Some(place);
-        self.routes_version = asked.routes_version;
-        if Scope::of(asked.spec, asked.args) == Scope::Everything {
-            self.any = Some(place);
+        let position = self.completed + pending as u64;
+        self.last = Some(position);
+        self.routes_version = ordered.routes_version;
+        if RequestScope::of(ordered.spec, ordered.args) == RequestScope::Everything {
+            self.any = Some(position);
             return;
         }
-        if is_fifo && asked.spec.flags.has(Flag::Write) {
+        if is_fifo && ordered.spec.flags.has(Flag::Write) {
             return;
         }
-        let Ok(places) = asked.spec.keys_of(asked.args) else { return };
-        let is_in_line = !is_fifo && asked.is_in_line(places.count());
-        for at in places {
-            let key = self.seed.key(bare(asked.args[at]));
+        let Ok(indexes) = ordered.spec.key_positions(ordered.args) else { return };
+        let is_ordered = !is_fifo && ordered.is_ordered_by_key(indexes.count());
+        for at in indexes {
+            let key = self.seed.hash_key(strip_headers(ordered.args[at]));
             if is_fifo {
-                self.reads.insert(key, place);
+                self.reads.insert(key, position);
             } else {
-                self.keys.insert(key, Last { place, kind: asked.kind(at, is_in_line) });
+                self.keys.insert(key, LastRequest { position, kind: ordered.kind(at, is_ordered) });
             }
         }
     }
 
-    /// `count` replies have had their turn, and `pending` have not.
-    pub(super) fn pass(&mut self, count: usize, pending: usize) {
-        self.passed += count as u64;
-        let passed = self.passed;
-        self.any = self.any.filter(|&place| place >= passed);
-        self.last = self.last.filter(|&place| place >= passed);
+    /// Records that `count` replies were delivered and `pending` remain.
+    pub(super) fn complete(&mut self, count: usize, pending: usize) {
+        self.completed += count as u64;
+        let completed = self.completed;
+        self.any = self.any.filter(|&position| position >= completed);
+        self.last = self.last.filter(|&position| position >= completed);
         if pending == 0 || self.last.is_none() {
             self.keys.clear();
             self.reads.clear();
             (self.any, self.last) = (None, None);
-        } else if self.keys.len() + self.reads.len() > FEW + 2 * pending {
-            self.keys.retain(|_, last| last.place >= passed);
-            self.reads.retain(|_, place| *place >= passed);
+        } else if self.keys.len() + self.reads.len() > PRUNE_MIN + 2 * pending {
+            self.keys.retain(|_, last| last.position >= completed);
+            self.reads.retain(|_, position| *position >= completed);
         }
     }
 
-    /// Whether no request under way can hold up a later one.
+    /// Whether no in-flight request can delay a later one.
     pub(super) fn is_empty(&self) -> bool {
         self.last.is_none()
     }
@@ -222,35 +230,38 @@ impl Order {
     /// Whether a request must wait until the earlier ones are answered.
     pub(super) fn conflicts(
         &self,
-        asked: &Asked<'_, impl Fn(&[u8], Slot, bool) -> Option<NodeId>>,
+        ordered: &OrderedRequest<'_, impl Fn(&[u8], Slot, bool) -> Option<NodeId>>,
     ) -> bool {
-        match Scope::of(asked.spec, asked.args) {
+        match RequestScope::of(ordered.spec, ordered.args) {
             _ if self.is_empty() => false,
-            Scope::Connection => false,
-            Scope::Everything => true,
-            Scope::Keys => {
+            RequestScope::Connection => false,
+            RequestScope::Everything => true,
+            RequestScope::Keys => {
                 self.any.is_some()
-                    || self.routes_version != asked.routes_version
-                    || self.shares_key(asked)
+                    || self.routes_version != ordered.routes_version
+                    || self.shares_key(ordered)
             }
         }
     }
 
     /// Whether a request may overtake, or be seen by, an earlier one for one of its keys.
-    fn shares_key(&self, asked: &Asked<'_, impl Fn(&[u8], Slot, bool) -> Option<NodeId>>) -> bool {
-        // A read that asks other replicas, or is retried, looks at its key again later.
-        let may_be_seen = asked.spec.flags.has(Flag::Write) && !self.reads.is_empty();
+    fn shares_key(
+        &self,
+        ordered: &OrderedRequest<'_, impl Fn(&[u8], Slot, bool) -> Option<NodeId>>,
+    ) -> bool {
+        // A read that queries other replicas, or is retried, reads its key again later.
+        let may_be_seen = ordered.spec.flags.has(Flag::Write) && !self.reads.is_empty();
         if self.keys.is_empty() && !may_be_seen {
             return false;
         }
-        let Ok(places) = asked.spec.keys_of(asked.args) else { return true };
-        let is_in_line = asked.is_in_line(places.count());
-        places.into_iter().any(|at| {
-            let key = self.seed.key(bare(asked.args[at]));
-            let last = self.keys.get(&key).filter(|last| last.place >= self.passed);
-            may_be_seen && self.reads.get(&key).is_some_and(|&place| place >= self.passed)
+        let Ok(indexes) = ordered.spec.key_positions(ordered.args) else { return true };
+        let is_ordered = ordered.is_ordered_by_key(indexes.count());
+        indexes.into_iter().any(|at| {
+            let key = self.seed.hash_key(strip_headers(ordered.args[at]));
+            let last = self.keys.get(&key).filter(|last| last.position >= self.completed);
+            may_be_seen && self.reads.get(&key).is_some_and(|&position| position >= self.completed)
                 || last.is_some_and(|last| {
-                    last.kind == Kind::Alone || last.kind != asked.kind(at, is_in_line)
+                    last.kind == OrderedBy::Unordered || last.kind != ordered.kind(at, is_ordered)
                 })
         })
     }
@@ -263,16 +274,16 @@ mod tests {
 
     type Runner = fn(&[u8], Slot, bool) -> Option<NodeId>;
 
-    /// With n1 running all.
-    fn asked<'r>(args: &'r [&'r [u8]]) -> Asked<'r, Runner> {
-        let runner = |_: &[u8], _: Slot, _| Some(NodeId(1));
-        Asked {
+    /// A request in a cluster where n1 executes everything.
+    fn request<'r>(args: &'r [&'r [u8]]) -> OrderedRequest<'r, Runner> {
+        let executor_of = |_: &[u8], _: Slot, _| Some(NodeId(1));
+        OrderedRequest {
             spec: resolve(args).unwrap(),
             args,
             slot: None,
-            has_wishes: false,
+            has_override: false,
             routes_version: 0,
-            runner,
+            executor_of,
         }
     }
 
@@ -280,17 +291,17 @@ mod tests {
         text.split(' ').map(str::as_bytes).collect()
     }
 
-    fn note(order: &mut Order, text: &str, pending: usize) {
-        order.note(&asked(&words(text)), pending, false);
+    fn note(order: &mut KeyOrder, text: &str, pending: usize) {
+        order.record(&request(&words(text)), pending, false);
     }
 
-    fn conflicts(order: &Order, text: &str) -> bool {
-        order.conflicts(&asked(&words(text)))
+    fn conflicts(order: &KeyOrder, text: &str) -> bool {
+        order.conflicts(&request(&words(text)))
     }
 
     #[test]
     fn only_reads_and_writes_of_one_key_wait_for_each_other() {
-        let mut order = Order::default();
+        let mut order = KeyOrder::default();
         note(&mut order, "set {t}a 1", 0);
         note(&mut order, "mset {t}b 1 c 1", 1);
         for (text, waits) in [
@@ -307,43 +318,43 @@ mod tests {
         ] {
             assert_eq!(conflicts(&order, text), waits, "{text}");
         }
-        order.pass(1, 1);
+        order.complete(1, 1);
         assert!(!conflicts(&order, "get {t}a"), "it is answered");
         assert!(conflicts(&order, "get c"));
-        order.pass(1, 0);
+        order.complete(1, 0);
         assert!(order.is_empty());
         assert!(!conflicts(&order, "flushall"));
     }
 
     #[test]
-    fn what_nobody_keeps_in_line_waits() {
+    fn request_without_ordering_node_waits() {
         let args = words("set a 1");
-        let mut order = Order::default();
-        order.note(&asked(&args), 0, false);
-        assert!(!order.conflicts(&asked(&args)));
-        assert!(order.conflicts(&Asked { has_wishes: true, ..asked(&args) }));
+        let mut order = KeyOrder::default();
+        order.record(&request(&args), 0, false);
+        assert!(!order.conflicts(&request(&args)));
+        assert!(order.conflicts(&OrderedRequest { has_override: true, ..request(&args) }));
         let moved: Runner = |_, _, _| Some(NodeId(2));
-        assert!(order.conflicts(&Asked { runner: moved, ..asked(&args) }));
-        let nobody: Runner = |_, _, _| None;
-        order.note(&Asked { runner: nobody, ..asked(&args) }, 1, false);
-        assert!(order.conflicts(&Asked { runner: nobody, ..asked(&args) }));
+        assert!(order.conflicts(&OrderedRequest { executor_of: moved, ..request(&args) }));
+        let no_executor: Runner = |_, _, _| None;
+        order.record(&OrderedRequest { executor_of: no_executor, ..request(&args) }, 1, false);
+        assert!(order.conflicts(&OrderedRequest { executor_of: no_executor, ..request(&args) }));
     }
 
     #[test]
-    fn who_may_be_about_any_key_holds_up_all() {
+    fn request_for_any_key_blocks_all_keys() {
         for text in ["sort {t}x by {t}w_*", "flushall", "dbsize", "eval x 1 k"] {
-            let mut order = Order::default();
+            let mut order = KeyOrder::default();
             note(&mut order, text, 3);
             assert!(conflicts(&order, "get other"), "{text}");
-            order.pass(4, 1);
+            order.complete(4, 1);
             assert!(!conflicts(&order, "get other"), "{text}");
         }
     }
 
     #[test]
     fn only_listed_commands_pass_a_forwarded_write() {
-        let mut order = Order::default();
-        order.note(&asked(&words("set a 1")), 0, true);
+        let mut order = KeyOrder::default();
+        order.record(&request(&words("set a 1")), 0, true);
         for text in ["get a", "incr a", "mget a b", "watch a", "ping", "multi", "select 1"] {
             assert!(!conflicts(&order, text), "{text}");
         }
@@ -351,24 +362,24 @@ mod tests {
             assert!(conflicts(&order, text), "{text}");
         }
         let rerouted = words("get a");
-        assert!(order.conflicts(&Asked { routes_version: 1, ..asked(&rerouted) }));
+        assert!(order.conflicts(&OrderedRequest { routes_version: 1, ..request(&rerouted) }));
     }
 
     #[test]
     fn write_waits_for_a_forwarded_read_of_its_key() {
-        let mut order = Order::default();
-        order.note(&asked(&words("get a")), 0, true);
+        let mut order = KeyOrder::default();
+        order.record(&request(&words("get a")), 0, true);
         assert!(conflicts(&order, "set a 1"));
         assert!(!conflicts(&order, "set b 1") && !conflicts(&order, "get a"));
     }
 
     #[test]
-    fn what_has_passed_is_forgotten_though_there_is_always_more() {
-        let mut order = Order::default();
+    fn completed_requests_are_pruned_under_constant_load() {
+        let mut order = KeyOrder::default();
         for i in 0..10_000 {
             note(&mut order, &format!("get key:{i}"), 9);
-            order.pass(1, 9);
+            order.complete(1, 9);
         }
-        assert!(order.keys.len() <= FEW + 20, "{}", order.keys.len());
+        assert!(order.keys.len() <= PRUNE_MIN + 20, "{}", order.keys.len());
     }
 }

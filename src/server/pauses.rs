@@ -1,4 +1,5 @@
-//! CLIENT PAUSE: for some time this node runs no commands of its clients, or none that may write.
+//! CLIENT PAUSE: suspends all of this node's client commands, or those that may write, for some
+//! time.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -10,66 +11,68 @@ use tokio::time::{Instant, timeout_at};
 use crate::command::row::flags::Flag;
 use crate::command::table::resolve;
 
-/// What is held up.
+/// Which commands are paused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Held {
-    /// What may write.
+pub(super) enum PauseMode {
+    /// Commands that may write.
     Writes,
     /// Everything.
     All,
 }
 
-/// See the head of this file.
+/// A node's current client pause.
 #[derive(Debug, Default)]
-pub(super) struct Pauses {
-    /// Whether anything may be held up: most of the time all that is looked at.
+pub(super) struct ClientPause {
+    /// Whether a pause may be active. Usually nothing else needs to be read.
     is_on: AtomicBool,
-    now: Mutex<Option<(Held, Instant)>>,
+    current: Mutex<Option<(PauseMode, Instant)>>,
     ended: Notify,
 }
 
-impl Pauses {
-    /// Holds clients up for so long. What holds up more, or for longer, stays.
-    pub(super) fn begin(&self, held: Held, time: Duration) {
+impl ClientPause {
+    /// Starts a pause. An active one keeps its mode if that is stricter, and its end if that is
+    /// later.
+    pub(super) fn begin(&self, mode: PauseMode, time: Duration) {
         let until = Instant::now() + time;
-        let mut now = self.now.lock();
-        let (other, end) = now.filter(|(_, end)| *end > Instant::now()).unwrap_or((held, until));
-        *now = Some((held.max(other), until.max(end)));
+        let mut current = self.current.lock();
+        let (other, end) =
+            current.filter(|(_, end)| *end > Instant::now()).unwrap_or((mode, until));
+        *current = Some((mode.max(other), until.max(end)));
         self.is_on.store(true, Ordering::Release);
     }
 
-    /// Lets them go on.
+    /// Ends the pause.
     pub(super) fn end(&self) {
-        *self.now.lock() = None;
+        *self.current.lock() = None;
         self.ended.notify_waiters();
     }
 
-    /// What is held up now.
-    pub(super) fn held(&self) -> Option<Held> {
+    /// The mode of the active pause, if any.
+    pub(super) fn mode(&self) -> Option<PauseMode> {
         if !self.is_on.load(Ordering::Acquire) {
             return None;
         }
-        let mut now = self.now.lock();
-        if now.is_none_or(|(_, end)| end <= Instant::now()) {
-            *now = None;
+        let mut current = self.current.lock();
+        if current.is_none_or(|(_, end)| end <= Instant::now()) {
+            *current = None;
             self.is_on.store(false, Ordering::Release);
         }
-        now.map(|(held, _)| held)
+        current.map(|(mode, _)| mode)
     }
 
-    /// Waits until they may go on, or until something else may be held up.
-    pub(super) async fn over(&self) {
+    /// Waits until the pause may have ended. The caller must check again.
+    pub(super) async fn wait_for_end(&self) {
         let ended = self.ended.notified();
-        let until = self.now.lock().map(|(_, end)| end);
+        let until = self.current.lock().map(|(_, end)| end);
         if let Some(until) = until {
             let _ = timeout_at(until, ended).await;
         }
     }
 }
 
-impl Held {
-    /// Whether a request must wait; `queued` are the rows of an open transaction.
-    pub(super) fn holds(self, args: &[&[u8]]) -> bool {
+impl PauseMode {
+    /// Whether this mode pauses a request.
+    pub(super) fn blocks(self, args: &[&[u8]]) -> bool {
         let may_write = || {
             resolve(args).is_ok_and(|spec| {
                 spec.flags.has(Flag::Write)
@@ -77,7 +80,7 @@ impl Held {
                     || spec.name == "exec"
             })
         };
-        self == Held::All || may_write()
+        self == PauseMode::All || may_write()
     }
 }
 
@@ -86,18 +89,23 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_longer_and_the_stronger_pause_counts() {
-        let (pauses, hour) = (Pauses::default(), Duration::from_secs(3_600));
-        pauses.begin(Held::All, hour);
-        pauses.begin(Held::Writes, Duration::ZERO);
-        assert_eq!(pauses.held(), Some(Held::All));
+    async fn overlapping_pauses_keep_longest_time_and_strictest_mode() {
+        let (pauses, hour) = (ClientPause::default(), Duration::from_secs(3_600));
+        pauses.begin(PauseMode::All, hour);
+        pauses.begin(PauseMode::Writes, Duration::ZERO);
+        assert_eq!(pauses.mode(), Some(PauseMode::All));
         pauses.end();
-        assert_eq!(pauses.held(), None);
-        pauses.begin(Held::All, Duration::from_millis(1));
-        pauses.over().await;
-        assert_eq!(pauses.held(), None, "its time is over");
-        pauses.begin(Held::Writes, hour);
-        assert!(pauses.held() == Some(Held::Writes) && Held::Writes.holds(&[b"set", b"a", b"1"]));
-        assert!(!Held::Writes.holds(&[b"get", b"a"]) && Held::All.holds(&[b"get", b"a"]));
+        assert_eq!(pauses.mode(), None);
+        pauses.begin(PauseMode::All, Duration::from_millis(1));
+        pauses.wait_for_end().await;
+        assert_eq!(pauses.mode(), None, "its time is over");
+        pauses.begin(PauseMode::Writes, hour);
+        assert!(
+            pauses.mode() == Some(PauseMode::Writes)
+                && PauseMode::Writes.blocks(&[b"set", b"a", b"1"])
+        );
+        assert!(
+            !PauseMode::Writes.blocks(&[b"get", b"a"]) && PauseMode::All.blocks(&[b"get", b"a"])
+        );
     }
 }

@@ -1,13 +1,14 @@
-//! What the system says of this process and this machine, read from `/proc`.
+//! Process and machine statistics from `/proc`.
 //!
-//! What cannot be read is 0 or `unknown`: nobody's request fails for a number in a report.
+//! Anything that cannot be read is 0 or `unknown`: a request does not fail over a statistic.
 
 use std::fs;
 
-/// Clock ticks in `/proc/self/stat`: Linux promises programs this rate, whatever its own is.
+/// Clock ticks per second in `/proc/self/stat`. Linux guarantees this rate to programs, whatever
+/// its internal one is.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// A file of `/proc` whose lines are `Name:   number kB`.
+/// Reads a `Name:   number kB` line from a `/proc` file, as bytes.
 fn kilobytes(file: &str, name: &str) -> u64 {
     let text = fs::read_to_string(file).unwrap_or_default();
     field(&text, name).unwrap_or(0) * 1_024
@@ -18,32 +19,32 @@ fn field(text: &str, name: &str) -> Option<u64> {
     rest.split_whitespace().next()?.parse().ok()
 }
 
-/// Bytes of memory that are really in use by this process.
+/// The resident set size, in bytes.
 pub(super) fn resident() -> u64 {
     kilobytes("/proc/self/status", "VmRSS")
 }
 
-/// The most that [`resident`] ever was.
+/// The peak of [`resident`].
 pub(super) fn resident_peak() -> u64 {
     kilobytes("/proc/self/status", "VmHWM")
 }
 
-/// Bytes of memory that the machine has.
+/// The machine's total memory, in bytes.
 pub(super) fn machine_memory() -> u64 {
     kilobytes("/proc/meminfo", "MemTotal")
 }
 
-/// Seconds of processor time that this process spent in the system and in itself.
-pub(super) fn processor_time() -> (f64, f64) {
+/// The process's system and user CPU time, in seconds.
+pub(super) fn cpu_time() -> (f64, f64) {
     let text = fs::read_to_string("/proc/self/stat").unwrap_or_default();
     ticks(&text).map_or((0.0, 0.0), |(user, system)| {
         (system as f64 / TICKS_PER_SECOND, user as f64 / TICKS_PER_SECOND)
     })
 }
 
-/// Ticks in itself and in the system.
+/// The user and system ticks.
 fn ticks(stat: &str) -> Option<(u64, u64)> {
-    // The program's name stands in parentheses and may hold anything, so count from the last.
+    // The program's name is in parentheses and may contain anything, so count from the last one.
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_whitespace().skip(11);
     Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))

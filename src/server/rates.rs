@@ -1,4 +1,4 @@
-//! How much clients have asked lately: `instantaneous_ops_per_sec` and its kin.
+//! Recent client throughput: `instantaneous_ops_per_sec` and the related INFO fields.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,59 +8,59 @@ use parking_lot::Mutex;
 
 use super::Server;
 
-/// How often it is looked, as Redis does.
-const EVERY: Duration = Duration::from_millis(100);
+/// The sampling interval, as in Redis.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// So many looks tell of now.
-const LOOKS: usize = 16;
+/// The number of samples in the window.
+const SAMPLES_MAX: usize = 16;
 
-/// What is told a second.
+/// Rates per second.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
-pub(super) struct Rate {
+pub(super) struct Throughput {
     pub(super) commands: f64,
     pub(super) input_bytes: f64,
     pub(super) output_bytes: f64,
 }
 
-/// See the head of this file.
+/// A sliding window of counter samples.
 #[derive(Debug, Default)]
-pub(super) struct Rates(Mutex<VecDeque<(Instant, [u64; 3])>>);
+pub(super) struct ThroughputSampler(Mutex<VecDeque<(Instant, [u64; 3])>>);
 
-impl Rates {
-    fn look(&self, now: Instant, counts: [u64; 3]) {
-        let mut looks = self.0.lock();
-        looks.push_back((now, counts));
-        if looks.len() > LOOKS {
-            looks.pop_front();
+impl ThroughputSampler {
+    fn sample(&self, now: Instant, counts: [u64; 3]) {
+        let mut samples = self.0.lock();
+        samples.push_back((now, counts));
+        if samples.len() > SAMPLES_MAX {
+            samples.pop_front();
         }
     }
 
-    /// The rates between the first and the last look.
-    pub(super) fn now(&self) -> Rate {
-        let looks = self.0.lock();
-        let (Some((began, first)), Some((ended, last))) = (looks.front(), looks.back()) else {
-            return Rate::default();
+    /// The rates between the oldest and the newest sample.
+    pub(super) fn current(&self) -> Throughput {
+        let samples = self.0.lock();
+        let (Some((began, first)), Some((ended, last))) = (samples.front(), samples.back()) else {
+            return Throughput::default();
         };
         let seconds = ended.saturating_duration_since(*began).as_secs_f64();
-        // CONFIG RESETSTAT begins anew.
+        // CONFIG RESETSTAT resets the counters.
         let rate = |nth: usize| last[nth].saturating_sub(first[nth]) as f64 / seconds.max(0.001);
-        Rate { commands: rate(0), input_bytes: rate(1), output_bytes: rate(2) }
+        Throughput { commands: rate(0), input_bytes: rate(1), output_bytes: rate(2) }
     }
 }
 
 impl Server {
-    /// Looks for ever.
-    pub(super) async fn watch_rates(self: Arc<Server>) {
-        let mut looks = tokio::time::interval(EVERY);
+    /// Samples the counters periodically.
+    pub(super) async fn sample_rates_loop(self: Arc<Server>) {
+        let mut samples = tokio::time::interval(SAMPLE_INTERVAL);
         loop {
-            looks.tick().await;
+            samples.tick().await;
             let metrics = self.node.metrics();
             let counters = [
                 &metrics.total_commands_processed,
                 &metrics.total_net_input_bytes,
                 &metrics.total_net_output_bytes,
             ];
-            self.rates.look(Instant::now(), counters.map(|counter| counter.value()));
+            self.rates.sample(Instant::now(), counters.map(|counter| counter.value()));
         }
     }
 }
@@ -70,14 +70,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_last_looks_count() {
-        let (rates, began) = (Rates::default(), Instant::now());
-        assert_eq!(rates.now(), Rate::default());
+    fn only_recent_samples_count() {
+        let (rates, began) = (ThroughputSampler::default(), Instant::now());
+        assert_eq!(rates.current(), Throughput::default());
         for nth in 0..100 {
             let commands = if nth < 50 { 0 } else { (nth - 50) * 10 };
-            rates.look(began + EVERY * nth as u32, [commands, 1_000, 7 * nth]);
+            rates.sample(began + SAMPLE_INTERVAL * nth as u32, [commands, 1_000, 7 * nth]);
         }
-        let Rate { commands, input_bytes, output_bytes } = rates.now();
+        let Throughput { commands, input_bytes, output_bytes } = rates.current();
         assert_eq!((commands.round(), input_bytes, output_bytes.round()), (100.0, 0.0, 70.0));
     }
 }

@@ -1,9 +1,10 @@
-//! One batch of a connection's input: what is whole in it is scanned ahead, and run.
+//! Pipelining: scans the complete requests in a connection's input ahead, and runs them as one
+//! batch without awaiting anything.
 //!
 //! ```text
-//!  input: | GET a | SET b … | GET c | GE        nothing is awaited here
+//!  input: | GET a | SET b … | GET c | GE
 //!         └─ scanned together ──────┘
-//!         └─ run ──┘ └ why the rest is not: Pause
+//!         └─ run ──┘ └ the rest waits, for a stop reason
 //! ```
 
 use std::sync::atomic::Ordering;
@@ -16,48 +17,48 @@ use crate::base::id::Slot;
 use crate::command::row::flags::Flag;
 use crate::command::table::resolve;
 use crate::resp::reply::Reply;
-use crate::resp::scanner::{Limits, ProtocolError, Scanner};
-use crate::ring::database::{Database, Stored};
+use crate::resp::scanner::{ProtocolError, RequestLimits, RequestScanner};
+use crate::ring::database::{Database, StoredKey};
 
 use super::Server;
 use super::session::Session;
-use super::subscribers::speaks;
-use super::window::Expected;
+use super::subscribers::is_publish;
+use super::window::ExpectedReply;
 
 /// Requests that are scanned before the first of them is run.
 const LOOK_AHEAD: usize = 16;
 
-/// Replies beyond this many bytes are written before the batch goes on: it bounds what one
-/// client's pipeline may hold in memory.
+/// With more than this many bytes of replies, the batch stops to write them. This bounds the memory
+/// of one client's pipeline.
 pub(super) const WRITE_EARLY: usize = 256 << 10;
 
 /// Why a batch stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Pause {
+pub(super) enum StopReason {
     /// All complete requests were run.
     Drained,
-    /// Input has come that was not looked at.
-    Fresh,
-    /// Replies are to be written before more is run.
-    Write,
-    /// A link to another node has too much to send for a request of that size.
-    Jammed(usize),
-    /// Enough is under way: some replies must come before more is run.
-    Full,
-    /// All earlier replies must come before more is run.
-    Settle,
-    /// The last request may wait for long.
+    /// Input has arrived that has not been scanned.
+    NewInput,
+    /// Replies must be written first.
+    FlushReplies,
+    /// A peer link has too much queued to take a request of this size.
+    Backpressure(usize),
+    /// The flow control window is full: some replies must arrive first.
+    WindowFull,
+    /// All earlier replies must arrive first.
+    AwaitReplies,
+    /// The last request is a blocking command that is waiting.
     Blocked,
     /// CLIENT PAUSE.
-    Held,
+    ClientPause,
     /// The connection closes.
     Close,
 }
 
-/// The arguments of one request, in the connection's input.
+/// The arguments of one request, borrowed from the connection's input.
 pub(super) type Arguments<'b> = SmallVec<[&'b [u8]; 8]>;
 
-/// Whether two names, of commands or keys, are the same bytes. Most are too short to pay for a call.
+/// Compares two command names or keys. Most are too short to be worth a call to `memcmp`.
 #[inline]
 pub(super) fn is_same(one: &[u8], other: &[u8]) -> bool {
     match one.len() {
@@ -71,56 +72,56 @@ pub(super) fn is_same(one: &[u8], other: &[u8]) -> bool {
     }
 }
 
-/// The next requests of a batch, scanned before the first of them is run, so that the memory
-/// they touch is fetched together.
-struct Ahead<'b> {
-    /// Arguments, and the bytes from the end of the request before.
+/// The next requests of a batch, scanned before the first of them runs so that their memory can be
+/// prefetched together.
+struct LookAhead<'b> {
+    /// Each request's arguments, and its length from the end of the previous request.
     requests: SmallVec<[(Arguments<'b>, usize); LOOK_AHEAD]>,
-    /// Bytes of blank lines behind the last request.
+    /// Bytes of blank lines after the last request.
     blank: usize,
 }
 
 /// How the scan of the next requests ended.
-enum End {
-    /// Enough for now.
+enum ScanEnd {
+    /// The look-ahead has stopped, but more input may follow.
     More,
-    /// One inline request of so many bytes, behind the blank ones.
+    /// One inline request of this length, after the blank lines.
     Inline(usize),
-    /// The rest is no whole request.
+    /// The rest is an incomplete request.
     Partial,
     Error(ProtocolError),
 }
 
-impl<'b> Ahead<'b> {
-    fn new() -> Ahead<'b> {
-        Ahead { requests: SmallVec::new(), blank: 0 }
+impl<'b> LookAhead<'b> {
+    fn new() -> LookAhead<'b> {
+        LookAhead { requests: SmallVec::new(), blank: 0 }
     }
 
     fn scan(
         &mut self,
         input: &'b [u8],
-        scanner: &mut Scanner,
-        limits: &Limits,
+        scanner: &mut RequestScanner,
+        limits: &RequestLimits,
         most: usize,
-    ) -> End {
+    ) -> ScanEnd {
         let mut at = 0;
         while self.requests.len() < most {
             let rest = &input[at..];
             match scanner.scan(rest, limits) {
-                // A blank line or an empty array: nothing is asked, nothing answered.
+                // A blank line or an empty array gets no reply.
                 Ok(Some(length)) if scanner.arguments().is_empty() => {
                     self.blank += length;
                     at += length;
                 }
                 Ok(Some(length)) => {
-                    // Inline arguments lie in the scanner, which must not scan on before they
-                    // are used.
+                    // Inline arguments live in the scanner, which must not advance before they are
+                    // used.
                     if rest.first() != Some(&b'*') {
                         if self.requests.is_empty() {
-                            return End::Inline(length);
+                            return ScanEnd::Inline(length);
                         }
-                        *scanner = Scanner::new();
-                        return End::More;
+                        *scanner = RequestScanner::new();
+                        return ScanEnd::More;
                     }
                     at += length;
                     let length = length + std::mem::take(&mut self.blank);
@@ -128,20 +129,20 @@ impl<'b> Ahead<'b> {
                     let (args, _) = self.requests.last_mut().expect("pushed above");
                     args.extend(scanner.arguments().ranges().map(|range| &rest[range]));
                 }
-                Ok(None) => return End::Partial,
-                Err(error) => return End::Error(error),
+                Ok(None) => return ScanEnd::Partial,
+                Err(error) => return ScanEnd::Error(error),
             }
         }
-        End::More
+        ScanEnd::More
     }
 
-    /// Whether these are several that seem to write, by the first and the last.
+    /// Whether there are several requests and the first or the last one writes.
     fn writes(&self) -> bool {
         let writes = |args: &[&[u8]]| resolve(args).is_ok_and(|spec| spec.flags.has(Flag::Write));
         matches!(&self.requests[..], [(first, _), .., (last, _)] if writes(first) || writes(last))
     }
 
-    /// The first argument of each request, where most have their key; nothing if there is none.
+    /// The first argument of each request, which is usually its key; empty if there is none.
     fn keys(&self) -> impl Iterator<Item = &'b [u8]> {
         self.requests.iter().map(|(args, _)| args.get(1).copied().unwrap_or_default())
     }
@@ -153,56 +154,57 @@ impl Session {
         &mut self,
         server: &Server,
         input: &mut BytesMut,
-        scanner: &mut Scanner,
+        scanner: &mut RequestScanner,
         out: &mut Reply,
-    ) -> Pause {
-        let generation = server.generation.load(Ordering::Acquire);
-        if generation != self.generation {
-            self.generation = generation;
+    ) -> StopReason {
+        let generation = server.settings_generation.load(Ordering::Acquire);
+        if generation != self.settings_generation {
+            self.settings_generation = generation;
             self.settings = server.settings();
             self.replies.set_closes_if_lost(self.settings.uncertain_closes);
         }
-        server.node.requests.begin(&mut self.batch);
+        server.node.executor.begin(&mut self.batch);
         self.begin_measuring();
-        self.held = server.pauses.held();
-        // Replies that the client has not fetched yet do not count against what it asks now.
+        self.pause_mode = server.pauses.mode();
+        // Replies still unwritten from earlier batches do not count against this one.
         self.write_at = out.bytes.len() + WRITE_EARLY;
         let (mut consumed, mut requests) = (0, 0);
-        let pause = loop {
-            let mut ahead = Ahead::new();
+        let reason = loop {
+            let mut ahead = LookAhead::new();
             let end = ahead.scan(&input[consumed..], scanner, &self.limits(), self.look_ahead());
-            let (slots, mut is_direct) = match ahead.requests.is_empty() {
+            let (slots, mut is_fast) = match ahead.requests.is_empty() {
                 true => (SmallVec::new(), false),
-                false => {
-                    (self.approach(server, ahead.keys(), ahead.writes()), self.is_direct(server))
-                }
+                false => (
+                    self.prefetch(server, ahead.keys(), ahead.writes()),
+                    self.can_use_fast_path(server),
+                ),
             };
-            let mut may_convoy = !is_direct;
+            let mut may_group = !is_fast;
             let mut stopped = None;
             let mut left = &ahead.requests[..];
             while let [(args, _), ..] = left {
                 let at = ahead.requests.len() - left.len();
-                let mut run = match is_direct {
-                    true => self.answer_directly(server, left, &slots[at..], out),
+                let mut run = match is_fast {
+                    true => self.run_fast_path(server, left, &slots[at..], out),
                     false => 0,
                 };
                 if run == 0 {
-                    stopped = self.must_pause(server, args, out);
+                    stopped = self.stop_reason(server, args, out);
                     if stopped.is_some() {
                         break;
                     }
-                    run = self.dispatch_row(server, left, &slots[at..], out);
+                    run = self.dispatch_same_key(server, left, &slots[at..], out);
                 }
-                if run == 0 && may_convoy {
-                    run = self.dispatch_convoy(server, left, &slots[at..], out);
-                    // What stands against one mostly stands against the next, too.
-                    may_convoy = run > 0;
+                if run == 0 && may_group {
+                    run = self.dispatch_write_group(server, left, &slots[at..], out);
+                    // If one write group is not possible, the next one rarely is.
+                    may_group = run > 0;
                 }
                 if run == 0 {
                     self.dispatch(server, args, Some(slots[at]), out);
-                    self.weigh(left[0].1);
-                    is_direct = self.is_direct(server);
-                    may_convoy &= !is_direct;
+                    self.account(left[0].1);
+                    is_fast = self.can_use_fast_path(server);
+                    may_group &= !is_fast;
                     run = 1;
                 }
                 let next = left.get(run).map(|(next, _)| &next[..]);
@@ -212,77 +214,80 @@ impl Session {
                 left = &left[run..];
             }
             if stopped.is_none() && self.closing {
-                stopped = Some(Pause::Close);
+                stopped = Some(StopReason::Close);
             }
             if stopped.is_none() && self.blocked.is_some() {
-                stopped = Some(Pause::Blocked);
+                stopped = Some(StopReason::Blocked);
             }
             if stopped.is_none() {
                 consumed += ahead.blank;
             }
             match end {
                 _ if stopped.is_some() => {}
-                End::More => {}
-                End::Inline(length) => {
+                ScanEnd::More => {}
+                ScanEnd::Inline(length) => {
                     let rest = &input[consumed..];
                     let mut args: SmallVec<[&[u8]; 8]> = SmallVec::new();
                     scanner.arguments().fill(rest, &mut args);
-                    stopped = self.must_pause(server, &args, out);
+                    stopped = self.stop_reason(server, &args, out);
                     if stopped.is_none() {
                         self.dispatch(server, &args, None, out);
                         let is_repeated = rest[length..].starts_with(&rest[..length]);
                         self.measure(server, &args, 1, is_repeated.then_some(&args));
-                        self.weigh(length);
+                        self.account(length);
                         requests += 1;
                         consumed += length;
                         continue;
                     }
                 }
-                End::Partial => break Pause::Drained,
-                End::Error(error) => {
+                ScanEnd::Partial => break StopReason::Drained,
+                ScanEnd::Error(error) => {
                     let mark = out.bytes.len();
                     error.reply(out);
-                    self.place(out, mark);
-                    break Pause::Close;
+                    self.queue_reply(out, mark);
+                    break StopReason::Close;
                 }
             }
-            if let Some(pause) = stopped {
-                // What was scanned and not run is scanned again.
-                *scanner = Scanner::new();
-                break pause;
+            if let Some(reason) = stopped {
+                // Requests that were scanned but not run are scanned again.
+                *scanner = RequestScanner::new();
+                break reason;
             }
         };
         input.advance(consumed);
         self.end_measuring(server);
-        debug_assert!(self.pending > 0 || self.order.is_empty(), "what is done is not waited for");
+        debug_assert!(
+            self.pending > 0 || self.order.is_empty(),
+            "no request is ordered without a pending reply"
+        );
         if requests > 0 {
-            self.client.active.store(self.batch.now().0, Ordering::Relaxed);
+            self.client.last_active_ms.store(self.batch.now().0, Ordering::Relaxed);
             self.client.requests.fetch_add(requests, Ordering::Relaxed);
-            self.show(self.last);
+            self.set_last_command(self.last_command);
             server.node.metrics().total_commands_processed.add(requests);
         }
         self.client.input.store(input.len() as u64, Ordering::Relaxed);
-        self.client.room.store((input.capacity() - input.len()) as u64, Ordering::Relaxed);
-        pause
+        self.client.input_free.store((input.capacity() - input.len()) as u64, Ordering::Relaxed);
+        reason
     }
 
-    /// Fetches what requests for these keys will touch; the keys' slots.
-    fn approach<'a>(
+    /// Prefetches the memory for these keys, and returns their slots.
+    fn prefetch<'a>(
         &self,
         server: &Server,
         keys: impl Iterator<Item = &'a [u8]>,
         writes: bool,
     ) -> SmallVec<[Slot; 32]> {
         if self.database == Database::FIRST {
-            return server.node.requests.approach(keys, writes);
+            return server.node.executor.prefetch(keys, writes);
         }
-        // A key and what it is stored under lie in one slot.
-        let stored: SmallVec<[Stored; 1]> = keys.map(|key| self.database.stored(key)).collect();
-        server.node.requests.approach(stored.iter().map(|key| &key[..]), writes)
+        // A key and its stored name have the same slot.
+        let stored: SmallVec<[StoredKey; 1]> = keys.map(|key| self.database.stored(key)).collect();
+        server.node.executor.prefetch(stored.iter().map(|key| &key[..]), writes)
     }
 
-    /// Whether the client has sent more than may wait; the log says so.
-    pub(super) fn has_sent_too_much(&self, input: usize) -> bool {
+    /// Whether `input` exceeds `client-query-buffer-limit`. Logs a warning if so.
+    pub(super) fn exceeds_query_buffer(&self, input: usize) -> bool {
         let limit = self.settings.client_query_buffer_limit;
         if input > limit {
             warn!(
@@ -295,70 +300,71 @@ impl Session {
         input > limit
     }
 
-    /// The last request had so many bytes.
-    fn weigh(&mut self, size: usize) {
+    /// Charges the last request's size to the flow control window.
+    fn account(&mut self, size: usize) {
         if self.pending > 0 {
-            self.window.weigh(size);
+            self.window.account(size);
         }
     }
 
-    /// Shows others the name of the last command. Most of the time it is that of the one before.
-    pub(super) fn show(&mut self, command: &'static str) {
-        if !std::ptr::eq(self.shown, command) {
-            self.shown = command;
-            self.client.words.lock().command = command;
+    /// Publishes the last command's name for CLIENT LIST. It is usually unchanged.
+    pub(super) fn set_last_command(&mut self, command: &'static str) {
+        if !std::ptr::eq(self.published_command, command) {
+            self.published_command = command;
+            self.client.attributes.lock().command = command;
         }
     }
 
     /// How many requests to scan before the first is run. The limits change with AUTH.
     fn look_ahead(&self) -> usize {
-        if self.is_admitted() { LOOK_AHEAD } else { 1 }
+        if self.is_authenticated() { LOOK_AHEAD } else { 1 }
     }
 
-    /// Why the next request may not be run yet.
-    fn must_pause(&mut self, server: &Server, args: &[&[u8]], out: &Reply) -> Option<Pause> {
+    /// Why the next request cannot run yet, if there is a reason.
+    fn stop_reason(&mut self, server: &Server, args: &[&[u8]], out: &Reply) -> Option<StopReason> {
         if self.closing {
-            return Some(Pause::Close);
+            return Some(StopReason::Close);
         }
         if self.blocked.is_some() {
-            return Some(Pause::Blocked);
+            return Some(StopReason::Blocked);
         }
-        if self.held.is_some_and(|held| held.holds(args)) {
-            return Some(Pause::Held);
+        if self.pause_mode.is_some_and(|mode| mode.blocks(args)) {
+            return Some(StopReason::ClientPause);
         }
         if out.bytes.len() >= self.write_at {
-            return Some(Pause::Write);
+            return Some(StopReason::FlushReplies);
         }
         if self.window.is_full() {
-            return Some(Pause::Full);
+            return Some(StopReason::WindowFull);
         }
         let size = args.iter().map(|arg| arg.len()).sum();
-        if server.node.links.is_jammed(size) {
-            return Some(Pause::Jammed(size));
+        if server.node.replication.has_backpressure(size) {
+            return Some(StopReason::Backpressure(size));
         }
         if self.conflicts(server, args) {
-            return Some(Pause::Settle);
+            return Some(StopReason::AwaitReplies);
         }
-        if self.must_hear(server, args) {
-            return Some(Pause::Settle);
+        if self.must_fetch(server, args) {
+            return Some(StopReason::AwaitReplies);
         }
-        if self.may_speak && speaks(args) {
-            return Some(Pause::Settle);
+        if self.may_publish && is_publish(args) {
+            return Some(StopReason::AwaitReplies);
         }
-        if self.speaks_afar && server.node.links.is_jammed(usize::MAX) {
-            // It need not wait for replies, so nothing else would slow it down.
-            return Some(Pause::Jammed(usize::MAX));
+        if self.publishes_remotely && server.node.replication.has_backpressure(usize::MAX) {
+            // A publisher does not wait for replies, so nothing else would slow it down.
+            return Some(StopReason::Backpressure(usize::MAX));
         }
         None
     }
 
-    /// Puts what was written to `out` since `mark` where its turn is.
-    pub(super) fn place(&mut self, out: &mut Reply, mark: usize) {
+    /// Moves the reply written to `out` since `mark` into the reply queue, if earlier replies are
+    /// pending.
+    pub(super) fn queue_reply(&mut self, out: &mut Reply, mark: usize) {
         if self.pending > 0 && out.bytes.len() > mark {
             self.replies.push(&out.bytes[mark..]);
             self.pending += 1;
-            self.window.enter(Expected::Known);
-            self.window.weigh(out.bytes.len() - mark);
+            self.window.add(ExpectedReply::Ready);
+            self.window.account(out.bytes.len() - mark);
             out.bytes.truncate(mark);
         }
     }

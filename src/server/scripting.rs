@@ -1,18 +1,19 @@
-//! EVAL, EVALSHA and their kin, and SCRIPT.
+//! EVAL, EVALSHA, their read-only variants, and SCRIPT.
 //!
-//! A script is a unit ([`crate::command::unit`]): its text goes to the coordinator of its keys.
+//! A script runs as a transaction ([`crate::command::unit`]): its source is sent to the coordinator
+//! of its keys.
 
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use crate::command::row::does::{Function, Own, Script};
-use crate::command::row::number::is;
+use crate::command::row::does::{Function, Script, SessionCommand};
+use crate::command::row::number::is_keyword;
 use crate::command::row::spec::Spec;
 use crate::command::unit::rows;
-use crate::node::request::long::Kind;
+use crate::node::request::long::ScriptKind;
 use crate::resp::reply::Reply;
-use crate::script::source::Digest;
-use crate::value::number::plain_integer;
+use crate::script::source::ScriptSha;
+use crate::value::number::parse_strict_integer;
 
 use super::Server;
 use super::functions;
@@ -20,7 +21,7 @@ use super::session::Session;
 
 const UNKNOWN: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
-/// What FCALL says of a count of keys that is no number.
+/// FCALL's error for a key count that is not a number.
 const BAD_COUNT: &str = "ERR Bad number of keys provided";
 
 /// Digits of a script's SHA-1.
@@ -28,86 +29,86 @@ const DIGEST_LEN: usize = 40;
 
 /// How a script or a function is called.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Called {
-    by: By,
-    reads: bool,
+pub(super) struct ScriptCall {
+    source: ScriptRef,
+    is_read_only: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum By {
+enum ScriptRef {
     Text,
     Digest,
     Function,
 }
 
-impl Called {
-    /// The way of a command; none if it calls no script.
-    pub(super) fn of(what: Own) -> Option<Called> {
-        let (by, reads) = match what {
-            Own::Script(Script::Eval) => (By::Text, false),
-            Own::Script(Script::EvalRo) => (By::Text, true),
-            Own::Script(Script::EvalSha) => (By::Digest, false),
-            Own::Script(Script::EvalShaRo) => (By::Digest, true),
-            Own::Function(Function::Call) => (By::Function, false),
-            Own::Function(Function::CallRo) => (By::Function, true),
+impl ScriptCall {
+    /// How a command calls a script; `None` if it does not.
+    pub(super) fn of(what: SessionCommand) -> Option<ScriptCall> {
+        let (source, is_read_only) = match what {
+            SessionCommand::Script(Script::Eval) => (ScriptRef::Text, false),
+            SessionCommand::Script(Script::EvalRo) => (ScriptRef::Text, true),
+            SessionCommand::Script(Script::EvalSha) => (ScriptRef::Digest, false),
+            SessionCommand::Script(Script::EvalShaRo) => (ScriptRef::Digest, true),
+            SessionCommand::Function(Function::Call) => (ScriptRef::Function, false),
+            SessionCommand::Function(Function::CallRo) => (ScriptRef::Function, true),
             _ => return None,
         };
-        Some(Called { by, reads })
+        Some(ScriptCall { source, is_read_only })
     }
 
-    /// What runs the script. The keys among `args` have the names that they are stored under. `holds`: the
-    /// unit that it is part of changes the libraries first.
+    /// Resolves the script and prepares its request. The keys in `args` have their stored names.
+    /// `changes_libraries` means that the enclosing transaction changes the libraries first.
     ///
     /// # Errors
-    /// The error reply's text.
+    /// The error reply.
     pub(super) fn prepare(
         self,
         server: &Server,
         session: &Session,
         args: &[&[u8]],
-        holds: bool,
-    ) -> Result<Prepared, Vec<u8>> {
-        let requests = &server.node.requests;
+        changes_libraries: bool,
+    ) -> Result<ResolvedScript, Vec<u8>> {
+        let executor = &server.node.executor;
         let databases = [session.database.to_string(), session.databases(server).to_string()];
-        let mut words = SmallVec::new();
-        let count = match self.by {
-            By::Function if holds => {
-                words.extend([Bytes::new(), Bytes::new(), Bytes::copy_from_slice(args[1])]);
+        let mut header = SmallVec::new();
+        let key_count = match self.source {
+            ScriptRef::Function if changes_libraries => {
+                header.extend([Bytes::new(), Bytes::new(), Bytes::copy_from_slice(args[1])]);
                 count(args, BAD_COUNT)?
             }
-            By::Function => {
+            ScriptRef::Function => {
                 let library = functions::find(server, args[1])?;
-                words.extend([library.digest.text().into(), library.text.clone()]);
-                words.push(Bytes::copy_from_slice(args[1]));
+                header.extend([library.digest.text().into(), library.text.clone()]);
+                header.push(Bytes::copy_from_slice(args[1]));
                 count(args, BAD_COUNT)?
             }
-            By::Digest if args[1].len() != DIGEST_LEN => return Err(UNKNOWN.into()),
-            By::Digest | By::Text => {
-                let count = count(args, "ERR value is not an integer or out of range")?;
-                let script = match self.by {
-                    By::Text => requests.scripts.learn(args[1])?,
-                    _ => Digest::parse(args[1])
-                        .and_then(|digest| requests.scripts.known(&digest))
+            ScriptRef::Digest if args[1].len() != DIGEST_LEN => return Err(UNKNOWN.into()),
+            ScriptRef::Digest | ScriptRef::Text => {
+                let key_count = count(args, "ERR value is not an integer or out of range")?;
+                let script = match self.source {
+                    ScriptRef::Text => executor.scripts.load(args[1])?,
+                    _ => ScriptSha::parse(args[1])
+                        .and_then(|digest| executor.scripts.get(&digest))
                         .ok_or(UNKNOWN)?,
                 };
-                words.extend([script.digest.text().into(), script.text]);
-                count
+                header.extend([script.digest.text().into(), script.text]);
+                key_count
             }
         };
-        words.extend(databases.map(Bytes::from));
-        let spec = match (self.by, self.reads) {
-            (By::Function, false) => &rows::FCALL,
-            (By::Function, true) => &rows::FCALL_RO,
+        header.extend(databases.map(Bytes::from));
+        let spec = match (self.source, self.is_read_only) {
+            (ScriptRef::Function, false) => &rows::FCALL,
+            (ScriptRef::Function, true) => &rows::FCALL_RO,
             (_, false) => &rows::EVAL,
             (_, true) => &rows::EVAL_RO,
         };
-        Ok(Prepared { spec, words, count })
+        Ok(ResolvedScript { spec, header, key_count })
     }
 }
 
-/// How many keys a script is given. `no_number` is what is said of something else.
+/// Parses a script's key count. `no_number` is the error for a non-integer.
 fn count(args: &[&[u8]], no_number: &str) -> Result<usize, String> {
-    match usize::try_from(plain_integer(args[2]).ok_or(no_number)?) {
+    match usize::try_from(parse_strict_integer(args[2]).ok_or(no_number)?) {
         Err(_) => Err("ERR Number of keys can't be negative".to_owned()),
         Ok(count) if count > args.len() - 3 => {
             Err("ERR Number of keys can't be greater than number of args".to_owned())
@@ -116,51 +117,59 @@ fn count(args: &[&[u8]], no_number: &str) -> Result<usize, String> {
     }
 }
 
-/// A script that is to run.
+/// A resolved script, ready to be sent.
 #[derive(Debug)]
-pub(super) struct Prepared {
+pub(super) struct ResolvedScript {
     pub(super) spec: &'static Spec,
-    /// What stands between its keys and its arguments.
-    words: SmallVec<[Bytes; 5]>,
-    /// How many keys it is given.
-    count: usize,
+    /// The internal arguments between its keys and its own arguments.
+    header: SmallVec<[Bytes; 5]>,
+    /// The number of its keys.
+    key_count: usize,
 }
 
-impl Prepared {
-    /// The arguments of its unit. `args` are those of the client's request.
+impl ResolvedScript {
+    /// The arguments of the internal request, built from the client's `args`.
     pub(super) fn args<'a>(&'a self, args: &[&'a [u8]]) -> SmallVec<[&'a [u8]; 8]> {
-        let (keys, argv) = args[3..].split_at(self.count);
+        let (keys, argv) = args[3..].split_at(self.key_count);
         let mut request: SmallVec<[&[u8]; 8]> = SmallVec::new();
         request.extend([self.spec.name.as_bytes(), args[2]]);
         request.extend_from_slice(keys);
-        request.extend(self.words.iter().map(|word| &word[..]));
+        request.extend(self.header.iter().map(|word| &word[..]));
         request.extend_from_slice(argv);
         request
     }
 }
 
-/// Whether SCRIPT FLUSH has no other options than there are.
-pub(super) fn is_flush(args: &[&[u8]]) -> bool {
-    args.len() <= 3 && args[2..].iter().all(|how| is(how, "sync") || is(how, "async"))
+/// Whether the options of SCRIPT FLUSH are valid.
+pub(super) fn is_valid_flush(args: &[&[u8]]) -> bool {
+    args.len() <= 3
+        && args[2..].iter().all(|how| is_keyword(how, "sync") || is_keyword(how, "async"))
 }
 
 /// Runs a script or a function.
 pub(super) fn call(
     server: &Server,
     session: &mut Session,
-    called: Called,
+    script_call: ScriptCall,
     args: &[&[u8]],
     out: &mut Reply,
 ) {
-    match called.prepare(server, session, args, false) {
+    match script_call.prepare(server, session, args, false) {
         Ok(script) => {
-            session.run(server, script.spec, &script.args(args), None, session.asked, out);
+            session.run(
+                server,
+                script.spec,
+                &script.args(args),
+                None,
+                session.quorum_override,
+                out,
+            );
         }
         Err(why) => out.error(why),
     }
 }
 
-/// Runs one of this file's commands.
+/// Runs one of this module's commands.
 pub(super) fn run(
     server: &Server,
     session: &mut Session,
@@ -168,13 +177,13 @@ pub(super) fn run(
     args: &[&[u8]],
     out: &mut Reply,
 ) {
-    let scripts = &server.node.requests.scripts;
-    if let Some(called) = Called::of(Own::Script(what)) {
-        return call(server, session, called, args, out);
+    let scripts = &server.node.executor.scripts;
+    if let Some(script_call) = ScriptCall::of(SessionCommand::Script(what)) {
+        return call(server, session, script_call, args, out);
     }
     match what {
-        Script::Load => match scripts.learn(args[2]) {
-            Ok(script) => match server.node.requests.check_script(&script) {
+        Script::Load => match scripts.load(args[2]) {
+            Ok(script) => match server.node.executor.check_script(&script) {
                 Ok(()) => out.bulk(script.digest.text().as_bytes()),
                 Err(why) => out.error(why),
             },
@@ -183,17 +192,17 @@ pub(super) fn run(
         Script::Exists => {
             out.array(args.len() - 2);
             for digest in &args[2..] {
-                let known = Digest::parse(digest).and_then(|digest| scripts.known(&digest));
+                let known = ScriptSha::parse(digest).and_then(|digest| scripts.get(&digest));
                 out.integer(i64::from(known.is_some()));
             }
         }
         Script::Flush => {
-            if !is_flush(args) {
+            if !is_valid_flush(args) {
                 return out.error("ERR SCRIPT FLUSH only support SYNC|ASYNC option");
             }
-            session.have_forgotten(server, out);
+            session.flush_scripts(server, out);
         }
-        Script::Kill => session.kill(server, Kind::Script, out),
+        Script::Kill => session.kill(server, ScriptKind::Script, out),
         Script::Eval | Script::EvalRo | Script::EvalSha | Script::EvalShaRo => {}
     }
 }

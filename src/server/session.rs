@@ -1,18 +1,18 @@
-//! One client's connection: read, run, write.
+//! One client connection: read, run, write.
 //!
-//! One read(2) brings a batch of requests; all of them are run before anything is awaited
-//! ([`super::requests`]), and everything that is known then leaves in one write(2). Replies that must
-//! wait for other nodes leave later, in request order ([`crate::node::task::replies`]).
+//! One read(2) yields a batch of requests. All of them run before anything is awaited
+//! ([`super::requests`]), and all replies known by then leave in one write(2). Replies that wait
+//! for other nodes leave later, in request order ([`crate::node::task::replies`]).
 //!
 //! ```text
 //!   client ──► input ──► run ──► out ──► client
-//!                │        └► other nodes ─┘ replies as their turn comes
-//!                ├ read on while `out` waits for a client that writes before it reads
-//!                └ not read while enough is under way elsewhere ([`super::window`])
+//!                │        └► other nodes ─┘ replies in request order
+//!                ├ keeps reading while `out` waits for a client that writes before it reads
+//!                └ stops reading while the flow control window is full
 //! ```
 //!
-//! Invariants: the bytes of a batch's later replies are never written before its earlier ones; the
-//! session waits in one place, for everything that may happen next.
+//! Invariants: a later reply is never written before an earlier one. The session waits in one
+//! place, for every event that can come next.
 
 use std::future::poll_fn;
 use std::io;
@@ -32,126 +32,125 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
 
-use crate::command::args::blocking::is_nothing;
+use crate::command::args::blocking::is_null_reply;
 use crate::config::settings::Settings;
-use crate::coordinator::contract::Override;
-use crate::coordinator::waiting::Ending;
+use crate::coordinator::contract::QuorumOverride;
+use crate::coordinator::waiting::UnblockReason;
 use crate::node::task::batch::Batch;
-use crate::node::task::replies::Replies;
+use crate::node::task::replies::ReplyQueue;
 use crate::resp::reply::{Protocol, Reply};
-use crate::resp::scanner::{Limits, Scanner};
+use crate::resp::scanner::{RequestLimits, RequestScanner};
 use crate::ring::database::Database;
 
 use super::Server;
-use super::accepting::FULL;
-use super::caching::Caching;
-use super::clients::{Client, Told};
-use super::hearing::Hearing;
-use super::measure::Measured;
-use super::order::Order;
-use super::pauses::Held;
-use super::requests::{Pause, WRITE_EARLY};
-use super::subscribers::Listening;
-use super::transaction::Unit;
-use super::window::Window;
+use super::accepting::MAX_CLIENTS_ERROR;
+use super::caching::TrackingState;
+use super::clients::{ClientInfo, CloseRequest};
+use super::hearing::ScriptFetch;
+use super::measure::CommandTimer;
+use super::order::KeyOrder;
+use super::pauses::PauseMode;
+use super::requests::{StopReason, WRITE_EARLY};
+use super::subscribers::Subscriptions;
+use super::transaction::MultiState;
+use super::window::FlowWindow;
 
-/// Bytes asked of one read(2).
+/// Bytes requested from one read(2).
 const READ_SIZE: usize = 16 << 10;
 
-/// Buffers that grew beyond this are given back when they are empty.
+/// A buffer that has grown beyond this is freed when it is empty.
 const KEEP_SIZE_MAX: usize = 64 << 10;
 
 /// How long a stopping node lets a connection finish its requests.
-pub(super) const FINISH_MAX: Duration = Duration::from_secs(2);
+pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether the client wants replies (`CLIENT REPLY`).
+/// The `CLIENT REPLY` mode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) enum Talk {
+pub(super) enum ReplyMode {
     #[default]
     On,
     Off,
-    /// On now, but not for the next command.
+    /// Reply now, but not to the next command.
     SkipNext,
-    /// Not for this command.
+    /// Do not reply to this command.
     Skip,
 }
 
-/// What one connection has said and asked.
+/// The state of one client connection.
 #[derive(Debug)]
 pub(super) struct Session {
-    pub(super) client: Arc<Client>,
+    pub(super) client: Arc<ClientInfo>,
     pub(super) settings: Arc<Settings>,
-    pub(super) generation: u64,
+    pub(super) settings_generation: u64,
     pub(super) protocol: Protocol,
     pub(super) authenticated: bool,
-    pub(super) asked: Override,
+    pub(super) quorum_override: QuorumOverride,
     pub(super) readonly: bool,
-    /// Whether what its commands look at counts as used.
+    /// Whether its commands count as key accesses (off with `CLIENT NO-TOUCH`).
     pub(super) touches: bool,
     pub(super) database: Database,
-    pub(super) talk: Talk,
-    pub(super) unit: Unit,
-    pub(super) hearing: Hearing,
-    pub(super) listening: Listening,
-    /// Whether it may be pushed something at any time.
-    pub(super) hears: bool,
+    pub(super) reply_mode: ReplyMode,
+    pub(super) multi: MultiState,
+    pub(super) script_fetch: ScriptFetch,
+    pub(super) subscriptions: Subscriptions,
+    /// Whether it may receive pushes at any time.
+    pub(super) accepts_pushes: bool,
     /// Whether it has published to other nodes.
-    pub(super) speaks_afar: bool,
-    /// Whether a request under way may publish: what is published behind it waits for that.
-    pub(super) may_speak: bool,
+    pub(super) publishes_remotely: bool,
+    /// Whether an in-flight request may publish. A later PUBLISH waits for it.
+    pub(super) may_publish: bool,
     /// Close when everything before is written (QUIT, protocol errors).
     pub(super) closing: bool,
-    /// The least W that a write of this connection was sent with; none was yet.
-    pub(super) least_w: Option<u8>,
-    /// Whether any of its writes was for a side ring.
-    pub(super) wrote_aside: bool,
-    pub(super) replies: Arc<Replies>,
+    /// The smallest W that any of its writes was sent with; `None` before the first.
+    pub(super) min_w: Option<u8>,
+    /// Whether it has written to a keyspace ring.
+    pub(super) wrote_keyspace_ring: bool,
+    pub(super) replies: Arc<ReplyQueue>,
     pub(super) batch: Batch,
-    /// Places taken in `replies` and not drained yet.
+    /// Positions reserved in `replies` and not yet drained.
     pub(super) pending: usize,
-    /// How much those are.
-    pub(super) window: Window,
-    /// From so many bytes of replies on, a batch is broken off to write them.
+    /// Flow control for those requests.
+    pub(super) window: FlowWindow,
+    /// The size of the output buffer at which a batch stops to write it.
     pub(super) write_at: usize,
-    /// Whether the client has closed its half of the connection: it listens, and says no more.
-    has_ended: bool,
-    /// Of requests under way that ask several replicas.
-    pub(super) order: Order,
-    /// Whether the last request may wait for a key to change: nothing else is run before it is
-    /// answered.
-    pub(super) blocked: Option<Blocked>,
-    pub(super) measured: Measured,
-    /// What CLIENT PAUSE holds up, as of the batch's beginning.
-    pub(super) held: Option<Held>,
+    /// Whether the client has closed its sending half. It may still read.
+    is_read_closed: bool,
+    /// The in-flight requests that later ones may have to wait for.
+    pub(super) order: KeyOrder,
+    /// Set while the last request is a blocking command. Nothing else runs until it is answered.
+    pub(super) blocked: Option<BlockingWait>,
+    pub(super) timer: CommandTimer,
+    /// The CLIENT PAUSE mode at the start of the batch.
+    pub(super) pause_mode: Option<PauseMode>,
     /// CLIENT TRACKING.
-    pub(super) caching: Option<Box<Caching>>,
-    /// Whether it is shown the commands of others.
-    pub(super) monitors: bool,
+    pub(super) tracking: Option<Box<TrackingState>>,
+    /// Whether it is in MONITOR mode.
+    pub(super) is_monitor: bool,
     /// The last command's full name.
-    pub(super) last: &'static str,
-    /// The name that others were shown as the last.
-    pub(super) shown: &'static str,
+    pub(super) last_command: &'static str,
+    /// The command name last published for CLIENT LIST.
+    pub(super) published_command: &'static str,
 }
 
-/// A request that may wait.
+/// A blocking command that is waiting.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Blocked {
-    /// When its time is over, unless that was told already.
+pub(super) struct BlockingWait {
+    /// Its deadline; `None` if it has none or has already been ended.
     pub(super) until: Option<Instant>,
 }
 
-/// What a session waited for.
-enum Event {
-    /// The client fetches its replies.
+/// The event that woke a session.
+enum SessionEvent {
+    /// The socket accepts more output.
     Writable,
-    /// So many bytes came.
+    /// This many bytes were read.
     Read(usize),
-    /// What held it up may be over: a link that had too much to send, or a pause.
-    Unjammed,
+    /// Peer backpressure or a client pause may have ended.
+    Resumed,
     /// Replies may be ready.
     Ready,
-    /// The last request has waited long enough.
-    TimeIsUp,
+    /// The blocking command has timed out.
+    BlockTimeout,
 }
 
 pub(super) async fn run(server: Arc<Server>, mut stream: TcpStream, peer: SocketAddr) {
@@ -159,45 +158,44 @@ pub(super) async fn run(server: Arc<Server>, mut stream: TcpStream, peer: Socket
     metrics.total_connections_received.bump();
     if server.clients.len() >= server.settings().maxclients {
         metrics.rejected_connections.bump();
-        let _ = stream.write_all(FULL).await;
+        let _ = stream.write_all(MAX_CLIENTS_ERROR).await;
         return;
     }
     let Ok(local) = stream.local_addr() else { return };
-    let client = server.clients.enter(peer, local, stream.as_raw_fd(), crate::node::now());
+    let client = server.clients.register(peer, local, stream.as_raw_fd(), crate::node::now());
     metrics.connected_clients.add(1);
-    let _place = Place { server: &server, client: client.id };
+    let _place = ClientGuard { server: &server, client: client.id };
     let mut session = Session::new(&server, client.clone());
-    let outcome = unless_killed(&client, session.talk(&server, &mut stream)).await;
-    session.stop_listening(&server);
-    session.stop_watching(&server);
-    session.stop_caching(&server);
+    let outcome = unless_killed(&client, session.run_loop(&server, &mut stream)).await;
+    session.unsubscribe_all(&server);
+    session.stop_monitor(&server);
+    session.stop_tracking(&server);
     if session.blocked.is_some() {
-        server.node.requests.unblock(&session.replies, Ending::Gone);
+        server.node.executor.unblock(&session.replies, UnblockReason::Disconnected);
     }
-    // A client that was killed while the log wrote: what it did goes to the replicas all the same.
-    let _ = server.node.requests.conclude(&mut session.batch).await;
+    // If the client was killed during a log write, its writes must still be replicated.
+    let _ = server.node.executor.commit_batch(&mut session.batch).await;
     if let Err(error) = outcome {
         debug!(client = client.id, %error, "connection broke");
     }
 }
 
-/// A client's place among those that are connected. It is free again however the connection ends, also
-/// by a panic.
-struct Place<'a> {
+/// Unregisters a client however its connection ends, including by a panic.
+struct ClientGuard<'a> {
     server: &'a Server,
     client: u64,
 }
 
-impl Drop for Place<'_> {
+impl Drop for ClientGuard<'_> {
     fn drop(&mut self) {
         self.server.node.metrics().connected_clients.sub(1);
-        self.server.clients.leave(self.client);
+        self.server.clients.unregister(self.client);
     }
 }
 
-async fn sleep_until(moment: Option<Instant>) {
-    if let Some(moment) = moment {
-        tokio::time::sleep_until(moment).await;
+async fn sleep_until(deadline: Option<Instant>) {
+    if let Some(deadline) = deadline {
+        tokio::time::sleep_until(deadline).await;
     }
 }
 
@@ -207,113 +205,117 @@ async fn idle_for(limit: Option<Duration>) {
     }
 }
 
-/// Runs a connection until it ends, or until it is told to close at once. Wakes it when it is told
-/// anything.
+/// Runs a connection until it ends or is killed. Any close request wakes it.
 ///
-/// A `Notify` would be as good and would take a lock whenever the connection is looked at, which is
-/// twice a request.
+/// A `Notify` would work too, but would take a lock on every poll, which is twice per request.
 async fn unless_killed(
-    client: &Client,
-    talk: impl Future<Output = io::Result<()>>,
+    client: &ClientInfo,
+    session_loop: impl Future<Output = io::Result<()>>,
 ) -> io::Result<()> {
-    let mut talk = pin!(talk);
-    let mut listening: Option<Waker> = None;
+    let mut session_loop = pin!(session_loop);
+    let mut registered: Option<Waker> = None;
     poll_fn(|context| {
-        if !listening.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
-            listening = Some(context.waker().clone());
-            client.listen(context.waker().clone());
+        if !registered.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
+            registered = Some(context.waker().clone());
+            client.set_waker(context.waker().clone());
         }
-        if client.told() == Some(Told::Close) {
+        if client.close_request() == Some(CloseRequest::Kill) {
             return Poll::Ready(Ok(()));
         }
-        talk.as_mut().poll(context)
+        session_loop.as_mut().poll(context)
     })
     .await
 }
 
-/// Waits until the client is told something, in a task that listens.
-async fn told(client: &Client) {
-    poll_fn(|_| if client.told().is_some() { Poll::Ready(()) } else { Poll::Pending }).await;
+/// Waits for a close request. Relies on the waker that `unless_killed` has set.
+async fn close_requested(client: &ClientInfo) {
+    poll_fn(|_| if client.close_request().is_some() { Poll::Ready(()) } else { Poll::Pending })
+        .await;
 }
 
-/// Waits until the node stops; a node that is gone has stopped.
+/// Waits until the node stops. A dropped sender counts as stopped.
 pub(super) async fn stopped(stop: &mut watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
 impl Session {
-    fn new(server: &Server, client: Arc<Client>) -> Session {
+    fn new(server: &Server, client: Arc<ClientInfo>) -> Session {
         let settings = server.settings();
         client.replies.set_closes_if_lost(settings.uncertain_closes);
         Session {
             client: client.clone(),
-            generation: server.generation.load(Ordering::Acquire),
+            settings_generation: server.settings_generation.load(Ordering::Acquire),
             protocol: Protocol::Resp2,
             authenticated: settings.requirepass.is_none(),
             settings,
-            asked: Override::default(),
+            quorum_override: QuorumOverride::default(),
             readonly: false,
             touches: true,
             database: Database::FIRST,
-            talk: Talk::On,
-            unit: Unit::default(),
-            hearing: Hearing::default(),
-            listening: Listening::default(),
-            hears: false,
-            may_speak: false,
-            speaks_afar: false,
+            reply_mode: ReplyMode::On,
+            multi: MultiState::default(),
+            script_fetch: ScriptFetch::default(),
+            subscriptions: Subscriptions::default(),
+            accepts_pushes: false,
+            may_publish: false,
+            publishes_remotely: false,
             closing: false,
-            least_w: None,
-            wrote_aside: false,
+            min_w: None,
+            wrote_keyspace_ring: false,
             replies: client.replies.clone(),
             blocked: None,
-            batch: server.node.requests.batch_of(&client.replies),
+            batch: server.node.executor.batch_for_session(&client.replies),
             pending: 0,
-            window: Window::default(),
+            window: FlowWindow::default(),
             write_at: WRITE_EARLY,
-            has_ended: false,
-            order: Order::default(),
-            measured: Measured::default(),
-            held: None,
-            caching: None,
-            monitors: false,
-            last: "NULL",
-            shown: "",
+            is_read_closed: false,
+            order: KeyOrder::default(),
+            timer: CommandTimer::default(),
+            pause_mode: None,
+            tracking: None,
+            is_monitor: false,
+            last_command: "NULL",
+            published_command: "",
         }
     }
 
-    pub(super) fn limits(&self) -> Limits {
-        if self.is_admitted() {
-            Limits { bulk: self.settings.proto_max_bulk_len, ..Limits::default() }
+    pub(super) fn limits(&self) -> RequestLimits {
+        if self.is_authenticated() {
+            RequestLimits { bulk: self.settings.proto_max_bulk_len, ..RequestLimits::default() }
         } else {
-            Limits::unauthenticated()
+            RequestLimits::unauthenticated()
         }
     }
 
     /// Whether the client may send any command.
-    pub(super) fn is_admitted(&self) -> bool {
+    pub(super) fn is_authenticated(&self) -> bool {
         self.authenticated || self.settings.requirepass.is_none()
     }
 
-    async fn talk(&mut self, server: &Server, stream: &mut TcpStream) -> io::Result<()> {
+    async fn run_loop(&mut self, server: &Server, stream: &mut TcpStream) -> io::Result<()> {
         let (mut reader, mut writer) = stream.split();
         let mut input = BytesMut::with_capacity(READ_SIZE);
-        let mut scanner = Scanner::new();
+        let mut scanner = RequestScanner::new();
         let mut out = Reply::new(Protocol::Resp2);
         let replies = self.replies.clone();
         let client = self.client.clone();
-        let mut pause = Pause::Drained;
+        let mut reason = StopReason::Drained;
         loop {
-            if self.may_go_on(server, pause, input.len(), out.bytes.len()) {
-                pause = self.run_batch(server, &mut input, &mut scanner, &mut out);
-                server.node.requests.conclude(&mut self.batch).await.map_err(io::Error::other)?;
-                server.node.channels.until_sent(&mut self.batch).await;
-                if let Some(change) = self.listening.untold.take() {
-                    server.node.channels.until_known(change).await;
+            if self.can_resume(server, reason, input.len(), out.bytes.len()) {
+                reason = self.run_batch(server, &mut input, &mut scanner, &mut out);
+                server
+                    .node
+                    .executor
+                    .commit_batch(&mut self.batch)
+                    .await
+                    .map_err(io::Error::other)?;
+                server.node.pubsub.wait_until_sent(&mut self.batch).await;
+                if let Some(change) = self.subscriptions.unconfirmed_change.take() {
+                    server.node.pubsub.wait_until_synced(change).await;
                 }
                 self.write(server, &writer, &mut out)?;
-                if pause == Pause::Drained && self.has_sent_too_much(input.len()) {
-                    pause = Pause::Close;
+                if reason == StopReason::Drained && self.exceeds_query_buffer(input.len()) {
+                    reason = StopReason::Close;
                 }
                 if input.is_empty() && input.capacity() > KEEP_SIZE_MAX {
                     input = BytesMut::with_capacity(READ_SIZE);
@@ -321,72 +323,74 @@ impl Session {
                 continue;
             }
             let is_answered = self.pending == 0 && out.bytes.is_empty();
-            if is_answered && (self.has_ended || pause == Pause::Close) {
+            if is_answered && (self.is_read_closed || reason == StopReason::Close) {
                 return writer.shutdown().await;
             }
-            let reads = self.reads(pause);
+            let reads = self.should_read(reason);
             if reads {
                 input.reserve(READ_SIZE.max(scanner.needed(input.len()).min(1 << 20)));
             }
-            let jam = if let Pause::Jammed(size) = pause { size } else { 0 };
+            let backpressure_size =
+                if let StopReason::Backpressure(size) = reason { size } else { 0 };
             let idle = self.idle_limit();
             let until = self.blocked.and_then(|blocked| blocked.until);
             let event = tokio::select! {
                 biased;
                 writable = writer.writable(), if !out.bytes.is_empty() => {
                     writable?;
-                    Event::Writable
+                    SessionEvent::Writable
                 }
-                read = reader.read_buf(&mut input), if reads => Event::Read(read?),
-                () = server.node.links.unjammed(jam), if jam > 0 => Event::Unjammed,
-                () = server.pauses.over(), if pause == Pause::Held => Event::Unjammed,
-                () = replies.ready(), if self.pending > 0 || self.hears => Event::Ready,
-                () = sleep_until(until), if until.is_some() => Event::TimeIsUp,
-                () = told(&client) => return self.finish(&mut writer, &mut out).await,
+                read = reader.read_buf(&mut input), if reads => SessionEvent::Read(read?),
+                () = server.node.replication.wait_out_backpressure(backpressure_size), if backpressure_size > 0 => SessionEvent::Resumed,
+                () = server.pauses.wait_for_end(), if reason == StopReason::ClientPause => SessionEvent::Resumed,
+                () = replies.ready(), if self.pending > 0 || self.accepts_pushes => SessionEvent::Ready,
+                () = sleep_until(until), if until.is_some() => SessionEvent::BlockTimeout,
+                () = close_requested(&client) => return self.finish(&mut writer, &mut out).await,
                 () = idle_for(idle), if idle.is_some() => return Ok(()),
             };
             match event {
-                Event::Unjammed => {}
-                Event::Writable => {
+                SessionEvent::Resumed => {}
+                SessionEvent::Writable => {
                     self.write(server, &writer, &mut out)?;
                     if out.bytes.is_empty() {
-                        replies.go_on();
+                        replies.resume();
                     }
                 }
-                Event::Read(0) => {
-                    // It has said all it has to say, and may still listen. Who waits for a key waits no more.
-                    self.has_ended = true;
+                SessionEvent::Read(0) => {
+                    // The client has finished sending but may still read. End its blocking command.
+                    self.is_read_closed = true;
                     if self.blocked.is_some() {
-                        self.blocked = Some(Blocked { until: None });
-                        server.node.requests.unblock(&replies, Ending::Gone);
+                        self.blocked = Some(BlockingWait { until: None });
+                        server.node.executor.unblock(&replies, UnblockReason::Disconnected);
                     }
                 }
-                Event::Read(count) => {
+                SessionEvent::Read(count) => {
                     let metrics = server.node.metrics();
                     metrics.total_net_input_bytes.add(count as u64);
                     metrics.total_reads_processed.bump();
-                    if pause == Pause::Drained {
-                        pause = Pause::Fresh;
+                    if reason == StopReason::Drained {
+                        reason = StopReason::NewInput;
                     } else {
                         self.client.input.store(input.len() as u64, Ordering::Relaxed);
                     }
-                    if pause == Pause::Blocked && self.has_sent_too_much(input.len()) {
+                    if reason == StopReason::Blocked && self.exceeds_query_buffer(input.len()) {
                         return Ok(());
                     }
                 }
-                Event::Ready => {
+                SessionEvent::Ready => {
                     let (was_gone, mark) =
-                        (self.has_ended && self.blocked.is_some(), out.bytes.len());
+                        (self.is_read_closed && self.blocked.is_some(), out.bytes.len());
                     self.drain(&mut out);
-                    if was_gone && self.blocked.is_none() && is_nothing(&out.bytes[mark..]) {
-                        // Who has left a wait gets nothing that it asked for behind that.
+                    if was_gone && self.blocked.is_none() && is_null_reply(&out.bytes[mark..]) {
+                        // A client that disconnected while blocked does not get its later requests
+                        // run.
                         input.clear();
-                        scanner = Scanner::new();
+                        scanner = RequestScanner::new();
                     }
                     if self.replies.is_lost() {
-                        return self.part(&mut writer, &out).await;
+                        return self.flush_and_close(&mut writer, &out).await;
                     }
-                    if self.hears && self.replies.is_over() {
+                    if self.accepts_pushes && self.replies.is_over_limit() {
                         warn!(
                             client = client.id,
                             "messages over the limit: client-output-buffer-limit"
@@ -395,61 +399,64 @@ impl Session {
                     }
                     self.write(server, &writer, &mut out)?;
                     if out.bytes.is_empty() {
-                        replies.go_on();
+                        replies.resume();
                     }
                 }
-                Event::TimeIsUp => {
-                    self.blocked = Some(Blocked { until: None });
-                    server.node.requests.unblock(&replies, Ending::Timeout);
+                SessionEvent::BlockTimeout => {
+                    self.blocked = Some(BlockingWait { until: None });
+                    server.node.executor.unblock(&replies, UnblockReason::Timeout);
                 }
             }
         }
     }
 
-    /// Whether more of the input may be run, of which so many bytes wait, after `pause`.
+    /// Whether the batch that stopped for `reason` can resume, with `input` and `out` bytes
+    /// buffered.
     ///
-    /// Many clients write a whole pipeline before they read the first reply, so whoever does not read is
-    /// read on nevertheless. He is given as much memory for replies as he has sent requests that wait.
-    fn may_go_on(&self, server: &Server, pause: Pause, input: usize, out: usize) -> bool {
-        match pause {
-            Pause::Fresh => true,
-            Pause::Drained | Pause::Close => false,
-            Pause::Write => out < WRITE_EARLY || input > out && self.is_admitted(),
-            Pause::Full => self.window.has_room(),
-            Pause::Jammed(size) => !server.node.links.is_jammed(size),
-            Pause::Settle => self.pending == 0,
-            Pause::Blocked => self.blocked.is_none(),
-            Pause::Held => server.pauses.held().is_none(),
+    /// Many clients write a whole pipeline before they read the first reply, so a client that does
+    /// not read is still served. Its replies may use as much memory as its waiting requests do.
+    fn can_resume(&self, server: &Server, reason: StopReason, input: usize, out: usize) -> bool {
+        match reason {
+            StopReason::NewInput => true,
+            StopReason::Drained | StopReason::Close => false,
+            StopReason::FlushReplies => out < WRITE_EARLY || input > out && self.is_authenticated(),
+            StopReason::WindowFull => self.window.can_resume(),
+            StopReason::Backpressure(size) => !server.node.replication.has_backpressure(size),
+            StopReason::AwaitReplies => self.pending == 0,
+            StopReason::Blocked => self.blocked.is_none(),
+            StopReason::ClientPause => server.pauses.mode().is_none(),
         }
     }
 
-    /// Whether to read on after `pause`. What other nodes are waited for comes without the client's help:
-    /// until then it is not read, and so slowed down.
-    fn reads(&self, pause: Pause) -> bool {
-        !self.has_ended
-            && match pause {
-                Pause::Fresh | Pause::Drained | Pause::Blocked => true,
-                Pause::Write => self.is_admitted(),
-                Pause::Jammed(_) | Pause::Full | Pause::Settle | Pause::Held | Pause::Close => {
-                    false
-                }
+    /// Whether to keep reading after `reason`. A wait for other nodes ends without the client's
+    /// help, so reading stops meanwhile, which applies backpressure.
+    fn should_read(&self, reason: StopReason) -> bool {
+        !self.is_read_closed
+            && match reason {
+                StopReason::NewInput | StopReason::Drained | StopReason::Blocked => true,
+                StopReason::FlushReplies => self.is_authenticated(),
+                StopReason::Backpressure(_)
+                | StopReason::WindowFull
+                | StopReason::AwaitReplies
+                | StopReason::ClientPause
+                | StopReason::Close => false,
             }
     }
 
-    /// Moves the replies whose turn has come to `out`.
+    /// Moves the replies that are next in order to `out`.
     fn drain(&mut self, out: &mut Reply) {
         let (before, mark) = (self.pending, out.bytes.len());
         self.pending = self.replies.drain(&mut out.bytes);
-        self.window.leave(before - self.pending, out.bytes.len() - mark);
-        self.order.pass(before - self.pending, self.pending);
+        self.window.complete(before - self.pending, out.bytes.len() - mark);
+        self.order.complete(before - self.pending, self.pending);
         if self.pending == 0 {
             self.blocked = None;
-            self.may_speak = false;
+            self.may_publish = false;
         }
     }
 
     fn idle_limit(&self) -> Option<Duration> {
-        let waits = self.blocked.is_some() || self.listening.is_any() || self.monitors;
+        let waits = self.blocked.is_some() || self.subscriptions.is_any() || self.is_monitor;
         self.settings.timeout.filter(|_| !waits)
     }
 
@@ -457,9 +464,9 @@ impl Session {
     fn write(&self, server: &Server, writer: &WriteHalf<'_>, out: &mut Reply) -> io::Result<()> {
         self.log_slow(server);
         let limits = self.settings.client_output_buffer_limit;
-        let hears = self.listening.is_any() || self.monitors;
-        let limit = if hears { limits.pubsub } else { limits.normal }.hard;
-        // What goes out in one write anyway is no reader's fault.
+        let is_subscriber = self.subscriptions.is_any() || self.is_monitor;
+        let limit = if is_subscriber { limits.pubsub } else { limits.normal }.hard;
+        // Output that fits one normal write is not a slow reader's fault.
         if limit > 0 && out.bytes.len() > limit.max(WRITE_EARLY) {
             warn!(
                 client = self.client.id,
@@ -489,24 +496,24 @@ impl Session {
         Ok(())
     }
 
-    /// The node stops: what has begun is answered, if that does not take long.
+    /// On shutdown: answers the in-flight requests, within a timeout.
     async fn finish(&mut self, writer: &mut WriteHalf<'_>, out: &mut Reply) -> io::Result<()> {
-        let _ = timeout(FINISH_MAX, async {
-            // What waits for a key is not waited for.
+        let _ = timeout(DRAIN_TIMEOUT, async {
+            // Do not wait for a blocking command.
             while self.pending > usize::from(self.blocked.is_some()) && !self.replies.is_lost() {
                 self.replies.ready().await;
                 self.drain(out);
             }
         })
         .await;
-        self.part(writer, out).await
+        self.flush_and_close(writer, out).await
     }
 
-    /// The connection ends behind the replies that are there.
-    async fn part(&self, writer: &mut WriteHalf<'_>, out: &Reply) -> io::Result<()> {
-        match timeout(FINISH_MAX, writer.write_all(&out.bytes)).await {
+    /// Writes the remaining replies and closes the connection.
+    async fn flush_and_close(&self, writer: &mut WriteHalf<'_>, out: &Reply) -> io::Result<()> {
+        match timeout(DRAIN_TIMEOUT, writer.write_all(&out.bytes)).await {
             Ok(written) => written?,
-            // It does not read.
+            // The client is not reading.
             Err(_) => return Ok(()),
         }
         writer.shutdown().await

@@ -1,27 +1,27 @@
-//! CONFIG: what an operator of Redis looks up and changes while the node runs.
+//! CONFIG GET, SET, RESETSTAT and REWRITE.
 //!
-//! | a name of | is answered with |
+//! | parameter | value |
 //! |---|---|
-//! | a setting of this node | its value; the table in [`crate::config::settings`] says whether it changes |
-//! | Redis alone | a constant: Kvorum leaves no choice, and it can only be "set" to what it is |
+//! | a setting of this node | its value; [`crate::config::settings`] says whether it is mutable |
+//! | one that only Redis has | a constant, which can only be "set" to the same value |
 //!
-//! Nothing is ever partly done: all pairs are read before one is kept.
+//! CONFIG SET is atomic: all pairs are validated before any is applied.
 
 use std::sync::atomic::Ordering;
 
 use crate::command::args::glob;
 use crate::command::row::does::Config;
-use crate::command::row::fault::Fault;
-use crate::command::row::number::is;
-use crate::config::row::Row;
-use crate::config::settings::{ROWS, Settings};
+use crate::command::row::fault::CommandError;
+use crate::command::row::number::is_keyword;
+use crate::config::row::SettingDescriptor;
+use crate::config::settings::{SETTINGS, Settings};
 use crate::resp::reply::Reply;
-use crate::value::number::plain_integer;
+use crate::value::number::parse_strict_integer;
 
 use super::Server;
 use super::files;
-use super::info::writes;
-use super::saving::SNAPSHOT;
+use super::info::write_count;
+use super::saving::SNAPSHOT_DIR;
 use super::session::Session;
 
 /// Runs one of CONFIG's subcommands.
@@ -34,25 +34,29 @@ pub(super) fn run(
 ) {
     match what {
         Config::Get => {
-            let notify_keyspace_events = server.node.channels.wanted();
+            let notify_keyspace_events = server.node.pubsub.notify_classes();
             let settings = Settings { notify_keyspace_events, ..(*server.settings()).clone() };
             get(&settings, &args[2..], out);
         }
         Config::Set => match set(server, &args[2..]) {
             Ok(()) => {
                 session.settings = server.settings();
-                if args[2..].iter().step_by(2).any(|name| is(name, "notify-keyspace-events")) {
+                if args[2..]
+                    .iter()
+                    .step_by(2)
+                    .any(|name| is_keyword(name, "notify-keyspace-events"))
+                {
                     let (classes, now) =
                         (session.settings.notify_keyspace_events, session.batch.now());
-                    let change = server.node.channels.want_everywhere(classes, now);
-                    session.listening.untold = Some(change);
+                    let change = server.node.pubsub.broadcast_notify_classes(classes, now);
+                    session.subscriptions.unconfirmed_change = Some(change);
                 }
                 out.ok();
             }
             Err(text) => out.error(text),
         },
         Config::ResetStat => {
-            let unsaved = writes(server) as i64 - server.saved_writes.load(Ordering::Relaxed);
+            let unsaved = write_count(server) as i64 - server.saved_writes.load(Ordering::Relaxed);
             server.node.metrics().reset();
             server.saved_writes.store(-unsaved, Ordering::Relaxed);
             out.ok();
@@ -66,105 +70,111 @@ pub(super) fn run(
     }
 }
 
-/// What a name of CONFIG's stands for.
+/// What a CONFIG parameter refers to.
 #[derive(Clone, Copy)]
-enum Meaning {
+enum ParameterKind {
     /// A setting of this node.
-    Own(&'static Row),
-    /// A constant that Redis too would not change while it runs.
-    Always(&'static str),
-    /// A constant that Redis would change.
-    Only(&'static str),
+    Setting(&'static SettingDescriptor),
+    /// A constant that is immutable in Redis too.
+    Immutable(&'static str),
+    /// A constant that is mutable in Redis.
+    Fixed(&'static str),
 }
 
-use Meaning::{Always, Only, Own};
+use ParameterKind::{Fixed, Immutable, Setting};
 
-/// What Redis tells or lets one choose, and is settled in Kvorum.
-const FIXED: &[(&str, Meaning)] = &[
-    ("cluster-enabled", Always("yes")),
-    ("daemonize", Always("no")),
-    ("supervised", Always("no")),
-    ("cluster-require-full-coverage", Only("no")),
-    ("cluster-allow-reads-when-down", Only("yes")),
-    ("save", Only("")),
-    ("dbfilename", Always(SNAPSHOT)),
-    ("appenddirname", Always("log")),
-    // What OBJECT ENCODING goes by, and PFADD; under the names of old, too.
-    ("hash-max-listpack-entries", Only("128")),
-    ("hash-max-ziplist-entries", Only("128")),
-    ("hash-max-listpack-value", Only("64")),
-    ("hash-max-ziplist-value", Only("64")),
-    ("list-max-listpack-size", Only("-2")),
-    ("list-max-ziplist-size", Only("-2")),
-    ("set-max-intset-entries", Only("512")),
-    ("set-max-listpack-entries", Only("128")),
-    ("set-max-listpack-value", Only("64")),
-    ("zset-max-listpack-entries", Only("128")),
-    ("zset-max-ziplist-entries", Only("128")),
-    ("zset-max-listpack-value", Only("64")),
-    ("zset-max-ziplist-value", Only("64")),
-    ("hll-sparse-max-bytes", Only("3000")),
-    ("latency-tracking", Only("yes")),
-    ("latency-tracking-info-percentiles", Only("50 99 99.9")),
-    ("protected-mode", Only("no")),
+/// Redis parameters that have a fixed value in Kvorum.
+const FIXED: &[(&str, ParameterKind)] = &[
+    ("cluster-enabled", Immutable("yes")),
+    ("daemonize", Immutable("no")),
+    ("supervised", Immutable("no")),
+    ("cluster-require-full-coverage", Fixed("no")),
+    ("cluster-allow-reads-when-down", Fixed("yes")),
+    ("save", Fixed("")),
+    ("dbfilename", Immutable(SNAPSHOT_DIR)),
+    ("appenddirname", Immutable("log")),
+    // The thresholds that OBJECT ENCODING and PFADD use, also under their old names.
+    ("hash-max-listpack-entries", Fixed("128")),
+    ("hash-max-ziplist-entries", Fixed("128")),
+    ("hash-max-listpack-value", Fixed("64")),
+    ("hash-max-ziplist-value", Fixed("64")),
+    ("list-max-listpack-size", Fixed("-2")),
+    ("list-max-ziplist-size", Fixed("-2")),
+    ("set-max-intset-entries", Fixed("512")),
+    ("set-max-listpack-entries", Fixed("128")),
+    ("set-max-listpack-value", Fixed("64")),
+    ("zset-max-listpack-entries", Fixed("128")),
+    ("zset-max-ziplist-entries", Fixed("128")),
+    ("zset-max-listpack-value", Fixed("64")),
+    ("zset-max-ziplist-value", Fixed("64")),
+    ("hll-sparse-max-bytes", Fixed("3000")),
+    ("latency-tracking", Fixed("yes")),
+    ("latency-tracking-info-percentiles", Fixed("50 99 99.9")),
+    ("protected-mode", Fixed("no")),
 ];
 
 /// Settings that have another name in Redis.
 const RENAMED: [(&str, &str); 1] = [("dir", "data-dir")];
 
 #[derive(Clone, Copy)]
-struct Known {
+struct ConfigParameter {
     name: &'static str,
-    meaning: Meaning,
+    kind: ParameterKind,
 }
 
-/// All names, in the order in which they are shown.
-fn all() -> impl Iterator<Item = Known> {
-    let fixed = FIXED.iter().map(|&(name, meaning)| Known { name, meaning });
-    let own = ROWS.iter().flat_map(|row| {
-        let renamed = RENAMED.iter().filter(|(_, own)| *own == row.name).map(|(name, _)| *name);
-        row.names().chain(renamed).map(|name| Known { name, meaning: Own(row) })
+/// All parameters, in the order in which they are shown.
+fn all() -> impl Iterator<Item = ConfigParameter> {
+    let fixed = FIXED.iter().map(|&(name, kind)| ConfigParameter { name, kind });
+    let own = SETTINGS.iter().flat_map(|descriptor| {
+        let renamed =
+            RENAMED.iter().filter(|(_, own)| *own == descriptor.name).map(|(name, _)| *name);
+        descriptor
+            .names()
+            .chain(renamed)
+            .map(|name| ConfigParameter { name, kind: Setting(descriptor) })
     });
     fixed.chain(own)
 }
 
-fn find(name: &[u8]) -> Option<Known> {
-    all().find(|known| name.eq_ignore_ascii_case(known.name.as_bytes()))
+fn find(name: &[u8]) -> Option<ConfigParameter> {
+    all().find(|parameter| name.eq_ignore_ascii_case(parameter.name.as_bytes()))
 }
 
-impl Known {
+impl ConfigParameter {
     fn value(self, settings: &Settings) -> String {
-        match self.meaning {
-            Own(row) => (row.print)(settings),
-            Always(value) | Only(value) => value.to_owned(),
+        match self.kind {
+            Setting(descriptor) => (descriptor.print)(settings),
+            Immutable(value) | Fixed(value) => value.to_owned(),
         }
     }
 
-    /// Whether clients are told it.
-    fn is_shown(self) -> bool {
-        !matches!(self.meaning, Own(row) if row.is_between_nodes())
+    /// Whether CONFIG GET returns it.
+    fn is_visible(self) -> bool {
+        !matches!(self.kind, Setting(descriptor) if descriptor.is_peer_secret())
     }
 
-    /// Whether it is settled at the start, whatever is asked.
+    /// Whether CONFIG SET rejects it, whatever the value.
     fn is_immutable(self) -> bool {
-        match self.meaning {
-            Own(row) => !row.live,
-            Always(_) => true,
-            Only(_) => false,
+        match self.kind {
+            Setting(descriptor) => !descriptor.is_mutable,
+            Immutable(_) => true,
+            Fixed(_) => false,
         }
     }
 
     fn change(self, next: &mut Settings, text: &[u8]) -> Result<(), String> {
         let text = std::str::from_utf8(text).map_err(|_| "argument must be UTF-8".to_owned())?;
-        match self.meaning {
+        match self.kind {
             _ if self.is_immutable() => Err(IMMUTABLE.to_owned()),
-            // A start reads `007`, Redis does not.
-            Own(row) if row.is_count() && plain_integer(text.as_bytes()).is_none() => {
+            // The startup parser accepts `007`; Redis does not.
+            Setting(descriptor)
+                if descriptor.is_count() && parse_strict_integer(text.as_bytes()).is_none() =>
+            {
                 Err("argument couldn't be parsed into an integer".to_owned())
             }
-            Own(row) => (row.read)(next, text).map_err(|why| why.in_redis),
-            Always(value) | Only(value) if value.eq_ignore_ascii_case(text) => Ok(()),
-            Always(value) | Only(value) => Err(format!("argument must be '{value}' in Kvorum")),
+            Setting(descriptor) => (descriptor.read)(next, text).map_err(|why| why.redis_message),
+            Immutable(value) | Fixed(value) if value.eq_ignore_ascii_case(text) => Ok(()),
+            Immutable(value) | Fixed(value) => Err(format!("argument must be '{value}' in Kvorum")),
         }
     }
 }
@@ -172,70 +182,72 @@ impl Known {
 const IMMUTABLE: &str = "can't set immutable config";
 
 fn get(settings: &Settings, patterns: &[&[u8]], out: &mut Reply) {
-    // One that is named, and not by a pattern, is answered as it was written.
-    let mut found: Vec<(&[u8], Known)> = Vec::new();
+    // A parameter named without a pattern is echoed as the client spelled it.
+    let mut found: Vec<(&[u8], ConfigParameter)> = Vec::new();
     for pattern in patterns {
-        let named = find(pattern).map(|known| (*pattern, known));
+        let named = find(pattern).map(|parameter| (*pattern, parameter));
         let fitting = all()
-            .filter(|known| glob::matches_nocase(pattern, known.name.as_bytes()))
-            .map(|known| (known.name.as_bytes(), known));
-        for (name, known) in named.into_iter().chain(fitting.filter(|_| named.is_none())) {
-            if known.is_shown() && !found.iter().any(|(other, _)| *other == name) {
-                found.push((name, known));
+            .filter(|parameter| glob::matches_nocase(pattern, parameter.name.as_bytes()))
+            .map(|parameter| (parameter.name.as_bytes(), parameter));
+        for (name, parameter) in named.into_iter().chain(fitting.filter(|_| named.is_none())) {
+            if parameter.is_visible() && !found.iter().any(|(other, _)| *other == name) {
+                found.push((name, parameter));
             }
         }
     }
     out.map(found.len());
-    for (name, known) in found {
+    for (name, parameter) in found {
         out.bulk(name);
-        out.bulk(known.value(settings).as_bytes());
+        out.bulk(parameter.value(settings).as_bytes());
     }
 }
 
-/// Changes all that `pairs` say, or nothing.
+/// Applies all of `pairs`, or none.
 fn set(server: &Server, pairs: &[&[u8]]) -> Result<(), Vec<u8>> {
     let changes = parse(pairs)?;
     let mut tried = (*server.settings()).clone();
     apply(&changes, &mut tried)?;
-    if let Some((_, name, _)) = changes.iter().find(|(known, _, _)| known.name == "maxclients") {
+    if let Some((_, name, _)) =
+        changes.iter().find(|(parameter, _, _)| parameter.name == "maxclients")
+    {
         let possible = files::clients_max(server.clients.len());
         if tried.maxclients > possible {
             let why = "The operating system is not able to handle the specified number of clients";
             return Err(failed(name, &format!("{why}, try with {possible}")));
         }
     }
-    // Tried on a copy, so it cannot fail now; another CONFIG SET in between keeps its own.
-    server.change(|next| {
+    // Validated on a copy, so this cannot fail. A concurrent CONFIG SET keeps its changes.
+    server.update_settings(|next| {
         let _ = apply(&changes, next);
     });
     Ok(())
 }
 
-/// One pair of CONFIG SET: what is changed, its name as it was written, the value.
-type Pair<'a> = (Known, &'a [u8], &'a [u8]);
+/// One pair of CONFIG SET: the parameter, its name as written, and the value.
+type ParameterChange<'a> = (ConfigParameter, &'a [u8], &'a [u8]);
 
-fn parse<'a>(pairs: &[&'a [u8]]) -> Result<Vec<Pair<'a>>, Vec<u8>> {
-    let mut changes: Vec<Pair<'a>> = Vec::new();
+fn parse<'a>(pairs: &[&'a [u8]]) -> Result<Vec<ParameterChange<'a>>, Vec<u8>> {
+    let mut changes: Vec<ParameterChange<'a>> = Vec::new();
     for pair in pairs.chunks(2) {
-        let [name, value] = *pair else { return Err(Fault::Syntax.line()) };
-        let Some(known) = find(name) else {
+        let [name, value] = *pair else { return Err(CommandError::Syntax.line()) };
+        let Some(parameter) = find(name) else {
             let text = b"ERR Unknown option or number of arguments for CONFIG SET - '";
             return Err([&text[..], name, b"'"].concat());
         };
-        if known.is_immutable() {
+        if parameter.is_immutable() {
             return Err(failed(name, IMMUTABLE));
         }
-        if changes.iter().any(|(other, _, _)| other.name == known.name) {
+        if changes.iter().any(|(other, _, _)| other.name == parameter.name) {
             return Err(failed(name, "duplicate parameter"));
         }
-        changes.push((known, name, value));
+        changes.push((parameter, name, value));
     }
     Ok(changes)
 }
 
-fn apply(changes: &[Pair<'_>], next: &mut Settings) -> Result<(), Vec<u8>> {
-    for (known, name, value) in changes {
-        known.change(next, value).map_err(|why| failed(name, &why))?;
+fn apply(changes: &[ParameterChange<'_>], next: &mut Settings) -> Result<(), Vec<u8>> {
+    for (parameter, name, value) in changes {
+        parameter.change(next, value).map_err(|why| failed(name, &why))?;
     }
     Ok(())
 }
@@ -250,14 +262,14 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    use crate::base::fsync::Fsync;
+    use crate::base::fsync::FsyncPolicy;
     use crate::config::output_limit::{OutputLimit, SoftLimit};
     use crate::config::secret::Secret;
-    use crate::config::source::Sources;
+    use crate::config::source::SettingSources;
     use crate::resp::reply::Protocol;
 
     fn fresh() -> Settings {
-        Settings::read(&Sources::default()).expect("what holds if nobody says anything")
+        Settings::read(&SettingSources::default()).expect("what holds if nobody says anything")
     }
 
     fn set(words: &[&str]) -> Result<Settings, String> {
@@ -268,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_change_changes() {
+    fn mutable_settings_can_be_set() {
         let next = set(&["TIMEOUT", "7", "maxclients", "5", "requirepass", "s", "save", ""]);
         let next = next.expect("all may change");
         assert_eq!((next.timeout, next.maxclients), (Some(Duration::from_secs(7)), 5));
@@ -280,15 +292,15 @@ mod tests {
         assert_eq!(sizes.client_query_buffer_limit, 3_000_000);
         let next = set(&["maxmemory", "100mb", "appendfsync", "ALWAYS", "appendonly", "Yes"]);
         let next = next.expect("all may be set");
-        assert_eq!((next.maxmemory, next.fsync), (100 << 20, Fsync::Always));
-        assert_eq!(set(&["fsync", "no"]).expect("an alias").fsync, Fsync::No);
+        assert_eq!((next.maxmemory, next.fsync), (100 << 20, FsyncPolicy::Always));
+        assert_eq!(set(&["fsync", "no"]).expect("an alias").fsync, FsyncPolicy::No);
         let next = set(&["client-output-buffer-limit", "normal 5mb 4mb 60"]).expect("a limit");
         let soft = SoftLimit { bytes: 4 << 20, seconds: 60 };
         assert_eq!(next.client_output_buffer_limit.normal, OutputLimit { hard: 5 << 20, soft });
     }
 
     #[test]
-    fn refusals_are_those_of_redis() {
+    fn errors_match_redis() {
         let unknown = "ERR Unknown option or number of arguments for CONFIG SET - ";
         assert_eq!(set(&["maxclients", "5", "foo", "6"]).unwrap_err(), format!("{unknown}'foo'"));
         assert_eq!(set(&["maxclients", "5", "timeout"]).unwrap_err(), "ERR syntax error");
@@ -370,16 +382,16 @@ mod tests {
     #[test]
     fn every_value_that_is_shown_can_be_set() {
         let now = fresh();
-        for known in all().filter(|known| !known.is_immutable()) {
-            let value = known.value(&now);
-            let next = set(&[known.name, &value]).expect(known.name);
-            assert_eq!(known.value(&next), value, "{}", known.name);
+        for parameter in all().filter(|parameter| !parameter.is_immutable()) {
+            let value = parameter.value(&now);
+            let next = set(&[parameter.name, &value]).expect(parameter.name);
+            assert_eq!(parameter.value(&next), value, "{}", parameter.name);
         }
     }
 
     #[test]
-    fn every_name_stands_for_one_thing() {
-        let names: Vec<&str> = all().map(|known| known.name).collect();
+    fn parameter_names_are_unique() {
+        let names: Vec<&str> = all().map(|parameter| parameter.name).collect();
         for (at, name) in names.iter().enumerate() {
             assert!(!names[..at].contains(name), "{name}");
         }
@@ -387,14 +399,14 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_not_told_how_nodes_prove_themselves() {
+    fn peer_secrets_are_hidden_from_clients() {
         let sources = [("secret", "hush"), ("secret-also", "hush too"), ("requirepass", "word")];
-        let sources = Sources::of(sources.map(|(name, text)| (name, text.to_owned())));
+        let sources = SettingSources::of(sources.map(|(name, text)| (name, text.to_owned())));
         let settings = Settings::read(&sources).expect("settings");
         let mut out = Reply::new(Protocol::Resp2);
         get(&settings, &[b"*", b"secret", b"SECRET-also"], &mut out);
-        let told = String::from_utf8_lossy(&out.bytes);
-        assert!(!told.contains("secret") && !told.contains("hush"), "{told}");
-        assert!(told.contains("$11\r\nrequirepass\r\n$4\r\nword\r\n"), "{told}");
+        let reply = String::from_utf8_lossy(&out.bytes);
+        assert!(!reply.contains("secret") && !reply.contains("hush"), "{reply}");
+        assert!(reply.contains("$11\r\nrequirepass\r\n$4\r\nword\r\n"), "{reply}");
     }
 }

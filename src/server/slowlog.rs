@@ -1,6 +1,7 @@
-//! SLOWLOG: the commands of this node's clients that took long, whichever node ran them.
+//! SLOWLOG: the slow commands of this node's clients, whichever node ran them.
 //!
-//! A command's time is what a node was busy with it. What it waited for others is no part of that.
+//! A command's duration is its execution time on a node, without the time spent waiting for other
+//! nodes.
 
 use std::collections::VecDeque;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -8,61 +9,61 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 
 use crate::command::row::does;
-use crate::command::row::number::integer;
-use crate::command::table::refusal::unknown;
-use crate::node::task::shown::Slow;
+use crate::command::row::number::parse_i64;
+use crate::command::table::refusal::subcommand_syntax_error;
+use crate::node::task::shown::SlowCommand;
 use crate::resp::reply::Reply;
 
 use super::Server;
-use super::clients::Client;
+use super::clients::ClientInfo;
 
-/// How many are answered unless a client wants another number.
-const SHOWN: usize = 10;
+/// The number of entries that SLOWLOG GET returns by default.
+const DEFAULT_COUNT: usize = 10;
 
 #[derive(Debug)]
-struct Entry {
+struct SlowlogEntry {
     id: i64,
     at: Duration,
-    slow: Slow,
+    slow: SlowCommand,
     address: String,
     name: String,
 }
 
-/// See the head of this file.
+/// The next id and the entries, newest first.
 #[derive(Debug, Default)]
-pub(super) struct Slowlog(Mutex<(i64, VecDeque<Entry>)>);
+pub(super) struct Slowlog(Mutex<(i64, VecDeque<SlowlogEntry>)>);
 
 impl Slowlog {
-    /// Notes a command, and forgets all but the last `most`.
-    pub(super) fn note(&self, client: &Client, slow: Slow, most: usize) {
+    /// Records a command, and keeps only the newest `max_len` entries.
+    pub(super) fn record(&self, client: &ClientInfo, slow: SlowCommand, max_len: usize) {
         let mut log = self.0.lock();
         let (next, entries) = &mut *log;
-        let entry = Entry {
+        let entry = SlowlogEntry {
             id: *next,
             at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
             slow,
             address: client.address.to_string(),
-            name: client.words.lock().name.clone(),
+            name: client.attributes.lock().name.clone(),
         };
         *next += 1;
         entries.push_front(entry);
-        entries.truncate(most);
+        entries.truncate(max_len);
     }
 
-    /// How many are remembered.
+    /// The number of entries.
     pub(super) fn len(&self) -> usize {
         self.0.lock().1.len()
     }
 
     fn get(&self, count: usize, out: &mut Reply) {
         let log = self.0.lock();
-        let shown: Vec<&Entry> = log.1.iter().take(count).collect();
+        let shown: Vec<&SlowlogEntry> = log.1.iter().take(count).collect();
         out.array(shown.len());
         for entry in shown {
             out.array(6);
             out.integer(entry.id);
             out.integer(entry.at.as_secs() as i64);
-            out.integer(entry.slow.took.as_micros() as i64);
+            out.integer(entry.slow.duration.as_micros() as i64);
             out.array(entry.slow.args.len());
             entry.slow.args.iter().for_each(|arg| out.bulk(arg));
             out.bulk(entry.address.as_bytes());
@@ -80,12 +81,12 @@ pub(super) fn run(server: &Server, what: does::Slowlog, args: &[&[u8]], out: &mu
             log.0.lock().1.clear();
             out.ok();
         }
-        (does::Slowlog::Get, []) => log.get(SHOWN, out),
-        (does::Slowlog::Get, [count]) => match integer(count) {
+        (does::Slowlog::Get, []) => log.get(DEFAULT_COUNT, out),
+        (does::Slowlog::Get, [count]) => match parse_i64(count) {
             Ok(-1) => log.get(usize::MAX, out),
             Ok(count @ 0..) => log.get(usize::try_from(count).unwrap_or(usize::MAX), out),
             _ => out.error("ERR count should be greater than or equal to -1"),
         },
-        (does::Slowlog::Get, _) => out.error(unknown(args, "SLOWLOG")),
+        (does::Slowlog::Get, _) => out.error(subcommand_syntax_error(args, "SLOWLOG")),
     }
 }

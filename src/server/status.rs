@@ -1,92 +1,96 @@
-//! KV.STATUS and INFO's lines a member: who is there, as the asked node sees it.
+//! KV.STATUS, KV.READY and INFO's member lines: the members as this node sees them.
 //!
-//! Every node sees the others with its own ears, so two nodes may tell different things of a third;
-//! that is what the command is for.
+//! Each node has its own failure detector, so two nodes may disagree about a third. Showing that is
+//! the command's purpose.
 
-use crate::membership::fullness::Fullness;
-use crate::membership::heartbeat::Own;
+use crate::membership::fullness::MemberUsage;
+use crate::membership::heartbeat::GossipReport;
 use crate::node::cluster::members::state_name;
 use crate::node::status::MemberStatus;
-use crate::resp::nested::{self, Nested};
+use crate::resp::nested::{self, RespValue};
 use crate::resp::reply::Reply;
 use crate::ring::member::Address;
 
 use super::Server;
-use super::info::reach_name;
+use super::info::reachability_name;
 
-/// KV.STATUS: one map a member, in the order of their ids.
+/// KV.STATUS: one map per member, sorted by id.
 pub(super) fn run(server: &Server, out: &mut Reply) {
     let now = crate::node::now();
     let topology = server.node.cluster.topology();
-    let clients_at = server.node.cluster.clients_at();
-    let (waits_for, given_up) = (server.node.mend.waits_for(), server.node.mend.given_up());
+    let clients_at = server.node.cluster.client_addresses();
+    let (waits_for, declared_dead) =
+        (server.node.repair.unready_reason(), server.node.repair.given_up());
     let rows = server.node.member_statuses().into_iter().filter_map(|status| {
         let member = topology.member(status.node)?;
         let since = |at: crate::base::time::UnixMs| now.0.saturating_sub(at.0);
         let known = || Address { host: member.host.clone(), port: member.client_port };
         let address = clients_at.get(&status.node).cloned().unwrap_or_else(known);
-        let mut row = row(address, &status, status.last_exchange.map(since));
-        if let Nested::Map(fields) = &mut row {
-            // Of others only they know.
+        let mut row = member_map(address, &status, status.last_exchange.map(since));
+        if let RespValue::Map(fields) = &mut row {
+            // A node knows these fields only for itself.
             let why = waits_for.as_ref().filter(|_| status.is_me);
-            let why = why.map_or(Nested::Null, |why| Nested::bulk(one_line(why)));
-            fields.push((Nested::bulk("waits-for"), why));
-            let remembers = server.node.mend.remembered().filter(|_| status.is_me);
-            let remembers = remembers.map_or(Nested::Null, |what| Nested::bulk(what.to_string()));
-            fields.push((Nested::bulk("remembers"), remembers));
-            fields.push((Nested::bulk("given-up"), truth(given_up.contains(&status.node))));
+            let why = why.map_or(RespValue::Null, |why| RespValue::bulk(one_line(why)));
+            fields.push((RespValue::bulk("waits-for"), why));
+            let remembers = server.node.repair.tombstone_backlog().filter(|_| status.is_me);
+            let remembers =
+                remembers.map_or(RespValue::Null, |what| RespValue::bulk(what.to_string()));
+            fields.push((RespValue::bulk("remembers"), remembers));
+            fields.push((RespValue::bulk("given-up"), flag(declared_dead.contains(&status.node))));
         }
         Some(row)
     });
-    nested::encode(&Nested::array(rows), out);
+    nested::encode(&RespValue::array(rows), out);
 }
 
-/// KV.READY: whether clients should be sent here. Whoever has not given the password is not told why
+/// KV.READY: whether clients should be sent here. Only an authenticated client gets the reason why
 /// not.
-pub(super) fn ready(server: &Server, admitted: bool, out: &mut Reply) {
-    match server.node.mend.waits_for() {
+pub(super) fn ready(server: &Server, is_authenticated: bool, out: &mut Reply) {
+    match server.node.repair.unready_reason() {
         _ if server.node.engine.is_loading() => {
             out.error("LOADING Redis is loading the dataset in memory")
         }
         None => out.simple("READY"),
-        Some(why) if admitted => out.error(format!("NOTREADY this node {}", one_line(&why))),
-        Some(_) => out.error("NOTREADY authenticate to be told why"),
+        Some(why) if is_authenticated => {
+            out.error(format!("NOTREADY this node {}", one_line(&why)))
+        }
+        Some(_) => out.error("NOTREADY authenticate to see the reason"),
     }
 }
 
-/// A line end would end the reply, or begin a field of its own.
+/// Replaces line breaks, which would end the reply or start a new field.
 pub(super) fn one_line(text: &str) -> String {
     text.replace(['\r', '\n'], " ")
 }
 
-fn integer(number: impl TryInto<i64>) -> Nested {
-    Nested::Integer(number.try_into().unwrap_or(i64::MAX))
+fn integer(number: impl TryInto<i64>) -> RespValue {
+    RespValue::Integer(number.try_into().unwrap_or(i64::MAX))
 }
 
-fn or_null<T: TryInto<i64>>(number: Option<T>) -> Nested {
-    number.map_or(Nested::Null, integer)
+fn or_null<T: TryInto<i64>>(number: Option<T>) -> RespValue {
+    number.map_or(RespValue::Null, integer)
 }
 
-fn truth(truth: bool) -> Nested {
-    Nested::Integer(i64::from(truth))
+fn flag(truth: bool) -> RespValue {
+    RespValue::Integer(i64::from(truth))
 }
 
-fn row(address: Address, status: &MemberStatus, exchanged_ms: Option<u64>) -> Nested {
-    let own = status.own.as_ref();
-    let of = |field: fn(&Own) -> u64| or_null(own.map(field));
-    let fullness = own.and_then(|own| own.fullness.as_ref());
-    let full = |field: fn(&Fullness) -> u64| or_null(fullness.map(field));
-    let suspected_by = status.suspected_by.iter().map(|node| Nested::bulk(node.to_string()));
+fn member_map(address: Address, status: &MemberStatus, exchanged_ms: Option<u64>) -> RespValue {
+    let own = status.report.as_ref();
+    let of = |field: fn(&GossipReport) -> u64| or_null(own.map(field));
+    let usage = own.and_then(|own| own.fullness.as_ref());
+    let full = |field: fn(&MemberUsage) -> u64| or_null(usage.map(field));
+    let suspected_by = status.suspected_by.iter().map(|node| RespValue::bulk(node.to_string()));
     let rows = [
-        ("node", Nested::bulk(status.node.to_string())),
-        ("host", Nested::bulk(address.host)),
-        ("port", Nested::Integer(i64::from(address.port))),
-        ("me", truth(status.is_me)),
-        ("state", Nested::bulk(reach_name(status.reach))),
-        ("gossip", Nested::bulk(state_name(status.state))),
-        ("phi", Nested::bulk(format!("{:.2}", status.phi))),
+        ("node", RespValue::bulk(status.node.to_string())),
+        ("host", RespValue::bulk(address.host)),
+        ("port", RespValue::Integer(i64::from(address.port))),
+        ("me", flag(status.is_me)),
+        ("state", RespValue::bulk(reachability_name(status.reachability))),
+        ("gossip", RespValue::bulk(state_name(status.state))),
+        ("phi", RespValue::bulk(format!("{:.2}", status.phi))),
         ("silence-ms", integer(status.silence_ms)),
-        ("counting", own.map_or(Nested::Null, |own| truth(own.counting))),
+        ("counting", own.map_or(RespValue::Null, |own| flag(own.counting))),
         ("processor-percent", of(|own| own.processor_percent.into())),
         ("commands-per-second", of(|own| own.commands_per_s.into())),
         ("lag-changes", integer(status.lag_changes)),
@@ -94,23 +98,23 @@ fn row(address: Address, status: &MemberStatus, exchanged_ms: Option<u64>) -> Ne
         ("hints", integer(status.hints)),
         ("recovering-vnodes", of(|own| own.recovering.into())),
         ("last-exchange-ms", or_null(exchanged_ms)),
-        ("clock-ms", or_null(status.clock_ms)),
-        ("clock-off", truth(status.clock_off)),
-        ("heard-elsewhere-ms", or_null(status.elsewhere_ms)),
-        ("suspected-by", Nested::array(suspected_by)),
+        ("clock-ms", or_null(status.clock_offset_ms)),
+        ("clock-off", flag(status.is_clock_skewed)),
+        ("heard-elsewhere-ms", or_null(status.seen_by_others_ms)),
+        ("suspected-by", RespValue::array(suspected_by)),
         ("epoch", of(|own| own.epoch)),
-        ("memory-used", full(|fullness| fullness.memory.used)),
-        ("memory-limit", full(|fullness| fullness.memory.limit)),
-        ("disk-used", full(|fullness| fullness.disk.used)),
-        ("disk-limit", full(|fullness| fullness.disk.limit)),
+        ("memory-used", full(|usage| usage.memory.used)),
+        ("memory-limit", full(|usage| usage.memory.limit)),
+        ("disk-used", full(|usage| usage.disk.used)),
+        ("disk-limit", full(|usage| usage.disk.limit)),
     ];
-    Nested::Map(rows.map(|(name, value)| (Nested::bulk(name), value)).into())
+    RespValue::Map(rows.map(|(name, value)| (RespValue::bulk(name), value)).into())
 }
 
-/// INFO's line of one member: its name and its fields.
-pub(super) fn line(status: &MemberStatus) -> (String, String) {
-    let own = status.own.unwrap_or_default();
-    let Fullness { memory, disk } = own.fullness.unwrap_or_default();
+/// A member's line in INFO: its name and its fields.
+pub(super) fn info_line(status: &MemberStatus) -> (String, String) {
+    let own = status.report.unwrap_or_default();
+    let MemberUsage { memory, disk } = own.fullness.unwrap_or_default();
     let exchanged_s = status.last_exchange.map_or(-1, |at| {
         i64::try_from(crate::node::now().0.saturating_sub(at.0) / 1_000).unwrap_or(i64::MAX)
     });
@@ -118,7 +122,7 @@ pub(super) fn line(status: &MemberStatus) -> (String, String) {
         "state={},gossip={},phi={:.2},processor_percent={},commands_per_s={},lag={},lag_ms={},\
          hints_for={},recovering_vnodes={},last_exchange_s={exchanged_s},clock_ms={},\
          memory_used={},memory_limit={},disk_used={},disk_limit={}",
-        reach_name(status.reach),
+        reachability_name(status.reachability),
         state_name(status.state),
         status.phi,
         own.processor_percent,
@@ -127,7 +131,7 @@ pub(super) fn line(status: &MemberStatus) -> (String, String) {
         status.lag_ms,
         status.hints,
         own.recovering,
-        status.clock_ms.unwrap_or(0),
+        status.clock_offset_ms.unwrap_or(0),
         memory.used,
         memory.limit,
         disk.used,

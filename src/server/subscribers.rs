@@ -1,6 +1,6 @@
-//! SUBSCRIBE and its kin, PUBLISH, PUBSUB: what a connection listens to, and says to those who do.
+//! Pub/sub commands: SUBSCRIBE and its variants, PUBLISH and PUBSUB.
 //!
-//! What it hears comes by [`crate::node::task::replies`], at any time.
+//! Messages reach a subscriber at any time, through [`crate::node::task::replies`].
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -8,10 +8,10 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use crate::base::limits::CHANNEL_SIZE_MAX;
-use crate::command::row::does::{Connection, Own, Pubsub};
-use crate::command::row::number::is;
-use crate::command::row::spec::{Run, Spec};
-use crate::node::task::posts::Kind;
+use crate::command::row::does::{Connection, Pubsub, SessionCommand};
+use crate::command::row::number::is_keyword;
+use crate::command::row::spec::{ExecKind, Spec};
+use crate::node::task::posts::ChannelKind;
 use crate::resp::reply::{Protocol, Reply};
 
 use super::Server;
@@ -19,40 +19,42 @@ use super::session::Session;
 
 const LONG_NAME: &str = "ERR the name of a channel is longer than 64 KiB, nothing was done";
 
-/// What a connection listens to.
+/// A connection's subscriptions.
 #[derive(Debug, Default)]
-pub(super) struct Listening {
+pub(super) struct Subscriptions {
     channels: BTreeSet<Bytes>,
     patterns: BTreeSet<Bytes>,
     shards: BTreeSet<Bytes>,
-    /// The last change that other nodes may not know of.
-    pub(super) untold: Option<u64>,
+    /// The last subscription change that other nodes may not have applied yet.
+    pub(super) unconfirmed_change: Option<u64>,
 }
 
-impl Listening {
-    fn names(&mut self, kind: Kind) -> &mut BTreeSet<Bytes> {
+impl Subscriptions {
+    fn names(&mut self, kind: ChannelKind) -> &mut BTreeSet<Bytes> {
         match kind {
-            Kind::Channel => &mut self.channels,
-            Kind::Pattern => &mut self.patterns,
-            Kind::Shard => &mut self.shards,
+            ChannelKind::Channel => &mut self.channels,
+            ChannelKind::Pattern => &mut self.patterns,
+            ChannelKind::Shard => &mut self.shards,
         }
     }
 
-    /// Whether it listens to anything.
+    /// Whether there is any subscription.
     pub(super) fn is_any(&self) -> bool {
         !(self.channels.is_empty() && self.patterns.is_empty() && self.shards.is_empty())
     }
 
-    /// What the client is told: channels of SSUBSCRIBE are counted by themselves.
-    fn count(&self, kind: Kind) -> usize {
+    /// The count reported to the client. Shard channels are counted separately.
+    fn count(&self, kind: ChannelKind) -> usize {
         match kind {
-            Kind::Channel | Kind::Pattern => self.channels.len() + self.patterns.len(),
-            Kind::Shard => self.shards.len(),
+            ChannelKind::Channel | ChannelKind::Pattern => {
+                self.channels.len() + self.patterns.len()
+            }
+            ChannelKind::Shard => self.shards.len(),
         }
     }
 }
 
-/// Runs one of this file's commands.
+/// Runs one of this module's commands.
 pub(super) fn run(
     server: &Server,
     session: &mut Session,
@@ -66,62 +68,69 @@ pub(super) fn run(
         return out.error(LONG_NAME);
     }
     match what {
-        Pubsub::Subscribe => session.subscribe(server, Kind::Channel, &args[1..], out),
-        Pubsub::PSubscribe => session.subscribe(server, Kind::Pattern, &args[1..], out),
-        Pubsub::SSubscribe => session.subscribe(server, Kind::Shard, &args[1..], out),
-        Pubsub::Unsubscribe => session.unsubscribe(server, Kind::Channel, &args[1..], out),
-        Pubsub::PUnsubscribe => session.unsubscribe(server, Kind::Pattern, &args[1..], out),
-        Pubsub::SUnsubscribe => session.unsubscribe(server, Kind::Shard, &args[1..], out),
-        Pubsub::Publish => session.publish(server, Kind::Channel, args, out),
-        Pubsub::SPublish => session.publish(server, Kind::Shard, args, out),
-        _ => server.node.channels.answer(what, args, out),
+        Pubsub::Subscribe => session.subscribe(server, ChannelKind::Channel, &args[1..], out),
+        Pubsub::PSubscribe => session.subscribe(server, ChannelKind::Pattern, &args[1..], out),
+        Pubsub::SSubscribe => session.subscribe(server, ChannelKind::Shard, &args[1..], out),
+        Pubsub::Unsubscribe => session.unsubscribe(server, ChannelKind::Channel, &args[1..], out),
+        Pubsub::PUnsubscribe => session.unsubscribe(server, ChannelKind::Pattern, &args[1..], out),
+        Pubsub::SUnsubscribe => session.unsubscribe(server, ChannelKind::Shard, &args[1..], out),
+        Pubsub::Publish => session.publish(server, ChannelKind::Channel, args, out),
+        Pubsub::SPublish => session.publish(server, ChannelKind::Shard, args, out),
+        _ => server.node.pubsub.introspect(what, args, out),
     }
 }
 
-/// The words that a client is told of a change in.
-const fn words(kind: Kind) -> [&'static [u8]; 2] {
+/// The names of the subscribe and unsubscribe confirmations.
+const fn confirmation_names(kind: ChannelKind) -> [&'static [u8]; 2] {
     match kind {
-        Kind::Channel => [b"subscribe", b"unsubscribe"],
-        Kind::Pattern => [b"psubscribe", b"punsubscribe"],
-        Kind::Shard => [b"ssubscribe", b"sunsubscribe"],
+        ChannelKind::Channel => [b"subscribe", b"unsubscribe"],
+        ChannelKind::Pattern => [b"psubscribe", b"punsubscribe"],
+        ChannelKind::Shard => [b"ssubscribe", b"sunsubscribe"],
     }
 }
 
 impl Session {
-    /// Whether the client may only change what it listens to: in RESP2 it could not tell replies from
+    /// Whether the client is in RESP2 subscriber mode, where it could not tell other replies from
     /// messages.
-    pub(super) fn only_listens(&self) -> bool {
-        self.hears && self.protocol == Protocol::Resp2 && self.listening.is_any()
+    pub(super) fn is_subscriber_mode(&self) -> bool {
+        self.accepts_pushes && self.protocol == Protocol::Resp2 && self.subscriptions.is_any()
     }
 
-    fn subscribe(&mut self, server: &Server, kind: Kind, names: &[&[u8]], out: &mut Reply) {
-        let known = self.listening.names(kind);
+    fn subscribe(&mut self, server: &Server, kind: ChannelKind, names: &[&[u8]], out: &mut Reply) {
+        let known = self.subscriptions.names(kind);
         let is_new = |name: &&&[u8]| !known.contains(**name);
         let mut new: BTreeSet<Bytes> =
             names.iter().filter(is_new).map(|name| Bytes::copy_from_slice(name)).collect();
-        self.begin_to_hear();
+        self.enable_pushes();
         if !new.is_empty() {
-            match server.node.channels.join(&self.replies, kind, &new) {
-                Ok(change) => self.listening.untold = Some(change),
+            match server.node.pubsub.subscribe(&self.replies, kind, &new) {
+                Ok(change) => self.subscriptions.unconfirmed_change = Some(change),
                 Err(why) => return out.error(why),
             }
         }
         for &name in names {
-            self.listening.names(kind).extend(new.take(name));
-            self.tell(kind, 0, Some(name), out);
+            self.subscriptions.names(kind).extend(new.take(name));
+            self.write_confirmation(kind, 0, Some(name), out);
         }
-        self.show_listening();
+        self.update_subscription_counts();
     }
 
-    fn unsubscribe(&mut self, server: &Server, kind: Kind, names: &[&[u8]], out: &mut Reply) {
-        let known = self.listening.names(kind);
+    fn unsubscribe(
+        &mut self,
+        server: &Server,
+        kind: ChannelKind,
+        names: &[&[u8]],
+        out: &mut Reply,
+    ) {
+        let known = self.subscriptions.names(kind);
         let left: BTreeSet<Bytes> = match names {
             [] => known.clone(),
             _ => names.iter().filter_map(|name| known.get(*name).cloned()).collect(),
         };
         if !left.is_empty() {
-            self.listening.untold = Some(server.node.channels.leave(&self.replies, kind, &left));
-            // What came before is heard before.
+            self.subscriptions.unconfirmed_change =
+                Some(server.node.pubsub.unsubscribe(&self.replies, kind, &left));
+            // Deliver earlier messages before the confirmation.
             self.replies.take_pushes(&mut out.bytes);
         }
         let named: Vec<&[u8]> = match names {
@@ -129,79 +138,85 @@ impl Session {
             _ => names.to_vec(),
         };
         for name in &named {
-            self.listening.names(kind).remove(*name);
-            self.tell(kind, 1, Some(name), out);
+            self.subscriptions.names(kind).remove(*name);
+            self.write_confirmation(kind, 1, Some(name), out);
         }
         if named.is_empty() {
-            self.tell(kind, 1, None, out);
+            self.write_confirmation(kind, 1, None, out);
         }
-        self.show_listening();
+        self.update_subscription_counts();
     }
 
-    /// Tells the client of a change in what it listens to; `which` of the two words.
-    fn tell(&self, kind: Kind, which: usize, name: Option<&[u8]>, out: &mut Reply) {
+    /// Writes a confirmation: `which` is 0 for subscribe and 1 for unsubscribe.
+    fn write_confirmation(
+        &self,
+        kind: ChannelKind,
+        which: usize,
+        name: Option<&[u8]>,
+        out: &mut Reply,
+    ) {
         out.push(3);
-        out.bulk(words(kind)[which]);
+        out.bulk(confirmation_names(kind)[which]);
         match name {
             Some(name) => out.bulk(name),
             None => out.null(),
         }
-        out.integer(self.listening.count(kind) as i64);
+        out.integer(self.subscriptions.count(kind) as i64);
     }
 
-    /// From now on it may be pushed something at any time.
-    pub(super) fn begin_to_hear(&mut self) {
-        self.hears = true;
-        self.replies.speak(self.protocol);
+    /// Lets the connection receive pushes from now on.
+    pub(super) fn enable_pushes(&mut self) {
+        self.accepts_pushes = true;
+        self.replies.set_protocol(self.protocol);
     }
 
-    /// Listens to nothing any more, and says nothing of it.
-    pub(super) fn stop_listening(&mut self, server: &Server) {
-        for kind in [Kind::Channel, Kind::Pattern, Kind::Shard] {
-            let names = std::mem::take(self.listening.names(kind));
+    /// Removes all subscriptions, without confirmations.
+    pub(super) fn unsubscribe_all(&mut self, server: &Server) {
+        for kind in [ChannelKind::Channel, ChannelKind::Pattern, ChannelKind::Shard] {
+            let names = std::mem::take(self.subscriptions.names(kind));
             if !names.is_empty() {
-                server.node.channels.leave(&self.replies, kind, &names);
+                server.node.pubsub.unsubscribe(&self.replies, kind, &names);
             }
         }
-        self.show_listening();
+        self.update_subscription_counts();
     }
 
-    /// Shows others how much it listens to.
-    fn show_listening(&self) {
-        let Listening { channels, patterns, shards, .. } = &self.listening;
+    /// Publishes the subscription counts for CLIENT LIST.
+    fn update_subscription_counts(&self) {
+        let Subscriptions { channels, patterns, shards, .. } = &self.subscriptions;
         let counts = [channels.len(), patterns.len(), shards.len()];
-        for (shown, count) in self.client.listening.iter().zip(counts) {
-            shown.store(count as u32, Ordering::Relaxed);
+        for (counter, count) in self.client.subscriptions.iter().zip(counts) {
+            counter.store(count as u32, Ordering::Relaxed);
         }
     }
 
-    fn publish(&mut self, server: &Server, kind: Kind, args: &[&[u8]], out: &mut Reply) {
+    fn publish(&mut self, server: &Server, kind: ChannelKind, args: &[&[u8]], out: &mut Reply) {
         if args[1].len() > CHANNEL_SIZE_MAX {
             return out.error(LONG_NAME);
         }
-        let heard = server.node.channels.publish(&mut self.batch, kind, args[1], args[2]);
-        self.speaks_afar |= heard.is_afar;
-        out.integer(heard.count as i64);
+        let delivery = server.node.pubsub.publish(&mut self.batch, kind, args[1], args[2]);
+        self.publishes_remotely |= delivery.has_remote;
+        out.integer(delivery.count as i64);
     }
 }
 
 /// Whether a request publishes.
-pub(super) fn speaks(args: &[&[u8]]) -> bool {
-    is(args[0], "publish") || is(args[0], "spublish")
+pub(super) fn is_publish(args: &[&[u8]]) -> bool {
+    is_keyword(args[0], "publish") || is_keyword(args[0], "spublish")
 }
 
-/// Whether what answers this is a push, which comes even if no replies are wanted.
-pub(super) fn is_pushed(spec: &Spec) -> bool {
+/// Whether the command's reply is a push, which is sent even if replies are suppressed.
+pub(super) fn has_push_reply(spec: &Spec) -> bool {
     use Pubsub::{PSubscribe, PUnsubscribe, SSubscribe, SUnsubscribe, Subscribe, Unsubscribe};
-    let Run::Session(Own::Pubsub(what)) = spec.run else { return false };
+    let ExecKind::Session(SessionCommand::Pubsub(what)) = spec.run else { return false };
     matches!(what, Subscribe | PSubscribe | SSubscribe | Unsubscribe | PUnsubscribe | SUnsubscribe)
 }
 
-/// Whether a client may send this though it only listens.
-pub(super) fn fits_listeners(spec: &Spec) -> bool {
+/// Whether the command is allowed in subscriber mode.
+pub(super) fn is_allowed_for_subscriber(spec: &Spec) -> bool {
     match spec.run {
-        Run::Session(Own::Pubsub(_)) => is_pushed(spec),
-        Run::Session(Own::Connection(what)) => {
+        ExecKind::Session(SessionCommand::Pubsub(_)) => has_push_reply(spec),
+        ExecKind::Session(SessionCommand::Connection(what)) => {
             matches!(what, Connection::Ping | Connection::Quit | Connection::Reset)
         }
         _ => false,

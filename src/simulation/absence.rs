@@ -1,192 +1,210 @@
-//! What a node lacks and who is away that may have it, after `node/mend/absence.rs`; and logs that take
-//! nothing for a while, after `node/mend/damage.rs`.
+//! Simulated recovery with absent peers, mirroring `node/mend/absence.rs`, and temporarily
+//! unwritable WALs, mirroring `node/mend/damage.rs`.
 
-use crate::anti_entropy::debts::{Debts, Effect, Past};
-use crate::anti_entropy::recovery::{Lost, Recovery};
+use crate::anti_entropy::debts::{Effect, PendingSync, StartupState};
+use crate::anti_entropy::recovery::{LossExtent, Recovery};
 use crate::base::id::VnodeId;
-use crate::base::time::Moment;
-use crate::coordinator::route::Reach;
-use crate::membership::lives::Lives;
+use crate::base::time::MonotonicMs;
+use crate::coordinator::route::Reachability;
+use crate::membership::lives::IncarnationTable;
 
-use super::coordinate::{id_of, place_of};
-use super::disk::Life;
-use super::facts::Writes;
+use super::coordinate::{id_of, index_of};
+use super::disk::StateFile;
+use super::facts::WriteSet;
 use super::frame::Frame;
 use super::mutants::Mutant;
 use super::plan::KEYS;
-use super::world::{Due, World, place};
+use super::world::{Simulation, Timer, node_name};
 
-/// How long those who are away are waited for in an `eventual` cluster.
-pub(super) const ABSENT_MS: u64 = 400;
+/// How long absent peers are awaited in an `eventual` cluster.
+pub(super) const ABSENCE_TIMEOUT_MS: u64 = 400;
 
-impl World {
-    /// A process begins; `away`: not the first of its node.
-    pub(super) fn begin_debts(&mut self, at: usize, away: bool) {
-        let patient = self.plan.quorum.strict() || self.is(Mutant::AbsentAwaited);
+impl Simulation {
+    /// A process starts; `is_restart`: its node has run before.
+    pub(super) fn init_pending_sync(&mut self, at: usize, is_restart: bool) {
+        let waits_forever = self.plan.quorum.is_strict() || self.is_mutant(Mutant::AbsentAwaited);
         let node = &self.nodes[at];
-        let Life { apart, given_up, .. } = node.life().clone();
-        let unmet = node.is_unmet() && !self.is(Mutant::UnmetCounts);
-        let recovery = Recovery::new((!patient).then_some(ABSENT_MS), apart);
+        let StateFile { absent_at_sync, abandoned, .. } = node.state_file().clone();
+        let has_met_no_peer =
+            node.has_met_no_peer() && !self.is_mutant(Mutant::EligibleBeforeMeeting);
+        let recovery =
+            Recovery::new((!waits_forever).then_some(ABSENCE_TIMEOUT_MS), absent_at_sync);
         let others =
             |nodes: &[usize]| nodes.iter().copied().filter(|&peer| peer != at).map(id_of).collect();
-        let vnodes = (0..).map(VnodeId).zip(&self.chart.replicas);
+        let vnodes = (0..).map(VnodeId).zip(&self.placement.replicas);
         let held = vnodes.filter(|(_, all)| all.contains(&at)).map(|(v, all)| (v, others(all)));
         let peers = (0..self.plan.nodes).filter(|&peer| peer != at).map(id_of);
-        let debts = Debts::new(peers, held.collect(), self.plan.quorum.quorums(), recovery);
-        self.nodes[at].debts = debts;
-        let (past, now) = (Past { away, unmet, given_up }, Moment(self.now));
-        self.tell_debts(at, |debts, out| debts.on_start(&past, now, out));
-        self.due(at, ABSENT_MS, Due::Absent);
+        let sync =
+            PendingSync::new(peers, held.collect(), self.plan.quorum.recovery_quorums(), recovery);
+        self.nodes[at].pending_sync = sync;
+        let (startup, now) =
+            (StartupState { is_restart, has_met_no_peer, abandoned }, MonotonicMs(self.now));
+        self.update_pending_sync(at, |sync, out| sync.on_start(&startup, now, out));
+        self.set_timer(at, ABSENCE_TIMEOUT_MS, Timer::AbsenceTimeout);
     }
 
-    /// Tells the machine of something, and does what follows.
-    pub(super) fn tell_debts(
+    /// Feeds an event to the node's `PendingSync` and applies the effects.
+    pub(super) fn update_pending_sync(
         &mut self,
         at: usize,
-        tell: impl FnOnce(&mut Debts, &mut Vec<Effect>),
+        event: impl FnOnce(&mut PendingSync, &mut Vec<Effect>),
     ) {
-        let debts = &mut self.nodes[at].debts;
-        let (was_whole, mut effects) = (debts.recovery().is_whole(), Vec::new());
-        tell(debts, &mut effects);
-        if debts.recovery().is_whole() && !was_whole {
-            self.sync_soon(at);
+        let sync = &mut self.nodes[at].pending_sync;
+        let (was_complete, mut effects) = (sync.recovery().is_complete(), Vec::new());
+        event(sync, &mut effects);
+        if sync.recovery().is_complete() && !was_complete {
+            self.schedule_wal_sync(at);
         }
         for effect in effects {
             match effect {
-                Effect::Compare(peer) => self.exchange_next(at, place_of(peer)),
-                Effect::Settled { peer, after } => {
-                    self.send(at, place_of(peer), Frame::Settled { after });
+                Effect::StartExchange(peer) => self.exchange_next(at, index_of(peer)),
+                Effect::GapRepaired { peer, after } => {
+                    self.send(at, index_of(peer), Frame::GapRepaired { after });
                 }
-                Effect::Counts => {
-                    let debts = &self.nodes[at].debts;
-                    let excused = debts.counts() && !debts.recovery().lacking().is_empty();
-                    self.ledger.happened.excused += u64::from(excused);
-                    self.steer_own(at);
-                    self.tell_status(at);
+                Effect::EligibilityChanged => {
+                    let sync = &self.nodes[at].pending_sync;
+                    let excused =
+                        sync.is_quorum_eligible() && !sync.recovery().skipped_peers().is_empty();
+                    self.history.counts.eligible_without_absent += u64::from(excused);
+                    self.update_local_state(at);
+                    self.broadcast_status(at);
                 }
             }
         }
-        self.hear_compared(at);
+        self.poll_failovers(at);
     }
 
-    /// Something of what `at` held may be lost.
-    pub(super) fn begin_recovery(&mut self, at: usize, lost: Option<Lost>) {
+    /// Starts recovery if `at` may have lost data.
+    pub(super) fn begin_recovery(&mut self, at: usize, lost: Option<LossExtent>) {
         if let Some(lost) = lost {
             for peer in (0..self.plan.nodes).filter(|&peer| peer != at) {
                 let sent = &mut self.nodes[peer].peers[at];
-                sent.compared = sent.compared.max(sent.stream.appended());
+                sent.exchange_upto = sent.exchange_upto.max(sent.stream.appended());
             }
-            let again = !self.nodes[at].debts.recovery().is_whole();
-            let goes_on = again && self.is(Mutant::RecoveryGoesOn);
-            if !goes_on && !self.is(Mutant::RecoveringCounts) {
-                self.tell_debts(at, |debts, out| debts.on_lost(|_| Some(lost), out));
+            let again = !self.nodes[at].pending_sync.recovery().is_complete();
+            let continues = again && self.is_mutant(Mutant::RecoveryNotRestarted);
+            if !continues && !self.is_mutant(Mutant::EligibleWhileRecovering) {
+                self.update_pending_sync(at, |sync, out| sync.on_data_loss(|_| Some(lost), out));
             }
-            self.check_asks_anew(at);
+            self.check_recovery_restarted(at);
         }
-        self.steer_own(at);
+        self.update_local_state(at);
     }
 
-    /// Time has passed since somebody left.
-    pub(super) fn look_who_is_absent(&mut self, at: usize) {
-        let now = Moment(self.now);
-        self.tell_debts(at, |debts, out| debts.on_tick(now, out));
+    /// The absence timeout of a peer may have expired.
+    pub(super) fn check_absent_peers(&mut self, at: usize) {
+        let now = MonotonicMs(self.now);
+        self.update_pending_sync(at, |sync, out| sync.on_tick(now, out));
     }
 
-    /// The log was synced: who has no link to this node cannot hold alone what it loses from now on.
-    pub(super) fn note_apart(&mut self, at: usize) {
+    /// The WAL was synced: a peer that is down cannot be the only other copy of what this node
+    /// loses from now on.
+    pub(super) fn record_absent_at_sync(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         let gone = |peer: &usize| {
-            *peer != at && node.peers[*peer].link.is_none() && node.reach(*peer) == Reach::Down
+            *peer != at
+                && node.peers[*peer].link.is_none()
+                && node.reachability(*peer) == Reachability::Down
         };
         let gone: Vec<usize> = (0..node.peers.len()).filter(gone).collect();
-        if let Some(life) = node.disk.life.as_mut().filter(|life| life.whole && !node.ignoring) {
-            life.apart.extend(gone.into_iter().map(id_of));
+        if let Some(state) =
+            node.disk.state_file.as_mut().filter(|state| state.is_complete && !node.wal_unwritable)
+        {
+            state.absent_at_sync.extend(gone.into_iter().map(id_of));
         }
     }
 
-    /// `peer` speaks: it is here, whoever gave it up. Who has lived again since `at` met it, by what the
-    /// peer has `heard`, is not apart.
-    pub(super) fn hear_absent(&mut self, at: usize, peer: usize, heard: &Lives) {
-        let for_good = self.is(Mutant::ApartForGood);
-        if let Some(life) = self.nodes[at].disk.life.as_mut().filter(|_| !for_good) {
-            life.apart.remove(&id_of(peer));
-            life.given_up.remove(&id_of(peer));
+    /// `peer` sent a message, so it is present even if it was given up. Nodes that have restarted
+    /// since `at` met them, according to the peer's table `incarnations`, no longer count as absent
+    /// either.
+    pub(super) fn on_peer_present(
+        &mut self,
+        at: usize,
+        peer: usize,
+        incarnations: &IncarnationTable,
+    ) {
+        let for_good = self.is_mutant(Mutant::AbsentForever);
+        if let Some(state) = self.nodes[at].disk.state_file.as_mut().filter(|_| !for_good) {
+            state.absent_at_sync.remove(&id_of(peer));
+            state.abandoned.remove(&id_of(peer));
         }
         let node = &mut self.nodes[at];
-        for gone in node.disk.met.outlived(heard) {
-            node.debts.on_back(gone);
-            if let Some(life) = &mut node.disk.life {
-                life.apart.remove(&gone);
+        for gone in node.disk.incarnations.restarted_in(incarnations) {
+            node.pending_sync.on_peer_returned(gone);
+            if let Some(state) = &mut node.disk.state_file {
+                state.absent_at_sync.remove(&gone);
             }
         }
     }
 
-    /// An operator gives up `gone`, where vnodes wait for it.
-    pub(super) fn give_up(&mut self, gone: usize) {
+    /// An operator gives up `gone` on every node whose vnodes wait for it.
+    pub(super) fn abandon(&mut self, gone: usize) {
         for at in (0..self.plan.nodes).filter(|&at| at != gone) {
             let node = &self.nodes[at];
-            let recovery = node.debts.recovery();
-            let late = recovery.late_in_ms(id_of(gone), Moment(u64::MAX)) == Some(0);
-            if !node.alive || !late || !recovery.awaited().contains(&id_of(gone)) {
+            let recovery = node.pending_sync.recovery();
+            let late = recovery.timeout_in_ms(id_of(gone), MonotonicMs(u64::MAX)) == Some(0);
+            if !node.alive || !late || !recovery.awaited_peers().contains(&id_of(gone)) {
                 continue;
             }
-            self.note(|_| format!("{} gives {} up", place(at), place(gone)));
-            self.ledger.happened.given_up += 1;
-            if let Some(life) = &mut self.nodes[at].disk.life {
-                life.given_up.insert(id_of(gone));
+            self.trace(|_| format!("{} abandons {}", node_name(at), node_name(gone)));
+            self.history.counts.abandoned += 1;
+            if let Some(state) = &mut self.nodes[at].disk.state_file {
+                state.abandoned.insert(id_of(gone));
             }
-            self.tell_debts(at, |debts, out| debts.on_never(id_of(gone), out));
+            self.update_pending_sync(at, |sync, out| sync.on_abandoned(id_of(gone), out));
         }
     }
 
-    /// Nobody is kept waiting for ever: whoever has been up for long and is linked to the others that
-    /// are there counts, although `gone` does not return.
+    /// Checks liveness: every node that has been up for long and is connected to the other live
+    /// nodes is quorum-eligible, although `gone` does not return.
     pub(super) fn check_served(&mut self, gone: usize) {
         for at in (0..self.plan.nodes).filter(|&at| at != gone) {
             let node = &self.nodes[at];
-            let awaited = node.debts.recovery().awaited();
-            let counts = !node.alive || node.reach(at).counts();
-            self.ledger.expect(counts, || {
-                let awaited: Vec<_> = awaited.iter().map(|&node| place(place_of(node))).collect();
-                format!("{} does not count, for it waits for {awaited:?}", place(at))
+            let awaited = node.pending_sync.recovery().awaited_peers();
+            let is_eligible = !node.alive || node.reachability(at).is_quorum_eligible();
+            self.history.expect(is_eligible, || {
+                let awaited: Vec<_> =
+                    awaited.iter().map(|&node| node_name(index_of(node))).collect();
+                format!("{} is not eligible: it waits for {awaited:?}", node_name(at))
             });
         }
     }
 
-    // ---- logs that take nothing ---------------------------------------------------------------
+    // ---- unwritable WALs ----------------------------------------------------------------------
 
-    /// Remembers what was acknowledged without `at` meanwhile: its peers must bring it before it counts.
-    fn note_missed(&mut self, at: usize) {
+    /// Records the writes that were acknowledged without `at`. Its peers must deliver them before
+    /// it is eligible.
+    fn record_missed(&mut self, at: usize) {
         for key in 0..KEYS {
-            if self.is_replica(self.chart.keys[key].1, at) {
-                let writes = self.ledger.histories[key].writes.iter().enumerate();
+            if self.is_replica(self.placement.keys[key].1, at) {
+                let writes = self.history.histories[key].writes.iter().enumerate();
                 let acknowledged = writes.filter(|(_, write)| write.promised && write.on_replicas);
-                let all = acknowledged.fold(0, |all: Writes, (number, _)| all | 1 << number);
+                let all = acknowledged.fold(0, |all: WriteSet, (number, _)| all | 1 << number);
                 self.nodes[at].missed[key] |= all & !self.nodes[at].facts[key].seen;
             }
         }
     }
 
-    /// The log takes nothing from now on, or takes writes again.
-    pub(super) fn refuse_changes(&mut self, at: usize, refuses: bool) {
-        if !self.nodes[at].alive || self.nodes[at].ignoring == refuses {
+    /// Makes the WAL reject writes, or accept them again.
+    pub(super) fn set_wal_unwritable(&mut self, at: usize, is_unwritable: bool) {
+        if !self.nodes[at].alive || self.nodes[at].wal_unwritable == is_unwritable {
             return;
         }
-        self.note(|_| format!("{}'s log refuses changes: {refuses}", place(at)));
-        if !refuses {
-            self.note_missed(at);
-            self.begin_recovery(at, Some(Lost::Tail));
+        self.trace(|_| format!("{}'s WAL is unwritable: {is_unwritable}", node_name(at)));
+        if !is_unwritable {
+            self.record_missed(at);
+            self.begin_recovery(at, Some(LossExtent::Tail));
         }
-        self.nodes[at].ignoring = refuses;
-        self.tell_debts(at, |debts, out| debts.on_log(!refuses, out));
-        self.steer_own(at);
-        if !refuses {
-            return self.tell_status(at);
+        self.nodes[at].wal_unwritable = is_unwritable;
+        self.update_pending_sync(at, |sync, out| sync.on_wal_writable(!is_unwritable, out));
+        self.update_local_state(at);
+        if !is_unwritable {
+            return self.broadcast_status(at);
         }
-        self.ledger.happened.refusals += 1;
+        self.history.counts.wal_failures += 1;
         for peer in (0..self.plan.nodes).filter(|&peer| peer != at) {
             let known = &mut self.nodes[at].peers[peer];
-            known.stream.break_off();
+            known.stream.force_gap();
             if let Some(link) = known.link {
                 self.lose_link(at, peer, link);
             }

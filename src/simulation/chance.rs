@@ -1,12 +1,12 @@
-//! Chance from a seed: the only one a world has.
+//! The seeded random number generator, a run's only source of randomness.
 
-/// A generator (splitmix64): every number of a world comes from here, in the order of its events.
+/// A SplitMix64 generator. A run draws all its numbers from it, in the order of its events.
 #[derive(Clone, Debug)]
-pub(super) struct Chance(u64);
+pub(super) struct SimRng(u64);
 
-impl Chance {
-    pub(super) const fn new(seed: u64) -> Chance {
-        Chance(seed.wrapping_mul(0xA076_1D64_78BD_642F) ^ 0xE703_7ED1_A0B4_28DB)
+impl SimRng {
+    pub(super) const fn new(seed: u64) -> SimRng {
+        SimRng(seed.wrapping_mul(0xA076_1D64_78BD_642F) ^ 0xE703_7ED1_A0B4_28DB)
     }
 
     fn next(&mut self) -> u64 {
@@ -17,22 +17,22 @@ impl Chance {
         word ^ word >> 31
     }
 
-    /// Below `bound`, which is not 0.
+    /// A number below `bound`, which must not be 0.
     pub(super) fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound
     }
 
-    /// From `low` to `high`, both included.
+    /// A number from `low` to `high`, inclusive.
     pub(super) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    /// A place in something that long.
-    pub(super) fn place(&mut self, len: usize) -> usize {
+    /// An index into a collection of `len` elements.
+    pub(super) fn index(&mut self, len: usize) -> usize {
         self.below(len as u64) as usize
     }
 
-    pub(super) fn percent(&mut self, chance: u64) -> bool {
-        self.below(100) < chance
+    pub(super) fn percent(&mut self, probability: u64) -> bool {
+        self.below(100) < probability
     }
 }

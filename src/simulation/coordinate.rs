@@ -1,7 +1,7 @@
-//! One request from its arrival to its reply: route → admit → run → replicate → reply.
+//! The simulated request path, from arrival to reply: route → admit → run → replicate → reply.
 //!
-//! It follows the real shell (`node/request/execute.rs`, `node/request/inflight.rs`), with the lattice's changes in
-//! the place of commands.
+//! It mirrors the real driver (`node/request/execute.rs`, `node/request/inflight.rs`), with CRDT
+//! mutations in place of commands.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -11,107 +11,139 @@ use bytes::BytesMut;
 
 use crate::base::id::{NodeId, VnodeId};
 use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::coordinator::admission::{Admission, Asked, Fate, Wish};
-use crate::coordinator::contract::{Effective, Override};
-use crate::coordinator::routes::Recipient;
-use crate::coordinator::stand_in::{self, StandIn};
-use crate::coordinator::tally::{Tally, Verdict};
-use crate::value::change::{Amount, Change, Expire};
+use crate::coordinator::admission::{Admission, ForwardReason, RequestTraits, RouteDecision};
+use crate::coordinator::contract::{EffectiveQuorum, QuorumOverride};
+use crate::coordinator::routes::WriteRecipient;
+use crate::coordinator::stand_in::{self, Fallback};
+use crate::coordinator::tally::{AckTally, TallyOutcome};
+use crate::value::change::{Amount, Expire, Mutation};
 use crate::value::record::{self, Record};
-use crate::value::view::Views;
+use crate::value::view::KeyReader;
 
-use super::disk::Logged;
-use super::facts::{Facts, Write, Writes, each};
-use super::frame::{Frame, Outcome, Reply, Told};
-use super::ledger::{Ask, Request, shown};
+use super::disk::WalRecord;
+use super::facts::{Facts, OracleWrite, WriteSet, iter_writes};
+use super::frame::{ClientReply, Frame, KeyRecord, RequestOutcome};
+use super::ledger::{ClientOp, ClientRequest, format_dot};
 use super::mutants::Mutant;
-use super::node::{Awaited, Forwarded, ReplyTo, Waiter};
-use super::world::{Due, World, place};
+use super::node::{ForwardedRequest, PendingWrite, ReplyTo, Waiter};
+use super::world::{Simulation, Timer, node_name};
 
 /// How long a request may wait for peers.
 pub(super) const TIMEOUT_MS: u64 = 200;
 
-/// The id of the node at a place.
-pub(super) fn id_of(place: usize) -> NodeId {
-    NodeId(place as u16 + 1)
+/// The id of the node with this index.
+pub(super) fn id_of(index: usize) -> NodeId {
+    NodeId(index as u16 + 1)
 }
 
-/// The place of a node.
-pub(super) fn place_of(node: NodeId) -> usize {
+/// The index of a node.
+pub(super) fn index_of(node: NodeId) -> usize {
     usize::from(node.0) - 1
 }
 
-/// A number as a string's bytes, and back.
+/// Parses a string value as a number.
 fn number_of(bytes: &[u8]) -> i64 {
     std::str::from_utf8(bytes).ok().and_then(|text| text.parse().ok()).expect("a number")
 }
 
-impl World {
+impl Simulation {
     // ---- routing ------------------------------------------------------------------------------
 
     pub(super) fn vnode_of(&self, request: usize) -> VnodeId {
-        self.chart.keys[self.ledger.requests[request].key].1
+        self.placement.keys[self.history.requests[request].key].1
     }
 
     fn admission(&self, at: usize) -> Admission<'_> {
         Admission { quorum: self.plan.quorum, routes: &self.nodes[at].routes }
     }
 
-    fn wish(&self, request: usize) -> Wish<impl Fn() -> bool + use<>> {
-        let ask = self.ledger.requests[request].ask;
-        let is_blind = move || matches!(ask, Ask::Set(_) | Ask::SetFor(..) | Ask::Increment(_));
-        Wish { writes: ask.writes(), asked: Override::default(), readonly: false, is_blind }
+    fn request_traits(&self, request: usize) -> RequestTraits<impl Fn() -> bool + use<>> {
+        let ask = self.history.requests[request].op;
+        let is_blind =
+            move || matches!(ask, ClientOp::Set(_) | ClientOp::SetFor(..) | ClientOp::Increment(_));
+        RequestTraits {
+            writes: ask.is_write(),
+            requested: QuorumOverride::default(),
+            readonly: false,
+            is_blind,
+        }
     }
 
-    /// A client's request comes to its node.
+    /// A client's request arrives at its node.
     pub(super) fn submit(&mut self, at: usize, request: usize) {
-        if !self.nodes[at].debts.is_greeted() {
-            return self.answer(at, request, ReplyTo::Client, Outcome::NotRun);
+        if !self.nodes[at].pending_sync.are_handshakes_done() {
+            return self.send_reply(at, request, ReplyTo::Client, RequestOutcome::NotRun);
         }
-        match self.admission(at).of_client(self.vnode_of(request), &self.wish(request)) {
-            Fate::Here => self.coordinate(at, request, ReplyTo::Client),
-            Fate::Forward { to, stands_in } => {
-                let why = if stands_in { Asked::StandsIn } else { Asked::Coordinates };
-                self.forward(at, request, usize::from(to), why, ReplyTo::Client);
+        match self
+            .admission(at)
+            .route_client_request(self.vnode_of(request), &self.request_traits(request))
+        {
+            RouteDecision::Local => self.coordinate(at, request, ReplyTo::Client),
+            RouteDecision::Forward { to, is_fallback } => {
+                let reason = if is_fallback {
+                    ForwardReason::AsFallback
+                } else {
+                    ForwardReason::AsCoordinator
+                };
+                self.forward(at, request, usize::from(to), reason, ReplyTo::Client);
             }
-            Fate::Refused(_) => self.answer(at, request, ReplyTo::Client, Outcome::NotRun),
-            Fate::Read => unreachable!("no client asks for that"),
+            RouteDecision::Rejected(_) => {
+                self.send_reply(at, request, ReplyTo::Client, RequestOutcome::NotRun)
+            }
+            RouteDecision::ReplicaRead => unreachable!("simulated clients are never read-only"),
         }
     }
 
-    /// A peer believes that this node coordinates.
-    pub(super) fn serve_peer(&mut self, at: usize, request: usize, why: Asked, reply_to: ReplyTo) {
+    /// Handles a request from a peer that considers this node the coordinator.
+    pub(super) fn serve_peer(
+        &mut self,
+        at: usize,
+        request: usize,
+        reason: ForwardReason,
+        reply_to: ReplyTo,
+    ) {
         let vnode = self.vnode_of(request);
-        match self.admission(at).of_peer(vnode, &self.wish(request), why) {
-            Fate::Here | Fate::Read => self.coordinate(at, request, reply_to),
-            Fate::Forward { to, .. } => {
-                self.forward(at, request, usize::from(to), Asked::PassedOn, reply_to);
+        match self.admission(at).route_peer_request(vnode, &self.request_traits(request), reason) {
+            RouteDecision::Local | RouteDecision::ReplicaRead => {
+                self.coordinate(at, request, reply_to)
             }
-            Fate::Refused(_) => self.answer(at, request, reply_to, Outcome::NotRun),
+            RouteDecision::Forward { to, .. } => {
+                self.forward(at, request, usize::from(to), ForwardReason::Reforwarded, reply_to);
+            }
+            RouteDecision::Rejected(_) => {
+                self.send_reply(at, request, reply_to, RequestOutcome::NotRun)
+            }
         }
     }
 
-    fn forward(&mut self, at: usize, request: usize, peer: usize, why: Asked, reply_to: ReplyTo) {
-        let id = self.nodes[at].number();
-        let forwarded = Forwarded { peer, reply_to, request };
+    fn forward(
+        &mut self,
+        at: usize,
+        request: usize,
+        peer: usize,
+        reason: ForwardReason,
+        reply_to: ReplyTo,
+    ) {
+        let id = self.nodes[at].next_id();
+        let forwarded = ForwardedRequest { peer, reply_to, request };
         self.nodes[at].forwards.insert(id, forwarded);
-        self.ledger.happened.forwards += 1;
-        self.note(|_| format!("{} forwards #{request} to {}", place(at), place(peer)));
-        self.due(at, TIMEOUT_MS, Due::Forward(id));
-        self.send(at, peer, Frame::Forward { id, request, why });
+        self.history.counts.forwards += 1;
+        self.trace(|_| format!("{} forwards #{request} to {}", node_name(at), node_name(peer)));
+        self.set_timer(at, TIMEOUT_MS, Timer::ForwardTimeout(id));
+        self.send(at, peer, Frame::Forward { id, request, reason });
     }
 
-    pub(super) fn forward_answered(&mut self, at: usize, id: u64, outcome: Outcome) {
+    pub(super) fn on_forward_reply(&mut self, at: usize, id: u64, outcome: RequestOutcome) {
         if let Some(forwarded) = self.nodes[at].forwards.remove(&id) {
-            self.answer(at, forwarded.request, forwarded.reply_to, outcome);
+            self.send_reply(at, forwarded.request, forwarded.reply_to, outcome);
         }
     }
 
-    pub(super) fn give_up_forward(&mut self, at: usize, id: u64) {
+    pub(super) fn fail_forward(&mut self, at: usize, id: u64) {
         if let Some(forwarded) = self.nodes[at].forwards.remove(&id) {
-            let writes = self.ledger.requests[forwarded.request].ask.writes();
-            let outcome = if writes { Outcome::Uncertain } else { Outcome::NotRun };
-            self.answer(at, forwarded.request, forwarded.reply_to, outcome);
+            let writes = self.history.requests[forwarded.request].op.is_write();
+            let outcome = if writes { RequestOutcome::Uncertain } else { RequestOutcome::NotRun };
+            self.send_reply(at, forwarded.request, forwarded.reply_to, outcome);
         }
     }
 
@@ -119,99 +151,106 @@ impl World {
 
     fn coordinate(&mut self, at: usize, request: usize, reply_to: ReplyTo) {
         let vnode = self.vnode_of(request);
-        let writes = self.ledger.requests[request].ask.writes();
-        if writes && (self.nodes[at].ignoring || !self.admission(at).may_keep(vnode)) {
-            return self.answer(at, request, reply_to, Outcome::NotRun);
+        let writes = self.history.requests[request].op.is_write();
+        if writes && (self.nodes[at].wal_unwritable || !self.admission(at).can_store(vnode)) {
+            return self.send_reply(at, request, reply_to, RequestOutcome::NotRun);
         }
         if writes {
-            self.check_alone(at, vnode);
+            self.check_single_coordinator(at, vnode);
         }
-        let may_lack = || self.is_unsettled(at, vnode);
-        let Ok(ask) = self.admission(at).ask(vnode, &self.wish(request), may_lack) else {
-            return self.answer(at, request, reply_to, Outcome::NotRun);
+        let may_be_stale = || self.is_unsettled(at, vnode);
+        let Ok(plan) = self.admission(at).plan(vnode, &self.request_traits(request), may_be_stale)
+        else {
+            return self.send_reply(at, request, reply_to, RequestOutcome::NotRun);
         };
-        let hold = ask.effective.hold;
-        let ask = stand_in::Ask { effective: self.bent(ask.effective, writes), ..ask };
-        if ask.must_ask(writes) {
-            return self.begin_operation(at, request, &ask, hold, reply_to);
+        let hold = plan.effective.read_copies;
+        let plan =
+            stand_in::QuorumPlan { effective: self.mutate_quorum(plan.effective, writes), ..plan };
+        if plan.needs_quorum_round(writes) {
+            return self.begin_operation(at, request, &plan, hold, reply_to);
         }
         if !writes {
-            let reply = self.look(at, request);
-            return self.answer(at, request, reply_to, Outcome::Done(reply));
+            let reply = self.read_local(at, request);
+            return self.send_reply(at, request, reply_to, RequestOutcome::Done(reply));
         }
-        let (reply, told) = self.run_here(at, request);
-        let Some(told) = told else {
-            return self.answer(at, request, reply_to, Outcome::Done(reply));
+        let (reply, sent) = self.run_write(at, request);
+        let Some(sent) = sent else {
+            return self.send_reply(at, request, reply_to, RequestOutcome::Done(reply));
         };
-        self.ledger.happened.sloppy += u64::from(!ask.stand_ins.is_empty());
-        let w = ask.effective.w;
-        let w = if self.is(Mutant::CountsTwice) { w.saturating_sub(1) } else { w };
+        self.history.counts.sloppy += u64::from(!plan.fallbacks.is_empty());
+        let w = plan.effective.w;
+        let w = if self.is_mutant(Mutant::CountsTwice) { w.saturating_sub(1) } else { w };
         if w <= 1 {
-            self.replicate(at, &told, &[], None);
-            return self.answer(at, request, reply_to, Outcome::Done(reply));
+            self.replicate(at, &sent, &[], None);
+            return self.send_reply(at, request, reply_to, RequestOutcome::Done(reply));
         }
-        let id = self.nodes[at].number();
-        let candidates = self.replicate(at, &told, &ask.stand_ins, Some(Waiter::Write(id)));
-        let tally = Tally::new(candidates, w - 1);
-        self.nodes[at].awaited.insert(id, Awaited { tally, reply_to, request, reply });
-        self.due(at, TIMEOUT_MS, Due::Awaited(id));
+        let id = self.nodes[at].next_id();
+        let candidates = self.replicate(at, &sent, &plan.fallbacks, Some(Waiter::Write(id)));
+        let tally = AckTally::new(candidates, w - 1);
+        self.nodes[at].pending_writes.insert(id, PendingWrite { tally, reply_to, request, reply });
+        self.set_timer(at, TIMEOUT_MS, Timer::WriteTimeout(id));
     }
 
-    /// What a request asks of the replicas once a mutant has had its way.
-    fn bent(&self, mut ask: Effective, writes: bool) -> Effective {
-        if self.is(Mutant::NoPrecheck) && writes {
-            ask.strict = false;
+    /// A request's quorum after the active mutant has modified it.
+    fn mutate_quorum(&self, mut quorum: EffectiveQuorum, writes: bool) -> EffectiveQuorum {
+        if self.is_mutant(Mutant::NoPrecheck) && writes {
+            quorum.strict = false;
         }
-        if self.is(Mutant::NoWriteBack) {
-            ask.hold = 1;
+        if self.is_mutant(Mutant::NoWriteBack) {
+            quorum.read_copies = 1;
         }
-        ask
+        quorum
     }
 
-    /// What `at` shows of a request's key.
-    pub(super) fn look(&mut self, at: usize, request: usize) -> Reply {
-        let key = self.ledger.requests[request].key;
-        let (name, vnode) = &self.chart.keys[key];
+    /// Reads a request's key on `at`.
+    pub(super) fn read_local(&mut self, at: usize, request: usize) -> ClientReply {
+        let key = self.history.requests[request].key;
+        let (name, vnode) = &self.placement.keys[key];
         let node = &self.nodes[at];
         let number = node.store.read(*vnode, node.wall(self.now), |keys| {
             keys.view(name).map(|view| number_of(&view.string().expect("a string")))
         });
-        Reply { number, changed: false, seen: node.facts[key] }
+        ClientReply { number, changed: false, seen: node.facts[key] }
     }
 
-    /// Runs a write under the vnode's lock. What travels, if anything was changed.
-    pub(super) fn run_here(&mut self, at: usize, request: usize) -> (Reply, Option<Told>) {
-        let asked = self.ledger.requests[request];
-        let seen = self.look(at, request);
+    /// Runs a write under the vnode's lock. Returns the reply, and the record to replicate if
+    /// anything changed.
+    pub(super) fn run_write(
+        &mut self,
+        at: usize,
+        request: usize,
+    ) -> (ClientReply, Option<KeyRecord>) {
+        let client_request = self.history.requests[request];
+        let seen = self.read_local(at, request);
         let alive = seen.number.is_some();
         let wall = self.nodes[at].wall(self.now);
-        let end = match asked.ask {
-            Ask::SetFor(_, ms) => Some(wall.0 + ms),
+        let expiry = match client_request.op {
+            ClientOp::SetFor(_, ms) => Some(wall.0 + ms),
             _ => None,
         };
-        let change = match asked.ask {
-            Ask::Get => return (seen, None),
-            Ask::SetIfAbsent(_) if alive => return (seen, None),
-            Ask::Delete if !alive => return (seen, None),
-            _ if !self.ledger.has_room(asked.key) => return (seen, None),
-            Ask::Set(number) | Ask::SetIfAbsent(number) => {
+        let change = match client_request.op {
+            ClientOp::Get => return (seen, None),
+            ClientOp::SetIfAbsent(_) if alive => return (seen, None),
+            ClientOp::Delete if !alive => return (seen, None),
+            _ if !self.history.has_room(client_request.key) => return (seen, None),
+            ClientOp::Set(number) | ClientOp::SetIfAbsent(number) => {
                 let value = Cow::Owned(number.to_string().into_bytes());
-                Change::Put { value, expire: Expire::Clear }
+                Mutation::Put { value, expire: Expire::Clear }
             }
-            Ask::SetFor(number, _) => {
+            ClientOp::SetFor(number, _) => {
                 let value = Cow::Owned(number.to_string().into_bytes());
-                Change::Put {
+                Mutation::Put {
                     value,
-                    expire: end.map_or(Expire::Clear, |end| Expire::At(UnixMs(end))),
+                    expire: expiry.map_or(Expire::Clear, |expiry| Expire::At(UnixMs(expiry))),
                 }
             }
-            Ask::Delete => Change::Delete,
-            Ask::Increment(amount) => Change::Increment(Amount::Int(i128::from(amount))),
+            ClientOp::Delete => Mutation::Delete,
+            ClientOp::Increment(amount) => Mutation::Increment(Amount::Int(i128::from(amount))),
         };
-        let (name, vnode) = &self.chart.keys[asked.key];
+        let (name, vnode) = &self.placement.keys[client_request.key];
         let node = &self.nodes[at];
         let mut out = BytesMut::new();
-        let blind = !self.is_replica(*vnode, at) && !self.is(Mutant::HintVector);
+        let blind = !self.is_replica(*vnode, at) && !self.is_mutant(Mutant::HintVector);
         let dot = node
             .store
             .write(*vnode, node.wall(self.now), |keys| match blind {
@@ -220,87 +259,107 @@ impl World {
             })
             .expect("room for a value");
         let vnode = *vnode;
-        if self.plan.quorum.strict() {
-            self.check_above(request, dot);
+        if self.plan.quorum.is_strict() {
+            self.check_dot_order(request, dot);
         }
-        let write = Write { end, ..self.write_of(at, request, dot, alive) };
-        let number = self.ledger.record(asked.key, write);
-        let facts = &mut self.nodes[at].facts[asked.key];
-        facts.learn(&write.own);
-        let facts = self.told_by(at, asked.key, number, &out);
-        let told =
-            Told { vnode, key: asked.key, bytes: Rc::from(&out[..]), facts, floor: Hlc::ZERO };
-        let logged = Logged {
+        let write = OracleWrite { expiry_ms: expiry, ..self.write_of(at, request, dot, alive) };
+        let number = self.history.record(client_request.key, write);
+        let facts = &mut self.nodes[at].facts[client_request.key];
+        facts.union(&write.effects);
+        let facts = self.facts_of_record(at, client_request.key, number, &out);
+        let sent = KeyRecord {
             vnode,
-            key: asked.key,
-            bytes: Some(told.bytes.clone()),
+            key: client_request.key,
+            bytes: Rc::from(&out[..]),
             facts,
-            gone: false,
-            floor: Hlc::ZERO,
+            watermark: Hlc::ZERO,
+        };
+        let logged = WalRecord {
+            vnode,
+            key: client_request.key,
+            bytes: Some(sent.bytes.clone()),
+            facts,
+            is_deleted: false,
+            watermark: Hlc::ZERO,
         };
         self.log(at, logged);
-        self.floors_soon(at);
+        self.schedule_watermark_poll(at);
         if !self.is_replica(vnode, at) {
-            self.ledger.happened.blind += 1;
-            self.hold_for_others(at);
+            self.history.counts.blind += 1;
+            self.schedule_handoff(at);
         }
-        self.note(|_| {
+        self.trace(|_| {
             format!(
                 "{} runs #{request} as {} ({number} on key {})",
-                place(at),
-                shown(dot),
-                asked.key
+                node_name(at),
+                format_dot(dot),
+                client_request.key
             )
         });
-        self.check_key(at, asked.key);
-        let now = self.look(at, request);
-        (Reply { changed: true, ..now }, Some(told))
+        self.check_key(at, client_request.key);
+        let now = self.read_local(at, request);
+        (ClientReply { changed: true, ..now }, Some(sent))
     }
 
-    /// A new write, as the facts have it.
-    fn write_of(&self, at: usize, request: usize, dot: Dot, alive: bool) -> Write {
-        let asked = &self.ledger.requests[request];
-        let (known, history) =
-            (&self.nodes[at].facts[asked.key], &self.ledger.histories[asked.key]);
-        let own = 1 << history.writes.len();
-        // What has ended is there, and begins anew.
+    /// A new write as the oracle sees it.
+    fn write_of(&self, at: usize, request: usize, dot: Dot, alive: bool) -> OracleWrite {
+        let client_request = &self.history.requests[request];
+        let (known, history) = (
+            &self.nodes[at].facts[client_request.key],
+            &self.history.histories[client_request.key],
+        );
+        let effects = 1 << history.writes.len();
+        // An expired value is still stored, but the write starts a new one.
         let base = history.winner(known.values_alive()).filter(|_| alive);
         let all_gone = Facts {
-            metas_gone: known.metas_alive(),
-            values_gone: known.values_alive(),
+            metas_removed: known.metas_alive(),
+            values_removed: known.values_alive(),
             ..Facts::default()
         };
-        let (base, amount, mut own) = match (asked.ask, base) {
-            (Ask::Set(_) | Ask::SetFor(..) | Ask::SetIfAbsent(_), _) => {
-                let made = Facts { metas: own, values: own, seen: own, ..all_gone };
-                (0, 0, self.with_forgotten(at, asked.key, made))
+        let (base, amount, mut effects) = match (client_request.op, base) {
+            (ClientOp::Set(_) | ClientOp::SetFor(..) | ClientOp::SetIfAbsent(_), _) => {
+                let made = Facts { metas: effects, values: effects, seen: effects, ..all_gone };
+                (0, 0, self.with_deleted_hints(at, client_request.key, made))
             }
-            // A stand-in that may have forgotten what it added counts beside what is there.
-            (Ask::Increment(amount), Some(_)) if self.begins_beside(at, asked.key, dot) => {
-                let made = Facts { values: own, increments: own, seen: own, ..Facts::default() };
+            // A fallback replica that may have deleted its earlier increments starts a sibling
+            // value.
+            (ClientOp::Increment(amount), Some(_))
+                if self.starts_own_value(at, client_request.key, dot) =>
+            {
+                let made = Facts {
+                    values: effects,
+                    increments: effects,
+                    seen: effects,
+                    ..Facts::default()
+                };
                 (history.writes.len(), amount, made)
             }
-            (Ask::Increment(amount), Some(base)) => {
-                let added = Facts { increments: own, seen: own, ..Facts::default() };
-                (base, amount, self.with_ended(at, asked.key, dot, added))
+            (ClientOp::Increment(amount), Some(base)) => {
+                let added = Facts { increments: effects, seen: effects, ..Facts::default() };
+                (base, amount, self.with_expired(at, client_request.key, dot, added))
             }
-            (Ask::Increment(amount), None) => {
-                let made =
-                    Facts { metas: own, values: own, increments: own, seen: own, ..all_gone };
+            (ClientOp::Increment(amount), None) => {
+                let made = Facts {
+                    metas: effects,
+                    values: effects,
+                    increments: effects,
+                    seen: effects,
+                    ..all_gone
+                };
                 (history.writes.len(), amount, made)
             }
-            _ => (0, 0, Facts { seen: own, ..all_gone }),
+            _ => (0, 0, Facts { seen: effects, ..all_gone }),
         };
-        own.seen |= known.seen;
-        let blind = !self.is_replica(self.chart.keys[asked.key].1, at);
-        Write {
+        effects.seen |= known.seen;
+        let blind = !self.is_replica(self.placement.keys[client_request.key].1, at);
+        OracleWrite {
             dot,
             request,
-            own,
+            effects,
             base,
             blind,
             amount,
-            end: None,
+            expiry_ms: None,
             promised: false,
             acknowledged: false,
             on_replicas: false,
@@ -308,89 +367,99 @@ impl World {
         }
     }
 
-    /// Who adds to a value takes out what had ended beside it.
-    fn with_ended(&self, at: usize, key: usize, dot: Dot, mut added: Facts) -> Facts {
-        let (known, history) = (&self.nodes[at].facts[key], &self.ledger.histories[key]);
-        let (entry, fields) = (self.entry(at, key), self.entry(at, key).fields());
+    /// An increment also removes expired siblings.
+    fn with_expired(&self, at: usize, key: usize, dot: Dot, mut added: Facts) -> Facts {
+        let (known, history) = (&self.nodes[at].facts[key], &self.history.histories[key]);
+        let (entry, fields) = (self.entry(at, key), self.entry(at, key).named_registers());
         let metas: Vec<Dot> = entry.meta().iter().map(|meta| meta.dot).collect();
         let siblings = fields.iter().flat_map(|field| field.register.siblings());
         let values: Vec<Dot> = siblings.map(|sibling| sibling.dot).collect();
-        let ended = |alive: Writes, held: &[Dot]| {
+        let ended = |alive: WriteSet, held: &[Dot]| {
             let is_held = |write: usize| held.contains(&history.writes[write].dot);
-            let ended = |&write: &usize| !is_held(write) && history.has_ended(write, dot.hlc);
-            each(alive).filter(ended).fold(0, |all, write| all | 1 << write)
+            let ended = |&write: &usize| !is_held(write) && history.has_expired(write, dot.hlc);
+            iter_writes(alive).filter(ended).fold(0, |all, write| all | 1 << write)
         };
-        added.metas_gone |= ended(known.metas_alive(), &metas);
-        added.values_gone |= ended(known.values_alive(), &values);
+        added.metas_removed |= ended(known.metas_alive(), &metas);
+        added.values_removed |= ended(known.values_alive(), &values);
         added
     }
 
-    /// A stand-in's SET removes what its author wrote before, remembered or not.
-    fn with_forgotten(&self, at: usize, key: usize, mut set: Facts) -> Facts {
-        if self.is_replica(self.chart.keys[key].1, at) {
+    /// A fallback replica's SET removes its author's earlier writes, even those whose hints are
+    /// deleted.
+    fn with_deleted_hints(&self, at: usize, key: usize, mut set: Facts) -> Facts {
+        if self.is_replica(self.placement.keys[key].1, at) {
             return set;
         }
         let actor = self.nodes[at].actor();
-        for (number, write) in self.ledger.histories[key].writes.iter().enumerate() {
+        for (number, write) in self.history.histories[key].writes.iter().enumerate() {
             if write.dot.actor == actor {
                 let bit = 1 << number;
-                let (metas, values) = (write.own.metas & bit, write.own.values & bit);
-                let (metas_gone, values_gone) = (metas, values);
-                set.learn(&Facts { metas, values, metas_gone, values_gone, ..Facts::default() });
+                let (metas, values) = (write.effects.metas & bit, write.effects.values & bit);
+                let (metas_removed, values_removed) = (metas, values);
+                set.union(&Facts {
+                    metas,
+                    values,
+                    metas_removed,
+                    values_removed,
+                    ..Facts::default()
+                });
             }
         }
         set
     }
 
-    /// Whether a write began a value of its own, although it is no replica's.
-    fn begins_beside(&self, at: usize, key: usize, dot: Dot) -> bool {
+    /// Whether a write on a non-replica started a value of its own.
+    fn starts_own_value(&self, at: usize, key: usize, dot: Dot) -> bool {
         let entry = self.entry(at, key);
-        let fields = entry.fields();
+        let fields = entry.named_registers();
         let siblings = fields.iter().flat_map(|field| field.register.siblings());
         let began = siblings.map(|sibling| sibling.dot).any(|base| base == dot);
-        !self.is_replica(self.chart.keys[key].1, at) && began
+        !self.is_replica(self.placement.keys[key].1, at) && began
     }
 
-    /// What the record of a new write tells.
-    fn told_by(&self, at: usize, key: usize, write: usize, bytes: &[u8]) -> Facts {
+    /// The facts that the record of a new write conveys.
+    fn facts_of_record(&self, at: usize, key: usize, write: usize, bytes: &[u8]) -> Facts {
         let known = self.nodes[at].facts[key];
         let (_, Record::Delta(fragment)) = record::decode(bytes).expect("what was encoded") else {
             return known;
         };
-        let history = &self.ledger.histories[key];
-        // It tells of every dot it names: what that write made, and what of it is gone.
-        let mut told = Facts { seen: 1 << write, ..history.writes[write].own };
-        for dot in fragment.names() {
+        let history = &self.history.histories[key];
+        // It covers every dot that it names: what that write created, and what of that is removed.
+        let mut sent = Facts { seen: 1 << write, ..history.writes[write].effects };
+        for dot in fragment.referenced_dots() {
             let named = history.find(dot).expect("a dot that was given");
-            let made = history.writes[named].own;
-            told.seen |= 1 << named;
-            told.metas |= made.metas & 1 << named;
-            told.values |= made.values & 1 << named;
-            told.increments |= made.increments & 1 << named;
-            told.metas_gone |= known.metas_gone & 1 << named;
-            told.values_gone |= known.values_gone & 1 << named;
+            let made = history.writes[named].effects;
+            sent.seen |= 1 << named;
+            sent.metas |= made.metas & 1 << named;
+            sent.values |= made.values & 1 << named;
+            sent.increments |= made.increments & 1 << named;
+            sent.metas_removed |= known.metas_removed & 1 << named;
+            sent.values_removed |= known.values_removed & 1 << named;
         }
-        told
+        sent
     }
 
     // ---- replicating --------------------------------------------------------------------------
 
-    /// Sends a change to every other replica, or into its backlog while there is no link, and to the
-    /// stand-ins. Those that count, by their places, are the answer; each is told to `waiter`.
+    /// Sends a write to every other replica (to its backlog while disconnected) and to the
+    /// fallbacks. Returns the bit set of the eligible recipients' positions, and registers `waiter`
+    /// with each of them.
     pub(super) fn replicate(
         &mut self,
         at: usize,
-        told: &Told,
-        stand_ins: &[StandIn],
+        told: &KeyRecord,
+        fallbacks: &[Fallback],
         waiter: Option<Waiter>,
     ) -> u16 {
         let routes = &self.nodes[at].routes;
-        let to = routes.recipients(routes.holders(told.vnode), stand_ins);
+        let to = routes.recipients(routes.replica_set(told.vnode), fallbacks);
         let mut candidates = 0;
-        for Recipient { place, peer, counts } in to.collect::<Vec<_>>() {
-            let (nth, peer) = (usize::from(place), usize::from(peer));
+        for WriteRecipient { position, peer, is_quorum_eligible: is_eligible } in
+            to.collect::<Vec<_>>()
+        {
+            let (nth, peer) = (usize::from(position), usize::from(peer));
             let sent = self.send(at, peer, Frame::Rep(told.clone()));
-            if let Some(sequence) = sent.filter(|_| counts) {
+            if let Some(sequence) = sent.filter(|_| is_eligible) {
                 candidates |= 1 << nth;
                 if let Some(waiter) = waiter {
                     self.nodes[at].peers[peer].waiters.push_back((sequence, nth, waiter));
@@ -400,92 +469,101 @@ impl World {
         candidates
     }
 
-    /// `peer` holds every change of the stream up to `upto`, `but` for some.
-    pub(super) fn acknowledged(&mut self, at: usize, peer: usize, upto: u64, but: &[u64]) {
+    /// `peer` has every write of the stream up to `upto`, except those in `but`.
+    pub(super) fn on_stream_ack(&mut self, at: usize, peer: usize, upto: u64, but: &[u64]) {
         let all = but.first().map_or(upto, |first| first - 1);
         let skipped = self.stream_acknowledged(at, peer, all);
         let waiters = &mut self.nodes[at].peers[peer].waiters;
-        let is_told =
+        let is_acked =
             |&(number, ..): &(u64, usize, Waiter)| number <= upto && !but.contains(&number);
-        let (told, still): (VecDeque<_>, _) =
-            std::mem::take(waiters).into_iter().partition(is_told);
+        let (sent, still): (VecDeque<_>, _) =
+            std::mem::take(waiters).into_iter().partition(is_acked);
         *waiters = still;
-        for (sequence, nth, waiter) in told {
+        for (sequence, nth, waiter) in sent {
             match waiter {
-                _ if sequence <= skipped => self.lose(at, peer, nth, waiter),
-                Waiter::Write(id) => self.judge(at, id, |tally| tally.ack(nth)),
-                Waiter::Operation(id) => self.operation_acknowledged(at, id, peer),
+                _ if sequence <= skipped => self.fail_waiter(at, peer, nth, waiter),
+                Waiter::Write(id) => self.update_tally(at, id, |tally| tally.ack(nth)),
+                Waiter::ActiveOperation(id) => self.operation_acknowledged(at, id, peer),
             }
         }
     }
 
-    /// `peer` may never hold what somebody waits for.
-    fn lose(&mut self, at: usize, peer: usize, nth: usize, waiter: Waiter) {
+    /// `peer` may never store the write that `waiter` waits for.
+    fn fail_waiter(&mut self, at: usize, peer: usize, nth: usize, waiter: Waiter) {
         match waiter {
-            Waiter::Write(id) => self.judge(at, id, |tally| tally.lost(nth)),
-            Waiter::Operation(id) => self.operation_lost(at, id, peer),
+            Waiter::Write(id) => self.update_tally(at, id, |tally| tally.lost(nth)),
+            Waiter::ActiveOperation(id) => self.operation_lost(at, id, peer),
         }
     }
 
-    /// Nothing will come from `peer` any more for anyone who waits for it.
+    /// The link to `peer` is lost: fails everything that waits for it.
     pub(super) fn stream_lost(&mut self, at: usize, peer: usize) {
         let waiters = std::mem::take(&mut self.nodes[at].peers[peer].waiters);
         for (_, nth, waiter) in waiters {
-            self.lose(at, peer, nth, waiter);
+            self.fail_waiter(at, peer, nth, waiter);
         }
         let gone = self.nodes[at].forwards.iter().filter(|(_, forward)| forward.peer == peer);
         for id in gone.map(|(&id, _)| id).collect::<Vec<_>>() {
-            if self.is(Mutant::ForwardRetried) {
+            if self.is_mutant(Mutant::ForwardRetried) {
                 if let Some(forwarded) = self.nodes[at].forwards.remove(&id) {
                     self.submit(at, forwarded.request);
                 }
             } else {
-                self.give_up_forward(at, id);
+                self.fail_forward(at, id);
             }
         }
     }
 
-    fn judge(&mut self, at: usize, id: u64, tell: impl FnOnce(&mut Tally) -> Verdict) {
-        let Some(awaited) = self.nodes[at].awaited.get_mut(&id) else { return };
-        let verdict = tell(&mut awaited.tally);
-        let Awaited { reply_to, request, reply, .. } = *awaited;
+    fn update_tally(
+        &mut self,
+        at: usize,
+        id: u64,
+        event: impl FnOnce(&mut AckTally) -> TallyOutcome,
+    ) {
+        let Some(awaited) = self.nodes[at].pending_writes.get_mut(&id) else { return };
+        let verdict = event(&mut awaited.tally);
+        let PendingWrite { reply_to, request, reply, .. } = *awaited;
         let outcome = match verdict {
-            Verdict::Waiting | Verdict::Settled => return,
-            Verdict::Reached => Outcome::Done(reply),
-            Verdict::Failed => Outcome::Uncertain,
+            TallyOutcome::Waiting | TallyOutcome::AlreadyDecided => return,
+            TallyOutcome::Reached => RequestOutcome::Done(reply),
+            TallyOutcome::Failed => RequestOutcome::Uncertain,
         };
-        self.nodes[at].awaited.remove(&id);
-        self.answer(at, request, reply_to, outcome);
+        self.nodes[at].pending_writes.remove(&id);
+        self.send_reply(at, request, reply_to, outcome);
     }
 
-    pub(super) fn give_up_awaited(&mut self, at: usize, id: u64) {
-        if let Some(Awaited { reply_to, request, .. }) = self.nodes[at].awaited.remove(&id) {
-            self.answer(at, request, reply_to, Outcome::Uncertain);
+    pub(super) fn time_out_write(&mut self, at: usize, id: u64) {
+        if let Some(PendingWrite { reply_to, request, .. }) =
+            self.nodes[at].pending_writes.remove(&id)
+        {
+            self.send_reply(at, request, reply_to, RequestOutcome::Uncertain);
         }
     }
 
     // ---- replying -----------------------------------------------------------------------------
 
-    /// A request's reply leaves.
-    pub(super) fn answer(
+    /// Sends a request's reply.
+    pub(super) fn send_reply(
         &mut self,
         at: usize,
         request: usize,
         reply_to: ReplyTo,
-        outcome: Outcome,
+        outcome: RequestOutcome,
     ) {
         let outcome = match outcome {
-            Outcome::Uncertain if self.is(Mutant::UncertainDenied) => Outcome::NotRun,
+            RequestOutcome::Uncertain if self.is_mutant(Mutant::UncertainDenied) => {
+                RequestOutcome::NotRun
+            }
             outcome => outcome,
         };
-        let Request { key, write, .. } = self.ledger.requests[request];
-        if let (Outcome::Done(_), Some(write)) = (outcome, write) {
-            self.promise(key, write);
+        let ClientRequest { key, write, .. } = self.history.requests[request];
+        if let (RequestOutcome::Done(_), Some(write)) = (outcome, write) {
+            self.record_promise(key, write);
         }
         match reply_to {
             ReplyTo::Client => self.reply(at, request, outcome),
-            ReplyTo::Peer { peer, link, id } => {
-                // A link's replies go over that link or nowhere.
+            ReplyTo::SimPeer { peer, link, id } => {
+                // A reply goes over the link that the request came on, or is dropped.
                 if self.nodes[at].peers[peer].link == Some(link) {
                     self.send(at, peer, Frame::ForwardReply { id, outcome });
                 }
@@ -493,26 +571,26 @@ impl World {
         }
     }
 
-    /// A write's coordinator says that it is done.
-    fn promise(&mut self, key: usize, write: usize) {
-        let replicas = self.chart.replicas[self.chart.keys[key].1.index()].iter();
-        let holders = replicas.filter(|&&at| self.disk_holds(at, key, write)).count();
-        let written = &mut self.ledger.histories[key].writes[write];
+    /// Records that a write's coordinator has reported success.
+    fn record_promise(&mut self, key: usize, write: usize) {
+        let replicas = self.placement.replicas[self.placement.keys[key].1.index()].iter();
+        let copies = replicas.filter(|&&at| self.disk_holds(at, key, write)).count();
+        let written = &mut self.history.histories[key].writes[write];
         written.promised = true;
-        written.on_replicas = holders >= usize::from(self.plan.quorum.w);
+        written.on_replicas = copies >= usize::from(self.plan.quorum.w);
     }
 
-    /// What a mutant makes of a record that came.
-    pub(super) fn bend<'a>(&self, record: Record<'a>) -> Record<'a> {
+    /// A received record after the active mutant has modified it.
+    pub(super) fn mutate_record<'a>(&self, record: Record<'a>) -> Record<'a> {
         match record {
-            Record::Delta(fragment) if self.is(Mutant::NoPrev) => {
+            Record::Delta(fragment) if self.is_mutant(Mutant::NoPrev) => {
                 Record::Delta(fragment.without_prev())
             }
             record => record,
         }
     }
 
-    /// Whether `node`'s log holds a write.
+    /// Whether the WAL of `node` contains a write.
     pub(super) fn disk_holds(&self, node: usize, key: usize, write: usize) -> bool {
         self.nodes[node].disk.seen(key) >> write & 1 == 1
     }

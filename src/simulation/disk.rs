@@ -1,93 +1,94 @@
-//! A simulated disk: a log of frames, the files `life` and `met`, and an older image of them.
+//! A simulated disk: a WAL of frames, the files `life` and `met`, and an older image of them.
 //!
 //! ```text
 //!   frames  ■ ■ ■ ■ ■ ■ ■ ■ ■
 //!                 ▲     ▲   ▲
-//!             synced written appended      a kill loses what was not written, a power cut what
-//!                                          was not synced, or any part of it from behind
+//!             synced written appended
 //! ```
+//!
+//! A kill loses what was not written. A power cut also loses any suffix of what was not synced.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use crate::base::id::{Boot, NodeId, VnodeId};
 use crate::base::time::Hlc;
-use crate::membership::lives::{Lives, Met, Starts};
-use crate::storage::compaction::snapshot::BOOT_LEAP;
+use crate::membership::lives::{Incarnation, IncarnationTable, StartHistory};
+use crate::storage::compaction::snapshot::BOOT_GAP;
 
-use super::facts::{Facts, Writes};
+use super::facts::{Facts, WriteSet};
 
-/// One record in the log, and the facts that it tells.
+/// One WAL record, and the facts that it conveys.
 #[derive(Clone, Debug)]
-pub(super) struct Logged {
+pub(super) struct WalRecord {
     pub(super) vnode: VnodeId,
     pub(super) key: usize,
-    /// None: only the shadow learned something.
+    /// `None`: only the oracle learned something.
     pub(super) bytes: Option<Rc<[u8]>>,
     pub(super) facts: Facts,
-    /// Whether the key was forgotten.
-    pub(super) gone: bool,
-    /// What was told beside the bytes; without any, the vnode's floor.
-    pub(super) floor: Hlc,
+    /// Whether the key was deleted as a delivered hint.
+    pub(super) is_deleted: bool,
+    /// The GC watermark that came with the bytes; without bytes, the vnode's own.
+    pub(super) watermark: Hlc,
 }
 
-/// What the `life` file says.
+/// The contents of the `life` file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Life {
+pub(super) struct StateFile {
     pub(super) boot: Boot,
-    pub(super) starts: Starts,
+    pub(super) starts: StartHistory,
     pub(super) clean: bool,
-    pub(super) whole: bool,
-    /// Who was away when the log was synced, and who was given up.
-    pub(super) apart: BTreeSet<NodeId>,
-    pub(super) given_up: BTreeSet<NodeId>,
+    pub(super) is_complete: bool,
+    /// The peers that were down at the last WAL sync, and those that were given up.
+    pub(super) absent_at_sync: BTreeSet<NodeId>,
+    pub(super) abandoned: BTreeSet<NodeId>,
 }
 
-impl Life {
-    /// None was lived yet.
-    pub(super) fn none() -> Life {
-        Life {
+impl StateFile {
+    /// The state before the first start.
+    pub(super) fn initial() -> StateFile {
+        StateFile {
             boot: Boot(0),
-            starts: Starts::unmarked(0),
+            starts: StartHistory::without_nonces(0),
             clean: true,
-            whole: true,
-            apart: BTreeSet::new(),
-            given_up: BTreeSet::new(),
+            is_complete: true,
+            absent_at_sync: BTreeSet::new(),
+            abandoned: BTreeSet::new(),
         }
     }
 
-    pub(super) fn own(&self) -> Met {
-        Met { start: self.starts.last(), boot: self.boot, mark: self.starts.mark() }
+    pub(super) fn incarnation(&self) -> Incarnation {
+        Incarnation { start: self.starts.last(), boot: self.boot, nonce: self.starts.nonce() }
     }
 }
 
 /// A copy of a disk.
 #[derive(Clone, Debug)]
 struct Image {
-    frames: Vec<Logged>,
-    life: Option<Life>,
-    met: Lives,
+    frames: Vec<WalRecord>,
+    state_file: Option<StateFile>,
+    incarnations: IncarnationTable,
 }
 
-/// See the head of this file.
+/// One node's persistent state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
-    pub(super) frames: Vec<Logged>,
+    pub(super) frames: Vec<WalRecord>,
     written: usize,
     synced: usize,
-    pub(super) life: Option<Life>,
-    /// What the `met` file says.
-    pub(super) met: Lives,
+    pub(super) state_file: Option<StateFile>,
+    /// The contents of the `met` file.
+    pub(super) incarnations: IncarnationTable,
     /// Whether the machine was down since the process ended.
     pub(super) machine_restarted: bool,
     image: Option<Image>,
-    /// Whether it was wiped or is an older copy, and the node has not been told yet.
-    pub(super) unaware: bool,
+    /// Whether the disk was wiped or is an older copy, and the node has not found out yet.
+    pub(super) has_undetected_loss: bool,
 }
 
 impl Disk {
-    pub(super) fn append(&mut self, logged: Logged) {
-        self.frames.push(logged);
+    pub(super) fn append(&mut self, record: WalRecord) {
+        self.frames.push(record);
     }
 
     /// write(2): what was appended survives the process.
@@ -101,117 +102,122 @@ impl Disk {
         before != self.written
     }
 
-    /// The process ended in order: all is synced, and it said so.
+    /// The process shut down cleanly: everything is synced, and the state file says so.
     pub(super) fn end_cleanly(&mut self) {
         self.sync();
-        if let Some(life) = &mut self.life {
-            life.clean = true;
+        if let Some(state_file) = &mut self.state_file {
+            state_file.clean = true;
         }
     }
 
-    /// The process is gone.
+    /// The process was killed.
     pub(super) fn kill(&mut self) {
         self.frames.truncate(self.written);
     }
 
-    /// How many frames a power cut can take.
+    /// How many frames a power cut can destroy.
     pub(super) fn unsynced(&self) -> usize {
         self.written - self.synced
     }
 
-    /// The power is gone, and with it the last `torn` of what was not synced.
-    pub(super) fn cut(&mut self, torn: usize) {
+    /// A power cut, which destroys the last `torn` unsynced frames.
+    pub(super) fn power_cut(&mut self, torn: usize) {
         self.kill();
         self.machine_restarted = true;
-        self.cut_to(self.frames.len() - torn.min(self.unsynced()));
+        self.truncate(self.frames.len() - torn.min(self.unsynced()));
     }
 
-    fn cut_to(&mut self, kept: usize) {
+    fn truncate(&mut self, kept: usize) {
         self.frames.truncate(kept);
         self.written = kept;
         self.synced = kept;
     }
 
-    /// Everything is gone, `life` and image too.
+    /// Destroys everything, including the state file and the image.
     pub(super) fn wipe(&mut self) {
         *self = Disk::default();
     }
 
-    /// A copy is taken: a snapshot, or of the files as they are.
+    /// Takes an image: a snapshot, or a raw copy of the files.
     pub(super) fn take_image(&mut self, snapshot: bool) {
-        let (frames, life) = (self.frames[..self.synced].to_vec(), self.life.clone());
-        self.image = Some(match life {
-            Some(life) if snapshot => {
-                let boot = Boot(life.boot.0.saturating_add(BOOT_LEAP));
-                let life =
-                    Life { boot, clean: false, whole: false, starts: life.starts, ..Life::none() };
-                let life = Some(life);
-                Image { frames, life, met: Lives::default() }
+        let (frames, state_file) = (self.frames[..self.synced].to_vec(), self.state_file.clone());
+        self.image = Some(match state_file {
+            Some(state_file) if snapshot => {
+                let boot = Boot(state_file.boot.0.saturating_add(BOOT_GAP));
+                let state_file = StateFile {
+                    boot,
+                    clean: false,
+                    is_complete: false,
+                    starts: state_file.starts,
+                    ..StateFile::initial()
+                };
+                let state_file = Some(state_file);
+                Image { frames, state_file, incarnations: IncarnationTable::default() }
             }
-            life => Image { frames, life, met: self.met.clone() },
+            state_file => Image { frames, state_file, incarnations: self.incarnations.clone() },
         });
     }
 
-    /// Whether there is a copy.
+    /// Whether there is an image.
     pub(super) fn has_image(&self) -> bool {
         self.image.is_some()
     }
 
-    /// The life that the copy is of, unless it tells by itself that it is one.
-    pub(super) fn image_of(&self) -> Option<Met> {
-        let life = self.image.as_ref()?.life.as_ref();
-        life.filter(|life| life.whole).map(Life::own)
+    /// The incarnation of the image, unless the image is recognizable as a copy.
+    pub(super) fn image_incarnation(&self) -> Option<Incarnation> {
+        let state_file = self.image.as_ref()?.state_file.as_ref();
+        state_file.filter(|state_file| state_file.is_complete).map(StateFile::incarnation)
     }
 
-    /// The copy takes the disk's place.
+    /// Replaces the disk's contents with the image.
     pub(super) fn restore_image(&mut self) {
-        if let Some(Image { frames, life, met }) = self.image.clone() {
-            (self.frames, self.life, self.met) = (frames, life, met);
-            self.cut_to(self.frames.len());
+        if let Some(Image { frames, state_file, incarnations }) = self.image.clone() {
+            (self.frames, self.state_file, self.incarnations) = (frames, state_file, incarnations);
+            self.truncate(self.frames.len());
         }
     }
 
-    /// All that the first `frames` frames tell of `key`.
+    /// The facts about `key` in the first `frames` frames.
     fn facts_in(&self, key: usize, frames: usize) -> Facts {
         let mut facts = Facts::default();
-        for logged in self.frames[..frames].iter().filter(|logged| logged.key == key) {
-            if logged.gone {
+        for record in self.frames[..frames].iter().filter(|record| record.key == key) {
+            if record.is_deleted {
                 facts = Facts::default();
             }
-            facts.learn(&logged.facts);
+            facts.union(&record.facts);
         }
         facts
     }
 
-    /// All that the log tells of `key`.
+    /// The facts about `key` in the WAL.
     pub(super) fn facts(&self, key: usize) -> Facts {
         self.facts_in(key, self.written)
     }
 
-    /// The writes on `key` that are in the log.
-    pub(super) fn seen(&self, key: usize) -> Writes {
+    /// The writes on `key` that are in the WAL.
+    pub(super) fn seen(&self, key: usize) -> WriteSet {
         self.facts(key).seen
     }
 
     /// How many frames would be left.
-    pub(super) fn kept_after(&self, loss: Loss, torn: usize) -> usize {
+    pub(super) fn kept_after(&self, loss: DiskLoss, torn: usize) -> usize {
         let image = self.image.as_ref().map_or(0, |image| image.frames.len());
         match loss {
-            Loss::Power => self.written - torn.min(self.unsynced()),
-            Loss::Wipe => 0,
-            Loss::Image => image.min(self.written),
+            DiskLoss::Power => self.written - torn.min(self.unsynced()),
+            DiskLoss::Wipe => 0,
+            DiskLoss::Image => image.min(self.written),
         }
     }
 
     /// The writes on `key` that would be lost.
-    pub(super) fn would_lose(&self, key: usize, loss: Loss, torn: usize) -> Writes {
+    pub(super) fn would_lose(&self, key: usize, loss: DiskLoss, torn: usize) -> WriteSet {
         self.seen(key) & !self.facts_in(key, self.kept_after(loss, torn)).seen
     }
 }
 
 /// How a disk loses what was written to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Loss {
+pub(super) enum DiskLoss {
     /// A power cut: what was not synced, or part of it.
     Power,
     /// Everything.

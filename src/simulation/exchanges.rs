@@ -1,56 +1,61 @@
-//! Exchanges with each peer, after `node/mend/exchange.rs`: what is owed is walked one vnode at a time.
+//! Simulated anti-entropy, mirroring `node/mend/exchange.rs`: pending exchanges with each peer run
+//! one vnode at a time.
 
 use std::collections::VecDeque;
 
-use crate::anti_entropy::debts::{Compared, Mark};
-use crate::anti_entropy::exchange::{Effect, Exchange, Needs, Outcome, compare, needs, respond};
-use crate::anti_entropy::keys::{KeyList, Span};
-use crate::anti_entropy::message::{Body, Message, Scope};
-use crate::anti_entropy::schedule::{Need, begins};
-use crate::anti_entropy::tree::{BUCKETS, BucketSet, Tree};
-use crate::anti_entropy::turns::{Begun, Patience};
+use crate::anti_entropy::debts::{CompletedExchange, SyncSeq};
+use crate::anti_entropy::exchange::{
+    Effect, Exchange, ExchangeOutcome, ResponderInput, respond_to_keys, respond_to_root,
+    responder_input,
+};
+use crate::anti_entropy::keys::{KeyList, KeySpan};
+use crate::anti_entropy::message::{ExchangeBody, ExchangeScope, Message};
+use crate::anti_entropy::schedule::{ExchangeTrigger, is_initiator};
+use crate::anti_entropy::tree::{BUCKETS, BucketSet, MerkleTree};
+use crate::anti_entropy::turns::{ExchangeLockTimeouts, ExchangeOrigin};
 use crate::base::hash::Digest;
 use crate::base::id::VnodeId;
-use crate::base::time::{Hlc, Moment};
+use crate::base::time::{Hlc, MonotonicMs};
 use crate::value::record::{self, Record};
 
 use super::coordinate::id_of;
-use super::frame::{Frame, Told};
+use super::frame::{Frame, KeyRecord};
 use super::mutants::Mutant;
 use super::plan::{KEYS, VNODES};
-use super::world::{Due, World, place};
+use super::world::{Simulation, Timer, node_name};
 
-/// An exchange that has not come to its end by then is given up and begun anew.
-const STUCK_MS: u64 = 400;
+/// An exchange that has not finished after this long is aborted and restarted.
+const STALL_MS: u64 = 400;
 
-/// How long turns are kept, and how long a vnode rests that a peer was busy with.
-pub(super) const PATIENCE: Patience = Patience { stuck_ms: STUCK_MS, rest_ms: 30 };
+/// The timeouts of exchange locks and of the backoff from a busy peer.
+pub(super) const LOCK_TIMEOUTS: ExchangeLockTimeouts =
+    ExchangeLockTimeouts { stall_ms: STALL_MS, backoff_ms: 30 };
 
-/// Keys of one list: so few that walks go in pieces.
+/// Keys per list: so few that exchanges need several pages.
 const LIST_KEYS_MAX: usize = 3;
 
-/// The exchange that a node has begun with a peer.
+/// The exchange that a node has initiated with a peer.
 #[derive(Clone, Debug)]
-pub(super) struct Active {
+pub(super) struct ActiveExchange {
     vnode: VnodeId,
     number: u32,
     exchange: Exchange,
-    /// Whether the peer counted when it began.
-    counting: bool,
-    /// What had come to be owed by then.
-    began: Mark,
-    /// Up to where what the node did not hold was dead then.
-    stood: Hlc,
+    /// Whether the peer was eligible when it began.
+    peer_was_eligible: bool,
+    /// The sequence number of pending syncs at that time.
+    started_at: SyncSeq,
+    /// The vnode's GC watermark at that time.
+    watermark_at_start: Hlc,
 }
 
-impl World {
-    /// Every vnode is compared once with every other replica, as it is now and then.
+impl Simulation {
+    /// Starts a periodic round: every vnode is compared once with every other replica.
     pub(super) fn begin_round(&mut self) {
-        self.note(|_| "a round of comparisons".to_owned());
+        self.trace(|_| "a periodic round of exchanges".to_owned());
         for at in 0..self.plan.nodes {
             for peer in (0..self.plan.nodes).filter(|&peer| peer != at) {
                 for vnode in self.shared_vnodes(at, peer) {
-                    if begins(id_of(at), id_of(peer), vnode) {
+                    if is_initiator(id_of(at), id_of(peer), vnode) {
                         self.nodes[at].peers[peer].round |= 1 << vnode.0;
                     }
                 }
@@ -59,143 +64,182 @@ impl World {
         }
     }
 
-    /// Begins the next exchange that is owed with `peer`, unless one is under way.
+    /// Starts the next due exchange with `peer`, unless one is running.
     pub(super) fn exchange_next(&mut self, at: usize, peer: usize) {
-        if self.nodes[at].peers[peer].exchange.is_some() || !self.may_compare(at, peer) {
+        if self.nodes[at].peers[peer].exchange.is_some() || !self.can_exchange(at, peer) {
             return;
         }
-        let Some((vnode, need)) = self.next_vnode(at, peer) else { return };
-        let is_hasty = need == Need::Unheard && self.is(Mutant::VouchUnheard);
-        let is_empty = self.plan.minds_empty && self.nodes[at].store.counts(vnode).held == 0;
-        let scope = match is_hasty || self.is(Mutant::NoWholeExchange) {
-            true => Scope::Differing,
-            false => self.nodes[at].debts.scope(vnode, need, is_empty),
+        let Some((vnode, reason)) = self.next_vnode(at, peer) else { return };
+        let is_hasty = reason == ExchangeTrigger::PendingRemovals
+            && self.is_mutant(Mutant::ConfirmWithMissedRemovals);
+        let is_empty =
+            self.plan.full_exchange_if_empty && self.nodes[at].store.counts(vnode).key_count == 0;
+        let scope = match is_hasty || self.is_mutant(Mutant::NoFullExchange) {
+            true => ExchangeScope::Live,
+            false => self.nodes[at].pending_sync.scope(vnode, reason, is_empty),
         };
-        let counting = self.nodes[at].reach(peer).counts();
+        let peer_was_eligible = self.nodes[at].reachability(peer).is_quorum_eligible();
         let tree = self.tree(at, vnode, scope);
         let node = &mut self.nodes[at];
         node.peers[peer].exchanges += 1;
         let number = node.peers[peer].exchanges;
-        assert!(node.turns.begin(vnode, id_of(peer), number, Moment(self.now)), "it was free");
+        assert!(
+            node.exchange_locks.try_acquire(vnode, id_of(peer), number, MonotonicMs(self.now)),
+            "it was free"
+        );
         let mut effects = Vec::new();
         let exchange = Exchange::start(number, scope, &tree, &mut effects);
-        let began = node.debts.mark();
-        let stood = node.store.floor_of(vnode);
-        node.peers[peer].exchange =
-            Some(Active { vnode, number, exchange, counting, began, stood });
-        self.note(|_| {
-            format!("{} compares vnode {} with {} ({scope:?})", place(at), vnode.0, place(peer))
+        let started_at = node.pending_sync.seq();
+        let watermark_at_start = node.store.gc_watermark(vnode);
+        node.peers[peer].exchange = Some(ActiveExchange {
+            vnode,
+            number,
+            exchange,
+            peer_was_eligible,
+            started_at,
+            watermark_at_start,
         });
-        self.due(at, STUCK_MS, Due::Exchange { peer, number });
-        self.carry_out_exchange(at, peer, vnode, true, effects);
+        self.trace(|_| {
+            format!(
+                "{} compares vnode {} with {} ({scope:?})",
+                node_name(at),
+                vnode.0,
+                node_name(peer)
+            )
+        });
+        self.set_timer(at, STALL_MS, Timer::ExchangeStall { peer, number });
+        self.apply_exchange_effects(at, peer, vnode, true, effects);
     }
 
-    /// What is urgent, then the round; nothing that is busy.
-    fn next_vnode(&self, at: usize, peer: usize) -> Option<(VnodeId, Need)> {
+    /// Urgent vnodes first, then the periodic round, skipping busy ones.
+    fn next_vnode(&self, at: usize, peer: usize) -> Option<(VnodeId, ExchangeTrigger)> {
         let node = &self.nodes[at];
-        let busy = |vnode| !node.turns.is_free(vnode, id_of(peer), Moment(self.now));
-        let urgent = node.debts.urgent(id_of(peer), node.reach(peer).counts(), busy);
+        let busy = |vnode| !node.exchange_locks.is_free(vnode, id_of(peer), MonotonicMs(self.now));
+        let urgent = node.pending_sync.urgent(
+            id_of(peer),
+            node.reachability(peer).is_quorum_eligible(),
+            busy,
+        );
         let in_round = |vnode: &VnodeId| node.peers[peer].round >> vnode.0 & 1 == 1;
         let round = || (0..VNODES).map(VnodeId).find(|vnode| in_round(vnode) && !busy(*vnode));
-        urgent.first().or_else(|| round().map(|vnode| (vnode, Need::Periodic)))
+        urgent.first().or_else(|| round().map(|vnode| (vnode, ExchangeTrigger::Periodic)))
     }
 
-    /// Whoever has no exchange under way may begin one.
+    /// Starts an exchange with every peer that has none running.
     pub(super) fn exchange_all(&mut self, at: usize) {
         for peer in (0..self.plan.nodes).filter(|&peer| peer != at) {
             self.exchange_next(at, peer);
         }
     }
 
-    /// The peer begins to compare `vnode`, too: whether its exchange is to go on.
-    fn gives_way(
+    /// The peer starts an exchange of `vnode`. Returns whether it may continue.
+    fn accept_peer_exchange(
         &mut self,
         at: usize,
         peer: usize,
         vnode: VnodeId,
-        scope: Scope,
+        scope: ExchangeScope,
         number: u32,
     ) -> bool {
         let node = &mut self.nodes[at];
-        let settles = node.debts.mark_of_answer(vnode, scope);
-        let goes_on = node.turns.on_begun(vnode, id_of(peer), number, settles, Moment(self.now));
-        if goes_on {
+        let settles = node.pending_sync.responder_seq(vnode, scope);
+        let continues = node.exchange_locks.try_acquire_for_peer(
+            vnode,
+            id_of(peer),
+            number,
+            settles,
+            MonotonicMs(self.now),
+        );
+        if continues {
             node.peers[peer].exchange.take_if(|active| active.vnode == vnode);
-            self.due(at, STUCK_MS, Due::Compare);
+            self.set_timer(at, STALL_MS, Timer::RetryExchanges);
         }
-        goes_on
+        continues
     }
 
-    /// The peer has sent everything in which the two differed when it began.
-    fn peer_is_through(&mut self, at: usize, peer: usize, vnode: VnodeId, number: u32) {
-        let begun = Begun::There(number);
-        let Some(turn) = self.nodes[at].turns.on_over(vnode, id_of(peer), begun) else { return };
+    /// The peer has sent everything that differed when its exchange began.
+    fn on_peer_exchange_finished(&mut self, at: usize, peer: usize, vnode: VnodeId, number: u32) {
+        let origin = ExchangeOrigin::Remote(number);
+        let Some(lock) = self.nodes[at].exchange_locks.release(vnode, id_of(peer), origin) else {
+            return;
+        };
         let node = &self.nodes[at];
-        let restores = self.is(Mutant::AnswerRestores).then(|| node.debts.mark());
-        if let Some(began) = turn.settles.or(restores) {
-            let (whole, counting) = (restores.is_some(), node.reach(peer).counts());
-            let compared = Compared { vnode, peer: id_of(peer), began, whole, counting };
-            self.tell_debts(at, |debts, out| debts.on_compared(&compared, out));
+        let restores = self.is_mutant(Mutant::ResponderRestores).then(|| node.pending_sync.seq());
+        if let Some(started_at) = lock.settles_up_to.or(restores) {
+            let (is_full, peer_was_eligible) =
+                (restores.is_some(), node.reachability(peer).is_quorum_eligible());
+            let completed = CompletedExchange {
+                vnode,
+                peer: id_of(peer),
+                started_at,
+                is_full,
+                peer_was_eligible,
+            };
+            self.update_pending_sync(at, |sync, out| sync.on_exchange_done(&completed, out));
         }
         self.exchange_all(at);
     }
 
-    pub(super) fn exchange_stuck(&mut self, at: usize, peer: usize, number: u32) {
+    pub(super) fn on_exchange_stalled(&mut self, at: usize, peer: usize, number: u32) {
         let active = &mut self.nodes[at].peers[peer].exchange;
         if let Some(active) = active.take_if(|active| active.number == number) {
-            self.nodes[at].turns.on_over(active.vnode, id_of(peer), Begun::Here(number));
+            self.nodes[at].exchange_locks.release(
+                active.vnode,
+                id_of(peer),
+                ExchangeOrigin::Local(number),
+            );
             self.exchange_all(at);
         }
     }
 
-    /// The link to `peer` is gone, and all that was under way on it.
+    /// The link to `peer` is gone, with all its exchanges.
     pub(super) fn end_exchanges(&mut self, at: usize, peer: usize) {
         let node = &mut self.nodes[at];
         node.peers[peer].exchange = None;
-        if node.turns.on_lost(id_of(peer)) {
+        if node.exchange_locks.on_link_lost(id_of(peer)) {
             self.exchange_all(at);
         }
     }
 
-    pub(super) fn tree_message(
+    pub(super) fn on_exchange_message(
         &mut self,
         at: usize,
         peer: usize,
         vnode: VnodeId,
         message: &Message,
     ) {
-        if let Body::Dead(floor, hashes) = &message.body {
-            self.bury(at, vnode, *floor, hashes);
+        if let ExchangeBody::Collected(watermark, hashes) = &message.body {
+            self.apply_collected(at, vnode, *watermark, hashes);
         }
         let mut effects = Vec::new();
-        let begun = match needs(message) {
-            Needs::Tree(scope) => {
-                respond(
+        let initiates = match responder_input(message) {
+            ResponderInput::Tree(scope) => {
+                respond_to_root(
                     message,
                     &self.tree(at, vnode, scope),
-                    self.told_floor(at, vnode),
+                    self.reported_watermark(at, vnode),
                     &mut effects,
                 );
-                // Where nothing differs nobody need give way to anybody.
+                // Matching roots need no lock.
                 let same = is_same(&effects);
-                if !same && !self.gives_way(at, peer, vnode, scope, message.exchange) {
-                    let busy = Message { exchange: message.exchange, body: Body::Busy };
-                    self.send(at, peer, Frame::Tree { vnode, message: busy });
+                if !same && !self.accept_peer_exchange(at, peer, vnode, scope, message.exchange) {
+                    let busy = Message { exchange: message.exchange, body: ExchangeBody::Busy };
+                    self.send(at, peer, Frame::Exchange { vnode, message: busy });
                     return;
                 }
-                if same && self.nodes[at].turns.on_same(vnode, id_of(peer)) {
+                if same && self.nodes[at].exchange_locks.on_same(vnode, id_of(peer)) {
                     self.exchange_all(at);
                 }
                 false
             }
-            Needs::Keys(scope, span) => {
-                compare(message, &self.list(at, vnode, scope, span), &mut effects);
+            ResponderInput::Keys(scope, span) => {
+                respond_to_keys(message, &self.list(at, vnode, scope, span), &mut effects);
                 false
             }
-            Needs::Over => {
-                return self.peer_is_through(at, peer, vnode, message.exchange);
+            ResponderInput::Finished => {
+                return self.on_peer_exchange_finished(at, peer, vnode, message.exchange);
             }
-            Needs::Nothing => {
+            ResponderInput::Nothing => {
                 let active = self.nodes[at].peers[peer].exchange.as_ref();
                 let Some(active) = active.filter(|active| active.vnode == vnode) else { return };
                 let tree = self.tree(at, vnode, active.exchange.scope());
@@ -205,11 +249,11 @@ impl World {
                 true
             }
         };
-        self.carry_out_exchange(at, peer, vnode, begun, effects);
+        self.apply_exchange_effects(at, peer, vnode, initiates, effects);
     }
 
     /// The tree of what `scope` compares.
-    fn tree(&self, at: usize, vnode: VnodeId, scope: Scope) -> Tree {
+    fn tree(&self, at: usize, vnode: VnodeId, scope: ExchangeScope) -> MerkleTree {
         let node = &self.nodes[at];
         if !scope.compares_states() {
             return node.store.tree(vnode, Clone::clone);
@@ -218,18 +262,18 @@ impl World {
         node.store.read(vnode, node.wall(self.now), |keys| {
             keys.add_sums(scope, BucketSet::ALL, &mut sums);
         });
-        Tree::of(sums)
+        MerkleTree::from_buckets(sums)
     }
 
-    fn list(&self, at: usize, vnode: VnodeId, scope: Scope, span: Span) -> KeyList {
+    fn list(&self, at: usize, vnode: VnodeId, scope: ExchangeScope, span: KeySpan) -> KeyList {
         let node = &self.nodes[at];
         let list = node
             .store
             .read(vnode, node.wall(self.now), |keys| keys.list(scope, span, LIST_KEYS_MAX));
-        list.on_floor(self.told_floor(at, vnode))
+        list.with_watermark(self.reported_watermark(at, vnode))
     }
 
-    fn carry_out_exchange(
+    fn apply_exchange_effects(
         &mut self,
         at: usize,
         peer: usize,
@@ -241,9 +285,9 @@ impl World {
         while let Some(effect) = effects.pop_front() {
             match effect {
                 Effect::Send(message) => {
-                    self.send(at, peer, Frame::Tree { vnode, message });
+                    self.send(at, peer, Frame::Exchange { vnode, message });
                 }
-                Effect::List { scope, span } => {
+                Effect::ListKeys { scope, span } => {
                     let list = self.list(at, vnode, scope, span);
                     let mut more = Vec::new();
                     if let Some(active) = self.nodes[at].peers[peer].exchange.as_mut() {
@@ -251,8 +295,8 @@ impl World {
                     }
                     effects.extend(more);
                 }
-                // Nothing is so large here.
-                Effect::Compare(_) => unreachable!("no collections"),
+                // The simulation has no large collections.
+                Effect::SyncRanges(_) => unreachable!("no collections"),
                 Effect::SendEntries(hashes) => {
                     self.send_entries(at, peer, vnode, &hashes);
                     if let Some(active) = self.nodes[at].peers[peer].exchange.as_mut()
@@ -265,18 +309,23 @@ impl World {
                 }
                 Effect::Done(outcome) => {
                     if let Some(active) = self.nodes[at].peers[peer].exchange.take() {
-                        self.exchanged(at, peer, &active, &outcome);
+                        self.on_exchange_done(at, peer, &active, &outcome);
                     }
                 }
-                Effect::GivenUp => {
-                    // The peer is busy with it: it is tried again in a while.
-                    let (chance, now) = (self.chance.below(u64::MAX), self.now);
+                Effect::Aborted => {
+                    // The peer is busy with the vnode: retry after a backoff.
+                    let (random, now) = (self.rng.below(u64::MAX), self.now);
                     let node = &mut self.nodes[at];
-                    let until = node.turns.on_busy(vnode, id_of(peer), chance, Moment(now));
-                    if let Some(Active { number, .. }) = node.peers[peer].exchange.take() {
-                        node.turns.on_over(vnode, id_of(peer), Begun::Here(number));
+                    let until =
+                        node.exchange_locks.on_busy(vnode, id_of(peer), random, MonotonicMs(now));
+                    if let Some(ActiveExchange { number, .. }) = node.peers[peer].exchange.take() {
+                        node.exchange_locks.release(
+                            vnode,
+                            id_of(peer),
+                            ExchangeOrigin::Local(number),
+                        );
                     }
-                    self.due(at, until.0 - now, Due::Compare);
+                    self.set_timer(at, until.0 - now, Timer::RetryExchanges);
                     self.exchange_all(at);
                 }
             }
@@ -285,66 +334,79 @@ impl World {
 
     fn send_entries(&mut self, at: usize, peer: usize, vnode: VnodeId, hashes: &[u64]) {
         let mut records = Vec::new();
-        let floor = self.told_floor(at, vnode);
+        let watermark = self.reported_watermark(at, vnode);
         let node = &self.nodes[at];
         node.store.read(vnode, node.wall(self.now), |keys| {
             let cold = keys.records_of(hashes, |record| {
                 let name = record::decode_key(record).expect("a record names its key");
                 records.push((name.to_vec(), record.to_vec()));
             });
-            assert!(cold.is_empty(), "there is no log to be cold in");
+            assert!(cold.is_empty(), "the simulated store has no cold entries");
         });
-        // A table's order is its own affair; a world's must be its seed's.
+        // Hash table order is arbitrary, but a run must depend only on its seed.
         records.sort_unstable();
         for (name, record) in records {
-            if self.is(Mutant::NoTombstones) && is_tombstone(&record) {
+            if self.is_mutant(Mutant::NoTombstones) && is_tombstone(&record) {
                 continue;
             }
-            let key = (0..KEYS).find(|&key| self.chart.keys[key].0 == name).expect("a known key");
+            let key =
+                (0..KEYS).find(|&key| self.placement.keys[key].0 == name).expect("a known key");
             let facts = self.nodes[at].facts[key];
-            let told = Told { vnode, key, bytes: record.into(), facts, floor };
+            let entry = KeyRecord { vnode, key, bytes: record.into(), facts, watermark };
             let (sent, id) =
-                (self.nodes[at].debts.on_sent(vnode, id_of(peer)), self.nodes[at].number());
+                (self.nodes[at].pending_sync.on_sent(vnode, id_of(peer)), self.nodes[at].next_id());
             self.nodes[at].shipped.insert(id, (vnode, sent));
-            self.send(at, peer, Frame::Put { id, told });
+            self.send(at, peer, Frame::Put { id, record: entry });
         }
     }
 
-    fn exchanged(&mut self, at: usize, peer: usize, active: &Active, outcome: &Outcome) {
+    fn on_exchange_done(
+        &mut self,
+        at: usize,
+        peer: usize,
+        active: &ActiveExchange,
+        outcome: &ExchangeOutcome,
+    ) {
         let vnode = active.vnode;
-        self.nodes[at].turns.on_over(vnode, id_of(peer), Begun::Here(active.number));
+        self.nodes[at].exchange_locks.release(
+            vnode,
+            id_of(peer),
+            ExchangeOrigin::Local(active.number),
+        );
         self.nodes[at].peers[peer].round &= !(1 << vnode.0);
         let node = &self.nodes[at];
-        let lacked = node.debts.recovery().is_recovering(vnode);
-        let whole = active.exchange.scope().compares_states()
-            || self.is(Mutant::NoWholeExchange)
-            || self.is(Mutant::VouchUnheard);
-        let restores = self.nodes[at].debts.is_filled_by(vnode, active.began);
-        let is_told = whole && restores && !self.is(Mutant::NothingRegained);
-        let stands = !is_told || self.regain_floor(at, vnode, active.stood, outcome);
+        let lacked = node.pending_sync.recovery().is_recovering(vnode);
+        let is_full = active.exchange.scope().compares_states()
+            || self.is_mutant(Mutant::NoFullExchange)
+            || self.is_mutant(Mutant::ConfirmWithMissedRemovals);
+        let restores = self.nodes[at].pending_sync.is_filled_by(vnode, active.started_at);
+        let adopts_watermark = is_full && restores && !self.is_mutant(Mutant::WatermarkNotAdopted);
+        let had_watermark = !adopts_watermark
+            || self.adopt_watermark(at, vnode, active.watermark_at_start, outcome);
         let node = &self.nodes[at];
-        let compared = Compared {
+        let completed = CompletedExchange {
             vnode,
             peer: id_of(peer),
-            began: active.began,
-            whole: whole && stands,
-            counting: active.counting && node.reach(peer).counts(),
+            started_at: active.started_at,
+            is_full: is_full && had_watermark,
+            peer_was_eligible: active.peer_was_eligible
+                && node.reachability(peer).is_quorum_eligible(),
         };
-        self.tell_debts(at, |debts, out| debts.on_compared(&compared, out));
-        let lacks = self.nodes[at].debts.recovery().is_recovering(vnode);
-        self.ledger.happened.restored += u64::from(lacked && !lacks);
+        self.update_pending_sync(at, |sync, out| sync.on_exchange_done(&completed, out));
+        let lacks = self.nodes[at].pending_sync.recovery().is_recovering(vnode);
+        self.history.counts.restored += u64::from(lacked && !lacks);
         self.exchange_all(at);
     }
 }
 
-/// Whether a root was answered with: nothing differs.
+/// Whether a root was answered with `Same`.
 fn is_same(effects: &[Effect]) -> bool {
-    matches!(effects, [.., Effect::Send(Message { body: Body::Same, .. })])
+    matches!(effects, [.., Effect::Send(Message { body: ExchangeBody::Same, .. })])
 }
 
 fn is_tombstone(bytes: &[u8]) -> bool {
     match record::decode(bytes) {
-        Ok((_, Record::Whole(entry))) => entry.is_tombstone(),
+        Ok((_, Record::FullState(entry))) => entry.is_tombstone(),
         _ => false,
     }
 }

@@ -1,37 +1,37 @@
-//! What nodes say to each other: the real frames' content, with the shadows' facts beside it.
+//! The simulated peer messages: the content of the real frames, plus the oracle's facts.
 
 use std::rc::Rc;
 
-use crate::anti_entropy::floors::Word;
+use crate::anti_entropy::floors::WatermarkMessage;
 use crate::anti_entropy::message;
 use crate::base::hash::Digest;
 use crate::base::id::VnodeId;
 use crate::base::time::Hlc;
-use crate::coordinator::admission::Asked;
-use crate::coordinator::handover::Belief;
-use crate::membership::lives::{Lives, Met};
-use crate::peer::incoming::But;
-use crate::version::known::Known;
+use crate::coordinator::admission::ForwardReason;
+use crate::coordinator::handover::DeathVote;
+use crate::membership::lives::{Incarnation, IncarnationTable};
+use crate::peer::incoming::PendingSeqs;
+use crate::version::known::EntrySummary;
 
 use super::facts::Facts;
 
-/// A record of one key, and the facts that it tells.
+/// A record of one key, and the facts that it conveys.
 #[derive(Clone, Debug)]
-pub(super) struct Told {
+pub(super) struct KeyRecord {
     pub(super) vnode: VnodeId,
     pub(super) key: usize,
-    /// No bytes: nothing is held of the key.
+    /// Empty if the sender has no entry for the key.
     pub(super) bytes: Rc<[u8]>,
     pub(super) facts: Facts,
-    /// What its sender stood on, if it compares itself.
-    pub(super) floor: Hlc,
+    /// The sender's GC watermark, if the record is part of an exchange.
+    pub(super) watermark: Hlc,
 }
 
-/// What a request came to.
+/// The outcome of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Outcome {
+pub(super) enum RequestOutcome {
     /// It was done.
-    Done(Reply),
+    Done(ClientReply),
     /// Nothing was done.
     NotRun,
     /// It may have been done.
@@ -40,108 +40,109 @@ pub(super) enum Outcome {
 
 /// The reply of a request that was done.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Reply {
-    /// What was seen, or what it came to.
+pub(super) struct ClientReply {
+    /// The value that was read or that resulted.
     pub(super) number: Option<i64>,
     /// Whether anything was changed.
     pub(super) changed: bool,
-    /// What was known of the key where and when it ran.
+    /// The oracle's facts about the key on the node and at the time that the request ran.
     pub(super) seen: Facts,
 }
 
-/// What a peer says of its own entry.
+/// A peer's response to a digest check.
 #[derive(Clone, Debug)]
-pub(super) enum Verdict {
+pub(super) enum CheckResponse {
     Same,
-    NotCounting,
-    Differs(Told),
-    Knows(Box<Known>),
+    NotEligible,
+    Differs(KeyRecord),
+    Summary(Box<EntrySummary>),
 }
 
 /// One frame.
 #[derive(Clone, Debug)]
 pub(super) enum Frame {
-    /// A change, in the link's stream.
-    Rep(Told),
-    /// Every change of the stream up to there is held, but for some.
+    /// A write in the link's replication stream.
+    Rep(KeyRecord),
+    /// Acknowledges the stream up to a position, with some exceptions.
     RepAck {
         upto: u64,
-        but: But,
+        except: PendingSeqs,
     },
     /// A request for its coordinator.
     Forward {
         id: u64,
         request: usize,
-        why: Asked,
+        reason: ForwardReason,
     },
     ForwardReply {
         id: u64,
-        outcome: Outcome,
+        outcome: RequestOutcome,
     },
     Check {
         id: u64,
         key: usize,
         digest: Digest,
-        /// What differs is wanted whole.
-        all: bool,
+        /// A differing entry is requested in full.
+        fetch_full: bool,
     },
     CheckReply {
         id: u64,
-        verdict: Verdict,
+        verdict: CheckResponse,
     },
-    /// An entry; `id` 0 wants no answer.
+    /// An entry; `id` 0 requests no acknowledgement.
     Put {
         id: u64,
-        told: Told,
+        record: KeyRecord,
     },
     PutAck {
         id: u64,
         ok: bool,
     },
-    Tree {
+    Exchange {
         vnode: VnodeId,
         message: message::Message,
     },
     Status {
-        counts: bool,
-        /// It takes no more hints.
-        full: bool,
-        /// The peer is to leave to it what it coordinates.
-        step_back: bool,
+        is_eligible: bool,
+        /// The sender accepts no more hints.
+        hints_full: bool,
+        /// The receiver must step down from the sender's vnodes.
+        step_down: bool,
     },
-    /// That is so.
-    SteppedBack,
-    /// What is believed of a third node.
-    OfLost {
+    /// The sender has stepped down.
+    SteppedDown,
+    /// The sender's opinion on whether a third node has failed.
+    DeathVote {
         lost: usize,
-        belief: Belief,
+        vote: DeathVote,
     },
-    Floors(Word),
-    /// The stream goes on after that change, with or without a gap before it.
+    Watermarks(WatermarkMessage),
+    /// The stream resumes after this position, with or without a gap.
     Resume {
         after: u64,
         gap: bool,
     },
-    /// There is nothing to send again, and so many changes were counted.
+    /// The backlog has been replayed, up to this position.
     CaughtUp {
         upto: u64,
     },
-    /// Everything was compared since the stream went on `after`.
-    Settled {
+    /// All vnodes have been compared since the stream resumed at `after`.
+    GapRepaired {
         after: u64,
     },
 }
 
-/// What each end of a new link tells the other.
+/// What each end of a new link sends the other.
 #[derive(Clone, Debug)]
-pub(super) struct Greeting {
-    /// This node's own life, and those of all nodes that it knows of.
-    pub(super) own: Met,
-    pub(super) lives: Lives,
-    /// Which process it is; which of the other's it knows, and up to where it holds its stream.
+pub(super) struct Handshake {
+    /// The sender's own incarnation, and those that it knows of other nodes.
+    pub(super) incarnation: Incarnation,
+    pub(super) incarnations: IncarnationTable,
+    /// The sender's process id; the receiver's as the sender knows it, and how much of that one's
+    /// stream it has.
     pub(super) run: u64,
     pub(super) known_run: u64,
-    pub(super) held: u64,
-    /// Whether it may have lost what it once held.
-    pub(super) lossy: bool,
+    pub(super) received_upto: u64,
+    /// Whether the sender may have lost data.
+    pub(super) may_have_lost_data: bool,
 }

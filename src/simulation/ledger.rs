@@ -1,139 +1,139 @@
-//! What really happened: every request of every client, every write that came of one, and the
-//! first thing that was wrong.
+//! The history of a run: every client request, every resulting write, and the first invariant
+//! violation.
 
 use crate::base::time::Dot;
 
-use super::facts::{History, WRITES_MAX, Write};
-use super::frame::Outcome;
+use super::facts::{KeyHistory, OracleWrite, WRITES_MAX};
+use super::frame::RequestOutcome;
 use super::plan::KEYS;
 
-/// What a client asks.
+/// A client's operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Ask {
+pub(super) enum ClientOp {
     Get,
     /// SET to a number that no other request sets.
     Set(i64),
-    /// The same for so many milliseconds.
+    /// The same with a TTL in milliseconds.
     SetFor(i64, u64),
-    /// SET NX, answering what is there if anything is.
+    /// SET NX, returning the existing value if there is one.
     SetIfAbsent(i64),
     Delete,
     Increment(i64),
 }
 
-impl Ask {
-    pub(super) fn writes(self) -> bool {
-        self != Ask::Get
+impl ClientOp {
+    pub(super) fn is_write(self) -> bool {
+        self != ClientOp::Get
     }
 }
 
 /// One request of a client.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Request {
+pub(super) struct ClientRequest {
     pub(super) key: usize,
-    pub(super) ask: Ask,
+    pub(super) op: ClientOp,
     pub(super) client: usize,
     pub(super) began: u64,
-    /// When its client was told, and what.
-    pub(super) ended: Option<(u64, Outcome)>,
-    /// The write that it was.
+    /// When the client got its outcome, and which.
+    pub(super) ended: Option<(u64, RequestOutcome)>,
+    /// The write that it caused.
     pub(super) write: Option<usize>,
     /// How many disk losses there had been when it began.
     pub(super) losses: u64,
 }
 
-/// How often some of what a world is for happened in it.
+/// How often the events of interest occurred in a run.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Happened {
-    /// Disks that lost something.
+pub(super) struct EventCounts {
+    /// Disks that lost data.
     pub(super) losses: u64,
-    /// Requests forwarded, and writes on which a stand-in took part.
+    /// Forwarded requests, and writes that used a fallback replica.
     pub(super) forwards: u64,
     pub(super) sloppy: u64,
-    /// Writes that a stand-in coordinated; entries it forgot when all had them.
+    /// Writes that a fallback replica coordinated; hints deleted after delivery.
     pub(super) blind: u64,
-    pub(super) forgotten: u64,
-    /// Nodes that held as much for others as they may, and clocks that were off.
-    pub(super) full: u64,
+    pub(super) hints_deleted: u64,
+    /// Nodes that reached their limit for hints, and skewed clocks.
+    pub(super) hints_full: u64,
     pub(super) skewed: u64,
-    /// Streams that went on after a link was lost, changes they brought, and streams with a gap.
+    /// Streams resumed after a link loss, writes that they resent, and streams with a gap.
     pub(super) resumed: u64,
     pub(super) resent: u64,
     pub(super) gaps: u64,
-    /// Peers that were given up.
-    pub(super) passed_by: u64,
-    /// Vnodes restored after a node lost something.
+    /// Peers declared dead.
+    pub(super) declared_dead: u64,
+    /// Vnodes restored after data loss.
     pub(super) restored: u64,
-    /// Logs that took nothing for a while.
-    pub(super) refusals: u64,
-    /// Nodes that counted without those who were away, and that gave one up.
-    pub(super) excused: u64,
-    pub(super) given_up: u64,
-    /// Requests of which nobody knows whether they ran.
+    /// WALs that were unwritable for a while.
+    pub(super) wal_failures: u64,
+    /// Nodes that became eligible without absent peers, and nodes that gave one up.
+    pub(super) eligible_without_absent: u64,
+    pub(super) abandoned: u64,
+    /// Requests with an uncertain outcome.
     pub(super) uncertain: u64,
-    /// Worlds whose replicas were equal only after a second round of comparisons.
+    /// Runs whose replicas converged only after a second round of exchanges.
     pub(super) second_rounds: u64,
-    /// Replicas that were asked again for what they knew of a long entry, and that had to send it.
-    pub(super) doubts: u64,
-    pub(super) asked_all: u64,
-    /// Changes that took long to join.
-    pub(super) apart: u64,
-    /// Floors that rose, and removals that were forgotten.
-    pub(super) floors: u64,
-    pub(super) buried: u64,
-    /// Nodes that waited until others had stepped back.
+    /// Retried checks of large entries, and checks that fetched the whole entry.
+    pub(super) check_retries: u64,
+    pub(super) full_fetches: u64,
+    /// Writes merged in the background.
+    pub(super) background_merges: u64,
+    /// GC watermarks raised, and tombstones collected.
+    pub(super) watermark_raises: u64,
+    pub(super) tombstones_collected: u64,
+    /// Nodes that waited for others to step down.
     pub(super) handovers: u64,
 }
 
-impl Happened {
-    pub(super) fn add(&mut self, other: &Happened) {
+impl EventCounts {
+    pub(super) fn add(&mut self, other: &EventCounts) {
         self.losses += other.losses;
-        self.apart += other.apart;
+        self.background_merges += other.background_merges;
         self.handovers += other.handovers;
         self.forwards += other.forwards;
-        self.full += other.full;
+        self.hints_full += other.hints_full;
         self.skewed += other.skewed;
         self.sloppy += other.sloppy;
         self.blind += other.blind;
-        self.forgotten += other.forgotten;
+        self.hints_deleted += other.hints_deleted;
         self.resumed += other.resumed;
         self.resent += other.resent;
         self.gaps += other.gaps;
-        self.passed_by += other.passed_by;
+        self.declared_dead += other.declared_dead;
         self.restored += other.restored;
-        self.refusals += other.refusals;
-        self.excused += other.excused;
-        self.given_up += other.given_up;
+        self.wal_failures += other.wal_failures;
+        self.eligible_without_absent += other.eligible_without_absent;
+        self.abandoned += other.abandoned;
         self.uncertain += other.uncertain;
         self.second_rounds += other.second_rounds;
-        self.doubts += other.doubts;
-        self.asked_all += other.asked_all;
-        self.floors += other.floors;
-        self.buried += other.buried;
+        self.check_retries += other.check_retries;
+        self.full_fetches += other.full_fetches;
+        self.watermark_raises += other.watermark_raises;
+        self.tombstones_collected += other.tombstones_collected;
     }
 }
 
-/// See the head of this file.
+/// Everything that the checks need to know about a run.
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
-    pub(super) requests: Vec<Request>,
-    pub(super) histories: [History; KEYS],
-    pub(super) breach: Option<String>,
-    pub(super) happened: Happened,
+pub(super) struct RunHistory {
+    pub(super) requests: Vec<ClientRequest>,
+    pub(super) histories: [KeyHistory; KEYS],
+    pub(super) violation: Option<String>,
+    pub(super) counts: EventCounts,
 }
 
-impl Ledger {
-    /// Something is wrong. The first thing counts.
-    pub(super) fn breach(&mut self, what: impl FnOnce() -> String) {
-        if self.breach.is_none() {
-            self.breach = Some(what());
+impl RunHistory {
+    /// Records an invariant violation. Only the first is kept.
+    pub(super) fn violation(&mut self, what: impl FnOnce() -> String) {
+        if self.violation.is_none() {
+            self.violation = Some(what());
         }
     }
 
-    /// Something must hold.
+    /// Records a violation unless `holds`.
     pub(super) fn expect(&mut self, holds: bool, what: impl FnOnce() -> String) {
         if !holds {
-            self.breach(what);
+            self.violation(what);
         }
     }
 
@@ -142,30 +142,29 @@ impl Ledger {
         self.histories[key].writes.len() < WRITES_MAX
     }
 
-    /// A request made a write. No dot is given twice, no request runs twice, and none runs that
-    /// its client was told has done nothing (invariants 3 and 18).
-    pub(super) fn record(&mut self, key: usize, write: Write) -> usize {
+    /// Records a request's write. No dot is issued twice, no request runs twice, and none runs
+    /// after it was reported as not run (invariants 3 and 18).
+    pub(super) fn record(&mut self, key: usize, write: OracleWrite) -> usize {
         let number = self.histories[key].writes.len();
-        let Write { dot, request, own, .. } = write;
+        let OracleWrite { dot, request, effects, .. } = write;
         let twice = self.histories[key].find(dot).is_some();
-        self.expect(!twice, || format!("dot {} was given twice on key {key}", shown(dot)));
-        let asked = self.requests[request];
-        self.expect(asked.write.is_none(), || format!("request {request} ran twice"));
-        let denied = matches!(asked.ended, Some((_, Outcome::NotRun)));
-        self.expect(!denied, || {
-            format!("request {request} ran, after it was said that it did not")
-        });
-        let seen = own.seen & !(1 << number);
-        let below = super::facts::each(seen).all(|w| self.histories[key].writes[w].dot < dot);
-        self.expect(below, || format!("dot {} is not above all that was seen", shown(dot)));
+        self.expect(!twice, || format!("dot {} was issued twice on key {key}", format_dot(dot)));
+        let client_request = self.requests[request];
+        self.expect(client_request.write.is_none(), || format!("request {request} ran twice"));
+        let denied = matches!(client_request.ended, Some((_, RequestOutcome::NotRun)));
+        self.expect(!denied, || format!("request {request} ran after it was reported as not run"));
+        let seen = effects.seen & !(1 << number);
+        let below =
+            super::facts::iter_writes(seen).all(|w| self.histories[key].writes[w].dot < dot);
+        self.expect(below, || format!("dot {} is not above all that was seen", format_dot(dot)));
         self.requests[request].write = Some(number);
         self.histories[key].writes.push(write);
         number
     }
 }
 
-/// A dot as people read it.
-pub(super) fn shown(dot: Dot) -> String {
+/// Formats a dot for traces.
+pub(super) fn format_dot(dot: Dot) -> String {
     let count = dot.hlc.0 & 0xFFFF;
     format!("{:?}@{}.{count}", dot.actor, dot.hlc.ms().0 as i64 - super::node::EPOCH as i64)
 }

@@ -1,22 +1,23 @@
-//! Whole clusters in one thread from one seed (tests only).
+//! Deterministic simulation of whole clusters, in one thread from one seed (tests only).
 //!
-//! The machines are the real ones: the lattice and its store, the coordinator's, the exchange's
-//! and those that say when one is due, and when a node counts. The shell around them is thin, and the
-//! network, the disks, the clocks, the clients and the faults are made of one generator's numbers. So
-//! every run is its seed: what went wrong once goes wrong again, step by step, and says why.
+//! The state machines are the real ones: the CRDT values and their store, quorum coordination,
+//! anti-entropy and its scheduling, and quorum eligibility. The driver around them is thin. The
+//! network, disks, clocks, clients and faults all draw from one random number generator. So the
+//! seed determines the run, and a failure can be replayed step by step with a trace.
 //!
 //! ```text
-//!   seed ─► chance ─► workload ─► shell (coordinate, operations, exchanges) ─► check
-//!                └──► faults ──► net · disk · clock ──────────┘                  │
-//!                                                             breach + trace ◄───┘
+//!   seed ─► RNG ─► workload ─► driver (coordinate, operations, exchanges) ─► check
+//!            └───► faults ───► net · disk · clock ──────────┘                  │
+//!                                                        violation + trace ◄───┘
 //! ```
 //!
-//! Beside every replica runs a shadow that only collects facts and never joins anything
-//! ([`facts`]); what a replica holds must be what its shadow says. What must hold is in [`check`];
-//! which rules are taken away, to see that the check finds it, in [`mutants`].
+//! Next to every replica runs an oracle that only accumulates facts and never merges anything
+//! ([`facts`]); the replica's data must match its oracle. The invariants are in [`check`]. The
+//! rules that are disabled to show that the checks detect it are in [`mutants`].
 //!
-//! `SEED=17 cargo test simulation::tests::seeds` replays one seed and prints its trace;
-//! `scripts/sim.sh FROM TO` runs many.
+//! `SEED=17 cargo test
+//! simulation::tests::seeds` replays one seed and prints its trace; `scripts/sim.sh FROM TO` runs
+//! many.
 
 mod absence;
 mod chance;

@@ -1,102 +1,103 @@
-//! The rules that can be taken away, one at a time.
+//! Mutants: protocol rules that can be disabled, one at a time.
 //!
-//! A check that cannot fail proves nothing. Each of these must be found within a stated number of
-//! seeds (see [`super::tests`]).
+//! They show that the checks can fail. Each must be detected within a stated number of seeds (see
+//! [`super::tests`]).
 
-/// A rule that is taken away.
+/// The rule that is disabled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Mutant {
     /// All rules hold.
     None,
-    /// A node that died goes on under its old name.
+    /// A node that crashed keeps its old actor id.
     SameActor,
-    /// The vector rises over writes that have not arrived.
+    /// The version vector advances over writes that have not arrived.
     NoPrev,
     /// The coordinator counts twice among the W.
     CountsTwice,
-    /// A write of a strict keyspace runs without asking others first.
+    /// A write in a strict keyspace runs without a precheck.
     NoPrecheck,
-    /// A read of a strict keyspace answers whether or not others hold what it answers.
+    /// A read in a strict keyspace replies whether or not other replicas store its result.
     NoWriteBack,
-    /// Checks compare what lives, not what was removed.
+    /// Checks compare only live values, not removals.
     LiveOnly,
-    /// A node that may have forgotten writes counts at once.
-    RecoveringCounts,
-    /// A node that may have forgotten writes asks only for what differs.
-    NoWholeExchange,
-    /// Removals do not travel in exchanges.
+    /// A node that may have lost writes is eligible at once.
+    EligibleWhileRecovering,
+    /// A node that may have lost writes compares only live values.
+    NoFullExchange,
+    /// Exchanges do not send tombstones.
     NoTombstones,
-    /// A node whose disk was replaced by an older one takes no new name, and counts.
+    /// A node whose disk was replaced by an older copy keeps its actor id and is eligible.
     NoNewBoot,
-    /// Which lives of others were met is forgotten with the process.
-    MetInMemory,
-    /// Starts are told apart by their numbers alone.
-    NumbersForMarks,
-    /// A node whose disk is empty counts before it has met anybody.
-    UnmetCounts,
-    /// That a node has not yet again what it lost is forgotten with the process.
-    MendingForgotten,
-    /// What a node loses while it recovers from an earlier loss is not noted: the recovery goes on.
-    RecoveryGoesOn,
-    /// A node that may have forgotten writes is restored by answering a comparison of what lives.
-    AnswerRestores,
-    /// A peer that greets as one that may have lost something counts until it says that it does not.
-    LossyCounts,
-    /// Who is away is waited for, however long.
+    /// The peers' incarnations are not persisted.
+    IncarnationsInMemory,
+    /// Starts are distinguished by their numbers alone.
+    NoStartNonce,
+    /// A node with an empty disk is eligible before it has met a peer.
+    EligibleBeforeMeeting,
+    /// An unfinished recovery is forgotten at restart.
+    RecoveryNotPersisted,
+    /// A new loss during a recovery is ignored, and the recovery continues.
+    RecoveryNotRestarted,
+    /// A node that may have lost writes is restored by responding to an exchange of live values.
+    ResponderRestores,
+    /// A peer whose handshake reports possible data loss stays eligible until its status says
+    /// otherwise.
+    LossyPeerEligible,
+    /// Absent peers are awaited forever.
     AbsentAwaited,
-    /// Who has left is apart at once, before the log is synced.
-    ApartUnsynced,
-    /// Who was apart once passes for it when it has been back.
-    ApartForGood,
-    /// Nobody asks more replicas than usual after a link was lost, nor compares anything.
+    /// A departed peer is recorded as absent at once, before the WAL is synced.
+    AbsentBeforeSync,
+    /// A peer stays recorded as absent after it has been back.
+    AbsentForever,
+    /// After a link loss, reads consult no extra replicas and nothing is compared.
     NotUnsettled,
-    /// Replies and frames leave before the log holds what was done.
+    /// Replies and frames are sent before the write is in the WAL.
     AckBeforeLog,
-    /// A forwarded request whose link broke is tried again.
+    /// A forwarded request whose link broke is retried.
     ForwardRetried,
-    /// Where a stream has a gap, nothing is compared.
+    /// A gap in a stream triggers no exchange.
     NoExchange,
-    /// A stream goes on one change too late.
+    /// A stream resumes one write too late.
     StreamSkips,
-    /// What was handed on to one replica is forgotten.
+    /// A hint is deleted after delivery to one replica.
     HintOneAck,
-    /// A stand-in writes as a replica, although it forgets.
+    /// A fallback writes like a replica, although it deletes its hints.
     HintVector,
-    /// Every replica forgets removals by itself after a while.
+    /// Every replica drops tombstones on its own after a while.
     TimedCollection,
-    /// A write that ran and was not confirmed in time says that nothing was done.
+    /// A write that ran but was not acknowledged in time is reported as not run.
     UncertainDenied,
-    /// A replica that lacks some of a long entry passes for one that holds it.
-    BehindHolds,
-    /// Nodes vouch for a moment, and write below it later.
+    /// A replica that lacks part of a large entry counts as storing it.
+    BehindCountsAsCopy,
+    /// Nodes confirm a watermark and later write below it.
     NoPromise,
-    /// Nodes vouch although they owe comparisons, or hold something for others.
-    VouchOwing,
-    /// Nodes vouch although they may not know what was removed behind a gap.
-    VouchUnheard,
-    /// Nodes vouch although some of what they were sent is on its way into their stores.
-    VouchHasty,
-    /// Who is compared does not say what is dead.
-    NothingDead,
-    /// Who is restored does not come to stand on the floor of who restores it.
-    NothingRegained,
-    /// Each node takes its own clock for a floor.
-    OwnFloor,
-    /// Who counts again coordinates at once, whether or not others still do.
+    /// Nodes confirm a watermark despite pending exchanges or hints.
+    ConfirmWhilePending,
+    /// Nodes confirm a watermark although they may have missed removals in a gap.
+    ConfirmWithMissedRemovals,
+    /// Nodes confirm a watermark while received writes are still being merged.
+    ConfirmBeforeMerge,
+    /// Exchanges do not report collected keys.
+    CollectedNotReported,
+    /// A restored node does not adopt the watermark of its source.
+    WatermarkNotAdopted,
+    /// Each node uses its own clock as the watermark.
+    LocalWatermark,
+    /// A node that is eligible again coordinates at once, even if others still do.
     NoHandover,
-    /// Who takes a lost node's place does not wait until the others have given that one up.
-    FollowersIgnored,
-    /// Nor does it learn from them what it was not told itself.
-    NothingLearnt,
-    /// A process that is there again before its loss was noticed was never away.
+    /// A successor does not wait until the other nodes have declared the failed one dead.
+    NoFencing,
+    /// A successor does not catch up from the other nodes.
+    NoCatchUp,
+    /// A process that restarts before its failure is detected is treated as never having failed.
     QuickRestart,
 }
 
 impl Mutant {
-    /// The last of the list: so many rules there are.
+    /// The last variant, which gives the number of mutants.
     pub(super) const LAST: Mutant = Mutant::QuickRestart;
 
-    /// Whether this is the rule that is taken away.
+    /// Whether this is the disabled rule.
     pub(super) fn is(self, rule: Mutant) -> bool {
         self == rule
     }

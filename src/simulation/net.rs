@@ -1,10 +1,10 @@
-//! The network: one link a pair, as TCP has it. Frames of one direction come in order, each after
-//! a delay, or not at all because the link broke; a direction that is cut holds them back until it
-//! is mended or an end has lost patience.
+//! The simulated network: one TCP-like link per pair of nodes. Frames in one direction arrive in
+//! order, each after a delay, or not at all if the link broke. A cut direction delays its frames
+//! until it heals or one end times out.
 //!
 //! ```text
-//!   a ──■──■──■──► b        cut a→b: frames wait, b hears nothing and gives up after a while
-//!   a ◄────■────── b        the end that gives up tells the other, if that direction is open
+//!   a ──■──■──■──► b     cut a→b: frames wait, b receives nothing and times out
+//!   a ◄────■────── b     the end that times out notifies the other, if that direction is open
 //! ```
 
 use std::collections::VecDeque;
@@ -13,47 +13,47 @@ use super::frame::Frame;
 
 /// One direction of a pair.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Way {
+pub(super) struct Direction {
     pub(super) cut: bool,
-    /// When the last frame that is under way arrives.
+    /// When the last frame in flight arrives.
     pub(super) busy_until: u64,
-    /// Frames under way, each with its link, in the order in which they were sent.
+    /// The frames in flight, each with its link number, in sending order.
     pub(super) frames: VecDeque<(u32, Frame)>,
     /// How many of them should have arrived during the cut.
-    pub(super) held: u64,
+    pub(super) delayed: u64,
 }
 
 /// One pair of nodes.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Pair {
+pub(super) struct NodePair {
     /// The number of the newest link.
     pub(super) link: u32,
-    /// Whether each end (the lower place first) still has it.
+    /// Whether each end (the lower index first) still has it open.
     pub(super) open: [bool; 2],
-    /// From the lower to the higher place, and back.
-    pub(super) ways: [Way; 2],
-    /// Whether somebody is about to dial.
-    pub(super) dialing: bool,
+    /// From the lower to the higher index, and back.
+    pub(super) directions: [Direction; 2],
+    /// Whether a connection attempt is scheduled.
+    pub(super) is_connecting: bool,
 }
 
 /// All pairs.
 #[derive(Clone, Debug)]
-pub(super) struct Net {
+pub(super) struct Network {
     nodes: usize,
-    pairs: Vec<Pair>,
+    pairs: Vec<NodePair>,
 }
 
-impl Net {
-    pub(super) fn new(nodes: usize) -> Net {
-        Net { nodes, pairs: vec![Pair::default(); nodes * nodes] }
+impl Network {
+    pub(super) fn new(nodes: usize) -> Network {
+        Network { nodes, pairs: vec![NodePair::default(); nodes * nodes] }
     }
 
-    pub(super) fn pair(&mut self, a: usize, b: usize) -> &mut Pair {
+    pub(super) fn pair(&mut self, a: usize, b: usize) -> &mut NodePair {
         &mut self.pairs[a.min(b) * self.nodes + a.max(b)]
     }
 
-    pub(super) fn way(&mut self, from: usize, to: usize) -> &mut Way {
-        &mut self.pair(from, to).ways[usize::from(from > to)]
+    pub(super) fn direction(&mut self, from: usize, to: usize) -> &mut Direction {
+        &mut self.pair(from, to).directions[usize::from(from > to)]
     }
 
     /// Whether `at`'s end of the link with `peer` is open.
@@ -62,6 +62,6 @@ impl Net {
     }
 
     pub(super) fn is_cut(&mut self, a: usize, b: usize) -> bool {
-        self.way(a, b).cut || self.way(b, a).cut
+        self.direction(a, b).cut || self.direction(b, a).cut
     }
 }

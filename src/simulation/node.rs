@@ -1,250 +1,253 @@
-//! One simulated node: what the real shell keeps, without its tasks and locks.
+//! One simulated node: the state of the real driver, without its tasks and locks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::anti_entropy::debts::{Debts, Mark};
-use crate::anti_entropy::floors::Floors;
-use crate::anti_entropy::recovery::{Quorums, Recovery};
-use crate::anti_entropy::turns::Turns;
+use crate::anti_entropy::debts::{PendingSync, SyncSeq};
+use crate::anti_entropy::floors::GcWatermarks;
+use crate::anti_entropy::recovery::{Recovery, RecoveryQuorums};
+use crate::anti_entropy::turns::ExchangeLocks;
 use crate::base::hash::HashSeed;
-use crate::base::id::{Actor, NodeId, VnodeId};
+use crate::base::id::{Actor, MemberIndex, NodeId, VnodeId};
 use crate::base::time::UnixMs;
-use crate::coordinator::handover::{Handover, Succession};
-use crate::coordinator::operation::{self, Question};
-use crate::coordinator::patience::Patience;
-use crate::coordinator::route::Reach;
-use crate::coordinator::routes::{PeerIndex, Routes};
-use crate::coordinator::tally::Tally;
-use crate::handoff::machine::{self, Found, Handoff};
-use crate::membership::lives::{Lives, Met};
-use crate::membership::steering::Steering;
-use crate::peer::incoming::{Apart, Incoming};
-use crate::peer::stream::{Bounds, Stream};
+use crate::coordinator::handover::{CoordinatorHandover, Failover};
+use crate::coordinator::operation::{self, ReplicaRequest};
+use crate::coordinator::patience::HedgeDelay;
+use crate::coordinator::route::Reachability;
+use crate::coordinator::routes::RoutingTable;
+use crate::coordinator::tally::AckTally;
+use crate::handoff::machine::{self, HintInfo, HintedHandoff};
+use crate::membership::lives::{Incarnation, IncarnationTable};
+use crate::membership::steering::PeerStateMachine;
+use crate::peer::incoming::{BackgroundMerge, StreamReceiver};
+use crate::peer::stream::{BacklogLimits, ReplicationStream};
 use crate::storage::store::Store;
 
 use super::coordinate::{TIMEOUT_MS, id_of};
-use super::disk::{Disk, Life};
-use super::exchanges::{Active, PATIENCE};
-use super::facts::{Facts, Writes};
-use super::floors::EDGE_MS;
-use super::frame::{Frame, Reply, Told};
-use super::handing::Sent;
-use super::handover::Held;
-use super::plan::{Chart, KEYS, Tuning, VNODES};
+use super::disk::{Disk, StateFile};
+use super::exchanges::{ActiveExchange, LOCK_TIMEOUTS};
+use super::facts::{Facts, WriteSet};
+use super::floors::CANDIDATE_INTERVAL_MS;
+use super::frame::{ClientReply, Frame, KeyRecord};
+use super::handing::SentHint;
+use super::handover::QueuedRequest;
+use super::plan::{KEYS, SimPlacement, Tuning, VNODES};
 
-/// The wall clock at the world's beginning.
+/// The wall clock at the start of a run.
 pub(super) const EPOCH: u64 = 1_000_000;
 
 /// The cluster's hash seed.
 pub(super) const SEED: HashSeed = HashSeed(7);
 
-/// Who asked, and so where the reply goes.
+/// Where the reply to a request goes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ReplyTo {
     Client,
-    /// A peer over this link, and its number there.
-    Peer {
+    /// A peer over this link, with the request's id there.
+    SimPeer {
         peer: usize,
         link: u32,
         id: u64,
     },
 }
 
-/// Who waits for a change in a link's stream.
+/// What waits for the acknowledgement of a write in a link's stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Waiter {
     Write(u64),
-    Operation(u64),
+    ActiveOperation(u64),
 }
 
 /// A write that ran and waits for acknowledgements.
 #[derive(Clone, Debug)]
-pub(super) struct Awaited {
-    pub(super) tally: Tally,
+pub(super) struct PendingWrite {
+    pub(super) tally: AckTally,
     pub(super) reply_to: ReplyTo,
     pub(super) request: usize,
-    pub(super) reply: Reply,
+    pub(super) reply: ClientReply,
 }
 
 /// A request that another node runs.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Forwarded {
+pub(super) struct ForwardedRequest {
     pub(super) peer: usize,
     pub(super) reply_to: ReplyTo,
     pub(super) request: usize,
 }
 
-/// An operation that asks other replicas.
+/// A running quorum operation.
 #[derive(Debug)]
-pub(super) struct Operation {
-    pub(super) machine: operation::Operation,
+pub(super) struct ActiveOperation {
+    pub(super) machine: operation::QuorumOperation,
     pub(super) request: usize,
     pub(super) key: usize,
     pub(super) reply_to: ReplyTo,
-    pub(super) reply: Reply,
-    /// How many replicas must hold what is answered, whatever a mutant asks for.
-    pub(super) hold: u8,
+    pub(super) reply: ClientReply,
+    /// How many replicas must store the result, regardless of mutants.
+    pub(super) read_copies: u8,
 }
 
-/// A question that a peer has not answered.
+/// A request that a peer has not answered.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Asked {
+pub(super) struct PendingRpc {
     pub(super) operation: u64,
-    pub(super) question: Question,
+    pub(super) request: ReplicaRequest,
     pub(super) since: u64,
 }
 
-/// A third node that was asked to give somebody up.
+/// A third node that was asked to declare a peer dead.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Convinced {
+pub(super) struct Follower {
     pub(super) node: usize,
-    /// The links over which it was asked, and over which it followed the lost one.
+    /// The link over which it was asked, and its link to the failed node at that time.
     pub(super) asked_on: Option<u32>,
     pub(super) followed_on: Option<u32>,
 }
 
-/// What a node keeps of one peer.
+/// A node's state for one peer.
 #[derive(Debug)]
-pub(super) struct Peer {
+pub(super) struct SimPeer {
     pub(super) link: Option<u32>,
-    pub(super) stream: Stream,
-    pub(super) incoming: Incoming,
-    pub(super) steering: Steering,
-    /// All that was ever said to it: the stream's frames carry places in here.
-    pub(super) said: Vec<Frame>,
-    /// The changes among that, each with its number in the stream.
+    pub(super) stream: ReplicationStream,
+    pub(super) incoming: StreamReceiver,
+    pub(super) state: PeerStateMachine,
+    /// Every frame ever sent to the peer. The stream's frames carry indices into this list.
+    pub(super) sent_frames: Vec<Frame>,
+    /// The writes among them, each with its stream position.
     pub(super) changes: Vec<(u64, usize)>,
-    /// Up to which of them the peer has to compare itself: the stream had a gap, or it lost its disk.
-    pub(super) compared: u64,
-    /// Up to which change of its stream it was seen that this node holds what it acknowledges.
+    /// The position up to which the peer needs an exchange, because the stream had a gap or the
+    /// peer lost its disk.
+    pub(super) exchange_upto: u64,
+    /// The position in the peer's stream up to which this node's acknowledgements have been
+    /// checked.
     pub(super) checked: u64,
-    /// Whether the writer will look again.
+    /// Whether the link's writer is scheduled to run again.
     pub(super) pumping: bool,
-    /// The number of the last change that came, and whether all that was missed has.
+    /// The position of the last write received, and whether the backlog has arrived.
     pub(super) received: u64,
-    pub(super) through: bool,
-    /// Changes that take long to join.
-    pub(super) apart: Vec<(Apart, Told)>,
+    pub(super) is_caught_up: bool,
+    /// Writes that are being merged in the background.
+    pub(super) background_merges: Vec<(BackgroundMerge, KeyRecord)>,
     pub(super) waiters: VecDeque<(u64, usize, Waiter)>,
     pub(super) met: bool,
-    /// The start of this node that the link at hand, or in the making, was told of.
-    pub(super) told_start: u32,
-    /// Whether it was told there that this node may have lost what it held, or keeps nothing.
-    pub(super) told_lossy: bool,
-    /// The peer's life and what it knows of others', until it speaks.
-    pub(super) greeted: Option<(Met, Lives)>,
-    pub(super) exchange: Option<Active>,
+    /// The start number that this node announced on the current or pending link.
+    pub(super) announced_start: u32,
+    /// Whether it announced there that it may have lost data or cannot store any.
+    pub(super) announced_lossy: bool,
+    /// The incarnations from the peer's handshake, kept until its first message.
+    pub(super) handshake: Option<(Incarnation, IncarnationTable)>,
+    pub(super) exchange: Option<ActiveExchange>,
     pub(super) exchanges: u32,
-    /// Vnodes (one bit each) that the present round compares with it.
+    /// Bit set of the vnodes that the current periodic round compares with it.
     pub(super) round: u32,
-    /// Whether it waits until this node has stepped back.
-    pub(super) owes_step: bool,
-    /// The link on which it counted when this node began to.
-    pub(super) counted_on: Option<u32>,
-    /// What is waited for since this node has given it up.
-    pub(super) succession: Succession,
-    /// Those who were asked to do the same, and have not said that they hear it.
-    pub(super) convinced: Vec<Convinced>,
-    /// Those who have said that they hear it.
-    pub(super) heard_by: BTreeSet<usize>,
+    /// Whether the peer waits for this node to step down.
+    pub(super) must_step_down: bool,
+    /// The link on which the peer was eligible when this node became eligible.
+    pub(super) eligible_on_link: Option<u32>,
+    /// The failover since this node declared the peer dead.
+    pub(super) failover: Failover,
+    /// The nodes that were asked to do the same, and have not reported that they can reach it.
+    pub(super) followers: Vec<Follower>,
+    /// The nodes that have reported that they can reach it.
+    pub(super) reachable_from: BTreeSet<usize>,
 }
 
-/// A log is synced more often than in earnest, and so what it holds is sure earlier.
+/// The simulated WAL is synced more often than the real one, so its contents are durable sooner.
 fn handoff_options() -> machine::Options {
-    machine::Options { forget_after_ms: 150, retry_after_ms: 300, ..machine::Options::default() }
+    machine::Options { delete_after_ms: 150, retry_after_ms: 300, ..machine::Options::default() }
 }
 
-impl Peer {
-    fn new(tuning: Tuning) -> Peer {
-        let bounds = Bounds { bytes_max: tuning.backlog_bytes, ..Bounds::default() };
-        Peer {
+impl SimPeer {
+    fn new(tuning: Tuning) -> SimPeer {
+        let bounds = BacklogLimits { bytes_max: tuning.backlog_bytes, ..BacklogLimits::default() };
+        SimPeer {
             link: None,
-            stream: Stream::new(bounds),
-            incoming: Incoming::default(),
-            steering: Steering::new(tuning.patience_ms),
-            said: Vec::new(),
+            stream: ReplicationStream::new(bounds),
+            incoming: StreamReceiver::default(),
+            state: PeerStateMachine::new(tuning.reconnect_timeout_ms),
+            sent_frames: Vec::new(),
             changes: Vec::new(),
-            compared: 0,
+            exchange_upto: 0,
             checked: 0,
             pumping: false,
             received: 0,
-            through: false,
-            apart: Vec::new(),
+            is_caught_up: false,
+            background_merges: Vec::new(),
             waiters: VecDeque::new(),
             met: false,
-            told_start: 0,
-            told_lossy: false,
-            greeted: None,
+            announced_start: 0,
+            announced_lossy: false,
+            handshake: None,
             exchange: None,
             exchanges: 0,
             round: 0,
-            owes_step: false,
-            counted_on: None,
-            succession: Succession::default(),
-            convinced: Vec::new(),
-            heard_by: BTreeSet::new(),
+            must_step_down: false,
+            eligible_on_link: None,
+            failover: Failover::default(),
+            followers: Vec::new(),
+            reachable_from: BTreeSet::new(),
         }
     }
 }
 
-/// See the head of this file.
+/// One node of the simulated cluster.
 #[derive(Debug)]
-pub(super) struct Node {
+pub(super) struct SimNode {
     pub(super) id: NodeId,
     pub(super) alive: bool,
     pub(super) paused: bool,
-    /// Which process this is: events of an earlier one mean nothing to it.
+    /// Numbers the processes, so that events of an earlier one are ignored.
     pub(super) process: u32,
-    /// How far its clock is off, in milliseconds.
+    /// Its clock skew, in milliseconds.
     pub(super) skew: i64,
     pub(super) disk: Disk,
     pub(super) store: Store,
     pub(super) facts: [Facts; KEYS],
-    /// The writes on each key that this process was told of, whatever it has forgotten since.
-    pub(super) heard: [Writes; KEYS],
-    /// What it believes of everybody.
-    pub(super) routes: Routes,
-    /// What it has to hear or to compare, and what it lacks.
-    pub(super) debts: Debts,
-    /// What is held for others, and what of it was sent.
-    pub(super) handoff: Handoff,
-    pub(super) hints: BTreeMap<u64, Sent>,
-    /// Whether it will be looked at again.
-    pub(super) handing: bool,
-    /// Up to where everybody knows everything, and whether that will be looked at.
-    pub(super) floors: Floors,
-    pub(super) looking: bool,
-    /// What was sent in comparisons and not answered.
-    pub(super) shipped: BTreeMap<u64, (VnodeId, Mark)>,
+    /// The writes on each key that this process has received, even if it has dropped them since.
+    pub(super) received: [WriteSet; KEYS],
+    /// Its view of all nodes.
+    pub(super) routes: RoutingTable,
+    /// Its pending streams, exchanges and recovery.
+    pub(super) pending_sync: PendingSync,
+    /// Its hints, and those in flight.
+    pub(super) handoff: HintedHandoff,
+    pub(super) hints: BTreeMap<u64, SentHint>,
+    /// Whether a handoff tick is scheduled.
+    pub(super) handoff_scheduled: bool,
+    /// Its GC watermarks, and whether a poll of them is scheduled.
+    pub(super) watermarks: GcWatermarks,
+    pub(super) watermark_poll_scheduled: bool,
+    /// Entries sent in exchanges and not yet acknowledged.
+    pub(super) shipped: BTreeMap<u64, (VnodeId, SyncSeq)>,
     /// With which peer each vnode is compared.
-    pub(super) turns: Turns,
-    /// What it found last of what it holds for others.
-    pub(super) page: (VnodeId, Vec<(Vec<u8>, Found)>),
-    /// Whether its log takes nothing.
-    pub(super) ignoring: bool,
-    /// What was acknowledged on each key while it did.
-    pub(super) missed: [Writes; KEYS],
-    /// Whether a sync of the log is planned.
-    pub(super) syncing: bool,
-    pub(super) peers: Vec<Peer>,
-    pub(super) awaited: BTreeMap<u64, Awaited>,
-    pub(super) forwards: BTreeMap<u64, Forwarded>,
-    pub(super) operations: BTreeMap<u64, Operation>,
-    pub(super) asked: BTreeMap<u64, Asked>,
-    pub(super) patience: Patience,
-    /// Who has not stepped back since this node counts, and what waits for that.
-    pub(super) handover: Handover,
-    pub(super) held: Vec<Held>,
-    chart: &'static Chart,
+    pub(super) exchange_locks: ExchangeLocks,
+    /// The last scanned page of hints.
+    pub(super) page: (VnodeId, Vec<(Vec<u8>, HintInfo)>),
+    /// Whether its WAL rejects writes.
+    pub(super) wal_unwritable: bool,
+    /// The writes on each key that were acknowledged during that time.
+    pub(super) missed: [WriteSet; KEYS],
+    /// Whether a WAL sync is scheduled.
+    pub(super) sync_scheduled: bool,
+    pub(super) peers: Vec<SimPeer>,
+    pub(super) pending_writes: BTreeMap<u64, PendingWrite>,
+    pub(super) forwards: BTreeMap<u64, ForwardedRequest>,
+    pub(super) operations: BTreeMap<u64, ActiveOperation>,
+    pub(super) pending_rpcs: BTreeMap<u64, PendingRpc>,
+    pub(super) hedge_delay: HedgeDelay,
+    /// The peers that have not stepped down since this node became eligible, and the requests that
+    /// wait for them.
+    pub(super) handover: CoordinatorHandover,
+    pub(super) queued: Vec<QueuedRequest>,
+    placement: &'static SimPlacement,
     tuning: Tuning,
-    next: u64,
+    last_id: u64,
 }
 
-impl Node {
-    pub(super) fn new(place: usize, chart: &'static Chart, tuning: Tuning) -> Node {
-        let nodes = chart.topology.members().len();
-        Node {
-            id: id_of(place),
+impl SimNode {
+    pub(super) fn new(index: usize, placement: &'static SimPlacement, tuning: Tuning) -> SimNode {
+        let nodes = placement.topology.members().len();
+        SimNode {
+            id: id_of(index),
             alive: false,
             paused: false,
             process: 0,
@@ -252,88 +255,94 @@ impl Node {
             disk: Disk::default(),
             store: Store::new(VNODES, SEED),
             facts: Default::default(),
-            heard: [0; KEYS],
-            routes: Routes::new(&chart.topology, id_of(place)),
-            debts: Debts::new(
+            received: [0; KEYS],
+            routes: RoutingTable::new(&placement.topology, id_of(index)),
+            pending_sync: PendingSync::new(
                 [],
                 BTreeMap::new(),
-                Quorums { w: 1, r: 1 },
+                RecoveryQuorums { w: 1, r: 1 },
                 Recovery::new(None, BTreeSet::new()),
             ),
-            handoff: Handoff::new(handoff_options()),
+            handoff: HintedHandoff::new(handoff_options()),
             hints: BTreeMap::new(),
-            handing: false,
-            floors: Floors::new(id_of(place), (0..nodes).map(id_of), VNODES, EDGE_MS),
-            looking: false,
+            handoff_scheduled: false,
+            watermarks: GcWatermarks::new(
+                id_of(index),
+                (0..nodes).map(id_of),
+                VNODES,
+                CANDIDATE_INTERVAL_MS,
+            ),
+            watermark_poll_scheduled: false,
             shipped: BTreeMap::new(),
-            turns: Turns::new(NodeId(place as u16 + 1), PATIENCE),
+            exchange_locks: ExchangeLocks::new(NodeId(index as u16 + 1), LOCK_TIMEOUTS),
             page: (VnodeId(0), Vec::new()),
-            ignoring: false,
+            wal_unwritable: false,
             missed: [0; KEYS],
-            syncing: false,
-            peers: (0..nodes).map(|_| Peer::new(tuning)).collect(),
-            handover: Handover::default(),
-            held: Vec::new(),
-            chart,
+            sync_scheduled: false,
+            peers: (0..nodes).map(|_| SimPeer::new(tuning)).collect(),
+            handover: CoordinatorHandover::default(),
+            queued: Vec::new(),
+            placement,
             tuning,
-            awaited: BTreeMap::new(),
+            pending_writes: BTreeMap::new(),
             forwards: BTreeMap::new(),
             operations: BTreeMap::new(),
-            asked: BTreeMap::new(),
-            patience: Patience::new(TIMEOUT_MS / 4),
-            next: 0,
+            pending_rpcs: BTreeMap::new(),
+            hedge_delay: HedgeDelay::new(TIMEOUT_MS / 4),
+            last_id: 0,
         }
     }
 
-    /// Believes that one node coordinates all vnodes, or not.
+    /// Sets whether this node considers the layout `together`.
     pub(super) fn set_together(&self, together: bool) {
-        self.routes.set_joins(self.routes.me(), together);
+        self.routes.set_allows_together(self.routes.me(), together);
     }
 
-    /// What it believes of the node at a place.
-    pub(super) fn reach(&self, place: usize) -> Reach {
-        self.routes.reach(place as PeerIndex)
+    /// Its view of the node with this index.
+    pub(super) fn reachability(&self, index: usize) -> Reachability {
+        self.routes.reachability(index as MemberIndex)
     }
 
-    /// Whether it believes that everybody counts.
-    pub(super) fn believes_in_all(&self) -> bool {
-        self.routes.every().all(|peer| self.routes.reach(peer).counts())
+    /// Whether it considers all nodes eligible.
+    pub(super) fn sees_all_eligible(&self) -> bool {
+        self.routes.all_members().all(|peer| self.routes.reachability(peer).is_quorum_eligible())
     }
 
-    /// A number that this process has not used.
-    pub(super) fn number(&mut self) -> u64 {
-        self.next += 1;
-        self.next
+    /// An id that this process has not used.
+    pub(super) fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 
-    /// Names this process, as no other is named.
-    pub(super) fn run(&self) -> u64 {
+    /// A unique id of this process.
+    pub(super) fn run_id(&self) -> u64 {
         u64::from(self.id.0) << 32 | u64::from(self.process + 1)
     }
 
     pub(super) fn actor(&self) -> Actor {
-        Actor::new(self.id, self.life().boot)
+        Actor::new(self.id, self.state_file().boot)
     }
 
-    /// The life it lives.
-    pub(super) fn life(&self) -> &Life {
-        self.disk.life.as_ref().expect("a process has a life")
+    /// Its current state file.
+    pub(super) fn state_file(&self) -> &StateFile {
+        self.disk.state_file.as_ref().expect("a running process has a state file")
     }
 
-    /// Whether it has met nobody since its folder was made: for all it knows that was wiped.
-    pub(super) fn is_unmet(&self) -> bool {
-        self.disk.met.is_empty()
+    /// Whether it has met no peer since its data directory was created, which may therefore have
+    /// been wiped.
+    pub(super) fn has_met_no_peer(&self) -> bool {
+        self.disk.incarnations.is_empty()
     }
 
-    /// What its clock shows.
+    /// Its wall clock.
     pub(super) fn wall(&self, now: u64) -> UnixMs {
         UnixMs((EPOCH + now).saturating_add_signed(self.skew))
     }
 
-    /// All that a process knows is gone; the next one begins.
-    pub(super) fn forget(&mut self) {
-        let fresh = Node::new(usize::from(self.id.0) - 1, self.chart, self.tuning);
+    /// Drops all in-memory state for the next process.
+    pub(super) fn reset(&mut self) {
+        let fresh = SimNode::new(usize::from(self.id.0) - 1, self.placement, self.tuning);
         let disk = std::mem::take(&mut self.disk);
-        *self = Node { disk, process: self.process + 1, skew: self.skew, ..fresh };
+        *self = SimNode { disk, process: self.process + 1, skew: self.skew, ..fresh };
     }
 }

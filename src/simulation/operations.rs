@@ -1,113 +1,115 @@
-//! Operations that ask other replicas: what `node/request/quorum.rs` and `node/request/asked.rs` do for the machine.
+//! Simulated quorum operations: the driver work of `node/request/quorum.rs` and
+//! `node/request/asked.rs`.
 
 use std::collections::VecDeque;
 
 use crate::base::hash::Digest;
+use crate::base::id::MemberIndex;
 use crate::coordinator::doubt;
-use crate::coordinator::gather::Reason;
-use crate::coordinator::operation::{self, Effect, Question, Said, States};
-use crate::coordinator::routes::PeerIndex;
-use crate::coordinator::stand_in::Ask;
+use crate::coordinator::gather::QuorumFailure;
+use crate::coordinator::operation::{self, Effect, KeySnapshots, ReplicaRequest, ReplicaResponse};
+use crate::coordinator::stand_in::QuorumPlan;
 use crate::value::record;
-use crate::version::known::{Known, Seen, Standing};
+use crate::version::known::{EntrySummary, ObservedEntry, ReplicaRelation};
 
-use super::coordinate::{TIMEOUT_MS, id_of, place_of};
-use super::frame::{Frame, Outcome, Verdict};
+use super::coordinate::{TIMEOUT_MS, id_of, index_of};
+use super::frame::{CheckResponse, Frame, RequestOutcome};
 use super::mutants::Mutant;
-use super::node::{Asked, Operation, ReplyTo, SEED, Waiter};
-use super::world::{Due, World, place};
+use super::node::{ActiveOperation, PendingRpc, ReplyTo, SEED, Waiter};
+use super::world::{Simulation, Timer, node_name};
 
-impl World {
+impl Simulation {
     pub(super) fn begin_operation(
         &mut self,
         at: usize,
         request: usize,
-        ask: &Ask,
-        hold: u8,
+        plan: &QuorumPlan,
+        read_copies: u8,
         reply_to: ReplyTo,
     ) {
-        let asked = self.ledger.requests[request];
-        let (key, writes) = (asked.key, asked.ask.writes());
-        let others = self.nodes[at].routes.others(self.vnode_of(request));
+        let client_request = self.history.requests[request];
+        let (key, writes) = (client_request.key, client_request.op.is_write());
+        let others = self.nodes[at].routes.other_replicas(self.vnode_of(request));
         let mut effects = Vec::new();
-        let (seen, reply) = (self.states(at, key), self.look(at, request));
-        let machine = operation::Operation::start(writes, &others, ask, seen, &mut effects);
-        let id = self.nodes[at].number();
-        let operation = Operation { machine, request, key, reply_to, reply, hold };
+        let (seen, reply) = (self.snapshots(at, key), self.read_local(at, request));
+        let machine = operation::QuorumOperation::start(writes, &others, plan, seen, &mut effects);
+        let id = self.nodes[at].next_id();
+        let operation = ActiveOperation { machine, request, key, reply_to, reply, read_copies };
         self.nodes[at].operations.insert(id, operation);
-        self.due(at, self.nodes[at].patience.ms(), Due::Slow(id));
-        self.due(at, TIMEOUT_MS, Due::Operation(id));
-        self.carry_out(at, id, effects);
+        self.set_timer(at, self.nodes[at].hedge_delay.delay_ms(), Timer::Hedge(id));
+        self.set_timer(at, TIMEOUT_MS, Timer::OperationTimeout(id));
+        self.apply_effects(at, id, effects);
     }
 
-    /// A key as a check compares it. In every other world all entries pass for long.
-    fn seen(&self, at: usize, key: usize) -> Seen {
-        let digest = match self.is(Mutant::LiveOnly) {
-            true => self.entry(at, key).digest(SEED, SEED.key(&self.chart.keys[key].0)),
+    /// A key's snapshot as a check compares it. In every second run all entries count as large.
+    fn snapshot(&self, at: usize, key: usize) -> ObservedEntry {
+        let digest = match self.is_mutant(Mutant::LiveOnly) {
+            true => self.entry(at, key).digest(SEED, SEED.hash_key(&self.placement.keys[key].0)),
             false => self.state_digest(at, key),
         };
-        let known = self.plan.is_long.then(|| self.known(at, key)).flatten();
-        Seen { digest, known: known.map(Box::new) }
+        let known = self.plan.entries_are_large.then(|| self.summary(at, key)).flatten();
+        ObservedEntry { digest, summary: known.map(Box::new) }
     }
 
-    fn states(&self, at: usize, key: usize) -> States {
-        States::from_iter([self.seen(at, key)])
+    fn snapshots(&self, at: usize, key: usize) -> KeySnapshots {
+        KeySnapshots::from_iter([self.snapshot(at, key)])
     }
 
-    fn known(&self, at: usize, key: usize) -> Option<Known> {
-        let (name, vnode) = &self.chart.keys[key];
+    fn summary(&self, at: usize, key: usize) -> Option<EntrySummary> {
+        let (name, vnode) = &self.placement.keys[key];
         let node = &self.nodes[at];
-        node.store.read(*vnode, node.wall(self.now), |keys| keys.known(name))
+        node.store.read(*vnode, node.wall(self.now), |keys| keys.causal_summary(name))
     }
 
-    fn carry_out(&mut self, at: usize, id: u64, effects: Vec<Effect>) {
+    fn apply_effects(&mut self, at: usize, id: u64, effects: Vec<Effect>) {
         let mut effects = VecDeque::from(effects);
         while let Some(effect) = effects.pop_front() {
-            let Operation { request, key, reply_to, reply, .. } = self.nodes[at].operations[&id];
+            let ActiveOperation { request, key, reply_to, reply, .. } =
+                self.nodes[at].operations[&id];
             let mut more = Vec::new();
             match effect {
-                Effect::Check { question, all, after_ms } => {
-                    let number = self.ask(at, id, question);
-                    self.ledger.happened.doubts += u64::from(question.tries > 0);
-                    self.ledger.happened.asked_all += u64::from(all);
-                    match after_ms {
-                        0 => self.check(at, number, all),
-                        _ => self.due(at, after_ms, Due::Doubt(number)),
+                Effect::Check { request: rpc, fetch_full, delay_ms } => {
+                    let number = self.register_rpc(at, id, rpc);
+                    self.history.counts.check_retries += u64::from(rpc.retries > 0);
+                    self.history.counts.full_fetches += u64::from(fetch_full);
+                    match delay_ms {
+                        0 => self.send_check(at, number, fetch_full),
+                        _ => self.set_timer(at, delay_ms, Timer::RetryCheck(number)),
                     }
                 }
-                Effect::Put(question) => {
-                    let (id, told) = (self.ask(at, id, question), self.told(at, key));
-                    let frame = if told.bytes.is_empty() {
-                        Frame::Check { id, key, digest: Digest::NONE, all: false }
+                Effect::Put(rpc) => {
+                    let (id, entry) = (self.register_rpc(at, id, rpc), self.full_record(at, key));
+                    let frame = if entry.bytes.is_empty() {
+                        Frame::Check { id, key, digest: Digest::NONE, fetch_full: false }
                     } else {
-                        Frame::Put { id, told }
+                        Frame::Put { id, record: entry }
                     };
-                    self.send(at, place_of(question.to), frame);
+                    self.send(at, index_of(rpc.to), frame);
                 }
-                Effect::Look => {
-                    let (seen, reply) = (self.states(at, key), self.look(at, request));
+                Effect::Reread => {
+                    let (seen, reply) = (self.snapshots(at, key), self.read_local(at, request));
                     let operation = self.operation(at, id);
                     operation.reply = reply;
-                    operation.machine.on_looked(seen, &mut more);
+                    operation.machine.on_reread(seen, &mut more);
                 }
                 Effect::Run => {
-                    let (reply, told) = self.run_here(at, request);
-                    if let Some(told) = &told {
-                        self.replicate(at, told, &[], Some(Waiter::Operation(id)));
+                    let (reply, entry) = self.run_write(at, request);
+                    if let Some(entry) = &entry {
+                        self.replicate(at, entry, &[], Some(Waiter::ActiveOperation(id)));
                     }
-                    let unchanged = told.is_none().then(|| self.states(at, key));
+                    let unchanged = entry.is_none().then(|| self.snapshots(at, key));
                     let operation = self.operation(at, id);
                     operation.reply = reply;
-                    operation.machine.on_ran(unchanged, &mut more);
+                    operation.machine.on_executed(unchanged, &mut more);
                 }
-                Effect::Answer => {
-                    self.check_held(at, id);
-                    self.answer(at, request, reply_to, Outcome::Done(reply));
+                Effect::Reply => {
+                    self.check_read_copies(at, id);
+                    self.send_reply(at, request, reply_to, RequestOutcome::Done(reply));
                 }
-                Effect::Fail(Reason::Uncertain) => {
-                    self.answer(at, request, reply_to, Outcome::Uncertain);
+                Effect::Fail(QuorumFailure::Uncertain) => {
+                    self.send_reply(at, request, reply_to, RequestOutcome::Uncertain);
                 }
-                Effect::Fail(_) => self.answer(at, request, reply_to, Outcome::NotRun),
+                Effect::Fail(_) => self.send_reply(at, request, reply_to, RequestOutcome::NotRun),
             }
             effects.extend(more);
         }
@@ -116,27 +118,29 @@ impl World {
         }
     }
 
-    fn operation(&mut self, at: usize, id: u64) -> &mut Operation {
-        self.nodes[at].operations.get_mut(&id).expect("it is under way")
+    fn operation(&mut self, at: usize, id: u64) -> &mut ActiveOperation {
+        self.nodes[at].operations.get_mut(&id).expect("the operation is in progress")
     }
 
-    /// Remembers a question; its number.
-    fn ask(&mut self, at: usize, operation: u64, question: Question) -> u64 {
-        let (number, since) = (self.nodes[at].number(), self.now);
-        self.nodes[at].asked.insert(number, Asked { operation, question, since });
+    /// Registers a request to a peer and returns its id.
+    fn register_rpc(&mut self, at: usize, operation: u64, rpc: ReplicaRequest) -> u64 {
+        let (number, since) = (self.nodes[at].next_id(), self.now);
+        self.nodes[at].pending_rpcs.insert(number, PendingRpc { operation, request: rpc, since });
         number
     }
 
-    /// Asks whether a peer holds what the operation saw, if anybody still waits for that.
-    pub(super) fn check(&mut self, at: usize, id: u64, all: bool) {
+    /// Sends a digest check, if its operation is still waiting.
+    pub(super) fn send_check(&mut self, at: usize, id: u64, fetch_full: bool) {
         let node = &self.nodes[at];
-        let Some(&Asked { operation, question, .. }) = node.asked.get(&id) else { return };
+        let Some(&PendingRpc { operation, request: rpc, .. }) = node.pending_rpcs.get(&id) else {
+            return;
+        };
         let Some(operation) = node.operations.get(&operation) else { return };
-        let (key, digest) = (operation.key, operation.machine.digest(question.key));
-        self.send(at, place_of(question.to), Frame::Check { id, key, digest, all });
+        let (key, digest) = (operation.key, operation.machine.digest(rpc.key_index));
+        self.send(at, index_of(rpc.to), Frame::Check { id, key, digest, fetch_full });
     }
 
-    // ---- what peers answer --------------------------------------------------------------------
+    // ---- responses of peers -------------------------------------------------------------------
 
     pub(super) fn answer_check(
         &mut self,
@@ -147,103 +151,122 @@ impl World {
         digest: Digest,
         all: bool,
     ) {
-        let verdict = match doubt::reply(self.seen(at, key), digest, all) {
-            _ if !self.nodes[at].reach(at).counts() => Verdict::NotCounting,
-            doubt::Reply::Same => Verdict::Same,
-            doubt::Reply::Knows(known) => Verdict::Knows(known),
-            doubt::Reply::All => Verdict::Differs(self.told(at, key)),
+        let verdict = match doubt::answer_check(self.snapshot(at, key), digest, all) {
+            _ if !self.nodes[at].reachability(at).is_quorum_eligible() => {
+                CheckResponse::NotEligible
+            }
+            doubt::CheckReply::Same => CheckResponse::Same,
+            doubt::CheckReply::Summary(known) => CheckResponse::Summary(known),
+            doubt::CheckReply::FullEntry => CheckResponse::Differs(self.full_record(at, key)),
         };
         self.send(at, peer, Frame::CheckReply { id, verdict });
     }
 
-    pub(super) fn check_answered(&mut self, at: usize, peer: usize, id: u64, verdict: Verdict) {
-        let Some(Asked { operation: id, question, .. }) = self.take_asked(at, peer, id) else {
+    pub(super) fn on_check_reply(
+        &mut self,
+        at: usize,
+        peer: usize,
+        id: u64,
+        verdict: CheckResponse,
+    ) {
+        let Some(PendingRpc { operation: id, request: rpc, .. }) = self.take_rpc(at, peer, id)
+        else {
             return;
         };
-        let Operation { ref machine, key, .. } = self.nodes[at].operations[&id];
-        let said = match verdict {
-            Verdict::NotCounting => Said::Refused,
-            Verdict::Same => Said::Same,
-            Verdict::Knows(theirs) if self.passes(machine, &question, &theirs) => Said::Same,
-            Verdict::Knows(theirs) => Said::Knows { theirs: *theirs, here: self.known(at, key) },
-            Verdict::Differs(told) => {
-                let hash = SEED.key(&self.chart.keys[key].0);
+        let ActiveOperation { ref machine, key, .. } = self.nodes[at].operations[&id];
+        let response = match verdict {
+            CheckResponse::NotEligible => ReplicaResponse::Rejected,
+            CheckResponse::Same => ReplicaResponse::Same,
+            CheckResponse::Summary(theirs) if self.passes_as_copy(machine, &rpc, &theirs) => {
+                ReplicaResponse::Same
+            }
+            CheckResponse::Summary(theirs) => {
+                ReplicaResponse::Summary { theirs: *theirs, local: self.summary(at, key) }
+            }
+            CheckResponse::Differs(told) => {
+                let hash = SEED.hash_key(&self.placement.keys[key].0);
                 let record = record::decode(&told.bytes).ok().map(|(_, record)| record);
-                if !machine.takes_entry(&question) {
-                    let known = record.map(|record| record.known(SEED, hash));
-                    let theirs = known.unwrap_or_else(Known::nothing);
-                    Said::Knows { theirs, here: self.known(at, key) }
+                if !machine.should_merge_entry(&rpc) {
+                    let known = record.map(|record| record.summary(SEED, hash));
+                    let theirs = known.unwrap_or_else(EntrySummary::absent);
+                    ReplicaResponse::Summary { theirs, local: self.summary(at, key) }
                 } else {
                     self.merge(at, &told);
                     let theirs = record.map_or(Digest::NONE, |record| match record {
-                        record::Record::Whole(entry) if self.is(Mutant::LiveOnly) => {
+                        record::Record::FullState(entry) if self.is_mutant(Mutant::LiveOnly) => {
                             entry.digest(SEED, hash)
                         }
-                        record::Record::Plain(plain) if self.is(Mutant::LiveOnly) => {
+                        record::Record::Plain(plain) if self.is_mutant(Mutant::LiveOnly) => {
                             plain.digest(SEED, hash)
                         }
                         record => record.state_digest(SEED, hash),
                     });
-                    Said::Holds { theirs, now: self.states(at, key) }
+                    ReplicaResponse::Entry { theirs, current: self.snapshots(at, key) }
                 }
             }
         };
-        self.tell(at, id, |machine, out| machine.on_answer(question, said, out));
+        self.dispatch(at, id, |machine, out| machine.on_response(rpc, response, out));
     }
 
-    /// Only a mutant takes one that lacks some of a long entry for one that holds it.
-    fn passes(&self, machine: &operation::Operation, question: &Question, theirs: &Known) -> bool {
-        let seen = machine.seen()[0].known.as_ref();
-        let is_behind = seen.is_some_and(|seen| theirs.standing(seen) == Standing::Behind);
-        self.is(Mutant::BehindHolds) && question.revision.is_none() && is_behind
+    /// Whether a mutant counts a replica that lacks part of a large entry as storing it.
+    fn passes_as_copy(
+        &self,
+        machine: &operation::QuorumOperation,
+        rpc: &ReplicaRequest,
+        theirs: &EntrySummary,
+    ) -> bool {
+        let seen = machine.snapshots()[0].summary.as_ref();
+        let is_behind =
+            seen.is_some_and(|seen| theirs.relation_to(seen) == ReplicaRelation::Behind);
+        self.is_mutant(Mutant::BehindCountsAsCopy) && rpc.revision.is_none() && is_behind
     }
 
-    pub(super) fn put_answered(&mut self, at: usize, peer: usize, id: u64, ok: bool) {
-        if let Some(Asked { operation, question, .. }) = self.take_asked(at, peer, id) {
-            let said = if ok { Said::Same } else { Said::Refused };
-            self.tell(at, operation, |machine, out| machine.on_answer(question, said, out));
+    pub(super) fn on_put_ack(&mut self, at: usize, peer: usize, id: u64, ok: bool) {
+        if let Some(PendingRpc { operation, request: rpc, .. }) = self.take_rpc(at, peer, id) {
+            let response = if ok { ReplicaResponse::Same } else { ReplicaResponse::Rejected };
+            self.dispatch(at, operation, |machine, out| machine.on_response(rpc, response, out));
         }
     }
 
-    /// Only the one that was asked may answer, and only while somebody waits.
-    fn take_asked(&mut self, at: usize, peer: usize, id: u64) -> Option<Asked> {
+    /// Only the addressed peer may respond, and only while the operation is waiting.
+    fn take_rpc(&mut self, at: usize, peer: usize, id: u64) -> Option<PendingRpc> {
         let (now, node) = (self.now, &mut self.nodes[at]);
-        node.routes.set_late(peer as PeerIndex, false);
-        node.asked.get(&id).filter(|asked| asked.question.to == id_of(peer))?;
-        let asked = node.asked.remove(&id)?;
-        if asked.question.is_timed() {
-            node.patience.on_answer(now - asked.since);
+        node.routes.set_slow(peer as MemberIndex, false);
+        node.pending_rpcs.get(&id).filter(|pending| pending.request.to == id_of(peer))?;
+        let pending = node.pending_rpcs.remove(&id)?;
+        if pending.request.is_timed() {
+            node.hedge_delay.record_latency(now - pending.since);
         }
-        node.operations.contains_key(&asked.operation).then_some(asked)
+        node.operations.contains_key(&pending.operation).then_some(pending)
     }
 
-    fn tell(
+    fn dispatch(
         &mut self,
         at: usize,
         id: u64,
-        event: impl FnOnce(&mut operation::Operation, &mut Vec<Effect>),
+        event: impl FnOnce(&mut operation::QuorumOperation, &mut Vec<Effect>),
     ) {
         let Some(operation) = self.nodes[at].operations.get_mut(&id) else { return };
         let mut effects = Vec::new();
         event(&mut operation.machine, &mut effects);
-        self.carry_out(at, id, effects);
+        self.apply_effects(at, id, effects);
     }
 
     pub(super) fn operation_acknowledged(&mut self, at: usize, id: u64, peer: usize) {
-        self.tell(at, id, |machine, out| machine.on_acknowledged(id_of(peer), out));
+        self.dispatch(at, id, |machine, out| machine.on_acknowledged(id_of(peer), out));
     }
 
     pub(super) fn operation_lost(&mut self, at: usize, id: u64, peer: usize) {
-        self.tell(at, id, |machine, out| machine.on_lost(id_of(peer), out));
+        self.dispatch(at, id, |machine, out| machine.on_disconnected(id_of(peer), out));
     }
 
-    /// The link to `peer` broke: nobody who asked it will be answered.
+    /// The link to `peer` broke, so its outstanding requests will get no response.
     pub(super) fn operations_lost(&mut self, at: usize, peer: usize) {
         let (node, peer_id) = (&mut self.nodes[at], id_of(peer));
-        node.routes.set_late(peer as PeerIndex, false);
-        let gone = node.asked.values().filter(|asked| asked.question.to == peer_id);
-        let gone: Vec<u64> = gone.map(|asked| asked.operation).collect();
-        node.asked.retain(|_, asked| asked.question.to != peer_id);
+        node.routes.set_slow(peer as MemberIndex, false);
+        let gone = node.pending_rpcs.values().filter(|pending| pending.request.to == peer_id);
+        let gone: Vec<u64> = gone.map(|pending| pending.operation).collect();
+        node.pending_rpcs.retain(|_, pending| pending.request.to != peer_id);
         for operation in gone {
             self.operation_lost(at, operation, peer);
         }
@@ -252,32 +275,37 @@ impl World {
     pub(super) fn operation_slow(&mut self, at: usize, id: u64) {
         let node = &self.nodes[at];
         let Some(operation) = node.operations.get(&id) else { return };
-        for peer in operation.machine.owing() {
-            node.routes.set_late(place_of(peer) as PeerIndex, true);
+        for peer in operation.machine.pending_peers() {
+            node.routes.set_slow(index_of(peer) as MemberIndex, true);
         }
-        self.tell(at, id, operation::Operation::on_slow);
+        self.dispatch(at, id, operation::QuorumOperation::on_slow);
     }
 
-    pub(super) fn operation_late(&mut self, at: usize, id: u64) {
+    pub(super) fn operation_timed_out(&mut self, at: usize, id: u64) {
         if self.nodes[at].operations.contains_key(&id) {
-            self.note(|_| format!("{} gives an operation up", place(at)));
-            self.tell(at, id, operation::Operation::on_deadline);
+            self.trace(|_| format!("{} times out an operation", node_name(at)));
+            self.dispatch(at, id, operation::QuorumOperation::on_deadline);
         }
     }
 
-    /// An answer is held by as many replicas as it says.
-    fn check_held(&mut self, at: usize, id: u64) {
-        let Operation { request, key, reply, hold, .. } = self.nodes[at].operations[&id];
-        let asked = self.ledger.requests[request];
-        if reply.changed || asked.losses != self.ledger.happened.losses {
+    /// A reply's result is stored on as many replicas as its quorum requires.
+    fn check_read_copies(&mut self, at: usize, id: u64) {
+        let ActiveOperation { request, key, reply, read_copies, .. } =
+            self.nodes[at].operations[&id];
+        let client_request = self.history.requests[request];
+        if reply.changed || client_request.losses != self.history.counts.losses {
             return;
         }
-        let replicas = &self.chart.replicas[self.chart.keys[key].1.index()];
+        let replicas = &self.placement.replicas[self.placement.keys[key].1.index()];
         let lacks = |peer: usize| reply.seen.seen & !self.nodes[peer].facts[key].seen;
-        let holds = |&&peer: &&usize| self.kept(key, lacks(peer)) == 0;
-        let holders = replicas.iter().filter(holds).count();
-        self.ledger.expect(holders >= usize::from(hold), || {
-            format!("#{request} is answered by {}, but {holders} of {hold} hold it", place(at))
+        let holds = |&&peer: &&usize| self.uncollected(key, lacks(peer)) == 0;
+        let copies = replicas.iter().filter(holds).count();
+        self.history.expect(copies >= usize::from(read_copies), || {
+            format!(
+                "#{request} is answered by {}, but only {copies} of {read_copies} replicas store \
+                 it",
+                node_name(at)
+            )
         });
     }
 }

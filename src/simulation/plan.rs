@@ -1,5 +1,5 @@
-//! A world's plan, drawn from its seed: the cluster, its contract, how bad the network is, and
-//! which kinds of faults come.
+//! The plan of a run, drawn from its seed: the cluster, its contract, the network's quality, and
+//! the kinds of faults.
 
 use std::sync::OnceLock;
 
@@ -10,49 +10,50 @@ use crate::ring::member::Member;
 use crate::ring::slot::slot_of;
 use crate::ring::topology::Topology;
 
-use super::chance::Chance;
+use super::chance::SimRng;
 use super::mutants::Mutant;
 
-/// Vnodes of every world.
+/// The number of vnodes in every run.
 pub(super) const VNODES: u16 = 4;
 
-/// Keys of every world.
+/// The number of keys in every run.
 pub(super) const KEYS: usize = 4;
 
-/// What happens on a key.
+/// The operations that clients run on a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Use {
-    /// SET, GET, SET NX: a history that can be judged.
+pub(super) enum KeyUsage {
+    /// SET, GET, SET NX: a history that can be checked for linearizability.
     Register,
     /// INCR and GET.
     Counter,
-    /// SET, DEL, GET: a history that can be judged in calm times.
+    /// SET, DEL, GET: a history that can be checked in runs without faults.
     Cart,
     /// Everything.
     Mixed,
 }
 
-/// What each key is for.
-pub(super) const USES: [Use; KEYS] = [Use::Register, Use::Counter, Use::Cart, Use::Mixed];
+/// The usage of each key.
+pub(super) const KEY_USAGES: [KeyUsage; KEYS] =
+    [KeyUsage::Register, KeyUsage::Counter, KeyUsage::Cart, KeyUsage::Mixed];
 
-/// The counter's place among them.
+/// The index of the counter key.
 pub(super) const COUNTER: usize = 1;
 
-/// Where keys and vnodes are, for a number of nodes and of copies.
+/// The placement of keys and vnodes for a given cluster size and N.
 #[derive(Debug)]
-pub(super) struct Chart {
+pub(super) struct SimPlacement {
     pub(super) topology: Topology,
     /// Each key's name and vnode.
     pub(super) keys: Vec<(Vec<u8>, VnodeId)>,
-    /// Each vnode's replicas, by their places.
+    /// Each vnode's replicas, as node indices.
     pub(super) replicas: Vec<Vec<usize>>,
-    /// Each vnode's stand-ins, in order.
+    /// Each vnode's fallback replicas, in order.
     pub(super) fallbacks: Vec<Vec<usize>>,
 }
 
-/// The chart of a cluster of `nodes` that keeps `n` copies; node `i` has the id `i + 1`.
-pub(super) fn chart(nodes: usize, n: u8) -> &'static Chart {
-    static CHARTS: [[OnceLock<Chart>; 6]; 6] = [const { [const { OnceLock::new() }; 6] }; 6];
+/// The placement for a cluster of `nodes` with `n` replicas; node `i` has the id `i + 1`.
+pub(super) fn placement_for(nodes: usize, n: u8) -> &'static SimPlacement {
+    static CHARTS: [[OnceLock<SimPlacement>; 6]; 6] = [const { [const { OnceLock::new() }; 6] }; 6];
     CHARTS[nodes][usize::from(n)].get_or_init(|| {
         let members = (1..=nodes as u16).map(|id| Member::new(NodeId(id), "h", 1_000 + id));
         let contract = Contract::new(n.into(), 1, 2).expect("a contract");
@@ -70,7 +71,7 @@ pub(super) fn chart(nodes: usize, n: u8) -> &'static Chart {
             let fallbacks = topology.fallbacks(VnodeId(vnode));
             fallbacks.iter().map(|node| usize::from(node.0) - 1).collect()
         });
-        Chart {
+        SimPlacement {
             keys: (0..KEYS).map(key).collect(),
             replicas: replicas.collect(),
             fallbacks: fallbacks.collect(),
@@ -79,148 +80,150 @@ pub(super) fn chart(nodes: usize, n: u8) -> &'static Chart {
     })
 }
 
-/// Which kinds of faults come to a world.
+/// The kinds of faults in a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Weather {
+pub(super) enum FaultProfile {
     /// None.
-    Calm,
+    NoFaults,
     /// Processes are killed, one at a time, and come back.
     Kills,
-    /// Links break and the network splits.
+    /// Broken links and network partitions.
     Network,
-    /// All of it, and disks lose what was written, and clocks jump.
+    /// All of that, plus data loss on disks and clock jumps.
     Everything,
 }
 
-/// What a world is mostly about.
+/// The scenario that a run emphasizes. `SIM_FOCUS` selects one by name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Focus {
     /// A bit of everything.
     Usual,
-    /// Many requests for one key of a strict keyspace, and clocks that disagree.
+    /// Many requests for one key of a strict keyspace, with skewed clocks.
     Strict,
     /// Disks that lose what was written.
     Losses,
-    /// Splits that leave keys without their replicas.
-    StandIns,
-    /// Keys of a strict keyspace that come and go while links break and streams have gaps.
+    /// Partitions that cut keys off from their replicas.
+    Fallbacks,
+    /// Keys of a strict keyspace are set and deleted while links break and streams have gaps.
     Removals,
-    /// One node is away for long, and meanwhile others lose power.
+    /// One node is absent for long, and meanwhile others lose power.
     Absence,
-    /// Five copies, and logs that take nothing for a while.
-    Refusals,
-    /// Keys that come and go while clocks jump and links break.
-    Floors,
+    /// Five replicas, and WALs that are unwritable for a while.
+    WalFailures,
+    /// Keys are set and deleted while clocks jump and links break.
+    Watermarks,
     /// Each node loses its disk, one after the other.
     Disks,
 }
 
-/// What operators choose.
+/// Settings that an operator would choose.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Tuning {
-    /// How long a peer without a link is waited for.
-    pub(super) patience_ms: u64,
-    /// What is kept of the stream to a peer.
+    /// How long a disconnected peer is awaited.
+    pub(super) reconnect_timeout_ms: u64,
+    /// The size of the stream backlog per peer.
     pub(super) backlog_bytes: usize,
 }
 
-/// See the head of this file.
+/// The parameters of one run.
 #[derive(Clone, Debug)]
-pub(super) struct Plan {
+pub(super) struct RunPlan {
     pub(super) focus: Focus,
     pub(super) nodes: usize,
     pub(super) quorum: Quorum,
-    pub(super) weather: Weather,
+    pub(super) fault_profile: FaultProfile,
     pub(super) mutant: Mutant,
     pub(super) clients: usize,
-    /// Requests in all.
+    /// The total number of requests.
     pub(super) requests: usize,
-    /// Most milliseconds that a client thinks between two requests.
+    /// A client's maximum think time between two requests.
     pub(super) think_ms: u64,
-    /// Most milliseconds that a frame takes; one in sixteen takes ten times as long.
+    /// The maximum delay of a frame, except that one in sixteen takes ten times as long.
     pub(super) delay_ms: u64,
-    /// How often in a hundred a copy of a frame's record comes again much later.
-    pub(super) stale: u64,
+    /// The percentage of records that are delivered again much later.
+    pub(super) stale_percent: u64,
     pub(super) faults: usize,
     pub(super) tuning: Tuning,
-    /// Whether entries pass for long, so that replicas say what they know before what they hold.
-    pub(super) is_long: bool,
-    /// Whether an empty vnode is compared whole at once.
-    pub(super) minds_empty: bool,
-    /// How many bytes a node holds for others.
+    /// Whether entries count as large, so that replicas send a causal summary before the entry.
+    pub(super) entries_are_large: bool,
+    /// Whether an empty vnode gets a full exchange at once.
+    pub(super) full_exchange_if_empty: bool,
+    /// A node's limit for hints, in bytes.
     pub(super) hints_max: u64,
-    /// How often in a hundred a change takes long to join, and those behind it do not wait.
-    pub(super) apart: u64,
+    /// The percentage of writes that are merged in the background, without delaying later ones.
+    pub(super) background_merge_percent: u64,
 }
 
-impl Plan {
-    pub(super) fn draw(chance: &mut Chance, mutant: Mutant, focus: Option<Focus>) -> Plan {
+impl RunPlan {
+    pub(super) fn draw(rng: &mut SimRng, mutant: Mutant, focus: Option<Focus>) -> RunPlan {
         let drawn = [
             Focus::Usual,
             Focus::Usual,
             Focus::Strict,
             Focus::Losses,
-            Focus::StandIns,
+            Focus::Fallbacks,
             Focus::Absence,
-            Focus::Refusals,
-            Focus::Floors,
+            Focus::WalFailures,
+            Focus::Watermarks,
         ];
-        let drawn = drawn[chance.place(drawn.len())];
+        let drawn = drawn[rng.index(drawn.len())];
         let focus = focus.unwrap_or(drawn);
         let contracts: &[(u8, u8)] = match focus {
             Focus::Usual => &[(1, 2), (1, 2), (1, 1), (2, 1), (2, 2), (2, 2), (1, 3), (3, 1)],
             Focus::Strict => &[(2, 2), (2, 2), (2, 2), (1, 3), (3, 1), (3, 3)],
             Focus::Losses => &[(1, 2), (2, 2), (1, 3), (3, 2)],
-            Focus::StandIns => &[(1, 2), (1, 2), (2, 1), (1, 1)],
+            Focus::Fallbacks => &[(1, 2), (1, 2), (2, 1), (1, 1)],
             Focus::Removals => &[(2, 2), (2, 2), (1, 3), (2, 3)],
             Focus::Absence => &[(1, 2), (2, 2), (2, 2)],
-            Focus::Floors => &[(1, 2), (1, 2), (1, 1)],
+            Focus::Watermarks => &[(1, 2), (1, 2), (1, 1)],
             Focus::Disks => &[(1, 3), (1, 3), (2, 2), (2, 3)],
-            Focus::Refusals => &[(3, 3), (3, 3), (2, 4), (1, 3)],
+            Focus::WalFailures => &[(3, 3), (3, 3), (2, 4), (1, 3)],
         };
-        let (r, w) = contracts[chance.place(contracts.len())];
-        let weather = match (focus, chance.below(100)) {
-            (Focus::Usual, 0..15) => Weather::Calm,
-            (Focus::Usual, 15..50) => Weather::Kills,
-            (Focus::Usual, 50..70) | (Focus::Strict | Focus::StandIns, 0..50) => Weather::Network,
-            (Focus::Removals | Focus::Absence, _) => Weather::Network,
-            _ => Weather::Everything,
+        let (r, w) = contracts[rng.index(contracts.len())];
+        let fault_profile = match (focus, rng.below(100)) {
+            (Focus::Usual, 0..15) => FaultProfile::NoFaults,
+            (Focus::Usual, 15..50) => FaultProfile::Kills,
+            (Focus::Usual, 50..70) | (Focus::Strict | Focus::Fallbacks, 0..50) => {
+                FaultProfile::Network
+            }
+            (Focus::Removals | Focus::Absence, _) => FaultProfile::Network,
+            _ => FaultProfile::Everything,
         };
-        Plan {
+        RunPlan {
             focus,
             nodes: match focus {
-                Focus::StandIns | Focus::Refusals => 5,
+                Focus::Fallbacks | Focus::WalFailures => 5,
                 Focus::Absence | Focus::Disks => 3,
-                _ => [3, 3, 4, 5][chance.place(4)],
+                _ => [3, 3, 4, 5][rng.index(4)],
             },
-            quorum: Quorum::new(if focus == Focus::Refusals { 5 } else { 3 }, r, w)
+            quorum: Quorum::new(if focus == Focus::WalFailures { 5 } else { 3 }, r, w)
                 .expect("a contract"),
-            weather,
+            fault_profile,
             mutant,
-            clients: chance.between(2, 4) as usize,
-            requests: chance.between(20, 90) as usize,
+            clients: rng.between(2, 4) as usize,
+            requests: rng.between(20, 90) as usize,
             think_ms: match focus {
                 Focus::Absence | Focus::Disks => 120,
-                _ => [5, 20, 60][chance.place(3)],
+                _ => [5, 20, 60][rng.index(3)],
             },
-            delay_ms: [2, 6, 20][chance.place(3)],
-            stale: [0, 0, 3, 10][chance.place(4)],
-            is_long: false,
-            minds_empty: false,
+            delay_ms: [2, 6, 20][rng.index(3)],
+            stale_percent: [0, 0, 3, 10][rng.index(4)],
+            entries_are_large: false,
+            full_exchange_if_empty: false,
             hints_max: u64::MAX,
-            apart: 0,
+            background_merge_percent: 0,
             tuning: Tuning {
-                patience_ms: [40, 150, 500][chance.place(3)],
+                reconnect_timeout_ms: [40, 150, 500][rng.index(3)],
                 backlog_bytes: if focus == Focus::Removals {
                     1
                 } else {
-                    [300, 2_000, 64 << 20][chance.place(3)]
+                    [300, 2_000, 64 << 20][rng.index(3)]
                 },
             },
-            faults: match weather {
-                Weather::Calm => 0,
-                _ if focus == Focus::Usual => chance.between(1, 8) as usize,
-                _ => chance.between(3, 14) as usize,
+            faults: match fault_profile {
+                FaultProfile::NoFaults => 0,
+                _ if focus == Focus::Usual => rng.between(1, 8) as usize,
+                _ => rng.between(3, 14) as usize,
             },
         }
     }

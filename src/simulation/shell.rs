@@ -1,118 +1,124 @@
-//! The shell of a simulated node: its lives, its links, and what peers say.
+//! The driver of a simulated node: process starts, links, and peer messages.
 //!
-//! It follows the real one (`node/mod.rs`, `node/inbox.rs`, `node/mend/damage.rs`) step by step. A real
-//! node holds everything that leaves until the log holds what it tells of; here the log is written
-//! in the same instant.
+//! It mirrors the real one (`node/mod.rs`, `node/inbox.rs`, `node/mend/damage.rs`) step by step. A
+//! real node delays all output until the writes that it reports are in the WAL; here the WAL is
+//! written instantly.
 
 use std::rc::Rc;
 
-use crate::anti_entropy::debts::Debts;
-use crate::anti_entropy::recovery::Lost;
-use crate::base::id::{Boot, NodeId, VnodeId};
-use crate::base::time::{Hlc, Moment};
-use crate::coordinator::routes::PeerIndex;
-use crate::membership::lives::{Lives, Met};
-use crate::membership::steering::Steering;
-use crate::peer::incoming::{Apart, But};
-use crate::storage::store::merging::Merged;
+use crate::anti_entropy::debts::PendingSync;
+use crate::anti_entropy::recovery::LossExtent;
+use crate::base::id::{Boot, MemberIndex, NodeId, VnodeId};
+use crate::base::time::{Hlc, MonotonicMs};
+use crate::membership::lives::{Incarnation, IncarnationTable};
+use crate::membership::steering::PeerStateMachine;
+use crate::peer::incoming::{BackgroundMerge, PendingSeqs};
+use crate::storage::store::merging::MergeOutcome;
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::record;
 
-use super::absence::ABSENT_MS;
+use super::absence::ABSENCE_TIMEOUT_MS;
 use super::coordinate::id_of;
-use super::disk::{Life, Logged};
-use super::facts::each;
-use super::frame::{Frame, Greeting, Told};
+use super::disk::{StateFile, WalRecord};
+use super::facts::iter_writes;
+use super::frame::{Frame, Handshake, KeyRecord};
 use super::mutants::Mutant;
 use super::node::ReplyTo;
 use super::plan::KEYS;
-use super::world::{Due, Event, World, place};
+use super::world::{Event, Simulation, Timer, node_name};
 
-/// How long a starting node waits to hear from its peers before it serves.
-const GREETING_MS: u64 = 120;
+/// How long a starting node waits for its peers' handshakes before it serves.
+const HANDSHAKE_WAIT_MS: u64 = 120;
 
-/// How long an end of a link waits without hearing anything.
-pub(super) const PATIENCE_MS: u64 = 80;
+/// How long one end of a link tolerates silence.
+pub(super) const LINK_TIMEOUT_MS: u64 = 80;
 
-/// How often the log is synced.
+/// The interval of WAL syncs.
 const SYNC_MS: u64 = 60;
 
-impl World {
-    // ---- lives --------------------------------------------------------------------------------
+impl Simulation {
+    // ---- processes ----------------------------------------------------------------------------
 
-    /// A process begins on the node's disk.
+    /// Starts a process on the node's disk.
     pub(super) fn start(&mut self, at: usize) {
         if self.nodes[at].alive {
             return;
         }
-        self.nodes[at].forget();
-        let mark = self.mark();
-        let (same_actor, forgets) = (self.is(Mutant::SameActor), self.is(Mutant::MendingForgotten));
-        let met_in_memory = self.is(Mutant::MetInMemory);
+        self.nodes[at].reset();
+        let nonce = self.draw_nonce();
+        let (same_actor, forgets) =
+            (self.is_mutant(Mutant::SameActor), self.is_mutant(Mutant::RecoveryNotPersisted));
+        let met_in_memory = self.is_mutant(Mutant::IncarnationsInMemory);
         let node = &mut self.nodes[at];
         if met_in_memory {
-            node.disk.met = Lives::default();
+            node.disk.incarnations = IncarnationTable::default();
         }
-        let before = node.disk.life.take();
-        let was_away = before.is_some();
-        let was_clean = before.as_ref().is_none_or(|life| life.clean);
-        let was_whole = before.as_ref().is_none_or(|life| life.whole || forgets);
-        let mut life = before.unwrap_or_else(Life::none);
-        life.boot.0 += u16::from(life.boot.0 == 0 || !was_clean && !same_actor);
-        life.clean = false;
-        life.starts.begin(mark);
+        let before = node.disk.state_file.take();
+        let is_restart = before.is_some();
+        let was_clean = before.as_ref().is_none_or(|state| state.clean);
+        let was_complete = before.as_ref().is_none_or(|state| state.is_complete || forgets);
+        let mut state = before.unwrap_or_else(StateFile::initial);
+        state.boot.0 += u16::from(state.boot.0 == 0 || !was_clean && !same_actor);
+        state.clean = false;
+        state.starts.record_start(nonce);
         let torn = !was_clean && std::mem::take(&mut node.disk.machine_restarted);
-        let lost = if was_whole { torn.then_some(Lost::Tail) } else { Some(Lost::Anything) };
+        let lost = if was_complete {
+            torn.then_some(LossExtent::Tail)
+        } else {
+            Some(LossExtent::Anything)
+        };
         let tail = lost.is_some();
-        life.whole = !tail;
-        node.disk.life = Some(life);
-        node.disk.unaware &= !tail;
+        state.is_complete = !tail;
+        node.disk.state_file = Some(state);
+        node.disk.has_undetected_loss &= !tail;
         node.alive = true;
         self.replay(at);
-        self.begin_debts(at, was_away);
-        self.note(|world| {
+        self.init_pending_sync(at, is_restart);
+        self.trace(|world| {
             let node = &world.nodes[at];
-            let (frames, own) = (node.disk.frames.len(), node.life().own());
-            format!("{} starts: {own:?} with {frames} frames, lost {tail}", place(at))
+            let (frames, own) = (node.disk.frames.len(), node.state_file().incarnation());
+            format!("{} starts: {own:?} with {frames} frames, lost {tail}", node_name(at))
         });
         self.begin_recovery(at, lost);
-        self.due(at, GREETING_MS, Due::Greeted);
-        self.dial_all(at);
+        self.set_timer(at, HANDSHAKE_WAIT_MS, Timer::HandshakeTimeout);
+        self.connect_all(at);
     }
 
-    /// What a start draws. The mutant only counts.
-    fn mark(&mut self) -> u64 {
-        let mark = 1 + self.chance.below(u64::MAX);
-        if self.is(Mutant::NumbersForMarks) { 1 } else { mark }
+    /// The random nonce of a start. The mutant uses a constant.
+    fn draw_nonce(&mut self) -> u64 {
+        let nonce = 1 + self.rng.below(u64::MAX);
+        if self.is_mutant(Mutant::NoStartNonce) { 1 } else { nonce }
     }
 
-    /// The log is read: what is in it is joined again (invariant 22).
+    /// Replays the WAL by merging its records again (invariant 22).
     fn replay(&mut self, at: usize) {
         let frames = self.nodes[at].disk.frames.clone();
-        for logged in &frames {
-            if logged.gone {
-                self.forget_again(at, logged);
+        for wal_record in &frames {
+            if wal_record.is_deleted {
+                self.replay_hint_deletion(at, wal_record);
                 continue;
             }
-            if logged.key == KEYS {
+            if wal_record.key == KEYS {
                 let node = &self.nodes[at];
                 let wall = node.wall(self.now);
-                node.store.write(logged.vnode, wall, |keys| keys.raise_floor(logged.floor));
+                node.store.write(wal_record.vnode, wall, |keys| {
+                    keys.raise_watermark(wal_record.watermark)
+                });
                 continue;
             }
-            if let Some(bytes) = &logged.bytes {
-                self.join(at, logged.vnode, bytes, logged.floor);
+            if let Some(bytes) = &wal_record.bytes {
+                self.merge_bytes(at, wal_record.vnode, bytes, wal_record.watermark);
             }
-            self.nodes[at].facts[logged.key].learn(&logged.facts);
-            self.bury_facts(at, logged.key, logged.floor);
+            self.nodes[at].facts[wal_record.key].union(&wal_record.facts);
+            self.collect_facts(at, wal_record.key, wal_record.watermark);
         }
         self.nodes[at].store.suspect_forgotten();
         self.check_node(at);
-        self.hold_for_others(at);
-        self.floors_soon(at);
+        self.schedule_handoff(at);
+        self.schedule_watermark_poll(at);
     }
 
-    /// The process is gone; what it was doing is gone with it, and its clients are told nothing.
+    /// The process dies with all its in-flight work, and its clients get no reply.
     pub(super) fn die(&mut self, at: usize) {
         self.nodes[at].alive = false;
         self.nodes[at].paused = false;
@@ -120,74 +126,79 @@ impl World {
         for peer in (0..self.plan.nodes).filter(|&peer| peer != at) {
             let link = self.net.pair(at, peer).link;
             *self.net.open(at, peer) = false;
-            self.after(PATIENCE_MS, Event::Impatient { from: at, to: peer, link });
+            self.schedule_in(LINK_TIMEOUT_MS, Event::LinkTimeout { from: at, to: peer, link });
         }
     }
 
-    /// The kernel of a machine that lives on closes a dead process's links.
+    /// On a machine that stays up, the kernel closes a dead process's links.
     pub(super) fn close_links(&mut self, at: usize) {
         for peer in (0..self.plan.nodes).filter(|&peer| peer != at) {
-            self.tell_closed(at, peer);
+            self.notify_closed(at, peer);
         }
     }
 
-    /// Whether `at` counts, by its own word.
-    fn counts(&self, at: usize) -> bool {
-        self.nodes[at].reach(at).counts() && !self.nodes[at].ignoring
+    /// Whether `at` reports itself as quorum-eligible.
+    fn is_eligible(&self, at: usize) -> bool {
+        self.nodes[at].reachability(at).is_quorum_eligible() && !self.nodes[at].wal_unwritable
     }
 
-    pub(super) fn tell_status(&mut self, at: usize) {
-        let (counts, full) = (self.counts(at), self.is_full(at));
-        self.note(|_| format!("{} says that it counts: {counts}, is full: {full}", place(at)));
+    pub(super) fn broadcast_status(&mut self, at: usize) {
+        let (is_eligible, full) = (self.is_eligible(at), self.is_hints_full(at));
+        self.trace(|_| {
+            format!("{} reports eligible: {is_eligible}, hints full: {full}", node_name(at))
+        });
         for peer in (0..self.plan.nodes).filter(|&peer| peer != at) {
-            let word = self.word_to(at, peer, counts);
-            self.send(at, peer, word);
+            let status = self.status_for(at, peer, is_eligible);
+            self.send(at, peer, status);
         }
     }
 
-    /// The peers were heard from, or waited for in vain.
-    pub(super) fn become_greeted(&mut self, at: usize) {
-        if !self.nodes[at].debts.is_greeted() {
-            self.tell_debts(at, Debts::on_greeted);
-            self.look_who_left(at);
+    /// The initial handshakes have completed or timed out.
+    pub(super) fn finish_handshakes(&mut self, at: usize) {
+        if !self.nodes[at].pending_sync.are_handshakes_done() {
+            self.update_pending_sync(at, PendingSync::on_handshakes_done);
+            self.on_peer_left(at);
         }
     }
 
-    /// A lost peer was dialed: if its machine is there and nobody listens, that is heard at once.
-    pub(super) fn find_refused(&mut self, at: usize, peer: usize) {
+    /// Tries to connect to a lost peer. If its machine is up but the process is not, the connection
+    /// is refused at once.
+    pub(super) fn probe_refused(&mut self, at: usize, peer: usize) {
         let gone = !self.nodes[peer].alive && !self.nodes[peer].disk.machine_restarted;
         if gone && !self.net.is_cut(at, peer) {
-            self.note(|_| format!("{} finds nobody at {}'s address", place(at), place(peer)));
+            self.trace(|_| {
+                format!("{} is refused at {}'s address", node_name(at), node_name(peer))
+            });
             self.nodes[at].peers[peer].met = true;
-            self.steer(at, peer, Steering::on_refused);
-            self.greet_if_all_met(at);
+            self.update_peer_state(at, peer, PeerStateMachine::on_refused);
+            self.finish_handshakes_if_all_met(at);
         }
     }
 
-    fn greet_if_all_met(&mut self, at: usize) {
+    fn finish_handshakes_if_all_met(&mut self, at: usize) {
         let node = &self.nodes[at];
         if (0..node.peers.len()).all(|peer| peer == at || node.peers[peer].met) {
-            self.become_greeted(at);
+            self.finish_handshakes(at);
         }
     }
 
     // ---- links --------------------------------------------------------------------------------
 
-    pub(super) fn dial_all(&mut self, at: usize) {
+    pub(super) fn connect_all(&mut self, at: usize) {
         for peer in (0..self.plan.nodes).filter(|&peer| peer != at) {
-            self.plan_dial(at, peer);
+            self.schedule_connect(at, peer);
         }
     }
 
-    pub(super) fn plan_dial(&mut self, a: usize, b: usize) {
-        if !std::mem::replace(&mut self.net.pair(a, b).dialing, true) {
-            let after = self.chance.between(1, 15);
-            self.after(after, Event::Dial { a, b });
+    pub(super) fn schedule_connect(&mut self, a: usize, b: usize) {
+        if !std::mem::replace(&mut self.net.pair(a, b).is_connecting, true) {
+            let after = self.rng.between(1, 15);
+            self.schedule_in(after, Event::Connect { a, b });
         }
     }
 
-    pub(super) fn dial(&mut self, a: usize, b: usize) {
-        self.net.pair(a, b).dialing = false;
+    pub(super) fn connect(&mut self, a: usize, b: usize) {
+        self.net.pair(a, b).is_connecting = false;
         let ready = |node: usize| self.nodes[node].alive && !self.nodes[node].paused;
         if !ready(a) || !ready(b) || self.net.is_cut(a, b) {
             return;
@@ -202,79 +213,81 @@ impl World {
         for (from, to) in [(a, b), (b, a)] {
             let delay = self.delay();
             let up = self.now + delay;
-            self.net.way(from, to).busy_until = up;
-            let greeting = self.greeting(from, to);
-            self.at(up, Event::Up { node: to, peer: from, link, greeting });
+            self.net.direction(from, to).busy_until = up;
+            let handshake = self.handshake(from, to);
+            self.schedule_at(up, Event::LinkUp { node: to, peer: from, link, handshake });
         }
     }
 
-    /// A frame's time on the way.
+    /// A frame's network delay.
     pub(super) fn delay(&mut self) -> u64 {
-        let usual = self.chance.between(1, self.plan.delay_ms);
-        if self.chance.below(16) == 0 { usual * 10 } else { usual }
+        let usual = self.rng.between(1, self.plan.delay_ms);
+        if self.rng.below(16) == 0 { usual * 10 } else { usual }
     }
 
-    /// The link is there, as `at` sees it.
-    pub(super) fn come_up(&mut self, at: usize, peer: usize, link: u32, greeting: Greeting) {
+    /// The link is up, from the point of view of `at`.
+    pub(super) fn on_link_up(&mut self, at: usize, peer: usize, link: u32, handshake: Handshake) {
         if self.net.pair(at, peer).link != link || !*self.net.open(at, peer) {
             return;
         }
-        if let Some(met) = greeting.lives.of(self.nodes[at].id) {
-            self.remember(at, *met);
+        if let Some(met) = handshake.incarnations.get(self.nodes[at].id) {
+            self.check_own_incarnation(at, *met);
         }
-        if self.nodes[at].peers[peer].told_start != self.nodes[at].life().starts.last() {
-            // The link was greeted in a life that is not lived any more.
+        if self.nodes[at].peers[peer].announced_start != self.nodes[at].state_file().starts.last() {
+            // The handshake was sent by an incarnation that has ended.
             *self.net.open(at, peer) = false;
-            return self.tell_closed(at, peer);
+            return self.notify_closed(at, peer);
         }
-        let told_lossy = self.nodes[at].peers[peer].told_lossy;
-        if self.nodes[at].ignoring && !told_lossy {
-            // The peer must be told first that nothing is kept.
+        let told_lossy = self.nodes[at].peers[peer].announced_lossy;
+        if self.nodes[at].wal_unwritable && !told_lossy {
+            // The peer must first learn that this node stores nothing.
             *self.net.open(at, peer) = false;
-            return self.tell_closed(at, peer);
+            return self.notify_closed(at, peer);
         }
         let known = &mut self.nodes[at].peers[peer];
-        known.greeted = Some((greeting.own, greeting.lives.clone()));
+        known.handshake = Some((handshake.incarnation, handshake.incarnations.clone()));
         known.link = Some(link);
-        self.note(|_| format!("{} has a link to {}", place(at), place(peer)));
-        let life = u64::from(greeting.own.start) << 16 | u64::from(greeting.own.boot.0);
-        let lossy = greeting.lossy && !self.is(Mutant::LossyCounts);
-        // The process before it may have told others what it did not tell this node.
-        let in_vain = self.nodes[at].peers[peer].steering.is_waited_for_in_vain(life, lossy);
-        if in_vain && !self.is(Mutant::QuickRestart) {
-            self.steer(at, peer, Steering::on_refused);
+        self.trace(|_| format!("{} has a link to {}", node_name(at), node_name(peer)));
+        let incarnation =
+            u64::from(handshake.incarnation.start) << 16 | u64::from(handshake.incarnation.boot.0);
+        let lossy = handshake.may_have_lost_data && !self.is_mutant(Mutant::LossyPeerEligible);
+        // The previous process may have sent other nodes writes that this node never got.
+        let is_replaced =
+            self.nodes[at].peers[peer].state.replaces_awaited_process(incarnation, lossy);
+        if is_replaced && !self.is_mutant(Mutant::QuickRestart) {
+            self.update_peer_state(at, peer, PeerStateMachine::on_refused);
         }
-        self.steer(at, peer, |peer, now| peer.on_link_up(life, lossy, now));
-        if in_vain && self.nodes[at].peers[peer].succession.is_open() {
-            self.check_learnt(at, peer);
+        self.update_peer_state(at, peer, |peer, now| peer.on_link_up(incarnation, lossy, now));
+        if is_replaced && self.nodes[at].peers[peer].failover.can_take_over() {
+            self.check_successor_caught_up(at, peer);
         }
-        self.begin_stream(at, peer, &greeting);
-        self.check_regained(at);
-        let word = self.word_to(at, peer, self.counts(at));
-        self.send(at, peer, word);
-        self.tell_floors(at, peer);
+        self.begin_stream(at, peer, &handshake);
+        self.check_recovered(at);
+        let status = self.status_for(at, peer, self.is_eligible(at));
+        self.send(at, peer, status);
+        self.send_watermarks(at, peer);
     }
 
-    /// A peer has met this node in the life `met`. If its disk knows nothing of it, another life
-    /// begins, and all links with it.
-    fn remember(&mut self, at: usize, met: Met) {
-        let life = self.nodes[at].life();
-        if self.is(Mutant::NoNewBoot) || life.starts.know(life.boot, &met) {
+    /// A peer remembers this node as incarnation `met`. If the disk does not know that one, a new
+    /// incarnation begins and all links restart.
+    fn check_own_incarnation(&mut self, at: usize, met: Incarnation) {
+        let state = self.nodes[at].state_file();
+        if self.is_mutant(Mutant::NoNewBoot) || state.starts.recognizes(state.boot, &met) {
             return;
         }
-        let mut life = life.clone();
-        life.boot = Boot(life.boot.0.max(met.boot.0) + 1);
-        life.whole = false;
-        (life.apart, life.given_up) = Default::default();
-        let mark = self.mark();
-        life.starts.begin_behind(&met, mark);
-        self.nodes[at].disk.life = Some(life);
-        self.nodes[at].disk.unaware = false;
-        self.note(|world| {
-            let own = world.nodes[at].life().own();
-            format!("{} is told of a life it has forgotten: {own:?}", place(at))
+        let mut state = state.clone();
+        state.boot = Boot(state.boot.0.max(met.boot.0) + 1);
+        state.is_complete = false;
+        (state.absent_at_sync, state.abandoned) = Default::default();
+        let nonce = self.draw_nonce();
+        state.starts.restart_after(&met, nonce);
+        self.nodes[at].disk.state_file = Some(state);
+        self.nodes[at].disk.has_undetected_loss = false;
+        self.trace(|world| {
+            let own = world.nodes[at].state_file().incarnation();
+            format!("{} learns of an incarnation that it lost: {own:?}", node_name(at))
         });
-        self.begin_recovery(at, Some(Lost::Anything));
+        self.begin_recovery(at, Some(LossExtent::Anything));
         for peer in (0..self.plan.nodes).filter(|&peer| peer != at) {
             if let Some(link) = self.nodes[at].peers[peer].link {
                 self.lose_link(at, peer, link);
@@ -282,22 +295,24 @@ impl World {
         }
     }
 
-    /// The peer speaks, so it has seen what this node knew of its life: it is met.
-    fn meet(&mut self, at: usize, peer: usize) {
-        if let Some((life, heard)) = self.nodes[at].peers[peer].greeted.take() {
-            self.hear_absent(at, peer, &heard);
+    /// The peer's first message shows that it accepted what this node knew of it, so its
+    /// incarnation is recorded.
+    fn record_incarnation(&mut self, at: usize, peer: usize) {
+        if let Some((incarnation, incarnations)) = self.nodes[at].peers[peer].handshake.take() {
+            self.on_peer_present(at, peer, &incarnations);
             let node = &mut self.nodes[at];
-            node.disk.met.meet(NodeId(peer as u16 + 1), life);
-            node.disk.met.hear(node.id, &heard);
-            self.tell_debts(at, Debts::on_met);
+            node.disk.incarnations.record(NodeId(peer as u16 + 1), incarnation);
+            node.disk.incarnations.merge_indirect(node.id, &incarnations);
+            self.update_pending_sync(at, PendingSync::on_peer_met);
         }
     }
 
-    pub(super) fn lose_patience(&mut self, from: usize, to: usize, link: u32) {
-        let silent =
-            self.net.way(from, to).cut || !*self.net.open(from, to) || self.nodes[from].paused;
+    pub(super) fn on_link_timeout(&mut self, from: usize, to: usize, link: u32) {
+        let silent = self.net.direction(from, to).cut
+            || !*self.net.open(from, to)
+            || self.nodes[from].paused;
         if silent {
-            self.after(0, Event::Lost { node: to, peer: from, link });
+            self.schedule_in(0, Event::LinkLost { node: to, peer: from, link });
         }
     }
 
@@ -307,110 +322,116 @@ impl World {
             return;
         }
         *self.net.open(at, peer) = false;
-        self.tell_closed(at, peer);
+        self.notify_closed(at, peer);
         if self.nodes[at].alive {
-            self.note(|_| format!("{} lost its link to {}", place(at), place(peer)));
+            self.trace(|_| format!("{} lost its link to {}", node_name(at), node_name(peer)));
             self.link_down(at, peer);
         }
     }
 
-    /// The other end hears that `at`'s is closed, perhaps before it has read all that was sent.
-    fn tell_closed(&mut self, at: usize, peer: usize) {
+    /// The other end learns that the end of `at` is closed, possibly before it has read all frames.
+    fn notify_closed(&mut self, at: usize, peer: usize) {
         let link = self.net.pair(at, peer).link;
         if *self.net.open(peer, at) {
-            if !self.net.way(at, peer).cut {
+            if !self.net.direction(at, peer).cut {
                 let delay = self.delay();
-                let orderly = self.chance.percent(50);
-                let busy = self.net.way(at, peer).busy_until;
+                let orderly = self.rng.percent(50);
+                let busy = self.net.direction(at, peer).busy_until;
                 let when = if orderly { busy.max(self.now + delay) } else { self.now + delay };
-                self.at(when, Event::Lost { node: peer, peer: at, link });
+                self.schedule_at(when, Event::LinkLost { node: peer, peer: at, link });
             }
         } else {
-            self.plan_dial(at, peer);
+            self.schedule_connect(at, peer);
         }
     }
 
     fn link_down(&mut self, at: usize, peer: usize) {
         self.end_stream(at, peer);
         self.end_exchanges(at, peer);
-        self.due(at, ABSENT_MS, Due::Absent);
-        self.steer(at, peer, Steering::on_link_lost);
-        let patience = self.plan.tuning.patience_ms;
-        self.due(at, patience, Due::Steer { peer });
-        let dialed = self.chance.between(5, 60);
-        self.due(at, dialed, Due::Refused { peer });
+        self.set_timer(at, ABSENCE_TIMEOUT_MS, Timer::AbsenceTimeout);
+        self.update_peer_state(at, peer, PeerStateMachine::on_link_lost);
+        let timeout_ms = self.plan.tuning.reconnect_timeout_ms;
+        self.set_timer(at, timeout_ms, Timer::PeerTick { peer });
+        let probe_after = self.rng.between(5, 60);
+        self.set_timer(at, probe_after, Timer::ProbeRefused { peer });
         self.stream_lost(at, peer);
         self.operations_lost(at, peer);
-        self.nodes[at].peers[peer].owes_step = false;
-        self.hear_stepped_back(at, peer);
+        self.nodes[at].peers[peer].must_step_down = false;
+        self.on_stepped_down(at, peer);
         (0..self.plan.nodes).filter(|&lost| lost != at).for_each(|lost| {
-            self.hear_unfollowed(at, peer, lost);
+            self.on_follower_done(at, peer, lost);
         });
-        self.nodes[at].handoff.on_lost(NodeId(peer as u16 + 1), Moment(self.now));
+        self.nodes[at].handoff.on_link_lost(NodeId(peer as u16 + 1), MonotonicMs(self.now));
     }
 
-    /// A frame sets out over the link to `peer`.
+    /// Puts a frame on the link to `peer`.
     pub(super) fn transmit(&mut self, at: usize, peer: usize, frame: Frame) {
         let Some(link) = self.nodes[at].peers[peer].link else { return };
         let delay = self.delay();
-        // What is compared is not sent again, but looked up anew: what its sender stands on holds on that link.
-        if let Frame::Rep(told) | Frame::Put { told, .. } = &frame
-            && self.chance.percent(self.plan.stale)
-            && told.floor == Hlc::ZERO
+        // Exchange entries are not resent but read again, because the sender's watermark is valid
+        // only on that link.
+        if let Frame::Rep(key_record) | Frame::Put { record: key_record, .. } = &frame
+            && self.rng.percent(self.plan.stale_percent)
+            && key_record.watermark == Hlc::ZERO
         {
-            let after = self.chance.between(20, 900);
-            let told = told.clone();
-            self.after(after, Event::Stale { to: peer, told });
+            let after = self.rng.between(20, 900);
+            let key_record = key_record.clone();
+            self.schedule_in(after, Event::Stale { to: peer, record: key_record });
         }
         let now = self.now;
-        let way = self.net.way(at, peer);
-        way.frames.push_back((link, frame));
-        if way.cut {
-            way.held += 1;
+        let direction = self.net.direction(at, peer);
+        direction.frames.push_back((link, frame));
+        if direction.cut {
+            direction.delayed += 1;
         } else {
-            way.busy_until = way.busy_until.max(now + delay);
-            let when = way.busy_until;
-            self.at(when, Event::Deliver { from: at, to: peer });
+            direction.busy_until = direction.busy_until.max(now + delay);
+            let when = direction.busy_until;
+            self.schedule_at(when, Event::Deliver { from: at, to: peer });
         }
     }
 
-    /// The next frame of a way arrives, if its link is still there.
+    /// The next frame in one direction arrives, if its link is still up.
     pub(super) fn arrive(&mut self, from: usize, to: usize) {
-        let way = self.net.way(from, to);
-        if way.cut {
-            way.held += 1;
+        let direction = self.net.direction(from, to);
+        if direction.cut {
+            direction.delayed += 1;
             return;
         }
-        let (link, frame) = way.frames.pop_front().expect("a frame is under way");
+        let (link, frame) = direction.frames.pop_front().expect("a frame is in flight");
         if self.net.pair(from, to).link == link && *self.net.open(to, from) {
-            self.hear(to, from, link, frame);
+            self.on_frame(to, from, link, frame);
         }
     }
 
-    // ---- what peers say -----------------------------------------------------------------------
+    // ---- peer messages ------------------------------------------------------------------------
 
-    fn hear(&mut self, at: usize, peer: usize, link: u32, frame: Frame) {
-        self.meet(at, peer);
-        if matches!(frame, Frame::Resume { .. } | Frame::CaughtUp { .. } | Frame::Settled { .. }) {
-            self.note(|_| format!("{} hears {frame:?} of {}", place(at), place(peer)));
+    fn on_frame(&mut self, at: usize, peer: usize, link: u32, frame: Frame) {
+        self.record_incarnation(at, peer);
+        if matches!(
+            frame,
+            Frame::Resume { .. } | Frame::CaughtUp { .. } | Frame::GapRepaired { .. }
+        ) {
+            self.trace(|_| {
+                format!("{} receives {frame:?} from {}", node_name(at), node_name(peer))
+            });
         }
         match frame {
-            Frame::Rep(told) => {
+            Frame::Rep(key_record) => {
                 self.nodes[at].peers[peer].received += 1;
-                self.check_followed(at, peer, told.vnode);
-                if !self.begin_apart(at, peer, &told) {
-                    self.take(at, &told);
+                self.check_fenced(at, peer, key_record.vnode);
+                if !self.begin_background_merge(at, peer, &key_record) {
+                    self.accept(at, &key_record);
                 }
                 self.acknowledge(at, peer);
             }
             Frame::Resume { after, gap } => {
                 let known = &mut self.nodes[at].peers[peer];
-                (known.received, known.through) = (after, false);
+                (known.received, known.is_caught_up) = (after, false);
                 let missing = known.incoming.on_resume(after, gap);
-                let run = known.incoming.greeting().0;
-                if gap && run == self.nodes[peer].run() {
+                let run = known.incoming.resume_position().0;
+                if gap && run == self.nodes[peer].run_id() {
                     let sent = &mut self.nodes[peer].peers[at];
-                    sent.compared = sent.compared.max(after);
+                    sent.exchange_upto = sent.exchange_upto.max(after);
                 }
                 if missing {
                     self.stream_has_gap(at, peer, after);
@@ -418,234 +439,255 @@ impl World {
             }
             Frame::CaughtUp { upto } => {
                 let received = self.nodes[at].peers[peer].received;
-                self.ledger.expect(received == upto, || {
-                    let (at, peer) = (place(at), place(peer));
+                self.history.expect(received == upto, || {
+                    let (at, peer) = (node_name(at), node_name(peer));
                     format!("{at} has counted {received} changes of {peer}, which has sent {upto}")
                 });
                 self.acknowledge(at, peer);
-                self.nodes[at].peers[peer].through = true;
-                self.tell_debts(at, |debts, out| debts.on_caught_up(id_of(peer), out));
+                self.nodes[at].peers[peer].is_caught_up = true;
+                self.update_pending_sync(at, |sync, out| sync.on_caught_up(id_of(peer), out));
             }
-            Frame::Settled { after } => self.stream_settled(at, peer, after),
-            Frame::RepAck { upto, but } => self.acknowledged(at, peer, upto, &but),
-            Frame::Forward { id, request, why } => {
-                let reply_to = ReplyTo::Peer { peer, link, id };
-                if !self.hold(at, request, why, reply_to) {
-                    self.serve_peer(at, request, why, reply_to);
+            Frame::GapRepaired { after } => self.on_gap_repaired(at, peer, after),
+            Frame::RepAck { upto, except } => self.on_stream_ack(at, peer, upto, &except),
+            Frame::Forward { id, request, reason } => {
+                let reply_to = ReplyTo::SimPeer { peer, link, id };
+                if !self.queue_during_handover(at, request, reason, reply_to) {
+                    self.serve_peer(at, request, reason, reply_to);
                 }
             }
-            Frame::ForwardReply { id, outcome } => self.forward_answered(at, id, outcome),
-            Frame::Check { id, key, digest, all } => {
-                self.answer_check(at, peer, id, key, digest, all);
+            Frame::ForwardReply { id, outcome } => self.on_forward_reply(at, id, outcome),
+            Frame::Check { id, key, digest, fetch_full } => {
+                self.answer_check(at, peer, id, key, digest, fetch_full);
             }
-            Frame::CheckReply { id, verdict } => self.check_answered(at, peer, id, verdict),
-            Frame::Put { id, told } => {
-                self.take_aside(at, &told);
+            Frame::CheckReply { id, verdict } => self.on_check_reply(at, peer, id, verdict),
+            Frame::Put { id, record: key_record } => {
+                self.accept_out_of_band(at, &key_record);
                 if id != 0 {
-                    let ok = self.counts(at);
+                    let ok = self.is_eligible(at);
                     self.send(at, peer, Frame::PutAck { id, ok });
                 }
             }
             Frame::PutAck { id, ok } => {
                 if let Some((vnode, sent)) = self.nodes[at].shipped.remove(&id) {
-                    self.nodes[at].debts.on_confirmed(vnode, id_of(peer), sent);
-                } else if !self.hint_answered(at, id, ok) {
-                    self.put_answered(at, peer, id, ok);
+                    self.nodes[at].pending_sync.on_confirmed(vnode, id_of(peer), sent);
+                } else if !self.on_hint_ack(at, id, ok) {
+                    self.on_put_ack(at, peer, id, ok);
                 }
             }
-            Frame::Floors(word) => self.hear_floors(at, peer, &word),
-            Frame::Tree { vnode, message } => self.tree_message(at, peer, vnode, &message),
-            Frame::SteppedBack => self.hear_stepped_back(at, peer),
-            Frame::OfLost { lost, belief } => self.hear_of_lost(at, peer, lost, belief),
-            Frame::Status { counts, full, step_back } => {
-                self.nodes[at].routes.set_full(peer as PeerIndex, full);
-                self.nodes[at].peers[peer].owes_step |= step_back;
-                self.steer(at, peer, |peer, now| peer.on_status(counts, now));
+            Frame::Watermarks(word) => self.on_watermarks(at, peer, &word),
+            Frame::Exchange { vnode, message } => {
+                self.on_exchange_message(at, peer, vnode, &message)
+            }
+            Frame::SteppedDown => self.on_stepped_down(at, peer),
+            Frame::DeathVote { lost, vote } => self.on_death_vote(at, peer, lost, vote),
+            Frame::Status { is_eligible, hints_full, step_down } => {
+                self.nodes[at].routes.set_hints_full(peer as MemberIndex, hints_full);
+                self.nodes[at].peers[peer].must_step_down |= step_down;
+                self.update_peer_state(at, peer, |peer, now| peer.on_status(is_eligible, now));
                 self.nodes[at].peers[peer].met = true;
-                self.greet_if_all_met(at);
+                self.finish_handshakes_if_all_met(at);
                 self.exchange_next(at, peer);
             }
         }
     }
 
-    /// What came is in the log. What was not kept is acknowledged to those who know that.
+    /// Acknowledges the received writes, which are in the WAL. Dropped writes are acknowledged only
+    /// to peers that know that they are dropped.
     fn acknowledge(&mut self, at: usize, peer: usize) {
-        let ignoring = self.nodes[at].ignoring;
+        let ignoring = self.nodes[at].wal_unwritable;
         let known = &mut self.nodes[at].peers[peer];
         let upto = known.received;
-        let but = known.incoming.but(upto);
+        let except = known.incoming.pending_up_to(upto);
         if ignoring {
-            if known.told_lossy {
-                self.send(at, peer, Frame::RepAck { upto, but });
+            if known.announced_lossy {
+                self.send(at, peer, Frame::RepAck { upto, except });
             }
             return;
         }
-        known.incoming.on_held(upto);
-        self.say_held(at, peer, upto, but);
+        known.incoming.on_logged(upto);
+        self.send_ack(at, peer, upto, except);
     }
 
-    fn say_held(&mut self, at: usize, peer: usize, upto: u64, but: But) {
-        self.check_acknowledged(at, peer, upto, &but);
-        self.send(at, peer, Frame::RepAck { upto, but });
+    fn send_ack(&mut self, at: usize, peer: usize, upto: u64, except: PendingSeqs) {
+        self.check_acknowledged(at, peer, upto, &except);
+        self.send(at, peer, Frame::RepAck { upto, except });
     }
 
-    /// Whether a change that came takes long to join.
-    fn begin_apart(&mut self, at: usize, peer: usize, told: &Told) -> bool {
-        let (is_through, often) = (self.nodes[at].peers[peer].through, self.plan.apart);
-        if often == 0 || !is_through || self.nodes[at].ignoring || !self.chance.percent(often) {
+    /// Randomly starts a background merge of a received write, and returns whether it did.
+    fn begin_background_merge(&mut self, at: usize, peer: usize, key_record: &KeyRecord) -> bool {
+        let (is_caught_up, percent) =
+            (self.nodes[at].peers[peer].is_caught_up, self.plan.background_merge_percent);
+        if percent == 0
+            || !is_caught_up
+            || self.nodes[at].wal_unwritable
+            || !self.rng.percent(percent)
+        {
             return false;
         }
         let known = &mut self.nodes[at].peers[peer];
         let number = known.received;
-        let apart = known.incoming.begin_apart(number);
-        known.incoming.begin_join();
-        known.apart.push((apart, told.clone()));
-        self.ledger.happened.apart += 1;
-        self.note(|_| {
-            format!("{} takes long to join change {number} of {}", place(at), place(peer))
+        let apart = known.incoming.defer(number);
+        known.incoming.begin_merge();
+        known.background_merges.push((apart, key_record.clone()));
+        self.history.counts.background_merges += 1;
+        self.trace(|_| {
+            format!(
+                "{} starts a background merge of write {number} from {}",
+                node_name(at),
+                node_name(peer)
+            )
         });
-        let after = self.chance.between(1, 200);
-        self.due(at, after, Due::Apart { peer, apart });
+        let after = self.rng.between(1, 200);
+        self.set_timer(at, after, Timer::BackgroundMerge { peer, apart });
         true
     }
 
-    /// It is joined, whatever became of its link.
-    pub(super) fn end_apart(&mut self, at: usize, peer: usize, ended: Apart) {
-        let apart = &mut self.nodes[at].peers[peer].apart;
+    /// Finishes a background merge, even if its link is gone.
+    pub(super) fn finish_background_merge(
+        &mut self,
+        at: usize,
+        peer: usize,
+        ended: BackgroundMerge,
+    ) {
+        let apart = &mut self.nodes[at].peers[peer].background_merges;
         let Some(nth) = apart.iter().position(|(other, _)| *other == ended) else { return };
-        let (_, told) = apart.remove(nth);
-        self.note(|_| format!("{} joins {ended:?} of {}", place(at), place(peer)));
-        self.take_aside(at, &told);
-        let is_held = !self.nodes[at].ignoring;
-        let says = self.nodes[at].peers[peer].incoming.end_join(ended, is_held);
-        if says {
-            let (upto, but) = self.nodes[at].peers[peer].incoming.said();
-            self.say_held(at, peer, upto, but);
+        let (_, key_record) = apart.remove(nth);
+        self.trace(|_| format!("{} merges {ended:?} from {}", node_name(at), node_name(peer)));
+        self.accept_out_of_band(at, &key_record);
+        let is_held = !self.nodes[at].wal_unwritable;
+        let sends_ack = self.nodes[at].peers[peer].incoming.end_merge(ended, is_held);
+        if sends_ack {
+            let (upto, except) = self.nodes[at].peers[peer].incoming.ack();
+            self.send_ack(at, peer, upto, except);
         } else if let Some(link) = self.nodes[at].peers[peer].link.filter(|_| !is_held) {
             self.lose_link(at, peer, link);
         }
     }
 
-    /// The log is synced; what was brought back of what was lost is safe with it.
+    /// Syncs the WAL, which makes recovered data durable.
     pub(super) fn sync(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         node.disk.sync();
-        node.syncing = false;
-        if let Some(life) = &mut node.disk.life {
-            life.whole |= node.debts.recovery().is_whole() && !node.ignoring;
+        node.sync_scheduled = false;
+        if let Some(state) = &mut node.disk.state_file {
+            state.is_complete |= node.pending_sync.recovery().is_complete() && !node.wal_unwritable;
         }
-        self.note_apart(at);
-        if self.is(Mutant::TimedCollection) {
-            self.collect(at);
+        self.record_absent_at_sync(at);
+        if self.is_mutant(Mutant::TimedCollection) {
+            self.collect_tombstones(at);
         }
     }
 
-    /// Only a mutant does so: what was removed is forgotten, whoever may not know of it.
-    fn collect(&mut self, at: usize) {
-        for (name, vnode) in &self.chart.keys {
+    /// Mutant only: drops tombstones regardless of which replicas have seen them.
+    fn collect_tombstones(&mut self, at: usize) {
+        for (name, vnode) in &self.placement.keys {
             let node = &mut self.nodes[at];
             let (wall, actor) = (node.wall(self.now), node.actor());
             node.store.write(*vnode, wall, |keys| {
                 if keys.read().entry(name).is_some_and(|entry| entry.is_tombstone()) {
                     let state = keys.read().state_digest(name);
-                    keys.forget(name, state, actor);
+                    keys.drop_handed_off(name, state, actor);
                 }
             });
         }
     }
 
-    pub(super) fn sync_soon(&mut self, at: usize) {
-        if !std::mem::replace(&mut self.nodes[at].syncing, true) {
-            self.due(at, SYNC_MS, Due::Sync);
+    pub(super) fn schedule_wal_sync(&mut self, at: usize) {
+        if !std::mem::replace(&mut self.nodes[at].sync_scheduled, true) {
+            self.set_timer(at, SYNC_MS, Timer::Sync);
         }
     }
 
-    // ---- what is held -------------------------------------------------------------------------
+    // ---- storage ------------------------------------------------------------------------------
 
-    /// A peer's change came. A log that takes nothing keeps none.
-    pub(super) fn take(&mut self, at: usize, told: &Told) {
-        if !self.nodes[at].ignoring {
-            self.merge(at, told);
+    /// Merges a peer's write, unless the WAL is unwritable.
+    pub(super) fn accept(&mut self, at: usize, key_record: &KeyRecord) {
+        if !self.nodes[at].wal_unwritable {
+            self.merge(at, key_record);
         }
     }
 
-    /// The same of one that came beside the stream. Its author may not live to tell it to others.
-    fn take_aside(&mut self, at: usize, told: &Told) {
-        let before = self.state_digest(at, told.key);
-        self.take(at, told);
+    /// The same for a record from outside the stream. Its author may no longer exist to replicate
+    /// it.
+    fn accept_out_of_band(&mut self, at: usize, key_record: &KeyRecord) {
+        let before = self.state_digest(at, key_record.key);
+        self.accept(at, key_record);
         let node = &self.nodes[at];
-        let is_news = self.state_digest(at, told.key) != before && !told.bytes.is_empty();
-        if !is_news || !self.is_replica(told.vnode, at) {
+        let is_news =
+            self.state_digest(at, key_record.key) != before && !key_record.bytes.is_empty();
+        if !is_news || !self.is_replica(key_record.vnode, at) {
             return;
         }
-        let (own, met, floor) = (node.actor(), &node.disk.met, node.store.floor_of(told.vnode));
-        let (_, record) = record::decode(&told.bytes).expect("what was encoded decodes");
-        if record.is_by(floor, |actor| actor != own && met.is_over(actor)) {
-            self.tell_debts(at, |debts, out| debts.on_learned(told.vnode, out));
+        let (own, met, watermark) =
+            (node.actor(), &node.disk.incarnations, node.store.gc_watermark(key_record.vnode));
+        let (_, record) = record::decode(&key_record.bytes).expect("what was encoded decodes");
+        if record.has_write_by(watermark, |actor| actor != own && met.has_ended(actor)) {
+            self.update_pending_sync(at, |sync, out| sync.on_orphan_writes(key_record.vnode, out));
         }
     }
 
-    /// Joins a record, and keeps it.
-    pub(super) fn merge(&mut self, at: usize, told: &Told) {
-        let Told { vnode, key, ref bytes, ref facts, floor } = *told;
+    /// Merges a record and logs it.
+    pub(super) fn merge(&mut self, at: usize, key_record: &KeyRecord) {
+        let KeyRecord { vnode, key, ref bytes, ref facts, watermark } = *key_record;
         if bytes.is_empty() {
             return;
         }
         let before = self.state_digest(at, key);
-        self.join(at, vnode, bytes, floor);
+        self.merge_bytes(at, vnode, bytes, watermark);
         let changed = self.state_digest(at, key) != before;
         let known = &mut self.nodes[at].facts[key];
-        let taught = !known.covers(facts);
-        known.learn(facts);
-        if changed || taught {
-            self.note(|world| {
+        let has_new_facts = !known.covers(facts);
+        known.union(facts);
+        if changed || has_new_facts {
+            self.trace(|world| {
                 let known = world.nodes[at].facts[key];
-                let [told, alive] =
-                    [facts.seen, known.values_alive()].map(|set| each(set).collect::<Vec<_>>());
-                format!(
-                    "{} is told of {told:?} on key {key}, and takes for alive {alive:?}",
-                    place(at)
-                )
+                let [key_record, alive] = [facts.seen, known.values_alive()]
+                    .map(|set| iter_writes(set).collect::<Vec<_>>());
+                format!("{} receives {key_record:?} on key {key}; live: {alive:?}", node_name(at))
             });
             let bytes = changed.then(|| bytes.clone());
-            self.log(at, Logged { vnode, key, bytes, facts: *facts, gone: false, floor });
-            self.bury_facts(at, key, floor);
-            self.floors_soon(at);
+            self.log(
+                at,
+                WalRecord { vnode, key, bytes, facts: *facts, is_deleted: false, watermark },
+            );
+            self.collect_facts(at, key, watermark);
+            self.schedule_watermark_poll(at);
             if !self.is_replica(vnode, at) {
-                self.hold_for_others(at);
+                self.schedule_handoff(at);
             }
             self.check_key(at, key);
         }
     }
 
-    fn join(&mut self, at: usize, vnode: VnodeId, bytes: &[u8], told: Hlc) {
+    fn merge_bytes(&mut self, at: usize, vnode: VnodeId, bytes: &[u8], watermark: Hlc) {
         let (key, record) = record::decode(bytes).expect("what was encoded decodes");
-        let record = self.bend(record);
+        let record = self.mutate_record(record);
         let node = &self.nodes[at];
         let wall = node.wall(self.now);
-        let merge = |keys: &mut VnodeWrite<'_>| keys.merge_told(key, &record, bytes, told);
-        assert_ne!(node.store.write(vnode, wall, merge), Merged::Cold);
+        let merge =
+            |keys: &mut VnodeWrite<'_>| keys.merge_with_watermark(key, &record, bytes, watermark);
+        assert_ne!(node.store.write(vnode, wall, merge), MergeOutcome::Cold);
     }
 
-    /// Appends to the log; it is written before anything leaves.
-    pub(super) fn log(&mut self, at: usize, logged: Logged) {
-        self.nodes[at].disk.append(logged);
-        if self.is(Mutant::AckBeforeLog) {
-            let after = self.chance.between(5, 40);
-            self.due(at, after, Due::WriteOut);
+    /// Appends to the WAL, which is written before any output is sent.
+    pub(super) fn log(&mut self, at: usize, wal_record: WalRecord) {
+        self.nodes[at].disk.append(wal_record);
+        if self.is_mutant(Mutant::AckBeforeLog) {
+            let after = self.rng.between(5, 40);
+            self.set_timer(at, after, Timer::WriteOut);
         } else {
             self.nodes[at].disk.write_out();
         }
-        self.sync_soon(at);
+        self.schedule_wal_sync(at);
     }
 
-    /// All that `at` holds of `key`, as it travels.
-    pub(super) fn told(&self, at: usize, key: usize) -> Told {
-        let (name, vnode) = &self.chart.keys[key];
+    /// The whole entry of `at` for `key`, encoded for sending.
+    pub(super) fn full_record(&self, at: usize, key: usize) -> KeyRecord {
+        let (name, vnode) = &self.placement.keys[key];
         let node = &self.nodes[at];
         let mut out = bytes::BytesMut::new();
         node.store.read(*vnode, node.wall(self.now), |keys| keys.record(name, &mut out));
         let bytes: Rc<[u8]> = Rc::from(&out[..]);
-        Told { vnode: *vnode, key, bytes, facts: node.facts[key], floor: Hlc::ZERO }
+        KeyRecord { vnode: *vnode, key, bytes, facts: node.facts[key], watermark: Hlc::ZERO }
     }
 }

@@ -1,385 +1,403 @@
-//! A world: its nodes, its network, its clients, its time, and what happens next.
+//! A simulation run: its nodes, network, clients, clock and event queue.
 //!
-//! Invariant: an event happens in no time, and events of one moment in the order in which they
-//! were planned. Every fault plans its own end, so a world comes to rest by itself: when nothing is
-//! planned any more, everything must be whole.
+//! Invariant: events take no time, and simultaneous events run in the order in which they were
+//! scheduled. Every fault schedules its own end, so a run becomes quiescent by itself. When the
+//! queue is empty, the cluster must have fully recovered.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use crate::base::id::VnodeId;
-use crate::membership::steering::Steering;
-use crate::peer::incoming::Apart;
+use crate::membership::steering::PeerStateMachine;
+use crate::peer::incoming::BackgroundMerge;
 
-use super::chance::Chance;
-use super::facts::Writes;
+use super::chance::SimRng;
+use super::facts::WriteSet;
 use super::faults::Fault;
-use super::frame::{Greeting, Told};
-use super::ledger::{Happened, Ledger};
+use super::frame::{Handshake, KeyRecord};
+use super::ledger::{EventCounts, RunHistory};
 use super::mutants::Mutant;
-use super::net::Net;
-use super::node::Node;
-use super::plan::{Chart, Focus, KEYS, Plan, chart};
-use super::workload::Client;
+use super::net::Network;
+use super::node::SimNode;
+use super::plan::{Focus, KEYS, RunPlan, SimPlacement, placement_for};
+use super::workload::SimClient;
 
-/// A world that has not come to rest after this many events never will.
+/// A run that is not quiescent after this many events never will be.
 const EVENTS_MAX: u64 = 400_000;
 
-/// When the clients begin: the cluster has found itself by then.
-pub(super) const WARM_MS: u64 = 150;
+/// When the clients start. The cluster has formed by then.
+pub(super) const WARMUP_MS: u64 = 150;
 
-/// Something that a process has planned for itself.
+/// A timer that a process has set for itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Due {
-    Awaited(u64),
-    Forward(u64),
-    Slow(u64),
-    /// A peer is asked again for what it may have by now.
-    Doubt(u64),
-    Operation(u64),
-    /// The peers were waited for long enough.
-    Greeted,
+pub(super) enum Timer {
+    WriteTimeout(u64),
+    ForwardTimeout(u64),
+    Hedge(u64),
+    /// Retry a check of a large entry.
+    RetryCheck(u64),
+    OperationTimeout(u64),
+    /// The wait for the initial handshakes is over.
+    HandshakeTimeout,
     Sync,
-    /// Whether a floor can rise.
-    Floors,
-    /// What is held for others is looked at.
-    HandOn,
-    /// A change of a peer that took long is joined.
-    Apart {
+    /// Check whether a GC watermark can rise.
+    Watermarks,
+    /// Run a hinted handoff tick.
+    Handoff,
+    /// A background merge of a peer's write finishes.
+    BackgroundMerge {
         peer: usize,
-        apart: Apart,
+        apart: BackgroundMerge,
     },
-    /// Only a mutant writes later than at once.
+    /// Write the WAL buffer. Only a mutant delays that.
     WriteOut,
-    /// An exchange that does not move: its number and its peer.
-    Exchange {
+    /// The stall timeout of an exchange, by its peer and number.
+    ExchangeStall {
         peer: usize,
         number: u32,
     },
-    /// What was busy may be free.
-    Compare,
-    /// Who left a while ago may be away for long.
-    Absent,
-    /// There may be more to send again.
+    /// A busy vnode may be free again.
+    RetryExchanges,
+    /// A departed peer's absence timeout may have expired.
+    AbsenceTimeout,
+    /// There may be more backlog to resend.
     Pump {
         peer: usize,
     },
-    /// A peer without a link was waited for long enough.
-    Steer {
+    /// A disconnected peer's reconnect timeout has expired.
+    PeerTick {
         peer: usize,
     },
-    /// A lost peer is dialed: does anybody listen?
-    Refused {
+    /// Try to connect to a lost peer, to see whether it refuses.
+    ProbeRefused {
         peer: usize,
     },
 }
 
-/// What happens.
+/// An event in the simulation's queue.
 #[derive(Clone, Debug)]
 pub(super) enum Event {
-    Next {
+    NextRequest {
         client: usize,
     },
-    /// The next frame on its way arrives.
+    /// The next frame in flight arrives.
     Deliver {
         from: usize,
         to: usize,
     },
-    Up {
+    LinkUp {
         node: usize,
         peer: usize,
         link: u32,
-        greeting: Greeting,
+        handshake: Handshake,
     },
-    Lost {
+    LinkLost {
         node: usize,
         peer: usize,
         link: u32,
     },
-    /// `to` has heard nothing from `from` for as long as it waits.
-    Impatient {
+    /// `to` has received nothing from `from` for its link timeout.
+    LinkTimeout {
         from: usize,
         to: usize,
         link: u32,
     },
-    Dial {
+    Connect {
         a: usize,
         b: usize,
     },
-    Due {
+    Timer {
         node: usize,
         process: u32,
-        due: Due,
+        timer: Timer,
     },
     Fault(Fault),
     Start {
         node: usize,
     },
-    Mend {
+    Heal {
         cuts: Vec<(usize, usize)>,
     },
     Resume {
         node: usize,
     },
-    /// A record that was sent once comes again.
+    /// A duplicate of a record arrives late.
     Stale {
         to: usize,
-        told: Told,
+        record: KeyRecord,
     },
 }
 
 #[derive(Debug)]
-struct Planned {
+struct ScheduledEvent {
     at: u64,
-    turn: u64,
+    sequence: u64,
     event: Event,
 }
 
-impl PartialEq for Planned {
-    fn eq(&self, other: &Planned) -> bool {
-        (self.at, self.turn) == (other.at, other.turn)
+impl PartialEq for ScheduledEvent {
+    fn eq(&self, other: &ScheduledEvent) -> bool {
+        (self.at, self.sequence) == (other.at, other.sequence)
     }
 }
 
-impl Eq for Planned {}
+impl Eq for ScheduledEvent {}
 
-impl PartialOrd for Planned {
-    fn partial_cmp(&self, other: &Planned) -> Option<std::cmp::Ordering> {
+impl PartialOrd for ScheduledEvent {
+    fn partial_cmp(&self, other: &ScheduledEvent) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Planned {
-    fn cmp(&self, other: &Planned) -> std::cmp::Ordering {
-        (self.at, self.turn).cmp(&(other.at, other.turn))
+impl Ord for ScheduledEvent {
+    fn cmp(&self, other: &ScheduledEvent) -> std::cmp::Ordering {
+        (self.at, self.sequence).cmp(&(other.at, other.sequence))
     }
 }
 
-/// What a run came to.
+/// The result of a run.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Report {
-    /// What was wrong, if anything was.
-    pub(super) breach: Option<String>,
+pub(super) struct RunReport {
+    /// The first invariant violation, if any.
+    pub(super) violation: Option<String>,
     pub(super) trace: Vec<String>,
     pub(super) events: u64,
     pub(super) requests: u64,
-    pub(super) happened: Happened,
+    pub(super) counts: EventCounts,
 }
 
-/// See the head of this file.
+/// The complete state of one simulation run.
 #[derive(Debug)]
-pub(super) struct World {
-    pub(super) plan: Plan,
-    pub(super) chart: &'static Chart,
-    pub(super) chance: Chance,
+pub(super) struct Simulation {
+    pub(super) plan: RunPlan,
+    pub(super) placement: &'static SimPlacement,
+    pub(super) rng: SimRng,
     pub(super) now: u64,
-    turn: u64,
-    queue: BinaryHeap<Reverse<Planned>>,
-    pub(super) nodes: Vec<Node>,
-    pub(super) net: Net,
-    pub(super) clients: Vec<Client>,
-    pub(super) ledger: Ledger,
-    /// The writes on each key that each node was ever told of, whatever it has lost since.
-    pub(super) told: Vec<[Writes; KEYS]>,
-    /// What each node's disk lost of what its peers must bring back before it counts again.
-    pub(super) lost: Vec<[Writes; KEYS]>,
-    /// Events of paused nodes.
-    kept: Vec<(usize, Event)>,
+    sequence: u64,
+    queue: BinaryHeap<Reverse<ScheduledEvent>>,
+    pub(super) nodes: Vec<SimNode>,
+    pub(super) net: Network,
+    pub(super) clients: Vec<SimClient>,
+    pub(super) history: RunHistory,
+    /// The writes on each key that each node has ever received, even if it lost them since.
+    pub(super) ever_received: Vec<[WriteSet; KEYS]>,
+    /// The writes that each node's disk lost, and that its peers must restore before it is eligible
+    /// again.
+    pub(super) lost: Vec<[WriteSet; KEYS]>,
+    /// Events deferred for paused nodes.
+    deferred: Vec<(usize, Event)>,
     tracing: bool,
     trace: Vec<String>,
 }
 
-impl World {
-    pub(super) fn new(seed: u64, mutant: Mutant, focus: Option<Focus>, tracing: bool) -> World {
-        let mut chance = Chance::new(seed);
-        let is_long = !seed.is_multiple_of(2);
-        // Room for one entry or two.
+impl Simulation {
+    pub(super) fn new(
+        seed: u64,
+        mutant: Mutant,
+        focus: Option<Focus>,
+        tracing: bool,
+    ) -> Simulation {
+        let mut rng = SimRng::new(seed);
+        let entries_are_large = !seed.is_multiple_of(2);
+        // Room for one or two hints.
         let hints_max = if seed.is_multiple_of(3) { 60 } else { u64::MAX };
-        let apart = if seed % 5 < 2 { 15 } else { 0 };
-        // No rule may depend on it. Worlds with a focus are after rare cases, which it makes rarer.
-        let minds_empty = focus.is_none() && seed % 7 < 3;
-        let plan = Plan {
-            is_long,
+        let background_merge_percent = if seed % 5 < 2 { 15 } else { 0 };
+        // No rule may depend on this optimization. Runs with a focus look for rare cases, which it
+        // would make rarer.
+        let full_exchange_if_empty = focus.is_none() && seed % 7 < 3;
+        let plan = RunPlan {
+            entries_are_large,
             hints_max,
-            apart,
-            minds_empty,
-            ..Plan::draw(&mut chance, mutant, focus)
+            background_merge_percent,
+            full_exchange_if_empty,
+            ..RunPlan::draw(&mut rng, mutant, focus)
         };
-        let chart = chart(plan.nodes, plan.quorum.n);
-        World {
-            chart,
+        let placement = placement_for(plan.nodes, plan.quorum.n);
+        Simulation {
+            placement,
             now: 0,
-            turn: 0,
+            sequence: 0,
             queue: BinaryHeap::new(),
-            nodes: (0..plan.nodes).map(|place| Node::new(place, chart, plan.tuning)).collect(),
-            net: Net::new(plan.nodes),
+            nodes: (0..plan.nodes)
+                .map(|index| SimNode::new(index, placement, plan.tuning))
+                .collect(),
+            net: Network::new(plan.nodes),
             clients: Vec::new(),
-            ledger: Ledger::default(),
-            told: vec![[0; KEYS]; plan.nodes],
+            history: RunHistory::default(),
+            ever_received: vec![[0; KEYS]; plan.nodes],
             lost: vec![[0; KEYS]; plan.nodes],
-            kept: Vec::new(),
+            deferred: Vec::new(),
             tracing,
             trace: Vec::new(),
             plan,
-            chance,
+            rng,
         }
     }
 
-    /// Runs until nothing is planned any more, or something is wrong.
-    pub(super) fn run(mut self) -> Report {
-        self.note(|world| format!("{:?}", world.plan));
-        self.note(|world| {
-            let replicas = |(_, vnode): &(_, VnodeId)| &world.chart.replicas[vnode.index()];
-            let of: Vec<_> = world.chart.keys.iter().map(replicas).collect();
+    /// Runs until the queue is empty or an invariant is violated.
+    pub(super) fn run(mut self) -> RunReport {
+        self.trace(|sim| format!("{:?}", sim.plan));
+        self.trace(|sim| {
+            let replicas = |(_, vnode): &(_, VnodeId)| &sim.placement.replicas[vnode.index()];
+            let of: Vec<_> = sim.placement.keys.iter().map(replicas).collect();
             format!("the keys' replicas, counted from 0: {of:?}")
         });
         for node in 0..self.plan.nodes {
-            self.after(node as u64, Event::Start { node });
+            self.schedule_in(node as u64, Event::Start { node });
         }
         self.plan_clients();
         self.plan_faults();
         let mut events = 0;
         let mut rounds = 0;
-        while self.ledger.breach.is_none() {
-            let Some(Reverse(Planned { at, event, .. })) = self.queue.pop() else {
-                // All is quiet. What only a round of comparisons would find, it finds now. One that
-                // brings a late value to the second replica while the third removes it from the
-                // first needs another.
+        while self.history.violation.is_none() {
+            let Some(Reverse(ScheduledEvent { at, event, .. })) = self.queue.pop() else {
+                // Quiescent: run a periodic round of exchanges. A second round is needed if the
+                // first brings a late value to one replica while another removes it from its
+                // source.
                 if rounds == 1 && self.is_converged() || rounds == 2 {
                     break;
                 }
                 rounds += 1;
-                self.ledger.happened.second_rounds += u64::from(rounds == 2);
-                self.check_rest();
+                self.history.counts.second_rounds += u64::from(rounds == 2);
+                self.check_quiescent();
                 self.begin_round();
                 continue;
             };
             events += 1;
             self.now = at;
             self.step(event);
-            self.ledger.expect(events < EVENTS_MAX, || "it never comes to rest".to_owned());
+            self.history
+                .expect(events < EVENTS_MAX, || "the run never becomes quiescent".to_owned());
         }
-        if self.ledger.breach.is_none() {
+        if self.history.violation.is_none() {
             self.check_end();
         }
-        Report {
+        RunReport {
             events,
-            requests: self.ledger.requests.len() as u64,
-            happened: self.ledger.happened,
-            breach: self.ledger.breach,
+            requests: self.history.requests.len() as u64,
+            counts: self.history.counts,
+            violation: self.history.violation,
             trace: self.trace,
         }
     }
 
-    pub(super) fn after(&mut self, delay: u64, event: Event) {
-        self.at(self.now + delay, event);
+    pub(super) fn schedule_in(&mut self, delay: u64, event: Event) {
+        self.schedule_at(self.now + delay, event);
     }
 
-    pub(super) fn at(&mut self, at: u64, event: Event) {
-        self.turn += 1;
-        self.queue.push(Reverse(Planned { at, turn: self.turn, event }));
+    pub(super) fn schedule_at(&mut self, at: u64, event: Event) {
+        self.sequence += 1;
+        self.queue.push(Reverse(ScheduledEvent { at, sequence: self.sequence, event }));
     }
 
-    /// Plans something for the process that `node` is now.
-    pub(super) fn due(&mut self, node: usize, delay: u64, due: Due) {
+    /// Sets a timer for the current process of `node`.
+    pub(super) fn set_timer(&mut self, node: usize, delay: u64, timer: Timer) {
         let process = self.nodes[node].process;
-        self.after(delay, Event::Due { node, process, due });
+        self.schedule_in(delay, Event::Timer { node, process, timer });
     }
 
-    /// Writes a line of the trace, if anybody wants it.
-    pub(super) fn note(&mut self, line: impl FnOnce(&World) -> String) {
+    /// Appends a line to the trace, if tracing is on.
+    pub(super) fn trace(&mut self, line: impl FnOnce(&Simulation) -> String) {
         if self.tracing {
             let line = format!("{:>6}  {}", self.now, line(self));
             self.trace.push(line);
         }
     }
 
-    pub(super) fn is(&self, rule: Mutant) -> bool {
+    pub(super) fn is_mutant(&self, rule: Mutant) -> bool {
         self.plan.mutant.is(rule)
     }
 
-    /// The node that an event happens at, if it is one that sleeps with it.
-    fn sleeper(&self, event: &Event) -> Option<usize> {
+    /// The node whose pause defers this event, if any.
+    fn target_node(&self, event: &Event) -> Option<usize> {
         match *event {
             Event::Deliver { to, .. } | Event::Stale { to, .. } => Some(to),
-            Event::Up { node, .. } | Event::Lost { node, .. } | Event::Due { node, .. } => {
-                Some(node)
-            }
-            Event::Next { client } => Some(self.clients[client].home),
+            Event::LinkUp { node, .. }
+            | Event::LinkLost { node, .. }
+            | Event::Timer { node, .. } => Some(node),
+            Event::NextRequest { client } => Some(self.clients[client].home),
             _ => None,
         }
     }
 
     fn step(&mut self, event: Event) {
-        if let Some(node) = self.sleeper(&event).filter(|&node| self.nodes[node].paused) {
-            self.kept.push((node, event));
+        if let Some(node) = self.target_node(&event).filter(|&node| self.nodes[node].paused) {
+            self.deferred.push((node, event));
             return;
         }
         match event {
-            Event::Next { client } => self.next_request(client),
+            Event::NextRequest { client } => self.next_request(client),
             Event::Deliver { from, to } => self.arrive(from, to),
-            Event::Up { node, peer, link, greeting } => self.come_up(node, peer, link, greeting),
-            Event::Lost { node, peer, link } => self.lose_link(node, peer, link),
-            Event::Impatient { from, to, link } => self.lose_patience(from, to, link),
-            Event::Dial { a, b } => self.dial(a, b),
-            Event::Due { node, process, due } => {
+            Event::LinkUp { node, peer, link, handshake } => {
+                self.on_link_up(node, peer, link, handshake)
+            }
+            Event::LinkLost { node, peer, link } => self.lose_link(node, peer, link),
+            Event::LinkTimeout { from, to, link } => self.on_link_timeout(from, to, link),
+            Event::Connect { a, b } => self.connect(a, b),
+            Event::Timer { node, process, timer } => {
                 if self.nodes[node].alive && self.nodes[node].process == process {
-                    self.act(node, due);
+                    self.on_timer(node, timer);
                 }
             }
-            Event::Fault(fault) => self.befall(fault),
+            Event::Fault(fault) => self.inject(fault),
             Event::Start { node } => self.start(node),
-            Event::Mend { cuts } => self.mend(&cuts),
+            Event::Heal { cuts } => self.heal(&cuts),
             Event::Resume { node } => {
-                self.note(|_| format!("{} goes on", place(node)));
+                self.trace(|_| format!("{} resumes", node_name(node)));
                 self.nodes[node].paused = false;
                 let (woken, kept): (Vec<_>, _) =
-                    std::mem::take(&mut self.kept).into_iter().partition(|(at, _)| *at == node);
-                self.kept = kept;
-                // What waited comes before what arrives now: a link's frames stay in order.
+                    std::mem::take(&mut self.deferred).into_iter().partition(|(at, _)| *at == node);
+                self.deferred = kept;
+                // Deferred events go before new ones, so that a link's frames stay in order.
                 woken.into_iter().for_each(|(_, event)| self.step(event));
-                self.dial_all(node);
+                self.connect_all(node);
             }
-            Event::Stale { to, told } => {
-                // No frame outlives its link: who is told something late was told of it before.
-                let news = told.facts.seen & !self.nodes[to].heard[told.key];
+            Event::Stale { to, record } => {
+                // No frame outlives its link, so a late record can only be a duplicate.
+                let news = record.facts.seen & !self.nodes[to].received[record.key];
                 if self.nodes[to].alive && news == 0 {
-                    self.note(|_| format!("{} hears again of key {}", place(to), told.key));
-                    self.take(to, &told);
+                    self.trace(|_| {
+                        format!("{} receives a duplicate for key {}", node_name(to), record.key)
+                    });
+                    self.accept(to, &record);
                 }
             }
         }
     }
 
-    fn act(&mut self, node: usize, due: Due) {
-        match due {
-            Due::Awaited(id) => self.give_up_awaited(node, id),
-            Due::Forward(id) => self.give_up_forward(node, id),
-            Due::Slow(id) => self.operation_slow(node, id),
-            Due::Doubt(id) => self.check(node, id, false),
-            Due::Operation(id) => self.operation_late(node, id),
-            Due::Greeted => {
-                self.become_greeted(node);
+    fn on_timer(&mut self, node: usize, timer: Timer) {
+        match timer {
+            Timer::WriteTimeout(id) => self.time_out_write(node, id),
+            Timer::ForwardTimeout(id) => self.fail_forward(node, id),
+            Timer::Hedge(id) => self.operation_slow(node, id),
+            Timer::RetryCheck(id) => self.send_check(node, id, false),
+            Timer::OperationTimeout(id) => self.operation_timed_out(node, id),
+            Timer::HandshakeTimeout => {
+                self.finish_handshakes(node);
             }
-            Due::Sync => self.sync(node),
-            Due::Floors => self.look_after_floors(node),
-            Due::HandOn => self.hand_on(node),
-            Due::Apart { peer, apart } => self.end_apart(node, peer, apart),
-            Due::WriteOut => self.nodes[node].disk.write_out(),
-            Due::Exchange { peer, number } => self.exchange_stuck(node, peer, number),
-            Due::Compare => self.exchange_all(node),
-            Due::Absent => self.look_who_is_absent(node),
-            Due::Pump { peer } => {
+            Timer::Sync => self.sync(node),
+            Timer::Watermarks => self.poll_watermarks(node),
+            Timer::Handoff => self.run_handoff(node),
+            Timer::BackgroundMerge { peer, apart } => {
+                self.finish_background_merge(node, peer, apart)
+            }
+            Timer::WriteOut => self.nodes[node].disk.write_out(),
+            Timer::ExchangeStall { peer, number } => self.on_exchange_stalled(node, peer, number),
+            Timer::RetryExchanges => self.exchange_all(node),
+            Timer::AbsenceTimeout => self.check_absent_peers(node),
+            Timer::Pump { peer } => {
                 self.nodes[node].peers[peer].pumping = false;
                 self.pump(node, peer);
             }
-            Due::Steer { peer } => self.steer(node, peer, Steering::on_tick),
-            Due::Refused { peer } => self.find_refused(node, peer),
+            Timer::PeerTick { peer } => {
+                self.update_peer_state(node, peer, PeerStateMachine::on_tick)
+            }
+            Timer::ProbeRefused { peer } => self.probe_refused(node, peer),
         }
     }
 }
 
 /// A node's name in a trace.
-pub(super) fn place(node: usize) -> String {
+pub(super) fn node_name(node: usize) -> String {
     format!("n{}", node + 1)
 }

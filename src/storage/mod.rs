@@ -1,4 +1,5 @@
-//! The engine: the keys in memory, and the log that they are made of.
+//! The storage engine: the in-memory key store, and the write-ahead log (WAL) that it is rebuilt
+//! from.
 
 pub mod compaction;
 pub mod life;

@@ -1,53 +1,56 @@
-//! Writing: how a change becomes part of an entry, and what of it travels.
+//! Applies a mutation to an entry and produces the delta to replicate.
 //!
 //! ```text
-//! Put        removes all that is here, sets one value and meta under one dot   ─> Whole
-//! Delete     removes all that is here                                          ─> Whole
-//! Seen       removes what its client has seen; may set one value and meta      ─> Whole
-//! Increment  adds to the winning base; on nothing visible, to a new zero base  ─> Fragment
-//! Expire     replaces the meta                                                 ─> Fragment
-//! Edit, Make change and make collections: see `edit`
-//! each       removes what has ended beside what lives: see `ended`
+//! Put           removes everything, sets value and metadata under one dot  ─> FullState
+//! Delete        removes everything                                         ─> FullState
+//! WithContext   removes what the client has seen; may set a new value      ─> FullState
+//! Increment     adds to the winning base, or to a new zero base if none    ─> Fragment
+//! Expire        replaces the metadata                                      ─> Fragment
+//! Edit, Create  change and create collections: see `edit`
+//! all of them   first remove the expired part of a live key: see `ended`
 //! ```
 //!
-//! Put and Delete are observed-remove: what the writer has not seen survives beside them.
-//! Invariant: a new dot is above every dot the entry knows, and the author's count `n` rises by
-//! one; a fragment tells all that is alive of every dot it names (see [`Fragment`]).
+//! Put and Delete are observed-remove: values that the writer has not seen survive as siblings.
+//!
+//! Invariants: a new dot is greater than every dot the entry knows, and the author's write count
+//! `n` rises by one. A fragment carries all live data of every dot it references (see
+//! [`Fragment`]).
 
 use smallvec::SmallVec;
 
 use crate::base::limits::{COLLECTION_SIZE_MAX, SIBLINGS_MAX, VALUE_SIZE_MAX};
 use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::version::context::Context;
+use crate::version::context::CausalContext;
 
 use super::body::cell::register_of;
-use super::body::leaf::New;
-use super::change::{Amount, Change, Copied, Expire, Seen};
-use super::ended::Ended;
-use super::entry::{Entry, Meta};
+use super::body::leaf::CellUpdate;
+use super::change::{Amount, ContextWrite, Expire, Mutation, PrebuiltCollection};
+use super::ended::ExpiredData;
+use super::entry::{Entry, KeyMeta};
 use super::fragment::Fragment;
-use super::register::{Base, Register, Sibling, Stored};
-use super::view::Kind;
+use super::register::{CounterBase, PackedBuf, Register, Sibling};
+use super::view::ValueKind;
 
-/// What a change made of an entry, as it travels to the other replicas.
+/// The result of a mutation, in the form in which it is replicated.
 #[derive(Clone, PartialEq, Debug)]
 #[expect(clippy::large_enum_variant, reason = "encoded at once, never kept: a box would cost more")]
 pub enum Delta {
-    /// The entry as it is now, whole.
-    Whole,
-    /// A part of it.
+    /// The entry's full current state.
+    FullState,
+    /// Only the changed part.
     Fragment(Fragment),
-    /// The bytes of a fragment's short form.
-    Short(SmallVec<[u8; 128]>),
+    /// A fragment, already encoded as a compact delta.
+    Compact(SmallVec<[u8; 128]>),
 }
 
 #[cfg(test)]
 impl Delta {
-    /// The same, with a fragment's bytes read.
+    /// Decodes a compact delta into a fragment; other deltas are unchanged.
     pub(crate) fn decoded(self) -> Delta {
         match self {
-            Delta::Short(bytes) => {
-                let short = super::short::Short::decode(&bytes).expect("a short form");
+            Delta::Compact(bytes) => {
+                let short =
+                    super::short::CompactDelta::decode(&bytes).expect("a valid compact delta");
                 Delta::Fragment(short.into_fragment())
             }
             delta => delta,
@@ -55,22 +58,22 @@ impl Delta {
     }
 }
 
-/// Most single dots of a key on which a stand-in counts further. They stay with the key, and every
-/// write copies them.
+/// A fallback replica rejects non-overwriting writes once a key's context has this many single
+/// dots. They stay with the key, and every write copies them.
 const SINGLE_DOTS_MAX: usize = 256;
 
-/// Why a change was not applied. Nothing was changed.
+/// Why a mutation was rejected. The entry is unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ApplyError {
-    /// The write has not seen the values that are there, and one more would be too many.
+    /// The write would add a sibling beyond the limit.
     TooManySiblings,
-    /// A stand-in that has forgotten what it handed on has counted on the key too often since.
+    /// A fallback replica that has dropped delivered hints has since updated the key too often.
     TooManySingleDots,
-    /// The same, and together they would be larger than one value may be.
+    /// The siblings together would exceed the size limit of one value.
     SiblingsTooLarge,
-    /// The collection would be too long for one frame.
+    /// The collection would not fit in one frame.
     CollectionTooLarge,
-    /// No name is left between two elements of a list: too much was inserted there.
+    /// Too many insertions at one list position: no element name is left between the neighbours.
     TooManyInsertions,
 }
 
@@ -85,11 +88,12 @@ impl std::fmt::Display for ApplyError {
                 )
             }
             ApplyError::TooManySingleDots => f.write_str(
-                "CLUSTERDOWN the key's replicas are away and a stand-in has counted on it too \
-                 often, nothing was done",
+                "CLUSTERDOWN the key's replicas are unreachable and its fallback replica has \
+                 accepted too many updates, nothing was done",
             ),
             ApplyError::TooManyInsertions => f.write_str(
-                "ERR too many elements were inserted at one place of the list, nothing was done",
+                "ERR too many elements were inserted at one position of the list, nothing was \
+                 done",
             ),
             ApplyError::CollectionTooLarge => write!(
                 f,
@@ -106,203 +110,221 @@ impl std::fmt::Display for ApplyError {
 
 impl std::error::Error for ApplyError {}
 
-/// Who writes.
+/// The role of the node that performs a write.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Author {
-    /// A replica of the key: it knows all that its own actor has written there.
+pub(super) enum AuthorRole {
+    /// A replica of the key. It knows all of its own actor's writes to the key.
     Replica,
-    /// A stand-in, which may have handed on and forgotten what it wrote up to this timestamp.
-    StandIn(Option<Hlc>),
+    /// A fallback replica (sloppy quorum). It may have handed off and dropped its own writes up to
+    /// this timestamp.
+    Fallback(Option<Hlc>),
 }
 
-impl Author {
-    /// Whether it knows all that its own actor has written there.
-    pub(super) fn remembers(self) -> bool {
-        !matches!(self, Author::StandIn(Some(_)))
+impl AuthorRole {
+    /// Whether the writer knows all of its own actor's writes to the key.
+    pub(super) fn knows_own_writes(self) -> bool {
+        !matches!(self, AuthorRole::Fallback(Some(_)))
     }
 
-    /// Whether the author of `dot` knows all that it added to `base`.
+    /// Whether the author of `dot` knows the sum of all its earlier increments on `base`.
     pub(super) fn knows_sum(self, base: Dot, dot: Dot) -> bool {
         match self {
-            Author::Replica | Author::StandIn(None) => true,
-            Author::StandIn(Some(forgotten)) => base.actor == dot.actor && base.hlc > forgotten,
+            AuthorRole::Replica | AuthorRole::Fallback(None) => true,
+            AuthorRole::Fallback(Some(forgotten_up_to)) => {
+                base.actor == dot.actor && base.hlc > forgotten_up_to
+            }
         }
     }
 
-    /// When a key ends that it begins on nothing visible, without being told.
-    pub(super) fn end_of_new(self) -> Option<UnixMs> {
+    /// The expiry of a key that the writer creates implicitly, without a TTL.
+    pub(super) fn new_key_expiry(self) -> Option<UnixMs> {
         match self {
-            Author::Replica => None,
-            Author::StandIn(_) => Meta::UNSAID,
+            AuthorRole::Replica => None,
+            AuthorRole::Fallback(_) => KeyMeta::TTL_UNSPECIFIED,
         }
     }
 }
 
 impl Entry {
-    /// Applies a change that a replica of the key coordinates; `dot` is the new write. Says what
-    /// travels to the other replicas.
+    /// Applies a mutation on a coordinating replica as the write `dot`. Returns the delta to
+    /// replicate.
     ///
     /// # Panics
-    /// If `dot` is not above every write known here: a coordinator's clock rises above
-    /// [`Entry::hlc_max`] first.
+    /// If `dot` is not greater than every known write. The coordinator must first advance its clock
+    /// past [`Entry::hlc_max`].
     pub fn apply(
         &mut self,
-        change: &Change<'_>,
+        mutation: &Mutation<'_>,
         dot: Dot,
         now: UnixMs,
     ) -> Result<Delta, ApplyError> {
-        self.write(change, dot, now, Author::Replica)
+        self.write(mutation, dot, now, AuthorRole::Replica)
     }
 
-    /// The same of a large collection that nobody needs afterwards: it is not copied.
+    /// Like `Entry::apply` for a prebuilt large collection, which is moved instead of copied.
     ///
     /// # Panics
     /// As [`Entry::apply`].
-    pub fn apply_made(&mut self, made: Copied, dot: Dot) -> Result<Delta, ApplyError> {
-        if made.body.size() > COLLECTION_SIZE_MAX {
+    pub fn apply_prebuilt(
+        &mut self,
+        prebuilt: PrebuiltCollection,
+        dot: Dot,
+    ) -> Result<Delta, ApplyError> {
+        if prebuilt.collection.size() > COLLECTION_SIZE_MAX {
             return Err(ApplyError::CollectionTooLarge);
         }
-        Ok(self.copy(made, dot, Author::Replica))
+        Ok(self.install_prebuilt(prebuilt, dot, AuthorRole::Replica))
     }
 
-    /// The same on a stand-in that is no replica of the key, and that may have handed on and
-    /// forgotten what it wrote up to `forgotten`.
+    /// Applies a mutation on a fallback replica, which may have handed off and dropped its own
+    /// writes up to `forgotten_up_to`.
     ///
-    /// A key that it does not see may be there: what it begins leaves the time to live to others.
+    /// A key that is absent here may exist on its replicas, so a key created here leaves the TTL
+    /// unspecified.
     ///
-    /// Counting there builds on nothing but what was begun since: a sum that lacks a forgotten part
-    /// would take the place of the whole one, and a vector over forgotten dots would say that they
-    /// were removed. So the dot stays single, and what travels says so. A Put needs none of this:
-    /// it removes what its author wrote before, remembered or not.
+    /// Increments build only on bases created since then. A sum that lacks a dropped part would
+    /// replace the complete sum, and a version vector that covers dropped dots would claim that
+    /// they were removed. The dot therefore stays a single dot, also in the delta. A Put needs none
+    /// of this: it removes all of its author's earlier writes, dropped or not.
     ///
     /// # Panics
     /// As [`Entry::apply`].
-    pub fn apply_blind(
+    pub fn apply_as_fallback(
         &mut self,
-        change: &Change<'_>,
+        mutation: &Mutation<'_>,
         dot: Dot,
         now: UnixMs,
-        forgotten: Option<Hlc>,
+        forgotten_up_to: Option<Hlc>,
     ) -> Result<Delta, ApplyError> {
-        let overwrites = matches!(change, Change::Put { .. });
-        if !overwrites && forgotten.is_some() && self.context.cloud().len() >= SINGLE_DOTS_MAX {
+        let overwrites = matches!(mutation, Mutation::Put { .. });
+        if !overwrites && forgotten_up_to.is_some() && self.context.cloud().len() >= SINGLE_DOTS_MAX
+        {
             return Err(ApplyError::TooManySingleDots);
         }
-        let author = if overwrites { Author::Replica } else { Author::StandIn(forgotten) };
-        self.write(change, dot, now, author)
+        let author =
+            if overwrites { AuthorRole::Replica } else { AuthorRole::Fallback(forgotten_up_to) };
+        self.write(mutation, dot, now, author)
     }
 
     fn write(
         &mut self,
-        change: &Change<'_>,
+        mutation: &Mutation<'_>,
         dot: Dot,
         now: UnixMs,
-        author: Author,
+        author: AuthorRole,
     ) -> Result<Delta, ApplyError> {
-        if !self.must_take_ended(now, matches!(change, Change::Seen(_))) {
-            return self.write_over(change, dot, now, author, Ended::default());
+        if !self.needs_expired_removal(now, matches!(mutation, Mutation::WithContext(_))) {
+            return self.write_after_expiry(mutation, dot, now, author, ExpiredData::default());
         }
         let before = self.clone();
-        let ended = self.take_ended(now);
-        let written = self.write_over(change, dot, now, author, ended);
+        let expired = self.take_expired(now);
+        let written = self.write_after_expiry(mutation, dot, now, author, expired);
         if written.is_err() {
             *self = before;
         }
         written
     }
 
-    /// The same where `ended` is already out of it, and has to be told.
-    pub(super) fn write_over(
+    /// Applies a mutation after `expired` has been removed from the entry. The delta must report
+    /// that removal.
+    pub(super) fn write_after_expiry(
         &mut self,
-        change: &Change<'_>,
+        mutation: &Mutation<'_>,
         dot: Dot,
         now: UnixMs,
-        author: Author,
-        ended: Ended,
+        author: AuthorRole,
+        expired: ExpiredData,
     ) -> Result<Delta, ApplyError> {
-        Ok(match change {
-            Change::Put { value, expire } => {
+        Ok(match mutation {
+            Mutation::Put { value, expire } => {
                 let expire_at = self.expire_after(*expire, now);
-                self.witness(dot, author);
+                self.record_own_write(dot, author);
                 self.clear();
                 self.set_string(value, expire_at, dot);
-                Delta::Whole
+                Delta::FullState
             }
-            Change::Delete => {
-                self.witness(dot, author);
+            Mutation::Delete => {
+                self.record_own_write(dot, author);
                 self.clear();
-                Delta::Whole
+                Delta::FullState
             }
-            Change::Increment(amount) => self.increment(*amount, dot, now, author, ended),
-            Change::Expire(at) => match self.visible(now) {
-                Some((kind, _)) => self.expire(Meta { dot, kind, expire_at: *at }, author, ended),
-                // Nothing to keep alive: whatever is left over goes.
-                None => return self.write(&Change::Delete, dot, now, author),
+            Mutation::Increment(amount) => self.increment(*amount, dot, now, author, expired),
+            Mutation::Expire(at) => match self.visible(now) {
+                Some((kind, _)) => {
+                    self.expire(KeyMeta { dot, kind, expire_at: *at }, author, expired)
+                }
+                // The key is not visible: delete any leftovers.
+                None => return self.write(&Mutation::Delete, dot, now, author),
             },
-            Change::Seen(seen) => return self.write_seen(seen, dot, now, author),
-            Change::Edit(edits) => return self.edit(edits, dot, now, author, ended),
-            Change::Make(made) if made.size() > COLLECTION_SIZE_MAX => {
+            Mutation::WithContext(seen) => return self.write_with_context(seen, dot, now, author),
+            Mutation::Edit(edits) => return self.edit(edits, dot, now, author, expired),
+            Mutation::Create(prebuilt) if prebuilt.size() > COLLECTION_SIZE_MAX => {
                 return Err(ApplyError::CollectionTooLarge);
             }
-            Change::Make(made) => self.make(made, dot, author),
-            Change::Copy(copied) if copied.body.size() > COLLECTION_SIZE_MAX => {
+            Mutation::Create(prebuilt) => self.create_collection(prebuilt, dot, author),
+            Mutation::Copy(copied) if copied.collection.size() > COLLECTION_SIZE_MAX => {
                 return Err(ApplyError::CollectionTooLarge);
             }
-            Change::Copy(copied) => self.copy(Copied::clone(copied), dot, author),
+            Mutation::Copy(copied) => {
+                self.install_prebuilt(PrebuiltCollection::clone(copied), dot, author)
+            }
         })
     }
 
-    /// Writes for a client that has seen a part of the history: removes what it saw.
+    /// Applies a write that carries the client's causal context: removes the values the client has
+    /// seen.
     ///
-    /// The context is learned, for this replica may not have heard of everything in it: what comes
-    /// later must not come back beside the value that replaced it. That is true to what happened
-    /// (all that the context knows was removed before, or is removed now), unless a counter stays
-    /// because somebody added to it unseen; then nothing is learned.
-    fn write_seen(
+    /// The context is merged into the entry's, because this replica may not have received every
+    /// write in it, and a late write must not reappear next to the value that replaced it. That is
+    /// accurate, since everything in the context was removed earlier or is removed now. The
+    /// exception is a counter that survives because of an unseen increment; then the context is not
+    /// merged.
+    fn write_with_context(
         &mut self,
-        seen: &Seen<'_>,
+        seen: &ContextWrite<'_>,
         dot: Dot,
         now: UnixMs,
-        author: Author,
+        author: AuthorRole,
     ) -> Result<Delta, ApplyError> {
-        let Seen { context, put } = seen;
+        let ContextWrite { context, put } = seen;
         if let Some((value, _)) = put {
-            self.has_room_beside(context, value.len())?;
+            self.check_sibling_limits(context, value.len())?;
         }
         let expire_at = put.as_ref().and_then(|(_, expire)| self.expire_after(*expire, now));
         let mut any_kept = false;
         let mut unseen = |register: &mut Register| {
-            register.retain(|sibling| !sibling.is_seen(context));
+            register.retain(|sibling| !sibling.is_seen_by(context));
             let kept = register.siblings().iter().any(|value| context.contains(value.dot));
             any_kept = any_kept || kept;
         };
         unseen(&mut self.string);
-        for body in &mut self.bodies {
-            body.change_all(|_, cell| {
+        for body in &mut self.collections {
+            body.update_all(|_, cell| {
                 let before = register_of(cell);
                 let mut after = before.clone();
                 unseen(&mut after);
-                if after == before { New::Keep } else { New::Register(after) }
+                if after == before { CellUpdate::Keep } else { CellUpdate::Register(after) }
             });
         }
         self.drop_empty();
         if !any_kept {
-            self.context.join(context);
+            self.context.merge(context);
         }
         self.meta.retain(|meta| !context.contains(meta.dot));
-        self.witness(dot, author);
+        self.record_own_write(dot, author);
         match put {
             Some((value, _)) => self.set_string(value, expire_at, dot),
-            // A meta alone tells nothing.
-            None if self.holds_nothing() => self.meta.clear(),
+            // Metadata without a value is meaningless.
+            None if self.has_no_value() => self.meta.clear(),
             None => {}
         }
-        Ok(Delta::Whole)
+        Ok(Delta::FullState)
     }
 
-    /// Whether a string of `len` bytes may stand beside what `seen` does not know.
-    fn has_room_beside(&self, seen: &Context, len: usize) -> Result<(), ApplyError> {
-        let kept = || self.string.siblings().iter().filter(|sibling| !sibling.is_seen(seen));
+    /// Checks that a string of `len` bytes may be added next to the siblings that `seen` does not
+    /// cover.
+    fn check_sibling_limits(&self, seen: &CausalContext, len: usize) -> Result<(), ApplyError> {
+        let kept = || self.string.siblings().iter().filter(|sibling| !sibling.is_seen_by(seen));
         if kept().count() >= SIBLINGS_MAX {
             return Err(ApplyError::TooManySiblings);
         }
@@ -313,7 +335,7 @@ impl Entry {
         Ok(())
     }
 
-    /// When a string expires that is put now.
+    /// The expiry of a string that is set at `now`.
     fn expire_after(&self, expire: Expire, now: UnixMs) -> Option<UnixMs> {
         match expire {
             Expire::Clear => None,
@@ -323,149 +345,156 @@ impl Entry {
     }
 
     fn set_string(&mut self, value: &[u8], expire_at: Option<UnixMs>, dot: Dot) {
-        self.set_meta(Meta { dot, kind: Kind::String, expire_at });
-        self.string.push(Sibling::new(dot, Base::Stored(Stored::pack(value))));
+        self.set_meta(KeyMeta { dot, kind: ValueKind::String, expire_at });
+        self.string.push(Sibling::new(dot, CounterBase::Value(PackedBuf::pack(value))));
     }
 
-    /// Counts further on the winning base; on nothing visible, on a new zero base.
+    /// Adds to the winning base, or to a new zero base if no string is visible.
     fn increment(
         &mut self,
         amount: Amount,
         dot: Dot,
         now: UnixMs,
-        author: Author,
-        ended: Ended,
+        author: AuthorRole,
+        expired: ExpiredData,
     ) -> Delta {
-        let prev = self.witness(dot, author);
-        let visible = self.visible(now).is_some_and(|(kind, _)| kind == Kind::String);
+        let prev = self.record_own_write(dot, author);
+        let visible = self.visible(now).is_some_and(|(kind, _)| kind == ValueKind::String);
         let winner = self.string.winner_mut().filter(|_| visible);
-        let Ended { dots: mut named, names: mut gone } = ended;
+        let ExpiredData { dots: mut referenced, names: mut removed } = expired;
         if let Some(winner) = winner {
             if author.knows_sum(winner.dot, dot) {
                 winner.add(dot, amount);
-                named.push(winner.dot);
+                referenced.push(winner.dot);
             } else {
-                self.string.push(Sibling::counted(dot, amount));
+                self.string.push(Sibling::zero_base(dot, amount));
             }
         } else {
-            named.extend(self.live_dots());
-            gone.extend(self.names());
+            referenced.extend(self.live_dots());
+            removed.extend(self.element_names());
             self.clear();
-            self.set_meta(Meta { dot, kind: Kind::String, expire_at: author.end_of_new() });
-            self.string.push(Sibling::counted(dot, amount));
+            self.set_meta(KeyMeta {
+                dot,
+                kind: ValueKind::String,
+                expire_at: author.new_key_expiry(),
+            });
+            self.string.push(Sibling::zero_base(dot, amount));
         }
-        Delta::Fragment(self.fragment(dot, prev, named, gone))
+        Delta::Fragment(self.build_fragment(dot, prev, referenced, removed))
     }
 
-    /// Replaces every meta.
-    fn expire(&mut self, meta: Meta, author: Author, ended: Ended) -> Delta {
-        let prev = self.witness(meta.dot, author);
-        let Ended { dots: mut named, names } = ended;
-        named.extend(self.meta.iter().map(|meta| meta.dot));
+    /// Replaces all metadata versions.
+    fn expire(&mut self, meta: KeyMeta, author: AuthorRole, expired: ExpiredData) -> Delta {
+        let prev = self.record_own_write(meta.dot, author);
+        let ExpiredData { dots: mut referenced, names } = expired;
+        referenced.extend(self.meta.iter().map(|meta| meta.dot));
         self.meta.clear();
         self.set_meta(meta);
-        Delta::Fragment(self.fragment(meta.dot, prev, named, names))
+        Delta::Fragment(self.build_fragment(meta.dot, prev, referenced, names))
     }
 
-    /// Learns of its own new write; says which was its author's write before it, if that is sure.
-    fn witness(&mut self, dot: Dot, author: Author) -> Option<Hlc> {
+    /// Adds this node's new write to the context. Returns the author's previous write, if it is
+    /// known for certain.
+    fn record_own_write(&mut self, dot: Dot, author: AuthorRole) -> Option<Hlc> {
         assert!(dot.hlc > self.context.hlc_max(), "a new dot is above every dot seen on the key");
-        let prev = author.remembers().then(|| self.context.held(dot.actor));
+        let prev = author.knows_own_writes().then(|| self.context.known_up_to(dot.actor));
         self.context.advance(dot, self.context.n(dot.actor).saturating_add(1), prev);
         prev
     }
 
-    /// Removes everything that is alive.
+    /// Removes all live data.
     pub(super) fn clear(&mut self) {
         self.meta.clear();
         self.string = Register::default();
-        self.bodies.clear();
+        self.collections.clear();
     }
 
     /// The names of all elements, of every type.
-    pub(super) fn names(&self) -> Vec<(Kind, Vec<u8>)> {
+    pub(super) fn element_names(&self) -> Vec<(ValueKind, Vec<u8>)> {
         let mut names = Vec::new();
-        for body in &self.bodies {
-            body.cells(|name, _| names.push((body.kind(), name.to_vec())));
+        for body in &self.collections {
+            body.for_each_cell(|name, _| names.push((body.kind(), name.to_vec())));
         }
         names
     }
 
-    pub(super) fn set_meta(&mut self, meta: Meta) {
+    pub(super) fn set_meta(&mut self, meta: KeyMeta) {
         let at = self.meta.partition_point(|other| other.dot < meta.dot);
         self.meta.insert(at, meta);
     }
 
-    /// The part of this entry that the write `dot` made, and all that is alive of the writes
-    /// `named`, which it built on or removed: a string's, and a meta's. `gone` names the elements
-    /// that it removed. See [`Fragment`].
-    fn fragment(
+    /// Builds the fragment of the write `dot`: what it created, plus the live string values and
+    /// metadata of the writes in `referenced`, which it built on or removed. `removed` lists the
+    /// elements it removed. See [`Fragment`].
+    fn build_fragment(
         &self,
         dot: Dot,
         prev: Option<Hlc>,
-        mut named: Vec<Dot>,
-        gone: Vec<(Kind, Vec<u8>)>,
+        mut referenced: Vec<Dot>,
+        removed: Vec<(ValueKind, Vec<u8>)>,
     ) -> Fragment {
-        named.push(dot);
+        referenced.push(dot);
         let mut part = Entry::new();
-        part.meta.extend(self.meta.iter().filter(|meta| named.contains(&meta.dot)).copied());
-        part.string = self.told(
+        part.meta.extend(self.meta.iter().filter(|meta| referenced.contains(&meta.dot)).copied());
+        part.string = self.filter_register(
             &self.string,
-            |dot| named.contains(&dot),
+            |dot| referenced.contains(&dot),
             |inc| inc == dot,
             &mut part.context,
         );
-        for dot in named {
+        for dot in referenced {
             part.context.insert(dot, self.context.n_at(dot));
         }
-        Fragment::new(dot, prev, part, gone)
+        Fragment::new(dot, prev, part, removed)
     }
 
-    /// The values of a register of which a fragment tells; of what was added to them, what its own
-    /// writes added, and what the one that began a zero base did. `context` learns of those.
-    pub(super) fn told(
+    /// Selects the siblings of a register that a fragment carries. Of their increments it keeps the
+    /// fragment's own, and on a zero base those of the actor that created it. The dots of these
+    /// increments are added to `context`.
+    pub(super) fn filter_register(
         &self,
         register: &Register,
-        is_told: impl Fn(Dot) -> bool,
+        is_included: impl Fn(Dot) -> bool,
         is_own: impl Fn(Dot) -> bool,
-        context: &mut Context,
+        context: &mut CausalContext,
     ) -> Register {
-        let mut told = Register::default();
-        for sibling in register.siblings().iter().filter(|sibling| is_told(sibling.dot)) {
+        let mut filtered = Register::default();
+        for sibling in register.siblings().iter().filter(|sibling| is_included(sibling.dot)) {
             let mut sibling = sibling.clone();
-            let (base, zero) = (sibling.dot, sibling.base == Base::Zero);
+            let (base, zero) = (sibling.dot, sibling.base == CounterBase::Zero);
             sibling.increments.retain(|inc| is_own(inc.dot()) || (zero && inc.actor == base.actor));
             for inc in &sibling.increments {
                 context.insert(inc.dot(), self.context.n_at(inc.dot()));
             }
-            told.push(sibling);
+            filtered.push(sibling);
         }
-        told
+        filtered
     }
 }
 
-/// What only tests do: collections' writes, and a fragment that tells less than it names.
+/// Test helpers: collection writes, and a fragment that carries less than it references.
 #[cfg(test)]
 impl Entry {
-    /// A replica sets the field `name` of a hash, over all that it holds of it.
+    /// Sets the hash field `name` as a replica, replacing all its values.
     pub(super) fn put_field(&mut self, name: &[u8], value: &[u8], dot: Dot) {
-        self.witness(dot, Author::Replica);
-        let register = Register::of(Sibling::new(dot, Base::Stored(Stored::pack(value))));
-        self.body_mut(Kind::Hash).update(name, |_| New::Register(register));
+        self.record_own_write(dot, AuthorRole::Replica);
+        let register =
+            Register::from_sibling(Sibling::new(dot, CounterBase::Value(PackedBuf::pack(value))));
+        self.collection_mut(ValueKind::Hash).update(name, |_| CellUpdate::Register(register));
     }
 
-    /// A replica removes the field `name` of a hash.
+    /// Removes the hash field `name` as a replica.
     pub(super) fn remove_field(&mut self, name: &[u8], dot: Dot) {
-        self.witness(dot, Author::Replica);
-        self.body_mut(Kind::Hash).update(name, |_| New::Gone);
+        self.record_own_write(dot, AuthorRole::Replica);
+        self.collection_mut(ValueKind::Hash).update(name, |_| CellUpdate::Remove);
         self.drop_empty();
     }
 
-    /// The same without its values.
+    /// A copy of the entry without its values.
     pub(super) fn without_values(&self) -> Entry {
         let mut bare = self.clone();
         bare.string = Register::default();
-        bare.bodies.clear();
+        bare.collections.clear();
         bare
     }
 }

@@ -1,24 +1,25 @@
-//! What a command asks of a key. It is the change, never the command, that is logged and replicated.
+//! Mutations: what a command does to a key. The mutation, never the command, is logged and
+//! replicated.
 
 use std::borrow::Cow;
 
 use crate::base::hash::HashSeed;
 use crate::base::time::{Dot, UnixMs};
-use crate::version::context::Context;
+use crate::version::context::CausalContext;
 
-use super::body::Body;
+use super::body::Collection;
 use super::element::Element;
-use super::fields::Fields;
-use super::view::Kind;
+use super::fields::CollectionView;
+use super::view::ValueKind;
 
-/// What becomes of a key's time to live.
+/// What a write does to the key's TTL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Expire {
-    /// None afterwards.
+    /// Remove the TTL.
     Clear,
-    /// As it was.
+    /// Keep the current TTL.
     Keep,
-    /// At this moment.
+    /// Expire at this time.
     At(UnixMs),
 }
 
@@ -32,209 +33,221 @@ pub enum Amount {
     Float(f64, f64),
 }
 
-/// A change of one key.
+/// A mutation of one key.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Change<'a> {
-    /// The key holds this string and nothing else (SET and its kin, APPEND, SETRANGE, …).
-    /// It removes everything that the coordinator has seen of the key.
+pub enum Mutation<'a> {
+    /// Replaces the key's value with this string (SET and related commands, APPEND, SETRANGE, …).
+    /// Removes everything that the coordinator has seen of the key.
     Put {
         /// The whole new string.
         value: Cow<'a, [u8]>,
-        /// Its time to live.
+        /// Its TTL.
         expire: Expire,
     },
-    /// The key is gone (DEL and its kin); what the coordinator has not seen survives.
+    /// Deletes the key (DEL and related commands). Writes that the coordinator has not seen
+    /// survive.
     Delete,
-    /// The string counts further. Bound to the base that is there; on nothing a zero base begins.
+    /// Increments the string. The increment is bound to the current base, or to a new zero base if
+    /// the key is absent.
     Increment(Amount),
-    /// Only the time to live changes (EXPIRE and its kin, PERSIST, GETEX).
+    /// Changes only the TTL (EXPIRE and related commands, PERSIST, GETEX).
     Expire(Option<UnixMs>),
-    /// What a client asks that has seen a part of the key's history (KV.SET, KV.DEL). Boxed: it is
-    /// rare, and the others must stay small.
-    Seen(Box<Seen<'a>>),
-    /// Elements of a collection change; it begins with them if nothing is there. The command has
-    /// seen that the key holds this type or nothing.
-    Edit(Box<Edits<'a>>),
-    /// The key holds this collection and nothing else (RESTORE, …STORE).
-    Make(Box<Made<'a>>),
-    /// The key holds what another one shows, and nothing else (COPY, RENAME): a large collection.
-    Copy(Box<Copied>),
+    /// A write with the client's causal context (KV.SET, KV.DEL). Boxed because it is rare and the
+    /// enum must stay small.
+    WithContext(Box<ContextWrite<'a>>),
+    /// Edits elements of a collection, creating it if needed. The command has checked that the key
+    /// is absent or of this type.
+    Edit(Box<EditBatch<'a>>),
+    /// Replaces the key's value with this collection (RESTORE, …STORE).
+    Create(Box<NewCollection<'a>>),
+    /// Replaces the key's value with the visible elements of another key's large collection (COPY,
+    /// RENAME).
+    Copy(Box<PrebuiltCollection>),
 }
 
-/// Edits of one collection, each as if those before it were done.
+/// A sequence of edits to one collection. Each sees the effect of the earlier ones.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Edits<'a> {
-    /// Its type.
-    pub kind: Kind,
+pub struct EditBatch<'a> {
+    /// The collection's type.
+    pub kind: ValueKind,
     first: Edit<'a>,
     rest: Vec<Edit<'a>>,
 }
 
-impl<'a> Edits<'a> {
-    /// What is done, in order; at least one.
-    pub fn list(&self) -> impl Iterator<Item = &Edit<'a>> {
+impl<'a> EditBatch<'a> {
+    /// The edits in order; at least one.
+    pub fn iter(&self) -> impl Iterator<Item = &Edit<'a>> {
         std::iter::once(&self.first).chain(&self.rest)
     }
 
-    /// About how many bytes they may add; 0 if they only remove.
+    /// Approximate number of bytes the edits may add; 0 if they only remove.
     pub fn size(&self) -> usize {
         let size = |edit: &Edit<'_>| match edit {
-            Edit::Set { name, value, .. } => name.len() + value.len() + ELEMENT_SIZE,
-            Edit::Add { name, .. } => name.len() + ELEMENT_SIZE,
+            Edit::Set { name, value, .. } => name.len() + value.len() + ELEMENT_OVERHEAD,
+            Edit::Add { name, .. } => name.len() + ELEMENT_OVERHEAD,
             Edit::PushLeft(value)
             | Edit::PushRight(value)
             | Edit::Insert { value, .. }
-            | Edit::SetAt { value, .. } => value.len() + ELEMENT_SIZE,
+            | Edit::SetAt { value, .. } => value.len() + ELEMENT_OVERHEAD,
             Edit::Remove { .. } | Edit::RemoveRange { .. } => 0,
         };
-        self.list().map(size).sum()
+        self.iter().map(size).sum()
     }
 
-    /// What is done, if it is one thing.
+    /// The edit, if there is exactly one.
     pub fn single(&self) -> Option<&Edit<'a>> {
         self.rest.is_empty().then_some(&self.first)
     }
 }
 
-/// What an element takes beside its name and its value, more or less.
-const ELEMENT_SIZE: usize = 24;
+/// Approximate bytes per element in addition to its name and value.
+const ELEMENT_OVERHEAD: usize = 24;
 
 /// An edit of a collection.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Edit<'a> {
-    /// The field or member holds this and nothing else: a value, nothing, or a score (see
-    /// [`Edit::score`]).
+    /// Sets a field or member to a value, an empty value, or a score (see [`Edit::score`]).
     Set {
         /// Field or member.
         name: Cow<'a, [u8]>,
-        /// What it holds.
+        /// The new value.
         value: Cow<'a, [u8]>,
-        /// When the field expires; only of hashes.
+        /// When the field expires; hashes only.
         expire_at: Option<UnixMs>,
     },
-    /// The field or member is gone.
+    /// Removes a field or member.
     Remove {
         /// Field or member.
         name: Cow<'a, [u8]>,
     },
-    /// The field or score counts further; on nothing it begins with this.
+    /// Increments a field or score; an absent one starts from zero.
     Add {
         /// Field or member.
         name: Cow<'a, [u8]>,
-        /// What is added; finite.
+        /// The increment; finite.
         amount: Amount,
     },
-    /// A new first element of a list.
+    /// Prepends an element to a list.
     PushLeft(Cow<'a, [u8]>),
-    /// A new last element of a list.
+    /// Appends an element to a list.
     PushRight(Cow<'a, [u8]>),
-    /// A new element of a list before the one that is at `place` now.
+    /// Inserts a list element before the one currently at `index`.
     Insert {
-        /// From 0; what lies beyond the last is after it.
-        place: usize,
-        /// What it holds.
+        /// Zero-based; an index past the end appends.
+        index: usize,
+        /// The new value.
         value: Cow<'a, [u8]>,
     },
-    /// An element of a list holds something else.
+    /// Replaces the value of a list element.
     SetAt {
-        /// From 0.
-        place: usize,
-        /// What it holds.
+        /// Zero-based.
+        index: usize,
+        /// The new value.
         value: Cow<'a, [u8]>,
     },
-    /// Elements of a list are gone.
+    /// Removes a range of list elements.
     RemoveRange {
-        /// The first, from 0.
-        place: usize,
-        /// How many.
+        /// Zero-based index of the first one.
+        index: usize,
+        /// Number of elements.
         count: usize,
     },
 }
 
 impl<'a> Edit<'a> {
-    /// A member of a set.
+    /// Adds a member to a set.
     pub fn member(name: impl Into<Cow<'a, [u8]>>) -> Edit<'a> {
         Edit::field(name, &b""[..])
     }
 
-    /// A field of a hash.
+    /// Sets a field of a hash.
     pub fn field(name: impl Into<Cow<'a, [u8]>>, value: impl Into<Cow<'a, [u8]>>) -> Edit<'a> {
         Edit::Set { name: name.into(), value: value.into(), expire_at: None }
     }
 
-    /// A member of a sorted set with its score, which is no NaN.
+    /// Sets the score of a sorted set member. The score must not be NaN.
     pub fn score(name: impl Into<Cow<'a, [u8]>>, score: f64) -> Edit<'a> {
         Edit::field(name, score.to_le_bytes().to_vec())
     }
 
-    /// A removal.
+    /// Removes a field or member.
     pub fn remove(name: impl Into<Cow<'a, [u8]>>) -> Edit<'a> {
         Edit::Remove { name: name.into() }
     }
 }
 
-/// A collection, whole.
+/// The full contents of a collection to create.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Made<'a> {
+pub struct NewCollection<'a> {
     /// Its type.
-    pub kind: Kind,
+    pub kind: ValueKind,
     /// When it expires.
     pub expire_at: Option<UnixMs>,
-    /// At least one; a list's in order. Of two of one name the last one counts.
+    /// At least one; in order for a list. If a name occurs twice, the last one wins.
     pub elements: Vec<Element<'a>>,
 }
 
-impl Made<'_> {
-    /// About how many bytes it has.
+impl NewCollection<'_> {
+    /// Approximate size in bytes.
     pub fn size(&self) -> usize {
-        let size = |one: &Element<'_>| one.name.len() + one.value.len() + ELEMENT_SIZE;
+        let size = |one: &Element<'_>| one.name.len() + one.value.len() + ELEMENT_OVERHEAD;
         self.elements.iter().map(size).sum()
     }
 }
 
-/// A large collection as it lies in memory: it need not be put together again.
+/// A large collection that is already in its in-memory layout and need not be rebuilt.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Copied {
+pub struct PrebuiltCollection {
     /// When it expires.
     pub expire_at: Option<UnixMs>,
-    pub(super) body: Body,
-    /// How many dots its elements take.
-    pub dots: usize,
+    pub(super) collection: Collection,
+    /// Number of dots that its elements use.
+    pub dot_count: usize,
 }
 
-impl Copied {
-    /// The same as `made`, laid out as it will lie in memory.
-    pub fn of(made: &Made<'_>, seed: HashSeed) -> Copied {
-        let body = Body::made(made.kind, seed, &made.elements, Dot::default());
-        Copied { expire_at: made.expire_at, body, dots: made.elements.len() }
+impl PrebuiltCollection {
+    /// Builds the in-memory layout of `new_collection`.
+    pub fn build(new_collection: &NewCollection<'_>, seed: HashSeed) -> PrebuiltCollection {
+        let collection = Collection::bulk_build(
+            new_collection.kind,
+            seed,
+            &new_collection.elements,
+            Dot::default(),
+        );
+        PrebuiltCollection {
+            expire_at: new_collection.expire_at,
+            collection,
+            dot_count: new_collection.elements.len(),
+        }
     }
 
-    /// What it shows at `now`.
-    pub fn fields(&self, now: UnixMs) -> Fields<'_> {
-        Fields::held(&self.body, now)
+    /// The elements visible at `now`.
+    pub fn view(&self, now: UnixMs) -> CollectionView<'_> {
+        CollectionView::borrowed(&self.collection, now)
     }
 }
 
-impl<'a> Change<'a> {
-    /// What `fields` shows, in the place of whatever is there.
-    pub fn copy(expire_at: Option<UnixMs>, fields: &Fields<'_>) -> Change<'a> {
-        match fields.anew() {
-            Some(body) => {
-                let dots = body.len();
-                Change::Copy(Box::new(Copied { expire_at, body, dots }))
+impl<'a> Mutation<'a> {
+    /// Replaces the key's value with the elements of `view`.
+    pub fn copy(expire_at: Option<UnixMs>, fields: &CollectionView<'_>) -> Mutation<'a> {
+        match fields.copy_without_dots() {
+            Some(collection) => {
+                let dot_count = collection.len();
+                Mutation::Copy(Box::new(PrebuiltCollection { expire_at, collection, dot_count }))
             }
             None => {
                 let elements = fields.iter().map(Element::into_owned).collect();
-                Change::make(fields.kind(), expire_at, elements)
+                Mutation::create(fields.kind(), expire_at, elements)
             }
         }
     }
 
-    /// About how many bytes a collection has that is put in the place of whatever is there.
+    /// Approximate size in bytes of a collection that replaces the key's value; 0 for other
+    /// mutations.
     pub fn size(&self) -> usize {
         match self {
-            Change::Make(made) => made.size(),
-            Change::Copy(copied) => copied.body.size(),
+            Mutation::Create(new_collection) => new_collection.size(),
+            Mutation::Copy(copied) => copied.collection.size(),
             _ => 0,
         }
     }
@@ -242,34 +255,38 @@ impl<'a> Change<'a> {
     /// Edits of one collection.
     ///
     /// # Panics
-    /// If there are none: whoever changes nothing asks for no change.
-    pub fn edit(kind: Kind, list: impl IntoIterator<Item = Edit<'a>>) -> Change<'a> {
+    /// If there are none: a command that changes nothing must not produce a mutation.
+    pub fn edit(kind: ValueKind, list: impl IntoIterator<Item = Edit<'a>>) -> Mutation<'a> {
         let mut list = list.into_iter();
-        let first = list.next().expect("an edit at least");
-        Change::Edit(Box::new(Edits { kind, first, rest: list.collect() }))
+        let first = list.next().expect("at least one edit");
+        Mutation::Edit(Box::new(EditBatch { kind, first, rest: list.collect() }))
     }
 
     /// One edit of a collection.
-    pub fn edit_one(kind: Kind, edit: Edit<'a>) -> Change<'a> {
-        Change::Edit(Box::new(Edits { kind, first: edit, rest: Vec::new() }))
+    pub fn edit_one(kind: ValueKind, edit: Edit<'a>) -> Mutation<'a> {
+        Mutation::Edit(Box::new(EditBatch { kind, first: edit, rest: Vec::new() }))
     }
 
-    /// A collection in the place of whatever is there; of nothing, a removal.
-    pub fn make(kind: Kind, expire_at: Option<UnixMs>, elements: Vec<Element<'a>>) -> Change<'a> {
+    /// Replaces the key's value with a collection; a delete if there are no elements.
+    pub fn create(
+        kind: ValueKind,
+        expire_at: Option<UnixMs>,
+        elements: Vec<Element<'a>>,
+    ) -> Mutation<'a> {
         if elements.is_empty() {
-            return Change::Delete;
+            return Mutation::Delete;
         }
-        Change::Make(Box::new(Made { kind, expire_at, elements }))
+        Mutation::Create(Box::new(NewCollection { kind, expire_at, elements }))
     }
 }
 
-/// A write by a client that has seen `context` of the key and no more (Dynamo §4.4): what the
-/// context knows is removed, the rest stays beside what is put.
+/// A write by a client that has seen exactly `context` of the key (Dynamo §4.4). Values covered by
+/// the context are removed; the others become siblings of the new value.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Seen<'a> {
-    /// What the client has seen. It is learned from, so it must be true: a history that a replica
-    /// once had, see [`Seal`](super::token::Seal).
-    pub context: Context,
-    /// The new string and its time to live; `None` removes only.
+pub struct ContextWrite<'a> {
+    /// The client's causal context. It is merged into the entry, so it must be authentic: a history
+    /// that some replica once had. See [`Seal`](super::token::TokenSigner).
+    pub context: CausalContext,
+    /// The new string and its TTL; `None` only removes.
     pub put: Option<(Cow<'a, [u8]>, Expire)>,
 }

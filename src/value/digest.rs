@@ -1,112 +1,118 @@
-//! Digests of what a key holds, by which replicas compare.
+//! Digests of a key's state, which replicas compare in anti-entropy and digest reads.
 //!
-//! A digest is a wrapping sum with one term per live thing: the meta, each value, each increment.
-//! A term hashes the names (dots) and not the bytes: a dot is given once, so equal dots are equal
-//! values, and a write need not hash what it stores. Sums can be kept by difference, and parts of
-//! a collection can be summed alone. What was removed stands in no term: a tombstone's digest is
-//! [`Digest::NONE`]. The *state digest* adds one term for the context, for reads that must also
-//! know that a removal is complete.
+//! A digest is a wrapping sum with one term per live item: the metadata, each value, each
+//! increment. A term hashes dots, not bytes. A dot is issued only once, so equal dots mean equal
+//! values, and a write need not hash what it stores. Sums can be updated incrementally, and parts
+//! of a collection can be summed separately. Removed data has no term: a tombstone's digest is
+//! [`Digest::NONE`]. The *state digest* adds one term for the causal context, for reads that must
+//! also know that a removal is complete.
 //!
 //! ```text
 //! term   key hash u64 │ kind u8 │ hlc u64 · actor u32 │ [base hlc u64 · actor u32]
-//!        │ of an element of a collection: type u8 · name
+//!        │ for a collection element: type u8 · name
 //! ```
 
 use smallvec::SmallVec;
 
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::time::Dot;
-use crate::base::wire::Put;
-use crate::version::context::Mark;
+use crate::base::wire::WireWrite;
+use crate::version::context::CountedDot;
 
 use super::element::tag;
-use super::view::Kind;
+use super::view::ValueKind;
 
-/// What all terms of one key share.
+/// Computes the digest terms of one key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Terms {
+pub(super) struct TermHasher {
     pub(super) seed: HashSeed,
     pub(super) key_hash: u64,
 }
 
-/// Small enough for the stack; a long field name spills.
-type Bytes = SmallVec<[u8; 128]>;
+/// Stays on the stack unless a field name is long.
+type TermBuffer = SmallVec<[u8; 128]>;
 
-impl Terms {
-    fn begin(self, kind: u8) -> Bytes {
-        let mut out = Bytes::default();
+impl TermHasher {
+    fn begin(self, kind: u8) -> TermBuffer {
+        let mut out = TermBuffer::default();
         out.put_u64(self.key_hash);
         out.put_u8(kind);
         out
     }
 
-    fn dot(out: &mut Bytes, dot: Dot) {
+    fn put_dot(out: &mut TermBuffer, dot: Dot) {
         out.put_u64(dot.hlc.0);
         out.put_u32(dot.actor.0);
     }
 
-    /// A term that is only a kind and a dot: the two of every plain string.
+    /// A term of only a kind and a dot. Every plain string has two.
     #[inline]
-    fn short(self, kind: u8, dot: Dot) -> Digest {
+    fn dot_term(self, kind: u8, dot: Dot) -> Digest {
         let (key, kind, hlc) = (self.key_hash, u64::from(kind), dot.hlc.0);
         let last = [key >> 40 | kind << 24 | hlc << 32, hlc >> 32 | u64::from(dot.actor.0) << 32];
         digest_of_words(self.seed, 21, [key, kind | hlc << 8], last)
     }
 
-    /// The term of a live meta.
+    /// The term of a live metadata version.
     pub(super) fn meta(self, dot: Dot) -> Digest {
-        self.short(1, dot)
+        self.dot_term(1, dot)
     }
 
     /// The term of a live string.
     pub(super) fn value(self, dot: Dot) -> Digest {
-        self.short(2, dot)
+        self.dot_term(2, dot)
     }
 
-    /// The term of a live value of a collection's element.
-    pub(super) fn element(self, kind: Kind, name: &[u8], dot: Dot) -> Digest {
-        // The term of every element: written straight into place, if it fits.
+    /// The term of a live value of a collection element.
+    pub(super) fn element(self, kind: ValueKind, name: &[u8], dot: Dot) -> Digest {
+        // Hot path: build the term in a stack buffer if it fits.
         let mut short = [0; 96];
         let len = 22 + name.len();
-        let Some(room) = short.get_mut(..len) else {
+        let Some(buffer) = short.get_mut(..len) else {
             let mut out = self.begin(2);
-            Self::dot(&mut out, dot);
+            Self::put_dot(&mut out, dot);
             out.put_u8(tag(kind));
             out.put(name);
             return self.seed.digest(&out);
         };
-        room[..8].copy_from_slice(&self.key_hash.to_le_bytes());
-        room[8] = 2;
-        room[9..17].copy_from_slice(&dot.hlc.0.to_le_bytes());
-        room[17..21].copy_from_slice(&dot.actor.0.to_le_bytes());
-        room[21] = tag(kind);
-        room[22..].copy_from_slice(name);
-        self.seed.digest(room)
+        buffer[..8].copy_from_slice(&self.key_hash.to_le_bytes());
+        buffer[8] = 2;
+        buffer[9..17].copy_from_slice(&dot.hlc.0.to_le_bytes());
+        buffer[17..21].copy_from_slice(&dot.actor.0.to_le_bytes());
+        buffer[21] = tag(kind);
+        buffer[22..].copy_from_slice(name);
+        self.seed.digest(buffer)
     }
 
-    /// The term of what `inc`'s actor added to `base`, a value of a collection's element.
-    pub(super) fn element_increment(self, kind: Kind, name: &[u8], base: Dot, inc: Dot) -> Digest {
+    /// The term of the increments by `inc`'s actor on `base`, a value of a collection element.
+    pub(super) fn element_increment(
+        self,
+        kind: ValueKind,
+        name: &[u8],
+        base: Dot,
+        inc: Dot,
+    ) -> Digest {
         let mut out = self.begin(3);
-        Self::dot(&mut out, inc);
-        Self::dot(&mut out, base);
+        Self::put_dot(&mut out, inc);
+        Self::put_dot(&mut out, base);
         out.put_u8(tag(kind));
         out.put(name);
         self.seed.digest(&out)
     }
 
-    /// The term of what `inc`'s actor added to `base`, a string.
+    /// The term of the increments by `inc`'s actor on `base`, a string.
     pub(super) fn increment(self, base: Dot, inc: Dot) -> Digest {
         let mut out = self.begin(3);
-        Self::dot(&mut out, inc);
-        Self::dot(&mut out, base);
+        Self::put_dot(&mut out, inc);
+        Self::put_dot(&mut out, base);
         self.seed.digest(&out)
     }
 
-    /// The term of a context; the counts for people are left out.
-    pub(super) fn context(self, vector: &[Mark], cloud: &[Mark]) -> Digest {
+    /// The term of a causal context. The display-only write counts are left out.
+    pub(super) fn context(self, vector: &[CountedDot], cloud: &[CountedDot]) -> Digest {
         match (vector, cloud) {
             ([], []) => Digest::NONE,
-            // What one node has written: most keys.
+            // Common case: only one actor has written the key.
             ([mark], []) => {
                 let mut out = [0; 25];
                 out[..8].copy_from_slice(&self.key_hash.to_le_bytes());
@@ -115,22 +121,23 @@ impl Terms {
                 out[21..].copy_from_slice(&mark.dot.actor.0.to_le_bytes());
                 self.seed.digest(&out)
             }
-            _ => self.marks(vector, cloud),
+            _ => self.general_context(vector, cloud),
         }
     }
 
-    fn marks(self, vector: &[Mark], cloud: &[Mark]) -> Digest {
+    fn general_context(self, vector: &[CountedDot], cloud: &[CountedDot]) -> Digest {
         let mut out = self.begin(4);
         out.put_u32(vector.len() as u32);
         for mark in vector.iter().chain(cloud) {
-            Self::dot(&mut out, mark.dot);
+            Self::put_dot(&mut out, mark.dot);
         }
         self.seed.digest(&out)
     }
 }
 
-/// [`HashSeed::digest`] (XXH3, 128 bits) of 17 to 32 bytes, by their first sixteen and their last. Put together in
-/// memory and read again in other pieces, they would make the processor wait for all its earlier stores.
+/// [`HashSeed::digest`] (128-bit XXH3) of 17 to 32 bytes, given as their first and last sixteen.
+/// Assembling them in memory and loading them in different pieces would cause a store-forwarding
+/// stall.
 #[inline]
 fn digest_of_words(HashSeed(seed): HashSeed, len: u64, first: [u64; 2], last: [u64; 2]) -> Digest {
     const SECRET: [[u64; 2]; 2] = [
@@ -167,23 +174,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_short_term_is_the_digest_of_its_bytes(seed: u64, key_hash: u64, kind: u8, hlc: u64, actor: u32) {
-            let terms = Terms { seed: HashSeed(seed), key_hash };
-            let (mut bytes, dot) = (terms.begin(kind), Dot::new(Hlc(hlc), Actor(actor)));
-            Terms::dot(&mut bytes, dot);
-            prop_assert_eq!(terms.short(kind, dot), terms.seed.digest(&bytes));
+        fn dot_term_equals_digest_of_its_bytes(seed: u64, key_hash: u64, kind: u8, hlc: u64, actor: u32) {
+            let hasher = TermHasher { seed: HashSeed(seed), key_hash };
+            let (mut bytes, dot) = (hasher.begin(kind), Dot::new(Hlc(hlc), Actor(actor)));
+            TermHasher::put_dot(&mut bytes, dot);
+            prop_assert_eq!(hasher.dot_term(kind, dot), hasher.seed.digest(&bytes));
         }
 
         #[test]
-        fn what_one_has_written_has_the_same_term_by_either_way(
+        fn single_actor_context_fast_path_matches_general_path(
             seed: u64,
             key_hash: u64,
             hlc: u64,
             actor: u32,
         ) {
-            let terms = Terms { seed: HashSeed(seed), key_hash };
-            let mark = Mark { dot: Dot { hlc: Hlc(hlc), actor: Actor(actor) }, n: 1 };
-            prop_assert_eq!(terms.context(&[mark], &[]), terms.marks(&[mark], &[]));
+            let hasher = TermHasher { seed: HashSeed(seed), key_hash };
+            let mark = CountedDot { dot: Dot { hlc: Hlc(hlc), actor: Actor(actor) }, n: 1 };
+            prop_assert_eq!(hasher.context(&[mark], &[]), hasher.general_context(&[mark], &[]));
         }
     }
 }

@@ -1,179 +1,186 @@
-//! What has ended. Reads, writes and floors judge it by this file alone, so that none of them sees what another
-//! has dropped.
+//! Expiry semantics. Reads, writes and garbage collection all use this module, so none of them sees
+//! data that another has dropped.
 //!
 //! ```text
-//!   HSET a, ends ───────────┤ end       a time to live is a delete stamped with its end:
-//!             HSET b ───────┤           it takes what was written up to there
-//!                           │  HSET c   and nothing that was written since by who had not seen it
+//!   HSET a, TTL ────────────┤ expiry    a TTL is a delete stamped with its expiry time:
+//!             HSET b ───────┤           it removes what was written up to then,
+//!                           │  HSET c   but not later writes by nodes unaware of it
 //!   ────────────────────────┴──────────────► time
 //! ```
 //!
-//! If a later time to live was said before the end, that one counts. Who writes removes what has ended
-//! beside what lives: otherwise an EXPIRE would prolong both.
+//! A later TTL that was set before the expiry supersedes the earlier one. A write first removes the
+//! expired part of a partly expired key; otherwise an EXPIRE would extend both parts.
 
 use smallvec::SmallVec;
 
 use crate::base::time::{Dot, Hlc, UnixMs};
 
-use crate::version::context::Context;
+use crate::version::context::CausalContext;
 
-use super::body::cell::{dots_of, register_of};
-use super::body::leaf::New;
-use super::entry::{Entry, Meta};
-use super::view::Kind;
+use super::body::cell::{for_each_cell_dot, register_of};
+use super::body::leaf::CellUpdate;
+use super::entry::{Entry, KeyMeta};
+use super::view::ValueKind;
 
-/// What went because it had ended: its writes, and the names of its elements.
+/// Data removed because it expired: its writes and the names of its elements.
 #[derive(Default)]
-pub(super) struct Ended {
+pub(super) struct ExpiredData {
     pub(super) dots: Vec<Dot>,
-    pub(super) names: Vec<(Kind, Vec<u8>)>,
+    pub(super) names: Vec<(ValueKind, Vec<u8>)>,
 }
 
-/// Times to live that are over.
+/// The TTLs of an entry that have elapsed.
 #[derive(Default)]
-struct Over {
-    /// The last timestamp that goes with them.
+struct ElapsedTtls {
+    /// The greatest timestamp of the writes that they remove.
     last: Option<Hlc>,
-    /// Those in whose place another counted by then.
+    /// TTLs that another one superseded before they elapsed.
     replaced: SmallVec<[Dot; 1]>,
 }
 
 impl Entry {
-    /// The times to live of which `is_over` holds, given the end and the last timestamp that goes with it.
-    fn over(&self, is_over: impl Fn(UnixMs, Hlc) -> bool) -> Over {
-        let mut over = Over::default();
-        // A meta that tells of nothing that is there has no say.
-        let metas = || self.meta.iter().filter(|meta| self.holds(meta.kind));
+    /// The TTLs for which `is_elapsed` returns true, given the expiry time and the greatest
+    /// timestamp that expires with it.
+    fn elapsed_ttls(&self, is_elapsed: impl Fn(UnixMs, Hlc) -> bool) -> ElapsedTtls {
+        let mut elapsed = ElapsedTtls::default();
+        // Ignore metadata of a type that has no value.
+        let metas = || self.meta.iter().filter(|meta| self.has_kind(meta.kind));
         for meta in metas() {
-            let Some(end) = meta.expire_at.filter(|_| meta.says_an_end()) else { continue };
-            let last = Hlc(Hlc::at(end).0.saturating_sub(1)).max(meta.dot.hlc);
-            if !is_over(end, last) {
+            let Some(expire_at) = meta.expire_at.filter(|_| meta.specifies_ttl()) else { continue };
+            let last = Hlc(Hlc::at(expire_at).0.saturating_sub(1)).max(meta.dot.hlc);
+            if !is_elapsed(expire_at, last) {
                 continue;
             }
-            // One that leaves the end to others leaves it to those of its type.
-            let counts_instead = |later: &Meta| {
+            // Metadata with an unspecified TTL defers to the TTLs of its own type.
+            let supersedes = |later: &KeyMeta| {
                 meta.dot < later.dot
                     && later.dot.hlc <= last
-                    && (later.says_an_end() || later.kind != meta.kind)
+                    && (later.specifies_ttl() || later.kind != meta.kind)
             };
-            match metas().any(counts_instead) {
-                true => over.replaced.push(meta.dot),
-                false => over.last = over.last.max(Some(last)),
+            match metas().any(supersedes) {
+                true => elapsed.replaced.push(meta.dot),
+                false => elapsed.last = elapsed.last.max(Some(last)),
             }
         }
-        over
+        elapsed
     }
 
-    /// Whether something has ended at `now` beside what has not.
-    pub fn has_ended_in_part(&self, now: UnixMs) -> bool {
-        let last = self.over(|end, _| end <= now).last;
+    /// Whether at `now` part of the entry has expired and part has not.
+    pub fn is_partly_expired(&self, now: UnixMs) -> bool {
+        let last = self.elapsed_ttls(|expire_at, _| expire_at <= now).last;
         last.is_some_and(|last| self.hlc_max() > last)
     }
 
-    /// Whether a write at `now` has to [take](Self::take_ended) out what has ended. What has ended as a whole goes
-    /// with whatever is begun anew, but for what a client has `not_seen`.
-    pub(super) fn must_take_ended(&self, now: UnixMs, not_seen: bool) -> bool {
-        let Over { last, replaced } = self.over(|end, _| end <= now);
+    /// Whether a write at `now` must first [remove](Self::take_expired) expired data. A fully
+    /// expired key is cleared anyway by the write that recreates it, unless that write keeps values
+    /// its client has `not_seen`.
+    pub(super) fn needs_expired_removal(&self, now: UnixMs, not_seen: bool) -> bool {
+        let ElapsedTtls { last, replaced } = self.elapsed_ttls(|expire_at, _| expire_at <= now);
         last.is_some_and(|last| not_seen || self.hlc_max() > last) || !replaced.is_empty()
     }
 
-    /// The same entry without what has ended at `now`: what a floor would leave that stood there.
+    /// The entry without the data that has expired at `now`: what a GC watermark at that time would
+    /// leave.
     #[must_use]
-    pub fn left_at(mut self, now: UnixMs) -> Entry {
-        self.take_ended(now);
+    pub fn without_expired(mut self, now: UnixMs) -> Entry {
+        self.take_expired(now);
         self
     }
 
-    /// Takes out what has ended at `now`.
-    pub(super) fn take_ended(&mut self, now: UnixMs) -> Ended {
-        self.take_over(|end, _| end <= now)
+    /// Removes and returns the data that has expired at `now`.
+    pub(super) fn take_expired(&mut self, now: UnixMs) -> ExpiredData {
+        self.take_elapsed(|expire_at, _| expire_at <= now)
     }
 
-    /// Drops what had ended by `floor`; whether anything was.
-    pub fn drop_ended(&mut self, floor: Hlc) -> bool {
-        !self.take_over(|_, last| last <= floor).dots.is_empty()
+    /// Drops the data that had expired by the GC watermark `watermark`. Returns whether anything
+    /// was dropped.
+    pub fn drop_expired(&mut self, watermark: Hlc) -> bool {
+        !self.take_elapsed(|_, last| last <= watermark).dots.is_empty()
     }
 
-    fn take_over(&mut self, is_over: impl Fn(UnixMs, Hlc) -> bool) -> Ended {
-        let mut ended = Ended::default();
+    fn take_elapsed(&mut self, is_elapsed: impl Fn(UnixMs, Hlc) -> bool) -> ExpiredData {
+        let mut expired = ExpiredData::default();
         loop {
-            let Over { last, replaced } = self.over(&is_over);
+            let ElapsedTtls { last, replaced } = self.elapsed_ttls(&is_elapsed);
             if last.is_none() && replaced.is_empty() {
-                return ended;
+                return expired;
             }
             self.meta.retain(|meta| !replaced.contains(&meta.dot));
-            ended.dots.extend(replaced);
+            expired.dots.extend(replaced);
             if let Some(last) = last {
-                self.drop_others(|dot| dot.hlc > last, &mut ended);
+                self.retain_dots(|dot| dot.hlc > last, &mut expired);
             }
         }
     }
 
-    /// Drops what was written by dots that do not stay.
-    fn drop_others(&mut self, stays: impl Fn(Dot) -> bool, ended: &mut Ended) {
-        let Ended { dots, names } = ended;
-        let mut stays = |dot: Dot| {
-            let stays = stays(dot);
-            if !stays {
+    /// Drops the data of all dots for which `survives` returns false.
+    fn retain_dots(&mut self, survives: impl Fn(Dot) -> bool, expired: &mut ExpiredData) {
+        let ExpiredData { dots, names } = expired;
+        let mut survives = |dot: Dot| {
+            let survives = survives(dot);
+            if !survives {
                 dots.push(dot);
             }
-            stays
+            survives
         };
-        self.meta.retain(|meta| stays(meta.dot));
-        self.string.retain(|value| stays(value.dot));
-        for body in &mut self.bodies {
+        self.meta.retain(|meta| survives(meta.dot));
+        self.string.retain(|value| survives(value.dot));
+        for body in &mut self.collections {
             let kind = body.kind();
-            body.change_all(|name, cell| {
+            body.update_all(|name, cell| {
                 let mut left = SmallVec::<[Dot; 2]>::new();
                 let mut all = true;
-                dots_of(cell, |dot| match stays(dot) {
+                for_each_cell_dot(cell, |dot| match survives(dot) {
                     true => left.push(dot),
                     false => all = false,
                 });
                 if all {
-                    return New::Keep;
+                    return CellUpdate::Keep;
                 }
                 names.push((kind, name.to_vec()));
                 if left.is_empty() {
-                    return New::Gone;
+                    return CellUpdate::Remove;
                 }
                 let mut register = register_of(cell);
                 register.retain(|value| left.contains(&value.dot));
-                New::Register(register)
+                CellUpdate::Register(register)
             });
         }
         self.drop_empty();
     }
 
-    /// Drops what was cleared by who had `seen` so much; whether anything was. Of a key of which nothing else is known
-    /// nothing is left.
-    pub fn drop_seen(&mut self, seen: &Context) -> bool {
-        let mut cleared = Ended::default();
-        self.drop_others(|dot| !seen.contains(dot), &mut cleared);
-        let is_over = !self.is_live() && !self.context.is_empty() && seen.descends(&self.context);
-        if is_over {
-            self.context = Context::new();
+    /// Drops the data that a flush with the causal context `seen` removed. If the key has no other
+    /// history, its context is cleared too. Returns whether anything changed.
+    pub fn drop_flushed(&mut self, seen: &CausalContext) -> bool {
+        let mut cleared = ExpiredData::default();
+        self.retain_dots(|dot| !seen.contains(dot), &mut cleared);
+        let is_fully_flushed =
+            !self.is_live() && !self.context.is_empty() && seen.descends(&self.context);
+        if is_fully_flushed {
+            self.context = CausalContext::new();
         }
-        is_over || !cleared.dots.is_empty()
+        is_fully_flushed || !cleared.dots.is_empty()
     }
 
-    /// Whether a part of it may end without the rest.
-    pub fn ends_in_parts(&self) -> bool {
-        let ends = |meta: &Meta| meta.expire_at.is_some() && meta.says_an_end();
-        self.meta.iter().any(ends) && self.whole_end().is_none()
+    /// Whether part of the entry may expire without the rest.
+    pub fn can_partly_expire(&self) -> bool {
+        let ends = |meta: &KeyMeta| meta.expire_at.is_some() && meta.specifies_ttl();
+        self.meta.iter().any(ends) && self.whole_key_expiry().is_none()
     }
 
-    /// When all of it ends at once, if nobody wrote to it since: then it goes by the floor alone.
-    pub fn whole_end(&self) -> Option<UnixMs> {
+    /// When the whole entry expires, if it has no later writes. The GC watermark alone then removes
+    /// it.
+    pub fn whole_key_expiry(&self) -> Option<UnixMs> {
         let [meta] = &self.meta[..] else { return None };
-        let end = meta.expire_at.filter(|_| meta.says_an_end())?;
-        whole_end(end, meta.dot.hlc, self.hlc_max())
+        let expire_at = meta.expire_at.filter(|_| meta.specifies_ttl())?;
+        whole_key_expiry(expire_at, meta.dot.hlc, self.hlc_max())
     }
 }
 
-/// The same of anything with one time to live, which `said` the end, and was written to `last`. An end that was over
-/// when it was said, by a clock that went back or was behind, comes with that write.
-pub fn whole_end(end: UnixMs, said: Hlc, last: Hlc) -> Option<UnixMs> {
-    let goes = Hlc(Hlc::at(end).0.saturating_sub(1)).max(said);
-    (last <= goes).then(|| end.max(UnixMs(said.ms().0 + 1)))
+/// `Entry::whole_key_expiry` for a value with one TTL, set at `set_at` and last written at `last`.
+/// A TTL that had already elapsed when it was set (a clock was behind or went back) takes effect
+/// with that write.
+pub fn whole_key_expiry(expire_at: UnixMs, set_at: Hlc, last: Hlc) -> Option<UnixMs> {
+    let last_expired = Hlc(Hlc::at(expire_at).0.saturating_sub(1)).max(set_at);
+    (last <= last_expired).then(|| expire_at.max(UnixMs(set_at.ms().0 + 1)))
 }

@@ -1,128 +1,132 @@
-//! An entry: what a key holds, with its causality. The unit that is replicated.
+//! An entry: a key's value with its causal context. It is the unit of replication.
 //!
 //! ```text
-//! Entry ── context                         which writes are known (version vector and cloud)
-//!       ├─ meta    { dot, kind, expire_at } …   concurrent ones side by side
-//!       ├─ string  Register ── siblings
-//!       └─ bodies  hash, list, …  ── name → Register   one for each type that somebody gave the key
+//! Entry ── context      the known writes (version vector and dot cloud)
+//!       ├─ meta         { dot, kind, expire_at } …     one per concurrent version
+//!       ├─ string       Register ── siblings
+//!       └─ collections  name → Register                one per type written to the key
 //! ```
 //!
-//! It is an observed-remove store (Shapiro et al., 2011; optimised as in Bieniusa et al., 2012):
-//! everything alive is named by the dot of the write that made it, and a dot that the context
-//! knows but that is not alive has been removed. So a tombstone is a context with nothing alive.
+//! An entry is an observed-remove CRDT (Shapiro et al., 2011; optimised as in Bieniusa et al.,
+//! 2012). Every live item is tagged with the dot of the write that created it, and a dot that is in
+//! the context but not live has been removed. A tombstone is thus a context without live data.
 //!
-//! Invariants: every dot alive here is in the context. Meta is sorted by dot, bodies by type, and
-//! none is empty. The join is pure and keeps concurrent values; [`Entry::prune_losers`] drops losers
-//! afterwards and never inside.
+//! Invariants: every live dot is in the context. Metadata is sorted by dot and collections by type;
+//! no collection is empty. The merge is pure and keeps concurrent values. [`Entry::prune_losers`]
+//! drops the losers afterwards, never as part of the merge.
 //!
-//! The winner (of meta, and of values) is the greatest dot. A key whose winning meta has expired
-//! is invisible but still there; whoever writes as if it were absent removes the leftovers. A
-//! value whose meta was removed by a concurrent write is a string without a time to live; a meta
-//! without a value shows nothing.
+//! Among metadata versions and among values, the greatest dot wins. A key whose winning metadata
+//! has expired is invisible but still stored; a write that treats it as absent removes the
+//! leftovers. A value whose metadata was removed by a concurrent write has no TTL. Metadata without
+//! a value is invisible.
 //!
-//! Bytes:
+//! Encoding:
 //! ```text
-//! context │ meta count varint │ { dot │ kind u8, +128 if it expires │ [ expire_at varint ] } …
-//!         │ parts u8: bodies, +128 with a string │ [ register ] │ body …
+//! context │ meta count varint
+//!         │ { dot │ kind u8, +128 if it expires │ [ expire_at varint ] } …
+//!         │ collection count u8, +128 with a string │ [ register ] │ collection …
 //! ```
 
 use smallvec::SmallVec;
 
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::base::wire::{Cursor, Put, WireError};
-use crate::version::context::Context;
+use crate::base::wire::{Cursor, WireError, WireWrite};
+use crate::version::context::CausalContext;
 
-use super::body::Body;
-use super::body::cell::{dots_of, register_of};
-use super::body::leaf::{Cell, New};
-use super::digest::Terms;
+use super::body::Collection;
+use super::body::cell::{for_each_cell_dot, register_of};
+use super::body::leaf::{Cell, CellUpdate};
+use super::digest::TermHasher;
 use super::element::tag;
-use super::fields::Fields;
+use super::fields::CollectionView;
 use super::fragment::Fragment;
-use super::plain::Plain;
+use super::plain::PlainString;
 use super::register::{
-    Base, Dotted, Increment, Register, Sibling, Stored, decode_dot, encode_dot, join_dots,
+    CounterBase, HasDot, Increment, PackedBuf, Register, Sibling, decode_dot, encode_dot,
+    merge_dots,
 };
-use super::view::{Body as Shown, Kind, View};
+use super::view::{KeyView, ValueKind, ViewValue};
 
-const KINDS: [Kind; 5] = [Kind::String, Kind::List, Kind::Hash, Kind::Set, Kind::Zset];
+const KINDS: [ValueKind; 5] =
+    [ValueKind::String, ValueKind::List, ValueKind::Hash, ValueKind::Set, ValueKind::Zset];
 
-/// Of the count of bodies: there is a string, too.
-const STRING: u8 = 128;
+/// Flag in the collection count: the entry also has a string.
+const HAS_STRING: u8 = 128;
 
-/// A collection beyond either of these is kept in memory as what it is, not as bytes.
+/// A collection above either limit is kept decoded in memory instead of as bytes.
 const SMALL_SIZE_MAX: usize = 3_072;
 pub(super) const SMALL_LEN_MAX: usize = 128;
 
-/// What a key is, apart from what it holds.
+/// One version of a key's metadata: its type and TTL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Meta {
-    /// The write that made it.
+pub struct KeyMeta {
+    /// The write that created it.
     pub dot: Dot,
     /// The type.
-    pub kind: Kind,
-    /// When the key expires; [`Meta::UNSAID`] if its writer could not know.
+    pub kind: ValueKind,
+    /// When the key expires; [`KeyMeta::TTL_UNSPECIFIED`] if the writer could not know.
     pub expire_at: Option<UnixMs>,
 }
 
-impl Meta {
-    /// A stand-in that began the key may not have seen it: it says nothing of an end, and one that
-    /// others have set holds. A moment that never comes.
-    pub(super) const UNSAID: Option<UnixMs> = Some(UnixMs(u64::MAX));
+impl KeyMeta {
+    /// Marks an unspecified TTL. A fallback replica that creates a key may not have seen the
+    /// existing one, so a TTL set by other nodes stays in force. Encoded as a time that is never
+    /// reached.
+    pub(super) const TTL_UNSPECIFIED: Option<UnixMs> = Some(UnixMs(u64::MAX));
 
-    pub(super) fn says_an_end(&self) -> bool {
-        self.expire_at != Meta::UNSAID
+    pub(super) fn specifies_ttl(&self) -> bool {
+        self.expire_at != KeyMeta::TTL_UNSPECIFIED
     }
 }
 
-impl Dotted for Meta {
+impl HasDot for KeyMeta {
     fn dot(&self) -> Dot {
         self.dot
     }
 }
 
-/// One named register.
+/// A register with its type and element name.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Field {
-    /// What it is of.
-    pub kind: Kind,
+pub struct NamedRegister {
+    /// The type of the value it belongs to.
+    pub kind: ValueKind,
     /// Empty for a string.
     pub name: Vec<u8>,
     /// Its concurrent values.
     pub register: Register,
 }
 
-/// What a key holds, with its causality. See the head of this file.
+/// A key's value with its causal context: an observed-remove CRDT.
 #[derive(Clone, Debug)]
 pub struct Entry {
-    pub(super) context: Context,
-    pub(super) meta: SmallVec<[Meta; 1]>,
+    pub(super) context: CausalContext,
+    pub(super) meta: SmallVec<[KeyMeta; 1]>,
     pub(super) string: Register,
-    pub(super) bodies: SmallVec<[Body; 1]>,
-    /// By which new bodies order what has no order of its own.
+    pub(super) collections: SmallVec<[Collection; 1]>,
+    /// Hash seed by which new collections order their elements.
     pub(super) seed: HashSeed,
 }
 
 impl Default for Entry {
     fn default() -> Entry {
         Entry {
-            context: Context::new(),
+            context: CausalContext::new(),
             meta: SmallVec::new(),
             string: Register::default(),
-            bodies: SmallVec::new(),
+            collections: SmallVec::new(),
             seed: HashSeed(0),
         }
     }
 }
 
-/// Equal if they hold the same: by which seed it lies in memory does not matter.
+/// Compares contents only; the seed affects just the in-memory order.
 impl PartialEq for Entry {
     fn eq(&self, other: &Entry) -> bool {
         self.context == other.context
             && self.meta == other.meta
             && self.string == other.string
-            && self.bodies == other.bodies
+            && self.collections == other.collections
     }
 }
 
@@ -132,39 +136,39 @@ impl Entry {
         Entry::default()
     }
 
-    /// Of a key that holds nothing, of which these writes are known.
-    pub fn knowing(context: Context) -> Entry {
+    /// An entry with this causal context and no value.
+    pub fn from_context(context: CausalContext) -> Entry {
         Entry { context, ..Entry::default() }
     }
 
-    /// The full form of a plain entry.
-    pub fn from_plain(plain: &Plain<'_>) -> Entry {
-        let meta = Meta { dot: plain.dot, kind: Kind::String, expire_at: plain.expire_at };
-        let base = Base::Stored(Stored::copy(&plain.value));
+    /// Expands a plain string into a full entry.
+    pub fn from_plain(plain: &PlainString<'_>) -> Entry {
+        let meta = KeyMeta { dot: plain.dot, kind: ValueKind::String, expire_at: plain.expire_at };
+        let base = CounterBase::Value(PackedBuf::copy(&plain.value));
         Entry {
-            context: Context::up_to(plain.dot, plain.n),
+            context: CausalContext::up_to(plain.dot, plain.n),
             meta: SmallVec::from_buf([meta]),
-            string: Register::of(Sibling::new(plain.dot, base)),
+            string: Register::from_sibling(Sibling::new(plain.dot, base)),
             ..Entry::default()
         }
     }
 
-    /// Fetches what looking for these elements will touch.
-    pub fn approach<'n>(&self, names: impl Iterator<Item = &'n [u8]>) {
-        if let [body] = &self.bodies[..] {
-            body.approach(names);
+    /// Prefetches the memory that looking up these elements will touch.
+    pub fn prefetch<'n>(&self, names: impl Iterator<Item = &'n [u8]>) {
+        if let [collection] = &self.collections[..] {
+            collection.prefetch(names);
         }
     }
 
-    /// The tiny form, if this entry has one: a set string whose context is its own dot.
-    pub fn as_plain(&self) -> Option<Plain<'_>> {
+    /// The entry as a plain string, if it is a single set string whose context is just its own dot.
+    pub fn as_plain(&self) -> Option<PlainString<'_>> {
         let ([mark], [], [meta]) = (self.context.vector(), self.context.cloud(), &self.meta[..])
         else {
             return None;
         };
         let (dot, stored, None) = self.string.as_single()? else { return None };
-        let own = mark.dot == dot && meta.dot == dot && meta.kind == Kind::String;
-        (own && self.bodies.is_empty()).then(|| Plain {
+        let own = mark.dot == dot && meta.dot == dot && meta.kind == ValueKind::String;
+        (own && self.collections.is_empty()).then(|| PlainString {
             dot,
             n: mark.n,
             expire_at: meta.expire_at,
@@ -172,159 +176,160 @@ impl Entry {
         })
     }
 
-    /// Which writes on the key are known; as people read it, by its `Display`.
-    pub const fn context(&self) -> &Context {
+    /// The key's causal context. Its `Display` output is human-readable.
+    pub const fn context(&self) -> &CausalContext {
         &self.context
     }
 
-    /// The concurrent metas, sorted by dot.
-    pub fn meta(&self) -> &[Meta] {
+    /// The concurrent metadata versions, sorted by dot.
+    pub fn meta(&self) -> &[KeyMeta] {
         &self.meta
     }
 
-    /// Every named register, the string's first. For tests and tools: it copies all there is.
-    pub fn fields(&self) -> Vec<Field> {
+    /// All registers, the string's first. Copies everything: for tests and tools only.
+    pub fn named_registers(&self) -> Vec<NamedRegister> {
         let mut all = Vec::new();
         if !self.string.is_empty() {
             let register = self.string.clone();
-            all.push(Field { kind: Kind::String, name: Vec::new(), register });
+            all.push(NamedRegister { kind: ValueKind::String, name: Vec::new(), register });
         }
-        for body in &self.bodies {
-            let kind = body.kind();
-            body.cells(|name, cell| {
-                all.push(Field { kind, name: name.to_vec(), register: register_of(cell) });
+        for collection in &self.collections {
+            let kind = collection.kind();
+            collection.for_each_cell(|name, cell| {
+                all.push(NamedRegister { kind, name: name.to_vec(), register: register_of(cell) });
             });
         }
         all.sort_by(|a, b| (tag(a.kind), &a.name).cmp(&(tag(b.kind), &b.name)));
         all
     }
 
-    /// Whether nothing is held: no string and no element.
-    pub fn holds_nothing(&self) -> bool {
-        self.string.is_empty() && self.bodies.is_empty()
+    /// Whether the entry has neither a string nor an element.
+    pub fn has_no_value(&self) -> bool {
+        self.string.is_empty() && self.collections.is_empty()
     }
 
-    /// Whether anything is alive here. What lives may still be invisible (expired, or a meta
-    /// without a value): then it is a leftover, for a delete to clear away.
+    /// Whether the entry has live data. Live data may still be invisible (expired, or metadata
+    /// without a value); a delete clears such leftovers.
     pub fn is_live(&self) -> bool {
-        !self.meta.is_empty() || !self.holds_nothing()
+        !self.meta.is_empty() || !self.has_no_value()
     }
 
-    /// Whether only the memory of removed writes is left.
+    /// Whether only the context of removed writes is left.
     pub fn is_tombstone(&self) -> bool {
         !self.is_live() && !self.context.is_empty()
     }
 
-    /// The greatest timestamp of any known write; a coordinator's clock must rise above it.
+    /// The greatest timestamp of any known write. A coordinator must advance its clock past it.
     pub fn hlc_max(&self) -> Hlc {
         self.context.hlc_max()
     }
 
-    /// Every dot that is alive, sorted.
+    /// All live dots, sorted.
     pub fn live_dots(&self) -> Vec<Dot> {
         let mut dots: Vec<Dot> = self.meta.iter().map(|meta| meta.dot).collect();
         dots.extend(self.string.siblings().iter().map(|value| value.dot));
-        for body in &self.bodies {
-            body.cells(|_, cell| dots_of(cell, |dot| dots.push(dot)));
+        for collection in &self.collections {
+            collection.for_each_cell(|_, cell| for_each_cell_dot(cell, |dot| dots.push(dot)));
         }
         dots.sort_unstable();
         dots.dedup();
         dots
     }
 
-    // ---- what is seen -------------------------------------------------------------------------
+    // ---- visibility ---------------------------------------------------------------------------
 
-    /// What commands see at `now`; nothing of an absent, deleted or expired key.
-    pub fn view(&self, now: UnixMs) -> Option<View<'_>> {
-        if let Some((meta, body)) = self.only_shown(now) {
-            let (kind, expire_at) = (meta.kind, self.end_of(meta));
-            let body = Shown::Fields(Fields::held(body, now));
-            return Some(View { kind, expire_at, memory: 0, body });
+    /// What commands see at `now`; `None` for an absent, deleted or expired key.
+    pub fn view(&self, now: UnixMs) -> Option<KeyView<'_>> {
+        if let Some((meta, collection)) = self.only_visible_collection(now) {
+            let (kind, expire_at) = (meta.kind, self.effective_expiry(meta));
+            let collection = ViewValue::Collection(CollectionView::borrowed(collection, now));
+            return Some(KeyView { kind, expire_at, memory: 0, value: collection });
         }
-        if self.has_ended_in_part(now) {
+        if self.is_partly_expired(now) {
             return self.clone().into_view(now);
         }
         let (kind, expire_at) = self.visible(now)?;
-        let body = match kind {
-            Kind::String => self.string.body()?,
-            kind => Shown::Fields(Fields::held(self.body(kind)?, now)),
+        let collection = match kind {
+            ValueKind::String => self.string.view_value()?,
+            kind => ViewValue::Collection(CollectionView::borrowed(self.collection(kind)?, now)),
         };
-        Some(View { kind, expire_at, memory: 0, body })
+        Some(KeyView { kind, expire_at, memory: 0, value: collection })
     }
 
-    /// The same of an entry that was made to be looked at.
-    pub fn into_view(mut self, now: UnixMs) -> Option<View<'static>> {
-        self.take_ended(now);
+    /// Like `Entry::view`, but consumes the entry.
+    pub fn into_view(mut self, now: UnixMs) -> Option<KeyView<'static>> {
+        self.take_expired(now);
         let (kind, expire_at) = self.visible(now)?;
         let memory = self.memory();
-        let body = match kind {
-            Kind::String => match self.string.body()? {
-                Shown::Stored(packed) => {
-                    Shown::Made(packed.unpack().expect("a stored block unpacks").into_owned())
-                }
-                Shown::Made(text) => Shown::Made(text),
-                _ => unreachable!("a string shows a string"),
+        let collection = match kind {
+            ValueKind::String => match self.string.view_value()? {
+                ViewValue::Stored(packed) => ViewValue::Computed(
+                    packed.unpack().expect("stored LZ4 blocks are valid").into_owned(),
+                ),
+                ViewValue::Computed(text) => ViewValue::Computed(text),
+                _ => unreachable!("a string register yields a string"),
             },
             kind => {
-                let at = self.bodies.iter().position(|body| body.kind() == kind)?;
-                Shown::Fields(Fields::owned(self.bodies.remove(at), now))
+                let at =
+                    self.collections.iter().position(|collection| collection.kind() == kind)?;
+                ViewValue::Collection(CollectionView::owned(self.collections.remove(at), now))
             }
         };
-        Some(View { kind, expire_at, memory, body })
+        Some(KeyView { kind, expire_at, memory, value: collection })
     }
 
-    /// The elements of a type.
-    pub(super) fn body(&self, kind: Kind) -> Option<&Body> {
-        self.bodies.iter().find(|body| body.kind() == kind)
+    /// The collection of a type.
+    pub(super) fn collection(&self, kind: ValueKind) -> Option<&Collection> {
+        self.collections.iter().find(|collection| collection.kind() == kind)
     }
 
-    /// The elements of a type, to be changed; there may be none yet.
-    pub(super) fn body_mut(&mut self, kind: Kind) -> &mut Body {
-        let at = self.bodies.iter().position(|body| tag(body.kind()) >= tag(kind));
-        let at = at.unwrap_or(self.bodies.len());
-        if self.bodies.get(at).is_none_or(|body| body.kind() != kind) {
-            self.bodies.insert(at, Body::new(kind, self.seed));
+    /// The collection of a type, created empty if it does not exist.
+    pub(super) fn collection_mut(&mut self, kind: ValueKind) -> &mut Collection {
+        let at = self.collections.iter().position(|collection| tag(collection.kind()) >= tag(kind));
+        let at = at.unwrap_or(self.collections.len());
+        if self.collections.get(at).is_none_or(|collection| collection.kind() != kind) {
+            self.collections.insert(at, Collection::new(kind, self.seed));
         }
-        &mut self.bodies[at]
+        &mut self.collections[at]
     }
 
-    /// Lets bodies go that hold nothing any more.
+    /// Drops empty collections.
     pub(super) fn drop_empty(&mut self) {
-        self.bodies.retain(|body| !body.is_empty());
+        self.collections.retain(|collection| !collection.is_empty());
     }
 
-    /// Every concurrent string with its dot, oldest first; regardless of any time to live.
-    pub fn siblings(&self) -> impl Iterator<Item = (Dot, Shown<'_>)> {
-        self.string.siblings().iter().map(|sibling| (sibling.dot, sibling.body()))
+    /// All concurrent strings with their dots, oldest first, ignoring TTLs.
+    pub fn siblings(&self) -> impl Iterator<Item = (Dot, ViewValue<'_>)> {
+        self.string.siblings().iter().map(|sibling| (sibling.dot, sibling.view_value()))
     }
 
-    /// The concurrent strings that a client chooses among at `now`, oldest first: the last one is
-    /// what GET answers. None of an absent, deleted or expired key; see [`Register::values`]. For this and the
-    /// next two, who asks takes what is [left](Entry::left_at) then.
-    pub fn values(&self, now: UnixMs) -> Vec<Shown<'_>> {
+    /// The sibling strings that a client can choose from at `now`, oldest first; GET returns the
+    /// last. Empty for an absent, deleted or expired key. See [`Register::values`]. For this method
+    /// and the next two, the caller first [removes expired data](Entry::without_expired).
+    pub fn values(&self, now: UnixMs) -> Vec<ViewValue<'_>> {
         if self.visible(now).is_some() { self.string.values() } else { Vec::new() }
     }
 
-    /// The types that concurrent writers gave the key, as seen at `now`; the visible one is last.
-    pub fn kinds(&self, now: UnixMs) -> Vec<Kind> {
+    /// The types that concurrent writers gave the key, as of `now`; the visible one is last.
+    pub fn kinds(&self, now: UnixMs) -> Vec<ValueKind> {
         let Some((visible, _)) = self.visible(now) else { return Vec::new() };
         let others = KINDS.into_iter().filter(|kind| *kind != visible);
-        others.filter(|kind| self.holds(*kind)).chain([visible]).collect()
+        others.filter(|kind| self.has_kind(*kind)).chain([visible]).collect()
     }
 
-    /// The elements of each collection that concurrent writers gave the key, as seen at `now`, of
-    /// types in the order of [`Entry::kinds`]. Nothing of strings: see [`Entry::values`].
-    pub fn collections(&self, now: UnixMs) -> Vec<Fields<'_>> {
-        let bodies = self.kinds(now).into_iter().filter_map(|kind| self.body(kind));
-        bodies.map(|body| Fields::held(body, now)).collect()
+    /// A view at `now` of each collection that concurrent writers gave the key, in the order of
+    /// [`Entry::kinds`]. For strings, see [`Entry::values`].
+    pub fn collection_views(&self, now: UnixMs) -> Vec<CollectionView<'_>> {
+        let collections = self.kinds(now).into_iter().filter_map(|kind| self.collection(kind));
+        collections.map(|collection| CollectionView::borrowed(collection, now)).collect()
     }
 
-    /// Whether a client that has seen `context` and no more would remove a value.
-    pub fn is_value_seen(&self, context: &Context) -> bool {
-        let seen = |register: &Register| register.siblings().iter().any(|v| v.is_seen(context));
+    /// Whether a write with the causal context `context` would remove a value.
+    pub fn has_value_seen_by(&self, context: &CausalContext) -> bool {
+        let seen = |register: &Register| register.siblings().iter().any(|v| v.is_seen_by(context));
         let mut found = seen(&self.string);
-        for body in &self.bodies {
-            body.cells(|_, cell| found = found || seen(&register_of(cell)));
+        for collection in &self.collections {
+            collection.for_each_cell(|_, cell| found = found || seen(&register_of(cell)));
         }
         found
     }
@@ -334,25 +339,27 @@ impl Entry {
         self.sizes().1
     }
 
-    /// Whether it is kept in memory as what it is, for its bytes would be too many to be made anew by
-    /// every change.
+    /// Whether the entry is kept decoded in memory, because re-encoding it on every change would
+    /// cost too much.
     pub fn is_large(&self) -> bool {
-        let large = |body: &Body| body.size() > SMALL_SIZE_MAX || body.len() > SMALL_LEN_MAX;
-        self.bodies.iter().any(large)
+        let large = |collection: &Collection| {
+            collection.size() > SMALL_SIZE_MAX || collection.len() > SMALL_LEN_MAX
+        };
+        self.collections.iter().any(large)
     }
 
-    /// About how many bytes [`Entry::encode`] makes of a large entry; without making them.
+    /// Estimates the size that [`Entry::encode`] gives a large entry, without encoding it.
     pub fn size(&self) -> usize {
         self.sizes().0
     }
 
-    /// The digest of its elements with [`Entry::size`], and [`Entry::memory`].
+    /// Returns the digest of the elements with [`Entry::size`], and [`Entry::memory`].
     pub fn measure(&self, seed: HashSeed, key_hash: u64) -> ((Digest, usize), usize) {
         let (size, memory) = self.sizes();
         ((self.elements_digest(seed, key_hash), size), memory)
     }
 
-    /// [`Entry::size`] and [`Entry::memory`]: they add up the same things.
+    /// [`Entry::size`] and [`Entry::memory`] in one pass.
     #[inline]
     fn sizes(&self) -> (usize, usize) {
         let (vector, cloud) = (self.context.vector(), self.context.cloud());
@@ -360,120 +367,130 @@ impl Entry {
         let size = 18 * (vector.len() + cloud.len()) + 22 * self.meta.len() + string;
         let context = size_of_val(vector) + size_of_val(cloud);
         let memory = size_of::<Entry>() + context + size_of_val(&self.meta[..]) + string;
-        self.bodies.iter().fold((size, memory), |(size, memory), body| {
-            (size + body.size() + 32, memory + body.memory())
+        self.collections.iter().fold((size, memory), |(size, memory), collection| {
+            (size + collection.size() + 32, memory + collection.memory())
         })
     }
 
-    /// Orders what has no order of its own by the cluster's seed, from now on.
-    pub fn order_by(&mut self, seed: HashSeed) {
+    /// Orders hash-ordered collections by the cluster's seed from now on.
+    pub fn set_seed(&mut self, seed: HashSeed) {
         self.seed = seed;
-        self.bodies.iter_mut().for_each(|body| body.order_by(seed));
+        self.collections.iter_mut().for_each(|collection| collection.set_seed(seed));
     }
 
-    /// Keeps the digest from now on, so that [`Entry::digest`] with these costs nothing.
-    pub fn keep_digest(&mut self, seed: HashSeed, key_hash: u64) {
-        self.bodies.iter_mut().for_each(|body| body.keep_digest(Terms { seed, key_hash }));
+    /// Maintains the digest incrementally from now on, so that [`Entry::digest`] with these
+    /// arguments is cheap.
+    pub fn cache_digest(&mut self, seed: HashSeed, key_hash: u64) {
+        self.collections
+            .iter_mut()
+            .for_each(|collection| collection.cache_digest(TermHasher { seed, key_hash }));
     }
 
-    /// Whether the digests of all bodies are kept.
-    pub fn keeps_digest(&self) -> bool {
-        self.bodies.iter().all(Body::keeps_digest)
+    /// Whether all collections have a cached digest.
+    pub fn has_cached_digest(&self) -> bool {
+        self.collections.iter().all(Collection::has_cached_digest)
     }
 
-    /// Whether there is something of a type.
-    pub(super) fn holds(&self, kind: Kind) -> bool {
+    /// Whether the entry has a value of this type.
+    pub(super) fn has_kind(&self, kind: ValueKind) -> bool {
         match kind {
-            Kind::String => !self.string.is_empty(),
-            kind => self.body(kind).is_some(),
+            ValueKind::String => !self.string.is_empty(),
+            kind => self.collection(kind).is_some(),
         }
     }
 
-    /// The collection that is there, if nothing stands beside it: so it is nearly always.
-    pub(super) fn only_shown(&self, now: UnixMs) -> Option<(&Meta, &Body)> {
-        let ([meta], [body], true) = (&self.meta[..], &self.bodies[..], self.string.is_empty())
+    /// The common case: the entry is one visible collection with one metadata version and nothing
+    /// concurrent.
+    pub(super) fn only_visible_collection(&self, now: UnixMs) -> Option<(&KeyMeta, &Collection)> {
+        let ([meta], [collection], true) =
+            (&self.meta[..], &self.collections[..], self.string.is_empty())
         else {
             return None;
         };
-        let is_shown = meta.kind == body.kind()
+        let is_visible = meta.kind == collection.kind()
             && meta.expire_at.is_none_or(|at| at > now)
-            && body.is_visible(now);
-        is_shown.then_some((meta, body))
+            && collection.is_visible(now);
+        is_visible.then_some((meta, collection))
     }
 
-    /// Type and expiry, if there is something to see at `now`: of the greatest meta that tells of
-    /// something that is there. What no meta tells of does not end, and is of the type of the
-    /// greatest write: its meta was removed by somebody who had not seen it.
-    pub fn visible(&self, now: UnixMs) -> Option<(Kind, Option<UnixMs>)> {
-        if self.has_ended_in_part(now) {
-            return self.clone().left_at(now).visible(now);
+    /// The key's type and expiry, if it is visible at `now`. They come from the greatest metadata
+    /// version whose type has a value. If there is none (a concurrent write removed the metadata
+    /// without seeing the value), the key has no TTL and the type of the greatest write.
+    pub fn visible(&self, now: UnixMs) -> Option<(ValueKind, Option<UnixMs>)> {
+        if self.is_partly_expired(now) {
+            return self.clone().without_expired(now).visible(now);
         }
-        let told = self.meta.iter().rev().find(|meta| self.holds(meta.kind));
-        let (kind, expire_at) = match told {
-            Some(meta) => (meta.kind, self.end_of(meta)),
-            None => (self.last_written()?, None),
+        let winning_meta = self.meta.iter().rev().find(|meta| self.has_kind(meta.kind));
+        let (kind, expire_at) = match winning_meta {
+            Some(meta) => (meta.kind, self.effective_expiry(meta)),
+            None => (self.last_written_kind()?, None),
         };
-        let is_shown = match kind {
-            Kind::String => true,
-            kind => self.body(kind).is_some_and(|body| body.is_visible(now)),
+        let is_visible = match kind {
+            ValueKind::String => true,
+            kind => self.collection(kind).is_some_and(|collection| collection.is_visible(now)),
         };
         let expired = expire_at.is_some_and(|at| at <= now);
-        (is_shown && !expired).then_some((kind, expire_at))
+        (is_visible && !expired).then_some((kind, expire_at))
     }
 
-    /// When a key expires that is what `meta` says. Where that leaves it open, the last word of the others
-    /// holds, if it is of the same type, unless the key was begun after that end: then it is a new one.
-    fn end_of(&self, meta: &Meta) -> Option<UnixMs> {
-        if meta.says_an_end() {
+    /// The key's expiry when `meta` is the winning metadata. If its TTL is unspecified, the latest
+    /// specified one applies, provided that it is for the same type and had not elapsed when `meta`
+    /// was written; otherwise the key counts as new.
+    fn effective_expiry(&self, meta: &KeyMeta) -> Option<UnixMs> {
+        if meta.specifies_ttl() {
             return meta.expire_at;
         }
-        let mut others = self.meta.iter().rev().filter(|other| self.holds(other.kind));
-        let last = others.find(|other| other.says_an_end())?;
+        let mut others = self.meta.iter().rev().filter(|other| self.has_kind(other.kind));
+        let last = others.find(|other| other.specifies_ttl())?;
         last.expire_at.filter(|at| last.kind == meta.kind && meta.dot.hlc.ms() < *at)
     }
 
-    /// When the first field of a hash expires, if that is what is seen.
-    pub fn first_field_end(&self) -> Option<UnixMs> {
-        let body = self.body(Kind::Hash)?;
-        // At the epoch nothing has expired yet.
-        body.first_end()
-            .filter(|_| self.visible(UnixMs(0)).is_some_and(|(kind, _)| kind == Kind::Hash))
+    /// When the first field expires, if the visible value is a hash.
+    pub fn first_field_expiry(&self) -> Option<UnixMs> {
+        let collection = self.collection(ValueKind::Hash)?;
+        // Nothing has expired at time zero.
+        collection
+            .first_expiry()
+            .filter(|_| self.visible(UnixMs(0)).is_some_and(|(kind, _)| kind == ValueKind::Hash))
     }
 
-    /// The names of fields that have expired by `now`, until they have `size` bytes together.
+    /// The names of fields that have expired by `now`, up to about `size` bytes in total.
     pub fn expired_fields(&self, now: UnixMs, size: usize) -> Vec<Vec<u8>> {
-        self.body(Kind::Hash).map_or_else(Vec::new, |body| body.expired(now, size))
+        self.collection(ValueKind::Hash)
+            .map_or_else(Vec::new, |collection| collection.expired_names(now, size))
     }
 
-    /// The type of the greatest write that is alive.
-    fn last_written(&self) -> Option<Kind> {
-        let only = match &self.bodies[..] {
-            [] => return (!self.string.is_empty()).then_some(Kind::String),
+    /// The type of the greatest live write.
+    fn last_written_kind(&self) -> Option<ValueKind> {
+        let only = match &self.collections[..] {
+            [] => return (!self.string.is_empty()).then_some(ValueKind::String),
             [only] if self.string.is_empty() => Some(only.kind()),
             _ => None,
         };
         let last = || {
-            let string = self.string.siblings().last().map(|value| (value.dot, Kind::String));
-            let bodies = self.bodies.iter().filter_map(|body| {
+            let string = self.string.siblings().last().map(|value| (value.dot, ValueKind::String));
+            let collections = self.collections.iter().filter_map(|collection| {
                 let mut last = None;
-                body.cells(|_, cell| dots_of(cell, |dot| last = last.max(Some(dot))));
-                last.map(|dot| (dot, body.kind()))
+                collection.for_each_cell(|_, cell| {
+                    for_each_cell_dot(cell, |dot| last = last.max(Some(dot)))
+                });
+                last.map(|dot| (dot, collection.kind()))
             });
-            bodies.chain(string).max_by_key(|(dot, _)| *dot).map(|(_, kind)| kind)
+            collections.chain(string).max_by_key(|(dot, _)| *dot).map(|(_, kind)| kind)
         };
         only.or_else(last)
     }
 
-    // ---- joining ------------------------------------------------------------------------------
+    // ---- merging ------------------------------------------------------------------------------
 
-    /// Whether a join with `other` leaves what `other` holds and nothing else: it knows all that is
-    /// known here, and nothing is known here of what lives there.
-    fn gives_way_to(&self, other: &Entry) -> bool {
+    /// Whether merging `other` would yield exactly `other`'s data: its context includes ours, and
+    /// ours contains none of its live dots.
+    fn is_superseded_by(&self, other: &Entry) -> bool {
         let our = &self.context;
         if our.is_empty() {
             return true;
         }
-        let is_news = |register: &Register| {
+        let is_unknown = |register: &Register| {
             let mut siblings = register.siblings().iter();
             siblings.all(|value| {
                 let mut added = value.increments.iter().map(Increment::dot);
@@ -482,119 +499,126 @@ impl Entry {
         };
         other.context.descends(our)
             && other.meta.iter().all(|meta| !our.contains(meta.dot))
-            && is_news(&other.string)
-            && other.bodies.iter().all(|body| {
-                body.all(|cell| match cell {
+            && is_unknown(&other.string)
+            && other.collections.iter().all(|collection| {
+                collection.all_cells(|cell| match cell {
                     Cell::Single { dot, .. } => !our.contains(*dot),
-                    cell => is_news(&register_of(cell)),
+                    cell => is_unknown(&register_of(cell)),
                 })
             })
     }
 
-    /// Joins another replica's state of the key. Pure: associative, commutative, idempotent.
-    pub fn join(&mut self, other: &Entry) {
-        if !self.adopt(other) {
-            self.join_each(other);
+    /// Merges another replica's state of the key. Pure: associative, commutative and idempotent.
+    pub fn merge(&mut self, other: &Entry) {
+        if !self.try_replace_with(other) {
+            self.merge_elementwise(other);
         }
     }
 
-    /// Joins another replica's state if it [gives way](Self::gives_way_to) to it; says whether it did.
-    pub(super) fn adopt(&mut self, other: &Entry) -> bool {
-        let gives_way = self.gives_way_to(other);
-        if gives_way {
+    /// Merges by copying `other`, if it [supersedes](Self::is_superseded_by) this entry. Returns
+    /// whether it did.
+    pub(super) fn try_replace_with(&mut self, other: &Entry) -> bool {
+        let is_superseded = self.is_superseded_by(other);
+        if is_superseded {
             let (seed, mut context) = (self.seed, std::mem::take(&mut self.context));
-            // Of the same writes, one may know better how many they were.
-            context.join(&other.context);
+            // For the same dots, either side may have the better write count.
+            context.merge(&other.context);
             *self = Entry { context, ..other.clone() };
-            self.order_by(seed);
+            self.set_seed(seed);
         }
-        gives_way
+        is_superseded
     }
 
-    /// Joins another replica's state element by element.
-    pub(super) fn join_each(&mut self, other: &Entry) {
+    /// Merges another replica's state element by element.
+    pub(super) fn merge_elementwise(&mut self, other: &Entry) {
         let (our, their) = (self.context.clone(), &other.context);
-        join_dots(&mut self.meta, &our, &other.meta, their, |_, _| {});
-        self.string.join(&our, &other.string, their);
+        merge_dots(&mut self.meta, &our, &other.meta, their, |_, _| {});
+        self.string.merge(&our, &other.string, their);
         if their.descends(&our) {
-            // Whoever knows all that is here and holds none of it has removed it: a large collection
-            // goes without a look at its elements.
-            self.bodies.retain(|ours| other.holds(ours.kind()));
+            // The other side has seen all our writes, so a type that it lacks was removed. This
+            // drops a large collection without visiting its elements.
+            self.collections.retain(|ours| other.has_kind(ours.kind()));
         }
-        for ours in &mut self.bodies {
-            let theirs = other.body(ours.kind());
-            let table = theirs.and_then(Body::names_table);
-            ours.change_all(|name, cell| {
+        for ours in &mut self.collections {
+            let theirs = other.collection(ours.kind());
+            let table = theirs.and_then(Collection::names_table);
+            ours.update_all(|name, cell| {
                 let theirs = match &table {
                     Some(table) => table.contains_key(name),
-                    None => theirs.is_some_and(|body| body.cell(name).is_some()),
+                    None => theirs.is_some_and(|collection| collection.cell(name).is_some()),
                 };
-                if theirs { New::Keep } else { joined(Some(cell), &our, None, their) }
+                if theirs { CellUpdate::Keep } else { merge_cell(Some(cell), &our, None, their) }
             });
         }
-        for theirs in &other.bodies {
-            let ours = self.body_mut(theirs.kind());
-            theirs.cells(|name, cell| {
-                ours.update(name, |held| joined(held, &our, Some(cell), their));
+        for theirs in &other.collections {
+            let ours = self.collection_mut(theirs.kind());
+            theirs.for_each_cell(|name, cell| {
+                ours.update(name, |current| merge_cell(current, &our, Some(cell), their));
             });
         }
         self.drop_empty();
-        self.context.join(&other.context);
+        self.context.merge(&other.context);
     }
 
-    /// Joins a fragment. Fragments may come in any order, and twice.
-    pub fn join_delta(&mut self, fragment: &Fragment) {
-        let (our, part) = (self.context.clone(), fragment.part());
+    /// Merges a fragment. Fragments may arrive in any order and more than once.
+    pub fn merge_delta(&mut self, fragment: &Fragment) {
+        let (our, part) = (self.context.clone(), fragment.entry());
         let their = &part.context;
-        join_dots(&mut self.meta, &our, &part.meta, their, |_, _| {});
-        self.string.join(&our, &part.string, their);
-        // It tells of elements by their names, gone ones too: no other need be looked at.
-        for theirs in &part.bodies {
-            let ours = self.body_mut(theirs.kind());
-            theirs.cells(|name, cell| {
-                ours.update(name, |held| joined(held, &our, Some(cell), their));
+        merge_dots(&mut self.meta, &our, &part.meta, their, |_, _| {});
+        self.string.merge(&our, &part.string, their);
+        // A fragment names all its elements, including removed ones, so no others need a visit.
+        for theirs in &part.collections {
+            let ours = self.collection_mut(theirs.kind());
+            theirs.for_each_cell(|name, cell| {
+                ours.update(name, |current| merge_cell(current, &our, Some(cell), their));
             });
         }
-        for (kind, name) in fragment.gone() {
-            if self.holds(*kind) {
-                self.body_mut(*kind).update(name, |held| joined(held, &our, None, their));
+        for (kind, name) in fragment.removed() {
+            if self.has_kind(*kind) {
+                self.collection_mut(*kind)
+                    .update(name, |current| merge_cell(current, &our, None, their));
             }
         }
         self.drop_empty();
-        self.context.join(their);
-        // The part knows its own dot as a single one; with `prev` held, the vector takes it in.
+        self.context.merge(their);
+        // The fragment has its own dot as a single dot; the version vector absorbs it if it covers
+        // `prev`.
         self.context.advance(fragment.dot(), fragment.n(), fragment.prev());
     }
 
-    /// Drops the losers among a collection's plain values. A local mutator, run after a join;
-    /// strings keep their siblings until a write that has seen them. Answers whether there could be any.
+    /// Drops the losing set values of collection elements. This is a local mutation, run after a
+    /// merge. Strings keep their siblings until a write has seen them. Returns whether there may
+    /// have been losers.
     pub fn prune_losers(&mut self) -> bool {
         let mut found = false;
         let is_single = |cell: &Cell<'_>| matches!(cell, Cell::Single { .. });
-        for body in self.bodies.iter_mut().filter(|body| !body.all(is_single)) {
+        for collection in
+            self.collections.iter_mut().filter(|collection| !collection.all_cells(is_single))
+        {
             found = true;
-            body.change_all(|_, cell| pruned(cell));
+            collection.update_all(|_, cell| prune_cell(cell));
         }
         found
     }
 
-    /// The same of the elements that `told` has, after it was joined.
-    pub(super) fn prune_told(&mut self, told: &Entry) {
-        for theirs in &told.bodies {
-            if self.holds(theirs.kind()) {
-                let ours = self.body_mut(theirs.kind());
-                theirs.cells(|name, _| {
-                    ours.update(name, |held| held.map_or(New::Keep, pruned));
+    /// Like `Entry::prune_losers`, but only for the elements of `delta`, which has just been
+    /// merged.
+    pub(super) fn prune_losers_among(&mut self, delta: &Entry) {
+        for theirs in &delta.collections {
+            if self.has_kind(theirs.kind()) {
+                let ours = self.collection_mut(theirs.kind());
+                theirs.for_each_cell(|name, _| {
+                    ours.update(name, |current| current.map_or(CellUpdate::Keep, prune_cell));
                 });
             }
         }
     }
 
-    // ---- comparing ----------------------------------------------------------------------------
+    // ---- digests ------------------------------------------------------------------------------
 
-    /// The digest of everything alive; [`Digest::NONE`] for a tombstone.
+    /// The digest of all live data; [`Digest::NONE`] for a tombstone.
     pub fn digest(&self, seed: HashSeed, key_hash: u64) -> Digest {
-        let terms = Terms { seed, key_hash };
+        let terms = TermHasher { seed, key_hash };
         let mut sum = Digest::NONE;
         for meta in &self.meta {
             sum = sum.plus(terms.meta(meta.dot));
@@ -608,29 +632,31 @@ impl Entry {
         sum.plus(self.elements_digest(seed, key_hash))
     }
 
-    /// The part of [`Entry::digest`] that is the elements'.
+    /// The part of [`Entry::digest`] that covers collection elements.
     pub fn elements_digest(&self, seed: HashSeed, key_hash: u64) -> Digest {
-        let terms = Terms { seed, key_hash };
-        self.bodies.iter().fold(Digest::NONE, |sum, body| sum.plus(body.digest(terms)))
+        let terms = TermHasher { seed, key_hash };
+        self.collections
+            .iter()
+            .fold(Digest::NONE, |sum, collection| sum.plus(collection.digest(terms)))
     }
 
-    /// The digest of everything alive and of what is known to be removed.
+    /// The digest of all live data and of the causal context, which records removals.
     pub fn state_digest(&self, seed: HashSeed, key_hash: u64) -> Digest {
-        let terms = Terms { seed, key_hash };
+        let terms = TermHasher { seed, key_hash };
         let context = terms.context(self.context.vector(), self.context.cloud());
         self.digest(seed, key_hash).plus(context)
     }
 
-    // ---- bytes --------------------------------------------------------------------------------
+    // ---- encoding -----------------------------------------------------------------------------
 
     /// Appends the entry's bytes.
-    pub fn encode(&self, out: &mut impl Put) {
+    pub fn encode(&self, out: &mut impl WireWrite) {
         self.context.encode(out);
         self.encode_store(out);
     }
 
-    /// Appends what is alive.
-    pub(super) fn encode_store(&self, out: &mut impl Put) {
+    /// Appends the live data, without the context.
+    pub(super) fn encode_store(&self, out: &mut impl WireWrite) {
         out.put_varint(self.meta.len() as u64);
         for meta in &self.meta {
             encode_dot(out, meta.dot);
@@ -640,33 +666,34 @@ impl Entry {
                 out.put_varint(at.0);
             }
         }
-        let string = if self.string.is_empty() { 0 } else { STRING };
-        out.put_u8(self.bodies.len() as u8 | string);
+        let string = if self.string.is_empty() { 0 } else { HAS_STRING };
+        out.put_u8(self.collections.len() as u8 | string);
         if string > 0 {
             self.string.encode(out);
         }
-        self.bodies.iter().for_each(|body| body.encode(out));
+        self.collections.iter().for_each(|collection| collection.encode(out));
     }
 
-    /// Reads an entry from all of `bytes`. One that is no entry is refused. What it says of itself is
-    /// not looked into: see [`Entry::verify`].
+    /// Decodes an entry from all of `bytes`, rejecting malformed input. Consistency is not checked:
+    /// see [`Entry::verify`].
     pub fn decode(bytes: &[u8]) -> Result<Entry, WireError> {
-        Entry::decode_by(bytes, HashSeed(0))
+        Entry::decode_with_seed(bytes, HashSeed(0))
     }
 
-    /// The same, ordered by a seed. What was written in that order is not ordered again.
-    pub fn decode_by(bytes: &[u8], seed: HashSeed) -> Result<Entry, WireError> {
+    /// Like `Entry::decode`, with elements ordered by `seed`. Data encoded in that order is not
+    /// sorted again.
+    pub fn decode_with_seed(bytes: &[u8], seed: HashSeed) -> Result<Entry, WireError> {
         let mut cursor = Cursor::new(bytes);
-        let context = Context::decode(&mut cursor)?;
+        let context = CausalContext::decode(&mut cursor)?;
         let entry = Entry::decode_store(&mut cursor, context, seed)?;
         cursor.end()?;
         Ok(entry)
     }
 
-    /// Reads what is alive.
+    /// Decodes the live data.
     pub(super) fn decode_store(
         cursor: &mut Cursor<'_>,
-        context: Context,
+        context: CausalContext,
         seed: HashSeed,
     ) -> Result<Entry, WireError> {
         let mut entry = Entry { context, seed, ..Entry::default() };
@@ -678,21 +705,25 @@ impl Entry {
             entry.meta.push(meta);
         }
         let parts = cursor.u8()?;
-        if parts & STRING > 0 {
+        if parts & HAS_STRING > 0 {
             entry.string = Register::decode(cursor)?;
         }
-        for _ in 0..parts & !STRING {
-            let body = Body::decode(cursor, seed)?;
-            if entry.bodies.last().is_some_and(|last| tag(last.kind()) >= tag(body.kind())) {
+        for _ in 0..parts & !HAS_STRING {
+            let collection = Collection::decode(cursor, seed)?;
+            if entry
+                .collections
+                .last()
+                .is_some_and(|last| tag(last.kind()) >= tag(collection.kind()))
+            {
                 return Err(WireError::Malformed("order of types"));
             }
-            entry.bodies.push(body);
+            entry.collections.push(collection);
         }
         Ok(entry)
     }
 
-    /// Whether every dot that is alive is in the context, and every LZ4 block unpacks to what it
-    /// claims: for bytes that came from outside.
+    /// Validates untrusted input: every live dot is in the context, and every LZ4 block
+    /// decompresses to its declared length.
     pub fn verify(&self) -> bool {
         let known = |dot: Dot| self.context.contains(dot);
         let all_known = |register: &Register| {
@@ -700,78 +731,81 @@ impl Entry {
                 known(value.dot) && value.increments.iter().all(|inc| known(inc.dot()))
             })
         };
-        let mut sound = self.meta.iter().all(|meta| known(meta.dot)) && all_known(&self.string);
-        for body in &self.bodies {
+        let mut is_valid = self.meta.iter().all(|meta| known(meta.dot)) && all_known(&self.string);
+        for collection in &self.collections {
             let is_known = |cell: &Cell<'_>| match cell {
                 Cell::Single { dot, .. } => known(*dot),
                 cell => all_known(&register_of(cell)),
             };
-            sound = sound && body.verify(is_known);
+            is_valid = is_valid && collection.verify(is_known);
         }
-        sound
+        is_valid
             && self.string.siblings().iter().all(|value| match &value.base {
-                Base::Zero => true,
-                Base::Stored(stored) => stored.as_packed().unpack().is_some(),
+                CounterBase::Zero => true,
+                CounterBase::Value(stored) => stored.as_packed().unpack().is_some(),
             })
     }
 }
 
-/// What an element holds after a join: `ours` of one who knew `our` context, `theirs` of one who
-/// knew `their`.
-pub(super) fn joined<'n>(
+/// Merges one element: `ours` from the replica with context `our`, `theirs` from the one with
+/// context `their`.
+pub(super) fn merge_cell<'n>(
     ours: Option<&Cell<'_>>,
-    our: &Context,
+    our: &CausalContext,
     theirs: Option<&Cell<'n>>,
-    their: &Context,
-) -> New<'n> {
+    their: &CausalContext,
+) -> CellUpdate<'n> {
     match (ours, theirs) {
-        (None, None) => New::Keep,
+        (None, None) => CellUpdate::Keep,
         (Some(Cell::Single { dot, .. }), None) => {
             if their.contains(*dot) {
-                New::Gone
+                CellUpdate::Remove
             } else {
-                New::Keep
+                CellUpdate::Keep
             }
         }
         (None, Some(&Cell::Single { dot, value, expire_at })) => {
             if our.contains(dot) {
-                New::Keep
+                CellUpdate::Keep
             } else {
-                New::Single { dot, value, expire_at }
+                CellUpdate::Single { dot, value, expire_at }
             }
         }
-        (Some(Cell::Single { dot: held, .. }), Some(Cell::Single { dot, .. })) if held == dot => {
-            New::Keep
-        }
-        // One took the place of the other.
-        (Some(Cell::Single { dot: held, .. }), Some(&Cell::Single { dot, value, expire_at }))
-            if their.contains(*held) && !our.contains(dot) =>
+        (Some(Cell::Single { dot: current, .. }), Some(Cell::Single { dot, .. }))
+            if current == dot =>
         {
-            New::Single { dot, value, expire_at }
+            CellUpdate::Keep
+        }
+        // Their write replaced ours.
+        (
+            Some(Cell::Single { dot: current, .. }),
+            Some(&Cell::Single { dot, value, expire_at }),
+        ) if their.contains(*current) && !our.contains(dot) => {
+            CellUpdate::Single { dot, value, expire_at }
         }
         (ours, theirs) => {
             let mut register = ours.map_or_else(Register::default, register_of);
             let before = register.clone();
             let theirs = theirs.map_or_else(Register::default, register_of);
-            register.join(our, &theirs, their);
-            if register == before { New::Keep } else { New::Register(register) }
+            register.merge(our, &theirs, their);
+            if register == before { CellUpdate::Keep } else { CellUpdate::Register(register) }
         }
     }
 }
 
-/// An element without its losers.
-fn pruned(cell: &Cell<'_>) -> New<'static> {
-    let Cell::Register(_) = cell else { return New::Keep };
+/// Drops an element's losing values.
+fn prune_cell(cell: &Cell<'_>) -> CellUpdate<'static> {
+    let Cell::Register(_) = cell else { return CellUpdate::Keep };
     let register = register_of(cell);
     let mut winners = register.clone();
     winners.prune_losers();
-    if winners == register { New::Keep } else { New::Register(winners) }
+    if winners == register { CellUpdate::Keep } else { CellUpdate::Register(winners) }
 }
 
-fn decode_meta(cursor: &mut Cursor<'_>) -> Result<Meta, WireError> {
+fn decode_meta(cursor: &mut Cursor<'_>) -> Result<KeyMeta, WireError> {
     let dot = decode_dot(cursor)?;
     let tag = cursor.u8()?;
     let kind = *KINDS.get(usize::from(tag & 0x7F)).ok_or(WireError::Malformed("type"))?;
     let expire_at = if tag & 0x80 == 0 { None } else { Some(UnixMs(cursor.varint()?)) };
-    Ok(Meta { dot, kind, expire_at })
+    Ok(KeyMeta { dot, kind, expire_at })
 }

@@ -1,14 +1,14 @@
-//! What commands see of a collection: its visible elements, by name, by place and in order.
+//! A read-only view of a collection's visible elements: by name, by index and in order.
 //!
 //! ```text
-//! hash, set     in any order, that of writing while they are small
+//! hash, set     any order; insertion order while small
 //! sorted set    ordered by score, then name
 //! list          ordered by position
 //! ```
 //!
-//! Places count from 0 over what is visible: an expired field of a hash has none. Nothing here is
-//! copied or ordered before it is asked for, and a field that has expired but is still held costs
-//! only whoever asks for places or counts.
+//! Indexes count visible elements from 0: an expired hash field has none. Elements are copied or
+//! sorted only on demand, and expired fields that are still stored slow down only index lookups and
+//! counts.
 
 use std::cell::OnceCell;
 use std::cmp::Ordering;
@@ -16,109 +16,115 @@ use std::ops::Range;
 
 use crate::base::time::UnixMs;
 
-use super::body::cell::is_alive;
-use super::body::ranks::order;
-use super::body::{Body, SCAN_SHIFT};
+use super::body::cell::is_cell_visible;
+use super::body::ranks::compare_members;
+use super::body::{Collection, SCAN_SHIFT};
 use super::element::Element;
-use super::view::Kind;
+use super::view::ValueKind;
 
 /// The visible elements of a collection.
 #[derive(Clone, Debug)]
-pub struct Fields<'a> {
-    kind: Kind,
-    source: Source<'a>,
-    /// What has expired by then is not there.
+pub struct CollectionView<'a> {
+    kind: ValueKind,
+    source: ElementSource<'a>,
+    /// Elements that have expired by this time are invisible.
     now: UnixMs,
-    /// The members of a small sorted set by score.
+    /// The members of a small sorted set, sorted by score on first use.
     sorted: OnceCell<Vec<Element<'static>>>,
-    /// The places in the body of what has expired.
+    /// The stored indexes of the expired elements.
     expired: OnceCell<Vec<usize>>,
 }
 
-/// Marks a cursor that has the upper bits of a hash below it. It is less than 2^53, for some clients
-/// keep cursors as doubles.
-const CURSOR: u64 = 1 << (u64::BITS - SCAN_SHIFT);
+/// Tag bit of a scan cursor whose lower bits are the upper bits of a hash. Cursors stay below 2^53,
+/// because some clients store them as doubles.
+const CURSOR_TAG: u64 = 1 << (u64::BITS - SCAN_SHIFT);
 
-/// The hash at which a scan goes on.
-const fn hash_at(cursor: u64) -> u64 {
-    match cursor / CURSOR {
-        1 => (cursor % CURSOR) << SCAN_SHIFT,
-        // From a node that is not upgraded yet: a hash, halved. One in 2,048 looks like ours.
+/// The hash at which a scan resumes.
+const fn cursor_to_hash(cursor: u64) -> u64 {
+    match cursor / CURSOR_TAG {
+        1 => (cursor % CURSOR_TAG) << SCAN_SHIFT,
+        // Cursor from an older node: half the hash. One in 2,048 is mistaken for the new format.
         _ => cursor << 1,
     }
 }
 
-/// The cursor of a scan that goes on at a hash.
-const fn cursor_at(hash: u64) -> u64 {
-    CURSOR | hash >> SCAN_SHIFT
+/// The cursor of a scan that resumes at `hash`.
+const fn hash_to_cursor(hash: u64) -> u64 {
+    CURSOR_TAG | hash >> SCAN_SHIFT
 }
 
 #[derive(Clone, Debug)]
-enum Source<'a> {
-    /// In the order of the type.
-    Listed(Vec<Element<'a>>),
-    Held(&'a Body),
-    Owned(Box<Body>),
+enum ElementSource<'a> {
+    /// In the type's order.
+    List(Vec<Element<'a>>),
+    Borrowed(&'a Collection),
+    Owned(Box<Collection>),
 }
 
-impl PartialEq for Fields<'_> {
+impl PartialEq for CollectionView<'_> {
     fn eq(&self, other: &Self) -> bool {
         self.kind == other.kind && self.len() == other.len() && self.iter().eq(other.iter())
     }
 }
 
-impl<'a> Fields<'a> {
-    const fn of(kind: Kind, source: Source<'a>, now: UnixMs) -> Fields<'a> {
-        Fields { kind, source, now, sorted: OnceCell::new(), expired: OnceCell::new() }
+impl<'a> CollectionView<'a> {
+    const fn new(kind: ValueKind, source: ElementSource<'a>, now: UnixMs) -> CollectionView<'a> {
+        CollectionView { kind, source, now, sorted: OnceCell::new(), expired: OnceCell::new() }
     }
 
-    /// Nothing, of that type.
-    pub const fn none(kind: Kind) -> Fields<'a> {
-        Fields::of(kind, Source::Listed(Vec::new()), UnixMs(0))
+    /// An empty view of the given type.
+    pub const fn empty(kind: ValueKind) -> CollectionView<'a> {
+        CollectionView::new(kind, ElementSource::List(Vec::new()), UnixMs(0))
     }
 
-    /// These elements; a sorted set's in any order.
-    pub fn listed(kind: Kind, mut elements: Vec<Element<'a>>) -> Fields<'a> {
-        if kind == Kind::Zset {
-            elements.sort_by(by_score);
+    /// A view of these elements. Those of a sorted set may be in any order.
+    pub fn from_elements(kind: ValueKind, mut elements: Vec<Element<'a>>) -> CollectionView<'a> {
+        if kind == ValueKind::Zset {
+            elements.sort_by(compare_by_score);
         }
-        Fields::of(kind, Source::Listed(elements), UnixMs(0))
+        CollectionView::new(kind, ElementSource::List(elements), UnixMs(0))
     }
 
-    /// What is visible of `body` at `now`.
-    pub(super) fn held(body: &'a Body, now: UnixMs) -> Fields<'a> {
-        if body.has_expired(now) && !body.is_large() {
-            return Fields::listed(body.kind(), body.listed(now));
+    /// A view of the elements of `collection` that are visible at `now`.
+    pub(super) fn borrowed(collection: &'a Collection, now: UnixMs) -> CollectionView<'a> {
+        if collection.has_expired(now) && !collection.is_large() {
+            return CollectionView::from_elements(
+                collection.kind(),
+                collection.visible_elements(now),
+            );
         }
-        Fields::of(body.kind(), Source::Held(body), now)
+        CollectionView::new(collection.kind(), ElementSource::Borrowed(collection), now)
     }
 
-    /// The same of a body that nobody else holds.
-    pub(super) fn owned(body: Body, now: UnixMs) -> Fields<'static> {
-        if body.has_expired(now) && !body.is_large() {
-            let elements = body.listed(now).into_iter().map(Element::into_owned).collect();
-            return Fields::listed(body.kind(), elements);
+    /// Like `CollectionView::borrowed`, but takes ownership of the collection.
+    pub(super) fn owned(collection: Collection, now: UnixMs) -> CollectionView<'static> {
+        if collection.has_expired(now) && !collection.is_large() {
+            let elements =
+                collection.visible_elements(now).into_iter().map(Element::into_owned).collect();
+            return CollectionView::from_elements(collection.kind(), elements);
         }
-        Fields::of(body.kind(), Source::Owned(Box::new(body)), now)
+        CollectionView::new(collection.kind(), ElementSource::Owned(Box::new(collection)), now)
     }
 
-    fn body(&self) -> Result<&Body, &[Element<'a>]> {
+    fn collection(&self) -> Result<&Collection, &[Element<'a>]> {
         match &self.source {
-            Source::Listed(elements) => Err(elements),
-            Source::Held(body) => Ok(body),
-            Source::Owned(body) => Ok(body),
+            ElementSource::List(elements) => Err(elements),
+            ElementSource::Borrowed(collection) => Ok(collection),
+            ElementSource::Owned(collection) => Ok(collection),
         }
     }
 
-    /// The elements in the order of the type, if they lie there like that, or were ordered.
+    /// The elements as a slice in the type's order, if the view is a list or a small sorted set.
     fn ordered(&self) -> Option<&[Element<'_>]> {
-        match self.body() {
+        match self.collection() {
             Err(listed) => Some(listed),
-            Ok(body) if self.kind == Kind::Zset && body.ranks().is_none() => {
+            Ok(collection)
+                if self.kind == ValueKind::Zset && collection.score_index().is_none() =>
+            {
                 Some(self.sorted.get_or_init(|| {
                     let mut all: Vec<Element<'static>> =
-                        body.from(0).map(Element::into_owned).collect();
-                    all.sort_by(by_score);
+                        collection.iter_from(0).map(Element::into_owned).collect();
+                    all.sort_by(compare_by_score);
                     all
                 }))
             }
@@ -126,69 +132,77 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// The body, where it tells the order by itself.
-    fn large(&self) -> &Body {
-        self.body().expect("what does not lie in order is held in a body")
+    /// The underlying collection, when `ordered` returns `None`.
+    fn stored_collection(&self) -> &Collection {
+        self.collection().expect("a view without an ordered slice has a collection")
     }
 
-    /// The elements of a large collection as new ones, which nobody has written yet.
-    pub(super) fn anew(&self) -> Option<Body> {
-        let is_whole = |body: &&Body| body.is_large() && !body.has_expired(self.now);
-        self.body().ok().filter(is_whole).map(Body::anew)
+    /// A copy of a large collection whose elements have no real dots yet. `None` if it is small or
+    /// has expired elements.
+    pub(super) fn copy_without_dots(&self) -> Option<Collection> {
+        let is_whole =
+            |collection: &&Collection| collection.is_large() && !collection.has_expired(self.now);
+        self.collection().ok().filter(is_whole).map(Collection::copy_without_dots)
     }
 
-    /// The place in a body of the visible element at `place`.
-    fn held_place(&self, body: &Body, place: usize) -> usize {
-        if place == 0 || !body.has_expired(self.now) {
-            return place;
+    /// Maps the index of a visible element to its index among the stored elements.
+    fn stored_index(&self, collection: &Collection, index: usize) -> usize {
+        if index == 0 || !collection.has_expired(self.now) {
+            return index;
         }
-        let expired = self.expired.get_or_init(|| body.expired_places(self.now));
-        // Before an expired element stand as many visible ones as its place says, less the expired.
+        let expired = self.expired.get_or_init(|| collection.expired_indexes(self.now));
+        // The number of visible elements before an expired one is its index minus the expired ones
+        // before it.
         let (mut from, mut to) = (0, expired.len());
         while from < to {
-            let middle = usize::midpoint(from, to);
-            if expired[middle] - middle <= place {
-                from = middle + 1;
+            let mid = usize::midpoint(from, to);
+            if expired[mid] - mid <= index {
+                from = mid + 1;
             } else {
-                to = middle;
+                to = mid;
             }
         }
-        place + from
+        index + from
     }
 
-    /// What an element that expires is asked wherever elements are walked over.
-    fn shows(&self) -> impl Fn(&Element<'_>) -> bool + use<> {
+    /// A filter that skips expired elements during iteration.
+    fn unexpired_filter(&self) -> impl Fn(&Element<'_>) -> bool + use<> {
         let now = self.now;
         move |element| element.expire_at.is_none_or(|at| at > now)
     }
 
     /// The type.
-    pub const fn kind(&self) -> Kind {
+    pub const fn kind(&self) -> ValueKind {
         self.kind
     }
 
-    /// How many there are.
+    /// Number of visible elements.
     pub fn len(&self) -> usize {
-        self.body().map_or_else(<[_]>::len, |body| body.len() - body.expired_len(self.now))
+        self.collection().map_or_else(<[_]>::len, |collection| {
+            collection.len() - collection.expired_len(self.now)
+        })
     }
 
-    /// Whether there are none: of a key that is there, never.
+    /// Whether no element is visible. Never true for an existing key.
     pub fn is_empty(&self) -> bool {
-        self.body().map_or_else(<[_]>::is_empty, |body| !body.is_visible(self.now))
+        self.collection()
+            .map_or_else(<[_]>::is_empty, |collection| !collection.is_visible(self.now))
     }
 
     /// The field or member of that name; not for lists.
     pub fn get(&self, name: &[u8]) -> Option<Element<'_>> {
-        match self.body() {
-            Ok(body) => body.element(name).filter(self.shows()),
+        match self.collection() {
+            Ok(collection) => collection.element(name).filter(self.unexpired_filter()),
             Err(listed) => listed.iter().find(|element| *element.name == *name).cloned(),
         }
     }
 
     /// Whether there is a field or member of that name.
     pub fn contains(&self, name: &[u8]) -> bool {
-        match self.body() {
-            Ok(body) => body.cell(name).is_some_and(|cell| is_alive(&cell, self.now)),
+        match self.collection() {
+            Ok(collection) => {
+                collection.cell(name).is_some_and(|cell| is_cell_visible(&cell, self.now))
+            }
             Err(listed) => listed.iter().any(|element| *element.name == *name),
         }
     }
@@ -198,132 +212,139 @@ impl<'a> Fields<'a> {
         self.get(member).map(|element| element.score)
     }
 
-    /// The place of a member of a sorted set, from the lowest score.
+    /// The rank of a sorted set member, counted from the lowest score.
     pub fn rank(&self, member: &[u8]) -> Option<usize> {
         let score = self.score(member)?;
         let wanted = (score, member);
         Some(match self.ordered() {
-            Some(all) => all.partition_point(|e| order((e.score, &e.name), wanted).is_lt()),
-            None => self.large().ranks()?.rank(score, member),
+            Some(all) => {
+                all.partition_point(|e| compare_members((e.score, &e.name), wanted).is_lt())
+            }
+            None => self.stored_collection().score_index()?.rank(score, member),
         })
     }
 
-    /// The element at that place.
-    pub fn at(&self, place: usize) -> Option<Element<'_>> {
+    /// The element at an index.
+    pub fn at(&self, index: usize) -> Option<Element<'_>> {
         match self.ordered() {
-            Some(all) => all.get(place).cloned(),
-            None => match self.large().ranks() {
+            Some(all) => all.get(index).cloned(),
+            None => match self.stored_collection().score_index() {
                 Some(ranks) => {
-                    ranks.from(place).next().map(|(score, name)| Element::scored(name, score))
+                    ranks.iter_from(index).next().map(|(score, name)| Element::scored(name, score))
                 }
                 None => {
-                    let body = self.large();
-                    body.from(self.held_place(body, place)).find(self.shows())
+                    let collection = self.stored_collection();
+                    collection
+                        .iter_from(self.stored_index(collection, index))
+                        .find(self.unexpired_filter())
                 }
             },
         }
     }
 
-    /// The elements of those places, in order. Places that are not there are passed over.
-    pub fn range(&self, places: Range<usize>) -> Elements<'_> {
-        let end = places.end.min(self.len());
-        let start = places.start.min(end);
+    /// The elements in an index range, in order. Out-of-range indexes are ignored.
+    pub fn range(&self, indexes: Range<usize>) -> ElementIter<'_> {
+        let end = indexes.end.min(self.len());
+        let start = indexes.start.min(end);
         if let Some(all) = self.ordered() {
-            return Elements(Box::new(all[start..end].iter().cloned()));
+            return ElementIter(Box::new(all[start..end].iter().cloned()));
         }
-        let body = self.large();
-        match body.ranks() {
+        let collection = self.stored_collection();
+        match collection.score_index() {
             Some(ranks) => {
-                let members = ranks.from(start).take(end - start);
-                Elements(Box::new(members.map(|(score, name)| Element::scored(name, score))))
+                let members = ranks.iter_from(start).take(end - start);
+                ElementIter(Box::new(members.map(|(score, name)| Element::scored(name, score))))
             }
             None => {
-                let held = body.from(self.held_place(body, start));
-                Elements(Box::new(held.filter(self.shows()).take(end - start)))
+                let held = collection.iter_from(self.stored_index(collection, start));
+                ElementIter(Box::new(held.filter(self.unexpired_filter()).take(end - start)))
             }
         }
     }
 
-    /// Visits the values of a list's elements of those places, in order. Places that are not there
-    /// are passed over.
-    pub fn each_value(&self, places: Range<usize>, mut visit: impl FnMut(&[u8])) {
-        let end = places.end.min(self.len());
-        let start = places.start.min(end);
+    /// Visits the values of the list elements in an index range, in order. Out-of-range indexes are
+    /// ignored.
+    pub fn for_each_value(&self, indexes: Range<usize>, mut visit: impl FnMut(&[u8])) {
+        let end = indexes.end.min(self.len());
+        let start = indexes.start.min(end);
         match self.ordered() {
             Some(all) => all[start..end].iter().for_each(|element| visit(&element.value)),
-            None if self.large().has_expired(self.now) => {
+            None if self.stored_collection().has_expired(self.now) => {
                 self.range(start..end).for_each(|element| visit(&element.value));
             }
-            None => self.large().each_value(start, end - start, visit),
+            None => self.stored_collection().for_each_value(start, end - start, visit),
         }
     }
 
-    /// The same from the last to the first.
-    pub fn range_back(&self, places: Range<usize>) -> Elements<'_> {
-        let end = places.end.min(self.len());
-        let start = places.start.min(end);
+    /// Like `CollectionView::range`, in reverse order.
+    pub fn range_rev(&self, indexes: Range<usize>) -> ElementIter<'_> {
+        let end = indexes.end.min(self.len());
+        let start = indexes.start.min(end);
         if let Some(all) = self.ordered() {
-            return Elements(Box::new(all[start..end].iter().rev().cloned()));
+            return ElementIter(Box::new(all[start..end].iter().rev().cloned()));
         }
-        let body = self.large();
-        match body.ranks() {
+        let collection = self.stored_collection();
+        match collection.score_index() {
             Some(ranks) => {
-                let members = ranks.back_from(end).take(end - start);
-                Elements(Box::new(members.map(|(score, name)| Element::scored(name, score))))
+                let members = ranks.iter_back_from(end).take(end - start);
+                ElementIter(Box::new(members.map(|(score, name)| Element::scored(name, score))))
             }
             None => {
-                let held = body.back_from(self.held_place(body, end));
-                Elements(Box::new(held.filter(self.shows()).take(end - start)))
+                let held = collection.iter_back_from(self.stored_index(collection, end));
+                ElementIter(Box::new(held.filter(self.unexpired_filter()).take(end - start)))
             }
         }
     }
 
     /// All elements, in order.
-    pub fn iter(&self) -> Elements<'_> {
+    pub fn iter(&self) -> ElementIter<'_> {
         self.range(0..usize::MAX)
     }
 
-    fn count(&self, is_below: impl Fn(f64, &[u8]) -> bool) -> usize {
+    fn partition_point(&self, is_below: impl Fn(f64, &[u8]) -> bool) -> usize {
         match self.ordered() {
             Some(all) => all.partition_point(|element| is_below(element.score, &element.name)),
-            None => self.large().ranks().map_or(0, |ranks| ranks.count_below(is_below)),
+            None => self
+                .stored_collection()
+                .score_index()
+                .map_or(0, |ranks| ranks.count_below(is_below)),
         }
     }
 
-    /// How many members of a sorted set have a score below `score`, or up to it if `inclusive`:
-    /// the place of the first that lies beyond.
+    /// Number of sorted set members with a score below `score` (or equal, if `inclusive`), which is
+    /// the index of the first member beyond it.
     pub fn count_below(&self, score: f64, inclusive: bool) -> usize {
-        self.count(|held, _| held < score || (inclusive && held == score))
+        self.partition_point(|held, _| held < score || (inclusive && held == score))
     }
 
-    /// How many members of a sorted set, all of one score, come before `name`, or up to it if
-    /// `inclusive`.
+    /// Number of members that sort before `name` (or equal, if `inclusive`), in a sorted set whose
+    /// scores are all equal.
     pub fn count_before(&self, name: &[u8], inclusive: bool) -> usize {
-        self.count(|_, held| {
+        self.partition_point(|_, held| {
             let order = held.cmp(name);
             order == Ordering::Less || (inclusive && order == Ordering::Equal)
         })
     }
 
-    /// A part of the elements, for SCAN and its kin: about `count` from where `cursor` is (0 at the
-    /// beginning), and the next cursor (0 at the end). Whoever walks from 0 to 0 meets every element
-    /// that is there all the while. A small collection comes at once.
+    /// One page for the SCAN family: about `partition_point` elements from `cursor` (0 to start),
+    /// and the next cursor (0 at the end). A full iteration returns every element that is present
+    /// throughout. A small collection is returned in one page.
     pub fn scan(&self, cursor: u64, count: usize) -> (Vec<Element<'_>>, u64) {
-        match self.body() {
-            Ok(body) if body.is_large() && self.kind != Kind::List => {
-                let (mut found, next) = body.scan(hash_at(cursor), count.max(1));
-                found.retain(self.shows());
-                (found, next.map_or(0, cursor_at))
+        match self.collection() {
+            Ok(collection) if collection.is_large() && self.kind != ValueKind::List => {
+                let (mut found, next) = collection.scan(cursor_to_hash(cursor), count.max(1));
+                found.retain(self.unexpired_filter());
+                (found, next.map_or(0, hash_to_cursor))
             }
             _ => (self.iter().collect(), 0),
         }
     }
 }
 
-/// Elements in order.
-pub struct Elements<'a>(Box<dyn Iterator<Item = Element<'a>> + 'a>);
+/// An iterator over elements in order.
+pub struct ElementIter<'a>(Box<dyn Iterator<Item = Element<'a>> + 'a>);
 
-impl<'a> Iterator for Elements<'a> {
+impl<'a> Iterator for ElementIter<'a> {
     type Item = Element<'a>;
 
     fn next(&mut self) -> Option<Element<'a>> {
@@ -332,8 +353,8 @@ impl<'a> Iterator for Elements<'a> {
 }
 
 /// The order of a sorted set.
-pub fn by_score(a: &Element<'_>, b: &Element<'_>) -> Ordering {
-    order((a.score, &a.name), (b.score, &b.name))
+pub fn compare_by_score(a: &Element<'_>, b: &Element<'_>) -> Ordering {
+    compare_members((a.score, &a.name), (b.score, &b.name))
 }
 
 #[cfg(test)]

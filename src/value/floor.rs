@@ -1,36 +1,39 @@
-//! Entries where the vnode has a floor: under it everybody knows every write, so what lies there and is not
-//! held is dead (see `storage::store::floor`).
+//! Garbage collection of causal history. All members know every write below a vnode's GC watermark,
+//! so a write below it that is not stored has been removed (see `storage::store::floor`).
 //!
 //! ```text
-//!            ──────────────────── floor ────────────►  time
-//!   vector   n1 ●  n2 ●                 n1 ●          n2 is forgotten, unless something of it lives
-//!   joined   a value from here: dead, unless held      one from here: as ever
+//!           ─────────── watermark ───────────►  time
+//!   vector  n1 ●  n2 ●      │     n1 ●     n2 is dropped unless it has live data
+//!   merge   a value from below: dead unless stored     from above: merged as usual
 //! ```
 //!
-//! Who tells a state tells the floor under it, too, so that the receiver knows what is dead there.
+//! A node that sends a state also sends its watermark, so that the receiver knows what is dead on
+//! the sender.
 
 use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc};
 
-use crate::version::context::Context;
+use crate::version::context::CausalContext;
 
-use super::body::cell::dots_of;
+use super::body::cell::for_each_cell_dot;
 use super::body::leaf::Cell;
 use super::entry::Entry;
 use super::record::Record;
 
 impl Entry {
-    /// Forgets of the history what lies under `floor`; whether anything was. While some of it lies above, that may
-    /// be what removed the rest: then only single dots are closed up. So it is with collections, where a few marks
-    /// are nothing beside the elements.
-    pub fn forget_under(&mut self, floor: Hlc) -> bool {
-        if !self.context.has_under(floor) {
+    /// Drops causal history below the GC watermark `watermark`. Returns whether anything changed.
+    ///
+    /// If some history lies above the watermark, it may be what removed the rest, so only single
+    /// dots are folded into the version vector. The same applies to collections, where a few vector
+    /// entries are negligible next to the elements.
+    pub fn collect_below(&mut self, watermark: Hlc) -> bool {
+        if !self.context.has_dots_below(watermark) {
             return false;
         }
         let before = self.context.clone();
-        if self.bodies.is_empty() && self.hlc_max() <= floor {
-            if self.holds_nothing() {
-                // A meta alone shows nothing.
+        if self.collections.is_empty() && self.hlc_max() <= watermark {
+            if self.has_no_value() {
+                // Metadata without a value is invisible.
                 self.meta.clear();
             }
             let mut alive: Vec<Dot> = self.meta.iter().map(|meta| meta.dot).collect();
@@ -39,115 +42,131 @@ impl Entry {
                 alive.extend(value.increments.iter().map(|added| added.dot()));
             }
             let last = |upto: Dot| {
-                let its = alive.iter().filter(|dot| dot.actor == upto.actor && **dot <= upto);
-                its.max().copied()
+                let own = alive.iter().filter(|dot| dot.actor == upto.actor && **dot <= upto);
+                own.max().copied()
             };
-            self.context.forget_under(floor, last);
+            self.context.collect_below(watermark, last);
         } else {
-            self.context.close(floor);
+            self.context.compact_cloud_below(watermark);
         }
         self.context != before
     }
 
-    /// Whether there is more history than a floor will leave.
-    pub fn has_history(&self) -> bool {
+    /// Whether the entry has history that garbage collection will remove.
+    pub fn has_collectable_history(&self) -> bool {
         let marks = self.context.vector().len() + self.context.cloud().len();
-        self.holds_nothing() || self.meta.len() > 1 || marks > 1 && self.bodies.is_empty()
+        self.has_no_value() || self.meta.len() > 1 || marks > 1 && self.collections.is_empty()
     }
 
-    /// Whether there is nothing at all: neither a value nor a memory of one.
-    pub fn is_nothing(&self) -> bool {
+    /// Whether the entry has neither live data nor a causal context.
+    pub fn is_absent(&self) -> bool {
         !self.is_live() && self.context.is_empty()
     }
 }
 
-/// What a record tells of the entry that it was joined into.
+/// How completely a record describes the entry it was merged into.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Tells {
-    /// All that there is now.
-    All,
-    /// What changed: joined again into what was there, it leads to the same.
-    Change,
-    /// Less than that: a part of it is dead here, and only the floor says so.
-    Less,
+pub enum RecordCoverage {
+    /// The record is the entry's full new state.
+    FullState,
+    /// The record is the change: merging it into the old state again gives the same result.
+    Delta,
+    /// The record is not enough: part of it is dead here, and only the GC watermark says so.
+    Insufficient,
 }
 
 impl Entry {
-    /// Whether anything lives here that lies under `floor` and is not in `known`.
-    fn has_strangers(&self, floor: Hlc, known: &Context) -> bool {
-        self.has_any(|dot| dot.hlc <= floor && !known.contains(dot))
+    /// Whether any live dot is below `watermark` and not in `known`.
+    fn has_unknown_below(&self, watermark: Hlc, known: &CausalContext) -> bool {
+        self.has_live_dot(|dot| dot.hlc <= watermark && !known.contains(dot))
     }
 
-    /// Whether any of what lives here `is` so.
-    fn has_any(&self, is: impl Fn(Dot) -> bool) -> bool {
+    /// Whether the predicate holds for any live dot.
+    fn has_live_dot(&self, matches: impl Fn(Dot) -> bool) -> bool {
         let is_any = |cell: &Cell<'_>| {
             let mut any = false;
-            dots_of(cell, |dot| any = any || is(dot));
+            for_each_cell_dot(cell, |dot| any = any || matches(dot));
             any
         };
-        self.meta.iter().any(|meta| is(meta.dot))
-            || self.string.siblings().iter().any(|value| is(value.dot))
-            || self.bodies.iter().any(|body| !body.all(|cell| !is_any(cell)))
+        self.meta.iter().any(|meta| matches(meta.dot))
+            || self.string.siblings().iter().any(|value| matches(value.dot))
+            || self.collections.iter().any(|body| !body.all_cells(|cell| !is_any(cell)))
     }
 }
 
 impl Record<'_> {
-    /// Whether anything lives here that a context has `seen`.
-    pub fn tells_seen(&self, seen: &Context) -> bool {
+    /// Whether the record has live data whose dot is in `seen`.
+    pub fn has_data_seen_by(&self, seen: &CausalContext) -> bool {
         match self {
             Record::Plain(plain) => seen.contains(plain.dot),
-            Record::Whole(whole) => whole.has_any(|dot| seen.contains(dot)),
-            Record::Delta(fragment) => fragment.part().has_any(|dot| seen.contains(dot)),
-            Record::Part(part) => part.told().has_any(|dot| seen.contains(dot)),
+            Record::FullState(whole) => whole.has_live_dot(|dot| seen.contains(dot)),
+            Record::Delta(fragment) => fragment.entry().has_live_dot(|dot| seen.contains(dot)),
+            Record::RangeDelta(part) => part.entry().has_live_dot(|dot| seen.contains(dot)),
         }
     }
 
-    /// Whether a write above `floor` is known here whose author `is` one of some.
-    pub fn is_by(&self, floor: Hlc, is: impl Fn(Actor) -> bool) -> bool {
-        let is_its = |dot: Dot| dot.hlc > floor && is(dot.actor);
+    /// Whether the record's context has a write above `watermark` by an actor that matches the
+    /// predicate.
+    pub fn has_write_by(&self, watermark: Hlc, matches: impl Fn(Actor) -> bool) -> bool {
+        let is_match = |dot: Dot| dot.hlc > watermark && matches(dot.actor);
         let context = match self {
-            Record::Plain(plain) => return is_its(plain.dot),
-            Record::Whole(whole) => whole.context(),
-            Record::Delta(fragment) => fragment.part().context(),
-            Record::Part(part) => part.told().context(),
+            Record::Plain(plain) => return is_match(plain.dot),
+            Record::FullState(whole) => whole.context(),
+            Record::Delta(fragment) => fragment.entry().context(),
+            Record::RangeDelta(part) => part.entry().context(),
         };
-        context.vector().iter().chain(context.cloud()).any(|mark| is_its(mark.dot))
+        context.vector().iter().chain(context.cloud()).any(|mark| is_match(mark.dot))
     }
 
-    /// [Joins](Record::join_into) it where the vnode stands on `floor`, and its sender's on `told`: zero is
-    /// none.
-    pub fn join_on(&self, entry: &mut Entry, floor: Hlc, told: Hlc) -> Tells {
-        let tells = |is_all| if is_all { Tells::All } else { Tells::Change };
-        if floor.max(told) == Hlc::ZERO {
-            return tells(self.join_into(entry));
-        }
-        let has_strangers = |record: &Entry| record.has_strangers(floor, entry.context());
-        let is_less = match self {
-            Record::Plain(plain) => plain.dot.hlc <= floor && !entry.context().contains(plain.dot),
-            Record::Whole(whole) => has_strangers(whole),
-            Record::Delta(fragment) => has_strangers(fragment.part()),
-            Record::Part(part) => has_strangers(part.told()),
+    /// [Merges](Record::merge_into) the record into `entry`, given the local GC watermark
+    /// `watermark` and the sender's watermark `sender_watermark`. Zero means no watermark.
+    pub fn merge_with_watermarks(
+        &self,
+        entry: &mut Entry,
+        watermark: Hlc,
+        sender_watermark: Hlc,
+    ) -> RecordCoverage {
+        let coverage = |is_full_state| {
+            if is_full_state { RecordCoverage::FullState } else { RecordCoverage::Delta }
         };
-        entry.context.stand_on(floor);
-        let mut is_all = false;
-        match self {
-            Record::Plain(plain) if told > Hlc::ZERO => {
-                Entry::from_plain(plain).join_told(entry, told);
-            }
-            Record::Whole(whole) if told > Hlc::ZERO => whole.clone().join_told(entry, told),
-            _ => is_all = self.join_into(entry),
+        if watermark.max(sender_watermark) == Hlc::ZERO {
+            return coverage(self.merge_into(entry));
         }
-        entry.context.stand_on(Hlc::ZERO);
-        is_all &= !entry.forget_under(floor);
-        if is_less || told > Hlc::ZERO && !is_all { Tells::Less } else { tells(is_all) }
+        let has_unknown = |record: &Entry| record.has_unknown_below(watermark, entry.context());
+        let is_insufficient = match self {
+            Record::Plain(plain) => {
+                plain.dot.hlc <= watermark && !entry.context().contains(plain.dot)
+            }
+            Record::FullState(whole) => has_unknown(whole),
+            Record::Delta(fragment) => has_unknown(fragment.entry()),
+            Record::RangeDelta(part) => has_unknown(part.entry()),
+        };
+        entry.context.set_gc_watermark(watermark);
+        let mut is_full_state = false;
+        match self {
+            Record::Plain(plain) if sender_watermark > Hlc::ZERO => {
+                Entry::from_plain(plain).merge_from_watermark(entry, sender_watermark);
+            }
+            Record::FullState(whole) if sender_watermark > Hlc::ZERO => {
+                whole.clone().merge_from_watermark(entry, sender_watermark)
+            }
+            _ => is_full_state = self.merge_into(entry),
+        }
+        entry.context.set_gc_watermark(Hlc::ZERO);
+        is_full_state &= !entry.collect_below(watermark);
+        if is_insufficient || sender_watermark > Hlc::ZERO && !is_full_state {
+            RecordCoverage::Insufficient
+        } else {
+            coverage(is_full_state)
+        }
     }
 }
 
 impl Entry {
-    /// Joins this, which was told on a floor, into `entry`.
-    fn join_told(mut self, entry: &mut Entry, told: Hlc) {
-        self.context.stand_on(told);
-        entry.join(&self);
+    /// Merges this state, sent with the GC watermark `sender_watermark`, into `entry`.
+    fn merge_from_watermark(mut self, entry: &mut Entry, sender_watermark: Hlc) {
+        self.context.set_gc_watermark(sender_watermark);
+        entry.merge(&self);
         entry.prune_losers();
     }
 }

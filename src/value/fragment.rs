@@ -1,65 +1,66 @@
-//! A fragment: the part of an entry that one write changed.
+//! A fragment: the part of an entry that one write changed (a delta of a delta-state CRDT).
 //!
-//! It is a small entry in its own right, whose context is a handful of single dots: the write
-//! itself, what it removed, and what it built on. **It tells all that is alive of every dot it
-//! names**; then its join is the entries' own, so fragments may come in any order, twice, and
+//! It is a small entry in its own right, whose context is a few single dots: the write itself, what
+//! it removed, and what it built on. **It carries all live data of every dot it references.** It
+//! therefore merges like any entry, and fragments may arrive in any order, more than once, and
 //! before the writes they build on.
 //!
 //! ```text
-//! SET k 5      dot 1   whole                        (not arrived yet)
-//! INCR k       dot 2   fragment { names 1, 2 │ meta 1 │ value 1 "5" with +1 }
-//! EXPIRE k 9   dot 3   fragment { names 1, 3 │ meta 3 │ value 1 "5" }         meta 1 is gone
-//! EXPIRE k 9   dot 4   fragment { names 3, 4 │ meta 4 }                       meta 3 is gone
+//! SET k 5      dot 1   full state (not arrived yet)
+//! INCR k       dot 2   fragment { dots 1, 2 │ meta 1 │ value 1 "5" with +1 }
+//! EXPIRE k 9   dot 3   fragment { dots 1, 3 │ meta 3 │ value 1 "5" }   removes meta 1
+//! EXPIRE k 9   dot 4   fragment { dots 3, 4 │ meta 4 }                 removes meta 3
 //! ```
 //!
-//! An EXPIRE carries the value only while meta and value were made by one write; if it did not,
-//! its receiver could not tell "dot 1's meta is removed" from "dot 1 is known", and would take the
-//! SET that follows for removed.
+//! An EXPIRE carries the value only if metadata and value came from the same write. Without the
+//! value, the receiver could not distinguish "dot 1's metadata is removed" from "dot 1 is known",
+//! and would treat the late SET as removed.
 //!
-//! Of a collection it tells element by element, and names those that are gone, so that a receiver
-//! need not look at all the others.
+//! For a collection, a fragment carries individual elements and lists the removed ones by name, so
+//! the receiver need not visit the others.
 //!
-//! `prev` is the author's previous write on the key: the receiver's version vector rises only if
-//! it holds that one, and else keeps the dot single. A stand-in's `prev` is not known.
+//! `prev` is the author's previous write on the key. The receiver's version vector advances only if
+//! it covers that write; otherwise the dot stays a single dot. A fallback replica's `prev` is
+//! unknown.
 //!
-//! Bytes:
+//! Encoding:
 //! ```text
-//! dot │ n varint │ prev: 0 unknown · 1 then hlc u64 │ cloud of the other named dots │ what is alive
-//!     │ gone count varint │ { type u8 │ name, varint-prefixed } …
+//! dot │ n varint │ prev: 0 unknown · 1 then hlc u64 │ cloud of the other referenced dots
+//!     │ live data │ removed count varint │ { type u8 │ name, varint-prefixed } …
 //! ```
 
 use crate::base::hash::HashSeed;
 use crate::base::time::{Dot, Hlc};
-use crate::base::wire::{Cursor, Put, WireError};
-use crate::version::context::{Context, Mark, decode_cloud, decode_n, encode_cloud};
+use crate::base::wire::{Cursor, WireError, WireWrite};
+use crate::version::context::{CausalContext, CountedDot, decode_cloud, decode_n, encode_cloud};
 
 use super::element::{kind_of, tag};
 use super::entry::Entry;
 use super::register::{decode_dot, encode_dot};
-use super::view::Kind;
+use super::view::ValueKind;
 
-/// The part of an entry that one write changed. See the head of this file.
+/// The part of an entry that one write changed: a delta that merges like an entry.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Fragment {
     dot: Dot,
     prev: Option<Hlc>,
-    /// Its context is a cloud only, and holds `dot`.
-    part: Entry,
-    /// Elements of which it tells, and of which nothing it names is alive.
-    gone: Vec<(Kind, Vec<u8>)>,
+    /// Its context has only single dots, including `dot`.
+    entry: Entry,
+    /// Elements whose referenced dots have no live data left.
+    removed: Vec<(ValueKind, Vec<u8>)>,
 }
 
 impl Fragment {
     pub(super) fn new(
         dot: Dot,
         prev: Option<Hlc>,
-        part: Entry,
-        mut gone: Vec<(Kind, Vec<u8>)>,
+        entry: Entry,
+        mut removed: Vec<(ValueKind, Vec<u8>)>,
     ) -> Fragment {
-        // In one order, however they lay in memory.
-        gone.sort_unstable();
-        debug_assert!(part.context().vector().is_empty() && part.context().contains(dot));
-        Fragment { dot, prev, part, gone }
+        // Canonical order, independent of the in-memory layout.
+        removed.sort_unstable();
+        debug_assert!(entry.context().vector().is_empty() && entry.context().contains(dot));
+        Fragment { dot, prev, entry, removed }
     }
 
     /// The write.
@@ -69,50 +70,50 @@ impl Fragment {
 
     /// The author's count of its writes on the key.
     pub fn n(&self) -> u32 {
-        self.part.context().n(self.dot.actor)
+        self.entry.context().n(self.dot.actor)
     }
 
-    /// The author's write on the key before this one; zero for none, `None` if nobody knows.
+    /// The author's previous write on the key: zero if there was none, `None` if unknown.
     pub const fn prev(&self) -> Option<Hlc> {
         self.prev
     }
 
-    /// The greatest timestamp that it names.
+    /// The greatest timestamp that it references.
     pub fn hlc_max(&self) -> Hlc {
-        self.part.hlc_max()
+        self.entry.hlc_max()
     }
 
-    /// Every write that it names: itself, what it removed, what it built on.
-    pub fn names(&self) -> impl Iterator<Item = Dot> + '_ {
-        self.part.context().cloud().iter().map(|mark| mark.dot)
+    /// All writes that it references: itself, what it removed, and what it built on.
+    pub fn referenced_dots(&self) -> impl Iterator<Item = Dot> + '_ {
+        self.entry.context().cloud().iter().map(|mark| mark.dot)
     }
 
-    /// The same as if it were its author's first, to show what goes wrong then.
+    /// Pretends that this is the author's first write, for mutation tests.
     #[cfg(test)]
     pub(crate) fn without_prev(self) -> Fragment {
         Fragment { prev: Some(Hlc::ZERO), ..self }
     }
 
-    /// The small entry to join.
-    pub(super) const fn part(&self) -> &Entry {
-        &self.part
+    /// The small entry to merge.
+    pub(super) const fn entry(&self) -> &Entry {
+        &self.entry
     }
 
-    /// Elements of which nothing is alive that this names.
-    pub(super) fn gone(&self) -> &[(Kind, Vec<u8>)] {
-        &self.gone
+    /// Elements whose referenced dots have no live data left.
+    pub(super) fn removed(&self) -> &[(ValueKind, Vec<u8>)] {
+        &self.removed
     }
 
-    /// Whether every LZ4 block unpacks to what it claims: for bytes that came from outside.
+    /// Validates untrusted input, as `Entry::verify` does.
     pub fn verify(&self) -> bool {
-        self.part.verify()
+        self.entry.verify()
     }
 
     /// Appends the fragment's bytes.
-    pub fn encode(&self, out: &mut impl Put) {
+    pub fn encode(&self, out: &mut impl WireWrite) {
         encode_dot(out, self.dot);
-        let named = self.part.context().cloud();
-        let own = named.iter().find(|mark| mark.dot == self.dot);
+        let referenced = self.entry.context().cloud();
+        let own = referenced.iter().find(|mark| mark.dot == self.dot);
         out.put_varint(u64::from(own.map_or(0, |mark| mark.n)));
         match self.prev {
             None => out.put_u8(0),
@@ -121,11 +122,11 @@ impl Fragment {
                 out.put_u64(prev.0);
             }
         }
-        let others = named.iter().filter(|mark| mark.dot != self.dot);
-        encode_cloud(out, others, named.len() - 1);
-        self.part.encode_store(out);
-        out.put_varint(self.gone.len() as u64);
-        for (kind, name) in &self.gone {
+        let others = referenced.iter().filter(|mark| mark.dot != self.dot);
+        encode_cloud(out, others, referenced.len() - 1);
+        self.entry.encode_store(out);
+        out.put_varint(self.removed.len() as u64);
+        for (kind, name) in &self.removed {
             out.put_u8(tag(*kind));
             out.put_bytes(name);
         }
@@ -135,7 +136,7 @@ impl Fragment {
     pub fn decode(bytes: &[u8], seed: HashSeed) -> Result<Fragment, WireError> {
         let mut cursor = Cursor::new(bytes);
         let dot = decode_dot(&mut cursor)?;
-        let own = Mark { dot, n: decode_n(&mut cursor)? };
+        let own = CountedDot { dot, n: decode_n(&mut cursor)? };
         let prev = match cursor.u8()? {
             0 => None,
             1 => Some(Hlc(cursor.u64()?)),
@@ -146,17 +147,17 @@ impl Fragment {
         if repeated || dot.hlc == Hlc::ZERO || prev.is_some_and(|prev| prev >= dot.hlc) {
             return Err(WireError::Malformed("dot of a fragment"));
         }
-        let mut context = Context::new();
+        let mut context = CausalContext::new();
         for mark in others.iter().chain([&own]) {
             context.insert(mark.dot, mark.n);
         }
-        let part = Entry::decode_store(&mut cursor, context, seed)?;
-        let mut gone = Vec::new();
+        let entry = Entry::decode_store(&mut cursor, context, seed)?;
+        let mut removed = Vec::new();
         for _ in 0..cursor.varint()? {
             let kind = kind_of(cursor.u8()?).ok_or(WireError::Malformed("type"))?;
-            gone.push((kind, cursor.bytes()?.to_vec()));
+            removed.push((kind, cursor.bytes()?.to_vec()));
         }
         cursor.end()?;
-        Ok(Fragment { dot, prev, part, gone })
+        Ok(Fragment { dot, prev, entry, removed })
     }
 }

@@ -1,4 +1,5 @@
-//! The lattice: what a key holds, and how two histories of it join (pure).
+//! The value CRDT: what a key stores, and how two replicas' states of it merge (a
+//! join-semilattice). Sans-I/O.
 
 pub mod apply;
 mod body;

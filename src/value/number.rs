@@ -1,34 +1,35 @@
-//! Numbers as Redis reads and writes them, and sums that do not drift.
+//! Redis-compatible number parsing and formatting, and float sums that do not drift.
 //!
-//! Redis counts floats in x87 long doubles (64 bits of mantissa) and prints them with
-//! seventeen decimals. Here a float is a sum of two doubles (Dekker, "A floating-point technique
-//! for extending the available precision", 1971; about 106 bits), so that adding many increments
-//! in any grouping loses nothing that shows. Parsing rounds to 64 bits of mantissa and so does
-//! printing: one INCRBYFLOAT gives the very digits that Redis gives.
+//! Redis computes floats as x87 long doubles (64-bit mantissa) and prints seventeen decimals. Here
+//! a float is a double-double, the sum of two doubles (Dekker, "A floating-point technique for
+//! extending the available precision", 1971; about 106 bits), so adding many increments in any
+//! grouping causes no visible error. Parsing and printing both round to a 64-bit mantissa: a single
+//! INCRBYFLOAT gives exactly the digits that Redis gives.
 //!
 //! ```text
-//! "10.1" ── parse_float ──> Float(hi, lo) ── add_amounts ──> Float ── amount_text ──> "10.2"
+//! "10.1" ── parse ──> Float(hi, lo) ── add ──> Float ── format ──> "10.2"
 //! ```
 //!
-//! Narrower than Redis in one way: what lies beyond a double's range (1.8e308) is refused, where
-//! a long double goes on to 1.2e4932.
+//! One difference from Redis: values beyond a double's range (1.8e308) are rejected, while a long
+//! double reaches 1.2e4932.
 
 use super::change::Amount;
 
 /// Decimal places that Redis prints of a float, before it trims zeros.
-const PLACES: u32 = 17;
+const DECIMAL_PLACES: u32 = 17;
 
-/// Redis's `MAX_LONG_DOUBLE_CHARS`: a longer text is no float.
+/// Redis's `MAX_LONG_DOUBLE_CHARS`: longer text is not a float.
 pub(super) const FLOAT_TEXT_SIZE_MAX: usize = 5 * 1024;
 
-/// Most decimal digits that fit the mantissa while reading; later ones are beyond rounding.
+/// Maximum decimal digits kept in the mantissa while parsing; further digits are below the rounding
+/// precision.
 const DIGITS_MAX: u32 = 37;
 
-/// Less than ten to this is zero in a long double.
+/// Decimal exponent below which a long double underflows to zero.
 const LONG_DOUBLE_MIN: i64 = -4_951;
 
 /// Reads an integer as strictly as Redis's `string2ll`: no plus, no spaces, no leading zeros.
-pub fn plain_integer(text: &[u8]) -> Option<i64> {
+pub fn parse_strict_integer(text: &[u8]) -> Option<i64> {
     let (negative, digits) = match text.split_first()? {
         (b'-', digits) => (true, digits),
         _ => (false, text),
@@ -38,7 +39,7 @@ pub fn plain_integer(text: &[u8]) -> Option<i64> {
         [b'1'..=b'9', ..] => {}
         _ => return None,
     }
-    // Counted downwards, because i64::MIN has no opposite.
+    // Accumulate negatively, because i64::MIN has no positive counterpart.
     let mut number: i64 = 0;
     for &digit in digits {
         if !digit.is_ascii_digit() {
@@ -49,13 +50,13 @@ pub fn plain_integer(text: &[u8]) -> Option<i64> {
     if negative { Some(number) } else { number.checked_neg() }
 }
 
-/// Reads a float as Redis's `string2ld` does: all that C's `strtold` takes (signs, exponents, hex,
-/// infinity) but no surrounding space and no NaN. Infinity is for the caller to refuse.
+/// Parses a float like Redis's `string2ld`: everything that C's `strtold` accepts (signs,
+/// exponents, hex, infinity), but no surrounding space and no NaN. The caller must reject infinity.
 pub fn parse_float(text: &[u8]) -> Option<Amount> {
-    parse_pair(text).map(|(hi, lo)| normal(hi, lo))
+    parse_pair(text).map(|(hi, lo)| canonical_float(hi, lo))
 }
 
-/// The same as a double and what is missing from it.
+/// Like `parse_float`, but returns the high and low doubles.
 pub fn parse_pair(text: &[u8]) -> Option<(f64, f64)> {
     if text.len() >= FLOAT_TEXT_SIZE_MAX {
         return None;
@@ -77,17 +78,17 @@ pub fn parse_pair(text: &[u8]) -> Option<(f64, f64)> {
 }
 
 /// The digits of a number without sign, up to its exponent.
-struct Digits {
+struct ParsedDigits {
     /// The leading digits that fit.
     mantissa: u128,
-    /// What power of the base they stand for, before the written exponent.
+    /// The power of the base to multiply them by, before applying the written exponent.
     scale: i64,
     /// Where the exponent begins in the text.
     end: usize,
 }
 
 /// Reads digits with at most one point among them; `None` when there is no digit.
-fn digits(text: &[u8], base: u32, most: u32) -> Option<Digits> {
+fn parse_digits(text: &[u8], base: u32, most: u32) -> Option<ParsedDigits> {
     let (mut mantissa, mut taken, mut scale) = (0u128, 0, 0i64);
     let (mut any, mut point, mut end) = (false, false, 0);
     for byte in text {
@@ -107,7 +108,7 @@ fn digits(text: &[u8], base: u32, most: u32) -> Option<Digits> {
         }
         end += 1;
     }
-    any.then_some(Digits { mantissa, scale, end })
+    any.then_some(ParsedDigits { mantissa, scale, end })
 }
 
 /// Reads an exponent after its letter; an absent one is zero.
@@ -120,37 +121,38 @@ fn exponent(text: &[u8], letter: u8) -> Option<i64> {
     if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
         return None;
     }
-    // Far beyond any float already: more digits change nothing.
+    // Saturate: the exponent is already far beyond any float.
     let size = digits.iter().fold(0i64, |sum, d| (sum * 10 + i64::from(d - b'0')).min(1 << 32));
     Some(if rest.first() == Some(&b'-') { -size } else { size })
 }
 
 fn parse_decimal(text: &[u8]) -> Option<(f64, f64)> {
-    let Digits { mantissa, scale, end } = digits(text, 10, DIGITS_MAX)?;
+    let ParsedDigits { mantissa, scale, end } = parse_digits(text, 10, DIGITS_MAX)?;
     let power = exponent(&text[end..], b'e')? + scale;
     if mantissa == 0 {
         return Some((0.0, 0.0));
     }
     match power {
-        // A long double holds no such number, and Redis refuses what becomes zero or infinite.
+        // Out of range. Redis also rejects values that underflow or overflow.
         400.. => None,
-        // A long double may hold it, but seventeen decimals show none of it.
+        // A long double may represent it, but it prints as zero with seventeen decimals.
         ..-400 => {
             let first_digit = power + i64::from(mantissa.ilog10());
             (first_digit > LONG_DOUBLE_MIN).then_some((0.0, 0.0))
         }
-        0..400 => in_range(times(from_int(mantissa as i128), ten_to(power as u32))),
-        // In two steps, for ten to the four hundredth is beyond a double.
+        0..400 => round_if_finite(multiply(from_int(mantissa as i128), power_of_ten(power as u32))),
+        // Divide in two steps, because 10^400 overflows a double.
         -400..0 => {
             let first = power.max(-200);
-            let part = over(from_int(mantissa as i128), ten_to(first.unsigned_abs() as u32));
-            in_range(over(part, ten_to((power - first).unsigned_abs() as u32)))
+            let part =
+                divide(from_int(mantissa as i128), power_of_ten(first.unsigned_abs() as u32));
+            round_if_finite(divide(part, power_of_ten((power - first).unsigned_abs() as u32)))
         }
     }
 }
 
 fn parse_hex(text: &[u8]) -> Option<(f64, f64)> {
-    let Digits { mantissa, scale, end } = digits(text, 16, 28)?;
+    let ParsedDigits { mantissa, scale, end } = parse_digits(text, 16, 28)?;
     let power = exponent(&text[end..], b'p')? + scale * 4;
     let (hi, lo) = from_int(mantissa as i128);
     if mantissa == 0 {
@@ -159,37 +161,40 @@ fn parse_hex(text: &[u8]) -> Option<(f64, f64)> {
     match power {
         ..-17_000 | 1_024.. => None,
         -17_000..-1_200 => Some((0.0, 0.0)),
-        -1_200..1_024 => in_range((scaled(hi, power as i32), scaled(lo, power as i32))),
+        -1_200..1_024 => round_if_finite((
+            scale_by_power_of_two(hi, power as i32),
+            scale_by_power_of_two(lo, power as i32),
+        )),
     }
 }
 
 /// Rounds to a long double's 64 bits; `None` for what a double cannot hold.
-fn in_range((hi, lo): (f64, f64)) -> Option<(f64, f64)> {
-    hi.is_finite().then(|| Rounded::of(hi, lo).to_pair())
+fn round_if_finite((hi, lo): (f64, f64)) -> Option<(f64, f64)> {
+    hi.is_finite().then(|| LongDouble::from_pair(hi, lo).to_pair())
 }
 
-/// Ten to the `power`, to some hundred bits.
-fn ten_to(mut power: u32) -> (f64, f64) {
+/// Ten to the `power`, with about 100 bits of precision.
+fn power_of_ten(mut power: u32) -> (f64, f64) {
     let (mut square, mut product) = ((10.0, 0.0), (1.0, 0.0));
     while power > 0 {
         if power & 1 == 1 {
-            product = times(product, square);
+            product = multiply(product, square);
         }
         power >>= 1;
         if power > 0 {
-            square = times(square, square);
+            square = multiply(square, square);
         }
     }
     product
 }
 
-/// Adds two increments; an integer and a float make a float. Beyond a double's range the sum is
-/// infinite; integers stop at the ends of 128 bits.
+/// Adds two increments; an integer plus a float is a float. A float sum beyond a double's range is
+/// infinite; integer sums saturate at 128 bits.
 #[must_use]
 pub fn add_amounts(a: Amount, b: Amount) -> Amount {
     let (a, b) = match (a, b) {
         (Amount::Int(a), Amount::Int(b)) => return Amount::Int(a.saturating_add(b)),
-        (a, b) => (pair(a), pair(b)),
+        (a, b) => (amount_to_pair(a), amount_to_pair(b)),
     };
     let (hi, hi_error) = two_sum(a.0, b.0);
     if !hi.is_finite() {
@@ -198,10 +203,10 @@ pub fn add_amounts(a: Amount, b: Amount) -> Amount {
     let (lo, lo_error) = two_sum(a.1, b.1);
     let (hi, lo) = quick_sum(hi, hi_error + lo);
     let (hi, lo) = quick_sum(hi, lo + lo_error);
-    normal(hi, lo)
+    canonical_float(hi, lo)
 }
 
-/// What must be added to `old` for it to be `new`, to the last bit: a double and what is missing from it.
+/// The exact difference `new - old`, as high and low doubles.
 pub fn difference(new: f64, old: f64) -> (f64, f64) {
     two_sum(new, -old)
 }
@@ -214,41 +219,41 @@ pub fn is_finite(amount: Amount) -> bool {
     }
 }
 
-/// A sum that stays a number: infinite ones stop at the largest double. What an actor adds up may
-/// pass that end although the visible value, which the command checked, does not.
-pub(super) fn bounded(amount: Amount) -> Amount {
+/// Clamps an infinite sum to the largest double. One actor's sum may overflow even though the
+/// visible value, which the command checked, does not.
+pub(super) fn clamp_finite(amount: Amount) -> Amount {
     match amount {
         Amount::Float(hi, _) if !hi.is_finite() => Amount::Float(f64::MAX.copysign(hi), 0.0),
         amount => amount,
     }
 }
 
-/// Whether a float from outside is one that this file could have made.
-pub(super) fn is_normal(hi: f64, lo: f64) -> bool {
+/// Whether an untrusted float is in the canonical form that this module produces.
+pub(super) fn is_canonical(hi: f64, lo: f64) -> bool {
     let exact = |a: f64, b: f64| a.to_bits() == b.to_bits();
     hi.is_finite() && exact(hi + lo, hi) && exact(hi + 0.0, hi) && exact(lo + 0.0, lo)
 }
 
 /// The amount as text: an integer's digits, or what INCRBYFLOAT prints.
-pub fn amount_text(amount: Amount) -> Vec<u8> {
+pub fn format_amount(amount: Amount) -> Vec<u8> {
     match amount {
         Amount::Int(sum) => sum.to_string().into_bytes(),
-        Amount::Float(hi, lo) => float_text(hi, lo),
+        Amount::Float(hi, lo) => format_float(hi, lo),
     }
 }
 
 /// Seventeen decimals, trailing zeros trimmed, never an exponent.
-fn float_text(hi: f64, lo: f64) -> Vec<u8> {
-    let Rounded { negative, mantissa, exponent } = Rounded::of(hi, lo);
+fn format_float(hi: f64, lo: f64) -> Vec<u8> {
+    let LongDouble { negative, mantissa, exponent } = LongDouble::from_pair(hi, lo);
     let (whole, fraction) = match exponent {
-        0.. => (doubled(mantissa, exponent as u32), 0),
+        0.. => (format_shifted(mantissa, exponent as u32), 0),
         -122..0 => {
-            let scaled = u128::from(mantissa) * 10u128.pow(PLACES);
+            let scaled = u128::from(mantissa) * 10u128.pow(DECIMAL_PLACES);
             let places = shift_to_even(scaled, exponent.unsigned_abs());
-            let unit = 10u128.pow(PLACES);
+            let unit = 10u128.pow(DECIMAL_PLACES);
             ((places / unit).to_string(), (places % unit) as u64)
         }
-        // Less than half of the last place, whatever the mantissa.
+        // Rounds to zero for any mantissa.
         _ => ("0".to_owned(), 0),
     };
     let mut text = whole;
@@ -264,7 +269,7 @@ fn float_text(hi: f64, lo: f64) -> Vec<u8> {
 }
 
 /// The digits of `mantissa << bits`.
-fn doubled(mantissa: u64, mut bits: u32) -> String {
+fn format_shifted(mantissa: u64, mut bits: u32) -> String {
     const LIMB: u128 = 1_000_000_000_000_000_000;
     let mut limbs = vec![u128::from(mantissa) % LIMB, u128::from(mantissa) / LIMB];
     while bits > 0 {
@@ -285,23 +290,25 @@ fn doubled(mantissa: u64, mut bits: u32) -> String {
 }
 
 /// A long double: `mantissa · 2^exponent`.
-struct Rounded {
+struct LongDouble {
     negative: bool,
     mantissa: u64,
     exponent: i32,
 }
 
-impl Rounded {
-    /// Rounds `hi + lo` (finite, `hi` being the double nearest to the sum) to 64 bits, ties to even.
-    fn of(hi: f64, lo: f64) -> Rounded {
-        // Room below the 53 bits of `hi`: its own 64 bits, and some to tell a tie from a near one.
+impl LongDouble {
+    /// Rounds `hi + lo` (finite, `hi` being the double nearest to the sum) to 64 bits, ties to
+    /// even.
+    fn from_pair(hi: f64, lo: f64) -> LongDouble {
+        // Extra bits below the 53 of `hi`: enough for the 64-bit result, plus guard bits to tell a
+        // tie from a near tie.
         const ROOM: i32 = 72;
-        let (hi_bits, hi_exponent) = whole(hi);
-        let (lo_bits, lo_exponent) = whole(lo);
+        let (hi_bits, hi_exponent) = decompose(hi);
+        let (lo_bits, lo_exponent) = decompose(lo);
         let exponent = hi_exponent - ROOM;
         let up = lo_exponent - exponent;
         let lo_bits = if up >= 0 {
-            // `lo` is at most half of the last place of `hi`, so this fits; a stranger's may not.
+            // `lo` is at most half an ulp of `hi`, so this fits, except for untrusted input.
             lo_bits.wrapping_shl(up as u32)
         } else {
             let down = up.unsigned_abs().min(126);
@@ -312,20 +319,23 @@ impl Rounded {
         let size = sum.unsigned_abs();
         let excess = 64 - size.leading_zeros() as i32;
         if excess <= 0 {
-            return Rounded { negative: sum < 0, mantissa: size as u64, exponent };
+            return LongDouble { negative: sum < 0, mantissa: size as u64, exponent };
         }
         let rounded = shift_to_even(size, excess as u32);
         let (mantissa, carry) = match u64::try_from(rounded) {
             Ok(mantissa) => (mantissa, 0),
             Err(_) => (1 << 63, 1),
         };
-        Rounded { negative: sum < 0, mantissa, exponent: exponent + excess + carry }
+        LongDouble { negative: sum < 0, mantissa, exponent: exponent + excess + carry }
     }
 
     fn to_pair(&self) -> (f64, f64) {
         let (hi, lo) = from_int(i128::from(self.mantissa));
         let sign = if self.negative { -1.0 } else { 1.0 };
-        (scaled(hi * sign, self.exponent), scaled(lo * sign, self.exponent))
+        (
+            scale_by_power_of_two(hi * sign, self.exponent),
+            scale_by_power_of_two(lo * sign, self.exponent),
+        )
     }
 }
 
@@ -335,8 +345,8 @@ fn shift_to_even(value: u128, bits: u32) -> u128 {
     kept + u128::from(rest > half || (rest == half && kept & 1 == 1))
 }
 
-/// A finite double as a whole number times a power of two.
-fn whole(value: f64) -> (i128, i32) {
+/// Decomposes a finite double into an integer and a power of two.
+fn decompose(value: f64) -> (i128, i32) {
     let bits = value.to_bits();
     let fraction = i128::from(bits & ((1 << 52) - 1));
     let (size, exponent) = match (bits >> 52 & 0x7FF) as i32 {
@@ -347,26 +357,26 @@ fn whole(value: f64) -> (i128, i32) {
 }
 
 /// `value · 2^power`.
-fn scaled(value: f64, power: i32) -> f64 {
+fn scale_by_power_of_two(value: f64, power: i32) -> f64 {
     let first = power.clamp(-1_000, 1_000);
     value * 2f64.powi(first) * 2f64.powi((power - first).clamp(-1_000, 1_000))
 }
 
-/// A whole number as two doubles; exact up to some hundred bits.
+/// An integer as two doubles; exact up to about 100 bits.
 fn from_int(value: i128) -> (f64, f64) {
     let hi = value as f64;
     (hi, value.saturating_sub(hi as i128) as f64)
 }
 
-fn pair(amount: Amount) -> (f64, f64) {
+fn amount_to_pair(amount: Amount) -> (f64, f64) {
     match amount {
         Amount::Int(sum) => from_int(sum),
         Amount::Float(hi, lo) => (hi, lo),
     }
 }
 
-/// One form for equal floats: no negative zero.
-fn normal(hi: f64, lo: f64) -> Amount {
+/// The canonical form of a float: no negative zero.
+fn canonical_float(hi: f64, lo: f64) -> Amount {
     Amount::Float(hi + 0.0, lo + 0.0)
 }
 
@@ -377,13 +387,13 @@ fn two_sum(a: f64, b: f64) -> (f64, f64) {
     (sum, (a - (sum - from_b)) + (b - from_b))
 }
 
-/// The same when `a` is the greater (Dekker).
+/// The sum and its rounding error, when `a` has the greater magnitude (Dekker).
 fn quick_sum(a: f64, b: f64) -> (f64, f64) {
     let sum = a + b;
     (sum, b - (sum - a))
 }
 
-fn times(a: (f64, f64), b: (f64, f64)) -> (f64, f64) {
+fn multiply(a: (f64, f64), b: (f64, f64)) -> (f64, f64) {
     let product = a.0 * b.0;
     if !product.is_finite() {
         return (product, 0.0);
@@ -392,9 +402,9 @@ fn times(a: (f64, f64), b: (f64, f64)) -> (f64, f64) {
     quick_sum(product, error + (a.0 * b.1 + a.1 * b.0))
 }
 
-fn over(a: (f64, f64), b: (f64, f64)) -> (f64, f64) {
+fn divide(a: (f64, f64), b: (f64, f64)) -> (f64, f64) {
     let first = a.0 / b.0;
-    let product = times((first, 0.0), b);
+    let product = multiply((first, 0.0), b);
     let (rest, error) = two_sum(a.0, -product.0);
     let second = (rest + (error + (a.1 - product.1))) / b.0;
     quick_sum(first, second)
@@ -411,11 +421,11 @@ mod tests {
     }
 
     fn sum(a: &str, b: &str) -> String {
-        String::from_utf8(amount_text(add_amounts(float(a), float(b)))).unwrap()
+        String::from_utf8(format_amount(add_amounts(float(a), float(b)))).unwrap()
     }
 
     #[test]
-    fn integers_are_read_strictly() {
+    fn integers_are_parsed_strictly() {
         let good: [(&str, i64); 6] = [
             ("0", 0),
             ("7", 7),
@@ -425,17 +435,17 @@ mod tests {
             ("-9223372036854775808", i64::MIN),
         ];
         for (text, value) in good {
-            assert_eq!(plain_integer(text.as_bytes()), Some(value), "{text}");
+            assert_eq!(parse_strict_integer(text.as_bytes()), Some(value), "{text}");
         }
         let bad = "|-|+1|01|-0|-01| 1|1 |1.0|1e3|0x1|9223372036854775808|-9223372036854775809|a\
                    |10000000000000000000|--1|1-|1\0";
         for text in bad.split('|') {
-            assert_eq!(plain_integer(text.as_bytes()), None, "{text:?}");
+            assert_eq!(parse_strict_integer(text.as_bytes()), None, "{text:?}");
         }
     }
 
     #[test]
-    fn floats_are_read_as_c_reads_them() {
+    fn floats_parse_like_strtold() {
         for text in "1|+1|-1|.5|5.|1e3|1E+3|1e-3|0x1p3|0X.8|inf|-INFINITY|007|-0|0e9999".split('|')
         {
             assert!(parse_float(text.as_bytes()).is_some(), "{text:?}");
@@ -448,12 +458,12 @@ mod tests {
         assert_eq!(parse_float(&[b'1'; FLOAT_TEXT_SIZE_MAX]), None);
     }
 
-    // The right-hand sides are what a Redis 7.0 server answered.
+    // The expected results come from a Redis 7.0 server.
     #[test]
-    fn sums_print_as_redis_prints_them() {
-        let told = include_str!("number_oracle.txt");
+    fn sums_print_like_redis() {
+        let oracle = include_str!("number_oracle.txt");
         let mut count = 0;
-        for line in told.lines() {
+        for line in oracle.lines() {
             let mut words = line.split(' ');
             let (a, b, c) = (words.next(), words.next(), words.next());
             assert_eq!(sum(a.unwrap(), b.unwrap()), c.unwrap(), "{line}");
@@ -463,20 +473,20 @@ mod tests {
     }
 
     #[test]
-    fn a_tenth_added_often_does_not_drift() {
+    fn repeated_addition_of_a_tenth_does_not_drift() {
         let tenth = float("0.1");
         let mut total = Amount::Int(0);
         for _ in 0..100_000 {
             total = add_amounts(total, tenth);
         }
-        assert_eq!(amount_text(total), b"10000");
+        assert_eq!(format_amount(total), b"10000");
     }
 
     #[test]
     fn mixing_promotes_to_float() {
         let mixed = add_amounts(Amount::Int(3), float("0.25"));
-        assert_eq!(amount_text(mixed), b"3.25");
-        assert_eq!(amount_text(add_amounts(mixed, Amount::Int(-4))), b"-0.75");
+        assert_eq!(format_amount(mixed), b"3.25");
+        assert_eq!(format_amount(add_amounts(mixed, Amount::Int(-4))), b"-0.75");
         assert_eq!(add_amounts(Amount::Int(i128::MAX), Amount::Int(1)), Amount::Int(i128::MAX));
     }
 
@@ -484,26 +494,26 @@ mod tests {
     fn sums_beyond_a_double_are_infinite_and_can_be_bounded() {
         let sum = add_amounts(float("-1.7e308"), float("-1.7e308"));
         assert!(!is_finite(sum));
-        assert_eq!(bounded(sum), Amount::Float(f64::MIN, 0.0));
+        assert_eq!(clamp_finite(sum), Amount::Float(f64::MIN, 0.0));
     }
 
     proptest! {
         #[test]
-        fn an_integer_is_read_only_as_it_prints(text in "[-+ 0-9]{0,21}") {
-            if let Some(number) = plain_integer(text.as_bytes()) {
+        fn only_canonical_integers_parse(text in "[-+ 0-9]{0,21}") {
+            if let Some(number) = parse_strict_integer(text.as_bytes()) {
                 prop_assert_eq!(number.to_string(), text);
             }
         }
 
         #[test]
-        fn integers_come_back(value: i64) {
-            prop_assert_eq!(plain_integer(value.to_string().as_bytes()), Some(value));
+        fn integers_round_trip(value: i64) {
+            prop_assert_eq!(parse_strict_integer(value.to_string().as_bytes()), Some(value));
         }
 
         #[test]
         fn whole_floats_print_as_integers(value: i64) {
             let text = value.to_string();
-            prop_assert_eq!(amount_text(float(&text)), text.into_bytes());
+            prop_assert_eq!(format_amount(float(&text)), text.into_bytes());
         }
 
         #[test]
@@ -511,42 +521,42 @@ mod tests {
             // Rust prints a double exactly, and rounds ties to even as well.
             let exact = format!("{value:.17}");
             let trimmed = exact.trim_end_matches('0').trim_end_matches('.');
-            prop_assert_eq!(amount_text(Amount::Float(value, 0.0)), trimmed.as_bytes());
+            prop_assert_eq!(format_amount(Amount::Float(value, 0.0)), trimmed.as_bytes());
         }
 
         #[test]
         fn big_doubles_print_exactly(value in 1e16f64..1e300) {
-            let text = amount_text(Amount::Float(value, 0.0));
+            let text = format_amount(Amount::Float(value, 0.0));
             prop_assert_eq!(text, format!("{value:.0}").into_bytes());
         }
 
         #[test]
-        fn what_is_read_is_normal(value: f64, exponent in -330i32..310) {
+        fn parsed_floats_are_canonical(value: f64, exponent in -330i32..310) {
             for text in [format!("{value}"), format!("{value:e}"), format!("-3.7e{exponent}")] {
                 if let Some(Amount::Float(hi, lo)) = parse_float(text.as_bytes()) {
-                    prop_assert!(!hi.is_finite() || is_normal(hi, lo), "{}", text);
+                    prop_assert!(!hi.is_finite() || is_canonical(hi, lo), "{}", text);
                 }
             }
         }
 
         #[test]
-        fn sums_are_normal(values in prop::collection::vec(-1e20f64..1e20, 0..20)) {
+        fn sums_are_canonical(values in prop::collection::vec(-1e20f64..1e20, 0..20)) {
             let total = values.iter().fold(Amount::Int(1), |sum, value| {
                 add_amounts(sum, add_amounts(Amount::Float(*value, 0.0), float("0.1")))
             });
             if let Amount::Float(hi, lo) = total {
-                prop_assert!(is_normal(hi, lo));
+                prop_assert!(is_canonical(hi, lo));
             }
         }
 
         #[test]
         fn any_text_is_read_without_panic(text in prop::collection::vec(any::<u8>(), 0..40)) {
-            let _ = (plain_integer(&text), parse_float(&text));
+            let _ = (parse_strict_integer(&text), parse_float(&text));
         }
 
         #[test]
         fn any_numeric_text_is_read_without_panic(text in "[-+]?[0-9.xXeEpPinf]{0,30}") {
-            let _ = parse_float(text.as_bytes()).map(amount_text);
+            let _ = parse_float(text.as_bytes()).map(format_amount);
         }
     }
 }

@@ -1,27 +1,28 @@
-//! A string's bytes as they are stored and sent: as they came, or as one LZ4 block.
+//! Value compression: a string is stored and sent either raw or as one LZ4 block.
 //!
-//! Packed once by the coordinator, replicated and stored packed, unpacked only for a reader.
+//! The coordinator compresses (packs) it once. It is replicated and stored in that form, and
+//! decompressed only for reads.
 
 use std::borrow::Cow;
 
-/// Values shorter than this are never packed: the block's own overhead eats the gain.
+/// Shorter values are never compressed: the block overhead would cancel the gain.
 pub const PACK_SIZE_MIN: usize = 256;
 
-/// A string's stored bytes.
+/// A string's stored bytes, raw or LZ4-compressed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Packed<'a> {
-    /// Length of the string itself, in bytes.
+pub struct PackedBytes<'a> {
+    /// Uncompressed length in bytes.
     pub raw_len: u32,
     /// Whether `bytes` is an LZ4 block of the string rather than the string.
     pub lz4: bool,
-    /// What is stored.
+    /// The stored bytes.
     pub bytes: &'a [u8],
 }
 
-impl<'a> Packed<'a> {
-    /// The string as it came.
-    pub const fn raw(bytes: &'a [u8]) -> Packed<'a> {
-        Packed { raw_len: bytes.len() as u32, lz4: false, bytes }
+impl<'a> PackedBytes<'a> {
+    /// An uncompressed string.
+    pub const fn raw(bytes: &'a [u8]) -> PackedBytes<'a> {
+        PackedBytes { raw_len: bytes.len() as u32, lz4: false, bytes }
     }
 
     /// The string's length in bytes, without unpacking.
@@ -34,8 +35,8 @@ impl<'a> Packed<'a> {
         self.raw_len == 0
     }
 
-    /// The string. A block that does not unpack to `raw_len` bytes reads as `None`: bytes from
-    /// outside are checked with this before they are stored.
+    /// Decompresses the string. Returns `None` if the block does not decompress to `raw_len` bytes;
+    /// untrusted input is checked this way before it is stored.
     pub fn unpack(&self) -> Option<Cow<'a, [u8]>> {
         if !self.lz4 {
             return Some(Cow::Borrowed(self.bytes));
@@ -46,21 +47,22 @@ impl<'a> Packed<'a> {
     }
 }
 
-/// Packs `raw` into `scratch` when that saves at least an eighth; otherwise the string as it came.
+/// Compresses `raw` into `scratch` if that saves at least an eighth; otherwise returns it
+/// uncompressed.
 #[inline]
-pub fn pack<'a>(raw: &'a [u8], scratch: &'a mut Vec<u8>) -> Packed<'a> {
+pub fn pack<'a>(raw: &'a [u8], scratch: &'a mut Vec<u8>) -> PackedBytes<'a> {
     if raw.len() < PACK_SIZE_MIN {
-        return Packed::raw(raw);
+        return PackedBytes::raw(raw);
     }
     pack_long(raw, scratch)
 }
 
-fn pack_long<'a>(raw: &'a [u8], scratch: &'a mut Vec<u8>) -> Packed<'a> {
+fn pack_long<'a>(raw: &'a [u8], scratch: &'a mut Vec<u8>) -> PackedBytes<'a> {
     scratch.resize(lz4_flex::block::get_maximum_output_size(raw.len()), 0);
     match lz4_flex::block::compress_into(raw, scratch) {
         Ok(size) if size <= raw.len() - raw.len() / 8 => {
-            Packed { raw_len: raw.len() as u32, lz4: true, bytes: &scratch[..size] }
+            PackedBytes { raw_len: raw.len() as u32, lz4: true, bytes: &scratch[..size] }
         }
-        _ => Packed::raw(raw),
+        _ => PackedBytes::raw(raw),
     }
 }

@@ -1,36 +1,38 @@
-//! A part: what an entry holds of some ranges of its elements, for a replica that holds the same of
-//! all others.
+//! Range deltas for anti-entropy on large collections: an entry's elements in some ranges, for a
+//! replica that agrees on all other ranges.
 //!
-//! Two replicas of a large collection compare digests of ranges and send each other those that
-//! differ, with what they know of the whole:
+//! Two replicas compare range digests and send each other the ranges that differ, together with
+//! their causal context:
 //!
 //! ```text
-//!           knows ┐                                 ┌ the other one's, when it compared
-//! Part { told: Entry { context, meta, string, elements of the ranges }, ranges, base }
+//! RangeDelta { entry: Entry { context, meta, string, elements in the ranges },
+//!              ranges,
+//!              base: the receiver's context at the time of the comparison }
 //! ```
 //!
-//! Invariant: **whoever joins it loses nothing.** A context claims that every write it knows and that
-//! is not told is removed. That is true in the ranges, of which all is told. Elsewhere the replicas
-//! held the same when they compared, so what the sender knew at that time the receiver knows, too, and
-//! what lives there it has. Hence three rules:
+//! Invariant: **merging a range delta loses no data.** A context claims that every write it
+//! contains and that is not sent has been removed. That holds inside the ranges, which are sent in
+//! full. Outside them the replicas were equal when compared, so the receiver knows what the sender
+//! knew at that time, and has its live data. Hence three rules:
 //!
-//! - The context is the sender's *before* it summed up the first range, and of what it wrote since
-//!   only what is told. A later one would claim writes in ranges that were compared before them.
-//! - `base` is the receiver's context before it summed up its first range. A receiver that does not
-//!   know all of it has forgotten something meanwhile, and takes nothing.
-//! - Ranges are of the order in which all replicas hold elements: see `body/reach`.
+//! - The context is the sender's from *before* it computed the first range digest, plus only those
+//!   later writes that are sent. A later context would claim writes in ranges that were compared
+//!   before those writes happened.
+//! - `base` is the receiver's context from before it computed its first range digest. A receiver
+//!   whose context no longer includes it has lost or dropped state since, and ignores the delta.
+//! - Ranges refer to the element order that all replicas share: see `body/reach`.
 //!
-//! So ranges can be compared one after the other while both sides go on writing. What was removed in
-//! a range after it was compared stays where it is until the next comparison, as if its removal had
-//! not come yet.
+//! Ranges can therefore be compared one at a time while both sides keep writing. An element removed
+//! after its range was compared stays until the next comparison, as if the removal had not arrived
+//! yet.
 //!
-//! On the wire ranges are told. A log may be read by a cluster of another secret and so of another order:
-//! there the names stand that the receiver held in them.
+//! On the wire the delta carries ranges. A WAL may be read by a cluster with another secret, and
+//! thus another order, so there the ranges are replaced by the names that the receiver had in them.
 //!
-//! Bytes:
+//! Encoding:
 //! ```text
-//! base: a context │ what is known: a context │ type u8 │ count varint { from u64, upto u64 } …
-//!                 │ count varint { name, varint-prefixed } … │ what is alive
+//! base context │ sender's context │ type u8 │ count varint { from u64, upto u64 } …
+//!              │ count varint { name, varint-prefixed } … │ live data
 //! ```
 
 use std::ops::RangeInclusive;
@@ -38,89 +40,92 @@ use std::ops::RangeInclusive;
 use smallvec::SmallVec;
 
 use crate::base::hash::HashSeed;
-use crate::base::limits::PART_RANGES_MAX;
+use crate::base::limits::DELTA_RANGES_MAX;
 use crate::base::time::{Dot, Hlc};
-use crate::base::wire::{Cursor, Put, WireError};
-use crate::version::context::Context;
+use crate::base::wire::{Cursor, WireError, WireWrite};
+use crate::version::context::CausalContext;
 
-use super::body::Body;
+use super::body::Collection;
 use super::body::cell::register_of;
 use super::body::leaf::Cell;
-use super::body::reach::Reach;
-use super::digest::Terms;
+use super::body::reach::RangeSummary;
+use super::digest::TermHasher;
 use super::element::{kind_of, tag};
-use super::entry::{Entry, joined};
-use super::register::{Register, join_dots};
-use super::view::Kind;
+use super::entry::{Entry, merge_cell};
+use super::register::{Register, merge_dots};
+use super::view::ValueKind;
 
-/// What an entry holds of some ranges of its elements. See the head of this file.
+/// An entry's elements in some ranges, with the causal context needed to merge them.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Part {
-    base: Context,
-    kind: Kind,
+pub struct RangeDelta {
+    base: CausalContext,
+    kind: ValueKind,
     ranges: Vec<RangeInclusive<u64>>,
-    /// Elements in which there may be less than the receiver has.
+    /// Names of the receiver's elements in the ranges, which the sender may have removed.
     names: Vec<Vec<u8>>,
-    told: Entry,
+    entry: Entry,
 }
 
-impl Part {
-    /// The greatest timestamp that it knows.
+impl RangeDelta {
+    /// The greatest timestamp in its context.
     pub fn hlc_max(&self) -> Hlc {
-        self.told.hlc_max()
+        self.entry.hlc_max()
     }
 
-    /// The byte of a type.
-    pub const fn code_of(kind: Kind) -> u8 {
+    /// The byte that encodes a value type.
+    pub const fn code_of(kind: ValueKind) -> u8 {
         tag(kind)
     }
 
-    /// The type of a collection that a byte says.
-    pub const fn kind_of(code: u8) -> Option<Kind> {
+    /// Decodes the type byte of a collection.
+    pub const fn kind_of(code: u8) -> Option<ValueKind> {
         kind_of(code)
     }
 
     /// As [`Entry::verify`].
     pub fn verify(&self) -> bool {
-        self.told.verify()
+        self.entry.verify()
     }
 
-    /// The elements that it tells of.
-    pub(super) const fn told(&self) -> &Entry {
-        &self.told
+    /// The partial entry that it carries.
+    pub(super) const fn entry(&self) -> &Entry {
+        &self.entry
     }
 
-    /// Whether it tells names and no ranges.
-    pub fn is_named(&self) -> bool {
+    /// Whether its ranges have been resolved to names.
+    pub fn is_resolved(&self) -> bool {
         self.ranges.is_empty()
     }
 
-    /// The same for `entry` alone, by the names that it has in the ranges. The entry must be ordered by
-    /// the cluster's seed.
+    /// Resolves the ranges to the names that `entry` has in them. The result is valid for that
+    /// entry only. The entry must be ordered by the cluster's seed.
     #[must_use]
-    pub fn named(&self, entry: &Entry) -> Part {
+    pub fn resolve_ranges(&self, entry: &Entry) -> RangeDelta {
         let mut names = self.names.clone();
-        if let Some(body) = entry.body(self.kind) {
-            names.extend(self.ranges.iter().flat_map(|range| body.names_in(range)));
+        if let Some(collection) = entry.collection(self.kind) {
+            names.extend(self.ranges.iter().flat_map(|range| collection.names_in(range)));
             names.sort_unstable();
         }
-        Part { ranges: Vec::new(), names, ..self.clone() }
+        RangeDelta { ranges: Vec::new(), names, ..self.clone() }
     }
 
-    /// The same with a context that claims more, or a base that asks for less, to show what goes
-    /// wrong then.
+    /// Widens the context or weakens the base, for mutation tests.
     #[cfg(test)]
-    fn with(mut self, known: Option<&Context>, base: Option<Context>) -> Part {
+    fn with_contexts(
+        mut self,
+        known: Option<&CausalContext>,
+        base: Option<CausalContext>,
+    ) -> RangeDelta {
         if let Some(known) = known {
-            self.told.context.join(known);
+            self.entry.context.merge(known);
         }
-        Part { base: base.unwrap_or(self.base), ..self }
+        RangeDelta { base: base.unwrap_or(self.base), ..self }
     }
 
-    /// Appends the part's bytes.
-    pub fn encode(&self, out: &mut impl Put) {
+    /// Appends the delta's bytes.
+    pub fn encode(&self, out: &mut impl WireWrite) {
         self.base.encode(out);
-        self.told.context.encode(out);
+        self.entry.context.encode(out);
         out.put_u8(tag(self.kind));
         out.put_varint(self.ranges.len() as u64);
         for range in &self.ranges {
@@ -129,17 +134,17 @@ impl Part {
         }
         out.put_varint(self.names.len() as u64);
         self.names.iter().for_each(|name| out.put_bytes(name));
-        self.told.encode_store(out);
+        self.entry.encode_store(out);
     }
 
-    /// Reads a part from all of `bytes`; its elements are ordered by `seed`.
-    pub fn decode(bytes: &[u8], seed: HashSeed) -> Result<Part, WireError> {
+    /// Decodes a range delta from all of `bytes`; its elements are ordered by `seed`.
+    pub fn decode(bytes: &[u8], seed: HashSeed) -> Result<RangeDelta, WireError> {
         let mut cursor = Cursor::new(bytes);
-        let base = Context::decode(&mut cursor)?;
-        let context = Context::decode(&mut cursor)?;
+        let base = CausalContext::decode(&mut cursor)?;
+        let context = CausalContext::decode(&mut cursor)?;
         let kind = kind_of(cursor.u8()?).ok_or(WireError::Malformed("type"))?;
         let count = cursor.varint()?;
-        if count > PART_RANGES_MAX as u64 {
+        if count > DELTA_RANGES_MAX as u64 {
             return Err(WireError::Malformed("number of ranges"));
         }
         let mut ranges: Vec<RangeInclusive<u64>> = Vec::new();
@@ -154,17 +159,17 @@ impl Part {
         for _ in 0..cursor.varint()? {
             names.push(cursor.bytes()?.to_vec());
         }
-        let told = Entry::decode_store(&mut cursor, context, seed)?;
+        let entry = Entry::decode_store(&mut cursor, context, seed)?;
         cursor.end()?;
-        if told.bodies.iter().any(|body| body.kind() != kind) {
+        if entry.collections.iter().any(|collection| collection.kind() != kind) {
             return Err(WireError::Malformed("type"));
         }
-        Ok(Part { base, kind, ranges, names, told })
+        Ok(RangeDelta { base, kind, ranges, names, entry })
     }
 }
 
-/// Every dot that a register's values and increments were made by.
-fn all_dots(register: &Register, mut visit: impl FnMut(Dot)) {
+/// Visits the dots of a register's values and increments.
+fn for_each_dot(register: &Register, mut visit: impl FnMut(Dot)) {
     for value in register.siblings() {
         visit(value.dot);
         value.increments.iter().for_each(|inc| visit(inc.dot()));
@@ -172,84 +177,86 @@ fn all_dots(register: &Register, mut visit: impl FnMut(Dot)) {
 }
 
 impl Entry {
-    /// Type and number of elements of a large collection that can be compared in ranges: the key's
-    /// only one.
-    pub fn only_large(&self) -> Option<(Kind, usize)> {
-        match &self.bodies[..] {
-            [body] if body.is_large() => Some((body.kind(), body.len())),
+    /// The type and length of the key's collection, if it has exactly one and that is large enough
+    /// to compare by ranges.
+    pub fn only_large_collection(&self) -> Option<(ValueKind, usize)> {
+        match &self.collections[..] {
+            [collection] if collection.is_large() => Some((collection.kind(), collection.len())),
             _ => None,
         }
     }
 
-    /// The digest of the elements of a type in a range, or in its front: about `limit` elements.
-    /// The entry must be ordered by `seed`.
-    pub fn reach(
+    /// The digest of the elements of a type in a range, stopping after about `limit` elements. The
+    /// entry must be ordered by `seed`.
+    pub fn summarize_range(
         &self,
         (seed, key_hash): (HashSeed, u64),
-        kind: Kind,
+        kind: ValueKind,
         range: &RangeInclusive<u64>,
         limit: usize,
-    ) -> Reach {
-        let none = Reach { sum: crate::base::hash::Digest::NONE, count: 0, next: None };
-        self.body(kind).map_or(none, |body| body.reach(Terms { seed, key_hash }, range, limit))
+    ) -> RangeSummary {
+        let none = RangeSummary { sum: crate::base::hash::Digest::NONE, count: 0, next: None };
+        self.collection(kind).map_or(none, |collection| {
+            collection.summarize_range(TermHasher { seed, key_hash }, range, limit)
+        })
     }
 
-    /// What is held of some ranges, which rise. `known` is this entry's context before its first
-    /// range was compared, `base` the receiver's.
-    pub fn part(
+    /// Builds the delta for some ascending ranges. `known` is this entry's context from before its
+    /// first range was compared, `base` the receiver's.
+    pub fn range_delta(
         &self,
-        kind: Kind,
+        kind: ValueKind,
         ranges: Vec<RangeInclusive<u64>>,
-        known: &Context,
-        base: Context,
-    ) -> Part {
-        let body = self.body(kind).map(|body| body.only_in(&ranges));
-        let bodies: SmallVec<[Body; 1]> =
-            body.filter(|body| !body.is_empty()).into_iter().collect();
+        known: &CausalContext,
+        base: CausalContext,
+    ) -> RangeDelta {
+        let collection = self.collection(kind).map(|collection| collection.copy_ranges(&ranges));
+        let collections: SmallVec<[Collection; 1]> =
+            collection.filter(|collection| !collection.is_empty()).into_iter().collect();
         let mut context = known.clone();
         let mut learn = |dot: Dot| context.insert(dot, 0);
         self.meta.iter().for_each(|meta| learn(meta.dot));
-        all_dots(&self.string, &mut learn);
-        for body in &bodies {
-            body.cells(|_, cell| match cell {
+        for_each_dot(&self.string, &mut learn);
+        for collection in &collections {
+            collection.for_each_cell(|_, cell| match cell {
                 Cell::Single { dot, .. } => learn(*dot),
-                cell => all_dots(&register_of(cell), &mut learn),
+                cell => for_each_dot(&register_of(cell), &mut learn),
             });
         }
-        let mut told = Entry::new();
-        (told.context, told.meta) = (context, self.meta.clone());
-        (told.string, told.bodies) = (self.string.clone(), bodies);
-        Part { base, kind, ranges, names: Vec::new(), told }
+        let mut entry = Entry::new();
+        (entry.context, entry.meta) = (context, self.meta.clone());
+        (entry.string, entry.collections) = (self.string.clone(), collections);
+        RangeDelta { base, kind, ranges, names: Vec::new(), entry }
     }
 
-    /// Joins a part; whether it could be. If it tells ranges, the entry must be ordered by the
-    /// cluster's seed.
-    pub fn join_part(&mut self, part: &Part) -> bool {
-        if !part.is_named() {
-            return self.join_part(&part.named(self));
+    /// Merges a range delta. Returns false if this entry's context does not include the delta's
+    /// base. If the delta has ranges, the entry must be ordered by the cluster's seed.
+    pub fn merge_range_delta(&mut self, delta: &RangeDelta) -> bool {
+        if !delta.is_resolved() {
+            return self.merge_range_delta(&delta.resolve_ranges(self));
         }
-        if !self.context.descends(&part.base) {
+        if !self.context.descends(&delta.base) {
             return false;
         }
-        let (our, their) = (self.context.clone(), &part.told.context);
-        join_dots(&mut self.meta, &our, &part.told.meta, their, |_, _| {});
-        self.string.join(&our, &part.told.string, their);
-        let theirs = part.told.body(part.kind);
-        if self.body(part.kind).is_some() || theirs.is_some() {
-            let ours = self.body_mut(part.kind);
-            for name in &part.names {
-                if theirs.is_none_or(|body| body.cell(name).is_none()) {
-                    ours.update(name, |held| joined(held, &our, None, their));
+        let (our, their) = (self.context.clone(), &delta.entry.context);
+        merge_dots(&mut self.meta, &our, &delta.entry.meta, their, |_, _| {});
+        self.string.merge(&our, &delta.entry.string, their);
+        let theirs = delta.entry.collection(delta.kind);
+        if self.collection(delta.kind).is_some() || theirs.is_some() {
+            let ours = self.collection_mut(delta.kind);
+            for name in &delta.names {
+                if theirs.is_none_or(|collection| collection.cell(name).is_none()) {
+                    ours.update(name, |current| merge_cell(current, &our, None, their));
                 }
             }
             if let Some(theirs) = theirs {
-                theirs.cells(|name, cell| {
-                    ours.update(name, |held| joined(held, &our, Some(cell), their));
+                theirs.for_each_cell(|name, cell| {
+                    ours.update(name, |current| merge_cell(current, &our, Some(cell), their));
                 });
             }
         }
         self.drop_empty();
-        self.context.join(their);
+        self.context.merge(their);
         true
     }
 }

@@ -1,60 +1,60 @@
-//! The tiny form: a set string whose context is its own dot.
+//! Plain strings: the compact form of an entry that is one set string whose context is its own dot.
 //!
-//! Most keys are this: one value, written by one node, nothing concurrent, nothing counted. Then
-//! dot, count, expiry and bytes say all that the full `Entry` would:
+//! Most keys are like this: one value, written by one node, with no siblings and no increments.
+//! Dot, write count, expiry and bytes then determine the full `Entry`:
 //!
 //! ```text
-//! Plain { dot (h, a), n, expire_at, value }
+//! PlainString { dot (h, a), n, expire_at, value }
 //!   = Entry { context {a: (h, n)} · meta {dot, String, expire_at} · "" → {dot, value} }
 //! ```
 //!
-//! Invariant: whatever is answered here without building an entry equals the entry's own answer;
-//! property tests hold it to that.
+//! Invariant: every result computed here without building an entry equals the full entry's result.
+//! Property tests check this.
 
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::version::context::Mark;
+use crate::version::context::CountedDot;
 
 use super::change::Expire;
-use super::digest::Terms;
-use super::packed::Packed;
-use super::view::{Body, Kind, View};
+use super::digest::TermHasher;
+use super::packed::PackedBytes;
+use super::view::{KeyView, ValueKind, ViewValue};
 
-/// Bytes that a plain key takes in memory beside key and value.
+/// Bytes that a plain string takes in memory in addition to key and value.
 pub const PLAIN_OVERHEAD: usize = 32;
 
-/// A plain string. See the head of this file.
+/// The compact form of an entry that is one string, without siblings, increments or other history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Plain<'a> {
+pub struct PlainString<'a> {
     /// The write that set it.
     pub dot: Dot,
-    /// How many writes on the key its author had then made.
+    /// The author's count of writes on the key, including this one.
     pub n: u32,
     /// When it expires.
     pub expire_at: Option<UnixMs>,
     /// The string.
-    pub value: Packed<'a>,
+    pub value: PackedBytes<'a>,
 }
 
-/// What comes of joining a plain entry into another.
+/// The outcome of merging one plain string into another.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum PlainJoin {
-    /// The existing one.
+pub enum PlainMerge {
+    /// Keep the existing one.
     Keep,
-    /// The incoming one.
+    /// Replace it with the incoming one.
     Replace,
-    /// Both: they are concurrent, and the full form must hold them.
+    /// They are concurrent: a full entry must store both.
     NeedsEntry,
 }
 
-impl<'a> Plain<'a> {
+impl<'a> PlainString<'a> {
     /// What commands see at `now`.
-    pub fn view(&self, now: UnixMs) -> Option<View<'a>> {
-        self.is_visible(now).then(|| View {
-            kind: Kind::String,
+    pub fn view(&self, now: UnixMs) -> Option<KeyView<'a>> {
+        self.is_visible(now).then(|| KeyView {
+            kind: ValueKind::String,
             expire_at: self.expire_at,
             memory: PLAIN_OVERHEAD + self.value.bytes.len(),
-            body: Body::Stored(self.value),
+            value: ViewValue::Stored(self.value),
         })
     }
 
@@ -71,21 +71,21 @@ impl<'a> Plain<'a> {
     /// As [`Entry::digest`](super::entry::Entry::digest).
     #[inline]
     pub fn digest(&self, seed: HashSeed, key_hash: u64) -> Digest {
-        let terms = Terms { seed, key_hash };
+        let terms = TermHasher { seed, key_hash };
         terms.meta(self.dot).plus(terms.value(self.dot))
     }
 
     /// As [`Entry::state_digest`](super::entry::Entry::state_digest).
     pub fn state_digest(&self, seed: HashSeed, key_hash: u64) -> Digest {
-        let context = [Mark { dot: self.dot, n: self.n }];
-        self.digest(seed, key_hash).plus(Terms { seed, key_hash }.context(&context, &[]))
+        let context = [CountedDot { dot: self.dot, n: self.n }];
+        self.digest(seed, key_hash).plus(TermHasher { seed, key_hash }.context(&context, &[]))
     }
 }
 
-/// The count `n` of a new plain entry, if a replica's SET as `dot` over `existing` (`None`: the
-/// key was never written, there is not even a tombstone) makes one. Otherwise the context has
-/// more to remember than the dot, and [`Entry::apply`](super::entry::Entry::apply) does it.
-pub fn put_over(existing: Option<&Plain<'_>>, dot: Dot) -> Option<u32> {
+/// The write count `n` after a replica's SET as `dot` over `existing` (`None`: the key was never
+/// written and has no tombstone), if the result is a plain string. Otherwise the context needs more
+/// than the dot, and the caller must use [`Entry::apply`](super::entry::Entry::apply).
+pub fn write_count_after_set(existing: Option<&PlainString<'_>>, dot: Dot) -> Option<u32> {
     match existing {
         None => Some(1),
         Some(plain) => (plain.dot.actor == dot.actor).then(|| plain.n.saturating_add(1)),
@@ -93,7 +93,11 @@ pub fn put_over(existing: Option<&Plain<'_>>, dot: Dot) -> Option<u32> {
 }
 
 /// The expiry of a string that is set over `existing` at `now`.
-pub fn expire_after(existing: Option<&Plain<'_>>, expire: Expire, now: UnixMs) -> Option<UnixMs> {
+pub fn expire_after(
+    existing: Option<&PlainString<'_>>,
+    expire: Expire,
+    now: UnixMs,
+) -> Option<UnixMs> {
     match expire {
         Expire::Clear => None,
         Expire::At(at) => Some(at),
@@ -101,13 +105,13 @@ pub fn expire_after(existing: Option<&Plain<'_>>, expire: Expire, now: UnixMs) -
     }
 }
 
-/// What comes of joining `incoming` into `existing`.
-pub fn join_plain(existing: &Plain<'_>, incoming: &Plain<'_>) -> PlainJoin {
+/// Decides how `incoming` merges into `existing`.
+pub fn merge_plain(existing: &PlainString<'_>, incoming: &PlainString<'_>) -> PlainMerge {
     if existing.dot.actor != incoming.dot.actor {
-        PlainJoin::NeedsEntry
+        PlainMerge::NeedsEntry
     } else if existing.dot.hlc < incoming.dot.hlc {
-        PlainJoin::Replace
+        PlainMerge::Replace
     } else {
-        PlainJoin::Keep
+        PlainMerge::Keep
     }
 }

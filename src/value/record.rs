@@ -1,141 +1,146 @@
-//! A record: one change of one key, as it is logged and as it travels (the bytes are the same).
+//! Records: one change of one key, in the encoding shared by the WAL and replication.
 //!
 //! ```text
 //! ┌────────┬──────────────┬──────────────────────────────────────────────────────────────┐
 //! │ tag u8 │ key, varint- │ body                                                         │
 //! │        │ prefixed     │                                                              │
 //! ├────────┼──────────────┼──────────────────────────────────────────────────────────────┤
-//! │ 1 +f   │ …            │ Plain     hlc u64 · actor u32 · n varint · [expire_at varint]│
+//! │ 1 +f   │ …            │ plain     hlc u64 · actor u32 · n varint · [expire_at varint]│
 //! │        │              │           · [raw_len varint] · value, varint-prefixed        │
-//! │ 2      │ …            │ Whole     an entry (see `entry`)                             │
-//! │ 3      │ …            │ Delta     a fragment (see `fragment`)                        │
-//! │ 4      │ …            │ Delta     in its short form (see `short`)                    │
-//! │ 5      │ …            │ Part      ranges of a large collection (see `part`)          │
-//! │ 6      │ the first's  │ Unit      records that are one change, each varint-prefixed  │
+//! │ 2      │ …            │ full state     an entry                                      │
+//! │ 3      │ …            │ delta          a fragment                                    │
+//! │ 4      │ …            │ compact delta  a fragment of one element                     │
+//! │ 5      │ …            │ range delta    ranges of a large collection                  │
+//! │ 6      │ first key    │ transaction    its records, each varint-prefixed             │
 //! └────────┴──────────────┴──────────────────────────────────────────────────────────────┘
-//!   f, on Plain only:  16 it expires · 32 the value is one LZ4 block
+//!   f, plain only:  16 it expires · 32 the value is one LZ4 block
 //! ```
 //!
-//! Integers are little-endian. A record fills its frame: bytes left over are refused. Length and
-//! checksum are the frame's. A unit only travels: in the log it is several frames. A whole entry that has the plain form may still come as Whole.
+//! For the bodies, see `Entry`, `Fragment`, `Short` and `RangeDelta`.
+//!
+//! Integers are little-endian. A record fills its frame: trailing bytes are rejected. The frame
+//! provides length and checksum. Transaction records appear only on the wire; in the WAL a
+//! transaction is several frames. An entry that has a plain form may still arrive as a full state.
 
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::limits::KEY_SIZE_MAX;
 use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::base::wire::{Cursor, Put, WireError};
+use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::version::context::decode_n;
-use crate::version::known::Known;
+use crate::version::known::EntrySummary;
 
 use super::apply::Delta;
 use super::entry::Entry;
 use super::fragment::Fragment;
-use super::part::Part;
-use super::plain::Plain;
+use super::part::RangeDelta;
+use super::plain::PlainString;
 use super::register::{decode_dot, decode_packed, encode_dot};
-use super::short::{Lent, Short};
+use super::short::{CompactDelta, CompactDeltaRef};
 
 const PLAIN: u8 = 1;
-const WHOLE: u8 = 2;
+const FULL_STATE: u8 = 2;
 const DELTA: u8 = 3;
-const SHORT: u8 = 4;
-const PART: u8 = 5;
-const UNIT: u8 = 6;
+const COMPACT_DELTA: u8 = 4;
+const RANGE_DELTA: u8 = 5;
+const TXN: u8 = 6;
 const EXPIRES: u8 = 16;
 const LZ4: u8 = 32;
 
-/// A record of more bytes is long.
-pub const LONG: usize = 64 << 10;
+/// Records above this size in bytes count as large.
+pub const LARGE_RECORD_SIZE: usize = 64 << 10;
 
 /// One change of one key.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Record<'a> {
-    /// The state of the key, in its tiny form; borrowed from the bytes.
-    Plain(Plain<'a>),
-    /// The state of the key.
-    Whole(Entry),
-    /// What one write changed of the state.
+    /// The key's state as a plain string, borrowed from the encoded bytes.
+    Plain(PlainString<'a>),
+    /// The key's full state.
+    FullState(Entry),
+    /// What one write changed.
     Delta(Fragment),
     /// Some ranges of a large collection.
-    Part(Box<Part>),
+    RangeDelta(Box<RangeDelta>),
 }
 
 impl Record<'_> {
-    /// Whether every LZ4 block unpacks to what it claims: for bytes that came from outside.
+    /// Validates untrusted input: every LZ4 block must decompress to its declared length.
     pub fn verify(&self) -> bool {
         match self {
             Record::Plain(plain) => !plain.value.lz4 || plain.value.unpack().is_some(),
-            Record::Whole(entry) => entry.verify(),
+            Record::FullState(entry) => entry.verify(),
             Record::Delta(fragment) => fragment.verify(),
-            Record::Part(part) => part.verify(),
+            Record::RangeDelta(part) => part.verify(),
         }
     }
 
-    /// Sums up the elements of a large state, so that whoever joins it under a lock need not.
-    pub fn keep_digest(&mut self, seed: HashSeed, key_hash: u64) {
-        if let Record::Whole(entry) = self
+    /// Precomputes the element digest of a large state, so that it need not be computed while
+    /// merging under a lock.
+    pub fn cache_digest(&mut self, seed: HashSeed, key_hash: u64) {
+        if let Record::FullState(entry) = self
             && entry.is_large()
         {
-            entry.keep_digest(seed, key_hash);
+            entry.cache_digest(seed, key_hash);
         }
     }
 
-    /// The greatest timestamp it names.
+    /// The greatest timestamp it references.
     pub fn hlc_max(&self) -> Hlc {
         match self {
             Record::Plain(plain) => plain.hlc_max(),
-            Record::Whole(entry) => entry.hlc_max(),
+            Record::FullState(entry) => entry.hlc_max(),
             Record::Delta(fragment) => fragment.hlc_max(),
-            Record::Part(part) => part.hlc_max(),
+            Record::RangeDelta(part) => part.hlc_max(),
         }
     }
 
-    /// The digest of the state that it tells of; none if it tells of a change only.
+    /// The digest of the state it carries; `Digest::NONE` for a delta.
     pub fn state_digest(&self, seed: HashSeed, key_hash: u64) -> Digest {
         match self {
             Record::Plain(plain) => plain.state_digest(seed, key_hash),
-            Record::Whole(entry) => entry.state_digest(seed, key_hash),
-            Record::Delta(_) | Record::Part(_) => Digest::NONE,
+            Record::FullState(entry) => entry.state_digest(seed, key_hash),
+            Record::Delta(_) | Record::RangeDelta(_) => Digest::NONE,
         }
     }
 
-    /// What a replica knows that holds this and no more.
-    pub fn known(&self, seed: HashSeed, key_hash: u64) -> Known {
+    /// The summary of a replica that stores exactly this record.
+    pub fn summary(&self, seed: HashSeed, key_hash: u64) -> EntrySummary {
         let context = match self {
             Record::Plain(plain) => Entry::from_plain(plain).context().clone(),
-            Record::Whole(entry) => entry.context().clone(),
-            Record::Delta(_) | Record::Part(_) => return Known::nothing(),
+            Record::FullState(entry) => entry.context().clone(),
+            Record::Delta(_) | Record::RangeDelta(_) => return EntrySummary::absent(),
         };
-        Known { digest: self.state_digest(seed, key_hash), context }
+        EntrySummary { digest: self.state_digest(seed, key_hash), context }
     }
 
-    /// The record and its bytes for `entry` alone, where that is something else: see [`Part::named`].
-    pub fn named(&self, key: &[u8], entry: &Entry) -> Option<(Record<'static>, Vec<u8>)> {
-        let Record::Part(part) = self else { return None };
-        let (part, mut bytes) = (part.named(entry), Vec::new());
-        encode_part(&mut bytes, key, &part);
-        Some((Record::Part(Box::new(part)), bytes))
+    /// For a range delta, the record and its encoding with the ranges resolved against `entry`: see
+    /// [`RangeDelta::resolve_ranges`]. `None` for other records.
+    pub fn resolve_ranges(&self, key: &[u8], entry: &Entry) -> Option<(Record<'static>, Vec<u8>)> {
+        let Record::RangeDelta(part) = self else { return None };
+        let (part, mut bytes) = (part.resolve_ranges(entry), Vec::new());
+        encode_range_delta(&mut bytes, key, &part);
+        Some((Record::RangeDelta(Box::new(part)), bytes))
     }
 
-    /// Joins it into `entry`. Answers whether the record tells exactly what that is now; if not, it may
-    /// do so all the same.
-    pub fn join_into(&self, entry: &mut Entry) -> bool {
+    /// Merges the record into `entry`. Returns true only if the record equals the resulting state;
+    /// false does not prove that they differ.
+    pub fn merge_into(&self, entry: &mut Entry) -> bool {
         match self {
-            Record::Plain(plain) => entry.join(&Entry::from_plain(plain)),
-            Record::Whole(whole) => {
-                let adopts = entry.adopt(whole);
-                if !adopts {
-                    entry.join_each(whole);
+            Record::Plain(plain) => entry.merge(&Entry::from_plain(plain)),
+            Record::FullState(whole) => {
+                let is_replaced = entry.try_replace_with(whole);
+                if !is_replaced {
+                    entry.merge_elementwise(whole);
                 }
-                return !entry.prune_losers() && adopts && entry.context() == whole.context();
+                return !entry.prune_losers() && is_replaced && entry.context() == whole.context();
             }
             Record::Delta(fragment) => {
-                entry.join_delta(fragment);
-                entry.prune_told(fragment.part());
+                entry.merge_delta(fragment);
+                entry.prune_losers_among(fragment.entry());
             }
-            // What is lacking for it, the next exchange finds.
-            Record::Part(part) => {
-                if entry.join_part(part) {
-                    entry.prune_told(part.told());
+            // If the delta cannot be merged, the next exchange finds what is missing.
+            Record::RangeDelta(part) => {
+                if entry.merge_range_delta(part) {
+                    entry.prune_losers_among(part.entry());
                 }
             }
         }
@@ -143,8 +148,8 @@ impl Record<'_> {
     }
 }
 
-/// Appends the record of a plain entry.
-pub fn encode_plain(out: &mut impl Put, key: &[u8], plain: &Plain<'_>) {
+/// Appends the record of a plain string.
+pub fn encode_plain(out: &mut impl WireWrite, key: &[u8], plain: &PlainString<'_>) {
     let expires = if plain.expire_at.is_some() { EXPIRES } else { 0 };
     let packed = if plain.value.lz4 { LZ4 } else { 0 };
     out.put_u8(PLAIN | expires | packed);
@@ -160,27 +165,27 @@ pub fn encode_plain(out: &mut impl Put, key: &[u8], plain: &Plain<'_>) {
     out.put_bytes(plain.value.bytes);
 }
 
-/// Appends the record of a whole entry; in the tiny form if it has one.
-pub fn encode_whole(out: &mut impl Put, key: &[u8], entry: &Entry) {
+/// Appends the record of a full entry, as a plain string if possible.
+pub fn encode_full_state(out: &mut impl WireWrite, key: &[u8], entry: &Entry) {
     if let Some(plain) = entry.as_plain() {
         return encode_plain(out, key, &plain);
     }
-    out.put_u8(WHOLE);
+    out.put_u8(FULL_STATE);
     out.put_bytes(key);
     entry.encode(out);
 }
 
-/// The same of an entry that is encoded already.
-pub fn encode_encoded(out: &mut impl Put, key: &[u8], entry: &[u8]) {
-    out.put_u8(WHOLE);
+/// Appends the record of a full entry that is already encoded.
+pub fn encode_entry_bytes(out: &mut impl WireWrite, key: &[u8], entry: &[u8]) {
+    out.put_u8(FULL_STATE);
     out.put_bytes(key);
     out.put(entry);
 }
 
-/// Bytes of a plain string's record whose value is stored in `len` bytes (they need not be there)
-/// and whose key has `key_len`.
+/// Size of a plain string's record, given `key_len` and the stored value length `len`. The value
+/// need not be in memory.
 #[inline]
-pub fn plain_size(key_len: usize, plain: &Plain<'_>, len: usize) -> usize {
+pub fn plain_size(key_len: usize, plain: &PlainString<'_>, len: usize) -> usize {
     let key = varint_size(key_len as u64) + key_len;
     let expiry = plain.expire_at.map_or(0, |at| varint_size(at.0));
     let packed = if plain.value.lz4 { varint_size(u64::from(plain.value.raw_len)) } else { 0 };
@@ -188,7 +193,7 @@ pub fn plain_size(key_len: usize, plain: &Plain<'_>, len: usize) -> usize {
     1 + key + 12 + varint_size(u64::from(plain.n)) + expiry + packed + value
 }
 
-/// Bytes of the record of an entry that is encoded in `entry_len` bytes.
+/// Size of the record of an entry whose encoding has `entry_len` bytes.
 pub const fn encoded_size(key_len: usize, entry_len: usize) -> usize {
     1 + varint_size(key_len as u64) + key_len + entry_len
 }
@@ -198,75 +203,79 @@ const fn varint_size(value: u64) -> usize {
 }
 
 /// Appends the record of a fragment.
-pub fn encode_delta(out: &mut impl Put, key: &[u8], fragment: &Fragment) {
+pub fn encode_delta(out: &mut impl WireWrite, key: &[u8], fragment: &Fragment) {
     out.put_u8(DELTA);
     out.put_bytes(key);
     fragment.encode(out);
 }
 
-/// Appends the record of a fragment of which these are the bytes in its short form.
-fn encode_short(out: &mut impl Put, key: &[u8], short: &[u8]) {
-    out.put_u8(SHORT);
+/// Appends the record of an already encoded compact delta.
+fn encode_compact_bytes(out: &mut impl WireWrite, key: &[u8], compact: &[u8]) {
+    out.put_u8(COMPACT_DELTA);
     out.put_bytes(key);
-    out.put(short);
+    out.put(compact);
 }
 
-/// The same of a short form that is not encoded yet.
+/// Appends the record of a compact delta.
 #[inline]
-pub(super) fn encode_step(out: &mut impl Put, key: &[u8], short: &Lent<'_>) {
-    encode_short(out, key, &[]);
-    short.encode(out);
+pub(super) fn encode_compact_delta(
+    out: &mut impl WireWrite,
+    key: &[u8],
+    compact: &CompactDeltaRef<'_>,
+) {
+    encode_compact_bytes(out, key, &[]);
+    compact.encode(out);
 }
 
-/// Appends the record of a part.
-pub fn encode_part(out: &mut impl Put, key: &[u8], part: &Part) {
-    out.put_u8(PART);
+/// Appends the record of a range delta.
+pub fn encode_range_delta(out: &mut impl WireWrite, key: &[u8], part: &RangeDelta) {
+    out.put_u8(RANGE_DELTA);
     out.put_bytes(key);
     part.encode(out);
 }
 
-/// Appends the record of what a change made of `entry`.
-pub fn encode_made(out: &mut impl Put, key: &[u8], delta: &Delta, entry: &Entry) {
+/// Appends the record that replicates a write to `entry`.
+pub fn encode_write(out: &mut impl WireWrite, key: &[u8], delta: &Delta, entry: &Entry) {
     match delta {
-        Delta::Whole => encode_whole(out, key, entry),
+        Delta::FullState => encode_full_state(out, key, entry),
         Delta::Fragment(fragment) => encode_delta(out, key, fragment),
-        Delta::Short(short) => encode_short(out, key, short),
+        Delta::Compact(compact) => encode_compact_bytes(out, key, compact),
     }
 }
 
-/// Appends records as one change.
-pub fn encode_unit<'r>(out: &mut impl Put, records: impl Iterator<Item = &'r [u8]> + Clone) {
-    out.put_u8(UNIT);
+/// Appends several records as one transaction.
+pub fn encode_txn<'r>(out: &mut impl WireWrite, records: impl Iterator<Item = &'r [u8]> + Clone) {
+    out.put_u8(TXN);
     let first = records.clone().next().and_then(|record| decode_key(record).ok());
     out.put_bytes(first.unwrap_or_default());
     records.for_each(|record| out.put_bytes(record));
 }
 
-/// Whether `bytes` are several records that are one change.
-pub fn is_unit(bytes: &[u8]) -> bool {
-    bytes.first() == Some(&UNIT)
+/// Whether `bytes` is a transaction of several records.
+pub fn is_txn(bytes: &[u8]) -> bool {
+    bytes.first() == Some(&TXN)
 }
 
-/// Whether `bytes` are the record of a plain entry.
+/// Whether `bytes` is the record of a plain string.
 fn is_plain(bytes: &[u8]) -> bool {
     bytes.first().is_some_and(|tag| tag & !(EXPIRES | LZ4) == PLAIN)
 }
 
-/// Whether it takes long to read a record and to join it: it has many elements. (A long string is only
-/// copied.)
-pub fn takes_long(bytes: &[u8]) -> bool {
-    bytes.len() > LONG && !is_plain(bytes)
+/// Whether decoding and merging the record is slow because it has many elements. A long string is
+/// only copied.
+pub fn is_slow_to_merge(bytes: &[u8]) -> bool {
+    bytes.len() > LARGE_RECORD_SIZE && !is_plain(bytes)
 }
 
-/// The records that are one change; `None` if `bytes` are one record alone.
+/// Splits a transaction into its records; `None` if `bytes` is a single record.
 ///
 /// # Errors
-/// They end too early.
-pub fn decode_unit(bytes: &[u8]) -> Option<Result<Vec<&[u8]>, WireError>> {
-    let rest = bytes.strip_prefix(&[UNIT])?;
+/// The input is truncated.
+pub fn decode_txn(bytes: &[u8]) -> Option<Result<Vec<&[u8]>, WireError>> {
+    let rest = bytes.strip_prefix(&[TXN])?;
     let read = || {
         let mut cursor = Cursor::new(rest);
-        key(&mut cursor)?;
+        read_key(&mut cursor)?;
         let mut records = Vec::new();
         while !cursor.is_empty() {
             records.push(cursor.bytes()?);
@@ -280,14 +289,14 @@ pub fn decode_unit(bytes: &[u8]) -> Option<Result<Vec<&[u8]>, WireError>> {
 pub fn decode_key(bytes: &[u8]) -> Result<&[u8], WireError> {
     let mut cursor = Cursor::new(bytes);
     cursor.u8()?;
-    key(&mut cursor)
+    read_key(&mut cursor)
 }
 
-/// The dot of a plain entry's record, without reading the rest. `None`: it is another record.
+/// The dot of a plain string's record, without decoding the rest. `None` for other records.
 pub fn decode_plain_dot(bytes: &[u8]) -> Option<Dot> {
     let mut cursor = Cursor::new(bytes);
     cursor.u8().ok()?;
-    key(&mut cursor).ok()?;
+    read_key(&mut cursor).ok()?;
     is_plain(bytes).then(|| decode_dot(&mut cursor).ok()).flatten()
 }
 
@@ -295,32 +304,31 @@ pub fn decode_plain_dot(bytes: &[u8]) -> Option<Dot> {
 ///
 /// LZ4 blocks are not unpacked here: see [`Record::verify`].
 pub fn decode(bytes: &[u8]) -> Result<(&[u8], Record<'_>), WireError> {
-    decode_by(bytes, HashSeed(0))
+    decode_with_seed(bytes, HashSeed(0))
 }
 
-/// The same for who holds elements in the order of `seed`: what was written in that order is not
-/// ordered again.
-pub fn decode_by(bytes: &[u8], seed: HashSeed) -> Result<(&[u8], Record<'_>), WireError> {
+/// Like `decode`, with elements ordered by `seed`. Data encoded in that order is not sorted again.
+pub fn decode_with_seed(bytes: &[u8], seed: HashSeed) -> Result<(&[u8], Record<'_>), WireError> {
     let mut cursor = Cursor::new(bytes);
     let tag = cursor.u8()?;
-    let key = key(&mut cursor)?;
+    let key = read_key(&mut cursor)?;
     let record = match tag {
-        WHOLE => Record::Whole(Entry::decode_by(cursor.rest(), seed)?),
+        FULL_STATE => Record::FullState(Entry::decode_with_seed(cursor.rest(), seed)?),
         DELTA => Record::Delta(Fragment::decode(cursor.rest(), seed)?),
-        PART => Record::Part(Box::new(Part::decode(cursor.rest(), seed)?)),
-        SHORT => Record::Delta(Short::decode(cursor.rest())?.into_fragment()),
-        _ if tag & !(EXPIRES | LZ4) == PLAIN => Record::Plain(plain(cursor, tag)?),
+        RANGE_DELTA => Record::RangeDelta(Box::new(RangeDelta::decode(cursor.rest(), seed)?)),
+        COMPACT_DELTA => Record::Delta(CompactDelta::decode(cursor.rest())?.into_fragment()),
+        _ if tag & !(EXPIRES | LZ4) == PLAIN => Record::Plain(read_plain(cursor, tag)?),
         _ => return Err(WireError::Malformed("record tag")),
     };
     Ok((key, record))
 }
 
-fn key<'a>(cursor: &mut Cursor<'a>) -> Result<&'a [u8], WireError> {
+fn read_key<'a>(cursor: &mut Cursor<'a>) -> Result<&'a [u8], WireError> {
     let key = cursor.bytes()?;
     if key.len() > KEY_SIZE_MAX { Err(WireError::Malformed("length of a key")) } else { Ok(key) }
 }
 
-fn plain(mut cursor: Cursor<'_>, tag: u8) -> Result<Plain<'_>, WireError> {
+fn read_plain(mut cursor: Cursor<'_>, tag: u8) -> Result<PlainString<'_>, WireError> {
     let dot = decode_dot(&mut cursor)?;
     if dot.hlc == Hlc::ZERO {
         return Err(WireError::Malformed("dot"));
@@ -330,19 +338,19 @@ fn plain(mut cursor: Cursor<'_>, tag: u8) -> Result<Plain<'_>, WireError> {
     let expire_at = if expires { Some(UnixMs(cursor.varint()?)) } else { None };
     let value = decode_packed(&mut cursor, tag & LZ4 != 0)?;
     cursor.end()?;
-    Ok(Plain { dot, n, expire_at, value })
+    Ok(PlainString { dot, n, expire_at, value })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::base::id::Actor;
-    use crate::value::packed::Packed;
+    use crate::value::packed::PackedBytes;
     use proptest::prelude::*;
 
     proptest! {
         #[test]
-        fn sizes_are_those_of_the_bytes(
+        fn computed_sizes_match_encoding(
             key in proptest::collection::vec(any::<u8>(), 0..300),
             value in proptest::collection::vec(any::<u8>(), 0..300),
             (n, bits) in any::<(u32, u64)>(),
@@ -350,18 +358,18 @@ mod tests {
             (expires, lz4) in any::<(bool, bool)>(),
         ) {
             let (number, expire_at) = (bits >> shift, Some(UnixMs(bits >> shift)));
-            let plain = Plain {
+            let plain = PlainString {
                 dot: Dot::new(Hlc(1), Actor(1)),
                 n,
                 expire_at: expire_at.filter(|_| expires),
-                value: Packed { raw_len: number as u32, lz4, bytes: &value },
+                value: PackedBytes { raw_len: number as u32, lz4, bytes: &value },
             };
             let mut out = Vec::new();
             encode_plain(&mut out, &key, &plain);
             prop_assert_eq!(plain_size(key.len(), &plain, value.len()), out.len());
             prop_assert_eq!(decode_plain_dot(&out), Some(plain.dot));
             out.clear();
-            encode_encoded(&mut out, &key, &value);
+            encode_entry_bytes(&mut out, &key, &value);
             prop_assert_eq!(encoded_size(key.len(), value.len()), out.len());
             prop_assert_eq!(decode_plain_dot(&out), None);
         }

@@ -1,8 +1,9 @@
-//! A register: the concurrent values of one field, and what was counted on top of each.
+//! A multi-value register: the concurrent values (siblings) of one string or element, each with its
+//! counter increments.
 //!
-//! Increments are bound to the *base* (the value, named by its dot) that they were added to, kept
-//! per actor as a sum; overwriting the base takes its increments with it. A base that nobody set
-//! (INCR on nothing) is a *zero base*.
+//! Increments are bound to the *base* (a value, identified by its dot) that they were added to, and
+//! kept as one sum per actor. Overwriting the base removes its increments. A base created
+//! implicitly, by INCR on an absent key, is a *zero base*.
 //!
 //! ```text
 //! sibling  dot (hlc 7, n1)   base "100"   increments  n1: +3   n2: +5      "108"
@@ -10,22 +11,23 @@
 //!                                                              visible:    "110"
 //! ```
 //!
-//! **Which value is visible.** Without a zero base, the one of the greatest dot (last writer
-//! wins). A zero base says "add to whatever is there", so all of them are added to the greatest
-//! set base, if that is a number: `SET 100` beside a concurrent `INCR` shows 101, as the serial
-//! order SET, INCR would. Beside a base that is no number the greatest dot wins.
+//! **The visible value.** Without a zero base, the greatest dot wins (last writer wins). A zero
+//! base means "add to whatever is there", so all zero bases are added to the greatest set base if
+//! that is a number: `SET 100` concurrent with `INCR` reads 101, as in the serial order SET, INCR.
+//! If that base is not a number, the greatest dot wins.
 //!
-//! The usual embedded counter keeps one dot per actor and gives back increments that a concurrent
-//! reset had seen (Almeida and others on `riak_dt_emcntr`); bound ones cannot come back.
+//! The usual embedded counter keeps one dot per actor and resurrects increments that a concurrent
+//! reset had seen (Almeida et al. on `riak_dt_emcntr`). Increments bound to a base cannot come
+//! back.
 //!
-//! Invariant: siblings are sorted by dot, increments by actor; a register that is stored holds at
-//! least one sibling. A base is never changed under its dot.
+//! Invariants: siblings are sorted by dot, increments by actor. A stored register has at least one
+//! sibling. The base of a dot never changes.
 //!
-//! Bytes of a register:
+//! Encoding:
 //! ```text
 //! sibling count varint │ { dot │ form u8 │ [ raw_len varint if LZ4 ] [ bytes if stored ]
 //!                        increment count varint │ { actor u32 · hlc u64 · amount } … } …
-//! form    0 zero base · 1 as it came · 2 one LZ4 block; +4: expire_at varint follows
+//! form    0 zero base · 1 uncompressed · 2 one LZ4 block; +4: expire_at varint follows
 //! amount  0 · zigzag varint   1 · i128 (beyond 64 bits)   2 · f64 · f64
 //! ```
 
@@ -35,69 +37,69 @@ use smallvec::SmallVec;
 use crate::base::id::Actor;
 use crate::base::limits::VALUE_SIZE_MAX;
 use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::base::wire::{Cursor, Put, WireError};
-use crate::version::context::Context;
+use crate::base::wire::{Cursor, WireError, WireWrite};
+use crate::version::context::CausalContext;
 
 use super::change::Amount;
 use super::number::{
-    FLOAT_TEXT_SIZE_MAX, add_amounts, amount_text, bounded, is_finite, is_normal, parse_float,
-    plain_integer,
+    FLOAT_TEXT_SIZE_MAX, add_amounts, clamp_finite, format_amount, is_canonical, is_finite,
+    parse_float, parse_strict_integer,
 };
-use super::packed::{Packed, pack};
-use super::view::Body;
+use super::packed::{PackedBytes, pack};
+use super::view::ViewValue;
 
-/// Of a form: it expires.
+/// Flag in the form byte: the value expires.
 const EXPIRES: u8 = 4;
 
-/// A string's stored bytes, owned (shared, when cloned).
+/// The owned form of `PackedBytes`. Clones share the bytes.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Stored {
+pub struct PackedBuf {
     raw_len: u32,
     lz4: bool,
     bytes: Bytes,
 }
 
-impl Stored {
-    /// Packs the string `raw` if that pays.
-    pub fn pack(raw: &[u8]) -> Stored {
+impl PackedBuf {
+    /// Compresses `raw` if that is worthwhile.
+    pub fn pack(raw: &[u8]) -> PackedBuf {
         let mut scratch = Vec::new();
-        Stored::copy(&pack(raw, &mut scratch))
+        PackedBuf::copy(&pack(raw, &mut scratch))
     }
 
     /// An owned copy.
-    pub fn copy(packed: &Packed<'_>) -> Stored {
+    pub fn copy(packed: &PackedBytes<'_>) -> PackedBuf {
         let bytes = Bytes::copy_from_slice(packed.bytes);
-        Stored { raw_len: packed.raw_len, lz4: packed.lz4, bytes }
+        PackedBuf { raw_len: packed.raw_len, lz4: packed.lz4, bytes }
     }
 
-    /// The same, borrowed.
-    pub fn as_packed(&self) -> Packed<'_> {
-        Packed { raw_len: self.raw_len, lz4: self.lz4, bytes: &self.bytes }
+    /// Borrows the bytes.
+    pub fn as_packed(&self) -> PackedBytes<'_> {
+        PackedBytes { raw_len: self.raw_len, lz4: self.lz4, bytes: &self.bytes }
     }
 }
 
-/// What increments are added to.
+/// The value that increments are added to.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Base {
-    /// Nobody set it: counting began on nothing.
+pub enum CounterBase {
+    /// An implicit zero, created by incrementing an absent value.
     Zero,
     /// A string that was set.
-    Stored(Stored),
+    Value(PackedBuf),
 }
 
-/// What one actor added to a base, all in all.
+/// The total that one actor has added to a base.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Increment {
-    /// Who added.
+    /// The actor.
     pub actor: Actor,
-    /// Its last addition.
+    /// Timestamp of its latest increment.
     pub hlc: Hlc,
-    /// The sum of all its additions to this base up to there.
+    /// The sum of its increments on this base, up to that one.
     pub sum: Amount,
 }
 
 impl Increment {
-    /// The write that added last.
+    /// The dot of the latest increment.
     pub const fn dot(&self) -> Dot {
         Dot::new(self.hlc, self.actor)
     }
@@ -106,92 +108,94 @@ impl Increment {
 /// One of the concurrent values.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Sibling {
-    /// The write that made the base.
+    /// The write that created the base.
     pub dot: Dot,
-    /// What was set.
-    pub base: Base,
-    /// What was added to it, sorted by actor.
+    /// The base value.
+    pub base: CounterBase,
+    /// Its increments, sorted by actor.
     pub increments: Vec<Increment>,
-    /// When it expires; only of a hash's fields, of all else the key's meta tells.
+    /// When it expires. Hash fields only; otherwise the key's metadata has the TTL.
     pub expire_at: Option<UnixMs>,
 }
 
 impl Sibling {
     /// A value without increments.
-    pub const fn new(dot: Dot, base: Base) -> Sibling {
+    pub const fn new(dot: Dot, base: CounterBase) -> Sibling {
         Sibling { dot, base, increments: Vec::new(), expire_at: None }
     }
 
-    /// A zero base to which its own write has added.
-    pub fn counted(dot: Dot, amount: Amount) -> Sibling {
-        let mut zero = Sibling::new(dot, Base::Zero);
+    /// A zero base with the increment of the write that created it.
+    pub fn zero_base(dot: Dot, amount: Amount) -> Sibling {
+        let mut zero = Sibling::new(dot, CounterBase::Zero);
         zero.add(dot, amount);
         zero
     }
 
-    /// Counts further: `dot`'s actor adds `amount`.
+    /// Adds `amount` on behalf of `dot`'s actor.
     pub fn add(&mut self, dot: Dot, amount: Amount) {
         match self.increments.binary_search_by_key(&dot.actor, |inc| inc.actor) {
             Ok(at) => {
                 let inc = &mut self.increments[at];
-                inc.sum = bounded(add_amounts(inc.sum, amount));
+                inc.sum = clamp_finite(add_amounts(inc.sum, amount));
                 inc.hlc = dot.hlc;
             }
             Err(at) => {
-                let sum = bounded(add_amounts(Amount::Int(0), amount));
+                let sum = clamp_finite(add_amounts(Amount::Int(0), amount));
                 self.increments.insert(at, Increment { actor: dot.actor, hlc: dot.hlc, sum });
             }
         }
     }
 
-    /// Whether `context` knows all of it: the base, and everything that was added.
-    pub(super) fn is_seen(&self, context: &Context) -> bool {
+    /// Whether `context` contains the base and all its increments.
+    pub(super) fn is_seen_by(&self, context: &CausalContext) -> bool {
         let added = || self.increments.iter().all(|inc| context.contains(inc.dot()));
         context.contains(self.dot) && added()
     }
 
-    /// The sum of what was added; nothing when nothing was.
-    fn added(&self) -> Option<Amount> {
+    /// The sum of all increments; `None` if there are none.
+    fn increment_sum(&self) -> Option<Amount> {
         self.increments.iter().map(|inc| inc.sum).reduce(add_amounts)
     }
 
     /// The base as a number.
-    fn number(&self) -> Option<Amount> {
+    fn base_number(&self) -> Option<Amount> {
         match &self.base {
-            Base::Zero => Some(Amount::Int(0)),
-            Base::Stored(stored) if stored.as_packed().len() >= FLOAT_TEXT_SIZE_MAX => None,
-            Base::Stored(stored) => {
+            CounterBase::Zero => Some(Amount::Int(0)),
+            CounterBase::Value(stored) if stored.as_packed().len() >= FLOAT_TEXT_SIZE_MAX => None,
+            CounterBase::Value(stored) => {
                 let text = stored.as_packed().unpack()?;
-                let int = plain_integer(&text).map(|int| Amount::Int(i128::from(int)));
+                let int = parse_strict_integer(&text).map(|int| Amount::Int(i128::from(int)));
                 // Infinity parses, but nothing can be added to it.
                 int.or_else(|| parse_float(&text).filter(|float| is_finite(*float)))
             }
         }
     }
 
-    /// What this sibling alone would show.
-    pub fn body(&self) -> Body<'_> {
-        self.body_with(None)
+    /// The value of this sibling on its own.
+    pub fn view_value(&self) -> ViewValue<'_> {
+        self.view_value_plus(None)
     }
 
-    /// What this sibling shows with `more` added. Nothing can be added to a base that is no
-    /// number: commands refuse to, but a merge may bring it about, and then the base shows.
-    fn body_with(&self, more: Option<Amount>) -> Body<'_> {
-        let added = [self.added(), more].into_iter().flatten().reduce(add_amounts);
+    /// The value of this sibling plus `more`. Commands never increment a non-numeric base, but a
+    /// merge can produce that; the base is then returned unchanged.
+    fn view_value_plus(&self, more: Option<Amount>) -> ViewValue<'_> {
+        let added = [self.increment_sum(), more].into_iter().flatten().reduce(add_amounts);
         match (&self.base, added) {
-            (Base::Stored(stored), None) => Body::Stored(stored.as_packed()),
-            (Base::Stored(stored), Some(added)) => match self.number() {
-                Some(base) => Body::Made(amount_text(bounded(add_amounts(base, added)))),
-                None => Body::Stored(stored.as_packed()),
+            (CounterBase::Value(stored), None) => ViewValue::Stored(stored.as_packed()),
+            (CounterBase::Value(stored), Some(added)) => match self.base_number() {
+                Some(base) => {
+                    ViewValue::Computed(format_amount(clamp_finite(add_amounts(base, added))))
+                }
+                None => ViewValue::Stored(stored.as_packed()),
             },
-            (Base::Zero, added) => {
-                Body::Made(amount_text(bounded(added.unwrap_or(Amount::Int(0)))))
+            (CounterBase::Zero, added) => {
+                ViewValue::Computed(format_amount(clamp_finite(added.unwrap_or(Amount::Int(0)))))
             }
         }
     }
 
-    /// Takes over increments that are further than ours.
-    fn join(&mut self, other: &Sibling) {
+    /// Takes each actor's increment from `other` if it is newer than ours.
+    fn merge(&mut self, other: &Sibling) {
         for inc in &other.increments {
             match self.increments.binary_search_by_key(&inc.actor, |ours| ours.actor) {
                 Ok(at) if self.increments[at].hlc < inc.hlc => self.increments[at] = *inc,
@@ -201,11 +205,11 @@ impl Sibling {
         }
     }
 
-    /// Bytes of what was set, as it is stored.
+    /// Stored size of the base in bytes.
     pub(super) fn stored_len(&self) -> usize {
         match &self.base {
-            Base::Zero => 0,
-            Base::Stored(stored) => stored.bytes.len(),
+            CounterBase::Zero => 0,
+            CounterBase::Value(stored) => stored.bytes.len(),
         }
     }
 
@@ -215,7 +219,7 @@ impl Sibling {
     }
 }
 
-/// The concurrent values of one field. See the head of this file.
+/// A multi-value register: the concurrent values of one string or element.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Register {
     siblings: SmallVec<[Sibling; 1]>,
@@ -223,20 +227,20 @@ pub struct Register {
 
 impl Register {
     /// A register that holds one value.
-    pub fn of(sibling: Sibling) -> Register {
+    pub fn from_sibling(sibling: Sibling) -> Register {
         Register { siblings: SmallVec::from_buf([sibling]) }
     }
 
-    /// A register that holds one value on which nobody counted.
-    pub(super) fn single(dot: Dot, value: &Packed<'_>, expire_at: Option<UnixMs>) -> Register {
-        let base = Base::Stored(Stored::copy(value));
-        Register::of(Sibling { expire_at, ..Sibling::new(dot, base) })
+    /// A register with one value and no increments.
+    pub(super) fn single(dot: Dot, value: &PackedBytes<'_>, expire_at: Option<UnixMs>) -> Register {
+        let base = CounterBase::Value(PackedBuf::copy(value));
+        Register::from_sibling(Sibling { expire_at, ..Sibling::new(dot, base) })
     }
 
-    /// The only value, if there is one on which nobody counted.
-    pub(super) fn as_single(&self) -> Option<(Dot, &Stored, Option<UnixMs>)> {
+    /// The value, if there is exactly one and it has no increments.
+    pub(super) fn as_single(&self) -> Option<(Dot, &PackedBuf, Option<UnixMs>)> {
         match &self.siblings[..] {
-            [Sibling { dot, base: Base::Stored(stored), increments, expire_at }]
+            [Sibling { dot, base: CounterBase::Value(stored), increments, expire_at }]
                 if increments.is_empty() =>
             {
                 Some((*dot, stored, *expire_at))
@@ -250,56 +254,61 @@ impl Register {
         &self.siblings
     }
 
-    /// Whether nothing is held.
+    /// Whether the register has no values.
     pub fn is_empty(&self) -> bool {
         self.siblings.is_empty()
     }
 
-    /// The value of the greatest dot: what an increment is bound to.
+    /// The sibling with the greatest dot, to which new increments are bound.
     pub(super) fn winner_mut(&mut self) -> Option<&mut Sibling> {
         self.siblings.last_mut()
     }
 
-    /// What is visible; `None` when nothing is held.
-    pub fn body(&self) -> Option<Body<'_>> {
+    /// The visible value; `None` if the register is empty.
+    pub fn view_value(&self) -> Option<ViewValue<'_>> {
         let winner = self.siblings.last()?;
-        let zeros = || self.siblings.iter().filter(|sibling| sibling.base == Base::Zero);
+        let zeros = || self.siblings.iter().filter(|sibling| sibling.base == CounterBase::Zero);
         if self.siblings.len() == 1 || zeros().next().is_none() {
-            return Some(winner.body());
+            return Some(winner.view_value());
         }
-        let counted = zeros().filter_map(Sibling::added).reduce(add_amounts);
-        let set = self.siblings.iter().rfind(|sibling| sibling.base != Base::Zero);
+        let zero_sum = zeros().filter_map(Sibling::increment_sum).reduce(add_amounts);
+        let set = self.siblings.iter().rfind(|sibling| sibling.base != CounterBase::Zero);
         Some(match set {
-            Some(set) if set.number().is_some() => set.body_with(counted),
-            Some(_) if winner.base != Base::Zero => winner.body(),
-            _ => Body::Made(amount_text(bounded(counted.unwrap_or(Amount::Int(0))))),
+            Some(set) if set.base_number().is_some() => set.view_value_plus(zero_sum),
+            Some(_) if winner.base != CounterBase::Zero => winner.view_value(),
+            _ => {
+                ViewValue::Computed(format_amount(clamp_finite(zero_sum.unwrap_or(Amount::Int(0)))))
+            }
         })
     }
 
-    /// Whether anything shows at `now`: a field ends with its greatest set value.
+    /// Whether a value is visible at `now`. A field expires with its greatest set value.
     pub(super) fn is_visible(&self, now: UnixMs) -> bool {
-        let set = self.siblings.iter().rfind(|sibling| sibling.base != Base::Zero);
+        let set = self.siblings.iter().rfind(|sibling| sibling.base != CounterBase::Zero);
         !self.is_empty() && set.and_then(|set| set.expire_at).is_none_or(|at| at > now)
     }
 
     /// When the visible value expires.
     pub(super) fn expire_at(&self) -> Option<UnixMs> {
-        let set = self.siblings.iter().rfind(|sibling| sibling.base != Base::Zero);
+        let set = self.siblings.iter().rfind(|sibling| sibling.base != CounterBase::Zero);
         set.and_then(|set| set.expire_at)
     }
 
-    /// The score of a sorted set's member: the greatest set one and all that was added to it, and to
-    /// zero bases. A value that is no score, which only damage can bring about, counts as zero.
+    /// The score of a sorted set member: the greatest set score plus its increments and those of
+    /// all zero bases. A value that is not a score (possible only through corruption) counts as
+    /// zero.
     pub(super) fn score(&self) -> f64 {
-        let set = self.siblings.iter().rfind(|sibling| sibling.base != Base::Zero);
+        let set = self.siblings.iter().rfind(|sibling| sibling.base != CounterBase::Zero);
         let added = self
             .siblings
             .iter()
-            .filter(|sibling| sibling.base == Base::Zero || Some(sibling.dot) == set.map(|s| s.dot))
-            .filter_map(Sibling::added)
+            .filter(|sibling| {
+                sibling.base == CounterBase::Zero || Some(sibling.dot) == set.map(|s| s.dot)
+            })
+            .filter_map(Sibling::increment_sum)
             .reduce(add_amounts);
         let base = match set.map(|set| &set.base) {
-            Some(Base::Stored(stored)) => {
+            Some(CounterBase::Value(stored)) => {
                 stored.bytes[..].try_into().map_or(0.0, f64::from_le_bytes)
             }
             _ => 0.0,
@@ -314,51 +323,54 @@ impl Register {
         }
     }
 
-    /// The values that wait for somebody to choose, oldest first; the last one is the visible one.
-    /// Zero bases count as one value, or as none if they are added to the greatest set base: to
-    /// add is no conflict.
-    pub fn values(&self) -> Vec<Body<'_>> {
-        let Some(visible) = self.body() else { return Vec::new() };
-        let set = || self.siblings.iter().filter(|sibling| sibling.base != Base::Zero);
-        let zeros = self.siblings.iter().filter(|sibling| sibling.base == Base::Zero);
-        let counted = zeros.filter_map(Sibling::added).reduce(add_amounts);
+    /// The conflicting values for a client to resolve, oldest first; the last is the visible one.
+    /// Increments do not conflict: all zero bases count as one value, or as none if they are added
+    /// to the greatest set base.
+    pub fn values(&self) -> Vec<ViewValue<'_>> {
+        let Some(visible) = self.view_value() else { return Vec::new() };
+        let set = || self.siblings.iter().filter(|sibling| sibling.base != CounterBase::Zero);
+        let zeros = self.siblings.iter().filter(|sibling| sibling.base == CounterBase::Zero);
+        let zero_sum = zeros.filter_map(Sibling::increment_sum).reduce(add_amounts);
         let last = set().next_back();
-        let takes_zeros = last.is_some_and(|last| last.number().is_some());
+        let absorbs_zeros = last.is_some_and(|last| last.base_number().is_some());
         let is_last = self.siblings.last().map(|sibling| sibling.dot);
-        let shows_set = takes_zeros || (last.is_some() && last.map(|last| last.dot) == is_last);
-        let mut values: Vec<_> = set().map(Sibling::body).collect();
-        if shows_set {
+        let is_set_visible =
+            absorbs_zeros || (last.is_some() && last.map(|last| last.dot) == is_last);
+        let mut values: Vec<_> = set().map(Sibling::view_value).collect();
+        if is_set_visible {
             values.pop();
-            if let Some(counted) = counted.filter(|_| !takes_zeros) {
-                values.push(Body::Made(amount_text(bounded(counted))));
+            if let Some(zero_sum) = zero_sum.filter(|_| !absorbs_zeros) {
+                values.push(ViewValue::Computed(format_amount(clamp_finite(zero_sum))));
             }
         }
         values.push(visible);
         values
     }
 
-    /// Joins `theirs`, of which a replica that knew `their` context held this; ours is `our`.
-    pub(super) fn join(&mut self, our: &Context, theirs: &Register, their: &Context) {
-        join_dots(&mut self.siblings, our, &theirs.siblings, their, Sibling::join);
+    /// Merges `theirs`, from a replica with context `their`, into this register, whose context is
+    /// `our`.
+    pub(super) fn merge(&mut self, our: &CausalContext, theirs: &Register, their: &CausalContext) {
+        merge_dots(&mut self.siblings, our, &theirs.siblings, their, Sibling::merge);
     }
 
-    /// Adds a value beside the others.
+    /// Adds a sibling.
     pub(super) fn push(&mut self, sibling: Sibling) {
         let at = self.siblings.partition_point(|other| other.dot < sibling.dot);
         self.siblings.insert(at, sibling);
     }
 
-    /// Keeps the siblings that `keep` says.
+    /// Keeps the siblings for which `keep` returns true.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&Sibling) -> bool) {
         self.siblings.retain(|sibling| keep(sibling));
     }
 
-    /// Drops the set values that are not visible. A local mutator, never part of the join:
-    /// inside, the join would not be associative.
+    /// Drops all set values but the greatest. This is a local mutation: as part of the merge it
+    /// would break associativity.
     pub fn prune_losers(&mut self) {
-        let last = self.siblings.iter().rfind(|sibling| sibling.base != Base::Zero);
+        let last = self.siblings.iter().rfind(|sibling| sibling.base != CounterBase::Zero);
         let last = last.map(|sibling| sibling.dot);
-        self.siblings.retain(|sibling| sibling.base == Base::Zero || Some(sibling.dot) == last);
+        self.siblings
+            .retain(|sibling| sibling.base == CounterBase::Zero || Some(sibling.dot) == last);
     }
 
     /// Heap bytes.
@@ -368,22 +380,22 @@ impl Register {
     }
 
     /// Appends the register's bytes.
-    pub(super) fn encode(&self, out: &mut impl Put) {
+    pub(super) fn encode(&self, out: &mut impl WireWrite) {
         out.put_varint(self.siblings.len() as u64);
         for sibling in &self.siblings {
             encode_dot(out, sibling.dot);
             let expires = if sibling.expire_at.is_some() { EXPIRES } else { 0 };
             let form = match &sibling.base {
-                Base::Zero => 0,
-                Base::Stored(stored) => 1 + u8::from(stored.lz4),
+                CounterBase::Zero => 0,
+                CounterBase::Value(stored) => 1 + u8::from(stored.lz4),
             };
             out.put_u8(form | expires);
             if let Some(at) = sibling.expire_at {
                 out.put_varint(at.0);
             }
             match &sibling.base {
-                Base::Zero => {}
-                Base::Stored(stored) => {
+                CounterBase::Zero => {}
+                CounterBase::Value(stored) => {
                     if stored.lz4 {
                         out.put_varint(u64::from(stored.raw_len));
                     }
@@ -399,7 +411,7 @@ impl Register {
         }
     }
 
-    /// Reads a register. One that is not in canonical form is refused.
+    /// Decodes a register, rejecting non-canonical input.
     pub(super) fn decode(cursor: &mut Cursor<'_>) -> Result<Register, WireError> {
         let mut register = Register::default();
         for _ in 0..cursor.varint()? {
@@ -408,8 +420,10 @@ impl Register {
             let expires = form & EXPIRES != 0;
             let expire_at = if expires { Some(UnixMs(cursor.varint()?)) } else { None };
             let base = match form & !EXPIRES {
-                0 => Base::Zero,
-                form @ (1 | 2) => Base::Stored(Stored::copy(&decode_packed(cursor, form == 2)?)),
+                0 => CounterBase::Zero,
+                form @ (1 | 2) => {
+                    CounterBase::Value(PackedBuf::copy(&decode_packed(cursor, form == 2)?))
+                }
                 _ => return Err(WireError::Malformed("form of a value")),
             };
             let mut sibling = Sibling { expire_at, ..Sibling::new(dot, base) };
@@ -434,32 +448,32 @@ impl Register {
     }
 }
 
-/// Something that a dot names and a context may have removed.
-pub(super) trait Dotted: Clone {
-    /// The write that made it.
+/// An item that is identified by a dot, and that a causal context may have removed.
+pub(super) trait HasDot: Clone {
+    /// The write that created it.
     fn dot(&self) -> Dot;
 }
 
-impl Dotted for Sibling {
+impl HasDot for Sibling {
     fn dot(&self) -> Dot {
         self.dot
     }
 }
 
-/// The join of two observed-remove stores, both sorted by dot: what both hold stays, and so does
-/// what one holds and the other has never known. What the other knew and no longer holds it has
-/// removed. `merge` joins what both hold.
-pub(super) fn join_dots<T: Dotted>(
+/// Merges two observed-remove sets, both sorted by dot. An item survives if both sides have it, or
+/// if one side has it and the other's context does not contain it. An item that a side has seen but
+/// no longer has was removed. `merge` combines items that both sides have.
+pub(super) fn merge_dots<T: HasDot>(
     ours: &mut SmallVec<[T; 1]>,
-    our: &Context,
+    our: &CausalContext,
     theirs: &[T],
-    their: &Context,
+    their: &CausalContext,
     merge: impl Fn(&mut T, &T),
 ) where
     [T; 1]: smallvec::Array<Item = T>,
 {
     let find = |items: &[T], dot: Dot| items.binary_search_by_key(&dot, T::dot);
-    let brought: SmallVec<[&T; 4]> = theirs
+    let incoming: SmallVec<[&T; 4]> = theirs
         .iter()
         .filter(|item| find(ours, item.dot()).is_err() && !our.contains(item.dot()))
         .collect();
@@ -470,14 +484,14 @@ pub(super) fn join_dots<T: Dotted>(
         }
         Err(_) => !their.contains(item.dot()),
     });
-    for item in brought {
+    for item in incoming {
         let at = ours.partition_point(|other| other.dot() < item.dot());
         ours.insert(at, item.clone());
     }
 }
 
 /// Appends a dot: hlc u64, actor u32.
-pub(super) fn encode_dot(out: &mut impl Put, dot: Dot) {
+pub(super) fn encode_dot(out: &mut impl WireWrite, dot: Dot) {
     out.put_u64(dot.hlc.0);
     out.put_u32(dot.actor.0);
 }
@@ -487,24 +501,24 @@ pub(super) fn decode_dot(cursor: &mut Cursor<'_>) -> Result<Dot, WireError> {
     Ok(Dot::new(Hlc(cursor.u64()?), Actor(cursor.u32()?)))
 }
 
-/// Reads a stored string: its raw length if it is an LZ4 block, then its bytes.
+/// Decodes a stored string: its raw length if it is an LZ4 block, then its bytes.
 ///
-/// An LZ4 block grows at most 255-fold, so one that claims more is refused here, before anybody
-/// makes room for it.
+/// An LZ4 block expands at most 255-fold, so a larger declared length is rejected here, before any
+/// allocation.
 pub(super) fn decode_packed<'a>(
     cursor: &mut Cursor<'a>,
     lz4: bool,
-) -> Result<Packed<'a>, WireError> {
+) -> Result<PackedBytes<'a>, WireError> {
     let claimed = if lz4 { Some(cursor.varint()?) } else { None };
     let bytes = cursor.bytes()?;
     let raw_len = claimed.unwrap_or(bytes.len() as u64);
     if raw_len > VALUE_SIZE_MAX as u64 || (lz4 && raw_len > bytes.len() as u64 * 255) {
         return Err(WireError::Malformed("length of a value"));
     }
-    Ok(Packed { raw_len: raw_len as u32, lz4, bytes })
+    Ok(PackedBytes { raw_len: raw_len as u32, lz4, bytes })
 }
 
-fn encode_amount(out: &mut impl Put, amount: Amount) {
+fn encode_amount(out: &mut impl WireWrite, amount: Amount) {
     match amount {
         Amount::Int(sum) => match i64::try_from(sum) {
             Ok(small) => {
@@ -537,7 +551,7 @@ fn decode_amount(cursor: &mut Cursor<'_>) -> Result<Amount, WireError> {
         }
         2 => {
             let (hi, lo) = (f64::from_bits(cursor.u64()?), f64::from_bits(cursor.u64()?));
-            if is_normal(hi, lo) { Ok(Amount::Float(hi, lo)) } else { Err(MALFORMED) }
+            if is_canonical(hi, lo) { Ok(Amount::Float(hi, lo)) } else { Err(MALFORMED) }
         }
         _ => Err(MALFORMED),
     }

@@ -1,15 +1,16 @@
-//! Invariant 2: after every step a replica's store is the ideal store of what it was told.
+//! Randomized simulation of the value CRDT. Invariant 2: after every step, a replica's state equals
+//! the ideal state for the writes it has received.
 //!
-//! Three replicas and a stand-in write one key at random, a string or collections; messages are
-//! lost, doubled and overtaken, whole states are exchanged, and once a replica loses its unsaved
-//! tail and comes back as a new actor. Beside every replica runs a shadow that only collects facts
-//! ("this was made", "this was removed") and never joins anything. Removing one rule at a time must
-//! make the check fail: else the rule, or the check, would be ceremony.
+//! Three replicas and a fallback replica write one key at random, as a string or as collections.
+//! Messages are lost, duplicated and reordered, full states are exchanged, and once per run a
+//! replica loses its unsaved writes and restarts as a new actor. Each replica has a shadow model
+//! that only collects facts ("this was created", "this was removed") and never merges. Disabling
+//! any one rule must make the check fail; otherwise the rule or the check would be useless.
 //!
 //! ```text
-//! replica   entry  <─ join ── records          facts  <─ union ── what the records tell
+//! replica   entry  <─ merge ── records         facts  <─ union ── what the records carry
 //!             │                                  │
-//!           alive(entry), view, digest    ==    ideal(facts), and what shows by it
+//!           alive(entry), view, digest    ==    ideal(facts), and what it makes visible
 //! ```
 
 mod book;
@@ -24,61 +25,62 @@ use std::collections::BTreeSet;
 use crate::base::hash::HashSeed;
 use crate::base::id::{Actor, Boot, NodeId};
 use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::version::context::Context;
+use crate::version::context::CausalContext;
 
-use super::apply::{ApplyError, Author, Delta};
+use super::apply::{ApplyError, AuthorRole, Delta};
 use super::body::cell::register_of;
-use super::body::leaf::New;
-use super::change::Change;
-use super::ended::Ended;
+use super::body::leaf::CellUpdate;
+use super::change::Mutation;
+use super::ended::ExpiredData;
 use super::entry::Entry;
 use super::fragment::Fragment;
-use super::record::{Record, decode, encode_delta, encode_whole};
-use super::register::{Base, Increment, Register};
-use super::view::Kind;
-use book::{Book, Shown, differs};
-use facts::{Atom, Facts, alive};
+use super::record::{Record, decode, encode_delta, encode_full_state};
+use super::register::{CounterBase, Increment, Register};
+use super::view::ValueKind;
+use book::{ValueOracle, VisibleKey, find_mismatch};
+use facts::{Atom, Facts, live_atoms};
 
-/// A rule that is taken away.
+/// A deliberately broken rule, for mutation testing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Mutant {
     /// All rules hold.
     None,
-    /// The vector rises over writes that have not arrived.
+    /// The version vector advances over writes that have not arrived.
     NoPrev,
-    /// A replica that lost its tail goes on under its old name.
+    /// A replica that lost its unsaved writes keeps its old actor id.
     SameActor,
-    /// A stand-in writes as a replica although it has forgotten what it handed on.
-    HintVector,
-    /// A write with a token does not learn what the token has seen.
-    Unlearned,
-    /// A write with a token learns what it has seen though a part of it stays.
-    LearnsAll,
-    /// An EXPIRE names the write it replaces the meta of, but does not tell its value.
+    /// A fallback replica writes like a replica although it has dropped the writes it handed off.
+    FallbackAdvancesVector,
+    /// A write with a token does not merge the token's context.
+    TokenNotMerged,
+    /// A write with a token merges its context even though a value in it survives.
+    TokenAlwaysMerged,
+    /// An EXPIRE references the write whose metadata it replaces, but does not carry its value.
     BareExpire,
-    /// An increment names the base that it is added to, but does not tell it.
+    /// An increment references its base, but does not carry it.
     BareBase,
-    /// An increment tells a zero base without what its first author added.
+    /// An increment carries a zero base without its creator's increments.
     BareZero,
-    /// A fragment does not name the elements that are gone.
-    Unswept,
-    /// The meta of a new collection shares its first element's dot, and an EXPIRE tells no element.
+    /// A fragment does not list the removed elements.
+    NoRemovedNames,
+    /// The metadata of a new collection shares its first element's dot, and an EXPIRE carries no
+    /// element.
     SharedDot,
-    /// What is known by a single dot passes for what has come.
+    /// A write known only as a single dot counts as having arrived.
     DotsCover,
-    /// A write leaves what has ended beside what it changes.
-    EndedStays,
+    /// A write leaves expired data in place.
+    ExpiredStays,
 }
 
-/// The last of the four replicas: it holds the key for others.
-const STAND_IN: usize = 3;
+/// Index of the fallback replica, the last of the four.
+const FALLBACK: usize = 3;
 
-/// Chance from a seed (splitmix64).
-pub(super) struct Dice(pub(super) u64);
+/// A seeded random number generator (SplitMix64).
+pub(super) struct TestRng(pub(super) u64);
 
-impl Dice {
-    /// Below `sides`.
-    pub(super) fn roll(&mut self, sides: u64) -> u64 {
+impl TestRng {
+    /// A random number below `sides`.
+    pub(super) fn below(&mut self, sides: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut word = self.0;
         word = (word ^ word >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -86,8 +88,8 @@ impl Dice {
         (word ^ word >> 31) % sides
     }
 
-    fn percent(&mut self, chance: u64) -> bool {
-        self.roll(100) < chance
+    fn percent(&mut self, percent: u64) -> bool {
+        self.below(100) < percent
     }
 }
 
@@ -96,11 +98,12 @@ struct Replica {
     boot: u16,
     entry: Entry,
     facts: Facts,
-    /// Of the stand-in: all that it ever wrote, and up to where it may have forgotten it.
-    wrote: Facts,
-    forgotten: Option<Hlc>,
-    /// Changed since it was checked.
-    is_new: bool,
+    /// Fallback replica only: all its writes, and the timestamp up to which it may have dropped
+    /// them.
+    own_writes: Facts,
+    forgotten_up_to: Option<Hlc>,
+    /// Changed since the last check.
+    needs_check: bool,
 }
 
 #[derive(Clone)]
@@ -111,82 +114,82 @@ struct Message {
 }
 
 pub(super) struct Simulation {
-    dice: Dice,
+    rng: TestRng,
     mutant: Mutant,
-    /// What the key mostly is; of a string it never is anything else.
-    family: Kind,
-    /// Whether collections are large: of several leaves.
+    /// The key's usual type. If that is a string, the key never has another type.
+    family: ValueKind,
+    /// Whether collections are large enough for several leaves.
     is_large: bool,
-    /// The last of the four is the stand-in.
+    /// The last of the four is the fallback replica.
     replicas: [Replica; 4],
     saved: [Replica; 4],
-    /// Outlive a crash: a ceiling is reserved ahead.
+    /// Clocks survive a crash, as an upper bound is reserved in advance.
     clocks: [Hlc; 4],
-    /// Whether the stand-in has overwritten the key after it had forgotten what it wrote before.
-    wrote_anew: bool,
+    /// Whether the fallback replica has overwritten the key after dropping its earlier writes.
+    fallback_overwrote: bool,
     crashed: bool,
-    /// What had ended where a write has come.
-    ended: BTreeSet<Atom>,
-    flying: Vec<Message>,
+    /// What had expired on the replica that handles the current write.
+    expired: BTreeSet<Atom>,
+    in_flight: Vec<Message>,
     now: UnixMs,
-    book: Book,
-    /// What clients have seen: of which history, and what was alive in it.
-    tokens: Vec<(Context, Facts)>,
-    /// States that were reached, for the laws.
-    pub(super) reached: Vec<Entry>,
+    oracle: ValueOracle,
+    /// Context tokens given to clients, each with the facts behind it.
+    tokens: Vec<(CausalContext, Facts)>,
+    /// Sampled states, for checking the merge laws.
+    pub(super) reached_states: Vec<Entry>,
 }
 
-/// What a coordinator sees when a write comes.
-struct Moment {
+/// What a coordinator sees when a write arrives.
+struct WriteSite {
     at: usize,
     /// The new write; more may follow it.
     dot: Dot,
-    shown: Option<Shown>,
+    visible: Option<VisibleKey>,
     alive: BTreeSet<Atom>,
 }
 
 impl Simulation {
-    /// A key that is a string.
+    /// Simulates a string key.
     pub(super) fn new(seed: u64, mutant: Mutant) -> Simulation {
-        Simulation::of(Kind::String, seed, mutant)
+        Simulation::of(ValueKind::String, seed, mutant)
     }
 
-    /// A key that mostly is of that type.
-    pub(super) fn of(family: Kind, seed: u64, mutant: Mutant) -> Simulation {
+    /// Simulates a key that usually has the given type.
+    pub(super) fn of(family: ValueKind, seed: u64, mutant: Mutant) -> Simulation {
         Simulation {
-            dice: Dice(seed),
+            rng: TestRng(seed),
             mutant,
             family,
             is_large: false,
             replicas: Default::default(),
             saved: Default::default(),
             clocks: Default::default(),
-            wrote_anew: false,
+            fallback_overwrote: false,
             crashed: false,
-            ended: BTreeSet::new(),
-            flying: Vec::new(),
+            expired: BTreeSet::new(),
+            in_flight: Vec::new(),
             now: UnixMs(1),
-            book: Book::default(),
+            oracle: ValueOracle::default(),
             tokens: Vec::new(),
-            reached: Vec::new(),
+            reached_states: Vec::new(),
         }
     }
 
-    /// The same with large collections.
-    pub(super) fn large(family: Kind, seed: u64, mutant: Mutant) -> Simulation {
+    /// Like `Simulation::of`, with large collections.
+    pub(super) fn large(family: ValueKind, seed: u64, mutant: Mutant) -> Simulation {
         Simulation { is_large: true, ..Simulation::of(family, seed, mutant) }
     }
 
-    /// Runs `steps` steps, then lets everything arrive. Says what went wrong.
+    /// Runs `steps` steps, then delivers all messages. Returns the first violation.
     pub(super) fn run(&mut self, steps: usize) -> Result<(), String> {
         for _ in 0..steps {
-            self.now.0 += self.dice.roll(2);
-            let at = self.dice.roll(3) as usize;
-            match self.dice.roll(100) {
+            self.now.0 += self.rng.below(2);
+            let at = self.rng.below(3) as usize;
+            match self.rng.below(100) {
                 0..36 => self.write(at)?,
                 36..70 => self.deliver(),
                 70..80 => {
-                    let to = (at + 1 + self.dice.roll(2) as usize) % 3;
+                    let to = (at + 1 + self.rng.below(2) as usize) % 3;
                     self.exchange(at, to);
                 }
                 80 => self.exchange(3, at),
@@ -198,24 +201,24 @@ impl Simulation {
                     self.tokens.push((entry.context().clone(), facts.clone()));
                 }
                 _ => {
-                    let at = self.dice.roll(4) as usize;
-                    self.write_seen(at);
+                    let at = self.rng.below(4) as usize;
+                    self.write_with_token(at);
                 }
             }
-            if self.dice.percent(12) {
-                self.reached.push(self.replicas[at].entry.clone());
+            if self.rng.percent(12) {
+                self.reached_states.push(self.replicas[at].entry.clone());
             }
             self.check()?;
         }
-        self.settle()?;
-        for message in std::mem::take(&mut self.flying) {
+        self.converge()?;
+        for message in std::mem::take(&mut self.in_flight) {
             self.receive(&message);
         }
-        self.settle()
+        self.converge()
     }
 
-    /// Everybody exchanges with everybody: all must be equal afterwards.
-    fn settle(&mut self) -> Result<(), String> {
+    /// Exchanges states among all replicas and checks that they converge.
+    fn converge(&mut self) -> Result<(), String> {
         for _ in 0..2 {
             for (from, to) in [(0, 1), (1, 2), (2, 0), (0, 1), (1, 2)] {
                 self.exchange(from, to);
@@ -231,37 +234,38 @@ impl Simulation {
         Ok(())
     }
 
-    // ---- what happens to replicas ---------------------------------------------------------------
+    // ---- replica events -------------------------------------------------------------------------
 
     fn crash(&mut self, at: usize) {
         if std::mem::replace(&mut self.crashed, true) {
             return;
         }
         let boot = self.replicas[at].boot + u16::from(self.mutant != Mutant::SameActor);
-        self.replicas[at] = Replica { boot, is_new: true, ..self.saved[at].clone() };
+        self.replicas[at] = Replica { boot, needs_check: true, ..self.saved[at].clone() };
     }
 
     fn exchange(&mut self, from: usize, to: usize) {
         let Replica { entry, facts, .. } = self.replicas[from].clone();
-        self.take(to, &Record::Whole(entry), &facts);
+        self.merge_record(to, &Record::FullState(entry), &facts);
     }
 
-    /// The stand-in hands on and forgets.
-    fn forget(&mut self) {
-        let Replica { wrote, .. } = std::mem::take(&mut self.replicas[3]);
-        self.replicas[3] = Replica { wrote, forgotten: Some(self.clocks[3]), ..Replica::default() };
+    /// The fallback replica hands off its writes and drops them.
+    fn hand_off_and_drop(&mut self) {
+        let Replica { own_writes, .. } = std::mem::take(&mut self.replicas[3]);
+        self.replicas[3] =
+            Replica { own_writes, forgotten_up_to: Some(self.clocks[3]), ..Replica::default() };
     }
 
     fn deliver(&mut self) {
-        if self.flying.is_empty() {
+        if self.in_flight.is_empty() {
             return;
         }
-        let at = self.dice.roll(self.flying.len() as u64) as usize;
-        let message = self.flying[at].clone();
-        if self.dice.percent(85) {
-            self.flying.swap_remove(at);
+        let at = self.rng.below(self.in_flight.len() as u64) as usize;
+        let message = self.in_flight[at].clone();
+        if self.rng.percent(85) {
+            self.in_flight.swap_remove(at);
         }
-        if self.dice.percent(85) {
+        if self.rng.percent(85) {
             self.receive(&message);
         }
     }
@@ -270,26 +274,26 @@ impl Simulation {
         let (key, record) = decode(&message.bytes).expect("what was encoded decodes");
         assert!(key == b"k" && record.verify());
         let record = match record {
-            Record::Delta(fragment) => Record::Delta(self.bend(&fragment)),
+            Record::Delta(fragment) => Record::Delta(self.mutate_fragment(&fragment)),
             record => record,
         };
-        self.take(message.to, &record, &message.facts);
+        self.merge_record(message.to, &record, &message.facts);
     }
 
-    fn take(&mut self, to: usize, record: &Record<'_>, told: &Facts) {
-        let Replica { entry, facts, is_new, .. } = &mut self.replicas[to];
-        *is_new = true;
-        record.join_into(entry);
-        settle_down(to, entry);
-        facts.learn(told);
-        facts.prune(&self.book);
+    fn merge_record(&mut self, to: usize, record: &Record<'_>, sent_facts: &Facts) {
+        let Replica { entry, facts, needs_check, .. } = &mut self.replicas[to];
+        *needs_check = true;
+        record.merge_into(entry);
+        apply_replica_layout(to, entry);
+        facts.merge(sent_facts);
+        facts.prune(&self.oracle);
     }
 
-    /// A fragment as the mutant takes it.
-    fn bend(&self, fragment: &Fragment) -> Fragment {
-        let (dot, mut part) = (fragment.dot(), fragment.part().clone());
-        let mut gone = fragment.gone().to_vec();
-        let expires = matches!(self.book.made[&dot][..], [Atom::Meta(_)]);
+    /// Applies the current mutant to a received fragment.
+    fn mutate_fragment(&self, fragment: &Fragment) -> Fragment {
+        let (dot, mut part) = (fragment.dot(), fragment.entry().clone());
+        let mut gone = fragment.removed().to_vec();
+        let expires = matches!(self.oracle.created[&dot][..], [Atom::Meta(_)]);
         match self.mutant {
             Mutant::NoPrev => return fragment.clone().without_prev(),
             Mutant::BareExpire | Mutant::SharedDot if expires => part = part.without_values(),
@@ -300,14 +304,14 @@ impl Simulation {
                 let mut bare = Register::default();
                 for mut value in register.siblings().to_vec() {
                     let is_others = |inc: &Increment| inc.dot() != value.dot;
-                    if value.base == Base::Zero && value.increments.iter().any(is_others) {
+                    if value.base == CounterBase::Zero && value.increments.iter().any(is_others) {
                         value.increments.retain(|inc| inc.actor == dot.actor);
                     }
                     bare.push(value);
                 }
                 *register = bare;
             }),
-            Mutant::Unswept => gone.clear(),
+            Mutant::NoRemovedNames => gone.clear(),
             _ => {}
         }
         Fragment::new(dot, fragment.prev(), part, gone)
@@ -315,135 +319,157 @@ impl Simulation {
 
     // ---- writing --------------------------------------------------------------------------------
 
-    /// A write comes to replica `at`.
-    fn moment(&mut self, at: usize) -> Moment {
+    /// Starts a write on replica `at`.
+    fn begin_write(&mut self, at: usize) -> WriteSite {
         let Replica { entry, facts, boot, .. } = &self.replicas[at];
         let clock = self.clocks[at].max(entry.hlc_max()).next(self.now);
         self.clocks[at] = clock;
         let ideal = facts.ideal();
-        self.ended = self.book.ended(&ideal, self.now);
-        Moment {
+        self.expired = self.oracle.expired(&ideal, self.now);
+        WriteSite {
             at,
             dot: Dot::new(clock, Actor::new(NodeId(at as u16), Boot(*boot))),
-            shown: self.book.shown(facts, self.now),
-            alive: &ideal - &self.ended,
+            visible: self.oracle.visible(facts, self.now),
+            alive: &ideal - &self.expired,
         }
     }
 
-    /// Whether who writes at `at` knows all that its actor added to `base`.
+    /// Whether replica `at` knows the sum of all its actor's increments on `base`.
     fn knows_sum(&self, at: usize, base: Dot, dot: Dot) -> bool {
-        match (self.replicas[at].forgotten, self.mutant) {
-            (None, _) | (_, Mutant::HintVector) => true,
+        match (self.replicas[at].forgotten_up_to, self.mutant) {
+            (None, _) | (_, Mutant::FallbackAdvancesVector) => true,
             (Some(since), _) => base.actor == dot.actor && base.hlc > since,
         }
     }
 
-    /// Writes; `own` is what the write makes and removes. Whether it was not refused.
-    fn apply(&mut self, at: usize, change: &Change<'_>, dot: Dot, own: &Facts) -> bool {
-        let Replica { entry, facts, wrote, forgotten, is_new, .. } = &mut self.replicas[at];
-        *is_new = true;
-        // Every write removes what has ended.
+    /// Applies a write; `own` is what it creates and removes. Returns false if it was rejected.
+    fn apply(&mut self, at: usize, change: &Mutation<'_>, dot: Dot, own: &Facts) -> bool {
+        let Replica { entry, facts, own_writes, forgotten_up_to, needs_check, .. } =
+            &mut self.replicas[at];
+        *needs_check = true;
+        // Every write removes expired data.
         let mut own = own.clone();
-        own.removed.append(&mut self.ended);
+        own.removed.append(&mut self.expired);
         let own = &own;
-        self.wrote_anew |= forgotten.is_some() && matches!(change, Change::Put { .. });
+        self.fallback_overwrote |=
+            forgotten_up_to.is_some() && matches!(change, Mutation::Put { .. });
         let mut before = entry.clone();
-        let applied = match forgotten.filter(|_| self.mutant != Mutant::HintVector) {
-            None if at != STAND_IN && self.mutant == Mutant::EndedStays => {
-                entry.write_over(change, dot, self.now, Author::Replica, Ended::default())
-            }
-            None if at != STAND_IN => entry.apply(change, dot, self.now),
-            since => entry.apply_blind(change, dot, self.now, since),
-        };
+        let applied =
+            match forgotten_up_to.filter(|_| self.mutant != Mutant::FallbackAdvancesVector) {
+                None if at != FALLBACK && self.mutant == Mutant::ExpiredStays => entry
+                    .write_after_expiry(
+                        change,
+                        dot,
+                        self.now,
+                        AuthorRole::Replica,
+                        ExpiredData::default(),
+                    ),
+                None if at != FALLBACK => entry.apply(change, dot, self.now),
+                since => entry.apply_as_fallback(change, dot, self.now, since),
+            };
         let delta = match applied {
             Ok(delta) => delta,
-            // One that has forgotten and counted on too often refuses.
-            Err(ApplyError::TooManySingleDots) if forgotten.is_some() => {
+            // A fallback replica that has dropped writes rejects too many further updates.
+            Err(ApplyError::TooManySingleDots) if forgotten_up_to.is_some() => {
                 assert_eq!(before, *entry, "nothing was done");
                 return false;
             }
-            Err(error) => panic!("room for a value: {error}"),
+            Err(error) => panic!("write rejected: {error}"),
         };
-        let is_short = matches!(delta, Delta::Short(_));
+        let is_compact = matches!(delta, Delta::Compact(_));
         let mut delta = delta.decoded();
-        if let (Change::Edit(edits), true) = (change, is_short) {
-            let same = before.edit_any(edits, dot, self.now, Author::Replica, Ended::default());
-            assert_eq!(same.as_ref(), Ok(&delta), "the short way and the long one");
+        if let (Mutation::Edit(edits), true) = (change, is_compact) {
+            let same = before.edit_general(
+                edits,
+                dot,
+                self.now,
+                AuthorRole::Replica,
+                ExpiredData::default(),
+            );
+            assert_eq!(same.as_ref(), Ok(&delta), "the fast path matches the general path");
             assert_eq!(before, *entry);
         }
         if self.mutant == Mutant::SharedDot {
-            let book = &self.book;
+            let oracle = &self.oracle;
             let share = |entry: &mut Entry| {
-                let apart =
-                    entry.meta.iter_mut().filter(|meta| !book.metas.contains_key(&meta.dot));
-                apart.for_each(|meta| meta.dot.hlc.0 += 1);
+                let unshared =
+                    entry.meta.iter_mut().filter(|meta| !oracle.metas.contains_key(&meta.dot));
+                unshared.for_each(|meta| meta.dot.hlc.0 += 1);
             };
             share(entry);
             if let Delta::Fragment(fragment) = &mut delta {
-                let mut part = fragment.part().clone();
+                let mut part = fragment.entry().clone();
                 share(&mut part);
-                let gone = fragment.gone().to_vec();
+                let gone = fragment.removed().to_vec();
                 *fragment = Fragment::new(fragment.dot(), fragment.prev(), part, gone);
             }
         }
-        settle_down(at, entry);
+        apply_replica_layout(at, entry);
         self.clocks[at] = self.clocks[at].max(entry.hlc_max());
-        wrote.learn(own);
-        facts.learn(own);
-        self.book.name_elements(entry, own);
+        own_writes.merge(own);
+        facts.merge(own);
+        self.oracle.name_elements(entry, own);
         let facts = facts.clone();
         self.send(at, delta, own, facts);
         true
     }
 
-    /// What was written goes to the others, or is lost.
+    /// Sends a write to the other replicas, with random loss.
     fn send(&mut self, at: usize, delta: Delta, own: &Facts, facts: Facts) {
         let mut bytes = Vec::new();
-        let told = match delta {
-            Delta::Whole => {
-                encode_whole(&mut bytes, b"k", &self.replicas[at].entry);
+        let sent_facts = match delta {
+            Delta::FullState => {
+                encode_full_state(&mut bytes, b"k", &self.replicas[at].entry);
                 facts
             }
             Delta::Fragment(fragment) => {
                 encode_delta(&mut bytes, b"k", &fragment);
-                // It tells of every dot it names: what that write made, and what of it is gone.
-                let mut told = own.clone();
-                for mark in fragment.part().context().cloud() {
-                    let atoms = self.book.made[&mark.dot].iter();
-                    told.removed.extend(atoms.clone().filter(|atom| facts.removed.contains(atom)));
-                    told.made.extend(atoms);
+                // For each dot it references, a fragment conveys what that write created and what
+                // of it was removed.
+                let mut sent_facts = own.clone();
+                for mark in fragment.entry().context().cloud() {
+                    let atoms = self.oracle.created[&mark.dot].iter();
+                    sent_facts
+                        .removed
+                        .extend(atoms.clone().filter(|atom| facts.removed.contains(atom)));
+                    sent_facts.created.extend(atoms);
                 }
-                told
+                sent_facts
             }
-            Delta::Short(_) => unreachable!("decoded"),
+            Delta::Compact(_) => unreachable!("decoded"),
         };
         let lost = if at == 3 { 30 } else { 15 };
-        // A replica tells the stand-in, too, when another is away.
+        // Replicas also send to the fallback replica, as when another replica is unreachable.
         for to in (0..4).filter(|to| *to != at) {
-            if !self.dice.percent(lost) {
-                self.flying.push(Message { to, bytes: bytes.clone(), facts: told.clone() });
+            if !self.rng.percent(lost) {
+                self.in_flight.push(Message {
+                    to,
+                    bytes: bytes.clone(),
+                    facts: sent_facts.clone(),
+                });
             }
         }
     }
 
-    // ---- what must hold -------------------------------------------------------------------------
+    // ---- invariants -----------------------------------------------------------------------------
 
     fn check(&mut self) -> Result<(), String> {
         self.check_covers()?;
         for (at, replica) in self.replicas[..3].iter_mut().enumerate() {
-            if !std::mem::take(&mut replica.is_new) {
+            if !std::mem::take(&mut replica.needs_check) {
                 continue;
             }
             let Replica { entry, facts, .. } = replica;
             let entry = &*entry;
-            let (alive, ideal) = (alive(entry), facts.ideal());
+            let (alive, ideal) = (live_atoms(entry), facts.ideal());
             if alive != ideal {
                 return Err(format!("replica {at} holds {alive:?}, ideal is {ideal:?}"));
             }
-            for (dot, atoms) in &self.book.made {
+            for (dot, atoms) in &self.oracle.created {
                 let claimed = entry.context().contains(*dot);
-                // A stand-in that overwrites claims all it wrote. What it added to others' bases
-                // may be missing then: increments are joined whatever the contexts say.
+                // A fallback replica that overwrites claims all its earlier writes. Its increments
+                // on other actors' bases may then be missing: increments merge regardless of the
+                // contexts.
                 let knows = |atom: &Atom| {
                     let added =
                         matches!(atom, Atom::Increment(base, dot) if base.actor != dot.actor);
@@ -453,92 +479,95 @@ impl Simulation {
                     return Err(format!("replica {at} claims to know {dot:?}"));
                 }
             }
-            // By whoever looks later, too: what expires, does so for all.
-            let now = UnixMs(self.now.0 + self.dice.roll(4));
-            let shown = self.book.shown(facts, now);
-            if let Some(wrong) = differs(entry, shown.as_ref(), now) {
+            // Also check at slightly later times: all replicas must agree on expiry.
+            let now = UnixMs(self.now.0 + self.rng.below(4));
+            let shown = self.oracle.visible(facts, now);
+            if let Some(wrong) = find_mismatch(entry, shown.as_ref(), now) {
                 return Err(format!("replica {at} {wrong}"));
             }
-            if entry.digest(TERMS.0, TERMS.1) != self.book.digest(&ideal, TERMS.0, TERMS.1) {
+            if entry.digest(DIGEST_KEY.0, DIGEST_KEY.1)
+                != self.oracle.digest(&ideal, DIGEST_KEY.0, DIGEST_KEY.1)
+            {
                 return Err(format!("the digest of replica {at} is not that of what it holds"));
             }
             let mut bytes = Vec::new();
             entry.encode(&mut bytes);
             if Entry::decode(&bytes).as_ref() != Ok(entry) {
-                return Err(format!("replica {at} does not come back from its bytes"));
+                return Err(format!("replica {at} does not round-trip through its encoding"));
             }
         }
         Ok(())
     }
 
-    /// Whoever covers what another knows holds all that the other holds, and what it removed is gone;
-    /// but for elements' values that lost there, against ones that are gone since.
+    /// Checks that a replica whose context covers another's has all of that one's data and
+    /// removals. The exception is element values that lost there against values that have since
+    /// been removed.
     ///
-    /// Not so once a stand-in has overwritten what it had handed on and forgotten: its SET speaks for its
-    /// earlier writes, and what those had removed may not have come.
+    /// This does not hold once a fallback replica has overwritten writes that it had handed off and
+    /// dropped: its SET claims its earlier writes, whose removals may not have arrived.
     fn check_covers(&self) -> Result<(), String> {
-        if self.wrote_anew {
+        if self.fallback_overwrote {
             return Ok(());
         }
         for (at, other) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1), (0, 3), (1, 3), (2, 3)]
         {
             let (ours, theirs) = (&self.replicas[at], &self.replicas[other]);
-            if !ours.is_new && !theirs.is_new {
+            if !ours.needs_check && !theirs.needs_check {
                 continue;
             }
-            let (knows, told) = (ours.entry.context(), theirs.entry.context());
+            let (knows, their_context) = (ours.entry.context(), theirs.entry.context());
             let covers = match self.mutant {
-                Mutant::DotsCover => knows.descends(told),
-                _ => knows.covers(told),
+                Mutant::DotsCover => knows.descends(their_context),
+                _ => knows.covers(their_context),
             };
             if !covers {
                 continue;
             }
-            let mut joined = ours.entry.clone();
-            joined.join(&theirs.entry);
-            let (with, without) = (alive(&joined), alive(&ours.entry));
+            let mut merged = ours.entry.clone();
+            merged.merge(&theirs.entry);
+            let (with, without) = (live_atoms(&merged), live_atoms(&ours.entry));
             let change = with.symmetric_difference(&without);
-            let change: Vec<_> = change.filter(|atom| !self.lost(**atom, &theirs.facts)).collect();
+            let change: Vec<_> =
+                change.filter(|atom| !self.is_pruned_loser(**atom, &theirs.facts)).collect();
             if !change.is_empty() {
                 return Err(format!(
                     "replica {at}, which knows {knows}, does not hold {change:?} as {other}, which \
-                     knows {told}"
+                     knows {their_context}"
                 ));
             }
         }
         Ok(())
     }
 
-    /// Whether an element's value, or what was added to it, lost against a later one that is among
-    /// `facts`.
-    fn lost(&self, atom: Atom, facts: &Facts) -> bool {
+    /// Whether an element's value, or an increment on it, lost against a later value in `facts`.
+    fn is_pruned_loser(&self, atom: Atom, facts: &Facts) -> bool {
         let (Atom::Value(lost) | Atom::Increment(lost, _)) = atom else { return false };
-        let slot = &self.book.values[&lost].slot;
-        let won = |atom: &Atom| matches!(atom, Atom::Value(dot) if *dot > lost && self.book.values[dot].slot == *slot);
-        !slot.is_empty() && facts.made.iter().any(won)
+        let slot = &self.oracle.values[&lost].slot;
+        let won = |atom: &Atom| matches!(atom, Atom::Value(dot) if *dot > lost && self.oracle.values[dot].slot == *slot);
+        !slot.is_empty() && facts.created.iter().any(won)
     }
 }
 
-/// By which digests are kept: seed and hash of the key.
-const TERMS: (HashSeed, u64) = (HashSeed(3), 9);
+/// Seed and key hash for digests.
+const DIGEST_KEY: (HashSeed, u64) = (HashSeed(3), 9);
 
-/// As replicas hold entries: one keeps its digest from then on, another orders it by its seed.
-fn settle_down(at: usize, entry: &mut Entry) {
+/// Varies the in-memory form: one replica caches its digest, another uses a different seed.
+fn apply_replica_layout(at: usize, entry: &mut Entry) {
     match at {
-        0 => entry.keep_digest(TERMS.0, TERMS.1),
-        1 => entry.order_by(HashSeed(5)),
+        0 => entry.cache_digest(DIGEST_KEY.0, DIGEST_KEY.1),
+        1 => entry.set_seed(HashSeed(5)),
         _ => {}
     }
 }
 
-/// Changes every register of an entry; those that are empty then are let go.
+/// Changes every register of an entry, and drops those that become empty.
 fn with_registers(entry: &mut Entry, change: impl Fn(&mut Register)) {
     change(&mut entry.string);
-    for body in &mut entry.bodies {
-        body.change_all(|_, cell| {
+    for body in &mut entry.collections {
+        body.update_all(|_, cell| {
             let mut register = register_of(cell);
             change(&mut register);
-            if register.is_empty() { New::Gone } else { New::Register(register) }
+            if register.is_empty() { CellUpdate::Remove } else { CellUpdate::Register(register) }
         });
     }
     entry.drop_empty();

@@ -1,80 +1,84 @@
-//! One edit of a collection that is there: the common write, without detours.
+//! Fast path for a single edit of an existing collection, the most common collection write.
 //!
-//! HSET of a field, SADD of a member, a push or a pop change one element of a collection on which
-//! nobody works at the same time. They need neither a search for what expires or stands beside, nor
-//! an entry made of what travels: that is written straight into its [short form](super::short).
+//! HSET of one field, SADD of one member, a push or a pop changes one element of a collection that
+//! has no concurrent versions. Such a write need not search for expired data or other types, nor
+//! build a fragment: it is encoded directly as a [compact delta](super::short).
 
 use smallvec::SmallVec;
 
 use crate::base::time::{Dot, UnixMs};
-use crate::version::context::Mark;
+use crate::version::context::CountedDot;
 
 use super::apply::Delta;
-use super::body::cell::dots_of;
-use super::body::leaf::New;
-use super::change::{Edit, Edits};
-use super::edit::Told;
+use super::body::cell::for_each_cell_dot;
+use super::body::leaf::CellUpdate;
+use super::change::{Edit, EditBatch};
+use super::edit::FragmentDots;
 use super::entry::Entry;
 use super::packed::pack;
-use super::short::Short;
+use super::short::CompactDelta;
 
 impl Entry {
-    /// Carries out `edits` on a replica if it is one simple edit of a collection that is there and
-    /// that nothing stands beside. `None` if it is anything else: nothing was changed, see
+    /// Applies `edits` on a replica if it is one simple edit of an existing collection without
+    /// concurrent types or metadata. Otherwise returns `None` and changes nothing: use
     /// [`Entry::apply`].
-    pub fn edit_single(&mut self, edits: &Edits<'_>, dot: Dot, now: UnixMs) -> Option<Delta> {
+    pub fn edit_single(&mut self, edits: &EditBatch<'_>, dot: Dot, now: UnixMs) -> Option<Delta> {
         let edit = edits.single().filter(|_| self.has_room_for(edits))?;
         let kind = edits.kind;
-        let (&meta, _) = self.only_shown(now).filter(|(meta, _)| meta.kind == kind)?;
-        let body = &mut self.bodies[0];
-        let mut named = SmallVec::<[Dot; 2]>::new();
+        let (&meta, _) = self.only_visible_collection(now).filter(|(meta, _)| meta.kind == kind)?;
+        let collection = &mut self.collections[0];
+        let mut replaced = SmallVec::<[Dot; 2]>::new();
         let mut scratch = Vec::new();
-        // What the element holds now; `None`: it is gone.
+        // The element's new value; `None` if it is removed.
         let (name, value) = match edit {
             Edit::Set { name, value, expire_at } => {
                 let (value, expire_at) = (pack(value, &mut scratch), *expire_at);
-                body.update(name, |held| {
-                    held.into_iter().for_each(|held| dots_of(held, |dot| named.push(dot)));
-                    New::Single { dot, value, expire_at }
+                collection.update(name, |current| {
+                    current
+                        .into_iter()
+                        .for_each(|current| for_each_cell_dot(current, |dot| replaced.push(dot)));
+                    CellUpdate::Single { dot, value, expire_at }
                 });
                 (SmallVec::from_slice(name), Some((value, expire_at)))
             }
-            // The last one to be seen takes the key with it.
-            Edit::Remove { name } if body.len() > 1 && !body.has_expired(now) => {
-                body.update(name, |held| {
-                    held.into_iter().for_each(|held| dots_of(held, |dot| named.push(dot)));
-                    New::Gone
+            // Removing the last visible element deletes the key, which takes the general path.
+            Edit::Remove { name } if collection.len() > 1 && !collection.has_expired(now) => {
+                collection.update(name, |current| {
+                    current
+                        .into_iter()
+                        .for_each(|current| for_each_cell_dot(current, |dot| replaced.push(dot)));
+                    CellUpdate::Remove
                 });
                 (SmallVec::from_slice(name), None)
             }
             Edit::PushLeft(value) | Edit::PushRight(value) => {
                 let first = matches!(edit, Edit::PushLeft(_));
-                let name = body.name_beyond(first, dot).ok()?;
+                let name = collection.name_for_push(first, dot).ok()?;
                 let value = pack(value, &mut scratch);
-                body.push(first, &name, &New::Single { dot, value, expire_at: None });
+                collection.push(first, &name, &CellUpdate::Single { dot, value, expire_at: None });
                 (name, Some((value, None)))
             }
-            Edit::RemoveRange { place, count: 1 }
-                if body.len() > 1 && (*place == 0 || *place == body.len() - 1) =>
+            Edit::RemoveRange { index, count: 1 }
+                if collection.len() > 1 && (*index == 0 || *index == collection.len() - 1) =>
             {
-                let name = body.pop(*place == 0, |dot| named.push(dot));
+                let name = collection.pop(*index == 0, |dot| replaced.push(dot));
                 (name, None)
             }
             _ => return None,
         };
         assert!(dot.hlc > self.context.hlc_max(), "a new dot is above every dot seen on the key");
-        let (n, prev) = self.context.go_on(dot);
-        named.sort_unstable();
-        named.dedup();
-        if named.contains(&meta.dot) {
-            // It tells all that is alive of what it names.
-            let told = Told { first: dot, last: dot, n, named: named.to_vec() };
+        let (n, prev) = self.context.record_next_write(dot);
+        replaced.sort_unstable();
+        replaced.dedup();
+        if replaced.contains(&meta.dot) {
+            // A fragment must carry all live data of the dots it references, here the metadata.
+            let dots = FragmentDots { first: dot, last: dot, n, referenced: replaced.to_vec() };
             let touched = vec![name.into_vec()];
-            let fragment = self.fragment_of(kind, &told, Some(prev), touched, Vec::new());
+            let fragment = self.build_edit_fragment(kind, &dots, Some(prev), touched, Vec::new());
             return Some(Delta::Fragment(fragment));
         }
-        let named: SmallVec<[Mark; 2]> =
-            named.iter().map(|&dot| Mark { dot, n: self.context.n_at(dot) }).collect();
-        Some(Delta::Short(Short { dot, n, prev, named, kind, name, value }.encoded()))
+        let replaced: SmallVec<[CountedDot; 2]> =
+            replaced.iter().map(|&dot| CountedDot { dot, n: self.context.n_at(dot) }).collect();
+        Some(Delta::Compact(CompactDelta { dot, n, prev, replaced, kind, name, value }.to_bytes()))
     }
 }

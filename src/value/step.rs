@@ -1,71 +1,77 @@
-//! A step: the plainest form of a command that changes one element, whose reply follows from what it finds.
+//! Element operations: the simplest form of a command that changes one element and whose reply
+//! follows from what it finds.
 //!
-//! The general way looks at the key, answers, and then carries out a [change](super::change), which looks again.
-//! A step looks once, and [steps in a row](super::steps) share all that is about the key. It is only ever a
-//! shorter way: reply, entry and record are the same.
+//! The general path reads the key, replies, and then applies a [mutation](super::change), which
+//! looks the element up again. An element operation looks it up once, and [consecutive
+//! operations](super::steps) share all per-key work. This is purely a fast path: reply, entry and
+//! record are identical.
 
-use super::view::Kind;
+use super::view::ValueKind;
 
-/// What is asked.
+/// An operation on one element of a collection.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub enum Step<'a> {
-    /// A field of a hash holds this value.
-    Field(&'a [u8], &'a [u8]),
-    /// A set has this member.
-    Member(&'a [u8]),
-    /// A member of a sorted set has this score, which is neither NaN nor a zero with a sign.
-    Score(&'a [u8], f64),
-    /// A list has a new element.
-    Push(Side, &'a [u8]),
-    /// An element is taken from a list.
-    Pop(Side),
-    /// A member is taken from a sorted set.
-    PopScored(Side),
+pub enum ElementOp<'a> {
+    /// Sets a hash field to a value.
+    SetField(&'a [u8], &'a [u8]),
+    /// Adds a member to a set.
+    AddMember(&'a [u8]),
+    /// Sets the score of a sorted set member. The score is neither NaN nor negative zero.
+    SetScore(&'a [u8], f64),
+    /// Pushes an element onto a list.
+    Push(CollectionEnd, &'a [u8]),
+    /// Pops an element from a list.
+    Pop(CollectionEnd),
+    /// Pops a member from a sorted set.
+    PopScored(CollectionEnd),
 }
 
-/// An end of what has an order.
+/// One end of a list or sorted set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Side {
+pub enum CollectionEnd {
     /// Left, or the lowest score.
     First,
     /// Right, or the highest score.
     Last,
 }
 
-/// What came of a step.
+/// The result of an element operation.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub enum Stepped<'a> {
-    /// How many elements are new; of a list, how many it has.
+pub enum ElementOpResult<'a> {
+    /// The number of elements added; for a list, its new length.
     Count(usize),
-    /// What was taken from a list.
+    /// The value popped from a list.
     Value(&'a [u8]),
-    /// What was taken from a sorted set.
+    /// The member and score popped from a sorted set.
     Scored(&'a [u8], f64),
 }
 
-impl<'a> Step<'a> {
-    /// The type that it is for.
-    pub(super) const fn kind(&self) -> Kind {
+impl<'a> ElementOp<'a> {
+    /// The collection type that it applies to.
+    pub(super) const fn kind(&self) -> ValueKind {
         match self {
-            Step::Field(..) => Kind::Hash,
-            Step::Member(_) => Kind::Set,
-            Step::Score(..) | Step::PopScored(_) => Kind::Zset,
-            Step::Push(..) | Step::Pop(_) => Kind::List,
+            ElementOp::SetField(..) => ValueKind::Hash,
+            ElementOp::AddMember(_) => ValueKind::Set,
+            ElementOp::SetScore(..) | ElementOp::PopScored(_) => ValueKind::Zset,
+            ElementOp::Push(..) | ElementOp::Pop(_) => ValueKind::List,
         }
     }
 
-    /// The element that it names; else nothing.
+    /// The name of its element; empty for pushes and pops.
     pub(super) const fn name(&self) -> &'a [u8] {
         match self {
-            Step::Field(name, _) | Step::Member(name) | Step::Score(name, _) => name,
-            Step::Push(..) | Step::Pop(_) | Step::PopScored(_) => &[],
+            ElementOp::SetField(name, _)
+            | ElementOp::AddMember(name)
+            | ElementOp::SetScore(name, _) => name,
+            ElementOp::Push(..) | ElementOp::Pop(_) | ElementOp::PopScored(_) => &[],
         }
     }
 
     /// Bytes of its name and its value.
     pub(super) const fn size(&self) -> usize {
         match self {
-            Step::Field(_, value) | Step::Push(_, value) => self.name().len() + value.len(),
+            ElementOp::SetField(_, value) | ElementOp::Push(_, value) => {
+                self.name().len() + value.len()
+            }
             _ => self.name().len(),
         }
     }

@@ -1,182 +1,197 @@
-//! [Steps](super::step) in a row on one large collection.
+//! Applies consecutive [element operations](super::step) to one large collection.
 //!
-//! They end before the first one that meets anything unusual: concurrent values, fields that expire, a collection
-//! that would be small or too large afterwards. That one has changed nothing, and goes the general way.
+//! The batch stops before the first operation that meets an unusual case: concurrent values,
+//! expiring fields, or a collection that would become small or too large. That operation has
+//! changed nothing and takes the general path.
 
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
 use crate::base::limits::COLLECTION_SIZE_MAX;
 use crate::base::time::{Dot, UnixMs};
-use crate::version::context::{Context, Mark};
+use crate::version::context::{CausalContext, CountedDot};
 
-use super::body::cell::{score_in, score_of};
-use super::body::leaf::{Cell, New};
-use super::body::{Body, Near};
+use super::body::cell::{decode_score, score_of};
+use super::body::leaf::{Cell, CellUpdate};
+use super::body::{Collection, LeafHint};
 use super::entry::{Entry, SMALL_LEN_MAX};
-use super::packed::{Packed, pack};
-use super::record::encode_step;
-use super::short::Short;
-use super::step::{Side, Step, Stepped};
-use super::view::Kind;
+use super::packed::{PackedBytes, pack};
+use super::record::encode_compact_delta;
+use super::short::CompactDelta;
+use super::step::{CollectionEnd, ElementOp, ElementOpResult};
+use super::view::ValueKind;
 
-/// More than an element takes beside its name and its value.
-const AROUND: usize = 1 << 10;
+/// Upper bound on the bytes per element in addition to its name and value.
+const ELEMENT_OVERHEAD_MAX: usize = 1 << 10;
 
-/// Long values gain nothing here, and their records would lie in memory all at once.
-const ADDED_MAX: usize = 128 << 10;
+/// Limit on the bytes a batch adds. Long values gain nothing here, and their records would all be
+/// in memory at once.
+const ADDED_SIZE_MAX: usize = 128 << 10;
 
-/// Who takes steps, and what he has written.
+/// The writer of a batch of element operations, and the records it has produced.
 #[derive(Debug)]
-pub struct Steps<'a> {
+pub struct ElementOpBatch<'a> {
     /// The collection's key.
     pub key: &'a [u8],
-    /// The author and his clock, which each write moves on.
+    /// The author and its clock, which each write advances.
     pub last: Dot,
-    /// The moment of all of them.
+    /// The time of all operations in the batch.
     pub now: UnixMs,
-    /// Whether no other node holds the key: what is there already need not be written again.
-    pub is_sole: bool,
+    /// Whether this node is the key's only replica, so that unchanged values need not be rewritten.
+    pub is_only_replica: bool,
     /// Where records are appended.
     pub records: &'a mut BytesMut,
-    /// Where each of them ends.
-    pub ends: SmallVec<[usize; 16]>,
+    /// The end offset of each record.
+    pub record_ends: SmallVec<[usize; 16]>,
 }
 
-/// Steps at work.
-struct Work<'w, 'a, A> {
-    steps: &'w mut Steps<'a>,
-    body: &'w mut Body,
-    context: &'w mut Context,
-    /// An element of this dot cannot be told of in the short form.
+/// The state needed to apply one element operation.
+struct ElementOpRun<'w, 'a, A> {
+    batch: &'w mut ElementOpBatch<'a>,
+    collection: &'w mut Collection,
+    context: &'w mut CausalContext,
+    /// The metadata's dot. A compact delta cannot replace an element that shares it.
     meta: Dot,
-    answer: A,
+    on_result: A,
 }
 
-impl Steps<'_> {
-    /// Takes steps until one cannot be, or `answer`, which is told what came of each, says `false`. So many were
-    /// taken.
-    pub fn take(
+impl ElementOpBatch<'_> {
+    /// Applies operations until one needs the general path or `on_result`, called with each result,
+    /// returns `false`. Returns the number applied.
+    pub fn apply(
         &mut self,
         entry: &mut Entry,
-        steps: &[Step<'_>],
-        mut answer: impl FnMut(Stepped<'_>) -> bool,
+        ops: &[ElementOp<'_>],
+        mut on_result: impl FnMut(ElementOpResult<'_>) -> bool,
     ) -> usize {
-        let Some((&meta, body)) = entry.only_shown(self.now) else { return 0 };
-        let added: usize = steps.iter().map(|step| step.size() + AROUND).sum();
-        let is_usual = steps.iter().all(|step| step.kind() == meta.kind)
-            && !body.has_expiring()
-            && body.len() > SMALL_LEN_MAX + steps.len()
-            && added <= ADDED_MAX
+        let Some((&meta, collection)) = entry.only_visible_collection(self.now) else { return 0 };
+        let added: usize = ops.iter().map(|op| op.size() + ELEMENT_OVERHEAD_MAX).sum();
+        let is_eligible = ops.iter().all(|op| op.kind() == meta.kind)
+            && !collection.has_expiring()
+            && collection.len() > SMALL_LEN_MAX + ops.len()
+            && added <= ADDED_SIZE_MAX
             && entry.size() + added <= COLLECTION_SIZE_MAX;
-        if !is_usual {
+        if !is_eligible {
             return 0;
         }
-        assert!(self.next().hlc > entry.hlc_max(), "a new dot is above every dot seen on the key");
-        let nears = body.approach_steps(steps);
-        let (body, context) = (&mut entry.bodies[0], &mut entry.context);
-        for (taken, step) in steps.iter().enumerate() {
-            let mut goes_on = None;
-            let answer = |stepped: Stepped<'_>| goes_on = Some(answer(stepped));
-            Work { steps: self, body, context, meta: meta.dot, answer }
-                .take(step, nears.get(taken));
-            match goes_on {
+        assert!(
+            self.next_dot().hlc > entry.hlc_max(),
+            "a new dot is above every dot seen on the key"
+        );
+        let hints = collection.prefetch_ops(ops);
+        let (collection, context) = (&mut entry.collections[0], &mut entry.context);
+        for (applied, op) in ops.iter().enumerate() {
+            let mut should_continue = None;
+            let on_result = |result: ElementOpResult<'_>| should_continue = Some(on_result(result));
+            ElementOpRun { batch: self, collection, context, meta: meta.dot, on_result }
+                .apply(op, hints.get(applied));
+            match should_continue {
                 Some(true) => {}
-                Some(false) => return taken + 1,
-                None => return taken,
+                Some(false) => return applied + 1,
+                None => return applied,
             }
         }
-        steps.len()
+        ops.len()
     }
 
     /// The dot of the next write.
     #[inline]
-    fn next(&self) -> Dot {
+    fn next_dot(&self) -> Dot {
         Dot::new(self.last.hlc.next(self.now), self.last.actor)
     }
 }
 
-/// The one write that a cell holds, unless it is `meta`.
+/// The cell's dot and value, if it has a single value whose dot is not `meta`.
 #[inline]
-fn single<'c>(cell: &Cell<'c>, meta: Dot) -> Option<(Dot, Packed<'c>)> {
+fn single_value<'c>(cell: &Cell<'c>, meta: Dot) -> Option<(Dot, PackedBytes<'c>)> {
     match *cell {
         Cell::Single { dot, value, .. } if dot != meta => Some((dot, value)),
         _ => None,
     }
 }
 
-impl<A: FnMut(Stepped<'_>)> Work<'_, '_, A> {
-    /// Answers a step and carries it out, or does neither.
-    fn take(&mut self, step: &Step<'_>, near: Option<&Near>) {
-        match *step {
-            Step::Field(name, value) => self.set(name, near, pack(value, &mut Vec::new())),
-            Step::Member(name) => self.set(name, near, Packed::raw(&[])),
-            Step::Score(name, score) => self.set(name, near, Packed::raw(&score.to_le_bytes())),
-            Step::Push(side, value) => self.push(side == Side::First, pack(value, &mut Vec::new())),
-            Step::Pop(side) => self.pop(side == Side::First),
-            Step::PopScored(side) => self.pop_scored(side == Side::First, near),
+impl<A: FnMut(ElementOpResult<'_>)> ElementOpRun<'_, '_, A> {
+    /// Reports an operation's result and applies it, or does neither.
+    fn apply(&mut self, op: &ElementOp<'_>, hint: Option<&LeafHint>) {
+        match *op {
+            ElementOp::SetField(name, value) => self.set(name, hint, pack(value, &mut Vec::new())),
+            ElementOp::AddMember(name) => self.set(name, hint, PackedBytes::raw(&[])),
+            ElementOp::SetScore(name, score) => {
+                self.set(name, hint, PackedBytes::raw(&score.to_le_bytes()))
+            }
+            ElementOp::Push(side, value) => {
+                self.push(side == CollectionEnd::First, pack(value, &mut Vec::new()))
+            }
+            ElementOp::Pop(side) => self.pop(side == CollectionEnd::First),
+            ElementOp::PopScored(side) => self.pop_scored(side == CollectionEnd::First, hint),
         }
     }
 
-    fn set(&mut self, name: &[u8], near: Option<&Near>, value: Packed<'_>) {
-        let (dot, kind) = (self.steps.next(), self.body.kind());
-        let new = New::Single { dot, value, expire_at: None };
-        let put = self.body.put_if(name, near, &new, |held| {
-            let Some(held) = held else {
-                (self.answer)(Stepped::Count(1));
+    fn set(&mut self, name: &[u8], hint: Option<&LeafHint>, value: PackedBytes<'_>) {
+        let (dot, kind) = (self.batch.next_dot(), self.collection.kind());
+        let new = CellUpdate::Single { dot, value, expire_at: None };
+        let put = self.collection.put_if(name, hint, &new, |current| {
+            let Some(current) = current else {
+                (self.on_result)(ElementOpResult::Count(1));
                 return Some(None);
             };
-            let (old, _) = single(held, self.meta)?;
-            (self.answer)(Stepped::Count(0));
-            let is_same =
-                kind == Kind::Set || kind == Kind::Zset && score_of(held) == score_in(&value);
-            (!(is_same && self.steps.is_sole)).then_some(Some(old))
+            let (old, _) = single_value(current, self.meta)?;
+            (self.on_result)(ElementOpResult::Count(0));
+            let is_same = kind == ValueKind::Set
+                || kind == ValueKind::Zset && score_of(current) == decode_score(&value);
+            (!(is_same && self.batch.is_only_replica)).then_some(Some(old))
         });
         if let Some(old) = put {
-            self.tell(dot, old, name, Some(value));
+            self.record_write(dot, old, name, Some(value));
         }
     }
 
-    fn push(&mut self, first: bool, value: Packed<'_>) {
-        let dot = self.steps.next();
-        let Ok(name) = &self.body.name_beyond(first, dot) else { return };
-        (self.answer)(Stepped::Count(self.body.len() + 1));
-        self.body.push(first, name, &New::Single { dot, value, expire_at: None });
-        self.tell(dot, None, name, Some(value));
+    fn push(&mut self, first: bool, value: PackedBytes<'_>) {
+        let dot = self.batch.next_dot();
+        let Ok(name) = &self.collection.name_for_push(first, dot) else { return };
+        (self.on_result)(ElementOpResult::Count(self.collection.len() + 1));
+        self.collection.push(first, name, &CellUpdate::Single { dot, value, expire_at: None });
+        self.record_write(dot, None, name, Some(value));
     }
 
     fn pop(&mut self, first: bool) {
-        let popped = self.body.pop_if(first, |held| {
-            let (old, value) = single(held, self.meta)?;
-            (self.answer)(Stepped::Value(&value.unpack()?));
+        let popped = self.collection.pop_if(first, |current| {
+            let (old, value) = single_value(current, self.meta)?;
+            (self.on_result)(ElementOpResult::Value(&value.unpack()?));
             Some(old)
         });
         if let Some((name, old)) = &popped {
-            self.tell(self.steps.next(), Some(*old), name, None);
+            self.record_write(self.batch.next_dot(), Some(*old), name, None);
         }
     }
 
-    fn pop_scored(&mut self, first: bool, near: Option<&Near>) {
-        let Some(name) = &self.body.outermost(first) else { return };
-        let old = self.body.put_if(name, near, &New::Gone, |held| {
-            let (old, score) = single(held?, self.meta)?;
-            (self.answer)(Stepped::Scored(name, score_in(&score)));
+    fn pop_scored(&mut self, first: bool, hint: Option<&LeafHint>) {
+        let Some(name) = &self.collection.end_member(first) else { return };
+        let old = self.collection.put_if(name, hint, &CellUpdate::Remove, |current| {
+            let (old, score) = single_value(current?, self.meta)?;
+            (self.on_result)(ElementOpResult::Scored(name, decode_score(&score)));
             Some(old)
         });
         if old.is_some() {
-            self.tell(self.steps.next(), old, name, None);
+            self.record_write(self.batch.next_dot(), old, name, None);
         }
     }
 
-    /// Notes the write `dot`, which took the place of `old`, and appends its record.
+    /// Adds the write `dot`, which replaced `old`, to the context and appends its record.
     #[inline]
-    fn tell(&mut self, dot: Dot, old: Option<Dot>, name: &[u8], value: Option<Packed<'_>>) {
-        let (n, prev) = self.context.go_on(dot);
-        let old = old.map(|dot| Mark { dot, n: self.context.n_at(dot) });
-        let (kind, value) = (self.body.kind(), value.map(|value| (value, None)));
-        let short = Short { dot, n, prev, named: old.as_slice(), kind, name, value };
-        encode_step(self.steps.records, self.steps.key, &short);
-        self.steps.ends.push(self.steps.records.len());
-        self.steps.last = dot;
+    fn record_write(
+        &mut self,
+        dot: Dot,
+        old: Option<Dot>,
+        name: &[u8],
+        value: Option<PackedBytes<'_>>,
+    ) {
+        let (n, prev) = self.context.record_next_write(dot);
+        let old = old.map(|dot| CountedDot { dot, n: self.context.n_at(dot) });
+        let (kind, value) = (self.collection.kind(), value.map(|value| (value, None)));
+        let delta = CompactDelta { dot, n, prev, replaced: old.as_slice(), kind, name, value };
+        encode_compact_delta(self.batch.records, self.batch.key, &delta);
+        self.batch.record_ends.push(self.batch.records.len());
+        self.batch.last = dot;
     }
 }

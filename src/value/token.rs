@@ -1,50 +1,53 @@
-//! Context tokens: what a client has seen of a key, in its own hands until it writes (Dynamo §4.4).
+//! Context tokens: the causal context of a key, held by the client between its read and its write
+//! (Dynamo §4.4).
 //!
-//! `KV.GET` gives one, `KV.SET` and `KV.DEL` take it back. A write [learns](super::change::Seen)
-//! from its token, so only what a node of this cluster wrote may be believed: a keyed hash seals
-//! it. The key of the hash follows from the cluster's secret. While that is changed, tokens are made by
-//! the one and taken by both.
+//! `KV.GET` returns a token; `KV.SET` and `KV.DEL` accept it. A write
+//! [merges](super::change::ContextWrite) its token's context into the key, so only tokens issued by
+//! this cluster may be trusted. A keyed hash (MAC) authenticates them, with a key derived from the
+//! cluster secret. During secret rotation, tokens are signed with one secret and accepted under
+//! both.
 //!
 //! ```text
-//! ┌───────────┬──────────────────────┬─────────┬──────────────────────────────────────┐
-//! │ format u8 │ mark of the key, u64 │ context │ seal: 8 bytes of BLAKE3 of the rest  │   base64url
-//! └───────────┴──────────────────────┴─────────┴──────────────────────────────────────┘
+//! ┌───────────┬─────────────┬─────────┬────────────────────────────────────┐
+//! │ format u8 │ key tag u64 │ context │ MAC: 8 bytes of BLAKE3 of the rest │  base64url
+//! └───────────┴─────────────┴─────────┴────────────────────────────────────┘
 //! ```
 //!
-//! Invariants: a context has one token, and a token one text; nothing is read of a token before its
-//! seal was found good; a token is good for its own key only.
+//! Invariants: a context has one token, and a token one text form. Nothing in a token is parsed
+//! before its MAC is verified. A token is valid only for its own key.
 
 use crate::base::hash::HashSeed;
 use crate::base::limits::TOKEN_SIZE_MAX;
-use crate::base::wire::{Cursor, Put, WireError};
-use crate::version::context::{Context, Relation};
+use crate::base::wire::{Cursor, WireError, WireWrite};
+use crate::version::context::{CausalContext, CausalRelation};
 
 const FORMAT: u8 = 1;
 
-/// Bytes of the seal.
-const SEAL_SIZE: usize = 8;
+/// Size of the MAC in bytes.
+const MAC_SIZE: usize = 8;
 
-/// Base64's digits as RFC 4648 §5 has them, fit for URLs.
-const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+/// The URL-safe base64 alphabet (RFC 4648 §5).
+const BASE64_ALPHABET: &[u8; 64] =
+    b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 
-/// Why a token was refused. Nothing was changed.
+/// Why a token was rejected. Nothing was changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TokenError {
-    /// Cut, altered, made up, or of another cluster.
-    Unsealed,
-    /// Sealed here, but of a format that this version does not know.
-    Format,
-    /// The token of another key.
+    /// Truncated, altered, forged, or from another cluster.
+    InvalidMac,
+    /// Signed by this cluster, but in a format that this version does not know.
+    UnknownFormat,
+    /// The token belongs to another key.
     OtherKey,
 }
 
 impl std::fmt::Display for TokenError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            TokenError::Unsealed => {
+            TokenError::InvalidMac => {
                 "this is no context token of this cluster; pass on what KV.GET answered as it is"
             }
-            TokenError::Format => "this version cannot read the context token",
+            TokenError::UnknownFormat => "this version cannot read the context token",
             TokenError::OtherKey => "the context token is of another key",
         })
     }
@@ -52,126 +55,135 @@ impl std::fmt::Display for TokenError {
 
 impl std::error::Error for TokenError {}
 
-/// Makes and opens the tokens of one cluster. See the head of this file.
+/// Signs and verifies the context tokens of one cluster.
 #[derive(Clone, Copy)]
-pub struct Seal {
-    /// Marks keys, whatever the secret is by now.
-    marks: [u8; 32],
-    seals: [u8; 32],
-    /// Seals that are good, too.
-    also: Option<[u8; 32]>,
+pub struct TokenSigner {
+    /// Key for computing key tags; unaffected by secret rotation.
+    key_tag_key: [u8; 32],
+    mac_key: [u8; 32],
+    /// A second MAC key that is accepted during secret rotation.
+    alternate_mac_key: Option<[u8; 32]>,
 }
 
-impl std::fmt::Debug for Seal {
+impl std::fmt::Debug for TokenSigner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Seal(…)")
+        f.write_str("TokenSigner(…)")
     }
 }
 
-/// What stands in a token.
-struct Opened {
-    mark: u64,
-    context: Context,
+/// The contents of a token.
+struct TokenPayload {
+    key_tag: u64,
+    context: CausalContext,
 }
 
-impl Seal {
-    /// The seal of the cluster whose hash seed this is, and whose secret it follows from.
-    pub fn of(seed: HashSeed) -> Seal {
-        let key = key_of(seed);
-        Seal { marks: key, seals: key, also: None }
+impl TokenSigner {
+    /// The signer of the cluster with this hash seed, using the secret that the seed was derived
+    /// from.
+    pub fn new(seed: HashSeed) -> TokenSigner {
+        let key = derive_mac_key(seed);
+        TokenSigner { key_tag_key: key, mac_key: key, alternate_mac_key: None }
     }
 
-    /// The seal of the same cluster by another secret, from which the seed `seals` follows; tokens by
-    /// the seed `also` are good, too.
+    /// The same cluster's signer under another secret. It signs with the seed `primary`, derived
+    /// from that secret, and also accepts tokens signed with the seed `alternate`.
     #[must_use]
-    pub fn by(self, seals: HashSeed, also: Option<HashSeed>) -> Seal {
-        Seal { seals: key_of(seals), also: also.map(key_of), ..self }
+    pub fn with_secrets(self, primary: HashSeed, alternate: Option<HashSeed>) -> TokenSigner {
+        TokenSigner {
+            mac_key: derive_mac_key(primary),
+            alternate_mac_key: alternate.map(derive_mac_key),
+            ..self
+        }
     }
 
-    /// The token of a client that has seen `context` of `key`.
-    pub fn token(&self, key: &[u8], context: &Context) -> String {
+    /// Issues the token for a client that has seen `context` of `key`.
+    pub fn sign(&self, key: &[u8], context: &CausalContext) -> String {
         let mut bytes = vec![FORMAT];
-        bytes.put_u64(self.mark(key));
+        bytes.put_u64(self.key_tag(key));
         context.encode(&mut bytes);
-        let seal = seal_of(&self.seals, &bytes);
-        bytes.put(&seal);
-        written(&bytes)
+        let mac = compute_mac(&self.mac_key, &bytes);
+        bytes.put(&mac);
+        encode_base64(&bytes)
     }
 
-    /// The context in a token of `key`.
-    pub fn open(&self, key: &[u8], token: &[u8]) -> Result<Context, TokenError> {
-        let Opened { mark, context } = self.opened(token)?;
-        if mark == self.mark(key) { Ok(context) } else { Err(TokenError::OtherKey) }
+    /// Verifies a token for `key` and returns its context.
+    pub fn verify(&self, key: &[u8], token: &[u8]) -> Result<CausalContext, TokenError> {
+        let TokenPayload { key_tag, context } = self.verify_payload(token)?;
+        if key_tag == self.key_tag(key) { Ok(context) } else { Err(TokenError::OtherKey) }
     }
 
-    /// How the first of two tokens of one key stands to the second.
-    pub fn compare(&self, first: &[u8], second: &[u8]) -> Result<Relation, TokenError> {
-        let (first, second) = (self.opened(first)?, self.opened(second)?);
-        if first.mark != second.mark {
+    /// The causal relation of the first token to the second. Both must be for the same key.
+    pub fn compare(&self, first: &[u8], second: &[u8]) -> Result<CausalRelation, TokenError> {
+        let (first, second) = (self.verify_payload(first)?, self.verify_payload(second)?);
+        if first.key_tag != second.key_tag {
             return Err(TokenError::OtherKey);
         }
         Ok(first.context.relation(&second.context))
     }
 
-    fn opened(&self, token: &[u8]) -> Result<Opened, TokenError> {
-        let bytes = read(token).ok_or(TokenError::Unsealed)?;
-        let Some(end) = bytes.len().checked_sub(SEAL_SIZE) else {
-            return Err(TokenError::Unsealed);
+    fn verify_payload(&self, token: &[u8]) -> Result<TokenPayload, TokenError> {
+        let bytes = decode_base64(token).ok_or(TokenError::InvalidMac)?;
+        let Some(end) = bytes.len().checked_sub(MAC_SIZE) else {
+            return Err(TokenError::InvalidMac);
         };
-        let (body, seal) = bytes.split_at(end);
-        // As hashes, which are compared in constant time: a seal cannot be felt for byte by byte.
-        let seal = blake3::hash(seal);
-        let is_by = |key: &[u8; 32]| blake3::hash(&seal_of(key, body)) == seal;
-        if !is_by(&self.seals) && !self.also.as_ref().is_some_and(is_by) {
-            return Err(TokenError::Unsealed);
+        let (body, mac) = bytes.split_at(end);
+        // Compare as hashes, whose equality is constant-time, so that timing does not reveal the
+        // MAC byte by byte.
+        let mac = blake3::hash(mac);
+        let is_signed_by = |key: &[u8; 32]| blake3::hash(&compute_mac(key, body)) == mac;
+        if !is_signed_by(&self.mac_key)
+            && !self.alternate_mac_key.as_ref().is_some_and(is_signed_by)
+        {
+            return Err(TokenError::InvalidMac);
         }
-        parse(body).map_err(|_| TokenError::Format)
+        parse(body).map_err(|_| TokenError::UnknownFormat)
     }
 
-    /// What stands for a key in its tokens. What is hashed begins as no format does.
-    fn mark(&self, key: &[u8]) -> u64 {
-        let mut hasher = blake3::Hasher::new_keyed(&self.marks);
+    /// The tag that binds a token to its key. The hashed input starts with a prefix that no token
+    /// format uses (domain separation).
+    fn key_tag(&self, key: &[u8]) -> u64 {
+        let mut hasher = blake3::Hasher::new_keyed(&self.key_tag_key);
         hasher.update(b"key");
         hasher.update(key);
         let hash = hasher.finalize();
-        u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash is longer"))
+        u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("a BLAKE3 hash has 32 bytes"))
     }
 }
 
-fn key_of(seed: HashSeed) -> [u8; 32] {
+fn derive_mac_key(seed: HashSeed) -> [u8; 32] {
     blake3::derive_key("kvorum 2026-11 context tokens", &seed.0.to_le_bytes())
 }
 
-fn seal_of(key: &[u8; 32], bytes: &[u8]) -> [u8; SEAL_SIZE] {
+fn compute_mac(key: &[u8; 32], bytes: &[u8]) -> [u8; MAC_SIZE] {
     let hash = blake3::keyed_hash(key, bytes);
-    *hash.as_bytes().first_chunk().expect("a hash is longer")
+    *hash.as_bytes().first_chunk().expect("a BLAKE3 hash has 32 bytes")
 }
 
-fn parse(body: &[u8]) -> Result<Opened, WireError> {
+fn parse(body: &[u8]) -> Result<TokenPayload, WireError> {
     let mut cursor = Cursor::new(body);
     if cursor.u8()? != FORMAT {
         return Err(WireError::Malformed("format of a token"));
     }
-    let mark = cursor.u64()?;
-    let context = Context::decode(&mut cursor)?;
+    let key_tag = cursor.u64()?;
+    let context = CausalContext::decode(&mut cursor)?;
     cursor.end()?;
-    Ok(Opened { mark, context })
+    Ok(TokenPayload { key_tag, context })
 }
 
 /// `bytes` in base64url, without padding.
-fn written(bytes: &[u8]) -> String {
+fn encode_base64(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len().div_ceil(3) * 4);
     for group in bytes.chunks(3) {
         let word = (0..3).fold(0, |word, at| word << 8 | u32::from(*group.get(at).unwrap_or(&0)));
         for digit in 0..=group.len() {
-            out.push(char::from(DIGITS[(word >> (18 - 6 * digit)) as usize & 63]));
+            out.push(char::from(BASE64_ALPHABET[(word >> (18 - 6 * digit)) as usize & 63]));
         }
     }
     out
 }
 
-/// What `text` says in base64url. Text that [`written`] would not write is refused.
-fn read(text: &[u8]) -> Option<Vec<u8>> {
+/// Decodes base64url. Rejects text that [`encode_base64`] would not produce.
+fn decode_base64(text: &[u8]) -> Option<Vec<u8>> {
     if text.len() > TOKEN_SIZE_MAX || text.len() % 4 == 1 {
         return None;
     }
@@ -179,20 +191,20 @@ fn read(text: &[u8]) -> Option<Vec<u8>> {
     for group in text.chunks(4) {
         let mut word = 0;
         for at in 0..4 {
-            word = word << 6 | group.get(at).map_or(Some(0), |digit| value_of(*digit))?;
+            word = word << 6 | group.get(at).map_or(Some(0), |digit| base64_digit_value(*digit))?;
         }
         let bytes = word.to_be_bytes();
-        let (said, rest) = bytes[1..].split_at(group.len() * 3 / 4);
+        let (decoded, rest) = bytes[1..].split_at(group.len() * 3 / 4);
         if rest.iter().any(|byte| *byte != 0) {
             return None;
         }
-        out.extend_from_slice(said);
+        out.extend_from_slice(decoded);
     }
     Some(out)
 }
 
 /// The value of one digit.
-const fn value_of(digit: u8) -> Option<u32> {
+const fn base64_digit_value(digit: u8) -> Option<u32> {
     Some(match digit {
         b'A'..=b'Z' => digit - b'A',
         b'a'..=b'z' => digit - b'a' + 26,
@@ -212,11 +224,11 @@ mod tests {
     use crate::base::id::Actor;
     use crate::base::time::{Dot, Hlc};
 
-    const SEAL: fn() -> Seal = || Seal::of(HashSeed(7));
+    const SIGNER: fn() -> TokenSigner = || TokenSigner::new(HashSeed(7));
 
-    fn contexts() -> impl Strategy<Value = Context> {
+    fn contexts() -> impl Strategy<Value = CausalContext> {
         vec((1u64..1 << 50, 0u32..4, any::<u32>(), any::<bool>()), 0..12).prop_map(|marks| {
-            let mut context = Context::new();
+            let mut context = CausalContext::new();
             for (hlc, actor, n, is_rising) in marks {
                 let prev = is_rising.then_some(Hlc::ZERO);
                 context.advance(Dot::new(Hlc(hlc), Actor(actor)), n, prev);
@@ -227,126 +239,135 @@ mod tests {
 
     proptest! {
         #[test]
-        fn tokens_come_back(context in contexts(), key in vec(any::<u8>(), 0..40)) {
-            let token = SEAL().token(&key, &context);
+        fn tokens_round_trip(context in contexts(), key in vec(any::<u8>(), 0..40)) {
+            let token = SIGNER().sign(&key, &context);
             prop_assert!(token.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'-' || c == b'_'));
-            prop_assert_eq!(SEAL().open(&key, token.as_bytes()), Ok(context));
+            prop_assert_eq!(SIGNER().verify(&key, token.as_bytes()), Ok(context));
         }
 
         #[test]
-        fn a_token_is_good_for_its_key_and_cluster_only(
+        fn token_is_valid_only_for_its_key_and_cluster(
             context in contexts(), key in vec(any::<u8>(), 0..9), other in vec(any::<u8>(), 0..9),
         ) {
-            let token = SEAL().token(&key, &context);
+            let token = SIGNER().sign(&key, &context);
             if key != other {
-                prop_assert_eq!(SEAL().open(&other, token.as_bytes()), Err(TokenError::OtherKey));
+                prop_assert_eq!(SIGNER().verify(&other, token.as_bytes()), Err(TokenError::OtherKey));
             }
-            let elsewhere = Seal::of(HashSeed(8)).open(&key, token.as_bytes());
-            prop_assert_eq!(elsewhere, Err(TokenError::Unsealed));
+            let elsewhere = TokenSigner::new(HashSeed(8)).verify(&key, token.as_bytes());
+            prop_assert_eq!(elsewhere, Err(TokenError::InvalidMac));
         }
 
         #[test]
-        fn bytes_from_outside_do_no_harm(bytes in vec(any::<u8>(), 0..200)) {
-            prop_assert_eq!(SEAL().open(b"k", &bytes), Err(TokenError::Unsealed));
-            let text = written(&bytes);
-            prop_assert_eq!(SEAL().open(b"k", text.as_bytes()), Err(TokenError::Unsealed));
+        fn arbitrary_bytes_are_rejected(bytes in vec(any::<u8>(), 0..200)) {
+            prop_assert_eq!(SIGNER().verify(b"k", &bytes), Err(TokenError::InvalidMac));
+            let text = encode_base64(&bytes);
+            prop_assert_eq!(SIGNER().verify(b"k", text.as_bytes()), Err(TokenError::InvalidMac));
         }
 
         #[test]
-        fn whatever_is_sealed_is_read_or_refused(bytes in vec(0u8..5, 0..80)) {
-            let mut sealed = bytes;
-            let seal = seal_of(&SEAL().seals, &sealed);
-            sealed.extend(seal);
-            if let Err(error) = SEAL().open(b"k", written(&sealed).as_bytes()) {
-                prop_assert_ne!(error, TokenError::Unsealed);
-            }
-        }
-
-        #[test]
-        fn every_text_is_the_one_text_of_its_bytes(text in "[A-Za-z0-9_-]{0,30}") {
-            if let Some(bytes) = read(text.as_bytes()) {
-                prop_assert_eq!(written(&bytes), text);
+        fn any_signed_payload_passes_mac_check(bytes in vec(0u8..5, 0..80)) {
+            let mut signed = bytes;
+            let mac = compute_mac(&SIGNER().mac_key, &signed);
+            signed.extend(mac);
+            if let Err(error) = SIGNER().verify(b"k", encode_base64(&signed).as_bytes()) {
+                prop_assert_ne!(error, TokenError::InvalidMac);
             }
         }
 
         #[test]
-        fn tokens_stand_as_their_contexts(a in contexts(), b in contexts()) {
-            let (first, second) = (SEAL().token(b"k", &a), SEAL().token(b"k", &b));
-            let compared = SEAL().compare(first.as_bytes(), second.as_bytes());
+        fn base64_decoding_accepts_only_canonical_text(text in "[A-Za-z0-9_-]{0,30}") {
+            if let Some(bytes) = decode_base64(text.as_bytes()) {
+                prop_assert_eq!(encode_base64(&bytes), text);
+            }
+        }
+
+        #[test]
+        fn tokens_compare_like_their_contexts(a in contexts(), b in contexts()) {
+            let (first, second) = (SIGNER().sign(b"k", &a), SIGNER().sign(b"k", &b));
+            let compared = SIGNER().compare(first.as_bytes(), second.as_bytes());
             prop_assert_eq!(compared, Ok(a.relation(&b)));
-            let strange = SEAL().token(b"j", &b);
-            let compared = SEAL().compare(first.as_bytes(), strange.as_bytes());
+            let other_key = SIGNER().sign(b"j", &b);
+            let compared = SIGNER().compare(first.as_bytes(), other_key.as_bytes());
             prop_assert_eq!(compared, Err(TokenError::OtherKey));
         }
     }
 
     #[test]
-    fn tokens_stay_good_while_the_secret_is_changed() {
+    fn tokens_stay_valid_during_secret_rotation() {
         let (old, new) = (HashSeed(7), HashSeed(8));
-        let (before, after) = (Seal::of(old), Seal::of(old).by(new, None));
-        let steps = [before, before.by(old, Some(new)), before.by(new, Some(old)), after];
-        let context = Context::up_to(Dot::new(Hlc(0x1234), Actor(0x10001)), 3);
-        let tokens = steps.map(|seal| seal.token(b"k", &context));
+        let (before, after) =
+            (TokenSigner::new(old), TokenSigner::new(old).with_secrets(new, None));
+        let steps = [
+            before,
+            before.with_secrets(old, Some(new)),
+            before.with_secrets(new, Some(old)),
+            after,
+        ];
+        let context = CausalContext::up_to(Dot::new(Hlc(0x1234), Actor(0x10001)), 3);
+        let tokens = steps.map(|signer| signer.sign(b"k", &context));
         assert_eq!((&tokens[0], &tokens[2]), (&tokens[1], &tokens[3]));
-        for (at, seal) in steps.iter().enumerate() {
+        for (at, signer) in steps.iter().enumerate() {
             for (made, token) in tokens.iter().enumerate() {
                 let good = made.abs_diff(at) <= 1 || at == 1 || at == 2;
-                assert_eq!(seal.open(b"k", token.as_bytes()).is_ok(), good, "{made} at {at}");
+                assert_eq!(signer.verify(b"k", token.as_bytes()).is_ok(), good, "{made} at {at}");
             }
         }
         let compared = steps[1].compare(tokens[0].as_bytes(), tokens[3].as_bytes());
-        assert_eq!(compared, Ok(Relation::Equal));
-        let other = after.token(b"j", &context);
+        assert_eq!(compared, Ok(CausalRelation::Equal));
+        let other = after.sign(b"j", &context);
         let compared = steps[2].compare(tokens[0].as_bytes(), other.as_bytes());
         assert_eq!(compared, Err(TokenError::OtherKey));
     }
 
     fn sample() -> String {
-        let mut context = Context::up_to(Dot::new(Hlc(0x1234), Actor(0x10001)), 3);
+        let mut context = CausalContext::up_to(Dot::new(Hlc(0x1234), Actor(0x10001)), 3);
         context.insert(Dot::new(Hlc(0x99), Actor(0x20001)), 1);
-        SEAL().token(b"cart", &context)
+        SIGNER().sign(b"cart", &context)
     }
 
     #[test]
-    fn the_format_is_frozen() {
-        let bytes = read(sample().as_bytes()).expect("base64");
+    fn format_matches_golden_bytes() {
+        let bytes = decode_base64(sample().as_bytes()).expect("base64");
         assert_eq!(bytes[0], FORMAT);
-        assert_eq!(bytes[1..9], SEAL().mark(b"cart").to_le_bytes());
+        assert_eq!(bytes[1..9], SIGNER().key_tag(b"cart").to_le_bytes());
         let context = "01010001003412000000000000030199000000000000000100020001";
         let hex: String =
-            bytes[9..bytes.len() - SEAL_SIZE].iter().map(|byte| format!("{byte:02x}")).collect();
+            bytes[9..bytes.len() - MAC_SIZE].iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, context);
         let text = "AcA8h1ZArfEHAQEAAQA0EgAAAAAAAAMBmQAAAAAAAAABAAIAAQqeSAJqlE3p";
         assert_eq!(sample(), text);
     }
 
     #[test]
-    fn every_cut_and_every_altered_digit_is_noticed() {
+    fn truncated_or_altered_token_is_rejected() {
         let token = sample();
         for end in 0..token.len() {
-            assert_eq!(SEAL().open(b"cart", &token.as_bytes()[..end]), Err(TokenError::Unsealed));
+            assert_eq!(
+                SIGNER().verify(b"cart", &token.as_bytes()[..end]),
+                Err(TokenError::InvalidMac)
+            );
         }
         for at in 0..token.len() {
             for other in [b'A', b'B', b'z', b'_', b'=', b'\n', 0xFF] {
                 let mut altered = token.clone().into_bytes();
                 if std::mem::replace(&mut altered[at], other) != other {
-                    assert_eq!(SEAL().open(b"cart", &altered), Err(TokenError::Unsealed));
+                    assert_eq!(SIGNER().verify(b"cart", &altered), Err(TokenError::InvalidMac));
                 }
             }
         }
         let long = vec![b'A'; TOKEN_SIZE_MAX + 1];
-        assert_eq!(SEAL().open(b"cart", &long), Err(TokenError::Unsealed));
+        assert_eq!(SIGNER().verify(b"cart", &long), Err(TokenError::InvalidMac));
     }
 
     #[test]
-    fn base64_is_that_of_everybody() {
+    fn base64_matches_rfc_vectors() {
         for (bytes, text) in
             [("", ""), ("f", "Zg"), ("fo", "Zm8"), ("foo", "Zm9v"), ("foob", "Zm9vYg")]
         {
-            assert_eq!(written(bytes.as_bytes()), text);
-            assert_eq!(read(text.as_bytes()).as_deref(), Some(bytes.as_bytes()));
+            assert_eq!(encode_base64(bytes.as_bytes()), text);
+            assert_eq!(decode_base64(text.as_bytes()).as_deref(), Some(bytes.as_bytes()));
         }
-        assert_eq!(written(&[0xFB, 0xFF]), "-_8");
-        assert_eq!(read(b"Zh"), None, "stray bits");
+        assert_eq!(encode_base64(&[0xFB, 0xFF]), "-_8");
+        assert_eq!(decode_base64(b"Zh"), None, "stray bits");
     }
 }

@@ -1,4 +1,4 @@
-//! What a command may see of a key: the visible value, whatever form it is stored in.
+//! The read interface for commands: a key's visible value, independent of how it is stored.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -9,13 +9,13 @@ use crate::base::hash::HashSeed;
 use crate::base::time::UnixMs;
 
 use super::entry::Entry;
-use super::fields::Fields;
-use super::packed::Packed;
-use super::token::Seal;
+use super::fields::CollectionView;
+use super::packed::PackedBytes;
+use super::token::TokenSigner;
 
-/// Redis's types.
+/// A Redis value type.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Kind {
+pub enum ValueKind {
     /// A string or counter.
     String,
     /// A list.
@@ -28,202 +28,208 @@ pub enum Kind {
     Zset,
 }
 
-impl Kind {
-    /// Redis's name, as `TYPE` answers it.
+impl ValueKind {
+    /// The name that `TYPE` returns.
     pub const fn name(self) -> &'static str {
         match self {
-            Kind::String => "string",
-            Kind::List => "list",
-            Kind::Hash => "hash",
-            Kind::Set => "set",
-            Kind::Zset => "zset",
+            ValueKind::String => "string",
+            ValueKind::List => "list",
+            ValueKind::Hash => "hash",
+            ValueKind::Set => "set",
+            ValueKind::Zset => "zset",
         }
     }
 }
 
-/// The key holds another type than the command wants: `-WRONGTYPE`.
+/// The key has a different type than the command expects: `-WRONGTYPE`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WrongType;
 
 /// A visible key. Absent, deleted and expired keys have no view at all.
 #[derive(Clone, PartialEq, Debug)]
-pub struct View<'a> {
+pub struct KeyView<'a> {
     /// The visible type.
-    pub kind: Kind,
+    pub kind: ValueKind,
     /// When it expires.
     pub expire_at: Option<UnixMs>,
-    /// Bytes that the key, its value and its history take in memory; of a large collection nothing,
-    /// see [`Views::memory`].
+    /// Memory used by the key, its value and its history, in bytes. Zero for a large collection:
+    /// see [`KeyReader::memory`].
     pub memory: usize,
-    /// What it holds.
-    pub body: Body<'a>,
+    /// The value.
+    pub value: ViewValue<'a>,
 }
 
-/// What is remembered of the use of a visible key. There is no clock for each key: a bit says
-/// whether it was used since the hand that cools values last came by.
+/// Access information for a visible key. There is no per-key access time: one bit records whether
+/// the key was used since the CLOCK hand that spills values to disk last passed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Usage {
-    /// Nothing: without a limit of memory nobody asks.
+pub enum AccessInfo {
+    /// Accesses are not tracked, because there is no memory limit.
     Untracked,
-    /// There is a limit.
+    /// A memory limit is set.
     Tracked {
-        /// The value is in memory, and was used since the hand last came by.
-        lately: bool,
+        /// The value is in memory and was used since the CLOCK hand last passed.
+        recently_used: bool,
         /// When it was last written.
-        written: UnixMs,
-        /// How often it was used lately, about, on Redis's scale.
+        written_at: UnixMs,
+        /// Approximate recent access frequency, on Redis's LFU scale.
         frequency: u8,
     },
 }
 
-/// What a keyed command may look at: the keys of one vnode, whose lock is held.
-pub trait Views {
-    /// The visible state of `key` at the call's moment.
-    fn view(&self, key: &[u8]) -> Option<View<'_>>;
+/// Read access for a keyed command: the keys of one vnode, whose lock is held.
+pub trait KeyReader {
+    /// The visible state of `key` at the time of the command.
+    fn view(&self, key: &[u8]) -> Option<KeyView<'_>>;
 
-    /// The same for who only describes the key: nobody is told that it is not there.
-    fn glance(&self, key: &[u8]) -> Option<View<'_>> {
+    /// Like `view`, for commands that only describe the key: an absent key is not reported as a
+    /// miss.
+    fn peek(&self, key: &[u8]) -> Option<KeyView<'_>> {
         self.view(key)
     }
 
-    /// Bytes that `key`, its value and its history take in memory; none if it is not visible. (To add
-    /// them up for a large collection is work that no other look at it needs.)
+    /// Memory used by `key`, its value and its history, in bytes; `None` if it is not visible.
+    /// Separate from `view` because summing it for a large collection is work that no other read
+    /// needs.
     fn memory(&self, key: &[u8]) -> Option<usize> {
         self.view(key).map(|view| view.memory)
     }
 
-    /// What is remembered of the use of `key`; none if it is not visible. To ask is no use of it.
-    fn usage(&self, key: &[u8]) -> Option<Usage> {
-        self.view(key).map(|_| Usage::Untracked)
+    /// Access information for `key`; `None` if it is not visible. This call does not count as an
+    /// access.
+    fn access_info(&self, key: &[u8]) -> Option<AccessInfo> {
+        self.view(key).map(|_| AccessInfo::Untracked)
     }
 
-    /// All that is held of `key`, seen or not: concurrent values, history, tombstone. None of a key
-    /// that was never heard of.
+    /// The full entry of `key`, visible or not: siblings, history, tombstone. `None` for an unknown
+    /// key.
     fn history(&self, _key: &[u8]) -> Option<Entry> {
         None
     }
 
-    /// Whether no other node holds the keys: what is there already, nobody can remove at the same
-    /// time, and it need not be written again.
-    fn is_sole(&self) -> bool {
+    /// Whether this node is the keys' only replica. No concurrent removal is then possible, so
+    /// existing values need not be rewritten.
+    fn is_only_replica(&self) -> bool {
         false
     }
 
-    /// Whether keys that no argument names may be looked at, wherever they lie.
-    fn sees_all(&self) -> bool {
+    /// Whether keys that are not named in the arguments may be read, in any vnode.
+    fn can_read_any_key(&self) -> bool {
         false
     }
 
-    /// What context tokens are sealed by.
-    fn seal(&self) -> Seal {
-        Seal::of(HashSeed(0))
+    /// The signer for context tokens.
+    fn token_signer(&self) -> TokenSigner {
+        TokenSigner::new(HashSeed(0))
     }
 }
 
-/// What a visible key holds.
+/// The value of a visible key.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Body<'a> {
+pub enum ViewValue<'a> {
     /// A string as it is stored.
-    Stored(Packed<'a>),
-    /// A string that had to be made: a counter's sum.
-    Made(Vec<u8>),
+    Stored(PackedBytes<'a>),
+    /// A computed string: a counter's sum.
+    Computed(Vec<u8>),
     /// A collection.
-    Fields(Fields<'a>),
+    Collection(CollectionView<'a>),
     /// A value that is not in memory.
     Cold {
         /// The length of a string in bytes.
         raw_len: usize,
         /// Its key.
         key: &'a [u8],
-        /// Where it is noted that the string was asked for.
-        missing: &'a Missing,
+        /// Where a read of the value is recorded as a miss.
+        missing: &'a ColdMisses,
     },
 }
 
-/// The keys whose values a command asked for and that are not in memory. A command that missed
-/// anything was answered with empty strings: its reply and changes are void, and it is run again
-/// when the values are there.
+/// The cold keys whose values a command tried to read. Such reads return empty values, so the
+/// command's reply and mutations are discarded, and it runs again once the values are loaded.
 #[derive(Debug, Default)]
-pub struct Missing(RefCell<SmallVec<[Vec<u8>; 1]>>);
+pub struct ColdMisses(RefCell<SmallVec<[Vec<u8>; 1]>>);
 
-impl Missing {
-    /// Whether nothing was missed.
+impl ColdMisses {
+    /// Whether there were no misses.
     pub fn is_empty(&self) -> bool {
         self.0.borrow().is_empty()
     }
 
-    /// Notes that the value of `key` was asked for.
-    pub fn note(&self, key: &[u8]) {
+    /// Records that the value of `key` was needed.
+    pub fn record(&self, key: &[u8]) {
         let mut keys = self.0.borrow_mut();
-        if !keys.iter().any(|noted| noted == key) {
+        if !keys.iter().any(|recorded| recorded == key) {
             keys.push(key.to_vec());
         }
     }
 
-    /// The keys, each once; begins anew.
+    /// Returns the keys, each once, and clears the list.
     pub fn take(&self) -> SmallVec<[Vec<u8>; 1]> {
         self.0.take()
     }
 }
 
-/// Not a property of what is seen: two views are equal however they came about.
-impl PartialEq for Missing {
-    fn eq(&self, _: &Missing) -> bool {
+/// Always equal: misses are not part of a view's contents.
+impl PartialEq for ColdMisses {
+    fn eq(&self, _: &ColdMisses) -> bool {
         true
     }
 }
 
-impl Body<'_> {
-    /// The string. One that is not in memory is noted as missing, and reads as empty.
+impl ViewValue<'_> {
+    /// The string. A cold one is recorded as a miss and reads as empty.
     pub fn string(&self) -> Cow<'_, [u8]> {
         match self {
-            // Blocks are checked when they come in, so a bad one here is damaged memory.
-            Body::Stored(packed) => packed.unpack().expect("a stored block unpacks"),
-            Body::Made(bytes) => Cow::Borrowed(bytes),
-            Body::Cold { key, missing, .. } => {
-                missing.note(key);
+            // Blocks are verified on arrival, so a bad one here means memory corruption.
+            ViewValue::Stored(packed) => packed.unpack().expect("stored LZ4 blocks are valid"),
+            ViewValue::Computed(bytes) => Cow::Borrowed(bytes),
+            ViewValue::Cold { key, missing, .. } => {
+                missing.record(key);
                 Cow::Borrowed(&[])
             }
-            Body::Fields(_) => unreachable!("who asks for a string has looked at the type"),
+            ViewValue::Collection(_) => {
+                unreachable!("the caller checked that the value is a string")
+            }
         }
     }
 }
 
-impl<'a> View<'a> {
+impl<'a> KeyView<'a> {
     /// The string.
     pub fn string(&self) -> Result<Cow<'_, [u8]>, WrongType> {
-        if self.kind != Kind::String {
+        if self.kind != ValueKind::String {
             return Err(WrongType);
         }
-        Ok(self.body.string())
+        Ok(self.value.string())
     }
 
     /// The string's length, without unpacking it.
     pub fn string_len(&self) -> Result<usize, WrongType> {
-        if self.kind != Kind::String {
+        if self.kind != ValueKind::String {
             return Err(WrongType);
         }
-        Ok(match &self.body {
-            Body::Stored(packed) => packed.len(),
-            Body::Made(bytes) => bytes.len(),
-            Body::Cold { raw_len, .. } => *raw_len,
-            Body::Fields(_) => unreachable!("a string is no collection"),
+        Ok(match &self.value {
+            ViewValue::Stored(packed) => packed.len(),
+            ViewValue::Computed(bytes) => bytes.len(),
+            ViewValue::Cold { raw_len, .. } => *raw_len,
+            ViewValue::Collection(_) => unreachable!("a string key has no collection value"),
         })
     }
 
-    /// The elements of a collection of that type. One that is not in memory is noted as missing, and
-    /// reads as empty.
-    pub fn fields(&self, kind: Kind) -> Result<Cow<'_, Fields<'a>>, WrongType> {
+    /// The elements of a collection of that type. A cold one is recorded as a miss and reads as
+    /// empty.
+    pub fn collection(&self, kind: ValueKind) -> Result<Cow<'_, CollectionView<'a>>, WrongType> {
         if self.kind != kind {
             return Err(WrongType);
         }
-        Ok(match &self.body {
-            Body::Fields(fields) => Cow::Borrowed(fields),
-            Body::Cold { key, missing, .. } => {
-                missing.note(key);
-                Cow::Owned(Fields::none(kind))
+        Ok(match &self.value {
+            ViewValue::Collection(fields) => Cow::Borrowed(fields),
+            ViewValue::Cold { key, missing, .. } => {
+                missing.record(key);
+                Cow::Owned(CollectionView::empty(kind))
             }
-            Body::Stored(_) | Body::Made(_) => unreachable!("a collection is no string"),
+            ViewValue::Stored(_) | ViewValue::Computed(_) => {
+                unreachable!("a collection key has no string value")
+            }
         })
     }
 }

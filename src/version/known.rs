@@ -1,92 +1,93 @@
-//! What a replica knows of an entry, told instead of the entry where that would be long.
+//! Entry summaries: a replica's causal context and digest for a key, sent in place of a large
+//! entry.
 //!
-//! Two replicas of a key that is being written hardly ever hold the same at one moment: changes are
-//! on their way. To send all of a long entry for that would cost more than the write. What each
-//! *knows* is short, and tells how they stand to each other:
+//! While a key is being written, two replicas are rarely identical, because updates are in flight.
+//! Sending a large entry for that reason would cost more than the write. A summary is small and
+//! determines how the replicas relate:
 //!
 //! ```text
 //!                      ours covers theirs
-//!                      yes                          no
-//! theirs     yes   Same, or Apart by digest       Ahead
-//! covers     no    Behind                         Beside
+//!                      yes                        no
+//! theirs     yes   Same or DigestMismatch      Ahead
+//! covers     no    Behind                      Concurrent
 //! ours
 //! ```
 //!
-//! *Covers* is [`Context::covers`]. Invariant: of a replica that is `Same` or `Behind` there is nothing
-//! to learn (values that had lost apart: see the simulation in `value`), and one that is `Same` or
-//! `Ahead` holds all that is held here.
+//! *Covers* is [`CausalContext::covers`]. Invariant: a replica that is `Same` or `Behind` has
+//! nothing new for us (except values that had lost: see the simulation in `value`), and one that is
+//! `Same` or `Ahead` has everything we have.
 
 use crate::base::hash::Digest;
-use crate::base::wire::{Cursor, Put, WireError};
+use crate::base::wire::{Cursor, WireError, WireWrite};
 
-use super::context::Context;
+use super::context::CausalContext;
 
-/// What is known of an entry, and the digest of what is held of it.
+/// The causal context and state digest of an entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Known {
-    /// Of all that is held, its context included.
+pub struct EntrySummary {
+    /// The digest of the live data and the context.
     pub digest: Digest,
     /// Which writes are known.
-    pub context: Context,
+    pub context: CausalContext,
 }
 
-/// What was seen of an entry.
+/// What a read observed of an entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Seen {
-    /// Of all that was held, the context included.
+pub struct ObservedEntry {
+    /// The digest of the live data and the context.
     pub digest: Digest,
-    /// What was known, if the entry is long.
-    pub known: Option<Box<Known>>,
+    /// The summary, if the entry is large.
+    pub summary: Option<Box<EntrySummary>>,
 }
 
-/// How a replica stands to this one.
+/// How another replica's state of a key relates to ours.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Standing {
-    /// It knows and holds the same.
+pub enum ReplicaRelation {
+    /// It has the same context and data.
     Same,
-    /// It lacks what is here, and has nothing beyond.
+    /// It lacks some of our writes and has no others.
     Behind,
-    /// It has all that is here, and more.
+    /// It has all our writes, and more.
     Ahead,
-    /// Each has what the other lacks.
-    Beside,
-    /// It knows the same and holds another thing.
-    Apart,
+    /// Neither context covers the other.
+    Concurrent,
+    /// It has the same context but different data.
+    DigestMismatch,
 }
 
-impl Known {
-    /// What is known of a key that was never heard of.
-    pub fn nothing() -> Known {
-        Known { digest: Digest::NONE, context: Context::new() }
+impl EntrySummary {
+    /// The summary of an unknown key.
+    pub fn absent() -> EntrySummary {
+        EntrySummary { digest: Digest::NONE, context: CausalContext::new() }
     }
 
-    /// How who knows this stands to who knows `ours`.
-    pub fn standing(&self, ours: &Known) -> Standing {
+    /// How the replica with this summary relates to the one with `ours`.
+    pub fn relation_to(&self, ours: &EntrySummary) -> ReplicaRelation {
         match (ours.context.covers(&self.context), self.context.covers(&ours.context)) {
-            (true, true) if self.digest == ours.digest => Standing::Same,
-            (true, true) => Standing::Apart,
-            (true, false) => Standing::Behind,
-            (false, true) => Standing::Ahead,
-            (false, false) => Standing::Beside,
+            (true, true) if self.digest == ours.digest => ReplicaRelation::Same,
+            (true, true) => ReplicaRelation::DigestMismatch,
+            (true, false) => ReplicaRelation::Behind,
+            (false, true) => ReplicaRelation::Ahead,
+            (false, false) => ReplicaRelation::Concurrent,
         }
     }
 
-    /// Appends it as it travels: `digest u128 │ context`.
-    pub fn encode(&self, out: &mut impl Put) {
+    /// Appends the wire encoding: `digest u128 │ context`.
+    pub fn encode(&self, out: &mut impl WireWrite) {
         out.put_u128(self.digest.0);
         self.context.encode(out);
     }
 
-    /// Reads what was encoded, and nothing but that.
+    /// Decodes a summary from all of `bytes`.
     ///
     /// # Errors
-    /// It ends too early or too late, or the context is not in canonical form.
-    pub fn decode(bytes: &[u8]) -> Result<Known, WireError> {
+    /// The input is truncated or has trailing bytes, or the context is not in canonical form.
+    pub fn decode(bytes: &[u8]) -> Result<EntrySummary, WireError> {
         let mut cursor = Cursor::new(bytes);
         let digest = Digest(cursor.u128()?);
-        let context = Context::decode(&mut cursor)?;
+        let context = CausalContext::decode(&mut cursor)?;
         cursor.end()?;
-        Ok(Known { digest, context })
+        Ok(EntrySummary { digest, context })
     }
 }
 
@@ -96,10 +97,10 @@ mod tests {
     use crate::base::id::Actor;
     use crate::base::time::{Dot, Hlc};
 
-    /// Knows the writes of actor 1 up to the first number and those of actor 2 up to the second,
-    /// and single ones of actor 2.
-    fn known(digest: u128, one: u64, two: u64, single: &[u64]) -> Known {
-        let mut context = Context::new();
+    /// A summary with actor 1's writes up to `one`, actor 2's up to `two`, and single dots of actor
+    /// 2.
+    fn known(digest: u128, one: u64, two: u64, single: &[u64]) -> EntrySummary {
+        let mut context = CausalContext::new();
         for (actor, upto) in [(1, one), (2, two)] {
             if upto > 0 {
                 context.advance(Dot::new(Hlc(upto), Actor(actor)), upto as u32, Some(Hlc::ZERO));
@@ -108,41 +109,41 @@ mod tests {
         for &hlc in single {
             context.insert(Dot::new(Hlc(hlc), Actor(2)), hlc as u32);
         }
-        Known { digest: Digest(digest), context }
+        EntrySummary { digest: Digest(digest), context }
     }
 
     #[test]
-    fn standings_are_told_by_what_has_come() {
+    fn relation_depends_on_arrived_writes() {
         let ours = known(7, 5, 5, &[]);
-        for (theirs, standing) in [
-            (ours.clone(), Standing::Same),
-            (known(8, 5, 5, &[]), Standing::Apart),
-            (known(7, 5, 3, &[]), Standing::Behind),
-            (known(7, 5, 3, &[5]), Standing::Behind),
-            (Known::nothing(), Standing::Behind),
-            (known(7, 6, 5, &[]), Standing::Ahead),
-            (known(7, 5, 5, &[9]), Standing::Ahead),
-            (known(7, 6, 4, &[]), Standing::Beside),
-            (known(7, 5, 4, &[9]), Standing::Beside),
+        for (theirs, relation) in [
+            (ours.clone(), ReplicaRelation::Same),
+            (known(8, 5, 5, &[]), ReplicaRelation::DigestMismatch),
+            (known(7, 5, 3, &[]), ReplicaRelation::Behind),
+            (known(7, 5, 3, &[5]), ReplicaRelation::Behind),
+            (EntrySummary::absent(), ReplicaRelation::Behind),
+            (known(7, 6, 5, &[]), ReplicaRelation::Ahead),
+            (known(7, 5, 5, &[9]), ReplicaRelation::Ahead),
+            (known(7, 6, 4, &[]), ReplicaRelation::Concurrent),
+            (known(7, 5, 4, &[9]), ReplicaRelation::Concurrent),
         ] {
-            assert_eq!(theirs.standing(&ours), standing, "{theirs:?}");
+            assert_eq!(theirs.relation_to(&ours), relation, "{theirs:?}");
         }
-        // A single dot is known; whether all that its write did is, nobody can say.
+        // A single dot does not prove that all effects of its write have arrived.
         let single = known(7, 5, 3, &[5]);
-        assert_eq!(single.standing(&known(9, 5, 3, &[5])), Standing::Beside);
-        assert_eq!(single.standing(&single), Standing::Beside);
+        assert_eq!(single.relation_to(&known(9, 5, 3, &[5])), ReplicaRelation::Concurrent);
+        assert_eq!(single.relation_to(&single), ReplicaRelation::Concurrent);
     }
 
     #[test]
-    fn it_is_read_as_it_was_written_and_no_other() {
+    fn encoding_round_trips_and_rejects_wrong_length() {
         let known = known(u128::MAX - 3, 5, 3, &[8, 9]);
         let mut bytes = Vec::new();
         known.encode(&mut bytes);
-        assert_eq!(Known::decode(&bytes), Ok(known));
+        assert_eq!(EntrySummary::decode(&bytes), Ok(known));
         for cut in 0..bytes.len() {
-            assert!(Known::decode(&bytes[..cut]).is_err());
+            assert!(EntrySummary::decode(&bytes[..cut]).is_err());
         }
         bytes.push(0);
-        assert!(Known::decode(&bytes).is_err());
+        assert!(EntrySummary::decode(&bytes).is_err());
     }
 }

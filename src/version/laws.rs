@@ -1,34 +1,33 @@
-//! The laws of a join, stated once; every replicated type is run through them.
+//! The semilattice laws of a CRDT merge. Every replicated type is tested against them.
 
 use std::fmt::Debug;
 
-/// How often a law is tried that is tried `few` times in an ordinary run: so many times more as
-/// proptest has more cases than its usual 256 (`PROPTEST_CASES`).
-pub(crate) fn tries(few: u64) -> u64 {
-    few * u64::from(proptest::test_runner::Config::default().cases) / 256
+/// Scales a default number of cases by `PROPTEST_CASES`, relative to proptest's default of 256.
+pub(crate) fn scaled_case_count(base_count: u64) -> u64 {
+    base_count * u64::from(proptest::test_runner::Config::default().cases) / 256
 }
 
-/// Checks the three laws on `a`, `b`, `c`; says which one broke.
+/// Checks the three laws on `a`, `b`, `c`, and returns the name of a violated one.
 ///
-/// * idempotent: a message delivered twice is delivered once;
-/// * commutative: messages may overtake each other;
+/// * idempotent: duplicate messages are harmless;
+/// * commutative: messages may be reordered;
 /// * associative: relays are harmless.
-pub(crate) fn broken_law<T: Clone + PartialEq + Debug>(
+pub(crate) fn violated_law<T: Clone + PartialEq + Debug>(
     (a, b, c): (&T, &T, &T),
-    join: impl Fn(&mut T, &T),
+    merge: impl Fn(&mut T, &T),
 ) -> Option<&'static str> {
-    let joined = |x: &T, y: &T| {
+    let merged = |x: &T, y: &T| {
         let mut out = x.clone();
-        join(&mut out, y);
+        merge(&mut out, y);
         out
     };
-    if joined(a, a) != *a {
+    if merged(a, a) != *a {
         return Some("idempotent");
     }
-    if joined(a, b) != joined(b, a) {
+    if merged(a, b) != merged(b, a) {
         return Some("commutative");
     }
-    if joined(&joined(a, b), c) != joined(a, &joined(b, c)) {
+    if merged(&merged(a, b), c) != merged(a, &merged(b, c)) {
         return Some("associative");
     }
     None

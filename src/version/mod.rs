@@ -1,4 +1,4 @@
-//! Causality (Dynamo §4.4): dots, version vectors and contexts (pure).
+//! Causality tracking (Dynamo §4.4): dots, version vectors and causal contexts. Sans-I/O.
 
 pub mod context;
 pub mod known;

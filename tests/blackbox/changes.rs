@@ -1,5 +1,5 @@
-//! What must be the same on every node: a node that was started with something else is turned away and
-//! answers nothing, and what may be changed is changed node by node.
+//! Settings that must match on every node. A node started with different values is rejected and
+//! serves no requests. Those that may change are changed by a rolling restart.
 
 use std::fs;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ fn set(client: &mut Client, key: &str, value: &str) {
 }
 
 #[test]
-fn a_node_with_another_r_and_w_is_turned_away_and_answers_nothing_stale() {
+fn node_with_different_r_and_w_is_rejected_and_serves_no_stale_read() {
     let mut cluster = Cluster::start(3, 3, 2, 2);
     set(&mut cluster.client(1), "key", "old");
     cluster.terminate(3);
@@ -41,27 +41,27 @@ fn a_node_with_another_r_and_w_is_turned_away_and_answers_nothing_stale() {
     set(&mut cluster.client(1), "key", "new");
     cluster.kill(1);
     cluster.kill(2);
-    let mut odd = cluster.client(3);
+    let mut mismatched = cluster.client(3);
     for _ in 0..30 {
-        let reply = odd.say("GET key").expect("an answer");
-        assert!(reply.is_refusal(), "{reply:?}");
+        let reply = mismatched.run("GET key").expect("an answer");
+        assert!(reply.is_rejection(), "{reply:?}");
         thread::sleep(Duration::from_millis(50));
     }
-    // The others come back as they were; it stays out until it is told the same.
+    // The others restart with the original settings. n3 stays out until its settings match.
     cluster.set_contract(2, 2, "");
     cluster.launch(1);
     cluster.launch(2);
     cluster.await_node(1);
     cluster.await_node(2);
-    assert!(odd.say("GET key").expect("an answer").is_refusal());
+    assert!(mismatched.run("GET key").expect("an answer").is_rejection());
     cluster.terminate(3);
     cluster.restart(3);
     cluster.await_settled();
-    assert_eq!(cluster.client(3).say("GET key").expect("an answer"), Value::bulk("new"));
+    assert_eq!(cluster.client(3).run("GET key").expect("an answer"), Value::bulk("new"));
 }
 
 #[test]
-fn both_logs_name_whatever_else_differs() {
+fn config_mismatch_is_named_in_both_logs() {
     for (words, named) in [
         ("--n 2", "n1 was started with --n 3, n2 with --n 2"),
         ("--vnodes 128", "n1 was started with --vnodes 256, n2 with --vnodes 128"),
@@ -71,22 +71,22 @@ fn both_logs_name_whatever_else_differs() {
     ] {
         let mut cluster = Cluster::with(Options::new(3, 3, 1, 2));
         cluster.terminate(2);
-        fs::remove_dir_all(cluster.data_dir(2)).expect("its folder");
+        fs::remove_dir_all(cluster.data_dir(2)).expect("its directory");
         match words {
             "--secret" => cluster.set_secret("another", ""),
-            "--members" => cluster.add_member(),
+            "--members" => cluster.add_phantom_member(),
             "--n 2" => cluster.set_n(2),
             words => cluster.set_args(words),
         }
         cluster.launch(2);
         await_logged(&cluster, &[1, 2], named);
         set(&mut cluster.client(1), "key", "value");
-        let answer = cluster.client(2).say("GET key").expect("an answer");
-        assert!(answer.is_refusal(), "{words}: {answer:?}");
+        let answer = cluster.client(2).run("GET key").expect("an answer");
+        assert!(answer.is_rejection(), "{words}: {answer:?}");
     }
 }
 
-/// The token of `key`.
+/// Returns the context token of `key`.
 fn token(client: &mut Client, key: &str) -> String {
     match client.call(&["KV.GET", key]) {
         Ok(Value::Array(flat)) => {
@@ -97,7 +97,7 @@ fn token(client: &mut Client, key: &str) -> String {
 }
 
 #[test]
-fn the_secret_is_changed_node_by_node_under_load() {
+fn secret_is_rotated_node_by_node_under_load() {
     let mut cluster = Cluster::start(3, 3, 1, 2);
     set(&mut cluster.client(1), "key", "value");
     let before = token(&mut cluster.client(1), "key");
@@ -114,8 +114,10 @@ fn the_secret_is_changed_node_by_node_under_load() {
                 };
                 match open.call(&["SET", &format!("n{node}"), &(number + 1).to_string()]) {
                     Ok(reply) if reply == Value::ok() => number += 1,
-                    // What a restart costs: nobody knows, or the node is away or comes back.
-                    Ok(reply) if reply.is_refusal() || reply.error_code() == Some("UNCERTAIN") => {}
+                    // Expected during a restart: the outcome is unknown, or the node is down or
+                    // still starting.
+                    Ok(reply)
+                        if reply.is_rejection() || reply.error_code() == Some("UNCERTAIN") => {}
                     Ok(reply) => panic!("{reply:?}"),
                     Err(_) => client = None,
                 }
@@ -124,56 +126,60 @@ fn the_secret_is_changed_node_by_node_under_load() {
         })
     });
     let clients: Vec<_> = clients.collect();
-    let rows = |cluster: &Cluster, node| {
+    let info_fields = |cluster: &Cluster, node| {
         let mut client = cluster.client(node);
-        let row = |name| client.info("peers", name).expect("an answer");
-        ["secret_also_unknown_to", "secret_also_used_by"].map(row)
+        let info_field = |name| client.info("peers", name).expect("an answer");
+        ["secret_also_unknown_to", "secret_also_used_by"].map(info_field)
     };
 
     cluster.set_args("--secret-also new-one");
     cluster.terminate(1);
     cluster.restart(1);
     cluster.await_settled();
-    assert_eq!(rows(&cluster, 1), ["n2,n3", ""].map(str::to_owned));
-    cluster.restart_each();
+    assert_eq!(info_fields(&cluster, 1), ["n2,n3", ""].map(str::to_owned));
+    cluster.rolling_restart();
     let old = crate::support::cluster::SECRET;
     cluster.set_secret("new-one", "");
-    cluster.set_words(&["--secret-also", old]);
-    assert_eq!(rows(&cluster, 2)[0], "", "all know the new one");
+    cluster.set_arg_list(&["--secret-also", old]);
+    assert_eq!(info_fields(&cluster, 2)[0], "", "all know the new one");
     cluster.terminate(1);
     cluster.restart(1);
     cluster.await_settled();
-    assert_eq!(rows(&cluster, 1), ["", "n2,n3"].map(str::to_owned));
-    cluster.restart_each();
-    assert_eq!(rows(&cluster, 3), ["", ""].map(str::to_owned), "nobody needs the old one");
+    assert_eq!(info_fields(&cluster, 1), ["", "n2,n3"].map(str::to_owned));
+    cluster.rolling_restart();
+    assert_eq!(
+        info_fields(&cluster, 3),
+        ["", ""].map(str::to_owned),
+        "no node needs the old secret"
+    );
     let mut client = cluster.client(2);
     let reply = client.call(&["KV.SET", "key", "other", "CONTEXT", &before]).expect("an answer");
     assert_eq!(reply, Value::ok(), "a token from before is good");
     cluster.set_args("");
-    cluster.restart_each();
+    cluster.rolling_restart();
 
     is_over.store(true, Ordering::SeqCst);
     for (node, client) in (1..=3).zip(clients) {
         let number: u64 = client.join().expect("every answer was right");
         assert!(number > 0);
-        let held = cluster.client(node % 3 + 1).call(&["GET", &format!("n{node}")]).unwrap();
-        let Value::Bulk(held) = held else { panic!("{held:?}") };
-        let held: u64 = String::from_utf8_lossy(&held).parse().expect("a number");
-        assert!(held == number || held == number + 1, "n{node}: {held} for {number}");
+        let stored = cluster.client(node % 3 + 1).call(&["GET", &format!("n{node}")]).unwrap();
+        let Value::Bulk(stored) = stored else { panic!("{stored:?}") };
+        let stored: u64 = String::from_utf8_lossy(&stored).parse().expect("a number");
+        assert!(stored == number || stored == number + 1, "n{node}: {stored} for {number}");
     }
     assert!(!(1..=3).any(|node| cluster.log_text(node).contains("new-one")));
 
-    // Who knows the old one alone is a stranger; who knows the new one alone may be new.
+    // A node with only the old secret is rejected. A new node with only the new secret is accepted.
     cluster.terminate(3);
-    fs::remove_dir_all(cluster.data_dir(3)).expect("its folder");
+    fs::remove_dir_all(cluster.data_dir(3)).expect("its directory");
     cluster.set_secret(old, "");
     cluster.launch(3);
-    await_logged(&cluster, &[1, 2], "n3 was turned away");
+    await_logged(&cluster, &[1, 2], "n3 was rejected");
     cluster.terminate(3);
-    fs::remove_dir_all(cluster.data_dir(3)).expect("its folder");
+    fs::remove_dir_all(cluster.data_dir(3)).expect("its directory");
     cluster.set_secret("new-one", "");
     cluster.restart(3);
     cluster.await_settled();
     await_equal(&cluster, 256, SOON);
-    assert_eq!(cluster.client(3).say("GET key").expect("an answer"), Value::bulk("other"));
+    assert_eq!(cluster.client(3).run("GET key").expect("an answer"), Value::bulk("other"));
 }

@@ -1,7 +1,9 @@
-//! Collections in a real cluster: both sides of a split go on with them, and what both acknowledged
-//! is there when they meet again; what was added survives a removal that had not seen it; a node
-//! that dies at once has them when it comes back; and replicas that ask each other about a large one
-//! do not send it.
+//! Collections (CRDTs) in a real cluster:
+//!
+//! - Both sides of a network partition keep writing, and all acknowledged writes survive the merge.
+//! - An add survives a concurrent remove (observed-remove semantics).
+//! - A killed node has its collections after a restart.
+//! - Quorum reads of a large collection do not transfer it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -15,16 +17,16 @@ use crate::support::poll::until;
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// How many writes of each kind each side does.
-const EACH: usize = 10;
+/// Number of writes of each kind on each side of the partition.
+const WRITES_PER_SIDE: usize = 10;
 
-/// Writes, once the node's side has a coordinator for it. Answers how often it may have been done
-/// besides.
+/// Retries a write until the node's side has a coordinator for it. Returns the number of uncertain
+/// attempts, each of which may also have been applied.
 fn write(client: &mut Client, words: &str) -> usize {
     let mut uncertain = 0;
-    until("the write is done", SOON, || match client.say(words).expect("the node is up") {
+    until("the write is done", SOON, || match client.run(words).expect("the node is up") {
         Value::Simple(_) | Value::Integer(_) | Value::Bulk(_) => Ok(()),
-        error if error.is_refusal() => Err(format!("{words}: {error:?}")),
+        error if error.is_rejection() => Err(format!("{words}: {error:?}")),
         other => {
             uncertain += 1;
             Err(format!("{words}: {other:?}"))
@@ -33,9 +35,10 @@ fn write(client: &mut Client, words: &str) -> usize {
     uncertain
 }
 
-/// A node that is asked for something long is waited for, though it says nothing meanwhile.
+/// A request forwarded for a long command does not time out, although the coordinator sends no
+/// reply meanwhile.
 #[test]
-fn what_is_long_is_done_through_any_node() {
+fn long_command_succeeds_through_any_node() {
     let options = Options::new(3, 3, 1, 2).together().args("--request-timeout-ms 300");
     let cluster = Cluster::with(options);
     let mut client = cluster.client(1);
@@ -44,14 +47,14 @@ fn what_is_long_is_done_through_any_node() {
         write(&mut client, &format!("ZADD z{}", members.collect::<String>()));
     }
     for node in 1..=3 {
-        let reply = cluster.client(node).say("ZUNIONSTORE sum 2 z z").unwrap();
+        let reply = cluster.client(node).run("ZUNIONSTORE sum 2 z z").unwrap();
         assert_eq!(reply, Value::Integer(60_000), "asked through node {node}");
     }
 }
 
-/// Replicas that are busy with a long change say so, and nobody takes them for silent.
+/// Replicas report that they are busy with a long mutation, so they are not taken for unresponsive.
 #[test]
-fn a_long_write_is_waited_for_as_long_as_its_replicas_are_busy_with_it() {
+fn long_write_does_not_time_out_while_replicas_apply_it() {
     let mut cluster = Cluster::with(Options::new(3, 3, 1, 3).together());
     let mut client = cluster.client(1);
     for from in (0..200_000).step_by(10_000) {
@@ -59,7 +62,7 @@ fn a_long_write_is_waited_for_as_long_as_its_replicas_are_busy_with_it() {
         write(&mut client, &format!("SADD s{}", members.collect::<String>()));
     }
     cluster.set_args("--request-timeout-ms 150");
-    cluster.restart_each();
+    cluster.rolling_restart();
     let mut client = Client::connect_within(cluster.address(1), SOON).expect("the node is up");
     for name in ["one", "two", "three"] {
         assert_eq!(write(&mut client, &format!("COPY s {name}")), 0, "{name} was uncertain");
@@ -67,9 +70,9 @@ fn a_long_write_is_waited_for_as_long_as_its_replicas_are_busy_with_it() {
     }
 }
 
-/// What a node answers, as soon as it can.
+/// Retries a command until the reply is not an error.
 fn read(client: &mut Client, words: &str) -> Value {
-    until("the key is read", SOON, || match client.say(words).expect("the node is up") {
+    until("the key is read", SOON, || match client.run(words).expect("the node is up") {
         error @ Value::Error(_) => Err(format!("{words}: {error:?}")),
         value => Ok(value),
     })
@@ -91,19 +94,19 @@ fn items(client: &mut Client, words: &str) -> Vec<String> {
     }
 }
 
-/// The same without an order.
+/// Like `items`, but sorted.
 fn members(client: &mut Client, words: &str) -> Vec<String> {
     let mut items = items(client, words);
     items.sort();
     items
 }
 
-/// Waits until every replica of every vnode was reached and holds the same.
+/// Waits until all replicas of every vnode are reachable and have converged.
 fn await_equal(cluster: &Cluster) {
     divergence::await_equal(cluster, 256, SOON);
 }
 
-const BEGINNING: [&str; 5] = [
+const INITIAL_WRITES: [&str; 5] = [
     "HSET fields first 0 count 100",
     "SADD members first",
     "ZADD scores 1 first",
@@ -111,22 +114,23 @@ const BEGINNING: [&str; 5] = [
     "SET number 10",
 ];
 
-/// A cluster whose nodes all hold the beginning, node 1 cut off from the other two.
-fn split() -> Cluster {
+/// Returns a cluster in which every node has the initial data and node 1 is partitioned from the
+/// other two.
+fn partitioned_cluster() -> Cluster {
     let cluster = Cluster::with(Options::new(3, 3, 1, 1).cuttable());
-    BEGINNING.iter().for_each(|words| assert_eq!(write(&mut cluster.client(1), words), 0));
+    INITIAL_WRITES.iter().for_each(|words| assert_eq!(write(&mut cluster.client(1), words), 0));
     await_equal(&cluster);
-    cluster.split(&[1], &[2, 3]);
+    cluster.partition(&[1], &[2, 3]);
     cluster
 }
 
 #[test]
-fn both_sides_work_is_there_after_a_split() {
-    let cluster = split();
+fn writes_of_both_sides_survive_a_partition() {
+    let cluster = partitioned_cluster();
     let (mut counted, mut fielded, mut scored, mut pushed) = (0, 0, 0, 0);
     for side in [1, 2] {
         let mut client = cluster.client(side);
-        for nth in 0..EACH {
+        for nth in 0..WRITES_PER_SIDE {
             write(&mut client, &format!("HSET fields f{side}:{nth} {nth}"));
             write(&mut client, &format!("SADD members m{side}:{nth}"));
             write(&mut client, &format!("ZADD scores {nth} m{side}:{nth}"));
@@ -138,7 +142,8 @@ fn both_sides_work_is_there_after_a_split() {
     }
     cluster.heal();
     await_equal(&cluster);
-    let both = || [1, 2].into_iter().flat_map(|side| (0..EACH).map(move |nth| (side, nth)));
+    let both =
+        || [1, 2].into_iter().flat_map(|side| (0..WRITES_PER_SIDE).map(move |nth| (side, nth)));
     let is_total = |total: f64, least: usize, uncertain: usize| {
         let most = (least + uncertain) as f64;
         assert!((least as f64..=most).contains(&total), "{total} is not {least}");
@@ -157,27 +162,31 @@ fn both_sides_work_is_there_after_a_split() {
         all.sort();
         assert_eq!(members(&mut client, "SMEMBERS members"), all);
         assert_eq!(members(&mut client, "ZRANGE scores 0 -1"), all);
-        is_total(number(&mut client, "ZSCORE scores first"), 1 + 2 * 2 * EACH, 2 * scored);
-        is_total(number(&mut client, "HGET fields count"), 100 + 2 * EACH, fielded);
-        is_total(number(&mut client, "GET number"), 10 + 2 * EACH, counted);
+        is_total(
+            number(&mut client, "ZSCORE scores first"),
+            1 + 2 * 2 * WRITES_PER_SIDE,
+            2 * scored,
+        );
+        is_total(number(&mut client, "HGET fields count"), 100 + 2 * WRITES_PER_SIDE, fielded);
+        is_total(number(&mut client, "GET number"), 10 + 2 * WRITES_PER_SIDE, counted);
         let list = items(&mut client, "LRANGE items 0 -1");
-        is_total(list.len() as f64, 1 + 2 * EACH, pushed);
+        is_total(list.len() as f64, 1 + 2 * WRITES_PER_SIDE, pushed);
         assert_eq!(list.last().map(String::as_str), Some("first"));
         for side in [1, 2] {
-            // Of each side in the order in which it pushed them.
+            // Each side's elements keep the order in which it pushed them.
             let mut own: Vec<&String> =
                 list.iter().filter(|item| item.starts_with(&format!("e{side}:"))).collect();
             own.dedup();
             let expected: Vec<String> =
-                (0..EACH).rev().map(|nth| format!("e{side}:{nth}")).collect();
+                (0..WRITES_PER_SIDE).rev().map(|nth| format!("e{side}:{nth}")).collect();
             assert!(own.into_iter().eq(&expected), "n{node}: {list:?}");
         }
     }
 }
 
 #[test]
-fn what_was_added_survives_a_removal_that_had_not_seen_it() {
-    let cluster = split();
+fn concurrent_add_wins_over_remove() {
+    let cluster = partitioned_cluster();
     for key in ["fields", "members", "scores", "items"] {
         write(&mut cluster.client(1), &format!("DEL {key}"));
         assert_eq!(number(&mut cluster.client(1), &format!("EXISTS {key}")), 0.0);
@@ -194,17 +203,17 @@ fn what_was_added_survives_a_removal_that_had_not_seen_it() {
     await_equal(&cluster);
     for node in 1..=3 {
         let mut client = cluster.client(node);
-        // What nobody touched is gone, what was written is there.
+        // Untouched elements are deleted; concurrently written ones survive.
         assert_eq!(members(&mut client, "HGETALL fields"), ["1", "again", "first", "new"]);
-        // SADD of a member that is there changes nothing on one node: it stays a write.
+        // SADD of an existing member changes nothing on one node, but still counts as a write.
         assert_eq!(members(&mut client, "SMEMBERS members"), ["first", "new"]);
         assert_eq!(items(&mut client, "ZRANGE scores 0 -1 WITHSCORES"), ["new", "5"]);
         assert_eq!(items(&mut client, "LRANGE items 0 -1"), ["new"]);
     }
 }
 
-/// What every collection holds, by a client of that node.
-fn everything(client: &mut Client) -> Vec<Vec<String>> {
+/// Returns the contents of every collection, read through `client`.
+fn read_all_collections(client: &mut Client) -> Vec<Vec<String>> {
     let mut all: Vec<_> =
         ["HGETALL fields", "SMEMBERS members"].iter().map(|words| members(client, words)).collect();
     for words in ["ZRANGE scores 0 -1 WITHSCORES", "LRANGE items 0 -1"] {
@@ -214,10 +223,10 @@ fn everything(client: &mut Client) -> Vec<Vec<String>> {
 }
 
 #[test]
-fn a_node_that_is_killed_keeps_its_collections() {
+fn collections_survive_a_kill() {
     let mut cluster = Cluster::start(1, 1, 1, 1);
     let mut client = cluster.client(1);
-    BEGINNING.iter().for_each(|words| assert_eq!(write(&mut client, words), 0));
+    INITIAL_WRITES.iter().for_each(|words| assert_eq!(write(&mut client, words), 0));
     for nth in 0..300 {
         write(&mut client, &format!("HSET fields f{nth} {nth} g{nth} x"));
         write(&mut client, &format!("SADD members m{nth}"));
@@ -229,12 +238,12 @@ fn a_node_that_is_killed_keeps_its_collections() {
     for words in ["HDEL fields f7", "SREM members m7", "ZREM scores m7", "LPOP items"] {
         write(&mut client, words);
     }
-    let before = everything(&mut client);
+    let before = read_all_collections(&mut client);
     for _ in 0..2 {
         cluster.kill(1);
         cluster.restart(1);
         let mut client = cluster.client(1);
-        assert!(everything(&mut client) == before, "a kill changed what was there");
+        assert!(read_all_collections(&mut client) == before, "a kill changed what was there");
         assert_eq!(number(&mut client, "HGET fields count"), 700.0);
         assert_eq!(number(&mut client, "ZSCORE scores first"), 151.0);
         assert_eq!(number(&mut client, "LLEN items"), 300.0);
@@ -242,9 +251,9 @@ fn a_node_that_is_killed_keeps_its_collections() {
 }
 
 #[test]
-fn a_replica_that_was_killed_gets_what_it_missed() {
+fn killed_replica_catches_up_on_collections() {
     let mut cluster = Cluster::start(3, 3, 1, 1);
-    BEGINNING.iter().for_each(|words| assert_eq!(write(&mut cluster.client(1), words), 0));
+    INITIAL_WRITES.iter().for_each(|words| assert_eq!(write(&mut cluster.client(1), words), 0));
     await_equal(&cluster);
     cluster.kill(2);
     for words in
@@ -255,27 +264,33 @@ fn a_replica_that_was_killed_gets_what_it_missed() {
     write(&mut cluster.client(3), "SREM members first");
     cluster.restart(2);
     await_equal(&cluster);
-    let expected = everything(&mut cluster.client(1));
+    let expected = read_all_collections(&mut cluster.client(1));
     assert_eq!(expected[1], ["late"]);
     assert_eq!(expected[3], ["late", "first"]);
     for node in [2, 3] {
-        assert_eq!(everything(&mut cluster.client(node)), expected, "n{node}");
+        assert_eq!(read_all_collections(&mut cluster.client(node)), expected, "n{node}");
     }
 }
 
-/// Clusters whose large collections lie in one slot, and in several; and what their keys' `{k}` stands for.
-fn in_one_slot_and_several(r: usize, w: usize) -> impl Iterator<Item = (Cluster, &'static str)> {
+/// Clusters for running with all keys in one slot and in several, each with the text that replaces
+/// `{k}` in key names.
+fn single_and_cross_slot_clusters(
+    r: usize,
+    w: usize,
+) -> impl Iterator<Item = (Cluster, &'static str)> {
     let options = [(Options::new(3, 3, r, w), "{k}"), (Options::new(3, 3, r, w).together(), "")];
     options.into_iter().map(|(options, tag)| (Cluster::with(options), tag))
 }
 
-/// Work on a large collection is done in time on all replicas, and another client's writes go on.
+/// Commands on a large collection finish in time on all replicas, while another client's writes
+/// continue.
 #[test]
-fn a_large_collection_is_put_elsewhere_while_others_write() {
-    in_one_slot_and_several(1, 2).for_each(|(cluster, tag)| put_elsewhere(&cluster, tag));
+fn large_collection_is_copied_while_other_clients_write() {
+    single_and_cross_slot_clusters(1, 2)
+        .for_each(|(cluster, tag)| copy_large_collections(&cluster, tag));
 }
 
-fn put_elsewhere(cluster: &Cluster, tag: &str) {
+fn copy_large_collections(cluster: &Cluster, tag: &str) {
     const ELEMENTS: usize = 60_000;
     let mut client = cluster.client(1);
     for first in (0..ELEMENTS).step_by(2_000) {
@@ -292,7 +307,7 @@ fn put_elsewhere(cluster: &Cluster, tag: &str) {
             let mut nth = 0;
             while !done.load(Ordering::Relaxed) {
                 nth += 1;
-                let reply = other.say(&format!("SET other:{} {nth}", nth % 50));
+                let reply = other.run(&format!("SET other:{} {nth}", nth % 50));
                 assert_eq!(reply.expect("the node is up"), Value::Simple("OK".to_owned()));
             }
         });
@@ -307,7 +322,7 @@ fn put_elsewhere(cluster: &Cluster, tag: &str) {
             ("COPY {k}list {k}list2", Value::Integer(1)),
             ("LTRIM {k}list2 -3 -1", Value::Simple("OK".to_owned())),
         ] {
-            let reply = client.say(&words.replace("{k}", tag)).expect("the node is up");
+            let reply = client.run(&words.replace("{k}", tag)).expect("the node is up");
             if reply != expected {
                 done.store(true, Ordering::Relaxed);
             }
@@ -327,12 +342,12 @@ fn put_elsewhere(cluster: &Cluster, tag: &str) {
     }
 }
 
-/// Requests for the keys of a long command wait for it, and those that a client sent before others run
-/// before them.
+/// Requests for the keys of a long command wait for it, and a client's requests run in the order
+/// sent.
 #[test]
-fn commands_behind_a_long_one_find_what_it_made() {
+fn commands_pipelined_after_a_long_one_see_its_result() {
     const ELEMENTS: usize = 20_000;
-    let all = [1, 2].into_iter().flat_map(|r| in_one_slot_and_several(r, 2));
+    let all = [1, 2].into_iter().flat_map(|r| single_and_cross_slot_clusters(r, 2));
     for (cluster, tag) in all {
         for node in 1..=3 {
             let mut client = cluster.client(node);
@@ -369,16 +384,17 @@ fn commands_behind_a_long_one_find_what_it_made() {
     }
 }
 
-/// A collection has one name on every node, whoever dies while it is renamed.
+/// A collection has exactly one name, the same on every node, whichever node dies during RENAME.
 #[test]
-fn a_large_collection_is_renamed_or_not_whoever_dies_meanwhile() {
-    in_one_slot_and_several(1, 2).for_each(|(cluster, tag)| rename_while_one_dies(cluster, tag));
+fn large_rename_is_atomic_when_any_node_dies() {
+    single_and_cross_slot_clusters(1, 2)
+        .for_each(|(cluster, tag)| rename_while_one_dies(cluster, tag));
     rename_while_one_dies(Cluster::start(1, 1, 1, 1), "");
 }
 
 fn rename_while_one_dies(mut cluster: Cluster, tag: &str) {
     const ELEMENTS: usize = 40_000;
-    let nodes = cluster.roster().len();
+    let nodes = cluster.member_addresses().len();
     for first in (0..ELEMENTS).step_by(2_000) {
         let all = (first..first + 2_000).map(|nth| format!(" a:member:with:a:long:name:{nth}"));
         write(&mut cluster.client(1), &format!("SADD {tag}a{}", all.collect::<String>()));
@@ -387,7 +403,7 @@ fn rename_while_one_dies(mut cluster: Cluster, tag: &str) {
     for (victim, after) in (1..=nodes).cycle().zip([0, 100, 200]) {
         let mut client = cluster.client(victim % nodes + 1);
         let words = format!("RENAME {name} {other}");
-        let renaming = thread::spawn(move || client.say(&words));
+        let renaming = thread::spawn(move || client.run(&words));
         thread::sleep(Duration::from_millis(after));
         cluster.kill(victim);
         let reply = renaming.join().expect("no panic");
@@ -410,7 +426,7 @@ fn rename_while_one_dies(mut cluster: Cluster, tag: &str) {
     }
 }
 
-/// Until a node counts so many keys, none of which was touched.
+/// Waits until DBSIZE at `node` is `count`, without accessing any key.
 fn await_keys(cluster: &Cluster, node: usize, count: i64) {
     until("expired fields are collected", SOON, || {
         match read(&mut cluster.client(node), "DBSIZE") {
@@ -421,7 +437,7 @@ fn await_keys(cluster: &Cluster, node: usize, count: i64) {
 }
 
 #[test]
-fn expired_fields_go_whoever_coordinates_their_hash() {
+fn expired_fields_are_removed_after_coordinator_failover() {
     let mut cluster = Cluster::start(3, 3, 1, 1);
     let mut client = cluster.client(1);
     for nth in 0..60 {
@@ -451,7 +467,7 @@ fn expired_fields_go_whoever_coordinates_their_hash() {
 }
 
 #[test]
-fn expired_fields_go_from_disk_and_after_a_restart() {
+fn expired_fields_are_removed_from_cold_hashes_and_after_restart() {
     const HASHES: usize = 200;
     let options = Options::new(1, 1, 1, 1).args("--maxmemory 2mb");
     let mut cluster = Cluster::with(options);
@@ -473,8 +489,8 @@ fn expired_fields_go_from_disk_and_after_a_restart() {
     }
 }
 
-/// Bytes that all nodes have sent each other.
-fn sent(cluster: &Cluster) -> u64 {
+/// Total bytes that the nodes have sent to each other.
+fn peer_bytes_sent(cluster: &Cluster) -> u64 {
     let of = |(node, peer): (usize, usize)| {
         let line = cluster.client(node).info("peers", &format!("peer_n{peer}")).expect("INFO");
         let bytes = line.split(',').find_map(|pair| pair.strip_prefix("bytes_out="));
@@ -484,7 +500,7 @@ fn sent(cluster: &Cluster) -> u64 {
 }
 
 #[test]
-fn a_quorum_asks_about_a_large_collection_and_does_not_send_it() {
+fn quorum_read_does_not_transfer_a_large_collection() {
     const FIELDS: usize = 20_000;
     const WRITERS: usize = 24;
     const CHANGES: usize = 50;
@@ -497,8 +513,8 @@ fn a_quorum_asks_about_a_large_collection_and_does_not_send_it() {
     }
     await_equal(&cluster);
     let round = || {
-        let before = sent(&cluster);
-        // All nodes write and read it at once, so that hardly ever two replicas hold the same.
+        let before = peer_bytes_sent(&cluster);
+        // All nodes write and read the hash at once, so two replicas are rarely equal.
         thread::scope(|scope| {
             for writer in 0..WRITERS {
                 let mut client = cluster.client(writer % 3 + 1);
@@ -511,12 +527,12 @@ fn a_quorum_asks_about_a_large_collection_and_does_not_send_it() {
                 });
             }
         });
-        let sent = (sent(&cluster) - before) as usize;
+        let sent = (peer_bytes_sent(&cluster) - before) as usize;
         println!("{} bytes for each of the writes and reads", sent / (2 * WRITERS * CHANGES));
         sent
     };
-    // The whole of it has a million bytes. A node that is behind for long is sent that, once to each
-    // who waits: on a busy machine one round may meet it.
+    // The whole hash is about 1 MB. A replica that lags for long is sent all of it, once per
+    // waiting request. On a busy machine this may happen in one of the rounds.
     let rounds: Vec<usize> = (0..3).map(|_| round()).collect();
     assert!(rounds.iter().any(|&sent| sent < 2 * WRITERS * CHANGES * 10_000), "{rounds:?} bytes");
     await_equal(&cluster);

@@ -1,5 +1,5 @@
-//! Nodes in containers are all told the same, and come and go by themselves; the files for Compose and Kubernetes fit
-//! the program.
+//! Nodes in containers all get the same configuration, and join and leave automatically. The
+//! Compose and Kubernetes files match the program.
 
 use std::ffi::OsString;
 use std::fs;
@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use kvorum::config::members::member_text;
 use kvorum::config::row::server_command;
-use kvorum::config::settings::{ROWS, Settings};
-use kvorum::config::source::Sources;
+use kvorum::config::settings::{SETTINGS, Settings};
+use kvorum::config::source::SettingSources;
 use tempfile::TempDir;
 
 use crate::support::client::Value;
@@ -26,7 +26,7 @@ fn write(cluster: &Cluster, at: usize) {
     let mut client = cluster.client(at);
     for key in 0..KEYS {
         let key = key.to_string();
-        until("a write is taken", WITHIN, || match client.call(&["SET", &key, &key]) {
+        until("a write is accepted", WITHIN, || match client.call(&["SET", &key, &key]) {
             Ok(reply) if reply == Value::ok() => Ok(()),
             reply => Err(format!("{key} at n{at}: {reply:?}")),
         });
@@ -47,23 +47,24 @@ fn check(cluster: &Cluster, at: usize) {
 fn await_ready(cluster: &Cluster, node: usize) {
     until("the node is ready", WITHIN, || match cluster.tool(node, &["health", "--ready"]) {
         (status, _) if status.success() => Ok(()),
-        (_, said) => Err(said),
+        (_, output) => Err(output),
     });
 }
 
-/// Waits until `node` knows that no change is under way, and `member` one or not.
-fn await_members(cluster: &Cluster, node: usize, member: &str, is_one: bool) {
-    until("the members are those", WITHIN, || {
-        let (_, said) = cluster.tool(node, &["cluster", "status"]);
-        let is_there = said.lines().any(|line| line.starts_with(&format!("{member} 127")));
-        let is_through = said.lines().any(|line| line == "change none");
-        if is_there == is_one && is_through { Ok(()) } else { Err(said) }
+/// Waits until `node` reports no change in progress, and lists or does not list `member`, as
+/// requested.
+fn await_members(cluster: &Cluster, node: usize, member: &str, is_member: bool) {
+    until("the member list is as expected", WITHIN, || {
+        let (_, output) = cluster.tool(node, &["cluster", "status"]);
+        let is_there = output.lines().any(|line| line.starts_with(&format!("{member} 127")));
+        let is_idle = output.lines().any(|line| line == "change none");
+        if is_there == is_member && is_idle { Ok(()) } else { Err(output) }
     });
 }
 
 #[test]
-fn whoever_is_told_the_founders_founds_joins_or_returns() {
-    let options = Options::new(3, 3, 1, 2).joiners(1).told_founders();
+fn node_given_the_initial_members_bootstraps_joins_or_rejoins() {
+    let options = Options::new(3, 3, 1, 2).joiners(1).initial_members_only();
     let cluster = &mut Cluster::with(options.args("--vnodes 16 --rejoin yes"));
     write(cluster, 1);
     let joiner = cluster.join();
@@ -72,16 +73,16 @@ fn whoever_is_told_the_founders_founds_joins_or_returns() {
     await_ready(cluster, joiner);
     check(cluster, joiner);
 
-    // A founder without its disk is told by the others how the cluster has gone on.
+    // A wiped initial member learns the current topology from the others.
     cluster.kill(1);
-    fs::remove_dir_all(cluster.data_dir(1)).expect("a folder");
+    fs::remove_dir_all(cluster.data_dir(1)).expect("a directory");
     cluster.launch(1);
     await_ready(cluster, 1);
     await_members(cluster, 1, "n4", true);
     check(cluster, 1);
 
-    // A pod that ends leaves the cluster only where fewer are wanted.
-    let hook = Hook::new();
+    // A terminating pod leaves the cluster only on a scale-down.
+    let hook = PreStopHook::new();
     for scale in [Some(4), Some(2), None] {
         let status = hook.run(cluster, joiner, scale);
         assert_eq!(status.success(), scale.is_some(), "{scale:?}");
@@ -94,48 +95,49 @@ fn whoever_is_told_the_founders_founds_joins_or_returns() {
     await_members(cluster, 3, "n3", true);
     write(cluster, 2);
 
-    // And it joins again with its old volume.
+    // It rejoins with its old volume.
     cluster.launch(joiner);
     await_ready(cluster, joiner);
     await_members(cluster, joiner, "n4", true);
     check(cluster, joiner);
-    assert!(cluster.log_text(joiner).contains("deletes what it held, and joins again"));
+    assert!(cluster.log_text(joiner).contains("deleting its data and joining again"));
 }
 
-fn file(name: &str) -> String {
+fn read_repo_file(name: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
     fs::read_to_string(path).expect("a file of the repository")
 }
 
 const KUBERNETES: &str = "scripts/package/kubernetes.yaml";
 
-/// What a pod runs before it ends, and an API server that is a file.
-struct Hook(TempDir);
+/// The pod's preStop hook, with a file as a mock of the API server.
+struct PreStopHook(TempDir);
 
-impl Hook {
-    fn new() -> Hook {
-        let folder = TempDir::with_prefix("kvorum-").expect("a folder");
-        let curl = folder.path().join("curl");
+impl PreStopHook {
+    fn new() -> PreStopHook {
+        let dir = TempDir::with_prefix("kvorum-").expect("a directory");
+        let curl = dir.path().join("curl");
         let text = "#!/bin/sh\ncase \"$*\" in\n  *https://kubernetes.default.svc/apis/apps/v1/namespaces/here/statefulsets/kvorum/scale*) cat \"$0.says\" ;;\n  *) exit 3 ;;\nesac\n";
         fs::write(&curl, text).expect("a file");
         fs::set_permissions(&curl, fs::Permissions::from_mode(0o755)).expect("its owner's");
-        symlink(program().get_program(), folder.path().join("kvorum")).expect("a link");
-        Hook(folder)
+        symlink(program().get_program(), dir.path().join("kvorum")).expect("a link");
+        PreStopHook(dir)
     }
 
-    /// Runs it in the pod of `node`, where so many replicas are wanted; `None`: nobody says how many.
+    /// Runs the hook in the pod of `node`, with the StatefulSet scaled to `replicas`. With `None`
+    /// the API request fails.
     fn run(&self, cluster: &Cluster, node: usize, replicas: Option<usize>) -> ExitStatus {
-        let says = self.0.path().join("curl.says");
+        let response_file = self.0.path().join("curl.says");
         let scale = |replicas| {
             format!(
                 r#"{{"kind":"Scale","apiVersion":"autoscaling/v1","metadata":{{"name":"kvorum","namespace":"here"}},"spec":{{"replicas":{replicas}}},"status":{{"replicas":4,"selector":"a=b"}}}}"#
             )
         };
         match replicas {
-            Some(replicas) => fs::write(says, scale(replicas)).expect("a file"),
-            None => fs::remove_file(says).expect("it was there"),
+            Some(replicas) => fs::write(response_file, scale(replicas)).expect("a file"),
+            None => fs::remove_file(response_file).expect("it was there"),
         }
-        let yaml = file(KUBERNETES);
+        let yaml = read_repo_file(KUBERNETES);
         let (_, hook) = yaml.split_once("- -ec\n").expect("the hook is run by a shell");
         let (_, script) = hook.split_once("- |\n").expect("its script");
         let (script, _) = script.split_once("\n  volumeClaimTemplates:").expect("what follows it");
@@ -148,9 +150,9 @@ impl Hook {
     }
 }
 
-/// The variables of a pod of that number, as Kubernetes makes them.
-fn variables_of(pod: usize) -> Vec<(OsString, OsString)> {
-    let yaml = file(KUBERNETES);
+/// The environment variables of pod number `pod`, as Kubernetes expands them.
+fn pod_environment(pod: usize) -> Vec<(OsString, OsString)> {
+    let yaml = read_repo_file(KUBERNETES);
     let (_, after) = yaml.split_once("          env:\n").expect("the pod's environment");
     let (env, _) = after.split_once("          resources:\n").expect("what follows it");
     let env: Vec<&str> = env.lines().map(str::trim).filter(|line| !line.starts_with('#')).collect();
@@ -169,10 +171,11 @@ fn variables_of(pod: usize) -> Vec<(OsString, OsString)> {
 }
 
 #[test]
-fn pods_are_told_who_they_are() {
+fn pods_derive_their_identity_from_the_environment() {
     for pod in [1, 3, 4] {
         let flags = server_command().get_matches_from(["server"]);
-        let sources = Sources::gather(&flags, variables_of(pod)).expect("all are settings");
+        let sources =
+            SettingSources::gather(&flags, pod_environment(pod)).expect("all are settings");
         assert_eq!(sources.remarks, [""; 0]);
         let settings = Settings::read(&sources).expect("they fit");
         let own =
@@ -185,15 +188,16 @@ fn pods_are_told_who_they_are() {
 }
 
 #[test]
-fn whatever_containers_are_told_is_a_setting() {
+fn every_container_variable_is_a_setting() {
     for name in [KUBERNETES, "compose.yaml", "Dockerfile"] {
-        let text = file(name);
+        let text = read_repo_file(name);
         let is_of_a_name = |letter: char| letter.is_ascii_uppercase() || letter == '_';
         let names =
             text.split(|letter| !is_of_a_name(letter)).filter(|word| word.starts_with("KVORUM_"));
         for variable in names {
-            let is_one = ROWS.iter().any(|row| row.variables().any(|known| known == variable));
-            assert!(is_one, "{variable} in {name}");
+            let is_setting =
+                SETTINGS.iter().any(|row| row.variables().any(|known| known == variable));
+            assert!(is_setting, "{variable} in {name}");
         }
     }
 }

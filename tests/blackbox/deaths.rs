@@ -1,4 +1,4 @@
-//! Processes die, in order and out of it: what was acknowledged stays, what was refused never was.
+//! Nodes shut down or crash: acknowledged writes survive, and rejected writes have no effect.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::linearizability::coordinator;
 use crate::members::commit;
-use crate::stages::await_move;
+use crate::stages::await_drained;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
@@ -17,22 +17,22 @@ use crate::support::poll::until;
 /// Commands in one pipeline of the load.
 const BATCH: u64 = 16;
 
-/// Longest time after a death until writes go through again without an error.
-const HEALED_WITHIN: Duration = Duration::from_secs(15);
+/// Longest time after a crash until writes succeed again.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A client that writes keys nobody wrote before, for as long as it is let.
+/// A client that writes new keys until it is stopped.
 struct Writer {
     is_over: Arc<AtomicBool>,
-    /// Batches without an error since the last one with any.
-    clean: Arc<AtomicU64>,
+    /// Number of consecutive batches without an error.
+    clean_batches: Arc<AtomicU64>,
     thread: JoinHandle<BTreeMap<String, String>>,
 }
 
 impl Writer {
     fn start(name: &'static str, node: SocketAddr) -> Writer {
         let is_over = Arc::new(AtomicBool::new(false));
-        let clean = Arc::new(AtomicU64::new(0));
-        let (over, count) = (Arc::clone(&is_over), Arc::clone(&clean));
+        let clean_batches = Arc::new(AtomicU64::new(0));
+        let (over, count) = (Arc::clone(&is_over), Arc::clone(&clean_batches));
         let thread = thread::spawn(move || {
             let mut acknowledged = BTreeMap::new();
             let mut client = None;
@@ -56,27 +56,27 @@ impl Writer {
             }
             acknowledged
         });
-        Writer { is_over, clean, thread }
+        Writer { is_over, clean_batches, thread }
     }
 
-    /// Waits until a run of batches has gone through without an error from now on.
+    /// Waits for a run of batches without an error, counted from now.
     fn await_clean(&self, within: Duration) {
-        self.clean.store(0, Ordering::SeqCst);
+        self.clean_batches.store(0, Ordering::SeqCst);
         let start = Instant::now();
-        while self.clean.load(Ordering::SeqCst) < 20 {
+        while self.clean_batches.load(Ordering::SeqCst) < 20 {
             assert!(start.elapsed() < within, "writes fail for more than {within:?}");
             thread::sleep(Duration::from_millis(10));
         }
     }
 
-    /// Every pair that was acknowledged.
+    /// Stops the writer and returns every acknowledged key and value.
     fn finish(self) -> BTreeMap<String, String> {
         self.is_over.store(true, Ordering::SeqCst);
         self.thread.join().expect("a writer does not panic")
     }
 }
 
-/// Sends one pipeline of SETs; `None` when the connection is of no more use.
+/// Sends one pipeline of SETs. Returns `None` if the connection failed.
 fn write(
     client: &mut Option<Client>,
     node: SocketAddr,
@@ -102,8 +102,8 @@ fn write(
     Some(())
 }
 
-/// Asserts that `node` answers every one of `pairs`. It may refuse for a while, as nodes find each
-/// other again; a wrong answer is wrong at once.
+/// Asserts that `node` returns all of `pairs`. It may reject reads while the nodes reconnect, but a
+/// wrong value fails at once.
 fn assert_readable(cluster: &Cluster, node: usize, pairs: &BTreeMap<String, String>) {
     let mut client = cluster.client(node);
     let mut left: Vec<_> = pairs.iter().collect();
@@ -113,18 +113,18 @@ fn assert_readable(cluster: &Cluster, node: usize, pairs: &BTreeMap<String, Stri
         left = read(&mut client, &left, &mut lost);
         let shown = lost.iter().take(10).cloned().collect::<Vec<_>>().join("\n");
         assert!(lost.is_empty(), "node {node} lost {} of {}:\n{shown}", lost.len(), pairs.len());
-        let refused = left.len();
-        assert!(start.elapsed() < HEALED_WITHIN, "node {node} refuses {refused} of its keys");
+        let rejected = left.len();
+        assert!(start.elapsed() < RECOVERY_TIMEOUT, "node {node} refuses {rejected} of its keys");
     }
 }
 
-/// Reads `pairs`: answers those that were refused, and puts what was answered wrongly into `lost`.
+/// Reads `pairs`. Returns those that were rejected, and appends wrong replies to `lost`.
 fn read<'a>(
     client: &mut Client,
     pairs: &[(&'a String, &'a String)],
     lost: &mut Vec<String>,
 ) -> Vec<(&'a String, &'a String)> {
-    let mut refused = Vec::new();
+    let mut rejected = Vec::new();
     for chunk in pairs.chunks(200) {
         for (key, _) in chunk {
             client.send(&["GET", key]).expect("the node takes commands");
@@ -132,26 +132,26 @@ fn read<'a>(
         for &(key, value) in chunk {
             match client.receive().expect("an answer") {
                 reply if reply == Value::bulk(value) => {}
-                reply if reply.is_refusal() => refused.push((key, value)),
+                reply if reply.is_rejection() => rejected.push((key, value)),
                 reply => lost.push(format!("{key}: {reply:?} for {value:?}")),
             }
         }
     }
-    refused
+    rejected
 }
 
 #[test]
-fn kill_one_node() {
+fn acknowledged_writes_survive_killing_one_node() {
     let mut cluster = Cluster::start(3, 3, 1, 2);
     let writers = [
         Writer::start("a", cluster.address(1)),
         Writer::start("b", cluster.address(2)),
         Writer::start("c", cluster.address(3)),
     ];
-    writers.iter().for_each(|writer| writer.await_clean(HEALED_WITHIN));
+    writers.iter().for_each(|writer| writer.await_clean(RECOVERY_TIMEOUT));
     thread::sleep(Duration::from_secs(1));
     cluster.kill(3);
-    writers[..2].iter().for_each(|writer| writer.await_clean(HEALED_WITHIN));
+    writers[..2].iter().for_each(|writer| writer.await_clean(RECOVERY_TIMEOUT));
     thread::sleep(Duration::from_secs(1));
     let mut acknowledged = BTreeMap::new();
     for (name, writer) in ["a", "b", "c"].iter().zip(writers) {
@@ -169,7 +169,7 @@ fn kill_one_node() {
     }
 }
 
-/// Sets each key until none of the answers is anything but `-NOQUORUM`, for some keys to spare.
+/// Writes 100 probe keys until every reply is `-NOQUORUM`.
 fn await_no_quorum(client: &mut Client) {
     let start = Instant::now();
     loop {
@@ -179,7 +179,7 @@ fn await_no_quorum(client: &mut Client) {
         if replies.iter().all(|reply| reply.error_code() == Some("NOQUORUM")) {
             return;
         }
-        assert!(start.elapsed() < HEALED_WITHIN, "not refused: {:?}", replies.last());
+        assert!(start.elapsed() < RECOVERY_TIMEOUT, "not refused: {:?}", replies.last());
     }
 }
 
@@ -203,10 +203,10 @@ fn too_few_for_w_refuse_and_change_nothing() {
             }
         }
         for (key, value) in &old {
-            // A read may be refused as well: with N=3 and W=3 two replicas prove nothing.
+            // A read may also be rejected: with N=3 and W=3, two replicas prove nothing.
             let reply = client.call(&["GET", key]).expect("an answer");
             assert!(
-                reply == Value::bulk(value) || reply.is_refusal(),
+                reply == Value::bulk(value) || reply.is_rejection(),
                 "{key}: {reply:?} for {value:?}"
             );
         }
@@ -217,39 +217,39 @@ fn too_few_for_w_refuse_and_change_nothing() {
         assert_readable(&cluster, node, &old);
     }
     let start = Instant::now();
-    while cluster.client(2).say("SET key:0 new").expect("an answer") != Value::ok() {
-        assert!(start.elapsed() < HEALED_WITHIN, "all nodes are back, but writes are refused");
+    while cluster.client(2).run("SET key:0 new").expect("an answer") != Value::ok() {
+        assert!(start.elapsed() < RECOVERY_TIMEOUT, "all nodes are back, but writes are refused");
         thread::sleep(Duration::from_millis(50));
     }
 }
 
 #[test]
-fn a_node_alone_ends_in_order_and_starts_again() {
+fn single_node_restarts_after_sigterm_and_kill() {
     let mut cluster = Cluster::start(1, 1, 1, 1);
     let writer = Writer::start("a", cluster.address(1));
-    writer.await_clean(HEALED_WITHIN);
+    writer.await_clean(RECOVERY_TIMEOUT);
     let status = cluster.terminate(1);
     assert!(status.success(), "SIGTERM ended it with {status}");
     cluster.restart(1);
-    writer.await_clean(HEALED_WITHIN);
+    writer.await_clean(RECOVERY_TIMEOUT);
     cluster.kill(1);
     cluster.restart(1);
-    writer.await_clean(HEALED_WITHIN);
+    writer.await_clean(RECOVERY_TIMEOUT);
     writer.finish();
 }
 
 #[test]
-fn every_node_may_be_restarted_in_turn() {
+fn rolling_restart_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start(3, 3, 1, 2);
     let writers = [Writer::start("a", cluster.address(1)), Writer::start("b", cluster.address(2))];
     for node in [3, 2, 1] {
-        writers.iter().for_each(|writer| writer.await_clean(HEALED_WITHIN));
+        writers.iter().for_each(|writer| writer.await_clean(RECOVERY_TIMEOUT));
         let status = cluster.terminate(node);
         assert!(status.success(), "SIGTERM ended node {node} with {status}");
         cluster.restart(node);
         cluster.await_all();
     }
-    writers.iter().for_each(|writer| writer.await_clean(HEALED_WITHIN));
+    writers.iter().for_each(|writer| writer.await_clean(RECOVERY_TIMEOUT));
     let mut acknowledged = BTreeMap::new();
     writers.into_iter().for_each(|writer| acknowledged.extend(writer.finish()));
     for node in 1..=3 {
@@ -258,27 +258,27 @@ fn every_node_may_be_restarted_in_turn() {
 }
 
 #[test]
-fn a_read_outlives_who_was_to_answer_it() {
+fn forwarded_read_is_retried_when_coordinator_dies() {
     let mut cluster = Cluster::start(3, 3, 1, 2);
-    let [mut reader, mut writer, mut looker] = [(); 3].map(|()| cluster.client(2));
+    let [mut reader, mut writer, mut observer] = [(); 3].map(|()| cluster.client(2));
     let keys = (0..).map(|nth| format!("read:{nth}"));
-    let keys: Vec<_> = keys.filter(|key| coordinator(&mut looker, key) == 1).take(2).collect();
+    let keys: Vec<_> = keys.filter(|key| coordinator(&mut observer, key) == 1).take(2).collect();
     for key in &keys {
         assert_eq!(reader.call(&["SET", key, "1"]).expect("an answer"), Value::ok());
     }
     let mut forwarded = || {
-        let text = looker.info("quorum", "forwarded").expect("an answer");
+        let text = observer.info("quorum", "forwarded").expect("an answer");
         text.parse::<u64>().expect("a number")
     };
     cluster.await_settled();
-    cluster.stop(1);
+    cluster.freeze(1);
     let before = forwarded();
     // The APPEND waits for the GET before it, so only the GET is forwarded.
     reader.send(&["GET", &keys[0]]).expect("a connection");
     reader.send(&["APPEND", &keys[0], "2"]).expect("a connection");
     writer.send(&["APPEND", &keys[1], "2"]).expect("a connection");
     writer.send(&["STRLEN", &keys[1]]).expect("a connection");
-    until("they are forwarded", HEALED_WITHIN, || match forwarded() - before {
+    until("they are forwarded", RECOVERY_TIMEOUT, || match forwarded() - before {
         3.. => Ok(()),
         sent => Err(sent.to_string()),
     });
@@ -291,23 +291,23 @@ fn a_read_outlives_who_was_to_answer_it() {
     assert_eq!(replies[1].trim_end(), ":1", "node 1 was frozen when it was asked");
 }
 
-/// Nobody takes the place of n2 before n4, which holds nothing, has said that it has lost it, too.
+/// No node takes over from n2 until n4, which stores nothing, has also reported losing it.
 #[test]
-fn keys_are_counted_and_listed_while_a_coordinator_is_waited_for() {
+fn dbsize_and_keys_work_while_failover_is_pending() {
     const KEYS: usize = 200;
     let mut cluster = Cluster::with(Options::new(4, 2, 1, 2).cuttable().args("--vnodes 16"));
     commit(&cluster, 1, "WEIGHT n4 0");
-    await_move(&cluster, 4);
+    await_drained(&cluster, 4);
     let mut client = cluster.client(1);
     let sets = (0..KEYS).map(|nth| vec!["SET".to_owned(), format!("k{nth}"), "v".to_owned()]);
     assert_eq!(client.pipeline(sets).expect("answers"), vec![Value::ok(); KEYS]);
-    cluster.stop(4);
-    cluster.split(&[1], &[2]);
-    until("the link is lost", HEALED_WITHIN, || {
+    cluster.freeze(4);
+    cluster.partition(&[1], &[2]);
+    until("the link is lost", RECOVERY_TIMEOUT, || {
         let peer = client.info("peers", "peer_n2").expect("an answer");
         if peer.contains("link=down") { Ok(()) } else { Err(peer) }
     });
-    assert_eq!(client.say("DBSIZE").expect("an answer"), Value::Integer(KEYS as i64));
-    let keys = client.say("KEYS *").expect("an answer");
+    assert_eq!(client.run("DBSIZE").expect("an answer"), Value::Integer(KEYS as i64));
+    let keys = client.run("KEYS *").expect("an answer");
     assert!(matches!(&keys, Value::Array(keys) if keys.len() == KEYS), "{keys:?}");
 }

@@ -1,4 +1,5 @@
-//! A node that freezes keeps nobody waiting who has others to ask.
+//! Hedged requests and read failover: a frozen node delays no request that other replicas can
+//! serve.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use crate::support::client::{Client, Value};
 use crate::support::cluster::Cluster;
 use crate::support::poll::until;
 
-/// The replicas of `key` in the order in which they are asked, its coordinator first.
+/// The preference list of `key`, coordinator first.
 fn replicas(client: &mut Client, key: &str) -> Vec<usize> {
     let text = client.call(&["KV.EXPLAIN", key]).expect("an answer").text();
     let list = text.split_once("replicas").and_then(|(_, rest)| rest.split_once("coordinator"));
@@ -16,7 +17,7 @@ fn replicas(client: &mut Client, key: &str) -> Vec<usize> {
         .collect()
 }
 
-/// Keys whose replicas are asked in this order.
+/// Returns `count` keys whose preference list is `order`.
 fn keys(client: &mut Client, order: &[usize], count: usize) -> Vec<String> {
     let all = (0..1_000).map(|i| format!("frozen:{i}"));
     let found: Vec<String> = all.filter(|key| replicas(client, key) == order).take(count).collect();
@@ -24,9 +25,9 @@ fn keys(client: &mut Client, order: &[usize], count: usize) -> Vec<String> {
     found
 }
 
-/// Each of these asks another replica before it is answered.
-fn ask(client: &mut Client, key: &str) -> Result<(), String> {
-    expect(
+/// Runs commands that each need a second replica.
+fn run_quorum_commands(client: &mut Client, key: &str) -> Result<(), String> {
+    check_replies(
         client,
         &[
             (vec!["SET", key, "1"], Value::ok()),
@@ -37,7 +38,7 @@ fn ask(client: &mut Client, key: &str) -> Result<(), String> {
     )
 }
 
-fn expect(client: &mut Client, all: &[(Vec<&str>, Value)]) -> Result<(), String> {
+fn check_replies(client: &mut Client, all: &[(Vec<&str>, Value)]) -> Result<(), String> {
     for (words, answer) in all {
         match client.call(words) {
             Ok(reply) if reply == *answer => {}
@@ -47,44 +48,49 @@ fn expect(client: &mut Client, all: &[(Vec<&str>, Value)]) -> Result<(), String>
     Ok(())
 }
 
-/// Freezes node 3 while node 1 asks it. All must be answered before node 3 is given up, which takes
-/// more than a second. On a machine that is too busy for that it is tried again.
-fn assert_unhindered(
+/// Freezes node 3 while node 1 sends it requests. All must complete before node 3 is declared dead,
+/// which takes over a second. Retries if the machine is too busy for that.
+fn assert_served_while_frozen(
     cluster: &mut Cluster,
     client: &mut Client,
     keys: &[String],
     ask: impl Fn(&mut Client, &str) -> Result<(), String>,
 ) {
-    until("all are answered while the frozen node is believed in", Duration::from_secs(60), || {
-        cluster.await_settled();
-        cluster.stop(3);
-        let answered = keys.iter().try_for_each(|key| ask(client, key));
-        let peers = client.info("peers", "connected_peers").expect("node 1 answers");
-        cluster.resume(3);
-        answered?;
-        if peers == "2" { Ok(()) } else { Err(format!("connected_peers:{peers}")) }
-    });
+    until(
+        "all requests complete before the frozen node is declared dead",
+        Duration::from_secs(60),
+        || {
+            cluster.await_settled();
+            cluster.freeze(3);
+            let answered = keys.iter().try_for_each(|key| ask(client, key));
+            let peers = client.info("peers", "connected_peers").expect("node 1 answers");
+            cluster.resume(3);
+            answered?;
+            if peers == "2" { Ok(()) } else { Err(format!("connected_peers:{peers}")) }
+        },
+    );
 }
 
 #[test]
-fn a_frozen_replica_holds_up_nobody_at_level_quorum() {
+fn frozen_replica_delays_no_quorum_request() {
     let mut cluster = Cluster::start(3, 3, 2, 2);
     let mut client = cluster.client(1);
     let keys = keys(&mut client, &[1, 3, 2], 10);
-    assert_unhindered(&mut cluster, &mut client, &keys, ask);
+    assert_served_while_frozen(&mut cluster, &mut client, &keys, run_quorum_commands);
 }
 
 #[test]
-fn reads_go_around_a_frozen_coordinator_at_level_quorum() {
+fn quorum_reads_fail_over_from_a_frozen_coordinator() {
     let mut cluster = Cluster::start(3, 3, 2, 2);
     let mut client = cluster.client(1);
     let keys = keys(&mut client, &[3, 1, 2], 10);
     for key in &keys {
-        expect(&mut client, &[(vec!["SET", key, "1"], Value::ok())]).expect("all are well");
+        check_replies(&mut client, &[(vec!["SET", key, "1"], Value::ok())])
+            .expect("all nodes are healthy");
     }
-    assert_unhindered(&mut cluster, &mut client, &keys, |client, key| {
+    assert_served_while_frozen(&mut cluster, &mut client, &keys, |client, key| {
         let one = Value::bulk("1");
-        expect(
+        check_replies(
             client,
             &[(vec!["GET", key], one.clone()), (vec!["MGET", key], Value::Array(vec![one]))],
         )

@@ -1,4 +1,5 @@
-//! Libraries of functions: every node calls what any was told, whatever becomes of the nodes.
+//! Function libraries: a library loaded through any node can be called on every node, across
+//! failures and restarts.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use crate::support::poll::until;
 
 const WITHIN: Duration = Duration::from_secs(30);
 
-/// The text of a library whose function `name` answers `number`.
+/// Source of a library whose function `name` returns `number`.
 fn library(name: &str, number: usize) -> String {
     format!(
         "#!lua name=lib_{name}\nredis.register_function('{name}', function() return {number} end)"
@@ -25,31 +26,35 @@ fn call(client: &mut Client, name: &str) -> Value {
 }
 
 #[test]
-fn every_node_calls_what_any_was_told_last() {
-    // More nodes than replicas: some hold no copy.
+fn every_node_calls_the_latest_library_loaded_anywhere() {
+    // With more nodes than replicas, some nodes store no copy.
     for (nodes, n) in [(3, 3), (4, 2)] {
         let cluster = Cluster::start(nodes, n, 1, 1);
         let mut clients: Vec<Client> = (1..=nodes).map(|node| cluster.client(node)).collect();
         for number in 0..3 * nodes {
             load(&mut clients[number % nodes], "f", number);
-            let asked_first = call(&mut clients[number % nodes], "f");
-            assert_eq!(asked_first, Value::Integer(number as i64), "who has loaded it calls it");
+            let local_reply = call(&mut clients[number % nodes], "f");
+            assert_eq!(
+                local_reply,
+                Value::Integer(number as i64),
+                "the loading client sees the new library"
+            );
             for client in &mut clients {
-                until("all know it", WITHIN, || match call(client, "f") {
+                until("every node has the new library", WITHIN, || match call(client, "f") {
                     Value::Integer(found) if found == number as i64 => Ok(()),
-                    // A node without a copy may believe the last one for a second.
+                    // A node without a copy may use its cached library for a second.
                     other if nodes > n => Err(format!("{other:?}")),
                     other => panic!("{other:?} and not {number}"),
                 });
             }
         }
-        assert_eq!(clients[0].say("FUNCTION DELETE lib_f").expect("an answer"), Value::ok());
+        assert_eq!(clients[0].run("FUNCTION DELETE lib_f").expect("an answer"), Value::ok());
         assert_eq!(call(&mut clients[0], "f").error_code(), Some("ERR"));
     }
 }
 
 #[test]
-fn functions_outlive_every_restart_and_reach_who_was_away() {
+fn functions_survive_restarts_and_reach_a_node_that_was_down() {
     let mut cluster = Cluster::start(3, 3, 1, 2);
     load(&mut cluster.client(1), "before", 1);
     cluster.kill(3);
@@ -64,7 +69,7 @@ fn functions_outlive_every_restart_and_reach_who_was_away() {
     let mut returned = cluster.client(3);
     assert_eq!(call(&mut returned, "while_away"), Value::Integer(2));
     assert_eq!(call(&mut returned, "before"), Value::Integer(1));
-    assert_eq!(returned.say("FLUSHALL").expect("an answer"), Value::ok());
+    assert_eq!(returned.run("FLUSHALL").expect("an answer"), Value::ok());
     cluster.await_settled();
     for node in 1..=3 {
         cluster.kill(node);
@@ -77,13 +82,13 @@ fn functions_outlive_every_restart_and_reach_who_was_away() {
         let mut client = cluster.client(node);
         assert_eq!(call(&mut client, "before"), Value::Integer(1), "n{node}");
         assert_eq!(call(&mut client, "while_away"), Value::Integer(2), "n{node}");
-        assert_eq!(client.say("DBSIZE").expect("an answer"), Value::Integer(0), "n{node}");
+        assert_eq!(client.run("DBSIZE").expect("an answer"), Value::Integer(0), "n{node}");
         assert!(!client.info("keyspace", "db255").is_ok_and(|found| !found.is_empty()));
     }
 }
 
 #[test]
-fn a_pipeline_calls_what_it_has_loaded() {
+fn pipeline_can_call_a_function_it_just_loaded() {
     let cluster = Cluster::start(3, 3, 1, 2);
     for node in 1..=3 {
         let name = format!("p{node}");

@@ -1,5 +1,6 @@
-//! Members come and go while others serve. Whoever hears of a later topology asks for it, so one node that is
-//! started with it tells all.
+//! Vnode migration, driven by topology files that the tests write, while the other nodes serve. A
+//! node that learns of a later epoch fetches that topology, so starting one node with it spreads it
+//! to all.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -26,12 +27,12 @@ const KEYS: usize = 500;
 const VNODES: u16 = 256;
 
 fn member(cluster: &Cluster, id: u16) -> Member {
-    let (client, peer) = cluster.roster()[usize::from(id) - 1];
+    let (client, peer) = cluster.member_addresses()[usize::from(id) - 1];
     let member = Member::new(NodeId(id), "127.0.0.1", client.port());
     Member { peer_port: peer.port(), ..member }
 }
 
-/// The bytes of a topology of that epoch, whose members hold everything.
+/// Encodes a topology with the given epoch, in which `members` store all vnodes.
 fn document(cluster: &Cluster, members: &[u16], epoch: u64) -> Vec<u8> {
     let members = members.iter().map(|&id| member(cluster, id)).collect();
     document_of(members, Contract::new(3, 1, 2).expect("a contract"), epoch)
@@ -41,29 +42,37 @@ fn document_of(members: Vec<Member>, contract: Contract, epoch: u64) -> Vec<u8> 
     let first = Topology::from_members("kvorum", members, VNODES, contract).expect("a topology");
     let mut bytes = Vec::new();
     first.encode(&mut bytes);
-    // Behind format, name and id.
+    // The epoch follows the format, the name and the id.
     let at = 1 + 1 + "kvorum".len() + 8;
     bytes[at..at + 8].copy_from_slice(&epoch.to_le_bytes());
     bytes
 }
 
-/// How all vnodes move: from these replicas to those.
-struct Move<'a> {
+/// The old and the new replicas of every vnode.
+struct Migration<'a> {
     contract: (usize, usize, usize),
     old: &'a [u8],
     new: &'a [u8],
 }
 
-/// A topology in the midst of a move: `stage` 1, 2, and 0 when it is through. The last member holds nothing.
-fn moving(cluster: &Cluster, how: &Move<'_>, stage: u8, epoch: u64) -> Vec<u8> {
-    let (n, r, w) = how.contract;
-    let last = cluster.roster().len() as u16;
+/// Encodes a topology during a migration: `stage` is 1 or 2, or 0 once it has finished. The last
+/// member stores nothing.
+fn migrating_document(
+    cluster: &Cluster,
+    migration: &Migration<'_>,
+    stage: u8,
+    epoch: u64,
+) -> Vec<u8> {
+    let (n, r, w) = migration.contract;
+    let last = cluster.member_addresses().len() as u16;
     let mut members: Vec<Member> = (1..=last).map(|id| member(cluster, id)).collect();
     members[usize::from(last) - 1].weight = 0;
     let mut bytes = document_of(members, Contract::new(n, r, w).expect("a contract"), epoch);
-    // The rows end it: stage, epoch, two lists, of which the second is empty.
+    // The document ends with the placements: stage, epoch and two lists, of which the second is
+    // empty.
     bytes.truncate(bytes.len() - usize::from(VNODES) * (1 + 1 + 1 + 2 * n + 1));
-    let (replicas, pending) = if stage == 0 { (how.new, &[][..]) } else { (how.old, how.new) };
+    let (replicas, pending) =
+        if stage == 0 { (migration.new, &[][..]) } else { (migration.old, migration.new) };
     for _ in 0..VNODES {
         bytes.extend([stage, epoch as u8]);
         for list in [replicas, pending] {
@@ -78,11 +87,11 @@ fn topology_of(document: &[u8]) -> Topology {
     Topology::decode(&mut Cursor::new(document)).expect("a document")
 }
 
-/// What a node's folder holds that has taken over a topology.
-fn put_topology(folder: &Path, document: &[u8]) {
+/// Writes the topology file of a node that has applied `document`.
+fn put_topology(dir: &Path, document: &[u8]) {
     let crc = crc32fast::hash(document).to_le_bytes();
     let bytes = [b"kvorum-topology 1\n", &crc[..], document].concat();
-    fs::write(folder.join("topology"), bytes).expect("a file");
+    fs::write(dir.join("topology"), bytes).expect("a file");
 }
 
 fn set(cluster: &Cluster, at: usize, from: usize, to: usize) {
@@ -101,28 +110,33 @@ fn set(cluster: &Cluster, at: usize, from: usize, to: usize) {
 
 /// Waits until a write at `node` finds enough replicas.
 fn await_writes(cluster: &Cluster, node: usize) {
-    until("writes are taken", WITHIN, || {
-        let reply = cluster.client(node).say("SET key:0 0").map_err(|why| why.to_string())?;
+    until("writes are accepted", WITHIN, || {
+        let reply = cluster.client(node).run("SET key:0 0").map_err(|why| why.to_string())?;
         if reply == Value::ok() { Ok(()) } else { Err(format!("n{node}: {reply:?}")) }
     });
 }
 
-/// Waits until `node` itself holds so many keys.
+/// Waits until `node` stores `keys` keys locally.
 fn await_keys(cluster: &Cluster, node: usize, keys: usize) {
     until("the node holds all keys", WITHIN, || {
-        let held = cluster.client(node).info("keyspace", "db0").map_err(|why| why.to_string())?;
-        match held.starts_with(&format!("keys={keys},")) {
+        let keyspace_info =
+            cluster.client(node).info("keyspace", "db0").map_err(|why| why.to_string())?;
+        match keyspace_info.starts_with(&format!("keys={keys},")) {
             true => Ok(()),
-            false => Err(format!("n{node}: {held}")),
+            false => Err(format!("n{node}: {keyspace_info}")),
         }
     });
 }
 
-/// Waits until a number in a node's INFO is this.
-fn await_info(cluster: &Cluster, node: usize, section: &str, field: &str, wanted: u64) {
-    until("INFO says so", WITHIN, || {
-        let told = cluster.client(node).info(section, field).map_err(|why| why.to_string())?;
-        if told == wanted.to_string() { Ok(()) } else { Err(format!("n{node}: {field}:{told}")) }
+/// Waits until an INFO field of `node` has the given value.
+fn await_info(cluster: &Cluster, node: usize, section: &str, field: &str, expected: u64) {
+    until("the INFO field has the expected value", WITHIN, || {
+        let value = cluster.client(node).info(section, field).map_err(|why| why.to_string())?;
+        if value == expected.to_string() {
+            Ok(())
+        } else {
+            Err(format!("n{node}: {field}:{value}"))
+        }
     });
 }
 
@@ -131,19 +145,19 @@ fn await_epoch(cluster: &Cluster, node: usize, epoch: u64) {
 }
 
 #[test]
-fn a_node_joins_and_another_leaves_while_the_first_serves() {
+fn node_joins_and_another_leaves_while_the_first_serves() {
     let cluster = &mut Cluster::with(Options::new(2, 3, 1, 2).joiners(1));
     set(cluster, 1, 0, KEYS);
     let three = document(cluster, &[1, 2, 3], 2);
     assert!(cluster.terminate(2).success());
     put_topology(&cluster.data_dir(2), &three);
     cluster.restart(2);
-    // It was never restarted.
+    // n1 learns the topology without a restart.
     await_epoch(cluster, 1, 2);
     await_writes(cluster, 1);
     set(cluster, 1, KEYS, 2 * KEYS);
     let joiner = cluster.join();
-    life::join(&cluster.data_dir(joiner), &topology_of(&three)).expect("a new folder");
+    life::join(&cluster.data_dir(joiner), &topology_of(&three)).expect("a new directory");
     cluster.restart(joiner);
     cluster.await_settled();
     set(cluster, joiner, 2 * KEYS, 3 * KEYS);
@@ -158,15 +172,15 @@ fn a_node_joins_and_another_leaves_while_the_first_serves() {
     await_writes(cluster, 3);
     set(cluster, 3, 3 * KEYS, 4 * KEYS);
     [1, 3].into_iter().for_each(|node| await_keys(cluster, node, 4 * KEYS));
-    let status = cluster.client(1).say("CLUSTER INFO").expect("an answer").text();
+    let status = cluster.client(1).run("CLUSTER INFO").expect("an answer").text();
     assert!(status.contains("cluster_known_nodes:2"), "{status}");
 
-    // It was not there when it was removed.
+    // n2 was down when it was removed.
     cluster.launch(2);
-    until("a node that was removed serves nobody", WITHIN, || {
+    until("a removed node serves no client", WITHIN, || {
         let mut client = Client::connect(cluster.address(2)).map_err(|why| why.to_string())?;
         let why = client.info("quorum", "waits_for").map_err(|why| why.to_string())?;
-        let reply = client.say("GET key:1").map_err(|why| why.to_string())?;
+        let reply = client.run("GET key:1").map_err(|why| why.to_string())?;
         match (why.contains("no member"), &reply) {
             (true, Value::Error(_)) => Ok(()),
             _ => Err(format!("{why:?}, {reply:?}")),
@@ -175,22 +189,22 @@ fn a_node_joins_and_another_leaves_while_the_first_serves() {
 }
 
 #[test]
-fn one_node_becomes_three_and_all_keys_stay_together() {
+fn growing_from_one_node_to_three_keeps_layout_together() {
     let cluster = &mut Cluster::with(Options::new(1, 3, 1, 2).joiners(3).together());
-    let how = Move { contract: (3, 1, 2), old: &[1], new: &[1, 2, 3] };
+    let migration = Migration { contract: (3, 1, 2), old: &[1], new: &[1, 2, 3] };
     set(cluster, 1, 0, KEYS);
-    let both = moving(cluster, &how, 1, 2);
+    let both = migrating_document(cluster, &migration, 1, 2);
     assert!(cluster.terminate(1).success());
     put_topology(&cluster.data_dir(1), &both);
     cluster.launch(1);
     for node in [cluster.join(), cluster.join(), cluster.join()] {
-        life::join(&cluster.data_dir(node), &topology_of(&both)).expect("a new folder");
+        life::join(&cluster.data_dir(node), &topology_of(&both)).expect("a new directory");
         cluster.launch(node);
     }
     cluster.await_all();
     await_writes(cluster, 1);
     let across = |cluster: &Cluster, at: usize| {
-        let reply = cluster.client(at).say("MSET one 1 two 2 three 3").expect("an answer");
+        let reply = cluster.client(at).run("MSET one 1 two 2 three 3").expect("an answer");
         assert_eq!(reply, Value::ok(), "at n{at}");
     };
     [2, 3]
@@ -199,43 +213,43 @@ fn one_node_becomes_three_and_all_keys_stay_together() {
     across(cluster, 1);
     for (stage, epoch) in [(2, 3), (0, 4)] {
         assert!(cluster.terminate(4).success());
-        put_topology(&cluster.data_dir(4), &moving(cluster, &how, stage, epoch));
+        put_topology(&cluster.data_dir(4), &migrating_document(cluster, &migration, stage, epoch));
         cluster.restart(4);
         (1..=4).for_each(|node| await_info(cluster, node, "quorum", "fenced_epoch", epoch));
         (1..=3).for_each(|node| across(cluster, node));
         set(cluster, 2, 0, KEYS);
     }
     (1..=3).for_each(|node| await_keys(cluster, node, KEYS + 3));
-    // Each of them can be missed now.
+    // The cluster now tolerates the loss of any one node.
     cluster.kill(1);
     await_writes(cluster, 2);
     set(cluster, 3, 0, KEYS);
 }
 
 #[test]
-fn vnodes_move_from_one_node_to_another_while_clients_write() {
+fn vnodes_migrate_while_clients_write() {
     let cluster = &mut Cluster::with(Options::new(2, 2, 1, 2).joiners(2));
-    let how = Move { contract: (2, 1, 2), old: &[1, 2], new: &[3, 1] };
+    let migration = Migration { contract: (2, 1, 2), old: &[1, 2], new: &[3, 1] };
     set(cluster, 1, 0, KEYS);
-    let both = moving(cluster, &how, 1, 2);
+    let both = migrating_document(cluster, &migration, 1, 2);
     assert!(cluster.terminate(2).success());
     put_topology(&cluster.data_dir(2), &both);
     cluster.restart(2);
     await_epoch(cluster, 1, 2);
     for node in [cluster.join(), cluster.join()] {
-        life::join(&cluster.data_dir(node), &topology_of(&both)).expect("a new folder");
+        life::join(&cluster.data_dir(node), &topology_of(&both)).expect("a new directory");
         cluster.restart(node);
     }
     await_writes(cluster, 1);
     set(cluster, 2, KEYS, 2 * KEYS);
     await_info(cluster, 3, "quorum", "vnodes_to_take_over", 0);
     for (stage, epoch) in [(2, 3), (0, 4)] {
-        let next = moving(cluster, &how, stage, epoch);
+        let next = migrating_document(cluster, &migration, stage, epoch);
         assert!(cluster.terminate(4).success());
         put_topology(&cluster.data_dir(4), &next);
         cluster.launch(4);
         let from = (epoch as usize - 1) * KEYS;
-        // Nobody waits for the change.
+        // Writes do not wait for the change.
         set(cluster, 1, from, from + KEYS);
         cluster.await_node(4);
         (1..=4).for_each(|node| await_info(cluster, node, "quorum", "fenced_epoch", epoch));
@@ -245,7 +259,7 @@ fn vnodes_move_from_one_node_to_another_while_clients_write() {
             assert_eq!(value, Value::Bulk(key.to_string().into()), "key:{key} in epoch {epoch}");
         }
     }
-    // What it held is with the others, and gone here for good.
+    // The data of n2 has moved to the others and stays deleted here after a restart.
     assert!(cluster.terminate(2).success());
     cluster.restart(2);
     std::thread::sleep(Duration::from_millis(500));
@@ -253,8 +267,8 @@ fn vnodes_move_from_one_node_to_another_while_clients_write() {
     [1, 3].into_iter().for_each(|node| await_keys(cluster, node, 4 * KEYS));
 }
 
-/// Writes one key after the other until told to stop, and enough of them on a slow machine, too: the numbers of those
-/// that were acknowledged.
+/// Writes successive keys until `stop` is set and enough were acknowledged, even on a slow machine.
+/// Returns the numbers of the acknowledged keys.
 fn write_until(stop: &AtomicBool, at: SocketAddr) -> Vec<usize> {
     let mut acknowledged = Vec::new();
     let mut client = Client::connect(at).expect("the node takes connections");
@@ -271,11 +285,11 @@ fn write_until(stop: &AtomicBool, at: SocketAddr) -> Vec<usize> {
 }
 
 #[test]
-fn a_move_outlives_the_deaths_of_who_gives_and_who_takes() {
+fn migration_survives_killing_source_and_target() {
     let cluster = &mut Cluster::with(Options::new(3, 3, 2, 2).joiners(2));
-    let how = Move { contract: (3, 2, 2), old: &[3, 1, 2], new: &[4, 1, 2] };
+    let migration = Migration { contract: (3, 2, 2), old: &[3, 1, 2], new: &[4, 1, 2] };
     set(cluster, 1, 0, KEYS);
-    let both = moving(cluster, &how, 1, 2);
+    let both = migrating_document(cluster, &migration, 1, 2);
     assert!(cluster.terminate(3).success());
     put_topology(&cluster.data_dir(3), &both);
     cluster.restart(3);
@@ -284,7 +298,7 @@ fn a_move_outlives_the_deaths_of_who_gives_and_who_takes() {
     let stopping = stop.clone();
     let writer = std::thread::spawn(move || write_until(&stopping, at));
     for node in [cluster.join(), cluster.join()] {
-        life::join(&cluster.data_dir(node), &topology_of(&both)).expect("a new folder");
+        life::join(&cluster.data_dir(node), &topology_of(&both)).expect("a new directory");
         cluster.launch(node);
     }
     cluster.await_all();
@@ -295,7 +309,7 @@ fn a_move_outlives_the_deaths_of_who_gives_and_who_takes() {
     await_info(cluster, 4, "quorum", "vnodes_to_take_over", 0);
     for (stage, epoch) in [(2, 3), (0, 4)] {
         assert!(cluster.terminate(5).success());
-        put_topology(&cluster.data_dir(5), &moving(cluster, &how, stage, epoch));
+        put_topology(&cluster.data_dir(5), &migrating_document(cluster, &migration, stage, epoch));
         cluster.restart(5);
         (1..=5).for_each(|node| await_info(cluster, node, "quorum", "fenced_epoch", epoch));
         let node = if stage == 2 { 3 } else { 4 };
@@ -305,7 +319,7 @@ fn a_move_outlives_the_deaths_of_who_gives_and_who_takes() {
     stop.store(true, Ordering::Release);
     let acknowledged = writer.join().expect("the writer ends");
     assert!(acknowledged.len() > KEYS, "{}", acknowledged.len());
-    // Who has given is not needed any more.
+    // The source node is no longer needed.
     cluster.kill(3);
     for node in [4, 1, 2] {
         let mut client = cluster.client(node);
@@ -317,32 +331,32 @@ fn a_move_outlives_the_deaths_of_who_gives_and_who_takes() {
 }
 
 #[test]
-fn a_dead_node_is_replaced() {
+fn dead_node_is_replaced() {
     let cluster = &mut Cluster::with(Options::new(3, 3, 2, 2).joiners(2));
-    let how = Move { contract: (3, 2, 2), old: &[3, 1, 2], new: &[4, 1, 2] };
+    let migration = Migration { contract: (3, 2, 2), old: &[3, 1, 2], new: &[4, 1, 2] };
     set(cluster, 3, 0, KEYS);
     cluster.kill(3);
-    let both = moving(cluster, &how, 1, 2);
+    let both = migrating_document(cluster, &migration, 1, 2);
     assert!(cluster.terminate(2).success());
     put_topology(&cluster.data_dir(2), &both);
     cluster.restart(2);
     await_writes(cluster, 1);
     for node in [cluster.join(), cluster.join()] {
-        life::join(&cluster.data_dir(node), &topology_of(&both)).expect("a new folder");
+        life::join(&cluster.data_dir(node), &topology_of(&both)).expect("a new directory");
         cluster.launch(node);
     }
     cluster.await_all();
     await_info(cluster, 4, "quorum", "vnodes_to_take_over", 0);
     for (stage, epoch) in [(2, 3), (0, 4)] {
         assert!(cluster.terminate(5).success());
-        put_topology(&cluster.data_dir(5), &moving(cluster, &how, stage, epoch));
+        put_topology(&cluster.data_dir(5), &migrating_document(cluster, &migration, stage, epoch));
         cluster.restart(5);
         [1, 2, 4]
             .into_iter()
             .for_each(|node| await_info(cluster, node, "quorum", "fenced_epoch", epoch));
         set(cluster, 4, KEYS, 2 * KEYS);
     }
-    // One more can be missed now.
+    // The cluster now tolerates one more failure.
     cluster.kill(1);
     await_writes(cluster, 4);
     set(cluster, 2, 0, 2 * KEYS);

@@ -1,4 +1,5 @@
-//! Bytes that no honest client sends: others go on getting right answers, memory stays bounded.
+//! Malformed and abusive client input: other clients keep getting correct replies, and memory stays
+//! bounded.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,21 +11,21 @@ use crate::support::client::{Client, Value, encode};
 use crate::support::cluster::Cluster;
 use crate::support::poll::until;
 
-/// More than this over its size before, and a node has let claims decide about its memory.
+/// A node that grows by more than this has allocated memory for lengths that clients only declared.
 const RSS_GROWTH_MAX: u64 = 256 << 20;
 
-/// An honest client that checks every answer until it is told to stop.
-struct Honest {
+/// A normal client that checks every reply until it is stopped.
+struct WellBehavedClient {
     is_over: Arc<AtomicBool>,
-    answers: Arc<AtomicU64>,
+    replies: Arc<AtomicU64>,
     thread: JoinHandle<()>,
 }
 
-impl Honest {
-    fn start(node: SocketAddr) -> Honest {
+impl WellBehavedClient {
+    fn start(node: SocketAddr) -> WellBehavedClient {
         let is_over = Arc::new(AtomicBool::new(false));
-        let answers = Arc::new(AtomicU64::new(0));
-        let (over, count) = (Arc::clone(&is_over), Arc::clone(&answers));
+        let replies = Arc::new(AtomicU64::new(0));
+        let (over, count) = (Arc::clone(&is_over), Arc::clone(&replies));
         let thread = thread::spawn(move || {
             let mut client = Client::connect(node).expect("a connection");
             for i in 0.. {
@@ -39,14 +40,14 @@ impl Honest {
                 count.fetch_add(1, Ordering::SeqCst);
             }
         });
-        Honest { is_over, answers, thread }
+        WellBehavedClient { is_over, replies, thread }
     }
 
     fn finish(self) {
-        // It must have been served in the presence of the others, to the end.
-        let before = self.answers.load(Ordering::SeqCst);
+        // It must still be making progress at the end.
+        let before = self.replies.load(Ordering::SeqCst);
         let start = Instant::now();
-        while self.answers.load(Ordering::SeqCst) < before + 10 && !self.thread.is_finished() {
+        while self.replies.load(Ordering::SeqCst) < before + 10 && !self.thread.is_finished() {
             assert!(start.elapsed() < Duration::from_secs(10), "an honest client starves");
             thread::sleep(Duration::from_millis(5));
         }
@@ -55,15 +56,16 @@ impl Honest {
     }
 }
 
-/// Starts a node, lets `attack` loose on it beside an honest client, and takes its pulse.
-fn besieged(attack: impl FnOnce(SocketAddr)) {
-    besieged_growing(RSS_GROWTH_MAX, attack);
+/// Starts a node and runs `attack` against it next to a normal client. Then checks that the node is
+/// alive and its memory bounded.
+fn with_hostile_client(attack: impl FnOnce(SocketAddr)) {
+    with_hostile_client_and_limit(RSS_GROWTH_MAX, attack);
 }
 
-/// As [`besieged`], with another bound to how much the node may grow, in bytes.
-fn besieged_growing(growth_max: u64, attack: impl FnOnce(SocketAddr)) {
+/// Like [`with_hostile_client`], with a different limit on the node's growth, in bytes.
+fn with_hostile_client_and_limit(growth_max: u64, attack: impl FnOnce(SocketAddr)) {
     let mut cluster = Cluster::start(1, 1, 1, 1);
-    let honest = Honest::start(cluster.address(1));
+    let honest = WellBehavedClient::start(cluster.address(1));
     let before = cluster.rss_bytes(1);
     attack(cluster.address(1));
     let grown = cluster.rss_bytes(1).saturating_sub(before);
@@ -77,8 +79,8 @@ fn client(node: SocketAddr) -> Client {
 }
 
 #[test]
-fn lengths_that_lie() {
-    besieged(|node| {
+fn invalid_lengths_are_rejected_and_huge_ones_allocate_nothing() {
+    with_hostile_client(|node| {
         for (bytes, answer) in [
             ("*1\r\n$9223372036854775807\r\n", "-ERR Protocol error: invalid bulk length\r\n"),
             ("*1\r\n$-9223372036854775808\r\n", "-ERR Protocol error: invalid bulk length\r\n"),
@@ -96,7 +98,7 @@ fn lengths_that_lie() {
             let got = hostile.receive_until_closed().expect("the connection is ended");
             assert_eq!(String::from_utf8_lossy(&got), answer, "to {bytes:?}");
         }
-        // Claims of much, held open: nothing is set aside for them.
+        // Huge declared lengths on connections that stay open: no memory is reserved for them.
         let claims: Vec<_> = (0..100)
             .map(|i| {
                 let mut hostile = client(node);
@@ -115,8 +117,8 @@ fn lengths_that_lie() {
 }
 
 #[test]
-fn arrays_in_arrays() {
-    besieged(|node| {
+fn nested_arrays_are_rejected() {
+    with_hostile_client(|node| {
         let mut hostile = client(node);
         // The node may end the connection before it has read all of it.
         let _ = hostile.send_raw("*1\r\n".repeat(100_000).as_bytes());
@@ -127,14 +129,15 @@ fn arrays_in_arrays() {
 }
 
 #[test]
-fn line_ends_that_are_missing() {
-    besieged(|node| {
-        // A bulk that does not end where it said: an error or silence, but never a wrong answer.
+fn missing_line_ends_do_no_harm() {
+    with_hostile_client(|node| {
+        // A bulk string that does not end at its declared length: an error or no reply, but never a
+        // wrong one.
         let mut hostile = client(node);
         hostile.send_raw(b"*2\r\n$4\r\nECHO\r\n$2\r\nabXXPING\r\n").expect("it is read");
         let mut honest = client(node);
-        assert_eq!(honest.say("PING").expect("an answer"), Value::Simple("PONG".to_owned()));
-        // Lines that never end: bounded by the longest inline request.
+        assert_eq!(honest.run("PING").expect("an answer"), Value::Simple("PONG".to_owned()));
+        // Unterminated lines are bounded by the size limit of inline requests.
         for start in ["", "*", "*1\r\n$", "GET "] {
             let mut hostile = client(node);
             let mut bytes = start.as_bytes().to_vec();
@@ -149,8 +152,8 @@ fn line_ends_that_are_missing() {
 }
 
 #[test]
-fn a_million_arguments_in_pieces() {
-    besieged(|node| {
+fn million_arguments_in_pieces_are_parsed_in_time() {
+    with_hostile_client(|node| {
         let mut bytes = b"*1000001\r\n$4\r\nECHO\r\n".to_vec();
         for i in 0..1_000_000 {
             let arg = format!("{i:07}");
@@ -170,8 +173,8 @@ fn a_million_arguments_in_pieces() {
 }
 
 #[test]
-fn half_requests_held_open() {
-    besieged(|node| {
+fn partial_requests_complete_when_the_rest_arrives() {
+    with_hostile_client(|node| {
         let mut whole = Vec::new();
         encode(&["SET", "half", "value"], &mut whole);
         let mut open: Vec<_> = (0..whole.len() - 1)
@@ -183,8 +186,8 @@ fn half_requests_held_open() {
             })
             .collect();
         thread::sleep(Duration::from_millis(300));
-        assert!(client(node).say("GET half").expect("an answer").is_nothing());
-        // They were only slow: the rest makes each a whole request.
+        assert!(client(node).run("GET half").expect("an answer").is_nil());
+        // These clients were only slow: the remaining bytes complete each request.
         for (hostile, end) in &mut open {
             for byte in &whole[*end..] {
                 hostile.send_raw(&[*byte]).expect("it is read");
@@ -195,18 +198,18 @@ fn half_requests_held_open() {
 }
 
 #[test]
-fn random_bytes() {
-    // Made of what the scanner looks at, so that most of it gets further than the first byte.
+fn random_bytes_do_no_harm() {
+    // Built from RESP tokens, so that most inputs get past the first byte.
     const PIECES: [&[u8]; 16] = [
         b"*", b"$", b"\r\n", b"\r", b"\n", b"1", b"2", b"3", b"-1", b"GET", b"\"", b"'", b"\\",
         b" ", b"\x00", b"\xff",
     ];
-    besieged(|node| {
+    with_hostile_client(|node| {
         for seed in 1..=300u64 {
-            let mut chance = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            let mut rng = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
             let mut draw = |below: u64| {
-                chance = chance.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-                (chance >> 33) % below
+                rng = rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                (rng >> 33) % below
             };
             let mut bytes = Vec::new();
             for _ in 0..draw(400) {
@@ -217,48 +220,49 @@ fn random_bytes() {
                 }
             }
             let mut hostile = client(node);
-            // The node may have ended it already.
+            // The node may already have closed the connection.
             let _ = hostile.send_raw(&bytes);
         }
     });
 }
 
 #[test]
-fn a_reader_who_does_not_read() {
-    // What one batch of requests asks for may lie in memory, all that was ever asked for may not.
-    besieged_growing(1 << 30, |node| {
+fn client_that_never_reads_uses_bounded_memory() {
+    // The replies to one batch may be buffered, but not the replies to all requests ever sent.
+    with_hostile_client_and_limit(1 << 30, |node| {
         let mut writer = client(node);
         let value = "x".repeat(64 << 10);
         assert_eq!(writer.call(&["SET", "big", &value]).expect("an answer"), Value::ok());
-        // 6 GB of answers, wanted and never fetched: the node must stop reading, not start hoarding.
+        // Requests 6 GB of replies and never reads them. The node must stop reading rather than
+        // buffer them.
         let mut pipeline = Vec::new();
         (0..1_000).for_each(|_| encode(&["GET", "big"], &mut pipeline));
         let lazy: Vec<_> = (0..4)
             .map(|_| {
-                let patience = Duration::from_secs(1);
-                let mut lazy = Client::connect_within(node, patience).expect("a connection");
+                let timeout = Duration::from_secs(1);
+                let mut lazy = Client::connect_within(node, timeout).expect("a connection");
                 (0..25).all(|_| lazy.send_raw(&pipeline).is_ok());
                 lazy
             })
             .collect();
         thread::sleep(Duration::from_secs(1));
-        assert_eq!(client(node).say("STRLEN big").expect("an answer"), Value::Integer(64 << 10));
+        assert_eq!(client(node).run("STRLEN big").expect("an answer"), Value::Integer(64 << 10));
         // Still open while the node's memory is measured.
         std::mem::forget(lazy);
     });
 }
 
 #[test]
-fn a_slow_reader_is_closed_at_the_soft_limit() {
+fn slow_reader_is_closed_at_the_soft_limit() {
     let cluster = Cluster::start(1, 1, 1, 1);
     let mut other = cluster.client(1);
     let limit = ["CONFIG", "SET", "client-output-buffer-limit", "normal 0 1mb 1"];
     assert_eq!(other.call(&limit).expect("an answer"), Value::ok());
-    let shown = other.say("CONFIG GET client-output-buffer-limit").expect("an answer");
+    let shown = other.run("CONFIG GET client-output-buffer-limit").expect("an answer");
     assert_eq!(shown.last_string(), Some(&b"normal 0 1048576 1 pubsub 33554432 8388608 60"[..]));
     let value = vec![b'v'; 16 << 20];
     assert_eq!(other.call(&[&b"SET"[..], b"large", &value]).expect("an answer"), Value::ok());
-    // It asks for more than the sockets hold, and reads nothing.
+    // This client requests more than the socket buffers hold, and reads nothing.
     let mut slow = cluster.client(1);
     slow.send(&["GET", "large"]).expect("it is sent");
     until("the slow reader is gone", Duration::from_secs(30), || {

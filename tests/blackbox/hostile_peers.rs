@@ -1,4 +1,5 @@
-//! Bytes and strangers at the peer port: the cluster goes on, and nobody gets in.
+//! Garbage and unauthorised nodes at the peer port: the cluster keeps working and admits none of
+//! them.
 
 use std::net::SocketAddr;
 use std::thread;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, SECRET, free_ports};
 
-/// Most that a node may grow by because of bytes that prove nothing.
+/// Most that unauthenticated input may make a node grow.
 const RSS_GROWTH_MAX: u64 = 64 << 20;
 
 fn assert_works(cluster: &Cluster, round: &str) {
@@ -23,48 +24,48 @@ fn assert_works(cluster: &Cluster, round: &str) {
     }
 }
 
-fn dial(peer: SocketAddr) -> Client {
+fn connect(peer: SocketAddr) -> Client {
     Client::connect_within(peer, Duration::from_secs(5)).expect("the peer port takes connections")
 }
 
 #[test]
-fn garbage() {
+fn garbage_at_the_peer_port_does_no_harm() {
     let mut cluster = Cluster::start(3, 3, 1, 2);
     let before: Vec<u64> = (1..=3).map(|node| cluster.rss_bytes(node)).collect();
-    let mut held = Vec::new();
+    let mut open_connections = Vec::new();
     for node in 1..=3 {
         let peer = cluster.peer_address(node);
         for seed in 0..40u64 {
-            let mut chance = seed.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            let mut rng = seed.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
             let bytes: Vec<u8> = (0..seed * 37)
                 .map(|_| {
-                    chance = chance.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-                    (chance >> 56) as u8
+                    rng = rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                    (rng >> 56) as u8
                 })
                 .collect();
-            let mut hostile = dial(peer);
+            let mut hostile = connect(peer);
             let _ = hostile.send_raw(&bytes);
             if seed % 4 == 0 {
-                held.push(hostile);
+                open_connections.push(hostile);
             }
         }
-        // The right first bytes, then a length of everything, in either byte order.
+        // A valid magic string with a maximal length, and maximal lengths in both byte orders.
         for head in [
             &b"KVPR\x01\xff\xff"[..],
             b"KVPR\x02\xff\xff",
             b"\xff\xff\xff\x7f",
             b"\x7f\xff\xff\xff",
         ] {
-            let mut hostile = dial(peer);
+            let mut hostile = connect(peer);
             let _ = hostile.send_raw(head);
             let _ = hostile.send_raw(&vec![0xa5; 1 << 20]);
-            held.push(hostile);
+            open_connections.push(hostile);
         }
-        // A client at the wrong door.
-        let mut lost = dial(peer);
-        let _ = lost.send(&["SET", "through the back door", "1"]);
-        let _ = lost.send_raw(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n");
-        held.push(lost);
+        // A client that connects to the peer port by mistake.
+        let mut misdirected = connect(peer);
+        let _ = misdirected.send(&["SET", "through the back door", "1"]);
+        let _ = misdirected.send_raw(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n");
+        open_connections.push(misdirected);
     }
     assert_works(&cluster, "garbage");
     thread::sleep(Duration::from_secs(1));
@@ -72,17 +73,17 @@ fn garbage() {
         let grown = cluster.rss_bytes(node).saturating_sub(before);
         assert!(grown < RSS_GROWTH_MAX, "node {node} grew by {} MiB", grown >> 20);
     }
-    assert!(cluster.client(1).call(&["GET", "through the back door"]).unwrap().is_nothing());
-    drop(held);
+    assert!(cluster.client(1).call(&["GET", "through the back door"]).unwrap().is_nil());
+    drop(open_connections);
     assert_works(&cluster, "after");
 }
 
-/// Runs a second node 1 (the one that dials the others) that knows `secret`, and asserts that
-/// nothing it is told gets in.
-fn stranger_stays_out(secret: &str) {
+/// Runs a second node 1 (the node that connects to the others) with `secret`, and asserts that no
+/// write sent to it reaches the cluster.
+fn assert_impostor_is_rejected(secret: &str) {
     let cluster = Cluster::start(3, 3, 1, 2);
     let ports = free_ports(2);
-    let roster = cluster.roster();
+    let roster = cluster.member_addresses();
     let members: Vec<String> = (1..)
         .zip(&roster)
         .map(|(id, (client, peer))| match id {
@@ -101,32 +102,32 @@ fn stranger_stays_out(secret: &str) {
         ("--w", "1".to_owned()),
     ];
     let args: Vec<String> = args.into_iter().flat_map(|(flag, it)| [flag.to_owned(), it]).collect();
-    let _stranger = cluster.stranger(&args);
+    let _stranger = cluster.spawn_outsider(&args);
     for _ in 0..20 {
         assert_works(&cluster, "strange");
         if let Ok(mut client) = Client::connect_within(
             (std::net::Ipv4Addr::LOCALHOST, ports[0]).into(),
             Duration::from_secs(1),
         ) {
-            // Whatever it answers, its word must not reach the others.
-            let _ = client.say("SET strange:1:0 forged");
-            let _ = client.say("SET forged 1");
+            // Whatever it replies, its writes must not reach the other nodes.
+            let _ = client.run("SET strange:1:0 forged");
+            let _ = client.run("SET forged 1");
         }
         thread::sleep(Duration::from_millis(100));
     }
     assert_works(&cluster, "strange");
     for node in 1..=3 {
-        assert!(cluster.client(node).say("GET forged").expect("an answer").is_nothing());
+        assert!(cluster.client(node).run("GET forged").expect("an answer").is_nil());
     }
 }
 
 #[test]
-fn a_stranger_without_the_secret() {
-    stranger_stays_out("another secret");
+fn node_without_the_secret_is_rejected() {
+    assert_impostor_is_rejected("another secret");
 }
 
-/// The secret alone is not enough: a second process under the id of a node that is up is refused.
+/// The secret alone is not enough: a second process with the id of a running node is rejected.
 #[test]
-fn a_double_of_a_member() {
-    stranger_stays_out(SECRET);
+fn duplicate_of_a_running_member_is_rejected() {
+    assert_impostor_is_rejected(SECRET);
 }

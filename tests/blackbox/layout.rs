@@ -5,16 +5,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use crate::members::{await_status, check, commit, named, status, write};
+use crate::members::{await_status, check_keys, commit, member_spec, status, write_keys};
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
 
 const WITHIN: Duration = Duration::from_secs(60);
 
-const FEW: &str = "--vnodes 32";
+const FEW_VNODES: &str = "--vnodes 32";
 
-const TOLD_TOGETHER: &str = "--vnodes 32 --layout together";
+const LAYOUT_TOGETHER: &str = "--vnodes 32 --layout together";
 
 const SPREAD_COMMAND: &str = "kvorum cluster commit layout spread";
 
@@ -30,9 +30,9 @@ impl Drop for StopOnDrop<'_> {
 /// Increments two counters of different slots and returns the reply to EXEC.
 fn increment_both(client: &mut Client) -> Value {
     for words in ["MULTI", "INCR a", "INCR b"] {
-        client.say(words).expect("a reply");
+        client.run(words).expect("a reply");
     }
-    client.say("EXEC").expect("a reply")
+    client.run("EXEC").expect("a reply")
 }
 
 /// Runs `change` while a client of node `at` increments two counters in transactions. None may be
@@ -81,7 +81,7 @@ fn await_members(cluster: &Cluster, at: usize, members: usize) {
 }
 
 fn add_node(cluster: &mut Cluster, host: usize, members: usize) -> usize {
-    cluster.set_args(&format!("{FEW} --join {}", cluster.address(host)));
+    cluster.set_args(&format!("{FEW_VNODES} --join {}", cluster.address(host)));
     let node = cluster.join();
     cluster.launch(node);
     cluster.await_node(node);
@@ -101,16 +101,16 @@ fn await_layout(cluster: &Cluster, nodes: &[usize], layout: &str) {
     }
 }
 
-/// Sends a command until it is not rejected for a passing reason.
+/// Retries a command until it is not rejected for a transient reason.
 fn reply_to(client: &mut Client, words: &str) -> Value {
-    until("it is answered", WITHIN, || match client.say(words).expect("a reply") {
-        reply if reply.is_refusal() => Err(format!("{words}: {reply:?}")),
+    until("it is answered", WITHIN, || match client.run(words).expect("a reply") {
+        reply if reply.is_rejection() => Err(format!("{words}: {reply:?}")),
         reply => Ok(reply),
     })
 }
 
 fn plan_to_add(cluster: &Cluster, at: usize, node: usize) -> String {
-    let words = format!("KV.CLUSTER PLAN ADD {}", named(cluster, node));
+    let words = format!("KV.CLUSTER PLAN ADD {}", member_spec(cluster, node));
     reply_to(&mut cluster.client(at), &words).lines().join("\n")
 }
 
@@ -134,13 +134,14 @@ fn check_cross_slot_requests(cluster: &Cluster, at: usize) {
 
 #[test]
 fn transactions_continue_while_one_node_grows_to_five() {
-    let cluster = &mut Cluster::with(Options::new(1, 3, 1, 2).joiners(4).together().args(FEW));
-    write(cluster, 1, 0);
+    let cluster =
+        &mut Cluster::with(Options::new(1, 3, 1, 2).joiners(4).together().args(FEW_VNODES));
+    write_keys(cluster, 1, 0);
     under_transactions(cluster, 1, |cluster| {
         (2..=5).for_each(|members| _ = add_node(cluster, 1, members));
     });
     (1..=5).for_each(|node| check_cross_slot_requests(cluster, node));
-    check(cluster, 5, 0);
+    check_keys(cluster, 5, 0);
     let lines = status(cluster, 5).expect("a status").join("\n");
     for text in ["the main ring on n1 n2 n3", "outside the main ring: n4 n5", SPREAD_COMMAND] {
         assert!(lines.contains(text), "{lines}");
@@ -150,22 +151,23 @@ fn transactions_continue_while_one_node_grows_to_five() {
 
 #[test]
 fn transactions_continue_while_a_dead_coordinator_is_replaced() {
-    let cluster = &mut Cluster::with(Options::new(3, 3, 2, 2).joiners(1).together().args(FEW));
-    write(cluster, 1, 0);
+    let cluster =
+        &mut Cluster::with(Options::new(3, 3, 2, 2).joiners(1).together().args(FEW_VNODES));
+    write_keys(cluster, 1, 0);
     cluster.kill(1);
     under_transactions(cluster, 3, |cluster| {
-        commit(cluster, 2, &format!("REPLACE n1 {}", named(cluster, 4)));
+        commit(cluster, 2, &format!("REPLACE n1 {}", member_spec(cluster, 4)));
         check_cross_slot_requests(cluster, 3);
         add_node(cluster, 2, 3);
     });
     cluster.kill(2);
-    check(cluster, 4, 0);
+    check_keys(cluster, 4, 0);
     check_cross_slot_requests(cluster, 4);
 }
 
 #[test]
 fn no_transaction_runs_on_stale_data_while_a_live_coordinator_hands_over() {
-    let cluster = &mut Cluster::with(Options::new(4, 3, 1, 2).together().args(TOLD_TOGETHER));
+    let cluster = &mut Cluster::with(Options::new(4, 3, 1, 2).together().args(LAYOUT_TOGETHER));
     let is_over = AtomicBool::new(false);
     let mut counts: Vec<i64> = thread::scope(|scope| {
         let count_at = |node: usize| {
@@ -188,8 +190,8 @@ fn no_transaction_runs_on_stale_data_while_a_live_coordinator_hands_over() {
         let clients = [1, 2, 3, 4].map(count_at);
         let stop = StopOnDrop(&is_over);
         // The heaviest member coordinates; the last two changes also move the ring.
-        for wish in ["n2 2", "n3 3", "n1 4", "n2 5", "n4 6", "n4 0"] {
-            let epoch = commit(cluster, 1, &format!("WEIGHT {wish}"));
+        for weight in ["n2 2", "n3 3", "n1 4", "n2 5", "n4 6", "n4 0"] {
+            let epoch = commit(cluster, 1, &format!("WEIGHT {weight}"));
             await_status(cluster, 1, |line| {
                 line.strip_prefix("epoch ").is_some_and(|now| now.parse::<u64>().unwrap() > epoch)
             });
@@ -205,11 +207,11 @@ fn no_transaction_runs_on_stale_data_while_a_live_coordinator_hands_over() {
 }
 
 #[test]
-fn five_nodes_founded_together_stay_so_until_told_to_spread() {
-    let cluster = &mut Cluster::with(Options::new(5, 3, 2, 2).together().args(TOLD_TOGETHER));
-    write(cluster, 5, 0);
-    // The flag only matters for the founding.
-    cluster.set_args(FEW);
+fn five_nodes_bootstrapped_together_stay_so_until_spread_is_committed() {
+    let cluster = &mut Cluster::with(Options::new(5, 3, 2, 2).together().args(LAYOUT_TOGETHER));
+    write_keys(cluster, 5, 0);
+    // The flag only matters at bootstrap.
+    cluster.set_args(FEW_VNODES);
     assert!(cluster.terminate(4).success());
     cluster.restart(4);
     check_cross_slot_requests(cluster, 4);
@@ -217,28 +219,28 @@ fn five_nodes_founded_together_stay_so_until_told_to_spread() {
         commit(cluster, 5, "REMOVE n2");
         await_members(cluster, 5, 4);
     });
-    check(cluster, 4, 0);
+    check_keys(cluster, 4, 0);
 
     let plan = reply_to(&mut cluster.client(1), "KV.CLUSTER PLAN LAYOUT SPREAD").lines().join("\n");
     assert!(plan.contains("from together to spread") && plan.contains("CROSSSLOT"), "{plan}");
-    let (exit, said) = cluster.tool(3, &["cluster", "commit", "layout", "spread", "--watch"]);
-    assert!(exit.success() && said.contains("CROSSSLOT"), "{said}");
+    let (exit, output) = cluster.tool(3, &["cluster", "commit", "layout", "spread", "--watch"]);
+    assert!(exit.success() && output.contains("CROSSSLOT"), "{output}");
     await_layout(cluster, &[1, 3, 4, 5], "spread");
     await_status(cluster, 1, |line| line.starts_with("n5 ") && line.ends_with("holds 24 vnodes"));
     assert!(has_warned(cluster, 1, "from together to spread"), "{}", cluster.log_text(1));
     assert_eq!(increment_both(&mut cluster.client(1)).error_code(), Some("CROSSSLOT"));
-    check(cluster, 5, 0);
+    check_keys(cluster, 5, 0);
 
     commit(cluster, 1, "LAYOUT TOGETHER");
     await_layout(cluster, &[1, 3, 4, 5], "together");
     await_members(cluster, 1, 4);
     check_cross_slot_requests(cluster, 5);
-    check(cluster, 3, 0);
+    check_keys(cluster, 3, 0);
 }
 
 #[test]
 fn member_outside_the_ring_hands_off_a_whole_transaction() {
-    let cluster = &mut Cluster::with(Options::new(5, 3, 1, 2).together().args(TOLD_TOGETHER));
+    let cluster = &mut Cluster::with(Options::new(5, 3, 1, 2).together().args(LAYOUT_TOGETHER));
     [2, 3].into_iter().for_each(|node| cluster.kill(node));
     let client = &mut cluster.client(5);
     let words = ["EVAL", "for i = 1, 20 do redis.call('SET', 'k' .. i, i) end", "1", "k1"];
@@ -249,7 +251,7 @@ fn member_outside_the_ring_hands_off_a_whole_transaction() {
     cluster.kill(1);
     [2, 3].into_iter().for_each(|node| cluster.launch(node));
     until("the replicas have all its keys", WITHIN, || {
-        match cluster.client(4).say("EVAL return(#redis.call('KEYS','*')) 1 k1") {
+        match cluster.client(4).run("EVAL return(#redis.call('KEYS','*')) 1 k1") {
             Ok(Value::Integer(20)) => Ok(()),
             reply => Err(format!("{reply:?}")),
         }
@@ -258,7 +260,8 @@ fn member_outside_the_ring_hands_off_a_whole_transaction() {
 
 #[test]
 fn fourth_node_spreads_a_cluster_that_never_needed_together_with_a_warning() {
-    let cluster = &mut Cluster::with(Options::new(3, 3, 1, 2).joiners(1).together().args(FEW));
+    let cluster =
+        &mut Cluster::with(Options::new(3, 3, 1, 2).joiners(1).together().args(FEW_VNODES));
     let client = &mut cluster.client(2);
     for words in ["MSET a 1 b 2", "MGET a b", "SET {t}a 1", "RENAME {t}a {t}b", "SORT {t}c BY {t}*"]
     {
@@ -282,17 +285,19 @@ fn every_kind_of_cross_slot_request_makes_the_layout_stay() {
         &["EVAL return(redis.call('GET','b')) 0"],
         &["SORT a BY weight:*"],
     ] {
-        let cluster = Cluster::with(Options::new(1, 1, 1, 1).joiners(1).together().args(FEW));
+        let cluster =
+            Cluster::with(Options::new(1, 1, 1, 1).joiners(1).together().args(FEW_VNODES));
         assert!(!plan_to_add(&cluster, 1, 2).contains(SPREAD_COMMAND));
         let client = &mut cluster.client(1);
-        requests.iter().for_each(|words| _ = client.say(words).expect("a reply"));
+        requests.iter().for_each(|words| _ = client.run(words).expect("a reply"));
         assert!(plan_to_add(&cluster, 1, 2).contains(SPREAD_COMMAND), "{requests:?}");
     }
 }
 
 #[test]
 fn one_cross_slot_request_is_remembered_after_restarts_and_the_loss_of_its_node() {
-    let cluster = &mut Cluster::with(Options::new(3, 3, 1, 2).joiners(1).together().args(FEW));
+    let cluster =
+        &mut Cluster::with(Options::new(3, 3, 1, 2).joiners(1).together().args(FEW_VNODES));
     assert_eq!(reply_to(&mut cluster.client(1), "MSETNX a 1 b 1"), Value::Integer(1));
     for node in [2, 3] {
         until("the peer has persisted it", WITHIN, || {
@@ -309,7 +314,7 @@ fn one_cross_slot_request_is_remembered_after_restarts_and_the_loss_of_its_node(
 
 #[test]
 fn committed_spread_overrides_the_flag_and_survives_a_restart() {
-    let cluster = &mut Cluster::with(Options::new(3, 3, 1, 2).together().args(TOLD_TOGETHER));
+    let cluster = &mut Cluster::with(Options::new(3, 3, 1, 2).together().args(LAYOUT_TOGETHER));
     commit(cluster, 2, "LAYOUT SPREAD");
     await_layout(cluster, &[1, 2, 3], "spread");
     assert!(cluster.terminate(1).success());
@@ -320,12 +325,12 @@ fn committed_spread_overrides_the_flag_and_survives_a_restart() {
 
 #[test]
 fn spread_cluster_restarted_with_layout_together_keeps_its_placement() {
-    let cluster = &mut Cluster::with(Options::new(4, 3, 2, 2).together().args(FEW));
-    write(cluster, 1, 0);
-    cluster.set_args(TOLD_TOGETHER);
+    let cluster = &mut Cluster::with(Options::new(4, 3, 2, 2).together().args(FEW_VNODES));
+    write_keys(cluster, 1, 0);
+    cluster.set_args(LAYOUT_TOGETHER);
     (1..=4).for_each(|node| assert!(cluster.terminate(node).success()));
     (1..=4).for_each(|node| cluster.launch(node));
     cluster.await_all();
     await_layout(cluster, &[1, 2, 3, 4], "spread");
-    check(cluster, 4, 0);
+    check_keys(cluster, 4, 0);
 }

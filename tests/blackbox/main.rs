@@ -1,7 +1,6 @@
-//! Kvorum as its users meet it: real processes, real sockets, real deaths.
+//! End-to-end tests of Kvorum, with real processes, sockets and crashes.
 //!
-//! One binary, so that all of it is linked once and shares one judgement of how many nodes this
-//! machine can run at a time.
+//! They are one binary, so that they link once and share one limit on how many nodes run at a time.
 
 mod addresses;
 mod blocking;

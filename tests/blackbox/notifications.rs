@@ -1,4 +1,4 @@
-//! Keyspace events come once to whoever listens, at any node, whichever node was written to.
+//! Keyspace events reach every subscriber exactly once, at any node, whichever node got the write.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,51 +13,53 @@ fn call(client: &mut Client, args: &[&str]) -> Value {
     client.call(args).expect("an answer")
 }
 
-/// What comes up to the event `last`, each with how often it came.
-fn heard(listener: &mut Client, last: &str) -> BTreeMap<String, usize> {
-    let mut heard = BTreeMap::new();
+/// Receives events until `last`, and returns how often each earlier one arrived.
+fn events_until(subscriber: &mut Client, last: &str) -> BTreeMap<String, usize> {
+    let mut counts = BTreeMap::new();
     loop {
-        let Value::Array(push) = listener.receive().expect("a message") else { panic!("no push") };
+        let Value::Array(push) = subscriber.receive().expect("a message") else {
+            panic!("no push")
+        };
         let words: Vec<String> = push.iter().flat_map(Value::lines).collect();
         let event = words[2..].join(" ").replace(['"', '<'], "");
         if event.contains(last) {
-            return heard;
+            return counts;
         }
-        *heard.entry(event).or_default() += 1;
+        *counts.entry(event).or_default() += 1;
     }
 }
 
 #[test]
-fn each_event_comes_once_to_each_node() {
+fn each_event_is_delivered_once_at_each_node() {
     let cluster = Cluster::start(3, 3, 1, 2);
     cluster.await_settled();
     let mut clients = [1, 2, 3].map(|node| cluster.client(node));
-    let mut listeners = [1, 2, 3].map(|node| cluster.client(node));
-    assert_eq!(clients[1].say("CONFIG SET notify-keyspace-events EA").unwrap(), Value::ok());
+    let mut subscribers = [1, 2, 3].map(|node| cluster.client(node));
+    assert_eq!(clients[1].run("CONFIG SET notify-keyspace-events EA").unwrap(), Value::ok());
     for client in &mut clients {
-        let told = client.say("CONFIG GET notify-keyspace-events").unwrap();
-        assert!(told.lines().concat().contains("AE"), "what one is told all know: {told:?}");
+        let shown = client.run("CONFIG GET notify-keyspace-events").unwrap();
+        assert!(shown.lines().concat().contains("AE"), "the setting reaches all nodes: {shown:?}");
     }
-    for listener in &mut listeners {
-        call(listener, &["PSUBSCRIBE", "__keyevent@0__:*"]);
+    for subscriber in &mut subscribers {
+        call(subscriber, &["PSUBSCRIBE", "__keyevent@0__:*"]);
     }
     for number in 0..KEYS {
         let key = format!("key:{number}");
         let client = &mut clients[number % 3];
         assert_eq!(call(client, &["SET", &key, "1", "PX", "20"]), Value::ok());
     }
-    // It expires last.
+    // This key expires last.
     assert_eq!(call(&mut clients[0], &["SET", "last", "1", "PX", "1500"]), Value::ok());
-    let events = listeners.each_mut().map(|listener| {
-        let before = heard(listener, "set last");
-        let mut all = heard(listener, "expired last");
+    let events = subscribers.each_mut().map(|subscriber| {
+        let before = events_until(subscriber, "set last");
+        let mut all = events_until(subscriber, "expired last");
         before.into_iter().for_each(|(event, count)| *all.entry(event).or_default() += count);
         all
     });
     for events in events {
         assert!(events.values().all(|&count| count == 1), "{events:?}");
         for event in ["set", "expire", "expired"] {
-            let is_it = |(told, _): &(&String, _)| told.contains(&format!(":{event} "));
+            let is_it = |(shown, _): &(&String, _)| shown.contains(&format!(":{event} "));
             let count = events.iter().filter(is_it).count();
             assert_eq!(count, KEYS + usize::from(event == "expire"), "{event}: {events:?}");
         }
@@ -65,25 +67,25 @@ fn each_event_comes_once_to_each_node() {
 }
 
 #[test]
-fn a_key_that_is_missed_is_told_of_once_however_many_replicas_are_asked() {
+fn keymiss_is_announced_once_for_any_r() {
     for r in 1..=3 {
         let cluster = Cluster::start(3, 3, r, 2);
         let mut clients = [1, 2, 3].map(|node| cluster.client(node));
-        let mut listener = cluster.client(2);
-        assert_eq!(clients[0].say("CONFIG SET notify-keyspace-events Em$").unwrap(), Value::ok());
-        call(&mut listener, &["PSUBSCRIBE", "__keyevent@0__:*"]);
+        let mut subscriber = cluster.client(2);
+        assert_eq!(clients[0].run("CONFIG SET notify-keyspace-events Em$").unwrap(), Value::ok());
+        call(&mut subscriber, &["PSUBSCRIBE", "__keyevent@0__:*"]);
         for number in 0..KEYS {
             let reply = call(&mut clients[number % 3], &["GET", &format!("key:{number}")]);
-            assert!(reply.is_nothing(), "{reply:?}");
+            assert!(reply.is_nil(), "{reply:?}");
         }
         for client in &mut clients {
-            // What was said before has left its node.
-            assert_eq!(client.say("SET last 1").unwrap(), Value::ok());
-            assert_eq!(client.say("GET last").unwrap(), Value::bulk("1"));
+            // After this round trip, the node has sent its earlier events.
+            assert_eq!(client.run("SET last 1").unwrap(), Value::ok());
+            assert_eq!(client.run("GET last").unwrap(), Value::bulk("1"));
         }
         std::thread::sleep(std::time::Duration::from_millis(200));
-        assert_eq!(clients[0].say("SET end 1").unwrap(), Value::ok());
-        let mut events = heard(&mut listener, "set end");
+        assert_eq!(clients[0].run("SET end 1").unwrap(), Value::ok());
+        let mut events = events_until(&mut subscriber, "set end");
         events.retain(|event, _| event.contains("keymiss"));
         assert_eq!(events.len(), KEYS, "R={r}: {events:?}");
         assert!(events.values().all(|&count| count == 1), "R={r}: {events:?}");
@@ -97,8 +99,8 @@ fn each_expiry_is_announced_once_while_the_coordinator_restarts() {
     let args = "--vnodes 16 --notify-keyspace-events Ex";
     let mut cluster = Cluster::with(Options::new(3, 3, 1, 2).together().args(args));
     cluster.await_settled();
-    let (mut listener, mut client) = (cluster.client(2), cluster.client(2));
-    call(&mut listener, &["PSUBSCRIBE", "__keyevent@0__:*"]);
+    let (mut subscriber, mut client) = (cluster.client(2), cluster.client(2));
+    call(&mut subscriber, &["PSUBSCRIBE", "__keyevent@0__:*"]);
     let set = |number: usize| {
         let ttl_ms = 1_000 + number * EVERY_MS;
         format!("SET key:{number} 1 PX {ttl_ms}").split(' ').map(str::to_owned).collect()
@@ -121,7 +123,7 @@ fn each_expiry_is_announced_once_while_the_coordinator_restarts() {
 
     // A later sweep announces this one.
     assert_eq!(call(&mut client, &["SET", "last", "1", "PX", "1000"]), Value::ok());
-    let events = heard(&mut listener, "expired last");
+    let events = events_until(&mut subscriber, "expired last");
     let repeated: Vec<_> = events.iter().filter(|&(_, &count)| count > 1).collect();
     assert_eq!((events.len(), repeated), (COUNT, vec![]));
 }

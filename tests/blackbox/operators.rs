@@ -1,28 +1,29 @@
-//! What people and tools that look after a cluster ask, answered alike at every node.
+//! Commands for operators and tools (CLIENT NO-TOUCH, MONITOR, SLOWLOG, WAITAOF) behave the same at
+//! every node.
 
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 
-/// Enough that each of three nodes coordinates some.
+/// Enough keys that each of three nodes coordinates some.
 const KEYS: usize = 12;
 
-fn say(client: &mut Client, line: &str) -> Value {
-    client.say(line).expect("an answer")
+fn run(client: &mut Client, line: &str) -> Value {
+    client.run(line).expect("an answer")
 }
 
 #[test]
-fn what_no_touch_looks_at_does_not_count_as_used() {
+fn no_touch_access_does_not_count_as_use() {
     for (nodes, r, w) in [(1, 1, 1), (3, 1, 2), (3, 2, 2)] {
         let options = Options::new(nodes, nodes, r, w);
         let cluster = Cluster::with(options.args("--maxmemory 100mb"));
         let numbered = |node| (0..KEYS).map(move |number| (node, number));
         for (node, number) in (1..=nodes).flat_map(numbered) {
             let (mut client, key) = (cluster.client(node), format!("{node}:{number}"));
-            let is_used = |client: &mut Client| match say(client, &format!("OBJECT FREQ {key}")) {
+            let is_used = |client: &mut Client| match run(client, &format!("OBJECT FREQ {key}")) {
                 Value::Integer(frequency) => frequency > 0,
                 other => panic!("{other:?}"),
             };
-            say(&mut client, "CLIENT NO-TOUCH ON");
+            run(&mut client, "CLIENT NO-TOUCH ON");
             for line in [
                 format!("SET {key} v"),
                 format!("MSET {key} v"),
@@ -33,30 +34,30 @@ fn what_no_touch_looks_at_does_not_count_as_used() {
                 format!("STRLEN {key}"),
                 "EXEC".to_owned(),
             ] {
-                let reply = say(&mut client, &line);
+                let reply = run(&mut client, &line);
                 assert!(reply.error_code().is_none(), "{line}: {reply:?}");
                 if reply != Value::Simple("QUEUED".to_owned()) && line != "MULTI" {
                     assert!(!is_used(&mut client), "{line} with R={r}");
                 }
             }
-            assert_eq!(say(&mut client, &format!("TOUCH {key}")), Value::Integer(1));
+            assert_eq!(run(&mut client, &format!("TOUCH {key}")), Value::Integer(1));
             assert!(is_used(&mut client), "TOUCH with R={r}");
         }
     }
 }
 
-/// A script that a node is busy with for longer than what is logged.
-const SLOW: &str = "local function now() local t = redis.call('TIME') return t[1] * 1000000 + t[2] end \
+/// A script that runs for longer than the slow log threshold.
+const SLOW_SCRIPT: &str = "local function now() local t = redis.call('TIME') return t[1] * 1000000 + t[2] end \
                     local begun = now() repeat until now() - begun > 20000 return redis.call('GET', KEYS[1])";
 
 #[test]
-fn who_monitors_a_node_sees_what_its_clients_scripts_call() {
+fn monitor_shows_calls_of_scripts_sent_to_its_node() {
     let cluster = Cluster::start(3, 3, 1, 2);
     let mut watchers = [1, 2, 3].map(|node| cluster.client(node));
-    watchers.iter_mut().for_each(|watcher| assert_eq!(say(watcher, "MONITOR"), Value::ok()));
+    watchers.iter_mut().for_each(|watcher| assert_eq!(run(watcher, "MONITOR"), Value::ok()));
     let script = "redis.call('SET', KEYS[1], ARGV[1]) redis.call('select', 2) return redis.pcall('incr', KEYS[1])";
     let line = |watcher: &mut Client| match watcher.receive().expect("a line") {
-        // Without its time, and the number of a port.
+        // Strips the timestamp and any loopback host.
         Value::Simple(line) => line.split_once(' ').expect("a time").1.replace("127.0.0.1:", ""),
         other => panic!("{other:?}"),
     };
@@ -77,23 +78,25 @@ fn who_monitors_a_node_sees_what_its_clients_scripts_call() {
 }
 
 #[test]
-fn a_slow_command_is_logged_where_its_client_is_whichever_node_ran_it() {
+fn slow_command_is_logged_at_the_node_of_its_client() {
     for (r, w) in [(1, 2), (2, 2)] {
         let cluster = Cluster::start(3, 3, r, w);
         for node in 1..=3 {
             let mut client = cluster.client(node);
-            say(&mut client, "CLIENT SETNAME slow");
+            run(&mut client, "CLIENT SETNAME slow");
             for number in 0..KEYS / 2 {
                 let key = format!("{node}:{number}");
-                assert!(client.call(&["EVAL", SLOW, "1", &key]).expect("an answer").is_nothing());
+                assert!(
+                    client.call(&["EVAL", SLOW_SCRIPT, "1", &key]).expect("an answer").is_nil()
+                );
             }
-            say(&mut client, "MULTI");
-            client.call(&["EVAL", SLOW, "1", "last"]).expect("an answer");
-            say(&mut client, "GET last");
-            say(&mut client, "EXEC");
-            let logged = say(&mut client, "SLOWLOG GET -1");
+            run(&mut client, "MULTI");
+            client.call(&["EVAL", SLOW_SCRIPT, "1", "last"]).expect("an answer");
+            run(&mut client, "GET last");
+            run(&mut client, "EXEC");
+            let logged = run(&mut client, "SLOWLOG GET -1");
             let Value::Array(mut entries) = logged.clone() else { panic!("{logged:?}") };
-            // On a busy machine anything may take long.
+            // On a busy machine other commands may be slow too.
             entries.retain(|entry| entry.text().contains("EVAL"));
             assert_eq!(entries.len(), KEYS / 2 + 1, "at n{node}: {logged:?}");
             for (entry, number) in entries.iter().skip(1).zip((0..KEYS / 2).rev()) {
@@ -110,24 +113,24 @@ fn a_slow_command_is_logged_where_its_client_is_whichever_node_ran_it() {
 }
 
 #[test]
-fn waitaof_counts_the_disks_that_hold_what_was_written() {
+fn waitaof_counts_nodes_that_synced_the_writes() {
     let mut cluster = Cluster::start(3, 3, 1, 1);
     let pair =
         |local, replicas| Value::Array(vec![Value::Integer(local), Value::Integer(replicas)]);
     for round in 0..20 {
         let mut client = cluster.client(round % 3 + 1);
         (0..KEYS).for_each(|key| {
-            assert_eq!(say(&mut client, &format!("SET {key} {round}")), Value::ok())
+            assert_eq!(run(&mut client, &format!("SET {key} {round}")), Value::ok())
         });
-        assert_eq!(say(&mut client, "WAITAOF 1 2 10000"), pair(1, 2));
+        assert_eq!(run(&mut client, "WAITAOF 1 2 10000"), pair(1, 2));
     }
-    // What was there then outlives that all nodes die at once.
+    // Writes that WAITAOF confirmed would survive a simultaneous crash of all nodes.
     let mut client = cluster.client(1);
-    assert_eq!(say(&mut client, "WAITAOF 0 3 3000"), pair(1, 2), "there are no more");
+    assert_eq!(run(&mut client, "WAITAOF 0 3 3000"), pair(1, 2), "there are no more");
     cluster.kill(3);
-    say(&mut client, "SET key 1");
-    assert_eq!(say(&mut client, "WAITAOF 1 1 20000"), pair(1, 1));
-    assert_eq!(say(&mut client, "WAITAOF 1 2 300"), pair(1, 1));
+    run(&mut client, "SET key 1");
+    assert_eq!(run(&mut client, "WAITAOF 1 1 20000"), pair(1, 1));
+    assert_eq!(run(&mut client, "WAITAOF 1 2 300"), pair(1, 1));
     client.send(&["WAITAOF", "1", "2", "0"]).expect("it is sent");
     cluster.restart(3);
     assert_eq!(client.receive().expect("it is there again"), pair(1, 2));

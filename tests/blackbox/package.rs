@@ -1,5 +1,5 @@
-//! What `scripts/package.sh` installs beside the program fits it: the service's command line, and the
-//! settings file with every example in it.
+//! The files that `scripts/package.sh` installs match the program: the service's command line, and
+//! the settings file with all its examples.
 
 use std::fs;
 use std::net::TcpListener;
@@ -9,45 +9,46 @@ use tempfile::TempDir;
 
 use crate::support::cluster::{free_ports, tool};
 
-fn packed(name: &str) -> String {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/package");
-    fs::read_to_string(folder.join(name)).expect("a file of the package")
+fn read_package_file(name: &str) -> String {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/package");
+    fs::read_to_string(dir.join(name)).expect("a file of the package")
 }
 
-/// The settings with each one that stands behind a `#`; prose has a space there.
-fn all_taken(settings: &str) -> String {
-    let taken = |line: &str| match line.strip_prefix('#') {
+/// Uncomments every setting that directly follows a `#`. Prose comments have a space there.
+fn uncomment_settings(settings: &str) -> String {
+    let uncomment = |line: &str| match line.strip_prefix('#') {
         Some(setting) if !setting.starts_with(' ') => format!("{setting}\n"),
         _ => format!("{line}\n"),
     };
-    settings.lines().map(taken).collect()
+    settings.lines().map(uncomment).collect()
 }
 
 #[test]
-fn the_service_and_its_settings_are_understood() {
-    let (service, settings) = (packed("kvorum.service"), packed("kvorum.toml"));
+fn packaged_service_and_settings_are_accepted() {
+    let (service, settings) =
+        (read_package_file("kvorum.service"), read_package_file("kvorum.toml"));
     let line = service.lines().find_map(|line| line.strip_prefix("ExecStart=/usr/bin/kvorum "));
-    let words: Vec<&str> = line.expect("the service runs the program").split(' ').collect();
-    let all = all_taken(&settings);
+    let args: Vec<&str> = line.expect("the service runs the program").split(' ').collect();
+    let all = uncomment_settings(&settings);
     assert!(all.contains("\n[[member]]\nid = 1\n"), "{all}");
 
-    let folder = TempDir::with_prefix("kvorum-").expect("a folder");
-    let file = folder.path().join("kvorum.toml");
+    let dir = TempDir::with_prefix("kvorum-").expect("a directory");
+    let file = dir.path().join("kvorum.toml");
     let file_name = file.to_str().expect("UTF-8");
-    // Settings are judged before anything is started, and a port that is taken ends the start.
-    let held = TcpListener::bind(("127.0.0.1", free_ports(1)[0])).expect("it was free");
-    let taken = held.local_addr().expect("it is bound").port().to_string();
+    // Settings are validated before anything starts, and a port in use then aborts the start.
+    let listener = TcpListener::bind(("127.0.0.1", free_ports(1)[0])).expect("it was free");
+    let taken = listener.local_addr().expect("it is bound").port().to_string();
     let free = free_ports(1)[0].to_string();
     for text in [settings, all] {
         fs::write(&file, &text).expect("a file");
-        let mut words: Vec<&str> = words
+        let mut args: Vec<&str> = args
             .iter()
-            .map(|&word| if word == "/etc/kvorum/kvorum.toml" { file_name } else { word })
+            .map(|&arg| if arg == "/etc/kvorum/kvorum.toml" { file_name } else { arg })
             .collect();
-        assert!(words.contains(&file_name), "the service names its settings file: {words:?}");
-        words.extend(["--bind", "127.0.0.1", "--port", &taken, "--peer-port", &free, "--data-dir"]);
-        let (exit, said) = tool(&words, folder.path());
-        let is_taken = said.contains(&format!("127.0.0.1:{taken} is taken"));
-        assert!(!exit.success() && is_taken, "{said}\n{text}");
+        assert!(args.contains(&file_name), "the service names its settings file: {args:?}");
+        args.extend(["--bind", "127.0.0.1", "--port", &taken, "--peer-port", &free, "--data-dir"]);
+        let (exit, output) = tool(&args, dir.path());
+        let is_taken = output.contains(&format!("127.0.0.1:{taken} is taken"));
+        assert!(!exit.success() && is_taken, "{output}\n{text}");
     }
 }

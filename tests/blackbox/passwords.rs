@@ -1,4 +1,4 @@
-//! A cluster with a password and no secret lets no node in that lacks the password, and no error
+//! A cluster with a password and no secret admits no node that lacks the password, and no error
 //! prints a password or secret.
 
 use std::fs;
@@ -28,7 +28,7 @@ fn client(cluster: &Cluster, node: usize, password: Option<&str>) -> Result<Clie
 /// Waits until `node` has a write confirmed by all three nodes.
 fn await_replication(cluster: &Cluster, node: usize, password: Option<&str>) {
     until("a write reaches all nodes", WITHIN, || {
-        match client(cluster, node, password)?.say("KV.QUORUM W 3 SET card 4111") {
+        match client(cluster, node, password)?.run("KV.QUORUM W 3 SET card 4111") {
             Ok(reply) if reply == Value::ok() => Ok(()),
             other => Err(format!("{other:?}")),
         }
@@ -52,8 +52,8 @@ fn restart_with(cluster: &mut Cluster, node: usize, password: Option<&str>) {
     await_replication(cluster, node, password);
 }
 
-/// Starts `node` with an empty directory and `password`: both ends refuse the link.
-fn assert_replacement_is_refused(cluster: &mut Cluster, node: usize, password: Option<&str>) {
+/// Starts `node` with an empty directory and `password`: both ends reject the link.
+fn assert_replacement_is_rejected(cluster: &mut Cluster, node: usize, password: Option<&str>) {
     cluster.kill(node);
     fs::remove_dir_all(cluster.data_dir(node)).expect("the directory is removed");
     let logged = cluster.log_text(node).len();
@@ -65,17 +65,17 @@ fn assert_replacement_is_refused(cluster: &mut Cluster, node: usize, password: O
         if has_met && log.contains("serves clients") { Ok(log) } else { Err(log) }
     });
     assert!(!log.contains("link up"), "{log}");
-    let reply = client(cluster, node, password).expect("a connection").say("GET card");
+    let reply = client(cluster, node, password).expect("a connection").run("GET card");
     assert_ne!(reply.expect("an answer"), Value::bulk("4111"));
 }
 
-/// The first node dials its peers, and the last is dialed by them.
+/// The first node connects to its peers, and the last accepts their connections.
 #[test]
 fn replacement_node_needs_the_password() {
     let mut cluster = Cluster::with(without_secret().password("sesame"));
     for (node, wrong) in [(3, None), (1, None), (3, Some("guess"))] {
         await_replication(&cluster, 2, Some("sesame"));
-        assert_replacement_is_refused(&mut cluster, node, wrong);
+        assert_replacement_is_rejected(&mut cluster, node, wrong);
         cluster.kill(node);
         fs::remove_dir_all(cluster.data_dir(node)).expect("the directory is removed");
         cluster.set_password(Some("sesame"));
@@ -86,15 +86,19 @@ fn replacement_node_needs_the_password() {
 #[test]
 fn joining_node_needs_the_password() {
     let options = Options::new(1, 3, 1, 2).secret("").password("sesame");
-    let mut cluster = Cluster::with(options.joiners(1).told_founders());
+    let mut cluster = Cluster::with(options.joiners(1).initial_members_only());
     let joiner = cluster.join();
     cluster.set_password(None);
     cluster.launch(joiner);
     let log = until("the node asks to join", WITHIN, || {
         let log = cluster.log_text(joiner);
-        if log.contains("WRONGPASS") || log.contains("is let in") { Ok(log) } else { Err(log) }
+        if log.contains("WRONGPASS") || log.contains("joined the cluster through") {
+            Ok(log)
+        } else {
+            Err(log)
+        }
     });
-    assert!(!log.contains("is let in"), "{log}");
+    assert!(!log.contains("joined the cluster through"), "{log}");
     cluster.kill(joiner);
     cluster.set_password(Some("sesame"));
     cluster.restart(joiner);
@@ -117,7 +121,7 @@ fn password_is_set_changed_and_removed_node_by_node() {
 }
 
 #[test]
-fn old_password_stays_refused_after_a_restart() {
+fn old_password_stays_rejected_after_a_restart() {
     let mut cluster = Cluster::with(without_secret().password("old"));
     (1..=3).for_each(|node| restart_with(&mut cluster, node, Some("new")));
     (1..=2).for_each(|node| await_unproved(&cluster, node, "new", ""));
@@ -129,21 +133,21 @@ fn old_password_stays_refused_after_a_restart() {
     }
     cluster.launch(3);
     await_replication(&cluster, 1, Some("new"));
-    assert_replacement_is_refused(&mut cluster, 3, Some("old"));
+    assert_replacement_is_rejected(&mut cluster, 3, Some("old"));
 }
 
 #[test]
 fn password_from_config_set_guards_the_peer_port() {
     let mut cluster = Cluster::with(without_secret());
     for node in 1..=3 {
-        let reply = cluster.client(node).say("CONFIG SET requirepass sesame");
+        let reply = cluster.client(node).run("CONFIG SET requirepass sesame");
         assert_eq!(reply.expect("an answer"), Value::ok());
     }
     (1..=3).for_each(|node| await_unproved(&cluster, node, "sesame", ""));
     // CONFIG SET is not persisted, and the node must find its peers all the same.
     restart_with(&mut cluster, 2, None);
     cluster.kill(2);
-    assert_replacement_is_refused(&mut cluster, 3, None);
+    assert_replacement_is_rejected(&mut cluster, 3, None);
 }
 
 #[test]
@@ -153,7 +157,7 @@ fn secret_replaces_the_password_node_by_node() {
         [("", &["--secret-also", "s"][..]), ("s", &["--secret-also", ""]), ("s", &[])]
     {
         cluster.set_secret(secret, "--vnodes 16");
-        cluster.also(also);
+        cluster.add_args(also);
         (1..=3).for_each(|node| restart_with(&mut cluster, node, Some("sesame")));
     }
 }
@@ -161,7 +165,7 @@ fn secret_replaces_the_password_node_by_node() {
 #[test]
 fn empty_secret_also_admits_a_node_without_the_password() {
     let mut cluster = Cluster::with(without_secret().password("sesame"));
-    cluster.also(&["--secret-also", ""]);
+    cluster.add_args(&["--secret-also", ""]);
     (1..=2).for_each(|node| restart_with(&mut cluster, node, Some("sesame")));
     cluster.kill(3);
     fs::remove_dir_all(cluster.data_dir(3)).expect("the directory is removed");
@@ -172,10 +176,10 @@ fn empty_secret_also_admits_a_node_without_the_password() {
 
 #[test]
 fn errors_in_settings_do_not_print_secrets() {
-    let folder = TempDir::with_prefix("kvorum-").expect("a folder");
+    let dir = TempDir::with_prefix("kvorum-").expect("a directory");
     let assert_hidden = |arguments: &[&str], hint: &str| {
         let mut command = program();
-        let output = command.args(arguments).current_dir(&folder).output().expect("it starts");
+        let output = command.args(arguments).current_dir(&dir).output().expect("it starts");
         let printed =
             String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         assert_eq!(output.status.code(), Some(2), "{arguments:?}: {printed}");
@@ -187,11 +191,11 @@ fn errors_in_settings_do_not_print_secrets() {
         ("requirepass = \"c0ffee42", "line 1"),
         ("secret = \"c0ffee\\q\"", "line 1"),
         ("secret = \"a\"\nsecret = \"c0ffee42\"", "line 2"),
-        ("secret\u{a0}= \"c0ffee42\"", "line 1 has a space"),
+        ("secret\u{a0}= \"c0ffee42\"", "line 1 has a non-ASCII space"),
         ("\"requirepass c0ffee42\" = 1", "line 1"),
         ("log = '''info\nsecret = \"c0ffee42\",x\n'''\nport = 'x secret = c0ffee42'", "k.toml"),
     ] {
-        fs::write(folder.path().join("k.toml"), text).expect("a file");
+        fs::write(dir.path().join("k.toml"), text).expect("a file");
         assert_hidden(&["server", "--config", "k.toml"], hint);
     }
     for (arguments, hint) in [

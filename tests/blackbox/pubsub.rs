@@ -1,16 +1,17 @@
-//! Messages come to whoever listens, wherever he is connected: once, and in the order of their publisher.
+//! Pub/sub: messages reach every subscriber at any node, once and in their publisher's order.
 //!
-//! `NEWS_MESSAGES`, `NEWS_PUBLISHERS` and `NEWS_SUBSCRIBERS` make a larger load than every run has time for.
+//! `NEWS_MESSAGES`, `NEWS_PUBLISHERS` and `NEWS_SUBSCRIBERS` raise the load beyond what a normal
+//! run has time for.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::linearizability::coordinator;
-use crate::support::bank::asked;
+use crate::support::bank::env_or;
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
-use crate::support::news::{Load, Subscriber, publish};
+use crate::support::news::{PublishLoad, Subscriber, publish};
 use crate::support::permits;
 use crate::support::poll::until;
 
@@ -34,7 +35,7 @@ fn subscribe(client: &mut Client, channel: &str) {
 }
 
 #[test]
-fn who_is_answered_hears_what_is_published_at_any_node_from_then_on() {
+fn confirmed_subscriber_receives_messages_published_at_any_node() {
     let cluster = Cluster::start(3, 3, 1, 2);
     cluster.await_settled();
     let mut publishers = [1, 2, 3].map(|node| cluster.client(node));
@@ -48,44 +49,47 @@ fn who_is_answered_hears_what_is_published_at_any_node_from_then_on() {
         }
         call(&mut subscriber, &["UNSUBSCRIBE"]);
         for publisher in &mut publishers {
-            let heard = call(publisher, &["PUBLISH", &channel, "hello"]);
-            assert_eq!(heard, Value::Integer(0), "nobody listens any more");
+            let received = call(publisher, &["PUBLISH", &channel, "hello"]);
+            assert_eq!(received, Value::Integer(0), "no client is subscribed any more");
         }
     }
 }
 
-/// Ten publishers speak at three nodes, and many listen there; the last node is killed when a third has been
-/// published, or none is.
-fn spread_news(is_killed: bool) {
+/// Runs ten publishers and many subscribers on three nodes. If `is_killed`, the last node is killed
+/// after a third of the messages.
+fn run_publish_load(is_killed: bool) {
     let _machine = permits::exclusive();
     let words = ["--client-output-buffer-limit", "pubsub 0 0 0"];
     let mut cluster = Cluster::with(Options::new(3, 3, 1, 2));
-    cluster.set_words(&words);
-    cluster.restart_each();
+    cluster.set_arg_list(&words);
+    cluster.rolling_restart();
     cluster.await_settled();
-    let load = Load {
-        publishers: asked("NEWS_PUBLISHERS", 10) as usize,
-        messages: asked("NEWS_MESSAGES", 10_000) as usize,
+    let load = PublishLoad {
+        publishers: env_or("NEWS_PUBLISHERS", 10) as usize,
+        messages: env_or("NEWS_MESSAGES", 10_000) as usize,
     };
     let nodes = [1, 2, 3].map(|node| cluster.address(node));
-    let subscribers = asked("NEWS_SUBSCRIBERS", 30) as usize;
-    let listening: Vec<Subscriber> =
-        (0..subscribers).map(|number| Subscriber::at(nodes[number % 3])).collect();
-    let stays = |number: usize| !is_killed || number % 3 != 2;
-    let (load, published, begun) = (&load, &AtomicUsize::new(0), Instant::now());
-    let (said, heard) = thread::scope(|scope| {
-        let speaking: Vec<_> = (0..load.publishers)
+    let subscribers = env_or("NEWS_SUBSCRIBERS", 30) as usize;
+    let receivers: Vec<Subscriber> =
+        (0..subscribers).map(|number| Subscriber::connect(nodes[number % 3])).collect();
+    let survives = |number: usize| !is_killed || number % 3 != 2;
+    let (load, published, started_at) = (&load, &AtomicUsize::new(0), Instant::now());
+    let (sent, received) = thread::scope(|scope| {
+        let publishing: Vec<_> = (0..load.publishers)
             .map(|number| {
-                let count = move |heard| {
+                let count = move |received| {
                     published.fetch_add(1, Ordering::Relaxed);
-                    assert!(is_killed || heard == subscribers as i64, "{heard} hear a message");
+                    assert!(
+                        is_killed || received == subscribers as i64,
+                        "a message has {received} receivers"
+                    );
                 };
                 scope.spawn(move || publish(nodes[number % 3], load, number, count))
             })
             .collect();
-        let listening: Vec<_> = listening
+        let receivers: Vec<_> = receivers
             .into_iter()
-            .map(|subscriber| scope.spawn(move || subscriber.hear(load, stays)))
+            .map(|subscriber| scope.spawn(move || subscriber.receive_all(load, survives)))
             .collect();
         if is_killed {
             while published.load(Ordering::Relaxed) < load.messages / 3 {
@@ -93,41 +97,42 @@ fn spread_news(is_killed: bool) {
             }
             cluster.kill(3);
         }
-        let said: Vec<usize> =
-            speaking.into_iter().map(|one| one.join().expect("it ends")).collect();
-        let heard: Vec<_> = listening.into_iter().map(|one| one.join().expect("it ends")).collect();
-        (said, heard)
+        let sent: Vec<usize> =
+            publishing.into_iter().map(|one| one.join().expect("it ends")).collect();
+        let received: Vec<_> =
+            receivers.into_iter().map(|one| one.join().expect("it ends")).collect();
+        (sent, received)
     });
-    let count: usize = heard.iter().flatten().sum();
-    println!("{count} deliveries in {:.1} s", begun.elapsed().as_secs_f64());
-    for (number, heard) in heard.iter().enumerate().filter(|(number, _)| stays(*number)) {
-        for publisher in (0..load.publishers).filter(|&publisher| stays(publisher)) {
-            let expected = (load.each(), load.each());
-            assert_eq!((said[publisher], heard[publisher]), expected, "{publisher} to {number}");
+    let count: usize = received.iter().flatten().sum();
+    println!("{count} deliveries in {:.1} s", started_at.elapsed().as_secs_f64());
+    for (number, received) in received.iter().enumerate().filter(|(number, _)| survives(*number)) {
+        for publisher in (0..load.publishers).filter(|&publisher| survives(publisher)) {
+            let expected = (load.per_publisher(), load.per_publisher());
+            assert_eq!((sent[publisher], received[publisher]), expected, "{publisher} to {number}");
         }
     }
     if is_killed {
-        let last = (0..load.publishers).filter(|&publisher| !stays(publisher));
+        let last = (0..load.publishers).filter(|&publisher| !survives(publisher));
         for publisher in last {
-            let heard = heard.iter().enumerate().filter(|(number, _)| stays(*number));
-            let least = heard.map(|(_, heard)| heard[publisher]).min().expect("some stay");
-            assert!(least >= said[publisher], "{least} of {} were heard", said[publisher]);
+            let received = received.iter().enumerate().filter(|(number, _)| survives(*number));
+            let least = received.map(|(_, received)| received[publisher]).min().expect("some stay");
+            assert!(least >= sent[publisher], "{least} of {} were received", sent[publisher]);
         }
     }
 }
 
 #[test]
-fn each_subscriber_hears_each_message_once_and_in_its_publishers_order() {
-    spread_news(false);
+fn each_subscriber_receives_each_message_once_in_publisher_order() {
+    run_publish_load(false);
 }
 
 #[test]
-fn each_subscriber_of_a_node_that_stays_hears_all_while_another_is_killed() {
-    spread_news(true);
+fn each_subscriber_of_a_surviving_node_receives_all_while_another_is_killed() {
+    run_publish_load(true);
 }
 
 #[test]
-fn only_those_of_a_killed_node_miss_anything() {
+fn only_subscribers_of_a_killed_node_miss_messages() {
     let mut cluster = Cluster::start(3, 3, 1, 2);
     cluster.await_settled();
     let mut subscribers = [1, 2, 3].map(|node| cluster.client(node));
@@ -143,9 +148,9 @@ fn only_those_of_a_killed_node_miss_anything() {
             subscribers[2] = cluster.client(3);
             subscribe(&mut subscribers[2], "news");
         }
-        let heard = call(&mut publisher, &["PUBLISH", "news", &number.to_string()]);
+        let received = call(&mut publisher, &["PUBLISH", "news", &number.to_string()]);
         if !(200..400).contains(&number) {
-            assert_eq!(heard, Value::Integer(3), "message {number}");
+            assert_eq!(received, Value::Integer(3), "message {number}");
         }
     }
     for (number, subscriber) in subscribers.iter_mut().enumerate() {
@@ -157,17 +162,17 @@ fn only_those_of_a_killed_node_miss_anything() {
 }
 
 #[test]
-fn listeners_are_known_again_when_a_split_heals() {
+fn subscriptions_are_resynced_when_a_partition_heals() {
     let cluster = Cluster::with(Options::new(3, 3, 1, 1).cuttable());
     cluster.await_settled();
     let (mut early, mut late) = (cluster.client(3), cluster.client(3));
     subscribe(&mut early, "early");
-    cluster.split(&[1, 2], &[3]);
+    cluster.partition(&[1, 2], &[3]);
     let mut publisher = cluster.client(1);
     let publish = |publisher: &mut Client, channel: &str, count: i64| {
-        until(&format!("{count} hear {channel}"), WITHIN, || {
+        until(&format!("{channel} has {count} subscribers"), WITHIN, || {
             match call(publisher, &["PUBLISH", channel, "hello"]) {
-                Value::Integer(heard) if heard == count => Ok(()),
+                Value::Integer(received) if received == count => Ok(()),
                 other => Err(format!("{other:?}")),
             }
         });
@@ -183,12 +188,12 @@ fn listeners_are_known_again_when_a_split_heals() {
 }
 
 #[test]
-fn what_one_connection_publishes_in_any_way_stays_in_order() {
+fn publishes_of_one_connection_stay_ordered_across_multi_and_eval() {
     let cluster = Cluster::start(3, 3, 1, 2);
     cluster.await_settled();
     let coordinator = coordinator(&mut cluster.client(1), "key");
-    let [publishing, listening] = [coordinator % 3 + 1, (coordinator + 1) % 3 + 1];
-    let mut subscriber = cluster.client(listening);
+    let [publishing, subscribing] = [coordinator % 3 + 1, (coordinator + 1) % 3 + 1];
+    let mut subscriber = cluster.client(subscribing);
     subscribe(&mut subscriber, "news");
     let mut publisher = cluster.client(publishing);
     let script = "redis.call('SET', KEYS[1], ARGV[1]) redis.call('PUBLISH', 'news', ARGV[1])";
@@ -214,7 +219,7 @@ fn what_one_connection_publishes_in_any_way_stays_in_order() {
 }
 
 #[test]
-fn a_slow_subscriber_is_cut_off_and_nobody_waits_for_him() {
+fn slow_subscriber_is_disconnected_without_delaying_others() {
     let cluster = Cluster::start(1, 1, 1, 1);
     let mut publisher = cluster.client(1);
     let set = |publisher: &mut Client, limit| {
@@ -228,28 +233,28 @@ fn a_slow_subscriber_is_cut_off_and_nobody_waits_for_him() {
         subscribe(&mut quick, "news");
         let text = "x".repeat(100_000);
         until("the slow one is gone", WITHIN, || {
-            let Value::Integer(heard) = call(&mut publisher, &["PUBLISH", "news", &text]) else {
+            let Value::Integer(received) = call(&mut publisher, &["PUBLISH", "news", &text]) else {
                 panic!("no number")
             };
             let message = quick.receive().expect("a message");
             assert_eq!(message, array(&["message", "news", &text]));
-            if heard == 1 { Ok(()) } else { Err(format!("{heard} listen")) }
+            if received == 1 { Ok(()) } else { Err(format!("{received} subscribers")) }
         });
         assert!(slow.receive_until_closed().expect("it ends").len() > 100_000);
     }
 }
 
 #[test]
-fn who_reads_late_hears_all() {
+fn late_reader_receives_all_messages() {
     let cluster = Cluster::start(1, 1, 1, 1);
     let (mut publisher, mut late) = (cluster.client(1), cluster.client(1));
     subscribe(&mut late, "news");
-    // More than the sockets hold, in short messages and in long ones.
+    // More than the socket buffers hold, in short and long messages.
     let texts: Vec<String> =
         (0..3_000).map(|number| format!("{number}").repeat(1 + number % 4 * 1_500)).collect();
     let messages = texts.iter().map(|text| vec!["PUBLISH", "news", text]);
-    for heard in publisher.pipeline(messages).expect("answers") {
-        assert_eq!(heard, Value::Integer(1));
+    for received in publisher.pipeline(messages).expect("answers") {
+        assert_eq!(received, Value::Integer(1));
     }
     for text in &texts {
         assert!(late.receive().unwrap() == array(&["message", "news", text]), "{:.9}", text);
@@ -257,12 +262,12 @@ fn who_reads_late_hears_all() {
 }
 
 #[test]
-fn others_see_who_listens_and_may_close_him() {
+fn subscriber_is_listed_and_can_be_killed() {
     let cluster = Cluster::start(1, 1, 1, 1);
-    let (mut other, mut listener) = (cluster.client(1), cluster.client(1));
-    subscribe(&mut listener, "a");
-    call(&mut listener, &["PSUBSCRIBE", "a*"]);
-    call(&mut listener, &["SSUBSCRIBE", "a"]);
+    let (mut other, mut subscriber) = (cluster.client(1), cluster.client(1));
+    subscribe(&mut subscriber, "a");
+    call(&mut subscriber, &["PSUBSCRIBE", "a*"]);
+    call(&mut subscriber, &["SSUBSCRIBE", "a"]);
     let listed = call(&mut other, &["CLIENT", "LIST", "TYPE", "pubsub"]).text();
     assert_eq!(listed.matches("id=").count(), 1, "{listed}");
     assert!(listed.contains(" flags=P db=0 sub=1 psub=1 ssub=1 "), "{listed}");
@@ -272,8 +277,8 @@ fn others_see_who_listens_and_may_close_him() {
     }
     assert_eq!(info(&mut other, "clients", "pubsub_clients"), "1");
     assert_eq!(call(&mut other, &["CLIENT", "KILL", "TYPE", "pubsub"]), Value::Integer(1));
-    assert_eq!(listener.receive_until_closed().expect("it ends"), b"");
-    until("nobody listens", WITHIN, || {
+    assert_eq!(subscriber.receive_until_closed().expect("it ends"), b"");
+    until("no client is subscribed", WITHIN, || {
         match info(&mut other, "stats", "pubsub_channels").as_str() {
             "0" => Ok(()),
             count => Err(count.to_owned()),
@@ -282,7 +287,7 @@ fn others_see_who_listens_and_may_close_him() {
 }
 
 #[test]
-fn messages_come_while_a_request_waits_and_behind_the_replies_to_earlier_ones() {
+fn messages_arrive_while_blocked_and_after_earlier_replies() {
     let cluster = Cluster::start(3, 3, 1, 2);
     cluster.await_settled();
     let mut publisher = cluster.client(1);

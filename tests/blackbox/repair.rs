@@ -1,7 +1,8 @@
-//! Replicas that differ: it is told, it is mended, and no more is sent than what differs.
+//! Anti-entropy: divergence between replicas is reported and repaired, and only the differences are
+//! sent.
 //!
-//! Both nodes are killed and started again before they meet, so that neither remembers what it
-//! still had to send to the other: only a comparison can find what is missing.
+//! Both nodes are killed and restarted before they reconnect, so neither remembers what it still
+//! had to send. Only a Merkle tree exchange can find what is missing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use crate::support::cluster::{Cluster, Options};
 use crate::support::divergence::{self, pairs};
 use crate::support::poll::until;
 
-const MENDED_WITHIN: Duration = Duration::from_secs(30);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn number(pairs: &BTreeMap<String, Value>, name: &str) -> i64 {
     match pairs.get(name) {
@@ -21,14 +22,14 @@ fn number(pairs: &BTreeMap<String, Value>, name: &str) -> i64 {
 }
 
 fn divergence(client: &mut Client) -> BTreeMap<String, Value> {
-    pairs(&client.say("KV.DIVERGENCE").expect("an answer"))
+    pairs(&client.run("KV.DIVERGENCE").expect("an answer"))
 }
 
-fn count(cluster: &Cluster, node: usize, field: &str) -> u64 {
+fn peer_stat(cluster: &Cluster, node: usize, field: &str) -> u64 {
     cluster.client(node).info("peers", field).expect("INFO").parse().expect("a number")
 }
 
-/// Text that does not get shorter when it is packed.
+/// Text that does not compress.
 fn noise(len: usize) -> String {
     let mut state = 88_172_645_463_325_252u64;
     let mut next = || {
@@ -41,12 +42,12 @@ fn noise(len: usize) -> String {
 }
 
 fn await_equal(cluster: &Cluster, vnodes: i64) {
-    divergence::await_equal(cluster, vnodes, MENDED_WITHIN);
+    divergence::await_equal(cluster, vnodes, REPAIR_TIMEOUT);
 }
 
 fn await_settled(cluster: &Cluster) {
     for node in 1..=2 {
-        until("every vnode has been compared", MENDED_WITHIN, || {
+        until("every vnode has been compared", REPAIR_TIMEOUT, || {
             let left = cluster.client(node).info("quorum", "vnodes_unsettled").expect("INFO");
             if left == "0" { Ok(()) } else { Err(left) }
         });
@@ -56,63 +57,63 @@ fn await_settled(cluster: &Cluster) {
 fn fill(cluster: &Cluster, keys: std::ops::Range<u32>, value: &str) {
     let mut client = cluster.client(1);
     let mut left: Vec<u32> = keys.collect();
-    until("everything is written", MENDED_WITHIN, || {
+    until("everything is written", REPAIR_TIMEOUT, || {
         for key in &left {
             client.send(&["SET", &format!("key:{key}"), value]).expect("sent");
         }
-        // Who coordinated some of them may have gone a moment ago.
+        // The coordinator of some keys may have just died.
         left.retain(|_| client.receive().expect("an answer") != Value::ok());
         if left.is_empty() { Ok(()) } else { Err(format!("{} are not", left.len())) }
     });
 }
 
-/// Two nodes that hold everything, and mend only what was missed.
-fn pair(more: &str) -> Cluster {
+/// Two nodes that both store everything and run no periodic exchanges.
+fn two_node_cluster(more: &str) -> Cluster {
     Cluster::with(Options::new(2, 2, 1, 1).args(&format!("--exchange-interval 0 {more}")))
 }
 
 #[test]
-fn what_differs_is_told_and_mended() {
-    let mut cluster = pair("--exchange-rate 1mb --vnodes 16");
+fn divergence_is_reported_and_repaired() {
+    let mut cluster = two_node_cluster("--exchange-rate 1mb --vnodes 16");
     fill(&cluster, 0..500, "both hold it");
     await_equal(&cluster, 16);
     cluster.kill(2);
     let value = noise(2_000);
     fill(&cluster, 400..2_500, &value);
-    let deleted = cluster.client(1).say("DEL key:1 key:2 key:3").expect("an answer");
+    let deleted = cluster.client(1).run("DEL key:1 key:2 key:3").expect("an answer");
     assert_eq!(deleted, Value::Integer(3));
-    let told = divergence(&mut cluster.client(1));
-    assert_eq!(told["unreachable"], Value::Array(vec![Value::bulk("n2")]));
-    assert_eq!(number(&told, "vnodes-compared"), 0);
+    let report = divergence(&mut cluster.client(1));
+    assert_eq!(report["unreachable"], Value::Array(vec![Value::bulk("n2")]));
+    assert_eq!(number(&report, "vnodes-compared"), 0);
     cluster.kill(1);
     cluster.restart(1);
     cluster.launch(2);
-    // Four megabytes at one a second: there is time to see that they are missing.
+    // Four megabytes at 1 MB/s leave time to observe the divergence.
     let mut client = cluster.client(1);
-    let told = until("a difference is told", MENDED_WITHIN, || {
-        let told = divergence(&mut client);
-        if number(&told, "keys-differing") > 0 { Ok(told) } else { Err(format!("{told:?}")) }
+    let report = until("divergence is reported", REPAIR_TIMEOUT, || {
+        let report = divergence(&mut client);
+        if number(&report, "keys-differing") > 0 { Ok(report) } else { Err(format!("{report:?}")) }
     });
-    assert_eq!(told["worst-replica"], Value::bulk("n2"));
-    assert!(number(&told, "stale-ms") > 0 && number(&told, "vnodes-differing") > 0);
+    assert_eq!(report["worst-replica"], Value::bulk("n2"));
+    assert!(number(&report, "stale-ms") > 0 && number(&report, "vnodes-differing") > 0);
     await_equal(&cluster, 16);
     await_settled(&cluster);
     let mut second = cluster.client(2);
-    assert_eq!(second.say("READONLY").expect("an answer"), Value::ok());
-    assert!(second.say("GET key:2").expect("an answer").is_nothing());
-    assert_eq!(second.say("GET key:2499").expect("an answer"), Value::bulk(&value));
-    // What was sent is what differed, to the node that missed it and back at most.
-    // (Being asked again and again how much differs is a walk each time.)
-    let walk = count(&cluster, 1, "exchange_walk_bytes_sent");
-    let (sent, back) = (count(&cluster, 1, "exchange_bytes_sent") - walk, 2_100 * 2_000);
+    assert_eq!(second.run("READONLY").expect("an answer"), Value::ok());
+    assert!(second.run("GET key:2").expect("an answer").is_nil());
+    assert_eq!(second.run("GET key:2499").expect("an answer"), Value::bulk(&value));
+    // Only the differing entries were sent: to the node that missed them, and at most back again.
+    // (Each KV.DIVERGENCE poll costs a tree walk, which is subtracted.)
+    let walk = peer_stat(&cluster, 1, "exchange_walk_bytes_sent");
+    let (sent, back) = (peer_stat(&cluster, 1, "exchange_bytes_sent") - walk, 2_100 * 2_000);
     assert!(sent > back && sent < 2 * back, "{sent} bytes");
     let lines = cluster.client(2).info("peers", "exchange_entries_sent").expect("INFO");
     assert!(lines.parse::<u64>().is_ok_and(|sent| sent <= 2 * 103), "{lines} entries came back");
 }
 
 #[test]
-fn copies_that_are_the_same_cost_next_to_nothing() {
-    let mut cluster = pair("");
+fn exchange_of_equal_replicas_sends_almost_nothing() {
+    let mut cluster = two_node_cluster("");
     fill(&cluster, 0..5_000, "a value that both hold");
     await_equal(&cluster, 256);
     for node in [2, 1] {
@@ -121,49 +122,49 @@ fn copies_that_are_the_same_cost_next_to_nothing() {
     }
     await_settled(&cluster);
     for node in 1..=2 {
-        assert_eq!(count(&cluster, node, "exchange_entries_sent"), 0);
-        let sent = count(&cluster, node, "exchange_bytes_sent");
+        assert_eq!(peer_stat(&cluster, node, "exchange_entries_sent"), 0);
+        let sent = peer_stat(&cluster, node, "exchange_bytes_sent");
         assert!(sent < 100_000, "{sent} bytes");
-        assert_eq!(count(&cluster, node, "tree_buckets_mended"), 0);
+        assert_eq!(peer_stat(&cluster, node, "tree_buckets_mended"), 0);
     }
 }
 
 #[test]
-fn an_operator_has_everything_compared() {
+fn manual_repair_compares_every_vnode() {
     let cluster = Cluster::start(3, 3, 1, 2);
     fill(&cluster, 0..300, "v");
     let mut client = cluster.client(2);
-    let begun = client.say("KV.REPAIR").expect("an answer");
-    assert_eq!(begun, Value::Integer(256 * 2 * 2), "two others, two passes");
-    until("the repair is through", MENDED_WITHIN, || {
-        let told = pairs(&client.say("KV.REPAIR STATUS").expect("an answer"));
-        let over = number(&told, "pending") == 0 && number(&told, "done") == 256 * 2 * 2;
-        if over { Ok(()) } else { Err(format!("{told:?}")) }
+    let scheduled = client.run("KV.REPAIR").expect("an answer");
+    assert_eq!(scheduled, Value::Integer(256 * 2 * 2), "two others, two passes");
+    until("the repair has finished", REPAIR_TIMEOUT, || {
+        let report = pairs(&client.run("KV.REPAIR STATUS").expect("an answer"));
+        let over = number(&report, "pending") == 0 && number(&report, "done") == 256 * 2 * 2;
+        if over { Ok(()) } else { Err(format!("{report:?}")) }
     });
-    assert_eq!(client.say("KV.REPAIR 7").expect("an answer"), Value::Integer(4));
+    assert_eq!(client.run("KV.REPAIR 7").expect("an answer"), Value::Integer(4));
     for wrong in ["KV.REPAIR 256", "KV.REPAIR x", "KV.DIVERGENCE status", "KV.REPAIR 1 2"] {
-        assert_eq!(client.say(wrong).expect("an answer").error_code(), Some("ERR"), "{wrong}");
+        assert_eq!(client.run(wrong).expect("an answer").error_code(), Some("ERR"), "{wrong}");
     }
-    let (status, said) = cluster.tool(3, &["repair"]);
-    assert!(status.success() && said.contains("comparisons done"), "{said}");
-    let (status, said) = cluster.tool(3, &["repair", "--vnode", "999"]);
-    assert!(!status.success() && said.contains("no such vnode"), "{said}");
-    let told = divergence(&mut client);
-    assert_eq!((number(&told, "vnodes-compared"), number(&told, "keys-differing")), (256, 0));
+    let (status, output) = cluster.tool(3, &["repair"]);
+    assert!(status.success() && output.contains("comparisons done"), "{output}");
+    let (status, output) = cluster.tool(3, &["repair", "--vnode", "999"]);
+    assert!(!status.success() && output.contains("no such vnode"), "{output}");
+    let report = divergence(&mut client);
+    assert_eq!((number(&report, "vnodes-compared"), number(&report, "keys-differing")), (256, 0));
 }
 
-/// Writes until it is answered with a number: who coordinated may have gone a moment ago.
-fn change(client: &mut Client, args: &[&str]) -> i64 {
-    until("a change is done", MENDED_WITHIN, || match client.call(args).expect("an answer") {
+/// Retries a write until the reply is an integer. The coordinator may have just died.
+fn write_until_integer(client: &mut Client, args: &[&str]) -> i64 {
+    until("a change is done", REPAIR_TIMEOUT, || match client.call(args).expect("an answer") {
         Value::Integer(number) => Ok(number),
         other => Err(format!("{other:?}")),
     })
 }
 
 #[test]
-fn of_a_large_collection_travels_what_differs() {
+fn only_differing_ranges_of_a_large_collection_are_sent() {
     const FIELDS: usize = 100_000;
-    let mut cluster = pair("--vnodes 16");
+    let mut cluster = two_node_cluster("--vnodes 16");
     let mut client = cluster.client(1);
     for first in (0..FIELDS).step_by(1_000) {
         let mut args = vec!["HSET".to_owned(), "large".to_owned()];
@@ -171,12 +172,12 @@ fn of_a_large_collection_travels_what_differs() {
             args.extend([format!("field:{field}"), format!("the value of field {field}")]);
         }
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
-        change(&mut client, &args);
+        write_until_integer(&mut client, &args);
     }
     await_equal(&cluster, 16);
     cluster.kill(2);
-    change(&mut client, &["HSET", "large", "field:77", "changed", "new", "field"]);
-    change(&mut client, &["HDEL", "large", "field:500"]);
+    write_until_integer(&mut client, &["HSET", "large", "field:77", "changed", "new", "field"]);
+    write_until_integer(&mut client, &["HDEL", "large", "field:500"]);
     drop(client);
     cluster.kill(1);
     cluster.restart(1);
@@ -184,22 +185,22 @@ fn of_a_large_collection_travels_what_differs() {
     await_equal(&cluster, 16);
     await_settled(&cluster);
     let mut second = cluster.client(2);
-    assert_eq!(second.say("READONLY").expect("an answer"), Value::ok());
-    let fields = second.say("HMGET large field:77 new field:500 field:501").expect("an answer");
+    assert_eq!(second.run("READONLY").expect("an answer"), Value::ok());
+    let fields = second.run("HMGET large field:77 new field:500 field:501").expect("an answer");
     let [changed, new] = ["changed", "field"].map(Value::bulk);
     let kept = Value::bulk("the value of field 501");
     let Value::Array(fields) = fields else { panic!("{fields:?}") };
     assert_eq!([&fields[0], &fields[1], &fields[3]], [&changed, &new, &kept]);
-    assert!(fields[2].is_nothing(), "it was removed");
-    assert_eq!(second.say("HLEN large").expect("an answer"), Value::Integer(FIELDS as i64));
-    // Sums of some hundred ranges, twice, and a leaf for each of the three fields: not the millions of
-    // bytes that it has.
+    assert!(fields[2].is_nil(), "it was removed");
+    assert_eq!(second.run("HLEN large").expect("an answer"), Value::Integer(FIELDS as i64));
+    // The digests of a few hundred ranges, twice, and one leaf for each of the three fields,
+    // instead of the whole hash of several megabytes.
     for node in 1..=2 {
-        let sent = count(&cluster, node, "exchange_bytes_sent");
-        assert_eq!(count(&cluster, node, "exchange_entries_sent"), 1, "one part");
+        let sent = peer_stat(&cluster, node, "exchange_bytes_sent");
+        assert_eq!(peer_stat(&cluster, node, "exchange_entries_sent"), 1, "one part");
         assert!(sent < 60_000, "{sent} bytes");
     }
-    // What was joined is read back from the log.
+    // The merged state is recovered from the WAL.
     cluster.kill(2);
     cluster.restart(2);
     await_settled(&cluster);

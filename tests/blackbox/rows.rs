@@ -1,5 +1,6 @@
-//! Rows: writes of one key, one behind the other in a pipeline, are run in one go. Nobody can tell
-//! them from the same requests asked one by one, nor neighbours that ask one command of several keys.
+//! Same-key runs: consecutive writes to one key in a pipeline execute in one step. The result must
+//! equal that of the same requests sent one by one. So must that of consecutive requests with one
+//! command and different keys.
 
 use fastrand::Rng;
 
@@ -8,8 +9,9 @@ use crate::support::cluster::Cluster;
 
 const ROUNDS: usize = 300;
 
-/// Requests of one key: those of a row fail and succeed, change its type and end it.
-const WORDS: [&str; 22] = [
+/// Request templates for one key. Within a run they fail and succeed, change the key's type, and
+/// remove it.
+const SAME_KEY_REQUESTS: [&str; 22] = [
     "LPUSH @ a",
     "LPUSH @ b c",
     "RPUSH @ d",
@@ -34,13 +36,14 @@ const WORDS: [&str; 22] = [
     "EXPIRE @ 1000",
 ];
 
-/// Requests: of each some in a row, now and then one that writes nothing or writes elsewhere.
-fn requests(chance: &mut Rng) -> Vec<&'static str> {
+/// Generates runs of repeated requests, sometimes separated by a delete, a read, or a write to
+/// another key.
+fn requests(rng: &mut Rng) -> Vec<&'static str> {
     let mut requests = Vec::new();
-    for _ in 0..chance.usize(1..6) {
-        let words = WORDS[chance.usize(..WORDS.len())];
-        requests.extend(std::iter::repeat_n(words, chance.usize(1..20)));
-        match chance.u8(..8) {
+    for _ in 0..rng.usize(1..6) {
+        let words = SAME_KEY_REQUESTS[rng.usize(..SAME_KEY_REQUESTS.len())];
+        requests.extend(std::iter::repeat_n(words, rng.usize(1..20)));
+        match rng.u8(..8) {
             0 => requests.push("DEL @"),
             1 => requests.push("TYPE @"),
             2 => requests.push("SET other@ 1"),
@@ -50,42 +53,43 @@ fn requests(chance: &mut Rng) -> Vec<&'static str> {
     requests
 }
 
-fn of_key(words: &str, key: &str) -> Vec<String> {
+fn args_for_key(words: &str, key: &str) -> Vec<String> {
     words.split(' ').map(|word| word.replace('@', key)).collect()
 }
 
-fn held(client: &mut Client, key: &str) -> Vec<Value> {
+fn read_key(client: &mut Client, key: &str) -> Vec<Value> {
     ["TYPE @", "GET @", "LRANGE @ 0 -1", "HGETALL @", "SORT @ ALPHA", "ZRANGE @ 0 -1 WITHSCORES"]
-        .map(|words| client.call(&of_key(words, key)).expect("an answer"))
+        .map(|words| client.call(&args_for_key(words, key)).expect("an answer"))
         .to_vec()
 }
 
 #[test]
-fn a_row_is_answered_as_its_requests_are() {
+fn same_key_run_matches_serial_execution() {
     let cluster = Cluster::start(1, 1, 1, 1);
     let (mut one, mut two) = (cluster.client(1), cluster.client(1));
     for round in 0..ROUNDS {
         let select = format!("SELECT {}", round % 2);
         for client in [&mut one, &mut two] {
-            assert_eq!(client.say(&select).expect("an answer"), Value::ok());
+            assert_eq!(client.run(&select).expect("an answer"), Value::ok());
         }
-        let mut chance = Rng::with_seed(round as u64);
-        let requests = requests(&mut chance);
-        let in_rows = requests.iter().map(|words| of_key(words, "rows"));
-        let in_rows = one.pipeline(in_rows).expect("answers");
-        let singly = |words: &&str| two.call(&of_key(words, "ones")).expect("an answer");
-        let singly: Vec<Value> = requests.iter().map(singly).collect();
-        assert_eq!(in_rows, singly, "round {round}: {requests:?}");
-        let (rows, ones) = (held(&mut one, "rows"), held(&mut two, "ones"));
-        assert_eq!(rows, ones, "round {round}: {requests:?}");
-        if chance.bool() {
+        let mut rng = Rng::with_seed(round as u64);
+        let requests = requests(&mut rng);
+        let pipelined = requests.iter().map(|words| args_for_key(words, "rows"));
+        let pipelined = one.pipeline(pipelined).expect("answers");
+        let serial = |words: &&str| two.call(&args_for_key(words, "ones")).expect("an answer");
+        let serial: Vec<Value> = requests.iter().map(serial).collect();
+        assert_eq!(pipelined, serial, "round {round}: {requests:?}");
+        let (pipelined_state, serial_state) =
+            (read_key(&mut one, "rows"), read_key(&mut two, "ones"));
+        assert_eq!(pipelined_state, serial_state, "round {round}: {requests:?}");
+        if rng.bool() {
             one.call(&["DEL", "rows", "ones"]).expect("an answer");
         }
     }
-    // Errors in rows are counted, too.
+    // Errors within a run are counted too.
     let errors = |client: &mut Client| {
-        let told = client.info("stats", "total_error_replies").expect("INFO");
-        told.parse::<u64>().expect("a number")
+        let text = client.info("stats", "total_error_replies").expect("INFO");
+        text.parse::<u64>().expect("a number")
     };
     one.call(&["SET", "text", "x"]).expect("an answer");
     let before = errors(&mut one);
@@ -94,8 +98,9 @@ fn a_row_is_answered_as_its_requests_are() {
     assert_eq!(errors(&mut one), before + 16);
 }
 
-/// Requests whose keys `@` are one of a few; those of an MSET hold strings and other things by turns.
-const OF_MANY: [&str; 12] = [
+/// Request templates in which `@` is one of a few keys. The keys of an MSET sometimes have strings
+/// and sometimes other types.
+const MULTI_KEY_REQUESTS: [&str; 12] = [
     "SET @ 1",
     "set @ 2",
     "SET @ x NX",
@@ -111,27 +116,27 @@ const OF_MANY: [&str; 12] = [
 ];
 
 #[test]
-fn neighbours_of_one_command_are_answered_and_counted_as_each_alone() {
+fn same_command_run_matches_serial_replies_and_stats() {
     for nodes in [1, 3] {
         let clusters = [(); 2].map(|()| Cluster::start(nodes, nodes, 1, nodes.min(2)));
         let [mut one, mut two] = [0, 1].map(|nth| clusters[nth].client(1));
-        let mut chance = Rng::with_seed(1);
-        let before = [calls(&mut one), calls(&mut two)];
+        let mut rng = Rng::with_seed(1);
+        let before = [call_counts(&mut one), call_counts(&mut two)];
         for round in 0..ROUNDS / 3 / nodes {
             let mut requests: Vec<Vec<String>> = Vec::new();
-            for _ in 0..chance.usize(1..6) {
-                let words = OF_MANY[chance.usize(..OF_MANY.len())];
-                for _ in 0..chance.usize(1..20) {
-                    let mut key = || format!("key:{}", chance.u8(..12));
+            for _ in 0..rng.usize(1..6) {
+                let words = MULTI_KEY_REQUESTS[rng.usize(..MULTI_KEY_REQUESTS.len())];
+                for _ in 0..rng.usize(1..20) {
+                    let mut key = || format!("key:{}", rng.u8(..12));
                     requests.push(words.split(' ').map(|word| word.replace('@', &key())).collect());
                 }
             }
             let together = one.pipeline(requests.clone()).expect("answers");
-            let singly = requests.iter().map(|request| two.call(request).expect("an answer"));
-            assert_eq!(together, singly.collect::<Vec<_>>(), "round {round}: {requests:?}");
+            let serial = requests.iter().map(|request| two.call(request).expect("an answer"));
+            assert_eq!(together, serial.collect::<Vec<_>>(), "round {round}: {requests:?}");
         }
         let since = |client: &mut Client, before: [u64; 4]| -> [u64; 4] {
-            let now = calls(client);
+            let now = call_counts(client);
             std::array::from_fn(|nth| now[nth] - before[nth])
         };
         let counted = since(&mut one, before[0]);
@@ -140,11 +145,11 @@ fn neighbours_of_one_command_are_answered_and_counted_as_each_alone() {
     }
 }
 
-/// How often some commands were run.
-fn calls(client: &mut Client) -> [u64; 4] {
+/// The call counts of some commands.
+fn call_counts(client: &mut Client) -> [u64; 4] {
     ["set", "incr", "mset", "ping"].map(|name| {
-        let told = client.info("commandstats", &format!("cmdstat_{name}")).expect("INFO");
-        let calls = told.split(',').find_map(|part| part.strip_prefix("calls="));
+        let text = client.info("commandstats", &format!("cmdstat_{name}")).expect("INFO");
+        let calls = text.split(',').find_map(|part| part.strip_prefix("calls="));
         calls.map_or(0, |calls| calls.parse().expect("a number"))
     })
 }

@@ -1,4 +1,5 @@
-//! A node that was away is sent what it missed; only what was dropped is found by comparing.
+//! Replication streams resume: a returning node is sent what it missed from the backlog.
+//! Anti-entropy is needed only for what the backlog dropped.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,18 +13,18 @@ use crate::support::filler::noise;
 use crate::support::permits;
 use crate::support::poll::until;
 
-/// Longest time until nodes that see each other again are through with it.
-const CALM_WITHIN: Duration = Duration::from_secs(30);
+/// Longest time until reconnected nodes have caught up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// SETs in one pipeline.
 const BATCH: usize = 50;
 
-/// Three nodes that compare nothing in turn: a third one would bring what the streams should.
+/// Three nodes without periodic exchanges, or the third node could deliver what the streams should.
 fn options(args: &str) -> Options {
     Options::new(3, 3, 1, 2).args(&format!("--exchange-interval 0 {args}"))
 }
 
-/// Sets `pairs` and answers those that were acknowledged.
+/// Sets `pairs` and returns those that were acknowledged.
 fn set(client: &mut Client, pairs: Vec<(String, String)>) -> BTreeMap<String, String> {
     let mut acknowledged = BTreeMap::new();
     for chunk in pairs.chunks(BATCH) {
@@ -43,7 +44,7 @@ fn set(client: &mut Client, pairs: Vec<(String, String)>) -> BTreeMap<String, St
     acknowledged
 }
 
-/// Keys with values of `size` letters that nothing makes shorter.
+/// Keys with incompressible values of `size` letters.
 fn pairs(name: &str, count: usize, size: usize) -> Vec<(String, String)> {
     let letters =
         |i| noise(i as u64, size).iter().map(|byte| char::from(b'A' + byte % 58)).collect();
@@ -60,9 +61,9 @@ fn total(cluster: &Cluster, nodes: &[usize], field: &str) -> u64 {
     nodes.iter().map(|&node| number(cluster, node, field)).sum()
 }
 
-/// Waits until nothing is kept for anybody, and nothing is left to compare.
-fn await_calm(cluster: &Cluster, nodes: &[usize], peers: u64) {
-    until("the nodes are through with each other", CALM_WITHIN, || {
+/// Waits until all backlogs are empty and no vnode is unsettled.
+fn await_caught_up(cluster: &Cluster, nodes: &[usize], peers: u64) {
+    until("the nodes have caught up", CATCH_UP_TIMEOUT, || {
         for &node in nodes {
             let field = |name| number(cluster, node, name);
             let left = (field("vnodes_unsettled"), field("stream_backlog_bytes"));
@@ -75,15 +76,15 @@ fn await_calm(cluster: &Cluster, nodes: &[usize], peers: u64) {
     });
 }
 
-/// Asserts that `node` itself holds all of `pairs`.
-fn assert_held(cluster: &Cluster, node: usize, pairs: &BTreeMap<String, String>) {
+/// Asserts that `node` stores all of `pairs` locally.
+fn assert_stored_locally(cluster: &Cluster, node: usize, pairs: &BTreeMap<String, String>) {
     let mut client = cluster.client(node);
-    assert_eq!(client.say("READONLY").expect("an answer"), Value::ok());
+    assert_eq!(client.run("READONLY").expect("an answer"), Value::ok());
     let forwarded = || cluster.client(node).info("quorum", "forwarded").expect("INFO");
-    let before = until("the node answers for itself", CALM_WITHIN, || {
+    let before = until("the node serves reads locally", CATCH_UP_TIMEOUT, || {
         let before = forwarded();
         client.call(&["GET", "nothing"]).expect("an answer");
-        if forwarded() == before { Ok(before) } else { Err("it asked somebody else".to_owned()) }
+        if forwarded() == before { Ok(before) } else { Err("it forwarded a read".to_owned()) }
     });
     let all: Vec<_> = pairs.iter().collect();
     for chunk in all.chunks(BATCH) {
@@ -94,23 +95,23 @@ fn assert_held(cluster: &Cluster, node: usize, pairs: &BTreeMap<String, String>)
             assert_eq!(client.receive().expect("an answer"), Value::bulk(value), "{key}");
         }
     }
-    assert_eq!(forwarded(), before, "asked somebody else");
+    assert_eq!(forwarded(), before, "forwarded a read");
 }
 
-/// Writes until it is told to stop.
-struct Load {
-    over: Arc<AtomicBool>,
+/// Writes until it is stopped.
+struct BackgroundWriter {
+    is_stopped: Arc<AtomicBool>,
     thread: JoinHandle<BTreeMap<String, String>>,
 }
 
-impl Load {
-    fn start(name: &'static str, mut client: Client) -> Load {
-        let over = Arc::new(AtomicBool::new(false));
-        let until_then = Arc::clone(&over);
+impl BackgroundWriter {
+    fn start(name: &'static str, mut client: Client) -> BackgroundWriter {
+        let is_stopped = Arc::new(AtomicBool::new(false));
+        let stop_flag = Arc::clone(&is_stopped);
         let thread = thread::spawn(move || {
             let mut acknowledged = BTreeMap::new();
             for batch in 0.. {
-                if until_then.load(Ordering::SeqCst) {
+                if stop_flag.load(Ordering::SeqCst) {
                     break;
                 }
                 let some = pairs(&format!("{name}:{batch}"), BATCH, 100);
@@ -119,44 +120,44 @@ impl Load {
             }
             acknowledged
         });
-        Load { over, thread }
+        BackgroundWriter { is_stopped, thread }
     }
 
     fn finish(self) -> BTreeMap<String, String> {
-        self.over.store(true, Ordering::SeqCst);
+        self.is_stopped.store(true, Ordering::SeqCst);
         self.thread.join().expect("a writer does not panic")
     }
 }
 
 #[test]
-fn a_cut_link_is_resumed_and_nothing_is_exchanged() {
+fn stream_resumes_after_a_cut_without_anti_entropy() {
     let cluster = Cluster::with(options("").cuttable());
-    await_calm(&cluster, &[1, 2, 3], 2);
+    await_caught_up(&cluster, &[1, 2, 3], 2);
     let gaps = total(&cluster, &[1, 2, 3], "stream_gaps");
     for round in 0..3 {
         let resumed = total(&cluster, &[1, 3], "streams_resumed");
         let changes = total(&cluster, &[1, 3], "stream_changes_resumed");
-        cluster.split(&[1], &[3]);
-        until("both see it", CALM_WITHIN, || {
+        cluster.partition(&[1], &[3]);
+        until("both see it", CATCH_UP_TIMEOUT, || {
             let peers =
                 (number(&cluster, 1, "connected_peers"), number(&cluster, 3, "connected_peers"));
             if peers == (1, 1) { Ok(()) } else { Err(format!("{peers:?} peers")) }
         });
-        let mut held = set(&mut cluster.client(1), pairs(&format!("a{round}"), 500, 50));
-        held.extend(set(&mut cluster.client(3), pairs(&format!("c{round}"), 500, 50)));
-        assert!(held.len() > 500, "{} were acknowledged", held.len());
-        // What the loss itself made them compare is over.
-        until("nothing is left to compare", CALM_WITHIN, || {
+        let mut written = set(&mut cluster.client(1), pairs(&format!("a{round}"), 500, 50));
+        written.extend(set(&mut cluster.client(3), pairs(&format!("c{round}"), 500, 50)));
+        assert!(written.len() > 500, "{} were acknowledged", written.len());
+        // Wait for the exchanges that the lost link itself triggered.
+        until("nothing is left to compare", CATCH_UP_TIMEOUT, || {
             let left = total(&cluster, &[1, 2, 3], "vnodes_unsettled");
             if left == 0 { Ok(()) } else { Err(format!("{left} vnodes")) }
         });
-        // What was compared may still be on its way.
+        // Their entries may still be in flight.
         thread::sleep(Duration::from_millis(300));
         let shipped = total(&cluster, &[1, 2, 3], "exchange_entries_sent");
         cluster.heal();
-        await_calm(&cluster, &[1, 2, 3], 2);
+        await_caught_up(&cluster, &[1, 2, 3], 2);
         for node in 1..=3 {
-            assert_held(&cluster, node, &held);
+            assert_stored_locally(&cluster, node, &written);
         }
         let now_shipped = total(&cluster, &[1, 2, 3], "exchange_entries_sent");
         assert_eq!(now_shipped, shipped, "in round {round}");
@@ -167,53 +168,56 @@ fn a_cut_link_is_resumed_and_nothing_is_exchanged() {
 }
 
 #[test]
-fn a_receiver_killed_under_load_is_sent_what_it_missed() {
+fn receiver_killed_under_load_catches_up_from_the_backlog() {
     let _machine = permits::exclusive();
     let mut cluster = Cluster::with(options(""));
-    await_calm(&cluster, &[1, 2, 3], 2);
+    await_caught_up(&cluster, &[1, 2, 3], 2);
     let gaps = total(&cluster, &[1, 2], "stream_gaps");
-    let loads = [Load::start("a", cluster.client(1)), Load::start("b", cluster.client(2))];
+    let loads = [
+        BackgroundWriter::start("a", cluster.client(1)),
+        BackgroundWriter::start("b", cluster.client(2)),
+    ];
     thread::sleep(Duration::from_millis(500));
     cluster.kill(3);
-    until("a backlog", CALM_WITHIN, || {
-        let kept = total(&cluster, &[1, 2], "stream_backlog_bytes");
-        if kept > 1 << 20 { Ok(()) } else { Err(format!("{kept} bytes are kept")) }
+    until("a backlog", CATCH_UP_TIMEOUT, || {
+        let backlog = total(&cluster, &[1, 2], "stream_backlog_bytes");
+        if backlog > 1 << 20 { Ok(()) } else { Err(format!("{backlog} bytes in the backlog")) }
     });
     cluster.restart(3);
     thread::sleep(Duration::from_millis(500));
-    let mut held = BTreeMap::new();
-    loads.into_iter().for_each(|load| held.extend(load.finish()));
-    await_calm(&cluster, &[1, 2, 3], 2);
-    assert_held(&cluster, 3, &held);
+    let mut written = BTreeMap::new();
+    loads.into_iter().for_each(|load| written.extend(load.finish()));
+    await_caught_up(&cluster, &[1, 2, 3], 2);
+    assert_stored_locally(&cluster, 3, &written);
     assert!(total(&cluster, &[1, 2], "stream_changes_resumed") > 1_000);
-    assert_eq!(total(&cluster, &[1, 2], "stream_gaps"), gaps, "node 3 was told of a gap");
+    assert_eq!(total(&cluster, &[1, 2], "stream_gaps"), gaps, "the stream to node 3 had a gap");
 }
 
 #[test]
-fn a_backlog_over_its_bound_is_compared_instead() {
+fn backlog_overflow_falls_back_to_anti_entropy() {
     let mut cluster = Cluster::with(options("--stream-backlog-size 1mb"));
-    await_calm(&cluster, &[1, 2, 3], 2);
+    await_caught_up(&cluster, &[1, 2, 3], 2);
     let gaps = total(&cluster, &[1, 2], "stream_gaps");
     cluster.kill(3);
-    let mut held = BTreeMap::new();
+    let mut written = BTreeMap::new();
     let (mut one, mut two) = (cluster.client(1), cluster.client(2));
     for round in 0..8 {
-        held.extend(set(&mut one, pairs(&format!("a{round}"), 500, 1_000)));
-        held.extend(set(&mut two, pairs(&format!("b{round}"), 500, 1_000)));
+        written.extend(set(&mut one, pairs(&format!("a{round}"), 500, 1_000)));
+        written.extend(set(&mut two, pairs(&format!("b{round}"), 500, 1_000)));
         for node in [1, 2] {
-            // Of two peers, one of whom is there.
+            // The total covers two peers, of which one is connected.
             assert!(number(&cluster, node, "stream_backlog_bytes") <= 2 << 20);
         }
     }
     assert!(total(&cluster, &[1, 2], "stream_backlogs_dropped") >= 2);
     cluster.restart(3);
-    await_calm(&cluster, &[1, 2, 3], 2);
-    assert_held(&cluster, 3, &held);
+    await_caught_up(&cluster, &[1, 2, 3], 2);
+    assert_stored_locally(&cluster, 3, &written);
     assert!(total(&cluster, &[1, 2], "stream_gaps") >= gaps + 2);
-    // The comparison has closed the gap: a restart is a matter of streams again.
+    // The exchange has closed the gap, so the next restart resumes the streams again.
     let gaps = total(&cluster, &[1, 2], "stream_gaps");
     cluster.kill(3);
     cluster.restart(3);
-    await_calm(&cluster, &[1, 2, 3], 2);
+    await_caught_up(&cluster, &[1, 2, 3], 2);
     assert_eq!(total(&cluster, &[1, 2], "stream_gaps"), gaps);
 }

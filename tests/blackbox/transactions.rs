@@ -1,9 +1,9 @@
-//! Transactions are done as a whole or not at all, whoever dies in between.
+//! Transactions are atomic, whichever node dies during them.
 
 use std::time::Duration;
 
 use crate::linearizability::coordinator;
-use crate::support::bank::{Bank, number};
+use crate::support::bank::{Bank, parse_integer};
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
@@ -14,9 +14,9 @@ const WITHIN: Duration = Duration::from_secs(20);
 fn money_is_neither_made_nor_lost_when_a_node_is_killed() {
     let mut cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--lanes 1"));
     let bank = Bank::open(&mut cluster.client(1), 20);
-    bank.trade(&[cluster.address(1)], 4, |trades| {
+    bank.run_transfers(&[cluster.address(1)], 4, |transfers| {
         for _ in 0..4 {
-            trades.go_on(200);
+            transfers.await_progress(200);
             bank.check(&cluster, &[1], "while money is moved");
             cluster.kill(1);
             cluster.restart(1);
@@ -25,7 +25,7 @@ fn money_is_neither_made_nor_lost_when_a_node_is_killed() {
     });
 }
 
-/// Sets both keys to `value` as one; whether that is known to be done.
+/// Writes `value` to both keys in one transaction. Returns whether it was acknowledged.
 fn set_both(client: &mut Client, value: &str) -> std::io::Result<bool> {
     client.send(&["MULTI"])?;
     client.send(&["SET", "{unit}:a", value])?;
@@ -36,7 +36,7 @@ fn set_both(client: &mut Client, value: &str) -> std::io::Result<bool> {
 }
 
 #[test]
-fn who_takes_over_has_all_of_a_transaction_or_nothing() {
+fn successor_has_all_of_a_transaction_or_nothing() {
     let mut cluster = Cluster::start(3, 3, 1, 2);
     cluster.await_settled();
     let coordinator = coordinator(&mut cluster.client(1), "{unit}:a");
@@ -47,7 +47,7 @@ fn who_takes_over_has_all_of_a_transaction_or_nothing() {
         assert!(set_both(&mut client, &value.to_string()).expect("an answer"));
         acknowledged = value;
     }
-    // Some of these are on their way when the coordinator dies.
+    // Some of these are in flight when the coordinator dies.
     for value in 301..=400 {
         client.send(&["MULTI"]).unwrap();
         client.send(&["SET", "{unit}:a", &value.to_string()]).unwrap();
@@ -68,7 +68,9 @@ fn who_takes_over_has_all_of_a_transaction_or_nothing() {
             client.call(&["GET", "{unit}:a"]).map_err(|error| error.to_string())?;
             client.call(&["LINDEX", "{unit}:b", "-1"]).map_err(|error| error.to_string())?;
             match client.call(&["EXEC"]).map_err(|error| error.to_string())? {
-                Value::Array(replies) => Ok((number(&replies[0]), number(&replies[1]))),
+                Value::Array(replies) => {
+                    Ok((parse_integer(&replies[0]), parse_integer(&replies[1])))
+                }
                 other => Err(format!("{other:?}")),
             }
         });
@@ -78,30 +80,30 @@ fn who_takes_over_has_all_of_a_transaction_or_nothing() {
 }
 
 #[test]
-fn what_a_transaction_flushes_stays_away() {
+fn flush_in_a_transaction_survives_a_restart() {
     let mut cluster = Cluster::start(1, 1, 1, 1);
     let mut client = cluster.client(1);
-    let mut hear = |words: &str| client.say(words).expect("an answer");
+    let mut run_command = |words: &str| client.run(words).expect("an answer");
     for key in 0..300 {
-        hear(&format!("SET old{key} 1"));
+        run_command(&format!("SET old{key} 1"));
     }
     let all = ["MULTI", "SET early 1", "FLUSHALL", "SET late 1", "SET early 2", "EXEC"];
-    let replies = all.map(&mut hear);
+    let replies = all.map(&mut run_command);
     assert_eq!(replies[5], Value::Array(vec![Value::ok(); 4]));
-    // One of two databases: its vnodes hold keys of the other.
+    // Flush one of two databases. Its vnodes also store keys of the other.
     for words in ["SELECT 2", "MSET early 1 x 1", "MULTI", "FLUSHDB", "SET x 2", "EXEC"] {
-        hear(words);
+        run_command(words);
     }
     cluster.kill(1);
     cluster.restart(1);
     let mut client = cluster.client(1);
-    let mut hear = |words: &str| client.say(words).expect("an answer");
-    assert_eq!(hear("DBSIZE"), Value::Integer(2));
+    let mut run_command = |words: &str| client.run(words).expect("an answer");
+    assert_eq!(run_command("DBSIZE"), Value::Integer(2));
     assert_eq!(
-        hear("MGET early late old7"),
+        run_command("MGET early late old7"),
         Value::Array(vec![Value::bulk("2"), Value::bulk("1"), Value::Nil])
     );
-    hear("SELECT 2");
-    assert_eq!(hear("KEYS *"), Value::Array(vec![Value::bulk("x")]));
-    assert_eq!(hear("GET x"), Value::bulk("2"));
+    run_command("SELECT 2");
+    assert_eq!(run_command("KEYS *"), Value::Array(vec![Value::bulk("x")]));
+    assert_eq!(run_command("GET x"), Value::bulk("2"));
 }

@@ -1,22 +1,25 @@
-//! Who decides about the members: never two of them apart, and nobody goes back, whatever was cut off or lost.
+//! The metadata Raft group: no split brain, and no committed change is undone, despite partitions
+//! and lost disks.
 
 use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::members::{WITHIN, await_change, await_status, check, commit, named, status, write};
+use crate::members::{
+    WITHIN, await_change, await_status, check_keys, commit, member_spec, status, write_keys,
+};
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options, free_ports};
 use crate::support::poll::until;
 
 fn epoch(cluster: &Cluster, at: usize) -> u64 {
-    until("the epoch is told", WITHIN, || {
+    until("INFO reports the epoch", WITHIN, || {
         let epoch = cluster.client(at).info("quorum", "epoch").map_err(|why| why.to_string())?;
         epoch.parse().map_err(|_| epoch)
     })
 }
 
-/// Waits until each of the first `nodes` nodes knows a leader and takes part in decisions.
+/// Waits until each of the first `nodes` nodes knows a leader and takes part in voting.
 pub(crate) fn await_group(cluster: &Cluster, nodes: usize) {
     for node in 1..=nodes {
         await_status(cluster, node, |line| line.starts_with("leader n") && line != "leader none");
@@ -29,49 +32,49 @@ pub(crate) fn await_group(cluster: &Cluster, nodes: usize) {
 }
 
 #[test]
-fn of_two_halves_only_one_can_change_the_members() {
+fn only_the_majority_side_can_change_membership() {
     let options = Options::new(5, 3, 2, 2).cuttable().args("--vnodes 16");
     let cluster = &Cluster::with(options);
     let mut round = 0;
-    write(cluster, 3, round);
+    write_keys(cluster, 3, round);
     await_group(cluster, 5);
-    cluster.split(&[1, 2], &[3, 4, 5]);
+    cluster.partition(&[1, 2], &[3, 4, 5]);
     let since = commit(cluster, 4, "WEIGHT n5 3");
-    until("the smaller half knows that it is one", WITHIN, || {
-        match cluster.client(1).say("KV.CLUSTER COMMIT WEIGHT n5 9") {
+    until("the minority side rejects the change", WITHIN, || {
+        match cluster.client(1).run("KV.CLUSTER COMMIT WEIGHT n5 9") {
             Ok(Value::Error(why)) if why.contains("nothing was done") => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });
     assert!(epoch(cluster, 1) < since && epoch(cluster, 2) < since);
     cluster.heal();
-    // They hear of it by themselves.
+    // The minority side learns of the change automatically.
     await_change(cluster, 1, &mut round);
     for node in 1..=5 {
         await_status(cluster, node, |line| line == "change none");
-        until("all go by the same", WITHIN, || {
+        until("all nodes have applied the same epoch", WITHIN, || {
             let (one, other) = (status(cluster, node)?, status(cluster, 3)?);
             let same = one[1] == other[1] && epoch(cluster, node) == epoch(cluster, 3);
             if same { Ok(()) } else { Err(format!("{one:?}, {other:?}")) }
         });
-        check(cluster, node, round);
+        check_keys(cluster, node, round);
     }
 }
 
-/// By all that n1 knows it coordinates a part of the keys, which have long been elsewhere.
+/// By its stale topology, n1 still coordinates keys that have long since moved.
 #[test]
-fn who_has_missed_a_change_acknowledges_nothing_by_its_old_version() {
+fn node_with_stale_epoch_acknowledges_no_write() {
     let cluster = &mut Cluster::with(Options::new(4, 3, 2, 2).cuttable().args("--vnodes 16"));
-    write(cluster, 1, 0);
-    cluster.split(&[1], &[2, 3, 4]);
+    write_keys(cluster, 1, 0);
+    cluster.partition(&[1], &[2, 3, 4]);
     let since = commit(cluster, 2, "WEIGHT n1 0");
     await_status(cluster, 2, |line| line.starts_with("n1 ") && line.contains("holds 0 "));
     let mut client = cluster.client(1);
-    let mut answers = Vec::new();
+    let mut outcomes = Vec::new();
     let mut write_next = || {
-        let key = format!("late:{}", answers.len());
+        let key = format!("late:{}", outcomes.len());
         let reply = client.call(&["SET", &key, "1"]).expect("an answer");
-        answers.push((key, reply.clone()));
+        outcomes.push((key, reply.clone()));
         reply
     };
     for _ in 0..32 {
@@ -83,33 +86,33 @@ fn who_has_missed_a_change_acknowledges_nothing_by_its_old_version() {
     }
     assert!(epoch(cluster, 1) < since);
     cluster.heal();
-    until("it takes writes again", WITHIN, || {
+    until("it accepts writes again", WITHIN, || {
         let replies = [(); 32].map(|()| write_next());
-        let refused = replies.iter().find(|reply| **reply != Value::ok());
-        refused.map_or(Ok(()), |reply| Err(format!("{reply:?}")))
+        let rejected = replies.iter().find(|reply| **reply != Value::ok());
+        rejected.map_or(Ok(()), |reply| Err(format!("{reply:?}")))
     });
     await_status(cluster, 1, |line| line.starts_with("n1 ") && line.contains("holds 0 "));
     cluster.kill(1);
     let mut client = cluster.client(2);
-    for (key, reply) in answers.iter().filter(|(_, reply)| reply.error_code() != Some("UNCERTAIN"))
+    for (key, reply) in outcomes.iter().filter(|(_, reply)| reply.error_code() != Some("UNCERTAIN"))
     {
-        let held = until("a read is answered", WITHIN, || {
+        let exists = until("a read is answered", WITHIN, || {
             match client.call(&["EXISTS", key]).expect("an answer") {
                 Value::Integer(count) => Ok(count == 1),
                 other => Err(format!("{other:?}")),
             }
         });
-        assert_eq!(held, *reply == Value::ok(), "{key} was answered {reply:?}");
+        assert_eq!(exists, *reply == Value::ok(), "{key} was answered {reply:?}");
     }
-    check(cluster, 2, 0);
+    check_keys(cluster, 2, 0);
 }
 
-/// Two of three lose their disks, and with them what they have decided together.
+/// Two of three voters lose their disks, including the changes that they committed together.
 #[test]
-fn voters_that_lost_their_disks_go_on_where_the_others_are() {
+fn wiped_voters_resume_from_the_surviving_state() {
     let cluster = &mut Cluster::with(Options::new(3, 3, 1, 2).args("--vnodes 16"));
     let mut round = 0;
-    write(cluster, 1, round);
+    write_keys(cluster, 1, round);
     for weight in 2..5 {
         commit(cluster, 1, &format!("WEIGHT n1 {weight}"));
         await_change(cluster, 3, &mut round);
@@ -117,49 +120,49 @@ fn voters_that_lost_their_disks_go_on_where_the_others_are() {
     let before = (1..=3).map(|node| epoch(cluster, node)).max().expect("three");
     for node in [1, 2] {
         cluster.kill(node);
-        fs::remove_dir_all(cluster.data_dir(node)).expect("a folder");
+        fs::remove_dir_all(cluster.data_dir(node)).expect("a directory");
     }
     [1, 2].into_iter().for_each(|node| cluster.launch(node));
     cluster.await_all();
     let next = commit(cluster, 1, "WEIGHT n1 7");
     assert!(next > before, "{next} after {before}");
     await_change(cluster, 2, &mut round);
-    (1..=3).for_each(|node| check(cluster, node, round));
+    (1..=3).for_each(|node| check_keys(cluster, node, round));
 }
 
 #[test]
-fn a_restored_cluster_has_the_members_of_its_snapshots() {
+fn restored_cluster_has_the_members_of_its_snapshots() {
     let options = Options::new(3, 1, 1, 1).args("--vnodes 16");
     let cluster = &mut Cluster::with(options);
     let mut round = 0;
-    write(cluster, 1, round);
+    write_keys(cluster, 1, round);
     commit(cluster, 2, "REMOVE n3");
     await_change(cluster, 1, &mut round);
     let lines = status(cluster, 1).expect("an answer");
     let decided = lines.iter().find_map(|line| line.strip_prefix("epoch ")?.parse().ok());
-    let before: u64 = decided.expect("the status tells the epoch");
+    let before: u64 = decided.expect("the status has the epoch");
     for node in 1..=2 {
-        // A snapshot has what the node goes by, which follows a moment after what it knows.
-        until("it goes by the last version", WITHIN, || {
-            let goes_by = cluster.client(node).info("quorum", "epoch").expect("INFO");
-            if goes_by == before.to_string() { Ok(()) } else { Err(goes_by) }
+        // A snapshot contains the applied epoch, which lags briefly behind the committed one.
+        until("it has applied the last epoch", WITHIN, || {
+            let applied_epoch = cluster.client(node).info("quorum", "epoch").expect("INFO");
+            if applied_epoch == before.to_string() { Ok(()) } else { Err(applied_epoch) }
         });
-        assert_eq!(cluster.client(node).say("SAVE").expect("an answer"), Value::ok());
+        assert_eq!(cluster.client(node).run("SAVE").expect("an answer"), Value::ok());
     }
-    write(cluster, 1, 1_000);
+    write_keys(cluster, 1, 1_000);
     for node in [3, 2, 1] {
         assert!(cluster.terminate(node).success());
-        let (folder, kept) = (cluster.data_dir(node), cluster.data_dir(node).join("snapshot"));
+        let (dir, snapshot) = (cluster.data_dir(node), cluster.data_dir(node).join("snapshot"));
         if node < 3 {
-            let aside = folder.with_extension("aside");
-            fs::rename(kept, &aside).expect("a snapshot");
-            fs::remove_dir_all(&folder).expect("a folder");
-            fs::rename(aside, folder).expect("a snapshot");
+            let aside = dir.with_extension("aside");
+            fs::rename(snapshot, &aside).expect("a snapshot");
+            fs::remove_dir_all(&dir).expect("a directory");
+            fs::rename(aside, dir).expect("a snapshot");
         }
     }
     [1, 2].into_iter().for_each(|node| cluster.launch(node));
     [1, 2].into_iter().for_each(|node| cluster.await_node(node));
-    [1, 2].into_iter().for_each(|node| check(cluster, node, round));
+    [1, 2].into_iter().for_each(|node| check_keys(cluster, node, round));
     let next = commit(cluster, 1, "WEIGHT n1 3");
     assert!(next > before, "{next} after {before}");
     await_change(cluster, 2, &mut round);
@@ -193,11 +196,11 @@ fn voter_with_older_directory_waits_for_the_member_that_knows_more() {
     });
     cluster.kill(3);
     let has_keyspace = |cluster: &Cluster, node| {
-        let list = cluster.client(node).say("KV.KEYSPACE LIST").expect("an answer").text();
+        let list = cluster.client(node).run("KV.KEYSPACE LIST").expect("an answer").text();
         if list.contains("decided:") { Ok(()) } else { Err(format!("n{node}: {list}")) }
     };
     until("n1 and n2 create a keyspace", WITHIN, || {
-        cluster.client(1).say("KV.KEYSPACE CREATE decided: LEVEL quorum").expect("an answer");
+        cluster.client(1).run("KV.KEYSPACE CREATE decided: LEVEL quorum").expect("an answer");
         has_keyspace(cluster, 1)
     });
     [1, 2].into_iter().for_each(|node| cluster.kill(node));
@@ -210,7 +213,7 @@ fn voter_with_older_directory_waits_for_the_member_that_knows_more() {
         cluster.launch(2);
         until("n2 waits for n1", WITHIN, || {
             let mut client = Client::connect(cluster.address(2)).map_err(|why| why.to_string())?;
-            let status = client.say("KV.CLUSTER STATUS").map_err(|why| why.to_string())?.text();
+            let status = client.run("KV.CLUSTER STATUS").map_err(|why| why.to_string())?.text();
             let is_led = status.contains("leader n2") || status.contains("leader n3");
             assert!(!is_led, "n2 and n3 elected a leader: {status}");
             let waits = status.lines().any(|line| line.contains("waits for n1"));
@@ -230,19 +233,19 @@ fn voter_with_older_directory_waits_for_the_member_that_knows_more() {
 fn dead_member_can_be_removed_after_two_joined_at_once() {
     let cluster = &mut Cluster::with(Options::new(3, 3, 1, 2).joiners(2).args("--vnodes 16"));
     (1..=3).for_each(|node| await_voting(cluster, node));
-    write(cluster, 1, 0);
+    write_keys(cluster, 1, 0);
     cluster.kill(3);
     let joiners = [cluster.join(), cluster.join()];
-    commit(cluster, 1, &format!("ADD {} ADD {}", named(cluster, 4), named(cluster, 5)));
+    commit(cluster, 1, &format!("ADD {} ADD {}", member_spec(cluster, 4), member_spec(cluster, 5)));
     let host = cluster.address(1).to_string();
-    cluster.also(&["--join", &host]);
+    cluster.add_args(&["--join", &host]);
     joiners.into_iter().for_each(|node| cluster.launch(node));
     commit(cluster, 1, "REMOVE n3");
     await_status(cluster, 1, |line| line == "change none");
     let lines = status(cluster, 1).expect("an answer");
     assert!(!lines.iter().any(|line| line.contains("n3")), "{lines:?}");
     cluster.await_all();
-    check(cluster, 5, 0);
+    check_keys(cluster, 5, 0);
 }
 
 #[test]
@@ -257,7 +260,7 @@ fn adding_an_unreachable_member_to_one_node_can_be_aborted() {
             return Ok(());
         }
         if lines.iter().any(|line| line.starts_with("n2 is out of reach")) {
-            cluster.client(1).say("KV.CLUSTER ABORT").expect("an answer");
+            cluster.client(1).run("KV.CLUSTER ABORT").expect("an answer");
         }
         Err(format!("{lines:?}"))
     });
@@ -266,7 +269,8 @@ fn adding_an_unreachable_member_to_one_node_can_be_aborted() {
     assert!(!lines.iter().any(|line| line.contains("n2")), "{lines:?}");
 }
 
-/// Kills all three nodes, empties the directories of n1 and n2, and starts those two until they wait.
+/// Kills all three nodes, empties the directories of n1 and n2, and starts those two until they
+/// wait.
 fn replace_two_disks(cluster: &mut Cluster) {
     (1..=3).for_each(|node| cluster.kill(node));
     for node in [1, 2] {
@@ -275,9 +279,9 @@ fn replace_two_disks(cluster: &mut Cluster) {
     }
     for node in [1, 2] {
         until("it has met the other, and waits for n3", WITHIN, || {
-            let (ready, said) = cluster.tool(node, &["health", "--ready"]);
+            let (ready, output) = cluster.tool(node, &["health", "--ready"]);
             assert!(!ready.success(), "n{node} serves without n3");
-            if said.contains("waits for n3") { Ok(()) } else { Err(said) }
+            if output.contains("waits for n3") { Ok(()) } else { Err(output) }
         });
     }
 }
@@ -286,7 +290,7 @@ fn replace_two_disks(cluster: &mut Cluster) {
 fn two_empty_disks_at_quorum_answer_errors_until_the_third_is_back() {
     let cluster = &mut Cluster::with(Options::new(3, 3, 2, 2).args("--vnodes 16"));
     for command in ["KV.KEYSPACE CREATE queue: LAYOUT together", "KV.QUORUM W 3 SET queue:old 1"] {
-        until(command, WITHIN, || match cluster.client(3).say(command).expect("an answer") {
+        until(command, WITHIN, || match cluster.client(3).run(command).expect("an answer") {
             reply if reply == Value::ok() => Ok(()),
             reply => Err(format!("{reply:?}")),
         });
@@ -296,18 +300,18 @@ fn two_empty_disks_at_quorum_answer_errors_until_the_third_is_back() {
     cluster.kill(1);
     cluster.launch(1);
     until("n1 waits again", WITHIN, || match cluster.tool(1, &["health", "--ready"]) {
-        (_, said) if said.contains("waits for n3") => Ok(()),
-        (_, said) => Err(said),
+        (_, output) if output.contains("waits for n3") => Ok(()),
+        (_, output) => Err(output),
     });
     for command in ["GET queue:old", "SET queue:new 1"] {
-        let reply = cluster.client(1).say(command).expect("an answer");
-        assert!(reply.is_refusal(), "{command}: {reply:?}");
+        let reply = cluster.client(1).run(command).expect("an answer");
+        assert!(reply.is_rejection(), "{command}: {reply:?}");
     }
     cluster.launch(3);
-    // Less than an unanswered comparison is waited for.
+    // Shorter than the timeout of an unanswered exchange.
     let old = until("a read is answered", Duration::from_secs(45), || {
-        match cluster.client(1).say("GET queue:old") {
-            Ok(reply) if !reply.is_refusal() => Ok(reply),
+        match cluster.client(1).run("GET queue:old") {
+            Ok(reply) if !reply.is_rejection() => Ok(reply),
             other => Err(format!("{other:?}")),
         }
     });
@@ -315,21 +319,21 @@ fn two_empty_disks_at_quorum_answer_errors_until_the_third_is_back() {
 }
 
 #[test]
-fn two_empty_disks_at_quorum_serve_once_the_third_is_given_up() {
+fn two_empty_disks_at_quorum_serve_after_give_up_of_the_third() {
     let cluster = &mut Cluster::with(Options::new(3, 3, 2, 2).args("--vnodes 16"));
     replace_two_disks(cluster);
-    until("n3 is given up", WITHIN, || match cluster.tool(1, &["give-up", "n3"]) {
+    until("give-up of n3 succeeds", WITHIN, || match cluster.tool(1, &["give-up", "n3"]) {
         (status, _) if status.success() => Ok(()),
-        (_, said) => Err(said),
+        (_, output) => Err(output),
     });
-    // n2 may have started later, and then still waited for n3 when it was told.
+    // n2 may have started later, and then still waited for n3 after the first `give-up`.
     until("n2 serves", WITHIN, || {
         cluster.tool(2, &["give-up", "n3"]);
-        let (ready, said) = cluster.tool(2, &["health", "--ready"]);
-        if ready.success() { Ok(()) } else { Err(said) }
+        let (ready, output) = cluster.tool(2, &["health", "--ready"]);
+        if ready.success() { Ok(()) } else { Err(output) }
     });
-    write(cluster, 1, 0);
-    check(cluster, 2, 0);
+    write_keys(cluster, 1, 0);
+    check_keys(cluster, 2, 0);
 }
 
 #[test]
@@ -347,6 +351,6 @@ fn change_requested_just_after_the_leader_died_can_be_retried() {
         let peers = cluster.client(follower).info("peers", "connected_peers").expect("INFO");
         if peers == "1" { Ok(()) } else { Err(peers) }
     });
-    let (status, said) = cluster.tool(follower, &["cluster", "commit", "weight", "n1", "2"]);
-    assert!(status.success(), "{said}");
+    let (status, output) = cluster.tool(follower, &["cluster", "commit", "weight", "n1", "2"]);
+    assert!(status.success(), "{output}");
 }

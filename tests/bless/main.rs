@@ -1,9 +1,9 @@
-//! Replays the transcripts that claim Redis's answers against Redis itself.
+//! Verifies the transcripts marked as Redis's replies by replaying them against Redis itself.
 //!
-//! `scripts/bless.sh` starts the servers and runs this; nothing here is part of `cargo test`.
-//! With `--write`, answers that differ are put into the files, for a person to read and commit: that
-//! is how a transcript is written in the first place. Any other word is a part of the paths of those
-//! that are meant.
+//! `scripts/bless.sh` starts the servers and runs this; it is not part of `cargo test`. With
+//! `--write`, replies that differ are written into the files, for a person to review and commit.
+//! That is also how a transcript is first recorded. Any other argument selects the transcripts
+//! whose path contains it.
 
 #[path = "../blackbox/support/client.rs"]
 #[allow(dead_code, reason = "the black-box tests use more of it")]
@@ -28,7 +28,7 @@ fn main() -> ExitCode {
     let is_writing = args.iter().any(|arg| arg == "--write");
     let part = args[2..].iter().find(|arg| *arg != "--write").map_or("", String::as_str);
     let (mut count, mut differences) = (0, 0);
-    // Scripts are answered by the room that runs them (tests/lua), not by whole nodes.
+    // The script transcripts are those that tests/lua replays against the script module.
     for transcript in transcript::all().into_iter().chain(transcript::under("tests/scripts")) {
         if !transcript.path.to_string_lossy().contains(part) {
             continue;
@@ -57,19 +57,19 @@ fn main() -> ExitCode {
 }
 
 fn prepare(transcript: &Transcript, address: SocketAddr) {
-    say(address, None, &["FLUSHALL"]);
+    call_ok(address, None, &["FLUSHALL"]);
     if let Some(password) = &transcript.password {
-        say(address, None, &["CONFIG", "SET", "requirepass", password]);
+        call_ok(address, None, &["CONFIG", "SET", "requirepass", password]);
     }
 }
 
 fn undo(transcript: &Transcript, address: SocketAddr) {
     if let Some(password) = &transcript.password {
-        say(address, Some(password), &["CONFIG", "SET", "requirepass", ""]);
+        call_ok(address, Some(password), &["CONFIG", "SET", "requirepass", ""]);
     }
 }
 
-fn say(address: SocketAddr, password: Option<&str>, args: &[&str]) {
+fn call_ok(address: SocketAddr, password: Option<&str>, args: &[&str]) {
     let mut client = Client::connect(address).expect("Redis takes connections");
     if let Some(password) = password {
         assert_eq!(client.call(&["AUTH", password]).expect("an answer"), Value::ok());

@@ -1,7 +1,8 @@
-//! The room that runs Lua, asked what Redis was asked.
+//! Compares the Lua module with Redis.
 //!
-//! The transcripts in `tests/scripts` are recorded from a real redis-server by `scripts/bless.sh
-//! --write`. Here a small server answers them: the room, and a store of a few commands.
+//! `scripts/bless.sh --write` records the transcripts in `tests/scripts` from a real redis-server.
+//! Here they are replayed against a small server made of the `script` module and a store with a few
+//! commands.
 
 #[path = "../blackbox/support/client.rs"]
 #[allow(dead_code, reason = "the black-box tests use more of it")]
@@ -12,15 +13,15 @@ mod store;
 #[allow(dead_code, reason = "the black-box tests use more of it")]
 mod transcript;
 
-use transcript::Way;
+use transcript::NodeChoice;
 
 #[test]
-fn scripts_answer_as_in_redis() {
+fn scripts_reply_as_in_redis() {
     let address = server::start();
     let mut differences = Vec::new();
     for transcript in transcript::under("tests/scripts") {
-        server::empty(address);
-        differences.extend(transcript.replay(&[address], Way::Stay(0)).err());
+        server::flush_all(address);
+        differences.extend(transcript.replay(&[address], NodeChoice::Fixed(0)).err());
     }
     assert!(differences.is_empty(), "\n{}", differences.concat());
 }

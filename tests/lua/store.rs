@@ -1,9 +1,9 @@
-//! A store of a few commands, with Redis's answers.
+//! An in-memory store with a few commands that reply as Redis does.
 
 use std::collections::BTreeMap;
 
 use kvorum::resp::reply::Reply;
-use kvorum::script::calls::{Access, Called, Calls, Level, Refusal};
+use kvorum::script::calls::{CallOutcome, LuaHost, ScriptAccess, ScriptCallError, ScriptLogLevel};
 
 enum Value {
     String(Vec<u8>),
@@ -18,7 +18,7 @@ pub(crate) struct Store {
     values: BTreeMap<Vec<u8>, Value>,
 }
 
-/// Name, least and most arguments (the name included), whether it writes.
+/// Name, minimum and maximum argument count (including the name), and whether the command writes.
 const COMMANDS: &[(&str, usize, usize, bool)] = &[
     ("del", 2, 9, true),
     ("exists", 2, 9, false),
@@ -38,26 +38,26 @@ const COMMANDS: &[(&str, usize, usize, bool)] = &[
 
 const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
 
-impl Calls for Store {
-    fn call(&mut self, args: &[&[u8]], access: Access, reply: &mut Reply) -> Called {
+impl LuaHost for Store {
+    fn call(&mut self, args: &[&[u8]], access: ScriptAccess, reply: &mut Reply) -> CallOutcome {
         let name = String::from_utf8_lossy(args[0]).to_lowercase();
         let Some(&(name, least, most, writes)) = COMMANDS.iter().find(|row| row.0 == name) else {
-            return Called::Refused(Refusal::Unknown);
+            return CallOutcome::Refused(ScriptCallError::Unknown);
         };
         if !(least..=most).contains(&args.len()) {
-            return Called::Refused(Refusal::Arity);
+            return CallOutcome::Refused(ScriptCallError::Arity);
         }
         if name == "subscribe" {
-            return Called::Refused(Refusal::NotInScripts);
+            return CallOutcome::Refused(ScriptCallError::NotInScripts);
         }
-        if writes && access == Access::ReadOnly {
-            return Called::Refused(Refusal::Writes);
+        if writes && access == ScriptAccess::ReadOnly {
+            return CallOutcome::Refused(ScriptCallError::Writes);
         }
         if self.run(name, &args[1..], reply).is_none() {
             reply.bytes.clear();
             reply.error(WRONG_TYPE);
         }
-        Called::Replied
+        CallOutcome::Replied
     }
 
     fn may_call(&mut self, args: &[&[u8]]) -> Option<bool> {
@@ -65,11 +65,11 @@ impl Calls for Store {
         COMMANDS.iter().any(|row| row.0 == name).then_some(true)
     }
 
-    fn log(&mut self, _: Level, _: &[u8]) {}
+    fn log(&mut self, _: ScriptLogLevel, _: &[u8]) {}
 }
 
 impl Store {
-    /// Runs a command; `None` if the key holds something else.
+    /// Runs a command. Returns `None` if the key has another type.
     fn run(&mut self, name: &str, args: &[&[u8]], reply: &mut Reply) -> Option<()> {
         if let ("ping", args) = (name, args) {
             match args {
@@ -142,7 +142,7 @@ impl Store {
                 items.extend(args[1..].iter().map(|item| item.to_vec()));
                 reply.integer(items.len() as i64);
             }
-            // All of it, whatever was asked for.
+            // Returns the whole list, ignoring the range.
             "lrange" => match self.values.get(&key) {
                 None => reply.array(0),
                 Some(Value::List(items)) => {
@@ -165,7 +165,7 @@ impl Store {
                 }
                 Some(_) => return None,
             },
-            _ => unreachable!("{name} has a row"),
+            _ => unreachable!("{name} is listed in COMMANDS"),
         }
         Some(())
     }

@@ -1,61 +1,65 @@
-//! What blocking commands say beside what they do at once: how long they wait, and for what.
+//! Arguments of blocking commands: the timeout, and the keys and type to wait for.
 //!
 //! ```text
 //!  BLPOP   a b 5          waits for lists at a, b
-//!  BLMOVE  a b LEFT … 0   waits for a list at a, for ever
+//!  BLMOVE  a b LEFT … 0   waits for a list at a, without a timeout
 //!  BZMPOP  1.5 2 a b MIN  waits for sorted sets at a, b
 //! ```
 //!
-//! A blocking command's function does what can be done at once. It answers a null, and changes
-//! nothing, exactly if that is nothing ([`is_nothing`]); no other reply of such a command is null.
+//! A blocking command's handler makes one non-blocking attempt. It replies null and changes nothing
+//! if and only if it cannot be served yet ([`is_null_reply`]). No other reply of such a command is
+//! null.
 
 use std::time::Duration;
 
 use crate::base::time::UnixMs;
-use crate::command::row::fault::Fault;
+use crate::command::row::fault::CommandError;
 use crate::command::row::flags::Flag;
 use crate::command::row::spec::Spec;
 use crate::value::number::parse_pair;
-use crate::value::view::Kind;
+use crate::value::view::ValueKind;
 
-/// How long a wait that begins `now` may last; none: for ever.
+/// Parses the timeout of a wait that starts at `now`. `None` means no timeout.
 ///
 /// # Errors
-/// It is no number, lies below zero, or is more than a clock of milliseconds can show.
-pub fn timeout<'a>(text: &[u8], now: UnixMs) -> Result<Option<Duration>, Fault<'a>> {
-    let (seconds, rest) = parse_pair(text).ok_or(Fault::Timeout)?;
+/// The text is not a number, is negative, or overflows a millisecond clock.
+pub fn parse_timeout<'a>(text: &[u8], now: UnixMs) -> Result<Option<Duration>, CommandError<'a>> {
+    let (seconds, rest) = parse_pair(text).ok_or(CommandError::InvalidTimeout)?;
     let ms = (seconds * 1000.0 + rest * 1000.0).ceil();
     if ms < 0.0 {
-        return Err(Fault::NegativeTimeout);
+        return Err(CommandError::NegativeTimeout);
     }
     if ms >= (i64::MAX as u64).saturating_sub(now.0) as f64 {
-        return Err(Fault::LongTimeout);
+        return Err(CommandError::TimeoutOutOfRange);
     }
     Ok((ms > 0.0).then(|| Duration::from_millis(ms as u64)))
 }
 
-/// How long a blocking request, which was found to be well-formed, may wait.
-pub fn patience(spec: &Spec, args: &[&[u8]]) -> Option<Duration> {
+/// The timeout of a blocking request that has already been validated.
+pub fn block_timeout(spec: &Spec, args: &[&[u8]]) -> Option<Duration> {
     let is_first = matches!(spec.name, "blmpop" | "bzmpop");
     let text = if is_first { args.get(1) } else { args.last() };
-    text.and_then(|text| timeout(text, UnixMs(0)).ok().flatten())
+    text.and_then(|text| parse_timeout(text, UnixMs(0)).ok().flatten())
 }
 
-/// What kind of key a blocking request waits for.
-pub fn wanted(spec: &Spec) -> Kind {
-    debug_assert!(spec.flags.has(Flag::Blocking), "{} does not wait", spec.name);
-    if spec.name.starts_with("bz") { Kind::Zset } else { Kind::List }
+/// The key type that a blocking request waits for.
+pub fn awaited_kind(spec: &Spec) -> ValueKind {
+    debug_assert!(spec.flags.has(Flag::Blocking), "{} is not a blocking command", spec.name);
+    if spec.name.starts_with("bz") { ValueKind::Zset } else { ValueKind::List }
 }
 
-/// The keys that a blocking request waits for: not those that it only writes.
-pub fn awaited<'a>(spec: &Spec, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
-    let places = spec.keys_of(args).into_iter().flatten();
+/// The keys that a blocking request waits on. Destination keys are excluded.
+pub fn awaited_keys<'a>(spec: &Spec, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
+    let positions = spec.key_positions(args).into_iter().flatten();
     let only_source = matches!(spec.name, "blmove" | "brpoplpush");
-    places.take(if only_source { 1 } else { usize::MAX }).map(|place| args[place]).collect()
+    positions
+        .take(if only_source { 1 } else { usize::MAX })
+        .map(|position| args[position])
+        .collect()
 }
 
-/// Whether a blocking command's reply says that there was nothing at once.
-pub fn is_nothing(reply: &[u8]) -> bool {
+/// Whether a blocking command's reply is null, which means that it could not be served yet.
+pub fn is_null_reply(reply: &[u8]) -> bool {
     matches!(reply, b"$-1\r\n" | b"*-1\r\n" | b"_\r\n")
 }
 
@@ -71,27 +75,27 @@ mod tests {
     }
 
     #[test]
-    fn timeouts_are_seconds_with_a_fraction() {
+    fn timeout_parses_fractional_seconds() {
         let ms = |text: &str| {
-            timeout(text.as_bytes(), UnixMs(1_000)).map(|wait| wait.map(|w| w.as_millis()))
+            parse_timeout(text.as_bytes(), UnixMs(1_000)).map(|wait| wait.map(|w| w.as_millis()))
         };
         assert_eq!(ms("0"), Ok(None));
         assert_eq!(ms("-0.0"), Ok(None));
         assert_eq!(ms("1.5"), Ok(Some(1_500)));
-        assert_eq!(ms("0.0001"), Ok(Some(1)), "rounded up: it is not for ever");
+        assert_eq!(ms("0.0001"), Ok(Some(1)), "rounded up: zero would mean no timeout");
         assert_eq!(ms("0x0.8"), Ok(Some(500)));
         assert_eq!(ms("1e12"), Ok(Some(1_000_000_000_000_000)));
-        assert_eq!(ms("-1"), Err(Fault::NegativeTimeout));
+        assert_eq!(ms("-1"), Err(CommandError::NegativeTimeout));
         for text in ["", "x", "nan", " 1", "1 "] {
-            assert_eq!(ms(text), Err(Fault::Timeout), "{text:?}");
+            assert_eq!(ms(text), Err(CommandError::InvalidTimeout), "{text:?}");
         }
         for text in ["inf", "9223372036854776", "1e300"] {
-            assert_eq!(ms(text), Err(Fault::LongTimeout), "{text:?}");
+            assert_eq!(ms(text), Err(CommandError::TimeoutOutOfRange), "{text:?}");
         }
     }
 
     #[test]
-    fn requests_say_what_they_wait_for() {
+    fn blocking_request_yields_keys_timeout_and_kind() {
         for (request, keys, ms) in [
             ("blpop a b 2", "a b", 2_000),
             ("brpop a 0.5", "a", 500),
@@ -103,22 +107,22 @@ mod tests {
         ] {
             let args = args(request);
             let spec = resolve(&args).expect("a command");
-            assert_eq!(awaited(spec, &args).join(&b" "[..]), keys.as_bytes(), "{request}");
-            assert_eq!(patience(spec, &args), Some(Duration::from_millis(ms)), "{request}");
-            let kind = if request.starts_with("bz") { Kind::Zset } else { Kind::List };
-            assert_eq!(wanted(spec), kind);
+            assert_eq!(awaited_keys(spec, &args).join(&b" "[..]), keys.as_bytes(), "{request}");
+            assert_eq!(block_timeout(spec, &args), Some(Duration::from_millis(ms)), "{request}");
+            let kind = if request.starts_with("bz") { ValueKind::Zset } else { ValueKind::List };
+            assert_eq!(awaited_kind(spec), kind);
         }
     }
 
     #[test]
-    fn only_nulls_are_nothing() {
+    fn is_null_reply_matches_only_nulls() {
         for protocol in [Protocol::Resp2, Protocol::Resp3] {
             for write in [Reply::null, Reply::null_array] {
                 let mut reply = Reply::new(protocol);
                 write(&mut reply);
-                assert!(is_nothing(&reply.bytes));
+                assert!(is_null_reply(&reply.bytes));
             }
         }
-        assert!(!is_nothing(b"*0\r\n") && !is_nothing(b"$0\r\n\r\n") && !is_nothing(b""));
+        assert!(!is_null_reply(b"*0\r\n") && !is_null_reply(b"$0\r\n\r\n") && !is_null_reply(b""));
     }
 }

@@ -1,115 +1,123 @@
-//! What commands on collections share.
+//! Helpers shared by the collection commands.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
 
-use crate::base::chance::Chance;
-use crate::base::limits::{DRAWS_MAX, VALUE_SIZE_MAX};
-use crate::command::row::event::Events;
-use crate::command::row::fault::Fault;
-use crate::command::row::number::integer;
-use crate::command::row::spec::Call;
-use crate::value::change::{Change, Edit};
+use crate::base::chance::SplitMix64;
+use crate::base::limits::{RANDOM_SAMPLES_MAX, VALUE_SIZE_MAX};
+use crate::command::row::event::KeyEvents;
+use crate::command::row::fault::CommandError;
+use crate::command::row::number::parse_i64;
+use crate::command::row::spec::CommandContext;
+use crate::value::change::{Edit, Mutation};
 use crate::value::element::Element;
-use crate::value::fields::Fields;
-use crate::value::number::plain_integer;
-use crate::value::view::{Kind, View, WrongType};
+use crate::value::fields::CollectionView;
+use crate::value::number::parse_strict_integer;
+use crate::value::view::{KeyView, ValueKind, WrongType};
 
-/// The elements of a key: none of a key that is not there.
+/// The elements of a key; empty if the key does not exist.
 pub(in crate::command) fn elements<'v, 'a>(
-    view: Option<&'v View<'a>>,
-    kind: Kind,
-) -> Result<Cow<'v, Fields<'a>>, WrongType> {
+    view: Option<&'v KeyView<'a>>,
+    kind: ValueKind,
+) -> Result<Cow<'v, CollectionView<'a>>, WrongType> {
     match view {
-        Some(view) => view.fields(kind),
-        None => Ok(Cow::Owned(Fields::none(kind))),
+        Some(view) => view.collection(kind),
+        None => Ok(Cow::Owned(CollectionView::empty(kind))),
     }
 }
 
-/// Each of `names` when it comes for the first time.
-pub(in crate::command) fn firsts<'a>(
+/// `names` without duplicates, in order of first occurrence.
+pub(in crate::command) fn distinct<'a>(
     names: impl Iterator<Item = &'a [u8]>,
 ) -> impl Iterator<Item = &'a [u8]> {
     let is_single = names.size_hint().1 == Some(1);
-    let mut met = HashSet::new();
-    names.filter(move |name| is_single || met.insert(*name))
+    let mut seen = HashSet::new();
+    names.filter(move |name| is_single || seen.insert(*name))
 }
 
-/// Removes the named elements that are there, and answers how many they were (HDEL, SREM, ZREM).
+/// Removes the named elements and replies with the number that existed (HDEL, SREM, ZREM).
 pub(in crate::command) fn remove_named<'a>(
-    call: &mut Call<'a, '_>,
-    kind: Kind,
-    events: Events,
-) -> Result<(), Fault<'a>> {
+    call: &mut CommandContext<'a, '_>,
+    kind: ValueKind,
+    events: KeyEvents,
+) -> Result<(), CommandError<'a>> {
     let key = call.args[1];
     let view = call.views.view(key);
     let fields = elements(view.as_ref(), kind)?;
-    let named = firsts(call.args[2..].iter().copied());
-    let gone: Vec<Edit<'a>> =
+    let named = distinct(call.args[2..].iter().copied());
+    let removals: Vec<Edit<'a>> =
         named.filter(|name| fields.contains(name)).map(Edit::remove).collect();
-    call.reply.integer(gone.len() as i64);
-    if !gone.is_empty() {
-        call.changes.push((key, Change::edit(kind, gone), events));
+    call.reply.integer(removals.len() as i64);
+    if !removals.is_empty() {
+        call.mutations.push((key, Mutation::edit(kind, removals), events));
     }
     Ok(())
 }
 
-/// Answers how many elements the key has (HLEN, SCARD, ZCARD).
-pub(in crate::command) fn count<'a>(call: &mut Call<'a, '_>, kind: Kind) -> Result<(), Fault<'a>> {
+/// Replies with the number of elements (HLEN, SCARD, ZCARD).
+pub(in crate::command) fn reply_len<'a>(
+    call: &mut CommandContext<'a, '_>,
+    kind: ValueKind,
+) -> Result<(), CommandError<'a>> {
     let view = call.views.view(call.args[1]);
     let len = elements(view.as_ref(), kind)?.len();
     call.reply.integer(len as i64);
     Ok(())
 }
 
-/// Answers whether the key has an element of that name (HEXISTS, SISMEMBER).
-pub(in crate::command) fn has<'a>(call: &mut Call<'a, '_>, kind: Kind) -> Result<(), Fault<'a>> {
+/// Replies whether the named element exists (HEXISTS, SISMEMBER).
+pub(in crate::command) fn reply_contains<'a>(
+    call: &mut CommandContext<'a, '_>,
+    kind: ValueKind,
+) -> Result<(), CommandError<'a>> {
     let view = call.views.view(call.args[1]);
-    let is_there = elements(view.as_ref(), kind)?.contains(call.args[2]);
-    call.reply.integer(i64::from(is_there));
+    let exists = elements(view.as_ref(), kind)?.contains(call.args[2]);
+    call.reply.integer(i64::from(exists));
     Ok(())
 }
 
-/// How many random elements an argument asks for: below zero, any one may come more than once.
-pub(in crate::command) fn wanted<'a>(text: &[u8]) -> Result<i64, Fault<'a>> {
-    let wanted = integer(text)?;
-    if wanted == i64::MIN { Err(Fault::NoOpposite) } else { Ok(wanted) }
+/// Parses the count of a random sample. A negative count allows repeated elements.
+pub(in crate::command) fn parse_sample_count<'a>(text: &[u8]) -> Result<i64, CommandError<'a>> {
+    let count = parse_i64(text)?;
+    if count == i64::MIN { Err(CommandError::NotNegatable) } else { Ok(count) }
 }
 
-/// The places of as many random elements of `fields`. What could make a reply of any size out of a
-/// small collection is refused.
-pub(in crate::command) fn drawn<'a>(
-    fields: &Fields<'_>,
-    wanted: i64,
+/// Picks the indices of `count` random elements of `fields`. Rejects a request that would build an
+/// unbounded reply from a small collection.
+pub(in crate::command) fn sample_indices<'a>(
+    fields: &CollectionView<'_>,
+    count: i64,
     with_values: bool,
     random: u64,
-) -> Result<Vec<usize>, Fault<'a>> {
-    let mut chance = Chance::new(random);
-    let number = usize::try_from(wanted.unsigned_abs()).unwrap_or(usize::MAX);
-    if wanted >= 0 || fields.is_empty() {
-        return Ok(chance.places(fields.len(), number));
+) -> Result<Vec<usize>, CommandError<'a>> {
+    let mut rng = SplitMix64::new(random);
+    let number = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
+    if count >= 0 || fields.is_empty() {
+        return Ok(rng.sample_indexes(fields.len(), number));
     }
-    if number > DRAWS_MAX {
-        return Err(Fault::OutOfRange);
+    if number > RANDOM_SAMPLES_MAX {
+        return Err(CommandError::OutOfRange);
     }
-    let places: Vec<usize> = (0..number).map(|_| chance.place(fields.len())).collect();
-    let elements = places.iter().filter_map(|&place| fields.at(place));
-    let shown = |element: Element<'_>| {
+    let indices: Vec<usize> = (0..number).map(|_| rng.next_index(fields.len())).collect();
+    let elements = indices.iter().filter_map(|&index| fields.at(index));
+    let reply_size = |element: Element<'_>| {
         element.name.len() + if with_values { element.value.len() } else { 0 }
     };
-    let size: usize = elements.map(shown).sum();
-    if size > VALUE_SIZE_MAX { Err(Fault::OutOfRange) } else { Ok(places) }
+    let size: usize = elements.map(reply_size).sum();
+    if size > VALUE_SIZE_MAX { Err(CommandError::OutOfRange) } else { Ok(indices) }
 }
 
-/// Arguments in a row.
-type Words<'c, 'a> = &'c [&'a [u8]];
+/// A slice of request arguments.
+type CollectionArgs<'c, 'a> = &'c [&'a [u8]];
 
-/// The keys behind the argument that counts them, and the words behind those (SINTERCARD).
-pub(in crate::command) fn counted_keys<'c, 'a>(
-    words: Words<'c, 'a>,
-) -> Result<(Words<'c, 'a>, Words<'c, 'a>), Fault<'a>> {
-    let [number, words @ ..] = words else { return Err(Fault::Syntax) };
-    let number = plain_integer(number).filter(|&number| number > 0).ok_or(Fault::KeyCount)?;
+/// Splits `numkeys key [key …] rest…` into the keys and the remaining arguments (SINTERCARD).
+pub(in crate::command) fn split_numkeys<'c, 'a>(
+    words: CollectionArgs<'c, 'a>,
+) -> Result<(CollectionArgs<'c, 'a>, CollectionArgs<'c, 'a>), CommandError<'a>> {
+    let [number, words @ ..] = words else { return Err(CommandError::Syntax) };
+    let number = parse_strict_integer(number)
+        .filter(|&number| number > 0)
+        .ok_or(CommandError::InvalidNumKeys)?;
     let number = usize::try_from(number).ok();
-    number.and_then(|number| words.split_at_checked(number)).ok_or(Fault::TooFewKeys)
+    number.and_then(|number| words.split_at_checked(number)).ok_or(CommandError::TooFewKeys)
 }

@@ -1,65 +1,69 @@
-//! HSCAN, SSCAN and ZSCAN: a collection, a part at a time.
+//! HSCAN, SSCAN and ZSCAN: incremental iteration over a collection.
 //!
-//! The cursor is a place in the order of the elements' keyed hashes. Every node has the same order
-//! and none remembers the scan, so that any node goes on with it. An element that is there all the
-//! while is met; one that comes or goes meanwhile may be. A small collection is answered whole,
-//! whatever COUNT says, as in Redis.
+//! The cursor is a position in the order of the elements' keyed hashes. That order is the same on
+//! every node and no node keeps scan state, so any node can continue a scan. An element that exists
+//! for the whole scan is returned; one added or removed meanwhile may be. As in Redis, a small
+//! collection is returned whole regardless of COUNT.
 
-use crate::command::row::fault::{Fault, answer};
-use crate::command::row::number::{integer, is};
-use crate::command::row::spec::Call;
+use crate::command::row::fault::{CommandError, reply_or_error};
+use crate::command::row::number::{is_keyword, parse_i64};
+use crate::command::row::spec::CommandContext;
 use crate::resp::double;
-use crate::value::view::Kind;
+use crate::value::view::ValueKind;
 
 use super::collection::elements;
 use super::glob;
 use super::scan::SCAN_COUNT_DEFAULT;
 
-/// What a scan is asked for.
-struct Wish<'a> {
+/// Parsed options of HSCAN, SSCAN or ZSCAN.
+struct ElementScanOptions<'a> {
     pattern: Option<&'a [u8]>,
     count: usize,
-    values: bool,
+    with_values: bool,
 }
 
-impl<'a> Wish<'a> {
-    fn parse(words: &[&'a [u8]], kind: Kind) -> Result<Wish<'a>, Fault<'a>> {
-        let mut wish = Wish { pattern: None, count: SCAN_COUNT_DEFAULT, values: true };
+impl<'a> ElementScanOptions<'a> {
+    fn parse(
+        words: &[&'a [u8]],
+        kind: ValueKind,
+    ) -> Result<ElementScanOptions<'a>, CommandError<'a>> {
+        let mut options =
+            ElementScanOptions { pattern: None, count: SCAN_COUNT_DEFAULT, with_values: true };
         let mut words = words.iter();
         while let Some(&word) = words.next() {
-            if is(word, "NOVALUES") {
-                if kind != Kind::Hash {
-                    return Err(Fault::NoValues);
+            if is_keyword(word, "NOVALUES") {
+                if kind != ValueKind::Hash {
+                    return Err(CommandError::NoValuesUnsupported);
                 }
-                wish.values = false;
-            } else if is(word, "COUNT") {
-                let count = integer(words.next().ok_or(Fault::Syntax)?)?;
-                wish.count = usize::try_from(count).unwrap_or(0);
-                if wish.count == 0 {
-                    return Err(Fault::Syntax);
+                options.with_values = false;
+            } else if is_keyword(word, "COUNT") {
+                let count = parse_i64(words.next().ok_or(CommandError::Syntax)?)?;
+                options.count = usize::try_from(count).unwrap_or(0);
+                if options.count == 0 {
+                    return Err(CommandError::Syntax);
                 }
-            } else if is(word, "MATCH") {
-                let pattern = *words.next().ok_or(Fault::Syntax)?;
-                wish.pattern = (pattern != b"*").then_some(pattern);
+            } else if is_keyword(word, "MATCH") {
+                let pattern = *words.next().ok_or(CommandError::Syntax)?;
+                options.pattern = (pattern != b"*").then_some(pattern);
             } else {
-                return Err(Fault::Syntax);
+                return Err(CommandError::Syntax);
             }
         }
-        Ok(wish)
+        Ok(options)
     }
 }
 
-/// Cursors are bare digits.
-fn cursor<'a>(text: &[u8]) -> Result<u64, Fault<'a>> {
+/// Parses a cursor, which must consist of digits only.
+fn parse_cursor<'a>(text: &[u8]) -> Result<u64, CommandError<'a>> {
     let digits = !text.is_empty() && text.iter().all(u8::is_ascii_digit);
     let text = if digits { std::str::from_utf8(text).ok() } else { None };
-    text.and_then(|text| text.parse().ok()).ok_or(Fault::Cursor)
+    text.and_then(|text| text.parse().ok()).ok_or(CommandError::InvalidCursor)
 }
 
-/// Redis looks at the key before the options: of a key that is not there they may be anything.
-fn scan(call: &mut Call<'_, '_>, kind: Kind) {
-    answer(call, |call| {
-        let cursor = cursor(call.args[2])?;
+/// Like Redis, looks up the key first: the options are not validated if the key does not exist.
+fn scan(call: &mut CommandContext<'_, '_>, kind: ValueKind) {
+    reply_or_error(call, |call| {
+        let cursor = parse_cursor(call.args[2])?;
         let view = call.views.view(call.args[1]);
         let fields = elements(view.as_ref(), kind)?;
         if view.is_none() {
@@ -68,20 +72,20 @@ fn scan(call: &mut Call<'_, '_>, kind: Kind) {
             call.reply.array(0);
             return Ok(());
         }
-        let wish = Wish::parse(&call.args[3..], kind)?;
-        let (mut met, next) = fields.scan(cursor, wish.count);
-        if let Some(pattern) = wish.pattern {
-            met.retain(|element| glob::matches(pattern, &element.name));
+        let options = ElementScanOptions::parse(&call.args[3..], kind)?;
+        let (mut batch, next) = fields.scan(cursor, options.count);
+        if let Some(pattern) = options.pattern {
+            batch.retain(|element| glob::matches(pattern, &element.name));
         }
-        let with_values = kind != Kind::Set && wish.values;
+        let with_values = kind != ValueKind::Set && options.with_values;
         call.reply.array(2);
         call.reply.bulk(next.to_string().as_bytes());
-        call.reply.array(met.len() * (1 + usize::from(with_values)));
-        for element in &met {
+        call.reply.array(batch.len() * (1 + usize::from(with_values)));
+        for element in &batch {
             call.reply.bulk(&element.name);
             match kind {
-                // Text in both protocols.
-                Kind::Zset => call.reply.bulk(&double::text(element.score)),
+                // The score is a bulk string in both RESP2 and RESP3.
+                ValueKind::Zset => call.reply.bulk(&double::format(element.score)),
                 _ if with_values => call.reply.bulk(&element.value),
                 _ => {}
             }
@@ -91,16 +95,16 @@ fn scan(call: &mut Call<'_, '_>, kind: Kind) {
 }
 
 /// `HSCAN key cursor [MATCH pattern] [COUNT count] [NOVALUES]`.
-pub fn hscan(call: &mut Call<'_, '_>) {
-    scan(call, Kind::Hash);
+pub fn hscan(call: &mut CommandContext<'_, '_>) {
+    scan(call, ValueKind::Hash);
 }
 
 /// `SSCAN key cursor [MATCH pattern] [COUNT count]`.
-pub fn sscan(call: &mut Call<'_, '_>) {
-    scan(call, Kind::Set);
+pub fn sscan(call: &mut CommandContext<'_, '_>) {
+    scan(call, ValueKind::Set);
 }
 
 /// `ZSCAN key cursor [MATCH pattern] [COUNT count]`.
-pub fn zscan(call: &mut Call<'_, '_>) {
-    scan(call, Kind::Zset);
+pub fn zscan(call: &mut CommandContext<'_, '_>) {
+    scan(call, ValueKind::Zset);
 }

@@ -1,24 +1,24 @@
-//! Redis's glob patterns: `*`, `?`, `[a-z]`, `[^a-z]` and `\`.
+//! Redis glob patterns: `*`, `?`, `[a-z]`, `[^a-z]` and `\`.
 //!
-//! Every token but `*` takes exactly one byte, so when the text stops fitting it is enough to
-//! let the *last* `*` take one byte more: an earlier one could only reach places that the last
-//! one reaches too. That bounds the work by pattern times text, where trying every `*` anew is
-//! exponential. Redis's corners are kept: an unclosed class ends with the pattern, `[]` matches
-//! nothing, `[z-a]` is `[a-z]`, a lone `\` at the end is itself.
+//! Every token except `*` consumes exactly one byte, so on a mismatch it is enough to let the
+//! *last* `*` consume one more byte: an earlier star can only reach positions that the last one
+//! reaches too. This bounds the work by pattern length times text length, whereas backtracking over
+//! every `*` is exponential. Redis's edge cases are kept: an unclosed class ends with the pattern,
+//! `[]` matches nothing, `[z-a]` equals `[a-z]`, and a trailing `\` matches itself.
 
-/// Whether `text` fits `pattern`.
+/// Whether `text` matches `pattern`.
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
-    fits(pattern, text, |byte| byte)
+    matches_with(pattern, text, |byte| byte)
 }
 
-/// Whether `text` fits `pattern`, both folded to ASCII lower case.
+/// Whether `text` matches `pattern`, ignoring ASCII case.
 pub fn matches_nocase(pattern: &[u8], text: &[u8]) -> bool {
-    fits(pattern, text, |byte| byte.to_ascii_lowercase())
+    matches_with(pattern, text, |byte| byte.to_ascii_lowercase())
 }
 
-fn fits(pattern: &[u8], text: &[u8], fold: impl Fn(u8) -> u8 + Copy) -> bool {
+fn matches_with(pattern: &[u8], text: &[u8], fold: impl Fn(u8) -> u8 + Copy) -> bool {
     let (mut pattern, mut text) = (pattern, text);
-    // What follows the last star, and the text from where it was last tried.
+    // The pattern after the last star, and the text position at which it was last tried.
     let mut last_star: Option<(&[u8], &[u8])> = None;
     loop {
         if let [b'*', rest @ ..] = pattern {
@@ -29,12 +29,12 @@ fn fits(pattern: &[u8], text: &[u8], fold: impl Fn(u8) -> u8 + Copy) -> bool {
             last_star = Some((pattern, text));
             continue;
         }
-        let fitted = match text {
+        let matched = match text {
             [] if pattern.is_empty() => return true,
             [] => return false,
-            [byte, rest @ ..] => take(pattern, *byte, fold).map(|after| (after, rest)),
+            [byte, rest @ ..] => match_token(pattern, *byte, fold).map(|after| (after, rest)),
         };
-        match (fitted, last_star) {
+        match (matched, last_star) {
             (Some((after, rest)), _) => (pattern, text) = (after, rest),
             (None, Some((after_star, [_, rest @ ..]))) => {
                 last_star = Some((after_star, rest));
@@ -45,13 +45,13 @@ fn fits(pattern: &[u8], text: &[u8], fold: impl Fn(u8) -> u8 + Copy) -> bool {
     }
 }
 
-/// The pattern after its first token, which is no star, if `byte` fits that token.
-fn take(pattern: &[u8], byte: u8, fold: impl Fn(u8) -> u8) -> Option<&[u8]> {
+/// Matches `byte` against the first token, which is not a star. Returns the rest of the pattern.
+fn match_token(pattern: &[u8], byte: u8, fold: impl Fn(u8) -> u8) -> Option<&[u8]> {
     match pattern {
         [] => None,
         [b'?', rest @ ..] => Some(rest),
         [b'[', rest @ ..] => {
-            let (member, rest) = class(rest, byte, fold);
+            let (member, rest) = match_class(rest, byte, fold);
             member.then_some(rest)
         }
         [b'\\', literal, rest @ ..] | [literal, rest @ ..] => {
@@ -60,8 +60,9 @@ fn take(pattern: &[u8], byte: u8, fold: impl Fn(u8) -> u8) -> Option<&[u8]> {
     }
 }
 
-/// Whether `byte` is in the class that `pattern` begins with, after its `[`; and what follows it.
-fn class(pattern: &[u8], byte: u8, fold: impl Fn(u8) -> u8) -> (bool, &[u8]) {
+/// Matches `byte` against a character class; `pattern` starts after the `[`. Also returns the
+/// pattern after the class.
+fn match_class(pattern: &[u8], byte: u8, fold: impl Fn(u8) -> u8) -> (bool, &[u8]) {
     let (negated, mut pattern) = match pattern {
         [b'^', rest @ ..] => (true, rest),
         _ => (false, pattern),
@@ -71,7 +72,7 @@ fn class(pattern: &[u8], byte: u8, fold: impl Fn(u8) -> u8) -> (bool, &[u8]) {
     loop {
         pattern = match pattern {
             [] => return (member != negated, pattern),
-            // An escape stands for itself, even before `]`, and in either case only as it is.
+            // An escaped byte is literal, even `]`, and is always compared case-sensitively.
             [b'\\', literal, rest @ ..] => {
                 member |= *literal == byte;
                 rest
@@ -96,20 +97,22 @@ mod tests {
 
     use super::*;
 
-    /// The same language by trying every way a star may go: exponential, but plainly right.
-    fn naive(pattern: &[u8], text: &[u8]) -> bool {
+    /// Reference matcher with full backtracking: exponential, but obviously correct.
+    fn matches_naive(pattern: &[u8], text: &[u8]) -> bool {
         match (pattern, text) {
             ([], _) => text.is_empty(),
-            ([b'*', rest @ ..], _) => (0..=text.len()).any(|skip| naive(rest, &text[skip..])),
+            ([b'*', rest @ ..], _) => {
+                (0..=text.len()).any(|skip| matches_naive(rest, &text[skip..]))
+            }
             (_, []) => false,
             (_, [byte, after @ ..]) => {
-                take(pattern, *byte, |b| b).is_some_and(|rest| naive(rest, after))
+                match_token(pattern, *byte, |b| b).is_some_and(|rest| matches_naive(rest, after))
             }
         }
     }
 
     #[test]
-    fn the_usual_patterns() {
+    fn common_patterns_match() {
         for (pattern, text, expected) in [
             ("*", "anything", true),
             ("*", "", true),
@@ -133,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_corners_are_those_of_redis() {
+    fn edge_cases_match_redis() {
         for (pattern, text, expected) in [
             ("[", "a", false),
             ("[]", "a", false),
@@ -160,13 +163,13 @@ mod tests {
     }
 
     #[test]
-    fn case_can_be_ignored() {
+    fn nocase_match_ignores_case() {
         assert!(matches_nocase(b"CONFIG|[F-H]*", b"config|get"));
         assert!(!matches(b"CONFIG*", b"config"));
     }
 
     #[test]
-    fn hostile_patterns_end_soon() {
+    fn pathological_patterns_terminate_quickly() {
         let pattern = "a*".repeat(2_000) + "b";
         assert!(!matches(pattern.as_bytes(), &[b'a'; 10_000]));
         let classes = "*".to_owned() + &"[a-z]".repeat(500) + "!";
@@ -175,13 +178,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn greed_loses_nothing(pattern in r"[ab*?\[\]^\\-]{0,10}", text in r"[ab\]^\\-]{0,8}") {
+        fn greedy_matcher_agrees_with_naive_matcher(pattern in r"[ab*?\[\]^\\-]{0,10}", text in r"[ab\]^\\-]{0,8}") {
             let (pattern, text) = (pattern.as_bytes(), text.as_bytes());
-            prop_assert_eq!(matches(pattern, text), naive(pattern, text));
+            prop_assert_eq!(matches(pattern, text), matches_naive(pattern, text));
         }
 
         #[test]
-        fn a_text_escaped_matches_itself_alone(text: Vec<u8>, other: Vec<u8>) {
+        fn escaped_text_matches_only_itself(text: Vec<u8>, other: Vec<u8>) {
             let pattern: Vec<u8> = text.iter().flat_map(|byte| [b'\\', *byte]).collect();
             prop_assert!(matches(&pattern, &text));
             prop_assert_eq!(matches(&pattern, &other), other == text);

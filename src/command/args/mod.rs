@@ -1,4 +1,5 @@
-//! What requests say in the same words whatever the family: patterns, chance, cursors, moments.
+//! Argument handling shared between command families: glob patterns, random sampling, cursors,
+//! timeouts and expiry times.
 
 pub mod blocking;
 pub mod collection;

@@ -1,8 +1,8 @@
-//! SCAN's words: the cursor, and the options of a request.
+//! SCAN arguments: the cursor and the options.
 //!
-//! A cursor is a place in the ring that every node understands: a vnode, and a position inside
-//! it in the order of the keys' hashes. It holds no state on any node, so a scan survives the
-//! node that served it, and a key present all the while is met at least once whatever moves.
+//! A cursor is a ring position that every node understands: a vnode, and a position within it in
+//! key-hash order. No node keeps scan state, so a scan survives the failure of the node that served
+//! it. A key that exists for the whole scan is returned at least once, even if vnodes move.
 //!
 //! ```text
 //!   63       48 47        32 31                  0
@@ -14,70 +14,71 @@
 use std::fmt;
 
 use crate::base::id::VnodeId;
-use crate::command::row::number::is;
-use crate::value::number::plain_integer;
-use crate::value::view::Kind;
+use crate::command::row::number::is_keyword;
+use crate::value::number::parse_strict_integer;
+use crate::value::view::ValueKind;
 
-/// How many keys a call looks at unless it says otherwise: Redis's default.
+/// Default COUNT, the number of keys examined per call. Same as in Redis.
 pub const SCAN_COUNT_DEFAULT: usize = 10;
 
-/// How far a scan has come.
+/// The position of a SCAN.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Cursor {
-    /// The vnode to go on in.
+pub struct ScanCursor {
+    /// The vnode in which the scan continues.
     pub vnode: VnodeId,
-    /// The first position in it that was not looked at; 0 is its start.
+    /// The first position in the vnode not yet examined; 0 is its start.
     pub position: u32,
 }
 
-impl Cursor {
-    /// Where a scan starts, and what tells that it has ended.
-    pub const START: Cursor = Cursor { vnode: VnodeId(0), position: 0 };
+impl ScanCursor {
+    /// The cursor that starts a scan, and that signals its end.
+    pub const START: ScanCursor = ScanCursor { vnode: VnodeId(0), position: 0 };
 
-    /// The cursor as one number, 48 bits wide.
+    /// Packs the cursor into a 48-bit number.
     pub const fn pack(self) -> u64 {
         (self.vnode.0 as u64) << 32 | self.position as u64
     }
 
-    /// The cursor that was packed into `number`; `None` for numbers that no cursor has.
-    pub const fn unpack(number: u64) -> Option<Cursor> {
+    /// Unpacks `number`; `None` if it is not a valid cursor.
+    pub const fn unpack(number: u64) -> Option<ScanCursor> {
         if number >> 48 != 0 {
             return None;
         }
-        Some(Cursor { vnode: VnodeId((number >> 32) as u16), position: number as u32 })
+        Some(ScanCursor { vnode: VnodeId((number >> 32) as u16), position: number as u32 })
     }
 
-    /// Reads a cursor as a client sends it back.
-    pub fn parse(arg: &[u8]) -> Result<Cursor, ScanError> {
+    /// Parses a cursor sent by a client.
+    pub fn parse(arg: &[u8]) -> Result<ScanCursor, ScanArgsError> {
         let digits = !arg.is_empty() && arg.iter().all(u8::is_ascii_digit);
         let number = if digits { std::str::from_utf8(arg).ok() } else { None };
         number
             .and_then(|text| text.parse().ok())
-            .and_then(Cursor::unpack)
-            .ok_or(ScanError::InvalidCursor)
+            .and_then(ScanCursor::unpack)
+            .ok_or(ScanArgsError::InvalidCursor)
     }
 }
 
-/// Which types of keys a scan answers.
+/// The TYPE option of SCAN.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TypeFilter {
     /// Every type.
     Any,
-    /// This one.
-    Only(Kind),
-    /// None: the request names a type that does not exist, which Redis 7.2 allows.
+    /// Only this type.
+    Only(ValueKind),
+    /// No type: the request names an unknown type, which Redis 7.2 allows.
     Nothing,
 }
 
 impl TypeFilter {
-    fn named(name: &[u8]) -> TypeFilter {
-        let kinds = [Kind::String, Kind::List, Kind::Hash, Kind::Set, Kind::Zset];
-        let called = |kind: &Kind| kind.name().as_bytes().eq_ignore_ascii_case(name);
-        kinds.into_iter().find(called).map_or(TypeFilter::Nothing, TypeFilter::Only)
+    fn from_name(name: &[u8]) -> TypeFilter {
+        let kinds =
+            [ValueKind::String, ValueKind::List, ValueKind::Hash, ValueKind::Set, ValueKind::Zset];
+        let has_name = |kind: &ValueKind| kind.name().as_bytes().eq_ignore_ascii_case(name);
+        kinds.into_iter().find(has_name).map_or(TypeFilter::Nothing, TypeFilter::Only)
     }
 
-    /// Whether a key of type `kind` is answered.
-    pub fn admits(self, kind: Kind) -> bool {
+    /// Whether a key of type `kind` passes the filter.
+    pub fn accepts(self, kind: ValueKind) -> bool {
         match self {
             TypeFilter::Any => true,
             TypeFilter::Only(only) => only == kind,
@@ -86,71 +87,71 @@ impl TypeFilter {
     }
 }
 
-/// A SCAN request.
+/// A parsed SCAN request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Scan<'a> {
-    /// Where to go on.
-    pub cursor: Cursor,
-    /// Keys must fit this glob pattern; `None` when every key does.
+pub struct ScanArgs<'a> {
+    /// Where to continue.
+    pub cursor: ScanCursor,
+    /// Glob pattern that keys must match; `None` matches every key.
     pub pattern: Option<&'a [u8]>,
-    /// About how many keys to look at; at least 1.
+    /// Approximate number of keys to examine; at least 1.
     pub count: usize,
     /// Keys must be of this type.
     pub kind: TypeFilter,
 }
 
-impl<'a> Scan<'a> {
-    /// Reads a request; `args[0]` is the command's name, and the arity has been checked.
-    pub fn parse(args: &[&'a [u8]]) -> Result<Scan<'a>, ScanError> {
+impl<'a> ScanArgs<'a> {
+    /// Parses a request. `args[0]` is the command name, and the arity has been checked.
+    pub fn parse(args: &[&'a [u8]]) -> Result<ScanArgs<'a>, ScanArgsError> {
         let (cursor, mut rest) = match args {
-            [_, cursor, rest @ ..] => (Cursor::parse(cursor)?, rest),
-            _ => return Err(ScanError::Syntax),
+            [_, cursor, rest @ ..] => (ScanCursor::parse(cursor)?, rest),
+            _ => return Err(ScanArgsError::Syntax),
         };
         let mut scan =
-            Scan { cursor, pattern: None, count: SCAN_COUNT_DEFAULT, kind: TypeFilter::Any };
+            ScanArgs { cursor, pattern: None, count: SCAN_COUNT_DEFAULT, kind: TypeFilter::Any };
         while let [option, value, others @ ..] = rest {
-            if is(option, "count") {
+            if is_keyword(option, "count") {
                 scan.count = count(value)?;
-            } else if is(option, "match") {
+            } else if is_keyword(option, "match") {
                 scan.pattern = (*value != b"*").then_some(value);
-            } else if is(option, "type") {
-                scan.kind = TypeFilter::named(value);
+            } else if is_keyword(option, "type") {
+                scan.kind = TypeFilter::from_name(value);
             } else {
-                return Err(ScanError::Syntax);
+                return Err(ScanArgsError::Syntax);
             }
             rest = others;
         }
-        if rest.is_empty() { Ok(scan) } else { Err(ScanError::Syntax) }
+        if rest.is_empty() { Ok(scan) } else { Err(ScanArgsError::Syntax) }
     }
 }
 
-fn count(arg: &[u8]) -> Result<usize, ScanError> {
-    let number = plain_integer(arg).ok_or(ScanError::NotAnInteger)?;
-    usize::try_from(number).ok().filter(|count| *count > 0).ok_or(ScanError::Syntax)
+fn count(arg: &[u8]) -> Result<usize, ScanArgsError> {
+    let number = parse_strict_integer(arg).ok_or(ScanArgsError::NotAnInteger)?;
+    usize::try_from(number).ok().filter(|count| *count > 0).ok_or(ScanArgsError::Syntax)
 }
 
-/// Why a request is no scan. Nothing was done. Displayed as the error reply.
+/// A SCAN parse error. Nothing was executed. Its `Display` text is the error reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ScanError {
-    /// The cursor is none that a node has ever answered.
+pub enum ScanArgsError {
+    /// The cursor cannot have come from a node.
     InvalidCursor,
     /// COUNT is not a number.
     NotAnInteger,
-    /// COUNT is below 1, or there is an option that SCAN does not have, or half of one.
+    /// COUNT is below 1, or an option is unknown or lacks its value.
     Syntax,
 }
 
-impl fmt::Display for ScanError {
+impl fmt::Display for ScanArgsError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            ScanError::InvalidCursor => "ERR invalid cursor",
-            ScanError::NotAnInteger => "ERR value is not an integer or out of range",
-            ScanError::Syntax => "ERR syntax error",
+            ScanArgsError::InvalidCursor => "ERR invalid cursor",
+            ScanArgsError::NotAnInteger => "ERR value is not an integer or out of range",
+            ScanArgsError::Syntax => "ERR syntax error",
         })
     }
 }
 
-impl std::error::Error for ScanError {}
+impl std::error::Error for ScanArgsError {}
 
 #[cfg(test)]
 mod tests {
@@ -158,25 +159,25 @@ mod tests {
 
     use super::*;
 
-    fn parse<'a>(words: &[&'a str]) -> Result<Scan<'a>, ScanError> {
+    fn parse<'a>(words: &[&'a str]) -> Result<ScanArgs<'a>, ScanArgsError> {
         let args: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
-        Scan::parse(&args)
+        ScanArgs::parse(&args)
     }
 
     #[test]
-    fn options_come_in_any_order_and_the_last_one_counts() {
+    fn options_parse_in_any_order_and_last_wins() {
         let scan =
             parse(&["scan", "0", "TYPE", "String", "count", "5", "Match", "a*", "COUNT", "7"]);
-        let kind = TypeFilter::Only(Kind::String);
-        let expected = Scan { cursor: Cursor::START, pattern: Some(b"a*"), count: 7, kind };
+        let kind = TypeFilter::Only(ValueKind::String);
+        let expected = ScanArgs { cursor: ScanCursor::START, pattern: Some(b"a*"), count: 7, kind };
         assert_eq!(scan, Ok(expected));
         let scan = parse(&["scan", "0", "match", "*", "type", "nope"]).expect("a scan");
         assert_eq!((scan.pattern, scan.count), (None, SCAN_COUNT_DEFAULT));
-        assert!(!scan.kind.admits(Kind::String) && TypeFilter::Any.admits(Kind::Zset));
+        assert!(!scan.kind.accepts(ValueKind::String) && TypeFilter::Any.accepts(ValueKind::Zset));
     }
 
     #[test]
-    fn errors_are_those_of_redis() {
+    fn errors_match_redis() {
         for (words, error) in [
             (&["scan", "x", "foo"][..], "ERR invalid cursor"),
             (&["scan", "-1"], "ERR invalid cursor"),
@@ -195,29 +196,29 @@ mod tests {
                 "ERR value is not an integer or out of range",
             ),
         ] {
-            let refused = parse(words).expect_err("no scan");
-            assert_eq!(refused.to_string(), error, "{words:?}");
+            let rejected = parse(words).expect_err("no scan");
+            assert_eq!(rejected.to_string(), error, "{words:?}");
         }
     }
 
     proptest! {
         #[test]
-        fn a_cursor_comes_back_as_it_went(vnode: u16, position: u32) {
-            let cursor = Cursor { vnode: VnodeId(vnode), position };
+        fn cursor_round_trips(vnode: u16, position: u32) {
+            let cursor = ScanCursor { vnode: VnodeId(vnode), position };
             let text = cursor.pack().to_string();
-            prop_assert_eq!(Cursor::parse(text.as_bytes()), Ok(cursor));
+            prop_assert_eq!(ScanCursor::parse(text.as_bytes()), Ok(cursor));
         }
 
         #[test]
-        fn order_is_the_order_of_numbers(a in (any::<u16>(), any::<u32>()), b in (any::<u16>(), any::<u32>())) {
-            let [a, b] = [a, b].map(|(vnode, position)| Cursor { vnode: VnodeId(vnode), position });
+        fn cursor_order_matches_packed_order(a in (any::<u16>(), any::<u32>()), b in (any::<u16>(), any::<u32>())) {
+            let [a, b] = [a, b].map(|(vnode, position)| ScanCursor { vnode: VnodeId(vnode), position });
             prop_assert_eq!(a.cmp(&b), a.pack().cmp(&b.pack()));
         }
 
         #[test]
-        fn garbage_is_refused_without_panic(args: Vec<Vec<u8>>) {
+        fn parse_does_not_panic_on_garbage(args: Vec<Vec<u8>>) {
             let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-            let _ = Scan::parse(&args);
+            let _ = ScanArgs::parse(&args);
         }
     }
 }

@@ -1,12 +1,12 @@
-//! How arguments say when something ends: EX, PX, EXAT, PXAT and their kin.
+//! Time units of expiry arguments: EX, PX, EXAT, PXAT and the EXPIRE family.
 
 use crate::base::time::UnixMs;
-use crate::command::row::fault::Fault;
-use crate::command::row::number::{integer, is};
+use crate::command::row::fault::CommandError;
+use crate::command::row::number::{is_keyword, parse_i64};
 
-/// How a command's argument names a moment.
+/// The unit and origin of an expiry argument.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Unit {
+pub enum TimeUnit {
     /// Seconds from now (EX).
     Seconds,
     /// Milliseconds from now (PX).
@@ -17,39 +17,39 @@ pub enum Unit {
     MillisecondsAt,
 }
 
-impl Unit {
-    /// The unit that an option word of SET or GETEX stands for.
-    pub fn of_option(word: &[u8]) -> Option<Unit> {
-        const WORDS: [(&str, Unit); 4] = [
-            ("EX", Unit::Seconds),
-            ("PX", Unit::Milliseconds),
-            ("EXAT", Unit::SecondsAt),
-            ("PXAT", Unit::MillisecondsAt),
+impl TimeUnit {
+    /// The unit named by an option of SET or GETEX.
+    pub fn from_option(word: &[u8]) -> Option<TimeUnit> {
+        const WORDS: [(&str, TimeUnit); 4] = [
+            ("EX", TimeUnit::Seconds),
+            ("PX", TimeUnit::Milliseconds),
+            ("EXAT", TimeUnit::SecondsAt),
+            ("PXAT", TimeUnit::MillisecondsAt),
         ];
-        WORDS.iter().find(|(name, _)| is(word, name)).map(|&(_, unit)| unit)
+        WORDS.iter().find(|(name, _)| is_keyword(word, name)).map(|&(_, unit)| unit)
     }
 
-    /// Whether the argument counts from now.
+    /// Whether the argument is relative to the current time.
     pub(in crate::command) const fn is_relative(self) -> bool {
-        matches!(self, Unit::Seconds | Unit::Milliseconds)
+        matches!(self, TimeUnit::Seconds | TimeUnit::Milliseconds)
     }
 
-    /// The moment in milliseconds since the epoch, which may lie before it. `None` on overflow.
-    pub(in crate::command) fn moment(self, amount: i64, now: UnixMs) -> Option<i64> {
-        let factor = if matches!(self, Unit::Seconds | Unit::SecondsAt) { 1000 } else { 1 };
+    /// Converts `amount` to Unix milliseconds, which may be negative. `None` on overflow.
+    pub(in crate::command) fn to_unix_ms(self, amount: i64, now: UnixMs) -> Option<i64> {
+        let factor = if matches!(self, TimeUnit::Seconds | TimeUnit::SecondsAt) { 1000 } else { 1 };
         let base = if self.is_relative() { now.0 as i64 } else { 0 };
         amount.checked_mul(factor)?.checked_add(base)
     }
 
-    /// The moment that SET and its kin ask for: an amount above zero.
-    pub fn positive_moment<'a>(
+    /// Parses the expiry time of SET and related commands. The amount must be positive.
+    pub fn parse_expiry<'a>(
         self,
         amount: &[u8],
         now: UnixMs,
         command: &'static str,
-    ) -> Result<UnixMs, Fault<'a>> {
-        let amount = integer(amount)?;
-        let moment = if amount > 0 { self.moment(amount, now) } else { None };
-        moment.map(|ms| UnixMs(ms as u64)).ok_or(Fault::ExpireTime(command))
+    ) -> Result<UnixMs, CommandError<'a>> {
+        let amount = parse_i64(amount)?;
+        let expiry_ms = if amount > 0 { self.to_unix_ms(amount, now) } else { None };
+        expiry_ms.map(|ms| UnixMs(ms as u64)).ok_or(CommandError::ExpireTime(command))
     }
 }

@@ -1,226 +1,230 @@
-//! Fields that expire: HEXPIRE and its kin, HTTL and its kin, HPERSIST (Redis 7.4's).
+//! Hash field expiry (Redis 7.4): the HEXPIRE and HTTL families, and HPERSIST.
 //!
-//! A field's time to live is written with its value, so giving it one writes the field anew with
-//! what it holds. It is gone from that very millisecond on, for everybody, and so is the hash when
-//! it was the last.
+//! A field's TTL is stored with its value, so setting a TTL rewrites the field with its current
+//! value. From the expiry millisecond on the field is invisible to all clients, and so is the hash
+//! if that was its last field.
 //!
 //! ```text
-//! HEXPIRE key seconds [NX | XX | GT | LT] FIELDS 2 a b   ─►   -2 no such field · 0 the condition
-//!                                                             forbids · 1 set · 2 deleted
-//! HTTL    key                             FIELDS 2 a b   ─►   -2 no such field · -1 no time to live
+//! HEXPIRE key seconds [NX | XX | GT | LT] FIELDS 2 a b
+//!     ─► -2 no such field · 0 condition not met · 1 set · 2 deleted
+//! HTTL key FIELDS 2 a b
+//!     ─► -2 no such field · -1 no TTL
 //! ```
 
 use std::borrow::Cow;
 use std::collections::HashMap;
 
-use crate::base::events::Class;
+use crate::base::events::EventClass;
 use crate::base::time::UnixMs;
 use crate::command::args::collection::elements;
-use crate::command::args::time_unit::Unit;
-use crate::command::row::event::{Event, Events};
-use crate::command::row::fault::{Fault, answer};
-use crate::command::row::number::{integer, is};
-use crate::command::row::spec::Call;
-use crate::value::change::{Change, Edit};
+use crate::command::args::time_unit::TimeUnit;
+use crate::command::row::event::{KeyEvent, KeyEvents};
+use crate::command::row::fault::{CommandError, reply_or_error};
+use crate::command::row::number::{is_keyword, parse_i64};
+use crate::command::row::spec::CommandContext;
+use crate::value::change::{Edit, Mutation};
 use crate::value::element::Element;
-use crate::value::number::plain_integer;
-use crate::value::view::Kind;
+use crate::value::number::parse_strict_integer;
+use crate::value::view::ValueKind;
 
-const HEXPIRE: Events = &[Event::new(Class::Hash, "hexpire")];
-const HPERSIST: Events = &[Event::new(Class::Hash, "hpersist")];
+const HEXPIRE: KeyEvents = &[KeyEvent::new(EventClass::Hash, "hexpire")];
+const HPERSIST: KeyEvents = &[KeyEvent::new(EventClass::Hash, "hpersist")];
 
-/// The last moment at which a field may expire, in milliseconds: Redis keeps 46 bits of it.
-const MOMENT_MAX: i64 = 0x0000_FFFF_FFFF_FFFE >> 2;
+/// Latest expiry time of a field, in Unix milliseconds. Redis stores it in 46 bits.
+const EXPIRY_MAX_MS: i64 = 0x0000_FFFF_FFFF_FFFE >> 2;
 
 const NO_FIELD: i64 = -2;
-const NO_TIME: i64 = -1;
-const NOT_MET: i64 = 0;
-const DONE: i64 = 1;
+const NO_TTL: i64 = -1;
+const CONDITION_NOT_MET: i64 = 0;
+const UPDATED: i64 = 1;
 const DELETED: i64 = 2;
 
-/// When a field's time to live may be set, by the one that is there.
+/// The NX, XX, GT or LT condition on a field's current TTL.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Condition {
+enum FieldExpireCondition {
     Always,
-    None,
-    Some,
-    Later,
-    Earlier,
+    IfNoTtl,
+    IfHasTtl,
+    IfLater,
+    IfEarlier,
 }
 
-impl Condition {
-    /// The condition that begins `words`, and the words behind it.
-    fn lead<'c, 'a>(words: &'c [&'a [u8]]) -> (Condition, &'c [&'a [u8]]) {
-        const WORDS: [(&str, Condition); 4] = [
-            ("NX", Condition::None),
-            ("XX", Condition::Some),
-            ("GT", Condition::Later),
-            ("LT", Condition::Earlier),
+impl FieldExpireCondition {
+    /// Parses an optional condition at the start of `words`. Also returns the remaining arguments.
+    fn parse_leading<'c, 'a>(words: &'c [&'a [u8]]) -> (FieldExpireCondition, &'c [&'a [u8]]) {
+        const WORDS: [(&str, FieldExpireCondition); 4] = [
+            ("NX", FieldExpireCondition::IfNoTtl),
+            ("XX", FieldExpireCondition::IfHasTtl),
+            ("GT", FieldExpireCondition::IfLater),
+            ("LT", FieldExpireCondition::IfEarlier),
         ];
-        let [first, rest @ ..] = words else { return (Condition::Always, words) };
-        match WORDS.iter().find(|(word, _)| is(first, word)) {
+        let [first, rest @ ..] = words else { return (FieldExpireCondition::Always, words) };
+        match WORDS.iter().find(|(word, _)| is_keyword(first, word)) {
             Some(&(_, condition)) => (condition, rest),
-            None => (Condition::Always, words),
+            None => (FieldExpireCondition::Always, words),
         }
     }
 
-    /// No time to live counts as an endless one.
-    fn allows(self, current: Option<UnixMs>, moment: UnixMs) -> bool {
+    /// A missing TTL counts as infinite.
+    fn allows(self, current: Option<UnixMs>, expiry: UnixMs) -> bool {
         match self {
-            Condition::Always => true,
-            Condition::None => current.is_none(),
-            Condition::Some => current.is_some(),
-            Condition::Later => current.is_some_and(|at| moment > at),
-            Condition::Earlier => current.is_none_or(|at| moment < at),
+            FieldExpireCondition::Always => true,
+            FieldExpireCondition::IfNoTtl => current.is_none(),
+            FieldExpireCondition::IfHasTtl => current.is_some(),
+            FieldExpireCondition::IfLater => current.is_some_and(|at| expiry > at),
+            FieldExpireCondition::IfEarlier => current.is_none_or(|at| expiry < at),
         }
     }
 }
 
-/// The fields of `FIELDS number field [field …]`; `miscount` is what a bad number is told.
-fn named<'c, 'a>(words: &'c [&'a [u8]], miscount: Fault<'a>) -> Result<&'c [&'a [u8]], Fault<'a>> {
-    let [word, number, fields @ ..] = words else { return Err(Fault::NoFields) };
-    if !is(word, "FIELDS") {
-        return Err(Fault::NoFields);
+/// Parses `FIELDS number field [field …]`. `count_error` is the error for an invalid number.
+fn parse_fields<'c, 'a>(
+    words: &'c [&'a [u8]],
+    count_error: CommandError<'a>,
+) -> Result<&'c [&'a [u8]], CommandError<'a>> {
+    let [word, number, fields @ ..] = words else { return Err(CommandError::MissingFieldsKeyword) };
+    if !is_keyword(word, "FIELDS") {
+        return Err(CommandError::MissingFieldsKeyword);
     }
-    let number = plain_integer(number).filter(|&number| number > 0).ok_or(miscount)?;
+    let number = parse_strict_integer(number).filter(|&number| number > 0).ok_or(count_error)?;
     if usize::try_from(number) != Ok(fields.len()) {
-        return Err(Fault::FieldsDiffer);
+        return Err(CommandError::FieldCountMismatch);
     }
     Ok(fields)
 }
 
-/// The moment that `amount` of `unit` means.
-fn moment<'a>(
+/// Converts `amount` in `unit` to an absolute expiry time.
+fn parse_expiry<'a>(
     amount: &[u8],
-    unit: Unit,
+    unit: TimeUnit,
     now: UnixMs,
     command: &'static str,
-) -> Result<UnixMs, Fault<'a>> {
-    let amount = integer(amount)?;
+) -> Result<UnixMs, CommandError<'a>> {
+    let amount = parse_i64(amount)?;
     if amount < 0 {
-        return Err(Fault::NegativeTime);
+        return Err(CommandError::NegativeFieldTtl);
     }
-    let moment = unit.moment(amount, now).filter(|&moment| moment <= MOMENT_MAX);
-    moment.map(|moment| UnixMs(moment as u64)).ok_or(Fault::ExpireTime(command))
+    let expiry = unit.to_unix_ms(amount, now).filter(|&expiry| expiry <= EXPIRY_MAX_MS);
+    expiry.map(|expiry| UnixMs(expiry as u64)).ok_or(CommandError::ExpireTime(command))
 }
 
-/// A field as the words before have left it: none if they deleted it.
-type Held<'f> = Option<Element<'f>>;
+/// A field's state after the earlier arguments of the same command; `IfNoTtl` if they deleted it.
+type FieldState<'f> = Option<Element<'f>>;
 
-/// Goes through the named fields, each as those before have left it. `step` says what the field
-/// is answered, and may change it: then it is written.
+/// Applies `update` to each named field in order, so a repeated name sees the earlier change.
+/// `update` returns the field's reply code and may modify the field, which is then written.
 fn change_each<'a>(
-    call: &mut Call<'a, '_>,
+    call: &mut CommandContext<'a, '_>,
     names: &[&'a [u8]],
-    events: Events,
-    step: impl Fn(&mut Held<'_>) -> i64,
-) -> Result<(), Fault<'a>> {
+    events: KeyEvents,
+    update: impl Fn(&mut FieldState<'_>) -> i64,
+) -> Result<(), CommandError<'a>> {
     let key = call.args[1];
     let view = call.views.view(key);
-    let fields = elements(view.as_ref(), Kind::Hash)?;
-    let mut touched: HashMap<&[u8], Held<'_>> = HashMap::new();
+    let fields = elements(view.as_ref(), ValueKind::Hash)?;
+    let mut touched: HashMap<&[u8], FieldState<'_>> = HashMap::new();
     let mut edits = Vec::new();
     call.reply.array(names.len());
     for &name in names {
-        let held = touched.entry(name).or_insert_with(|| fields.get(name));
-        let said = if held.is_none() { NO_FIELD } else { step(held) };
-        call.reply.integer(said);
-        match held {
-            Some(field) if said == DONE => edits.push(Edit::Set {
+        let state = touched.entry(name).or_insert_with(|| fields.get(name));
+        let code = if state.is_none() { NO_FIELD } else { update(state) };
+        call.reply.integer(code);
+        match state {
+            Some(field) if code == UPDATED => edits.push(Edit::Set {
                 name: name.into(),
                 value: Cow::Owned(field.value.to_vec()),
                 expire_at: field.expire_at,
             }),
-            None if said == DELETED => edits.push(Edit::remove(name)),
+            None if code == DELETED => edits.push(Edit::remove(name)),
             _ => {}
         }
     }
     if !edits.is_empty() {
-        call.changes.push((key, Change::edit(Kind::Hash, edits), events));
+        call.mutations.push((key, Mutation::edit(ValueKind::Hash, edits), events));
     }
     Ok(())
 }
 
-/// Refuses a key of another type, as the first thing.
-fn look_at_type<'a>(call: &Call<'a, '_>) -> Result<(), Fault<'a>> {
+/// Rejects a key of another type. This check comes before argument parsing.
+fn check_type<'a>(call: &CommandContext<'a, '_>) -> Result<(), CommandError<'a>> {
     match call.views.view(call.args[1]) {
-        Some(view) if view.kind != Kind::Hash => Err(Fault::WrongType),
+        Some(view) if view.kind != ValueKind::Hash => Err(CommandError::WrongType),
         _ => Ok(()),
     }
 }
 
-fn expire(call: &mut Call<'_, '_>, unit: Unit, command: &'static str) {
-    answer(call, |call| {
-        look_at_type(call)?;
+fn expire(call: &mut CommandContext<'_, '_>, unit: TimeUnit, command: &'static str) {
+    reply_or_error(call, |call| {
+        check_type(call)?;
         let now = call.now;
-        let moment = moment(call.args[2], unit, now, command)?;
-        let (condition, words) = Condition::lead(&call.args[3..]);
-        let names = named(words, Fault::FieldCount)?;
-        change_each(call, names, HEXPIRE, |held| {
-            let Some(field) = held else { return NO_FIELD };
-            if !condition.allows(field.expire_at, moment) {
-                return NOT_MET;
+        let expiry = parse_expiry(call.args[2], unit, now, command)?;
+        let (condition, words) = FieldExpireCondition::parse_leading(&call.args[3..]);
+        let names = parse_fields(words, CommandError::ExpireNumFields)?;
+        change_each(call, names, HEXPIRE, |state| {
+            let Some(field) = state else { return NO_FIELD };
+            if !condition.allows(field.expire_at, expiry) {
+                return CONDITION_NOT_MET;
             }
-            if moment <= now {
-                *held = None;
+            if expiry <= now {
+                *state = None;
                 return DELETED;
             }
-            field.expire_at = Some(moment);
-            DONE
+            field.expire_at = Some(expiry);
+            UPDATED
         })
     });
 }
 
 /// `HEXPIRE key seconds [NX | XX | GT | LT] FIELDS numfields field [field …]`.
-pub fn hexpire(call: &mut Call<'_, '_>) {
-    expire(call, Unit::Seconds, "hexpire");
+pub fn hexpire(call: &mut CommandContext<'_, '_>) {
+    expire(call, TimeUnit::Seconds, "hexpire");
 }
 
 /// `HPEXPIRE key milliseconds [NX | XX | GT | LT] FIELDS numfields field [field …]`.
-pub fn hpexpire(call: &mut Call<'_, '_>) {
-    expire(call, Unit::Milliseconds, "hpexpire");
+pub fn hpexpire(call: &mut CommandContext<'_, '_>) {
+    expire(call, TimeUnit::Milliseconds, "hpexpire");
 }
 
 /// `HEXPIREAT key unix-time-seconds [NX | XX | GT | LT] FIELDS numfields field [field …]`.
-pub fn hexpireat(call: &mut Call<'_, '_>) {
-    expire(call, Unit::SecondsAt, "hexpireat");
+pub fn hexpireat(call: &mut CommandContext<'_, '_>) {
+    expire(call, TimeUnit::SecondsAt, "hexpireat");
 }
 
 /// `HPEXPIREAT key unix-time-milliseconds [NX | XX | GT | LT] FIELDS numfields field [field …]`.
-pub fn hpexpireat(call: &mut Call<'_, '_>) {
-    expire(call, Unit::MillisecondsAt, "hpexpireat");
+pub fn hpexpireat(call: &mut CommandContext<'_, '_>) {
+    expire(call, TimeUnit::MillisecondsAt, "hpexpireat");
 }
 
 /// `HPERSIST key FIELDS numfields field [field …]`.
-pub fn hpersist(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        look_at_type(call)?;
-        let names = named(&call.args[2..], Fault::NumberOfFields)?;
-        change_each(call, names, HPERSIST, |held| {
-            let expired = held.as_mut().and_then(|field| field.expire_at.take());
-            if expired.is_some() { DONE } else { NO_TIME }
+pub fn hpersist(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        check_type(call)?;
+        let names = parse_fields(&call.args[2..], CommandError::TtlNumFields)?;
+        change_each(call, names, HPERSIST, |state| {
+            let expired = state.as_mut().and_then(|field| field.expire_at.take());
+            if expired.is_some() { UPDATED } else { NO_TTL }
         })
     });
 }
 
-/// Answers when fields expire, in `unit`; seconds are rounded up, unlike those of a key.
-fn report(call: &mut Call<'_, '_>, unit: Unit) {
-    answer(call, |call| {
-        look_at_type(call)?;
-        let names = named(&call.args[2..], Fault::NumberOfFields)?;
+/// Replies with the fields' expiry times in `unit`. Unlike for keys, seconds are rounded up.
+fn reply_expiry(call: &mut CommandContext<'_, '_>, unit: TimeUnit) {
+    reply_or_error(call, |call| {
+        check_type(call)?;
+        let names = parse_fields(&call.args[2..], CommandError::TtlNumFields)?;
         let view = call.views.view(call.args[1]);
-        let fields = elements(view.as_ref(), Kind::Hash)?;
+        let fields = elements(view.as_ref(), ValueKind::Hash)?;
         let (base, divisor) = match unit {
-            Unit::Seconds => (call.now.0, 1000),
-            Unit::Milliseconds => (call.now.0, 1),
-            Unit::SecondsAt => (0, 1000),
-            Unit::MillisecondsAt => (0, 1),
+            TimeUnit::Seconds => (call.now.0, 1000),
+            TimeUnit::Milliseconds => (call.now.0, 1),
+            TimeUnit::SecondsAt => (0, 1000),
+            TimeUnit::MillisecondsAt => (0, 1),
         };
         call.reply.array(names.len());
         for name in names {
             call.reply.integer(match fields.get(name).map(|field| field.expire_at) {
                 None => NO_FIELD,
-                Some(None) => NO_TIME,
+                Some(None) => NO_TTL,
                 Some(Some(at)) => at.0.saturating_sub(base).div_ceil(divisor) as i64,
             });
         }
@@ -229,21 +233,21 @@ fn report(call: &mut Call<'_, '_>, unit: Unit) {
 }
 
 /// `HTTL key FIELDS numfields field [field …]`: seconds left.
-pub fn httl(call: &mut Call<'_, '_>) {
-    report(call, Unit::Seconds);
+pub fn httl(call: &mut CommandContext<'_, '_>) {
+    reply_expiry(call, TimeUnit::Seconds);
 }
 
 /// `HPTTL key FIELDS numfields field [field …]`: milliseconds left.
-pub fn hpttl(call: &mut Call<'_, '_>) {
-    report(call, Unit::Milliseconds);
+pub fn hpttl(call: &mut CommandContext<'_, '_>) {
+    reply_expiry(call, TimeUnit::Milliseconds);
 }
 
 /// `HEXPIRETIME key FIELDS numfields field [field …]`: seconds since the epoch.
-pub fn hexpiretime(call: &mut Call<'_, '_>) {
-    report(call, Unit::SecondsAt);
+pub fn hexpiretime(call: &mut CommandContext<'_, '_>) {
+    reply_expiry(call, TimeUnit::SecondsAt);
 }
 
 /// `HPEXPIRETIME key FIELDS numfields field [field …]`: milliseconds since the epoch.
-pub fn hpexpiretime(call: &mut Call<'_, '_>) {
-    report(call, Unit::MillisecondsAt);
+pub fn hpexpiretime(call: &mut CommandContext<'_, '_>) {
+    reply_expiry(call, TimeUnit::MillisecondsAt);
 }

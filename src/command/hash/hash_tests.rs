@@ -1,34 +1,34 @@
-//! Tests of hashes: the changes that commands name, fields that expire, and histories against a
-//! second model. (What Redis 7.0 can be asked stands in the transcripts.)
+//! Tests of the hash commands: their mutations, field expiry, and random histories checked against
+//! a reference model. Behaviour that Redis 7.0 also has is covered by the transcripts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 
-use crate::base::limits::DRAWS_MAX;
+use crate::base::limits::RANDOM_SAMPLES_MAX;
 use crate::base::time::UnixMs;
-use crate::command::tests::model::{Model, ask, ask_by_chance, keyed, words};
+use crate::command::tests::model::{Model, handler_for, invoke, invoke_with_random, split_args};
 use crate::resp::reply::Protocol;
-use crate::value::change::{Amount, Change, Edit};
-use crate::value::view::Kind;
+use crate::value::change::{Amount, Edit, Mutation};
+use crate::value::view::ValueKind;
 
-/// Far off: 2100.
+/// A time far in the future: the year 2100.
 const AT: u64 = 4_102_444_800_000;
 
 fn run(model: &mut Model, line: &str) -> String {
-    let request = words(line);
+    let request = split_args(line);
     let request: Vec<&[u8]> = request.iter().map(Vec::as_slice).collect();
     String::from_utf8_lossy(&model.run(&request)).into_owned()
 }
 
-/// The texts in a RESP2 reply, without heads and lengths.
+/// The strings of a RESP2 reply, without array headers and lengths.
 fn texts(reply: &str) -> Vec<String> {
     let lines = reply.split_terminator("\r\n").filter(|line| !line.starts_with(['*', '$']));
     lines.map(str::to_owned).collect()
 }
 
-/// `h` = {a: 1, b: 2}, `e` = {x: 5} whose field expires, and the string `s`.
-fn furnished() -> Model {
+/// Creates `h` = {a: 1, b: 2}, `e` = {x: 5} with a field TTL, and the string `s`.
+fn populated_model() -> Model {
     let mut model = Model::new();
     let expiring = format!("HPEXPIREAT e {AT} FIELDS 1 x");
     for line in ["HSET h a 1 b 2", "HSET e x 5", &expiring, "SET s text"] {
@@ -55,10 +55,10 @@ fn expiring(name: &'static str, value: &'static str, at: Option<u64>) -> Edit<'s
 }
 
 #[test]
-fn commands_name_their_changes() {
-    let model = furnished();
+fn commands_produce_expected_mutations() {
+    let model = populated_model();
     let soon = Some(model.now.0 + 5_000);
-    let rows: Vec<(&str, &str, Vec<Edit<'_>>)> = vec![
+    let cases: Vec<(&str, &str, Vec<Edit<'_>>)> = vec![
         ("HSET h a 9 c 3", ":1\r\n", vec![field("a", "9"), field("c", "3")]),
         ("HSET h c 1 c 2", ":1\r\n", vec![field("c", "1"), field("c", "2")]),
         ("HSET h a 1", ":0\r\n", vec![field("a", "1")]),
@@ -110,24 +110,25 @@ fn commands_name_their_changes() {
         ("HRANDFIELD h -3", "", vec![]),
         ("HSCAN h 0", "", vec![]),
     ];
-    for (line, reply, edits) in rows {
-        let request = words(line);
+    for (line, reply, edits) in cases {
+        let request = split_args(line);
         let request: Vec<&[u8]> = request.iter().map(Vec::as_slice).collect();
-        let (said, changes) = ask(&model, model.now, model.protocol, keyed(line), &request);
+        let (actual, changes) =
+            invoke(&model, model.now, model.protocol, handler_for(line), &request);
         if !reply.is_empty() {
-            assert_eq!(String::from_utf8_lossy(&said), reply, "{line}");
+            assert_eq!(String::from_utf8_lossy(&actual), reply, "{line}");
         }
         let expected = match edits.is_empty() {
             true => vec![],
-            false => vec![(request[1], Change::edit(Kind::Hash, edits))],
+            false => vec![(request[1], Mutation::edit(ValueKind::Hash, edits))],
         };
         assert_eq!(changes, expected, "{line}");
     }
 }
 
 #[test]
-fn what_is_no_time_to_live_is_refused_as_in_redis() {
-    let mut model = furnished();
+fn invalid_field_ttl_arguments_fail_as_in_redis() {
+    let mut model = populated_model();
     const WRONGTYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
     const FIELDS: &str = "ERR Mandatory argument FIELDS is missing or not at the right position";
     const DIFFER: &str = "ERR The `numfields` parameter must match the number of arguments";
@@ -180,7 +181,7 @@ fn what_is_no_time_to_live_is_refused_as_in_redis() {
 }
 
 #[test]
-fn fields_end_at_their_very_millisecond_and_the_hash_with_the_last() {
+fn fields_expire_on_exact_millisecond_and_last_removes_hash() {
     let mut model = Model::new();
     run(&mut model, "HSET h a 1 b 2");
     assert_eq!(run(&mut model, "HPEXPIRE h 1500 FIELDS 1 a"), "*1\r\n:1\r\n");
@@ -204,32 +205,32 @@ fn fields_end_at_their_very_millisecond_and_the_hash_with_the_last() {
 }
 
 #[test]
-fn writing_a_field_ends_its_time_to_live_and_counting_does_not() {
-    let mut model = furnished();
-    let end = |model: &mut Model| run(model, "HPEXPIRETIME e FIELDS 1 x");
+fn hset_clears_field_ttl_and_increment_keeps_it() {
+    let mut model = populated_model();
+    let expiry = |model: &mut Model| run(model, "HPEXPIRETIME e FIELDS 1 x");
     run(&mut model, "HINCRBY e x 2");
     run(&mut model, "HINCRBYFLOAT e x 0.5");
-    assert_eq!(end(&mut model), format!("*1\r\n:{AT}\r\n"));
+    assert_eq!(expiry(&mut model), format!("*1\r\n:{AT}\r\n"));
     run(&mut model, "HSET e x 7");
-    assert_eq!(end(&mut model), "*1\r\n:-1\r\n");
+    assert_eq!(expiry(&mut model), "*1\r\n:-1\r\n");
 }
 
-/// Every cursor from 0 to 0, with what came.
-fn walk(model: &mut Model, line: &str) -> Vec<String> {
-    let (mut cursor, mut met) = ("0".to_owned(), Vec::new());
+/// Runs a full scan and returns all results.
+fn scan_all(model: &mut Model, line: &str) -> Vec<String> {
+    let (mut cursor, mut seen) = ("0".to_owned(), Vec::new());
     loop {
         let reply = run(model, &line.replace("CURSOR", &cursor));
         let mut texts = texts(&reply).into_iter();
         cursor = texts.next().expect("a cursor");
-        met.extend(texts);
+        seen.extend(texts);
         if cursor == "0" {
-            return met;
+            return seen;
         }
     }
 }
 
 #[test]
-fn a_scan_meets_every_field_once() {
+fn scan_returns_every_field_once() {
     let mut model = Model::new();
     let fields: BTreeSet<String> = (0..100).map(|nth| format!("f{nth}")).collect();
     for field in &fields {
@@ -237,26 +238,32 @@ fn a_scan_meets_every_field_once() {
         run(&mut model, &format!("SADD s {field}"));
     }
     for line in ["HSCAN h CURSOR NOVALUES", "SSCAN s CURSOR", "HSCAN h CURSOR NOVALUES COUNT 7"] {
-        let met = walk(&mut model, line);
-        assert_eq!(met.len(), 100, "{line}");
-        assert_eq!(met.into_iter().collect::<BTreeSet<_>>(), fields, "{line}");
+        let seen = scan_all(&mut model, line);
+        assert_eq!(seen.len(), 100, "{line}");
+        assert_eq!(seen.into_iter().collect::<BTreeSet<_>>(), fields, "{line}");
     }
-    let met = walk(&mut model, "HSCAN h CURSOR COUNT 3 MATCH f1*");
-    assert_eq!(met.len(), 22);
-    assert!(met.chunks(2).all(|pair| pair[1] == format!("v{}", pair[0])), "{met:?}");
+    let seen = scan_all(&mut model, "HSCAN h CURSOR COUNT 3 MATCH f1*");
+    assert_eq!(seen.len(), 22);
+    assert!(seen.chunks(2).all(|pair| pair[1] == format!("v{}", pair[0])), "{seen:?}");
     // Any number is a cursor, as in Redis.
     assert!(run(&mut model, "HSCAN h 18446744073709551615").starts_with("*2\r\n$1\r\n0\r\n*200"));
 }
 
 #[test]
-fn random_fields_are_as_many_as_asked() {
+fn hrandfield_returns_requested_count() {
     let mut model = Model::new();
     run(&mut model, "HSET h a 1 b 2 c 3 d 4");
     let draw = |line: &str, random: u64| {
-        let request = words(line);
+        let request = split_args(line);
         let request: Vec<&[u8]> = request.iter().map(Vec::as_slice).collect();
-        let (reply, _) =
-            ask_by_chance(&model, model.now, random, Protocol::Resp2, keyed(line), &request);
+        let (reply, _) = invoke_with_random(
+            &model,
+            model.now,
+            random,
+            Protocol::Resp2,
+            handler_for(line),
+            &request,
+        );
         texts(&String::from_utf8_lossy(&reply))
     };
     let (mut single, mut pairs) = (BTreeMap::new(), BTreeSet::new());
@@ -271,28 +278,28 @@ fn random_fields_are_as_many_as_asked() {
         assert_eq!(pair.len(), 2);
         pairs.insert(pair.concat());
     }
-    assert!(single.len() == 4 && single.values().all(|&met| met > 50), "{single:?}");
+    assert!(single.len() == 4 && single.values().all(|&seen| seen > 50), "{single:?}");
     assert_eq!(Vec::from_iter(pairs), ["a1", "b2", "c3", "d4"]);
 }
 
-/// A small request must not make a reply of any size.
+/// A small request must not produce an unbounded reply.
 #[test]
-fn repeated_draws_are_bounded() {
+fn hrandfield_with_repeats_limits_reply_size() {
     let mut model = Model::new();
     run(&mut model, "HSET h a 1");
-    let refused = "-ERR value is out of range\r\n";
-    assert_eq!(run(&mut model, &format!("HRANDFIELD h -{}", DRAWS_MAX + 1)), refused);
-    assert_eq!(run(&mut model, "HRANDFIELD h -9223372036854775807"), refused);
+    let rejected = "-ERR value is out of range\r\n";
+    assert_eq!(run(&mut model, &format!("HRANDFIELD h -{}", RANDOM_SAMPLES_MAX + 1)), rejected);
+    assert_eq!(run(&mut model, "HRANDFIELD h -9223372036854775807"), rejected);
     assert_eq!(run(&mut model, "HRANDFIELD none -9223372036854775807"), "*0\r\n");
     let value = "v".repeat(1 << 20);
     run(&mut model, &format!("HSET h a {value}"));
-    assert_eq!(run(&mut model, "HRANDFIELD h -513 WITHVALUES"), refused);
+    assert_eq!(run(&mut model, "HRANDFIELD h -513 WITHVALUES"), rejected);
     assert!(run(&mut model, "HRANDFIELD h -513").starts_with("*513\r\n"));
 }
 
-/// A request of the histories.
+/// One operation of a random history.
 #[derive(Clone, Debug)]
-enum Ask {
+enum HashOp {
     Set(Vec<(u8, i8)>),
     SetNx(u8, i8),
     Del(Vec<u8>),
@@ -310,120 +317,120 @@ fn list(fields: &[u8]) -> String {
     format!("FIELDS {} {}", fields.len(), names.join(" "))
 }
 
-impl Ask {
+impl HashOp {
     fn line(&self) -> String {
         match self {
-            Ask::Set(pairs) => {
+            HashOp::Set(pairs) => {
                 let pairs: Vec<String> = pairs.iter().map(|(f, v)| format!("{f} {v}")).collect();
                 format!("HSET h {}", pairs.join(" "))
             }
-            Ask::SetNx(f, v) => format!("HSETNX h {f} {v}"),
-            Ask::Del(fields) => {
+            HashOp::SetNx(f, v) => format!("HSETNX h {f} {v}"),
+            HashOp::Del(fields) => {
                 let names: Vec<String> = fields.iter().map(u8::to_string).collect();
                 format!("HDEL h {}", names.join(" "))
             }
-            Ask::Get(f) => format!("HGET h {f}"),
-            Ask::All | Ask::Wait(_) => "HGETALL h".to_owned(),
-            Ask::Incr(f, by) => format!("HINCRBY h {f} {by}"),
-            Ask::Expire(ms, "", fields) => format!("HPEXPIRE h {ms} {}", list(fields)),
-            Ask::Expire(ms, when, fields) => format!("HPEXPIRE h {ms} {when} {}", list(fields)),
-            Ask::Ttl(fields) => format!("HPTTL h {}", list(fields)),
-            Ask::Persist(fields) => format!("HPERSIST h {}", list(fields)),
+            HashOp::Get(f) => format!("HGET h {f}"),
+            HashOp::All | HashOp::Wait(_) => "HGETALL h".to_owned(),
+            HashOp::Incr(f, by) => format!("HINCRBY h {f} {by}"),
+            HashOp::Expire(ms, "", fields) => format!("HPEXPIRE h {ms} {}", list(fields)),
+            HashOp::Expire(ms, when, fields) => format!("HPEXPIRE h {ms} {when} {}", list(fields)),
+            HashOp::Ttl(fields) => format!("HPTTL h {}", list(fields)),
+            HashOp::Persist(fields) => format!("HPERSIST h {}", list(fields)),
         }
     }
 }
 
-fn any_ask() -> impl Strategy<Value = Ask> {
+fn any_op() -> impl Strategy<Value = HashOp> {
     let f = || 0u8..4;
     let fs = || prop::collection::vec(0u8..4, 1..4);
     let when = prop::sample::select(vec!["", "NX", "XX", "GT", "LT"]);
     prop_oneof![
-        prop::collection::vec((f(), any::<i8>()), 1..4).prop_map(Ask::Set),
-        (f(), any::<i8>()).prop_map(|(f, v)| Ask::SetNx(f, v)),
-        fs().prop_map(Ask::Del),
-        f().prop_map(Ask::Get),
-        Just(Ask::All),
-        (f(), any::<i8>()).prop_map(|(f, by)| Ask::Incr(f, by)),
-        (0..3000u16, when, fs()).prop_map(|(ms, when, fs)| Ask::Expire(ms, when, fs)),
-        fs().prop_map(Ask::Ttl),
-        fs().prop_map(Ask::Persist),
-        (0..1500u16).prop_map(Ask::Wait),
+        prop::collection::vec((f(), any::<i8>()), 1..4).prop_map(HashOp::Set),
+        (f(), any::<i8>()).prop_map(|(f, v)| HashOp::SetNx(f, v)),
+        fs().prop_map(HashOp::Del),
+        f().prop_map(HashOp::Get),
+        Just(HashOp::All),
+        (f(), any::<i8>()).prop_map(|(f, by)| HashOp::Incr(f, by)),
+        (0..3000u16, when, fs()).prop_map(|(ms, when, fs)| HashOp::Expire(ms, when, fs)),
+        fs().prop_map(HashOp::Ttl),
+        fs().prop_map(HashOp::Persist),
+        (0..1500u16).prop_map(HashOp::Wait),
     ]
 }
 
-/// The second model: fields with their ends, an endless one at infinity.
+/// Reference model: fields with their expiry times, infinity meaning no TTL.
 #[derive(Default)]
-struct Plain {
+struct ReferenceHash {
     fields: BTreeMap<u8, (i64, f64)>,
     now: f64,
 }
 
-impl Plain {
-    /// The numbers of the reply, sorted if they have no order.
-    fn run(&mut self, ask: &Ask) -> Vec<i64> {
+impl ReferenceHash {
+    /// Returns the numbers in the reply, sorted if their order is unspecified.
+    fn run(&mut self, ask: &HashOp) -> Vec<i64> {
         let now = self.now;
-        self.fields.retain(|_, (_, end)| *end > now);
+        self.fields.retain(|_, (_, expiry)| *expiry > now);
         match ask {
-            Ask::Set(pairs) => {
+            HashOp::Set(pairs) => {
                 let before = self.fields.len();
                 let new = pairs.iter().map(|&(f, v)| (f, (i64::from(v), f64::INFINITY)));
                 self.fields.extend(new);
                 vec![(self.fields.len() - before) as i64]
             }
-            Ask::SetNx(f, _) if self.fields.contains_key(f) => vec![0],
-            Ask::SetNx(f, v) => {
+            HashOp::SetNx(f, _) if self.fields.contains_key(f) => vec![0],
+            HashOp::SetNx(f, v) => {
                 self.fields.insert(*f, (i64::from(*v), f64::INFINITY));
                 vec![1]
             }
-            Ask::Del(fields) => {
+            HashOp::Del(fields) => {
                 vec![fields.iter().filter(|f| self.fields.remove(f).is_some()).count() as i64]
             }
-            Ask::Get(f) => self.fields.get(f).map(|(value, _)| *value).into_iter().collect(),
-            Ask::All => self.shown(),
-            Ask::Wait(ms) => {
-                let shown = self.shown();
+            HashOp::Get(f) => self.fields.get(f).map(|(value, _)| *value).into_iter().collect(),
+            HashOp::All => self.sorted_contents(),
+            HashOp::Wait(ms) => {
+                let shown = self.sorted_contents();
                 self.now += f64::from(*ms);
                 shown
             }
-            Ask::Incr(f, by) => {
-                let kept = self.fields.entry(*f).or_insert((0, f64::INFINITY));
-                kept.0 += i64::from(*by);
-                vec![kept.0]
+            HashOp::Incr(f, by) => {
+                let entry = self.fields.entry(*f).or_insert((0, f64::INFINITY));
+                entry.0 += i64::from(*by);
+                vec![entry.0]
             }
-            Ask::Expire(ms, when, fields) => {
-                let end = now + f64::from(*ms);
-                fields.iter().map(|f| self.expire(*f, end, when)).collect()
+            HashOp::Expire(ms, when, fields) => {
+                let expiry = now + f64::from(*ms);
+                fields.iter().map(|f| self.expire(*f, expiry, when)).collect()
             }
-            Ask::Ttl(fields) => {
+            HashOp::Ttl(fields) => {
                 let left = |f| match self.fields.get(f) {
                     None => -2,
-                    Some((_, end)) if end.is_infinite() => -1,
-                    Some((_, end)) => (end - now) as i64,
+                    Some((_, expiry)) if expiry.is_infinite() => -1,
+                    Some((_, expiry)) => (expiry - now) as i64,
                 };
                 fields.iter().map(left).collect()
             }
-            Ask::Persist(fields) => fields.iter().map(|f| self.persist(*f)).collect(),
+            HashOp::Persist(fields) => fields.iter().map(|f| self.persist(*f)).collect(),
         }
     }
 
-    fn shown(&self) -> Vec<i64> {
+    fn sorted_contents(&self) -> Vec<i64> {
         let mut shown: Vec<i64> =
             self.fields.iter().flat_map(|(f, (value, _))| [i64::from(*f), *value]).collect();
         shown.sort_unstable();
         shown
     }
 
-    fn expire(&mut self, f: u8, end: f64, when: &str) -> i64 {
-        let Some(kept) = self.fields.get_mut(&f) else { return -2 };
+    fn expire(&mut self, f: u8, expiry: f64, when: &str) -> i64 {
+        let Some(entry) = self.fields.get_mut(&f) else { return -2 };
         let fits = match when {
-            "NX" => kept.1.is_infinite(),
-            "XX" => kept.1.is_finite(),
-            "GT" => end > kept.1,
-            "LT" => end < kept.1,
+            "NX" => entry.1.is_infinite(),
+            "XX" => entry.1.is_finite(),
+            "GT" => expiry > entry.1,
+            "LT" => expiry < entry.1,
             _ => true,
         };
-        kept.1 = if fits { end } else { kept.1 };
-        match (fits, end > self.now) {
+        entry.1 = if fits { expiry } else { entry.1 };
+        match (fits, expiry > self.now) {
             (false, _) => 0,
             (true, true) => 1,
             (true, false) => {
@@ -436,9 +443,9 @@ impl Plain {
     fn persist(&mut self, f: u8) -> i64 {
         match self.fields.get_mut(&f) {
             None => -2,
-            Some((_, end)) if end.is_infinite() => -1,
-            Some((_, end)) => {
-                *end = f64::INFINITY;
+            Some((_, expiry)) if expiry.is_infinite() => -1,
+            Some((_, expiry)) => {
+                *expiry = f64::INFINITY;
                 1
             }
         }
@@ -447,40 +454,41 @@ impl Plain {
 
 proptest! {
     #[test]
-    fn histories_agree_with_a_second_model(asks in prop::collection::vec(any_ask(), 1..60)) {
-        let (mut model, mut plain) = (Model::new(), Plain::default());
+    fn random_histories_match_reference_model(asks in prop::collection::vec(any_op(), 1..60)) {
+        let (mut model, mut reference) = (Model::new(), ReferenceHash::default());
         for ask in &asks {
             let reply = run(&mut model, &ask.line());
-            let said = texts(&reply).into_iter();
-            let mut said: Vec<i64> =
-                said.map(|text| text.trim_start_matches(':').parse().expect("a number")).collect();
-            if matches!(ask, Ask::All | Ask::Wait(_)) {
-                said.sort_unstable();
+            let actual = texts(&reply).into_iter();
+            let mut actual: Vec<i64> =
+                actual.map(|text| text.trim_start_matches(':').parse().expect("a number")).collect();
+            if matches!(ask, HashOp::All | HashOp::Wait(_)) {
+                actual.sort_unstable();
             }
-            prop_assert_eq!(said, plain.run(ask), "{:?}", ask);
-            if let Ask::Wait(ms) = ask {
+            prop_assert_eq!(actual, reference.run(ask), "{:?}", ask);
+            if let HashOp::Wait(ms) = ask {
                 model.now.0 += u64::from(*ms);
             }
         }
     }
 
-    /// `model::ask` itself asserts: no panic, exactly one reply, no change beside an error.
+    /// The assertions are in `model::invoke`: no panic, exactly one reply, and no mutation with an
+    /// error.
     #[test]
-    fn any_words_get_one_reply(
-        row in 0..super::rows::ROWS.len() + crate::command::set::rows::ROWS.len(),
-        arguments in prop::collection::vec(any_word(), 0..8),
+    fn arbitrary_arguments_get_exactly_one_reply(
+        row in 0..super::rows::SPECS.len() + crate::command::set::rows::SPECS.len(),
+        arguments in prop::collection::vec(any_arg(), 0..8),
     ) {
-        let mut model = furnished();
+        let mut model = populated_model();
         run(&mut model, "SADD set m n");
-        let rows = super::rows::ROWS.iter().chain(crate::command::set::rows::ROWS);
-        let row = rows.into_iter().nth(row).expect("a row");
+        let rows = super::rows::SPECS.iter().chain(crate::command::set::rows::SPECS);
+        let row = rows.into_iter().nth(row).expect("a spec");
         let mut request: Vec<&[u8]> = vec![row.name.as_bytes()];
         request.extend(arguments.iter().map(Vec::as_slice));
         model.run(&request);
     }
 }
 
-fn any_word() -> impl Strategy<Value = Vec<u8>> {
+fn any_arg() -> impl Strategy<Value = Vec<u8>> {
     const WORDS: [&str; 22] = [
         "h",
         "h",

@@ -1,9 +1,9 @@
-//! Hashes: HSET, HGET and their kin.
+//! Hash commands: HSET, HGET and related commands.
 //!
-//! A write names the fields it touches and no others, so writes of different fields on two sides
-//! both stay. A field that is written again is a new write even if it holds the same: so it wins
-//! over a delete that has not seen it. HSET takes a field's time to live away, an increment leaves
-//! it ([`hash_expiry`](self::expiry)).
+//! A write names only the fields that it touches, so concurrent writes to different fields both
+//! survive. Rewriting a field is a new write even if the value is the same, so it wins over a
+//! concurrent delete. HSET clears a field's TTL; an increment keeps it
+//! ([`hash_expiry`](self::expiry)).
 
 pub mod expiry;
 pub mod rows;
@@ -11,83 +11,92 @@ pub mod rows;
 #[cfg(test)]
 mod hash_tests;
 
-use crate::base::chance::Chance;
-use crate::base::events::Class;
+use crate::base::chance::SplitMix64;
+use crate::base::events::EventClass;
 use crate::resp::reply::Protocol;
-use crate::value::change::{Amount, Change, Edit};
+use crate::value::change::{Amount, Edit, Mutation};
 use crate::value::element::Element;
-use crate::value::fields::Fields;
-use crate::value::number::{is_finite, parse_float, plain_integer};
-use crate::value::view::Kind;
+use crate::value::fields::CollectionView;
+use crate::value::number::{is_finite, parse_float, parse_strict_integer};
+use crate::value::view::ValueKind;
 
-use super::args::collection::{count, drawn, elements, firsts, has, remove_named, wanted};
-use super::row::event::{Event, Events};
-use super::row::fault::{Fault, answer};
-use super::row::number::{integer, is};
-use super::row::spec::Call;
-use super::string::counter::{added, float};
+use super::args::collection::{
+    distinct, elements, parse_sample_count, remove_named, reply_contains, reply_len, sample_indices,
+};
+use super::row::event::{KeyEvent, KeyEvents};
+use super::row::fault::{CommandError, reply_or_error};
+use super::row::number::{is_keyword, parse_i64};
+use super::row::spec::CommandContext;
+use super::string::counter::{float_increment, parse_amount};
 
-const HSET: Events = &[Event::new(Class::Hash, "hset")];
-const HDEL: Events = &[Event::new(Class::Hash, "hdel")];
-const HINCRBY: Events = &[Event::new(Class::Hash, "hincrby")];
-const HINCRBYFLOAT: Events = &[Event::new(Class::Hash, "hincrbyfloat")];
+const HSET: KeyEvents = &[KeyEvent::new(EventClass::Hash, "hset")];
+const HDEL: KeyEvents = &[KeyEvent::new(EventClass::Hash, "hdel")];
+const HINCRBY: KeyEvents = &[KeyEvent::new(EventClass::Hash, "hincrby")];
+const HINCRBYFLOAT: KeyEvents = &[KeyEvent::new(EventClass::Hash, "hincrbyfloat")];
 
-/// Writes pairs of fields and values; answers how many of the fields are new.
-fn write<'a>(call: &mut Call<'a, '_>, command: &'static str) -> Result<usize, Fault<'a>> {
+/// Writes field-value pairs and returns the number of new fields.
+fn set_fields<'a>(
+    call: &mut CommandContext<'a, '_>,
+    command: &'static str,
+) -> Result<usize, CommandError<'a>> {
     let (key, pairs) = (call.args[1], &call.args[2..]);
     if !pairs.len().is_multiple_of(2) {
-        return Err(Fault::Arity(command));
+        return Err(CommandError::Arity(command));
     }
     let view = call.views.view(key);
-    let fields = elements(view.as_ref(), Kind::Hash)?;
+    let fields = elements(view.as_ref(), ValueKind::Hash)?;
     if let [field, value] = pairs {
         let created = usize::from(!fields.contains(field));
-        call.changes.push((key, Change::edit_one(Kind::Hash, Edit::field(*field, *value)), HSET));
+        call.mutations.push((
+            key,
+            Mutation::edit_one(ValueKind::Hash, Edit::field(*field, *value)),
+            HSET,
+        ));
         return Ok(created);
     }
     let pairs = pairs.chunks_exact(2);
-    let named = firsts(pairs.clone().map(|pair| pair[0]));
+    let named = distinct(pairs.clone().map(|pair| pair[0]));
     let created = named.filter(|field| !fields.contains(field)).count();
     let edits = pairs.map(|pair| Edit::field(pair[0], pair[1]));
-    call.changes.push((key, Change::edit(Kind::Hash, edits), HSET));
+    call.mutations.push((key, Mutation::edit(ValueKind::Hash, edits), HSET));
     Ok(created)
 }
 
-/// `HSET key field value [field value …]`. Of a field named twice the last value stands.
-pub fn hset(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        let created = write(call, "hset")?;
+/// `HSET key field value [field value …]`. If a field is given twice, the last value wins.
+pub fn hset(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        let created = set_fields(call, "hset")?;
         call.reply.integer(created as i64);
         Ok(())
     });
 }
 
 /// `HMSET key field value [field value …]`.
-pub fn hmset(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        write(call, "hmset")?;
+pub fn hmset(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        set_fields(call, "hmset")?;
         call.reply.ok();
         Ok(())
     });
 }
 
 /// `HSETNX key field value`.
-pub fn hsetnx(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+pub fn hsetnx(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let (key, field) = (call.args[1], call.args[2]);
         let view = call.views.view(key);
-        let is_free = !elements(view.as_ref(), Kind::Hash)?.contains(field);
-        if is_free {
+        let is_absent = !elements(view.as_ref(), ValueKind::Hash)?.contains(field);
+        if is_absent {
             let edit = Edit::field(field, call.args[3]);
-            call.changes.push((key, Change::edit(Kind::Hash, [edit]), HSET));
+            call.mutations.push((key, Mutation::edit(ValueKind::Hash, [edit]), HSET));
         }
-        call.reply.integer(i64::from(is_free));
+        call.reply.integer(i64::from(is_absent));
         Ok(())
     });
 }
 
-/// A field's value, or null.
-fn value(call: &mut Call<'_, '_>, field: Option<Element<'_>>) {
+/// Replies with a field's value, or null.
+fn reply_value(call: &mut CommandContext<'_, '_>, field: Option<Element<'_>>) {
     match field {
         Some(field) => call.reply.bulk(&field.value),
         None => call.reply.null(),
@@ -95,32 +104,32 @@ fn value(call: &mut Call<'_, '_>, field: Option<Element<'_>>) {
 }
 
 /// `HGET key field`.
-pub fn hget(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+pub fn hget(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
-        value(call, elements(view.as_ref(), Kind::Hash)?.get(call.args[2]));
+        reply_value(call, elements(view.as_ref(), ValueKind::Hash)?.get(call.args[2]));
         Ok(())
     });
 }
 
 /// `HMGET key field [field …]`.
-pub fn hmget(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+pub fn hmget(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
-        let fields = elements(view.as_ref(), Kind::Hash)?;
+        let fields = elements(view.as_ref(), ValueKind::Hash)?;
         call.reply.array(call.args.len() - 2);
         for name in &call.args[2..] {
-            value(call, fields.get(name));
+            reply_value(call, fields.get(name));
         }
         Ok(())
     });
 }
 
 /// `HSTRLEN key field`.
-pub fn hstrlen(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+pub fn hstrlen(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
-        let fields = elements(view.as_ref(), Kind::Hash)?;
+        let fields = elements(view.as_ref(), ValueKind::Hash)?;
         let len = fields.get(call.args[2]).map_or(0, |field| field.value.len());
         call.reply.integer(len as i64);
         Ok(())
@@ -128,25 +137,25 @@ pub fn hstrlen(call: &mut Call<'_, '_>) {
 }
 
 /// `HEXISTS key field`.
-pub fn hexists(call: &mut Call<'_, '_>) {
-    answer(call, |call| has(call, Kind::Hash));
+pub fn hexists(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| reply_contains(call, ValueKind::Hash));
 }
 
 /// `HLEN key`.
-pub fn hlen(call: &mut Call<'_, '_>) {
-    answer(call, |call| count(call, Kind::Hash));
+pub fn hlen(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| reply_len(call, ValueKind::Hash));
 }
 
 /// `HDEL key field [field …]`.
-pub fn hdel(call: &mut Call<'_, '_>) {
-    answer(call, |call| remove_named(call, Kind::Hash, HDEL));
+pub fn hdel(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| remove_named(call, ValueKind::Hash, HDEL));
 }
 
 /// `HGETALL key`.
-pub fn hgetall(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+pub fn hgetall(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
-        let fields = elements(view.as_ref(), Kind::Hash)?;
+        let fields = elements(view.as_ref(), ValueKind::Hash)?;
         call.reply.map(fields.len());
         for field in fields.iter() {
             call.reply.bulk(&field.name);
@@ -157,10 +166,10 @@ pub fn hgetall(call: &mut Call<'_, '_>) {
 }
 
 /// `HKEYS key`.
-pub fn hkeys(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+pub fn hkeys(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
-        let fields = elements(view.as_ref(), Kind::Hash)?;
+        let fields = elements(view.as_ref(), ValueKind::Hash)?;
         call.reply.array(fields.len());
         fields.iter().for_each(|field| call.reply.bulk(&field.name));
         Ok(())
@@ -168,82 +177,84 @@ pub fn hkeys(call: &mut Call<'_, '_>) {
 }
 
 /// `HVALS key`.
-pub fn hvals(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+pub fn hvals(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
-        let fields = elements(view.as_ref(), Kind::Hash)?;
+        let fields = elements(view.as_ref(), ValueKind::Hash)?;
         call.reply.array(fields.len());
         fields.iter().for_each(|field| call.reply.bulk(&field.value));
         Ok(())
     });
 }
 
-/// Asks for an increment of the field `call.args[2]`.
-fn add<'a>(call: &mut Call<'a, '_>, amount: Amount, events: Events) {
+/// Records an increment of the field `call.args[2]`.
+fn push_increment<'a>(call: &mut CommandContext<'a, '_>, amount: Amount, events: KeyEvents) {
     let edit = Edit::Add { name: call.args[2].into(), amount };
-    call.changes.push((call.args[1], Change::edit(Kind::Hash, [edit]), events));
+    call.mutations.push((call.args[1], Mutation::edit(ValueKind::Hash, [edit]), events));
 }
 
 /// `HINCRBY key field increment`.
-pub fn hincrby(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        let by = integer(call.args[3])?;
+pub fn hincrby(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        let by = parse_i64(call.args[3])?;
         let view = call.views.view(call.args[1]);
-        let fields = elements(view.as_ref(), Kind::Hash)?;
+        let fields = elements(view.as_ref(), ValueKind::Hash)?;
         let number = match fields.get(call.args[2]) {
-            Some(field) => plain_integer(&field.value).ok_or(Fault::FieldNotInteger)?,
+            Some(field) => {
+                parse_strict_integer(&field.value).ok_or(CommandError::FieldNotInteger)?
+            }
             None => 0,
         };
-        let sum = number.checked_add(by).ok_or(Fault::Overflow)?;
-        add(call, Amount::Int(by.into()), HINCRBY);
+        let sum = number.checked_add(by).ok_or(CommandError::Overflow)?;
+        push_increment(call, Amount::Int(by.into()), HINCRBY);
         call.reply.integer(sum);
         Ok(())
     });
 }
 
 /// `HINCRBYFLOAT key field increment`.
-pub fn hincrbyfloat(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        let asked = float(call.args[3])?;
-        if !is_finite(asked) {
-            return Err(Fault::Endless);
+pub fn hincrbyfloat(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        let increment = parse_amount(call.args[3])?;
+        if !is_finite(increment) {
+            return Err(CommandError::InfiniteIncrement);
         }
         let view = call.views.view(call.args[1]);
-        let fields = elements(view.as_ref(), Kind::Hash)?;
+        let fields = elements(view.as_ref(), ValueKind::Hash)?;
         let number = match fields.get(call.args[2]) {
-            Some(field) => parse_float(&field.value).ok_or(Fault::FieldNotFloat)?,
+            Some(field) => parse_float(&field.value).ok_or(CommandError::FieldNotFloat)?,
             None => Amount::Int(0),
         };
-        let (amount, text) = added(number, asked)?;
-        add(call, amount, HINCRBYFLOAT);
+        let (amount, text) = float_increment(number, increment)?;
+        push_increment(call, amount, HINCRBYFLOAT);
         call.reply.bulk(&text);
         Ok(())
     });
 }
 
 /// `HRANDFIELD key [count [WITHVALUES]]`.
-pub fn hrandfield(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+pub fn hrandfield(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let options = match call.args[2..] {
             [] => None,
-            [number] => Some((wanted(number)?, false)),
+            [number] => Some((parse_sample_count(number)?, false)),
             [number, word] => {
-                let wanted = wanted(number)?;
-                if !is(word, "WITHVALUES") {
-                    return Err(Fault::Syntax);
+                let count = parse_sample_count(number)?;
+                if !is_keyword(word, "WITHVALUES") {
+                    return Err(CommandError::Syntax);
                 }
-                if wanted.unsigned_abs() > i64::MAX as u64 / 2 {
-                    return Err(Fault::OutOfRange);
+                if count.unsigned_abs() > i64::MAX as u64 / 2 {
+                    return Err(CommandError::OutOfRange);
                 }
-                Some((wanted, true))
+                Some((count, true))
             }
-            [number, ..] => return wanted(number).and(Err(Fault::Syntax)),
+            [number, ..] => return parse_sample_count(number).and(Err(CommandError::Syntax)),
         };
         let view = call.views.view(call.args[1]);
-        let fields = elements(view.as_ref(), Kind::Hash)?;
+        let fields = elements(view.as_ref(), ValueKind::Hash)?;
         match options {
-            Some((wanted, with_values)) => several(call, &fields, wanted, with_values)?,
-            None => match fields.at(Chance::new(call.random).place(fields.len())) {
+            Some((count, with_values)) => reply_random_fields(call, &fields, count, with_values)?,
+            None => match fields.at(SplitMix64::new(call.random).next_index(fields.len())) {
                 Some(field) => call.reply.bulk(&field.name),
                 None => call.reply.null(),
             },
@@ -252,18 +263,18 @@ pub fn hrandfield(call: &mut Call<'_, '_>) {
     });
 }
 
-/// Random fields: in RESP3 those with values come as pairs.
-fn several<'a>(
-    call: &mut Call<'a, '_>,
-    fields: &Fields<'_>,
-    wanted: i64,
+/// Replies with random fields. In RESP3, WITHVALUES returns them as pairs.
+fn reply_random_fields<'a>(
+    call: &mut CommandContext<'a, '_>,
+    fields: &CollectionView<'_>,
+    count: i64,
     with_values: bool,
-) -> Result<(), Fault<'a>> {
-    let places = drawn(fields, wanted, with_values, call.random)?;
+) -> Result<(), CommandError<'a>> {
+    let indices = sample_indices(fields, count, with_values, call.random)?;
     let in_pairs = with_values && call.reply.protocol == Protocol::Resp3;
     let flat = if with_values && !in_pairs { 2 } else { 1 };
-    call.reply.array(places.len() * flat);
-    for field in places.into_iter().filter_map(|place| fields.at(place)) {
+    call.reply.array(indices.len() * flat);
+    for field in indices.into_iter().filter_map(|index| fields.at(index)) {
         if in_pairs {
             call.reply.array(2);
         }

@@ -1,197 +1,212 @@
-//! The rows of hashes.
+//! Command specs of the hash commands.
 
 use crate::command::args::element_scan;
 use crate::command::hash;
-use crate::command::row::docs::{Arg, Group};
-use crate::command::row::flags::{Access, Category, Flag};
+use crate::command::row::docs::{Arg, CommandGroup};
+use crate::command::row::flags::{Access, AclCategory, Flag};
 use crate::command::row::keyspec::KeySpec;
-use crate::command::row::spec::{Keyed, Run, Spec};
+use crate::command::row::spec::{CommandFn, ExecKind, Spec};
 use crate::command::row::words::{
     CONSTANT, KEY, PER_ELEMENT, PER_NAMED, SCAN_COST, SCAN_OPTIONS, VALUE,
 };
-use crate::value::step::Step;
+use crate::value::step::ElementOp;
 
 use super::expiry;
 
-use Access::{Access as Shown, Delete, Insert, Ro, Rw, Update};
+use Access::{Access as Exposed, Delete, Insert, Ro, Rw, Update};
 use Flag::{Blind, Denyoom, Fast, Readonly, Write};
 
-const fn row(name: &'static str, arity: i32, flags: &[Flag], run: Keyed) -> Spec {
-    Spec::new(name, arity, Run::Slot(run)).flags(flags, &[Category::Hash])
+const fn hash_spec(name: &'static str, arity: i32, flags: &[Flag], run: CommandFn) -> Spec {
+    Spec::new(name, arity, ExecKind::Slot(run)).flags(flags, &[AclCategory::Hash])
 }
 
-/// The row, documented: first version, cost, one sentence.
-const fn told(spec: Spec, since: &'static str, cost: &'static str, summary: &'static str) -> Spec {
-    spec.docs(Group::Hash, since, cost, summary)
+/// Adds documentation to a spec: first version, complexity and summary.
+const fn with_docs(
+    spec: Spec,
+    since: &'static str,
+    complexity: &'static str,
+    summary: &'static str,
+) -> Spec {
+    spec.docs(CommandGroup::Hash, since, complexity, summary)
 }
 
-/// A command that shows a whole hash, in any order.
-const fn showing(name: &'static str, run: Keyed, summary: &'static str) -> Spec {
-    let spec = row(name, 2, &[Readonly], run);
-    let spec = spec.keys(SHOW).tips(&["nondeterministic_output_order"]).args(&[KEY]);
-    told(spec, "2.0.0", PER_ELEMENT, summary)
+/// Spec of a command that returns a whole hash in unspecified order.
+const fn read_all_spec(name: &'static str, run: CommandFn, summary: &'static str) -> Spec {
+    let spec = hash_spec(name, 2, &[Readonly], run);
+    let spec = spec.keys(READ_KEY).tips(&["nondeterministic_output_order"]).args(&[KEY]);
+    with_docs(spec, "2.0.0", PER_ELEMENT, summary)
 }
 
 /// A command of the HEXPIRE family.
-const fn expiring(
+const fn hexpire_spec(
     name: &'static str,
-    run: Keyed,
+    run: CommandFn,
     args: &'static [Arg],
     summary: &'static str,
 ) -> Spec {
-    let spec = row(name, -6, &[Write, Fast], run).keys(CHANGE);
-    told(spec.args(args), "7.4.0", PER_NAMED, summary)
+    let spec = hash_spec(name, -6, &[Write, Fast], run).keys(UPDATE_KEY);
+    with_docs(spec.args(args), "7.4.0", PER_NAMED, summary)
 }
 
 /// A command of the HTTL family.
-const fn timing(name: &'static str, run: Keyed, summary: &'static str) -> Spec {
-    let spec = row(name, -5, &[Readonly, Fast], run).keys(SHOW).args(&[KEY, NAMED]);
-    told(spec, "7.4.0", PER_NAMED, summary)
+const fn httl_spec(name: &'static str, run: CommandFn, summary: &'static str) -> Spec {
+    let spec = hash_spec(name, -5, &[Readonly, Fast], run).keys(READ_KEY).args(&[KEY, FIELD_LIST]);
+    with_docs(spec, "7.4.0", PER_NAMED, summary)
 }
 
 const FIELD: Arg = Arg::string("field");
 const FIELDS: Arg = FIELD.multiple();
 const PAIRS: &[Arg] = &[KEY, Arg::block("data", &[FIELD, VALUE]).multiple()];
 
-const NAMED: Arg = Arg::block("fields", &[Arg::integer("numfields"), FIELDS]).token("FIELDS");
+const FIELD_LIST: Arg = Arg::block("fields", &[Arg::integer("numfields"), FIELDS]).token("FIELDS");
 const CONDITION: Arg = Arg::oneof(
     "condition",
-    &[Arg::word("nx", "NX"), Arg::word("xx", "XX"), Arg::word("gt", "GT"), Arg::word("lt", "LT")],
+    &[
+        Arg::pure_token("nx", "NX"),
+        Arg::pure_token("xx", "XX"),
+        Arg::pure_token("gt", "GT"),
+        Arg::pure_token("lt", "LT"),
+    ],
 )
 .optional();
 
-const LOOK: &[KeySpec] = &[KeySpec::at(1, &[Ro])];
-const SHOW: &[KeySpec] = &[KeySpec::at(1, &[Ro, Shown])];
-const CHANGE: &[KeySpec] = &[KeySpec::at(1, &[Rw, Update])];
-const COUNT: &[KeySpec] = &[KeySpec::at(1, &[Rw, Shown, Update])];
+const INSPECT_KEY: &[KeySpec] = &[KeySpec::at(1, &[Ro])];
+const READ_KEY: &[KeySpec] = &[KeySpec::at(1, &[Ro, Exposed])];
+const UPDATE_KEY: &[KeySpec] = &[KeySpec::at(1, &[Rw, Update])];
+const INCREMENT_KEY: &[KeySpec] = &[KeySpec::at(1, &[Rw, Exposed, Update])];
 
-/// The rows.
-pub const ROWS: &[Spec] = &[
-    row("hset", -4, &[Write, Denyoom, Fast, Blind], hash::hset)
-        .steps(|args| (args.len() == 4).then(|| Step::Field(args[2], args[3])))
-        .keys(CHANGE)
+/// The command specs.
+pub const SPECS: &[Spec] = &[
+    hash_spec("hset", -4, &[Write, Denyoom, Fast, Blind], hash::hset)
+        .fast_element_op(|args| (args.len() == 4).then(|| ElementOp::SetField(args[2], args[3])))
+        .keys(UPDATE_KEY)
         .docs(
-            Group::Hash,
+            CommandGroup::Hash,
             "2.0.0",
             PER_NAMED,
-            "Writes fields of a hash, whatever they held, and counts those that are new",
+            "Writes or overwrites hash fields and counts the new ones",
         )
         .args(PAIRS),
-    row("hmset", -4, &[Write, Denyoom, Fast, Blind], hash::hmset)
-        .keys(CHANGE)
-        .docs(Group::Hash, "2.0.0", PER_NAMED, "Writes fields of a hash, whatever they held")
-        .deprecated("4.0.0", "`HSET` with multiple field-value pairs")
+    hash_spec("hmset", -4, &[Write, Denyoom, Fast, Blind], hash::hmset)
+        .keys(UPDATE_KEY)
+        .docs(CommandGroup::Hash, "2.0.0", PER_NAMED, "Writes or overwrites hash fields")
+        .deprecated("4.0.0", "`HSET`, which accepts several fields")
         .args(PAIRS),
-    row("hsetnx", 4, &[Write, Denyoom, Fast], hash::hsetnx)
+    hash_spec("hsetnx", 4, &[Write, Denyoom, Fast], hash::hsetnx)
         .keys(&[KeySpec::at(1, &[Rw, Insert])])
-        .docs(Group::Hash, "2.0.0", CONSTANT, "Writes a field of a hash unless it exists")
+        .docs(CommandGroup::Hash, "2.0.0", CONSTANT, "Writes a field of a hash unless it exists")
         .args(&[KEY, FIELD, VALUE]),
-    row("hget", 3, &[Readonly, Fast], hash::hget)
-        .keys(SHOW)
-        .docs(Group::Hash, "2.0.0", CONSTANT, "Reads a field of a hash")
+    hash_spec("hget", 3, &[Readonly, Fast], hash::hget)
+        .keys(READ_KEY)
+        .docs(CommandGroup::Hash, "2.0.0", CONSTANT, "Reads a field of a hash")
         .args(&[KEY, FIELD]),
-    row("hmget", -3, &[Readonly, Fast], hash::hmget)
-        .keys(SHOW)
-        .docs(Group::Hash, "2.0.0", PER_NAMED, "Reads several fields of a hash")
+    hash_spec("hmget", -3, &[Readonly, Fast], hash::hmget)
+        .keys(READ_KEY)
+        .docs(CommandGroup::Hash, "2.0.0", PER_NAMED, "Reads several fields of a hash")
         .args(&[KEY, FIELDS]),
-    showing("hgetall", hash::hgetall, "Reads all fields of a hash and their values"),
-    row("hdel", -3, &[Write, Fast], hash::hdel)
+    read_all_spec("hgetall", hash::hgetall, "Reads all fields of a hash and their values"),
+    hash_spec("hdel", -3, &[Write, Fast], hash::hdel)
         .keys(&[KeySpec::at(1, &[Rw, Delete])])
         .docs(
-            Group::Hash,
+            CommandGroup::Hash,
             "2.0.0",
             PER_NAMED,
-            "Deletes fields of a hash, and the hash with its last",
+            "Deletes fields of a hash, and the key once the hash is empty",
         )
         .args(&[KEY, FIELDS]),
-    row("hexists", 3, &[Readonly, Fast], hash::hexists)
-        .keys(LOOK)
-        .docs(Group::Hash, "2.0.0", CONSTANT, "Tells whether a hash has a field")
+    hash_spec("hexists", 3, &[Readonly, Fast], hash::hexists)
+        .keys(INSPECT_KEY)
+        .docs(CommandGroup::Hash, "2.0.0", CONSTANT, "Checks whether a hash has a field")
         .args(&[KEY, FIELD]),
-    showing("hkeys", hash::hkeys, "Lists all fields of a hash"),
-    showing("hvals", hash::hvals, "Lists all values of a hash"),
-    row("hlen", 2, &[Readonly, Fast], hash::hlen)
-        .keys(LOOK)
-        .docs(Group::Hash, "2.0.0", CONSTANT, "Counts the fields of a hash")
+    read_all_spec("hkeys", hash::hkeys, "Lists all fields of a hash"),
+    read_all_spec("hvals", hash::hvals, "Lists all values of a hash"),
+    hash_spec("hlen", 2, &[Readonly, Fast], hash::hlen)
+        .keys(INSPECT_KEY)
+        .docs(CommandGroup::Hash, "2.0.0", CONSTANT, "Counts the fields of a hash")
         .args(&[KEY]),
-    row("hstrlen", 3, &[Readonly, Fast], hash::hstrlen)
-        .keys(LOOK)
-        .docs(Group::Hash, "3.2.0", CONSTANT, "Answers the length in bytes of a field's value")
+    hash_spec("hstrlen", 3, &[Readonly, Fast], hash::hstrlen)
+        .keys(INSPECT_KEY)
+        .docs(CommandGroup::Hash, "3.2.0", CONSTANT, "Reads the length in bytes of a field's value")
         .args(&[KEY, FIELD]),
-    row("hincrby", 4, &[Write, Denyoom, Fast, Blind], hash::hincrby)
-        .keys(COUNT)
-        .docs(Group::Hash, "2.0.0", CONSTANT, "Adds a whole number to a field of a hash")
+    hash_spec("hincrby", 4, &[Write, Denyoom, Fast, Blind], hash::hincrby)
+        .keys(INCREMENT_KEY)
+        .docs(CommandGroup::Hash, "2.0.0", CONSTANT, "Adds an integer to a field of a hash")
         .args(&[KEY, FIELD, Arg::integer("increment")]),
-    row("hincrbyfloat", 4, &[Write, Denyoom, Fast, Blind], hash::hincrbyfloat)
-        .keys(COUNT)
-        .docs(Group::Hash, "2.6.0", CONSTANT, "Adds a number with a fraction to a field of a hash")
+    hash_spec("hincrbyfloat", 4, &[Write, Denyoom, Fast, Blind], hash::hincrbyfloat)
+        .keys(INCREMENT_KEY)
+        .docs(
+            CommandGroup::Hash,
+            "2.6.0",
+            CONSTANT,
+            "Adds a floating-point number to a field of a hash",
+        )
         .args(&[KEY, FIELD, Arg::double("increment")]),
-    row("hrandfield", -2, &[Readonly], hash::hrandfield)
-        .keys(SHOW)
+    hash_spec("hrandfield", -2, &[Readonly], hash::hrandfield)
+        .keys(READ_KEY)
         .tips(&["nondeterministic_output"])
         .docs(
-            Group::Hash,
+            CommandGroup::Hash,
             "6.2.0",
-            "O(N) in the number of fields answered",
-            "Answers random fields of a hash: different ones, or with a negative count any",
+            "O(N) in the number of fields returned",
+            "Picks random fields of a hash; a negative count allows repeats",
         )
         .args(&[
             KEY,
             Arg::block(
                 "options",
-                &[Arg::integer("count"), Arg::word("withvalues", "WITHVALUES").optional()],
+                &[Arg::integer("count"), Arg::pure_token("withvalues", "WITHVALUES").optional()],
             )
             .optional(),
         ]),
-    row("hscan", -3, &[Readonly], element_scan::hscan)
-        .keys(SHOW)
+    hash_spec("hscan", -3, &[Readonly], element_scan::hscan)
+        .keys(READ_KEY)
         .tips(&["nondeterministic_output"])
-        .docs(Group::Hash, "2.8.0", SCAN_COST, "Goes through the fields of a hash in steps")
+        .docs(CommandGroup::Hash, "2.8.0", SCAN_COST, "Scans the fields of a hash with a cursor")
         .args(&[
             KEY,
             SCAN_OPTIONS[0],
             SCAN_OPTIONS[1],
             SCAN_OPTIONS[2],
-            Arg::word("novalues", "NOVALUES").since("7.4.0").optional(),
+            Arg::pure_token("novalues", "NOVALUES").since("7.4.0").optional(),
         ]),
-    expiring(
+    hexpire_spec(
         "hexpire",
         expiry::hexpire,
-        &[KEY, Arg::integer("seconds"), CONDITION, NAMED],
-        "Lets fields of a hash live for some seconds",
+        &[KEY, Arg::integer("seconds"), CONDITION, FIELD_LIST],
+        "Gives hash fields a TTL in seconds",
     ),
-    expiring(
+    hexpire_spec(
         "hpexpire",
         expiry::hpexpire,
-        &[KEY, Arg::integer("milliseconds"), CONDITION, NAMED],
-        "Lets fields of a hash live for some milliseconds",
+        &[KEY, Arg::integer("milliseconds"), CONDITION, FIELD_LIST],
+        "Gives hash fields a TTL in milliseconds",
     ),
-    expiring(
+    hexpire_spec(
         "hexpireat",
         expiry::hexpireat,
-        &[KEY, Arg::unix_time("unix-time-seconds"), CONDITION, NAMED],
-        "Lets fields of a hash live until a Unix time in seconds",
+        &[KEY, Arg::unix_time("unix-time-seconds"), CONDITION, FIELD_LIST],
+        "Makes hash fields expire at a Unix time in seconds",
     ),
-    expiring(
+    hexpire_spec(
         "hpexpireat",
         expiry::hpexpireat,
-        &[KEY, Arg::unix_time("unix-time-milliseconds"), CONDITION, NAMED],
-        "Lets fields of a hash live until a Unix time in milliseconds",
+        &[KEY, Arg::unix_time("unix-time-milliseconds"), CONDITION, FIELD_LIST],
+        "Makes hash fields expire at a Unix time in milliseconds",
     ),
-    row("hpersist", -5, &[Write, Fast], expiry::hpersist)
-        .keys(CHANGE)
-        .docs(Group::Hash, "7.4.0", PER_NAMED, "Takes the time to live of fields of a hash away")
-        .args(&[KEY, NAMED]),
-    timing("httl", expiry::httl, "Answers how many seconds fields of a hash still live"),
-    timing("hpttl", expiry::hpttl, "Answers how many milliseconds fields of a hash still live"),
-    timing(
+    hash_spec("hpersist", -5, &[Write, Fast], expiry::hpersist)
+        .keys(UPDATE_KEY)
+        .docs(CommandGroup::Hash, "7.4.0", PER_NAMED, "Clears the TTL of hash fields")
+        .args(&[KEY, FIELD_LIST]),
+    httl_spec("httl", expiry::httl, "Reads the remaining TTL of hash fields, in seconds"),
+    httl_spec("hpttl", expiry::hpttl, "Reads the remaining TTL of hash fields, in milliseconds"),
+    httl_spec(
         "hexpiretime",
         expiry::hexpiretime,
-        "Answers the Unix time in seconds at which fields of a hash expire",
+        "Reads the Unix time in seconds at which fields of a hash expire",
     ),
-    timing(
+    httl_spec(
         "hpexpiretime",
         expiry::hpexpiretime,
-        "Answers the Unix time in milliseconds at which fields of a hash expire",
+        "Reads the Unix time in milliseconds at which fields of a hash expire",
     ),
 ];

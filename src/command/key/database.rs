@@ -1,79 +1,81 @@
-//! Requests for keys of another database than the first, or of a side ring: by the names they are stored under.
+//! Rewrites the keys of a request to their stored names, for databases other than 0 and for
+//! keyspace rings.
 //!
 //! ```text
-//!  in database 1, with 3:k for the key k of database 3
+//!  in database 1, writing 3:k for the key k of database 3
 //!   GET k             GET 1:k
 //!   COPY a b DB 3     COPY 1:a 3:b DB 3
 //!   MOVE k 3          MOVE 1:k 3 TO 3:k
 //! ```
 //!
-//! What such a request is asked of sees keys as all others. Who answers a key takes its
-//! [`name_of`](crate::ring::database::name_of).
+//! Handlers treat rewritten keys like any other key. A handler that puts a key into its reply
+//! converts it back with [`name_of`](crate::ring::database::name_of).
 
 use smallvec::SmallVec;
 
 use crate::base::limits::KEY_SIZE_MAX;
-use crate::command::row::fault::Fault;
-use crate::command::row::number::{int, is};
+use crate::command::row::fault::CommandError;
+use crate::command::row::number::{is_keyword, parse_i32};
 use crate::command::row::spec::Spec;
-use crate::ring::database::{Database, Stored, side_vnode};
-use crate::ring::homes::Homes;
+use crate::ring::database::{Database, StoredKey, keyspace_vnode};
+use crate::ring::homes::KeyPlacement;
 
-use super::sort::starts_of_patterns;
+use super::sort::pattern_prefixes;
 
-/// How many databases Redis has unless it is told otherwise.
+/// Redis's default number of databases.
 const DATABASES: i32 = 16;
 
-/// The arguments of a request that are not what its client has sent.
+/// The arguments of a request that differ from what the client sent.
 #[derive(Debug, Default)]
-pub struct Renamed(SmallVec<[(usize, Stored); 1]>);
+pub struct KeyRewrite(SmallVec<[(usize, StoredKey); 1]>);
 
-impl Renamed {
-    /// What a request for keys of `database` is run with, on a node that has so many.
+impl KeyRewrite {
+    /// Computes the rewrite for a request in `database`, on a node with `databases` databases.
     ///
     /// # Errors
-    /// It names a database that is not there, a key that is too long, or by a pattern keys of another ring.
-    pub fn of<'a>(
+    /// The request names a database that does not exist, a key that is too long, or a pattern that
+    /// can match keys of another ring.
+    pub fn for_request<'a>(
         spec: &Spec,
         args: &[&'a [u8]],
         database: Database,
         databases: u16,
-        homes: &Homes,
-    ) -> Result<Renamed, Fault<'a>> {
-        let mut renamed = Renamed::default();
-        let Ok(places) = spec.keys_of(args) else { return Ok(renamed) };
-        let target = target(spec, args, databases)?;
-        let is_near = |start| homes.are_all_in(start, homes.ring_of(args[1]));
-        if !homes.is_plain() && !starts_of_patterns(spec, args).all(is_near) {
-            return Err(Fault::Rings);
+        placement: &KeyPlacement,
+    ) -> Result<KeyRewrite, CommandError<'a>> {
+        let mut rewrite = KeyRewrite::default();
+        let Ok(positions) = spec.key_positions(args) else { return Ok(rewrite) };
+        let target = target_database(spec, args, databases)?;
+        let is_same_ring = |start| placement.are_all_in(start, placement.ring_of(args[1]));
+        if !placement.is_main_ring_only() && !pattern_prefixes(spec, args).all(is_same_ring) {
+            return Err(CommandError::CrossRing);
         }
-        for place in places {
-            let database = target.filter(|_| place == 2).unwrap_or(database);
-            if !is_plain(database, args[place], homes) {
-                renamed.0.push((place, stored(database, args[place], homes)?));
+        for position in positions {
+            let database = target.filter(|_| position == 2).unwrap_or(database);
+            if !is_stored_verbatim(database, args[position], placement) {
+                rewrite.0.push((position, stored_key(database, args[position], placement)?));
             }
         }
         if let (Some(target), "move") = (target, spec.name) {
             if target == database {
-                return Err(Fault::SameKey);
+                return Err(CommandError::SameKey);
             }
-            renamed.0.push((3, Stored::from_slice(b"TO")));
-            renamed.0.push((4, stored(target, args[1], homes)?));
+            rewrite.0.push((3, StoredKey::from_slice(b"TO")));
+            rewrite.0.push((4, stored_key(target, args[1], placement)?));
         }
-        Ok(renamed)
+        Ok(rewrite)
     }
 
-    /// Whether it is run as the client has sent it.
+    /// Whether the request runs as the client sent it.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The arguments, with these in the place of a client's or behind them.
-    pub fn put<'a>(&'a self, args: &[&'a [u8]]) -> SmallVec<[&'a [u8]; 8]> {
+    /// Returns the client's arguments with the rewritten ones substituted or appended.
+    pub fn apply<'a>(&'a self, args: &[&'a [u8]]) -> SmallVec<[&'a [u8]; 8]> {
         let mut all: SmallVec<[&'a [u8]; 8]> = SmallVec::from_slice(args);
-        for (place, arg) in &self.0 {
-            match all.get_mut(*place) {
-                Some(there) => *there = arg,
+        for (position, arg) in &self.0 {
+            match all.get_mut(*position) {
+                Some(existing) => *existing = arg,
                 None => all.push(&arg[..]),
             }
         }
@@ -81,85 +83,100 @@ impl Renamed {
     }
 }
 
-/// Whether a key is stored under its own name, and nothing stands against that.
+/// Whether a key is within the size limit and is stored under its own name.
 #[inline]
-pub fn is_plain(database: Database, name: &[u8], homes: &Homes) -> bool {
-    database.keeps(name) && name.len() <= KEY_SIZE_MAX && homes.keeps(name)
+pub fn is_stored_verbatim(database: Database, name: &[u8], placement: &KeyPlacement) -> bool {
+    database.is_stored_verbatim(name)
+        && name.len() <= KEY_SIZE_MAX
+        && placement.is_open_in_main_ring(name)
 }
 
-fn stored<'a>(database: Database, name: &[u8], homes: &Homes) -> Result<Stored, Fault<'a>> {
-    let stored = homes.stored(database, name);
-    let head = stored.len() - name.len();
-    if stored.len() > KEY_SIZE_MAX { Err(Fault::LongKey(KEY_SIZE_MAX - head)) } else { Ok(stored) }
+fn stored_key<'a>(
+    database: Database,
+    name: &[u8],
+    placement: &KeyPlacement,
+) -> Result<StoredKey, CommandError<'a>> {
+    let stored = placement.stored(database, name);
+    let prefix_len = stored.len() - name.len();
+    if stored.len() > KEY_SIZE_MAX {
+        Err(CommandError::KeyTooLong(KEY_SIZE_MAX - prefix_len))
+    } else {
+        Ok(stored)
+    }
 }
 
-/// The database that a request names.
-fn target<'a>(
+/// The target database of MOVE or COPY, if the request names one.
+fn target_database<'a>(
     spec: &Spec,
     args: &[&'a [u8]],
     databases: u16,
-) -> Result<Option<Database>, Fault<'a>> {
+) -> Result<Option<Database>, CommandError<'a>> {
     match spec.name {
-        "move" => index(args[2], databases).map(Some),
-        // What else is wrong with it is told where it is run.
-        "copy" => match copy_options(&args[3..], |word| index(word, databases)) {
+        "move" => parse_db_index(args[2], databases).map(Some),
+        // Syntax errors are reported when the command runs.
+        "copy" => match parse_copy_options(&args[3..], |word| parse_db_index(word, databases)) {
             Ok((_, target)) => Ok(target),
-            Err(Fault::Syntax) => Ok(None),
-            Err(fault) => Err(fault),
+            Err(CommandError::Syntax) => Ok(None),
+            Err(error) => Err(error),
         },
         _ => Ok(None),
     }
 }
 
-/// The database that a client names, of so many.
+/// Parses a database index, which must be below `databases`.
 ///
 /// # Errors
-/// It is no number, or there is none of that number.
-pub fn index<'a>(word: &[u8], databases: u16) -> Result<Database, Fault<'a>> {
-    let index = u8::try_from(int(word)?).map_err(|_| Fault::Database)?;
-    if u16::from(index) < databases { Ok(Database(index)) } else { Err(Fault::Database) }
+/// The argument is not an integer or is out of range.
+pub fn parse_db_index<'a>(word: &[u8], databases: u16) -> Result<Database, CommandError<'a>> {
+    let index = u8::try_from(parse_i32(word)?).map_err(|_| CommandError::InvalidDatabase)?;
+    if u16::from(index) < databases {
+        Ok(Database(index))
+    } else {
+        Err(CommandError::InvalidDatabase)
+    }
 }
 
-/// The options of COPY: whether it may overwrite, and into which database it goes.
-fn copy_options<'a>(
+/// Parses the options of COPY: REPLACE and the target database.
+fn parse_copy_options<'a>(
     words: &[&'a [u8]],
-    index: impl Fn(&[u8]) -> Result<Database, Fault<'a>>,
-) -> Result<(bool, Option<Database>), Fault<'a>> {
+    index: impl Fn(&[u8]) -> Result<Database, CommandError<'a>>,
+) -> Result<(bool, Option<Database>), CommandError<'a>> {
     let (mut replace, mut target) = (false, None);
     let mut words = words.iter();
     while let Some(word) = words.next() {
-        if is(word, "REPLACE") {
+        if is_keyword(word, "REPLACE") {
             replace = true;
-        } else if is(word, "DB") {
-            target = Some(index(words.next().ok_or(Fault::Syntax)?)?);
+        } else if is_keyword(word, "DB") {
+            target = Some(index(words.next().ok_or(CommandError::Syntax)?)?);
         } else {
-            return Err(Fault::Syntax);
+            return Err(CommandError::Syntax);
         }
     }
     Ok((replace, target))
 }
 
-/// Whether a COPY to this stored key may overwrite it.
+/// Whether a COPY to the stored key `to` may overwrite it.
 ///
 /// # Errors
-/// Its options do not read. Or they name another database than that of the key: an earlier release has
-/// passed it on.
-pub fn copy_replaces<'a>(to: &[u8], words: &[&'a [u8]]) -> Result<bool, Fault<'a>> {
+/// The options are invalid, or they name a database other than the key's, which happens when a node
+/// of an earlier release forwarded the request.
+pub fn copy_replaces<'a>(to: &[u8], words: &[&'a [u8]]) -> Result<bool, CommandError<'a>> {
     let database = Database::of(to);
-    let (replace, target) = copy_options(words, |word| match int(word)? {
+    let (replace, target) = parse_copy_options(words, |word| match parse_i32(word)? {
         number if number == i32::from(database.0) => Ok(database),
         number @ 0..DATABASES => Ok(Database(number as u8)),
-        _ => Err(Fault::Database),
+        _ => Err(CommandError::InvalidDatabase),
     })?;
     if target.is_some_and(|target| target != database) {
-        return Err(Fault::OtherDatabase);
+        return Err(CommandError::OtherDatabase);
     }
     Ok(replace)
 }
 
-/// The stored key called `name` in the database of the stored key `beside`; in a side ring, in its vnode.
-pub fn beside(beside: &[u8], name: &[u8]) -> Stored {
-    Database::of(beside).stored_in(side_vnode(beside), name)
+/// The stored key for `name` in the same database as the stored key `anchor`, and in the same vnode
+/// if that is on a keyspace ring.
+pub fn colocated_key(anchor: &[u8], name: &[u8]) -> StoredKey {
+    Database::of(anchor).stored_in(keyspace_vnode(anchor), name)
 }
 
 #[cfg(test)]
@@ -169,14 +186,15 @@ mod tests {
 
     use super::*;
 
-    fn renamed(database: u8, request: &str) -> Result<String, String> {
+    fn rewritten(database: u8, request: &str) -> Result<String, String> {
         let args: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
         let spec = resolve(&args).expect("a command");
-        let renamed = Renamed::of(spec, &args, Database(database), 16, &Homes::default())
-            .map_err(|fault| String::from_utf8(fault.line()).expect("UTF-8"))?;
-        let put = renamed.put(&args);
-        let places: Vec<usize> = spec.keys_of(&put).into_iter().flatten().collect();
-        let words = put.iter().enumerate().map(|(at, arg)| match places.contains(&at) {
+        let rewrite =
+            KeyRewrite::for_request(spec, &args, Database(database), 16, &KeyPlacement::default())
+                .map_err(|error| String::from_utf8(error.line()).expect("UTF-8"))?;
+        let applied = rewrite.apply(&args);
+        let positions: Vec<usize> = spec.key_positions(&applied).into_iter().flatten().collect();
+        let words = applied.iter().enumerate().map(|(at, arg)| match positions.contains(&at) {
             true => format!("{}:{}", Database::of(arg), String::from_utf8_lossy(name_of(arg))),
             false => String::from_utf8_lossy(arg).into_owned(),
         });
@@ -184,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_renamed_and_nothing_else() {
+    fn only_key_arguments_are_rewritten() {
         for (database, request, expected) in [
             (0, "GET k", "GET 0:k"),
             (3, "GET k", "GET 3:k"),
@@ -198,12 +216,12 @@ mod tests {
             (0, "COPY a b DB 0 FOO", "COPY 0:a 0:b DB 0 FOO"),
             (1, "MOVE a 0", "MOVE 1:a 0 TO 0:a"),
         ] {
-            assert_eq!(renamed(database, request).as_deref(), Ok(expected));
+            assert_eq!(rewritten(database, request).as_deref(), Ok(expected));
         }
     }
 
     #[test]
-    fn a_database_that_is_not_there_is_refused() {
+    fn invalid_database_is_rejected() {
         for (request, expected) in [
             ("MOVE a 1", "ERR source and destination objects are the same"),
             ("MOVE a 16", "ERR DB index is out of range"),
@@ -211,7 +229,7 @@ mod tests {
             ("COPY a b DB -1", "ERR DB index is out of range"),
             ("COPY a b DB 99 FOO", "ERR DB index is out of range"),
         ] {
-            assert_eq!(renamed(1, request).expect_err(request), expected);
+            assert_eq!(rewritten(1, request).expect_err(request), expected);
         }
     }
 }

@@ -1,51 +1,51 @@
-//! Time to live: EXPIRE and its kin, TTL and its kin, PERSIST.
+//! Key expiry: the EXPIRE and TTL families, and PERSIST.
 //!
-//! A key expires at an absolute moment in milliseconds. It is gone from that very millisecond on,
-//! so a moment that is not after `now` deletes instead.
+//! A key expires at an absolute time in milliseconds and is gone from that millisecond on, so an
+//! expiry time at or before `now` deletes the key instead.
 
 use crate::base::time::UnixMs;
-use crate::command::args::time_unit::Unit;
+use crate::command::args::time_unit::TimeUnit;
 use crate::command::row::event::{DEL, EXPIRE, PERSIST};
-use crate::command::row::fault::{Fault, answer};
-use crate::command::row::number::{integer, is};
-use crate::command::row::spec::Call;
-use crate::value::change::Change;
+use crate::command::row::fault::{CommandError, reply_or_error};
+use crate::command::row::number::{is_keyword, parse_i64};
+use crate::command::row::spec::CommandContext;
+use crate::value::change::Mutation;
 
-/// When EXPIRE may act, by the time to live that is there.
+/// The NX, XX, GT and LT conditions of EXPIRE on the key's current TTL.
 #[derive(Clone, Copy, Default)]
-struct Conditions {
+struct ExpireConditions {
     nx: bool,
     xx: bool,
     gt: bool,
     lt: bool,
 }
 
-impl Conditions {
-    fn parse<'a>(words: &[&'a [u8]]) -> Result<Conditions, Fault<'a>> {
-        let mut found = Conditions::default();
+impl ExpireConditions {
+    fn parse<'a>(words: &[&'a [u8]]) -> Result<ExpireConditions, CommandError<'a>> {
+        let mut conditions = ExpireConditions::default();
         for &word in words {
             let flag = match word {
-                _ if is(word, "NX") => &mut found.nx,
-                _ if is(word, "XX") => &mut found.xx,
-                _ if is(word, "GT") => &mut found.gt,
-                _ if is(word, "LT") => &mut found.lt,
-                _ => return Err(Fault::ExpireOption(word)),
+                _ if is_keyword(word, "NX") => &mut conditions.nx,
+                _ if is_keyword(word, "XX") => &mut conditions.xx,
+                _ if is_keyword(word, "GT") => &mut conditions.gt,
+                _ if is_keyword(word, "LT") => &mut conditions.lt,
+                _ => return Err(CommandError::ExpireOption(word)),
             };
             *flag = true;
         }
-        if found.nx && (found.xx || found.gt || found.lt) {
-            return Err(Fault::ExpireNx);
+        if conditions.nx && (conditions.xx || conditions.gt || conditions.lt) {
+            return Err(CommandError::ExpireNx);
         }
-        if found.gt && found.lt {
-            return Err(Fault::ExpireGtLt);
+        if conditions.gt && conditions.lt {
+            return Err(CommandError::ExpireGtLt);
         }
-        Ok(found)
+        Ok(conditions)
     }
 
-    /// No time to live counts as an endless one, except that GT never changes it.
-    fn allow(self, current: Option<UnixMs>, moment: i64) -> bool {
-        let after = current.is_some_and(|at| i128::from(moment) > i128::from(at.0));
-        let before = current.is_none_or(|at| i128::from(moment) < i128::from(at.0));
+    /// A missing TTL counts as infinite, so GT never changes it.
+    fn allows(self, current: Option<UnixMs>, expiry_ms: i64) -> bool {
+        let after = current.is_some_and(|at| i128::from(expiry_ms) > i128::from(at.0));
+        let before = current.is_none_or(|at| i128::from(expiry_ms) < i128::from(at.0));
         !(self.nx && current.is_some()
             || self.xx && current.is_none()
             || self.gt && !after
@@ -53,63 +53,64 @@ impl Conditions {
     }
 }
 
-fn set_expiry(call: &mut Call<'_, '_>, unit: Unit, command: &'static str) {
-    answer(call, |call| {
+fn set_expiry(call: &mut CommandContext<'_, '_>, unit: TimeUnit, command: &'static str) {
+    reply_or_error(call, |call| {
         let key = call.args[1];
-        let conditions = Conditions::parse(&call.args[3..])?;
-        let amount = integer(call.args[2])?;
-        let moment = unit.moment(amount, call.now).ok_or(Fault::ExpireTime(command))?;
+        let conditions = ExpireConditions::parse(&call.args[3..])?;
+        let amount = parse_i64(call.args[2])?;
+        let expiry_ms =
+            unit.to_unix_ms(amount, call.now).ok_or(CommandError::ExpireTime(command))?;
         let view = call.views.view(key);
-        let Some(view) = view.filter(|view| conditions.allow(view.expire_at, moment)) else {
+        let Some(view) = view.filter(|view| conditions.allows(view.expire_at, expiry_ms)) else {
             call.reply.integer(0);
             return Ok(());
         };
         drop(view);
-        let change = expire_change(moment, call.now);
-        let events = if change == Change::Delete { DEL } else { EXPIRE };
-        call.changes.push((key, change, events));
+        let change = expire_mutation(expiry_ms, call.now);
+        let events = if change == Mutation::Delete { DEL } else { EXPIRE };
+        call.mutations.push((key, change, events));
         call.reply.integer(1);
         Ok(())
     });
 }
 
-/// The change that makes a key expire at `moment` (milliseconds, perhaps before the epoch).
-fn expire_change<'a>(moment: i64, now: UnixMs) -> Change<'a> {
-    if moment <= now.0 as i64 {
-        Change::Delete
+/// The mutation that makes a key expire at `expiry_ms` (Unix milliseconds, possibly negative).
+fn expire_mutation<'a>(expiry_ms: i64, now: UnixMs) -> Mutation<'a> {
+    if expiry_ms <= now.0 as i64 {
+        Mutation::Delete
     } else {
-        Change::Expire(Some(UnixMs(moment as u64)))
+        Mutation::Expire(Some(UnixMs(expiry_ms as u64)))
     }
 }
 
 /// `EXPIRE key seconds [NX | XX | GT | LT]`.
-pub fn expire(call: &mut Call<'_, '_>) {
-    set_expiry(call, Unit::Seconds, "expire");
+pub fn expire(call: &mut CommandContext<'_, '_>) {
+    set_expiry(call, TimeUnit::Seconds, "expire");
 }
 
 /// `PEXPIRE key milliseconds [NX | XX | GT | LT]`.
-pub fn pexpire(call: &mut Call<'_, '_>) {
-    set_expiry(call, Unit::Milliseconds, "pexpire");
+pub fn pexpire(call: &mut CommandContext<'_, '_>) {
+    set_expiry(call, TimeUnit::Milliseconds, "pexpire");
 }
 
 /// `EXPIREAT key unix-time-seconds [NX | XX | GT | LT]`.
-pub fn expireat(call: &mut Call<'_, '_>) {
-    set_expiry(call, Unit::SecondsAt, "expireat");
+pub fn expireat(call: &mut CommandContext<'_, '_>) {
+    set_expiry(call, TimeUnit::SecondsAt, "expireat");
 }
 
 /// `PEXPIREAT key unix-time-milliseconds [NX | XX | GT | LT]`.
-pub fn pexpireat(call: &mut Call<'_, '_>) {
-    set_expiry(call, Unit::MillisecondsAt, "pexpireat");
+pub fn pexpireat(call: &mut CommandContext<'_, '_>) {
+    set_expiry(call, TimeUnit::MillisecondsAt, "pexpireat");
 }
 
-/// Answers -2 without a key, -1 without a time to live, else it in `unit`.
-fn report_expiry(call: &mut Call<'_, '_>, unit: Unit) {
+/// Replies -2 if the key does not exist, -1 if it has no TTL, and otherwise its expiry in `unit`.
+fn reply_expiry(call: &mut CommandContext<'_, '_>, unit: TimeUnit) {
     let answer = match call.views.view(call.args[1]).map(|view| view.expire_at) {
         None => -2,
         Some(None) => -1,
         Some(Some(at)) => {
             let ms = if unit.is_relative() { at.0.saturating_sub(call.now.0) } else { at.0 };
-            let seconds = matches!(unit, Unit::Seconds | Unit::SecondsAt);
+            let seconds = matches!(unit, TimeUnit::Seconds | TimeUnit::SecondsAt);
             (if seconds { ms.saturating_add(500) / 1000 } else { ms }) as i64
         }
     };
@@ -117,31 +118,31 @@ fn report_expiry(call: &mut Call<'_, '_>, unit: Unit) {
 }
 
 /// `TTL key`: seconds left, rounded to the nearest.
-pub fn ttl(call: &mut Call<'_, '_>) {
-    report_expiry(call, Unit::Seconds);
+pub fn ttl(call: &mut CommandContext<'_, '_>) {
+    reply_expiry(call, TimeUnit::Seconds);
 }
 
 /// `PTTL key`: milliseconds left.
-pub fn pttl(call: &mut Call<'_, '_>) {
-    report_expiry(call, Unit::Milliseconds);
+pub fn pttl(call: &mut CommandContext<'_, '_>) {
+    reply_expiry(call, TimeUnit::Milliseconds);
 }
 
 /// `EXPIRETIME key`: seconds since the epoch, rounded to the nearest.
-pub fn expiretime(call: &mut Call<'_, '_>) {
-    report_expiry(call, Unit::SecondsAt);
+pub fn expiretime(call: &mut CommandContext<'_, '_>) {
+    reply_expiry(call, TimeUnit::SecondsAt);
 }
 
 /// `PEXPIRETIME key`: milliseconds since the epoch.
-pub fn pexpiretime(call: &mut Call<'_, '_>) {
-    report_expiry(call, Unit::MillisecondsAt);
+pub fn pexpiretime(call: &mut CommandContext<'_, '_>) {
+    reply_expiry(call, TimeUnit::MillisecondsAt);
 }
 
 /// `PERSIST key`.
-pub fn persist(call: &mut Call<'_, '_>) {
+pub fn persist(call: &mut CommandContext<'_, '_>) {
     let key = call.args[1];
     let expires = call.views.view(key).is_some_and(|view| view.expire_at.is_some());
     if expires {
-        call.changes.push((key, Change::Expire(None), PERSIST));
+        call.mutations.push((key, Mutation::Expire(None), PERSIST));
     }
     call.reply.integer(i64::from(expires));
 }

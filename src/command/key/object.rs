@@ -1,53 +1,53 @@
-//! How a key is kept: OBJECT, and MEMORY USAGE.
+//! Key introspection: OBJECT and MEMORY USAGE.
 
-use crate::command::row::fault::{Fault, answer};
-use crate::command::row::number::{integer, is};
-use crate::command::row::spec::{Call, Keyed};
+use crate::command::row::fault::{CommandError, reply_or_error};
+use crate::command::row::number::{is_keyword, parse_i64};
+use crate::command::row::spec::{CommandContext, CommandFn};
 use crate::value::element::Element;
-use crate::value::fields::Fields;
-use crate::value::number::plain_integer;
-use crate::value::view::{Kind, Usage, View};
+use crate::value::fields::CollectionView;
+use crate::value::number::parse_strict_integer;
+use crate::value::view::{AccessInfo, KeyView, ValueKind};
 
-/// Longest string that Redis keeps in one block with its header.
+/// Longest string that Redis encodes as `embstr`, in one allocation with its header.
 const EMBSTR_SIZE_MAX: usize = 44;
 
-/// Strings this long are never integers.
+/// Longer strings are never integers.
 const INT_SIZE_MAX: usize = 20;
 
 /// `OBJECT ENCODING | FREQ | IDLETIME | REFCOUNT key`, and `OBJECT HELP`.
-pub fn object(call: &mut Call<'_, '_>) {
-    const WITH_KEY: [(&str, &str, Keyed); 4] = [
+pub fn object(call: &mut CommandContext<'_, '_>) {
+    const WITH_KEY: [(&str, &str, CommandFn); 4] = [
         ("ENCODING", "object|encoding", object_encoding),
         ("FREQ", "object|freq", object_freq),
         ("IDLETIME", "object|idletime", object_idletime),
         ("REFCOUNT", "object|refcount", object_refcount),
     ];
-    answer(call, |call| {
+    reply_or_error(call, |call| {
         let word = call.args[1];
-        if is(word, "HELP") {
+        if is_keyword(word, "HELP") {
             if call.args.len() != 2 {
-                return Err(Fault::Arity("object|help"));
+                return Err(CommandError::Arity("object|help"));
             }
             object_help(call);
             return Ok(());
         }
-        let row = WITH_KEY.iter().find(|(name, ..)| is(word, name));
-        let (_, full_name, run) = row.ok_or(Fault::Subcommand("OBJECT", word))?;
+        let entry = WITH_KEY.iter().find(|(name, ..)| is_keyword(word, name));
+        let (_, full_name, run) = entry.ok_or(CommandError::UnknownSubcommand("OBJECT", word))?;
         if call.args.len() != 3 {
-            return Err(Fault::Arity(full_name));
+            return Err(CommandError::Arity(full_name));
         }
         run(call);
         Ok(())
     });
 }
 
-/// Answers null without the key, else what `found` says.
+/// Replies null if the key does not exist; otherwise `on_found` writes the reply.
 fn with_key<'a, 'r>(
-    call: &mut Call<'a, 'r>,
-    found: impl FnOnce(&mut Call<'a, 'r>, View<'r>) -> Result<(), Fault<'a>>,
+    call: &mut CommandContext<'a, 'r>,
+    on_found: impl FnOnce(&mut CommandContext<'a, 'r>, KeyView<'r>) -> Result<(), CommandError<'a>>,
 ) {
-    answer(call, |call| match call.views.glance(call.args[2]) {
-        Some(view) => found(call, view),
+    reply_or_error(call, |call| match call.views.peek(call.args[2]) {
+        Some(view) => on_found(call, view),
         None => {
             call.reply.null();
             Ok(())
@@ -55,51 +55,53 @@ fn with_key<'a, 'r>(
     });
 }
 
-/// `OBJECT ENCODING key`: the name of the form in which Redis would keep this value.
-pub fn object_encoding(call: &mut Call<'_, '_>) {
+/// `OBJECT ENCODING key`: the encoding that Redis would use for this value.
+pub fn object_encoding(call: &mut CommandContext<'_, '_>) {
     with_key(call, |call, view| {
         call.reply.bulk(encoding(&view)?.as_bytes());
         Ok(())
     });
 }
 
-/// Redis's defaults: up to how many elements of which length lie in one block.
+/// Redis's default element count and size limits for its compact encodings.
 const LISTPACK_COUNT_MAX: usize = 128;
 const LISTPACK_VALUE_SIZE_MAX: usize = 64;
 const INTSET_COUNT_MAX: usize = 512;
 
-/// `list-max-listpack-size -2`: a list's only block.
+/// `list-max-listpack-size -2`: size limit of a list that is a single listpack.
 const LIST_SIZE_MAX: usize = 8 << 10;
 
-/// By what the value holds now. Redis goes by what it ever held: a hash that was large once stays a
-/// hash table there. Looks at no more elements than one block of Redis's has.
-fn encoding<'a>(view: &View<'_>) -> Result<&'static str, Fault<'a>> {
-    if view.kind == Kind::String {
+/// Derives the encoding from the current contents. Redis also depends on history: there, a hash
+/// that was once large stays a hash table. Examines at most as many elements as one Redis listpack
+/// or intset holds.
+fn encoding<'a>(view: &KeyView<'_>) -> Result<&'static str, CommandError<'a>> {
+    if view.kind == ValueKind::String {
         return Ok(match view.string_len()? {
-            len if len <= INT_SIZE_MAX && plain_integer(&view.string()?).is_some() => "int",
+            len if len <= INT_SIZE_MAX && parse_strict_integer(&view.string()?).is_some() => "int",
             len if len <= EMBSTR_SIZE_MAX => "embstr",
             _ => "raw",
         });
     }
-    let fields = view.fields(view.kind)?;
+    let fields = view.collection(view.kind)?;
     let is_short = |element: Element<'_>| {
         element.name.len().max(element.value.len()) <= LISTPACK_VALUE_SIZE_MAX
     };
     let is_small = || fields.len() <= LISTPACK_COUNT_MAX && fields.iter().all(is_short);
-    let is_integer = |element: Element<'_>| plain_integer(&element.name).is_some();
+    let is_integer = |element: Element<'_>| parse_strict_integer(&element.name).is_some();
     Ok(match view.kind {
-        Kind::Set if fields.len() <= INTSET_COUNT_MAX && fields.iter().all(is_integer) => "intset",
-        Kind::List if is_one_block(&fields) => "listpack",
-        Kind::List => "quicklist",
+        ValueKind::Set if fields.len() <= INTSET_COUNT_MAX && fields.iter().all(is_integer) => {
+            "intset"
+        }
+        ValueKind::List if fits_one_listpack(&fields) => "listpack",
+        ValueKind::List => "quicklist",
         _ if is_small() => "listpack",
-        Kind::Zset => "skiplist",
-        Kind::Hash | Kind::Set | Kind::String => "hashtable",
+        ValueKind::Zset => "skiplist",
+        ValueKind::Hash | ValueKind::Set | ValueKind::String => "hashtable",
     })
 }
 
-/// Whether a list's elements fit one listpack of Redis's, which does not count what the last one
-/// needs beside itself.
-fn is_one_block(list: &Fields<'_>) -> bool {
+/// Whether a list fits in one Redis listpack. Like Redis, ignores the overhead of the last element.
+fn fits_one_listpack(list: &CollectionView<'_>) -> bool {
     let mut size = 7;
     list.iter().all(|element| {
         let fits = size + element.value.len() <= LIST_SIZE_MAX;
@@ -108,10 +110,10 @@ fn is_one_block(list: &Fields<'_>) -> bool {
     })
 }
 
-/// Bytes of an element in a listpack: how it is coded, what it is, and the way back to its start.
+/// Size of a listpack entry in bytes: encoding header, data and back-length.
 fn listpack_size(value: &[u8]) -> usize {
-    let number = if value.len() <= INT_SIZE_MAX { plain_integer(value) } else { None };
-    let coded = match (number, value.len()) {
+    let number = if value.len() <= INT_SIZE_MAX { parse_strict_integer(value) } else { None };
+    let encoded = match (number, value.len()) {
         (Some(0..=127), _) => 1,
         (Some(-4_096..=4_095), _) => 2,
         (Some(-32_768..=32_767), _) => 3,
@@ -122,26 +124,27 @@ fn listpack_size(value: &[u8]) -> usize {
         (None, len @ ..4_096) => 2 + len,
         (None, len) => 5 + len,
     };
-    coded + if coded < 128 { 1 } else { 2 }
+    encoded + if encoded < 128 { 1 } else { 2 }
 }
 
 /// `OBJECT REFCOUNT key`: values are never shared here.
-pub fn object_refcount(call: &mut Call<'_, '_>) {
+pub fn object_refcount(call: &mut CommandContext<'_, '_>) {
     with_key(call, |call, _| {
         call.reply.integer(1);
         Ok(())
     });
 }
 
-/// Answers null without the key, else what `found` says of its use, which this is none.
+/// Replies null if the key does not exist; otherwise with the number that `on_found` derives from
+/// its access statistics. This does not count as an access.
 fn with_usage<'a, 'r>(
-    call: &mut Call<'a, 'r>,
-    found: impl FnOnce(&Call<'a, 'r>, Usage) -> Result<i64, Fault<'a>>,
+    call: &mut CommandContext<'a, 'r>,
+    on_found: impl FnOnce(&CommandContext<'a, 'r>, AccessInfo) -> Result<i64, CommandError<'a>>,
 ) {
-    answer(call, |call| {
-        match call.views.usage(call.args[2]) {
+    reply_or_error(call, |call| {
+        match call.views.access_info(call.args[2]) {
             Some(usage) => {
-                let number = found(call, usage)?;
+                let number = on_found(call, usage)?;
                 call.reply.integer(number);
             }
             None => call.reply.null(),
@@ -150,39 +153,41 @@ fn with_usage<'a, 'r>(
     });
 }
 
-/// `OBJECT IDLETIME key`: seconds since the last use that is known. The hand that cools values
-/// leaves a bit, not a clock: a key that was used since the hand last came by counts as just used,
-/// however long ago that was, and any other as used when it was last written.
-pub fn object_idletime(call: &mut Call<'_, '_>) {
+/// `OBJECT IDLETIME key`: seconds since the last known access. CLOCK eviction keeps a reference
+/// bit, not a timestamp. A key accessed since the clock hand last passed counts as just accessed,
+/// however long ago that was. Any other key counts as idle since its last write.
+pub fn object_idletime(call: &mut CommandContext<'_, '_>) {
     with_usage(call, |call, usage| {
         Ok(match usage {
-            Usage::Untracked | Usage::Tracked { lately: true, .. } => 0,
-            Usage::Tracked { written, .. } => (call.now.0.saturating_sub(written.0) / 1_000) as i64,
+            AccessInfo::Untracked | AccessInfo::Tracked { recently_used: true, .. } => 0,
+            AccessInfo::Tracked { written_at, .. } => {
+                (call.now.0.saturating_sub(written_at.0) / 1_000) as i64
+            }
         })
     });
 }
 
-/// `OBJECT FREQ key`: how often it was used lately, on Redis's scale; as Redis without an LFU policy where
-/// nothing is remembered.
-pub fn object_freq(call: &mut Call<'_, '_>) {
+/// `OBJECT FREQ key`: recent access frequency on Redis's LFU scale. If access is not tracked, fails
+/// like Redis without an LFU policy.
+pub fn object_freq(call: &mut CommandContext<'_, '_>) {
     with_usage(call, |_, usage| match usage {
-        Usage::Untracked => Err(Fault::NoFrequency),
-        Usage::Tracked { frequency, .. } => Ok(frequency.into()),
+        AccessInfo::Untracked => Err(CommandError::NoFrequency),
+        AccessInfo::Tracked { frequency, .. } => Ok(frequency.into()),
     });
 }
 
 /// `OBJECT HELP`.
-pub fn object_help(call: &mut Call<'_, '_>) {
+pub fn object_help(call: &mut CommandContext<'_, '_>) {
     const LINES: [&str; 11] = [
         "OBJECT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
         "ENCODING <key>",
-        "    The form in which Redis would keep the value: int, embstr, raw, ...",
+        "    The encoding that Redis would use for the value: int, embstr, raw, ...",
         "FREQ <key>",
-        "    With maxmemory: how often the key was used lately, about, up to 255. Else an error.",
+        "    The key's approximate recent access frequency, up to 255. Requires maxmemory.",
         "IDLETIME <key>",
-        "    0 if the key was used lately, else the seconds since it was last written.",
+        "    0 if the key was accessed recently, otherwise the seconds since its last write.",
         "REFCOUNT <key>",
-        "    1 if the key is there: values are not shared.",
+        "    1 if the key exists: values are not shared.",
         "HELP",
         "    This text.",
     ];
@@ -190,11 +195,11 @@ pub fn object_help(call: &mut Call<'_, '_>) {
     LINES.iter().for_each(|line| call.reply.simple(line));
 }
 
-/// `MEMORY USAGE key [SAMPLES count]`: the exact bytes, so nothing is sampled. What is on disk
-/// only takes none, and is not fetched for the answer.
-pub fn memory_usage(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        check_samples(call.args.get(3..).ok_or(Fault::Arity("memory|usage"))?)?;
+/// `MEMORY USAGE key [SAMPLES count]`: the exact size in bytes, so SAMPLES is ignored. A cold value
+/// takes no memory and is not loaded.
+pub fn memory_usage(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        check_samples(call.args.get(3..).ok_or(CommandError::Arity("memory|usage"))?)?;
         match call.views.memory(call.args[2]) {
             Some(bytes) => call.reply.integer(bytes as i64),
             None => call.reply.null(),
@@ -203,16 +208,16 @@ pub fn memory_usage(call: &mut Call<'_, '_>) {
     });
 }
 
-fn check_samples<'a>(words: &[&'a [u8]]) -> Result<(), Fault<'a>> {
+fn check_samples<'a>(words: &[&'a [u8]]) -> Result<(), CommandError<'a>> {
     words.chunks(2).try_for_each(|pair| match pair {
-        [word, count] if is(word, "SAMPLES") => {
-            if integer(count)? < 0 {
-                Err(Fault::Syntax)
+        [word, count] if is_keyword(word, "SAMPLES") => {
+            if parse_i64(count)? < 0 {
+                Err(CommandError::Syntax)
             } else {
                 Ok(())
             }
         }
-        _ => Err(Fault::Syntax),
+        _ => Err(CommandError::Syntax),
     })
 }
 
@@ -222,74 +227,93 @@ mod tests {
 
     use crate::base::time::UnixMs;
     use crate::resp::reply::{Protocol, Reply};
-    use crate::value::view::{Body, Missing, Views};
+    use crate::value::view::{ColdMisses, KeyReader, ViewValue};
 
     use super::*;
 
-    /// One key whose use is known, and whose value is on disk.
-    struct Known(Usage, Missing);
+    /// A single key with known access statistics and a cold value.
+    struct ColdKeyViews(AccessInfo, ColdMisses);
 
-    impl Views for Known {
-        fn view(&self, key: &[u8]) -> Option<View<'_>> {
-            let body = Body::Cold { raw_len: 100, key: b"k", missing: &self.1 };
-            let view = View { kind: Kind::String, expire_at: None, memory: 48, body };
+    impl KeyReader for ColdKeyViews {
+        fn view(&self, key: &[u8]) -> Option<KeyView<'_>> {
+            let value = ViewValue::Cold { raw_len: 100, key: b"k", missing: &self.1 };
+            let view = KeyView { kind: ValueKind::String, expire_at: None, memory: 48, value };
             (key == b"k").then_some(view)
         }
 
-        fn usage(&self, key: &[u8]) -> Option<Usage> {
+        fn access_info(&self, key: &[u8]) -> Option<AccessInfo> {
             (key == b"k").then_some(self.0)
         }
     }
 
-    fn asked(keyed: Keyed, usage: Usage, key: &[u8]) -> String {
-        let (views, mut reply) = (Known(usage, Missing::default()), Reply::new(Protocol::Resp2));
+    fn invoke(handler: CommandFn, usage: AccessInfo, key: &[u8]) -> String {
+        let (views, mut reply) =
+            (ColdKeyViews(usage, ColdMisses::default()), Reply::new(Protocol::Resp2));
         let words = [b"OBJECT", &b"X"[..], key];
-        let mut changes = SmallVec::new();
+        let mut mutations = SmallVec::new();
         let (args, now, random) = (&words[..], UnixMs(90_999), 0);
         let (seen, out) = (&views, &mut reply);
-        let (changes, told) = (&mut changes, &mut Vec::new());
-        keyed(&mut Call { args, now, random, views: seen, reply: out, changes, told });
-        assert!(views.1.is_empty(), "nothing is fetched for an answer about the form");
+        let (mutations, events) = (&mut mutations, &mut Vec::new());
+        handler(&mut CommandContext {
+            args,
+            now,
+            random,
+            views: seen,
+            reply: out,
+            mutations,
+            events,
+        });
+        assert!(views.1.is_empty(), "introspection must not load a cold value");
         String::from_utf8_lossy(&reply.bytes).trim_end().to_owned()
     }
 
     #[test]
-    fn the_form_follows_the_elements() {
-        let shown = |kind, elements: Vec<Element<'static>>| {
-            let body = Body::Fields(Fields::listed(kind, elements));
-            encoding(&View { kind, expire_at: None, memory: 0, body }).expect("a collection")
+    fn encoding_depends_on_element_count_and_size() {
+        let encoding_of = |kind, elements: Vec<Element<'static>>| {
+            let body = ViewValue::Collection(CollectionView::from_elements(kind, elements));
+            encoding(&KeyView { kind, expire_at: None, memory: 0, value: body })
+                .expect("a collection")
         };
         let text = |len: usize| vec![b'x'; len];
         let many = |count: usize, make: fn(String) -> Element<'static>| {
             (0..count).map(|nth| make(nth.to_string())).collect::<Vec<_>>()
         };
         let field = |name: String| Element::field(name.into_bytes(), &b"v"[..]);
-        assert_eq!(shown(Kind::Hash, many(128, field)), "listpack");
-        assert_eq!(shown(Kind::Hash, many(129, field)), "hashtable");
-        assert_eq!(shown(Kind::Hash, vec![Element::field(text(64), text(64))]), "listpack");
-        assert_eq!(shown(Kind::Hash, vec![Element::field(text(65), text(1))]), "hashtable");
-        assert_eq!(shown(Kind::Hash, vec![Element::field(text(1), text(65))]), "hashtable");
+        assert_eq!(encoding_of(ValueKind::Hash, many(128, field)), "listpack");
+        assert_eq!(encoding_of(ValueKind::Hash, many(129, field)), "hashtable");
+        assert_eq!(
+            encoding_of(ValueKind::Hash, vec![Element::field(text(64), text(64))]),
+            "listpack"
+        );
+        assert_eq!(
+            encoding_of(ValueKind::Hash, vec![Element::field(text(65), text(1))]),
+            "hashtable"
+        );
+        assert_eq!(
+            encoding_of(ValueKind::Hash, vec![Element::field(text(1), text(65))]),
+            "hashtable"
+        );
         let member = |name: String| Element::member(name.into_bytes());
         let word = |name: String| Element::member(format!("m{name}").into_bytes());
-        assert_eq!(shown(Kind::Set, many(512, member)), "intset");
-        assert_eq!(shown(Kind::Set, many(513, member)), "hashtable");
-        assert_eq!(shown(Kind::Set, vec![Element::member(&b"01"[..])]), "listpack");
-        assert_eq!(shown(Kind::Set, many(128, word)), "listpack");
-        assert_eq!(shown(Kind::Set, many(129, word)), "hashtable");
-        assert_eq!(shown(Kind::Set, vec![Element::member(text(65))]), "hashtable");
-        assert_eq!(shown(Kind::Zset, many(128, word)), "listpack");
-        assert_eq!(shown(Kind::Zset, many(129, word)), "skiplist");
-        assert_eq!(shown(Kind::Zset, vec![Element::scored(text(65), 1.0)]), "skiplist");
+        assert_eq!(encoding_of(ValueKind::Set, many(512, member)), "intset");
+        assert_eq!(encoding_of(ValueKind::Set, many(513, member)), "hashtable");
+        assert_eq!(encoding_of(ValueKind::Set, vec![Element::member(&b"01"[..])]), "listpack");
+        assert_eq!(encoding_of(ValueKind::Set, many(128, word)), "listpack");
+        assert_eq!(encoding_of(ValueKind::Set, many(129, word)), "hashtable");
+        assert_eq!(encoding_of(ValueKind::Set, vec![Element::member(text(65))]), "hashtable");
+        assert_eq!(encoding_of(ValueKind::Zset, many(128, word)), "listpack");
+        assert_eq!(encoding_of(ValueKind::Zset, many(129, word)), "skiplist");
+        assert_eq!(encoding_of(ValueKind::Zset, vec![Element::scored(text(65), 1.0)]), "skiplist");
         let item = |value: String| Element::item(value.into_bytes());
         // 128 elements take 2 bytes, the others 3.
-        assert_eq!(shown(Kind::List, many(128 + 2_642, item)), "listpack");
-        assert_eq!(shown(Kind::List, many(128 + 2_643, item)), "quicklist");
-        assert_eq!(shown(Kind::List, vec![Element::item(text(8_185))]), "listpack");
-        assert_eq!(shown(Kind::List, vec![Element::item(text(8_186))]), "quicklist");
+        assert_eq!(encoding_of(ValueKind::List, many(128 + 2_642, item)), "listpack");
+        assert_eq!(encoding_of(ValueKind::List, many(128 + 2_643, item)), "quicklist");
+        assert_eq!(encoding_of(ValueKind::List, vec![Element::item(text(8_185))]), "listpack");
+        assert_eq!(encoding_of(ValueKind::List, vec![Element::item(text(8_186))]), "quicklist");
     }
 
     #[test]
-    fn elements_take_as_much_as_in_a_listpack() {
+    fn listpack_size_matches_redis() {
         for (value, size) in [
             ("0", 2),
             ("127", 2),
@@ -312,24 +336,25 @@ mod tests {
     }
 
     #[test]
-    fn use_is_told_as_far_as_it_is_remembered() {
-        let written = UnixMs(60_000);
+    fn idletime_and_freq_report_tracked_usage() {
+        let written_at = UnixMs(60_000);
         for (usage, idle, freq) in [
-            (Usage::Tracked { lately: true, written, frequency: 7 }, ":0", ":7"),
-            (Usage::Tracked { lately: false, written, frequency: 0 }, ":30", ":0"),
-            (Usage::Untracked, ":0", "-ERR An LFU maxmemory policy is not selected"),
+            (AccessInfo::Tracked { recently_used: true, written_at, frequency: 7 }, ":0", ":7"),
+            (AccessInfo::Tracked { recently_used: false, written_at, frequency: 0 }, ":30", ":0"),
+            (AccessInfo::Untracked, ":0", "-ERR An LFU maxmemory policy is not selected"),
         ] {
-            assert_eq!(asked(object_idletime, usage, b"k"), idle, "{usage:?}");
-            assert!(asked(object_freq, usage, b"k").starts_with(freq), "{usage:?}");
-            assert_eq!(asked(object_idletime, usage, b"none"), "$-1");
-            assert_eq!(asked(object_freq, usage, b"none"), "$-1");
+            assert_eq!(invoke(object_idletime, usage, b"k"), idle, "{usage:?}");
+            assert!(invoke(object_freq, usage, b"k").starts_with(freq), "{usage:?}");
+            assert_eq!(invoke(object_idletime, usage, b"none"), "$-1");
+            assert_eq!(invoke(object_freq, usage, b"none"), "$-1");
         }
     }
 
     #[test]
-    fn a_cold_value_is_not_fetched_to_be_described() {
-        let cold = Usage::Tracked { lately: false, written: UnixMs(0), frequency: 0 };
-        assert_eq!(asked(memory_usage, cold, b"k"), ":48");
-        assert_eq!(asked(object_encoding, cold, b"k"), "$3\r\nraw");
+    fn describing_cold_value_does_not_load_it() {
+        let cold =
+            AccessInfo::Tracked { recently_used: false, written_at: UnixMs(0), frequency: 0 };
+        assert_eq!(invoke(memory_usage, cold, b"k"), ":48");
+        assert_eq!(invoke(object_encoding, cold, b"k"), "$3\r\nraw");
     }
 }

@@ -1,44 +1,45 @@
-//! SORT and SORT_RO: the elements of a list, set or sorted set in the order of numbers or texts,
-//! their own or those that other keys hold.
+//! SORT and SORT_RO: sorts a list, set or sorted set numerically or lexicographically, by the
+//! elements themselves or by weights in other keys.
 //!
 //! ```text
 //!  SORT {u}ids BY {u}weight_* GET {u}name_*->full LIMIT 0 10 DESC
-//!                     └ of each element: the number to sort by, and what is answered
+//!                     └ per element: the weight to sort by, and the value to return
 //! ```
 //!
-//! BY and GET name keys that the request does not, made of a pattern and an element. Redis Cluster
-//! denies both. Here they are allowed where one node coordinates all keys, and elsewhere if the pattern's
-//! tag says that all such keys lie in the slot of the sorted key: then the vnode's lock covers them, and they
-//! are read as they are here, whatever R is. Texts are compared by their bytes, as Redis does in the C locale.
+//! BY and GET read undeclared keys, built from a pattern and an element. Redis Cluster rejects
+//! both. Kvorum allows them if one node coordinates all keys, and otherwise if the pattern's hash
+//! tag puts all such keys in the slot of the sorted key. The vnode's lock then covers them, and
+//! they are read from the local replica regardless of R. Strings are compared bytewise, as Redis
+//! does in the C locale.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use crate::base::events::Class;
-use crate::command::key::database::beside;
-use crate::command::row::event::{DEL, Event, Events};
-use crate::command::row::fault::{Fault, answer};
-use crate::command::row::number::{integer, is};
-use crate::command::row::spec::{Call, Spec};
+use crate::base::events::EventClass;
+use crate::command::key::database::colocated_key;
+use crate::command::row::event::{DEL, KeyEvent, KeyEvents};
+use crate::command::row::fault::{CommandError, reply_or_error};
+use crate::command::row::number::{is_keyword, parse_i64};
+use crate::command::row::spec::{CommandContext, Spec};
 use crate::ring::slot::slot_of;
-use crate::value::change::Change;
+use crate::value::change::Mutation;
 use crate::value::element::Element;
-use crate::value::fields::Fields;
+use crate::value::fields::CollectionView;
 use crate::value::number::parse_pair;
-use crate::value::view::{Kind, View, WrongType};
+use crate::value::view::{KeyView, ValueKind, WrongType};
 
-const SORTSTORE: Events = &[Event::new(Class::List, "sortstore")];
+const SORTSTORE: KeyEvents = &[KeyEvent::new(EventClass::List, "sortstore")];
 
 /// The pattern that stands for the element itself.
-const ITSELF: &[u8] = b"#";
+const SELF_PATTERN: &[u8] = b"#";
 
 /// The options of a SORT.
 #[derive(Default)]
 struct Options<'a> {
     by: Option<&'a [u8]>,
     get: Vec<&'a [u8]>,
-    /// The first that is answered, and how many.
+    /// LIMIT offset and count.
     limit: Option<(i64, i64)>,
     descending: bool,
     alpha: bool,
@@ -46,66 +47,67 @@ struct Options<'a> {
 }
 
 impl<'a> Options<'a> {
-    /// `sees_all`: patterns may lead anywhere.
+    /// With `allows_cross_slot`, patterns may name keys in any slot.
     fn parse(
         key: &[u8],
         words: &[&'a [u8]],
         may_store: bool,
-        sees_all: bool,
-    ) -> Result<Options<'a>, Fault<'a>> {
+        allows_cross_slot: bool,
+    ) -> Result<Options<'a>, CommandError<'a>> {
         let mut options = Options::default();
-        let is_near =
-            |pattern: &[u8]| !pattern.contains(&b'*') || sees_all || stays_in_slot(pattern, key);
+        let is_allowed = |pattern: &[u8]| {
+            !pattern.contains(&b'*') || allows_cross_slot || is_pattern_in_slot(pattern, key)
+        };
         let mut words = words;
         while let [word, rest @ ..] = words {
             words = match rest {
-                _ if is(word, "ASC") => {
+                _ if is_keyword(word, "ASC") => {
                     options.descending = false;
                     rest
                 }
-                _ if is(word, "DESC") => {
+                _ if is_keyword(word, "DESC") => {
                     options.descending = true;
                     rest
                 }
-                _ if is(word, "ALPHA") => {
+                _ if is_keyword(word, "ALPHA") => {
                     options.alpha = true;
                     rest
                 }
-                [start, count, rest @ ..] if is(word, "LIMIT") => {
-                    options.limit = Some((integer(start)?, integer(count)?));
+                [start, count, rest @ ..] if is_keyword(word, "LIMIT") => {
+                    options.limit = Some((parse_i64(start)?, parse_i64(count)?));
                     rest
                 }
-                [target, rest @ ..] if may_store && is(word, "STORE") => {
+                [target, rest @ ..] if may_store && is_keyword(word, "STORE") => {
                     options.store = Some(target);
                     rest
                 }
-                [pattern, rest @ ..] if is(word, "BY") => {
-                    if !is_near(pattern) {
-                        return Err(Fault::SortElsewhere("BY"));
+                [pattern, rest @ ..] if is_keyword(word, "BY") => {
+                    if !is_allowed(pattern) {
+                        return Err(CommandError::SortCrossSlot("BY"));
                     }
                     options.by = Some(pattern);
                     rest
                 }
-                [pattern, rest @ ..] if is(word, "GET") => {
-                    if !is_near(pattern) {
-                        return Err(Fault::SortElsewhere("GET"));
+                [pattern, rest @ ..] if is_keyword(word, "GET") => {
+                    if !is_allowed(pattern) {
+                        return Err(CommandError::SortCrossSlot("GET"));
                     }
                     options.get.push(pattern);
                     rest
                 }
-                _ => return Err(Fault::Syntax),
+                _ => return Err(CommandError::Syntax),
             };
         }
         Ok(options)
     }
 
-    /// Whether BY names no keys, so that the elements stay in their order.
+    /// Whether the BY pattern has no `*`, which disables sorting.
     fn keeps_order(&self) -> bool {
         self.by.is_some_and(|pattern| !pattern.contains(&b'*'))
     }
 
-    /// The places, of `len`, that are answered.
-    fn places(&self, len: usize) -> Range<usize> {
+    /// The index range that LIMIT selects from `len` elements.
+    fn limit_range(&self, len: usize) -> Range<usize> {
         let (start, count) = self.limit.unwrap_or((0, -1));
         let start = usize::try_from(start).unwrap_or(0).min(len);
         let count = usize::try_from(count).unwrap_or(len).min(len - start);
@@ -113,33 +115,37 @@ impl<'a> Options<'a> {
     }
 }
 
-/// Whether a request may look at keys that it does not name.
-pub fn looks_elsewhere(spec: &Spec, args: &[&[u8]]) -> bool {
-    starts_of_patterns(spec, args).next().is_some()
+/// Whether a request may read undeclared keys through BY or GET.
+pub fn has_key_patterns(spec: &Spec, args: &[&[u8]]) -> bool {
+    pattern_prefixes(spec, args).next().is_some()
 }
 
-/// Whether a pattern of a request makes keys outside the slot of the sorted key.
-pub fn leaves_slot(spec: &Spec, args: &[&[u8]]) -> bool {
-    patterns(spec, args).any(|pattern| pattern.contains(&b'*') && !stays_in_slot(pattern, args[1]))
+/// Whether a pattern of the request can produce keys outside the slot of the sorted key.
+pub fn has_cross_slot_pattern(spec: &Spec, args: &[&[u8]]) -> bool {
+    patterns(spec, args)
+        .any(|pattern| pattern.contains(&b'*') && !is_pattern_in_slot(pattern, args[1]))
 }
 
 /// The BY and GET patterns of a request.
 fn patterns<'a>(spec: &Spec, args: &[&'a [u8]]) -> impl Iterator<Item = &'a [u8]> {
     let options = if matches!(spec.name, "sort" | "sort_ro") { &args[2..] } else { &[] };
-    options.windows(2).filter(|pair| is(pair[0], "BY") || is(pair[0], "GET")).map(|pair| pair[1])
+    options
+        .windows(2)
+        .filter(|pair| is_keyword(pair[0], "BY") || is_keyword(pair[0], "GET"))
+        .map(|pair| pair[1])
 }
 
-/// What the keys begin with that each pattern of a request makes.
-pub(super) fn starts_of_patterns<'a>(
+/// The literal prefix, up to the first `*`, of each pattern that has one.
+pub(super) fn pattern_prefixes<'a>(
     spec: &Spec,
     args: &[&'a [u8]],
 ) -> impl Iterator<Item = &'a [u8]> {
     patterns(spec, args).filter_map(|pattern| Some(&pattern[..memchr::memchr(b'*', pattern)?]))
 }
 
-/// Whether every key that a pattern makes lies in the slot of `key`: its tag is closed before what
-/// is put in, or nothing is.
-fn stays_in_slot(pattern: &[u8], key: &[u8]) -> bool {
+/// Whether every key that the pattern produces is in the slot of `key`. This requires a hash tag
+/// that closes before the `*`, or no `*` at all.
+fn is_pattern_in_slot(pattern: &[u8], key: &[u8]) -> bool {
     let fixed = match pattern.iter().position(|&byte| byte == b'*') {
         Some(star) => {
             let fixed = &pattern[..star];
@@ -155,135 +161,141 @@ fn stays_in_slot(pattern: &[u8], key: &[u8]) -> bool {
     slot_of(fixed) == slot_of(key)
 }
 
-/// What a pattern finds for an element: the element itself, a string, or a field of a hash.
-fn found<'e>(call: &Call<'_, '_>, pattern: &[u8], element: &'e [u8]) -> Option<Cow<'e, [u8]>> {
-    if pattern == ITSELF {
+/// Resolves a pattern for an element: the element itself, a string value or a hash field.
+fn lookup_pattern<'e>(
+    call: &CommandContext<'_, '_>,
+    pattern: &[u8],
+    element: &'e [u8],
+) -> Option<Cow<'e, [u8]>> {
+    if pattern == SELF_PATTERN {
         return Some(Cow::Borrowed(element));
     }
     let star = pattern.iter().position(|&byte| byte == b'*')?;
-    let (before, behind) = (&pattern[..star], &pattern[star + 1..]);
-    let arrow = behind.windows(2).position(|pair| pair == b"->");
-    let (behind, field) = match arrow {
-        Some(at) if at + 2 < behind.len() => (&behind[..at], Some(&behind[at + 2..])),
-        _ => (behind, None),
+    let (prefix, suffix) = (&pattern[..star], &pattern[star + 1..]);
+    let arrow = suffix.windows(2).position(|pair| pair == b"->");
+    let (suffix, field) = match arrow {
+        Some(at) if at + 2 < suffix.len() => (&suffix[..at], Some(&suffix[at + 2..])),
+        _ => (suffix, None),
     };
-    let key = beside(call.args[1], &[before, element, behind].concat());
+    let key = colocated_key(call.args[1], &[prefix, element, suffix].concat());
     let view = call.views.view(&key)?;
     let value = match field {
-        Some(field) => view.fields(Kind::Hash).ok()?.get(field)?.value.into_owned(),
+        Some(field) => view.collection(ValueKind::Hash).ok()?.get(field)?.value.into_owned(),
         None => view.string().ok()?.into_owned(),
     };
     Some(Cow::Owned(value))
 }
 
-/// A number as `strtod` reads a whole C string: blanks before it are passed over, and nothing at
-/// all is zero.
-fn number<'a>(text: &[u8]) -> Result<f64, Fault<'a>> {
+/// Parses a whole C string like `strtod`: leading whitespace is skipped, and an empty string is
+/// zero.
+fn parse_weight<'a>(text: &[u8]) -> Result<f64, CommandError<'a>> {
     let text = text.split(|&byte| byte == 0).next().unwrap_or_default();
     if text.is_empty() {
         return Ok(0.0);
     }
     let blanks = text.iter().take_while(|byte| byte.is_ascii_whitespace() || **byte == 0x0b);
     let text = &text[blanks.count()..];
-    parse_pair(text).map(|(nearest, _)| nearest).ok_or(Fault::SortScore)
+    parse_pair(text).map(|(nearest, _)| nearest).ok_or(CommandError::SortScore)
 }
 
-/// The elements of a collection that can be sorted, in its own order.
-fn fields_of<'v, 'b>(view: &'v View<'b>) -> Result<Cow<'v, Fields<'b>>, WrongType> {
+/// The elements of a sortable collection, in its native order.
+fn fields_of<'v, 'b>(view: &'v KeyView<'b>) -> Result<Cow<'v, CollectionView<'b>>, WrongType> {
     match view.kind {
-        kind @ (Kind::List | Kind::Set | Kind::Zset) => view.fields(kind),
-        Kind::String | Kind::Hash => Err(WrongType),
+        kind @ (ValueKind::List | ValueKind::Set | ValueKind::Zset) => view.collection(kind),
+        ValueKind::String | ValueKind::Hash => Err(WrongType),
     }
 }
 
-/// What clients see of an element.
-fn shown<'e>(fields: &Fields<'_>, element: Element<'e>) -> Cow<'e, [u8]> {
-    if fields.kind() == Kind::List { element.value } else { element.name }
+/// The client-visible text of an element: a list item's value, otherwise the member name.
+fn element_text<'e>(fields: &CollectionView<'_>, element: Element<'e>) -> Cow<'e, [u8]> {
+    if fields.kind() == ValueKind::List { element.value } else { element.name }
 }
 
-/// Those elements of `fields`, as they stand there, that are answered.
-fn unsorted<'f>(fields: &'f Fields<'_>, options: &Options<'_>) -> Vec<Cow<'f, [u8]>> {
-    let (len, places) = (fields.len(), options.places(fields.len()));
-    let elements = if options.descending && fields.kind() != Kind::Set {
-        fields.range_back(len - places.end..len - places.start)
+/// The elements of `fields` that LIMIT selects, in their native order.
+fn unsorted<'f>(fields: &'f CollectionView<'_>, options: &Options<'_>) -> Vec<Cow<'f, [u8]>> {
+    let (len, range) = (fields.len(), options.limit_range(fields.len()));
+    let elements = if options.descending && fields.kind() != ValueKind::Set {
+        fields.range_rev(len - range.end..len - range.start)
     } else {
-        fields.range(places)
+        fields.range(range)
     };
-    elements.map(|element| shown(fields, element)).collect()
+    elements.map(|element| element_text(fields, element)).collect()
 }
 
-/// What an element is sorted by.
-enum Weight<'e> {
+/// The sort key of an element.
+enum SortWeight<'e> {
     Number(f64),
-    /// Its own text.
-    Own,
-    /// That of another key, if there is one.
+    /// The element's own text.
+    OwnText,
+    /// The value of another key, if it exists.
     Text(Option<Cow<'e, [u8]>>),
 }
 
-impl<'e> Weight<'e> {
+impl<'e> SortWeight<'e> {
     fn of<'a>(
-        call: &Call<'a, '_>,
+        call: &CommandContext<'a, '_>,
         options: &Options<'_>,
         element: &'e [u8],
-    ) -> Result<Weight<'e>, Fault<'a>> {
+    ) -> Result<SortWeight<'e>, CommandError<'a>> {
         let text = match options.by {
-            Some(pattern) => found(call, pattern, element),
-            None if options.alpha => return Ok(Weight::Own),
+            Some(pattern) => lookup_pattern(call, pattern, element),
+            None if options.alpha => return Ok(SortWeight::OwnText),
             None => Some(Cow::Borrowed(element)),
         };
         Ok(match text {
-            text if options.alpha => Weight::Text(text),
-            Some(text) => Weight::Number(number(&text)?),
-            None => Weight::Number(0.0),
+            text if options.alpha => SortWeight::Text(text),
+            Some(text) => SortWeight::Number(parse_weight(&text)?),
+            None => SortWeight::Number(0.0),
         })
     }
 }
 
-/// The order of two elements: equal numbers are ordered by the elements' texts.
-fn order(a: &(&[u8], Weight<'_>), b: &(&[u8], Weight<'_>)) -> Ordering {
+/// Compares two elements. Ties between numeric weights are broken by the elements' text.
+fn compare(a: &(&[u8], SortWeight<'_>), b: &(&[u8], SortWeight<'_>)) -> Ordering {
     match (&a.1, &b.1) {
-        (Weight::Number(left), Weight::Number(right)) => {
+        (SortWeight::Number(left), SortWeight::Number(right)) => {
             let numbers = left.partial_cmp(right).unwrap_or(Ordering::Equal);
             numbers.then_with(|| a.0.cmp(b.0))
         }
-        (Weight::Text(left), Weight::Text(right)) => left.cmp(right),
+        (SortWeight::Text(left), SortWeight::Text(right)) => left.cmp(right),
         _ => a.0.cmp(b.0),
     }
 }
 
-/// The elements that are answered, in order.
+/// Sorts the elements and applies LIMIT.
 fn sorted<'f, 'a>(
-    call: &Call<'a, '_>,
-    fields: &'f Fields<'_>,
+    call: &CommandContext<'a, '_>,
+    fields: &'f CollectionView<'_>,
     options: &Options<'_>,
-) -> Result<Vec<Cow<'f, [u8]>>, Fault<'a>> {
+) -> Result<Vec<Cow<'f, [u8]>>, CommandError<'a>> {
     let elements: Vec<Cow<'f, [u8]>> =
-        fields.iter().map(|element| shown(fields, element)).collect();
+        fields.iter().map(|element| element_text(fields, element)).collect();
     let weights = elements.iter().map(|element| {
         let element = &element[..];
-        Ok((element, Weight::of(call, options, element)?))
+        Ok((element, SortWeight::of(call, options, element)?))
     });
-    let mut weighed: Vec<(&[u8], Weight<'_>)> = weights.collect::<Result<_, Fault<'a>>>()?;
+    let mut weighted: Vec<(&[u8], SortWeight<'_>)> =
+        weights.collect::<Result<_, CommandError<'a>>>()?;
     if options.descending {
-        weighed.sort_by(|a, b| order(b, a));
+        weighted.sort_by(|a, b| compare(b, a));
     } else {
-        weighed.sort_by(order);
+        weighted.sort_by(compare);
     }
-    let places = options.places(weighed.len());
-    Ok(weighed[places].iter().map(|(element, _)| Cow::Owned(element.to_vec())).collect())
+    let range = options.limit_range(weighted.len());
+    Ok(weighted[range].iter().map(|(element, _)| Cow::Owned(element.to_vec())).collect())
 }
 
-fn run<'a>(call: &mut Call<'a, '_>, may_store: bool) -> Result<(), Fault<'a>> {
+fn run<'a>(call: &mut CommandContext<'a, '_>, may_store: bool) -> Result<(), CommandError<'a>> {
     let key = call.args[1];
-    let mut options = Options::parse(key, &call.args[2..], may_store, call.views.sees_all())?;
+    let mut options =
+        Options::parse(key, &call.args[2..], may_store, call.views.can_read_any_key())?;
     let view = call.read(key);
     let fields = view.as_ref().map(fields_of).transpose()?;
     let chosen = match &fields {
         None => Vec::new(),
         Some(fields) if options.keeps_order() => {
-            if fields.kind() == Kind::Set && options.store.is_some() {
-                // A set has no order of its own that could be stored.
+            if fields.kind() == ValueKind::Set && options.store.is_some() {
+                // A set has no defined order, so sort it to store a deterministic result.
                 options.by = None;
                 options.alpha = true;
                 sorted(call, fields, &options)?
@@ -300,14 +312,14 @@ fn run<'a>(call: &mut Call<'a, '_>, may_store: bool) -> Result<(), Fault<'a>> {
     Ok(())
 }
 
-fn reply(call: &mut Call<'_, '_>, options: &Options<'_>, chosen: &[Cow<'_, [u8]>]) {
+fn reply(call: &mut CommandContext<'_, '_>, options: &Options<'_>, chosen: &[Cow<'_, [u8]>]) {
     call.reply.array(chosen.len() * options.get.len().max(1));
     for element in chosen {
         if options.get.is_empty() {
             call.reply.bulk(element);
         }
         for pattern in &options.get {
-            match found(call, pattern, element) {
+            match lookup_pattern(call, pattern, element) {
                 Some(value) => call.reply.bulk(&value),
                 None => call.reply.null(),
             }
@@ -316,7 +328,7 @@ fn reply(call: &mut Call<'_, '_>, options: &Options<'_>, chosen: &[Cow<'_, [u8]>
 }
 
 fn store<'a>(
-    call: &mut Call<'a, '_>,
+    call: &mut CommandContext<'a, '_>,
     target: &'a [u8],
     options: &Options<'_>,
     chosen: &[Cow<'_, [u8]>],
@@ -327,25 +339,25 @@ fn store<'a>(
             items.push(Element::item(element.to_vec()));
         }
         for pattern in &options.get {
-            let value = found(call, pattern, element).unwrap_or_default();
+            let value = lookup_pattern(call, pattern, element).unwrap_or_default();
             items.push(Element::item(value.into_owned()));
         }
     }
     call.reply.integer(items.len() as i64);
     if !items.is_empty() || call.views.view(target).is_some() {
         let events = if items.is_empty() { DEL } else { SORTSTORE };
-        call.changes.push((target, Change::make(Kind::List, None, items), events));
+        call.mutations.push((target, Mutation::create(ValueKind::List, None, items), events));
     }
 }
 
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern …] [ASC | DESC] [ALPHA] [STORE key]`.
-pub fn sort(call: &mut Call<'_, '_>) {
-    answer(call, |call| run(call, true));
+pub fn sort(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| run(call, true));
 }
 
-/// The same without STORE.
-pub fn sort_ro(call: &mut Call<'_, '_>) {
-    answer(call, |call| run(call, false));
+/// `SORT_RO`: SORT without STORE.
+pub fn sort_ro(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| run(call, false));
 }
 
 #[cfg(test)]
@@ -353,7 +365,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tag_says_where_the_keys_of_a_pattern_lie() {
+    fn hash_tag_pins_pattern_to_slot() {
         for (pattern, key, stays) in [
             (&b"{u}w_*"[..], &b"{u}ids"[..], true),
             (b"w_{u}*->f", b"u", true),
@@ -366,14 +378,14 @@ mod tests {
             (b"v", b"{u}ids", false),
         ] {
             let text = String::from_utf8_lossy(pattern);
-            assert_eq!(stays_in_slot(pattern, key), stays, "{text}");
+            assert_eq!(is_pattern_in_slot(pattern, key), stays, "{text}");
         }
     }
 
     #[test]
-    fn only_patterns_that_name_keys_look_elsewhere() {
-        let [spec, ..] = crate::command::key::sort_rows::ROWS else { panic!("no SORT") };
-        for (words, looks) in [
+    fn only_star_patterns_read_other_keys() {
+        let [spec, ..] = crate::command::key::sort_rows::SPECS else { panic!("no SORT") };
+        for (words, expected) in [
             ("SORT k BY w_*", true),
             ("SORT k get v_*->f ALPHA", true),
             ("SORT k BY nosort GET # STORE other", false),
@@ -381,35 +393,36 @@ mod tests {
             ("SORT k", false),
         ] {
             let args: Vec<&[u8]> = words.split(' ').map(str::as_bytes).collect();
-            assert_eq!(looks_elsewhere(spec, &args), looks, "{words}");
+            assert_eq!(has_key_patterns(spec, &args), expected, "{words}");
         }
     }
 
     #[test]
-    fn numbers_are_read_as_c_does() {
+    fn weights_parse_like_strtod() {
         for (text, expected) in [
             (&b""[..], Ok(0.0)),
             (b" 1.5", Ok(1.5)),
             (b"-inf", Ok(f64::NEG_INFINITY)),
             (b"1\0x", Ok(1.0)),
-            (b"1 ", Err(Fault::SortScore)),
-            (b" ", Err(Fault::SortScore)),
-            (b"nan", Err(Fault::SortScore)),
-            (b"1e999", Err(Fault::SortScore)),
+            (b"1 ", Err(CommandError::SortScore)),
+            (b" ", Err(CommandError::SortScore)),
+            (b"nan", Err(CommandError::SortScore)),
+            (b"1e999", Err(CommandError::SortScore)),
         ] {
-            assert_eq!(number(text), expected, "{text:?}");
+            assert_eq!(parse_weight(text), expected, "{text:?}");
         }
     }
 
     #[test]
-    fn limits_are_cut_to_what_is_there() {
-        let places =
-            |start, count| Options { limit: Some((start, count)), ..Options::default() }.places(5);
-        assert_eq!(places(1, 2), 1..3);
-        assert_eq!(places(-3, 2), 0..2);
-        assert_eq!(places(3, 9), 3..5);
-        assert_eq!(places(2, -1), 2..5);
-        assert_eq!(places(7, 1), 5..5);
-        assert_eq!(places(1, 0), 1..1);
+    fn limit_is_clamped_to_length() {
+        let range = |start, count| {
+            Options { limit: Some((start, count)), ..Options::default() }.limit_range(5)
+        };
+        assert_eq!(range(1, 2), 1..3);
+        assert_eq!(range(-3, 2), 0..2);
+        assert_eq!(range(3, 9), 3..5);
+        assert_eq!(range(2, -1), 2..5);
+        assert_eq!(range(7, 1), 5..5);
+        assert_eq!(range(1, 0), 1..1);
     }
 }

@@ -1,151 +1,180 @@
-//! `KV.KEYSPACE`: its rows, and the contract that `CREATE` asks for.
+//! `KV.KEYSPACE`: its command specs, and the parser for the options of `CREATE`.
 
 use std::fmt;
 
-use crate::command::row::docs::{Arg, Group};
-use crate::command::row::does::{Mending, Own};
-use crate::command::row::flags::{Category, Flag};
-use crate::command::row::number::{integer, is};
-use crate::command::row::spec::{Run, Spec};
+use crate::command::row::docs::{Arg, CommandGroup};
+use crate::command::row::does::{AdminCommand, SessionCommand};
+use crate::command::row::flags::{AclCategory, Flag};
+use crate::command::row::number::{is_keyword, parse_i64};
+use crate::command::row::spec::{ExecKind, Spec};
 use crate::command::row::words::{BY_SUBCOMMAND, CONSTANT};
-use crate::ring::contract::{Contract, ContractError, Level};
+use crate::ring::contract::{ConsistencyLevel, Contract, ContractError};
 use crate::ring::layout::Layout;
 
 use Flag::{Admin, Loading, Noscript, Readonly, Stale};
 
 const PREFIX: Arg = Arg::string("prefix");
 
-const fn row(name: &'static str, arity: i32, flags: &[Flag], summary: &'static str) -> Spec {
-    Spec::new(name, arity, Run::Mend(Mending::Keyspace)).flags(flags, &[Category::Keyspace]).docs(
-        Group::Kvorum,
-        "0.1.0",
-        "O(N) in the number of keyspaces",
-        summary,
-    )
+const fn keyspace_spec(
+    name: &'static str,
+    arity: i32,
+    flags: &[Flag],
+    summary: &'static str,
+) -> Spec {
+    Spec::new(name, arity, ExecKind::Admin(AdminCommand::Keyspace))
+        .flags(flags, &[AclCategory::Keyspace])
+        .docs(CommandGroup::Kvorum, "0.1.0", "O(N) in the number of keyspaces", summary)
 }
 
-/// The container's row.
-pub const ROW: Spec = Spec::new("kv.keyspace", -2, Run::Session(Own::Container))
-    .docs(Group::Kvorum, "0.1.0", BY_SUBCOMMAND, "Gives the keys of a prefix an N, R, W or layout of their own")
+/// Spec of the container command.
+pub const SPEC: Spec = Spec::new("kv.keyspace", -2, ExecKind::Session(SessionCommand::Container))
+    .docs(
+        CommandGroup::Kvorum,
+        "0.1.0",
+        BY_SUBCOMMAND,
+        "Gives the keys of a prefix an N, R, W or layout of their own",
+    )
     .subcommands(&[
-        row(
+        keyspace_spec(
             "kv.keyspace|create",
             -3,
             &[Readonly, Admin, Noscript, Stale],
-            "Lets all keys that begin with a prefix go by a contract of their own; of several prefixes the longest counts",
+            "Gives all keys with a prefix their own N, R and W; the longest matching prefix \
+             applies",
         )
         .args(&[
             PREFIX,
-            Arg::oneof("level", &[Arg::word("eventual", "EVENTUAL"), Arg::word("quorum", "QUORUM")])
-                .token("LEVEL")
-                .optional(),
+            Arg::oneof(
+                "level",
+                &[Arg::pure_token("eventual", "EVENTUAL"), Arg::pure_token("quorum", "QUORUM")],
+            )
+            .token("LEVEL")
+            .optional(),
             Arg::integer("n").token("N").optional(),
             Arg::integer("r").token("R").optional(),
             Arg::integer("w").token("W").optional(),
-            Arg::oneof("layout", &[Arg::word("spread", "SPREAD"), Arg::word("together", "TOGETHER")])
-                .token("LAYOUT")
-                .optional(),
+            Arg::oneof(
+                "layout",
+                &[Arg::pure_token("spread", "SPREAD"), Arg::pure_token("together", "TOGETHER")],
+            )
+            .token("LAYOUT")
+            .optional(),
         ]),
-        row(
+        keyspace_spec(
             "kv.keyspace|drop",
             3,
             &[Readonly, Admin, Noscript, Stale],
-            "Lets them go by the contract of the keyspace around them again; the keys stay",
+            "Removes a keyspace; its keys are kept and use the enclosing keyspace's settings \
+             again",
         )
         .args(&[PREFIX]),
-        Spec::new("kv.keyspace|help", 2, Run::Session(Own::Help))
+        Spec::new("kv.keyspace|help", 2, ExecKind::Session(SessionCommand::Help))
             .flags(&[Loading, Stale], &[])
-            .docs(Group::Kvorum, "0.1.0", CONSTANT, "Lists these subcommands"),
-        row(
+            .docs(CommandGroup::Kvorum, "0.1.0", CONSTANT, "Lists these subcommands"),
+        keyspace_spec(
             "kv.keyspace|list",
             2,
             &[Readonly, Noscript, Stale],
-            "Tells every keyspace's contract, the default one's first, and whether its promise holds already",
+            "Lists each keyspace's N, R and W, the default keyspace first, and whether its \
+             guarantee is in effect yet",
         ),
     ]);
 
-/// Why no contract was read.
+/// Why the options of `KV.KEYSPACE CREATE` are invalid.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Unread {
-    /// An option that there is not, or without its value.
+pub enum KeyspaceOptionError {
+    /// An option is unknown or lacks its value.
     Syntax,
-    /// The value of N, R or W is no number.
-    NoNumber(&'static str),
-    /// There is no such level.
-    Level,
-    /// Neither a level nor both R and W were named.
-    Nothing,
-    /// The numbers are no contract.
-    Numbers(ContractError),
-    /// They are one of another level than was asked for.
-    Other(Contract),
-    /// There is no such layout.
-    Layout,
+    /// The value of N, R or W is not a number.
+    NotANumber(&'static str),
+    /// Unknown consistency level.
+    UnknownLevel,
+    /// Neither a level nor both R and W were given.
+    MissingQuorum,
+    /// N, R and W do not form a valid contract.
+    InvalidContract(ContractError),
+    /// N, R and W give a different consistency level than the requested one.
+    LevelMismatch(Contract),
+    /// Unknown layout.
+    UnknownLayout,
 }
 
-impl fmt::Display for Unread {
+impl fmt::Display for KeyspaceOptionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Unread::Syntax => f.write_str("syntax error"),
-            Unread::NoNumber(name) => write!(f, "{name} must be a number of copies"),
-            Unread::Level => f.write_str("LEVEL must be eventual or quorum"),
-            Unread::Nothing => f.write_str("say LEVEL eventual, LEVEL quorum, or both R and W"),
-            Unread::Numbers(why) => why.fmt(f),
-            Unread::Other(contract) => write!(f, "{contract} is not of the level asked for"),
-            Unread::Layout => f.write_str("LAYOUT must be together or spread"),
+            KeyspaceOptionError::Syntax => f.write_str("syntax error"),
+            KeyspaceOptionError::NotANumber(name) => write!(f, "{name} must be a number of copies"),
+            KeyspaceOptionError::UnknownLevel => f.write_str("LEVEL must be eventual or quorum"),
+            KeyspaceOptionError::MissingQuorum => {
+                f.write_str("say LEVEL eventual, LEVEL quorum, or both R and W")
+            }
+            KeyspaceOptionError::InvalidContract(why) => why.fmt(f),
+            KeyspaceOptionError::LevelMismatch(contract) => {
+                write!(f, "{contract} does not match the requested LEVEL")
+            }
+            KeyspaceOptionError::UnknownLayout => f.write_str("LAYOUT must be together or spread"),
         }
     }
 }
 
-fn count(value: &[u8], name: &'static str) -> Result<usize, Unread> {
-    let count = integer(value).ok().and_then(|count| usize::try_from(count).ok());
-    count.ok_or(Unread::NoNumber(name))
+fn parse_count(value: &[u8], name: &'static str) -> Result<usize, KeyspaceOptionError> {
+    let count = parse_i64(value).ok().and_then(|count| usize::try_from(count).ok());
+    count.ok_or(KeyspaceOptionError::NotANumber(name))
 }
 
-/// The contract that the options behind the prefix ask for, and the layout if they name one. `around`: the contract by
-/// which its keys go until now.
+/// Parses the options after the prefix into a contract and an optional layout. `current` is the
+/// contract that currently applies to the prefix.
 ///
 /// # Errors
-/// They ask for none.
-pub fn contract(options: &[&[u8]], around: Contract) -> Result<(Contract, Option<Layout>), Unread> {
-    let (mut level, mut n, mut r, mut w, mut layout) = (None, around.n(), None, None, None);
+/// The options do not describe a valid contract.
+pub fn parse_contract(
+    options: &[&[u8]],
+    current: Contract,
+) -> Result<(Contract, Option<Layout>), KeyspaceOptionError> {
+    let (mut level, mut n, mut r, mut w, mut layout) = (None, current.n(), None, None, None);
     for option in options.chunks(2) {
-        let [name, value] = *option else { return Err(Unread::Syntax) };
+        let [name, value] = *option else { return Err(KeyspaceOptionError::Syntax) };
         match name {
-            _ if is(name, "n") => n = count(value, "N")?,
-            _ if is(name, "r") => r = Some(count(value, "R")?),
-            _ if is(name, "w") => w = Some(count(value, "W")?),
-            _ if is(name, "level") && is(value, "eventual") => level = Some(Level::Eventual),
-            _ if is(name, "level") && is(value, "quorum") => level = Some(Level::Quorum),
-            _ if is(name, "level") => return Err(Unread::Level),
-            _ if is(name, "layout") => {
-                let named = std::str::from_utf8(value).ok().and_then(Layout::named);
-                layout = Some(named.ok_or(Unread::Layout)?);
+            _ if is_keyword(name, "n") => n = parse_count(value, "N")?,
+            _ if is_keyword(name, "r") => r = Some(parse_count(value, "R")?),
+            _ if is_keyword(name, "w") => w = Some(parse_count(value, "W")?),
+            _ if is_keyword(name, "level") && is_keyword(value, "eventual") => {
+                level = Some(ConsistencyLevel::Eventual)
             }
-            _ => return Err(Unread::Syntax),
+            _ if is_keyword(name, "level") && is_keyword(value, "quorum") => {
+                level = Some(ConsistencyLevel::Quorum)
+            }
+            _ if is_keyword(name, "level") => return Err(KeyspaceOptionError::UnknownLevel),
+            _ if is_keyword(name, "layout") => {
+                let named = std::str::from_utf8(value).ok().and_then(Layout::from_name);
+                layout = Some(named.ok_or(KeyspaceOptionError::UnknownLayout)?);
+            }
+            _ => return Err(KeyspaceOptionError::Syntax),
         }
     }
     if (level, r, w) == (None, None, None) {
-        if n != around.n() {
-            // One copy is never stale.
-            level = Some(if n == 1 { Level::Quorum } else { around.level() });
+        if n != current.n() {
+            // A single replica is never stale.
+            level = Some(if n == 1 { ConsistencyLevel::Quorum } else { current.level() });
         } else if layout.is_some() {
-            return Ok((around, layout));
+            return Ok((current, layout));
         }
     }
     let (r, w) = match (level, r, w) {
         (_, Some(r), Some(w)) => (r, w),
-        (None, ..) => return Err(Unread::Nothing),
-        // Either majority meets the other.
-        (Some(Level::Quorum), None, None) => (n - n / 2, n / 2 + 1),
-        (Some(Level::Quorum), Some(r), None) => (r, (n + 1).saturating_sub(r).max(1)),
-        (Some(Level::Quorum), None, Some(w)) => ((n + 1).saturating_sub(w).max(1), w),
+        (None, ..) => return Err(KeyspaceOptionError::MissingQuorum),
+        // Read and write quorums must overlap: R + W > N.
+        (Some(ConsistencyLevel::Quorum), None, None) => (n - n / 2, n / 2 + 1),
+        (Some(ConsistencyLevel::Quorum), Some(r), None) => (r, (n + 1).saturating_sub(r).max(1)),
+        (Some(ConsistencyLevel::Quorum), None, Some(w)) => ((n + 1).saturating_sub(w).max(1), w),
         (Some(_), Some(r), None) => (r, n.saturating_sub(r).clamp(1, 2)),
         (Some(_), None, w) => (1, w.unwrap_or(n.saturating_sub(1).clamp(1, 2))),
     };
-    let contract = Contract::new(n, r, w).map_err(Unread::Numbers)?;
+    let contract = Contract::new(n, r, w).map_err(KeyspaceOptionError::InvalidContract)?;
     match level {
-        Some(level) if level != contract.level() => Err(Unread::Other(contract)),
+        Some(level) if level != contract.level() => {
+            Err(KeyspaceOptionError::LevelMismatch(contract))
+        }
         _ => Ok((contract, layout)),
     }
 }
@@ -154,28 +183,32 @@ pub fn contract(options: &[&[u8]], around: Contract) -> Result<(Contract, Option
 mod tests {
     use super::*;
 
-    fn read(words: &str) -> Result<(usize, usize), Unread> {
+    fn parse_quorums(words: &str) -> Result<(usize, usize), KeyspaceOptionError> {
         let options: Vec<&[u8]> = words.split_ascii_whitespace().map(str::as_bytes).collect();
-        contract(&options, Contract::default()).map(|(contract, _)| (contract.r(), contract.w()))
+        parse_contract(&options, Contract::default())
+            .map(|(contract, _)| (contract.r(), contract.w()))
     }
 
     #[test]
-    fn a_level_has_sane_numbers() {
+    fn level_implies_valid_quorums_for_every_n() {
         for n in 1..=16 {
-            let around = Contract::new(n, 1, 1).unwrap();
-            let of = |level: &[u8]| contract(&[b"LEVEL", level], around).map(|(one, _)| one);
-            let quorum = of(b"quorum").expect("there is one");
-            assert_eq!((quorum.level(), quorum.w()), (Level::Quorum, n / 2 + 1));
-            assert_eq!(quorum.r() + quorum.w(), n + 1, "no more than it takes");
+            let current = Contract::new(n, 1, 1).unwrap();
+            let of = |level: &[u8]| parse_contract(&[b"LEVEL", level], current).map(|(one, _)| one);
+            let quorum = of(b"quorum").expect("a valid contract");
+            assert_eq!((quorum.level(), quorum.w()), (ConsistencyLevel::Quorum, n / 2 + 1));
+            assert_eq!(quorum.r() + quorum.w(), n + 1, "quorums are minimal");
             match n {
-                1 => assert!(of(b"eventual").is_err(), "one copy is never stale"),
-                _ => assert_eq!(of(b"eventual").expect("there is one").level(), Level::Eventual),
+                1 => assert!(of(b"eventual").is_err(), "a single replica is never stale"),
+                _ => assert_eq!(
+                    of(b"eventual").expect("a valid contract").level(),
+                    ConsistencyLevel::Eventual
+                ),
             }
         }
     }
 
     #[test]
-    fn what_is_left_out_follows() {
+    fn omitted_options_get_defaults() {
         for (words, expected) in [
             ("LEVEL quorum", (2, 2)),
             ("level QUORUM r 1", (1, 3)),
@@ -190,12 +223,12 @@ mod tests {
             ("LAYOUT Together", (1, 2)),
             ("N 3 R 1 W 1 LAYOUT spread", (1, 1)),
         ] {
-            assert_eq!(read(words), Ok(expected), "{words}");
+            assert_eq!(parse_quorums(words), Ok(expected), "{words}");
         }
     }
 
     #[test]
-    fn errors_name_what_is_possible() {
+    fn errors_list_valid_options() {
         for (words, expected) in [
             ("", "say LEVEL eventual, LEVEL quorum, or both R and W"),
             ("R 2", "say LEVEL eventual, LEVEL quorum, or both R and W"),
@@ -209,11 +242,11 @@ mod tests {
                 "LEVEL quorum R 9",
                 "r = 9 is more than n = 3: a read cannot ask more copies than there are",
             ),
-            ("LEVEL quorum R 1 W 2", "N=3 R=1 W=2 (eventual) is not of the level asked for"),
-            ("LEVEL eventual W 3", "N=3 R=1 W=3 (quorum) is not of the level asked for"),
+            ("LEVEL quorum R 1 W 2", "N=3 R=1 W=2 (eventual) does not match the requested LEVEL"),
+            ("LEVEL eventual W 3", "N=3 R=1 W=3 (quorum) does not match the requested LEVEL"),
             ("LEVEL quorum LAYOUT apart", "LAYOUT must be together or spread"),
         ] {
-            assert_eq!(read(words).unwrap_err().to_string(), expected, "{words}");
+            assert_eq!(parse_quorums(words).unwrap_err().to_string(), expected, "{words}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Kvorum's own commands.
+//! Kvorum-specific commands (`KV.*`).
 
 pub mod keyspace;
 pub mod rows;

@@ -1,52 +1,55 @@
-//! Concurrent values, by hand: KV.GET, KV.SET, KV.DEL, KV.CLOCK and KV.COMPARE.
+//! Client-side conflict resolution: KV.GET, KV.SET, KV.DEL, KV.CLOCK and KV.COMPARE.
 //!
-//! The client's side of conflict resolution in Dynamo (§4.4): a read shows every concurrent value
-//! and gives a *context token*, which says what was seen; a write brings the token back.
+//! As in Dynamo (§4.4), a read returns all siblings and a *context token* that encodes the causal
+//! context that was observed. A write passes the token back.
 //!
 //! ```text
-//!                   KV.SET k A                                        D([n1,1])
+//!                   KV.SET k A                                  D([n1,1])
 //!                       │   token t1
 //!            ┌──────────┴──────────┐
-//!   KV.SET k Aa CONTEXT t1   KV.SET k AA CONTEXT t1          neither has seen the other
+//!   KV.SET k Aa CONTEXT t1   KV.SET k AA CONTEXT t1             concurrent writes
 //!            └──────────┬──────────┘
 //!                  KV.GET k  ─►  Aa, AA, token t2
 //!                       │
-//!              KV.SET k Aaa CONTEXT t2                               one value again
+//!              KV.SET k Aaa CONTEXT t2                          one value again
 //! ```
 //!
-//! Invariant: a write removes what its token has seen and nothing else. Without a token nothing was
-//! seen, so everything stays.
+//! Invariant: a write removes exactly the values that its token covers. Without a token it removes
+//! nothing.
 
 use std::borrow::Cow;
 
-use crate::command::row::event::{DEL, UNNOTICED};
-use crate::command::row::fault::{Fault, answer};
-use crate::command::row::number::is;
-use crate::command::row::spec::Call;
-use crate::command::string::{Family, Options, set_events};
+use crate::command::row::event::{DEL, NO_EVENTS};
+use crate::command::row::fault::{CommandError, reply_or_error};
+use crate::command::row::number::is_keyword;
+use crate::command::row::spec::CommandContext;
+use crate::command::string::{Options, OptionsDialect, set_events};
 use crate::resp::reply::Reply;
-use crate::value::change::{Change, Seen};
-use crate::value::fields::Fields;
-use crate::value::token::Seal;
-use crate::value::view::Kind;
-use crate::version::context::{Context, Relation};
+use crate::value::change::{ContextWrite, Mutation};
+use crate::value::fields::CollectionView;
+use crate::value::token::TokenSigner;
+use crate::value::view::ValueKind;
+use crate::version::context::{CausalContext, CausalRelation};
 
-/// `KV.GET key`: the values, type by type (the visible type last, and of strings the oldest first:
-/// GET answers the last one), their types, the version vector and a token. A collection is one
-/// value. Nobody asks for a type here, so no type is wrong.
-pub fn get(call: &mut Call<'_, '_>) {
+/// `KV.GET key`: the siblings, their types, the version vector and a context token. Siblings are
+/// grouped by type with the visible type last; strings come oldest first, and GET returns the last
+/// one. A collection counts as one value. Never fails with WRONGTYPE.
+pub fn get(call: &mut CommandContext<'_, '_>) {
     let key = call.args[1];
-    let entry = call.views.history(key).unwrap_or_default().left_at(call.now);
+    let entry = call.views.history(key).unwrap_or_default().without_expired(call.now);
     let (strings, kinds) = (entry.values(call.now), entry.kinds(call.now));
-    let collections = entry.collections(call.now);
+    let collections = entry.collection_views(call.now);
     call.reply.map(4);
     call.reply.bulk(b"values");
     call.reply.array(strings.len() + collections.len());
     let mut collections = collections.iter();
     for kind in &kinds {
         match kind {
-            Kind::String => strings.iter().for_each(|value| call.reply.bulk(&value.string())),
-            _ => collections.next().into_iter().for_each(|fields| whole(fields, call.reply)),
+            ValueKind::String => strings.iter().for_each(|value| call.reply.bulk(&value.string())),
+            _ => collections
+                .next()
+                .into_iter()
+                .for_each(|fields| reply_collection(fields, call.reply)),
         }
     }
     call.reply.bulk(b"types");
@@ -55,92 +58,93 @@ pub fn get(call: &mut Call<'_, '_>) {
     call.reply.bulk(b"clock");
     call.reply.bulk(entry.context().to_string().as_bytes());
     call.reply.bulk(b"context");
-    let token = call.views.seal().token(key, entry.context());
+    let token = call.views.token_signer().sign(key, entry.context());
     call.reply.bulk(token.as_bytes());
 }
 
-/// Answers a whole collection: a hash as a map, a set and a list as arrays, a sorted set as an array
-/// of members with their scores.
-fn whole(fields: &Fields<'_>, reply: &mut Reply) {
+/// Replies with a whole collection: a hash as a map, a set or list as an array, and a sorted set as
+/// an array of member-score pairs.
+fn reply_collection(fields: &CollectionView<'_>, reply: &mut Reply) {
     match fields.kind() {
-        Kind::Hash => reply.map(fields.len()),
+        ValueKind::Hash => reply.map(fields.len()),
         _ => reply.array(fields.len()),
     }
     for element in fields.iter() {
         match fields.kind() {
-            Kind::Hash => {
+            ValueKind::Hash => {
                 reply.bulk(&element.name);
                 reply.bulk(&element.value);
             }
-            Kind::Zset => {
+            ValueKind::Zset => {
                 reply.array(2);
                 reply.bulk(&element.name);
                 reply.double(element.score);
             }
-            Kind::Set => reply.bulk(&element.name),
-            Kind::List | Kind::String => reply.bulk(&element.value),
+            ValueKind::Set => reply.bulk(&element.name),
+            ValueKind::List | ValueKind::String => reply.bulk(&element.value),
         }
     }
 }
 
 /// `KV.CLOCK key`.
-pub fn clock(call: &mut Call<'_, '_>) {
+pub fn clock(call: &mut CommandContext<'_, '_>) {
     let entry = call.views.history(call.args[1]).unwrap_or_default();
     call.reply.bulk(entry.context().to_string().as_bytes());
 }
 
 /// `KV.SET key value [CONTEXT token] [NX | XX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`.
-pub fn set(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+pub fn set(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let (key, value) = (call.args[1], call.args[2]);
-        let options = Options::parse(&call.args[3..], Family::KvSet)?;
+        let options = Options::parse(&call.args[3..], OptionsDialect::KvSet)?;
         let expire = options.expire(call.now, "kv.set")?;
         let context = match options.context {
-            Some(token) => call.views.seal().open(key, token)?,
-            None => Context::new(),
+            Some(token) => call.views.token_signer().verify(key, token)?,
+            None => CausalContext::new(),
         };
-        if options.has_condition() && options.refuses(call.views.view(key).is_some()) {
+        if options.has_condition() && options.blocks_write(call.views.view(key).is_some()) {
             call.reply.null();
             return Ok(());
         }
-        let seen = Seen { context, put: Some((Cow::Borrowed(value), expire)) };
-        call.changes.push((key, Change::Seen(Box::new(seen)), set_events(expire)));
+        let seen = ContextWrite { context, put: Some((Cow::Borrowed(value), expire)) };
+        call.mutations.push((key, Mutation::WithContext(Box::new(seen)), set_events(expire)));
         call.reply.ok();
         Ok(())
     });
 }
 
-/// `KV.DEL key CONTEXT token`: 1 if there was something to remove.
-pub fn del(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+/// `KV.DEL key CONTEXT token`: replies 1 if a value was removed.
+pub fn del(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let (key, token) = (call.args[1], call.args[3]);
-        if !is(call.args[2], "CONTEXT") {
-            return Err(Fault::Syntax);
+        if !is_keyword(call.args[2], "CONTEXT") {
+            return Err(CommandError::Syntax);
         }
-        let context = call.views.seal().open(key, token)?;
+        let context = call.views.token_signer().verify(key, token)?;
         let entry = call.views.history(key).unwrap_or_default();
-        let is_there = entry.view(call.now).is_some() && entry.is_value_seen(&context);
-        // What the client saw and this node has not heard of must not come to life here later.
-        if is_there || !entry.context().descends(&context) {
-            let seen = Seen { context, put: None };
-            let events = if is_there { DEL } else { UNNOTICED };
-            call.changes.push((key, Change::Seen(Box::new(seen)), events));
+        let exists = entry.view(call.now).is_some() && entry.has_value_seen_by(&context);
+        // If the token covers writes that this replica has not received, record it anyway, so that
+        // they are not resurrected when they arrive.
+        if exists || !entry.context().descends(&context) {
+            let seen = ContextWrite { context, put: None };
+            let events = if exists { DEL } else { NO_EVENTS };
+            call.mutations.push((key, Mutation::WithContext(Box::new(seen)), events));
         }
-        call.reply.integer(i64::from(is_there));
+        call.reply.integer(i64::from(exists));
         Ok(())
     });
 }
 
-/// `KV.COMPARE token1 token2`, in the cluster with this seal.
-pub fn compare(seal: Seal, args: &[&[u8]], reply: &mut Reply) {
-    match seal.compare(args[1], args[2]) {
+/// `KV.COMPARE token1 token2`. `signer` verifies this cluster's tokens.
+pub fn compare(signer: TokenSigner, args: &[&[u8]], reply: &mut Reply) {
+    match signer.compare(args[1], args[2]) {
         Ok(relation) => reply.simple(match relation {
-            Relation::Equal => "equal",
-            Relation::Descends => "descends",
-            Relation::Precedes => "precedes",
-            Relation::Concurrent => "concurrent",
+            CausalRelation::Equal => "equal",
+            CausalRelation::Descends => "descends",
+            CausalRelation::Precedes => "precedes",
+            CausalRelation::Concurrent => "concurrent",
         }),
-        Err(error) => reply.error(Fault::from(error).line()),
+        Err(error) => reply.error(CommandError::from(error).line()),
     }
 }
 
@@ -155,13 +159,13 @@ mod tests {
     use crate::base::id::{Actor, Boot, NodeId};
     use crate::base::limits::SIBLINGS_MAX;
     use crate::base::time::{Dot, UnixMs};
-    use crate::command::row::spec::Keyed;
-    use crate::command::tests::model::ask;
+    use crate::command::row::spec::CommandFn;
+    use crate::command::tests::model::invoke;
     use crate::resp::reply::Protocol;
     use crate::value::apply::ApplyError;
     use crate::value::change::Edit;
     use crate::value::entry::Entry;
-    use crate::value::view::{View, Views};
+    use crate::value::view::{KeyReader, KeyView};
 
     use super::*;
 
@@ -175,8 +179,8 @@ mod tests {
         keys: HashMap<Vec<u8>, Entry>,
     }
 
-    impl Views for Replica {
-        fn view(&self, key: &[u8]) -> Option<View<'_>> {
+    impl KeyReader for Replica {
+        fn view(&self, key: &[u8]) -> Option<KeyView<'_>> {
             self.keys.get(key)?.view(self.now)
         }
 
@@ -184,12 +188,12 @@ mod tests {
             self.keys.get(key).cloned()
         }
 
-        fn seal(&self) -> Seal {
-            Seal::of(SEED)
+        fn token_signer(&self) -> TokenSigner {
+            TokenSigner::new(SEED)
         }
     }
 
-    fn keyed(name: &str) -> Keyed {
+    fn handler_for(name: &str) -> CommandFn {
         match name {
             "KV.GET" => get,
             "KV.SET" => set,
@@ -199,7 +203,7 @@ mod tests {
             "SET" => crate::command::string::set,
             "DEL" => crate::command::key::del_part,
             name => match crate::command::table::lookup(name.as_bytes()).map(|spec| spec.run) {
-                Some(crate::command::row::spec::Run::Slot(keyed)) => keyed,
+                Some(crate::command::row::spec::ExecKind::Slot(handler)) => handler,
                 _ => panic!("no {name}"),
             },
         }
@@ -210,25 +214,26 @@ mod tests {
             Replica { node, now: UnixMs(1_000_000), keys: HashMap::new() }
         }
 
-        /// Runs and applies a command, given as words.
-        fn say(&mut self, words: &str) -> String {
+        /// Runs a space-separated command line and applies its mutations.
+        fn execute(&mut self, words: &str) -> String {
             let args: Vec<&[u8]> = words.split(' ').map(str::as_bytes).collect();
             let name = words.split(' ').next().expect("a name");
-            let (reply, changes) = ask(self, self.now, Protocol::Resp2, keyed(name), &args);
-            let mut refused = None;
+            let (reply, changes) =
+                invoke(self, self.now, Protocol::Resp2, handler_for(name), &args);
+            let mut rejected = None;
             for (key, change) in changes {
-                refused = self.change(key, &change);
+                rejected = self.apply_mutation(key, &change);
             }
-            match refused {
+            match rejected {
                 Some(error) => format!("-{error}"),
                 None => String::from_utf8(reply).expect("text").replace("\r\n", " "),
             }
         }
 
-        fn change(&mut self, key: &[u8], change: &Change<'_>) -> Option<ApplyError> {
+        fn apply_mutation(&mut self, key: &[u8], change: &Mutation<'_>) -> Option<ApplyError> {
             let entry = self.keys.entry(key.to_vec()).or_default();
             let seen = match change {
-                Change::Seen(seen) => seen.context.hlc_max(),
+                Mutation::WithContext(seen) => seen.context.hlc_max(),
                 _ => entry.hlc_max(),
             };
             let hlc = entry.hlc_max().max(seen).next(self.now);
@@ -238,7 +243,7 @@ mod tests {
 
         fn values(&self, key: &str) -> Vec<String> {
             let Some(entry) = self.keys.get(key.as_bytes()) else { return vec![] };
-            let text = |body: crate::value::view::Body<'_>| {
+            let text = |body: crate::value::view::ViewValue<'_>| {
                 String::from_utf8(body.string().into_owned()).expect("text")
             };
             entry.values(self.now).into_iter().map(text).collect()
@@ -246,155 +251,159 @@ mod tests {
 
         fn token(&self, key: &str) -> String {
             let entry = self.history(key.as_bytes()).unwrap_or_default();
-            Seal::of(SEED).token(key.as_bytes(), entry.context())
+            TokenSigner::new(SEED).sign(key.as_bytes(), entry.context())
         }
 
-        fn learn(&mut self, other: &Replica) {
+        fn merge_from(&mut self, other: &Replica) {
             for (key, entry) in &other.keys {
-                self.keys.entry(key.clone()).or_default().join(entry);
+                self.keys.entry(key.clone()).or_default().merge(entry);
             }
         }
     }
 
     #[test]
-    fn a_read_shows_values_types_clock_and_token() {
+    fn kv_get_returns_values_types_clock_and_token() {
         let mut node = Replica::new(1);
-        node.say("KV.SET k A");
-        node.say("KV.SET k B");
+        node.execute("KV.SET k A");
+        node.execute("KV.SET k B");
         let token = node.token("k");
-        let reply = node.say("KV.GET k");
+        let reply = node.execute("KV.GET k");
         let expected = format!(
             "*8 $6 values *2 $1 A $1 B $5 types *1 $6 string $5 clock $9 D([n1,2]) $7 context \
              ${} {token} ",
             token.len()
         );
         assert_eq!(reply, expected);
-        assert_eq!(node.say("KV.CLOCK k"), "$9 D([n1,2]) ");
-        assert_eq!(node.say("GET k"), "$1 B ");
+        assert_eq!(node.execute("KV.CLOCK k"), "$9 D([n1,2]) ");
+        assert_eq!(node.execute("GET k"), "$1 B ");
     }
 
     #[test]
-    fn a_missing_key_gives_a_token_that_works() {
+    fn missing_key_yields_usable_token() {
         let mut node = Replica::new(1);
         let token = node.token("k");
-        let reply = node.say("KV.GET k");
+        let reply = node.execute("KV.GET k");
         assert!(reply.starts_with("*8 $6 values *0 $5 types *0 $5 clock $3 D() "), "{reply}");
         assert!(reply.contains(&token));
-        assert_eq!(node.say(&format!("KV.SET k v CONTEXT {token}")), "+OK ");
-        assert_eq!(node.say(&format!("KV.SET k w CONTEXT {token}")), "+OK ");
+        assert_eq!(node.execute(&format!("KV.SET k v CONTEXT {token}")), "+OK ");
+        assert_eq!(node.execute(&format!("KV.SET k w CONTEXT {token}")), "+OK ");
         assert_eq!(node.values("k"), ["v", "w"]);
-        assert_eq!(node.say(&format!("KV.DEL k CONTEXT {token}")), ":0 ");
+        assert_eq!(node.execute(&format!("KV.DEL k CONTEXT {token}")), ":0 ");
         assert_eq!(node.values("k"), ["v", "w"]);
     }
 
     #[test]
-    fn expired_keys_are_seen_too() {
+    fn token_covers_expired_value() {
         let mut node = Replica::new(1);
-        node.say("KV.SET k v PX 10");
+        node.execute("KV.SET k v PX 10");
         node.now = UnixMs(node.now.0 + 10);
-        assert!(node.say("KV.GET k").starts_with("*8 $6 values *0 $5 types *0 $5 clock $9 "));
+        assert!(node.execute("KV.GET k").starts_with("*8 $6 values *0 $5 types *0 $5 clock $9 "));
         let token = node.token("k");
-        assert_eq!(node.say(&format!("KV.DEL k CONTEXT {token}")), ":0 ");
-        assert_eq!(node.say(&format!("KV.SET k w KEEPTTL CONTEXT {token}")), "+OK ");
+        assert_eq!(node.execute(&format!("KV.DEL k CONTEXT {token}")), ":0 ");
+        assert_eq!(node.execute(&format!("KV.SET k w KEEPTTL CONTEXT {token}")), "+OK ");
         assert_eq!(node.values("k"), ["w"]);
     }
 
-    /// Five writers gave the key a type each, without having heard of each other.
+    /// Five concurrent writers each give the key a different type.
     #[test]
-    fn collections_are_values_too() {
+    fn kv_get_returns_collections_as_siblings() {
         let mut nodes = [1, 2, 3, 4, 5].map(Replica::new);
-        nodes[0].say("KV.SET k text");
-        nodes[1].say("HSET k f v");
-        nodes[2].say("SADD k m");
-        let score = Change::edit(Kind::Zset, [Edit::score(&b"z"[..], 1.5)]);
-        assert_eq!(nodes[3].change(b"k", &score), None);
+        nodes[0].execute("KV.SET k text");
+        nodes[1].execute("HSET k f v");
+        nodes[2].execute("SADD k m");
+        let score = Mutation::edit(ValueKind::Zset, [Edit::score(&b"z"[..], 1.5)]);
+        assert_eq!(nodes[3].apply_mutation(b"k", &score), None);
         let pushes = [&b"one"[..], b"two"].map(|value| Edit::PushRight(Cow::Borrowed(value)));
-        assert_eq!(nodes[4].change(b"k", &Change::edit(Kind::List, pushes)), None);
+        assert_eq!(nodes[4].apply_mutation(b"k", &Mutation::edit(ValueKind::List, pushes)), None);
         for (node, values) in [
             (1, "*1 *2 $1 f $1 v $5 types *1 $4 hash "),
             (2, "*1 *1 $1 m $5 types *1 $3 set "),
             (3, "*1 *1 *2 $1 z $3 1.5 $5 types *1 $4 zset "),
             (4, "*1 *2 $3 one $3 two $5 types *1 $4 list "),
         ] {
-            let reply = nodes[node].say("KV.GET k");
+            let reply = nodes[node].execute("KV.GET k");
             assert!(reply.starts_with(&format!("*8 $6 values {values}$5 clock ")), "{reply}");
         }
         let mut all = nodes[0].clone();
-        nodes[1..].iter().for_each(|other| all.learn(other));
-        // All were written in one millisecond: the actor decides, and the list is seen.
+        nodes[1..].iter().for_each(|other| all.merge_from(other));
+        // All writes share a millisecond, so the actor breaks the tie and the list is visible.
         let values = "*5 $4 text *2 $1 f $1 v *1 $1 m *1 *2 $1 z $3 1.5 *2 $3 one $3 two";
         let types = "*5 $6 string $4 hash $3 set $4 zset $4 list";
-        let reply = all.say("KV.GET k");
+        let reply = all.execute("KV.GET k");
         assert!(reply.starts_with(&format!("*8 $6 values {values} $5 types {types} ")), "{reply}");
         let args: [&[u8]; 2] = [b"KV.GET", b"k"];
-        let (reply, _) = ask(&all, all.now, Protocol::Resp3, get, &args);
+        let (reply, _) = invoke(&all, all.now, Protocol::Resp3, get, &args);
         let reply = String::from_utf8(reply).expect("text").replace("\r\n", " ");
         let values = "*5 $4 text %1 $1 f $1 v *1 $1 m *1 *2 $1 z ,1.5 *2 $3 one $3 two";
         assert!(reply.starts_with(&format!("%4 $6 values {values} $5 types {types} ")), "{reply}");
-        // What the visible type's next writer has seen goes.
+        // The next write to the visible type removes the siblings that it has observed.
         let push = Edit::PushRight(Cow::Borrowed(&b"three"[..]));
-        assert_eq!(all.change(b"k", &Change::edit(Kind::List, [push])), None);
-        let reply = all.say("KV.GET k");
+        assert_eq!(all.apply_mutation(b"k", &Mutation::edit(ValueKind::List, [push])), None);
+        let reply = all.execute("KV.GET k");
         let rest = "*1 *3 $3 one $3 two $5 three $5 types *1 $4 list $5 clock ";
         assert!(reply.starts_with(&format!("*8 $6 values {rest}")), "{reply}");
         let token = all.token("k");
-        assert_eq!(all.say(&format!("KV.SET k new CONTEXT {token}")), "+OK ");
-        assert!(all.say("KV.GET k").starts_with("*8 $6 values *1 $3 new $5 types *1 $6 string "));
+        assert_eq!(all.execute(&format!("KV.SET k new CONTEXT {token}")), "+OK ");
+        assert!(
+            all.execute("KV.GET k").starts_with("*8 $6 values *1 $3 new $5 types *1 $6 string ")
+        );
     }
 
     #[test]
-    fn conditions_and_times_to_live() {
+    fn kv_set_honors_conditions_and_ttl_options() {
         let mut node = Replica::new(1);
-        assert_eq!(node.say("KV.SET k v XX"), "$-1 ");
-        assert_eq!(node.say("KV.SET k v NX EX 100"), "+OK ");
+        assert_eq!(node.execute("KV.SET k v XX"), "$-1 ");
+        assert_eq!(node.execute("KV.SET k v NX EX 100"), "+OK ");
         let token = node.token("k");
-        assert_eq!(node.say(&format!("KV.SET k w CONTEXT {token} NX")), "$-1 ");
+        assert_eq!(node.execute(&format!("KV.SET k w CONTEXT {token} NX")), "$-1 ");
         assert_eq!(
-            node.say(&format!("kv.set k w keepttl context {token} xx").replace("kv.set", "KV.SET")),
+            node.execute(
+                &format!("kv.set k w keepttl context {token} xx").replace("kv.set", "KV.SET")
+            ),
             "+OK "
         );
-        let view = node.view(b"k").expect("it is there");
+        let view = node.view(b"k").expect("the key exists");
         assert_eq!(view.expire_at, Some(UnixMs(1_100_000)));
-        for refused in ["GET", "NX XX", "EX", "EX 1 KEEPTTL", "CONTEXT", "PERSIST"] {
-            assert_eq!(node.say(&format!("KV.SET k v {refused}")), "-ERR syntax error ");
+        for rejected in ["GET", "NX XX", "EX", "EX 1 KEEPTTL", "CONTEXT", "PERSIST"] {
+            assert_eq!(node.execute(&format!("KV.SET k v {rejected}")), "-ERR syntax error ");
         }
         let twice = format!("KV.SET k v CONTEXT {token} CONTEXT {token}");
-        assert_eq!(node.say(&twice), "-ERR syntax error ");
-        let never = node.say("KV.SET k v EX 0");
+        assert_eq!(node.execute(&twice), "-ERR syntax error ");
+        let never = node.execute("KV.SET k v EX 0");
         assert_eq!(never, "-ERR invalid expire time in 'kv.set' command ");
-        assert_eq!(node.say(&format!("KV.DEL k SEEN {token}")), "-ERR syntax error ");
+        assert_eq!(node.execute(&format!("KV.DEL k SEEN {token}")), "-ERR syntax error ");
     }
 
     #[test]
-    fn other_tokens_are_refused() {
+    fn foreign_or_malformed_token_is_rejected() {
         let mut node = Replica::new(1);
-        node.say("SET k v");
-        node.say("SET j v");
+        node.execute("SET k v");
+        node.execute("SET j v");
         let other = node.token("j");
         for command in ["KV.SET k v CONTEXT", "KV.DEL k CONTEXT"] {
-            let reply = node.say(&format!("{command} {other}"));
+            let reply = node.execute(&format!("{command} {other}"));
             assert_eq!(reply, "-ERR the context token is of another key ");
             for bad in ["x", "D([n1,1])", &other[1..]] {
-                let reply = node.say(&format!("{command} {bad}"));
+                let reply = node.execute(&format!("{command} {bad}"));
                 assert!(reply.starts_with("-ERR this is no context token"), "{reply}");
             }
         }
     }
 
     #[test]
-    fn tokens_are_compared() {
+    fn kv_compare_reports_causal_relation() {
         let mut node = Replica::new(1);
         let (nothing, mut other) = (node.token("k"), node.clone());
         other.node = 2;
-        node.say("SET k a");
-        other.say("SET k b");
+        node.execute("SET k a");
+        other.execute("SET k b");
         let (one, two) = (node.token("k"), other.token("k"));
-        node.learn(&other);
+        node.merge_from(&other);
         let both = node.token("k");
         let compared = |first: &str, second: &str| {
             let mut reply = Reply::new(Protocol::Resp2);
             let args: [&[u8]; 3] = [b"KV.COMPARE", first.as_bytes(), second.as_bytes()];
-            compare(Seal::of(SEED), &args, &mut reply);
+            compare(TokenSigner::new(SEED), &args, &mut reply);
             String::from_utf8(reply.bytes.to_vec()).expect("text")
         };
         assert_eq!(compared(&one, &two), "+concurrent\r\n");
@@ -407,25 +416,26 @@ mod tests {
     }
 
     #[test]
-    fn too_many_siblings_are_refused_until_resolved() {
+    fn sibling_limit_rejects_writes_until_resolved() {
         let mut node = Replica::new(1);
         for number in 0..SIBLINGS_MAX {
-            assert_eq!(node.say(&format!("KV.SET k {number}")), "+OK ");
+            assert_eq!(node.execute(&format!("KV.SET k {number}")), "+OK ");
         }
-        assert!(node.say("KV.SET k more").starts_with("-TOOMANYSIBLINGS "));
+        assert!(node.execute("KV.SET k more").starts_with("-TOOMANYSIBLINGS "));
         assert_eq!(node.values("k").len(), SIBLINGS_MAX);
         let token = node.token("k");
-        assert_eq!(node.say(&format!("KV.SET k one CONTEXT {token}")), "+OK ");
+        assert_eq!(node.execute(&format!("KV.SET k one CONTEXT {token}")), "+OK ");
         assert_eq!(node.values("k"), ["one"]);
     }
 
     proptest! {
-        /// Whatever three replicas write and hear, a write with a token removes all that the token's
-        /// replica held, and nothing that it had not heard of; and all converge, in any order.
+        /// For any history of writes and merges on three replicas, a write with a token removes
+        /// everything that the token's replica held and nothing else. The replicas converge in any
+        /// merge order.
         #[test]
-        fn a_token_removes_exactly_what_it_saw(
+        fn write_with_token_removes_exactly_observed_values(
             steps in vec((0usize..3, 0usize..3, 0u8..6), 0..20),
-            (seer, writer, deletes) in (0usize..3, 0usize..3, any::<bool>()),
+            (reader, writer, deletes) in (0usize..3, 0usize..3, any::<bool>()),
             later in vec((0usize..3, 0usize..3, 0u8..3), 0..8),
             order in Just([(0, 1), (1, 2), (2, 0), (1, 0), (2, 1), (0, 2)]).prop_shuffle(),
         ) {
@@ -435,33 +445,33 @@ mod tests {
                 count += 1;
                 let token = replicas[from].token("k");
                 match what {
-                    0 => replicas[at].say(&format!("SET k {count}")),
-                    1 => replicas[at].say(&format!("KV.SET k {count}")),
-                    2 => replicas[at].say(&format!("KV.SET k {count} CONTEXT {token}")),
-                    3 => replicas[at].say("DEL k"),
+                    0 => replicas[at].execute(&format!("SET k {count}")),
+                    1 => replicas[at].execute(&format!("KV.SET k {count}")),
+                    2 => replicas[at].execute(&format!("KV.SET k {count} CONTEXT {token}")),
+                    3 => replicas[at].execute("DEL k"),
                     _ => {
                         let other = replicas[from].clone();
-                        replicas[at].learn(&other);
+                        replicas[at].merge_from(&other);
                         String::new()
                     }
                 };
             }
-            let (token, seen) = (replicas[seer].token("k"), replicas[seer].clone());
+            let (token, seen) = (replicas[reader].token("k"), replicas[reader].clone());
             for (at, from, what) in later {
                 count += 1;
                 match what {
-                    0 => { replicas[at].say(&format!("KV.SET k {count}")); }
-                    _ => { let other = replicas[from].clone(); replicas[at].learn(&other); }
+                    0 => { replicas[at].execute(&format!("KV.SET k {count}")); }
+                    _ => { let other = replicas[from].clone(); replicas[at].merge_from(&other); }
                 }
             }
             let mut unresolved = replicas[0].clone();
-            replicas.iter().for_each(|other| unresolved.learn(other));
+            replicas.iter().for_each(|other| unresolved.merge_from(other));
             let command = if deletes { "KV.DEL k" } else { "KV.SET k new" };
-            replicas[writer].say(&format!("{command} CONTEXT {token}"));
+            replicas[writer].execute(&format!("{command} CONTEXT {token}"));
             for _ in 0..2 {
                 for (to, from) in order {
                     let other = replicas[from].clone();
-                    replicas[to].learn(&other);
+                    replicas[to].merge_from(&other);
                 }
             }
             let gone = seen.values("k");

@@ -1,7 +1,7 @@
-//! Lists: pushing, popping, reading and changing elements.
+//! List commands: push, pop, read and modify.
 //!
-//! Redis's order of checks is kept, and it is not the same everywhere: LINDEX looks at the key
-//! before it reads its index, LRANGE after.
+//! Checks run in the same order as in Redis, which varies by command: LINDEX looks up the key
+//! before it parses its index, LRANGE after.
 
 pub mod rows;
 pub mod wait;
@@ -12,118 +12,123 @@ mod list_tests;
 use std::borrow::Cow;
 use std::ops::Range;
 
-use crate::base::events::Class;
+use crate::base::events::EventClass;
 use crate::ring::database::name_of;
-use crate::value::change::{Change, Edit};
+use crate::value::change::{Edit, Mutation};
 use crate::value::element::Element;
-use crate::value::fields::Fields;
-use crate::value::view::{Kind, View};
+use crate::value::fields::CollectionView;
+use crate::value::view::{KeyView, ValueKind};
 
-use super::row::event::{Event, Events};
-use super::row::fault::{Fault, answer};
-use super::row::number::{integer, is};
-use super::row::spec::Call;
+use super::row::event::{KeyEvent, KeyEvents};
+use super::row::fault::{CommandError, reply_or_error};
+use super::row::number::{is_keyword, parse_i64};
+use super::row::spec::CommandContext;
 
-const LSET: Events = &[told("lset")];
-const LINSERT: Events = &[told("linsert")];
-const LREM: Events = &[told("lrem")];
-const LTRIM: Events = &[told("ltrim")];
+const LSET: KeyEvents = &[list_event("lset")];
+const LINSERT: KeyEvents = &[list_event("linsert")];
+const LREM: KeyEvents = &[list_event("lrem")];
+const LTRIM: KeyEvents = &[list_event("ltrim")];
 
-const fn told(name: &'static str) -> Event {
-    Event::new(Class::List, name)
+const fn list_event(name: &'static str) -> KeyEvent {
+    KeyEvent::new(EventClass::List, name)
 }
 
 /// An end of a list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum End {
+pub(super) enum ListEnd {
     Left,
     Right,
 }
 
-impl End {
+impl ListEnd {
     /// `LEFT` or `RIGHT`.
-    pub(super) fn parse<'a>(word: &[u8]) -> Result<End, Fault<'a>> {
+    pub(super) fn parse<'a>(word: &[u8]) -> Result<ListEnd, CommandError<'a>> {
         match word {
-            _ if is(word, "LEFT") => Ok(End::Left),
-            _ if is(word, "RIGHT") => Ok(End::Right),
-            _ => Err(Fault::Syntax),
+            _ if is_keyword(word, "LEFT") => Ok(ListEnd::Left),
+            _ if is_keyword(word, "RIGHT") => Ok(ListEnd::Right),
+            _ => Err(CommandError::Syntax),
         }
     }
 
-    /// A new element at this end.
+    /// The edit that pushes an element at this end.
     fn push(self, value: Cow<'_, [u8]>) -> Edit<'_> {
         match self {
-            End::Left => Edit::PushLeft(value),
-            End::Right => Edit::PushRight(value),
+            ListEnd::Left => Edit::PushLeft(value),
+            ListEnd::Right => Edit::PushRight(value),
         }
     }
 
-    /// What is told of a push.
-    const fn pushed(self) -> Events {
+    /// Keyspace events of a push at this end.
+    const fn push_events(self) -> KeyEvents {
         match self {
-            End::Left => const { &[told("lpush")] },
-            End::Right => const { &[told("rpush")] },
+            ListEnd::Left => const { &[list_event("lpush")] },
+            ListEnd::Right => const { &[list_event("rpush")] },
         }
     }
 
-    /// What is told of a removal from this end.
-    const fn popped(self) -> Events {
+    /// Keyspace events of a pop from this end.
+    const fn pop_events(self) -> KeyEvents {
         match self {
-            End::Left => const { &[told("lpop")] },
-            End::Right => const { &[told("rpop")] },
+            ListEnd::Left => const { &[list_event("lpop")] },
+            ListEnd::Right => const { &[list_event("rpop")] },
         }
     }
 
-    /// What is told when an element goes from this end of a list to that one.
-    const fn rotated(self, to: End) -> Events {
+    /// Keyspace events of moving an element from this end to the end `to` of the same list.
+    const fn rotate_events(self, to: ListEnd) -> KeyEvents {
         match (self, to) {
-            (End::Left, End::Left) => const { &[told("lpush"), told("lpop")] },
-            (End::Left, End::Right) => const { &[told("rpush"), told("lpop")] },
-            (End::Right, End::Left) => const { &[told("lpush"), told("rpop")] },
-            (End::Right, End::Right) => const { &[told("rpush"), told("rpop")] },
+            (ListEnd::Left, ListEnd::Left) => const { &[list_event("lpush"), list_event("lpop")] },
+            (ListEnd::Left, ListEnd::Right) => const { &[list_event("rpush"), list_event("lpop")] },
+            (ListEnd::Right, ListEnd::Left) => const { &[list_event("lpush"), list_event("rpop")] },
+            (ListEnd::Right, ListEnd::Right) => {
+                const { &[list_event("rpush"), list_event("rpop")] }
+            }
         }
     }
 
-    /// The places of the `count` elements at this end of `len`.
-    fn places(self, len: usize, count: usize) -> Range<usize> {
+    /// Indices of up to `count` elements at this end of a list of length `len`.
+    fn index_range(self, len: usize, count: usize) -> Range<usize> {
         let count = count.min(len);
         match self {
-            End::Left => 0..count,
-            End::Right => len - count..len,
+            ListEnd::Left => 0..count,
+            ListEnd::Right => len - count..len,
         }
     }
 }
 
-/// The elements of a list; none of a key that is not there.
+/// The elements of a list, or `None` if the key does not exist.
 pub(super) fn elements<'v, 'b, 'a>(
-    view: Option<&'v View<'b>>,
-) -> Result<Option<Cow<'v, Fields<'b>>>, Fault<'a>> {
-    Ok(view.map(|view| view.fields(Kind::List)).transpose()?)
+    view: Option<&'v KeyView<'b>>,
+) -> Result<Option<Cow<'v, CollectionView<'b>>>, CommandError<'a>> {
+    Ok(view.map(|view| view.collection(ValueKind::List)).transpose()?)
 }
 
-/// How many elements a list has; none if the key is not there.
-fn len_of<'a>(call: &Call<'a, '_>, key: &[u8]) -> Result<usize, Fault<'a>> {
+/// The length of a list, or 0 if the key does not exist.
+fn len_of<'a>(call: &CommandContext<'a, '_>, key: &[u8]) -> Result<usize, CommandError<'a>> {
     let view = call.views.view(key);
     Ok(elements(view.as_ref())?.map_or(0, |list| list.len()))
 }
 
-/// The change by which a list of `len` loses the elements of `places`.
-fn without<'a>(len: usize, places: Range<usize>) -> Change<'a> {
-    if places.len() == len {
-        // A removal is of one size, however long the list is.
-        return Change::Delete;
+/// The mutation that removes the index range `indices` from a list of length `len`.
+fn remove_range<'a>(len: usize, indices: Range<usize>) -> Mutation<'a> {
+    if indices.len() == len {
+        // A key deletion has constant size, however long the list is.
+        return Mutation::Delete;
     }
-    Change::edit_one(Kind::List, Edit::RemoveRange { place: places.start, count: places.len() })
+    Mutation::edit_one(
+        ValueKind::List,
+        Edit::RemoveRange { index: indices.start, count: indices.len() },
+    )
 }
 
-/// The place of an index that counts from the end when negative; what lies outside has none.
-fn place_of(index: i64, len: usize) -> Option<usize> {
+/// Resolves an index, counted from the end if negative. `None` if it is out of range.
+fn resolve_index(index: i64, len: usize) -> Option<usize> {
     let place = if index < 0 { index.checked_add(len as i64)? } else { index };
     usize::try_from(place).ok().filter(|&place| place < len)
 }
 
-/// The places from `start` to `stop`, both included, as LRANGE and LTRIM read them.
-fn span(start: i64, stop: i64, len: usize) -> Range<usize> {
+/// Resolves the inclusive range `start` to `stop` as LRANGE and LTRIM do.
+fn resolve_range(start: i64, stop: i64, len: usize) -> Range<usize> {
     let len = len as i64;
     let from_end = |index: i64| if index < 0 { index.saturating_add(len) } else { index };
     let (start, stop) = (from_end(start).max(0), from_end(stop).min(len - 1));
@@ -132,115 +137,123 @@ fn span(start: i64, stop: i64, len: usize) -> Range<usize> {
 
 // LPUSH, RPUSH, LPUSHX, RPUSHX
 
-fn push<'a>(call: &mut Call<'a, '_>, end: End, only_if_there: bool) -> Result<(), Fault<'a>> {
+fn push<'a>(
+    call: &mut CommandContext<'a, '_>,
+    end: ListEnd,
+    only_if_exists: bool,
+) -> Result<(), CommandError<'a>> {
     let (key, values) = (call.args[1], &call.args[2..]);
     let len = len_of(call, key)?;
-    if only_if_there && len == 0 {
+    if only_if_exists && len == 0 {
         call.reply.integer(0);
         return Ok(());
     }
     let edit = |&value: &&'a [u8]| end.push(Cow::Borrowed(value));
     let change = match values {
-        [value] => Change::edit_one(Kind::List, edit(value)),
-        values => Change::edit(Kind::List, values.iter().map(edit)),
+        [value] => Mutation::edit_one(ValueKind::List, edit(value)),
+        values => Mutation::edit(ValueKind::List, values.iter().map(edit)),
     };
-    call.changes.push((key, change, end.pushed()));
+    call.mutations.push((key, change, end.push_events()));
     call.reply.integer((len + values.len()) as i64);
     Ok(())
 }
 
 /// `LPUSH key element [element …]`.
-pub fn lpush(call: &mut Call<'_, '_>) {
-    answer(call, |call| push(call, End::Left, false));
+pub fn lpush(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| push(call, ListEnd::Left, false));
 }
 
 /// `RPUSH key element [element …]`.
-pub fn rpush(call: &mut Call<'_, '_>) {
-    answer(call, |call| push(call, End::Right, false));
+pub fn rpush(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| push(call, ListEnd::Right, false));
 }
 
 /// `LPUSHX key element [element …]`.
-pub fn lpushx(call: &mut Call<'_, '_>) {
-    answer(call, |call| push(call, End::Left, true));
+pub fn lpushx(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| push(call, ListEnd::Left, true));
 }
 
 /// `RPUSHX key element [element …]`.
-pub fn rpushx(call: &mut Call<'_, '_>) {
-    answer(call, |call| push(call, End::Right, true));
+pub fn rpushx(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| push(call, ListEnd::Right, true));
 }
 
 // LPOP, RPOP
 
-/// Takes up to `count` elements from an end of the list at `key` and answers them as an array, the
-/// outermost first; `false`, and nothing said, if there is no list.
-pub(super) fn take<'a>(
-    call: &mut Call<'a, '_>,
+/// Pops up to `count` elements from an end of the list at `key` and replies with them as an array,
+/// outermost first. Returns `false` without replying if the list does not exist.
+pub(super) fn pop_many<'a>(
+    call: &mut CommandContext<'a, '_>,
     key: &'a [u8],
-    end: End,
+    end: ListEnd,
     count: usize,
-    before: impl FnOnce(&mut Call<'a, '_>),
-) -> Result<bool, Fault<'a>> {
+    write_prefix: impl FnOnce(&mut CommandContext<'a, '_>),
+) -> Result<bool, CommandError<'a>> {
     let views = call.views;
     let view = views.view(key);
     let Some(list) = elements(view.as_ref())? else { return Ok(false) };
-    before(call);
-    let places = end.places(list.len(), count);
-    call.reply.array(places.len());
+    write_prefix(call);
+    let indices = end.index_range(list.len(), count);
+    call.reply.array(indices.len());
     let taken = match end {
-        End::Left => list.range(places.clone()),
-        End::Right => list.range_back(places.clone()),
+        ListEnd::Left => list.range(indices.clone()),
+        ListEnd::Right => list.range_rev(indices.clone()),
     };
     taken.for_each(|element| call.reply.bulk(&element.value));
-    if !places.is_empty() {
-        call.changes.push((key, without(list.len(), places), end.popped()));
+    if !indices.is_empty() {
+        call.mutations.push((key, remove_range(list.len(), indices), end.pop_events()));
     }
     Ok(true)
 }
 
-/// The element at an end of a list, and the change that takes it.
-fn outermost<'a>(list: &Fields<'_>, end: End) -> (Cow<'a, [u8]>, Range<usize>) {
-    let places = end.places(list.len(), 1);
-    let element = list.at(places.start).expect("a list that is there has an element");
-    (Cow::Owned(element.value.into_owned()), places)
+/// The element at an end of a list, and its index range.
+fn peek_end<'a>(list: &CollectionView<'_>, end: ListEnd) -> (Cow<'a, [u8]>, Range<usize>) {
+    let indices = end.index_range(list.len(), 1);
+    let element = list.at(indices.start).expect("an existing list is not empty");
+    (Cow::Owned(element.value.into_owned()), indices)
 }
 
-/// Takes one element from an end of the list at `key` and answers it beside the key; `false`, and
-/// nothing said, if there is no list.
-pub(super) fn take_one<'a>(
-    call: &mut Call<'a, '_>,
+/// Pops one element from an end of the list at `key` and replies with the key and the element.
+/// Returns `false` without replying if the list does not exist.
+pub(super) fn pop_with_key<'a>(
+    call: &mut CommandContext<'a, '_>,
     key: &'a [u8],
-    end: End,
-) -> Result<bool, Fault<'a>> {
+    end: ListEnd,
+) -> Result<bool, CommandError<'a>> {
     let view = call.views.view(key);
     let Some(list) = elements(view.as_ref())? else { return Ok(false) };
-    let (value, places) = outermost(&list, end);
+    let (value, indices) = peek_end(&list, end);
     call.reply.array(2);
     call.reply.bulk(name_of(key));
     call.reply.bulk(&value);
-    call.changes.push((key, without(list.len(), places), end.popped()));
+    call.mutations.push((key, remove_range(list.len(), indices), end.pop_events()));
     Ok(true)
 }
 
-fn pop<'a>(call: &mut Call<'a, '_>, end: End, name: &'static str) -> Result<(), Fault<'a>> {
+fn pop<'a>(
+    call: &mut CommandContext<'a, '_>,
+    end: ListEnd,
+    name: &'static str,
+) -> Result<(), CommandError<'a>> {
     let key = call.args[1];
     match call.args[2..] {
         [] => {}
         [count] => {
-            let count = integer(count).ok().and_then(|count| usize::try_from(count).ok());
-            let count = count.ok_or(Fault::NotPositive)?;
-            if !take(call, key, end, count, |_| ())? {
+            let count = parse_i64(count).ok().and_then(|count| usize::try_from(count).ok());
+            let count = count.ok_or(CommandError::NotPositive)?;
+            if !pop_many(call, key, end, count, |_| ())? {
                 call.reply.null_array();
             }
             return Ok(());
         }
-        _ => return Err(Fault::Arity(name)),
+        _ => return Err(CommandError::Arity(name)),
     }
     let view = call.views.view(key);
     match elements(view.as_ref())? {
         Some(list) => {
-            let places = end.places(list.len(), 1);
-            list.each_value(places.clone(), |value| call.reply.bulk(value));
-            call.changes.push((key, without(list.len(), places), end.popped()));
+            let indices = end.index_range(list.len(), 1);
+            list.for_each_value(indices.clone(), |value| call.reply.bulk(value));
+            call.mutations.push((key, remove_range(list.len(), indices), end.pop_events()));
         }
         None => call.reply.null(),
     }
@@ -248,20 +261,20 @@ fn pop<'a>(call: &mut Call<'a, '_>, end: End, name: &'static str) -> Result<(), 
 }
 
 /// `LPOP key [count]`.
-pub fn lpop(call: &mut Call<'_, '_>) {
-    answer(call, |call| pop(call, End::Left, "lpop"));
+pub fn lpop(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| pop(call, ListEnd::Left, "lpop"));
 }
 
 /// `RPOP key [count]`.
-pub fn rpop(call: &mut Call<'_, '_>) {
-    answer(call, |call| pop(call, End::Right, "rpop"));
+pub fn rpop(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| pop(call, ListEnd::Right, "rpop"));
 }
 
 // LLEN, LRANGE, LINDEX
 
 /// `LLEN key`.
-pub fn llen(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+pub fn llen(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let len = len_of(call, call.args[1])?;
         call.reply.integer(len as i64);
         Ok(())
@@ -269,30 +282,30 @@ pub fn llen(call: &mut Call<'_, '_>) {
 }
 
 /// `LRANGE key start stop`.
-pub fn lrange(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        let (start, stop) = (integer(call.args[2])?, integer(call.args[3])?);
+pub fn lrange(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        let (start, stop) = (parse_i64(call.args[2])?, parse_i64(call.args[3])?);
         let view = call.views.view(call.args[1]);
         let Some(list) = elements(view.as_ref())? else {
             call.reply.array(0);
             return Ok(());
         };
-        let places = span(start, stop, list.len());
-        call.reply.array(places.len());
-        list.each_value(places, |value| call.reply.bulk(value));
+        let indices = resolve_range(start, stop, list.len());
+        call.reply.array(indices.len());
+        list.for_each_value(indices, |value| call.reply.bulk(value));
         Ok(())
     });
 }
 
 /// `LINDEX key index`.
-pub fn lindex(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+pub fn lindex(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
         let Some(list) = elements(view.as_ref())? else {
             call.reply.null();
             return Ok(());
         };
-        let place = place_of(integer(call.args[2])?, list.len());
+        let place = resolve_index(parse_i64(call.args[2])?, list.len());
         match place.and_then(|place| list.at(place)) {
             Some(element) => call.reply.bulk(&element.value),
             None => call.reply.null(),
@@ -304,27 +317,28 @@ pub fn lindex(call: &mut Call<'_, '_>) {
 // LSET, LINSERT, LREM, LTRIM
 
 /// `LSET key index element`.
-pub fn lset(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+pub fn lset(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let (key, value) = (call.args[1], call.args[3]);
         let view = call.views.view(key);
-        let list = elements(view.as_ref())?.ok_or(Fault::NoSuchKey)?;
-        let place = place_of(integer(call.args[2])?, list.len()).ok_or(Fault::Index)?;
-        let edit = Edit::SetAt { place, value: Cow::Borrowed(value) };
-        call.changes.push((key, Change::edit(Kind::List, [edit]), LSET));
+        let list = elements(view.as_ref())?.ok_or(CommandError::NoSuchKey)?;
+        let index = resolve_index(parse_i64(call.args[2])?, list.len())
+            .ok_or(CommandError::IndexOutOfRange)?;
+        let edit = Edit::SetAt { index, value: Cow::Borrowed(value) };
+        call.mutations.push((key, Mutation::edit(ValueKind::List, [edit]), LSET));
         call.reply.ok();
         Ok(())
     });
 }
 
-/// `LINSERT key BEFORE|AFTER pivot element`: the first such pivot counts.
-pub fn linsert(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+/// `LINSERT key BEFORE|AFTER pivot element`: uses the first occurrence of the pivot.
+pub fn linsert(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let [_, key, side, pivot, value] = *call.args else { unreachable!("arity") };
         let after = match side {
-            _ if is(side, "AFTER") => 1,
-            _ if is(side, "BEFORE") => 0,
-            _ => return Err(Fault::Syntax),
+            _ if is_keyword(side, "AFTER") => 1,
+            _ if is_keyword(side, "BEFORE") => 0,
+            _ => return Err(CommandError::Syntax),
         };
         let view = call.views.view(key);
         let Some(list) = elements(view.as_ref())? else {
@@ -333,8 +347,8 @@ pub fn linsert(call: &mut Call<'_, '_>) {
         };
         match list.iter().position(|element| *element.value == *pivot) {
             Some(at) => {
-                let edit = Edit::Insert { place: at + after, value: Cow::Borrowed(value) };
-                call.changes.push((key, Change::edit(Kind::List, [edit]), LINSERT));
+                let edit = Edit::Insert { index: at + after, value: Cow::Borrowed(value) };
+                call.mutations.push((key, Mutation::edit(ValueKind::List, [edit]), LINSERT));
                 call.reply.integer(list.len() as i64 + 1);
             }
             None => call.reply.integer(-1),
@@ -343,159 +357,160 @@ pub fn linsert(call: &mut Call<'_, '_>) {
     });
 }
 
-/// `LREM key count element`: the first `count` such elements, the last ones if it is negative, or
-/// all of them if it is 0.
-pub fn lrem(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+/// `LREM key count element`: removes the first `count` matches, the last ones if `count` is
+/// negative, or all if it is 0.
+pub fn lrem(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let (key, value) = (call.args[1], call.args[3]);
-        let count = symmetric(call.args[2])?;
-        let most = if count == 0 { usize::MAX } else { count.unsigned_abs() as usize };
+        let count = parse_negatable(call.args[2])?;
+        let limit = if count == 0 { usize::MAX } else { count.unsigned_abs() as usize };
         let view = call.views.view(key);
         let Some(list) = elements(view.as_ref())? else {
             call.reply.integer(0);
             return Ok(());
         };
-        let end = if count < 0 { End::Right } else { End::Left };
-        let mut places: Vec<usize> = matching(&list, value, end, usize::MAX).take(most).collect();
-        places.sort_unstable();
-        call.reply.integer(places.len() as i64);
-        if places.len() == list.len() {
-            call.changes.push((key, Change::Delete, LREM));
-        } else if !places.is_empty() {
-            call.changes.push((key, Change::edit(Kind::List, removals(&places)), LREM));
+        let end = if count < 0 { ListEnd::Right } else { ListEnd::Left };
+        let mut indices: Vec<usize> =
+            matching_indices(&list, value, end, usize::MAX).take(limit).collect();
+        indices.sort_unstable();
+        call.reply.integer(indices.len() as i64);
+        if indices.len() == list.len() {
+            call.mutations.push((key, Mutation::Delete, LREM));
+        } else if !indices.is_empty() {
+            call.mutations.push((key, Mutation::edit(ValueKind::List, removals(&indices)), LREM));
         }
         Ok(())
     });
 }
 
-/// The edits that remove elements by their ascending places: from the last to the first, because
-/// places are counted after each edit, and neighbours together.
-fn removals<'a>(places: &[usize]) -> Vec<Edit<'a>> {
+/// Builds the edits that remove the given ascending indices. Adjacent indices are coalesced, and
+/// edits run from last to first because each one shifts the indices after it.
+fn removals<'a>(indices: &[usize]) -> Vec<Edit<'a>> {
     let mut runs: Vec<Range<usize>> = Vec::new();
-    for &place in places {
+    for &place in indices {
         match runs.last_mut() {
             Some(run) if run.end == place => run.end += 1,
             _ => runs.push(place..place + 1),
         }
     }
-    let remove = |run: Range<usize>| Edit::RemoveRange { place: run.start, count: run.len() };
+    let remove = |run: Range<usize>| Edit::RemoveRange { index: run.start, count: run.len() };
     runs.into_iter().rev().map(remove).collect()
 }
 
 /// `LTRIM key start stop`.
-pub fn ltrim(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+pub fn ltrim(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let key = call.args[1];
-        let (start, stop) = (integer(call.args[2])?, integer(call.args[3])?);
+        let (start, stop) = (parse_i64(call.args[2])?, parse_i64(call.args[3])?);
         let view = call.views.view(key);
         let len = elements(view.as_ref())?.map_or(0, |list| list.len());
-        let kept = span(start, stop, len);
-        let behind = Edit::RemoveRange { place: kept.end, count: len - kept.end };
-        let before = Edit::RemoveRange { place: 0, count: kept.start };
+        let kept = resolve_range(start, stop, len);
+        let trim_tail = Edit::RemoveRange { index: kept.end, count: len - kept.end };
+        let trim_head = Edit::RemoveRange { index: 0, count: kept.start };
         let is_some = |edit: &Edit<'_>| !matches!(edit, Edit::RemoveRange { count: 0, .. });
         if len > 0 && kept.is_empty() {
-            call.changes.push((key, Change::Delete, LTRIM));
+            call.mutations.push((key, Mutation::Delete, LTRIM));
         } else if kept.len() < len {
-            let edits = [behind, before].into_iter().filter(is_some);
-            call.changes.push((key, Change::edit(Kind::List, edits), LTRIM));
+            let edits = [trim_tail, trim_head].into_iter().filter(is_some);
+            call.mutations.push((key, Mutation::edit(ValueKind::List, edits), LTRIM));
         } else if len > 0 {
-            call.told.push((key, LTRIM));
+            call.events.push((key, LTRIM));
         }
         call.reply.ok();
         Ok(())
     });
 }
 
-/// An argument that must be an integer which has an opposite.
-fn symmetric<'a>(text: &[u8]) -> Result<i64, Fault<'a>> {
-    match integer(text)? {
-        i64::MIN => Err(Fault::NoOpposite),
+/// Parses an integer that can be negated, that is, any but `i64::MIN`.
+fn parse_negatable<'a>(text: &[u8]) -> Result<i64, CommandError<'a>> {
+    match parse_i64(text)? {
+        i64::MIN => Err(CommandError::NotNegatable),
         number => Ok(number),
     }
 }
 
-/// The places of those of the `most` elements at an end that hold `value`, from the outermost on.
-fn matching<'l>(
-    list: &'l Fields<'_>,
+/// Indices of the elements equal to `value` among the `limit` elements at one end, outermost first.
+fn matching_indices<'l>(
+    list: &'l CollectionView<'_>,
     value: &'l [u8],
-    end: End,
-    most: usize,
+    end: ListEnd,
+    limit: usize,
 ) -> impl Iterator<Item = usize> + 'l {
-    let places = end.places(list.len(), most);
-    let (start, stop) = (places.start, places.end);
+    let indices = end.index_range(list.len(), limit);
+    let (start, stop) = (indices.start, indices.end);
     let (elements, back) = match end {
-        End::Left => (list.range(places), false),
-        End::Right => (list.range_back(places), true),
+        ListEnd::Left => (list.range(indices), false),
+        ListEnd::Right => (list.range_rev(indices), true),
     };
     let place = move |nth: usize| if back { stop - 1 - nth } else { start + nth };
-    let holds =
+    let index_if_match =
         move |(nth, element): (usize, Element<'l>)| (*element.value == *value).then(|| place(nth));
-    elements.enumerate().filter_map(holds)
+    elements.enumerate().filter_map(index_if_match)
 }
 
 // LPOS
 
 /// The options of LPOS.
-struct Search {
-    /// Which of the matches is the first that counts; from the end when negative.
+struct LposOptions {
+    /// Which match to return first; counted from the end if negative.
     rank: i64,
-    /// How many are answered, as an array; 0: all of them.
+    /// Number of matches to return as an array; 0 means all.
     count: Option<usize>,
-    /// How many elements are looked at.
-    most: usize,
+    /// Maximum number of elements to examine.
+    max_len: usize,
 }
 
-impl Search {
-    fn parse<'a>(words: &[&'a [u8]]) -> Result<Search, Fault<'a>> {
-        let mut search = Search { rank: 1, count: None, most: usize::MAX };
+impl LposOptions {
+    fn parse<'a>(words: &[&'a [u8]]) -> Result<LposOptions, CommandError<'a>> {
+        let mut search = LposOptions { rank: 1, count: None, max_len: usize::MAX };
         for option in words.chunks(2) {
-            let [word, number] = *option else { return Err(Fault::Syntax) };
+            let [word, number] = *option else { return Err(CommandError::Syntax) };
             let at_least_zero = |name| {
-                let number = integer(number).ok().and_then(|number| usize::try_from(number).ok());
-                number.ok_or(Fault::Negative(name))
+                let number = parse_i64(number).ok().and_then(|number| usize::try_from(number).ok());
+                number.ok_or(CommandError::Negative(name))
             };
             match word {
-                _ if is(word, "RANK") => {
-                    search.rank = symmetric(number)?;
+                _ if is_keyword(word, "RANK") => {
+                    search.rank = parse_negatable(number)?;
                     if search.rank == 0 {
-                        return Err(Fault::RankZero);
+                        return Err(CommandError::RankZero);
                     }
                 }
-                _ if is(word, "COUNT") => {
+                _ if is_keyword(word, "COUNT") => {
                     search.count = Some(at_least_zero("COUNT")?);
                 }
-                _ if is(word, "MAXLEN") => {
-                    search.most = match at_least_zero("MAXLEN")? {
+                _ if is_keyword(word, "MAXLEN") => {
+                    search.max_len = match at_least_zero("MAXLEN")? {
                         0 => usize::MAX,
-                        most => most,
+                        limit => limit,
                     };
                 }
-                _ => return Err(Fault::Syntax),
+                _ => return Err(CommandError::Syntax),
             }
         }
         Ok(search)
     }
 
-    /// The places of the matches that are answered, in the order in which they are found.
-    fn found(&self, list: &Fields<'_>, value: &[u8]) -> Vec<usize> {
-        let end = if self.rank < 0 { End::Right } else { End::Left };
+    /// Indices of the matches to return, in search order.
+    fn find(&self, list: &CollectionView<'_>, value: &[u8]) -> Vec<usize> {
+        let end = if self.rank < 0 { ListEnd::Right } else { ListEnd::Left };
         let skipped = self.rank.unsigned_abs() as usize - 1;
-        let most = match self.count {
+        let limit = match self.count {
             Some(0) => usize::MAX,
             count => count.unwrap_or(1),
         };
-        matching(list, value, end, self.most).skip(skipped).take(most).collect()
+        matching_indices(list, value, end, self.max_len).skip(skipped).take(limit).collect()
     }
 }
 
 /// `LPOS key element [RANK rank] [COUNT num-matches] [MAXLEN len]`.
-pub fn lpos(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+pub fn lpos(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let (key, value) = (call.args[1], call.args[2]);
-        let search = Search::parse(&call.args[3..])?;
+        let search = LposOptions::parse(&call.args[3..])?;
         let view = call.views.view(key);
         let found = match elements(view.as_ref())? {
-            Some(list) => search.found(&list, value),
+            Some(list) => search.find(&list, value),
             None => Vec::new(),
         };
         match (search.count, found.first()) {
@@ -512,33 +527,41 @@ pub fn lpos(call: &mut Call<'_, '_>) {
 
 // LMOVE, RPOPLPUSH, LMPOP
 
-/// Moves an element from an end of one list to an end of another, or of the same; `false`, and
-/// nothing said, if there is none.
-pub(super) fn carry<'a>(call: &mut Call<'a, '_>, from: End, to: End) -> Result<bool, Fault<'a>> {
+/// Moves an element from an end of one list to an end of another or the same list. Returns `false`
+/// without replying if the source does not exist.
+pub(super) fn move_element<'a>(
+    call: &mut CommandContext<'a, '_>,
+    from: ListEnd,
+    to: ListEnd,
+) -> Result<bool, CommandError<'a>> {
     let (source, target) = (call.args[1], call.args[2]);
     let view = call.views.view(source);
     let Some(list) = elements(view.as_ref())? else { return Ok(false) };
     if target != source {
         elements(call.views.view(target).as_ref())?;
     }
-    let (value, places) = outermost(&list, from);
+    let (value, indices) = peek_end(&list, from);
     call.reply.bulk(&value);
     if target == source {
-        let removal = Edit::RemoveRange { place: places.start, count: 1 };
-        let change = Change::edit(Kind::List, [removal, to.push(value)]);
-        call.changes.push((source, change, from.rotated(to)));
+        let removal = Edit::RemoveRange { index: indices.start, count: 1 };
+        let change = Mutation::edit(ValueKind::List, [removal, to.push(value)]);
+        call.mutations.push((source, change, from.rotate_events(to)));
     } else {
-        call.changes.push((target, Change::edit(Kind::List, [to.push(value)]), to.pushed()));
-        call.changes.push((source, without(list.len(), places), from.popped()));
+        call.mutations.push((
+            target,
+            Mutation::edit(ValueKind::List, [to.push(value)]),
+            to.push_events(),
+        ));
+        call.mutations.push((source, remove_range(list.len(), indices), from.pop_events()));
     }
     Ok(true)
 }
 
 /// `LMOVE source destination LEFT|RIGHT LEFT|RIGHT`.
-pub fn lmove(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        let (from, to) = (End::parse(call.args[3])?, End::parse(call.args[4])?);
-        if !carry(call, from, to)? {
+pub fn lmove(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        let (from, to) = (ListEnd::parse(call.args[3])?, ListEnd::parse(call.args[4])?);
+        if !move_element(call, from, to)? {
             call.reply.null();
         }
         Ok(())
@@ -546,53 +569,56 @@ pub fn lmove(call: &mut Call<'_, '_>) {
 }
 
 /// `RPOPLPUSH source destination`.
-pub fn rpoplpush(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        if !carry(call, End::Right, End::Left)? {
+pub fn rpoplpush(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        if !move_element(call, ListEnd::Right, ListEnd::Left)? {
             call.reply.null();
         }
         Ok(())
     });
 }
 
-/// What LMPOP and BLMPOP say after their keys are counted.
-pub(super) struct Pops<'a> {
+/// Parsed arguments of LMPOP and BLMPOP.
+pub(super) struct LmpopArgs<'a> {
     pub(super) keys: &'a [&'a [u8]],
-    pub(super) end: End,
+    pub(super) end: ListEnd,
     pub(super) count: usize,
 }
 
-impl<'a> Pops<'a> {
-    /// Reads `numkeys key [key …] LEFT|RIGHT [COUNT count]`.
-    pub(super) fn parse(words: &'a [&'a [u8]]) -> Result<Pops<'a>, Fault<'a>> {
-        let (numkeys, words) = words.split_first().ok_or(Fault::Syntax)?;
-        let numkeys = above_zero(numkeys).ok_or(Fault::KeyCount)?;
+impl<'a> LmpopArgs<'a> {
+    /// Parses `numkeys key [key …] LEFT|RIGHT [COUNT count]`.
+    pub(super) fn parse(words: &'a [&'a [u8]]) -> Result<LmpopArgs<'a>, CommandError<'a>> {
+        let (numkeys, words) = words.split_first().ok_or(CommandError::Syntax)?;
+        let numkeys = parse_positive(numkeys).ok_or(CommandError::InvalidNumKeys)?;
         if numkeys >= words.len() {
-            return Err(Fault::Syntax);
+            return Err(CommandError::Syntax);
         }
         let (keys, words) = words.split_at(numkeys);
-        let end = End::parse(words[0])?;
+        let end = ListEnd::parse(words[0])?;
         let mut count = None;
         for option in words[1..].chunks(2) {
             match *option {
-                [word, number] if count.is_none() && is(word, "COUNT") => {
-                    count = Some(above_zero(number).ok_or(Fault::TakenCount)?);
+                [word, number] if count.is_none() && is_keyword(word, "COUNT") => {
+                    count = Some(parse_positive(number).ok_or(CommandError::InvalidPopCount)?);
                 }
-                _ => return Err(Fault::Syntax),
+                _ => return Err(CommandError::Syntax),
             }
         }
-        Ok(Pops { keys, end, count: count.unwrap_or(1) })
+        Ok(LmpopArgs { keys, end, count: count.unwrap_or(1) })
     }
 
-    /// Takes from the first list that is there and answers its key and the elements; `false`, and
-    /// nothing said, if there is none.
-    pub(super) fn take(&self, call: &mut Call<'a, '_>) -> Result<bool, Fault<'a>> {
+    /// Pops from the first list that exists and replies with its key and the elements. Returns
+    /// `false` without replying if none exists.
+    pub(super) fn pop_many(
+        &self,
+        call: &mut CommandContext<'a, '_>,
+    ) -> Result<bool, CommandError<'a>> {
         for &key in self.keys {
-            let name = |call: &mut Call<'a, '_>| {
+            let name = |call: &mut CommandContext<'a, '_>| {
                 call.reply.array(2);
                 call.reply.bulk(name_of(key));
             };
-            if take(call, key, self.end, self.count, name)? {
+            if pop_many(call, key, self.end, self.count, name)? {
                 return Ok(true);
             }
         }
@@ -600,14 +626,14 @@ impl<'a> Pops<'a> {
     }
 }
 
-fn above_zero(text: &[u8]) -> Option<usize> {
-    integer(text).ok().and_then(|number| usize::try_from(number).ok()).filter(|&n| n > 0)
+fn parse_positive(text: &[u8]) -> Option<usize> {
+    parse_i64(text).ok().and_then(|number| usize::try_from(number).ok()).filter(|&n| n > 0)
 }
 
 /// `LMPOP numkeys key [key …] LEFT|RIGHT [COUNT count]`.
-pub fn lmpop(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        if !Pops::parse(&call.args[1..])?.take(call)? {
+pub fn lmpop(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        if !LmpopArgs::parse(&call.args[1..])?.pop_many(call)? {
             call.reply.null_array();
         }
         Ok(())

@@ -1,19 +1,20 @@
-//! Lists that are waited for: BLPOP, BRPOP, BLMOVE, BRPOPLPUSH, BLMPOP.
+//! Blocking list commands: BLPOP, BRPOP, BLMOVE, BRPOPLPUSH and BLMPOP.
 //!
-//! The functions do what can be done at once, and answer a null if that is nothing: then the
-//! node lets the request wait ([`crate::command::args::blocking`]) and runs it again when one of its keys changes.
+//! Each handler makes one non-blocking attempt and replies null if there is no element. The node
+//! then blocks the request ([`crate::command::args::blocking`]) and runs it again when one of its
+//! keys changes.
 
-use crate::command::args::blocking::timeout;
-use crate::command::row::fault::{Fault, answer};
-use crate::command::row::spec::Call;
+use crate::command::args::blocking::parse_timeout;
+use crate::command::row::fault::{CommandError, reply_or_error};
+use crate::command::row::spec::CommandContext;
 
-use super::{End, Pops, carry, take_one};
+use super::{ListEnd, LmpopArgs, move_element, pop_with_key};
 
-fn pop<'a>(call: &mut Call<'a, '_>, end: End) -> Result<(), Fault<'a>> {
+fn pop<'a>(call: &mut CommandContext<'a, '_>, end: ListEnd) -> Result<(), CommandError<'a>> {
     let (last, keys) = call.args[1..].split_last().expect("arity");
-    timeout(last, call.now)?;
+    parse_timeout(last, call.now)?;
     for &key in keys {
-        if take_one(call, key, end)? {
+        if pop_with_key(call, key, end)? {
             return Ok(());
         }
     }
@@ -22,21 +23,21 @@ fn pop<'a>(call: &mut Call<'a, '_>, end: End) -> Result<(), Fault<'a>> {
 }
 
 /// `BLPOP key [key …] timeout`.
-pub fn blpop(call: &mut Call<'_, '_>) {
-    answer(call, |call| pop(call, End::Left));
+pub fn blpop(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| pop(call, ListEnd::Left));
 }
 
 /// `BRPOP key [key …] timeout`.
-pub fn brpop(call: &mut Call<'_, '_>) {
-    answer(call, |call| pop(call, End::Right));
+pub fn brpop(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| pop(call, ListEnd::Right));
 }
 
 /// `BLMOVE source destination LEFT|RIGHT LEFT|RIGHT timeout`.
-pub fn blmove(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        let (from, to) = (End::parse(call.args[3])?, End::parse(call.args[4])?);
-        timeout(call.args[5], call.now)?;
-        if !carry(call, from, to)? {
+pub fn blmove(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        let (from, to) = (ListEnd::parse(call.args[3])?, ListEnd::parse(call.args[4])?);
+        parse_timeout(call.args[5], call.now)?;
+        if !move_element(call, from, to)? {
             call.reply.null();
         }
         Ok(())
@@ -44,10 +45,10 @@ pub fn blmove(call: &mut Call<'_, '_>) {
 }
 
 /// `BRPOPLPUSH source destination timeout`.
-pub fn brpoplpush(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        timeout(call.args[3], call.now)?;
-        if !carry(call, End::Right, End::Left)? {
+pub fn brpoplpush(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        parse_timeout(call.args[3], call.now)?;
+        if !move_element(call, ListEnd::Right, ListEnd::Left)? {
             call.reply.null();
         }
         Ok(())
@@ -55,11 +56,11 @@ pub fn brpoplpush(call: &mut Call<'_, '_>) {
 }
 
 /// `BLMPOP timeout numkeys key [key …] LEFT|RIGHT [COUNT count]`.
-pub fn blmpop(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        let pops = Pops::parse(&call.args[2..])?;
-        timeout(call.args[1], call.now)?;
-        if !pops.take(call)? {
+pub fn blmpop(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        let lmpop_args = LmpopArgs::parse(&call.args[2..])?;
+        parse_timeout(call.args[1], call.now)?;
+        if !lmpop_args.pop_many(call)? {
             call.reply.null_array();
         }
         Ok(())

@@ -1,19 +1,19 @@
-//! What a row tells people: summary, age, cost, and the tree of its arguments.
+//! Command documentation: summary, first version, complexity and argument tree.
 //!
-//! `COMMAND DOCS`, the `HELP` subcommands and docs/commands.md are all drawn from here.
+//! `COMMAND DOCS`, the `HELP` subcommands and docs/commands.md are all generated from it.
 
 use std::fmt::Write;
 
-/// The chapter of a command.
+/// The documentation group of a command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Group {
-    /// Keys, whatever they hold.
+pub enum CommandGroup {
+    /// Commands on keys of any type.
     Generic,
     /// Strings and counters.
     String,
-    /// Strings as rows of bits.
+    /// Bitmaps.
     Bitmap,
-    /// Strings that estimate how many different things were seen.
+    /// HyperLogLogs.
     Hyperloglog,
     /// Hashes.
     Hash,
@@ -23,87 +23,87 @@ pub enum Group {
     Set,
     /// Sorted sets.
     SortedSet,
-    /// The connection itself.
+    /// Connection management.
     Connection,
-    /// The node.
+    /// Node management.
     Server,
-    /// The cluster, as Redis Cluster's clients see it.
+    /// The cluster, as Redis Cluster clients see it.
     Cluster,
-    /// Channels, and who listens.
+    /// Pub/sub.
     Pubsub,
-    /// Lua.
+    /// Lua scripts and functions.
     Scripting,
-    /// Several commands as one step.
+    /// Transactions.
     Transactions,
-    /// Kvorum's own.
+    /// Kvorum-specific commands.
     Kvorum,
 }
 
-impl Group {
-    /// The name, as `COMMAND DOCS` answers it.
+impl CommandGroup {
+    /// The name that `COMMAND DOCS` reports.
     pub const fn name(self) -> &'static str {
         match self {
-            Group::Generic => "generic",
-            Group::String => "string",
-            Group::Bitmap => "bitmap",
-            Group::Hyperloglog => "hyperloglog",
-            Group::Hash => "hash",
-            Group::List => "list",
-            Group::Set => "set",
-            Group::SortedSet => "sorted-set",
-            Group::Connection => "connection",
-            Group::Server => "server",
-            Group::Cluster => "cluster",
-            Group::Pubsub => "pubsub",
-            Group::Scripting => "scripting",
-            Group::Transactions => "transactions",
-            Group::Kvorum => "kvorum",
+            CommandGroup::Generic => "generic",
+            CommandGroup::String => "string",
+            CommandGroup::Bitmap => "bitmap",
+            CommandGroup::Hyperloglog => "hyperloglog",
+            CommandGroup::Hash => "hash",
+            CommandGroup::List => "list",
+            CommandGroup::Set => "set",
+            CommandGroup::SortedSet => "sorted-set",
+            CommandGroup::Connection => "connection",
+            CommandGroup::Server => "server",
+            CommandGroup::Cluster => "cluster",
+            CommandGroup::Pubsub => "pubsub",
+            CommandGroup::Scripting => "scripting",
+            CommandGroup::Transactions => "transactions",
+            CommandGroup::Kvorum => "kvorum",
         }
     }
 }
 
 /// A command's documentation.
 #[derive(Clone, Copy, Debug)]
-pub struct Docs {
+pub struct CommandDocs {
     /// One sentence without a full stop.
     pub summary: &'static str,
-    /// The Redis version that had it first (Kvorum's own: Kvorum's version).
+    /// The Redis version that introduced the command; for `KV.*`, the Kvorum version.
     pub since: &'static str,
-    /// Its chapter.
-    pub group: Group,
-    /// Its cost.
+    /// Documentation group.
+    pub group: CommandGroup,
+    /// Time complexity.
     pub complexity: &'static str,
-    /// Since when it is deprecated, and what to use instead.
+    /// The version that deprecated the command, and its replacement.
     pub deprecated: Option<(&'static str, &'static str)>,
-    /// Its arguments, after the name.
+    /// The arguments after the command name.
     pub args: &'static [Arg],
 }
 
-/// What an argument is.
+/// The type of an argument.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ArgKind {
     /// Any bytes.
     String,
-    /// A whole number.
+    /// An integer.
     Integer,
-    /// A number with a fraction.
+    /// A floating-point number.
     Double,
     /// A key.
     Key,
     /// A glob pattern.
     Pattern,
-    /// A moment as Unix time.
+    /// A Unix timestamp.
     UnixTime,
-    /// The token alone.
+    /// A keyword without a value.
     PureToken,
-    /// One of the arguments below it.
+    /// One of the nested arguments.
     Oneof,
-    /// All of the arguments below it.
+    /// All of the nested arguments.
     Block,
 }
 
 impl ArgKind {
-    /// The name, as `COMMAND DOCS` answers it.
+    /// The name that `COMMAND DOCS` reports.
     pub const fn name(self) -> &'static str {
         match self {
             ArgKind::String => "string",
@@ -122,21 +122,21 @@ impl ArgKind {
 /// One argument of a command, or a group of them.
 #[derive(Clone, Copy, Debug)]
 pub struct Arg {
-    /// Its name; what is shown for it unless it is a token, a choice or a block.
+    /// The name, which the syntax shows unless the argument is a pure token, a choice or a block.
     pub name: &'static str,
-    /// What it is.
+    /// The argument's type.
     pub kind: ArgKind,
-    /// Which of the row's key specs finds it, if it is a key.
+    /// For a key, the index of the key spec that locates it.
     pub key_spec: Option<u8>,
-    /// The word before it; empty for none.
+    /// The keyword that precedes it; empty if there is none.
     pub token: &'static str,
-    /// The version that had it first, if it is younger than the command.
+    /// The version that introduced it, if later than the command.
     pub since: &'static str,
-    /// It may be left out.
+    /// Whether it may be omitted.
     pub optional: bool,
-    /// It may be repeated.
+    /// Whether it may be repeated.
     pub multiple: bool,
-    /// The arguments below a choice or a block.
+    /// The nested arguments of a choice or a block.
     pub args: &'static [Arg],
 }
 
@@ -154,7 +154,7 @@ impl Arg {
         }
     }
 
-    /// A key, found by the row's key spec number `key_spec`.
+    /// A key, located by the key spec with index `key_spec`.
     pub const fn key(name: &'static str, key_spec: u8) -> Arg {
         Arg { key_spec: Some(key_spec), ..Arg::new(name, ArgKind::Key) }
     }
@@ -164,12 +164,12 @@ impl Arg {
         Arg::new(name, ArgKind::String)
     }
 
-    /// A whole number.
+    /// An integer.
     pub const fn integer(name: &'static str) -> Arg {
         Arg::new(name, ArgKind::Integer)
     }
 
-    /// A number with a fraction.
+    /// A floating-point number.
     pub const fn double(name: &'static str) -> Arg {
         Arg::new(name, ArgKind::Double)
     }
@@ -179,13 +179,13 @@ impl Arg {
         Arg::new(name, ArgKind::Pattern)
     }
 
-    /// A moment.
+    /// A Unix timestamp.
     pub const fn unix_time(name: &'static str) -> Arg {
         Arg::new(name, ArgKind::UnixTime)
     }
 
-    /// A word that stands for itself.
-    pub const fn word(name: &'static str, token: &'static str) -> Arg {
+    /// A keyword without a value.
+    pub const fn pure_token(name: &'static str, token: &'static str) -> Arg {
         Arg::new(name, ArgKind::PureToken).token(token)
     }
 
@@ -199,28 +199,28 @@ impl Arg {
         Arg { args, ..Arg::new(name, ArgKind::Block) }
     }
 
-    /// The same after the word `token`.
+    /// Sets the keyword that precedes the argument.
     #[must_use]
     pub const fn token(mut self, token: &'static str) -> Arg {
         self.token = token;
         self
     }
 
-    /// The same, first seen in version `since`.
+    /// Sets the version that introduced the argument.
     #[must_use]
     pub const fn since(mut self, since: &'static str) -> Arg {
         self.since = since;
         self
     }
 
-    /// The same, which may be left out.
+    /// Marks the argument as optional.
     #[must_use]
     pub const fn optional(mut self) -> Arg {
         self.optional = true;
         self
     }
 
-    /// The same, which may be repeated.
+    /// Marks the argument as repeatable.
     #[must_use]
     pub const fn multiple(mut self) -> Arg {
         self.multiple = true;
@@ -232,10 +232,10 @@ impl Arg {
         !matches!(self.kind, ArgKind::Oneof | ArgKind::Block)
     }
 
-    fn draw(&self, out: &mut String) {
-        let once = self.drawn_once();
+    fn render(&self, out: &mut String) {
+        let once = self.render_once();
         let (open, close) = if self.optional { ("[", "]") } else { ("", "") };
-        let again = if self.multiple { format!(" [{once} ...]") } else { String::new() };
+        let repeat = if self.multiple { format!(" [{once} ...]") } else { String::new() };
         let token = match self.token {
             "" => "",
             _ if self.kind == ArgKind::PureToken => "",
@@ -243,15 +243,17 @@ impl Arg {
         };
         let gap = if token.is_empty() { "" } else { " " };
         // Writing to a String cannot fail.
-        let _ = write!(out, "{open}{token}{gap}{once}{again}{close}");
+        let _ = write!(out, "{open}{token}{gap}{once}{repeat}{close}");
     }
 
-    fn drawn_once(&self) -> String {
+    fn render_once(&self) -> String {
         match self.kind {
             ArgKind::PureToken => self.token.to_owned(),
-            ArgKind::Block => drawn(self.args, " "),
-            ArgKind::Oneof if self.optional && self.token.is_empty() => drawn(self.args, " | "),
-            ArgKind::Oneof => format!("<{}>", drawn(self.args, " | ")),
+            ArgKind::Block => render_all(self.args, " "),
+            ArgKind::Oneof if self.optional && self.token.is_empty() => {
+                render_all(self.args, " | ")
+            }
+            ArgKind::Oneof => format!("<{}>", render_all(self.args, " | ")),
             _ => self.name.to_owned(),
         }
     }
@@ -259,16 +261,16 @@ impl Arg {
 
 /// The syntax of `args` on one line: `key value [NX | XX] [GET]`.
 pub fn syntax(args: &[Arg]) -> String {
-    drawn(args, " ")
+    render_all(args, " ")
 }
 
-fn drawn(args: &[Arg], between: &str) -> String {
+fn render_all(args: &[Arg], separator: &str) -> String {
     let mut out = String::new();
     for (at, arg) in args.iter().enumerate() {
         if at > 0 {
-            out.push_str(between);
+            out.push_str(separator);
         }
-        arg.draw(&mut out);
+        arg.render(&mut out);
     }
     out
 }
@@ -278,8 +280,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tree_is_drawn_on_one_line() {
-        const CHOICE: &[Arg] = &[Arg::word("nx", "NX"), Arg::integer("seconds").token("EX")];
+    fn syntax_renders_argument_tree_on_one_line() {
+        const CHOICE: &[Arg] = &[Arg::pure_token("nx", "NX"), Arg::integer("seconds").token("EX")];
         const PAIR: &[Arg] = &[Arg::key("key", 0), Arg::string("value")];
         assert_eq!(syntax(&[Arg::oneof("c", CHOICE).optional()]), "[NX | EX seconds]");
         assert_eq!(syntax(&[Arg::oneof("c", CHOICE).token("BY")]), "BY <NX | EX seconds>");

@@ -1,15 +1,15 @@
-//! What the commands without a function of their own do: those of a session, and those of the whole
-//! cluster.
+//! Identifiers of the commands that have no handler function: those that the session runs, and
+//! cluster-wide ones.
 //!
-//! Whoever runs them matches on these words without a catch-all arm, so that the compiler names the
-//! place that a new command lacks.
+//! Dispatchers match on these enums without a catch-all arm, so the compiler reports every place
+//! that must handle a new command.
 
-/// What a session does by itself. One word for each file of the server that runs some.
+/// A command that the session runs itself. There is one variant per handler file of the server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Own {
-    /// Nothing: the row only holds subcommands.
+pub enum SessionCommand {
+    /// A container, which only holds subcommands and is not run.
     Container,
-    /// Lists the subcommands beside it.
+    /// `HELP`: lists the container's subcommands.
     Help,
     /// See [`Connection`].
     Connection(Connection),
@@ -24,7 +24,7 @@ pub enum Own {
     /// See [`Info`].
     Info(Info),
     /// See [`Saving`].
-    Saving(Saving),
+    Persistence(PersistenceCommand),
     /// See [`Kv`].
     Kv(Kv),
     /// See [`Script`].
@@ -35,7 +35,7 @@ pub enum Own {
     Transaction(Transaction),
     /// See [`Pubsub`].
     Pubsub(Pubsub),
-    /// Shows the commands of others.
+    /// MONITOR.
     Monitor,
     /// See [`Slowlog`].
     Slowlog(Slowlog),
@@ -45,7 +45,7 @@ pub enum Own {
     Memory(Memory),
 }
 
-macro_rules! words {
+macro_rules! command_names {
     ($(#[$doc:meta])* $name:ident { $($word:ident)* }) => {
         $(#[$doc])*
         #[allow(missing_docs, reason = "each is the command of that name")]
@@ -54,84 +54,84 @@ macro_rules! words {
     };
 }
 
-words! {
-    /// The connection itself.
+command_names! {
+    /// Connection commands.
     Connection { Auth Echo Hello Ping Quit Reset Select SwapDb Wait WaitAof }
 }
-words! {
+command_names! {
     /// CLIENT's subcommands.
     Client {
         Caching GetName GetRedir Id Info Kill List NoEvict NoTouch Pause Reply SetInfo SetName Tracking
         TrackingInfo Unblock Unpause
     }
 }
-words! {
-    /// COMMAND, which stands alone too, and its subcommands.
+command_names! {
+    /// COMMAND itself and its subcommands.
     Introspect { All Count Docs GetKeys GetKeysAndFlags Info List }
 }
-words! {
+command_names! {
     /// CONFIG's subcommands.
     Config { Get ResetStat Rewrite Set }
 }
-words! {
-    /// CLUSTER's subcommands, and what goes with them.
+command_names! {
+    /// CLUSTER's subcommands, READONLY and READWRITE.
     Cluster {
         CountKeysInSlot GetKeysInSlot Info KeySlot Links MyId MyShardId Nodes ReadOnly ReadWrite
         Replicas Shards Slots
     }
 }
-words! {
-    /// What a node tells of itself.
+command_names! {
+    /// Commands that report on the node.
     Info { Info Modules Role Time }
 }
-words! {
-    /// Snapshots, the log, the end.
-    Saving { BgRewriteAof BgSave LastSave Save Shutdown }
+command_names! {
+    /// Persistence commands and SHUTDOWN.
+    PersistenceCommand { BgRewriteAof BgSave LastSave Save Shutdown }
 }
-words! {
-    /// Kvorum's own.
+command_names! {
+    /// `KV.*` commands that the session runs.
     Kv { Compare Explain Quorum Ready Status }
 }
-words! {
-    /// Several commands as one step.
+command_names! {
+    /// Transaction commands.
     Transaction { Discard Exec Multi Unwatch Watch }
 }
-words! {
-    /// Channels, and who listens.
+command_names! {
+    /// Pub/sub commands.
     Pubsub {
         Channels NumPat NumSub PSubscribe PUnsubscribe Publish SPublish SSubscribe SUnsubscribe
         ShardChannels ShardNumSub Subscribe Unsubscribe
     }
 }
-words! {
-    /// Commands that took long.
+command_names! {
+    /// SLOWLOG's subcommands.
     Slowlog { Get Len Reset }
 }
-words! {
-    /// Delays.
+command_names! {
+    /// LATENCY's subcommands.
     Latency { Doctor Graph Histogram History Latest Reset }
 }
-words! {
+command_names! {
     /// MEMORY's reports.
     Memory { Doctor MallocStats Purge Stats }
 }
-words! {
-    /// What runs while all its keys are held.
-    Together { Eval EvalRo Exec FCall FCallRo Function One Watch }
+command_names! {
+    /// Commands that run atomically, with all their keys locked.
+    AtomicCommand { Eval EvalRo Exec FCall FCallRo Function One Watch }
 }
-words! {
-    /// Lua.
+command_names! {
+    /// Lua script commands.
     Script { Eval EvalRo EvalSha EvalShaRo Exists Flush Kill Load }
 }
-words! {
-    /// Libraries of functions.
+command_names! {
+    /// Function library commands.
     Function { Call CallRo Delete Dump Flush Kill List Load Restore Stats }
 }
-words! {
-    /// What every vnode of the cluster does.
-    Whole { DbSize Flush FlushDb Keys RandomKey Scan }
+command_names! {
+    /// Commands that fan out to every vnode of the cluster.
+    FanOutCommand { DbSize Flush FlushDb Keys RandomKey Scan }
 }
-words! {
-    /// What all nodes do to bring their replicas together.
-    Mending { Cluster Divergence GiveUp Join Keyspace Repair }
+command_names! {
+    /// Cluster administration commands: topology, keyspaces and repair.
+    AdminCommand { Cluster Divergence GiveUp Join Keyspace Repair }
 }

@@ -1,61 +1,62 @@
-//! What commands tell of the keys that they change: keyspace events.
+//! Keyspace events that commands emit for the keys they change.
 //!
-//! A change is asked for with its events, so no command can forget them. Two need no word, for whoever
-//! runs the command sees them: that a key is new, and that a collection went with its last element.
+//! Every mutation carries its events, so a command cannot forget them. Two events need not be
+//! listed, because the executor detects them: that a key was created, and that a collection was
+//! deleted with its last element.
 
-use crate::base::events::Class;
-use crate::value::change::Change;
+use crate::base::events::EventClass;
+use crate::value::change::Mutation;
 
-/// One event.
+/// One keyspace event.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Event {
-    /// Its class.
-    pub class: Class,
-    /// Its name.
+pub struct KeyEvent {
+    /// The event class, which `notify-keyspace-events` selects by.
+    pub class: EventClass,
+    /// The event name.
     pub name: &'static str,
-    /// Whether it is about the key of the change before.
-    pub of_one_before: bool,
+    /// Whether the event refers to the key of the previous mutation.
+    pub on_previous_key: bool,
 }
 
-/// What is told of one change, in this order.
-pub type Events = &'static [Event];
+/// The events of one mutation, in publishing order.
+pub type KeyEvents = &'static [KeyEvent];
 
-/// What a command asks for: key, change, and what is told of that.
-pub type Asked<'a> = (&'a [u8], Change<'a>, Events);
+/// A write that a command requests: the key, the mutation and its events.
+pub type KeyMutation<'a> = (&'a [u8], Mutation<'a>, KeyEvents);
 
-impl Event {
+impl KeyEvent {
     /// An event of this class.
-    pub const fn new(class: Class, name: &'static str) -> Event {
-        Event { class, name, of_one_before: false }
+    pub const fn new(class: EventClass, name: &'static str) -> KeyEvent {
+        KeyEvent { class, name, on_previous_key: false }
     }
 
-    /// An event that any key may meet.
-    pub const fn generic(name: &'static str) -> Event {
-        Event::new(Class::Generic, name)
+    /// An event of the generic class, which applies to keys of any type.
+    pub const fn generic(name: &'static str) -> KeyEvent {
+        KeyEvent::new(EventClass::Generic, name)
     }
 
-    /// The same about the key of the change before.
+    /// Makes the event refer to the key of the previous mutation.
     #[must_use]
-    pub const fn of_one_before(mut self) -> Event {
-        self.of_one_before = true;
+    pub const fn on_previous_key(mut self) -> KeyEvent {
+        self.on_previous_key = true;
         self
     }
 }
 
-/// Nobody would notice the change.
-pub const UNNOTICED: Events = &[];
+/// For a mutation that clients cannot observe.
+pub const NO_EVENTS: KeyEvents = &[];
 
-/// The key is gone.
-pub const DEL: Events = &[Event::generic("del")];
+/// The key was deleted.
+pub const DEL: KeyEvents = &[KeyEvent::generic("del")];
 
-/// The key expires, or later than it did.
-pub const EXPIRE: Events = &[Event::generic("expire")];
+/// The key's expiry time was set or changed.
+pub const EXPIRE: KeyEvents = &[KeyEvent::generic("expire")];
 
-/// The key expires no more.
-pub const PERSIST: Events = &[Event::generic("persist")];
+/// The key's TTL was removed.
+pub const PERSIST: KeyEvents = &[KeyEvent::generic("persist")];
 
-/// The key is there anew, whether or not it was.
-pub const NEW: Event = Event::new(Class::New, "new");
+/// The key was created, whether or not it replaced an existing one.
+pub const NEW: KeyEvent = KeyEvent::new(EventClass::New, "new");
 
-/// The key was read and is not there.
-pub const MISS: Events = &[Event::new(Class::Miss, "keymiss")];
+/// A read found no such key.
+pub const MISS: KeyEvents = &[KeyEvent::new(EventClass::Miss, "keymiss")];

@@ -1,7 +1,7 @@
-//! The small words of a row: flags, ACL categories, and what is done to a key.
+//! Command flags, ACL categories and key access flags.
 //!
-//! Each is an enum in the order in which `COMMAND INFO` names its members, and a set of them is
-//! one machine word, so rows stay constants.
+//! Each is an enum in the order in which `COMMAND INFO` lists its members. A set of them is a bit
+//! mask, so command specs can be constants.
 
 /// A property of a command, as `COMMAND INFO` reports it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -10,21 +10,21 @@ pub enum Flag {
     Write,
     /// It reads keys and changes none.
     Readonly,
-    /// It may make the keyspace grow, so it is refused when memory is full.
+    /// It may increase memory use, so it is rejected when memory is full.
     Denyoom,
-    /// It is for operators.
+    /// It is an administrative command.
     Admin,
-    /// It belongs to publish and subscribe.
+    /// It is a pub/sub command.
     Pubsub,
     /// It may not run inside a script.
     Noscript,
-    /// It may keep its client waiting.
+    /// It may block the client.
     Blocking,
-    /// It is allowed while the keyspace is being read from disk.
+    /// It is allowed while the node loads its data from disk.
     Loading,
     /// It is allowed while the node's data may be out of date.
     Stale,
-    /// MONITOR shows its commands, not itself.
+    /// MONITOR shows the commands that it runs instead of the command itself.
     SkipMonitor,
     /// It is kept out of the slow log.
     SkipSlowlog,
@@ -32,24 +32,24 @@ pub enum Flag {
     Fast,
     /// It needs no authentication.
     NoAuth,
-    /// It may be replicated though it is no plain write.
+    /// It may be replicated although it is not a plain write.
     MayReplicate,
     /// Its key arguments may be absent.
     NoMandatoryKeys,
-    /// It is not allowed while another keyspace is being read beside the present one.
+    /// It is not allowed while a new data set is loaded asynchronously.
     NoAsyncLoading,
-    /// It may not stand in a transaction.
+    /// It is not allowed in a transaction.
     NoMulti,
-    /// Where its keys stand depends on other arguments.
+    /// Its key positions depend on other arguments.
     Movablekeys,
-    /// It is allowed while a script holds the node.
+    /// It is allowed while a long-running script keeps the node busy.
     AllowBusy,
-    /// It asks nothing of the key's past, so a stand-in that holds no replica may run it.
-    /// Kvorum's own, and not reported by `COMMAND INFO`. See [`super::spec::Spec::is_blind`].
+    /// It is a blind write, independent of the key's current state, so a fallback replica may run
+    /// it. Kvorum-specific and not reported by `COMMAND INFO`. See [`super::spec::Spec::is_blind`].
     Blind,
-    /// It makes a collection of all that another key or an argument holds, so it may take long.
-    /// Kvorum's own, and not reported by `COMMAND INFO`.
-    Makes,
+    /// It builds a whole collection from another key or an argument, so it may be slow.
+    /// Kvorum-specific and not reported by `COMMAND INFO`.
+    BuildsCollection,
 }
 
 impl Flag {
@@ -78,17 +78,17 @@ impl Flag {
 
 /// A set of [`Flag`]s.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Flags(u32);
+pub struct CommandFlags(u32);
 
-impl Flags {
+impl CommandFlags {
     /// The set of `flags`.
-    pub const fn of(flags: &[Flag]) -> Flags {
+    pub const fn of(flags: &[Flag]) -> CommandFlags {
         let (mut bits, mut at) = (0, 0);
         while at < flags.len() {
             bits |= 1 << flags[at] as u32;
             at += 1;
         }
-        Flags(bits)
+        CommandFlags(bits)
     }
 
     /// Whether `flag` is in the set.
@@ -104,8 +104,8 @@ impl Flags {
 
 /// An ACL category, by which operators allow and forbid commands in bulk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Category {
-    /// Keys, whatever they hold.
+pub enum AclCategory {
+    /// Keys of any type.
     Keyspace,
     /// Reads keys.
     Read,
@@ -121,88 +121,88 @@ pub enum Category {
     Hash,
     /// Strings.
     String,
-    /// Strings as rows of bits.
+    /// Bitmaps.
     Bitmap,
-    /// Strings that estimate how many different things were seen.
+    /// HyperLogLogs.
     Hyperloglog,
     /// Publish and subscribe.
     Pubsub,
-    /// For operators.
+    /// Administrative commands.
     Admin,
     /// Takes constant or logarithmic time.
     Fast,
     /// Is not fast.
     Slow,
-    /// May keep its client waiting.
+    /// May block the client.
     Blocking,
     /// Can hurt the cluster or its clients.
     Dangerous,
-    /// Concerns the connection itself.
+    /// Connection management.
     Connection,
-    /// MULTI, EXEC and their kin.
+    /// MULTI, EXEC and related commands.
     Transaction,
     /// Scripts.
     Scripting,
 }
 
-impl Category {
+impl AclCategory {
     /// Every category with its name, in Redis's order.
-    pub const ALL: [(Category, &'static str); 19] = [
-        (Category::Keyspace, "keyspace"),
-        (Category::Read, "read"),
-        (Category::Write, "write"),
-        (Category::Set, "set"),
-        (Category::Sortedset, "sortedset"),
-        (Category::List, "list"),
-        (Category::Hash, "hash"),
-        (Category::String, "string"),
-        (Category::Bitmap, "bitmap"),
-        (Category::Hyperloglog, "hyperloglog"),
-        (Category::Pubsub, "pubsub"),
-        (Category::Admin, "admin"),
-        (Category::Fast, "fast"),
-        (Category::Slow, "slow"),
-        (Category::Blocking, "blocking"),
-        (Category::Dangerous, "dangerous"),
-        (Category::Connection, "connection"),
-        (Category::Transaction, "transaction"),
-        (Category::Scripting, "scripting"),
+    pub const ALL: [(AclCategory, &'static str); 19] = [
+        (AclCategory::Keyspace, "keyspace"),
+        (AclCategory::Read, "read"),
+        (AclCategory::Write, "write"),
+        (AclCategory::Set, "set"),
+        (AclCategory::Sortedset, "sortedset"),
+        (AclCategory::List, "list"),
+        (AclCategory::Hash, "hash"),
+        (AclCategory::String, "string"),
+        (AclCategory::Bitmap, "bitmap"),
+        (AclCategory::Hyperloglog, "hyperloglog"),
+        (AclCategory::Pubsub, "pubsub"),
+        (AclCategory::Admin, "admin"),
+        (AclCategory::Fast, "fast"),
+        (AclCategory::Slow, "slow"),
+        (AclCategory::Blocking, "blocking"),
+        (AclCategory::Dangerous, "dangerous"),
+        (AclCategory::Connection, "connection"),
+        (AclCategory::Transaction, "transaction"),
+        (AclCategory::Scripting, "scripting"),
     ];
 
-    /// The category called `name`, in any case.
-    pub fn named(name: &[u8]) -> Option<Category> {
-        let known = |(_, word): &&(Category, &str)| word.as_bytes().eq_ignore_ascii_case(name);
-        Category::ALL.iter().find(known).map(|(category, _)| *category)
+    /// Looks up a category by name, ignoring case.
+    pub fn from_name(name: &[u8]) -> Option<AclCategory> {
+        let known = |(_, word): &&(AclCategory, &str)| word.as_bytes().eq_ignore_ascii_case(name);
+        AclCategory::ALL.iter().find(known).map(|(category, _)| *category)
     }
 }
 
-/// A set of [`Category`]s.
+/// A set of [`AclCategory`]s.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Categories(u32);
+pub struct AclCategories(u32);
 
-impl Categories {
+impl AclCategories {
     /// The set of `categories`.
-    pub const fn of(categories: &[Category]) -> Categories {
+    pub const fn of(categories: &[AclCategory]) -> AclCategories {
         let (mut bits, mut at) = (0, 0);
         while at < categories.len() {
             bits |= 1 << categories[at] as u32;
             at += 1;
         }
-        Categories(bits)
+        AclCategories(bits)
     }
 
     /// The categories that follow from a command's flags; Redis derives them in the same way.
-    pub const fn implied(flags: Flags) -> Categories {
-        const RULES: [(Flag, Category); 7] = [
-            (Flag::Write, Category::Write),
-            (Flag::Readonly, Category::Read),
-            (Flag::Admin, Category::Admin),
-            (Flag::Admin, Category::Dangerous),
-            (Flag::Pubsub, Category::Pubsub),
-            (Flag::Fast, Category::Fast),
-            (Flag::Blocking, Category::Blocking),
+    pub const fn implied(flags: CommandFlags) -> AclCategories {
+        const RULES: [(Flag, AclCategory); 7] = [
+            (Flag::Write, AclCategory::Write),
+            (Flag::Readonly, AclCategory::Read),
+            (Flag::Admin, AclCategory::Admin),
+            (Flag::Admin, AclCategory::Dangerous),
+            (Flag::Pubsub, AclCategory::Pubsub),
+            (Flag::Fast, AclCategory::Fast),
+            (Flag::Blocking, AclCategory::Blocking),
         ];
-        let mut bits = if flags.has(Flag::Fast) { 0 } else { 1 << Category::Slow as u32 };
+        let mut bits = if flags.has(Flag::Fast) { 0 } else { 1 << AclCategory::Slow as u32 };
         let mut at = 0;
         while at < RULES.len() {
             if flags.has(RULES[at].0) {
@@ -210,56 +210,56 @@ impl Categories {
             }
             at += 1;
         }
-        Categories(bits)
+        AclCategories(bits)
     }
 
-    /// Both sets.
+    /// The union of both sets.
     #[must_use]
-    pub const fn plus(self, other: Categories) -> Categories {
-        Categories(self.0 | other.0)
+    pub const fn union(self, other: AclCategories) -> AclCategories {
+        AclCategories(self.0 | other.0)
     }
 
     /// Whether `category` is in the set.
-    pub const fn has(self, category: Category) -> bool {
+    pub const fn has(self, category: AclCategory) -> bool {
         self.0 & (1 << category as u32) != 0
     }
 
     /// The names, in Redis's order.
     pub fn names(self) -> impl Iterator<Item = &'static str> {
-        Category::ALL.into_iter().filter(move |(c, _)| self.has(*c)).map(|(_, name)| name)
+        AclCategory::ALL.into_iter().filter(move |(c, _)| self.has(*c)).map(|(_, name)| name)
     }
 }
 
-/// What a command does with a key.
+/// How a command accesses a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
-    /// Changes what is there and may let it show.
+    /// Modifies the existing value and may return it.
     Rw,
     /// Reads.
     Ro,
-    /// Replaces, whatever was there.
+    /// Overwrites the value, whatever it was.
     Ow,
     /// Removes.
     Rm,
-    /// The reply shows what the key holds, or something made of it.
+    /// The reply contains the value or data derived from it.
     Access,
-    /// What the key holds changes.
+    /// The value is updated.
     Update,
-    /// Something is added, nothing is lost.
+    /// Data is added, and none is overwritten or deleted.
     Insert,
-    /// Something the key holds is deleted.
+    /// Data is deleted from the value.
     Delete,
-    /// It depends on other arguments.
+    /// The flags depend on other arguments.
     VariableFlags,
-    /// It is no key, and lies in the slot of one.
+    /// The argument is not a key, but is mapped to a slot like one.
     NotKey,
 }
 
 /// A set of [`Access`]es.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Accesses(u16);
+pub struct AccessFlags(u16);
 
-impl Accesses {
+impl AccessFlags {
     const NAMES: [(Access, &'static str); 10] = [
         (Access::Rw, "RW"),
         (Access::Ro, "RO"),
@@ -274,13 +274,13 @@ impl Accesses {
     ];
 
     /// The set of `accesses`.
-    pub const fn of(accesses: &[Access]) -> Accesses {
+    pub const fn of(accesses: &[Access]) -> AccessFlags {
         let (mut bits, mut at) = (0, 0);
         while at < accesses.len() {
             bits |= 1 << accesses[at] as u16;
             at += 1;
         }
-        Accesses(bits)
+        AccessFlags(bits)
     }
 
     /// Whether `access` is in the set.
@@ -290,7 +290,7 @@ impl Accesses {
 
     /// The names, in Redis's order.
     pub fn names(self) -> impl Iterator<Item = &'static str> {
-        Accesses::NAMES.into_iter().filter(move |(a, _)| self.has(*a)).map(|(_, name)| name)
+        AccessFlags::NAMES.into_iter().filter(move |(a, _)| self.has(*a)).map(|(_, name)| name)
     }
 }
 
@@ -299,26 +299,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_come_in_the_order_of_redis() {
-        let flags = Flags::of(&[Flag::Fast, Flag::Blind, Flag::Write, Flag::Denyoom]);
+    fn flag_names_follow_redis_order() {
+        let flags = CommandFlags::of(&[Flag::Fast, Flag::Blind, Flag::Write, Flag::Denyoom]);
         assert_eq!(flags.names().collect::<Vec<_>>(), ["write", "denyoom", "fast"]);
         assert!(flags.has(Flag::Blind) && !flags.has(Flag::Readonly));
-        let accesses = Accesses::of(&[Access::Update, Access::Ow]);
+        let accesses = AccessFlags::of(&[Access::Update, Access::Ow]);
         assert_eq!(accesses.names().collect::<Vec<_>>(), ["OW", "update"]);
     }
 
     #[test]
     fn flags_imply_categories() {
-        let implied = Categories::implied(Flags::of(&[Flag::Admin, Flag::Noscript]));
+        let implied = AclCategories::implied(CommandFlags::of(&[Flag::Admin, Flag::Noscript]));
         assert_eq!(implied.names().collect::<Vec<_>>(), ["admin", "slow", "dangerous"]);
-        let implied = Categories::implied(Flags::of(&[Flag::Readonly, Flag::Fast]));
-        let all = implied.plus(Categories::of(&[Category::String]));
+        let implied = AclCategories::implied(CommandFlags::of(&[Flag::Readonly, Flag::Fast]));
+        let all = implied.union(AclCategories::of(&[AclCategory::String]));
         assert_eq!(all.names().collect::<Vec<_>>(), ["read", "string", "fast"]);
     }
 
     #[test]
-    fn categories_are_found_in_any_case() {
-        assert_eq!(Category::named(b"SortedSet"), Some(Category::Sortedset));
-        assert_eq!(Category::named(b"sorted"), None);
+    fn category_lookup_ignores_case() {
+        assert_eq!(AclCategory::from_name(b"SortedSet"), Some(AclCategory::Sortedset));
+        assert_eq!(AclCategory::from_name(b"sorted"), None);
     }
 }

@@ -1,169 +1,171 @@
-//! Where a command's keys stand among its arguments.
+//! Key specs: the positions of a command's keys among its arguments.
 //!
-//! Nearly all commands have their keys at fixed places: from `first` in strides of `step` up to
-//! `last`, counted from the end when negative. Finding them is three additions and no allocation;
-//! no argument is looked at. A few say in an argument how many keys follow it (`SINTERCARD 2 a b`).
+//! Nearly all commands have their keys at fixed positions: from `first` to `last` in strides of
+//! `step`, with a negative `last` counted from the end. Finding them takes three additions, with no
+//! allocation and without reading any argument. A few commands have a `numkeys` argument that the
+//! keys follow (`SINTERCARD 2 a b`).
 
-use crate::value::number::plain_integer;
+use crate::value::number::parse_strict_integer;
 
-use super::flags::{Access, Accesses};
-use super::number::is;
+use super::flags::{Access, AccessFlags};
+use super::number::is_keyword;
 
-/// One rule of where keys are and what happens to them, as `COMMAND INFO` reports it.
+/// One rule for where keys are and how they are accessed, as `COMMAND INFO` reports it.
 #[derive(Clone, Copy, Debug)]
 pub struct KeySpec {
-    /// A remark for people; often empty.
+    /// A human-readable note; often empty.
     pub notes: &'static str,
-    /// What the command does with the keys.
-    pub accesses: Accesses,
-    /// The first key's place, or that of their number; the command's name has place 0.
+    /// How the command accesses the keys.
+    pub accesses: AccessFlags,
+    /// Position of the first key or of `numkeys`. The command name is at position 0.
     pub first: i32,
-    /// How many keys there are from there.
-    pub extent: Extent,
+    /// Which arguments from there on are keys.
+    pub extent: KeyExtent,
 }
 
-/// How many keys a [`KeySpec`] finds.
+/// Which arguments a [`KeySpec`] selects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Extent {
-    /// Those up to a place.
+pub enum KeyExtent {
+    /// A range of positions.
     Range {
-        /// The last key's place after the first; -1 is the last argument.
+        /// Position of the last key relative to the first; -1 is the last argument.
         last: i32,
-        /// From one key to the next.
+        /// Distance between consecutive keys.
         step: i32,
     },
-    /// As many as the argument says, right behind it.
+    /// A `numkeys` argument, directly followed by that many keys.
     Counted,
-    /// The one behind the last such word, if the word is there.
-    Behind(&'static str),
-    /// Those that what other keys hold tells.
-    Untold,
+    /// The argument after the last occurrence of this keyword, if any.
+    AfterKeyword(&'static str),
+    /// Keys that are derived from stored values and are not among the arguments.
+    Derived,
 }
 
 impl KeySpec {
-    const fn new(first: i32, extent: Extent, accesses: &[Access]) -> KeySpec {
-        KeySpec { notes: "", accesses: Accesses::of(accesses), first, extent }
+    const fn new(first: i32, extent: KeyExtent, accesses: &[Access]) -> KeySpec {
+        KeySpec { notes: "", accesses: AccessFlags::of(accesses), first, extent }
     }
 
-    /// One key at place `first`.
+    /// One key at position `first`.
     pub const fn at(first: i32, accesses: &[Access]) -> KeySpec {
-        KeySpec::new(first, Extent::Range { last: 0, step: 1 }, accesses)
+        KeySpec::new(first, KeyExtent::Range { last: 0, step: 1 }, accesses)
     }
 
-    /// Every `step`th argument from place `first` to the end.
+    /// Every `step`th argument from position `first` to the end.
     pub const fn from(first: i32, step: i32, accesses: &[Access]) -> KeySpec {
-        KeySpec::new(first, Extent::Range { last: -1, step }, accesses)
+        KeySpec::new(first, KeyExtent::Range { last: -1, step }, accesses)
     }
 
-    /// As many keys as the argument at place `number` says, which follow it.
+    /// A `numkeys` argument at position `numkeys_index`, followed by that many keys.
     pub const fn counted(number: i32, accesses: &[Access]) -> KeySpec {
-        KeySpec::new(number, Extent::Counted, accesses)
+        KeySpec::new(number, KeyExtent::Counted, accesses)
     }
 
-    /// The key behind the last such word.
-    pub const fn behind(word: &'static str, accesses: &[Access]) -> KeySpec {
-        KeySpec::new(0, Extent::Behind(word), accesses)
+    /// The key after the last occurrence of a keyword.
+    pub const fn after_keyword(keyword: &'static str, accesses: &[Access]) -> KeySpec {
+        KeySpec::new(0, KeyExtent::AfterKeyword(keyword), accesses)
     }
 
     /// Keys that are not among the arguments.
-    pub const fn untold(accesses: &[Access]) -> KeySpec {
-        KeySpec::new(0, Extent::Untold, accesses)
+    pub const fn derived(accesses: &[Access]) -> KeySpec {
+        KeySpec::new(0, KeyExtent::Derived, accesses)
     }
 
-    /// Whether its key stands behind a word.
-    pub fn is_behind(&self) -> bool {
-        matches!(self.extent, Extent::Behind(_))
+    /// Whether the key follows a keyword.
+    pub fn is_after_keyword(&self) -> bool {
+        matches!(self.extent, KeyExtent::AfterKeyword(_))
     }
 
-    /// Whether its keys are not among the arguments.
-    pub fn is_untold(&self) -> bool {
-        matches!(self.extent, Extent::Untold)
+    /// Whether the keys are derived rather than given as arguments.
+    pub fn is_derived(&self) -> bool {
+        matches!(self.extent, KeyExtent::Derived)
     }
 
-    /// The same without the last argument.
+    /// Extends the keys up to, but excluding, the last argument.
     #[must_use]
-    pub const fn but_last(mut self) -> KeySpec {
-        self.extent = Extent::Range { last: -2, step: 1 };
+    pub const fn except_last(mut self) -> KeySpec {
+        self.extent = KeyExtent::Range { last: -2, step: 1 };
         self
     }
 
-    /// The same with `count` keys, one after the other.
+    /// Selects `count` consecutive keys.
     #[must_use]
     pub const fn count(mut self, count: i32) -> KeySpec {
-        self.extent = Extent::Range { last: count - 1, step: 1 };
+        self.extent = KeyExtent::Range { last: count - 1, step: 1 };
         self
     }
 
-    /// The same with a remark.
+    /// Sets the note.
     #[must_use]
     pub const fn notes(mut self, notes: &'static str) -> KeySpec {
         self.notes = notes;
         self
     }
 
-    /// The keys of this rule alone.
+    /// The key range of this spec alone.
     pub const fn range(&self) -> KeyRange {
         match self.extent {
-            Extent::Range { last, step } => {
+            KeyExtent::Range { last, step } => {
                 let last = if last < 0 { last } else { self.first + last };
-                KeyRange { first: self.first, last, step, number: 0 }
+                KeyRange { first: self.first, last, step, numkeys_index: 0 }
             }
-            Extent::Counted => KeyRange { number: self.first, ..KeyRange::NONE },
-            Extent::Behind(_) | Extent::Untold => KeyRange::NONE,
+            KeyExtent::Counted => KeyRange { numkeys_index: self.first, ..KeyRange::NONE },
+            KeyExtent::AfterKeyword(_) | KeyExtent::Derived => KeyRange::NONE,
         }
     }
 }
 
 impl KeySpec {
-    /// The places of the keys of this rule alone.
-    pub fn places(&self, args: &[&[u8]]) -> Result<Places, Keyless> {
+    /// The key positions of this spec alone.
+    pub fn positions(&self, args: &[&[u8]]) -> Result<KeyPositions, NoKeysError> {
         match self.extent {
-            Extent::Range { .. } | Extent::Counted => self.range().places(args),
-            Extent::Behind(_) => Ok(Places::NONE.and_behind(self, args)),
-            Extent::Untold => Ok(Places::NONE),
+            KeyExtent::Range { .. } | KeyExtent::Counted => self.range().positions(args),
+            KeyExtent::AfterKeyword(_) => Ok(KeyPositions::NONE.with_keyword_key(self, args)),
+            KeyExtent::Derived => Ok(KeyPositions::NONE),
         }
     }
 
-    /// The place behind the last such word: not the key that comes first, nor beyond the end.
-    fn place_behind(&self, args: &[&[u8]]) -> Option<usize> {
-        let Extent::Behind(word) = self.extent else { return None };
+    /// The position after the last occurrence of the keyword. The first key and the last argument
+    /// never count as the keyword.
+    fn position_after_keyword(&self, args: &[&[u8]]) -> Option<usize> {
+        let KeyExtent::AfterKeyword(keyword) = self.extent else { return None };
         let words = args.get(2..args.len().saturating_sub(1))?;
-        words.iter().rposition(|arg| is(arg, word)).map(|at| at + 3)
+        words.iter().rposition(|arg| is_keyword(arg, keyword)).map(|at| at + 3)
     }
 }
 
-/// The first key, the last key and the step between them: the three numbers of old in
-/// `COMMAND INFO`, which leave out keys whose number is told. All zero: no keys.
+/// First key, last key and step: the legacy triple of `COMMAND INFO`, which omits keys counted by
+/// `numkeys`. All zeros means no keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct KeyRange {
-    /// The first key's place, or 0.
+    /// Position of the first key, or 0.
     pub first: i32,
-    /// The last key's place; negative counts from the end.
+    /// Position of the last key; counted from the end if negative.
     pub last: i32,
-    /// From one key to the next.
+    /// Distance between consecutive keys.
     pub step: i32,
-    /// Where the number of further keys stands, which follow it; 0 if there are none.
-    pub number: i32,
+    /// Position of a `numkeys` argument that further keys follow, or 0.
+    pub numkeys_index: i32,
 }
 
 impl KeyRange {
     /// No keys.
-    pub const NONE: KeyRange = KeyRange { first: 0, last: 0, step: 0, number: 0 };
+    pub const NONE: KeyRange = KeyRange { first: 0, last: 0, step: 0, numkeys_index: 0 };
 
-    /// The keys of all `specs` together. Several specs are neighbouring keys; of those, keys whose
-    /// number is told come last, after a single one.
+    /// The combined range of all `specs`. Multiple specs must describe adjacent keys; keys counted
+    /// by `numkeys` must come last, after a single key.
     pub const fn of(specs: &[KeySpec]) -> KeyRange {
         match specs {
             [] => KeyRange::NONE,
             [only] => only.range(),
             [head, .., tail] => match tail.extent {
-                Extent::Counted => KeyRange { number: tail.first, ..head.range() },
-                Extent::Behind(_) | Extent::Untold => head.range(),
-                Extent::Range { .. } => KeyRange {
+                KeyExtent::Counted => KeyRange { numkeys_index: tail.first, ..head.range() },
+                KeyExtent::AfterKeyword(_) | KeyExtent::Derived => head.range(),
+                KeyExtent::Range { .. } => KeyRange {
                     first: head.range().first,
                     last: tail.range().last,
                     step: 1,
-                    number: 0,
+                    numkeys_index: 0,
                 },
             },
         }
@@ -171,31 +173,33 @@ impl KeyRange {
 
     /// Whether there are no keys.
     pub const fn is_empty(self) -> bool {
-        self.first == 0 && self.number == 0
+        self.first == 0 && self.numkeys_index == 0
     }
 
-    /// The places of the keys in a request, its name included. One too short to hold the last key
-    /// has none ([`Keyless::TooShort`]); arity excludes that.
-    pub fn places(self, args: &[&[u8]]) -> Result<Places, Keyless> {
+    /// The key positions in a request, which includes the command name. Fails with
+    /// [`NoKeysError::TooShort`] if the request ends before the last key, which the arity check
+    /// rules out.
+    pub fn positions(self, args: &[&[u8]]) -> Result<KeyPositions, NoKeysError> {
         let fixed = match self.first {
-            0 => Places { next: 0, end: 0, step: 1, more: (0, 0) },
-            _ => self.fixed(args.len())?,
+            0 => KeyPositions { next: 0, end: 0, step: 1, extra: (0, 0) },
+            _ => self.fixed_positions(args.len())?,
         };
-        match self.number {
-            0 if self.first == 0 => Err(Keyless::Always),
+        match self.numkeys_index {
+            0 if self.first == 0 => Err(NoKeysError::TakesNoKeys),
             0 => Ok(fixed),
             number => {
-                let behind = number as usize + 1;
-                let count = args.get(number as usize).ok_or(Keyless::TooShort)?;
-                let count = plain_integer(count).and_then(|count| usize::try_from(count).ok());
-                let count = count.filter(|&count| count > 0 && count <= args.len() - behind);
-                let count = count.ok_or(Keyless::Miscounted)?;
-                Ok(Places { more: (behind, behind + count), ..fixed })
+                let first_key = number as usize + 1;
+                let count = args.get(number as usize).ok_or(NoKeysError::TooShort)?;
+                let count =
+                    parse_strict_integer(count).and_then(|count| usize::try_from(count).ok());
+                let count = count.filter(|&count| count > 0 && count <= args.len() - first_key);
+                let count = count.ok_or(NoKeysError::InvalidNumKeys)?;
+                Ok(KeyPositions { extra: (first_key, first_key + count), ..fixed })
             }
         }
     }
 
-    fn fixed(self, count: usize) -> Result<Places, Keyless> {
+    fn fixed_positions(self, count: usize) -> Result<KeyPositions, NoKeysError> {
         let (first, step) = (self.first as usize, self.step as usize);
         let end = if self.last < 0 {
             count.saturating_sub(self.last.unsigned_abs() as usize - 1)
@@ -203,153 +207,153 @@ impl KeyRange {
             self.last as usize + 1
         };
         if end > count || first >= end {
-            return Err(Keyless::TooShort);
+            return Err(NoKeysError::TooShort);
         }
-        Ok(Places { next: first, end, step, more: (0, 0) })
+        Ok(KeyPositions { next: first, end, step, extra: (0, 0) })
     }
 }
 
 /// Why a request has no keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Keyless {
+pub enum NoKeysError {
     /// The command takes none.
-    Always,
-    /// The command takes some, but the request ends before them.
+    TakesNoKeys,
+    /// The command takes keys, but the request ends before them.
     TooShort,
-    /// The command takes as many as an argument says, which is no number or too great a one.
-    Miscounted,
+    /// `numkeys` is not a positive integer, or is too large.
+    InvalidNumKeys,
 }
 
-/// The places of a request's keys, in order.
+/// Iterator over the positions of a request's keys, in order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Places {
+pub struct KeyPositions {
     next: usize,
     end: usize,
     step: usize,
-    /// The run of keys that come then.
-    more: (usize, usize),
+    /// A second range of positions, yielded after the first.
+    extra: (usize, usize),
 }
 
-impl Places {
-    /// None at all.
-    const NONE: Places = Places { next: 0, end: 0, step: 1, more: (0, 0) };
+impl KeyPositions {
+    /// No positions.
+    const NONE: KeyPositions = KeyPositions { next: 0, end: 0, step: 1, extra: (0, 0) };
 
-    /// The same, and the key that such a rule finds behind its word.
+    /// Appends the key that follows the keyword of `spec`, if there is one.
     #[must_use]
-    pub fn and_behind(self, spec: &KeySpec, args: &[&[u8]]) -> Places {
-        match spec.place_behind(args) {
-            Some(place) => Places { more: (place, place + 1), ..self },
+    pub fn with_keyword_key(self, spec: &KeySpec, args: &[&[u8]]) -> KeyPositions {
+        match spec.position_after_keyword(args) {
+            Some(position) => KeyPositions { extra: (position, position + 1), ..self },
             None => self,
         }
     }
 }
 
-impl Iterator for Places {
+impl Iterator for KeyPositions {
     type Item = usize;
 
     fn next(&mut self) -> Option<usize> {
         if self.next >= self.end {
-            if self.more.0 >= self.more.1 {
+            if self.extra.0 >= self.extra.1 {
                 return None;
             }
-            (self.next, self.end) = self.more;
-            (self.step, self.more) = (1, (0, 0));
+            (self.next, self.end) = self.extra;
+            (self.step, self.extra) = (1, (0, 0));
         }
-        let place = self.next;
+        let position = self.next;
         self.next += self.step;
-        Some(place)
+        Some(position)
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
         let left = self.end.saturating_sub(self.next).div_ceil(self.step);
-        let left = left + (self.more.1 - self.more.0);
+        let left = left + (self.extra.1 - self.extra.0);
         (left, Some(left))
     }
 }
 
-impl ExactSizeIterator for Places {}
+impl ExactSizeIterator for KeyPositions {}
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn places(range: KeyRange, count: usize) -> Vec<usize> {
-        range.places(&vec![&b"x"[..]; count]).expect("keys").collect()
+    fn positions(range: KeyRange, count: usize) -> Vec<usize> {
+        range.positions(&vec![&b"x"[..]; count]).expect("keys").collect()
     }
 
     #[test]
-    fn keys_stand_where_the_rule_says() {
+    fn range_spec_yields_key_positions() {
         let get = KeyRange::of(&[KeySpec::at(1, &[Access::Ro])]);
-        assert_eq!(places(get, 2), [1]);
+        assert_eq!(positions(get, 2), [1]);
         let mset = KeyRange::of(&[KeySpec::from(1, 2, &[Access::Ow])]);
-        assert_eq!(mset, KeyRange { first: 1, last: -1, step: 2, number: 0 });
-        assert_eq!(places(mset, 5), [1, 3]);
+        assert_eq!(mset, KeyRange { first: 1, last: -1, step: 2, numkeys_index: 0 });
+        assert_eq!(positions(mset, 5), [1, 3]);
         let rename = KeyRange::of(&[KeySpec::at(1, &[Access::Rw]), KeySpec::at(2, &[Access::Ow])]);
-        assert_eq!(rename, KeyRange { first: 1, last: 2, step: 1, number: 0 });
-        assert_eq!(places(rename, 3), [1, 2]);
+        assert_eq!(rename, KeyRange { first: 1, last: 2, step: 1, numkeys_index: 0 });
+        assert_eq!(positions(rename, 3), [1, 2]);
         let lcs = KeyRange::of(&[KeySpec::at(1, &[Access::Ro]).count(2)]);
-        assert_eq!(places(lcs, 6), [1, 2]);
+        assert_eq!(positions(lcs, 6), [1, 2]);
     }
 
     #[test]
-    fn a_short_request_has_no_keys_and_does_not_panic() {
+    fn short_request_yields_error_without_panic() {
         for range in [
-            KeyRange { first: 1, last: 1, step: 1, number: 0 },
-            KeyRange { first: 1, last: -1, step: 2, number: 0 },
-            KeyRange { first: 2, last: 2, step: 1, number: 0 },
-            KeyRange { first: 0, last: 0, step: 0, number: 1 },
-            KeyRange { first: 1, last: 1, step: 1, number: 2 },
+            KeyRange { first: 1, last: 1, step: 1, numkeys_index: 0 },
+            KeyRange { first: 1, last: -1, step: 2, numkeys_index: 0 },
+            KeyRange { first: 2, last: 2, step: 1, numkeys_index: 0 },
+            KeyRange { first: 0, last: 0, step: 0, numkeys_index: 1 },
+            KeyRange { first: 1, last: 1, step: 1, numkeys_index: 2 },
         ] {
-            assert_eq!(range.places(&[]), Err(Keyless::TooShort));
-            assert_eq!(range.places(&[b"x"]), Err(Keyless::TooShort));
+            assert_eq!(range.positions(&[]), Err(NoKeysError::TooShort));
+            assert_eq!(range.positions(&[b"x"]), Err(NoKeysError::TooShort));
         }
-        assert_eq!(KeyRange::NONE.places(&[b"x", b"1", b"y"]), Err(Keyless::Always));
+        assert_eq!(KeyRange::NONE.positions(&[b"x", b"1", b"y"]), Err(NoKeysError::TakesNoKeys));
     }
 
     #[test]
-    fn a_word_may_name_a_key() {
+    fn keyword_spec_finds_following_key() {
         const SORT: &[KeySpec] = &[
             KeySpec::at(1, &[Access::Ro]),
-            KeySpec::untold(&[Access::Ro]),
-            KeySpec::behind("store", &[Access::Ow]),
+            KeySpec::derived(&[Access::Ro]),
+            KeySpec::after_keyword("store", &[Access::Ow]),
         ];
         let found = |words: &str| {
             let words: Vec<&[u8]> = words.split(' ').map(str::as_bytes).collect();
-            let places = KeyRange::of(SORT).places(&words)?;
-            Ok(places.and_behind(&SORT[2], &words).collect::<Vec<usize>>())
+            let places = KeyRange::of(SORT).positions(&words)?;
+            Ok(places.with_keyword_key(&SORT[2], &words).collect::<Vec<usize>>())
         };
-        assert_eq!(KeyRange::of(SORT), KeyRange { first: 1, last: 1, step: 1, number: 0 });
+        assert_eq!(KeyRange::of(SORT), KeyRange { first: 1, last: 1, step: 1, numkeys_index: 0 });
         assert_eq!(found("sort k"), Ok(vec![1]));
         assert_eq!(found("sort store desc STORE d alpha"), Ok(vec![1, 4]));
         assert_eq!(found("sort k store a store b"), Ok(vec![1, 5]));
         assert_eq!(found("sort k store"), Ok(vec![1]));
-        assert_eq!(found("sort"), Err(Keyless::TooShort));
-        let blpop = KeyRange::of(&[KeySpec::from(1, 1, &[Access::Rw]).but_last()]);
+        assert_eq!(found("sort"), Err(NoKeysError::TooShort));
+        let blpop = KeyRange::of(&[KeySpec::from(1, 1, &[Access::Rw]).except_last()]);
         assert_eq!((blpop.first, blpop.last, blpop.step), (1, -2, 1));
-        assert_eq!(places(blpop, 4), [1, 2]);
+        assert_eq!(positions(blpop, 4), [1, 2]);
     }
 
     #[test]
-    fn an_argument_may_say_how_many_keys_follow() {
+    fn numkeys_spec_finds_counted_keys() {
         let found = |range: KeyRange, words: &str| {
             let words: Vec<&[u8]> = words.split(' ').map(str::as_bytes).collect();
-            let places = range.places(&words)?;
-            let count = places.len();
-            let places: Vec<usize> = places.collect();
-            assert_eq!(places.len(), count);
-            Ok(places)
+            let positions = range.positions(&words)?;
+            let count = positions.len();
+            let positions: Vec<usize> = positions.collect();
+            assert_eq!(positions.len(), count);
+            Ok(positions)
         };
         let card = KeyRange::of(&[KeySpec::counted(1, &[Access::Ro])]);
         assert!(!card.is_empty() && (card.first, card.last, card.step) == (0, 0, 0));
         assert_eq!(found(card, "sintercard 2 a b limit 1"), Ok(vec![2, 3]));
         assert_eq!(found(card, "sintercard 1 a"), Ok(vec![2]));
         for words in ["x 0 a", "x -1 a", "x 2 a", "x a b", "x 9223372036854775807 a"] {
-            assert_eq!(found(card, words), Err(Keyless::Miscounted), "{words}");
+            assert_eq!(found(card, words), Err(NoKeysError::InvalidNumKeys), "{words}");
         }
         let store =
             KeyRange::of(&[KeySpec::at(1, &[Access::Ow]), KeySpec::counted(2, &[Access::Ro])]);
         assert_eq!((store.first, store.last, store.step), (1, 1, 1));
         assert_eq!(found(store, "zunionstore d 2 a b weights 1 2"), Ok(vec![1, 3, 4]));
-        assert_eq!(found(store, "zunionstore d 3 a b"), Err(Keyless::Miscounted));
+        assert_eq!(found(store, "zunionstore d 3 a b"), Err(NoKeysError::InvalidNumKeys));
     }
 }

@@ -1,4 +1,4 @@
-//! The row of a command: what it says of itself, and what its function is given.
+//! The command spec (a command's static metadata) and the context that its handler receives.
 
 pub mod docs;
 pub mod does;

@@ -1,29 +1,29 @@
-//! Reading arguments: integers, counts of seconds, option words.
+//! Argument parsing: integers, lengths and keywords.
 //!
-//! Redis accepts an integer only in the one form it would print: no `+`, no leading zero, no
-//! `-0`, no space. That is what makes "is this string an integer" the same question everywhere.
+//! Redis accepts an integer only in canonical form: no `+`, leading zero, `-0` or whitespace. The
+//! same rule applies everywhere, to arguments and to stored strings.
 
 use crate::base::limits::VALUE_SIZE_MAX;
-use crate::value::number::plain_integer;
+use crate::value::number::parse_strict_integer;
 
-use super::fault::Fault;
+use super::fault::CommandError;
 
-/// Whether an argument is this option word, in any case.
-pub fn is(argument: &[u8], word: &str) -> bool {
-    argument.eq_ignore_ascii_case(word.as_bytes())
+/// Whether an argument equals this keyword, ignoring case.
+pub fn is_keyword(argument: &[u8], keyword: &str) -> bool {
+    argument.eq_ignore_ascii_case(keyword.as_bytes())
 }
 
-/// An argument or value that must be an integer.
-pub fn integer<'a>(text: &[u8]) -> Result<i64, Fault<'a>> {
-    plain_integer(text).ok_or(Fault::NotInteger)
+/// Parses an argument or value as a 64-bit integer.
+pub fn parse_i64<'a>(text: &[u8]) -> Result<i64, CommandError<'a>> {
+    parse_strict_integer(text).ok_or(CommandError::NotInteger)
 }
 
-/// An argument that must fit a C `int`.
-pub fn int<'a>(text: &[u8]) -> Result<i32, Fault<'a>> {
-    i32::try_from(integer(text)?).map_err(|_| Fault::NotInt)
+/// Parses an argument that must fit a C `parse_i32`.
+pub fn parse_i32<'a>(text: &[u8]) -> Result<i32, CommandError<'a>> {
+    i32::try_from(parse_i64(text)?).map_err(|_| CommandError::NotInt)
 }
 
-/// The length of a string made of two pieces, which must be allowed.
-pub fn grown_len<'a>(len: usize, more: usize) -> Result<usize, Fault<'a>> {
-    len.checked_add(more).filter(|&sum| sum <= VALUE_SIZE_MAX).ok_or(Fault::TooLong)
+/// The combined length of two pieces of a string. Fails if it exceeds the value size limit.
+pub fn grown_len<'a>(len: usize, extra: usize) -> Result<usize, CommandError<'a>> {
+    len.checked_add(extra).filter(|&sum| sum <= VALUE_SIZE_MAX).ok_or(CommandError::TooLong)
 }

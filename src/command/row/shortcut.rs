@@ -1,32 +1,34 @@
-//! The plainest form of a common command, which a node may carry out without the command's function.
+//! Fast paths: the simplest forms of common commands, which a node may execute without calling the
+//! handler.
 
 use crate::resp::reply::Reply;
-use crate::value::step::{Step, Stepped};
+use crate::value::step::{ElementOp, ElementOpResult};
 
-/// The step that a request is, if it is one. Its arity has been checked.
-pub type StepOf = for<'a> fn(&[&'a [u8]]) -> Option<Step<'a>>;
+/// Extracts the element op from a request, if it is one. The arity has been checked.
+pub type ElementOpParser = for<'a> fn(&[&'a [u8]]) -> Option<ElementOp<'a>>;
 
-/// By how much a request counts, if that is a number. Its arity has been checked.
-pub type AmountOf = fn(&[&[u8]]) -> Option<i64>;
+/// Extracts the increment from a request, if it is a valid integer. The arity has been checked.
+pub type IncrementParser = fn(&[&[u8]]) -> Option<i64>;
 
-/// What a command's plainest form is. Nobody can tell whether that way was taken.
+/// A command's fast path. Clients cannot tell whether it was taken.
 #[derive(Clone, Copy, Debug)]
-pub enum Shortcut {
-    /// It has none.
+pub enum FastPath {
+    /// The command has no fast path.
     None,
-    /// `name key` is answered the key's string, or null.
+    /// `name key` replies with the key's string, or null.
     Get,
-    /// The counter in its first argument counts further, and is answered.
-    Count(AmountOf),
-    /// `name key value` makes the key hold the value for ever, and is answered `+OK`.
+    /// Increments the counter at the first argument and replies with the result.
+    Increment(IncrementParser),
+    /// `name key value` stores the value without a TTL and replies `+OK`.
     Put,
-    /// A step on the key in its first argument, which is [answered](answer_step) by what came of it.
-    Step(StepOf),
+    /// An element op on the key at the first argument. Its outcome is the
+    /// [reply](reply_element_op).
+    ElementOp(ElementOpParser),
 }
 
-/// Writes the reply to [`Shortcut::Get`]; whether there was a string.
+/// Writes the reply to [`FastPath::Get`]. Returns whether the string existed.
 #[inline]
-pub fn answer_string(reply: &mut Reply, string: Option<&[u8]>) -> bool {
+pub fn reply_string(reply: &mut Reply, string: Option<&[u8]>) -> bool {
     match string {
         Some(string) => reply.bulk(string),
         None => reply.null(),
@@ -34,13 +36,13 @@ pub fn answer_string(reply: &mut Reply, string: Option<&[u8]>) -> bool {
     string.is_some()
 }
 
-/// Writes the reply to a step.
+/// Writes the reply to an element op.
 #[inline]
-pub fn answer_step(reply: &mut Reply, stepped: Stepped<'_>) {
-    match stepped {
-        Stepped::Count(count) => reply.integer(count as i64),
-        Stepped::Value(value) => reply.bulk(value),
-        Stepped::Scored(name, score) => {
+pub fn reply_element_op(reply: &mut Reply, outcome: ElementOpResult<'_>) {
+    match outcome {
+        ElementOpResult::Count(count) => reply.integer(count as i64),
+        ElementOpResult::Value(value) => reply.bulk(value),
+        ElementOpResult::Scored(name, score) => {
             reply.array(2);
             reply.bulk(name);
             reply.double(score);

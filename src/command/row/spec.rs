@@ -1,135 +1,140 @@
-//! The row of a command, and what its function is given.
+//! The command spec, and the context that a command handler receives.
 
 use smallvec::SmallVec;
 
 use crate::base::time::UnixMs;
 use crate::resp::reply::Reply;
 use crate::ring::slot::slot_of;
-use crate::value::view::{View, Views};
+use crate::value::view::{KeyReader, KeyView};
 
-use super::docs::{Arg, Docs, Group};
-use super::does::{Mending, Own, Together, Whole};
-use super::event::{Asked, Events, MISS};
-use super::flags::{Categories, Category, Flag, Flags};
-use super::keyspec::{KeyRange, KeySpec, Keyless, Places};
-use super::shortcut::{AmountOf, Shortcut, StepOf};
+use super::docs::{Arg, CommandDocs, CommandGroup};
+use super::does::{AdminCommand, AtomicCommand, FanOutCommand, SessionCommand};
+use super::event::{KeyEvents, KeyMutation, MISS};
+use super::flags::{AclCategories, AclCategory, CommandFlags, Flag};
+use super::keyspec::{KeyPositions, KeyRange, KeySpec, NoKeysError};
+use super::shortcut::{ElementOpParser, FastPath, IncrementParser};
 
-/// One run of a keyed command. The function reads views, writes exactly one reply, and names the
-/// changes; it changes nothing itself.
-pub struct Call<'a, 'r> {
+/// The context of one invocation of a keyed command. The handler reads key views, writes exactly
+/// one reply and lists its mutations. It modifies no data itself.
+pub struct CommandContext<'a, 'r> {
     /// The request; `args[0]` is the command's name, and the arity has been checked.
     pub args: &'a [&'a [u8]],
-    /// The moment of the call. Expiry is judged by it.
+    /// The time of the call, against which expiry is checked.
     pub now: UnixMs,
-    /// A number drawn by chance for this call.
+    /// A random number for this call.
     pub random: u64,
-    /// The keys.
-    pub views: &'r dyn Views,
-    /// Where the reply goes.
+    /// Read access to the keys.
+    pub views: &'r dyn KeyReader,
+    /// The reply buffer.
     pub reply: &'r mut Reply,
-    /// What is to change: key, change, and the events that tell of it. An error reply comes with no changes.
-    pub changes: &'r mut SmallVec<[Asked<'a>; 1]>,
-    /// Events of keys that stay as they are. They are told first.
-    pub told: &'r mut Vec<(&'a [u8], Events)>,
+    /// The requested mutations, each with its key and keyspace events. Empty if the reply is an
+    /// error.
+    pub mutations: &'r mut SmallVec<[KeyMutation<'a>; 1]>,
+    /// Keyspace events of keys that are not modified. They are published first.
+    pub events: &'r mut Vec<(&'a [u8], KeyEvents)>,
 }
 
-impl<'a, 'r> Call<'a, 'r> {
-    /// Looks at a key as a read does, though the command writes: who asks is told if it is not there.
-    pub fn read(&mut self, key: &'a [u8]) -> Option<View<'r>> {
+impl<'a, 'r> CommandContext<'a, 'r> {
+    /// Reads a key on behalf of a write command, emitting the `keymiss` event if it does not exist.
+    pub fn read(&mut self, key: &'a [u8]) -> Option<KeyView<'r>> {
         let view = self.views.view(key);
         if view.is_none() {
-            self.told.push((key, MISS));
+            self.events.push((key, MISS));
         }
         view
     }
 }
 
-/// A keyed command's function.
-pub type Keyed = for<'a, 'r> fn(&mut Call<'a, 'r>);
+/// The handler function of a keyed command.
+pub type CommandFn = for<'a, 'r> fn(&mut CommandContext<'a, 'r>);
 
-/// How the parts of a command that crosses slots become one reply.
+/// How the per-key replies of a multi-slot command are merged into one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Merge {
+pub enum ReplyMerge {
     /// An array of the parts' replies, in the order of the keys (MGET).
     Array,
     /// The sum of the parts' integers (DEL, EXISTS, UNLINK, TOUCH).
     Sum,
-    /// `+OK` when every part answered so (MSET).
+    /// `+OK` if every part replied so (MSET).
     Ok,
 }
 
-/// Who runs a command.
+/// Where and how a command is executed.
 #[derive(Clone, Copy, Debug)]
-pub enum Run {
-    /// The session that got it, by itself (PING, HELLO, CLIENT, COMMAND, INFO, CONFIG, CLUSTER, …).
-    Session(Own),
-    /// Every vnode of the cluster, gathered by the node (DBSIZE, KEYS, SCAN, FLUSHALL, RANDOMKEY).
-    Everywhere(Whole),
-    /// On every node, about what its replicas lack.
-    Mend(Mending),
-    /// The key's coordinator, whole: all keys lie in one slot, else `-CROSSSLOT`.
-    Slot(Keyed),
-    /// The coordinator of all its keys, while it holds them all.
-    Together(Together),
-    /// A part for each key, at that key's coordinator; parts are `[name, key]`, or
-    /// `[name, key, value]` with `stride` 2. (An argument count that does not divide is an arity error.)
-    Each {
+pub enum ExecKind {
+    /// By the session that received it (PING, HELLO, CLIENT, COMMAND, INFO, CONFIG, CLUSTER, …).
+    Session(SessionCommand),
+    /// On every vnode of the cluster, by scatter-gather (DBSIZE, KEYS, SCAN, FLUSHALL, RANDOMKEY).
+    FanOut(FanOutCommand),
+    /// As a cluster administration command (topology, keyspaces, repair).
+    Admin(AdminCommand),
+    /// In one piece on the keys' coordinator. All keys must be in one slot, else `-CROSSSLOT`.
+    Slot(CommandFn),
+    /// Atomically on the coordinator of all its keys, with all of them locked.
+    Atomic(AtomicCommand),
+    /// Split into one part per key, each run on that key's coordinator. A part is `[name, key]`, or
+    /// `[name, key, value]` with `stride` 2. An argument count that is not a multiple of the stride
+    /// is an arity error.
+    PerKey {
         /// Arguments per part: 1 or 2.
         stride: usize,
         /// How replies are merged.
-        merge: Merge,
+        merge: ReplyMerge,
         /// Runs one part.
-        part: Keyed,
+        part: CommandFn,
     },
 }
 
-/// A command's row. Rows are constants, written down in [`super::words`].
+/// A command spec: the static description of a command. Specs are constants; [`super::words`] has
+/// their shared parts.
 #[derive(Clone, Copy, Debug)]
 pub struct Spec {
     /// The name in lower case; a subcommand's is `container|subcommand`.
     pub name: &'static str,
-    /// How many arguments a request has, its name (and subcommand) included; negative: at least.
+    /// Number of arguments, including the name and any subcommand. A negative value is a minimum.
     pub arity: i32,
-    /// Its properties.
-    pub flags: Flags,
-    /// Its ACL categories.
-    pub categories: Categories,
-    /// Where its keys stand: what `key_specs` say, together.
+    /// Command flags.
+    pub flags: CommandFlags,
+    /// ACL categories.
+    pub categories: AclCategories,
+    /// Key positions: all `key_specs` combined.
     pub keys: KeyRange,
-    /// Where its keys stand and what happens to them.
+    /// Key positions and access flags.
     pub key_specs: &'static [KeySpec],
     /// Hints for cluster clients and proxies.
     pub tips: &'static [&'static str],
-    /// Who runs it. A container with subcommands is never run, unless it also stands alone.
-    pub run: Run,
-    /// Whether this request asks something of the key's past, although the row is `Blind`: conditions do.
-    pub looks_back: fn(&[&[u8]]) -> bool,
-    /// Its plainest form.
-    pub shortcut: Shortcut,
-    /// What people are told.
-    pub docs: Docs,
-    /// The rows of its subcommands.
+    /// How it is executed. A container with subcommands is never run, unless it is also a command
+    /// by itself.
+    pub run: ExecKind,
+    /// For a `Blind` command, whether a given request depends on the key's current state after all,
+    /// as conditional writes do.
+    pub reads_old_value: fn(&[&[u8]]) -> bool,
+    /// Its fast path.
+    pub fast_path: FastPath,
+    /// Its documentation.
+    pub docs: CommandDocs,
+    /// The specs of its subcommands.
     pub subcommands: &'static [Spec],
 }
 
 impl Spec {
-    /// A row without flags, keys and documentation.
-    pub const fn new(name: &'static str, arity: i32, run: Run) -> Spec {
+    /// A spec without flags, keys or documentation.
+    pub const fn new(name: &'static str, arity: i32, run: ExecKind) -> Spec {
         Spec {
             name,
             arity,
-            flags: Flags::of(&[]),
-            categories: Categories::implied(Flags::of(&[])),
+            flags: CommandFlags::of(&[]),
+            categories: AclCategories::implied(CommandFlags::of(&[])),
             keys: KeyRange::of(&[]),
             key_specs: &[],
             tips: &[],
             run,
-            looks_back: |_| false,
-            shortcut: Shortcut::None,
-            docs: Docs {
+            reads_old_value: |_| false,
+            fast_path: FastPath::None,
+            docs: CommandDocs {
                 summary: "",
                 since: "",
-                group: Group::Generic,
+                group: CommandGroup::Generic,
                 complexity: "",
                 deprecated: None,
                 args: &[],
@@ -138,50 +143,50 @@ impl Spec {
         }
     }
 
-    /// The row with these flags, and these categories beside those that the flags imply.
+    /// Sets the flags, and the ACL categories in addition to those that the flags imply.
     #[must_use]
-    pub const fn flags(mut self, flags: &[Flag], categories: &[Category]) -> Spec {
-        self.flags = Flags::of(flags);
-        self.categories = Categories::implied(self.flags).plus(Categories::of(categories));
+    pub const fn flags(mut self, flags: &[Flag], categories: &[AclCategory]) -> Spec {
+        self.flags = CommandFlags::of(flags);
+        self.categories = AclCategories::implied(self.flags).union(AclCategories::of(categories));
         self
     }
 
-    /// The row, `Blind` but for requests of which this is true.
+    /// Exempts from `Blind` the requests for which the predicate is true.
     #[must_use]
-    pub const fn unless(mut self, looks_back: fn(&[&[u8]]) -> bool) -> Spec {
-        self.looks_back = looks_back;
+    pub const fn blind_unless(mut self, reads_old_value: fn(&[&[u8]]) -> bool) -> Spec {
+        self.reads_old_value = reads_old_value;
         self
     }
 
-    /// The row, some of whose requests are [steps](Shortcut::Step).
+    /// Sets the [element op](FastPath::ElementOp) fast path.
     #[must_use]
-    pub const fn steps(mut self, step_of: StepOf) -> Spec {
-        self.shortcut = Shortcut::Step(step_of);
+    pub const fn fast_element_op(mut self, parse_op: ElementOpParser) -> Spec {
+        self.fast_path = FastPath::ElementOp(parse_op);
         self
     }
 
-    /// The row, whose plainest form [gets a string](Shortcut::Get).
+    /// Sets the [string read](FastPath::Get) fast path.
     #[must_use]
-    pub const fn gets(mut self) -> Spec {
-        self.shortcut = Shortcut::Get;
+    pub const fn fast_get(mut self) -> Spec {
+        self.fast_path = FastPath::Get;
         self
     }
 
-    /// The row, whose plainest form [counts](Shortcut::Count).
+    /// Sets the [increment](FastPath::Increment) fast path.
     #[must_use]
-    pub const fn counts(mut self, amount_of: AmountOf) -> Spec {
-        self.shortcut = Shortcut::Count(amount_of);
+    pub const fn fast_increment(mut self, parse_increment: IncrementParser) -> Spec {
+        self.fast_path = FastPath::Increment(parse_increment);
         self
     }
 
-    /// The row, whose plainest form [puts a string](Shortcut::Put).
+    /// Sets the [string write](FastPath::Put) fast path.
     #[must_use]
-    pub const fn puts(mut self) -> Spec {
-        self.shortcut = Shortcut::Put;
+    pub const fn fast_put(mut self) -> Spec {
+        self.fast_path = FastPath::Put;
         self
     }
 
-    /// The row with these keys.
+    /// Sets the key specs.
     #[must_use]
     pub const fn keys(mut self, key_specs: &'static [KeySpec]) -> Spec {
         self.key_specs = key_specs;
@@ -189,18 +194,18 @@ impl Spec {
         self
     }
 
-    /// The row with these hints.
+    /// Sets the hints for cluster clients and proxies.
     #[must_use]
     pub const fn tips(mut self, tips: &'static [&'static str]) -> Spec {
         self.tips = tips;
         self
     }
 
-    /// The row with this documentation: chapter, first version, cost, one sentence.
+    /// Sets the documentation: group, first version, complexity and summary.
     #[must_use]
     pub const fn docs(
         mut self,
-        group: Group,
+        group: CommandGroup,
         since: &'static str,
         complexity: &'static str,
         summary: &'static str,
@@ -212,38 +217,38 @@ impl Spec {
         self
     }
 
-    /// The row, first seen in version `since`.
+    /// Sets the version that introduced the command.
     #[must_use]
     pub const fn since(mut self, since: &'static str) -> Spec {
         self.docs.since = since;
         self
     }
 
-    /// The row in this chapter.
+    /// Sets the documentation group.
     #[must_use]
-    pub const fn group(mut self, group: Group) -> Spec {
+    pub const fn group(mut self, group: CommandGroup) -> Spec {
         self.docs.group = group;
         self
     }
 
-    /// The row with these arguments.
+    /// Sets the documented arguments.
     #[must_use]
     pub const fn args(mut self, args: &'static [Arg]) -> Spec {
         self.docs.args = args;
         self
     }
 
-    /// The row, deprecated since a version in favour of something else.
+    /// Marks the command as deprecated since a version, and names its replacement.
     #[must_use]
-    pub const fn deprecated(mut self, since: &'static str, instead: &'static str) -> Spec {
-        self.docs.deprecated = Some((since, instead));
+    pub const fn deprecated(mut self, since: &'static str, replacement: &'static str) -> Spec {
+        self.docs.deprecated = Some((since, replacement));
         self
     }
 
-    /// The row with these subcommands.
+    /// Sets the subcommands.
     #[must_use]
-    pub const fn subcommands(mut self, rows: &'static [Spec]) -> Spec {
-        self.subcommands = rows;
+    pub const fn subcommands(mut self, specs: &'static [Spec]) -> Spec {
+        self.subcommands = specs;
         self
     }
 
@@ -252,8 +257,8 @@ impl Spec {
         self.name.split_once('|').map_or(self.name, |(_, short)| short)
     }
 
-    /// Whether a request of `count` arguments, its name included, has the right length.
-    pub const fn accepts(&self, count: usize) -> bool {
+    /// Whether `count` arguments, including the name, satisfy the arity.
+    pub const fn accepts_arg_count(&self, count: usize) -> bool {
         if self.arity < 0 {
             count >= self.arity.unsigned_abs() as usize
         } else {
@@ -261,26 +266,27 @@ impl Spec {
         }
     }
 
-    /// Whether it writes to the key that is its first argument, and to no other.
-    pub fn writes_one_key(&self) -> bool {
-        let is_one = matches!(self.keys, KeyRange { first: 1, last: 1, number: 0, .. });
+    /// Whether the command is a write whose only key is its first argument.
+    pub fn is_single_key_write(&self) -> bool {
+        let is_one = matches!(self.keys, KeyRange { first: 1, last: 1, numkeys_index: 0, .. });
         is_one && self.key_specs.len() == 1 && self.flags.has(Flag::Write)
     }
 
-    /// Whether it asks for the key that is its first argument and for no other, and is answered at once.
-    pub fn asks_one_key(&self) -> bool {
-        let is_one = matches!(self.keys, KeyRange { first: 1, last: 1, number: 0, .. });
-        let is_more = [Flag::Blocking, Flag::Makes, Flag::Movablekeys, Flag::Pubsub];
+    /// Whether the command's only key is its first argument and it completes at once: it neither
+    /// blocks nor builds a collection.
+    pub fn is_single_key_nonblocking(&self) -> bool {
+        let is_one = matches!(self.keys, KeyRange { first: 1, last: 1, numkeys_index: 0, .. });
+        let excluded = [Flag::Blocking, Flag::BuildsCollection, Flag::Movablekeys, Flag::Pubsub];
         is_one
-            && matches!(self.run, Run::Slot(_))
+            && matches!(self.run, ExecKind::Slot(_))
             && self.key_specs.len() == 1
-            && !is_more.into_iter().any(|flag| self.flags.has(flag))
+            && !excluded.into_iter().any(|flag| self.flags.has(flag))
     }
 
-    /// Whether this is a request of MSET, DEL or UNLINK for several different keys of one slot. It
-    /// runs as one atomic step, where other requests of these commands are split by key.
-    pub fn writes_one_slot(&self, args: &[&[u8]]) -> bool {
-        let Run::Each { stride, .. } = self.run else { return false };
+    /// Whether this is an MSET, DEL or UNLINK of several distinct keys in one slot. Such a request
+    /// runs atomically; other requests of these commands are split by key.
+    pub fn is_single_slot_write(&self, args: &[&[u8]]) -> bool {
+        let ExecKind::PerKey { stride, .. } = self.run else { return false };
         let mut others = args.iter().skip(1 + stride).step_by(stride);
         self.flags.has(Flag::Write) && others.clone().any(|key| *key != args[1]) && {
             let slot = slot_of(args[1]);
@@ -288,37 +294,38 @@ impl Spec {
         }
     }
 
-    /// The places of the keys in a request that this row [`accepts`](Self::accepts).
-    pub fn keys_of(&self, args: &[&[u8]]) -> Result<Places, Keyless> {
+    /// The key positions in a request that this spec
+    /// [`accepts_arg_count`](Self::accepts_arg_count).
+    pub fn key_positions(&self, args: &[&[u8]]) -> Result<KeyPositions, NoKeysError> {
         if self.flags.has(Flag::Pubsub) {
-            // Channels may have places, and are no keys.
-            return Err(Keyless::Always);
+            // Shard channels have key specs, but are not keys.
+            return Err(NoKeysError::TakesNoKeys);
         }
-        let places = self.keys.places(args)?;
+        let positions = self.keys.positions(args)?;
         Ok(match self.key_specs {
-            [_, .., last] if last.is_behind() => places.and_behind(last, args),
-            _ => places,
+            [_, .., last] if last.is_after_keyword() => positions.with_keyword_key(last, args),
+            _ => positions,
         })
     }
 
-    /// Whether a request may name another database than its connection has chosen.
-    pub fn names_database(&self) -> bool {
-        self.flags.has(Flag::Makes) && matches!(self.name, "move" | "copy")
+    /// Whether a request may name a database other than the selected one.
+    pub fn can_name_database(&self) -> bool {
+        self.flags.has(Flag::BuildsCollection) && matches!(self.name, "move" | "copy")
     }
 
-    /// Whether it is there to mark keys as used, whatever its client said of that.
+    /// Whether this is TOUCH, which counts as an access even under CLIENT NO-TOUCH.
     pub fn is_touch(&self) -> bool {
         self.name == "touch"
     }
 
-    /// Whether it looks at keys that no argument names.
-    pub fn derives_keys(&self) -> bool {
-        self.key_specs.iter().any(KeySpec::is_untold)
+    /// Whether the command may read keys that no argument names.
+    pub fn has_derived_keys(&self) -> bool {
+        self.key_specs.iter().any(KeySpec::is_derived)
     }
 
-    /// Whether this request asks nothing of the key's past, so that a stand-in holding none of
-    /// the key's replicas may run it.
+    /// Whether this request is a blind write, independent of the key's current state, so that a
+    /// fallback replica without a copy of the key may run it.
     pub fn is_blind(&self, args: &[&[u8]]) -> bool {
-        self.flags.has(Flag::Blind) && !(self.looks_back)(args)
+        self.flags.has(Flag::Blind) && !(self.reads_old_value)(args)
     }
 }

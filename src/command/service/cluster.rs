@@ -1,172 +1,178 @@
-//! The rows of CLUSTER: the ring as Redis Cluster's clients want to see it.
+//! Command specs of CLUSTER, which presents the ring in the form that Redis Cluster clients expect.
 //!
-//! Only what looks at the cluster: its topology is changed at the operator's door.
+//! Only read-only subcommands exist. The topology is changed through `KV.CLUSTER`.
 
-use crate::command::row::docs::{Arg, Group};
-use crate::command::row::does::{Cluster, Own};
+use crate::command::row::docs::{Arg, CommandGroup};
+use crate::command::row::does::{Cluster, SessionCommand};
 use crate::command::row::flags::Flag;
-use crate::command::row::spec::{Run, Spec};
+use crate::command::row::spec::{ExecKind, Spec};
 use crate::command::row::words::{BY_SUBCOMMAND, CONSTANT, PER_NODE};
 
 use Flag::{Admin, Loading, Stale};
 
-const fn row(
+const fn cluster_spec(
     name: &'static str,
     arity: i32,
-    own: Own,
+    command: SessionCommand,
     flags: &[Flag],
     since: &'static str,
     complexity: &'static str,
     summary: &'static str,
 ) -> Spec {
-    Spec::new(name, arity, Run::Session(own)).flags(flags, &[]).docs(
-        Group::Cluster,
+    Spec::new(name, arity, ExecKind::Session(command)).flags(flags, &[]).docs(
+        CommandGroup::Cluster,
         since,
         complexity,
         summary,
     )
 }
 
-const CHANGING: &[&str] = &["nondeterministic_output"];
+const NONDETERMINISTIC: &[&str] = &["nondeterministic_output"];
 const NODE: &[Arg] = &[Arg::string("node-id")];
 
 const CLUSTER: &[Spec] = &[
-    row(
+    cluster_spec(
         "cluster|countkeysinslot",
         3,
-        Own::Cluster(Cluster::CountKeysInSlot),
+        SessionCommand::Cluster(Cluster::CountKeysInSlot),
         &[Stale],
         "3.0.0",
         "O(N) in the keys of the slot",
         "Counts the keys of a slot that this node holds",
     )
     .args(&[Arg::integer("slot")]),
-    row(
+    cluster_spec(
         "cluster|getkeysinslot",
         4,
-        Own::Cluster(Cluster::GetKeysInSlot),
+        SessionCommand::Cluster(Cluster::GetKeysInSlot),
         &[Stale],
         "3.0.0",
-        "O(N) in the number of keys asked for",
+        "O(N) in the number of keys requested",
         "Lists keys of a slot that this node holds",
     )
-    .tips(CHANGING)
+    .tips(NONDETERMINISTIC)
     .args(&[Arg::integer("slot"), Arg::integer("count")]),
-    row(
+    cluster_spec(
         "cluster|help",
         2,
-        Own::Help,
+        SessionCommand::Help,
         &[Loading, Stale],
         "5.0.0",
         CONSTANT,
         "Lists these subcommands",
     ),
-    row(
+    cluster_spec(
         "cluster|info",
         2,
-        Own::Cluster(Cluster::Info),
+        SessionCommand::Cluster(Cluster::Info),
         &[Stale],
         "3.0.0",
         CONSTANT,
-        "Reports how the cluster is",
+        "Reports the state of the cluster",
     )
-    .tips(CHANGING),
-    row(
+    .tips(NONDETERMINISTIC),
+    cluster_spec(
         "cluster|keyslot",
         3,
-        Own::Cluster(Cluster::KeySlot),
+        SessionCommand::Cluster(Cluster::KeySlot),
         &[Stale],
         "3.0.0",
         "O(N) in the length of the key",
-        "Answers the slot of a key",
+        "Computes the slot of a key",
     )
     .args(&[Arg::string("key")]),
-    row(
+    cluster_spec(
         "cluster|links",
         2,
-        Own::Cluster(Cluster::Links),
+        SessionCommand::Cluster(Cluster::Links),
         &[Stale],
         "7.0.0",
         PER_NODE,
         "Describes the links to peers",
     )
-    .tips(CHANGING),
-    row(
+    .tips(NONDETERMINISTIC),
+    cluster_spec(
         "cluster|myid",
         2,
-        Own::Cluster(Cluster::MyId),
+        SessionCommand::Cluster(Cluster::MyId),
         &[Stale],
         "3.0.0",
         CONSTANT,
-        "Answers this node's id",
+        "Reports this node's ID",
     ),
-    row(
+    cluster_spec(
         "cluster|myshardid",
         2,
-        Own::Cluster(Cluster::MyShardId),
+        SessionCommand::Cluster(Cluster::MyShardId),
         &[Stale],
         "7.2.0",
         CONSTANT,
-        "Answers the id of the shard that this node shows itself in",
+        "Reports the ID of the shard under which this node is listed",
     )
-    .tips(CHANGING),
-    row(
+    .tips(NONDETERMINISTIC),
+    cluster_spec(
         "cluster|nodes",
         2,
-        Own::Cluster(Cluster::Nodes),
+        SessionCommand::Cluster(Cluster::Nodes),
         &[Stale],
         "3.0.0",
         PER_NODE,
         "Lists the members and their slots",
     )
-    .tips(CHANGING),
-    row(
+    .tips(NONDETERMINISTIC),
+    cluster_spec(
         "cluster|replicas",
         3,
-        Own::Cluster(Cluster::Replicas),
+        SessionCommand::Cluster(Cluster::Replicas),
         &[Admin, Stale],
         "5.0.0",
         PER_NODE,
         "Lists the members that are shown as a node's replicas",
     )
-    .tips(CHANGING)
+    .tips(NONDETERMINISTIC)
     .args(NODE),
-    row(
+    cluster_spec(
         "cluster|shards",
         2,
-        Own::Cluster(Cluster::Shards),
+        SessionCommand::Cluster(Cluster::Shards),
         &[Stale],
         "7.0.0",
         PER_NODE,
-        "Lists runs of slots, and the nodes that serve each",
+        "Lists slot ranges, and the nodes that serve each",
     )
-    .tips(CHANGING),
-    row(
+    .tips(NONDETERMINISTIC),
+    cluster_spec(
         "cluster|slaves",
         3,
-        Own::Cluster(Cluster::Replicas),
+        SessionCommand::Cluster(Cluster::Replicas),
         &[Admin, Stale],
         "3.0.0",
         PER_NODE,
         "Lists the members that are shown as a node's replicas",
     )
     .deprecated("5.0.0", "`CLUSTER REPLICAS`")
-    .tips(CHANGING)
+    .tips(NONDETERMINISTIC)
     .args(NODE),
-    row(
+    cluster_spec(
         "cluster|slots",
         2,
-        Own::Cluster(Cluster::Slots),
+        SessionCommand::Cluster(Cluster::Slots),
         &[Stale],
         "3.0.0",
         PER_NODE,
-        "Lists runs of slots, and the nodes that serve each",
+        "Lists slot ranges, and the nodes that serve each",
     )
     .deprecated("7.0.0", "`CLUSTER SHARDS`")
-    .tips(CHANGING),
+    .tips(NONDETERMINISTIC),
 ];
 
-/// The rows.
-pub const ROWS: &[Spec] = &[Spec::new("cluster", -2, Run::Session(Own::Container))
-    .docs(Group::Cluster, "3.0.0", BY_SUBCOMMAND, "Shows the ring to cluster clients")
-    .subcommands(CLUSTER)];
+/// The command specs.
+pub const SPECS: &[Spec] =
+    &[Spec::new("cluster", -2, ExecKind::Session(SessionCommand::Container))
+        .docs(
+            CommandGroup::Cluster,
+            "3.0.0",
+            BY_SUBCOMMAND,
+            "Presents the ring to Redis Cluster clients",
+        )
+        .subcommands(CLUSTER)];

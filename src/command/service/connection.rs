@@ -1,236 +1,288 @@
-//! The rows of the connection: greeting, authentication, CLIENT.
+//! Command specs of the connection commands: handshake, authentication and CLIENT.
 
-use crate::command::row::docs::{Arg, Group};
-use crate::command::row::does::{Client, Cluster, Connection, Own};
-use crate::command::row::flags::{Category, Flag};
-use crate::command::row::spec::{Run, Spec};
+use crate::command::row::docs::{Arg, CommandGroup};
+use crate::command::row::does::{Client, Cluster, Connection, SessionCommand};
+use crate::command::row::flags::{AclCategory, Flag};
+use crate::command::row::spec::{ExecKind, Spec};
 use crate::command::row::words::{BY_SUBCOMMAND, CONSTANT, PER_CLIENT};
 
 use Flag::{Admin, AllowBusy, Blocking, Fast, Loading, NoAuth, NoMulti, Noscript, Stale};
 
-const CONNECTION: &[Category] = &[Category::Connection];
+const CONNECTION: &[AclCategory] = &[AclCategory::Connection];
 
-const fn row(
+const fn connection_spec(
     name: &'static str,
     arity: i32,
-    own: Own,
+    command: SessionCommand,
     flags: &[Flag],
     summary: &'static str,
 ) -> Spec {
-    Spec::new(name, arity, Run::Session(own)).flags(flags, CONNECTION).docs(
-        Group::Connection,
+    Spec::new(name, arity, ExecKind::Session(command)).flags(flags, CONNECTION).docs(
+        CommandGroup::Connection,
         "",
         CONSTANT,
         summary,
     )
 }
 
-/// Commands that a client may send before it has authenticated.
-const GREETING: &[Flag] = &[Noscript, Loading, Stale, Fast, NoAuth, AllowBusy];
-const OWN: &[Flag] = &[Noscript, Loading, Stale];
-const OTHERS: &[Flag] = &[Admin, Noscript, Loading, Stale];
+/// Flags of the commands that a client may send before it has authenticated.
+const HANDSHAKE_FLAGS: &[Flag] = &[Noscript, Loading, Stale, Fast, NoAuth, AllowBusy];
+const CLIENT_FLAGS: &[Flag] = &[Noscript, Loading, Stale];
+const ADMIN_FLAGS: &[Flag] = &[Admin, Noscript, Loading, Stale];
 
-const ON_OFF: &[Arg] = &[Arg::oneof("enabled", &[Arg::word("on", "ON"), Arg::word("off", "OFF")])];
+const ON_OFF: &[Arg] =
+    &[Arg::oneof("enabled", &[Arg::pure_token("on", "ON"), Arg::pure_token("off", "OFF")])];
 
 const CLIENT_TYPES: &[Arg] = &[
-    Arg::word("normal", "NORMAL"),
-    Arg::word("master", "MASTER"),
-    Arg::word("replica", "REPLICA"),
-    Arg::word("pubsub", "PUBSUB"),
+    Arg::pure_token("normal", "NORMAL"),
+    Arg::pure_token("master", "MASTER"),
+    Arg::pure_token("replica", "REPLICA"),
+    Arg::pure_token("pubsub", "PUBSUB"),
 ];
 
-const KILLED_TYPES: &[Arg] = &[
-    Arg::word("normal", "NORMAL"),
-    Arg::word("master", "MASTER").since("3.2.0"),
-    Arg::word("slave", "SLAVE"),
-    Arg::word("replica", "REPLICA").since("5.0.0"),
-    Arg::word("pubsub", "PUBSUB"),
+const KILL_TYPES: &[Arg] = &[
+    Arg::pure_token("normal", "NORMAL"),
+    Arg::pure_token("master", "MASTER").since("3.2.0"),
+    Arg::pure_token("slave", "SLAVE"),
+    Arg::pure_token("replica", "REPLICA").since("5.0.0"),
+    Arg::pure_token("pubsub", "PUBSUB"),
 ];
 
 const KILL_FILTERS: &[Arg] = &[
     Arg::integer("client-id").token("ID").since("2.8.12"),
-    Arg::oneof("client-type", KILLED_TYPES).token("TYPE").since("2.8.12"),
+    Arg::oneof("client-type", KILL_TYPES).token("TYPE").since("2.8.12"),
     Arg::string("username").token("USER"),
     Arg::string("ip:port").token("ADDR"),
     Arg::string("ip:port").token("LADDR").since("6.2.0"),
-    Arg::oneof("skipme", &[Arg::word("yes", "YES"), Arg::word("no", "NO")]).token("SKIPME"),
+    Arg::oneof("skipme", &[Arg::pure_token("yes", "YES"), Arg::pure_token("no", "NO")])
+        .token("SKIPME"),
 ];
 
 const CLIENT: &[Spec] = &[
-    row(
+    connection_spec(
         "client|caching",
         3,
-        Own::Client(Client::Caching),
-        OWN,
-        "Says whether this client keeps what the next command reads",
+        SessionCommand::Client(Client::Caching),
+        CLIENT_FLAGS,
+        "Sets whether the keys that the next command reads are tracked for client-side caching",
     )
     .since("6.0.0")
-    .args(&[Arg::oneof("mode", &[Arg::word("yes", "YES"), Arg::word("no", "NO")])]),
-    row("client|getname", 2, Own::Client(Client::GetName), OWN, "Answers this connection's name")
-        .since("2.6.9"),
-    row(
+    .args(&[Arg::oneof("mode", &[Arg::pure_token("yes", "YES"), Arg::pure_token("no", "NO")])]),
+    connection_spec(
+        "client|getname",
+        2,
+        SessionCommand::Client(Client::GetName),
+        CLIENT_FLAGS,
+        "Reports this connection's name",
+    )
+    .since("2.6.9"),
+    connection_spec(
         "client|getredir",
         2,
-        Own::Client(Client::GetRedir),
-        OWN,
-        "Answers which client is told of changes instead of this one",
+        SessionCommand::Client(Client::GetRedir),
+        CLIENT_FLAGS,
+        "Reports which client receives this connection's invalidation messages",
     )
     .since("6.0.0"),
-    row("client|help", 2, Own::Help, &[Loading, Stale], "Lists these subcommands").since("5.0.0"),
-    row("client|id", 2, Own::Client(Client::Id), OWN, "Answers this connection's number")
-        .since("5.0.0"),
-    row("client|info", 2, Own::Client(Client::Info), OWN, "Describes this connection")
-        .since("6.2.0")
-        .tips(&["nondeterministic_output"]),
-    row("client|kill", -3, Own::Client(Client::Kill), OTHERS, "Closes connections of this node")
-        .since("2.4.0")
-        .args(&[Arg::oneof(
-            "filter",
-            &[Arg::string("ip:port"), Arg::oneof("new-format", KILL_FILTERS).multiple()],
-        )]),
-    row(
+    connection_spec(
+        "client|help",
+        2,
+        SessionCommand::Help,
+        &[Loading, Stale],
+        "Lists these subcommands",
+    )
+    .since("5.0.0"),
+    connection_spec(
+        "client|id",
+        2,
+        SessionCommand::Client(Client::Id),
+        CLIENT_FLAGS,
+        "Reports this connection's ID",
+    )
+    .since("5.0.0"),
+    connection_spec(
+        "client|info",
+        2,
+        SessionCommand::Client(Client::Info),
+        CLIENT_FLAGS,
+        "Describes this connection",
+    )
+    .since("6.2.0")
+    .tips(&["nondeterministic_output"]),
+    connection_spec(
+        "client|kill",
+        -3,
+        SessionCommand::Client(Client::Kill),
+        ADMIN_FLAGS,
+        "Closes connections of this node",
+    )
+    .since("2.4.0")
+    .args(&[Arg::oneof(
+        "filter",
+        &[Arg::string("ip:port"), Arg::oneof("new-format", KILL_FILTERS).multiple()],
+    )]),
+    connection_spec(
         "client|list",
         -2,
-        Own::Client(Client::List),
-        OTHERS,
+        SessionCommand::Client(Client::List),
+        ADMIN_FLAGS,
         "Describes the connections of this node",
     )
-    .docs(Group::Connection, "2.4.0", PER_CLIENT, "Describes the connections of this node")
+    .docs(CommandGroup::Connection, "2.4.0", PER_CLIENT, "Describes the connections of this node")
     .tips(&["nondeterministic_output"])
     .args(&[
         Arg::oneof("client-type", CLIENT_TYPES).token("TYPE").since("5.0.0").optional(),
         Arg::integer("client-id").token("ID").since("6.2.0").optional().multiple(),
     ]),
-    row(
+    connection_spec(
         "client|no-evict",
         3,
-        Own::Client(Client::NoEvict),
-        OTHERS,
-        "Keeps this connection when memory runs out",
+        SessionCommand::Client(Client::NoEvict),
+        ADMIN_FLAGS,
+        "Exempts this connection from being closed when memory runs out",
     )
     .since("7.0.0")
     .args(ON_OFF),
-    row(
+    connection_spec(
         "client|no-touch",
         3,
-        Own::Client(Client::NoTouch),
-        OWN,
-        "Lets this connection's commands not count as use of a key",
+        SessionCommand::Client(Client::NoTouch),
+        CLIENT_FLAGS,
+        "Stops this connection's commands from counting as key accesses",
     )
     .since("7.2.0")
     .args(ON_OFF),
-    row(
+    connection_spec(
         "client|pause",
         -3,
-        Own::Client(Client::Pause),
-        OTHERS,
-        "Holds up the commands of this node's clients for some time, all or those that may write",
+        SessionCommand::Client(Client::Pause),
+        ADMIN_FLAGS,
+        "Pauses this node's clients for a given time: all commands, or only those that may write",
     )
     .since("3.0.0")
     .args(&[
         Arg::integer("timeout"),
-        Arg::oneof("mode", &[Arg::word("write", "WRITE"), Arg::word("all", "ALL")])
+        Arg::oneof("mode", &[Arg::pure_token("write", "WRITE"), Arg::pure_token("all", "ALL")])
             .since("6.2.0")
             .optional(),
     ]),
-    row(
+    connection_spec(
         "client|reply",
         3,
-        Own::Client(Client::Reply),
-        OWN,
+        SessionCommand::Client(Client::Reply),
+        CLIENT_FLAGS,
         "Turns replies to this connection on or off",
     )
     .since("3.2.0")
     .args(&[Arg::oneof(
         "action",
-        &[Arg::word("on", "ON"), Arg::word("off", "OFF"), Arg::word("skip", "SKIP")],
+        &[
+            Arg::pure_token("on", "ON"),
+            Arg::pure_token("off", "OFF"),
+            Arg::pure_token("skip", "SKIP"),
+        ],
     )]),
-    row(
+    connection_spec(
         "client|setinfo",
         4,
-        Own::Client(Client::SetInfo),
-        OWN,
-        "Notes which library speaks on this connection",
+        SessionCommand::Client(Client::SetInfo),
+        CLIENT_FLAGS,
+        "Records the name or version of this connection's client library",
     )
     .since("7.2.0")
     .args(&[Arg::oneof(
         "attr",
         &[Arg::string("libname").token("LIB-NAME"), Arg::string("libver").token("LIB-VER")],
     )]),
-    row("client|setname", 3, Own::Client(Client::SetName), OWN, "Names this connection")
-        .since("2.6.9")
-        .args(&[Arg::string("connection-name")]),
-    row(
+    connection_spec(
+        "client|setname",
+        3,
+        SessionCommand::Client(Client::SetName),
+        CLIENT_FLAGS,
+        "Names this connection",
+    )
+    .since("2.6.9")
+    .args(&[Arg::string("connection-name")]),
+    connection_spec(
         "client|tracking",
         -3,
-        Own::Client(Client::Tracking),
-        OWN,
-        "Tells this client when keys change that it has read",
+        SessionCommand::Client(Client::Tracking),
+        CLIENT_FLAGS,
+        "Turns on or off the invalidation messages for keys that this client has read",
     )
     .since("6.0.0")
     .args(&[
-        Arg::oneof("status", &[Arg::word("on", "ON"), Arg::word("off", "OFF")]),
+        Arg::oneof("status", &[Arg::pure_token("on", "ON"), Arg::pure_token("off", "OFF")]),
         Arg::integer("client-id").token("REDIRECT").optional(),
         Arg::string("prefix").token("PREFIX").optional().multiple(),
-        Arg::word("bcast", "BCAST").optional(),
-        Arg::word("optin", "OPTIN").optional(),
-        Arg::word("optout", "OPTOUT").optional(),
-        Arg::word("noloop", "NOLOOP").optional(),
+        Arg::pure_token("bcast", "BCAST").optional(),
+        Arg::pure_token("optin", "OPTIN").optional(),
+        Arg::pure_token("optout", "OPTOUT").optional(),
+        Arg::pure_token("noloop", "NOLOOP").optional(),
     ]),
-    row(
+    connection_spec(
         "client|trackinginfo",
         2,
-        Own::Client(Client::TrackingInfo),
-        OWN,
-        "Answers what this client has said of that",
+        SessionCommand::Client(Client::TrackingInfo),
+        CLIENT_FLAGS,
+        "Reports this connection's CLIENT TRACKING settings",
     )
     .since("6.2.0"),
-    row(
+    connection_spec(
         "client|unblock",
         -3,
-        Own::Client(Client::Unblock),
-        OTHERS,
-        "Ends what another connection of this node waits for",
+        SessionCommand::Client(Client::Unblock),
+        ADMIN_FLAGS,
+        "Ends the blocking command of another connection to this node",
     )
     .since("5.0.0")
     .args(&[
         Arg::integer("client-id"),
-        Arg::oneof("unblock-type", &[Arg::word("timeout", "TIMEOUT"), Arg::word("error", "ERROR")])
-            .optional(),
+        Arg::oneof(
+            "unblock-type",
+            &[Arg::pure_token("timeout", "TIMEOUT"), Arg::pure_token("error", "ERROR")],
+        )
+        .optional(),
     ]),
-    row("client|unpause", 2, Own::Client(Client::Unpause), OTHERS, "Ends what CLIENT PAUSE began")
-        .since("6.2.0"),
+    connection_spec(
+        "client|unpause",
+        2,
+        SessionCommand::Client(Client::Unpause),
+        ADMIN_FLAGS,
+        "Ends a CLIENT PAUSE early",
+    )
+    .since("6.2.0"),
 ];
 
-/// The rows.
-pub const ROWS: &[Spec] = &[
-    row(
+/// The command specs.
+pub const SPECS: &[Spec] = &[
+    connection_spec(
         "auth",
         -2,
-        Own::Connection(Connection::Auth),
-        GREETING,
-        "Proves to the node who is speaking",
+        SessionCommand::Connection(Connection::Auth),
+        HANDSHAKE_FLAGS,
+        "Logs this connection in with a password",
     )
     .since("1.0.0")
     .args(&[Arg::string("username").since("6.0.0").optional(), Arg::string("password")]),
-    Spec::new("client", -2, Run::Session(Own::Container))
-        .docs(Group::Connection, "2.4.0", BY_SUBCOMMAND, "Looks after connections")
+    Spec::new("client", -2, ExecKind::Session(SessionCommand::Container))
+        .docs(CommandGroup::Connection, "2.4.0", BY_SUBCOMMAND, "Inspects and manages connections")
         .subcommands(CLIENT),
-    row(
+    connection_spec(
         "echo",
         2,
-        Own::Connection(Connection::Echo),
+        SessionCommand::Connection(Connection::Echo),
         &[Loading, Stale, Fast],
-        "Answers what it is given",
+        "Replies with its argument",
     )
     .since("1.0.0")
     .args(&[Arg::string("message")]),
-    row(
+    connection_spec(
         "hello",
         -1,
-        Own::Connection(Connection::Hello),
-        GREETING,
-        "Agrees on a protocol version, and can authenticate and name",
+        SessionCommand::Connection(Connection::Hello),
+        HANDSHAKE_FLAGS,
+        "Negotiates the protocol version; can also authenticate and name the connection",
     )
     .since("6.0.0")
     .args(&[Arg::block(
@@ -244,88 +296,95 @@ pub const ROWS: &[Spec] = &[
         ],
     )
     .optional()]),
-    row(
+    connection_spec(
         "ping",
         -1,
-        Own::Connection(Connection::Ping),
+        SessionCommand::Connection(Connection::Ping),
         &[Fast],
-        "Answers PONG, or what it is given",
+        "Replies with PONG, or with its argument",
     )
     .since("1.0.0")
     .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
     .args(&[Arg::string("message").optional()]),
-    row("quit", -1, Own::Connection(Connection::Quit), GREETING, "Closes the connection")
-        .since("1.0.0")
-        .deprecated("7.2.0", "just closing the connection"),
-    row(
+    connection_spec(
+        "quit",
+        -1,
+        SessionCommand::Connection(Connection::Quit),
+        HANDSHAKE_FLAGS,
+        "Ends this connection after replying OK",
+    )
+    .since("1.0.0")
+    .deprecated("7.2.0", "closing the socket"),
+    connection_spec(
         "reset",
         1,
-        Own::Connection(Connection::Reset),
-        GREETING,
-        "Makes the connection as it was when new",
+        SessionCommand::Connection(Connection::Reset),
+        HANDSHAKE_FLAGS,
+        "Restores the connection's initial state",
     )
     .since("6.2.0"),
-    row(
+    connection_spec(
         "select",
         2,
-        Own::Connection(Connection::Select),
+        SessionCommand::Connection(Connection::Select),
         &[Loading, Stale, Fast],
-        "Chooses the database that the connection's commands are about",
+        "Selects the database for this connection's commands",
     )
     .since("1.0.0")
     .args(&[Arg::integer("index")]),
-    row(
+    connection_spec(
         "swapdb",
         3,
-        Own::Connection(Connection::SwapDb),
+        SessionCommand::Connection(Connection::SwapDb),
         &[Fast],
-        "Is refused: nodes that cannot all be reached at once would not exchange databases at once",
+        "Always fails: the swap could not be atomic across nodes that may be unreachable",
     )
-    .group(Group::Server)
+    .group(CommandGroup::Server)
     .since("4.0.0")
     .args(&[Arg::integer("index1"), Arg::integer("index2")]),
-    row(
+    connection_spec(
         "wait",
         3,
-        Own::Connection(Connection::Wait),
+        SessionCommand::Connection(Connection::Wait),
         &[Blocking],
-        "Tells how many other nodes hold this connection's writes: W - 1, at once",
+        "Reports at once how many other replicas have this connection's writes: W - 1",
     )
     .tips(&["request_policy:all_shards", "response_policy:agg_min"])
     .docs(
-        Group::Generic,
+        CommandGroup::Generic,
         "3.0.0",
         CONSTANT,
-        "Tells how many other nodes hold this connection's writes: W - 1, at once",
+        "Reports at once how many other replicas have this connection's writes: W - 1",
     )
     .args(&[Arg::integer("numreplicas"), Arg::integer("timeout")]),
-    row(
+    connection_spec(
         "waitaof",
         4,
-        Own::Connection(Connection::WaitAof),
+        SessionCommand::Connection(Connection::WaitAof),
         &[Noscript, Blocking, NoMulti],
-        "Brings the logs to their disks, and tells how many hold all that was written before: one, and others",
+        "Fsyncs the write-ahead logs and reports how many replicas have all earlier writes on \
+         disk, as a local and a remote count",
     )
     .tips(&["request_policy:all_shards", "response_policy:agg_min"])
-    .group(Group::Generic)
+    .group(CommandGroup::Generic)
     .since("7.2.0")
     .args(&[Arg::integer("numlocal"), Arg::integer("numreplicas"), Arg::integer("timeout")]),
-    row(
+    connection_spec(
         "readonly",
         1,
-        Own::Cluster(Cluster::ReadOnly),
+        SessionCommand::Cluster(Cluster::ReadOnly),
         &[Loading, Stale, Fast],
-        "Reads from this node's own replica",
+        "Serves this connection's reads from this node's own replica",
     )
     .since("3.0.0")
-    .group(Group::Cluster),
-    row(
+    .group(CommandGroup::Cluster),
+    connection_spec(
         "readwrite",
         1,
-        Own::Cluster(Cluster::ReadWrite),
+        SessionCommand::Cluster(Cluster::ReadWrite),
         &[Loading, Stale, Fast],
-        "Reads from the coordinator again",
+        "Sends this connection's reads to the coordinator again",
     )
     .since("3.0.0")
-    .group(Group::Cluster),
+    .group(CommandGroup::Cluster),
 ];

@@ -1,4 +1,4 @@
-//! Commands that the server answers by itself: their rows alone.
+//! Specs of the commands that the server layer handles itself. Their handlers are in the server.
 
 pub mod cluster;
 pub mod connection;

@@ -1,180 +1,185 @@
-//! The rows of channels: who listens, what is published, and what is known of both.
+//! Command specs of pub/sub: subscribing, publishing and introspection.
 
-use crate::command::row::docs::{Arg, Group};
-use crate::command::row::does::{Own, Pubsub as What};
+use crate::command::row::docs::{Arg, CommandGroup};
+use crate::command::row::does::{Pubsub as What, SessionCommand};
 use crate::command::row::flags::{Access, Flag};
 use crate::command::row::keyspec::KeySpec;
-use crate::command::row::spec::{Run, Spec};
+use crate::command::row::spec::{ExecKind, Spec};
 use crate::command::row::words::{BY_SUBCOMMAND, CONSTANT};
 
 use Flag::{Fast, Loading, Noscript, Pubsub, Stale};
 
-const LISTENS: &[Flag] = &[Pubsub, Noscript, Loading, Stale];
-const SPEAKS: &[Flag] = &[Pubsub, Loading, Stale, Fast];
-const TELLS: &[Flag] = &[Pubsub, Loading, Stale];
+const SUBSCRIBE_FLAGS: &[Flag] = &[Pubsub, Noscript, Loading, Stale];
+const PUBLISH_FLAGS: &[Flag] = &[Pubsub, Loading, Stale, Fast];
+const INTROSPECT_FLAGS: &[Flag] = &[Pubsub, Loading, Stale];
 
 const PER_NAME: &str = "O(N) in the number of names";
-const PER_LISTENER: &str =
-    "O(N+M): N who listen to the channel, M patterns that anybody listens to";
-const PER_CHANNEL: &str = "O(N) in the number of channels that somebody listens to";
+const PER_SUBSCRIBER: &str = "O(N+M): N subscribers of the channel, M subscribed patterns in total";
+const PER_CHANNEL: &str = "O(N) in the number of channels with subscribers";
 
 const CHANNEL: Arg = Arg::string("channel");
 const SHARD: Arg = Arg::string("shardchannel");
 const PATTERN: Arg = Arg::pattern("pattern");
-const TEXT: Arg = Arg::string("message");
+const MESSAGE: Arg = Arg::string("message");
 
-/// Names of such channels have slots, as keys do.
-const ALL_NAMES: &[KeySpec] = &[KeySpec::from(1, 1, &[Access::NotKey])];
-const ONE_NAME: &[KeySpec] = &[KeySpec::at(1, &[Access::NotKey])];
+/// Shard channel names map to slots, as keys do.
+const ALL_SHARD_CHANNELS: &[KeySpec] = &[KeySpec::from(1, 1, &[Access::NotKey])];
+const ONE_SHARD_CHANNEL: &[KeySpec] = &[KeySpec::at(1, &[Access::NotKey])];
 
-const fn row(
+const fn pubsub_spec(
     name: &'static str,
     arity: i32,
-    what: What,
+    command: What,
     flags: &[Flag],
     complexity: &'static str,
     summary: &'static str,
 ) -> Spec {
-    Spec::new(name, arity, Run::Session(Own::Pubsub(what))).flags(flags, &[]).docs(
-        Group::Pubsub,
-        "2.0.0",
-        complexity,
-        summary,
-    )
+    Spec::new(name, arity, ExecKind::Session(SessionCommand::Pubsub(command)))
+        .flags(flags, &[])
+        .docs(CommandGroup::Pubsub, "2.0.0", complexity, summary)
 }
 
 const PUBSUB: &[Spec] = &[
-    row(
+    pubsub_spec(
         "pubsub|channels",
         -2,
         What::Channels,
-        TELLS,
+        INTROSPECT_FLAGS,
         PER_CHANNEL,
-        "Lists the channels that somebody in the cluster listens to",
+        "Lists the channels that have a subscriber anywhere in the cluster",
     )
     .since("2.8.0")
     .args(&[PATTERN.optional()]),
-    Spec::new("pubsub|help", 2, Run::Session(Own::Help)).flags(&[Loading, Stale], &[]).docs(
-        Group::Pubsub,
-        "6.2.0",
-        CONSTANT,
-        "Lists these subcommands",
-    ),
-    row(
+    Spec::new("pubsub|help", 2, ExecKind::Session(SessionCommand::Help))
+        .flags(&[Loading, Stale], &[])
+        .docs(CommandGroup::Pubsub, "6.2.0", CONSTANT, "Lists these subcommands"),
+    pubsub_spec(
         "pubsub|numpat",
         2,
         What::NumPat,
-        TELLS,
+        INTROSPECT_FLAGS,
         CONSTANT,
-        "Counts the patterns that somebody in the cluster listens to",
+        "Counts the patterns that have a subscriber anywhere in the cluster",
     )
     .since("2.8.0"),
-    row(
+    pubsub_spec(
         "pubsub|numsub",
         -2,
         What::NumSub,
-        TELLS,
+        INTROSPECT_FLAGS,
         PER_NAME,
-        "Counts those who listen to each channel",
+        "Counts the subscribers of each channel",
     )
     .since("2.8.0")
     .args(&[CHANNEL.optional().multiple()]),
-    row(
+    pubsub_spec(
         "pubsub|shardchannels",
         -2,
         What::ShardChannels,
-        TELLS,
+        INTROSPECT_FLAGS,
         PER_CHANNEL,
-        "Lists the channels that somebody listens to by SSUBSCRIBE",
+        "Lists the shard channels that have a subscriber",
     )
     .since("7.0.0")
     .args(&[PATTERN.optional()]),
-    row(
+    pubsub_spec(
         "pubsub|shardnumsub",
         -2,
         What::ShardNumSub,
-        TELLS,
+        INTROSPECT_FLAGS,
         PER_NAME,
-        "Counts those who listen to each channel by SSUBSCRIBE",
+        "Counts the subscribers of each shard channel",
     )
     .since("7.0.0")
     .args(&[SHARD.optional().multiple()]),
 ];
 
-/// The rows.
-pub const ROWS: &[Spec] = &[
-    row(
+/// The command specs.
+pub const SPECS: &[Spec] = &[
+    pubsub_spec(
         "psubscribe",
         -2,
         What::PSubscribe,
-        LISTENS,
+        SUBSCRIBE_FLAGS,
         PER_NAME,
-        "Listens to all channels whose names fit these patterns",
+        "Subscribes to all channels whose names match the patterns",
     )
     .args(&[PATTERN.multiple()]),
-    row(
+    pubsub_spec(
         "publish",
         3,
         What::Publish,
-        SPEAKS,
-        PER_LISTENER,
-        "Sends a message to all in the cluster who listen to a channel",
+        PUBLISH_FLAGS,
+        PER_SUBSCRIBER,
+        "Sends a message to a channel's subscribers on all nodes",
     )
-    .args(&[CHANNEL, TEXT]),
-    Spec::new("pubsub", -2, Run::Session(Own::Container))
-        .docs(Group::Pubsub, "2.8.0", BY_SUBCOMMAND, "Tells who listens to what")
+    .args(&[CHANNEL, MESSAGE]),
+    Spec::new("pubsub", -2, ExecKind::Session(SessionCommand::Container))
+        .docs(
+            CommandGroup::Pubsub,
+            "2.8.0",
+            BY_SUBCOMMAND,
+            "Reports channels and subscriber counts",
+        )
         .subcommands(PUBSUB),
-    row(
+    pubsub_spec(
         "punsubscribe",
         -1,
         What::PUnsubscribe,
-        LISTENS,
+        SUBSCRIBE_FLAGS,
         PER_NAME,
-        "Ends what PSUBSCRIBE began, for some patterns or all",
+        "Unsubscribes from some or all patterns",
     )
     .args(&[PATTERN.optional().multiple()]),
-    row(
+    pubsub_spec(
         "spublish",
         3,
         What::SPublish,
-        SPEAKS,
-        "O(N) in the number of those who listen to the channel",
-        "Sends a message to all in the cluster who listen by SSUBSCRIBE",
+        PUBLISH_FLAGS,
+        "O(N) in the number of subscribers of the channel",
+        "Sends a message to a shard channel's subscribers on all nodes",
     )
     .since("7.0.0")
-    .keys(ONE_NAME)
-    .args(&[SHARD, TEXT]),
-    row(
+    .keys(ONE_SHARD_CHANNEL)
+    .args(&[SHARD, MESSAGE]),
+    pubsub_spec(
         "ssubscribe",
         -2,
         What::SSubscribe,
-        LISTENS,
+        SUBSCRIBE_FLAGS,
         PER_NAME,
-        "Listens to channels that only SPUBLISH speaks to",
+        "Subscribes to shard channels, which only SPUBLISH publishes to",
     )
     .since("7.0.0")
-    .keys(ALL_NAMES)
+    .keys(ALL_SHARD_CHANNELS)
     .args(&[SHARD.multiple()]),
-    row("subscribe", -2, What::Subscribe, LISTENS, PER_NAME, "Listens to channels")
-        .args(&[CHANNEL.multiple()]),
-    row(
+    pubsub_spec(
+        "subscribe",
+        -2,
+        What::Subscribe,
+        SUBSCRIBE_FLAGS,
+        PER_NAME,
+        "Subscribes to channels",
+    )
+    .args(&[CHANNEL.multiple()]),
+    pubsub_spec(
         "sunsubscribe",
         -1,
         What::SUnsubscribe,
-        LISTENS,
+        SUBSCRIBE_FLAGS,
         PER_NAME,
-        "Ends what SSUBSCRIBE began, for some channels or all",
+        "Unsubscribes from some or all shard channels",
     )
     .since("7.0.0")
-    .keys(ALL_NAMES)
+    .keys(ALL_SHARD_CHANNELS)
     .args(&[SHARD.optional().multiple()]),
-    row(
+    pubsub_spec(
         "unsubscribe",
         -1,
         What::Unsubscribe,
-        LISTENS,
+        SUBSCRIBE_FLAGS,
         PER_NAME,
-        "Ends what SUBSCRIBE began, for some channels or all",
+        "Unsubscribes from some or all channels",
     )
     .args(&[CHANNEL.optional().multiple()]),
 ];

@@ -1,108 +1,127 @@
-//! The rows of what operators' tools ask: MONITOR, SLOWLOG, LATENCY, MEMORY's reports, MODULE.
+//! Command specs of the diagnostic commands: MONITOR, SLOWLOG, LATENCY, MEMORY and MODULE.
 
 use crate::command::key::object;
-use crate::command::row::docs::{Arg, Group};
-use crate::command::row::does::{Info, Latency, Memory, Own, Slowlog};
+use crate::command::row::docs::{Arg, CommandGroup};
+use crate::command::row::does::{Info, Latency, Memory, SessionCommand, Slowlog};
 use crate::command::row::flags::{Access, Flag};
 use crate::command::row::keyspec::KeySpec;
-use crate::command::row::spec::{Run, Spec};
+use crate::command::row::spec::{ExecKind, Spec};
 use crate::command::row::words::{BY_SUBCOMMAND, CONSTANT, KEY, PER_COMMAND};
 
 use Access::Ro;
 use Flag::{Admin, Loading, Noscript, Readonly, Stale};
 
-const OPERATOR: &[Flag] = &[Admin, Noscript, Loading, Stale];
-const TELLS: &[Flag] = &[Admin, Loading, Stale];
+const ADMIN_FLAGS: &[Flag] = &[Admin, Noscript, Loading, Stale];
+const SLOWLOG_FLAGS: &[Flag] = &[Admin, Loading, Stale];
 const PER_ENTRY: &str = "O(N) in the number of entries";
 const PER_SAMPLE: &str = "O(N) in the number of samples";
 
-const OF_ALL_NODES: &[&str] =
+const QUERY_ALL_NODES: &[&str] =
     &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"];
-const AT_ALL_NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_succeeded"];
-const OF_ALL_SHARDS: &[&str] =
+const APPLY_TO_ALL_NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_succeeded"];
+const QUERY_ALL_SHARDS: &[&str] =
     &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"];
 
 const EVENT: &[Arg] = &[Arg::string("event")];
 
-const fn row(
+const fn diagnostic_spec(
     name: &'static str,
     arity: i32,
-    own: Own,
+    command: SessionCommand,
     flags: &[Flag],
     complexity: &'static str,
     summary: &'static str,
 ) -> Spec {
-    Spec::new(name, arity, Run::Session(own)).flags(flags, &[]).docs(
-        Group::Server,
+    Spec::new(name, arity, ExecKind::Session(command)).flags(flags, &[]).docs(
+        CommandGroup::Server,
         "2.8.13",
         complexity,
         summary,
     )
 }
 
-const fn help(name: &'static str, since: &'static str) -> Spec {
-    row(name, 2, Own::Help, &[Loading, Stale], CONSTANT, "Lists these subcommands").since(since)
+const fn help_spec(name: &'static str, since: &'static str) -> Spec {
+    diagnostic_spec(
+        name,
+        2,
+        SessionCommand::Help,
+        &[Loading, Stale],
+        CONSTANT,
+        "Lists these subcommands",
+    )
+    .since(since)
 }
 
-const fn memory(name: &'static str, what: Memory, summary: &'static str) -> Spec {
-    row(name, 2, Own::Memory(what), &[], CONSTANT, summary).since("4.0.0").tips(OF_ALL_SHARDS)
+const fn memory_spec(name: &'static str, command: Memory, summary: &'static str) -> Spec {
+    diagnostic_spec(name, 2, SessionCommand::Memory(command), &[], CONSTANT, summary)
+        .since("4.0.0")
+        .tips(QUERY_ALL_SHARDS)
 }
 
 const MEMORY: &[Spec] = &[
-    memory("memory|doctor", Memory::Doctor, "Says what is wrong with this node's memory"),
-    help("memory|help", "4.0.0"),
-    memory("memory|malloc-stats", Memory::MallocStats, "Answers what this node knows of its allocator"),
-    memory("memory|purge", Memory::Purge, "Answers OK: unused memory goes back to the system by itself")
-        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"]),
-    memory("memory|stats", Memory::Stats, "Answers what this node's memory is used for"),
-    Spec::new("memory|usage", -3, Run::Slot(object::memory_usage))
+    memory_spec("memory|doctor", Memory::Doctor, "Diagnoses this node's memory use"),
+    help_spec("memory|help", "4.0.0"),
+    memory_spec(
+        "memory|malloc-stats",
+        Memory::MallocStats,
+        "Reports this node's allocator statistics",
+    ),
+    memory_spec(
+        "memory|purge",
+        Memory::Purge,
+        "Replies OK: unused memory is returned to the system automatically",
+    )
+    .tips(&["request_policy:all_shards", "response_policy:all_succeeded"]),
+    memory_spec("memory|stats", Memory::Stats, "Breaks down this node's memory use"),
+    Spec::new("memory|usage", -3, ExecKind::Slot(object::memory_usage))
         .flags(&[Readonly], &[])
         .keys(&[KeySpec::at(2, &[Ro])])
         .docs(
-            Group::Server,
+            CommandGroup::Server,
             "4.0.0",
             CONSTANT,
-            "Answers how many bytes a key, its value and its history take in memory; a value on disk takes none",
+            "Reports how many bytes a key, its value and its causal history take in memory; a \
+             value on disk takes none",
         )
         .args(&[KEY, Arg::integer("count").token("SAMPLES").optional()]),
 ];
 
-/// The rows.
-pub const ROWS: &[Spec] = &[
-    Spec::new("memory", -2, Run::Session(Own::Container))
-        .docs(Group::Server, "4.0.0", BY_SUBCOMMAND, "Looks at memory")
+/// The command specs.
+pub const SPECS: &[Spec] = &[
+    Spec::new("memory", -2, ExecKind::Session(SessionCommand::Container))
+        .docs(CommandGroup::Server, "4.0.0", BY_SUBCOMMAND, "Inspects memory use")
         .subcommands(MEMORY),
-    row(
+    diagnostic_spec(
         "monitor",
         1,
-        Own::Monitor,
-        OPERATOR,
+        SessionCommand::Monitor,
+        ADMIN_FLAGS,
         CONSTANT,
-        "Shows each command that clients of this node send, and what their scripts call",
+        "Streams each command that this node's clients send, and those that their scripts call",
     )
     .since("1.0.0"),
-    Spec::new("slowlog", -2, Run::Session(Own::Container))
-        .docs(Group::Server, "2.2.12", BY_SUBCOMMAND, "Looks at the commands that took long")
+    Spec::new("slowlog", -2, ExecKind::Session(SessionCommand::Container))
+        .docs(CommandGroup::Server, "2.2.12", BY_SUBCOMMAND, "Inspects the slow log")
         .subcommands(&[
-            row(
+            diagnostic_spec(
                 "slowlog|get",
                 -2,
-                Own::Slowlog(Slowlog::Get),
-                TELLS,
+                SessionCommand::Slowlog(Slowlog::Get),
+                SLOWLOG_FLAGS,
                 PER_ENTRY,
-                "Answers the last commands of this node's clients that took long",
+                "Lists the most recent slow commands of this node's clients",
             )
             .since("2.2.12")
             .tips(&["request_policy:all_nodes", "nondeterministic_output"])
             .args(&[Arg::integer("count").optional()]),
-            help("slowlog|help", "6.2.0"),
-            row(
+            help_spec("slowlog|help", "6.2.0"),
+            diagnostic_spec(
                 "slowlog|len",
                 2,
-                Own::Slowlog(Slowlog::Len),
-                TELLS,
+                SessionCommand::Slowlog(Slowlog::Len),
+                SLOWLOG_FLAGS,
                 CONSTANT,
-                "Answers how many such commands are remembered",
+                "Counts the slow log's entries",
             )
             .since("2.2.12")
             .tips(&[
@@ -110,85 +129,102 @@ pub const ROWS: &[Spec] = &[
                 "response_policy:agg_sum",
                 "nondeterministic_output",
             ]),
-            row("slowlog|reset", 2, Own::Slowlog(Slowlog::Reset), TELLS, PER_ENTRY, "Forgets them")
-                .since("2.2.12")
-                .tips(AT_ALL_NODES),
+            diagnostic_spec(
+                "slowlog|reset",
+                2,
+                SessionCommand::Slowlog(Slowlog::Reset),
+                SLOWLOG_FLAGS,
+                PER_ENTRY,
+                "Empties the slow log",
+            )
+            .since("2.2.12")
+            .tips(APPLY_TO_ALL_NODES),
         ]),
-    Spec::new("latency", -2, Run::Session(Own::Container))
-        .docs(Group::Server, "2.8.13", BY_SUBCOMMAND, "Looks at what took long")
+    Spec::new("latency", -2, ExecKind::Session(SessionCommand::Container))
+        .docs(
+            CommandGroup::Server,
+            "2.8.13",
+            BY_SUBCOMMAND,
+            "Inspects latency spikes and command latency",
+        )
         .subcommands(&[
-            row(
+            diagnostic_spec(
                 "latency|doctor",
                 2,
-                Own::Latency(Latency::Doctor),
-                OPERATOR,
+                SessionCommand::Latency(Latency::Doctor),
+                ADMIN_FLAGS,
                 CONSTANT,
-                "Explains this node's delays to people",
+                "Explains this node's latency spikes in plain text",
             )
-            .tips(OF_ALL_NODES),
-            row(
+            .tips(QUERY_ALL_NODES),
+            diagnostic_spec(
                 "latency|graph",
                 3,
-                Own::Latency(Latency::Graph),
-                OPERATOR,
+                SessionCommand::Latency(Latency::Graph),
+                ADMIN_FLAGS,
                 PER_SAMPLE,
-                "Draws the last delays of one kind",
+                "Draws the recent latency spikes of one event",
             )
-            .tips(OF_ALL_NODES)
+            .tips(QUERY_ALL_NODES)
             .args(EVENT),
-            help("latency|help", "2.8.13"),
-            row(
+            help_spec("latency|help", "2.8.13"),
+            diagnostic_spec(
                 "latency|histogram",
                 -2,
-                Own::Latency(Latency::Histogram),
-                OPERATOR,
+                SessionCommand::Latency(Latency::Histogram),
+                ADMIN_FLAGS,
                 PER_COMMAND,
-                "Answers how long commands took: how many up to each power of two of microseconds",
+                "Reports command latency as cumulative counts per power of two of microseconds",
             )
             .since("7.0.0")
-            .tips(OF_ALL_NODES)
+            .tips(QUERY_ALL_NODES)
             .args(&[Arg::string("command").optional().multiple()]),
-            row(
+            diagnostic_spec(
                 "latency|history",
                 3,
-                Own::Latency(Latency::History),
-                OPERATOR,
+                SessionCommand::Latency(Latency::History),
+                ADMIN_FLAGS,
                 PER_SAMPLE,
-                "Answers the last delays of one kind",
+                "Lists the recent latency spikes of one event",
             )
-            .tips(OF_ALL_NODES)
+            .tips(QUERY_ALL_NODES)
             .args(EVENT),
-            row(
+            diagnostic_spec(
                 "latency|latest",
                 2,
-                Own::Latency(Latency::Latest),
-                OPERATOR,
+                SessionCommand::Latency(Latency::Latest),
+                ADMIN_FLAGS,
                 CONSTANT,
-                "Answers the last and the longest delay of each kind",
+                "Lists the latest and the longest latency spike of each event",
             )
-            .tips(OF_ALL_NODES),
-            row(
+            .tips(QUERY_ALL_NODES),
+            diagnostic_spec(
                 "latency|reset",
                 -2,
-                Own::Latency(Latency::Reset),
-                OPERATOR,
+                SessionCommand::Latency(Latency::Reset),
+                ADMIN_FLAGS,
                 CONSTANT,
-                "Forgets delays, of some kinds or of all",
+                "Discards the latency samples of some or all events",
             )
-            .tips(AT_ALL_NODES)
+            .tips(APPLY_TO_ALL_NODES)
             .args(&[Arg::string("event").optional().multiple()]),
         ]),
-    Spec::new("module", -2, Run::Session(Own::Container))
-        .docs(Group::Server, "4.0.0", BY_SUBCOMMAND, "Looks at modules, of which there are none")
+    Spec::new("module", -2, ExecKind::Session(SessionCommand::Container))
+        .docs(
+            CommandGroup::Server,
+            "4.0.0",
+            BY_SUBCOMMAND,
+            "Exists for compatibility: Kvorum has no modules",
+        )
         .subcommands(&[
-            help("module|help", "5.0.0"),
-            row(
+            help_spec("module|help", "5.0.0"),
+            diagnostic_spec(
                 "module|list",
                 2,
-                Own::Info(Info::Modules),
+                SessionCommand::Info(Info::Modules),
                 &[Admin, Noscript],
                 CONSTANT,
-                "Answers an empty list: Kvorum has no modules",
+                "Returns an empty list: Kvorum has no modules",
             )
             .since("4.0.0")
             .tips(&["nondeterministic_output_order"]),

@@ -1,8 +1,9 @@
-//! Sets: SADD, SREM, SPOP and their kin. What is made of several sets: [`set_algebra`](self::algebra).
+//! Set commands: SADD, SREM, SPOP and related commands. Multi-set operations are in
+//! [`set_algebra`](self::algebra).
 //!
-//! Adding a member that is there already is a write all the same: so it stays if somebody removes
-//! it who has not seen that write. Only where one node holds the key alone nobody could, and it is no
-//! write at all.
+//! A set is an observed-remove set. Adding an existing member is still a write, so that the member
+//! survives a concurrent removal. If this node is the key's only replica, no removal can be
+//! concurrent and the write is skipped.
 
 pub mod algebra;
 pub mod rows;
@@ -10,33 +11,39 @@ pub mod rows;
 #[cfg(test)]
 mod set_tests;
 
-use crate::base::chance::Chance;
-use crate::base::events::Class;
-use crate::value::change::{Change, Edit};
-use crate::value::view::Kind;
+use crate::base::chance::SplitMix64;
+use crate::base::events::EventClass;
+use crate::value::change::{Edit, Mutation};
+use crate::value::view::ValueKind;
 
-use super::args::collection::{count, drawn, elements, firsts, has, remove_named, wanted};
-use super::row::event::{Event, Events, UNNOTICED};
-use super::row::fault::{Fault, answer};
-use super::row::number::integer;
-use super::row::spec::Call;
+use super::args::collection::{
+    distinct, elements, parse_sample_count, remove_named, reply_contains, reply_len, sample_indices,
+};
+use super::row::event::{KeyEvent, KeyEvents, NO_EVENTS};
+use super::row::fault::{CommandError, reply_or_error};
+use super::row::number::parse_i64;
+use super::row::spec::CommandContext;
 
-const SADD: Events = &[Event::new(Class::Set, "sadd")];
-const SREM: Events = &[Event::new(Class::Set, "srem")];
-const SPOP: Events = &[Event::new(Class::Set, "spop")];
+const SADD: KeyEvents = &[KeyEvent::new(EventClass::Set, "sadd")];
+const SREM: KeyEvents = &[KeyEvent::new(EventClass::Set, "srem")];
+const SPOP: KeyEvents = &[KeyEvent::new(EventClass::Set, "spop")];
 
 /// `SADD key member [member …]`.
-pub fn sadd(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+pub fn sadd(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let key = call.args[1];
-        let named = || firsts(call.args[2..].iter().copied());
+        let named = || distinct(call.args[2..].iter().copied());
         let view = call.views.view(key);
-        let members = elements(view.as_ref(), Kind::Set)?;
+        let members = elements(view.as_ref(), ValueKind::Set)?;
         let added = named().filter(|member| !members.contains(member)).count();
-        // Elsewhere a member that is there may be removed at the same time: to add wins.
-        let events = if added > 0 { SADD } else { UNNOTICED };
-        if added > 0 || !call.views.is_sole() {
-            call.changes.push((key, Change::edit(Kind::Set, named().map(Edit::member)), events));
+        // Another replica may concurrently remove an existing member, and the add must win.
+        let events = if added > 0 { SADD } else { NO_EVENTS };
+        if added > 0 || !call.views.is_only_replica() {
+            call.mutations.push((
+                key,
+                Mutation::edit(ValueKind::Set, named().map(Edit::member)),
+                events,
+            ));
         }
         call.reply.integer(added as i64);
         Ok(())
@@ -44,25 +51,25 @@ pub fn sadd(call: &mut Call<'_, '_>) {
 }
 
 /// `SREM key member [member …]`.
-pub fn srem(call: &mut Call<'_, '_>) {
-    answer(call, |call| remove_named(call, Kind::Set, SREM));
+pub fn srem(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| remove_named(call, ValueKind::Set, SREM));
 }
 
 /// `SCARD key`.
-pub fn scard(call: &mut Call<'_, '_>) {
-    answer(call, |call| count(call, Kind::Set));
+pub fn scard(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| reply_len(call, ValueKind::Set));
 }
 
 /// `SISMEMBER key member`.
-pub fn sismember(call: &mut Call<'_, '_>) {
-    answer(call, |call| has(call, Kind::Set));
+pub fn sismember(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| reply_contains(call, ValueKind::Set));
 }
 
 /// `SMISMEMBER key member [member …]`.
-pub fn smismember(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+pub fn smismember(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
-        let members = elements(view.as_ref(), Kind::Set)?;
+        let members = elements(view.as_ref(), ValueKind::Set)?;
         call.reply.array(call.args.len() - 2);
         for member in &call.args[2..] {
             call.reply.integer(i64::from(members.contains(member)));
@@ -72,105 +79,114 @@ pub fn smismember(call: &mut Call<'_, '_>) {
 }
 
 /// `SMEMBERS key`.
-pub fn smembers(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+pub fn smembers(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
-        let members = elements(view.as_ref(), Kind::Set)?;
+        let members = elements(view.as_ref(), ValueKind::Set)?;
         call.reply.set(members.len());
         members.iter().for_each(|member| call.reply.bulk(&member.name));
         Ok(())
     });
 }
 
-/// `SMOVE source destination member`: 1 if it was there.
-pub fn smove(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+/// `SMOVE source destination member`: replies 1 if the member was in the source.
+pub fn smove(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let (from, to, member) = (call.args[1], call.args[2], call.args[3]);
         let Some(source) = call.views.view(from) else {
             call.reply.integer(0);
             return Ok(());
         };
-        let is_there = source.fields(Kind::Set)?.contains(member);
+        let is_member = source.collection(ValueKind::Set)?.contains(member);
         let target = call.views.view(to);
-        let is_new = !elements(target.as_ref(), Kind::Set)?.contains(member);
-        let events = if is_new { SADD } else { UNNOTICED };
-        if is_there && from != to {
-            call.changes.push((from, Change::edit(Kind::Set, [Edit::remove(member)]), SREM));
-            call.changes.push((to, Change::edit(Kind::Set, [Edit::member(member)]), events));
+        let is_new = !elements(target.as_ref(), ValueKind::Set)?.contains(member);
+        let events = if is_new { SADD } else { NO_EVENTS };
+        if is_member && from != to {
+            call.mutations.push((
+                from,
+                Mutation::edit(ValueKind::Set, [Edit::remove(member)]),
+                SREM,
+            ));
+            call.mutations.push((
+                to,
+                Mutation::edit(ValueKind::Set, [Edit::member(member)]),
+                events,
+            ));
         }
-        call.reply.integer(i64::from(is_there));
+        call.reply.integer(i64::from(is_member));
         Ok(())
     });
 }
 
 /// `SPOP key [count]`.
-pub fn spop(call: &mut Call<'_, '_>) {
-    answer(call, |call| match call.args[2..] {
+pub fn spop(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| match call.args[2..] {
         [] => pop_one(call),
-        [number] => pop_several(call, number),
-        _ => Err(Fault::Syntax),
+        [number] => pop_many(call, number),
+        _ => Err(CommandError::Syntax),
     });
 }
 
-fn pop_one<'a>(call: &mut Call<'a, '_>) -> Result<(), Fault<'a>> {
+fn pop_one<'a>(call: &mut CommandContext<'a, '_>) -> Result<(), CommandError<'a>> {
     let key = call.args[1];
     let view = call.views.view(key);
-    let members = elements(view.as_ref(), Kind::Set)?;
-    match members.at(Chance::new(call.random).place(members.len())) {
+    let members = elements(view.as_ref(), ValueKind::Set)?;
+    match members.at(SplitMix64::new(call.random).next_index(members.len())) {
         Some(member) => {
             call.reply.bulk(&member.name);
             let edit = Edit::remove(member.name.into_owned());
-            call.changes.push((key, Change::edit_one(Kind::Set, edit), SPOP));
+            call.mutations.push((key, Mutation::edit_one(ValueKind::Set, edit), SPOP));
         }
         None => call.reply.null(),
     }
     Ok(())
 }
 
-fn pop_several<'a>(call: &mut Call<'a, '_>, number: &[u8]) -> Result<(), Fault<'a>> {
-    let number = integer(number).ok().filter(|&number| number >= 0).ok_or(Fault::NotPositive)?;
+fn pop_many<'a>(call: &mut CommandContext<'a, '_>, number: &[u8]) -> Result<(), CommandError<'a>> {
+    let number =
+        parse_i64(number).ok().filter(|&number| number >= 0).ok_or(CommandError::NotPositive)?;
     let key = call.args[1];
     let view = call.views.view(key);
-    let members = elements(view.as_ref(), Kind::Set)?;
-    let places = drawn(&members, number, false, call.random)?;
-    call.reply.set(places.len());
-    // Who takes all deletes the key: that is one small change, however many there were.
-    let takes_all = places.len() == members.len();
-    let mut edits = Vec::with_capacity(if takes_all { 0 } else { places.len() });
-    for member in places.into_iter().filter_map(|place| members.at(place)) {
+    let members = elements(view.as_ref(), ValueKind::Set)?;
+    let indices = sample_indices(&members, number, false, call.random)?;
+    call.reply.set(indices.len());
+    // Popping all members deletes the key, which is one small mutation whatever the set's size.
+    let takes_all = indices.len() == members.len();
+    let mut edits = Vec::with_capacity(if takes_all { 0 } else { indices.len() });
+    for member in indices.into_iter().filter_map(|index| members.at(index)) {
         call.reply.bulk(&member.name);
         if !takes_all {
             edits.push(Edit::remove(member.name.into_owned()));
         }
     }
     if takes_all && !members.is_empty() {
-        call.changes.push((key, Change::Delete, SPOP));
+        call.mutations.push((key, Mutation::Delete, SPOP));
     } else if !edits.is_empty() {
-        call.changes.push((key, Change::edit(Kind::Set, edits), SPOP));
+        call.mutations.push((key, Mutation::edit(ValueKind::Set, edits), SPOP));
     }
     Ok(())
 }
 
 /// `SRANDMEMBER key [count]`.
-pub fn srandmember(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        let wanted = match call.args[2..] {
+pub fn srandmember(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        let count = match call.args[2..] {
             [] => None,
-            [number] => Some(wanted(number)?),
-            _ => return Err(Fault::Syntax),
+            [number] => Some(parse_sample_count(number)?),
+            _ => return Err(CommandError::Syntax),
         };
         let view = call.views.view(call.args[1]);
-        let members = elements(view.as_ref(), Kind::Set)?;
-        let Some(wanted) = wanted else {
-            match members.at(Chance::new(call.random).place(members.len())) {
+        let members = elements(view.as_ref(), ValueKind::Set)?;
+        let Some(count) = count else {
+            match members.at(SplitMix64::new(call.random).next_index(members.len())) {
                 Some(member) => call.reply.bulk(&member.name),
                 None => call.reply.null(),
             }
             return Ok(());
         };
-        let places = drawn(&members, wanted, false, call.random)?;
-        call.reply.array(places.len());
-        for member in places.into_iter().filter_map(|place| members.at(place)) {
+        let indices = sample_indices(&members, count, false, call.random)?;
+        call.reply.array(indices.len());
+        for member in indices.into_iter().filter_map(|index| members.at(index)) {
             call.reply.bulk(&member.name);
         }
         Ok(())

@@ -1,46 +1,51 @@
-//! The rows of sets.
+//! Command specs of the set commands.
 
 use crate::command::args::element_scan;
-use crate::command::row::docs::{Arg, Group};
-use crate::command::row::flags::{Access, Category, Flag};
+use crate::command::row::docs::{Arg, CommandGroup};
+use crate::command::row::flags::{Access, AclCategory, Flag};
 use crate::command::row::keyspec::KeySpec;
-use crate::command::row::spec::{Keyed, Run, Spec};
+use crate::command::row::spec::{CommandFn, ExecKind, Spec};
 use crate::command::row::words::{
     CONSTANT, KEY, KEYS, PER_ELEMENT, PER_NAMED, SCAN_COST, SCAN_OPTIONS,
 };
 use crate::command::set;
-use crate::value::step::Step;
+use crate::value::step::ElementOp;
 
 use super::algebra;
 
-use Access::{Access as Shown, Delete, Insert, Ow, Ro, Rw, Update};
-use Flag::{Blind, Denyoom, Fast, Makes, Movablekeys, Readonly, Write};
+use Access::{Access as Exposed, Delete, Insert, Ow, Ro, Rw, Update};
+use Flag::{Blind, BuildsCollection, Denyoom, Fast, Movablekeys, Readonly, Write};
 
-const fn row(name: &'static str, arity: i32, flags: &[Flag], run: Keyed) -> Spec {
-    Spec::new(name, arity, Run::Slot(run)).flags(flags, &[Category::Set])
+const fn set_spec(name: &'static str, arity: i32, flags: &[Flag], run: CommandFn) -> Spec {
+    Spec::new(name, arity, ExecKind::Slot(run)).flags(flags, &[AclCategory::Set])
 }
 
-/// A command that shows what is made of several sets, in any order.
-const fn made(name: &'static str, run: Keyed, cost: &'static str, summary: &'static str) -> Spec {
-    row(name, -2, &[Readonly], run)
-        .keys(SHOW_ALL)
+/// Spec of a command that returns the result of a set operation in unspecified order.
+const fn algebra_spec(
+    name: &'static str,
+    run: CommandFn,
+    complexity: &'static str,
+    summary: &'static str,
+) -> Spec {
+    set_spec(name, -2, &[Readonly], run)
+        .keys(READ_KEYS)
         .tips(&["nondeterministic_output_order"])
-        .docs(Group::Set, "1.0.0", cost, summary)
+        .docs(CommandGroup::Set, "1.0.0", complexity, summary)
         .args(&[KEYS])
 }
 
-/// A command that stores what is made of several sets.
-const fn stored(
+/// Spec of a command that stores the result of a set operation.
+const fn algebra_store_spec(
     name: &'static str,
-    run: Keyed,
+    run: CommandFn,
     keys: &'static [KeySpec],
-    cost: &'static str,
+    complexity: &'static str,
     summary: &'static str,
 ) -> Spec {
-    row(name, -3, &[Write, Denyoom, Makes], run)
+    set_spec(name, -3, &[Write, Denyoom, BuildsCollection], run)
         .keys(keys)
-        .docs(Group::Set, "1.0.0", cost, summary)
-        .args(TARGET)
+        .docs(CommandGroup::Set, "1.0.0", complexity, summary)
+        .args(STORE_ARGS)
 }
 
 const MEMBER: Arg = Arg::string("member");
@@ -49,115 +54,125 @@ const MEMBERS: Arg = MEMBER.multiple();
 const PER_SMALLEST: &str = "O(N*M) at most, in the size of the smallest set and the number of sets";
 const PER_ALL: &str = "O(N) in the number of members of all sets";
 
-const LOOK: &[KeySpec] = &[KeySpec::at(1, &[Ro])];
-const SHOW: &[KeySpec] = &[KeySpec::at(1, &[Ro, Shown])];
-const SHOW_ALL: &[KeySpec] = &[KeySpec::from(1, 1, &[Ro, Shown])];
-const TARGET: &[Arg] = &[Arg::key("destination", 0), Arg::key("key", 1).multiple()];
-const FROM_OTHERS: KeySpec = KeySpec::from(2, 1, &[Ro, Shown]);
+const INSPECT_KEY: &[KeySpec] = &[KeySpec::at(1, &[Ro])];
+const READ_KEY: &[KeySpec] = &[KeySpec::at(1, &[Ro, Exposed])];
+const READ_KEYS: &[KeySpec] = &[KeySpec::from(1, 1, &[Ro, Exposed])];
+const STORE_ARGS: &[Arg] = &[Arg::key("destination", 0), Arg::key("key", 1).multiple()];
+const SOURCE_KEYS: KeySpec = KeySpec::from(2, 1, &[Ro, Exposed]);
 
-/// The rows.
-pub const ROWS: &[Spec] = &[
-    row("sadd", -3, &[Write, Denyoom, Fast, Blind], set::sadd)
-        .steps(|args| (args.len() == 3).then(|| Step::Member(args[2])))
+/// The command specs.
+pub const SPECS: &[Spec] = &[
+    set_spec("sadd", -3, &[Write, Denyoom, Fast, Blind], set::sadd)
+        .fast_element_op(|args| (args.len() == 3).then(|| ElementOp::AddMember(args[2])))
         .keys(&[KeySpec::at(1, &[Rw, Insert])])
         .docs(
-            Group::Set,
+            CommandGroup::Set,
             "1.0.0",
             PER_NAMED,
             "Adds members to a set, and counts those that are new",
         )
         .args(&[KEY, MEMBERS]),
-    row("srem", -3, &[Write, Fast], set::srem)
+    set_spec("srem", -3, &[Write, Fast], set::srem)
         .keys(&[KeySpec::at(1, &[Rw, Delete])])
-        .docs(Group::Set, "1.0.0", PER_NAMED, "Removes members of a set, and the set with its last")
+        .docs(
+            CommandGroup::Set,
+            "1.0.0",
+            PER_NAMED,
+            "Removes members of a set, and the key once the set is empty",
+        )
         .args(&[KEY, MEMBERS]),
-    row("sismember", 3, &[Readonly, Fast], set::sismember)
-        .keys(LOOK)
-        .docs(Group::Set, "1.0.0", CONSTANT, "Tells whether a set has a member")
+    set_spec("sismember", 3, &[Readonly, Fast], set::sismember)
+        .keys(INSPECT_KEY)
+        .docs(CommandGroup::Set, "1.0.0", CONSTANT, "Checks whether a set has a member")
         .args(&[KEY, MEMBER]),
-    row("smismember", -3, &[Readonly, Fast], set::smismember)
-        .keys(SHOW)
-        .docs(Group::Set, "6.2.0", PER_NAMED, "Tells which of several members a set has")
+    set_spec("smismember", -3, &[Readonly, Fast], set::smismember)
+        .keys(READ_KEY)
+        .docs(CommandGroup::Set, "6.2.0", PER_NAMED, "Checks which of several members a set has")
         .args(&[KEY, MEMBERS]),
-    row("smembers", 2, &[Readonly], set::smembers)
-        .keys(SHOW)
+    set_spec("smembers", 2, &[Readonly], set::smembers)
+        .keys(READ_KEY)
         .tips(&["nondeterministic_output_order"])
-        .docs(Group::Set, "1.0.0", PER_ELEMENT, "Lists all members of a set")
+        .docs(CommandGroup::Set, "1.0.0", PER_ELEMENT, "Lists all members of a set")
         .args(&[KEY]),
-    row("scard", 2, &[Readonly, Fast], set::scard)
-        .keys(LOOK)
-        .docs(Group::Set, "1.0.0", CONSTANT, "Counts the members of a set")
+    set_spec("scard", 2, &[Readonly, Fast], set::scard)
+        .keys(INSPECT_KEY)
+        .docs(CommandGroup::Set, "1.0.0", CONSTANT, "Counts the members of a set")
         .args(&[KEY]),
-    row("spop", -2, &[Write, Fast], set::spop)
-        .keys(&[KeySpec::at(1, &[Rw, Shown, Delete])])
+    set_spec("spop", -2, &[Write, Fast], set::spop)
+        .keys(&[KeySpec::at(1, &[Rw, Exposed, Delete])])
         .tips(&["nondeterministic_output"])
         .docs(
-            Group::Set,
+            CommandGroup::Set,
             "1.0.0",
-            "O(N) in the number of members answered",
-            "Removes random members of a set and answers them",
+            "O(N) in the number of members returned",
+            "Pops random members from a set",
         )
         .args(&[KEY, Arg::integer("count").since("3.2.0").optional()]),
-    row("srandmember", -2, &[Readonly], set::srandmember)
-        .keys(SHOW)
+    set_spec("srandmember", -2, &[Readonly], set::srandmember)
+        .keys(READ_KEY)
         .tips(&["nondeterministic_output"])
         .docs(
-            Group::Set,
+            CommandGroup::Set,
             "1.0.0",
-            "O(N) in the number of members answered",
-            "Answers random members of a set: different ones, or with a negative count any",
+            "O(N) in the number of members returned",
+            "Picks random members of a set; a negative count allows repeats",
         )
         .args(&[KEY, Arg::integer("count").since("2.6.0").optional()]),
-    row("smove", 4, &[Write, Fast], set::smove)
-        .keys(&[KeySpec::at(1, &[Rw, Shown, Delete]), KeySpec::at(2, &[Rw, Insert])])
-        .docs(Group::Set, "1.0.0", CONSTANT, "Moves a member to another set of the slot")
+    set_spec("smove", 4, &[Write, Fast], set::smove)
+        .keys(&[KeySpec::at(1, &[Rw, Exposed, Delete]), KeySpec::at(2, &[Rw, Insert])])
+        .docs(
+            CommandGroup::Set,
+            "1.0.0",
+            CONSTANT,
+            "Moves a member to another set in the same slot",
+        )
         .args(&[Arg::key("source", 0), Arg::key("destination", 1), MEMBER]),
-    row("sscan", -3, &[Readonly], element_scan::sscan)
-        .keys(SHOW)
+    set_spec("sscan", -3, &[Readonly], element_scan::sscan)
+        .keys(READ_KEY)
         .tips(&["nondeterministic_output"])
-        .docs(Group::Set, "2.8.0", SCAN_COST, "Goes through the members of a set in steps")
+        .docs(CommandGroup::Set, "2.8.0", SCAN_COST, "Scans the members of a set with a cursor")
         .args(&[KEY, SCAN_OPTIONS[0], SCAN_OPTIONS[1], SCAN_OPTIONS[2]]),
-    made(
+    algebra_spec(
         "sinter",
         algebra::sinter,
         PER_SMALLEST,
-        "Lists what is in all of several sets of one slot",
+        "Lists the intersection of sets in one slot",
     ),
-    stored(
+    algebra_store_spec(
         "sinterstore",
         algebra::sinterstore,
-        &[KeySpec::at(1, &[Rw, Update]), FROM_OTHERS],
+        &[KeySpec::at(1, &[Rw, Update]), SOURCE_KEYS],
         PER_SMALLEST,
-        "Stores what is in all of several sets of one slot",
+        "Stores the intersection of sets in one slot",
     ),
-    row("sintercard", -3, &[Readonly, Movablekeys], algebra::sintercard)
-        .keys(&[KeySpec::counted(1, &[Ro, Shown])])
+    set_spec("sintercard", -3, &[Readonly, Movablekeys], algebra::sintercard)
+        .keys(&[KeySpec::counted(1, &[Ro, Exposed])])
         .docs(
-            Group::Set,
+            CommandGroup::Set,
             "7.0.0",
             PER_SMALLEST,
-            "Counts what is in all of several sets of one slot, up to a limit",
+            "Counts the members common to sets in one slot, up to a limit",
         )
         .args(&[Arg::integer("numkeys"), KEYS, Arg::integer("limit").token("LIMIT").optional()]),
-    made("sunion", algebra::sunion, PER_ALL, "Lists what is in any of several sets of one slot"),
-    stored(
+    algebra_spec("sunion", algebra::sunion, PER_ALL, "Lists the union of sets in one slot"),
+    algebra_store_spec(
         "sunionstore",
         algebra::sunionstore,
-        &[KeySpec::at(1, &[Ow, Update]), FROM_OTHERS],
+        &[KeySpec::at(1, &[Ow, Update]), SOURCE_KEYS],
         PER_ALL,
-        "Stores what is in any of several sets of one slot",
+        "Stores the union of sets in one slot",
     ),
-    made(
+    algebra_spec(
         "sdiff",
         algebra::sdiff,
         PER_ALL,
-        "Lists what is in the first of several sets of one slot and in no other",
+        "Lists the members of the first set that are in none of the others, all in one slot",
     ),
-    stored(
+    algebra_store_spec(
         "sdiffstore",
         algebra::sdiffstore,
-        &[KeySpec::at(1, &[Ow, Update]), FROM_OTHERS],
+        &[KeySpec::at(1, &[Ow, Update]), SOURCE_KEYS],
         PER_ALL,
-        "Stores what is in the first of several sets of one slot and in no other",
+        "Stores the members of the first set that are in none of the others, all in one slot",
     ),
 ];

@@ -1,17 +1,20 @@
-//! Tests of sets: the changes that commands name, and histories against a second model.
+//! Tests of the set commands: their mutations, and random histories checked against a reference
+//! model.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 
-use crate::command::tests::model::{Model, ask, ask_by_chance, keyed, run, words};
+use crate::command::tests::model::{
+    Model, handler_for, invoke, invoke_with_random, run, split_args,
+};
 use crate::resp::reply::Protocol;
-use crate::value::change::{Change, Edit};
+use crate::value::change::{Edit, Mutation};
 use crate::value::element::Element;
-use crate::value::view::Kind;
+use crate::value::view::ValueKind;
 
 /// `p` = {a, b}, `q` = {b, c}, `o` = {z}, and the string `s`.
-fn furnished() -> Model {
+fn populated_model() -> Model {
     let mut model = Model::new();
     for line in ["SADD p a b", "SADD q b c", "SADD o z", "SET s text"] {
         run(&mut model, line);
@@ -19,8 +22,8 @@ fn furnished() -> Model {
     model
 }
 
-fn edit(list: impl IntoIterator<Item = Edit<'static>>) -> Change<'static> {
-    Change::edit(Kind::Set, list)
+fn edit(list: impl IntoIterator<Item = Edit<'static>>) -> Mutation<'static> {
+    Mutation::edit(ValueKind::Set, list)
 }
 
 fn member(name: &'static str) -> Edit<'static> {
@@ -31,17 +34,17 @@ fn remove(name: &'static str) -> Edit<'static> {
     Edit::remove(name.as_bytes())
 }
 
-fn made(name: &'static str) -> Change<'static> {
-    Change::make(Kind::Set, None, vec![Element::member(name.as_bytes())])
+fn new_set(name: &'static str) -> Mutation<'static> {
+    Mutation::create(ValueKind::Set, None, vec![Element::member(name.as_bytes())])
 }
 
-/// A request, the exact reply, and the changes it names.
-type Row = (&'static str, &'static str, Vec<(&'static str, Change<'static>)>);
+/// A request, its exact reply and its mutations.
+type Case = (&'static str, &'static str, Vec<(&'static str, Mutation<'static>)>);
 
 #[test]
-fn commands_name_their_changes() {
-    let model = furnished();
-    let rows: Vec<Row> = vec![
+fn commands_produce_expected_mutations() {
+    let model = populated_model();
+    let cases: Vec<Case> = vec![
         ("SADD p a z z", ":1\r\n", vec![("p", edit([member("a"), member("z")]))]),
         ("SADD p a", ":0\r\n", vec![("p", edit([member("a")]))]),
         ("SREM p a none a", ":1\r\n", vec![("p", edit([remove("a")]))]),
@@ -53,74 +56,79 @@ fn commands_name_their_changes() {
         ("SMOVE p q c", ":0\r\n", vec![]),
         ("SMOVE p p a", ":1\r\n", vec![]),
         ("SPOP o", "$1\r\nz\r\n", vec![("o", edit([remove("z")]))]),
-        ("SPOP o 1", "*1\r\n$1\r\nz\r\n", vec![("o", Change::Delete)]),
+        ("SPOP o 1", "*1\r\n$1\r\nz\r\n", vec![("o", Mutation::Delete)]),
         ("SPOP o 0", "*0\r\n", vec![]),
         ("SPOP none 3", "*0\r\n", vec![]),
         ("SRANDMEMBER o", "$1\r\nz\r\n", vec![]),
-        ("SINTERSTORE none p q", ":1\r\n", vec![("none", made("b"))]),
-        ("SINTERSTORE s p q", ":1\r\n", vec![("s", made("b"))]),
-        ("SINTERSTORE s p none", ":0\r\n", vec![("s", Change::Delete)]),
+        ("SINTERSTORE none p q", ":1\r\n", vec![("none", new_set("b"))]),
+        ("SINTERSTORE s p q", ":1\r\n", vec![("s", new_set("b"))]),
+        ("SINTERSTORE s p none", ":0\r\n", vec![("s", Mutation::Delete)]),
         ("SINTERSTORE none p other", ":0\r\n", vec![]),
-        ("SDIFFSTORE p p q", ":1\r\n", vec![("p", made("a"))]),
-        ("SDIFFSTORE p p p", ":0\r\n", vec![("p", Change::Delete)]),
-        ("SUNIONSTORE none o o", ":1\r\n", vec![("none", made("z"))]),
+        ("SDIFFSTORE p p q", ":1\r\n", vec![("p", new_set("a"))]),
+        ("SDIFFSTORE p p p", ":0\r\n", vec![("p", Mutation::Delete)]),
+        ("SUNIONSTORE none o o", ":1\r\n", vec![("none", new_set("z"))]),
         ("SINTERCARD 2 p q", ":1\r\n", vec![]),
     ];
-    for (line, reply, changes) in rows {
-        let request = words(line);
+    for (line, reply, changes) in cases {
+        let request = split_args(line);
         let request: Vec<&[u8]> = request.iter().map(Vec::as_slice).collect();
-        let (said, changed) = ask(&model, model.now, model.protocol, keyed(line), &request);
-        assert_eq!(String::from_utf8_lossy(&said), reply, "{line}");
-        let expected: Vec<(&[u8], Change<'_>)> =
+        let (actual, changed) =
+            invoke(&model, model.now, model.protocol, handler_for(line), &request);
+        assert_eq!(String::from_utf8_lossy(&actual), reply, "{line}");
+        let expected: Vec<(&[u8], Mutation<'_>)> =
             changes.into_iter().map(|(key, change)| (key.as_bytes(), change)).collect();
         assert_eq!(changed, expected, "{line}");
     }
 }
 
-/// What a request answers and changes by this chance.
-fn draw(model: &Model, line: &str, random: u64) -> (Vec<String>, usize) {
-    let request = words(line);
+/// Runs a request with the given random number. Returns the reply's strings and the number of
+/// removals.
+fn run_with_seed(model: &Model, line: &str, random: u64) -> (Vec<String>, usize) {
+    let request = split_args(line);
     let request: Vec<&[u8]> = request.iter().map(Vec::as_slice).collect();
     let (reply, changes) =
-        ask_by_chance(model, model.now, random, Protocol::Resp2, keyed(line), &request);
+        invoke_with_random(model, model.now, random, Protocol::Resp2, handler_for(line), &request);
     let removed = changes.iter().map(|(_, change)| match change {
-        Change::Edit(edits) => edits.list().count(),
+        Mutation::Edit(edits) => edits.iter().count(),
         change => panic!("{change:?}"),
     });
     (texts(&String::from_utf8(reply).expect("text")), removed.sum())
 }
 
 #[test]
-fn every_member_is_drawn_as_often() {
+fn random_members_are_uniformly_distributed() {
     let mut model = Model::new();
     run(&mut model, "SADD p a b c d");
-    let mut met: BTreeMap<String, u32> = BTreeMap::new();
+    let mut counts: BTreeMap<String, u32> = BTreeMap::new();
     for random in 0..1_000 {
-        let (one, removed) = draw(&model, "SPOP p", random);
+        let (one, removed) = run_with_seed(&model, "SPOP p", random);
         assert_eq!((one.len(), removed), (1, 1));
-        let (several, removed) = draw(&model, "SPOP p 3", random);
+        let (several, removed) = run_with_seed(&model, "SPOP p 3", random);
         assert_eq!((several.iter().collect::<BTreeSet<_>>().len(), removed), (3, 3));
-        let (shown, removed) = draw(&model, "SRANDMEMBER p -2", random);
+        let (shown, removed) = run_with_seed(&model, "SRANDMEMBER p -2", random);
         assert_eq!((shown.len(), removed), (2, 0));
-        let (distinct, _) = draw(&model, "SRANDMEMBER p 2", random);
+        let (distinct, _) = run_with_seed(&model, "SRANDMEMBER p 2", random);
         assert_ne!(distinct[0], distinct[1]);
         for name in one.into_iter().chain(several).chain(shown).chain(distinct) {
-            *met.entry(name).or_default() += 1;
+            *counts.entry(name).or_default() += 1;
         }
     }
-    // 8,000 draws of four: five standard deviations are less than 200.
-    assert!(met.len() == 4 && met.values().all(|met| met.abs_diff(2_000) < 200), "{met:?}");
+    // 8,000 samples of four members: five standard deviations are less than 200.
+    assert!(
+        counts.len() == 4 && counts.values().all(|counts| counts.abs_diff(2_000) < 200),
+        "{counts:?}"
+    );
 }
 
-/// The texts in a RESP2 reply, without heads and lengths.
+/// The strings of a RESP2 reply, without array headers and lengths.
 fn texts(reply: &str) -> Vec<String> {
     let lines = reply.split_terminator("\r\n").filter(|line| !line.starts_with(['*', '$']));
     lines.map(str::to_owned).collect()
 }
 
-/// A request of the histories, on three keys with members of one letter.
+/// One operation of a random history, on three keys with one-letter members.
 #[derive(Clone, Debug)]
-enum Ask {
+enum SetOp {
     Add(u8, Vec<char>),
     Rem(u8, Vec<char>),
     Move(u8, u8, char),
@@ -129,73 +137,73 @@ enum Ask {
     Members(u8),
     Card(u8),
     Has(u8, Vec<char>),
-    Show(&'static str, Vec<u8>),
+    Combine(&'static str, Vec<u8>),
     Store(&'static str, u8, Vec<u8>),
-    Common(Vec<u8>, u8),
+    InterCard(Vec<u8>, u8),
 }
 
 fn joined<T: ToString>(words: &[T]) -> String {
     words.iter().map(T::to_string).collect::<Vec<_>>().join(" ")
 }
 
-impl Ask {
+impl SetOp {
     fn line(&self) -> String {
         match self {
-            Ask::Add(k, members) => format!("SADD {k} {}", joined(members)),
-            Ask::Rem(k, members) => format!("SREM {k} {}", joined(members)),
-            Ask::Move(from, to, member) => format!("SMOVE {from} {to} {member}"),
-            Ask::Pop(k) => format!("SPOP {k}"),
-            Ask::PopSeveral(k, count) => format!("SPOP {k} {count}"),
-            Ask::Members(k) => format!("SMEMBERS {k}"),
-            Ask::Card(k) => format!("SCARD {k}"),
-            Ask::Has(k, members) => format!("SMISMEMBER {k} {}", joined(members)),
-            Ask::Show(name, keys) => format!("S{name} {}", joined(keys)),
-            Ask::Store(name, to, keys) => format!("S{name}STORE {to} {}", joined(keys)),
-            Ask::Common(keys, limit) => {
+            SetOp::Add(k, members) => format!("SADD {k} {}", joined(members)),
+            SetOp::Rem(k, members) => format!("SREM {k} {}", joined(members)),
+            SetOp::Move(from, to, member) => format!("SMOVE {from} {to} {member}"),
+            SetOp::Pop(k) => format!("SPOP {k}"),
+            SetOp::PopSeveral(k, count) => format!("SPOP {k} {count}"),
+            SetOp::Members(k) => format!("SMEMBERS {k}"),
+            SetOp::Card(k) => format!("SCARD {k}"),
+            SetOp::Has(k, members) => format!("SMISMEMBER {k} {}", joined(members)),
+            SetOp::Combine(name, keys) => format!("S{name} {}", joined(keys)),
+            SetOp::Store(name, to, keys) => format!("S{name}STORE {to} {}", joined(keys)),
+            SetOp::InterCard(keys, limit) => {
                 format!("SINTERCARD {} {} LIMIT {limit}", keys.len(), joined(keys))
             }
         }
     }
 }
 
-fn any_ask() -> impl Strategy<Value = Ask> {
+fn any_op() -> impl Strategy<Value = SetOp> {
     let k = || 0u8..3;
     let keys = || prop::collection::vec(0u8..3, 1..4);
     let member = || prop::char::range('a', 'e');
     let members = || prop::collection::vec(prop::char::range('a', 'e'), 1..5);
     let name = || prop::sample::select(vec!["INTER", "UNION", "DIFF"]);
     prop_oneof![
-        3 => (k(), members()).prop_map(|(k, members)| Ask::Add(k, members)),
-        1 => (k(), members()).prop_map(|(k, members)| Ask::Rem(k, members)),
-        1 => (k(), k(), member()).prop_map(|(from, to, member)| Ask::Move(from, to, member)),
-        1 => k().prop_map(Ask::Pop),
-        1 => (k(), 0..4u8).prop_map(|(k, count)| Ask::PopSeveral(k, count)),
-        1 => k().prop_map(Ask::Members),
-        1 => k().prop_map(Ask::Card),
-        1 => (k(), members()).prop_map(|(k, members)| Ask::Has(k, members)),
-        2 => (name(), keys()).prop_map(|(name, keys)| Ask::Show(name, keys)),
-        2 => (name(), k(), keys()).prop_map(|(name, to, keys)| Ask::Store(name, to, keys)),
-        1 => (keys(), 0..4u8).prop_map(|(keys, limit)| Ask::Common(keys, limit)),
+        3 => (k(), members()).prop_map(|(k, members)| SetOp::Add(k, members)),
+        1 => (k(), members()).prop_map(|(k, members)| SetOp::Rem(k, members)),
+        1 => (k(), k(), member()).prop_map(|(from, to, member)| SetOp::Move(from, to, member)),
+        1 => k().prop_map(SetOp::Pop),
+        1 => (k(), 0..4u8).prop_map(|(k, count)| SetOp::PopSeveral(k, count)),
+        1 => k().prop_map(SetOp::Members),
+        1 => k().prop_map(SetOp::Card),
+        1 => (k(), members()).prop_map(|(k, members)| SetOp::Has(k, members)),
+        2 => (name(), keys()).prop_map(|(name, keys)| SetOp::Combine(name, keys)),
+        2 => (name(), k(), keys()).prop_map(|(name, to, keys)| SetOp::Store(name, to, keys)),
+        1 => (keys(), 0..4u8).prop_map(|(keys, limit)| SetOp::InterCard(keys, limit)),
     ]
 }
 
 #[derive(Default)]
-struct Plain {
+struct ReferenceSets {
     keys: BTreeMap<u8, BTreeSet<String>>,
 }
 
-/// What the second model expects: these texts, in any order.
+/// An integer reply, in the form that the reference model returns.
 fn number(number: usize) -> Vec<String> {
     vec![format!(":{number}")]
 }
 
-impl Plain {
-    fn of(&self, key: u8) -> BTreeSet<String> {
+impl ReferenceSets {
+    fn members(&self, key: u8) -> BTreeSet<String> {
         self.keys.get(&key).cloned().unwrap_or_default()
     }
 
-    fn made(&self, name: &str, keys: &[u8]) -> BTreeSet<String> {
-        let mut sets = keys.iter().map(|key| self.of(*key));
+    fn combine(&self, name: &str, keys: &[u8]) -> BTreeSet<String> {
+        let mut sets = keys.iter().map(|key| self.members(*key));
         let first = sets.next().expect("a key");
         sets.fold(first, |made, set| match name {
             "INTER" => &made & &set,
@@ -204,73 +212,73 @@ impl Plain {
         })
     }
 
-    /// `said` is the reply, which tells what was drawn.
-    fn run(&mut self, ask: &Ask, said: &[String]) -> Vec<String> {
+    /// `actual` is the actual reply, which reveals the random choice.
+    fn run(&mut self, ask: &SetOp, actual: &[String]) -> Vec<String> {
         match ask {
-            Ask::Add(k, members) => {
+            SetOp::Add(k, members) => {
                 let set = self.keys.entry(*k).or_default();
                 number(members.iter().filter(|member| set.insert(member.to_string())).count())
             }
-            Ask::Rem(k, members) => {
+            SetOp::Rem(k, members) => {
                 let set = self.keys.entry(*k).or_default();
                 number(members.iter().filter(|member| set.remove(&member.to_string())).count())
             }
-            Ask::Move(from, to, member) => {
+            SetOp::Move(from, to, member) => {
                 let moved = self.keys.entry(*from).or_default().remove(&member.to_string());
                 if moved {
                     self.keys.entry(*to).or_default().insert(member.to_string());
                 }
                 number(usize::from(moved))
             }
-            Ask::Pop(k) => self.popped(*k, 1, said),
-            Ask::PopSeveral(k, count) => self.popped(*k, usize::from(*count), said),
-            Ask::Members(k) => self.of(*k).into_iter().collect(),
-            Ask::Card(k) => number(self.of(*k).len()),
-            Ask::Has(k, members) => {
-                let set = self.of(*k);
+            SetOp::Pop(k) => self.check_popped(*k, 1, actual),
+            SetOp::PopSeveral(k, count) => self.check_popped(*k, usize::from(*count), actual),
+            SetOp::Members(k) => self.members(*k).into_iter().collect(),
+            SetOp::Card(k) => number(self.members(*k).len()),
+            SetOp::Has(k, members) => {
+                let set = self.members(*k);
                 let has =
                     |member: &char| format!(":{}", u8::from(set.contains(&member.to_string())));
                 members.iter().map(has).collect()
             }
-            Ask::Show(name, keys) => self.made(name, keys).into_iter().collect(),
-            Ask::Store(name, to, keys) => {
-                let made = self.made(name, keys);
+            SetOp::Combine(name, keys) => self.combine(name, keys).into_iter().collect(),
+            SetOp::Store(name, to, keys) => {
+                let made = self.combine(name, keys);
                 let count = made.len();
                 self.keys.insert(*to, made);
                 number(count)
             }
-            Ask::Common(keys, limit) => {
-                let count = self.made("INTER", keys).len();
+            SetOp::InterCard(keys, limit) => {
+                let count = self.combine("INTER", keys).len();
                 number(if *limit == 0 { count } else { count.min(usize::from(*limit)) })
             }
         }
     }
 
-    /// Any members will do, if they are as many as they should be.
-    fn popped(&mut self, key: u8, count: usize, said: &[String]) -> Vec<String> {
+    /// Accepts any members of the set, provided that their number is right.
+    fn check_popped(&mut self, key: u8, count: usize, actual: &[String]) -> Vec<String> {
         let set = self.keys.entry(key).or_default();
         let wanted = count.min(set.len());
-        let popped: Vec<String> = said.iter().filter(|name| set.remove(*name)).cloned().collect();
+        let popped: Vec<String> = actual.iter().filter(|name| set.remove(*name)).cloned().collect();
         if popped.len() == wanted { popped } else { vec![format!("{wanted} of {set:?}")] }
     }
 }
 
 proptest! {
     #[test]
-    fn histories_agree_with_a_second_model(asks in prop::collection::vec(any_ask(), 1..80)) {
-        let (mut model, mut plain) = (Model::new(), Plain::default());
+    fn random_histories_match_reference_model(asks in prop::collection::vec(any_op(), 1..80)) {
+        let (mut model, mut reference) = (Model::new(), ReferenceSets::default());
         for ask in &asks {
-            let mut said = texts(&run(&mut model, &ask.line()));
-            let mut expected = plain.run(ask, &said);
-            if !matches!(ask, Ask::Has(..)) {
-                said.sort_unstable();
+            let mut actual = texts(&run(&mut model, &ask.line()));
+            let mut expected = reference.run(ask, &actual);
+            if !matches!(ask, SetOp::Has(..)) {
+                actual.sort_unstable();
                 expected.sort_unstable();
             }
-            prop_assert_eq!(said, expected, "{:?}", ask);
+            prop_assert_eq!(actual, expected, "{:?}", ask);
         }
         for key in 0..3u8 {
-            let is_there = run(&mut model, &format!("EXISTS {key}")) == ":1\r\n";
-            prop_assert_eq!(is_there, !plain.of(key).is_empty());
+            let exists = run(&mut model, &format!("EXISTS {key}")) == ":1\r\n";
+            prop_assert_eq!(exists, !reference.members(key).is_empty());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Strings as rows of bits: SETBIT, GETBIT, BITCOUNT, BITPOS, BITOP.
+//! Bitmap commands on strings: SETBIT, GETBIT, BITCOUNT, BITPOS and BITOP.
 //!
 //! ```text
 //! byte        0                       1
@@ -7,43 +7,43 @@
 //!        └──┴──┴──┴──┴──┴──┴──┴──┘└──┴──┴─
 //! ```
 //!
-//! Beyond its end a string is zeros without end. A bitmap is a string and merges as one: of two
-//! SETBITs that do not know each other, one shows.
+//! Bits past the end of a string read as zero. A bitmap is a string and merges like one: of two
+//! concurrent SETBITs, only one is visible.
 
 use std::borrow::Cow;
 use std::ops::Range;
 
-use crate::base::events::Class;
+use crate::base::events::EventClass;
 use crate::base::limits::VALUE_SIZE_MAX;
-use crate::command::row::event::{DEL, Event, Events};
-use crate::command::row::fault::{Fault, answer};
-use crate::command::row::number::{integer, is};
-use crate::command::row::spec::Call;
-use crate::value::change::{Change, Expire};
-use crate::value::number::plain_integer;
-use crate::value::view::View;
+use crate::command::row::event::{DEL, KeyEvent, KeyEvents};
+use crate::command::row::fault::{CommandError, reply_or_error};
+use crate::command::row::number::{is_keyword, parse_i64};
+use crate::command::row::spec::CommandContext;
+use crate::value::change::{Expire, Mutation};
+use crate::value::number::parse_strict_integer;
+use crate::value::view::KeyView;
 
 use super::SET;
-use super::range::base;
+use super::range::current_string;
 
-pub(super) const SETBIT: Events = &[Event::new(Class::String, "setbit")];
+pub(super) const SETBIT: KeyEvents = &[KeyEvent::new(EventClass::String, "setbit")];
 
-/// Why a command on bits was refused. Nothing was changed.
+/// Why a bitmap command failed. Nothing was changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BitmapError {
-    /// A place that no bit of a string has.
+    /// The bit offset is invalid or out of range.
     Offset,
-    /// SETBIT of something else than 0 or 1.
+    /// The value of SETBIT is not 0 or 1.
     Bit,
-    /// BITPOS of something else than 0 or 1.
-    Sought,
-    /// BITOP NOT of several strings.
-    Not,
-    /// A type of BITFIELD that there is not.
+    /// The bit argument of BITPOS is not 0 or 1.
+    SearchBit,
+    /// BITOP NOT with more than one source.
+    NotOperandCount,
+    /// Invalid BITFIELD type.
     FieldType,
-    /// An OVERFLOW of BITFIELD that there is not.
+    /// Invalid BITFIELD OVERFLOW mode.
     Overflow,
-    /// A BITFIELD_RO that would write.
+    /// BITFIELD_RO with a write operation.
     ReadOnly,
 }
 
@@ -53,8 +53,10 @@ impl BitmapError {
         match self {
             BitmapError::Offset => "ERR bit offset is not an integer or out of range",
             BitmapError::Bit => "ERR bit is not an integer or out of range",
-            BitmapError::Sought => "ERR The bit argument must be 1 or 0.",
-            BitmapError::Not => "ERR BITOP NOT must be called with a single source key.",
+            BitmapError::SearchBit => "ERR The bit argument must be 1 or 0.",
+            BitmapError::NotOperandCount => {
+                "ERR BITOP NOT must be called with a single source key."
+            }
             BitmapError::FieldType => {
                 "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not \
                  supported but i64 is."
@@ -65,48 +67,48 @@ impl BitmapError {
     }
 }
 
-impl From<BitmapError> for Fault<'_> {
+impl From<BitmapError> for CommandError<'_> {
     fn from(error: BitmapError) -> Self {
-        Fault::Own(error.text())
+        CommandError::Custom(error.text())
     }
 }
 
-/// A place of a bit; it must be one that a string may have.
-pub(super) fn offset<'a>(text: &[u8]) -> Result<u64, Fault<'a>> {
-    plain_integer(text).and_then(allowed_offset).ok_or(BitmapError::Offset.into())
+/// Parses a bit offset, which must be within the maximum string size.
+pub(super) fn parse_offset<'a>(text: &[u8]) -> Result<u64, CommandError<'a>> {
+    parse_strict_integer(text).and_then(checked_offset).ok_or(BitmapError::Offset.into())
 }
 
-/// The place, if a string may have it.
-pub(super) fn allowed_offset(place: i64) -> Option<u64> {
-    u64::try_from(place).ok().filter(|place| place >> 3 < VALUE_SIZE_MAX as u64)
+/// Returns the offset if it is within the maximum string size.
+pub(super) fn checked_offset(position: i64) -> Option<u64> {
+    u64::try_from(position).ok().filter(|position| position >> 3 < VALUE_SIZE_MAX as u64)
 }
 
-/// Whether the bit at `place` is set.
-fn bit_at(string: &[u8], place: u64) -> bool {
-    let byte = usize::try_from(place >> 3).ok().and_then(|at| string.get(at));
-    byte.is_some_and(|byte| byte << (place & 7) & 0x80 != 0)
+/// Whether the bit at `position` is set.
+fn bit_at(string: &[u8], position: u64) -> bool {
+    let byte = usize::try_from(position >> 3).ok().and_then(|at| string.get(at));
+    byte.is_some_and(|byte| byte << (position & 7) & 0x80 != 0)
 }
 
-/// `SETBIT key offset 0 | 1`. Nothing changes where the bit is as it should be already.
-pub fn setbit(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+/// `SETBIT key offset 0 | 1`. Writes nothing if the bit exists and already has that value.
+pub fn setbit(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let key = call.args[1];
-        let place = offset(call.args[2])?;
+        let position = parse_offset(call.args[2])?;
         let on = match call.args[3] {
             b"0" => false,
             b"1" => true,
             _ => return Err(BitmapError::Bit.into()),
         };
         let view = call.views.view(key);
-        let (string, expire) = base(view.as_ref())?;
-        let (at, mask) = ((place >> 3) as usize, 0x80 >> (place & 7));
-        let was = bit_at(&string, place);
+        let (string, expire) = current_string(view.as_ref())?;
+        let (at, mask) = ((position >> 3) as usize, 0x80 >> (position & 7));
+        let was = bit_at(&string, position);
         if was != on || at >= string.len() {
             let mut value = Vec::with_capacity(string.len().max(at + 1));
             value.extend_from_slice(&string);
             value.resize(string.len().max(at + 1), 0);
             value[at] = if on { value[at] | mask } else { value[at] & !mask };
-            call.changes.push((key, Change::Put { value: Cow::Owned(value), expire }, SETBIT));
+            call.mutations.push((key, Mutation::Put { value: Cow::Owned(value), expire }, SETBIT));
         }
         call.reply.integer(i64::from(was));
         Ok(())
@@ -114,49 +116,50 @@ pub fn setbit(call: &mut Call<'_, '_>) {
 }
 
 /// `GETBIT key offset`.
-pub fn getbit(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        let place = offset(call.args[2])?;
+pub fn getbit(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        let position = parse_offset(call.args[2])?;
         let view = call.views.view(call.args[1]);
-        let (string, _) = base(view.as_ref())?;
-        call.reply.integer(i64::from(bit_at(&string, place)));
+        let (string, _) = current_string(view.as_ref())?;
+        call.reply.integer(i64::from(bit_at(&string, position)));
         Ok(())
     });
 }
 
-/// What part of a string BITCOUNT and BITPOS look at.
+/// The range argument of BITCOUNT and BITPOS.
 #[derive(Clone, Copy)]
-struct Span {
+struct BitRange {
     start: i64,
-    /// Included; none is the last.
+    /// Inclusive; `None` means the end of the string.
     end: Option<i64>,
-    in_bits: bool,
+    is_bit_unit: bool,
 }
 
-impl Span {
-    const WHOLE: Span = Span { start: 0, end: None, in_bits: false };
+impl BitRange {
+    const WHOLE: BitRange = BitRange { start: 0, end: None, is_bit_unit: false };
 
-    /// Whether `word` says that places are bits.
-    fn in_bits<'a>(word: &[u8]) -> Result<bool, Fault<'a>> {
+    /// Parses the unit: `true` for BIT, `false` for BYTE.
+    fn is_bit_unit<'a>(word: &[u8]) -> Result<bool, CommandError<'a>> {
         match word {
-            _ if is(word, "BIT") => Ok(true),
-            _ if is(word, "BYTE") => Ok(false),
-            _ => Err(Fault::Syntax),
+            _ if is_keyword(word, "BIT") => Ok(true),
+            _ if is_keyword(word, "BYTE") => Ok(false),
+            _ => Err(CommandError::Syntax),
         }
     }
 
-    /// The bits that are meant of a string of `len` bytes; places are counted from the end when
-    /// negative, and cut to what is there.
+    /// Resolves the range to bit offsets in a string of `len` bytes. Negative positions count from
+    /// the end, and the range is clamped to the string.
     fn bits(self, len: usize) -> Range<u64> {
-        let unit = if self.in_bits { 1 } else { 8 };
+        let unit = if self.is_bit_unit { 1 } else { 8 };
         let total = len as i64 * 8 / unit;
-        let place = |at: i64| if at < 0 { at.saturating_add(total).max(0) } else { at };
-        let (start, end) = (place(self.start), self.end.map_or(total - 1, place).min(total - 1));
+        let position = |at: i64| if at < 0 { at.saturating_add(total).max(0) } else { at };
+        let (start, end) =
+            (position(self.start), self.end.map_or(total - 1, position).min(total - 1));
         if start > end { 0..0 } else { (start * unit) as u64..((end + 1) * unit) as u64 }
     }
 }
 
-/// How many of these bits are set; they lie in the string.
+/// Counts the set bits in a range, which must be within the string.
 fn count_ones(string: &[u8], bits: Range<u64>) -> u64 {
     if bits.is_empty() {
         return 0;
@@ -166,45 +169,46 @@ fn count_ones(string: &[u8], bits: Range<u64>) -> u64 {
     let in_words: u32 = words.iter().map(|word| u64::from_le_bytes(*word).count_ones()).sum();
     let in_rest: u32 = rest.iter().map(|byte| byte.count_ones()).sum();
     let before = string[first] & !(0xFF >> (bits.start & 7));
-    let behind = u32::from(string[last]) & (0xFF >> (((bits.end - 1) & 7) + 1));
-    u64::from(in_words + in_rest - before.count_ones() - behind.count_ones())
+    let after = u32::from(string[last]) & (0xFF >> (((bits.end - 1) & 7) + 1));
+    u64::from(in_words + in_rest - before.count_ones() - after.count_ones())
 }
 
-/// The first of these bits that is `wanted`; they lie in the string.
+/// Finds the first bit equal to `wanted` in a range, which must be within the string.
 fn find_bit(string: &[u8], bits: Range<u64>, wanted: bool) -> Option<u64> {
-    // What is sought is set in the flipped byte.
+    // Flip the bytes so that the search is always for a set bit.
     let flip = if wanted { 0 } else { 0xFF };
-    let mut place = bits.start;
-    while place < bits.end {
-        let byte = (string[(place >> 3) as usize] ^ flip) & (0xFF >> (place & 7));
+    let mut position = bits.start;
+    while position < bits.end {
+        let byte = (string[(position >> 3) as usize] ^ flip) & (0xFF >> (position & 7));
         if byte != 0 {
-            let found = (place & !7) + u64::from(byte.leading_zeros());
+            let found = (position & !7) + u64::from(byte.leading_zeros());
             return Some(found).filter(|found| *found < bits.end);
         }
-        let at = (place >> 3) as usize + 1;
+        let at = (position >> 3) as usize + 1;
         let rest = &string[at..];
         let words = rest.as_chunks::<8>().0;
         let skipped = words.iter().position(|word| *word != [flip; 8]).unwrap_or(words.len());
-        place = (at + skipped * 8) as u64 * 8;
+        position = (at + skipped * 8) as u64 * 8;
     }
     None
 }
 
 /// `BITCOUNT key [start end [BYTE | BIT]]`.
-pub fn bitcount(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+pub fn bitcount(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let span = match call.args[2..] {
-            [] => Span::WHOLE,
+            [] => BitRange::WHOLE,
             [start, end, ref unit @ ..] if unit.len() <= 1 => {
-                let (start, end) = (integer(start)?, Some(integer(end)?));
-                let in_bits = unit.first().map_or(Ok(false), |word| Span::in_bits(word))?;
-                Span { start, end, in_bits }
+                let (start, end) = (parse_i64(start)?, Some(parse_i64(end)?));
+                let is_bit_unit =
+                    unit.first().map_or(Ok(false), |word| BitRange::is_bit_unit(word))?;
+                BitRange { start, end, is_bit_unit }
             }
-            _ => return Err(Fault::Syntax),
+            _ => return Err(CommandError::Syntax),
         };
         let view = call.views.view(call.args[1]);
-        let (string, _) = base(view.as_ref())?;
-        // Before places are cut to what is there, as in Redis: it matters when both lie before it.
+        let (string, _) = current_string(view.as_ref())?;
+        // Checked before clamping, as in Redis. It matters if both ends precede the string.
         let backward = span.start < 0 && span.end.is_some_and(|end| end < 0 && span.start > end);
         let bits = if backward { 0..0 } else { span.bits(string.len()) };
         call.reply.integer(count_ones(&string, bits) as i64);
@@ -212,31 +216,32 @@ pub fn bitcount(call: &mut Call<'_, '_>) {
     });
 }
 
-/// `BITPOS key 0 | 1 [start [end [BYTE | BIT]]]`. Only where no end is given do the zeros beyond
-/// the string's end count.
-pub fn bitpos(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        let wanted = match integer(call.args[2])? {
+/// `BITPOS key 0 | 1 [start [end [BYTE | BIT]]]`. The zeros past the end of the string count only
+/// if no end is given.
+pub fn bitpos(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        let wanted = match parse_i64(call.args[2])? {
             0 => false,
             1 => true,
-            _ => return Err(BitmapError::Sought.into()),
+            _ => return Err(BitmapError::SearchBit.into()),
         };
         let span = match call.args[3..] {
-            [] => Span::WHOLE,
-            [start] => Span { start: integer(start)?, ..Span::WHOLE },
+            [] => BitRange::WHOLE,
+            [start] => BitRange { start: parse_i64(start)?, ..BitRange::WHOLE },
             [start, end, ref unit @ ..] if unit.len() <= 1 => {
-                let start = integer(start)?;
-                let in_bits = unit.first().map_or(Ok(false), |word| Span::in_bits(word))?;
-                Span { start, end: Some(integer(end)?), in_bits }
+                let start = parse_i64(start)?;
+                let is_bit_unit =
+                    unit.first().map_or(Ok(false), |word| BitRange::is_bit_unit(word))?;
+                BitRange { start, end: Some(parse_i64(end)?), is_bit_unit }
             }
-            _ => return Err(Fault::Syntax),
+            _ => return Err(CommandError::Syntax),
         };
         let view = call.views.view(call.args[1]);
-        let (string, _) = base(view.as_ref())?;
+        let (string, _) = current_string(view.as_ref())?;
         let bits = span.bits(string.len());
         let found = match find_bit(&string, bits.clone(), wanted) {
-            Some(place) => place as i64,
-            // Nothing at all is zeros from its start; an empty part of something holds none.
+            Some(position) => position as i64,
+            // A missing key is all zeros, whereas an empty range of an existing key has none.
             None if !wanted && view.is_none() => 0,
             None if !wanted && span.end.is_none() && !bits.is_empty() => bits.end as i64,
             None => -1,
@@ -246,28 +251,29 @@ pub fn bitpos(call: &mut Call<'_, '_>) {
     });
 }
 
-/// What BITOP does with two bytes.
-type Operation = fn(u8, u8) -> u8;
+/// A BITOP operation on two bytes.
+type BitOperation = fn(u8, u8) -> u8;
 
-/// `BITOP AND | OR | XOR | NOT destkey key [key …]`: shorter strings go on with zeros. An empty
-/// result removes the destination.
-pub fn bitop(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        let operation: Option<Operation> = match call.args[1] {
-            word if is(word, "AND") => Some(|a, b| a & b),
-            word if is(word, "OR") => Some(|a, b| a | b),
-            word if is(word, "XOR") => Some(|a, b| a ^ b),
-            word if is(word, "NOT") => None,
-            _ => return Err(Fault::Syntax),
+/// `BITOP AND | OR | XOR | NOT destkey key [key …]`: shorter strings are zero-padded. An empty
+/// result deletes the destination.
+pub fn bitop(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        let operation: Option<BitOperation> = match call.args[1] {
+            word if is_keyword(word, "AND") => Some(|a, b| a & b),
+            word if is_keyword(word, "OR") => Some(|a, b| a | b),
+            word if is_keyword(word, "XOR") => Some(|a, b| a ^ b),
+            word if is_keyword(word, "NOT") => None,
+            _ => return Err(CommandError::Syntax),
         };
         let (target, sources) = (call.args[2], &call.args[3..]);
         if operation.is_none() && sources.len() != 1 {
-            return Err(BitmapError::Not.into());
+            return Err(BitmapError::NotOperandCount.into());
         }
-        let views: Vec<Option<View<'_>>> = sources.iter().map(|source| call.read(source)).collect();
+        let views: Vec<Option<KeyView<'_>>> =
+            sources.iter().map(|source| call.read(source)).collect();
         let mut strings = Vec::with_capacity(views.len());
         for view in &views {
-            strings.push(base(view.as_ref())?.0);
+            strings.push(current_string(view.as_ref())?.0);
         }
         let len = strings.iter().map(|string| string.len()).max().unwrap_or(0);
         let mut result = strings[0].to_vec();
@@ -282,9 +288,9 @@ pub fn bitop(call: &mut Call<'_, '_>) {
         }
         if len > 0 {
             let value = Cow::Owned(result);
-            call.changes.push((target, Change::Put { value, expire: Expire::Clear }, SET));
+            call.mutations.push((target, Mutation::Put { value, expire: Expire::Clear }, SET));
         } else if call.views.view(target).is_some() {
-            call.changes.push((target, Change::Delete, DEL));
+            call.mutations.push((target, Mutation::Delete, DEL));
         }
         call.reply.integer(len as i64);
         Ok(())
@@ -298,39 +304,39 @@ mod tests {
     use super::*;
 
     /// The bits of a string, one by one.
-    fn row(string: &[u8]) -> Vec<bool> {
-        (0..string.len() as u64 * 8).map(|place| bit_at(string, place)).collect()
+    fn to_bits(string: &[u8]) -> Vec<bool> {
+        (0..string.len() as u64 * 8).map(|position| bit_at(string, position)).collect()
     }
 
     proptest! {
         #[test]
-        fn bits_are_counted_and_found_as_one_by_one(
-            // Long runs of equal bytes, so that whole words are passed over.
+        fn count_and_find_match_bitwise_reference(
+            // Long runs of equal bytes exercise the skipping of whole words.
             runs in prop::collection::vec((prop_oneof![Just(0), Just(0xFF), any::<u8>()], 1..20usize), 0..6),
             a in 0..700u64,
             b in 0..700u64,
         ) {
             let string: Vec<u8> =
                 runs.iter().flat_map(|&(byte, count)| std::iter::repeat_n(byte, count)).collect();
-            let row = row(&string);
-            let end = b.min(row.len() as u64);
+            let all_bits = to_bits(&string);
+            let end = b.min(all_bits.len() as u64);
             let bits = a.min(end)..end;
-            let part = &row[bits.start as usize..bits.end as usize];
+            let part = &all_bits[bits.start as usize..bits.end as usize];
             let ones = part.iter().filter(|bit| **bit).count();
             prop_assert_eq!(count_ones(&string, bits.clone()), ones as u64);
             for wanted in [false, true] {
                 let found = part.iter().position(|bit| *bit == wanted);
-                let found = found.map(|place| place as u64 + bits.start);
+                let found = found.map(|position| position as u64 + bits.start);
                 prop_assert_eq!(find_bit(&string, bits.clone(), wanted), found);
             }
         }
     }
 
     #[test]
-    fn places_end_where_the_largest_string_does() {
-        assert_eq!(offset(b"4294967295"), Ok(u64::from(u32::MAX)));
+    fn offset_is_limited_by_max_string_size() {
+        assert_eq!(parse_offset(b"4294967295"), Ok(u64::from(u32::MAX)));
         for text in ["4294967296", "-1", "01", "9223372036854775808", "#1", ""] {
-            assert_eq!(offset(text.as_bytes()), Err(BitmapError::Offset.into()), "{text}");
+            assert_eq!(parse_offset(text.as_bytes()), Err(BitmapError::Offset.into()), "{text}");
         }
     }
 }

@@ -1,56 +1,57 @@
-//! Integers of any width anywhere in a string: BITFIELD and BITFIELD_RO.
+//! BITFIELD and BITFIELD_RO: integers of arbitrary width at arbitrary bit offsets in a string.
 //!
 //! ```text
 //! BITFIELD k SET i5 3 -7      bit  0     3         8
-//!                                  │ . . . 1 1 0 0 1 │      the highest bit first
+//!                                  │ . . . 1 1 0 0 1 │      most significant bit first
 //! ```
 //!
-//! A field of `n` bits at `#k` lies at bit `n * k`. What a number is cut to that does not fit is
-//! said by the last OVERFLOW before it.
+//! A field of `n` bits at `#k` starts at bit `n * k`. The most recent OVERFLOW argument determines
+//! what happens to a value that does not fit.
 
 use std::borrow::Cow;
 
 use crate::base::limits::VALUE_SIZE_MAX;
-use crate::command::row::fault::{Fault, answer};
-use crate::command::row::number::{integer, is};
-use crate::command::row::spec::Call;
-use crate::value::change::Change;
-use crate::value::number::plain_integer;
+use crate::command::row::fault::{CommandError, reply_or_error};
+use crate::command::row::number::{is_keyword, parse_i64};
+use crate::command::row::spec::CommandContext;
+use crate::value::change::Mutation;
+use crate::value::number::parse_strict_integer;
 
-use super::bitmap::{BitmapError, SETBIT, allowed_offset, offset};
-use super::range::base;
+use super::bitmap::{BitmapError, SETBIT, checked_offset, parse_offset};
+use super::range::current_string;
 
 /// The type of a field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Width {
+struct BitfieldType {
     signed: bool,
     /// 1 to 63; signed up to 64.
     bits: u32,
 }
 
-impl Width {
-    fn parse<'a>(text: &[u8]) -> Result<Width, Fault<'a>> {
+impl BitfieldType {
+    fn parse<'a>(text: &[u8]) -> Result<BitfieldType, CommandError<'a>> {
         let parsed = text.split_first().and_then(|(sign, digits)| {
             let signed = match sign {
                 b'i' => true,
                 b'u' => false,
                 _ => return None,
             };
-            let bits = u32::try_from(plain_integer(digits)?).ok()?;
+            let bits = u32::try_from(parse_strict_integer(digits)?).ok()?;
             let fits = bits >= 1 && bits <= 63 + u32::from(signed);
-            fits.then_some(Width { signed, bits })
+            fits.then_some(BitfieldType { signed, bits })
         });
         parsed.ok_or(BitmapError::FieldType.into())
     }
 
-    /// The place of a field: a bit, or `#` and the number of fields before it.
-    fn place<'a>(self, text: &[u8]) -> Result<u64, Fault<'a>> {
-        let Some(text) = text.strip_prefix(b"#") else { return offset(text) };
-        let place = plain_integer(text).and_then(|nth| nth.checked_mul(i64::from(self.bits)));
-        place.and_then(allowed_offset).ok_or(BitmapError::Offset.into())
+    /// Parses a field's offset: a bit offset, or `#` followed by a multiple of the field's width.
+    fn parse_offset<'a>(self, text: &[u8]) -> Result<u64, CommandError<'a>> {
+        let Some(text) = text.strip_prefix(b"#") else { return parse_offset(text) };
+        let bit_offset =
+            parse_strict_integer(text).and_then(|nth| nth.checked_mul(i64::from(self.bits)));
+        bit_offset.and_then(checked_offset).ok_or(BitmapError::Offset.into())
     }
 
-    /// The least and the greatest number.
+    /// The minimum and maximum value.
     const fn bounds(self) -> (i128, i128) {
         match self.signed {
             true => (-(1 << (self.bits - 1)), (1 << (self.bits - 1)) - 1),
@@ -58,8 +59,8 @@ impl Width {
         }
     }
 
-    /// The number that the lowest bits of `raw` are.
-    const fn number(self, raw: i128) -> i128 {
+    /// Interprets the low bits of `raw` as a value of this type.
+    const fn wrap(self, raw: i128) -> i128 {
         let unused = i128::BITS - self.bits;
         if self.signed {
             raw << unused >> unused
@@ -68,24 +69,25 @@ impl Width {
         }
     }
 
-    /// The bytes that a field at `place` touches, and how far it is from the end of the last.
-    const fn bytes(self, place: u64) -> (usize, usize, u32) {
-        let end = place + self.bits as u64;
-        let (first, last) = ((place >> 3) as usize, ((end - 1) >> 3) as usize);
+    /// The first and last byte that a field at `bit_offset` touches, and the number of bits after
+    /// the field in the last byte.
+    const fn byte_span(self, bit_offset: u64) -> (usize, usize, u32) {
+        let end = bit_offset + self.bits as u64;
+        let (first, last) = ((bit_offset >> 3) as usize, ((end - 1) >> 3) as usize);
         (first, last, (last as u64 * 8 + 8 - end) as u32)
     }
 
-    /// The number at `place`; beyond the string are zeros.
-    fn read(self, string: &[u8], place: u64) -> i128 {
-        let (first, last, shift) = self.bytes(place);
+    /// Reads the field at `bit_offset`. Bits past the end of the string are zero.
+    fn read(self, string: &[u8], bit_offset: u64) -> i128 {
+        let (first, last, shift) = self.byte_span(bit_offset);
         let byte = |at: usize| i128::from(string.get(at).copied().unwrap_or(0));
         let raw = (first..=last).fold(0, |raw, at| raw << 8 | byte(at));
-        self.number(raw >> shift)
+        self.wrap(raw >> shift)
     }
 
-    /// Writes the number at `place`, which lies in the string.
-    fn write(self, string: &mut [u8], place: u64, number: i128) {
-        let (first, last, shift) = self.bytes(place);
+    /// Writes the field at `bit_offset`, which must be within the string.
+    fn write(self, string: &mut [u8], bit_offset: u64, number: i128) {
+        let (first, last, shift) = self.byte_span(bit_offset);
         let mask = ((1u128 << self.bits) - 1) << shift;
         let raw = ((number as u128) << shift) & mask;
         for (nth, byte) in string[first..=last].iter_mut().rev().enumerate() {
@@ -95,167 +97,173 @@ impl Width {
     }
 }
 
-/// What becomes of a number that its field cannot hold.
+/// How a value that does not fit its field is handled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Overflow {
-    /// Its lowest bits stay.
+enum OverflowMode {
+    /// Keep the low bits.
     Wrap,
-    /// The nearest number that fits.
+    /// Clamp to the nearest value that fits.
     Saturate,
     /// Nothing is written.
     Fail,
 }
 
-impl Overflow {
-    fn parse<'a>(word: &[u8]) -> Result<Overflow, Fault<'a>> {
+impl OverflowMode {
+    fn parse<'a>(word: &[u8]) -> Result<OverflowMode, CommandError<'a>> {
         match word {
-            _ if is(word, "WRAP") => Ok(Overflow::Wrap),
-            _ if is(word, "SAT") => Ok(Overflow::Saturate),
-            _ if is(word, "FAIL") => Ok(Overflow::Fail),
+            _ if is_keyword(word, "WRAP") => Ok(OverflowMode::Wrap),
+            _ if is_keyword(word, "SAT") => Ok(OverflowMode::Saturate),
+            _ if is_keyword(word, "FAIL") => Ok(OverflowMode::Fail),
             _ => Err(BitmapError::Overflow.into()),
         }
     }
 
-    /// What is written for `number`. (Redis saturates some numbers far below the least to the
-    /// greatest, by an overflow of its own; that is not followed.)
-    fn fit(self, width: Width, number: i128) -> Option<i128> {
-        let (least, greatest) = width.bounds();
+    /// The value to write for `wrap`. Because of an internal overflow, Redis saturates some values
+    /// far below the minimum to the maximum; that is not reproduced.
+    fn fit(self, field_type: BitfieldType, number: i128) -> Option<i128> {
+        let (min, max) = field_type.bounds();
         match self {
-            _ if (least..=greatest).contains(&number) => Some(number),
-            Overflow::Wrap => Some(width.number(number)),
-            Overflow::Saturate => Some(number.clamp(least, greatest)),
-            Overflow::Fail => None,
+            _ if (min..=max).contains(&number) => Some(number),
+            OverflowMode::Wrap => Some(field_type.wrap(number)),
+            OverflowMode::Saturate => Some(number.clamp(min, max)),
+            OverflowMode::Fail => None,
         }
     }
 }
 
-/// What is done with a field.
+/// The action of a BITFIELD operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Deed {
+enum BitfieldAction {
     Get,
-    Set(i64, Overflow),
-    Add(i64, Overflow),
+    Set(i64, OverflowMode),
+    Add(i64, OverflowMode),
 }
 
-/// One field and what is done with it.
+/// One BITFIELD operation: a field and an action.
 #[derive(Clone, Copy, Debug)]
-struct Step {
-    width: Width,
-    place: u64,
-    deed: Deed,
+struct BitfieldOp {
+    field_type: BitfieldType,
+    bit_offset: u64,
+    action: BitfieldAction,
 }
 
-impl Step {
+impl BitfieldOp {
     const fn is_write(&self) -> bool {
-        !matches!(self.deed, Deed::Get)
+        !matches!(self.action, BitfieldAction::Get)
     }
 
-    /// How long a string must be to hold the field.
-    const fn len(&self) -> usize {
-        self.width.bytes(self.place).1 + 1
+    /// The string length needed to hold the field.
+    const fn required_len(&self) -> usize {
+        self.field_type.byte_span(self.bit_offset).1 + 1
     }
 
-    /// Does it, and notes in `changed` whether that changed anything; answers what the client is told.
+    /// Executes the operation, sets `changed` if it modified the string, and returns the value for
+    /// the reply.
     fn run(&self, string: &mut Cow<'_, [u8]>, changed: &mut bool) -> Option<i128> {
-        let old = self.width.read(string, self.place);
-        let (wanted, overflow) = match self.deed {
-            Deed::Get => return Some(old),
-            // Of an unsigned field's number the bits count: -1 is the greatest.
-            Deed::Set(number, overflow) if !self.width.signed => {
+        let old = self.field_type.read(string, self.bit_offset);
+        let (wanted, overflow) = match self.action {
+            BitfieldAction::Get => return Some(old),
+            // An unsigned field takes the argument's bit pattern, so -1 is the largest value.
+            BitfieldAction::Set(number, overflow) if !self.field_type.signed => {
                 (i128::from(number as u64), overflow)
             }
-            Deed::Set(number, overflow) => (i128::from(number), overflow),
-            Deed::Add(by, overflow) => (old + i128::from(by), overflow),
+            BitfieldAction::Set(number, overflow) => (i128::from(number), overflow),
+            BitfieldAction::Add(by, overflow) => (old + i128::from(by), overflow),
         };
-        let new = overflow.fit(self.width, wanted)?;
+        let new = overflow.fit(self.field_type, wanted)?;
         if new != old {
-            self.width.write(string.to_mut(), self.place, new);
+            self.field_type.write(string.to_mut(), self.bit_offset, new);
             *changed = true;
         }
-        Some(if matches!(self.deed, Deed::Set(..)) { old } else { new })
+        Some(if matches!(self.action, BitfieldAction::Set(..)) { old } else { new })
     }
 }
 
-/// Reads the steps of a request.
-fn steps<'a>(mut words: &[&'a [u8]]) -> Result<Vec<Step>, Fault<'a>> {
-    let mut steps = Vec::new();
-    let mut overflow = Overflow::Wrap;
+/// Parses the operations of a request.
+fn parse_ops<'a>(mut words: &[&'a [u8]]) -> Result<Vec<BitfieldOp>, CommandError<'a>> {
+    let mut ops = Vec::new();
+    let mut overflow = OverflowMode::Wrap;
     loop {
         words = match *words {
-            [] => return Ok(steps),
-            [word, kind, ref rest @ ..] if is(word, "OVERFLOW") => {
-                overflow = Overflow::parse(kind)?;
+            [] => return Ok(ops),
+            [word, kind, ref rest @ ..] if is_keyword(word, "OVERFLOW") => {
+                overflow = OverflowMode::parse(kind)?;
                 rest
             }
-            [word, width, place, ref rest @ ..] if is(word, "GET") => {
-                let width = Width::parse(width)?;
-                steps.push(Step { width, place: width.place(place)?, deed: Deed::Get });
+            [word, field_type, bit_offset, ref rest @ ..] if is_keyword(word, "GET") => {
+                let field_type = BitfieldType::parse(field_type)?;
+                ops.push(BitfieldOp {
+                    field_type,
+                    bit_offset: field_type.parse_offset(bit_offset)?,
+                    action: BitfieldAction::Get,
+                });
                 rest
             }
-            [word, width, place, number, ref rest @ ..] if is(word, "SET") => {
-                let width = Width::parse(width)?;
-                let place = width.place(place)?;
-                let deed = Deed::Set(integer(number)?, overflow);
-                steps.push(Step { width, place, deed });
+            [word, field_type, bit_offset, number, ref rest @ ..] if is_keyword(word, "SET") => {
+                let field_type = BitfieldType::parse(field_type)?;
+                let bit_offset = field_type.parse_offset(bit_offset)?;
+                let action = BitfieldAction::Set(parse_i64(number)?, overflow);
+                ops.push(BitfieldOp { field_type, bit_offset, action });
                 rest
             }
-            [word, width, place, number, ref rest @ ..] if is(word, "INCRBY") => {
-                let width = Width::parse(width)?;
-                let place = width.place(place)?;
-                let deed = Deed::Add(integer(number)?, overflow);
-                steps.push(Step { width, place, deed });
+            [word, field_type, bit_offset, number, ref rest @ ..] if is_keyword(word, "INCRBY") => {
+                let field_type = BitfieldType::parse(field_type)?;
+                let bit_offset = field_type.parse_offset(bit_offset)?;
+                let action = BitfieldAction::Add(parse_i64(number)?, overflow);
+                ops.push(BitfieldOp { field_type, bit_offset, action });
                 rest
             }
-            _ => return Err(Fault::Syntax),
+            _ => return Err(CommandError::Syntax),
         };
     }
 }
 
-/// `BITFIELD key [GET type offset | [OVERFLOW WRAP | SAT | FAIL] SET type offset value |
-/// INCRBY type offset increment] …`. The string grows to hold every field that is to be written,
-/// even if none is.
-pub fn bitfield(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+/// `BITFIELD key [GET type offset | [OVERFLOW WRAP | SAT | FAIL] SET type offset value | INCRBY
+/// type offset increment] …`. The string grows to hold the field of every write operation, even of
+/// those that fail.
+pub fn bitfield(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let key = call.args[1];
-        let steps = steps(&call.args[2..])?;
-        let len = steps.iter().filter(|step| step.is_write()).map(Step::len).max().unwrap_or(0);
+        let ops = parse_ops(&call.args[2..])?;
+        let len =
+            ops.iter().filter(|op| op.is_write()).map(BitfieldOp::required_len).max().unwrap_or(0);
         let view = call.views.view(key);
-        let (mut string, expire) = base(view.as_ref())?;
+        let (mut string, expire) = current_string(view.as_ref())?;
         if len > VALUE_SIZE_MAX {
-            return Err(Fault::TooLong);
+            return Err(CommandError::TooLong);
         }
         let mut changed = len > string.len();
         if changed {
             string.to_mut().resize(len, 0);
         }
-        call.reply.array(steps.len());
-        for step in &steps {
-            match step.run(&mut string, &mut changed) {
-                // Every field's number fits 64 bits.
+        call.reply.array(ops.len());
+        for op in &ops {
+            match op.run(&mut string, &mut changed) {
+                // Every field value fits in 64 bits.
                 Some(number) => call.reply.integer(number as i64),
                 None => call.reply.null(),
             }
         }
         if changed {
             let value = Cow::Owned(string.into_owned());
-            call.changes.push((key, Change::Put { value, expire }, SETBIT));
+            call.mutations.push((key, Mutation::Put { value, expire }, SETBIT));
         }
         Ok(())
     });
 }
 
 /// `BITFIELD_RO key [GET type offset …]`.
-pub fn bitfield_ro(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        let steps = steps(&call.args[2..])?;
-        if steps.iter().any(Step::is_write) {
+pub fn bitfield_ro(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        let ops = parse_ops(&call.args[2..])?;
+        if ops.iter().any(BitfieldOp::is_write) {
             return Err(BitmapError::ReadOnly.into());
         }
         let view = call.views.view(call.args[1]);
-        let (string, _) = base(view.as_ref())?;
-        call.reply.array(steps.len());
-        for step in &steps {
-            call.reply.integer(step.width.read(&string, step.place) as i64);
+        let (string, _) = current_string(view.as_ref())?;
+        call.reply.array(ops.len());
+        for op in &ops {
+            call.reply.integer(op.field_type.read(&string, op.bit_offset) as i64);
         }
         Ok(())
     });

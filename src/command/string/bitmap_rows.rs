@@ -1,46 +1,51 @@
-//! The rows of bitmaps.
+//! Command specs of the bitmap commands.
 
-use crate::command::row::docs::{Arg, Group};
-use crate::command::row::flags::{Access, Category, Flag};
+use crate::command::row::docs::{Arg, CommandGroup};
+use crate::command::row::flags::{Access, AclCategory, Flag};
 use crate::command::row::keyspec::KeySpec;
-use crate::command::row::spec::{Run, Spec};
+use crate::command::row::spec::{ExecKind, Spec};
 use crate::command::row::words::{KEY, KEYS, PER_LENGTH, VALUE};
 
 use super::{bitmap, bitmap_field};
 
-use Access::{Access as Shown, Ow, Ro, Rw, Update, VariableFlags};
+use Access::{Access as Exposed, Ow, Ro, Rw, Update, VariableFlags};
 use Flag::{Denyoom, Fast, Readonly, Write};
 
-const fn row(name: &'static str, arity: i32, flags: &[Flag], run: Run) -> Spec {
-    Spec::new(name, arity, run).flags(flags, &[Category::Bitmap])
+const fn bitmap_spec(name: &'static str, arity: i32, flags: &[Flag], run: ExecKind) -> Spec {
+    Spec::new(name, arity, run).flags(flags, &[AclCategory::Bitmap])
 }
 
-const READ: &[KeySpec] = &[KeySpec::at(1, &[Ro, Shown])];
+const READ_KEY: &[KeySpec] = &[KeySpec::at(1, &[Ro, Exposed])];
 
 const OFFSET: Arg = Arg::integer("offset");
 const BIT: Arg = Arg::integer("bit");
 const START: Arg = Arg::integer("start");
 const END: Arg = Arg::integer("end");
 
-const UNIT: Arg = Arg::oneof("unit", &[Arg::word("byte", "BYTE"), Arg::word("bit", "BIT")])
-    .since("7.0.0")
-    .optional();
+const UNIT: Arg =
+    Arg::oneof("unit", &[Arg::pure_token("byte", "BYTE"), Arg::pure_token("bit", "BIT")])
+        .since("7.0.0")
+        .optional();
 
 const ENCODING: Arg = Arg::string("encoding");
 
 const OPERATION: Arg = Arg::oneof(
     "operation",
     &[
-        Arg::word("and", "AND"),
-        Arg::word("or", "OR"),
-        Arg::word("xor", "XOR"),
-        Arg::word("not", "NOT"),
+        Arg::pure_token("and", "AND"),
+        Arg::pure_token("or", "OR"),
+        Arg::pure_token("xor", "XOR"),
+        Arg::pure_token("not", "NOT"),
     ],
 );
 
 const OVERFLOW: Arg = Arg::oneof(
     "overflow-block",
-    &[Arg::word("wrap", "WRAP"), Arg::word("sat", "SAT"), Arg::word("fail", "FAIL")],
+    &[
+        Arg::pure_token("wrap", "WRAP"),
+        Arg::pure_token("sat", "SAT"),
+        Arg::pure_token("fail", "FAIL"),
+    ],
 )
 .token("OVERFLOW")
 .optional();
@@ -63,32 +68,37 @@ const WRITE: Arg = Arg::block(
 const PER_FIELD: &str =
     "O(N) in the number of fields, and in the length of the string if it writes";
 
-/// The rows.
-pub const ROWS: &[Spec] = &[
-    row("setbit", 4, &[Write, Denyoom], Run::Slot(bitmap::setbit))
-        .keys(&[KeySpec::at(1, &[Rw, Shown, Update])])
+/// The command specs.
+pub const SPECS: &[Spec] = &[
+    bitmap_spec("setbit", 4, &[Write, Denyoom], ExecKind::Slot(bitmap::setbit))
+        .keys(&[KeySpec::at(1, &[Rw, Exposed, Update])])
         .docs(
-            Group::Bitmap,
+            CommandGroup::Bitmap,
             "2.2.0",
             PER_LENGTH,
-            "Writes a bit of a string, which grows as far; answers the bit before",
+            "Writes a bit of a string, growing it if needed, and returns the old bit",
         )
         .args(&[KEY, OFFSET, VALUE]),
-    row("getbit", 3, &[Readonly, Fast], Run::Slot(bitmap::getbit))
-        .keys(READ)
-        .docs(Group::Bitmap, "2.2.0", PER_LENGTH, "Reads a bit of a string")
+    bitmap_spec("getbit", 3, &[Readonly, Fast], ExecKind::Slot(bitmap::getbit))
+        .keys(READ_KEY)
+        .docs(CommandGroup::Bitmap, "2.2.0", PER_LENGTH, "Reads a bit of a string")
         .args(&[KEY, OFFSET]),
-    row("bitcount", -2, &[Readonly], Run::Slot(bitmap::bitcount))
-        .keys(READ)
-        .docs(Group::Bitmap, "2.6.0", PER_LENGTH, "Counts the ones of a string or of a part of it")
-        .args(&[KEY, Arg::block("range", &[START, END, UNIT]).optional()]),
-    row("bitpos", -3, &[Readonly], Run::Slot(bitmap::bitpos))
-        .keys(READ)
+    bitmap_spec("bitcount", -2, &[Readonly], ExecKind::Slot(bitmap::bitcount))
+        .keys(READ_KEY)
         .docs(
-            Group::Bitmap,
+            CommandGroup::Bitmap,
+            "2.6.0",
+            PER_LENGTH,
+            "Counts the 1 bits in a string or in a range of it",
+        )
+        .args(&[KEY, Arg::block("range", &[START, END, UNIT]).optional()]),
+    bitmap_spec("bitpos", -3, &[Readonly], ExecKind::Slot(bitmap::bitpos))
+        .keys(READ_KEY)
+        .docs(
+            CommandGroup::Bitmap,
             "2.8.7",
             PER_LENGTH,
-            "Finds the first one or zero of a string or of a part of it",
+            "Finds the first 1 or 0 bit in a string or in a range of it",
         )
         .args(&[
             KEY,
@@ -96,23 +106,23 @@ pub const ROWS: &[Spec] = &[
             Arg::block("range", &[START, Arg::block("end-unit-block", &[END, UNIT]).optional()])
                 .optional(),
         ]),
-    row("bitop", -4, &[Write, Denyoom], Run::Slot(bitmap::bitop))
-        .keys(&[KeySpec::at(2, &[Ow, Update]), KeySpec::from(3, 1, &[Ro, Shown])])
+    bitmap_spec("bitop", -4, &[Write, Denyoom], ExecKind::Slot(bitmap::bitop))
+        .keys(&[KeySpec::at(2, &[Ow, Update]), KeySpec::from(3, 1, &[Ro, Exposed])])
         .docs(
-            Group::Bitmap,
+            CommandGroup::Bitmap,
             "2.6.0",
             "O(N) in the length of the strings",
-            "Puts strings of one slot together bit by bit, into another key",
+            "Combines strings of one slot bitwise and stores the result",
         )
         .args(&[OPERATION, Arg::key("destkey", 0), Arg { key_spec: Some(1), ..KEYS }]),
-    row("bitfield", -2, &[Write, Denyoom], Run::Slot(bitmap_field::bitfield))
-        .keys(&[KeySpec::at(1, &[Rw, Shown, Update, VariableFlags])
-            .notes("This command allows both access and modification of the key")])
+    bitmap_spec("bitfield", -2, &[Write, Denyoom], ExecKind::Slot(bitmap_field::bitfield))
+        .keys(&[KeySpec::at(1, &[Rw, Exposed, Update, VariableFlags])
+            .notes("Read-only if all operations are GET; SET and INCRBY modify the key")])
         .docs(
-            Group::Bitmap,
+            CommandGroup::Bitmap,
             "3.2.0",
             PER_FIELD,
-            "Reads, writes and counts integers of any width anywhere in a string",
+            "Reads, writes and increments integers of any width anywhere in a string",
         )
         .args(&[
             KEY,
@@ -123,12 +133,17 @@ pub const ROWS: &[Spec] = &[
             .optional()
             .multiple(),
         ]),
-    row("bitfield_ro", -2, &[Readonly, Fast], Run::Slot(bitmap_field::bitfield_ro))
-        .keys(READ)
-        .docs(Group::Bitmap, "6.0.0", PER_FIELD, "Reads integers of any width anywhere in a string")
+    bitmap_spec("bitfield_ro", -2, &[Readonly, Fast], ExecKind::Slot(bitmap_field::bitfield_ro))
+        .keys(READ_KEY)
+        .docs(
+            CommandGroup::Bitmap,
+            "6.0.0",
+            PER_FIELD,
+            "Reads integers of any width anywhere in a string",
+        )
         .args(&[
             KEY,
-            Arg::block("get-block", &[Arg::word("get", "GET"), ENCODING, OFFSET])
+            Arg::block("get-block", &[Arg::pure_token("get", "GET"), ENCODING, OFFSET])
                 .optional()
                 .multiple(),
         ]),

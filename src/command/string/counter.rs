@@ -1,69 +1,69 @@
-//! Counters: INCR and its kin.
+//! Counters: INCR and related commands.
 //!
-//! The change is the increment, not the sum: concurrent increments on two sides both count. The
-//! reply is the sum that the coordinator sees.
+//! The mutation is the increment, not the sum, so concurrent increments on different replicas all
+//! take effect (a CRDT counter). The reply is the sum as the coordinator sees it.
 
-use crate::base::events::Class;
-use crate::command::row::event::{Event, Events};
-use crate::command::row::fault::{Fault, answer};
-use crate::command::row::number::integer;
-use crate::command::row::spec::Call;
-use crate::value::change::{Amount, Change};
-use crate::value::number::{add_amounts, amount_text, is_finite, parse_float};
+use crate::base::events::EventClass;
+use crate::command::row::event::{KeyEvent, KeyEvents};
+use crate::command::row::fault::{CommandError, reply_or_error};
+use crate::command::row::number::parse_i64;
+use crate::command::row::spec::CommandContext;
+use crate::value::change::{Amount, Mutation};
+use crate::value::number::{add_amounts, format_amount, is_finite, parse_float};
 
-const INCRBY: Events = &[Event::new(Class::String, "incrby")];
-const INCRBYFLOAT: Events = &[Event::new(Class::String, "incrbyfloat")];
+const INCRBY: KeyEvents = &[KeyEvent::new(EventClass::String, "incrby")];
+const INCRBYFLOAT: KeyEvents = &[KeyEvent::new(EventClass::String, "incrbyfloat")];
 
-/// Counts `by` further.
-fn count<'a>(call: &mut Call<'a, '_>, by: i64) -> Result<(), Fault<'a>> {
+/// Increments the counter by `by`.
+fn increment<'a>(call: &mut CommandContext<'a, '_>, by: i64) -> Result<(), CommandError<'a>> {
     let key = call.args[1];
     let number = match call.views.view(key) {
-        Some(view) => integer(&view.string()?)?,
+        Some(view) => parse_i64(&view.string()?)?,
         None => 0,
     };
-    let sum = number.checked_add(by).ok_or(Fault::Overflow)?;
-    call.changes.push((key, Change::Increment(Amount::Int(by.into())), INCRBY));
+    let sum = number.checked_add(by).ok_or(CommandError::Overflow)?;
+    call.mutations.push((key, Mutation::Increment(Amount::Int(by.into())), INCRBY));
     call.reply.integer(sum);
     Ok(())
 }
 
 /// `INCR key`.
-pub fn incr(call: &mut Call<'_, '_>) {
-    answer(call, |call| count(call, 1));
+pub fn incr(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| increment(call, 1));
 }
 
 /// `DECR key`.
-pub fn decr(call: &mut Call<'_, '_>) {
-    answer(call, |call| count(call, -1));
+pub fn decr(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| increment(call, -1));
 }
 
 /// `INCRBY key increment`.
-pub fn incrby(call: &mut Call<'_, '_>) {
-    answer(call, |call| count(call, integer(call.args[2])?));
+pub fn incrby(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| increment(call, parse_i64(call.args[2])?));
 }
 
 /// `DECRBY key decrement`.
-pub fn decrby(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        let by = integer(call.args[2])?;
-        count(call, by.checked_neg().ok_or(Fault::DecrementOverflow)?)
+pub fn decrby(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        let by = parse_i64(call.args[2])?;
+        increment(call, by.checked_neg().ok_or(CommandError::DecrementOverflow)?)
     });
 }
 
-/// What is to be counted when `asked` is added to `number`, and the sum as it is told.
+/// Adds `requested` to `number`. Returns the increment to record and the sum as reply text.
 ///
-/// What is counted is the way from the old number to the new one as they print: so what is shown
-/// afterwards is what was replied, and a chain of increments shows Redis's own digits.
-pub(in crate::command) fn added<'a>(
+/// The recorded increment is the difference between the printed sum and the old value. Later reads
+/// therefore return what was replied, and a chain of increments gives the same digits as Redis.
+pub(in crate::command) fn float_increment<'a>(
     number: Amount,
-    asked: Amount,
-) -> Result<(Amount, Vec<u8>), Fault<'a>> {
-    let sum = add_amounts(number, asked);
+    requested: Amount,
+) -> Result<(Amount, Vec<u8>), CommandError<'a>> {
+    let sum = add_amounts(number, requested);
     if !is_finite(sum) {
-        return Err(Fault::NotFinite);
+        return Err(CommandError::NotFinite);
     }
-    let text = amount_text(sum);
-    let amount = add_amounts(float(&text)?, negated(number));
+    let text = format_amount(sum);
+    let amount = add_amounts(parse_amount(&text)?, negated(number));
     Ok((amount, text))
 }
 
@@ -75,21 +75,21 @@ const fn negated(amount: Amount) -> Amount {
 }
 
 /// `INCRBYFLOAT key increment`.
-pub fn incrbyfloat(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+pub fn incrbyfloat(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let key = call.args[1];
         let number = match call.views.view(key) {
-            Some(view) => float(&view.string()?)?,
+            Some(view) => parse_amount(&view.string()?)?,
             None => Amount::Int(0),
         };
-        let (amount, text) = added(number, float(call.args[2])?)?;
+        let (amount, text) = float_increment(number, parse_amount(call.args[2])?)?;
         call.reply.bulk(&text);
-        call.changes.push((key, Change::Increment(amount), INCRBYFLOAT));
+        call.mutations.push((key, Mutation::Increment(amount), INCRBYFLOAT));
         Ok(())
     });
 }
 
-/// An argument or value that must be a number.
-pub(in crate::command) fn float<'a>(text: &[u8]) -> Result<Amount, Fault<'a>> {
-    parse_float(text).ok_or(Fault::NotFloat)
+/// Parses an argument or value as a floating-point amount.
+pub(in crate::command) fn parse_amount<'a>(text: &[u8]) -> Result<Amount, CommandError<'a>> {
+    parse_float(text).ok_or(CommandError::NotFloat)
 }

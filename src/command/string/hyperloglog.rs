@@ -1,166 +1,172 @@
-//! How many different things were there, about: PFADD, PFCOUNT, PFMERGE.
+//! HyperLogLog cardinality estimation: PFADD, PFCOUNT and PFMERGE.
 //!
-//! Their values are strings in Redis's own representation (see [`Sketch`]), so GET and SET carry
-//! them anywhere. Where concurrent writers left several of them at one key, none is lost: what is
-//! counted is all of them together, and the next PFADD or PFMERGE that sees them writes one that
-//! holds all.
+//! A value is a string in Redis's representation (see [`HllSketch`]), so it can be moved with GET
+//! and SET. Siblings from concurrent writers are not lost: PFCOUNT counts their union, and the next
+//! PFADD or PFMERGE that observes them replaces them with one merged sketch.
 //!
 //! ```text
 //! n1: PFADD k a ──┐
-//!                 ├──► k holds two sketches ──► PFCOUNT k: 2      PFADD k c: one sketch of a, b, c
-//! n2: PFADD k b ──┘
+//!                 ├──► k has two sketches ──► PFCOUNT k: 2
+//! n2: PFADD k b ──┘                           PFADD k c: one sketch of a, b, c
 //! ```
 
 use std::borrow::Cow;
 
-use crate::base::events::Class;
+use crate::base::events::EventClass;
 use crate::base::time::UnixMs;
-use crate::command::row::event::{Event, Events, MISS, UNNOTICED};
-use crate::command::row::fault::{Fault, answer};
-use crate::command::row::spec::Call;
-use crate::value::change::{Change, Expire};
-use crate::value::view::{Kind, View, Views, WrongType};
+use crate::command::row::event::{KeyEvent, KeyEvents, MISS, NO_EVENTS};
+use crate::command::row::fault::{CommandError, reply_or_error};
+use crate::command::row::spec::CommandContext;
+use crate::value::change::{Expire, Mutation};
+use crate::value::view::{KeyReader, KeyView, ValueKind, WrongType};
 
-use super::hyperloglog_sketch::{Form, Mark, Registers, Sketch};
+use super::hyperloglog_sketch::{HllRegisters, HllSketch, RegisterUpdate, SketchEncoding};
 
-const PFADD: Events = &[Event::new(Class::String, "pfadd")];
+const PFADD: KeyEvents = &[KeyEvent::new(EventClass::String, "pfadd")];
 
-/// The sketches of one key, each as its string: the visible one last. None where the key is not.
-struct Held(Vec<Vec<u8>>);
+/// The sibling sketches of one key as strings, the visible one last. Empty if the key does not
+/// exist.
+struct SketchSiblings(Vec<Vec<u8>>);
 
-impl Held {
-    /// What `key` holds; the visible value must be a sketch. What else concurrent writers left is
-    /// passed over: PFADD overwrites it as SET would.
-    fn at<'a>(views: &dyn Views, key: &[u8], now: UnixMs) -> Result<Held, Fault<'a>> {
-        // First the type: a large collection is not taken apart to be refused.
+impl SketchSiblings {
+    /// Loads the sketches at `key`. The visible value must be a sketch. Siblings that are not
+    /// sketches are ignored, and PFADD overwrites them as SET would.
+    fn load<'a>(
+        views: &dyn KeyReader,
+        key: &[u8],
+        now: UnixMs,
+    ) -> Result<SketchSiblings, CommandError<'a>> {
+        // Check the type first, to avoid decoding a large collection only to reject it.
         match views.view(key).map(|view| view.kind) {
-            None => return Ok(Held(Vec::new())),
-            Some(Kind::String) => {}
-            Some(_) => return Err(Fault::WrongType),
+            None => return Ok(SketchSiblings(Vec::new())),
+            Some(ValueKind::String) => {}
+            Some(_) => return Err(CommandError::WrongType),
         }
-        // Of what is not in memory there is no history yet; the command runs again.
-        let entry = views.history(key).unwrap_or_default().left_at(now);
+        // A cold key has no history yet; the command runs again once it is loaded.
+        let entry = views.history(key).unwrap_or_default().without_expired(now);
         let mut strings: Vec<Vec<u8>> =
             entry.values(now).iter().map(|value| value.string().into_owned()).collect();
-        let Some(visible) = strings.pop() else { return Ok(Held(strings)) };
-        Sketch::parse(&visible)?;
-        strings.retain(|string| Sketch::parse(string).is_ok());
+        let Some(visible) = strings.pop() else { return Ok(SketchSiblings(strings)) };
+        HllSketch::parse(&visible)?;
+        strings.retain(|string| HllSketch::parse(string).is_ok());
         strings.push(visible);
-        Ok(Held(strings))
+        Ok(SketchSiblings(strings))
     }
 
-    fn sketches(&self) -> impl Iterator<Item = Sketch<'_>> {
-        self.0.iter().map(|string| Sketch::parse(string).expect("it was looked at"))
+    fn sketches(&self) -> impl Iterator<Item = HllSketch<'_>> {
+        self.0.iter().map(|string| HllSketch::parse(string).expect("validated on load"))
     }
 
-    /// The only one, if there is just one.
-    fn only(&self) -> Option<Sketch<'_>> {
+    /// The sketch, if there is exactly one.
+    fn single(&self) -> Option<HllSketch<'_>> {
         self.sketches().next().filter(|_| self.0.len() == 1)
     }
 
-    /// Sparse if all of them are.
-    fn form(&self) -> Form {
-        let dense = self.sketches().any(|sketch| sketch.form() == Form::Dense);
-        if dense { Form::Dense } else { Form::Sparse }
+    /// Sparse if all siblings are sparse.
+    fn encoding(&self) -> SketchEncoding {
+        let dense = self.sketches().any(|sketch| sketch.encoding() == SketchEncoding::Dense);
+        if dense { SketchEncoding::Dense } else { SketchEncoding::Sparse }
     }
 
-    fn merge_into(&self, registers: &mut Registers) {
+    fn merge_into(&self, registers: &mut HllRegisters) {
         self.sketches().for_each(|sketch| registers.merge(&sketch));
     }
 }
 
-/// The string that moves when `key` is copied: the one that `view` shows of it, or where that is a
-/// sketch beside others, all of them together.
-pub(in crate::command) fn whole_string<'v>(
-    views: &dyn Views,
+/// The string to use when `key` is copied: the value in `view` or, if that is a sketch with
+/// siblings, the merge of all of them.
+pub(in crate::command) fn merged_string<'v>(
+    views: &dyn KeyReader,
     key: &[u8],
     now: UnixMs,
-    view: &'v View<'_>,
+    view: &'v KeyView<'_>,
 ) -> Result<Cow<'v, [u8]>, WrongType> {
     let string = view.string()?;
-    if Sketch::parse(&string).is_ok()
-        && let Ok(held) = Held::at(views, key, now)
-        && held.0.len() > 1
+    if HllSketch::parse(&string).is_ok()
+        && let Ok(siblings) = SketchSiblings::load(views, key, now)
+        && siblings.0.len() > 1
     {
-        let mut registers = Registers::new();
-        held.merge_into(&mut registers);
-        return Ok(Cow::Owned(registers.encode(held.form())));
+        let mut registers = HllRegisters::new();
+        siblings.merge_into(&mut registers);
+        return Ok(Cow::Owned(registers.encode(siblings.encoding())));
     }
     Ok(string)
 }
 
-/// `PFADD key [element …]`: 1 if the key is new or a register rose.
-pub fn pfadd(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+/// `PFADD key [element …]`: replies 1 if the key is new or a register increased.
+pub fn pfadd(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let key = call.args[1];
-        let marks = || call.args[2..].iter().map(|element| Mark::of(element));
-        let held = Held::at(call.views, key, call.now)?;
-        let (raised, value) = match held.only() {
+        let updates = || call.args[2..].iter().map(|element| RegisterUpdate::of(element));
+        let siblings = SketchSiblings::load(call.views, key, call.now)?;
+        let (raised, value) = match siblings.single() {
             Some(sketch) => {
-                let value = sketch.marked(marks());
+                let value = sketch.with_updates(updates());
                 (value.is_some(), value)
             }
             None => {
-                let mut registers = Registers::new();
-                held.merge_into(&mut registers);
-                let raised = marks().fold(false, |raised, mark| registers.mark(mark) | raised);
-                // Several become one even if the elements are in them.
-                (raised || held.0.is_empty(), Some(registers.encode(held.form())))
+                let mut registers = HllRegisters::new();
+                siblings.merge_into(&mut registers);
+                let raised =
+                    updates().fold(false, |raised, update| registers.update(update) | raised);
+                // Siblings are merged even if they already contain the elements.
+                (raised || siblings.0.is_empty(), Some(registers.encode(siblings.encoding())))
             }
         };
-        let events = if raised { PFADD } else { UNNOTICED };
-        call.changes.extend(value.map(|value| (key, put(value), events)));
+        let events = if raised { PFADD } else { NO_EVENTS };
+        call.mutations.extend(value.map(|value| (key, put(value), events)));
         call.reply.integer(i64::from(raised));
         Ok(())
     });
 }
 
-fn put<'a>(value: Vec<u8>) -> Change<'a> {
-    Change::Put { value: Cow::Owned(value), expire: Expire::Keep }
+fn put<'a>(value: Vec<u8>) -> Mutation<'a> {
+    Mutation::Put { value: Cow::Owned(value), expire: Expire::Keep }
 }
 
-/// `PFCOUNT key [key …]`: of all keys together. It writes nothing, so an estimate is never noted.
-pub fn pfcount(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+/// `PFCOUNT key [key …]`: estimates the cardinality of the union. It never writes, so the estimate
+/// is not cached.
+pub fn pfcount(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let keys = &call.args[1..];
-        let mut registers = Registers::new();
+        let mut registers = HllRegisters::new();
         for key in keys {
-            let held = Held::at(call.views, key, call.now)?;
-            if let Some(noted) = held.only().and_then(|sketch| sketch.noted())
+            let siblings = SketchSiblings::load(call.views, key, call.now)?;
+            if let Some(cached) = siblings.single().and_then(|sketch| sketch.cached_estimate())
                 && keys.len() == 1
             {
-                call.reply.integer(noted as i64);
+                call.reply.integer(cached as i64);
                 return Ok(());
             }
-            held.merge_into(&mut registers);
+            siblings.merge_into(&mut registers);
         }
         call.reply.integer(registers.estimate() as i64);
         Ok(())
     });
 }
 
-/// `PFMERGE destkey [sourcekey …]`: the destination holds all of them, and what it held. Nothing
-/// changes where it does already.
-pub fn pfmerge(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+/// `PFMERGE destkey [sourcekey …]`: merges the sources into the destination. Writes nothing if the
+/// destination already covers them.
+pub fn pfmerge(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let target = call.args[1];
-        let held = Held::at(call.views, target, call.now)?;
-        call.told.extend(held.0.is_empty().then_some((target, MISS)));
-        let (mut registers, mut form) = (Registers::new(), held.form());
-        held.merge_into(&mut registers);
-        let before = held.only().map(|_| registers.clone());
+        let siblings = SketchSiblings::load(call.views, target, call.now)?;
+        call.events.extend(siblings.0.is_empty().then_some((target, MISS)));
+        let (mut registers, mut encoding) = (HllRegisters::new(), siblings.encoding());
+        siblings.merge_into(&mut registers);
+        let before = siblings.single().map(|_| registers.clone());
         for key in &call.args[2..] {
-            let source = Held::at(call.views, key, call.now)?;
-            call.told.extend(source.0.is_empty().then_some((*key, MISS)));
+            let source = SketchSiblings::load(call.views, key, call.now)?;
+            call.events.extend(source.0.is_empty().then_some((*key, MISS)));
             source.merge_into(&mut registers);
-            if source.form() == Form::Dense {
-                form = Form::Dense;
+            if source.encoding() == SketchEncoding::Dense {
+                encoding = SketchEncoding::Dense;
             }
         }
         if before.as_ref() != Some(&registers) {
-            call.changes.push((target, put(registers.encode(form)), PFADD));
+            call.mutations.push((target, put(registers.encode(encoding)), PFADD));
         } else {
-            call.told.push((target, PFADD));
+            call.events.push((target, PFADD));
         }
         call.reply.ok();
         Ok(())

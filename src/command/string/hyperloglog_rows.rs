@@ -1,48 +1,48 @@
-//! The rows of HyperLogLogs.
+//! Command specs of the HyperLogLog commands.
 
-use crate::command::row::docs::{Arg, Group};
-use crate::command::row::flags::{Access, Category, Flag};
+use crate::command::row::docs::{Arg, CommandGroup};
+use crate::command::row::flags::{Access, AclCategory, Flag};
 use crate::command::row::keyspec::KeySpec;
-use crate::command::row::spec::{Run, Spec};
+use crate::command::row::spec::{ExecKind, Spec};
 use crate::command::row::words::{KEY, KEYS};
 
 use super::hyperloglog;
 
-use Access::{Access as Shown, Insert, Ro, Rw};
+use Access::{Access as Exposed, Insert, Ro, Rw};
 use Flag::{Denyoom, Fast, Readonly, Write};
 
-const fn row(name: &'static str, arity: i32, flags: &[Flag], run: Run) -> Spec {
-    Spec::new(name, arity, run).flags(flags, &[Category::Hyperloglog])
+const fn hyperloglog_spec(name: &'static str, arity: i32, flags: &[Flag], run: ExecKind) -> Spec {
+    Spec::new(name, arity, run).flags(flags, &[AclCategory::Hyperloglog])
 }
 
-/// The rows.
-pub const ROWS: &[Spec] = &[
-    row("pfadd", -2, &[Write, Denyoom, Fast], Run::Slot(hyperloglog::pfadd))
+/// The command specs.
+pub const SPECS: &[Spec] = &[
+    hyperloglog_spec("pfadd", -2, &[Write, Denyoom, Fast], ExecKind::Slot(hyperloglog::pfadd))
         .keys(&[KeySpec::at(1, &[Rw, Insert])])
         .docs(
-            Group::Hyperloglog,
+            CommandGroup::Hyperloglog,
             "2.8.9",
             "O(N) in the number of elements",
-            "Adds elements to a HyperLogLog; those that concurrent writers left become one",
+            "Adds elements to a HyperLogLog; siblings from concurrent writers are merged",
         )
         .args(&[KEY, Arg::string("element").optional().multiple()]),
-    // Redis says RW, because its PFCOUNT notes the estimate in the string. Ours writes nothing.
-    row("pfcount", -2, &[Readonly], Run::Slot(hyperloglog::pfcount))
-        .keys(&[KeySpec::from(1, 1, &[Ro, Shown])])
+    // Redis reports RW, because its PFCOUNT caches the estimate in the string. Ours never writes.
+    hyperloglog_spec("pfcount", -2, &[Readonly], ExecKind::Slot(hyperloglog::pfcount))
+        .keys(&[KeySpec::from(1, 1, &[Ro, Exposed])])
         .docs(
-            Group::Hyperloglog,
+            CommandGroup::Hyperloglog,
             "2.8.9",
             "O(N) in the number of keys, with a large constant",
-            "Estimates how many different elements the HyperLogLogs of a slot have seen together",
+            "Estimates the number of distinct elements in the union of HyperLogLogs in one slot",
         )
         .args(&[KEYS]),
-    row("pfmerge", -2, &[Write, Denyoom], Run::Slot(hyperloglog::pfmerge))
-        .keys(&[KeySpec::at(1, &[Rw, Shown, Insert]), KeySpec::from(2, 1, &[Ro, Shown])])
+    hyperloglog_spec("pfmerge", -2, &[Write, Denyoom], ExecKind::Slot(hyperloglog::pfmerge))
+        .keys(&[KeySpec::at(1, &[Rw, Exposed, Insert]), KeySpec::from(2, 1, &[Ro, Exposed])])
         .docs(
-            Group::Hyperloglog,
+            CommandGroup::Hyperloglog,
             "2.8.9",
             "O(N) in the number of keys, with a large constant",
-            "Adds HyperLogLogs of one slot to another",
+            "Merges HyperLogLogs into a destination in the same slot",
         )
         .args(&[Arg::key("destkey", 0), Arg::key("sourcekey", 1).optional().multiple()]),
 ];

@@ -1,23 +1,23 @@
-//! The bytes of a HyperLogLog, as Redis has them, and the estimate (Flajolet and others, 2007; the
-//! estimator is Ertl's, 2017).
+//! Redis's HyperLogLog representation and the cardinality estimate (Flajolet et al., 2007, with the
+//! estimator of Ertl, 2017).
 //!
 //! ```text
-//! ┌──────┬─────────┬───────┬───────────────────────────────────────────┬───────────┐
-//! │ HYLL │ form u8 │ 3 × 0 │ estimate u64, with its top bit: it is old │ registers │
-//! └──────┴─────────┴───────┴───────────────────────────────────────────┴───────────┘
-//! form 0, dense    16,384 registers of 6 bits, the lowest bits of a byte first
-//! form 1, sparse   00nnnnnn            n + 1 registers are 0
-//!                  01nnnnnn nnnnnnnn   the same
-//!                  1vvvvvnn            n + 1 registers are v + 1
+//! ┌──────┬─────────────┬───────┬─────────────────────────────────────┬───────────┐
+//! │ HYLL │ encoding u8 │ 3 × 0 │ cached estimate u64, top bit: stale │ registers │
+//! └──────┴─────────────┴───────┴─────────────────────────────────────┴───────────┘
+//! encoding 0, dense    16,384 registers of 6 bits, the lowest bits of a byte first
+//! encoding 1, sparse   00nnnnnn            n + 1 registers are 0
+//!                      01nnnnnn nnnnnnnn   the same
+//!                      1vvvvvnn            n + 1 registers are v + 1
 //! ```
 //!
-//! An element's hash chooses a register, and its zeros before the first one are how high that
-//! register must be at least. Registers only rise, so two sketches merge by the greater of each: what
-//! comes out is the sketch of both sets.
+//! An element's hash selects a register, and the run of zeros in the rest of the hash gives a lower
+//! bound for that register. Registers only increase, so the register-wise maximum of two sketches
+//! is the sketch of the union.
 
-use crate::command::row::fault::Fault;
+use crate::command::row::fault::CommandError;
 
-/// Registers of a sketch: the standard error is 0.81 %.
+/// Number of registers, which gives a standard error of 0.81 %.
 const REGISTERS: usize = 1 << INDEX_BITS;
 const INDEX_BITS: u32 = 14;
 
@@ -30,21 +30,21 @@ const RANK_MAX: u32 = RANK_BITS + 1;
 const HEADER_SIZE: usize = 16;
 const DENSE_SIZE: usize = HEADER_SIZE + REGISTERS * 6 / 8;
 
-/// Longest sparse form: Redis's `hll-sparse-max-bytes`.
+/// Size limit of the sparse encoding: Redis's `hll-sparse-max-bytes`.
 const SPARSE_SIZE_MAX: usize = HEADER_SIZE + 3_000;
 
-/// Highest register of the sparse form.
+/// Highest register value that the sparse encoding can hold.
 const SPARSE_RANK_MAX: u8 = 32;
 
-/// Of the header's last byte: the estimate in it is of before the last change.
+/// Flag in the last header byte: the cached estimate is stale.
 const STALE: u8 = 0x80;
 
-/// Why a string was refused. Nothing was changed.
+/// Why a string is not a usable sketch. Nothing was changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SketchError {
-    /// It has not the form of a HyperLogLog.
-    Other,
-    /// It has, and its registers do not read.
+    /// The header or the size is not that of a HyperLogLog.
+    NotASketch,
+    /// The header is valid, but the registers do not decode.
     Corrupted,
 }
 
@@ -52,32 +52,32 @@ impl SketchError {
     /// The error line, without the leading `-`.
     pub const fn text(self) -> &'static str {
         match self {
-            SketchError::Other => "WRONGTYPE Key is not a valid HyperLogLog string value.",
+            SketchError::NotASketch => "WRONGTYPE Key is not a valid HyperLogLog string value.",
             SketchError::Corrupted => "INVALIDOBJ Corrupted HLL object detected",
         }
     }
 }
 
-impl From<SketchError> for Fault<'_> {
+impl From<SketchError> for CommandError<'_> {
     fn from(error: SketchError) -> Self {
-        Fault::Own(error.text())
+        CommandError::Custom(error.text())
     }
 }
 
-/// What adding an element asks for: a register, and how high it must be.
+/// The effect of adding an element: a register and its minimum value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Mark {
+pub struct RegisterUpdate {
     index: usize,
     rank: u8,
 }
 
-impl Mark {
-    /// What `element` asks for.
-    pub fn of(element: &[u8]) -> Mark {
+impl RegisterUpdate {
+    /// Computes the update for `element`.
+    pub fn of(element: &[u8]) -> RegisterUpdate {
         let hash = hash(element);
-        // A one beyond the last bit ends the zeros.
+        // A sentinel bit bounds the run of zeros.
         let rank = (hash >> INDEX_BITS | 1 << RANK_BITS).trailing_zeros() + 1;
-        Mark { index: hash as usize % REGISTERS, rank: rank as u8 }
+        RegisterUpdate { index: hash as usize % REGISTERS, rank: rank as u8 }
     }
 }
 
@@ -101,70 +101,72 @@ fn hash(bytes: &[u8]) -> u64 {
     hash ^ hash >> SHIFT
 }
 
-/// How the registers are written.
+/// The encoding of the registers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Form {
-    /// Six bits each.
+pub enum SketchEncoding {
+    /// Six bits per register.
     Dense,
-    /// Runs of equal ones.
+    /// Run-length encoded.
     Sparse,
 }
 
-/// A string that was found to be a sketch.
+/// A string that has been validated as a HyperLogLog sketch.
 #[derive(Clone, Copy, Debug)]
-pub struct Sketch<'a> {
-    form: Form,
+pub struct HllSketch<'a> {
+    encoding: SketchEncoding,
     bytes: &'a [u8],
 }
 
-impl<'a> Sketch<'a> {
-    /// Looks whether a string is a sketch that reads.
-    pub fn parse(bytes: &'a [u8]) -> Result<Sketch<'a>, SketchError> {
-        let form = match bytes {
-            [b'H', b'Y', b'L', b'L', 0, ..] if bytes.len() == DENSE_SIZE => Form::Dense,
-            [b'H', b'Y', b'L', b'L', 1, ..] if bytes.len() >= HEADER_SIZE => Form::Sparse,
-            _ => return Err(SketchError::Other),
+impl<'a> HllSketch<'a> {
+    /// Validates a string as a sketch.
+    pub fn parse(bytes: &'a [u8]) -> Result<HllSketch<'a>, SketchError> {
+        let encoding = match bytes {
+            [b'H', b'Y', b'L', b'L', 0, ..] if bytes.len() == DENSE_SIZE => SketchEncoding::Dense,
+            [b'H', b'Y', b'L', b'L', 1, ..] if bytes.len() >= HEADER_SIZE => SketchEncoding::Sparse,
+            _ => return Err(SketchError::NotASketch),
         };
-        let sketch = Sketch { form, bytes };
-        let count: Option<usize> = match form {
-            Form::Dense => Some(REGISTERS),
-            Form::Sparse => sketch.runs().map(|run| run.map(|run| run.count)).sum(),
+        let sketch = HllSketch { encoding, bytes };
+        let count: Option<usize> = match encoding {
+            SketchEncoding::Dense => Some(REGISTERS),
+            SketchEncoding::Sparse => sketch.runs().map(|run| run.map(|run| run.count)).sum(),
         };
         if count == Some(REGISTERS) { Ok(sketch) } else { Err(SketchError::Corrupted) }
     }
 
-    /// How its registers are written.
-    pub const fn form(&self) -> Form {
-        self.form
+    /// The encoding of the registers.
+    pub const fn encoding(&self) -> SketchEncoding {
+        self.encoding
     }
 
-    /// The estimate that stands in the header, if it is not old.
-    pub fn noted(&self) -> Option<u64> {
-        let noted = u64::from_le_bytes(self.bytes[8..16].try_into().expect("eight bytes"));
-        (noted >> 63 == 0).then_some(noted)
+    /// The estimate cached in the header, unless it is stale.
+    pub fn cached_estimate(&self) -> Option<u64> {
+        let cached = u64::from_le_bytes(self.bytes[8..16].try_into().expect("eight bytes"));
+        (cached >> 63 == 0).then_some(cached)
     }
 
-    /// The runs of a sparse one; `None` where it ends inside a run.
-    fn runs(&self) -> Runs<'a> {
-        Runs(&self.bytes[HEADER_SIZE..])
+    /// The runs of a sparse sketch. A truncated run yields `None`.
+    fn runs(&self) -> SparseRuns<'a> {
+        SparseRuns(&self.bytes[HEADER_SIZE..])
     }
 
-    /// The registers of a dense one, in order.
-    fn packed(&self) -> impl Iterator<Item = u8> + use<'a> {
+    /// The registers of a dense sketch, in order.
+    fn dense_registers(&self) -> impl Iterator<Item = u8> + use<'a> {
         self.bytes[HEADER_SIZE..].as_chunks::<3>().0.iter().flat_map(|&[a, b, c]| {
             let four = u32::from_le_bytes([a, b, c, 0]);
             [0, 6, 12, 18].map(|shift| (four >> shift) as u8 & 0x3F)
         })
     }
 
-    /// The same sketch after `marks`, if any of them raises a register.
-    pub fn marked(&self, marks: impl Iterator<Item = Mark>) -> Option<Vec<u8>> {
-        match self.form {
-            Form::Dense => {
+    /// The encoded sketch after applying `updates`, or `None` if no register increases.
+    pub fn with_updates(&self, updates: impl Iterator<Item = RegisterUpdate>) -> Option<Vec<u8>> {
+        match self.encoding {
+            SketchEncoding::Dense => {
                 let mut raised: Option<Vec<u8>> = None;
-                for mark in marks {
-                    if dense_rank(raised.as_deref().unwrap_or(self.bytes), mark.index) < mark.rank {
-                        set_dense(raised.get_or_insert_with(|| self.bytes.to_vec()), mark);
+                for update in updates {
+                    if dense_rank(raised.as_deref().unwrap_or(self.bytes), update.index)
+                        < update.rank
+                    {
+                        set_dense(raised.get_or_insert_with(|| self.bytes.to_vec()), update);
                     }
                 }
                 raised.map(|mut bytes| {
@@ -172,31 +174,32 @@ impl<'a> Sketch<'a> {
                     bytes
                 })
             }
-            Form::Sparse => {
-                let mut registers = Registers::new();
+            SketchEncoding::Sparse => {
+                let mut registers = HllRegisters::new();
                 registers.merge(self);
-                // Each of them counts, not the first alone.
-                let raised = marks.fold(false, |raised, mark| registers.mark(mark) | raised);
-                raised.then(|| registers.encode(self.form))
+                // Apply every update; do not short-circuit.
+                let raised =
+                    updates.fold(false, |raised, update| registers.update(update) | raised);
+                raised.then(|| registers.encode(self.encoding))
             }
         }
     }
 }
 
-/// The byte that a dense register begins in, and at which bit.
-const fn dense_place(index: usize) -> (usize, usize) {
+/// The byte and bit offset at which a dense register starts.
+const fn dense_position(index: usize) -> (usize, usize) {
     (HEADER_SIZE + index * 6 / 8, index * 6 % 8)
 }
 
 fn dense_rank(bytes: &[u8], index: usize) -> u8 {
-    let (at, shift) = dense_place(index);
+    let (at, shift) = dense_position(index);
     let second = bytes.get(at + 1).copied().unwrap_or(0);
     (u16::from_le_bytes([bytes[at], second]) >> shift) as u8 & 0x3F
 }
 
-fn set_dense(bytes: &mut [u8], mark: Mark) {
-    let (at, shift) = dense_place(mark.index);
-    let (clear, set) = (!(0x3F << shift), u16::from(mark.rank) << shift);
+fn set_dense(bytes: &mut [u8], update: RegisterUpdate) {
+    let (at, shift) = dense_position(update.index);
+    let (clear, set) = (!(0x3F << shift), u16::from(update.rank) << shift);
     let [low, high] = set.to_le_bytes();
     let [keep_low, keep_high] = u16::to_le_bytes(clear);
     bytes[at] = bytes[at] & keep_low | low;
@@ -205,28 +208,28 @@ fn set_dense(bytes: &mut [u8], mark: Mark) {
     }
 }
 
-/// Equal registers that follow each other.
+/// A run of equal registers.
 #[derive(Clone, Copy)]
-struct Run {
+struct SparseRun {
     rank: u8,
     count: usize,
 }
 
-struct Runs<'a>(&'a [u8]);
+struct SparseRuns<'a>(&'a [u8]);
 
-impl Iterator for Runs<'_> {
-    type Item = Option<Run>;
+impl Iterator for SparseRuns<'_> {
+    type Item = Option<SparseRun>;
 
-    fn next(&mut self) -> Option<Option<Run>> {
+    fn next(&mut self) -> Option<Option<SparseRun>> {
         let (&first, mut rest) = self.0.split_first()?;
         let run = if first & 0x80 != 0 {
-            Some(Run { rank: (first >> 2 & 0x1F) + 1, count: usize::from(first & 3) + 1 })
+            Some(SparseRun { rank: (first >> 2 & 0x1F) + 1, count: usize::from(first & 3) + 1 })
         } else if first & 0x40 == 0 {
-            Some(Run { rank: 0, count: usize::from(first) + 1 })
+            Some(SparseRun { rank: 0, count: usize::from(first) + 1 })
         } else {
             rest.split_off_first().map(|&second| {
                 let count = u16::from_be_bytes([first & 0x3F, second]);
-                Run { rank: 0, count: usize::from(count) + 1 }
+                SparseRun { rank: 0, count: usize::from(count) + 1 }
             })
         };
         self.0 = rest;
@@ -234,35 +237,37 @@ impl Iterator for Runs<'_> {
     }
 }
 
-/// All registers, a byte each.
+/// All registers, unpacked to one byte each.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Registers(Box<[u8]>);
+pub struct HllRegisters(Box<[u8]>);
 
-impl std::fmt::Debug for Registers {
+impl std::fmt::Debug for HllRegisters {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Registers(about {} elements)", self.estimate())
     }
 }
 
-impl Default for Registers {
-    fn default() -> Registers {
-        Registers::new()
+impl Default for HllRegisters {
+    fn default() -> HllRegisters {
+        HllRegisters::new()
     }
 }
 
-impl Registers {
-    /// Those of no element.
-    pub fn new() -> Registers {
-        Registers(vec![0; REGISTERS].into())
+impl HllRegisters {
+    /// The registers of the empty set.
+    pub fn new() -> HllRegisters {
+        HllRegisters(vec![0; REGISTERS].into())
     }
 
-    /// Raises them to those of `sketch`.
-    pub fn merge(&mut self, sketch: &Sketch<'_>) {
-        match sketch.form {
-            Form::Dense => self.0.iter_mut().zip(sketch.packed()).for_each(|(register, rank)| {
-                *register = rank.max(*register);
-            }),
-            Form::Sparse => {
+    /// Takes the register-wise maximum with `sketch`.
+    pub fn merge(&mut self, sketch: &HllSketch<'_>) {
+        match sketch.encoding {
+            SketchEncoding::Dense => {
+                self.0.iter_mut().zip(sketch.dense_registers()).for_each(|(register, rank)| {
+                    *register = rank.max(*register);
+                })
+            }
+            SketchEncoding::Sparse => {
                 let mut at = 0;
                 for run in sketch.runs().flatten() {
                     if run.rank > 0 {
@@ -276,17 +281,17 @@ impl Registers {
         }
     }
 
-    /// Adds an element; whether that raised a register.
-    pub fn mark(&mut self, mark: Mark) -> bool {
-        let register = &mut self.0[mark.index];
-        let raised = *register < mark.rank;
-        *register = mark.rank.max(*register);
+    /// Adds an element. Returns whether a register increased.
+    pub fn update(&mut self, update: RegisterUpdate) -> bool {
+        let register = &mut self.0[update.index];
+        let raised = *register < update.rank;
+        *register = update.rank.max(*register);
         raised
     }
 
-    /// About how many different elements were added.
+    /// Estimates the number of distinct elements added.
     pub fn estimate(&self) -> u64 {
-        // Six bits hold more than any hash asks for; as in Redis, such registers count as nothing.
+        // Six bits can hold values that no hash produces. As in Redis, such registers are ignored.
         let mut counts = [0u32; 64];
         self.0.iter().for_each(|&rank| counts[usize::from(rank)] += 1);
         let all = REGISTERS as f64;
@@ -300,9 +305,10 @@ impl Registers {
         (ALPHA * all * all / sum).round() as u64
     }
 
-    /// The string that holds them: sparse if that is wished and they fit it.
-    pub fn encode(&self, wish: Form) -> Vec<u8> {
-        let sparse = if wish == Form::Sparse { self.encode_sparse() } else { None };
+    /// Encodes the registers as a string: sparse if that is requested and they fit, otherwise
+    /// dense.
+    pub fn encode(&self, preferred: SketchEncoding) -> Vec<u8> {
+        let sparse = if preferred == SketchEncoding::Sparse { self.encode_sparse() } else { None };
         sparse.unwrap_or_else(|| self.encode_dense())
     }
 
@@ -321,7 +327,7 @@ impl Registers {
         let mut out = header(1);
         let mut rest = &self.0[..];
         while let Some(&rank) = rest.first() {
-            let mut count = same_as_first(rest);
+            let mut count = leading_run_len(rest);
             rest = &rest[count..];
             match rank {
                 0 if count <= 64 => out.push(count as u8 - 1),
@@ -343,19 +349,19 @@ impl Registers {
     }
 }
 
-/// How many registers, from the first, are as the first is.
-fn same_as_first(registers: &[u8]) -> usize {
+/// The number of leading registers that equal the first.
+fn leading_run_len(registers: &[u8]) -> usize {
     let words = registers.as_chunks::<8>().0;
     let same = words.iter().take_while(|word| **word == [registers[0]; 8]).count() * 8;
     let rest = registers[same..].iter().take_while(|rank| **rank == registers[0]);
     same + rest.count()
 }
 
-/// A header without an estimate.
-fn header(form: u8) -> Vec<u8> {
+/// A header without a cached estimate.
+fn header(encoding: u8) -> Vec<u8> {
     let mut out = vec![0; HEADER_SIZE];
     out[..4].copy_from_slice(b"HYLL");
-    out[4] = form;
+    out[4] = encoding;
     out[HEADER_SIZE - 1] = STALE;
     out
 }
@@ -377,7 +383,7 @@ fn sigma(mut x: f64) -> f64 {
     }
 }
 
-/// Ertl's correction for registers that are as high as they can be.
+/// Ertl's correction for registers at their maximum.
 fn tau(mut x: f64) -> f64 {
     if x == 0.0 || x == 1.0 {
         return 0.0;

@@ -1,5 +1,5 @@
-//! The `HELP` subcommands, drawn from the rows, in the form that Redis answers: an array of
-//! lines, each subcommand's syntax with its summary indented below.
+//! The `HELP` subcommands, generated from the command specs in Redis's layout: an array of lines,
+//! with each subcommand's syntax followed by its indented summary.
 
 use crate::command::row::docs::syntax;
 use crate::command::row::spec::Spec;
@@ -18,16 +18,16 @@ fn lines(container: &Spec) -> Vec<String> {
     let name = container.name.to_uppercase();
     let mut lines =
         vec![format!("{name} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:")];
-    if container.accepts(1) {
+    if container.accepts_arg_count(1) {
         lines.push("(no subcommand)".to_owned());
         lines.push(format!("    {}.", container.docs.summary));
     }
-    let is_help = |row: &&Spec| row.short_name() == "help";
-    let others = container.subcommands.iter().filter(|row| !is_help(row));
-    for row in others.chain(container.subcommands.iter().filter(is_help)) {
-        let usage = format!("{} {}", row.short_name().to_uppercase(), syntax(row.docs.args));
+    let is_help = |spec: &&Spec| spec.short_name() == "help";
+    let others = container.subcommands.iter().filter(|spec| !is_help(spec));
+    for spec in others.chain(container.subcommands.iter().filter(is_help)) {
+        let usage = format!("{} {}", spec.short_name().to_uppercase(), syntax(spec.docs.args));
         lines.push(usage.trim_end().to_owned());
-        lines.push(format!("    {}.", row.docs.summary));
+        lines.push(format!("    {}.", spec.docs.summary));
     }
     lines
 }
@@ -39,8 +39,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn help_has_the_form_of_redis() {
-        for container in table::rows().iter().filter(|row| !row.subcommands.is_empty()) {
+    fn help_follows_redis_layout() {
+        for container in table::specs().iter().filter(|spec| !spec.subcommands.is_empty()) {
             let lines = lines(container);
             let name = container.name.to_uppercase();
             assert!(lines[0].starts_with(&format!("{name} <subcommand> ")));
@@ -50,8 +50,8 @@ mod tests {
     }
 
     #[test]
-    fn config_help_tells_the_syntax() {
-        let config = table::lookup(b"config").expect("a row");
+    fn config_help_shows_syntax() {
+        let config = table::lookup(b"config").expect("a spec");
         let lines = lines(config);
         assert!(lines.contains(&"GET parameter [parameter ...]".to_owned()));
         assert!(lines.contains(&"RESETSTAT".to_owned()));

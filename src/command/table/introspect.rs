@@ -1,117 +1,125 @@
-//! COMMAND: what clients may know of the table.
+//! COMMAND and its subcommands: introspection of the command table.
 //!
-//! Replies have the shape of Redis 7.2, RESP2 and RESP3: cluster clients find keys by them,
-//! redis-cli draws its hints from them.
+//! Replies have the shape of Redis 7.2's, in RESP2 and RESP3. Cluster clients use them to find
+//! keys, and redis-cli for its hints.
 
 use crate::command::args::glob;
-use crate::command::row::docs::{Arg, Docs};
+use crate::command::row::docs::{Arg, CommandDocs};
 use crate::command::row::does::Introspect;
-use crate::command::row::flags::{Access, Accesses, Categories, Category, Flags};
-use crate::command::row::keyspec::{Extent, KeySpec, Keyless};
-use crate::command::row::number::is;
+use crate::command::row::flags::{Access, AccessFlags, AclCategories, AclCategory, CommandFlags};
+use crate::command::row::keyspec::{KeyExtent, KeySpec, NoKeysError};
+use crate::command::row::number::is_keyword;
 use crate::command::row::spec::Spec;
 use crate::command::table;
 use crate::resp::reply::Reply;
 
-/// Answers COMMAND or one of its subcommands.
-pub fn run(what: Introspect, args: &[&[u8]], reply: &mut Reply) {
-    match what {
-        Introspect::Count => reply.integer(table::rows().len() as i64),
-        Introspect::Docs => docs(&args[2..], reply),
-        Introspect::GetKeys => keys(&args[2..], reply, |key, _, reply| reply.bulk(key)),
-        Introspect::GetKeysAndFlags => keys(&args[2..], reply, key_and_accesses),
-        Introspect::Info if args.len() > 2 => info(&args[2..], reply),
-        Introspect::List => list(&args[2..], reply),
-        Introspect::All | Introspect::Info => rows(table::rows(), reply),
+/// Runs COMMAND or one of its subcommands.
+pub fn run(subcommand: Introspect, args: &[&[u8]], reply: &mut Reply) {
+    match subcommand {
+        Introspect::Count => reply.integer(table::specs().len() as i64),
+        Introspect::Docs => reply_docs(&args[2..], reply),
+        Introspect::GetKeys => reply_keys(&args[2..], reply, |key, _, reply| reply.bulk(key)),
+        Introspect::GetKeysAndFlags => reply_keys(&args[2..], reply, reply_key_and_flags),
+        Introspect::Info if args.len() > 2 => reply_info(&args[2..], reply),
+        Introspect::List => reply_list(&args[2..], reply),
+        Introspect::All | Introspect::Info => reply_specs(table::specs(), reply),
     }
 }
 
 // COMMAND INFO
 
-fn rows(rows: &[Spec], reply: &mut Reply) {
-    reply.array(rows.len());
-    for spec in rows {
-        row(spec, reply);
+fn reply_specs(specs: &[Spec], reply: &mut Reply) {
+    reply.array(specs.len());
+    for spec in specs {
+        reply_spec(spec, reply);
     }
 }
 
-fn info(names: &[&[u8]], reply: &mut Reply) {
+fn reply_info(names: &[&[u8]], reply: &mut Reply) {
     reply.array(names.len());
     for name in names {
         match table::find(name) {
-            Some(spec) => row(spec, reply),
+            Some(spec) => reply_spec(spec, reply),
             None => reply.null(),
         }
     }
 }
 
-fn row(spec: &Spec, reply: &mut Reply) {
+fn reply_spec(spec: &Spec, reply: &mut Reply) {
     reply.array(10);
     reply.bulk(spec.name.as_bytes());
     reply.integer(i64::from(spec.arity));
-    flags(spec.flags, reply);
+    reply_flags(spec.flags, reply);
     for number in [spec.keys.first, spec.keys.last, spec.keys.step] {
         reply.integer(i64::from(number));
     }
-    categories(spec.categories, reply);
+    reply_categories(spec.categories, reply);
     reply.set(spec.tips.len());
     for tip in spec.tips {
         reply.bulk(tip.as_bytes());
     }
     reply.set(spec.key_specs.len());
     for key_spec in spec.key_specs {
-        key_spec_row(key_spec, reply);
+        reply_key_spec(key_spec, reply);
     }
     reply.set(spec.subcommands.len());
     for subcommand in spec.subcommands {
-        row(subcommand, reply);
+        reply_spec(subcommand, reply);
     }
 }
 
-fn flags(flags: Flags, reply: &mut Reply) {
+fn reply_flags(flags: CommandFlags, reply: &mut Reply) {
     reply.set(flags.names().count());
     flags.names().for_each(|name| reply.simple(name));
 }
 
-fn categories(categories: Categories, reply: &mut Reply) {
+fn reply_categories(categories: AclCategories, reply: &mut Reply) {
     reply.set(categories.names().count());
     categories.names().for_each(|name| reply.simple(&format!("@{name}")));
 }
 
-fn accesses(accesses: Accesses, reply: &mut Reply) {
+fn reply_access_flags(accesses: AccessFlags, reply: &mut Reply) {
     reply.set(accesses.names().count());
     accesses.names().for_each(|name| reply.simple(name));
 }
 
-fn key_spec_row(spec: &KeySpec, reply: &mut Reply) {
+fn reply_key_spec(spec: &KeySpec, reply: &mut Reply) {
     reply.map(3 + usize::from(!spec.notes.is_empty()));
     if !spec.notes.is_empty() {
-        field("notes", spec.notes, reply);
+        reply_field("notes", spec.notes, reply);
     }
     reply.bulk(b"flags");
-    accesses(spec.accesses, reply);
+    reply_access_flags(spec.accesses, reply);
     reply.bulk(b"begin_search");
     match spec.extent {
-        Extent::Behind(_) | Extent::Untold => rule("unknown", &[], reply),
-        Extent::Range { .. } | Extent::Counted => {
-            rule("index", &[("index", spec.first)], reply);
+        KeyExtent::AfterKeyword(_) | KeyExtent::Derived => reply_search_rule("unknown", &[], reply),
+        KeyExtent::Range { .. } | KeyExtent::Counted => {
+            reply_search_rule("index", &[("index", spec.first)], reply);
         }
     }
     reply.bulk(b"find_keys");
     match spec.extent {
-        Extent::Range { last, step } => {
-            rule("range", &[("lastkey", last), ("keystep", step), ("limit", 0)], reply);
+        KeyExtent::Range { last, step } => {
+            reply_search_rule(
+                "range",
+                &[("lastkey", last), ("keystep", step), ("limit", 0)],
+                reply,
+            );
         }
-        Extent::Counted => {
-            rule("keynum", &[("keynumidx", 0), ("firstkey", 1), ("keystep", 1)], reply);
+        KeyExtent::Counted => {
+            reply_search_rule(
+                "keynum",
+                &[("keynumidx", 0), ("firstkey", 1), ("keystep", 1)],
+                reply,
+            );
         }
-        Extent::Behind(_) | Extent::Untold => rule("unknown", &[], reply),
+        KeyExtent::AfterKeyword(_) | KeyExtent::Derived => reply_search_rule("unknown", &[], reply),
     }
 }
 
-fn rule(kind: &str, numbers: &[(&str, i32)], reply: &mut Reply) {
+fn reply_search_rule(kind: &str, numbers: &[(&str, i32)], reply: &mut Reply) {
     reply.map(2);
-    field("type", kind, reply);
+    reply_field("type", kind, reply);
     reply.bulk(b"spec");
     reply.map(numbers.len());
     for (name, number) in numbers {
@@ -120,31 +128,31 @@ fn rule(kind: &str, numbers: &[(&str, i32)], reply: &mut Reply) {
     }
 }
 
-fn field(name: &str, text: &str, reply: &mut Reply) {
+fn reply_field(name: &str, text: &str, reply: &mut Reply) {
     reply.bulk(name.as_bytes());
     reply.bulk(text.as_bytes());
 }
 
 // COMMAND LIST
 
-/// Which names are listed.
-enum Filter<'a> {
+/// The FILTERBY option of COMMAND LIST.
+enum CommandFilter<'a> {
     All,
-    Category(Option<Category>),
+    Category(Option<AclCategory>),
     Pattern(&'a [u8]),
     /// There are no modules, so a filter by module lists nothing.
     Module,
 }
 
-impl Filter<'_> {
-    fn parse<'a>(args: &[&'a [u8]]) -> Option<Filter<'a>> {
+impl CommandFilter<'_> {
+    fn parse<'a>(args: &[&'a [u8]]) -> Option<CommandFilter<'a>> {
         match args {
-            [] => Some(Filter::All),
-            [filterby, kind, value] if is(filterby, "filterby") => {
+            [] => Some(CommandFilter::All),
+            [filterby, kind, value] if is_keyword(filterby, "filterby") => {
                 match kind.to_ascii_lowercase().as_slice() {
-                    b"module" => Some(Filter::Module),
-                    b"aclcat" => Some(Filter::Category(Category::named(value))),
-                    b"pattern" => Some(Filter::Pattern(value)),
+                    b"module" => Some(CommandFilter::Module),
+                    b"aclcat" => Some(CommandFilter::Category(AclCategory::from_name(value))),
+                    b"pattern" => Some(CommandFilter::Pattern(value)),
                     _ => None,
                 }
             }
@@ -152,82 +160,85 @@ impl Filter<'_> {
         }
     }
 
-    fn admits(&self, spec: &Spec) -> bool {
+    fn matches(&self, spec: &Spec) -> bool {
         match self {
-            Filter::All => true,
-            Filter::Category(category) => category.is_some_and(|c| spec.categories.has(c)),
-            Filter::Pattern(pattern) => glob::matches_nocase(pattern, spec.name.as_bytes()),
-            Filter::Module => false,
+            CommandFilter::All => true,
+            CommandFilter::Category(category) => category.is_some_and(|c| spec.categories.has(c)),
+            CommandFilter::Pattern(pattern) => glob::matches_nocase(pattern, spec.name.as_bytes()),
+            CommandFilter::Module => false,
         }
     }
 }
 
-fn list(args: &[&[u8]], reply: &mut Reply) {
-    let Some(filter) = Filter::parse(args) else {
+fn reply_list(args: &[&[u8]], reply: &mut Reply) {
+    let Some(filter) = CommandFilter::parse(args) else {
         return reply.error("ERR syntax error");
     };
-    let with_subcommands = |row: &'static Spec| std::iter::once(row).chain(row.subcommands);
-    let listed: Vec<_> =
-        table::rows().iter().flat_map(with_subcommands).filter(|row| filter.admits(row)).collect();
+    let with_subcommands = |spec: &'static Spec| std::iter::once(spec).chain(spec.subcommands);
+    let listed: Vec<_> = table::specs()
+        .iter()
+        .flat_map(with_subcommands)
+        .filter(|spec| filter.matches(spec))
+        .collect();
     reply.array(listed.len());
-    for row in listed {
-        reply.bulk(row.name.as_bytes());
+    for spec in listed {
+        reply.bulk(spec.name.as_bytes());
     }
 }
 
 // COMMAND DOCS
 
-fn docs(names: &[&[u8]], reply: &mut Reply) {
+fn reply_docs(names: &[&[u8]], reply: &mut Reply) {
     if names.is_empty() {
-        return documented(table::rows().iter(), table::rows().len(), reply);
+        return reply_docs_map(table::specs().iter(), table::specs().len(), reply);
     }
     let known = names.iter().filter_map(|name| table::find(name));
-    documented(known.clone(), known.count(), reply);
+    reply_docs_map(known.clone(), known.count(), reply);
 }
 
-fn documented<'a>(rows: impl Iterator<Item = &'a Spec>, count: usize, reply: &mut Reply) {
+fn reply_docs_map<'a>(specs: impl Iterator<Item = &'a Spec>, count: usize, reply: &mut Reply) {
     reply.map(count);
-    for spec in rows {
+    for spec in specs {
         reply.bulk(spec.name.as_bytes());
-        documentation(spec, reply);
+        reply_command_docs(spec, reply);
     }
 }
 
-fn documentation(spec: &Spec, reply: &mut Reply) {
-    let Docs { summary, since, group, complexity, deprecated, args } = spec.docs;
+fn reply_command_docs(spec: &Spec, reply: &mut Reply) {
+    let CommandDocs { summary, since, group, complexity, deprecated, args } = spec.docs;
     let optional = [deprecated.is_some(), !args.is_empty(), !spec.subcommands.is_empty()];
     let [deprecation, arguments, subcommands] = optional.map(usize::from);
     reply.map(4 + 3 * deprecation + arguments + subcommands);
-    field("summary", summary, reply);
-    field("since", since, reply);
-    field("group", group.name(), reply);
-    field("complexity", complexity, reply);
+    reply_field("summary", summary, reply);
+    reply_field("since", since, reply);
+    reply_field("group", group.name(), reply);
+    reply_field("complexity", complexity, reply);
     if let Some((since, instead)) = deprecated {
         reply.bulk(b"doc_flags");
         reply.set(1);
         reply.simple("deprecated");
-        field("deprecated_since", since, reply);
-        field("replaced_by", instead, reply);
+        reply_field("deprecated_since", since, reply);
+        reply_field("replaced_by", instead, reply);
     }
     if !args.is_empty() {
         reply.bulk(b"arguments");
-        arguments_tree(args, reply);
+        reply_arguments(args, reply);
     }
     if !spec.subcommands.is_empty() {
         reply.bulk(b"subcommands");
-        documented(spec.subcommands.iter(), spec.subcommands.len(), reply);
+        reply_docs_map(spec.subcommands.iter(), spec.subcommands.len(), reply);
     }
 }
 
-/// The depth is that of the rows, which are constants.
-fn arguments_tree(args: &[Arg], reply: &mut Reply) {
+/// The recursion depth is bounded by the specs, which are constants.
+fn reply_arguments(args: &[Arg], reply: &mut Reply) {
     reply.array(args.len());
     for arg in args {
-        argument(arg, reply);
+        reply_argument(arg, reply);
     }
 }
 
-fn argument(arg: &Arg, reply: &mut Reply) {
+fn reply_argument(arg: &Arg, reply: &mut Reply) {
     let flags: Vec<_> = [(arg.optional, "optional"), (arg.multiple, "multiple")]
         .into_iter()
         .filter_map(|(set, name)| set.then_some(name))
@@ -241,20 +252,20 @@ fn argument(arg: &Arg, reply: &mut Reply) {
         !arg.args.is_empty(),
     ];
     reply.map(2 + present.into_iter().filter(|is| *is).count());
-    field("name", arg.name, reply);
-    field("type", arg.kind.name(), reply);
+    reply_field("name", arg.name, reply);
+    reply_field("type", arg.kind.name(), reply);
     if arg.is_displayed() {
-        field("display_text", arg.name, reply);
+        reply_field("display_text", arg.name, reply);
     }
     if let Some(index) = arg.key_spec {
         reply.bulk(b"key_spec_index");
         reply.integer(i64::from(index));
     }
     if !arg.token.is_empty() {
-        field("token", arg.token, reply);
+        reply_field("token", arg.token, reply);
     }
     if !arg.since.is_empty() {
-        field("since", arg.since, reply);
+        reply_field("since", arg.since, reply);
     }
     if !flags.is_empty() {
         reply.bulk(b"flags");
@@ -263,24 +274,24 @@ fn argument(arg: &Arg, reply: &mut Reply) {
     }
     if !arg.args.is_empty() {
         reply.bulk(b"arguments");
-        arguments_tree(arg.args, reply);
+        reply_arguments(arg.args, reply);
     }
 }
 
 // COMMAND GETKEYS, COMMAND GETKEYSANDFLAGS
 
-/// Answers `each` of the keys of the whole command `args`.
-fn keys(args: &[&[u8]], reply: &mut Reply, each: impl Fn(&[u8], Accesses, &mut Reply)) {
-    let Ok(spec) = table::named_by(args) else {
+/// Replies with the keys of the command line `args`, writing each one with `each`.
+fn reply_keys(args: &[&[u8]], reply: &mut Reply, each: impl Fn(&[u8], AccessFlags, &mut Reply)) {
+    let Ok(spec) = table::lookup_spec(args) else {
         return reply.error("ERR Invalid command specified");
     };
     if spec.keys.is_empty() {
         return reply.error("ERR The command has no key arguments");
     }
-    if !spec.accepts(args.len()) {
+    if !spec.accepts_arg_count(args.len()) {
         return reply.error("ERR Invalid number of arguments specified for command");
     }
-    match accessed(spec, args) {
+    match accessed_keys(spec, args) {
         Ok(keys) => {
             reply.array(keys.len());
             for (key, accesses) in keys {
@@ -291,80 +302,86 @@ fn keys(args: &[&[u8]], reply: &mut Reply, each: impl Fn(&[u8], Accesses, &mut R
     }
 }
 
-fn accessed<'a>(spec: &Spec, args: &[&'a [u8]]) -> Result<Vec<(&'a [u8], Accesses)>, Keyless> {
+fn accessed_keys<'a>(
+    spec: &Spec,
+    args: &[&'a [u8]],
+) -> Result<Vec<(&'a [u8], AccessFlags)>, NoKeysError> {
     let mut keys = Vec::new();
     for key_spec in spec.key_specs {
         let accesses = accesses_of(key_spec, args);
-        keys.extend(key_spec.places(args)?.map(|place| (args[place], accesses)));
+        keys.extend(key_spec.positions(args)?.map(|position| (args[position], accesses)));
     }
     Ok(keys)
 }
 
-/// What a request does with the keys of `key_spec`. For two commands that depends on the arguments: SET
-/// shows the old value with GET, and just replaces it without; BITFIELD may only look.
-fn accesses_of(key_spec: &KeySpec, args: &[&[u8]]) -> Accesses {
+/// How a request accesses the keys of `key_spec`. For two commands this depends on the arguments:
+/// SET returns the old value with GET and otherwise only overwrites it, and BITFIELD may be
+/// read-only.
+fn accesses_of(key_spec: &KeySpec, args: &[&[u8]]) -> AccessFlags {
     if !key_spec.accesses.has(Access::VariableFlags) {
         return key_spec.accesses;
     }
-    if is(args[0], "bitfield") {
-        let access = if only_looks(args) { Access::Ro } else { Access::Rw };
-        let update = if only_looks(args) { Access::Access } else { Access::Update };
-        Accesses::of(&[access, Access::Access, update])
-    } else if args.iter().skip(3).any(|arg| is(arg, "get")) {
-        Accesses::of(&[Access::Rw, Access::Access, Access::Update])
+    if is_keyword(args[0], "bitfield") {
+        let access = if is_read_only_bitfield(args) { Access::Ro } else { Access::Rw };
+        let update = if is_read_only_bitfield(args) { Access::Access } else { Access::Update };
+        AccessFlags::of(&[access, Access::Access, update])
+    } else if args.iter().skip(3).any(|arg| is_keyword(arg, "get")) {
+        AccessFlags::of(&[Access::Rw, Access::Access, Access::Update])
     } else {
-        Accesses::of(&[Access::Ow, Access::Update])
+        AccessFlags::of(&[Access::Ow, Access::Update])
     }
 }
 
-/// Whether a BITFIELD has nothing but GETs.
-fn only_looks(args: &[&[u8]]) -> bool {
+/// Whether a BITFIELD has only GET operations.
+fn is_read_only_bitfield(args: &[&[u8]]) -> bool {
     let mut words = &args[2..];
     while let [word, rest @ ..] = words {
         words = match rest {
-            [_, _, rest @ ..] if is(word, "get") => rest,
-            [_, rest @ ..] if is(word, "overflow") => rest,
+            [_, _, rest @ ..] if is_keyword(word, "get") => rest,
+            [_, rest @ ..] if is_keyword(word, "overflow") => rest,
             _ => return false,
         };
     }
     true
 }
 
-fn key_and_accesses(key: &[u8], found: Accesses, reply: &mut Reply) {
+fn reply_key_and_flags(key: &[u8], found: AccessFlags, reply: &mut Reply) {
     reply.array(2);
     reply.bulk(key);
-    accesses(found, reply);
+    reply_access_flags(found, reply);
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::command::row::does::Own;
-    use crate::command::row::spec::Run;
+    use crate::command::row::does::SessionCommand;
+    use crate::command::row::spec::ExecKind;
     use crate::command::table::help;
     use crate::resp::reply::Protocol;
 
     use super::*;
 
-    fn answer(protocol: Protocol, words: &[&str]) -> String {
+    fn reply_text(protocol: Protocol, words: &[&str]) -> String {
         let args: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
         let mut reply = Reply::new(protocol);
-        match table::resolve(&args).expect("a row").run {
-            Run::Session(Own::Introspect(what)) => run(what, &args, &mut reply),
-            Run::Session(Own::Help) => {
-                help::write(table::lookup(args[0]).expect("a row"), &mut reply)
+        match table::resolve(&args).expect("a spec").run {
+            ExecKind::Session(SessionCommand::Introspect(subcommand)) => {
+                run(subcommand, &args, &mut reply)
             }
-            run => panic!("{words:?} is no COMMAND: {run:?}"),
+            ExecKind::Session(SessionCommand::Help) => {
+                help::write(table::lookup(args[0]).expect("a spec"), &mut reply)
+            }
+            run => panic!("{words:?} is not a COMMAND request: {run:?}"),
         }
         String::from_utf8(reply.bytes.to_vec()).expect("text")
     }
 
-    /// The RESP2 reply, line ends as blanks.
+    /// The RESP2 reply, with line ends replaced by spaces.
     fn resp2(request: &str) -> String {
         let words: Vec<_> = request.split(' ').collect();
-        answer(Protocol::Resp2, &words).replace("\r\n", " ").trim_end().to_owned()
+        reply_text(Protocol::Resp2, &words).replace("\r\n", " ").trim_end().to_owned()
     }
 
-    /// How many replies stand at the front of `lines`, read to their ends; the rest of them.
+    /// Skips one complete reply at the front of `lines` and returns the rest.
     fn skip_reply<'a>(lines: &'a [&'a str]) -> &'a [&'a str] {
         let (head, mut rest) = lines.split_first().expect("a reply");
         let (tag, number) = head.split_at(1);
@@ -397,7 +414,7 @@ mod tests {
                 "command docs get nope set",
             ] {
                 let words: Vec<_> = request.split(' ').collect();
-                let text = answer(protocol, &words);
+                let text = reply_text(protocol, &words);
                 let lines: Vec<_> = text.trim_end_matches("\r\n").split("\r\n").collect();
                 assert!(skip_reply(&lines).is_empty(), "{request}");
             }
@@ -405,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn info_is_as_redis_gives_it() {
+    fn command_info_matches_redis() {
         let range = "$12 begin_search *4 $4 type $5 index $4 spec *2 $5 index :1 \
                      $9 find_keys *4 $4 type $5 range $4 spec *6 $7 lastkey :-1 $7 keystep :1 $5 limit :0";
         let mget = format!(
@@ -414,7 +431,7 @@ mod tests {
         );
         assert_eq!(resp2("command info MGET nope"), format!("*2 {mget} $-1"));
         assert_eq!(
-            answer(Protocol::Resp3, &["command", "info", "ECHO", "nope"]),
+            reply_text(Protocol::Resp3, &["command", "info", "ECHO", "nope"]),
             "*2\r\n*10\r\n$4\r\necho\r\n:2\r\n~3\r\n+loading\r\n+stale\r\n+fast\r\n\
              :0\r\n:0\r\n:0\r\n~2\r\n+@fast\r\n+@connection\r\n~0\r\n~0\r\n~0\r\n_\r\n"
         );
@@ -423,7 +440,7 @@ mod tests {
     #[test]
     fn docs_are_a_map_of_maps() {
         assert_eq!(
-            answer(Protocol::Resp3, &["command", "docs", "GET", "nope"]),
+            reply_text(Protocol::Resp3, &["command", "docs", "GET", "nope"]),
             "%1\r\n$3\r\nget\r\n%5\r\n$7\r\nsummary\r\n$14\r\nReads a string\r\n\
              $5\r\nsince\r\n$5\r\n1.0.0\r\n$5\r\ngroup\r\n$6\r\nstring\r\n\
              $10\r\ncomplexity\r\n$4\r\nO(1)\r\n$9\r\narguments\r\n*1\r\n\
@@ -439,11 +456,11 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_filtered() {
+    fn command_list_applies_filters() {
         let all = resp2("command list");
         let names: Vec<_> = all.split(' ').filter(|word| !word.starts_with(['*', '$'])).collect();
-        assert!(names.contains(&"config|get") && names.len() > table::rows().len());
-        assert_eq!(resp2("command count"), format!(":{}", table::rows().len()));
+        assert!(names.contains(&"config|get") && names.len() > table::specs().len());
+        assert_eq!(resp2("command count"), format!(":{}", table::specs().len()));
         assert_eq!(
             resp2("command list FILTERBY pattern CONFIG|R*"),
             "*2 $16 config|resetstat $14 config|rewrite"
@@ -457,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_found_in_whole_commands() {
+    fn getkeys_finds_keys() {
         for (request, expected) in [
             ("get a", "*1 $1 a"),
             ("MSET a 1 b 2", "*2 $1 a $1 b"),
@@ -479,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_done_to_keys_is_told_with_them() {
+    fn getkeysandflags_reports_access_flags() {
         for (request, expected) in [
             ("rename a b", "*2 *2 $1 a *3 +RW +access +delete *2 $1 b *2 +OW +update"),
             ("copy a b", "*2 *2 $1 a *2 +RO +access *2 $1 b *2 +OW +update"),

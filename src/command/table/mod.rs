@@ -1,57 +1,58 @@
-//! Finding a command's row by its name.
+//! The command table: looks up a command spec by name.
 //!
-//! A name of at most 16 bytes is folded to lower case inside one 128-bit word, its length on
-//! top where there is room, and looked up in an open-addressed table that the compiler has built: a load, a few
-//! arithmetic steps, one or two compares, no allocation and no initialisation.
+//! A name of at most 16 bytes is folded to lower case in one 128-bit word, with its length in the
+//! top byte if that is free. It is then looked up in an open-addressing hash table built at compile
+//! time. A lookup is a load, a little arithmetic and one or two comparisons, with no allocation and
+//! no initialization.
 
 pub mod help;
 pub mod introspect;
 pub mod refusal;
 
-use super::row::spec::{Run, Spec};
+use super::row::spec::{ExecKind, Spec};
 
-use refusal::Refusal;
+use refusal::LookupError;
 
-/// Longest name of a command: what fits into the folded word. (Subcommands are not folded.)
+/// Longest command name, which is what fits in the folded word. Subcommands are not folded.
 const NAME_SIZE_MAX: usize = 16;
 
-const CHAPTERS: [&[Spec]; 18] = [
-    super::string::rows::ROWS,
-    super::string::bitmap_rows::ROWS,
-    super::string::hyperloglog_rows::ROWS,
-    super::hash::rows::ROWS,
-    super::list::rows::ROWS,
-    super::set::rows::ROWS,
-    super::zset::rows::ROWS,
-    super::key::rows::ROWS,
-    super::key::sort_rows::ROWS,
-    super::service::connection::ROWS,
-    super::service::server::ROWS,
-    super::service::cluster::ROWS,
-    super::service::pubsub::ROWS,
-    super::service::tools::ROWS,
-    super::kv::rows::ROWS,
-    super::unit::rows::ROWS,
-    super::unit::scripts::ROWS,
-    super::unit::functions::ROWS,
+const FAMILIES: [&[Spec]; 18] = [
+    super::string::rows::SPECS,
+    super::string::bitmap_rows::SPECS,
+    super::string::hyperloglog_rows::SPECS,
+    super::hash::rows::SPECS,
+    super::list::rows::SPECS,
+    super::set::rows::SPECS,
+    super::zset::rows::SPECS,
+    super::key::rows::SPECS,
+    super::key::sort_rows::SPECS,
+    super::service::connection::SPECS,
+    super::service::server::SPECS,
+    super::service::cluster::SPECS,
+    super::service::pubsub::SPECS,
+    super::service::tools::SPECS,
+    super::kv::rows::SPECS,
+    super::unit::rows::SPECS,
+    super::unit::scripts::SPECS,
+    super::unit::functions::SPECS,
 ];
 
 const COUNT: usize = {
     let (mut count, mut chapter) = (0, 0);
-    while chapter < CHAPTERS.len() {
-        count += CHAPTERS[chapter].len();
+    while chapter < FAMILIES.len() {
+        count += FAMILIES[chapter].len();
         chapter += 1;
     }
     count
 };
 
-static ROWS: [Spec; COUNT] = {
-    let mut all = [super::string::rows::ROWS[0]; COUNT];
+static SPECS: [Spec; COUNT] = {
+    let mut all = [super::string::rows::SPECS[0]; COUNT];
     let (mut next, mut chapter) = (0, 0);
-    while chapter < CHAPTERS.len() {
+    while chapter < FAMILIES.len() {
         let mut row = 0;
-        while row < CHAPTERS[chapter].len() {
-            all[next] = CHAPTERS[chapter][row];
+        while row < FAMILIES[chapter].len() {
+            all[next] = FAMILIES[chapter][row];
             next += 1;
             row += 1;
         }
@@ -60,65 +61,65 @@ static ROWS: [Spec; COUNT] = {
     all
 };
 
-/// A power of two, several times the number of rows: probes stay short.
-const PLACES: usize = 1024;
+/// Number of hash buckets: a power of two, several times the number of specs to keep probes short.
+const BUCKETS: usize = 1024;
 
-/// No row stands here.
+/// Marks an empty bucket.
 const EMPTY: u8 = u8::MAX;
 
-const _: () = assert!(COUNT < EMPTY as usize && COUNT * 2 < PLACES);
+const _: () = assert!(COUNT < EMPTY as usize && COUNT * 2 < BUCKETS);
 
-struct Index {
-    /// The row that stands at each place, or `EMPTY`.
-    rows: [u8; PLACES],
-    /// The folded name of each row.
+struct NameIndex {
+    /// The spec index in each bucket, or `EMPTY`.
+    buckets: [u8; BUCKETS],
+    /// The folded name of each spec.
     names: [u128; COUNT],
 }
 
-static INDEX: Index = {
-    let mut index = Index { rows: [EMPTY; PLACES], names: [0; COUNT] };
+static INDEX: NameIndex = {
+    let mut index = NameIndex { buckets: [EMPTY; BUCKETS], names: [0; COUNT] };
     let mut row = 0;
     while row < COUNT {
-        let folded = fold(ROWS[row].name.as_bytes()).expect("a row's name is short");
+        let folded = fold(SPECS[row].name.as_bytes()).expect("a command name fits in 16 bytes");
         index.names[row] = folded;
-        let mut place = home(folded);
-        while index.rows[place] != EMPTY {
-            place = (place + 1) % PLACES;
+        let mut place = home_bucket(folded);
+        while index.buckets[place] != EMPTY {
+            place = (place + 1) % BUCKETS;
         }
-        index.rows[place] = row as u8;
+        index.buckets[place] = row as u8;
         row += 1;
     }
     index
 };
 
-/// Every row, containers once.
-pub fn rows() -> &'static [Spec] {
-    &ROWS
+/// All top-level specs; subcommands are nested in their containers.
+pub fn specs() -> &'static [Spec] {
+    &SPECS
 }
 
-/// The row of the command called `name`, in any case.
+/// The spec of the command `name`, ignoring case.
 pub fn lookup(name: &[u8]) -> Option<&'static Spec> {
     let folded = fold(name)?;
-    let mut place = home(folded);
+    let mut bucket = home_bucket(folded);
     loop {
-        let row = INDEX.rows[place];
-        if row == EMPTY {
+        let entry = INDEX.buckets[bucket];
+        if entry == EMPTY {
             return None;
         }
-        if INDEX.names[row as usize] == folded {
-            return Some(&ROWS[row as usize]);
+        if INDEX.names[entry as usize] == folded {
+            return Some(&SPECS[entry as usize]);
         }
-        place = (place + 1) % PLACES;
+        bucket = (bucket + 1) % BUCKETS;
     }
 }
 
-/// The row of `container`'s subcommand called `name`, in any case.
+/// The spec of `container`'s subcommand `name`, ignoring case.
 pub fn lookup_subcommand(container: &'static Spec, name: &[u8]) -> Option<&'static Spec> {
-    let called = |row: &&Spec| row.short_name().as_bytes().eq_ignore_ascii_case(name);
-    container.subcommands.iter().find(called)
+    let has_name = |entry: &&Spec| entry.short_name().as_bytes().eq_ignore_ascii_case(name);
+    container.subcommands.iter().find(has_name)
 }
 
-/// The row called `name`, which may be `container|subcommand`, in any case.
+/// The spec called `name`, which may be `container|subcommand`, ignoring case.
 pub fn find(name: &[u8]) -> Option<&'static Spec> {
     match memchr::memchr(b'|', name) {
         None => lookup(name),
@@ -126,29 +127,35 @@ pub fn find(name: &[u8]) -> Option<&'static Spec> {
     }
 }
 
-/// The row that a request names: its subcommand's, if it has one. The length is not looked at.
-pub fn named_by(args: &[&[u8]]) -> Result<&'static Spec, Refusal> {
-    let spec = args.first().and_then(|name| lookup(name)).ok_or(Refusal::UnknownCommand)?;
+/// The spec that a request names, which is the subcommand's if there is one. Does not check the
+/// arity.
+pub fn lookup_spec(args: &[&[u8]]) -> Result<&'static Spec, LookupError> {
+    let spec = args.first().and_then(|name| lookup(name)).ok_or(LookupError::UnknownCommand)?;
     match args.get(1) {
         Some(name) if !spec.subcommands.is_empty() => {
-            lookup_subcommand(spec, name).ok_or(Refusal::UnknownSubcommand(spec))
+            lookup_subcommand(spec, name).ok_or(LookupError::UnknownSubcommand(spec))
         }
         _ => Ok(spec),
     }
 }
 
-/// The row that runs a request, whose length is right. Nothing was done if it is refused.
-pub fn resolve(args: &[&[u8]]) -> Result<&'static Spec, Refusal> {
-    let spec = named_by(args)?;
+/// The spec for a request, after checking its arity. On error nothing was executed.
+pub fn resolve(args: &[&[u8]]) -> Result<&'static Spec, LookupError> {
+    let spec = lookup_spec(args)?;
     let even = match spec.run {
-        Run::Each { stride, .. } => (args.len() - 1).is_multiple_of(stride),
+        ExecKind::PerKey { stride, .. } => (args.len() - 1).is_multiple_of(stride),
         _ => true,
     };
-    if even && spec.accepts(args.len()) { Ok(spec) } else { Err(Refusal::Arity(spec)) }
+    if even && spec.accepts_arg_count(args.len()) {
+        Ok(spec)
+    } else {
+        Err(LookupError::Arity(spec))
+    }
 }
 
-/// The name in lower case with its length on top, if it is no longer than 15: a 16th byte that is
-/// a letter is more than that. `None` if no command is called so.
+/// Folds a name to lower case, with its length in the top byte if it has at most 15 bytes. A 16th
+/// byte must be at least `A`, so it cannot be mistaken for a length. `None` if no command can have
+/// this name.
 const fn fold(name: &[u8]) -> Option<u128> {
     let length = match name {
         [] => return None,
@@ -159,8 +166,8 @@ const fn fold(name: &[u8]) -> Option<u128> {
     Some(lower(load(name)) | length << 120)
 }
 
-/// Up to 16 bytes as a little-endian word, without a copy of variable length: two loads that
-/// overlap, the second shifted to where its first new byte belongs.
+/// Loads up to 16 bytes as a little-endian word without a variable-length copy: two overlapping
+/// loads, the second shifted into position.
 const fn load(bytes: &[u8]) -> u128 {
     let end = bytes.len() * 8;
     if let (Some(head), Some(tail)) = (bytes.first_chunk(), bytes.last_chunk()) {
@@ -180,8 +187,8 @@ const fn load(bytes: &[u8]) -> u128 {
     }
 }
 
-/// All sixteen bytes of `word` in ASCII lower case at once. Bit 7 of each byte of `upper` says
-/// whether that byte is a capital: at least `A`, not above `Z`, and ASCII.
+/// Converts all 16 bytes of `word` to ASCII lower case at once (SWAR). Bit 7 of each byte of
+/// `upper` is set if that byte is an upper-case letter: at least `A`, at most `Z`, and ASCII.
 const fn lower(word: u128) -> u128 {
     const ONES: u128 = u128::MAX / 0xFF;
     let low = word & (ONES * 0x7F);
@@ -191,11 +198,11 @@ const fn lower(word: u128) -> u128 {
     word | upper >> 2
 }
 
-/// Where a folded name is looked for first.
-const fn home(folded: u128) -> usize {
+/// The first bucket to probe for a folded name.
+const fn home_bucket(folded: u128) -> usize {
     let mixed = (folded as u64 ^ ((folded >> 64) as u64).rotate_left(23))
         .wrapping_mul(0x9E37_79B9_7F4A_7C15);
-    (mixed >> 48) as usize % PLACES
+    (mixed >> 48) as usize % BUCKETS
 }
 
 #[cfg(test)]
@@ -206,12 +213,12 @@ mod tests {
 
     use super::*;
     use crate::command::row::docs::{Arg, ArgKind, syntax};
-    use crate::command::row::does::Own;
+    use crate::command::row::does::SessionCommand;
     use crate::command::row::flags::{Access, Flag};
-    use crate::command::row::keyspec::{KeySpec, Keyless};
+    use crate::command::row::keyspec::{KeySpec, NoKeysError};
 
     fn all() -> impl Iterator<Item = &'static Spec> {
-        rows().iter().flat_map(|row| std::iter::once(row).chain(row.subcommands))
+        specs().iter().flat_map(|entry| std::iter::once(entry).chain(entry.subcommands))
     }
 
     fn request<'a>(words: &'a [&'a str]) -> Vec<&'a [u8]> {
@@ -219,12 +226,12 @@ mod tests {
     }
 
     #[test]
-    fn every_row_is_found_by_its_name_in_any_case() {
-        for row in rows() {
-            for name in [row.name.to_owned(), row.name.to_uppercase()] {
-                assert_eq!(lookup(name.as_bytes()).map(|found| found.name), Some(row.name));
+    fn lookup_finds_every_spec_ignoring_case() {
+        for entry in specs() {
+            for name in [entry.name.to_owned(), entry.name.to_uppercase()] {
+                assert_eq!(lookup(name.as_bytes()).map(|found| found.name), Some(entry.name));
             }
-            for sub in row.subcommands {
+            for sub in entry.subcommands {
                 let name = sub.name.to_uppercase();
                 assert_eq!(find(name.as_bytes()).map(|found| found.name), Some(sub.name));
             }
@@ -232,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_command_is_not_found() {
+    fn lookup_rejects_unknown_names() {
         for name in [
             "",
             "ge",
@@ -253,126 +260,133 @@ mod tests {
 
     #[test]
     fn probes_are_short() {
-        for row in rows() {
-            let home = home(fold(row.name.as_bytes()).expect("short"));
-            let at = |place: &usize| INDEX.rows[*place] != EMPTY;
-            let run = (home..home + PLACES).map(|place| place % PLACES).take_while(at).count();
-            assert!(run <= 8, "{} stands in a run of {run}", row.name);
+        for entry in specs() {
+            let home = home_bucket(fold(entry.name.as_bytes()).expect("short"));
+            let at = |bucket: &usize| INDEX.buckets[*bucket] != EMPTY;
+            let run = (home..home + BUCKETS).map(|bucket| bucket % BUCKETS).take_while(at).count();
+            assert!(run <= 8, "{} is in a probe run of {run}", entry.name);
         }
     }
 
     #[test]
     fn names_are_unique_lower_case_and_short() {
-        let names: Vec<_> = all().map(|row| row.name).collect();
+        let names: Vec<_> = all().map(|entry| entry.name).collect();
         assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), names.len());
         for name in names {
             assert_eq!(name, name.to_ascii_lowercase());
         }
-        for row in rows() {
-            assert!(row.subcommands.is_empty() || row.arity == -2 || row.name == "command");
-            for sub in row.subcommands {
-                assert_eq!(sub.name.split_once('|'), Some((row.name, sub.short_name())));
+        for entry in specs() {
+            assert!(entry.subcommands.is_empty() || entry.arity == -2 || entry.name == "command");
+            for sub in entry.subcommands {
+                assert_eq!(sub.name.split_once('|'), Some((entry.name, sub.short_name())));
                 assert!(sub.subcommands.is_empty());
             }
         }
     }
 
     #[test]
-    fn a_request_of_the_least_length_holds_its_keys() {
-        for row in all() {
-            assert_ne!(row.arity, 0, "{}", row.name);
-            let least = row.arity.unsigned_abs() as usize;
-            assert!(row.accepts(least) && !row.accepts(least - 1), "{}", row.name);
-            assert_eq!(row.accepts(least + 1), row.arity < 0, "{}", row.name);
-            assert_eq!(row.keys.is_empty(), row.key_specs.is_empty(), "{}", row.name);
-            match row.keys.places(&vec![&b"1"[..]; least]) {
-                Ok(places) => assert!(places.len() > 0, "{}", row.name),
-                Err(_) if row.flags.has(Flag::NoMandatoryKeys) => {}
-                // Channels are no keys.
-                Err(_) if row.flags.has(Flag::Pubsub) => {}
-                Err(why) => assert_eq!(why, Keyless::Always, "{}", row.name),
+    fn minimal_request_contains_its_keys() {
+        for entry in all() {
+            assert_ne!(entry.arity, 0, "{}", entry.name);
+            let min_args = entry.arity.unsigned_abs() as usize;
+            assert!(
+                entry.accepts_arg_count(min_args) && !entry.accepts_arg_count(min_args - 1),
+                "{}",
+                entry.name
+            );
+            assert_eq!(entry.accepts_arg_count(min_args + 1), entry.arity < 0, "{}", entry.name);
+            assert_eq!(entry.keys.is_empty(), entry.key_specs.is_empty(), "{}", entry.name);
+            match entry.keys.positions(&vec![&b"1"[..]; min_args]) {
+                Ok(positions) => assert!(positions.len() > 0, "{}", entry.name),
+                Err(_) if entry.flags.has(Flag::NoMandatoryKeys) => {}
+                // Channels are not keys.
+                Err(_) if entry.flags.has(Flag::Pubsub) => {}
+                Err(why) => assert_eq!(why, NoKeysError::TakesNoKeys, "{}", entry.name),
             }
         }
     }
 
     #[test]
-    fn who_runs_a_command_fits_its_keys_and_flags() {
-        for row in all() {
-            let (writes, reads) = (row.flags.has(Flag::Write), row.flags.has(Flag::Readonly));
-            assert!(!(writes && reads), "{}", row.name);
-            assert!(!row.flags.has(Flag::Blind) || writes, "{}", row.name);
-            match row.run {
-                // What changes the libraries is handed on as a unit.
-                Run::Session(Own::Function(_)) => {}
-                Run::Session(_) => assert!(!writes, "{}", row.name),
-                Run::Everywhere(_) | Run::Mend(_) => {
-                    assert!(row.keys.is_empty() && (writes || reads), "{}", row.name)
+    fn exec_kind_is_consistent_with_keys_and_flags() {
+        for entry in all() {
+            let (writes, reads) = (entry.flags.has(Flag::Write), entry.flags.has(Flag::Readonly));
+            assert!(!(writes && reads), "{}", entry.name);
+            assert!(!entry.flags.has(Flag::Blind) || writes, "{}", entry.name);
+            match entry.run {
+                // Changes to function libraries are forwarded as a transaction.
+                ExecKind::Session(SessionCommand::Function(_)) => {}
+                ExecKind::Session(_) => assert!(!writes, "{}", entry.name),
+                ExecKind::FanOut(_) | ExecKind::Admin(_) => {
+                    assert!(entry.keys.is_empty() && (writes || reads), "{}", entry.name)
                 }
-                Run::Together(_) => {}
-                Run::Slot(_) => assert!(!row.keys.is_empty() && (writes || reads), "{}", row.name),
-                Run::Each { stride, .. } => {
-                    assert_eq!(row.keys.first, 1, "{}", row.name);
-                    assert_eq!(row.keys.last, -1, "{}", row.name);
-                    assert_eq!(row.keys.step as usize, stride, "{}", row.name);
+                ExecKind::Atomic(_) => {}
+                ExecKind::Slot(_) => {
+                    assert!(!entry.keys.is_empty() && (writes || reads), "{}", entry.name)
+                }
+                ExecKind::PerKey { stride, .. } => {
+                    assert_eq!(entry.keys.first, 1, "{}", entry.name);
+                    assert_eq!(entry.keys.last, -1, "{}", entry.name);
+                    assert_eq!(entry.keys.step as usize, stride, "{}", entry.name);
                 }
             }
             let is_key = |spec: &&KeySpec| !spec.accesses.has(Access::NotKey);
-            for spec in row.key_specs.iter().filter(is_key) {
+            for spec in entry.key_specs.iter().filter(is_key) {
                 let changes = [Access::Rw, Access::Ow, Access::Rm];
                 let changed = changes.iter().any(|access| spec.accesses.has(*access));
-                assert_ne!(changed, spec.accesses.has(Access::Ro), "{}", row.name);
-                let may_change = writes || row.flags.has(Flag::NoMandatoryKeys);
-                assert!(!changed || may_change, "{}", row.name);
+                assert_ne!(changed, spec.accesses.has(Access::Ro), "{}", entry.name);
+                let may_change = writes || entry.flags.has(Flag::NoMandatoryKeys);
+                assert!(!changed || may_change, "{}", entry.name);
             }
         }
     }
 
-    fn check_args(row: &Spec, args: &[Arg]) {
+    fn check_args(entry: &Spec, args: &[Arg]) {
         for arg in args {
-            assert!(!arg.name.is_empty(), "{}", row.name);
-            assert_eq!(arg.kind == ArgKind::Key, arg.key_spec.is_some(), "{}", row.name);
-            assert!(arg.key_spec.is_none_or(|at| (at as usize) < row.key_specs.len()));
-            assert!(arg.kind != ArgKind::PureToken || !arg.token.is_empty(), "{}", row.name);
-            assert_eq!(arg.args.is_empty(), arg.is_displayed(), "{}", row.name);
-            check_args(row, arg.args);
+            assert!(!arg.name.is_empty(), "{}", entry.name);
+            assert_eq!(arg.kind == ArgKind::Key, arg.key_spec.is_some(), "{}", entry.name);
+            assert!(arg.key_spec.is_none_or(|at| (at as usize) < entry.key_specs.len()));
+            assert!(arg.kind != ArgKind::PureToken || !arg.token.is_empty(), "{}", entry.name);
+            assert_eq!(arg.args.is_empty(), arg.is_displayed(), "{}", entry.name);
+            check_args(entry, arg.args);
         }
     }
 
     #[test]
-    fn every_row_is_documented() {
-        for row in all() {
-            let docs = &row.docs;
-            assert!(!docs.summary.is_empty() && !docs.summary.ends_with('.'), "{}", row.name);
-            assert!(!docs.complexity.is_empty(), "{}", row.name);
-            assert_eq!(docs.since.split('.').count(), 3, "{}", row.name);
-            check_args(row, docs.args);
-            let short =
-                !row.subcommands.is_empty() || docs.args.len() < row.arity.unsigned_abs() as usize;
-            assert!(short || row.arity < 0, "{}", row.name);
+    fn every_spec_is_documented() {
+        for entry in all() {
+            let docs = &entry.docs;
+            assert!(!docs.summary.is_empty() && !docs.summary.ends_with('.'), "{}", entry.name);
+            assert!(!docs.complexity.is_empty(), "{}", entry.name);
+            assert_eq!(docs.since.split('.').count(), 3, "{}", entry.name);
+            check_args(entry, docs.args);
+            let short = !entry.subcommands.is_empty()
+                || docs.args.len() < entry.arity.unsigned_abs() as usize;
+            assert!(short || entry.arity < 0, "{}", entry.name);
         }
     }
 
-    /// The line of docs/commands.md that tells of `row`.
-    fn page_line(row: &Spec) -> String {
-        let name = row.name.replace('|', " ").to_uppercase();
-        let usage = format!("{name} {}", syntax(row.docs.args)).trim_end().replace('|', "\\|");
-        let place = match row.run {
-            Run::Session(_) => "the session",
-            Run::Everywhere(_) | Run::Mend(_) => "the whole cluster",
-            Run::Slot(_) | Run::Together(_) => "the coordinator",
-            Run::Each { .. } => "each key's coordinator",
+    /// The line of docs/commands.md for `entry`.
+    fn page_line(entry: &Spec) -> String {
+        let name = entry.name.replace('|', " ").to_uppercase();
+        let usage = format!("{name} {}", syntax(entry.docs.args)).trim_end().replace('|', "\\|");
+        let executor = match entry.run {
+            ExecKind::Session(_) => "the session",
+            ExecKind::FanOut(_) | ExecKind::Admin(_) => "the whole cluster",
+            ExecKind::Slot(_) | ExecKind::Atomic(_) => "the coordinator",
+            ExecKind::PerKey { .. } => "each key's coordinator",
         };
-        format!("| `{usage}` | {} | {place} |", row.docs.summary)
+        format!("| `{usage}` | {} | {executor} |", entry.docs.summary)
     }
 
     #[test]
-    fn the_page_of_commands_tells_of_every_row() {
+    fn commands_page_lists_every_spec() {
         let page = include_str!("../../../docs/commands.md");
-        let told: BTreeSet<&str> = page.lines().filter(|line| line.starts_with("| `")).collect();
-        let runnable = |row: &&Spec| row.subcommands.is_empty() || row.accepts(1);
-        let rows: BTreeSet<String> = all().filter(runnable).map(page_line).collect();
-        let missing: Vec<_> = rows.iter().filter(|line| !told.contains(line.as_str())).collect();
-        let stale: Vec<_> = told.iter().filter(|line| !rows.contains(**line)).collect();
+        let listed: BTreeSet<&str> = page.lines().filter(|line| line.starts_with("| `")).collect();
+        let runnable = |entry: &&Spec| entry.subcommands.is_empty() || entry.accepts_arg_count(1);
+        let expected: BTreeSet<String> = all().filter(runnable).map(page_line).collect();
+        let missing: Vec<_> =
+            expected.iter().filter(|line| !listed.contains(line.as_str())).collect();
+        let stale: Vec<_> = listed.iter().filter(|line| !expected.contains(**line)).collect();
         assert!(
             missing.is_empty() && stale.is_empty(),
             "docs/commands.md lacks {missing:#?} and should not have {stale:#?}"
@@ -380,22 +394,22 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_resolved_or_refused() {
+    fn resolve_finds_spec_or_reports_error() {
         let name = |words: &[&str]| resolve(&request(words)).map(|spec| spec.name);
         assert_eq!(name(&["GeT", "a"]).ok(), Some("get"));
         assert_eq!(name(&["CONFIG", "Get", "x"]).ok(), Some("config|get"));
         assert_eq!(name(&["command"]).ok(), Some("command"));
         assert_eq!(name(&["command", "COUNT"]).ok(), Some("command|count"));
-        assert!(matches!(name(&[]), Err(Refusal::UnknownCommand)));
-        assert!(matches!(name(&["nope"]), Err(Refusal::UnknownCommand)));
-        assert!(matches!(name(&["config", "nope"]), Err(Refusal::UnknownSubcommand(_))));
+        assert!(matches!(name(&[]), Err(LookupError::UnknownCommand)));
+        assert!(matches!(name(&["nope"]), Err(LookupError::UnknownCommand)));
+        assert!(matches!(name(&["config", "nope"]), Err(LookupError::UnknownSubcommand(_))));
         for words in [&["get"][..], &["get", "a", "b"], &["config"], &["mset", "a", "1", "b"]] {
-            assert!(matches!(name(words), Err(Refusal::Arity(_))), "{words:?}");
+            assert!(matches!(name(words), Err(LookupError::Arity(_))), "{words:?}");
         }
     }
 
     #[test]
-    fn conditions_make_a_set_look_back() {
+    fn conditional_writes_are_not_blind() {
         let blind = |words: &[&str]| {
             let args = request(words);
             resolve(&args).expect("a command").is_blind(&args)
@@ -427,9 +441,9 @@ mod tests {
         }
 
         #[test]
-        fn lookup_is_what_a_search_finds(name in "[a-zA-Z.|]{0,17}") {
-            let searched = rows().iter().find(|row| row.name.eq_ignore_ascii_case(&name));
-            prop_assert_eq!(lookup(name.as_bytes()).map(|row| row.name), searched.map(|row| row.name));
+        fn lookup_agrees_with_linear_search(name in "[a-zA-Z.|]{0,17}") {
+            let searched = specs().iter().find(|entry| entry.name.eq_ignore_ascii_case(&name));
+            prop_assert_eq!(lookup(name.as_bytes()).map(|entry| entry.name), searched.map(|entry| entry.name));
         }
     }
 }

@@ -1,35 +1,35 @@
-//! Requests that no command takes, and what they are told: Redis 7.2's words exactly, since
-//! clients look for them.
+//! Errors for requests that match no command. The texts are exactly those of Redis 7.2, because
+//! clients match on them.
 
 use crate::command::row::spec::Spec;
 use crate::resp::reply::Reply;
 
-/// How many bytes of a name, and of all arguments together, are quoted.
+/// Maximum number of bytes quoted from a name, and from all arguments together.
 const QUOTED_SIZE_MAX: usize = 128;
 
-/// Why a request is refused before it is run. Nothing was done.
+/// Why a request was rejected before execution. Nothing was changed.
 #[derive(Clone, Copy, Debug)]
-pub enum Refusal {
+pub enum LookupError {
     /// No command has that name.
     UnknownCommand,
     /// This container has no such subcommand.
     UnknownSubcommand(&'static Spec),
-    /// This command takes another number of arguments.
+    /// Wrong number of arguments for this command.
     Arity(&'static Spec),
 }
 
-impl Refusal {
+impl LookupError {
     /// Writes the error reply to the request `args`.
     pub fn write(self, args: &[&[u8]], reply: &mut Reply) {
         match self {
-            Refusal::UnknownCommand => reply.error(unknown_command(args)),
-            Refusal::UnknownSubcommand(container) => {
+            LookupError::UnknownCommand => reply.error(unknown_command(args)),
+            LookupError::UnknownSubcommand(container) => {
                 let mut text = b"ERR unknown subcommand '".to_vec();
                 let name = args.get(1).copied().unwrap_or_default();
                 text.extend_from_slice(quoted(name));
                 text.extend_from_slice(b"'. ");
-                match (container.name == "cluster").then(|| instead(name)).flatten() {
-                    Some(instead) => text.extend_from_slice(instead.as_bytes()),
+                match (container.name == "cluster").then(|| cluster_hint(name)).flatten() {
+                    Some(hint) => text.extend_from_slice(hint.as_bytes()),
                     None => {
                         text.extend_from_slice(b"Try ");
                         text.extend_from_slice(container.name.to_ascii_uppercase().as_bytes());
@@ -38,33 +38,33 @@ impl Refusal {
                 }
                 reply.error(text);
             }
-            Refusal::Arity(spec) => arity(spec, reply),
+            LookupError::Arity(spec) => write_arity_error(spec, reply),
         }
     }
 }
 
-/// What does here what these subcommands of CLUSTER do in Redis.
-fn instead(name: &[u8]) -> Option<&'static str> {
+/// For a Redis CLUSTER subcommand that Kvorum lacks, a hint at the equivalent.
+fn cluster_hint(name: &[u8]) -> Option<&'static str> {
     let table = [
         ("meet", "A node joins when it is started with --join."),
-        ("forget", "KV.CLUSTER COMMIT REMOVE takes a node out, by its name."),
-        ("replicate", "Every node holds copies: their number is N."),
-        ("failover", "Other nodes take over by themselves."),
-        ("reset", "KV.CLUSTER COMMIT REMOVE takes a node out, and it can join anew."),
-        ("addslots", "Slots are assigned by themselves: see KV.CLUSTER STATUS."),
-        ("delslots", "Slots are assigned by themselves: see KV.CLUSTER STATUS."),
-        ("setslot", "Slots move by themselves: see KV.CLUSTER COMMIT WEIGHT."),
+        ("forget", "KV.CLUSTER COMMIT REMOVE removes a node by name."),
+        ("replicate", "Every node holds replicas; the replication factor is N."),
+        ("failover", "Other nodes take over automatically."),
+        ("reset", "KV.CLUSTER COMMIT REMOVE removes a node, which can then join again."),
+        ("addslots", "Slots are assigned automatically: see KV.CLUSTER STATUS."),
+        ("delslots", "Slots are assigned automatically: see KV.CLUSTER STATUS."),
+        ("setslot", "Slots move automatically: see KV.CLUSTER COMMIT WEIGHT."),
     ];
-    table.iter().find(|(known, _)| name.eq_ignore_ascii_case(known.as_bytes())).map(|row| row.1)
+    table.iter().find(|(known, _)| name.eq_ignore_ascii_case(known.as_bytes())).map(|entry| entry.1)
 }
 
-/// Writes the error reply to a request of the wrong length. Commands that take pairs use it too.
-pub fn arity(spec: &Spec, reply: &mut Reply) {
+/// Writes the arity error. Also used by commands that take pairs of arguments.
+pub fn write_arity_error(spec: &Spec, reply: &mut Reply) {
     reply.error(format!("ERR wrong number of arguments for '{}' command", spec.name));
 }
 
-/// The error of a subcommand that takes other arguments than its row can say.
-pub fn unknown(args: &[&[u8]], container: &str) -> Vec<u8> {
+/// The error for a subcommand whose arguments are invalid in a way that its arity cannot express.
+pub fn subcommand_syntax_error(args: &[&[u8]], container: &str) -> Vec<u8> {
     let what = quoted(args.get(1).copied().unwrap_or_default());
     let text = b"ERR unknown subcommand or wrong number of arguments for '";
     [&text[..], what, b"'. Try ", container.as_bytes(), b" HELP."].concat()
@@ -76,17 +76,18 @@ fn unknown_command(args: &[&[u8]]) -> Vec<u8> {
     text.extend_from_slice(b"', with args beginning with: ");
     let start = text.len();
     for arg in args.iter().skip(1) {
-        // The quotes and blanks count, but are written even where they cross the limit.
-        let Some(room @ 1..) = QUOTED_SIZE_MAX.checked_sub(text.len() - start) else { break };
+        // Quotes and spaces count toward the limit, but are written even if they exceed it.
+        let Some(remaining @ 1..) = QUOTED_SIZE_MAX.checked_sub(text.len() - start) else { break };
         let arg = quoted(arg);
         text.push(b'\'');
-        text.extend_from_slice(&arg[..arg.len().min(room)]);
+        text.extend_from_slice(&arg[..arg.len().min(remaining)]);
         text.extend_from_slice(b"' ");
     }
     text
 }
 
-/// The part of `arg` that an error shows: Redis prints it as a C string, up to a zero byte.
+/// The part of `arg` that an error quotes. Redis prints it as a C string, up to the first zero
+/// byte.
 fn quoted(arg: &[u8]) -> &[u8] {
     let end = memchr::memchr(0, arg).unwrap_or(arg.len());
     &arg[..end.min(QUOTED_SIZE_MAX)]
@@ -97,27 +98,30 @@ mod tests {
     use crate::command::table;
     use crate::resp::reply::{Protocol, Reply};
 
-    fn refused(args: &[&[u8]]) -> String {
+    fn error_reply(args: &[&[u8]]) -> String {
         let mut reply = Reply::new(Protocol::Resp2);
         table::resolve(args).expect_err("no command").write(args, &mut reply);
         String::from_utf8_lossy(&reply.bytes).into_owned()
     }
 
     #[test]
-    fn an_unknown_command_is_quoted_with_its_first_arguments() {
+    fn unknown_command_error_quotes_first_arguments() {
         let unknown = |rest: &str| format!("-ERR unknown command {rest}\r\n");
-        assert_eq!(refused(&[b"foo"]), unknown("'foo', with args beginning with: "));
+        assert_eq!(error_reply(&[b"foo"]), unknown("'foo', with args beginning with: "));
         let two = unknown("'foo', with args beginning with: 'a' 'b' ");
-        assert_eq!(refused(&[b"foo", b"a", b"b"]), two);
-        // As Redis 7 answered: a bar makes no subcommand, and the case stays.
+        assert_eq!(error_reply(&[b"foo", b"a", b"b"]), two);
+        // As in Redis 7, a `|` does not select a subcommand, and the case is preserved.
         let bar = unknown("'CONFIG|GET', with args beginning with: 'a' ");
-        assert_eq!(refused(&[b"CONFIG|GET", b"a"]), bar);
+        assert_eq!(error_reply(&[b"CONFIG|GET", b"a"]), bar);
     }
 
     #[test]
-    fn long_arguments_are_cut_as_redis_cuts_them() {
+    fn long_arguments_are_truncated_as_in_redis() {
         let answer = |args: &[&[u8]]| {
-            refused(args).split_once("with: ").map(|(_, rest)| rest.to_owned()).expect("arguments")
+            error_reply(args)
+                .split_once("with: ")
+                .map(|(_, rest)| rest.to_owned())
+                .expect("arguments")
         };
         let (x, y) = ([b'x'; 200], [b'y'; 200]);
         assert_eq!(answer(&[b"foo", &x]), format!("'{}' \r\n", "x".repeat(128)));
@@ -130,7 +134,7 @@ mod tests {
         let mut many = vec![&b"foo"[..]];
         many.resize(61, b"z");
         assert_eq!(answer(&many), format!("{}\r\n", "'z' ".repeat(32)));
-        let long = refused(&[&[b'f'; 300], b"a"]);
+        let long = error_reply(&[&[b'f'; 300], b"a"]);
         assert!(long.contains(&format!("'{}', with", "f".repeat(128))));
     }
 
@@ -138,30 +142,31 @@ mod tests {
     fn line_ends_and_zero_bytes_cannot_forge_a_reply() {
         let start = "-ERR unknown command 'fo  o', with args beginning with: ";
         let expected = format!("{start}'a  b' 'c' \r\n");
-        assert_eq!(refused(&[b"fo\r\no", b"a\r\nb", b"c\0d"]), expected);
+        assert_eq!(error_reply(&[b"fo\r\no", b"a\r\nb", b"c\0d"]), expected);
     }
 
     #[test]
-    fn subcommands_and_lengths_have_their_own_words() {
+    fn subcommand_and_arity_errors_have_expected_text() {
         assert_eq!(
-            refused(&[b"Config", b"Foo", b"a"]),
+            error_reply(&[b"Config", b"Foo", b"a"]),
             "-ERR unknown subcommand 'Foo'. Try CONFIG HELP.\r\n"
         );
         assert_eq!(
-            refused(&[b"cluster", b"Forget", b"0a1b"]),
-            "-ERR unknown subcommand 'Forget'. KV.CLUSTER COMMIT REMOVE takes a node out, by its name.\r\n"
+            error_reply(&[b"cluster", b"Forget", b"0a1b"]),
+            "-ERR unknown subcommand 'Forget'. KV.CLUSTER COMMIT REMOVE removes a node by \
+             name.\r\n"
         );
-        assert_eq!(refused(&[b"GET"]), "-ERR wrong number of arguments for 'get' command\r\n");
+        assert_eq!(error_reply(&[b"GET"]), "-ERR wrong number of arguments for 'get' command\r\n");
         assert_eq!(
-            refused(&[b"CONFIG", b"GET"]),
+            error_reply(&[b"CONFIG", b"GET"]),
             "-ERR wrong number of arguments for 'config|get' command\r\n"
         );
         assert_eq!(
-            refused(&[b"config"]),
+            error_reply(&[b"config"]),
             "-ERR wrong number of arguments for 'config' command\r\n"
         );
         assert_eq!(
-            refused(&[b"mset", b"a", b"1", b"b"]),
+            error_reply(&[b"mset", b"a", b"1", b"b"]),
             "-ERR wrong number of arguments for 'mset' command\r\n"
         );
     }

@@ -1,4 +1,5 @@
-//! Tests of the keyed commands: the changes they name, and histories against a second model.
+//! Tests of the keyed commands: their mutations, and random histories checked against a reference
+//! model.
 
 use std::collections::HashMap;
 
@@ -7,24 +8,24 @@ use proptest::prelude::*;
 use crate::base::limits::VALUE_SIZE_MAX;
 use crate::base::time::UnixMs;
 use crate::command::key::{dump, expiry, object};
-use crate::command::row::spec::Keyed;
+use crate::command::row::spec::CommandFn;
 use crate::command::string::{bitmap, bitmap_field, counter, hyperloglog, lcs, range};
 use crate::command::{key, string};
 use crate::resp::reply::Protocol;
-use crate::value::change::{Amount, Change, Expire};
-use crate::value::packed::Packed;
-use crate::value::view::{Body, Kind, View, Views};
+use crate::value::change::{Amount, Expire, Mutation};
+use crate::value::packed::PackedBytes;
+use crate::value::view::{KeyReader, KeyView, ValueKind, ViewValue};
 
-use super::model::{Model, ask, run, words};
+use super::model::{Model, invoke, run, split_args};
 
-fn put(value: &str, expire: Expire) -> Change<'static> {
-    Change::Put { value: value.as_bytes().to_vec().into(), expire }
+fn put(value: &str, expire: Expire) -> Mutation<'static> {
+    Mutation::Put { value: value.as_bytes().to_vec().into(), expire }
 }
 
-const PLUS_ONE: Change<'static> = Change::Increment(Amount::Int(1));
+const PLUS_ONE: Mutation<'static> = Mutation::Increment(Amount::Int(1));
 
 /// A keyspace with `s` = "text" and `n` = "7" (both without expiry), and `t` = "x" that expires.
-fn furnished() -> Model {
+fn populated_model() -> Model {
     let mut model = Model::new();
     for line in ["SET s text", "SET n 7", "SET t x PXAT 4102444800000"] {
         run(&mut model, line);
@@ -32,14 +33,14 @@ fn furnished() -> Model {
     model
 }
 
-/// A function, its request, the exact reply, and the changes it names.
-type Row = (Keyed, &'static str, &'static str, Vec<(&'static str, Change<'static>)>);
+/// A handler, its request, the exact reply and the expected mutations.
+type Case = (CommandFn, &'static str, &'static str, Vec<(&'static str, Mutation<'static>)>);
 
 #[test]
-fn commands_name_their_changes() {
+fn commands_produce_expected_mutations() {
     let at = UnixMs(4_102_444_800_000);
-    let soon = UnixMs(furnished().now.0 + 5_000);
-    let rows: Vec<Row> = vec![
+    let soon = UnixMs(populated_model().now.0 + 5_000);
+    let cases: Vec<Case> = vec![
         (string::get, "GET s", "$4\r\ntext\r\n", vec![]),
         (string::set, "SET s v", "+OK\r\n", vec![("s", put("v", Expire::Clear))]),
         (string::set, "SET s v KEEPTTL", "+OK\r\n", vec![("s", put("v", Expire::Keep))]),
@@ -48,12 +49,17 @@ fn commands_name_their_changes() {
         (string::set, "SET s v NX GET", "$4\r\ntext\r\n", vec![]),
         (string::set, "SET s v XX GET", "$4\r\ntext\r\n", vec![("s", put("v", Expire::Clear))]),
         (string::getset, "GETSET t v", "$1\r\nx\r\n", vec![("t", put("v", Expire::Clear))]),
-        (string::getdel, "GETDEL s", "$4\r\ntext\r\n", vec![("s", Change::Delete)]),
+        (string::getdel, "GETDEL s", "$4\r\ntext\r\n", vec![("s", Mutation::Delete)]),
         (string::getex, "GETEX t", "$1\r\nx\r\n", vec![]),
-        (string::getex, "GETEX t PERSIST", "$1\r\nx\r\n", vec![("t", Change::Expire(None))]),
+        (string::getex, "GETEX t PERSIST", "$1\r\nx\r\n", vec![("t", Mutation::Expire(None))]),
         (string::getex, "GETEX s PERSIST", "$4\r\ntext\r\n", vec![]),
-        (string::getex, "GETEX s EX 5", "$4\r\ntext\r\n", vec![("s", Change::Expire(Some(soon)))]),
-        (string::getex, "GETEX s EXAT 5", "$4\r\ntext\r\n", vec![("s", Change::Delete)]),
+        (
+            string::getex,
+            "GETEX s EX 5",
+            "$4\r\ntext\r\n",
+            vec![("s", Mutation::Expire(Some(soon)))],
+        ),
+        (string::getex, "GETEX s EXAT 5", "$4\r\ntext\r\n", vec![("s", Mutation::Delete)]),
         (string::mset_part, "MSET s v", "+OK\r\n", vec![("s", put("v", Expire::Clear))]),
         (
             string::msetnx,
@@ -68,27 +74,32 @@ fn commands_name_their_changes() {
         (range::setrange, "SETRANGE s 1 ''", ":4\r\n", vec![]),
         (counter::incr, "INCR n", ":8\r\n", vec![("n", PLUS_ONE)]),
         (counter::incr, "INCR x", ":1\r\n", vec![("x", PLUS_ONE)]),
-        (counter::decrby, "DECRBY n 9", ":-2\r\n", vec![("n", Change::Increment(Amount::Int(-9)))]),
+        (
+            counter::decrby,
+            "DECRBY n 9",
+            ":-2\r\n",
+            vec![("n", Mutation::Increment(Amount::Int(-9)))],
+        ),
         (counter::incr, "INCR s", "-ERR value is not an integer or out of range\r\n", vec![]),
         (
             counter::incrbyfloat,
             "INCRBYFLOAT n 0.5",
             "$3\r\n7.5\r\n",
-            vec![("n", Change::Increment(Amount::Float(0.5, 0.0)))],
+            vec![("n", Mutation::Increment(Amount::Float(0.5, 0.0)))],
         ),
-        (expiry::expire, "EXPIRE s 5", ":1\r\n", vec![("s", Change::Expire(Some(soon)))]),
-        (expiry::expire, "EXPIRE s -5", ":1\r\n", vec![("s", Change::Delete)]),
+        (expiry::expire, "EXPIRE s 5", ":1\r\n", vec![("s", Mutation::Expire(Some(soon)))]),
+        (expiry::expire, "EXPIRE s -5", ":1\r\n", vec![("s", Mutation::Delete)]),
         (expiry::expire, "EXPIRE x -5", ":0\r\n", vec![]),
         (expiry::expire, "EXPIRE t 5 NX", ":0\r\n", vec![]),
-        (expiry::persist, "PERSIST t", ":1\r\n", vec![("t", Change::Expire(None))]),
+        (expiry::persist, "PERSIST t", ":1\r\n", vec![("t", Mutation::Expire(None))]),
         (expiry::persist, "PERSIST s", ":0\r\n", vec![]),
-        (key::del_part, "DEL s", ":1\r\n", vec![("s", Change::Delete)]),
+        (key::del_part, "DEL s", ":1\r\n", vec![("s", Mutation::Delete)]),
         (key::del_part, "DEL x", ":0\r\n", vec![]),
         (
             key::rename,
             "RENAME t s",
             "+OK\r\n",
-            vec![("s", put("x", Expire::At(at))), ("t", Change::Delete)],
+            vec![("s", put("x", Expire::At(at))), ("t", Mutation::Delete)],
         ),
         (key::rename, "RENAME t t", "+OK\r\n", vec![]),
         (key::renamenx, "RENAMENX t s", ":0\r\n", vec![]),
@@ -98,7 +109,7 @@ fn commands_name_their_changes() {
         (bitmap::setbit, "SETBIT s 7 0", ":0\r\n", vec![]),
         (bitmap::setbit, "SETBIT x 9 0", ":0\r\n", vec![("x", put("\0\0", Expire::Clear))]),
         (bitmap::bitop, "BITOP OR t s n", ":4\r\n", vec![("t", put("wext", Expire::Clear))]),
-        (bitmap::bitop, "BITOP AND s x", ":0\r\n", vec![("s", Change::Delete)]),
+        (bitmap::bitop, "BITOP AND s x", ":0\r\n", vec![("s", Mutation::Delete)]),
         (bitmap::bitop, "BITOP AND y x", ":0\r\n", vec![]),
         (
             bitmap_field::bitfield,
@@ -117,23 +128,23 @@ fn commands_name_their_changes() {
         (object::memory_usage, "MEMORY USAGE s SAMPLES 0", ":53\r\n", vec![]),
         (object::object_refcount, "OBJECT REFCOUNT s", ":1\r\n", vec![]),
     ];
-    let model = furnished();
-    let requests: Vec<Vec<Vec<u8>>> = rows.iter().map(|(_, line, ..)| words(line)).collect();
-    for ((keyed, line, reply, changes), request) in rows.into_iter().zip(&requests) {
+    let model = populated_model();
+    let requests: Vec<Vec<Vec<u8>>> = cases.iter().map(|(_, line, ..)| split_args(line)).collect();
+    for ((handler, line, reply, changes), request) in cases.into_iter().zip(&requests) {
         let request: Vec<&[u8]> = request.iter().map(Vec::as_slice).collect();
-        let (replied, changed) = ask(&model, model.now, model.protocol, keyed, &request);
+        let (replied, changed) = invoke(&model, model.now, model.protocol, handler, &request);
         assert_eq!(String::from_utf8_lossy(&replied), reply, "{line}");
-        let expected: Vec<(&[u8], Change<'_>)> =
+        let expected: Vec<(&[u8], Mutation<'_>)> =
             changes.into_iter().map(|(key, change)| (key.as_bytes(), change)).collect();
         assert_eq!(changed, expected, "{line}");
     }
 }
 
 #[test]
-fn another_type_is_refused_or_overlooked_as_in_redis() {
-    let mut model = furnished();
-    model.plant(b"l", Kind::List);
-    let refused = [
+fn wrong_type_is_rejected_or_ignored_as_in_redis() {
+    let mut model = populated_model();
+    model.insert_collection(b"l", ValueKind::List);
+    let wrong_type = [
         "GET l",
         "SET l v GET",
         "SET l v NX GET",
@@ -166,14 +177,14 @@ fn another_type_is_refused_or_overlooked_as_in_redis() {
         "PFMERGE l",
         "PFMERGE x l",
     ];
-    for line in refused {
+    for line in wrong_type {
         let reply = run(&mut model, line);
         assert_eq!(
             reply, "-WRONGTYPE Operation against a key holding the wrong kind of value\r\n",
             "{line}"
         );
     }
-    let answered = [
+    let other_replies = [
         ("TYPE l", "+list\r\n"),
         ("MGET l s", "*2\r\n$-1\r\n$4\r\ntext\r\n"),
         ("EXISTS l", ":1\r\n"),
@@ -187,7 +198,7 @@ fn another_type_is_refused_or_overlooked_as_in_redis() {
                 "but i64 is.\r\n"
             ),
         ),
-        // As Redis 7.2: the one of the transcripts still looks at the key first.
+        // As in Redis 7.2. The version behind the transcripts still looks up the key first.
         ("BITCOUNT l 0", "-ERR syntax error\r\n"),
         ("BITCOUNT none x 0", "-ERR value is not an integer or out of range\r\n"),
         ("BITCOUNT none 0 0 x", "-ERR syntax error\r\n"),
@@ -200,13 +211,13 @@ fn another_type_is_refused_or_overlooked_as_in_redis() {
         ("TYPE l", "+string\r\n"),
         ("TTL l", ":-1\r\n"),
     ];
-    for (line, expected) in answered {
+    for (line, expected) in other_replies {
         assert_eq!(run(&mut model, line), expected, "{line}");
     }
 }
 
 #[test]
-fn time_takes_keys_at_their_very_millisecond() {
+fn keys_expire_on_exact_millisecond() {
     let mut model = Model::new();
     for line in ["SET k v PX 1500", "INCR c", "PEXPIRE c 1500"] {
         run(&mut model, line);
@@ -224,22 +235,27 @@ fn time_takes_keys_at_their_very_millisecond() {
     assert_eq!(run(&mut model, "TTL c"), ":-1\r\n");
 }
 
-/// A keyspace in which every key is a string of the greatest size, of which not a byte is there.
-struct Giants;
+/// A keyspace in which every key claims to be a string of maximum size, without any data.
+struct MaxSizeStrings;
 
-impl Views for Giants {
-    fn view(&self, key: &[u8]) -> Option<View<'_>> {
-        let body = Body::Stored(Packed { raw_len: VALUE_SIZE_MAX as u32, lz4: true, bytes: &[] });
-        let view = View { kind: Kind::String, expire_at: None, memory: VALUE_SIZE_MAX, body };
+impl KeyReader for MaxSizeStrings {
+    fn view(&self, key: &[u8]) -> Option<KeyView<'_>> {
+        let value = ViewValue::Stored(PackedBytes {
+            raw_len: VALUE_SIZE_MAX as u32,
+            lz4: true,
+            bytes: &[],
+        });
+        let view =
+            KeyView { kind: ValueKind::String, expire_at: None, memory: VALUE_SIZE_MAX, value };
         (key != b"none").then_some(view)
     }
 }
 
 #[test]
-fn strings_do_not_outgrow_their_limit() {
-    for (keyed, line, expected) in [
+fn strings_cannot_exceed_size_limit() {
+    for (handler, line, expected) in [
         (
-            range::append as Keyed,
+            range::append as CommandFn,
             "APPEND k x",
             "-ERR string exceeds maximum allowed size (proto-max-bulk-len)\r\n",
         ),
@@ -251,19 +267,20 @@ fn strings_do_not_outgrow_their_limit() {
             "-ERR string exceeds maximum allowed size (proto-max-bulk-len)\r\n",
         ),
     ] {
-        let request = words(line);
+        let request = split_args(line);
         let request: Vec<&[u8]> = request.iter().map(Vec::as_slice).collect();
-        let (reply, changes) = ask(&Giants, UnixMs(1), Protocol::Resp2, keyed, &request);
+        let (reply, changes) =
+            invoke(&MaxSizeStrings, UnixMs(1), Protocol::Resp2, handler, &request);
         assert_eq!(String::from_utf8_lossy(&reply), expected, "{line}");
         assert!(changes.is_empty());
     }
 }
 
-/// A request of the histories, on small keys, with small texts.
+/// One operation of a random history, on a few keys with short values.
 #[derive(Clone, Debug)]
-enum Ask {
+enum StringOp {
     Get(u8),
-    Set(u8, String, SetWhen, Option<u16>),
+    Set(u8, String, SetCondition, Option<u16>),
     GetDel(u8),
     Append(u8, String),
     SetRange(u8, u8, String),
@@ -278,70 +295,75 @@ enum Ask {
 }
 
 #[derive(Clone, Copy, PartialEq, Debug)]
-enum SetWhen {
+enum SetCondition {
     Always,
     Absent,
     Present,
 }
 
-impl Ask {
+impl StringOp {
     fn line(&self) -> String {
         let shown = |text: &String| if text.is_empty() { "''".to_owned() } else { text.clone() };
         match self {
-            Ask::Get(k) => format!("GET {k}"),
-            Ask::Set(k, text, when, ms) => {
+            StringOp::Get(k) => format!("GET {k}"),
+            StringOp::Set(k, text, when, ms) => {
                 let when = match when {
-                    SetWhen::Always => "",
-                    SetWhen::Absent => " NX",
-                    SetWhen::Present => " xx",
+                    SetCondition::Always => "",
+                    SetCondition::Absent => " NX",
+                    SetCondition::Present => " xx",
                 };
                 let ms = ms.map_or(String::new(), |ms| format!(" PX {}", u32::from(ms) + 1));
                 format!("SET {k} {}{when}{ms}", shown(text))
             }
-            Ask::GetDel(k) => format!("GETDEL {k}"),
-            Ask::Append(k, text) => format!("APPEND {k} {}", shown(text)),
-            Ask::SetRange(k, at, text) => format!("SETRANGE {k} {at} {}", shown(text)),
-            Ask::IncrBy(k, by) => format!("INCRBY {k} {by}"),
-            Ask::Expire(k, ms, "") => format!("PEXPIRE {k} {ms}"),
-            Ask::Expire(k, ms, when) => format!("PEXPIRE {k} {ms} {when}"),
-            Ask::Ttl(k) => format!("PTTL {k}"),
-            Ask::Persist(k) => format!("PERSIST {k}"),
-            Ask::Del(k) => format!("DEL {k}"),
-            Ask::Rename(from, to) => format!("RENAMENX {from} {to}"),
-            Ask::Copy(from, to, replace) => {
+            StringOp::GetDel(k) => format!("GETDEL {k}"),
+            StringOp::Append(k, text) => format!("APPEND {k} {}", shown(text)),
+            StringOp::SetRange(k, at, text) => format!("SETRANGE {k} {at} {}", shown(text)),
+            StringOp::IncrBy(k, by) => format!("INCRBY {k} {by}"),
+            StringOp::Expire(k, ms, "") => format!("PEXPIRE {k} {ms}"),
+            StringOp::Expire(k, ms, when) => format!("PEXPIRE {k} {ms} {when}"),
+            StringOp::Ttl(k) => format!("PTTL {k}"),
+            StringOp::Persist(k) => format!("PERSIST {k}"),
+            StringOp::Del(k) => format!("DEL {k}"),
+            StringOp::Rename(from, to) => format!("RENAMENX {from} {to}"),
+            StringOp::Copy(from, to, replace) => {
                 format!("COPY {from} {to}{}", if *replace { " REPLACE" } else { "" })
             }
-            Ask::Wait(_) => "GET 0".to_owned(),
+            StringOp::Wait(_) => "GET 0".to_owned(),
         }
     }
 }
 
-fn any_ask() -> impl Strategy<Value = Ask> {
+fn any_op() -> impl Strategy<Value = StringOp> {
     let k = || 0u8..3;
     let text = || "[0-9]{0,3}|[ab]{0,3}|-?[1-9]{19}";
-    let when = prop_oneof![Just(SetWhen::Always), Just(SetWhen::Absent), Just(SetWhen::Present)];
+    let when = prop_oneof![
+        Just(SetCondition::Always),
+        Just(SetCondition::Absent),
+        Just(SetCondition::Present)
+    ];
     prop_oneof![
-        k().prop_map(Ask::Get),
+        k().prop_map(StringOp::Get),
         (k(), text(), when, prop::option::of(0..3000u16))
-            .prop_map(|(k, t, w, ms)| Ask::Set(k, t, w, ms)),
-        k().prop_map(Ask::GetDel),
-        (k(), text()).prop_map(|(k, t)| Ask::Append(k, t)),
-        (k(), 0..6u8, text()).prop_map(|(k, at, t)| Ask::SetRange(k, at, t)),
-        (k(), prop_oneof![-20..20i64, any::<i64>()]).prop_map(|(k, by)| Ask::IncrBy(k, by)),
+            .prop_map(|(k, t, w, ms)| StringOp::Set(k, t, w, ms)),
+        k().prop_map(StringOp::GetDel),
+        (k(), text()).prop_map(|(k, t)| StringOp::Append(k, t)),
+        (k(), 0..6u8, text()).prop_map(|(k, at, t)| StringOp::SetRange(k, at, t)),
+        (k(), prop_oneof![-20..20i64, any::<i64>()]).prop_map(|(k, by)| StringOp::IncrBy(k, by)),
         (k(), -100..3000i16, prop::sample::select(vec!["", "NX", "XX", "GT", "LT"]))
-            .prop_map(|(k, ms, when)| Ask::Expire(k, ms, when)),
-        k().prop_map(Ask::Ttl),
-        k().prop_map(Ask::Persist),
-        k().prop_map(Ask::Del),
-        (k(), k()).prop_map(|(from, to)| Ask::Rename(from, to)),
-        (k(), k(), any::<bool>()).prop_map(|(from, to, replace)| Ask::Copy(from, to, replace)),
-        (0..1500u16).prop_map(Ask::Wait),
+            .prop_map(|(k, ms, when)| StringOp::Expire(k, ms, when)),
+        k().prop_map(StringOp::Ttl),
+        k().prop_map(StringOp::Persist),
+        k().prop_map(StringOp::Del),
+        (k(), k()).prop_map(|(from, to)| StringOp::Rename(from, to)),
+        (k(), k(), any::<bool>()).prop_map(|(from, to, replace)| StringOp::Copy(from, to, replace)),
+        (0..1500u16).prop_map(StringOp::Wait),
     ]
 }
 
-/// The second model: state is changed in place, endless time is infinity, replies are said plainly.
+/// Reference model: updates its state in place, uses infinity for no TTL, and formats replies
+/// directly.
 #[derive(Default)]
-struct Plain {
+struct ReferenceStore {
     keys: HashMap<u8, (String, f64)>,
     now: f64,
 }
@@ -354,62 +376,66 @@ fn bulk(text: Option<&String>) -> String {
     text.map_or("$-1\r\n".to_owned(), |text| format!("${}\r\n{text}\r\n", text.len()))
 }
 
-impl Plain {
-    fn run(&mut self, ask: &Ask) -> String {
+impl ReferenceStore {
+    fn run(&mut self, ask: &StringOp) -> String {
         let now = self.now;
-        self.keys.retain(|_, (_, end)| *end > now);
+        self.keys.retain(|_, (_, expiry)| *expiry > now);
         match ask {
-            Ask::Get(k) => bulk(self.keys.get(k).map(|(text, _)| text)),
-            Ask::Wait(ms) => {
-                let said = bulk(self.keys.get(&0).map(|(text, _)| text));
+            StringOp::Get(k) => bulk(self.keys.get(k).map(|(text, _)| text)),
+            StringOp::Wait(ms) => {
+                let reply = bulk(self.keys.get(&0).map(|(text, _)| text));
                 self.now += f64::from(*ms);
-                said
+                reply
             }
-            Ask::Set(k, text, when, ms) => {
-                if *when != SetWhen::Always
-                    && (*when == SetWhen::Present) != self.keys.contains_key(k)
+            StringOp::Set(k, text, when, ms) => {
+                if *when != SetCondition::Always
+                    && (*when == SetCondition::Present) != self.keys.contains_key(k)
                 {
                     return "$-1\r\n".to_owned();
                 }
-                let end = ms.map_or(f64::INFINITY, |ms| now + f64::from(ms) + 1.0);
-                self.keys.insert(*k, (text.clone(), end));
+                let expiry = ms.map_or(f64::INFINITY, |ms| now + f64::from(ms) + 1.0);
+                self.keys.insert(*k, (text.clone(), expiry));
                 "+OK\r\n".to_owned()
             }
-            Ask::GetDel(k) => bulk(self.keys.remove(k).map(|(text, _)| text).as_ref()),
-            Ask::Append(k, text) => {
-                let kept = self.keys.entry(*k).or_insert((String::new(), f64::INFINITY));
-                kept.0 += text;
-                number(kept.0.len() as i64)
+            StringOp::GetDel(k) => bulk(self.keys.remove(k).map(|(text, _)| text).as_ref()),
+            StringOp::Append(k, text) => {
+                let entry = self.keys.entry(*k).or_insert((String::new(), f64::INFINITY));
+                entry.0 += text;
+                number(entry.0.len() as i64)
             }
-            Ask::SetRange(k, at, text) => self.set_range(*k, usize::from(*at), text),
-            Ask::IncrBy(k, by) => self.count(*k, *by),
-            Ask::Expire(k, ms, when) => number(self.expire(*k, now + f64::from(*ms), when).into()),
-            Ask::Ttl(k) => number(match self.keys.get(k) {
+            StringOp::SetRange(k, at, text) => self.set_range(*k, usize::from(*at), text),
+            StringOp::IncrBy(k, by) => self.increment(*k, *by),
+            StringOp::Expire(k, ms, when) => {
+                number(self.expire(*k, now + f64::from(*ms), when).into())
+            }
+            StringOp::Ttl(k) => number(match self.keys.get(k) {
                 None => -2,
-                Some((_, end)) if end.is_infinite() => -1,
-                Some((_, end)) => (end - now) as i64,
+                Some((_, expiry)) if expiry.is_infinite() => -1,
+                Some((_, expiry)) => (expiry - now) as i64,
             }),
-            Ask::Persist(k) => {
-                let end =
-                    self.keys.get_mut(k).map(|kept| std::mem::replace(&mut kept.1, f64::INFINITY));
-                number(end.is_some_and(f64::is_finite).into())
+            StringOp::Persist(k) => {
+                let expiry = self
+                    .keys
+                    .get_mut(k)
+                    .map(|entry| std::mem::replace(&mut entry.1, f64::INFINITY));
+                number(expiry.is_some_and(f64::is_finite).into())
             }
-            Ask::Del(k) => number(self.keys.remove(k).is_some().into()),
-            Ask::Rename(from, _) if !self.keys.contains_key(from) => {
+            StringOp::Del(k) => number(self.keys.remove(k).is_some().into()),
+            StringOp::Rename(from, _) if !self.keys.contains_key(from) => {
                 "-ERR no such key\r\n".to_owned()
             }
-            Ask::Rename(_, to) if self.keys.contains_key(to) => number(0),
-            Ask::Rename(from, to) => {
-                let kept = self.keys.remove(from).expect("was asked above");
-                self.keys.insert(*to, kept);
+            StringOp::Rename(_, to) if self.keys.contains_key(to) => number(0),
+            StringOp::Rename(from, to) => {
+                let entry = self.keys.remove(from).expect("checked above");
+                self.keys.insert(*to, entry);
                 number(1)
             }
-            Ask::Copy(from, to, _) if from == to => {
+            StringOp::Copy(from, to, _) if from == to => {
                 "-ERR source and destination objects are the same\r\n".to_owned()
             }
-            Ask::Copy(from, to, replace) => match self.keys.get(from).cloned() {
-                Some(kept) if *replace || !self.keys.contains_key(to) => {
-                    self.keys.insert(*to, kept);
+            StringOp::Copy(from, to, replace) => match self.keys.get(from).cloned() {
+                Some(entry) if *replace || !self.keys.contains_key(to) => {
+                    self.keys.insert(*to, entry);
                     number(1)
                 }
                 _ => number(0),
@@ -418,7 +444,7 @@ impl Plain {
     }
 
     fn set_range(&mut self, k: u8, at: usize, text: &str) -> String {
-        let (old, end) = self.keys.get(&k).cloned().unwrap_or((String::new(), f64::INFINITY));
+        let (old, expiry) = self.keys.get(&k).cloned().unwrap_or((String::new(), f64::INFINITY));
         if text.is_empty() {
             return number(old.len() as i64);
         }
@@ -426,42 +452,42 @@ impl Plain {
         let tail = old.get(at + text.len()..).unwrap_or("");
         let new = format!("{head}{text}{tail}");
         let len = new.len();
-        self.keys.insert(k, (new, end));
+        self.keys.insert(k, (new, expiry));
         number(len as i64)
     }
 
-    fn count(&mut self, k: u8, by: i64) -> String {
-        let (old, end) = self.keys.get(&k).cloned().unwrap_or(("0".to_owned(), f64::INFINITY));
+    fn increment(&mut self, k: u8, by: i64) -> String {
+        let (old, expiry) = self.keys.get(&k).cloned().unwrap_or(("0".to_owned(), f64::INFINITY));
         let Some(value) = old.parse::<i64>().ok().filter(|value| value.to_string() == old) else {
             return "-ERR value is not an integer or out of range\r\n".to_owned();
         };
         match i64::try_from(i128::from(value) + i128::from(by)) {
             Ok(sum) => {
-                self.keys.insert(k, (sum.to_string(), end));
+                self.keys.insert(k, (sum.to_string(), expiry));
                 number(sum)
             }
             Err(_) => "-ERR increment or decrement would overflow\r\n".to_owned(),
         }
     }
 
-    fn expire(&mut self, k: u8, moment: f64, when: &str) -> bool {
-        let Some(kept) = self.keys.get_mut(&k) else { return false };
+    fn expire(&mut self, k: u8, expiry: f64, when: &str) -> bool {
+        let Some(entry) = self.keys.get_mut(&k) else { return false };
         let fits = match when {
-            "NX" => kept.1.is_infinite(),
-            "XX" => kept.1.is_finite(),
-            "GT" => moment > kept.1,
-            "LT" => moment < kept.1,
+            "NX" => entry.1.is_infinite(),
+            "XX" => entry.1.is_finite(),
+            "GT" => expiry > entry.1,
+            "LT" => expiry < entry.1,
             _ => true,
         };
         if fits {
-            kept.1 = moment;
+            entry.1 = expiry;
         }
         fits
     }
 }
 
-/// Every keyed function, with how many arguments its row promises it.
-const ALL: [(Keyed, usize); 50] = [
+/// Keyed handlers, each with the minimum argument count that its spec guarantees.
+const HANDLERS: [(CommandFn, usize); 50] = [
     (string::get, 2),
     (string::mget_part, 2),
     (string::set, 3),
@@ -514,7 +540,7 @@ const ALL: [(Keyed, usize); 50] = [
     (dump::restore, 4),
 ];
 
-fn any_word() -> impl Strategy<Value = Vec<u8>> {
+fn any_arg() -> impl Strategy<Value = Vec<u8>> {
     const WORDS: [&str; 36] = [
         "s",
         "n",
@@ -558,31 +584,32 @@ fn any_word() -> impl Strategy<Value = Vec<u8>> {
         2 => prop_oneof![any::<i64>(), -3..300i64, Just(i64::MIN), Just(i64::MAX)].prop_map(|n| n.to_string().into_bytes()),
         1 => prop::collection::vec(any::<u8>(), 0..6),
     ]
-    // A piece far off would only make a big string of zeros.
+    // A large offset would only allocate a huge string of zeros.
     .prop_filter("offsets stay small", |word| !(8..=9).contains(&word.len()) || !word[0].is_ascii_digit())
 }
 
 proptest! {
     #[test]
-    fn histories_agree_with_a_second_model(asks in prop::collection::vec(any_ask(), 1..60)) {
-        let (mut model, mut plain) = (Model::new(), Plain::default());
+    fn random_histories_match_reference_model(asks in prop::collection::vec(any_op(), 1..60)) {
+        let (mut model, mut reference) = (Model::new(), ReferenceStore::default());
         for ask in &asks {
-            prop_assert_eq!(run(&mut model, &ask.line()), plain.run(ask), "{:?}", ask);
-            if let Ask::Wait(ms) = ask {
+            prop_assert_eq!(run(&mut model, &ask.line()), reference.run(ask), "{:?}", ask);
+            if let StringOp::Wait(ms) = ask {
                 model.now.0 += u64::from(*ms);
             }
         }
     }
 
-    /// `model::ask` itself asserts: no panic, exactly one reply, no change beside an error.
+    /// The assertions are in `model::invoke`: no panic, exactly one reply, and no mutation with an
+    /// error.
     #[test]
-    fn any_words_get_one_reply(at in 0..ALL.len(), words in prop::collection::vec(any_word(), 3..8), cut in 0..6usize) {
-        let mut model = furnished();
-        model.plant(b"l", Kind::List);
-        let (keyed, least) = ALL[at];
+    fn arbitrary_arguments_get_exactly_one_reply(at in 0..HANDLERS.len(), words in prop::collection::vec(any_arg(), 3..8), cut in 0..6usize) {
+        let mut model = populated_model();
+        model.insert_collection(b"l", ValueKind::List);
+        let (handler, min_args) = HANDLERS[at];
         let mut request: Vec<&[u8]> = vec![b"NAME"];
         request.extend(words.iter().map(Vec::as_slice));
-        request.truncate((least + cut).min(request.len()).max(least));
-        ask(&model, model.now, model.protocol, keyed, &request);
+        request.truncate((min_args + cut).min(request.len()).max(min_args));
+        invoke(&model, model.now, model.protocol, handler, &request);
     }
 }

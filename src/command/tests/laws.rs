@@ -1,39 +1,40 @@
-//! Whole commands on entries are whole commands on a plain model of what Redis holds.
+//! Differential tests: commands on CRDT entries behave like commands on a plain model of Redis's
+//! data.
 //!
-//! Random sequences of commands of one family run on the toy store of [`super::model`] and on
-//! entries of the lattice. Replies must be equal byte for byte, and so must what every key shows
-//! afterwards. Hashes and sets lie in any order; the model's are brought into that of the entries, so
-//! that both list and draw alike. A second node beside the entries is only told what travels, in
-//! records; it must hold the same entries.
+//! Random command sequences of one family run on the in-memory store of [`super::model`] and on
+//! entries. The replies must be byte-identical, and so must the visible state of every key
+//! afterwards. Hashes and sets are unordered, so the model's elements are sorted like the entries',
+//! which makes listings and random samples agree. A second replica receives only the replication
+//! records and must end up with the same entries.
 //!
 //! ```text
-//! command ─┬─ Model    plain vectors                     reply, keys
-//!          │                                                ==
-//!          └─ Node     entries ── records ──> Node       reply, keys; entries equal
+//! command ─┬─ model      plain vectors                       reply, keys
+//!          │                                                     ==
+//!          └─ entries ── records ──> second replica          reply, keys; entries equal
 //! ```
 //!
-//! `PROPTEST_CASES` says how many sequences of each family are tried: `scripts/laws.sh` tries many.
+//! `PROPTEST_CASES` sets the number of sequences per family; `scripts/laws.sh` runs many.
 
 use std::collections::BTreeMap;
 
-use crate::base::chance::Chance;
+use crate::base::chance::SplitMix64;
 use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::command::row::spec::{Keyed, Run};
+use crate::command::row::spec::{CommandFn, ExecKind};
 use crate::command::table;
 use crate::resp::reply::{Protocol, Reply};
-use crate::value::change::Change;
+use crate::value::change::Mutation;
 use crate::value::element::Element;
 use crate::value::entry::Entry;
-use crate::value::record::{decode, encode_made};
-use crate::value::view::{Kind, View, Views};
-use crate::version::laws::tries;
+use crate::value::record::{decode, encode_write};
+use crate::value::view::{KeyReader, KeyView, ValueKind};
+use crate::version::laws::scaled_case_count;
 
-use super::model::{Model, ask_by_chance};
+use super::model::{Model, invoke_with_random};
 
-/// Keys as a node holds them.
+/// Keys stored as entries, as on a node.
 #[derive(Default)]
-struct Node {
+struct EntryStore {
     keys: BTreeMap<Vec<u8>, Entry>,
     now: UnixMs,
     clock: Hlc,
@@ -41,8 +42,8 @@ struct Node {
     outbox: Vec<Vec<u8>>,
 }
 
-impl Views for Node {
-    fn view(&self, key: &[u8]) -> Option<View<'_>> {
+impl KeyReader for EntryStore {
+    fn view(&self, key: &[u8]) -> Option<KeyView<'_>> {
         self.keys.get(key)?.view(self.now)
     }
 
@@ -51,98 +52,98 @@ impl Views for Node {
     }
 }
 
-impl Node {
+impl EntryStore {
     fn receive(&mut self, bytes: &[u8]) {
         let (key, record) = decode(bytes).expect("what was encoded decodes");
-        record.join_into(self.keys.entry(key.to_vec()).or_default());
+        record.merge_into(self.keys.entry(key.to_vec()).or_default());
     }
 }
 
-/// Where commands run.
-trait Store: Views {
-    fn apply(&mut self, key: &[u8], change: &Change<'_>);
+/// A store that commands can run on.
+trait TestStore: KeyReader {
+    fn apply(&mut self, key: &[u8], change: &Mutation<'_>);
 }
 
-impl Store for Model {
-    fn apply(&mut self, key: &[u8], change: &Change<'_>) {
-        self.make(key, change.clone());
+impl TestStore for Model {
+    fn apply(&mut self, key: &[u8], change: &Mutation<'_>) {
+        self.mutate(key, change.clone());
     }
 }
 
-impl Store for Node {
-    fn apply(&mut self, key: &[u8], change: &Change<'_>) {
+impl TestStore for EntryStore {
+    fn apply(&mut self, key: &[u8], change: &Mutation<'_>) {
         let entry = self.keys.entry(key.to_vec()).or_default();
         let dot = Dot::new(self.clock.max(entry.hlc_max()).next(self.now), Actor(1));
         let delta = entry.apply(change, dot, self.now).expect("room");
         self.clock = entry.hlc_max();
         let mut bytes = Vec::new();
-        encode_made(&mut bytes, key, &delta, entry);
+        encode_write(&mut bytes, key, &delta, entry);
         self.outbox.push(bytes);
     }
 }
 
-/// A request, and by which number it draws.
-struct Request {
+/// A request with its random number and protocol.
+struct TestRequest {
     args: Vec<Vec<u8>>,
     random: u64,
     protocol: Protocol,
 }
 
-/// Runs a request; the replies of all its parts.
-fn run(space: &mut impl Store, now: UnixMs, request: &Request) -> Vec<u8> {
+/// Runs a request and returns the concatenated replies of its parts.
+fn run(store: &mut impl TestStore, now: UnixMs, request: &TestRequest) -> Vec<u8> {
     let args: Vec<&[u8]> = request.args.iter().map(Vec::as_slice).collect();
-    let mut step = |keyed: Keyed, args: &[&[u8]]| {
-        let Request { random, protocol, .. } = *request;
-        let (reply, changes) = ask_by_chance(space, now, random, protocol, keyed, args);
-        changes.iter().for_each(|(key, change)| space.apply(key, change));
+    let mut step = |handler: CommandFn, args: &[&[u8]]| {
+        let TestRequest { random, protocol, .. } = *request;
+        let (reply, changes) = invoke_with_random(store, now, random, protocol, handler, args);
+        changes.iter().for_each(|(key, change)| store.apply(key, change));
         reply
     };
     match table::resolve(&args).map(|spec| spec.run) {
-        Ok(Run::Slot(keyed)) => step(keyed, &args),
-        Ok(Run::Each { stride, part, .. }) => args[1..]
+        Ok(ExecKind::Slot(handler)) => step(handler, &args),
+        Ok(ExecKind::PerKey { stride, part, .. }) => args[1..]
             .chunks(stride)
             .flat_map(|one| step(part, &[&args[..1], one].concat()))
             .collect(),
-        Ok(_) => panic!("{:?} is no keyed command", args[0]),
-        Err(refusal) => {
+        Ok(_) => panic!("{:?} is not a keyed command", args[0]),
+        Err(error) => {
             let mut reply = Reply::new(request.protocol);
-            refusal.write(&args, &mut reply);
+            error.write(&args, &mut reply);
             reply.bytes.to_vec()
         }
     }
 }
 
-/// What a key shows.
+/// The visible state of a key.
 #[derive(PartialEq, Debug)]
-struct Shown {
-    kind: Kind,
+struct KeyState {
+    kind: ValueKind,
     expire_at: Option<UnixMs>,
     string: Vec<u8>,
     elements: Vec<Element<'static>>,
 }
 
-fn shown(space: &impl Views, key: &[u8]) -> Option<Shown> {
-    let view = space.view(key)?;
+fn key_state(store: &impl KeyReader, key: &[u8]) -> Option<KeyState> {
+    let view = store.view(key)?;
     let (mut string, mut elements) = (Vec::new(), Vec::new());
-    if view.kind == Kind::String {
+    if view.kind == ValueKind::String {
         string = view.string().expect("a string").into_owned();
     } else {
-        let fields = view.fields(view.kind).expect("of that type");
+        let fields = view.collection(view.kind).expect("of that type");
         elements.extend(fields.iter().map(Element::into_owned));
-        if view.kind == Kind::List {
+        if view.kind == ValueKind::List {
             elements.iter_mut().for_each(|element| element.name.to_mut().clear());
         }
     }
-    Some(Shown { kind: view.kind, expire_at: view.expire_at, string, elements })
+    Some(KeyState { kind: view.kind, expire_at: view.expire_at, string, elements })
 }
 
 // ---- requests ---------------------------------------------------------------------------------------
 
 const KEYS: [&str; 3] = ["k", "{k}1", "{k}2"];
 
-/// One of the words that a placeholder stands for.
-fn word(placeholder: &str, now: UnixMs, chance: &mut Chance) -> String {
-    let mut one = |words: &[&str]| words[chance.place(words.len())].to_owned();
+/// Picks a random value for a placeholder.
+fn expand_placeholder(placeholder: &str, now: UnixMs, rng: &mut SplitMix64) -> String {
+    let mut one = |words: &[&str]| words[rng.next_index(words.len())].to_owned();
     match placeholder {
         "$key" => one(&KEYS),
         "$field" => one(&["", "a", "b", "c", "d", "long field", "m17", "m91"]),
@@ -156,16 +157,16 @@ fn word(placeholder: &str, now: UnixMs, chance: &mut Chance) -> String {
         "$count" => one(&["0", "1", "2", "3", "-2", "10"]),
         "$some" => one(&["1", "2", "3"]),
         "$side" => one(&["LEFT", "RIGHT"]),
-        "$ms" => (1 + chance.place(9)).to_string(),
-        "$soon" => (now.0 + chance.place(9) as u64).to_string(),
-        "$bit" => chance.place(2).to_string(),
-        "$offset" => chance.place(40).to_string(),
+        "$ms" => (1 + rng.next_index(9)).to_string(),
+        "$soon" => (now.0 + rng.next_index(9) as u64).to_string(),
+        "$bit" => rng.next_index(2).to_string(),
+        "$offset" => rng.next_index(40).to_string(),
         literal => literal.to_owned(),
     }
 }
 
-/// What is asked of keys of every type; a key of another type now and then.
-const OF_ALL: &[&str] = &[
+/// Commands mixed into every family. Some of them create keys of another type.
+const GENERIC_COMMANDS: &[&str] = &[
     "DEL $key",
     "TYPE $key",
     "EXISTS $key",
@@ -179,59 +180,65 @@ const OF_ALL: &[&str] = &[
     "RENAME $key $key",
 ];
 
-/// A request of the family, by chance.
-fn request(family: &[&str], now: UnixMs, chance: &mut Chance) -> Request {
-    let from = if chance.place(8) == 0 { OF_ALL } else { family };
-    let template = from[chance.place(from.len())];
-    let args = template.split(' ').map(|text| word(text, now, chance).into_bytes()).collect();
-    let protocol = if chance.place(4) == 0 { Protocol::Resp3 } else { Protocol::Resp2 };
-    Request { args, random: chance.draw(), protocol }
+/// A random request of the family.
+fn random_request(family: &[&str], now: UnixMs, rng: &mut SplitMix64) -> TestRequest {
+    let from = if rng.next_index(8) == 0 { GENERIC_COMMANDS } else { family };
+    let template = from[rng.next_index(from.len())];
+    let args =
+        template.split(' ').map(|text| expand_placeholder(text, now, rng).into_bytes()).collect();
+    let protocol = if rng.next_index(4) == 0 { Protocol::Resp3 } else { Protocol::Resp2 };
+    TestRequest { args, random: rng.next_u64(), protocol }
 }
 
 // ---- the check --------------------------------------------------------------------------------------
 
-/// Runs the sequence of `seed`; says what went wrong.
-fn sequence(opening: &str, family: &[&str], seed: u64) -> Result<(), String> {
-    let mut chance = Chance::new(seed);
-    let (mut model, mut node, mut told) = (Model::new(), Node::default(), Node::default());
-    let mut story = String::new();
-    let is_large = chance.place(20) == 0;
-    for nth in 0..1 + chance.place(40) {
-        model.now.0 += chance.place(3) as u64;
+/// Runs the sequence for `seed`. The error describes the mismatch.
+fn check_sequence(bulk_template: &str, family: &[&str], seed: u64) -> Result<(), String> {
+    let mut rng = SplitMix64::new(seed);
+    let (mut model, mut node, mut replica) =
+        (Model::new(), EntryStore::default(), EntryStore::default());
+    let mut trace = String::new();
+    let is_large = rng.next_index(20) == 0;
+    for nth in 0..1 + rng.next_index(40) {
+        model.now.0 += rng.next_index(3) as u64;
         node.now = model.now;
-        let mut request = request(family, model.now, &mut chance);
-        if is_large && nth == 0 && !opening.is_empty() {
-            request.args = many(opening);
+        let mut request = random_request(family, model.now, &mut rng);
+        if is_large && nth == 0 && !bulk_template.is_empty() {
+            request.args = bulk_request(bulk_template);
         }
         let words: Vec<_> = request.args.iter().map(|arg| String::from_utf8_lossy(arg)).collect();
-        story += &format!("at {} {words:?}\n", model.now.0 % 100_000);
+        trace += &format!("at {} {words:?}\n", model.now.0 % 100_000);
         let expected = run(&mut model, node.now, &request);
         let reply = run(&mut node, model.now, &request);
         if reply != expected {
             let [reply, expected] =
                 [reply, expected].map(|b| String::from_utf8_lossy(&b).into_owned());
-            return Err(format!("{story}answers {reply:?}, not {expected:?}"));
+            return Err(format!("{trace}replied {reply:?}, not {expected:?}"));
         }
         for key in KEYS {
             model.order_like(key.as_bytes(), node.view(key.as_bytes()).as_ref());
-            let (seen, expected) = (shown(&node, key.as_bytes()), shown(&model, key.as_bytes()));
+            let (seen, expected) =
+                (key_state(&node, key.as_bytes()), key_state(&model, key.as_bytes()));
             if seen != expected {
-                return Err(format!("{story}{key} shows {seen:?}, not {expected:?}"));
+                return Err(format!("{trace}{key} shows {seen:?}, not {expected:?}"));
             }
         }
-        node.outbox.drain(..).for_each(|bytes| told.receive(&bytes));
-        if node.keys.iter().any(|(key, entry)| entry.is_live() && told.keys.get(key) != Some(entry))
+        node.outbox.drain(..).for_each(|bytes| replica.receive(&bytes));
+        if node
+            .keys
+            .iter()
+            .any(|(key, entry)| entry.is_live() && replica.keys.get(key) != Some(entry))
         {
-            return Err(format!("{story}told {:?}, not {:?}", told.keys, node.keys));
+            return Err(format!("{trace}replica has {:?}, not {:?}", replica.keys, node.keys));
         }
     }
     Ok(())
 }
 
-/// A request that makes a collection of some hundred elements, each told by `opening`'s words but the
-/// first two.
-fn many(opening: &str) -> Vec<Vec<u8>> {
-    let words: Vec<&str> = opening.split(' ').collect();
+/// A request that creates a collection of 200 elements by repeating the arguments of
+/// `bulk_template` after the key.
+fn bulk_request(bulk_template: &str) -> Vec<Vec<u8>> {
+    let words: Vec<&str> = bulk_template.split(' ').collect();
     let mut args: Vec<Vec<u8>> = words[..2].iter().map(|word| word.as_bytes().to_vec()).collect();
     for nth in 0..200 {
         let numbered = |word: &&str| word.replace('#', &nth.to_string()).into_bytes();
@@ -240,21 +247,21 @@ fn many(opening: &str) -> Vec<Vec<u8>> {
     args
 }
 
-fn holds_of(opening: &str, family: &[&str]) {
+fn check_family(bulk_template: &str, family: &[&str]) {
     for template in family {
         let name = template.split(' ').next().unwrap_or_default();
         assert!(table::lookup(name.as_bytes()).is_some(), "there is no {name}");
     }
-    for seed in 0..tries(150) {
-        if let Err(wrong) = sequence(opening, family, seed) {
-            panic!("seed {seed}:\n{wrong}");
+    for seed in 0..scaled_case_count(150) {
+        if let Err(mismatch) = check_sequence(bulk_template, family, seed) {
+            panic!("seed {seed}:\n{mismatch}");
         }
     }
 }
 
 #[test]
-fn strings() {
-    holds_of(
+fn string_commands_match_model() {
+    check_family(
         "",
         &[
             "SET $key $value",
@@ -285,8 +292,8 @@ fn strings() {
 }
 
 #[test]
-fn hashes() {
-    holds_of(
+fn hash_commands_match_model() {
+    check_family(
         "HSET k m# value-of-some-length-#",
         &[
             "HSET $key $field $value",
@@ -317,8 +324,8 @@ fn hashes() {
 }
 
 #[test]
-fn sets() {
-    holds_of(
+fn set_commands_match_model() {
+    check_family(
         "SADD k m#",
         &[
             "SADD $key $field",
@@ -346,8 +353,8 @@ fn sets() {
 }
 
 #[test]
-fn sorted_sets() {
-    holds_of(
+fn sorted_set_commands_match_model() {
+    check_family(
         "ZADD k # m#",
         &[
             "ZADD $key $score $field",
@@ -393,8 +400,8 @@ fn sorted_sets() {
 }
 
 #[test]
-fn lists() {
-    holds_of(
+fn list_commands_match_model() {
+    check_family(
         "RPUSH k a-value-of-some-length-#",
         &[
             "LPUSH $key $value",
@@ -426,8 +433,8 @@ fn lists() {
 }
 
 #[test]
-fn bits_and_estimates() {
-    holds_of(
+fn bitmap_and_hyperloglog_commands_match_model() {
+    check_family(
         "",
         &[
             "SETBIT $key $offset $bit",

@@ -1,4 +1,4 @@
-//! Tests that take all commands, and what they are compared with.
+//! Tests that span all commands, and the reference models that they compare with.
 
 mod keyed;
 mod laws;

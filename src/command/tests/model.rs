@@ -1,7 +1,7 @@
-//! A toy keyspace for tests: one map, one clock, whole commands.
+//! An in-memory model keyspace for tests: one map, one clock, whole commands.
 //!
-//! It applies changes in the plainest way there is, so that what a command asks for can be
-//! judged by what clients see afterwards.
+//! It applies mutations in the simplest possible way, so that a command's mutations can be checked
+//! by what clients see afterwards.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -11,117 +11,126 @@ use smallvec::SmallVec;
 use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::command::key::object;
-use crate::command::row::event::Asked;
+use crate::command::row::event::KeyMutation;
 use crate::command::row::spec;
-use crate::command::row::spec::{Call, Keyed};
+use crate::command::row::spec::{CommandContext, CommandFn};
 use crate::command::table;
 use crate::resp::reply::{Protocol, Reply};
-use crate::value::change::{Amount, Change, Edit, Expire};
+use crate::value::change::{Amount, Edit, Expire, Mutation};
 use crate::value::element::Element;
 use crate::value::entry::Entry;
-use crate::value::fields::Fields;
-use crate::value::number::{add_amounts, amount_text, parse_float};
-use crate::value::packed::Packed;
-use crate::value::view::{Body, Kind, View, Views};
+use crate::value::fields::CollectionView;
+use crate::value::number::{add_amounts, format_amount, parse_float};
+use crate::value::packed::PackedBytes;
+use crate::value::view::{KeyReader, KeyView, ValueKind, ViewValue};
 
-/// Runs a line; its reply as text.
+/// Runs a command line and returns its reply as text.
 pub(in crate::command) fn run(model: &mut Model, line: &str) -> String {
-    let request = words(line);
+    let request = split_args(line);
     let request: Vec<&[u8]> = request.iter().map(Vec::as_slice).collect();
     String::from_utf8(model.run(&request)).expect("text")
 }
 
-/// The function of the command that a line begins with.
-pub(in crate::command) fn keyed(line: &str) -> Keyed {
+/// The handler of the command that a line starts with.
+pub(in crate::command) fn handler_for(line: &str) -> CommandFn {
     let name = line.split(' ').next().expect("a name");
     match table::lookup(name.as_bytes()).expect("a command").run {
-        spec::Run::Slot(keyed) => keyed,
-        _ => panic!("{name} is not of one slot"),
+        spec::ExecKind::Slot(handler) => handler,
+        _ => panic!("{name} is not a single-slot command"),
     }
 }
 
 /// How the model runs a command.
-enum Run {
-    /// All of it at once.
-    Whole(Keyed),
-    /// A part per so many arguments; replies are summed, gathered, or the last one stands.
-    Parts(usize, Gather, Keyed),
+enum ModelExec {
+    /// In one piece.
+    Whole(CommandFn),
+    /// In parts of this many arguments. The replies are summed or collected, or the last one is
+    /// used.
+    Parts(usize, ModelMerge, CommandFn),
 }
 
 #[derive(Clone, Copy)]
-enum Gather {
+enum ModelMerge {
     Sum,
     Array,
     Last,
 }
 
-fn run_of(name: &str) -> Run {
-    use Gather::{Array, Last, Sum};
-    Run::Whole(match name {
+fn exec_for(name: &str) -> ModelExec {
+    use ModelMerge::{Array, Last, Sum};
+    ModelExec::Whole(match name {
         "OBJECT" => object::object,
         "MEMORY" => object::memory_usage,
         _ => match table::lookup(name.as_bytes()).map(|spec| spec.run) {
-            Some(spec::Run::Slot(keyed)) => keyed,
-            Some(spec::Run::Each { stride, merge, part }) => {
+            Some(spec::ExecKind::Slot(handler)) => handler,
+            Some(spec::ExecKind::PerKey { stride, merge, part }) => {
                 let gather = match merge {
-                    spec::Merge::Array => Array,
-                    spec::Merge::Sum => Sum,
-                    spec::Merge::Ok => Last,
+                    spec::ReplyMerge::Array => Array,
+                    spec::ReplyMerge::Sum => Sum,
+                    spec::ReplyMerge::Ok => Last,
                 };
-                return Run::Parts(stride, gather, part);
+                return ModelExec::Parts(stride, gather, part);
             }
             _ => panic!("the model has no {name}"),
         },
     })
 }
 
-/// The reply and the changes of one keyed function, which are not applied. Asserts what holds of
-/// every command: exactly one reply, and no changes beside an error.
-pub(in crate::command) fn ask<'a>(
-    views: &dyn Views,
+/// Calls a handler and returns its reply and mutations, without applying them. Asserts the
+/// invariants of every command: exactly one reply, and no mutation with an error.
+pub(in crate::command) fn invoke<'a>(
+    views: &dyn KeyReader,
     now: UnixMs,
     protocol: Protocol,
-    keyed: Keyed,
+    handler: CommandFn,
     args: &'a [&'a [u8]],
-) -> (Vec<u8>, Vec<(&'a [u8], Change<'a>)>) {
-    ask_by_chance(views, now, 4, protocol, keyed, args)
+) -> (Vec<u8>, Vec<(&'a [u8], Mutation<'a>)>) {
+    invoke_with_random(views, now, 4, protocol, handler, args)
 }
 
-/// The same with a number drawn by chance.
-pub(in crate::command) fn ask_by_chance<'a>(
-    views: &dyn Views,
+/// Like `invoke`, with a given random number.
+pub(in crate::command) fn invoke_with_random<'a>(
+    views: &dyn KeyReader,
     now: UnixMs,
     random: u64,
     protocol: Protocol,
-    keyed: Keyed,
+    handler: CommandFn,
     args: &'a [&'a [u8]],
-) -> (Vec<u8>, Vec<(&'a [u8], Change<'a>)>) {
+) -> (Vec<u8>, Vec<(&'a [u8], Mutation<'a>)>) {
     let mut reply = Reply::new(protocol);
-    let (mut changes, mut told) = (SmallVec::<[Asked<'a>; 1]>::new(), Vec::new());
-    let (reply_to, asked) = (&mut reply, &mut changes);
-    keyed(&mut Call { args, now, random, views, reply: reply_to, changes: asked, told: &mut told });
-    assert_eq!(replies_in(&reply.bytes), 1, "{:?}", reply.bytes);
-    assert!(reply.bytes[0] != b'-' || changes.is_empty(), "an error came with changes");
+    let (mut changes, mut events) = (SmallVec::<[KeyMutation<'a>; 1]>::new(), Vec::new());
+    let (reply_to, mutations_out) = (&mut reply, &mut changes);
+    handler(&mut CommandContext {
+        args,
+        now,
+        random,
+        views,
+        reply: reply_to,
+        mutations: mutations_out,
+        events: &mut events,
+    });
+    assert_eq!(count_replies(&reply.bytes), 1, "{:?}", reply.bytes);
+    assert!(reply.bytes[0] != b'-' || changes.is_empty(), "an error reply came with mutations");
     (reply.bytes.to_vec(), changes.into_iter().map(|(key, change, _)| (key, change)).collect())
 }
 
-/// What the model keeps under a key.
+/// The model's value of a key.
 #[derive(Clone, PartialEq, Debug)]
-struct Kept {
-    kind: Kind,
+struct ModelValue {
+    kind: ValueKind,
     value: Vec<u8>,
-    /// Of a collection.
+    /// The elements, if it is a collection.
     elements: Vec<Element<'static>>,
     expire_at: Option<UnixMs>,
 }
 
-impl Kept {
-    fn new(kind: Kind) -> Kept {
-        Kept { kind, value: Vec::new(), elements: Vec::new(), expire_at: None }
+impl ModelValue {
+    fn new(kind: ValueKind) -> ModelValue {
+        ModelValue { kind, value: Vec::new(), elements: Vec::new(), expire_at: None }
     }
 
     fn edit(&mut self, edit: &Edit<'_>) {
-        let zset = self.kind == Kind::Zset;
+        let zset = self.kind == ValueKind::Zset;
         let all = &mut self.elements;
         match edit {
             Edit::Set { name, value, expire_at } => {
@@ -154,64 +163,64 @@ impl Kept {
                         };
                         old.score = score;
                     }
-                    _ => old.value = Cow::Owned(counted(&old.value, *amount)),
+                    _ => old.value = Cow::Owned(incremented(&old.value, *amount)),
                 }
             }
             Edit::PushLeft(value) => all.insert(0, Element::item(value.to_vec())),
             Edit::PushRight(value) => all.push(Element::item(value.to_vec())),
-            Edit::Insert { place, value } => {
-                all.insert(*place.min(&all.len()), Element::item(value.to_vec()));
+            Edit::Insert { index, value } => {
+                all.insert(*index.min(&all.len()), Element::item(value.to_vec()));
             }
-            Edit::SetAt { place, value } => all[*place] = Element::item(value.to_vec()),
-            Edit::RemoveRange { place, count } => {
-                all.drain(*place..place + count);
+            Edit::SetAt { index, value } => all[*index] = Element::item(value.to_vec()),
+            Edit::RemoveRange { index, count } => {
+                all.drain(*index..index + count);
             }
         }
     }
 }
 
-/// The keyspace.
+/// The model keyspace.
 pub(in crate::command) struct Model {
-    keys: HashMap<Vec<u8>, Kept>,
-    /// The moment of the next command.
+    keys: HashMap<Vec<u8>, ModelValue>,
+    /// The time of the next command.
     pub(in crate::command) now: UnixMs,
     /// The protocol of the replies.
     pub(in crate::command) protocol: Protocol,
 }
 
-impl Views for Model {
-    fn view(&self, key: &[u8]) -> Option<View<'_>> {
-        let kept = self.keys.get(key)?;
-        if kept.expire_at.is_some_and(|at| at <= self.now) {
+impl KeyReader for Model {
+    fn view(&self, key: &[u8]) -> Option<KeyView<'_>> {
+        let stored = self.keys.get(key)?;
+        if stored.expire_at.is_some_and(|at| at <= self.now) {
             return None;
         }
-        let lasts = |element: &&Element<'_>| element.expire_at.is_none_or(|at| at > self.now);
-        let body = match kept.kind {
-            Kind::String => Body::Stored(Packed::raw(&kept.value)),
+        let is_live = |element: &&Element<'_>| element.expire_at.is_none_or(|at| at > self.now);
+        let value = match stored.kind {
+            ValueKind::String => ViewValue::Stored(PackedBytes::raw(&stored.value)),
             kind => {
-                let elements: Vec<_> = kept.elements.iter().filter(lasts).cloned().collect();
+                let elements: Vec<_> = stored.elements.iter().filter(is_live).cloned().collect();
                 if elements.is_empty() {
                     return None;
                 }
-                Body::Fields(Fields::listed(kind, elements))
+                ViewValue::Collection(CollectionView::from_elements(kind, elements))
             }
         };
-        Some(View {
-            kind: kept.kind,
-            expire_at: kept.expire_at,
-            memory: 48 + key.len() + kept.value.len(),
-            body,
+        Some(KeyView {
+            kind: stored.kind,
+            expire_at: stored.expire_at,
+            memory: 48 + key.len() + stored.value.len(),
+            value,
         })
     }
 
     /// A history of one write.
     fn history(&self, key: &[u8]) -> Option<Entry> {
-        let kept =
-            self.keys.get(key).filter(|kept| kept.expire_at.is_none_or(|at| at > self.now))?;
-        let expire = kept.expire_at.map_or(Expire::Clear, Expire::At);
-        let change = match kept.kind {
-            Kind::String => Change::Put { value: Cow::Borrowed(&kept.value), expire },
-            kind => Change::make(kind, kept.expire_at, kept.elements.clone()),
+        let stored =
+            self.keys.get(key).filter(|stored| stored.expire_at.is_none_or(|at| at > self.now))?;
+        let expire = stored.expire_at.map_or(Expire::Clear, Expire::At);
+        let change = match stored.kind {
+            ValueKind::String => Mutation::Put { value: Cow::Borrowed(&stored.value), expire },
+            kind => Mutation::create(kind, stored.expire_at, stored.elements.clone()),
         };
         let mut entry = Entry::new();
         let dot = Dot::new(Hlc(1), Actor(1));
@@ -226,113 +235,120 @@ impl Model {
         Model { keys: HashMap::new(), now: UnixMs(1_790_000_000_000), protocol: Protocol::Resp2 }
     }
 
-    /// Puts a key of another type there.
-    pub(super) fn plant(&mut self, key: &[u8], kind: Kind) {
+    /// Inserts a one-element collection of the given type.
+    pub(super) fn insert_collection(&mut self, key: &[u8], kind: ValueKind) {
         let elements = vec![Element::scored(b"planted".to_vec(), 1.0)];
-        self.keys.insert(key.to_vec(), Kept { elements, ..Kept::new(kind) });
+        self.keys.insert(key.to_vec(), ModelValue { elements, ..ModelValue::new(kind) });
     }
 
-    /// Brings the elements of a hash or a set into the order in which `view` lists them.
-    pub(super) fn order_like(&mut self, key: &[u8], view: Option<&View<'_>>) {
-        let is_unordered = |kind| matches!(kind, Kind::Hash | Kind::Set);
-        let (Some(kept), Some(view)) = (self.keys.get_mut(key), view) else { return };
-        if kept.kind == view.kind && is_unordered(kept.kind) {
-            let fields = view.fields(view.kind).expect("of that type");
-            let places: HashMap<Vec<u8>, usize> =
+    /// Sorts the elements of a hash or set into the order in which `view` lists them.
+    pub(super) fn order_like(&mut self, key: &[u8], view: Option<&KeyView<'_>>) {
+        let is_unordered = |kind| matches!(kind, ValueKind::Hash | ValueKind::Set);
+        let (Some(stored), Some(view)) = (self.keys.get_mut(key), view) else { return };
+        if stored.kind == view.kind && is_unordered(stored.kind) {
+            let fields = view.collection(view.kind).expect("of that type");
+            let positions: HashMap<Vec<u8>, usize> =
                 fields.iter().enumerate().map(|(at, e)| (e.name.into_owned(), at)).collect();
-            kept.elements.sort_by_cached_key(|e| places.get(&*e.name).copied());
+            stored.elements.sort_by_cached_key(|e| positions.get(&*e.name).copied());
         }
     }
 
-    /// Applies a change as if some command had asked for it.
-    pub(in crate::command) fn make(&mut self, key: &[u8], change: Change<'_>) {
+    /// Applies a mutation as if a command had requested it.
+    pub(in crate::command) fn mutate(&mut self, key: &[u8], change: Mutation<'_>) {
         self.apply(key, &change);
     }
 
-    /// Runs and applies a whole command; its reply.
+    /// Runs a whole command, applies its mutations and returns its reply.
     pub(in crate::command) fn run(&mut self, args: &[&[u8]]) -> Vec<u8> {
         let name = String::from_utf8_lossy(args[0]).to_uppercase();
-        if let Err(refusal) = table::resolve(args)
+        if let Err(error) = table::resolve(args)
             && table::lookup(args[0]).is_some_and(|spec| spec.subcommands.is_empty())
         {
             let mut reply = Reply::new(self.protocol);
-            refusal.write(args, &mut reply);
+            error.write(args, &mut reply);
             return reply.bytes.to_vec();
         }
-        match run_of(&name) {
-            Run::Whole(keyed) => self.step(keyed, args),
-            Run::Parts(stride, gather, keyed) => {
+        match exec_for(&name) {
+            ModelExec::Whole(handler) => self.step(handler, args),
+            ModelExec::Parts(stride, gather, handler) => {
                 let parts = args[1..].chunks(stride);
                 let replies: Vec<Vec<u8>> =
-                    parts.map(|part| self.step(keyed, &[&args[..1], part].concat())).collect();
-                gathered(gather, &replies)
+                    parts.map(|part| self.step(handler, &[&args[..1], part].concat())).collect();
+                merge_replies(gather, &replies)
             }
         }
     }
 
-    fn step(&mut self, keyed: Keyed, args: &[&[u8]]) -> Vec<u8> {
-        let (reply, changes) = ask(self, self.now, self.protocol, keyed, args);
+    fn step(&mut self, handler: CommandFn, args: &[&[u8]]) -> Vec<u8> {
+        let (reply, changes) = invoke(self, self.now, self.protocol, handler, args);
         for (key, change) in changes {
             self.apply(key, &change);
         }
         reply
     }
 
-    fn apply(&mut self, key: &[u8], change: &Change<'_>) {
+    fn apply(&mut self, key: &[u8], change: &Mutation<'_>) {
         let now = self.now;
-        let lasts = |at: Option<UnixMs>| at.is_none_or(|at| at > now);
-        // A hash whose last field has expired is gone, with its own time to live.
-        let is_seen = |kept: &Kept| {
-            kept.kind == Kind::String
-                || kept.elements.iter().any(|element| lasts(element.expire_at))
+        let is_live = |at: Option<UnixMs>| at.is_none_or(|at| at > now);
+        // A hash whose last field has expired is removed, together with its own TTL.
+        let is_visible = |stored: &ModelValue| {
+            stored.kind == ValueKind::String
+                || stored.elements.iter().any(|element| is_live(element.expire_at))
         };
-        self.keys.retain(|_, kept| lasts(kept.expire_at) && is_seen(kept));
+        self.keys.retain(|_, stored| is_live(stored.expire_at) && is_visible(stored));
         match change {
-            Change::Put { value, expire } => {
+            Mutation::Put { value, expire } => {
                 let expire_at = match *expire {
                     Expire::Clear => None,
-                    Expire::Keep => self.keys.get(key).and_then(|kept| kept.expire_at),
+                    Expire::Keep => self.keys.get(key).and_then(|stored| stored.expire_at),
                     Expire::At(at) => Some(at),
                 };
-                let kept = Kept { value: value.to_vec(), expire_at, ..Kept::new(Kind::String) };
-                self.keys.insert(key.to_vec(), kept);
+                let stored = ModelValue {
+                    value: value.to_vec(),
+                    expire_at,
+                    ..ModelValue::new(ValueKind::String)
+                };
+                self.keys.insert(key.to_vec(), stored);
             }
-            Change::Delete => {
+            Mutation::Delete => {
                 self.keys.remove(key);
             }
-            Change::Increment(amount) => {
-                let zero = || Kept { value: b"0".to_vec(), ..Kept::new(Kind::String) };
-                let kept = self.keys.entry(key.to_vec()).or_insert_with(zero);
-                kept.value = counted(&kept.value, *amount);
+            Mutation::Increment(amount) => {
+                let zero =
+                    || ModelValue { value: b"0".to_vec(), ..ModelValue::new(ValueKind::String) };
+                let stored = self.keys.entry(key.to_vec()).or_insert_with(zero);
+                stored.value = incremented(&stored.value, *amount);
             }
-            Change::Seen(_) => unreachable!("the model keeps no history"),
-            Change::Edit(edits) => {
-                let kept = self.keys.entry(key.to_vec()).or_insert_with(|| Kept::new(edits.kind));
-                assert_eq!(kept.kind, edits.kind, "a command looks at the type");
-                kept.elements.retain(|old| old.expire_at.is_none_or(|at| at > self.now));
-                edits.list().for_each(|edit| kept.edit(edit));
-                if kept.elements.is_empty() {
+            Mutation::WithContext(_) => unreachable!("the model keeps no history"),
+            Mutation::Edit(edits) => {
+                let stored =
+                    self.keys.entry(key.to_vec()).or_insert_with(|| ModelValue::new(edits.kind));
+                assert_eq!(stored.kind, edits.kind, "the command must check the type");
+                stored.elements.retain(|old| old.expire_at.is_none_or(|at| at > self.now));
+                edits.iter().for_each(|edit| stored.edit(edit));
+                if stored.elements.is_empty() {
                     self.keys.remove(key);
                 }
             }
-            Change::Make(made) => {
-                let mut kept = Kept { expire_at: made.expire_at, ..Kept::new(made.kind) };
+            Mutation::Create(made) => {
+                let mut stored =
+                    ModelValue { expire_at: made.expire_at, ..ModelValue::new(made.kind) };
                 for element in &made.elements {
-                    if made.kind != Kind::List {
-                        kept.elements.retain(|old| old.name != element.name);
+                    if made.kind != ValueKind::List {
+                        stored.elements.retain(|old| old.name != element.name);
                     }
-                    kept.elements.push(element.clone().into_owned());
+                    stored.elements.push(element.clone().into_owned());
                 }
-                self.keys.insert(key.to_vec(), kept);
+                self.keys.insert(key.to_vec(), stored);
             }
-            Change::Copy(copied) => {
-                let fields = copied.fields(self.now);
+            Mutation::Copy(copied) => {
+                let fields = copied.view(self.now);
                 let elements = fields.iter().map(Element::into_owned).collect();
                 let expire_at = copied.expire_at;
-                let kept = Kept { expire_at, elements, ..Kept::new(fields.kind()) };
-                self.keys.insert(key.to_vec(), kept);
+                let stored = ModelValue { expire_at, elements, ..ModelValue::new(fields.kind()) };
+                self.keys.insert(key.to_vec(), stored);
             }
-            Change::Expire(expire_at) => {
+            Mutation::Expire(expire_at) => {
                 self.keys.get_mut(key).expect("only a visible key's expiry changes").expire_at =
                     *expire_at;
             }
@@ -340,60 +356,63 @@ impl Model {
     }
 }
 
-fn counted(value: &[u8], amount: Amount) -> Vec<u8> {
+fn incremented(value: &[u8], amount: Amount) -> Vec<u8> {
     match amount {
         Amount::Int(by) => {
-            let number: i128 = String::from_utf8_lossy(value).parse().expect("counted an integer");
+            let number: i128 =
+                String::from_utf8_lossy(value).parse().expect("the counter holds an integer");
             (number + by).to_string().into_bytes()
         }
-        amount @ Amount::Float(..) => {
-            amount_text(add_amounts(parse_float(value).expect("counted a number"), amount))
-        }
+        amount @ Amount::Float(..) => format_amount(add_amounts(
+            parse_float(value).expect("the counter holds a number"),
+            amount,
+        )),
     }
 }
 
-fn gathered(gather: Gather, replies: &[Vec<u8>]) -> Vec<u8> {
+fn merge_replies(gather: ModelMerge, replies: &[Vec<u8>]) -> Vec<u8> {
     match gather {
-        Gather::Last => replies.last().expect("a part").clone(),
-        Gather::Array => {
+        ModelMerge::Last => replies.last().expect("a part").clone(),
+        ModelMerge::Array => {
             [format!("*{}\r\n", replies.len()).into_bytes(), replies.concat()].concat()
         }
-        Gather::Sum => {
+        ModelMerge::Sum => {
             let ones = replies.iter().filter(|reply| reply[..] == b":1\r\n"[..]).count();
             format!(":{ones}\r\n").into_bytes()
         }
     }
 }
 
-/// How many complete replies the bytes hold; panics when they end inside one.
-fn replies_in(mut bytes: &[u8]) -> usize {
+/// Counts the complete replies in the bytes. Panics on a truncated reply.
+fn count_replies(mut bytes: &[u8]) -> usize {
     let mut count = 0;
     while !bytes.is_empty() {
-        bytes = after_reply(bytes);
+        bytes = skip_reply(bytes);
         count += 1;
     }
     count
 }
 
-/// What follows the first reply.
-pub(super) fn after_reply(bytes: &[u8]) -> &[u8] {
+/// The bytes after the first reply.
+pub(super) fn skip_reply(bytes: &[u8]) -> &[u8] {
     let line = bytes.windows(2).position(|pair| pair == b"\r\n").expect("a line");
     let size = || String::from_utf8_lossy(&bytes[1..line]).parse::<i64>().expect("a size");
     let rest = &bytes[line + 2..];
     match bytes[0] {
         b'$' | b'=' if size() >= 0 => &rest[size() as usize + 2..],
-        b'*' | b'~' => (0..size()).fold(rest, |rest, _| after_reply(rest)),
-        b'%' => (0..2 * size()).fold(rest, |rest, _| after_reply(rest)),
+        b'*' | b'~' => (0..size()).fold(rest, |rest, _| skip_reply(rest)),
+        b'%' => (0..2 * size()).fold(rest, |rest, _| skip_reply(rest)),
         _ => rest,
     }
 }
 
-/// The words of a transcript's line: split at spaces, `\\` `\r` `\n` `\xNN` unescaped, `''` is empty.
-pub(in crate::command) fn words(line: &str) -> Vec<Vec<u8>> {
+/// Splits a transcript line at spaces and unescapes `\\`, `\r`, `\n` and `\xNN`. `''` is the empty
+/// argument.
+pub(in crate::command) fn split_args(line: &str) -> Vec<Vec<u8>> {
     line.split(' ').map(|word| if word == "''" { Vec::new() } else { unescape(word) }).collect()
 }
 
-/// The bytes that an escaped text stands for.
+/// Decodes the escape sequences in a text.
 pub(super) fn unescape(text: &str) -> Vec<u8> {
     let mut out = Vec::new();
     let mut rest = text.as_bytes();

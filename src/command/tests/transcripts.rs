@@ -1,30 +1,32 @@
-//! Transcripts: what a real redis-server answered, asked again of our commands.
+//! Transcript tests: requests recorded against a real redis-server are replayed against our
+//! handlers.
 //!
-//! `transcripts/transcribe.py` wrote the replies, so nobody's memory of Redis is trusted. Moments
-//! in them lie far off, and only whole seconds are asked back, so the clocks need not agree.
+//! `transcripts/transcribe.py` recorded the replies, so none is written from memory. Timestamps in
+//! them are far in the future and TTLs are read back only in whole seconds, so the clocks need not
+//! agree.
 //!
-//! Hashes and sets have no order, and ours is another than Redis's: what lists them is compared
-//! sorted. So is what walks over a sorted set in the order of hashes, or by chance.
+//! Hashes and sets are unordered and our order differs from Redis's, so replies that list them are
+//! compared sorted. So are scans and random samples of sorted sets.
 
 use crate::resp::reply::Protocol;
 
-use super::model::{Model, after_reply, unescape, words};
+use super::model::{Model, skip_reply, split_args, unescape};
 
-/// Runs a transcript and says where the replies part.
-fn replay(story: &str) {
+/// Replays a transcript and fails at the first reply that differs.
+fn replay(transcript: &str) {
     let mut model = Model::new();
-    let mut lines = story.lines().enumerate().peekable();
+    let mut lines = transcript.lines().enumerate().peekable();
     while let Some((number, line)) = lines.next() {
         if line == "@resp3" {
             model.protocol = Protocol::Resp3;
         } else if !line.is_empty() && !line.starts_with('#') {
             let (_, expected) = lines.next().expect("a reply follows its request");
-            let request = words(line);
+            let request = split_args(line);
             let request: Vec<&[u8]> = request.iter().map(Vec::as_slice).collect();
             let reply = model.run(&request);
             let expected = unescape(expected.strip_prefix("  ").expect("replies are indented"));
             let name = request[0].to_ascii_uppercase();
-            let [reply, expected] = [reply, expected].map(|reply| sorted(&name, reply));
+            let [reply, expected] = [reply, expected].map(|reply| normalize_order(&name, reply));
             assert_eq!(
                 String::from_utf8_lossy(&reply),
                 String::from_utf8_lossy(&expected),
@@ -35,10 +37,10 @@ fn replay(story: &str) {
     }
 }
 
-/// The reply of a command whose reply has no order, sorted; any other as it is.
-fn sorted(command: &[u8], reply: Vec<u8>) -> Vec<u8> {
-    // How many replies belong together, and where the list is: at the top, or behind a cursor.
-    let (together, is_behind) = match command {
+/// Sorts the reply of a command whose reply order is unspecified. Other replies are unchanged.
+fn normalize_order(command: &[u8], reply: Vec<u8>) -> Vec<u8> {
+    // The number of replies that form one item, and whether the list follows a cursor.
+    let (group_size, has_cursor) = match command {
         b"HGETALL" => (2, false),
         b"HKEYS" | b"HVALS" | b"SMEMBERS" | b"SINTER" | b"SUNION" | b"SDIFF" => (1, false),
         b"SPOP" | b"SRANDMEMBER" | b"HRANDFIELD" | b"ZRANDMEMBER" if reply[0] != b'$' => (1, false),
@@ -50,19 +52,19 @@ fn sorted(command: &[u8], reply: Vec<u8>) -> Vec<u8> {
         return reply;
     }
     let inner = after_line(&reply);
-    let mut rest = if is_behind { after_line(after_reply(inner)) } else { inner };
+    let mut rest = if has_cursor { after_line(skip_reply(inner)) } else { inner };
     let head = &reply[..reply.len() - rest.len()];
     let mut items = Vec::new();
     while !rest.is_empty() {
-        let behind = (0..together).fold(rest, |rest, _| after_reply(rest));
-        items.push(&rest[..rest.len() - behind.len()]);
-        rest = behind;
+        let after = (0..group_size).fold(rest, |rest, _| skip_reply(rest));
+        items.push(&rest[..rest.len() - after.len()]);
+        rest = after;
     }
     items.sort_unstable();
     [head, &items.concat()].concat()
 }
 
-/// What follows the first line.
+/// The bytes after the first line.
 fn after_line(bytes: &[u8]) -> &[u8] {
     let line = bytes.windows(2).position(|pair| pair == b"\r\n").expect("a line");
     &bytes[line + 2..]
@@ -99,7 +101,7 @@ fn lists() {
 }
 
 #[test]
-fn commands_that_wait() {
+fn blocking_commands() {
     replay(include_str!("transcripts/waiting.txt"));
 }
 
@@ -109,7 +111,7 @@ fn sorting() {
 }
 
 #[test]
-fn random_requests_of_lists() {
+fn random_list_requests() {
     replay(include_str!("transcripts/random_lists.txt"));
 }
 
@@ -134,12 +136,12 @@ fn restore() {
 }
 
 #[test]
-fn random_requests_of_bitmaps() {
+fn random_bitmap_requests() {
     replay(include_str!("transcripts/random_bits.txt"));
 }
 
 #[test]
-fn random_requests_of_sorted_sets() {
+fn random_sorted_set_requests() {
     replay(include_str!("transcripts/random_zsets.txt"));
 }
 
@@ -149,7 +151,7 @@ fn hashes() {
 }
 
 #[test]
-fn random_requests_of_hashes() {
+fn random_hash_requests() {
     replay(include_str!("transcripts/random_hashes.txt"));
 }
 
@@ -159,7 +161,7 @@ fn sets() {
 }
 
 #[test]
-fn random_requests_of_sets() {
+fn random_set_requests() {
     replay(include_str!("transcripts/random_sets.txt"));
 }
 

@@ -1,36 +1,36 @@
-//! The rows of functions. The libraries lie in a key of the house's own: see [`super::rows::FUNCTION`].
+//! Command specs of FUNCTION and FCALL. The libraries are stored in an internal key: see
+//! [`super::rows::FUNCTION`].
 
-use crate::command::row::docs::{Arg, Group};
-use crate::command::row::does::{Function, Own};
+use crate::command::row::docs::{Arg, CommandGroup};
+use crate::command::row::does::{Function, SessionCommand};
 use crate::command::row::flags::Flag;
-use crate::command::row::spec::{Run, Spec};
+use crate::command::row::spec::{ExecKind, Spec};
 use crate::command::row::words::{BY_SUBCOMMAND, CONSTANT};
 
-use super::scripts::{CALLED, READ, READS, REST, SCRIPTING, WRITTEN};
+use super::scripts::{
+    EVAL_FLAGS, EVAL_RO_FLAGS, KEYS_AND_ARGS, READ_KEYS, READ_WRITE_KEYS, SCRIPTING,
+};
 
 use Flag::{AllowBusy, Denyoom, Loading, Noscript, Stale, Write};
 
 const PER_LIBRARY: &str = "O(N) in the number of libraries";
 const NAME: Arg = Arg::string("function");
 
-const fn row(
+const fn function_spec(
     name: &'static str,
     arity: i32,
-    what: Function,
+    command: Function,
     flags: &[Flag],
     complexity: &'static str,
     summary: &'static str,
 ) -> Spec {
-    Spec::new(name, arity, Run::Session(Own::Function(what))).flags(flags, SCRIPTING).docs(
-        Group::Scripting,
-        "7.0.0",
-        complexity,
-        summary,
-    )
+    Spec::new(name, arity, ExecKind::Session(SessionCommand::Function(command)))
+        .flags(flags, SCRIPTING)
+        .docs(CommandGroup::Scripting, "7.0.0", complexity, summary)
 }
 
 const FUNCTION: &[Spec] = &[
-    row(
+    function_spec(
         "function|delete",
         3,
         Function::Delete,
@@ -39,15 +39,15 @@ const FUNCTION: &[Spec] = &[
         "Deletes a library with its functions",
     )
     .args(&[Arg::string("library-name")]),
-    row(
+    function_spec(
         "function|dump",
         2,
         Function::Dump,
         &[Noscript],
         PER_LIBRARY,
-        "Answers all libraries for FUNCTION RESTORE, here or in Redis",
+        "Serializes all libraries for FUNCTION RESTORE, here or in Redis",
     ),
-    row(
+    function_spec(
         "function|flush",
         -2,
         Function::Flush,
@@ -57,96 +57,101 @@ const FUNCTION: &[Spec] = &[
     )
     .args(&[Arg::oneof(
         "flush-type",
-        &[Arg::word("async", "ASYNC"), Arg::word("sync", "SYNC")],
+        &[Arg::pure_token("async", "ASYNC"), Arg::pure_token("sync", "SYNC")],
     )
     .optional()]),
-    Spec::new("function|help", 2, Run::Session(Own::Help))
+    Spec::new("function|help", 2, ExecKind::Session(SessionCommand::Help))
         .flags(&[Loading, Stale], SCRIPTING)
-        .docs(Group::Scripting, "7.0.0", CONSTANT, "Lists these subcommands"),
-    row(
+        .docs(CommandGroup::Scripting, "7.0.0", CONSTANT, "Lists these subcommands"),
+    function_spec(
         "function|kill",
         2,
         Function::Kill,
         &[Noscript, AllowBusy],
         CONSTANT,
-        "Ends the functions that run for long at any node, unless they have written",
+        "Kills long-running functions on all nodes, unless they have written",
     ),
-    row(
+    function_spec(
         "function|list",
         -2,
         Function::List,
         &[Noscript],
         PER_LIBRARY,
-        "Tells of the libraries and their functions",
+        "Lists the libraries and their functions",
     )
     .tips(&["nondeterministic_output_order"])
     .args(&[
         Arg::pattern("library-name-pattern").token("LIBRARYNAME").optional(),
-        Arg::word("withcode", "WITHCODE").optional(),
+        Arg::pure_token("withcode", "WITHCODE").optional(),
     ]),
-    row(
+    function_spec(
         "function|load",
         -3,
         Function::Load,
         &[Write, Denyoom, Noscript],
         "O(N) in the length of the code",
-        "Keeps a library of functions, and answers its name",
+        "Stores a function library and returns its name",
     )
-    .args(&[Arg::word("replace", "REPLACE").optional(), Arg::string("function-code")]),
-    row(
+    .args(&[Arg::pure_token("replace", "REPLACE").optional(), Arg::string("function-code")]),
+    function_spec(
         "function|restore",
         -3,
         Function::Restore,
         &[Write, Denyoom, Noscript],
         PER_LIBRARY,
-        "Keeps the libraries that FUNCTION DUMP has answered",
+        "Loads the libraries in a FUNCTION DUMP payload",
     )
     .args(&[
         Arg::string("serialized-value"),
         Arg::oneof(
             "policy",
             &[
-                Arg::word("flush", "FLUSH"),
-                Arg::word("append", "APPEND"),
-                Arg::word("replace", "REPLACE"),
+                Arg::pure_token("flush", "FLUSH"),
+                Arg::pure_token("append", "APPEND"),
+                Arg::pure_token("replace", "REPLACE"),
             ],
         )
         .optional(),
     ]),
-    row(
+    function_spec(
         "function|stats",
         2,
         Function::Stats,
         &[Noscript, AllowBusy],
         CONSTANT,
-        "Tells which function runs for long, and how many there are",
+        "Reports any long-running function and the number of functions",
     )
     .tips(&["nondeterministic_output"]),
 ];
 
-/// The rows.
-pub const ROWS: &[Spec] = &[
-    row(
+/// The command specs.
+pub const SPECS: &[Spec] = &[
+    function_spec(
         "fcall",
         -3,
         Function::Call,
-        CALLED,
-        "That of the function",
-        "Runs a function of a library",
+        EVAL_FLAGS,
+        "Determined by the function",
+        "Runs a library function",
     )
-    .keys(WRITTEN)
-    .args(&[NAME, REST[0], REST[1], REST[2]]),
-    row(
+    .keys(READ_WRITE_KEYS)
+    .args(&[NAME, KEYS_AND_ARGS[0], KEYS_AND_ARGS[1], KEYS_AND_ARGS[2]]),
+    function_spec(
         "fcall_ro",
         -3,
         Function::CallRo,
-        READS,
-        "That of the function",
-        "Runs a function of a library, which may only read",
+        EVAL_RO_FLAGS,
+        "Determined by the function",
+        "Runs a library function in read-only mode",
     )
-    .keys(READ)
-    .args(&[NAME, REST[0], REST[1], REST[2]]),
-    Spec::new("function", -2, Run::Session(Own::Container))
-        .docs(Group::Scripting, "7.0.0", BY_SUBCOMMAND, "Looks after the libraries of FCALL")
+    .keys(READ_KEYS)
+    .args(&[NAME, KEYS_AND_ARGS[0], KEYS_AND_ARGS[1], KEYS_AND_ARGS[2]]),
+    Spec::new("function", -2, ExecKind::Session(SessionCommand::Container))
+        .docs(
+            CommandGroup::Scripting,
+            "7.0.0",
+            BY_SUBCOMMAND,
+            "Manages the function libraries that FCALL uses",
+        )
         .subcommands(FUNCTION),
 ];

@@ -1,20 +1,24 @@
-//! Units: several commands that run as one step, nothing of another client in between.
+//! Transactions: several commands that run atomically, with no other client's command in between.
 //!
-//! A unit travels as one request, so it is routed, forwarded, parked and waited for like any command.
-//! No client can send it, for no row of the table is called so:
+//! A transaction is encoded as one internal request, so it is routed, forwarded, parked and awaited
+//! like any command. Clients cannot send these requests, because they are not in the command table:
 //!
 //! ```text
-//!  kv.exec  number key …   watched digest …   count arg …   count arg …   0 reply …
-//!           all its keys,  so many first ones  its commands, one behind the other; what the session has
-//!           each once      are watched         answered itself comes as its reply
-//!  kv.one   number key …   0   count arg …    one command, whose keys lie in several slots
-//!  kv.watch number key …                      answers what they hold now, as digests
-//!  kv.eval  number key …   digest text database databases   arg …
-//!                                             a Lua script; in a kv.exec, too
-//!  kv.fcall number key …  digest text name database databases   arg …
-//!                                             a function of a library; without a text one of those that
-//!                                             the unit holds
-//!  kv.function 1 key      arg …               FUNCTION, on the libraries that the key holds
+//!  kv.exec      numkeys key …  watched digest …  count arg …  count arg …  0 reply …
+//!                   All keys, each once. The first `watched` of them are watched and have
+//!                   a digest. The commands follow in order; one that the session has
+//!                   already run is sent as its reply.
+//!  kv.one       numkeys key …  0  count arg …
+//!                   One command whose keys are in several slots.
+//!  kv.watch     numkeys key …
+//!                   Replies with the current digests of the keys.
+//!  kv.eval      numkeys key …  digest text database databases  arg …
+//!                   A Lua script. May also appear inside a kv.exec.
+//!  kv.fcall     numkeys key …  digest text name database databases  arg …
+//!                   A library function. Without a text, it is one from the libraries
+//!                   that the transaction has locked.
+//!  kv.function  1 key  arg …
+//!                   FUNCTION, on the libraries stored at the key.
 //! ```
 
 pub mod functions;
@@ -26,80 +30,81 @@ use std::collections::BTreeSet;
 use smallvec::SmallVec;
 
 use crate::base::hash::Digest;
-use crate::value::number::plain_integer;
+use crate::value::number::parse_strict_integer;
 
 use super::row::spec::Spec;
 
-/// What a unit is made of.
+/// A decoded transaction request.
 #[derive(Debug)]
-pub struct Unit<'a> {
-    /// What the first keys held when they were watched.
+pub struct TxnRequest<'a> {
+    /// The watched keys, with their digests at the time of WATCH.
     pub watched: SmallVec<[(&'a [u8], Digest); 2]>,
     /// Its commands, in order.
-    pub steps: Vec<Step<'a>>,
+    pub steps: Vec<TxnStep<'a>>,
 }
 
-/// One command of a unit.
+/// One command of a transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Step<'a> {
-    /// Its name and arguments.
-    Run(&'a [&'a [u8]]),
-    /// Its reply.
+pub enum TxnStep<'a> {
+    /// A command to run: its name and arguments.
+    Command(&'a [&'a [u8]]),
+    /// The reply of a command that the session has already run.
     Replied(&'a [u8]),
 }
 
-/// The arguments of a unit's request.
+/// Builds the arguments of a transaction request.
 #[derive(Debug)]
-pub struct Draft {
-    /// Behind the keys.
+pub struct TxnBuilder {
+    /// The arguments after the keys.
     rest: Vec<Vec<u8>>,
     keys: Vec<Vec<u8>>,
 }
 
-fn number(number: usize) -> Vec<u8> {
+fn encode_number(number: usize) -> Vec<u8> {
     number.to_string().into_bytes()
 }
 
-impl Draft {
-    /// A unit that runs only if these keys, each given once, hold what they held.
-    pub fn new(watched: &[(Vec<u8>, Digest)]) -> Draft {
+impl TxnBuilder {
+    /// Starts a transaction that runs only if these keys, each given once, still have these
+    /// digests.
+    pub fn new(watched: &[(Vec<u8>, Digest)]) -> TxnBuilder {
         let digests = watched.iter().map(|(_, digest)| digest.0.to_le_bytes().to_vec());
-        Draft {
-            rest: std::iter::once(number(watched.len())).chain(digests).collect(),
+        TxnBuilder {
+            rest: std::iter::once(encode_number(watched.len())).chain(digests).collect(),
             keys: watched.iter().map(|(key, _)| key.clone()).collect(),
         }
     }
 
-    /// Adds a command, whose row accepts it.
-    pub fn run(&mut self, spec: &Spec, args: Vec<Vec<u8>>) {
+    /// Appends a command whose arity has been checked.
+    pub fn push_command(&mut self, spec: &Spec, args: Vec<Vec<u8>>) {
         let borrowed: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-        for place in spec.keys_of(&borrowed).into_iter().flatten() {
-            self.keys.push(args[place].clone());
+        for position in spec.key_positions(&borrowed).into_iter().flatten() {
+            self.keys.push(args[position].clone());
         }
-        self.rest.push(number(args.len()));
+        self.rest.push(encode_number(args.len()));
         self.rest.extend(args);
     }
 
-    /// Adds the reply of a command that was run already.
-    pub fn replied(&mut self, reply: &[u8]) {
-        self.rest.extend([number(0), reply.to_vec()]);
+    /// Appends the reply of a command that has already run.
+    pub fn push_reply(&mut self, reply: &[u8]) {
+        self.rest.extend([encode_number(0), reply.to_vec()]);
     }
 
-    /// The request's arguments, its name `name` included.
+    /// Returns the request's arguments, starting with `name`.
     pub fn finish(mut self, name: &str) -> Vec<Vec<u8>> {
         let mut seen = BTreeSet::new();
         self.keys.retain(|key| seen.insert(key.clone()));
-        let mut args = vec![name.as_bytes().to_vec(), number(self.keys.len())];
+        let mut args = vec![name.as_bytes().to_vec(), encode_number(self.keys.len())];
         args.append(&mut self.keys);
         args.append(&mut self.rest);
         args
     }
 }
 
-impl<'a> Unit<'a> {
-    /// Reads the arguments of a request; `None` if they are none of a unit.
-    pub fn read(args: &'a [&'a [u8]]) -> Option<Unit<'a>> {
-        let count = |arg: &[u8]| usize::try_from(plain_integer(arg)?).ok();
+impl<'a> TxnRequest<'a> {
+    /// Decodes a request. `None` if it is not a well-formed transaction.
+    pub fn decode(args: &'a [&'a [u8]]) -> Option<TxnRequest<'a>> {
+        let count = |arg: &[u8]| usize::try_from(parse_strict_integer(arg)?).ok();
         let (keys, rest) = args.get(2..)?.split_at_checked(count(args[1])?)?;
         let (watched, rest) = rest.split_first()?;
         let (digests, mut rest) = rest.split_at_checked(count(watched)?)?;
@@ -107,13 +112,17 @@ impl<'a> Unit<'a> {
         let digests: Option<SmallVec<[Digest; 2]>> = digests.iter().map(digest).collect();
         let watched = keys.iter().copied().zip(digests?).collect();
         let mut steps = Vec::new();
-        while let Some((length, behind)) = rest.split_first() {
+        while let Some((length, tail)) = rest.split_first() {
             let length = count(length)?;
-            let (step, behind) = behind.split_at_checked(length.max(1))?;
-            steps.push(if length == 0 { Step::Replied(step[0]) } else { Step::Run(step) });
-            rest = behind;
+            let (step, tail) = tail.split_at_checked(length.max(1))?;
+            steps.push(if length == 0 {
+                TxnStep::Replied(step[0])
+            } else {
+                TxnStep::Command(step)
+            });
+            rest = tail;
         }
-        Some(Unit { watched, steps })
+        Some(TxnRequest { watched, steps })
     }
 }
 
@@ -124,24 +133,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_unit_is_read_as_it_was_written() {
-        let mut draft = Draft::new(&[(b"w".to_vec(), Digest(7)), (b"a".to_vec(), Digest(8))]);
+    fn txn_request_round_trips() {
+        let mut builder =
+            TxnBuilder::new(&[(b"w".to_vec(), Digest(7)), (b"a".to_vec(), Digest(8))]);
         for line in ["set a 1", "mget b a c"] {
             let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
             let spec = resolve(&args).unwrap();
-            draft.run(spec, args.iter().map(|arg| arg.to_vec()).collect());
+            builder.push_command(spec, args.iter().map(|arg| arg.to_vec()).collect());
         }
-        draft.replied(b"+PONG\r\n");
-        let args = draft.finish("kv.exec");
+        builder.push_reply(b"+PONG\r\n");
+        let args = builder.finish("kv.exec");
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-        let places: Vec<usize> = rows::EXEC.keys_of(&args).unwrap().into_iter().collect();
-        let keys: Vec<&[u8]> = places.into_iter().map(|place| args[place]).collect();
+        let positions: Vec<usize> = rows::EXEC.key_positions(&args).unwrap().into_iter().collect();
+        let keys: Vec<&[u8]> = positions.into_iter().map(|position| args[position]).collect();
         assert_eq!(keys, [&b"w"[..], b"a", b"b", b"c"]);
-        let unit = Unit::read(&args).unwrap();
-        assert_eq!(unit.watched[..], [(&b"w"[..], Digest(7)), (b"a", Digest(8))]);
+        let txn = TxnRequest::decode(&args).unwrap();
+        assert_eq!(txn.watched[..], [(&b"w"[..], Digest(7)), (b"a", Digest(8))]);
         let set: [&[u8]; 3] = [b"set", b"a", b"1"];
-        assert_eq!(unit.steps[0], Step::Run(&set));
-        assert_eq!(unit.steps[2], Step::Replied(b"+PONG\r\n"));
-        assert!(Unit::read(&args[..args.len() - 1]).is_none());
+        assert_eq!(txn.steps[0], TxnStep::Command(&set));
+        assert_eq!(txn.steps[2], TxnStep::Replied(b"+PONG\r\n"));
+        assert!(TxnRequest::decode(&args[..args.len() - 1]).is_none());
     }
 }

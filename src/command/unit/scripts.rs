@@ -1,130 +1,130 @@
-//! The rows of scripts. What runs a script on its way is a unit: see [`super::rows`].
+//! Command specs of the scripting commands. A script is routed as a transaction: see
+//! [`super::rows`].
 
-use crate::command::row::docs::{Arg, Group};
-use crate::command::row::does::{Own, Script};
-use crate::command::row::flags::{Access, Category, Flag};
+use crate::command::row::docs::{Arg, CommandGroup};
+use crate::command::row::does::{Script, SessionCommand};
+use crate::command::row::flags::{Access, AclCategory, Flag};
 use crate::command::row::keyspec::KeySpec;
-use crate::command::row::spec::{Run, Spec};
+use crate::command::row::spec::{ExecKind, Spec};
 use crate::command::row::words::{BY_SUBCOMMAND, KEYS};
 
 use Flag::{
     AllowBusy, Loading, Movablekeys, NoMandatoryKeys, Noscript, Readonly, SkipMonitor, Stale,
 };
 
-pub(super) const SCRIPTING: &[Category] = &[Category::Scripting];
-pub(super) const CALLED: &[Flag] = &[Noscript, Stale, SkipMonitor, NoMandatoryKeys, Movablekeys];
-pub(super) const READS: &[Flag] =
+pub(super) const SCRIPTING: &[AclCategory] = &[AclCategory::Scripting];
+pub(super) const EVAL_FLAGS: &[Flag] =
+    &[Noscript, Stale, SkipMonitor, NoMandatoryKeys, Movablekeys];
+pub(super) const EVAL_RO_FLAGS: &[Flag] =
     &[Readonly, Noscript, Stale, SkipMonitor, NoMandatoryKeys, Movablekeys];
-const PER_SCRIPT: &str = "O(N) in the number of scripts named";
+const PER_SCRIPT: &str = "O(N) in the number of scripts given";
 
 const TEXT: Arg = Arg::string("script");
 const SHA: Arg = Arg::string("sha1");
-pub(super) const REST: [Arg; 3] =
+pub(super) const KEYS_AND_ARGS: [Arg; 3] =
     [Arg::integer("numkeys"), KEYS.optional(), Arg::string("arg").optional().multiple()];
 
-const fn called(name: &'static str, what: Script, flags: &[Flag], summary: &'static str) -> Spec {
-    Spec::new(name, -3, Run::Session(Own::Script(what))).flags(flags, SCRIPTING).docs(
-        Group::Scripting,
-        "2.6.0",
-        "That of the script",
-        summary,
-    )
+const fn eval_spec(
+    name: &'static str,
+    command: Script,
+    flags: &[Flag],
+    summary: &'static str,
+) -> Spec {
+    Spec::new(name, -3, ExecKind::Session(SessionCommand::Script(command)))
+        .flags(flags, SCRIPTING)
+        .docs(CommandGroup::Scripting, "2.6.0", "Determined by the script", summary)
 }
 
-const fn sub(
+const fn script_spec(
     name: &'static str,
     arity: i32,
-    what: Script,
+    command: Script,
     flags: &[Flag],
     complexity: &'static str,
     summary: &'static str,
 ) -> Spec {
-    Spec::new(name, arity, Run::Session(Own::Script(what))).flags(flags, SCRIPTING).docs(
-        Group::Scripting,
-        "2.6.0",
-        complexity,
-        summary,
-    )
+    Spec::new(name, arity, ExecKind::Session(SessionCommand::Script(command)))
+        .flags(flags, SCRIPTING)
+        .docs(CommandGroup::Scripting, "2.6.0", complexity, summary)
 }
 
-pub(super) const WRITTEN: &[KeySpec] =
+pub(super) const READ_WRITE_KEYS: &[KeySpec] =
     &[KeySpec::counted(2, &[Access::Rw, Access::Access, Access::Update])];
-pub(super) const READ: &[KeySpec] = &[KeySpec::counted(2, &[Access::Ro, Access::Access])];
+pub(super) const READ_KEYS: &[KeySpec] = &[KeySpec::counted(2, &[Access::Ro, Access::Access])];
 
-const SCRIPT: &[Spec] =
-    &[
-        sub(
-            "script|exists",
-            -3,
-            Script::Exists,
-            &[Noscript],
-            PER_SCRIPT,
-            "Tells which scripts the cluster's nodes know",
-        )
-        .args(&[SHA.multiple()]),
-        sub(
-            "script|flush",
-            -2,
-            Script::Flush,
-            &[Noscript],
-            "O(N) in the number of scripts",
-            "Lets all nodes forget all scripts",
-        )
-        .args(&[Arg::oneof(
-            "flush-type",
-            &[Arg::word("async", "ASYNC"), Arg::word("sync", "SYNC")],
-        )
-        .since("6.2.0")
-        .optional()]),
-        Spec::new("script|help", 2, Run::Session(Own::Help))
-            .flags(&[Loading, Stale], SCRIPTING)
-            .docs(Group::Scripting, "5.0.0", "O(1)", "Lists these subcommands"),
-        sub(
-            "script|kill",
-            2,
-            Script::Kill,
-            &[Noscript, AllowBusy],
-            "O(1)",
-            "Ends the scripts that run for long at any node, unless they have written",
-        ),
-        sub(
-            "script|load",
-            3,
-            Script::Load,
-            &[Noscript, Stale],
-            "O(N) in the length of the script",
-            "Keeps a script for EVALSHA, and answers its SHA-1",
-        )
-        .args(&[TEXT]),
-    ];
-
-/// The rows.
-pub const ROWS: &[Spec] = &[
-    called("eval", Script::Eval, CALLED, "Runs a Lua script as one step")
-        .keys(WRITTEN)
-        .args(&[TEXT, REST[0], REST[1], REST[2]]),
-    called("eval_ro", Script::EvalRo, READS, "Runs a Lua script that may only read")
-        .since("7.0.0")
-        .keys(READ)
-        .args(&[TEXT, REST[0], REST[1], REST[2]]),
-    called(
-        "evalsha",
-        Script::EvalSha,
-        CALLED,
-        "Runs a Lua script that the cluster knows, by its SHA-1",
+const SCRIPT: &[Spec] = &[
+    script_spec(
+        "script|exists",
+        -3,
+        Script::Exists,
+        &[Noscript],
+        PER_SCRIPT,
+        "Checks which scripts are cached on the cluster's nodes",
     )
-    .keys(WRITTEN)
-    .args(&[SHA, REST[0], REST[1], REST[2]]),
-    called(
+    .args(&[SHA.multiple()]),
+    script_spec(
+        "script|flush",
+        -2,
+        Script::Flush,
+        &[Noscript],
+        "O(N) in the number of scripts",
+        "Empties the script cache on all nodes",
+    )
+    .args(&[Arg::oneof(
+        "flush-type",
+        &[Arg::pure_token("async", "ASYNC"), Arg::pure_token("sync", "SYNC")],
+    )
+    .since("6.2.0")
+    .optional()]),
+    Spec::new("script|help", 2, ExecKind::Session(SessionCommand::Help))
+        .flags(&[Loading, Stale], SCRIPTING)
+        .docs(CommandGroup::Scripting, "5.0.0", "O(1)", "Lists these subcommands"),
+    script_spec(
+        "script|kill",
+        2,
+        Script::Kill,
+        &[Noscript, AllowBusy],
+        "O(1)",
+        "Kills long-running scripts on all nodes, unless they have written",
+    ),
+    script_spec(
+        "script|load",
+        3,
+        Script::Load,
+        &[Noscript, Stale],
+        "O(N) in the length of the script",
+        "Caches a script for EVALSHA and returns its SHA-1",
+    )
+    .args(&[TEXT]),
+];
+
+/// The command specs.
+pub const SPECS: &[Spec] = &[
+    eval_spec("eval", Script::Eval, EVAL_FLAGS, "Runs a Lua script atomically")
+        .keys(READ_WRITE_KEYS)
+        .args(&[TEXT, KEYS_AND_ARGS[0], KEYS_AND_ARGS[1], KEYS_AND_ARGS[2]]),
+    eval_spec("eval_ro", Script::EvalRo, EVAL_RO_FLAGS, "Runs a Lua script in read-only mode")
+        .since("7.0.0")
+        .keys(READ_KEYS)
+        .args(&[TEXT, KEYS_AND_ARGS[0], KEYS_AND_ARGS[1], KEYS_AND_ARGS[2]]),
+    eval_spec("evalsha", Script::EvalSha, EVAL_FLAGS, "Runs a cached Lua script by its SHA-1")
+        .keys(READ_WRITE_KEYS)
+        .args(&[SHA, KEYS_AND_ARGS[0], KEYS_AND_ARGS[1], KEYS_AND_ARGS[2]]),
+    eval_spec(
         "evalsha_ro",
         Script::EvalShaRo,
-        READS,
-        "Runs a Lua script by its SHA-1, which may only read",
+        EVAL_RO_FLAGS,
+        "Runs a cached Lua script by its SHA-1, in read-only mode",
     )
     .since("7.0.0")
-    .keys(READ)
-    .args(&[SHA, REST[0], REST[1], REST[2]]),
-    Spec::new("script", -2, Run::Session(Own::Container))
-        .docs(Group::Scripting, "2.6.0", BY_SUBCOMMAND, "Looks after the scripts of EVALSHA")
+    .keys(READ_KEYS)
+    .args(&[SHA, KEYS_AND_ARGS[0], KEYS_AND_ARGS[1], KEYS_AND_ARGS[2]]),
+    Spec::new("script", -2, ExecKind::Session(SessionCommand::Container))
+        .docs(
+            CommandGroup::Scripting,
+            "2.6.0",
+            BY_SUBCOMMAND,
+            "Manages the script cache that EVALSHA uses",
+        )
         .subcommands(SCRIPT),
 ];

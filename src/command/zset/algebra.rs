@@ -1,39 +1,39 @@
-//! What is made of several sorted sets of one slot: ZUNION, ZINTER, ZDIFF, their STORE forms, and
-//! ZINTERCARD. A plain set may stand among them; its members have the score 1.
+//! Sorted set algebra within one slot: ZUNION, ZINTER, ZDIFF, their STORE variants, and ZINTERCARD.
+//! A plain set may be an input; its members have the score 1.
 //!
-//! Scores are combined as Redis does it: of each input the score times its weight, from the
-//! smallest input to the largest. Where that is no number it is zero.
+//! Scores are combined as in Redis: each is multiplied by its input's weight, and inputs are
+//! aggregated from the smallest to the largest. NaN becomes zero.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
 
-use crate::base::events::Class;
-use crate::command::row::event::{Event, Events};
-use crate::command::row::fault::{Fault, answer};
-use crate::command::row::number::{integer, is};
-use crate::command::row::spec::Call;
-use crate::command::set::algebra::limit;
+use crate::base::events::EventClass;
+use crate::command::row::event::{KeyEvent, KeyEvents};
+use crate::command::row::fault::{CommandError, reply_or_error};
+use crate::command::row::number::{is_keyword, parse_i64};
+use crate::command::row::spec::CommandContext;
+use crate::command::set::algebra::parse_limit;
 use crate::value::element::Element;
-use crate::value::fields::{Fields, by_score};
-use crate::value::view::{Kind, View, WrongType};
+use crate::value::fields::{CollectionView, compare_by_score};
+use crate::value::view::{KeyView, ValueKind, WrongType};
 
 use super::range::store;
-use super::score::{double, kept};
-use super::show;
+use super::reply_members;
+use super::score::{normalize_zero, parse_double};
 
-const ZUNIONSTORE: Events = &[Event::new(Class::Zset, "zunionstore")];
-const ZINTERSTORE: Events = &[Event::new(Class::Zset, "zinterstore")];
-const ZDIFFSTORE: Events = &[Event::new(Class::Zset, "zdiffstore")];
+const ZUNIONSTORE: KeyEvents = &[KeyEvent::new(EventClass::Zset, "zunionstore")];
+const ZINTERSTORE: KeyEvents = &[KeyEvent::new(EventClass::Zset, "zinterstore")];
+const ZDIFFSTORE: KeyEvents = &[KeyEvent::new(EventClass::Zset, "zdiffstore")];
 
-/// What is made of the inputs.
+/// The set operation.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Operation {
+enum ZsetOperation {
     Union,
     Inter,
     Diff,
 }
 
-/// How the scores of one member become one.
+/// How a member's scores are aggregated.
 #[derive(Clone, Copy)]
 enum Aggregate {
     Sum,
@@ -42,104 +42,106 @@ enum Aggregate {
 }
 
 impl Aggregate {
-    fn parse<'a>(word: &[u8]) -> Result<Aggregate, Fault<'a>> {
+    fn parse<'a>(word: &[u8]) -> Result<Aggregate, CommandError<'a>> {
         match word {
-            _ if is(word, "SUM") => Ok(Aggregate::Sum),
-            _ if is(word, "MIN") => Ok(Aggregate::Min),
-            _ if is(word, "MAX") => Ok(Aggregate::Max),
-            _ => Err(Fault::Syntax),
+            _ if is_keyword(word, "SUM") => Ok(Aggregate::Sum),
+            _ if is_keyword(word, "MIN") => Ok(Aggregate::Min),
+            _ if is_keyword(word, "MAX") => Ok(Aggregate::Max),
+            _ => Err(CommandError::Syntax),
         }
     }
 
-    /// `more` may be no number: it is neither less nor greater than anything.
-    fn of(self, score: f64, more: f64) -> f64 {
+    /// `other` may be NaN, which compares neither less nor greater.
+    fn combine(self, score: f64, other: f64) -> f64 {
         match self {
-            // Infinity and its opposite make nothing.
-            Aggregate::Sum => number(score + more),
-            Aggregate::Min if more < score => more,
-            Aggregate::Max if more > score => more,
+            // Opposite infinities sum to zero.
+            Aggregate::Sum => nan_to_zero(score + other),
+            Aggregate::Min if other < score => other,
+            Aggregate::Max if other > score => other,
             Aggregate::Min | Aggregate::Max => score,
         }
     }
 }
 
-/// Nothing in the place of what is no number.
-fn number(score: f64) -> f64 {
+/// Replaces NaN with zero.
+fn nan_to_zero(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }
 
-/// The members of one key.
-struct Input<'v, 'a> {
-    fields: Cow<'v, Fields<'a>>,
+/// One input key: its members and weight.
+struct ZsetOperand<'v, 'a> {
+    fields: Cow<'v, CollectionView<'a>>,
     weight: f64,
 }
 
-impl<'v, 'a> Input<'v, 'a> {
-    fn of(view: Option<&'v View<'a>>) -> Result<Input<'v, 'a>, WrongType> {
+impl<'v, 'a> ZsetOperand<'v, 'a> {
+    fn of(view: Option<&'v KeyView<'a>>) -> Result<ZsetOperand<'v, 'a>, WrongType> {
         let fields = match view {
-            None => Cow::Owned(Fields::none(Kind::Zset)),
-            Some(view) if view.kind == Kind::Set => view.fields(Kind::Set)?,
-            Some(view) => view.fields(Kind::Zset)?,
+            None => Cow::Owned(CollectionView::empty(ValueKind::Zset)),
+            Some(view) if view.kind == ValueKind::Set => view.collection(ValueKind::Set)?,
+            Some(view) => view.collection(ValueKind::Zset)?,
         };
-        Ok(Input { fields, weight: 1.0 })
+        Ok(ZsetOperand { fields, weight: 1.0 })
     }
 
-    /// Times the weight: which may be no number.
-    fn weighed(&self, member: &Element<'_>) -> f64 {
-        let is_set = self.fields.kind() == Kind::Set;
+    /// The member's score times the weight, which may be NaN.
+    fn weighted_score(&self, member: &Element<'_>) -> f64 {
+        let is_set = self.fields.kind() == ValueKind::Set;
         self.weight * if is_set { 1.0 } else { member.score }
     }
 
     fn score(&self, name: &[u8]) -> Option<f64> {
-        self.fields.get(name).map(|member| self.weighed(&member))
+        self.fields.get(name).map(|member| self.weighted_score(&member))
     }
 
     fn members(&self) -> impl Iterator<Item = (Cow<'_, [u8]>, f64)> {
         self.fields.iter().map(|member| {
-            let score = number(self.weighed(&member));
+            let score = nan_to_zero(self.weighted_score(&member));
             (member.name, score)
         })
     }
 }
 
-/// The inputs with what is to be done with them.
-struct Inputs<'v, 'a> {
-    inputs: Vec<Input<'v, 'a>>,
-    operation: Operation,
+/// The inputs and the operation to apply to them.
+struct ZsetCombination<'v, 'a> {
+    inputs: Vec<ZsetOperand<'v, 'a>>,
+    operation: ZsetOperation,
     aggregate: Aggregate,
 }
 
-impl<'v, 'a> Inputs<'v, 'a> {
-    /// The smallest first.
-    fn rising(&self) -> Vec<&Input<'v, 'a>> {
+impl<'v, 'a> ZsetCombination<'v, 'a> {
+    /// The inputs, smallest first.
+    fn sorted_by_len(&self) -> Vec<&ZsetOperand<'v, 'a>> {
         let mut inputs: Vec<_> = self.inputs.iter().collect();
         inputs.sort_by_key(|input| input.fields.len());
         inputs
     }
 
-    /// What is in all of them: walked through the smallest, asked of the others.
+    /// Iterates over the smallest input and probes the others.
     fn intersection(&self) -> impl Iterator<Item = (Cow<'_, [u8]>, f64)> {
-        let inputs = self.rising();
+        let inputs = self.sorted_by_len();
         let (smallest, others) = (inputs[0], inputs[1..].to_vec());
         smallest.members().filter_map(move |(name, score)| {
             let mut others = others.iter();
-            let score = others
-                .try_fold(score, |sum, other| Some(self.aggregate.of(sum, other.score(&name)?)));
+            let score = others.try_fold(score, |sum, other| {
+                Some(self.aggregate.combine(sum, other.score(&name)?))
+            });
             Some((name, score?))
         })
     }
 
     fn union(&self) -> impl Iterator<Item = (Cow<'_, [u8]>, f64)> {
-        let mut met: HashMap<Cow<'_, [u8]>, f64> = HashMap::new();
-        for (name, score) in self.rising().into_iter().flat_map(Input::members) {
-            met.entry(name)
-                .and_modify(|sum| *sum = self.aggregate.of(*sum, score))
+        let mut scores: HashMap<Cow<'_, [u8]>, f64> = HashMap::new();
+        for (name, score) in self.sorted_by_len().into_iter().flat_map(ZsetOperand::members) {
+            scores
+                .entry(name)
+                .and_modify(|sum| *sum = self.aggregate.combine(*sum, score))
                 .or_insert(score);
         }
-        met.into_iter()
+        scores.into_iter()
     }
 
-    /// What is in the first and in no other: the largest of them is asked first.
+    /// Members of the first input that are in no other. The largest of the others is probed first.
     fn difference(&self) -> impl Iterator<Item = (Cow<'_, [u8]>, f64)> {
         let mut others: Vec<_> = self.inputs[1..].iter().collect();
         others.sort_by_key(|input| std::cmp::Reverse(input.fields.len()));
@@ -147,152 +149,157 @@ impl<'v, 'a> Inputs<'v, 'a> {
         self.inputs[0].members().filter(move |(name, _)| is_left(name))
     }
 
-    /// The result, in the order of a sorted set.
+    /// The result, in sorted set order.
     fn result(&self) -> Vec<Element<'_>> {
         let scored = |(name, score)| Element::scored(name, score);
         let mut members: Vec<Element<'_>> = match self.operation {
-            Operation::Union => self.union().map(scored).collect(),
-            Operation::Inter => self.intersection().map(scored).collect(),
-            Operation::Diff => self.difference().map(scored).collect(),
+            ZsetOperation::Union => self.union().map(scored).collect(),
+            ZsetOperation::Inter => self.intersection().map(scored).collect(),
+            ZsetOperation::Diff => self.difference().map(scored).collect(),
         };
-        members.sort_by(by_score);
+        members.sort_by(compare_by_score);
         members
     }
 }
 
-/// What a request asks beside its keys.
-struct Wish<'v, 'a> {
-    inputs: Inputs<'v, 'a>,
+/// A parsed request: the operation with its inputs, and WITHSCORES.
+struct CombineOptions<'v, 'a> {
+    inputs: ZsetCombination<'v, 'a>,
     with_scores: bool,
 }
 
-impl<'v, 'a> Wish<'v, 'a> {
-    /// Reads the options behind the keys.
+impl<'v, 'a> CombineOptions<'v, 'a> {
+    /// Parses the options after the keys.
     fn parse<'f>(
-        inputs: Vec<Input<'v, 'a>>,
-        operation: Operation,
+        inputs: Vec<ZsetOperand<'v, 'a>>,
+        operation: ZsetOperation,
         stores: bool,
         mut words: &[&[u8]],
-    ) -> Result<Wish<'v, 'a>, Fault<'f>> {
-        let combines = operation != Operation::Diff;
-        let inputs = Inputs { inputs, operation, aggregate: Aggregate::Sum };
-        let mut wish = Wish { inputs, with_scores: false };
+    ) -> Result<CombineOptions<'v, 'a>, CommandError<'f>> {
+        let combines = operation != ZsetOperation::Diff;
+        let inputs = ZsetCombination { inputs, operation, aggregate: Aggregate::Sum };
+        let mut options = CombineOptions { inputs, with_scores: false };
         while let [word, rest @ ..] = words {
-            let inputs = &mut wish.inputs.inputs;
-            if combines && rest.len() >= inputs.len() && is(word, "WEIGHTS") {
+            let inputs = &mut options.inputs.inputs;
+            if combines && rest.len() >= inputs.len() && is_keyword(word, "WEIGHTS") {
                 let (weights, rest) = rest.split_at(inputs.len());
                 for (input, weight) in inputs.iter_mut().zip(weights) {
-                    input.weight = double(weight).ok_or(Fault::Weight)?;
+                    input.weight = parse_double(weight).ok_or(CommandError::InvalidWeight)?;
                 }
                 words = rest;
-            } else if combines && !rest.is_empty() && is(word, "AGGREGATE") {
-                wish.inputs.aggregate = Aggregate::parse(rest[0])?;
+            } else if combines && !rest.is_empty() && is_keyword(word, "AGGREGATE") {
+                options.inputs.aggregate = Aggregate::parse(rest[0])?;
                 words = &rest[1..];
-            } else if !stores && is(word, "WITHSCORES") {
-                wish.with_scores = true;
+            } else if !stores && is_keyword(word, "WITHSCORES") {
+                options.with_scores = true;
                 words = rest;
             } else {
-                return Err(Fault::Syntax);
+                return Err(CommandError::Syntax);
             }
         }
-        Ok(wish)
+        Ok(options)
     }
 }
 
-/// Some of the arguments.
-type Words<'c, 'a> = &'c [&'a [u8]];
+/// A slice of request arguments.
+type ZsetArgSlice<'c, 'a> = &'c [&'a [u8]];
 
-/// The keys behind the argument at place `at`, which counts them, and the words behind those.
-fn counted_keys<'c, 'a>(
+/// Parses `numkeys` at position `at`. Returns the keys and the remaining arguments.
+fn split_numkeys<'c, 'a>(
     args: &'c [&'a [u8]],
     at: usize,
     command: &'static str,
-) -> Result<(Words<'c, 'a>, Words<'c, 'a>), Fault<'a>> {
-    let number = integer(args[at])?;
+) -> Result<(ZsetArgSlice<'c, 'a>, ZsetArgSlice<'c, 'a>), CommandError<'a>> {
+    let number = parse_i64(args[at])?;
     if number < 1 {
-        return Err(Fault::NoInput(command));
+        return Err(CommandError::NoInput(command));
     }
-    let number = usize::try_from(number).map_err(|_| Fault::Syntax)?;
-    args[at + 1..].split_at_checked(number).ok_or(Fault::Syntax)
+    let number = usize::try_from(number).map_err(|_| CommandError::Syntax)?;
+    args[at + 1..].split_at_checked(number).ok_or(CommandError::Syntax)
 }
 
-fn views_of<'r>(call: &Call<'_, 'r>, keys: &[&[u8]]) -> Vec<Option<View<'r>>> {
+fn views_of<'r>(call: &CommandContext<'_, 'r>, keys: &[&[u8]]) -> Vec<Option<KeyView<'r>>> {
     keys.iter().map(|key| call.views.view(key)).collect()
 }
 
-fn inputs_of<'v, 'a>(views: &'v [Option<View<'a>>]) -> Result<Vec<Input<'v, 'a>>, WrongType> {
-    views.iter().map(|view| Input::of(view.as_ref())).collect()
+fn inputs_of<'v, 'a>(
+    views: &'v [Option<KeyView<'a>>],
+) -> Result<Vec<ZsetOperand<'v, 'a>>, WrongType> {
+    views.iter().map(|view| ZsetOperand::of(view.as_ref())).collect()
 }
 
-/// `stores`: what is told of the key that holds the result then.
+/// For the STORE variants, `stores` holds the keyspace events of the destination.
 fn combine(
-    call: &mut Call<'_, '_>,
+    call: &mut CommandContext<'_, '_>,
     command: &'static str,
-    operation: Operation,
-    stores: Option<Events>,
+    operation: ZsetOperation,
+    stores: Option<KeyEvents>,
 ) {
-    answer(call, |call| {
+    reply_or_error(call, |call| {
         let at = if stores.is_some() { 2 } else { 1 };
-        let (keys, words) = counted_keys(call.args, at, command)?;
+        let (keys, words) = split_numkeys(call.args, at, command)?;
         let views = if stores.is_some() {
             keys.iter().map(|key| call.read(key)).collect()
         } else {
             views_of(call, keys)
         };
-        let wish = Wish::parse(inputs_of(&views)?, operation, stores.is_some(), words)?;
-        let members = wish.inputs.result();
+        let options =
+            CombineOptions::parse(inputs_of(&views)?, operation, stores.is_some(), words)?;
+        let members = options.inputs.result();
         if let Some(events) = stores {
-            let own =
-                |member: Element<'_>| Element { score: kept(member.score), ..member.into_owned() };
-            store(call, call.args[1], members.into_iter().map(own).collect(), events);
+            let to_owned = |member: Element<'_>| Element {
+                score: normalize_zero(member.score),
+                ..member.into_owned()
+            };
+            store(call, call.args[1], members.into_iter().map(to_owned).collect(), events);
         } else {
-            show(call.reply, members.len(), members, wish.with_scores);
+            reply_members(call.reply, members.len(), members, options.with_scores);
         }
         Ok(())
     });
 }
 
 /// `ZUNION numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]`.
-pub fn zunion(call: &mut Call<'_, '_>) {
-    combine(call, "zunion", Operation::Union, None);
+pub fn zunion(call: &mut CommandContext<'_, '_>) {
+    combine(call, "zunion", ZsetOperation::Union, None);
 }
 
 /// `ZINTER numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]`.
-pub fn zinter(call: &mut Call<'_, '_>) {
-    combine(call, "zinter", Operation::Inter, None);
+pub fn zinter(call: &mut CommandContext<'_, '_>) {
+    combine(call, "zinter", ZsetOperation::Inter, None);
 }
 
 /// `ZDIFF numkeys key [key …] [WITHSCORES]`.
-pub fn zdiff(call: &mut Call<'_, '_>) {
-    combine(call, "zdiff", Operation::Diff, None);
+pub fn zdiff(call: &mut CommandContext<'_, '_>) {
+    combine(call, "zdiff", ZsetOperation::Diff, None);
 }
 
 /// `ZUNIONSTORE destination numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX]`.
-pub fn zunionstore(call: &mut Call<'_, '_>) {
-    combine(call, "zunionstore", Operation::Union, Some(ZUNIONSTORE));
+pub fn zunionstore(call: &mut CommandContext<'_, '_>) {
+    combine(call, "zunionstore", ZsetOperation::Union, Some(ZUNIONSTORE));
 }
 
 /// `ZINTERSTORE destination numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX]`.
-pub fn zinterstore(call: &mut Call<'_, '_>) {
-    combine(call, "zinterstore", Operation::Inter, Some(ZINTERSTORE));
+pub fn zinterstore(call: &mut CommandContext<'_, '_>) {
+    combine(call, "zinterstore", ZsetOperation::Inter, Some(ZINTERSTORE));
 }
 
 /// `ZDIFFSTORE destination numkeys key [key …]`.
-pub fn zdiffstore(call: &mut Call<'_, '_>) {
-    combine(call, "zdiffstore", Operation::Diff, Some(ZDIFFSTORE));
+pub fn zdiffstore(call: &mut CommandContext<'_, '_>) {
+    combine(call, "zdiffstore", ZsetOperation::Diff, Some(ZDIFFSTORE));
 }
 
 /// `ZINTERCARD numkeys key [key …] [LIMIT limit]`.
-pub fn zintercard(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        let (keys, words) = counted_keys(call.args, 1, "zintercard")?;
+pub fn zintercard(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        let (keys, words) = split_numkeys(call.args, 1, "zintercard")?;
         let views = views_of(call, keys);
         let inputs = inputs_of(&views)?;
-        let limit = limit(words)?;
-        let enough = if limit == 0 { usize::MAX } else { limit };
-        let (operation, aggregate) = (Operation::Inter, Aggregate::Sum);
-        let inputs = Inputs { inputs, operation, aggregate };
-        call.reply.integer(inputs.intersection().take(enough).count() as i64);
+        let limit = parse_limit(words)?;
+        let max_count = if limit == 0 { usize::MAX } else { limit };
+        let (operation, aggregate) = (ZsetOperation::Inter, Aggregate::Sum);
+        let inputs = ZsetCombination { inputs, operation, aggregate };
+        call.reply.integer(inputs.intersection().take(max_count).count() as i64);
         Ok(())
     });
 }

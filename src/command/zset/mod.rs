@@ -1,10 +1,10 @@
-//! Sorted sets: their members and scores, one by one.
+//! Sorted set commands on individual members and scores.
 //!
-//! A score that is set and a score that is counted merge differently: of two concurrent ZADDs the
-//! later one counts, ZINCRBYs of two sides add up. What ZINCRBY asks for is the difference that its
-//! rounded reply makes, exactly (see [`Pair::counted`]): so the next reply never contradicts it.
+//! Assignments and increments merge differently: of two concurrent ZADDs the later one wins, while
+//! concurrent ZINCRBYs add up. ZINCRBY records exactly the difference that its rounded reply
+//! implies (see [`ScoreUpdate::to_increment_edit`]), so later reads agree with the reply.
 //!
-//! ZADD of a score that a member has already is a change too: it keeps the member alive beside a
+//! A ZADD that repeats a member's current score is still a write, so that the member survives a
 //! concurrent ZREM.
 
 pub mod algebra;
@@ -20,32 +20,33 @@ use std::collections::HashMap;
 
 use smallvec::SmallVec;
 
-use crate::base::events::Class;
+use crate::base::events::EventClass;
 use crate::resp::reply::{Protocol, Reply};
-use crate::value::change::{Amount, Change, Edit};
+use crate::value::change::{Amount, Edit, Mutation};
 use crate::value::element::Element;
 use crate::value::number::difference;
-use crate::value::step::Step;
-use crate::value::view::Kind;
+use crate::value::step::ElementOp;
+use crate::value::view::ValueKind;
 
-use super::args::collection::{self, drawn, elements, wanted};
-use super::row::event::{Event, Events, UNNOTICED};
-use super::row::fault::{Fault, answer};
-use super::row::number::is;
-use super::row::spec::Call;
+use super::args::collection::{self, elements, parse_sample_count, sample_indices};
+use super::row::event::{KeyEvent, KeyEvents, NO_EVENTS};
+use super::row::fault::{CommandError, reply_or_error};
+use super::row::number::is_keyword;
+use super::row::spec::CommandContext;
 
-use score::{kept, score};
+use score::{normalize_zero, parse_score};
 
-const ZADD: Events = &[Event::new(Class::Zset, "zadd")];
-const ZINCR: Events = &[Event::new(Class::Zset, "zincr")];
-const ZREM: Events = &[Event::new(Class::Zset, "zrem")];
+const ZADD: KeyEvents = &[KeyEvent::new(EventClass::Zset, "zadd")];
+const ZINCR: KeyEvents = &[KeyEvent::new(EventClass::Zset, "zincr")];
+const ZREM: KeyEvents = &[KeyEvent::new(EventClass::Zset, "zrem")];
 
-/// Amounts beyond this are set, not counted: what a side adds up must stay a double.
-const COUNTED_MAX: f64 = 1e300;
+/// Larger increments are recorded as assignments, so that a replica's accumulated total remains a
+/// finite double.
+const INCREMENT_MAX: f64 = 1e300;
 
-/// Writes `len` members in the order they come, with their scores if they are asked for: in RESP3
-/// each as a pair.
-pub(super) fn show<'e>(
+/// Replies with `len` members in the given order, optionally with scores. In RESP3 each member and
+/// its score form a pair.
+pub(super) fn reply_members<'e>(
     reply: &mut Reply,
     len: usize,
     members: impl IntoIterator<Item = Element<'e>>,
@@ -77,17 +78,17 @@ struct Options {
 }
 
 impl Options {
-    /// Reads options up to the first other word; the rest.
+    /// Parses the leading options. Also returns the remaining arguments.
     fn parse<'c, 'a>(mut words: &'c [&'a [u8]], incr: bool) -> (Options, &'c [&'a [u8]]) {
         let mut options = Options { incr, ..Options::default() };
         while let [word, rest @ ..] = words {
             let flag = match word {
-                _ if is(word, "NX") => &mut options.nx,
-                _ if is(word, "XX") => &mut options.xx,
-                _ if is(word, "GT") => &mut options.gt,
-                _ if is(word, "LT") => &mut options.lt,
-                _ if is(word, "CH") => &mut options.changed,
-                _ if is(word, "INCR") => &mut options.incr,
+                _ if is_keyword(word, "NX") => &mut options.nx,
+                _ if is_keyword(word, "XX") => &mut options.xx,
+                _ if is_keyword(word, "GT") => &mut options.gt,
+                _ if is_keyword(word, "LT") => &mut options.lt,
+                _ if is_keyword(word, "CH") => &mut options.changed,
+                _ if is_keyword(word, "INCR") => &mut options.incr,
                 _ => break,
             };
             *flag = true;
@@ -96,104 +97,109 @@ impl Options {
         (options, words)
     }
 
-    fn check<'a>(&self, pairs: usize) -> Result<(), Fault<'a>> {
+    fn check<'a>(&self, pairs: usize) -> Result<(), CommandError<'a>> {
         if self.nx && self.xx {
-            return Err(Fault::NxXx);
+            return Err(CommandError::NxXx);
         }
         if (self.nx && (self.gt || self.lt)) || (self.gt && self.lt) {
-            return Err(Fault::GtLtNx);
+            return Err(CommandError::GtLtNx);
         }
-        if self.incr && pairs > 1 { Err(Fault::IncrOnePair) } else { Ok(()) }
+        if self.incr && pairs > 1 { Err(CommandError::IncrOnePair) } else { Ok(()) }
     }
 
-    /// What a pair makes of a member whose score is `old`; nothing if a condition forbids it.
-    fn result<'a>(&self, old: Option<f64>, asked: f64) -> Result<Option<f64>, Fault<'a>> {
-        let Some(old) = old else { return Ok((!self.xx).then_some(asked)) };
+    /// The new score of a member whose score is `old`, or `None` if a condition prevents the
+    /// update.
+    fn new_score<'a>(
+        &self,
+        old: Option<f64>,
+        requested: f64,
+    ) -> Result<Option<f64>, CommandError<'a>> {
+        let Some(old) = old else { return Ok((!self.xx).then_some(requested)) };
         if self.nx {
             return Ok(None);
         }
-        let new = if self.incr { old + asked } else { asked };
+        let new = if self.incr { old + requested } else { requested };
         if new.is_nan() {
-            return Err(Fault::NotANumber);
+            return Err(CommandError::NotANumber);
         }
-        let refused = (self.gt && new <= old) || (self.lt && new >= old);
-        Ok((!refused).then_some(new))
+        let is_blocked = (self.gt && new <= old) || (self.lt && new >= old);
+        Ok((!is_blocked).then_some(new))
     }
 }
 
-/// One member to be written.
-struct Pair<'a> {
+/// The update of one member's score.
+struct ScoreUpdate<'a> {
     name: &'a [u8],
     old: Option<f64>,
     new: f64,
 }
 
-impl<'a> Pair<'a> {
-    fn set(&self) -> Edit<'a> {
-        // An equal score is the old one: zeros may differ in their signs.
+impl<'a> ScoreUpdate<'a> {
+    fn to_set_edit(&self) -> Edit<'a> {
+        // Reuse the old score if it compares equal, since zeros may differ in sign.
         let score = self.old.filter(|old| *old == self.new).unwrap_or(self.new);
-        Edit::score(self.name, kept(score))
+        Edit::score(self.name, normalize_zero(score))
     }
 
-    /// The increment from the old score to the new one: the two differ by exactly this, although
-    /// the new one is rounded. So the sum that is kept shows what was replied, and a chain of
-    /// increments shows Redis's own digits. What is infinite cannot be counted, and is set.
-    fn counted(&self) -> Edit<'a> {
+    /// The exact increment from the old score to the rounded new one. The stored sum therefore
+    /// equals the reply, and a chain of increments gives the same digits as Redis. Infinite or huge
+    /// values cannot be expressed as an increment and are assigned instead.
+    fn to_increment_edit(&self) -> Edit<'a> {
         let (old, new) = (self.old.unwrap_or(0.0), self.new);
         let (hi, lo) = difference(new, old);
-        if !new.is_finite() || !old.is_finite() || hi.abs() > COUNTED_MAX {
-            return self.set();
+        if !new.is_finite() || !old.is_finite() || hi.abs() > INCREMENT_MAX {
+            return self.to_set_edit();
         }
-        let amount = Amount::Float(kept(hi), kept(lo));
+        let amount = Amount::Float(normalize_zero(hi), normalize_zero(lo));
         Edit::Add { name: self.name.into(), amount }
     }
 }
 
 /// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member [score member …]`.
-pub fn zadd(call: &mut Call<'_, '_>) {
-    answer(call, |call| add(call, false));
+pub fn zadd(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| add(call, false));
 }
 
-/// `ZADD key score member`. No option reads as a score.
-fn zadd_step<'a>(args: &[&'a [u8]]) -> Option<Step<'a>> {
-    let [_, _, asked, name] = args else { return None };
-    Some(Step::Score(name, kept(score(asked).ok()?)))
+/// Fast path for `ZADD key score member`. No option keyword parses as a score.
+fn zadd_element_op<'a>(args: &[&'a [u8]]) -> Option<ElementOp<'a>> {
+    let [_, _, requested, name] = args else { return None };
+    Some(ElementOp::SetScore(name, normalize_zero(parse_score(requested).ok()?)))
 }
 
 /// `ZINCRBY key increment member`.
-pub fn zincrby(call: &mut Call<'_, '_>) {
-    answer(call, |call| add(call, true));
+pub fn zincrby(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| add(call, true));
 }
 
-fn add<'a>(call: &mut Call<'a, '_>, incr: bool) -> Result<(), Fault<'a>> {
+fn add<'a>(call: &mut CommandContext<'a, '_>, incr: bool) -> Result<(), CommandError<'a>> {
     let key = call.args[1];
     let (options, pairs) = Options::parse(&call.args[2..], incr);
     if pairs.is_empty() || !pairs.len().is_multiple_of(2) {
-        return Err(Fault::Syntax);
+        return Err(CommandError::Syntax);
     }
     options.check(pairs.len() / 2)?;
     let scores: Result<SmallVec<[f64; 4]>, _> =
-        pairs.chunks_exact(2).map(|pair| score(pair[0])).collect();
+        pairs.chunks_exact(2).map(|pair| parse_score(pair[0])).collect();
     let scores = scores?;
     let view = call.views.view(key);
-    let fields = elements(view.as_ref(), Kind::Zset)?;
-    // What the pairs before have made of members; of one pair there is none.
-    let mut made: HashMap<&[u8], f64> = HashMap::new();
+    let fields = elements(view.as_ref(), ValueKind::Zset)?;
+    // Scores set by earlier pairs of this request; unused if there is only one pair.
+    let mut pending: HashMap<&[u8], f64> = HashMap::new();
     let mut edits: SmallVec<[Edit<'a>; 1]> = SmallVec::new();
     let (mut added, mut updated, mut result) = (0, 0, None);
-    for (pair, asked) in pairs.chunks_exact(2).zip(&scores) {
+    for (pair, requested) in pairs.chunks_exact(2).zip(&scores) {
         let name = pair[1];
-        let old = made.get(name).copied().or_else(|| fields.score(name));
-        let Some(new) = options.result(old, *asked)? else { continue };
-        let pair = Pair { name, old, new };
-        // Elsewhere a member that is there may be removed at the same time: to add wins.
-        if old != Some(new) || !call.views.is_sole() {
-            edits.push(if options.incr { pair.counted() } else { pair.set() });
+        let old = pending.get(name).copied().or_else(|| fields.score(name));
+        let Some(new) = options.new_score(old, *requested)? else { continue };
+        let pair = ScoreUpdate { name, old, new };
+        // Another replica may concurrently remove an existing member, and the add must win.
+        if old != Some(new) || !call.views.is_only_replica() {
+            edits.push(if options.incr { pair.to_increment_edit() } else { pair.to_set_edit() });
         }
         added += i64::from(old.is_none());
         updated += i64::from(old.is_some_and(|old| old != new));
         if scores.len() > 1 {
-            made.insert(name, new);
+            pending.insert(name, new);
         }
         result = Some(new);
     }
@@ -204,26 +210,26 @@ fn add<'a>(call: &mut Call<'a, '_>, incr: bool) -> Result<(), Fault<'a>> {
     }
     if !edits.is_empty() {
         let events = match () {
-            () if added + updated == 0 => UNNOTICED,
+            () if added + updated == 0 => NO_EVENTS,
             () if options.incr => ZINCR,
             () => ZADD,
         };
-        call.changes.push((key, Change::edit(Kind::Zset, edits), events));
+        call.mutations.push((key, Mutation::edit(ValueKind::Zset, edits), events));
     }
     Ok(())
 }
 
 /// `ZREM key member [member …]`.
-pub fn zrem(call: &mut Call<'_, '_>) {
-    answer(call, |call| collection::remove_named(call, Kind::Zset, ZREM));
+pub fn zrem(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| collection::remove_named(call, ValueKind::Zset, ZREM));
 }
 
 /// `ZCARD key`.
-pub fn zcard(call: &mut Call<'_, '_>) {
-    answer(call, |call| collection::count(call, Kind::Zset));
+pub fn zcard(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| collection::reply_len(call, ValueKind::Zset));
 }
 
-fn show_score(reply: &mut Reply, score: Option<f64>) {
+fn reply_score(reply: &mut Reply, score: Option<f64>) {
     match score {
         Some(score) => reply.double(score),
         None => reply.null(),
@@ -231,52 +237,52 @@ fn show_score(reply: &mut Reply, score: Option<f64>) {
 }
 
 /// `ZSCORE key member`.
-pub fn zscore(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+pub fn zscore(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
-        let fields = elements(view.as_ref(), Kind::Zset)?;
-        show_score(call.reply, fields.score(call.args[2]));
+        let fields = elements(view.as_ref(), ValueKind::Zset)?;
+        reply_score(call.reply, fields.score(call.args[2]));
         Ok(())
     });
 }
 
 /// `ZMSCORE key member [member …]`.
-pub fn zmscore(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+pub fn zmscore(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let view = call.views.view(call.args[1]);
-        let fields = elements(view.as_ref(), Kind::Zset)?;
+        let fields = elements(view.as_ref(), ValueKind::Zset)?;
         let members = &call.args[2..];
         call.reply.array(members.len());
-        members.iter().for_each(|member| show_score(call.reply, fields.score(member)));
+        members.iter().for_each(|member| reply_score(call.reply, fields.score(member)));
         Ok(())
     });
 }
 
 /// `ZRANK key member [WITHSCORE]`.
-pub fn zrank(call: &mut Call<'_, '_>) {
-    answer(call, |call| rank(call, "zrank", false));
+pub fn zrank(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| rank(call, "zrank", false));
 }
 
 /// `ZREVRANK key member [WITHSCORE]`.
-pub fn zrevrank(call: &mut Call<'_, '_>) {
-    answer(call, |call| rank(call, "zrevrank", true));
+pub fn zrevrank(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| rank(call, "zrevrank", true));
 }
 
 fn rank<'a>(
-    call: &mut Call<'a, '_>,
+    call: &mut CommandContext<'a, '_>,
     command: &'static str,
     from_last: bool,
-) -> Result<(), Fault<'a>> {
+) -> Result<(), CommandError<'a>> {
     let with_score = match &call.args[3..] {
         [] => false,
-        [word] if is(word, "WITHSCORE") => true,
-        [_] => return Err(Fault::Syntax),
-        _ => return Err(Fault::Arity(command)),
+        [word] if is_keyword(word, "WITHSCORE") => true,
+        [_] => return Err(CommandError::Syntax),
+        _ => return Err(CommandError::Arity(command)),
     };
     let view = call.views.view(call.args[1]);
-    let fields = elements(view.as_ref(), Kind::Zset)?;
+    let fields = elements(view.as_ref(), ValueKind::Zset)?;
     let member = call.args[2];
-    let Some(place) = fields.rank(member) else {
+    let Some(index) = fields.rank(member) else {
         if with_score {
             call.reply.null_array()
         } else {
@@ -284,44 +290,47 @@ fn rank<'a>(
         }
         return Ok(());
     };
-    let place = if from_last { fields.len() - 1 - place } else { place };
+    let index = if from_last { fields.len() - 1 - index } else { index };
     if with_score {
         call.reply.array(2);
     }
-    call.reply.integer(place as i64);
+    call.reply.integer(index as i64);
     if with_score {
-        show_score(call.reply, fields.score(member));
+        reply_score(call.reply, fields.score(member));
     }
     Ok(())
 }
 
 /// `ZRANDMEMBER key [count [WITHSCORES]]`.
-pub fn zrandmember(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        let Some(count) = call.args.get(2) else { return random_one(call) };
-        let count = wanted(count)?;
+pub fn zrandmember(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        let Some(count) = call.args.get(2) else { return reply_random_member(call) };
+        let count = parse_sample_count(count)?;
         let with_scores = match &call.args[3..] {
             [] => false,
-            [word] if is(word, "WITHSCORES") => true,
-            _ => return Err(Fault::Syntax),
+            [word] if is_keyword(word, "WITHSCORES") => true,
+            _ => return Err(CommandError::Syntax),
         };
-        // Redis counts names and scores alike.
+        // Redis counts members and scores together against the limit.
         if with_scores && count.unsigned_abs() > i64::MAX as u64 / 2 {
-            return Err(Fault::OutOfRange);
+            return Err(CommandError::OutOfRange);
         }
         let view = call.views.view(call.args[1]);
-        let fields = elements(view.as_ref(), Kind::Zset)?;
-        let places = drawn(&fields, count, false, call.random)?;
-        let member = |place: usize| fields.at(place).expect("a place below the length");
-        show(call.reply, places.len(), places.into_iter().map(member), with_scores);
+        let fields = elements(view.as_ref(), ValueKind::Zset)?;
+        let indices = sample_indices(&fields, count, false, call.random)?;
+        let member = |index: usize| fields.at(index).expect("the index is below the length");
+        reply_members(call.reply, indices.len(), indices.into_iter().map(member), with_scores);
         Ok(())
     });
 }
 
-fn random_one<'a>(call: &mut Call<'a, '_>) -> Result<(), Fault<'a>> {
+fn reply_random_member<'a>(call: &mut CommandContext<'a, '_>) -> Result<(), CommandError<'a>> {
     let view = call.views.view(call.args[1]);
-    let fields = elements(view.as_ref(), Kind::Zset)?;
-    match drawn(&fields, 1, false, call.random)?.first().and_then(|place| fields.at(*place)) {
+    let fields = elements(view.as_ref(), ValueKind::Zset)?;
+    match sample_indices(&fields, 1, false, call.random)?
+        .first()
+        .and_then(|index| fields.at(*index))
+    {
         Some(member) => call.reply.bulk(&member.name),
         None => call.reply.null(),
     }

@@ -1,137 +1,138 @@
-//! Taking the first or the last members of a sorted set: ZPOPMIN, ZPOPMAX, ZMPOP, and their kin
-//! that wait.
+//! Popping the lowest or highest members of a sorted set: ZPOPMIN, ZPOPMAX, ZMPOP and their
+//! blocking variants.
 //!
-//! BZPOPMIN, BZPOPMAX and BZMPOP are the immediate form here: they answer null and ask for no change
-//! when none of their keys has a member. Then the node lets them wait ([`crate::command::args::blocking`]).
+//! The handlers of BZPOPMIN, BZPOPMAX and BZMPOP make one non-blocking attempt. If none of the keys
+//! has a member, they reply null and change nothing, and the node blocks the request
+//! ([`crate::command::args::blocking`]).
 
 use std::ops::Range;
 
-use crate::base::events::Class;
-use crate::command::args::blocking::timeout;
-use crate::command::row::event::{Event, Events};
-use crate::command::row::fault::{Fault, answer};
-use crate::command::row::number::is;
-use crate::command::row::spec::Call;
+use crate::base::events::EventClass;
+use crate::command::args::blocking::parse_timeout;
+use crate::command::row::event::{KeyEvent, KeyEvents};
+use crate::command::row::fault::{CommandError, reply_or_error};
+use crate::command::row::number::is_keyword;
+use crate::command::row::spec::CommandContext;
 use crate::resp::reply::Protocol;
 use crate::ring::database::name_of;
-use crate::value::change::{Change, Edit};
+use crate::value::change::{Edit, Mutation};
 use crate::value::element::Element;
-use crate::value::fields::Fields;
-use crate::value::number::plain_integer;
-use crate::value::view::{Kind, View};
+use crate::value::fields::CollectionView;
+use crate::value::number::parse_strict_integer;
+use crate::value::view::{KeyView, ValueKind};
 
 use super::range::removal;
 
-/// Which end is taken from.
+/// The end to pop from.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum End {
+enum ZsetEnd {
     Min,
     Max,
 }
 
-impl End {
-    fn parse<'a>(word: &[u8]) -> Result<End, Fault<'a>> {
+impl ZsetEnd {
+    fn parse<'a>(word: &[u8]) -> Result<ZsetEnd, CommandError<'a>> {
         match word {
-            _ if is(word, "MIN") => Ok(End::Min),
-            _ if is(word, "MAX") => Ok(End::Max),
-            _ => Err(Fault::Syntax),
+            _ if is_keyword(word, "MIN") => Ok(ZsetEnd::Min),
+            _ if is_keyword(word, "MAX") => Ok(ZsetEnd::Max),
+            _ => Err(CommandError::Syntax),
         }
     }
 
-    const fn events(self) -> Events {
+    const fn events(self) -> KeyEvents {
         match self {
-            End::Min => const { &[Event::new(Class::Zset, "zpopmin")] },
-            End::Max => const { &[Event::new(Class::Zset, "zpopmax")] },
+            ZsetEnd::Min => const { &[KeyEvent::new(EventClass::Zset, "zpopmin")] },
+            ZsetEnd::Max => const { &[KeyEvent::new(EventClass::Zset, "zpopmax")] },
         }
     }
 
-    /// The places of the members that are taken.
-    fn places(self, fields: &Fields<'_>, count: usize) -> Range<usize> {
+    /// The ranks of the members to pop.
+    fn rank_range(self, fields: &CollectionView<'_>, count: usize) -> Range<usize> {
         let len = fields.len();
         let count = count.min(len);
         match self {
-            End::Min => 0..count,
-            End::Max => len - count..len,
+            ZsetEnd::Min => 0..count,
+            ZsetEnd::Max => len - count..len,
         }
     }
 }
 
-/// How what was taken is told.
+/// The layout of the popped members in the reply.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Shape {
-    /// Members and scores after each other.
+enum PopReplyShape {
+    /// Members and scores alternate in one array.
     Flat,
     /// A pair for each member.
     Pairs,
 }
 
-/// Takes up to `count` members of what `view` shows, and tells them.
-fn take<'a>(
-    call: &mut Call<'a, '_>,
+/// Pops up to `count` members from `view` and replies with them.
+fn pop_members<'a>(
+    call: &mut CommandContext<'a, '_>,
     key: &'a [u8],
-    view: &View<'_>,
-    (end, count): (End, usize),
-    shape: Shape,
-) -> Result<(), Fault<'a>> {
-    let fields = view.fields(Kind::Zset)?;
-    let places = end.places(&fields, count);
-    call.reply.array(places.len() * if shape == Shape::Flat { 2 } else { 1 });
-    let mut tell = |member: &Element<'_>| {
-        if shape == Shape::Pairs {
+    view: &KeyView<'_>,
+    (end, count): (ZsetEnd, usize),
+    shape: PopReplyShape,
+) -> Result<(), CommandError<'a>> {
+    let fields = view.collection(ValueKind::Zset)?;
+    let ranks = end.rank_range(&fields, count);
+    call.reply.array(ranks.len() * if shape == PopReplyShape::Flat { 2 } else { 1 });
+    let mut reply_member = |member: &Element<'_>| {
+        if shape == PopReplyShape::Pairs {
             call.reply.array(2);
         }
         call.reply.bulk(&member.name);
         call.reply.double(member.score);
     };
-    // Most take one of many.
-    if places.len() == 1
+    // Common case: one member of many.
+    if ranks.len() == 1
         && fields.len() > 1
-        && let Some(member) = fields.at(places.start)
+        && let Some(member) = fields.at(ranks.start)
     {
-        tell(&member);
+        reply_member(&member);
         let edit = Edit::remove(member.name.into_owned());
-        call.changes.push((key, Change::edit_one(Kind::Zset, edit), end.events()));
+        call.mutations.push((key, Mutation::edit_one(ValueKind::Zset, edit), end.events()));
         return Ok(());
     }
     let taken = match end {
-        End::Min => fields.range(places.clone()),
-        End::Max => fields.range_back(places.clone()),
+        ZsetEnd::Min => fields.range(ranks.clone()),
+        ZsetEnd::Max => fields.range_rev(ranks.clone()),
     };
-    taken.for_each(|member| tell(&member));
-    call.changes.extend(removal(&fields, places).map(|change| (key, change, end.events())));
+    taken.for_each(|member| reply_member(&member));
+    call.mutations.extend(removal(&fields, ranks).map(|change| (key, change, end.events())));
     Ok(())
 }
 
-/// The first of `keys` that is there; it must be a sorted set.
-fn first_there<'a, 'r>(
-    call: &Call<'a, 'r>,
+/// The first of `keys` that exists. It must be a sorted set.
+fn first_existing<'a, 'r>(
+    call: &CommandContext<'a, 'r>,
     keys: &[&'a [u8]],
-) -> Result<Option<(&'a [u8], View<'r>)>, Fault<'a>> {
+) -> Result<Option<(&'a [u8], KeyView<'r>)>, CommandError<'a>> {
     let mut views = keys.iter().filter_map(|key| Some((*key, call.views.view(key)?)));
     match views.next() {
-        Some((_, view)) if view.kind != Kind::Zset => Err(Fault::WrongType),
+        Some((_, view)) if view.kind != ValueKind::Zset => Err(CommandError::WrongType),
         first => Ok(first),
     }
 }
 
 /// `ZPOPMIN key [count]`.
-pub fn zpopmin(call: &mut Call<'_, '_>) {
-    answer(call, |call| pop(call, End::Min));
+pub fn zpopmin(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| pop(call, ZsetEnd::Min));
 }
 
 /// `ZPOPMAX key [count]`.
-pub fn zpopmax(call: &mut Call<'_, '_>) {
-    answer(call, |call| pop(call, End::Max));
+pub fn zpopmax(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| pop(call, ZsetEnd::Max));
 }
 
-fn pop<'a>(call: &mut Call<'a, '_>, end: End) -> Result<(), Fault<'a>> {
+fn pop<'a>(call: &mut CommandContext<'a, '_>, end: ZsetEnd) -> Result<(), CommandError<'a>> {
     let count = match &call.args[2..] {
         [] => None,
         [count] => {
-            let count = plain_integer(count).filter(|count| *count >= 0);
-            Some(count.ok_or(Fault::NotPositive)?)
+            let count = parse_strict_integer(count).filter(|count| *count >= 0);
+            Some(count.ok_or(CommandError::NotPositive)?)
         }
-        _ => return Err(Fault::Syntax),
+        _ => return Err(CommandError::Syntax),
     };
     let key = call.args[1];
     let Some(view) = call.views.view(key) else {
@@ -139,96 +140,96 @@ fn pop<'a>(call: &mut Call<'a, '_>, end: End) -> Result<(), Fault<'a>> {
         return Ok(());
     };
     let is_nested = count.is_some() && call.reply.protocol == Protocol::Resp3;
-    let shape = if is_nested { Shape::Pairs } else { Shape::Flat };
+    let shape = if is_nested { PopReplyShape::Pairs } else { PopReplyShape::Flat };
     let count = count.map_or(1, |count| usize::try_from(count).unwrap_or(usize::MAX));
-    take(call, key, &view, (end, count), shape)
+    pop_members(call, key, &view, (end, count), shape)
 }
 
-/// What ZMPOP and BZMPOP are asked for.
-struct Wish<'c, 'a> {
+/// Parsed arguments of ZMPOP and BZMPOP.
+struct ZmpopArgs<'c, 'a> {
     keys: &'c [&'a [u8]],
-    end: End,
+    end: ZsetEnd,
     count: usize,
 }
 
-impl<'c, 'a> Wish<'c, 'a> {
-    /// Reads the number of keys and what follows it.
-    fn parse(words: &'c [&'a [u8]]) -> Result<Wish<'c, 'a>, Fault<'a>> {
-        let (number, words) = words.split_first().ok_or(Fault::Syntax)?;
-        let number = above_zero(number).ok_or(Fault::KeyCount)?;
-        let (keys, words) = words.split_at_checked(number).ok_or(Fault::Syntax)?;
-        let (end, words) = words.split_first().ok_or(Fault::Syntax)?;
-        let end = End::parse(end)?;
+impl<'c, 'a> ZmpopArgs<'c, 'a> {
+    /// Parses `numkeys` and the arguments after it.
+    fn parse(words: &'c [&'a [u8]]) -> Result<ZmpopArgs<'c, 'a>, CommandError<'a>> {
+        let (number, words) = words.split_first().ok_or(CommandError::Syntax)?;
+        let number = parse_positive(number).ok_or(CommandError::InvalidNumKeys)?;
+        let (keys, words) = words.split_at_checked(number).ok_or(CommandError::Syntax)?;
+        let (end, words) = words.split_first().ok_or(CommandError::Syntax)?;
+        let end = ZsetEnd::parse(end)?;
         let count = match words {
             [] => 1,
-            [word, count, rest @ ..] if is(word, "COUNT") => {
-                let count = above_zero(count).ok_or(Fault::TakenCount)?;
-                if rest.is_empty() { count } else { return Err(Fault::Syntax) }
+            [word, count, rest @ ..] if is_keyword(word, "COUNT") => {
+                let count = parse_positive(count).ok_or(CommandError::InvalidPopCount)?;
+                if rest.is_empty() { count } else { return Err(CommandError::Syntax) }
             }
-            _ => return Err(Fault::Syntax),
+            _ => return Err(CommandError::Syntax),
         };
-        Ok(Wish { keys, end, count })
+        Ok(ZmpopArgs { keys, end, count })
     }
 
-    /// Takes from the first key that is there, if one is.
-    fn take_first(&self, call: &mut Call<'a, '_>) -> Result<(), Fault<'a>> {
-        match first_there(call, self.keys)? {
+    /// Pops from the first key that exists, if any.
+    fn pop_from_first(&self, call: &mut CommandContext<'a, '_>) -> Result<(), CommandError<'a>> {
+        match first_existing(call, self.keys)? {
             None => call.reply.null_array(),
             Some((key, view)) => {
                 call.reply.array(2);
                 call.reply.bulk(name_of(key));
-                take(call, key, &view, (self.end, self.count), Shape::Pairs)?;
+                pop_members(call, key, &view, (self.end, self.count), PopReplyShape::Pairs)?;
             }
         }
         Ok(())
     }
 }
 
-/// A number that must be above zero.
-fn above_zero(text: &[u8]) -> Option<usize> {
-    let number = plain_integer(text).filter(|number| *number > 0)?;
+/// Parses a positive integer.
+fn parse_positive(text: &[u8]) -> Option<usize> {
+    let number = parse_strict_integer(text).filter(|number| *number > 0)?;
     Some(usize::try_from(number).unwrap_or(usize::MAX))
 }
 
 /// `ZMPOP numkeys key [key …] MIN | MAX [COUNT count]`.
-pub fn zmpop(call: &mut Call<'_, '_>) {
-    answer(call, |call| Wish::parse(&call.args[1..])?.take_first(call));
+pub fn zmpop(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| ZmpopArgs::parse(&call.args[1..])?.pop_from_first(call));
 }
 
-/// `BZMPOP timeout numkeys key [key …] MIN | MAX [COUNT count]`: as far as it can be done at once.
-pub fn bzmpop(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
-        let wish = Wish::parse(&call.args[2..])?;
-        timeout(call.args[1], call.now)?;
-        wish.take_first(call)
+/// `BZMPOP timeout numkeys key [key …] MIN | MAX [COUNT count]`: the non-blocking attempt.
+pub fn bzmpop(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
+        let zmpop_args = ZmpopArgs::parse(&call.args[2..])?;
+        parse_timeout(call.args[1], call.now)?;
+        zmpop_args.pop_from_first(call)
     });
 }
 
-/// `BZPOPMIN key [key …] timeout`: as far as it can be done at once.
-pub fn bzpopmin(call: &mut Call<'_, '_>) {
-    answer(call, |call| pop_first(call, End::Min));
+/// `BZPOPMIN key [key …] timeout`: the non-blocking attempt.
+pub fn bzpopmin(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| pop_first(call, ZsetEnd::Min));
 }
 
-/// `BZPOPMAX key [key …] timeout`: as far as it can be done at once.
-pub fn bzpopmax(call: &mut Call<'_, '_>) {
-    answer(call, |call| pop_first(call, End::Max));
+/// `BZPOPMAX key [key …] timeout`: the non-blocking attempt.
+pub fn bzpopmax(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| pop_first(call, ZsetEnd::Max));
 }
 
-fn pop_first<'a>(call: &mut Call<'a, '_>, end: End) -> Result<(), Fault<'a>> {
-    let (last, keys) = call.args[1..].split_last().ok_or(Fault::Syntax)?;
-    timeout(last, call.now)?;
-    let Some((key, view)) = first_there(call, keys)? else {
+fn pop_first<'a>(call: &mut CommandContext<'a, '_>, end: ZsetEnd) -> Result<(), CommandError<'a>> {
+    let (last, keys) = call.args[1..].split_last().ok_or(CommandError::Syntax)?;
+    parse_timeout(last, call.now)?;
+    let Some((key, view)) = first_existing(call, keys)? else {
         call.reply.null_array();
         return Ok(());
     };
-    let fields = view.fields(Kind::Zset)?;
-    let places = end.places(&fields, 1);
+    let fields = view.collection(ValueKind::Zset)?;
+    let ranks = end.rank_range(&fields, 1);
     call.reply.array(3);
     call.reply.bulk(name_of(key));
-    for member in fields.range(places.clone()) {
+    for member in fields.range(ranks.clone()) {
         call.reply.bulk(&member.name);
         call.reply.double(member.score);
     }
-    call.changes.extend(removal(&fields, places).map(|change| (key, change, end.events())));
+    call.mutations.extend(removal(&fields, ranks).map(|change| (key, change, end.events())));
     Ok(())
 }

@@ -1,151 +1,160 @@
-//! Ranges of sorted sets, by place, by score and by name: ZRANGE, its kin of old, ZRANGESTORE, and
-//! what counts or removes a range.
+//! Sorted set ranges by rank, score or lexicographic order: ZRANGE, its legacy variants,
+//! ZRANGESTORE, and the commands that count or remove a range.
 //!
-//! Every range is a run of places: its ends are found in the order of the set, and only what is
-//! answered is walked.
+//! Every range is resolved to a range of ranks by searching for its bounds, so only the returned
+//! members are visited.
 
 use std::ops::Range;
 
-use crate::base::events::Class;
+use crate::base::events::EventClass;
 use crate::command::args::collection::elements;
-use crate::command::row::event::{DEL, Event, Events};
-use crate::command::row::fault::{Fault, answer};
-use crate::command::row::number::{integer, is};
-use crate::command::row::spec::Call;
-use crate::value::change::{Change, Edit};
+use crate::command::row::event::{DEL, KeyEvent, KeyEvents};
+use crate::command::row::fault::{CommandError, reply_or_error};
+use crate::command::row::number::{is_keyword, parse_i64};
+use crate::command::row::spec::CommandContext;
+use crate::value::change::{Edit, Mutation};
 use crate::value::element::Element;
-use crate::value::fields::Fields;
-use crate::value::view::Kind;
+use crate::value::fields::CollectionView;
+use crate::value::view::ValueKind;
 
+use super::reply_members;
 use super::score::{LexRange, ScoreRange};
-use super::show;
 
-const ZRANGESTORE: Events = &[Event::new(Class::Zset, "zrangestore")];
-const BY_RANK: Events = &[Event::new(Class::Zset, "zremrangebyrank")];
-const BY_SCORE: Events = &[Event::new(Class::Zset, "zremrangebyscore")];
-const BY_LEX: Events = &[Event::new(Class::Zset, "zremrangebylex")];
+const ZRANGESTORE: KeyEvents = &[KeyEvent::new(EventClass::Zset, "zrangestore")];
+const BY_RANK: KeyEvents = &[KeyEvent::new(EventClass::Zset, "zremrangebyrank")];
+const BY_SCORE: KeyEvents = &[KeyEvent::new(EventClass::Zset, "zremrangebyscore")];
+const BY_LEX: KeyEvents = &[KeyEvent::new(EventClass::Zset, "zremrangebylex")];
 
-/// What the ends of a range are.
+/// What the bounds of a range refer to.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum By {
+enum RangeBy {
     Rank,
     Score,
     Lex,
 }
 
-/// The members between two ends.
-enum Span<'a> {
-    /// Counted from the last if negative.
+/// A range of members between two bounds.
+enum ZsetRange<'a> {
+    /// Negative ranks count from the end.
     Rank(i64, i64),
     Score(ScoreRange),
     Lex(LexRange<'a>),
 }
 
-impl<'a> Span<'a> {
-    fn parse(by: By, min: &'a [u8], max: &'a [u8]) -> Result<Span<'a>, Fault<'a>> {
+impl<'a> ZsetRange<'a> {
+    fn parse(by: RangeBy, min: &'a [u8], max: &'a [u8]) -> Result<ZsetRange<'a>, CommandError<'a>> {
         Ok(match by {
-            By::Rank => Span::Rank(integer(min)?, integer(max)?),
-            By::Score => Span::Score(ScoreRange::parse(min, max)?),
-            By::Lex => Span::Lex(LexRange::parse(min, max)?),
+            RangeBy::Rank => ZsetRange::Rank(parse_i64(min)?, parse_i64(max)?),
+            RangeBy::Score => ZsetRange::Score(ScoreRange::parse(min, max)?),
+            RangeBy::Lex => ZsetRange::Lex(LexRange::parse(min, max)?),
         })
     }
 
-    /// Their places; `from_last` counts ranks from the other end.
-    fn places(&self, fields: &Fields<'_>, from_last: bool) -> Range<usize> {
+    /// The ranks of the members in the range. `from_last` counts rank bounds from the other end.
+    fn rank_range(&self, fields: &CollectionView<'_>, from_last: bool) -> Range<usize> {
         match self {
-            Span::Rank(first, last) => {
+            ZsetRange::Rank(first, last) => {
                 let len = fields.len();
-                let places = ranks(*first, *last, len);
-                if from_last { len - places.end..len - places.start } else { places }
+                let ranks = resolve_ranks(*first, *last, len);
+                if from_last { len - ranks.end..len - ranks.start } else { ranks }
             }
-            Span::Score(range) => range.places(fields),
-            Span::Lex(range) => range.places(fields),
+            ZsetRange::Score(range) => range.rank_range(fields),
+            ZsetRange::Lex(range) => range.rank_range(fields),
         }
     }
 }
 
-/// The places from rank `first` to rank `last` among `len`.
-fn ranks(first: i64, last: i64, len: usize) -> Range<usize> {
+/// Resolves the inclusive ranks `first` to `last` in a set of `len` members.
+fn resolve_ranks(first: i64, last: i64, len: usize) -> Range<usize> {
     let len = len as i64;
     let rank = |rank: i64| if rank < 0 { rank.saturating_add(len) } else { rank };
     let (first, last) = (rank(first).max(0), rank(last).min(len - 1));
     if first > last { 0..0 } else { first as usize..last as usize + 1 }
 }
 
-/// What a command leaves open, and what it does.
+/// What a particular range command fixes, and what it leaves to its options.
 #[derive(Clone, Copy)]
-struct Form {
-    /// What the ends are; told by a word if none.
-    by: Option<By>,
-    /// Whether it goes from the last to the first; told by a word if none.
-    back: Option<bool>,
+struct RangeVariant {
+    /// The kind of bounds; `None` if an option selects it.
+    by: Option<RangeBy>,
+    /// Whether the order is reversed; `None` if an option selects it.
+    is_reversed: Option<bool>,
     /// Whether the result is stored.
     stores: bool,
 }
 
-const SHOWS: Form = Form { by: None, back: None, stores: false };
-const STORES: Form = Form { stores: true, ..SHOWS };
+const ZRANGE_VARIANT: RangeVariant = RangeVariant { by: None, is_reversed: None, stores: false };
+const ZRANGESTORE_VARIANT: RangeVariant = RangeVariant { stores: true, ..ZRANGE_VARIANT };
 
-impl Form {
-    const fn of(by: By, back: bool) -> Form {
-        Form { by: Some(by), back: Some(back), stores: false }
+impl RangeVariant {
+    const fn of(by: RangeBy, is_reversed: bool) -> RangeVariant {
+        RangeVariant { by: Some(by), is_reversed: Some(is_reversed), stores: false }
     }
 }
 
-/// A range that is asked for.
-struct Wish<'a> {
-    span: Span<'a>,
-    back: bool,
+/// A parsed range query.
+struct RangeQuery<'a> {
+    span: ZsetRange<'a>,
+    is_reversed: bool,
     with_scores: bool,
     offset: i64,
-    /// Below zero: all.
+    /// Negative means all.
     count: i64,
 }
 
-impl<'a> Wish<'a> {
-    /// Reads two ends and the options behind them.
-    fn parse(words: &[&'a [u8]], form: Form) -> Result<Wish<'a>, Fault<'a>> {
-        let [min, max, options @ ..] = words else { return Err(Fault::Syntax) };
-        let (mut by, mut back, mut with_scores) = (form.by, form.back, false);
+impl<'a> RangeQuery<'a> {
+    /// Parses two bounds and the options after them.
+    fn parse(
+        words: &[&'a [u8]],
+        variant: RangeVariant,
+    ) -> Result<RangeQuery<'a>, CommandError<'a>> {
+        let [min, max, options @ ..] = words else { return Err(CommandError::Syntax) };
+        let (mut by, mut is_reversed, mut with_scores) = (variant.by, variant.is_reversed, false);
         let (mut offset, mut count) = (0, -1);
         let mut options = options.iter();
         while let Some(word) = options.next() {
             match word {
-                _ if !form.stores && is(word, "WITHSCORES") => with_scores = true,
-                _ if is(word, "LIMIT") && options.len() >= 2 => {
-                    let mut number = || integer(options.next().copied().unwrap_or_default());
+                _ if !variant.stores && is_keyword(word, "WITHSCORES") => with_scores = true,
+                _ if is_keyword(word, "LIMIT") && options.len() >= 2 => {
+                    let mut number = || parse_i64(options.next().copied().unwrap_or_default());
                     (offset, count) = (number()?, number()?);
                 }
-                _ if back.is_none() && is(word, "REV") => back = Some(true),
-                _ if by.is_none() && is(word, "BYLEX") => by = Some(By::Lex),
-                _ if by.is_none() && is(word, "BYSCORE") => by = Some(By::Score),
-                _ => return Err(Fault::Syntax),
+                _ if is_reversed.is_none() && is_keyword(word, "REV") => is_reversed = Some(true),
+                _ if by.is_none() && is_keyword(word, "BYLEX") => by = Some(RangeBy::Lex),
+                _ if by.is_none() && is_keyword(word, "BYSCORE") => by = Some(RangeBy::Score),
+                _ => return Err(CommandError::Syntax),
             }
         }
-        let (by, back) = (by.unwrap_or(By::Rank), back.unwrap_or(false));
-        if count != -1 && by == By::Rank {
-            return Err(Fault::LimitOfRanks);
+        let (by, is_reversed) = (by.unwrap_or(RangeBy::Rank), is_reversed.unwrap_or(false));
+        if count != -1 && by == RangeBy::Rank {
+            return Err(CommandError::LimitByRank);
         }
-        if with_scores && by == By::Lex {
-            return Err(Fault::ScoresByLex);
+        if with_scores && by == RangeBy::Lex {
+            return Err(CommandError::ScoresByLex);
         }
-        if by == By::Rank {
-            // LIMIT with a count of -1 is let pass, and means nothing.
+        if by == RangeBy::Rank {
+            // LIMIT with a count of -1 is accepted and ignored.
             offset = 0;
         }
-        // From the last to the first, the greater end comes first.
-        let (min, max) = if back && by != By::Rank { (max, min) } else { (min, max) };
-        Ok(Wish { span: Span::parse(by, min, max)?, back, with_scores, offset, count })
+        // In reverse order the upper bound comes first.
+        let (min, max) = if is_reversed && by != RangeBy::Rank { (max, min) } else { (min, max) };
+        Ok(RangeQuery {
+            span: ZsetRange::parse(by, min, max)?,
+            is_reversed,
+            with_scores,
+            offset,
+            count,
+        })
     }
 
-    /// The places of what is asked for.
-    fn places(&self, fields: &Fields<'_>) -> Range<usize> {
-        let Range { start, end } = self.span.places(fields, self.back);
+    /// The ranks that the query selects.
+    fn rank_range(&self, fields: &CollectionView<'_>) -> Range<usize> {
+        let Range { start, end } = self.span.rank_range(fields, self.is_reversed);
         let len = end - start;
-        // An offset below zero passes everything over.
+        // A negative offset skips everything.
         let offset = usize::try_from(self.offset).unwrap_or(usize::MAX).min(len);
         let count = usize::try_from(self.count).unwrap_or(usize::MAX).min(len - offset);
-        if self.back {
+        if self.is_reversed {
             end - offset - count..end - offset
         } else {
             start + offset..start + offset + count
@@ -153,133 +162,136 @@ impl<'a> Wish<'a> {
     }
 }
 
-fn range(call: &mut Call<'_, '_>, form: Form) {
-    answer(call, |call| {
-        let wish = Wish::parse(&call.args[2..], form)?;
+fn range(call: &mut CommandContext<'_, '_>, variant: RangeVariant) {
+    reply_or_error(call, |call| {
+        let query = RangeQuery::parse(&call.args[2..], variant)?;
         let view = call.views.view(call.args[1]);
-        let fields = elements(view.as_ref(), Kind::Zset)?;
-        let places = wish.places(&fields);
-        let len = places.len();
-        let members = if wish.back { fields.range_back(places) } else { fields.range(places) };
-        show(call.reply, len, members, wish.with_scores);
+        let fields = elements(view.as_ref(), ValueKind::Zset)?;
+        let ranks = query.rank_range(&fields);
+        let len = ranks.len();
+        let members = if query.is_reversed { fields.range_rev(ranks) } else { fields.range(ranks) };
+        reply_members(call.reply, len, members, query.with_scores);
         Ok(())
     });
 }
 
 /// `ZRANGE key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`.
-pub fn zrange(call: &mut Call<'_, '_>) {
-    range(call, SHOWS);
+pub fn zrange(call: &mut CommandContext<'_, '_>) {
+    range(call, ZRANGE_VARIANT);
 }
 
 /// `ZREVRANGE key start stop [WITHSCORES]`.
-pub fn zrevrange(call: &mut Call<'_, '_>) {
-    range(call, Form::of(By::Rank, true));
+pub fn zrevrange(call: &mut CommandContext<'_, '_>) {
+    range(call, RangeVariant::of(RangeBy::Rank, true));
 }
 
 /// `ZRANGEBYSCORE key min max [WITHSCORES] [LIMIT offset count]`.
-pub fn zrangebyscore(call: &mut Call<'_, '_>) {
-    range(call, Form::of(By::Score, false));
+pub fn zrangebyscore(call: &mut CommandContext<'_, '_>) {
+    range(call, RangeVariant::of(RangeBy::Score, false));
 }
 
 /// `ZREVRANGEBYSCORE key max min [WITHSCORES] [LIMIT offset count]`.
-pub fn zrevrangebyscore(call: &mut Call<'_, '_>) {
-    range(call, Form::of(By::Score, true));
+pub fn zrevrangebyscore(call: &mut CommandContext<'_, '_>) {
+    range(call, RangeVariant::of(RangeBy::Score, true));
 }
 
 /// `ZRANGEBYLEX key min max [LIMIT offset count]`.
-pub fn zrangebylex(call: &mut Call<'_, '_>) {
-    range(call, Form::of(By::Lex, false));
+pub fn zrangebylex(call: &mut CommandContext<'_, '_>) {
+    range(call, RangeVariant::of(RangeBy::Lex, false));
 }
 
 /// `ZREVRANGEBYLEX key max min [LIMIT offset count]`.
-pub fn zrevrangebylex(call: &mut Call<'_, '_>) {
-    range(call, Form::of(By::Lex, true));
+pub fn zrevrangebylex(call: &mut CommandContext<'_, '_>) {
+    range(call, RangeVariant::of(RangeBy::Lex, true));
 }
 
-/// `ZRANGESTORE dst src min max [BYSCORE | BYLEX] [REV] [LIMIT offset count]`: what dst held is
-/// gone, with its time to live; of an empty range nothing comes in its place.
-pub fn zrangestore(call: &mut Call<'_, '_>) {
-    answer(call, |call| {
+/// `ZRANGESTORE dst src min max [BYSCORE | BYLEX] [REV] [LIMIT offset count]`: replaces dst,
+/// including its TTL. An empty range deletes it.
+pub fn zrangestore(call: &mut CommandContext<'_, '_>) {
+    reply_or_error(call, |call| {
         let (target, source) = (call.args[1], call.args[2]);
-        let wish = Wish::parse(&call.args[3..], STORES)?;
+        let query = RangeQuery::parse(&call.args[3..], ZRANGESTORE_VARIANT)?;
         let view = call.read(source);
-        let fields = elements(view.as_ref(), Kind::Zset)?;
-        let members = fields.range(wish.places(&fields)).map(Element::into_owned).collect();
+        let fields = elements(view.as_ref(), ValueKind::Zset)?;
+        let members = fields.range(query.rank_range(&fields)).map(Element::into_owned).collect();
         store(call, target, members, ZRANGESTORE);
         Ok(())
     });
 }
 
-/// Puts members in the place of what `target` holds, and answers how many they are.
+/// Replaces `target` with the members and replies with their number.
 pub(super) fn store<'a>(
-    call: &mut Call<'a, '_>,
+    call: &mut CommandContext<'a, '_>,
     target: &'a [u8],
     members: Vec<Element<'a>>,
-    events: Events,
+    events: KeyEvents,
 ) {
     call.reply.integer(members.len() as i64);
     if !members.is_empty() || call.views.view(target).is_some() {
         let events = if members.is_empty() { DEL } else { events };
-        call.changes.push((target, Change::make(Kind::Zset, None, members), events));
+        call.mutations.push((target, Mutation::create(ValueKind::Zset, None, members), events));
     }
 }
 
-fn count(call: &mut Call<'_, '_>, by: By) {
-    answer(call, |call| {
-        let span = Span::parse(by, call.args[2], call.args[3])?;
+fn count(call: &mut CommandContext<'_, '_>, by: RangeBy) {
+    reply_or_error(call, |call| {
+        let span = ZsetRange::parse(by, call.args[2], call.args[3])?;
         let view = call.views.view(call.args[1]);
-        let fields = elements(view.as_ref(), Kind::Zset)?;
-        call.reply.integer(span.places(&fields, false).len() as i64);
+        let fields = elements(view.as_ref(), ValueKind::Zset)?;
+        call.reply.integer(span.rank_range(&fields, false).len() as i64);
         Ok(())
     });
 }
 
 /// `ZCOUNT key min max`.
-pub fn zcount(call: &mut Call<'_, '_>) {
-    count(call, By::Score);
+pub fn zcount(call: &mut CommandContext<'_, '_>) {
+    count(call, RangeBy::Score);
 }
 
 /// `ZLEXCOUNT key min max`.
-pub fn zlexcount(call: &mut Call<'_, '_>) {
-    count(call, By::Lex);
+pub fn zlexcount(call: &mut CommandContext<'_, '_>) {
+    count(call, RangeBy::Lex);
 }
 
-/// The change that removes the members at these places; `None` if there are none.
-pub(super) fn removal<'a>(fields: &Fields<'_>, places: Range<usize>) -> Option<Change<'a>> {
-    if places.is_empty() {
+/// The mutation that removes the members at these ranks; `None` if the range is empty.
+pub(super) fn removal<'a>(
+    fields: &CollectionView<'_>,
+    ranks: Range<usize>,
+) -> Option<Mutation<'a>> {
+    if ranks.is_empty() {
         return None;
     }
-    if places.len() == fields.len() {
-        return Some(Change::Delete);
+    if ranks.len() == fields.len() {
+        return Some(Mutation::Delete);
     }
-    let names = fields.range(places).map(|member| Edit::remove(member.name.into_owned()));
-    Some(Change::edit(Kind::Zset, names))
+    let names = fields.range(ranks).map(|member| Edit::remove(member.name.into_owned()));
+    Some(Mutation::edit(ValueKind::Zset, names))
 }
 
-fn remove(call: &mut Call<'_, '_>, by: By, events: Events) {
-    answer(call, |call| {
+fn remove(call: &mut CommandContext<'_, '_>, by: RangeBy, events: KeyEvents) {
+    reply_or_error(call, |call| {
         let key = call.args[1];
-        let span = Span::parse(by, call.args[2], call.args[3])?;
+        let span = ZsetRange::parse(by, call.args[2], call.args[3])?;
         let view = call.views.view(key);
-        let fields = elements(view.as_ref(), Kind::Zset)?;
-        let places = span.places(&fields, false);
-        call.reply.integer(places.len() as i64);
-        call.changes.extend(removal(&fields, places).map(|change| (key, change, events)));
+        let fields = elements(view.as_ref(), ValueKind::Zset)?;
+        let ranks = span.rank_range(&fields, false);
+        call.reply.integer(ranks.len() as i64);
+        call.mutations.extend(removal(&fields, ranks).map(|change| (key, change, events)));
         Ok(())
     });
 }
 
 /// `ZREMRANGEBYRANK key start stop`.
-pub fn zremrangebyrank(call: &mut Call<'_, '_>) {
-    remove(call, By::Rank, BY_RANK);
+pub fn zremrangebyrank(call: &mut CommandContext<'_, '_>) {
+    remove(call, RangeBy::Rank, BY_RANK);
 }
 
 /// `ZREMRANGEBYSCORE key min max`.
-pub fn zremrangebyscore(call: &mut Call<'_, '_>) {
-    remove(call, By::Score, BY_SCORE);
+pub fn zremrangebyscore(call: &mut CommandContext<'_, '_>) {
+    remove(call, RangeBy::Score, BY_SCORE);
 }
 
 /// `ZREMRANGEBYLEX key min max`.
-pub fn zremrangebylex(call: &mut Call<'_, '_>) {
-    remove(call, By::Lex, BY_LEX);
+pub fn zremrangebylex(call: &mut CommandContext<'_, '_>) {
+    remove(call, RangeBy::Lex, BY_LEX);
 }

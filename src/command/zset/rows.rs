@@ -1,168 +1,184 @@
-//! The rows of sorted sets.
+//! Command specs of the sorted set commands.
 
 use crate::command::args::element_scan;
-use crate::command::row::docs::{Arg, Group};
-use crate::command::row::flags::{Access, Category, Flag};
+use crate::command::row::docs::{Arg, CommandGroup};
+use crate::command::row::flags::{Access, AclCategory, Flag};
 use crate::command::row::keyspec::KeySpec;
-use crate::command::row::spec::{Keyed, Run, Spec};
+use crate::command::row::spec::{CommandFn, ExecKind, Spec};
 use crate::command::row::words::{CONSTANT, KEY};
 use crate::command::zset;
-use crate::value::step::{Side, Step};
+use crate::value::step::{CollectionEnd, ElementOp};
 
 use super::{algebra, pop, range};
 
-use Access::{Access as Shown, Delete, Ow, Ro, Rw, Update};
-use Flag::{Blind, Blocking, Denyoom, Fast, Makes, Movablekeys, Noscript, Readonly, Write};
+use Access::{Access as Exposed, Delete, Ow, Ro, Rw, Update};
+use Flag::{
+    Blind, Blocking, BuildsCollection, Denyoom, Fast, Movablekeys, Noscript, Readonly, Write,
+};
 
-const SORTED_SETS: &[Category] = &[Category::Sortedset];
+const SORTED_SETS: &[AclCategory] = &[AclCategory::Sortedset];
 
-const fn row(name: &'static str, arity: i32, flags: &[Flag], run: Keyed) -> Spec {
-    Spec::new(name, arity, Run::Slot(run)).flags(flags, SORTED_SETS).group(Group::SortedSet)
+const fn zset_spec(name: &'static str, arity: i32, flags: &[Flag], run: CommandFn) -> Spec {
+    Spec::new(name, arity, ExecKind::Slot(run))
+        .flags(flags, SORTED_SETS)
+        .group(CommandGroup::SortedSet)
 }
 
-/// A command that reads a range.
-const fn reading(name: &'static str, arity: i32, run: Keyed, args: &'static [Arg]) -> Spec {
-    row(name, arity, &[Readonly], run).keys(READ).args(args)
+/// Spec of a command that reads a range.
+const fn range_spec(name: &'static str, arity: i32, run: CommandFn, args: &'static [Arg]) -> Spec {
+    zset_spec(name, arity, &[Readonly], run).keys(READ_KEY).args(args)
 }
 
-/// A command that asks something quick.
-const fn asking(name: &'static str, arity: i32, run: Keyed, args: &'static [Arg]) -> Spec {
-    row(name, arity, &[Readonly, Fast], run).keys(READ).args(args)
+/// Spec of a fast read command.
+const fn fast_read_spec(
+    name: &'static str,
+    arity: i32,
+    run: CommandFn,
+    args: &'static [Arg],
+) -> Spec {
+    zset_spec(name, arity, &[Readonly, Fast], run).keys(READ_KEY).args(args)
 }
 
-/// A command that removes a range.
-const fn removing(name: &'static str, run: Keyed, args: &'static [Arg]) -> Spec {
-    row(name, 4, &[Write], run).keys(REMOVED).args(args)
+/// Spec of a command that removes a range.
+const fn remove_range_spec(name: &'static str, run: CommandFn, args: &'static [Arg]) -> Spec {
+    zset_spec(name, 4, &[Write], run).keys(REMOVE_KEY).args(args)
 }
 
-/// A command that reads several sets.
-const fn combining(name: &'static str, run: Keyed, args: &'static [Arg]) -> Spec {
-    row(name, -3, &[Readonly, Movablekeys], run).keys(READ_ALL).args(args)
+/// Spec of a command that combines several sets.
+const fn algebra_spec(name: &'static str, run: CommandFn, args: &'static [Arg]) -> Spec {
+    zset_spec(name, -3, &[Readonly, Movablekeys], run).keys(READ_KEYS).args(args)
 }
 
-/// A command that makes a set of several.
-const fn storing(name: &'static str, run: Keyed, args: &'static [Arg]) -> Spec {
-    row(name, -4, &[Write, Denyoom, Makes, Movablekeys], run).keys(STORED_FROM).args(args)
+/// Spec of a command that stores a combination of several sets.
+const fn algebra_store_spec(name: &'static str, run: CommandFn, args: &'static [Arg]) -> Spec {
+    zset_spec(name, -4, &[Write, Denyoom, BuildsCollection, Movablekeys], run)
+        .keys(STORE_KEYS)
+        .args(args)
 }
 
-const READ: &[KeySpec] = &[KeySpec::at(1, &[Ro, Shown])];
-const READ_ALL: &[KeySpec] = &[KeySpec::counted(1, &[Ro, Shown])];
-const REMOVED: &[KeySpec] = &[KeySpec::at(1, &[Rw, Delete])];
-const STORED_FROM: &[KeySpec] = &[KeySpec::at(1, &[Ow, Update]), KeySpec::counted(2, &[Ro, Shown])];
-const TAKEN: &[KeySpec] = &[KeySpec::at(1, &[Rw, Shown, Delete])];
+const READ_KEY: &[KeySpec] = &[KeySpec::at(1, &[Ro, Exposed])];
+const READ_KEYS: &[KeySpec] = &[KeySpec::counted(1, &[Ro, Exposed])];
+const REMOVE_KEY: &[KeySpec] = &[KeySpec::at(1, &[Rw, Delete])];
+const STORE_KEYS: &[KeySpec] =
+    &[KeySpec::at(1, &[Ow, Update]), KeySpec::counted(2, &[Ro, Exposed])];
+const POP_KEY: &[KeySpec] = &[KeySpec::at(1, &[Rw, Exposed, Delete])];
 
-const TAKEN_FROM_ANY: &[KeySpec] = &[KeySpec::from(1, 1, &[Rw, Shown, Delete]).but_last()];
+const POP_ANY_KEY: &[KeySpec] = &[KeySpec::from(1, 1, &[Rw, Exposed, Delete]).except_last()];
 
 const TIMEOUT: Arg = Arg::double("timeout");
 const MEMBER: Arg = Arg::string("member");
 const NUMKEYS: Arg = Arg::integer("numkeys");
-const WITHSCORES: Arg = Arg::word("withscores", "WITHSCORES").optional();
-const WITHSCORE: Arg = Arg::word("withscore", "WITHSCORE").since("7.2.0").optional();
+const WITHSCORES: Arg = Arg::pure_token("withscores", "WITHSCORES").optional();
+const WITHSCORE: Arg = Arg::pure_token("withscore", "WITHSCORE").since("7.2.0").optional();
 const OFFSET: &[Arg] = &[Arg::integer("offset"), Arg::integer("count")];
 const LIMIT: Arg = Arg::block("limit", OFFSET).token("LIMIT").optional();
-const SORTBY: Arg =
-    Arg::oneof("sortby", &[Arg::word("byscore", "BYSCORE"), Arg::word("bylex", "BYLEX")])
-        .optional();
-const REV: Arg = Arg::word("rev", "REV").optional();
-const WHERE: Arg = Arg::oneof("where", &[Arg::word("min", "MIN"), Arg::word("max", "MAX")]);
+const SORTBY: Arg = Arg::oneof(
+    "sortby",
+    &[Arg::pure_token("byscore", "BYSCORE"), Arg::pure_token("bylex", "BYLEX")],
+)
+.optional();
+const REV: Arg = Arg::pure_token("rev", "REV").optional();
+const WHERE: Arg =
+    Arg::oneof("where", &[Arg::pure_token("min", "MIN"), Arg::pure_token("max", "MAX")]);
 const WEIGHTS: Arg = Arg::integer("weight").token("WEIGHTS").optional().multiple();
 const AGGREGATE: Arg = Arg::oneof(
     "aggregate",
-    &[Arg::word("sum", "SUM"), Arg::word("min", "MIN"), Arg::word("max", "MAX")],
+    &[Arg::pure_token("sum", "SUM"), Arg::pure_token("min", "MIN"), Arg::pure_token("max", "MAX")],
 )
 .token("AGGREGATE")
 .optional();
 
 const BY_SCORE: &[Arg] = &[KEY, Arg::double("min"), Arg::double("max")];
 const BY_LEX: &[Arg] = &[KEY, Arg::string("min"), Arg::string("max")];
-const RANKED: &[Arg] = &[KEY, MEMBER, WITHSCORE];
-const COMBINED: &[Arg] = &[NUMKEYS, KEY.multiple(), WEIGHTS, AGGREGATE, WITHSCORES];
-const STORED: &[Arg] =
+const RANK_ARGS: &[Arg] = &[KEY, MEMBER, WITHSCORE];
+const ALGEBRA_ARGS: &[Arg] = &[NUMKEYS, KEY.multiple(), WEIGHTS, AGGREGATE, WITHSCORES];
+const STORE_ARGS: &[Arg] =
     &[Arg::key("destination", 0), NUMKEYS, Arg::key("key", 1).multiple(), WEIGHTS, AGGREGATE];
 
 const LOG: &str = "O(log(N)) in the number of members";
-const LOG_EACH: &str = "O(M*log(N)), M members named and N there";
-const LOG_SHOWN: &str = "O(log(N)+M), M members answered and N there";
-const LOG_REMOVED: &str = "O(M*log(N)), M members removed and N there";
-const PER_NAMED: &str = "O(N) in the number of members named";
-const PER_SHOWN: &str = "O(N*log(M)), N members answered and M there";
+const LOG_EACH: &str = "O(M*log(N)), M members given and N in the set";
+const LOG_RETURNED: &str = "O(log(N)+M), M members returned and N in the set";
+const LOG_REMOVED: &str = "O(M*log(N)), M members removed and N in the set";
+const PER_NAMED: &str = "O(N) in the number of members given";
+const PER_RETURNED: &str = "O(N*log(M)), N members returned and M in the set";
 const UNION: &str = "O(N)+O(M*log(M)), N members of all inputs together and M in the result";
 const INTER: &str = "O(N*K)+O(M*log(M)), N members of the smallest of K inputs and M in the result";
 const DIFF: &str = "O(N*K)+O(M*log(M)), N members of the first of K inputs and M in the result";
 
-/// The rows.
-pub const ROWS: &[Spec] = &[
-    row("zadd", -4, &[Write, Denyoom, Fast, Blind], zset::zadd)
-        .unless(crate::command::row::words::zadd_looks_back)
-        .steps(zset::zadd_step)
+/// The command specs.
+pub const SPECS: &[Spec] = &[
+    zset_spec("zadd", -4, &[Write, Denyoom, Fast, Blind], zset::zadd)
+        .blind_unless(crate::command::row::words::zadd_reads_old_value)
+        .fast_element_op(zset::zadd_element_op)
         .keys(&[KeySpec::at(1, &[Rw, Update])])
         .docs(
-            Group::SortedSet,
+            CommandGroup::SortedSet,
             "1.2.0",
             LOG_EACH,
-            "Gives members of a sorted set their scores; can set conditions, or add to one score",
+            "Sets the scores of sorted set members, adding new ones; can be conditional, or \
+             increment one score",
         )
         .args(&[
             KEY,
-            Arg::oneof("condition", &[Arg::word("nx", "NX"), Arg::word("xx", "XX")])
+            Arg::oneof("condition", &[Arg::pure_token("nx", "NX"), Arg::pure_token("xx", "XX")])
                 .since("3.0.2")
                 .optional(),
-            Arg::oneof("comparison", &[Arg::word("gt", "GT"), Arg::word("lt", "LT")])
+            Arg::oneof("comparison", &[Arg::pure_token("gt", "GT"), Arg::pure_token("lt", "LT")])
                 .since("6.2.0")
                 .optional(),
-            Arg::word("change", "CH").since("3.0.2").optional(),
-            Arg::word("increment", "INCR").since("3.0.2").optional(),
+            Arg::pure_token("change", "CH").since("3.0.2").optional(),
+            Arg::pure_token("increment", "INCR").since("3.0.2").optional(),
             Arg::block("data", &[Arg::double("score"), MEMBER]).multiple(),
         ]),
-    row("zincrby", 4, &[Write, Denyoom, Fast, Blind], zset::zincrby)
-        .keys(&[KeySpec::at(1, &[Rw, Shown, Update])])
-        .docs(Group::SortedSet, "1.2.0", LOG, "Adds to the score of a member")
+    zset_spec("zincrby", 4, &[Write, Denyoom, Fast, Blind], zset::zincrby)
+        .keys(&[KeySpec::at(1, &[Rw, Exposed, Update])])
+        .docs(CommandGroup::SortedSet, "1.2.0", LOG, "Adds to the score of a member")
         .args(&[KEY, Arg::integer("increment"), MEMBER]),
-    row("zrem", -3, &[Write, Fast], zset::zrem)
-        .keys(REMOVED)
-        .docs(Group::SortedSet, "1.2.0", LOG_EACH, "Removes members")
+    zset_spec("zrem", -3, &[Write, Fast], zset::zrem)
+        .keys(REMOVE_KEY)
+        .docs(CommandGroup::SortedSet, "1.2.0", LOG_EACH, "Removes members from a sorted set")
         .args(&[KEY, MEMBER.multiple()]),
-    row("zcard", 2, &[Readonly, Fast], zset::zcard)
+    zset_spec("zcard", 2, &[Readonly, Fast], zset::zcard)
         .keys(&[KeySpec::at(1, &[Ro])])
-        .docs(Group::SortedSet, "1.2.0", CONSTANT, "Counts the members of a sorted set")
+        .docs(CommandGroup::SortedSet, "1.2.0", CONSTANT, "Counts the members of a sorted set")
         .args(&[KEY]),
-    asking("zcount", 4, range::zcount, BY_SCORE).docs(
-        Group::SortedSet,
+    fast_read_spec("zcount", 4, range::zcount, BY_SCORE).docs(
+        CommandGroup::SortedSet,
         "2.0.0",
         LOG,
         "Counts the members with scores in a range",
     ),
-    asking("zlexcount", 4, range::zlexcount, BY_LEX).docs(
-        Group::SortedSet,
+    fast_read_spec("zlexcount", 4, range::zlexcount, BY_LEX).docs(
+        CommandGroup::SortedSet,
         "2.8.9",
         LOG,
-        "Counts the members with names in a range, if all have one score",
+        "Counts the members in a lexicographic range, if all have the same score",
     ),
-    asking("zscore", 3, zset::zscore, &[KEY, MEMBER]).docs(
-        Group::SortedSet,
+    fast_read_spec("zscore", 3, zset::zscore, &[KEY, MEMBER]).docs(
+        CommandGroup::SortedSet,
         "1.2.0",
         CONSTANT,
-        "Answers the score of a member",
+        "Reads the score of a member",
     ),
-    asking("zmscore", -3, zset::zmscore, &[KEY, MEMBER.multiple()]).docs(
-        Group::SortedSet,
+    fast_read_spec("zmscore", -3, zset::zmscore, &[KEY, MEMBER.multiple()]).docs(
+        CommandGroup::SortedSet,
         "6.2.0",
         PER_NAMED,
-        "Answers the scores of several members",
+        "Reads the scores of several members",
     ),
-    asking("zrank", -3, zset::zrank, RANKED).docs(
-        Group::SortedSet,
+    fast_read_spec("zrank", -3, zset::zrank, RANK_ARGS).docs(
+        CommandGroup::SortedSet,
         "2.0.0",
         LOG,
-        "Answers the place of a member, counted from the lowest score",
+        "Reads the rank of a member, counted from the lowest score",
     ),
-    asking("zrevrank", -3, zset::zrevrank, RANKED).docs(
-        Group::SortedSet,
+    fast_read_spec("zrevrank", -3, zset::zrevrank, RANK_ARGS).docs(
+        CommandGroup::SortedSet,
         "2.0.0",
         LOG,
-        "Answers the place of a member, counted from the highest score",
+        "Reads the rank of a member, counted from the highest score",
     ),
-    reading(
+    range_spec(
         "zrange",
         -4,
         range::zrange,
@@ -176,14 +192,19 @@ pub const ROWS: &[Spec] = &[
             WITHSCORES,
         ],
     )
-    .docs(Group::SortedSet, "1.2.0", LOG_SHOWN, "Reads a range of places, scores or names"),
-    row("zrangestore", -5, &[Write, Denyoom, Makes], range::zrangestore)
-        .keys(&[KeySpec::at(1, &[Ow, Update]), KeySpec::at(2, &[Ro, Shown])])
+    .docs(
+        CommandGroup::SortedSet,
+        "1.2.0",
+        LOG_RETURNED,
+        "Reads a range of members by rank, score or lexicographic order",
+    ),
+    zset_spec("zrangestore", -5, &[Write, Denyoom, BuildsCollection], range::zrangestore)
+        .keys(&[KeySpec::at(1, &[Ow, Update]), KeySpec::at(2, &[Ro, Exposed])])
         .docs(
-            Group::SortedSet,
+            CommandGroup::SortedSet,
             "6.2.0",
-            LOG_SHOWN,
-            "Stores a range of a sorted set at another key of its slot",
+            LOG_RETURNED,
+            "Stores a range of a sorted set at another key in the same slot",
         )
         .args(&[
             Arg::key("dst", 0),
@@ -194,95 +215,125 @@ pub const ROWS: &[Spec] = &[
             REV,
             LIMIT,
         ]),
-    reading(
+    range_spec(
         "zrevrange",
         -4,
         range::zrevrange,
         &[KEY, Arg::integer("start"), Arg::integer("stop"), WITHSCORES],
     )
-    .docs(Group::SortedSet, "1.2.0", LOG_SHOWN, "Reads a range of places, the highest score first")
-    .deprecated("6.2.0", "`ZRANGE` with the `REV` argument"),
-    reading(
+    .docs(
+        CommandGroup::SortedSet,
+        "1.2.0",
+        LOG_RETURNED,
+        "Reads a range of members by rank, highest score first",
+    )
+    .deprecated("6.2.0", "`ZRANGE key start stop REV`"),
+    range_spec(
         "zrangebyscore",
         -4,
         range::zrangebyscore,
         &[KEY, Arg::double("min"), Arg::double("max"), WITHSCORES.since("2.0.0"), LIMIT],
     )
-    .docs(Group::SortedSet, "1.0.5", LOG_SHOWN, "Reads a range of scores")
-    .deprecated("6.2.0", "`ZRANGE` with the `BYSCORE` argument"),
-    reading(
+    .docs(CommandGroup::SortedSet, "1.0.5", LOG_RETURNED, "Reads a range of members by score")
+    .deprecated("6.2.0", "`ZRANGE key min max BYSCORE`"),
+    range_spec(
         "zrevrangebyscore",
         -4,
         range::zrevrangebyscore,
         &[KEY, Arg::double("max"), Arg::double("min"), WITHSCORES, LIMIT],
     )
-    .docs(Group::SortedSet, "2.2.0", LOG_SHOWN, "Reads a range of scores, the highest first")
-    .deprecated("6.2.0", "`ZRANGE` with the `REV` and `BYSCORE` arguments"),
-    reading(
+    .docs(
+        CommandGroup::SortedSet,
+        "2.2.0",
+        LOG_RETURNED,
+        "Reads a range of members by score, highest first",
+    )
+    .deprecated("6.2.0", "`ZRANGE key max min BYSCORE REV`"),
+    range_spec(
         "zrangebylex",
         -4,
         range::zrangebylex,
         &[KEY, Arg::string("min"), Arg::string("max"), LIMIT],
     )
-    .docs(Group::SortedSet, "2.8.9", LOG_SHOWN, "Reads a range of names, if all have one score")
-    .deprecated("6.2.0", "`ZRANGE` with the `BYLEX` argument"),
-    reading(
+    .docs(
+        CommandGroup::SortedSet,
+        "2.8.9",
+        LOG_RETURNED,
+        "Reads a lexicographic range of members, if all have the same score",
+    )
+    .deprecated("6.2.0", "`ZRANGE key min max BYLEX`"),
+    range_spec(
         "zrevrangebylex",
         -4,
         range::zrevrangebylex,
         &[KEY, Arg::string("max"), Arg::string("min"), LIMIT],
     )
     .docs(
-        Group::SortedSet,
+        CommandGroup::SortedSet,
         "2.8.9",
-        LOG_SHOWN,
-        "Reads a range of names, the last first, if all have one score",
+        LOG_RETURNED,
+        "Reads a lexicographic range of members in reverse, if all have the same score",
     )
-    .deprecated("6.2.0", "`ZRANGE` with the `REV` and `BYLEX` arguments"),
-    removing(
+    .deprecated("6.2.0", "`ZRANGE key max min BYLEX REV`"),
+    remove_range_spec(
         "zremrangebyrank",
         range::zremrangebyrank,
         &[KEY, Arg::integer("start"), Arg::integer("stop")],
     )
-    .docs(Group::SortedSet, "2.0.0", LOG_REMOVED, "Removes a range of places"),
-    removing("zremrangebyscore", range::zremrangebyscore, BY_SCORE).docs(
-        Group::SortedSet,
+    .docs(CommandGroup::SortedSet, "2.0.0", LOG_REMOVED, "Removes a range of members by rank"),
+    remove_range_spec("zremrangebyscore", range::zremrangebyscore, BY_SCORE).docs(
+        CommandGroup::SortedSet,
         "1.2.0",
         LOG_REMOVED,
-        "Removes a range of scores",
+        "Removes a range of members by score",
     ),
-    removing("zremrangebylex", range::zremrangebylex, BY_LEX).docs(
-        Group::SortedSet,
+    remove_range_spec("zremrangebylex", range::zremrangebylex, BY_LEX).docs(
+        CommandGroup::SortedSet,
         "2.8.9",
         LOG_REMOVED,
-        "Removes a range of names, if all members have one score",
+        "Removes a lexicographic range of members, if all have the same score",
     ),
-    row("zpopmin", -2, &[Write, Fast], pop::zpopmin)
-        .steps(|args| (args.len() == 2).then_some(Step::PopScored(Side::First)))
-        .keys(TAKEN)
-        .docs(Group::SortedSet, "5.0.0", LOG_REMOVED, "Takes the members of the lowest scores")
-        .args(&[KEY, Arg::integer("count").optional()]),
-    row("zpopmax", -2, &[Write, Fast], pop::zpopmax)
-        .steps(|args| (args.len() == 2).then_some(Step::PopScored(Side::Last)))
-        .keys(TAKEN)
-        .docs(Group::SortedSet, "5.0.0", LOG_REMOVED, "Takes the members of the highest scores")
-        .args(&[KEY, Arg::integer("count").optional()]),
-    row("zmpop", -4, &[Write, Movablekeys], pop::zmpop)
-        .keys(&[KeySpec::counted(1, &[Rw, Shown, Delete])])
+    zset_spec("zpopmin", -2, &[Write, Fast], pop::zpopmin)
+        .fast_element_op(|args| {
+            (args.len() == 2).then_some(ElementOp::PopScored(CollectionEnd::First))
+        })
+        .keys(POP_KEY)
         .docs(
-            Group::SortedSet,
+            CommandGroup::SortedSet,
+            "5.0.0",
+            LOG_REMOVED,
+            "Pops the members with the lowest scores",
+        )
+        .args(&[KEY, Arg::integer("count").optional()]),
+    zset_spec("zpopmax", -2, &[Write, Fast], pop::zpopmax)
+        .fast_element_op(|args| {
+            (args.len() == 2).then_some(ElementOp::PopScored(CollectionEnd::Last))
+        })
+        .keys(POP_KEY)
+        .docs(
+            CommandGroup::SortedSet,
+            "5.0.0",
+            LOG_REMOVED,
+            "Pops the members with the highest scores",
+        )
+        .args(&[KEY, Arg::integer("count").optional()]),
+    zset_spec("zmpop", -4, &[Write, Movablekeys], pop::zmpop)
+        .keys(&[KeySpec::counted(1, &[Rw, Exposed, Delete])])
+        .docs(
+            CommandGroup::SortedSet,
             "7.0.0",
-            "O(K)+O(M*log(N)), K keys named, M members removed and N there",
-            "Takes the lowest or highest members of the first of several sorted sets that exists",
+            "O(K)+O(M*log(N)), K keys given, M members removed and N in the set",
+            "Pops the lowest or highest members of the first non-empty of several sorted sets",
         )
         .args(&[NUMKEYS, KEY.multiple(), WHERE, Arg::integer("count").token("COUNT").optional()]),
-    row("bzmpop", -5, &[Write, Blocking, Movablekeys], pop::bzmpop)
-        .keys(&[KeySpec::counted(2, &[Rw, Shown, Delete])])
+    zset_spec("bzmpop", -5, &[Write, Blocking, Movablekeys], pop::bzmpop)
+        .keys(&[KeySpec::counted(2, &[Rw, Exposed, Delete])])
         .docs(
-            Group::SortedSet,
+            CommandGroup::SortedSet,
             "7.0.0",
-            "O(K)+O(M*log(N)), K keys named, M members removed and N there",
-            "Takes members of the first of several sorted sets that exists, or waits for one",
+            "O(K)+O(M*log(N)), K keys given, M members removed and N in the set",
+            "Pops members from the first non-empty of several sorted sets, or blocks until a \
+             member arrives",
         )
         .args(&[
             TIMEOUT,
@@ -291,42 +342,44 @@ pub const ROWS: &[Spec] = &[
             WHERE,
             Arg::integer("count").token("COUNT").optional(),
         ]),
-    row("bzpopmin", -3, &[Write, Noscript, Blocking, Fast], pop::bzpopmin)
-        .keys(TAKEN_FROM_ANY)
+    zset_spec("bzpopmin", -3, &[Write, Noscript, Blocking, Fast], pop::bzpopmin)
+        .keys(POP_ANY_KEY)
         .docs(
-            Group::SortedSet,
+            CommandGroup::SortedSet,
             "5.0.0",
             LOG,
-            "Takes the lowest member of the first sorted set that exists, or waits for one",
+            "Pops the lowest member of the first non-empty sorted set, or blocks until a member \
+             arrives",
         )
         .args(&[KEY.multiple(), TIMEOUT]),
-    row("bzpopmax", -3, &[Write, Noscript, Blocking, Fast], pop::bzpopmax)
-        .keys(TAKEN_FROM_ANY)
+    zset_spec("bzpopmax", -3, &[Write, Noscript, Blocking, Fast], pop::bzpopmax)
+        .keys(POP_ANY_KEY)
         .docs(
-            Group::SortedSet,
+            CommandGroup::SortedSet,
             "5.0.0",
             LOG,
-            "Takes the highest member of the first sorted set that exists, or waits for one",
+            "Pops the highest member of the first non-empty sorted set, or blocks until a member \
+             arrives",
         )
         .args(&[KEY.multiple(), TIMEOUT]),
-    row("zrandmember", -2, &[Readonly], zset::zrandmember)
-        .keys(READ)
+    zset_spec("zrandmember", -2, &[Readonly], zset::zrandmember)
+        .keys(READ_KEY)
         .tips(&["nondeterministic_output"])
         .docs(
-            Group::SortedSet,
+            CommandGroup::SortedSet,
             "6.2.0",
-            PER_SHOWN,
-            "Answers members by chance; a negative count may answer one of them several times",
+            PER_RETURNED,
+            "Picks random members of a sorted set; a negative count allows repeats",
         )
         .args(&[KEY, Arg::block("options", &[Arg::integer("count"), WITHSCORES]).optional()]),
-    row("zscan", -3, &[Readonly], element_scan::zscan)
-        .keys(READ)
+    zset_spec("zscan", -3, &[Readonly], element_scan::zscan)
+        .keys(READ_KEY)
         .tips(&["nondeterministic_output"])
         .docs(
-            Group::SortedSet,
+            CommandGroup::SortedSet,
             "2.8.0",
-            "O(1) a call, O(N) in the number of members for a whole walk",
-            "Walks over members and scores, a part at a time",
+            "O(1) per call; a full scan is O(N) in the number of members",
+            "Scans members and scores with a cursor",
         )
         .args(&[
             KEY,
@@ -334,56 +387,56 @@ pub const ROWS: &[Spec] = &[
             Arg::pattern("pattern").token("MATCH").optional(),
             Arg::integer("count").token("COUNT").optional(),
         ]),
-    combining("zunion", algebra::zunion, COMBINED).docs(
-        Group::SortedSet,
+    algebra_spec("zunion", algebra::zunion, ALGEBRA_ARGS).docs(
+        CommandGroup::SortedSet,
         "6.2.0",
         UNION,
-        "Answers the members of any of several sets of one slot, their scores combined",
+        "Computes the union of sets in one slot, with aggregated scores",
     ),
-    combining("zinter", algebra::zinter, COMBINED).docs(
-        Group::SortedSet,
+    algebra_spec("zinter", algebra::zinter, ALGEBRA_ARGS).docs(
+        CommandGroup::SortedSet,
         "6.2.0",
         INTER,
-        "Answers the members that several sets of one slot share, their scores combined",
+        "Computes the intersection of sets in one slot, with aggregated scores",
     ),
-    combining(
+    algebra_spec(
         "zintercard",
         algebra::zintercard,
         &[NUMKEYS, KEY.multiple(), Arg::integer("limit").token("LIMIT").optional()],
     )
     .docs(
-        Group::SortedSet,
+        CommandGroup::SortedSet,
         "7.0.0",
         INTER,
-        "Counts the members that several sets of one slot share",
+        "Counts the members common to sets in one slot",
     ),
-    combining("zdiff", algebra::zdiff, &[NUMKEYS, KEY.multiple(), WITHSCORES]).docs(
-        Group::SortedSet,
+    algebra_spec("zdiff", algebra::zdiff, &[NUMKEYS, KEY.multiple(), WITHSCORES]).docs(
+        CommandGroup::SortedSet,
         "6.2.0",
         DIFF,
-        "Answers the members of the first of several sets of one slot that no other has",
+        "Lists the members of the first set that are in none of the others, all in one slot",
     ),
-    storing("zunionstore", algebra::zunionstore, STORED).docs(
-        Group::SortedSet,
+    algebra_store_spec("zunionstore", algebra::zunionstore, STORE_ARGS).docs(
+        CommandGroup::SortedSet,
         "2.0.0",
         UNION,
-        "Stores what ZUNION answers at a key of the same slot",
+        "Stores the result of ZUNION at a key in the same slot",
     ),
-    storing("zinterstore", algebra::zinterstore, STORED).docs(
-        Group::SortedSet,
+    algebra_store_spec("zinterstore", algebra::zinterstore, STORE_ARGS).docs(
+        CommandGroup::SortedSet,
         "2.0.0",
         INTER,
-        "Stores what ZINTER answers at a key of the same slot",
+        "Stores the result of ZINTER at a key in the same slot",
     ),
-    storing(
+    algebra_store_spec(
         "zdiffstore",
         algebra::zdiffstore,
         &[Arg::key("destination", 0), NUMKEYS, Arg::key("key", 1).multiple()],
     )
     .docs(
-        Group::SortedSet,
+        CommandGroup::SortedSet,
         "6.2.0",
         DIFF,
-        "Stores what ZDIFF answers at a key of the same slot",
+        "Stores the result of ZDIFF at a key in the same slot",
     ),
 ];

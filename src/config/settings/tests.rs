@@ -1,10 +1,10 @@
-//! What the command line, the environment and the file make of settings.
+//! Tests of resolving settings from flags, the environment and the file.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use super::super::row::server_command;
-use super::super::source::{ConfigError, Sources};
+use super::super::source::{ConfigError, SettingSources};
 use super::*;
 
 /// Reads settings from flags and environment variables.
@@ -12,23 +12,23 @@ fn read(flags: &[&str], variables: &[(&str, &str)]) -> Result<Settings, ConfigEr
     let variables = variables.iter().map(|(name, text)| (name.into(), text.into()));
     let line = std::iter::once("server").chain(flags.iter().copied());
     let matches = server_command().try_get_matches_from(line).unwrap();
-    Settings::read(&Sources::gather(&matches, variables)?)
+    Settings::read(&SettingSources::gather(&matches, variables)?)
 }
 
-fn refused(flags: &[&str], variables: &[(&str, &str)]) -> String {
+fn error_of(flags: &[&str], variables: &[(&str, &str)]) -> String {
     read(flags, variables).unwrap_err().to_string()
 }
 
-/// A folder with one file in it.
+/// A temporary directory with one file in it.
 fn file(name: &str, text: &str) -> (tempfile::TempDir, String) {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join(name);
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join(name);
     std::fs::write(&path, text).unwrap();
-    (folder, path.to_str().unwrap().to_owned())
+    (dir, path.to_str().unwrap().to_owned())
 }
 
 #[test]
-fn nothing_said_is_one_node_on_loopback() {
+fn defaults_give_one_node_on_loopback() {
     let settings = read(&[], &[]).unwrap();
     assert_eq!((settings.node, settings.port, settings.peer_port), (NodeId(1), 6_379, 16_379));
     assert_eq!(settings.members.len(), 1);
@@ -39,16 +39,16 @@ fn nothing_said_is_one_node_on_loopback() {
     assert_eq!(settings.request_timeout, Duration::from_secs(2));
     assert_eq!((settings.timeout, settings.tcp_keepalive), (None, Some(Duration::from_secs(300))));
     assert_eq!(settings.data_dir, PathBuf::from("kvorum-data/n1"));
-    assert_eq!((settings.maxmemory, settings.fsync), (0, Fsync::Everysec));
+    assert_eq!((settings.maxmemory, settings.fsync), (0, FsyncPolicy::Everysec));
     assert_eq!(settings.stream_backlog_size, 64 << 20);
     assert_eq!(settings.stream_backlog_age, Duration::from_secs(600));
     assert_eq!((settings.segment_size, settings.accept_damage), (64 << 20, false));
     assert_eq!(settings.lanes, 1);
-    assert!(settings.remarks().is_empty());
+    assert!(settings.warnings().is_empty());
 }
 
 #[test]
-fn flag_before_environment_before_file() {
+fn flag_overrides_environment_overrides_file() {
     let (_folder, path) = file("k.toml", "port = 1001\nmaxclients = 11\ntimeout = 12\n");
     let settings = read(
         &["--config", &path, "--port", "1003"],
@@ -64,7 +64,7 @@ fn flag_before_environment_before_file() {
 }
 
 #[test]
-fn the_log_is_told_by_the_names_of_redis() {
+fn storage_settings_use_redis_names() {
     let flags = ["--maxmemory", "100MB", "--maxmemory-policy", "NOEVICTION", "--appendonly", "yes"];
     let settings = read(&flags, &[("KVORUM_LANES", "3")]).unwrap();
     assert_eq!((settings.maxmemory, settings.lanes), (100 << 20, 3));
@@ -73,11 +73,13 @@ fn the_log_is_told_by_the_names_of_redis() {
     assert_eq!(read(&two, &[]).unwrap().lanes, 1, "together");
     assert_eq!(read(&two, &[("KVORUM_LAYOUT", "spread")]).unwrap().lanes, 4);
     assert_eq!(read(&["--threads", "1"], &[]).unwrap().lanes, 1);
-    assert!(read(&["--accept-damage", "yes"], &[]).unwrap().remarks()[0].contains("accept-damage"));
+    assert!(
+        read(&["--accept-damage", "yes"], &[]).unwrap().warnings()[0].contains("accept-damage")
+    );
 }
 
 #[test]
-fn nodes_that_hold_every_key_are_together_unless_told_otherwise() {
+fn layout_defaults_to_together_if_every_node_holds_every_key() {
     let members = "1=a:1000,2=b:1000,3=c:1000";
     for (more, flags, layout) in [
         ("", &[][..], Ok(Layout::Together)),
@@ -95,7 +97,7 @@ fn nodes_that_hold_every_key_are_together_unless_told_otherwise() {
             .collect();
         match (read(&all, &[]), layout) {
             (Ok(settings), Ok(layout)) => assert_eq!(settings.layout, layout, "{all:?}"),
-            (Err(why), Err(said)) => assert!(why.to_string().contains(said), "{why}"),
+            (Err(why), Err(message)) => assert!(why.to_string().contains(message), "{why}"),
             (read, _) => panic!("{all:?}: {read:?}"),
         }
     }
@@ -108,13 +110,13 @@ fn fsync_is_another_name_of_appendfsync() {
     let fsync = |flags: &[&str], variables: &[(&str, &str)]| {
         read(&[&["--config", &path], flags].concat(), variables).unwrap().fsync
     };
-    assert_eq!(fsync(&[], &[]), Fsync::No);
-    assert_eq!(fsync(&[], &[("KVORUM_FSYNC", "ALWAYS")]), Fsync::Always);
+    assert_eq!(fsync(&[], &[]), FsyncPolicy::No);
+    assert_eq!(fsync(&[], &[("KVORUM_FSYNC", "ALWAYS")]), FsyncPolicy::Always);
     let both = [("KVORUM_FSYNC", "no"), ("KVORUM_APPENDFSYNC", "everysec")];
-    assert_eq!(fsync(&[], &both), Fsync::Everysec);
-    assert_eq!(fsync(&["--fsync", "always"], &both), Fsync::Always);
+    assert_eq!(fsync(&[], &both), FsyncPolicy::Everysec);
+    assert_eq!(fsync(&["--fsync", "always"], &both), FsyncPolicy::Always);
     assert_eq!(
-        refused(&["--fsync", "x"], &[]),
+        error_of(&["--fsync", "x"], &[]),
         "appendfsync = \"x\" (flag --appendfsync): must be one of everysec, always, no"
     );
 }
@@ -122,17 +124,17 @@ fn fsync_is_another_name_of_appendfsync() {
 #[test]
 fn errors_name_setting_value_and_origin() {
     let (_folder, path) = file("k.toml", "vnodes = 48\n");
-    let text = refused(&["--config", &path], &[]);
+    let text = error_of(&["--config", &path], &[]);
     assert_eq!(
         text,
         format!("vnodes = \"48\" (file {path}, line 1): must be a power of two from 1 to 4096")
     );
     assert_eq!(
-        refused(&["--port", "70000"], &[]),
+        error_of(&["--port", "70000"], &[]),
         "port = \"70000\" (flag --port): must be a port from 1 to 65535"
     );
     assert_eq!(
-        refused(&[], &[("KVORUM_PORT", "70000")]),
+        error_of(&[], &[("KVORUM_PORT", "70000")]),
         "port = \"70000\" (environment variable KVORUM_PORT): must be a port from 1 to 65535"
     );
     for (flags, why) in [
@@ -157,8 +159,11 @@ fn errors_name_setting_value_and_origin() {
         (&["--accept-damage", "perhaps"], "must be yes or no"),
         (&["--log-format", "xml"], "must be text or json"),
         (&["--log", "a=b=c"], "must be a log filter"),
-        (&["--log", "warning"], "\"warning\" is no level: must be error, warn, info, debug, trace"),
-        (&["--log", "kvorum::peer=debug, infoo"], "\"infoo\" is no level"),
+        (
+            &["--log", "warning"],
+            "\"warning\" is not a log level: must be error, warn, info, debug, trace",
+        ),
+        (&["--log", "kvorum::peer=debug, infoo"], "\"infoo\" is not a log level"),
         (&["--log", "info,kvorum=infoo"], "must be a log filter"),
         (&["--cluster", "a b"], "letters, digits"),
         (&["--node-id", "0"], "must be a whole number from 1 to 65535"),
@@ -167,13 +172,13 @@ fn errors_name_setting_value_and_origin() {
         (&["--secret-file", "/no/such/file"], "must be a readable file"),
         (&["--config", "/no/such/file"], "/no/such/file cannot be read"),
     ] {
-        let text = refused(flags, &[]);
+        let text = error_of(flags, &[]);
         assert!(text.contains(why), "{flags:?}: {text}");
     }
 }
 
 #[test]
-fn files_with_members() {
+fn file_accepts_member_tables() {
     let (_folder, path) = file(
         "k.toml",
         r#"
@@ -204,17 +209,23 @@ fn files_with_members() {
 }
 
 #[test]
-fn files_that_are_none() {
+fn invalid_files_are_rejected() {
     for (text, why) in [
         ("port = ", "is not TOML"),
-        ("n = 2\nport\u{a0}= 1", "line 2 has a space that is none of TOML's"),
-        ("\ncolour = 1", "k.toml, line 2: colour is no setting"),
-        ("port = 1\nmaxmemroy = 1", "k.toml, line 2: maxmemroy is no setting; maxmemory is one"),
-        ("password = \"x\"", "line 1: password is no setting; requirepass is one"),
-        ("[server]\nport = 1", "line 1: server is no setting; settings stand under no heading"),
-        ("config = \"x\"", "line 1: config is no setting"),
-        ("[[member]]\nname = 1", "line 2: a member has no name, but id, host, port"),
-        ("member = [1]", "line 1: a member is a table"),
+        ("n = 2\nport\u{a0}= 1", "line 2 has a non-ASCII space"),
+        ("\ncolour = 1", "k.toml, line 2: colour is not a setting"),
+        (
+            "port = 1\nmaxmemroy = 1",
+            "k.toml, line 2: maxmemroy is not a setting; did you mean maxmemory?",
+        ),
+        ("password = \"x\"", "line 1: password is not a setting; did you mean requirepass?"),
+        (
+            "[server]\nport = 1",
+            "line 1: server is not a setting; settings must be at the top level",
+        ),
+        ("config = \"x\"", "line 1: config is not a setting"),
+        ("[[member]]\nname = 1", "line 2: a member has no name; valid keys are id, host, port"),
+        ("member = [1]", "line 1: a member must be a [[member]] table"),
         ("n = 2\nport = [1]", "port = \"[1]\" (file "),
         ("n = 2\nport = [1]", "k.toml, line 2): must be a port"),
         ("port = 99999999999999999999", "port = \"99999999999999999999\""),
@@ -228,13 +239,13 @@ fn files_that_are_none() {
         ),
     ] {
         let (_folder, path) = file("k.toml", text);
-        let refused = refused(&["--config", &path], &[]);
+        let refused = error_of(&["--config", &path], &[]);
         assert!(refused.contains(why), "{text}: {refused}");
     }
 }
 
 #[test]
-fn files_as_other_systems_write_them() {
+fn file_accepts_crlf_and_bom_but_not_other_encodings() {
     let text = "port = 7000\nappendonly = true\naccept-damage = true\n";
     let crlf = text.replace('\n', "\r\n");
     for text in [text, &crlf, &format!("\u{feff}{text}"), &format!("\u{feff}{crlf}")] {
@@ -242,32 +253,38 @@ fn files_as_other_systems_write_them() {
         let settings = read(&["--config", &path], &[]).unwrap();
         assert_eq!((settings.port, settings.accept_damage), (7_000, true), "{text:?}");
     }
-    let (folder, path) = file("k.toml", "");
-    let remarks = read(&["--config", &path], &[]).unwrap().remarks();
-    assert_eq!(remarks, [format!("{path} holds no setting")]);
+    let (dir, path) = file("k.toml", "");
+    let warnings = read(&["--config", &path], &[]).unwrap().warnings();
+    assert_eq!(warnings, [format!("{path} holds no setting")]);
     std::fs::write(&path, b"cluster = \"caf\xE9\"").unwrap();
-    let said = refused(&["--config", &path], &[]);
-    assert!(said.ends_with("cannot be read: line 1 is not UTF-8; save it as UTF-8"), "{said}");
-    let said = refused(&["--secret-file", &path], &[]);
-    assert!(said.ends_with("line 1 is not UTF-8; save it as UTF-8"), "{said}");
-    drop(folder);
+    let message = error_of(&["--config", &path], &[]);
+    assert!(
+        message.ends_with("cannot be read: line 1 is not UTF-8; save it as UTF-8"),
+        "{message}"
+    );
+    let message = error_of(&["--secret-file", &path], &[]);
+    assert!(message.ends_with("line 1 is not UTF-8; save it as UTF-8"), "{message}");
+    drop(dir);
 }
 
 #[test]
-fn an_empty_variable_is_none_unless_it_opens_a_door() {
-    let empty: Vec<String> =
-        ROWS.iter().filter(|row| !row.is_door()).flat_map(Row::variables).collect();
+fn empty_variable_is_unset_except_for_credentials() {
+    let empty: Vec<String> = SETTINGS
+        .iter()
+        .filter(|descriptor| !descriptor.is_credential())
+        .flat_map(SettingDescriptor::variables)
+        .collect();
     let empty: Vec<(&str, &str)> = empty.iter().map(|name| (name.as_str(), "")).collect();
     assert_eq!(read(&[], &empty), read(&[], &[]));
     for name in ["KVORUM_REQUIREPASS", "KVORUM_SECRET", "KVORUM_SECRET_FILE"] {
-        let said = refused(&[], &[(name, "")]);
-        let why = format!("(environment variable {name}): must not be empty; whoever wants none");
-        assert!(said.contains(&why), "{said}");
+        let message = error_of(&[], &[(name, "")]);
+        let why = format!("(environment variable {name}): must not be empty; unset it");
+        assert!(message.contains(&why), "{message}");
     }
 }
 
 #[test]
-fn a_misspelt_variable_is_told() {
+fn misspelt_variable_is_reported() {
     for (name, meant) in [
         ("KVORUM_REQUIREPAS", "KVORUM_REQUIREPASS"),
         ("KVORUM_REQUIRE_PASS", "KVORUM_REQUIREPASS"),
@@ -275,17 +292,18 @@ fn a_misspelt_variable_is_told() {
         ("KVORUM_PASSWORD", "KVORUM_REQUIREPASS"),
         ("KVORUM_MAX_MEMORY", "KVORUM_MAXMEMORY"),
     ] {
-        let said = refused(&[], &[(name, "x")]);
-        let why = format!("the environment variable {name} is no setting; {meant} is one");
-        assert_eq!(said, why);
+        let message = error_of(&[], &[(name, "x")]);
+        let why =
+            format!("the environment variable {name} is not a setting; did you mean {meant}?");
+        assert_eq!(message, why);
     }
     let strange = read(&[], &[("KVORUM_VERSION", "0.1.0")]).unwrap();
-    let why = "the environment variable KVORUM_VERSION is no setting, and means nothing";
-    assert_eq!(strange.remarks(), [why]);
+    let why = "the environment variable KVORUM_VERSION is not a setting and is ignored";
+    assert_eq!(strange.warnings(), [why]);
 }
 
 #[test]
-fn variables_that_kubernetes_makes_are_passed_over() {
+fn kubernetes_service_variables_are_ignored() {
     let of_services = [
         ("KVORUM_SERVICE_HOST", "10.0.0.1"),
         ("KVORUM_SERVICE_PORT", "6379"),
@@ -304,13 +322,13 @@ fn variables_that_kubernetes_makes_are_passed_over() {
 }
 
 #[test]
-fn what_surrounds_a_secret_counts_and_is_remarked() {
+fn invisible_characters_in_secret_are_kept_with_warning() {
     let (_folder, path) = file("secret", "\u{feff}hush\r\n");
     let settings = read(&["--secret-file", &path], &[("KVORUM_REQUIREPASS", "word\n")]).unwrap();
     assert_eq!(settings.secret, Some(Secret::new("\u{feff}hush")));
-    let remarks = settings.remarks();
-    assert!(remarks[0].starts_with("secret begins with a byte-order mark"), "{remarks:?}");
-    assert!(remarks[1].starts_with("requirepass ends with a line end"), "{remarks:?}");
+    let warnings = settings.warnings();
+    assert!(warnings[0].starts_with("secret begins with a byte-order mark"), "{warnings:?}");
+    assert!(warnings[1].starts_with("requirepass ends with a line end"), "{warnings:?}");
 }
 
 const THREE: &str = "1=127.0.0.1:6379,2=127.0.0.1:6380,3=10.0.0.3:6379";
@@ -325,7 +343,7 @@ fn a_node_finds_itself_among_the_members() {
     assert_eq!(node(&["--port", "6380"]), (2, 6_380, "127.0.0.1".to_owned()));
     assert_eq!(node(&["--node-id", "2"]), (2, 6_380, "127.0.0.1".to_owned()));
     assert_eq!(node(&["--bind", "0.0.0.0", "--announce-host", "10.0.0.3"]).0, 3);
-    let unknown = refused(&["--members", THREE, "--port", "9"], &[]);
+    let unknown = error_of(&["--members", THREE, "--port", "9"], &[]);
     assert!(unknown.contains("no member is 127.0.0.1:9"), "{unknown}");
 }
 
@@ -349,7 +367,7 @@ fn clients_and_peers_may_find_a_node_at_different_places() {
 }
 
 #[test]
-fn a_node_that_is_none_of_the_members_joins_them() {
+fn node_not_in_members_joins_them() {
     let joins = |flags: &[&str]| {
         let flags = [&["--members", THREE, "--node-id", "9", "--port", "7000"], flags].concat();
         let settings = read(&flags, &[]).unwrap();
@@ -361,8 +379,8 @@ fn a_node_that_is_none_of_the_members_joins_them() {
     assert_eq!(joins(&[]), (founders.to_owned(), Layout::Spread));
     assert_eq!(joins(&["--join", "h:1", "--n", "4"]), ("h:1".to_owned(), Layout::Together));
     assert_eq!(read(&["--members", THREE, "--node-id", "2"], &[]).unwrap().join, None);
-    let said = refused(&["--join", "h:1,h"], &[]);
-    assert!(said.ends_with("must be HOST:PORT"), "{said}");
+    let message = error_of(&["--join", "h:1,h"], &[]);
+    assert!(message.ends_with("must be HOST:PORT"), "{message}");
 }
 
 #[test]
@@ -371,19 +389,19 @@ fn a_cluster_has_up_to_250_members() {
         (1..=count).map(|id| format!("{id}=h{id}:6379")).collect::<Vec<_>>().join(",")
     };
     assert_eq!(read(&["--node-id", "1", "--members", &list(250)], &[]).unwrap().members.len(), 250);
-    let said = refused(&["--node-id", "1", "--members", &list(251)], &[]);
-    assert!(said.ends_with("(flag --members): must be at most 250 members"), "{said}");
+    let message = error_of(&["--node-id", "1", "--members", &list(251)], &[]);
+    assert!(message.ends_with("(flag --members): must be at most 250 members"), "{message}");
 }
 
 #[test]
-fn remarks_are_made_where_they_help() {
+fn risky_settings_give_warnings() {
     let two = read(&["--members", "127.0.0.1:6379,127.0.0.1:6380", "--bind", "0.0.0.0"], &[]);
-    let remarks = two.unwrap().remarks();
-    assert!(remarks[0].contains("N=3 R=1 W=2 (eventual) is kept as N=2 R=1 W=1 (eventual)"));
-    assert!(remarks[1].contains("no secret"));
-    assert!(remarks[2].contains("0.0.0.0:6379"));
+    let warnings = two.unwrap().warnings();
+    assert!(warnings[0].contains("N=3 R=1 W=2 (eventual) runs as N=2 R=1 W=1 (eventual)"));
+    assert!(warnings[1].contains("no secret"));
+    assert!(warnings[2].contains("0.0.0.0:6379"));
     let flags = ["--members", THREE, "--node-id", "2", "--port", "7000", "--secret", "x"];
-    assert!(read(&flags, &[]).unwrap().remarks()[0].contains("listens on 7000 and 17000"));
+    assert!(read(&flags, &[]).unwrap().warnings()[0].contains("listens on 7000 and 17000"));
 }
 
 #[test]
@@ -397,20 +415,23 @@ fn secrets_are_read_and_never_shown() {
 }
 
 #[test]
-fn what_a_running_cluster_is_changed_to_stands_beside_what_it_is() {
+fn also_settings_give_second_contract_and_secret() {
     let also = |flags: &[&str]| read(flags, &[]).unwrap().contract_also();
     assert_eq!(also(&["--r", "2", "--w", "2"]), None);
     assert_eq!(also(&["--r-also", "2"]), Contract::new(3, 2, 2).ok());
     assert_eq!(also(&["--n", "5", "--w-also", "4"]), Contract::new(5, 1, 4).ok());
-    let said = refused(&["--w-also", "4"], &[]);
-    assert!(said.starts_with("w-also = \"4\" (flag --w-also): w = 4 is more than n = 3"), "{said}");
+    let message = error_of(&["--w-also", "4"], &[]);
+    assert!(
+        message.starts_with("w-also = \"4\" (flag --w-also): w = 4 is more than n = 3"),
+        "{message}"
+    );
     let (_folder, path) = file("secret", "new\n");
     let settings = read(&["--secret", "old", "--secret-also-file", &path], &[]).unwrap();
     assert_eq!(settings.secret_also, Some(Secret::new("new")));
     // A cluster that had no secret is given one.
     let settings = read(&["--secret", "new", "--secret-also", ""], &[]).unwrap();
     assert_eq!(settings.secret_also, Some(Secret::new("")));
-    assert!(settings.remarks()[0].starts_with("secret-also is empty"));
+    assert!(settings.warnings()[0].starts_with("secret-also is empty"));
 }
 
 #[test]
@@ -436,16 +457,21 @@ fn a_child_reads_the_same_settings() {
     let variables: Vec<(&str, &str)> =
         variables.iter().map(|(name, text)| (name.as_str(), text.as_str())).collect();
     assert_eq!(read(&flags, &variables), Ok(parent));
-    // Every setting is among them, but for secrets and files that have been read.
-    for row in ROWS {
-        let absent =
-            row.secret || ["config", "secret-file", "secret-also-file"].contains(&row.name);
-        assert_eq!(!flags.contains(&&*format!("--{}", row.name)), absent, "{}", row.name);
+    // Every setting is passed, except secrets and files that have been read.
+    for descriptor in SETTINGS {
+        let absent = descriptor.secret
+            || ["config", "secret-file", "secret-also-file"].contains(&descriptor.name);
+        assert_eq!(
+            !flags.contains(&&*format!("--{}", descriptor.name)),
+            absent,
+            "{}",
+            descriptor.name
+        );
     }
 }
 
-/// A file that a released version took, with every setting that it had. It is taken still, says the
-/// same, and may be given as flags or variables instead.
+/// A released version's file with all its settings is still accepted, means the same, and can be
+/// given as flags or variables instead.
 #[test]
 fn settings_of_a_released_version_mean_the_same() {
     for version in ["056c764", "32b84df"] {
@@ -455,25 +481,25 @@ fn settings_of_a_released_version_mean_the_same() {
 }
 
 fn assert_settings_mean_the_same(path: &str) {
-    let told: toml::Table = std::fs::read_to_string(path).unwrap().parse().unwrap();
+    let given: toml::Table = std::fs::read_to_string(path).unwrap().parse().unwrap();
     let text = |value: &toml::Value| value.as_str().map_or(value.to_string(), str::to_owned);
-    let told: BTreeMap<&str, String> =
-        told.iter().map(|(name, value)| (name.as_str(), text(value))).collect();
+    let given: BTreeMap<&str, String> =
+        given.iter().map(|(name, value)| (name.as_str(), text(value))).collect();
     let from_file = read(&["--config", path], &[]).expect("what was a setting is one");
     let arguments = from_file.server_arguments();
-    for (name, text) in &told {
+    for (name, text) in &given {
         let shown = match *name {
-            // Since clients have a soft limit, too, it is told with the hard one.
+            // This setting is now printed with its soft limit too.
             "client-output-buffer-limit" => format!("normal {text} 0 0 pubsub 33554432 8388608 60"),
             _ => text.clone(),
         };
         let argument = [OsString::from(format!("--{name}")), shown.into()];
         assert!(arguments.windows(2).any(|pair| *pair == argument), "{name} = {text}");
     }
-    let flags = told.iter().flat_map(|(name, text)| [format!("--{name}"), text.clone()]);
+    let flags = given.iter().flat_map(|(name, text)| [format!("--{name}"), text.clone()]);
     let flags: Vec<String> = flags.collect();
     let from_flags = read(&flags.iter().map(String::as_str).collect::<Vec<_>>(), &[]);
-    let variables = told.iter().map(|(name, text)| {
+    let variables = given.iter().map(|(name, text)| {
         (format!("KVORUM_{}", name.to_uppercase().replace('-', "_")), text.as_str())
     });
     let variables: Vec<(String, &str)> = variables.collect();
@@ -484,19 +510,26 @@ fn assert_settings_mean_the_same(path: &str) {
 }
 
 #[test]
-fn the_page_describes_every_setting() {
+fn docs_list_every_setting() {
     let page = include_str!("../../../docs/configuration.md");
-    for row in ROWS {
-        let line = format!("| `--{}` | `{}` | {} |", row.name, row.variable(), row.default_text());
+    for descriptor in SETTINGS {
+        let line = format!(
+            "| `--{}` | `{}` | {} |",
+            descriptor.name,
+            descriptor.variable(),
+            descriptor.default_text()
+        );
         assert!(page.contains(&line), "docs/configuration.md lacks the line {line}");
     }
 }
 
 #[test]
-fn the_help_is_whole() {
+fn help_lists_every_setting() {
     let help = server_command().render_help().to_string();
-    for row in ROWS {
-        assert!(help.contains(&format!("--{} ", row.name)) && help.contains(row.group));
+    for descriptor in SETTINGS {
+        assert!(
+            help.contains(&format!("--{} ", descriptor.name)) && help.contains(descriptor.group)
+        );
     }
     assert!(help.contains("Example"));
     server_command().debug_assert();

@@ -1,28 +1,30 @@
-//! PUBSUB: which channels and patterns there are, and how many listen.
+//! PUBSUB introspection: active channels and patterns, and subscriber counts.
 
 use bytes::Bytes;
 
 use crate::command::args::glob;
 use crate::command::row::does::Pubsub;
-use crate::command::table::refusal::unknown;
-use crate::node::task::posts::Kind;
+use crate::command::table::refusal::subcommand_syntax_error;
+use crate::node::task::posts::ChannelKind;
 use crate::resp::reply::Reply;
 use crate::ring::layout::Layout;
 
-use super::Channels;
+use super::PubSub;
 
-impl Channels {
-    /// Answers one of PUBSUB's subcommands.
-    pub fn answer(&self, what: Pubsub, args: &[&[u8]], out: &mut Reply) {
-        match what {
+impl PubSub {
+    /// Runs a PUBSUB subcommand.
+    pub fn introspect(&self, subcommand: Pubsub, args: &[&[u8]], out: &mut Reply) {
+        match subcommand {
             Pubsub::Channels | Pubsub::ShardChannels if args.len() > 3 => {
-                out.error(unknown(args, "PUBSUB"));
+                out.error(subcommand_syntax_error(args, "PUBSUB"));
             }
-            Pubsub::Channels => self.list(Kind::Channel, args.get(2), out),
-            Pubsub::ShardChannels => self.list(Kind::Shard, args.get(2), out),
-            Pubsub::NumSub => self.count_each(Kind::Channel, &args[2..], out),
-            Pubsub::ShardNumSub => self.count_each(Kind::Shard, &args[2..], out),
-            Pubsub::NumPat => out.integer(self.book.read().names(Kind::Pattern).count() as i64),
+            Pubsub::Channels => self.list(ChannelKind::Channel, args.get(2), out),
+            Pubsub::ShardChannels => self.list(ChannelKind::Shard, args.get(2), out),
+            Pubsub::NumSub => self.count_each(ChannelKind::Channel, &args[2..], out),
+            Pubsub::ShardNumSub => self.count_each(ChannelKind::Shard, &args[2..], out),
+            Pubsub::NumPat => {
+                out.integer(self.subscriptions.read().names(ChannelKind::Pattern).count() as i64)
+            }
             Pubsub::Publish
             | Pubsub::SPublish
             | Pubsub::Subscribe
@@ -34,30 +36,32 @@ impl Channels {
         }
     }
 
-    fn list(&self, kind: Kind, pattern: Option<&&[u8]>, out: &mut Reply) {
-        let fits = |name: &&Bytes| pattern.is_none_or(|pattern| glob::matches(pattern, name));
-        let names: Vec<Bytes> = self.book.read().names(kind).filter(fits).cloned().collect();
+    fn list(&self, kind: ChannelKind, pattern: Option<&&[u8]>, out: &mut Reply) {
+        let is_match = |name: &&Bytes| pattern.is_none_or(|pattern| glob::matches(pattern, name));
+        let names: Vec<Bytes> =
+            self.subscriptions.read().names(kind).filter(is_match).cloned().collect();
         out.array(names.len());
         names.iter().for_each(|name| out.bulk(name));
     }
 
-    /// Some clients ask one node, others ask all and add up. The layout tells which.
-    fn count_each(&self, kind: Kind, names: &[&[u8]], out: &mut Reply) {
-        let book = self.book.read();
+    /// Standalone clients query one node, cluster clients sum over all nodes. The layout decides
+    /// which count to report.
+    fn count_each(&self, kind: ChannelKind, names: &[&[u8]], out: &mut Reply) {
+        let subscriptions = self.subscriptions.read();
         out.array(2 * names.len());
         for name in names {
-            let (here, there) = book.count(kind, name);
+            let (local, remote) = subscriptions.count(kind, name);
             let count = match self.cluster.layout() {
-                Layout::Together => here + there,
-                Layout::Spread => here,
+                Layout::Together => local + remote,
+                Layout::Spread => local,
             };
             out.bulk(name);
             out.integer(count as i64);
         }
     }
 
-    /// How many names connections of this node listen to.
-    pub fn names_here(&self, kind: Kind) -> usize {
-        self.book.read().names_here(kind)
+    /// The number of names of this kind with local subscribers.
+    pub fn local_name_count(&self, kind: ChannelKind) -> usize {
+        self.subscriptions.read().local_name_count(kind)
     }
 }

@@ -1,14 +1,15 @@
-//! Publish and subscribe: who listens to which channel, in the whole cluster.
+//! Cluster-wide publish/subscribe.
 //!
 //! ```text
-//!  n1: SUBSCRIBE a ─► book ─► told to n2, n3 ─► known there ─► the client is answered
-//!  n2: PUBLISH a 1 ─► book: one at n1 ─► batch ─► link ─► n1: book ─► batch ─► the client
+//!  n1: SUBSCRIBE a ─► table ─► sent to n2, n3 ─► acknowledged ─► reply to the client
+//!  n2: PUBLISH a 1 ─► table: one at n1 ─► batch ─► link ─► n1: table ─► batch ─► client
 //! ```
 //!
-//! A message goes only where somebody listens, at most once, and by one link: so the messages of one
-//! publisher stay in order.
+//! A message is sent only to nodes with subscribers, at most once, and over one link, so the
+//! messages of one publisher stay in order.
 //!
-//! Invariant: a node that confirmed a number of changes knows all listeners as they were then.
+//! Invariant: a node that has acknowledged a change number knows all subscriptions as of that
+//! change.
 
 mod asked;
 mod book;
@@ -26,194 +27,212 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
-use crate::peer::message::{Message, POSTED_FOR_ALL};
+use crate::peer::message::{Message, PUBLISH_TO_ALL};
 use crate::ring::topology::MEMBERS_MAX;
 
 use super::cluster::Cluster;
-use super::links::Links;
+use super::links::Replication;
 use super::task::batch::Batch;
-use super::task::ended::Ended;
-use super::task::posts::{Kind, Said};
-use super::task::replies::Replies;
+use super::task::ended::ExpiredEvents;
+use super::task::posts::{ChannelKind, PendingMessage};
+use super::task::replies::ReplyQueue;
 
-use book::Book;
-use telling::{Told, Untold};
-use tracking::{CHANGED, CLEARED, READ_BY_SCRIPT, Tracking};
-use wanted::Wanted;
-use watching::{CALLED, SLOW, Watching};
-use watermarks::WATERMARKS;
+use book::SubscriptionTable;
+use telling::{PeerSubscriptionSync, UnsentChanges};
+use tracking::{ALL_FLUSHED, KEY_CHANGED, READ_BY_SCRIPT, TrackingTable};
+use wanted::NotifyConfig;
+use watching::{MonitorState, SCRIPT_CALL, SLOW_COMMAND};
+use watermarks::EXPIRY_WATERMARKS;
 
-/// See the head of this file.
-pub struct Channels {
+/// The node's pub/sub state: subscriptions, client tracking, keyspace event settings and monitors.
+pub struct PubSub {
     cluster: Arc<Cluster>,
-    links: Arc<Links>,
-    book: RwLock<Book>,
-    /// Taken before the book: peers hear of changes in their order.
-    untold: Mutex<Untold>,
-    /// What each peer was told, by seats.
-    told: Box<[Told]>,
-    /// Peers have confirmed more.
+    replication: Arc<Replication>,
+    subscriptions: RwLock<SubscriptionTable>,
+    /// Locked before the subscription table, so that peers receive changes in order.
+    unsent: Mutex<UnsentChanges>,
+    /// Sync state of each peer, by member index.
+    peers: Box<[PeerSubscriptionSync]>,
+    /// Notified when a peer acknowledges more changes.
     confirmed: Notify,
-    /// The most bytes that a connection may leave of what it is pushed.
-    pushed_max: AtomicUsize,
-    wanted: Wanted,
-    tracking: Tracking,
-    watching: Watching,
-    pub(super) ended: Arc<Ended>,
+    /// Maximum bytes of pushed messages that a connection may leave unread.
+    push_limit: AtomicUsize,
+    notify_config: NotifyConfig,
+    tracking: TrackingTable,
+    monitoring: MonitorState,
+    pub(super) expired_events: Arc<ExpiredEvents>,
 }
 
-/// Who hears a message.
+/// The recipients of a published message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Heard {
-    /// How many, in the whole cluster.
+pub struct PublishResult {
+    /// Number of recipients in the whole cluster.
     pub count: usize,
-    /// Whether some of them are at other nodes.
-    pub is_afar: bool,
+    /// Whether any of them is on another node.
+    pub has_remote: bool,
 }
 
-impl Channels {
-    /// Nobody listens yet.
-    pub(super) fn new(cluster: &Arc<Cluster>, links: &Arc<Links>) -> Channels {
-        Channels {
+impl PubSub {
+    /// Creates the state with no subscribers.
+    pub(super) fn new(cluster: &Arc<Cluster>, replication: &Arc<Replication>) -> PubSub {
+        PubSub {
             cluster: cluster.clone(),
-            links: links.clone(),
-            book: RwLock::default(),
-            untold: Mutex::default(),
-            told: (0..MEMBERS_MAX).map(|_| Told::default()).collect(),
+            replication: replication.clone(),
+            subscriptions: RwLock::default(),
+            unsent: Mutex::default(),
+            peers: (0..MEMBERS_MAX).map(|_| PeerSubscriptionSync::default()).collect(),
             confirmed: Notify::new(),
-            pushed_max: AtomicUsize::new(usize::MAX),
-            wanted: Wanted::default(),
-            tracking: Tracking::default(),
-            watching: Watching::new(),
-            ended: Arc::default(),
+            push_limit: AtomicUsize::new(usize::MAX),
+            notify_config: NotifyConfig::default(),
+            tracking: TrackingTable::default(),
+            monitoring: MonitorState::new(),
+            expired_events: Arc::default(),
         }
     }
 
-    /// The most bytes that a connection may leave of what it is pushed; 0: no limit.
-    pub fn set_pushed_max(&self, bytes: usize) {
-        self.pushed_max.store(if bytes == 0 { usize::MAX } else { bytes }, Ordering::Relaxed);
+    /// Sets the maximum bytes of pushed messages that a connection may leave unread; 0: no limit.
+    pub fn set_push_limit(&self, bytes: usize) {
+        self.push_limit.store(if bytes == 0 { usize::MAX } else { bytes }, Ordering::Relaxed);
     }
 
-    /// From now on a connection is pushed what comes to these names. The others know when
-    /// [`Channels::until_known`] says so of the number that is answered.
+    /// Subscribes a connection to `names`. Pass the returned change number to
+    /// [`PubSub::wait_until_synced`] to wait for the peers.
     ///
     /// # Errors
-    /// There are too many names already: nothing was changed.
-    pub fn join(
+    /// The subscription table is full. Nothing was changed.
+    pub fn subscribe(
         &self,
-        who: &Arc<Replies>,
-        kind: Kind,
+        client: &Arc<ReplyQueue>,
+        kind: ChannelKind,
         names: &BTreeSet<Bytes>,
     ) -> Result<u64, &'static str> {
-        let mut untold = self.untold.lock();
-        let mut book = self.book.write();
-        if !book.has_room(names) {
-            return Err("ERR too many channels and patterns are listened to at this node");
+        let mut unsent = self.unsent.lock();
+        let mut subscriptions = self.subscriptions.write();
+        if !subscriptions.has_capacity(names) {
+            return Err("ERR too many channel and pattern subscriptions on this node");
         }
         for name in names {
-            let count = book.join(who, kind, name);
-            untold.note(kind, name, count);
+            let count = subscriptions.subscribe(client, kind, name);
+            unsent.record(kind, name, count);
         }
-        drop(book);
-        Ok(self.tell(&mut untold))
+        drop(subscriptions);
+        Ok(self.broadcast(&mut unsent))
     }
 
-    /// A connection is pushed no more of what comes to these names.
-    pub fn leave(&self, who: &Arc<Replies>, kind: Kind, names: &BTreeSet<Bytes>) -> u64 {
-        let mut untold = self.untold.lock();
-        let mut book = self.book.write();
+    /// Unsubscribes a connection from `names` and returns the change number.
+    pub fn unsubscribe(
+        &self,
+        client: &Arc<ReplyQueue>,
+        kind: ChannelKind,
+        names: &BTreeSet<Bytes>,
+    ) -> u64 {
+        let mut unsent = self.unsent.lock();
+        let mut subscriptions = self.subscriptions.write();
         for name in names {
-            let count = book.leave(who, kind, name);
-            untold.note(kind, name, count);
+            let count = subscriptions.unsubscribe(client, kind, name);
+            unsent.record(kind, name, count);
         }
-        drop(book);
-        self.tell(&mut untold)
+        drop(subscriptions);
+        self.broadcast(&mut unsent)
     }
 
-    /// Publishes a message at the end of the batch, and says who will hear it.
-    pub fn publish(&self, batch: &mut Batch, kind: Kind, channel: &[u8], text: &[u8]) -> Heard {
-        let found = self.book.read().find(kind, channel);
-        let heard = Heard { count: found.count, is_afar: found.peers().next().is_some() };
-        for peer in found.peers() {
-            batch.to(peer).send(&Message::Posted { kind: kind.code(), channel, text });
-            if !batch.heard_at.contains(&peer) {
-                batch.heard_at.push(peer);
+    /// Queues a message for delivery at the end of the batch, and returns its recipients.
+    pub fn publish(
+        &self,
+        batch: &mut Batch,
+        kind: ChannelKind,
+        channel: &[u8],
+        payload: &[u8],
+    ) -> PublishResult {
+        let recipients = self.subscriptions.read().find(kind, channel);
+        let result = PublishResult {
+            count: recipients.count,
+            has_remote: recipients.peers().next().is_some(),
+        };
+        for peer in recipients.peers() {
+            batch.to(peer).send(&Message::Publish { kind: kind.code(), channel, text: payload });
+            if !batch.publish_peers.contains(&peer) {
+                batch.publish_peers.push(peer);
             }
         }
-        if found.is_here() {
-            batch.posts.add(kind, channel, text, found.to, found.patterns);
+        if recipients.has_local() {
+            batch.publishes.add(kind, channel, payload, recipients.channel, recipients.patterns);
         }
-        heard
+        result
     }
 
-    /// Waits until what a batch has published is on its way to all who listen elsewhere: whoever is told so may rely on
-    /// it, also if this node dies.
-    pub async fn until_sent(&self, batch: &mut Batch) {
-        for peer in std::mem::take(&mut batch.heard_at) {
-            if let Some(link) = self.links.outbox(peer) {
-                link.until_sent().await;
+    /// Waits until the batch's messages have been sent to all peers with subscribers, so that the
+    /// publisher can rely on its reply even if this node dies.
+    pub async fn wait_until_sent(&self, batch: &mut Batch) {
+        for peer in std::mem::take(&mut batch.publish_peers) {
+            if let Some(link) = self.replication.outbox(peer) {
+                link.wait_until_sent().await;
             }
         }
     }
 
-    /// Whether anybody in the cluster keeps what he has read.
-    pub(super) fn is_tracked(&self) -> bool {
+    /// Whether any client in the cluster has tracking enabled.
+    pub(super) fn has_trackers(&self) -> bool {
         self.tracking.is_any()
     }
 
-    /// How many would hear a message now.
-    pub(super) fn hearers(&self, kind: Kind, channel: &[u8]) -> usize {
-        self.book.read().find(kind, channel).count
+    /// The number of subscribers that would receive a message now.
+    pub(super) fn subscriber_count(&self, kind: ChannelKind, channel: &[u8]) -> usize {
+        self.subscriptions.read().find(kind, channel).count
     }
 
-    /// A peer has a message for those who listen here. `by`: whose request it tells of, if that is known.
-    pub(super) fn hear(
+    /// Handles a peer's message for local subscribers. `origin` is the client whose request caused
+    /// it, if known.
+    pub(super) fn on_peer_publish(
         &self,
         batch: &mut Batch,
-        (kind, channel, text): (u8, &[u8], &[u8]),
-        by: Option<&Arc<Replies>>,
+        (kind, channel, payload): (u8, &[u8], &[u8]),
+        origin: Option<&Arc<ReplyQueue>>,
     ) {
-        if kind & POSTED_FOR_ALL != 0 {
-            if let Some(kind) = Kind::of(kind & !POSTED_FOR_ALL) {
-                self.publish(batch, kind, channel, text);
+        if kind & PUBLISH_TO_ALL != 0 {
+            if let Some(kind) = ChannelKind::of(kind & !PUBLISH_TO_ALL) {
+                self.publish(batch, kind, channel, payload);
             }
             return;
         }
         match kind {
-            CHANGED => return self.hear_changed(channel, by),
-            CLEARED => return self.forget_all(),
-            CALLED => return self.show(channel.to_vec()),
-            SLOW => return self.hear_slow(channel, by),
+            KEY_CHANGED => return self.invalidate_key(channel, origin),
+            ALL_FLUSHED => return self.invalidate_all(),
+            SCRIPT_CALL => return self.feed_monitors(channel.to_vec()),
+            SLOW_COMMAND => return self.on_slow_report(channel, origin),
             READ_BY_SCRIPT => {
-                return by.into_iter().for_each(|by| self.keep_for_script(by, channel));
+                return origin
+                    .into_iter()
+                    .for_each(|origin| self.track_script_key(origin, channel));
             }
-            WATERMARKS => return self.merge_watermarks(channel),
+            EXPIRY_WATERMARKS => return self.merge_expiry_watermarks(channel),
             _ => {}
         }
-        let Some(kind) = Kind::of(kind) else { return };
-        let found = self.book.read().find(kind, channel);
-        if found.is_here() {
-            batch.posts.add(kind, channel, text, found.to, found.patterns);
+        let Some(kind) = ChannelKind::of(kind) else { return };
+        let recipients = self.subscriptions.read().find(kind, channel);
+        if recipients.has_local() {
+            batch.publishes.add(kind, channel, payload, recipients.channel, recipients.patterns);
         }
     }
 
-    /// Publishes what a batch has changed, and what units have said that succeeded.
-    pub(super) fn speak(&self, batch: &mut Batch) {
-        for changed in std::mem::take(&mut batch.notices.changed) {
-            self.tell_changed(batch, &changed);
+    /// Publishes the batch's invalidations and keyspace events, and the messages of its successful
+    /// transactions.
+    pub(super) fn publish_pending(&self, batch: &mut Batch) {
+        for changed in std::mem::take(&mut batch.events.changed) {
+            self.send_invalidation(batch, &changed);
         }
-        let notices = std::mem::take(&mut batch.notices.said);
-        for Said { kind, channel, text } in
-            notices.into_iter().chain(std::mem::take(&mut batch.spoken))
+        let events = std::mem::take(&mut batch.events.messages);
+        for PendingMessage { kind, channel, payload } in
+            events.into_iter().chain(std::mem::take(&mut batch.committed_messages))
         {
-            self.publish(batch, kind, &channel, &text);
+            self.publish(batch, kind, &channel, &payload);
         }
     }
 
-    /// Hands what a batch publishes to those who listen here.
+    /// Delivers the batch's messages to local subscribers.
     pub(super) fn deliver(&self, batch: &mut Batch) {
-        if !batch.posts.is_empty() {
-            batch.posts.deliver(self.pushed_max.load(Ordering::Relaxed));
+        if !batch.publishes.is_empty() {
+            batch.publishes.deliver(self.push_limit.load(Ordering::Relaxed));
         }
     }
 }

@@ -1,15 +1,15 @@
-//! What nodes tell each other of their listeners.
+//! Synchronizes subscription state between nodes.
 //!
 //! ```text
-//!  change 7: one more for a ──► Listeners { upto: 7, a: 3 } ──► ListenersKnown { upto: 7 }
-//!  body:  | kind u8 | listeners u32 | varint size | name | …
-//!         | 3       | classes u32   | 8           | since u64 |      which keyspace events are wanted
-//!         | 4       | clients u32   | 0           |                  how many keep what they have read
-//!         | 5       | clients u32   | 0           |                  how many monitor
-//!         | 6       | µs u32        | 0           |                  how long the commands are that are logged
+//!  change 7: one more on a ──► Listeners { upto: 7, a: 3 } ──► ListenersKnown { upto: 7 }
+//!  body:  | kind u8 | subscribers u32 | varint size | name | …
+//!         | 3       | classes u32     | 8           | since u64 |  keyspace event classes
+//!         | 4       | clients u32     | 0           |              tracking clients
+//!         | 5       | clients u32     | 0           |              MONITOR clients
+//!         | 6       | µs u32          | 0           |              SLOWLOG threshold
 //! ```
 //!
-//! Where a link begins, all listeners are told; where it ends, those of the peer are forgotten.
+//! The full state is sent when a link comes up. A peer's state is dropped when its link closes.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -17,234 +17,246 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tokio::time::timeout;
 
-use crate::base::events::Classes;
+use crate::base::events::EventClassSet;
+use crate::base::id::MemberIndex;
 use crate::base::time::UnixMs;
-use crate::base::wire::{Cursor, Put, WireError};
-use crate::coordinator::route::Reach;
-use crate::node::task::batch::{Batch, PeerIndex};
-use crate::node::task::posts::Kind;
+use crate::base::wire::{Cursor, WireError, WireWrite};
+use crate::coordinator::route::Reachability;
+use crate::node::task::batch::Batch;
+use crate::node::task::posts::ChannelKind;
 use crate::peer::message::Message;
 
-use super::Channels;
+use super::PubSub;
 
-/// Behind this follows no name: see the head of this file.
-const WANTED: u8 = 3;
+/// Entry kinds that carry a setting instead of a name; the module doc has the layout.
+const NOTIFY_CONFIG: u8 = 3;
 const TRACKERS: u8 = 4;
 const MONITORS: u8 = 5;
 const SLOWER_THAN: u8 = 6;
 
-/// One frame tells of about so many bytes.
+/// Approximate size of one frame's body.
 const BODY_SIZE: usize = 256 << 10;
 
-/// So long a client that subscribes waits for nodes that do not answer.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// How long a subscribing client waits for unresponsive peers.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a peer was told.
+/// Subscription sync state of one peer.
 #[derive(Debug, Default)]
-pub(super) struct Told {
-    /// Whether it is there, and listens to such things.
-    is_there: AtomicBool,
-    /// The last change that it has confirmed.
-    known: AtomicU64,
+pub(super) struct PeerSubscriptionSync {
+    /// Whether the peer is linked and supports pub/sub.
+    is_active: AtomicBool,
+    /// The last change that it has acknowledged.
+    acknowledged: AtomicU64,
 }
 
-/// Changes that no peer was told of.
+/// Changes not yet sent to the peers.
 #[derive(Debug, Default)]
-pub(super) struct Untold {
-    /// How often anything has changed.
-    number: u64,
+pub(super) struct UnsentChanges {
+    /// The number of the latest change.
+    sequence: u64,
     body: Vec<u8>,
 }
 
-impl Untold {
-    pub(super) fn note(&mut self, kind: Kind, name: &[u8], count: u32) {
+impl UnsentChanges {
+    pub(super) fn record(&mut self, kind: ChannelKind, name: &[u8], count: u32) {
         self.body.put_u8(kind.code());
         self.body.put_u32(count);
         self.body.put_bytes(name);
     }
 
-    pub(super) fn note_wanted(&mut self, classes: Classes, since: UnixMs) {
-        self.body.put_u8(WANTED);
+    pub(super) fn record_notify_config(&mut self, classes: EventClassSet, since: UnixMs) {
+        self.body.put_u8(NOTIFY_CONFIG);
         self.body.put_u32(classes.bits().into());
         self.body.put_bytes(&since.0.to_le_bytes());
     }
 
-    pub(super) fn note_trackers(&mut self, count: usize) {
-        self.note_number(TRACKERS, count as u32);
+    pub(super) fn record_trackers(&mut self, count: usize) {
+        self.record_number(TRACKERS, count as u32);
     }
 
-    pub(super) fn note_monitors(&mut self, count: u32) {
-        self.note_number(MONITORS, count);
+    pub(super) fn record_monitors(&mut self, count: u32) {
+        self.record_number(MONITORS, count);
     }
 
-    pub(super) fn note_slower_than(&mut self, micros: u32) {
-        self.note_number(SLOWER_THAN, micros);
+    pub(super) fn record_slowlog_threshold(&mut self, micros: u32) {
+        self.record_number(SLOWER_THAN, micros);
     }
 
-    fn note_number(&mut self, kind: u8, number: u32) {
+    fn record_number(&mut self, kind: u8, number: u32) {
         self.body.put_u8(kind);
         self.body.put_u32(number);
         self.body.put_bytes(&[]);
     }
 
-    /// Moves the notes to a frame.
+    /// Moves the recorded changes into a frame.
     fn encode(&mut self, frames: &mut BytesMut) {
-        Message::Listeners { upto: self.number, body: &self.body }.encode(frames);
+        Message::Subscriptions { upto: self.sequence, body: &self.body }.encode(frames);
         self.body.clear();
     }
 }
 
-impl Channels {
-    /// Tells all peers what has changed; the number of the change.
-    pub(super) fn tell(&self, untold: &mut Untold) -> u64 {
-        if untold.body.is_empty() {
-            return untold.number;
+impl PubSub {
+    /// Sends the unsent changes to all peers and returns the change number.
+    pub(super) fn broadcast(&self, unsent: &mut UnsentChanges) -> u64 {
+        if unsent.body.is_empty() {
+            return unsent.sequence;
         }
-        untold.number += 1;
+        unsent.sequence += 1;
         let mut frames = BytesMut::new();
-        untold.encode(&mut frames);
-        for peer in self.listening_peers() {
+        unsent.encode(&mut frames);
+        for peer in self.active_peers() {
             self.send(peer, &frames);
         }
-        untold.number
+        unsent.sequence
     }
 
-    fn listening_peers(&self) -> impl Iterator<Item = PeerIndex> + '_ {
-        self.cluster.others().filter(|&peer| self.knows(peer))
+    fn active_peers(&self) -> impl Iterator<Item = MemberIndex> + '_ {
+        self.cluster.peers().filter(|&peer| self.is_peer_active(peer))
     }
 
-    /// Whether a peer is there that knows of channels.
-    pub(in crate::node) fn knows(&self, peer: PeerIndex) -> bool {
-        self.told(peer).is_there.load(Ordering::Acquire)
+    /// Whether `peer` is linked and supports pub/sub.
+    pub(in crate::node) fn is_peer_active(&self, peer: MemberIndex) -> bool {
+        self.peer_sync(peer).is_active.load(Ordering::Acquire)
     }
 
-    /// Whether no peer is there that does not.
-    pub fn all_know(&self) -> bool {
-        self.cluster.others().all(|peer| self.knows(peer) || self.links.outbox(peer).is_none())
+    /// Whether all linked peers support pub/sub.
+    pub fn is_supported_by_all(&self) -> bool {
+        self.cluster
+            .peers()
+            .all(|peer| self.is_peer_active(peer) || self.replication.outbox(peer).is_none())
     }
 
-    fn told(&self, peer: PeerIndex) -> &Told {
-        &self.told[usize::from(peer)]
+    fn peer_sync(&self, peer: MemberIndex) -> &PeerSubscriptionSync {
+        &self.peers[usize::from(peer)]
     }
 
-    /// A peer that does not take it must hear all anew.
-    pub(super) fn send(&self, peer: PeerIndex, frames: &[u8]) {
-        if self.links.outbox(peer).is_some_and(|link| link.append(frames, 0).is_err()) {
-            self.links.cut(peer);
+    /// Sends frames to `peer`. On failure closes the link, so that the full state is sent again.
+    pub(super) fn send(&self, peer: MemberIndex, frames: &[u8]) {
+        if self.replication.outbox(peer).is_some_and(|link| link.append(frames, 0).is_err()) {
+            self.replication.close_link(peer);
         }
     }
 
-    /// There is a link to `peer`, which `hears` of listeners or is older.
-    pub(in crate::node) fn link_up(&self, peer: PeerIndex, hears: bool) {
-        if !hears {
+    /// Sends the full state over a new link to `peer`, unless it is too old to support pub/sub.
+    pub(in crate::node) fn link_up(&self, peer: MemberIndex, supports_pubsub: bool) {
+        if !supports_pubsub {
             return;
         }
-        let mut untold = self.untold.lock();
+        let mut unsent = self.unsent.lock();
         let mut frames = BytesMut::new();
-        for (kind, name, count) in self.book.read().here() {
-            untold.note(kind, name, count as u32);
-            if untold.body.len() >= BODY_SIZE {
-                untold.encode(&mut frames);
+        for (kind, name, count) in self.subscriptions.read().local_counts() {
+            unsent.record(kind, name, count as u32);
+            if unsent.body.len() >= BODY_SIZE {
+                unsent.encode(&mut frames);
             }
         }
-        let since = *self.wanted.since.lock();
+        let since = *self.notify_config.since.lock();
         if since > UnixMs(0) {
-            untold.note_wanted(self.wanted(), since);
+            unsent.record_notify_config(self.notify_classes(), since);
         }
-        if self.trackers() > 0 {
-            untold.note_trackers(self.trackers());
+        if self.tracker_count() > 0 {
+            unsent.record_trackers(self.tracker_count());
         }
-        let own = self.watching.of(self.cluster.routes.me());
-        untold.note_monitors(own.monitors.load(Ordering::Relaxed));
-        untold.note_slower_than(own.slower_than.load(Ordering::Relaxed));
-        untold.encode(&mut frames);
-        self.told(peer).known.store(0, Ordering::Release);
-        self.told(peer).is_there.store(true, Ordering::Release);
+        let own = self.monitoring.of(self.cluster.routes.me());
+        unsent.record_monitors(own.monitors.load(Ordering::Relaxed));
+        unsent.record_slowlog_threshold(own.slowlog_threshold_us.load(Ordering::Relaxed));
+        unsent.encode(&mut frames);
+        self.peer_sync(peer).acknowledged.store(0, Ordering::Release);
+        self.peer_sync(peer).is_active.store(true, Ordering::Release);
         self.send(peer, &frames);
     }
 
-    /// The link to `peer` is gone, and so are all who listen there.
-    pub(in crate::node) fn link_down(&self, peer: PeerIndex) {
-        if self.told(peer).is_there.swap(false, Ordering::AcqRel) {
-            self.book.write().forget(peer);
-            self.tracking.note_peer(peer, 0);
-            self.watching.of(peer).monitors.store(0, Ordering::Relaxed);
-            // What it would have told of is not known.
-            self.forget_all();
+    /// Drops the subscribers of `peer`, whose link has closed.
+    pub(in crate::node) fn link_down(&self, peer: MemberIndex) {
+        if self.peer_sync(peer).is_active.swap(false, Ordering::AcqRel) {
+            self.subscriptions.write().remove_peer(peer);
+            self.tracking.set_peer_count(peer, 0);
+            self.monitoring.of(peer).monitors.store(0, Ordering::Relaxed);
+            // Invalidations from that peer may have been lost.
+            self.invalidate_all();
             self.confirmed.notify_waiters();
         }
     }
 
-    /// A peer tells who listens there.
-    pub(in crate::node) fn hear_listeners(
+    /// Applies and acknowledges a peer's subscription changes.
+    pub(in crate::node) fn on_peer_subscriptions(
         &self,
         batch: &mut Batch,
-        peer: PeerIndex,
+        peer: MemberIndex,
         upto: u64,
         body: &[u8],
     ) {
-        if let Err(why) = self.read_listeners(peer, body) {
-            tracing::error!(%why, "a peer tells nonsense of its listeners");
+        if let Err(why) = self.apply_peer_subscriptions(peer, body) {
+            tracing::error!(%why, "invalid subscription update from a peer");
         }
-        batch.to(peer).send(&Message::ListenersKnown { upto });
+        batch.to(peer).send(&Message::SubscriptionsAck { upto });
     }
 
-    fn read_listeners(&self, peer: PeerIndex, body: &[u8]) -> Result<(), WireError> {
-        let mut book = self.book.write();
-        let mut at = Cursor::new(body);
-        while !at.is_empty() {
-            let (kind, count, name) = (at.u8()?, at.u32()?, at.bytes()?);
-            if kind == WANTED {
+    fn apply_peer_subscriptions(&self, peer: MemberIndex, body: &[u8]) -> Result<(), WireError> {
+        let mut subscriptions = self.subscriptions.write();
+        let mut cursor = Cursor::new(body);
+        while !cursor.is_empty() {
+            let (kind, count, name) = (cursor.u8()?, cursor.u32()?, cursor.bytes()?);
+            if kind == NOTIFY_CONFIG {
                 let since =
                     name.try_into().map_err(|_| WireError::Malformed("time of a setting"))?;
-                self.wanted.hear(Classes::of_bits(count as u16), UnixMs(u64::from_le_bytes(since)));
+                self.notify_config.merge(
+                    EventClassSet::from_bits(count as u16),
+                    UnixMs(u64::from_le_bytes(since)),
+                );
                 continue;
             }
             if kind == TRACKERS {
-                self.tracking.note_peer(peer, count);
+                self.tracking.set_peer_count(peer, count);
                 continue;
             }
             if kind == MONITORS || kind == SLOWER_THAN {
-                let wish = self.watching.of(peer);
-                let place = if kind == MONITORS { &wish.monitors } else { &wish.slower_than };
-                place.store(count, Ordering::Relaxed);
+                let interest = self.monitoring.of(peer);
+                let field = if kind == MONITORS {
+                    &interest.monitors
+                } else {
+                    &interest.slowlog_threshold_us
+                };
+                field.store(count, Ordering::Relaxed);
                 continue;
             }
-            let kind = Kind::of(kind).ok_or(WireError::Malformed("kind of channel"))?;
-            if !book.note(peer, kind, &Bytes::copy_from_slice(name), count) {
+            let kind = ChannelKind::of(kind).ok_or(WireError::Malformed("kind of channel"))?;
+            if !subscriptions.set_peer_count(peer, kind, &Bytes::copy_from_slice(name), count) {
                 return Err(WireError::Malformed("number of channels"));
             }
         }
         Ok(())
     }
 
-    /// A peer knows of all changes up to this one.
-    pub(in crate::node) fn confirmed(&self, peer: PeerIndex, upto: u64) {
-        self.told(peer).known.fetch_max(upto, Ordering::AcqRel);
+    /// Records that `peer` has applied all changes up to `upto`.
+    pub(in crate::node) fn on_subscriptions_ack(&self, peer: MemberIndex, upto: u64) {
+        self.peer_sync(peer).acknowledged.fetch_max(upto, Ordering::AcqRel);
         self.confirmed.notify_waiters();
     }
 
-    fn is_known(&self, change: u64) -> bool {
-        let knows = |peer: PeerIndex| self.told(peer).known.load(Ordering::Acquire) >= change;
-        let is_down = |peer| self.cluster.routes.reach(peer) == Reach::Down;
-        self.listening_peers().all(|peer| knows(peer) || is_down(peer))
+    fn is_synced(&self, change: u64) -> bool {
+        let has_acked =
+            |peer: MemberIndex| self.peer_sync(peer).acknowledged.load(Ordering::Acquire) >= change;
+        let is_down = |peer| self.cluster.routes.reachability(peer) == Reachability::Down;
+        self.active_peers().all(|peer| has_acked(peer) || is_down(peer))
     }
 
-    /// Waits until all nodes that answer know of a change: what is published there from then on heeds it.
-    pub async fn until_known(&self, change: u64) {
-        let known = async {
+    /// Waits until all responsive peers have applied `change`, so that messages published there
+    /// from then on respect it.
+    pub async fn wait_until_synced(&self, change: u64) {
+        let synced = async {
             loop {
                 let mut more = std::pin::pin!(self.confirmed.notified());
                 more.as_mut().enable();
-                if self.is_known(change) {
+                if self.is_synced(change) {
                     return;
                 }
                 more.await;
             }
         };
-        if !self.is_known(change) {
-            // Whoever does not answer is about to be given up.
-            let _ = timeout(PATIENCE, known).await;
+        if !self.is_synced(change) {
+            // A peer that does not respond in time is about to be declared dead.
+            let _ = timeout(SYNC_TIMEOUT, synced).await;
         }
     }
 }

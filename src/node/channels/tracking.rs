@@ -1,16 +1,19 @@
-//! Client-side caching: which connections keep what they have read, and who tells them that it has changed.
+//! Client-side caching (CLIENT TRACKING): records which connections cache which keys, and sends
+//! invalidations.
 //!
 //! ```text
-//!  n2: GET k ─► noted who keeps k ─► n1 runs it ─► the reply ─────┐
-//!  n1: SET k ─► all nodes where anybody keeps anything ─► n2: who keeps k? ─► "invalidate k", once
+//!  n2: GET k ─► k is tracked for the client ─► n1 runs it ─► reply
+//!  n1: SET k ─► all nodes with tracking clients ─► n2: who tracks k? ─► "invalidate k", once
 //! ```
 //!
-//! A key is noted before it is read, and what a connection is told comes behind the replies to all that it
-//! has asked: so no change is missed, and none is told of before the value that it replaces. Where a link breaks,
-//! changes may have been missed, and all who keep anything are told to forget everything.
+//! A key is tracked before it is read, and invalidations are queued behind the replies to all of
+//! the connection's earlier requests. So no change is missed, and no invalidation arrives before
+//! the value that it invalidates. When a link breaks, changes may have been missed, and all
+//! tracking clients must flush their caches.
 //!
-//! Which keys a script reads is known only where it runs. Its coordinator notes each of them, or sends it to the
-//! client's node, while it holds the key's lock: so the note precedes the news of any later change.
+//! The keys that a script reads are known only where it runs. Its coordinator tracks each key, or
+//! sends it to the client's node, while it holds the key's lock, so tracking precedes the
+//! invalidation for any later change.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,295 +23,305 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
-use crate::coordinator::seat_set::SharedSeats;
-use crate::node::task::batch::{Batch, PeerIndex};
-use crate::node::task::notices::{Changed, Notices};
-use crate::node::task::posts::Kind;
-use crate::node::task::replies::Replies;
+use crate::base::id::MemberIndex;
+use crate::coordinator::seat_set::AtomicMemberSet;
+use crate::node::task::batch::Batch;
+use crate::node::task::notices::{Invalidation, KeyspaceEvents};
+use crate::node::task::posts::ChannelKind;
+use crate::node::task::replies::ReplyQueue;
 use crate::peer::message::Message;
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::database::name_of;
 
-use super::Channels;
+use super::PubSub;
 
-/// A peer says by this that a key has changed, where others name a kind of channel.
-pub(super) const CHANGED: u8 = 3;
+/// Peer message kind, in place of a channel kind: a key has changed.
+pub(super) const KEY_CHANGED: u8 = 3;
 
-/// And by this, that all keys are gone.
-pub(super) const CLEARED: u8 = 4;
+/// Peer message kind: all keys were flushed.
+pub(super) const ALL_FLUSHED: u8 = 4;
 
-/// And by this, that a forwarded script has read a key. Earlier releases ignore it.
+/// Peer message kind: a forwarded script has read a key. Earlier releases ignore it.
 pub(super) const READ_BY_SCRIPT: u8 = 7;
 
-/// The channel on which RESP2 connections are told.
+/// The channel on which RESP2 connections receive invalidations.
 const CHANNEL: &[u8] = b"__redis__:invalidate";
 
-/// More keys are not noted: one is forgotten for each that comes, and who keeps it is told so.
+/// Maximum number of tracked keys. Beyond it, each new key evicts and invalidates another.
 const KEYS_MAX: usize = 1_000_000;
 
-/// A connection that keeps what it has read.
+/// A connection with tracking enabled.
 #[derive(Debug)]
 pub struct Tracker {
-    /// The connection itself.
-    pub own: Arc<Replies>,
-    /// Who is told.
-    pub to: Arc<Replies>,
-    /// It is told of all keys that begin so, whether it has read them or not; none: of what it has read.
+    /// The tracking connection.
+    pub client: Arc<ReplyQueue>,
+    /// The connection that receives the invalidations.
+    pub redirect: Arc<ReplyQueue>,
+    /// In broadcast mode, the prefixes whose keys are invalidated whether or not they were read;
+    /// `None`: only keys that were read.
     pub prefixes: Option<Vec<Bytes>>,
-    /// Whether it is not told of its own changes.
-    pub is_deaf_to_itself: bool,
+    /// Whether its own writes cause no invalidation (NOLOOP).
+    pub is_noloop: bool,
     has_ended: AtomicBool,
-    /// Whether it was told to forget everything, and has read nothing since.
-    keeps_nothing: AtomicBool,
+    /// Whether it was sent a full invalidation and has read nothing since.
+    is_cache_empty: AtomicBool,
 }
 
 impl Tracker {
-    /// One that keeps nothing yet.
+    /// Creates a tracker with no tracked keys.
     pub fn new(
-        own: Arc<Replies>,
-        to: Arc<Replies>,
+        client: Arc<ReplyQueue>,
+        redirect: Arc<ReplyQueue>,
         prefixes: Option<Vec<Bytes>>,
-        is_deaf_to_itself: bool,
+        is_noloop: bool,
     ) -> Tracker {
-        let (has_ended, keeps_nothing) = (AtomicBool::new(false), AtomicBool::new(false));
-        Tracker { own, to, prefixes, is_deaf_to_itself, has_ended, keeps_nothing }
+        let (has_ended, is_cache_empty) = (AtomicBool::new(false), AtomicBool::new(false));
+        Tracker { client, redirect, prefixes, is_noloop, has_ended, is_cache_empty }
     }
 
-    fn hears_of(&self, name: &[u8]) -> bool {
+    fn matches_prefix(&self, name: &[u8]) -> bool {
         self.prefixes.iter().flatten().any(|prefix| name.starts_with(prefix))
     }
 }
 
-type Keepers = SmallVec<[Arc<Tracker>; 1]>;
+type TrackerList = SmallVec<[Arc<Tracker>; 1]>;
 
-/// See the head of this file.
+/// The node's tracking connections and the keys that they cache.
 #[derive(Debug, Default)]
-pub(super) struct Tracking {
-    /// Peers where anybody keeps anything.
-    peers: SharedSeats,
-    here: AtomicUsize,
+pub(super) struct TrackingTable {
+    /// Peers with tracking clients.
+    peers: AtomicMemberSet,
+    local_count: AtomicUsize,
     all: RwLock<Vec<Arc<Tracker>>>,
-    /// Who keeps which key, by the names that they are stored under.
-    keys: Mutex<HashMap<Box<[u8]>, Keepers>>,
+    /// The trackers of each key, by stored name.
+    keys: Mutex<HashMap<Box<[u8]>, TrackerList>>,
     /// The connections that cache what their latest script reads, by [`connection_id`].
     scripting: Mutex<HashMap<usize, Arc<Tracker>>>,
 }
 
 /// Identifies a connection for as long as its tracker holds it.
-fn connection_id(replies: &Arc<Replies>) -> usize {
+fn connection_id(replies: &Arc<ReplyQueue>) -> usize {
     Arc::as_ptr(replies).addr()
 }
 
-/// How much is kept.
+/// Tracking statistics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Kept {
-    /// Connections that keep anything.
+pub struct TrackingStats {
+    /// Connections with tracking enabled.
     pub clients: usize,
-    /// Keys that are noted.
+    /// Tracked keys.
     pub keys: usize,
-    /// Notes: a key may be kept by several.
+    /// Pairs of key and connection; several connections may track one key.
     pub items: usize,
-    /// Prefixes.
+    /// Broadcast prefixes.
     pub prefixes: usize,
 }
 
-impl Tracking {
-    /// Whether anybody in the cluster keeps anything.
+impl TrackingTable {
+    /// Whether any client in the cluster has tracking enabled.
     pub(super) fn is_any(&self) -> bool {
-        self.here.load(Ordering::Relaxed) > 0 || self.peers.count() > 0
+        self.local_count.load(Ordering::Relaxed) > 0 || self.peers.count() > 0
     }
 
-    fn peers(&self) -> impl Iterator<Item = PeerIndex> + use<> {
+    fn peers(&self) -> impl Iterator<Item = MemberIndex> + use<> {
         self.peers.load().iter()
     }
 
-    fn is_at(&self, peer: PeerIndex) -> bool {
+    fn is_at(&self, peer: MemberIndex) -> bool {
         self.peers().any(|other| other == peer)
     }
 
-    /// So many keep anything at a peer.
-    pub(super) fn note_peer(&self, peer: PeerIndex, count: u32) {
+    /// Records the number of tracking clients on `peer`.
+    pub(super) fn set_peer_count(&self, peer: MemberIndex, count: u32) {
         self.peers.set(peer, count > 0);
     }
 
-    /// Who is to be told that a key has changed; they keep it no more.
-    fn keepers(&self, key: &[u8]) -> Keepers {
-        let mut keepers = self.keys.lock().remove(key).unwrap_or_default();
+    /// Returns the trackers to notify of a change of `key`, and stops tracking the key.
+    fn take_trackers(&self, key: &[u8]) -> TrackerList {
+        let mut trackers = self.keys.lock().remove(key).unwrap_or_default();
         let all = self.all.read();
-        keepers.extend(all.iter().filter(|tracker| tracker.hears_of(name_of(key))).cloned());
-        keepers
+        trackers.extend(all.iter().filter(|tracker| tracker.matches_prefix(name_of(key))).cloned());
+        trackers
     }
 }
 
-impl Channels {
-    /// A connection begins to keep what it reads. The others know when [`Channels::until_known`] says so of the
-    /// number that is answered.
+impl PubSub {
+    /// Enables tracking for a connection. Pass the returned change number to
+    /// [`PubSub::wait_until_synced`] to wait for the peers.
     pub fn track(&self, tracker: &Arc<Tracker>) -> u64 {
-        self.change_trackers(|all| all.push(tracker.clone()))
+        self.update_trackers(|all| all.push(tracker.clone()))
     }
 
-    /// It keeps nothing any more.
+    /// Disables tracking for a connection.
     pub fn untrack(&self, tracker: &Arc<Tracker>) -> u64 {
         tracker.has_ended.store(true, Ordering::Relaxed);
         self.track_script(tracker, false);
-        self.change_trackers(|all| all.retain(|other| !Arc::ptr_eq(other, tracker)))
+        self.update_trackers(|all| all.retain(|other| !Arc::ptr_eq(other, tracker)))
     }
 
-    fn change_trackers(&self, change: impl FnOnce(&mut Vec<Arc<Tracker>>)) -> u64 {
-        let mut untold = self.untold.lock();
+    fn update_trackers(&self, change: impl FnOnce(&mut Vec<Arc<Tracker>>)) -> u64 {
+        let mut unsent = self.unsent.lock();
         let mut all = self.tracking.all.write();
         let before = all.len();
         change(&mut all);
-        self.tracking.here.store(all.len(), Ordering::Relaxed);
+        self.tracking.local_count.store(all.len(), Ordering::Relaxed);
         if all.is_empty() {
             self.tracking.keys.lock().clear();
         }
         if (before == 0) != all.is_empty() {
-            untold.note_trackers(all.len());
+            unsent.record_trackers(all.len());
         }
         drop(all);
-        self.tell(&mut untold)
+        self.broadcast(&mut unsent)
     }
 
-    /// How many connections of this node keep anything.
-    pub(super) fn trackers(&self) -> usize {
-        self.tracking.here.load(Ordering::Relaxed)
+    /// The number of local connections with tracking enabled.
+    pub(super) fn tracker_count(&self) -> usize {
+        self.tracking.local_count.load(Ordering::Relaxed)
     }
 
-    /// How much this node's connections keep.
-    pub fn kept(&self) -> Kept {
+    /// Statistics of this node's tracking table.
+    pub fn tracking_stats(&self) -> TrackingStats {
         let all = self.tracking.all.read();
         let prefixes = all.iter().flat_map(|tracker| &tracker.prefixes).map(Vec::len).sum();
         let keys = self.tracking.keys.lock();
         let items = keys.values().map(SmallVec::len).sum();
-        Kept { clients: all.len(), keys: keys.len(), items, prefixes }
+        TrackingStats { clients: all.len(), keys: keys.len(), items, prefixes }
     }
 
-    /// A connection is about to read a key.
-    pub fn keep(&self, tracker: &Arc<Tracker>, key: &[u8]) {
-        tracker.keeps_nothing.store(false, Ordering::Relaxed);
+    /// Tracks a key that the connection is about to read.
+    pub fn track_key(&self, tracker: &Arc<Tracker>, key: &[u8]) {
+        tracker.is_cache_empty.store(false, Ordering::Relaxed);
         let mut keys = self.tracking.keys.lock();
-        let forgotten = match keys.len() >= KEYS_MAX && !keys.contains_key(key) {
+        let evicted = match keys.len() >= KEYS_MAX && !keys.contains_key(key) {
             true => keys.keys().next().cloned().and_then(|key| keys.remove_entry(&*key)),
             false => None,
         };
-        let keepers = keys.entry(key.into()).or_default();
-        keepers.retain(|other| !other.has_ended.load(Ordering::Relaxed));
-        if !keepers.iter().any(|other| Arc::ptr_eq(other, tracker)) {
-            keepers.push(tracker.clone());
+        let trackers = keys.entry(key.into()).or_default();
+        trackers.retain(|other| !other.has_ended.load(Ordering::Relaxed));
+        if !trackers.iter().any(|other| Arc::ptr_eq(other, tracker)) {
+            trackers.push(tracker.clone());
         }
         drop(keys);
-        if let Some((key, keepers)) = forgotten {
-            keepers.iter().for_each(|keeper| self.invalidate(keeper, Some(&key)));
+        if let Some((key, trackers)) = evicted {
+            trackers.iter().for_each(|keeper| self.invalidate(keeper, Some(&key)));
         }
     }
 
-    /// Sets whether the keys are tracked that a connection's next script or transaction reads. Its
-    /// earlier ones have run by now (`server/order.rs`).
+    /// Sets whether the keys that a connection's next script or transaction reads are tracked. Its
+    /// earlier ones have already run (`server/order.rs`).
     pub fn track_script(&self, tracker: &Arc<Tracker>, is_tracked: bool) {
         let mut scripting = self.tracking.scripting.lock();
         if is_tracked {
-            tracker.keeps_nothing.store(false, Ordering::Relaxed);
-            scripting.insert(connection_id(&tracker.own), tracker.clone());
+            tracker.is_cache_empty.store(false, Ordering::Relaxed);
+            scripting.insert(connection_id(&tracker.client), tracker.clone());
         } else {
-            scripting.remove(&connection_id(&tracker.own));
+            scripting.remove(&connection_id(&tracker.client));
         }
     }
 
     /// A script is about to read `keys`, whose locks it holds.
-    pub(in crate::node) fn note_script_reads<'k>(
+    pub(in crate::node) fn record_script_reads<'k>(
         &self,
-        notices: &Notices,
+        events: &KeyspaceEvents,
         keys: impl Iterator<Item = &'k [u8]>,
     ) {
-        match (notices.forwarded, &notices.session) {
+        match (events.forwarded, &events.session) {
             (Some((peer, id)), _) if self.tracking.is_at(peer) => {
                 let (text, mut frames) = (&id.to_le_bytes()[..], BytesMut::new());
                 for channel in keys {
-                    Message::Posted { kind: READ_BY_SCRIPT, channel, text }.encode(&mut frames);
+                    Message::Publish { kind: READ_BY_SCRIPT, channel, text }.encode(&mut frames);
                 }
                 self.send(peer, &frames);
             }
-            (None, Some(by)) if self.trackers() > 0 => {
-                keys.for_each(|key| self.keep_for_script(by, key));
+            (None, Some(origin)) if self.tracker_count() > 0 => {
+                keys.for_each(|key| self.track_script_key(origin, key));
             }
             _ => {}
         }
     }
 
-    pub(super) fn keep_for_script(&self, by: &Arc<Replies>, key: &[u8]) {
-        let tracker = self.tracking.scripting.lock().get(&connection_id(by)).cloned();
+    pub(super) fn track_script_key(&self, origin: &Arc<ReplyQueue>, key: &[u8]) {
+        let tracker = self.tracking.scripting.lock().get(&connection_id(origin)).cloned();
         if let Some(tracker) = tracker {
-            self.keep(&tracker, key);
+            self.track_key(&tracker, key);
         }
     }
 
     /// A script from `peer` is passed on to another coordinator, which cannot report its reads to
     /// that peer: the clients there must drop their caches once they have the reply.
-    pub(in crate::node) fn lose_script_reads(&self, batch: &mut Batch, peer: PeerIndex) {
+    pub(in crate::node) fn lose_script_reads(&self, batch: &mut Batch, peer: MemberIndex) {
         if self.tracking.is_at(peer) {
-            batch.to(peer).send(&Message::Posted { kind: CLEARED, channel: &[], text: &[] });
+            batch.to(peer).send(&Message::Publish { kind: ALL_FLUSHED, channel: &[], text: &[] });
         }
     }
 
-    /// Tells of what a batch has changed.
-    pub(super) fn tell_changed(&self, batch: &mut Batch, changed: &Changed) {
+    /// Sends the invalidation for one of the batch's changes to peers and local clients.
+    pub(super) fn send_invalidation(&self, batch: &mut Batch, changed: &Invalidation) {
         let (kind, channel, forwarded) = match changed {
-            Changed::Key(key, forwarded, _) => (CHANGED, &key[..], *forwarded),
-            Changed::All => (CLEARED, &[][..], None),
+            Invalidation::Key(key, forwarded, _) => (KEY_CHANGED, &key[..], *forwarded),
+            Invalidation::All => (ALL_FLUSHED, &[][..], None),
         };
         for peer in self.tracking.peers() {
-            // Who forwarded the request may know by its number who is not told of it.
-            let number = forwarded.filter(|(by, _)| *by == peer).map(|(_, id)| id.to_le_bytes());
+            // The request id lets the forwarding peer identify the writer, for NOLOOP.
+            let number =
+                forwarded.filter(|(origin, _)| *origin == peer).map(|(_, id)| id.to_le_bytes());
             let text = number.as_ref().map_or(&[][..], |number| &number[..]);
-            batch.to(peer).send(&Message::Posted { kind, channel, text });
+            batch.to(peer).send(&Message::Publish { kind, channel, text });
         }
         match changed {
-            Changed::Key(key, _, by) => self.hear_changed(key, by.as_ref()),
-            Changed::All => self.forget_all(),
+            Invalidation::Key(key, _, origin) => self.invalidate_key(key, origin.as_ref()),
+            Invalidation::All => self.invalidate_all(),
         }
     }
 
-    /// A key has changed: who keeps it here is told.
-    pub(super) fn hear_changed(&self, key: &[u8], by: Option<&Arc<Replies>>) {
-        if self.trackers() == 0 {
+    /// Invalidates `key` for the local clients that track it.
+    pub(super) fn invalidate_key(&self, key: &[u8], origin: Option<&Arc<ReplyQueue>>) {
+        if self.tracker_count() == 0 {
             return;
         }
-        for keeper in self.tracking.keepers(key) {
-            let is_own = by.is_some_and(|by| Arc::ptr_eq(by, &keeper.own));
-            if !(is_own && keeper.is_deaf_to_itself) {
-                self.invalidate(&keeper, Some(key));
+        for tracker in self.tracking.take_trackers(key) {
+            let is_own = origin.is_some_and(|origin| Arc::ptr_eq(origin, &tracker.client));
+            if !(is_own && tracker.is_noloop) {
+                self.invalidate(&tracker, Some(key));
             }
         }
     }
 
-    /// Anything may have changed.
-    pub(super) fn forget_all(&self) {
-        if self.trackers() == 0 {
+    /// Invalidates all keys for all local clients.
+    pub(super) fn invalidate_all(&self) {
+        if self.tracker_count() == 0 {
             return;
         }
         self.tracking.keys.lock().clear();
         let all = self.tracking.all.read().clone();
-        // Several nodes may tell of one FLUSHALL.
-        let keeps = |keeper: &&Arc<Tracker>| {
-            !keeper.keeps_nothing.swap(true, Ordering::Relaxed) || keeper.prefixes.is_some()
+        // Several nodes may report the same FLUSHALL.
+        let needs_flush = |tracker: &&Arc<Tracker>| {
+            !tracker.is_cache_empty.swap(true, Ordering::Relaxed) || tracker.prefixes.is_some()
         };
-        all.iter().filter(keeps).for_each(|keeper| self.invalidate(keeper, None));
+        all.iter().filter(needs_flush).for_each(|tracker| self.invalidate(tracker, None));
     }
 
-    /// Tells a connection that a key has changed, or all; in RESP2 only if it listens to that channel.
-    fn invalidate(&self, keeper: &Tracker, key: Option<&[u8]>) {
-        if keeper.has_ended.load(Ordering::Relaxed) {
+    /// Pushes an invalidation for one key, or for all. A RESP2 connection must be subscribed to the
+    /// invalidation channel.
+    fn invalidate(&self, tracker: &Tracker, key: Option<&[u8]>) {
+        if tracker.has_ended.load(Ordering::Relaxed) {
             return;
         }
-        let protocol = keeper.to.protocol();
+        let protocol = tracker.redirect.protocol();
         let mut push = Reply::new(protocol);
         match protocol {
             Protocol::Resp3 => {
                 push.push(2);
                 push.bulk(b"invalidate");
             }
-            Protocol::Resp2 if self.book.read().is_heard_by(Kind::Channel, CHANNEL, &keeper.to) => {
+            Protocol::Resp2
+                if self.subscriptions.read().is_subscribed(
+                    ChannelKind::Channel,
+                    CHANNEL,
+                    &tracker.redirect,
+                ) =>
+            {
                 push.push(3);
                 push.bulk(b"message");
                 push.bulk(CHANNEL);
@@ -323,6 +336,8 @@ impl Channels {
             None if protocol == Protocol::Resp3 => push.null(),
             None => push.null_array(),
         }
-        keeper.to.show(&push.bytes.freeze(), self.pushed_max.load(Ordering::Relaxed));
+        tracker
+            .redirect
+            .push_and_wake(&push.bytes.freeze(), self.push_limit.load(Ordering::Relaxed));
     }
 }

@@ -1,28 +1,28 @@
-//! Which keyspace events the cluster tells of (`notify-keyspace-events`).
+//! The cluster-wide `notify-keyspace-events` setting.
 //!
-//! Who coordinates a change tells of it, and another node has the client that wants to know. So what one
-//! node is told holds at all of them; of two settings the later one counts.
+//! A write's coordinator emits the event, but the subscriber may be on another node. So a setting
+//! made on one node applies to all, and the last writer wins.
 
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::base::events::Classes;
+use crate::base::events::EventClassSet;
 use crate::base::time::UnixMs;
 
-use super::Channels;
+use super::PubSub;
 
-/// See the head of this file.
+/// The enabled event classes, as a last-writer-wins register.
 #[derive(Debug, Default)]
-pub(super) struct Wanted {
+pub(super) struct NotifyConfig {
     classes: AtomicU16,
-    /// When a client set them; none did since the start.
+    /// When a client last set them; zero if none has since startup.
     pub(super) since: Mutex<UnixMs>,
 }
 
-impl Wanted {
-    /// Takes what a peer was told, if that was later.
-    pub(super) fn hear(&self, classes: Classes, at: UnixMs) {
+impl NotifyConfig {
+    /// Takes a peer's setting if it is newer.
+    pub(super) fn merge(&self, classes: EventClassSet, at: UnixMs) {
         let mut since = self.since.lock();
         if (at, classes.bits()) > (*since, self.classes.load(Ordering::Relaxed)) {
             *since = at;
@@ -31,27 +31,27 @@ impl Wanted {
     }
 }
 
-impl Channels {
-    /// The classes of events that are told.
-    pub fn wanted(&self) -> Classes {
-        Classes::of_bits(self.wanted.classes.load(Ordering::Relaxed))
+impl PubSub {
+    /// The enabled event classes.
+    pub fn notify_classes(&self) -> EventClassSet {
+        EventClassSet::from_bits(self.notify_config.classes.load(Ordering::Relaxed))
     }
 
-    /// What this node was started with.
-    pub fn want(&self, classes: Classes) {
-        self.wanted.classes.store(classes.bits(), Ordering::Relaxed);
+    /// Sets the classes on this node only, as at startup.
+    pub fn set_notify_classes(&self, classes: EventClassSet) {
+        self.notify_config.classes.store(classes.bits(), Ordering::Relaxed);
     }
 
-    /// A client wants these from now on. The others know when [`Channels::until_known`] says so of the number
-    /// that is answered.
-    pub fn want_everywhere(&self, classes: Classes, now: UnixMs) -> u64 {
-        let mut untold = self.untold.lock();
-        let mut since = self.wanted.since.lock();
+    /// Sets the classes cluster-wide. Pass the returned change number to
+    /// [`PubSub::wait_until_synced`] to wait for the peers.
+    pub fn broadcast_notify_classes(&self, classes: EventClassSet, now: UnixMs) -> u64 {
+        let mut unsent = self.unsent.lock();
+        let mut since = self.notify_config.since.lock();
         *since = now.max(UnixMs(since.0 + 1));
-        self.want(classes);
-        untold.note_wanted(classes, *since);
+        self.set_notify_classes(classes);
+        unsent.record_notify_config(classes, *since);
         drop(since);
-        self.tell(&mut untold)
+        self.broadcast(&mut unsent)
     }
 }
 
@@ -60,14 +60,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_later_setting_counts() {
-        let wanted = Wanted::default();
-        let of = |text| Classes::read(text).expect("letters");
+    fn later_setting_wins() {
+        let config = NotifyConfig::default();
+        let of = |text| EventClassSet::parse(text).expect("letters");
         for (text, at, expected) in
             [("KA", 5, "KA"), ("Ex", 4, "KA"), ("", 7, ""), ("Ex", 7, "Ex"), ("", 7, "Ex")]
         {
-            wanted.hear(of(text), UnixMs(at));
-            assert_eq!(wanted.classes.load(Ordering::Relaxed), of(expected).bits());
+            config.merge(of(text), UnixMs(at));
+            assert_eq!(config.classes.load(Ordering::Relaxed), of(expected).bits());
         }
     }
 }

@@ -1,12 +1,12 @@
-//! What those see of commands who look after a node: MONITOR and SLOWLOG.
+//! MONITOR and SLOWLOG for commands that run on another node.
 //!
 //! ```text
-//!  n2: EVAL … ─► n1 runs it ─► "[0 lua] set …" ─► n2: all who monitor
+//!  n2: EVAL … ─► n1 runs it ─► "[0 lua] set …" ─► n2: all monitors
 //!                    └► "it took 20 ms" ────────► n2: the client's connection ─► SLOWLOG
 //! ```
 //!
-//! A client's commands are shown at its node, whichever runs them. Nodes know what each other wants to hear, and
-//! say nothing more.
+//! A client's commands are reported on the node that it is connected to, wherever they run. Each
+//! node announces what it needs, and peers send only that.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
@@ -15,165 +15,182 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 
-use crate::node::task::batch::{Batch, PeerIndex, ReplyTo};
-use crate::node::task::replies::Replies;
-use crate::node::task::shown::{Slow, line};
+use crate::base::id::MemberIndex;
+use crate::node::task::batch::{Batch, ReplyTo};
+use crate::node::task::replies::ReplyQueue;
+use crate::node::task::shown::{SlowCommand, monitor_line};
 use crate::peer::message::Message;
 use crate::ring::database::Database;
 use crate::ring::topology::MEMBERS_MAX;
 
-use super::Channels;
+use super::PubSub;
 
-/// A peer says by this what a script has called, where others name a kind of channel.
-pub(super) const CALLED: u8 = 5;
+/// Peer message kind, in place of a channel kind: a command called by a script.
+pub(super) const SCRIPT_CALL: u8 = 5;
 
-/// And by this, that a command took long.
-pub(super) const SLOW: u8 = 6;
+/// Peer message kind: a slow command.
+pub(super) const SLOW_COMMAND: u8 = 6;
 
-/// No command is so long that it is told of.
+/// Threshold value that disables slow command reports.
 const NEVER: u32 = u32::MAX;
 
-/// What a node wants to hear.
+/// The reports that one node needs.
 #[derive(Debug)]
-pub(super) struct Wish {
-    /// How many clients monitor there.
+pub(super) struct MonitorInterest {
+    /// Number of MONITOR clients on that node.
     pub(super) monitors: AtomicU32,
-    /// Commands of its clients that take so many microseconds, and longer ones.
-    pub(super) slower_than: AtomicU32,
+    /// Its SLOWLOG threshold, in microseconds.
+    pub(super) slowlog_threshold_us: AtomicU32,
 }
 
-/// See the head of this file.
+/// The local MONITOR clients, and the reports that each node needs.
 #[derive(Debug)]
-pub(super) struct Watching {
-    here: Mutex<Vec<Arc<Replies>>>,
-    /// How many those are.
+pub(super) struct MonitorState {
+    monitors: Mutex<Vec<Arc<ReplyQueue>>>,
+    /// Number of local monitors.
     count: AtomicUsize,
-    /// Of each node, by seats.
-    wishes: Box<[Wish]>,
+    /// Indexed by member index.
+    interests: Box<[MonitorInterest]>,
 }
 
-impl Watching {
-    /// Nobody wants to hear anything.
-    pub(super) fn new() -> Watching {
-        let wish = || Wish { monitors: AtomicU32::new(0), slower_than: AtomicU32::new(NEVER) };
-        let wishes = (0..MEMBERS_MAX).map(|_| wish()).collect();
-        Watching { here: Mutex::default(), count: AtomicUsize::new(0), wishes }
+impl MonitorState {
+    /// Creates the state with all reports disabled.
+    pub(super) fn new() -> MonitorState {
+        let interest = || MonitorInterest {
+            monitors: AtomicU32::new(0),
+            slowlog_threshold_us: AtomicU32::new(NEVER),
+        };
+        let interests = (0..MEMBERS_MAX).map(|_| interest()).collect();
+        MonitorState { monitors: Mutex::default(), count: AtomicUsize::new(0), interests }
     }
 
-    pub(super) fn of(&self, node: PeerIndex) -> &Wish {
-        &self.wishes[usize::from(node)]
+    pub(super) fn of(&self, node: MemberIndex) -> &MonitorInterest {
+        &self.interests[usize::from(node)]
     }
 }
 
-/// Who hears that his command took long.
+/// The source of a request, which receives its slow command report.
 #[derive(Clone, Debug)]
-pub(in crate::node) enum Hearer {
+pub(in crate::node) enum RequestOrigin {
     /// A client of this node.
-    Session(Arc<Replies>),
-    /// A peer that forwarded it, and its number there.
-    Peer(PeerIndex, u64),
+    Session(Arc<ReplyQueue>),
+    /// The peer that forwarded it, and its request id there.
+    Peer(MemberIndex, u64),
 }
 
-impl Hearer {
-    /// Who is answered there, if it is a client's whole request.
-    pub(in crate::node) fn of(reply_to: &ReplyTo) -> Option<Hearer> {
+impl RequestOrigin {
+    /// The origin behind `reply_to`, if it belongs to a complete client request.
+    pub(in crate::node) fn of(reply_to: &ReplyTo) -> Option<RequestOrigin> {
         match reply_to {
-            ReplyTo::Session { replies, .. } => Some(Hearer::Session(replies.clone())),
-            ReplyTo::Peer { peer, id } => Some(Hearer::Peer(*peer, *id)),
-            ReplyTo::Speaking { reply_to, .. } => Hearer::of(reply_to),
+            ReplyTo::Session { replies, .. } => Some(RequestOrigin::Session(replies.clone())),
+            ReplyTo::Peer { peer, id } => Some(RequestOrigin::Peer(*peer, *id)),
+            ReplyTo::Publishing { reply_to, .. } => RequestOrigin::of(reply_to),
             _ => None,
         }
     }
 }
 
-impl Channels {
-    /// Whether any client of this node monitors.
+impl PubSub {
+    /// Whether this node has a MONITOR client.
     pub fn is_monitored(&self) -> bool {
-        self.watching.count.load(Ordering::Relaxed) > 0
+        self.monitoring.count.load(Ordering::Relaxed) > 0
     }
 
-    /// A client is shown the commands of this node's clients from now on.
-    pub fn monitor(&self, who: &Arc<Replies>) {
-        self.change_monitors(|all| all.push(who.clone()));
+    /// Registers a MONITOR client.
+    pub fn monitor(&self, client: &Arc<ReplyQueue>) {
+        self.update_monitors(|all| all.push(client.clone()));
     }
 
-    /// It is shown no more.
-    pub fn stop_monitoring(&self, who: &Arc<Replies>) {
-        self.change_monitors(|all| all.retain(|other| !Arc::ptr_eq(other, who)));
+    /// Unregisters a MONITOR client.
+    pub fn stop_monitoring(&self, client: &Arc<ReplyQueue>) {
+        self.update_monitors(|all| all.retain(|other| !Arc::ptr_eq(other, client)));
     }
 
-    fn change_monitors(&self, change: impl FnOnce(&mut Vec<Arc<Replies>>)) {
-        let mut untold = self.untold.lock();
-        let mut all = self.watching.here.lock();
+    fn update_monitors(&self, change: impl FnOnce(&mut Vec<Arc<ReplyQueue>>)) {
+        let mut unsent = self.unsent.lock();
+        let mut all = self.monitoring.monitors.lock();
         change(&mut all);
-        self.watching.count.store(all.len(), Ordering::Relaxed);
-        let own = &self.watching.of(self.cluster.routes.me()).monitors;
+        self.monitoring.count.store(all.len(), Ordering::Relaxed);
+        let own = &self.monitoring.of(self.cluster.routes.me()).monitors;
         own.store(all.len() as u32, Ordering::Relaxed);
-        untold.note_monitors(all.len() as u32);
+        unsent.record_monitors(all.len() as u32);
         drop(all);
-        self.tell(&mut untold);
+        self.broadcast(&mut unsent);
     }
 
-    /// Shows a line to all who monitor here.
-    pub fn show(&self, line: Vec<u8>) {
-        let (line, size_max) = (Bytes::from(line), self.pushed_max.load(Ordering::Relaxed));
-        self.watching.here.lock().iter().for_each(|who| who.show(&line, size_max));
+    /// Sends a line to all local monitors.
+    pub fn feed_monitors(&self, line: Vec<u8>) {
+        let (line, size_max) = (Bytes::from(line), self.push_limit.load(Ordering::Relaxed));
+        self.monitoring
+            .monitors
+            .lock()
+            .iter()
+            .for_each(|client| client.push_and_wake(&line, size_max));
     }
 
-    /// A script calls a command, for a client of this node or of the peer that `asks`.
-    pub(in crate::node) fn show_called(
+    /// Reports a script's command to the monitors on the client's node: the peer `origin`, or this
+    /// node.
+    pub(in crate::node) fn trace_script_call(
         &self,
-        asks: Option<PeerIndex>,
+        origin: Option<MemberIndex>,
         database: Database,
         args: &[&[u8]],
     ) {
-        let node = asks.unwrap_or(self.cluster.routes.me());
-        if self.watching.of(node).monitors.load(Ordering::Relaxed) == 0 {
+        let node = origin.unwrap_or(self.cluster.routes.me());
+        if self.monitoring.of(node).monitors.load(Ordering::Relaxed) == 0 {
             return;
         }
-        let line = line(database, "lua", args);
-        let Some(peer) = asks else { return self.show(line) };
+        let line = monitor_line(database, "lua", args);
+        let Some(peer) = origin else { return self.feed_monitors(line) };
         let mut frames = BytesMut::new();
-        Message::Posted { kind: CALLED, channel: &line, text: &[] }.encode(&mut frames);
+        Message::Publish { kind: SCRIPT_CALL, channel: &line, text: &[] }.encode(&mut frames);
         self.send(peer, &frames);
     }
 
-    /// Commands of this node's clients are told of that take so long; none: nobody wants to know.
-    pub fn log_slower_than(&self, limit: Option<Duration>) {
+    /// Sets the SLOWLOG threshold for this node's clients; `None` disables it.
+    pub fn set_slowlog_threshold(&self, limit: Option<Duration>) {
         let limit = limit.map_or(NEVER, |limit| {
             u32::try_from(limit.as_micros()).unwrap_or(NEVER).min(NEVER - 1)
         });
-        let mut untold = self.untold.lock();
-        let own = &self.watching.of(self.cluster.routes.me()).slower_than;
+        let mut unsent = self.unsent.lock();
+        let own = &self.monitoring.of(self.cluster.routes.me()).slowlog_threshold_us;
         if own.swap(limit, Ordering::Relaxed) != limit {
-            untold.note_slower_than(limit);
-            self.tell(&mut untold);
+            unsent.record_slowlog_threshold(limit);
+            self.broadcast(&mut unsent);
         }
     }
 
-    /// From when on a command took long, for a client of this node or of the peer that `asks`.
-    pub(in crate::node) fn slower_than(&self, asks: Option<PeerIndex>) -> Option<Duration> {
-        let node = asks.unwrap_or(self.cluster.routes.me());
-        let limit = self.watching.of(node).slower_than.load(Ordering::Relaxed);
+    /// The SLOWLOG threshold of the client's node: the peer `origin`, or this node.
+    pub(in crate::node) fn slowlog_threshold(
+        &self,
+        origin: Option<MemberIndex>,
+    ) -> Option<Duration> {
+        let node = origin.unwrap_or(self.cluster.routes.me());
+        let limit = self.monitoring.of(node).slowlog_threshold_us.load(Ordering::Relaxed);
         (limit != NEVER).then(|| Duration::from_micros(limit.into()))
     }
 
-    /// A command took long.
-    pub(in crate::node) fn tell_slow(&self, batch: &mut Batch, who: &Hearer, slow: Slow) {
-        match who {
-            Hearer::Session(replies) => replies.note_slow(slow),
-            Hearer::Peer(peer, id) => {
+    /// Reports a slow command to its origin.
+    pub(in crate::node) fn report_slow(
+        &self,
+        batch: &mut Batch,
+        client: &RequestOrigin,
+        slow: SlowCommand,
+    ) {
+        match client {
+            RequestOrigin::Session(replies) => replies.record_slow(slow),
+            RequestOrigin::Peer(peer, id) => {
                 let (channel, text) = (&slow.encode()[..], &id.to_le_bytes()[..]);
-                batch.to(*peer).send(&Message::Posted { kind: SLOW, channel, text });
+                batch.to(*peer).send(&Message::Publish { kind: SLOW_COMMAND, channel, text });
             }
         }
     }
 
-    /// A peer says so of a client's request.
-    pub(super) fn hear_slow(&self, slow: &[u8], by: Option<&Arc<Replies>>) {
-        match (Slow::decode(slow), by) {
-            (Ok(slow), Some(by)) => by.note_slow(slow),
-            (Err(why), _) => tracing::error!(%why, "a peer tells nonsense of a slow command"),
+    /// Handles a peer's report of a local client's slow command.
+    pub(super) fn on_slow_report(&self, slow: &[u8], origin: Option<&Arc<ReplyQueue>>) {
+        match (SlowCommand::decode(slow), origin) {
+            (Ok(slow), Some(origin)) => origin.record_slow(slow),
+            (Err(why), _) => tracing::error!(%why, "invalid slow command report from a peer"),
             (Ok(_), None) => {}
         }
     }

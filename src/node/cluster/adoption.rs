@@ -1,6 +1,6 @@
-//! A running node takes over a later topology: others are members from then on, or hold something else.
+//! Validates a new topology and applies it to the cluster view.
 //!
-//! Here is what the other parts ask this one for. What follows in them, [`crate::node::adoption`] does.
+//! [`crate::node::adoption`] calls these methods and updates the other components.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -8,182 +8,191 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::anti_entropy::debts::Debts;
-use crate::anti_entropy::share::Share;
-use crate::base::id::{NodeId, VnodeId};
+use crate::anti_entropy::debts::PendingSync;
+use crate::anti_entropy::share::Ownership;
+use crate::base::id::{MemberIndex, NodeId, VnodeId};
 use crate::base::limits::REPLICAS_MAX;
 use crate::node::engine::Engine;
-use crate::node::task::batch::PeerIndex;
-use crate::ring::topology::{Epoch, Placement, Stage, Topology};
+use crate::ring::topology::{Epoch, MigrationStage, Placement, Topology};
 
 use super::Cluster;
-use super::unsettled::share_of;
+use super::unsettled::compute_ownership;
 
-/// So long a node waits for an answer before it asks the next one that knows of a later topology.
-const SEEK_AGAIN_MS: u64 = 500;
+/// How long to wait for a reply before requesting a newer topology from another peer.
+const REQUEST_RETRY_MS: u64 = 500;
 
-/// Why a node does not take over a topology. Nothing was changed.
+/// Why a topology was not applied. Nothing was changed.
 #[derive(Debug)]
-pub enum NotAdopted {
-    /// It is another cluster's, or has another number of vnodes.
-    Strange,
-    /// It is no later than what this node has, which is of this epoch.
-    Old(Epoch),
-    /// This node is no member by it, and counts in nothing from now on.
-    Left,
-    /// The two lists of a vnode that moves have more members than a write can count.
-    Wide,
-    /// It cannot be kept for the next process.
-    NotKept(io::Error),
+pub enum ApplyTopologyError {
+    /// It belongs to another cluster, or has a different number of vnodes.
+    Foreign,
+    /// It is not newer than the current topology, which has this epoch.
+    Stale(Epoch),
+    /// It does not list this node, which is no longer quorum-eligible.
+    Removed,
+    /// The old and new replicas of a moving vnode together exceed what a write quorum can track.
+    TooManyReplicas,
+    /// It could not be persisted.
+    Persist(io::Error),
 }
 
-impl fmt::Display for NotAdopted {
+impl fmt::Display for ApplyTopologyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            NotAdopted::Strange => f.write_str("the topology is another cluster's"),
-            NotAdopted::Old(epoch) => {
-                write!(f, "the topology is no later than this node's, of epoch {}", epoch.0)
+            ApplyTopologyError::Foreign => f.write_str("the topology belongs to another cluster"),
+            ApplyTopologyError::Stale(epoch) => {
+                write!(f, "the topology is not newer than this node's, which has epoch {}", epoch.0)
             }
-            NotAdopted::Left => f.write_str("by the topology this node is no member"),
-            NotAdopted::Wide => {
+            ApplyTopologyError::Removed => f.write_str("the topology does not list this node"),
+            ApplyTopologyError::TooManyReplicas => {
                 write!(f, "the topology moves a vnode between more than {REPLICAS_MAX} nodes")
             }
-            NotAdopted::NotKept(why) => write!(f, "the topology cannot be kept: {why}"),
+            ApplyTopologyError::Persist(why) => write!(f, "cannot persist the topology: {why}"),
         }
     }
 }
 
-impl std::error::Error for NotAdopted {}
+impl std::error::Error for ApplyTopologyError {}
 
-fn fits_a_tally(row: &Placement) -> bool {
-    let new = row.pending.iter().filter(|node| !row.replicas.contains(node));
-    row.replicas.len() + new.count() <= REPLICAS_MAX
+fn is_within_replica_limit(placement: &Placement) -> bool {
+    let new = placement.pending.iter().filter(|node| !placement.replicas.contains(node));
+    placement.replicas.len() + new.count() <= REPLICAS_MAX
 }
 
-/// Where each member is reached by its peers.
-pub(in crate::node) fn addresses(topology: &Topology) -> BTreeMap<NodeId, String> {
+/// The peer address of each member.
+pub(in crate::node) fn peer_addresses(topology: &Topology) -> BTreeMap<NodeId, String> {
     let members = topology.members().iter();
-    members.map(|member| (member.node, member.whereabouts().for_peers().to_string())).collect()
+    members.map(|member| (member.node, member.endpoints().for_peers().to_string())).collect()
 }
 
 impl Cluster {
-    /// Whether this node may take over `topology`.
+    /// Checks whether `topology` can be applied.
     ///
     /// # Errors
-    /// It may not, and why.
-    pub(in crate::node) fn check(&self, topology: &Topology) -> Result<(), NotAdopted> {
+    /// The reason why it cannot.
+    pub(in crate::node) fn check_topology(
+        &self,
+        topology: &Topology,
+    ) -> Result<(), ApplyTopologyError> {
         let own = self.topology();
         if (topology.id(), topology.main_vnodes()) != (own.id(), own.main_vnodes()) {
-            return Err(NotAdopted::Strange);
+            return Err(ApplyTopologyError::Foreign);
         }
         if topology.epoch() <= own.epoch() {
-            return Err(NotAdopted::Old(own.epoch()));
+            return Err(ApplyTopologyError::Stale(own.epoch()));
         }
         if topology.member(self.id).is_none() {
-            return Err(NotAdopted::Left);
+            return Err(ApplyTopologyError::Removed);
         }
         let mut vnodes = (0..topology.vnodes()).map(VnodeId);
-        if vnodes.any(|vnode| !fits_a_tally(topology.placement(vnode))) {
-            return Err(NotAdopted::Wide);
+        if vnodes.any(|vnode| !is_within_replica_limit(topology.placement(vnode))) {
+            return Err(ApplyTopologyError::TooManyReplicas);
         }
         Ok(())
     }
 
-    /// Whether a peer that has a topology of this epoch is to be asked for it now.
-    pub(in crate::node) fn seeks(&self, epoch: Epoch) -> bool {
-        if epoch <= self.topology().epoch() || self.agreement.has_left() {
+    /// Whether to request the topology now from a peer that has `epoch`. Rate-limited.
+    pub(in crate::node) fn should_request_topology(&self, epoch: Epoch) -> bool {
+        if epoch <= self.topology().epoch() || self.config_check.is_removed() {
             return false;
         }
-        let (now, sought) = (self.moment().0, self.sought.load(Ordering::Acquire));
-        let is_due = sought == 0 || now.saturating_sub(sought) >= SEEK_AGAIN_MS;
+        let (now, requested_at) =
+            (self.monotonic_now().0, self.topology_requested_at.load(Ordering::Acquire));
+        let is_due = requested_at == 0 || now.saturating_sub(requested_at) >= REQUEST_RETRY_MS;
         is_due
             && self
-                .sought
-                .compare_exchange(sought, now.max(1), Ordering::AcqRel, Ordering::Relaxed)
+                .topology_requested_at
+                .compare_exchange(requested_at, now.max(1), Ordering::AcqRel, Ordering::Relaxed)
                 .is_ok()
     }
 
-    /// What this node answers for by `topology`, and has not even taken over by its own.
-    pub(in crate::node) fn new_vnodes(&self, topology: &Topology) -> BTreeSet<VnodeId> {
+    /// The vnodes that this node serves in `topology` but has not received under the current one.
+    pub(in crate::node) fn missing_vnodes(&self, topology: &Topology) -> BTreeSet<VnodeId> {
         let me = self.routes.me();
-        let answers = |vnode: &VnodeId| {
-            let row = topology.placement(*vnode);
-            let replicas =
-                if row.stage == Stage::BothReadNew { &row.pending } else { &row.replicas };
+        let serves = |vnode: &VnodeId| {
+            let placement = topology.placement(*vnode);
+            let replicas = if placement.stage == MigrationStage::BothReadNew {
+                &placement.pending
+            } else {
+                &placement.replicas
+            };
             replicas.contains(&self.id)
         };
-        let vnodes = (0..topology.vnodes()).map(VnodeId).filter(answers);
-        vnodes.filter(|&vnode| !self.routes.holds(vnode, me)).collect()
+        let vnodes = (0..topology.vnodes()).map(VnodeId).filter(serves);
+        vnodes.filter(|&vnode| !self.routes.receives_writes(vnode, me)).collect()
     }
 
-    /// Vnodes that `topology` has made since this node's own, and where nothing can have been written yet.
-    pub(in crate::node) fn born_vnodes(&self, topology: &Topology) -> BTreeSet<VnodeId> {
-        let unused = topology.side_rings().iter().filter(|side| !topology.keyspaces().uses(**side));
-        let vnodes = unused.flat_map(|side| side.vnodes());
+    /// Vnodes that are new in `topology` and cannot have been written to yet.
+    pub(in crate::node) fn fresh_vnodes(&self, topology: &Topology) -> BTreeSet<VnodeId> {
+        let unused =
+            topology.keyspace_rings().iter().filter(|ring| !topology.keyspaces().uses(**ring));
+        let vnodes = unused.flat_map(|ring| ring.vnodes());
         vnodes.filter(|&vnode| vnode >= self.routes.vnodes()).map(VnodeId).collect()
     }
 
-    /// What this node keeps, and does not by `topology`.
-    pub(in crate::node) fn given_up(&self, topology: &Topology) -> Vec<VnodeId> {
-        self.kept_vnodes().filter(|vnode| !topology.placement(*vnode).names(self.id)).collect()
+    /// The vnodes assigned to this node now but not in `topology`.
+    pub(in crate::node) fn released_vnodes(&self, topology: &Topology) -> Vec<VnodeId> {
+        self.assigned_vnodes().filter(|vnode| !topology.placement(*vnode).names(self.id)).collect()
     }
 
-    /// Vnodes that this node holds without answering for them, and of which the replicas have
-    /// everything that it holds.
-    pub(in crate::node) fn held_beside(&self) -> Vec<VnodeId> {
+    /// The vnodes of which this node is a non-serving replica, and whose serving replicas have all
+    /// of its data.
+    pub(in crate::node) fn droppable_vnodes(&self) -> Vec<VnodeId> {
         let me = self.routes.me();
-        let beside = self.held_vnodes().filter(|&vnode| !self.routes.answers(vnode, me));
-        self.unsettled.look(|debts| beside.filter(|&vnode| debts.can_drop(vnode)).collect())
+        let non_serving = self.replica_vnodes().filter(|&vnode| !self.routes.is_serving(vnode, me));
+        self.unsettled
+            .read(|pending| non_serving.filter(|&vnode| pending.can_drop(vnode)).collect())
     }
 
-    /// How many vnodes this node has still to take over from those who hold them.
-    pub fn vnodes_to_take_over(&self) -> usize {
-        self.unsettled.look(Debts::to_take_over)
+    /// The number of vnodes that this node still has to receive from their replicas.
+    pub fn vnodes_to_transfer(&self) -> usize {
+        self.unsettled.read(PendingSync::vnodes_to_copy)
     }
 
-    /// What this node has taken over of what it is to hold: each vnode, from whom, and the epoch of its row.
-    pub fn taken(&self) -> Vec<(VnodeId, NodeId, Epoch)> {
-        self.unsettled.look(|debts| {
-            debts.taken().map(|(vnode, from, epoch)| (vnode, from, Epoch(epoch))).collect()
+    /// The vnodes that this node has received: each with its source and the epoch of its placement.
+    pub fn transferred_vnodes(&self) -> Vec<(VnodeId, NodeId, Epoch)> {
+        self.unsettled.read(|pending| {
+            pending.copied().map(|(vnode, from, epoch)| (vnode, from, Epoch(epoch))).collect()
         })
     }
 
-    /// Members that are none by `topology`.
-    pub(in crate::node) fn leaving(&self, topology: &Topology) -> Vec<PeerIndex> {
-        let stays = |peer: &PeerIndex| topology.member(self.routes.node(*peer)).is_some();
-        self.others().filter(|peer| !stays(peer)).collect()
+    /// The peers that `topology` no longer lists.
+    pub(in crate::node) fn departing_peers(&self, topology: &Topology) -> Vec<MemberIndex> {
+        let stays = |peer: &MemberIndex| topology.member(self.routes.node(*peer)).is_some();
+        self.peers().filter(|peer| !stays(peer)).collect()
     }
 
-    /// Takes over `topology`, which was [checked](Cluster::check). Nothing is on its way any more to those who
-    /// [leave](Cluster::leaving).
-    pub(in crate::node) fn adopt(&self, topology: Topology) {
-        for peer in self.leaving(&topology) {
-            self.agreement.forget(peer);
+    /// Applies a [checked](Cluster::check_topology) `topology`. Nothing may still be in flight to
+    /// [departing peers](Cluster::departing_peers).
+    pub(in crate::node) fn apply_topology(&self, topology: Topology) {
+        for peer in self.departing_peers(&topology) {
+            self.config_check.forget(peer);
             self.members.forget(peer);
-            self.handovers.forget(peer);
+            self.handover.forget(peer);
         }
-        self.routes.adopt(&topology);
-        self.bonds.adopt(&topology);
+        self.routes.apply_topology(&topology);
+        self.active_contracts.apply_topology(&topology);
         let nodes: Vec<NodeId> = topology.members().iter().map(|member| member.node).collect();
-        self.members.set(&nodes, self.moment());
+        self.members.set(&nodes, self.monotonic_now());
         {
-            // A member may have been found elsewhere while the folder was written.
+            // A member's new address may have been discovered while the topology was persisted.
             let mut own = self.topology.write();
-            *own = Arc::new(topology.reached_as(own.members()));
+            *own = Arc::new(topology.with_addresses_of(own.members()));
         }
-        self.catch_up();
+        self.clear_behind();
     }
 
-    /// Tells the store which vnodes this node holds alone. What is written there is told to nobody.
-    pub(in crate::node) fn note_sole(&self, engine: &Engine) {
-        engine.store.set_only(self.routes.members() == 1);
+    /// Marks in the store the vnodes of which this node is the only replica. Their writes are not
+    /// replicated.
+    pub(in crate::node) fn mark_only_replicas(&self, engine: &Engine) {
+        engine.store.set_single_node(self.routes.members() == 1);
         for vnode in engine.vnodes() {
-            engine.store.set_sole(vnode, self.routes.is_alone(vnode));
+            engine.store.set_only_replica(vnode, self.routes.is_only_replica(vnode));
         }
     }
 
-    /// What this node holds now, and with whom.
-    pub(in crate::node) fn share(&self) -> Share {
-        share_of(&self.routes, &self.topology(), &self.bonds.contracts)
+    /// The vnodes that this node now stores, and their other replicas.
+    pub(in crate::node) fn ownership(&self) -> Ownership {
+        compute_ownership(&self.routes, &self.topology(), &self.active_contracts.contracts)
     }
 }

@@ -1,13 +1,13 @@
-//! Whether this node was started with what its peers were started with.
+//! Checks that this node and its peers were started with compatible settings.
 //!
-//! Nodes that hold to different contracts, or that place keys differently, would each answer what the
-//! other does not know of. So there is no link between them, and both say why. That alone would leave
-//! the odd one out answering from what it holds: a read at R=1 asks nobody. So it also counts in
-//! nothing until they agree. Which of two is the odd one is a matter of numbers and of who was there
-//! first: see [`may_count`].
+//! Nodes with different contracts or key placement would each serve data that the other does not
+//! know. So the link between them is rejected, and both log why. That alone would leave the
+//! misconfigured node serving its local data, because a read at R=1 contacts no peer. It is
+//! therefore not quorum-eligible until the settings match. Numbers and seniority decide which side
+//! is the misconfigured one: see [`is_eligible_by_config`].
 //!
-//! Invariant: a node that has not counted yet does not begin to while a peer that counts disagrees with
-//! it.
+//! Invariant: a node does not become quorum-eligible for the first time while an eligible peer has
+//! different settings.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -15,210 +15,244 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tracing::{error, info};
 
-use crate::anti_entropy::debts::Debts;
-use crate::base::id::NodeId;
-use crate::node::task::batch::PeerIndex;
-use crate::peer::inbox::Rejection;
+use crate::anti_entropy::debts::PendingSync;
+use crate::base::id::{MemberIndex, NodeId};
+use crate::peer::inbox::LinkRejection;
 use crate::ring::contract::Contract;
 use crate::ring::topology::{Epoch, MEMBERS_MAX};
-use crate::storage::life::Life;
+use crate::storage::life::NodeState;
 
 use super::Cluster;
-use super::greeting::Greeting;
-use super::terms::Terms;
+use super::greeting::HandshakeInfo;
+use super::terms::ConfigFingerprint;
 
-/// What a peer said when it was last met in this process.
+/// The result of a peer's latest handshake with this process.
 #[derive(Clone, Debug, Default)]
-enum Said {
+enum PeerConfig {
     #[default]
-    Nothing,
-    /// It agrees, with these terms; an earlier release has none.
-    Agrees(Option<Terms>),
+    Unknown,
+    /// Its settings match. An earlier release sends no fingerprint.
+    Agrees(Option<ConfigFingerprint>),
     Differs,
 }
 
-/// What the node keeps for this file.
+/// Results of the configuration checks, and whether this node is still a member.
 #[derive(Debug)]
-pub(in crate::node) struct Agreement {
-    /// By seats.
-    said: [Mutex<Said>; MEMBERS_MAX],
+pub(in crate::node) struct ConfigCheck {
+    /// Indexed by member index.
+    peers: [Mutex<PeerConfig>; MEMBERS_MAX],
     any_differs: AtomicBool,
-    /// Whether any peer has ever agreed in this process.
-    was_joined: AtomicBool,
-    /// Whether this node may count, as far as its peers' terms go.
-    fits: AtomicBool,
-    /// Whether the log was told that it may not.
-    told: AtomicBool,
-    /// Whether the others have gone on without this node.
-    has_left: AtomicBool,
-    /// Peers that say that it is no member.
+    /// Whether any peer's settings have matched since this process started.
+    has_matched_peer: AtomicBool,
+    /// Whether the peers' settings allow this node to be quorum-eligible.
+    is_compatible: AtomicBool,
+    /// Whether the mismatch has been logged.
+    is_mismatch_logged: AtomicBool,
+    /// Whether this node was removed from the cluster.
+    is_removed: AtomicBool,
+    /// Peers that do not list this node as a member.
     disowned_by: [AtomicBool; MEMBERS_MAX],
-    /// Told when this process has to end and another to begin in its place.
-    begin_anew: Notify,
+    /// Notified when this process must restart itself.
+    restart: Notify,
 }
 
-/// Whether a node may count that has met `with` nodes that agree, itself among them, and `against`
-/// that do not. One that counts already goes on unless it is outvoted: somebody else's mistake shall
-/// not stop it. But where as many are for it as against, one that `was_joined` by nobody yet may itself
-/// be the mistake: it began to count before it heard the others. One that does not count gives way, and
-/// to any that counts.
-const fn may_count(
-    counts: bool,
-    was_joined: bool,
-    with: usize,
-    against: usize,
-    against_counts: bool,
+/// Whether a node may be quorum-eligible, given `matching` nodes with its settings (including
+/// itself) and `differing` with others.
+///
+/// An eligible node stays so unless it is outvoted: another node's mistake must not stop it. On a
+/// tie against an eligible opponent it stops only if no peer has matched it yet
+/// (`has_matched_peer`), since it may have become eligible before it reached the others. A node
+/// that is not eligible needs a majority and no eligible opponent.
+const fn is_eligible_by_config(
+    is_eligible: bool,
+    has_matched_peer: bool,
+    matching: usize,
+    differing: usize,
+    is_opponent_eligible: bool,
 ) -> bool {
-    match counts {
-        true => against < with || against == with && (was_joined || !against_counts),
-        false => against < with && !against_counts,
+    match is_eligible {
+        true => {
+            differing < matching
+                || differing == matching && (has_matched_peer || !is_opponent_eligible)
+        }
+        false => differing < matching && !is_opponent_eligible,
     }
 }
 
-impl Agreement {
-    pub(in crate::node) fn new(members: usize) -> Agreement {
-        Agreement {
-            said: std::array::from_fn(|_| Mutex::default()),
+impl ConfigCheck {
+    pub(in crate::node) fn new(members: usize) -> ConfigCheck {
+        ConfigCheck {
+            peers: std::array::from_fn(|_| Mutex::default()),
             any_differs: AtomicBool::new(false),
-            was_joined: AtomicBool::new(false),
-            fits: AtomicBool::new(members < 2),
-            told: AtomicBool::new(false),
-            has_left: AtomicBool::new(false),
+            has_matched_peer: AtomicBool::new(false),
+            is_compatible: AtomicBool::new(members < 2),
+            is_mismatch_logged: AtomicBool::new(false),
+            is_removed: AtomicBool::new(false),
             disowned_by: std::array::from_fn(|_| AtomicBool::new(false)),
-            begin_anew: Notify::new(),
+            restart: Notify::new(),
         }
     }
 
-    /// `peer` is no member any more.
-    pub(super) fn forget(&self, peer: PeerIndex) {
-        *self.said[usize::from(peer)].lock() = Said::Nothing;
+    /// Clears the state of a `peer` that is no longer a member.
+    pub(super) fn forget(&self, peer: MemberIndex) {
+        *self.peers[usize::from(peer)].lock() = PeerConfig::Unknown;
         self.disowned_by[usize::from(peer)].store(false, Ordering::Release);
     }
 
-    /// Whether this node may count.
-    pub(in crate::node) fn fits(&self) -> bool {
-        self.fits.load(Ordering::Acquire) && !self.has_left()
+    /// Whether the check allows this node to be quorum-eligible.
+    pub(in crate::node) fn is_compatible(&self) -> bool {
+        self.is_compatible.load(Ordering::Acquire) && !self.is_removed()
     }
 
-    /// This node is no member any more, and counts in nothing from now on. Returns whether that is new.
-    pub(in crate::node) fn leave(&self) -> bool {
-        !self.has_left.swap(true, Ordering::AcqRel)
+    /// Marks this node as removed, which ends its quorum eligibility. Returns whether that is new.
+    pub(in crate::node) fn mark_removed(&self) -> bool {
+        !self.is_removed.swap(true, Ordering::AcqRel)
     }
 
-    /// Whether this node is no member any more.
-    pub(in crate::node) fn has_left(&self) -> bool {
-        self.has_left.load(Ordering::Acquire)
+    /// Whether this node was removed from the cluster.
+    pub(in crate::node) fn is_removed(&self) -> bool {
+        self.is_removed.load(Ordering::Acquire)
     }
 }
 
-/// Whose hash seed two nodes take that have different ones.
+/// Which hash seed two nodes with different seeds will use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Seeds {
+enum SeedOwner {
     Mine,
     Theirs,
-    /// Both have data that others know of.
+    /// Both have data that other nodes know of.
     Neither,
 }
 
-/// A node that has met nobody yet is new in the cluster, and takes the cluster's. Each end: who it is,
-/// and whether it has met anybody.
-fn whose_seed((me, has_met): (NodeId, bool), (peer, peer_has_met): (NodeId, bool)) -> Seeds {
+/// A node that has never had a peer is new and adopts the cluster's seed. Each argument is a node
+/// id and whether that node has ever had a peer.
+fn choose_seed_owner(
+    (me, has_met): (NodeId, bool),
+    (peer, peer_has_met): (NodeId, bool),
+) -> SeedOwner {
     match (has_met, peer_has_met) {
-        (true, true) => Seeds::Neither,
-        (true, false) => Seeds::Mine,
-        (false, true) => Seeds::Theirs,
-        (false, false) if me < peer => Seeds::Mine,
-        (false, false) => Seeds::Theirs,
+        (true, true) => SeedOwner::Neither,
+        (true, false) => SeedOwner::Mine,
+        (false, true) => SeedOwner::Theirs,
+        (false, false) if me < peer => SeedOwner::Mine,
+        (false, false) => SeedOwner::Theirs,
     }
 }
 
 impl Cluster {
-    /// Notes whether `peer` says that this node is no member; whether that is news.
-    pub(in crate::node) fn note_disowned(&self, peer: PeerIndex, is_so: bool) -> bool {
-        self.agreement.disowned_by[usize::from(peer)].swap(is_so, Ordering::AcqRel) != is_so
+    /// Records whether `peer` denies this node's membership. Returns whether that changed.
+    pub(in crate::node) fn set_disowned(&self, peer: MemberIndex, is_disowned: bool) -> bool {
+        self.config_check.disowned_by[usize::from(peer)].swap(is_disowned, Ordering::AcqRel)
+            != is_disowned
     }
 
-    /// Whether this node may have been removed while it was away, or nobody has heard of it yet: a peer does not know
-    /// it, and it has a link to none that does. Where the topology was never changed, that peer is wrong.
-    pub(in crate::node) fn is_stranger(&self) -> bool {
-        let says_so = |peer| self.agreement.disowned_by[usize::from(peer)].load(Ordering::Acquire);
-        self.others().any(says_so)
-            && !self.others().any(|peer| self.has_link(peer))
+    /// Whether this node may have been removed while it was down, or is not known yet: a peer
+    /// denies its membership, and it has no link to one that accepts it. If the topology has never
+    /// changed, that peer is wrong.
+    pub(in crate::node) fn is_possibly_removed(&self) -> bool {
+        let disowns =
+            |peer| self.config_check.disowned_by[usize::from(peer)].load(Ordering::Acquire);
+        self.peers().any(disowns)
+            && !self.peers().any(|peer| self.has_link(peer))
             && self.topology().epoch() > Epoch(1)
     }
 
-    /// What this node says of what it was told.
-    pub(in crate::node) fn terms(&self) -> Terms {
+    /// The fingerprint of this node's settings.
+    pub(in crate::node) fn config_fingerprint(&self) -> ConfigFingerprint {
         let topology = self.topology();
-        Terms::new(&topology, self.contracts_told(), &self.secrets, self.seed, fastrand::u64(..))
+        ConfigFingerprint::new(
+            &topology,
+            self.configured_contracts(),
+            &self.secrets,
+            self.seed,
+            fastrand::u64(..),
+        )
     }
 
-    /// Whether `peer` was told the same as this node, which lives `life`.
+    /// Checks the settings in the handshake of `peer` against this node's.
     ///
     /// # Errors
-    /// It was not, and what.
-    pub(in crate::node) fn agree(
+    /// They differ; the error says how.
+    pub(in crate::node) fn check_peer_config(
         &self,
-        life: &Life,
-        peer: PeerIndex,
-        greeting: &Greeting,
-    ) -> Result<(), Rejection> {
+        node_state: &NodeState,
+        peer: MemberIndex,
+        handshake: &HandshakeInfo,
+    ) -> Result<(), LinkRejection> {
         let (me, node) = (self.id, self.routes.node(peer));
-        let terms = self.terms();
-        let said = &self.agreement.said[usize::from(peer)];
+        let fingerprint = self.config_fingerprint();
+        let config = &self.config_check.peers[usize::from(peer)];
         let topology = self.topology();
-        let placed_apart = greeting.placement != topology.placement_hash();
-        let difference = match &greeting.terms {
-            // One of the two has yet to hear of a change. It does so on the link.
-            Some(theirs) if ![Epoch(0), topology.epoch()].contains(&greeting.epoch) => {
-                terms.cut_apart(me, theirs, node)
+        let placement_differs = handshake.placement_hash != topology.placement_hash();
+        let difference = match &handshake.fingerprint {
+            // One side has not applied a topology change yet. It will receive it over this link.
+            Some(theirs) if ![Epoch(0), topology.epoch()].contains(&handshake.epoch) => {
+                fingerprint.vnode_count_mismatch(me, theirs, node)
             }
-            _ if placed_apart => Some(self.placed_apart(&terms, greeting.terms.as_ref(), node)),
-            Some(theirs) => terms.bound_apart(me, theirs, node),
+            _ if placement_differs => Some(self.describe_placement_mismatch(
+                &fingerprint,
+                handshake.fingerprint.as_ref(),
+                node,
+            )),
+            Some(theirs) => fingerprint.contract_mismatch(me, theirs, node),
             None => None,
         };
-        let seeds = match &greeting.terms {
-            Some(theirs) if !theirs.is_by(self.seed) => {
-                let has_met = life.has_met_anybody();
-                Some((whose_seed((me, has_met), (node, !greeting.lives.is_empty())), theirs))
+        let seeds = match &handshake.fingerprint {
+            Some(theirs) if !theirs.has_seed(self.seed) => {
+                let has_met = node_state.has_known_peers();
+                Some((
+                    choose_seed_owner((me, has_met), (node, !handshake.incarnations.is_empty())),
+                    theirs,
+                ))
             }
             _ => None,
         };
         let difference = difference.or_else(|| match seeds {
-            Some((Seeds::Neither, _)) => Some(format!(
-                "the data of {} and of {} were begun with different secrets; one of them has to begin \
-                 with an empty folder",
+            Some((SeedOwner::Neither, _)) => Some(format!(
+                "the data of {} and of {} were begun with different secrets; one of them must \
+                 restart with an empty data directory",
                 me.min(node),
                 me.max(node)
             )),
             _ => None,
         });
-        if let Some(how) = difference {
-            *said.lock() = Said::Differs;
-            self.agreement.any_differs.store(true, Ordering::Release);
-            // Nothing more will be heard of it.
-            self.note_heard(peer);
-            return Err(Rejection::Differ(how));
+        if let Some(difference_text) = difference {
+            *config.lock() = PeerConfig::Differs;
+            self.config_check.any_differs.store(true, Ordering::Release);
+            // No status will come from this peer, so startup must not wait for it.
+            self.mark_contacted(peer);
+            return Err(LinkRejection::ConfigMismatch(difference_text));
         }
         match seeds {
-            Some((Seeds::Theirs, theirs)) => return Err(self.take_seed(life, theirs, node)),
+            Some((SeedOwner::Theirs, theirs)) => {
+                return Err(self.adopt_seed(node_state, theirs, node));
+            }
             Some(_) => {
-                return Err(Rejection::Differ(format!("{node} is new, and has to start again")));
+                return Err(LinkRejection::ConfigMismatch(format!(
+                    "{node} is new and must restart to adopt the cluster's hash seed"
+                )));
             }
             None => {}
         }
-        if greeting.terms.is_none() {
+        if handshake.fingerprint.is_none() {
             let contract = self.topology().contract();
-            info!(peer = %node, "an earlier release, which does not say its R and W: they must be {contract}");
+            info!(peer = %node, "peer runs an earlier release that does not report its R and W; they must be \
+                 {contract}");
         }
-        self.agreement.was_joined.store(true, Ordering::Release);
-        *said.lock() = Said::Agrees(greeting.terms.clone());
+        self.config_check.has_matched_peer.store(true, Ordering::Release);
+        *config.lock() = PeerConfig::Agrees(handshake.fingerprint.clone());
         Ok(())
     }
 
-    fn placed_apart(&self, terms: &Terms, theirs: Option<&Terms>, node: NodeId) -> String {
-        let how = theirs.and_then(|theirs| terms.placed_apart(self.id, theirs, node));
-        how.unwrap_or_else(|| {
+    fn describe_placement_mismatch(
+        &self,
+        fingerprint: &ConfigFingerprint,
+        theirs: Option<&ConfigFingerprint>,
+        node: NodeId,
+    ) -> String {
+        let difference_text =
+            theirs.and_then(|theirs| fingerprint.placement_mismatch(self.id, theirs, node));
+        difference_text.unwrap_or_else(|| {
             let (one, other) = (self.id.min(node), self.id.max(node));
             format!(
                 "{one} and {other} were started with other members, zones, weights, vnodes or N"
@@ -226,107 +260,137 @@ impl Cluster {
         })
     }
 
-    /// This node is new, and was only told a secret that the cluster did not begin with: it takes the
-    /// cluster's hash seed, and there is no link until it has started again.
-    fn take_seed(&self, life: &Life, theirs: &Terms, peer: NodeId) -> Rejection {
+    /// Adopts the cluster's hash seed on a new node whose secret is not the cluster's original one.
+    /// The link is rejected until the node has restarted.
+    fn adopt_seed(
+        &self,
+        node_state: &NodeState,
+        theirs: &ConfigFingerprint,
+        peer: NodeId,
+    ) -> LinkRejection {
         let Some(seed) = theirs.seed(&self.secrets) else {
-            return Rejection::Later(format!(
-                "{peer} tells its hash seed under no secret known here"
+            return LinkRejection::Temporary(format!(
+                "{peer} sent its hash seed under an unknown secret"
             ));
         };
-        if let Err(why) = life.take_seed(seed) {
-            return Rejection::Later(why.to_string());
+        if let Err(why) = node_state.adopt_seed(seed) {
+            return LinkRejection::Temporary(why.to_string());
         }
-        info!(%peer, "this node is new, and takes the cluster's hash seed: it starts again");
-        self.agreement.begin_anew.notify_one();
-        Rejection::Later("this node starts again with the cluster's hash seed".to_owned())
+        info!(%peer, "restarting internally to adopt the cluster's hash seed");
+        self.config_check.restart.notify_one();
+        LinkRejection::Temporary(
+            "this node is restarting to adopt the cluster's hash seed".to_owned(),
+        )
     }
 
-    /// Waits until this node has to start again, because it joins a cluster with another hash seed.
-    pub async fn must_begin_anew(&self) {
-        self.agreement.begin_anew.notified().await;
+    /// Waits until this node must restart because it has joined a cluster with a different hash
+    /// seed.
+    pub async fn wait_for_restart_request(&self) {
+        self.config_check.restart.notified().await;
     }
 
-    /// Looks whether this node may count, as far as its peers' terms go; whether that has changed.
-    pub(in crate::node) fn agrees_anew(&self) -> bool {
-        let agreement = &self.agreement;
-        let fitted = agreement.fits.load(Ordering::Acquire);
-        if fitted && !agreement.any_differs.load(Ordering::Acquire)
-            || !self.unsettled.look(Debts::is_greeted)
+    /// Re-evaluates whether the peers' settings allow this node to be quorum-eligible. Returns
+    /// whether that changed.
+    pub(in crate::node) fn update_config_check(&self) -> bool {
+        let check = &self.config_check;
+        let was_compatible = check.is_compatible.load(Ordering::Acquire);
+        if was_compatible && !check.any_differs.load(Ordering::Acquire)
+            || !self.unsettled.read(PendingSync::are_handshakes_done)
         {
             return false;
         }
-        let (mut with, mut against) = (1, Vec::new());
-        for peer in self.routes.every() {
-            match *agreement.said[usize::from(peer)].lock() {
-                Said::Nothing => {}
-                Said::Agrees(_) => with += 1,
-                Said::Differs => against.push(self.routes.node(peer)),
+        let (mut matching, mut differing) = (1, Vec::new());
+        for peer in self.routes.all_members() {
+            match *check.peers[usize::from(peer)].lock() {
+                PeerConfig::Unknown => {}
+                PeerConfig::Agrees(_) => matching += 1,
+                PeerConfig::Differs => differing.push(self.routes.node(peer)),
             }
         }
-        agreement.any_differs.store(!against.is_empty(), Ordering::Release);
-        let was_joined = agreement.was_joined.load(Ordering::Acquire);
-        let any_counts = against.iter().any(|&node| self.says_that_it_counts(node));
-        let fits = may_count(fitted, was_joined, with, against.len(), any_counts);
-        match agreement.told.swap(!fits, Ordering::AcqRel) {
-            true if fits => info!("this node's settings are its peers' again: it may count"),
-            false if !fits => {
-                let peers: Vec<String> = against.iter().map(NodeId::to_string).collect();
+        check.any_differs.store(!differing.is_empty(), Ordering::Release);
+        let has_matched_peer = check.has_matched_peer.load(Ordering::Acquire);
+        let is_any_eligible = differing.iter().any(|&node| self.reports_eligible(node));
+        let is_compatible = is_eligible_by_config(
+            was_compatible,
+            has_matched_peer,
+            matching,
+            differing.len(),
+            is_any_eligible,
+        );
+        match check.is_mismatch_logged.swap(!is_compatible, Ordering::AcqRel) {
+            true if is_compatible => {
+                info!("settings match the peers again; this node can count toward quorums")
+            }
+            false if !is_compatible => {
+                let peers: Vec<String> = differing.iter().map(NodeId::to_string).collect();
                 let peers = peers.join(", ");
-                error!("started with other settings than {peers}: this node counts in nothing");
+                error!(
+                    "started with other settings than {peers}; this node does not count toward \
+                     quorums"
+                );
             }
             _ => {}
         }
-        if fits != fitted {
-            agreement.fits.store(fits, Ordering::Release);
+        if is_compatible != was_compatible {
+            check.is_compatible.store(is_compatible, Ordering::Release);
         }
-        fits != fitted
+        is_compatible != was_compatible
     }
 
-    /// Peers that were started with something else that must be the same.
+    /// Peers whose settings conflict with this node's.
     pub fn differing_peers(&self) -> Vec<NodeId> {
-        self.peers_that(|said| matches!(said, Said::Differs))
+        self.peers_matching(|config| matches!(config, PeerConfig::Differs))
     }
 
-    /// Whether this node takes another secret, too.
-    pub fn knows_secret_also(&self) -> bool {
+    /// Whether this node accepts a second secret.
+    pub fn has_secondary_secret(&self) -> bool {
         self.secrets.len() > 1
     }
 
-    /// Peers that are not known to take this node's other secret, too.
-    pub fn peers_without_secret_also(&self) -> Vec<NodeId> {
-        let Some(also) = self.secrets.get(1) else { return Vec::new() };
-        self.peers_that(|said| !terms_of(said).is_some_and(|terms| terms.takes(also)))
+    /// Peers not known to accept this node's second secret.
+    pub fn peers_without_secondary_secret(&self) -> Vec<NodeId> {
+        let Some(secondary) = self.secrets.get(1) else { return Vec::new() };
+        self.peers_matching(|config| {
+            !fingerprint_of(config).is_some_and(|fingerprint| fingerprint.accepts_secret(secondary))
+        })
     }
 
-    /// Peers that prove themselves by this node's other secret, or may do so.
-    pub fn peers_on_secret_also(&self) -> Vec<NodeId> {
-        let Some(also) = self.secrets.get(1) else { return Vec::new() };
-        self.peers_that(|said| terms_of(said).is_none_or(|terms| terms.uses(also)))
+    /// Peers that authenticate with this node's second secret, or might.
+    pub fn peers_using_secondary_secret(&self) -> Vec<NodeId> {
+        let Some(secondary) = self.secrets.get(1) else { return Vec::new() };
+        self.peers_matching(|config| {
+            fingerprint_of(config).is_none_or(|fingerprint| fingerprint.uses_secret(secondary))
+        })
     }
 
-    /// Peers that are not known to hold to this node's other contract, too.
-    pub fn peers_without_contract_also(&self) -> Vec<NodeId> {
-        let Some(also) = self.contract_also() else { return Vec::new() };
-        self.peers_that(|said| !terms_of(said).is_some_and(|terms| terms.contracts.contains(&also)))
+    /// Peers not known to apply this node's second contract.
+    pub fn peers_without_transition_contract(&self) -> Vec<NodeId> {
+        let Some(secondary) = self.transition_contract() else { return Vec::new() };
+        self.peers_matching(|config| {
+            !fingerprint_of(config)
+                .is_some_and(|fingerprint| fingerprint.contracts.contains(&secondary))
+        })
     }
 
-    /// Peers that are not known to have been told just these contracts.
-    pub(super) fn peers_told_otherwise(&self, told: &[Contract]) -> Vec<NodeId> {
-        self.peers_that(|said| terms_of(said).is_none_or(|terms| terms.contracts[..] != *told))
+    /// Peers not known to be configured with exactly these contracts.
+    pub(super) fn peers_with_other_contracts(&self, contracts: &[Contract]) -> Vec<NodeId> {
+        self.peers_matching(|config| {
+            fingerprint_of(config).is_none_or(|fingerprint| fingerprint.contracts[..] != *contracts)
+        })
     }
 
-    fn peers_that(&self, is_so: impl Fn(&Said) -> bool) -> Vec<NodeId> {
-        let found =
-            self.others().filter(|&peer| is_so(&self.agreement.said[usize::from(peer)].lock()));
+    fn peers_matching(&self, predicate: impl Fn(&PeerConfig) -> bool) -> Vec<NodeId> {
+        let found = self
+            .peers()
+            .filter(|&peer| predicate(&self.config_check.peers[usize::from(peer)].lock()));
         found.map(|peer| self.routes.node(peer)).collect()
     }
 }
 
-fn terms_of(said: &Said) -> Option<&Terms> {
-    match said {
-        Said::Agrees(terms) => terms.as_ref(),
-        Said::Nothing | Said::Differs => None,
+fn fingerprint_of(config: &PeerConfig) -> Option<&ConfigFingerprint> {
+    match config {
+        PeerConfig::Agrees(fingerprint) => fingerprint.as_ref(),
+        PeerConfig::Unknown | PeerConfig::Differs => None,
     }
 }
 
@@ -335,37 +399,43 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_odd_one_out_gives_way() {
-        let begins =
-            |with, against, against_counts| may_count(false, false, with, against, against_counts);
-        let goes_on =
-            |with, against, against_counts| may_count(true, true, with, against, against_counts);
-        // One of three is restarted with other settings than the two that run.
-        assert!(!begins(1, 2, true) && goes_on(2, 1, false));
-        // The same while the third is away, and in a cluster of two.
-        assert!(!begins(1, 1, true) && goes_on(1, 1, false));
-        // It counted before it heard the other, which had been there.
-        assert!(!may_count(true, false, 1, 1, true) && goes_on(1, 1, true));
-        // All begin at once, one of them wrongly.
+    fn misconfigured_minority_is_not_eligible() {
+        let begins = |matching, differing, is_opponent_eligible| {
+            is_eligible_by_config(false, false, matching, differing, is_opponent_eligible)
+        };
+        let continues = |matching, differing, is_opponent_eligible| {
+            is_eligible_by_config(true, true, matching, differing, is_opponent_eligible)
+        };
+        // One of three is restarted with settings that differ from the two running nodes.
+        assert!(!begins(1, 2, true) && continues(2, 1, false));
+        // The same while the third is down, and in a cluster of two.
+        assert!(!begins(1, 1, true) && continues(1, 1, false));
+        // It became eligible before it reached the other node, which was already running.
+        assert!(!is_eligible_by_config(true, false, 1, 1, true) && continues(1, 1, true));
+        // All start at once, one of them misconfigured.
         assert!(!begins(1, 2, false) && begins(2, 1, false));
-        // It was there first, alone, and one comes, and then the other.
-        assert!(may_count(true, false, 1, 1, false) && !may_count(true, false, 1, 2, false));
-        // A change whose first step is not finished: one has the new contract alone, most have both.
-        assert!(!begins(4, 1, true) && goes_on(4, 1, false));
-        assert!(begins(1, 0, false), "nobody else is there");
+        // It started first, alone; then one peer arrives, and then the other.
+        assert!(
+            is_eligible_by_config(true, false, 1, 1, false)
+                && !is_eligible_by_config(true, false, 1, 2, false)
+        );
+        // The first step of a contract change is unfinished: one node has only the new contract,
+        // most have both.
+        assert!(!begins(4, 1, true) && continues(4, 1, false));
+        assert!(begins(1, 0, false), "a single node is eligible");
     }
 
     #[test]
-    fn a_new_node_takes_the_clusters_seed() {
+    fn new_node_adopts_cluster_seed() {
         let (one, two) = (NodeId(1), NodeId(2));
         for (one_met, two_met, one_says, two_says) in [
-            (true, false, Seeds::Mine, Seeds::Theirs),
-            (false, true, Seeds::Theirs, Seeds::Mine),
-            (false, false, Seeds::Mine, Seeds::Theirs),
-            (true, true, Seeds::Neither, Seeds::Neither),
+            (true, false, SeedOwner::Mine, SeedOwner::Theirs),
+            (false, true, SeedOwner::Theirs, SeedOwner::Mine),
+            (false, false, SeedOwner::Mine, SeedOwner::Theirs),
+            (true, true, SeedOwner::Neither, SeedOwner::Neither),
         ] {
-            assert_eq!(whose_seed((one, one_met), (two, two_met)), one_says);
-            assert_eq!(whose_seed((two, two_met), (one, one_met)), two_says);
+            assert_eq!(choose_seed_owner((one, one_met), (two, two_met)), one_says);
+            assert_eq!(choose_seed_owner((two, two_met), (one, one_met)), two_says);
         }
     }
 }

@@ -1,6 +1,8 @@
-//! Where clients find the members that are elsewhere for them than for their peers: behind a port that a container
-//! publishes, or a translated address. Each member says so itself where a link begins, so that all tell clients the
-//! same, and a member that moves needs no change of the topology.
+//! Advertised client addresses of members that clients reach at a different address than peers do,
+//! such as behind a published container port or NAT.
+//!
+//! Each member sends its own in the handshake. So all nodes give clients the same address, and
+//! changing it needs no topology change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,33 +14,33 @@ use crate::ring::member::Address;
 
 use super::Cluster;
 
-/// The members that have said so, and where.
-pub type ClientsAt = BTreeMap<NodeId, Address>;
+/// The advertised address of each member that has one.
+pub type ClientAddresses = BTreeMap<NodeId, Address>;
 
-/// What the node keeps for this file.
+/// The current advertised addresses.
 #[derive(Debug)]
-pub(in crate::node) struct Announced(RwLock<Arc<ClientsAt>>);
+pub(in crate::node) struct AdvertisedAddresses(RwLock<Arc<ClientAddresses>>);
 
-impl Announced {
-    /// Of a node that is at `own` for clients, if it was told so, and has heard nobody yet.
-    pub(super) fn new(node: NodeId, own: Option<Address>) -> Announced {
-        Announced(RwLock::new(Arc::new(own.map(|own| (node, own)).into_iter().collect())))
+impl AdvertisedAddresses {
+    /// Starts with only this node's address, if one is configured.
+    pub(super) fn new(node: NodeId, own: Option<Address>) -> AdvertisedAddresses {
+        AdvertisedAddresses(RwLock::new(Arc::new(own.map(|own| (node, own)).into_iter().collect())))
     }
 }
 
 impl Cluster {
-    /// Where clients find those members that are elsewhere for peers.
-    pub fn clients_at(&self) -> Arc<ClientsAt> {
-        self.announced.0.read().clone()
+    /// The client addresses that differ from the members' peer addresses.
+    pub fn client_addresses(&self) -> Arc<ClientAddresses> {
+        self.advertised.0.read().clone()
     }
 
-    /// `peer` says where clients find it, or that this is where peers do.
-    pub(in crate::node) fn hear_clients_at(&self, peer: NodeId, at: Option<&Address>) {
-        let mut announced = self.announced.0.write();
-        if announced.get(&peer) != at {
-            let all = Arc::make_mut(&mut announced);
-            match at {
-                Some(at) => all.insert(peer, at.clone()),
+    /// Records the advertised address of `peer`; `None` if clients use its peer address.
+    pub(in crate::node) fn set_client_address(&self, peer: NodeId, address: Option<&Address>) {
+        let mut advertised = self.advertised.0.write();
+        if advertised.get(&peer) != address {
+            let all = Arc::make_mut(&mut advertised);
+            match address {
+                Some(address) => all.insert(peer, address.clone()),
                 None => all.remove(&peer),
             };
         }

@@ -1,178 +1,190 @@
-//! By which contracts this node goes: what it was told, and what the topology says.
+//! The contracts in effect on this node, from its configuration and from the topology.
 //!
-//! The flags describe the default keyspace. What the topology says of it counts beside them until the group has
-//! brought it after ([`crate::meta::bound`]): others may still go by that.
+//! The configuration describes the default keyspace. The topology's contract for it also applies
+//! until the metadata group has updated it ([`crate::meta::bound`]), because other nodes may still
+//! use that one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use smallvec::SmallVec;
 
-use crate::anti_entropy::debts::Debts;
+use crate::anti_entropy::debts::PendingSync;
 use crate::base::id::VnodeId;
-use crate::command::key::sort::looks_elsewhere;
-use crate::command::row::number::is;
-use crate::command::row::spec::Run;
+use crate::command::key::sort::has_key_patterns;
+use crate::command::row::number::is_keyword;
+use crate::command::row::spec::ExecKind;
 use crate::coordinator::admission::Admission;
-use crate::coordinator::contract::{Override, Quorum, Refusal};
-use crate::coordinator::contracts::Contracts;
-use crate::meta::bound::{Bound, Found};
+use crate::coordinator::contract::{Quorum, QuorumError, QuorumOverride};
+use crate::coordinator::contracts::ContractTable;
+use crate::meta::bound::{ContractReport, PrefixCheck};
 use crate::node::task::{Request, keys_of};
 use crate::ring::contract::Contract;
-use crate::ring::database::side_vnode;
-use crate::ring::homes::Homes;
+use crate::ring::database::keyspace_vnode;
+use crate::ring::homes::KeyPlacement;
 use crate::ring::topology::{Epoch, Topology};
 
 use super::Cluster;
-use super::terms::Few;
+use super::terms::ShortList;
 
-/// What the node keeps for this file.
+/// The configured contracts and the table of those in effect.
 #[derive(Debug)]
-pub(in crate::node) struct Bonds {
-    /// What the flags say of the default keyspace.
-    told: Few<Contract>,
-    pub(super) contracts: Contracts,
-    /// Since which epoch all copies are being compared, or were.
-    begun: AtomicU64,
+pub(in crate::node) struct ActiveContracts {
+    /// The configured contracts of the default keyspace.
+    configured: ShortList<Contract>,
+    pub(super) contracts: ContractTable,
+    /// The epoch for which the latest comparison of all replicas was started.
+    comparison_epoch: AtomicU64,
 }
 
-impl Bonds {
-    pub(super) fn new(topology: &Topology, told: Contract, also: Option<Contract>) -> Bonds {
-        let told: Few<Contract> = [told].into_iter().chain(also).collect();
-        let contracts = Contracts::new(topology, &told);
-        Bonds { told, contracts, begun: AtomicU64::new(0) }
+impl ActiveContracts {
+    pub(super) fn new(
+        topology: &Topology,
+        configured: Contract,
+        transition: Option<Contract>,
+    ) -> ActiveContracts {
+        let configured: ShortList<Contract> = [configured].into_iter().chain(transition).collect();
+        let contracts = ContractTable::new(topology, &configured);
+        ActiveContracts { configured, contracts, comparison_epoch: AtomicU64::new(0) }
     }
 
-    pub(super) fn adopt(&self, topology: &Topology) {
-        self.contracts.adopt(topology, &self.told);
+    pub(super) fn apply_topology(&self, topology: &Topology) {
+        self.contracts.apply_topology(topology, &self.configured);
     }
 }
 
 impl Cluster {
-    /// The contract of the default keyspace, capped by the number of nodes; while it is changed, what
-    /// satisfies both.
+    /// The quorum of the default keyspace, capped by the number of nodes. During a contract change
+    /// it satisfies both contracts.
     pub fn quorum(&self) -> Quorum {
-        self.bonds.contracts.usual()
+        self.active_contracts.contracts.default_contract()
     }
 
-    /// What satisfies the contracts of all keyspaces of the main ring: by this goes whatever is about many keys.
+    /// The quorum that satisfies all keyspaces of the main ring. Used for requests that span many
+    /// keys.
     pub fn strictest(&self) -> Quorum {
-        self.bonds.contracts.strictest()
+        self.active_contracts.contracts.strictest()
     }
 
-    /// The same of a vnode's ring.
+    /// The quorum that satisfies all keyspaces on the ring of `vnode`.
     pub(in crate::node) fn strictest_at(&self, vnode: VnodeId) -> Quorum {
-        self.bonds.contracts.strictest_at(vnode)
+        self.active_contracts.contracts.strictest_at(vnode)
     }
 
-    /// Where keys lie.
+    /// The mapping of keys to rings.
     #[inline]
-    pub fn homes(&self) -> &Homes {
-        self.bonds.contracts.homes()
+    pub fn key_placement(&self) -> &KeyPlacement {
+        self.active_contracts.contracts.placement()
     }
 
-    /// Whether a request may be about keys of a side ring.
+    /// Whether a request may touch keys on a keyspace ring.
     #[inline]
-    pub fn is_aside(&self, request: &Request<'_>) -> bool {
-        self.homes().uses_sides()
-            && (matches!(request.spec.run, Run::Everywhere(_))
-                || keys_of(request).any(|key| side_vnode(key).is_some()))
+    pub fn uses_keyspace_ring(&self, request: &Request<'_>) -> bool {
+        self.key_placement().uses_keyspace_rings()
+            && (matches!(request.spec.run, ExecKind::FanOut(_))
+                || keys_of(request).any(|key| keyspace_vnode(key).is_some()))
     }
 
-    /// Whether a key of a request is on its way to another ring, or has gone there since it was named.
+    /// Whether a key of the request is moving to another ring, or has moved since its stored name
+    /// was computed.
     #[inline]
-    pub(in crate::node) fn is_shifting(&self, request: &Request<'_>) -> bool {
-        let homes = self.homes();
-        !homes.is_plain() && !keys_of(request).all(|key| homes.serves(key))
+    pub(in crate::node) fn has_moving_key(&self, request: &Request<'_>) -> bool {
+        let key_placement = self.key_placement();
+        !key_placement.is_main_ring_only() && !keys_of(request).all(|key| key_placement.serves(key))
     }
 
-    /// The contracts of all keyspaces of the main ring, each once.
+    /// The distinct quorums of the main ring's keyspaces.
     pub(in crate::node) fn quorums(&self) -> Vec<Quorum> {
-        self.bonds.contracts.each()
+        self.active_contracts.contracts.distinct()
     }
 
-    /// The contract of a key, by the name that it is stored under.
+    /// The quorum of a key, by its stored name.
     pub fn quorum_of(&self, stored: &[u8]) -> Quorum {
-        self.bonds.contracts.of(stored)
+        self.active_contracts.contracts.for_key(stored)
     }
 
-    /// What satisfies the contracts of all keys of a request.
+    /// The quorum that satisfies the contracts of all keys of a request.
     #[inline]
     pub fn quorum_for(&self, request: &Request<'_>) -> Quorum {
-        match self.bonds.contracts.are_several() {
+        match self.active_contracts.contracts.has_keyspaces() {
             false => self.quorum(),
-            true => self.quorum_among(request),
+            true => self.combined_quorum(request),
         }
     }
 
-    /// What a write is acknowledged with at least.
-    pub fn least_w_for(&self, request: &Request<'_>) -> u8 {
-        let w = |quorum: Quorum| request.asked.w.map_or(quorum.w, |w| w.min(quorum.n));
-        if !self.bonds.contracts.are_several() {
+    /// The smallest W with which any part of this write is acknowledged.
+    pub fn min_w_for(&self, request: &Request<'_>) -> u8 {
+        let w = |quorum: Quorum| request.quorum_override.w.map_or(quorum.w, |w| w.min(quorum.n));
+        if !self.active_contracts.contracts.has_keyspaces() {
             return w(self.quorum());
         }
         let all = keys_of(request).map(|key| w(self.quorum_of(key)));
-        // Without keys it is about all rings.
-        let everywhere = || self.used_vnodes().map(|vnode| w(self.strictest_at(vnode))).min();
-        all.min().or_else(everywhere).unwrap_or(1)
+        // A request without keys covers all rings.
+        let over_all_rings = || self.used_vnodes().map(|vnode| w(self.strictest_at(vnode))).min();
+        all.min().or_else(over_all_rings).unwrap_or(1)
     }
 
-    /// Whether the keys of any keyspace may be asked for with these wishes.
+    /// Checks that at least one keyspace allows this quorum override.
     ///
     /// # Errors
-    /// None may, and why those of the default one may not.
-    pub fn check_wish(&self, asked: Override) -> Result<(), Refusal> {
-        self.bonds.contracts.check(asked)
+    /// None does; the error is that of the default keyspace.
+    pub fn check_quorum_override(
+        &self,
+        quorum_override: QuorumOverride,
+    ) -> Result<(), QuorumError> {
+        self.active_contracts.contracts.check(quorum_override)
     }
 
-    fn quorum_among(&self, request: &Request<'_>) -> Quorum {
-        // It may be about keys that it does not name.
+    fn combined_quorum(&self, request: &Request<'_>) -> Quorum {
+        // These commands may touch keys that they do not name.
         let is_wide = |arg: &&[u8]| {
-            ["sort", "sort_ro", "flushall", "flushdb"].iter().any(|name| is(arg, name))
+            ["sort", "sort_ro", "flushall", "flushdb"].iter().any(|name| is_keyword(arg, name))
         };
-        let is_about_any = match request.spec.run {
-            Run::Together(_) => request.args.iter().any(is_wide),
-            _ => looks_elsewhere(request.spec, request.args),
+        let may_touch_any_key = match request.spec.run {
+            ExecKind::Atomic(_) => request.args.iter().any(is_wide),
+            _ => has_key_patterns(request.spec, request.args),
         };
-        if is_about_any {
+        if may_touch_any_key {
             let home = keys_of(request).next().map_or(VnodeId(0), |key| self.vnode_of(key));
             return self.strictest_at(home);
         }
-        // Without keys it is about all.
-        let named = self.bonds.contracts.of_all(keys_of(request));
+        // A request without keys covers all keyspaces.
+        let named = self.active_contracts.contracts.for_keys(keys_of(request));
         named.unwrap_or_else(|| self.strictest())
     }
 
-    /// By what this node admits a request.
+    /// The admission check for a request.
     #[inline]
     pub(in crate::node) fn admission_for(&self, request: &Request<'_>) -> Admission<'_> {
         self.admission(self.quorum_for(request))
     }
 
-    /// By what it admits requests under this contract.
+    /// The admission check for requests with this quorum.
     pub(in crate::node) fn admission(&self, quorum: Quorum) -> Admission<'_> {
         Admission { quorum, routes: &self.routes }
     }
 
-    /// What this node was told of the default keyspace, as it can be kept by the members there are.
-    pub(super) fn contracts_told(&self) -> Few<Contract> {
+    /// The configured contracts of the default keyspace, capped by the current number of replicas.
+    pub(super) fn configured_contracts(&self) -> ShortList<Contract> {
         let copies = self.topology().contract().n();
-        let mut told = Few::new();
-        for contract in self.bonds.told.iter().map(|contract| contract.capped(copies)) {
-            if !told.contains(&contract) {
-                told.push(contract);
+        let mut configured = ShortList::new();
+        for contract in
+            self.active_contracts.configured.iter().map(|contract| contract.capped(copies))
+        {
+            if !configured.contains(&contract) {
+                configured.push(contract);
             }
         }
-        told
+        configured
     }
 
-    /// The contract that the default keyspace's is changed to or from.
-    pub fn contract_also(&self) -> Option<Contract> {
-        self.contracts_told().get(1).copied()
+    /// During a contract change, the default keyspace's other contract.
+    pub fn transition_contract(&self) -> Option<Contract> {
+        self.configured_contracts().get(1).copied()
     }
 
-    /// Every contract that counts in the default keyspace: this node's own first.
+    /// All contracts in effect for the default keyspace, this node's own first.
     pub fn contracts(&self) -> SmallVec<[Contract; 3]> {
-        let mut all: SmallVec<[Contract; 3]> = self.contracts_told().into_iter().collect();
+        let mut all: SmallVec<[Contract; 3]> = self.configured_contracts().into_iter().collect();
         let agreed = self.topology().contract();
         if !all.contains(&agreed) {
             all.push(agreed);
@@ -180,33 +192,42 @@ impl Cluster {
         all
     }
 
-    /// What this node tells those who decide about the topology. `owes`: whether others lack anything that it holds for
-    /// them.
-    pub(in crate::node) fn bound(&self, owes: bool, found: Found) -> Bound {
-        let begun = Epoch(self.bonds.begun.load(Ordering::Acquire));
-        let is_compared = !owes && self.unsettled.look(Debts::has_compared_all);
-        let compared = if is_compared { begun } else { Epoch(0) };
-        Bound { told: self.bonds.told.to_vec(), compared, found: Some(found) }
+    /// This node's report to the metadata group. `has_hints` is whether it still stores hints for
+    /// other nodes.
+    pub(in crate::node) fn contract_report(
+        &self,
+        has_hints: bool,
+        search_result: PrefixCheck,
+    ) -> ContractReport {
+        let begun = Epoch(self.active_contracts.comparison_epoch.load(Ordering::Acquire));
+        let is_compared = !has_hints && self.unsettled.read(PendingSync::is_fully_synced);
+        let synced_since = if is_compared { begun } else { Epoch(0) };
+        ContractReport {
+            configured: self.active_contracts.configured.to_vec(),
+            synced_since,
+            prefix_check: Some(search_result),
+        }
     }
 
-    /// Since another contract counts, copies must be compared once nothing is under way any more by the one before.
-    /// Since when, if that is to begin now.
-    pub(in crate::node) fn must_compare(&self) -> Option<u64> {
+    /// After a contract change, all replicas must be compared once no request under the old
+    /// contract is in flight. Returns the epoch of the change if that comparison should start now.
+    pub(in crate::node) fn comparison_due(&self) -> Option<u64> {
         let unsettled = self.topology().keyspaces().unsettled();
-        let is_led = self.contracts().len() > 1 && self.is_told_as_all();
-        let since = unsettled.unwrap_or(0).max(u64::from(is_led));
-        let has_begun = self.bonds.begun.load(Ordering::Acquire) >= since;
+        let is_changing = self.contracts().len() > 1 && self.is_contract_unanimous();
+        let since = unsettled.unwrap_or(0).max(u64::from(is_changing));
+        let has_begun = self.active_contracts.comparison_epoch.load(Ordering::Acquire) >= since;
         (!has_begun && self.fenced().0 >= since).then_some(since)
     }
 
-    /// Whether the flags of all members name one contract, and the same. Before that none is over.
-    fn is_told_as_all(&self) -> bool {
-        let own = self.contracts_told();
-        own.len() == 1 && self.peers_told_otherwise(&own).is_empty()
+    /// Whether all members are configured with the same single contract. Until then no contract can
+    /// be retired.
+    fn is_contract_unanimous(&self) -> bool {
+        let own = self.configured_contracts();
+        own.len() == 1 && self.peers_with_other_contracts(&own).is_empty()
     }
 
-    /// All copies are to be compared from now on.
-    pub(in crate::node) fn note_comparing(&self, since: u64) {
-        self.bonds.begun.store(since, Ordering::Release);
+    /// Records that the comparison of all replicas for epoch `since` has started.
+    pub(in crate::node) fn record_comparison_start(&self, since: u64) {
+        self.active_contracts.comparison_epoch.store(since, Ordering::Release);
     }
 }

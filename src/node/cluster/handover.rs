@@ -1,7 +1,7 @@
-//! Who coordinates while a node comes or goes ([`crate::coordinator::handover`]).
+//! Coordinator handover while a node returns or shuts down ([`crate::coordinator::handover`]).
 //!
-//! What a peer is told of it stands in [`Message::Status`](crate::peer::message::Message::Status), behind whether
-//! this node counts. Earlier releases say and read nothing there, and are not waited for.
+//! Its state travels in [`Message::Status`](crate::peer::message::Message::Status), after the
+//! quorum eligibility byte. Earlier releases neither send nor read it, and are not waited for.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
@@ -9,317 +9,324 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tracing::warn;
 
-use crate::base::id::NodeId;
-use crate::base::time::Moment;
+use crate::base::id::{MemberIndex, NodeId};
+use crate::base::time::MonotonicMs;
 use crate::base::wire::Cursor;
-use crate::coordinator::handover::{Belief, Handover};
+use crate::coordinator::handover::{CoordinatorHandover, DeathVote};
 use crate::node::engine::Engine;
-use crate::node::task::batch::PeerIndex;
 use crate::ring::topology::{Epoch, MEMBERS_MAX};
 
 use super::Cluster;
 
-/// The peer is to step back.
+/// Asks the peer to step back.
 const STEP_BACK: u8 = 1;
 /// This node has stepped back for the peer.
 const STEPPED_BACK: u8 = 2;
 /// This node's WAL is not writable. Earlier releases ignore the bit.
 const LOG_FAILING: u8 = 4;
 
-/// A node whose heartbeats were not looked after for so many milliseconds has slept. Others give up who is silent
-/// for more than twice that.
-const DOZE_MS: u64 = 500;
+/// A gap of this many milliseconds between gossip ticks means that the process was paused. Peers
+/// declare a node dead only after more than twice that.
+const PAUSE_THRESHOLD_MS: u64 = 500;
 
-/// So long is waited for the thread that looks after them, once this node is awake.
-const COME_TO_MS: u64 = 100;
+/// How long to wait for the gossip thread to detect a pause after the process resumes.
+const PAUSE_DETECTION_WAIT_MS: u64 = 100;
 
-/// How far this node has stopped: it begins nothing any more, has told the others, and holds nothing.
-const STAYS: u8 = 0;
-const LEAVES: u8 = 1;
-const TELLS: u8 = 2;
-const HAS_LEFT: u8 = 3;
+/// Shutdown phases: running, starting no new requests, announcing the shutdown to peers, and
+/// holding no requests any more.
+const RUNNING: u8 = 0;
+const DRAINING: u8 = 1;
+const ANNOUNCING: u8 = 2;
+const STOPPED: u8 = 3;
 
-/// What a node says of itself to one peer.
+/// The status that a node sends to one peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node) struct Word {
-    pub(in crate::node) counts: bool,
-    /// It takes no more hints.
+pub(in crate::node) struct StatusMessage {
+    pub(in crate::node) is_eligible: bool,
+    /// The sender accepts no more hints.
     pub(in crate::node) is_full: bool,
-    /// Its WAL is not writable.
+    /// The sender's WAL is not writable.
     pub(in crate::node) is_log_failing: bool,
     pub(in crate::node) step_back: bool,
     pub(in crate::node) stepped_back: bool,
-    /// What it believes of a third one.
-    pub(in crate::node) of_lost: Option<(NodeId, Belief)>,
-    /// By which topology it goes, and where it is fenced (`super::fences`).
-    pub(in crate::node) goes_by: Epoch,
+    /// The sender's view of a third member.
+    pub(in crate::node) lost_member: Option<(NodeId, DeathVote)>,
+    /// The sender's applied and fenced epochs (`super::fences`).
+    pub(in crate::node) applied_epoch: Epoch,
     pub(in crate::node) fenced: Epoch,
 }
 
-/// Bytes of a word.
-const WORD_SIZE: usize = 22;
+/// Encoded size of a status message.
+const STATUS_SIZE: usize = 22;
 
-impl Word {
-    pub(in crate::node) fn encode(self) -> [u8; WORD_SIZE] {
+impl StatusMessage {
+    pub(in crate::node) fn encode(self) -> [u8; STATUS_SIZE] {
         let handover = (u8::from(self.step_back) * STEP_BACK)
             | (u8::from(self.stepped_back) * STEPPED_BACK)
             | (u8::from(self.is_log_failing) * LOG_FAILING);
-        let (lost, belief) = match self.of_lost {
+        let (lost, belief) = match self.lost_member {
             None => (NodeId(0), 0),
-            Some((lost, Belief::GaveUp)) => (lost, 1),
-            Some((lost, Belief::GaveUpToo)) => (lost, 2),
-            Some((lost, Belief::Hears)) => (lost, 3),
+            Some((lost, DeathVote::Dead)) => (lost, 1),
+            Some((lost, DeathVote::DeadAck)) => (lost, 2),
+            Some((lost, DeathVote::Alive)) => (lost, 3),
         };
         let [low, high] = lost.0.to_le_bytes();
-        let mut word = [0; WORD_SIZE];
-        word[..6].copy_from_slice(&[
-            u8::from(!self.counts),
+        let mut status = [0; STATUS_SIZE];
+        status[..6].copy_from_slice(&[
+            u8::from(!self.is_eligible),
             u8::from(self.is_full),
             handover,
             belief,
             low,
             high,
         ]);
-        word[6..14].copy_from_slice(&self.goes_by.0.to_le_bytes());
-        word[14..].copy_from_slice(&self.fenced.0.to_le_bytes());
-        word
+        status[6..14].copy_from_slice(&self.applied_epoch.0.to_le_bytes());
+        status[14..].copy_from_slice(&self.fenced.0.to_le_bytes());
+        status
     }
 
-    pub(in crate::node) fn decode(body: &[u8]) -> Word {
+    pub(in crate::node) fn decode(body: &[u8]) -> StatusMessage {
         let handover = body.get(2).copied().unwrap_or_default();
         let belief = match body.get(3) {
-            Some(1) => Some(Belief::GaveUp),
-            Some(2) => Some(Belief::GaveUpToo),
-            Some(3) => Some(Belief::Hears),
+            Some(1) => Some(DeathVote::Dead),
+            Some(2) => Some(DeathVote::DeadAck),
+            Some(3) => Some(DeathVote::Alive),
             _ => None,
         };
         let epoch_at = |at: usize| {
             let epoch = body.get(at..at + 8).and_then(|bytes| Cursor::new(bytes).u64().ok());
             Epoch(epoch.unwrap_or_default())
         };
-        Word {
-            counts: body.first() == Some(&0),
+        StatusMessage {
+            is_eligible: body.first() == Some(&0),
             is_full: body.get(1) == Some(&1),
             is_log_failing: handover & LOG_FAILING != 0,
             step_back: handover & STEP_BACK != 0,
             stepped_back: handover & STEPPED_BACK != 0,
-            of_lost: body
+            lost_member: body
                 .get(4..6)
                 .and_then(|lost| Cursor::new(lost).u16().ok())
                 .map(NodeId)
                 .zip(belief),
-            goes_by: epoch_at(6),
+            applied_epoch: epoch_at(6),
             fenced: epoch_at(14),
         }
     }
 }
 
-/// What the node keeps for this file.
+/// This node's handover state.
 #[derive(Debug)]
-pub(in crate::node) struct Handovers {
-    own: Mutex<Handover>,
-    /// Whether this node holds what others send it.
-    stands_by: AtomicBool,
-    /// Whether it may have been replaced, and does not know by whom.
-    doubts: AtomicBool,
-    /// When heartbeats were last looked after, by this node's moments.
-    awake: AtomicU64,
-    /// How far it has stopped.
-    leaving: AtomicU8,
-    /// Peers that step back when they are asked to.
-    step_back: [AtomicBool; MEMBERS_MAX],
-    /// Peers that wait until this node has stepped back.
-    wait: [AtomicBool; MEMBERS_MAX],
+pub(in crate::node) struct HandoverState {
+    own: Mutex<CoordinatorHandover>,
+    /// Whether forwarded requests are queued instead of executed.
+    is_on_standby: AtomicBool,
+    /// Whether an unknown peer may have replaced this node as coordinator.
+    may_be_replaced: AtomicBool,
+    /// Monotonic time of the last gossip tick.
+    last_gossip_tick: AtomicU64,
+    /// The current shutdown phase.
+    shutdown_phase: AtomicU8,
+    /// Peers that step back on request.
+    supports_handover: [AtomicBool; MEMBERS_MAX],
+    /// Peers that are waiting for this node to step back.
+    awaits_step_back: [AtomicBool; MEMBERS_MAX],
 }
 
-impl Handovers {
-    pub(super) fn new() -> Handovers {
+impl HandoverState {
+    pub(super) fn new() -> HandoverState {
         let none = || std::array::from_fn(|_| AtomicBool::new(false));
-        Handovers {
+        HandoverState {
             own: Mutex::default(),
-            stands_by: AtomicBool::new(false),
-            doubts: AtomicBool::new(false),
-            awake: AtomicU64::new(u64::MAX),
-            leaving: AtomicU8::new(STAYS),
-            step_back: none(),
-            wait: none(),
+            is_on_standby: AtomicBool::new(false),
+            may_be_replaced: AtomicBool::new(false),
+            last_gossip_tick: AtomicU64::new(u64::MAX),
+            shutdown_phase: AtomicU8::new(RUNNING),
+            supports_handover: none(),
+            awaits_step_back: none(),
         }
     }
 
-    /// `peer` is no member any more.
-    pub(super) fn forget(&self, peer: PeerIndex) {
-        self.step_back[usize::from(peer)].store(false, Ordering::Release);
-        self.wait[usize::from(peer)].store(false, Ordering::Release);
+    /// Clears the state of a `peer` that is no longer a member.
+    pub(super) fn forget(&self, peer: MemberIndex) {
+        self.supports_handover[usize::from(peer)].store(false, Ordering::Release);
+        self.awaits_step_back[usize::from(peer)].store(false, Ordering::Release);
     }
 }
 
 impl Cluster {
-    /// Whether what others send this node waits, because they have not all stepped back.
-    pub(in crate::node) fn stands_by(&self) -> bool {
-        self.handovers.stands_by.load(Ordering::Acquire)
+    /// Whether forwarded requests must wait because not all peers have stepped back.
+    pub(in crate::node) fn is_on_standby(&self) -> bool {
+        self.handover.is_on_standby.load(Ordering::Acquire)
     }
 
-    /// Whether this node stops, and leaves everything to others.
-    pub(super) fn stops(&self) -> bool {
-        self.handovers.leaving.load(Ordering::Acquire) != STAYS
+    /// Whether this node is shutting down and leaves coordination to its peers.
+    pub(super) fn is_stopping(&self) -> bool {
+        self.handover.shutdown_phase.load(Ordering::Acquire) != RUNNING
     }
 
-    /// Whether what comes waits until the others coordinate.
+    /// Whether new requests must wait until the peers have taken over coordination.
     pub(in crate::node) fn is_leaving(&self) -> bool {
-        matches!(self.handovers.leaving.load(Ordering::Acquire), LEAVES | TELLS)
+        matches!(self.handover.shutdown_phase.load(Ordering::Acquire), DRAINING | ANNOUNCING)
     }
 
-    /// This node stops: it begins nothing any more.
-    pub(in crate::node) fn begin_to_leave(&self, engine: &Engine) {
-        self.handovers.leaving.store(LEAVES, Ordering::Release);
-        self.steer_own(engine);
+    /// Starts the shutdown: no new request is executed here.
+    pub(in crate::node) fn begin_leaving(&self, engine: &Engine) {
+        self.handover.shutdown_phase.store(DRAINING, Ordering::Release);
+        self.update_local_state(engine);
     }
 
-    /// All that this node did is on its way to the others: they may be told.
-    pub(in crate::node) fn tell_of_leaving(&self) {
-        self.handovers.leaving.store(TELLS, Ordering::Release);
+    /// Allows the shutdown to be announced, once all local writes have been sent to the peers.
+    pub(in crate::node) fn allow_leave_announcement(&self) {
+        self.handover.shutdown_phase.store(ANNOUNCING, Ordering::Release);
     }
 
-    /// Nothing waits here any more.
-    pub(in crate::node) fn has_left(&self) {
-        self.handovers.leaving.store(HAS_LEFT, Ordering::Release);
+    /// Ends the handover: requests no longer wait here.
+    pub(in crate::node) fn finish_leaving(&self) {
+        self.handover.shutdown_phase.store(STOPPED, Ordering::Release);
     }
 
-    /// Notes whether a peer steps back when it is asked to.
-    pub(in crate::node) fn note_steps_back(&self, peer: PeerIndex, does: bool) {
-        self.handovers.step_back[usize::from(peer)].store(does, Ordering::Release);
+    /// Records whether `peer` steps back on request.
+    pub(in crate::node) fn set_supports_handover(&self, peer: MemberIndex, is_supported: bool) {
+        self.handover.supports_handover[usize::from(peer)].store(is_supported, Ordering::Release);
     }
 
-    /// This node begins to count, or does not any more.
-    pub(super) fn begin_handover(&self, counts: bool) {
-        let may_coordinate = |peer: &PeerIndex| {
-            let steps_back = &self.handovers.step_back[usize::from(*peer)];
-            steps_back.load(Ordering::Acquire) && self.routes.reach(*peer).counts()
+    /// Starts a handover when this node becomes quorum-eligible, or cancels it when it stops being
+    /// so.
+    pub(super) fn begin_handover(&self, is_eligible: bool) {
+        let may_coordinate = |peer: &MemberIndex| {
+            let steps_back = &self.handover.supports_handover[usize::from(*peer)];
+            steps_back.load(Ordering::Acquire)
+                && self.routes.reachability(*peer).is_quorum_eligible()
         };
-        let mut own = self.handovers.own.lock();
-        let others = self.others().filter(|_| counts).filter(may_coordinate);
-        own.begin(others, self.moment());
-        self.handovers.stands_by.store(own.stands_by(), Ordering::Release);
+        let mut own = self.handover.own.lock();
+        let others = self.peers().filter(|_| is_eligible).filter(may_coordinate);
+        own.begin(others, self.monotonic_now());
+        self.handover.is_on_standby.store(own.is_pending(), Ordering::Release);
     }
 
-    /// Whether this node counts, and others may coordinate in the place of `peer`.
-    pub(in crate::node) fn replaces(&self, peer: PeerIndex) -> bool {
-        self.routes.reach(self.routes.me()).counts() && self.has_given_up(peer)
+    /// Whether this node is quorum-eligible and has declared `peer` dead, so that others may
+    /// coordinate in its place.
+    pub(in crate::node) fn has_replaced(&self, peer: MemberIndex) -> bool {
+        self.routes.reachability(self.routes.me()).is_quorum_eligible()
+            && self.has_declared_dead(peer)
     }
 
-    /// Who may take changes of `lost` after this node has given it up.
-    pub(super) fn followers_of(&self, lost: PeerIndex) -> impl Iterator<Item = PeerIndex> + '_ {
-        let may_follow = move |peer: &PeerIndex| {
-            let tells = &self.handovers.step_back[usize::from(*peer)];
-            *peer != lost && tells.load(Ordering::Acquire) && self.has_link(*peer)
+    /// The peers that may still accept writes from `lost` after this node has declared it dead.
+    pub(super) fn followers_of(&self, lost: MemberIndex) -> impl Iterator<Item = MemberIndex> + '_ {
+        let may_follow = move |peer: &MemberIndex| {
+            let supports_handover = &self.handover.supports_handover[usize::from(*peer)];
+            *peer != lost && supports_handover.load(Ordering::Acquire) && self.has_link(*peer)
         };
-        self.others().filter(may_follow)
+        self.peers().filter(may_follow)
     }
 
-    /// Whether `peer` was not heard for so long that it may have slept.
-    pub(in crate::node) fn doubts(&self, peer: PeerIndex) -> bool {
-        let view = self.view(self.routes.node(peer), self.moment());
-        view.is_none_or(|view| view.silence_ms >= DOZE_MS)
+    /// Whether `peer` has been silent long enough to have been paused.
+    pub(in crate::node) fn may_have_paused(&self, peer: MemberIndex) -> bool {
+        let view = self.gossip_view(self.routes.node(peer), self.monotonic_now());
+        view.is_none_or(|view| view.silence_ms >= PAUSE_THRESHOLD_MS)
     }
 
-    /// `peer`, to which there is a link again, has taken this node's place meanwhile.
-    pub(in crate::node) fn hear_replaced(&self, peer: PeerIndex, engine: &Engine) {
-        // Where both gave the other one up, nobody knows better.
-        if self.routes.reach(peer).counts() && self.counts(engine) {
-            let mut own = self.handovers.own.lock();
-            own.also(peer, self.moment());
-            self.handovers.stands_by.store(true, Ordering::Release);
+    /// Handles a reconnected `peer` that replaced this node as coordinator in the meantime.
+    pub(in crate::node) fn on_replaced(&self, peer: MemberIndex, engine: &Engine) {
+        // If each declared the other dead, neither has priority.
+        if self.routes.reachability(peer).is_quorum_eligible() && self.is_quorum_eligible(engine) {
+            let mut own = self.handover.own.lock();
+            own.add_peer(peer, self.monotonic_now());
+            self.handover.is_on_standby.store(true, Ordering::Release);
             drop(own);
-            self.steer_own(engine);
+            self.update_local_state(engine);
         }
     }
 
-    /// Heartbeats are looked after. If that was not so for long, this node slept, and may have been replaced: it
-    /// stands by until all say that they have stepped back. Whether they are to be asked.
-    pub(in crate::node) fn wake(&self, engine: &Engine) -> bool {
-        let now = self.moment();
-        let doubts = self.has_slept(now) && self.counts(engine);
-        if doubts {
-            self.handovers.doubts.store(true, Ordering::Release);
+    /// Records a gossip tick. After a long gap this node was paused and may have been replaced, so
+    /// it stays on standby until all peers have stepped back. Returns whether they must be asked
+    /// to.
+    pub(in crate::node) fn detect_pause(&self, engine: &Engine) -> bool {
+        let now = self.monotonic_now();
+        let may_be_replaced = self.has_undetected_pause(now) && self.is_quorum_eligible(engine);
+        if may_be_replaced {
+            self.handover.may_be_replaced.store(true, Ordering::Release);
             self.begin_handover(true);
-            self.steer_own(engine);
+            self.update_local_state(engine);
         }
-        self.handovers.awake.store(now.0, Ordering::Release);
-        doubts
+        self.handover.last_gossip_tick.store(now.0, Ordering::Release);
+        may_be_replaced
     }
 
-    /// Whether this node slept before `now`, and does not know it yet.
+    /// Whether this node was paused before `now` and the gossip thread has not handled that yet.
     #[inline]
-    pub(in crate::node) fn has_slept(&self, now: Moment) -> bool {
-        now.0.saturating_sub(self.handovers.awake.load(Ordering::Acquire)) >= DOZE_MS
+    pub(in crate::node) fn has_undetected_pause(&self, now: MonotonicMs) -> bool {
+        now.0.saturating_sub(self.handover.last_gossip_tick.load(Ordering::Acquire))
+            >= PAUSE_THRESHOLD_MS
     }
 
-    /// Waits until this node knows that it slept.
+    /// Blocks briefly until the gossip thread has handled the pause.
     #[cold]
-    pub(in crate::node) fn come_to(&self) {
-        for _ in 0..COME_TO_MS {
-            if !self.has_slept(self.moment()) {
+    pub(in crate::node) fn wait_for_pause_detection(&self) {
+        for _ in 0..PAUSE_DETECTION_WAIT_MS {
+            if !self.has_undetected_pause(self.monotonic_now()) {
                 return;
             }
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 
-    /// Whether requests of this node's own clients wait, too, until it is known who coordinates.
-    pub(in crate::node) fn holds_all(&self) -> bool {
-        self.is_leaving() || self.handovers.doubts.load(Ordering::Acquire)
+    /// Whether requests of local clients must also wait until the coordinator is known.
+    pub(in crate::node) fn is_holding_all_requests(&self) -> bool {
+        self.is_leaving() || self.handover.may_be_replaced.load(Ordering::Acquire)
     }
 
-    /// `peer` has stepped back, or is gone. Whether that was the last one.
-    pub(in crate::node) fn hear_stepped_back(&self, peer: PeerIndex) -> bool {
-        let mut own = self.handovers.own.lock();
-        own.on_stepped_back(peer);
-        self.stands_by() && !own.stands_by()
+    /// Records that `peer` has stepped back or disconnected. Returns whether it was the last one.
+    pub(in crate::node) fn on_stepped_back(&self, peer: MemberIndex) -> bool {
+        let mut own = self.handover.own.lock();
+        own.on_stepped_down(peer);
+        self.is_on_standby() && !own.is_pending()
     }
 
-    /// Who is still to step back. Those who were waited for in vain are not among them any more.
-    pub(in crate::node) fn still_to_step_back(&self) -> Vec<PeerIndex> {
-        let mut own = self.handovers.own.lock();
-        for peer in own.on_tick(self.moment()) {
+    /// The peers that have yet to step back, after dropping those that have timed out.
+    pub(in crate::node) fn pending_step_backs(&self) -> Vec<MemberIndex> {
+        let mut own = self.handover.own.lock();
+        for peer in own.on_tick(self.monotonic_now()) {
             let peer = self.routes.node(peer);
-            warn!(%peer, "a peer does not say that it coordinates no more what is this node's: it is not waited for");
+            warn!(%peer, "peer did not confirm the coordinator handover in time; no longer waiting for it");
         }
-        self.others().filter(|&peer| own.waits_for(peer)).collect()
+        self.peers().filter(|&peer| own.is_waiting_for(peer)).collect()
     }
 
-    /// Nothing that others sent waits here any more.
+    /// Ends the standby: forwarded requests no longer wait.
     pub(in crate::node) fn end_standby(&self) {
-        self.handovers.stands_by.store(false, Ordering::Release);
-        self.handovers.doubts.store(false, Ordering::Release);
+        self.handover.is_on_standby.store(false, Ordering::Release);
+        self.handover.may_be_replaced.store(false, Ordering::Release);
     }
 
-    /// Whether others have yet to step back.
-    pub(super) fn gives_way(&self) -> bool {
-        self.handovers.own.lock().stands_by()
+    /// Whether any peer has yet to step back.
+    pub(super) fn is_awaiting_step_backs(&self) -> bool {
+        self.handover.own.lock().is_pending()
     }
 
-    /// `peer` waits until this node has stepped back.
-    pub(in crate::node) fn owe_step(&self, peer: PeerIndex) {
-        self.handovers.wait[usize::from(peer)].store(true, Ordering::Release);
+    /// Records that `peer` is waiting for this node to step back.
+    pub(in crate::node) fn on_step_back_request(&self, peer: MemberIndex) {
+        self.handover.awaits_step_back[usize::from(peer)].store(true, Ordering::Release);
     }
 
-    /// Whether this node has now to step back for `peer`: once it believes that this one counts.
-    pub(in crate::node) fn must_step_back(&self, peer: PeerIndex) -> bool {
-        self.routes.reach(peer).counts()
-            && self.handovers.wait[usize::from(peer)].swap(false, Ordering::AcqRel)
+    /// Whether to step back for `peer` now, which is once it is quorum-eligible here. Clears the
+    /// request.
+    pub(in crate::node) fn take_step_back_request(&self, peer: MemberIndex) -> bool {
+        self.routes.reachability(peer).is_quorum_eligible()
+            && self.handover.awaits_step_back[usize::from(peer)].swap(false, Ordering::AcqRel)
     }
 
-    /// What this node says of itself to `peer`.
-    pub(in crate::node) fn word_to(&self, peer: PeerIndex, engine: &Engine) -> Word {
-        let is_silent = self.handovers.leaving.load(Ordering::Acquire) == LEAVES;
-        Word {
-            counts: self.counts(engine) || is_silent,
-            is_full: self.routes.is_full(self.routes.me()),
-            is_log_failing: engine.ignores_changes(),
-            step_back: self.handovers.own.lock().waits_for(peer),
+    /// Builds this node's status message for `peer`.
+    pub(in crate::node) fn status_for(&self, peer: MemberIndex, engine: &Engine) -> StatusMessage {
+        let is_silent = self.handover.shutdown_phase.load(Ordering::Acquire) == DRAINING;
+        StatusMessage {
+            is_eligible: self.is_quorum_eligible(engine) || is_silent,
+            is_full: self.routes.is_hints_full(self.routes.me()),
+            is_log_failing: engine.is_ignoring_changes(),
+            step_back: self.handover.own.lock().is_waiting_for(peer),
             stepped_back: false,
-            of_lost: None,
-            goes_by: self.goes_by(),
+            lost_member: None,
+            applied_epoch: self.applied_epoch(),
             fenced: self.fenced(),
         }
     }
@@ -330,35 +337,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_word_is_read_as_it_was_said_and_so_is_that_of_the_first_release() {
+    fn status_round_trips_and_decodes_older_formats() {
         for bits in 0..32u8 {
-            let [counts, is_full, step_back, stepped_back, is_log_failing] =
+            let [is_eligible, is_full, step_back, stepped_back, is_log_failing] =
                 [1, 2, 4, 8, 16].map(|bit| bits & bit != 0);
-            for belief in [Belief::GaveUp, Belief::GaveUpToo, Belief::Hears] {
-                let of_lost = (bits != 0).then_some((NodeId(0x0100 | u16::from(bits)), belief));
-                let (goes_by, fenced) = (Epoch(u64::MAX - 1), Epoch(u64::from(bits)));
-                let word = Word {
-                    counts,
+            for belief in [DeathVote::Dead, DeathVote::DeadAck, DeathVote::Alive] {
+                let lost_member = (bits != 0).then_some((NodeId(0x0100 | u16::from(bits)), belief));
+                let (applied_epoch, fenced) = (Epoch(u64::MAX - 1), Epoch(u64::from(bits)));
+                let status = StatusMessage {
+                    is_eligible,
                     is_full,
                     is_log_failing,
                     step_back,
                     stepped_back,
-                    of_lost,
-                    goes_by,
+                    lost_member,
+                    applied_epoch,
                     fenced,
                 };
-                assert_eq!(Word::decode(&word.encode()), word);
+                assert_eq!(StatusMessage::decode(&status.encode()), status);
                 let none = Epoch(0);
-                let earlier = Word { goes_by: none, fenced: none, ..word };
-                assert_eq!(Word::decode(&word.encode()[..6]), earlier);
-                let before = Word {
+                let earlier = StatusMessage { applied_epoch: none, fenced: none, ..status };
+                assert_eq!(StatusMessage::decode(&status.encode()[..6]), earlier);
+                let before = StatusMessage {
                     is_log_failing: false,
                     step_back: false,
                     stepped_back: false,
-                    of_lost: None,
+                    lost_member: None,
                     ..earlier
                 };
-                assert_eq!(Word::decode(&word.encode()[..2]), before);
+                assert_eq!(StatusMessage::decode(&status.encode()[..2]), before);
             }
         }
     }

@@ -1,5 +1,5 @@
-//! Tracks whether the layout `together` is required ([`crate::meta::layout`]), and logs what
-//! becomes of the layout.
+//! Tracks whether the layout `together` is required ([`crate::meta::layout`]), and logs layout
+//! changes.
 //!
 //! The requirement is one flag that is only ever set. Every node persists it and sends it to its
 //! peers, so it outlives the node that served the request.
@@ -78,7 +78,7 @@ impl Cluster {
     pub(in crate::node) fn layout_facts(&self) -> LayoutFacts {
         let mut outdated = self.layout_state.outdated.lock();
         outdated.retain(|node| self.routes.index(*node).is_some());
-        // A single node is `together` even if it was told `spread`, but must not stay so.
+        // A single node is `together` even if configured as `spread`, but must not stay so.
         let is_wanted = self.topology().layout().unwrap_or(self.layout_state.setting);
         LayoutFacts {
             is_together: self.routes.is_together() && is_wanted == Layout::Together,
@@ -91,10 +91,10 @@ impl Cluster {
     pub(in crate::node) fn log_layout(&self, before: &Topology, layout: Layout) {
         let now = self.topology();
         let outside = |topology: &Topology| {
-            let row = topology.placement(VnodeId(0));
-            let members = topology.strongest_first().into_iter();
+            let placement = topology.placement(VnodeId(0));
+            let members = topology.members_by_weight().into_iter();
             let is_large = members.len() > topology.contract().n();
-            members.filter(|node| is_large && !row.names(*node)).count()
+            members.filter(|node| is_large && !placement.names(*node)).count()
         };
         match (layout, self.layout()) {
             (Layout::Together, Layout::Spread)

@@ -1,16 +1,16 @@
-//! Who is there: gossip's beliefs and the links' events become what routing believes.
+//! Membership state: turns gossip and link events into the reachability in the routing table.
 //!
 //! ```text
-//!  gossip thread:  ticks, heartbeats, refusals ─► Gossip ─► Changed ─┐
-//!  links:          up, down, refused, status ────────────────────────┼─► Steering ─► Reach ─► routes
-//!  exchanges:      caught up ────────────────────────────────────────┘   (one a peer)
+//!  gossip thread: ticks, heartbeats, refusals ─► gossip ─┐
+//!  links:         up, down, refused, status ─────────────┼─► peer state ─► routing table
+//!  exchanges:     caught up ─────────────────────────────┘   (one per peer)
 //! ```
 //!
-//! The machines decide ([`crate::membership`]); this file gives them time. Who tells them of something
-//! carries out what they want ([`crate::node::gossip`], [`crate::node::mend::standing`]).
+//! The state machines are in [`crate::membership`]; this file supplies the time. The caller that
+//! reports an event applies its effects ([`crate::node::gossip`], [`crate::node::mend::standing`]).
 //!
-//! Invariants: what routing believes of one member changes under that member's lock, in the order
-//! of events; the gossip machine's lock is taken before any of those, never after.
+//! Invariants: a member's reachability changes under that member's lock, in event order. The gossip
+//! lock is taken before any member's lock, never after.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -20,63 +20,63 @@ use rustix::time::{ClockId, clock_gettime};
 use smallvec::SmallVec;
 use tracing::info;
 
-use crate::anti_entropy::debts::Debts;
-use crate::base::id::NodeId;
-use crate::base::time::{Moment, UnixMs};
-use crate::coordinator::handover::Succession;
-use crate::coordinator::route::Reach;
-use crate::membership::gossip::{Effect, Gossip, MemberState, Options, View};
-use crate::membership::heartbeat::Own;
-use crate::membership::steering::{PATIENCE_MS, Standing, Steering};
+use crate::anti_entropy::debts::PendingSync;
+use crate::base::id::{MemberIndex, NodeId};
+use crate::base::time::{MonotonicMs, UnixMs};
+use crate::coordinator::handover::Failover;
+use crate::coordinator::route::Reachability;
+use crate::membership::gossip::{Effect, Gossip, GossipView, MemberState, Options};
+use crate::membership::heartbeat::GossipReport;
+use crate::membership::steering::{PeerStateMachine, PeerStatus, RECONNECT_TIMEOUT_MS};
 use crate::node::engine::Engine;
-use crate::node::task::batch::PeerIndex;
 use crate::ring::topology::MEMBERS_MAX;
 
 use super::Cluster;
 
-/// How often the load is measured.
+/// Interval between load samples.
 const LOAD_EVERY_MS: u64 = 1_000;
 
-/// How long a starting node waits to hear from its peers before it serves.
-const GREETING_WAIT: Duration = Duration::from_secs(1);
+/// How long a starting node waits for contact with its peers before it serves.
+const STARTUP_CONTACT_WAIT: Duration = Duration::from_secs(1);
 
-/// One peer between gossip, links and routes.
+/// The local state of one member.
 #[derive(Debug)]
-struct Seat {
-    steering: Steering,
-    clock_off: bool,
-    /// What is waited for since this node has given it up.
-    succession: Succession,
+struct MemberEntry {
+    state: PeerStateMachine,
+    is_clock_skewed: bool,
+    /// What must happen before others take over, once this node has declared the member dead.
+    succession: Failover,
 }
 
-/// What was measured last, and from what.
+/// The latest load sample and the counters that it was computed from.
 #[derive(Debug, Default)]
-struct Load {
-    at: Moment,
-    processor_ns: u64,
+struct LoadSample {
+    at: MonotonicMs,
+    cpu_time_ns: u64,
     commands: u64,
     percent: u16,
     commands_per_s: u32,
 }
 
-/// What the node keeps for this file.
+/// The gossip state machine and the state of each member.
 #[derive(Debug)]
-pub(in crate::node) struct Members {
-    /// The zero of this node's moments.
-    began: Instant,
+pub(in crate::node) struct MemberTable {
+    /// The origin of this node's monotonic time.
+    started_at: Instant,
     gossip: Mutex<Gossip>,
-    /// By seats; this node's own tells only of its clock.
-    seats: [Mutex<Seat>; MEMBERS_MAX],
-    load: Mutex<Load>,
-    /// Who was heard in this process, or will not be: whom a starting node need not wait for.
-    heard: [AtomicBool; MEMBERS_MAX],
-    /// To whom there is a link, whatever routing believes.
+    /// Indexed by member index. This node's own entry records only clock skew.
+    entries: [Mutex<MemberEntry>; MEMBERS_MAX],
+    load: Mutex<LoadSample>,
+    /// Peers that a starting node need not wait for: they have responded to this process, or will
+    /// not.
+    contacted: [AtomicBool; MEMBERS_MAX],
+    /// Peers with a link, regardless of the routing table.
     linked: [AtomicBool; MEMBERS_MAX],
-    /// Peers whose last status said that their WAL is not writable.
+    /// Peers whose last status reported that their WAL is not writable.
     log_failing: [AtomicBool; MEMBERS_MAX],
 }
 
-/// A word for what gossip believes, as clients are told it.
+/// The name of a gossip state, as shown to clients.
 pub const fn state_name(state: MemberState) -> &'static str {
     match state {
         MemberState::Alive => "alive",
@@ -86,116 +86,122 @@ pub const fn state_name(state: MemberState) -> &'static str {
     }
 }
 
-impl Seat {
-    fn new() -> Seat {
-        let (steering, succession) = (Steering::new(PATIENCE_MS), Succession::default());
-        Seat { steering, clock_off: false, succession }
+impl MemberEntry {
+    fn new() -> MemberEntry {
+        let (state, succession) =
+            (PeerStateMachine::new(RECONNECT_TIMEOUT_MS), Failover::default());
+        MemberEntry { state, is_clock_skewed: false, succession }
     }
 
-    fn reach(&self) -> Reach {
-        let (standing, is_linked) = (self.steering.standing(), self.steering.is_linked());
-        Reach::of_peer(standing, is_linked, self.clock_off, self.succession.is_open())
+    fn reachability(&self) -> Reachability {
+        let (status, is_linked) = (self.state.status(), self.state.is_linked());
+        Reachability::of_peer(
+            status,
+            is_linked,
+            self.is_clock_skewed,
+            self.succession.can_take_over(),
+        )
     }
 }
 
-/// Nanoseconds of processor time that this process has taken.
-fn processor_ns() -> u64 {
+/// CPU time used by this process, in nanoseconds.
+fn cpu_time_ns() -> u64 {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-impl Members {
-    pub(in crate::node) fn new(me: NodeId, members: &[NodeId], started: UnixMs) -> Members {
+impl MemberTable {
+    pub(in crate::node) fn new(me: NodeId, members: &[NodeId], started: UnixMs) -> MemberTable {
         let seed = started.0 ^ u64::from(me.0) << 48;
         let gossip =
-            Gossip::new(Options::default(), me, started.0, members, Moment::default(), seed);
-        Members {
-            began: Instant::now(),
+            Gossip::new(Options::default(), me, started.0, members, MonotonicMs::default(), seed);
+        MemberTable {
+            started_at: Instant::now(),
             gossip: Mutex::new(gossip),
-            seats: std::array::from_fn(|_| Mutex::new(Seat::new())),
+            entries: std::array::from_fn(|_| Mutex::new(MemberEntry::new())),
             load: Mutex::default(),
-            heard: std::array::from_fn(|_| AtomicBool::new(false)),
+            contacted: std::array::from_fn(|_| AtomicBool::new(false)),
             linked: std::array::from_fn(|_| AtomicBool::new(false)),
             log_failing: std::array::from_fn(|_| AtomicBool::new(false)),
         }
     }
 
-    /// `peer` is no member any more.
-    pub(super) fn forget(&self, peer: PeerIndex) {
-        *self.seats[usize::from(peer)].lock() = Seat::new();
-        self.heard[usize::from(peer)].store(false, Ordering::Release);
+    /// Clears the state of a `peer` that is no longer a member.
+    pub(super) fn forget(&self, peer: MemberIndex) {
+        *self.entries[usize::from(peer)].lock() = MemberEntry::new();
+        self.contacted[usize::from(peer)].store(false, Ordering::Release);
         self.linked[usize::from(peer)].store(false, Ordering::Release);
         self.log_failing[usize::from(peer)].store(false, Ordering::Release);
     }
 
-    /// These are all members from now on.
-    pub(super) fn set(&self, members: &[NodeId], now: Moment) {
+    /// Replaces the member list.
+    pub(super) fn set(&self, members: &[NodeId], now: MonotonicMs) {
         self.gossip.lock().set_members(members, now);
     }
 }
 
-impl Load {
-    /// Measures anew if it is time; `commands`: all that ever ran.
-    fn measure(&mut self, now: Moment, commands: u64) {
+impl LoadSample {
+    /// Takes a new sample if one is due. `commands` is the total number of commands processed.
+    fn measure(&mut self, now: MonotonicMs, commands: u64) {
         let elapsed_ms = now.since(self.at);
         if elapsed_ms < LOAD_EVERY_MS {
             return;
         }
-        let processor_ns = processor_ns();
-        let taken_ms = processor_ns.saturating_sub(self.processor_ns) / 1_000_000;
+        let processor_ns = cpu_time_ns();
+        let taken_ms = processor_ns.saturating_sub(self.cpu_time_ns) / 1_000_000;
         let ran = commands.saturating_sub(self.commands);
         self.percent = u16::try_from(taken_ms * 100 / elapsed_ms).unwrap_or(u16::MAX);
         self.commands_per_s = u32::try_from(ran * 1_000 / elapsed_ms).unwrap_or(u32::MAX);
-        (self.at, self.processor_ns, self.commands) = (now, processor_ns, commands);
+        (self.at, self.cpu_time_ns, self.commands) = (now, processor_ns, commands);
     }
 }
 
 impl Cluster {
-    /// The time by a clock of this node that never jumps.
-    pub(in crate::node) fn moment(&self) -> Moment {
-        Moment(self.members.began.elapsed().as_millis() as u64)
+    /// The current time on this node's monotonic clock.
+    pub(in crate::node) fn monotonic_now(&self) -> MonotonicMs {
+        MonotonicMs(self.members.started_at.elapsed().as_millis() as u64)
     }
 
-    /// Notes that `peer` was heard, or that nothing will be heard of it.
-    pub(in crate::node) fn note_heard(&self, peer: PeerIndex) {
-        self.members.heard[usize::from(peer)].store(true, Ordering::Release);
+    /// Records that `peer` has responded, or is known not to.
+    pub(in crate::node) fn mark_contacted(&self, peer: MemberIndex) {
+        self.members.contacted[usize::from(peer)].store(true, Ordering::Release);
     }
 
-    /// Whether there is a link to `peer`, though others may still keep its place for it.
-    pub(in crate::node) fn has_link(&self, peer: PeerIndex) -> bool {
+    /// Whether there is a link to `peer`, even if it is not routed to yet.
+    pub(in crate::node) fn has_link(&self, peer: MemberIndex) -> bool {
         self.members.linked[usize::from(peer)].load(Ordering::Acquire)
     }
 
     /// Records whether `peer` reports that its WAL is not writable.
-    pub(in crate::node) fn set_log_failing(&self, peer: PeerIndex, is_failing: bool) {
+    pub(in crate::node) fn set_log_failing(&self, peer: MemberIndex, is_failing: bool) {
         self.members.log_failing[usize::from(peer)].store(is_failing, Ordering::Release);
     }
 
     /// Whether the WAL of a member, which may be this node, is known not to be writable.
     pub(in crate::node) fn is_log_failing(&self, node: NodeId, engine: &Engine) -> bool {
         self.routes.index(node).is_some_and(|peer| match peer == self.routes.me() {
-            true => engine.ignores_changes(),
+            true => engine.is_ignoring_changes(),
             false => self.members.log_failing[usize::from(peer)].load(Ordering::Acquire),
         })
     }
 
-    /// Waits a moment for peers that were not heard.
-    pub(in crate::node) async fn hear_from_peers(&self) {
-        let deadline = tokio::time::Instant::now() + GREETING_WAIT;
-        let is_heard =
-            |peer: PeerIndex| self.members.heard[usize::from(peer)].load(Ordering::Acquire);
-        while !self.others().all(is_heard) && tokio::time::Instant::now() < deadline {
+    /// Waits briefly for peers that have not responded yet.
+    pub(in crate::node) async fn wait_for_peer_contact(&self) {
+        let deadline = tokio::time::Instant::now() + STARTUP_CONTACT_WAIT;
+        let is_contacted =
+            |peer: MemberIndex| self.members.contacted[usize::from(peer)].load(Ordering::Acquire);
+        while !self.peers().all(is_contacted) && tokio::time::Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
-    /// What this node says of itself, but for how full it is.
-    pub(in crate::node) fn own_word(&self, counting: bool) -> Own {
+    /// This node's gossip report, without memory and disk usage.
+    pub(in crate::node) fn own_report(&self, counting: bool) -> GossipReport {
         let mut load = self.members.load.lock();
-        load.measure(self.moment(), self.metrics.total_commands_processed.value());
+        load.measure(self.monotonic_now(), self.metrics.total_commands_processed.value());
         let (processor_percent, commands_per_s) = (load.percent, load.commands_per_s);
         drop(load);
-        Own {
+        GossipReport {
             counting,
             recovering: self.metrics.recovering_vnodes.value() as u16,
             processor_percent,
@@ -205,175 +211,199 @@ impl Cluster {
         }
     }
 
-    /// Whether this node counts, by its own word.
-    pub(in crate::node) fn counts(&self, engine: &Engine) -> bool {
-        self.routes.reach(self.routes.me()).counts() && !engine.ignores_changes()
+    /// Whether this node reports itself as quorum-eligible.
+    pub(in crate::node) fn is_quorum_eligible(&self, engine: &Engine) -> bool {
+        self.routes.reachability(self.routes.me()).is_quorum_eligible()
+            && !engine.is_ignoring_changes()
     }
 
-    /// Tells gossip of something, and carries out what it wants before the next event is told.
-    pub(in crate::node) fn tell_gossip(
+    /// Feeds an event to the gossip state machine, and applies its effects before the next event
+    /// can be fed.
+    pub(in crate::node) fn update_gossip(
         &self,
-        tell: impl FnOnce(&mut Gossip, &mut Vec<Effect>),
-        carry_out: impl FnMut(Effect),
+        update: impl FnOnce(&mut Gossip, &mut Vec<Effect>),
+        apply: impl FnMut(Effect),
     ) {
         let mut effects = Vec::new();
         let mut gossip = self.members.gossip.lock();
-        tell(&mut gossip, &mut effects);
-        effects.into_iter().for_each(carry_out);
+        update(&mut gossip, &mut effects);
+        effects.into_iter().for_each(apply);
     }
 
-    /// Notes whether a member's clock is off. What follows is believed with the next event.
-    pub(in crate::node) fn note_clock(&self, peer: PeerIndex, off: bool) {
-        self.members.seats[usize::from(peer)].lock().clock_off = off;
+    /// Records whether a member's clock is skewed. The routing table reflects it after the next
+    /// event.
+    pub(in crate::node) fn set_clock_skewed(&self, peer: MemberIndex, is_skewed: bool) {
+        self.members.entries[usize::from(peer)].lock().is_clock_skewed = is_skewed;
     }
 
-    /// Tells one peer's machine of something, and makes routing believe what follows. If the peer stands
-    /// otherwise since: how, and whether there is a link.
-    pub(in crate::node) fn steer(
+    /// Feeds an event to a peer's state machine and updates the routing table. If the peer's status
+    /// changed, returns the new one and whether it is linked.
+    pub(in crate::node) fn update_peer_state(
         &self,
-        peer: PeerIndex,
-        tell: impl FnOnce(&mut Steering, Moment),
-    ) -> Option<(Standing, bool)> {
-        let mut seat = self.members.seats[usize::from(peer)].lock();
-        let (before, now) = (seat.steering.standing(), self.moment());
-        tell(&mut seat.steering, now);
-        let (standing, linked) = (seat.steering.standing(), seat.steering.is_linked());
+        peer: MemberIndex,
+        update: impl FnOnce(&mut PeerStateMachine, MonotonicMs),
+    ) -> Option<(PeerStatus, bool)> {
+        let mut entry = self.members.entries[usize::from(peer)].lock();
+        let (before, now) = (entry.state.status(), self.monotonic_now());
+        update(&mut entry.state, now);
+        let (status, linked) = (entry.state.status(), entry.state.is_linked());
         self.members.linked[usize::from(peer)].store(linked, Ordering::Release);
-        // One that was coming back may have told others more than this node.
-        if before != Standing::Down && standing == Standing::Down {
-            seat.succession.begin(self.followers_of(peer), now);
-        } else if before != Standing::Up && standing == Standing::Up {
-            seat.succession.end();
+        // Even a peer that was still returning may have sent others writes that this node lacks.
+        if before != PeerStatus::Down && status == PeerStatus::Down {
+            entry.succession.begin(self.followers_of(peer), now);
+        } else if before != PeerStatus::Up && status == PeerStatus::Up {
+            entry.succession.end();
         }
-        seat.succession.on_tick(now);
-        self.look_whether_learnt(peer, &mut seat);
-        self.believe(peer, &seat);
-        drop(seat);
-        if standing == before {
+        entry.succession.on_tick(now);
+        self.check_succession_synced(peer, &mut entry);
+        self.publish_reachability(peer, &entry);
+        drop(entry);
+        if status == before {
             return None;
         }
         let node = self.routes.node(peer);
-        info!(peer = %node, ?standing, "a peer's standing changed");
-        Some((standing, linked))
+        info!(peer = %node, standing = ?status, "peer status changed");
+        Some((status, linked))
     }
 
-    /// Makes routing believe of a peer what is known of it; whether that is news.
-    fn believe(&self, peer: PeerIndex, seat: &Seat) -> bool {
-        let reach = seat.reach();
-        let is_news = self.routes.reach(peer) != reach;
-        if is_news {
-            if reach == Reach::Down {
-                info!(peer = %self.routes.node(peer), "others may take a lost peer's place");
+    /// Writes a peer's reachability to the routing table. Returns whether it changed.
+    fn publish_reachability(&self, peer: MemberIndex, entry: &MemberEntry) -> bool {
+        let reachability = entry.reachability();
+        let has_changed = self.routes.reachability(peer) != reachability;
+        if has_changed {
+            if reachability == Reachability::Down {
+                info!(peer = %self.routes.node(peer), "peer is down; other replicas take over its vnodes");
             }
-            self.routes.set_reach(peer, reach);
+            self.routes.set_reachability(peer, reachability);
         }
-        is_news
+        has_changed
     }
 
-    /// Whether nobody waits for `peer` any more.
-    pub(in crate::node) fn has_given_up(&self, peer: PeerIndex) -> bool {
-        let seat = self.members.seats[usize::from(peer)].lock();
-        peer != self.routes.me() && seat.steering.standing() == Standing::Down
+    /// Whether this node has declared `peer` dead.
+    pub(in crate::node) fn has_declared_dead(&self, peer: MemberIndex) -> bool {
+        let entry = self.members.entries[usize::from(peer)].lock();
+        peer != self.routes.me() && entry.state.status() == PeerStatus::Down
     }
 
-    /// `peer` has given `lost` up, or has done so `too`. What it knows of it beyond this node is owed already.
-    pub(in crate::node) fn hear_given_up(&self, peer: PeerIndex, lost: PeerIndex, too: bool) {
-        let mut seat = self.members.seats[usize::from(lost)].lock();
-        seat.succession.on_given_up(peer, too, self.moment());
-    }
-
-    /// `peer` asks whether this node has given `lost` up, too.
-    pub(in crate::node) fn note_asker(&self, peer: PeerIndex, lost: PeerIndex) {
-        self.members.seats[usize::from(lost)].lock().succession.on_asked(peer);
-    }
-
-    /// Nothing comes from `lost` any more. Who is to be told so.
-    pub(in crate::node) fn take_askers(&self, lost: PeerIndex) -> SmallVec<[PeerIndex; 4]> {
-        self.members.seats[usize::from(lost)].lock().succession.take_askers()
-    }
-
-    /// `peer` follows those of `lost` no more, or will not say so. Whether others may take the place of any now.
-    pub(in crate::node) fn hear_unfollowed(
+    /// Records that `peer` has declared `lost` dead; `too` if in reply to this node. A sync for the
+    /// writes of `lost` that only `peer` has is already scheduled.
+    pub(in crate::node) fn on_declared_dead(
         &self,
-        peer: PeerIndex,
-        lost: impl Iterator<Item = PeerIndex>,
+        peer: MemberIndex,
+        lost: MemberIndex,
+        too: bool,
+    ) {
+        let mut entry = self.members.entries[usize::from(lost)].lock();
+        entry.succession.on_declared_dead(peer, too, self.monotonic_now());
+    }
+
+    /// Records that `peer` asks whether this node has also declared `lost` dead.
+    pub(in crate::node) fn record_death_query(&self, peer: MemberIndex, lost: MemberIndex) {
+        self.members.entries[usize::from(lost)].lock().succession.defer_reply(peer);
+    }
+
+    /// Returns the peers to notify now that no more messages can come from `lost`.
+    pub(in crate::node) fn take_death_queries(
+        &self,
+        lost: MemberIndex,
+    ) -> SmallVec<[MemberIndex; 4]> {
+        self.members.entries[usize::from(lost)].lock().succession.take_requesters()
+    }
+
+    /// Records that `peer` accepts no more writes from the `lost` members, or will not report it.
+    /// Returns whether any of them can now be replaced.
+    pub(in crate::node) fn on_unfollowed(
+        &self,
+        peer: MemberIndex,
+        lost: impl Iterator<Item = MemberIndex>,
     ) -> bool {
-        lost.fold(false, |is_news, lost| {
-            let mut seat = self.members.seats[usize::from(lost)].lock();
-            seat.succession.on_unfollowed(peer);
-            self.look_whether_learnt(lost, &mut seat);
-            lost != self.routes.me() && self.believe(lost, &seat) || is_news
+        lost.fold(false, |has_changed, lost| {
+            let mut entry = self.members.entries[usize::from(lost)].lock();
+            entry.succession.stop_waiting_for(peer);
+            self.check_succession_synced(lost, &mut entry);
+            lost != self.routes.me() && self.publish_reachability(lost, &entry) || has_changed
         })
     }
 
-    /// Others may take the place of `lost` once this node knows what they know of its last changes.
-    fn look_whether_learnt(&self, lost: PeerIndex, seat: &mut Seat) {
-        let (node, standing) = (self.routes.node(lost), seat.steering.standing());
-        let is_back = standing == Standing::Returning;
-        if seat.succession.is_learning()
-            && !self.unsettled.look(|debts| debts.may_lack_of(node, is_back))
+    /// Lets others replace `lost` once this node has all of its last writes that the other peers
+    /// have.
+    fn check_succession_synced(&self, lost: MemberIndex, entry: &mut MemberEntry) {
+        let (node, status) = (self.routes.node(lost), entry.state.status());
+        let is_back = status == PeerStatus::Returning;
+        if entry.succession.is_catching_up()
+            && !self.unsettled.read(|pending| pending.may_lack_writes_of(node, is_back))
         {
-            seat.succession.on_learnt();
+            entry.succession.on_caught_up();
         }
     }
 
-    /// Something was compared: others may take the places of those that are lost.
-    pub(in crate::node) fn hear_compared(&self) {
-        let is_kept = |peer: &PeerIndex| self.routes.reach(*peer) == Reach::Awaited;
-        for lost in self.others().filter(is_kept) {
-            let mut seat = self.members.seats[usize::from(lost)].lock();
-            self.look_whether_learnt(lost, &mut seat);
-            self.believe(lost, &seat);
+    /// After an exchange, checks whether lost members can now be replaced.
+    pub(in crate::node) fn on_exchange_finished(&self) {
+        let is_awaited =
+            |peer: &MemberIndex| self.routes.reachability(*peer) == Reachability::Reconnecting;
+        for lost in self.peers().filter(is_awaited) {
+            let mut entry = self.members.entries[usize::from(lost)].lock();
+            self.check_succession_synced(lost, &mut entry);
+            self.publish_reachability(lost, &entry);
         }
     }
 
-    /// Makes routing believe of this node itself what is true.
-    pub(in crate::node) fn steer_own(&self, engine: &Engine) {
+    /// Recomputes this node's own reachability in the routing table.
+    pub(in crate::node) fn update_local_state(&self, engine: &Engine) {
         let me = self.routes.me();
-        let seat = self.members.seats[usize::from(me)].lock();
-        let is_current = self.unsettled.look(Debts::counts)
-            && self.agreement.fits()
-            && !self.stops()
+        let entry = self.members.entries[usize::from(me)].lock();
+        let is_current = self.unsettled.read(PendingSync::is_quorum_eligible)
+            && self.config_check.is_compatible()
+            && !self.is_stopping()
             && !self.is_behind()
-            && !self.is_stranger();
-        if is_current != self.routes.reach(me).counts() {
+            && !self.is_possibly_removed();
+        if is_current != self.routes.reachability(me).is_quorum_eligible() {
             self.begin_handover(is_current);
         }
-        let gives_way = seat.clock_off || engine.ignores_changes() || self.gives_way();
-        let reach = Reach::of_self(is_current, gives_way);
-        self.routes.set_reach(me, reach);
+        let must_yield =
+            entry.is_clock_skewed || engine.is_ignoring_changes() || self.is_awaiting_step_backs();
+        let reachability = Reachability::of_self(is_current, must_yield);
+        self.routes.set_reachability(me, reachability);
     }
 
-    /// What gossip believes of another member; `None`: that is this node.
-    pub(in crate::node) fn view(&self, node: NodeId, now: Moment) -> Option<View> {
+    /// The gossip view of another member; `None` for this node.
+    pub(in crate::node) fn gossip_view(
+        &self,
+        node: NodeId,
+        now: MonotonicMs,
+    ) -> Option<GossipView> {
         self.members.gossip.lock().view(node, now)
     }
 
-    /// The same of this node, which says `own` of itself.
-    pub(in crate::node) fn own_view(&self, own: Own, now: Moment) -> View {
+    /// The equivalent view of this node, whose report is `own`.
+    pub(in crate::node) fn own_gossip_view(
+        &self,
+        own: GossipReport,
+        now: MonotonicMs,
+    ) -> GossipView {
         let gossip = self.members.gossip.lock();
-        View {
+        GossipView {
             state: MemberState::Alive,
             phi: 0.0,
             silence_ms: 0,
-            elsewhere_ms: None,
-            pulse: gossip.pulse(),
-            own: Some(own),
-            clock_off: gossip.clock().is_off(),
-            clock_ms: Some(gossip.clock().median_ms(now)),
+            indirect_ms: None,
+            version: gossip.version(),
+            report: Some(own),
+            clock_skewed: gossip.clock().is_skewed(),
+            clock_offset_ms: Some(gossip.clock().median_ms(now)),
             suspected_by: Vec::new(),
         }
     }
 
-    /// Milliseconds since others heard of `node` what this one has not.
-    pub(in crate::node) fn heard_elsewhere(&self, node: NodeId) -> Option<u64> {
-        self.view(node, self.moment())?.elsewhere_ms
+    /// Milliseconds since other members received a heartbeat from `node` that this node did not.
+    pub(in crate::node) fn seen_by_others_ms(&self, node: NodeId) -> Option<u64> {
+        self.gossip_view(node, self.monotonic_now())?.indirect_ms
     }
 
-    /// Whether a peer is alive and says that it counts.
-    pub(super) fn says_that_it_counts(&self, node: NodeId) -> bool {
-        self.view(node, self.moment()).is_some_and(|view| {
-            view.state == MemberState::Alive && view.own.is_some_and(|own| own.counting)
+    /// Whether a peer is alive and reports itself as quorum-eligible.
+    pub(super) fn reports_eligible(&self, node: NodeId) -> bool {
+        self.gossip_view(node, self.monotonic_now()).is_some_and(|view| {
+            view.state == MemberState::Alive && view.report.is_some_and(|own| own.counting)
         })
     }
 }

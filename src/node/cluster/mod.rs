@@ -1,7 +1,7 @@
-//! Who is there, who holds what, and what all agree on.
+//! The node's view of the cluster: members, vnode placement, routing and shared configuration.
 //!
-//! Nothing here touches a link or a key. What follows elsewhere from what is believed of a member, whoever
-//! told of it carries out.
+//! Nothing here touches a link or a key. When a member's state changes, the caller that reported
+//! the event applies the consequences to the other components.
 
 pub mod adoption;
 pub(super) mod agreement;
@@ -23,155 +23,165 @@ use std::sync::atomic::AtomicU64;
 use parking_lot::{Mutex, RwLock};
 
 use crate::base::hash::HashSeed;
-use crate::base::id::{NodeId, Slot, VnodeId};
-use crate::coordinator::route::Reach;
-use crate::coordinator::routes::Routes;
+use crate::base::id::{MemberIndex, NodeId, Slot, VnodeId};
+use crate::coordinator::route::Reachability;
+use crate::coordinator::routes::RoutingTable;
 use crate::metrics::counters::Metrics;
 use crate::peer::keyring::Keyring;
-use crate::peer::options::Secret;
-use crate::ring::database::{home_of, name_of};
+use crate::peer::options::ClusterSecret;
+use crate::ring::database::{name_of, vnode_of_key};
 use crate::ring::layout::Layout;
 use crate::ring::slot::slot_of;
 use crate::ring::topology::Topology;
-use crate::storage::life::Life;
+use crate::storage::life::NodeState;
 
 use super::Options;
-use super::task::batch::PeerIndex;
 
-use agreement::Agreement;
-use announced::Announced;
-use bound::Bonds;
-use fences::Fences;
-use handover::Handovers;
+use agreement::ConfigCheck;
+use announced::AdvertisedAddresses;
+use bound::ActiveContracts;
+use fences::EpochFences;
+use handover::HandoverState;
 use layout::LayoutState;
-use members::Members;
-use unsettled::Unsettled;
-use whereabouts::{Moves, moved_on, own_place};
+use members::MemberTable;
+use unsettled::UnsettledVnodes;
+use whereabouts::{AddressChanges, apply_address_changes, own_client_address};
 
-/// The members as this node knows them, itself among them.
+/// The members, including this node, and what is known about them.
 #[derive(Debug)]
 pub struct Cluster {
     id: NodeId,
-    /// The latest document that this node knows.
+    /// The latest topology that this node has applied.
     topology: RwLock<Arc<Topology>>,
-    /// When a peer was last asked for a later one.
-    sought: AtomicU64,
-    pub(super) routes: Routes,
-    bonds: Bonds,
-    /// Whether this node lets one coordinate all vnodes.
-    pub(super) joins: bool,
+    /// When a newer topology was last requested from a peer.
+    topology_requested_at: AtomicU64,
+    pub(super) routes: RoutingTable,
+    active_contracts: ActiveContracts,
+    /// Whether this node allows a single coordinator for all vnodes.
+    pub(super) allows_together: bool,
     layout_state: LayoutState,
-    /// The one in use first.
-    pub(super) secrets: Vec<Secret>,
-    /// What authenticates peers.
+    /// The cluster secrets, the active one first.
+    pub(super) secrets: Vec<ClusterSecret>,
+    /// Keys for peer authentication.
     pub keyring: Arc<Keyring>,
-    /// By which keys are placed.
+    /// The seed of key hashes.
     seed: HashSeed,
-    pub(super) agreement: Agreement,
-    announced: Announced,
-    moves: Moves,
-    members: Members,
-    handovers: Handovers,
-    fences: Fences,
-    pub(super) unsettled: Unsettled,
-    /// Whom this node waits for before it decides about the topology again.
-    pub(super) awaited: Mutex<BTreeSet<NodeId>>,
+    pub(super) config_check: ConfigCheck,
+    advertised: AdvertisedAddresses,
+    address_changes: AddressChanges,
+    members: MemberTable,
+    handover: HandoverState,
+    fences: EpochFences,
+    pub(super) unsettled: UnsettledVnodes,
+    /// The members that this node must sync with before it votes in the metadata group again.
+    pub(super) meta_awaited: Mutex<BTreeSet<NodeId>>,
     metrics: Arc<Metrics>,
 }
 
 impl Cluster {
-    /// Of a node that lives `life` and has heard nobody yet.
-    pub(super) fn new(options: &Options, life: &Life, metrics: &Arc<Metrics>) -> Cluster {
-        let (id, moved) = (options.node, &options.moved);
-        let topology = Arc::new(moved_on(options.topology.clone(), id, moved));
-        let clients_at = options.clients_at.clone().or_else(|| own_place(id, moved));
-        let routes = Routes::new(&topology, id);
-        // A node alone has no choice.
-        let joins = options.layout == Layout::Together || routes.members() == 1;
-        routes.set_joins(routes.me(), joins);
-        let bonds = Bonds::new(&topology, options.contract, options.contract_also);
-        let apart = life.absences().apart;
-        let nodes: Vec<NodeId> = routes.every().map(|peer| routes.node(peer)).collect();
+    /// Creates the view of a node that has had no contact with a peer yet.
+    pub(super) fn new(
+        options: &Options,
+        node_state: &NodeState,
+        metrics: &Arc<Metrics>,
+    ) -> Cluster {
+        let (id, moved) = (options.node, &options.moved_members);
+        let topology = Arc::new(apply_address_changes(options.topology.clone(), id, moved));
+        let client_address =
+            options.client_address.clone().or_else(|| own_client_address(id, moved));
+        let routes = RoutingTable::new(&topology, id);
+        // A single node is always `together`.
+        let allows_together = options.layout == Layout::Together || routes.members() == 1;
+        routes.set_allows_together(routes.me(), allows_together);
+        let active_contracts =
+            ActiveContracts::new(&topology, options.contract, options.transition_contract);
+        let apart = node_state.absent_peers().unreachable;
+        let nodes: Vec<NodeId> = routes.all_members().map(|peer| routes.node(peer)).collect();
         Cluster {
             id,
-            joins,
-            layout_state: LayoutState::new(options.layout, life.is_together_required()),
+            allows_together,
+            layout_state: LayoutState::new(options.layout, node_state.is_together_required()),
             secrets: options.secrets.clone(),
             keyring: options.keyring.clone(),
-            seed: life.seed(),
-            agreement: Agreement::new(nodes.len()),
-            announced: Announced::new(id, clients_at),
-            moves: Moves::new(moved.clone()),
-            members: Members::new(id, &nodes, super::now()),
-            handovers: Handovers::new(),
-            fences: Fences::new(topology.epoch()),
-            unsettled: Unsettled::new(&routes, &topology, &bonds.contracts, apart),
-            bonds,
-            awaited: Mutex::default(),
+            seed: node_state.seed(),
+            config_check: ConfigCheck::new(nodes.len()),
+            advertised: AdvertisedAddresses::new(id, client_address),
+            address_changes: AddressChanges::new(moved.clone()),
+            members: MemberTable::new(id, &nodes, super::now()),
+            handover: HandoverState::new(),
+            fences: EpochFences::new(topology.epoch()),
+            unsettled: UnsettledVnodes::new(&routes, &topology, &active_contracts.contracts, apart),
+            active_contracts,
+            meta_awaited: Mutex::default(),
             metrics: metrics.clone(),
             routes,
             topology: RwLock::new(topology),
-            sought: AtomicU64::new(0),
+            topology_requested_at: AtomicU64::new(0),
         }
     }
 
-    /// This node.
+    /// This node's id.
     pub fn id(&self) -> NodeId {
         self.id
     }
 
-    /// Members, vnodes and who holds them.
+    /// The current topology: members, vnodes and their replicas.
     pub fn topology(&self) -> Arc<Topology> {
         self.topology.read().clone()
     }
 
-    /// What is believed of a member.
-    pub fn reach(&self, node: NodeId) -> Reach {
-        self.routes.index(node).map_or(Reach::Down, |peer| self.routes.reach(peer))
+    /// The reachability of a member in the routing table.
+    pub fn reachability(&self, node: NodeId) -> Reachability {
+        self.routes.index(node).map_or(Reachability::Down, |peer| self.routes.reachability(peer))
     }
 
-    /// Who runs a request for a key of a slot now, by its own name or its stored one; `None`: nobody can.
-    pub fn runs(&self, key: &[u8], slot: Slot, writes: bool) -> Option<NodeId> {
-        let side = self.homes().ring_of(name_of(key));
-        let vnode = side.map_or_else(|| self.vnode_at(key, slot), |side| side.vnode_at(slot));
-        self.admission(self.quorum_of(key)).runner(vnode, writes).map(|peer| self.routes.node(peer))
+    /// The node that would now execute a request for `key` (client or stored name) in `slot`;
+    /// `None` if no node can.
+    pub fn executing_node(&self, key: &[u8], slot: Slot, writes: bool) -> Option<NodeId> {
+        let ring = self.key_placement().ring_of(name_of(key));
+        let vnode = ring.map_or_else(|| self.vnode_at(key, slot), |ring| ring.vnode_at(slot));
+        self.admission(self.quorum_of(key))
+            .executing_node(vnode, writes)
+            .map(|peer| self.routes.node(peer))
     }
 
-    /// Who coordinates a vnode now; `None`: nobody can.
+    /// The current coordinator of `vnode`; `None` if no replica can coordinate.
     pub fn coordinator(&self, vnode: VnodeId) -> Option<NodeId> {
-        self.routes.standing(vnode).coordinator.map(|peer| self.routes.node(peer))
+        self.routes.route(vnode).coordinator.map(|peer| self.routes.node(peer))
     }
 
-    /// Another number whenever anything may have changed of who holds what, coordinates it or is there.
+    /// A number that changes whenever placement, coordinators, reachability or addresses may have
+    /// changed.
     pub fn version(&self) -> u64 {
-        self.routes.version() + self.moves.count()
+        self.routes.version() + self.address_changes.count()
     }
 
-    /// Who coordinates now: one node all vnodes, or each some.
+    /// The layout in effect: one coordinator for all vnodes, or spread over the members.
     pub fn layout(&self) -> Layout {
         if self.routes.is_together() { Layout::Together } else { Layout::Spread }
     }
 
-    /// Who holds a vnode, in the order in which they would coordinate it.
-    pub fn order(&self, vnode: VnodeId) -> impl Iterator<Item = NodeId> + '_ {
+    /// The replicas of `vnode`, in coordinator preference order.
+    pub fn preference_list(&self, vnode: VnodeId) -> impl Iterator<Item = NodeId> + '_ {
         self.routes.order(vnode).iter().map(|&peer| self.routes.node(peer))
     }
 
-    /// The vnode of a key, by the name that it is stored under.
+    /// The vnode of a key, by its stored name.
     pub fn vnode_of(&self, key: &[u8]) -> VnodeId {
         self.vnode_at(key, slot_of(key))
     }
 
-    /// The same where its slot is known.
+    /// The vnode of a key whose slot is already known.
     #[inline]
     pub fn vnode_at(&self, key: &[u8], slot: Slot) -> VnodeId {
-        home_of(key, slot, self.routes.main_vnodes())
+        vnode_of_key(key, slot, self.routes.main_vnodes())
     }
 
-    /// Whether one node coordinates all keys of a vnode's ring, so that any of them may be changed together.
+    /// Whether one node coordinates the whole ring of `vnode`, so that any of its keys can be
+    /// changed atomically.
     pub(super) fn is_together_at(&self, vnode: VnodeId) -> bool {
-        match self.homes().ring_at(vnode) {
-            Some(side) => side.layout() == Layout::Together,
+        match self.key_placement().ring_at(vnode) {
+            Some(ring) => ring.layout() == Layout::Together,
             None => self.routes.is_together(),
         }
     }
@@ -181,32 +191,32 @@ impl Cluster {
         (0..self.routes.vnodes()).map(VnodeId)
     }
 
-    /// Those in which there may be keys.
+    /// The vnodes that may contain keys.
     pub(super) fn used_vnodes(&self) -> impl Iterator<Item = VnodeId> + '_ {
-        let homes = self.homes();
-        self.vnodes().filter(|&vnode| !homes.is_idle(vnode))
+        let key_placement = self.key_placement();
+        self.vnodes().filter(|&vnode| !key_placement.is_idle(vnode))
     }
 
-    /// All peers.
-    pub(super) fn others(&self) -> impl Iterator<Item = PeerIndex> + use<> {
+    /// All members except this node.
+    pub(super) fn peers(&self) -> impl Iterator<Item = MemberIndex> + use<> {
         let me = self.routes.me();
-        self.routes.every().filter(move |&peer| peer != me)
+        self.routes.all_members().filter(move |&peer| peer != me)
     }
 
-    /// The vnodes that this node holds.
-    pub(super) fn held_vnodes(&self) -> impl Iterator<Item = VnodeId> + '_ {
+    /// The vnodes of which this node is a replica.
+    pub(super) fn replica_vnodes(&self) -> impl Iterator<Item = VnodeId> + '_ {
         let me = self.routes.me();
-        self.vnodes().filter(move |&v| self.routes.holds(v, me))
+        self.vnodes().filter(move |&v| self.routes.receives_writes(v, me))
     }
 
-    /// Vnodes that this node has, or is to have.
-    pub(super) fn kept_vnodes(&self) -> impl Iterator<Item = VnodeId> + '_ {
+    /// The vnodes that this node stores or is about to receive.
+    pub(super) fn assigned_vnodes(&self) -> impl Iterator<Item = VnodeId> + '_ {
         let me = self.routes.me();
-        self.vnodes().filter(move |&v| self.routes.keeps(v, me))
+        self.vnodes().filter(move |&v| self.routes.has_full_copy(v, me))
     }
 
-    /// Vnodes that both this node and `peer` hold.
-    pub(super) fn shared_vnodes(&self, peer: PeerIndex) -> impl Iterator<Item = VnodeId> + '_ {
-        self.held_vnodes().filter(move |&vnode| self.routes.holds(vnode, peer))
+    /// The vnodes of which both this node and `peer` are replicas.
+    pub(super) fn shared_vnodes(&self, peer: MemberIndex) -> impl Iterator<Item = VnodeId> + '_ {
+        self.replica_vnodes().filter(move |&vnode| self.routes.receives_writes(vnode, peer))
     }
 }

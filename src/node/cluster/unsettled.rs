@@ -1,5 +1,6 @@
-//! What this node has to hear or to compare: the machine ([`crate::anti_entropy::debts`]) behind one
-//! lock, for it is told of something seldom; and a flag for each vnode, which requests read without it.
+//! Tracks the vnodes that may have missed writes. The state machine
+//! ([`crate::anti_entropy::debts`]) is behind one lock, because it is rarely updated; requests read
+//! a lock-free flag per vnode.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -7,132 +8,150 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::anti_entropy::debts::{Debts, Effect};
-use crate::anti_entropy::recovery::{PATIENCE_MS, Recovery};
-use crate::anti_entropy::share::{Demands, Share};
+use crate::anti_entropy::debts::{Effect, PendingSync};
+use crate::anti_entropy::recovery::{ABSENCE_TIMEOUT_MS, Recovery};
+use crate::anti_entropy::share::{Ownership, VnodeQuorums};
 use crate::base::id::{NodeId, Slot, VnodeId};
-use crate::coordinator::contracts::Contracts;
-use crate::coordinator::routes::Routes;
-use crate::ring::slot::room_for;
-use crate::ring::topology::{Placement, Stage, Topology};
+use crate::coordinator::contracts::ContractTable;
+use crate::coordinator::routes::RoutingTable;
+use crate::ring::slot::vnode_capacity;
+use crate::ring::topology::{MigrationStage, Placement, Topology};
 
 use super::Cluster;
 
-/// See the head of this file.
+/// The pending-sync state machine and a per-vnode copy of its result.
 #[derive(Debug)]
-pub(in crate::node) struct Unsettled {
-    debts: Mutex<Debts>,
+pub(in crate::node) struct UnsettledVnodes {
+    pending: Mutex<PendingSync>,
     vnodes: Box<[AtomicBool]>,
 }
 
-/// Whether `node` takes a vnode over. Where there will be fewer replicas than before, those who stay must make up for who
-/// leaves.
-fn takes_over(row: &Placement, node: NodeId) -> bool {
-    let is_shorter = row.pending.len() < row.replicas.len();
-    row.stage == Stage::BothReadOld
-        && row.pending.contains(&node)
-        && (is_shorter || !row.replicas.contains(&node))
+/// Whether `node` must receive the vnode's data. If the number of replicas shrinks, those that stay
+/// must also sync, to make up for the departing ones.
+fn must_receive(placement: &Placement, node: NodeId) -> bool {
+    let is_shorter = placement.pending.len() < placement.replicas.len();
+    placement.stage == MigrationStage::BothReadOld
+        && placement.pending.contains(&node)
+        && (is_shorter || !placement.replicas.contains(&node))
 }
 
-/// What this node holds, and with whom.
-pub(super) fn share_of(routes: &Routes, topology: &Topology, contracts: &Contracts) -> Share {
+/// Computes which vnodes this node stores, and with which peers.
+pub(super) fn compute_ownership(
+    routes: &RoutingTable,
+    topology: &Topology,
+    contracts: &ContractTable,
+) -> Ownership {
     let (me, node) = (routes.me(), routes.node(routes.me()));
     let joins = |vnode: VnodeId| {
-        let row = topology.placement(vnode);
-        takes_over(row, node).then_some((vnode, row.epoch.0))
+        let placement = topology.placement(vnode);
+        must_receive(placement, node).then_some((vnode, placement.epoch.0))
     };
     let moves = |vnode: VnodeId| {
-        let row = topology.placement(vnode);
-        (row.stage == Stage::BothReadOld).then_some((vnode, row.epoch.0))
+        let placement = topology.placement(vnode);
+        (placement.stage == MigrationStage::BothReadOld).then_some((vnode, placement.epoch.0))
     };
     let vnodes = || (0..routes.vnodes()).map(VnodeId);
     let others = |vnode| {
         let others = routes.replicas(vnode).iter().filter(|&&peer| peer != me);
         (vnode, others.map(|&peer| routes.node(peer)).collect())
     };
-    let held = vnodes().filter(|&vnode| routes.holds(vnode, me));
-    let sides = held.clone().filter(|vnode| vnode.0 >= routes.main_vnodes());
-    let sides = sides.map(|vnode| (vnode, contracts.strictest_at(vnode)));
-    // A single copy is never stale, and waits for nobody.
-    let is_strict = contracts.strictest().strict()
-        || sides.clone().any(|(vnode, quorum)| {
-            quorum.strict() && quorum.n > 1 && !contracts.homes().is_idle(vnode)
+    let held = vnodes().filter(|&vnode| routes.receives_writes(vnode, me));
+    let keyspace_rings = held.clone().filter(|vnode| vnode.0 >= routes.main_vnodes());
+    let keyspace_rings = keyspace_rings.map(|vnode| (vnode, contracts.strictest_at(vnode)));
+    // A single copy is never stale, so it never waits for a peer.
+    let is_strict = contracts.strictest().is_strict()
+        || keyspace_rings.clone().any(|(vnode, quorum)| {
+            quorum.is_strict() && quorum.n > 1 && !contracts.placement().is_idle(vnode)
         });
-    let sides = sides.map(|(vnode, quorum)| (vnode, quorum.quorums())).collect();
-    Share {
-        born: BTreeSet::new(),
+    let keyspace_rings =
+        keyspace_rings.map(|(vnode, quorum)| (vnode, quorum.recovery_quorums())).collect();
+    Ownership {
+        created: BTreeSet::new(),
         joining: vnodes().filter_map(joins).collect(),
         moving: held.clone().filter_map(moves).collect(),
-        beside: held.clone().filter(|&vnode| !routes.answers(vnode, me)).collect(),
-        peers: routes.every().filter(|&peer| peer != me).map(|peer| routes.node(peer)).collect(),
-        others: held.map(others).collect(),
-        quorums: Demands { main: contracts.strictest().quorums(), sides },
-        patience_ms: (!is_strict).then_some(PATIENCE_MS),
+        non_serving: held.clone().filter(|&vnode| !routes.is_serving(vnode, me)).collect(),
+        peers: routes
+            .all_members()
+            .filter(|&peer| peer != me)
+            .map(|peer| routes.node(peer))
+            .collect(),
+        other_replicas: held.map(others).collect(),
+        quorums: VnodeQuorums { main: contracts.strictest().recovery_quorums(), keyspace_rings },
+        absence_timeout_ms: (!is_strict).then_some(ABSENCE_TIMEOUT_MS),
     }
 }
 
-impl Unsettled {
-    /// Of a node that was not started yet. `apart`: who was known to be away when something may have been
-    /// lost.
+impl UnsettledVnodes {
+    /// Creates the state before startup. `absent` lists the peers known to be down when data may
+    /// have been lost.
     pub(super) fn new(
-        routes: &Routes,
+        routes: &RoutingTable,
         topology: &Topology,
-        contracts: &Contracts,
-        apart: BTreeSet<NodeId>,
-    ) -> Unsettled {
-        let Share { peers, others, quorums, patience_ms, joining, beside, .. } =
-            share_of(routes, topology, contracts);
-        let mut debts = Debts::new(peers, others, quorums, Recovery::new(patience_ms, apart));
-        debts.set_beside(joining, beside);
-        let is_unsettled = |vnode| AtomicBool::new(debts.is_unsettled(VnodeId(vnode)));
-        let vnodes = (0..room_for(routes.main_vnodes())).map(is_unsettled).collect();
-        Unsettled { debts: Mutex::new(debts), vnodes }
+        contracts: &ContractTable,
+        absent: BTreeSet<NodeId>,
+    ) -> UnsettledVnodes {
+        let Ownership {
+            peers,
+            other_replicas,
+            quorums,
+            absence_timeout_ms: timeout_ms,
+            joining,
+            non_serving,
+            ..
+        } = compute_ownership(routes, topology, contracts);
+        let mut pending =
+            PendingSync::new(peers, other_replicas, quorums, Recovery::new(timeout_ms, absent));
+        pending.set_non_serving(joining, non_serving);
+        let is_unsettled = |vnode| AtomicBool::new(pending.is_unsettled(VnodeId(vnode)));
+        let vnodes = (0..vnode_capacity(routes.main_vnodes())).map(is_unsettled).collect();
+        UnsettledVnodes { pending: Mutex::new(pending), vnodes }
     }
 
-    /// Whether `vnode` waits for anybody, or must be compared.
+    /// Whether `vnode` is waiting for a peer or needs an exchange.
     pub(in crate::node) fn contains(&self, vnode: VnodeId) -> bool {
         self.vnodes[vnode.index()].load(Ordering::Acquire)
     }
 
-    /// Nothing else may be locked meanwhile.
-    pub(in crate::node) fn look<T>(&self, look: impl FnOnce(&Debts) -> T) -> T {
-        look(&self.debts.lock())
+    /// Runs `read` under the lock. It must not take any other lock.
+    pub(in crate::node) fn read<T>(&self, read: impl FnOnce(&PendingSync) -> T) -> T {
+        read(&self.pending.lock())
     }
 }
 
 impl Cluster {
-    /// Tells the machine of something that settles or unsettles none but `vnodes`. What follows, whoever told
-    /// of it carries out.
-    pub(in crate::node) fn tell_debts(
+    /// Feeds the state machine an event that can change the flags of `vnodes` only. The caller
+    /// applies the returned effects.
+    pub(in crate::node) fn update_pending_sync(
         &self,
         vnodes: Range<u16>,
-        tell: impl FnOnce(&mut Debts, &mut Vec<Effect>),
+        update: impl FnOnce(&mut PendingSync, &mut Vec<Effect>),
     ) -> Vec<Effect> {
         let mut effects = Vec::new();
-        let mut debts = self.unsettled.debts.lock();
-        tell(&mut debts, &mut effects);
+        let mut pending = self.unsettled.pending.lock();
+        update(&mut pending, &mut effects);
         for vnode in vnodes.map(VnodeId) {
-            let is_unsettled = debts.is_unsettled(vnode);
+            let is_unsettled = pending.is_unsettled(vnode);
             self.unsettled.vnodes[vnode.index()].store(is_unsettled, Ordering::Release);
         }
-        self.metrics.recovering_vnodes.set(debts.recovery().recovering().count() as u64);
+        self.metrics.recovering_vnodes.set(pending.recovery().recovering().count() as u64);
         effects
     }
 
-    /// Whether this node may have missed writes of a stored key of this slot, so that a read asks others, too.
+    /// Whether this node may have missed writes to this stored key, so that a read must also query
+    /// other replicas.
     pub fn is_unsettled(&self, key: &[u8], slot: Slot) -> bool {
         self.unsettled.contains(self.vnode_at(key, slot))
     }
 
-    /// How many vnodes this node has to compare with a peer before it may answer for them alone.
+    /// The number of vnodes that need an exchange before this node can serve them alone.
     pub fn vnodes_unsettled(&self) -> usize {
         let me = self.routes.me();
-        let answers = |vnode: &VnodeId| self.routes.answers(*vnode, me);
-        self.held_vnodes().filter(answers).filter(|&vnode| self.unsettled.contains(vnode)).count()
+        let serves = |vnode: &VnodeId| self.routes.is_serving(*vnode, me);
+        self.replica_vnodes().filter(serves).filter(|&vnode| self.unsettled.contains(vnode)).count()
     }
 
-    /// How many vnodes of this node do not count yet.
+    /// The number of local vnodes that are not quorum-eligible yet.
     pub fn vnodes_recovering(&self) -> usize {
-        self.unsettled.look(|debts| debts.recovery().recovering().count())
+        self.unsettled.read(|pending| pending.recovery().recovering().count())
     }
 }

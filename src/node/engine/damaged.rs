@@ -1,56 +1,56 @@
-//! What a log has lost: what that is of each vnode, and which vnodes are not served for it.
+//! Data loss in the WAL: what each vnode may have lost, and which vnodes are therefore not served.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::anti_entropy::recovery::Lost;
+use crate::anti_entropy::recovery::LossExtent;
 use crate::base::id::VnodeId;
 
 use super::Engine;
 
-/// What a node may have lost since it last ran, or told nobody.
+/// Data that a node may have lost, or never replicated, since it last ran.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Losses {
-    /// Of what it acknowledged: its last writes, for the machine went down before they were durable;
-    /// or anything, for an earlier process had lost something and ended before it was whole again.
-    pub lost: Option<Lost>,
+pub struct DataLoss {
+    /// Acknowledged data that may be lost: the latest writes, if the machine went down before they
+    /// were durable; or anything, if an earlier process exited before it had recovered from a loss.
+    pub lost: Option<LossExtent>,
     /// Records of these vnodes are damaged.
     pub damaged: BTreeSet<VnodeId>,
-    /// Nothing more than what happened while the node was away.
-    pub away: bool,
+    /// Whether the node has run before, and so may have missed writes while it was down.
+    pub was_down: bool,
 }
 
-impl Losses {
-    pub(in crate::node) fn everything() -> Losses {
-        Losses { lost: Some(Lost::Anything), ..Losses::default() }
+impl DataLoss {
+    pub(in crate::node) fn everything() -> DataLoss {
+        DataLoss { lost: Some(LossExtent::Anything), ..DataLoss::default() }
     }
 
-    /// What happened while this node did not listen.
-    pub(in crate::node) fn missed() -> Losses {
-        Losses { lost: Some(Lost::Tail), ..Losses::default() }
+    /// The loss of the latest writes, such as those that this node did not store.
+    pub(in crate::node) fn tail() -> DataLoss {
+        DataLoss { lost: Some(LossExtent::Tail), ..DataLoss::default() }
     }
 
     pub(in crate::node) fn is_none(&self) -> bool {
         self.lost.is_none() && self.damaged.is_empty()
     }
 
-    /// What may be lost of `vnode`.
-    pub(in crate::node) fn of(&self, vnode: VnodeId) -> Option<Lost> {
-        if self.damaged.contains(&vnode) { Some(Lost::Anything) } else { self.lost }
+    /// What `vnode` may have lost.
+    pub(in crate::node) fn of(&self, vnode: VnodeId) -> Option<LossExtent> {
+        if self.damaged.contains(&vnode) { Some(LossExtent::Anything) } else { self.lost }
     }
 }
 
-/// The vnodes that are not served, because records are lost that nobody can restore.
+/// The vnodes that are not served because they lost records that no replica can restore.
 #[derive(Debug)]
-pub(in crate::node) struct Damaged {
+pub(in crate::node) struct DamagedVnodes {
     any: AtomicBool,
     vnodes: Box<[AtomicBool]>,
 }
 
-impl Damaged {
-    pub(in crate::node) fn new(vnodes: u16) -> Damaged {
+impl DamagedVnodes {
+    pub(in crate::node) fn new(vnodes: u16) -> DamagedVnodes {
         let vnodes = (0..vnodes).map(|_| AtomicBool::new(false)).collect();
-        Damaged { any: AtomicBool::new(false), vnodes }
+        DamagedVnodes { any: AtomicBool::new(false), vnodes }
     }
 
     pub(in crate::node) fn add(&self, vnode: VnodeId) {
@@ -74,13 +74,13 @@ impl Damaged {
 }
 
 impl Engine {
-    /// How many vnodes are not served because their log lost records.
+    /// The number of vnodes that are not served because their WAL lost records.
     pub fn vnodes_damaged(&self) -> usize {
         self.damaged.count()
     }
 
-    /// Whether peers' changes are not kept at the moment.
-    pub(in crate::node) fn ignores_changes(&self) -> bool {
-        self.ignoring.load(Ordering::Acquire)
+    /// Whether replicated writes are currently not stored.
+    pub(in crate::node) fn is_ignoring_changes(&self) -> bool {
+        self.is_ignoring_changes.load(Ordering::Acquire)
     }
 }

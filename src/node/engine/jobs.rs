@@ -1,6 +1,6 @@
-//! Jobs of the engine that run beside everything else: of each kind one at a time.
+//! Background jobs of the engine, at most one of each kind at a time.
 //!
-//! Invariant: one that ended badly, by a panic too, has ended.
+//! Invariant: a job that fails or panics is still recorded as finished.
 
 use std::sync::Arc;
 
@@ -9,60 +9,60 @@ use parking_lot::Mutex;
 use crate::base::time::UnixMs;
 use crate::node::now;
 
-/// What is known of one kind of job.
+/// Statistics of one kind of job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Work {
-    /// Since when one is under way.
-    pub since: Option<UnixMs>,
-    /// How many ended well.
-    pub done: u64,
-    /// When the last one ended well.
-    pub last_good: Option<UnixMs>,
-    /// Milliseconds that the last one took, and whether it ended well.
+pub struct JobStats {
+    /// When the running job started, if there is one.
+    pub running_since: Option<UnixMs>,
+    /// Number of successful runs.
+    pub succeeded: u64,
+    /// When the last successful run finished.
+    pub last_success: Option<UnixMs>,
+    /// Duration of the last run in milliseconds, and whether it succeeded.
     pub last: Option<(u64, bool)>,
 }
 
 /// One kind of job.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Job(Mutex<Work>);
+pub(in crate::node) struct BackgroundJob(Mutex<JobStats>);
 
-impl Job {
-    pub(super) fn work(&self) -> Work {
+impl BackgroundJob {
+    pub(super) fn stats(&self) -> JobStats {
         *self.0.lock()
     }
 
-    /// Begins one, unless one is under way.
-    pub(in crate::node) fn begin(self: &Arc<Job>, now: UnixMs) -> Option<Turn> {
-        let mut work = self.0.lock();
-        if work.since.is_some() {
+    /// Starts a run, unless one is in progress.
+    pub(in crate::node) fn begin(self: &Arc<BackgroundJob>, now: UnixMs) -> Option<JobGuard> {
+        let mut stats = self.0.lock();
+        if stats.running_since.is_some() {
             return None;
         }
-        work.since = Some(now);
-        Some(Turn { job: self.clone(), good: false })
+        stats.running_since = Some(now);
+        Some(JobGuard { job: self.clone(), is_ok: false })
     }
 }
 
-/// A job that is under way; it ends when this is dropped.
+/// A running job. Dropping the guard finishes it.
 #[derive(Debug)]
-pub(in crate::node) struct Turn {
-    job: Arc<Job>,
-    good: bool,
+pub(in crate::node) struct JobGuard {
+    job: Arc<BackgroundJob>,
+    is_ok: bool,
 }
 
-impl Turn {
-    pub(in crate::node) fn end(mut self, good: bool) {
-        self.good = good;
+impl JobGuard {
+    pub(in crate::node) fn end(mut self, is_ok: bool) {
+        self.is_ok = is_ok;
     }
 }
 
-impl Drop for Turn {
+impl Drop for JobGuard {
     fn drop(&mut self) {
-        let (mut work, now) = (self.job.0.lock(), now());
-        let began = work.since.take().unwrap_or(now);
-        work.last = Some((now.0.saturating_sub(began.0), self.good));
-        if self.good {
-            work.done += 1;
-            work.last_good = Some(now);
+        let (mut stats, now) = (self.job.0.lock(), now());
+        let began = stats.running_since.take().unwrap_or(now);
+        stats.last = Some((now.0.saturating_sub(began.0), self.is_ok));
+        if self.is_ok {
+            stats.succeeded += 1;
+            stats.last_success = Some(now);
         }
     }
 }
@@ -72,20 +72,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_job_at_a_time_and_all_of_them_end() {
-        let job = Arc::new(Job::default());
-        let first = job.begin(UnixMs(5)).expect("nothing is under way");
-        assert_eq!(job.work().since, Some(UnixMs(5)));
+    fn jobs_run_one_at_a_time_and_always_finish() {
+        let job = Arc::new(BackgroundJob::default());
+        let first = job.begin(UnixMs(5)).expect("no job is running");
+        assert_eq!(job.stats().running_since, Some(UnixMs(5)));
         assert!(job.begin(UnixMs(6)).is_none());
         first.end(true);
-        let work = job.work();
-        assert_eq!((work.since, work.done), (None, 1));
-        assert!(work.last.is_some_and(|(_, good)| good) && work.last_good.is_some());
+        let stats = job.stats();
+        assert_eq!((stats.running_since, stats.succeeded), (None, 1));
+        assert!(stats.last.is_some_and(|(_, is_ok)| is_ok) && stats.last_success.is_some());
         // A panic drops it too.
         drop(job.begin(now()).expect("the first has ended"));
-        let later = job.work();
-        assert_eq!((later.done, later.last_good), (1, work.last_good));
-        assert!(later.last.is_some_and(|(_, good)| !good));
+        let later = job.stats();
+        assert_eq!((later.succeeded, later.last_success), (1, stats.last_success));
+        assert!(later.last.is_some_and(|(_, is_ok)| !is_ok));
         assert!(job.begin(now()).is_some());
     }
 }

@@ -1,8 +1,9 @@
-//! The keys of a node and their log, without a thought of other nodes.
+//! The local storage engine: the store and its write-ahead log (WAL), with no knowledge of other
+//! nodes.
 //!
 //! ```text
-//!  CONFIG SET ──► set_maxmemory, set_fsync        INFO ◄── memory, persistence, loading
-//!  a write    ──► write_refusal                   BGSAVE, BGREWRITEAOF ──► jobs ──► a blocking thread
+//!  CONFIG SET ──► set_maxmemory, set_fsync    INFO ◄── memory, persistence, loading
+//!  a write    ──► write_error                 BGSAVE, BGREWRITEAOF ──► jobs ──► blocking thread
 //! ```
 
 pub(super) mod damaged;
@@ -19,36 +20,36 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::base::fsync::Fsync;
+use crate::base::fsync::FsyncPolicy;
 use crate::base::id::{Actor, Boot, VnodeId};
 use crate::base::time::UnixMs;
-use crate::command::row::flags::{Flag, Flags};
-use crate::membership::fullness::Fullness;
+use crate::command::row::flags::{CommandFlags, Flag};
+use crate::membership::fullness::MemberUsage;
 use crate::metrics::counters::Metrics;
-use crate::storage::life::Life;
-use crate::storage::load::Progress;
+use crate::storage::life::NodeState;
+use crate::storage::load::RecoveryProgress;
 use crate::storage::log::Log;
 use crate::storage::store::Store;
 
 use super::now;
 
-use damaged::Damaged;
-use jobs::{Job, Work};
-use upkeep::Upkeep;
+use damaged::DamagedVnodes;
+use jobs::{BackgroundJob, JobStats};
+use upkeep::Maintenance;
 
-/// What a script may take however little memory there is.
-const SHARE_LEAST: usize = 16 << 20;
+/// Memory that a script may use however low `maxmemory` is.
+const SCRIPT_MEMORY_MIN: usize = 16 << 20;
 
-/// What the keys of this node take.
+/// Memory used by this node's keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Memory {
-    /// Bytes that `maxmemory` is held against: blocks and tables.
+pub struct MemoryStats {
+    /// Bytes that count against `maxmemory`: blocks and tables.
     pub used: u64,
-    /// The most that it ever was, as far as anybody looked.
+    /// The highest sampled value of `used`.
     pub peak: u64,
-    /// Bytes of keys, values and their histories.
+    /// Bytes of keys, values and their causal contexts.
     pub blocks: u64,
-    /// Bytes of the tables that find them.
+    /// Bytes of the hash tables.
     pub tables: u64,
     /// `maxmemory`; 0: no limit.
     pub budget: u64,
@@ -58,129 +59,131 @@ pub struct Memory {
     pub cold_keys: u64,
 }
 
-/// How far the log has been read at the start.
+/// Progress of WAL replay at startup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Loading {
+pub struct LoadingStats {
     /// Bytes read.
     pub done: u64,
-    /// Bytes to read in all.
+    /// Total bytes to read.
     pub total: u64,
-    /// Since when there is a node.
+    /// When the node was created.
     pub started: UnixMs,
-    /// How long what is done took.
-    pub took: Duration,
+    /// Time spent so far.
+    pub elapsed: Duration,
 }
 
-/// How the log is.
+/// The state of the WAL, for INFO.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Persistence {
-    /// How far it has been read, if it is not read to its end yet.
-    pub loading: Option<Loading>,
-    /// When what was written is made durable.
-    pub fsync: Fsync,
+pub struct PersistenceStats {
+    /// Replay progress, until replay has finished.
+    pub loading: Option<LoadingStats>,
+    /// The fsync policy.
+    pub fsync: FsyncPolicy,
     /// Why the last write(2) failed, if it did.
     pub last_write_error: Option<String>,
     /// Why the last fsync(2) failed, if it did.
     pub last_sync_error: Option<String>,
-    /// Why the log is not compacted as it should be, if it is not.
+    /// What is blocking compaction, if anything.
     pub compaction_error: Option<String>,
-    /// Bytes that are appended and not written.
+    /// Bytes appended but not yet written.
     pub pending_bytes: u64,
-    /// Bytes that are written and not known to survive the machine.
+    /// Bytes written but not yet synced.
     pub unsynced_bytes: u64,
-    /// Calls of fsync(2) under way.
+    /// Calls of fsync(2) in progress.
     pub syncs: u64,
-    /// Calls of fsync(2) that were due and put off because the one before was still under way.
+    /// Calls of fsync(2) that were delayed because the previous one was still running.
     pub syncs_delayed: u64,
     /// Bytes of all segments.
     pub log_bytes: u64,
-    /// Those of them that the keys still need.
+    /// Bytes of live records in them.
     pub live_bytes: u64,
-    /// Segments.
+    /// Number of segments.
     pub segments: u64,
-    /// Lanes.
+    /// Number of lanes.
     pub lanes: u64,
-    /// Compactions of the whole log.
-    pub rewrite: Work,
+    /// Full compactions of the WAL.
+    pub rewrite: JobStats,
     /// Snapshots.
-    pub snapshot: Work,
+    pub snapshot: JobStats,
 }
 
-/// Why a write is not done. Nothing was done.
+/// Why a write was rejected. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Refusal {
-    /// Memory is full, and nothing can leave it.
+pub enum WriteError {
+    /// Memory is full, and nothing can be spilled to disk.
     Oom,
-    /// The log cannot be written, and why.
+    /// The WAL is not writable, with the reason.
     Misconf(String),
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for WriteError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::Oom => f.write_str("OOM command not allowed when used memory > 'maxmemory'."),
-            Refusal::Misconf(why) => write!(f, "MISCONF Errors writing to the AOF file: {why}"),
+            WriteError::Oom => {
+                f.write_str("OOM command not allowed when used memory > 'maxmemory'.")
+            }
+            WriteError::Misconf(why) => write!(f, "MISCONF Errors writing to the AOF file: {why}"),
         }
     }
 }
 
-/// The keys of a node and their log.
+/// The local store and its WAL.
 #[derive(Debug)]
 pub struct Engine {
     pub(super) store: Arc<Store>,
     pub(super) log: Option<Arc<Log>>,
-    pub(super) life: Arc<Life>,
-    /// Who writes: this node in this life.
+    pub(super) node_state: Arc<NodeState>,
+    /// The author of local writes: this node in its current incarnation.
     pub(super) actor: AtomicU32,
-    pub(super) damaged: Damaged,
-    /// Whether the log takes nothing, so that peers' changes are not kept.
-    pub(super) ignoring: AtomicBool,
-    /// Whether the folder is about to hear that nothing is lost any more.
-    pub(super) mending: AtomicBool,
+    pub(super) damaged: DamagedVnodes,
+    /// Whether the WAL is not writable, so that replicated writes are not stored.
+    pub(super) is_ignoring_changes: AtomicBool,
+    /// Whether the end of a data loss is being persisted.
+    pub(super) is_clearing_loss: AtomicBool,
     metrics: Arc<Metrics>,
     segment_size: u32,
-    /// When the node was made.
+    /// When the node was created.
     started: UnixMs,
     peak: AtomicU64,
-    /// As measured last.
-    fullness: Mutex<Fullness>,
-    pub(super) snapshot: Arc<Job>,
-    pub(super) rewrite: Arc<Job>,
+    /// The latest measurement of memory and disk usage.
+    usage: Mutex<MemberUsage>,
+    pub(super) snapshot: Arc<BackgroundJob>,
+    pub(super) rewrite: Arc<BackgroundJob>,
     budget: AtomicU64,
-    progress: Progress,
+    progress: RecoveryProgress,
     pub(super) loading: AtomicBool,
-    upkeep: Upkeep,
+    maintenance: Maintenance,
 }
 
 impl Engine {
-    /// That has its log to read first, if it has one.
+    /// Creates the engine. With a WAL it starts in the loading state.
     pub(super) fn new(
         store: Arc<Store>,
         log: Option<Arc<Log>>,
-        life: Arc<Life>,
+        node_state: Arc<NodeState>,
         actor: Actor,
         segment_size: u32,
         metrics: &Arc<Metrics>,
     ) -> Engine {
         Engine {
-            damaged: Damaged::new(store.vnode_count()),
+            damaged: DamagedVnodes::new(store.vnode_count()),
             loading: AtomicBool::new(log.is_some()),
             store,
             log,
-            life,
+            node_state,
             actor: AtomicU32::new(actor.0),
-            ignoring: AtomicBool::new(false),
-            mending: AtomicBool::new(false),
+            is_ignoring_changes: AtomicBool::new(false),
+            is_clearing_loss: AtomicBool::new(false),
             metrics: metrics.clone(),
             segment_size,
             started: now(),
             peak: AtomicU64::new(0),
-            fullness: Mutex::default(),
+            usage: Mutex::default(),
             snapshot: Arc::default(),
             rewrite: Arc::default(),
             budget: AtomicU64::new(0),
-            progress: Progress::default(),
-            upkeep: Upkeep::default(),
+            progress: RecoveryProgress::default(),
+            maintenance: Maintenance::default(),
         }
     }
 
@@ -188,50 +191,50 @@ impl Engine {
         (0..self.store.vnode_count()).map(VnodeId)
     }
 
-    /// What the keys of this node take.
-    pub fn memory(&self) -> Memory {
+    /// Memory statistics.
+    pub fn memory(&self) -> MemoryStats {
         let (blocks, tables) = (self.store.memory() as u64, self.store.table_memory() as u64);
         let used = blocks + tables;
         let counts = self.vnodes().map(|vnode| self.store.counts(vnode));
-        let (held, cold) = counts.fold((0, 0), |(held, cold), counts| {
-            (held + counts.held as u64, cold + counts.cold as u64)
+        let (stored, cold) = counts.fold((0, 0), |(stored, cold), counts| {
+            (stored + counts.key_count as u64, cold + counts.cold as u64)
         });
-        Memory {
+        MemoryStats {
             used,
-            peak: self.note_peak(),
+            peak: self.update_peak(),
             blocks,
             tables,
             budget: self.budget.load(Ordering::Relaxed),
-            hot_keys: held - cold,
+            hot_keys: stored - cold,
             cold_keys: cold,
         }
     }
 
-    /// Looks how much memory is used, for the peak.
-    fn note_peak(&self) -> u64 {
+    /// Samples the memory in use and returns the peak.
+    fn update_peak(&self) -> u64 {
         let used = self.store.used() as u64;
         self.peak.fetch_max(used, Ordering::Relaxed).max(used)
     }
 
-    /// How the log is.
-    pub fn persistence(&self) -> Persistence {
-        let (rewrite, snapshot) = (self.rewrite.work(), self.snapshot.work());
+    /// WAL statistics.
+    pub fn persistence(&self) -> PersistenceStats {
+        let (rewrite, snapshot) = (self.rewrite.stats(), self.snapshot.stats());
         let loading = self.loading();
         let Some(log) = &self.log else {
-            return Persistence { loading, rewrite, snapshot, ..Persistence::default() };
+            return PersistenceStats { loading, rewrite, snapshot, ..PersistenceStats::default() };
         };
         let health = log.health();
         let lanes = 0..log.lanes();
         let sealed: usize = lanes.clone().map(|lane| log.segments(lane).len()).sum();
-        Persistence {
+        PersistenceStats {
             loading,
             fsync: log.fsync(),
             last_write_error: health.write_error,
             last_sync_error: health.sync_error,
-            compaction_error: self.upkeep.compaction().status().obstacle(),
+            compaction_error: self.maintenance.compaction().status().blocked_reason(),
             pending_bytes: health.pending_bytes,
             unsynced_bytes: health.unsynced_bytes,
-            syncs: u64::from(health.unsynced_bytes > 0 && log.fsync() == Fsync::Always),
+            syncs: u64::from(health.unsynced_bytes > 0 && log.fsync() == FsyncPolicy::Always),
             syncs_delayed: health.delayed_syncs,
             log_bytes: lanes.map(|lane| log.lane_bytes(lane)).sum(),
             live_bytes: self.store.stored(|_| true),
@@ -242,17 +245,17 @@ impl Engine {
         }
     }
 
-    /// How far the log has been read at the start; nothing once it has been read.
-    pub fn loading(&self) -> Option<Loading> {
-        self.is_loading().then(|| Loading {
+    /// Progress of WAL replay; `None` once it has finished.
+    pub fn loading(&self) -> Option<LoadingStats> {
+        self.is_loading().then(|| LoadingStats {
             done: self.progress.bytes_done.load(Ordering::Relaxed),
             total: self.progress.bytes_total.load(Ordering::Relaxed),
             started: self.started,
-            took: self.progress.begun.get().map_or(Duration::ZERO, Instant::elapsed),
+            elapsed: self.progress.started_at.get().map_or(Duration::ZERO, Instant::elapsed),
         })
     }
 
-    /// Whether the log is still being read, so that only a few commands may run. Asked before
+    /// Whether the WAL is still being replayed, so that only a few commands may run. Checked before
     /// every command.
     pub fn is_loading(&self) -> bool {
         self.loading.load(Ordering::Relaxed)
@@ -262,65 +265,66 @@ impl Engine {
     pub fn set_maxmemory(&self, bytes: u64) {
         self.budget.store(bytes, Ordering::Relaxed);
         self.store.set_budget(bytes);
-        self.upkeep.compaction().set_key_files(bytes > 0);
+        self.maintenance.compaction().set_key_files(bytes > 0);
         if !self.is_loading() {
-            self.store.make_room(now());
+            self.store.spill_if_needed(now());
         }
     }
 
-    /// How much a script or a transaction may take beside what `maxmemory` counts: a quarter of that, and never
-    /// more than `most`.
-    pub(super) fn share(&self, most: usize) -> usize {
+    /// Memory that a script or transaction may use beyond what `maxmemory` counts: a quarter of
+    /// that limit, and at most `max`.
+    pub(super) fn script_memory_limit(&self, max: usize) -> usize {
         match self.budget.load(Ordering::Relaxed) {
-            0 => most,
-            all => (all as usize / 4).clamp(SHARE_LEAST, most),
+            0 => max,
+            all => (all as usize / 4).clamp(SCRIPT_MEMORY_MIN, max),
         }
     }
 
-    /// Whether there is a `maxmemory`.
-    pub(super) fn memory_is_bounded(&self) -> bool {
+    /// Whether `maxmemory` is set.
+    pub(super) fn has_memory_limit(&self) -> bool {
         self.budget.load(Ordering::Relaxed) > 0
     }
 
-    /// Says when what was written is made durable.
-    pub fn set_fsync(&self, fsync: Fsync) {
+    /// Sets the fsync policy.
+    pub fn set_fsync(&self, fsync: FsyncPolicy) {
         if let Some(log) = &self.log {
             log.set_fsync(fsync);
         }
     }
 
-    /// Why a command with these flags may not run now. Asked before every write.
-    pub fn write_refusal(&self, flags: Flags, now: UnixMs) -> Option<Refusal> {
-        let refusal = self.refusal(flags, now)?;
-        match &refusal {
-            Refusal::Oom => self.metrics.oom.bump(),
-            Refusal::Misconf(_) => self.metrics.misconf.bump(),
+    /// Why a command with these flags cannot run now, if it cannot. Checked before every write;
+    /// rejections are counted.
+    pub fn write_error(&self, flags: CommandFlags, now: UnixMs) -> Option<WriteError> {
+        let error = self.peek_write_error(flags, now)?;
+        match &error {
+            WriteError::Oom => self.metrics.oom.bump(),
+            WriteError::Misconf(_) => self.metrics.misconf.bump(),
         }
-        Some(refusal)
+        Some(error)
     }
 
-    /// The same, and is not counted.
-    pub(super) fn refusal(&self, flags: Flags, now: UnixMs) -> Option<Refusal> {
-        if flags.has(Flag::Denyoom) && !self.store.has_room(now) {
-            return Some(Refusal::Oom);
+    /// The same check, without counting.
+    pub(super) fn peek_write_error(&self, flags: CommandFlags, now: UnixMs) -> Option<WriteError> {
+        if flags.has(Flag::Denyoom) && !self.store.has_capacity(now) {
+            return Some(WriteError::Oom);
         }
-        let why = self.log_refusal().filter(|_| flags.has(Flag::Write))?;
-        Some(Refusal::Misconf(why))
+        let why = self.log_error().filter(|_| flags.has(Flag::Write))?;
+        Some(WriteError::Misconf(why))
     }
 
-    /// Why the log cannot be written, if it cannot.
-    pub fn log_refusal(&self) -> Option<String> {
-        self.log.as_ref()?.refusal()
+    /// Why the WAL is not writable, if it is not.
+    pub fn log_error(&self) -> Option<String> {
+        self.log.as_ref()?.write_error()
     }
 
-    /// Waits until the disk holds all that was written so far; whether it does.
+    /// Waits until all writes so far are durable. Returns whether that succeeded.
     pub fn sync(&self) -> bool {
         self.log.as_ref().is_some_and(|log| log.sync().is_ok())
     }
 
-    /// When the last snapshot was made, or else this node.
+    /// When the last snapshot was written, or else when the node was created.
     pub fn last_save(&self) -> UnixMs {
-        self.snapshot.work().last_good.unwrap_or(self.started)
+        self.snapshot.stats().last_success.unwrap_or(self.started)
     }
 }
 
@@ -329,17 +333,17 @@ impl Engine {
         Actor(self.actor.load(Ordering::Acquire))
     }
 
-    /// This node's life.
+    /// The boot number of this node's incarnation.
     pub fn boot(&self) -> Boot {
         self.actor().boot()
     }
 
-    /// When this node was made.
+    /// When this node was created.
     pub fn started(&self) -> UnixMs {
         self.started
     }
 
-    /// The keys of this node.
+    /// The local store.
     pub fn store(&self) -> &Arc<Store> {
         &self.store
     }
@@ -350,13 +354,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusals_are_the_words_of_redis() {
+    fn write_errors_match_redis() {
         assert_eq!(
-            Refusal::Oom.to_string(),
+            WriteError::Oom.to_string(),
             "OOM command not allowed when used memory > 'maxmemory'."
         );
         assert_eq!(
-            Refusal::Misconf("No space left on device".to_owned()).to_string(),
+            WriteError::Misconf("No space left on device".to_owned()).to_string(),
             "MISCONF Errors writing to the AOF file: No space left on device"
         );
     }

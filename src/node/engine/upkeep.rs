@@ -1,9 +1,9 @@
-//! The engine's long work: reading the log at the start, compacting it, linking snapshots, freeing what was
-//! cleared, the end.
+//! Long-running engine work: WAL replay at startup, compaction, snapshots, lazy freeing of flushed
+//! keys, and shutdown.
 //!
 //! ```text
-//!  load ──► log begins ──► compaction's thread ─────────────► close: stop it, write, sync
-//!                              ▲ BGREWRITEAOF asks               ▲ BGSAVE: links, no copies
+//!  load ──► WAL opens ──► compaction thread ─────────────► close: stop it, write, sync
+//!                             ▲ BGREWRITEAOF               ▲ BGSAVE: hard links, no copies
 //! ```
 
 use std::fs;
@@ -17,98 +17,98 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tracing::{error, info, warn};
 
-use crate::anti_entropy::recovery::Lost;
-use crate::base::fsync::Fsync;
-use crate::storage::compaction::snapshot::snapshot_anew;
-use crate::storage::compaction::{Compaction, Compactor, compact_always};
+use crate::anti_entropy::recovery::LossExtent;
+use crate::base::fsync::FsyncPolicy;
+use crate::storage::compaction::snapshot::replace_snapshot;
+use crate::storage::compaction::{CompactionHandle, Compactor, compaction_loop};
 use crate::storage::load::recover;
 use crate::storage::log::LogError;
 
 use super::Engine;
-use super::damaged::Losses;
+use super::damaged::DataLoss;
 
-/// How often a compaction that was asked for is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// Interval between checks of a requested compaction.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A log that nobody has written to for so long is made small, if it pays.
-const IDLE: Duration = Duration::from_secs(5);
+/// A WAL without writes for this long is compacted, if that frees enough space.
+const IDLE_BEFORE_SHRINK: Duration = Duration::from_secs(5);
 
-/// A script that keeps a stopping node from its end is waited for so long.
+/// How long shutdown waits for a script that blocks it.
 const SCRIPT_WAIT: Duration = Duration::from_secs(1);
 
-/// How often it is looked whether something was cleared.
+/// Interval between checks for flushed keys to free.
 const FREE_EVERY: Duration = Duration::from_millis(50);
 
-/// A smaller log is left as it is.
-const LOG_SIZE_KEPT: u64 = 256 << 10;
+/// A smaller WAL is not compacted when idle.
+const SHRINK_SIZE_MIN: u64 = 256 << 10;
 
-/// What the node keeps for this file.
+/// State of the engine's background work.
 #[derive(Debug, Default)]
-pub(super) struct Upkeep {
-    compaction: Arc<Compaction>,
+pub(super) struct Maintenance {
+    compaction: Arc<CompactionHandle>,
     thread: Mutex<Option<JoinHandle<()>>>,
-    /// What of compaction's work is in the node's counters already.
-    counted: Counted,
-    idle: Mutex<Idle>,
+    /// The totals already added to the node's counters.
+    reported: ReportedTotals,
+    idle: Mutex<LogIdleState>,
 }
 
-/// How long the log has had its size.
+/// How long the WAL's size has been unchanged.
 #[derive(Debug, Default)]
-struct Idle {
+struct LogIdleState {
     bytes: u64,
     since: Option<Instant>,
-    /// Whether it was made small since.
+    /// Whether it has been compacted since.
     is_done: bool,
 }
 
 #[derive(Debug, Default)]
-struct Counted {
+struct ReportedTotals {
     segments: AtomicU64,
     moved: AtomicU64,
-    cooled: AtomicU64,
-    warmed: AtomicU64,
+    spilled: AtomicU64,
+    loaded: AtomicU64,
 }
 
-/// What `total` grew by since it was last counted.
-fn growth(counted: &AtomicU64, total: u64) -> u64 {
-    total.saturating_sub(counted.swap(total, Ordering::Relaxed))
+/// How much `total` has grown since it was last reported.
+fn growth(reported: &AtomicU64, total: u64) -> u64 {
+    total.saturating_sub(reported.swap(total, Ordering::Relaxed))
 }
 
-/// Bytes of memory that the process takes; 0 if nobody says.
-pub(super) fn resident() -> u64 {
+/// The resident set size of the process, in bytes; 0 if unknown.
+pub(super) fn resident_bytes() -> u64 {
     let text = fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let pages: Option<u64> = text.split(' ').nth(1).and_then(|pages| pages.parse().ok());
     pages.unwrap_or(0) * rustix::param::page_size() as u64
 }
 
-impl Upkeep {
-    pub(super) fn compaction(&self) -> &Compaction {
+impl Maintenance {
+    pub(super) fn compaction(&self) -> &CompactionHandle {
         &self.compaction
     }
 }
 
 impl Engine {
-    /// Gives back what cleared keys took of memory, for ever. Clients go first.
-    pub(in crate::node) async fn free_always(&self) {
+    /// Frees the memory of flushed keys, forever, yielding to clients.
+    pub(in crate::node) async fn lazy_free_loop(&self) {
         loop {
             tokio::time::sleep(FREE_EVERY).await;
-            while self.store.free_some() {
+            while self.store.free_batch() {
                 tokio::task::yield_now().await;
             }
         }
     }
 
-    /// Reads the log into memory and begins to write it. Takes as long as it takes. Says what may
-    /// be lost of what an earlier process wrote.
+    /// Replays the WAL into memory and opens it for writing. Blocks until done. Returns what may be
+    /// lost of an earlier process's writes.
     ///
     /// # Errors
-    /// The disk fails, or the log is another cluster's or version's. The node must not serve.
-    pub fn load(&self) -> io::Result<Losses> {
-        let Some(log) = &self.log else { return Ok(Losses::default()) };
-        let past = self.life.past();
+    /// The disk failed, or the WAL belongs to another cluster or version. The node must not serve.
+    pub fn load(&self) -> io::Result<DataLoss> {
+        let Some(log) = &self.log else { return Ok(DataLoss::default()) };
+        let past = self.node_state.last_shutdown();
         let report = recover(log, &self.store, past, &self.progress)?;
-        for cut in &report.cut {
-            warn!("a torn tail of the log: {cut}");
+        for cut in &report.torn_tails {
+            warn!("truncated a torn tail of the WAL: {cut}");
         }
         let keys: usize = self.vnodes().map(|vnode| self.store.counts(vnode).live).sum();
         if report.bytes > 0 {
@@ -116,58 +116,63 @@ impl Engine {
             info!("recovered {keys} keys from {megabytes} MB of log in {seconds:.1} s");
         }
         let store = self.store.clone();
-        log.ask_ceiling_of(move || store.ceiling());
+        log.set_ceiling_source(move || store.ceiling());
         let store = self.store.clone();
-        log.on_lost_sync(move |lost| {
+        log.on_failed_sync(move |lost| {
             if !store.reappend(lost) {
-                error!(lane = lost.lane, "not all that a failed fsync lost was in memory");
+                error!(
+                    lane = lost.lane,
+                    "some records lost by a failed fsync were not in memory and cannot be \
+                     rewritten"
+                );
             }
         });
-        log.begin(report.hlc_max)?;
+        log.start(report.hlc_max)?;
         if past.clean {
-            // The same actor goes on, and what it forgot is not in the log.
+            // The same actor continues, and the WAL has no record of the keys that it handed off
+            // and dropped.
             self.store.suspect_forgotten();
         }
-        self.store.replayed();
-        self.store.make_room(crate::node::now());
-        let torn = !past.clean && past.machine_restarted && log.fsync() != Fsync::Always;
-        let lost = match self.life.is_whole() {
-            true => torn.then_some(Lost::Tail),
-            // An earlier process ended before its peers had brought it what it had lost.
-            false => Some(Lost::Anything),
+        self.store.finish_replay();
+        self.store.spill_if_needed(crate::node::now());
+        let torn = !past.clean && past.machine_restarted && log.fsync() != FsyncPolicy::Always;
+        let lost = match self.node_state.is_complete() {
+            true => torn.then_some(LossExtent::Tail),
+            // An earlier process exited before its peers had restored what it had lost.
+            false => Some(LossExtent::Anything),
         };
-        // What was never here has missed nothing.
-        let away = self.life.is_resumed();
+        // A node that has never run has missed nothing.
+        let was_down = self.node_state.is_resumed();
         let mut damaged = report.damaged;
-        damaged.extend(self.life.damaged());
-        let losses = Losses { lost, damaged, away };
-        match self.life.settle(losses.is_none(), &losses.damaged) {
-            // The next start finds the same.
+        damaged.extend(self.node_state.damaged());
+        let losses = DataLoss { lost, damaged, was_down };
+        match self.node_state.record_recovery(losses.is_none(), &losses.damaged) {
+            // The next start will reach the same result.
             Err(error)
                 if error.kind() == io::ErrorKind::StorageFull && losses.damaged.is_empty() =>
             {
-                warn!(%error, "not noted that the log was read");
+                warn!(%error, "cannot persist the result of WAL replay");
             }
             settled => settled?,
         }
-        // Only now, for it may remove what told of the damage.
+        // Only now, because compaction may remove the evidence of the damage.
         self.begin_compaction()?;
         Ok(losses)
     }
 
-    /// Ends the engine: everything is written and durable. `false` if it never began.
+    /// Shuts the engine down with all writes durable. Returns `false` if it was never started.
     ///
     /// # Errors
-    /// Not everything is durable.
+    /// Some writes are not durable.
     pub fn close(&self) -> Result<bool, LogError> {
         let Some(log) = &self.log else { return Ok(false) };
-        self.upkeep.compaction.stop();
-        // It is the last that begins.
-        let Some(thread) = self.upkeep.thread.lock().take() else { return Ok(false) };
-        // It may wait for what a script holds for ever.
+        self.maintenance.compaction.stop();
+        // The compaction thread starts last, so without it the engine never started.
+        let Some(thread) = self.maintenance.thread.lock().take() else { return Ok(false) };
+        // It may be waiting for a lock that a script never releases.
         let begun = Instant::now();
         while !thread.is_finished() {
-            if self.store.is_held() && begun.elapsed() > SCRIPT_WAIT {
+            if self.store.is_script_running() && begun.elapsed() > SCRIPT_WAIT {
                 break;
             }
             thread::sleep(Duration::from_millis(1));
@@ -178,77 +183,78 @@ impl Engine {
 
     fn begin_compaction(&self) -> io::Result<()> {
         let Some(log) = &self.log else { return Ok(()) };
-        let (shared, size) = (self.upkeep.compaction.clone(), self.segment_size);
+        let (shared, size) = (self.maintenance.compaction.clone(), self.segment_size);
         let compactor = Compactor::new(log.clone(), self.store.clone(), shared, size);
         let thread = thread::Builder::new().name("compaction".to_owned());
-        let thread = thread.spawn(move || compact_always(compactor))?;
-        *self.upkeep.thread.lock() = Some(thread);
+        let thread = thread.spawn(move || compaction_loop(compactor))?;
+        *self.maintenance.thread.lock() = Some(thread);
         Ok(())
     }
 
-    /// Tells the store how much memory there is beside it.
-    pub(in crate::node) fn watch_memory(&self) {
-        self.note_peak();
-        if self.memory_is_bounded() {
-            self.store.note_growth(crate::node::now());
-            self.store.note_resident(resident());
+    /// Reports the process's memory use to the store.
+    pub(in crate::node) fn poll_memory(&self) {
+        self.update_peak();
+        if self.has_memory_limit() {
+            self.store.update_growth_reserve(crate::node::now());
+            self.store.record_resident(resident_bytes());
         }
     }
 
     /// Brings the node's counters up to date with the engine's.
-    pub(in crate::node) fn count_upkeep(&self) {
-        let Upkeep { compaction, counted, .. } = &self.upkeep;
+    pub(in crate::node) fn update_maintenance_metrics(&self) {
+        let Maintenance { compaction, reported, .. } = &self.maintenance;
         let status = compaction.status();
-        self.metrics.log_segments_compacted.add(growth(&counted.segments, status.segments));
-        self.metrics.log_bytes_moved.add(growth(&counted.moved, status.moved));
-        self.metrics.cooled.add(growth(&counted.cooled, self.store.cooled()));
-        self.metrics.warmed.add(growth(&counted.warmed, self.store.warmed()));
+        self.metrics.log_segments_compacted.add(growth(&reported.segments, status.segments));
+        self.metrics.log_bytes_moved.add(growth(&reported.moved, status.moved));
+        self.metrics.cooled.add(growth(&reported.spilled, self.store.spilled_count()));
+        self.metrics.warmed.add(growth(&reported.loaded, self.store.loaded_count()));
         self.metrics.damaged_vnodes.set(self.vnodes_damaged() as u64);
     }
 
-    /// Whether nobody writes, and less than half of the log is alive: then its space can be given back, and nobody
-    /// feels it. Says so once. (A log that is written to is left to grow a while: see
-    /// [`pace`](crate::storage::log::pace).)
-    pub(in crate::node) fn may_shrink_log(&self) -> bool {
+    /// Whether the WAL is idle and less than half of it is live, so that it can be compacted
+    /// without affecting clients. Returns `true` once per idle period. A WAL that is being written
+    /// may grow for a while: see [`pace`](crate::storage::log::pace).
+    pub(in crate::node) fn should_shrink_log(&self) -> bool {
         let Some(log) = self.log.as_ref().filter(|_| !self.is_loading()) else { return false };
         let bytes = (0..log.lanes()).map(|lane| log.lane_bytes(lane)).sum();
-        let mut idle = self.upkeep.idle.lock();
+        let mut idle = self.maintenance.idle.lock();
         if idle.bytes != bytes {
-            *idle = Idle { bytes, since: Some(Instant::now()), is_done: false };
+            *idle = LogIdleState { bytes, since: Some(Instant::now()), is_done: false };
         }
-        let is_idle = idle.since.is_some_and(|since| since.elapsed() > IDLE) && !idle.is_done;
-        let shrinks = is_idle && bytes > LOG_SIZE_KEPT && bytes / 2 > self.store.stored(|_| true);
+        let is_idle =
+            idle.since.is_some_and(|since| since.elapsed() > IDLE_BEFORE_SHRINK) && !idle.is_done;
+        let shrinks = is_idle && bytes > SHRINK_SIZE_MIN && bytes / 2 > self.store.stored(|_| true);
         idle.is_done |= shrinks;
         shrinks
     }
 
-    /// Links what is in the log now into `folder`, from which a node starts. An earlier snapshot
-    /// there gives way when the new one is whole. Waits for the disk.
-    pub(in crate::node) fn take_snapshot(&self, folder: &Path) -> io::Result<()> {
+    /// Hard-links the current WAL into `dir`, from which a node can start. An earlier snapshot
+    /// there is replaced once the new one is complete. Blocks on the disk.
+    pub(in crate::node) fn take_snapshot(&self, dir: &Path) -> io::Result<()> {
         let Some(log) = &self.log else {
             return Err(io::Error::other("this node keeps no log"));
         };
-        let compaction = self.upkeep.compaction();
-        let made = snapshot_anew(log, compaction, &self.life.lived(), folder)?;
+        let compaction = self.maintenance.compaction();
+        let made = replace_snapshot(log, compaction, &self.node_state.state_file(), dir)?;
         let (segments, megabytes) = (made.segments, made.bytes / 1_000_000);
         info!(segments, megabytes, copied = made.copied, "snapshot linked");
         Ok(())
     }
 
-    /// Compacts the whole log. Waits for it.
+    /// Compacts the whole WAL and blocks until that is done.
     pub(in crate::node) fn rewrite_log(&self) -> io::Result<()> {
         let Some(log) = &self.log else { return Ok(()) };
         if let Err(error) = log.roll() {
-            // A full disk, perhaps: all the more reason to compact what is sealed.
-            warn!(%error, "the newest segments are not compacted");
+            // The disk may be full, which is all the more reason to compact the sealed segments.
+            warn!(%error, "cannot seal the newest segments; compacting only the older ones");
         }
-        let compaction = self.upkeep.compaction();
-        compaction.ask();
-        while compaction.status().asked {
-            if self.upkeep.thread.lock().as_ref().is_none_or(JoinHandle::is_finished) {
-                return Err(io::Error::other("the node stops"));
+        let compaction = self.maintenance.compaction();
+        compaction.request();
+        while compaction.status().requested {
+            if self.maintenance.thread.lock().as_ref().is_none_or(JoinHandle::is_finished) {
+                return Err(io::Error::other("the node is shutting down"));
             }
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
         let status = compaction.status();
         if status.last_failed {

@@ -1,5 +1,5 @@
-//! Values that are on disk come into memory when something needs them, and what was seen is in the log before
-//! anybody is told.
+//! Loads cold values from disk on demand, and makes a batch wait until what it has read is in the
+//! WAL.
 
 use bytes::BytesMut;
 use tracing::error;
@@ -7,154 +7,161 @@ use tracing::error;
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
 use crate::command::row::flags::Flag;
-use crate::command::row::spec::Run;
+use crate::command::row::spec::ExecKind;
 use crate::node::task::batch::Batch;
-use crate::node::task::{Missed, Request, keys_of};
-use crate::storage::store::warming::{Patience, Tier, Warmed};
+use crate::node::task::{ColdKeys, Request, keys_of};
+use crate::storage::store::warming::{LoadOutcome, ReadMode, Tier};
 
 use super::Engine;
 
-/// How often a command is run again at once before the disk is waited for: a value may cool again while
-/// another of the same command is brought.
+/// Attempts to run a command before waiting for the disk: one value may be spilled again while
+/// another of the same command is loaded.
 const RUNS_MAX: usize = 4;
 
 impl Engine {
-    /// Notes that what was done or seen in `vnode` so far must be held before the batch leaves.
-    pub(in crate::node) fn note(&self, batch: &mut Batch, vnode: VnodeId) {
+    /// Records that everything written or read in `vnode` so far must be committed to the WAL
+    /// before the batch is sent.
+    pub(in crate::node) fn require_commit(&self, batch: &mut Batch, vnode: VnodeId) {
         if let Some(log) = &self.log {
-            log.note(vnode, &mut batch.commit);
+            log.extend_commit(vnode, &mut batch.commit);
         }
     }
 
-    /// Whether the batch may leave at once.
-    pub(in crate::node) fn is_held(&self, batch: &Batch) -> bool {
-        self.log.as_ref().is_none_or(|log| log.holds(&batch.commit))
+    /// Whether the batch can be sent without waiting for the WAL.
+    pub(in crate::node) fn is_committed(&self, batch: &Batch) -> bool {
+        self.log.as_ref().is_none_or(|log| log.is_committed(&batch.commit))
     }
 
-    /// Whether a request would change a value that is too large for this node's memory, which only
-    /// grows by it.
+    /// Whether a request would grow a value that is already too large for this node's memory.
     pub(in crate::node) fn is_too_large(
         &self,
         request: &Request<'_>,
         vnode: VnodeId,
         now: UnixMs,
     ) -> bool {
-        self.memory_is_bounded()
+        self.has_memory_limit()
             && request.spec.flags.has(Flag::Denyoom)
-            && !self.homes(request, vnode).all(|(vnode, key)| self.store.can_hold(vnode, key, now))
+            && !self
+                .keys_with_vnodes(request, vnode)
+                .all(|(vnode, key)| self.store.can_hold(vnode, key, now))
     }
 
-    /// Whether something is so of one of the vnodes of a request for `vnode`.
-    pub(in crate::node) fn any_home(
+    /// Whether `predicate` is true for any vnode that a request routed to `vnode` touches.
+    pub(in crate::node) fn any_vnode(
         &self,
         request: &Request<'_>,
         vnode: VnodeId,
-        mut is_so: impl FnMut(VnodeId) -> bool,
+        mut predicate: impl FnMut(VnodeId) -> bool,
     ) -> bool {
         match request.spec.run {
-            Run::Together(_) => self.homes(request, vnode).any(|(vnode, _)| is_so(vnode)),
-            _ => is_so(vnode),
+            ExecKind::Atomic(_) => {
+                self.keys_with_vnodes(request, vnode).any(|(vnode, _)| predicate(vnode))
+            }
+            _ => predicate(vnode),
         }
     }
 
-    /// The keys of a request for `vnode`, each with its own: a unit may have keys of others.
-    pub(in crate::node) fn homes<'a>(
+    /// The keys of a request routed to `vnode`, each with its own vnode: a transaction may span
+    /// several.
+    pub(in crate::node) fn keys_with_vnodes<'a>(
         &self,
         request: &Request<'a>,
         vnode: VnodeId,
     ) -> impl Iterator<Item = (VnodeId, &'a [u8])> {
-        let is_unit = matches!(request.spec.run, Run::Together(_));
+        let is_txn = matches!(request.spec.run, ExecKind::Atomic(_));
         keys_of(request)
-            .map(move |key| (if is_unit { self.store.vnode_of(key) } else { vnode }, key))
+            .map(move |key| (if is_txn { self.store.vnode_of(key) } else { vnode }, key))
     }
 
-    /// Runs `act` until nothing is missed, bringing values that the system has in memory. `Err`:
-    /// the disk must be waited for.
-    pub(in crate::node) fn run_warm<T>(
+    /// Runs `act` until it meets no cold key, loading values from the page cache. Returns `Err`
+    /// with the keys that need a disk read.
+    pub(in crate::node) fn run_loading_cached<T>(
         &self,
         batch: &mut Batch,
-        mut act: impl FnMut(&mut Batch) -> Result<T, Missed>,
-    ) -> Result<T, Missed> {
+        mut act: impl FnMut(&mut Batch) -> Result<T, ColdKeys>,
+    ) -> Result<T, ColdKeys> {
         for _ in 0..RUNS_MAX {
-            let missed = match act(batch) {
+            let cold = match act(batch) {
                 Ok(done) => return Ok(done),
-                Err(missed) => missed,
+                Err(cold) => cold,
             };
-            self.metrics.cold_reads.add(missed.len() as u64);
-            let warm = |key: &Vec<u8>| {
-                let warmed =
-                    self.store.warm(self.store.vnode_of(key), key, batch.now, Patience::Now);
-                matches!(warmed, Warmed::Done)
+            self.metrics.cold_reads.add(cold.len() as u64);
+            let load = |key: &Vec<u8>| {
+                let loaded =
+                    self.store.load(self.store.vnode_of(key), key, batch.now, ReadMode::CachedOnly);
+                matches!(loaded, LoadOutcome::Done)
             };
-            if !missed.iter().all(warm) {
-                return Err(missed);
+            if !cold.iter().all(load) {
+                return Err(cold);
             }
         }
         act(batch)
     }
 
-    /// Runs `act` until nothing is missed, waiting for the disk if need be. For what is rare and
-    /// cannot be parked: peers' questions, merges of concurrent writes.
-    pub(in crate::node) fn run_waiting<T>(
+    /// Runs `act` until it meets no cold key, blocking on the disk if needed. For rare work that
+    /// cannot be parked: peer RPCs and merges of concurrent writes.
+    pub(in crate::node) fn run_loading_blocking<T>(
         &self,
         batch: &mut Batch,
-        mut act: impl FnMut(&mut Batch) -> Result<T, Missed>,
+        mut act: impl FnMut(&mut Batch) -> Result<T, ColdKeys>,
     ) -> std::io::Result<T> {
         loop {
-            let missed = match self.run_warm(batch, &mut act) {
+            let cold = match self.run_loading_cached(batch, &mut act) {
                 Ok(done) => return Ok(done),
-                Err(missed) => missed,
+                Err(cold) => cold,
             };
-            // The runtime's other tasks go on on another thread meanwhile.
-            tokio::task::block_in_place(|| self.warm_waiting(batch, &missed))?;
+            // Move the runtime's other tasks to another thread meanwhile.
+            tokio::task::block_in_place(|| self.load_blocking(batch, &cold))?;
         }
     }
 
-    /// Those of these keys, each with its vnode, whose values are on disk.
+    /// The given keys whose values are on disk only.
     pub(in crate::node) fn cold_among<'k>(
         &self,
         homes: impl Iterator<Item = (VnodeId, &'k [u8])>,
         now: UnixMs,
-    ) -> Missed {
+    ) -> ColdKeys {
         let is_cold = |&(vnode, key): &(VnodeId, &[u8])| {
             self.store.read(vnode, now, |keys| keys.tier(key) == Tier::Cold)
         };
         homes.filter(is_cold).map(|(_, key)| key.to_vec()).collect()
     }
 
-    pub(in crate::node) fn warm_waiting(
+    pub(in crate::node) fn load_blocking(
         &self,
         batch: &Batch,
-        missed: &Missed,
+        cold: &ColdKeys,
     ) -> std::io::Result<()> {
-        for key in missed {
+        for key in cold {
             self.metrics.cold_reads_waited.bump();
             let vnode = self.store.vnode_of(key);
-            if let Warmed::Lost(why) = self.store.warm(vnode, key, batch.now, Patience::Wait) {
+            if let LoadOutcome::Failed(why) =
+                self.store.load(vnode, key, batch.now, ReadMode::Blocking)
+            {
                 self.metrics.cold_read_errors.bump();
-                error!(vnode = vnode.0, %why, "a value on disk cannot be read");
+                error!(vnode = vnode.0, %why, "cannot read a value from disk");
                 return Err(why);
             }
         }
         Ok(())
     }
 
-    /// Appends the record of all that this node holds of `key`; `false` if it never heard of it.
-    pub(in crate::node) fn record_of(
+    /// Appends the full record of `key` to `out`. Returns `false` if this node has no entry for it.
+    pub(in crate::node) fn encode_record(
         &self,
         batch: &mut Batch,
         vnode: VnodeId,
         key: &[u8],
         out: &mut BytesMut,
     ) -> std::io::Result<bool> {
-        let held = self.run_waiting(batch, |batch| {
+        let is_stored = self.run_loading_blocking(batch, |batch| {
             self.store.read(vnode, batch.now, |keys| {
-                let held = keys.record(key, out);
-                let missed = keys.missing();
-                if missed.is_empty() { Ok(held) } else { Err(missed) }
+                let is_stored = keys.record(key, out);
+                let cold = keys.missing();
+                if cold.is_empty() { Ok(is_stored) } else { Err(cold) }
             })
         });
-        self.note(batch, vnode);
-        held
+        self.require_commit(batch, vnode);
+        is_stored
     }
 }

@@ -1,69 +1,88 @@
-//! Changes of peers that take long to join: those behind them are acknowledged before they are.
+//! Large records from peers, which are merged in the background. Later writes are acknowledged
+//! before them.
 
-use crate::node::task::batch::{Outgoing, PeerIndex};
-use crate::peer::incoming::{Apart, But, Incoming};
+use crate::base::id::MemberIndex;
+use crate::node::task::batch::OutgoingFrames;
+use crate::peer::incoming::{BackgroundMerge, PendingSeqs, StreamReceiver};
 use crate::peer::message::Message;
 
-use super::Links;
+use super::Replication;
 
-/// Says that everything of the receiver's stream up to `upto` is held, `but` for these.
-fn say(out: &mut Outgoing, upto: u64, but: &But) {
-    if but.is_empty() {
+/// Encodes an acknowledgement of the stream up to `upto`, except for the writes in `except`.
+fn encode_ack(out: &mut OutgoingFrames, upto: u64, except: &PendingSeqs) {
+    if except.is_empty() {
         return out.send(&Message::RepAck { upto });
     }
-    let bytes: Vec<u8> = but.iter().flat_map(|number| number.to_le_bytes()).collect();
-    out.send(&Message::RepAckBut { upto, but: &bytes });
+    let bytes: Vec<u8> = except.iter().flat_map(|number| number.to_le_bytes()).collect();
+    out.send(&Message::RepAckExcept { upto, pending: &bytes });
 }
 
-impl Links {
-    /// Puts into `out` what `peer` is told once what it has sent up to `upto` is in the log.
-    pub(in crate::node) fn acknowledge_to(&self, peer: PeerIndex, upto: u64, out: &mut Outgoing) {
-        let but = self.peers[usize::from(peer)].incoming.lock().but(upto);
-        say(out, upto, &but);
+impl Replication {
+    /// Adds to `out` the acknowledgement for `peer`, to be sent once its writes up to `upto` are in
+    /// the WAL.
+    pub(in crate::node) fn acknowledge_to(
+        &self,
+        peer: MemberIndex,
+        upto: u64,
+        out: &mut OutgoingFrames,
+    ) {
+        let except = self.peers[usize::from(peer)].incoming.lock().pending_up_to(upto);
+        encode_ack(out, upto, &except);
     }
 
-    /// What `peer` sent up to `upto` is in this node's log, but for what is apart.
-    pub(in crate::node) fn held(&self, peer: PeerIndex, upto: u64) {
-        self.tell(peer, |incoming| incoming.on_held(upto));
+    /// Records that the writes of `peer` up to `upto` are in the WAL, except for pending large
+    /// records.
+    pub(in crate::node) fn record_committed(&self, peer: MemberIndex, upto: u64) {
+        self.update_incoming(peer, |incoming| incoming.on_logged(upto));
     }
 
-    /// That change of `peer`'s stream takes long to join.
-    pub(in crate::node) fn begin_apart(&self, peer: PeerIndex, number: u64) -> Apart {
-        self.peers[usize::from(peer)].incoming.lock().begin_apart(number)
+    /// Registers write `number` of the stream of `peer` as a large record.
+    pub(in crate::node) fn begin_large_record(
+        &self,
+        peer: MemberIndex,
+        number: u64,
+    ) -> BackgroundMerge {
+        self.peers[usize::from(peer)].incoming.lock().defer(number)
     }
 
-    /// It has come whole, and is being joined.
-    pub(in crate::node) fn begin_join(&self, peer: PeerIndex) {
-        self.peers[usize::from(peer)].incoming.lock().begin_join();
+    /// Records that a large record has fully arrived and is being merged.
+    pub(in crate::node) fn begin_large_merge(&self, peer: MemberIndex) {
+        self.peers[usize::from(peer)].incoming.lock().begin_merge();
     }
 
-    /// That is over; `is_held`: it is in this node's log.
-    pub(in crate::node) fn end_join(&self, peer: PeerIndex, ended: Apart, is_held: bool) {
-        self.tell(peer, |incoming| incoming.end_join(ended, is_held));
+    /// Records that the merge has ended; `is_committed` is whether the record is in the WAL.
+    pub(in crate::node) fn end_large_merge(
+        &self,
+        peer: MemberIndex,
+        record: BackgroundMerge,
+        is_committed: bool,
+    ) {
+        self.update_incoming(peer, |incoming| incoming.end_merge(record, is_committed));
     }
 
-    /// Says again to `peer` what is held: what it waits for is being joined.
-    pub(in crate::node) fn is_joining(&self, peer: PeerIndex) {
-        self.tell(peer, |_| true);
+    /// Repeats the acknowledgement, so that `peer` knows that its record is still being merged.
+    pub(in crate::node) fn send_merge_keepalive(&self, peer: MemberIndex) {
+        self.update_incoming(peer, |_| true);
     }
 
-    /// Notes what is held now, and says it to `peer` if that is due.
-    fn tell(&self, peer: PeerIndex, note: impl FnOnce(&mut Incoming) -> bool) {
-        let said = {
+    /// Updates the state of the incoming stream, and sends an acknowledgement if `update` returns
+    /// `true`.
+    fn update_incoming(&self, peer: MemberIndex, update: impl FnOnce(&mut StreamReceiver) -> bool) {
+        let ack = {
             let mut incoming = self.peers[usize::from(peer)].incoming.lock();
-            note(&mut incoming).then(|| incoming.said())
+            update(&mut incoming).then(|| incoming.ack())
         };
-        if let Some(((upto, but), link)) = said.zip(self.outbox(peer)) {
-            let mut out = Outgoing::default();
-            say(&mut out, upto, &but);
-            // On the next link it comes again.
+        if let Some(((upto, except), link)) = ack.zip(self.outbox(peer)) {
+            let mut out = OutgoingFrames::default();
+            encode_ack(&mut out, upto, &except);
+            // If this is lost, the write is resent on the next link.
             let _ = link.append(&out.frames, 0);
         }
     }
 
-    /// Whether changes that others have told of are on their way into this node.
-    pub(in crate::node) fn is_any_apart(&self) -> bool {
-        let is_any = |peer| self.peers[usize::from(peer)].incoming.lock().is_any_apart();
-        self.cluster.others().any(is_any)
+    /// Whether any peer's large record is still being received or merged.
+    pub(in crate::node) fn has_large_records_pending(&self) -> bool {
+        let is_any = |peer| self.peers[usize::from(peer)].incoming.lock().has_pending();
+        self.cluster.peers().any(is_any)
     }
 }

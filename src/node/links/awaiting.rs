@@ -1,6 +1,7 @@
-//! Who waits for which change of each peer's stream.
+//! Tracks which requests wait for the acknowledgement of which write in each peer's stream.
 //!
-//! Invariant: they move under the lock of the stream, so no acknowledgement overtakes its waiter.
+//! Invariant: waiters are added and removed under the stream's lock, so no acknowledgement
+//! overtakes its waiter.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::Ordering;
@@ -8,176 +9,183 @@ use std::sync::atomic::Ordering;
 use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
 
+use crate::base::id::MemberIndex;
 use crate::base::time::UnixMs;
-use crate::node::task::batch::{Outgoing, PeerIndex, Waiter};
-use crate::node::task::slab::Ticket;
+use crate::node::task::batch::{AckWaiter, OutgoingFrames};
+use crate::node::task::slab::SlabKey;
 use crate::peer::outbox::OutboxError;
-use crate::peer::stream::{Bounds, Stream as Changes};
-use crate::value::record::LONG;
+use crate::peer::stream::{BacklogLimits, ReplicationStream as Changes};
+use crate::value::record::LARGE_RECORD_SIZE;
 
-use super::Links;
+use super::Replication;
 
-/// Who waits for a change in a link's stream.
+/// A request that waits for the acknowledgement of one write in a stream.
 #[derive(Clone, Copy, Debug)]
-struct InStream {
+struct StreamWaiter {
     sequence: u64,
-    place: u8,
-    waiting: Waiting,
-    /// Whether the peer says that it has come, and takes long.
-    is_apart: bool,
+    replica_index: u8,
+    target: AckTarget,
+    /// Whether the peer has reported it as a large record that is still being merged.
+    is_large: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(in crate::node) enum Waiting {
-    Write(Ticket),
-    Quorum(Ticket),
+pub(in crate::node) enum AckTarget {
+    Write(SlabKey),
+    Quorum(SlabKey),
 }
 
-/// Those for whom a peer has decided something, with its places in their keys' replica lists.
+/// The waiters that an acknowledgement resolves, each with the peer's index in its key's replica
+/// list.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Decided {
-    /// It holds their changes.
-    pub(in crate::node) held: SmallVec<[(Waiting, u8); 64]>,
-    /// It will never say so.
-    pub(in crate::node) lost: SmallVec<[(Waiting, u8); 4]>,
+pub(in crate::node) struct AckOutcomes {
+    /// The peer has stored their writes.
+    pub(in crate::node) acknowledged: SmallVec<[(AckTarget, u8); 64]>,
+    /// The peer will never acknowledge their writes.
+    pub(in crate::node) lost: SmallVec<[(AckTarget, u8); 4]>,
 }
 
-/// Who waits for one peer's acknowledgements, in the order of its stream.
+/// The waiters for one peer's acknowledgements, in stream order.
 #[derive(Debug)]
-pub(super) struct Stream(Mutex<Standing>);
+pub(super) struct PeerStream(Mutex<PeerStreamState>);
 
-/// See [`super::streams`].
+/// The state behind a stream's lock; see [`super::streams`].
 #[derive(Debug)]
-pub(super) struct Standing {
-    waiting: VecDeque<InStream>,
-    /// The stream itself, while there is no link.
+pub(super) struct PeerStreamState {
+    waiters: VecDeque<StreamWaiter>,
+    /// The stream's backlog while there is no link.
     pub(super) parked: Option<Changes>,
-    /// How many dropped backlogs were counted already.
+    /// The number of dropped backlogs already counted in the metrics.
     pub(super) dropped_seen: u64,
 }
 
-impl Standing {
-    fn new(bounds: Bounds) -> Standing {
+impl PeerStreamState {
+    fn new(bounds: BacklogLimits) -> PeerStreamState {
         let parked = Some(Changes::new(bounds));
-        Standing { waiting: VecDeque::new(), parked, dropped_seen: 0 }
+        PeerStreamState { waiters: VecDeque::new(), parked, dropped_seen: 0 }
     }
 }
 
-impl Stream {
-    pub(super) fn new(bounds: Bounds) -> Stream {
-        Stream(Mutex::new(Standing::new(bounds)))
+impl PeerStream {
+    pub(super) fn new(bounds: BacklogLimits) -> PeerStream {
+        PeerStream(Mutex::new(PeerStreamState::new(bounds)))
     }
 
-    /// It goes to another node, from its first change on.
-    pub(super) fn begin(&self, bounds: Bounds) {
-        *self.lock() = Standing::new(bounds);
+    /// Starts a new stream, for another node.
+    pub(super) fn reset(&self, bounds: BacklogLimits) {
+        *self.lock() = PeerStreamState::new(bounds);
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, Standing> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, PeerStreamState> {
         self.0.lock()
     }
 }
 
-impl Links {
-    /// Appends what leaves for one peer to its link; `false` if that failed: then nobody will be told there
-    /// of those who wait for it, but the changes come to the peer all the same.
+impl Replication {
+    /// Appends a batch's frames to the link to `peer`. Returns `false` on failure: the waiters will
+    /// then get no acknowledgement from this peer, although the writes still reach it eventually.
     pub(in crate::node) fn append(
         &self,
-        peer: PeerIndex,
-        outgoing: &mut Outgoing,
-        resolve: impl Fn(Waiter) -> Waiting,
+        peer: MemberIndex,
+        outgoing: &mut OutgoingFrames,
+        resolve: impl Fn(AckWaiter) -> AckTarget,
     ) -> bool {
-        let at = &self.peers[usize::from(peer)];
+        let state = &self.peers[usize::from(peer)];
         // Held over the append: an acknowledgement cannot overtake its waiter.
-        let mut stream = at.stream.lock();
+        let mut stream = state.stream.lock();
         let appended = match &mut stream.parked {
             Some(parked) => {
-                parked.sort_in(&outgoing.frames, false);
+                parked.append_by_kind(&outgoing.frames, false);
                 Err(OutboxError::Closed)
             }
-            None => at.outbox().map_or(Err(OutboxError::Closed), |link| {
-                let (is_long, reps) = (outgoing.frames.len() > LONG, outgoing.reps);
+            None => state.outbox().map_or(Err(OutboxError::Closed), |link| {
+                let (is_long, reps) = (outgoing.frames.len() > LARGE_RECORD_SIZE, outgoing.reps);
                 match outgoing.is_awaited {
-                    _ if is_long && reps > 0 => link.append_long(outgoing.frames.split(), reps),
+                    _ if is_long && reps > 0 => link.append_owned(outgoing.frames.split(), reps),
                     true => link.append(&outgoing.frames, reps),
-                    false => link.append_soon(&outgoing.frames, reps),
+                    false => link.append_coalesced(&outgoing.frames, reps),
                 }
             }),
         };
         if let Ok(last) = appended {
             self.metrics.deltas_sent.add(outgoing.reps);
             let before = last - outgoing.reps;
-            stream.waiting.extend(outgoing.waits.iter().map(|wait| InStream {
+            stream.waiters.extend(outgoing.waits.iter().map(|wait| StreamWaiter {
                 sequence: before + wait.nth,
-                place: wait.place,
-                waiting: resolve(wait.waiter),
-                is_apart: false,
+                replica_index: wait.replica_index,
+                target: resolve(wait.waiter),
+                is_large: false,
             }));
         }
         drop(stream);
         match appended {
             Ok(_) => return true,
-            // Without a link the changes are in the backlog.
+            // Without a link the writes are in the backlog.
             Err(OutboxError::Closed) => {}
-            // Of what a link does not take the peer would never hear, and somebody waits for each frame:
-            // both ends must know that it is lost.
-            Err(_) if outgoing.reps == 0 => self.cut(peer),
-            Err(_) => self.missed(peer),
+            // The peer would never see frames that the link rejects, and each has a waiter, so both
+            // ends must learn of the loss.
+            Err(_) if outgoing.reps == 0 => self.close_link(peer),
+            Err(_) => self.break_stream(peer),
         }
         false
     }
 
-    /// `peer` holds every change of the stream up to `upto`, `but` for some: adds those for whom that
-    /// decides something. Whether it has caught up by that.
+    /// Handles an acknowledgement of the stream up to `upto`, except for `except`, and adds the
+    /// resolved waiters to `outcomes`. Returns whether the peer has now caught up.
     pub(in crate::node) fn acknowledge(
         &self,
-        peer: PeerIndex,
+        peer: MemberIndex,
         upto: u64,
-        but: &[u64],
+        except: &[u64],
         now: UnixMs,
-        decided: &mut Decided,
+        outcomes: &mut AckOutcomes,
     ) -> bool {
-        let at = &self.peers[usize::from(peer)];
-        at.confirmed.store(now.0, Ordering::Relaxed);
-        let mut stream = at.stream.lock();
-        let all = but.iter().fold(upto, |all, &number| all.min(number.saturating_sub(1)));
-        let acknowledged = at.outbox().map(|link| link.acknowledge(all)).unwrap_or_default();
-        let waiting = &mut stream.waiting;
-        let mut still = SmallVec::<[InStream; 4]>::new();
+        let state = &self.peers[usize::from(peer)];
+        state.last_ack_ms.store(now.0, Ordering::Relaxed);
+        let mut stream = state.stream.lock();
+        let all = except.iter().fold(upto, |all, &number| all.min(number.saturating_sub(1)));
+        let acknowledged = state.outbox().map(|link| link.acknowledge(all)).unwrap_or_default();
+        let waiting = &mut stream.waiters;
+        let mut remaining = SmallVec::<[StreamWaiter; 4]>::new();
         while waiting.front().is_some_and(|front| front.sequence <= upto) {
             let Some(front) = waiting.pop_front() else { break };
-            let waiter = (front.waiting, front.place);
+            let waiter = (front.target, front.replica_index);
             match front.sequence {
-                number if but.contains(&number) => still.push(InStream { is_apart: true, ..front }),
-                number if number <= acknowledged.skipped => decided.lost.push(waiter),
-                _ => decided.held.push(waiter),
+                number if except.contains(&number) => {
+                    remaining.push(StreamWaiter { is_large: true, ..front })
+                }
+                number if number <= acknowledged.skipped => outcomes.lost.push(waiter),
+                _ => outcomes.acknowledged.push(waiter),
             }
         }
-        still.into_iter().rev().for_each(|front| waiting.push_front(front));
+        remaining.into_iter().rev().for_each(|front| waiting.push_front(front));
         acknowledged.caught_up
     }
 
-    /// Nothing will come from `peer` any more for those who wait in its stream: who they are.
-    pub(in crate::node) fn give_up_waiting(&self, peer: PeerIndex) -> Vec<(Waiting, u8)> {
+    /// Removes and returns all waiters, because `peer` will not acknowledge them any more.
+    pub(in crate::node) fn take_waiters(&self, peer: MemberIndex) -> Vec<(AckTarget, u8)> {
         let mut stream = self.peers[usize::from(peer)].stream.lock();
-        stream.waiting.drain(..).map(|entry| (entry.waiting, entry.place)).collect()
+        stream.waiters.drain(..).map(|entry| (entry.target, entry.replica_index)).collect()
     }
 
-    /// Who waits in streams whose peers confirm one change after the other, or are busy with his: his turn comes.
-    pub(in crate::node) fn waiting_in_moving_streams(
+    /// The waiters that should not time out, because their peer keeps acknowledging or is merging
+    /// their large record.
+    pub(in crate::node) fn waiters_in_progressing_streams(
         &self,
         now: UnixMs,
-        wanted: impl Fn(Waiting) -> Option<Ticket>,
-    ) -> HashSet<Ticket> {
-        let patience = u64::from(self.request_timeout_ms);
-        let mut tickets = HashSet::new();
-        for peer in self.cluster.others() {
+        wanted: impl Fn(AckTarget) -> Option<SlabKey>,
+    ) -> HashSet<SlabKey> {
+        let timeout_ms = u64::from(self.request_timeout_ms);
+        let mut keys = HashSet::new();
+        for peer in self.cluster.peers() {
             let peer = &self.peers[usize::from(peer)];
-            let confirms = now.0.saturating_sub(peer.confirmed.load(Ordering::Relaxed)) < patience;
+            let is_progressing =
+                now.0.saturating_sub(peer.last_ack_ms.load(Ordering::Relaxed)) < timeout_ms;
             let stream = peer.stream.lock();
-            let comes = stream.waiting.iter().filter(|entry| confirms || entry.is_apart);
-            tickets.extend(comes.filter_map(|entry| wanted(entry.waiting)));
+            let progressing =
+                stream.waiters.iter().filter(|entry| is_progressing || entry.is_large);
+            keys.extend(progressing.filter_map(|entry| wanted(entry.target)));
         }
-        tickets
+        keys
     }
 }

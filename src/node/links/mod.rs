@@ -1,7 +1,7 @@
-//! The streams between this node and its peers: what is on its way there and back.
+//! Replication streams between this node and its peers, and the RPCs in flight on them.
 //!
-//! What is told here of a peer decides nothing else: whoever is told of an acknowledgement, a loss or a gap
-//! carries out what follows.
+//! Nothing here acts on other components: the caller that reports an acknowledgement, a lost link
+//! or a gap applies the consequences.
 
 pub(super) mod apart;
 pub(super) mod awaiting;
@@ -15,74 +15,73 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, RwLock};
 
-use crate::base::id::NodeId;
-use crate::coordinator::handover::Belief;
+use crate::base::id::{MemberIndex, NodeId};
+use crate::coordinator::handover::DeathVote;
 use crate::metrics::counters::Metrics;
-use crate::peer::incoming::Incoming;
+use crate::peer::incoming::StreamReceiver;
 use crate::peer::link;
 use crate::peer::message::Message;
 use crate::peer::outbox::Outbox;
-use crate::peer::paced::Paced;
+use crate::peer::paced::PeerRateLimiter;
 use crate::peer::state::{DownReason, LinkState};
-use crate::peer::stream::Bounds;
+use crate::peer::stream::BacklogLimits;
 use crate::ring::topology::MEMBERS_MAX;
 
 use super::cluster::Cluster;
-use super::cluster::handover::Word;
+use super::cluster::handover::StatusMessage;
 use super::engine::Engine;
-use super::task::batch::PeerIndex;
 use super::task::slab::Slab;
 
-use awaiting::Stream;
-use questions::Asked;
+use awaiting::PeerStream;
+use questions::PendingRpc;
 
-/// What a node keeps of the way to one peer.
+/// Replication state for one peer.
 #[derive(Debug)]
-struct Peer {
+struct PeerReplication {
     outbox: RwLock<Option<Arc<Outbox>>>,
-    stream: Stream,
-    incoming: Mutex<Incoming>,
-    /// How often a link came up.
-    links: AtomicU32,
-    /// The start of this node that the link at hand, or in the making, was told of.
-    told_start: AtomicU32,
-    /// Whether it was told there that this node may have lost what it held, or keeps nothing.
-    told_lossy: AtomicBool,
-    /// Whether it reads several records as one change.
-    has_units: AtomicBool,
-    /// Whether it knows of databases beside the first, for all that was heard.
+    stream: PeerStream,
+    incoming: Mutex<StreamReceiver>,
+    /// Number of links that have come up.
+    link_count: AtomicU32,
+    /// This node's start number as announced in the current or pending handshake.
+    announced_start: AtomicU32,
+    /// Whether that handshake announced that this node may have lost data, or stores no writes.
+    announced_lossy: AtomicBool,
+    /// Whether the peer supports transactions: several records that form one change.
+    has_txns: AtomicBool,
+    /// Whether it supports more than one database; assumed until it says otherwise.
     has_databases: AtomicBool,
-    /// Whether it knows of marks; one that was never there is not known to.
-    has_marks: AtomicBool,
-    /// How fast it is sent what its clients do not wait for.
-    paced: Arc<Paced>,
-    /// Held by whoever waits first for it to take what was sent.
-    turn: tokio::sync::Mutex<()>,
-    /// How many of its requests wait here for room.
-    put_off: AtomicUsize,
-    /// When it last answered anything, in milliseconds since the epoch.
-    answered: AtomicU64,
-    /// When it last confirmed changes, likewise.
-    confirmed: AtomicU64,
+    /// Whether it supports flush markers; not assumed for a peer that was never linked.
+    has_flush_markers: AtomicBool,
+    /// Rate limiter for background traffic to the peer.
+    rate_limiter: Arc<PeerRateLimiter>,
+    /// Held by the first task that waits for the peer to drain its queue.
+    drain_lock: tokio::sync::Mutex<()>,
+    /// Number of its requests deferred here by backpressure.
+    deferred: AtomicUsize,
+    /// When it last replied to anything, in Unix milliseconds.
+    last_reply_ms: AtomicU64,
+    /// When it last acknowledged writes, in Unix milliseconds.
+    last_ack_ms: AtomicU64,
 }
 
-impl Peer {
-    fn new(bounds: Bounds) -> Peer {
-        Peer {
+impl PeerReplication {
+    fn new(bounds: BacklogLimits) -> PeerReplication {
+        PeerReplication {
             outbox: RwLock::default(),
-            stream: Stream::new(bounds),
+            stream: PeerStream::new(bounds),
             incoming: Mutex::default(),
-            links: AtomicU32::new(0),
-            told_start: AtomicU32::new(0),
-            told_lossy: AtomicBool::new(false),
-            has_units: AtomicBool::new(false),
+            link_count: AtomicU32::new(0),
+            announced_start: AtomicU32::new(0),
+            announced_lossy: AtomicBool::new(false),
+            has_txns: AtomicBool::new(false),
             has_databases: AtomicBool::new(true),
-            has_marks: AtomicBool::new(false),
-            paced: Arc::default(),
-            turn: tokio::sync::Mutex::default(),
-            put_off: AtomicUsize::new(0),
-            answered: AtomicU64::new(0),
-            confirmed: AtomicU64::new(0),
+            has_flush_markers: AtomicBool::new(false),
+            rate_limiter: Arc::default(),
+            drain_lock: tokio::sync::Mutex::default(),
+            deferred: AtomicUsize::new(0),
+            last_reply_ms: AtomicU64::new(0),
+            last_ack_ms: AtomicU64::new(0),
         }
     }
 
@@ -90,161 +89,164 @@ impl Peer {
         self.outbox.read().clone()
     }
 
-    /// Another node takes its seat: nothing is on its way there, or known of it.
-    fn forget(&self, bounds: Bounds) {
-        self.stream.begin(bounds);
-        *self.incoming.lock() = Incoming::default();
-        self.told_start.store(0, Ordering::Release);
-        self.told_lossy.store(false, Ordering::Release);
-        self.has_units.store(false, Ordering::Release);
+    /// Resets the state, so that another node can take this member index.
+    fn reset(&self, bounds: BacklogLimits) {
+        self.stream.reset(bounds);
+        *self.incoming.lock() = StreamReceiver::default();
+        self.announced_start.store(0, Ordering::Release);
+        self.announced_lossy.store(false, Ordering::Release);
+        self.has_txns.store(false, Ordering::Release);
         self.has_databases.store(true, Ordering::Release);
-        self.has_marks.store(false, Ordering::Release);
-        self.answered.store(0, Ordering::Release);
-        self.confirmed.store(0, Ordering::Release);
+        self.has_flush_markers.store(false, Ordering::Release);
+        self.last_reply_ms.store(0, Ordering::Release);
+        self.last_ack_ms.store(0, Ordering::Release);
     }
 }
 
-/// The ways to all peers.
-pub struct Links {
+/// Replication state for all peers.
+pub struct Replication {
     cluster: Arc<Cluster>,
     metrics: Arc<Metrics>,
-    /// This run of the process, at random: whose streams it sends.
+    /// Random id of this process run, which identifies its streams.
     run: u64,
-    /// By seats.
-    peers: Box<[Peer]>,
-    /// What is kept for each.
-    backlog: Bounds,
-    /// Held while a link comes up, so that all links know of the same life.
-    pub(super) coming_up: Mutex<()>,
-    /// What peers were asked and have not answered.
-    pub(super) asked: Mutex<Slab<Asked>>,
+    /// Indexed by member index.
+    peers: Box<[PeerReplication]>,
+    /// Backlog limits per peer.
+    backlog: BacklogLimits,
+    /// Held while a link comes up, so that all links announce the same incarnation.
+    pub(super) link_up_lock: Mutex<()>,
+    /// RPCs that peers have not answered yet.
+    pub(super) pending_rpcs: Mutex<Slab<PendingRpc>>,
     request_timeout_ms: u32,
-    running: OnceLock<link::Links>,
+    running: OnceLock<link::PeerLinks>,
 }
 
-impl Links {
-    /// To nobody yet. `backlog`: what is kept for a peer that does not acknowledge.
+impl Replication {
+    /// Creates the state with no links. `backlog` limits what is kept for a peer that does not
+    /// acknowledge.
     pub(super) fn new(
         cluster: &Arc<Cluster>,
-        backlog: Bounds,
+        backlog: BacklogLimits,
         request_timeout_ms: u32,
         metrics: &Arc<Metrics>,
-    ) -> Links {
-        Links {
+    ) -> Replication {
+        Replication {
             cluster: cluster.clone(),
             metrics: metrics.clone(),
             run: fastrand::u64(1..),
-            peers: (0..MEMBERS_MAX).map(|_| Peer::new(backlog)).collect(),
+            peers: (0..MEMBERS_MAX).map(|_| PeerReplication::new(backlog)).collect(),
             backlog,
-            coming_up: Mutex::default(),
-            asked: Mutex::default(),
+            link_up_lock: Mutex::default(),
+            pending_rpcs: Mutex::default(),
             request_timeout_ms,
             running: OnceLock::new(),
         }
     }
 
-    /// The links themselves, once the node has started.
-    pub fn running(&self) -> Option<&link::Links> {
+    /// The link layer, once the node has started.
+    pub fn running(&self) -> Option<&link::PeerLinks> {
         self.running.get()
     }
 
-    /// The node has started.
-    pub(super) fn start(&self, links: link::Links) {
+    /// Installs the started link layer.
+    pub(super) fn start(&self, links: link::PeerLinks) {
         assert!(self.running.set(links).is_ok(), "a node starts once");
     }
 
-    /// `peer`, to which there is no link any more, is no member either.
-    pub(super) fn forget(&self, peer: PeerIndex) {
-        self.peers[usize::from(peer)].forget(self.backlog);
+    /// Resets the state of an unlinked `peer` that is no longer a member.
+    pub(super) fn remove_peer(&self, peer: MemberIndex) {
+        self.peers[usize::from(peer)].reset(self.backlog);
     }
 
     /// The link to `peer`, if there is one.
-    pub(super) fn outbox(&self, peer: PeerIndex) -> Option<Arc<Outbox>> {
+    pub(super) fn outbox(&self, peer: MemberIndex) -> Option<Arc<Outbox>> {
         self.peers[usize::from(peer)].outbox()
     }
 
-    /// How fast `peer` is sent what its clients do not wait for.
-    pub(super) fn paced(&self, peer: PeerIndex) -> &Paced {
-        &self.peers[usize::from(peer)].paced
+    /// The rate limiter for background traffic to `peer`.
+    pub(super) fn rate_limiter(&self, peer: MemberIndex) -> &PeerRateLimiter {
+        &self.peers[usize::from(peer)].rate_limiter
     }
 
-    pub(super) fn is_linked(&self, peer: PeerIndex) -> bool {
+    pub(super) fn is_linked(&self, peer: MemberIndex) -> bool {
         self.outbox(peer).is_some()
     }
 
-    /// Whether no peer is known to have one database only.
-    pub fn all_know_databases(&self) -> bool {
+    /// Whether no peer is known to support only one database.
+    pub fn all_support_databases(&self) -> bool {
         self.peers.iter().all(|peer| peer.has_databases.load(Ordering::Acquire))
     }
 
-    /// Whether all members know of [marks](crate::storage::store::cleared), also those that are away.
-    pub(in crate::node) fn all_know_marks(&self) -> bool {
-        let known = |peer| self.peers[usize::from(peer)].has_marks.load(Ordering::Acquire);
-        self.cluster.others().all(known)
+    /// Whether all members, including unreachable ones, support [flush
+    /// markers](crate::storage::store::cleared).
+    pub(in crate::node) fn all_support_flush_markers(&self) -> bool {
+        let known = |peer| self.peers[usize::from(peer)].has_flush_markers.load(Ordering::Acquire);
+        self.cluster.peers().all(known)
     }
 
-    /// Whether `peer` is away, and nobody waits for it any more.
-    pub(super) fn is_gone(&self, peer: PeerIndex) -> bool {
-        self.cluster.has_given_up(peer) && !self.is_linked(peer)
+    /// Whether `peer` is unlinked and declared dead.
+    pub(super) fn is_dead_and_unlinked(&self, peer: MemberIndex) -> bool {
+        self.cluster.has_declared_dead(peer) && !self.is_linked(peer)
     }
 
-    /// Notes that one more link to `peer` comes up.
-    pub(super) fn note_link_up(&self, peer: PeerIndex) {
-        self.peers[usize::from(peer)].links.fetch_add(1, Ordering::AcqRel);
+    /// Counts a new link to `peer`.
+    pub(super) fn record_link_up(&self, peer: MemberIndex) {
+        self.peers[usize::from(peer)].link_count.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// How many links to `peer` have come up.
-    pub(super) fn links_so_far(&self, peer: PeerIndex) -> u32 {
-        self.peers[usize::from(peer)].links.load(Ordering::Acquire)
+    /// The number of links to `peer` that have come up.
+    pub(super) fn link_count(&self, peer: MemberIndex) -> u32 {
+        self.peers[usize::from(peer)].link_count.load(Ordering::Acquire)
     }
 
-    /// The link to `peer` ends, because something that one of them sent was not taken: changes are sent
-    /// again on the next one, and who waits for anything else is told.
-    pub(super) fn cut(&self, peer: PeerIndex) {
+    /// Closes the link to `peer` because a message in either direction was dropped. Writes are
+    /// resent on the next link, and waiters for anything else are notified.
+    pub(super) fn close_link(&self, peer: MemberIndex) {
         if let Some(link) = self.outbox(peer) {
             link.close(DownReason::Aborted);
         }
     }
 
-    /// Tells every peer whether this node counts.
-    pub(super) fn tell_status(&self, engine: &Engine) {
-        for peer in self.cluster.others() {
-            self.tell_word(peer, self.cluster.word_to(peer, engine));
+    /// Sends this node's status to every peer.
+    pub(super) fn broadcast_status(&self, engine: &Engine) {
+        for peer in self.cluster.peers() {
+            self.send_status(peer, self.cluster.status_for(peer, engine));
         }
     }
 
-    /// Tells `peer` what this node says of itself, behind all that is on its way there.
-    pub(super) fn tell_word(&self, peer: PeerIndex, word: Word) {
+    /// Sends a status message to `peer`, after everything already queued for it.
+    pub(super) fn send_status(&self, peer: MemberIndex, status: StatusMessage) {
         if let Some(link) = self.outbox(peer) {
-            // A link that is down has told them already.
-            let _ = link.send(&Message::Status { body: &word.encode() });
+            // If the link is down, the peer has already noticed that.
+            let _ = link.send(&Message::Status { body: &status.encode() });
         }
     }
 
-    /// Tells `peer` what this node believes of a third one that was lost.
-    pub(super) fn tell_of_lost(
+    /// Sends `peer` this node's view of the member `lost`.
+    pub(super) fn send_lost_member_report(
         &self,
-        peer: PeerIndex,
-        lost: PeerIndex,
-        belief: Belief,
+        peer: MemberIndex,
+        lost: MemberIndex,
+        belief: DeathVote,
         engine: &Engine,
     ) {
-        let (word, lost) = (self.cluster.word_to(peer, engine), self.cluster.routes.node(lost));
-        self.tell_word(peer, Word { of_lost: Some((lost, belief)), ..word });
+        let (status, lost) =
+            (self.cluster.status_for(peer, engine), self.cluster.routes.node(lost));
+        self.send_status(peer, StatusMessage { lost_member: Some((lost, belief)), ..status });
     }
 
-    /// Why there is no link to those of `nodes` to which there is none.
-    pub(super) fn why_unlinked(&self, nodes: &BTreeSet<NodeId>) -> String {
+    /// Explains, for those of `nodes` without a link, why there is none.
+    pub(super) fn describe_unlinked(&self, nodes: &BTreeSet<NodeId>) -> String {
         let Some(links) = self.running() else { return String::new() };
         let why = |node: &NodeId| match links.state(*node)? {
-            // The other one dials, and this side's log says whom it has turned away.
+            // The peer opens this connection; any rejection is in this node's log.
             LinkState::Down { reason: DownReason::Untried, .. } => {
-                Some(format!("{node}: it has not come, or was turned away; see the log"))
+                Some(format!("{node}: it has not connected, or was rejected; see the log"))
             }
             LinkState::Down { reason, .. } => Some(format!("{node}: {reason}")),
             LinkState::Up { .. } => None,
         };
-        let whys: Vec<String> = nodes.iter().filter_map(why).collect();
-        if whys.is_empty() { String::new() } else { format!(" ({})", whys.join("; ")) }
+        let reasons: Vec<String> = nodes.iter().filter_map(why).collect();
+        if reasons.is_empty() { String::new() } else { format!(" ({})", reasons.join("; ")) }
     }
 }

@@ -1,82 +1,81 @@
-//! What peers were asked and have not answered.
+//! RPCs that peers have not answered yet.
 
 use std::time::Instant;
 
-use crate::anti_entropy::debts::Mark;
+use crate::anti_entropy::debts::SyncSeq;
 use crate::base::hash::Digest;
-use crate::base::id::VnodeId;
-use crate::base::time::{Moment, UnixMs};
-use crate::coordinator::operation::Question;
-use crate::node::task::batch::PeerIndex;
-use crate::node::task::slab::Ticket;
-use crate::peer::message::PUT_EXCHANGED;
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::time::{MonotonicMs, UnixMs};
+use crate::coordinator::operation::ReplicaRequest;
+use crate::node::task::slab::SlabKey;
+use crate::peer::message::PUT_FROM_EXCHANGE;
 
-use super::Links;
+use super::Replication;
 
-/// What a peer was asked and has not answered.
+/// An RPC that awaits a peer's reply.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::node) enum Asked {
-    /// For an operation.
-    Question(Asking),
-    /// Whether it holds an entry that was kept for it.
-    Hint(Sent),
-    /// Whether it has come as far as this entry of an exchange.
-    Shipped(Shipped),
+pub(in crate::node) enum PendingRpc {
+    /// Part of a quorum operation.
+    Quorum(QuorumRpc),
+    /// The delivery of a hint.
+    Hint(SentHint),
+    /// The acknowledgement of an exchange's entries up to this one.
+    Transfer(SentEntries),
 }
 
-impl Asked {
-    pub(in crate::node) fn peer(&self) -> PeerIndex {
+impl PendingRpc {
+    pub(in crate::node) fn peer(&self) -> MemberIndex {
         match self {
-            Asked::Question(asking) => asking.peer,
-            Asked::Hint(sent) => sent.peer,
-            Asked::Shipped(shipped) => shipped.peer,
+            PendingRpc::Quorum(rpc) => rpc.peer,
+            PendingRpc::Hint(sent) => sent.peer,
+            PendingRpc::Transfer(shipped) => shipped.peer,
         }
     }
 }
 
-/// A question of an operation that is under way.
+/// An RPC of a running quorum operation.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::node) struct Asking {
-    pub(in crate::node) operation: Ticket,
-    pub(in crate::node) question: Question,
-    pub(in crate::node) peer: PeerIndex,
-    pub(in crate::node) since: Moment,
+pub(in crate::node) struct QuorumRpc {
+    pub(in crate::node) operation: SlabKey,
+    pub(in crate::node) rpc: ReplicaRequest,
+    pub(in crate::node) peer: MemberIndex,
+    pub(in crate::node) since: MonotonicMs,
 }
 
-/// An entry that was sent to a replica.
+/// A hint that was sent to a replica.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::node) struct Sent {
-    pub(in crate::node) peer: PeerIndex,
+pub(in crate::node) struct SentHint {
+    pub(in crate::node) peer: MemberIndex,
     pub(in crate::node) deadline: UnixMs,
     pub(in crate::node) vnode: VnodeId,
     pub(in crate::node) hash: u64,
     pub(in crate::node) state: Digest,
-    /// What the pace was told of it.
+    /// The cost reported to the rate control.
     pub(in crate::node) cost: usize,
     pub(in crate::node) at: Instant,
 }
 
-/// Entries on their way, whose last one is answered.
+/// A run of exchange entries in flight; only the last is acknowledged.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::node) struct Shipped {
-    pub(in crate::node) peer: PeerIndex,
+pub(in crate::node) struct SentEntries {
+    pub(in crate::node) peer: MemberIndex,
     pub(in crate::node) vnode: VnodeId,
-    /// What [`Debts::on_sent`](crate::anti_entropy::debts::Debts::on_sent) said.
-    pub(in crate::node) sent: Mark,
+    /// The result of [`PendingSync::on_sent`](crate::anti_entropy::debts::PendingSync::on_sent).
+    pub(in crate::node) sent: SyncSeq,
     pub(in crate::node) deadline: UnixMs,
     pub(in crate::node) cost: usize,
     pub(in crate::node) at: Instant,
 }
 
-impl Links {
-    /// `peer` has stored what it was sent under this number, or will not: what it was, unless it was for an
+impl Replication {
+    /// Removes and returns the RPC `id` that `peer` has answered, unless it belongs to a quorum
     /// operation.
-    pub(in crate::node) fn stored(&self, peer: PeerIndex, id: u64) -> Option<Asked> {
-        let mut all = self.asked.lock();
-        let ticket = Ticket::of(id & !PUT_EXCHANGED);
-        match all.find(ticket)? {
-            Asked::Question(_) => None,
-            other if other.peer() == peer => all.remove(ticket),
+    pub(in crate::node) fn take_put_rpc(&self, peer: MemberIndex, id: u64) -> Option<PendingRpc> {
+        let mut all = self.pending_rpcs.lock();
+        let key = SlabKey::of(id & !PUT_FROM_EXCHANGE);
+        match all.find(key)? {
+            PendingRpc::Quorum(_) => None,
+            other if other.peer() == peer => all.remove(key),
             _ => None,
         }
     }

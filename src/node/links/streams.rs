@@ -1,234 +1,250 @@
-//! The streams of changes between this node and each peer, over all the links they have.
+//! The replication stream between this node and each peer, which outlives individual links.
 //!
 //! ```text
-//!   link down ──► the stream is parked; changes go on into its backlog
-//!   link up   ──► greetings: what each holds of the other's stream
-//!                 Resume ── backlog, paced ── CaughtUp ──► through ──► owed exchanges begin
+//!   link down ──► the stream is parked; writes go into its backlog
+//!   link up   ──► handshake: each side's position in the other's stream
+//!                 Resume ── backlog, rate-limited ── CaughtUp ──► pending exchanges start
 //! ```
 //!
-//! A stream that resumes without a gap has told everything that its sender coordinated meanwhile,
-//! so nothing need be compared with that peer. After a gap (a backlog that was dropped, a sender
-//! that was restarted, a receiver that may have forgotten) everything is compared, and the
-//! receiver says so when that is done.
+//! A stream that resumes without a gap delivers every write that its sender coordinated in the
+//! meantime, so no exchange with that peer is needed. After a gap (a dropped backlog, a restarted
+//! sender, a receiver that may have lost data) all shared vnodes are compared, and the receiver
+//! reports when that is done.
 //!
-//! What is owed, and when, [`crate::anti_entropy::debts`] decides.
+//! [`crate::anti_entropy::debts`] decides which exchanges are needed, and when.
 //!
-//! Invariants: the stream to a peer is parked here or with the link's outbox, never both; it moves
-//! under the lock of those who wait for its acknowledgements. What this node says that it holds is
-//! in its log.
+//! Invariants: the stream to a peer is either parked here or owned by the link's outbox, never
+//! both, and it moves under the lock of its acknowledgement waiters. This node acknowledges only
+//! what is in its WAL.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tracing::{info, warn};
 
-use crate::base::id::NodeId;
-use crate::node::cluster::greeting::Greeting;
+use crate::base::id::{MemberIndex, NodeId};
+use crate::node::cluster::greeting::HandshakeInfo;
 use crate::node::engine::Engine;
-use crate::node::task::batch::PeerIndex;
 use crate::peer::outbox::Outbox;
-use crate::peer::stream::{Begun, Lag, Stream};
+use crate::peer::stream::{ReplicationLag, ReplicationStream, ResumeInfo};
 
-use super::Links;
+use super::Replication;
 
-impl Links {
-    /// What this node says to `peer` when they meet.
-    pub(in crate::node) fn greeting_to(
+impl Replication {
+    /// Builds this node's handshake for `peer`.
+    pub(in crate::node) fn handshake_for(
         &self,
-        peer: Option<PeerIndex>,
+        peer: Option<MemberIndex>,
         engine: &Engine,
-    ) -> Greeting {
-        let at = peer.map(|peer| &self.peers[usize::from(peer)]);
-        let (known_run, held) = at.map_or((0, 0), |at| at.incoming.lock().greeting());
-        let own = engine.life.own();
-        let lossy = engine.ignores_changes()
-            || !self.cluster.unsettled.look(|debts| debts.recovery().is_over());
-        if let Some(at) = at {
-            at.told_start.store(own.start, Ordering::Release);
-            at.told_lossy.store(lossy, Ordering::Release);
+    ) -> HandshakeInfo {
+        let state = peer.map(|peer| &self.peers[usize::from(peer)]);
+        let (known_run, stream_position) =
+            state.map_or((0, 0), |state| state.incoming.lock().resume_position());
+        let incarnation = engine.node_state.incarnation();
+        let is_lossy = engine.is_ignoring_changes()
+            || !self.cluster.unsettled.read(|pending| pending.recovery().is_eligible());
+        if let Some(state) = state {
+            state.announced_start.store(incarnation.start, Ordering::Release);
+            state.announced_lossy.store(is_lossy, Ordering::Release);
         }
         let (run, topology) = (self.run, self.cluster.topology());
-        let (placement, epoch) = (topology.placement_hash(), topology.epoch());
-        let (lives, terms) = (engine.life.met(), Some(self.cluster.terms()));
-        let (has_floors, has_units, has_databases, has_marks) = (true, true, true, true);
-        let (joins, hears_apart, has_channels) = (self.cluster.joins, true, true);
-        let replaces = peer.is_some_and(|peer| self.cluster.replaces(peer));
-        Greeting {
-            own,
+        let (placement_hash, epoch) = (topology.placement_hash(), topology.epoch());
+        let (incarnations, fingerprint) =
+            (engine.node_state.peer_incarnations(), Some(self.cluster.config_fingerprint()));
+        let (has_gc_watermarks, has_txns, has_databases, has_flush_markers) =
+            (true, true, true, true);
+        let (allows_together, has_large_records, has_pubsub) =
+            (self.cluster.allows_together, true, true);
+        let has_replaced_peer = peer.is_some_and(|peer| self.cluster.has_replaced(peer));
+        HandshakeInfo {
+            incarnation,
             run,
             known_run,
-            held,
-            lossy,
-            placement,
-            lives,
-            terms,
-            has_floors,
-            has_units,
+            stream_position,
+            is_lossy,
+            placement_hash,
+            incarnations,
+            fingerprint,
+            has_gc_watermarks,
+            has_txns,
             has_databases,
-            joins,
-            hears_apart,
-            has_marks,
-            has_channels,
-            steps_back: true,
-            replaces,
+            allows_together,
+            has_large_records,
+            has_flush_markers,
+            has_pubsub,
+            has_handover: true,
+            has_replaced_peer,
             epoch,
             fenced: self.cluster.fenced(),
-            clients_at: self.cluster.clients_at().get(&self.cluster.id()).cloned(),
+            client_address: self.cluster.client_addresses().get(&self.cluster.id()).cloned(),
         }
     }
 
-    /// What `peer` was told there: which start of this node it is, and whether it may have lost something.
-    pub(in crate::node) fn told(&self, peer: PeerIndex) -> (u32, bool) {
-        let at = &self.peers[usize::from(peer)];
-        (at.told_start.load(Ordering::Acquire), at.told_lossy.load(Ordering::Acquire))
+    /// What the handshake announced to `peer`: this node's start number, and whether it may have
+    /// lost data.
+    pub(in crate::node) fn announced_state(&self, peer: MemberIndex) -> (u32, bool) {
+        let state = &self.peers[usize::from(peer)];
+        (
+            state.announced_start.load(Ordering::Acquire),
+            state.announced_lossy.load(Ordering::Acquire),
+        )
     }
 
-    /// Whether `peer` reads units; one that was never there is not known to.
-    pub(in crate::node) fn has_units(&self, peer: PeerIndex) -> bool {
-        self.peers[usize::from(peer)].has_units.load(Ordering::Acquire)
+    /// Whether `peer` supports transactions; not assumed for a peer that was never linked.
+    pub(in crate::node) fn has_txns(&self, peer: MemberIndex) -> bool {
+        self.peers[usize::from(peer)].has_txns.load(Ordering::Acquire)
     }
 
-    /// A link to `peer` begins: the stream to it goes on there. (A peer with an empty or an older
-    /// folder learns that where it is greeted, and comes again as one that has lost something.)
+    /// Resumes the stream to `peer` on a new link. A peer with an empty or outdated data directory
+    /// detects that in the handshake, and reconnects as a node that has lost data.
     pub(in crate::node) fn begin_stream(
         &self,
-        peer: PeerIndex,
-        greeting: &Greeting,
+        peer: MemberIndex,
+        handshake: &HandshakeInfo,
         link: &Arc<Outbox>,
     ) {
-        let at = &self.peers[usize::from(peer)];
-        at.has_units.store(greeting.has_units, Ordering::Release);
-        at.has_databases.store(greeting.has_databases, Ordering::Release);
-        at.has_marks.store(greeting.has_marks, Ordering::Release);
-        at.incoming.lock().link_up(greeting.run);
-        let held = (greeting.known_run == self.run).then_some(greeting.held);
-        let mut stream = at.stream.lock();
+        let state = &self.peers[usize::from(peer)];
+        state.has_txns.store(handshake.has_txns, Ordering::Release);
+        state.has_databases.store(handshake.has_databases, Ordering::Release);
+        state.has_flush_markers.store(handshake.has_flush_markers, Ordering::Release);
+        state.incoming.lock().on_link_up(handshake.run);
+        let stream_position =
+            (handshake.known_run == self.run).then_some(handshake.stream_position);
+        let mut stream = state.stream.lock();
         let parked = stream.parked.take().expect("a stream is parked while there is no link");
-        let begun = link.adopt(parked, held, greeting.lossy, &at.paced);
-        if greeting.hears_apart {
-            link.stream(Stream::send_parts);
+        let start =
+            link.attach_stream(parked, stream_position, handshake.is_lossy, &state.rate_limiter);
+        if handshake.has_large_records {
+            link.with_stream(ReplicationStream::enable_parts);
         }
-        *at.outbox.write() = Some(link.clone());
+        *state.outbox.write() = Some(link.clone());
         drop(stream);
-        self.note_begun(peer, begun);
+        self.record_stream_start(peer, start);
     }
 
-    fn note_begun(&self, peer: PeerIndex, begun: Begun) {
-        let (node, changes, bytes) = (self.cluster.routes.node(peer), begun.changes, begun.bytes);
-        if begun.gap {
+    fn record_stream_start(&self, peer: MemberIndex, start: ResumeInfo) {
+        let (node, changes, bytes) = (self.cluster.routes.node(peer), start.changes, start.bytes);
+        if start.gap {
             self.metrics.stream_gaps.bump();
-            info!(peer = %node, "the stream to a peer has a gap: it will compare itself");
+            info!(peer = %node, "replication stream to a peer has a gap; the peer will resync by repair");
         } else {
             self.metrics.streams_resumed.bump();
             self.metrics.stream_changes_resumed.add(changes);
-            info!(peer = %node, changes, bytes, "the stream to a peer is resumed");
+            info!(peer = %node, changes, bytes, "replication stream to a peer resumed");
         }
     }
 
-    /// The link to `peer` is gone: its stream is parked.
-    pub(in crate::node) fn end_stream(&self, peer: PeerIndex) {
-        let at = &self.peers[usize::from(peer)];
-        let mut stream = at.stream.lock();
-        if let Some(link) = at.outbox.write().take() {
-            stream.parked = link.release();
+    /// Parks the stream to `peer`, whose link has closed.
+    pub(in crate::node) fn end_stream(&self, peer: MemberIndex) {
+        let state = &self.peers[usize::from(peer)];
+        let mut stream = state.stream.lock();
+        if let Some(link) = state.outbox.write().take() {
+            stream.parked = link.detach_stream();
         }
     }
 
-    /// The stream of `peer` goes on after that change; whether there is a gap before it.
-    pub(in crate::node) fn resumes(&self, peer: PeerIndex, after: u64, gap: bool) -> bool {
+    /// Records that the stream from `peer` resumes after write `after`. Returns whether there is a
+    /// gap before it.
+    pub(in crate::node) fn on_resume(&self, peer: MemberIndex, after: u64, gap: bool) -> bool {
         self.peers[usize::from(peer)].incoming.lock().on_resume(after, gap)
     }
 
-    /// `peer` has compared itself with this node since its stream went on `after`.
-    pub(in crate::node) fn settled(&self, peer: PeerIndex, after: u64) {
+    /// Records that `peer` has finished its exchanges with this node since its stream resumed at
+    /// `after`.
+    pub(in crate::node) fn on_settled(&self, peer: MemberIndex, after: u64) {
         if let Some(link) = self.outbox(peer) {
-            link.stream(|stream| stream.settled(after));
+            link.with_stream(|stream| stream.on_gap_repaired(after));
         }
     }
 
-    /// Whether neither end has anything to send again, and what differs is worth a look.
-    pub(in crate::node) fn may_compare(&self, peer: PeerIndex) -> bool {
+    /// Whether neither side has a backlog to resend, so that an exchange would find only real
+    /// differences.
+    pub(in crate::node) fn can_exchange(&self, peer: MemberIndex) -> bool {
         let node = self.cluster.routes.node(peer);
-        self.outbox(peer).is_some_and(|link| link.is_through())
-            && !self.is_any_apart()
-            && self.cluster.unsettled.look(|debts| debts.may_compare(node))
+        self.outbox(peer).is_some_and(|link| link.is_caught_up())
+            && !self.has_large_records_pending()
+            && self.cluster.unsettled.read(|pending| pending.can_exchange(node))
     }
 
-    /// Whether `peer` has what it missed: it holds all that was sent again, and has compared itself after a
+    /// Whether `peer` has everything that it missed: the whole backlog, and the exchanges after any
     /// gap.
-    pub(in crate::node) fn has_caught_up(&self, peer: PeerIndex) -> bool {
-        let has_all = |stream: &mut Stream| stream.is_through() && !stream.has_gap();
-        self.outbox(peer).and_then(|link| link.stream(has_all)) == Some(true)
+    pub(in crate::node) fn has_caught_up(&self, peer: MemberIndex) -> bool {
+        let has_all = |stream: &mut ReplicationStream| stream.is_caught_up() && !stream.has_gap();
+        self.outbox(peer).and_then(|link| link.with_stream(has_all)) == Some(true)
     }
 
-    /// Something that belongs into the stream to `peer` will never be in it. The link is closed;
-    /// where the next one begins, the peer is told to compare itself.
-    pub(in crate::node) fn missed(&self, peer: PeerIndex) {
-        let at = &self.peers[usize::from(peer)];
-        let mut stream = at.stream.lock();
-        match (&mut stream.parked, at.outbox()) {
-            (Some(parked), _) => parked.break_off(),
-            (None, Some(link)) => link.break_off(),
+    /// Marks a gap in the stream to `peer` and closes the link. The next link tells the peer to run
+    /// exchanges.
+    pub(in crate::node) fn break_stream(&self, peer: MemberIndex) {
+        let state = &self.peers[usize::from(peer)];
+        let mut stream = state.stream.lock();
+        match (&mut stream.parked, state.outbox()) {
+            (Some(parked), _) => parked.force_gap(),
+            (None, Some(link)) => link.close_with_gap(),
             (None, None) => {}
         }
     }
 
-    /// Forgets backlogs that are too old, and counts them.
+    /// Drops backlogs that are too old, and updates the metrics.
     pub(in crate::node) fn tick(&self) {
-        let now = self.cluster.moment();
+        let now = self.cluster.monotonic_now();
         let mut bytes = 0;
-        for peer in self.cluster.others() {
-            let at = &self.peers[usize::from(peer)];
-            let look = |stream: &mut Stream| {
+        for peer in self.cluster.peers() {
+            let state = &self.peers[usize::from(peer)];
+            let poll = |stream: &mut ReplicationStream| {
                 stream.tick(now);
                 (stream.lag(now).bytes, stream.backlogs_dropped())
             };
-            let mut stream = at.stream.lock();
-            let looked = match &mut stream.parked {
-                Some(parked) => Some(look(parked)),
-                None => at.outbox().and_then(|link| link.stream(look)),
+            let mut stream = state.stream.lock();
+            let polled = match &mut stream.parked {
+                Some(parked) => Some(poll(parked)),
+                None => state.outbox().and_then(|link| link.with_stream(poll)),
             };
-            let Some((kept, dropped)) = looked else { continue };
-            bytes += kept as u64;
+            let Some((backlog_bytes, dropped)) = polled else { continue };
+            bytes += backlog_bytes as u64;
             let known = std::mem::replace(&mut stream.dropped_seen, dropped);
             if dropped > known {
                 self.metrics.stream_backlogs_dropped.add(dropped - known);
                 let node = self.cluster.routes.node(peer);
-                warn!(peer = %node, "the backlog of a peer was over its bounds and is dropped");
+                warn!(peer = %node, "replication backlog of a peer exceeded its limits and was dropped; the peer \
+                     will resync by repair");
             }
         }
         self.metrics.stream_backlog_bytes.set(bytes);
     }
 
-    /// How fast `peer` is sent what its clients do not wait for: what is allowed in a second, and
-    /// its latencies in microseconds, of late and in quiet.
-    pub fn pace_of(&self, peer: NodeId) -> (u64, u64, u64) {
+    /// The background rate limit for `peer` per second, and its recent and idle latencies in
+    /// microseconds.
+    pub fn rate_limit_of(&self, peer: NodeId) -> (u64, u64, u64) {
         let peer = self.cluster.routes.index(peer);
-        peer.map_or((0, 0, 0), |peer| self.paced(peer).measured())
+        peer.map_or((0, 0, 0), |peer| self.rate_limiter(peer).stats())
     }
 
-    /// How many peers must compare themselves with this node: nothing is kept for them meanwhile.
+    /// The number of peers that need exchanges with this node because their stream has a gap. No
+    /// backlog is kept for them meanwhile.
     pub fn streams_with_gap(&self) -> usize {
-        let has_gap = |peer: &PeerIndex| {
-            let at = &self.peers[usize::from(*peer)];
-            let stream = at.stream.lock();
+        let has_gap = |peer: &MemberIndex| {
+            let state = &self.peers[usize::from(*peer)];
+            let stream = state.stream.lock();
             match &stream.parked {
                 Some(parked) => parked.has_gap(),
-                None => at.outbox().and_then(|link| link.stream(|s| s.has_gap())) == Some(true),
+                None => {
+                    state.outbox().and_then(|link| link.with_stream(|s| s.has_gap())) == Some(true)
+                }
             }
         };
-        self.cluster.others().filter(has_gap).count()
+        self.cluster.peers().filter(has_gap).count()
     }
 
-    /// How far `peer` is behind with what this node coordinated for it.
-    pub fn lag_of(&self, peer: NodeId) -> Lag {
-        let Some(index) = self.cluster.routes.index(peer) else { return Lag::default() };
-        let at = &self.peers[usize::from(index)];
-        let now = self.cluster.moment();
-        let stream = at.stream.lock();
+    /// The replication lag of `peer` for the writes that this node coordinated.
+    pub fn lag_of(&self, peer: NodeId) -> ReplicationLag {
+        let Some(index) = self.cluster.routes.index(peer) else { return ReplicationLag::default() };
+        let state = &self.peers[usize::from(index)];
+        let now = self.cluster.monotonic_now();
+        let stream = state.stream.lock();
         match &stream.parked {
             Some(parked) => parked.lag(now),
-            None => at.outbox().map_or_else(Lag::default, |link| link.lag(now)),
+            None => state.outbox().map_or_else(ReplicationLag::default, |link| link.lag(now)),
         }
     }
 }

@@ -1,15 +1,15 @@
-//! What this node still lacks, and who is away that may have it. [`crate::anti_entropy::recovery`]
-//! decides when it counts; here links, time and operators are told to it, and what it decides is told
-//! on.
+//! Recovery driver: tracks the data that this node still lacks and the unreachable peers that may
+//! have it. [`crate::anti_entropy::recovery`] decides when the node becomes quorum-eligible; this
+//! file feeds it link events, time and operator commands, and applies the result.
 //!
 //! ```text
-//!  link up, link lost, ticks, exchanges ─┐
-//!  KV.GIVEUP n2 ─► every node in reach ──┼─► Recovery ─► counts again ─► routes, peers
-//!  the log is synced while n2 is away ───┘      └──► who is waited for ─► log, INFO, KV.STATUS
+//!  link up, link lost, ticks, exchanges ──┐
+//!  KV.GIVEUP n2 ─► every reachable node ──┼─► recovery ─► eligible again ─► routes, peers
+//!  the WAL is synced while n2 is down ────┘      └──► awaited peers ─► log, INFO, KV.STATUS
 //! ```
 //!
-//! Invariant: who is *apart* is noted only after a sync that began when there was no link to it, and
-//! only where nothing was missing before.
+//! Invariant: a peer is recorded as *absent* only after a WAL sync that started while it had no
+//! link, and only if this node was missing no data before.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,39 +17,42 @@ use std::sync::atomic::Ordering;
 
 use tracing::{info, warn};
 
-use crate::anti_entropy::recovery::{Lost, PATIENCE_MS};
-use crate::base::id::NodeId;
-use crate::command::row::spec::Merge;
-use crate::membership::lives::Lives;
-use crate::node::engine::damaged::Losses;
-use crate::node::task::batch::{Batch, PeerIndex, ReplyTo};
-use crate::node::task::gather::{Gathering, Rule};
+use crate::anti_entropy::recovery::{ABSENCE_TIMEOUT_MS, LossExtent};
+use crate::base::id::{MemberIndex, NodeId};
+use crate::command::row::spec::ReplyMerge;
+use crate::membership::lives::IncarnationTable;
+use crate::node::engine::damaged::DataLoss;
+use crate::node::task::batch::{Batch, ReplyTo};
+use crate::node::task::gather::{MergeRule, ScatterGather};
 use crate::node::task::replies::ReplyBytes;
-use crate::node::task::{DONE, Outcome, Request, refuse};
+use crate::node::task::{DONE, Request, RequestOutcome, reply_error};
 use crate::resp::reply::Reply;
 
-use super::Mend;
+use super::RepairService;
 
-/// The names of nodes, for people.
-pub(super) fn names(nodes: &BTreeSet<NodeId>) -> String {
+/// Formats node ids as a comma-separated list.
+pub(super) fn join_node_names(nodes: &BTreeSet<NodeId>) -> String {
     nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
 }
 
-impl Mend {
-    /// Vnodes of which something may be lost count in nothing until peers have restored them.
-    pub(in crate::node) fn begin_recovery(&self, losses: &Losses) {
-        self.tell_debts(|debts, out| debts.on_lost(|vnode| losses.of(vnode), out));
-        let _rising = self.hold_floors();
-        losses.damaged.iter().for_each(|&vnode| self.engine.store.lose_floor(vnode));
+impl RepairService {
+    /// Makes the vnodes that may have lost data ineligible for quorums until peers have restored
+    /// them.
+    pub(in crate::node) fn begin_recovery(&self, losses: &DataLoss) {
+        self.update_pending_sync(|pending, out| {
+            pending.on_data_loss(|vnode| losses.of(vnode), out)
+        });
+        let _rising = self.lock_watermarks();
+        losses.damaged.iter().for_each(|&vnode| self.engine.store.reset_watermark(vnode));
         let recovering = self.cluster.vnodes_recovering();
         if recovering > 0 {
             let what = match losses.lost {
-                Some(Lost::Tail) => "its last writes",
+                Some(LossExtent::Tail) => "its last writes",
                 _ => "writes",
             };
             warn!("this node may have lost {what}: {recovering} vnodes are restored from peers");
         }
-        self.cluster.steer_own(&self.engine);
+        self.cluster.update_local_state(&self.engine);
     }
 
     /// A node with an empty data directory cannot tell a new cluster from one whose disks were
@@ -59,110 +62,131 @@ impl Mend {
     /// # Errors
     /// The data directory cannot be written. The node must not serve.
     pub(in crate::node) fn recover_if_new(&self) -> std::io::Result<()> {
-        // A directory that is not whole, such as a joining node's, is recovered anyway.
-        let is_new = self.is_unmet() && self.engine.life.is_whole();
-        if !is_new || self.cluster.share().patience_ms.is_some() {
+        // An incomplete directory, such as a joining node's, is recovered anyway.
+        let is_new = self.has_never_met_peer() && self.engine.node_state.is_complete();
+        if !is_new || self.cluster.ownership().absence_timeout_ms.is_some() {
             return Ok(());
         }
-        // Meeting a peer ends `is_unmet`, so the next process must learn it from the directory.
-        self.engine.life.settle(false, &BTreeSet::new())?;
-        self.tell_debts(|debts, out| debts.on_lost(|_| Some(Lost::Anything), out));
-        self.cluster.steer_own(&self.engine);
+        // Meeting a peer ends `has_never_met_peer`, so the next process must learn it from the
+        // directory.
+        self.engine.node_state.record_recovery(false, &BTreeSet::new())?;
+        self.update_pending_sync(|pending, out| {
+            pending.on_data_loss(|_| Some(LossExtent::Anything), out)
+        });
+        self.cluster.update_local_state(&self.engine);
         info!("new data directory at level quorum; serving starts after a sync with the replicas");
         Ok(())
     }
 
-    /// Looks who is away for long.
-    pub(in crate::node) fn watch_absent(self: &Arc<Mend>) {
-        let now = self.cluster.moment();
-        self.tell_debts_of(0..0, |debts, out| debts.on_tick(now, out));
+    /// Checks for peers that have been down for long, and records them as absent.
+    pub(in crate::node) fn poll_absent_peers(self: &Arc<RepairService>) {
+        let now = self.cluster.monotonic_now();
+        self.update_pending_sync_for(0..0, |pending, out| pending.on_tick(now, out));
         if self.engine.log.is_none()
-            || self.engine.ignores_changes()
-            || !self.engine.life.is_whole()
+            || self.engine.is_ignoring_changes()
+            || !self.engine.node_state.is_complete()
         {
             return;
         }
-        for peer in self.cluster.others() {
-            if self.links.is_gone(peer)
-                && !self.engine.life.knows_apart(self.cluster.routes.node(peer))
-                && !self.setting_apart.swap(true, Ordering::AcqRel)
+        for peer in self.cluster.peers() {
+            if self.replication.is_dead_and_unlinked(peer)
+                && !self.engine.node_state.is_recorded_unreachable(self.cluster.routes.node(peer))
+                && !self.is_recording_absence.swap(true, Ordering::AcqRel)
             {
-                let mend = self.clone();
+                let repair = self.clone();
                 tokio::task::spawn_blocking(move || {
-                    if let Err(error) = mend.set_apart(peer) {
-                        warn!(%error, "not noted that a member is away");
+                    if let Err(error) = repair.record_absent(peer) {
+                        warn!(%error, "cannot persist that a member is absent");
                     }
-                    mend.setting_apart.store(false, Ordering::Release);
+                    repair.is_recording_absence.store(false, Ordering::Release);
                 });
             }
         }
     }
 
-    /// What this node may lose from now on, `peer` does not hold alone.
-    fn set_apart(&self, peer: PeerIndex) -> std::io::Result<()> {
+    /// Syncs the WAL and records `peer` as absent: it cannot have the only other copy of anything
+    /// that this node loses from now on.
+    fn record_absent(&self, peer: MemberIndex) -> std::io::Result<()> {
         let Some(log) = &self.engine.log else { return Ok(()) };
-        let links = self.links.links_so_far(peer);
-        if !self.links.is_gone(peer) {
+        let link_count = self.replication.link_count(peer);
+        if !self.replication.is_dead_and_unlinked(peer) {
             return Ok(());
         }
         log.sync().map_err(std::io::Error::other)?;
-        let _links = self.links.coming_up.lock();
-        // One that came and went meanwhile may hold what came after the sync.
-        let same = links == self.links.links_so_far(peer);
-        if same && self.links.is_gone(peer) && self.engine.life.is_whole() {
-            self.engine.life.note_apart(self.cluster.routes.node(peer))?;
+        let _links = self.replication.link_up_lock.lock();
+        // A peer that connected and left in the meantime may have writes from after the sync.
+        let same = link_count == self.replication.link_count(peer);
+        if same
+            && self.replication.is_dead_and_unlinked(peer)
+            && self.engine.node_state.is_complete()
+        {
+            self.engine.node_state.record_unreachable(self.cluster.routes.node(peer))?;
         }
         Ok(())
     }
 
-    /// `peer` speaks: it is here, whoever gave it up. It has met `heard`: who lived again since this
-    /// node met it is not apart, whatever the folder says, for then it is an older copy.
+    /// Handles the first message from `peer`, which is back even if an operator gave it up.
+    /// `incarnations` are the incarnations that it has seen. A node that has restarted since this
+    /// node last saw it is not absent, whatever the data directory says, because the directory is
+    /// then an older copy.
     ///
     /// # Errors
-    /// That cannot be noted. Nothing that it says must be heard.
-    pub(in crate::node) fn hear_absent(&self, peer: NodeId, heard: &Lives) -> std::io::Result<()> {
-        if self.engine.life.note_heard(peer)? {
-            warn!(%peer, "a member that was given up is back: what it holds is merged");
+    /// That could not be persisted. The peer's messages must be ignored.
+    pub(in crate::node) fn on_peer_present(
+        &self,
+        peer: NodeId,
+        incarnations: &IncarnationTable,
+    ) -> std::io::Result<()> {
+        if self.engine.node_state.record_contact(peer)? {
+            warn!(%peer, "a member that was given up is back; merging its data");
         }
-        let apart = self.engine.life.absences().apart;
-        for gone in self.engine.life.met().outlived(heard).filter(|gone| apart.contains(gone)) {
-            self.tell_debts(|debts, _| debts.on_back(gone));
-            self.engine.life.note_heard(gone)?;
+        let absent = self.engine.node_state.absent_peers().unreachable;
+        for gone in self
+            .engine
+            .node_state
+            .peer_incarnations()
+            .restarted_in(incarnations)
+            .filter(|gone| absent.contains(gone))
+        {
+            self.update_pending_sync(|pending, _| pending.on_peer_returned(gone));
+            self.engine.node_state.record_contact(gone)?;
         }
         Ok(())
     }
 
-    /// Runs KV.GIVEUP: every node in reach is told, and answers how many of its vnodes waited.
+    /// Runs KV.GIVEUP on every reachable node, and replies with the total number of vnodes that
+    /// were waiting.
     pub(super) fn execute_give_up(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
-    ) -> Outcome {
-        let gone = match self.who_may_be_given_up(request.args) {
+    ) -> RequestOutcome {
+        let gone = match self.validate_give_up(request.args) {
             Ok(gone) => gone,
-            Err(why) => return refuse(out, why),
+            Err(why) => return reply_error(out, why),
         };
-        let linked = self.cluster.others().filter(|&peer| self.cluster.has_link(peer));
-        let peers: Vec<PeerIndex> = linked.collect();
-        let rule = Rule::Merge(Merge::Sum);
-        let whole = Gathering::new(rule, request.protocol, false, peers.len() + 1, reply_to());
-        let whole = Arc::new(whole);
-        let of = |index| ReplyTo::Part { gathering: whole.clone(), index };
+        let linked = self.cluster.peers().filter(|&peer| self.cluster.has_link(peer));
+        let peers: Vec<MemberIndex> = linked.collect();
+        let rule = MergeRule::Merge(ReplyMerge::Sum);
+        let gather = ScatterGather::new(rule, request.protocol, false, peers.len() + 1, reply_to());
+        let gather = Arc::new(gather);
+        let of = |index| ReplyTo::Part { gather: gather.clone(), index };
         let mut part = Reply::new(request.protocol);
-        let done = self.give_up_here(gone, &mut part);
-        if let Outcome::Replied(status) = done {
-            batch.settle(of(peers.len()), status, ReplyBytes::from_slice(&part.bytes));
+        let done = self.give_up_locally(gone, &mut part);
+        if let RequestOutcome::Replied(status) = done {
+            batch.complete(of(peers.len()), status, ReplyBytes::from_slice(&part.bytes));
         }
         for (index, &peer) in peers.iter().enumerate() {
-            self.requests.ask_vnodes(batch, request, peer, &[], || of(index));
+            self.executor.forward_vnode_part(batch, request, peer, &[], || of(index));
         }
-        Outcome::Pending
+        RequestOutcome::Pending
     }
 
-    /// The member that KV.GIVEUP names, if waiting for it may be in vain.
-    fn who_may_be_given_up(&self, args: &[&[u8]]) -> Result<NodeId, String> {
+    /// Parses the member named by KV.GIVEUP, and checks that it has been unreachable for long
+    /// enough.
+    fn validate_give_up(&self, args: &[&[u8]]) -> Result<NodeId, String> {
         let unknown = || "ERR there is no such member".to_owned();
         let number = args.get(1).and_then(|name| std::str::from_utf8(name).ok());
         let number = number.map(|name| name.strip_prefix(['n', 'N']).unwrap_or(name));
@@ -171,53 +195,64 @@ impl Mend {
         if peer == self.cluster.routes.me() {
             return Err(format!("ERR {gone} is the node that was asked"));
         }
-        let now = self.cluster.moment();
+        let now = self.cluster.monotonic_now();
         let late_in_ms =
-            self.cluster.unsettled.look(|debts| debts.recovery().late_in_ms(gone, now));
-        let heard = self.cluster.heard_elsewhere(gone).is_some_and(|ms| ms < PATIENCE_MS);
+            self.cluster.unsettled.read(|pending| pending.recovery().timeout_in_ms(gone, now));
+        let is_seen =
+            self.cluster.seen_by_others_ms(gone).is_some_and(|ms| ms < ABSENCE_TIMEOUT_MS);
         match late_in_ms {
-            Some(0) if !heard => Ok(gone),
-            Some(ms @ 1..) if !heard => Err(format!(
-                "ERR {gone} may be on its way: wait for another {} s, nothing was done",
+            Some(0) if !is_seen => Ok(gone),
+            Some(ms @ 1..) if !is_seen => Err(format!(
+                "ERR {gone} may still be starting: wait for another {} s, nothing was done",
                 ms.div_ceil(1_000)
             )),
-            _ => Err(format!("ERR {gone} is in reach and need not be given up, nothing was done")),
+            _ => Err(format!("ERR {gone} is reachable and need not be given up, nothing was done")),
         }
     }
 
-    /// Gives up `gone`, if anything here waits for it. Replies how many vnodes did.
-    fn give_up_here(&self, gone: NodeId, out: &mut Reply) -> Outcome {
-        // It does not come while it is given up.
-        let links = self.links.coming_up.lock();
-        let lacks = self.cluster.unsettled.look(|debts| debts.recovery().awaited().contains(&gone));
-        // The metadata group hears of an earlier KV.GIVEUP only at its next tick.
-        let is_given_up = self.engine.life.absences().given_up.contains(&gone);
-        let decides = !is_given_up && self.cluster.awaited.lock().contains(&gone);
-        let waits = lacks || decides;
-        // What it decides about counts as one more.
-        let left = if lacks { self.cluster.vnodes_recovering() } else { 0 } + usize::from(decides);
+    /// Stops waiting for `gone` on this node. Replies with the number of vnodes that were waiting.
+    fn give_up_locally(&self, gone: NodeId, out: &mut Reply) -> RequestOutcome {
+        // Keep it from connecting while it is being given up.
+        let links = self.replication.link_up_lock.lock();
+        let is_recovery_waiting = self
+            .cluster
+            .unsettled
+            .read(|pending| pending.recovery().awaited_peers().contains(&gone));
+        // The metadata group learns of an earlier KV.GIVEUP only at its next tick.
+        let is_given_up = self.engine.node_state.absent_peers().declared_dead.contains(&gone);
+        let is_meta_waiting = !is_given_up && self.cluster.meta_awaited.lock().contains(&gone);
+        let waits = is_recovery_waiting || is_meta_waiting;
+        // A waiting metadata group counts as one more.
+        let waiting = if is_recovery_waiting { self.cluster.vnodes_recovering() } else { 0 }
+            + usize::from(is_meta_waiting);
         if waits {
-            // It must be written. The runtime's other tasks go on on another thread meanwhile.
-            if let Err(why) = tokio::task::block_in_place(|| self.engine.life.note_given_up(gone)) {
-                return refuse(out, format!("ERR not noted, so nothing was done: {why}"));
+            // This writes to disk, so move the runtime's other tasks to another thread.
+            if let Err(why) =
+                tokio::task::block_in_place(|| self.engine.node_state.record_declared_dead(gone))
+            {
+                return reply_error(
+                    out,
+                    format!("ERR cannot persist the decision, so nothing was done: {why}"),
+                );
             }
             warn!(
-                "{gone} is given up by an operator: what only it holds is missing in {left} vnodes"
+                "{gone} is given up by an operator; data that only it stored is missing in \
+                 {waiting} vnodes"
             );
         }
         drop(links);
         if waits {
-            self.tell_debts(|debts, out| debts.on_never(gone, out));
+            self.update_pending_sync(|pending, out| pending.on_abandoned(gone, out));
         }
-        out.integer(left as i64);
+        out.integer(waiting as i64);
         DONE
     }
 
-    /// A peer's part of KV.GIVEUP.
-    pub(in crate::node) fn give_up_part(&self, args: &[&[u8]], out: &mut Reply) -> Outcome {
-        match self.who_may_be_given_up(args) {
-            Ok(gone) => self.give_up_here(gone, out),
-            // Who sees it waits for it.
+    /// Runs this node's part of a KV.GIVEUP that a peer received.
+    pub(in crate::node) fn give_up_part(&self, args: &[&[u8]], out: &mut Reply) -> RequestOutcome {
+        match self.validate_give_up(args) {
+            Ok(gone) => self.give_up_locally(gone, out),
+            // A node that can still see the member keeps waiting for it.
             Err(_) => {
                 out.integer(0);
                 DONE
@@ -225,8 +260,8 @@ impl Mend {
         }
     }
 
-    /// Who was given up by an operator and has not been heard since.
+    /// The members that an operator gave up and that have not connected since.
     pub fn given_up(&self) -> BTreeSet<NodeId> {
-        self.engine.life.absences().given_up
+        self.engine.node_state.absent_peers().declared_dead
     }
 }

@@ -1,15 +1,15 @@
-//! What this node's log lost, or cannot take: which vnodes that concerns, and what follows.
+//! Handles data that the WAL has lost or cannot store.
 //!
-//! * After a restart, a vnode of which something may be lost counts in nothing until enough peers
-//!   have restored it ([`crate::anti_entropy::recovery`]). Where no other replica exists and the
-//!   loss is certain, the vnode is not served at all unless the operator says so: an old value
-//!   in a lost one's place would be a lie.
-//! * A node that comes back with all that it had missed what happened meanwhile. It counts when it
-//!   has compared itself with every replica that it can reach. (It could count at once, for reads
-//!   would ask others; but it would take over as coordinator while the one before it still has
-//!   writes on their way.)
-//! * While the log takes nothing (a full disk), peers' changes are not kept either. They are told
-//!   that this node counts in nothing, and it recovers from them when the log works again.
+//! - After a restart, a vnode that may have lost data is not quorum-eligible until enough peers
+//!   have restored it ([`crate::anti_entropy::recovery`]). If it has no other replica and the loss
+//!   is certain, it is not served at all unless the operator allows it, because it could return an
+//!   old value in place of a lost one.
+//! - A node that returns with all its data has still missed the writes made meanwhile. It becomes
+//!   eligible after an exchange with every reachable replica. Reads alone would allow it at once,
+//!   since they would query other replicas; but it would take over as coordinator while the
+//!   previous one still has writes in flight.
+//! - While the WAL is not writable (a full disk), replicated writes are dropped too. The node tells
+//!   its peers that it is not eligible, and recovers from them once the WAL works again.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,19 +17,23 @@ use std::sync::atomic::Ordering;
 use tracing::{error, info, warn};
 
 use crate::base::id::VnodeId;
-use crate::node::engine::damaged::Losses;
+use crate::node::engine::damaged::DataLoss;
 
-use super::Mend;
+use super::RepairService;
 
-impl Mend {
-    /// Takes note of damaged vnodes that no other replica can restore.
-    pub(in crate::node) fn note_damage(&self, losses: &Losses) {
+impl RepairService {
+    /// Logs damaged vnodes, and stops serving those that no other replica can restore.
+    pub(in crate::node) fn record_damage(&self, losses: &DataLoss) {
         for &vnode in losses.damaged.range(..VnodeId(self.cluster.routes.vnodes())) {
-            let alone = self.cluster.routes.replicas(vnode).len() == 1;
-            if !alone {
+            let is_only_replica = self.cluster.routes.replicas(vnode).len() == 1;
+            if !is_only_replica {
                 warn!(vnode = vnode.0, "records are lost: restoring the vnode from its replicas");
             } else if self.accept_damage {
-                warn!(vnode = vnode.0, "records are lost for good, served all the same as asked");
+                warn!(
+                    vnode = vnode.0,
+                    "records are permanently lost; serving the vnode anyway because of \
+                     --accept-damage"
+                );
             } else {
                 error!(
                     vnode = vnode.0,
@@ -41,64 +45,71 @@ impl Mend {
         }
     }
 
-    /// Whether this node has others, and has met none of them since its folder was made. For all it
-    /// knows that was wiped: it must not count, nor write under a name that it may have used.
-    pub(in crate::node) fn is_unmet(&self) -> bool {
-        self.cluster.routes.members() > 1 && !self.engine.life.has_met_anybody()
+    /// Whether this node has peers but has met none since its data directory was created. The
+    /// directory may have been wiped, so the node must not be quorum-eligible, nor write with an
+    /// actor id that it may have used before.
+    pub(in crate::node) fn has_never_met_peer(&self) -> bool {
+        self.cluster.routes.members() > 1 && !self.engine.node_state.has_known_peers()
     }
 
-    /// Notes in the folder that all that was lost is here again, once it is durable. Until then
-    /// another process would have to bring it from the peers once more. What nobody can restore, and
-    /// is not served for that, stays lost.
-    pub(in crate::node) fn watch_recovery(self: &Arc<Mend>) {
-        // While it is being noted, whoever asked for the life would have to wait for the disk.
-        let is_noted =
-            || self.engine.mending.load(Ordering::Acquire) || self.engine.life.is_whole();
-        let Some(log) = self.engine.log.clone().filter(|_| !is_noted()) else { return };
-        let is_over = |mend: &Mend| {
-            let restored = mend.cluster.unsettled.look(|debts| debts.recovery().is_whole());
-            restored && !mend.engine.ignores_changes() && mend.engine.vnodes_damaged() == 0
+    /// Records in the data directory that all lost data has been restored, once that data is
+    /// durable. Until then, a new process would have to fetch it from the peers again. Data that no
+    /// replica can restore, and that is therefore not served, stays recorded as lost.
+    pub(in crate::node) fn poll_recovery(self: &Arc<RepairService>) {
+        // Check the flag first: while the record is written, reading the node state would block on
+        // the disk.
+        let is_recorded = || {
+            self.engine.is_clearing_loss.load(Ordering::Acquire)
+                || self.engine.node_state.is_complete()
         };
-        if !is_over(self) || self.engine.mending.swap(true, Ordering::AcqRel) {
+        let Some(log) = self.engine.log.clone().filter(|_| !is_recorded()) else { return };
+        let is_over = |repair: &RepairService| {
+            let restored =
+                repair.cluster.unsettled.read(|pending| pending.recovery().is_complete());
+            restored && !repair.engine.is_ignoring_changes() && repair.engine.vnodes_damaged() == 0
+        };
+        if !is_over(self) || self.engine.is_clearing_loss.swap(true, Ordering::AcqRel) {
             return;
         }
-        let mend = self.clone();
+        let repair = self.clone();
         tokio::task::spawn_blocking(move || {
             let durable = log.sync().map_err(std::io::Error::other);
-            // Nobody reminds this node of another life meanwhile.
-            let links = mend.links.coming_up.lock();
-            let noted = durable.and_then(|()| mend.engine.life.mend(|| is_over(&mend)));
-            drop(links);
-            if let Err(error) = noted {
-                warn!(%error, "not noted that this node is whole again");
+            // Keep handshakes from reporting a lost incarnation meanwhile.
+            let guard = repair.replication.link_up_lock.lock();
+            let persisted = durable
+                .and_then(|()| repair.engine.node_state.record_repaired(|| is_over(&repair)));
+            drop(guard);
+            if let Err(error) = persisted {
+                warn!(%error, "cannot persist that recovery is complete");
             }
-            mend.engine.mending.store(false, Ordering::Release);
+            repair.engine.is_clearing_loss.store(false, Ordering::Release);
         });
     }
 
-    /// Looks whether the log takes writes, and tells the peers when that has changed.
-    pub(in crate::node) fn watch_log(&self) {
+    /// Checks whether the WAL is writable, and notifies the peers of a change.
+    pub(in crate::node) fn poll_log_health(&self) {
         let Some(log) = &self.engine.log else { return };
-        match (log.refusal(), self.engine.ignores_changes()) {
+        match (log.write_error(), self.engine.is_ignoring_changes()) {
             (Some(why), false) => {
-                error!(why, "the log takes nothing: writes are refused, reads go on");
-                self.engine.ignoring.store(true, Ordering::Release);
-                self.tell_debts(|debts, out| debts.on_log(false, out));
-                self.cluster.steer_own(&self.engine);
-                // A link on which a change was dropped must acknowledge nothing any more; the
-                // next one begins with saying that this node counts in nothing.
-                for peer in self.cluster.others() {
-                    self.links.missed(peer);
+                error!(why, "WAL is not writable; rejecting writes, still serving reads");
+                self.engine.is_ignoring_changes.store(true, Ordering::Release);
+                self.update_pending_sync(|pending, out| pending.on_wal_writable(false, out));
+                self.cluster.update_local_state(&self.engine);
+                // A link on which a write was dropped must not acknowledge anything more. The next
+                // handshake announces that this node is not eligible.
+                for peer in self.cluster.peers() {
+                    self.replication.break_stream(peer);
                 }
             }
             (None, true) => {
-                info!("the log takes writes again");
-                // Recovering first: in between it would count with all that it missed.
-                self.begin_recovery(&Losses::missed());
-                self.engine.ignoring.store(false, Ordering::Release);
-                self.tell_debts(|debts, out| debts.on_log(true, out));
-                self.cluster.steer_own(&self.engine);
-                self.links.tell_status(&self.engine);
+                info!("WAL is writable again");
+                // Start recovery first, or the node would briefly be eligible despite the writes
+                // that it missed.
+                self.begin_recovery(&DataLoss::tail());
+                self.engine.is_ignoring_changes.store(false, Ordering::Release);
+                self.update_pending_sync(|pending, out| pending.on_wal_writable(true, out));
+                self.cluster.update_local_state(&self.engine);
+                self.replication.broadcast_status(&self.engine);
             }
             _ => {}
         }

@@ -1,11 +1,12 @@
-//! Exchanges with each peer: one task a peer begins what is due, and answers what is asked.
+//! Anti-entropy driver: one task per peer starts the Merkle tree exchanges that are due, and
+//! answers the peer's.
 //!
-//! The machine ([`crate::anti_entropy::exchange`]) decides what is sent, the schedule
-//! ([`crate::anti_entropy::schedule`]) which vnode comes next, the turns
-//! ([`crate::anti_entropy::turns`]) whether it may begin. Entries travel as `Put` frames, a
-//! few at a time, no faster than the link takes them and the budget allows.
+//! The state machine ([`crate::anti_entropy::exchange`]) decides what is sent, the schedule
+//! ([`crate::anti_entropy::schedule`]) which vnode is next, and the exchange locks
+//! ([`crate::anti_entropy::turns`]) whether it may start. Entries are sent as `Put` frames, a few
+//! at a time, no faster than the link and the budget allow.
 //!
-//! What an exchange settles and restores when it is through, [`crate::anti_entropy::debts`] says.
+//! [`crate::anti_entropy::debts`] decides what a completed exchange settles and restores.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,69 +20,74 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, warn};
 
-use crate::anti_entropy::debts::{Compared, Debts, Mark};
-use crate::anti_entropy::effort::Effort;
-use crate::anti_entropy::exchange::{Effect, Exchange, Needs, Outcome, needs, respond};
-use crate::anti_entropy::keys::{KEYS_MAX, KeyList, Span};
-use crate::anti_entropy::message::{Body, Message, Scope};
-use crate::anti_entropy::parts::Parts;
-use crate::anti_entropy::schedule::{Budget, Need, Schedule, begins};
-use crate::anti_entropy::tree::{BUCKETS, Tree};
-use crate::anti_entropy::turns::{Begun, Patience, Turn, Turns};
+use crate::anti_entropy::debts::{CompletedExchange, PendingSync, SyncSeq};
+use crate::anti_entropy::effort::CpuBudget;
+use crate::anti_entropy::exchange::{
+    Effect, Exchange, ExchangeOutcome, ResponderInput, respond_to_root, responder_input,
+};
+use crate::anti_entropy::keys::{KEYS_MAX, KeyList, KeySpan};
+use crate::anti_entropy::message::{ExchangeBody, ExchangeScope, Message};
+use crate::anti_entropy::parts::RangeSync;
+use crate::anti_entropy::schedule::{ExchangeSchedule, ExchangeTrigger, TokenBucket, is_initiator};
+use crate::anti_entropy::tree::{BUCKETS, MerkleTree};
+use crate::anti_entropy::turns::{
+    ExchangeLock, ExchangeLockTimeouts, ExchangeLocks, ExchangeOrigin,
+};
 use crate::base::hash::Digest;
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::{Hlc, Moment, UnixMs};
-use crate::node::task::batch::PeerIndex;
+use crate::base::id::{MemberIndex, NodeId, VnodeId};
+use crate::base::time::{Hlc, MonotonicMs, UnixMs};
 use crate::peer::outbox::Outbox;
 use crate::peer::state::DownReason;
 use crate::ring::topology::MEMBERS_MAX;
 use crate::storage::store::vnode_read::VnodeRead;
 
-use super::Mend;
-use super::repair::{Looking, Repair};
-use super::shipping::{EntryCost, Shipment, Work};
+use super::RepairService;
+use super::repair::{DivergenceCheck, Repair};
+use super::shipping::{EntryCost, EntryTransfer, ExchangeWork};
 
-/// A peer that has said nothing for this long while exchanges wait for it: they begin anew. Longer
-/// than any budget makes it wait.
-const STUCK: Duration = Duration::from_secs(60);
+/// Exchanges restart if their peer is silent for this long. Longer than any wait that a budget
+/// causes.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long turns are kept, and how long a vnode rests that a peer was busy with.
-const PATIENCE: Patience = Patience { stuck_ms: STUCK.as_millis() as u64, rest_ms: 500 };
+/// How long exchange locks are held, and the backoff for a vnode that a peer reported as busy.
+const LOCK_TIMEOUTS: ExchangeLockTimeouts =
+    ExchangeLockTimeouts { stall_ms: STALL_TIMEOUT.as_millis() as u64, backoff_ms: 500 };
 
-/// Vnodes under way with one peer, and as many that are only looked at: most wait for an answer, and the link's way is long or short.
+/// Maximum concurrent exchanges per peer, and as many dry runs. Most are waiting for a reply,
+/// whatever the link's latency.
 const EXCHANGES_AT_ONCE: usize = 16;
 
-/// What one peer has said about trees, for its task to read, and what was last heard.
+/// The input queue of one peer's exchange task, and the times of its last activity.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Mailbox {
-    letters: Mutex<VecDeque<(VnodeId, Message)>>,
-    looks: Mutex<VecDeque<(VnodeId, Arc<Looking>)>>,
-    lost: AtomicBool,
-    /// Whether there is a task that reads it.
-    is_read: AtomicBool,
-    /// Moment of the last message or entry.
-    heard: AtomicU64,
-    /// When an exchange was last through; 0: never.
-    through: AtomicU64,
+pub(in crate::node) struct ExchangeMailbox {
+    messages: Mutex<VecDeque<(VnodeId, Message)>>,
+    dry_runs: Mutex<VecDeque<(VnodeId, Arc<DivergenceCheck>)>>,
+    link_lost: AtomicBool,
+    /// Whether the task has been spawned.
+    has_task: AtomicBool,
+    /// Monotonic time of the last message or entry.
+    last_received: AtomicU64,
+    /// When an exchange last completed; 0: never.
+    last_completed: AtomicU64,
     wake: Notify,
 }
 
-impl Mailbox {
+impl ExchangeMailbox {
     fn post(&self, vnode: VnodeId, message: Message) {
-        self.letters.lock().push_back((vnode, message));
+        self.messages.lock().push_back((vnode, message));
         self.wake.notify_one();
     }
 
-    /// Asks for a look at `vnode`; the link may be gone before it ends.
-    pub(in crate::node) fn look(&self, vnode: VnodeId, looking: Arc<Looking>) {
-        self.looks.lock().push_back((vnode, looking));
+    /// Queues a dry-run comparison of `vnode`. The link may close before it finishes.
+    pub(in crate::node) fn queue_dry_run(&self, vnode: VnodeId, dry_run: Arc<DivergenceCheck>) {
+        self.dry_runs.lock().push_back((vnode, dry_run));
         self.wake.notify_one();
     }
 
-    /// The link broke: what was said belongs to it.
-    pub(super) fn lost(&self) {
-        self.letters.lock().clear();
-        self.lost.store(true, Ordering::Release);
+    /// Signals that the link has closed, and drops the messages that came over it.
+    pub(super) fn link_lost(&self) {
+        self.messages.lock().clear();
+        self.link_lost.store(true, Ordering::Release);
         self.wake.notify_one();
     }
 
@@ -90,364 +96,391 @@ impl Mailbox {
     }
 }
 
-/// What a node keeps for all its exchanges.
+/// State shared by all exchanges of this node.
 #[derive(Debug)]
-pub(in crate::node) struct Exchanges {
-    began: Instant,
-    pub(super) schedule: Mutex<Schedule>,
-    pub(super) budget: Mutex<Budget>,
-    effort: Mutex<Effort>,
+pub(in crate::node) struct ExchangeState {
+    started_at: Instant,
+    pub(super) schedule: Mutex<ExchangeSchedule>,
+    pub(super) budget: Mutex<TokenBucket>,
+    cpu_budget: Mutex<CpuBudget>,
     pub(super) repair: Mutex<Repair>,
-    turns: Mutex<Turns>,
-    /// By seats.
-    mailboxes: Box<[Mailbox]>,
+    locks: Mutex<ExchangeLocks>,
+    /// Indexed by member index.
+    mailboxes: Box<[ExchangeMailbox]>,
 }
 
-impl Exchanges {
-    pub(in crate::node) fn new(me: NodeId, interval_ms: u64, rate: u64) -> Exchanges {
-        Exchanges {
-            began: Instant::now(),
-            schedule: Mutex::new(Schedule::new(interval_ms, fastrand::u64(..))),
-            budget: Mutex::new(Budget::new(rate)),
-            effort: Mutex::new(Effort::new(available_parallelism().map_or(1, usize::from))),
+impl ExchangeState {
+    pub(in crate::node) fn new(me: NodeId, interval_ms: u64, rate: u64) -> ExchangeState {
+        ExchangeState {
+            started_at: Instant::now(),
+            schedule: Mutex::new(ExchangeSchedule::new(interval_ms, fastrand::u64(..))),
+            budget: Mutex::new(TokenBucket::new(rate)),
+            cpu_budget: Mutex::new(CpuBudget::new(available_parallelism().map_or(1, usize::from))),
             repair: Mutex::default(),
-            turns: Mutex::new(Turns::new(me, PATIENCE)),
-            mailboxes: (0..MEMBERS_MAX).map(|_| Mailbox::default()).collect(),
+            locks: Mutex::new(ExchangeLocks::new(me, LOCK_TIMEOUTS)),
+            mailboxes: (0..MEMBERS_MAX).map(|_| ExchangeMailbox::default()).collect(),
         }
     }
 
-    pub(in crate::node) fn now(&self) -> Moment {
-        Moment(self.began.elapsed().as_millis() as u64)
+    pub(in crate::node) fn now(&self) -> MonotonicMs {
+        MonotonicMs(self.started_at.elapsed().as_millis() as u64)
     }
 
-    /// What `peer` has said.
-    pub(in crate::node) fn with(&self, peer: PeerIndex) -> &Mailbox {
+    /// The mailbox for `peer`.
+    pub(in crate::node) fn mailbox(&self, peer: MemberIndex) -> &ExchangeMailbox {
         &self.mailboxes[usize::from(peer)]
     }
 
-    /// Lets all peers' tasks look what is due.
+    /// Wakes all exchange tasks to check for due work.
     pub(super) fn wake(&self) {
-        self.mailboxes.iter().for_each(Mailbox::wake);
+        self.mailboxes.iter().for_each(ExchangeMailbox::wake);
     }
 }
 
-/// Why an exchange was begun.
+/// Why an exchange was started.
 #[derive(Debug)]
-enum Why {
-    Need(Need),
-    Look(Arc<Looking>),
+enum ExchangePurpose {
+    Need(ExchangeTrigger),
+    DryRun(Arc<DivergenceCheck>),
 }
 
-/// An exchange that this node has begun with a peer.
-pub(super) struct Active {
+/// A running exchange that this node started.
+pub(super) struct ActiveExchange {
     pub(in crate::node) vnode: VnodeId,
     pub(super) exchange: Exchange,
-    /// The large entry that is compared in parts.
-    pub(super) parts: Option<Parts>,
-    why: Why,
-    /// The tree of states, where the scope compares them; else the vnode's own is asked.
-    states: Option<Tree>,
-    /// Whether the peer counted when it began.
-    counting: bool,
-    /// What had come to be owed by then.
-    began: Mark,
-    /// The vnode's floor then.
-    stood: Hlc,
+    /// The large entry that is being compared by ranges.
+    pub(super) range_sync: Option<RangeSync>,
+    reason: ExchangePurpose,
+    /// The tree over full states, if the scope compares those; otherwise the vnode's own tree is
+    /// used.
+    states: Option<MerkleTree>,
+    /// Whether the peer was quorum-eligible at the start.
+    was_peer_eligible: bool,
+    /// The pending-sync mark at the start.
+    start_mark: SyncSeq,
+    /// The vnode's GC watermark at the start.
+    start_watermark: Hlc,
 }
 
-/// A peer's task: its link and what is under way on it.
-pub(super) struct Walk {
-    pub(in crate::node) peer: PeerIndex,
+/// The state of a peer's exchange task on one link.
+pub(super) struct ExchangeSession {
+    pub(in crate::node) peer: MemberIndex,
     pub(super) link: Arc<Outbox>,
-    actives: Vec<Active>,
-    /// What is done as fast as the peer and the budget allow.
-    pub(super) works: VecDeque<Work>,
+    running: Vec<ActiveExchange>,
+    /// Work that is done as fast as the peer and the budget allow.
+    pub(super) work_queue: VecDeque<ExchangeWork>,
     pub(super) entry_cost: EntryCost,
-    /// Large entries that this side's exchanges compare in parts next.
-    compares: VecDeque<(VnodeId, Option<u32>, u64)>,
+    /// Large entries queued for comparison by ranges.
+    range_sync_queue: VecDeque<(VnodeId, Option<u32>, u64)>,
     number: u32,
-    pub(super) sent: Moment,
+    pub(super) last_sent: MonotonicMs,
 }
 
-impl Walk {
-    fn new(peer: PeerIndex, link: Arc<Outbox>) -> Walk {
-        Walk {
+impl ExchangeSession {
+    fn new(peer: MemberIndex, link: Arc<Outbox>) -> ExchangeSession {
+        ExchangeSession {
             peer,
             link,
-            actives: Vec::new(),
-            works: VecDeque::new(),
+            running: Vec::new(),
+            work_queue: VecDeque::new(),
             entry_cost: EntryCost::default(),
-            compares: VecDeque::new(),
+            range_sync_queue: VecDeque::new(),
             number: fastrand::u32(..),
-            sent: Moment(0),
+            last_sent: MonotonicMs(0),
         }
     }
 
-    /// This side's exchange of that number.
-    pub(super) fn active(&mut self, number: Option<u32>) -> Option<&mut Active> {
-        self.actives.iter_mut().find(|active| Some(active.exchange.number()) == number)
+    /// The local exchange with this number.
+    pub(super) fn active(&mut self, number: Option<u32>) -> Option<&mut ActiveExchange> {
+        self.running.iter_mut().find(|active| Some(active.exchange.number()) == number)
     }
 
-    /// Whether one more may be begun. Somebody waits for looks: they do not wait for the others.
-    fn has_room(&self, look: bool) -> bool {
-        let alike = self.actives.iter().filter(|active| active.is_look() == look);
+    /// Whether another exchange may start. Dry runs have their own limit, because a client waits
+    /// for them.
+    fn has_capacity(&self, is_dry_run: bool) -> bool {
+        let alike = self.running.iter().filter(|active| active.is_dry_run() == is_dry_run);
         alike.count() < EXCHANGES_AT_ONCE
     }
 
-    /// Forgets this side's exchange of that number, if there is one.
-    pub(in crate::node) fn abandon(&mut self, number: Option<u32>) -> Option<Active> {
-        let is_it = |active: &Active| Some(active.exchange.number()) == number;
-        let at = self.actives.iter().position(is_it)?;
-        Some(self.actives.swap_remove(at))
+    /// Removes the local exchange with this number, if there is one.
+    pub(in crate::node) fn abandon(&mut self, number: Option<u32>) -> Option<ActiveExchange> {
+        let is_it = |active: &ActiveExchange| Some(active.exchange.number()) == number;
+        let at = self.running.iter().position(is_it)?;
+        Some(self.running.swap_remove(at))
     }
 
-    /// This side's exchange of `vnode` gives way to another, if there is one.
-    fn give_way(&mut self, vnode: VnodeId) {
-        let is_it = |active: &Active| active.vnode == vnode && !active.is_look();
-        if let Some(at) = self.actives.iter().position(is_it) {
-            let number = self.actives.swap_remove(at).exchange.number();
-            self.works.retain(|work| work.begun() != Some(number));
+    /// Cancels the local exchange of `vnode`, if any, in favor of another.
+    fn cancel_for_vnode(&mut self, vnode: VnodeId) {
+        let is_it = |active: &ActiveExchange| active.vnode == vnode && !active.is_dry_run();
+        if let Some(at) = self.running.iter().position(is_it) {
+            let number = self.running.swap_remove(at).exchange.number();
+            self.work_queue.retain(|work| work.own_number() != Some(number));
         }
     }
 }
 
-/// Whether a root was answered with: nothing differs.
+/// Whether the effects answer a root hash with "no difference".
 fn is_same(effects: &[Effect]) -> bool {
-    matches!(effects, [.., Effect::Send(Message { body: Body::Same, .. })])
+    matches!(effects, [.., Effect::Send(Message { body: ExchangeBody::Same, .. })])
 }
 
-impl Active {
-    fn is_look(&self) -> bool {
-        matches!(self.why, Why::Look(_))
+impl ActiveExchange {
+    fn is_dry_run(&self) -> bool {
+        matches!(self.reason, ExchangePurpose::DryRun(_))
     }
 }
 
-impl Mend {
-    /// There is a link to `peer`: from now on its vnodes are compared in turn.
-    pub(in crate::node) fn begin_rounds(&self, peer: PeerIndex) {
+impl RepairService {
+    /// Schedules periodic exchanges of the vnodes shared with a newly linked `peer`.
+    pub(in crate::node) fn start_exchanges_with(&self, peer: MemberIndex) {
         let (me, other) = (self.cluster.id(), self.cluster.routes.node(peer));
         let shared: Vec<VnodeId> = self.cluster.shared_vnodes(peer).collect();
-        self.exchanges.turns.lock().keep(other, &shared);
-        let ours = shared.into_iter().filter(|&vnode| begins(me, other, vnode)).collect();
-        self.exchanges.schedule.lock().on_peer(other, ours, self.exchanges.now());
-        self.exchanges.with(peer).wake();
+        self.exchanges.locks.lock().retain(other, &shared);
+        let ours = shared.into_iter().filter(|&vnode| is_initiator(me, other, vnode)).collect();
+        self.exchanges.schedule.lock().on_link_up(other, ours, self.exchanges.now());
+        self.exchanges.mailbox(peer).wake();
     }
 
-    /// The link to `peer` is gone: nothing can be compared with it.
-    pub(in crate::node) fn end_rounds(&self, peer: PeerIndex) {
-        let given_up = self.exchanges.schedule.lock().on_lost(self.cluster.routes.node(peer));
-        self.exchanges.repair.lock().given_up += given_up as u64;
-        self.exchanges.with(peer).lost();
+    /// Cancels the exchanges with `peer`, whose link has closed.
+    pub(in crate::node) fn stop_exchanges_with(&self, peer: MemberIndex) {
+        let abandoned = self.exchanges.schedule.lock().on_link_lost(self.cluster.routes.node(peer));
+        self.exchanges.repair.lock().abandoned += abandoned as u64;
+        self.exchanges.mailbox(peer).link_lost();
     }
 
-    fn note_exchange(&self, peer: PeerIndex) {
-        self.exchanges.with(peer).through.store(crate::node::now().0, Ordering::Relaxed);
+    fn record_exchange(&self, peer: MemberIndex) {
+        self.exchanges.mailbox(peer).last_completed.store(crate::node::now().0, Ordering::Relaxed);
     }
 
-    /// When an exchange with `peer` was last through, whoever began it.
+    /// When an exchange with `peer` last completed, whichever side started it.
     pub fn last_exchange(&self, peer: NodeId) -> Option<UnixMs> {
-        let mailbox = self.exchanges.with(self.cluster.routes.index(peer)?);
-        let through = mailbox.through.load(Ordering::Relaxed);
-        (through > 0).then_some(UnixMs(through))
+        let mailbox = self.exchanges.mailbox(self.cluster.routes.index(peer)?);
+        let last_completed = mailbox.last_completed.load(Ordering::Relaxed);
+        (last_completed > 0).then_some(UnixMs(last_completed))
     }
 
-    /// Compares with every member from now on. Who takes the seat of another one has its task, too.
-    pub(in crate::node) fn spawn_exchanges(self: &Arc<Mend>) {
-        for peer in self.cluster.others() {
-            if self.exchanges.with(peer).is_read.swap(true, Ordering::AcqRel) {
+    /// Spawns an exchange task for each peer without one. A member that reuses a member index
+    /// inherits its task.
+    pub(in crate::node) fn spawn_exchanges(self: &Arc<RepairService>) {
+        for peer in self.cluster.peers() {
+            if self.exchanges.mailbox(peer).has_task.swap(true, Ordering::AcqRel) {
                 continue;
             }
-            let mend = self.clone();
-            tokio::spawn(async move { mend.exchange_always(peer).await });
+            let repair = self.clone();
+            tokio::spawn(async move { repair.exchange_loop(peer).await });
         }
     }
 
-    /// An entry came from `peer` in answer to an exchange, or in its course.
-    pub(in crate::node) fn entry_came(&self, peer: PeerIndex, bytes: usize) {
+    /// Records an entry that `peer` sent as part of an exchange.
+    pub(in crate::node) fn on_entry_received(&self, peer: MemberIndex, bytes: usize) {
         self.metrics.exchange_entries_received.bump();
         self.metrics.exchange_bytes_received.add(bytes as u64);
-        self.heard_from(peer);
+        self.record_activity(peer);
     }
 
-    /// A message about trees came from `peer`.
-    pub(in crate::node) fn tree_message(&self, peer: PeerIndex, vnode: VnodeId, body: &[u8]) {
+    /// Queues an exchange message from `peer`.
+    pub(in crate::node) fn on_tree_message(&self, peer: MemberIndex, vnode: VnodeId, body: &[u8]) {
         self.metrics.exchange_bytes_received.add(body.len() as u64);
-        self.heard_from(peer);
+        self.record_activity(peer);
         match Message::decode(body) {
-            Ok(message) => self.exchanges.with(peer).post(vnode, message),
+            Ok(message) => self.exchanges.mailbox(peer).post(vnode, message),
             Err(reason) => warn!(%reason, "a peer sent an unreadable exchange message"),
         }
     }
 
-    fn is_shared(&self, vnode: VnodeId, peer: PeerIndex) -> bool {
+    fn is_shared(&self, vnode: VnodeId, peer: MemberIndex) -> bool {
         let routes = &self.cluster.routes;
-        // The peer may know a keyspace ring that this node has yet to hear of.
-        vnode.0 < routes.vnodes() && routes.holds(vnode, routes.me()) && routes.holds(vnode, peer)
+        // The peer may know a keyspace ring that this node has not applied yet.
+        vnode.0 < routes.vnodes()
+            && routes.receives_writes(vnode, routes.me())
+            && routes.receives_writes(vnode, peer)
     }
 
-    /// The peer speaks of a vnode that by this node's topology is not shared with it. One of the two has yet to hear of a
-    /// change: it must not wait for an answer until then.
-    fn say_unshared(&self, walk: &Walk, vnode: VnodeId, message: &Message) {
-        debug!(vnode = vnode.0, peer = walk.peer, "a peer exchanges a vnode that is not shared");
-        // Whoever only looks has a deadline.
-        if let Needs::Tree(Scope::Differing | Scope::Whole) = needs(message) {
-            let busy = Message { exchange: message.exchange, body: Body::Busy };
-            self.say(walk, vnode, &busy);
+    /// Replies "busy" to an exchange of a vnode that, by this node's topology, is not shared with
+    /// the peer. One of the two has not applied a change yet, and the peer must not wait for that.
+    fn reject_unshared(&self, session: &ExchangeSession, vnode: VnodeId, message: &Message) {
+        debug!(
+            vnode = vnode.0,
+            peer = session.peer,
+            "peer started an exchange of a vnode that is not shared with it"
+        );
+        // A dry run has its own deadline.
+        if let ResponderInput::Tree(ExchangeScope::Live | ExchangeScope::Full) =
+            responder_input(message)
+        {
+            let busy = Message { exchange: message.exchange, body: ExchangeBody::Busy };
+            self.send_exchange_message(session, vnode, &busy);
         }
     }
 
-    /// Ends what this node has begun of vnodes that are not shared with the peer any more.
-    fn end_unshared(self: &Arc<Mend>, walk: &mut Walk) {
-        let gone = |active: &Active| !self.is_shared(active.vnode, walk.peer);
-        while let Some(at) = walk.actives.iter().position(gone) {
-            let active = walk.actives.swap_remove(at);
+    /// Cancels the local exchanges of vnodes that are no longer shared with the peer.
+    fn cancel_unshared(self: &Arc<RepairService>, session: &mut ExchangeSession) {
+        let gone = |active: &ActiveExchange| !self.is_shared(active.vnode, session.peer);
+        while let Some(at) = session.running.iter().position(gone) {
+            let active = session.running.swap_remove(at);
             let number = Some(active.exchange.number());
-            walk.works.retain(|work| work.begun() != number);
-            self.abandon_exchanges(walk.peer, &mut vec![active]);
+            session.work_queue.retain(|work| work.own_number() != number);
+            self.abandon_exchanges(session.peer, &mut vec![active]);
         }
     }
 
-    fn heard_from(&self, peer: PeerIndex) {
+    fn record_activity(&self, peer: MemberIndex) {
         let now = self.exchanges.now().0;
-        self.exchanges.with(peer).heard.store(now, Ordering::Relaxed);
+        self.exchanges.mailbox(peer).last_received.store(now, Ordering::Relaxed);
     }
 
-    async fn exchange_always(self: &Arc<Mend>, peer: PeerIndex) {
-        let mailbox = self.exchanges.with(peer);
-        let mut walk: Option<Walk> = None;
+    async fn exchange_loop(self: &Arc<RepairService>, peer: MemberIndex) {
+        let mailbox = self.exchanges.mailbox(peer);
+        let mut session: Option<ExchangeSession> = None;
         loop {
-            let link = self.links.outbox(peer);
-            let moved = match (&walk, &link) {
-                (Some(walk), Some(link)) => !Arc::ptr_eq(&walk.link, link),
-                (walk, link) => walk.is_some() != link.is_some(),
+            let link = self.replication.outbox(peer);
+            let link_changed = match (&session, &link) {
+                (Some(session), Some(link)) => !Arc::ptr_eq(&session.link, link),
+                (session, link) => session.is_some() != link.is_some(),
             };
-            if mailbox.lost.swap(false, Ordering::AcqRel) || moved {
-                self.give_up(peer, walk.take());
-                walk = link.map(|link| Walk::new(peer, link));
+            if mailbox.link_lost.swap(false, Ordering::AcqRel) || link_changed {
+                self.end_session(peer, session.take());
+                session = link.map(|link| ExchangeSession::new(peer, link));
             }
-            let Some(walk) = &mut walk else {
-                self.no_link_to_look_over(peer);
+            let Some(session) = &mut session else {
+                self.fail_dry_runs(peer);
                 mailbox.wake.notified().await;
                 continue;
             };
-            if self.step(walk).await {
-                // Clients may wait for this thread.
+            if self.step(session).await {
+                // Client tasks may be waiting for this thread.
                 yield_now().await;
             } else {
-                let patience = self.exchange_patience(walk);
-                let _ = timeout(patience, mailbox.wake.notified()).await;
+                let max_wait = self.idle_timeout(session);
+                let _ = timeout(max_wait, mailbox.wake.notified()).await;
             }
         }
     }
 
-    /// Does one thing that is due on a link; whether there was any.
-    async fn step(self: &Arc<Mend>, walk: &mut Walk) -> bool {
-        let mailbox = self.exchanges.with(walk.peer);
-        let letter = mailbox.letters.lock().pop_front();
-        if let Some((vnode, message)) = letter {
-            let link = self.links.outbox(walk.peer);
-            if !link.is_some_and(|link| Arc::ptr_eq(&link, &walk.link)) {
-                // It belongs to a link that this task has not seen yet, or is gone with its own.
-                mailbox.letters.lock().push_front((vnode, message));
+    /// Does one piece of due work on a link. Returns whether there was any.
+    async fn step(self: &Arc<RepairService>, session: &mut ExchangeSession) -> bool {
+        let mailbox = self.exchanges.mailbox(session.peer);
+        let next_message = mailbox.messages.lock().pop_front();
+        if let Some((vnode, message)) = next_message {
+            let link = self.replication.outbox(session.peer);
+            if !link.is_some_and(|link| Arc::ptr_eq(&link, &session.link)) {
+                // The message belongs to a newer link than this session's, or will be dropped with
+                // its own link.
+                mailbox.messages.lock().push_front((vnode, message));
                 return true;
             }
-            match self.is_shared(vnode, walk.peer) {
-                true => self.read_letter(walk, vnode, &message).await,
-                false => self.say_unshared(walk, vnode, &message),
+            match self.is_shared(vnode, session.peer) {
+                true => self.handle_exchange_message(session, vnode, &message).await,
+                false => self.reject_unshared(session, vnode, &message),
             }
             return true;
         }
-        self.end_unshared(walk);
-        let heard = Moment(mailbox.heard.load(Ordering::Relaxed)).max(walk.sent);
-        let silent = Duration::from_millis(self.exchanges.now().since(heard));
-        if silent >= STUCK && !walk.actives.is_empty() {
-            let peer = self.cluster.routes.node(walk.peer);
-            debug!(%peer, "exchanges do not move, beginning anew");
-            self.abandon_exchanges(walk.peer, &mut walk.actives);
-            walk.works.clear();
-            walk.compares.clear();
+        self.cancel_unshared(session);
+        let last_activity =
+            MonotonicMs(mailbox.last_received.load(Ordering::Relaxed)).max(session.last_sent);
+        let silent = Duration::from_millis(self.exchanges.now().since(last_activity));
+        if silent >= STALL_TIMEOUT && !session.running.is_empty() {
+            let peer = self.cluster.routes.node(session.peer);
+            debug!(%peer, "exchanges are stalled; restarting them");
+            self.abandon_exchanges(session.peer, &mut session.running);
+            session.work_queue.clear();
+            session.range_sync_queue.clear();
         }
-        if let Some((vnode, begun, hash)) = walk.compares.pop_front() {
-            self.compare_parts(walk, vnode, begun, hash).await;
+        if let Some((vnode, own_number, hash)) = session.range_sync_queue.pop_front() {
+            self.start_range_sync(session, vnode, own_number, hash).await;
             return true;
         }
-        if let Some((vnode, why)) = self.next_exchange(walk) {
-            self.begin_exchange(walk, vnode, why).await;
+        if let Some((vnode, reason)) = self.next_exchange(session) {
+            self.begin_exchange(session, vnode, reason).await;
             return true;
         }
-        if !walk.works.is_empty() && self.exchange_wait(walk).is_none() {
-            self.do_some(walk).await;
+        if !session.work_queue.is_empty() && self.exchange_wait(session).is_none() {
+            self.run_next_work(session).await;
             return true;
         }
         false
     }
 
-    /// Until when nothing has to be done unless something comes.
-    fn exchange_patience(&self, walk: &Walk) -> Duration {
+    /// How long the task can sleep unless a message arrives.
+    fn idle_timeout(&self, session: &ExchangeSession) -> Duration {
         let now = self.exchanges.now();
-        let mut patience = Duration::from_secs(3600);
-        let due = self.exchanges.schedule.lock().due(self.cluster.routes.node(walk.peer));
-        let open =
-            walk.has_room(false) && walk.works.is_empty() && self.links.may_compare(walk.peer);
+        let mut max_wait = Duration::from_secs(3600);
+        let due = self.exchanges.schedule.lock().due_at(self.cluster.routes.node(session.peer));
+        let open = session.has_capacity(false)
+            && session.work_queue.is_empty()
+            && self.replication.can_exchange(session.peer);
         if let Some(due) = due.filter(|_| open) {
-            // Never nothing: what is due may be busy.
-            patience = patience.min(Duration::from_millis(due.since(now).max(1)));
+            // At least 1 ms: the vnode that is due may be locked.
+            max_wait = max_wait.min(Duration::from_millis(due.since(now).max(1)));
         }
-        let rested =
-            self.exchanges.turns.lock().next_rested(self.cluster.routes.node(walk.peer), now);
-        if let Some(rested) = rested {
-            patience = patience.min(Duration::from_millis(rested.since(now)));
+        let backoff_end = self
+            .exchanges
+            .locks
+            .lock()
+            .next_backoff_end(self.cluster.routes.node(session.peer), now);
+        if let Some(backoff_end) = backoff_end {
+            max_wait = max_wait.min(Duration::from_millis(backoff_end.since(now)));
         }
-        if !walk.actives.is_empty() {
-            patience = patience.min(STUCK);
+        if !session.running.is_empty() {
+            max_wait = max_wait.min(STALL_TIMEOUT);
         }
-        if !walk.works.is_empty() {
-            patience = patience.min(self.exchange_wait(walk).unwrap_or_default());
+        if !session.work_queue.is_empty() {
+            max_wait = max_wait.min(self.exchange_wait(session).unwrap_or_default());
         }
-        patience
+        max_wait
     }
 
-    fn next_exchange(&self, walk: &Walk) -> Option<(VnodeId, Why)> {
-        let peer = walk.peer;
-        let mailbox = self.exchanges.with(peer);
-        if walk.has_room(true)
-            && let Some((vnode, looking)) = mailbox.looks.lock().pop_front()
+    fn next_exchange(&self, session: &ExchangeSession) -> Option<(VnodeId, ExchangePurpose)> {
+        let peer = session.peer;
+        let mailbox = self.exchanges.mailbox(peer);
+        if session.has_capacity(true)
+            && let Some((vnode, dry_run)) = mailbox.dry_runs.lock().pop_front()
         {
-            return Some((vnode, Why::Look(looking)));
+            return Some((vnode, ExchangePurpose::DryRun(dry_run)));
         }
-        // What is begun while there is work would wait, and keep others from comparing the vnode.
-        if !walk.has_room(false) || !walk.works.is_empty() || !self.links.may_compare(peer) {
+        // An exchange started while work is queued would only wait, and block other exchanges of
+        // its vnode.
+        if !session.has_capacity(false)
+            || !session.work_queue.is_empty()
+            || !self.replication.can_exchange(peer)
+        {
             return None;
         }
         let node = self.cluster.routes.node(peer);
-        let (now, counts) = (self.exchanges.now(), self.cluster.routes.reach(peer).counts());
-        let turns = self.exchanges.turns.lock();
-        let busy = |vnode| !turns.is_free(vnode, node, now);
-        let urgent = self.cluster.unsettled.look(|debts| debts.urgent(node, counts, busy));
+        let (now, is_eligible) =
+            (self.exchanges.now(), self.cluster.routes.reachability(peer).is_quorum_eligible());
+        let locks = self.exchanges.locks.lock();
+        let busy = |vnode| !locks.is_free(vnode, node, now);
+        let urgent = self.cluster.unsettled.read(|pending| pending.urgent(node, is_eligible, busy));
         let next = self.exchanges.schedule.lock().next(node, now, urgent, busy);
-        next.map(|(vnode, need)| (vnode, Why::Need(need)))
+        next.map(|(vnode, need)| (vnode, ExchangePurpose::Need(need)))
     }
 
-    async fn begin_exchange(self: &Arc<Mend>, walk: &mut Walk, vnode: VnodeId, why: Why) {
-        let is_empty = self.engine.store.counts(vnode).held == 0;
-        let (began, scope) = self.cluster.unsettled.look(|debts| match why {
-            Why::Look(_) => (debts.mark(), Scope::Look),
-            Why::Need(need) => (debts.mark(), debts.scope(vnode, need, is_empty)),
+    async fn begin_exchange(
+        self: &Arc<RepairService>,
+        session: &mut ExchangeSession,
+        vnode: VnodeId,
+        reason: ExchangePurpose,
+    ) {
+        let is_empty = self.engine.store.counts(vnode).key_count == 0;
+        let (start_mark, scope) = self.cluster.unsettled.read(|pending| match reason {
+            ExchangePurpose::DryRun(_) => (pending.seq(), ExchangeScope::DryRun),
+            ExchangePurpose::Need(need) => (pending.seq(), pending.scope(vnode, need, is_empty)),
         });
-        let stood = self.engine.store.floor_of(vnode);
-        walk.number = walk.number.wrapping_add(1);
-        let (number, mut effects) = (walk.number, Vec::new());
-        if scope != Scope::Look {
-            let (node, now) = (self.cluster.routes.node(walk.peer), self.exchanges.now());
-            if !self.exchanges.turns.lock().begin(vnode, node, number, now) {
+        let start_watermark = self.engine.store.gc_watermark(vnode);
+        session.number = session.number.wrapping_add(1);
+        let (number, mut effects) = (session.number, Vec::new());
+        if scope != ExchangeScope::DryRun {
+            let (node, now) = (self.cluster.routes.node(session.peer), self.exchanges.now());
+            if !self.exchanges.locks.lock().try_acquire(vnode, node, number, now) {
                 return;
             }
-            walk.give_way(vnode);
+            session.cancel_for_vnode(vnode);
         }
-        self.tell_marks(walk, vnode).await;
-        let counting = self.cluster.routes.reach(walk.peer).counts();
+        self.send_flush_markers(session, vnode).await;
+        let was_peer_eligible = self.cluster.routes.reachability(session.peer).is_quorum_eligible();
         let states = if scope.compares_states() {
-            Some(self.tree_of_states(walk.peer, vnode).await)
+            Some(self.tree_of_states(session.peer, vnode).await)
         } else {
             None
         };
@@ -458,123 +491,163 @@ impl Mend {
                 .store
                 .tree(vnode, |tree| Exchange::start(number, scope, tree, &mut effects)),
         };
-        let parts = None;
-        walk.actives.push(Active { vnode, exchange, parts, why, states, counting, began, stood });
-        self.carry_out_exchange(walk, vnode, Some(number), effects);
+        let range_sync = None;
+        session.running.push(ActiveExchange {
+            vnode,
+            exchange,
+            range_sync,
+            reason,
+            states,
+            was_peer_eligible,
+            start_mark,
+            start_watermark,
+        });
+        self.apply_exchange_effects(session, vnode, Some(number), effects);
     }
 
-    /// What was cleared is told before anything is compared: else all that is dead would differ.
-    async fn tell_marks(&self, walk: &mut Walk, vnode: VnodeId) {
-        let marks = self.engine.store.marks(vnode);
-        if !marks.is_empty() && !self.send_entries(walk, vnode, &marks).await {
-            walk.link.close(DownReason::Aborted);
+    /// Sends the flush markers before any comparison; otherwise every flushed key would differ.
+    async fn send_flush_markers(&self, session: &mut ExchangeSession, vnode: VnodeId) {
+        let markers = self.engine.store.flush_marker_hashes(vnode);
+        if !markers.is_empty() && !self.send_entries(session, vnode, &markers).await {
+            session.link.close(DownReason::Aborted);
         }
     }
 
-    async fn read_letter(self: &Arc<Mend>, walk: &mut Walk, vnode: VnodeId, message: &Message) {
-        if let Body::Part(hash, word) = &message.body {
-            self.exchange_moved(walk.peer, vnode);
-            return self.read_part(walk, vnode, message.exchange, *hash, word).await;
+    async fn handle_exchange_message(
+        self: &Arc<RepairService>,
+        session: &mut ExchangeSession,
+        vnode: VnodeId,
+        message: &Message,
+    ) {
+        if let ExchangeBody::RangeSync(hash, part) = &message.body {
+            self.renew_exchange_lock(session.peer, vnode);
+            return self.on_range_sync_message(session, vnode, message.exchange, *hash, part).await;
         }
-        if let Body::Dead(floor, hashes) = &message.body {
-            self.exchange_moved(walk.peer, vnode);
-            self.bury(vnode, *floor, hashes).await;
+        if let ExchangeBody::Collected(watermark, hashes) = &message.body {
+            self.renew_exchange_lock(session.peer, vnode);
+            self.purge_dead_keys(vnode, *watermark, hashes).await;
         }
         let mut effects = Vec::new();
-        match needs(message) {
-            Needs::Tree(scope) => {
-                self.tell_marks(walk, vnode).await;
-                let floor = self.engine.store.floor_of(vnode);
+        match responder_input(message) {
+            ResponderInput::Tree(scope) => {
+                self.send_flush_markers(session, vnode).await;
+                let watermark = self.engine.store.gc_watermark(vnode);
                 if !scope.compares_states() {
-                    let answer = |tree: &Tree| respond(message, tree, floor, &mut effects);
+                    let answer =
+                        |tree: &MerkleTree| respond_to_root(message, tree, watermark, &mut effects);
                     self.engine.store.tree(vnode, answer);
-                } else if self.engine.store.counts(vnode).held == 0 {
-                    let floor = floor.min(self.engine.store.floor_of(vnode));
-                    respond(message, &Tree::new(), floor, &mut effects);
+                } else if self.engine.store.counts(vnode).key_count == 0 {
+                    let watermark = watermark.min(self.engine.store.gc_watermark(vnode));
+                    respond_to_root(message, &MerkleTree::new(), watermark, &mut effects);
                     if !is_same(&effects) {
                         effects.clear();
                     }
                 }
-                // Where nothing differs nobody need give way to anybody.
+                // Without a difference, no exchange lock is needed.
                 if !is_same(&effects) {
-                    if !self.gives_way(walk, vnode, scope, message.exchange) {
-                        let body = Body::Busy;
+                    if !self.yield_to_peer(session, vnode, scope, message.exchange) {
+                        let body = ExchangeBody::Busy;
                         let busy = Message { exchange: message.exchange, body };
-                        return self.say(walk, vnode, &busy);
+                        return self.send_exchange_message(session, vnode, &busy);
                     }
                     if scope.compares_states() {
-                        let tree = self.tree_of_states(walk.peer, vnode).await;
-                        let floor = floor.min(self.engine.store.floor_of(vnode));
-                        respond(message, &tree, floor, &mut effects);
+                        let tree = self.tree_of_states(session.peer, vnode).await;
+                        let watermark = watermark.min(self.engine.store.gc_watermark(vnode));
+                        respond_to_root(message, &tree, watermark, &mut effects);
                     }
                 }
-                if is_same(&effects) && scope != Scope::Look {
-                    self.note_exchange(walk.peer);
-                    let node = self.cluster.routes.node(walk.peer);
-                    if self.exchanges.turns.lock().on_same(vnode, node) {
+                if is_same(&effects) && scope != ExchangeScope::DryRun {
+                    self.record_exchange(session.peer);
+                    let node = self.cluster.routes.node(session.peer);
+                    if self.exchanges.locks.lock().on_same(vnode, node) {
                         self.exchanges.wake();
                     }
                 }
             }
-            Needs::Keys(Scope::Look, _) => return self.compare_keys(walk, vnode, message),
-            Needs::Keys(..) => {
-                self.exchange_moved(walk.peer, vnode);
-                let message = message.clone();
-                return walk.works.push_back(Work::Compare { vnode, message });
+            ResponderInput::Keys(ExchangeScope::DryRun, _) => {
+                return self.compare_keys(session, vnode, message);
             }
-            Needs::Over => return self.peer_is_through(walk.peer, vnode, message.exchange),
-            Needs::Nothing => return self.hear_answer(walk, vnode, message),
+            ResponderInput::Keys(..) => {
+                self.renew_exchange_lock(session.peer, vnode);
+                let message = message.clone();
+                return session.work_queue.push_back(ExchangeWork::Compare { vnode, message });
+            }
+            ResponderInput::Finished => {
+                return self.on_peer_exchange_done(session.peer, vnode, message.exchange);
+            }
+            ResponderInput::Nothing => return self.on_exchange_reply(session, vnode, message),
         }
-        self.carry_out_exchange(walk, vnode, None, effects);
+        self.apply_exchange_effects(session, vnode, None, effects);
     }
 
-    /// The peer begins to compare `vnode`, too: whether its exchange is to go on.
-    fn gives_way(&self, walk: &mut Walk, vnode: VnodeId, scope: Scope, number: u32) -> bool {
-        if scope == Scope::Look {
+    /// Handles an exchange of `vnode` that the peer starts. Returns whether it may proceed.
+    fn yield_to_peer(
+        &self,
+        session: &mut ExchangeSession,
+        vnode: VnodeId,
+        scope: ExchangeScope,
+        number: u32,
+    ) -> bool {
+        if scope == ExchangeScope::DryRun {
             return true;
         }
-        if self.links.is_any_apart() {
-            // The peer would send again what is on its way here, and in front of everybody's answers.
+        if self.replication.has_large_records_pending() {
+            // The peer would resend the large record that is still in transit, delaying all replies
+            // behind it.
             return false;
         }
-        let settles = self.cluster.unsettled.look(|debts| debts.mark_of_answer(vnode, scope));
-        let (node, now) = (self.cluster.routes.node(walk.peer), self.exchanges.now());
-        let goes_on = self.exchanges.turns.lock().on_begun(vnode, node, number, settles, now);
-        if goes_on {
-            walk.give_way(vnode);
+        let settles = self.cluster.unsettled.read(|pending| pending.responder_seq(vnode, scope));
+        let (node, now) = (self.cluster.routes.node(session.peer), self.exchanges.now());
+        let is_accepted =
+            self.exchanges.locks.lock().try_acquire_for_peer(vnode, node, number, settles, now);
+        if is_accepted {
+            session.cancel_for_vnode(vnode);
         }
-        goes_on
+        is_accepted
     }
 
-    /// The peer has sent everything in which the two differed since its root was answered. (Its
-    /// comparison came after that answer, so also after what was owed by then.)
-    fn peer_is_through(&self, peer: PeerIndex, vnode: VnodeId, number: u32) {
-        self.note_exchange(peer);
-        if let Some(turn) = self.exchange_over(peer, vnode, Begun::There(number))
-            && let Some(began) = turn.settles
+    /// Handles the end of a peer's exchange: it has sent all differences found since its root hash
+    /// was answered. It compared after that answer, so it covers the syncs that were pending then.
+    fn on_peer_exchange_done(&self, peer: MemberIndex, vnode: VnodeId, number: u32) {
+        self.record_exchange(peer);
+        if let Some(lock) = self.release_exchange_lock(peer, vnode, ExchangeOrigin::Remote(number))
+            && let Some(start_mark) = lock.settles_up_to
         {
             let peer = self.cluster.routes.node(peer);
-            let compared = Compared { vnode, peer, began, whole: false, counting: false };
-            self.tell_compared(&compared);
+            let compared = CompletedExchange {
+                vnode,
+                peer,
+                started_at: start_mark,
+                is_full: false,
+                peer_was_eligible: false,
+            };
+            self.report_compared(&compared);
         }
     }
 
-    fn tell_compared(&self, compared: &Compared) {
+    fn report_compared(&self, compared: &CompletedExchange) {
         let VnodeId(vnode) = compared.vnode;
-        self.tell_debts_of(vnode..vnode + 1, |debts, out| debts.on_compared(compared, out));
+        self.update_pending_sync_for(vnode..vnode + 1, |pending, out| {
+            pending.on_exchange_done(compared, out)
+        });
     }
 
-    /// The peer answers an exchange of this node.
-    fn hear_answer(self: &Arc<Mend>, walk: &mut Walk, vnode: VnodeId, message: &Message) {
-        let (number, peer) = (Some(message.exchange), walk.peer);
+    /// Handles the peer's reply in an exchange that this node started.
+    fn on_exchange_reply(
+        self: &Arc<RepairService>,
+        session: &mut ExchangeSession,
+        vnode: VnodeId,
+        message: &Message,
+    ) {
+        let (number, peer) = (Some(message.exchange), session.peer);
         let mut effects = Vec::new();
-        let Some(active) = walk.active(number).filter(|active| active.vnode == vnode) else {
+        let Some(active) = session.active(number).filter(|active| active.vnode == vnode) else {
             return;
         };
-        if !active.is_look() {
-            self.exchange_moved(peer, vnode);
+        if !active.is_dry_run() {
+            self.renew_exchange_lock(peer, vnode);
         }
-        let Active { exchange, states, .. } = active;
+        let ActiveExchange { exchange, states, .. } = active;
         match states {
             Some(tree) => exchange.on_message(message, tree, &mut effects),
             None => self
@@ -582,185 +655,222 @@ impl Mend {
                 .store
                 .tree(vnode, |tree| exchange.on_message(message, tree, &mut effects)),
         }
-        self.carry_out_exchange(walk, vnode, number, effects);
+        self.apply_exchange_effects(session, vnode, number, effects);
     }
 
-    /// Carries out what a machine asks for; `begun`: the number of this node's own exchange. What
-    /// follows entries waits until they are sent.
-    pub(super) fn carry_out_exchange(
-        self: &Arc<Mend>,
-        walk: &mut Walk,
+    /// Applies the effects of an exchange state machine. `own_number` is the exchange's number if
+    /// this node started it. Effects that follow entries wait until those are sent.
+    pub(super) fn apply_exchange_effects(
+        self: &Arc<RepairService>,
+        session: &mut ExchangeSession,
         vnode: VnodeId,
-        begun: Option<u32>,
+        own_number: Option<u32>,
         effects: Vec<Effect>,
     ) {
         let mut effects = VecDeque::from(effects);
         while let Some(effect) = effects.pop_front() {
             match effect {
-                Effect::Send(message) => self.say(walk, vnode, &message),
-                Effect::List { scope: Scope::Look, span } => {
-                    let list = self.list_keys(vnode, Scope::Look, span);
+                Effect::Send(message) => self.send_exchange_message(session, vnode, &message),
+                Effect::ListKeys { scope: ExchangeScope::DryRun, span } => {
+                    let list = self.list_keys(vnode, ExchangeScope::DryRun, span);
                     let mut more = Vec::new();
-                    if let Some(active) = walk.active(begun) {
+                    if let Some(active) = session.active(own_number) {
                         active.exchange.on_keys(list, &mut more);
                     }
                     effects.extend(more);
                 }
-                Effect::List { scope, span } => {
-                    walk.works.push_back(Work::List { vnode, begun, scope, span });
+                Effect::ListKeys { scope, span } => {
+                    session.work_queue.push_back(ExchangeWork::List {
+                        vnode,
+                        own_number,
+                        scope,
+                        span,
+                    });
                 }
                 Effect::SendEntries(hashes) => {
                     let then = effects.drain(..).collect();
-                    let shipment = Shipment { vnode, begun, hashes, sent: 0, then };
-                    walk.works.push_back(Work::Ship(shipment));
+                    let shipment = EntryTransfer { vnode, own_number, hashes, sent: 0, then };
+                    session.work_queue.push_back(ExchangeWork::Transfer(shipment));
                 }
-                Effect::Compare(hash) => walk.compares.push_back((vnode, begun, hash)),
+                Effect::SyncRanges(hash) => {
+                    session.range_sync_queue.push_back((vnode, own_number, hash))
+                }
                 Effect::Done(outcome) => {
-                    if let Some(active) = walk.abandon(begun) {
-                        self.release_of(walk.peer, &active);
-                        self.exchanged(walk.peer, active, &outcome);
+                    if let Some(active) = session.abandon(own_number) {
+                        self.release_lock_of(session.peer, &active);
+                        self.finish_exchange(session.peer, active, &outcome);
                     }
                 }
-                Effect::GivenUp => {
-                    let (node, now) = (self.cluster.routes.node(walk.peer), self.exchanges.now());
-                    let chance = fastrand::u64(..);
-                    self.exchanges.turns.lock().on_busy(vnode, node, chance, now);
-                    if let Some(active) = walk.abandon(begun) {
-                        self.release_of(walk.peer, &active);
+                Effect::Aborted => {
+                    let (node, now) =
+                        (self.cluster.routes.node(session.peer), self.exchanges.now());
+                    let random = fastrand::u64(..);
+                    self.exchanges.locks.lock().on_busy(vnode, node, random, now);
+                    if let Some(active) = session.abandon(own_number) {
+                        self.release_lock_of(session.peer, &active);
                     }
                 }
             }
         }
-        walk.sent = self.exchanges.now();
+        session.last_sent = self.exchanges.now();
     }
 
-    /// An exchange has ended: others may begin, if it had kept them from the vnode.
-    fn exchange_over(&self, peer: PeerIndex, vnode: VnodeId, begun: Begun) -> Option<Turn> {
+    /// Releases the lock of a finished exchange, and wakes the tasks that it blocked.
+    fn release_exchange_lock(
+        &self,
+        peer: MemberIndex,
+        vnode: VnodeId,
+        own_number: ExchangeOrigin,
+    ) -> Option<ExchangeLock> {
         let over =
-            self.exchanges.turns.lock().on_over(vnode, self.cluster.routes.node(peer), begun);
+            self.exchanges.locks.lock().release(vnode, self.cluster.routes.node(peer), own_number);
         if over.is_some() {
             self.exchanges.wake();
         }
         over
     }
 
-    pub(super) fn release_of(&self, peer: PeerIndex, active: &Active) {
-        if !active.is_look() {
-            self.exchange_over(peer, active.vnode, Begun::Here(active.exchange.number()));
+    pub(super) fn release_lock_of(&self, peer: MemberIndex, active: &ActiveExchange) {
+        if !active.is_dry_run() {
+            self.release_exchange_lock(
+                peer,
+                active.vnode,
+                ExchangeOrigin::Local(active.exchange.number()),
+            );
         }
     }
 
-    /// What is under way between `vnode` and `peer` goes on keeping others from it.
-    pub(super) fn exchange_moved(&self, peer: PeerIndex, vnode: VnodeId) {
+    /// Renews the lock on `vnode` after progress in the exchange with `peer`.
+    pub(super) fn renew_exchange_lock(&self, peer: MemberIndex, vnode: VnodeId) {
         let now = self.exchanges.now();
-        self.exchanges.turns.lock().on_moved(vnode, self.cluster.routes.node(peer), now);
+        self.exchanges.locks.lock().on_progress(vnode, self.cluster.routes.node(peer), now);
     }
 
-    pub(super) fn list_keys(&self, vnode: VnodeId, scope: Scope, span: Span) -> KeyList {
-        let floor = self.engine.store.floor_of(vnode);
+    pub(super) fn list_keys(&self, vnode: VnodeId, scope: ExchangeScope, span: KeySpan) -> KeyList {
+        let watermark = self.engine.store.gc_watermark(vnode);
         let read = |keys: &VnodeRead<'_>| keys.list(scope, span, KEYS_MAX);
-        let list = self.at_work(1, || self.engine.store.read(vnode, crate::node::now(), read));
-        // It is lost before a vnode that others hold now is dropped: else all keys would look removed.
-        list.on_floor(floor.min(self.engine.store.floor_of(vnode)))
+        let list = self.charge_cpu(1, || self.engine.store.read(vnode, crate::node::now(), read));
+        // Read it again: the watermark is reset before a reassigned vnode is dropped, or all its
+        // keys would look deleted.
+        list.with_watermark(watermark.min(self.engine.store.gc_watermark(vnode)))
     }
 
-    /// The tree of everything held of a vnode, with its history. It is worked out a piece at a
-    /// time: what changes meanwhile looks different, and is found to be the same a step later.
-    async fn tree_of_states(&self, peer: PeerIndex, vnode: VnodeId) -> Tree {
+    /// Builds the Merkle tree over a vnode's full states, including causal contexts. It is built
+    /// incrementally: a key that changes meanwhile looks different, and is found equal in the next
+    /// step.
+    async fn tree_of_states(&self, peer: MemberIndex, vnode: VnodeId) -> MerkleTree {
         let mut sums = Box::new([Digest::NONE; BUCKETS]);
         for group in self.engine.store.bucket_groups(vnode) {
-            let add = |keys: &VnodeRead<'_>| keys.add_sums(Scope::Whole, group, &mut sums);
-            self.at_work(1, || self.engine.store.read(vnode, crate::node::now(), add));
-            match self.rest(peer) {
-                Some(rest) => sleep(rest).await,
+            let add = |keys: &VnodeRead<'_>| keys.add_sums(ExchangeScope::Full, group, &mut sums);
+            self.charge_cpu(1, || self.engine.store.read(vnode, crate::node::now(), add));
+            match self.cpu_pause(peer) {
+                Some(pause) => sleep(pause).await,
                 None => yield_now().await,
             }
         }
-        Tree::of(sums)
+        MerkleTree::from_buckets(sums)
     }
 
-    /// Does what takes time of a processor: with what follows from it, so many `times` its own.
-    pub(super) fn at_work<T>(&self, times: u32, work: impl FnOnce() -> T) -> T {
+    /// Runs `work` and charges the CPU budget `times` its duration, to cover the work that follows
+    /// from it.
+    pub(super) fn charge_cpu<T>(&self, times: u32, work: impl FnOnce() -> T) -> T {
         let began = Instant::now();
         let done = work();
-        let (now, took) = (self.exchanges.began.elapsed(), began.elapsed() * times);
-        self.exchanges.effort.lock().on_work(now.as_micros() as u64, took.as_micros() as u64);
+        let (now, took) = (self.exchanges.started_at.elapsed(), began.elapsed() * times);
+        self.exchanges.cpu_budget.lock().on_work(now.as_micros() as u64, took.as_micros() as u64);
         done
     }
 
-    /// How long clients have their turn now; `None`: they wait for nothing here, or wait for this to be through.
-    pub(super) fn rest(&self, peer: PeerIndex) -> Option<Duration> {
+    /// How long to pause in favor of clients. `None` if no pause is due, or if quorum eligibility
+    /// waits for these exchanges.
+    pub(super) fn cpu_pause(&self, peer: MemberIndex) -> Option<Duration> {
         let metrics = &self.metrics;
         let served = [&metrics.total_commands_processed, &metrics.deltas_received];
         let served = served.iter().map(|counter| counter.value()).sum();
-        let now = self.exchanges.began.elapsed().as_micros() as u64;
-        let rest = self.exchanges.effort.lock().rest(now, served);
-        (rest > 0 && !self.is_awaited(peer)).then(|| Duration::from_micros(rest))
+        let now = self.exchanges.started_at.elapsed().as_micros() as u64;
+        let pause = self.exchanges.cpu_budget.lock().pause_us(now, served);
+        (pause > 0 && !self.is_eligibility_pending(peer)).then(|| Duration::from_micros(pause))
     }
 
-    /// Whether this node or the peer counts again only when they are through.
-    fn is_awaited(&self, peer: PeerIndex) -> bool {
-        !self.cluster.routes.reach(peer).counts() || !self.cluster.unsettled.look(Debts::counts)
+    /// Whether this node or the peer becomes quorum-eligible only when their exchanges finish.
+    fn is_eligibility_pending(&self, peer: MemberIndex) -> bool {
+        !self.cluster.routes.reachability(peer).is_quorum_eligible()
+            || !self.cluster.unsettled.read(PendingSync::is_quorum_eligible)
     }
 
-    /// The link is gone, and all that was under way on it.
-    fn give_up(self: &Arc<Mend>, peer: PeerIndex, walk: Option<Walk>) {
-        if let Some(mut walk) = walk {
-            self.abandon_exchanges(peer, &mut walk.actives);
+    /// Cancels everything that was running on a closed link.
+    fn end_session(self: &Arc<RepairService>, peer: MemberIndex, session: Option<ExchangeSession>) {
+        if let Some(mut session) = session {
+            self.abandon_exchanges(peer, &mut session.running);
         }
-        if self.exchanges.turns.lock().on_lost(self.cluster.routes.node(peer)) {
+        if self.exchanges.locks.lock().on_link_lost(self.cluster.routes.node(peer)) {
             self.exchanges.wake();
         }
     }
 
-    fn abandon_exchanges(self: &Arc<Mend>, peer: PeerIndex, actives: &mut Vec<Active>) {
-        for active in actives.drain(..) {
-            self.release_of(peer, &active);
-            if let Why::Look(looking) = active.why {
-                self.looked(&looking, peer, active.vnode, None);
+    fn abandon_exchanges(
+        self: &Arc<RepairService>,
+        peer: MemberIndex,
+        running: &mut Vec<ActiveExchange>,
+    ) {
+        for active in running.drain(..) {
+            self.release_lock_of(peer, &active);
+            if let ExchangePurpose::DryRun(dry_run) = active.reason {
+                self.on_dry_run_done(&dry_run, peer, active.vnode, None);
             }
         }
     }
 
-    fn no_link_to_look_over(self: &Arc<Mend>, peer: PeerIndex) {
-        let looks = std::mem::take(&mut *self.exchanges.with(peer).looks.lock());
-        for (vnode, looking) in looks {
-            self.looked(&looking, peer, vnode, None);
+    fn fail_dry_runs(self: &Arc<RepairService>, peer: MemberIndex) {
+        let dry_runs = std::mem::take(&mut *self.exchanges.mailbox(peer).dry_runs.lock());
+        for (vnode, dry_run) in dry_runs {
+            self.on_dry_run_done(&dry_run, peer, vnode, None);
         }
     }
 
-    fn exchanged(self: &Arc<Mend>, peer: PeerIndex, active: Active, outcome: &Outcome) {
+    fn finish_exchange(
+        self: &Arc<RepairService>,
+        peer: MemberIndex,
+        active: ActiveExchange,
+        outcome: &ExchangeOutcome,
+    ) {
         let vnode = active.vnode;
-        if let Why::Look(looking) = &active.why {
-            return self.looked(looking, peer, vnode, Some(outcome));
+        if let ExchangePurpose::DryRun(dry_run) = &active.reason {
+            return self.on_dry_run_done(dry_run, peer, vnode, Some(outcome));
         }
-        if let Why::Need(Need::Asked) = active.why
+        if let ExchangePurpose::Need(ExchangeTrigger::Manual) = active.reason
             && self.exchanges.schedule.lock().on_done(self.cluster.routes.node(peer), vnode)
         {
             self.exchanges.repair.lock().done += 1;
-            // The vnode's second pass may have waited for this.
+            // The vnode's second pass may have been waiting for this.
             self.exchanges.wake();
         }
-        let compared = Compared {
+        let compared = CompletedExchange {
             vnode,
             peer: self.cluster.routes.node(peer),
-            began: active.began,
-            whole: active.exchange.scope().compares_states()
-                && self.regain_floor(vnode, active.began, active.stood, outcome),
-            counting: active.counting && self.cluster.routes.reach(peer).counts(),
+            started_at: active.start_mark,
+            is_full: active.exchange.scope().compares_states()
+                && self.restore_watermark(
+                    vnode,
+                    active.start_mark,
+                    active.start_watermark,
+                    outcome,
+                ),
+            peer_was_eligible: active.was_peer_eligible
+                && self.cluster.routes.reachability(peer).is_quorum_eligible(),
         };
-        self.tell_compared(&compared);
-        if self.engine.ignores_changes() {
-            // What came was dropped.
+        self.report_compared(&compared);
+        if self.engine.is_ignoring_changes() {
+            // The received entries were dropped.
             return;
         }
         self.metrics.exchanges.bump();
-        self.note_exchange(peer);
+        self.record_exchange(peer);
         if outcome.buckets > 0 {
             self.metrics.exchanges_differing.bump();
-            self.metrics.exchange_keys_differing.add(u64::from(outcome.lacks.keys));
+            self.metrics.exchange_keys_differing.add(u64::from(outcome.divergence.keys));
             let peer = self.cluster.routes.node(peer);
-            debug!(vnode = vnode.0, %peer, keys = outcome.lacks.keys, "exchanged");
+            debug!(vnode = vnode.0, %peer, keys = outcome.divergence.keys, "exchanged");
         }
     }
 }

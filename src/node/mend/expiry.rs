@@ -1,16 +1,18 @@
-//! Collecting what has expired.
+//! Active expiry: collects expired keys and hash fields.
 //!
-//! An expired key is invisible at once, everywhere. Its bytes go with the next floor, on each replica alone
-//! ([`crate::storage::store::floor`]). Where no floor comes, or only a part has ended, they go by an ordinary
-//! delete that the vnode's coordinator alone writes, so that replicas never remove anything by their own clocks. So it
-//! is with a field of a hash, which takes the hash along if it was the last.
+//! An expired key is invisible at once on every replica. Each replica frees it independently at the
+//! next GC watermark ([`crate::storage::store::floor`]). If no watermark comes, or only part of the
+//! value has expired, the vnode's coordinator writes an ordinary delete, so that replicas never
+//! remove anything by their own clocks. The same applies to a hash field, whose removal deletes the
+//! hash if it was the last.
 //!
-//! Each vnode lists who ends when, so the cost follows the number of what has expired. In a cluster the sweep rests
-//! as long as it works, and while replicas lag: else a whole second's deletes would stand in the streams in front of
-//! clients' writes.
+//! Each vnode has an expiry index, so the cost is proportional to the number of expired keys. In a
+//! cluster the sweep pauses for as long as it works, and while replicas lag; otherwise a second's
+//! worth of deletes would queue ahead of client writes in the streams.
 //!
-//! The coordinator announces each expiry, from the vnode's [watermark](crate::node::task::ended) on. A node that
-//! did not announce has left keys to the floor unseen, so it looks at those again when it begins to.
+//! The coordinator announces each expiry, starting from the vnode's [expiry
+//! watermark](crate::node::task::ended). A node that was not announcing has left keys to the GC
+//! watermark unseen, so it revisits them when it starts to announce.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -20,222 +22,233 @@ use tokio::time::sleep;
 use crate::base::id::VnodeId;
 use crate::base::limits::VNODES_MAX;
 use crate::base::time::UnixMs;
-use crate::node::request::Requests;
-use crate::node::task::Missed;
+use crate::node::request::Executor;
+use crate::node::task::ColdKeys;
 use crate::node::task::batch::Batch;
-use crate::node::task::notices::Notices;
-use crate::storage::store::collecting::Collected;
+use crate::node::task::notices::KeyspaceEvents;
+use crate::storage::store::collecting::ExpireOutcome;
 use crate::storage::store::vnode_write::VnodeWrite;
-use crate::value::change::Change;
+use crate::value::change::Mutation;
 use crate::value::entry::Entry;
-use crate::value::view::Views;
+use crate::value::view::KeyReader;
 
-/// How often all vnodes are looked at.
-const SWEEP: Duration = Duration::from_millis(100);
+/// Interval between sweeps of all vnodes.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Keys collected under one lock.
+/// Keys collected per lock acquisition.
 const KEYS_MAX: usize = 64;
 
-/// Bytes of records that removals of fields make under one lock, about.
+/// Approximate limit on the bytes of field-removal records per lock acquisition.
 const RECORDS_SIZE_MAX: usize = 64 << 10;
 
-/// So often keys are collected in one vnode before the others have their turn.
-const TURNS_MAX: usize = 64;
+/// Collection rounds in one vnode before the sweep moves on.
+const ROUNDS_MAX: usize = 64;
 
-/// How long a key is left to the vnode's coordinator, and to a disk that could not be read, before it
-/// is looked at again.
-const PATIENCE_MS: u64 = 1_000;
+/// Delay before a key is revisited that was left to the coordinator or could not be read from disk.
+const RETRY_MS: u64 = 1_000;
 
-/// How long a sweep rests at least. Then it works as long as it has rested, up to [`WORK_MAX`].
-const REST: Duration = Duration::from_millis(2);
+/// Minimum pause of a sweep. It then works as long as it has paused, up to [`WORK_MAX`].
+const PAUSE_MIN: Duration = Duration::from_millis(2);
 const WORK_MAX: Duration = Duration::from_millis(10);
 
-/// It rests on while a replica has so many bytes left to confirm, but not for ever: they may all be clients'.
-const UNCONFIRMED_MAX: usize = 512 << 10;
-const REST_MAX: Duration = Duration::from_millis(40);
+/// The pause continues while a replica has this many unacknowledged bytes, but is bounded: they may
+/// all be client writes.
+const UNACKED_MAX: usize = 512 << 10;
+const PAUSE_MAX: Duration = Duration::from_millis(40);
 
-/// Whether nothing but fields of a hash has ended, all of them.
-fn has_ended_by_fields(held: &VnodeWrite<'_>, key: &[u8]) -> bool {
-    let ends = |entry: Entry| entry.meta().iter().any(|meta| meta.expire_at.is_some());
-    held.view(key).is_none() && !held.history(key).is_none_or(ends)
+/// Whether `key` is gone only because all of its hash fields have expired.
+fn has_expired_by_fields(locked: &VnodeWrite<'_>, key: &[u8]) -> bool {
+    let has_expiry = |entry: Entry| entry.meta().iter().any(|meta| meta.expire_at.is_some());
+    locked.view(key).is_none() && !locked.history(key).is_none_or(has_expiry)
 }
 
-fn tell_collected(notices: &mut Notices, collected: Collected, fields_only: bool, key: &[u8]) {
+fn notify_collected(
+    events: &mut KeyspaceEvents,
+    collected: ExpireOutcome,
+    fields_only: bool,
+    key: &[u8],
+) {
     match collected {
-        Collected::Nothing => {}
-        Collected::Key if !fields_only => notices.expired(key),
-        Collected::Key | Collected::Fields => {
-            notices.expired_in_part(key, collected == Collected::Key);
+        ExpireOutcome::Nothing => {}
+        ExpireOutcome::Key if !fields_only => events.on_expired(key),
+        ExpireOutcome::Key | ExpireOutcome::Fields => {
+            events.on_fields_expired(key, collected == ExpireOutcome::Key);
         }
     }
 }
 
-impl Requests {
-    pub(in crate::node) async fn expire_always(&self) {
+impl Executor {
+    pub(in crate::node) async fn expire_loop(&self) {
         let mut batch = self.batch();
-        let mut sweeps = tokio::time::interval(SWEEP);
-        // By vnode: whether the last look at it announced what had expired.
+        let mut sweeps = tokio::time::interval(SWEEP_INTERVAL);
+        // Per vnode: whether the last sweep announced its expiries.
         let mut announced = vec![false; usize::from(VNODES_MAX)];
         loop {
             sweeps.tick().await;
             self.begin(&mut batch);
             let (now, mut is_swept) = (batch.now, true);
-            let mut rests_at = Instant::now() + WORK_MAX;
+            let mut pause_at = Instant::now() + WORK_MAX;
             for vnode in self.cluster.vnodes() {
                 let announced = &mut announced[vnode.index()];
-                self.collect_ended(&mut batch, vnode, announced, &mut rests_at).await;
-                is_swept &= !self.engine.store.ends_due(vnode, now);
+                self.collect_expired(&mut batch, vnode, announced, &mut pause_at).await;
+                is_swept &= !self.engine.store.has_expiry_due(vnode, now);
             }
             if is_swept {
-                self.ended.sweep(now);
+                self.expired_events.sweep(now);
             }
-            if batch.notices.is_on() {
+            if batch.events.is_enabled() {
                 let own = self.cluster.vnodes().filter(|vnode| announced[vnode.index()]);
-                self.channels.share_watermarks(&mut batch, own);
+                self.pubsub.broadcast_expiry_watermarks(&mut batch, own);
                 self.flush(&mut batch);
             }
-            // All that was done is concluded.
-            batch.stay.leave();
+            // All work of this batch is committed.
+            batch.grace_guard.leave();
         }
     }
 
-    /// Removes what has expired of a vnode, if this node coordinates it. The others only see to it that
-    /// whoever takes its place finds it.
-    async fn collect_ended(
+    /// Removes the expired keys of `vnode` if this node coordinates it. Other replicas only requeue
+    /// them, so that a later coordinator finds them.
+    async fn collect_expired(
         &self,
         batch: &mut Batch,
         vnode: VnodeId,
         announced: &mut bool,
-        rests_at: &mut Instant,
+        pause_at: &mut Instant,
     ) {
         let (now, actor) = (batch.now, self.engine.actor());
-        let later = UnixMs(now.0 + PATIENCE_MS);
-        for _ in 0..TURNS_MAX {
-            let coordinates = self.take_role(batch, vnode, announced);
-            if !self.engine.store.ends_due(vnode, now) {
+        let later = UnixMs(now.0 + RETRY_MS);
+        for _ in 0..ROUNDS_MAX {
+            let coordinates = self.update_expiry_role(batch, vnode, announced);
+            if !self.engine.store.has_expiry_due(vnode, now) {
                 if coordinates {
-                    self.ended.raise(vnode, now);
+                    self.expired_events.raise(vnode, now);
                 }
                 return;
             }
-            self.begin_turn(batch, rests_at).await;
-            let coordinates = self.take_role(batch, vnode, announced);
-            let refuses = self.engine.log.as_ref().is_some_and(|log| log.refusal().is_some());
-            let (mut seen, notices) = (HashSet::new(), &mut batch.notices);
-            let tells = *announced;
-            let keys = self.engine.store.write(vnode, now, |held| {
-                let keys = match notices.is_on() {
-                    true => held.take_ended_seen(now, KEYS_MAX, |key, at| {
-                        if tells && seen.insert(key.to_vec()) && self.ended.is_news(vnode, key, at)
+            self.begin_expiry_round(batch, pause_at).await;
+            let coordinates = self.update_expiry_role(batch, vnode, announced);
+            let is_log_failing =
+                self.engine.log.as_ref().is_some_and(|log| log.write_error().is_some());
+            let (mut seen, events) = (HashSet::new(), &mut batch.events);
+            let announces = *announced;
+            let keys = self.engine.store.write(vnode, now, |locked| {
+                let keys = match events.is_enabled() {
+                    true => locked.take_expired_observed(now, KEYS_MAX, |key, at| {
+                        if announces
+                            && seen.insert(key.to_vec())
+                            && self.expired_events.should_announce(vnode, key, at)
                         {
-                            notices.expired(key);
+                            events.on_expired(key);
                         }
                     }),
-                    false => held.take_ended(now, KEYS_MAX),
+                    false => locked.take_expired(now, KEYS_MAX),
                 };
-                if !coordinates || refuses {
-                    keys.iter().for_each(|key| held.put_off(key, later));
+                if !coordinates || is_log_failing {
+                    keys.iter().for_each(|key| locked.defer_expiry(key, later));
                     return Vec::new();
                 }
                 keys
             });
-            if !seen.is_empty() && !self.engine.store.ends_due(vnode, now) {
-                // It leaves with the events: the next batch may already find another coordinator.
-                self.ended.raise(vnode, now);
-                self.channels.share_watermarks(batch, std::iter::once(vnode));
+            if !seen.is_empty() && !self.engine.store.has_expiry_due(vnode, now) {
+                // Send it with the events: the next batch may already see another coordinator.
+                self.expired_events.raise(vnode, now);
+                self.pubsub.broadcast_expiry_watermarks(batch, std::iter::once(vnode));
             }
             if keys.is_empty() {
                 self.flush(batch);
                 continue;
             }
-            self.warm_ended(batch, vnode, &keys);
+            self.load_expired(batch, vnode, &keys);
             let records = &mut batch.records;
             records.clear();
-            let collected = self.engine.store.write(vnode, now, |held| {
-                let mut gone = 0;
+            let collected = self.engine.store.write(vnode, now, |locked| {
+                let mut removed = 0;
                 for key in &keys {
                     if records.bytes.len() > RECORDS_SIZE_MAX {
-                        held.put_off(key, now);
+                        locked.defer_expiry(key, now);
                         continue;
                     }
-                    let fields_only = tells && has_ended_by_fields(held, key);
-                    let collected = held.collect_ended(key, later, actor, &mut records.bytes);
-                    if tells && !seen.contains(key) {
-                        tell_collected(&mut batch.notices, collected, fields_only, key);
+                    let fields_only = announces && has_expired_by_fields(locked, key);
+                    let collected = locked.expire_key(key, later, actor, &mut records.bytes);
+                    if announces && !seen.contains(key) {
+                        notify_collected(&mut batch.events, collected, fields_only, key);
                     }
                     match collected {
-                        Collected::Nothing => continue,
-                        Collected::Fields => {}
-                        Collected::Key => gone += 1,
+                        ExpireOutcome::Nothing => continue,
+                        ExpireOutcome::Fields => {}
+                        ExpireOutcome::Key => removed += 1,
                     }
-                    records.mark();
+                    records.end_record();
                 }
-                gone
+                removed
             });
             self.metrics.expired_keys.add(collected);
-            self.engine.note(batch, vnode);
+            self.engine.require_commit(batch, vnode);
             self.replicate(batch, vnode, &[], None, 1);
-            // What is not held is removed again after a restart.
-            let _ = self.conclude(batch).await;
+            // A removal that is not committed is repeated after a restart.
+            let _ = self.commit_batch(batch).await;
         }
     }
 
-    /// Returns whether this node coordinates `vnode`, and updates whether it announces its expiries.
-    fn take_role(&self, batch: &Batch, vnode: VnodeId, announced: &mut bool) -> bool {
+    /// Returns whether this node coordinates `vnode`, and updates whether it announces its
+    /// expiries.
+    fn update_expiry_role(&self, batch: &Batch, vnode: VnodeId, announced: &mut bool) -> bool {
         let routes = &self.cluster.routes;
-        let coordinates = routes.standing(vnode).coordinator == Some(routes.me());
-        let announces = coordinates && batch.notices.is_on();
+        let coordinates = routes.route(vnode).coordinator == Some(routes.me());
+        let announces = coordinates && batch.events.is_enabled();
         if announces && !*announced {
-            let since = self.ended.watermark(vnode);
-            self.engine.store.write(vnode, batch.now, |held| held.recall_ended(since));
+            let since = self.expired_events.watermark(vnode);
+            self.engine.store.write(vnode, batch.now, |locked| locked.reindex_expired(since));
         }
         *announced = announces;
         coordinates
     }
 
-    /// Begins a batch anew that has left, after a rest if one is due.
-    async fn begin_turn(&self, batch: &mut Batch, rests_at: &mut Instant) {
+    /// Restarts the batch after it has been sent, pausing first if that is due.
+    async fn begin_expiry_round(&self, batch: &mut Batch, pause_at: &mut Instant) {
         let now = Instant::now();
-        if now >= *rests_at && self.cluster.others().next().is_some() {
-            batch.stay.leave();
-            sleep(REST).await;
-            while self.links.is_any_behind(UNCONFIRMED_MAX) && now.elapsed() < REST_MAX {
-                sleep(REST).await;
+        if now >= *pause_at && self.cluster.peers().next().is_some() {
+            batch.grace_guard.leave();
+            sleep(PAUSE_MIN).await;
+            while self.replication.is_any_lagging(UNACKED_MAX) && now.elapsed() < PAUSE_MAX {
+                sleep(PAUSE_MIN).await;
             }
-            *rests_at = Instant::now() + now.elapsed().min(WORK_MAX);
+            *pause_at = Instant::now() + now.elapsed().min(WORK_MAX);
         }
         self.begin(batch);
     }
 
-    /// Brings what collecting `keys` must know of and is on disk.
-    fn warm_ended(&self, batch: &mut Batch, vnode: VnodeId, keys: &[Vec<u8>]) {
-        self.warm_those(batch, vnode, keys, |held, key| held.lacks_to_collect(key));
+    /// Loads the cold values that collecting `keys` needs.
+    fn load_expired(&self, batch: &mut Batch, vnode: VnodeId, keys: &[Vec<u8>]) {
+        self.load_matching(batch, vnode, keys, |locked, key| locked.needs_load_to_expire(key));
     }
 
-    /// Brings what deletes of `keys` must know of and is on disk.
-    pub(in crate::node) fn warm_for_delete(
+    /// Loads the cold values that deleting `keys` needs.
+    pub(in crate::node) fn load_for_delete(
         &self,
         batch: &mut Batch,
         vnode: VnodeId,
         keys: &[Vec<u8>],
     ) {
-        self.warm_those(batch, vnode, keys, |held, key| held.lacks(key, &Change::Delete));
+        self.load_matching(batch, vnode, keys, |locked, key| {
+            locked.needs_load(key, &Mutation::Delete)
+        });
     }
 
-    /// Brings those of `keys` into memory of which `lacks` holds. One that cannot be read stays on disk,
-    /// and what was to be done with it is left out.
-    fn warm_those(
+    /// Loads those of `keys` for which `needs_value` is true. An unreadable value stays on disk,
+    /// and the operation on it is skipped.
+    fn load_matching(
         &self,
         batch: &mut Batch,
         vnode: VnodeId,
         keys: &[Vec<u8>],
-        lacks: fn(&VnodeWrite<'_>, &[u8]) -> bool,
+        needs_value: fn(&VnodeWrite<'_>, &[u8]) -> bool,
     ) {
-        let _ = self.engine.run_waiting(batch, |batch| {
-            let lacking: Missed = self.engine.store.write(vnode, batch.now, |held| {
-                keys.iter().filter(|key| lacks(held, key)).cloned().collect()
+        let _ = self.engine.run_loading_blocking(batch, |batch| {
+            let cold: ColdKeys = self.engine.store.write(vnode, batch.now, |locked| {
+                keys.iter().filter(|key| needs_value(locked, key)).cloned().collect()
             });
-            if lacking.is_empty() { Ok(()) } else { Err(lacking) }
+            if cold.is_empty() { Ok(()) } else { Err(cold) }
         });
     }
 }

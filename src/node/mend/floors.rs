@@ -1,13 +1,15 @@
-//! The floors of this node's vnodes, under which nothing is remembered of what is gone.
+//! Tombstone garbage collection: agrees on each vnode's GC watermark and purges the tombstones
+//! below it.
 //!
 //! ```text
-//!  every look ──► an edge is due: nothing is written up to it any more
-//!                 all that was written before is in the streams: promised ─┐ `anti_entropy::floors`
-//!                 nothing is owed: vouched ────────────────────────────────┘    says it to the others
-//!                 a floor rises: `storage::store::floor` forgets what lies under it
+//!  each poll ──► a candidate is due: no more writes at or below it
+//!                all earlier writes are in the streams: promised ─┐ sent to
+//!                no sync is pending: confirmed ───────────────────┘ the peers
+//!                the watermark rises: the store purges what is below it
 //! ```
 //!
-//! A cluster in which nothing is deleted says nothing.
+//! The protocol is in `anti_entropy::floors`, the purge in `storage::store::floor`. A cluster
+//! without deletes sends no messages.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -19,277 +21,295 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::error;
 
-use crate::anti_entropy::debts::{Debts, Mark};
-use crate::anti_entropy::exchange::Outcome;
-use crate::anti_entropy::floors::{Floors, Word};
-use crate::base::id::{NodeId, VnodeId};
+use crate::anti_entropy::debts::{PendingSync, SyncSeq};
+use crate::anti_entropy::exchange::ExchangeOutcome;
+use crate::anti_entropy::floors::{GcWatermarks, WatermarkMessage};
+use crate::base::id::{MemberIndex, NodeId, VnodeId};
 use crate::base::time::{Hlc, UnixMs};
 use crate::node::cluster::Cluster;
-use crate::node::task::batch::{Batch, PeerIndex};
-use crate::node::task::stays::Before;
+use crate::node::task::batch::Batch;
+use crate::node::task::stays::GraceToken;
 use crate::peer::message::Message;
 use crate::ring::topology::MEMBERS_MAX;
 use crate::storage::store::floor::SLICE_MS;
-use crate::storage::store::merging::Merged;
+use crate::storage::store::merging::MergeOutcome;
 use crate::value::entry::Entry;
-use crate::value::record::{Record, encode_whole};
+use crate::value::record::{Record, encode_full_state};
 
-use super::Mend;
-use super::absence::names;
+use super::RepairService;
+use super::absence::join_node_names;
 
-/// Milliseconds between two edges: about as long is remembered what is gone.
-const EDGE_MS: u64 = 2_048;
+/// Milliseconds between two watermark candidates; roughly the lifetime of a tombstone.
+const CANDIDATE_INTERVAL_MS: u64 = 2_048;
 
-/// How often it is looked whether a floor can rise.
-const LOOK: Duration = Duration::from_millis(100);
+/// Interval between checks whether a watermark can rise.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// In what time all vnodes have their turn, if each has anything to forget: almost until the next floor, for it costs
-/// clients least where it is spread evenly.
-const SPREAD: Duration = Duration::from_millis(EDGE_MS * 7 / 8);
+/// The time over which the purges of all vnodes are spread: almost until the next watermark,
+/// because an even load affects clients least.
+const PURGE_SPREAD: Duration = Duration::from_millis(CANDIDATE_INTERVAL_MS * 7 / 8);
 
-/// What is remembered for longer waits for somebody.
-const LONG_MS: u64 = 10_000;
+/// A tombstone older than this is being held up by some node.
+const OVERDUE_MS: u64 = 10_000;
 
-/// What a node keeps for this file.
+/// State of the tombstone GC driver.
 #[derive(Debug)]
-pub(in crate::node) struct Ground {
-    floors: Mutex<Floors>,
-    /// What is to be promised when all that began before has left (see `task::stays`).
-    leaving: Mutex<Option<(Hlc, Before)>>,
-    /// Held while a floor is found and raised, or while this node comes to hold other vnodes: what was found out of one
-    /// that it did not hold must not count when it does.
-    rising: Mutex<()>,
-    /// Which peers know of floors.
-    listens: [AtomicBool; MEMBERS_MAX],
+pub(in crate::node) struct GcDriverState {
+    watermarks: Mutex<GcWatermarks>,
+    /// The candidate to promise once all earlier batches have finished (see `task::stays`).
+    pending_promise: Mutex<Option<(Hlc, GraceToken)>>,
+    /// Held while a watermark is computed and raised, and while this node's vnodes change: a result
+    /// for a vnode that it did not store must not apply once it does.
+    raise_lock: Mutex<()>,
+    /// The peers that support GC watermarks.
+    supports_gc: [AtomicBool; MEMBERS_MAX],
 }
 
-impl Ground {
-    pub(super) fn new(cluster: &Cluster) -> Ground {
+impl GcDriverState {
+    pub(super) fn new(cluster: &Cluster) -> GcDriverState {
         let routes = &cluster.routes;
-        let nodes: Vec<NodeId> = routes.every().map(|peer| routes.node(peer)).collect();
-        Ground {
-            listens: std::array::from_fn(|_| AtomicBool::new(false)),
-            floors: Mutex::new(Floors::new(cluster.id(), nodes, routes.vnodes(), EDGE_MS)),
-            leaving: Mutex::default(),
-            rising: Mutex::default(),
+        let nodes: Vec<NodeId> = routes.all_members().map(|peer| routes.node(peer)).collect();
+        GcDriverState {
+            supports_gc: std::array::from_fn(|_| AtomicBool::new(false)),
+            watermarks: Mutex::new(GcWatermarks::new(
+                cluster.id(),
+                nodes,
+                routes.vnodes(),
+                CANDIDATE_INTERVAL_MS,
+            )),
+            pending_promise: Mutex::default(),
+            raise_lock: Mutex::default(),
         }
     }
 }
 
-/// What a node remembers of what is gone.
+/// The overdue tombstones on a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Remembered {
-    /// Keys, about.
+pub struct TombstoneBacklog {
+    /// Approximate number of keys.
     pub keys: usize,
-    /// For how many milliseconds the first of them.
-    pub ms: u64,
-    /// Who has not said that it knows of them.
+    /// Age of the oldest, in milliseconds.
+    pub age_ms: u64,
+    /// The nodes that have not confirmed them.
     pub waits_for: BTreeSet<NodeId>,
 }
 
-impl fmt::Display for Remembered {
+impl fmt::Display for TombstoneBacklog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (keys, seconds, nodes) = (self.keys, self.ms / 1_000, names(&self.waits_for));
+        let (keys, seconds, nodes) =
+            (self.keys, self.age_ms / 1_000, join_node_names(&self.waits_for));
         write!(f, "remembers {keys} deleted keys until {nodes} knows of them, for {seconds} s now")
     }
 }
 
-impl Mend {
-    /// What is remembered of what is gone for longer than it takes to tell everybody.
-    pub fn remembered(&self) -> Option<Remembered> {
+impl RepairService {
+    /// The tombstones that are older than propagation normally takes.
+    pub fn tombstone_backlog(&self) -> Option<TombstoneBacklog> {
         let (now, store) = (crate::node::now(), &self.engine.store);
-        let floors = self.ground.floors.lock();
-        let mut remembered = Remembered { keys: 0, ms: 0, waits_for: BTreeSet::new() };
-        for vnode in self.cluster.held_vnodes() {
-            let Some(since) = store.gone_since(vnode) else { continue };
+        let watermarks = self.gc.watermarks.lock();
+        let mut backlog = TombstoneBacklog { keys: 0, age_ms: 0, waits_for: BTreeSet::new() };
+        for vnode in self.cluster.replica_vnodes() {
+            let Some(since) = store.gc_backlog_since(vnode) else { continue };
             let ms = now.0.saturating_sub(since.0);
-            if ms > LONG_MS {
-                remembered.keys += store.remembered(vnode);
-                remembered.ms = remembered.ms.max(ms);
-                remembered.waits_for.extend(floors.behind(vnode, Hlc::at(since)));
+            if ms > OVERDUE_MS {
+                backlog.keys += store.gc_backlog(vnode);
+                backlog.age_ms = backlog.age_ms.max(ms);
+                backlog.waits_for.extend(watermarks.blocking_members(vnode, Hlc::at(since)));
             }
         }
-        (remembered.keys > 0).then_some(remembered)
+        (backlog.keys > 0).then_some(backlog)
     }
 
-    /// Others are members from now on, or there are more vnodes.
-    pub(in crate::node) fn set_ground(&self) {
+    /// Updates the members and the number of vnodes after a topology change.
+    pub(in crate::node) fn update_gc_members(&self) {
         let routes = &self.cluster.routes;
-        let nodes: Vec<NodeId> = routes.every().map(|peer| routes.node(peer)).collect();
-        let mut floors = self.ground.floors.lock();
-        floors.set_members(&nodes);
-        floors.set_vnodes(routes.vnodes());
+        let nodes: Vec<NodeId> = routes.all_members().map(|peer| routes.node(peer)).collect();
+        let mut watermarks = self.gc.watermarks.lock();
+        watermarks.set_members(&nodes);
+        watermarks.set_vnodes(routes.vnodes());
     }
 
-    /// This node comes to hold these vnodes, and has nothing of them yet.
-    pub(in crate::node) fn begin_ground(&self, vnodes: &[VnodeId]) {
-        let mut floors = self.ground.floors.lock();
+    /// Resets the watermarks of vnodes that are newly assigned to this node and still empty.
+    pub(in crate::node) fn reset_watermarks(&self, vnodes: &[VnodeId]) {
+        let mut watermarks = self.gc.watermarks.lock();
         for &vnode in vnodes {
-            floors.begin(vnode);
-            self.engine.store.lose_floor(vnode);
+            watermarks.reset_vnode(vnode);
+            self.engine.store.reset_watermark(vnode);
         }
     }
 
-    /// Whether nothing is remembered of what is gone, because nobody else could come back with it.
-    fn forgets_at_once(&self) -> bool {
-        self.cluster.others().next().is_none()
+    /// Whether no tombstones are kept, because no other node could resurrect a key.
+    fn purges_immediately(&self) -> bool {
+        self.cluster.peers().next().is_none()
     }
 
-    pub(in crate::node) async fn raise_floors_always(&self) {
-        tokio::join!(self.agree_always(), self.forget_always());
+    pub(in crate::node) async fn tombstone_gc_loop(&self) {
+        tokio::join!(self.watermark_agreement_loop(), self.purge_loop());
     }
 
-    async fn agree_always(&self) {
+    async fn watermark_agreement_loop(&self) {
         loop {
-            sleep(LOOK).await;
-            if self.engine.is_loading() || self.forgets_at_once() {
+            sleep(POLL_INTERVAL).await;
+            if self.engine.is_loading() || self.purges_immediately() {
                 continue;
             }
-            if self.promise() | self.vouch() {
-                self.cluster.others().for_each(|peer| self.tell_floors(peer));
+            if self.promise_candidate() | self.confirm_candidate() {
+                self.cluster.peers().for_each(|peer| self.send_gc_watermarks(peer));
             }
         }
     }
 
-    /// A floor rises on all nodes at once, and may take all that ended in two seconds. So that clients do not wait
-    /// for that, one vnode after the other has its turn.
-    async fn forget_always(&self) {
-        let mut batch = self.requests.batch();
+    /// A watermark rises on all nodes at once and may cover two seconds of expiries. Vnodes are
+    /// purged one at a time, so that clients do not wait.
+    async fn purge_loop(&self) {
+        let mut batch = self.executor.batch();
         loop {
-            sleep(LOOK).await;
-            if self.engine.is_loading() || self.forgets_at_once() {
+            sleep(POLL_INTERVAL).await;
+            if self.engine.is_loading() || self.purges_immediately() {
                 continue;
             }
-            let mut turn = Instant::now();
+            let mut next_at = Instant::now();
             for vnode in self.cluster.vnodes() {
-                turn += SPREAD / u32::from(self.cluster.routes.vnodes());
-                let Some(floor) = self.find_floor(vnode) else { continue };
-                self.requests.begin(&mut batch);
-                let is_any = self.raise_floor(&mut batch, vnode, floor).await;
-                // What is not held is forgotten again after a restart.
-                let _ = self.requests.conclude(&mut batch).await;
+                next_at += PURGE_SPREAD / u32::from(self.cluster.routes.vnodes());
+                let Some(watermark) = self.raise_watermark(vnode) else { continue };
+                self.executor.begin(&mut batch);
+                let is_any = self.purge_below_watermark(&mut batch, vnode, watermark).await;
+                // A purge that is not committed is repeated after a restart.
+                let _ = self.executor.commit_batch(&mut batch).await;
                 if is_any {
-                    sleep_until(turn).await;
+                    sleep_until(next_at).await;
                 }
             }
         }
     }
 
-    /// Whether something is remembered that a floor would take away.
-    fn remembers(&self) -> bool {
-        self.cluster.held_vnodes().any(|vnode| self.engine.store.gone_since(vnode).is_some())
+    /// Whether any vnode has tombstones that a watermark would purge.
+    fn has_tombstones(&self) -> bool {
+        self.cluster
+            .replica_vnodes()
+            .any(|vnode| self.engine.store.gc_backlog_since(vnode).is_some())
     }
 
-    /// Writes nothing up to an edge any more, if one is due, and promises that when all that was written before is
-    /// in the streams. Whether there is anything to tell.
-    fn promise(&self) -> bool {
-        let (now, stays) = (crate::node::now(), &self.requests.stays);
-        let mut floors = self.ground.floors.lock();
-        let mut leaving = self.ground.leaving.lock();
-        if leaving.is_none()
-            && let Some(edge) = floors.due(now, self.remembers())
+    /// If a candidate is due, stops writing at or below it, and promises that once all earlier
+    /// writes are in the streams. Returns whether there is anything to send.
+    fn promise_candidate(&self) -> bool {
+        let (now, grace_periods) = (crate::node::now(), &self.executor.grace_periods);
+        let mut watermarks = self.gc.watermarks.lock();
+        let mut pending_promise = self.gc.pending_promise.lock();
+        if pending_promise.is_none()
+            && let Some(candidate) = watermarks.next_candidate(now, self.has_tombstones())
         {
-            self.engine.store.write_above(edge);
-            *leaving = stays.turn().map(|before| (edge, before));
+            self.engine.store.promise_writes_above(candidate);
+            *pending_promise = grace_periods.start_grace_period().map(|before| (candidate, before));
         }
-        let over = leaving.take_if(|(_, before)| stays.have_left(before));
-        if let Some((edge, _)) = over {
-            floors.promise(edge, now);
+        let over = pending_promise.take_if(|(_, before)| grace_periods.has_elapsed(before));
+        if let Some((candidate, _)) = over {
+            watermarks.promise(candidate, now);
         }
         over.is_some()
     }
 
-    /// Vouches for the last edge, as far as that is possible. Whether there is anything to tell.
-    fn vouch(&self) -> bool {
+    /// Confirms the latest candidate for as many vnodes as possible. Returns whether there is
+    /// anything to send.
+    fn confirm_candidate(&self) -> bool {
         let (me, store) = (self.cluster.routes.me(), &self.engine.store);
-        let is_clean = |vnode: VnodeId| match self.cluster.routes.holds(vnode, me) {
-            true => self.cluster.unsettled.look(|debts| debts.is_clean(vnode)),
-            false => store.counts(vnode).held == 0,
+        let is_clean = |vnode: VnodeId| match self.cluster.routes.receives_writes(vnode, me) {
+            true => self.cluster.unsettled.read(|pending| pending.is_clean(vnode)),
+            false => store.counts(vnode).key_count == 0,
         };
-        if self.ground.floors.lock().may_vouch() {
-            self.tell_debts(Debts::on_forgetting);
+        if self.gc.watermarks.lock().can_confirm() {
+            self.update_pending_sync(PendingSync::on_gc_requested);
         }
-        let has_all = !self.engine.ignores_changes() && !self.links.is_any_apart();
-        let _rising = self.hold_floors();
-        has_all && self.ground.floors.lock().vouch(is_clean)
+        let has_all =
+            !self.engine.is_ignoring_changes() && !self.replication.has_large_records_pending();
+        let _rising = self.lock_watermarks();
+        has_all && self.gc.watermarks.lock().confirm(is_clean)
     }
 
-    /// A link to `peer` is there; `listens`: whether it knows of floors.
-    pub(in crate::node) fn floors_linked(&self, peer: PeerIndex, listens: bool) {
-        self.ground.listens[usize::from(peer)].store(listens, Ordering::Release);
-        self.tell_floors(peer);
+    /// Handles a new link to `peer`. `supports_gc` is whether it supports GC watermarks.
+    pub(in crate::node) fn on_gc_link_up(&self, peer: MemberIndex, supports_gc: bool) {
+        self.gc.supports_gc[usize::from(peer)].store(supports_gc, Ordering::Release);
+        self.send_gc_watermarks(peer);
     }
 
-    fn tell_floors(&self, peer: PeerIndex) {
-        if !self.ground.listens[usize::from(peer)].load(Ordering::Acquire) {
+    fn send_gc_watermarks(&self, peer: MemberIndex) {
+        if !self.gc.supports_gc[usize::from(peer)].load(Ordering::Acquire) {
             return;
         }
         let mut body = Vec::new();
         let node = self.cluster.routes.node(peer);
-        self.ground.floors.lock().word(node).encode(&mut body);
-        if let Some(link) = self.links.outbox(peer) {
-            // One that is not heard is said again with the next.
-            let _ = link.send(&Message::Floors { body: &body });
+        self.gc.watermarks.lock().message_for(node).encode(&mut body);
+        if let Some(link) = self.replication.outbox(peer) {
+            // If this is lost, the next message repeats it.
+            let _ = link.send(&Message::GcWatermarks { body: &body });
         }
     }
 
-    pub(in crate::node) fn floors_heard(&self, peer: PeerIndex, body: &[u8]) {
-        match Word::decode(body) {
-            Ok(word) => {
-                self.engine.store.write_above(word.yours);
-                self.ground.floors.lock().hear(self.cluster.routes.node(peer), &word);
+    pub(in crate::node) fn on_gc_watermarks(&self, peer: MemberIndex, body: &[u8]) {
+        match WatermarkMessage::decode(body) {
+            Ok(message) => {
+                self.engine.store.promise_writes_above(message.receiver_promised);
+                self.gc.watermarks.lock().on_message(self.cluster.routes.node(peer), &message);
             }
             Err(why) => {
                 let peer = self.cluster.routes.node(peer);
-                error!(%peer, %why, "a peer said something unreadable of floors");
+                error!(%peer, %why, "cannot decode a peer's GC watermarks");
             }
         }
     }
 
-    /// As long as this is held, no floor rises.
-    pub(in crate::node) fn hold_floors(&self) -> MutexGuard<'_, ()> {
-        self.ground.rising.lock()
+    /// Keeps all watermarks from rising while the guard is held.
+    pub(in crate::node) fn lock_watermarks(&self) -> MutexGuard<'_, ()> {
+        self.gc.raise_lock.lock()
     }
 
-    /// Raises a vnode's floor, if that is to be done. What lies under it is still to be forgotten.
-    fn find_floor(&self, vnode: VnodeId) -> Option<Hlc> {
-        let _rising = self.hold_floors();
-        let floor = self.next_floor(vnode)?;
-        if self.cluster.routes.keeps(vnode, self.cluster.routes.me()) {
-            self.engine.store.write(vnode, crate::node::now(), |keys| keys.raise_floor(floor));
+    /// Raises the watermark of `vnode` if that is due. The caller purges what is below it.
+    fn raise_watermark(&self, vnode: VnodeId) -> Option<Hlc> {
+        let _rising = self.lock_watermarks();
+        let watermark = self.next_watermark(vnode)?;
+        if self.cluster.routes.has_full_copy(vnode, self.cluster.routes.me()) {
+            self.engine
+                .store
+                .write(vnode, crate::node::now(), |keys| keys.raise_watermark(watermark));
         }
-        Some(floor)
+        Some(watermark)
     }
 
-    /// How far a vnode's floor may rise, if that is to be done.
-    fn next_floor(&self, vnode: VnodeId) -> Option<Hlc> {
-        let (floor, store) = (self.ground.floors.lock().floor(vnode), &self.engine.store);
-        let is_under = |since: UnixMs| since.0 + SLICE_MS <= floor.ms().0;
-        let is_due = floor > store.floor_of(vnode) || store.gone_since(vnode).is_some_and(is_under);
-        is_due.then_some(floor)
+    /// The watermark to which `vnode` can rise, if a rise or a purge is due.
+    fn next_watermark(&self, vnode: VnodeId) -> Option<Hlc> {
+        let (watermark, store) = (self.gc.watermarks.lock().watermark(vnode), &self.engine.store);
+        let is_under = |since: UnixMs| since.0 + SLICE_MS <= watermark.ms().0;
+        let is_due = watermark > store.gc_watermark(vnode)
+            || store.gc_backlog_since(vnode).is_some_and(is_under);
+        is_due.then_some(watermark)
     }
 
-    /// Forgets what lies under a vnode's floor, which has risen to this. Whether that was anything.
-    async fn raise_floor(&self, batch: &mut Batch, vnode: VnodeId, floor: Hlc) -> bool {
+    /// Purges what is below the new watermark of `vnode`. Returns whether there was anything.
+    async fn purge_below_watermark(
+        &self,
+        batch: &mut Batch,
+        vnode: VnodeId,
+        watermark: Hlc,
+    ) -> bool {
         let store = &self.engine.store;
-        if !self.cluster.routes.keeps(vnode, self.cluster.routes.me()) {
-            store.write(vnode, batch.now, |keys| keys.pass_floor(floor));
+        if !self.cluster.routes.has_full_copy(vnode, self.cluster.routes.me()) {
+            store.write(vnode, batch.now, |keys| keys.skip_watermark(watermark));
             return false;
         }
-        let standing = self.cluster.routes.standing(vnode);
-        let coordinates = standing.coordinator == Some(self.cluster.routes.me());
+        let route = self.cluster.routes.route(vnode);
+        let coordinates = route.coordinator == Some(self.cluster.routes.me());
         let mut is_any = false;
         loop {
-            let (forgotten, dropped, is_more) = store.write(vnode, batch.now, |keys| {
-                let (forgotten, more) = keys.forget_gone();
-                let (dropped, more_ended) = keys.drop_ended();
-                (forgotten, dropped, more || more_ended)
+            let (purged, dropped, is_more) = store.write(vnode, batch.now, |keys| {
+                let (purged, more) = keys.purge_tombstones();
+                let (dropped, more_expired) = keys.drop_expired();
+                (purged, dropped, more || more_expired)
             });
-            self.metrics.removals_forgotten.add(forgotten as u64);
-            // One node tells of each.
+            self.metrics.removals_forgotten.add(purged as u64);
+            // Only one node counts each expiry.
             self.metrics.expired_keys.add(if coordinates { dropped as u64 } else { 0 });
-            self.engine.note(batch, vnode);
-            is_any |= forgotten + dropped > 0;
+            self.engine.require_commit(batch, vnode);
+            is_any |= purged + dropped > 0;
             if !is_more {
                 return is_any;
             }
@@ -297,49 +317,57 @@ impl Mend {
         }
     }
 
-    /// This node has all of a vnode that somebody holds, and stands on that one's floor now: of what was removed up to
-    /// there nobody may tell it any more. Whether it had refused old values up to there from the beginning on, when it
-    /// `stood` there; else one may have come meanwhile, and only another comparison shows that.
-    pub(super) fn regain_floor(
+    /// Adopts the peer's watermark after a full exchange has filled `vnode`, so that keys deleted
+    /// below it cannot be resurrected. Returns whether old values were already rejected up to there
+    /// at the start, when the watermark was `start_watermark`. If not, one may have arrived
+    /// meanwhile, and only another exchange can show that.
+    pub(super) fn restore_watermark(
         &self,
         vnode: VnodeId,
-        began: Mark,
-        stood: Hlc,
-        outcome: &Outcome,
+        start_mark: SyncSeq,
+        start_watermark: Hlc,
+        outcome: &ExchangeOutcome,
     ) -> bool {
-        let _rising = self.hold_floors();
-        let look =
-            |debts: &Debts| (debts.is_filled_by(vnode, began), debts.recovery().is_missing(vnode));
-        let (is_filled, is_missing) = self.cluster.unsettled.look(look);
-        if is_filled && outcome.floor > self.engine.store.floor_of(vnode) {
+        let _rising = self.lock_watermarks();
+        let read = |pending: &PendingSync| {
+            (pending.is_filled_by(vnode, start_mark), pending.recovery().may_lack_data(vnode))
+        };
+        let (is_filled, is_missing) = self.cluster.unsettled.read(read);
+        if is_filled && outcome.min_watermark > self.engine.store.gc_watermark(vnode) {
             let now = crate::node::now();
-            self.engine.store.write(vnode, now, |keys| keys.regain_floor(outcome.floor));
+            self.engine
+                .store
+                .write(vnode, now, |keys| keys.restore_watermark(outcome.min_watermark));
         }
-        !is_missing || stood >= outcome.risen
+        !is_missing || start_watermark >= outcome.max_watermark
     }
 
-    /// A peer holds nothing of the keys with these hashes, and stands on that floor.
-    pub(super) async fn bury(&self, vnode: VnodeId, floor: Hlc, hashes: &[u64]) {
-        if hashes.is_empty() || self.engine.ignores_changes() {
+    /// Merges the absence of the keys with these hashes on a peer whose watermark is `watermark`.
+    pub(super) async fn purge_dead_keys(&self, vnode: VnodeId, watermark: Hlc, hashes: &[u64]) {
+        if hashes.is_empty() || self.engine.is_ignoring_changes() {
             return;
         }
-        let mut batch = self.requests.batch();
-        self.requests.begin(&mut batch);
+        let mut batch = self.executor.batch();
+        self.executor.begin(&mut batch);
         let keys = self.engine.store.read(vnode, batch.now, |keys| keys.names_of(hashes));
         for key in keys {
-            let (record, mut bytes) = (Record::Whole(Entry::new()), Vec::new());
-            encode_whole(&mut bytes, &key, &Entry::new());
-            if self.requests.merge(&mut batch, vnode, &key, &record, &bytes, floor) == Merged::Cold
+            let (record, mut bytes) = (Record::FullState(Entry::new()), Vec::new());
+            encode_full_state(&mut bytes, &key, &Entry::new());
+            if self.executor.merge(&mut batch, vnode, &key, &record, &bytes, watermark)
+                == MergeOutcome::Cold
             {
-                error!(vnode = vnode.0, "a dead key stays, for it cannot be read");
+                error!(vnode = vnode.0, "cannot read a deleted key from disk; it is not purged");
             }
         }
-        // What is not held is found again by the next comparison.
-        let _ = self.requests.conclude(&mut batch).await;
+        // If this is not committed, the next exchange finds the keys again.
+        let _ = self.executor.commit_batch(&mut batch).await;
     }
 
-    /// A comparison or a repair has brought news, of which nobody else will tell the others: this node does.
-    pub(in crate::node) fn pass_on(&self, vnode: VnodeId) {
-        self.tell_debts_of(vnode.0..vnode.0 + 1, |debts, out| debts.on_learned(vnode, out));
+    /// Schedules syncs with the other replicas after an exchange or repair has brought data that no
+    /// other node will send them.
+    pub(in crate::node) fn schedule_propagation(&self, vnode: VnodeId) {
+        self.update_pending_sync_for(vnode.0..vnode.0 + 1, |pending, out| {
+            pending.on_orphan_writes(vnode, out)
+        });
     }
 }

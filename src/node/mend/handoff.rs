@@ -1,19 +1,20 @@
-//! What this node holds for replicas that are away, and how it is brought to them.
+//! Hinted handoff driver: stores writes for unreachable replicas and delivers them later.
 //!
-//! A stand-in keeps an entry in its own store, under the vnode that it does not replicate: log,
-//! recovery, compaction and memory work as for its own. Such vnodes take part in no exchange and
-//! no count, and nobody reads them but a quorum that asks. The machine ([`crate::handoff::machine`])
-//! decides who is sent what and when it is forgotten; coordinators decide who stands in
+//! A fallback replica keeps a hint in its own store, under the vnode that it does not replicate, so
+//! the WAL, recovery, compaction and memory accounting work as for its own keys. Such vnodes take
+//! part in no exchange and no key count, and only quorum reads see them. The state machine
+//! ([`crate::handoff::machine`]) decides what is sent where and when a hint is dropped;
+//! coordinators choose the fallback replicas of a sloppy quorum
 //! ([`crate::coordinator::admission`]).
 //!
 //! ```text
-//!  store, vnodes not held ──► look ──► machine ──► Put, with a number ──► replica's log
-//!          ▲                              ▲  │  ▲                                 │
-//!          └──────────── forget ◄─────────┼──┘  └─────────── PutAck ◄─────────────┤
-//!                                       room ◄────────────── pace ◄───────────────┘
+//!  store, foreign vnodes ──► scan ──► machine ──► Put, with an id ──► replica's WAL
+//!          ▲                             ▲  │  ▲                                 │
+//!          └──────────── drop ◄──────────┼──┘  └─────────── PutAck ◄─────────────┤
+//!                                    allowance ◄──────── rate control ◄──────────┘
 //! ```
 //!
-//! Little is done in one turn, and the runtime is free between two: what clients want comes first.
+//! Each round does little work and then pauses, so that client requests come first.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -24,96 +25,99 @@ use smallvec::SmallVec;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::base::id::{NodeId, VnodeId};
-use crate::base::time::{Hlc, Moment, UnixMs};
-use crate::handoff::machine::{Effect, Found, Handoff, Options};
+use crate::base::id::{MemberIndex, NodeId, VnodeId};
+use crate::base::time::{Hlc, MonotonicMs, UnixMs};
+use crate::handoff::machine::{Effect, HintInfo, HintedHandoff, Options};
 use crate::handoff::pace;
-use crate::node::links::questions::{Asked, Sent};
-use crate::node::task::batch::{Batch, PeerIndex};
+use crate::node::links::questions::{PendingRpc, SentHint};
+use crate::node::task::batch::Batch;
 use crate::peer::message::Message;
 use crate::ring::topology::Epoch;
 
-use super::Mend;
+use super::RepairService;
 
-/// The rest between two turns in which something was done.
-const TURN: Duration = Duration::from_millis(2);
+/// Pause after a round that made progress.
+const BUSY_PAUSE: Duration = Duration::from_millis(2);
 
-/// The rest after a turn in which nothing could be done, while something is held.
-const BEAT: Duration = Duration::from_millis(5);
+/// Pause after a round without progress while hints remain.
+const IDLE_PAUSE: Duration = Duration::from_millis(5);
 
-/// How often it is looked whether anything is held for others.
+/// Interval between counts of the stored hints.
 const COUNT_EVERY: Duration = Duration::from_millis(100);
 
-/// How long an answer is waited for; the machine sends anew earlier.
-const ANSWER_WITHIN_MS: u64 = 30_000;
+/// How long an acknowledgement is awaited; the state machine resends earlier.
+const ACK_TIMEOUT_MS: u64 = 30_000;
 
-/// What a node keeps for this file.
+/// The handoff state machine and its clock.
 #[derive(Debug)]
-pub(in crate::node) struct Hints {
-    /// The zero of the machine's moments.
-    began: Instant,
-    machine: Mutex<Handoff>,
+pub(in crate::node) struct HandoffState {
+    /// The origin of the state machine's monotonic time.
+    started_at: Instant,
+    machine: Mutex<HintedHandoff>,
 }
 
-impl Default for Hints {
-    fn default() -> Hints {
-        Hints { began: Instant::now(), machine: Mutex::new(Handoff::new(Options::default())) }
+impl Default for HandoffState {
+    fn default() -> HandoffState {
+        HandoffState {
+            started_at: Instant::now(),
+            machine: Mutex::new(HintedHandoff::new(Options::default())),
+        }
     }
 }
 
-impl Hints {
-    fn now(&self) -> Moment {
-        Moment(self.began.elapsed().as_millis() as u64)
+impl HandoffState {
+    fn now(&self) -> MonotonicMs {
+        MonotonicMs(self.started_at.elapsed().as_millis() as u64)
     }
 }
 
-/// What was found last, for the effects that follow.
-struct Page {
+/// The latest page of hints read from the store, to which the next effects refer.
+struct HintPage {
     pub(in crate::node) vnode: VnodeId,
     keys: Vec<Vec<u8>>,
-    found: Vec<Found>,
+    found: Vec<HintInfo>,
 }
 
-impl Page {
-    fn of(vnode: VnodeId) -> Page {
-        Page { vnode, keys: Vec::new(), found: Vec::new() }
+impl HintPage {
+    fn of(vnode: VnodeId) -> HintPage {
+        HintPage { vnode, keys: Vec::new(), found: Vec::new() }
     }
 }
 
-impl Mend {
-    /// How many keys and bytes this node holds for `node` that it has not acknowledged.
+impl RepairService {
+    /// The keys and bytes of hints for `node` that it has not acknowledged.
     pub fn hints_for(&self, node: NodeId) -> (usize, usize) {
         self.hints.machine.lock().hints_for(node)
     }
 
-    /// The link to `peer` broke.
-    pub(in crate::node) fn hints_lost(&self, peer: PeerIndex) {
+    /// Handles the loss of the link to `peer`.
+    pub(in crate::node) fn on_hint_link_lost(&self, peer: MemberIndex) {
         let (node, now) = (self.cluster.routes.node(peer), self.hints.now());
-        self.hints.machine.lock().on_lost(node, now);
-        self.links.paced(peer).on_lost();
+        self.hints.machine.lock().on_link_lost(node, now);
+        self.replication.rate_limiter(peer).on_link_lost();
     }
 
-    /// A replica has answered for an entry.
-    pub(in crate::node) fn hint_answered(&self, sent: &Sent, held: bool) {
-        let paced = self.links.paced(sent.peer);
-        paced.on_answer(sent.cost, sent.at.elapsed());
-        if held {
+    /// Handles a replica's reply to a hint.
+    pub(in crate::node) fn on_hint_ack(&self, sent: &SentHint, is_stored: bool) {
+        let rate_limiter = self.replication.rate_limiter(sent.peer);
+        rate_limiter.on_ack(sent.cost, sent.at.elapsed());
+        if is_stored {
             self.metrics.hints_acknowledged.bump();
         }
-        self.tell_of_hint(sent, held);
+        self.report_hint_result(sent, is_stored);
     }
 
-    fn tell_of_hint(&self, sent: &Sent, held: bool) {
+    fn report_hint_result(&self, sent: &SentHint, is_stored: bool) {
         let (about, from) = ((sent.hash, sent.state), self.cluster.routes.node(sent.peer));
-        self.hints.machine.lock().on_answer(sent.vnode, about, from, held, self.hints.now());
+        self.hints.machine.lock().on_ack(sent.vnode, about, from, is_stored, self.hints.now());
     }
 
-    pub(in crate::node) async fn hand_on_always(&self) {
-        let (mut batch, mut page) = (self.requests.batch(), Page::of(VnodeId(0)));
-        let (mut counted, mut epoch): (Option<Instant>, _) = (None, Epoch::default());
+    pub(in crate::node) async fn handoff_loop(&self) {
+        let (mut batch, mut page) = (self.executor.batch(), HintPage::of(VnodeId(0)));
+        let (mut counted_at, mut epoch): (Option<Instant>, _) = (None, Epoch::default());
         loop {
-            if counted.is_none_or(|at| at.elapsed() >= COUNT_EVERY) {
-                counted = Some(Instant::now());
+            if counted_at.is_none_or(|at| at.elapsed() >= COUNT_EVERY) {
+                counted_at = Some(Instant::now());
                 epoch = self.cluster.topology().epoch();
                 self.count_hints();
             }
@@ -121,22 +125,22 @@ impl Mend {
                 sleep(COUNT_EVERY).await;
                 continue;
             }
-            self.requests.begin(&mut batch);
-            let any = self.hand_on_some(&mut batch, &mut page, epoch);
-            // What is not held here is not forgotten there: it is found and sent again.
-            let _ = self.requests.conclude(&mut batch).await;
-            sleep(if any { TURN } else { BEAT }).await;
+            self.executor.begin(&mut batch);
+            let any = self.deliver_some_hints(&mut batch, &mut page, epoch);
+            // If this is not committed, the hints are found and sent again.
+            let _ = self.executor.commit_batch(&mut batch).await;
+            sleep(if any { BUSY_PAUSE } else { IDLE_PAUSE }).await;
         }
     }
 
-    /// Tells the machine what is held for others and who is in reach.
+    /// Updates the state machine with the stored hints and the reachable peers.
     fn count_hints(&self) {
         let (me, now) = (self.cluster.routes.me(), self.hints.now());
         let mut machine = self.hints.machine.lock();
         for vnode in self.cluster.vnodes() {
-            if self.cluster.routes.holds(vnode, me) {
-                // It may have been held for others until now.
-                machine.on_held(vnode, &[], 0, 0, Hlc::ZERO);
+            if self.cluster.routes.receives_writes(vnode, me) {
+                // The vnode may have contained hints until now.
+                machine.set_stored(vnode, &[], 0, 0, Hlc::ZERO);
                 continue;
             }
             let counts = self.engine.store.counts(vnode);
@@ -145,110 +149,113 @@ impl Mend {
             let replicas: SmallVec<[NodeId; 8]> =
                 keepers.map(|peer| self.cluster.routes.node(peer)).collect();
             let changed = self.engine.store.hlc(vnode);
-            machine.on_held(vnode, &replicas, counts.held, counts.stored, changed);
+            machine.set_stored(vnode, &replicas, counts.key_count, counts.stored, changed);
         }
-        for peer in self.cluster.others() {
-            let counts = self.cluster.routes.reach(peer).counts();
-            machine.on_reach(self.cluster.routes.node(peer), counts, now);
+        for peer in self.cluster.peers() {
+            let counts = self.cluster.routes.reachability(peer).is_quorum_eligible();
+            machine.set_reachable(self.cluster.routes.node(peer), counts, now);
         }
-        let (keys, bytes) = machine.held();
-        let full = machine.is_full(self.hints_max, self.cluster.routes.is_full(me));
+        let (keys, bytes) = machine.stored();
+        let is_full = machine.is_full(self.hints_max, self.cluster.routes.is_hints_full(me));
         drop(machine);
         let before = self.metrics.hints_keys.value();
         if before > 0 && keys == 0 {
-            info!("all that was held for others has been handed on");
+            info!("all hints have been delivered");
         }
         self.metrics.hints_keys.set(keys as u64);
         self.metrics.hints_bytes.set(bytes as u64);
-        self.bound_hints(full, bytes);
+        self.update_hints_full(is_full, bytes);
     }
 
-    fn bound_hints(&self, full: bool, bytes: usize) {
+    fn update_hints_full(&self, is_full: bool, bytes: usize) {
         let me = self.cluster.routes.me();
-        if full != self.cluster.routes.is_full(me) {
-            match full {
-                true => warn!(bytes, "this node holds as much for others as it may (hints-max)"),
-                false => info!(bytes, "this node takes hints again"),
+        if is_full != self.cluster.routes.is_hints_full(me) {
+            match is_full {
+                true => warn!(bytes, "hint storage is full (hints-max); rejecting further hints"),
+                false => info!(bytes, "accepting hints again"),
             }
-            self.cluster.routes.set_full(me, full);
-            self.links.tell_status(&self.engine);
+            self.cluster.routes.set_hints_full(me, is_full);
+            self.replication.broadcast_status(&self.engine);
         }
     }
 
-    /// Sends and forgets some of what is held for others; whether there was any.
-    fn hand_on_some(&self, batch: &mut Batch, page: &mut Page, epoch: Epoch) -> bool {
+    /// Sends and drops some hints. Returns whether there was any work.
+    fn deliver_some_hints(&self, batch: &mut Batch, page: &mut HintPage, epoch: Epoch) -> bool {
         let now = self.hints.now();
         let mut effects = Vec::new();
         {
             let mut machine = self.hints.machine.lock();
-            for peer in self.cluster.others() {
-                let room = self.links.paced(peer).allowance();
-                machine.on_room(self.cluster.routes.node(peer), room);
+            for peer in self.cluster.peers() {
+                let allowance = self.replication.rate_limiter(peer).allowance();
+                machine.set_allowance(self.cluster.routes.node(peer), allowance);
             }
             machine.on_tick(now, &mut effects);
         }
-        if let [Effect::Look { vnode, tags }] = &effects[..] {
+        if let [Effect::Scan { vnode, tags }] = &effects[..] {
             let (vnode, tags) = (*vnode, tags.clone());
             effects.clear();
-            *page = self.page_of(batch, vnode, tags.clone());
+            *page = self.read_hint_page(batch, vnode, tags.clone());
             let mut machine = self.hints.machine.lock();
-            machine.on_found(vnode, tags, &page.found, now, &mut effects);
+            machine.on_scanned(vnode, tags, &page.found, now, &mut effects);
         }
         for effect in &effects {
             match effect {
                 Effect::Send { nth, to } => self.send_hint(batch, page, *nth, *to),
                 // The recipients were chosen by `epoch`. A later topology may name a new replica
                 // that has already copied the vnode; the hint is then found and sent again.
-                Effect::Forget { .. } if self.cluster.is_outdated(epoch) => {}
-                Effect::Forget { nth } => self.forget_hint(batch, page, *nth),
-                Effect::Look { .. } => unreachable!("one page at a time"),
+                Effect::Delete { .. } if self.cluster.is_outdated(epoch) => {}
+                Effect::Delete { nth } => self.drop_hint(batch, page, *nth),
+                Effect::Scan { .. } => unreachable!("one page at a time"),
             }
         }
         !effects.is_empty()
     }
 
-    fn page_of(&self, batch: &Batch, vnode: VnodeId, tags: Range<u16>) -> Page {
-        let mut page = Page::of(vnode);
+    fn read_hint_page(&self, batch: &Batch, vnode: VnodeId, tags: Range<u16>) -> HintPage {
+        let mut page = HintPage::of(vnode);
         self.engine.store.read(vnode, batch.now, |keys| {
             keys.states(tags, |key, hash, state, bytes| {
                 page.keys.push(key.to_vec());
-                page.found.push(Found { hash, state, bytes });
+                page.found.push(HintInfo { hash, state, bytes });
             });
         });
         page
     }
 
-    fn send_hint(&self, batch: &mut Batch, page: &Page, nth: usize, to: NodeId) {
+    fn send_hint(&self, batch: &mut Batch, page: &HintPage, nth: usize, to: NodeId) {
         let Some(peer) = self.cluster.routes.index(to) else { return };
-        let (vnode, Found { hash, state, .. }) = (page.vnode, page.found[nth]);
-        let deadline = UnixMs(batch.now.0 + ANSWER_WITHIN_MS);
-        let mut sent = Sent { peer, deadline, vnode, hash, state, cost: 0, at: Instant::now() };
+        let (vnode, HintInfo { hash, state, .. }) = (page.vnode, page.found[nth]);
+        let deadline = UnixMs(batch.now.0 + ACK_TIMEOUT_MS);
+        let mut sent = SentHint { peer, deadline, vnode, hash, state, cost: 0, at: Instant::now() };
         let mut record = BytesMut::new();
-        // What is on disk and cannot be read stays, and is tried again.
-        match self.engine.record_of(batch, vnode, &page.keys[nth], &mut record) {
+        // A hint that cannot be read from disk stays, and is retried.
+        match self.engine.encode_record(batch, vnode, &page.keys[nth], &mut record) {
             Ok(true) => {
                 self.metrics.hints_sent.bump();
                 sent.cost = pace::hint_cost(record.len());
-                self.links.paced(peer).on_sent(sent.cost);
-                let id = self.links.asked.lock().insert(Asked::Hint(sent)).number();
+                self.replication.rate_limiter(peer).on_sent(sent.cost);
+                let id =
+                    self.replication.pending_rpcs.lock().insert(PendingRpc::Hint(sent)).number();
                 batch.to(peer).send(&Message::Put { id, vnode, record: &record });
             }
-            _ => self.tell_of_hint(&sent, false),
+            _ => self.report_hint_result(&sent, false),
         }
     }
 
-    fn forget_hint(&self, batch: &mut Batch, page: &Page, nth: usize) {
+    fn drop_hint(&self, batch: &mut Batch, page: &HintPage, nth: usize) {
         let (vnode, state, actor) = (page.vnode, page.found[nth].state, self.engine.actor());
-        if self.cluster.routes.holds(vnode, self.cluster.routes.me()) {
-            // Since the page was read, this node has come to hold the vnode itself.
+        if self.cluster.routes.receives_writes(vnode, self.cluster.routes.me()) {
+            // This node has become a replica of the vnode since the page was read.
             return;
         }
         let key = &page.keys[nth];
-        let forgotten =
-            self.engine.store.write(vnode, batch.now, |keys| keys.forget(key, state, actor));
-        if forgotten {
+        let is_dropped = self
+            .engine
+            .store
+            .write(vnode, batch.now, |keys| keys.drop_handed_off(key, state, actor));
+        if is_dropped {
             self.metrics.hints_forgotten.bump();
-            self.engine.note(batch, vnode);
+            self.engine.require_commit(batch, vnode);
         }
     }
 }

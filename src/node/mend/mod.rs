@@ -1,4 +1,4 @@
-//! What brings replicas together again: comparisons, hand-off, expiry, recovery.
+//! Replica convergence: anti-entropy exchanges, hinted handoff, expiry, tombstone GC and recovery.
 
 pub mod absence;
 pub mod damage;
@@ -22,51 +22,51 @@ use crate::metrics::counters::Metrics;
 use super::Options;
 use super::cluster::Cluster;
 use super::engine::Engine;
-use super::links::Links;
-use super::request::Requests;
+use super::links::Replication;
+use super::request::Executor;
 
-use exchange::Exchanges;
-use floors::Ground;
-use handoff::Hints;
-use readiness::Unready;
+use exchange::ExchangeState;
+use floors::GcDriverState;
+use handoff::HandoffState;
+use readiness::ReadinessLog;
 
-/// What this node does so that all replicas hold the same, and itself counts.
-pub struct Mend {
+/// The background work that makes replicas converge and this node quorum-eligible.
+pub struct RepairService {
     engine: Arc<Engine>,
     cluster: Arc<Cluster>,
-    links: Arc<Links>,
-    requests: Arc<Requests>,
+    replication: Arc<Replication>,
+    executor: Arc<Executor>,
     metrics: Arc<Metrics>,
-    pub(super) exchanges: Exchanges,
-    hints: Hints,
-    ground: Ground,
-    /// The most bytes that this node holds for others that are away.
+    pub(super) exchanges: ExchangeState,
+    hints: HandoffState,
+    gc: GcDriverState,
+    /// Maximum bytes of hints stored for unreachable replicas.
     hints_max: u64,
     /// Serve vnodes whose log lost records although no replica can restore them.
     accept_damage: bool,
-    /// Whether a sync is under way after which a member is known to be apart.
-    setting_apart: AtomicBool,
-    unready: Mutex<Unready>,
+    /// Whether a WAL sync is running after which a member will be recorded as absent.
+    is_recording_absence: AtomicBool,
+    readiness: Mutex<ReadinessLog>,
 }
 
-impl Mend {
-    /// Nothing is under way yet.
-    pub(super) fn new(requests: &Arc<Requests>, options: &Options) -> Mend {
-        let cluster = &requests.cluster;
+impl RepairService {
+    /// Creates the service, with no task started yet.
+    pub(super) fn new(executor: &Arc<Executor>, options: &Options) -> RepairService {
+        let cluster = &executor.cluster;
         let (interval_ms, rate) = (options.exchange_interval_ms, options.exchange_rate);
-        Mend {
-            engine: requests.engine.clone(),
+        RepairService {
+            engine: executor.engine.clone(),
             cluster: cluster.clone(),
-            links: requests.links.clone(),
-            requests: requests.clone(),
-            metrics: requests.metrics.clone(),
-            exchanges: Exchanges::new(cluster.id(), interval_ms, rate),
-            hints: Hints::default(),
-            ground: Ground::new(cluster),
+            replication: executor.replication.clone(),
+            executor: executor.clone(),
+            metrics: executor.metrics.clone(),
+            exchanges: ExchangeState::new(cluster.id(), interval_ms, rate),
+            hints: HandoffState::default(),
+            gc: GcDriverState::new(cluster),
             hints_max: options.hints_max,
             accept_damage: options.accept_damage,
-            setting_apart: AtomicBool::new(false),
-            unready: Mutex::default(),
+            is_recording_absence: AtomicBool::new(false),
+            readiness: Mutex::default(),
         }
     }
 }

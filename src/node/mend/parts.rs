@@ -1,218 +1,256 @@
-//! Large collections that are compared in parts in the course of an exchange.
+//! Range sync: compares large collections range by range during an exchange.
 //!
-//! The machine ([`crate::anti_entropy::parts`]) decides which ranges are compared and sent. Each look
-//! at the entry takes the vnode's lock for one range. What a part claims to know is the context that
-//! was read before the first range was summed up: see [`crate::value::part`].
+//! The state machine ([`crate::anti_entropy::parts`]) decides which ranges are compared and sent.
+//! Each read of the entry takes the vnode's lock for one range only. A range delta carries the
+//! causal context that was read before the first range was hashed: see [`crate::value::part`].
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::BytesMut;
 
-use crate::anti_entropy::message::{Body, Message};
-use crate::anti_entropy::parts::{Next, Parts, Piece, Word};
+use crate::anti_entropy::message::{ExchangeBody, Message};
+use crate::anti_entropy::parts::{RangeDigest, RangeSync, RangeSyncMessage, RangeSyncStep};
 use crate::anti_entropy::tree::fold;
 use crate::base::id::VnodeId;
-use crate::base::limits::PART_RANGES_MAX;
+use crate::base::limits::DELTA_RANGES_MAX;
 use crate::base::wire::{Cursor, WireError};
 use crate::peer::message::Message as Frame;
-use crate::value::part::Part;
-use crate::value::record::encode_part;
-use crate::value::view::Kind;
-use crate::version::context::Context;
+use crate::value::part::RangeDelta;
+use crate::value::record::encode_range_delta;
+use crate::value::view::ValueKind;
+use crate::version::context::CausalContext;
 
-use super::Mend;
-use super::exchange::Walk;
+use super::RepairService;
+use super::exchange::ExchangeSession;
 
-/// Elements that are summed up under one lock; a leaf more or less.
+/// Elements hashed per lock acquisition, give or take a leaf.
 const SUMMED_AT_ONCE: usize = 4096;
 
-fn bytes_of(context: &Context) -> Vec<u8> {
+fn encode_context(context: &CausalContext) -> Vec<u8> {
     let mut bytes = Vec::new();
     context.encode(&mut bytes);
     bytes
 }
 
-fn context_of(bytes: &[u8]) -> Result<Context, WireError> {
+fn decode_context(bytes: &[u8]) -> Result<CausalContext, WireError> {
     let mut cursor = Cursor::new(bytes);
-    let context = Context::decode(&mut cursor)?;
+    let context = CausalContext::decode(&mut cursor)?;
     cursor.end()?;
     Ok(context)
 }
 
-impl Mend {
-    /// Begins to compare an entry of one of this side's exchanges in parts.
-    pub(super) async fn compare_parts(
-        self: &Arc<Mend>,
-        walk: &mut Walk,
+impl RepairService {
+    /// Starts a range sync of one entry in a local exchange.
+    pub(super) async fn start_range_sync(
+        self: &Arc<RepairService>,
+        session: &mut ExchangeSession,
         vnode: VnodeId,
-        begun: Option<u32>,
+        own_number: Option<u32>,
         hash: u64,
     ) {
-        let held = self.engine.store.read(vnode, crate::node::now(), |keys| {
-            let (_, entry) = keys.in_parts(hash)?;
-            let (kind, len) = entry.only_large()?;
-            Some((kind, len, bytes_of(entry.context())))
+        let large = self.engine.store.read(vnode, crate::node::now(), |keys| {
+            let (_, entry) = keys.range_synced_entry(hash)?;
+            let (kind, len) = entry.only_large_collection()?;
+            Some((kind, len, encode_context(entry.context())))
         });
-        let next = match held {
-            None => Next::All,
+        let next = match large {
+            None => RangeSyncStep::ExchangeAll,
             Some((kind, len, known)) => {
-                let (parts, next) = Parts::start(hash, Part::code_of(kind), known, len);
-                let Some(active) = walk.active(begun) else { return };
-                active.parts = Some(parts);
+                let (range_sync, next) =
+                    RangeSync::start(hash, RangeDelta::code_of(kind), known, len);
+                let Some(active) = session.active(own_number) else { return };
+                active.range_sync = Some(range_sync);
                 next
             }
         };
-        self.go_on_with_parts(walk, vnode, begun, hash, next).await;
+        self.continue_range_sync(session, vnode, own_number, hash, next).await;
     }
 
-    async fn go_on_with_parts(
-        self: &Arc<Mend>,
-        walk: &mut Walk,
+    async fn continue_range_sync(
+        self: &Arc<RepairService>,
+        session: &mut ExchangeSession,
         vnode: VnodeId,
-        begun: Option<u32>,
+        own_number: Option<u32>,
         hash: u64,
-        next: Next,
+        next: RangeSyncStep,
     ) {
-        let Some(exchange) = begun else { return };
-        let parts = walk.active(begun).and_then(|active| active.parts.clone());
-        let kind = parts.as_ref().and_then(|parts| Part::kind_of(parts.kind));
-        let word = match (next, parts, kind) {
-            (Next::Nothing, ..) => return,
-            (Next::Cut(ranges, per), Some(_), Some(kind)) => {
-                let pieces = self.cut_parts(vnode, hash, kind, ranges, per).await;
-                let parts = walk.active(begun).and_then(|active| active.parts.as_mut());
-                parts.zip(pieces).and_then(|(parts, pieces)| parts.on_cut(pieces))
+        let Some(exchange) = own_number else { return };
+        let range_sync = session.active(own_number).and_then(|active| active.range_sync.clone());
+        let kind = range_sync.as_ref().and_then(|range_sync| RangeDelta::kind_of(range_sync.kind));
+        let step = match (next, range_sync, kind) {
+            (RangeSyncStep::Ignore, ..) => return,
+            (RangeSyncStep::Split(ranges, per), Some(_), Some(kind)) => {
+                let pieces = self.split_ranges(vnode, hash, kind, ranges, per).await;
+                let range_sync =
+                    session.active(own_number).and_then(|active| active.range_sync.as_mut());
+                range_sync.zip(pieces).and_then(|(range_sync, pieces)| range_sync.on_split(pieces))
             }
-            (Next::Exchange(ranges), Some(parts), Some(kind)) => {
-                let (known, base) = (parts.known, parts.theirs.unwrap_or_default());
-                match self.send_part(walk, vnode, hash, kind, &ranges, (&known, &base)).await {
-                    Ok(true) => {
-                        Some(Word::Wanted { kind: parts.kind, known: base, base: known, ranges })
-                    }
+            (RangeSyncStep::Exchange(ranges), Some(range_sync), Some(kind)) => {
+                let (known, base) =
+                    (range_sync.local_context, range_sync.peer_context.unwrap_or_default());
+                match self
+                    .send_range_delta(session, vnode, hash, kind, &ranges, (&known, &base))
+                    .await
+                {
+                    Ok(true) => Some(RangeSyncMessage::Request {
+                        kind: range_sync.kind,
+                        responder_context: base,
+                        initiator_context: known,
+                        ranges,
+                    }),
                     Ok(false) => None,
-                    Err(()) => return self.lose_exchange(walk, begun),
+                    Err(()) => return self.abort_exchange(session, own_number),
                 }
             }
             _ => None,
         };
-        let word = match word {
-            Some(word) => word,
+        let step = match step {
+            Some(step) => step,
             None => {
-                if !self.send_entries(walk, vnode, &[hash]).await {
-                    return self.lose_exchange(walk, begun);
+                if !self.send_entries(session, vnode, &[hash]).await {
+                    return self.abort_exchange(session, own_number);
                 }
-                Word::AllWanted
+                RangeSyncMessage::RequestAll
             }
         };
-        self.say(walk, vnode, &Message { exchange, body: Body::Part(hash, word) });
-        walk.sent = self.exchanges.now();
+        self.send_exchange_message(
+            session,
+            vnode,
+            &Message { exchange, body: ExchangeBody::RangeSync(hash, step) },
+        );
+        session.last_sent = self.exchanges.now();
     }
 
-    /// Without what could not be sent the exchange would not be what it claims; it begins anew.
-    fn lose_exchange(&self, walk: &mut Walk, begun: Option<u32>) {
-        if let Some(active) = walk.abandon(begun) {
-            self.release_of(walk.peer, &active);
+    /// Aborts an exchange that could not send everything and would therefore be incomplete. It
+    /// restarts later.
+    fn abort_exchange(&self, session: &mut ExchangeSession, own_number: Option<u32>) {
+        if let Some(active) = session.abandon(own_number) {
+            self.release_lock_of(session.peer, &active);
         }
     }
 
-    /// The other side says this of a large entry.
-    pub(super) async fn read_part(
-        self: &Arc<Mend>,
-        walk: &mut Walk,
+    /// Handles a range sync message from the peer.
+    pub(super) async fn on_range_sync_message(
+        self: &Arc<RepairService>,
+        session: &mut ExchangeSession,
         vnode: VnodeId,
         exchange: u32,
         hash: u64,
-        word: &Word,
+        step: &RangeSyncMessage,
     ) {
-        if word.is_question() {
-            if let Some(word) = self.answer_part(walk, vnode, hash, word).await {
-                let message = Message { exchange, body: Body::Part(hash, word) };
-                self.say(walk, vnode, &message);
-                walk.sent = self.exchanges.now();
+        if step.is_request() {
+            if let Some(step) = self.answer_range_sync(session, vnode, hash, step).await {
+                let message = Message { exchange, body: ExchangeBody::RangeSync(hash, step) };
+                self.send_exchange_message(session, vnode, &message);
+                session.last_sent = self.exchanges.now();
             }
             return;
         }
-        let begun = Some(exchange);
-        let Some(active) = walk.active(begun).filter(|active| active.vnode == vnode) else {
+        let own_number = Some(exchange);
+        let Some(active) = session.active(own_number).filter(|active| active.vnode == vnode) else {
             return;
         };
-        match word {
-            Word::Differ { context, pieces } => {
-                let parts = active.parts.as_mut().filter(|parts| parts.hash == hash);
-                let Some(parts) = parts else { return };
-                let next = parts.on_differ(context, pieces);
-                self.go_on_with_parts(walk, vnode, begun, hash, next).await;
+        match step {
+            RangeSyncMessage::Differ { context, pieces } => {
+                let range_sync =
+                    active.range_sync.as_mut().filter(|range_sync| range_sync.hash == hash);
+                let Some(range_sync) = range_sync else { return };
+                let next = range_sync.on_differ(context, pieces);
+                self.continue_range_sync(session, vnode, own_number, hash, next).await;
             }
-            Word::AllSent if active.parts.is_some() => {
-                if !self.send_entries(walk, vnode, &[hash]).await {
-                    return self.lose_exchange(walk, begun);
+            RangeSyncMessage::AllSent if active.range_sync.is_some() => {
+                if !self.send_entries(session, vnode, &[hash]).await {
+                    return self.abort_exchange(session, own_number);
                 }
-                self.parts_are_through(walk, vnode, begun);
+                self.finish_range_sync(session, vnode, own_number);
             }
-            Word::Sent | Word::AllSent => self.parts_are_through(walk, vnode, begun),
+            RangeSyncMessage::Sent | RangeSyncMessage::AllSent => {
+                self.finish_range_sync(session, vnode, own_number)
+            }
             _ => {}
         }
     }
 
-    fn parts_are_through(self: &Arc<Mend>, walk: &mut Walk, vnode: VnodeId, begun: Option<u32>) {
+    fn finish_range_sync(
+        self: &Arc<RepairService>,
+        session: &mut ExchangeSession,
+        vnode: VnodeId,
+        own_number: Option<u32>,
+    ) {
         let mut effects = Vec::new();
-        if let Some(active) = walk.active(begun) {
-            active.parts = None;
+        if let Some(active) = session.active(own_number) {
+            active.range_sync = None;
             active.exchange.on_entries_sent(&mut effects);
         }
-        self.carry_out_exchange(walk, vnode, begun, effects);
+        self.apply_exchange_effects(session, vnode, own_number, effects);
     }
 
-    /// What this side, which keeps no state, answers; `None`: nothing, and the other side begins anew
-    /// some time.
-    async fn answer_part(
+    /// Computes the stateless responder's reply. With `None` nothing is sent, and the initiator
+    /// eventually restarts.
+    async fn answer_range_sync(
         &self,
-        walk: &mut Walk,
+        session: &mut ExchangeSession,
         vnode: VnodeId,
         hash: u64,
-        word: &Word,
-    ) -> Option<Word> {
-        match word {
-            Word::Sums { kind, pieces } => {
-                let answer = match Part::kind_of(*kind) {
-                    Some(kind) => self.compare_pieces(vnode, hash, kind, pieces).await,
+        step: &RangeSyncMessage,
+    ) -> Option<RangeSyncMessage> {
+        match step {
+            RangeSyncMessage::Sums { kind, pieces } => {
+                let answer = match RangeDelta::kind_of(*kind) {
+                    Some(kind) => self.compare_range_sums(vnode, hash, kind, pieces).await,
                     None => None,
                 };
                 if answer.is_some() {
                     return answer;
                 }
             }
-            Word::Wanted { kind, known, base, ranges } => {
-                if let Some(kind) = Part::kind_of(*kind)
-                    && self.send_part(walk, vnode, hash, kind, ranges, (known, base)).await.ok()?
+            RangeSyncMessage::Request { kind, responder_context, initiator_context, ranges } => {
+                if let Some(kind) = RangeDelta::kind_of(*kind)
+                    && self
+                        .send_range_delta(
+                            session,
+                            vnode,
+                            hash,
+                            kind,
+                            ranges,
+                            (responder_context, initiator_context),
+                        )
+                        .await
+                        .ok()?
                 {
-                    return Some(Word::Sent);
+                    return Some(RangeSyncMessage::Sent);
                 }
             }
             _ => {}
         }
-        let sent = self.send_entries(walk, vnode, &[hash]).await;
-        let answer = if matches!(word, Word::Sums { .. }) { Word::AllSent } else { Word::Sent };
+        let sent = self.send_entries(session, vnode, &[hash]).await;
+        let answer = if matches!(step, RangeSyncMessage::Sums { .. }) {
+            RangeSyncMessage::AllSent
+        } else {
+            RangeSyncMessage::Sent
+        };
         sent.then_some(answer)
     }
 
-    /// Which of the other side's pieces differ here; `None` if the entry is not compared in parts.
-    async fn compare_pieces(
+    /// Reports which of the peer's range sums differ here; `None` if the entry cannot be compared
+    /// by ranges.
+    async fn compare_range_sums(
         &self,
         vnode: VnodeId,
         hash: u64,
-        kind: Kind,
-        pieces: &[Piece],
-    ) -> Option<Word> {
-        // Before the first range is summed up.
+        kind: ValueKind,
+        pieces: &[RangeDigest],
+    ) -> Option<RangeSyncMessage> {
+        // Must be read before the first range is hashed.
         let context = self.engine.store.read(vnode, crate::node::now(), |keys| {
-            let (_, entry) = keys.in_parts(hash)?;
-            (entry.only_large()?.0 == kind).then(|| bytes_of(entry.context()))
+            let (_, entry) = keys.range_synced_entry(hash)?;
+            (entry.only_large_collection()?.0 == kind).then(|| encode_context(entry.context()))
         })?;
         let (mut differ, mut summed) = (Vec::with_capacity(pieces.len()), 0);
         for piece in pieces {
-            let ours = self.cut_parts(vnode, hash, kind, vec![piece.range.clone()], SUMMED_AT_ONCE);
+            let ours =
+                self.split_ranges(vnode, hash, kind, vec![piece.range.clone()], SUMMED_AT_ONCE);
             let (mut sum, mut count) = (0u64, 0);
             for ours in ours.await? {
                 sum = sum.wrapping_add(ours.sum);
@@ -225,36 +263,40 @@ impl Mend {
                 tokio::task::yield_now().await;
             }
         }
-        Some(Word::Differ { context, pieces: differ })
+        Some(RangeSyncMessage::Differ { context, pieces: differ })
     }
 
-    /// Cuts ranges into pieces of about `per` elements and sums them up, each under a lock of its own;
-    /// `None` if they are too many, or the entry is not compared in parts any more.
-    async fn cut_parts(
+    /// Splits ranges into pieces of about `per` elements and hashes each under a separate lock
+    /// acquisition. `None` if there are too many, or the entry can no longer be compared by ranges.
+    async fn split_ranges(
         &self,
         vnode: VnodeId,
         hash: u64,
-        kind: Kind,
+        kind: ValueKind,
         ranges: Vec<RangeInclusive<u64>>,
         per: usize,
-    ) -> Option<Vec<Piece>> {
+    ) -> Option<Vec<RangeDigest>> {
         let seed = self.engine.store.seed();
         let (mut pieces, mut summed) = (Vec::new(), 0);
         for range in ranges {
             let mut from = Some(*range.start());
             while let Some(start) = from {
                 let rest = start..=*range.end();
-                let reach = self.engine.store.read(vnode, crate::node::now(), |keys| {
-                    let (_, entry) = keys.in_parts(hash)?;
-                    Some(entry.reach((seed, hash), kind, &rest, per))
+                let scan = self.engine.store.read(vnode, crate::node::now(), |keys| {
+                    let (_, entry) = keys.range_synced_entry(hash)?;
+                    Some(entry.summarize_range((seed, hash), kind, &rest, per))
                 })?;
-                let end = reach.next.map_or(*rest.end(), |next| next - 1);
-                from = reach.next;
-                pieces.push(Piece { range: start..=end, sum: fold(reach.sum), count: reach.count });
-                if pieces.len() > PART_RANGES_MAX {
+                let end = scan.next.map_or(*rest.end(), |next| next - 1);
+                from = scan.next;
+                pieces.push(RangeDigest {
+                    range: start..=end,
+                    sum: fold(scan.sum),
+                    count: scan.count,
+                });
+                if pieces.len() > DELTA_RANGES_MAX {
                     return None;
                 }
-                summed += reach.count;
+                summed += scan.count;
                 if summed >= SUMMED_AT_ONCE {
                     summed = 0;
                     tokio::task::yield_now().await;
@@ -264,39 +306,44 @@ impl Mend {
         Some(pieces)
     }
 
-    /// Sends what is held of some ranges; whether it could be told in parts.
+    /// Sends the local contents of `ranges`. Returns whether the entry could be sent as a range
+    /// delta.
     ///
     /// # Errors
-    /// It could not be sent.
-    async fn send_part(
+    /// Sending failed.
+    async fn send_range_delta(
         &self,
-        walk: &Walk,
+        session: &ExchangeSession,
         vnode: VnodeId,
         hash: u64,
-        kind: Kind,
+        kind: ValueKind,
         ranges: &[RangeInclusive<u64>],
         (known, base): (&[u8], &[u8]),
     ) -> Result<bool, ()> {
-        let (Ok(known), Ok(base)) = (context_of(known), context_of(base)) else {
+        let (Ok(known), Ok(base)) = (decode_context(known), decode_context(base)) else {
             return Ok(false);
         };
-        let mut batch = self.requests.batch();
+        let mut batch = self.executor.batch();
         let record = self.engine.store.read(vnode, crate::node::now(), |keys| {
-            let (key, entry) = keys.in_parts(hash)?;
+            let (key, entry) = keys.range_synced_entry(hash)?;
             let mut record = Vec::new();
-            encode_part(&mut record, key, &entry.part(kind, ranges.to_vec(), &known, base));
+            encode_range_delta(
+                &mut record,
+                key,
+                &entry.range_delta(kind, ranges.to_vec(), &known, base),
+            );
             Some(record)
         });
-        self.engine.note(&mut batch, vnode);
-        self.requests.conclude(&mut batch).await.map_err(|_| ())?;
+        self.engine.require_commit(&mut batch, vnode);
+        self.executor.commit_batch(&mut batch).await.map_err(|_| ())?;
         let Some(record) = record else { return Ok(false) };
         let mut frame = BytesMut::new();
-        let id = self.ask_of_shipped(walk.peer, vnode, 0);
+        let id = self.register_transfer(session.peer, vnode, 0);
         Frame::Put { id, vnode, record: &record }.encode(&mut frame);
         self.metrics.exchange_entries_sent.add(1);
         self.metrics.exchange_bytes_sent.add(frame.len() as u64);
         self.exchanges.budget.lock().spend(frame.len());
-        walk.link.append(&frame, 0).map_err(|_| ())?;
+        session.link.append(&frame, 0).map_err(|_| ())?;
         Ok(true)
     }
 }

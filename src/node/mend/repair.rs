@@ -1,102 +1,103 @@
-//! `KV.REPAIR` compares and mends vnodes now; `KV.DIVERGENCE` tells how far replicas are apart.
+//! `KV.REPAIR` starts anti-entropy repair now; `KV.DIVERGENCE` reports how far replicas differ.
 //!
-//! Both are for the whole cluster. Each vnode's part is done by its coordinator, which compares the
-//! vnode with every other replica:
+//! Both cover the whole cluster. Each vnode's coordinator compares it with every other replica:
 //!
 //! ```text
-//!  asked here ──► a part to each coordinator ──► exchanges with the other replicas
-//!                     (its vnodes)                 repair: whole ones, in the background
-//!  the whole  ◄── numbers, which add up     ◄──    divergence: looks, waited for
+//!  request ──► a part to each coordinator ──► exchanges with the other replicas
+//!                 (its vnodes)                  repair: full ones, in the background
+//!  reply   ◄── numbers, summed            ◄──   divergence: dry runs, awaited
 //! ```
 //!
-//! Invariant: a look is told of exactly once, by its end or by the end of its link, so that who
-//! waits for a divergence is answered.
+//! Invariant: every dry run is reported exactly once, when it finishes or its link closes, so
+//! KV.DIVERGENCE always gets a reply.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::anti_entropy::exchange::Outcome;
-use crate::base::id::{NodeId, VnodeId};
+use crate::anti_entropy::exchange::ExchangeOutcome;
+use crate::base::id::{MemberIndex, NodeId, VnodeId};
 use crate::base::time::{Hlc, UnixMs};
-use crate::command::row::does::Mending;
-use crate::node::task::batch::{Batch, PeerIndex, ReplyTo};
-use crate::node::task::columns::Columns;
-use crate::node::task::gather::{Gathering, Rule};
+use crate::command::row::does::AdminCommand;
+use crate::node::task::batch::{Batch, ReplyTo};
+use crate::node::task::columns::ColumnMerge;
+use crate::node::task::gather::{MergeRule, ScatterGather};
 use crate::node::task::replies::ReplyBytes;
-use crate::node::task::{DONE, Outcome as Fate, Request, refuse};
+use crate::node::task::{DONE, Request, RequestOutcome as Fate, reply_error};
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
 
-use super::Mend;
-use super::floors::Remembered;
+use super::RepairService;
+use super::floors::TombstoneBacklog;
 
-/// What has become of what an operator asked for.
+/// Progress of a repair that an operator requested.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Repair {
-    /// Comparisons that are through.
+    /// Completed exchanges.
     pub(super) done: u64,
-    /// Comparisons that cannot be done because a link broke.
-    pub(super) given_up: u64,
-    /// The node's counters when it was asked.
-    before: [u64; 5],
+    /// Exchanges abandoned because a link closed.
+    pub(super) abandoned: u64,
+    /// The node's counters at the time of the request.
+    baseline: [u64; 5],
 }
 
-/// What KV.REPAIR and KV.DIVERGENCE are asked to do.
+/// The operation that KV.REPAIR or KV.DIVERGENCE asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Wish {
+enum RepairRequest {
     Repair,
     Progress,
     Divergence,
 }
 
-/// A wish, and the one vnode that it is about, if not all.
-fn wish(
+/// Parses the request: the operation, and its vnode unless it covers all.
+fn parse_repair_request(
     request: &Request<'_>,
-    what: Mending,
+    what: AdminCommand,
     vnodes: u16,
-) -> Result<(Wish, Option<VnodeId>), String> {
-    let repairs = what == Mending::Repair;
-    let wish = if repairs { Wish::Repair } else { Wish::Divergence };
+) -> Result<(RepairRequest, Option<VnodeId>), String> {
+    let repairs = what == AdminCommand::Repair;
+    let kind = if repairs { RepairRequest::Repair } else { RepairRequest::Divergence };
     match request.args[1..] {
-        [] => Ok((wish, None)),
-        [word] if word.eq_ignore_ascii_case(b"all") => Ok((wish, None)),
-        [word] if repairs && word.eq_ignore_ascii_case(b"status") => Ok((Wish::Progress, None)),
-        [word] => {
-            let number = std::str::from_utf8(word).ok().and_then(|text| text.parse().ok());
+        [] => Ok((kind, None)),
+        [arg] if arg.eq_ignore_ascii_case(b"all") => Ok((kind, None)),
+        [arg] if repairs && arg.eq_ignore_ascii_case(b"status") => {
+            Ok((RepairRequest::Progress, None))
+        }
+        [arg] => {
+            let number = std::str::from_utf8(arg).ok().and_then(|text| text.parse().ok());
             let vnode = number.filter(|&vnode: &u16| vnode < vnodes).ok_or_else(|| {
                 format!("ERR there is no such vnode, they are 0 to {}", vnodes - 1)
             })?;
-            Ok((wish, Some(VnodeId(vnode))))
+            Ok((kind, Some(VnodeId(vnode))))
         }
         _ => Err("ERR syntax error".to_owned()),
     }
 }
 
-const fn columns_of(wish: Wish) -> Columns {
-    match wish {
-        Wish::Repair => Columns::Begun,
-        Wish::Progress => Columns::Progress,
-        Wish::Divergence => Columns::Divergence,
+const fn columns_of(kind: RepairRequest) -> ColumnMerge {
+    match kind {
+        RepairRequest::Repair => ColumnMerge::Started,
+        RepairRequest::Progress => ColumnMerge::Progress,
+        RepairRequest::Divergence => ColumnMerge::Divergence,
     }
 }
 
-fn part_of(numbers: &[i64]) -> ReplyBytes {
+fn encode_numbers(numbers: &[i64]) -> ReplyBytes {
     let mut reply = Reply::new(Protocol::Resp2);
     reply.array(numbers.len());
     numbers.iter().for_each(|&number| reply.integer(number));
     ReplyBytes::from_slice(&reply.bytes)
 }
 
-/// One part of a divergence: the looks that it waits for, and what they have found.
+/// One node's part of KV.DIVERGENCE: the outstanding dry runs and their results so far.
 #[derive(Debug)]
-pub(in crate::node) struct Looking(Mutex<Found>);
+pub(in crate::node) struct DivergenceCheck(Mutex<DivergenceResult>);
 
 #[derive(Debug, Default)]
-struct Found {
+struct DivergenceResult {
     pub(in crate::node) reply_to: Option<ReplyTo>,
-    left: usize,
+    remaining: usize,
     compared: BTreeSet<VnodeId>,
     differing: BTreeSet<VnodeId>,
     keys: u64,
@@ -105,11 +106,11 @@ struct Found {
     unreachable: BTreeSet<NodeId>,
 }
 
-impl Found {
-    fn note(&mut self, lacking: NodeId, oldest: Option<Hlc>) {
+impl DivergenceResult {
+    fn record_oldest(&mut self, lacking: NodeId, oldest: Option<Hlc>) {
         if let Some(oldest) = oldest {
-            let found = (oldest, lacking);
-            self.worst = Some(self.worst.map_or(found, |worst| worst.min(found)));
+            let result = (oldest, lacking);
+            self.worst = Some(self.worst.map_or(result, |worst| worst.min(result)));
         }
     }
 
@@ -124,23 +125,23 @@ impl Found {
     }
 }
 
-impl Mend {
+impl RepairService {
     /// Runs KV.REPAIR, KV.DIVERGENCE or KV.GIVEUP.
     pub(in crate::node) fn execute(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
-        what: Mending,
+        what: AdminCommand,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> Fate {
         match what {
-            Mending::GiveUp => self.execute_give_up(batch, request, out, reply_to),
-            // These are not for the replicas of a vnode: `node::changes` runs them.
-            Mending::Cluster | Mending::Join | Mending::Keyspace => {
-                refuse(out, "ERR this is not for here")
+            AdminCommand::GiveUp => self.execute_give_up(batch, request, out, reply_to),
+            // These are not per-vnode commands: `node::changes` runs them.
+            AdminCommand::Cluster | AdminCommand::Join | AdminCommand::Keyspace => {
+                reply_error(out, "ERR this command cannot run here")
             }
-            Mending::Repair | Mending::Divergence => {
+            AdminCommand::Repair | AdminCommand::Divergence => {
                 self.execute_repair(batch, request, what, out, reply_to)
             }
         }
@@ -150,21 +151,23 @@ impl Mend {
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
-        what: Mending,
+        what: AdminCommand,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> Fate {
-        let (wish, one) = match wish(request, what, self.cluster.routes.vnodes()) {
-            Ok(wish) => wish,
-            Err(why) => return refuse(out, why),
+        let (kind, one) = match parse_repair_request(request, what, self.cluster.routes.vnodes()) {
+            Ok(kind) => kind,
+            Err(why) => return reply_error(out, why),
         };
-        let mut parts: Vec<(PeerIndex, Vec<VnodeId>)> = Vec::new();
-        let mut alone = Found::default();
+        let mut parts: Vec<(MemberIndex, Vec<VnodeId>)> = Vec::new();
+        let mut uncoordinated = DivergenceResult::default();
         let all = self.cluster.vnodes();
         for vnode in all.filter(|vnode| one.is_none_or(|one| one == *vnode)) {
-            let Some(peer) = self.cluster.routes.standing(vnode).coordinator else {
+            let Some(peer) = self.cluster.routes.route(vnode).coordinator else {
                 let replicas = self.cluster.routes.replicas(vnode).iter();
-                alone.unreachable.extend(replicas.map(|&peer| self.cluster.routes.node(peer)));
+                uncoordinated
+                    .unreachable
+                    .extend(replicas.map(|&peer| self.cluster.routes.node(peer)));
                 continue;
             };
             match parts.iter_mut().find(|(at, _)| *at == peer) {
@@ -172,95 +175,105 @@ impl Mend {
                 None => parts.push((peer, vec![vnode])),
             }
         }
-        if wish == Wish::Repair {
-            // Nothing is asked of the others, but their counts begin anew, too.
-            for peer in self.cluster.others().filter(|&peer| self.links.is_linked(peer)) {
+        if kind == RepairRequest::Repair {
+            // The other peers get no work, but their counters must be reset too.
+            for peer in self.cluster.peers().filter(|&peer| self.replication.is_linked(peer)) {
                 if parts.iter().all(|(at, _)| *at != peer) {
                     parts.push((peer, Vec::new()));
                 }
             }
         }
-        let rule = Rule::Columns(columns_of(wish));
-        // One part more: of the vnodes that nobody coordinates.
-        let more = if wish == Wish::Divergence { 2 } else { 1 };
+        let rule = MergeRule::Columns(columns_of(kind));
+        // One extra part, for the vnodes without a coordinator.
+        let more = if kind == RepairRequest::Divergence { 2 } else { 1 };
         let count = parts.len() + more;
-        let gathering = Gathering::new(rule, request.protocol, false, count, reply_to());
-        let gathering = Arc::new(gathering);
-        let nobody = match wish {
-            Wish::Divergence => part_of(&alone.numbers(batch.now)),
-            _ => part_of(&[]),
+        let gather = ScatterGather::new(rule, request.protocol, false, count, reply_to());
+        let gather = Arc::new(gather);
+        let local_part = match kind {
+            RepairRequest::Divergence => encode_numbers(&uncoordinated.numbers(batch.now)),
+            _ => encode_numbers(&[]),
         };
-        let of = |index| ReplyTo::Part { gathering: gathering.clone(), index };
-        batch.settle(of(parts.len()), FwdStatus::Ok, nobody);
-        if wish == Wish::Divergence {
-            batch.settle(of(parts.len() + 1), FwdStatus::Ok, part_of(&self.remembers_for()));
+        let of = |index| ReplyTo::Part { gather: gather.clone(), index };
+        batch.complete(of(parts.len()), FwdStatus::Ok, local_part);
+        if kind == RepairRequest::Divergence {
+            batch.complete(
+                of(parts.len() + 1),
+                FwdStatus::Ok,
+                encode_numbers(&self.tombstone_numbers()),
+            );
         }
         for (index, (peer, vnodes)) in parts.iter().enumerate() {
             let mut part = Reply::new(Protocol::Resp2);
-            let fate = if *peer == self.cluster.routes.me() {
-                self.mend_part(batch, request, what, vnodes, &mut part, || of(index))
+            let outcome = if *peer == self.cluster.routes.me() {
+                self.run_repair_part(batch, request, what, vnodes, &mut part, || of(index))
             } else {
-                self.requests.ask_vnodes(batch, request, *peer, vnodes, || of(index))
+                self.executor.forward_vnode_part(batch, request, *peer, vnodes, || of(index))
             };
-            if let Fate::Replied(status) = fate {
-                batch.settle(of(index), status, ReplyBytes::from_slice(&part.bytes));
+            if let Fate::Replied(status) = outcome {
+                batch.complete(of(index), status, ReplyBytes::from_slice(&part.bytes));
             }
         }
         Fate::Pending
     }
 
-    /// How many deleted keys this node remembers, for how many milliseconds, and for whom.
-    fn remembers_for(&self) -> Vec<i64> {
-        let Some(Remembered { keys, ms, waits_for }) = self.remembered() else { return vec![0, 0] };
+    /// The number of overdue tombstones, their age in milliseconds, and the nodes that they wait
+    /// for.
+    fn tombstone_numbers(&self) -> Vec<i64> {
+        let Some(TombstoneBacklog { keys, age_ms, waits_for }) = self.tombstone_backlog() else {
+            return vec![0, 0];
+        };
         let nodes = waits_for.iter().map(|node| i64::from(node.0));
-        [keys as i64, ms as i64].into_iter().chain(nodes).collect()
+        [keys as i64, age_ms as i64].into_iter().chain(nodes).collect()
     }
 
-    /// The part of this node, which coordinates `vnodes`.
-    pub(in crate::node) fn mend_part(
+    /// Runs the part of this node, which coordinates `vnodes`.
+    pub(in crate::node) fn run_repair_part(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
-        what: Mending,
+        what: AdminCommand,
         vnodes: &[VnodeId],
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> Fate {
-        let numbers = match wish(request, what, self.cluster.routes.vnodes()) {
-            Ok((Wish::Repair, _)) => vec![self.ask_for_repair(vnodes) as i64],
-            Ok((Wish::Progress, _)) => self.progress(),
-            Ok((Wish::Divergence, _)) => match self.look_over(batch, vnodes, reply_to) {
-                Some(numbers) => numbers,
-                None => return Fate::Pending,
-            },
-            Err(why) => return refuse(out, why),
+        let numbers = match parse_repair_request(request, what, self.cluster.routes.vnodes()) {
+            Ok((RepairRequest::Repair, _)) => vec![self.schedule_repair(vnodes) as i64],
+            Ok((RepairRequest::Progress, _)) => self.repair_progress(),
+            Ok((RepairRequest::Divergence, _)) => {
+                match self.start_divergence_check(batch, vnodes, reply_to) {
+                    Some(numbers) => numbers,
+                    None => return Fate::Pending,
+                }
+            }
+            Err(why) => return reply_error(out, why),
         };
-        out.bytes.extend_from_slice(&part_of(&numbers));
+        out.bytes.extend_from_slice(&encode_numbers(&numbers));
         DONE
     }
 
-    /// Begins to compare `vnodes` with all their replicas in reach. Returns how many comparisons
-    /// that makes.
-    fn ask_for_repair(&self, vnodes: &[VnodeId]) -> usize {
+    /// Schedules exchanges of `vnodes` with all their linked replicas, and returns their number.
+    fn schedule_repair(&self, vnodes: &[VnodeId]) -> usize {
         let mut schedule = self.exchanges.schedule.lock();
-        if schedule.asked_left() == 0 {
+        if schedule.manual_remaining() == 0 {
             *self.exchanges.repair.lock() =
-                Repair { before: self.exchange_counts(), ..Repair::default() };
+                Repair { baseline: self.exchange_counts(), ..Repair::default() };
         }
         let mut asked = 0;
-        for (vnode, peer) in self.pairs(vnodes).filter(|&(_, peer)| self.links.is_linked(peer)) {
-            asked += schedule.ask(self.cluster.routes.node(peer), vnode);
+        for (vnode, peer) in
+            self.replica_pairs(vnodes).filter(|&(_, peer)| self.replication.is_linked(peer))
+        {
+            asked += schedule.request(self.cluster.routes.node(peer), vnode);
         }
         drop(schedule);
         self.exchanges.wake();
         asked
     }
 
-    fn progress(&self) -> Vec<i64> {
-        let left = self.exchanges.schedule.lock().asked_left();
+    fn repair_progress(&self) -> Vec<i64> {
+        let left = self.exchanges.schedule.lock().manual_remaining();
         let repair = *self.exchanges.repair.lock();
-        let mut numbers = vec![left as i64, repair.done as i64, repair.given_up as i64];
-        let counts = self.exchange_counts().into_iter().zip(repair.before);
+        let mut numbers = vec![left as i64, repair.done as i64, repair.abandoned as i64];
+        let counts = self.exchange_counts().into_iter().zip(repair.baseline);
         numbers.extend(counts.map(|(now, before)| now.saturating_sub(before) as i64));
         numbers
     }
@@ -277,74 +290,74 @@ impl Mend {
         .map(|counter| counter.value())
     }
 
-    /// Looks at `vnodes` on all their replicas. What is found comes to `reply_to` later, or at once if
-    /// there is nobody to ask.
-    fn look_over(
+    /// Starts dry runs of `vnodes` with all their replicas. The result goes to `reply_to` later, or
+    /// is returned at once if there is no peer to ask.
+    fn start_divergence_check(
         &self,
         batch: &Batch,
         vnodes: &[VnodeId],
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> Option<Vec<i64>> {
-        let mut found = Found::default();
-        let mut looks = Vec::new();
+        let mut result = DivergenceResult::default();
+        let mut dry_runs = Vec::new();
         // A vnode with one replica agrees with itself.
-        let sole = |vnode: &&VnodeId| self.cluster.routes.replicas(**vnode).len() == 1;
-        found.compared.extend(vnodes.iter().filter(sole));
-        for (vnode, peer) in self.pairs(vnodes) {
-            if self.links.is_linked(peer) {
-                looks.push((vnode, peer));
+        let is_only_replica = |vnode: &&VnodeId| self.cluster.routes.replicas(**vnode).len() == 1;
+        result.compared.extend(vnodes.iter().filter(is_only_replica));
+        for (vnode, peer) in self.replica_pairs(vnodes) {
+            if self.replication.is_linked(peer) {
+                dry_runs.push((vnode, peer));
             } else {
-                found.unreachable.insert(self.cluster.routes.node(peer));
+                result.unreachable.insert(self.cluster.routes.node(peer));
             }
         }
-        if looks.is_empty() {
-            return Some(found.numbers(batch.now));
+        if dry_runs.is_empty() {
+            return Some(result.numbers(batch.now));
         }
-        (found.left, found.reply_to) = (looks.len(), Some(reply_to()));
-        let looking = Arc::new(Looking(Mutex::new(found)));
-        for (vnode, peer) in looks {
-            self.exchanges.with(peer).look(vnode, looking.clone());
+        (result.remaining, result.reply_to) = (dry_runs.len(), Some(reply_to()));
+        let check = Arc::new(DivergenceCheck(Mutex::new(result)));
+        for (vnode, peer) in dry_runs {
+            self.exchanges.mailbox(peer).queue_dry_run(vnode, check.clone());
         }
         None
     }
 
-    /// A look has ended: with what was found, or because its link broke.
-    pub(in crate::node) fn looked(
-        self: &Arc<Mend>,
-        looking: &Looking,
-        peer: PeerIndex,
+    /// Records a finished dry run. `outcome` is `None` if its link closed.
+    pub(in crate::node) fn on_dry_run_done(
+        self: &Arc<RepairService>,
+        check: &DivergenceCheck,
+        peer: MemberIndex,
         vnode: VnodeId,
-        outcome: Option<&Outcome>,
+        outcome: Option<&ExchangeOutcome>,
     ) {
         let peer = self.cluster.routes.node(peer);
-        let mut found = looking.0.lock();
-        found.left -= 1;
+        let mut result = check.0.lock();
+        result.remaining -= 1;
         match outcome {
-            None => drop(found.unreachable.insert(peer)),
+            None => drop(result.unreachable.insert(peer)),
             Some(outcome) => {
-                let lacks = &outcome.lacks;
-                found.compared.insert(vnode);
-                found.keys += u64::from(lacks.keys);
+                let lacks = &outcome.divergence;
+                result.compared.insert(vnode);
+                result.keys += u64::from(lacks.keys);
                 if lacks.keys > 0 {
-                    found.differing.insert(vnode);
+                    result.differing.insert(vnode);
                 }
-                found.note(self.cluster.id(), lacks.initiator);
-                found.note(peer, lacks.responder);
+                result.record_oldest(self.cluster.id(), lacks.initiator);
+                result.record_oldest(peer, lacks.responder);
             }
         }
-        if found.left > 0 {
+        if result.remaining > 0 {
             return;
         }
-        let Some(reply_to) = found.reply_to.take() else { return };
-        let mut batch = self.requests.batch();
-        self.requests.begin(&mut batch);
-        let numbers = found.numbers(batch.now);
-        drop(found);
-        batch.settle(reply_to, FwdStatus::Ok, part_of(&numbers));
-        self.requests.conclude_later(batch);
+        let Some(reply_to) = result.reply_to.take() else { return };
+        let mut batch = self.executor.batch();
+        self.executor.begin(&mut batch);
+        let numbers = result.numbers(batch.now);
+        drop(result);
+        batch.complete(reply_to, FwdStatus::Ok, encode_numbers(&numbers));
+        self.executor.spawn_commit(batch);
     }
 
-    fn pairs(&self, vnodes: &[VnodeId]) -> impl Iterator<Item = (VnodeId, PeerIndex)> {
+    fn replica_pairs(&self, vnodes: &[VnodeId]) -> impl Iterator<Item = (VnodeId, MemberIndex)> {
         let me = self.cluster.routes.me();
         vnodes.iter().flat_map(move |&vnode| {
             let replicas = self.cluster.routes.replicas(vnode).iter();
@@ -357,30 +370,30 @@ impl Mend {
 mod tests {
     use super::*;
 
-    fn whole(columns: Columns, parts: &[&[i64]]) -> String {
-        let parts: Vec<ReplyBytes> = parts.iter().map(|part| part_of(part)).collect();
+    fn merge(columns: ColumnMerge, parts: &[&[i64]]) -> String {
+        let parts: Vec<ReplyBytes> = parts.iter().map(|part| encode_numbers(part)).collect();
         let mut reply = Reply::new(Protocol::Resp2);
         columns.write(parts.iter().map(|part| &part[..]), &mut reply);
         String::from_utf8(reply.bytes.to_vec()).expect("text").replace("\r\n", " ")
     }
 
     #[test]
-    fn numbers_of_parts_add_up() {
-        assert_eq!(whole(Columns::Begun, &[&[], &[4], &[38]]), ":42 ");
-        let progress = whole(Columns::Progress, &[&[1, 2], &[10, 20, 30]]);
+    fn partial_replies_are_summed() {
+        assert_eq!(merge(ColumnMerge::Started, &[&[], &[4], &[38]]), ":42 ");
+        let progress = merge(ColumnMerge::Progress, &[&[1, 2], &[10, 20, 30]]);
         assert!(progress.starts_with("*16 $7 pending :11 $4 done :22 $8 given-up :30 "));
     }
 
     #[test]
-    fn the_worst_replica_is_the_stalest_of_all_parts() {
+    fn worst_replica_is_stalest_across_parts() {
         let parts: [&[i64]; 4] =
             [&[0, 0, 0, 0, 0, 7], &[5, 1, 9, 2, 30, 7, 4], &[6, 2, 3, 3, 80], &[12, 9_000, 3]];
-        let told = whole(Columns::Divergence, &parts);
-        assert!(told.contains("vnodes-compared :11 ") && told.contains("keys-differing :12 "));
-        assert!(told.contains("worst-replica $2 n3 $8 stale-ms :80 "), "{told}");
-        assert!(told.contains("unreachable *2 $2 n4 $2 n7 "), "{told}");
-        assert!(told.contains("deletes-remembered :12 ") && told.ends_with("-for *1 $2 n3 "));
-        let told = whole(Columns::Divergence, &[&[1, 0, 0, 0, 0], &[0, 0]]);
-        assert!(told.contains("worst-replica $-1 $8 stale-ms :0 "), "{told}");
+        let reply = merge(ColumnMerge::Divergence, &parts);
+        assert!(reply.contains("vnodes-compared :11 ") && reply.contains("keys-differing :12 "));
+        assert!(reply.contains("worst-replica $2 n3 $8 stale-ms :80 "), "{reply}");
+        assert!(reply.contains("unreachable *2 $2 n4 $2 n7 "), "{reply}");
+        assert!(reply.contains("deletes-remembered :12 ") && reply.ends_with("-for *1 $2 n3 "));
+        let reply = merge(ColumnMerge::Divergence, &[&[1, 0, 0, 0, 0], &[0, 0]]);
+        assert!(reply.contains("worst-replica $-1 $8 stale-ms :0 "), "{reply}");
     }
 }

@@ -1,176 +1,207 @@
-//! Who counts: what links, gossip and comparisons tell of a member is believed, and what follows from it is
-//! done.
+//! Quorum eligibility: feeds events from links, gossip and exchanges to the peer and pending-sync
+//! state machines, and applies their effects.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use tracing::{error, info, warn};
 
-use crate::anti_entropy::debts::{Debts, Effect};
-use crate::base::id::NodeId;
-use crate::base::time::Moment;
-use crate::coordinator::handover::Belief;
-use crate::membership::steering::{Standing, Steering};
-use crate::node::cluster::greeting::Greeting;
-use crate::node::task::batch::PeerIndex;
+use crate::anti_entropy::debts::{Effect, PendingSync};
+use crate::base::id::{MemberIndex, NodeId};
+use crate::base::time::MonotonicMs;
+use crate::coordinator::handover::DeathVote;
+use crate::membership::steering::{PeerStateMachine, PeerStatus};
+use crate::node::cluster::greeting::HandshakeInfo;
 use crate::peer::message::Message;
 use crate::peer::outbox::Outbox;
 use crate::peer::state::DownReason;
 
-use super::Mend;
-use super::absence::names;
+use super::RepairService;
+use super::absence::join_node_names;
 
-impl Mend {
-    /// Tells one peer's machine of something, and does what follows.
-    pub(in crate::node) fn steer(&self, peer: PeerIndex, tell: impl FnOnce(&mut Steering, Moment)) {
-        let changed = self.cluster.steer(peer, tell);
-        if self.cluster.must_step_back(peer) {
-            self.requests.step_back(peer);
+impl RepairService {
+    /// Feeds an event to one peer's state machine and applies the consequences.
+    pub(in crate::node) fn update_peer_state(
+        &self,
+        peer: MemberIndex,
+        update: impl FnOnce(&mut PeerStateMachine, MonotonicMs),
+    ) {
+        let changed = self.cluster.update_peer_state(peer, update);
+        if self.cluster.take_step_back_request(peer) {
+            self.executor.step_back(peer);
         }
-        let Some((standing, linked)) = changed else { return };
-        match standing {
-            // Whoever waits for the peer is told by the end of the link. It will be dialed again.
-            Standing::Down if linked => {
-                if let Some(link) = self.links.outbox(peer) {
-                    link.close(DownReason::Silent);
+        let Some((status, linked)) = changed else { return };
+        match status {
+            // Closing the link notifies everything that waits for the peer. It will be reconnected.
+            PeerStatus::Down if linked => {
+                if let Some(link) = self.replication.outbox(peer) {
+                    link.close(DownReason::IdleTimeout);
                 }
             }
-            Standing::Down => self.pass_by(peer),
-            Standing::Up => self.exchanges.with(peer).wake(),
+            PeerStatus::Down => self.on_peer_dead(peer),
+            PeerStatus::Up => self.exchanges.mailbox(peer).wake(),
             _ => {}
         }
     }
 
-    /// There is a link to `peer`.
+    /// Handles a new link to `peer`.
     pub(in crate::node) fn begin_stream(
         &self,
-        peer: PeerIndex,
-        greeting: &Greeting,
+        peer: MemberIndex,
+        handshake: &HandshakeInfo,
         link: &Arc<Outbox>,
     ) {
-        self.tell_debts(|debts, _| debts.on_link_up(self.cluster.routes.node(peer)));
-        self.links.begin_stream(peer, greeting, link);
-        self.begin_rounds(peer);
-        self.look_whether_caught_up(peer);
+        self.update_pending_sync(|pending, _| pending.on_link_up(self.cluster.routes.node(peer)));
+        self.replication.begin_stream(peer, handshake, link);
+        self.start_exchanges_with(peer);
+        self.check_caught_up(peer);
     }
 
-    /// The link to `peer` is gone.
-    pub(in crate::node) fn end_stream(&self, peer: PeerIndex) {
-        self.links.end_stream(peer);
-        let now = self.cluster.moment();
-        self.tell_debts(|debts, _| debts.on_link_lost(self.cluster.routes.node(peer), now));
+    /// Handles the loss of the link to `peer`.
+    pub(in crate::node) fn end_stream(&self, peer: MemberIndex) {
+        self.replication.end_stream(peer);
+        let now = self.cluster.monotonic_now();
+        self.update_pending_sync(|pending, _| {
+            pending.on_link_lost(self.cluster.routes.node(peer), now)
+        });
     }
 
-    /// Nobody waits for `peer` any more, and nothing comes from it.
-    pub(in crate::node) fn pass_by(&self, peer: PeerIndex) {
-        self.tell_debts(|debts, out| debts.on_given_up(self.cluster.routes.node(peer), out));
-        for other in self.cluster.others().filter(|&other| other != peer) {
-            self.links.tell_of_lost(other, peer, Belief::GaveUp, &self.engine);
+    /// Handles a `peer` that is declared dead and has no link any more.
+    pub(in crate::node) fn on_peer_dead(&self, peer: MemberIndex) {
+        self.update_pending_sync(|pending, out| {
+            pending.on_declared_dead(self.cluster.routes.node(peer), out)
+        });
+        for other in self.cluster.peers().filter(|&other| other != peer) {
+            self.replication.send_lost_member_report(other, peer, DeathVote::Dead, &self.engine);
         }
-        self.answer_askers(peer);
+        self.answer_death_queries(peer);
     }
 
-    /// Nothing comes from `lost` any more: who has asked is told so.
-    pub(in crate::node) fn answer_askers(&self, lost: PeerIndex) {
-        for asker in self.cluster.take_askers(lost) {
-            self.links.tell_of_lost(asker, lost, Belief::GaveUpToo, &self.engine);
+    /// Tells the peers that asked that no more messages come from `lost`.
+    pub(in crate::node) fn answer_death_queries(&self, lost: MemberIndex) {
+        for requester in self.cluster.take_death_queries(lost) {
+            self.replication.send_lost_member_report(
+                requester,
+                lost,
+                DeathVote::DeadAck,
+                &self.engine,
+            );
         }
     }
 
-    /// The stream of `peer` goes on after that change.
-    pub(in crate::node) fn stream_resumes(&self, peer: PeerIndex, after: u64, gap: bool) {
-        if self.links.resumes(peer, after, gap) {
-            self.tell_debts(|debts, _| debts.on_gap(self.cluster.routes.node(peer), after));
+    /// Handles the resumption of the stream from `peer` after write `after`.
+    pub(in crate::node) fn on_stream_resumed(&self, peer: MemberIndex, after: u64, gap: bool) {
+        if self.replication.on_resume(peer, after, gap) {
+            self.update_pending_sync(|pending, _| {
+                pending.on_gap(self.cluster.routes.node(peer), after)
+            });
         }
     }
 
-    /// `peer` has nothing to send again: what it coordinated meanwhile is here, or there is a gap.
-    pub(in crate::node) fn stream_caught_up(&self, peer: PeerIndex) {
-        self.tell_debts(|debts, out| debts.on_caught_up(self.cluster.routes.node(peer), out));
+    /// Handles the end of the backlog of `peer`: all writes that it coordinated meanwhile are here,
+    /// unless there was a gap.
+    pub(in crate::node) fn on_stream_caught_up(&self, peer: MemberIndex) {
+        self.update_pending_sync(|pending, out| {
+            pending.on_caught_up(self.cluster.routes.node(peer), out)
+        });
     }
 
-    /// `peer` has counted other changes than came here: one of the two ends is wrong, and nobody knows
-    /// which change it is about. An exchange finds what is missing.
-    pub(in crate::node) fn stream_miscounted(&self, peer: PeerIndex) {
+    /// Handles a mismatch between the writes that `peer` sent and those received. It is unknown
+    /// which write is affected, so exchanges must find it.
+    pub(in crate::node) fn on_stream_miscounted(&self, peer: MemberIndex) {
         let peer = self.cluster.routes.node(peer);
-        error!(%peer, "a peer's changes were not counted alike at both ends: comparing everything");
-        self.tell_debts(|debts, out| debts.on_miscounted(peer, out));
+        error!(%peer, "replication sequence mismatch with a peer; resyncing all shared vnodes");
+        self.update_pending_sync(|pending, out| pending.on_stream_mismatch(peer, out));
     }
 
-    /// A peer that has what it missed counts.
-    pub(in crate::node) fn look_whether_caught_up(&self, peer: PeerIndex) {
-        if self.links.has_caught_up(peer) {
+    /// Makes `peer` quorum-eligible once it has everything that it missed.
+    pub(in crate::node) fn check_caught_up(&self, peer: MemberIndex) {
+        if self.replication.has_caught_up(peer) {
             let node = self.cluster.routes.node(peer);
-            self.tell_debts_of(0..0, |debts, _| debts.on_delivered(node));
-            self.steer(peer, Steering::on_caught_up);
+            self.update_pending_sync_for(0..0, |pending, _| pending.on_delivered(node));
+            self.update_peer_state(peer, PeerStateMachine::on_caught_up);
         }
     }
 
-    /// Looks whether this node may count, and tells the peers if that has changed.
-    pub(in crate::node) fn watch_agreement(&self) {
-        if self.cluster.agrees_anew() {
-            self.cluster.steer_own(&self.engine);
-            self.links.tell_status(&self.engine);
+    /// Re-evaluates the configuration check, and notifies the peers if the result changed.
+    pub(in crate::node) fn poll_config_check(&self) {
+        if self.cluster.update_config_check() {
+            self.cluster.update_local_state(&self.engine);
+            self.replication.broadcast_status(&self.engine);
         }
     }
 
-    /// Tells the machine of what this node has missed of something, and does what follows.
-    pub(in crate::node) fn tell_debts(&self, tell: impl FnOnce(&mut Debts, &mut Vec<Effect>)) {
-        self.tell_debts_of(0..self.cluster.routes.vnodes(), tell);
+    /// Feeds an event to the pending-sync state machine and applies its effects.
+    pub(in crate::node) fn update_pending_sync(
+        &self,
+        update: impl FnOnce(&mut PendingSync, &mut Vec<Effect>),
+    ) {
+        self.update_pending_sync_for(0..self.cluster.routes.vnodes(), update);
     }
 
-    /// Likewise, of something that settles or unsettles none but these vnodes.
-    pub(in crate::node) fn tell_debts_of(
+    /// The same for an event that can settle or unsettle only `vnodes`.
+    pub(in crate::node) fn update_pending_sync_for(
         &self,
         vnodes: Range<u16>,
-        tell: impl FnOnce(&mut Debts, &mut Vec<Effect>),
+        update: impl FnOnce(&mut PendingSync, &mut Vec<Effect>),
     ) {
-        for effect in self.cluster.tell_debts(vnodes, tell) {
+        for effect in self.cluster.update_pending_sync(vnodes, update) {
             match effect {
-                Effect::Compare(peer) => {
+                Effect::StartExchange(peer) => {
                     if let Some(peer) = self.cluster.routes.index(peer) {
-                        self.exchanges.with(peer).wake();
+                        self.exchanges.mailbox(peer).wake();
                     }
                 }
-                Effect::Settled { peer, after } => self.tell_settled(peer, after),
-                Effect::Counts => self.counts_anew(),
+                Effect::GapRepaired { peer, after } => self.send_settled(peer, after),
+                Effect::EligibilityChanged => self.on_eligibility_changed(),
             }
         }
-        self.cluster.hear_compared();
+        self.cluster.on_exchange_finished();
     }
 
-    /// `peer` has given `lost` up, or has done so `too`.
-    pub(in crate::node) fn unfollowed(&self, peer: PeerIndex, lost: PeerIndex, too: bool) {
-        let [third, gone] = [peer, lost].map(|place| self.cluster.routes.node(place));
-        self.tell_debts(|debts, out| debts.on_unfollowed(gone, third, out));
-        self.cluster.hear_given_up(peer, lost, too);
+    /// Handles the report of `peer` that it has declared `lost` dead; `too` if in reply to this
+    /// node.
+    pub(in crate::node) fn on_declared_dead_by(
+        &self,
+        peer: MemberIndex,
+        lost: MemberIndex,
+        too: bool,
+    ) {
+        let [third, gone] = [peer, lost].map(|index| self.cluster.routes.node(index));
+        self.update_pending_sync(|pending, out| pending.on_fenced_by(gone, third, out));
+        self.cluster.on_declared_dead(peer, lost, too);
     }
 
-    /// Whether this node counts has changed.
-    fn counts_anew(&self) {
-        let (counts, lacking) =
-            self.cluster.unsettled.look(|debts| (debts.counts(), debts.recovery().lacking()));
-        if counts && !lacking.is_empty() {
-            let away = names(&lacking);
-            warn!("this node counts without {away}: what nobody else holds comes back with them");
+    /// Handles a change of this node's quorum eligibility.
+    fn on_eligibility_changed(&self) {
+        let (is_eligible, lacking) = self
+            .cluster
+            .unsettled
+            .read(|pending| (pending.is_quorum_eligible(), pending.recovery().skipped_peers()));
+        if is_eligible && !lacking.is_empty() {
+            let missing = join_node_names(&lacking);
+            warn!(
+                "this node counts without {missing}: data that only they store is missing until \
+                 they return"
+            );
         }
-        if counts {
-            info!("caught up with the peers in reach: this node counts again");
+        if is_eligible {
+            info!("caught up with the reachable peers: this node counts again");
         }
-        self.cluster.steer_own(&self.engine);
-        self.links.tell_status(&self.engine);
+        self.cluster.update_local_state(&self.engine);
+        self.replication.broadcast_status(&self.engine);
     }
 
-    /// Tells `peer` that everything was compared with it. What it need not remember any more is in
-    /// this node's log by then.
-    fn tell_settled(&self, peer: NodeId, after: u64) {
+    /// Tells `peer` that all exchanges with it are done. The message waits until the data that the
+    /// peer may then drop is in this node's WAL.
+    fn send_settled(&self, peer: NodeId, after: u64) {
         let Some(peer) = self.cluster.routes.index(peer) else { return };
-        let mut batch = self.requests.batch();
-        self.requests.begin(&mut batch);
+        let mut batch = self.executor.batch();
+        self.executor.begin(&mut batch);
         for vnode in self.cluster.shared_vnodes(peer) {
-            self.engine.note(&mut batch, vnode);
+            self.engine.require_commit(&mut batch, vnode);
         }
-        batch.to(peer).send(&Message::Settled { after });
-        self.requests.conclude_later(batch);
+        batch.to(peer).send(&Message::GapRepaired { after });
+        self.executor.spawn_commit(batch);
     }
 }

@@ -1,54 +1,56 @@
-//! The short way of a request at a node that is the only one.
+//! Fast path for a single-node cluster.
 //!
 //! ```text
 //!  GET a │ SET b 1 │ GET c │ …
-//!  └ once: is this node alone, and does nothing wait? ─► each: lock ─► run ─► reply
+//!  └ once: single node, nothing parked? ─► for each: lock ─► run ─► reply
 //! ```
 //!
-//! What is general ([`super::execute`]) asks for each request who coordinates its key, how many replicas must
-//! hold it, who stands in for them, and what waits for the disk. At an only node that has nothing parked all of
-//! that is known beforehand.
+//! For each request, the general path ([`super::execute`]) determines the coordinator, the required
+//! replicas, the fallback replicas, and what is waiting for the disk. On a single node with no
+//! parked requests all of that is known in advance.
 
 use crate::base::id::{Slot, VnodeId};
-use crate::command::row::flags::{Flag, Flags};
-use crate::command::row::shortcut::{Shortcut, answer_string};
-use crate::command::row::spec::{Keyed, Run};
+use crate::command::row::flags::{CommandFlags, Flag};
+use crate::command::row::shortcut::{FastPath, reply_string};
+use crate::command::row::spec::{CommandFn, ExecKind};
 use crate::node::task::batch::Batch;
-use crate::node::task::{Request, Task};
+use crate::node::task::{Request, VnodeRequest};
 use crate::resp::reply::Reply;
 use crate::storage::store::vnode_read::VnodeRead;
 use crate::storage::store::vnode_write::VnodeWrite;
-use crate::value::view::Views;
+use crate::value::view::KeyReader;
 
-use super::Requests;
+use super::Executor;
 
-/// What decides whether any write may run.
-const WRITES: Flags = Flags::of(&[Flag::Write, Flag::Denyoom]);
+/// The flags that decide whether any write may run.
+const WRITES: CommandFlags = CommandFlags::of(&[Flag::Write, Flag::Denyoom]);
 
-impl Requests {
-    /// Whether this node is the only one, counts, and has all values in memory and nothing that waits: then
-    /// it may [answer at once](Self::answer_at_once) what a batch asks next.
-    pub fn is_alone(&self, batch: &Batch) -> bool {
+impl Executor {
+    /// Whether this is the only node, is quorum-eligible, has all values in memory and accepts
+    /// writes. The batch's next requests may then take the [fast path](Self::execute_single_node).
+    pub fn can_use_single_node_path(&self, batch: &Batch) -> bool {
         let routes = &self.cluster.routes;
-        // No contract asks for more nodes than there are.
+        // No contract requires more nodes than there are.
         routes.members() == 1
-            && routes.standing(VnodeId(0)).coordinator == Some(routes.me())
+            && routes.route(VnodeId(0)).coordinator == Some(routes.me())
             && !self.engine.damaged.any()
-            && !self.engine.memory_is_bounded()
-            && self.engine.refusal(WRITES, batch.now).is_none()
+            && !self.engine.has_memory_limit()
+            && self.engine.peek_write_error(WRITES, batch.now).is_none()
     }
 
-    /// Answers a request for the key in its first argument, which
-    /// [asks for no other](crate::command::row::spec::Spec::asks_one_key), of a node that
-    /// [is alone](Self::is_alone). `false`: nothing was done, and it goes the general way.
-    pub fn answer_at_once(
+    /// Executes a [single-key](crate::command::row::spec::Spec::is_single_key_nonblocking) request,
+    /// whose key is its first argument, on a [single node](Self::can_use_single_node_path). Returns
+    /// `false` if nothing was done and the general path must run it.
+    pub fn execute_single_node(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
         out: &mut Reply,
     ) -> bool {
-        let (Run::Slot(run), Some(slot)) = (request.spec.run, request.slot) else { return false };
-        let is_done = self.run_at_once(
+        let (ExecKind::Slot(run), Some(slot)) = (request.spec.run, request.slot) else {
+            return false;
+        };
+        let is_done = self.run_single_node(
             batch,
             request,
             self.cluster.vnode_at(request.args[1], slot),
@@ -56,31 +58,31 @@ impl Requests {
             out,
         );
         if is_done {
-            self.serve_ready(batch);
+            self.serve_blocked_clients(batch);
         }
         is_done
     }
 
-    /// The same of a request, or a part of one, for keys of `vnode`.
-    pub(super) fn run_at_once(
+    /// The same for a request, or part of one, on keys of `vnode`.
+    pub(super) fn run_single_node(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
         vnode: VnodeId,
-        run: Keyed,
+        run: CommandFn,
         out: &mut Reply,
     ) -> bool {
-        if !self.cold.is_calm() {
+        if !self.parked.is_idle() {
             return false;
         }
-        let task = Task { request, vnode, run };
-        if self.cut_short(batch, request, vnode, out).is_some() {
+        let task = VnodeRequest { request, vnode, run };
+        if self.try_fast_path(batch, request, vnode, out).is_some() {
             return true;
         }
         if !request.writes() {
             return self.run_read(batch, task, out).is_ok();
         }
-        if self.run_here(batch, task, out).is_err() {
+        if self.run_locally(batch, task, out).is_err() {
             return false;
         }
         if self.cluster.routes.members() > 1 {
@@ -90,74 +92,75 @@ impl Requests {
         true
     }
 
-    /// Takes the [shortcut](Shortcut::Put) for the pairs of a request, whose keys have these slots, as far as that goes:
-    /// so many were written.
-    pub(super) fn put_each(
+    /// Writes the key-value pairs of a request by the [fast path](FastPath::Put) for as long as it
+    /// applies, and returns how many. `slots` are the keys' slots.
+    pub(super) fn put_pairs(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
         slots: &[Slot],
     ) -> usize {
-        let is_put = matches!(request.spec.shortcut, Shortcut::Put);
-        if !is_put || batch.notices.is_on() || !self.cold.is_calm() {
+        let is_put = matches!(request.spec.fast_path, FastPath::Put);
+        if !is_put || batch.events.is_enabled() || !self.parked.is_idle() {
             return 0;
         }
         let pairs = request.args[1..].chunks_exact(2).zip(slots);
         let put = |&(pair, &slot): &(&[&[u8]], &Slot)| {
-            self.put_alone(batch, self.cluster.vnode_at(pair[0], slot), pair[0], pair[1])
+            self.put_single_node(batch, self.cluster.vnode_at(pair[0], slot), pair[0], pair[1])
         };
         pairs.take_while(put).count()
     }
 
     #[inline]
-    fn put_alone(&self, batch: &mut Batch, vnode: VnodeId, key: &[u8], value: &[u8]) -> bool {
+    fn put_single_node(&self, batch: &mut Batch, vnode: VnodeId, key: &[u8], value: &[u8]) -> bool {
         let (actor, records) = (self.engine.actor(), &mut batch.records.bytes);
         let put = |keys: &mut VnodeWrite<'_>| {
-            keys.is_sole() && keys.put_plain(key, value, actor, records)
+            keys.is_only_replica() && keys.put_plain(key, value, actor, records)
         };
         let is_done = self.engine.store.write(vnode, batch.now, put);
         if is_done {
-            self.note_written(batch, vnode, key);
+            self.record_fast_write(batch, vnode, key);
         }
         is_done
     }
 
-    /// A shortcut has changed `key`.
+    /// Records a fast-path write to `key`.
     #[inline]
-    pub(super) fn note_written(&self, batch: &mut Batch, vnode: VnodeId, key: &[u8]) {
-        self.note_changed(batch, self.waiting.any().then_some(key));
-        self.engine.note(batch, vnode);
+    pub(super) fn record_fast_write(&self, batch: &mut Batch, vnode: VnodeId, key: &[u8]) {
+        self.signal_changed_keys(batch, self.blocked.any().then_some(key));
+        self.engine.require_commit(batch, vnode);
     }
 
-    /// Takes the [shortcut](Shortcut) of a request of which nobody is to be told. `None`: nothing was done.
+    /// Tries the command's [fast path](FastPath), unless notifications are enabled. `None` if
+    /// nothing was done.
     #[inline]
-    fn cut_short(
+    fn try_fast_path(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
         vnode: VnodeId,
         out: &mut Reply,
     ) -> Option<()> {
-        if batch.notices.is_on() {
+        if batch.events.is_enabled() {
             return None;
         }
         let (store, now, records) = (&self.engine.store, batch.now, &mut batch.records.bytes);
-        match (request.spec.shortcut, request.args) {
-            (Shortcut::Get, [_, key]) => {
+        match (request.spec.fast_path, request.args) {
+            (FastPath::Get, [_, key]) => {
                 let answer =
-                    |keys: &VnodeRead<'_>| Some(answer_string(out, keys.plain_string(key)?));
-                batch.looked.note(store.read(vnode, now, answer)?);
-                self.engine.note(batch, vnode);
+                    |keys: &VnodeRead<'_>| Some(reply_string(out, keys.plain_string(key)?));
+                batch.hit_stats.record(store.read(vnode, now, answer)?);
+                self.engine.require_commit(batch, vnode);
             }
-            (Shortcut::Put, [_, key, value]) => {
-                self.put_alone(batch, vnode, key, value).then(|| out.ok())?;
+            (FastPath::Put, [_, key, value]) => {
+                self.put_single_node(batch, vnode, key, value).then(|| out.ok())?;
             }
-            (Shortcut::Count(amount_of), [_, key, ..]) => {
+            (FastPath::Increment(amount_of), [_, key, ..]) => {
                 let (by, actor) = (amount_of(request.args)?, self.engine.actor());
-                out.integer(
-                    store.write(vnode, now, |keys| keys.count_sole(key, by, actor, records))?,
-                );
-                self.note_written(batch, vnode, key);
+                out.integer(store.write(vnode, now, |keys| {
+                    keys.increment_single_node(key, by, actor, records)
+                })?);
+                self.record_fast_write(batch, vnode, key);
             }
             _ => return None,
         }

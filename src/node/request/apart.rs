@@ -1,79 +1,81 @@
-//! Changes of peers that take long to join: others are joined meanwhile.
+//! Merges large replicated records in the background, while later writes continue.
 //!
 //! ```text
-//!  link ─► small ─► part ─► small ─► part ─► small …      joined and acknowledged as they come
-//!                    └────────────────┴─► whole ─► a thread that may take long ─► acknowledged
+//!  link ─► small ─► part ─► small ─► part ─► small …   merged and acknowledged on arrival
+//!                    └────────────────┴─► complete ─► blocking thread ─► acknowledged
 //! ```
 //!
-//! Changes may be joined in any order, so only who wrote a long one waits for it. Until it is held no
-//! [floor](crate::anti_entropy::floors) rises over it.
+//! Merges commute, so only the client that wrote the large record waits for it. No [GC
+//! watermark](crate::anti_entropy::floors) rises past it until it is stored.
 
 use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::base::id::VnodeId;
+use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::Hlc;
-use crate::node::task::batch::PeerIndex;
-use crate::peer::incoming::Apart;
+use crate::peer::incoming::BackgroundMerge;
 
-use super::Requests;
-use super::joining::Joined;
+use super::Executor;
+use super::joining::MergeResult;
 
-/// A peer that hears nothing for longer may give up the write.
-const SILENCE_MAX: Duration = Duration::from_millis(200);
+/// Keepalive interval: a peer that receives nothing for longer may time the write out.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A change whose record comes in parts.
+/// A large record that is being received in fragments.
 #[derive(Debug)]
-pub(in crate::node) struct Coming {
-    /// Where it stands in the peer's stream.
-    pub(in crate::node) apart: Apart,
+pub(in crate::node) struct PartialRecord {
+    /// Its position in the peer's stream.
+    pub(in crate::node) position: BackgroundMerge,
     pub(in crate::node) vnode: VnodeId,
     pub(in crate::node) size: usize,
     pub(in crate::node) record: Vec<u8>,
 }
 
-impl Requests {
-    /// Joins a record of `peer` that has come whole. `may_drop`: whether the peer knows that this node may
-    /// keep nothing; `pass_on` is told if nobody else will tell the others of it.
-    pub(in crate::node) fn join_apart(
+impl Executor {
+    /// Merges a fully received record from `peer`. `may_drop` is whether the peer knows that this
+    /// node may store nothing. `propagate` is called if no other node will send the record to the
+    /// other replicas.
+    pub(in crate::node) fn merge_large_record(
         &self,
-        peer: PeerIndex,
-        came: Coming,
+        peer: MemberIndex,
+        complete: PartialRecord,
         may_drop: bool,
-        pass_on: impl FnOnce(VnodeId) + Send + 'static,
+        propagate: impl FnOnce(VnodeId) + Send + 'static,
     ) {
-        let Some(node) = self.own.upgrade() else { return };
-        let Coming { apart, vnode, .. } = came;
-        node.links.begin_join(peer);
+        let Some(node) = self.weak_self.upgrade() else { return };
+        let PartialRecord { position, vnode, .. } = complete;
+        node.replication.begin_large_merge(peer);
         tokio::spawn(async move {
-            let joining = node.clone();
-            let mut joined = tokio::task::spawn_blocking(move || joining.join_long(&came));
-            let joined = loop {
-                match timeout(SILENCE_MAX, &mut joined).await {
-                    Ok(joined) => break joined.unwrap_or_default(),
-                    Err(_) => node.links.is_joining(peer),
+            let executor = node.clone();
+            let mut merged =
+                tokio::task::spawn_blocking(move || executor.merge_and_commit(&complete));
+            let merged = loop {
+                match timeout(KEEPALIVE_INTERVAL, &mut merged).await {
+                    Ok(merged) => break merged.unwrap_or_default(),
+                    Err(_) => node.replication.send_merge_keepalive(peer),
                 }
             };
-            if joined.is_orphan {
-                // The others may have compared themselves meanwhile.
-                pass_on(vnode);
+            if merged.is_orphan {
+                // The other replicas may have run their exchanges in the meantime.
+                propagate(vnode);
             }
-            let is_done = joined.is_held || may_drop;
-            node.links.end_join(peer, apart, is_done);
+            let is_done = merged.is_stored || may_drop;
+            node.replication.end_large_merge(peer, position, is_done);
             if !is_done {
-                // It comes again on the next link.
-                node.links.cut(peer);
+                // The record is resent on the next link.
+                node.replication.close_link(peer);
             }
         });
     }
 
-    /// Whether the log holds the record then.
-    fn join_long(&self, came: &Coming) -> Joined {
+    /// Merges the record and reports whether it is in the WAL.
+    fn merge_and_commit(&self, complete: &PartialRecord) -> MergeResult {
         let mut batch = self.batch();
         self.begin(&mut batch);
-        let joined = self.join_told(&mut batch, came.vnode, &came.record, Hlc::ZERO);
-        let is_held = self.conclude_blocking(&mut batch).is_ok() && !self.engine.ignores_changes();
-        Joined { is_held, ..joined }
+        let merged = self.merge_direct(&mut batch, complete.vnode, &complete.record, Hlc::ZERO);
+        let is_stored =
+            self.commit_batch_blocking(&mut batch).is_ok() && !self.engine.is_ignoring_changes();
+        MergeResult { is_stored, ..merged }
     }
 }

@@ -1,195 +1,197 @@
-//! Reads go around a coordinator that hangs or has died.
+//! Read failover: routes reads around a coordinator that is slow or dead.
 //!
-//! A read whose coordinator is lost is run again, at any level: nobody need know that a node has died.
+//! A read whose coordinator is lost is run again, at any consistency level, so clients need not
+//! notice the failure.
 //!
-//! At level `quorum` a read may be run at any replica, for it asks others anyhow, and it may be run
-//! twice. So a read that another node does not answer in the usual time is run by the next replica, and
-//! those that come after it do not go to that node before it has said something. A write is never sent
-//! twice: it waits until its coordinator answers or is given up.
+//! At level `quorum` a read can run on any replica, because it queries the others anyway, and it
+//! can run twice. So a read that its coordinator does not answer within the hedge delay is run by
+//! the next replica, and later reads avoid that node until it responds again. A write is never sent
+//! twice: it waits until its coordinator replies or is declared dead.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use crate::base::id::VnodeId;
+use crate::base::id::{MemberIndex, VnodeId};
 use crate::command::row::flags::Flag;
-use crate::command::row::spec::Run;
-use crate::command::table::named_by;
-use crate::coordinator::contract::Override;
-use crate::node::task::batch::{Batch, PeerIndex, ReplyTo};
-use crate::node::task::forwarded::{Detour, Forwarded};
-use crate::node::task::replies::{Replies, ReplyBytes};
-use crate::node::task::slab::Ticket;
-use crate::node::task::{Outcome, Request, Task};
+use crate::command::row::spec::ExecKind;
+use crate::command::table::lookup_spec;
+use crate::coordinator::contract::QuorumOverride;
+use crate::node::task::batch::{Batch, ReplyTo};
+use crate::node::task::forwarded::{ForwardedRequest, ReadRetry};
+use crate::node::task::replies::{ReplyBytes, ReplyQueue};
+use crate::node::task::slab::SlabKey;
+use crate::node::task::{Request, RequestOutcome, VnodeRequest};
 use crate::resp::reply::Reply;
-use crate::resp::scanner::{Limits, Scanner};
+use crate::resp::scanner::{RequestLimits, RequestScanner};
 use crate::ring::database::Database;
 
-use super::Requests;
-use super::unit::HELD;
+use super::Executor;
+use super::unit::TXN_PLACEHOLDER;
 
-impl Requests {
-    /// What is kept of a read that is forwarded, so that another node may run it. Its bytes are the
-    /// batch's records.
-    pub(in crate::node) fn detour(
+impl Executor {
+    /// Saves what another node needs to rerun a forwarded read. The encoded request is in the
+    /// batch's record buffer.
+    pub(in crate::node) fn read_retry_state(
         &self,
         batch: &Batch,
         request: &Request<'_>,
         vnode: VnodeId,
         flags: u8,
-    ) -> Option<Detour> {
+    ) -> Option<ReadRetry> {
         let is_read = !request.writes() && !request.spec.flags.has(Flag::Blocking);
-        if !is_read || request.asked != Override::default() {
+        if !is_read || request.quorum_override != QuorumOverride::default() {
             return None;
         }
-        Some(Detour {
+        Some(ReadRetry {
             vnode,
             quorum: self.cluster.quorum_for(request),
             flags,
             protocol: request.protocol,
             touches: request.touches,
             request: batch.records.bytes[..].into(),
-            since: batch.moment,
+            since: batch.monotonic,
             is_lost: false,
         })
     }
 
-    /// A forwarded read has waited longer than usual; whether anything went around its coordinator.
-    pub(super) fn forward_slow(&self, batch: &mut Batch, ticket: Ticket) -> bool {
-        let Some(peer) = self.inflight.forwards.lock().find(ticket).map(|forward| forward.peer)
-        else {
+    /// Handles a forwarded read that has exceeded the hedge delay. Returns whether any read was
+    /// rerouted.
+    pub(super) fn on_forward_slow(&self, batch: &mut Batch, key: SlabKey) -> bool {
+        let Some(peer) = self.inflight.forwards.lock().find(key).map(|forward| forward.peer) else {
             return false;
         };
-        self.cluster.routes.set_late(peer, true);
-        let mut stuck: Vec<Forwarded> = {
+        self.cluster.routes.set_slow(peer, true);
+        let mut stuck: Vec<ForwardedRequest> = {
             let mut forwards = self.inflight.forwards.lock();
-            let tickets = forwards.tickets(|forward| {
-                let detour = forward.detour.as_ref().filter(|_| forward.peer == peer);
-                detour.is_some_and(|detour| {
-                    let admission = self.cluster.admission(detour.quorum);
-                    detour.quorum.strict() && admission.around(detour.vnode).is_some()
+            let keys = forwards.keys_where(|forward| {
+                let retry = forward.retry.as_ref().filter(|_| forward.peer == peer);
+                retry.is_some_and(|retry| {
+                    let admission = self.cluster.admission(retry.quorum);
+                    retry.quorum.is_strict() && admission.failover_reader(retry.vnode).is_some()
                 })
             });
-            tickets.into_iter().filter_map(|ticket| forwards.remove(ticket)).collect()
+            keys.into_iter().filter_map(|key| forwards.remove(key)).collect()
         };
-        stuck.sort_by_key(place);
-        let went = !stuck.is_empty();
-        for Forwarded { reply_to, detour, .. } in stuck {
-            let detour = detour.expect("only those were taken");
+        stuck.sort_by_key(reply_position);
+        let is_rerouted = !stuck.is_empty();
+        for ForwardedRequest { reply_to, retry, .. } in stuck {
+            let retry = retry.expect("only retryable reads were selected");
             self.metrics.quorum_slow.bump();
-            self.run_kept(batch, reply_to, &detour, |batch, task, out, take| {
-                match self.cluster.admission(detour.quorum).around(detour.vnode) {
+            self.rerun_read(batch, reply_to, &retry, |batch, task, out, take| {
+                match self.cluster.admission(retry.quorum).failover_reader(retry.vnode) {
                     Some(peer) if peer != self.cluster.routes.me() => {
-                        let vnode = Some(detour.vnode);
-                        self.forward(batch, task.request, vnode, peer, detour.flags, take)
+                        let vnode = Some(retry.vnode);
+                        self.forward(batch, task.request, vnode, peer, retry.flags, take)
                     }
                     _ => self.coordinate(batch, task, out, take),
                 }
             });
         }
-        went
+        is_rerouted
     }
 
-    /// A peer is lost: the reads that it had are to be run again. Not those whose client wrote behind
-    /// them: that may have been done, and they would see it.
-    pub(super) fn lose_reads(&self, peer: PeerIndex) {
+    /// Marks the reads forwarded to a lost `peer` for retry, except those that their client
+    /// followed with a write: the write may have been applied, and the read would see it.
+    pub(super) fn mark_reads_lost(&self, peer: MemberIndex) {
         let mut forwards = self.inflight.forwards.lock();
-        let mut written: HashMap<*const Replies, u64> = HashMap::new();
-        for ticket in forwards.tickets(|forward| forward.writes && forward.is_with(peer)) {
-            if let Some(Forwarded { reply_to: ReplyTo::Session { replies, place }, .. }) =
-                forwards.find(ticket)
+        let mut written: HashMap<*const ReplyQueue, u64> = HashMap::new();
+        for key in forwards.keys_where(|forward| forward.writes && forward.is_at(peer)) {
+            if let Some(ForwardedRequest {
+                reply_to: ReplyTo::Session { replies, position }, ..
+            }) = forwards.find(key)
             {
                 let last = written.entry(Arc::as_ptr(replies)).or_default();
-                *last = (*last).max(*place);
+                *last = (*last).max(*position);
             }
         }
-        for ticket in forwards.tickets(|forward| forward.detour.is_some() && forward.is_with(peer))
-        {
-            let Some(forward) = forwards.find(ticket) else { continue };
+        for key in forwards.keys_where(|forward| forward.retry.is_some() && forward.is_at(peer)) {
+            let Some(forward) = forwards.find(key) else { continue };
             let would_see = match &forward.reply_to {
-                ReplyTo::Session { replies, place } => {
-                    written.get(&Arc::as_ptr(replies)).is_some_and(|last| place < last)
+                ReplyTo::Session { replies, position } => {
+                    written.get(&Arc::as_ptr(replies)).is_some_and(|last| position < last)
                 }
                 _ => false,
             };
-            if let Some(detour) = &mut forward.detour {
-                detour.is_lost = !would_see;
+            if let Some(retry) = &mut forward.retry {
+                retry.is_lost = !would_see;
             }
         }
     }
 
-    /// Runs reads again whose coordinator was lost, once it is known who comes after it.
-    pub(super) fn read_again(&self, batch: &mut Batch) {
-        let mut lost: Vec<Forwarded> = {
+    /// Reruns the reads whose coordinator was lost, once its successor is known.
+    pub(super) fn retry_lost_reads(&self, batch: &mut Batch) {
+        let mut lost: Vec<ForwardedRequest> = {
             let mut forwards = self.inflight.forwards.lock();
-            let may_run = |detour: &Detour| {
-                detour.is_lost && !self.cluster.admission(detour.quorum).awaits(detour.vnode)
+            let may_run = |retry: &ReadRetry| {
+                retry.is_lost
+                    && !self.cluster.admission(retry.quorum).is_reader_reconnecting(retry.vnode)
             };
-            let tickets = forwards.tickets(|forward| forward.detour.as_ref().is_some_and(may_run));
-            tickets.into_iter().filter_map(|ticket| forwards.remove(ticket)).collect()
+            let keys = forwards.keys_where(|forward| forward.retry.as_ref().is_some_and(may_run));
+            keys.into_iter().filter_map(|key| forwards.remove(key)).collect()
         };
-        lost.sort_by_key(place);
-        for Forwarded { reply_to, detour, .. } in lost {
-            let detour = detour.expect("only those were taken");
-            self.run_kept(batch, reply_to, &detour, |batch, task, out, take| {
-                self.execute_at(batch, task, detour.flags, out, take)
+        lost.sort_by_key(reply_position);
+        for ForwardedRequest { reply_to, retry, .. } in lost {
+            let retry = retry.expect("only retryable reads were selected");
+            self.rerun_read(batch, reply_to, &retry, |batch, task, out, take| {
+                self.execute_at(batch, task, retry.flags, out, take)
             });
         }
     }
 
-    fn run_kept(
+    fn rerun_read(
         &self,
         batch: &mut Batch,
         reply_to: ReplyTo,
-        detour: &Detour,
+        retry: &ReadRetry,
         run_task: impl FnOnce(
             &mut Batch,
-            Task<'_, '_>,
+            VnodeRequest<'_, '_>,
             &mut Reply,
             &mut dyn FnMut() -> ReplyTo,
-        ) -> Outcome,
+        ) -> RequestOutcome,
     ) {
-        let mut scanner = Scanner::new();
-        let scanned = scanner.scan(&detour.request, &Limits::default());
+        let mut scanner = RequestScanner::new();
+        let scanned = scanner.scan(&retry.request, &RequestLimits::default());
         assert!(matches!(scanned, Ok(Some(_))), "this node wrote the request");
         let mut args: SmallVec<[&[u8]; 8]> = SmallVec::new();
-        scanner.arguments().fill(&detour.request, &mut args);
-        let spec = named_by(&args).expect("it was forwarded by its row");
+        scanner.arguments().fill(&retry.request, &mut args);
+        let spec = lookup_spec(&args).expect("a forwarded command has a spec");
         let run = match spec.run {
-            Run::Slot(run) => run,
-            Run::Each { part, .. } => part,
-            Run::Together(_) => HELD,
-            Run::Everywhere(_) | Run::Mend(_) | Run::Session(_) => {
+            ExecKind::Slot(run) => run,
+            ExecKind::PerKey { part, .. } => part,
+            ExecKind::Atomic(_) => TXN_PLACEHOLDER,
+            ExecKind::FanOut(_) | ExecKind::Admin(_) | ExecKind::Session(_) => {
                 unreachable!("{} has no coordinator", spec.name)
             }
         };
-        let protocol = detour.protocol;
+        let protocol = retry.protocol;
         let request = Request {
             spec,
             args: &args,
             database: Database::FIRST,
             slot: None,
             protocol,
-            asked: Override::default(),
+            quorum_override: QuorumOverride::default(),
             readonly: false,
-            touches: detour.touches,
+            touches: retry.touches,
         };
         let mut out = Reply::new(protocol);
         let mut reply_to = Some(reply_to);
-        let mut take = || reply_to.take().expect("who asked is named once");
-        let task = Task { request: &request, vnode: detour.vnode, run };
+        let mut take = || reply_to.take().expect("the reply target is taken once");
+        let task = VnodeRequest { request: &request, vnode: retry.vnode, run };
         let outcome = run_task(batch, task, &mut out, &mut take);
-        if let (Outcome::Replied(status), Some(reply_to)) = (outcome, reply_to) {
-            batch.settle(reply_to, status, ReplyBytes::from_slice(&out.bytes));
+        if let (RequestOutcome::Replied(status), Some(reply_to)) = (outcome, reply_to) {
+            batch.complete(reply_to, status, ReplyBytes::from_slice(&out.bytes));
         }
     }
 }
 
-/// In the order in which their clients sent them.
-fn place(forward: &Forwarded) -> u64 {
+/// Sort key: the order in which the client sent the requests.
+fn reply_position(forward: &ForwardedRequest) -> u64 {
     match &forward.reply_to {
-        ReplyTo::Session { place, .. } => *place,
+        ReplyTo::Session { position, .. } => *position,
         _ => 0,
     }
 }

@@ -1,7 +1,7 @@
-//! What peers were asked and have not answered, each under its number; what an operation asks of them,
-//! and what their answers say to it.
+//! The RPCs of quorum operations: sends checks and read repairs, matches replies by id, and feeds
+//! them to the operation.
 //!
-//! Invariant: a question is answered once, and only by the peer that was asked.
+//! Invariant: an RPC is answered at most once, and only by the peer that it was sent to.
 
 use std::time::Duration;
 
@@ -10,236 +10,247 @@ use tokio::time::sleep;
 use tracing::error;
 
 use crate::base::hash::Digest;
+use crate::base::id::MemberIndex;
 use crate::base::time::{Hlc, UnixMs};
-use crate::coordinator::operation::{Question, Said};
-use crate::node::links::questions::{Asked, Asking};
-use crate::node::task::batch::{Batch, PeerIndex};
-use crate::node::task::slab::Ticket;
-use crate::peer::message::{CHECK_ALL, CHECK_LIGHT, Message, Verdict};
+use crate::coordinator::operation::{ReplicaRequest, ReplicaResponse};
+use crate::node::links::questions::{PendingRpc, QuorumRpc};
+use crate::node::task::batch::Batch;
+use crate::node::task::slab::SlabKey;
+use crate::peer::message::{CHECK_DIGEST_READ, CHECK_FULL_RECORD, CheckResponse, Message};
 use crate::value::record;
-use crate::version::known::Known;
+use crate::version::known::EntrySummary;
 
-use super::Requests;
-use super::quorum::Operation;
+use super::Executor;
+use super::quorum::QuorumTask;
 
-impl Requests {
-    /// Asks whether a peer holds one key as the operation last saw it.
+impl Executor {
+    /// Asks a peer whether its state of one key matches what the operation last read.
     pub(super) fn check(
         &self,
         batch: &mut Batch,
-        ticket: Ticket,
-        operation: &Operation,
-        question: Question,
+        slab_key: SlabKey,
+        operation: &QuorumTask,
+        rpc: ReplicaRequest,
         all: bool,
         after_ms: u64,
     ) {
-        let Some(id) = self.ask(batch, ticket, question) else { return };
+        let Some(id) = self.register_rpc(batch, slab_key, rpc) else { return };
         if all {
             self.metrics.checks_all.bump();
         }
         if after_ms > 0 {
             return self.check_later(id, after_ms);
         }
-        self.send_check(batch, operation, question, id, if all { CHECK_ALL } else { 0 });
+        self.send_check(batch, operation, rpc, id, if all { CHECK_FULL_RECORD } else { 0 });
     }
 
-    /// Remembers a question; its number.
-    fn ask(&self, batch: &Batch, operation: Ticket, question: Question) -> Option<u64> {
-        let peer = self.cluster.routes.index(question.to)?;
-        let asking = Asking { operation, question, peer, since: batch.moment };
-        Some(self.links.asked.lock().insert(Asked::Question(asking)).number())
+    /// Registers an RPC and returns its id.
+    fn register_rpc(&self, batch: &Batch, operation: SlabKey, rpc: ReplicaRequest) -> Option<u64> {
+        let peer = self.cluster.routes.index(rpc.to)?;
+        let entry = QuorumRpc { operation, rpc, peer, since: batch.monotonic };
+        Some(self.replication.pending_rpcs.lock().insert(PendingRpc::Quorum(entry)).number())
     }
 
-    /// What the peer lacks may be on its way to it.
+    /// Delays a check, because what the peer lacks may still be in flight to it.
     fn check_later(&self, id: u64, after_ms: u64) {
-        let Some(node) = self.own.upgrade() else { return };
+        let Some(node) = self.weak_self.upgrade() else { return };
         tokio::spawn(async move {
             sleep(Duration::from_millis(after_ms)).await;
             let mut batch = node.batch();
             node.begin(&mut batch);
             node.check_now(&mut batch, id);
-            // Whoever waits is told by the links and deadlines.
-            let _ = node.conclude(&mut batch).await;
+            // On failure, link events and deadlines complete the waiting requests.
+            let _ = node.commit_batch(&mut batch).await;
         });
     }
 
     fn check_now(&self, batch: &mut Batch, id: u64) {
-        let asked = self.links.asked.lock().find(Ticket::of(id)).copied();
-        let Some(Asked::Question(asking)) = asked else { return };
-        if let Some(operation) = self.operation(asking.operation) {
-            self.send_check(batch, &operation.lock(), asking.question, id, 0);
+        let asked = self.replication.pending_rpcs.lock().find(SlabKey::of(id)).copied();
+        let Some(PendingRpc::Quorum(entry)) = asked else { return };
+        if let Some(operation) = self.operation(entry.operation) {
+            self.send_check(batch, &operation.lock(), entry.rpc, id, 0);
         }
     }
 
     fn send_check(
         &self,
         batch: &mut Batch,
-        operation: &Operation,
-        question: Question,
+        operation: &QuorumTask,
+        rpc: ReplicaRequest,
         id: u64,
         flags: u8,
     ) {
-        let Some(peer) = self.cluster.routes.index(question.to) else { return };
+        let Some(peer) = self.cluster.routes.index(rpc.to) else { return };
         let work = &operation.work;
-        let (vnode, key) = (work.vnode_of(question.key), work.key(question.key));
-        // What was written before, and what it waits for, leaves first.
-        self.engine.note(batch, vnode);
-        let digest = operation.machine.digest(question.key);
+        let (vnode, key) = (work.vnode_of(rpc.key_index), work.key(rpc.key_index));
+        // Earlier writes, and the WAL commit that they wait for, must go first.
+        self.engine.require_commit(batch, vnode);
+        let digest = operation.machine.digest(rpc.key_index);
         batch.to(peer).send(&Message::Check { id, vnode, flags, digest, key });
     }
 
-    /// Sends a peer all that is held of one key.
+    /// Read repair: sends a peer the full record of one key.
     pub(super) fn put(
         &self,
         batch: &mut Batch,
-        ticket: Ticket,
-        operation: &Operation,
-        question: Question,
+        slab_key: SlabKey,
+        operation: &QuorumTask,
+        rpc: ReplicaRequest,
     ) {
-        let Some(id) = self.ask(batch, ticket, question) else { return };
-        let Some(peer) = self.cluster.routes.index(question.to) else { return };
+        let Some(id) = self.register_rpc(batch, slab_key, rpc) else { return };
+        let Some(peer) = self.cluster.routes.index(rpc.to) else { return };
         self.metrics.read_repairs.bump();
         let work = &operation.work;
-        let (vnode, key) = (work.vnode_of(question.key), work.key(question.key));
+        let (vnode, key) = (work.vnode_of(rpc.key_index), work.key(rpc.key_index));
         let mut record = BytesMut::new();
-        // What cannot be read here cannot be brought there.
-        let message = match self.engine.record_of(batch, vnode, key, &mut record).unwrap_or(false) {
-            true => Message::Put { id, vnode, record: &record },
-            false => Message::Check { id, vnode, flags: 0, digest: Digest::NONE, key },
-        };
+        // A record that cannot be read here cannot be repaired there.
+        let message =
+            match self.engine.encode_record(batch, vnode, key, &mut record).unwrap_or(false) {
+                true => Message::Put { id, vnode, record: &record },
+                false => Message::Check { id, vnode, flags: 0, digest: Digest::NONE, key },
+            };
         batch.to(peer).send(&message);
     }
 
-    /// A peer has answered a check.
-    pub(in crate::node) fn check_answered(
+    /// Handles a peer's reply to a check.
+    pub(in crate::node) fn on_check_reply(
         &self,
         batch: &mut Batch,
-        peer: PeerIndex,
+        peer: MemberIndex,
         id: u64,
-        verdict: Verdict<'_>,
+        verdict: CheckResponse<'_>,
     ) {
-        if id & CHECK_LIGHT != 0 {
-            return self.light_answered(batch, peer, Ticket::of(id & !CHECK_LIGHT), verdict);
+        if id & CHECK_DIGEST_READ != 0 {
+            return self.on_digest_read_reply(
+                batch,
+                peer,
+                SlabKey::of(id & !CHECK_DIGEST_READ),
+                verdict,
+            );
         }
-        self.answered(batch, peer, id, |batch, operation, question| {
-            self.what_it_said(batch, operation, question, &verdict)
+        self.on_rpc_reply(batch, peer, id, |batch, operation, rpc| {
+            self.interpret_verdict(batch, operation, rpc, &verdict)
         });
     }
 
-    fn what_it_said(
+    fn interpret_verdict(
         &self,
         batch: &mut Batch,
-        operation: &Operation,
-        question: &Question,
-        verdict: &Verdict<'_>,
-    ) -> Said {
+        operation: &QuorumTask,
+        rpc: &ReplicaRequest,
+        verdict: &CheckResponse<'_>,
+    ) -> ReplicaResponse {
         let work = &operation.work;
-        let (vnode, key) = (work.vnode_of(question.key), work.key(question.key));
-        let here = || self.engine.store.read(vnode, batch.now, |keys| keys.known(key));
+        let (vnode, key) = (work.vnode_of(rpc.key_index), work.key(rpc.key_index));
+        let here = || self.engine.store.read(vnode, batch.now, |keys| keys.causal_summary(key));
         match *verdict {
-            Verdict::Same => Said::Same,
-            Verdict::NotCounting => Said::Refused,
-            Verdict::Knows(bytes) => match Known::decode(bytes) {
-                Ok(theirs) => Said::Knows { theirs, here: here() },
+            CheckResponse::Same => ReplicaResponse::Same,
+            CheckResponse::NotQuorumEligible => ReplicaResponse::Rejected,
+            CheckResponse::Summary(bytes) => match EntrySummary::decode(bytes) {
+                Ok(theirs) => ReplicaResponse::Summary { theirs, local: here() },
                 Err(reason) => {
-                    error!(%reason, "a peer answered a check with an unreadable history");
-                    Said::Refused
+                    error!(%reason, "a peer answered a check with an unreadable causal context");
+                    ReplicaResponse::Rejected
                 }
             },
-            Verdict::Differs(bytes) => {
-                let (seed, hash) = (self.engine.store.seed(), self.engine.store.seed().key(key));
+            CheckResponse::Differs(bytes) => {
+                let (seed, hash) =
+                    (self.engine.store.seed(), self.engine.store.seed().hash_key(key));
                 let record = record::decode(bytes).ok().map(|(_, record)| record);
-                if !operation.machine.takes_entry(question) {
-                    let known = record.map(|record| record.known(seed, hash));
-                    let theirs = known.unwrap_or_else(Known::nothing);
-                    return Said::Knows { theirs, here: here() };
+                if !operation.machine.should_merge_entry(rpc) {
+                    let known = record.map(|record| record.summary(seed, hash));
+                    let theirs = known.unwrap_or_else(EntrySummary::absent);
+                    return ReplicaResponse::Summary { theirs, local: here() };
                 }
                 match record.as_ref().filter(|record| record.verify()) {
                     Some(record) => {
                         let _ = self.merge(batch, vnode, key, record, bytes, Hlc::ZERO);
                     }
-                    // No bytes: it holds nothing.
+                    // An empty reply means that the peer has no entry.
                     None if bytes.is_empty() => {}
                     None => error!("a peer answered a check with an unreadable record"),
                 }
                 let theirs = record.map_or(Digest::NONE, |record| record.state_digest(seed, hash));
-                Said::Holds { theirs, now: self.see(batch.now, work) }
+                ReplicaResponse::Entry { theirs, current: self.key_states(batch.now, work) }
             }
         }
     }
 
-    /// A peer has stored a write-back, or (`ok` is false) has not.
-    pub(in crate::node) fn put_answered(
+    /// Handles a peer's reply to a read repair; `ok` is whether it was stored.
+    pub(in crate::node) fn on_put_ack(
         &self,
         batch: &mut Batch,
-        peer: PeerIndex,
+        peer: MemberIndex,
         id: u64,
         ok: bool,
     ) {
-        let said = if ok { Said::Same } else { Said::Refused };
-        self.answered(batch, peer, id, |_, _, _| said);
+        let reply = if ok { ReplicaResponse::Same } else { ReplicaResponse::Rejected };
+        self.on_rpc_reply(batch, peer, id, |_, _, _| reply);
     }
 
-    /// One answer of `peer`; `read` tells what it said.
-    fn answered(
+    /// Handles one reply from `peer`, which `read` interprets.
+    fn on_rpc_reply(
         &self,
         batch: &mut Batch,
-        peer: PeerIndex,
+        peer: MemberIndex,
         id: u64,
-        read: impl FnOnce(&mut Batch, &Operation, &Question) -> Said,
+        read: impl FnOnce(&mut Batch, &QuorumTask, &ReplicaRequest) -> ReplicaResponse,
     ) {
-        self.cluster.routes.set_late(peer, false);
+        self.cluster.routes.set_slow(peer, false);
         let asked = {
-            let mut all = self.links.asked.lock();
-            let ticket = Ticket::of(id);
-            // Only the one that was asked may answer.
-            all.find(ticket).filter(|asked| asked.peer() == peer).copied().inspect(|_| {
-                all.remove(ticket);
+            let mut all = self.replication.pending_rpcs.lock();
+            let slab_key = SlabKey::of(id);
+            // Only the peer that was asked may answer.
+            all.find(slab_key).filter(|asked| asked.peer() == peer).copied().inspect(|_| {
+                all.remove(slab_key);
             })
         };
-        let Some(Asked::Question(Asking { operation: ticket, question, since, .. })) = asked else {
+        let Some(PendingRpc::Quorum(QuorumRpc { operation: slab_key, rpc, since, .. })) = asked
+        else {
             return;
         };
-        if question.is_timed() {
-            batch.operations.took_ms.push(batch.moment.since(since));
+        if rpc.is_timed() {
+            batch.operations.latencies_ms.push(batch.monotonic.since(since));
         }
-        let Some(operation) = self.operation(ticket) else { return };
+        let Some(operation) = self.operation(slab_key) else { return };
         let mut operation = operation.lock();
-        let said = read(batch, &operation, &question);
-        self.tell(batch, ticket, &mut operation, |machine, effects| {
-            machine.on_answer(question, said, effects);
+        let reply = read(batch, &operation, &rpc);
+        self.update_operation(batch, slab_key, &mut operation, |machine, effects| {
+            machine.on_response(rpc, reply, effects);
         });
     }
 
-    /// Nothing that `peer` was asked will be answered: the operations that waited for it.
-    pub(super) fn lose_questions(&self, peer: PeerIndex) -> Vec<Ticket> {
-        let mut asked = self.links.asked.lock();
-        let tickets = asked.tickets(|asked| asked.peer() == peer);
+    /// Drops all RPCs to `peer`, and returns the operations that were waiting for them.
+    pub(super) fn fail_rpcs_to(&self, peer: MemberIndex) -> Vec<SlabKey> {
+        let mut asked = self.replication.pending_rpcs.lock();
+        let slab_keys = asked.keys_where(|asked| asked.peer() == peer);
         let of = |asked| match asked {
-            Asked::Question(asking) => Some(asking.operation),
-            // The hand-off learns of the loss by itself, and so do exchanges.
-            Asked::Hint(_) | Asked::Shipped(_) => None,
+            PendingRpc::Quorum(entry) => Some(entry.operation),
+            // Hinted handoff and exchanges learn of the loss separately.
+            PendingRpc::Hint(_) | PendingRpc::Transfer(_) => None,
         };
-        tickets.into_iter().filter_map(|t| asked.remove(t)).filter_map(of).collect()
+        slab_keys.into_iter().filter_map(|t| asked.remove(t)).filter_map(of).collect()
     }
 
-    /// Forgets what nobody waits for any more.
-    pub(super) fn forget_questions(&self, now: UnixMs) {
+    /// Drops the RPCs whose operation has ended or whose deadline has passed.
+    pub(super) fn expire_rpcs(&self, now: UnixMs) {
         let mut operations = self.operations.0.lock();
-        let mut asked = self.links.asked.lock();
-        let forgotten = asked.tickets(|asked| match asked {
-            Asked::Question(asking) => operations.find(asking.operation).is_none(),
-            Asked::Hint(sent) => sent.deadline <= now,
-            Asked::Shipped(shipped) => shipped.deadline <= now,
+        let mut asked = self.replication.pending_rpcs.lock();
+        let expired = asked.keys_where(|asked| match asked {
+            PendingRpc::Quorum(entry) => operations.find(entry.operation).is_none(),
+            PendingRpc::Hint(sent) => sent.deadline <= now,
+            PendingRpc::Transfer(entries) => entries.deadline <= now,
         });
-        for ticket in forgotten {
-            // Nobody has said for very long that it has come: it is not on its way any more.
-            match asked.remove(ticket) {
-                Some(Asked::Hint(sent)) => self.links.paced(sent.peer).on_landed(sent.cost),
-                Some(Asked::Shipped(shipped)) => {
-                    self.links.paced(shipped.peer).on_landed(shipped.cost)
+        for slab_key in expired {
+            // Unacknowledged for this long, it no longer counts as in flight.
+            match asked.remove(slab_key) {
+                Some(PendingRpc::Hint(sent)) => {
+                    self.replication.rate_limiter(sent.peer).on_unacked_done(sent.cost)
                 }
-                Some(Asked::Question(_)) | None => {}
+                Some(PendingRpc::Transfer(entries)) => {
+                    self.replication.rate_limiter(entries.peer).on_unacked_done(entries.cost)
+                }
+                Some(PendingRpc::Quorum(_)) | None => {}
             }
         }
     }

@@ -1,103 +1,115 @@
-//! Commands that make a large collection of what others hold: RENAME, COPY, SUNIONSTORE and their kin.
+//! Runs commands that build a large collection (RENAME, COPY, SUNIONSTORE and related commands)
+//! off-lock, with optimistic concurrency.
 //!
 //! ```text
-//!  parked ─► a thread that may take long: look ─► run ─► lay out, encode ─► still so? ─► in place
-//!                                          └──────────── no ◄─────────────────┘
+//!  parked ─► blocking thread: snapshot ─► run ─► build, encode ─► unchanged? ─► install
+//!                                └──────────────── no ◄───────────────┘
 //! ```
 //!
-//! Requests for the same keys queue behind it ([`super::cold`]); those for others pass by, for the locks of
-//! the keys' vnodes are held only to look and to put in place. What peers or deadlines change meanwhile is
-//! seen then. What only reads large ones of several vnodes, whose locks it would hold, is run like that, too.
+//! Requests for the same keys queue behind it ([`super::cold`]). Others overtake it, because the
+//! vnode locks are held only to take the snapshot and to install the result; changes by peers or
+//! expiry in between are detected then. Reads of large collections in several vnodes, which would
+//! otherwise hold all those locks, run the same way.
 
 use smallvec::SmallVec;
 
-use crate::base::events::Class;
+use crate::base::events::EventClass;
 use crate::base::id::VnodeId;
 use crate::base::limits::KEY_SIZE_MAX;
-use crate::command::key::sort::looks_elsewhere;
-use crate::command::row::does::Together;
+use crate::command::key::sort::has_key_patterns;
+use crate::command::row::does::AtomicCommand;
 use crate::command::row::flags::Flag;
-use crate::command::row::spec::{Call, Keyed, Run};
-use crate::command::table::named_by;
-use crate::command::unit::{Step, Unit};
+use crate::command::row::spec::{CommandContext, CommandFn, ExecKind};
+use crate::command::table::lookup_spec;
+use crate::command::unit::{TxnRequest, TxnStep};
 use crate::node::task::batch::Batch;
-use crate::node::task::looked::{Counted, Looked};
-use crate::node::task::{Missed, Request, Task, keys_of};
+use crate::node::task::looked::{CountingViews, HitStats};
+use crate::node::task::{ColdKeys, Request, VnodeRequest, keys_of};
 use crate::resp::reply::Reply;
 
-use super::Requests;
+use super::Executor;
 
 /// Collections of more bytes are large.
 const LARGE: usize = 64 << 10;
 
-/// Bytes of the records of a few keys that are removed.
-const OTHERS: usize = 2 * KEY_SIZE_MAX;
+/// Space for the records of a few deleted keys.
+const EXTRA_RECORDS_SIZE: usize = 2 * KEY_SIZE_MAX;
 
-/// How often what is made or joined beside the locks is made anew because its keys have changed, before they are held
-/// still for it.
-pub(super) const TRIES: usize = 3;
+/// Attempts to build or merge a value off-lock while its keys keep changing, before falling back to
+/// holding the locks.
+pub(super) const OFF_LOCK_ATTEMPTS: usize = 3;
 
-/// A command that may take long on large collections.
-struct Long<'a> {
-    run: Keyed,
+/// A command that may be slow on large collections.
+struct OffloadCommand<'a> {
+    run: CommandFn,
     args: &'a [&'a [u8]],
     /// Whether it changes nothing.
-    reads: bool,
+    is_read_only: bool,
 }
 
-impl<'a> Long<'a> {
-    /// The command of a request, if it is one.
-    fn of(request: &Request<'a>) -> Option<Long<'a>> {
+impl<'a> OffloadCommand<'a> {
+    /// The request's command, if it is of this kind.
+    fn of(request: &Request<'a>) -> Option<OffloadCommand<'a>> {
         let (spec, args) = match request.spec.run {
-            Run::Together(Together::One) => match Unit::read(request.args)?.steps[..] {
-                [Step::Run(args)] => (named_by(args).ok()?, args),
-                _ => return None,
-            },
-            // What reads one vnode only keeps its writers waiting.
-            _ if !request.spec.flags.has(Flag::Makes) => return None,
+            ExecKind::Atomic(AtomicCommand::One) => {
+                match TxnRequest::decode(request.args)?.steps[..] {
+                    [TxnStep::Command(args)] => (lookup_spec(args).ok()?, args),
+                    _ => return None,
+                }
+            }
+            // A read of a single vnode blocks only that vnode's writers.
+            _ if !request.spec.flags.has(Flag::BuildsCollection) => return None,
             _ => (request.spec, request.args),
         };
-        let reads = !spec.flags.has(Flag::Write);
+        let is_read_only = !spec.flags.has(Flag::Write);
         match spec.run {
-            Run::Slot(run) if reads || spec.flags.has(Flag::Makes) => {
-                (!looks_elsewhere(spec, args)).then_some(Long { run, args, reads })
+            ExecKind::Slot(run) if is_read_only || spec.flags.has(Flag::BuildsCollection) => {
+                (!has_key_patterns(spec, args)).then_some(OffloadCommand {
+                    run,
+                    args,
+                    is_read_only,
+                })
             }
             _ => None,
         }
     }
 }
 
-impl Requests {
-    /// Whether a request takes long: it makes something of a large collection, or a large one.
-    pub(super) fn is_long(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
+impl Executor {
+    /// Whether a request should run off-lock: it reads or builds a large collection.
+    pub(super) fn should_offload(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
         let is_large = |(vnode, key): (VnodeId, &[u8])| {
-            self.engine.store.read(vnode, crate::node::now(), |keys| keys.holds_more(key, LARGE))
+            self.engine
+                .store
+                .read(vnode, crate::node::now(), |keys| keys.has_collection_larger_than(key, LARGE))
         };
-        Long::of(request).is_some()
-            && (request.size() > LARGE || self.engine.homes(request, vnode).any(is_large))
+        OffloadCommand::of(request).is_some()
+            && (request.size() > LARGE
+                || self.engine.keys_with_vnodes(request, vnode).any(is_large))
     }
 
-    /// Runs a long request as the head of this file says, and leaves its records in `batch.records`.
-    /// `None`: nothing was done, and it must run while its keys are held.
-    pub(super) fn run_beside(
+    /// Runs a request off-lock and leaves its records in `batch.records`. `None` if nothing was
+    /// done and it must run under the locks.
+    pub(super) fn run_off_lock(
         &self,
         batch: &mut Batch,
-        task: Task<'_, '_>,
+        task: VnodeRequest<'_, '_>,
         out: &mut Reply,
-    ) -> Option<Result<(), Missed>> {
-        let Task { request, vnode, .. } = task;
-        let is_here = |vnode| self.cluster.routes.holds(vnode, self.cluster.routes.me());
-        if !self.is_long(request, vnode) || !self.vnodes_of(request).into_iter().all(is_here) {
+    ) -> Option<Result<(), ColdKeys>> {
+        let VnodeRequest { request, vnode, .. } = task;
+        let is_here = |vnode| self.cluster.routes.receives_writes(vnode, self.cluster.routes.me());
+        if !self.should_offload(request, vnode) || !self.vnodes_of(request).into_iter().all(is_here)
+        {
             return None;
         }
-        // Whoever runs it, the runtime's other tasks go on on another thread meanwhile.
+        // Whichever thread runs this, move the runtime's other tasks to another one.
         tokio::task::block_in_place(|| {
             let mark = out.bytes.len();
-            for _ in 0..TRIES {
-                match self.try_beside(batch, request, out) {
-                    Tried::Done => return Some(Ok(())),
-                    Tried::Changed => out.bytes.truncate(mark),
-                    Tried::Unfit => break,
+            for _ in 0..OFF_LOCK_ATTEMPTS {
+                match self.try_off_lock(batch, request, out) {
+                    OffLockAttempt::Done => return Some(Ok(())),
+                    OffLockAttempt::Conflict => out.bytes.truncate(mark),
+                    OffLockAttempt::Unsupported => break,
                 }
             }
             out.bytes.truncate(mark);
@@ -105,57 +117,77 @@ impl Requests {
         })
     }
 
-    fn try_beside(&self, batch: &mut Batch, request: &Request<'_>, out: &mut Reply) -> Tried {
+    fn try_off_lock(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        out: &mut Reply,
+    ) -> OffLockAttempt {
         let (now, random, store) = (batch.now, batch.random.u64(..), &self.engine.store);
-        let Some(Long { run, args, reads }) = Long::of(request) else { return Tried::Unfit };
-        let homes = keys_of(request).map(|key| (store.vnode_of(key), key));
-        let Some(snapshot) = store.snapshot(homes, now) else { return Tried::Unfit };
+        let Some(OffloadCommand { run, args, is_read_only }) = OffloadCommand::of(request) else {
+            return OffLockAttempt::Unsupported;
+        };
+        let keys = keys_of(request).map(|key| (store.vnode_of(key), key));
+        let Some(snapshot) = store.snapshot(keys, now) else { return OffLockAttempt::Unsupported };
         batch.records.clear();
-        let notes = batch.notices.wanted.has(Class::Miss) && reads;
-        let counted = Counted::new(&snapshot, Looked::default(), notes);
-        let (mut changes, views, told) = (SmallVec::new(), &counted, &mut Vec::new());
-        run(&mut Call { args, now, random, views, reply: out, changes: &mut changes, told });
-        if snapshot.is_beyond() {
-            return Tried::Unfit;
+        let records_misses = batch.events.classes.contains(EventClass::Miss) && is_read_only;
+        let counted = CountingViews::new(&snapshot, HitStats::default(), records_misses);
+        let (mut changes, views, notifications) = (SmallVec::new(), &counted, &mut Vec::new());
+        run(&mut CommandContext {
+            args,
+            now,
+            random,
+            views,
+            reply: out,
+            mutations: &mut changes,
+            events: notifications,
+        });
+        if snapshot.is_incomplete() {
+            return OffLockAttempt::Unsupported;
         }
-        let (mut made, mut ahead) = (None, None);
+        let (mut built, mut prewritten) = (None, None);
         if changes.first().is_some_and(|(_, change, _)| change.size() > LARGE) {
             let (key, change, events) = changes.remove(0);
-            let Some(copied) = snapshot.lay_out(change) else { return Tried::Unfit };
+            let Some(copied) = snapshot.lay_out(change) else { return OffLockAttempt::Unsupported };
             let vnode = store.vnode_of(key);
-            let dot = store.set_aside(vnode, now, self.engine.actor(), copied.dots);
-            match snapshot.make(key, copied, dot, &mut batch.records.bytes) {
-                Ok(entry) if entry.is_large() => made = Some((key, entry, events)),
-                _ => return Tried::Unfit,
+            let dot = store.reserve_dots(vnode, now, self.engine.actor(), copied.dot_count);
+            match snapshot.build_entry(key, copied, dot, &mut batch.records.bytes) {
+                Ok(entry) if entry.is_large() => built = Some((key, entry, events)),
+                _ => return OffLockAttempt::Unsupported,
             }
-            // Room for what else the command changes, or all would be moved under the locks.
-            batch.records.bytes.reserve(OTHERS);
-            ahead = store.write_ahead(vnode, &batch.records.bytes);
+            // Reserve space for the command's other changes, or the whole buffer would be
+            // reallocated under the locks.
+            batch.records.bytes.reserve(EXTRA_RECORDS_SIZE);
+            prewritten = store.prewrite(vnode, &batch.records.bytes);
         }
         let vnodes = self.vnodes_of(request);
-        let mut writing = self.writing(vnodes[0], run, &mut batch.records, &mut batch.notices);
+        let mut write = self.write_context(vnodes[0], run, &mut batch.records, &mut batch.events);
         let before = {
-            let _one = self.alone_in(&vnodes);
-            store.unit_ahead(&vnodes, now, ahead, |unit| {
-                writing.put_made(unit, &snapshot, made, &changes)
+            let _one = self.lock_exclusive_if_multi(&vnodes);
+            store.txn_prewritten(&vnodes, now, prewritten, |txn| {
+                write.install_built(txn, &snapshot, built, &changes)
             })
         };
         if before.is_none() {
-            return Tried::Changed;
+            return OffLockAttempt::Conflict;
         }
-        counted.missing().iter().for_each(|key| writing.notices.tell(Class::Miss, "keymiss", key));
-        writing.notices.tell_all(told);
-        let changed = writing.changed;
-        self.conclude_unit(batch, &vnodes, &changed);
-        Tried::Done
+        counted
+            .missing()
+            .iter()
+            .for_each(|key| write.events.emit(EventClass::Miss, "keymiss", key));
+        write.events.emit_all(notifications);
+        let changed = write.changed_keys;
+        self.finish_txn(batch, &vnodes, &changed);
+        OffLockAttempt::Done
     }
 }
 
-/// What became of a try. Unless it is done, nothing was changed, and the reply is void.
-enum Tried {
+/// The result of an off-lock attempt. Unless it is done, nothing was changed and the reply must be
+/// discarded.
+enum OffLockAttempt {
     Done,
-    /// The keys hold something else by now.
-    Changed,
-    /// It needs more than its keys, or is refused.
-    Unfit,
+    /// The keys have changed since the snapshot.
+    Conflict,
+    /// The command needs other keys too, or was rejected.
+    Unsupported,
 }

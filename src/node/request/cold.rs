@@ -1,22 +1,22 @@
-//! Requests that wait: for values on disk, for room at other nodes ([`crate::node::links::room`]), or for
-//! a thread that may take long ([`super::beside`]).
+//! Parked requests, which wait for cold values on disk, for backpressure to ease
+//! ([`crate::node::links::room`]), or for a blocking thread ([`super::beside`]).
 //!
-//! A command that touches a cold value is void (see [`crate::value::view::Missing`]): the node
-//! brings the value into memory and runs it again. What the system has in its page cache is
-//! brought at once; otherwise the request is parked, a thread that may wait reads, and runs it.
+//! A command that touches a cold value has no effect (see [`crate::value::view::ColdMisses`]): the
+//! node loads the value and runs it again. A value in the page cache is loaded at once. Otherwise
+//! the request is parked, and a blocking thread reads the value and runs it.
 //!
 //! ```text
-//!  run ─► missed ─► page cache? ─ yes ─► warm ─► run again
-//!                       │ no
-//!                       ▼
-//!                  parked in the queue of each of its keys
-//!                       │ first in all of them
-//!                       ▼
-//!              reading thread: warm ─► run ─► conclude ─► the next of those queues
+//!  run ─► cold key ─► page cache? ─ yes ─► load ─► run again
+//!                         │ no
+//!                         ▼
+//!                    parked in the queue of each of its keys
+//!                         │ first in all of them
+//!                         ▼
+//!                blocking thread: load ─► run ─► commit ─► the next in those queues
 //! ```
 //!
-//! Invariant: requests for one key run in the order in which they came here, parked or not; so
-//! concurrent readers of a cold key cost one read, and other keys' requests pass by.
+//! Invariant: requests for one key run in arrival order, parked or not. So concurrent readers of a
+//! cold key cost one disk read, and requests for other keys overtake.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -26,70 +26,72 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use crate::base::id::VnodeId;
-use crate::command::row::spec::{Keyed, Run, Spec};
-use crate::node::channels::watching::Hearer;
-use crate::node::links::room::Wanted;
+use crate::command::row::spec::{CommandFn, ExecKind, Spec};
+use crate::node::channels::watching::RequestOrigin;
+use crate::node::links::room::CapacityWait;
 use crate::node::task::batch::{Batch, ReplyTo};
 use crate::node::task::replies::ReplyBytes;
-use crate::node::task::{KeptRequest, Missed, Outcome, Request, Task, keys_of, refuse};
+use crate::node::task::{
+    ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, keys_of, reply_error,
+};
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::Reply;
 
-use super::Requests;
-use super::long::Holder;
+use super::Executor;
+use super::long::BusyStatus;
 
-/// A request that waits.
+/// A parked request.
 #[derive(Debug)]
-struct Parked {
-    pub(in crate::node) request: KeptRequest,
-    run: Keyed,
+struct ParkedRequest {
+    pub(in crate::node) request: OwnedRequest,
+    run: CommandFn,
     pub(in crate::node) vnode: VnodeId,
     keys: SmallVec<[Vec<u8>; 1]>,
-    missed: Mutex<Missed>,
-    /// What there must be room for before it runs, if anything.
-    wanted: Option<Wanted>,
+    cold_keys: Mutex<ColdKeys>,
+    /// The backpressure condition that it waits for, if any.
+    capacity_wait: Option<CapacityWait>,
     size: usize,
-    /// What is answered instead, because a script has held the keys for too long.
-    busy: Mutex<Option<&'static str>>,
+    /// The error to reply with instead, because a script has held its keys for too long.
+    busy_error: Mutex<Option<&'static str>>,
     pub(in crate::node) reply_to: Mutex<Option<ReplyTo>>,
 }
 
-type Queue = VecDeque<Arc<Parked>>;
+type ParkedQueue = VecDeque<Arc<ParkedRequest>>;
 
-/// See the head of this file.
+/// The per-key queues of parked requests.
 #[derive(Debug, Default)]
 pub(in crate::node) struct ColdRequests {
     parked: AtomicUsize,
-    queues: Mutex<HashMap<Vec<u8>, Queue>>,
+    queues: Mutex<HashMap<Vec<u8>, ParkedQueue>>,
 }
 
 impl ColdRequests {
     /// Whether an earlier request for one of the keys of `request` is parked.
     fn conflicts(&self, request: &Request<'_>) -> bool {
-        // Other threads' requests have no order with this one: a stale zero is as good as now.
-        !self.is_calm() && {
+        // Requests on other threads are not ordered with this one, so a stale zero is fine.
+        !self.is_idle() && {
             let queues = self.queues.lock();
             keys_of(request).any(|key| queues.contains_key(key))
         }
     }
 
-    /// A script begins to hold keys for long: who comes may have to wait.
-    pub(super) fn hold(&self) {
+    /// Records that a long-running script holds keys, so that new requests may have to wait.
+    pub(super) fn add_busy_script(&self) {
         self.parked.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// It is over.
-    pub(super) fn release(&self) {
+    /// Records that the script has finished.
+    pub(super) fn remove_busy_script(&self) {
         self.parked.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Whether anybody waits, or holds keys for long.
-    pub(super) fn is_calm(&self) -> bool {
+    /// Whether no request is parked and no long-running script holds keys.
+    pub(super) fn is_idle(&self) -> bool {
         self.parked.load(Ordering::Relaxed) == 0
     }
 
-    /// Queues a request; whether it is the first for all of its keys.
-    fn enter(&self, parked: &Arc<Parked>) -> bool {
+    /// Queues a request. Returns whether it is first for all of its keys.
+    fn enqueue(&self, parked: &Arc<ParkedRequest>) -> bool {
         self.parked.fetch_add(1, Ordering::Relaxed);
         let mut queues = self.queues.lock();
         let mut first = true;
@@ -101,10 +103,10 @@ impl ColdRequests {
         first
     }
 
-    /// A request has run; those whose turn it is now.
-    fn leave(&self, done: &Parked) -> Vec<Arc<Parked>> {
+    /// Removes a finished request, and returns those that can run now.
+    fn dequeue(&self, done: &ParkedRequest) -> Vec<Arc<ParkedRequest>> {
         let mut queues = self.queues.lock();
-        let mut heads: Vec<Arc<Parked>> = Vec::new();
+        let mut heads: Vec<Arc<ParkedRequest>> = Vec::new();
         for key in &done.keys {
             let Some(queue) = queues.get_mut(key) else { continue };
             queue.pop_front();
@@ -117,7 +119,7 @@ impl ColdRequests {
             }
         }
         self.parked.fetch_sub(1, Ordering::Relaxed);
-        let is_first = |parked: &Arc<Parked>| {
+        let is_first = |parked: &Arc<ParkedRequest>| {
             let first = |key| queues.get(key).and_then(VecDeque::front);
             parked.keys.iter().all(|key| first(key).is_some_and(|head| Arc::ptr_eq(head, parked)))
         };
@@ -126,193 +128,202 @@ impl ColdRequests {
     }
 }
 
-impl Requests {
-    /// Runs `once`; what it misses is brought into memory and it is run again, or the request is
-    /// parked until that is done. It is parked, too, while there is no room for what it sends.
+impl Executor {
+    /// Runs `once`, loading cold values and retrying, or parks the request until they are loaded.
+    /// Also parks it under backpressure.
     pub(super) fn run_or_park(
         &self,
         batch: &mut Batch,
-        task: Task<'_, '_>,
+        task: VnodeRequest<'_, '_>,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
-        mut once: impl FnMut(&mut Batch, &mut Reply) -> Result<Outcome, Missed>,
-    ) -> Outcome {
-        let Task { request, vnode, .. } = task;
-        let (asker, writes) = (batch.asker, request.writes());
-        let must_wait = || self.links.is_too_fast(request, vnode) || self.is_long(request, vnode);
-        let steps_aside = || asker.is_some() && self.may_take_long(request);
-        if self.must_queue(request) || writes && (must_wait() || steps_aside()) {
-            if let Some(holder) = self.holder(request).filter(|holder| holder.is_over) {
-                return refuse(out, holder.busy);
-            }
-            return self.park(batch, task, Missed::new(), reply_to());
-        }
-        let (mark, looked) = (out.bytes.len(), batch.looked);
-        match self.engine.run_warm(batch, |batch| once(batch, out)) {
-            Ok(Outcome::Replied(_))
-                if !writes && self.links.must_put_off(asker, out.bytes.len() - mark) =>
+        mut once: impl FnMut(&mut Batch, &mut Reply) -> Result<RequestOutcome, ColdKeys>,
+    ) -> RequestOutcome {
+        let VnodeRequest { request, vnode, .. } = task;
+        let (requester, writes) = (batch.origin, request.writes());
+        let must_wait = || {
+            self.replication.must_throttle_write(request, vnode)
+                || self.should_offload(request, vnode)
+        };
+        let should_offload = || requester.is_some() && self.may_take_long(request);
+        if self.must_queue(request) || writes && (must_wait() || should_offload()) {
+            if let Some(script) =
+                self.busy_script_for(request).filter(|script| script.is_past_threshold)
             {
-                // It has changed nothing, and looks again when its turn comes.
+                return reply_error(out, script.error);
+            }
+            return self.park(batch, task, ColdKeys::new(), reply_to());
+        }
+        let (mark, hit_stats) = (out.bytes.len(), batch.hit_stats);
+        match self.engine.run_loading_cached(batch, |batch| once(batch, out)) {
+            Ok(RequestOutcome::Replied(_))
+                if !writes
+                    && self.replication.must_defer_reply(requester, out.bytes.len() - mark) =>
+            {
+                // The read has changed nothing, and is repeated when it is resumed.
                 out.bytes.truncate(mark);
-                batch.looked = looked;
-                self.park(batch, task, Missed::new(), reply_to())
+                batch.hit_stats = hit_stats;
+                self.park(batch, task, ColdKeys::new(), reply_to())
             }
             Ok(outcome) => outcome,
-            Err(missed) => self.park(batch, task, missed, reply_to()),
+            Err(cold) => self.park(batch, task, cold, reply_to()),
         }
     }
 
-    /// Whether an earlier request for one of the keys is parked, or a script holds them for long: this one
-    /// must queue behind it.
+    /// Whether the request must queue behind an earlier parked request for one of its keys, or
+    /// behind a long-running script.
     pub(super) fn must_queue(&self, request: &Request<'_>) -> bool {
-        self.cold.conflicts(request) || self.holder(request).is_some()
+        self.parked.conflicts(request) || self.busy_script_for(request).is_some()
     }
 
-    /// What holds the keys of a request, if a script does for long.
-    fn holder(&self, request: &Request<'_>) -> Option<Holder> {
-        match self.cold.is_calm() {
+    /// The long-running script that holds a key of the request, if any.
+    fn busy_script_for(&self, request: &Request<'_>) -> Option<BusyStatus> {
+        match self.parked.is_idle() {
             true => None,
-            false => self.holder_among(request.spec, keys_of(request)),
+            false => self.busy_script_among(request.spec, keys_of(request)),
         }
     }
 
-    fn holder_of(&self, parked: &Parked) -> Option<Holder> {
-        self.holder_among(parked.request.spec, parked.keys.iter().map(Vec::as_slice))
+    fn busy_script_for_parked(&self, parked: &ParkedRequest) -> Option<BusyStatus> {
+        self.busy_script_among(parked.request.spec, parked.keys.iter().map(Vec::as_slice))
     }
 
-    fn holder_among<'k>(
+    fn busy_script_among<'k>(
         &self,
         spec: &Spec,
         keys: impl Iterator<Item = &'k [u8]>,
-    ) -> Option<Holder> {
-        if self.cluster.routes.is_together() && matches!(spec.run, Run::Together(_)) {
-            return self.running.holder(|_| true);
+    ) -> Option<BusyStatus> {
+        if self.cluster.routes.is_together() && matches!(spec.run, ExecKind::Atomic(_)) {
+            return self.busy_scripts.find(|_| true);
         }
         let mut vnodes = keys.map(|key| self.cluster.vnode_of(key));
-        vnodes.find_map(|wanted| self.running.holder(|vnode| vnode == wanted))
+        vnodes.find_map(|wanted| self.busy_scripts.find(|vnode| vnode == wanted))
     }
 
-    /// Parks a request of one vnode until `missed` are in memory, there is room for it and those before
-    /// it have run.
+    /// Parks a single-vnode request until `cold` are loaded, backpressure has eased and earlier
+    /// requests have run.
     fn park(
         &self,
         batch: &mut Batch,
-        task: Task<'_, '_>,
-        missed: Missed,
+        task: VnodeRequest<'_, '_>,
+        cold: ColdKeys,
         reply_to: ReplyTo,
-    ) -> Outcome {
-        let Task { request, vnode, run } = task;
-        batch.is_put_off |= reply_to.is_whole();
+    ) -> RequestOutcome {
+        let VnodeRequest { request, vnode, run } = task;
+        batch.is_deferred |= reply_to.is_whole_request();
         let mut keys: SmallVec<[Vec<u8>; 1]> = keys_of(request).map(<[u8]>::to_vec).collect();
         keys.sort_unstable();
         keys.dedup();
-        let parked = Arc::new(Parked {
-            request: KeptRequest::of(request),
+        let parked = Arc::new(ParkedRequest {
+            request: OwnedRequest::of(request),
             run,
             vnode,
             keys,
-            missed: Mutex::new(missed),
-            wanted: match request.writes() {
-                true => Some(Wanted::Confirmed),
-                false => batch.asker.map(Wanted::Taken),
+            cold_keys: Mutex::new(cold),
+            capacity_wait: match request.writes() {
+                true => Some(CapacityWait::ReplicaAcks),
+                false => batch.origin.map(CapacityWait::ReplyDrain),
             },
             size: request.size(),
-            busy: Mutex::new(None),
+            busy_error: Mutex::new(None),
             reply_to: Mutex::new(Some(reply_to)),
         });
-        if self.cold.enter(&parked) {
-            self.read_for(parked);
+        if self.parked.enqueue(&parked) {
+            self.spawn_resume(parked);
         }
-        Outcome::Pending
+        RequestOutcome::Pending
     }
 
-    fn has_room_for(&self, parked: &Parked) -> bool {
-        self.links.has_room(parked.wanted, parked.vnode, parked.size)
+    fn has_capacity_for(&self, parked: &ParkedRequest) -> bool {
+        self.replication.has_capacity(parked.capacity_wait, parked.vnode, parked.size)
     }
 
-    /// Lets a thread that may wait read what a request misses, and run it and those behind it; as soon
-    /// as there is room for it.
-    fn read_for(&self, first: Arc<Parked>) {
-        let Some(node) = self.own.upgrade() else { return };
-        let wanted = first.wanted.filter(|_| !self.has_room_for(&first));
-        if wanted.is_none() && self.holder_of(&first).is_none() {
-            tokio::task::spawn_blocking(move || node.run_row(first));
+    /// Once backpressure allows, has a blocking thread load a request's cold values and run it and
+    /// those queued behind it.
+    fn spawn_resume(&self, first: Arc<ParkedRequest>) {
+        let Some(node) = self.weak_self.upgrade() else { return };
+        let wanted = first.capacity_wait.filter(|_| !self.has_capacity_for(&first));
+        if wanted.is_none() && self.busy_script_for_parked(&first).is_none() {
+            tokio::task::spawn_blocking(move || node.run_parked_queue(first));
             return;
         }
         tokio::spawn(async move {
-            let asker = first.reply_to.lock().as_ref().and_then(ReplyTo::peer);
-            let busy = node.outlast(|| node.holder_of(&first), asker.is_some()).await;
-            *first.busy.lock() = busy;
+            let requester = first.reply_to.lock().as_ref().and_then(ReplyTo::peer);
+            let busy = node
+                .wait_for_busy_scripts(|| node.busy_script_for_parked(&first), requester.is_some())
+                .await;
+            *first.busy_error.lock() = busy;
             let Some(wanted) = wanted.filter(|_| busy.is_none()) else {
-                tokio::task::spawn_blocking(move || node.run_row(first));
+                tokio::task::spawn_blocking(move || node.run_parked_queue(first));
                 return;
             };
-            node.links.note_put_off(asker, true);
-            let turn = node.links.room(wanted, first.vnode, first.size).await;
-            node.links.note_put_off(asker, false);
+            node.replication.count_deferred(requester, true);
+            let guard = node.replication.wait_for_capacity(wanted, first.vnode, first.size).await;
+            node.replication.count_deferred(requester, false);
             let running = node.clone();
-            // A panic there was told by the thread.
-            let _ = tokio::task::spawn_blocking(move || running.run_row(first)).await;
-            drop(turn);
+            // The thread has already reported any panic.
+            let _ = tokio::task::spawn_blocking(move || running.run_parked_queue(first)).await;
+            drop(guard);
         });
     }
 
-    /// Runs a parked request, and those of its keys that were behind it.
-    fn run_row(&self, first: Arc<Parked>) {
+    /// Runs a parked request, then those queued behind it on its keys.
+    fn run_parked_queue(&self, first: Arc<ParkedRequest>) {
         let mut ready = VecDeque::from([first]);
         let mut batch = self.batch();
         while let Some(parked) = ready.pop_front() {
             self.begin(&mut batch);
-            let asker = parked.reply_to.lock().as_ref().and_then(ReplyTo::peer);
-            self.links.note_put_off(asker, true);
+            let requester = parked.reply_to.lock().as_ref().and_then(ReplyTo::peer);
+            self.replication.count_deferred(requester, true);
             self.run_parked(&mut batch, &parked);
-            self.links.note_put_off(asker, false);
-            // The next of its keys runs even if this one is not held.
-            let _ = self.conclude_blocking(&mut batch);
-            for next in self.cold.leave(&parked) {
-                match self.has_room_for(&next) && self.holder_of(&next).is_none() {
+            self.replication.count_deferred(requester, false);
+            // The next request runs even if this one fails to commit.
+            let _ = self.commit_batch_blocking(&mut batch);
+            for next in self.parked.dequeue(&parked) {
+                match self.has_capacity_for(&next) && self.busy_script_for_parked(&next).is_none() {
                     true => ready.push_back(next),
-                    false => self.read_for(next),
+                    false => self.spawn_resume(next),
                 }
             }
         }
     }
 
-    fn run_parked(&self, batch: &mut Batch, parked: &Parked) {
+    fn run_parked(&self, batch: &mut Batch, parked: &ParkedRequest) {
         let vnode = parked.vnode;
         let mut reply = Reply::new(parked.request.protocol);
         let mut reply_to = parked.reply_to.lock().take();
-        if let Some(busy) = *parked.busy.lock() {
+        if let Some(busy) = *parked.busy_error.lock() {
             reply.error(busy);
-            return self.settle_parked(batch, reply_to, FwdStatus::NotRun, &reply);
+            return self.complete_parked(batch, reply_to, FwdStatus::NotRun, &reply);
         }
         loop {
-            let missed = std::mem::take(&mut *parked.missed.lock());
-            if let Err(why) = self.engine.warm_waiting(batch, &missed) {
+            let cold = std::mem::take(&mut *parked.cold_keys.lock());
+            if let Err(why) = self.engine.load_blocking(batch, &cold) {
                 reply.error(format!("ERR the value is on disk and cannot be read: {why}"));
                 break;
             }
-            let who = reply_to.as_ref().and_then(Hearer::of);
+            let origin = reply_to.as_ref().and_then(RequestOrigin::of);
             let ran = parked.request.with(|request| {
-                let take = || reply_to.take().expect("who asked is named once");
-                let task = Task { request, vnode, run: parked.run };
-                self.run_for(batch, who.as_ref(), request, |batch| {
-                    self.run_again(batch, task, &mut reply, take)
+                let take = || reply_to.take().expect("the reply target is taken once");
+                let task = VnodeRequest { request, vnode, run: parked.run };
+                self.run_timed(batch, origin.as_ref(), request, |batch| {
+                    self.run_resumed(batch, task, &mut reply, take)
                 })
             });
             match ran {
-                Ok(Outcome::Pending) => return,
-                Ok(Outcome::Replied(status)) => {
-                    return self.settle_parked(batch, reply_to, status, &reply);
+                Ok(RequestOutcome::Pending) => return,
+                Ok(RequestOutcome::Replied(status)) => {
+                    return self.complete_parked(batch, reply_to, status, &reply);
                 }
-                // Cooled again meanwhile, or more was needed than was seen at first.
-                Err(missed) => *parked.missed.lock() = missed,
+                // The value was spilled again, or the command needs more keys than it first
+                // touched.
+                Err(cold) => *parked.cold_keys.lock() = cold,
             }
         }
-        self.settle_parked(batch, reply_to, FwdStatus::NotRun, &reply);
+        self.complete_parked(batch, reply_to, FwdStatus::NotRun, &reply);
     }
 
-    fn settle_parked(
+    fn complete_parked(
         &self,
         batch: &mut Batch,
         reply_to: Option<ReplyTo>,
@@ -320,7 +331,7 @@ impl Requests {
         reply: &Reply,
     ) {
         if let Some(reply_to) = reply_to {
-            batch.settle(reply_to, status, ReplyBytes::from_slice(&reply.bytes));
+            batch.complete(reply_to, status, ReplyBytes::from_slice(&reply.bytes));
         }
     }
 }

@@ -1,12 +1,13 @@
-//! How a batch ends: first the log holds what it did and saw, then replies and frames leave.
+//! Group commit: a batch's replies and frames are sent only after everything that it wrote or read
+//! is in the WAL.
 //!
 //! ```text
-//!  run … run ──► make room ──► hold ──┬─ held ──► flush: frames to peers, replies to clients
-//!                                     └─ failed ─► abandon: nobody is told what it came to
+//!  run … run ──► spill ──► wait for WAL ─┬─ ok ─────► flush: frames to peers, replies
+//!                                        └─ failed ─► abandon: no result is sent
 //! ```
 //!
-//! Reads are held back too: what they saw may be in no file yet, and a value that a client has
-//! been told of must not be gone after a crash.
+//! Reads wait too: what they saw may not be in a file yet, and a value returned to a client must
+//! survive a crash.
 
 use std::sync::Arc;
 
@@ -15,22 +16,22 @@ use tracing::error;
 use crate::node::task::batch::Batch;
 use crate::storage::log::LogError;
 
-use super::Requests;
+use super::Executor;
 
-impl Requests {
-    /// Ends a batch: see the head of this file.
+impl Executor {
+    /// Ends a batch: waits for the WAL, then sends its replies and frames.
     ///
     /// # Errors
-    /// The log does not hold what was done. It MAY survive; nobody was told of it, and the
-    /// connections that wait for it should be closed.
-    pub async fn conclude(&self, batch: &mut Batch) -> Result<(), LogError> {
-        self.serve_ready(batch);
+    /// The writes are not in the WAL. They MAY still survive; no result was sent, and the waiting
+    /// connections should be closed.
+    pub async fn commit_batch(&self, batch: &mut Batch) -> Result<(), LogError> {
+        self.serve_blocked_clients(batch);
         if let Some(log) = &self.engine.log {
-            self.engine.store.make_room(batch.now);
-            if !log.holds(&batch.commit)
-                && let Err(why) = log.hold(&batch.commit).await
+            self.engine.store.spill_if_needed(batch.now);
+            if !log.is_committed(&batch.commit)
+                && let Err(why) = log.wait_committed(&batch.commit).await
             {
-                return Err(self.not_held(batch, why));
+                return Err(self.on_commit_failed(batch, why));
             }
             batch.commit.clear();
         }
@@ -38,13 +39,13 @@ impl Requests {
         Ok(())
     }
 
-    /// The same on a thread that may wait.
-    pub(super) fn conclude_blocking(&self, batch: &mut Batch) -> Result<(), LogError> {
-        self.serve_ready(batch);
+    /// The same on a blocking thread.
+    pub(super) fn commit_batch_blocking(&self, batch: &mut Batch) -> Result<(), LogError> {
+        self.serve_blocked_clients(batch);
         if let Some(log) = &self.engine.log {
-            self.engine.store.make_room(batch.now);
-            if let Err(why) = log.hold_blocking(&batch.commit) {
-                return Err(self.not_held(batch, why));
+            self.engine.store.spill_if_needed(batch.now);
+            if let Err(why) = log.wait_committed_blocking(&batch.commit) {
+                return Err(self.on_commit_failed(batch, why));
             }
             batch.commit.clear();
         }
@@ -52,19 +53,19 @@ impl Requests {
         Ok(())
     }
 
-    fn not_held(&self, batch: &mut Batch, why: LogError) -> LogError {
-        error!(%why, "what a batch did is not in the log: its clients are told nothing");
+    fn on_commit_failed(&self, batch: &mut Batch, why: LogError) -> LogError {
+        error!(%why, "cannot commit a batch to the WAL; its clients get no reply");
         batch.commit.clear();
         self.abandon(batch);
         why
     }
 
-    /// Ends a batch in a task of its own, for callers that cannot wait.
-    pub(in crate::node) fn conclude_later(self: &Arc<Requests>, mut batch: Batch) {
+    /// Commits a batch in a new task, for callers that cannot wait.
+    pub(in crate::node) fn spawn_commit(self: &Arc<Executor>, mut batch: Batch) {
         let node = self.clone();
         tokio::spawn(async move {
-            // Whoever waits is told by the links and deadlines.
-            let _ = node.conclude(&mut batch).await;
+            // On failure, link events and deadlines complete the waiting requests.
+            let _ = node.commit_batch(&mut batch).await;
         });
     }
 }

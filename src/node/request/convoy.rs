@@ -1,130 +1,141 @@
-//! A convoy: writes of a pipeline, one behind the other, that wait for the same replicas.
+//! Write groups: a fast path for consecutive pipelined writes that wait for the same replicas.
 //!
 //! ```text
 //!  SET a 1 │ SET b 2 │ SET c 3 │ GET a
 //!  └ admitted once ─► each: lock, run, frames ─► one tally, for the last frame ─► all replies
 //! ```
 //!
-//! Where the layout is `together`, all keys have one coordinator and the same replicas, and a replica that confirms a
-//! change holds all before it. Each write keeps its own dot, record and reply. If too few confirm, all are uncertain.
+//! In the layout `together`, all keys have one coordinator and the same replicas, and a replica
+//! that acknowledges a write has all earlier ones. Each write keeps its own dot, record and reply.
+//! If too few replicas acknowledge, all writes of the group are uncertain.
 //!
-//! Invariant: only its last record may be long, for such a one is confirmed after those behind it.
+//! Invariant: only the group's last record may be large, because a large record is acknowledged
+//! after those that follow it.
 
 use std::sync::Arc;
 
 use smallvec::SmallVec;
 
 use crate::base::id::VnodeId;
-use crate::command::row::shortcut::Shortcut;
-use crate::command::row::spec::Run;
+use crate::command::row::shortcut::FastPath;
+use crate::command::row::spec::ExecKind;
 use crate::coordinator::contract::Quorum;
-use crate::coordinator::routes::Recipient;
-use crate::coordinator::tally::Tally;
+use crate::coordinator::routes::WriteRecipient;
+use crate::coordinator::tally::AckTally;
 use crate::node::links::room::LARGE;
-use crate::node::task::batch::{Awaited, Batch, ReplyTo, Wait, Waiter};
-use crate::node::task::replies::{Replies, ReplyBytes};
-use crate::node::task::{Request, Submitted, Task};
+use crate::node::task::batch::{AckWait, AckWaiter, Batch, PendingWrite, ReplyTo};
+use crate::node::task::replies::{ReplyBytes, ReplyQueue};
+use crate::node::task::{Request, Submitted, VnodeRequest};
 use crate::resp::reply::Reply;
 use crate::storage::store::vnode_write::VnodeWrite;
 
-use super::Requests;
+use super::Executor;
 
-/// Speaks for all vnodes that are together.
-const ANY: VnodeId = VnodeId(0);
+/// Stands for any vnode of a ring with the layout `together`.
+const ANY_VNODE: VnodeId = VnodeId(0);
 
-/// See the head of this file.
+/// Consecutive writes that share one admission check and one acknowledgement tally.
 #[derive(Debug)]
-pub struct Convoy {
+pub struct WriteGroup {
     quorum: Quorum,
     w: u8,
-    recipients: SmallVec<[Recipient; 4]>,
-    /// Where its replies begin.
-    mark: usize,
+    recipients: SmallVec<[WriteRecipient; 4]>,
+    /// Offset of its first reply in the output buffer.
+    reply_start: usize,
     /// Bytes of its records.
     size: usize,
     writes: u32,
 }
 
-impl Convoy {
-    /// How many writes it has.
+impl WriteGroup {
+    /// The number of writes in the group.
     pub const fn writes(&self) -> usize {
         self.writes as usize
     }
 }
 
-impl Requests {
-    /// A convoy for writes like `first`, whose replies will be behind those in `out`. `None`: something stands against
-    /// it, and each goes the general way.
-    pub fn begin_convoy(&self, batch: &Batch, first: &Request<'_>, out: &Reply) -> Option<Convoy> {
+impl Executor {
+    /// Starts a group for writes like `first`, whose replies will follow those in `out`. `None` if
+    /// the fast path does not apply.
+    pub fn begin_write_group(
+        &self,
+        batch: &Batch,
+        first: &Request<'_>,
+        out: &Reply,
+    ) -> Option<WriteGroup> {
         let (routes, admission) = (&self.cluster.routes, self.cluster.admission_for(first));
-        let holders = routes.holders_of_all()?;
-        let ask = admission.ask(ANY, &first.wish(), || false).ok()?;
-        let is_free = routes.standing(ANY).coordinator == Some(routes.me())
-            && ask.effective.w > 1
-            && ask.stand_ins.is_empty()
-            && !ask.must_ask(true)
+        let replicas = routes.common_replica_set()?;
+        let plan = admission.plan(ANY_VNODE, &first.traits(), || false).ok()?;
+        let is_allowed = routes.route(ANY_VNODE).coordinator == Some(routes.me())
+            && plan.effective.w > 1
+            && plan.fallbacks.is_empty()
+            && !plan.needs_quorum_round(true)
             && !self.engine.damaged.any()
-            && !self.engine.memory_is_bounded()
-            && self.engine.refusal(first.spec.flags, batch.now).is_none()
-            && !self.links.is_too_fast(first, ANY);
-        is_free.then(|| Convoy {
+            && !self.engine.has_memory_limit()
+            && self.engine.peek_write_error(first.spec.flags, batch.now).is_none()
+            && !self.replication.must_throttle_write(first, ANY_VNODE);
+        is_allowed.then(|| WriteGroup {
             quorum: admission.quorum,
-            w: ask.effective.w,
-            recipients: routes.recipients(holders, &[]).collect(),
-            mark: out.bytes.len(),
+            w: plan.effective.w,
+            recipients: routes.recipients(replicas, &[]).collect(),
+            reply_start: out.bytes.len(),
             size: 0,
             writes: 0,
         })
     }
 
-    /// Runs one more write of a convoy. It [asks for one key](crate::command::row::spec::Spec::asks_one_key), of the
-    /// main ring. `false`: nothing was done, and the convoy ends before it.
-    pub fn run_in_convoy(
+    /// Runs one more [single-key](crate::command::row::spec::Spec::is_single_key_nonblocking) write
+    /// of the main ring in the group. Returns `false` if nothing was done and the group must end
+    /// before it.
+    pub fn run_in_write_group(
         &self,
         batch: &mut Batch,
-        convoy: &mut Convoy,
+        group: &mut WriteGroup,
         request: &Request<'_>,
         out: &mut Reply,
     ) -> bool {
-        let (Run::Slot(run), Some(slot)) = (request.spec.run, request.slot) else { return false };
+        let (ExecKind::Slot(run), Some(slot)) = (request.spec.run, request.slot) else {
+            return false;
+        };
         let vnode = self.cluster.vnode_at(request.args[1], slot);
-        let fits = convoy.size + request.size() + (out.bytes.len() - convoy.mark) < LARGE
-            // Who waits for a key is served before the next write.
-            && batch.ready.is_empty()
-            && self.cold.is_calm()
-            && !self.others_await(vnode)
+        let fits = group.size + request.size() + (out.bytes.len() - group.reply_start) < LARGE
+            // Clients blocked on a key are served before the next write.
+            && batch.ready_keys.is_empty()
+            && self.parked.is_idle()
+            && !self.has_queued_requests(vnode)
             && !self.cluster.unsettled.contains(vnode)
-            && self.cluster.quorum_for(request) == convoy.quorum;
+            && self.cluster.quorum_for(request) == group.quorum;
         let is_run = fits
-            && (self.put_in_convoy(batch, request, vnode, out)
-                || self.run_here(batch, Task { request, vnode, run }, out).is_ok());
+            && (self.put_in_write_group(batch, request, vnode, out)
+                || self.run_locally(batch, VnodeRequest { request, vnode, run }, out).is_ok());
         if !is_run {
             return false;
         }
         for record in batch.records.iter() {
-            for recipient in &convoy.recipients {
+            for recipient in &group.recipients {
                 batch.outgoing.to(recipient.peer).replicate(vnode, record);
             }
         }
-        convoy.size += batch.records.bytes.len();
-        convoy.writes += 1;
+        group.size += batch.records.bytes.len();
+        group.writes += 1;
         true
     }
 
-    /// Takes the [shortcut](Shortcut::Put) of a SET of which nobody is to be told. `false`: nothing was done.
+    /// Tries the [fast path](FastPath::Put) of SET, unless notifications are enabled. Returns
+    /// `false` if nothing was done.
     #[inline]
-    fn put_in_convoy(
+    fn put_in_write_group(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
         vnode: VnodeId,
         out: &mut Reply,
     ) -> bool {
-        let (Shortcut::Put, [_, key, value]) = (request.spec.shortcut, request.args) else {
+        let (FastPath::Put, [_, key, value]) = (request.spec.fast_path, request.args) else {
             return false;
         };
         let routes = &self.cluster.routes;
-        if batch.notices.is_on() || !routes.holds(vnode, routes.me()) {
+        if batch.events.is_enabled() || !routes.receives_writes(vnode, routes.me()) {
             return false;
         }
         let (actor, records) = (self.engine.actor(), &mut batch.records);
@@ -133,42 +144,47 @@ impl Requests {
         if !self.engine.store.write(vnode, batch.now, put) {
             return false;
         }
-        records.mark();
+        records.end_record();
         out.ok();
-        self.note_written(batch, vnode, key);
+        self.record_fast_write(batch, vnode, key);
         true
     }
 
-    /// Ends a convoy. Its replies stay in `out` if nothing was changed; else they come to the next places of `replies`.
-    pub fn end_convoy(
+    /// Ends a group. If nothing was changed, its replies stay in `out`; otherwise they are
+    /// delivered later to the next positions in `replies`.
+    pub fn end_write_group(
         &self,
         batch: &mut Batch,
-        convoy: &Convoy,
+        group: &WriteGroup,
         out: &mut Reply,
-        replies: &Arc<Replies>,
+        replies: &Arc<ReplyQueue>,
     ) -> Submitted {
-        if convoy.size == 0 {
+        if group.size == 0 {
             return Submitted::Replied;
         }
-        let first = self.cluster.routes.first_to_hold(ANY, usize::from(convoy.w - 1));
-        let (waiter, mut candidates) = (Waiter::Fresh(batch.awaited.len()), 0);
-        for &Recipient { place, peer, counts } in &convoy.recipients {
+        let first = self.cluster.routes.first_write_targets(ANY_VNODE, usize::from(group.w - 1));
+        let (waiter, mut candidates) = (AckWaiter::BatchWrite(batch.pending_writes.len()), 0);
+        for &WriteRecipient { position, peer, is_quorum_eligible } in &group.recipients {
             let outgoing = batch.to(peer);
             outgoing.is_awaited |= first.contains(&peer);
-            if counts {
-                candidates |= 1 << place;
-                outgoing.waits.push(Wait { nth: outgoing.reps, waiter, place });
+            if is_quorum_eligible {
+                candidates |= 1 << position;
+                outgoing.waits.push(AckWait {
+                    nth: outgoing.reps,
+                    waiter,
+                    replica_index: position,
+                });
             }
         }
-        let (place, count) = (replies.reserve_many(convoy.writes), convoy.writes);
-        batch.awaited.push(Awaited {
-            tally: Tally::new(candidates, convoy.w - 1),
-            reply_to: ReplyTo::Convoy { replies: replies.clone(), place, count },
-            reply: ReplyBytes::from_slice(&out.bytes[convoy.mark..]),
-            deadline: self.deadline(batch.now, convoy.size),
+        let (position, count) = (replies.reserve_many(group.writes), group.writes);
+        batch.pending_writes.push(PendingWrite {
+            tally: AckTally::new(candidates, group.w - 1),
+            reply_to: ReplyTo::WriteGroup { replies: replies.clone(), position, count },
+            reply: ReplyBytes::from_slice(&out.bytes[group.reply_start..]),
+            deadline: self.deadline(batch.now, group.size),
         });
-        out.bytes.truncate(convoy.mark);
-        self.serve_ready(batch);
+        out.bytes.truncate(group.reply_start);
+        self.serve_blocked_clients(batch);
         Submitted::Pending
     }
 }

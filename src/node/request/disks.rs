@@ -1,14 +1,16 @@
-//! On how many disks all is that was written so far (`WAITAOF`).
+//! WAITAOF: counts the disks that hold everything written so far.
 //!
 //! ```text
-//!  n1: "who holds all that you have sent?" ─► every node: its peers acknowledge ─► n2, n3 do
-//!      "is it on your disk?"               ─► every node: fsync                 ─► n2 does
+//!  n1: "which peers have all you sent?" ─► every node waits for acks ─► n2, n3
+//!      "is it on your disk?"            ─► every node runs fsync     ─► n2
 //! ```
 //!
-//! A write may have any coordinator, so all are asked. A node that may lack something holds nothing for this.
+//! Any node may have coordinated a write, so all are asked. A node that may lack data does not
+//! count.
 //!
-//! Seats mean nothing to others. What travels are places in the order of ids, a bit for each, and the topology's epoch
-//! where that was ever changed: `+1 5` or `+1 5 7`. Every 64 places are a number of their own: `+1 5,0,1 7`.
+//! Member indexes are local, so node sets are sent as bitmaps in id order, followed by the
+//! topology's epoch if it has ever changed: `+1 5` or `+1 5 7`. Each 64 members take one number:
+//! `+1 5,0,1 7`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,84 +18,86 @@ use std::time::Duration;
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::base::id::VnodeId;
+use crate::base::id::{MemberIndex, VnodeId};
 use crate::command::unit::rows;
-use crate::coordinator::route::Reach;
-use crate::coordinator::seat_set::SeatSet;
-use crate::node::task::batch::{PeerIndex, ReplyTo};
-use crate::node::task::replies::{Replies, ReplyBytes};
-use crate::node::task::scripts::{Heard, Sought};
+use crate::coordinator::route::Reachability;
+use crate::coordinator::seat_set::MemberSet;
+use crate::node::task::batch::ReplyTo;
+use crate::node::task::replies::{ReplyBytes, ReplyQueue};
+use crate::node::task::scripts::{PeerLookup, PeerReplies};
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::topology::Epoch;
 
-use super::Requests;
+use super::Executor;
 
-/// So long peers have to acknowledge what was sent.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// How long peers have to acknowledge what was sent.
+const ACK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often it is looked whether they have.
-const AGAIN: Duration = Duration::from_millis(1);
+/// Interval between checks for those acknowledgements.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// How long it takes until all are asked again.
-const PAUSE: Duration = Duration::from_millis(50);
+/// Pause before all nodes are asked again.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// What nodes are asked.
+/// A query that WAITAOF sends to every node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Word {
-    /// Which nodes hold all that you have sent?
+enum DurabilityQuery {
+    /// Which peers have acknowledged everything that the node has sent?
     Sent,
-    /// Is all that you hold on your disk?
-    Kept,
+    /// Is everything that the node stores on its disk?
+    Synced,
 }
 
-impl Word {
-    const ALL: [(Word, &'static str); 2] = [(Word::Sent, "sent"), (Word::Kept, "kept")];
+impl DurabilityQuery {
+    const ALL: [(DurabilityQuery, &'static str); 2] =
+        [(DurabilityQuery::Sent, "sent"), (DurabilityQuery::Synced, "kept")];
 }
 
-/// Of a topology that was never changed nothing is said: earlier releases know no other.
-const FIRST: Epoch = Epoch(1);
+/// The initial epoch is not sent: earlier releases know no other.
+const FIRST_EPOCH: Epoch = Epoch(1);
 
-/// Nodes as they are told: by their places in the order of ids.
-fn text_of(nodes: SeatSet, ranked: &[PeerIndex]) -> String {
-    let numbers = ranked.chunks(u64::BITS as usize).map(|seats| {
-        let held = (0..).zip(seats).filter(|(_, seat)| nodes.has(**seat));
-        held.fold(0u64, |all, (place, _)| all | 1 << place)
+/// Encodes a set of nodes as a bitmap in id order.
+fn encode_nodes(nodes: MemberSet, ranked: &[MemberIndex]) -> String {
+    let numbers = ranked.chunks(u64::BITS as usize).map(|indexes| {
+        let held = (0..).zip(indexes).filter(|(_, index)| nodes.contains(**index));
+        held.fold(0u64, |all, (rank, _)| all | 1 << rank)
     });
     numbers.map(|number| number.to_string()).collect::<Vec<_>>().join(",")
 }
 
-/// The other way round.
-fn nodes_of(text: &str, ranked: &[PeerIndex]) -> Option<SeatSet> {
-    let mut nodes = SeatSet::default();
-    for (number, seats) in text.split(',').zip(ranked.chunks(u64::BITS as usize)) {
+/// Decodes such a bitmap.
+fn decode_nodes(text: &str, ranked: &[MemberIndex]) -> Option<MemberSet> {
+    let mut nodes = MemberSet::default();
+    for (number, indexes) in text.split(',').zip(ranked.chunks(u64::BITS as usize)) {
         let number: u64 = number.parse().ok()?;
-        let told = (0..).zip(seats).filter(|(place, _)| number >> place & 1 == 1);
-        told.for_each(|(_, &seat)| nodes.insert(seat));
+        let listed = (0..).zip(indexes).filter(|(rank, _)| number >> rank & 1 == 1);
+        listed.for_each(|(_, &index)| nodes.insert(index));
     }
     Some(nodes)
 }
 
-impl Requests {
-    /// Waits until so many disks hold all that was written before, or until that moment; how many do. `is_over`:
-    /// nobody waits any more. `is_aside`: side rings count, too, which may have fewer copies.
-    pub async fn await_disks(
+impl Executor {
+    /// Waits until `wanted` disks hold all earlier writes, or until `until`, and returns the count.
+    /// `is_cancelled` reports that the client has stopped waiting. With `includes_keyspace_rings`,
+    /// keyspace rings count too; they may have fewer replicas.
+    pub async fn wait_for_durable_copies(
         &self,
         wanted: usize,
-        is_aside: bool,
+        includes_keyspace_rings: bool,
         until: Option<Instant>,
-        is_over: impl Fn() -> bool,
+        is_cancelled: impl Fn() -> bool,
     ) -> usize {
         let mut disks = 0;
         loop {
-            // The last count may be cut short by `until`; what a disk held at an earlier one it holds still.
-            disks = disks.max(self.disks(is_aside, until).await);
-            let is_late = until.is_some_and(|until| Instant::now() + PAUSE >= until);
-            if disks >= wanted || is_over() {
+            // `until` may cut the last count short; an earlier, higher count is still valid.
+            disks = disks.max(self.count_durable_copies(includes_keyspace_rings, until).await);
+            let is_late = until.is_some_and(|until| Instant::now() + RETRY_PAUSE >= until);
+            if disks >= wanted || is_cancelled() {
                 return disks;
             }
             match until.filter(|_| is_late) {
-                None => sleep(PAUSE).await,
+                None => sleep(RETRY_PAUSE).await,
                 Some(until) => {
                     tokio::time::sleep_until(until).await;
                     return disks;
@@ -102,81 +106,96 @@ impl Requests {
         }
     }
 
-    /// The fewest disks that hold what any vnode holds.
-    async fn disks(&self, is_aside: bool, until: Option<Instant>) -> usize {
+    /// The minimum number of durable copies over all vnodes.
+    async fn count_durable_copies(
+        &self,
+        includes_keyspace_rings: bool,
+        until: Option<Instant>,
+    ) -> usize {
         let routes = &self.cluster.routes;
-        let sent = self.ask_all(Word::Sent, until).await;
-        let mut holding: Vec<PeerIndex> = routes.every().collect();
-        for node in routes.every() {
+        let sent = self.query_all(DurabilityQuery::Sent, until).await;
+        let mut holding: Vec<MemberIndex> = routes.all_members().collect();
+        for node in routes.all_members() {
             match sent.iter().find(|(other, _)| *other == node) {
-                Some((_, holders)) => holding.retain(|&one| one == node || holders.has(one)),
-                // Who lacks what it has sent will know by now.
-                None if routes.reach(node) == Reach::Down => {}
+                Some((_, acked_by)) => holding.retain(|&one| one == node || acked_by.contains(one)),
+                // A replica that lacks this node's writes knows that by now.
+                None if routes.reachability(node) == Reachability::Down => {}
                 None => return 0,
             }
         }
-        let kept = self.ask_all(Word::Kept, until).await;
-        holding.retain(|&one| kept.iter().any(|(_, nodes)| nodes.has(one)));
-        let disks = |vnode| holding.iter().filter(|&&node| routes.answers(vnode, node)).count();
-        let counts = |vnode: &VnodeId| is_aside || vnode.0 < routes.main_vnodes();
+        let synced = self.query_all(DurabilityQuery::Synced, until).await;
+        holding.retain(|&one| synced.iter().any(|(_, nodes)| nodes.contains(one)));
+        let disks = |vnode| holding.iter().filter(|&&node| routes.is_serving(vnode, node)).count();
+        let counts = |vnode: &VnodeId| includes_keyspace_rings || vnode.0 < routes.main_vnodes();
         self.cluster.used_vnodes().filter(counts).map(disks).min().unwrap_or_default()
     }
 
-    /// What each node answers that does so in time.
-    async fn ask_all(&self, word: Word, until: Option<Instant>) -> Vec<(PeerIndex, SeatSet)> {
-        let name = Word::ALL.iter().find(|(other, _)| *other == word).map_or("", |(_, name)| name);
+    /// Sends a query to every node, and returns the answers that arrive in time.
+    async fn query_all(
+        &self,
+        query: DurabilityQuery,
+        until: Option<Instant>,
+    ) -> Vec<(MemberIndex, MemberSet)> {
+        let name = DurabilityQuery::ALL
+            .iter()
+            .find(|(other, _)| *other == query)
+            .map_or("", |(_, name)| name);
         let args = [rows::DISKS.name.as_bytes(), name.as_bytes()];
-        let (heard, replies) = (Arc::<Heard>::default(), Arc::<Replies>::default());
+        let (collected, replies) = (Arc::<PeerReplies>::default(), Arc::<ReplyQueue>::default());
         let mut batch = self.batch();
         self.begin(&mut batch);
-        let asks = self.ask_others(&mut batch, &rows::DISKS, &args, |asked| {
-            Sought::told(heard.clone(), asked, replies.clone(), replies.reserve())
+        let asks = self.broadcast_request(&mut batch, &rows::DISKS, &args, |asked| {
+            PeerLookup::collecting(collected.clone(), asked, replies.clone(), replies.reserve())
         });
-        // Who was not asked is not heard.
-        let _ = self.conclude(&mut batch).await;
-        let own = (self.cluster.routes.me(), self.nodes_that(word).await);
+        // On failure the peers are not asked, and their answers are missing.
+        let _ = self.commit_batch(&mut batch).await;
+        let own = (self.cluster.routes.me(), self.answer_locally(query).await);
         if asks {
-            let until =
-                until.unwrap_or_else(|| Instant::now() + PATIENCE).max(Instant::now() + AGAIN);
+            let until = until
+                .unwrap_or_else(|| Instant::now() + ACK_TIMEOUT)
+                .max(Instant::now() + POLL_INTERVAL);
             let _ = timeout_at(until, replies.ready()).await;
         }
-        let (epoch, ranked) = (self.cluster.topology().epoch(), self.cluster.routes.ranked());
+        let (epoch, ranked) =
+            (self.cluster.topology().epoch(), self.cluster.routes.members_by_id());
         let read = |reply: &ReplyBytes| {
             let text = std::str::from_utf8(reply).ok()?.strip_prefix('+')?;
-            let mut words = text.split_ascii_whitespace();
-            let (node, nodes) = (words.next()?.parse::<usize>().ok()?, words.next()?);
-            // Who has another topology may call others by these numbers.
-            let theirs = words.next().map_or(Some(FIRST.0), |epoch| epoch.parse().ok())?;
-            let seat = *ranked.get(node).filter(|_| theirs == epoch.0)?;
-            Some((seat, nodes_of(nodes, &ranked)?))
+            let mut fields = text.split_ascii_whitespace();
+            let (node, nodes) = (fields.next()?.parse::<usize>().ok()?, fields.next()?);
+            // A node with another topology may number the members differently.
+            let theirs = fields.next().map_or(Some(FIRST_EPOCH.0), |epoch| epoch.parse().ok())?;
+            let index = *ranked.get(node).filter(|_| theirs == epoch.0)?;
+            Some((index, decode_nodes(nodes, &ranked)?))
         };
-        heard.replies().iter().filter_map(read).chain([own]).collect()
+        collected.replies().iter().filter_map(read).chain([own]).collect()
     }
 
     /// This node's answer.
-    async fn nodes_that(&self, word: Word) -> SeatSet {
+    async fn answer_locally(&self, query: DurabilityQuery) -> MemberSet {
         let me = self.cluster.routes.me();
-        let counts =
-            || self.cluster.routes.reach(me).counts() && self.cluster.vnodes_unsettled() == 0;
-        match word {
-            Word::Sent => self.who_holds_all().await,
-            Word::Kept => {
+        let counts = || {
+            self.cluster.routes.reachability(me).is_quorum_eligible()
+                && self.cluster.vnodes_unsettled() == 0
+        };
+        match query {
+            DurabilityQuery::Sent => self.caught_up_peers().await,
+            DurabilityQuery::Synced => {
                 let engine = self.engine.clone();
-                let is_kept = tokio::task::spawn_blocking(move || engine.sync()).await;
-                (is_kept.unwrap_or_default() && counts()).then_some(me).into_iter().collect()
+                let is_synced = tokio::task::spawn_blocking(move || engine.sync()).await;
+                (is_synced.unwrap_or_default() && counts()).then_some(me).into_iter().collect()
             }
         }
     }
 
-    /// The peers that hold all changes that this node has sent so far.
-    async fn who_holds_all(&self) -> SeatSet {
+    /// The peers that have acknowledged all writes that this node has sent so far.
+    async fn caught_up_peers(&self) -> MemberSet {
         let sent = |peer| {
-            let link = self.links.outbox(peer)?;
-            link.stream(|stream| (stream.appended(), stream.acked(), stream.has_gap()))
+            let link = self.replication.outbox(peer)?;
+            link.with_stream(|stream| (stream.appended(), stream.acked(), stream.has_gap()))
         };
-        let mut waiting: SmallVec<[(PeerIndex, u64); 8]> =
-            self.cluster.others().filter_map(|peer| Some((peer, sent(peer)?.0))).collect();
-        let (mut holding, until) = (SeatSet::default(), Instant::now() + PATIENCE);
+        let mut waiting: SmallVec<[(MemberIndex, u64); 8]> =
+            self.cluster.peers().filter_map(|peer| Some((peer, sent(peer)?.0))).collect();
+        let (mut holding, until) = (MemberSet::default(), Instant::now() + ACK_TIMEOUT);
         loop {
             waiting.retain(|&mut (peer, upto)| match sent(peer) {
                 Some((_, acked, false)) if acked >= upto => {
@@ -188,26 +207,29 @@ impl Requests {
             if waiting.is_empty() || Instant::now() >= until {
                 return holding;
             }
-            sleep(AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Answers a node that asks.
-    pub(in crate::node) fn tell_disks(&self, args: &[&[u8]], reply_to: ReplyTo) {
-        let named = Word::ALL.iter().find(|(_, name)| args.get(1) == Some(&name.as_bytes()));
-        let (Some(node), Some(&(word, _))) = (self.own.upgrade(), named) else { return };
+    /// Answers a peer's query.
+    pub(in crate::node) fn answer_durability_query(&self, args: &[&[u8]], reply_to: ReplyTo) {
+        let named =
+            DurabilityQuery::ALL.iter().find(|(_, name)| args.get(1) == Some(&name.as_bytes()));
+        let (Some(node), Some(&(query, _))) = (self.weak_self.upgrade(), named) else { return };
         tokio::spawn(async move {
             let mut reply = Reply::new(Protocol::Resp2);
-            let nodes = node.nodes_that(word).await;
-            let (epoch, ranked) = (node.cluster.topology().epoch(), node.cluster.routes.ranked());
-            let me = ranked.iter().position(|&seat| seat == node.cluster.routes.me()).unwrap_or(0);
-            let epoch = if epoch == FIRST { String::new() } else { format!(" {}", epoch.0) };
-            reply.simple(&format!("{me} {}{epoch}", text_of(nodes, &ranked)));
+            let nodes = node.answer_locally(query).await;
+            let (epoch, ranked) =
+                (node.cluster.topology().epoch(), node.cluster.routes.members_by_id());
+            let me =
+                ranked.iter().position(|&index| index == node.cluster.routes.me()).unwrap_or(0);
+            let epoch = if epoch == FIRST_EPOCH { String::new() } else { format!(" {}", epoch.0) };
+            reply.simple(&format!("{me} {}{epoch}", encode_nodes(nodes, &ranked)));
             let mut batch = node.batch();
             node.begin(&mut batch);
-            batch.settle(reply_to, FwdStatus::Ok, ReplyBytes::from_slice(&reply.bytes));
-            // Whoever waits is told by the next deadline.
-            let _ = node.conclude(&mut batch).await;
+            batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from_slice(&reply.bytes));
+            // On failure, the requester is answered at its deadline.
+            let _ = node.commit_batch(&mut batch).await;
         });
     }
 }
@@ -217,16 +239,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_are_told_by_the_order_of_their_ids() {
-        // n1, n2 and n5 were there first, then came n3.
+    fn node_sets_are_encoded_in_id_order() {
+        // n1, n2 and n5 were the initial members; n3 joined later.
         let ranked = [0, 1, 3, 2];
-        let nodes = |seats: &[PeerIndex]| seats.iter().copied().collect::<SeatSet>();
-        assert_eq!(text_of(nodes(&[0, 3]), &ranked), "5");
-        assert_eq!(nodes_of("5", &ranked), Some(nodes(&[0, 3])));
-        assert_eq!(nodes_of("16", &ranked), Some(nodes(&[])), "there is no such member");
-        assert_eq!(nodes_of("x", &ranked), None);
-        let many: Vec<PeerIndex> = (0..130).rev().collect();
-        assert_eq!(text_of(nodes(&[129, 128, 1]), &many), "3,0,1");
-        assert_eq!(nodes_of("3,0,1", &many), Some(nodes(&[129, 128, 1])));
+        let nodes = |indexes: &[MemberIndex]| indexes.iter().copied().collect::<MemberSet>();
+        assert_eq!(encode_nodes(nodes(&[0, 3]), &ranked), "5");
+        assert_eq!(decode_nodes("5", &ranked), Some(nodes(&[0, 3])));
+        assert_eq!(decode_nodes("16", &ranked), Some(nodes(&[])), "there is no such member");
+        assert_eq!(decode_nodes("x", &ranked), None);
+        let many: Vec<MemberIndex> = (0..130).rev().collect();
+        assert_eq!(encode_nodes(nodes(&[129, 128, 1]), &many), "3,0,1");
+        assert_eq!(decode_nodes("3,0,1", &many), Some(nodes(&[129, 128, 1])));
     }
 }

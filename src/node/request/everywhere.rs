@@ -1,68 +1,71 @@
-//! Commands over every vnode of the cluster: DBSIZE, KEYS, SCAN, RANDOMKEY, FLUSHALL, FLUSHDB.
+//! Fan-out commands over every vnode of the cluster: DBSIZE, KEYS, SCAN, RANDOMKEY, FLUSHALL,
+//! FLUSHDB.
 //!
-//! A node answers for the vnodes it holds and asks peers for the others, so a client sees the
-//! whole keyspace through any node. Deletes go through each vnode's coordinator.
+//! A node answers for its own vnodes and asks peers for the others, so a client sees all keys
+//! through any node. Deletes go through each vnode's coordinator.
 //!
-//! All but FLUSHALL are about one database.
+//! All but FLUSHALL apply to one database.
 
 use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use crate::base::id::VnodeId;
-use crate::base::wire::Put;
-use crate::command::args::scan::Scan;
-use crate::command::row::does::Whole;
-use crate::command::row::spec::Merge;
-use crate::coordinator::contract::Override;
-use crate::coordinator::route::admit;
-use crate::coordinator::stand_in::Ask;
-use crate::node::task::batch::{Batch, PeerIndex, Records, ReplyTo};
-use crate::node::task::gather::{Gathering, Rule};
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::wire::WireWrite;
+use crate::command::args::scan::ScanArgs;
+use crate::command::row::does::FanOutCommand;
+use crate::command::row::spec::ReplyMerge;
+use crate::coordinator::contract::QuorumOverride;
+use crate::coordinator::route::check_quorum;
+use crate::coordinator::stand_in::QuorumPlan;
+use crate::node::task::batch::{Batch, CommandRecords, ReplyTo};
+use crate::node::task::gather::{MergeRule, ScatterGather};
 use crate::node::task::replies::ReplyBytes;
-use crate::node::task::{DONE, Outcome, Request, refuse};
+use crate::node::task::{DONE, Request, RequestOutcome, reply_error};
 use crate::resp::reply::Reply;
 use crate::ring::database::Database;
 use crate::storage::store::vnode_write::VnodeWrite;
-use crate::value::change::Change;
-use crate::value::view::Views;
+use crate::value::change::Mutation;
+use crate::value::view::KeyReader;
 
-use super::Requests;
+use super::Executor;
 use super::execute::FWD_VNODES;
-use super::walk::{self, OneByOne};
+use super::walk::{self, PerVnodeReader};
 
-/// Keys whose histories are brought into memory together before they are deleted.
+/// Keys whose causal contexts are loaded together before they are deleted.
 const DELETES_AT_ONCE: usize = 256;
 
-/// Why a request for another database than the first is refused.
-pub const ONE_DATABASE: &str = "ERR a node of the cluster runs an earlier release, which has only database 0: upgrade it \
+/// The error for a request on another database than 0 while a peer supports only that one.
+pub const ONE_DATABASE_ERROR: &str = "ERR a node of the cluster runs an earlier release, which has only database 0: upgrade it \
      first, nothing was done";
 
-impl Requests {
-    pub(super) fn execute_everywhere(
+impl Executor {
+    pub(super) fn execute_fan_out(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
-        whole: Whole,
+        kind: FanOutCommand,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
-    ) -> Outcome {
-        if request.database != Database::FIRST && !self.links.all_know_databases() {
-            return refuse(out, ONE_DATABASE);
+    ) -> RequestOutcome {
+        if request.database != Database::FIRST && !self.replication.all_support_databases() {
+            return reply_error(out, ONE_DATABASE_ERROR);
         }
-        let rule = match whole {
-            Whole::Scan => return self.scan(batch, request, out, reply_to),
-            Whole::DbSize => Rule::Merge(Merge::Sum),
-            Whole::Keys => Rule::Concat,
-            Whole::RandomKey => Rule::Any,
-            Whole::Flush | Whole::FlushDb if !is_flush(request.args) => {
-                return refuse(out, "ERR syntax error");
+        let rule = match kind {
+            FanOutCommand::Scan => return self.scan(batch, request, out, reply_to),
+            FanOutCommand::DbSize => MergeRule::Merge(ReplyMerge::Sum),
+            FanOutCommand::Keys => MergeRule::Concat,
+            FanOutCommand::RandomKey => MergeRule::Any,
+            FanOutCommand::Flush | FanOutCommand::FlushDb
+                if !has_valid_flush_args(request.args) =>
+            {
+                return reply_error(out, "ERR syntax error");
             }
-            Whole::Flush | Whole::FlushDb => Rule::Merge(Merge::Ok),
+            FanOutCommand::Flush | FanOutCommand::FlushDb => MergeRule::Merge(ReplyMerge::Ok),
         };
-        let mut parts: Vec<(PeerIndex, Vec<VnodeId>)> = Vec::new();
+        let mut parts: Vec<(MemberIndex, Vec<VnodeId>)> = Vec::new();
         for vnode in self.cluster.used_vnodes() {
-            let Some(peer) = self.serves(vnode, request.writes()) else {
+            let Some(peer) = self.serving_node(vnode, request.writes()) else {
                 let text = "CLUSTERDOWN some vnodes have no reachable replica, nothing was done";
                 return self.cluster_down(out, text);
             };
@@ -75,50 +78,57 @@ impl Requests {
         if let [(peer, vnodes)] = &parts[..]
             && *peer == me
         {
-            return self.vnodes_here(batch, request, whole, vnodes, out, reply_to);
+            return self.run_vnode_part(batch, request, kind, vnodes, out, reply_to);
         }
         let (protocol, writes) = (request.protocol, request.writes());
-        let gathering = Arc::new(Gathering::new(rule, protocol, writes, parts.len(), reply_to()));
+        let gather = Arc::new(ScatterGather::new(rule, protocol, writes, parts.len(), reply_to()));
         for (index, (peer, vnodes)) in parts.iter().enumerate() {
             let mut part = Reply::new(protocol);
-            let reply_to = || ReplyTo::Part { gathering: gathering.clone(), index };
+            let reply_to = || ReplyTo::Part { gather: gather.clone(), index };
             let outcome = if *peer == me {
-                self.vnodes_here(batch, request, whole, vnodes, &mut part, reply_to)
+                self.run_vnode_part(batch, request, kind, vnodes, &mut part, reply_to)
             } else {
-                self.ask_vnodes(batch, request, *peer, vnodes, reply_to)
+                self.forward_vnode_part(batch, request, *peer, vnodes, reply_to)
             };
-            if let Outcome::Replied(status) = outcome {
-                batch.settle(reply_to(), status, ReplyBytes::from_slice(&part.bytes));
+            if let RequestOutcome::Replied(status) = outcome {
+                batch.complete(reply_to(), status, ReplyBytes::from_slice(&part.bytes));
             }
         }
-        Outcome::Pending
+        RequestOutcome::Pending
     }
 
-    /// Who answers for a vnode: its coordinator for a write, for a read this node if it can. A read does not wait for a
-    /// coordinator whose link is lost: it goes to another replica.
-    fn serves(&self, vnode: VnodeId, writes: bool) -> Option<PeerIndex> {
+    /// The node that serves `vnode`: its coordinator for a write; for a read, this node if it can.
+    /// A read does not wait for a coordinator whose link is lost, but goes to another replica.
+    fn serving_node(&self, vnode: VnodeId, writes: bool) -> Option<MemberIndex> {
         let routes = &self.cluster.routes;
-        let (me, coordinator) = (routes.me(), routes.standing(vnode).coordinator);
+        let (me, coordinator) = (routes.me(), routes.route(vnode).coordinator);
         if writes {
             return coordinator;
         }
-        let counts = |peer: &PeerIndex| routes.reach(*peer).counts();
-        let here = routes.answers(vnode, me) && counts(&me);
-        if here && !self.cluster.unsettled.contains(vnode) || self.cluster.homes().is_idle(vnode) {
+        let is_eligible = |peer: &MemberIndex| routes.reachability(*peer).is_quorum_eligible();
+        let here = routes.is_serving(vnode, me) && is_eligible(&me);
+        if here && !self.cluster.unsettled.contains(vnode)
+            || self.cluster.key_placement().is_idle(vnode)
+        {
             return Some(me);
         }
         let others = routes.replicas(vnode).iter().copied().filter(|&peer| peer != me);
-        coordinator.into_iter().chain(others).chain(here.then_some(me)).find(counts).or(coordinator)
+        coordinator
+            .into_iter()
+            .chain(others)
+            .chain(here.then_some(me))
+            .find(is_eligible)
+            .or(coordinator)
     }
 
-    pub(in crate::node) fn ask_vnodes(
+    pub(in crate::node) fn forward_vnode_part(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
-        peer: PeerIndex,
+        peer: MemberIndex,
         vnodes: &[VnodeId],
         reply_to: impl FnOnce() -> ReplyTo,
-    ) -> Outcome {
+    ) -> RequestOutcome {
         let mut list = Vec::new();
         vnodes.iter().for_each(|vnode| list.put_u16(vnode.0));
         if request.database != Database::FIRST {
@@ -130,36 +140,40 @@ impl Requests {
         self.forward(batch, &request, None, peer, FWD_VNODES, reply_to)
     }
 
-    /// Runs the part of this node, which answers for `vnodes`.
-    pub(in crate::node) fn vnodes_here(
+    /// Runs the part of this node, which serves `vnodes`.
+    pub(in crate::node) fn run_vnode_part(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
-        whole: Whole,
+        kind: FanOutCommand,
         vnodes: &[VnodeId],
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
-    ) -> Outcome {
+    ) -> RequestOutcome {
         let mut reply_to = Some(reply_to);
-        let mut take = || reply_to.take().expect("who asked is named once")();
-        if let Some(later) = self.after_scripts(request, whole, vnodes, out, &mut take) {
+        let mut take = || reply_to.take().expect("the reply target is taken once")();
+        if let Some(later) = self.defer_behind_scripts(request, kind, vnodes, out, &mut take) {
             return later;
         }
         let database = request.database;
-        let all = OneByOne { store: &self.engine.store, now: batch.now };
-        match whole {
-            Whole::DbSize => walk::count(&all, database, vnodes, out),
-            Whole::Keys => walk::list(&all, (database, request.args[1]), vnodes, out),
-            Whole::RandomKey => walk::draw(&all, &mut batch.random, database, vnodes, out),
-            Whole::Scan => match Scan::parse(request.args) {
+        let all = PerVnodeReader { store: &self.engine.store, now: batch.now };
+        match kind {
+            FanOutCommand::DbSize => walk::count(&all, database, vnodes, out),
+            FanOutCommand::Keys => walk::list(&all, (database, request.args[1]), vnodes, out),
+            FanOutCommand::RandomKey => {
+                walk::random_key(&all, &mut batch.random, database, vnodes, out)
+            }
+            FanOutCommand::Scan => match ScanArgs::parse(request.args) {
                 Ok(scan) => {
                     let count = self.cluster.routes.vnodes();
                     walk::scan(&all, (database, &scan), vnodes, count, out);
                 }
-                Err(error) => return refuse(out, error.to_string()),
+                Err(error) => return reply_error(out, error.to_string()),
             },
-            Whole::Flush => return self.flush_vnodes(batch, request, None, vnodes, out, take),
-            Whole::FlushDb => {
+            FanOutCommand::Flush => {
+                return self.flush_vnodes(batch, request, None, vnodes, out, take);
+            }
+            FanOutCommand::FlushDb => {
                 return self.flush_vnodes(batch, request, Some(database), vnodes, out, take);
             }
         }
@@ -175,27 +189,27 @@ impl Requests {
         vnodes: &[VnodeId],
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
-    ) -> Outcome {
-        if let Some(refusal) = self.engine.write_refusal(request.spec.flags, batch.now) {
-            return refuse(out, refusal.to_string());
+    ) -> RequestOutcome {
+        if let Some(error) = self.engine.write_error(request.spec.flags, batch.now) {
+            return reply_error(out, error.to_string());
         }
-        let asks = vnodes.iter().map(|&vnode| self.ask_for_flush(vnode, request.asked));
-        let asks = match asks.collect::<Result<Vec<Ask>, String>>() {
-            Ok(asks) => asks,
-            Err(why) => return refuse(out, why),
+        let plans = vnodes.iter().map(|&vnode| self.plan_flush(vnode, request.quorum_override));
+        let plans = match plans.collect::<Result<Vec<QuorumPlan>, String>>() {
+            Ok(plans) => plans,
+            Err(why) => return reply_error(out, why),
         };
-        let mut waiting: Vec<(VnodeId, Ask, Records)> = Vec::new();
-        // The runtime's other tasks go on on another thread meanwhile.
+        let mut waiting: Vec<(VnodeId, QuorumPlan, CommandRecords)> = Vec::new();
+        // Move the runtime's other tasks to another thread meanwhile.
         tokio::task::block_in_place(|| {
-            for (&vnode, ask) in vnodes.iter().zip(asks) {
+            for (&vnode, plan) in vnodes.iter().zip(plans) {
                 self.flush_vnode(batch, vnode, only);
                 if !batch.records.ends.is_empty() {
-                    waiting.push((vnode, ask, std::mem::take(&mut batch.records)));
+                    waiting.push((vnode, plan, std::mem::take(&mut batch.records)));
                 }
             }
         });
-        batch.notices.cleared();
-        if waiting.iter().all(|(_, ask, _)| ask.effective.w <= 1) {
+        batch.events.on_flushed();
+        if waiting.iter().all(|(_, plan, _)| plan.effective.w <= 1) {
             for (vnode, _, records) in waiting {
                 batch.records = records;
                 self.replicate(batch, vnode, &[], None, 1);
@@ -203,69 +217,74 @@ impl Requests {
             out.ok();
             return DONE;
         }
-        let rule = Rule::Merge(Merge::Ok);
-        let whole = Gathering::new(rule, request.protocol, true, waiting.len(), reply_to());
-        let whole = Arc::new(whole);
-        for (index, (vnode, ask, records)) in waiting.into_iter().enumerate() {
+        let rule = MergeRule::Merge(ReplyMerge::Ok);
+        let gather = ScatterGather::new(rule, request.protocol, true, waiting.len(), reply_to());
+        let gather = Arc::new(gather);
+        for (index, (vnode, plan, records)) in waiting.into_iter().enumerate() {
             batch.records = records;
-            let reply_to = ReplyTo::Part { gathering: whole.clone(), index };
+            let reply_to = ReplyTo::Part { gather: gather.clone(), index };
             let ok: ReplyBytes = SmallVec::from_slice(b"+OK\r\n");
-            self.await_nodes(batch, vnode, &ask, reply_to, ok);
+            self.replicate_and_wait(batch, vnode, &plan, reply_to, ok);
         }
-        Outcome::Pending
+        RequestOutcome::Pending
     }
 
-    /// What it asks of a vnode's replicas to delete all of its keys; `Err`: an error reply's text.
-    fn ask_for_flush(&self, vnode: VnodeId, asked: Override) -> Result<Ask, String> {
+    /// The quorum plan for deleting all keys of `vnode`, or the text of an error reply.
+    fn plan_flush(
+        &self,
+        vnode: VnodeId,
+        quorum_override: QuorumOverride,
+    ) -> Result<QuorumPlan, String> {
         let (quorum, routes) = (self.cluster.strictest_at(vnode), &self.cluster.routes);
-        let effective = quorum.effective(asked, routes.replicas(vnode).len());
+        let effective = quorum.effective(quorum_override, routes.replicas(vnode).len());
         let effective = effective.map_err(|why| why.to_string())?;
-        admit(routes.standing(vnode).counting, effective.w).map_err(|why| why.to_string())?;
-        Ok(Ask::of_replicas(effective, quorum.w))
+        check_quorum(routes.route(vnode).eligible, effective.w).map_err(|why| why.to_string())?;
+        Ok(QuorumPlan::replicas_only(effective, quorum.w))
     }
 
     fn flush_vnode(&self, batch: &mut Batch, vnode: VnodeId, only: Option<Database>) {
-        let is_meant = |key: &Vec<u8>| is_flushed(only, key);
-        // At level `quorum` replicas compare what they know of each key.
-        let marks = self.links.all_know_marks() && !self.cluster.strictest_at(vnode).strict();
+        let is_target = |key: &Vec<u8>| is_flushed(only, key);
+        // No flush marker at level `quorum`, where replicas compare each key's causal context.
+        let use_marker = self.replication.all_support_flush_markers()
+            && !self.cluster.strictest_at(vnode).is_strict();
         let cleared = self.engine.store.write(vnode, batch.now, |keys| {
             let records = &mut batch.records;
             records.clear();
-            let is_done = !keys.is_sole()
-                && marks
+            let is_done = !keys.is_only_replica()
+                && use_marker
                 && keys.clear_database(only, self.engine.actor(), &mut records.bytes);
             if !records.bytes.is_empty() {
-                records.mark();
+                records.end_record();
             }
             is_done
         });
         if cleared {
-            return self.engine.note(batch, vnode);
+            return self.engine.require_commit(batch, vnode);
         }
         if self.engine.store.counts(vnode).cold > 0 {
             let mut keys = self.engine.store.read(vnode, batch.now, |keys| keys.live_keys());
-            keys.retain(is_meant);
+            keys.retain(is_target);
             for keys in keys.chunks(DELETES_AT_ONCE) {
-                self.warm_for_delete(batch, vnode, keys);
+                self.load_for_delete(batch, vnode, keys);
             }
         }
         let records = &mut batch.records;
         records.clear();
         let actor = self.engine.actor();
         self.engine.store.write(vnode, batch.now, |vnode| {
-            if is_cleared(only, vnode) {
-                return vnode.clear_sole();
+            if can_clear_vnode(only, vnode) {
+                return vnode.clear_as_only_replica();
             }
-            for key in vnode.read().live_keys().into_iter().filter(is_meant) {
-                // A delete of a single key cannot gather siblings.
-                if !vnode.lacks(&key, &Change::Delete)
-                    && vnode.apply(&key, &Change::Delete, actor, &mut records.bytes).is_ok()
+            for key in vnode.read().live_keys().into_iter().filter(is_target) {
+                // Deleting a single key cannot create siblings.
+                if !vnode.needs_load(&key, &Mutation::Delete)
+                    && vnode.apply(&key, &Mutation::Delete, actor, &mut records.bytes).is_ok()
                 {
-                    records.mark();
+                    records.end_record();
                 }
             }
         });
-        self.engine.note(batch, vnode);
+        self.engine.require_commit(batch, vnode);
     }
 
     fn scan(
@@ -274,26 +293,26 @@ impl Requests {
         request: &Request<'_>,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
-    ) -> Outcome {
-        let scan = match Scan::parse(request.args) {
+    ) -> RequestOutcome {
+        let scan = match ScanArgs::parse(request.args) {
             Ok(scan) => scan,
-            Err(error) => return refuse(out, error.to_string()),
+            Err(error) => return reply_error(out, error.to_string()),
         };
         let vnodes = self.cluster.routes.vnodes();
-        if !walk::is_cursor(scan.cursor, vnodes) {
-            return refuse(out, "ERR invalid cursor");
+        if !walk::is_valid_cursor(scan.cursor, vnodes) {
+            return reply_error(out, "ERR invalid cursor");
         }
         let me = self.cluster.routes.me();
         let rest = (scan.cursor.vnode.0..vnodes).map(VnodeId);
         let here: Vec<VnodeId> =
-            rest.take_while(|&vnode| self.serves(vnode, false) == Some(me)).collect();
+            rest.take_while(|&vnode| self.serving_node(vnode, false) == Some(me)).collect();
         if !here.is_empty() {
-            return self.vnodes_here(batch, request, Whole::Scan, &here, out, reply_to);
+            return self.run_vnode_part(batch, request, FanOutCommand::Scan, &here, out, reply_to);
         }
-        match self.serves(scan.cursor.vnode, false) {
+        match self.serving_node(scan.cursor.vnode, false) {
             Some(peer) => {
                 let vnodes = [scan.cursor.vnode];
-                self.ask_vnodes(batch, request, peer, &vnodes, reply_to)
+                self.forward_vnode_part(batch, request, peer, &vnodes, reply_to)
             }
             None => self.cluster_down(
                 out,
@@ -304,25 +323,25 @@ impl Requests {
 }
 
 /// FLUSHALL and FLUSHDB take SYNC or ASYNC, and nothing else.
-pub(super) fn is_flush(args: &[&[u8]]) -> bool {
-    let is_word =
+pub(super) fn has_valid_flush_args(args: &[&[u8]]) -> bool {
+    let is_mode =
         |arg: &&[u8]| arg.eq_ignore_ascii_case(b"sync") || arg.eq_ignore_ascii_case(b"async");
-    args.len() <= 2 && args[1..].iter().all(is_word)
+    args.len() <= 2 && args[1..].iter().all(is_mode)
 }
 
-/// Whether a key goes when all keys of a database do, or of all. Functions stay, as in Redis.
+/// Whether a flush of the database `only`, or of all, deletes `key`. Functions stay, as in Redis.
 pub(super) fn is_flushed(only: Option<Database>, key: &[u8]) -> bool {
     match only {
         Some(only) => only == Database::of(key),
-        None => Database::of(key) != Database::OWN,
+        None => Database::of(key) != Database::INTERNAL,
     }
 }
 
-/// Whether every key of this vnode goes then, and no other node would bring one back.
-pub(super) fn is_cleared(only: Option<Database>, vnode: &VnodeWrite<'_>) -> bool {
-    let goes = match only {
-        Some(only) => vnode.holds_only(only),
-        None => vnode.live_in(Database::OWN) == 0,
+/// Whether the flush deletes every key of this vnode, and no other replica could resurrect one.
+pub(super) fn can_clear_vnode(only: Option<Database>, vnode: &VnodeWrite<'_>) -> bool {
+    let is_all_flushed = match only {
+        Some(only) => vnode.has_only_database(only),
+        None => vnode.live_in(Database::INTERNAL) == 0,
     };
-    vnode.is_sole() && goes
+    vnode.is_only_replica() && is_all_flushed
 }

@@ -1,104 +1,112 @@
-//! `KV.EXPLAIN key`: everything this node knows about where a key stands and why.
+//! `KV.EXPLAIN key`: the placement and local state of a key.
 
 use std::sync::Arc;
 
 use crate::base::hash::Digest;
 use crate::base::id::{NodeId, VnodeId};
 use crate::base::time::Dot;
-use crate::coordinator::route::Reach;
+use crate::coordinator::route::Reachability;
 use crate::node::task::batch::{Batch, ReplyTo};
-use crate::node::task::replies::{Replies, ReplyBytes};
+use crate::node::task::replies::{ReplyBytes, ReplyQueue};
 use crate::node::task::{Request, Submitted};
 use crate::ring::database::name_of;
 use crate::ring::slot::slot_of;
 use crate::storage::store::warming::Tier;
 
-use super::Requests;
+use super::Executor;
 
-/// What a node knows of one key.
+/// What a node knows about one key.
 #[derive(Clone, Debug)]
-pub struct Explanation {
+pub struct KeyExplanation {
     /// The key's slot.
     pub slot: u16,
     /// Its vnode.
     pub vnode: VnodeId,
-    /// The prefix of its keyspace; empty: the default one.
+    /// The prefix of its keyspace; empty for the default one.
     pub keyspace: Vec<u8>,
-    /// Who holds it, in order of preference, and what is believed of them.
-    pub replicas: Vec<(NodeId, Reach)>,
-    /// Who coordinates it now.
+    /// Its replicas in preference order, with their reachability.
+    pub replicas: Vec<(NodeId, Reachability)>,
+    /// Its current coordinator.
     pub coordinator: Option<NodeId>,
-    /// What this node holds of it, if it holds the vnode.
-    pub held: Option<Held>,
+    /// Its local state, if this node is a replica.
+    pub local: Option<LocalKeyState>,
 }
 
-/// What one replica holds of a key.
+/// One replica's state of a key.
 #[derive(Clone, Debug, Default)]
-pub struct Held {
+pub struct LocalKeyState {
     /// The visible write, if the key is visible.
     pub dot: Option<Dot>,
-    /// The history, as `D([node,n],…)`.
+    /// The causal context, as `D([node,n],…)`.
     pub context: String,
-    /// How many concurrent values there are.
+    /// The number of concurrent values.
     pub siblings: usize,
     /// Where the value is.
     pub tier: &'static str,
-    /// The digest of all of it, its history included.
+    /// The digest of the full state, including the causal context.
     pub digest: Digest,
 }
 
-impl Requests {
-    /// Explains a key from here.
-    pub fn explain(&self, key: &[u8]) -> Explanation {
+impl Executor {
+    /// Explains a key from this node's point of view.
+    pub fn explain(&self, key: &[u8]) -> KeyExplanation {
         let slot = slot_of(key);
         let vnode = self.cluster.vnode_at(key, slot);
-        let replicas: Vec<NodeId> = self.cluster.order(vnode).collect();
-        let holds = self.cluster.routes.holds(vnode, self.cluster.routes.me());
+        let replicas: Vec<NodeId> = self.cluster.preference_list(vnode).collect();
+        let is_replica = self.cluster.routes.receives_writes(vnode, self.cluster.routes.me());
         let topology = self.cluster.topology();
         let keyspace = topology.keyspaces().of(name_of(key));
-        Explanation {
+        KeyExplanation {
             slot: slot.0,
             keyspace: keyspace.map_or(Vec::new(), |keyspace| keyspace.prefix.clone()),
             vnode,
-            replicas: replicas.iter().map(|&node| (node, self.cluster.reach(node))).collect(),
+            replicas: replicas
+                .iter()
+                .map(|&node| (node, self.cluster.reachability(node)))
+                .collect(),
             coordinator: self.cluster.coordinator(vnode),
-            held: holds.then(|| self.held(vnode, key)),
+            local: is_replica.then(|| self.local_key_state(vnode, key)),
         }
     }
 
-    /// Asks the other replicas of a key that this node holds whether they hold the same as `held`.
-    /// The reply, which begins with `head`, ends with the array of the names of those who do, this
-    /// node among them; it comes to the next place of `replies`.
-    pub fn confirm(
+    /// Asks the other replicas of a local key whether their state equals `state`. The reply is
+    /// `head` followed by an array of the matching nodes, including this one; it is delivered to
+    /// the next position in `replies`.
+    pub fn probe_replicas(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
-        held: &Held,
+        state: &LocalKeyState,
         head: &[u8],
-        replies: &Arc<Replies>,
+        replies: &Arc<ReplyQueue>,
     ) -> Submitted {
-        let reply_to = ReplyTo::Session { replies: replies.clone(), place: replies.reserve() };
-        self.begin_survey(batch, request, held.digest, ReplyBytes::from_slice(head), reply_to);
+        let reply_to = ReplyTo::Session { replies: replies.clone(), position: replies.reserve() };
+        self.begin_probe(batch, request, state.digest, ReplyBytes::from_slice(head), reply_to);
         Submitted::Pending
     }
 
-    fn held(&self, vnode: VnodeId, key: &[u8]) -> Held {
+    fn local_key_state(&self, vnode: VnodeId, key: &[u8]) -> LocalKeyState {
         let mut batch = self.batch();
         self.begin(&mut batch);
         let tier = self.engine.store.read(vnode, batch.now, |keys| keys.tier(key));
-        let looked = self.engine.run_waiting(&mut batch, |batch| {
+        let read = self.engine.run_loading_blocking(&mut batch, |batch| {
             self.engine.store.read(vnode, batch.now, |keys| {
-                let held = (keys.entry(key), keys.state_digest(key));
-                let missed = keys.missing();
-                if missed.is_empty() { Ok(held) } else { Err(missed) }
+                let state = (keys.entry(key), keys.state_digest(key));
+                let cold = keys.missing();
+                if cold.is_empty() { Ok(state) } else { Err(cold) }
             })
         });
-        let (entry, digest) = looked.unwrap_or_default();
+        let (entry, digest) = read.unwrap_or_default();
         let Some(entry) = entry else {
             let tier = if tier == Tier::Cold { "disk, unreadable" } else { "none" };
-            return Held { context: "D()".to_owned(), tier, digest, ..Held::default() };
+            return LocalKeyState {
+                context: "D()".to_owned(),
+                tier,
+                digest,
+                ..LocalKeyState::default()
+            };
         };
-        Held {
+        LocalKeyState {
             dot: entry.siblings().map(|(dot, _)| dot).max(),
             context: entry.context().to_string(),
             siblings: entry.siblings().count(),

@@ -1,9 +1,9 @@
-//! Functions: a script whose text is a library's, and FUNCTION, which changes the libraries.
+//! Redis functions: FCALL runs a script from a library, and FUNCTION changes the libraries.
 //!
 //! ```text
-//!  FUNCTION LOAD ─► a unit that holds the libraries' key: read them all, change them, write what differs
-//!  FCALL ─► has the key changed since it was read? ─ yes ─► HGETALL ─┐
-//!               └ no ──────────────────────────────────────────────► a unit with the library's text
+//!  FUNCTION LOAD ─► a transaction on the libraries' key: read all, change, write the difference
+//!  FCALL ─► key changed since it was cached? ─ yes ─► HGETALL ─┐
+//!               └ no ───────────────────────────────────────► a transaction with the source
 //! ```
 
 use std::sync::Arc;
@@ -12,166 +12,190 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use smallvec::{SmallVec, smallvec};
 
-use crate::command::row::does::{Function, Own, Together};
-use crate::command::row::spec::Run;
+use crate::command::row::does::{AtomicCommand, Function, SessionCommand};
+use crate::command::row::spec::ExecKind;
 use crate::command::table::{lookup, resolve};
-use crate::coordinator::contract::Override;
+use crate::coordinator::contract::QuorumOverride;
 use crate::node::task::batch::{Batch, ReplyTo};
-use crate::node::task::libraries::{AsOf, KEY};
-use crate::node::task::replies::Replies;
-use crate::node::task::scripts::Sought;
-use crate::node::task::{Outcome, Request, Submitted};
+use crate::node::task::libraries::{LIBRARIES_KEY, LibraryVersion};
+use crate::node::task::replies::ReplyQueue;
+use crate::node::task::scripts::PeerLookup;
+use crate::node::task::{Request, RequestOutcome, Submitted};
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::database::Database;
-use crate::script::libraries::Libraries;
-use crate::script::library::Library;
-use crate::script::source::Digest;
-use crate::value::view::{Kind, Views};
+use crate::script::libraries::FunctionLibraries;
+use crate::script::library::FunctionLibrary;
+use crate::script::source::ScriptSha;
+use crate::value::view::{KeyReader, ValueKind};
 
-use super::Requests;
+use super::Executor;
 use super::library;
-use super::script::Parts;
-use super::unit::Steps;
+use super::script::ScriptArgs;
+use super::unit::TxnExecutor;
 
-/// For so long the code of a library may run while it is loaded.
+/// Time limit for a library's code while it is loaded.
 const LOAD_MAX: Duration = Duration::from_millis(500);
 
 const NOT_FOUND: &str = "ERR Function not found";
 
-impl Requests {
-    /// The state of the libraries as far as this node can tell.
-    fn libraries_as_of(&self, batch: &Batch) -> AsOf {
-        let (vnode, routes) = (self.cluster.vnode_of(&KEY), &self.cluster.routes);
+impl Executor {
+    /// The current version of the libraries, as far as this node can tell.
+    fn libraries_as_of(&self, batch: &Batch) -> LibraryVersion {
+        let (vnode, routes) = (self.cluster.vnode_of(&LIBRARIES_KEY), &self.cluster.routes);
         let me = routes.me();
-        let holds = routes.answers(vnode, me) && routes.reach(me).counts();
-        if !holds || self.cluster.unsettled.contains(vnode) {
-            return AsOf::Told(batch.moment);
+        let is_serving =
+            routes.is_serving(vnode, me) && routes.reachability(me).is_quorum_eligible();
+        if !is_serving || self.cluster.unsettled.contains(vnode) {
+            return LibraryVersion::Remote(batch.monotonic);
         }
-        AsOf::Held(self.engine.store.read(vnode, batch.now, |keys| keys.state_digest(&KEY)))
+        LibraryVersion::Local(
+            self.engine.store.read(vnode, batch.now, |keys| keys.state_digest(&LIBRARIES_KEY)),
+        )
     }
 
-    /// Whether the libraries are what this node last read of them.
-    pub fn knows_libraries(&self, batch: &Batch) -> bool {
+    /// Whether the cached libraries are current.
+    pub fn has_fresh_libraries(&self, batch: &Batch) -> bool {
         self.libraries.is_fresh(self.libraries_as_of(batch))
     }
 
-    /// What a change of the libraries asks of their replicas: all that count hold it when it is answered, so
-    /// that no node calls a function that was replaced.
-    pub fn wish_for_libraries(&self, asked: Override) -> Override {
-        let counting = self.cluster.routes.standing(self.cluster.vnode_of(&KEY)).counting;
-        Override { w: asked.w.or(Some(counting.max(1))), ..asked }
+    /// The quorum for a change of the libraries: all eligible replicas must store it before the
+    /// reply, so that no node calls a replaced function.
+    pub fn library_write_override(&self, requested: QuorumOverride) -> QuorumOverride {
+        let eligible = self.cluster.routes.route(self.cluster.vnode_of(&LIBRARIES_KEY)).eligible;
+        QuorumOverride { w: requested.w.or(Some(eligible.max(1))), ..requested }
     }
 
-    /// Reads the libraries. If others must be asked a place among `replies` is taken, and passed when they
-    /// have answered.
-    pub fn learn_libraries(&self, batch: &mut Batch, replies: &Arc<Replies>) -> Submitted {
+    /// Reads the libraries into the cache. If peers must be asked, reserves a position in `replies`
+    /// that is released when they have answered.
+    pub fn fetch_libraries(&self, batch: &mut Batch, replies: &Arc<ReplyQueue>) -> Submitted {
         let as_of = self.libraries_as_of(batch);
         let request = Request {
-            spec: lookup(b"hgetall").expect("a row"),
-            args: &[b"hgetall", &KEY],
-            database: Database::OWN,
+            spec: lookup(b"hgetall").expect("a known command"),
+            args: &[b"hgetall", &LIBRARIES_KEY],
+            database: Database::INTERNAL,
             slot: None,
             protocol: Protocol::Resp2,
-            asked: Override::default(),
+            quorum_override: QuorumOverride::default(),
             readonly: false,
             touches: true,
         };
         let mut out = Reply::new(Protocol::Resp2);
         let outcome = self.execute(batch, &request, &mut out, || {
-            let place = replies.reserve();
-            let known = self.libraries.clone();
-            ReplyTo::Sought(Arc::new(Sought::libraries(known, as_of, replies.clone(), place)))
+            let position = replies.reserve();
+            let cache = self.libraries.clone();
+            ReplyTo::Lookup(Arc::new(PeerLookup::libraries(
+                cache,
+                as_of,
+                replies.clone(),
+                position,
+            )))
         });
-        if let Outcome::Replied(_) = outcome {
-            self.libraries.hear(as_of, &out.bytes);
+        if let RequestOutcome::Replied(_) = outcome {
+            self.libraries.update(as_of, &out.bytes);
         }
         outcome.into()
     }
 
-    /// The libraries that were read last, and the error reply's text if they cannot be read now.
-    pub fn libraries(&self) -> (Arc<Libraries>, Option<Vec<u8>>) {
+    /// The cached libraries, and the text of the error reply if they cannot be read now.
+    pub fn libraries(&self) -> (Arc<FunctionLibraries>, Option<Vec<u8>>) {
         self.libraries.last(|texts| self.load_all(texts.iter().cloned()))
     }
 
-    fn load_all(&self, texts: impl Iterator<Item = Bytes>) -> Libraries {
+    fn load_all(&self, texts: impl Iterator<Item = Bytes>) -> FunctionLibraries {
         let loaded = texts.filter_map(|text| {
-            let library = self.library(&Digest::of(&text), &text);
-            library.inspect_err(|why| tracing::error!("a library cannot be loaded: {why}")).ok()
+            let library = self.load_library(&ScriptSha::of(&text), &text);
+            library.inspect_err(|why| tracing::error!("cannot load a function library: {why}")).ok()
         });
         loaded.collect()
     }
 
-    /// The library of `text`, whose digest this is.
-    fn library(&self, digest: &Digest, text: &[u8]) -> Result<Arc<Library>, String> {
+    /// Compiles the library `text`, or finds it in the cache by `digest`.
+    fn load_library(
+        &self,
+        digest: &ScriptSha,
+        text: &[u8],
+    ) -> Result<Arc<FunctionLibrary>, String> {
         if let Some(library) = self.libraries.loaded(digest) {
             return Ok(library);
         }
         let text = Bytes::copy_from_slice(text);
-        let library = self.with_engine(|engine| Library::load(engine, text, &mut is_late()))?;
+        let library =
+            self.with_engine(|engine| FunctionLibrary::load(engine, text, &mut load_deadline()))?;
         let library = Arc::new(library);
-        self.libraries.remember(&library);
+        self.libraries.insert(&library);
         Ok(library)
     }
 }
 
-/// Whether code that begins to run now has run for too long.
-fn is_late() -> impl FnMut() -> bool {
+/// Returns a check of whether code that starts now has exceeded the load time limit.
+fn load_deadline() -> impl FnMut() -> bool {
     let begun = Instant::now();
     move || begun.elapsed() > LOAD_MAX
 }
 
-impl Steps<'_, '_> {
-    /// The libraries, whose key is held.
-    fn libraries(&mut self) -> Result<Libraries, String> {
-        if self.unit.read(&KEY).is_none() {
-            return Err("ERR this is no unit of functions, nothing was done".to_owned());
+impl TxnExecutor<'_, '_> {
+    /// Reads the libraries, whose key this transaction has locked.
+    fn libraries(&mut self) -> Result<FunctionLibraries, String> {
+        if self.txn.read(&LIBRARIES_KEY).is_none() {
+            return Err(
+                "ERR the transaction has not locked the function libraries, nothing was done"
+                    .to_owned(),
+            );
         }
-        if let Err(why) = self.unit.warm(&KEY) {
+        if let Err(why) = self.txn.load(&LIBRARIES_KEY) {
             return Err(format!("ERR the libraries are on disk and cannot be read: {why}"));
         }
-        let view = self.unit.view(&KEY);
-        let fields = view.as_ref().and_then(|view| view.fields(Kind::Hash).ok());
+        let view = self.txn.view(&LIBRARIES_KEY);
+        let fields = view.as_ref().and_then(|view| view.collection(ValueKind::Hash).ok());
         let texts = fields.iter().flat_map(|fields| fields.iter());
         let texts = texts.map(|field| Bytes::copy_from_slice(&field.value));
-        Ok(self.requests.load_all(texts))
+        Ok(self.executor.load_all(texts))
     }
 
     /// Runs FUNCTION: `kv.function 1 key FUNCTION LOAD …`.
     pub(super) fn function(&mut self, args: &[&[u8]], out: &mut Reply) {
-        let asked = args.get(3..).unwrap_or_default();
-        let what = match resolve(asked).map(|spec| spec.run) {
-            Ok(Run::Session(Own::Function(what))) if !matches!(what, Function::Kill) => what,
-            _ => return out.error("ERR this is no FUNCTION, nothing was done"),
+        let requested = args.get(3..).unwrap_or_default();
+        let what = match resolve(requested).map(|spec| spec.run) {
+            Ok(ExecKind::Session(SessionCommand::Function(what)))
+                if !matches!(what, Function::Kill) =>
+            {
+                what
+            }
+            _ => return out.error("ERR malformed internal FUNCTION request, nothing was done"),
         };
         let before = match self.libraries() {
             Ok(libraries) => libraries,
             Err(why) => return out.error(why),
         };
         let (mut after, mark) = (before.clone(), out.bytes.len());
-        self.requests.with_engine(|engine| {
-            library::run(what, &mut after, engine, asked, &mut is_late(), out);
+        self.executor.with_engine(|engine| {
+            library::run(what, &mut after, engine, requested, &mut load_deadline(), out);
         });
-        if let Err(why) = self.keep(&before, &after) {
+        if let Err(why) = self.store_libraries(&before, &after) {
             out.bytes.truncate(mark);
             out.error(why);
         }
     }
 
-    /// Writes what has changed of the libraries.
-    fn keep(&mut self, before: &Libraries, after: &Libraries) -> Result<(), Vec<u8>> {
-        let lacks = |libraries: &Libraries, library: &Library| {
+    /// Writes the difference between two sets of libraries.
+    fn store_libraries(
+        &mut self,
+        before: &FunctionLibraries,
+        after: &FunctionLibraries,
+    ) -> Result<(), Vec<u8>> {
+        let lacks = |libraries: &FunctionLibraries, library: &FunctionLibrary| {
             !libraries.iter().any(|other| other.name == library.name)
         };
-        let mut gone: SmallVec<[&[u8]; 8]> = smallvec![&b"hdel"[..], &KEY[..]];
-        let went = before.iter().filter(|library| lacks(after, library));
-        gone.extend(went.map(|library| library.name.as_bytes()));
-        let mut new: SmallVec<[&[u8]; 8]> = smallvec![&b"hset"[..], &KEY[..]];
+        let mut deletes: SmallVec<[&[u8]; 8]> = smallvec![&b"hdel"[..], &LIBRARIES_KEY[..]];
+        let removed = before.iter().filter(|library| lacks(after, library));
+        deletes.extend(removed.map(|library| library.name.as_bytes()));
+        let mut new: SmallVec<[&[u8]; 8]> = smallvec![&b"hset"[..], &LIBRARIES_KEY[..]];
         for library in after.iter().filter(|&library| !before.iter().any(|old| old == library)) {
             new.extend([library.name.as_bytes(), &library.text[..]]);
         }
-        for args in [new, gone].iter().filter(|args| args.len() > 2) {
+        for args in [new, deletes].iter().filter(|args| args.len() > 2) {
             let mut reply = Reply::new(Protocol::Resp2);
-            self.run(resolve(args).expect("a row"), args, &mut reply);
+            self.run(resolve(args).expect("a known command"), args, &mut reply);
             if let Some(error) = reply.bytes.strip_prefix(b"-") {
                 return Err(error.trim_ascii_end().to_vec());
             }
@@ -180,14 +204,15 @@ impl Steps<'_, '_> {
     }
 
     /// Runs a function: `kv.fcall number key … digest text name database databases arg …`.
-    pub(super) fn fcall(&mut self, what: Together, args: &[&[u8]], out: &mut Reply) {
-        let Some((keys, [digest, text, name, database, databases, args @ ..])) = Parts::split(args)
+    pub(super) fn fcall(&mut self, what: AtomicCommand, args: &[&[u8]], out: &mut Reply) {
+        let Some((keys, [digest, text, name, database, databases, args @ ..])) =
+            ScriptArgs::split(args)
         else {
-            return out.error("ERR this is no function, nothing was done");
+            return out.error("ERR malformed internal FCALL request, nothing was done");
         };
-        let library = match Digest::parse(digest) {
-            Some(digest) => self.requests.library(&digest, text),
-            // It may have been loaded by the same unit.
+        let library = match ScriptSha::parse(digest) {
+            Some(digest) => self.executor.load_library(&digest, text),
+            // The same transaction may have loaded it.
             None => self.libraries().and_then(|libraries| {
                 libraries.with_function(name).cloned().ok_or_else(|| NOT_FOUND.to_owned())
             }),
@@ -197,10 +222,11 @@ impl Steps<'_, '_> {
             Err(why) => return out.error(why),
         };
         let function = Some(*name);
-        let parts = Parts { keys, args, databases: [database, databases], function };
-        let length = self.play(&parts, what == Together::FCallRo, |engine, request, host| {
-            engine.call(&library, name, request, host, out);
-        });
-        self.requests.scripts.note_length(digest, function, length);
+        let parts = ScriptArgs { keys, args, databases: [database, databases], function };
+        let length =
+            self.run_script(&parts, what == AtomicCommand::FCallRo, |engine, request, host| {
+                engine.call(&library, name, request, host, out);
+            });
+        self.executor.scripts.record_duration(digest, function, length);
     }
 }

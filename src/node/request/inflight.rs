@@ -1,4 +1,5 @@
-//! What is under way with peers: writes that wait for acknowledgements, and requests that another node runs.
+//! In-flight work with peers: writes that wait for acknowledgements, and requests forwarded to
+//! another node.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -7,34 +8,35 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
+use crate::base::id::MemberIndex;
 use crate::base::time::UnixMs;
-use crate::coordinator::tally::Verdict;
-use crate::node::links::awaiting::{Decided, Waiting};
-use crate::node::task::batch::{Awaited, Batch, PeerIndex, ReplyTo, Waiter};
-use crate::node::task::forwarded::Forwarded;
-use crate::node::task::replies::{LOST, Replies, ReplyBytes};
-use crate::node::task::slab::{Slab, Ticket};
+use crate::coordinator::tally::TallyOutcome;
+use crate::node::links::awaiting::{AckOutcomes, AckTarget};
+use crate::node::task::batch::{AckWaiter, Batch, PendingWrite, ReplyTo};
+use crate::node::task::forwarded::ForwardedRequest;
+use crate::node::task::replies::{COORDINATOR_LOST_REPLY, ReplyBytes, ReplyQueue};
+use crate::node::task::slab::{Slab, SlabKey};
 use crate::node::task::waits::session_of;
 use crate::peer::message::FwdStatus;
 
-use super::Requests;
+use super::Executor;
 
-/// However its peer answers others, a request is given up so long after its deadline: a node whose log
-/// fails tells nobody what a batch came to.
+/// A request fails this long after its deadline even if its peer answers others, because a node
+/// whose WAL fails sends no reply for the batch.
 const QUEUE_MS_MAX: u64 = 60_000;
 
-/// See the head of this file.
+/// The tables of pending writes and forwarded requests.
 #[derive(Debug, Default)]
 pub(in crate::node) struct Inflight {
-    pub(in crate::node) awaited: Mutex<Slab<Awaited>>,
-    pub(in crate::node) forwards: Mutex<Slab<Forwarded>>,
-    /// Whether no write is passed on any more; read and written under the lock of `forwards`.
-    pub(super) is_parting: AtomicBool,
+    pub(in crate::node) pending_writes: Mutex<Slab<PendingWrite>>,
+    pub(in crate::node) forwards: Mutex<Slab<ForwardedRequest>>,
+    /// Whether forwarding of writes has stopped. Accessed under the lock of `forwards`.
+    pub(super) is_leaving: AtomicBool,
 }
 
-type Settled = SmallVec<[(Awaited, Verdict); 32]>;
+type CompletedWrites = SmallVec<[(PendingWrite, TallyOutcome); 32]>;
 
-fn bytes(text: &str) -> ReplyBytes {
+fn error_reply(text: &str) -> ReplyBytes {
     let mut bytes = ReplyBytes::new();
     bytes.push(b'-');
     bytes.extend_from_slice(text.as_bytes());
@@ -42,204 +44,219 @@ fn bytes(text: &str) -> ReplyBytes {
     bytes
 }
 
-/// The reply of a write that ran, and is not known to be held by W replicas.
-pub(super) fn uncertain() -> ReplyBytes {
-    bytes("UNCERTAIN too few replicas confirmed the write in time, it may have been done")
+/// The reply to a write that ran but is not known to be on W replicas.
+pub(super) fn uncertain_reply() -> ReplyBytes {
+    error_reply("UNCERTAIN too few replicas confirmed the write in time, it may have been done")
 }
 
-/// The reply where the log does not hold what was done, or what was seen.
-fn not_logged() -> ReplyBytes {
-    bytes("UNCERTAIN this node's log could not be written, it may have been done")
+/// The reply when what a request wrote or read is not in the WAL.
+fn not_logged_reply() -> ReplyBytes {
+    error_reply("UNCERTAIN this node's log could not be written, it may have been done")
 }
 
-impl Requests {
-    /// Sends what the batch gathered: at most one append a peer, one wake-up a connection.
+impl Executor {
+    /// Sends everything that the batch has collected, with at most one append per peer and one
+    /// wake-up per connection.
     pub fn flush(&self, batch: &mut Batch) {
-        batch.looked.settle(&self.metrics);
-        self.channels.speak(batch);
-        self.slow.watch(batch);
-        let tickets: SmallVec<[Ticket; 32]> = if batch.awaited.is_empty() {
+        batch.hit_stats.flush_to(&self.metrics);
+        self.pubsub.publish_pending(batch);
+        self.hedge.track(batch);
+        let keys: SmallVec<[SlabKey; 32]> = if batch.pending_writes.is_empty() {
             SmallVec::new()
         } else {
-            let mut awaited = self.inflight.awaited.lock();
-            batch.awaited.drain(..).map(|write| awaited.insert(write)).collect()
+            let mut pending = self.inflight.pending_writes.lock();
+            batch.pending_writes.drain(..).map(|write| pending.insert(write)).collect()
         };
         let mut again = false;
         for peer in 0..batch.outgoing.len() {
             if !batch.outgoing[peer].frames.is_empty() {
-                again |= !self.send(batch, peer as PeerIndex, &tickets);
+                again |= !self.send(batch, peer as MemberIndex, &keys);
             }
         }
         if again {
-            // What was lost may have settled requests whose replies go to other peers.
+            // A failed send may have completed requests whose replies go to other peers.
             self.flush(batch);
         }
-        batch.leaving.errors().for_each(|error| self.metrics.note_error(error));
-        batch.leaving.leave();
-        self.channels.deliver(batch);
-        batch.stay.leave();
+        batch.replies.errors().for_each(|error| self.metrics.note_error(error));
+        batch.replies.deliver();
+        self.pubsub.deliver(batch);
+        batch.grace_guard.leave();
     }
 
-    /// Drops what the batch gathered, because the log does not hold what was done: whoever waits in
-    /// another connection is told that nobody knows, and what peers miss comes with the next exchange.
+    /// Discards the batch's output after a WAL failure. Clients of other connections get an
+    /// UNCERTAIN reply, and peers receive what they miss in the next exchange.
     pub(in crate::node) fn abandon(&self, batch: &mut Batch) {
-        batch.looked.settle(&self.metrics);
-        for write in std::mem::take(&mut batch.awaited) {
-            batch.settle(write.reply_to, FwdStatus::Uncertain, not_logged());
+        batch.hit_stats.flush_to(&self.metrics);
+        for write in std::mem::take(&mut batch.pending_writes) {
+            batch.complete(write.reply_to, FwdStatus::Uncertain, not_logged_reply());
         }
-        batch.leaving.abandon(&not_logged());
-        batch.posts.clear();
-        batch.spoken.clear();
-        for peer in 0..batch.outgoing.len() as PeerIndex {
+        batch.replies.abandon(&not_logged_reply());
+        batch.publishes.clear();
+        batch.committed_messages.clear();
+        for peer in 0..batch.outgoing.len() as MemberIndex {
             let outgoing = std::mem::take(batch.to(peer));
             if outgoing.reps > 0 {
-                self.links.missed(peer);
+                self.replication.break_stream(peer);
             }
         }
-        batch.stay.leave();
+        batch.grace_guard.leave();
     }
 
-    /// Appends what leaves for one peer to its link; `false` if that failed.
-    fn send(&self, batch: &mut Batch, peer: PeerIndex, tickets: &[Ticket]) -> bool {
+    /// Appends the batch's frames for one peer to its link. Returns `false` on failure.
+    fn send(&self, batch: &mut Batch, peer: MemberIndex, keys: &[SlabKey]) -> bool {
         let mut outgoing = std::mem::take(batch.to(peer));
-        let resolve = |waiter: Waiter| match waiter {
-            Waiter::Fresh(nth) => Waiting::Write(tickets[nth]),
-            Waiter::Quorum(ticket) => Waiting::Quorum(ticket),
+        let resolve = |waiter: AckWaiter| match waiter {
+            AckWaiter::BatchWrite(nth) => AckTarget::Write(keys[nth]),
+            AckWaiter::Quorum(key) => AckTarget::Quorum(key),
         };
-        let sent = self.links.append(peer, &mut outgoing, resolve);
+        let sent = self.replication.append(peer, &mut outgoing, resolve);
         if !sent {
-            let lost: SmallVec<[(Waiting, u8); 32]> =
-                outgoing.waits.iter().map(|wait| (resolve(wait.waiter), wait.place)).collect();
-            self.lose(batch, peer, &lost);
-            self.lose_forwards(batch, peer);
+            let lost: SmallVec<[(AckTarget, u8); 32]> = outgoing
+                .waits
+                .iter()
+                .map(|wait| (resolve(wait.waiter), wait.replica_index))
+                .collect();
+            self.on_acks_lost(batch, peer, &lost);
+            self.on_forwards_lost(batch, peer);
         }
         outgoing.frames.clear();
         outgoing.reps = 0;
         outgoing.is_awaited = false;
         outgoing.waits.clear();
-        // Losses may have put more into this peer's buffer: replies that cannot reach it.
+        // Overwrites any replies that the failure added for this peer, since they cannot reach it.
         *batch.to(peer) = outgoing;
         sent
     }
 
-    /// Whether a write that ran here waits for acknowledgements, or a peer for what was passed on.
-    pub(super) fn owes_answers(&self) -> bool {
-        let is_passed_on = |forward: &Forwarded| forward.reply_to.peer().is_some();
-        !self.inflight.awaited.lock().is_empty()
-            || !self.inflight.forwards.lock().tickets(is_passed_on).is_empty()
+    /// Whether a local write is waiting for acknowledgements, or a peer for a request that this
+    /// node forwarded on.
+    pub(super) fn has_pending_replies(&self) -> bool {
+        let is_passed_on = |forward: &ForwardedRequest| forward.reply_to.peer().is_some();
+        !self.inflight.pending_writes.lock().is_empty()
+            || !self.inflight.forwards.lock().keys_where(is_passed_on).is_empty()
     }
 
-    /// From now on no write is passed on, or they are again. Whether none is, and all that were are answered, but for
-    /// those that wait for a key.
-    pub(in crate::node) fn part(&self, is_parting: bool) -> bool {
+    /// Stops or resumes the forwarding of writes. Returns whether it is stopped and all forwarded
+    /// writes are answered, except those blocked on a key.
+    pub(in crate::node) fn set_leaving(&self, is_parting: bool) -> bool {
         let forwards = self.inflight.forwards.lock();
-        self.inflight.is_parting.store(is_parting, Ordering::Relaxed);
-        is_parting && forwards.tickets(|one| one.writes && one.abroad.is_none()).is_empty()
+        self.inflight.is_leaving.store(is_parting, Ordering::Relaxed);
+        is_parting && forwards.keys_where(|one| one.writes && one.remote_block.is_none()).is_empty()
     }
 
-    /// `peer` holds every change of the stream up to `upto`, `but` for some. Whether it has caught up by
-    /// that.
-    pub(in crate::node) fn acknowledged(
+    /// Handles an acknowledgement of the stream up to `upto`, except for `except`. Returns whether
+    /// `peer` has now caught up.
+    pub(in crate::node) fn on_replication_ack(
         &self,
         batch: &mut Batch,
-        peer: PeerIndex,
+        peer: MemberIndex,
         upto: u64,
-        but: &[u64],
+        except: &[u64],
     ) -> bool {
-        let mut decided = Decided::default();
-        let has_caught_up = self.links.acknowledge(peer, upto, but, batch.now, &mut decided);
-        if !decided.lost.is_empty() {
-            self.lose(batch, peer, &decided.lost);
+        let mut outcomes = AckOutcomes::default();
+        let has_caught_up =
+            self.replication.acknowledge(peer, upto, except, batch.now, &mut outcomes);
+        if !outcomes.lost.is_empty() {
+            self.on_acks_lost(batch, peer, &outcomes.lost);
         }
-        let mut settled = Settled::new();
+        let mut completed = CompletedWrites::new();
         {
-            let mut awaited = self.inflight.awaited.lock();
-            for &(waiting, place) in &decided.held {
-                if let Waiting::Write(ticket) = waiting {
-                    let verdict = |write: &mut Awaited| write.tally.ack(usize::from(place));
-                    judge(&mut awaited, ticket, verdict, &mut settled);
+            let mut pending = self.inflight.pending_writes.lock();
+            for &(target, replica_index) in &outcomes.acknowledged {
+                if let AckTarget::Write(key) = target {
+                    let verdict =
+                        |write: &mut PendingWrite| write.tally.ack(usize::from(replica_index));
+                    update_tally(&mut pending, key, verdict, &mut completed);
                 }
             }
         }
-        self.settle_writes(batch, settled);
-        for (waiting, _) in decided.held {
-            if let Waiting::Quorum(ticket) = waiting {
-                self.quorum_acknowledged(batch, ticket, peer);
+        self.complete_writes(batch, completed);
+        for (target, _) in outcomes.acknowledged {
+            if let AckTarget::Quorum(key) = target {
+                self.on_quorum_ack(batch, key, peer);
             }
         }
         has_caught_up
     }
 
-    /// Nothing will come from `peer` any more for anyone who waits in its stream.
-    pub(in crate::node) fn stream_lost(&self, batch: &mut Batch, peer: PeerIndex) {
-        let lost = self.links.give_up_waiting(peer);
-        self.lose(batch, peer, &lost);
-        self.lose_forwards(batch, peer);
-        self.read_again(batch);
+    /// Fails or retries everything that waits for `peer`, whose link has closed.
+    pub(in crate::node) fn on_stream_lost(&self, batch: &mut Batch, peer: MemberIndex) {
+        let lost = self.replication.take_waiters(peer);
+        self.on_acks_lost(batch, peer, &lost);
+        self.on_forwards_lost(batch, peer);
+        self.retry_lost_reads(batch);
     }
 
-    /// Nobody knows what became of writes; reads are run again with the next tick, if not before.
-    fn lose_forwards(&self, batch: &mut Batch, peer: PeerIndex) {
-        self.lose_reads(peer);
-        self.lose_waits_abroad(peer);
-        self.fail_forwards(batch, |_, forward| forward.is_with(peer) && !forward.is_lost());
+    /// Forwarded writes become uncertain; reads are retried by the next tick at the latest.
+    fn on_forwards_lost(&self, batch: &mut Batch, peer: MemberIndex) {
+        self.mark_reads_lost(peer);
+        self.requeue_remote_blocks(peer);
+        self.fail_forwards(batch, |_, forward| forward.is_at(peer) && !forward.is_lost());
     }
 
-    fn lose(&self, batch: &mut Batch, peer: PeerIndex, lost: &[(Waiting, u8)]) {
-        let mut settled = Settled::new();
+    fn on_acks_lost(&self, batch: &mut Batch, peer: MemberIndex, lost: &[(AckTarget, u8)]) {
+        let mut completed = CompletedWrites::new();
         {
-            let mut awaited = self.inflight.awaited.lock();
-            for &(waiting, place) in lost {
-                if let Waiting::Write(ticket) = waiting {
-                    let verdict = |write: &mut Awaited| write.tally.lost(usize::from(place));
-                    judge(&mut awaited, ticket, verdict, &mut settled);
+            let mut pending = self.inflight.pending_writes.lock();
+            for &(target, replica_index) in lost {
+                if let AckTarget::Write(key) = target {
+                    let verdict =
+                        |write: &mut PendingWrite| write.tally.lost(usize::from(replica_index));
+                    update_tally(&mut pending, key, verdict, &mut completed);
                 }
             }
         }
-        self.settle_writes(batch, settled);
-        for &(waiting, _) in lost {
-            if let Waiting::Quorum(ticket) = waiting {
-                self.quorum_lost(batch, ticket, peer);
+        self.complete_writes(batch, completed);
+        for &(target, _) in lost {
+            if let AckTarget::Quorum(key) = target {
+                self.on_quorum_ack_lost(batch, key, peer);
             }
         }
     }
 
-    fn settle_writes(&self, batch: &mut Batch, settled: Settled) {
-        for (write, verdict) in settled {
+    fn complete_writes(&self, batch: &mut Batch, completed: CompletedWrites) {
+        for (write, verdict) in completed {
             match verdict {
-                Verdict::Reached => batch.settle(write.reply_to, FwdStatus::Ok, write.reply),
+                TallyOutcome::Reached => batch.complete(write.reply_to, FwdStatus::Ok, write.reply),
                 _ => {
-                    let writes =
-                        if let ReplyTo::Convoy { count, .. } = write.reply_to { count } else { 1 };
+                    let writes = if let ReplyTo::WriteGroup { count, .. } = write.reply_to {
+                        count
+                    } else {
+                        1
+                    };
                     self.metrics.uncertain.add(writes.into());
-                    batch.settle(write.reply_to, FwdStatus::Uncertain, uncertain());
+                    batch.complete(write.reply_to, FwdStatus::Uncertain, uncertain_reply());
                 }
             }
         }
     }
 
-    /// Answers forwarded requests that will get no reply.
-    fn fail_forwards(&self, batch: &mut Batch, which: impl Fn(UnixMs, &Forwarded) -> bool) {
+    /// Fails the selected forwarded requests, which will get no reply.
+    fn fail_forwards(&self, batch: &mut Batch, which: impl Fn(UnixMs, &ForwardedRequest) -> bool) {
         let now = batch.now;
-        let failed: Vec<Forwarded> = {
+        let failed: Vec<ForwardedRequest> = {
             let mut forwards = self.inflight.forwards.lock();
-            let tickets = forwards.tickets(|forward| which(now, forward));
-            tickets.into_iter().filter_map(|ticket| forwards.remove(ticket)).collect()
+            let keys = forwards.keys_where(|forward| which(now, forward));
+            keys.into_iter().filter_map(|key| forwards.remove(key)).collect()
         };
         for forward in failed {
             if forward.writes {
                 self.metrics.uncertain.bump();
-                batch.settle(forward.reply_to, FwdStatus::Uncertain, ReplyBytes::from_slice(LOST));
+                batch.complete(
+                    forward.reply_to,
+                    FwdStatus::Uncertain,
+                    ReplyBytes::from_slice(COORDINATOR_LOST_REPLY),
+                );
             } else {
                 self.metrics.tryagain.bump();
                 let text = "TRYAGAIN the coordinator did not answer, nothing was done";
-                batch.settle(forward.reply_to, FwdStatus::NotRun, bytes(text));
+                batch.complete(forward.reply_to, FwdStatus::NotRun, error_reply(text));
             }
         }
     }
 
-    /// A forwarded request's reply has come.
-    pub(in crate::node) fn forward_answered(
+    /// Handles the reply to a forwarded request.
+    pub(in crate::node) fn on_forward_reply(
         &self,
         batch: &mut Batch,
         id: u64,
@@ -247,74 +264,83 @@ impl Requests {
         reply: &[u8],
     ) {
         if status == FwdStatus::Unserved {
-            return self.forward_unserved(batch, Ticket::of(id));
+            return self.on_forward_unserved(batch, SlabKey::of(id));
         }
-        let forward = self.inflight.forwards.lock().remove(Ticket::of(id));
+        let forward = self.inflight.forwards.lock().remove(SlabKey::of(id));
         if let Some(forward) = forward {
-            if let Some(detour) = &forward.detour {
-                batch.forwards.took_ms.push(batch.moment.since(detour.since));
+            if let Some(retry) = &forward.retry {
+                batch.forwards.latencies_ms.push(batch.monotonic.since(retry.since));
             }
-            if batch.notices.is_tracked {
-                batch.notices.answered.extend(session_of(&forward.reply_to).map(|who| (id, who)));
+            if batch.events.is_tracked {
+                batch
+                    .events
+                    .answered
+                    .extend(session_of(&forward.reply_to).map(|client| (id, client)));
             }
-            batch.settle(forward.reply_to, status, ReplyBytes::from_slice(reply));
+            batch.complete(forward.reply_to, status, ReplyBytes::from_slice(reply));
         }
     }
 
-    /// The connection whose request a peer tells of by its number, if it does.
-    pub(in crate::node) fn asker_of(&self, batch: &Batch, number: &[u8]) -> Option<Arc<Replies>> {
+    /// The local client whose forwarded request has the id encoded in `number`, if any.
+    pub(in crate::node) fn client_of_forward(
+        &self,
+        batch: &Batch,
+        number: &[u8],
+    ) -> Option<Arc<ReplyQueue>> {
         let id = u64::from_le_bytes(number.try_into().ok()?);
-        let answered = batch.notices.answered.iter().find(|(other, _)| *other == id);
-        answered.map(|(_, who)| who.clone()).or_else(|| {
+        let answered = batch.events.answered.iter().find(|(other, _)| *other == id);
+        answered.map(|(_, client)| client.clone()).or_else(|| {
             let mut forwards = self.inflight.forwards.lock();
-            forwards.find(Ticket::of(id)).and_then(|forward| session_of(&forward.reply_to))
+            forwards.find(SlabKey::of(id)).and_then(|forward| session_of(&forward.reply_to))
         })
     }
 
-    /// Gives up what has waited too long for somebody who is silent. Where a long queue moves, its end
-    /// is waited for.
+    /// Times out requests that wait for a silent peer. Requests in a long queue that is making
+    /// progress keep waiting.
     pub(in crate::node) fn expire_inflight(&self, batch: &mut Batch) {
         let now = batch.now;
-        let mut late = self.inflight.awaited.lock().tickets(|write| write.deadline <= now);
+        let mut late =
+            self.inflight.pending_writes.lock().keys_where(|write| write.deadline <= now);
         if !late.is_empty() {
-            let moving = self.links.waiting_in_moving_streams(now, |waiting| match waiting {
-                Waiting::Write(ticket) => Some(ticket),
-                Waiting::Quorum(_) => None,
-            });
-            late.retain(|ticket| !moving.contains(ticket));
+            let progressing =
+                self.replication.waiters_in_progressing_streams(now, |target| match target {
+                    AckTarget::Write(key) => Some(key),
+                    AckTarget::Quorum(_) => None,
+                });
+            late.retain(|key| !progressing.contains(key));
         }
-        let mut settled = Settled::new();
+        let mut completed = CompletedWrites::new();
         {
-            let mut awaited = self.inflight.awaited.lock();
-            for ticket in late {
-                settled.extend(awaited.remove(ticket).map(|write| (write, Verdict::Failed)));
+            let mut pending = self.inflight.pending_writes.lock();
+            for key in late {
+                completed.extend(pending.remove(key).map(|write| (write, TallyOutcome::Failed)));
             }
         }
-        self.settle_writes(batch, settled);
+        self.complete_writes(batch, completed);
         self.fail_forwards(batch, |now, forward| {
-            forward.deadline <= now && !self.links.answers(forward.peer, now)
+            forward.deadline <= now && !self.replication.is_responsive(forward.peer, now)
                 || forward.deadline.0.saturating_add(QUEUE_MS_MAX) <= now.0
         });
     }
 
-    /// The operations that wait for a peer which confirms one change after the other.
-    pub(super) fn operations_in_moving_streams(&self, now: UnixMs) -> HashSet<Ticket> {
-        self.links.waiting_in_moving_streams(now, |waiting| match waiting {
-            Waiting::Quorum(ticket) => Some(ticket),
-            Waiting::Write(_) => None,
+    /// The operations that wait for a peer that keeps acknowledging writes.
+    pub(super) fn operations_in_progressing_streams(&self, now: UnixMs) -> HashSet<SlabKey> {
+        self.replication.waiters_in_progressing_streams(now, |target| match target {
+            AckTarget::Quorum(key) => Some(key),
+            AckTarget::Write(_) => None,
         })
     }
 }
 
-fn judge(
-    awaited: &mut Slab<Awaited>,
-    ticket: Ticket,
-    verdict: impl FnOnce(&mut Awaited) -> Verdict,
-    settled: &mut Settled,
+fn update_tally(
+    pending: &mut Slab<PendingWrite>,
+    key: SlabKey,
+    verdict: impl FnOnce(&mut PendingWrite) -> TallyOutcome,
+    completed: &mut CompletedWrites,
 ) {
-    // A write that is settled already has left its place.
-    let Some(verdict) = awaited.find(ticket).map(verdict) else { return };
-    if matches!(verdict, Verdict::Reached | Verdict::Failed) {
-        settled.extend(awaited.remove(ticket).map(|write| (write, verdict)));
+    // A completed write is no longer in the table.
+    let Some(verdict) = pending.find(key).map(verdict) else { return };
+    if matches!(verdict, TallyOutcome::Reached | TallyOutcome::Failed) {
+        completed.extend(pending.remove(key).map(|write| (write, verdict)));
     }
 }

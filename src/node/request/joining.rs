@@ -1,135 +1,146 @@
-//! Changes that other nodes coordinated are joined into what this node holds.
+//! Replica side: merges writes that other nodes coordinated into the local store.
 
 use std::io;
 
 use smallvec::SmallVec;
 use tracing::error;
 
-use crate::base::id::VnodeId;
+use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::Hlc;
-use crate::node::task::Missed;
-use crate::node::task::batch::{Batch, PeerIndex};
-use crate::storage::log::ahead::Ahead;
-use crate::storage::store::beside::{self, Snapshot};
-use crate::storage::store::merging::Merged;
+use crate::node::task::ColdKeys;
+use crate::node::task::batch::Batch;
+use crate::storage::log::ahead::PrewrittenFrame;
+use crate::storage::store::beside::{self, KeySnapshot};
+use crate::storage::store::merging::MergeOutcome;
 use crate::storage::store::vnode_write::VnodeWrite;
-use crate::value::record::{self, LONG, Record};
+use crate::value::record::{self, LARGE_RECORD_SIZE, Record};
 
-use super::Requests;
-use super::beside::TRIES;
-use super::unit::each_once;
+use super::Executor;
+use super::beside::OFF_LOCK_ATTEMPTS;
+use super::unit::sorted_vnodes;
 
-/// What became of a peer's record.
+/// The result of merging a peer's record.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::node) struct Joined {
-    /// Whether this node holds it.
-    pub(in crate::node) is_held: bool,
-    /// Whether it was news by somebody who cannot tell others of it any more.
+pub(in crate::node) struct MergeResult {
+    /// Whether this node has stored it.
+    pub(in crate::node) is_stored: bool,
+    /// Whether it was new, and its author can no longer send it to the other replicas.
     pub(in crate::node) is_orphan: bool,
 }
 
-/// A peer's record.
-struct Came<'r> {
+/// A decoded record from a peer.
+struct IncomingRecord<'r> {
     vnode: VnodeId,
     key: &'r [u8],
     record: &'r Record<'r>,
     bytes: &'r [u8],
 }
 
-impl Came<'_> {
-    fn merge(&self, keys: &mut VnodeWrite<'_>, told: Hlc) -> Merged {
-        keys.merge_told(self.key, self.record, self.bytes, told)
+impl IncomingRecord<'_> {
+    fn merge(&self, keys: &mut VnodeWrite<'_>, peer_watermark: Hlc) -> MergeOutcome {
+        keys.merge_with_watermark(self.key, self.record, self.bytes, peer_watermark)
     }
 }
 
-impl Requests {
-    /// Joins the change with this `number` of a peer's stream. One that cannot be joined, because it
-    /// or the value on disk is unreadable, is not acknowledged: it comes again on the next link.
-    pub(in crate::node) fn join(
+impl Executor {
+    /// Merges write `number` of a peer's stream. If it or the value on disk is unreadable, it is
+    /// not acknowledged and is resent on the next link.
+    pub(in crate::node) fn merge_replicated(
         &self,
         batch: &mut Batch,
-        (peer, number): (PeerIndex, u64),
+        (peer, number): (MemberIndex, u64),
         vnode: VnodeId,
         bytes: &[u8],
     ) {
-        if !self.join_from(batch, vnode, bytes, None).is_held && self.takes_changes_of(vnode) {
-            self.links.begin_apart(peer, number);
-            self.links.cut(peer);
+        if !self.merge_encoded(batch, vnode, bytes, None).is_stored
+            && self.accepts_changes_for(vnode)
+        {
+            self.replication.begin_large_record(peer, number);
+            self.replication.close_link(peer);
         }
     }
 
     /// If not, this node is not quorum-eligible and recovers the vnode later: its WAL is failing,
-    /// or it has not heard of the vnode's ring yet.
-    fn takes_changes_of(&self, vnode: VnodeId) -> bool {
-        !self.engine.ignores_changes() && vnode.0 < self.cluster.routes.vnodes()
+    /// or it does not know the vnode's ring yet.
+    fn accepts_changes_for(&self, vnode: VnodeId) -> bool {
+        !self.engine.is_ignoring_changes() && vnode.0 < self.cluster.routes.vnodes()
     }
 
-    /// Joins a record that came beside the stream, whose sender stands on the floor `told`: see
-    /// [`VnodeWrite::merge_told`].
-    pub(in crate::node) fn join_told(
+    /// Merges a record sent outside the stream by a peer whose GC watermark is `peer_watermark`:
+    /// see [`VnodeWrite::merge_with_watermark`].
+    pub(in crate::node) fn merge_direct(
         &self,
         batch: &mut Batch,
         vnode: VnodeId,
         bytes: &[u8],
-        told: Hlc,
-    ) -> Joined {
-        self.join_from(batch, vnode, bytes, Some(told))
+        peer_watermark: Hlc,
+    ) -> MergeResult {
+        self.merge_encoded(batch, vnode, bytes, Some(peer_watermark))
     }
 
-    /// Without `told` nobody asks whether it is an orphan, which takes two locks.
-    fn join_from(
+    /// Without `peer_watermark` the orphan check, which takes two locks, is skipped.
+    fn merge_encoded(
         &self,
         batch: &mut Batch,
         vnode: VnodeId,
         bytes: &[u8],
-        told: Option<Hlc>,
-    ) -> Joined {
-        if !self.takes_changes_of(vnode) {
-            return Joined::default();
+        peer_watermark: Option<Hlc>,
+    ) -> MergeResult {
+        if !self.accepts_changes_for(vnode) {
+            return MergeResult::default();
         }
-        match bytes.len() > LONG {
-            // The runtime's other tasks go on on another thread meanwhile.
-            true => tokio::task::block_in_place(|| self.join_now(batch, vnode, bytes, told)),
-            false => self.join_now(batch, vnode, bytes, told),
+        match bytes.len() > LARGE_RECORD_SIZE {
+            // Move the runtime's other tasks to another thread meanwhile.
+            true => tokio::task::block_in_place(|| {
+                self.decode_and_merge(batch, vnode, bytes, peer_watermark)
+            }),
+            false => self.decode_and_merge(batch, vnode, bytes, peer_watermark),
         }
     }
 
-    fn join_now(
+    fn decode_and_merge(
         &self,
         batch: &mut Batch,
         vnode: VnodeId,
         bytes: &[u8],
-        told: Option<Hlc>,
-    ) -> Joined {
+        peer_watermark: Option<Hlc>,
+    ) -> MergeResult {
         let seed = self.engine.store.seed();
-        if let Some(parts) = record::decode_unit(bytes) {
-            return self.join_unit(batch, vnode, &parts.unwrap_or_default());
+        if let Some(parts) = record::decode_txn(bytes) {
+            return self.merge_txn(batch, vnode, &parts.unwrap_or_default());
         }
-        match record::decode_by(bytes, seed) {
+        match record::decode_with_seed(bytes, seed) {
             Ok((key, mut record)) if record.verify() => {
                 if !matches!(record, Record::Plain(_)) {
-                    record.keep_digest(seed, seed.key(key));
+                    record.cache_digest(seed, seed.hash_key(key));
                 }
-                let merged =
-                    self.merge(batch, vnode, key, &record, bytes, told.unwrap_or_default());
-                let is_news = merged == Merged::News;
+                let merged = self.merge(
+                    batch,
+                    vnode,
+                    key,
+                    &record,
+                    bytes,
+                    peer_watermark.unwrap_or_default(),
+                );
+                let is_new = merged == MergeOutcome::Changed;
                 let is_orphan =
-                    is_news && told.is_some() && self.has_lost_its_author(vnode, &record);
-                return Joined { is_held: merged != Merged::Cold, is_orphan };
+                    is_new && peer_watermark.is_some() && self.is_orphaned(vnode, &record);
+                return MergeResult { is_stored: merged != MergeOutcome::Cold, is_orphan };
             }
             Ok(_) => error!(vnode = vnode.0, "a peer sent a record that does not verify"),
             Err(reason) => error!(vnode = vnode.0, %reason, "a peer sent an unreadable record"),
         }
-        Joined::default()
+        MergeResult::default()
     }
 
-    /// Whether a record tells of a write above the floor by somebody who cannot tell others of it any more.
-    fn has_lost_its_author(&self, vnode: VnodeId, record: &Record<'_>) -> bool {
-        let (own, floor) = (self.engine.actor(), self.engine.store.floor_of(vnode));
-        record.is_by(floor, |actor| actor != own && self.engine.life.is_over(actor))
+    /// Whether a record has a write above the GC watermark by an incarnation that has ended.
+    fn is_orphaned(&self, vnode: VnodeId, record: &Record<'_>) -> bool {
+        let (own, watermark) = (self.engine.actor(), self.engine.store.gc_watermark(vnode));
+        record
+            .has_write_by(watermark, |actor| actor != own && self.engine.node_state.is_over(actor))
     }
 
-    /// Joins `record`, whose bytes are `bytes`, into what this node holds of `key`.
+    /// Merges `record`, encoded as `bytes`, into the local state of `key`.
     pub(in crate::node) fn merge(
         &self,
         batch: &mut Batch,
@@ -137,77 +148,84 @@ impl Requests {
         key: &[u8],
         record: &Record<'_>,
         bytes: &[u8],
-        told: Hlc,
-    ) -> Merged {
-        self.merge_all(batch, &[Came { vnode, key, record, bytes }], told)
+        peer_watermark: Hlc,
+    ) -> MergeOutcome {
+        self.merge_all(batch, &[IncomingRecord { vnode, key, record, bytes }], peer_watermark)
     }
 
-    /// Joins records that are one change.
-    fn join_unit(&self, batch: &mut Batch, vnode: VnodeId, parts: &[&[u8]]) -> Joined {
+    /// Merges the records of a transaction.
+    fn merge_txn(&self, batch: &mut Batch, vnode: VnodeId, parts: &[&[u8]]) -> MergeResult {
         let seed = self.engine.store.seed();
         let decoded: Result<SmallVec<[_; 4]>, _> =
-            parts.iter().map(|bytes| record::decode_by(bytes, seed)).collect();
+            parts.iter().map(|bytes| record::decode_with_seed(bytes, seed)).collect();
         let mut records = match decoded {
             Ok(records) if records.iter().all(|(_, one)| one.verify()) => records,
             _ => {
-                error!(vnode = vnode.0, "a peer sent an unreadable unit");
-                return Joined::default();
+                error!(vnode = vnode.0, "a peer sent an unreadable transaction");
+                return MergeResult::default();
             }
         };
-        records.iter_mut().for_each(|(key, record)| record.keep_digest(seed, seed.key(key)));
+        records.iter_mut().for_each(|(key, record)| record.cache_digest(seed, seed.hash_key(key)));
         let all = records.iter().zip(parts).map(|((key, record), bytes)| {
             let vnode = self.cluster.vnode_of(key);
-            Came { vnode, key, record, bytes }
+            IncomingRecord { vnode, key, record, bytes }
         });
         let merged = self.merge_all(batch, &all.collect::<SmallVec<[_; 4]>>(), Hlc::ZERO);
-        Joined { is_held: merged != Merged::Cold, is_orphan: false }
+        MergeResult { is_stored: merged != MergeOutcome::Cold, is_orphan: false }
     }
 
-    /// Joins records, as one change if there are several.
-    fn merge_all(&self, batch: &mut Batch, records: &[Came<'_>], told: Hlc) -> Merged {
+    /// Merges records, atomically if there are several.
+    fn merge_all(
+        &self,
+        batch: &mut Batch,
+        records: &[IncomingRecord<'_>],
+        peer_watermark: Hlc,
+    ) -> MergeOutcome {
         let store = &self.engine.store;
-        let ahead = records.iter().find_map(|one| match one.record {
-            Record::Whole(_) => store.write_ahead(one.vnode, one.bytes),
+        let prewritten = records.iter().find_map(|one| match one.record {
+            Record::FullState(_) => store.prewrite(one.vnode, one.bytes),
             _ => None,
         });
-        let merged = match (records, ahead) {
-            ([one], None) => self.engine.run_waiting(batch, |batch| {
-                match store.write(one.vnode, batch.now, |keys| one.merge(keys, told)) {
-                    Merged::Cold => Err(Missed::from_elem(one.key.to_vec(), 1)),
+        let merged = match (records, prewritten) {
+            ([one], None) => self.engine.run_loading_blocking(batch, |batch| {
+                match store.write(one.vnode, batch.now, |keys| one.merge(keys, peer_watermark)) {
+                    MergeOutcome::Cold => Err(ColdKeys::from_elem(one.key.to_vec(), 1)),
                     merged => Ok(merged),
                 }
             }),
-            (_, ahead) => self.merge_beside(batch, records, ahead, told),
+            (_, prewritten) => self.merge_atomically(batch, records, prewritten, peer_watermark),
         };
-        if self.waiting.any() {
-            self.note_changed(batch, records.iter().map(|one| one.key));
+        if self.blocked.any() {
+            self.signal_changed_keys(batch, records.iter().map(|one| one.key));
         }
         if let Err(why) = &merged {
-            error!(vnode = records[0].vnode.0, %why, "a change was not joined: what it changes is on disk");
+            error!(vnode = records[0].vnode.0, %why, "cannot merge a replicated write: its key cannot be read from disk");
         }
-        records.iter().for_each(|one| self.engine.note(batch, one.vnode));
-        merged.unwrap_or(Merged::Cold)
+        records.iter().for_each(|one| self.engine.require_commit(batch, one.vnode));
+        merged.unwrap_or(MergeOutcome::Cold)
     }
 
-    /// Joins the long one of these records to what its key holds, and says which it is. If that has changed meanwhile,
-    /// or a floor has risen, it does so again: under the vnode's lock everybody would wait.
-    fn join_beside(
+    /// Merges the large one of these records off-lock, and returns the result with its index.
+    /// Retries if the key changes or the GC watermark rises meanwhile, because merging under the
+    /// vnode's lock would block all other requests.
+    fn merge_off_lock(
         &self,
         batch: &Batch,
-        records: &[Came<'_>],
-    ) -> Option<(Snapshot, (usize, beside::Joined))> {
+        records: &[IncomingRecord<'_>],
+    ) -> Option<(KeySnapshot, (usize, beside::OffLockMerge))> {
         let store = &self.engine.store;
         let mut last = None;
-        for _ in 0..TRIES {
+        for _ in 0..OFF_LOCK_ATTEMPTS {
             let homes = records.iter().map(|one| (one.vnode, one.key));
             let before = store.snapshot(homes, batch.now)?;
-            let (nth, joined) = records.iter().enumerate().find_map(|(nth, one)| {
-                let floor = store.floor_of(one.vnode);
-                Some((nth, before.join(one.key, one.record, floor)?))
+            let (nth, premerged) = records.iter().enumerate().find_map(|(nth, one)| {
+                let watermark = store.gc_watermark(one.vnode);
+                Some((nth, before.merge(one.key, one.record, watermark)?))
             })?;
-            let Came { vnode, key, .. } = records[nth];
-            let fits = store.write(vnode, batch.now, |keys| keys.fits(key, &before, &joined));
-            last = Some((before, (nth, joined)));
+            let IncomingRecord { vnode, key, .. } = records[nth];
+            let fits =
+                store.write(vnode, batch.now, |keys| keys.can_install(key, &before, &premerged));
+            last = Some((before, (nth, premerged)));
             if fits {
                 break;
             }
@@ -215,47 +233,52 @@ impl Requests {
         last
     }
 
-    /// Joins records as one change. What takes long of a long one is done before the vnodes' locks are taken.
-    fn merge_beside(
+    /// Merges records atomically. The slow part of a large record is done before the vnode locks
+    /// are taken.
+    fn merge_atomically(
         &self,
         batch: &Batch,
-        records: &[Came<'_>],
-        ahead: Option<Ahead>,
-        told: Hlc,
-    ) -> io::Result<Merged> {
+        records: &[IncomingRecord<'_>],
+        prewritten: Option<PrewrittenFrame>,
+        peer_watermark: Hlc,
+    ) -> io::Result<MergeOutcome> {
         let store = &self.engine.store;
         let homes = || records.iter().map(|one| (one.vnode, one.key));
-        let vnodes = each_once(homes().map(|(vnode, _)| vnode));
-        if ahead.is_some() && self.engine.memory_is_bounded() {
+        let vnodes = sorted_vnodes(homes().map(|(vnode, _)| vnode));
+        if prewritten.is_some() && self.engine.has_memory_limit() {
             let cold = self.engine.cold_among(homes(), batch.now);
             if !cold.is_empty() {
-                tokio::task::block_in_place(|| self.engine.warm_waiting(batch, &cold))?;
+                tokio::task::block_in_place(|| self.engine.load_blocking(batch, &cold))?;
             }
         }
-        let is_long = ahead.is_some() && told == Hlc::ZERO;
-        let beside = if is_long { self.join_beside(batch, records) } else { None };
-        // What is there until then is let go of behind the locks, when nobody waits for that.
-        let (before, mut joined) = beside.unzip();
-        let _one = self.alone_in(&vnodes);
-        store.unit_ahead(&vnodes, batch.now, ahead, |unit| {
-            let mut all = Merged::Done;
+        let is_long = prewritten.is_some() && peer_watermark == Hlc::ZERO;
+        let off_lock = if is_long { self.merge_off_lock(batch, records) } else { None };
+        // The old value is dropped after the locks are released, so that no request waits for that.
+        let (before, mut premerged) = off_lock.unzip();
+        let _one = self.lock_exclusive_if_multi(&vnodes);
+        store.txn_prewritten(&vnodes, batch.now, prewritten, |txn| {
+            let mut all = MergeOutcome::Done;
             for (nth, one) in records.iter().enumerate() {
-                let mut keys = unit.change(one.vnode).expect("it is held");
-                let fits = |joined: &beside::Joined| {
-                    before.as_ref().is_some_and(|before| keys.fits(one.key, before, joined))
+                let mut keys =
+                    txn.write_vnode(one.vnode).expect("the transaction has locked the vnode");
+                let fits = |premerged: &beside::OffLockMerge| {
+                    before
+                        .as_ref()
+                        .is_some_and(|before| keys.can_install(one.key, before, premerged))
                 };
-                let ready = joined.take_if(|(at, _)| *at == nth);
-                let mut merged = match ready.filter(|(_, joined)| fits(joined)) {
-                    Some((_, joined)) => keys.merge_joined(one.key, joined, one.bytes),
-                    None => one.merge(&mut keys, told),
+                let ready = premerged.take_if(|(at, _)| *at == nth);
+                let mut merged = match ready.filter(|(_, premerged)| fits(premerged)) {
+                    Some((_, premerged)) => keys.install_merged(one.key, premerged, one.bytes),
+                    None => one.merge(&mut keys, peer_watermark),
                 };
-                if merged == Merged::Cold {
-                    // It has cooled again.
-                    tokio::task::block_in_place(|| unit.warm(one.key))?;
-                    let mut keys = unit.change(one.vnode).expect("it is held");
-                    merged = one.merge(&mut keys, told);
+                if merged == MergeOutcome::Cold {
+                    // The value was spilled again.
+                    tokio::task::block_in_place(|| txn.load(one.key))?;
+                    let mut keys =
+                        txn.write_vnode(one.vnode).expect("the transaction has locked the vnode");
+                    merged = one.merge(&mut keys, peer_watermark);
                 }
-                if merged != Merged::Done {
+                if merged != MergeOutcome::Done {
                     all = merged;
                 }
             }

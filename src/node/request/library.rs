@@ -1,25 +1,25 @@
-//! FUNCTION's subcommands, as functions of the libraries that there are.
+//! The subcommands of FUNCTION, as operations on a set of libraries.
 
 use bytes::Bytes;
 
 use crate::command::args::glob;
 use crate::command::row::does::Function;
-use crate::command::row::number::is;
+use crate::command::row::number::is_keyword;
 use crate::resp::reply::Reply;
-use crate::script::engine::Engine;
-use crate::script::libraries::{Libraries, Policy};
+use crate::script::engine::ScriptEngine;
+use crate::script::libraries::{FunctionLibraries, RestorePolicy};
 
-/// Runs FUNCTION with these arguments, name and subcommand included, and writes its reply. Who is asked
-/// for what runs now answers that itself.
+/// Runs FUNCTION and writes its reply. `args` includes the command and subcommand names. The caller
+/// handles queries about the running function.
 pub fn run(
-    what: Function,
-    libraries: &mut Libraries,
-    engine: &mut Engine,
+    subcommand: Function,
+    libraries: &mut FunctionLibraries,
+    engine: &mut ScriptEngine,
     args: &[&[u8]],
     is_late: &mut dyn FnMut() -> bool,
     reply: &mut Reply,
 ) {
-    let done = match what {
+    let done = match subcommand {
         Function::Load => load(libraries, engine, &args[2..], is_late).map(|name| {
             reply.bulk(name.as_bytes());
         }),
@@ -33,10 +33,10 @@ pub fn run(
         Function::Flush => flush(libraries, &args[2..]).map(|()| reply.ok()),
         Function::Restore => restore(libraries, engine, &args[2..], is_late).map(|()| reply.ok()),
         Function::Dump | Function::List | Function::Stats => {
-            return ask(what, libraries, args, reply);
+            return query(subcommand, libraries, args, reply);
         }
         Function::Kill | Function::Call | Function::CallRo => {
-            unreachable!("{what:?} does nothing to libraries")
+            unreachable!("{subcommand:?} does nothing to libraries")
         }
     };
     if let Err(why) = done {
@@ -44,9 +44,14 @@ pub fn run(
     }
 }
 
-/// The same for what changes nothing.
-pub fn ask(what: Function, libraries: &Libraries, args: &[&[u8]], reply: &mut Reply) {
-    match what {
+/// Runs a read-only subcommand.
+pub fn query(
+    subcommand: Function,
+    libraries: &FunctionLibraries,
+    args: &[&[u8]],
+    reply: &mut Reply,
+) {
+    match subcommand {
         Function::Dump => reply.bulk(&libraries.dump()),
         Function::Stats => stats(libraries, None, reply),
         _ => {
@@ -58,89 +63,89 @@ pub fn ask(what: Function, libraries: &Libraries, args: &[&[u8]], reply: &mut Re
 }
 
 fn load(
-    libraries: &mut Libraries,
-    engine: &mut Engine,
+    libraries: &mut FunctionLibraries,
+    engine: &mut ScriptEngine,
     args: &[&[u8]],
     is_late: &mut dyn FnMut() -> bool,
 ) -> Result<String, String> {
     let Some((text, options)) = args.split_last() else {
         return Err("ERR wrong number of arguments for 'function|load' command".to_owned());
     };
-    if let Some(option) = options.iter().find(|option| !is(option, "replace")) {
+    if let Some(option) = options.iter().find(|option| !is_keyword(option, "replace")) {
         return Err(format!("ERR Unknown option given: {}", String::from_utf8_lossy(option)));
     }
     libraries.load(engine, Bytes::copy_from_slice(text), !options.is_empty(), is_late)
 }
 
-/// What is said of a subcommand with too many arguments.
-fn too_many(name: &str) -> String {
+/// The error for a subcommand with too many arguments.
+fn arity_error(name: &str) -> String {
     format!("ERR unknown subcommand or wrong number of arguments for '{name}'. Try FUNCTION HELP.")
 }
 
-fn flush(libraries: &mut Libraries, args: &[&[u8]]) -> Result<(), String> {
+fn flush(libraries: &mut FunctionLibraries, args: &[&[u8]]) -> Result<(), String> {
     match args {
-        [_, _, ..] => return Err(too_many("FLUSH")),
-        [how] if !is(how, "sync") && !is(how, "async") => {
+        [_, _, ..] => return Err(arity_error("FLUSH")),
+        [how] if !is_keyword(how, "sync") && !is_keyword(how, "async") => {
             return Err("ERR FUNCTION FLUSH only supports SYNC|ASYNC option".to_owned());
         }
-        _ => *libraries = Libraries::default(),
+        _ => *libraries = FunctionLibraries::default(),
     }
     Ok(())
 }
 
 fn restore(
-    libraries: &mut Libraries,
-    engine: &mut Engine,
+    libraries: &mut FunctionLibraries,
+    engine: &mut ScriptEngine,
     args: &[&[u8]],
     is_late: &mut dyn FnMut() -> bool,
 ) -> Result<(), String> {
     let policy = match args {
-        [_] => Policy::Append,
-        [_, policy] if is(policy, "append") => Policy::Append,
-        [_, policy] if is(policy, "replace") => Policy::Replace,
-        [_, policy] if is(policy, "flush") => Policy::Flush,
+        [_] => RestorePolicy::Append,
+        [_, policy] if is_keyword(policy, "append") => RestorePolicy::Append,
+        [_, policy] if is_keyword(policy, "replace") => RestorePolicy::Replace,
+        [_, policy] if is_keyword(policy, "flush") => RestorePolicy::Flush,
         [_, _] => {
             let text =
                 "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.";
             return Err(text.to_owned());
         }
-        _ => return Err(too_many("RESTORE")),
+        _ => return Err(arity_error("RESTORE")),
     };
     libraries.restore(engine, args[0], policy, is_late)
 }
 
-fn list(libraries: &Libraries, args: &[&[u8]], reply: &mut Reply) -> Result<(), String> {
+fn list(libraries: &FunctionLibraries, args: &[&[u8]], reply: &mut Reply) -> Result<(), String> {
     let (mut with_code, mut pattern) = (false, None);
     let mut args = args.iter();
     while let Some(arg) = args.next() {
-        if !with_code && is(arg, "withcode") {
+        if !with_code && is_keyword(arg, "withcode") {
             with_code = true;
-        } else if pattern.is_none() && is(arg, "libraryname") {
+        } else if pattern.is_none() && is_keyword(arg, "libraryname") {
             pattern = Some(args.next().ok_or("ERR library name argument was not given")?);
         } else {
             return Err(format!("ERR Unknown argument {}", String::from_utf8_lossy(arg)));
         }
     }
-    let is_meant = |name: &str| pattern.is_none_or(|it| glob::matches_nocase(it, name.as_bytes()));
-    let meant: Vec<_> = libraries.iter().filter(|library| is_meant(&library.name)).collect();
-    reply.array(meant.len());
-    meant.iter().for_each(|library| library.describe(with_code, reply));
+    let is_match = |name: &str| pattern.is_none_or(|it| glob::matches_nocase(it, name.as_bytes()));
+    let matching: Vec<_> = libraries.iter().filter(|library| is_match(&library.name)).collect();
+    reply.array(matching.len());
+    matching.iter().for_each(|library| library.describe(with_code, reply));
     Ok(())
 }
 
-/// A function that runs.
+/// A function that is running.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Running {
+pub struct RunningFunction {
     /// Its name.
     pub name: Vec<u8>,
     /// The request that called it.
     pub command: Vec<Vec<u8>>,
-    /// For how long it has run.
+    /// How long it has been running.
     pub duration_ms: u64,
 }
 
-/// Writes what FUNCTION STATS answers while `running` runs.
-pub fn stats(libraries: &Libraries, running: Option<&Running>, reply: &mut Reply) {
+/// Writes the reply of FUNCTION STATS.
+pub fn stats(libraries: &FunctionLibraries, running: Option<&RunningFunction>, reply: &mut Reply) {
     reply.map(2);
     reply.bulk(b"running_script");
     match running {

@@ -1,65 +1,65 @@
-//! Light reads: of one key, which one other replica must hold as it was seen here.
+//! Digest reads: the fast path for a single-key quorum read that one other replica must confirm.
 //!
 //! ```text
-//!  looks ─► asks one replica ─► "the same" ─► answers
-//!                 │ it says anything else, is slow or lost, or the next read of the key comes
+//!  read ─► send the digest to one replica ─► "same" ─► reply
+//!                 │ any other answer, a slow or lost peer, or the next read of the key
 //!                 ▼
-//!          becomes an operation that has asked that replica
+//!          upgraded to a full operation that has already asked that replica
 //! ```
 //!
-//! Most reads that ask are such, and most of them find two replicas alike. So they take a place among the
-//! [operations](super::quorum) and need no machine.
+//! Most quorum reads are of this kind, and most find both replicas equal. So they take a slot among
+//! the [operations](super::quorum) but need no state machine.
 //!
-//! Invariant: a light read is alone in its [line](super::line).
+//! Invariant: a digest read is alone in its [key queue](super::line).
 
 use std::collections::hash_map::Entry;
 
 use smallvec::smallvec;
 
-use crate::base::events::Class;
-use crate::base::id::VnodeId;
-use crate::base::time::{Moment, UnixMs};
-use crate::command::row::spec::{Keyed, Run};
-use crate::coordinator::contract::{Effective, Override};
+use crate::base::events::EventClass;
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::time::{MonotonicMs, UnixMs};
+use crate::command::row::spec::{CommandFn, ExecKind};
+use crate::coordinator::contract::{EffectiveQuorum, QuorumOverride};
 use crate::coordinator::operation::{self, Effect};
-use crate::coordinator::stand_in::Ask;
-use crate::node::links::questions::{Asked, Asking};
-use crate::node::task::batch::{Batch, PeerIndex, ReplyTo};
+use crate::coordinator::stand_in::QuorumPlan;
+use crate::node::links::questions::{PendingRpc, QuorumRpc};
+use crate::node::task::batch::{Batch, ReplyTo};
 use crate::node::task::replies::ReplyBytes;
-use crate::node::task::slab::Ticket;
-use crate::node::task::{KeptRequest, Missed, Outcome, Task};
-use crate::peer::message::{CHECK_LIGHT, FwdStatus, Message, Verdict};
+use crate::node::task::slab::SlabKey;
+use crate::node::task::{ColdKeys, OwnedRequest, RequestOutcome, VnodeRequest};
+use crate::peer::message::{CHECK_DIGEST_READ, CheckResponse, FwdStatus, Message};
 use crate::resp::reply::Reply;
-use crate::version::known::Seen;
+use crate::version::known::ObservedEntry;
 
-use super::Requests;
-use super::line::{Line, Place};
-use super::quorum::{Absent, Operation, UnderWay, Work};
+use super::Executor;
+use super::line::{KeyQueueId, QueuePosition};
+use super::quorum::{AbsentKeys, OperationRequest, OperationSlot, QuorumTask};
 
-/// See the head of this file.
+/// A read that waits for one replica to confirm its digest.
 #[derive(Debug)]
-pub(in crate::node) struct Light {
-    /// Who was asked, and when.
-    peer: PeerIndex,
-    since: Moment,
-    request: KeptRequest,
-    /// The place of its key among the arguments.
+pub(in crate::node) struct DigestRead {
+    /// The replica that was asked, and when.
+    peer: MemberIndex,
+    since: MonotonicMs,
+    request: OwnedRequest,
+    /// The index of its key among the arguments.
     key: u32,
-    run: Keyed,
+    run: CommandFn,
     vnode: VnodeId,
-    effective: Effective,
+    effective: EffectiveQuorum,
     /// The W of its contract.
     w: u8,
-    seen: Seen,
+    seen: ObservedEntry,
     reply: ReplyBytes,
-    absent: Absent,
+    absent: AbsentKeys,
     reply_to: ReplyTo,
     deadline: UnixMs,
-    line: Line,
+    queue: KeyQueueId,
 }
 
-impl Light {
-    pub(super) fn peer(&self) -> PeerIndex {
+impl DigestRead {
+    pub(super) fn peer(&self) -> MemberIndex {
         self.peer
     }
 
@@ -68,121 +68,125 @@ impl Light {
     }
 }
 
-impl Requests {
-    /// Whom a request is to ask if it can be a light read.
-    pub(super) fn asks_lightly(&self, task: Task<'_, '_>, ask: &Ask) -> Option<PeerIndex> {
-        let Task { request, vnode, .. } = task;
+impl Executor {
+    /// The replica to ask, if the request can be a digest read.
+    pub(super) fn digest_read_peer(
+        &self,
+        task: VnodeRequest<'_, '_>,
+        plan: &QuorumPlan,
+    ) -> Option<MemberIndex> {
+        let VnodeRequest { request, vnode, .. } = task;
         let is_plain = !request.writes()
-            && matches!(request.spec.run, Run::Slot(_) | Run::Each { .. })
-            // Of what asks for other R and W the session keeps the order.
-            && request.asked == Override::default()
-            && ask.asks_one_replica();
-        is_plain.then(|| self.cluster.routes.first_to_ask(vnode)).flatten()
+            && matches!(request.spec.run, ExecKind::Slot(_) | ExecKind::PerKey { .. })
+            // The session keeps requests with an R or W override in order.
+            && request.quorum_override == QuorumOverride::default()
+            && plan.needs_one_peer();
+        is_plain.then(|| self.cluster.routes.first_read_target(vnode)).flatten()
     }
 
-    /// Begins a light read, unless the request must be an operation: then `reply_to` is handed back. `Err`:
-    /// what it needs and is on disk; nothing was done.
-    pub(super) fn begin_light(
+    /// Starts a digest read, or hands `reply_to` back if the request needs a full operation. The
+    /// outer `Err` lists the cold keys that it needs; nothing was done.
+    pub(super) fn begin_digest_read(
         &self,
         batch: &mut Batch,
-        task: Task<'_, '_>,
-        ask: &Ask,
-        peer: PeerIndex,
+        task: VnodeRequest<'_, '_>,
+        plan: &QuorumPlan,
+        peer: MemberIndex,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
-    ) -> Result<Result<Outcome, ReplyTo>, Missed> {
-        let Task { request, vnode, run } = task;
-        let places = request.key_places();
-        let [place] = places[..] else { return Ok(Err(reply_to())) };
-        let key = request.args[place as usize];
-        let (mark, mut absent) = (out.bytes.len(), Absent::new());
-        let looked = self.run_look(batch, task, [key].into_iter(), out, &mut absent);
+    ) -> Result<Result<RequestOutcome, ReplyTo>, ColdKeys> {
+        let VnodeRequest { request, vnode, run } = task;
+        let positions = request.key_indexes();
+        let [position] = positions[..] else { return Ok(Err(reply_to())) };
+        let key = request.args[position as usize];
+        let (mark, mut absent) = (out.bytes.len(), AbsentKeys::new());
+        let looked = self.run_quorum_read(batch, task, [key].into_iter(), out, &mut absent);
         let reply = ReplyBytes::from_slice(&out.bytes[mark..]);
         out.bytes.truncate(mark);
         let (mut seen, reply_to) = (looked?, reply_to());
-        let Some(seen) = seen.pop().filter(|seen| seen.known.is_none()) else {
+        let Some(seen) = seen.pop().filter(|seen| seen.summary.is_none()) else {
             return Ok(Err(reply_to));
         };
-        let (digest, key_hash) = (seen.digest, self.engine.store.seed().key(key));
-        let line = Line::new(reply_to.peer(), false, key_hash);
-        let ticket = {
-            let mut lines = self.lines.0.lock();
-            let Entry::Vacant(last) = lines.entry(line.0) else { return Ok(Err(reply_to)) };
-            let light = Light {
+        let (digest, key_hash) = (seen.digest, self.engine.store.seed().hash_key(key));
+        let queue = KeyQueueId::new(reply_to.peer(), false, key_hash);
+        let slab_key = {
+            let mut queues = self.key_queues.0.lock();
+            let Entry::Vacant(last) = queues.entry(queue.0) else { return Ok(Err(reply_to)) };
+            let read = DigestRead {
                 peer,
-                since: batch.moment,
-                request: KeptRequest::of(request),
-                key: place,
+                since: batch.monotonic,
+                request: OwnedRequest::of(request),
+                key: position,
                 run,
                 vnode,
-                effective: ask.effective,
-                w: ask.usual,
+                effective: plan.effective,
+                w: plan.contract_w,
                 seen,
                 reply,
                 absent,
                 reply_to,
                 deadline: self.deadline(batch.now, request.size()),
-                line,
+                queue,
             };
-            *last.insert(self.operations.0.lock().insert(UnderWay::Light(light)))
+            *last.insert(self.operations.0.lock().insert(OperationSlot::Digest(read)))
         };
         self.metrics.quorum_reads.bump();
-        let id = ticket.number() | CHECK_LIGHT;
+        let id = slab_key.number() | CHECK_DIGEST_READ;
         batch.to(peer).send(&Message::Check { id, vnode, flags: 0, digest, key });
-        batch.operations.begun.push(ticket);
-        Ok(Ok(Outcome::Pending))
+        batch.operations.started.push(slab_key);
+        Ok(Ok(RequestOutcome::Pending))
     }
 
-    /// A peer has answered the check of a light read, or of what became of it.
-    pub(super) fn light_answered(
+    /// Handles the reply to a digest read's check, also if the read has been upgraded since.
+    pub(super) fn on_digest_read_reply(
         &self,
         batch: &mut Batch,
-        peer: PeerIndex,
-        ticket: Ticket,
-        verdict: Verdict<'_>,
+        peer: MemberIndex,
+        slab_key: SlabKey,
+        verdict: CheckResponse<'_>,
     ) {
-        if verdict == Verdict::Same
-            && let Some(light) = self.operations.take_light(ticket, peer)
+        if verdict == CheckResponse::Same
+            && let Some(read) = self.operations.take_digest_read(slab_key, peer)
         {
-            self.cluster.routes.set_late(peer, false);
-            batch.operations.took_ms.push(batch.moment.since(light.since));
-            for key in light.absent {
-                batch.notices.tell(Class::Miss, "keymiss", &key);
+            self.cluster.routes.set_slow(peer, false);
+            batch.operations.latencies_ms.push(batch.monotonic.since(read.since));
+            for key in read.absent {
+                batch.events.emit(EventClass::Miss, "keymiss", &key);
             }
-            batch.settle(light.reply_to, FwdStatus::Ok, light.reply);
-            return self.leave_line(ticket, light.line);
+            batch.complete(read.reply_to, FwdStatus::Ok, read.reply);
+            return self.leave_queue(slab_key, read.queue);
         }
-        let Some(operation) = self.operation(ticket) else { return };
-        let first = operation.lock().first.take_if(|(asked, _)| *asked == peer);
-        if let Some((_, question)) = first {
-            self.check_answered(batch, peer, question.number(), verdict);
+        let Some(operation) = self.operation(slab_key) else { return };
+        let first = operation.lock().digest_check.take_if(|(asked, _)| *asked == peer);
+        if let Some((_, rpc)) = first {
+            self.on_check_reply(batch, peer, rpc.number(), verdict);
         }
     }
 
-    /// Makes an operation of a light read.
-    pub(super) fn make_whole(&self, ticket: Ticket, light: Light) -> Operation {
-        let Light { peer, since, vnode, .. } = light;
+    /// Upgrades a digest read to a full operation.
+    pub(super) fn upgrade_digest_read(&self, slab_key: SlabKey, read: DigestRead) -> QuorumTask {
+        let DigestRead { peer, since, vnode, .. } = read;
         let to = self.cluster.routes.node(peer);
-        let mut others = self.cluster.routes.others(vnode);
+        let mut others = self.cluster.routes.other_replicas(vnode);
         others.retain(|other| *other != to);
         others.insert(0, to);
-        let (ask, mut effects) = (Ask::of_replicas(light.effective, light.w), Vec::new());
-        let seen = smallvec![light.seen];
-        let machine = operation::Operation::start(false, &others, &ask, seen, &mut effects);
-        let [Effect::Check { question, .. }] = effects[..] else {
-            unreachable!("a light read asks one replica")
+        let (plan, mut effects) = (QuorumPlan::replicas_only(read.effective, read.w), Vec::new());
+        let seen = smallvec![read.seen];
+        let machine = operation::QuorumOperation::start(false, &others, &plan, seen, &mut effects);
+        let [Effect::Check { request: rpc, .. }] = effects[..] else {
+            unreachable!("a digest read asks one replica")
         };
-        let asking = Asking { operation: ticket, question, peer, since };
-        let asked = self.links.asked.lock().insert(Asked::Question(asking));
-        Operation {
+        let entry = QuorumRpc { operation: slab_key, rpc, peer, since };
+        let asked = self.replication.pending_rpcs.lock().insert(PendingRpc::Quorum(entry));
+        QuorumTask {
             machine,
-            work: Work::of_one(light.request, light.key, light.run, vnode, light.w),
-            reply: light.reply,
-            absent: light.absent,
-            reply_to: Some(light.reply_to),
-            deadline: light.deadline,
-            place: Place::alone(light.line),
-            first: Some((peer, asked)),
+            work: OperationRequest::single_key(read.request, read.key, read.run, vnode, read.w),
+            reply: read.reply,
+            absent: read.absent,
+            reply_to: Some(read.reply_to),
+            deadline: read.deadline,
+            position: QueuePosition::alone(read.queue),
+            digest_check: Some((peer, asked)),
         }
     }
 }

@@ -1,137 +1,158 @@
-//! Lines: operations on one key keep the order of their clients without waiting for each other.
+//! Per-key ordering of quorum operations: operations on one key keep their clients' order, while
+//! their RPCs overlap.
 //!
 //! ```text
-//!  SET k 1 ─► asks ───► runs ─► acknowledged            a write runs when the one before it has run
-//!  SET k 2 ─► asks ───·─► runs ─► acknowledged          a read answers when the one before it has,
-//!  SET k 3 ─► asks ───··─► runs ─► acknowledged         from nothing older
+//!  SET k 1 ─► asks ───► runs ─► acknowledged       a write runs after the previous one;
+//!  SET k 2 ─► asks ───·─► runs ─► acknowledged     a read replies after the previous one,
+//!  SET k 3 ─► asks ───··─► runs ─► acknowledged    and never from an older state
 //! ```
 //!
-//! A session sends on writes of one key side by side, and reads of one key; between the two kinds it
-//! waits (`server/order.rs`). Here they stand in line: the operations of one kind, on one key, that
-//! came from one side (this node's clients, or those of one peer), in the order in which they came.
+//! A session submits writes of one key concurrently, and likewise reads; between the two kinds it
+//! waits (`server/order.rs`). Here each queue holds the operations of one kind, on one key, from
+//! one origin (this node's clients, or those of one peer), in arrival order.
 //!
-//! Invariant: nobody who holds an operation's lock waits for the lock of one before it.
+//! Invariant: no task that holds an operation's lock waits for the lock of an earlier one.
 
 use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 
-use crate::base::hash::{ByHash, Digest};
-use crate::node::task::batch::{Batch, PeerIndex, ReplyTo, Turn};
-use crate::node::task::slab::Ticket;
+use crate::base::hash::{Digest, PrehashedMap};
+use crate::base::id::MemberIndex;
+use crate::node::task::batch::{Batch, ReadyOperation, ReplyTo};
+use crate::node::task::slab::SlabKey;
 
-use super::Requests;
-use super::quorum::Operation;
+use super::Executor;
+use super::quorum::QuorumTask;
 
-/// Which line, as a hash. Two with one hash only take turns.
+/// Identifies a queue by a hash. A collision only serializes two queues.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Line(pub(super) u64);
+pub(super) struct KeyQueueId(pub(super) u64);
 
-/// The last of each line.
+/// The last operation of each queue.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Lines(pub(super) Mutex<ByHash<Ticket>>);
+pub(in crate::node) struct KeyQueues(pub(super) Mutex<PrehashedMap<SlabKey>>);
 
-impl Line {
-    /// `side`: the peer it came from; `None`: a client of this node. `key`: the key's hash.
-    pub(super) fn new(side: Option<PeerIndex>, writes: bool, key: u64) -> Line {
-        let which = side.map_or(0, |peer| u64::from(peer) + 1) << 1 | u64::from(writes);
-        Line(key.wrapping_add(which.wrapping_mul(0x9E37_79B9_7F4A_7C15)))
+impl KeyQueueId {
+    /// `origin` is the peer that forwarded the request, or `None` for a local client. `key` is the
+    /// key's hash.
+    pub(super) fn new(origin: Option<MemberIndex>, writes: bool, key: u64) -> KeyQueueId {
+        let which = origin.map_or(0, |peer| u64::from(peer) + 1) << 1 | u64::from(writes);
+        KeyQueueId(key.wrapping_add(which.wrapping_mul(0x9E37_79B9_7F4A_7C15)))
     }
 }
 
-/// An operation's place in its line.
+/// An operation's position in its queue.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Place {
-    pub(super) line: Option<Line>,
-    pub(in crate::node) waits: bool,
-    /// It has run, was answered or has failed: the next one's turn, unless it waits itself.
-    is_through: bool,
-    has_handed_on: bool,
-    /// Whether it has taken its keys anew since it began.
-    pub(super) has_looked_again: bool,
-    pub(in crate::node) next: Option<Ticket>,
+pub(in crate::node) struct QueuePosition {
+    pub(super) queue: Option<KeyQueueId>,
+    pub(in crate::node) is_waiting: bool,
+    /// It has run, replied or failed, so the next one may proceed unless this one is still waiting.
+    is_finished: bool,
+    has_released_next: bool,
+    /// Whether it has read its keys again since it started.
+    pub(super) has_reread: bool,
+    pub(in crate::node) next: Option<SlabKey>,
 }
 
-impl Place {
-    /// The last place in a line. It waits until it is known whether anybody stands before it.
-    pub(super) fn at_end(reply_to: &ReplyTo, writes: bool, key: u64) -> Place {
-        Place {
-            line: Some(Line::new(reply_to.peer(), writes, key)),
-            waits: true,
-            ..Place::default()
+impl QueuePosition {
+    /// The tail of a queue. It waits until it is known whether there is a predecessor.
+    pub(super) fn at_end(reply_to: &ReplyTo, writes: bool, key: u64) -> QueuePosition {
+        QueuePosition {
+            queue: Some(KeyQueueId::new(reply_to.peer(), writes, key)),
+            is_waiting: true,
+            ..QueuePosition::default()
         }
     }
 
-    /// The only place in a line.
-    pub(super) fn alone(line: Line) -> Place {
-        Place { line: Some(line), ..Place::default() }
+    /// The only position in a queue.
+    pub(super) fn alone(line: KeyQueueId) -> QueuePosition {
+        QueuePosition { queue: Some(line), ..QueuePosition::default() }
     }
 }
 
-impl Requests {
-    /// Puts an operation that nobody else has heard of behind the last of its line; `false`: nobody is
-    /// before it.
-    pub(super) fn stand_in_line(&self, ticket: Ticket, line: Option<Line>) -> bool {
+impl Executor {
+    /// Appends a new operation, not yet visible to other tasks, to its queue. Returns `false` if it
+    /// has no predecessor.
+    pub(super) fn enqueue_operation(&self, slab_key: SlabKey, line: Option<KeyQueueId>) -> bool {
         let Some(line) = line else { return false };
-        let last = self.lines.0.lock().insert(line.0, ticket);
+        let last = self.key_queues.0.lock().insert(line.0, slab_key);
         let Some(last) = last.and_then(|last| self.operation(last)) else { return false };
         let mut last = last.lock();
-        if last.place.has_handed_on {
+        if last.position.has_released_next {
             return false;
         }
-        last.place.next = Some(ticket);
+        last.position.next = Some(slab_key);
         true
     }
 
-    /// An operation has come so far that the next in its line may go on.
-    pub(super) fn pass(&self, batch: &mut Batch, ticket: Ticket, operation: &mut Operation) {
-        operation.place.is_through = true;
-        if !operation.place.waits {
-            // Who came later has also looked later, unless this one did so again.
-            let floor = operation.machine.floor().filter(|_| operation.place.has_looked_again);
-            self.hand_on(&mut batch.turns, ticket, &mut operation.place, floor);
+    /// Marks an operation as far enough along for its successor to proceed.
+    pub(super) fn finish_turn(
+        &self,
+        batch: &mut Batch,
+        slab_key: SlabKey,
+        operation: &mut QuorumTask,
+    ) {
+        operation.position.is_finished = true;
+        if !operation.position.is_waiting {
+            // A later operation has also read later, unless this one read again.
+            let read_digest =
+                operation.machine.read_digest().filter(|_| operation.position.has_reread);
+            self.release_next(
+                &mut batch.ready_operations,
+                slab_key,
+                &mut operation.position,
+                read_digest,
+            );
         }
     }
 
-    /// Tells those in line whose turn has come. Called at the end of whatever may let somebody pass.
-    pub(super) fn take_turns(&self, batch: &mut Batch) {
-        while let Some(Turn { next, floor }) = batch.turns.pop_front() {
+    /// Resumes the operations whose turn has come. Call after anything that may finish an
+    /// operation's turn.
+    pub(super) fn run_ready_operations(&self, batch: &mut Batch) {
+        while let Some(ReadyOperation { next, read_digest }) = batch.ready_operations.pop_front() {
             let Some(operation) = self.operation(next) else { continue };
             let mut operation = operation.lock();
-            operation.place.waits = false;
-            if operation.place.is_through {
-                // It has failed meanwhile.
-                self.hand_on(&mut batch.turns, next, &mut operation.place, floor);
-                self.forget(next);
+            operation.position.is_waiting = false;
+            if operation.position.is_finished {
+                // It has failed in the meantime.
+                self.release_next(
+                    &mut batch.ready_operations,
+                    next,
+                    &mut operation.position,
+                    read_digest,
+                );
+                self.remove_operation(next);
                 continue;
             }
-            let may_be_older = floor.is_some() && floor != operation.machine.floor();
+            let may_be_older =
+                read_digest.is_some() && read_digest != operation.machine.read_digest();
             self.on_turn(batch, next, &mut operation, may_be_older);
         }
     }
 
-    fn hand_on(
+    fn release_next(
         &self,
-        turns: &mut VecDeque<Turn>,
-        ticket: Ticket,
-        place: &mut Place,
-        floor: Option<Digest>,
+        turns: &mut VecDeque<ReadyOperation>,
+        slab_key: SlabKey,
+        position: &mut QueuePosition,
+        read_digest: Option<Digest>,
     ) {
-        let Some(line) = place.line else { return };
-        if std::mem::replace(&mut place.has_handed_on, true) {
+        let Some(line) = position.queue else { return };
+        if std::mem::replace(&mut position.has_released_next, true) {
             return;
         }
-        match place.next.take() {
-            Some(next) => turns.push_back(Turn { next, floor }),
-            None => self.leave_line(ticket, line),
+        match position.next.take() {
+            Some(next) => turns.push_back(ReadyOperation { next, read_digest }),
+            None => self.leave_queue(slab_key, line),
         }
     }
 
-    /// The last of a line is through.
-    pub(super) fn leave_line(&self, ticket: Ticket, line: Line) {
-        let mut lines = self.lines.0.lock();
-        if lines.get(&line.0) == Some(&ticket) {
-            lines.remove(&line.0);
+    /// Removes the queue if `slab_key` is its last operation.
+    pub(super) fn leave_queue(&self, slab_key: SlabKey, line: KeyQueueId) {
+        let mut queues = self.key_queues.0.lock();
+        if queues.get(&line.0) == Some(&slab_key) {
+            queues.remove(&line.0);
         }
     }
 }

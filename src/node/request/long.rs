@@ -1,7 +1,7 @@
-//! Scripts that run for long: who waits for them, who is told BUSY, and who ends them.
+//! Long-running scripts: waiting for them, the BUSY error, and SCRIPT KILL.
 //!
 //! ```text
-//!  n1: SCRIPT KILL ──► kv.scripts kill ──► n2, n3: none runs · it is killed · it has written
+//!  n1: SCRIPT KILL ──► kv.scripts kill ──► n2, n3: none runs · killed · has written
 //!        ▲ the best answer ◄──────────────────────────┘
 //! ```
 
@@ -13,230 +13,236 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::time::sleep;
 
-use crate::base::id::VnodeId;
-use crate::command::row::does::{Together, Whole};
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::command::row::does::{AtomicCommand, FanOutCommand};
 use crate::command::row::flags::Flag;
-use crate::command::row::spec::{Run, Spec};
+use crate::command::row::spec::{ExecKind, Spec};
 use crate::command::unit::rows;
-use crate::coordinator::contract::Override;
-use crate::node::task::batch::{Batch, PeerIndex, ReplyTo};
-use crate::node::task::replies::{Replies, ReplyBytes};
-use crate::node::task::scripts::{Heard, Sought};
-use crate::node::task::{KeptRequest, Outcome, Request, refuse};
+use crate::coordinator::contract::QuorumOverride;
+use crate::node::task::batch::{Batch, ReplyTo};
+use crate::node::task::replies::{ReplyBytes, ReplyQueue};
+use crate::node::task::scripts::{PeerLookup, PeerReplies};
+use crate::node::task::{OwnedRequest, Request, RequestOutcome, reply_error};
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::database::Database;
 
-use super::Requests;
+use super::Executor;
 
-/// How often it is looked whether a script has given back what all keys are asked for.
-const AGAIN: Duration = Duration::from_millis(20);
+/// Interval between checks whether a script has released the requested vnodes.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The reply that says so.
-pub(super) fn error(text: &str) -> ReplyBytes {
+/// Encodes an error reply.
+pub(super) fn error_reply(text: &str) -> ReplyBytes {
     let mut reply = Reply::new(Protocol::Resp2);
     reply.error(text);
     ReplyBytes::from_slice(&reply.bytes)
 }
 
-/// What is answered where nothing runs for long.
-pub const NONE_RUNS: &str = "NOTBUSY No scripts in execution right now.";
+/// The error when no script is running for long.
+pub const NOT_BUSY_ERROR: &str = "NOTBUSY No scripts in execution right now.";
 
-const HAS_WRITTEN: &str = "UNKILLABLE Sorry the script already executed write commands against the dataset. You can \
+const UNKILLABLE_ERROR: &str = "UNKILLABLE Sorry the script already executed write commands against the dataset. You can \
                            either wait the script termination or kill the server in a hard way using the SHUTDOWN \
                            NOSAVE command.";
 
-/// What runs for long.
+/// The kind of a long-running script.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
-    /// Of EVAL and its kin.
+pub enum ScriptKind {
+    /// Started by EVAL or a related command.
     Script,
-    /// Of FCALL.
+    /// Started by FCALL.
     Function,
 }
 
-impl Kind {
-    /// What others are answered.
-    fn busy(self) -> &'static str {
+impl ScriptKind {
+    /// The BUSY error for other clients.
+    fn busy_error(self) -> &'static str {
         match self {
-            Kind::Script => {
+            ScriptKind::Script => {
                 "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE."
             }
-            Kind::Function => {
+            ScriptKind::Function => {
                 "BUSY Redis is busy running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE."
             }
         }
     }
 }
 
-/// What nodes are asked about their scripts.
+/// A script control request that is sent to all nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Word {
-    /// End those that have written nothing.
-    Kill(Kind),
-    /// Forget those that EVALSHA calls.
+pub enum ScriptControl {
+    /// Kill the scripts that have not written.
+    Kill(ScriptKind),
+    /// Flush the script cache.
     Flush,
-    /// Tell which function runs for long: name, milliseconds, request.
-    Tell,
+    /// Report the long-running function: name, milliseconds and request.
+    Report,
 }
 
-impl Word {
-    const ALL: [(Word, &'static str); 4] = [
-        (Word::Kill(Kind::Script), "kill"),
-        (Word::Kill(Kind::Function), "kill-function"),
-        (Word::Flush, "flush"),
-        (Word::Tell, "tell"),
+impl ScriptControl {
+    const ALL: [(ScriptControl, &'static str); 4] = [
+        (ScriptControl::Kill(ScriptKind::Script), "kill"),
+        (ScriptControl::Kill(ScriptKind::Function), "kill-function"),
+        (ScriptControl::Flush, "flush"),
+        (ScriptControl::Report, "tell"),
     ];
 }
 
-/// A script that runs for long.
+/// A long-running script.
 #[derive(Debug)]
-pub(super) struct Long {
+pub(super) struct BusyScript {
     pub(super) since: Instant,
     pub(super) vnodes: Mutex<SmallVec<[VnodeId; 4]>>,
-    /// The request that called a function: FCALL, its name, and so on.
+    /// For a function, the request that called it: FCALL, its name, and so on.
     pub(super) function: Option<Vec<Vec<u8>>>,
     pub(super) has_written: AtomicBool,
     pub(super) is_killed: AtomicBool,
 }
 
-impl Long {
-    fn kind(&self) -> Kind {
-        if self.function.is_some() { Kind::Function } else { Kind::Script }
+impl BusyScript {
+    fn kind(&self) -> ScriptKind {
+        if self.function.is_some() { ScriptKind::Function } else { ScriptKind::Script }
     }
 }
 
-/// Those that run here.
+/// The long-running scripts on this node.
 #[derive(Debug, Default)]
-pub(super) struct Running {
-    all: Mutex<Vec<Arc<Long>>>,
-    /// After so long what they hold is refused to others, and no longer waited for; 0: never.
+pub(super) struct BusyScripts {
+    all: Mutex<Vec<Arc<BusyScript>>>,
+    /// After this many milliseconds, requests for a script's keys get BUSY instead of waiting; 0:
+    /// never.
     busy_after_ms: AtomicU64,
 }
 
-/// What holds the keys of a request.
+/// The state of the script that blocks a request.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Holder {
-    /// What others are answered once they wait no longer.
-    pub(super) busy: &'static str,
-    /// Whether it has run for so long.
-    pub(super) is_over: bool,
+pub(super) struct BusyStatus {
+    /// The error for requests that stop waiting.
+    pub(super) error: &'static str,
+    /// Whether the script has run past the busy threshold.
+    pub(super) is_past_threshold: bool,
 }
 
-impl Running {
-    pub(super) fn enter(&self, long: &Arc<Long>) {
-        self.all.lock().push(long.clone());
+impl BusyScripts {
+    pub(super) fn enter(&self, script: &Arc<BusyScript>) {
+        self.all.lock().push(script.clone());
     }
 
-    pub(super) fn leave(&self, long: &Arc<Long>) {
-        self.all.lock().retain(|other| !Arc::ptr_eq(other, long));
+    pub(super) fn leave(&self, script: &Arc<BusyScript>) {
+        self.all.lock().retain(|other| !Arc::ptr_eq(other, script));
     }
 
-    /// What holds such a vnode, if anything does for long.
-    pub(super) fn holder(&self, which: impl Fn(VnodeId) -> bool) -> Option<Holder> {
+    /// Finds a long-running script that holds a vnode matching `which`.
+    pub(super) fn find(&self, which: impl Fn(VnodeId) -> bool) -> Option<BusyStatus> {
         let all = self.all.lock();
-        let found = all.iter().find(|long| long.vnodes.lock().iter().any(|&vnode| which(vnode)))?;
+        let found =
+            all.iter().find(|script| script.vnodes.lock().iter().any(|&vnode| which(vnode)))?;
         let after = self.busy_after_ms.load(Ordering::Relaxed);
-        let is_over = after > 0 && found.since.elapsed() >= Duration::from_millis(after);
-        Some(Holder { busy: found.kind().busy(), is_over })
+        let is_past_threshold = after > 0 && found.since.elapsed() >= Duration::from_millis(after);
+        Some(BusyStatus { error: found.kind().busy_error(), is_past_threshold })
     }
 
-    /// Ends those that have written nothing.
-    fn kill(&self, kind: Kind) -> Result<(), &'static str> {
+    /// Kills the scripts of this kind that have not written.
+    fn kill(&self, kind: ScriptKind) -> Result<(), &'static str> {
         let all = self.all.lock();
-        let Some(first) = all.first() else { return Err(NONE_RUNS) };
-        let may_end = |long: &&Arc<Long>| !long.has_written.load(Ordering::Acquire);
+        let Some(first) = all.first() else { return Err(NOT_BUSY_ERROR) };
+        let may_end = |script: &&Arc<BusyScript>| !script.has_written.load(Ordering::Acquire);
         let mut ending = all.iter().filter(may_end).peekable();
         if ending.peek().is_none() {
-            return Err(HAS_WRITTEN);
+            return Err(UNKILLABLE_ERROR);
         }
-        let ended = ending.filter(|long| long.kind() == kind);
-        match ended.map(|long| long.is_killed.store(true, Ordering::Release)).count() {
-            0 => Err(first.kind().busy()),
+        let ended = ending.filter(|script| script.kind() == kind);
+        match ended.map(|script| script.is_killed.store(true, Ordering::Release)).count() {
+            0 => Err(first.kind().busy_error()),
             _ => Ok(()),
         }
     }
 }
 
-impl Requests {
-    /// Says after how long a script's keys are refused to others; zero: never.
+impl Executor {
+    /// Sets the time after which requests for a script's keys get BUSY; zero: never.
     pub fn set_busy_after(&self, after: Duration) {
-        self.running.busy_after_ms.store(after.as_millis() as u64, Ordering::Relaxed);
+        self.busy_scripts.busy_after_ms.store(after.as_millis() as u64, Ordering::Relaxed);
     }
 
-    /// Does here what all nodes are asked for, and writes what came of it.
-    pub fn obey(&self, word: Word, out: &mut Reply) {
-        match word {
-            Word::Kill(kind) => match self.running.kill(kind) {
+    /// Runs a control request on this node and writes the reply.
+    pub fn run_script_control(&self, control: ScriptControl, out: &mut Reply) {
+        match control {
+            ScriptControl::Kill(kind) => match self.busy_scripts.kill(kind) {
                 Ok(()) => out.ok(),
                 Err(why) => out.error(why),
             },
-            Word::Flush => {
-                self.scripts.forget();
+            ScriptControl::Flush => {
+                self.scripts.clear();
                 out.ok();
             }
-            Word::Tell => {
-                let all = self.running.all.lock();
-                let found = all.iter().find_map(|long| Some((long, long.function.as_ref()?)));
-                let Some((long, command)) = found else { return out.null() };
+            ScriptControl::Report => {
+                let all = self.busy_scripts.all.lock();
+                let found = all.iter().find_map(|script| Some((script, script.function.as_ref()?)));
+                let Some((script, command)) = found else { return out.null() };
                 out.array(1 + command.len());
-                out.bulk(long.since.elapsed().as_millis().to_string().as_bytes());
-                command.iter().for_each(|word| out.bulk(word));
+                out.bulk(script.since.elapsed().as_millis().to_string().as_bytes());
+                command.iter().for_each(|control| out.bulk(control));
             }
         }
     }
 
-    /// The same for a node that asks.
-    pub(in crate::node) fn obey_peer(&self, args: &[&[u8]], out: &mut Reply) {
-        let named = Word::ALL.iter().find(|(_, name)| args.get(1) == Some(&name.as_bytes()));
+    /// Runs a control request from a peer.
+    pub(in crate::node) fn run_script_control_for_peer(&self, args: &[&[u8]], out: &mut Reply) {
+        let named =
+            ScriptControl::ALL.iter().find(|(_, name)| args.get(1) == Some(&name.as_bytes()));
         match named {
-            Some(&(word, _)) => self.obey(word, out),
-            None => out.error("ERR a peer asks for what this node does not know"),
+            Some(&(control, _)) => self.run_script_control(control, out),
+            None => out.error("ERR unknown script control request from a peer"),
         }
     }
 
-    /// Asks all other nodes. `false`: there is nobody to ask. Else a place among `replies` is taken, and
-    /// passed when all have answered.
-    pub fn ask_about_scripts(
+    /// Sends a control request to all linked peers. Returns `false` if there are none; otherwise
+    /// reserves a position in `replies` that is released when all have answered.
+    pub fn broadcast_script_control(
         &self,
         batch: &mut Batch,
-        word: Word,
-        heard: &Arc<Heard>,
-        replies: &Arc<Replies>,
+        control: ScriptControl,
+        collected: &Arc<PeerReplies>,
+        replies: &Arc<ReplyQueue>,
     ) -> bool {
-        let name = Word::ALL.iter().find(|(other, _)| *other == word).map_or("", |(_, name)| name);
+        let name = ScriptControl::ALL
+            .iter()
+            .find(|(other, _)| *other == control)
+            .map_or("", |(_, name)| name);
         let args = [rows::SCRIPTS.name.as_bytes(), name.as_bytes()];
-        self.ask_others(batch, &rows::SCRIPTS, &args, |asked| {
-            Sought::told(heard.clone(), asked, replies.clone(), replies.reserve())
+        self.broadcast_request(batch, &rows::SCRIPTS, &args, |asked| {
+            PeerLookup::collecting(collected.clone(), asked, replies.clone(), replies.reserve())
         })
     }
 
-    /// Asks all other nodes something that they answer by themselves.
-    pub(super) fn ask_others(
+    /// Sends all linked peers a request that each answers locally.
+    pub(super) fn broadcast_request(
         &self,
         batch: &mut Batch,
         spec: &'static Spec,
         args: &[&[u8]],
-        sought: impl FnOnce(usize) -> Sought,
+        collector: impl FnOnce(usize) -> PeerLookup,
     ) -> bool {
-        let is_up = |peer: &PeerIndex| self.links.outbox(*peer).is_some();
-        let peers: SmallVec<[PeerIndex; 8]> = self.cluster.others().filter(is_up).collect();
+        let is_up = |peer: &MemberIndex| self.replication.outbox(*peer).is_some();
+        let peers: SmallVec<[MemberIndex; 8]> = self.cluster.peers().filter(is_up).collect();
         if peers.is_empty() {
             return false;
         }
-        let sought = Arc::new(sought(peers.len()));
+        let collector = Arc::new(collector(peers.len()));
         let request = Request {
             spec,
             args,
             database: Database::FIRST,
             slot: None,
             protocol: Protocol::Resp2,
-            asked: Override::default(),
+            quorum_override: QuorumOverride::default(),
             readonly: false,
             touches: true,
         };
         for peer in peers {
-            self.forward(batch, &request, None, peer, 0, || ReplyTo::Sought(sought.clone()));
+            self.forward(batch, &request, None, peer, 0, || ReplyTo::Lookup(collector.clone()));
         }
         true
     }
@@ -244,101 +250,103 @@ impl Requests {
     /// Whether a request runs a script, or the code of a library.
     pub(super) fn is_script(&self, request: &Request<'_>) -> bool {
         match request.spec.run {
-            Run::Together(Together::Exec) => {
+            ExecKind::Atomic(AtomicCommand::Exec) => {
                 let names = [&rows::EVAL, &rows::EVAL_RO, &rows::FCALL, &rows::FCALL_RO];
-                request.args.iter().any(|arg| names.iter().any(|row| row.name.as_bytes() == *arg))
+                request.args.iter().any(|arg| names.iter().any(|spec| spec.name.as_bytes() == *arg))
             }
-            Run::Together(Together::One | Together::Watch) => false,
-            Run::Together(_) => true,
+            ExecKind::Atomic(AtomicCommand::One | AtomicCommand::Watch) => false,
+            ExecKind::Atomic(_) => true,
             _ => false,
         }
     }
 
-    /// Whether another node may be busy with a request for long, and say nothing meanwhile.
+    /// Whether another node may work on a request for long without sending anything.
     pub(super) fn may_be_silent(&self, request: &Request<'_>) -> bool {
-        let makes = request.spec.flags.has(Flag::Makes);
-        makes || self.is_script(request) || matches!(request.spec.run, Run::Together(Together::One))
+        let makes = request.spec.flags.has(Flag::BuildsCollection);
+        makes
+            || self.is_script(request)
+            || matches!(request.spec.run, ExecKind::Atomic(AtomicCommand::One))
     }
 
-    /// Whether a request that a peer forwarded may hold up all that the peer says: it is a script that has not
-    /// been short before.
+    /// Whether a forwarded request may stall all messages from its peer: it is a script not known
+    /// to be short.
     pub(super) fn may_take_long(&self, request: &Request<'_>) -> bool {
-        use Together::{Eval, EvalRo, FCall, FCallRo};
+        use AtomicCommand::{Eval, EvalRo, FCall, FCallRo};
         match request.spec.run {
-            Run::Together(what @ (Eval | EvalRo | FCall | FCallRo)) => {
+            ExecKind::Atomic(what @ (Eval | EvalRo | FCall | FCallRo)) => {
                 !self.scripts.is_short(what, request.args)
             }
             _ => self.is_script(request),
         }
     }
 
-    /// Answers a request for all keys of `vnodes` when no script holds one of them for long, or has held it
-    /// for too long; `None`: it can run now.
-    pub(super) fn after_scripts(
+    /// Defers a fan-out request until no long-running script holds any of `vnodes`, or answers BUSY
+    /// past the threshold. `None` if it can run now.
+    pub(super) fn defer_behind_scripts(
         &self,
         request: &Request<'_>,
-        whole: Whole,
+        kind: FanOutCommand,
         vnodes: &[VnodeId],
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
-    ) -> Option<Outcome> {
-        if self.cold.is_calm() || whole == Whole::DbSize {
+    ) -> Option<RequestOutcome> {
+        if self.parked.is_idle() || kind == FanOutCommand::DbSize {
             return None;
         }
-        let holder = self.running.holder(|vnode| vnodes.contains(&vnode))?;
-        if holder.is_over {
-            return Some(refuse(out, holder.busy));
+        let blocker = self.busy_scripts.find(|vnode| vnodes.contains(&vnode))?;
+        if blocker.is_past_threshold {
+            return Some(reply_error(out, blocker.error));
         }
-        let node = self.own.upgrade()?;
-        let (kept, vnodes, reply_to) = (KeptRequest::of(request), vnodes.to_vec(), reply_to());
+        let node = self.weak_self.upgrade()?;
+        let (owned, vnodes, reply_to) = (OwnedRequest::of(request), vnodes.to_vec(), reply_to());
         tokio::spawn(async move {
-            let holder = || node.running.holder(|vnode| vnodes.contains(&vnode));
-            let busy = node.outlast(holder, reply_to.peer().is_some()).await;
+            let blocker = || node.busy_scripts.find(|vnode| vnodes.contains(&vnode));
+            let busy = node.wait_for_busy_scripts(blocker, reply_to.peer().is_some()).await;
             let mut batch = node.batch();
             node.begin(&mut batch);
             match busy {
-                Some(busy) => batch.settle(reply_to, FwdStatus::NotRun, error(busy)),
-                None => node.answer_whole(&mut batch, &kept, whole, &vnodes, reply_to),
+                Some(busy) => batch.complete(reply_to, FwdStatus::NotRun, error_reply(busy)),
+                None => node.run_deferred_fan_out(&mut batch, &owned, kind, &vnodes, reply_to),
             }
-            // Whoever waits is told by the next deadline.
-            let _ = node.conclude(&mut batch).await;
+            // On failure, the requester is answered at its deadline.
+            let _ = node.commit_batch(&mut batch).await;
         });
-        Some(Outcome::Pending)
+        Some(RequestOutcome::Pending)
     }
 
-    /// Waits until nothing holds what is asked for; or answers what is said when that takes too long. `is_peers`:
-    /// who asks gives up itself after a while, and is told before.
-    pub(super) async fn outlast(
+    /// Waits until no script blocks the request, or returns the BUSY error if that takes too long.
+    /// With `is_forwarded`, returns it before the forwarding peer would time out.
+    pub(super) async fn wait_for_busy_scripts(
         &self,
-        holder: impl Fn() -> Option<Holder>,
-        is_peers: bool,
+        blocker: impl Fn() -> Option<BusyStatus>,
+        is_forwarded: bool,
     ) -> Option<&'static str> {
-        let patience = Duration::from_millis(u64::from(self.request_timeout_ms / 2));
+        let max_wait = Duration::from_millis(u64::from(self.request_timeout_ms / 2));
         let begun = Instant::now();
-        while let Some(holder) = holder() {
-            if holder.is_over || is_peers && begun.elapsed() >= patience {
-                return Some(holder.busy);
+        while let Some(blocker) = blocker() {
+            if blocker.is_past_threshold || is_forwarded && begun.elapsed() >= max_wait {
+                return Some(blocker.error);
             }
-            sleep(AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
         None
     }
 
-    fn answer_whole(
+    fn run_deferred_fan_out(
         &self,
         batch: &mut Batch,
-        kept: &KeptRequest,
-        whole: Whole,
+        owned: &OwnedRequest,
+        kind: FanOutCommand,
         vnodes: &[VnodeId],
         reply_to: ReplyTo,
     ) {
-        let (mut out, mut reply_to) = (Reply::new(kept.protocol), Some(reply_to));
-        let outcome = kept.with(|request| {
-            let take = || reply_to.take().expect("who asked is named once");
-            self.vnodes_here(batch, request, whole, vnodes, &mut out, take)
+        let (mut out, mut reply_to) = (Reply::new(owned.protocol), Some(reply_to));
+        let outcome = owned.with(|request| {
+            let take = || reply_to.take().expect("the reply target is taken once");
+            self.run_vnode_part(batch, request, kind, vnodes, &mut out, take)
         });
-        if let (Outcome::Replied(status), Some(reply_to)) = (outcome, reply_to) {
-            batch.settle(reply_to, status, ReplyBytes::from_slice(&out.bytes));
+        if let (RequestOutcome::Replied(status), Some(reply_to)) = (outcome, reply_to) {
+            batch.complete(reply_to, status, ReplyBytes::from_slice(&out.bytes));
         }
     }
 }

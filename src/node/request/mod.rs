@@ -1,4 +1,4 @@
-//! One command from its arrival to its reply.
+//! The request executor: one command from its arrival to its reply.
 
 mod alone;
 pub(super) mod apart;
@@ -39,142 +39,143 @@ use smallvec::SmallVec;
 
 use crate::base::id::{Slot, VnodeId};
 use crate::base::time::UnixMs;
-use crate::command::row::does::Mending;
-use crate::command::row::spec::Run;
+use crate::command::row::does::AdminCommand;
+use crate::command::row::spec::ExecKind;
 use crate::metrics::counters::Metrics;
 use crate::ring::slot::slot_of;
 
-use super::channels::Channels;
+use super::channels::PubSub;
 use super::cluster::Cluster;
 use super::engine::Engine;
-use super::links::Links;
+use super::links::Replication;
 use super::task::Request;
 use super::task::batch::Batch;
-use super::task::ended::Ended;
-use super::task::libraries::Known;
-use super::task::replies::Replies;
-use super::task::scripts::Scripts;
-use super::task::stays::Stays;
-use super::task::waits::Waiting;
+use super::task::ended::ExpiredEvents;
+use super::task::libraries::FunctionCache;
+use super::task::replies::ReplyQueue;
+use super::task::scripts::ScriptCache;
+use super::task::stays::GracePeriods;
+use super::task::waits::BlockedClients;
 
 use cold::ColdRequests;
 use inflight::Inflight;
-use line::Lines;
-use long::Running;
-use quorum::Operations;
-use slow::Slow;
-use standby::Standby;
+use line::KeyQueues;
+use long::BusyScripts;
+use quorum::OperationTable;
+use slow::HedgeTimers;
+use standby::HandoverQueue;
 
-/// How long a part of a divergence may take. It walks every vnode of a node.
-const LOOK_TIMEOUT_MS: u32 = 60_000;
+/// Timeout for one node's part of KV.DIVERGENCE, which walks all of its vnodes.
+const DIVERGENCE_TIMEOUT_MS: u32 = 60_000;
 
-/// The requests of clients and peers that are under way here.
-pub struct Requests {
+/// Executes the requests of clients and peers, and tracks those in flight.
+pub struct Executor {
     pub(super) engine: Arc<Engine>,
     pub(super) cluster: Arc<Cluster>,
-    pub(super) links: Arc<Links>,
-    pub(super) channels: Arc<Channels>,
+    pub(super) replication: Arc<Replication>,
+    pub(super) pubsub: Arc<PubSub>,
     pub(super) metrics: Arc<Metrics>,
-    own: Weak<Requests>,
+    weak_self: Weak<Executor>,
     request_timeout_ms: u32,
-    /// Those that wait for a disk or for room.
-    cold: ColdRequests,
-    /// Those that wait for a key.
-    waiting: Arc<Waiting>,
-    /// Those that wait for peers.
+    /// Requests that wait for a disk read or for backpressure to ease.
+    parked: ColdRequests,
+    /// Clients blocked on a key.
+    blocked: Arc<BlockedClients>,
+    /// Requests that wait for peers.
     inflight: Inflight,
-    /// Those that ask other replicas first, and in which order.
-    operations: Operations,
-    lines: Lines,
-    slow: Slow,
-    /// Those that wait until it is known who coordinates.
-    standby: Standby,
-    /// Those of EVALSHA.
-    pub scripts: Arc<Scripts>,
-    /// Those of FCALL.
-    libraries: Arc<Known>,
-    /// Those that run here for long.
-    running: Running,
-    /// Held by the unit that runs, where it may touch any key.
-    one_unit: Mutex<()>,
-    /// Of which expired keys was told.
-    pub(in crate::node) ended: Arc<Ended>,
-    /// Whose changes may not be in the streams yet.
-    pub(in crate::node) stays: Arc<Stays>,
+    /// Quorum operations, which query other replicas first, and their per-key order.
+    operations: OperationTable,
+    key_queues: KeyQueues,
+    hedge: HedgeTimers,
+    /// Requests that wait for a coordinator handover.
+    standby: HandoverQueue,
+    /// The script cache for EVALSHA.
+    pub scripts: Arc<ScriptCache>,
+    /// The function library cache for FCALL.
+    libraries: Arc<FunctionCache>,
+    /// Long-running scripts.
+    busy_scripts: BusyScripts,
+    /// Held by a transaction that may touch any key.
+    exclusive_txn: Mutex<()>,
+    /// Tracks which expiries have been announced.
+    pub(in crate::node) expired_events: Arc<ExpiredEvents>,
+    /// Tracks the batches whose writes may not be in the replication streams yet.
+    pub(in crate::node) grace_periods: Arc<GracePeriods>,
 }
 
-impl Requests {
-    /// None yet.
+impl Executor {
+    /// Creates an executor with no requests.
     pub(super) fn new(
         engine: &Arc<Engine>,
         cluster: &Arc<Cluster>,
-        links: &Arc<Links>,
-        channels: &Arc<Channels>,
+        replication: &Arc<Replication>,
+        pubsub: &Arc<PubSub>,
         request_timeout_ms: u32,
         metrics: &Arc<Metrics>,
-    ) -> Arc<Requests> {
-        Arc::new_cyclic(|own| Requests {
+    ) -> Arc<Executor> {
+        Arc::new_cyclic(|weak_self| Executor {
             engine: engine.clone(),
             cluster: cluster.clone(),
-            links: links.clone(),
-            channels: channels.clone(),
+            replication: replication.clone(),
+            pubsub: pubsub.clone(),
             metrics: metrics.clone(),
-            own: own.clone(),
+            weak_self: weak_self.clone(),
             request_timeout_ms,
-            cold: ColdRequests::default(),
-            waiting: Arc::default(),
+            parked: ColdRequests::default(),
+            blocked: Arc::default(),
             inflight: Inflight::default(),
-            operations: Operations::default(),
-            lines: Lines::default(),
-            slow: Slow::new(request_timeout_ms),
-            standby: Standby::default(),
+            operations: OperationTable::default(),
+            key_queues: KeyQueues::default(),
+            hedge: HedgeTimers::new(request_timeout_ms),
+            standby: HandoverQueue::default(),
             scripts: Arc::default(),
             libraries: Arc::default(),
-            running: Running::default(),
-            one_unit: Mutex::default(),
-            ended: channels.ended.clone(),
-            stays: Arc::default(),
+            busy_scripts: BusyScripts::default(),
+            exclusive_txn: Mutex::default(),
+            expired_events: pubsub.expired_events.clone(),
+            grace_periods: Arc::default(),
         })
     }
 
-    /// A batch for one task.
+    /// Creates a batch for a background task.
     pub fn batch(&self) -> Batch {
-        Batch::new(&self.stays)
+        Batch::new(&self.grace_periods)
     }
 
-    /// A batch for a connection.
-    pub fn batch_of(&self, session: &Arc<Replies>) -> Batch {
+    /// Creates a batch for a client connection.
+    pub fn batch_for_session(&self, session: &Arc<ReplyQueue>) -> Batch {
         let mut batch = self.batch();
-        batch.notices.session = Some(session.clone());
+        batch.events.session = Some(session.clone());
         batch
     }
 
-    /// Begins a batch: takes the time.
+    /// Starts a batch and samples the clocks.
     pub fn begin(&self, batch: &mut Batch) {
-        batch.stay.enter();
-        (batch.now, batch.moment) = (super::now(), self.cluster.moment());
-        if self.cluster.has_slept(batch.moment) {
-            self.cluster.come_to();
-            (batch.now, batch.moment) = (super::now(), self.cluster.moment());
+        batch.grace_guard.enter();
+        (batch.now, batch.monotonic) = (super::now(), self.cluster.monotonic_now());
+        if self.cluster.has_undetected_pause(batch.monotonic) {
+            self.cluster.wait_for_pause_detection();
+            (batch.now, batch.monotonic) = (super::now(), self.cluster.monotonic_now());
         }
-        batch.notices.wanted = self.channels.wanted();
-        batch.notices.is_tracked = self.channels.is_tracked();
-        batch.notices.answered.clear();
+        batch.events.classes = self.pubsub.notify_classes();
+        batch.events.is_tracked = self.pubsub.has_trackers();
+        batch.events.answered.clear();
     }
 
-    /// Fetches what requests for these keys will touch, before the first of them is run. The keys'
-    /// slots are the answer, for the requests.
-    pub fn approach<'a>(
+    /// Prefetches the memory that requests for these keys will touch. Returns the keys' slots, for
+    /// reuse by the requests.
+    pub fn prefetch<'a>(
         &self,
         keys: impl Iterator<Item = &'a [u8]>,
         writes: bool,
     ) -> SmallVec<[Slot; 32]> {
         let seed = self.engine.store.seed();
         let mut slots = SmallVec::<[Slot; 32]>::new();
-        let mut places: SmallVec<[(VnodeId, u64); 32]> = SmallVec::new();
+        let mut targets: SmallVec<[(VnodeId, u64); 32]> = SmallVec::new();
         let mut last: &[u8] = &[];
         for key in keys {
-            // Not for empty ones: memcmp(3) of nothing at no address takes some processors hundreds of cycles.
+            // Skip the comparison for empty keys: a zero-length memcmp(3) at a dangling address
+            // takes hundreds of cycles on some CPUs.
             if key.len() == last.len()
                 && (key.is_empty() || key.last() == last.last() && key == last)
                 && let Some(&slot) = slots.last()
@@ -185,34 +186,37 @@ impl Requests {
             let slot = slot_of(key);
             slots.push(slot);
             if !key.is_empty() {
-                places.push((self.cluster.vnode_at(key, slot), seed.key(key)));
+                targets.push((self.cluster.vnode_at(key, slot), seed.hash_key(key)));
             }
             last = key;
         }
-        match places[..] {
+        match targets[..] {
             [] => {}
-            // Its place is fetched while it is routed; to look for its block now would be to wait.
-            [(vnode, hash)] => self.engine.store.approach_place(vnode, hash),
-            _ => self.engine.store.approach(&places, writes),
+            // Prefetch only the table slot, during routing; following it to the block now would
+            // stall.
+            [(vnode, hash)] => self.engine.store.prefetch_slot(vnode, hash),
+            _ => self.engine.store.prefetch(&targets, writes),
         }
         slots
     }
 
-    /// Until when what has `size` bytes may be on its way to other nodes and back.
+    /// The deadline for a round trip of `size` bytes to other nodes.
     fn deadline(&self, now: UnixMs, size: usize) -> UnixMs {
         UnixMs(now.0 + u64::from(self.timeout_ms(size)))
     }
 
-    /// How long other nodes are waited for. What is long takes its time, for a collection is joined element by
-    /// element: half a second more for a MiB.
+    /// How long to wait for other nodes. Adds half a second per MiB, because a collection is merged
+    /// element by element.
     fn timeout_ms(&self, size: usize) -> u32 {
         self.request_timeout_ms.saturating_add((size >> 11) as u32)
     }
 
-    /// How long a peer may take for a part of this request, which has `size` bytes; in milliseconds.
-    fn patience_ms(&self, request: &Request<'_>, size: usize) -> u32 {
+    /// Timeout in milliseconds for a peer's part of this request, which has `size` bytes.
+    fn part_timeout_ms(&self, request: &Request<'_>, size: usize) -> u32 {
         match request.spec.run {
-            Run::Mend(Mending::Divergence) => self.request_timeout_ms.max(LOOK_TIMEOUT_MS),
+            ExecKind::Admin(AdminCommand::Divergence) => {
+                self.request_timeout_ms.max(DIVERGENCE_TIMEOUT_MS)
+            }
             _ => self.timeout_ms(size),
         }
     }

@@ -1,119 +1,126 @@
-//! Operations that ask other replicas before they are answered.
+//! Quorum operations: requests that query other replicas before they are answered, including read
+//! repair.
 //!
-//! [`crate::coordinator::operation`] decides; here its questions become frames, and what peers answer
-//! becomes joins, runs and events.
+//! The state machine is [`crate::coordinator::operation`]. This driver turns its RPCs into frames,
+//! and the peers' replies into merges, command runs and events.
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 
-use crate::base::events::Class;
+use crate::base::events::EventClass;
 use crate::base::hash::Digest;
-use crate::base::id::{NodeId, VnodeId};
+use crate::base::id::{MemberIndex, NodeId, VnodeId};
 use crate::base::time::UnixMs;
 use crate::command::row::flags::Flag;
-use crate::command::row::spec::{Call, Keyed, Run};
-use crate::coordinator::contract::Override;
-use crate::coordinator::gather::Reason;
-use crate::coordinator::operation::{self, Effect, States};
-use crate::coordinator::stand_in::Ask;
-use crate::node::channels::watching::Hearer;
-use crate::node::task::batch::{Batch, PeerIndex, ReplyTo, Waiter};
-use crate::node::task::looked::Counted;
+use crate::command::row::spec::{CommandContext, CommandFn, ExecKind};
+use crate::coordinator::contract::QuorumOverride;
+use crate::coordinator::gather::QuorumFailure;
+use crate::coordinator::operation::{self, Effect, KeySnapshots};
+use crate::coordinator::stand_in::QuorumPlan;
+use crate::node::channels::watching::RequestOrigin;
+use crate::node::task::batch::{AckWaiter, Batch, ReplyTo};
+use crate::node::task::looked::CountingViews;
 use crate::node::task::replies::ReplyBytes;
-use crate::node::task::slab::{Slab, Ticket};
-use crate::node::task::{KeptRequest, Missed, Outcome, Request, Task};
+use crate::node::task::slab::{Slab, SlabKey};
+use crate::node::task::{ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest};
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
 use crate::storage::store::vnode_read::VnodeRead;
-use crate::version::known::Seen;
+use crate::version::known::ObservedEntry;
 
-use super::Requests;
-use super::light::Light;
-use super::line::Place;
+use super::Executor;
+use super::light::DigestRead;
+use super::line::QueuePosition;
 
-/// The key that replicas are asked about on behalf of a script or transaction that declares none.
-/// Such a request is routed to vnode 0, where this key lies. Asking proves that a quorum is
-/// reachable, so a coordinator that is cut off refuses the request like any other.
+/// The key that replicas are asked about for a script or transaction that declares none. Such a
+/// request is routed to vnode 0, which contains this key. Asking proves that a quorum is reachable,
+/// so a partitioned coordinator rejects the request like any other.
 const PROBE_KEY: &[u8] = b"";
 
-/// Everything that asks other replicas at the moment.
+/// All running quorum operations.
 #[derive(Debug, Default)]
-pub(super) struct Operations(pub(super) Mutex<Slab<UnderWay>>);
+pub(super) struct OperationTable(pub(super) Mutex<Slab<OperationSlot>>);
 
-/// One of them.
+/// A digest read or a full operation.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "most are light")]
-pub(super) enum UnderWay {
-    Light(Light),
-    Whole(Arc<Mutex<Operation>>),
+#[expect(clippy::large_enum_variant, reason = "most are digest reads")]
+pub(super) enum OperationSlot {
+    Digest(DigestRead),
+    Full(Arc<Mutex<QuorumTask>>),
 }
 
-/// Keys that a read has not found.
-pub(super) type Absent = Vec<Vec<u8>>;
+/// Keys that a read did not find.
+pub(super) type AbsentKeys = Vec<Vec<u8>>;
 
-impl Operations {
-    fn insert(&self, operation: &Arc<Mutex<Operation>>) -> Ticket {
-        self.0.lock().insert(UnderWay::Whole(operation.clone()))
+impl OperationTable {
+    fn insert(&self, operation: &Arc<Mutex<QuorumTask>>) -> SlabKey {
+        self.0.lock().insert(OperationSlot::Full(operation.clone()))
     }
 
-    /// Takes a light read out that has asked `peer`.
-    pub(super) fn take_light(&self, ticket: Ticket, peer: PeerIndex) -> Option<Light> {
+    /// Removes a digest read, if it is one that has asked `peer`.
+    pub(super) fn take_digest_read(
+        &self,
+        slab_key: SlabKey,
+        peer: MemberIndex,
+    ) -> Option<DigestRead> {
         let mut all = self.0.lock();
-        match all.find(ticket)? {
-            UnderWay::Light(light) if light.peer() == peer => {}
+        match all.find(slab_key)? {
+            OperationSlot::Digest(read) if read.peer() == peer => {}
             _ => return None,
         }
-        match all.remove(ticket)? {
-            UnderWay::Light(light) => Some(light),
-            UnderWay::Whole(_) => None,
+        match all.remove(slab_key)? {
+            OperationSlot::Digest(read) => Some(read),
+            OperationSlot::Full(_) => None,
         }
     }
 }
 
-/// What an operation runs.
+/// The request that an operation runs.
 #[derive(Debug)]
-pub(super) struct Work {
-    pub(in crate::node) request: KeptRequest,
-    /// The places of its keys among the arguments.
+pub(super) struct OperationRequest {
+    pub(in crate::node) request: OwnedRequest,
+    /// The indexes of its keys among the arguments.
     keys: SmallVec<[u32; 2]>,
-    run: Keyed,
+    run: CommandFn,
     pub(in crate::node) vnode: VnodeId,
-    /// Those of its keys, unless all lie in that one.
+    /// The vnode of each key; empty if all are in `vnode`.
     vnodes: SmallVec<[VnodeId; 2]>,
     /// The W of its contract.
     w: u8,
 }
 
 #[derive(Debug)]
-pub(in crate::node) struct Operation {
-    pub(super) machine: operation::Operation,
-    pub(super) work: Work,
+pub(in crate::node) struct QuorumTask {
+    pub(super) machine: operation::QuorumOperation,
+    pub(super) work: OperationRequest,
     pub(super) reply: ReplyBytes,
-    /// The keys that the reply says are not there, if anybody wants to know.
-    pub(super) absent: Absent,
+    /// The keys that the reply reports as missing, if `keymiss` events are enabled.
+    pub(super) absent: AbsentKeys,
     pub(in crate::node) reply_to: Option<ReplyTo>,
     pub(super) deadline: UnixMs,
-    pub(in crate::node) place: Place,
-    /// What it asked whom as a light read, if that is not answered.
-    pub(super) first: Option<(PeerIndex, Ticket)>,
+    pub(in crate::node) position: QueuePosition,
+    /// The unanswered check that it sent as a digest read, and the peer that it went to.
+    pub(super) digest_check: Option<(MemberIndex, SlabKey)>,
 }
 
-impl Work {
-    /// That of a request for one key, which stands at the place `key` of its arguments.
-    pub(super) fn of_one(
-        request: KeptRequest,
+impl OperationRequest {
+    /// A request for one key, at index `key` of its arguments.
+    pub(super) fn single_key(
+        request: OwnedRequest,
         key: u32,
-        run: Keyed,
+        run: CommandFn,
         vnode: VnodeId,
         w: u8,
-    ) -> Work {
-        Work { request, keys: smallvec![key], run, vnode, vnodes: SmallVec::new(), w }
+    ) -> OperationRequest {
+        OperationRequest { request, keys: smallvec![key], run, vnode, vnodes: SmallVec::new(), w }
     }
 
     pub(super) fn key(&self, index: u32) -> &[u8] {
-        self.keys.get(index as usize).map_or(PROBE_KEY, |&place| &self.request.args[place as usize])
+        self.keys
+            .get(index as usize)
+            .map_or(PROBE_KEY, |&position| &self.request.args[position as usize])
     }
 
     /// The vnode of a key.
@@ -131,70 +138,87 @@ impl Work {
     }
 }
 
-/// A value that this node holds on disk and cannot read.
-fn unreadable(out: &mut Reply, why: &std::io::Error) {
+/// Writes the error for a cold value that cannot be read.
+fn write_read_error(out: &mut Reply, why: &std::io::Error) {
     out.bytes.clear();
     out.error(format!("ERR the value is on disk and cannot be read: {why}"));
 }
 
-impl Requests {
-    /// Begins an operation that must ask other replicas before it can be answered.
+impl Executor {
+    /// Starts an operation that must query other replicas before it is answered.
     pub(super) fn begin_quorum(
         &self,
         batch: &mut Batch,
-        task: Task<'_, '_>,
-        ask: &Ask,
+        task: VnodeRequest<'_, '_>,
+        plan: &QuorumPlan,
         reply_to: ReplyTo,
-    ) -> Outcome {
-        let Task { request, vnode, run } = task;
+    ) -> RequestOutcome {
+        let VnodeRequest { request, vnode, run } = task;
         let writes = request.writes();
-        batch.is_put_off |= writes && reply_to.is_whole();
+        batch.is_deferred |= writes && reply_to.is_whole_request();
         match writes {
             true => self.metrics.quorum_prechecks.bump(),
             false => self.metrics.quorum_reads.bump(),
         }
-        let (request_kept, keys) = (KeptRequest::of(request), request.key_places());
+        let (owned_request, keys) = (OwnedRequest::of(request), request.key_indexes());
         let mut vnodes = SmallVec::new();
-        if matches!(request.spec.run, Run::Together(_)) {
-            vnodes.extend(self.engine.homes(request, vnode).map(|(vnode, _)| vnode));
+        if matches!(request.spec.run, ExecKind::Atomic(_)) {
+            vnodes.extend(self.engine.keys_with_vnodes(request, vnode).map(|(vnode, _)| vnode));
         }
-        let work = Work { request: request_kept, keys, run, vnode, vnodes, w: ask.usual };
-        let (mut reply, mut absent) = (ReplyBytes::new(), Absent::new());
-        let seen = self.look(batch, &work, &mut reply, &mut absent);
-        let seen =
-            seen.unwrap_or_else(|| SmallVec::from_elem(Seen::default(), work.each_key().len()));
-        let (others, mut effects) = (self.cluster.routes.others(vnode), Vec::new());
-        let mut machine = operation::Operation::start(writes, &others, ask, seen, &mut effects);
-        let place = match work.keys[..] {
-            // Of what asks for other R and W the session keeps the order.
-            [key] if request.asked == Override::default() => {
-                machine.behind();
-                let key = self.engine.store.seed().key(request.args[key as usize]);
-                Place::at_end(&reply_to, writes, key)
-            }
-            _ => Place::default(),
+        let work = OperationRequest {
+            request: owned_request,
+            keys,
+            run,
+            vnode,
+            vnodes,
+            w: plan.contract_w,
         };
-        let (line, reply_to) = (place.line, Some(reply_to));
+        let (mut reply, mut absent) = (ReplyBytes::new(), AbsentKeys::new());
+        let seen = self.read_keys(batch, &work, &mut reply, &mut absent);
+        let seen = seen.unwrap_or_else(|| {
+            SmallVec::from_elem(ObservedEntry::default(), work.each_key().len())
+        });
+        let (others, mut effects) = (self.cluster.routes.other_replicas(vnode), Vec::new());
+        let mut machine =
+            operation::QuorumOperation::start(writes, &others, plan, seen, &mut effects);
+        let position = match work.keys[..] {
+            // The session keeps requests with an R or W override in order.
+            [key] if request.quorum_override == QuorumOverride::default() => {
+                machine.wait_for_predecessor();
+                let key = self.engine.store.seed().hash_key(request.args[key as usize]);
+                QueuePosition::at_end(&reply_to, writes, key)
+            }
+            _ => QueuePosition::default(),
+        };
+        let (queue, reply_to) = (position.queue, Some(reply_to));
         let deadline = self.deadline(batch.now, request.size());
-        let operation =
-            Operation { machine, work, reply, absent, reply_to, deadline, place, first: None };
+        let operation = QuorumTask {
+            machine,
+            work,
+            reply,
+            absent,
+            reply_to,
+            deadline,
+            position,
+            digest_check: None,
+        };
         let operation = Arc::new(Mutex::new(operation));
-        let ticket = self.operations.insert(&operation);
-        let waits = self.stand_in_line(ticket, line);
+        let slab_key = self.operations.insert(&operation);
+        let waits = self.enqueue_operation(slab_key, queue);
         let mut operation = operation.lock();
         if !waits {
-            operation.place.waits = false;
-            operation.machine.on_turn(None, &mut effects);
+            operation.position.is_waiting = false;
+            operation.machine.on_unblocked(None, &mut effects);
         }
-        self.carry_out(batch, ticket, &mut operation, effects);
-        self.take_turns(batch);
-        batch.operations.begun.push(ticket);
-        Outcome::Pending
+        self.apply_effects(batch, slab_key, &mut operation, effects);
+        self.run_ready_operations(batch);
+        batch.operations.started.push(slab_key);
+        RequestOutcome::Pending
     }
 
-    /// Begins to ask the other replicas of a key whether they hold what `digest` says this one
-    /// holds. `reply` is what the reply begins with; the names of those who do end it.
-    pub(super) fn begin_survey(
+    /// Starts asking the other replicas of a key whether their state has this `digest`. The reply
+    /// is `reply` followed by the names of those that match.
+    pub(super) fn begin_probe(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
@@ -203,26 +227,33 @@ impl Requests {
         reply_to: ReplyTo,
     ) {
         let vnode = self.cluster.vnode_of(request.args[request.first_key()]);
-        let (others, mut effects) = (self.cluster.routes.others(vnode), Vec::new());
-        let seen = Seen { digest, known: None };
-        let (request, keys) = (KeptRequest::of(request), request.key_places());
-        let operation = Operation {
-            machine: operation::Operation::survey(&others, seen, &mut effects),
-            work: Work { request, keys, run: |_| {}, vnode, vnodes: SmallVec::new(), w: 1 },
+        let (others, mut effects) = (self.cluster.routes.other_replicas(vnode), Vec::new());
+        let seen = ObservedEntry { digest, summary: None };
+        let (request, keys) = (OwnedRequest::of(request), request.key_indexes());
+        let operation = QuorumTask {
+            machine: operation::QuorumOperation::probe(&others, seen, &mut effects),
+            work: OperationRequest {
+                request,
+                keys,
+                run: |_| {},
+                vnode,
+                vnodes: SmallVec::new(),
+                w: 1,
+            },
             reply,
-            absent: Absent::new(),
+            absent: AbsentKeys::new(),
             reply_to: Some(reply_to),
             deadline: self.deadline(batch.now, 0),
-            place: Place::default(),
-            first: None,
+            position: QueuePosition::default(),
+            digest_check: None,
         };
         let operation = Arc::new(Mutex::new(operation));
-        let ticket = self.operations.insert(&operation);
-        self.carry_out(batch, ticket, &mut operation.lock(), effects);
+        let slab_key = self.operations.insert(&operation);
+        self.apply_effects(batch, slab_key, &mut operation.lock(), effects);
     }
 
-    /// Ends a survey's reply with this node and those that hold the same, by name.
-    fn name_confirmed(&self, same: &[NodeId], protocol: Protocol, reply: &mut ReplyBytes) {
+    /// Ends a probe's reply with the names of this node and the matching replicas.
+    fn append_matching_nodes(&self, same: &[NodeId], protocol: Protocol, reply: &mut ReplyBytes) {
         let mut nodes: SmallVec<[NodeId; 8]> = SmallVec::from_slice(same);
         nodes.push(self.cluster.id());
         nodes.sort_unstable();
@@ -232,290 +263,319 @@ impl Requests {
         reply.extend_from_slice(&out.bytes);
     }
 
-    /// Takes the keys as they are now, and for a read its reply and what it has not found. `None`: a value is
-    /// on disk and cannot be read.
-    fn look(
+    /// Reads the keys' current states, and for a read also its reply and missing keys. `None` if a
+    /// cold value cannot be read.
+    fn read_keys(
         &self,
         batch: &mut Batch,
-        work: &Work,
+        work: &OperationRequest,
         reply: &mut ReplyBytes,
-        absent: &mut Absent,
-    ) -> Option<States> {
+        absent: &mut AbsentKeys,
+    ) -> Option<KeySnapshots> {
         if work.writes() {
-            return Some(self.see(batch.now, work));
+            return Some(self.key_states(batch.now, work));
         }
         let mut out = Reply::new(work.request.protocol);
-        let looked = work.request.with(|request| {
-            let task = Task { request, vnode: work.vnode, run: work.run };
+        let result = work.request.with(|request| {
+            let task = VnodeRequest { request, vnode: work.vnode, run: work.run };
             let mut look = |batch: &mut Batch| {
                 out.bytes.clear();
-                self.run_look(batch, task, work.each_key(), &mut out, absent)
+                self.run_quorum_read(batch, task, work.each_key(), &mut out, absent)
             };
-            self.engine.run_waiting(batch, &mut look)
+            self.engine.run_loading_blocking(batch, &mut look)
         });
-        if let Err(why) = &looked {
-            unreadable(&mut out, why);
+        if let Err(why) = &result {
+            write_read_error(&mut out, why);
         }
         *reply = ReplyBytes::from_slice(&out.bytes);
-        looked.ok()
+        result.ok()
     }
 
-    /// Reads and sees the keys under one lock, or a write between them would go unconfirmed.
-    pub(super) fn run_look<'k>(
+    /// Runs the read and takes the keys' states under one lock; otherwise a write in between would
+    /// go unconfirmed.
+    pub(super) fn run_quorum_read<'k>(
         &self,
         batch: &mut Batch,
-        task: Task<'_, '_>,
+        task: VnodeRequest<'_, '_>,
         all: impl Iterator<Item = &'k [u8]>,
         out: &mut Reply,
-        absent: &mut Absent,
-    ) -> Result<States, Missed> {
-        let Task { request, vnode, run } = task;
+        absent: &mut AbsentKeys,
+    ) -> Result<KeySnapshots, ColdKeys> {
+        let VnodeRequest { request, vnode, run } = task;
         let (now, random) = (batch.now, batch.random.u64(..));
-        let _looks = request.looks();
+        let _looks = request.touch_guard();
         let seen = self.engine.store.read(vnode, now, |keys| {
-            let (mut changes, told) = (SmallVec::new(), &mut Vec::new());
+            let (mut mutations, notifications) = (SmallVec::new(), &mut Vec::new());
             let args = request.args;
-            let notes_missing = batch.notices.wanted.has(Class::Miss);
-            let counted = Counted::new(keys, batch.looked, notes_missing);
+            let records_misses = batch.events.classes.contains(EventClass::Miss);
+            let counted = CountingViews::new(keys, batch.hit_stats, records_misses);
             let views = &counted;
-            let changes = &mut changes;
-            run(&mut Call { args, now, random, views, reply: out, changes, told });
-            let looked = counted.looked();
-            let missed = keys.missing();
-            if !missed.is_empty() {
-                return Err(missed);
+            let mutations = &mut mutations;
+            run(&mut CommandContext {
+                args,
+                now,
+                random,
+                views,
+                reply: out,
+                mutations,
+                events: notifications,
+            });
+            let hit_stats = counted.stats();
+            let cold = keys.missing();
+            if !cold.is_empty() {
+                return Err(cold);
             }
-            batch.looked = looked;
+            batch.hit_stats = hit_stats;
             *absent = counted.missing();
-            Ok(all.map(|key| keys.seen(key)).collect())
+            Ok(all.map(|key| keys.read_summary(key)).collect())
         })?;
-        self.engine.note(batch, vnode);
+        self.engine.require_commit(batch, vnode);
         Ok(seen)
     }
 
-    pub(super) fn see(&self, now: UnixMs, work: &Work) -> States {
+    pub(super) fn key_states(&self, now: UnixMs, work: &OperationRequest) -> KeySnapshots {
         let store = &self.engine.store;
         if work.vnodes.is_empty() {
-            let see = |keys: &VnodeRead<'_>| work.each_key().map(|key| keys.seen(key)).collect();
+            let see =
+                |keys: &VnodeRead<'_>| work.each_key().map(|key| keys.read_summary(key)).collect();
             return store.read(work.vnode, now, see);
         }
         let each = work.each_key().zip(&work.vnodes);
-        each.map(|(key, &vnode)| store.read(vnode, now, |keys| keys.seen(key))).collect()
+        each.map(|(key, &vnode)| store.read(vnode, now, |keys| keys.read_summary(key))).collect()
     }
 
-    fn carry_out(
+    fn apply_effects(
         &self,
         batch: &mut Batch,
-        ticket: Ticket,
-        operation: &mut Operation,
+        slab_key: SlabKey,
+        operation: &mut QuorumTask,
         mut effects: Vec<Effect>,
     ) {
         let mut at = 0;
         while let Some(&effect) = effects.get(at) {
             at += 1;
             match effect {
-                Effect::Check { question, all, after_ms } => {
-                    self.check(batch, ticket, operation, question, all, after_ms);
+                Effect::Check { request: rpc, fetch_full, delay_ms } => {
+                    self.check(batch, slab_key, operation, rpc, fetch_full, delay_ms);
                 }
-                Effect::Put(question) => self.put(batch, ticket, operation, question),
-                Effect::Look => {
-                    operation.place.has_looked_again = true;
-                    let Operation { machine, work, reply, absent, .. } = &mut *operation;
-                    let seen = self.look(batch, work, reply, absent);
-                    let seen = seen.unwrap_or_else(|| machine.seen().clone());
-                    machine.on_looked(seen, &mut effects);
+                Effect::Put(rpc) => self.put(batch, slab_key, operation, rpc),
+                Effect::Reread => {
+                    operation.position.has_reread = true;
+                    let QuorumTask { machine, work, reply, absent, .. } = &mut *operation;
+                    let seen = self.read_keys(batch, work, reply, absent);
+                    let seen = seen.unwrap_or_else(|| machine.snapshots().clone());
+                    machine.on_reread(seen, &mut effects);
                 }
                 Effect::Run => {
-                    let unchanged = self.run_operation(batch, ticket, operation);
-                    operation.machine.on_ran(unchanged, &mut effects);
-                    self.pass(batch, ticket, operation);
+                    let unchanged = self.run_operation(batch, slab_key, operation);
+                    operation.machine.on_executed(unchanged, &mut effects);
+                    self.finish_turn(batch, slab_key, operation);
                 }
-                Effect::Answer => {
+                Effect::Reply => {
                     for key in std::mem::take(&mut operation.absent) {
-                        batch.notices.tell(Class::Miss, "keymiss", &key);
+                        batch.events.emit(EventClass::Miss, "keymiss", &key);
                     }
                     let mut reply = std::mem::take(&mut operation.reply);
-                    if let Some(same) = operation.machine.same() {
-                        self.name_confirmed(same, operation.work.request.protocol, &mut reply);
+                    if let Some(same) = operation.machine.matching_replicas() {
+                        self.append_matching_nodes(
+                            same,
+                            operation.work.request.protocol,
+                            &mut reply,
+                        );
                     }
                     if let Some(reply_to) = operation.reply_to.take() {
-                        batch.settle(reply_to, FwdStatus::Ok, reply);
+                        batch.complete(reply_to, FwdStatus::Ok, reply);
                     }
-                    self.pass(batch, ticket, operation);
+                    self.finish_turn(batch, slab_key, operation);
                 }
                 Effect::Fail(reason) => {
                     self.fail_operation(batch, operation, reason);
-                    self.pass(batch, ticket, operation);
+                    self.finish_turn(batch, slab_key, operation);
                 }
             }
         }
-        if operation.machine.is_done() && !operation.place.waits {
-            self.forget(ticket);
+        if operation.machine.is_done() && !operation.position.is_waiting {
+            self.remove_operation(slab_key);
         }
     }
 
-    pub(super) fn forget(&self, ticket: Ticket) {
-        self.operations.0.lock().remove(ticket);
+    pub(super) fn remove_operation(&self, slab_key: SlabKey) {
+        self.operations.0.lock().remove(slab_key);
     }
 
-    fn fail_operation(&self, batch: &mut Batch, operation: &mut Operation, reason: Reason) {
+    fn fail_operation(&self, batch: &mut Batch, operation: &mut QuorumTask, reason: QuorumFailure) {
         let (status, count) = match reason {
-            Reason::Uncertain => (FwdStatus::Uncertain, &self.metrics.uncertain),
-            Reason::TryAgain => (FwdStatus::NotRun, &self.metrics.tryagain),
-            Reason::NoQuorum => (FwdStatus::NotRun, &self.metrics.noquorum),
+            QuorumFailure::Uncertain => (FwdStatus::Uncertain, &self.metrics.uncertain),
+            QuorumFailure::TryAgain => (FwdStatus::NotRun, &self.metrics.tryagain),
+            QuorumFailure::NoQuorum => (FwdStatus::NotRun, &self.metrics.noquorum),
         };
         count.bump();
         let mut reply = Reply::new(operation.work.request.protocol);
         reply.error(reason.to_string());
         if let Some(reply_to) = operation.reply_to.take() {
-            batch.settle(reply_to, status, ReplyBytes::from_slice(&reply.bytes));
+            batch.complete(reply_to, status, ReplyBytes::from_slice(&reply.bytes));
         }
     }
 
-    /// Runs the operation's command. If it changed nothing: the keys as they are then.
+    /// Runs the operation's command. If it changed nothing, returns the keys' states afterwards.
     fn run_operation(
         &self,
         batch: &mut Batch,
-        ticket: Ticket,
-        operation: &mut Operation,
-    ) -> Option<States> {
+        slab_key: SlabKey,
+        operation: &mut QuorumTask,
+    ) -> Option<KeySnapshots> {
         let work = &operation.work;
         let mut out = Reply::new(work.request.protocol);
-        let who = operation.reply_to.as_ref().and_then(Hearer::of);
+        let origin = operation.reply_to.as_ref().and_then(RequestOrigin::of);
         let ran = work.request.with(|request| {
             let mut once = |batch: &mut Batch| {
-                self.run_here(batch, Task { request, vnode: work.vnode, run: work.run }, &mut out)
+                self.run_locally(
+                    batch,
+                    VnodeRequest { request, vnode: work.vnode, run: work.run },
+                    &mut out,
+                )
             };
-            let run = |batch: &mut Batch| self.engine.run_waiting(batch, &mut once);
-            self.run_for(batch, who.as_ref(), request, run)
+            let run = |batch: &mut Batch| self.engine.run_loading_blocking(batch, &mut once);
+            self.run_timed(batch, origin.as_ref(), request, run)
         });
         if let Err(why) = ran {
             batch.records.clear();
-            unreadable(&mut out, &why);
+            write_read_error(&mut out, &why);
         }
         operation.reply = ReplyBytes::from_slice(&out.bytes);
         operation.reply_to =
-            operation.reply_to.take().map(|reply_to| self.speaking(batch, reply_to));
+            operation.reply_to.take().map(|reply_to| self.attach_publishes(batch, reply_to));
         if batch.records.ends.is_empty() {
-            // States only grow: if this is the one that was seen, the command ran on that.
-            return Some(self.see(batch.now, work));
+            // States only grow, so if this equals the confirmed state, the command ran on that.
+            return Some(self.key_states(batch.now, work));
         }
-        // It may have run for long, and made much: replicas are given their time for that from now on.
+        // The command may have run for long and written much, so restart the replicas' deadline.
         operation.deadline = self.deadline(batch.now, batch.records.bytes.len());
-        let (w, waiter) = (operation.machine.w(), Some(Waiter::Quorum(ticket)));
-        let (_, holders) = self.replicate(batch, work.vnode, &[], waiter, w);
-        if self.cluster.routes.moves() {
-            let (others, needed) = self.cluster.routes.also(holders, w, work.w);
-            operation.machine.also(others, needed);
+        let (w, waiter) = (operation.machine.w(), Some(AckWaiter::Quorum(slab_key)));
+        let (_, replicas) = self.replicate(batch, work.vnode, &[], waiter, w);
+        if self.cluster.routes.is_moving() {
+            let (others, needed) = self.cluster.routes.joint_write_quorum(replicas, w, work.w);
+            operation.machine.require_joint(others, needed);
         }
         None
     }
 
-    /// What is under way there. A light read is none any more by that.
-    pub(in crate::node) fn operation(&self, ticket: Ticket) -> Option<Arc<Mutex<Operation>>> {
+    /// Finds an operation, upgrading it first if it is a digest read.
+    pub(in crate::node) fn operation(&self, slab_key: SlabKey) -> Option<Arc<Mutex<QuorumTask>>> {
         let mut all = self.operations.0.lock();
-        if let UnderWay::Light(_) = all.find(ticket)? {
-            all.change(ticket, |light| match light {
-                UnderWay::Light(light) => {
-                    UnderWay::Whole(Arc::new(Mutex::new(self.make_whole(ticket, light))))
-                }
-                whole => whole,
+        if let OperationSlot::Digest(_) = all.find(slab_key)? {
+            all.replace_with(slab_key, |read| match read {
+                OperationSlot::Digest(read) => OperationSlot::Full(Arc::new(Mutex::new(
+                    self.upgrade_digest_read(slab_key, read),
+                ))),
+                full => full,
             });
         }
-        match all.find(ticket)? {
-            UnderWay::Whole(operation) => Some(operation.clone()),
-            UnderWay::Light(_) => None,
+        match all.find(slab_key)? {
+            OperationSlot::Full(operation) => Some(operation.clone()),
+            OperationSlot::Digest(_) => None,
         }
     }
 
-    pub(super) fn tell(
+    pub(super) fn update_operation(
         &self,
         batch: &mut Batch,
-        ticket: Ticket,
-        operation: &mut Operation,
-        event: impl FnOnce(&mut operation::Operation, &mut Vec<Effect>),
+        slab_key: SlabKey,
+        operation: &mut QuorumTask,
+        event: impl FnOnce(&mut operation::QuorumOperation, &mut Vec<Effect>),
     ) {
         let mut effects = Vec::new();
         event(&mut operation.machine, &mut effects);
-        self.carry_out(batch, ticket, operation, effects);
-        self.take_turns(batch);
+        self.apply_effects(batch, slab_key, operation, effects);
+        self.run_ready_operations(batch);
     }
 
-    fn tell_by_ticket(
+    fn update_operation_by_key(
         &self,
         batch: &mut Batch,
-        ticket: Ticket,
-        event: impl FnOnce(&mut operation::Operation, &mut Vec<Effect>),
+        slab_key: SlabKey,
+        event: impl FnOnce(&mut operation::QuorumOperation, &mut Vec<Effect>),
     ) {
-        if let Some(operation) = self.operation(ticket) {
-            self.tell(batch, ticket, &mut operation.lock(), event);
+        if let Some(operation) = self.operation(slab_key) {
+            self.update_operation(batch, slab_key, &mut operation.lock(), event);
         }
     }
 
-    /// The turn of an operation has come. `may_be_older`: the one before it may have seen more.
+    /// Resumes an operation whose turn has come. `may_be_older`: its predecessor may have read a
+    /// newer state.
     pub(super) fn on_turn(
         &self,
         batch: &mut Batch,
-        ticket: Ticket,
-        operation: &mut Operation,
+        slab_key: SlabKey,
+        operation: &mut QuorumTask,
         may_be_older: bool,
     ) {
         let mut effects = Vec::new();
-        let now = may_be_older.then(|| self.see(batch.now, &operation.work));
-        operation.machine.on_turn(now, &mut effects);
-        self.carry_out(batch, ticket, operation, effects);
+        let now = may_be_older.then(|| self.key_states(batch.now, &operation.work));
+        operation.machine.on_unblocked(now, &mut effects);
+        self.apply_effects(batch, slab_key, operation, effects);
     }
 
-    /// An operation has waited longer than replicas usually take; whether it still waits.
-    pub(super) fn operation_slow(&self, batch: &mut Batch, ticket: Ticket) -> bool {
-        let Some(operation) = self.operation(ticket) else { return false };
+    /// Handles an operation that has exceeded the hedge delay. Returns whether it is still waiting.
+    pub(super) fn on_operation_slow(&self, batch: &mut Batch, slab_key: SlabKey) -> bool {
+        let Some(operation) = self.operation(slab_key) else { return false };
         let mut operation = operation.lock();
-        let owing = operation.machine.owing().filter_map(|peer| self.cluster.routes.index(peer));
-        let late = owing.map(|peer| self.cluster.routes.set_late(peer, true)).count();
+        let outstanding =
+            operation.machine.pending_peers().filter_map(|peer| self.cluster.routes.index(peer));
+        let late = outstanding.map(|peer| self.cluster.routes.set_slow(peer, true)).count();
         if operation.machine.is_done() || late == 0 {
             return false;
         }
         self.metrics.quorum_slow.bump();
-        self.tell(batch, ticket, &mut operation, operation::Operation::on_slow);
+        self.update_operation(batch, slab_key, &mut operation, operation::QuorumOperation::on_slow);
         true
     }
 
-    /// `peer` holds the change of an operation.
-    pub(super) fn quorum_acknowledged(&self, batch: &mut Batch, ticket: Ticket, peer: PeerIndex) {
+    /// Handles the acknowledgement by `peer` of an operation's write.
+    pub(super) fn on_quorum_ack(&self, batch: &mut Batch, slab_key: SlabKey, peer: MemberIndex) {
         let from = self.cluster.routes.node(peer);
-        self.tell_by_ticket(batch, ticket, |machine, out| machine.on_acknowledged(from, out));
+        self.update_operation_by_key(batch, slab_key, |machine, out| {
+            machine.on_acknowledged(from, out)
+        });
     }
 
-    /// `peer` will not acknowledge the change of an operation.
-    pub(super) fn quorum_lost(&self, batch: &mut Batch, ticket: Ticket, peer: PeerIndex) {
+    /// Records that `peer` will not acknowledge an operation's write.
+    pub(super) fn on_quorum_ack_lost(
+        &self,
+        batch: &mut Batch,
+        slab_key: SlabKey,
+        peer: MemberIndex,
+    ) {
         let from = self.cluster.routes.node(peer);
-        self.tell_by_ticket(batch, ticket, |machine, out| machine.on_lost(from, out));
+        self.update_operation_by_key(batch, slab_key, |machine, out| {
+            machine.on_disconnected(from, out)
+        });
     }
 
-    /// The link to `peer` broke: nobody who asked it will be answered.
-    pub(in crate::node) fn operations_lost(&self, batch: &mut Batch, peer: PeerIndex) {
-        self.cluster.routes.set_late(peer, false);
-        for ticket in self.lose_questions(peer) {
-            self.quorum_lost(batch, ticket, peer);
+    /// Notifies the operations that were waiting for `peer` that its link has closed.
+    pub(in crate::node) fn on_operations_link_lost(&self, batch: &mut Batch, peer: MemberIndex) {
+        self.cluster.routes.set_slow(peer, false);
+        for slab_key in self.fail_rpcs_to(peer) {
+            self.on_quorum_ack_lost(batch, slab_key, peer);
         }
     }
 
-    /// Gives up operations that have waited too long, and forgets questions nobody waits for.
+    /// Times out overdue operations, and drops RPCs that no operation waits for.
     pub(in crate::node) fn expire_operations(&self, batch: &mut Batch) {
         let now = batch.now;
-        let is_late = |one: &UnderWay| match one {
-            UnderWay::Light(light) => light.is_late(now),
-            UnderWay::Whole(one) => one.try_lock().is_some_and(|one| one.deadline <= now),
+        let is_late = |one: &OperationSlot| match one {
+            OperationSlot::Digest(read) => read.is_late(now),
+            OperationSlot::Full(one) => one.try_lock().is_some_and(|one| one.deadline <= now),
         };
-        let mut late: Vec<Ticket> = self.operations.0.lock().tickets(is_late);
+        let mut late: Vec<SlabKey> = self.operations.0.lock().keys_where(is_late);
         if !late.is_empty() {
-            // In a long queue that moves, its end is waited for.
-            let moving = self.operations_in_moving_streams(now);
-            late.retain(|ticket| !moving.contains(ticket));
+            // Operations in a long queue that is making progress keep waiting.
+            let progressing = self.operations_in_progressing_streams(now);
+            late.retain(|slab_key| !progressing.contains(slab_key));
         }
-        for ticket in late {
-            self.tell_by_ticket(batch, ticket, operation::Operation::on_deadline);
+        for slab_key in late {
+            self.update_operation_by_key(batch, slab_key, operation::QuorumOperation::on_deadline);
         }
-        self.forget_questions(now);
+        self.expire_rpcs(now);
     }
 }

@@ -1,64 +1,71 @@
-//! A row: requests of a pipeline, one behind the other, that ask the same command of the same key.
+//! Fast path for a same-key run: consecutive pipelined requests with the same command and key.
 //!
 //! ```text
 //!  LPUSH q a │ LPUSH q b │ LPUSH q c │ SET x 1
-//!  └────────── a row ─────────────┘
+//!  └──────────── one run ───────────┘
 //! ```
 //!
-//! They are routed once, and run under the vnode's lock one after the other. Each is a write of its
-//! own, with its dot, its record and its reply: nobody can tell a row from its requests. Those at its front
-//! that are [steps](crate::value::step) are taken together.
+//! The run is routed once and executed under one acquisition of the vnode's lock. Each request is
+//! still a separate write with its own dot, record and reply, so a run is indistinguishable from
+//! its requests. Leading [element ops](crate::value::step) are applied together.
 
 use smallvec::SmallVec;
 
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
-use crate::command::row::docs::Group;
+use crate::command::row::docs::CommandGroup;
 use crate::command::row::flags::Flag;
-use crate::command::row::shortcut::Shortcut;
-use crate::command::row::spec::Run;
-use crate::coordinator::contract::Effective;
+use crate::command::row::shortcut::FastPath;
+use crate::command::row::spec::ExecKind;
+use crate::coordinator::contract::EffectiveQuorum;
 use crate::node::task::Request;
 use crate::node::task::batch::Batch;
 use crate::resp::reply::Reply;
 
-use super::Requests;
+use super::Executor;
 
-impl Requests {
-    /// Whether this node alone decides a write of `vnode`: it coordinates it, no other node is waited
-    /// for, and no client waits for a key. Then nothing stands between the write and its reply.
-    pub(super) fn decides_alone(&self, request: &Request<'_>, vnode: VnodeId, now: UnixMs) -> bool {
+impl Executor {
+    /// Whether a write to `vnode` can be answered at once: this node coordinates it, no peer must
+    /// be waited for, and no client is blocked on a key.
+    pub(super) fn is_local_write(
+        &self,
+        request: &Request<'_>,
+        vnode: VnodeId,
+        now: UnixMs,
+    ) -> bool {
         if !request.writes() {
             return false;
         }
-        let (standing, me) = (self.cluster.routes.standing(vnode), self.cluster.routes.me());
-        let is_mine = standing.coordinator == Some(me) && self.cluster.routes.holds(vnode, me);
+        let (route, me) = (self.cluster.routes.route(vnode), self.cluster.routes.me());
+        let is_mine =
+            route.coordinator == Some(me) && self.cluster.routes.receives_writes(vnode, me);
         let must_wait = request.spec.flags.has(Flag::Blocking)
             || self.must_queue(request)
-            || self.others_await(vnode)
-            || self.cluster.routes.moves()
-            || self.waiting.any()
-            || self.must_refuse(request, vnode, now)
-            || self.links.is_too_fast(request, vnode);
+            || self.has_queued_requests(vnode)
+            || self.cluster.routes.is_moving()
+            || self.blocked.any()
+            || self.must_reject(request, vnode, now)
+            || self.replication.must_throttle_write(request, vnode);
         if !is_mine || must_wait {
             return false;
         }
-        let asks_others = |ask: Effective| {
-            ask.precheck() > 1 || ask.w > 1 || standing.counting < ask.write_needs()
+        let needs_peers = |quorum: EffectiveQuorum| {
+            quorum.precheck() > 1 || quorum.w > 1 || route.eligible < quorum.write_required()
         };
         !self
             .cluster
             .admission_for(request)
-            .effective(vnode, request.asked, || self.cluster.unsettled.contains(vnode))
-            .map_or(true, asks_others)
+            .effective(vnode, request.quorum_override, || self.cluster.unsettled.contains(vnode))
+            .map_or(true, needs_peers)
     }
 
-    /// Runs a row of writes: `request`, and those with the arguments `others` behind it, until the
-    /// replies in `out` have `full` bytes. So many were run and answered; what is left is to be run as
-    /// ever. That is all of it unless this node [decides alone](Self::decides_alone).
+    /// Runs `request` and the following writes with the arguments `others`, until the replies in
+    /// `out` reach `full` bytes. Returns how many were run and answered; the rest take the general
+    /// path. None is run unless the write is [local](Self::is_local_write).
     ///
-    /// The requests differ in nothing that decides how they are run, so the first speaks for all.
-    pub fn submit_row<'r>(
+    /// The requests do not differ in anything that affects routing or admission, so the first is
+    /// checked for all.
+    pub fn submit_same_key_run<'r>(
         &self,
         batch: &mut Batch,
         request: &Request<'r>,
@@ -66,37 +73,38 @@ impl Requests {
         full: usize,
         out: &mut Reply,
     ) -> usize {
-        let (Run::Slot(run), Some(vnode)) = (request.spec.run, self.one_vnode(request)) else {
+        let (ExecKind::Slot(run), Some(vnode)) = (request.spec.run, self.single_vnode(request))
+        else {
             return 0;
         };
-        if !self.decides_alone(request, vnode, batch.now) {
+        if !self.is_local_write(request, vnode, batch.now) {
             return 0;
         }
         let (now, random) = (batch.now, &mut batch.random);
         batch.records.clear();
-        let mut writing = self.writing(vnode, run, &mut batch.records, &mut batch.notices);
+        let mut write = self.write_context(vnode, run, &mut batch.records, &mut batch.events);
         let mut done = 0;
         let all = std::iter::once(request.args).chain(others);
-        // Where most have their element; a wrong guess costs a useless fetch.
+        // The usual position of the element; a wrong guess only wastes a prefetch.
         let element = |args: &'r [&'r [u8]]| match request.spec.docs.group {
-            Group::SortedSet => args[2..].last().copied(),
+            CommandGroup::SortedSet => args[2..].last().copied(),
             _ => args.get(2).copied(),
         };
-        let mut steps = SmallVec::<[_; 16]>::new();
-        if let Shortcut::Step(step_of) = request.spec.shortcut {
-            steps.extend(all.clone().map_while(step_of));
+        let mut ops = SmallVec::<[_; 16]>::new();
+        if let FastPath::ElementOp(op_of) = request.spec.fast_path {
+            ops.extend(all.clone().map_while(op_of));
         }
         self.engine.store.write(vnode, now, |keys| {
-            done = writing.take_steps(keys, request.args[1], &steps, full, out);
+            done = write.apply_element_ops(keys, request.args[1], &ops, full, out);
             let all = all.skip(done);
             if done > 0 && (out.bytes.len() >= full || all.clone().next().is_none()) {
                 return;
             }
-            keys.approach(request.args[1], all.clone().filter_map(element));
+            keys.prefetch_elements(request.args[1], all.clone().filter_map(element));
             for args in all {
                 let mark = out.bytes.len();
-                let missed = writing.run(keys, args, now, random.u64(..), out);
-                if !missed.is_empty() {
+                let cold = write.run(keys, args, now, random.u64(..), out);
+                if !cold.is_empty() {
                     break;
                 }
                 if out.bytes.get(mark) == Some(&b'-') {
@@ -108,11 +116,11 @@ impl Requests {
                 }
             }
         });
-        let changed = writing.changed;
-        self.note_changed(batch, changed.iter().map(Vec::as_slice));
-        self.engine.note(batch, vnode);
+        let changed = write.changed_keys;
+        self.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
+        self.engine.require_commit(batch, vnode);
         self.replicate(batch, vnode, &[], None, 1);
-        self.serve_ready(batch);
+        self.serve_blocked_clients(batch);
         done
     }
 }

@@ -1,9 +1,10 @@
-//! Lua scripts: a unit whose commands are known only while it runs.
+//! Lua scripts: transactions whose commands are known only at run time.
 //!
 //! ```text
-//!  unit holds its keys ─► Lua ─► redis.call ─► the same steps as of a transaction
-//!                          └ runs for long: this thread's other tasks go on elsewhere, who wants the same
-//!                            keys is parked, later answered BUSY, and SCRIPT KILL may end it
+//!  transaction locks its keys ─► Lua ─► redis.call ─► the same steps as in EXEC
+//!                                 └ runs for long: the thread's other tasks move elsewhere,
+//!                                   requests for its keys are parked and later get BUSY,
+//!                                   and SCRIPT KILL may end it
 //! ```
 
 use std::cell::RefCell;
@@ -15,124 +16,134 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use crate::command::key::database::{Renamed, index};
-use crate::command::row::does::{Connection, Info, Own, Pubsub, Together};
+use crate::command::key::database::{KeyRewrite, parse_db_index};
+use crate::command::row::does::{AtomicCommand, Connection, Info, Pubsub, SessionCommand};
 use crate::command::row::flags::Flag;
-use crate::command::row::spec::{Run, Spec};
-use crate::command::table::refusal::Refusal as Unfit;
+use crate::command::row::spec::{ExecKind, Spec};
+use crate::command::table::refusal::LookupError as Unfit;
 use crate::command::table::resolve;
 use crate::command::unit::rows;
 use crate::node::engine;
 use crate::node::task::batch::Batch;
-use crate::node::task::replies::Replies;
-use crate::node::task::scripts::{Length, Sought};
+use crate::node::task::replies::ReplyQueue;
+use crate::node::task::scripts::{PeerLookup, ScriptDuration};
 use crate::resp::reply::Reply;
 use crate::ring::database::{Database, name_of};
-use crate::script::calls::{Access, Called, Calls, Level, Pulse, Refusal};
-use crate::script::engine::{Engine, Options, Request};
-use crate::script::flags::Circumstances;
-use crate::script::source::{Digest, Script};
-use crate::value::number::plain_integer;
+use crate::script::calls::{
+    CallOutcome, Interrupt, LuaHost, ScriptAccess, ScriptCallError, ScriptLogLevel,
+};
+use crate::script::engine::{Options, ScriptEngine, ScriptRequest};
+use crate::script::flags::RunConditions;
+use crate::script::source::{ScriptSha, ScriptSource};
+use crate::value::number::parse_strict_integer;
 
-use super::Requests;
-use super::long::Long;
-use super::unit::Steps;
+use super::Executor;
+use super::long::BusyScript;
+use super::unit::TxnExecutor;
 
-/// What clients are told of the version.
+/// The Redis version reported to scripts.
 const VERSION: &str = "7.2.0";
 
-/// Most bytes that the Lua of one thread may hold.
+/// Memory limit of one thread's Lua state, in bytes.
 const MEMORY_MAX: usize = 256 << 20;
 
-/// A script that runs so long runs for long.
-const LONG: Duration = Duration::from_millis(20);
+/// A script counts as long-running after this time.
+const BUSY_AFTER: Duration = Duration::from_millis(20);
 
-/// So often a script that runs for long lets others count what it holds: some look at one vnode after the other.
-const REST_EVERY: Duration = Duration::from_millis(1);
+/// How often a long-running script lets other tasks count the keys that it has locked; some of them
+/// visit vnodes one at a time.
+const YIELD_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Another thread has taken over by then, however busy the machine is.
-const TAKEN_WITHIN: Duration = Duration::from_secs(1);
+/// Upper bound on the wait for another thread to take over the runtime's tasks, however busy the
+/// machine is.
+const OFFLOAD_WAIT_MAX: Duration = Duration::from_secs(1);
 
 thread_local! {
-    static ENGINE: RefCell<Option<Engine>> = const { RefCell::new(None) };
+    static ENGINE: RefCell<Option<ScriptEngine>> = const { RefCell::new(None) };
 }
 
-impl Requests {
-    /// Lends this thread's Lua.
-    pub(super) fn with_engine<T>(&self, act: impl FnOnce(&mut Engine) -> T) -> T {
-        let memory_max = self.engine.share(MEMORY_MAX);
+impl Executor {
+    /// Runs `act` with this thread's Lua engine.
+    pub(super) fn with_engine<T>(&self, act: impl FnOnce(&mut ScriptEngine) -> T) -> T {
+        let memory_max = self.engine.script_memory_limit(MEMORY_MAX);
         ENGINE.with_borrow_mut(|engine| {
             if engine.as_ref().is_none_or(|engine| engine.memory_max() != memory_max) {
-                *engine = Some(Engine::new(Options { memory_max, version: VERSION.to_owned() }));
+                *engine =
+                    Some(ScriptEngine::new(Options { memory_max, version: VERSION.to_owned() }));
             }
             act(engine.as_mut().expect("made above"))
         })
     }
 
-    /// Compiles a script, or answers the error reply's text.
+    /// Compiles a script.
     ///
     /// # Errors
-    /// It is no Lua.
-    pub fn check_script(&self, script: &Script) -> Result<(), String> {
+    /// It is not valid Lua; the text of the error reply.
+    pub fn check_script(&self, script: &ScriptSource) -> Result<(), String> {
         self.with_engine(|engine| engine.check(script))
     }
 
-    /// Asks the other nodes for a script. `false`: there is nobody to ask. Else a place among `replies` is
-    /// taken, and passed when all have answered.
-    pub fn seek_script(&self, batch: &mut Batch, digest: Digest, replies: &Arc<Replies>) -> bool {
+    /// Asks the linked peers for a script. Returns `false` if there are none; otherwise reserves a
+    /// position in `replies` that is released when all have answered.
+    pub fn fetch_script(
+        &self,
+        batch: &mut Batch,
+        digest: ScriptSha,
+        replies: &Arc<ReplyQueue>,
+    ) -> bool {
         let digest = digest.text();
         let args = [rows::SCRIPT.name.as_bytes(), digest.as_bytes()];
-        self.ask_others(batch, &rows::SCRIPT, &args, |asked| {
-            Sought::new(&self.scripts, asked, replies.clone(), replies.reserve())
+        self.broadcast_request(batch, &rows::SCRIPT, &args, |asked| {
+            PeerLookup::new(&self.scripts, asked, replies.clone(), replies.reserve())
         })
     }
 
-    /// Answers a node that seeks a script.
-    pub(in crate::node) fn tell_script(&self, args: &[&[u8]], out: &mut Reply) {
-        let digest = args.get(1).and_then(|digest| Digest::parse(digest));
-        match digest.and_then(|digest| self.scripts.known(&digest)) {
+    /// Answers a peer's request for a script.
+    pub(in crate::node) fn reply_with_script(&self, args: &[&[u8]], out: &mut Reply) {
+        let digest = args.get(1).and_then(|digest| ScriptSha::parse(digest));
+        match digest.and_then(|digest| self.scripts.get(&digest)) {
             Some(script) => out.bulk(&script.text),
             None => out.null(),
         }
     }
 }
 
-/// Who answers a script's commands.
-struct Host<'h, 'r, 'u> {
-    steps: &'h mut Steps<'r, 'u>,
-    /// The one that is chosen, and how many there are.
+/// Executes the commands that a script calls.
+struct ScriptHost<'h, 'r, 'u> {
+    txn: &'h mut TxnExecutor<'r, 'u>,
+    /// The selected database, and the number of databases.
     database: Database,
     databases: u16,
     begun: Instant,
-    /// What it was called with.
-    parts: &'h Parts<'h>,
-    long: Option<Arc<Long>>,
-    /// When others could last count what is held.
-    rested: Instant,
+    /// The script's keys and arguments.
+    parts: &'h ScriptArgs<'h>,
+    busy: Option<Arc<BusyScript>>,
+    /// When other tasks were last allowed to count the locked keys.
+    last_yield: Instant,
 }
 
-/// What a script is given, as its unit brings it.
-pub(super) struct Parts<'a> {
-    /// As they are stored.
+/// A script's keys and arguments, as encoded in its transaction.
+pub(super) struct ScriptArgs<'a> {
+    /// The keys, by their stored names.
     pub(super) keys: &'a [&'a [u8]],
     pub(super) args: &'a [&'a [u8]],
-    /// The chosen one, and how many there are.
+    /// The selected database, and the number of databases.
     pub(super) databases: [&'a [u8]; 2],
-    /// The name of a function.
+    /// The function's name, for FCALL.
     pub(super) function: Option<&'a [u8]>,
 }
 
-/// Words of a request.
-type Words<'a> = &'a [&'a [u8]];
+/// The arguments of a request.
+type ArgSlice<'a> = &'a [&'a [u8]];
 
-impl Parts<'_> {
-    /// The keys of a script's unit, and what is behind them.
-    pub(super) fn split<'a>(args: Words<'a>) -> Option<(Words<'a>, Words<'a>)> {
+impl ScriptArgs<'_> {
+    /// Splits a script's transaction into its keys and the remaining arguments.
+    pub(super) fn split<'a>(args: ArgSlice<'a>) -> Option<(ArgSlice<'a>, ArgSlice<'a>)> {
         let count = std::str::from_utf8(args[1]).ok().and_then(|count| count.parse().ok())?;
         args[2..].split_at_checked(count)
     }
 
-    /// The request by which a client calls the function.
+    /// Reconstructs the client's FCALL request.
     fn request(&self) -> Option<Vec<Vec<u8>>> {
         let count = self.keys.len().to_string();
         let head = [b"fcall", self.function?, count.as_bytes()];
@@ -147,137 +158,162 @@ impl Parts<'_> {
     }
 }
 
-impl Steps<'_, '_> {
+impl TxnExecutor<'_, '_> {
     /// Runs a script, a function or FUNCTION.
-    pub(super) fn play_one(&mut self, what: Together, args: &[&[u8]], out: &mut Reply) {
+    pub(super) fn run_scripting_command(
+        &mut self,
+        what: AtomicCommand,
+        args: &[&[u8]],
+        out: &mut Reply,
+    ) {
         match what {
-            Together::Eval | Together::EvalRo => self.eval(what, args, out),
-            Together::FCall | Together::FCallRo => self.fcall(what, args, out),
-            Together::Function => self.function(args, out),
-            Together::Exec | Together::One | Together::Watch => {
-                out.error("ERR a unit inside a unit, nothing was done");
+            AtomicCommand::Eval | AtomicCommand::EvalRo => self.eval(what, args, out),
+            AtomicCommand::FCall | AtomicCommand::FCallRo => self.fcall(what, args, out),
+            AtomicCommand::Function => self.function(args, out),
+            AtomicCommand::Exec | AtomicCommand::One | AtomicCommand::Watch => {
+                out.error("ERR nested transaction, nothing was done");
             }
         }
     }
 
     /// Runs a script: `kv.eval number key … digest text database databases arg …`.
-    fn eval(&mut self, what: Together, args: &[&[u8]], out: &mut Reply) {
-        let Some((keys, [digest, text, database, databases, args @ ..])) = Parts::split(args)
+    fn eval(&mut self, what: AtomicCommand, args: &[&[u8]], out: &mut Reply) {
+        let Some((keys, [digest, text, database, databases, args @ ..])) = ScriptArgs::split(args)
         else {
-            return out.error("ERR this is no script, nothing was done");
+            return out.error("ERR malformed internal EVAL request, nothing was done");
         };
-        let known = Digest::parse(digest).and_then(|digest| self.requests.scripts.known(&digest));
-        let script = match known.map_or_else(|| self.requests.scripts.learn(text), Ok) {
+        let known = ScriptSha::parse(digest).and_then(|digest| self.executor.scripts.get(&digest));
+        let script = match known.map_or_else(|| self.executor.scripts.load(text), Ok) {
             Ok(script) => script,
             Err(why) => return out.error(why),
         };
-        let parts = Parts { keys, args, databases: [database, databases], function: None };
-        let length = self.play(&parts, what == Together::EvalRo, |engine, request, host| {
-            engine.eval(&script, request, host, out);
-        });
-        self.requests.scripts.note_length(digest, None, length);
+        let parts = ScriptArgs { keys, args, databases: [database, databases], function: None };
+        let length =
+            self.run_script(&parts, what == AtomicCommand::EvalRo, |engine, request, host| {
+                engine.eval(&script, request, host, out);
+            });
+        self.executor.scripts.record_duration(digest, None, length);
     }
 
-    /// Has `run` run a script with these parts.
-    pub(super) fn play(
+    /// Sets up the host for a script with these arguments, and calls `run`.
+    pub(super) fn run_script(
         &mut self,
-        parts: &Parts<'_>,
+        parts: &ScriptArgs<'_>,
         is_read_only: bool,
-        run: impl FnOnce(&mut Engine, &Request<'_>, &mut dyn Calls),
-    ) -> Length {
-        let requests = self.requests;
-        let _holding = requests.engine.store.hold();
+        run: impl FnOnce(&mut ScriptEngine, &ScriptRequest<'_>, &mut dyn LuaHost),
+    ) -> ScriptDuration {
+        let requests = self.executor;
+        let _holding = requests.engine.store.enter_script();
         let number =
-            |text: &[u8]| plain_integer(text).and_then(|number| u16::try_from(number).ok());
-        let now = Circumstances { is_read_only, is_cluster: !self.has_all, is_full: self.is_full };
+            |text: &[u8]| parse_strict_integer(text).and_then(|number| u16::try_from(number).ok());
+        let now =
+            RunConditions { is_read_only, is_cluster: !self.owns_ring, is_full: self.is_full };
         let random = self.random.u64(..);
         let keys: SmallVec<[&[u8]; 8]> = parts.keys.iter().map(|key| name_of(key)).collect();
         let [database, databases] = parts.databases.map(number);
         let database = Database(database.unwrap_or_default() as u8);
         let databases = databases.unwrap_or(1);
         let begun = Instant::now();
-        let mut host =
-            Host { steps: self, database, databases, begun, parts, long: None, rested: begun };
-        let request = Request { keys: &keys, args: parts.args, now, random };
+        let mut host = ScriptHost {
+            txn: self,
+            database,
+            databases,
+            begun,
+            parts,
+            busy: None,
+            last_yield: begun,
+        };
+        let request = ScriptRequest { keys: &keys, args: parts.args, now, random };
         requests.with_engine(|engine| run(engine, &request, &mut host));
-        if begun.elapsed() < LONG { Length::Short } else { Length::Long }
+        if begun.elapsed() < BUSY_AFTER { ScriptDuration::Short } else { ScriptDuration::Long }
     }
 }
 
-impl Host<'_, '_, '_> {
-    /// Notes that this takes long, and waits until another thread has taken the runtime's other tasks: one
-    /// of them says so.
-    fn go_long(&mut self) -> Arc<Long> {
-        let requests = self.steps.requests;
-        let long = Arc::new(Long {
+impl ScriptHost<'_, '_, '_> {
+    /// Registers the script as long-running, and waits until another thread has taken over the
+    /// runtime's other tasks, which a spawned task signals.
+    fn mark_busy(&mut self) -> Arc<BusyScript> {
+        let requests = self.txn.executor;
+        let busy = Arc::new(BusyScript {
             since: self.begun,
-            vnodes: Mutex::new(self.steps.unit.vnodes().collect()),
+            vnodes: Mutex::new(self.txn.txn.vnodes().collect()),
             function: self.parts.request(),
             has_written: AtomicBool::new(false),
             is_killed: AtomicBool::new(false),
         });
-        requests.running.enter(&long);
-        requests.cold.hold();
+        requests.busy_scripts.enter(&busy);
+        requests.parked.add_busy_script();
         let (taken, is_taken) = channel();
         tokio::spawn(async move { taken.send(()) });
-        tokio::task::block_in_place(|| is_taken.recv_timeout(TAKEN_WITHIN).ok());
-        self.long = Some(long.clone());
-        long
+        tokio::task::block_in_place(|| is_taken.recv_timeout(OFFLOAD_WAIT_MAX).ok());
+        self.busy = Some(busy.clone());
+        busy
     }
 
-    /// Tells others what this holds by now, if it has run for long.
-    fn tell_holding(&self) {
-        if let Some(long) = &self.long {
-            *long.vnodes.lock() = self.steps.unit.vnodes().collect();
+    /// Publishes the vnodes locked so far, if the script is long-running.
+    fn publish_locked_vnodes(&self) {
+        if let Some(busy) = &self.busy {
+            *busy.vnodes.lock() = self.txn.txn.vnodes().collect();
         }
     }
 
-    fn run(&mut self, spec: &'static Spec, args: &[&[u8]], reply: &mut Reply) -> Called {
+    fn run(&mut self, spec: &'static Spec, args: &[&[u8]], reply: &mut Reply) -> CallOutcome {
         match spec.run {
-            Run::Slot(_) | Run::Each { .. } => {
-                let homes = self.steps.requests.cluster.homes();
-                let renamed = match Renamed::of(spec, args, self.database, self.databases, homes) {
+            ExecKind::Slot(_) | ExecKind::PerKey { .. } => {
+                let key_placement = self.txn.executor.cluster.key_placement();
+                let renamed = match KeyRewrite::for_request(
+                    spec,
+                    args,
+                    self.database,
+                    self.databases,
+                    key_placement,
+                ) {
                     Ok(renamed) => renamed,
-                    Err(fault) => return Called::Refused(Refusal::Other(fault.line())),
+                    Err(error) => {
+                        return CallOutcome::Refused(ScriptCallError::Other(error.line()));
+                    }
                 };
-                let args = renamed.put(args);
-                if let Err(why) = self.steps.reach(spec, &args) {
-                    return Called::Refused(Refusal::Other(why.into()));
+                let args = renamed.apply(args);
+                if let Err(why) = self.txn.lock_undeclared_keys(spec, &args) {
+                    return CallOutcome::Refused(ScriptCallError::Other(why.into()));
                 }
-                self.tell_holding();
+                self.publish_locked_vnodes();
                 if spec.flags.has(Flag::Readonly) {
-                    let keys = spec.keys_of(&args).into_iter().flatten().map(|place| args[place]);
-                    self.steps.requests.channels.note_script_reads(self.steps.notices, keys);
+                    let keys =
+                        spec.key_positions(&args).into_iter().flatten().map(|index| args[index]);
+                    self.txn.executor.pubsub.record_script_reads(self.txn.events, keys);
                 }
-                self.steps.run(spec, &args, reply);
+                self.txn.run(spec, &args, reply);
             }
-            Run::Everywhere(whole) => {
-                let strictest = self.steps.requests.cluster.strictest();
+            ExecKind::FanOut(whole) => {
+                let strictest = self.txn.executor.cluster.strictest();
                 if spec.flags.has(Flag::Write)
-                    && let Err(why) = self.steps.check_contract(strictest)
+                    && let Err(why) = self.txn.check_contract(strictest)
                 {
-                    return Called::Refused(Refusal::Other(why.into()));
+                    return CallOutcome::Refused(ScriptCallError::Other(why.into()));
                 }
                 let database = [self.database.0];
                 let mut args: SmallVec<[&[u8]; 8]> = args.iter().copied().collect();
                 args.push(&database);
-                self.steps.whole(whole, &args, reply);
-                self.tell_holding();
+                self.txn.run_all_keys_command(whole, &args, reply);
+                self.publish_locked_vnodes();
             }
-            Run::Session(Own::Pubsub(_)) => self.steps.run(spec, args, reply),
-            Run::Session(Own::Connection(Connection::Ping)) => match args.get(1) {
+            ExecKind::Session(SessionCommand::Pubsub(_)) => self.txn.run(spec, args, reply),
+            ExecKind::Session(SessionCommand::Connection(Connection::Ping)) => match args.get(1) {
                 Some(text) => reply.bulk(text),
                 None => reply.simple("PONG"),
             },
-            Run::Session(Own::Connection(Connection::Echo)) => reply.bulk(args[1]),
-            Run::Session(Own::Connection(Connection::Select)) => {
-                match index(args[1], self.databases) {
+            ExecKind::Session(SessionCommand::Connection(Connection::Echo)) => reply.bulk(args[1]),
+            ExecKind::Session(SessionCommand::Connection(Connection::Select)) => {
+                match parse_db_index(args[1], self.databases) {
                     Ok(database) => self.database = database,
-                    Err(fault) => return Called::Refused(Refusal::Other(fault.line())),
+                    Err(error) => {
+                        return CallOutcome::Refused(ScriptCallError::Other(error.line()));
+                    }
                 }
                 reply.ok();
             }
-            Run::Session(Own::Info(Info::Time)) => {
+            ExecKind::Session(SessionCommand::Info(Info::Time)) => {
                 let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
                 reply.array(2);
                 reply.bulk(now.as_secs().to_string().as_bytes());
@@ -285,65 +321,69 @@ impl Host<'_, '_, '_> {
             }
             _ => {
                 let why = format!("ERR {} is not supported in scripts", spec.name.to_uppercase());
-                return Called::Refused(Refusal::Other(why.into()));
+                return CallOutcome::Refused(ScriptCallError::Other(why.into()));
             }
         }
-        Called::Replied
+        CallOutcome::Replied
     }
 }
 
-impl Drop for Host<'_, '_, '_> {
+impl Drop for ScriptHost<'_, '_, '_> {
     fn drop(&mut self) {
-        if let Some(long) = &self.long {
-            let requests = self.steps.requests;
-            requests.running.leave(long);
-            requests.cold.release();
+        if let Some(busy) = &self.busy {
+            let requests = self.txn.executor;
+            requests.busy_scripts.leave(busy);
+            requests.parked.remove_busy_script();
         }
     }
 }
 
-impl Calls for Host<'_, '_, '_> {
-    fn call(&mut self, args: &[&[u8]], access: Access, reply: &mut Reply) -> Called {
+impl LuaHost for ScriptHost<'_, '_, '_> {
+    fn call(&mut self, args: &[&[u8]], access: ScriptAccess, reply: &mut Reply) -> CallOutcome {
         let spec = match resolve(args) {
             Ok(spec) => spec,
-            Err(Unfit::Arity(_)) => return Called::Refused(Refusal::Arity),
-            Err(_) => return Called::Refused(Refusal::Unknown),
+            Err(Unfit::Arity(_)) => return CallOutcome::Refused(ScriptCallError::Arity),
+            Err(_) => return CallOutcome::Refused(ScriptCallError::Unknown),
         };
         if spec.flags.has(Flag::Noscript) {
-            return Called::Refused(Refusal::NotInScripts);
+            return CallOutcome::Refused(ScriptCallError::NotInScripts);
         }
-        if self.long.is_some() && self.rested.elapsed() > REST_EVERY {
-            self.steps.unit.rest();
-            self.rested = Instant::now();
+        if self.busy.is_some() && self.last_yield.elapsed() > YIELD_INTERVAL {
+            self.txn.txn.release_metadata();
+            self.last_yield = Instant::now();
         }
-        let speaks =
-            matches!(spec.run, Run::Session(Own::Pubsub(Pubsub::Publish | Pubsub::SPublish)));
-        if (speaks || spec.flags.has(Flag::Write)) && access == Access::ReadOnly {
-            return Called::Refused(Refusal::Writes);
+        let publishes = matches!(
+            spec.run,
+            ExecKind::Session(SessionCommand::Pubsub(Pubsub::Publish | Pubsub::SPublish))
+        );
+        if (publishes || spec.flags.has(Flag::Write)) && access == ScriptAccess::ReadOnly {
+            return CallOutcome::Refused(ScriptCallError::Writes);
         }
-        if spec.flags.has(Flag::Denyoom) && self.steps.is_full {
-            return Called::Refused(Refusal::Other(engine::Refusal::Oom.to_string().into()));
+        if spec.flags.has(Flag::Denyoom) && self.txn.is_full {
+            return CallOutcome::Refused(ScriptCallError::Other(
+                engine::WriteError::Oom.to_string().into(),
+            ));
         }
         let called = self.run(spec, args, reply);
         let is_hidden = spec.flags.has(Flag::Admin) || spec.flags.has(Flag::SkipMonitor);
-        if matches!(called, Called::Replied) && !is_hidden {
-            self.steps.requests.channels.show_called(self.steps.asks, self.database, args);
+        if matches!(called, CallOutcome::Replied) && !is_hidden {
+            self.txn.executor.pubsub.trace_script_call(self.txn.origin, self.database, args);
         }
         called
     }
 
-    fn pulse(&mut self) -> Pulse {
-        let long = match &self.long {
-            Some(long) => long.clone(),
-            None if self.begun.elapsed() < LONG => return Pulse::GoOn,
-            None => self.go_long(),
+    fn pulse(&mut self) -> Interrupt {
+        let busy = match &self.busy {
+            Some(busy) => busy.clone(),
+            None if self.begun.elapsed() < BUSY_AFTER => return Interrupt::Continue,
+            None => self.mark_busy(),
         };
-        self.steps.unit.rest();
-        let has_written = self.steps.has_written();
-        long.has_written.store(has_written, Ordering::Release);
-        match long.is_killed.load(Ordering::Acquire) && !has_written {
-            true => Pulse::Kill,
-            false => Pulse::GoOn,
+        self.txn.txn.release_metadata();
+        let has_written = self.txn.has_written();
+        busy.has_written.store(has_written, Ordering::Release);
+        match busy.is_killed.load(Ordering::Acquire) && !has_written {
+            true => Interrupt::Kill,
+            false => Interrupt::Continue,
         }
     }
 
@@ -351,12 +391,14 @@ impl Calls for Host<'_, '_, '_> {
         resolve(args).ok().map(|_| true)
     }
 
-    fn log(&mut self, level: Level, text: &[u8]) {
+    fn log(&mut self, level: ScriptLogLevel, text: &[u8]) {
         let text = String::from_utf8_lossy(text);
         match level {
-            Level::Debug | Level::Verbose => tracing::debug!("a script says: {text}"),
-            Level::Notice => tracing::info!("a script says: {text}"),
-            Level::Warning => tracing::warn!("a script says: {text}"),
+            ScriptLogLevel::Debug | ScriptLogLevel::Verbose => {
+                tracing::debug!("script log: {text}")
+            }
+            ScriptLogLevel::Notice => tracing::info!("script log: {text}"),
+            ScriptLogLevel::Warning => tracing::warn!("script log: {text}"),
         }
     }
 }

@@ -1,13 +1,13 @@
-//! Operations whose replicas take longer than usual ask the others, too.
+//! Hedged requests: an operation whose replicas are slower than usual also asks the others.
 //!
 //! ```text
-//!  begun ──► queue ──► its patience is over ──┬─ answered meanwhile: nothing
-//!                                             └─ told that it is slow; whom it waits for is *late*
+//!  started ──► queue ──► hedge delay over ──┬─ already answered: nothing
+//!                                           └─ notified as slow; the awaited peers are *late*
 //! ```
 //!
-//! A late replica is asked last until it says anything: a frozen one holds up what was under way when
-//! it froze, and nothing after that. Its answer may come when the operation is over, or after another
-//! replica was asked instead; both are legal input of the machines.
+//! A late replica is asked last until it responds again, so a frozen one delays only what was in
+//! flight when it froze. Its reply may arrive after the operation has ended, or after another
+//! replica was asked instead; the state machines accept both.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,115 +17,116 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use crate::base::time::Moment;
-use crate::coordinator::patience::Patience;
-use crate::node::task::batch::{Batch, Watched};
-use crate::node::task::slab::Ticket;
+use crate::base::time::MonotonicMs;
+use crate::coordinator::patience::HedgeDelay;
+use crate::node::task::batch::{Batch, HedgeSamples};
+use crate::node::task::slab::SlabKey;
 
-use super::Requests;
+use super::Executor;
 
-/// The patience is never more than this part of the time that a request may take.
-const CEILING_PART: u32 = 4;
+/// The hedge delay is at most the request timeout divided by this.
+const MAX_DELAY_DIVISOR: u32 = 4;
 
-/// The least time between two looks at the queue.
-const LOOK_EVERY_MS: u64 = 2;
+/// Minimum interval between two checks of the queue.
+const POLL_INTERVAL_MS: u64 = 2;
 
-/// See the head of this file.
+/// The hedge timers of quorum operations and forwarded reads.
 #[derive(Debug)]
-pub(in crate::node) struct Slow {
-    operations: Mutex<Begun>,
-    /// Reads that were sent to another coordinator ([`super::around`]).
-    forwards: Mutex<Begun>,
-    /// Something was begun in an empty queue.
+pub(in crate::node) struct HedgeTimers {
+    operations: Mutex<HedgeQueue>,
+    /// Reads forwarded to another coordinator ([`super::around`]).
+    forwards: Mutex<HedgeQueue>,
+    /// Notified when an empty queue gets an entry.
     wake: Notify,
 }
 
-/// What may become slow.
+/// Requests that may become slow, and their adaptive hedge delay.
 #[derive(Debug)]
-struct Begun {
-    patience: Patience,
-    /// In the order in which they began.
-    queue: VecDeque<(Moment, Ticket)>,
+struct HedgeQueue {
+    delay: HedgeDelay,
+    /// In start order.
+    queue: VecDeque<(MonotonicMs, SlabKey)>,
 }
 
-impl Begun {
-    /// `true`: the queue was empty.
-    fn take(&mut self, now: Moment, watched: &mut Watched) -> bool {
-        watched.took_ms.drain(..).for_each(|took_ms| self.patience.on_answer(took_ms));
+impl HedgeQueue {
+    /// Takes over a batch's new requests and latency samples. Returns whether the queue has stopped
+    /// being empty.
+    fn absorb(&mut self, now: MonotonicMs, samples: &mut HedgeSamples) -> bool {
+        samples.latencies_ms.drain(..).for_each(|took_ms| self.delay.record_latency(took_ms));
         let was_empty = self.queue.is_empty();
-        self.queue.extend(watched.begun.drain(..).map(|ticket| (now, ticket)));
+        self.queue.extend(samples.started.drain(..).map(|key| (now, key)));
         was_empty && !self.queue.is_empty()
     }
 
-    /// In how many milliseconds the first one's patience is over.
-    fn next_ms(&self, now: Moment) -> Option<u64> {
+    /// Milliseconds until the first entry's hedge delay is over.
+    fn next_ms(&self, now: MonotonicMs) -> Option<u64> {
         let (since, _) = self.queue.front()?;
-        Some(self.patience.ms().saturating_sub(now.since(*since)))
+        Some(self.delay.delay_ms().saturating_sub(now.since(*since)))
     }
 
-    fn take_due(&mut self, now: Moment) -> Vec<Ticket> {
-        let patience_ms = self.patience.ms();
-        let due = self.queue.partition_point(|(since, _)| now.since(*since) >= patience_ms);
-        self.queue.drain(..due).map(|(_, ticket)| ticket).collect()
+    fn take_due(&mut self, now: MonotonicMs) -> Vec<SlabKey> {
+        let delay_ms = self.delay.delay_ms();
+        let due = self.queue.partition_point(|(since, _)| now.since(*since) >= delay_ms);
+        self.queue.drain(..due).map(|(_, key)| key).collect()
     }
 }
 
-impl Slow {
-    pub(in crate::node) fn new(request_timeout_ms: u32) -> Slow {
-        let begun = || {
-            let patience = Patience::new(u64::from(request_timeout_ms / CEILING_PART));
-            Mutex::new(Begun { patience, queue: VecDeque::new() })
+impl HedgeTimers {
+    pub(in crate::node) fn new(request_timeout_ms: u32) -> HedgeTimers {
+        let new_queue = || {
+            let delay = HedgeDelay::new(u64::from(request_timeout_ms / MAX_DELAY_DIVISOR));
+            Mutex::new(HedgeQueue { delay, queue: VecDeque::new() })
         };
-        Slow { operations: begun(), forwards: begun(), wake: Notify::new() }
+        HedgeTimers { operations: new_queue(), forwards: new_queue(), wake: Notify::new() }
     }
 
-    /// A batch leaves.
-    pub(super) fn watch(&self, batch: &mut Batch) {
-        let now = batch.moment;
-        for (begun, watched) in
+    /// Starts the timers for the requests of a batch that is being sent.
+    pub(super) fn track(&self, batch: &mut Batch) {
+        let now = batch.monotonic;
+        for (queue, samples) in
             [(&self.operations, &mut batch.operations), (&self.forwards, &mut batch.forwards)]
         {
-            let is_any = !watched.begun.is_empty() || !watched.took_ms.is_empty();
-            if is_any && begun.lock().take(now, watched) {
+            let is_any = !samples.started.is_empty() || !samples.latencies_ms.is_empty();
+            if is_any && queue.lock().absorb(now, samples) {
                 self.wake.notify_one();
             }
         }
     }
 
-    fn next_ms(&self, now: Moment) -> Option<u64> {
-        let of = |begun: &Mutex<Begun>| begun.lock().next_ms(now);
+    fn next_ms(&self, now: MonotonicMs) -> Option<u64> {
+        let of = |queue: &Mutex<HedgeQueue>| queue.lock().next_ms(now);
         of(&self.operations).into_iter().chain(of(&self.forwards)).min()
     }
 }
 
-impl Requests {
-    pub(in crate::node) async fn watch_slow_always(self: &Arc<Requests>) {
+impl Executor {
+    pub(in crate::node) async fn hedge_loop(self: &Arc<Executor>) {
         let mut batch = self.batch();
         loop {
-            let begun = self.slow.wake.notified();
-            match self.slow.next_ms(self.cluster.moment()) {
-                None => begun.await,
-                // What begins meanwhile may be due earlier.
+            let notified = self.hedge.wake.notified();
+            match self.hedge.next_ms(self.cluster.monotonic_now()) {
+                None => notified.await,
+                // A request that starts meanwhile may be due earlier.
                 Some(wait_ms) => {
-                    let wait = Duration::from_millis(wait_ms.max(LOOK_EVERY_MS));
-                    let _ = timeout(wait, begun).await;
+                    let wait = Duration::from_millis(wait_ms.max(POLL_INTERVAL_MS));
+                    let _ = timeout(wait, notified).await;
                 }
             }
             self.begin(&mut batch);
-            let operations = self.slow.operations.lock().take_due(batch.moment);
-            let forwards = self.slow.forwards.lock().take_due(batch.moment);
+            let operations = self.hedge.operations.lock().take_due(batch.monotonic);
+            let forwards = self.hedge.forwards.lock().take_due(batch.monotonic);
             let mut is_any = false;
             for operation in operations {
-                is_any |= self.operation_slow(&mut batch, operation);
+                is_any |= self.on_operation_slow(&mut batch, operation);
             }
             for forward in forwards {
-                is_any |= self.forward_slow(&mut batch, forward);
+                is_any |= self.on_forward_slow(&mut batch, forward);
             }
             if is_any {
-                // Whoever waits is told by the links and deadlines.
-                let _ = self.conclude(&mut batch).await;
+                // On failure, link events and deadlines complete the waiting requests.
+                let _ = self.commit_batch(&mut batch).await;
             }
-            batch.stay.leave();
+            batch.grace_guard.leave();
         }
     }
 }

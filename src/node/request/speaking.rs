@@ -1,62 +1,67 @@
-//! PUBLISH in transactions and scripts: messages leave when the unit has succeeded, and once.
+//! PUBLISH in transactions and scripts: the messages are sent once, after the transaction has
+//! succeeded.
 //!
 //! ```text
-//!  client ─► n2 ─► n1: unit ─► its W copies ─► messages, reply ─► n2 ─► all who listen
+//!  client ─► n2 ─► n1: transaction ─► W copies ─► messages, reply ─► n2 ─► subscribers
 //! ```
 //!
-//! They go back to the client's node and leave from there, as what the client publishes itself: so all of it
-//! stays in order.
+//! They return to the client's node and are published from there, so they stay in order with the
+//! client's own PUBLISH commands.
 
 use crate::command::row::does::Pubsub;
 use crate::node::task::batch::{Batch, ReplyTo};
-use crate::node::task::posts::{Kind, Said};
+use crate::node::task::posts::{ChannelKind, PendingMessage};
 use crate::node::task::replies::ReplyBytes;
-use crate::node::task::{DONE, Outcome};
+use crate::node::task::{DONE, RequestOutcome};
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::Reply;
 
-use super::Requests;
-use super::unit::Steps;
+use super::Executor;
+use super::unit::TxnExecutor;
 
-impl Requests {
-    /// Who is to be answered by the unit that ran last, and its messages before him.
-    pub(super) fn speaking(&self, batch: &mut Batch, reply_to: ReplyTo) -> ReplyTo {
-        if batch.said.is_empty() {
+impl Executor {
+    /// Wraps `reply_to` so that the last transaction's messages are published before its reply.
+    pub(super) fn attach_publishes(&self, batch: &mut Batch, reply_to: ReplyTo) -> ReplyTo {
+        if batch.txn_messages.is_empty() {
             return reply_to;
         }
-        let said = std::mem::take(&mut batch.said);
-        let by_peer = reply_to.peer().is_some_and(|peer| self.channels.knows(peer));
-        ReplyTo::Speaking { said, by_peer, reply_to: Box::new(reply_to) }
+        let messages = std::mem::take(&mut batch.txn_messages);
+        let by_peer = reply_to.peer().is_some_and(|peer| self.pubsub.is_peer_active(peer));
+        ReplyTo::Publishing { messages, by_peer, reply_to: Box::new(reply_to) }
     }
 
-    /// A request has run and its reply, which is behind `mark`, can leave.
-    pub(super) fn answer(
+    /// Completes a request whose reply starts at `mark` in `out` and needs no acknowledgements.
+    pub(super) fn finish_reply(
         &self,
         batch: &mut Batch,
         mark: usize,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
-    ) -> Outcome {
-        if batch.said.is_empty() {
+    ) -> RequestOutcome {
+        if batch.txn_messages.is_empty() {
             return DONE;
         }
         let reply = ReplyBytes::from_slice(&out.bytes[mark..]);
         out.bytes.truncate(mark);
-        let reply_to = self.speaking(batch, reply_to());
-        batch.settle(reply_to, FwdStatus::Ok, reply);
-        Outcome::Pending
+        let reply_to = self.attach_publishes(batch, reply_to());
+        batch.complete(reply_to, FwdStatus::Ok, reply);
+        RequestOutcome::Pending
     }
 }
 
-impl Steps<'_, '_> {
-    /// Notes a message, or tells who listens.
-    pub(super) fn pubsub(&mut self, what: Pubsub, args: &[&[u8]], out: &mut Reply) {
-        let kind = match what {
-            Pubsub::Publish => Kind::Channel,
-            Pubsub::SPublish => Kind::Shard,
-            _ => return self.requests.channels.answer(what, args, out),
+impl TxnExecutor<'_, '_> {
+    /// Queues a message, or runs a PUBSUB subcommand.
+    pub(super) fn pubsub(&mut self, subcommand: Pubsub, args: &[&[u8]], out: &mut Reply) {
+        let kind = match subcommand {
+            Pubsub::Publish => ChannelKind::Channel,
+            Pubsub::SPublish => ChannelKind::Shard,
+            _ => return self.executor.pubsub.introspect(subcommand, args, out),
         };
-        out.integer(self.requests.channels.hearers(kind, args[1]) as i64);
-        self.said.push(Said { kind, channel: args[1].into(), text: args[2].into() });
+        out.integer(self.executor.pubsub.subscriber_count(kind, args[1]) as i64);
+        self.publishes.push(PendingMessage {
+            kind,
+            channel: args[1].into(),
+            payload: args[2].into(),
+        });
     }
 }

@@ -1,9 +1,10 @@
-//! Requests that come while it changes who coordinates.
+//! Queues requests while the coordinator changes.
 //!
-//! A node that comes ([`crate::coordinator::handover`]) holds what others send it until all have stepped back. One
-//! that stops holds what its clients send until all that it did is on its way, and its peers are told. Where a
-//! coordinator dies, whoever sent its requests keeps those that come until that one is back, or another has taken
-//! over. Nobody is answered an error for it, and nothing is run at two places.
+//! A returning node ([`crate::coordinator::handover`]) queues forwarded requests until all peers
+//! have stepped back. A node that shuts down queues its clients' requests until its writes have
+//! been sent and its peers notified. When a coordinator dies, the nodes that forward to it queue
+//! new requests until it is back or replaced. No client gets an error for this, and no request runs
+//! on two nodes.
 //!
 //! A new topology can name another coordinator for the main ring while the old one is alive, and
 //! nodes apply it at different times. So each node *pauses* requests while it switches, until the
@@ -17,137 +18,139 @@ use std::{mem, ptr};
 
 use parking_lot::Mutex;
 
-use crate::base::id::VnodeId;
+use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::UnixMs;
 use crate::command::row::flags::Flag;
-use crate::command::row::spec::Keyed;
-use crate::coordinator::admission::{Asked, Fate, Refused};
-use crate::coordinator::waiting::Ending;
-use crate::node::channels::watching::Hearer;
+use crate::command::row::spec::CommandFn;
+use crate::coordinator::admission::{AdmissionError, ForwardReason, RouteDecision};
+use crate::coordinator::waiting::UnblockReason;
+use crate::node::channels::watching::RequestOrigin;
 use crate::node::cluster::Cluster;
-use crate::node::cluster::handover::Word;
-use crate::node::task::batch::{Batch, PeerIndex, ReplyTo};
-use crate::node::task::replies::{Replies, ReplyBytes};
-use crate::node::task::waits::{WaitsAt, session_of};
-use crate::node::task::{KeptRequest, Outcome, Request, Task};
+use crate::node::cluster::handover::StatusMessage;
+use crate::node::task::batch::{Batch, ReplyTo};
+use crate::node::task::replies::{ReplyBytes, ReplyQueue};
+use crate::node::task::waits::{BlockedAt, session_of};
+use crate::node::task::{OwnedRequest, Request, RequestOutcome, VnodeRequest};
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::Reply;
 
-use super::Requests;
-use super::execute::{FWD_PART, FWD_PASSED_ON, FWD_STAND_IN};
+use super::Executor;
+use super::execute::{FWD_FALLBACK, FWD_PART, FWD_REFORWARDED};
 use super::lasting::with_caller;
-use super::waiting::end;
+use super::waiting::reply_unblocked;
 
-/// How often it is looked whether all that began before has left.
-const LOOK_EVERY: Duration = Duration::from_millis(1);
+/// Interval between checks whether earlier work has finished.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// What peers sent before they heard that this node leaves has come by then.
-const QUIET: Duration = Duration::from_millis(20);
+/// After this long without activity, everything that peers sent before they learned of the shutdown
+/// has arrived.
+const QUIET_PERIOD: Duration = Duration::from_millis(20);
 
-/// A request that waits until it is known who coordinates.
+/// A request that waits until its coordinator is known.
 #[derive(Debug)]
-struct Held {
-    request: KeptRequest,
+struct QueuedRequest {
+    request: OwnedRequest,
     vnode: VnodeId,
-    run: Keyed,
-    /// Those of [`super::execute`].
+    run: CommandFn,
+    /// The forwarding flags of [`super::execute`].
     flags: u8,
     reply_to: ReplyTo,
     deadline: UnixMs,
 }
 
-/// See the head of this file.
+/// The requests that wait for a coordinator handover.
 #[derive(Debug, Default)]
-pub(super) struct Standby {
-    /// In the order in which they came.
-    held: Mutex<VecDeque<Held>>,
-    /// Of these vnodes some wait for a coordinator that is out of reach. Locked behind `held`.
-    awaited: Mutex<HashSet<VnodeId>>,
-    /// Whether there are any.
-    awaits: AtomicBool,
-    /// Whether all requests wait for a topology switch. Cleared only while `held` is locked.
+pub(super) struct HandoverQueue {
+    /// In arrival order.
+    queue: Mutex<VecDeque<QueuedRequest>>,
+    /// The vnodes with requests that wait for an unreachable coordinator. Locked after `queue`.
+    waiting_vnodes: Mutex<HashSet<VnodeId>>,
+    /// Whether there are any such vnodes.
+    has_waiting_vnodes: AtomicBool,
+    /// Whether all requests wait for a topology switch. Cleared only while `queue` is locked.
     is_paused: AtomicBool,
 }
 
-/// Why a peer sent a request with these flags.
-const fn asked_by(flags: u8) -> Asked {
+/// Why a peer forwarded a request with these flags.
+const fn forward_reason(flags: u8) -> ForwardReason {
     match flags {
-        _ if flags & FWD_STAND_IN != 0 => Asked::StandsIn,
-        _ if flags & FWD_PASSED_ON != 0 => Asked::PassedOn,
-        _ => Asked::Coordinates,
+        _ if flags & FWD_FALLBACK != 0 => ForwardReason::AsFallback,
+        _ if flags & FWD_REFORWARDED != 0 => ForwardReason::Reforwarded,
+        _ => ForwardReason::AsCoordinator,
     }
 }
 
-impl Requests {
-    /// Keeps a request while this node stands by or begins to leave; else `reply_to` is handed back.
-    pub(in crate::node) fn hold(
+impl Executor {
+    /// Queues a request during a standby, shutdown or pause; otherwise hands `reply_to` back.
+    pub(in crate::node) fn try_queue(
         &self,
         batch: &mut Batch,
-        task: Task<'_, '_>,
+        task: VnodeRequest<'_, '_>,
         flags: u8,
         reply_to: ReplyTo,
     ) -> Result<(), ReplyTo> {
-        let mut held = self.standby.held.lock();
-        if !self.must_hold() {
+        let mut queued = self.standby.queue.lock();
+        if !self.is_queueing() {
             return Err(reply_to);
         }
-        self.keep(&mut held, batch, task, flags, reply_to);
+        self.push_queued(&mut queued, batch, task, flags, reply_to);
         Ok(())
     }
 
-    fn keep(
+    fn push_queued(
         &self,
-        held: &mut VecDeque<Held>,
+        queued: &mut VecDeque<QueuedRequest>,
         batch: &mut Batch,
-        task: Task<'_, '_>,
+        task: VnodeRequest<'_, '_>,
         flags: u8,
         reply_to: ReplyTo,
     ) {
-        let Task { request, vnode, run } = task;
+        let VnodeRequest { request, vnode, run } = task;
         if request.spec.flags.has(Flag::Blocking)
             && let Some(replies) = session_of(&reply_to)
-            && let Some(ending) = replies.wait_at(WaitsAt::Nowhere)
+            && let Some(ending) = replies.block_at(BlockedAt::Queued)
         {
-            return end(batch, reply_to, request.protocol, ending);
+            return reply_unblocked(batch, reply_to, request.protocol, ending);
         }
         let deadline = self.deadline(batch.now, request.size());
-        let request = KeptRequest::of(request);
-        held.push_back(Held { request, vnode, run, flags, reply_to, deadline });
+        let request = OwnedRequest::of(request);
+        queued.push_back(QueuedRequest { request, vnode, run, flags, reply_to, deadline });
     }
 
-    /// The end of a request is called that a connection waits with, and that is kept here.
-    pub(super) fn end_kept(&self, batch: &mut Batch, of: &Replies, ending: Ending) {
-        let mut held = self.standby.held.lock();
-        let is_it = |held: &Held| {
-            held.request.spec.flags.has(Flag::Blocking)
-                && session_of(&held.reply_to).is_some_and(|replies| ptr::eq(&*replies, of))
+    /// Ends a connection's blocking command that is queued here.
+    pub(super) fn unblock_queued(&self, batch: &mut Batch, of: &ReplyQueue, ending: UnblockReason) {
+        let mut queued = self.standby.queue.lock();
+        let is_it = |queued: &QueuedRequest| {
+            queued.request.spec.flags.has(Flag::Blocking)
+                && session_of(&queued.reply_to).is_some_and(|replies| ptr::eq(&*replies, of))
         };
-        // If it is on its way, it hears of it at the next place.
-        if let Some(held) = held.iter().position(is_it).and_then(|place| held.remove(place)) {
-            end(batch, held.reply_to, held.request.protocol, ending);
+        // If it is in transit, it sees the ending at its next stop.
+        if let Some(queued) = queued.iter().position(is_it).and_then(|index| queued.remove(index)) {
+            reply_unblocked(batch, queued.reply_to, queued.request.protocol, ending);
         }
     }
 
-    /// Keeps a request until its coordinator is in reach, or it is another one.
-    pub(super) fn await_coordinator(
+    /// Queues a request until its coordinator is reachable or has been replaced.
+    pub(super) fn queue_for_coordinator(
         &self,
         batch: &mut Batch,
-        task: Task<'_, '_>,
+        task: VnodeRequest<'_, '_>,
         flags: u8,
         reply_to: ReplyTo,
-    ) -> Outcome {
-        let mut held = self.standby.held.lock();
-        self.standby.awaited.lock().insert(task.vnode);
-        self.standby.awaits.store(true, Ordering::Release);
-        self.keep(&mut held, batch, task, flags, reply_to);
-        Outcome::Pending
+    ) -> RequestOutcome {
+        let mut queued = self.standby.queue.lock();
+        self.standby.waiting_vnodes.lock().insert(task.vnode);
+        self.standby.has_waiting_vnodes.store(true, Ordering::Release);
+        self.push_queued(&mut queued, batch, task, flags, reply_to);
+        RequestOutcome::Pending
     }
 
-    /// Whether earlier requests for keys of `vnode` wait like that: who comes later does not pass them.
-    pub(super) fn others_await(&self, vnode: VnodeId) -> bool {
+    /// Whether earlier requests for `vnode` are queued, which later ones must not overtake.
+    pub(super) fn has_queued_requests(&self, vnode: VnodeId) -> bool {
         let standby = &self.standby;
         self.is_paused()
-            || standby.awaits.load(Ordering::Relaxed) && standby.awaited.lock().contains(&vnode)
+            || standby.has_waiting_vnodes.load(Ordering::Relaxed)
+                && standby.waiting_vnodes.lock().contains(&vnode)
     }
 
     #[inline]
@@ -155,7 +158,7 @@ impl Requests {
         self.standby.is_paused.load(Ordering::Acquire)
     }
 
-    /// Queues requests until [`Requests::resume`].
+    /// Queues requests until [`Executor::resume`].
     pub(in crate::node) fn pause(&self) {
         self.standby.is_paused.store(true, Ordering::Release);
     }
@@ -166,62 +169,70 @@ impl Requests {
             return;
         }
         let end_pause = || self.standby.is_paused.store(false, Ordering::Release);
-        if self.cluster.stands_by() || self.cluster.is_leaving() {
+        if self.cluster.is_on_standby() || self.cluster.is_leaving() {
             // The handover that is in progress runs them when it ends.
-            let _held = self.standby.held.lock();
+            let _held = self.standby.queue.lock();
             return end_pause();
         }
         let mut batch = self.batch();
         self.begin(&mut batch);
-        self.tend_awaited(&mut batch, end_pause);
-        self.conclude_later(batch);
+        self.run_unblocked_queue(&mut batch, end_pause);
+        self.spawn_commit(batch);
     }
 
-    /// Whether it still waits for a coordinator that is out of reach.
-    fn is_awaited(&self, held: &Held) -> bool {
-        let fate = |request: &Request<'_>| {
+    /// Whether a queued request is still waiting for an unreachable coordinator.
+    fn is_still_waiting(&self, queued: &QueuedRequest) -> bool {
+        let decide = |request: &Request<'_>| {
             let admission = self.cluster.admission_for(request);
-            match held.reply_to.peer() {
-                Some(_) => admission.of_peer(held.vnode, &request.wish(), asked_by(held.flags)),
-                None => admission.of_client(held.vnode, &request.wish()),
+            match queued.reply_to.peer() {
+                Some(_) => admission.route_peer_request(
+                    queued.vnode,
+                    &request.traits(),
+                    forward_reason(queued.flags),
+                ),
+                None => admission.route_client_request(queued.vnode, &request.traits()),
             }
         };
-        held.request.with(|request| fate(request)) == Fate::Refused(Refused::Awaited)
+        queued.request.with(|request| decide(request))
+            == RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting)
     }
 
-    /// Runs those whose coordinator is known again, and behind them what comes meanwhile. `drained`
-    /// is called when none is left, before another can be queued.
-    fn tend_awaited(&self, batch: &mut Batch, drained: impl FnOnce()) {
+    /// Runs the requests whose coordinator is known again, then those that arrive meanwhile.
+    /// `drained` is called when none is left, before another can be queued.
+    fn run_unblocked_queue(&self, batch: &mut Batch, drained: impl FnOnce()) {
         loop {
-            let ready: VecDeque<Held> = {
-                let mut held = self.standby.held.lock();
-                let all = mem::take(&mut *held).into_iter();
-                let keeps = |held: &Held| held.deadline > batch.now && self.is_awaited(held);
+            let ready: VecDeque<QueuedRequest> = {
+                let mut queued = self.standby.queue.lock();
+                let all = mem::take(&mut *queued).into_iter();
+                let keeps = |queued: &QueuedRequest| {
+                    queued.deadline > batch.now && self.is_still_waiting(queued)
+                };
                 let (still, ready) = all.partition(keeps);
-                *held = still;
+                *queued = still;
                 if ready.is_empty() {
-                    let awaited: HashSet<VnodeId> = held.iter().map(|held| held.vnode).collect();
-                    self.standby.awaits.store(!awaited.is_empty(), Ordering::Release);
-                    *self.standby.awaited.lock() = awaited;
+                    let awaited: HashSet<VnodeId> =
+                        queued.iter().map(|queued| queued.vnode).collect();
+                    self.standby.has_waiting_vnodes.store(!awaited.is_empty(), Ordering::Release);
+                    *self.standby.waiting_vnodes.lock() = awaited;
                     return drained();
                 }
                 ready
             };
-            ready.into_iter().for_each(|held| self.run_held(batch, held));
+            ready.into_iter().for_each(|queued| self.run_queued(batch, queued));
         }
     }
 
-    /// Sends a request to who coordinates, once that one has heard that this node leaves.
-    pub(super) fn hold_or_forward(
+    /// Forwards a request to its coordinator, once that node knows that this one is leaving.
+    pub(super) fn queue_or_forward(
         &self,
         batch: &mut Batch,
-        task: Task<'_, '_>,
-        to: PeerIndex,
+        task: VnodeRequest<'_, '_>,
+        to: MemberIndex,
         flags: u8,
         reply_to: ReplyTo,
-    ) -> Outcome {
-        match self.hold(batch, task, flags, reply_to) {
-            Ok(()) => Outcome::Pending,
+    ) -> RequestOutcome {
+        match self.try_queue(batch, task, flags, reply_to) {
+            Ok(()) => RequestOutcome::Pending,
             Err(reply_to) => {
                 let vnode = Some(task.vnode);
                 self.forward(batch, task.request, vnode, to, flags, || reply_to)
@@ -229,26 +240,26 @@ impl Requests {
         }
     }
 
-    /// Runs a request that a peer sent here, passes it on, or keeps it until it is known who coordinates.
+    /// Runs a forwarded request, forwards it again, or queues it until the coordinator is known.
     pub(in crate::node) fn execute_for_peer(
         &self,
         batch: &mut Batch,
-        task: Task<'_, '_>,
+        task: VnodeRequest<'_, '_>,
         flags: u8,
         out: &mut Reply,
         reply_to: ReplyTo,
-    ) -> Outcome {
+    ) -> RequestOutcome {
         let is_blocking = task.request.spec.flags.has(Flag::Blocking);
         let is_paused = self.is_paused();
         if is_paused && is_blocking {
             // The sender routes it again.
-            return Outcome::Replied(FwdStatus::Unserved);
+            return RequestOutcome::Replied(FwdStatus::Unserved);
         }
-        // The sender went by the previous topology, so the request may need another hop.
-        let flags = if is_paused { flags & !FWD_PASSED_ON } else { flags };
-        if self.must_hold() && !is_blocking && flags & FWD_STAND_IN == 0 {
-            return match self.hold(batch, task, flags, reply_to) {
-                Ok(()) => Outcome::Pending,
+        // The sender routed by the previous topology, so the request may need another hop.
+        let flags = if is_paused { flags & !FWD_REFORWARDED } else { flags };
+        if self.is_queueing() && !is_blocking && flags & FWD_FALLBACK == 0 {
+            return match self.try_queue(batch, task, flags, reply_to) {
+                Ok(()) => RequestOutcome::Pending,
                 Err(reply_to) => self.serve_peer(batch, task, flags, out, || reply_to),
             };
         }
@@ -258,196 +269,212 @@ impl Requests {
     fn serve_peer(
         &self,
         batch: &mut Batch,
-        task: Task<'_, '_>,
+        task: VnodeRequest<'_, '_>,
         flags: u8,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
-    ) -> Outcome {
-        let Task { request, vnode, .. } = task;
-        match self.cluster.admission_for(request).of_peer(vnode, &request.wish(), asked_by(flags)) {
-            Fate::Here | Fate::Read => self.coordinate(batch, task, out, reply_to),
-            // Who sent it looks again who coordinates.
-            Fate::Forward { .. } | Fate::Refused(_) if request.spec.flags.has(Flag::Blocking) => {
-                Outcome::Replied(FwdStatus::Unserved)
+    ) -> RequestOutcome {
+        let VnodeRequest { request, vnode, .. } = task;
+        match self.cluster.admission_for(request).route_peer_request(
+            vnode,
+            &request.traits(),
+            forward_reason(flags),
+        ) {
+            RouteDecision::Local | RouteDecision::ReplicaRead => {
+                self.coordinate(batch, task, out, reply_to)
             }
-            Fate::Forward { to, .. } => {
-                let flags = flags & FWD_PART | FWD_PASSED_ON;
+            // The sender routes it again.
+            RouteDecision::Forward { .. } | RouteDecision::Rejected(_)
+                if request.spec.flags.has(Flag::Blocking) =>
+            {
+                RequestOutcome::Replied(FwdStatus::Unserved)
+            }
+            RouteDecision::Forward { to, .. } => {
+                let flags = flags & FWD_PART | FWD_REFORWARDED;
                 self.forward(batch, request, Some(vnode), to, flags, reply_to)
             }
-            Fate::Refused(Refused::Awaited) => {
-                self.await_coordinator(batch, task, flags, reply_to())
+            RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting) => {
+                self.queue_for_coordinator(batch, task, flags, reply_to())
             }
-            Fate::Refused(refused) => self.turn_away(out, refused),
+            RouteDecision::Rejected(error) => self.reject(out, error),
         }
     }
 
-    fn must_hold(&self) -> bool {
-        self.cluster.stands_by() || self.cluster.is_leaving() || self.is_paused()
+    fn is_queueing(&self) -> bool {
+        self.cluster.is_on_standby() || self.cluster.is_leaving() || self.is_paused()
     }
 
-    /// Looks whether this node waits for anybody still, and runs what waited for that.
-    pub(in crate::node) fn tend_held(&self, batch: &mut Batch) {
-        if self.cluster.stands_by() {
-            let others = self.cluster.still_to_step_back();
+    /// Checks whether this node is still waiting for a peer, and runs or times out the queued
+    /// requests.
+    pub(in crate::node) fn poll_handover_queue(&self, batch: &mut Batch) {
+        if self.cluster.is_on_standby() {
+            let others = self.cluster.pending_step_backs();
             if others.is_empty() {
-                return self.take_over(batch);
+                return self.resume_coordinating(batch);
             }
-            // It is said with the next word that is due, too; this is for one that was not heard.
+            // Every status message repeats the request; this covers a lost one.
             for peer in others {
-                self.links.tell_word(peer, self.cluster.word_to(peer, &self.engine));
+                self.replication.send_status(peer, self.cluster.status_for(peer, &self.engine));
             }
         }
-        if !self.must_hold() {
-            return self.tend_awaited(batch, || ());
+        if !self.is_queueing() {
+            return self.run_unblocked_queue(batch, || ());
         }
-        let late: VecDeque<Held> = {
-            let mut held = self.standby.held.lock();
-            let all = mem::take(&mut *held).into_iter();
-            let (late, still) = all.partition(|held| held.deadline <= batch.now);
-            *held = still;
+        let late: VecDeque<QueuedRequest> = {
+            let mut queued = self.standby.queue.lock();
+            let all = mem::take(&mut *queued).into_iter();
+            let (late, still) = all.partition(|queued| queued.deadline <= batch.now);
+            *queued = still;
             late
         };
-        for held in late {
-            let mut reply = Reply::new(held.request.protocol);
-            self.turn_away(&mut reply, Refused::Changing);
+        for queued in late {
+            let mut reply = Reply::new(queued.request.protocol);
+            self.reject(&mut reply, AdmissionError::CoordinatorChanging);
             let reply = ReplyBytes::from_slice(&reply.bytes);
-            batch.settle(held.reply_to, FwdStatus::NotRun, reply);
+            batch.complete(queued.reply_to, FwdStatus::NotRun, reply);
         }
     }
 
-    /// `peer` has stepped back, or is gone.
-    pub(in crate::node) fn hear_stepped_back(&self, batch: &mut Batch, peer: PeerIndex) {
-        if self.cluster.hear_stepped_back(peer) {
-            self.take_over(batch);
+    /// Handles a `peer` that has stepped back or disconnected.
+    pub(in crate::node) fn on_stepped_back(&self, batch: &mut Batch, peer: MemberIndex) {
+        if self.cluster.on_stepped_back(peer) {
+            self.resume_coordinating(batch);
         }
     }
 
-    /// `peer` takes nothing of those of `lost` any more, or is gone itself: others may take their places.
-    pub(in crate::node) fn hear_unfollowed(
+    /// Handles a `peer` that accepts no more writes from the `lost` members, or has disconnected,
+    /// so that these may be replaced.
+    pub(in crate::node) fn on_unfollowed(
         &self,
         batch: &mut Batch,
-        peer: PeerIndex,
-        lost: impl Iterator<Item = PeerIndex>,
+        peer: MemberIndex,
+        lost: impl Iterator<Item = MemberIndex>,
     ) {
-        if self.cluster.hear_unfollowed(peer, lost) && !self.must_hold() {
-            self.tend_awaited(batch, || ());
+        if self.cluster.on_unfollowed(peer, lost) && !self.is_queueing() {
+            self.run_unblocked_queue(batch, || ());
         }
     }
 
-    /// Coordinates from now on.
-    fn take_over(&self, batch: &mut Batch) {
-        self.cluster.steer_own(&self.engine);
-        self.serve_held(batch, Cluster::end_standby);
+    /// Ends the standby and starts coordinating.
+    fn resume_coordinating(&self, batch: &mut Batch) {
+        self.cluster.update_local_state(&self.engine);
+        self.drain_queue(batch, Cluster::end_standby);
     }
 
-    /// Runs what was held, and behind that what comes meanwhile. When nothing is left, nothing is held any more.
-    fn serve_held(&self, batch: &mut Batch, end: impl FnOnce(&Cluster)) {
+    /// Runs the queued requests, then those that arrive meanwhile. Calls `end` under the lock once
+    /// none is left.
+    fn drain_queue(&self, batch: &mut Batch, end: impl FnOnce(&Cluster)) {
         loop {
-            let held = {
-                let mut held = self.standby.held.lock();
-                if held.is_empty() {
+            let queued = {
+                let mut queued = self.standby.queue.lock();
+                if queued.is_empty() {
                     return end(&self.cluster);
                 }
-                mem::take(&mut *held)
+                mem::take(&mut *queued)
             };
-            held.into_iter().for_each(|held| self.run_held(batch, held));
+            queued.into_iter().for_each(|queued| self.run_queued(batch, queued));
         }
     }
 
-    fn run_held(&self, batch: &mut Batch, held: Held) {
-        let Held { request, vnode, run, flags, reply_to, .. } = held;
+    fn run_queued(&self, batch: &mut Batch, queued: QueuedRequest) {
+        let QueuedRequest { request, vnode, run, flags, reply_to, .. } = queued;
         let mut reply = Reply::new(request.protocol);
-        batch.asker = reply_to.peer();
-        let caller = Hearer::of(&reply_to);
+        batch.origin = reply_to.peer();
+        let caller = RequestOrigin::of(&reply_to);
         let mut reply_to = Some(reply_to);
-        let take = || reply_to.take().expect("who asked is named once");
+        let take = || reply_to.take().expect("the reply target is taken once");
         let run_now = |batch: &mut Batch, request: &Request<'_>| {
             let admission = self.cluster.admission_for(request);
-            let task = Task { request, vnode, run };
-            if batch.asker.is_some() {
-                return match admission.of_peer(vnode, &request.wish(), asked_by(flags)) {
-                    // It has waited long enough.
-                    Fate::Refused(refused) => self.turn_away(&mut reply, refused),
+            let task = VnodeRequest { request, vnode, run };
+            if batch.origin.is_some() {
+                return match admission.route_peer_request(
+                    vnode,
+                    &request.traits(),
+                    forward_reason(flags),
+                ) {
+                    // It has waited long enough, so do not queue it again.
+                    RouteDecision::Rejected(error) => self.reject(&mut reply, error),
                     _ => self.serve_peer(batch, task, flags, &mut reply, take),
                 };
             }
-            match admission.of_client(vnode, &request.wish()) {
-                Fate::Here => self.coordinate(batch, task, &mut reply, take),
-                Fate::Forward { to, stands_in: false } => {
+            match admission.route_client_request(vnode, &request.traits()) {
+                RouteDecision::Local => self.coordinate(batch, task, &mut reply, take),
+                RouteDecision::Forward { to, is_fallback: false } => {
                     self.forward(batch, request, Some(vnode), to, flags, take)
                 }
-                Fate::Refused(refused) => self.turn_away(&mut reply, refused),
+                RouteDecision::Rejected(error) => self.reject(&mut reply, error),
                 _ => self.execute_at(batch, task, flags, &mut reply, take),
             }
         };
         let outcome = request
             .with(|request| with_caller(batch, caller.as_ref(), |batch| run_now(batch, request)));
-        batch.asker = None;
-        if let (Outcome::Replied(status), Some(reply_to)) = (outcome, reply_to) {
-            batch.settle(reply_to, status, ReplyBytes::from_slice(&reply.bytes));
+        batch.origin = None;
+        if let (RequestOutcome::Replied(status), Some(reply_to)) = (outcome, reply_to) {
+            batch.complete(reply_to, status, ReplyBytes::from_slice(&reply.bytes));
         }
     }
 
-    /// Waits until all that began here before now is in the streams.
-    async fn outlast_batches(&self) {
+    /// Waits until the writes of all batches started so far are in the replication streams.
+    async fn wait_for_earlier_batches(&self) {
         let mut before = loop {
-            match self.stays.turn() {
+            match self.grace_periods.start_grace_period() {
                 Some(before) => break before,
-                None => tokio::time::sleep(LOOK_EVERY).await,
+                None => tokio::time::sleep(POLL_INTERVAL).await,
             }
         };
-        while !self.stays.have_left(&mut before) {
-            tokio::time::sleep(LOOK_EVERY).await;
+        while !self.grace_periods.has_elapsed(&mut before) {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Waits until nothing is under way here any more that began before.
-    pub(in crate::node) async fn outlast_requests(&self) {
-        self.outlast_batches().await;
-        let mut writes = self.inflight.awaited.lock().tickets(|_| true);
-        let mut operations = self.operations.0.lock().tickets(|_| true);
+    /// Waits until all requests started so far have finished.
+    pub(in crate::node) async fn wait_for_earlier_requests(&self) {
+        self.wait_for_earlier_batches().await;
+        let mut writes = self.inflight.pending_writes.lock().keys_where(|_| true);
+        let mut operations = self.operations.0.lock().keys_where(|_| true);
         while !writes.is_empty() || !operations.is_empty() {
-            tokio::time::sleep(LOOK_EVERY).await;
-            writes.retain(|&ticket| self.inflight.awaited.lock().find(ticket).is_some());
-            operations.retain(|&ticket| self.operations.0.lock().find(ticket).is_some());
+            tokio::time::sleep(POLL_INTERVAL).await;
+            writes.retain(|&key| self.inflight.pending_writes.lock().find(key).is_some());
+            operations.retain(|&key| self.operations.0.lock().find(key).is_some());
         }
     }
 
-    /// Tells `peer`, who coordinates again, when nothing is under way here any more that it coordinates.
-    pub(in crate::node) fn step_back(self: &Arc<Self>, peer: PeerIndex) {
+    /// Steps back for `peer`, which coordinates again: notifies it once no batch that started
+    /// before is still running here.
+    pub(in crate::node) fn step_back(self: &Arc<Self>, peer: MemberIndex) {
         let node = self.clone();
         tokio::spawn(async move {
-            node.outlast_batches().await;
-            node.channels.hand_over_watermarks(peer);
-            let word = node.cluster.word_to(peer, &node.engine);
-            node.links.tell_word(peer, Word { stepped_back: true, ..word });
+            node.wait_for_earlier_batches().await;
+            node.pubsub.send_expiry_watermarks(peer);
+            let status = node.cluster.status_for(peer, &node.engine);
+            node.replication.send_status(peer, StatusMessage { stepped_back: true, ..status });
         });
     }
 
-    /// This node stops: others coordinate from now on, after all that it did.
+    /// Hands coordination over to the peers at shutdown, ordered after all of this node's writes.
     pub(in crate::node) async fn leave(&self) {
         if self.cluster.routes.members() < 2 {
             return;
         }
-        self.cluster.begin_to_leave(&self.engine);
-        self.outlast_batches().await;
-        self.cluster.tell_of_leaving();
-        self.links.tell_status(&self.engine);
+        self.cluster.begin_leaving(&self.engine);
+        self.wait_for_earlier_batches().await;
+        self.cluster.allow_leave_announcement();
+        self.replication.broadcast_status(&self.engine);
         let mut batch = self.batch();
         self.begin(&mut batch);
-        self.serve_held(&mut batch, Cluster::has_left);
-        // Whoever waits is told by the next deadline.
-        let _ = self.conclude(&mut batch).await;
-        self.outlast_peers().await;
+        self.drain_queue(&mut batch, Cluster::finish_leaving);
+        // On failure, waiting requests are answered at their next deadline.
+        let _ = self.commit_batch(&mut batch).await;
+        self.drain_peer_requests().await;
     }
 
-    /// Waits until all that peers sent here is answered, or will not be in time.
-    async fn outlast_peers(&self) {
+    /// Waits until all requests from peers are answered, or until the request timeout.
+    async fn drain_peer_requests(&self) {
         let mut quiet_since = Instant::now();
         let deadline = quiet_since + Duration::from_millis(self.request_timeout_ms.into());
-        while quiet_since.elapsed() < QUIET && Instant::now() < deadline {
-            tokio::time::sleep(LOOK_EVERY).await;
-            if self.owes_answers() {
+        while quiet_since.elapsed() < QUIET_PERIOD && Instant::now() < deadline {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if self.has_pending_replies() {
                 quiet_since = Instant::now();
             }
         }

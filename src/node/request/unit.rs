@@ -1,102 +1,107 @@
-//! Units: several commands that run as one step ([`crate::command::unit`]).
+//! Transaction execution: several commands that run atomically ([`crate::command::unit`]).
 //!
 //! ```text
-//!  values on disk? ─► warm, begin again
-//!         │ no
-//!  lock all vnodes ─► watched keys unchanged? ─► run each on what the one before left ─► one record
+//!  cold values? ─► load, start again
+//!       │ no
+//!  lock all vnodes ─► watched keys unchanged? ─► run the commands in order ─► one record
 //! ```
 //!
-//! What no argument told of and is on disk is read while all is held: what was done is not undone.
+//! A cold key that was not declared is read from disk under the locks, because earlier commands are
+//! never rolled back.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::MutexGuard;
 use smallvec::SmallVec;
 
-use crate::base::events::Class;
+use crate::base::events::EventClass;
 use crate::base::hash::Digest;
-use crate::base::id::{Actor, VnodeId};
+use crate::base::id::{Actor, MemberIndex, VnodeId};
 use crate::base::limits::PEER_FRAME_SIZE_MAX;
 use crate::base::time::UnixMs;
-use crate::command::key::sort::{leaves_slot, looks_elsewhere};
-use crate::command::row::does::{Own, Together};
-use crate::command::row::event::Asked;
-use crate::command::row::fault::RINGS;
+use crate::command::key::sort::{has_cross_slot_pattern, has_key_patterns};
+use crate::command::row::does::{AtomicCommand, SessionCommand};
+use crate::command::row::event::KeyMutation;
+use crate::command::row::fault::CROSS_RING_ERROR;
 use crate::command::row::flags::Flag;
-use crate::command::row::spec::{Call, Keyed, Run, Spec};
-use crate::command::table::named_by;
-use crate::command::unit::rows::{ONE, ONE_GROWS, on_its_way};
-use crate::command::unit::{self, Step};
+use crate::command::row::spec::{CommandContext, CommandFn, ExecKind, Spec};
+use crate::command::table::lookup_spec;
+use crate::command::unit::rows::{ONE, ONE_GROWS, internal_spec};
+use crate::command::unit::{self, TxnStep};
 use crate::coordinator::contract::Quorum;
-use crate::node::task::batch::{Batch, PeerIndex, Records, ReplyTo};
-use crate::node::task::gather::{Gathering, Rule};
-use crate::node::task::looked::{Counted, Looked};
-use crate::node::task::notices::Notices;
-use crate::node::task::posts::Said;
-use crate::node::task::shown::Slow;
-use crate::node::task::{Missed, Outcome, Request, Task, keys_of, refuse};
+use crate::node::task::batch::{Batch, CommandRecords, ReplyTo};
+use crate::node::task::gather::{MergeRule, ScatterGather};
+use crate::node::task::looked::{CountingViews, HitStats};
+use crate::node::task::notices::KeyspaceEvents;
+use crate::node::task::posts::PendingMessage;
+use crate::node::task::shown::SlowCommand;
+use crate::node::task::{ColdKeys, Request, RequestOutcome, VnodeRequest, keys_of, reply_error};
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::Reply;
 use crate::ring::side::Ring;
-use crate::storage::store::touching::Touching;
-use crate::storage::store::unit::Unit;
-use crate::value::view::Views;
+use crate::storage::store::touching::TouchGuard;
+use crate::storage::store::unit::TxnGuard;
+use crate::value::view::KeyReader;
 
-use super::Requests;
+use super::Executor;
 
-/// The function of a task whose request runs while all its keys are held.
-pub(in crate::node) const HELD: Keyed = |_| unreachable!("a unit is no function of views");
+/// Placeholder for the handler of a request that runs as a transaction. It is never called.
+pub(in crate::node) const TXN_PLACEHOLDER: CommandFn =
+    |_| unreachable!("a transaction has no single-vnode handler");
 
-/// A unit changes no more once its frames have so many bytes: they go to the log and to peers in one piece.
+/// A transaction makes no more changes once its frames reach this size, because they go to the WAL
+/// and to peers in one piece.
 pub(super) const SIZE_MAX: usize = PEER_FRAME_SIZE_MAX / 4;
 
-/// What is answered where keys lie in several slots.
+/// The error for keys in several slots.
 const CROSSSLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
 
-/// What is answered where a unit would need more than one lane.
-const LANES: &str = "CROSSSLOT the keys lie in several lanes of this node's log, which a crash may tear apart: use \
-                     hash tags, or a folder made with --lanes 1";
+/// The error for a transaction that would span WAL lanes.
+const CROSS_LANE_ERROR: &str = "CROSSSLOT the keys lie in several lanes of this node's log, which a crash may tear apart: \
+     use hash tags, or a data directory created with --lanes 1";
 
-/// What runs commands while all their keys are held.
-pub(super) struct Steps<'r, 'u> {
-    pub(super) requests: &'r Requests,
-    /// Where all its keys lie.
+/// Runs commands while all their keys are locked.
+pub(super) struct TxnExecutor<'r, 'u> {
+    pub(super) executor: &'r Executor,
+    /// The ring of all its keys.
     ring: Ring,
-    /// Whether this node coordinates all keys of that ring, and no other unit runs there.
-    pub(super) has_all: bool,
-    /// What it was admitted by.
+    /// Whether this node coordinates the whole ring and no other transaction runs on it.
+    pub(super) owns_ring: bool,
+    /// The quorum with which it was admitted.
     quorum: Quorum,
-    /// Whether memory was full before: to make room takes locks of its own.
+    /// Whether memory was full at the start; spilling now would take locks of its own.
     pub(super) is_full: bool,
-    pub(super) unit: &'r mut Unit<'u>,
-    records: &'r mut Records,
+    pub(super) txn: &'r mut TxnGuard<'u>,
+    records: &'r mut CommandRecords,
     changed: SmallVec<[Vec<u8>; 1]>,
-    pub(super) said: &'r mut Vec<Said>,
-    pub(super) notices: &'r mut Notices,
-    /// Whether all keys of a vnode were deleted at once, which makes no record.
+    pub(super) publishes: &'r mut Vec<PendingMessage>,
+    pub(super) events: &'r mut KeyspaceEvents,
+    /// Whether a whole vnode was cleared, which produces no record.
     pub(super) is_cleared: bool,
     pub(super) random: &'r mut fastrand::Rng,
     actor: Actor,
     is_replica: bool,
     pub(super) now: UnixMs,
-    /// The peer whose client asks; none: this node's.
-    pub(super) asks: Option<PeerIndex>,
-    /// Its commands are told of that take so long.
-    pub(super) slower_than: Option<Duration>,
-    pub(super) slow: &'r mut Vec<Slow>,
+    /// The peer that forwarded it; `None` for a local client.
+    pub(super) origin: Option<MemberIndex>,
+    /// The SLOWLOG threshold for its commands.
+    pub(super) slowlog_threshold: Option<Duration>,
+    pub(super) slow: &'r mut Vec<SlowCommand>,
 }
 
-impl Requests {
-    /// Whether one node coordinates all keys that there are, so that any of them may be changed together.
+impl Executor {
+    /// Whether one node coordinates all keys, so that any of them can be changed atomically.
     pub fn is_together(&self) -> bool {
-        self.cluster.routes.is_together() && !self.cluster.homes().uses_sides()
+        self.cluster.routes.is_together() && !self.cluster.key_placement().uses_keyspace_rings()
     }
 
-    /// Whether one node coordinates these vnodes, which are in order; `Err` says why not.
+    /// Checks that one node coordinates all of these sorted vnodes.
     fn check_together(&self, vnodes: &[VnodeId]) -> Result<(), &'static str> {
-        let homes = self.cluster.homes();
+        let homes = self.cluster.key_placement();
         match *vnodes {
-            [first, .., last] if homes.ring_at(first) != homes.ring_at(last) => Err(RINGS),
+            [first, .., last] if homes.ring_at(first) != homes.ring_at(last) => {
+                Err(CROSS_RING_ERROR)
+            }
             [first, ..] if !self.cluster.is_together_at(first) => Err(CROSSSLOT),
             _ => Ok(()),
         }
@@ -104,116 +109,124 @@ impl Requests {
 
     /// Records that a request over several slots of these vnodes is served, which the layout
     /// `spread` would reject.
-    fn note_cross_slot(&self, vnodes: &[VnodeId]) {
+    fn record_cross_slot(&self, vnodes: &[VnodeId]) {
         if vnodes.first().is_some_and(|vnode| vnode.0 < self.cluster.routes.main_vnodes()) {
             self.cluster.require_together();
         }
     }
 
-    /// Whether a request may look at keys that it does not name, and finds them.
-    pub(super) fn looks_at_all(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
+    /// Whether a request may read keys that it does not name, and one node has them all.
+    pub(super) fn may_read_any_key(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
         request.spec.flags.has(Flag::Movablekeys)
-            && looks_elsewhere(request.spec, request.args)
+            && has_key_patterns(request.spec, request.args)
             && self.cluster.is_together_at(vnode)
     }
 
-    /// Whether a unit may change these vnodes. Of several lanes a power cut may take more of one than of
-    /// another: other nodes bring that back, if there are any.
-    pub(super) fn may_unite(&self, vnodes: &[VnodeId]) -> bool {
+    /// Whether a transaction may change these vnodes. A power loss may cut off more of one lane
+    /// than of another, which only other nodes can repair.
+    pub(super) fn can_change_atomically(&self, vnodes: &[VnodeId]) -> bool {
         self.cluster.routes.members() > 1 || self.engine.store.is_one_lane(vnodes)
     }
 
-    /// The vnodes of a request's keys, each once and in order.
+    /// The vnodes of a request's keys, sorted and deduplicated.
     pub(super) fn vnodes_of(&self, request: &Request<'_>) -> SmallVec<[VnodeId; 4]> {
-        each_once(keys_of(request).map(|key| self.cluster.vnode_of(key)))
+        sorted_vnodes(keys_of(request).map(|key| self.cluster.vnode_of(key)))
     }
 
-    /// The vnode that speaks for all keys of a request, none if it has no keys; `Err` says what is wrong
-    /// with them.
-    pub(in crate::node) fn home_of(
+    /// The vnode by which a request is routed, or `None` if it has no keys. `Err` says why its keys
+    /// cannot be combined.
+    pub(in crate::node) fn routing_vnode(
         &self,
         request: &Request<'_>,
     ) -> Result<Option<VnodeId>, &'static str> {
-        if let Some(vnode) = self.one_vnode(request) {
+        if let Some(vnode) = self.single_vnode(request) {
             return Ok(Some(vnode));
         }
         let vnodes = self.vnodes_of(request);
         self.check_together(&vnodes)?;
-        self.note_cross_slot(&vnodes);
+        self.record_cross_slot(&vnodes);
         match vnodes.first() {
-            Some(_) if !self.may_unite(&vnodes) => Err(LANES),
-            // It may touch keys that nobody told of.
+            Some(_) if !self.can_change_atomically(&vnodes) => Err(CROSS_LANE_ERROR),
+            // It may touch undeclared keys.
             None if self.cluster.routes.is_together() => Ok(Some(VnodeId(0))),
             first => Ok(first.copied()),
         }
     }
 
-    /// Whether a command that is otherwise split by key runs as a unit. It is still split if it is
-    /// too large for one, or if no replica is reachable: fallback replicas take only single keys.
+    /// Whether a command that is otherwise split by key runs as a transaction. It is still split if
+    /// it is too large for one, or if no replica is reachable: fallback replicas take only single
+    /// keys.
     pub(super) fn is_atomic_write(&self, request: &Request<'_>) -> bool {
         let routes = &self.cluster.routes;
-        let runs_units = |peer| peer == routes.me() || self.links.has_units(peer);
-        request.spec.writes_one_slot(request.args)
+        let supports_txns = |peer| peer == routes.me() || self.replication.has_txns(peer);
+        request.spec.is_single_slot_write(request.args)
             && request.size() <= SIZE_MAX
             && self
-                .one_vnode(request)
-                .and_then(|vnode| routes.standing(vnode).coordinator)
-                .is_some_and(runs_units)
+                .single_vnode(request)
+                .and_then(|vnode| routes.route(vnode).coordinator)
+                .is_some_and(supports_txns)
     }
 
-    /// Runs a command as a unit. If its keys lie in several slots, one node must coordinate them all.
-    pub(super) fn execute_crossing(
+    /// Runs a command as a transaction. If its keys are in several slots, one node must coordinate
+    /// them all.
+    pub(super) fn execute_as_txn(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
-    ) -> Outcome {
+    ) -> RequestOutcome {
         if request.spec.flags.has(Flag::Blocking) {
             let vnodes = self.vnodes_of(request);
             if let Err(why) = self.check_together(&vnodes) {
-                return refuse(out, why);
+                return reply_error(out, why);
             }
-            self.note_cross_slot(&vnodes);
-            let (Run::Slot(run), Some(key)) = (request.spec.run, keys_of(request).next()) else {
+            self.record_cross_slot(&vnodes);
+            let (ExecKind::Slot(run), Some(key)) = (request.spec.run, keys_of(request).next())
+            else {
                 unreachable!("{} waits for keys", request.spec.name)
             };
-            let task = Task { request, vnode: self.cluster.vnode_of(key), run };
+            let task = VnodeRequest { request, vnode: self.cluster.vnode_of(key), run };
             return self.execute_at(batch, task, 0, out, reply_to);
         }
-        self.as_unit(request, |request| match self.home_of(request) {
+        self.with_single_command_txn(request, |request| match self.routing_vnode(request) {
             Ok(vnode) => {
                 let vnode = vnode.expect("it has keys");
-                let task = Task { request, vnode, run: HELD };
+                let task = VnodeRequest { request, vnode, run: TXN_PLACEHOLDER };
                 self.execute_at(batch, task, 0, out, reply_to)
             }
-            Err(why) => refuse(out, why),
+            Err(why) => reply_error(out, why),
         })
     }
 
-    /// Coordinates a request that waits for keys of several vnodes, and does not wait.
-    pub(super) fn coordinate_crossing(
+    /// Makes one non-blocking attempt at a blocking command whose keys span vnodes.
+    pub(super) fn coordinate_as_txn(
         &self,
         batch: &mut Batch,
-        task: Task<'_, '_>,
+        task: VnodeRequest<'_, '_>,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
-    ) -> Outcome {
-        self.as_unit(task.request, |request| match self.home_of(request) {
-            Ok(_) => self.coordinate_now(batch, Task { request, run: HELD, ..task }, out, reply_to),
-            Err(why) => refuse(out, why),
+    ) -> RequestOutcome {
+        self.with_single_command_txn(task.request, |request| match self.routing_vnode(request) {
+            Ok(_) => self.coordinate_now(
+                batch,
+                VnodeRequest { request, run: TXN_PLACEHOLDER, ..task },
+                out,
+                reply_to,
+            ),
+            Err(why) => reply_error(out, why),
         })
     }
 
-    /// Whether the keys of a request lie in several vnodes.
-    pub(super) fn is_crossing(&self, request: &Request<'_>) -> bool {
+    /// Whether the keys of a request are in several vnodes.
+    pub(super) fn spans_vnodes(&self, request: &Request<'_>) -> bool {
         let mut vnodes = keys_of(request).map(|key| self.cluster.vnode_of(key));
         let first = vnodes.next();
         vnodes.any(|vnode| Some(vnode) != first)
     }
 
-    /// Does something with a request as a unit of one command.
-    pub(super) fn as_unit<T>(
+    /// Calls `act` with the request wrapped in a one-command transaction.
+    pub(super) fn with_single_command_txn<T>(
         &self,
         request: &Request<'_>,
         act: impl FnOnce(&Request<'_>) -> T,
@@ -230,144 +243,150 @@ impl Requests {
         act(&Request { spec, args: &args, slot: None, ..*request })
     }
 
-    /// Waits until no other unit runs that may touch any key.
-    fn alone(&self) -> MutexGuard<'_, ()> {
-        self.engine.store.patiently(|| self.one_unit.try_lock(), || self.one_unit.lock())
+    /// Waits until no other transaction that may touch any key is running.
+    fn lock_exclusive_txn(&self) -> MutexGuard<'_, ()> {
+        self.engine.store.acquire(|| self.exclusive_txn.try_lock(), || self.exclusive_txn.lock())
     }
 
-    /// The same where it matters: who holds one vnode and waits for another must be alone in that.
-    pub(super) fn alone_in(&self, vnodes: &[VnodeId]) -> Option<MutexGuard<'_, ()>> {
-        (vnodes.len() > 1).then(|| self.alone())
+    /// The same, if there are several vnodes: only one task at a time may hold one vnode while it
+    /// waits for another.
+    pub(super) fn lock_exclusive_if_multi(&self, vnodes: &[VnodeId]) -> Option<MutexGuard<'_, ()>> {
+        (vnodes.len() > 1).then(|| self.lock_exclusive_txn())
     }
 
-    /// Runs a request that holds all its keys, and leaves its records in `batch.records`. `Err`: what it
-    /// needs and is on disk; nothing was done or written.
-    pub(super) fn run_together(
+    /// Runs a transaction with all its keys locked, and leaves its records in `batch.records`.
+    /// `Err` lists the cold keys that it needs; nothing was changed or written.
+    pub(super) fn run_txn(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
-        what: Together,
+        what: AtomicCommand,
         out: &mut Reply,
-    ) -> Result<(), Missed> {
+    ) -> Result<(), ColdKeys> {
         let mut vnodes = self.vnodes_of(request);
         let (now, mark, store) = (batch.now, out.bytes.len(), &self.engine.store);
         batch.records.clear();
-        batch.said.clear();
+        batch.txn_messages.clear();
         batch.slow.clear();
         let homes = keys_of(request).map(|key| (self.cluster.vnode_of(key), key));
         let cold = self.engine.cold_among(homes, now);
-        if !cold.is_empty() && what != Together::Watch && !warms_on_demand(request) {
+        if !cold.is_empty() && what != AtomicCommand::Watch && !loads_on_demand(request) {
             return Err(cold);
         }
         let home = vnodes.first().copied().unwrap_or(VnodeId(0));
-        let (ring, has_all) =
-            (self.cluster.homes().ring_at(home), self.cluster.is_together_at(home));
-        let is_script = !matches!(what, Together::Exec | Together::One | Together::Watch);
-        let is_full = is_script && !store.has_room(now);
-        let is_exec = what == Together::Exec;
-        // In a side ring that is one vnode, whose lock is enough.
-        let _one = (has_all && ring.is_none()).then(|| self.alone());
-        let held = vnodes.clone();
-        let changed = store.unit(&held, now, |unit| {
-            if what == Together::Watch {
-                watch(unit, request, out);
-                let missed = unit.missing();
+        let (ring, owns_ring) =
+            (self.cluster.key_placement().ring_at(home), self.cluster.is_together_at(home));
+        let is_script =
+            !matches!(what, AtomicCommand::Exec | AtomicCommand::One | AtomicCommand::Watch);
+        let is_full = is_script && !store.has_capacity(now);
+        let is_exec = what == AtomicCommand::Exec;
+        // A keyspace ring with one coordinator is a single vnode, whose lock is enough.
+        let _one = (owns_ring && ring.is_none()).then(|| self.lock_exclusive_txn());
+        let locked = vnodes.clone();
+        let changed = store.txn(&locked, now, |txn| {
+            if what == AtomicCommand::Watch {
+                write_watch_digests(txn, request, out);
+                let missed = txn.missing();
                 if missed.is_empty() {
                     return Ok(SmallVec::new());
                 }
                 out.bytes.truncate(mark);
                 return Err(missed);
             }
-            if has_all {
-                unit.see_all();
+            if owns_ring {
+                txn.allow_any_key();
             }
-            let mut steps = Steps {
-                requests: self,
+            let mut executor = TxnExecutor {
+                executor: self,
                 ring,
-                has_all,
+                owns_ring,
                 quorum: self.cluster.quorum_for(request),
                 is_full,
-                unit,
+                txn,
                 records: &mut batch.records,
                 changed: SmallVec::new(),
-                said: &mut batch.said,
-                notices: &mut batch.notices,
+                publishes: &mut batch.txn_messages,
+                events: &mut batch.events,
                 is_cleared: false,
                 random: &mut batch.random,
                 actor: self.engine.actor(),
-                is_replica: vnodes
-                    .iter()
-                    .all(|&vnode| self.cluster.routes.holds(vnode, self.cluster.routes.me())),
+                is_replica: vnodes.iter().all(|&vnode| {
+                    self.cluster.routes.receives_writes(vnode, self.cluster.routes.me())
+                }),
                 now,
-                asks: batch.asker,
-                slower_than: is_exec.then(|| self.channels.slower_than(batch.asker)).flatten(),
+                origin: batch.origin,
+                slowlog_threshold: is_exec
+                    .then(|| self.pubsub.slowlog_threshold(batch.origin))
+                    .flatten(),
                 slow: &mut batch.slow,
             };
             match what {
-                Together::One => steps.one(request.args, out),
-                Together::Exec | Together::Watch => steps.exec(request.args, out),
-                _ => steps.play_one(what, request.args, out),
+                AtomicCommand::One => executor.run_single(request.args, out),
+                AtomicCommand::Exec | AtomicCommand::Watch => executor.exec(request.args, out),
+                _ => executor.run_scripting_command(what, request.args, out),
             }
-            vnodes = steps.unit.vnodes().collect();
-            Ok(steps.changed)
+            vnodes = executor.txn.vnodes().collect();
+            Ok(executor.changed)
         })?;
-        self.conclude_unit(batch, &vnodes, &changed);
+        self.finish_txn(batch, &vnodes, &changed);
         Ok(())
     }
 
-    /// What a unit did in these vnodes leaves as one change.
-    pub(super) fn conclude_unit(&self, batch: &mut Batch, vnodes: &[VnodeId], changed: &[Vec<u8>]) {
-        // It may have taken long: replicas are given their time from now on.
-        (batch.now, batch.moment) = (batch.now.max(crate::node::now()), self.cluster.moment());
-        batch.records.is_of_unit = true;
+    /// Combines a transaction's writes to these vnodes into one change.
+    pub(super) fn finish_txn(&self, batch: &mut Batch, vnodes: &[VnodeId], changed: &[Vec<u8>]) {
+        // The transaction may have run for long, so the replicas' deadline starts now.
+        (batch.now, batch.monotonic) =
+            (batch.now.max(crate::node::now()), self.cluster.monotonic_now());
+        batch.records.is_txn = true;
         if self.cluster.routes.members() > 1 {
-            batch.records.unite();
+            batch.records.combine();
         }
-        self.note_changed(batch, changed.iter().map(Vec::as_slice));
-        vnodes.iter().for_each(|&vnode| self.engine.note(batch, vnode));
+        self.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
+        vnodes.iter().for_each(|&vnode| self.engine.require_commit(batch, vnode));
     }
 }
 
-/// Whether a request is a unit of one MSET, DEL or UNLINK. Those rarely need the old values, which
-/// together may not fit in memory, so they are not loaded beforehand.
-pub(super) fn warms_on_demand(request: &Request<'_>) -> bool {
-    let is_split = |step: &Step<'_>| match step {
-        Step::Run(args) => named_by(args).is_ok_and(|spec| matches!(spec.run, Run::Each { .. })),
-        Step::Replied(_) => false,
+/// Whether a request is a transaction of one MSET, DEL or UNLINK. Those rarely need the old values,
+/// which together may not fit in memory, so they are not loaded beforehand.
+pub(super) fn loads_on_demand(request: &Request<'_>) -> bool {
+    let is_split = |step: &TxnStep<'_>| match step {
+        TxnStep::Command(args) => {
+            lookup_spec(args).is_ok_and(|spec| matches!(spec.run, ExecKind::PerKey { .. }))
+        }
+        TxnStep::Replied(_) => false,
     };
-    matches!(request.spec.run, Run::Together(Together::One))
-        && unit::Unit::read(request.args).is_some_and(|unit| unit.steps.iter().all(is_split))
+    matches!(request.spec.run, ExecKind::Atomic(AtomicCommand::One))
+        && unit::TxnRequest::decode(request.args).is_some_and(|txn| txn.steps.iter().all(is_split))
 }
 
-/// These vnodes, each once and in order, as their locks are taken.
-pub(super) fn each_once(vnodes: impl Iterator<Item = VnodeId>) -> SmallVec<[VnodeId; 4]> {
+/// Sorts and deduplicates vnodes into lock order.
+pub(super) fn sorted_vnodes(vnodes: impl Iterator<Item = VnodeId>) -> SmallVec<[VnodeId; 4]> {
     let mut vnodes: SmallVec<[VnodeId; 4]> = vnodes.collect();
     vnodes.sort_unstable();
     vnodes.dedup();
     vnodes
 }
 
-/// What a key holds, to be told from what it holds later. One that is not there holds nothing, whatever is
-/// remembered of it.
-fn digest(unit: &Unit<'_>, key: &[u8]) -> Digest {
-    match unit.view(key) {
-        Some(_) => unit.read(key).map_or(Digest::NONE, |keys| keys.state_digest(key)),
+/// The digest by which WATCH detects a change. An absent key has none, even if it has a tombstone.
+fn watch_digest(txn: &TxnGuard<'_>, key: &[u8]) -> Digest {
+    match txn.view(key) {
+        Some(_) => txn.read(key).map_or(Digest::NONE, |keys| keys.state_digest(key)),
         None => Digest::NONE,
     }
 }
 
-fn watch(unit: &Unit<'_>, request: &Request<'_>, out: &mut Reply) {
-    let digests = keys_of(request).flat_map(|key| digest(unit, key).0.to_le_bytes());
+fn write_watch_digests(txn: &TxnGuard<'_>, request: &Request<'_>, out: &mut Reply) {
+    let digests = keys_of(request).flat_map(|key| watch_digest(txn, key).0.to_le_bytes());
     out.bulk(&digests.collect::<Vec<u8>>());
 }
 
-impl Steps<'_, '_> {
-    /// Runs a unit's commands and writes the array of their replies; a null if a watched key has changed.
+impl TxnExecutor<'_, '_> {
+    /// Runs EXEC and writes the array of replies, or a null if a watched key has changed.
     fn exec(&mut self, args: &[&[u8]], out: &mut Reply) {
-        let Some(unit::Unit { watched, steps }) = unit::Unit::read(args) else {
-            return out.error("ERR this is no unit, nothing was done");
+        let Some(unit::TxnRequest { watched, steps }) = unit::TxnRequest::decode(args) else {
+            return out.error("ERR malformed internal transaction request, nothing was done");
         };
-        if watched.iter().any(|(key, before)| digest(self.unit, key) != *before) {
+        if watched.iter().any(|(key, before)| watch_digest(self.txn, key) != *before) {
             return out.null_array();
         }
         out.array(steps.len());
@@ -375,30 +394,32 @@ impl Steps<'_, '_> {
     }
 
     /// Runs one command and writes its reply.
-    fn one(&mut self, args: &[&[u8]], out: &mut Reply) {
-        if let Some(unit) = unit::Unit::read(args) {
-            self.run_all(&unit.steps, out);
+    fn run_single(&mut self, args: &[&[u8]], out: &mut Reply) {
+        if let Some(txn) = unit::TxnRequest::decode(args) {
+            self.run_all(&txn.steps, out);
         }
     }
 
-    fn run_all(&mut self, steps: &[Step<'_>], out: &mut Reply) {
+    fn run_all(&mut self, steps: &[TxnStep<'_>], out: &mut Reply) {
         for step in steps {
             match *step {
-                Step::Replied(reply) => out.bytes.extend_from_slice(reply),
-                // The session has looked at their number, and may have put something behind them.
-                Step::Run(args) => match on_its_way(args[0]).map_or_else(|| named_by(args), Ok) {
+                TxnStep::Replied(reply) => out.bytes.extend_from_slice(reply),
+                // The session has checked the arity, and may have appended arguments.
+                TxnStep::Command(args) => match internal_spec(args[0])
+                    .map_or_else(|| lookup_spec(args), Ok)
+                {
                     Ok(spec) => {
-                        let begun = self.slower_than.map(|_| Instant::now());
+                        let begun = self.slowlog_threshold.map(|_| Instant::now());
                         match spec.run {
-                            Run::Together(what) => self.play_one(what, args, out),
-                            Run::Everywhere(whole) => self.whole(whole, args, out),
+                            ExecKind::Atomic(what) => self.run_scripting_command(what, args, out),
+                            ExecKind::FanOut(whole) => self.run_all_keys_command(whole, args, out),
                             _ => self.run(spec, args, out),
                         }
                         if let Some(begun) = begun {
-                            self.note_slow(spec, args, begun);
+                            self.record_slow(spec, args, begun);
                         }
                     }
-                    Err(refusal) => refusal.write(args, out),
+                    Err(error) => error.write(args, out),
                 },
             }
         }
@@ -409,42 +430,47 @@ impl Steps<'_, '_> {
         self.is_cleared || !self.records.ends.is_empty()
     }
 
-    /// Holds the keys of a command that nobody told of before.
+    /// Locks the keys of a command that were not declared beforehand.
     ///
     /// # Errors
-    /// That cannot be; an error reply's text.
-    pub(super) fn reach(&mut self, spec: &Spec, args: &[&[u8]]) -> Result<(), &'static str> {
-        let cluster = &self.requests.cluster;
-        let homes = cluster.homes();
-        for place in spec.keys_of(args).into_iter().flatten() {
-            if !homes.is_plain() {
-                if homes.ring_at(cluster.vnode_of(args[place])) != self.ring {
+    /// They cannot be accessed; the text of the error reply.
+    pub(super) fn lock_undeclared_keys(
+        &mut self,
+        spec: &Spec,
+        args: &[&[u8]],
+    ) -> Result<(), &'static str> {
+        let cluster = &self.executor.cluster;
+        let homes = cluster.key_placement();
+        for index in spec.key_positions(args).into_iter().flatten() {
+            if !homes.is_main_ring_only() {
+                if homes.ring_at(cluster.vnode_of(args[index])) != self.ring {
                     return Err(
                         "ERR Script attempted to access a key of a keyspace with another N or LAYOUT",
                     );
                 }
-                if !homes.serves(args[place]) {
+                if !homes.serves(args[index]) {
                     return Err(
-                        "ERR Script attempted to access a key whose keyspace is just made or dropped",
+                        "ERR Script attempted to access a key whose keyspace is being created or \
+                         dropped",
                     );
                 }
             }
-            self.check_contract(cluster.quorum_of(args[place]))?;
-            if self.unit.read(args[place]).is_some() {
+            self.check_contract(cluster.quorum_of(args[index]))?;
+            if self.txn.read(args[index]).is_some() {
                 continue;
             }
-            if !self.has_all {
+            if !self.owns_ring {
                 return Err("ERR Script attempted to access a non local key in a cluster node");
             }
-            self.hold_too(&[self.requests.engine.store.vnode_of(args[place])])?;
+            self.lock_more(&[self.executor.engine.store.vnode_of(args[index])])?;
         }
         Ok(())
     }
 
-    /// Whether the unit asks for as many copies as its next keys do.
+    /// Checks that the transaction's quorum covers that of the keys that it is about to access.
     ///
     /// # Errors
-    /// It does not; an error reply's text.
+    /// It does not; the text of the error reply.
     pub(super) fn check_contract(&self, quorum: Quorum) -> Result<(), &'static str> {
         match self.quorum.covers(quorum) {
             true => Ok(()),
@@ -454,44 +480,43 @@ impl Steps<'_, '_> {
         }
     }
 
-    /// Holds more vnodes, where any may be held.
-    pub(super) fn hold_too(&mut self, vnodes: &[VnodeId]) -> Result<(), &'static str> {
-        let all: SmallVec<[VnodeId; 4]> =
-            self.unit.vnodes().chain(vnodes.iter().copied()).collect();
-        if !self.requests.may_unite(&all) {
-            return Err(LANES);
+    /// Locks further vnodes, in a transaction that may lock any.
+    pub(super) fn lock_more(&mut self, vnodes: &[VnodeId]) -> Result<(), &'static str> {
+        let all: SmallVec<[VnodeId; 4]> = self.txn.vnodes().chain(vnodes.iter().copied()).collect();
+        if !self.executor.can_change_atomically(&all) {
+            return Err(CROSS_LANE_ERROR);
         }
-        self.requests.note_cross_slot(vnodes);
-        vnodes.iter().for_each(|&vnode| self.unit.hold_too(vnode));
+        self.executor.record_cross_slot(vnodes);
+        vnodes.iter().for_each(|&vnode| self.txn.lock_additional(vnode));
         Ok(())
     }
 
     /// Runs one command and writes its reply.
     pub(super) fn run(&mut self, spec: &'static Spec, args: &[&[u8]], out: &mut Reply) {
         let size_max = match spec.flags.has(Flag::Denyoom) {
-            true => self.requests.engine.share(SIZE_MAX),
+            true => self.executor.engine.script_memory_limit(SIZE_MAX),
             false => SIZE_MAX,
         };
-        if spec.flags.has(Flag::Write) && self.unit.size() > size_max {
+        if spec.flags.has(Flag::Write) && self.txn.size() > size_max {
             return out.error("ERR the transaction has changed too much: this command was not run");
         }
-        if self.has_all
+        if self.owns_ring
             && self.ring.is_none()
             && spec.flags.has(Flag::Movablekeys)
-            && leaves_slot(spec, args)
+            && has_cross_slot_pattern(spec, args)
         {
-            self.requests.cluster.require_together();
+            self.executor.cluster.require_together();
         }
         let reads = !spec.flags.has(Flag::Write);
-        let _looks = spec.is_touch().then(|| Touching::begin(true));
+        let _looks = spec.is_touch().then(|| TouchGuard::set(true));
         match spec.run {
-            Run::Slot(run) => self.step(run, reads, args, out),
-            Run::Each { stride, merge, part } => {
+            ExecKind::Slot(run) => self.run_handler(run, reads, args, out),
+            ExecKind::PerKey { stride, merge, part } => {
                 let (mut parts, mut ends) = (Reply::new(out.protocol), Vec::new());
                 for keyed in args[1..].chunks_exact(stride) {
                     let mut part_args: SmallVec<[&[u8]; 3]> = SmallVec::from_slice(&args[..1]);
                     part_args.extend_from_slice(keyed);
-                    self.step(part, reads, &part_args, &mut parts);
+                    self.run_handler(part, reads, &part_args, &mut parts);
                     ends.push(parts.bytes.len());
                 }
                 let replies = ends.iter().scan(0, |start, &end| {
@@ -500,63 +525,82 @@ impl Steps<'_, '_> {
                     Some((FwdStatus::Ok, bytes))
                 });
                 let writes = spec.flags.has(Flag::Write);
-                let whole = Gathering::settled(Rule::Merge(merge), out.protocol, writes, replies);
+                let whole = ScatterGather::merge_parts(
+                    MergeRule::Merge(merge),
+                    out.protocol,
+                    writes,
+                    replies,
+                );
                 out.bytes.extend_from_slice(&whole.1);
             }
-            Run::Session(Own::Pubsub(what)) => self.pubsub(what, args, out),
-            Run::Session(_) | Run::Together(_) | Run::Everywhere(_) | Run::Mend(_) => {
+            ExecKind::Session(SessionCommand::Pubsub(what)) => self.pubsub(what, args, out),
+            ExecKind::Session(_)
+            | ExecKind::Atomic(_)
+            | ExecKind::FanOut(_)
+            | ExecKind::Admin(_) => {
                 out.error(format!("ERR {} cannot run here", spec.name));
             }
         }
     }
 
-    fn step(&mut self, run: Keyed, reads: bool, args: &[&[u8]], out: &mut Reply) {
+    fn run_handler(&mut self, run: CommandFn, reads: bool, args: &[&[u8]], out: &mut Reply) {
         let (now, random, mark) = (self.now, self.random.u64(..), out.bytes.len());
         loop {
-            let (mut changes, told) = (SmallVec::new(), &mut Vec::new());
-            let notes = self.notices.wanted.has(Class::Miss) && reads;
-            let counted = Counted::new(&*self.unit, Looked::default(), notes);
-            let views: &dyn Views = if notes { &counted } else { &*self.unit };
-            run(&mut Call { args, now, random, views, reply: out, changes: &mut changes, told });
+            let (mut changes, notifications) = (SmallVec::new(), &mut Vec::new());
+            let records_misses = self.events.classes.contains(EventClass::Miss) && reads;
+            let counted = CountingViews::new(&*self.txn, HitStats::default(), records_misses);
+            let views: &dyn KeyReader = if records_misses { &counted } else { &*self.txn };
+            run(&mut CommandContext {
+                args,
+                now,
+                random,
+                views,
+                reply: out,
+                mutations: &mut changes,
+                events: notifications,
+            });
             let absent = counted.missing();
-            let beyond = self.unit.beyond();
+            let beyond = self.txn.unlocked_reads();
             if !beyond.is_empty() {
                 out.bytes.truncate(mark);
-                match self.hold_too(&beyond) {
+                match self.lock_more(&beyond) {
                     Ok(()) => continue,
                     Err(why) => return out.error(why),
                 }
             }
-            let mut missed = self.unit.missing();
+            let mut cold = self.txn.missing();
             for (key, change, _) in &changes {
-                if self.unit.keys_with(key).is_some_and(|keys| keys.lacks(key, change)) {
-                    missed.push(key.to_vec());
+                if self.txn.write_key(key).is_some_and(|keys| keys.needs_load(key, change)) {
+                    cold.push(key.to_vec());
                 }
             }
-            if missed.is_empty() {
-                absent.iter().for_each(|key| self.notices.tell(Class::Miss, "keymiss", key));
-                if !notes {
-                    self.notices.tell_all(told);
+            if cold.is_empty() {
+                absent.iter().for_each(|key| self.events.emit(EventClass::Miss, "keymiss", key));
+                if !records_misses {
+                    self.events.emit_all(notifications);
                 }
                 return self.apply(&changes, mark, out);
             }
             out.bytes.truncate(mark);
-            let warmed = missed.iter().try_for_each(|key| self.unit.warm(key));
-            if let Err(why) = warmed {
+            let loaded = cold.iter().try_for_each(|key| self.txn.load(key));
+            if let Err(why) = loaded {
                 return out.error(format!("ERR the value is on disk and cannot be read: {why}"));
             }
         }
     }
 
-    pub(super) fn apply(&mut self, changes: &[Asked<'_>], mark: usize, out: &mut Reply) {
-        let mut one_before = None;
+    pub(super) fn apply(&mut self, changes: &[KeyMutation<'_>], mark: usize, out: &mut Reply) {
+        let mut previous_key = None;
         for (key, change, events) in changes {
-            let Some(mut keys) = self.unit.keys_with(key) else {
+            let Some(mut keys) = self.txn.write_key(key) else {
                 out.bytes.truncate(mark);
-                return out.error("CROSSSLOT a key that is not among those of the unit");
+                return out.error("CROSSSLOT a key is not among those locked by the transaction");
             };
-            let ended = &self.requests.ended;
-            let before = self.notices.is_on().then(|| self.notices.before(&keys, key, ended));
+            let expired_events = &self.executor.expired_events;
+            let before = self
+                .events
+                .is_enabled()
+                .then(|| self.events.before_change(&keys, key, expired_events));
             let applied = match self.is_replica {
                 true => keys.apply(key, change, self.actor, &mut self.records.bytes),
                 false => keys.apply_blind(key, change, self.actor, &mut self.records.bytes),
@@ -565,12 +609,12 @@ impl Steps<'_, '_> {
                 out.bytes.truncate(mark);
                 return out.error(error.to_string());
             }
-            self.records.mark();
+            self.records.end_record();
             self.changed.push(key.to_vec());
             if let Some(before) = before {
-                self.notices.changed(self.unit, (key, events), before, one_before, ended);
+                self.events.changed(self.txn, (key, events), before, previous_key, expired_events);
             }
-            one_before = Some(*key);
+            previous_key = Some(*key);
         }
     }
 }

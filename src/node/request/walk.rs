@@ -1,90 +1,95 @@
-//! Looks at the keys of many vnodes: what DBSIZE, KEYS, RANDOMKEY and SCAN answer.
+//! Key iteration over many vnodes, for DBSIZE, KEYS, RANDOMKEY and SCAN.
 //!
-//! They are looked at one after the other, or all together while a unit holds them.
+//! Vnodes are read one at a time, or all together while a transaction has them locked.
 
 use std::ops::Range;
 
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
 use crate::command::args::glob;
-use crate::command::args::scan::{Cursor, Scan};
+use crate::command::args::scan::{ScanArgs, ScanCursor};
 use crate::resp::reply::Reply;
 use crate::ring::database::Database;
 use crate::storage::store::Store;
-use crate::storage::store::unit::Unit;
-use crate::value::view::View;
+use crate::storage::store::unit::TxnGuard;
+use crate::value::view::KeyView;
 
 /// Positions of a scan within a vnode: the upper 16 bits of a key's hash.
 const POSITIONS: u32 = 1 << 16;
 
-/// Blocks that one SCAN looks at, at the least, before it answers with what it has found. Tombstones
-/// are no keys, but a look at each takes its time.
-const SCAN_LOOKS_MIN: usize = 1 << 15;
+/// Minimum budget of blocks that one SCAN visits before it replies with what it has found.
+/// Tombstones are not keys, but visiting them takes time.
+const SCAN_BLOCKS_MIN: usize = 1 << 15;
 
-/// The same for each key that the client asks for.
-const SCAN_LOOKS_EACH: usize = 64;
+/// The same budget for each key of COUNT.
+const SCAN_BLOCKS_PER_KEY: usize = 64;
 
-/// Positions that one SCAN passes of a large vnode, at the least, whatever its COUNT. Each call looks through the whole
-/// table, so ten keys at a time would take the square of its size.
+/// Minimum positions that one SCAN advances in a large vnode, whatever its COUNT. Each call walks
+/// the whole table, so ten keys at a time would be quadratic.
 const SCAN_STEP_MIN: u64 = 1 << 8;
 
-/// Vnodes whose keys may be looked at.
-pub(super) trait Vnodes {
-    /// How many keys with a value a vnode has of a database.
+/// Read access to the keys of several vnodes.
+pub(super) trait KeySource {
+    /// The number of live keys of `database` in `vnode`.
     fn live_in(&self, vnode: VnodeId, database: Database) -> usize;
 
-    /// How many blocks a vnode has, tombstones too.
-    fn held(&self, vnode: VnodeId) -> usize;
+    /// The number of blocks in `vnode`, including tombstones.
+    fn block_count(&self, vnode: VnodeId) -> usize;
 
     /// Visits the keys at some positions of a vnode, in no order.
-    fn scan(&self, vnode: VnodeId, at: Range<u32>, visit: impl FnMut(&[u8], &View<'_>));
+    fn scan(&self, vnode: VnodeId, at: Range<u32>, visit: impl FnMut(&[u8], &KeyView<'_>));
 }
 
-/// A store whose vnodes are looked at one after the other.
-pub(super) struct OneByOne<'a> {
+/// Reads a store one vnode at a time.
+pub(super) struct PerVnodeReader<'a> {
     pub(super) store: &'a Store,
     pub(super) now: UnixMs,
 }
 
-impl Vnodes for OneByOne<'_> {
+impl KeySource for PerVnodeReader<'_> {
     fn live_in(&self, vnode: VnodeId, database: Database) -> usize {
         self.store.live_in(vnode, database)
     }
 
-    fn held(&self, vnode: VnodeId) -> usize {
-        self.store.counts(vnode).held
+    fn block_count(&self, vnode: VnodeId) -> usize {
+        self.store.counts(vnode).key_count
     }
 
-    fn scan(&self, vnode: VnodeId, at: Range<u32>, visit: impl FnMut(&[u8], &View<'_>)) {
+    fn scan(&self, vnode: VnodeId, at: Range<u32>, visit: impl FnMut(&[u8], &KeyView<'_>)) {
         self.store.read(vnode, self.now, |keys| keys.scan(at, visit));
     }
 }
 
-impl Vnodes for Unit<'_> {
+impl KeySource for TxnGuard<'_> {
     fn live_in(&self, vnode: VnodeId, database: Database) -> usize {
-        Unit::live_in(self, vnode, database)
+        TxnGuard::live_in(self, vnode, database)
     }
 
-    fn held(&self, vnode: VnodeId) -> usize {
-        self.look(vnode).map_or(0, |keys| keys.held())
+    fn block_count(&self, vnode: VnodeId) -> usize {
+        self.read_vnode(vnode).map_or(0, |keys| keys.key_count())
     }
 
-    fn scan(&self, vnode: VnodeId, at: Range<u32>, visit: impl FnMut(&[u8], &View<'_>)) {
-        if let Some(keys) = self.look(vnode) {
+    fn scan(&self, vnode: VnodeId, at: Range<u32>, visit: impl FnMut(&[u8], &KeyView<'_>)) {
+        if let Some(keys) = self.read_vnode(vnode) {
             keys.scan(at, visit);
         }
     }
 }
 
-/// Answers how many keys of a database there are.
-pub(super) fn count(all: &impl Vnodes, database: Database, vnodes: &[VnodeId], out: &mut Reply) {
-    let live: usize = vnodes.iter().map(|&vnode| all.live_in(vnode, database)).sum();
+/// Replies with the number of keys in a database.
+pub(super) fn count(
+    source: &impl KeySource,
+    database: Database,
+    vnodes: &[VnodeId],
+    out: &mut Reply,
+) {
+    let live: usize = vnodes.iter().map(|&vnode| source.live_in(vnode, database)).sum();
     out.integer(live as i64);
 }
 
 /// Lists the keys of a database that match a pattern.
 pub(super) fn list(
-    all: &impl Vnodes,
+    source: &impl KeySource,
     (database, pattern): (Database, &[u8]),
     vnodes: &[VnodeId],
     out: &mut Reply,
@@ -92,7 +97,7 @@ pub(super) fn list(
     let mut found = Reply::new(out.protocol);
     let mut count = 0;
     for &vnode in vnodes {
-        all.scan(vnode, 0..POSITIONS, |key, _| {
+        source.scan(vnode, 0..POSITIONS, |key, _| {
             if let Some(name) = database.name(key)
                 && glob::matches(pattern, name)
             {
@@ -105,15 +110,15 @@ pub(super) fn list(
     out.bytes.extend_from_slice(&found.bytes);
 }
 
-/// Answers a key of a vnode drawn by its size, and within it by position.
-pub(super) fn draw(
-    all: &impl Vnodes,
+/// Replies with a random key: picks a vnode weighted by size, then a key in it.
+pub(super) fn random_key(
+    source: &impl KeySource,
     random: &mut fastrand::Rng,
     database: Database,
     vnodes: &[VnodeId],
     out: &mut Reply,
 ) {
-    let sizes: Vec<usize> = vnodes.iter().map(|&vnode| all.live_in(vnode, database)).collect();
+    let sizes: Vec<usize> = vnodes.iter().map(|&vnode| source.live_in(vnode, database)).collect();
     let total: usize = sizes.iter().sum();
     if total == 0 {
         return out.null();
@@ -131,7 +136,7 @@ pub(super) fn draw(
         let vnode = vnodes[(first + step) % vnodes.len()];
         let mut chosen: Option<Vec<u8>> = None;
         let mut seen = 0;
-        all.scan(vnode, 0..POSITIONS, |key, _| {
+        source.scan(vnode, 0..POSITIONS, |key, _| {
             let Some(name) = database.name(key) else { return };
             seen += 1;
             if random.usize(..seen) == 0 {
@@ -145,38 +150,38 @@ pub(super) fn draw(
     out.null();
 }
 
-/// Whether a scan of so many vnodes may go on here.
-pub(super) fn is_cursor(cursor: Cursor, vnodes: u16) -> bool {
+/// Whether `cursor` is valid for this number of vnodes.
+pub(super) fn is_valid_cursor(cursor: ScanCursor, vnodes: u16) -> bool {
     cursor.vnode.0 < vnodes && cursor.position < POSITIONS
 }
 
-/// Walks `vnodes`, which follow each other from the cursor's on, until COUNT keys were seen, or so
-/// many blocks that the client had better be answered, however few of them were keys.
+/// Scans the consecutive `vnodes` from the cursor on, until it has seen COUNT keys or used up its
+/// budget of blocks.
 pub(super) fn scan(
-    all: &impl Vnodes,
-    (database, scan): (Database, &Scan<'_>),
+    source: &impl KeySource,
+    (database, scan): (Database, &ScanArgs<'_>),
     vnodes: &[VnodeId],
     vnode_count: u16,
     out: &mut Reply,
 ) {
     let mut found = Reply::new(out.protocol);
-    let (mut count, mut seen, mut looks) = (0, 0, 0);
-    let looks_max = SCAN_LOOKS_MIN.max(scan.count.saturating_mul(SCAN_LOOKS_EACH));
+    let (mut count, mut seen, mut blocks) = (0, 0, 0);
+    let blocks_max = SCAN_BLOCKS_MIN.max(scan.count.saturating_mul(SCAN_BLOCKS_PER_KEY));
     let mut at = scan.cursor;
     let end = vnodes.last().map_or(at.vnode.0, |last| last.0);
-    while at.vnode.0 <= end && seen < scan.count && looks < looks_max {
-        let live = all.live_in(at.vnode, database);
+    while at.vnode.0 <= end && seen < scan.count && blocks < blocks_max {
+        let live = source.live_in(at.vnode, database);
         let missing = (scan.count - seen) as u64;
         let wanted = missing.saturating_mul(u64::from(POSITIONS));
         let step = wanted.div_ceil(live.max(1) as u64);
-        let step = if live > SCAN_LOOKS_MIN { step.max(SCAN_STEP_MIN) } else { step };
+        let step = if live > SCAN_BLOCKS_MIN { step.max(SCAN_STEP_MIN) } else { step };
         let upto = POSITIONS.min(at.position.saturating_add(step.min(1 << 16) as u32));
-        // A table is looked through as a whole, whatever part of it is wanted.
-        looks += all.held(at.vnode);
-        all.scan(at.vnode, at.position..upto, |key, view| {
+        // The whole table is walked, whichever part of it is wanted.
+        blocks += source.block_count(at.vnode);
+        source.scan(at.vnode, at.position..upto, |key, view| {
             let Some(name) = database.name(key) else { return };
             seen += 1;
-            if scan.kind.admits(view.kind)
+            if scan.kind.accepts(view.kind)
                 && scan.pattern.is_none_or(|pattern| glob::matches(pattern, name))
             {
                 found.bulk(name);
@@ -184,12 +189,12 @@ pub(super) fn scan(
             }
         });
         at = if upto == POSITIONS {
-            Cursor { vnode: VnodeId(at.vnode.0 + 1), position: 0 }
+            ScanCursor { vnode: VnodeId(at.vnode.0 + 1), position: 0 }
         } else {
-            Cursor { position: upto, ..at }
+            ScanCursor { position: upto, ..at }
         };
     }
-    let next = if at.vnode.0 >= vnode_count { Cursor::START } else { at };
+    let next = if at.vnode.0 >= vnode_count { ScanCursor::START } else { at };
     out.array(2);
     out.bulk(next.pack().to_string().as_bytes());
     out.array(count);

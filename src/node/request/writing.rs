@@ -1,45 +1,45 @@
-//! Commands that write, run under the lock of their vnode.
+//! Runs write commands under their vnode's lock.
 
 use smallvec::SmallVec;
 
 use crate::base::id::{Actor, VnodeId};
 use crate::base::time::UnixMs;
-use crate::command::row::event::{Asked, Events};
-use crate::command::row::shortcut::answer_step;
-use crate::command::row::spec::{Call, Keyed};
-use crate::node::task::Missed;
-use crate::node::task::batch::Records;
-use crate::node::task::ended::Ended;
-use crate::node::task::notices::Notices;
-use crate::node::task::waits::Waiting;
+use crate::command::row::event::{KeyEvents, KeyMutation};
+use crate::command::row::shortcut::reply_element_op;
+use crate::command::row::spec::{CommandContext, CommandFn};
+use crate::node::task::ColdKeys;
+use crate::node::task::batch::CommandRecords;
+use crate::node::task::ended::ExpiredEvents;
+use crate::node::task::notices::KeyspaceEvents;
+use crate::node::task::waits::BlockedClients;
 use crate::resp::reply::Reply;
-use crate::storage::store::beside::Snapshot;
-use crate::storage::store::unit::Unit;
+use crate::storage::store::beside::KeySnapshot;
+use crate::storage::store::unit::TxnGuard;
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::apply::ApplyError;
 use crate::value::entry::Entry;
-use crate::value::step::Step;
-use crate::value::view::Views;
+use crate::value::step::ElementOp;
+use crate::value::view::KeyReader;
 
-use super::Requests;
+use super::Executor;
 
-/// Runs commands that write, under the lock of their vnode.
-pub(super) struct Writing<'b> {
-    waiting: &'b Waiting,
-    ended: &'b Ended,
-    run: Keyed,
+/// What a write command needs while its vnode is locked.
+pub(super) struct WriteContext<'b> {
+    blocked: &'b BlockedClients,
+    expired_events: &'b ExpiredEvents,
+    run: CommandFn,
     actor: Actor,
     is_replica: bool,
     has_peers: bool,
-    records: &'b mut Records,
-    pub(super) notices: &'b mut Notices,
-    /// The keys that changed and that somebody waits for.
-    pub(in crate::node) changed: SmallVec<[Vec<u8>; 1]>,
+    records: &'b mut CommandRecords,
+    pub(super) events: &'b mut KeyspaceEvents,
+    /// The changed keys on which clients may be blocked.
+    pub(in crate::node) changed_keys: SmallVec<[Vec<u8>; 1]>,
 }
 
-impl Writing<'_> {
-    /// Runs one command; its records are appended to those before. What is answered is missed: values
-    /// that are on disk. Then nothing was done or written.
+impl WriteContext<'_> {
+    /// Runs one command and appends its records. Returns the cold keys that it needs; if there are
+    /// any, nothing was changed or written.
     pub(in crate::node) fn run(
         &mut self,
         keys: &mut VnodeWrite<'_>,
@@ -47,23 +47,31 @@ impl Writing<'_> {
         now: UnixMs,
         random: u64,
         out: &mut Reply,
-    ) -> Missed {
+    ) -> ColdKeys {
         let mark = out.bytes.len();
-        let (mut changes, told) = (SmallVec::new(), &mut Vec::new());
-        let views: &dyn Views = keys;
-        (self.run)(&mut Call { args, now, random, views, reply: out, changes: &mut changes, told });
-        let mut missed = keys.missing();
+        let (mut changes, notifications) = (SmallVec::new(), &mut Vec::new());
+        let views: &dyn KeyReader = keys;
+        (self.run)(&mut CommandContext {
+            args,
+            now,
+            random,
+            views,
+            reply: out,
+            mutations: &mut changes,
+            events: notifications,
+        });
+        let mut cold = keys.missing();
         for (key, change, _) in &changes {
-            if keys.lacks(key, change) {
-                missed.push(key.to_vec());
+            if keys.needs_load(key, change) {
+                cold.push(key.to_vec());
             }
         }
-        if !missed.is_empty() {
+        if !cold.is_empty() {
             out.bytes.truncate(mark);
-            return missed;
+            return cold;
         }
-        if self.notices.is_on() {
-            self.notices.tell_all(told);
+        if self.events.is_enabled() {
+            self.events.emit_all(notifications);
         }
         let applied = match &changes[..] {
             [] => Ok(()),
@@ -74,50 +82,50 @@ impl Writing<'_> {
             out.bytes.truncate(mark);
             out.error(error.to_string());
         }
-        missed
+        cold
     }
 
-    /// Applies the changes of one command as one piece of the log and one record for the replicas.
+    /// Applies the changes of one command as one WAL append and one record for the replicas.
     fn apply_atomically(
         &mut self,
         keys: &mut VnodeWrite<'_>,
-        changes: &[Asked<'_>],
+        changes: &[KeyMutation<'_>],
     ) -> Result<(), ApplyError> {
         let first_record = self.records.ends.len();
         let applied = keys.atomically(|keys| {
-            let mut one_before = None;
-            changes
-                .iter()
-                .try_for_each(|asked| self.apply(keys, asked, one_before.replace(asked.0)))
+            let mut previous_key = None;
+            changes.iter().try_for_each(|mutation| {
+                self.apply(keys, mutation, previous_key.replace(mutation.0))
+            })
         });
         if self.has_peers {
-            self.records.unite_from(first_record);
+            self.records.combine_from(first_record);
         }
         applied
     }
 
-    /// Takes and answers steps on `key`, until `out` has `full` bytes. So many were; the next is to be
-    /// [run](Self::run).
-    pub(super) fn take_steps(
+    /// Applies and answers element ops on `key` until `out` has `full` bytes. Returns how many; the
+    /// next request must be [run](Self::run) normally.
+    pub(super) fn apply_element_ops(
         &mut self,
         keys: &mut VnodeWrite<'_>,
         key: &[u8],
-        steps: &[Step<'_>],
+        ops: &[ElementOp<'_>],
         full: usize,
         out: &mut Reply,
     ) -> usize {
-        if steps.is_empty() || !self.is_replica || self.notices.is_on() || self.waiting.any() {
+        if ops.is_empty() || !self.is_replica || self.events.is_enabled() || self.blocked.any() {
             return 0;
         }
         let (taken, ends) =
-            keys.take_steps(key, steps, self.actor, &mut self.records.bytes, |stepped| {
-                answer_step(out, stepped);
+            keys.apply_element_ops(key, ops, self.actor, &mut self.records.bytes, |stepped| {
+                reply_element_op(out, stepped);
                 out.bytes.len() < full
             });
         self.records.ends.extend_from_slice(&ends);
-        // Somebody may have begun to wait meanwhile.
-        if taken > 0 && self.waiting.any() {
-            self.changed.push(key.to_vec());
+        // A client may have blocked on the key meanwhile.
+        if taken > 0 && self.blocked.any() {
+            self.changed_keys.push(key.to_vec());
         }
         taken
     }
@@ -125,89 +133,94 @@ impl Writing<'_> {
     fn apply(
         &mut self,
         keys: &mut VnodeWrite<'_>,
-        (key, change, events): &Asked<'_>,
-        one_before: Option<&[u8]>,
+        (key, change, events): &KeyMutation<'_>,
+        previous_key: Option<&[u8]>,
     ) -> Result<(), ApplyError> {
-        let before = self.notices.is_on().then(|| self.notices.before(keys, key, self.ended));
+        let before = self
+            .events
+            .is_enabled()
+            .then(|| self.events.before_change(keys, key, self.expired_events));
         match self.is_replica {
             true => keys.apply(key, change, self.actor, &mut self.records.bytes)?,
             false => keys.apply_blind(key, change, self.actor, &mut self.records.bytes)?,
         };
-        self.changed(key);
+        self.changed_keys(key);
         if let Some(before) = before {
-            self.notices.changed(keys, (key, events), before, one_before, self.ended);
+            self.events.changed(keys, (key, events), before, previous_key, self.expired_events);
         }
         Ok(())
     }
 
-    /// What was appended to the records since the last change is that of `key`.
-    fn changed(&mut self, key: &[u8]) {
-        self.records.mark();
-        if self.waiting.any() {
-            self.changed.push(key.to_vec());
+    /// Marks the bytes appended since the last change as the record of `key`.
+    fn changed_keys(&mut self, key: &[u8]) {
+        self.records.end_record();
+        if self.blocked.any() {
+            self.changed_keys.push(key.to_vec());
         }
     }
 
-    /// Puts a collection in place whose record is all that there is of records yet, and carries out
-    /// what else its command changes. Answers what stood there; `None`: the keys do not hold any more
-    /// what all that was made of, and nothing was done.
-    pub(super) fn put_made(
+    /// Installs a collection built off-lock, whose record is the only one so far, and applies the
+    /// command's other changes. Returns the replaced entry, or `None` if the keys have changed
+    /// since the snapshot and nothing was done.
+    pub(super) fn install_built(
         &mut self,
-        unit: &mut Unit<'_>,
-        snapshot: &Snapshot,
-        made: Option<(&[u8], Entry, Events)>,
-        others: &[Asked<'_>],
+        txn: &mut TxnGuard<'_>,
+        snapshot: &KeySnapshot,
+        built: Option<(&[u8], Entry, KeyEvents)>,
+        others: &[KeyMutation<'_>],
     ) -> Option<Entry> {
-        let mut is_cleared =
-            |(key, made, _): &(&[u8], Entry, Events)| held(unit, key).was_cleared(key, made);
-        if made.as_ref().is_some_and(&mut is_cleared) || !unit.is_still(snapshot) {
+        let mut is_cleared = |(key, built, _): &(&[u8], Entry, KeyEvents)| {
+            locked_vnode(txn, key).was_cleared(key, built)
+        };
+        if built.as_ref().is_some_and(&mut is_cleared) || !txn.is_unchanged(snapshot) {
             return None;
         }
         let mut before = Entry::new();
-        let mut one_before = None;
-        if let Some((key, made, events)) = made {
-            let mut keys = held(unit, key);
-            let was_there = self.notices.is_on() && self.notices.before(&keys, key, self.ended);
-            before = keys.put_made(key, made, &self.records.bytes);
-            self.changed(key);
-            if self.notices.is_on() {
-                self.notices.changed(&keys, (key, events), was_there, None, self.ended);
+        let mut previous_key = None;
+        if let Some((key, built, events)) = built {
+            let mut keys = locked_vnode(txn, key);
+            let existed = self.events.is_enabled()
+                && self.events.before_change(&keys, key, self.expired_events);
+            before = keys.install_built(key, built, &self.records.bytes);
+            self.changed_keys(key);
+            if self.events.is_enabled() {
+                self.events.changed(&keys, (key, events), existed, None, self.expired_events);
             }
-            one_before = Some(key);
+            previous_key = Some(key);
         }
-        for asked in others {
-            let applied = self.apply(&mut held(unit, asked.0), asked, one_before);
-            applied.expect("what is short, or removes, is always done");
-            one_before = Some(asked.0);
+        for mutation in others {
+            let applied = self.apply(&mut locked_vnode(txn, mutation.0), mutation, previous_key);
+            applied.expect("small writes and deletes cannot fail");
+            previous_key = Some(mutation.0);
         }
         Some(before)
     }
 }
 
-/// The vnode of a key that is held.
-fn held<'u>(unit: &'u mut Unit<'_>, key: &[u8]) -> VnodeWrite<'u> {
-    unit.keys_with(key).expect("all keys of a command are held")
+/// The locked vnode of `key`.
+fn locked_vnode<'u>(txn: &'u mut TxnGuard<'_>, key: &[u8]) -> VnodeWrite<'u> {
+    txn.write_key(key).expect("all keys of a command are locked")
 }
 
-impl Requests {
-    /// What runs commands that write, under the lock of `vnode`.
-    pub(super) fn writing<'b>(
+impl Executor {
+    /// Creates the context for write commands on `vnode`.
+    pub(super) fn write_context<'b>(
         &'b self,
         vnode: VnodeId,
-        run: Keyed,
-        records: &'b mut Records,
-        notices: &'b mut Notices,
-    ) -> Writing<'b> {
-        Writing {
-            waiting: &self.waiting,
-            ended: &self.ended,
+        run: CommandFn,
+        records: &'b mut CommandRecords,
+        events: &'b mut KeyspaceEvents,
+    ) -> WriteContext<'b> {
+        WriteContext {
+            blocked: &self.blocked,
+            expired_events: &self.expired_events,
             run,
             actor: self.engine.actor(),
-            is_replica: self.cluster.routes.holds(vnode, self.cluster.routes.me()),
+            is_replica: self.cluster.routes.receives_writes(vnode, self.cluster.routes.me()),
             has_peers: self.cluster.routes.members() > 1,
             records,
-            notices,
-            changed: SmallVec::new(),
+            events,
+            changed_keys: SmallVec::new(),
         }
     }
 }

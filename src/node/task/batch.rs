@@ -1,8 +1,8 @@
-//! One batch: what a task does with everything that one read(2) brought.
+//! A batch: the work that a task does for the input of one read(2).
 //!
-//! A session or a link hands over many requests at a time. What they send to peers, and what waits
-//! for those peers, is gathered here and leaves under one lock a peer at the end of the batch
-//! ([`crate::node::request::Requests::flush`]). The buffers live as long as their task.
+//! A session or link submits many requests at a time. Their frames for peers, and the waiters for
+//! those peers, are collected here and sent at the end of the batch under one lock per peer
+//! ([`crate::node::request::Executor::flush`]). The buffers live as long as their task.
 
 use std::collections::VecDeque;
 use std::ops::Deref;
@@ -12,187 +12,185 @@ use bytes::BytesMut;
 use smallvec::SmallVec;
 
 use crate::base::hash::Digest;
-use crate::base::id::VnodeId;
+use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::limits::{
     COLLECTION_SIZE_MAX, FORWARD_SIZE_MAX, KEY_SIZE_MAX, PEER_FRAME_SIZE_MAX,
 };
-use crate::base::time::{Moment, UnixMs};
-use crate::coordinator::routes;
-use crate::coordinator::tally::Tally;
-use crate::coordinator::waiting::WaitId;
-use crate::peer::message::{FwdStatus, Message, POSTED_FOR_ALL};
-use crate::storage::log::Commit;
-use crate::value::record::encode_unit;
+use crate::base::time::{MonotonicMs, UnixMs};
+use crate::coordinator::tally::AckTally;
+use crate::coordinator::waiting::WaiterId;
+use crate::peer::message::{FwdStatus, Message, PUBLISH_TO_ALL};
+use crate::storage::log::CommitPoint;
+use crate::value::record::encode_txn;
 
-use super::gather::Gathering;
-use super::looked::Looked;
-use super::notices::Notices;
-use super::posts::{Posts, Said};
-use super::replies::{Leaving, Replies, ReplyBytes};
-use super::scripts::Sought;
-use super::shown::Slow;
-use super::slab::Ticket;
-use super::stays::{Stay, Stays};
-use super::waits::Waiting;
-use super::watches::Watches;
+use super::gather::ScatterGather;
+use super::looked::HitStats;
+use super::notices::KeyspaceEvents;
+use super::posts::{PendingMessage, PublishBatch};
+use super::replies::{BatchReplies, ReplyBytes, ReplyQueue};
+use super::scripts::PeerLookup;
+use super::shown::SlowCommand;
+use super::slab::SlabKey;
+use super::stays::{GraceGuard, GracePeriods};
+use super::waits::BlockedClients;
+use super::watches::WatchedKeys;
 
-/// What a peer is told instead of a reply that fits into no frame.
-const TOO_LONG: &[u8] =
-    b"-ERR the reply is too long to be passed on: ask the key's coordinator (see KV.EXPLAIN)\r\n";
+/// Sent to a peer in place of a reply that exceeds the frame size.
+const TOO_LONG_REPLY: &[u8] =
+    b"-ERR the reply is too long to be passed on: send the request to the key's coordinator (see KV.EXPLAIN)\r\n";
 
-/// A peer by its seat.
-pub(in crate::node) type PeerIndex = routes::PeerIndex;
-
-/// Who asked, and so where the reply goes.
+/// The destination of a deferred reply.
 #[derive(Debug)]
 pub(in crate::node) enum ReplyTo {
-    /// A client of this node: a place among its connection's replies.
-    Session { replies: Arc<Replies>, place: u64 },
-    /// The same for so many writes, from this place on: each has a reply of its own, or all fail alike.
-    Convoy { replies: Arc<Replies>, place: u64, count: u32 },
-    /// A peer that forwarded the request, and its number there.
-    Peer { peer: PeerIndex, id: u64 },
-    /// A request of several parts: which of them this is.
-    Part { gathering: Arc<Gathering>, index: usize },
-    /// A client that watches keys: what they hold stays here, and it is told that all is well.
-    Watch { watched: Arc<Watches>, from: usize, reply_to: Box<ReplyTo> },
-    /// A client whose script or function was sought: only its turn comes.
-    Sought(Arc<Sought>),
-    /// Whoever asked a unit that publishes: it does so when it has succeeded. `by_peer`: the messages go by
-    /// the node that asked, as all others of its client, and so in their order.
-    Speaking { said: Vec<Said>, by_peer: bool, reply_to: Box<ReplyTo> },
-    /// A request that waits again if it finds nothing.
-    Waiting { waiting: Arc<Waiting>, id: WaitId },
+    /// A local client: a position in its connection's reply queue.
+    Session { replies: Arc<ReplyQueue>, position: u64 },
+    /// The same for `count` writes from this position on. Each has its own reply, or all get the
+    /// same error.
+    WriteGroup { replies: Arc<ReplyQueue>, position: u64, count: u32 },
+    /// The peer that forwarded the request, and its request id there.
+    Peer { peer: MemberIndex, id: u64 },
+    /// One part of a scatter-gather request.
+    Part { gather: Arc<ScatterGather>, index: usize },
+    /// A WATCH: the keys' digests are stored here, and the client gets OK.
+    Watch { watched: Arc<WatchedKeys>, from: usize, reply_to: Box<ReplyTo> },
+    /// A client that waits for a script or function lookup; only its position is released.
+    Lookup(Arc<PeerLookup>),
+    /// A transaction with messages to publish if it succeeds. With `by_peer` they go through the
+    /// forwarding node, like the client's other messages, to stay in order.
+    Publishing { messages: Vec<PendingMessage>, by_peer: bool, reply_to: Box<ReplyTo> },
+    /// A blocking request, which blocks again if it finds nothing.
+    Blocked { blocked: Arc<BlockedClients>, id: WaiterId },
 }
 
 impl ReplyTo {
-    /// Whether a client's whole request is answered by that, here or at a peer.
-    pub(in crate::node) fn is_whole(&self) -> bool {
+    /// Whether this is the reply to a complete client request, local or forwarded.
+    pub(in crate::node) fn is_whole_request(&self) -> bool {
         match self {
             ReplyTo::Session { .. } | ReplyTo::Peer { .. } => true,
-            ReplyTo::Speaking { reply_to, .. } => reply_to.is_whole(),
+            ReplyTo::Publishing { reply_to, .. } => reply_to.is_whole_request(),
             _ => false,
         }
     }
 
-    /// The peer that asked, if one did.
-    pub(in crate::node) fn peer(&self) -> Option<PeerIndex> {
+    /// The peer that forwarded the request, if any.
+    pub(in crate::node) fn peer(&self) -> Option<MemberIndex> {
         match self {
             ReplyTo::Peer { peer, .. } => Some(*peer),
-            ReplyTo::Speaking { reply_to, .. } => reply_to.peer(),
+            ReplyTo::Publishing { reply_to, .. } => reply_to.peer(),
             _ => None,
         }
     }
 }
 
-/// A write that was run here and waits for its acknowledgements.
+/// A local write that waits for its acknowledgements.
 #[derive(Debug)]
-pub(in crate::node) struct Awaited {
-    pub(in crate::node) tally: Tally,
+pub(in crate::node) struct PendingWrite {
+    pub(in crate::node) tally: AckTally,
     pub(in crate::node) reply_to: ReplyTo,
     pub(in crate::node) reply: ReplyBytes,
     pub(in crate::node) deadline: UnixMs,
 }
 
-/// Which operation waits for a peer's acknowledgement, once the batch has left.
+/// What will wait for a peer's acknowledgement once the batch is sent.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::node) enum Waiter {
-    /// The `n`-th of the batch's [`Awaited`] writes.
-    Fresh(usize),
-    /// An operation of the quorum machines.
-    Quorum(Ticket),
+pub(in crate::node) enum AckWaiter {
+    /// The `n`-th of the batch's [`PendingWrite`] writes.
+    BatchWrite(usize),
+    /// A quorum operation.
+    Quorum(SlabKey),
 }
 
-/// Who waits for the `nth` change (from 1) that the batch sends to a peer.
+/// The waiter for the `nth` write (from 1) that the batch sends to a peer.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::node) struct Wait {
+pub(in crate::node) struct AckWait {
     pub(in crate::node) nth: u64,
-    pub(in crate::node) waiter: Waiter,
-    /// The peer's place in the key's replica list.
-    pub(in crate::node) place: u8,
+    pub(in crate::node) waiter: AckWaiter,
+    /// The peer's index in the key's replica list.
+    pub(in crate::node) replica_index: u8,
 }
 
-/// What leaves for one peer.
+/// The frames that a batch sends to one peer.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Outgoing {
+pub(in crate::node) struct OutgoingFrames {
     pub(in crate::node) frames: BytesMut,
     pub(in crate::node) reps: u64,
-    pub(in crate::node) waits: Vec<Wait>,
-    /// Whether anybody waits for any of it.
+    pub(in crate::node) waits: Vec<AckWait>,
+    /// Whether any request waits for these frames.
     pub(in crate::node) is_awaited: bool,
 }
 
-impl Outgoing {
+impl OutgoingFrames {
     pub(in crate::node) fn send(&mut self, message: &Message<'_>) {
         message.encode(&mut self.frames);
         self.is_awaited = true;
     }
 
-    /// Who waits for it says so.
+    /// Appends a replicated write. A caller that waits for it sets `is_awaited`.
     pub(in crate::node) fn replicate(&mut self, vnode: VnodeId, record: &[u8]) {
         Message::Rep { vnode, record }.encode(&mut self.frames);
         self.reps += 1;
     }
 }
 
-/// What leaves for each peer, by seats, as far as any was ever sent something.
+/// The outgoing frames per peer, by member index; grown on demand.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Outgoings(Vec<Outgoing>);
+pub(in crate::node) struct OutgoingByPeer(Vec<OutgoingFrames>);
 
-impl Outgoings {
-    pub(in crate::node) fn to(&mut self, peer: PeerIndex) -> &mut Outgoing {
-        let seat = usize::from(peer);
-        if seat >= self.0.len() {
-            self.0.resize_with(seat + 1, Outgoing::default);
+impl OutgoingByPeer {
+    pub(in crate::node) fn to(&mut self, peer: MemberIndex) -> &mut OutgoingFrames {
+        let index = usize::from(peer);
+        if index >= self.0.len() {
+            self.0.resize_with(index + 1, OutgoingFrames::default);
         }
-        &mut self.0[seat]
+        &mut self.0[index]
     }
 }
 
-impl Deref for Outgoings {
-    type Target = [Outgoing];
+impl Deref for OutgoingByPeer {
+    type Target = [OutgoingFrames];
 
-    fn deref(&self) -> &[Outgoing] {
+    fn deref(&self) -> &[OutgoingFrames] {
         &self.0
     }
 }
 
 /// The records that one command appended.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Records {
+pub(in crate::node) struct CommandRecords {
     pub(in crate::node) bytes: BytesMut,
     pub(in crate::node) ends: SmallVec<[usize; 4]>,
-    /// Whether a unit changed these keys: each lies in a vnode of its own.
-    pub(in crate::node) is_of_unit: bool,
+    /// Whether the records come from a transaction, and so may belong to different vnodes.
+    pub(in crate::node) is_txn: bool,
 }
 
-impl Records {
+impl CommandRecords {
     pub(in crate::node) fn clear(&mut self) {
         self.bytes.clear();
         self.ends.clear();
-        self.is_of_unit = false;
+        self.is_txn = false;
     }
 
-    /// Everything appended since the last mark is one record.
-    pub(in crate::node) fn mark(&mut self) {
+    /// Ends a record: everything appended since the previous one.
+    pub(in crate::node) fn end_record(&mut self) {
         self.ends.push(self.bytes.len());
     }
 
-    /// Makes one record of all, so that replicas take them as one change; unless they fit no frame.
-    pub(in crate::node) fn unite(&mut self) {
-        self.unite_from(0);
+    /// Combines all records into one, so that replicas apply them atomically, unless that exceeds
+    /// the frame size.
+    pub(in crate::node) fn combine(&mut self) {
+        self.combine_from(0);
     }
 
     /// The same for the records from index `first` on.
-    pub(in crate::node) fn unite_from(&mut self, first: usize) {
+    pub(in crate::node) fn combine_from(&mut self, first: usize) {
         let start = self.ends[..first].last().copied().unwrap_or(0);
-        if self.ends.len() > first + 1 && self.bytes.len() - start < UNITED_SIZE_MAX {
-            let mut united = BytesMut::with_capacity(self.bytes.len() + 8 * self.ends.len());
-            united.extend_from_slice(&self.bytes[..start]);
-            encode_unit(&mut united, self.iter().skip(first));
-            self.bytes = united;
+        if self.ends.len() > first + 1 && self.bytes.len() - start < COMBINED_SIZE_MAX {
+            let mut combined = BytesMut::with_capacity(self.bytes.len() + 8 * self.ends.len());
+            combined.extend_from_slice(&self.bytes[..start]);
+            encode_txn(&mut combined, self.iter().skip(first));
+            self.bytes = combined;
             self.ends.truncate(first);
-            self.mark();
+            self.end_record();
         }
     }
 
@@ -205,157 +203,158 @@ impl Records {
     }
 }
 
-/// What a batch began, and what it learned: told once, when it leaves.
+/// The requests that a batch started and the latencies that it observed, reported to the hedge
+/// timers when it is sent.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Watched {
-    pub(in crate::node) begun: Vec<Ticket>,
-    /// How long answers took, in milliseconds.
-    pub(in crate::node) took_ms: Vec<u64>,
+pub(in crate::node) struct HedgeSamples {
+    pub(in crate::node) started: Vec<SlabKey>,
+    /// Reply latencies, in milliseconds.
+    pub(in crate::node) latencies_ms: Vec<u64>,
 }
 
-/// The turn of the next in line.
+/// An operation whose turn in its key queue has come.
 #[derive(Debug)]
-pub(in crate::node) struct Turn {
-    pub(in crate::node) next: Ticket,
-    /// What the read before it answered from, if it may have seen more than the next one.
-    pub(in crate::node) floor: Option<Digest>,
+pub(in crate::node) struct ReadyOperation {
+    pub(in crate::node) next: SlabKey,
+    /// The state from which the previous read answered, if that may be newer than this operation's.
+    pub(in crate::node) read_digest: Option<Digest>,
 }
 
-/// Records of more bytes leave one by one, or their frame could be too long. The longest collection leaves
-/// with what else its command changes.
-const UNITED_SIZE_MAX: usize = PEER_FRAME_SIZE_MAX - (1 << 20);
+/// Larger records are sent one by one, or their frame could be too long. The largest collection
+/// still fits together with its command's other changes.
+const COMBINED_SIZE_MAX: usize = PEER_FRAME_SIZE_MAX - (1 << 20);
 
-const _: () = assert!(COLLECTION_SIZE_MAX + 4 * KEY_SIZE_MAX < UNITED_SIZE_MAX);
+const _: () = assert!(COLLECTION_SIZE_MAX + 4 * KEY_SIZE_MAX < COMBINED_SIZE_MAX);
 
-/// See the head of this file.
+/// The clock, buffers and pending output of the requests that a task handles together.
 #[derive(Debug)]
 pub struct Batch {
     pub(in crate::node) now: UnixMs,
-    /// The same moment by the clock that never jumps.
-    pub(in crate::node) moment: Moment,
+    /// The same instant on the monotonic clock.
+    pub(in crate::node) monotonic: MonotonicMs,
     pub(in crate::node) random: fastrand::Rng,
-    /// The peer whose request is being run; none: a client's of this node.
-    pub(in crate::node) asker: Option<PeerIndex>,
-    pub(in crate::node) outgoing: Outgoings,
-    pub(in crate::node) awaited: Vec<Awaited>,
-    pub(in crate::node) records: Records,
-    pub(in crate::node) leaving: Leaving,
-    pub(in crate::node) posts: Posts,
-    /// What is told of the keys that were changed.
-    pub(in crate::node) notices: Notices,
-    /// What the unit that ran last publishes if it succeeds.
-    pub(in crate::node) said: Vec<Said>,
-    /// What units have published: it leaves with the batch.
-    pub(in crate::node) spoken: Vec<Said>,
-    /// Peers that are sent what the batch publishes.
-    pub(in crate::node) heard_at: SmallVec<[PeerIndex; 4]>,
-    /// What has taken long of the request that is being run.
-    pub(in crate::node) slow: Vec<Slow>,
-    /// Whether that runs later or elsewhere, and its time is taken there.
-    pub(in crate::node) is_put_off: bool,
+    /// The peer that forwarded the current request; `None` for a local client.
+    pub(in crate::node) origin: Option<MemberIndex>,
+    pub(in crate::node) outgoing: OutgoingByPeer,
+    pub(in crate::node) pending_writes: Vec<PendingWrite>,
+    pub(in crate::node) records: CommandRecords,
+    pub(in crate::node) replies: BatchReplies,
+    pub(in crate::node) publishes: PublishBatch,
+    /// Keyspace events and cache invalidations.
+    pub(in crate::node) events: KeyspaceEvents,
+    /// The messages that the last transaction publishes if it succeeds.
+    pub(in crate::node) txn_messages: Vec<PendingMessage>,
+    /// The messages of successful transactions, sent with the batch.
+    pub(in crate::node) committed_messages: Vec<PendingMessage>,
+    /// The peers to which the batch publishes.
+    pub(in crate::node) publish_peers: SmallVec<[MemberIndex; 4]>,
+    /// SLOWLOG entries of the current request.
+    pub(in crate::node) slow: Vec<SlowCommand>,
+    /// Whether the current request runs later or elsewhere, and is timed there.
+    pub(in crate::node) is_deferred: bool,
     /// Set when the write being submitted has run on this node, so that only its reply is left.
     pub has_run: bool,
-    /// What the log must hold before anything of this leaves.
-    pub(in crate::node) commit: Commit,
-    pub(in crate::node) looked: Looked,
-    /// Keys that have changed here and that somebody waits for.
-    pub(in crate::node) ready: VecDeque<Vec<u8>>,
-    pub(in crate::node) turns: VecDeque<Turn>,
-    pub(in crate::node) operations: Watched,
-    pub(in crate::node) forwards: Watched,
-    /// Until its changes are in the peers' streams.
-    pub(in crate::node) stay: Stay,
+    /// What must be in the WAL before the batch's output is sent.
+    pub(in crate::node) commit: CommitPoint,
+    pub(in crate::node) hit_stats: HitStats,
+    /// Changed keys on which clients are blocked.
+    pub(in crate::node) ready_keys: VecDeque<Vec<u8>>,
+    pub(in crate::node) ready_operations: VecDeque<ReadyOperation>,
+    pub(in crate::node) operations: HedgeSamples,
+    pub(in crate::node) forwards: HedgeSamples,
+    /// Active until the batch's writes are in the replication streams.
+    pub(in crate::node) grace_guard: GraceGuard,
 }
 
 impl Batch {
-    pub(in crate::node) fn new(stays: &Arc<Stays>) -> Batch {
+    pub(in crate::node) fn new(grace_periods: &Arc<GracePeriods>) -> Batch {
         Batch {
             now: UnixMs(0),
-            moment: Moment(0),
+            monotonic: MonotonicMs(0),
             random: fastrand::Rng::new(),
-            asker: None,
-            outgoing: Outgoings::default(),
-            awaited: Vec::new(),
-            records: Records::default(),
-            leaving: Leaving::default(),
-            posts: Posts::default(),
-            notices: Notices::default(),
-            said: Vec::new(),
-            spoken: Vec::new(),
-            heard_at: SmallVec::new(),
+            origin: None,
+            outgoing: OutgoingByPeer::default(),
+            pending_writes: Vec::new(),
+            records: CommandRecords::default(),
+            replies: BatchReplies::default(),
+            publishes: PublishBatch::default(),
+            events: KeyspaceEvents::default(),
+            txn_messages: Vec::new(),
+            committed_messages: Vec::new(),
+            publish_peers: SmallVec::new(),
             slow: Vec::new(),
-            is_put_off: false,
+            is_deferred: false,
             has_run: false,
-            commit: Commit::default(),
-            looked: Looked::default(),
-            ready: VecDeque::new(),
-            turns: VecDeque::new(),
-            operations: Watched::default(),
-            forwards: Watched::default(),
-            stay: Stay::new(stays),
+            commit: CommitPoint::default(),
+            hit_stats: HitStats::default(),
+            ready_keys: VecDeque::new(),
+            ready_operations: VecDeque::new(),
+            operations: HedgeSamples::default(),
+            forwards: HedgeSamples::default(),
+            grace_guard: GraceGuard::new(grace_periods),
         }
     }
 
-    /// The moment of this batch.
+    /// The wall-clock time of this batch.
     pub fn now(&self) -> UnixMs {
         self.now
     }
 
-    /// Whether the time of what was run last is taken later or elsewhere; begins anew.
-    pub fn take_put_off(&mut self) -> bool {
-        std::mem::take(&mut self.is_put_off)
+    /// Returns and clears whether the last request is timed later or elsewhere.
+    pub fn take_deferred(&mut self) -> bool {
+        std::mem::take(&mut self.is_deferred)
     }
 
-    pub(in crate::node) fn to(&mut self, peer: PeerIndex) -> &mut Outgoing {
+    pub(in crate::node) fn to(&mut self, peer: MemberIndex) -> &mut OutgoingFrames {
         self.outgoing.to(peer)
     }
 
-    /// Brings `reply` to whoever asked.
-    pub(in crate::node) fn settle(
+    /// Delivers `reply` to its destination.
+    pub(in crate::node) fn complete(
         &mut self,
         reply_to: ReplyTo,
         status: FwdStatus,
         reply: ReplyBytes,
     ) {
         match reply_to {
-            ReplyTo::Session { replies, place } => self.leaving.fill(replies, place, reply),
-            ReplyTo::Convoy { replies, place, count } => match status {
-                FwdStatus::Ok => self.leaving.fill_many(replies, place, count, reply),
-                _ => self.leaving.fill_each(&replies, place, count, &reply),
+            ReplyTo::Session { replies, position } => self.replies.fill(replies, position, reply),
+            ReplyTo::WriteGroup { replies, position, count } => match status {
+                FwdStatus::Ok => self.replies.fill_many(replies, position, count, reply),
+                _ => self.replies.fill_each(&replies, position, count, &reply),
             },
             ReplyTo::Peer { peer, id } => {
-                let reply = if reply.len() > FORWARD_SIZE_MAX { TOO_LONG } else { &reply };
+                let reply = if reply.len() > FORWARD_SIZE_MAX { TOO_LONG_REPLY } else { &reply };
                 self.to(peer).send(&Message::FwdReply { id, status, reply });
             }
-            ReplyTo::Part { gathering, index } => {
-                if let Some((reply_to, reply)) = gathering.part(index, status, reply) {
-                    self.settle(reply_to, FwdStatus::Ok, reply);
+            ReplyTo::Part { gather, index } => {
+                if let Some((reply_to, reply)) = gather.add_part(index, status, reply) {
+                    self.complete(reply_to, FwdStatus::Ok, reply);
                 }
             }
             ReplyTo::Watch { watched, from, reply_to } => {
-                let reply = watched.hear(from, &reply);
-                self.settle(*reply_to, status, reply);
+                let reply = watched.on_digests(from, &reply);
+                self.complete(*reply_to, status, reply);
             }
-            ReplyTo::Sought(sought) => {
-                if let Some((replies, place)) = sought.hear(&reply) {
-                    self.leaving.fill(replies, place, ReplyBytes::new());
+            ReplyTo::Lookup(lookup) => {
+                if let Some((replies, position)) = lookup.on_reply(&reply) {
+                    self.replies.fill(replies, position, ReplyBytes::new());
                 }
             }
-            ReplyTo::Speaking { said, by_peer, reply_to } => {
+            ReplyTo::Publishing { messages, by_peer, reply_to } => {
                 match reply_to.peer().filter(|_| by_peer) {
                     _ if status != FwdStatus::Ok => {}
-                    Some(peer) => said.iter().for_each(|said| {
-                        let Said { kind, channel, text } = said;
-                        let kind = kind.code() | POSTED_FOR_ALL;
-                        self.to(peer).send(&Message::Posted { kind, channel, text });
+                    Some(peer) => messages.iter().for_each(|messages| {
+                        let PendingMessage { kind, channel, payload } = messages;
+                        let kind = kind.code() | PUBLISH_TO_ALL;
+                        self.to(peer).send(&Message::Publish { kind, channel, text: payload });
                     }),
-                    None => self.spoken.extend(said),
+                    None => self.committed_messages.extend(messages),
                 }
-                self.settle(*reply_to, status, reply);
+                self.complete(*reply_to, status, reply);
             }
-            ReplyTo::Waiting { waiting, id } => {
-                if let Some((reply_to, reply)) = waiting.settled(id, status, reply) {
-                    self.settle(reply_to, status, reply);
+            ReplyTo::Blocked { blocked, id } => {
+                if let Some((reply_to, reply)) = blocked.on_attempt_done(id, status, reply) {
+                    self.complete(reply_to, status, reply);
                 }
             }
         }

@@ -1,24 +1,24 @@
-//! How numbers from several nodes become one reply.
+//! Merges the numeric replies of several nodes into one reply, column by column.
 
 use std::collections::BTreeSet;
 
 use crate::base::id::NodeId;
 use crate::resp::reply::Reply;
 
-/// How the numbers of parts become one reply.
+/// The meaning of the columns, which decides how they are merged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node) enum Columns {
-    /// Comparisons begun.
-    Begun,
-    /// What [`PROGRESS`] names.
+pub(in crate::node) enum ColumnMerge {
+    /// The number of exchanges started.
+    Started,
+    /// The counters in [`PROGRESS`].
     Progress,
-    /// Vnodes compared, vnodes that differ, keys that differ, the worst replica, its age in
-    /// milliseconds; then every replica that could not be asked. The last part is this node's own: how many
-    /// deleted keys it remembers, for how many milliseconds, and for whom.
+    /// Vnodes compared, vnodes that differ, keys that differ, the stalest replica, and its
+    /// staleness in milliseconds; then every unreachable replica. The last part is this node's own:
+    /// its overdue tombstones, their age in milliseconds, and the nodes that they wait for.
     Divergence,
 }
 
-/// What `KV.REPAIR STATUS` tells.
+/// The fields of `KV.REPAIR STATUS`.
 const PROGRESS: [&str; 8] = [
     "pending",
     "done",
@@ -30,31 +30,31 @@ const PROGRESS: [&str; 8] = [
     "bytes-received",
 ];
 
-impl Columns {
-    /// Writes the whole of these parts.
+impl ColumnMerge {
+    /// Writes the merged reply.
     pub(in crate::node) fn write<'a>(
         self,
         parts: impl Iterator<Item = &'a [u8]>,
         reply: &mut Reply,
     ) {
         let mut parts: Vec<Vec<i64>> = parts.map(numbers).collect();
-        let own = if self == Columns::Divergence { parts.pop() } else { None };
+        let own = if self == ColumnMerge::Divergence { parts.pop() } else { None };
         let at = |part: &Vec<i64>, column: usize| part.get(column).copied().unwrap_or(0);
         let sum = |column| parts.iter().map(|part| at(part, column)).sum::<i64>();
         match self {
-            Columns::Begun => reply.integer(sum(0)),
-            Columns::Progress => {
+            ColumnMerge::Started => reply.integer(sum(0)),
+            ColumnMerge::Progress => {
                 reply.map(PROGRESS.len());
                 for (column, name) in PROGRESS.iter().enumerate() {
                     reply.bulk(name.as_bytes());
                     reply.integer(sum(column));
                 }
             }
-            Columns::Divergence => {
-                let remembered = own.unwrap_or_default();
+            ColumnMerge::Divergence => {
+                let tombstones = own.unwrap_or_default();
                 let worst = parts.iter().filter(|part| at(part, 3) > 0).max_by_key(|p| at(p, 4));
-                let gone = parts.iter().flat_map(|part| part.iter().skip(5));
-                let gone: BTreeSet<i64> = gone.copied().collect();
+                let unreachable = parts.iter().flat_map(|part| part.iter().skip(5));
+                let unreachable: BTreeSet<i64> = unreachable.copied().collect();
                 reply.map(9);
                 for (column, name) in
                     ["vnodes-compared", "vnodes-differing", "keys-differing"].iter().enumerate()
@@ -70,16 +70,16 @@ impl Columns {
                 reply.bulk(b"stale-ms");
                 reply.integer(worst.map_or(0, |part| at(part, 4)));
                 reply.bulk(b"unreachable");
-                reply.array(gone.len());
-                gone.iter().for_each(|node| reply.bulk(name_of(*node).as_bytes()));
+                reply.array(unreachable.len());
+                unreachable.iter().for_each(|node| reply.bulk(name_of(*node).as_bytes()));
                 for (column, name) in
                     ["deletes-remembered", "deletes-remembered-ms"].iter().enumerate()
                 {
                     reply.bulk(name.as_bytes());
-                    reply.integer(remembered.get(column).copied().unwrap_or(0));
+                    reply.integer(tombstones.get(column).copied().unwrap_or(0));
                 }
                 reply.bulk(b"deletes-remembered-for");
-                let waited_for = remembered.get(2..).unwrap_or_default();
+                let waited_for = tombstones.get(2..).unwrap_or_default();
                 reply.array(waited_for.len());
                 waited_for.iter().for_each(|node| reply.bulk(name_of(*node).as_bytes()));
             }
@@ -91,7 +91,7 @@ fn name_of(node: i64) -> String {
     NodeId(u16::try_from(node).unwrap_or(0)).to_string()
 }
 
-/// A part's numbers; our own encoder wrote them.
+/// Parses a part's numbers, which our own encoder wrote.
 fn numbers(part: &[u8]) -> Vec<i64> {
     let lines = part.split(|&byte| byte == b'\n').skip(1);
     let digits = lines.filter_map(|line| std::str::from_utf8(line.strip_prefix(b":")?).ok());

@@ -1,4 +1,4 @@
-//! Decides whether the expiry of a key is still to be announced, so that it is announced once.
+//! Deduplicates `expired` keyspace events, so that each expiry is announced once.
 //!
 //! ```text
 //!  ── announced ──┬── announced by the next sweep, or by a write before it ──►  expiry time
@@ -6,8 +6,8 @@
 //! ```
 //!
 //! Each vnode has a watermark: every key that expired up to it has been announced. The vnode's
-//! coordinator raises it and sends it to its peers together with the events, so the next coordinator
-//! continues where this one stopped. On the wire watermarks are runs of vnodes:
+//! coordinator raises it and sends it to its peers together with the events, so the next
+//! coordinator continues where this one stopped. On the wire watermarks are runs of vnodes:
 //!
 //! ```text
 //!  { first vnode u16 │ count u16 │ Unix milliseconds u64 } …
@@ -21,38 +21,38 @@ use parking_lot::Mutex;
 use crate::base::id::VnodeId;
 use crate::base::limits::VNODES_MAX;
 use crate::base::time::UnixMs;
-use crate::base::wire::{Cursor, Put, WireError};
+use crate::base::wire::{Cursor, WireError, WireWrite};
 
 /// How long an announced key is remembered if no watermark passes it.
-const NOTED_MS_MAX: u64 = 60_000;
+const REMEMBER_MS_MAX: u64 = 60_000;
 
 /// The expiries that have been announced.
 #[derive(Debug)]
-pub(in crate::node) struct Ended {
+pub(in crate::node) struct ExpiredEvents {
     /// When this node's last full sweep began.
     swept: AtomicU64,
     /// By vnode; zero while no coordinator has reported one.
     watermarks: Box<[AtomicU64]>,
     /// Keys announced above their vnode's watermark, with their expiry times.
-    noted: Mutex<HashMap<Vec<u8>, (VnodeId, UnixMs)>>,
+    announced: Mutex<HashMap<Vec<u8>, (VnodeId, UnixMs)>>,
     /// Keys that had expired by the time they were stored, so the watermark may have passed them.
     overdue: Mutex<HashMap<Vec<u8>, UnixMs>>,
 }
 
-impl Default for Ended {
-    fn default() -> Ended {
+impl Default for ExpiredEvents {
+    fn default() -> ExpiredEvents {
         let watermarks = (0..VNODES_MAX).map(|_| AtomicU64::new(0)).collect();
-        let (swept, noted, overdue) = Default::default();
-        Ended { swept, watermarks, noted, overdue }
+        let (swept, announced, overdue) = Default::default();
+        ExpiredEvents { swept, watermarks, announced, overdue }
     }
 }
 
-impl Ended {
+impl ExpiredEvents {
     /// Whether it must be announced that `key` expired `at`. The caller holds the vnode's lock.
-    pub(in crate::node) fn is_news(&self, vnode: VnodeId, key: &[u8], at: UnixMs) -> bool {
+    pub(in crate::node) fn should_announce(&self, vnode: VnodeId, key: &[u8], at: UnixMs) -> bool {
         let is_overdue = self.overdue.lock().remove(key) == Some(at);
         (is_overdue || at > self.watermark(vnode))
-            && self.noted.lock().insert(key.to_vec(), (vnode, at)) != Some((vnode, at))
+            && self.announced.lock().insert(key.to_vec(), (vnode, at)) != Some((vnode, at))
     }
 
     /// A write has stored `key`, which expires `at`. Its batch may have read the clock long before
@@ -77,13 +77,13 @@ impl Ended {
         self.watermarks[vnode.index()].fetch_max(to.0, Ordering::Relaxed);
     }
 
-    /// All keys were looked at that had ended by `now`.
+    /// Records that a sweep has visited all keys that had expired by `now`.
     pub(in crate::node) fn sweep(&self, now: UnixMs) {
         self.swept.store(now.0, Ordering::Relaxed);
         let is_needed =
-            |vnode, at: UnixMs| at > self.watermark(vnode) && at.0 + NOTED_MS_MAX > now.0;
-        self.noted.lock().retain(|_, &mut (vnode, at)| is_needed(vnode, at));
-        self.overdue.lock().retain(|_, at| at.0 + NOTED_MS_MAX > now.0);
+            |vnode, at: UnixMs| at > self.watermark(vnode) && at.0 + REMEMBER_MS_MAX > now.0;
+        self.announced.lock().retain(|_, &mut (vnode, at)| is_needed(vnode, at));
+        self.overdue.lock().retain(|_, at| at.0 + REMEMBER_MS_MAX > now.0);
     }
 
     /// Encodes the known watermarks of `vnodes` for a peer.
@@ -118,28 +118,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_end_is_news_once() {
-        let ended = Ended::default();
-        let is_news = |key: &[u8], at| ended.is_news(VnodeId(0), key, UnixMs(at));
-        assert!(is_news(b"a", 5) && !is_news(b"a", 5));
-        assert!(is_news(b"a", 6), "it was written between");
-        ended.sweep(UnixMs(7));
-        assert!(!is_news(b"a", 5) && !is_news(b"b", 7));
-        assert!(is_news(b"a", 8), "it was written again, and ended again");
+    fn expiry_is_announced_once() {
+        let events = ExpiredEvents::default();
+        let should_announce = |key: &[u8], at| events.should_announce(VnodeId(0), key, UnixMs(at));
+        assert!(should_announce(b"a", 5) && !should_announce(b"a", 5));
+        assert!(should_announce(b"a", 6), "it was written between");
+        events.sweep(UnixMs(7));
+        assert!(!should_announce(b"a", 5) && !should_announce(b"b", 7));
+        assert!(should_announce(b"a", 8), "it was written again, and expired again");
     }
 
     #[test]
     fn key_stored_after_its_expiry_is_announced_once_below_the_watermark() {
-        let ended = Ended::default();
-        ended.raise(VnodeId(0), UnixMs(7));
-        ended.on_stored(b"a", UnixMs(5), UnixMs(8));
-        let is_news = || ended.is_news(VnodeId(0), b"a", UnixMs(5));
-        assert!(is_news() && !is_news());
+        let events = ExpiredEvents::default();
+        events.raise(VnodeId(0), UnixMs(7));
+        events.on_stored(b"a", UnixMs(5), UnixMs(8));
+        let should_announce = || events.should_announce(VnodeId(0), b"a", UnixMs(5));
+        assert!(should_announce() && !should_announce());
     }
 
     #[test]
     fn next_coordinator_continues_at_the_reported_watermark() {
-        let (old, next) = (Ended::default(), Ended::default());
+        let (old, next) = (ExpiredEvents::default(), ExpiredEvents::default());
         [1, 2].into_iter().for_each(|vnode| old.raise(VnodeId(vnode), UnixMs(5)));
         let encoded = old.encode((0..4).map(VnodeId));
         assert_eq!(encoded, [1, 0, 2, 0, 5, 0, 0, 0, 0, 0, 0, 0]);

@@ -1,96 +1,96 @@
-//! Requests that another node runs: what is kept of them here until it answers.
+//! The local state of forwarded requests, kept until the peer replies.
 
-use crate::base::id::VnodeId;
-use crate::base::time::{Moment, UnixMs};
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::time::{MonotonicMs, UnixMs};
 use crate::command::row::flags::Flag;
 use crate::coordinator::contract::Quorum;
-use crate::coordinator::waiting::Ending;
+use crate::coordinator::waiting::UnblockReason;
 use crate::resp::reply::Protocol;
 
-use super::batch::{PeerIndex, ReplyTo};
-use super::{KeptRequest, Request};
+use super::batch::ReplyTo;
+use super::{OwnedRequest, Request};
 
-/// A request that another node runs.
+/// A request forwarded to another node.
 #[derive(Debug)]
-pub(in crate::node) struct Forwarded {
+pub(in crate::node) struct ForwardedRequest {
     pub(in crate::node) reply_to: ReplyTo,
-    pub(in crate::node) peer: PeerIndex,
+    pub(in crate::node) peer: MemberIndex,
     pub(in crate::node) writes: bool,
     pub(in crate::node) deadline: UnixMs,
-    /// If it may wait there for a key to change.
-    pub(in crate::node) abroad: Option<Box<Abroad>>,
-    /// If another replica may run it as well.
-    pub(in crate::node) detour: Option<Detour>,
+    /// Set if it may block on a key there.
+    pub(in crate::node) remote_block: Option<Box<RemoteBlock>>,
+    /// Set if another replica could run it too.
+    pub(in crate::node) retry: Option<ReadRetry>,
 }
 
-impl Forwarded {
-    /// Whether it lies at that peer, as far as is known.
-    pub(in crate::node) fn is_with(&self, peer: PeerIndex) -> bool {
-        self.peer == peer && self.abroad.as_ref().is_none_or(|abroad| abroad.is_there())
+impl ForwardedRequest {
+    /// Whether it is at `peer`, as far as this node knows.
+    pub(in crate::node) fn is_at(&self, peer: MemberIndex) -> bool {
+        self.peer == peer && self.remote_block.as_ref().is_none_or(|remote| remote.is_at_peer())
     }
 }
 
-impl Forwarded {
-    /// Whether it is a read that is to be run again.
+impl ForwardedRequest {
+    /// Whether it is a read that must be retried.
     pub(in crate::node) fn is_lost(&self) -> bool {
-        self.detour.as_ref().is_some_and(|detour| detour.is_lost)
+        self.retry.as_ref().is_some_and(|retry| retry.is_lost)
     }
 }
 
-/// What it takes to run a forwarded read elsewhere.
+/// What is needed to rerun a forwarded read on another node.
 #[derive(Debug)]
-pub(in crate::node) struct Detour {
+pub(in crate::node) struct ReadRetry {
     pub(in crate::node) vnode: VnodeId,
-    /// The contract of its keys.
+    /// The quorum of its keys.
     pub(in crate::node) quorum: Quorum,
     pub(in crate::node) flags: u8,
     pub(in crate::node) protocol: Protocol,
     pub(in crate::node) touches: bool,
     pub(in crate::node) request: Box<[u8]>,
-    pub(in crate::node) since: Moment,
-    /// Its coordinator is lost: who comes after it runs it again.
+    pub(in crate::node) since: MonotonicMs,
+    /// Its coordinator is lost, and the successor must run it again.
     pub(in crate::node) is_lost: bool,
 }
 
-/// A forwarded request that may wait at the node that runs it.
+/// A forwarded request that may block on the node that runs it.
 #[derive(Debug)]
-pub(in crate::node) struct Abroad {
-    pub(in crate::node) request: KeptRequest,
-    /// Its end was called, and the other node is told so until it answers.
-    pub(in crate::node) ending: Option<Ending>,
-    pub(in crate::node) unserved: Option<Again>,
+pub(in crate::node) struct RemoteBlock {
+    pub(in crate::node) request: OwnedRequest,
+    /// Why it must end, if that was requested. The peer is notified until it replies.
+    pub(in crate::node) ending: Option<UnblockReason>,
+    pub(in crate::node) unserved: Option<RerouteTime>,
 }
 
-/// The other node coordinates no more: when who does is asked.
+/// When to reroute a request whose peer is no longer the coordinator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node) enum Again {
-    /// With the tick after the next: a node that stops says goodbye first.
+pub(in crate::node) enum RerouteTime {
+    /// At the tick after the next, so that a stopping node's goodbye arrives first.
     Soon,
     Now,
 }
 
-impl Abroad {
-    /// Of a request that may wait.
-    pub(in crate::node) fn of(request: &Request<'_>) -> Option<Box<Abroad>> {
-        let kept = || KeptRequest::of(request);
-        let abroad = || Box::new(Abroad { request: kept(), ending: None, unserved: None });
-        request.spec.flags.has(Flag::Blocking).then(abroad)
+impl RemoteBlock {
+    /// Creates the state if `request` is a blocking command.
+    pub(in crate::node) fn of(request: &Request<'_>) -> Option<Box<RemoteBlock>> {
+        let owned = || OwnedRequest::of(request);
+        let remote = || Box::new(RemoteBlock { request: owned(), ending: None, unserved: None });
+        request.spec.flags.has(Flag::Blocking).then(remote)
     }
 
-    /// Whether it lies at the other node, as far as is known.
-    pub(in crate::node) const fn is_there(&self) -> bool {
+    /// Whether it is at the peer, as far as this node knows.
+    pub(in crate::node) const fn is_at_peer(&self) -> bool {
         self.unserved.is_none()
     }
 }
 
-impl Forwarded {
-    /// The end of its wait is called: the other node is told until it answers. Who is gone waits for no
-    /// answer, but the other node must have heard of it until `deadline`.
-    pub(in crate::node) fn end(&mut self, ending: Ending, deadline: UnixMs) {
-        if let Some(abroad) = &mut self.abroad
-            && abroad.ending.is_none()
+impl ForwardedRequest {
+    /// Requests the end of its wait; the peer is notified until it replies. A disconnected client
+    /// needs no reply, but the peer must be notified by `deadline`.
+    pub(in crate::node) fn end(&mut self, ending: UnblockReason, deadline: UnixMs) {
+        if let Some(remote) = &mut self.remote_block
+            && remote.ending.is_none()
         {
-            abroad.ending = Some(ending);
+            remote.ending = Some(ending);
             self.deadline = deadline;
         }
     }

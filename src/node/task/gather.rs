@@ -1,69 +1,70 @@
-//! A request of several parts, whose replies become one.
+//! Scatter-gather: merges the replies to the parts of a request into one.
 
 use std::fmt;
 
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use crate::command::row::spec::Merge;
+use crate::command::row::spec::ReplyMerge;
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
 
 use super::batch::ReplyTo;
-use super::columns::Columns;
-use super::replies::{LOST, ReplyBytes};
+use super::columns::ColumnMerge;
+use super::replies::{COORDINATOR_LOST_REPLY, ReplyBytes};
 
-/// How parts' replies become one.
+/// How the parts' replies are merged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node) enum Rule {
-    /// As the command's row says.
-    Merge(Merge),
+pub(in crate::node) enum MergeRule {
+    /// As the command's spec says.
+    Merge(ReplyMerge),
     /// The parts are arrays whose elements become one array (KEYS).
     Concat,
     /// Any part that is not null (RANDOMKEY).
     Any,
     /// The parts are arrays of numbers (KV.REPAIR, KV.DIVERGENCE).
-    Columns(Columns),
+    Columns(ColumnMerge),
 }
 
-/// The parts that have come, and who waits for the whole.
-pub(in crate::node) struct Gathering {
-    rule: Rule,
+/// The replies received so far, and the destination of the merged reply.
+pub(in crate::node) struct ScatterGather {
+    rule: MergeRule,
     pub(in crate::node) protocol: Protocol,
     writes: bool,
-    state: Mutex<State>,
+    state: Mutex<GatherState>,
 }
 
-struct State {
+struct GatherState {
     pub(in crate::node) reply_to: Option<ReplyTo>,
     parts: Vec<Option<(FwdStatus, ReplyBytes)>>,
     missing: usize,
 }
 
-impl fmt::Debug for Gathering {
+impl fmt::Debug for ScatterGather {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Gathering({:?})", self.rule)
+        write!(f, "ScatterGather({:?})", self.rule)
     }
 }
 
-impl Gathering {
+impl ScatterGather {
     pub(in crate::node) fn new(
-        rule: Rule,
+        rule: MergeRule,
         protocol: Protocol,
         writes: bool,
         parts: usize,
         reply_to: ReplyTo,
-    ) -> Gathering {
-        let state = Mutex::new(State {
+    ) -> ScatterGather {
+        let state = Mutex::new(GatherState {
             reply_to: Some(reply_to),
             parts: (0..parts).map(|_| None).collect(),
             missing: parts,
         });
-        Gathering { rule, protocol, writes, state }
+        ScatterGather { rule, protocol, writes, state }
     }
 
-    /// Takes part `index`; with the last one, the whole.
-    pub(super) fn part(
+    /// Stores the reply to part `index`. After the last part, returns the merged reply and its
+    /// destination.
+    pub(super) fn add_part(
         &self,
         index: usize,
         status: FwdStatus,
@@ -81,13 +82,13 @@ impl Gathering {
         let parts = std::mem::take(&mut state.parts);
         drop(state);
         let parts = parts.iter().flatten().map(|(status, bytes)| (*status, &bytes[..]));
-        let (_, whole) = Gathering::settled(self.rule, self.protocol, self.writes, parts);
-        Some((reply_to, whole))
+        let (_, merged) = ScatterGather::merge_parts(self.rule, self.protocol, self.writes, parts);
+        Some((reply_to, merged))
     }
 
-    /// The whole of parts that have all come, and whether anything was done.
-    pub(in crate::node) fn settled<'a>(
-        rule: Rule,
+    /// Merges a complete set of parts. The status says whether anything was done.
+    pub(in crate::node) fn merge_parts<'a>(
+        rule: MergeRule,
         protocol: Protocol,
         writes: bool,
         parts: impl Iterator<Item = (FwdStatus, &'a [u8])>,
@@ -102,42 +103,42 @@ impl Gathering {
     }
 }
 
-/// The error that the whole gets when a part failed. "Nothing was done" is only true of a write
-/// if it is true of every part.
+/// The error for the whole request if a part failed. A write may report "nothing was done" only if
+/// that is true of every part.
 fn failure(writes: bool, parts: &[(FwdStatus, &[u8])]) -> Option<(FwdStatus, ReplyBytes)> {
     let first = parts.iter().find(|(_, bytes)| bytes.first() == Some(&b'-'))?;
-    let undone = parts.iter().all(|(status, _)| *status == FwdStatus::NotRun);
-    if parts.iter().any(|(_, bytes)| *bytes == LOST) {
-        return Some((FwdStatus::Uncertain, SmallVec::from_slice(LOST)));
+    let none_ran = parts.iter().all(|(status, _)| *status == FwdStatus::NotRun);
+    if parts.iter().any(|(_, bytes)| *bytes == COORDINATOR_LOST_REPLY) {
+        return Some((FwdStatus::Uncertain, SmallVec::from_slice(COORDINATOR_LOST_REPLY)));
     }
-    if writes && parts.len() > 1 && !undone {
+    if writes && parts.len() > 1 && !none_ran {
         let text = b"-UNCERTAIN a part of the keys failed, the others may have been written\r\n";
         return Some((FwdStatus::Uncertain, SmallVec::from_slice(text)));
     }
     Some((first.0, SmallVec::from_slice(first.1)))
 }
 
-/// Writes the whole of `count` parts that are no errors.
+/// Writes the merged reply of `count` successful parts.
 pub(super) fn merge<'a>(
-    rule: Rule,
+    rule: MergeRule,
     parts: impl Iterator<Item = &'a [u8]>,
     count: usize,
     reply: &mut Reply,
 ) {
     match rule {
-        Rule::Merge(Merge::Array) => {
+        MergeRule::Merge(ReplyMerge::Array) => {
             reply.array(count);
             parts.for_each(|part| reply.bytes.extend_from_slice(part));
         }
-        Rule::Merge(Merge::Sum) => reply.integer(parts.map(integer).sum()),
-        Rule::Merge(Merge::Ok) => reply.ok(),
-        Rule::Concat => {
+        MergeRule::Merge(ReplyMerge::Sum) => reply.integer(parts.map(integer).sum()),
+        MergeRule::Merge(ReplyMerge::Ok) => reply.ok(),
+        MergeRule::Concat => {
             let parts: Vec<_> = parts.map(array).collect();
             reply.array(parts.iter().map(|(len, _)| len).sum());
             parts.iter().for_each(|(_, elements)| reply.bytes.extend_from_slice(elements));
         }
-        Rule::Columns(columns) => columns.write(parts, reply),
-        Rule::Any => {
+        MergeRule::Columns(columns) => columns.write(parts, reply),
+        MergeRule::Any => {
             let null = |part: &&[u8]| part.starts_with(b"_") || part.starts_with(b"$-1");
             let mut parts = parts.peekable();
             let first = parts.peek().copied().unwrap_or_default();
@@ -147,7 +148,7 @@ pub(super) fn merge<'a>(
     }
 }
 
-/// The number behind a reply's first byte; our own encoder wrote it.
+/// Parses the number after a reply's first byte, which our own encoder wrote.
 fn integer(part: &[u8]) -> i64 {
     let digits = part.get(1..).unwrap_or_default().split(|&byte| byte == b'\r').next();
     digits
@@ -166,8 +167,8 @@ fn array(part: &[u8]) -> (usize, &[u8]) {
 mod tests {
     use super::*;
 
-    fn whole(rule: Rule, writes: bool, parts: &[(FwdStatus, &[u8])]) -> String {
-        let gathering = Gathering::new(
+    fn gather(rule: MergeRule, writes: bool, parts: &[(FwdStatus, &[u8])]) -> String {
+        let gather = ScatterGather::new(
             rule,
             Protocol::Resp2,
             writes,
@@ -175,43 +176,49 @@ mod tests {
             ReplyTo::Peer { peer: 0, id: 0 },
         );
         let mut last = None;
-        // Backwards: parts come in any order.
+        // In reverse, because parts may arrive in any order.
         for (index, (status, bytes)) in parts.iter().enumerate().rev() {
             assert!(last.is_none());
-            last = gathering.part(index, *status, SmallVec::from_slice(bytes));
+            last = gather.add_part(index, *status, SmallVec::from_slice(bytes));
         }
         String::from_utf8(last.expect("the last part completes it").1.to_vec()).unwrap()
     }
 
     #[test]
-    fn parts_become_one_reply() {
+    fn part_replies_are_merged_by_rule() {
         let ok = |bytes: &'static [u8]| (FwdStatus::Ok, bytes);
-        let sum = Rule::Merge(Merge::Sum);
-        assert_eq!(whole(sum, true, &[ok(b":1\r\n"), ok(b":41\r\n")]), ":42\r\n");
-        let array = Rule::Merge(Merge::Array);
+        let sum = MergeRule::Merge(ReplyMerge::Sum);
+        assert_eq!(gather(sum, true, &[ok(b":1\r\n"), ok(b":41\r\n")]), ":42\r\n");
+        let array = MergeRule::Merge(ReplyMerge::Array);
         assert_eq!(
-            whole(array, false, &[ok(b"$1\r\na\r\n"), ok(b"$-1\r\n")]),
+            gather(array, false, &[ok(b"$1\r\na\r\n"), ok(b"$-1\r\n")]),
             "*2\r\n$1\r\na\r\n$-1\r\n"
         );
         assert_eq!(
-            whole(
-                Rule::Concat,
+            gather(
+                MergeRule::Concat,
                 false,
                 &[ok(b"*1\r\n$1\r\na\r\n"), ok(b"*0\r\n"), ok(b"*1\r\n$1\r\nb\r\n")]
             ),
             "*2\r\n$1\r\na\r\n$1\r\nb\r\n"
         );
-        assert_eq!(whole(Rule::Any, false, &[ok(b"$-1\r\n"), ok(b"$1\r\nk\r\n")]), "$1\r\nk\r\n");
-        assert_eq!(whole(Rule::Any, false, &[ok(b"$-1\r\n")]), "$-1\r\n");
+        assert_eq!(
+            gather(MergeRule::Any, false, &[ok(b"$-1\r\n"), ok(b"$1\r\nk\r\n")]),
+            "$1\r\nk\r\n"
+        );
+        assert_eq!(gather(MergeRule::Any, false, &[ok(b"$-1\r\n")]), "$-1\r\n");
     }
 
     #[test]
-    fn nothing_was_done_only_if_no_part_was() {
+    fn partly_applied_write_is_uncertain() {
         let no = (FwdStatus::NotRun, &b"-NOQUORUM x\r\n"[..]);
         let done = (FwdStatus::Ok, &b"+OK\r\n"[..]);
-        let rule = Rule::Merge(Merge::Ok);
-        assert!(whole(rule, true, &[no, no]).starts_with("-NOQUORUM"));
-        assert!(whole(rule, true, &[done, no]).starts_with("-UNCERTAIN"));
-        assert!(whole(Rule::Merge(Merge::Array), false, &[done, no]).starts_with("-NOQUORUM"));
+        let rule = MergeRule::Merge(ReplyMerge::Ok);
+        assert!(gather(rule, true, &[no, no]).starts_with("-NOQUORUM"));
+        assert!(gather(rule, true, &[done, no]).starts_with("-UNCERTAIN"));
+        assert!(
+            gather(MergeRule::Merge(ReplyMerge::Array), false, &[done, no])
+                .starts_with("-NOQUORUM")
+        );
     }
 }

@@ -1,7 +1,8 @@
-//! The libraries of functions that this node knows.
+//! This node's cache of the function libraries.
 //!
-//! They are fields of one hash, which is stored, replicated and mended like any key, so they are there after
-//! every restart and on every node. Here is what this node last read of it.
+//! The libraries are the fields of one hash, which is stored, replicated and repaired like any key,
+//! so they survive restarts and reach every node. The cache holds what this node last read of that
+//! hash.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
@@ -10,97 +11,107 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::base::hash::Digest as State;
-use crate::base::time::Moment;
+use crate::base::time::MonotonicMs;
 use crate::resp::decode::decode;
-use crate::resp::nested::Nested;
+use crate::resp::nested::RespValue;
 use crate::resp::reply::Protocol;
-use crate::ring::database::{Database, Stored};
-use crate::script::libraries::Libraries;
-use crate::script::library::Library;
-use crate::script::source::Digest;
+use crate::ring::database::{Database, StoredKey};
+use crate::script::libraries::FunctionLibraries;
+use crate::script::library::FunctionLibrary;
+use crate::script::source::ScriptSha;
 
-/// The key that holds the libraries: name and text of each.
-pub static KEY: LazyLock<Stored> = LazyLock::new(|| Database::OWN.stored(b"functions"));
+/// The key of the hash that maps each library's name to its source.
+pub static LIBRARIES_KEY: LazyLock<StoredKey> =
+    LazyLock::new(|| Database::INTERNAL.stored(b"functions"));
 
-/// Most libraries that are remembered by their digests.
+/// Maximum number of compiled libraries cached by digest.
 const LOADED_MAX: usize = 500;
 
-/// For how long, in milliseconds, a node that holds no copy of the libraries believes what it was told.
-const BELIEVED_MS: u64 = 1_000;
+/// How long a node without a usable local copy trusts the libraries that it fetched, in
+/// milliseconds.
+const REMOTE_TTL_MS: u64 = 1_000;
 
-/// When something was read.
+/// Identifies the version of the libraries that was read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node) enum AsOf {
-    /// While this node held the key in that state.
-    Held(State),
-    /// At that moment, from others.
-    Told(Moment),
+pub(in crate::node) enum LibraryVersion {
+    /// Read locally, when the key had this state.
+    Local(State),
+    /// Fetched from other nodes at this time.
+    Remote(MonotonicMs),
 }
 
-/// See the head of this file.
+/// The cached library sources and compiled libraries.
 #[derive(Debug, Default)]
-pub struct Known {
-    /// What has run its code once: what its functions say of themselves.
-    loaded: Mutex<HashMap<Digest, Arc<Library>>>,
-    last: Mutex<Last>,
+pub struct FunctionCache {
+    /// Libraries whose code has run once, with the metadata of their functions.
+    loaded: Mutex<HashMap<ScriptSha, Arc<FunctionLibrary>>>,
+    last: Mutex<LibrarySnapshot>,
 }
 
 #[derive(Debug, Default)]
-struct Last {
-    as_of: Option<AsOf>,
+struct LibrarySnapshot {
+    version: Option<LibraryVersion>,
     texts: Vec<Bytes>,
-    /// The same, once somebody has asked for them.
-    libraries: Option<Arc<Libraries>>,
-    /// The error reply's text where they could not be read.
-    trouble: Option<Vec<u8>>,
+    /// The compiled form, built on first use.
+    libraries: Option<Arc<FunctionLibraries>>,
+    /// The text of the error reply if they could not be read.
+    error: Option<Vec<u8>>,
 }
 
-impl Known {
-    /// Whether what was read last still holds.
-    pub(in crate::node) fn is_fresh(&self, now: AsOf) -> bool {
-        match (self.last.lock().as_of, now) {
-            (Some(AsOf::Told(then)), AsOf::Told(now)) => now.0 < then.0 + BELIEVED_MS,
+impl FunctionCache {
+    /// Whether the last read is still current.
+    pub(in crate::node) fn is_fresh(&self, now: LibraryVersion) -> bool {
+        match (self.last.lock().version, now) {
+            (Some(LibraryVersion::Remote(then)), LibraryVersion::Remote(now)) => {
+                now.0 < then.0 + REMOTE_TTL_MS
+            }
             (then, now) => then == Some(now),
         }
     }
 
-    /// Takes the reply to HGETALL of [`KEY`].
-    pub(in crate::node) fn hear(&self, as_of: AsOf, reply: &[u8]) {
+    /// Updates the cache from the reply to HGETALL of [`LIBRARIES_KEY`].
+    pub(in crate::node) fn update(&self, version: LibraryVersion, reply: &[u8]) {
         let read = decode(reply, Protocol::Resp2).ok().flatten();
         let mut last = self.last.lock();
         *last = match read {
-            Some((Nested::Array(items), _)) => {
+            Some((RespValue::Array(items), _)) => {
                 let texts = items.into_iter().skip(1).step_by(2).filter_map(|text| match text {
-                    Nested::Bulk(text) => Some(text),
+                    RespValue::Bulk(text) => Some(text),
                     _ => None,
                 });
-                Last { as_of: Some(as_of), texts: texts.collect(), ..Last::default() }
+                LibrarySnapshot {
+                    version: Some(version),
+                    texts: texts.collect(),
+                    ..LibrarySnapshot::default()
+                }
             }
-            Some((Nested::Error(why), _)) => {
-                Last { as_of: None, trouble: Some(why.to_vec()), ..std::mem::take(&mut last) }
-            }
+            Some((RespValue::Error(why), _)) => LibrarySnapshot {
+                version: None,
+                error: Some(why.to_vec()),
+                ..std::mem::take(&mut last)
+            },
             _ => return,
         };
     }
 
-    /// The libraries that were read last; what `load` makes of their texts. Or the error reply's text, if
-    /// they could not be read.
+    /// The libraries from the last read, compiled by `load` on first use, and the text of the error
+    /// reply if the latest attempt failed.
     pub(in crate::node) fn last(
         &self,
-        load: impl Fn(&[Bytes]) -> Libraries,
-    ) -> (Arc<Libraries>, Option<Vec<u8>>) {
+        load: impl Fn(&[Bytes]) -> FunctionLibraries,
+    ) -> (Arc<FunctionLibraries>, Option<Vec<u8>>) {
         let mut last = self.last.lock();
-        let Last { texts, libraries, trouble, .. } = &mut *last;
-        (libraries.get_or_insert_with(|| Arc::new(load(texts))).clone(), trouble.clone())
+        let LibrarySnapshot { texts, libraries, error, .. } = &mut *last;
+        (libraries.get_or_insert_with(|| Arc::new(load(texts))).clone(), error.clone())
     }
 
-    /// A library that was loaded before.
-    pub(in crate::node) fn loaded(&self, digest: &Digest) -> Option<Arc<Library>> {
+    /// Finds a compiled library by digest.
+    pub(in crate::node) fn loaded(&self, digest: &ScriptSha) -> Option<Arc<FunctionLibrary>> {
         self.loaded.lock().get(digest).cloned()
     }
 
-    /// Remembers a library that was loaded.
-    pub(in crate::node) fn remember(&self, library: &Arc<Library>) {
+    /// Caches a compiled library.
+    pub(in crate::node) fn insert(&self, library: &Arc<FunctionLibrary>) {
         let mut loaded = self.loaded.lock();
         if loaded.len() >= LOADED_MAX {
             loaded.clear();
@@ -114,28 +125,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_told_is_believed_for_a_while_and_what_is_held_until_it_changes() {
-        let known = Known::default();
-        let (then, later) = (AsOf::Told(Moment(5)), AsOf::Told(Moment(5 + BELIEVED_MS)));
-        assert!(!known.is_fresh(then), "nothing was read");
-        known.hear(then, b"*2\r\n$1\r\na\r\n$4\r\ntext\r\n");
-        assert!(known.is_fresh(AsOf::Told(Moment(6))) && !known.is_fresh(later));
-        assert!(!known.is_fresh(AsOf::Held(State(1))));
-        known.hear(AsOf::Held(State(1)), b"*0\r\n");
-        assert!(known.is_fresh(AsOf::Held(State(1))) && !known.is_fresh(AsOf::Held(State(2))));
+    fn remote_copy_expires_and_local_copy_lasts_until_changed() {
+        let cache = FunctionCache::default();
+        let (then, later) = (
+            LibraryVersion::Remote(MonotonicMs(5)),
+            LibraryVersion::Remote(MonotonicMs(5 + REMOTE_TTL_MS)),
+        );
+        assert!(!cache.is_fresh(then), "nothing was read");
+        cache.update(then, b"*2\r\n$1\r\na\r\n$4\r\ntext\r\n");
+        assert!(cache.is_fresh(LibraryVersion::Remote(MonotonicMs(6))) && !cache.is_fresh(later));
+        assert!(!cache.is_fresh(LibraryVersion::Local(State(1))));
+        cache.update(LibraryVersion::Local(State(1)), b"*0\r\n");
+        assert!(
+            cache.is_fresh(LibraryVersion::Local(State(1)))
+                && !cache.is_fresh(LibraryVersion::Local(State(2)))
+        );
     }
 
     #[test]
-    fn an_error_is_passed_on_and_asked_again() {
-        let known = Known::default();
-        let held = AsOf::Held(State(1));
-        known.hear(held, b"*2\r\n$1\r\na\r\n$4\r\ntext\r\n");
-        known.hear(held, b"-CLUSTERDOWN nobody\r\n");
-        assert!(!known.is_fresh(held));
-        let (_, trouble) = known.last(|texts| {
-            assert_eq!(texts, [Bytes::from_static(b"text")], "what was known is known");
-            Libraries::default()
+    fn read_error_is_reported_and_not_cached() {
+        let cache = FunctionCache::default();
+        let local = LibraryVersion::Local(State(1));
+        cache.update(local, b"*2\r\n$1\r\na\r\n$4\r\ntext\r\n");
+        cache.update(local, b"-CLUSTERDOWN nobody\r\n");
+        assert!(!cache.is_fresh(local));
+        let (_, error) = cache.last(|texts| {
+            assert_eq!(texts, [Bytes::from_static(b"text")], "the earlier sources are kept");
+            FunctionLibraries::default()
         });
-        assert_eq!(trouble.as_deref(), Some(&b"CLUSTERDOWN nobody"[..]));
+        assert_eq!(error.as_deref(), Some(&b"CLUSTERDOWN nobody"[..]));
     }
 }

@@ -1,33 +1,33 @@
-//! Which keys reads looked up and found, as `INFO` tells it.
+//! Keyspace hit and miss counts for `INFO`.
 //!
-//! Counted while a command looks, and added to the node's counters once a batch: two threads that
-//! read do not meet at a counter for every key.
+//! They are counted per command and added to the node's counters once per batch, so that reading
+//! threads do not contend on a counter for every key.
 
 use std::cell::{Cell, RefCell};
 
 use crate::metrics::counters::Metrics;
 use crate::value::entry::Entry;
-use crate::value::token::Seal;
-use crate::value::view::{Usage, View, Views};
+use crate::value::token::TokenSigner;
+use crate::value::view::{AccessInfo, KeyReader, KeyView};
 
-/// Lookups that are not in the node's counters yet.
+/// Lookups not yet added to the node's counters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(in crate::node) struct Looked {
+pub(in crate::node) struct HitStats {
     hits: u64,
     misses: u64,
 }
 
-impl Looked {
-    /// Counts one more.
+impl HitStats {
+    /// Counts one lookup.
     #[inline]
-    pub(in crate::node) fn note(&mut self, is_hit: bool) {
+    pub(in crate::node) fn record(&mut self, is_hit: bool) {
         self.hits += u64::from(is_hit);
         self.misses += u64::from(!is_hit);
     }
 
-    /// Adds the lookups to the counters and begins anew.
-    pub(in crate::node) fn settle(&mut self, metrics: &Metrics) {
-        let Looked { hits, misses } = std::mem::take(self);
+    /// Adds the lookups to the node's counters and resets them.
+    pub(in crate::node) fn flush_to(&mut self, metrics: &Metrics) {
+        let HitStats { hits, misses } = std::mem::take(self);
         if hits > 0 {
             metrics.keyspace_hits.add(hits);
         }
@@ -37,108 +37,116 @@ impl Looked {
     }
 }
 
-/// Views whose lookups are counted.
-pub(in crate::node) struct Counted<'a, V> {
+/// A view wrapper that counts lookups.
+pub(in crate::node) struct CountingViews<'a, V> {
     views: &'a V,
-    looked: Cell<Looked>,
-    /// Keys that were not found, if anybody wants to know.
+    stats: Cell<HitStats>,
+    /// The keys that were not found, if `keymiss` events are enabled.
     missing: Option<RefCell<Vec<Vec<u8>>>>,
 }
 
-impl<'a, V: Views> Counted<'a, V> {
-    /// Goes on counting after `looked`, and `notes` what is missing.
-    pub(in crate::node) fn new(views: &'a V, looked: Looked, notes: bool) -> Counted<'a, V> {
-        let missing = notes.then(RefCell::default);
-        Counted { views, looked: Cell::new(looked), missing }
+impl<'a, V: KeyReader> CountingViews<'a, V> {
+    /// Continues counting from `stats`. With `records_misses`, also records the missing keys.
+    pub(in crate::node) fn new(
+        views: &'a V,
+        stats: HitStats,
+        records_misses: bool,
+    ) -> CountingViews<'a, V> {
+        let missing = records_misses.then(RefCell::default);
+        CountingViews { views, stats: Cell::new(stats), missing }
     }
 
-    /// The keys that were not found, if they were noted.
+    /// The keys that were not found, if they were recorded.
     pub(in crate::node) fn missing(&self) -> Vec<Vec<u8>> {
         self.missing.as_ref().map(RefCell::take).unwrap_or_default()
     }
 
-    fn note(&self, is_hit: bool) {
-        let mut looked = self.looked.get();
-        looked.note(is_hit);
-        self.looked.set(looked);
+    fn record(&self, is_hit: bool) {
+        let mut stats = self.stats.get();
+        stats.record(is_hit);
+        self.stats.set(stats);
     }
 
     /// The lookups so far.
-    pub(in crate::node) fn looked(&self) -> Looked {
-        self.looked.get()
+    pub(in crate::node) fn stats(&self) -> HitStats {
+        self.stats.get()
     }
 }
 
-impl<V: Views> Views for Counted<'_, V> {
-    fn view(&self, key: &[u8]) -> Option<View<'_>> {
-        let found = self.glance(key);
+impl<V: KeyReader> KeyReader for CountingViews<'_, V> {
+    fn view(&self, key: &[u8]) -> Option<KeyView<'_>> {
+        let found = self.peek(key);
         if let (None, Some(missing)) = (&found, &self.missing) {
             missing.borrow_mut().push(key.to_vec());
         }
         found
     }
 
-    fn glance(&self, key: &[u8]) -> Option<View<'_>> {
+    fn peek(&self, key: &[u8]) -> Option<KeyView<'_>> {
         let found = self.views.view(key);
-        self.note(found.is_some());
+        self.record(found.is_some());
         found
     }
 
-    fn is_sole(&self) -> bool {
-        self.views.is_sole()
+    fn is_only_replica(&self) -> bool {
+        self.views.is_only_replica()
     }
 
-    fn sees_all(&self) -> bool {
-        self.views.sees_all()
+    fn can_read_any_key(&self) -> bool {
+        self.views.can_read_any_key()
     }
 
     fn memory(&self, key: &[u8]) -> Option<usize> {
-        self.glance(key)?;
+        self.peek(key)?;
         self.views.memory(key)
     }
 
     fn history(&self, key: &[u8]) -> Option<Entry> {
         let found = self.views.history(key);
-        self.note(found.as_ref().is_some_and(Entry::is_live));
+        self.record(found.as_ref().is_some_and(Entry::is_live));
         found
     }
 
-    fn seal(&self) -> Seal {
-        self.views.seal()
+    fn token_signer(&self) -> TokenSigner {
+        self.views.token_signer()
     }
 
-    fn usage(&self, key: &[u8]) -> Option<Usage> {
-        self.views.usage(key)
+    fn access_info(&self, key: &[u8]) -> Option<AccessInfo> {
+        self.views.access_info(key)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::value::view::{Body, Kind};
+    use crate::value::view::{ValueKind, ViewValue};
 
     use super::*;
 
     struct OnlyA;
 
-    impl Views for OnlyA {
-        fn view(&self, key: &[u8]) -> Option<View<'_>> {
-            let view =
-                View { kind: Kind::String, expire_at: None, memory: 0, body: Body::Made(vec![]) };
+    impl KeyReader for OnlyA {
+        fn view(&self, key: &[u8]) -> Option<KeyView<'_>> {
+            let view = KeyView {
+                kind: ValueKind::String,
+                expire_at: None,
+                memory: 0,
+                value: ViewValue::Computed(vec![]),
+            };
             (key == b"a").then_some(view)
         }
     }
 
     #[test]
-    fn lookups_are_counted_and_settled_once() {
+    fn lookups_are_counted_and_flushed_once() {
         let metrics = Metrics::default();
-        let counted = Counted::new(&OnlyA, Looked::default(), true);
+        let counted = CountingViews::new(&OnlyA, HitStats::default(), true);
         assert!(counted.view(b"a").is_some() && counted.view(b"b").is_none());
-        let again = Counted::new(&OnlyA, counted.looked(), false);
+        let again = CountingViews::new(&OnlyA, counted.stats(), false);
         assert!(again.view(b"a").is_some());
         assert_eq!((counted.missing(), again.missing()), (vec![b"b".to_vec()], vec![]));
-        let mut looked = again.looked();
-        looked.settle(&metrics);
-        looked.settle(&metrics);
+        let mut stats = again.stats();
+        stats.flush_to(&metrics);
+        stats.flush_to(&metrics);
         let counts = (metrics.keyspace_hits.value(), metrics.keyspace_misses.value());
         assert_eq!(counts, (2, 1));
     }

@@ -1,4 +1,4 @@
-//! What is handed around while a request runs: the request itself, and what became of it.
+//! Types shared by the node's components: requests, batches, replies and their outcomes.
 
 pub mod batch;
 pub(super) mod columns;
@@ -22,70 +22,70 @@ use smallvec::SmallVec;
 
 use crate::base::id::{Slot, VnodeId};
 use crate::command::row::flags::Flag;
-use crate::command::row::spec::{Keyed, Spec};
-use crate::coordinator::admission::Wish;
-use crate::coordinator::contract::Override;
+use crate::command::row::spec::{CommandFn, Spec};
+use crate::coordinator::admission::RequestTraits;
+use crate::coordinator::contract::QuorumOverride;
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::database::Database;
-use crate::storage::store::touching::Touching;
+use crate::storage::store::touching::TouchGuard;
 
-/// A request whose row, arity and permission have been checked.
+/// A request whose command, arity and permission have been checked.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
-    /// The command's row.
+    /// The command's spec.
     pub spec: &'static Spec,
     /// Name and arguments, with keys [as they are stored](crate::ring::database).
     pub args: &'a [&'a [u8]],
-    /// The database that it is about, if it names no key.
+    /// The database that it applies to, if it names no key.
     pub database: Database,
     /// The slot of the first argument, if it is known.
     pub slot: Option<Slot>,
-    /// What its reply is encoded in.
+    /// The protocol of its reply.
     pub protocol: Protocol,
-    /// R and W that the client asked for.
-    pub asked: Override,
+    /// The client's override of R and W.
+    pub quorum_override: QuorumOverride,
     /// Whether the connection reads from the nearest replica (READONLY).
     pub readonly: bool,
-    /// Whether what it looks at counts as used (CLIENT NO-TOUCH).
+    /// Whether its reads count as accesses (CLIENT NO-TOUCH).
     pub touches: bool,
 }
 
-/// A request for keys of one vnode, and the function that runs it.
+/// A request for keys of one vnode, and its handler.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Task<'r, 'a> {
+pub(super) struct VnodeRequest<'r, 'a> {
     pub(super) request: &'r Request<'a>,
     pub(super) vnode: VnodeId,
-    pub(super) run: Keyed,
+    pub(super) run: CommandFn,
 }
 
-/// A request that outlives the input it came in.
+/// A request that owns its arguments, and so outlives the input buffer.
 #[derive(Debug)]
-pub(super) struct KeptRequest {
+pub(super) struct OwnedRequest {
     pub(super) spec: &'static Spec,
-    /// Most are short: each has room for that in place.
+    /// Most arguments are short and stored inline.
     pub(super) args: SmallVec<[SmallVec<[u8; 24]>; 3]>,
     pub(super) protocol: Protocol,
     database: Database,
-    asked: Override,
+    quorum_override: QuorumOverride,
     readonly: bool,
     touches: bool,
 }
 
-impl KeptRequest {
-    pub(super) fn of(request: &Request<'_>) -> KeptRequest {
-        KeptRequest {
+impl OwnedRequest {
+    pub(super) fn of(request: &Request<'_>) -> OwnedRequest {
+        OwnedRequest {
             spec: request.spec,
             args: request.args.iter().map(|arg| SmallVec::from_slice(arg)).collect(),
             protocol: request.protocol,
             database: request.database,
-            asked: request.asked,
+            quorum_override: request.quorum_override,
             readonly: request.readonly,
             touches: request.touches,
         }
     }
 
-    /// Runs `act` with the request.
+    /// Calls `act` with a borrowed view of the request.
     pub(super) fn with<T>(&self, act: impl FnOnce(&Request<'_>) -> T) -> T {
         let args: SmallVec<[&[u8]; 8]> = self.args.iter().map(|arg| &arg[..]).collect();
         act(&Request {
@@ -94,84 +94,89 @@ impl KeptRequest {
             slot: None,
             database: self.database,
             protocol: self.protocol,
-            asked: self.asked,
+            quorum_override: self.quorum_override,
             readonly: self.readonly,
             touches: self.touches,
         })
     }
 }
 
-/// What became of a submitted request.
+/// The result of submitting a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Submitted {
     /// The reply is written.
     Replied,
-    /// The reply comes later, to whoever asked.
+    /// The reply is delivered later.
     Pending,
 }
 
-/// Why nothing was done, already written as a reply.
+/// The result of executing a request: a reply was written, with this status, or follows later.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Outcome {
+pub(super) enum RequestOutcome {
     Replied(FwdStatus),
     Pending,
 }
 
-impl From<Outcome> for Submitted {
-    fn from(outcome: Outcome) -> Submitted {
+impl From<RequestOutcome> for Submitted {
+    fn from(outcome: RequestOutcome) -> Submitted {
         match outcome {
-            Outcome::Replied(_) => Submitted::Replied,
-            Outcome::Pending => Submitted::Pending,
+            RequestOutcome::Replied(_) => Submitted::Replied,
+            RequestOutcome::Pending => Submitted::Pending,
         }
     }
 }
 
-pub(super) const DONE: Outcome = Outcome::Replied(FwdStatus::Ok);
+pub(super) const DONE: RequestOutcome = RequestOutcome::Replied(FwdStatus::Ok);
 
-/// Writes an error that says that nothing was done.
-pub(super) fn refuse(out: &mut Reply, text: impl AsRef<[u8]>) -> Outcome {
+/// Writes an error reply for a request that had no effect.
+pub(super) fn reply_error(out: &mut Reply, text: impl AsRef<[u8]>) -> RequestOutcome {
     out.error(text);
-    Outcome::Replied(FwdStatus::NotRun)
+    RequestOutcome::Replied(FwdStatus::NotRun)
 }
 
 impl Request<'_> {
-    /// The place of the first key among the arguments.
+    /// The index of the first key among the arguments.
     pub(super) fn first_key(&self) -> usize {
-        self.key_places().first().map_or(usize::MAX, |&place| place as usize)
+        self.key_indexes().first().map_or(usize::MAX, |&index| index as usize)
     }
 
-    /// The places of the keys. Commands of one slot have few.
-    pub(super) fn key_places(&self) -> SmallVec<[u32; 2]> {
-        let places = self.spec.keys_of(self.args).ok();
-        places.into_iter().flatten().map(|place| place as u32).collect()
+    /// The indexes of the keys. Single-slot commands have few.
+    pub(super) fn key_indexes(&self) -> SmallVec<[u32; 2]> {
+        let indexes = self.spec.key_positions(self.args).ok();
+        indexes.into_iter().flatten().map(|index| index as u32).collect()
     }
 
-    /// How many bytes its arguments have.
+    /// Total size of the arguments, in bytes.
     pub(super) fn size(&self) -> usize {
         self.args.iter().map(|arg| arg.len()).sum()
     }
 
-    /// Lets what this thread looks at for the request count as it should, until that is dropped.
-    pub(super) fn looks(&self) -> Option<Touching> {
-        (!self.touches).then(|| Touching::begin(false))
+    /// Applies NO-TOUCH to this thread's reads until the guard is dropped.
+    pub(super) fn touch_guard(&self) -> Option<TouchGuard> {
+        (!self.touches).then(|| TouchGuard::set(false))
     }
 
     pub(super) fn writes(&self) -> bool {
         self.spec.flags.has(Flag::Write)
     }
 
-    /// What decides who runs it.
-    pub(super) fn wish(&self) -> Wish<impl Fn() -> bool> {
+    /// The properties that routing depends on.
+    pub(super) fn traits(&self) -> RequestTraits<impl Fn() -> bool> {
         let is_blind = || self.spec.is_blind(self.args);
-        Wish { writes: self.writes(), asked: self.asked, readonly: self.readonly, is_blind }
+        RequestTraits {
+            writes: self.writes(),
+            requested: self.quorum_override,
+            readonly: self.readonly,
+            is_blind,
+        }
     }
 }
 
 /// The keys that a request names.
 pub(super) fn keys_of<'a>(request: &Request<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
     let args = request.args;
-    request.key_places().into_iter().map(move |place| args[place as usize])
+    request.key_indexes().into_iter().map(move |index| args[index as usize])
 }
 
-/// Keys whose values a command asked for and that are on disk.
-pub(super) type Missed = SmallVec<[Vec<u8>; 1]>;
+/// Keys that a command needs and whose values are on disk only.
+pub(super) type ColdKeys = SmallVec<[Vec<u8>; 1]>;

@@ -1,159 +1,164 @@
-//! Keyspace events: what a batch tells of the keys that it has changed or not found.
+//! Keyspace notifications: the events for the keys that a batch has changed or not found.
 //!
 //! ```text
-//!  change ─► was it there? ─► apply ─► is it there? ─► new · the command's own events · del
+//!  change ─► did it exist? ─► apply ─► does it exist? ─► new · the command's events · del
 //! ```
 //!
-//! Whoever coordinates a change tells of it, so each event comes once. Nothing of this is looked at while
-//! nobody wants to know.
+//! The coordinator of a write emits its events, so each occurs once. None of this runs while
+//! notifications and client tracking are off.
 
 use std::sync::Arc;
 
-use crate::base::events::{Class, Classes};
-use crate::command::row::event::{Event, Events};
+use crate::base::events::{EventClass, EventClassSet};
+use crate::command::row::event::{KeyEvent, KeyEvents};
 use crate::ring::database::{Database, name_of};
 use crate::storage::store::vnode_write::VnodeWrite;
-use crate::value::view::Views;
+use crate::value::view::KeyReader;
 
-use super::batch::PeerIndex;
-use super::ended::Ended;
-use super::posts::{Kind, Said};
-use super::replies::Replies;
+use super::ended::ExpiredEvents;
+use super::posts::{ChannelKind, PendingMessage};
+use super::replies::ReplyQueue;
+use crate::base::id::MemberIndex;
 
-/// What those are told who keep what they have read.
+/// A cache invalidation for tracking clients.
 #[derive(Clone, Debug)]
-pub(in crate::node) enum Changed {
-    /// A key, as it is stored; and the request that changed it, if a peer forwarded that, or else its
-    /// connection.
-    Key(Box<[u8]>, Option<(PeerIndex, u64)>, Option<Arc<Replies>>),
+pub(in crate::node) enum Invalidation {
+    /// A key by its stored name, and the source of the write: the forwarded request, or else the
+    /// local connection.
+    Key(Box<[u8]>, Option<(MemberIndex, u64)>, Option<Arc<ReplyQueue>>),
     /// All keys, of one database or of all.
     All,
 }
 
-/// See the head of this file.
+/// The keyspace events and invalidations that a batch collects.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Notices {
-    /// What anybody wants to know, as of the batch's beginning.
-    pub(in crate::node) wanted: Classes,
-    /// Whether anybody keeps what he has read.
+pub(in crate::node) struct KeyspaceEvents {
+    /// The enabled event classes at the start of the batch.
+    pub(in crate::node) classes: EventClassSet,
+    /// Whether any client has tracking enabled.
     pub(in crate::node) is_tracked: bool,
-    /// What has changed of that, perhaps.
-    pub(in crate::node) changed: Vec<Changed>,
-    /// The request that is being run, if a peer forwarded it.
-    pub(in crate::node) forwarded: Option<(PeerIndex, u64)>,
-    /// Requests of connections that peers have answered in this batch.
-    pub(in crate::node) answered: Vec<(u64, Arc<Replies>)>,
-    /// The connection whose request is being run, if it is one of this node.
-    pub(in crate::node) session: Option<Arc<Replies>>,
-    /// Events, each on its channels.
-    pub(in crate::node) said: Vec<Said>,
+    /// Invalidations for keys that clients may have cached.
+    pub(in crate::node) changed: Vec<Invalidation>,
+    /// The current request, if a peer forwarded it.
+    pub(in crate::node) forwarded: Option<(MemberIndex, u64)>,
+    /// Local clients' forwarded requests that peers have answered in this batch.
+    pub(in crate::node) answered: Vec<(u64, Arc<ReplyQueue>)>,
+    /// The connection of the current request, if it is local.
+    pub(in crate::node) session: Option<Arc<ReplyQueue>>,
+    /// The events as pub/sub messages.
+    pub(in crate::node) messages: Vec<PendingMessage>,
 }
 
-impl Notices {
-    /// Whether anything is told.
-    pub(in crate::node) const fn is_on(&self) -> bool {
-        self.is_tracked || self.wanted.is_on()
+impl KeyspaceEvents {
+    /// Whether events or invalidations are collected.
+    pub(in crate::node) const fn is_enabled(&self) -> bool {
+        self.is_tracked || self.classes.is_enabled()
     }
 
-    /// Tells an event of a key, which is named as it is stored.
-    pub(in crate::node) fn tell(&mut self, class: Class, event: &str, key: &[u8]) {
-        if !self.wanted.has(class) {
+    /// Emits an event for a key, given by its stored name.
+    pub(in crate::node) fn emit(&mut self, class: EventClass, event: &str, key: &[u8]) {
+        if !self.classes.contains(class) {
             return;
         }
         let (database, key, event) = (Database::of(key), name_of(key), event.as_bytes());
-        let mut say = |by: Class, place: &str, name: &[u8], text: &[u8]| {
-            if self.wanted.has(by) {
-                let channel = [format!("__{place}@{database}__:").as_bytes(), name].concat().into();
-                self.said.push(Said { kind: Kind::Channel, channel, text: text.into() });
+        let mut publish = |by: EventClass, scope: &str, name: &[u8], text: &[u8]| {
+            if self.classes.contains(by) {
+                let channel = [format!("__{scope}@{database}__:").as_bytes(), name].concat().into();
+                self.messages.push(PendingMessage {
+                    kind: ChannelKind::Channel,
+                    channel,
+                    payload: text.into(),
+                });
             }
         };
-        say(Class::ByKey, "keyspace", key, event);
-        say(Class::ByEvent, "keyevent", event, key);
+        publish(EventClass::KeyspaceChannel, "keyspace", key, event);
+        publish(EventClass::KeyeventChannel, "keyevent", event, key);
     }
 
-    /// A key is about to be changed: whether it is there. If it has expired, and nobody was told, all are.
-    pub(in crate::node) fn before(
+    /// Returns whether a key exists before it is changed. Emits its `on_expired` event if that is
+    /// still due.
+    pub(in crate::node) fn before_change(
         &mut self,
         keys: &VnodeWrite<'_>,
         key: &[u8],
-        ended: &Ended,
+        expired_events: &ExpiredEvents,
     ) -> bool {
-        let is_there = keys.view(key).is_some();
-        if !is_there
-            && let Some(at) = keys.ended_at(key)
-            && ended.is_news(keys.vnode_id(), key, at)
+        let exists = keys.view(key).is_some();
+        if !exists
+            && let Some(at) = keys.expired_at(key)
+            && expired_events.should_announce(keys.vnode_id(), key, at)
         {
-            self.expired(key);
+            self.on_expired(key);
         }
-        is_there
+        exists
     }
 
-    /// A key is not what it was, for who keeps it.
-    fn has_changed(&mut self, key: &[u8]) {
+    /// Records an invalidation of `key`.
+    fn invalidate(&mut self, key: &[u8]) {
         if self.is_tracked {
-            self.changed.push(Changed::Key(key.into(), self.forwarded, self.session.clone()));
+            self.changed.push(Invalidation::Key(key.into(), self.forwarded, self.session.clone()));
         }
     }
 
-    /// All keys are gone, of one database or of all.
-    pub(in crate::node) fn cleared(&mut self) {
+    /// Records that one database or all were flushed.
+    pub(in crate::node) fn on_flushed(&mut self) {
         if self.is_tracked {
-            self.changed.push(Changed::All);
+            self.changed.push(Invalidation::All);
         }
     }
 
-    /// A key has expired.
-    pub(in crate::node) fn expired(&mut self, key: &[u8]) {
-        self.has_changed(key);
-        self.tell(Class::Expired, "expired", key);
+    /// Records the expiry of a key.
+    pub(in crate::node) fn on_expired(&mut self, key: &[u8]) {
+        self.invalidate(key);
+        self.emit(EventClass::Expired, "expired", key);
     }
 
-    /// Fields of a hash have expired, perhaps the last ones.
-    pub(in crate::node) fn expired_in_part(&mut self, key: &[u8], is_gone: bool) {
-        self.has_changed(key);
-        self.tell(Class::Hash, "hexpired", key);
+    /// Records the expiry of hash fields; `is_gone` if they were the last.
+    pub(in crate::node) fn on_fields_expired(&mut self, key: &[u8], is_gone: bool) {
+        self.invalidate(key);
+        self.emit(EventClass::Hash, "hexpired", key);
         if is_gone {
-            self.tell(Class::Generic, "del", key);
+            self.emit(EventClass::Generic, "del", key);
         }
     }
 
-    /// Tells events of keys that stay as they are.
-    pub(in crate::node) fn tell_all(&mut self, told: &[(&[u8], Events)]) {
-        for (key, events) in told {
-            events.iter().for_each(|event| self.tell(event.class, event.name, key));
+    /// Emits events for keys that were not changed.
+    pub(in crate::node) fn emit_all(&mut self, notifications: &[(&[u8], KeyEvents)]) {
+        for (key, events) in notifications {
+            events.iter().for_each(|event| self.emit(event.class, event.name, key));
         }
     }
 
-    /// Tells of a change that was made: `before` is whether the key was there, and `one_before` the key of the
-    /// change before it.
+    /// Emits the events of an applied change. `existed` is whether the key existed, and
+    /// `previous_key` is the key of the previous change.
     pub(in crate::node) fn changed(
         &mut self,
-        views: &dyn Views,
-        (key, events): (&[u8], Events),
-        before: bool,
-        one_before: Option<&[u8]>,
-        ended: &Ended,
+        views: &dyn KeyReader,
+        (key, events): (&[u8], KeyEvents),
+        existed: bool,
+        previous_key: Option<&[u8]>,
+        expired_events: &ExpiredEvents,
     ) {
         let view = views.view(key);
         if let Some(at) = view.as_ref().and_then(|view| view.expire_at) {
-            ended.on_stored(key, at, crate::node::now());
+            expired_events.on_stored(key, at, crate::node::now());
         }
-        let is_there = view.is_some();
-        if events.is_empty() || !before && !is_there {
+        let exists = view.is_some();
+        if events.is_empty() || !existed && !exists {
             return;
         }
-        self.has_changed(key);
-        let says = |class: Class| events.iter().any(|event| event.class == class);
-        if !before && !says(Class::New) {
-            self.tell(Class::New, "new", key);
+        self.invalidate(key);
+        let has_class = |class: EventClass| events.iter().any(|event| event.class == class);
+        if !existed && !has_class(EventClass::New) {
+            self.emit(EventClass::New, "new", key);
         }
-        for &Event { class, name, of_one_before } in events {
-            let key = if of_one_before { one_before.unwrap_or(key) } else { key };
-            self.tell(class, name, key);
+        for &KeyEvent { class, name, on_previous_key } in events {
+            let key = if on_previous_key { previous_key.unwrap_or(key) } else { key };
+            self.emit(class, name, key);
         }
-        // What any key may meet says already that this one is gone.
-        if !is_there && !says(Class::Generic) {
-            self.tell(Class::Generic, "del", key);
+        // A generic event of the command already reports that the key is gone.
+        if !exists && !has_class(EventClass::Generic) {
+            self.emit(EventClass::Generic, "del", key);
         }
     }
 }

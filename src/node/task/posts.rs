@@ -1,11 +1,11 @@
-//! What a batch publishes, and who listens.
+//! The pub/sub messages that a batch delivers to local subscribers.
 //!
 //! ```text
-//!  text:   | message a 1 | message a 2 | message b 3 |     encoded once, for all who listen here
-//!  posts:  └──── to those of a ────────┘└── to b's ──┘     one push for what goes the same way
+//!  buffer:    | message a 1 | message a 2 | message b 3 |   encoded once for all subscribers
+//!  messages:  └──── to subscribers of a ──┘└─── of b ───┘   one push per run of recipients
 //! ```
 //!
-//! Messages leave at the end of the batch: each connection that hears some is woken once.
+//! Messages are delivered at the end of the batch, and each receiving connection is woken once.
 
 use std::cell::OnceCell;
 use std::ops::Range;
@@ -17,90 +17,91 @@ use smallvec::SmallVec;
 
 use crate::resp::reply::{Protocol, Reply};
 
-use super::batch::PeerIndex;
-use super::replies::Replies;
+use super::replies::ReplyQueue;
+use crate::base::id::MemberIndex;
 
-/// What can be listened to.
+/// The kind of a subscription.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub enum ChannelKind {
     /// A channel.
     Channel,
-    /// All channels whose names fit a pattern.
+    /// All channels whose names match a pattern.
     Pattern,
-    /// A channel of SSUBSCRIBE: those have names of their own, and no patterns.
+    /// A shard channel (SSUBSCRIBE). These have their own namespace and no patterns.
     Shard,
 }
 
-impl Kind {
-    /// As peers say it.
+impl ChannelKind {
+    /// The wire code.
     pub(in crate::node) const fn code(self) -> u8 {
         match self {
-            Kind::Channel => 0,
-            Kind::Pattern => 1,
-            Kind::Shard => 2,
+            ChannelKind::Channel => 0,
+            ChannelKind::Pattern => 1,
+            ChannelKind::Shard => 2,
         }
     }
 
-    pub(in crate::node) const fn of(code: u8) -> Option<Kind> {
+    pub(in crate::node) const fn of(code: u8) -> Option<ChannelKind> {
         match code {
-            0 => Some(Kind::Channel),
-            1 => Some(Kind::Pattern),
-            2 => Some(Kind::Shard),
+            0 => Some(ChannelKind::Channel),
+            1 => Some(ChannelKind::Pattern),
+            2 => Some(ChannelKind::Shard),
             _ => None,
         }
     }
 }
 
-/// A message that waits for the success of the unit that publishes it.
+/// A message that has not been published yet, such as one that waits for its transaction to
+/// succeed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::node) struct Said {
-    pub(in crate::node) kind: Kind,
+pub(in crate::node) struct PendingMessage {
+    pub(in crate::node) kind: ChannelKind,
     pub(in crate::node) channel: Box<[u8]>,
-    pub(in crate::node) text: Box<[u8]>,
+    pub(in crate::node) payload: Box<[u8]>,
 }
 
-/// Who listens to one name.
+/// The subscribers of one name.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Listeners {
-    /// Connections of this node, each once, in the order of their addresses in memory.
-    pub(in crate::node) here: Vec<Arc<Replies>>,
-    /// How many there are at other nodes, as those have told.
-    pub(in crate::node) there: SmallVec<[(PeerIndex, u32); 2]>,
+pub(in crate::node) struct Subscribers {
+    /// Local connections, each once, sorted by address in memory.
+    pub(in crate::node) local: Vec<Arc<ReplyQueue>>,
+    /// The subscriber counts that other nodes have reported.
+    pub(in crate::node) remote: SmallVec<[(MemberIndex, u32); 2]>,
 }
 
-/// A channel or a pattern that somebody listens to.
+/// A channel or pattern that has subscribers.
 #[derive(Debug)]
-pub(in crate::node) struct Audience {
+pub(in crate::node) struct Topic {
     pub(in crate::node) name: Bytes,
-    pub(in crate::node) listeners: RwLock<Listeners>,
+    pub(in crate::node) subscribers: RwLock<Subscribers>,
 }
 
-/// One message. Places are those in the text.
+/// One message. The ranges index the batch's buffer.
 #[derive(Debug)]
-struct Post {
+struct EncodedMessage {
     all: Range<usize>,
     channel: Range<usize>,
     message: Range<usize>,
-    to: Option<Arc<Audience>>,
-    patterns: SmallVec<[Arc<Audience>; 1]>,
+    to: Option<Arc<Topic>>,
+    patterns: SmallVec<[Arc<Topic>; 1]>,
 }
 
-/// See the head of this file.
+/// Encoded messages and their local recipients.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Posts {
-    text: BytesMut,
-    posts: Vec<Post>,
-    wakes: Vec<Arc<Replies>>,
+pub(in crate::node) struct PublishBatch {
+    buffer: BytesMut,
+    messages: Vec<EncodedMessage>,
+    wakes: Vec<Arc<ReplyQueue>>,
 }
 
-/// Pushes one behind the other, in either protocol: only their first bytes differ.
-struct Run {
+/// Consecutive pushes in both protocols, which differ only in each push's first byte.
+struct PushRun {
     resp2: Bytes,
     resp3: OnceCell<Bytes>,
     heads: SmallVec<[usize; 4]>,
 }
 
-impl Run {
+impl PushRun {
     fn encoded_in(&self, protocol: Protocol) -> &Bytes {
         match protocol {
             Protocol::Resp2 => &self.resp2,
@@ -113,59 +114,60 @@ impl Run {
     }
 }
 
-impl Posts {
+impl PublishBatch {
     pub(in crate::node) fn is_empty(&self) -> bool {
-        self.posts.is_empty()
+        self.messages.is_empty()
     }
 
-    /// Forgets all.
+    /// Drops all messages.
     pub(in crate::node) fn clear(&mut self) {
-        self.text.clear();
-        self.posts.clear();
+        self.buffer.clear();
+        self.messages.clear();
     }
 
-    /// Adds a message to those who listen here.
+    /// Adds a message for local subscribers.
     pub(in crate::node) fn add(
         &mut self,
-        kind: Kind,
+        kind: ChannelKind,
         channel: &[u8],
         message: &[u8],
-        to: Option<Arc<Audience>>,
-        patterns: SmallVec<[Arc<Audience>; 1]>,
+        to: Option<Arc<Topic>>,
+        patterns: SmallVec<[Arc<Topic>; 1]>,
     ) {
-        let start = self.text.len();
-        let mut text = Reply { bytes: std::mem::take(&mut self.text), protocol: Protocol::Resp2 };
+        let start = self.buffer.len();
+        let mut text = Reply { bytes: std::mem::take(&mut self.buffer), protocol: Protocol::Resp2 };
         text.push(3);
-        let word = |text: &mut Reply, word: &[u8]| {
-            text.bulk(word);
+        let write_bulk = |text: &mut Reply, write_bulk: &[u8]| {
+            text.bulk(write_bulk);
             let end = text.bytes.len() - 2;
-            end - word.len()..end
+            end - write_bulk.len()..end
         };
-        word(&mut text, if kind == Kind::Shard { b"smessage" } else { b"message" });
-        let (channel, message) = (word(&mut text, channel), word(&mut text, message));
-        self.text = text.bytes;
-        let all = start..self.text.len();
-        self.posts.push(Post { all, channel, message, to, patterns });
+        write_bulk(&mut text, if kind == ChannelKind::Shard { b"smessage" } else { b"message" });
+        let (channel, message) = (write_bulk(&mut text, channel), write_bulk(&mut text, message));
+        self.buffer = text.bytes;
+        let all = start..self.buffer.len();
+        self.messages.push(EncodedMessage { all, channel, message, to, patterns });
     }
 
-    /// Hands all messages to those who listen here. One who leaves more than `size_max` bytes is given up.
+    /// Delivers all messages to local subscribers. One with more than `size_max` unread bytes is
+    /// disconnected.
     pub(in crate::node) fn deliver(&mut self, size_max: usize) {
-        let text = self.text.split().freeze();
-        let posts = std::mem::take(&mut self.posts);
-        let goes_with = |one: &Post, other: &Post| {
+        let text = self.buffer.split().freeze();
+        let messages = std::mem::take(&mut self.messages);
+        let has_same_recipients = |one: &EncodedMessage, other: &EncodedMessage| {
             let same = match (&one.to, &other.to) {
                 (Some(one), Some(other)) => Arc::ptr_eq(one, other),
                 _ => false,
             };
             same && one.patterns.is_empty() && other.patterns.is_empty()
         };
-        for posts in posts.chunk_by(goes_with) {
-            let (Some(first), Some(last)) = (posts.first(), posts.last()) else { continue };
+        for messages in messages.chunk_by(has_same_recipients) {
+            let (Some(first), Some(last)) = (messages.first(), messages.last()) else { continue };
             let start = first.all.start;
             if let Some(to) = &first.to {
                 let resp2 = text.slice(start..last.all.end);
-                let heads = posts.iter().map(|post| post.all.start - start).collect();
-                self.push(to, &Run { resp2, resp3: OnceCell::new(), heads }, size_max);
+                let heads = messages.iter().map(|message| message.all.start - start).collect();
+                self.push(to, &PushRun { resp2, resp3: OnceCell::new(), heads }, size_max);
             }
             for pattern in &first.patterns {
                 let mut push = Reply::new(Protocol::Resp2);
@@ -175,18 +177,18 @@ impl Posts {
                 push.bulk(&text[first.channel.clone()]);
                 push.bulk(&text[first.message.clone()]);
                 let (resp2, heads) = (push.bytes.freeze(), SmallVec::from_slice(&[0]));
-                self.push(pattern, &Run { resp2, resp3: OnceCell::new(), heads }, size_max);
+                self.push(pattern, &PushRun { resp2, resp3: OnceCell::new(), heads }, size_max);
             }
         }
-        self.posts = posts;
-        self.posts.clear();
-        self.wakes.drain(..).for_each(|listener| listener.wake());
+        self.messages = messages;
+        self.messages.clear();
+        self.wakes.drain(..).for_each(|subscriber| subscriber.wake());
     }
 
-    fn push(&mut self, to: &Audience, run: &Run, size_max: usize) {
-        for listener in &to.listeners.read().here {
-            if listener.push_out(|protocol| run.encoded_in(protocol), size_max) {
-                self.wakes.push(listener.clone());
+    fn push(&mut self, to: &Topic, run: &PushRun, size_max: usize) {
+        for subscriber in &to.subscribers.read().local {
+            if subscriber.enqueue_push(|protocol| run.encoded_in(protocol), size_max) {
+                self.wakes.push(subscriber.clone());
             }
         }
     }

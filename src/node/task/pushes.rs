@@ -1,94 +1,96 @@
-//! What comes to a connection though it has not asked for it just now: messages of its channels.
+//! A connection's queue of out-of-band pushes, such as pub/sub messages.
 //!
 //! ```text
-//!  replies:  1 ✓  2 …  3 …             a push waits for the replies to all that was asked before it came
-//!  pushes:             ▲ a  b          what nobody asks for holds up nobody
+//!  replies:  1 ✓  2 …  3 …         a push waits for the replies to all earlier requests
+//!  pushes:             ▲ a  b      an idle connection gets it at once
 //! ```
 //!
-//! Short pushes are copied into a buffer, which leaves as it is; long ones are shared by all connections
-//! that they come to.
+//! Short pushes are copied into a buffer that is written as it is; long ones are shared by all
+//! receiving connections.
 //!
-//! Invariant: a connection that does not take its pushes holds no more of them than it may.
+//! Invariant: a connection that does not read its pushes never holds more than its limit.
 
 use std::collections::VecDeque;
 use std::mem;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::base::wire::Put;
+use crate::base::wire::WireWrite;
 use crate::resp::reply::Protocol;
 
-/// Longer pushes are not copied until they leave.
-const SHORT: usize = 16 << 10;
+/// Longer pushes are shared, and copied only when they are written.
+const COPY_SIZE_MAX: usize = 16 << 10;
 
-/// What one buffer gathers, about: it leaves in one write.
-const PART_SIZE: usize = 64 << 10;
+/// Approximate size of one buffer, which is sent in one write.
+const CHUNK_SIZE: usize = 64 << 10;
 
 #[derive(Debug)]
-enum Part {
+enum PushChunk {
     Copied(BytesMut),
     Shared(Bytes),
 }
 
-/// See the head of this file.
+/// The pushes that one connection has not written yet.
 #[derive(Debug, Default)]
-pub(super) struct Pushes {
-    /// Each with the place whose reply comes behind it.
-    parts: VecDeque<(u64, Part)>,
+pub(super) struct PushQueue {
+    /// Each with the position of the reply that follows it.
+    chunks: VecDeque<(u64, PushChunk)>,
     size: usize,
-    /// What they are encoded in.
+    /// The protocol in which they are encoded.
     pub(super) protocol: Protocol,
 }
 
-impl Pushes {
+impl PushQueue {
     pub(super) fn is_empty(&self) -> bool {
-        self.parts.is_empty()
+        self.chunks.is_empty()
     }
 
-    /// Bytes that wait.
+    /// Queued bytes.
     pub(super) const fn size(&self) -> usize {
         self.size
     }
 
-    /// Takes bytes that may leave before the reply of `place`. `false`: more than `size_max` would wait with
-    /// them, so all are dropped.
-    pub(super) fn push(&mut self, place: u64, bytes: &Bytes, size_max: usize) -> bool {
+    /// Queues bytes that may be sent before the reply at `position`. Returns `false`, and drops all
+    /// pushes, if that would exceed `size_max`.
+    pub(super) fn push(&mut self, position: u64, bytes: &Bytes, size_max: usize) -> bool {
         if self.size + bytes.len() > size_max {
-            *self = Pushes { protocol: self.protocol, ..Pushes::default() };
+            *self = PushQueue { protocol: self.protocol, ..PushQueue::default() };
             return false;
         }
         self.size += bytes.len();
-        match self.parts.back_mut() {
-            _ if bytes.len() > SHORT => {
-                self.parts.push_back((place, Part::Shared(bytes.clone())));
+        match self.chunks.back_mut() {
+            _ if bytes.len() > COPY_SIZE_MAX => {
+                self.chunks.push_back((position, PushChunk::Shared(bytes.clone())));
             }
-            Some((last, Part::Copied(part))) if *last == place && part.len() < PART_SIZE => {
-                part.put(bytes);
+            Some((last, PushChunk::Copied(chunk)))
+                if *last == position && chunk.len() < CHUNK_SIZE =>
+            {
+                chunk.put(bytes);
             }
-            _ => self.parts.push_back((place, Part::Copied(BytesMut::from(&bytes[..])))),
+            _ => self.chunks.push_back((position, PushChunk::Copied(BytesMut::from(&bytes[..])))),
         }
         true
     }
 
-    /// Moves what may leave before the reply of `place` to `out`, as long as that has less than `size_max`
-    /// bytes.
-    pub(super) fn drain(&mut self, place: u64, out: &mut BytesMut, size_max: usize) {
+    /// Moves the pushes that may precede the reply at `position` to `out`, while that has fewer
+    /// than `size_max` bytes.
+    pub(super) fn drain(&mut self, position: u64, out: &mut BytesMut, size_max: usize) {
         while out.len() < size_max
-            && self.parts.front().is_some_and(|(behind, _)| *behind <= place)
-            && let Some((_, part)) = self.parts.pop_front()
+            && self.chunks.front().is_some_and(|(behind, _)| *behind <= position)
+            && let Some((_, chunk)) = self.chunks.pop_front()
         {
-            match part {
-                Part::Copied(mut part) => {
-                    self.size -= part.len();
+            match chunk {
+                PushChunk::Copied(mut chunk) => {
+                    self.size -= chunk.len();
                     if out.is_empty() {
-                        mem::swap(out, &mut part);
+                        mem::swap(out, &mut chunk);
                     } else {
-                        out.put(&part);
+                        out.put(&chunk);
                     }
                 }
-                Part::Shared(part) => {
-                    self.size -= part.len();
-                    out.put(&part);
+                PushChunk::Shared(chunk) => {
+                    self.size -= chunk.len();
+                    out.put(&chunk);
                 }
             }
         }

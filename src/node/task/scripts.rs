@@ -1,7 +1,7 @@
-//! The scripts that this node knows.
+//! This node's script cache.
 //!
-//! As in Redis they are in memory only. A node that does not know one asks the others, so a script is unknown
-//! only when all nodes that had it were started anew.
+//! As in Redis it is in memory only. A node that lacks a script asks its peers, so a script is
+//! unknown only after all nodes that had it have restarted.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -11,181 +11,195 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
-use crate::command::row::does::Together;
-use crate::script::source::{Digest, Script};
-use crate::value::number::plain_integer;
+use crate::command::row::does::AtomicCommand;
+use crate::script::source::{ScriptSha, ScriptSource};
+use crate::value::number::parse_strict_integer;
 
-use super::libraries::{AsOf, Known};
-use super::replies::{Replies, ReplyBytes};
+use super::libraries::{FunctionCache, LibraryVersion};
+use super::replies::{ReplyBytes, ReplyQueue};
 
-/// See the head of this file.
+/// The scripts that EVALSHA can call, by digest.
 #[derive(Debug, Default)]
-pub struct Scripts {
-    texts: RwLock<HashMap<Digest, Script>>,
-    /// Those that have run, and never for long: digests, and behind that of a library its function.
-    short: RwLock<HashSet<Word>>,
+pub struct ScriptCache {
+    texts: RwLock<HashMap<ScriptSha, ScriptSource>>,
+    /// Scripts that have run, and never for long: the digest, followed by the function's name for a
+    /// library.
+    short: RwLock<HashSet<ScriptKey>>,
 }
 
-type Word = SmallVec<[u8; 56]>;
+type ScriptKey = SmallVec<[u8; 56]>;
 
-/// How long a script has run.
+/// Whether a script's run was short or long.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node) enum Length {
-    /// Others need not have waited.
+pub(in crate::node) enum ScriptDuration {
+    /// It did not hold up other requests.
     Short,
-    /// It may run for ever the next time.
+    /// It may run indefinitely next time.
     Long,
 }
 
-/// Most scripts that are remembered as short.
+/// Maximum number of scripts remembered as short.
 const SHORT_MAX: usize = 10_000;
 
-fn word(digest: &[u8], function: Option<&[u8]>) -> Word {
-    let mut word = Word::from_slice(digest);
-    word.extend_from_slice(function.unwrap_or_default());
-    word
+fn script_key(digest: &[u8], function: Option<&[u8]>) -> ScriptKey {
+    let mut key = ScriptKey::from_slice(digest);
+    key.extend_from_slice(function.unwrap_or_default());
+    key
 }
 
-impl Scripts {
-    /// The script of `text`, which is known from now on.
+impl ScriptCache {
+    /// Adds the script `text` to the cache and returns it.
     ///
     /// # Errors
-    /// Its first line is wrong: the error reply's text.
-    pub fn learn(&self, text: &[u8]) -> Result<Script, String> {
-        if let Some(known) = self.known(&Digest::of(text)) {
+    /// Its shebang line is invalid; the text of the error reply.
+    pub fn load(&self, text: &[u8]) -> Result<ScriptSource, String> {
+        if let Some(known) = self.get(&ScriptSha::of(text)) {
             return Ok(known);
         }
-        let script = Script::new(Bytes::copy_from_slice(text))?;
+        let script = ScriptSource::new(Bytes::copy_from_slice(text))?;
         self.texts.write().insert(script.digest, script.clone());
         Ok(script)
     }
 
-    /// The script that is called so.
-    pub fn known(&self, digest: &Digest) -> Option<Script> {
+    /// Finds a script by digest.
+    pub fn get(&self, digest: &ScriptSha) -> Option<ScriptSource> {
         self.texts.read().get(digest).cloned()
     }
 
-    /// Whether the script of this unit has run, and never for long.
-    pub(in crate::node) fn is_short(&self, what: Together, args: &[&[u8]]) -> bool {
-        let count = args.get(1).and_then(|count| plain_integer(count));
-        let place = 2 + count.and_then(|count| usize::try_from(count).ok()).unwrap_or_default();
-        let Some([digest, _, name, ..]) = args.get(place..) else { return true };
-        let function = matches!(what, Together::FCall | Together::FCallRo).then_some(*name);
-        self.short.read().contains(&word(digest, function))
+    /// Whether the script of this request has run before, and never for long.
+    pub(in crate::node) fn is_short(&self, what: AtomicCommand, args: &[&[u8]]) -> bool {
+        let count = args.get(1).and_then(|count| parse_strict_integer(count));
+        let position = 2 + count.and_then(|count| usize::try_from(count).ok()).unwrap_or_default();
+        let Some([digest, _, name, ..]) = args.get(position..) else { return true };
+        let function =
+            matches!(what, AtomicCommand::FCall | AtomicCommand::FCallRo).then_some(*name);
+        self.short.read().contains(&script_key(digest, function))
     }
 
-    /// Remembers how long a script has run.
-    pub(in crate::node) fn note_length(
+    /// Records how long a script has run.
+    pub(in crate::node) fn record_duration(
         &self,
         digest: &[u8],
         function: Option<&[u8]>,
-        length: Length,
+        duration: ScriptDuration,
     ) {
-        let (word, is_short) = (word(digest, function), length == Length::Short);
-        if self.short.read().contains(&word) == is_short {
+        let (key, is_short) = (script_key(digest, function), duration == ScriptDuration::Short);
+        if self.short.read().contains(&key) == is_short {
             return;
         }
         let mut short = self.short.write();
         if !is_short {
-            short.remove(&word);
+            short.remove(&key);
             return;
         }
         if short.len() >= SHORT_MAX {
             short.clear();
         }
-        short.insert(word);
+        short.insert(key);
     }
 
-    /// How many there are.
+    /// The number of cached scripts.
     pub fn count(&self) -> usize {
         self.texts.read().len()
     }
 
-    /// Forgets all.
-    pub fn forget(&self) {
+    /// Removes all scripts.
+    pub fn clear(&self) {
         self.texts.write().clear();
     }
 }
 
-/// What other nodes were asked for on the way to a reply.
+/// A request to peers that a client's reply is waiting for.
 #[derive(Debug)]
-pub(in crate::node) struct Sought {
-    what: What,
-    /// How many have not answered.
-    left: AtomicUsize,
-    replies: Arc<Replies>,
-    place: u64,
+pub(in crate::node) struct PeerLookup {
+    target: LookupTarget,
+    /// The number of outstanding answers.
+    remaining: AtomicUsize,
+    replies: Arc<ReplyQueue>,
+    position: u64,
 }
 
 #[derive(Debug)]
-enum What {
-    /// A script that others may know.
-    Script(Arc<Scripts>),
-    /// The libraries of functions.
-    Libraries(Arc<Known>, AsOf),
-    /// Whatever all nodes answer.
-    Told(Arc<Heard>),
+enum LookupTarget {
+    /// A script that peers may have.
+    Script(Arc<ScriptCache>),
+    /// The function libraries.
+    Libraries(Arc<FunctionCache>, LibraryVersion),
+    /// The raw replies of all peers.
+    Replies(Arc<PeerReplies>),
 }
 
-/// What other nodes have answered.
+/// The replies collected from peers.
 #[derive(Debug, Default)]
-pub struct Heard(Mutex<Vec<ReplyBytes>>);
+pub struct PeerReplies(Mutex<Vec<ReplyBytes>>);
 
-impl Heard {
+impl PeerReplies {
     /// Their replies, in RESP2.
     pub fn replies(&self) -> Vec<ReplyBytes> {
         self.0.lock().clone()
     }
 }
 
-impl Sought {
+impl PeerLookup {
     pub(in crate::node) fn new(
-        scripts: &Arc<Scripts>,
-        asked: usize,
-        replies: Arc<Replies>,
-        place: u64,
-    ) -> Sought {
-        Sought {
-            what: What::Script(scripts.clone()),
-            left: AtomicUsize::new(asked),
+        scripts: &Arc<ScriptCache>,
+        peer_count: usize,
+        replies: Arc<ReplyQueue>,
+        position: u64,
+    ) -> PeerLookup {
+        PeerLookup {
+            target: LookupTarget::Script(scripts.clone()),
+            remaining: AtomicUsize::new(peer_count),
             replies,
-            place,
+            position,
         }
     }
 
-    pub(in crate::node) fn told(
-        heard: Arc<Heard>,
-        asked: usize,
-        replies: Arc<Replies>,
-        place: u64,
-    ) -> Sought {
-        Sought { what: What::Told(heard), left: AtomicUsize::new(asked), replies, place }
+    pub(in crate::node) fn collecting(
+        collected: Arc<PeerReplies>,
+        peer_count: usize,
+        replies: Arc<ReplyQueue>,
+        position: u64,
+    ) -> PeerLookup {
+        PeerLookup {
+            target: LookupTarget::Replies(collected),
+            remaining: AtomicUsize::new(peer_count),
+            replies,
+            position,
+        }
     }
 
     pub(in crate::node) fn libraries(
-        known: Arc<Known>,
-        as_of: AsOf,
-        replies: Arc<Replies>,
-        place: u64,
-    ) -> Sought {
-        Sought { what: What::Libraries(known, as_of), left: AtomicUsize::new(1), replies, place }
+        cache: Arc<FunctionCache>,
+        version: LibraryVersion,
+        replies: Arc<ReplyQueue>,
+        position: u64,
+    ) -> PeerLookup {
+        PeerLookup {
+            target: LookupTarget::Libraries(cache, version),
+            remaining: AtomicUsize::new(1),
+            replies,
+            position,
+        }
     }
 
-    /// Takes an answer; with the last one, whose turn it is now.
-    pub(super) fn hear(&self, reply: &[u8]) -> Option<(Arc<Replies>, u64)> {
-        match &self.what {
-            What::Libraries(known, as_of) => known.hear(*as_of, reply),
-            What::Told(heard) => heard.0.lock().push(ReplyBytes::from_slice(reply)),
-            What::Script(scripts) => {
+    /// Handles one answer. After the last, returns the reply position to release.
+    pub(super) fn on_reply(&self, reply: &[u8]) -> Option<(Arc<ReplyQueue>, u64)> {
+        match &self.target {
+            LookupTarget::Libraries(cache, version) => cache.update(*version, reply),
+            LookupTarget::Replies(collected) => {
+                collected.0.lock().push(ReplyBytes::from_slice(reply))
+            }
+            LookupTarget::Script(scripts) => {
                 let head = reply.iter().position(|&byte| byte == b'\n').map_or(0, |end| end + 1);
                 let text = reply.strip_suffix(b"\r\n").and_then(|reply| reply.get(head..));
                 if let Some(text) = text.filter(|_| reply.first() == Some(&b'$')) {
-                    // Whoever knew it had read its first line.
-                    let _ = scripts.learn(text);
+                    // The peer has already validated its shebang line.
+                    let _ = scripts.load(text);
                 }
             }
         }
-        let is_last = self.left.fetch_sub(1, Ordering::AcqRel) == 1;
-        is_last.then(|| (self.replies.clone(), self.place))
+        let is_last = self.remaining.fetch_sub(1, Ordering::AcqRel) == 1;
+        is_last.then(|| (self.replies.clone(), self.position))
     }
 }

@@ -1,4 +1,4 @@
-//! Commands as those are shown them who look after a node: MONITOR's lines, and what SLOWLOG remembers.
+//! Formats commands for MONITOR lines and SLOWLOG entries.
 //!
 //! ```text
 //!  +1339518083.107412 [0 127.0.0.1:60866] "set" "a key" "\x00"
@@ -7,28 +7,29 @@
 use std::fmt::{Display, Write};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::base::wire::{Cursor, Put, WireError};
-use crate::command::row::number::is;
+use crate::base::wire::{Cursor, WireError, WireWrite};
+use crate::command::row::number::is_keyword;
 use crate::ring::database::Database;
 
-/// Longer arguments are cut.
+/// Longer arguments are truncated.
 const ARGUMENT_SIZE_MAX: usize = 128;
 
-/// The last of more arguments says how many there were.
+/// With more arguments, the last entry says how many were left out.
 const ARGUMENTS_MAX: usize = 32;
 
-/// What nobody is shown: passwords.
+/// Whether argument `at` is a password and must be redacted.
 fn is_hidden(args: &[&[u8]], at: usize) -> bool {
-    let behind = |word: &str, most: usize| (1..=most.min(at)).any(|back| is(args[at - back], word));
+    let follows =
+        |word: &str, most: usize| (1..=most.min(at)).any(|back| is_keyword(args[at - back], word));
     match args[0] {
-        name if is(name, "auth") => at > 0,
-        name if is(name, "hello") => behind("auth", 2),
-        name if is(name, "config") => behind("requirepass", 1),
+        name if is_keyword(name, "auth") => at > 0,
+        name if is_keyword(name, "hello") => follows("auth", 2),
+        name if is_keyword(name, "config") => follows("requirepass", 1),
         _ => false,
     }
 }
 
-/// An argument as people can read it, in quotes.
+/// Appends an argument, quoted and escaped.
 fn quote(arg: &[u8], line: &mut String) {
     line.push('"');
     for &byte in arg {
@@ -47,10 +48,10 @@ fn quote(arg: &[u8], line: &mut String) {
     line.push('"');
 }
 
-/// What MONITOR shows of a command that `who` sends now.
-pub fn line(database: Database, who: impl Display, args: &[&[u8]]) -> Vec<u8> {
+/// The MONITOR line for a command that `client` sends now.
+pub fn monitor_line(database: Database, client: impl Display, args: &[&[u8]]) -> Vec<u8> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let mut line = format!("+{}.{:06} [{database} {who}]", now.as_secs(), now.subsec_micros());
+    let mut line = format!("+{}.{:06} [{database} {client}]", now.as_secs(), now.subsec_micros());
     for (at, arg) in args.iter().enumerate() {
         line.push(' ');
         quote(if is_hidden(args, at) { b"(redacted)" } else { arg }, &mut line);
@@ -59,40 +60,40 @@ pub fn line(database: Database, who: impl Display, args: &[&[u8]]) -> Vec<u8> {
     line.into_bytes()
 }
 
-/// A command that took long.
+/// A command that exceeded the SLOWLOG threshold.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Slow {
-    /// How long a node was busy with it.
-    pub took: Duration,
-    /// Its arguments, without passwords and what is long.
+pub struct SlowCommand {
+    /// Its execution time.
+    pub duration: Duration,
+    /// Its arguments, redacted and truncated.
     pub args: Vec<Vec<u8>>,
 }
 
-impl Slow {
-    /// What is remembered of a command.
-    pub fn of(args: &[&[u8]], took: Duration) -> Slow {
-        Slow { took, args: shortened(args) }
+impl SlowCommand {
+    /// Builds the entry for a command.
+    pub fn of(args: &[&[u8]], duration: Duration) -> SlowCommand {
+        SlowCommand { duration, args: truncate_args(args) }
     }
 
-    /// Its bytes on their way to another node: microseconds, then the arguments.
+    /// Encodes it for a peer: microseconds, then the arguments.
     pub(in crate::node) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        bytes.put_u64(self.took.as_micros() as u64);
+        bytes.put_u64(self.duration.as_micros() as u64);
         self.args.iter().for_each(|arg| bytes.put_bytes(arg));
         bytes
     }
 
-    pub(in crate::node) fn decode(bytes: &[u8]) -> Result<Slow, WireError> {
+    pub(in crate::node) fn decode(bytes: &[u8]) -> Result<SlowCommand, WireError> {
         let mut at = Cursor::new(bytes);
-        let (took, mut args) = (Duration::from_micros(at.u64()?), Vec::new());
+        let (duration, mut args) = (Duration::from_micros(at.u64()?), Vec::new());
         while !at.is_empty() {
             args.push(at.bytes()?.to_vec());
         }
-        Ok(Slow { took, args })
+        Ok(SlowCommand { duration, args })
     }
 }
 
-fn shortened(args: &[&[u8]]) -> Vec<Vec<u8>> {
+fn truncate_args(args: &[&[u8]]) -> Vec<Vec<u8>> {
     let shown = |(at, arg): (usize, &&[u8])| match arg.len() {
         _ if is_hidden(args, at) => b"(redacted)".to_vec(),
         0..=ARGUMENT_SIZE_MAX => arg.to_vec(),
@@ -114,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_shown_as_redis_does() {
+    fn arguments_are_quoted_like_redis() {
         let mut line = String::new();
         quote(b"a \"b\"\\\r\n\t\x07\x08\0\xff~", &mut line);
         assert_eq!(line, r#""a \"b\"\\\r\n\t\a\b\x00\xff~""#);
@@ -133,17 +134,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_long_or_secret_is_not_remembered_whole() {
+    fn slowlog_truncates_and_redacts_arguments() {
         let long = [b'x'; 130];
         let mut args: Vec<&[u8]> = vec![b"set", &long];
         args.resize(40, b"y");
-        let slow = Slow::of(&args, Duration::from_micros(7));
-        assert_eq!(Slow::decode(&slow.encode()), Ok(slow.clone()));
+        let slow = SlowCommand::of(&args, Duration::from_micros(7));
+        assert_eq!(SlowCommand::decode(&slow.encode()), Ok(slow.clone()));
         let all = slow.args;
         assert_eq!((all.len(), &all[31][..]), (32, &b"... (9 more arguments)"[..]));
         assert!(all[1].ends_with(b"x... (2 more bytes)"), "{:?}", all[1]);
-        assert_eq!(shortened(&args[..32]).len(), 32);
+        assert_eq!(truncate_args(&args[..32]).len(), 32);
         let secret: [&[u8]; 6] = [b"CONFIG", b"SET", b"maxclients", b"7", b"requirepass", b"hush"];
-        assert_eq!(shortened(&secret)[3..], [&b"7"[..], b"requirepass", b"(redacted)"]);
+        assert_eq!(truncate_args(&secret)[3..], [&b"7"[..], b"requirepass", b"(redacted)"]);
     }
 }

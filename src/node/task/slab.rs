@@ -1,86 +1,90 @@
-//! Numbered places for what is under way; a number is never mistaken for a later tenant's.
+//! A generational slab for in-flight requests: a stale key never matches a later entry in the same
+//! slot.
 
-/// A place and its tenant's number: a reply that comes too late finds nobody.
+/// A slot index and its generation. A reply that arrives too late finds no entry.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(in crate::node) struct Ticket(u64);
+pub(in crate::node) struct SlabKey(u64);
 
-impl Ticket {
-    /// As peers carry it.
+impl SlabKey {
+    /// The key as sent to peers.
     pub(in crate::node) const fn number(self) -> u64 {
         self.0
     }
 
-    /// As a peer brought it back; any number is legal.
-    pub(in crate::node) const fn of(number: u64) -> Ticket {
-        Ticket(number)
+    /// The key for a number that a peer returned. Any number is valid.
+    pub(in crate::node) const fn of(number: u64) -> SlabKey {
+        SlabKey(number)
     }
 
     const fn index(self) -> usize {
         (self.0 & 0xFFFF_FFFF) as usize
     }
 
-    const fn tenant(self) -> u32 {
+    const fn generation(self) -> u32 {
         (self.0 >> 32) as u32
     }
 }
 
-/// Places that are used again.
+/// A table of reusable slots.
 #[derive(Debug)]
 pub(in crate::node) struct Slab<T> {
-    places: Vec<(u32, Option<T>)>,
+    slots: Vec<(u32, Option<T>)>,
     free: Vec<u32>,
 }
 
 impl<T> Default for Slab<T> {
     fn default() -> Self {
-        Slab { places: Vec::new(), free: Vec::new() }
+        Slab { slots: Vec::new(), free: Vec::new() }
     }
 }
 
 impl<T> Slab<T> {
-    pub(in crate::node) fn insert(&mut self, value: T) -> Ticket {
+    pub(in crate::node) fn insert(&mut self, value: T) -> SlabKey {
         let index = self.free.pop().unwrap_or_else(|| {
-            self.places.push((0, None));
-            u32::try_from(self.places.len() - 1).expect("fewer things under way than 2^32")
+            self.slots.push((0, None));
+            u32::try_from(self.slots.len() - 1).expect("fewer than 2^32 entries")
         });
-        let place = &mut self.places[index as usize];
-        place.1 = Some(value);
-        Ticket(u64::from(place.0) << 32 | u64::from(index))
+        let slot = &mut self.slots[index as usize];
+        slot.1 = Some(value);
+        SlabKey(u64::from(slot.0) << 32 | u64::from(index))
     }
 
-    pub(in crate::node) fn find(&mut self, ticket: Ticket) -> Option<&mut T> {
-        let (tenant, value) = self.places.get_mut(ticket.index())?;
-        if *tenant == ticket.tenant() { value.as_mut() } else { None }
+    pub(in crate::node) fn find(&mut self, key: SlabKey) -> Option<&mut T> {
+        let (generation, value) = self.slots.get_mut(key.index())?;
+        if *generation == key.generation() { value.as_mut() } else { None }
     }
 
-    pub(in crate::node) fn remove(&mut self, ticket: Ticket) -> Option<T> {
-        self.find(ticket)?;
-        let (tenant, value) = &mut self.places[ticket.index()];
-        // The upper bit of the number is the peers' to use.
-        *tenant = tenant.wrapping_add(1) & (u32::MAX >> 1);
-        self.free.push(ticket.index() as u32);
+    pub(in crate::node) fn remove(&mut self, key: SlabKey) -> Option<T> {
+        self.find(key)?;
+        let (generation, value) = &mut self.slots[key.index()];
+        // The top bit of the number is reserved for peer message flags.
+        *generation = generation.wrapping_add(1) & (u32::MAX >> 1);
+        self.free.push(key.index() as u32);
         value.take()
     }
 
-    /// Puts what `make` makes of the tenant in its place.
-    pub(in crate::node) fn change(&mut self, ticket: Ticket, make: impl FnOnce(T) -> T) {
-        if self.find(ticket).is_some() {
-            let place = &mut self.places[ticket.index()].1;
-            *place = place.take().map(make);
+    /// Replaces an entry with `make` applied to it.
+    pub(in crate::node) fn replace_with(&mut self, key: SlabKey, make: impl FnOnce(T) -> T) {
+        if self.find(key).is_some() {
+            let slot = &mut self.slots[key.index()].1;
+            *slot = slot.take().map(make);
         }
     }
 
     pub(in crate::node) fn is_empty(&self) -> bool {
-        self.free.len() == self.places.len()
+        self.free.len() == self.slots.len()
     }
 
-    /// Tickets of what `wanted` says yes to.
-    pub(in crate::node) fn tickets(&self, mut wanted: impl FnMut(&T) -> bool) -> Vec<Ticket> {
-        let live = self.places.iter().enumerate().filter_map(|(index, (tenant, value))| {
-            value.as_ref().map(|value| (index, *tenant, value))
+    /// The keys of the entries that match `predicate`.
+    pub(in crate::node) fn keys_where(
+        &self,
+        mut predicate: impl FnMut(&T) -> bool,
+    ) -> Vec<SlabKey> {
+        let live = self.slots.iter().enumerate().filter_map(|(index, (generation, value))| {
+            value.as_ref().map(|value| (index, *generation, value))
         });
-        live.filter(|(_, _, value)| wanted(value))
-            .map(|(index, tenant, _)| Ticket(u64::from(tenant) << 32 | index as u64))
+        live.filter(|(_, _, value)| predicate(value))
+            .map(|(index, generation, _)| SlabKey(u64::from(generation) << 32 | index as u64))
             .collect()
     }
 }
@@ -90,15 +94,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_late_ticket_finds_nobody() {
+    fn stale_key_finds_nothing() {
         let mut slab = Slab::default();
         let first = slab.insert('a');
         assert_eq!(slab.remove(first), Some('a'));
         let second = slab.insert('b');
         assert_eq!(slab.find(first), None);
         assert_eq!(slab.remove(first), None);
-        assert_eq!(slab.find(Ticket::of(second.number())), Some(&mut 'b'));
-        assert_eq!(slab.find(Ticket::of(u64::MAX)), None);
-        assert_eq!(slab.tickets(|_| true), vec![second]);
+        assert_eq!(slab.find(SlabKey::of(second.number())), Some(&mut 'b'));
+        assert_eq!(slab.find(SlabKey::of(u64::MAX)), None);
+        assert_eq!(slab.keys_where(|_| true), vec![second]);
     }
 }

@@ -1,106 +1,107 @@
-//! Who is at work, so that somebody can wait until all that began before a moment has left.
+//! RCU-style grace periods: lets a task wait until all batches that started earlier have finished.
 //!
 //! ```text
-//!   side 0   ■■■ ■■                 all new work is on one side; who wants to wait turns to the next, and waits
-//!   side 1          │ ■■■■ ■■       until those before it are empty
-//!                   └ turned
+//!   phase 0   ■■■ ■■              new batches enter the current phase; a waiter advances
+//!   phase 1          │ ■■■■ ■■    to the next, and waits until the earlier ones are empty
+//!                    └ advanced
 //! ```
 //!
-//! A batch writes under vnodes' locks, and its changes go into the streams later: what it stamped may be in no
-//! stream yet. Entering and leaving are one addition each, on a cache line that few others use.
+//! A batch writes under vnode locks, but appends to the replication streams later, so a write that
+//! it has stamped may not be in any stream yet. Entering and leaving are one atomic addition each,
+//! on a rarely shared cache line.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
-/// Batches are spread over so many places.
-const SEATS: usize = 16;
+/// Number of counter shards over which batches are spread.
+const SHARDS: usize = 16;
 
-/// So many may wait at once, but for one.
-const SIDES: usize = 4;
+/// One more than the number of grace periods that can be pending at once.
+const PHASES: usize = 4;
 
 #[derive(Debug, Default)]
 #[repr(align(128))]
-struct Seat([AtomicUsize; SIDES]);
+struct GraceShard([AtomicUsize; PHASES]);
 
-/// Everybody who is at work. See the head of this file.
+/// Counts the running batches per phase.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Stays {
-    side: AtomicUsize,
-    seats: [Seat; SEATS],
+pub(in crate::node) struct GracePeriods {
+    phase: AtomicUsize,
+    shards: [GraceShard; SHARDS],
     next: AtomicUsize,
-    /// Held by whoever turns.
-    turning: Mutex<()>,
+    /// Held while the phase is advanced.
+    advance_lock: Mutex<()>,
 }
 
-/// All that began before somebody turned.
+/// The phases that had running batches when a grace period started.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::node) struct Before([bool; SIDES]);
+pub(in crate::node) struct GraceToken([bool; PHASES]);
 
-impl Stays {
-    /// Whatever begins from now on is on another side. `None`: all sides are in use, for others wait for work
-    /// that takes long.
-    pub(in crate::node) fn turn(&self) -> Option<Before> {
-        let _one = self.turning.lock();
-        let side = self.side.load(Ordering::SeqCst);
-        let next = (side + 1) % SIDES;
+impl GracePeriods {
+    /// Starts a grace period by moving new batches to the next phase. `None` if all phases are in
+    /// use, because other waiters are blocked by long-running batches.
+    pub(in crate::node) fn start_grace_period(&self) -> Option<GraceToken> {
+        let _one = self.advance_lock.lock();
+        let phase = self.phase.load(Ordering::SeqCst);
+        let next = (phase + 1) % PHASES;
         if !self.is_empty(next) {
             return None;
         }
-        self.side.store(next, Ordering::SeqCst);
-        // What finds an empty side later began later.
-        Some(Before(std::array::from_fn(|side| !self.is_empty(side))))
+        self.phase.store(next, Ordering::SeqCst);
+        // A batch that enters a phase found empty here has started later.
+        Some(GraceToken(std::array::from_fn(|phase| !self.is_empty(phase))))
     }
 
-    fn is_empty(&self, side: usize) -> bool {
-        self.seats.iter().all(|seat| seat.0[side].load(Ordering::SeqCst) == 0)
+    fn is_empty(&self, phase: usize) -> bool {
+        self.shards.iter().all(|shard| shard.0[phase].load(Ordering::SeqCst) == 0)
     }
 
-    /// Whether all that began before has left. A side that was empty once does not count again: what is there
-    /// now began later.
-    pub(in crate::node) fn have_left(&self, before: &mut Before) -> bool {
-        for (side, is_waited_for) in before.0.iter_mut().enumerate() {
-            *is_waited_for = *is_waited_for && !self.is_empty(side);
+    /// Whether all earlier batches have finished. A phase that was empty once is not checked again,
+    /// since any batch in it now started later.
+    pub(in crate::node) fn has_elapsed(&self, token: &mut GraceToken) -> bool {
+        for (phase, is_waited_for) in token.0.iter_mut().enumerate() {
+            *is_waited_for = *is_waited_for && !self.is_empty(phase);
         }
-        before.0 == [false; SIDES]
+        token.0 == [false; PHASES]
     }
 }
 
-/// One batch's place.
+/// One batch's registration.
 #[derive(Debug)]
-pub(in crate::node) struct Stay {
-    stays: Arc<Stays>,
-    seat: usize,
-    side: Option<usize>,
+pub(in crate::node) struct GraceGuard {
+    periods: Arc<GracePeriods>,
+    shard: usize,
+    phase: Option<usize>,
 }
 
-impl Stay {
-    pub(in crate::node) fn new(stays: &Arc<Stays>) -> Stay {
-        let seat = stays.next.fetch_add(1, Ordering::Relaxed) % SEATS;
-        Stay { stays: stays.clone(), seat, side: None }
+impl GraceGuard {
+    pub(in crate::node) fn new(periods: &Arc<GracePeriods>) -> GraceGuard {
+        let shard = periods.next.fetch_add(1, Ordering::Relaxed) % SHARDS;
+        GraceGuard { periods: periods.clone(), shard, phase: None }
     }
 
-    /// It is at work from now on.
+    /// Marks the batch as running.
     #[inline]
     pub(in crate::node) fn enter(&mut self) {
-        if self.side.is_none() {
-            let side = self.stays.side.load(Ordering::SeqCst);
-            self.stays.seats[self.seat].0[side].fetch_add(1, Ordering::SeqCst);
-            self.side = Some(side);
+        if self.phase.is_none() {
+            let phase = self.periods.phase.load(Ordering::SeqCst);
+            self.periods.shards[self.shard].0[phase].fetch_add(1, Ordering::SeqCst);
+            self.phase = Some(phase);
         }
     }
 
-    /// All that it did has left.
+    /// Marks the batch as finished: all of its output has been sent.
     #[inline]
     pub(in crate::node) fn leave(&mut self) {
-        if let Some(side) = self.side.take() {
-            self.stays.seats[self.seat].0[side].fetch_sub(1, Ordering::SeqCst);
+        if let Some(phase) = self.phase.take() {
+            self.periods.shards[self.shard].0[phase].fetch_sub(1, Ordering::SeqCst);
         }
     }
 }
 
-impl Drop for Stay {
+impl Drop for GraceGuard {
     fn drop(&mut self) {
         self.leave();
     }
@@ -111,33 +112,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn those_who_wait_do_not_disturb_each_other() {
-        let stays = Arc::<Stays>::default();
-        let (mut early, mut late) = (Stay::new(&stays), Stay::new(&stays));
+    fn concurrent_grace_periods_are_independent() {
+        let periods = Arc::<GracePeriods>::default();
+        let (mut early, mut late) = (GraceGuard::new(&periods), GraceGuard::new(&periods));
         early.enter();
         early.enter();
-        let mut first = stays.turn().expect("a free side");
+        let mut first = periods.start_grace_period().expect("a free phase");
         late.enter();
-        let mut second = stays.turn().expect("a free side");
-        let mut later = Stay::new(&stays);
+        let mut second = periods.start_grace_period().expect("a free phase");
+        let mut later = GraceGuard::new(&periods);
         later.enter();
-        assert!(!stays.have_left(&mut first) && !stays.have_left(&mut second));
+        assert!(!periods.has_elapsed(&mut first) && !periods.has_elapsed(&mut second));
         early.leave();
         early.leave();
-        assert!(stays.have_left(&mut first) && !stays.have_left(&mut second));
+        assert!(periods.has_elapsed(&mut first) && !periods.has_elapsed(&mut second));
         late.leave();
-        assert!(stays.have_left(&mut second), "what began later is not waited for");
+        assert!(periods.has_elapsed(&mut second), "what began later is not waited for");
         drop(later);
     }
 
     #[test]
-    fn no_side_is_used_again_before_it_is_empty() {
-        let stays = Arc::<Stays>::default();
-        let mut long = Stay::new(&stays);
+    fn phase_is_not_reused_until_empty() {
+        let periods = Arc::<GracePeriods>::default();
+        let mut long = GraceGuard::new(&periods);
         long.enter();
-        let turns = (0..2 * SIDES).take_while(|_| stays.turn().is_some()).count();
-        assert_eq!(turns, SIDES - 1);
+        let started =
+            (0..2 * PHASES).take_while(|_| periods.start_grace_period().is_some()).count();
+        assert_eq!(started, PHASES - 1);
         long.leave();
-        assert!(stays.turn().is_some());
+        assert!(periods.start_grace_period().is_some());
     }
 }

@@ -1,4 +1,4 @@
-//! Requests that wait for a key at this node, and who is answered when their waits end.
+//! The requests blocked on keys on this node, and the replies when they are unblocked.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -6,116 +6,122 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::base::id::VnodeId;
-use crate::command::args::blocking::{is_nothing, wanted};
-use crate::command::row::spec::Keyed;
-use crate::coordinator::waiting::{Ending, Left, Returned, WaitId, Waits};
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::command::args::blocking::{awaited_kind, is_null_reply};
+use crate::command::row::spec::CommandFn;
+use crate::coordinator::waiting::{
+    BlockedQueue, RemovedWaiter, RequeueOutcome, UnblockReason, WaiterId,
+};
 use crate::peer::message::FwdStatus;
 
-use super::KeptRequest;
-use super::batch::{PeerIndex, ReplyTo};
-use super::replies::{Replies, ReplyBytes};
-use super::slab::Ticket;
+use super::OwnedRequest;
+use super::batch::ReplyTo;
+use super::replies::{ReplyBytes, ReplyQueue};
+use super::slab::SlabKey;
 
-/// Where a connection's request waits.
+/// Where a connection's request is blocked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::node) enum WaitsAt {
+pub(in crate::node) enum BlockedAt {
     /// In this node's queues.
-    Here(WaitId),
-    /// At another node, to which it was forwarded.
-    There(Ticket),
-    /// In no queue yet: it is kept until somebody coordinates its key.
-    Nowhere,
+    Local(WaiterId),
+    /// On the node to which it was forwarded.
+    Remote(SlabKey),
+    /// In the handover queue, until its key has a coordinator.
+    Queued,
 }
 
-/// A request that waits here.
+/// A request blocked on this node.
 #[derive(Debug)]
-pub(in crate::node) struct Kept {
-    pub(in crate::node) request: Arc<KeptRequest>,
-    pub(in crate::node) run: Keyed,
+pub(in crate::node) struct BlockedClient {
+    pub(in crate::node) request: Arc<OwnedRequest>,
+    pub(in crate::node) run: CommandFn,
     pub(in crate::node) vnode: VnodeId,
     pub(in crate::node) reply_to: ReplyTo,
-    /// Who coordinated when it came, as this node believed.
-    pub(in crate::node) coordinator: Option<PeerIndex>,
+    /// The coordinator in this node's routing table when it arrived.
+    pub(in crate::node) coordinator: Option<MemberIndex>,
 }
 
-/// The requests that wait at this node.
+/// The requests blocked on this node.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Waiting {
+pub(in crate::node) struct BlockedClients {
     count: AtomicUsize,
-    pub(in crate::node) table: Mutex<Table>,
-    /// Whether there are keys to be looked at that no batch has taken.
+    pub(in crate::node) table: Mutex<BlockedTable>,
+    /// Whether there are ready keys that no batch has taken yet.
     pub(in crate::node) is_due: AtomicBool,
 }
 
-/// What the lock guards.
+/// The state behind the lock.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Table {
-    pub(in crate::node) waits: Waits<Kept>,
-    /// Those that peers forwarded, by the peers' numbers.
-    pub(in crate::node) forwarded: HashMap<(PeerIndex, u64), WaitId>,
+pub(in crate::node) struct BlockedTable {
+    pub(in crate::node) waits: BlockedQueue<BlockedClient>,
+    /// The forwarded requests, by peer and request id.
+    pub(in crate::node) forwarded: HashMap<(MemberIndex, u64), WaiterId>,
     pub(in crate::node) due: Vec<Vec<u8>>,
-    /// Those that were sent away when this node stopped, and whose nodes have not said that they
-    /// know.
-    pub(in crate::node) released: HashSet<(PeerIndex, u64)>,
+    /// Requests returned to peers at shutdown that those have not confirmed yet.
+    pub(in crate::node) released: HashSet<(MemberIndex, u64)>,
 }
 
-impl Waiting {
-    /// Whether anybody waits. Whoever changes a key asks while it holds the vnode's lock, or later.
+impl BlockedClients {
+    /// Whether any request is blocked. A writer checks this while it holds the vnode's lock, or
+    /// later.
     pub(in crate::node) fn any(&self) -> bool {
-        // Whoever waits has taken that lock after it was counted.
+        // A blocked request takes that lock after it is counted, so a relaxed load is enough.
         self.count.load(Ordering::Relaxed) > 0
     }
 
-    /// A key has changed; whether somebody waits there.
-    pub(in crate::node) fn changed(&self, key: &[u8]) -> bool {
-        self.table.lock().waits.changed(key)
+    /// Signals a change of `key`. Returns whether a request is blocked on it.
+    pub(in crate::node) fn signal_key(&self, key: &[u8]) -> bool {
+        self.table.lock().waits.on_key_changed(key)
     }
 
     pub(in crate::node) fn any_at(&self, keys: &[&[u8]]) -> bool {
         self.any() && {
             let table = self.table.lock();
-            keys.iter().any(|key| table.waits.has(key))
+            keys.iter().any(|key| table.waits.has_waiters(key))
         }
     }
 
-    /// A request waits from now on. Its number; and its end, if that was called on the way here.
+    /// Blocks a request. Returns its id, and its ending if an unblock was requested in transit.
     pub(in crate::node) fn enter(
         &self,
         keys: &[&[u8]],
         runs: bool,
-        kept: Kept,
-    ) -> (WaitId, Option<Ending>) {
-        let kind = wanted(kept.request.spec);
+        blocked: BlockedClient,
+    ) -> (WaiterId, Option<UnblockReason>) {
+        let kind = awaited_kind(blocked.request.spec);
         let mut table = self.table.lock();
-        let from = match &kept.reply_to {
+        let from = match &blocked.reply_to {
             ReplyTo::Peer { peer, id } => Some((*peer, *id)),
             _ => None,
         };
-        let at_session = session_of(&kept.reply_to);
-        let id = table.waits.enter(kind, keys, runs, kept);
+        let at_session = session_of(&blocked.reply_to);
+        let id = table.waits.enqueue(kind, keys, runs, blocked);
         if let Some(from) = from {
             table.forwarded.insert(from, id);
         }
-        let ending = at_session.and_then(|replies| replies.wait_at(WaitsAt::Here(id)));
+        let ending = at_session.and_then(|replies| replies.block_at(BlockedAt::Local(id)));
         self.count.store(table.waits.len(), Ordering::Relaxed);
         (id, ending)
     }
 
-    /// Whose turn it is at `key`.
+    /// Starts an attempt for the next request blocked on `key`.
     pub(in crate::node) fn begin(
         &self,
         key: &[u8],
-        kind: crate::value::view::Kind,
-    ) -> Option<(WaitId, Arc<KeptRequest>, Keyed)> {
+        kind: crate::value::view::ValueKind,
+    ) -> Option<(WaiterId, Arc<OwnedRequest>, CommandFn)> {
         let mut table = self.table.lock();
-        let (id, kept) = table.waits.begin(key, kind)?;
-        Some((id, kept.request.clone(), kept.run))
+        let (id, blocked) = table.waits.start_next(key, kind)?;
+        Some((id, blocked.request.clone(), blocked.run))
     }
 
-    /// One has left.
-    pub(in crate::node) fn gone(&self, table: &mut Table, left: &Left<Kept>) {
-        if let ReplyTo::Peer { peer, id } = left.wait.reply_to
+    /// Updates the index and count after a request was removed.
+    pub(in crate::node) fn on_removed(
+        &self,
+        table: &mut BlockedTable,
+        left: &RemovedWaiter<BlockedClient>,
+    ) {
+        if let ReplyTo::Peer { peer, id } = left.payload.reply_to
             && table.forwarded.get(&(peer, id)) == Some(&left.id)
         {
             table.forwarded.remove(&(peer, id));
@@ -123,7 +129,7 @@ impl Waiting {
         self.count.store(table.waits.len(), Ordering::Relaxed);
     }
 
-    fn put_off(&self, table: &mut Table, keys: Vec<Vec<u8>>) {
+    fn defer_keys(&self, table: &mut BlockedTable, keys: Vec<Vec<u8>>) {
         if !keys.is_empty() {
             table.due.extend(keys);
             self.is_due.store(true, Ordering::Release);
@@ -132,59 +138,68 @@ impl Waiting {
 
     fn end_with(
         &self,
-        table: &mut Table,
-        left: Left<Kept>,
-        ending: Ending,
+        table: &mut BlockedTable,
+        left: RemovedWaiter<BlockedClient>,
+        ending: UnblockReason,
     ) -> (ReplyTo, ReplyBytes) {
-        self.gone(table, &left);
-        self.put_off(table, left.keys);
-        let reply = ending.reply(left.wait.request.protocol);
-        (left.wait.reply_to, ReplyBytes::from_slice(&reply.bytes))
+        self.on_removed(table, &left);
+        self.defer_keys(table, left.keys);
+        let reply = ending.reply(left.payload.request.protocol);
+        (left.payload.reply_to, ReplyBytes::from_slice(&reply.bytes))
     }
 
-    /// A run has ended with this reply; who is answered, if anybody is.
-    pub(in crate::node) fn settled(
+    /// Handles the reply of an attempt. Returns the reply to deliver, if the request is finished.
+    pub(in crate::node) fn on_attempt_done(
         &self,
-        id: WaitId,
+        id: WaiterId,
         status: FwdStatus,
         reply: ReplyBytes,
     ) -> Option<(ReplyTo, ReplyBytes)> {
         let mut table = self.table.lock();
-        if status == FwdStatus::Ok && is_nothing(&reply) {
-            match table.waits.returned(id) {
-                Returned::Waits | Returned::Unknown => None,
-                Returned::Look(keys) => {
-                    self.put_off(&mut table, keys);
+        if status == FwdStatus::Ok && is_null_reply(&reply) {
+            match table.waits.requeue(id) {
+                RequeueOutcome::Queued | RequeueOutcome::Unknown => None,
+                RequeueOutcome::Recheck(keys) => {
+                    self.defer_keys(&mut table, keys);
                     None
                 }
-                Returned::Ended(left, ending) => Some(self.end_with(&mut table, left, ending)),
+                RequeueOutcome::Unblocked(left, ending) => {
+                    Some(self.end_with(&mut table, left, ending))
+                }
             }
         } else {
-            let left = table.waits.leave(id)?;
-            self.gone(&mut table, &left);
-            self.put_off(&mut table, left.keys);
-            Some((left.wait.reply_to, reply))
+            let left = table.waits.remove(id)?;
+            self.on_removed(&mut table, &left);
+            self.defer_keys(&mut table, left.keys);
+            Some((left.payload.reply_to, reply))
         }
     }
 
-    /// The end of a wait is called; who is answered at once, if anybody is.
-    pub(in crate::node) fn end(&self, id: WaitId, ending: Ending) -> Option<(ReplyTo, ReplyBytes)> {
+    /// Unblocks a request. Returns the reply to deliver now, if any.
+    pub(in crate::node) fn end(
+        &self,
+        id: WaiterId,
+        ending: UnblockReason,
+    ) -> Option<(ReplyTo, ReplyBytes)> {
         let mut table = self.table.lock();
-        let left = table.waits.end(id, ending)?;
+        let left = table.waits.unblock(id, ending)?;
         Some(self.end_with(&mut table, left, ending))
     }
 
-    /// Takes those that wait and do not run, and that `wanted` says yes to.
-    pub(in crate::node) fn take(&self, wanted: impl FnMut(&Kept) -> bool) -> Vec<Kept> {
+    /// Removes the blocked requests that are not running and match `predicate`.
+    pub(in crate::node) fn take(
+        &self,
+        predicate: impl FnMut(&BlockedClient) -> bool,
+    ) -> Vec<BlockedClient> {
         let mut table = self.table.lock();
-        let taken = table.waits.take(wanted);
-        taken.iter().for_each(|left| self.gone(&mut table, left));
-        taken.into_iter().map(|left| left.wait).collect()
+        let taken = table.waits.remove_queued_where(predicate);
+        taken.iter().for_each(|left| self.on_removed(&mut table, left));
+        taken.into_iter().map(|left| left.payload).collect()
     }
 }
 
-/// The connection of this node whose request it is.
-pub(in crate::node) fn session_of(reply_to: &ReplyTo) -> Option<Arc<Replies>> {
+/// The local connection behind `reply_to`, if any.
+pub(in crate::node) fn session_of(reply_to: &ReplyTo) -> Option<Arc<ReplyQueue>> {
     match reply_to {
         ReplyTo::Session { replies, .. } => Some(replies.clone()),
         _ => None,

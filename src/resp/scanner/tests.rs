@@ -1,4 +1,5 @@
-//! The scanner against hand-copied answers of redis-server, an oracle, and hostile bytes.
+//! Tests of the request scanner against replies copied from redis-server, a reference parser (the
+//! oracle), and malformed input.
 
 use proptest::prelude::*;
 use redis_protocol::resp2::decode::decode_range;
@@ -8,17 +9,22 @@ use super::*;
 
 type Request = Vec<Vec<u8>>;
 
-/// A connection: what a session does with a scanner, and nothing else.
+/// A minimal connection that drives a scanner as a session does.
 struct Connection {
-    scanner: Scanner,
-    limits: Limits,
+    scanner: RequestScanner,
+    limits: RequestLimits,
     buffer: Vec<u8>,
     requests: Vec<Request>,
 }
 
 impl Connection {
-    fn new(limits: Limits) -> Connection {
-        Connection { scanner: Scanner::new(), limits, buffer: Vec::new(), requests: Vec::new() }
+    fn new(limits: RequestLimits) -> Connection {
+        Connection {
+            scanner: RequestScanner::new(),
+            limits,
+            buffer: Vec::new(),
+            requests: Vec::new(),
+        }
     }
 
     fn receive(&mut self, piece: &[u8]) -> Result<(), ProtocolError> {
@@ -36,8 +42,8 @@ impl Connection {
     }
 }
 
-/// The requests in `bytes`, received at once and byte by byte, which must not differ.
-fn scan_all(bytes: &[u8], limits: Limits) -> Result<Vec<Request>, ProtocolError> {
+/// Parses `bytes` both at once and byte by byte, and asserts that the results agree.
+fn scan_all(bytes: &[u8], limits: RequestLimits) -> Result<Vec<Request>, ProtocolError> {
     let mut whole = Connection::new(limits);
     let answer = whole.receive(bytes);
     let mut cut = Connection::new(limits);
@@ -48,11 +54,11 @@ fn scan_all(bytes: &[u8], limits: Limits) -> Result<Vec<Request>, ProtocolError>
 }
 
 fn requests(bytes: &[u8]) -> Vec<Request> {
-    scan_all(bytes, Limits::default()).unwrap()
+    scan_all(bytes, RequestLimits::default()).unwrap()
 }
 
 fn error(bytes: &[u8]) -> String {
-    scan_all(bytes, Limits::default()).unwrap_err().to_string()
+    scan_all(bytes, RequestLimits::default()).unwrap_err().to_string()
 }
 
 fn words(text: &str) -> Request {
@@ -70,7 +76,7 @@ fn encode(request: &[Vec<u8>]) -> Vec<u8> {
 }
 
 #[test]
-fn requests_of_both_kinds_in_one_read() {
+fn multibulk_and_inline_requests_parse_from_one_read() {
     let stream = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$0\r\n\r\nGET k\r\n  \r\n\n*0\r\n*-1\r\n*-5\r\nPING\n*1\r\n$4\r\nPI\r\n\r\n";
     assert_eq!(
         requests(stream),
@@ -86,8 +92,8 @@ fn requests_of_both_kinds_in_one_read() {
 #[test]
 fn a_blank_request_is_complete_and_empty() {
     for blank in ["\r\n", "\n", " \t\r\n", "*0\r\n", "*-1\r\n", "*-9223372036854775808\r\n"] {
-        let mut scanner = Scanner::new();
-        let answer = scanner.scan(blank.as_bytes(), &Limits::default());
+        let mut scanner = RequestScanner::new();
+        let answer = scanner.scan(blank.as_bytes(), &RequestLimits::default());
         assert_eq!(answer, Ok(Some(blank.len())), "{blank:?}");
         assert!(scanner.arguments().is_empty());
     }
@@ -95,19 +101,19 @@ fn a_blank_request_is_complete_and_empty() {
 
 #[test]
 fn ranges_point_into_the_source() {
-    let mut scanner = Scanner::new();
+    let mut scanner = RequestScanner::new();
     let buffer = b"*2\r\n$4\r\nECHO\r\n$2\r\nhi\r\nrest";
-    assert_eq!(scanner.scan(buffer, &Limits::default()), Ok(Some(22)));
+    assert_eq!(scanner.scan(buffer, &RequestLimits::default()), Ok(Some(22)));
     assert_eq!(scanner.arguments().ranges().collect::<Vec<_>>(), vec![8..12, 18..20]);
     let buffer = b"ECHO \"hi\"\r\n";
-    assert_eq!(scanner.scan(buffer, &Limits::default()), Ok(Some(11)));
+    assert_eq!(scanner.scan(buffer, &RequestLimits::default()), Ok(Some(11)));
     assert_eq!(scanner.arguments().ranges().collect::<Vec<_>>(), vec![0..4, 4..6]);
     assert_eq!(scanner.arguments().source(buffer), b"ECHOhi");
 }
 
-/// Each answer was copied from a redis-server that was sent the bytes on its left.
+/// Each expected error was copied from a redis-server that received the bytes on its left.
 #[test]
-fn errors_are_worded_as_by_redis() {
+fn error_texts_match_redis() {
     let count = "ERR Protocol error: invalid multibulk length";
     let length = "ERR Protocol error: invalid bulk length";
     let quotes = "ERR Protocol error: unbalanced quotes in request";
@@ -149,18 +155,18 @@ fn errors_are_worded_as_by_redis() {
 }
 
 #[test]
-fn the_offending_byte_is_answered_raw_but_for_line_ends() {
+fn error_quotes_offending_byte_raw_except_line_ends() {
     for (byte, shown) in [(b'\xFF', b'\xFF'), (b'\n', b' '), (b'\r', b' '), (0, 0)] {
         let bytes = [b"*1\r\n".as_slice(), &[byte], b"\r\n"].concat();
         let mut reply = Reply::default();
-        scan_all(&bytes, Limits::default()).unwrap_err().reply(&mut reply);
+        scan_all(&bytes, RequestLimits::default()).unwrap_err().reply(&mut reply);
         let answer = [b"-ERR Protocol error: expected '$', got '".as_slice(), &[shown], b"'\r\n"];
         assert_eq!(reply.bytes, answer.concat());
     }
 }
 
 #[test]
-fn stricter_than_redis() {
+fn malformed_frames_that_redis_accepts_are_rejected() {
     let end = "ERR Protocol error: expected CRLF after bulk";
     assert_eq!(error(b"*1\r\n$4\r\nPINGxx"), end);
     assert_eq!(error(b"*1\r\n$4\r\nPING\rx"), end);
@@ -171,38 +177,39 @@ fn stricter_than_redis() {
 }
 
 #[test]
-fn strangers_get_little() {
-    let stranger = Limits::unauthenticated();
+fn unauthenticated_clients_have_lower_limits() {
+    let unauthenticated = RequestLimits::unauthenticated();
     let ten: Request = vec![vec![b'x'; 16 << 10]; 10];
-    assert_eq!(scan_all(&encode(&ten), stranger), Ok(vec![ten]));
+    assert_eq!(scan_all(&encode(&ten), unauthenticated), Ok(vec![ten]));
     for (bytes, answer) in [
         ("*11\r\n", "ERR Protocol error: unauthenticated multibulk length"),
         ("*2147483648\r\n", "ERR Protocol error: invalid multibulk length"),
         ("*1\r\n$16385\r\n", "ERR Protocol error: unauthenticated bulk length"),
         ("*1\r\n$536870913\r\n", "ERR Protocol error: invalid bulk length"),
     ] {
-        assert_eq!(scan_all(bytes.as_bytes(), stranger).unwrap_err().to_string(), answer);
+        assert_eq!(scan_all(bytes.as_bytes(), unauthenticated).unwrap_err().to_string(), answer);
     }
 }
 
 #[test]
-fn limits_are_exact_however_bytes_are_cut() {
-    let limits = Limits { arguments: 3, bulk: 5, inline: 8, request: 36, ..Limits::default() };
-    let refused = |bytes: &str| scan_all(bytes.as_bytes(), limits).unwrap_err();
+fn limits_are_exact_however_bytes_are_split() {
+    let limits =
+        RequestLimits { arguments: 3, bulk: 5, inline: 8, request: 36, ..RequestLimits::default() };
+    let rejected = |bytes: &str| scan_all(bytes.as_bytes(), limits).unwrap_err();
     assert!(scan_all(b"12345678\r\n12345678\n", limits).is_ok());
-    assert_eq!(refused("123456789\r\n"), ProtocolError::InlineLine);
-    assert_eq!(refused("12345678\r9\n"), ProtocolError::InlineLine);
+    assert_eq!(rejected("123456789\r\n"), ProtocolError::InlineLine);
+    assert_eq!(rejected("12345678\r9\n"), ProtocolError::InlineLine);
     assert!(scan_all(b"*3\r\n$5\r\nabcde\r\n$5\r\nabcde\r\n$3\r\nabc\r\n", limits).is_ok());
-    assert_eq!(refused("*4\r\n"), ProtocolError::Count);
-    assert_eq!(refused("*1\r\n$6\r\n"), ProtocolError::BulkLength);
-    assert_eq!(refused("*3\r\n$5\r\nabcde\r\n$5\r\nabcde\r\n$5\r\n"), ProtocolError::Request);
-    let none = Limits { request: 0, ..limits };
+    assert_eq!(rejected("*4\r\n"), ProtocolError::Count);
+    assert_eq!(rejected("*1\r\n$6\r\n"), ProtocolError::BulkLength);
+    assert_eq!(rejected("*3\r\n$5\r\nabcde\r\n$5\r\nabcde\r\n$5\r\n"), ProtocolError::Request);
+    let none = RequestLimits { request: 0, ..limits };
     assert_eq!(scan_all(b"*1\r\n$0\r\n", none), Err(ProtocolError::Request));
 }
 
 #[test]
-fn a_lowered_bulk_limit_spares_the_argument_under_way() {
-    let mut connection = Connection::new(Limits::default());
+fn lowered_bulk_limit_spares_partial_argument() {
+    let mut connection = Connection::new(RequestLimits::default());
     connection.receive(b"*2\r\n$4\r\nEC").unwrap();
     connection.limits.bulk = 3;
     connection.receive(b"HO\r\n$3\r\nabc\r\n").unwrap();
@@ -210,39 +217,39 @@ fn a_lowered_bulk_limit_spares_the_argument_under_way() {
 }
 
 #[test]
-fn needed_is_a_hint_that_does_not_believe_claims() {
-    let mut scanner = Scanner::new();
+fn needed_does_not_trust_declared_lengths() {
+    let mut scanner = RequestScanner::new();
     let head = b"*2\r\n$3\r\nGET\r\n$100\r\n";
     assert_eq!(scanner.needed(0), 0);
-    assert_eq!(scanner.scan(head, &Limits::default()), Ok(None));
+    assert_eq!(scanner.scan(head, &RequestLimits::default()), Ok(None));
     assert_eq!(scanner.needed(head.len()), 102);
     assert_eq!(scanner.needed(head.len() + 102), 0);
 
-    let mut scanner = Scanner::new();
+    let mut scanner = RequestScanner::new();
     let head = b"*1\r\n$500000000\r\n";
-    assert_eq!(scanner.scan(head, &Limits::default()), Ok(None));
+    assert_eq!(scanner.scan(head, &RequestLimits::default()), Ok(None));
     assert_eq!(scanner.needed(head.len()), 64 << 10);
     assert_eq!(scanner.needed(10_000_000), 10_000_000);
     assert_eq!(scanner.needed(499_999_999), 19);
 }
 
-/// Linear: after every piece only the one argument that is cut lies behind, so no byte is looked at
-/// more than a few times.
+/// After each piece only the one incomplete argument is unparsed, so no byte is read more than a
+/// few times.
 #[test]
-fn a_million_arguments_in_pieces() {
+fn million_arguments_in_pieces_scan_in_linear_time() {
     const COUNT: usize = 1_000_000;
     let mut bytes = format!("*{COUNT}\r\n").into_bytes();
     for index in 0..COUNT {
         let digits = index.to_string();
         bytes.extend_from_slice(format!("${}\r\n{digits}\r\n", digits.len()).as_bytes());
     }
-    let (mut scanner, limits) = (Scanner::new(), Limits::default());
+    let (mut scanner, limits) = (RequestScanner::new(), RequestLimits::default());
     let mut received = 0;
     let consumed = loop {
         received = (received + (16 << 10)).min(bytes.len());
         match scanner.scan(&bytes[..received], &limits).unwrap() {
             Some(consumed) => break consumed,
-            None => assert!(received - scanner.position < 16, "scans again from far behind"),
+            None => assert!(received - scanner.position < 16, "the scanner rescans old bytes"),
         }
     };
     assert_eq!(consumed, bytes.len());
@@ -251,13 +258,16 @@ fn a_million_arguments_in_pieces() {
     assert_eq!(arguments[COUNT - 1], b"999999");
     drop(arguments);
     scanner.scan(b"", &limits).unwrap();
-    assert!(scanner.arguments.ranges.capacity() <= KEPT_MAX, "a long request keeps its memory");
+    assert!(
+        scanner.arguments.ranges.capacity() <= RETAINED_CAPACITY_MAX,
+        "a long request did not free its memory"
+    );
 }
 
 #[test]
 fn no_line_is_searched_twice() {
     for head in ["", "*", "*1\r\n$"] {
-        let (mut scanner, limits) = (Scanner::new(), Limits::default());
+        let (mut scanner, limits) = (RequestScanner::new(), RequestLimits::default());
         let mut buffer = head.as_bytes().to_vec();
         for _ in 0..60_000 {
             buffer.push(b'7');
@@ -267,10 +277,11 @@ fn no_line_is_searched_twice() {
     }
 }
 
-/// A client that never finishes: the scanner ends it before buffer or ranges outgrow the limits.
+/// A client that never completes its request gets an error before the buffer or the ranges exceed
+/// the limits.
 #[test]
-fn half_frames_for_ever_stay_bounded() {
-    let limits = Limits { request: 1 << 20, ..Limits::default() };
+fn endless_partial_frames_use_bounded_memory() {
+    let limits = RequestLimits { request: 1 << 20, ..RequestLimits::default() };
     for (head, body) in [
         ("", "x"),
         ("", "\"x\" "),
@@ -294,7 +305,7 @@ fn half_frames_for_ever_stay_bounded() {
             assert!(connection.scanner.arguments.ranges.capacity() <= 1 << 18);
             ended
         });
-        assert!(ended || connection.buffer.len() < 4, "{head:?} {body:?} goes on for ever");
+        assert!(ended || connection.buffer.len() < 4, "{head:?} {body:?} was never rejected");
     }
 }
 
@@ -307,12 +318,12 @@ fn any_request() -> impl Strategy<Value = Request> {
     prop::collection::vec(argument, 1..6)
 }
 
-/// A request in one of its spellings, blank ones before it.
-fn any_spelling() -> impl Strategy<Value = (Vec<u8>, Request)> {
+/// A request in inline or multibulk encoding, possibly preceded by a blank request.
+fn any_encoding() -> impl Strategy<Value = (Vec<u8>, Request)> {
     let blank = prop::sample::select(vec!["", "\r\n", "\n", " \r\n", "*0\r\n", "*-1\r\n"]);
-    (blank, any_request(), 0..3u8).prop_map(|(blank, request, spelling)| {
+    (blank, any_request(), 0..3u8).prop_map(|(blank, request, encoding)| {
         let mut bytes = blank.as_bytes().to_vec();
-        if spelling == 0 {
+        if encoding == 0 {
             for argument in &request {
                 bytes.extend_from_slice(b" \"");
                 argument.iter().for_each(|byte| bytes.extend(format!("\\x{byte:02X}").bytes()));
@@ -330,8 +341,8 @@ fn any_spelling() -> impl Strategy<Value = (Vec<u8>, Request)> {
     })
 }
 
-/// What the oracle makes of the frame at the front of `bytes`, if it is whole and a flat array of
-/// bulk strings (or blank).
+/// The oracle's parse of the frame at the front of `bytes`, if it is complete and is blank or a
+/// flat array of bulk strings.
 fn oracle(bytes: &[u8]) -> Option<(Request, usize)> {
     let (frame, consumed) = decode_range(bytes).ok()??;
     let arguments = match frame {
@@ -346,14 +357,14 @@ fn oracle(bytes: &[u8]) -> Option<(Request, usize)> {
     Some((arguments.collect::<Option<_>>()?, consumed))
 }
 
-/// Scanner and oracle must read `bytes` alike. The scanner may only be stricter, and not on a frame
-/// that is spelled canonically.
+/// Asserts that the scanner and the oracle parse `bytes` alike. The scanner may be stricter, except
+/// on canonically encoded frames.
 fn compare_with_oracle(bytes: &[u8]) {
     if bytes.first() != Some(&b'*') {
         return;
     }
-    let mut scanner = Scanner::new();
-    let answer = scanner.scan(bytes, &Limits::default());
+    let mut scanner = RequestScanner::new();
+    let answer = scanner.scan(bytes, &RequestLimits::default());
     let expected = oracle(bytes);
     if let Ok(Some(consumed)) = answer {
         let request = scanner.arguments().slices(bytes).iter().map(|part| part.to_vec()).collect();
@@ -377,13 +388,13 @@ fn mutate(bytes: &mut Vec<u8>, kind: u8, at: usize, byte: u8) {
 
 proptest! {
     #[test]
-    fn cuts_do_not_matter(
-        stream in prop::collection::vec(any_spelling(), 0..8),
+    fn result_is_independent_of_read_boundaries(
+        stream in prop::collection::vec(any_encoding(), 0..8),
         cuts in prop::collection::vec(1..40usize, 1..20),
     ) {
         let bytes: Vec<u8> = stream.iter().flat_map(|(bytes, _)| bytes.clone()).collect();
         let expected: Vec<Request> = stream.into_iter().map(|(_, request)| request).collect();
-        let mut connection = Connection::new(Limits::default());
+        let mut connection = Connection::new(RequestLimits::default());
         let (mut rest, mut sizes) = (&bytes[..], cuts.iter().cycle());
         while !rest.is_empty() {
             let (piece, after) = rest.split_at(rest.len().min(*sizes.next().unwrap()));
@@ -418,12 +429,18 @@ fn any_byte() -> impl Strategy<Value = u8> {
     prop_oneof![prop::sample::select(b"\r\n*$-0123456789".to_vec()), any::<u8>()]
 }
 
-/// A seeded storm of spoiled streams in random pieces: no panic, bounded memory, and what a cut
-/// stream answers is what the whole one answers.
+/// Seeded fuzzing with corrupted streams in random pieces: no panic, bounded memory, and the same
+/// result whether or not the stream is split.
 #[test]
 fn fuzz_seeded() {
     let mut random = fastrand::Rng::with_seed(17);
-    let limits = Limits { arguments: 50, bulk: 300, inline: 64, request: 600, ..Limits::default() };
+    let limits = RequestLimits {
+        arguments: 50,
+        bulk: 300,
+        inline: 64,
+        request: 600,
+        ..RequestLimits::default()
+    };
     let alphabet = b"\r\n\r\n*$-0123456789 \"'\\xab\0\xFF";
     for _ in 0..20_000 {
         let mut bytes = Vec::new();

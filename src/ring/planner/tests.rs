@@ -1,4 +1,4 @@
-//! What a plan promises (invariant 20), for clusters that join, leave, and change weights and zones.
+//! Tests of the planner's invariants as members join, leave, and change weights and zones.
 
 use std::collections::BTreeMap;
 
@@ -17,35 +17,35 @@ fn members(rows: &[(u16, u32, u8)]) -> Vec<Member> {
         .collect()
 }
 
-fn site(members: &[Member], n: usize, vnodes: u16) -> Site {
-    Site::new(members, n, vnodes)
+fn planner_for(members: &[Member], n: usize, vnodes: u16) -> Planner {
+    Planner::new(members, n, vnodes)
 }
 
 /// Everything that must hold of any single plan.
 fn check(members: &[Member], vnodes: u16, n: usize, plan: &Assignment) {
-    let site = site(members, n, vnodes);
+    let planner = planner_for(members, n, vnodes);
     assert_eq!(plan.lists.len(), usize::from(vnodes));
     for list in &plan.lists {
-        assert_eq!(list.len(), site.n, "N, capped by the members that claim");
+        assert_eq!(list.len(), planner.n, "N, capped by the members that claim");
         let mut distinct = list.clone();
         distinct.sort_unstable();
         distinct.dedup();
         assert_eq!(distinct.len(), list.len(), "replicas are distinct");
-        check_zones(&site, list);
+        check_zones(&planner, list);
     }
-    for (walker, share) in site.walkers.iter().zip(site.shares()) {
-        let load = plan.load(walker.node) as f64;
-        assert!((load - share).abs() < 1.0, "{} holds {load} of its {share}", walker.node);
+    for (owner, share) in planner.owners.iter().zip(planner.shares()) {
+        let load = plan.load(owner.node) as f64;
+        assert!((load - share).abs() < 1.0, "{} holds {load} of its {share}", owner.node);
     }
 }
 
-/// Zones are as even as their sizes allow: none could give one to another and be better for it.
-fn check_zones(site: &Site, list: &[NodeId]) {
-    let zones = site.spread.base.len();
+/// Checks that the replicas are spread over zones as evenly as the zones' sizes allow.
+fn check_zones(planner: &Planner, list: &[NodeId]) {
+    let zones = planner.spread.base.len();
     let (mut held, mut sizes) = (vec![0usize; zones], vec![0usize; zones]);
-    for walker in &site.walkers {
-        sizes[walker.zone] += 1;
-        held[walker.zone] += usize::from(list.contains(&walker.node));
+    for owner in &planner.owners {
+        sizes[owner.zone] += 1;
+        held[owner.zone] += usize::from(list.contains(&owner.node));
     }
     for (from, &many) in held.iter().enumerate() {
         for (to, &few) in held.iter().enumerate() {
@@ -54,15 +54,15 @@ fn check_zones(site: &Site, list: &[NodeId]) {
     }
 }
 
-/// The moves no plan can do without: what members hold too little of.
-fn moves_least(site: &Site, previous: &Assignment) -> f64 {
-    let lacks = |(walker, share): (&Walker, f64)| {
-        (share.floor() - previous.load(walker.node) as f64).max(0.0)
+/// A lower bound on the moves: the sum of what members lack of their shares.
+fn moves_lower_bound(planner: &Planner, previous: &Assignment) -> f64 {
+    let lacks = |(owner, share): (&TokenOwner, f64)| {
+        (share.floor() - previous.load(owner.node) as f64).max(0.0)
     };
-    site.walkers.iter().zip(site.shares()).map(lacks).sum()
+    planner.owners.iter().zip(planner.shares()).map(lacks).sum()
 }
 
-/// A roster: distinct ids, weights, zones.
+/// Members with distinct ids, as id, weight and zone.
 fn roster(sizes: std::ops::Range<usize>, zones: u8) -> impl Strategy<Value = Vec<(u16, u32, u8)>> {
     proptest::collection::btree_map(1u16..60, (1u32..5, 0..zones), sizes)
         .prop_map(|map| map.into_iter().map(|(id, (weight, zone))| (id, weight, zone)).collect())
@@ -76,7 +76,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(160))]
 
     #[test]
-    fn a_first_plan_keeps_its_promises(
+    fn first_plan_meets_invariants(
         rows in roster(1..10, 4), n in 1usize..6, vnodes in vnode_counts(),
     ) {
         let members = members(&rows);
@@ -89,7 +89,7 @@ proptest! {
     }
 
     #[test]
-    fn any_change_keeps_its_promises(
+    fn plan_after_any_change_meets_invariants(
         before in roster(1..8, 3), after in roster(1..8, 3),
         n in 1usize..5, then in 1usize..5, vnodes in vnode_counts(),
     ) {
@@ -100,9 +100,9 @@ proptest! {
         prop_assert_eq!(&second, &plan(&after, vnodes, then, Some(&second)), "and it stays");
     }
 
-    /// Members of one zone: a join, a leave or a new weight moves what it must and a hair more.
+    /// In one zone, a join, a leave or a new weight moves little more than the minimum.
     #[test]
-    fn moves_are_few(
+    fn change_moves_close_to_the_minimum(
         rows in roster(2..9, 1), newcomer in (60u16..70, 1u32..5, 0u8..1), n in 1usize..4, change in 0..3,
     ) {
         let vnodes = 128;
@@ -115,24 +115,24 @@ proptest! {
         let (before, after) = (members(&rows), members(&changed));
         let first = plan(&before, vnodes, n, None);
         let second = plan(&after, vnodes, n, Some(&first));
-        let site = site(&after, n, vnodes);
-        // Who is in nearly every list leaves the others little choice of partners, and what is
-        // least then is more than a count of what members lack.
-        prop_assume!(site.shares().iter().all(|&share| share < 0.75 * f64::from(vnodes)));
-        let least = moves_least(&site, &first);
-        let hair = after.len() as f64;
+        let planner = planner_for(&after, n, vnodes);
+        // A member in nearly every list constrains the others, and the true minimum then exceeds
+        // this lower bound.
+        prop_assume!(planner.shares().iter().all(|&share| share < 0.75 * f64::from(vnodes)));
+        let least = moves_lower_bound(&planner, &first);
+        let slack = after.len() as f64;
         let moves = second.moves_from(&first) as f64;
-        prop_assert!(moves <= least + hair, "{moves} moves where {least} would do");
+        prop_assert!(moves <= least + slack, "{moves} moves where {least} would do");
     }
 
-    /// Without walls every member coordinates its share.
+    /// If no bound applies, every member coordinates its share.
     #[test]
     fn coordinators_follow_weights(
         rows in roster(1..9, 1), n in 1usize..4, vnodes in vnode_counts(),
     ) {
         let members = members(&rows);
-        let walls = site(&members, n, vnodes).shares().iter().any(|&share| share >= f64::from(vnodes));
-        prop_assume!(!walls);
+        let is_bounded = planner_for(&members, n, vnodes).shares().iter().any(|&share| share >= f64::from(vnodes));
+        prop_assume!(!is_bounded);
         let plan = plan(&members, vnodes, n, None);
         let weights: u32 = rows.iter().map(|row| row.1).sum();
         for (id, weight, _) in rows {
@@ -167,7 +167,7 @@ fn two_zones_of_two_never_hold_both_replicas_in_one() {
 }
 
 #[test]
-fn who_joins_equal_members_takes_its_share_and_nothing_else_moves() {
+fn added_equal_member_takes_its_share_and_nothing_else_moves() {
     let all = members(&(1..=13).map(|id| (id, 1, 0)).collect::<Vec<_>>());
     for (n, vnodes) in [(1, 1_024), (3, 256)] {
         let mut before = plan(&all[..n], vnodes, n, None);
@@ -193,7 +193,7 @@ fn a_zone_that_must_hold_everything_does_and_coordinators_stay_even() {
 }
 
 #[test]
-fn a_member_of_weight_nothing_holds_nothing() {
+fn zero_weight_member_holds_nothing() {
     let mut rows = members(&[(1, 1, 0), (2, 1, 0), (3, 1, 0), (4, 1, 0)]);
     let first = plan(&rows, 64, 3, None);
     rows[3].weight = 0;
@@ -204,21 +204,21 @@ fn a_member_of_weight_nothing_holds_nothing() {
     assert!(plan(&rows, 64, 3, None).lists.iter().all(Vec::is_empty));
 }
 
-/// When one of many members is lost, what it coordinated falls to many.
+/// When one of many members fails, its vnodes go to many successors.
 #[test]
-fn a_loss_is_shared() {
+fn failed_coordinator_has_many_successors() {
     let members = members(&[(1, 1, 0), (2, 1, 0), (3, 1, 0), (4, 1, 0), (5, 1, 0), (6, 1, 0)]);
     let plan = plan(&members, 256, 3, None);
-    let mut heirs: BTreeMap<NodeId, usize> = BTreeMap::new();
+    let mut successors: BTreeMap<NodeId, usize> = BTreeMap::new();
     for list in plan.lists.iter().filter(|list| list[0] == NodeId(1)) {
-        *heirs.entry(list[1]).or_default() += 1;
+        *successors.entry(list[1]).or_default() += 1;
     }
-    assert_eq!(heirs.len(), 5);
-    assert!(heirs.values().all(|&inherited| inherited <= 16), "{heirs:?}");
+    assert_eq!(successors.len(), 5);
+    assert!(successors.values().all(|&inherited| inherited <= 16), "{successors:?}");
 }
 
-/// Frozen: a plan computed by another version of the program must be this one, or nodes of a
-/// cluster that is being upgraded would disagree about who holds what.
+/// Golden test: every release must compute this plan, or nodes would disagree on placement during
+/// an upgrade.
 #[test]
 fn the_plan_of_three_equal_members_is_frozen() {
     let plan = plan(&members(&[(1, 1, 0), (2, 1, 0), (3, 1, 0)]), 8, 2, None);

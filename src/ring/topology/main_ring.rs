@@ -1,10 +1,10 @@
 //! The layout of the main ring: what the topology records, and which nodes hold the ring while it
 //! is `together`.
 //!
-//! The main ring is *aligned* when all its rows have the same lists in the same order and are at
-//! the same stage. It then acts as a single vnode: one node coordinates it, and the quorums of any
-//! row hold for all rows. Nodes of earlier releases pick the same coordinator, because they use
-//! the first replica of each row.
+//! The main ring is *aligned* when all its placements have the same lists in the same order and are
+//! at the same stage. It then acts as a single vnode: one node coordinates it, and the quorums of
+//! any placement hold for all. Nodes of older releases pick the same coordinator, because they use
+//! the first replica of each placement.
 
 use std::cmp::Reverse;
 
@@ -26,7 +26,7 @@ pub fn sort_by_priority(list: &mut [NodeId], members: &[Member]) {
     list.sort_by_key(|&node| (Reverse(weight(node)), node));
 }
 
-/// Plans a ring whose `vnodes` vnodes all lie on the same `n` members. As many nodes of `previous`
+/// Plans a ring whose `vnodes` vnodes all have the same `n` replicas. As many nodes of `previous`
 /// stay as weights and zones allow.
 pub(super) fn plan_together(
     members: &[Member],
@@ -47,7 +47,7 @@ impl Topology {
         self.layout
     }
 
-    /// The same version with another recorded layout. No row changes.
+    /// The same version with another recorded layout. No placement changes.
     #[must_use]
     pub fn with_layout(self, layout: Option<Layout>) -> Topology {
         Topology { layout, ..self }
@@ -56,42 +56,48 @@ impl Topology {
     /// Turns a first topology into that of a cluster founded with `--layout together`. With up to
     /// N nodes nothing needs recording, and the topology stays readable by earlier releases.
     #[must_use]
-    pub fn founded_together(mut self) -> Topology {
-        let (strongest, n) = (self.strongest_first(), self.contract.n());
-        if strongest.len() <= n {
+    pub fn with_initial_together(mut self) -> Topology {
+        let (by_weight, n) = (self.members_by_weight(), self.contract.n());
+        if by_weight.len() <= n {
             return self;
         }
-        let planned = plan_together(&self.members, self.main_vnodes(), n, &strongest[..n]);
-        self.table.iter_mut().zip(planned.lists).for_each(|(row, list)| row.replicas = list);
+        let planned = plan_together(&self.members, self.main_vnodes(), n, &by_weight[..n]);
+        self.table
+            .iter_mut()
+            .zip(planned.lists)
+            .for_each(|(placement, list)| placement.replicas = list);
         self.with_layout(Some(Layout::Together))
     }
 
-    /// The row that all vnodes of the main ring share, if the ring is aligned.
-    pub fn aligned_row(&self) -> Option<&Placement> {
-        self.common_row(|one, other| one == other)
+    /// The placement that all vnodes of the main ring share, if the ring is aligned.
+    pub fn aligned_placement(&self) -> Option<&Placement> {
+        self.common_placement(|one, other| one == other)
     }
 
-    /// The same version with the main ring aligned, if its rows differ only in order. The row
-    /// epochs stay: they fence replica sets, and no set changes.
+    /// The same version with the main ring aligned, if its placements differ only in order. Their
+    /// epochs stay: epochs fence replica sets, and no set changes.
     #[must_use]
     pub fn aligned(mut self) -> Topology {
-        if self.common_row(is_same_set).is_some() {
+        if self.common_placement(is_same_set).is_some() {
             let main = usize::from(self.main_vnodes());
-            for row in &mut self.table[..main] {
-                sort_by_priority(&mut row.replicas, &self.members);
-                sort_by_priority(&mut row.pending, &self.members);
+            for placement in &mut self.table[..main] {
+                sort_by_priority(&mut placement.replicas, &self.members);
+                sort_by_priority(&mut placement.pending, &self.members);
             }
         }
         self
     }
 
-    fn common_row(&self, is_same: impl Fn(&[NodeId], &[NodeId]) -> bool) -> Option<&Placement> {
+    fn common_placement(
+        &self,
+        is_same: impl Fn(&[NodeId], &[NodeId]) -> bool,
+    ) -> Option<&Placement> {
         let first = self.placement(VnodeId(0));
-        let is_like_first = |row: &Placement| {
-            row.stage == first.stage
-                && is_same(&row.replicas, &first.replicas)
-                && is_same(&row.pending, &first.pending)
+        let is_like_first = |placement: &Placement| {
+            placement.stage == first.stage
+                && is_same(&placement.replicas, &first.replicas)
+                && is_same(&placement.pending, &first.pending)
         };
-        self.main_rows().iter().all(is_like_first).then_some(first)
+        self.main_placements().iter().all(is_like_first).then_some(first)
     }
 }

@@ -1,163 +1,185 @@
-//! The rings of a topology: what counts in each, who is to hold them, and the versions of a shift between two.
+//! The rings of a topology: their contracts, their placement, and the versions of a prefix move.
 
 use std::ops::Range;
 
 use crate::base::id::VnodeId;
-use crate::base::wire::{Cursor, Put, WireError};
+use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::ring::contract::Contract;
 use crate::ring::layout::Layout;
 use crate::ring::member::Member;
 use crate::ring::planner::{Assignment, plan};
-use crate::ring::shift::{Phase, Shift, put_shift, shift};
-use crate::ring::side::{Ring, SideRing, put_ring, ring};
+use crate::ring::shift::{MovePhase, PrefixMove, decode_prefix_move, put_prefix_move};
+use crate::ring::side::{KeyspaceRing, Ring, decode_ring, put_ring};
 
 use super::main_ring::plan_together;
 use super::{Epoch, Placement, Topology, decode_placement, encode_placement};
 
 impl Topology {
-    /// The number of vnodes of the main ring: that of `--vnodes`.
+    /// The main ring's vnode count, as set by `--vnodes`.
     pub fn main_vnodes(&self) -> u16 {
-        self.sides.first().map_or(self.vnodes(), |side| side.vnodes().start)
+        self.keyspace_rings
+            .first()
+            .map_or(self.vnodes(), |keyspace_ring| keyspace_ring.vnodes().start)
     }
 
-    /// The other rings, in the order of their vnodes.
-    pub fn side_rings(&self) -> &[SideRing] {
-        &self.sides
+    /// The keyspace rings, in vnode order.
+    pub fn keyspace_rings(&self) -> &[KeyspaceRing] {
+        &self.keyspace_rings
     }
 
     /// The ring of a vnode.
     pub fn ring_at(&self, vnode: VnodeId) -> Ring {
-        self.sides.iter().copied().find(|side| side.has(vnode))
+        self.keyspace_rings.iter().copied().find(|keyspace_ring| keyspace_ring.contains(vnode))
     }
 
-    /// The numbers of a ring's vnodes.
+    /// A ring's range of vnode ids.
     pub fn vnodes_in(&self, ring: Ring) -> Range<u16> {
-        ring.map_or(0..self.main_vnodes(), SideRing::vnodes)
+        ring.map_or(0..self.main_vnodes(), KeyspaceRing::vnodes)
     }
 
-    /// How many copies the members can keep of a ring. While lists of two lengths are in use, the longer ones count.
-    pub fn copies_in(&self, ring: Ring) -> usize {
-        let Some(side) = ring else { return self.contract.n() };
-        let holders = self.members.iter().filter(|member| member.weight > 0).count();
-        let rows = side.vnodes().map(|vnode| self.placement(VnodeId(vnode)));
-        let lengths = rows.flat_map(|row| [row.replicas.len(), row.pending.len()]);
-        lengths.fold(holders, usize::max).min(side.n())
+    /// A ring's effective replication factor. While lists of two lengths are in use, the longer
+    /// ones count.
+    pub fn replica_count_in(&self, ring: Ring) -> usize {
+        let Some(keyspace_ring) = ring else { return self.contract.n() };
+        let weighted_count = self.members.iter().filter(|member| member.weight > 0).count();
+        let placements = keyspace_ring.vnodes().map(|vnode| self.placement(VnodeId(vnode)));
+        let lengths =
+            placements.flat_map(|placement| [placement.replicas.len(), placement.pending.len()]);
+        lengths.fold(weighted_count, usize::max).min(keyspace_ring.n())
     }
 
-    /// Every contract that counts in a ring; there is one at least.
+    /// Every contract in force in a ring; there is at least one.
     pub fn contracts_in(&self, ring: Ring) -> impl Iterator<Item = Contract> + '_ {
         let own = match ring {
             None => Some(self.contract),
-            Some(side) => (!self.keyspaces.uses(side)).then(|| side.idle_contract()),
+            Some(keyspace_ring) => {
+                (!self.keyspaces.uses(keyspace_ring)).then(|| keyspace_ring.idle_contract())
+            }
         };
         own.into_iter().chain(self.keyspaces.contracts_in(ring))
     }
 
-    /// Plans every ring on `members`, the main one with `n` copies, moving as little as possible from `previous`.
+    /// Plans every ring on `members`, the main one with `n` copies, moving as little as possible
+    /// from `previous`.
     pub fn planned(&self, members: &[Member], n: usize, previous: &Assignment) -> Assignment {
-        let rings = [None].into_iter().chain(self.sides.iter().copied().map(Some));
+        let rings = [None].into_iter().chain(self.keyspace_rings.iter().copied().map(Some));
         let lists = rings.flat_map(|ring| {
             let Range { start, end } = self.vnodes_in(ring);
             let lists = previous.lists[start.into()..end.into()].to_vec();
             if ring.is_none() && self.layout == Some(Layout::Together) {
                 return plan_together(members, end, n, &lists[0]).lists;
             }
-            let n = ring.map_or(n, SideRing::n);
+            let n = ring.map_or(n, KeyspaceRing::n);
             plan(members, end - start, n, Some(&Assignment { lists })).lists
         });
         Assignment { lists: lists.collect() }
     }
 
-    /// The side ring for one more keyspace: spread ones are shared. `None`: there is no room for it.
-    pub fn side_ring_for(&self, n: usize, layout: Layout) -> Option<SideRing> {
-        let fits = |side: &SideRing| {
-            (side.n(), side.layout()) == (n, layout)
-                && (layout == Layout::Spread || !self.keyspaces.uses(*side))
+    /// The ring for a new keyspace. Spread rings are shared. `None` if no vnodes are left.
+    pub fn keyspace_ring_for(&self, n: usize, layout: Layout) -> Option<KeyspaceRing> {
+        let fits = |keyspace_ring: &KeyspaceRing| {
+            (keyspace_ring.n(), keyspace_ring.layout()) == (n, layout)
+                && (layout == Layout::Spread || !self.keyspaces.uses(*keyspace_ring))
         };
-        self.sides.iter().copied().find(fits).or_else(|| self.next_side(n, layout))
+        self.keyspace_rings.iter().copied().find(fits).or_else(|| self.next_ring(n, layout))
     }
 
-    fn next_side(&self, n: usize, layout: Layout) -> Option<SideRing> {
-        SideRing::behind(self.main_vnodes(), self.vnodes(), n, layout)
+    fn next_ring(&self, n: usize, layout: Layout) -> Option<KeyspaceRing> {
+        KeyspaceRing::allocate(self.main_vnodes(), self.vnodes(), n, layout)
     }
 
-    fn is_next(&self, side: SideRing) -> bool {
-        self.next_side(side.n(), side.layout()) == Some(side)
+    fn is_next(&self, keyspace_ring: KeyspaceRing) -> bool {
+        self.next_ring(keyspace_ring.n(), keyspace_ring.layout()) == Some(keyspace_ring)
     }
 
-    /// The last shift, unless it is done.
-    pub fn shift(&self) -> Option<&Shift> {
-        self.shift.as_ref()
+    /// The last prefix move, unless it has succeeded.
+    pub fn prefix_move(&self) -> Option<&PrefixMove> {
+        self.prefix_move.as_ref()
     }
 
-    /// The version after this one: a shift is in this phase.
+    /// The next version, with the prefix move in `phase`.
     #[must_use]
-    pub fn shifting(&self, shift: &Shift, phase: Phase) -> Topology {
+    pub fn next_with_move_phase(&self, prefix_move: &PrefixMove, phase: MovePhase) -> Topology {
         let epoch = Epoch(self.epoch.0 + 1);
-        let shift = Shift { phase, since: epoch.0, ..shift.clone() };
-        let born = shift.to.filter(|side| shift.is_closed() && self.is_next(*side));
-        let mut next = Topology { epoch, shift: Some(shift), ..self.clone() };
-        if let Some(side) = born {
-            let together = self.sides.iter().filter(|side| side.layout() == Layout::Together);
+        let prefix_move = PrefixMove { phase, since: epoch.0, ..prefix_move.clone() };
+        let new_ring = prefix_move
+            .to
+            .filter(|keyspace_ring| prefix_move.is_closed() && self.is_next(*keyspace_ring));
+        let mut next = Topology { epoch, prefix_move: Some(prefix_move), ..self.clone() };
+        if let Some(keyspace_ring) = new_ring {
+            let together = self
+                .keyspace_rings
+                .iter()
+                .filter(|keyspace_ring| keyspace_ring.layout() == Layout::Together);
             let main = (self.layout == Some(Layout::Together)).then_some(0);
-            let firsts = together.map(|side| side.vnodes().start).chain(main);
+            let firsts = together.map(|keyspace_ring| keyspace_ring.vnodes().start).chain(main);
             let lists = firsts.map(|first| self.replicas(VnodeId(first)).to_vec());
-            let lists =
-                side.first_plan(&self.members, &Assignment { lists: lists.collect() }).lists;
+            let lists = keyspace_ring
+                .initial_plan(&self.members, &Assignment { lists: lists.collect() })
+                .lists;
             let stable = |replicas| Placement { replicas, epoch, ..Placement::default() };
             next.table.extend(lists.into_iter().map(stable));
-            next.sides.push(side);
+            next.keyspace_rings.push(keyspace_ring);
         }
         next
     }
 
-    /// The version after this one: a shift is done.
+    /// The next version, with the prefix move completed.
     #[must_use]
-    pub fn shifted(&self, shift: &Shift) -> Topology {
-        let keyspaces = self.keyspaces.shifted(shift, self.epoch.0 + 1);
-        Topology { shift: None, ..self.bound_by(self.contract, keyspaces) }
+    pub fn next_with_move_done(&self, prefix_move: &PrefixMove) -> Topology {
+        let keyspaces = self.keyspaces.after_move(prefix_move, self.epoch.0 + 1);
+        Topology { prefix_move: None, ..self.next_with_contracts(self.contract, keyspaces) }
     }
 
     /// Whether there is anything to [append](Topology::encode_rings).
     pub(super) fn has_rings(&self) -> bool {
-        !self.sides.is_empty() || self.shift.is_some()
+        !self.keyspace_rings.is_empty() || self.prefix_move.is_some()
     }
 
-    /// Appends `each side ring and its rows │ 0 │ the ring of each keyspace │ shift`.
-    pub(super) fn encode_rings(&self, out: &mut impl Put) {
-        for &side in &self.sides {
-            put_ring(Some(side), out);
-            side.vnodes().for_each(|vnode| encode_placement(self.placement(VnodeId(vnode)), out));
+    /// Appends `each keyspace ring and its placements │ 0 │ the ring of each keyspace │ prefix move`.
+    pub(super) fn encode_rings(&self, out: &mut impl WireWrite) {
+        for &keyspace_ring in &self.keyspace_rings {
+            put_ring(Some(keyspace_ring), out);
+            keyspace_ring
+                .vnodes()
+                .for_each(|vnode| encode_placement(self.placement(VnodeId(vnode)), out));
         }
         put_ring(None, out);
         self.keyspaces.all().iter().for_each(|one| put_ring(one.ring, out));
-        put_shift(self.shift(), out);
+        put_prefix_move(self.prefix_move(), out);
     }
 
-    /// Reads that into a topology which has the main ring only.
+    /// Decodes that into a topology that has only the main ring.
     pub(super) fn decode_rings(&mut self, cursor: &mut Cursor<'_>) -> Result<(), WireError> {
-        while let Some(side) = ring(cursor)? {
-            if !self.is_next(side) {
-                return Err(WireError::Malformed("place of a side ring"));
+        while let Some(keyspace_ring) = decode_ring(cursor)? {
+            if !self.is_next(keyspace_ring) {
+                return Err(WireError::Malformed("position of a keyspace ring"));
             }
-            self.sides.push(side);
-            for _ in side.vnodes() {
+            self.keyspace_rings.push(keyspace_ring);
+            for _ in keyspace_ring.vnodes() {
                 self.table.push(decode_placement(cursor, &self.members, self.epoch)?);
             }
         }
         self.keyspaces.decode_rings(cursor)?;
-        self.shift = shift(cursor)?;
-        let is_there = |ring: Ring| ring.is_none_or(|side| self.sides.contains(&side));
-        let is_sound = |shift: &Shift| {
-            let is_coming = !shift.is_closed() && shift.to.is_some_and(|side| self.is_next(side));
-            let fits = shift.contract.is_none_or(|one| shift.to.map(SideRing::n) == Some(one.n()));
-            fits && (is_there(shift.to) || is_coming)
+        self.prefix_move = decode_prefix_move(cursor)?;
+        let exists = |ring: Ring| {
+            ring.is_none_or(|keyspace_ring| self.keyspace_rings.contains(&keyspace_ring))
         };
-        let fits = |&side: &SideRing| self.contracts_in(Some(side)).all(|one| one.n() == side.n());
-        let is_sound = self.has_rings()
-            && self.keyspaces.all().iter().all(|one| is_there(one.ring))
-            && self.sides.iter().all(fits)
-            && self.shift().is_none_or(is_sound);
-        if is_sound { Ok(()) } else { Err(WireError::Malformed("rings")) }
+        let is_valid = |prefix_move: &PrefixMove| {
+            let is_coming = !prefix_move.is_closed()
+                && prefix_move.to.is_some_and(|keyspace_ring| self.is_next(keyspace_ring));
+            let fits = prefix_move
+                .contract
+                .is_none_or(|one| prefix_move.to.map(KeyspaceRing::n) == Some(one.n()));
+            fits && (exists(prefix_move.to) || is_coming)
+        };
+        let fits = |&keyspace_ring: &KeyspaceRing| {
+            self.contracts_in(Some(keyspace_ring)).all(|one| one.n() == keyspace_ring.n())
+        };
+        let is_valid = self.has_rings()
+            && self.keyspaces.all().iter().all(|one| exists(one.ring))
+            && self.keyspace_rings.iter().all(fits)
+            && self.prefix_move().is_none_or(is_valid);
+        if is_valid { Ok(()) } else { Err(WireError::Malformed("rings")) }
     }
 }

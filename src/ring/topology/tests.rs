@@ -1,4 +1,4 @@
-//! The topology document: what is made, and what is read.
+//! Tests of building, encoding and decoding topologies.
 
 use super::*;
 use proptest::prelude::*;
@@ -25,14 +25,14 @@ fn decode(bytes: &[u8]) -> Result<Topology, WireError> {
     Ok(topology)
 }
 
-/// A document in the middle of a move, with every field away from its default.
+/// A topology in the middle of a migration, with no field at its default.
 fn moving() -> Topology {
     let mut topology = topology(4, 4);
     topology.epoch = Epoch(300);
     topology.table[1] = Placement {
         replicas: vec![NodeId(2), NodeId(1)],
         pending: vec![NodeId(3), NodeId(1)],
-        stage: Stage::BothReadNew,
+        stage: MigrationStage::BothReadNew,
         epoch: Epoch(299),
     };
     topology.members[2].weight = 70_000;
@@ -40,20 +40,20 @@ fn moving() -> Topology {
 }
 
 #[test]
-fn nobody_coordinates_what_it_has_yet_to_get() {
+fn common_order_is_empty_until_all_members_hold_everything() {
     let four = topology(4, 8);
     let leaving = |member: &Member| match member.node {
         NodeId(4) => Member { weight: 0, ..member.clone() },
         _ => member.clone(),
     };
     let members = four.members.iter().map(leaving).collect();
-    let three = four.after(members, four.contract, four.table.clone()).unwrap();
+    let three = four.next_version(members, four.contract, four.table.clone()).unwrap();
     assert_eq!(three.common_order(), []);
     assert_eq!(topology(3, 8).common_order().len(), 3);
 }
 
 #[test]
-fn one_document_is_frozen() {
+fn topology_encoding_is_frozen() {
     let members = vec![Member { peer_port: 16_379, ..Member::new(NodeId(7), "h", 6_379) }];
     let topology = Topology::from_members("c", members, 2, Contract::default()).unwrap();
     #[rustfmt::skip]
@@ -101,7 +101,7 @@ fn every_flipped_bit_is_refused_or_another_document() {
 }
 
 #[test]
-fn nonsense_is_refused() {
+fn invalid_topologies_are_rejected() {
     let contract = Contract::default();
     let refused =
         |members, vnodes| Topology::from_members("c", members, vnodes, contract).unwrap_err();
@@ -112,14 +112,14 @@ fn nonsense_is_refused() {
     assert_eq!(refused(members(251), 256), TopologyError::Members(251));
     assert!(Topology::from_members("c", members(250), 256, contract).is_ok());
     assert_eq!(refused(vec![Member { weight: 0, ..member(1) }], 8), TopologyError::Members(1));
-    assert_eq!(refused(vec![member(3), member(3)], 8), TopologyError::NodeTwice(NodeId(3)));
+    assert_eq!(refused(vec![member(3), member(3)], 8), TopologyError::DuplicateNode(NodeId(3)));
     let long = "x".repeat(256);
     let member = Member { host: long.clone(), ..member(1) };
     assert_eq!(refused(vec![member], 8), TopologyError::TextTooLong(long));
 }
 
 #[test]
-fn the_order_of_arguments_is_nothing() {
+fn member_order_does_not_matter() {
     let backwards = (1..=5).rev().map(member).collect();
     let other = Topology::from_members("test", backwards, 64, Contract::default()).unwrap();
     assert_eq!(other, topology(5, 64));
@@ -158,7 +158,7 @@ fn one_node_coordinates_one_range_and_names_differ() {
 }
 
 #[test]
-fn stand_ins_are_all_others_spread_over_zones() {
+fn fallbacks_are_all_other_members_spread_over_zones() {
     let zones = ["a", "a", "b", "b", "c", "c", "c"];
     let members = zones.iter().zip(1..).map(|(zone, id)| Member {
         zone: (*zone).to_owned(),

@@ -1,50 +1,56 @@
-//! Writes key files in the background, one segment at a time.
+//! Writes key files (Bitcask hint files) in the background, one segment at a time.
 //!
-//! Invariant: a key file appears, whole and durable, after its segment is durable. Whatever goes wrong,
-//! the segment has no key file, and loses nothing by that.
+//! Invariant: a key file appears atomically and durably, and only after its segment is durable. On
+//! any failure the segment is left without a key file, which loses no data.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use crate::storage::load::key_file::{Draft, key_file_number};
+use crate::storage::load::key_file::{KeyFileBuilder, key_file_number};
 use crate::storage::log::Log;
-use crate::storage::log::frame::Kind;
-use crate::storage::log::scan::{CHUNK, Home, Piece, Scan};
-use crate::storage::log::segment::{HEAD_SIZE, Head, lane_folder};
+use crate::storage::log::frame::FrameKind;
+use crate::storage::log::scan::{CHUNK, FrameScanner, LaneIdentity, ScanItem};
+use crate::storage::log::segment::{SEGMENT_HEADER_SIZE, SegmentHeader, lane_dir};
 
-/// Reads a segment's bytes from an offset.
-pub(super) type Reader = Box<dyn FnMut(u64, &mut [u8]) -> io::Result<usize> + Send + Sync>;
+/// Reads a segment's bytes at an offset.
+pub(super) type SegmentReader = Box<dyn FnMut(u64, &mut [u8]) -> io::Result<usize> + Send + Sync>;
 
-/// A walk over a sealed segment.
-pub(super) fn scan(log: &Arc<Log>, lane: usize, number: u32, len: u64) -> Scan<Reader> {
-    let home = Home { layout: log.layout(), lane: lane as u16 };
-    let log = Arc::clone(log);
-    let read = move |offset, buffer: &mut [u8]| log.read_range(lane, number, offset, buffer);
-    Scan::new(home, len, Box::new(read))
-}
-
-/// Gives each sealed segment its key file, one after the other.
-pub(super) struct KeyFiles {
-    log: Arc<Log>,
-    /// By lane: the segments that have a key file, or that shall have none. `None`: not known yet.
-    settled: Vec<Option<BTreeSet<u32>>>,
-    drafting: Option<Drafting>,
-    written: u64,
-}
-
-struct Drafting {
+/// Creates a scanner for a sealed segment.
+pub(super) fn scan(
+    log: &Arc<Log>,
     lane: usize,
     number: u32,
     len: u64,
-    scan: Scan<Reader>,
-    draft: Draft,
+) -> FrameScanner<SegmentReader> {
+    let home = LaneIdentity { layout: log.layout(), lane: lane as u16 };
+    let log = Arc::clone(log);
+    let read = move |offset, buffer: &mut [u8]| log.read_range(lane, number, offset, buffer);
+    FrameScanner::new(home, len, Box::new(read))
 }
 
-impl KeyFiles {
-    pub(in crate::storage) fn new(log: Arc<Log>) -> KeyFiles {
-        let settled = (0..log.lanes()).map(|_| None).collect();
-        KeyFiles { log, settled, drafting: None, written: 0 }
+/// Writes the key file of each sealed segment in turn.
+pub(super) struct KeyFileWriter {
+    log: Arc<Log>,
+    /// Per lane, the segments that have a key file or will not get one. `None` until the directory
+    /// has been listed.
+    done: Vec<Option<BTreeSet<u32>>>,
+    job: Option<KeyFileJob>,
+    written: u64,
+}
+
+struct KeyFileJob {
+    lane: usize,
+    number: u32,
+    len: u64,
+    scan: FrameScanner<SegmentReader>,
+    builder: KeyFileBuilder,
+}
+
+impl KeyFileWriter {
+    pub(in crate::storage) fn new(log: Arc<Log>) -> KeyFileWriter {
+        let done = (0..log.lanes()).map(|_| None).collect();
+        KeyFileWriter { log, done, job: None, written: 0 }
     }
 
     /// Key files written so far.
@@ -52,108 +58,116 @@ impl KeyFiles {
         self.written
     }
 
-    /// Does a bounded piece of work: bytes of a segment that were walked; `None` if each segment
-    /// has what it shall have.
+    /// Does a bounded amount of work and returns the bytes scanned; `None` if no segment needs a
+    /// key file.
     ///
     /// # Errors
-    /// The disk's. The segment at hand has no key file, and may be given one later.
+    /// A disk error. The current segment has no key file and may get one later.
     pub(in crate::storage) fn step(&mut self) -> io::Result<Option<u64>> {
-        let drafting = match self.drafting.take() {
-            Some(drafting) => Some(drafting),
-            None => self.choose()?,
+        let job = match self.job.take() {
+            Some(job) => Some(job),
+            None => self.next_job()?,
         };
-        let Some(mut drafting) = drafting else { return Ok(None) };
-        let before = drafting.scan.position();
-        let drafted = match drafting.go_on() {
-            // Compaction was faster.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Drafted::Useless,
-            drafted => drafted?,
+        let Some(mut job) = job else { return Ok(None) };
+        let before = job.scan.position();
+        let progress = match job.advance() {
+            // Compaction has removed the segment.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => KeyFileProgress::Abandoned,
+            progress => progress?,
         };
-        let bytes = drafting.scan.position() - before;
-        let (lane, number) = (drafting.lane, drafting.number);
-        match drafted {
-            Drafted::Part => {
-                self.drafting = Some(drafting);
+        let bytes = job.scan.position() - before;
+        let (lane, number) = (job.lane, job.number);
+        match progress {
+            KeyFileProgress::Partial => {
+                self.job = Some(job);
                 return Ok(Some(bytes));
             }
-            Drafted::Whole => self.write(&drafting)?,
-            Drafted::Useless => {}
+            KeyFileProgress::Complete => self.write(&job)?,
+            KeyFileProgress::Abandoned => {}
         }
-        self.settled[lane].get_or_insert_default().insert(number);
+        self.done[lane].get_or_insert_default().insert(number);
         Ok(Some(bytes))
     }
 
-    fn write(&mut self, drafting: &Drafting) -> io::Result<()> {
-        // A key file that survives the machine must not tell of frames that do not.
+    fn write(&mut self, job: &KeyFileJob) -> io::Result<()> {
+        // A key file that survives a power loss must not list frames that do not.
         self.log.sync().map_err(io::Error::other)?;
-        let folder = self.log.folder().join(lane_folder(drafting.lane as u16));
-        drafting.draft.write(&**self.log.disk(), &folder)?;
+        let dir = self.log.dir().join(lane_dir(job.lane as u16));
+        job.builder.write(&**self.log.disk(), &dir)?;
         self.written += 1;
         Ok(())
     }
 
-    fn choose(&mut self) -> io::Result<Option<Drafting>> {
-        for lane in 0..self.settled.len() {
+    fn next_job(&mut self) -> io::Result<Option<KeyFileJob>> {
+        for lane in 0..self.done.len() {
             let segments = self.log.segments(lane);
-            let settled = match &mut self.settled[lane] {
-                Some(settled) => settled,
+            let done = match &mut self.done[lane] {
+                Some(done) => done,
                 unknown => {
-                    let folder = self.log.folder().join(lane_folder(lane as u16));
-                    let names = self.log.disk().list(&folder)?;
+                    let dir = self.log.dir().join(lane_dir(lane as u16));
+                    let names = self.log.disk().list(&dir)?;
                     unknown.insert(names.iter().filter_map(|name| key_file_number(name)).collect())
                 }
             };
             let oldest = segments.first().map_or(u32::MAX, |segment| segment.number);
-            *settled = settled.split_off(&oldest);
-            let without = segments.iter().find(|segment| !settled.contains(&segment.number));
+            *done = done.split_off(&oldest);
+            let without = segments.iter().find(|segment| !done.contains(&segment.number));
             let Some(segment) = without else { continue };
             let (number, len) = (segment.number, segment.len);
-            if let Some(drafting) = self.draft(lane, number, len)? {
-                return Ok(Some(drafting));
+            if let Some(job) = self.start_job(lane, number, len)? {
+                return Ok(Some(job));
             }
-            self.settled[lane].get_or_insert_default().insert(number);
+            self.done[lane].get_or_insert_default().insert(number);
         }
         Ok(None)
     }
 
-    fn draft(&self, lane: usize, number: u32, len: u64) -> io::Result<Option<Drafting>> {
-        let mut head = [0; HEAD_SIZE];
+    fn start_job(&self, lane: usize, number: u32, len: u64) -> io::Result<Option<KeyFileJob>> {
+        let mut head = [0; SEGMENT_HEADER_SIZE];
         let read = self.log.read_range(lane, number, 0, &mut head)?;
-        let (Ok(head), Ok(segment_len)) = (Head::decode(&head[..read]), u32::try_from(len)) else {
+        let (Ok(head), Ok(segment_len)) =
+            (SegmentHeader::decode(&head[..read]), u32::try_from(len))
+        else {
             return Ok(None);
         };
-        let draft = Draft::new(head, segment_len);
-        Ok(Some(Drafting { lane, number, len, scan: scan(&self.log, lane, number, len), draft }))
+        let builder = KeyFileBuilder::new(head, segment_len);
+        Ok(Some(KeyFileJob {
+            lane,
+            number,
+            len,
+            scan: scan(&self.log, lane, number, len),
+            builder,
+        }))
     }
 }
 
-enum Drafted {
-    Part,
-    Whole,
-    /// It is too large, or the segment is damaged: compaction will report that.
-    Useless,
+enum KeyFileProgress {
+    Partial,
+    Complete,
+    /// The key file is too large, or the segment is corrupt (which compaction will report).
+    Abandoned,
 }
 
-impl Drafting {
-    /// Adds about a chunk of the segment.
-    fn go_on(&mut self) -> io::Result<Drafted> {
+impl KeyFileJob {
+    /// Adds about one chunk of the segment.
+    fn advance(&mut self) -> io::Result<KeyFileProgress> {
         let enough = self.scan.position() + CHUNK as u64;
         while self.scan.position() < enough {
-            match self.scan.next(|header| header.kind != Kind::Mark)? {
-                Piece::Frame { offset, header, payload } => {
-                    if !self.draft.add(header.vnode, offset, header.kind, payload) {
-                        return Ok(Drafted::Useless);
+            match self.scan.next(|header| header.kind != FrameKind::Mark)? {
+                ScanItem::Frame { offset, header, payload } => {
+                    if !self.builder.add(header.vnode, offset, header.kind, payload) {
+                        return Ok(KeyFileProgress::Abandoned);
                     }
                 }
-                Piece::Damaged { .. } => return Ok(Drafted::Useless),
-                Piece::End => break,
+                ScanItem::Corrupt { .. } => return Ok(KeyFileProgress::Abandoned),
+                ScanItem::End => break,
             }
         }
         Ok(match self.scan.position() {
-            position if position == self.len => Drafted::Whole,
-            position if position >= enough => Drafted::Part,
-            // The file has become shorter than it was.
-            _ => Drafted::Useless,
+            position if position == self.len => KeyFileProgress::Complete,
+            position if position >= enough => KeyFileProgress::Partial,
+            // The file has been truncated.
+            _ => KeyFileProgress::Abandoned,
         })
     }
 }

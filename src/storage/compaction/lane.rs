@@ -1,92 +1,95 @@
-//! What compaction knows of one lane: how much is alive in it, and how far its work is.
+//! Per-lane compaction state: the estimate of live bytes and the work in progress.
 
 use std::time::Instant;
 
-use crate::storage::log::pace::eased;
+use crate::storage::log::pace::smoothed_live_bytes;
 
-use super::eras::Eras;
-use super::rewrite::Rewrite;
-use super::walk::Walk;
+use super::eras::Generations;
+use super::rewrite::LaneRewrite;
+use super::walk::SegmentScan;
 
-/// A turn: from one moment until every segment of that moment is gone. No live frame is moved
-/// twice in it.
+/// A full pass over a lane: it ends when every segment that was sealed at its start has been
+/// removed. No live frame is moved twice in one pass.
 #[derive(Default)]
-struct Turn {
-    /// The last segment of the moment.
+struct CompactionPass {
+    /// The last sealed segment at the start of the pass.
     last: u32,
-    /// The lane's live bytes at the moment.
+    /// The lane's live bytes at the start of the pass.
     live: u64,
     /// Bytes moved since.
     moved: u64,
 }
 
-/// See the head of this file.
+/// Compaction state of one lane.
 #[derive(Default)]
-pub(super) struct Lane {
+pub(super) struct LaneCompaction {
     pub(super) running: bool,
     pub(super) stuck: bool,
-    /// It cannot be rewritten.
-    pub(super) is_walked: bool,
-    /// There was no room on the disk, and the lane has some to give back.
-    pub(super) makes_room: bool,
-    /// The last segment that somebody asked for.
-    pub(super) asked: Option<u32>,
-    /// A walk that waits for the disk, and how often it did in a row.
-    pub(super) waiting: Option<Walk>,
+    /// The lane cannot be rewritten.
+    pub(super) must_scan: bool,
+    /// The disk ran full, and the lane has space to reclaim.
+    pub(super) reclaims_space: bool,
+    /// The last segment that a compaction request covers.
+    pub(super) requested_through: Option<u32>,
+    /// A scan that waits for the disk; `waits` counts its consecutive failures.
+    pub(super) waiting: Option<SegmentScan>,
     pub(super) waits: u32,
-    pub(super) eras: Eras,
-    /// A rewrite of the oldest era that lets other lanes go first.
-    pub(super) paused: Option<Rewrite>,
-    /// Which part was alive of what was compacted last.
-    pub(super) alive: Option<f64>,
+    pub(super) generations: Generations,
+    /// A rewrite of the oldest generation that has yielded to other lanes.
+    pub(super) paused: Option<LaneRewrite>,
+    /// The live fraction of the most recently compacted data.
+    pub(super) live_ratio: Option<f64>,
     pub(super) live: u64,
-    /// By which its rate goes, and of when that is.
-    eased: Option<(u64, Instant)>,
-    turn: Turn,
-    /// How often, on average, a live frame is there: a crash leaves those twice that were moved
-    /// and whose old segment was not removed yet, and only an overwrite makes both dead.
+    /// The smoothed live bytes that determine the rate, and when they were computed.
+    smoothed: Option<(u64, Instant)>,
+    pass: CompactionPass,
+    /// Average number of copies of a live frame. A crash duplicates frames that were moved before
+    /// their old segment was removed, and only an overwrite makes both copies dead.
     copies: f64,
 }
 
-impl Lane {
-    pub(super) fn weigh(&mut self, stored: u64) {
+impl LaneCompaction {
+    pub(super) fn update_live(&mut self, stored: u64) {
         self.live = (stored as f64 * self.copies.max(1.0)) as u64;
     }
 
-    /// Its live bytes as far as haste goes.
-    pub(super) fn ease(&mut self, now: Instant) -> u64 {
-        let (before, since) = self.eased.unwrap_or((self.live, now));
-        let live = eased(before, self.live, now.saturating_duration_since(since));
-        self.eased = Some((live, now));
+    /// Updates and returns the smoothed live bytes that determine the rate.
+    pub(super) fn smoothed_live(&mut self, now: Instant) -> u64 {
+        let (before, since) = self.smoothed.unwrap_or((self.live, now));
+        let live = smoothed_live_bytes(before, self.live, now.saturating_duration_since(since));
+        self.smoothed = Some((live, now));
         live
     }
 
-    /// All that was alive is there once, and `last` is the last sealed segment.
-    pub(super) fn begin_anew(&mut self, last: u32, stored: u64) {
+    /// Starts a new pass after a full rewrite, which leaves one copy of each live frame. `last` is
+    /// the last sealed segment.
+    pub(super) fn restart_pass(&mut self, last: u32, stored: u64) {
         self.copies = 1.0;
-        self.turn = Turn { last, live: stored, moved: 0 };
+        self.pass = CompactionPass { last, live: stored, moved: 0 };
     }
 
-    /// Of `size` bytes that are gone, so many were `moved`.
-    pub(super) fn learn(&mut self, moved: u64, size: u64) {
+    /// Records that `moved` of `size` compacted bytes were live.
+    pub(super) fn record_live_ratio(&mut self, moved: u64, size: u64) {
         if size > 0 {
-            self.alive = Some(moved as f64 / size as f64);
+            self.live_ratio = Some(moved as f64 / size as f64);
         }
     }
 
-    /// How many of `size` bytes are still to be moved when so many were, by what was alive last time.
-    pub(super) fn left(&self, size: u64, moved: u64) -> Option<u64> {
-        Some(((size as f64 * self.alive?) as u64).saturating_sub(moved))
+    /// Estimates from the last live ratio how many of `size` bytes remain to be moved after
+    /// `moved`.
+    pub(super) fn estimate_remaining(&self, size: u64, moved: u64) -> Option<u64> {
+        Some(((size as f64 * self.live_ratio?) as u64).saturating_sub(moved))
     }
 
-    /// All up to segment `number` is gone, and `moved` bytes more were alive; `last` is the last sealed one.
-    pub(super) fn count(&mut self, number: u32, moved: u64, last: u32, stored: u64) {
-        self.turn.moved += moved;
-        if number >= self.turn.last {
-            if self.turn.live > 0 {
-                self.copies = self.turn.moved as f64 / self.turn.live as f64;
+    /// Records that all segments up to `number` are removed and another `moved` bytes were live.
+    /// `last` is the last sealed segment.
+    pub(super) fn record_removed(&mut self, number: u32, moved: u64, last: u32, stored: u64) {
+        self.pass.moved += moved;
+        if number >= self.pass.last {
+            if self.pass.live > 0 {
+                self.copies = self.pass.moved as f64 / self.pass.live as f64;
             }
-            self.turn = Turn { last, live: stored, moved: 0 };
+            self.pass = CompactionPass { last, live: stored, moved: 0 };
         }
     }
 }
@@ -95,24 +98,24 @@ impl Lane {
 mod tests {
     use super::*;
 
-    /// What is there twice must not be taken for dead: nothing would ever come of moving it.
+    /// Duplicates must not count as dead bytes: moving them would never reclaim anything.
     #[test]
-    fn a_turn_tells_how_often_live_frames_are_there() {
-        let mut lane = Lane::default();
-        lane.count(1, 70, 3, 100);
-        lane.weigh(100);
-        assert_eq!(lane.live, 100, "nothing is known before the first whole turn");
-        lane.count(2, 80, 4, 100);
-        lane.weigh(100);
+    fn full_pass_measures_duplicate_live_frames() {
+        let mut lane = LaneCompaction::default();
+        lane.record_removed(1, 70, 3, 100);
+        lane.update_live(100);
+        assert_eq!(lane.live, 100, "nothing is known before the first full pass");
+        lane.record_removed(2, 80, 4, 100);
+        lane.update_live(100);
         assert_eq!(lane.live, 100);
-        lane.count(3, 70, 5, 100);
-        lane.weigh(100);
+        lane.record_removed(3, 70, 5, 100);
+        lane.update_live(100);
         assert_eq!(lane.live, 150, "a hundred bytes were moved as a hundred and fifty");
-        lane.weigh(0);
-        assert_eq!(lane.live, 0, "what was deleted is dead, however often it is there");
-        lane.count(4, 40, 6, 100);
-        lane.count(5, 40, 7, 100);
-        lane.weigh(100);
+        lane.update_live(0);
+        assert_eq!(lane.live, 0, "all copies of a deleted key are dead");
+        lane.record_removed(4, 40, 6, 100);
+        lane.record_removed(5, 40, 7, 100);
+        lane.update_live(100);
         assert_eq!(lane.live, 100, "overwriting makes all copies dead");
     }
 }

@@ -1,4 +1,4 @@
-//! Compaction: gives back the disk's space that dead frames hold.
+//! Log compaction: reclaims the disk space of dead WAL frames.
 //!
 //! ```text
 //!  lane   ┌────────┬────────┬────────┬┄┄┄┄┄┄┄┬────────┐
@@ -9,24 +9,27 @@
 //!             └ dead: nothing     then: sync, remove the file and its key file
 //! ```
 //!
-//! A lane's segments go from the oldest on (a queue, as in Rosenblum and Ousterhout's log,
-//! 1992, at its simplest). That keeps the order of frames the order of states: whatever a Gone or a
-//! State supersedes lies before it, so in the oldest segment a Gone supersedes nothing any more.
-//! At twice the live bytes, uniform overwriting leaves a fifth of the oldest segment alive, and the
-//! worst case, data that is never touched again, costs one byte moved for each byte written.
+//! A lane's segments are compacted oldest first (the simplest form of the log cleaner in Rosenblum
+//! and Ousterhout, 1992). This keeps frames in the order of the states they describe: whatever a
+//! Gone or State frame supersedes precedes it, so a Gone frame in the oldest segment is no longer
+//! needed. At twice the live bytes, uniform overwrites leave a fifth of the oldest segment live.
+//! The worst case, data that is never updated, moves one byte per byte written.
 //!
-//! When and how fast: see `pace`. Where hardly anything is alive in the lane, or little in its oldest [era](self::eras),
-//! that is not walked but [rewritten](self::rewrite), if there is room for what is alive in it once more. On a full disk
-//! it is walked: that needs room for what is alive in one segment, and half of one is still set aside when
-//! writes begin to be refused. A lane that has to wait for the disk lets the others go first.
+//! `pace` decides when and how fast to compact. If little is live in the lane or in its oldest
+//! [generation](self::eras), that part is [rewritten](self::rewrite) from memory instead of
+//! scanned, provided there is space for a second copy of its live data. On a full disk it is
+//! scanned: that only needs space for the live data of one segment, and half a segment is still
+//! reserved when writes start to be rejected. A lane that waits for the disk yields to the others.
 //!
-//! Invariants: a segment is removed only when each of its live frames has been written again and
-//! synced, and no sync has failed since the first of them was. Removals are made durable in the
-//! segments' order. A vnode's lock is held for 64 frames, 256 KiB or half a millisecond, whichever
-//! comes first (one frame at least, and long ones beside it: see `large`), and never while the disk is waited for.
+//! Invariants:
+//! - A segment is removed only after all its live frames have been rewritten and synced, with no
+//!   failed fsync since the first of them.
+//! - Removals become durable in segment order.
+//! - A vnode's lock is held for at most 64 frames, 256 KiB or 0.5 ms (but at least one frame; large
+//!   values are moved off-lock, see `large`), and never while waiting for the disk.
 //!
-//! The thread has the same priority as all others, on purpose: one that is put aside while it holds
-//! a vnode's lock would make every client of that vnode wait.
+//! The thread deliberately runs at normal priority: if it were descheduled while holding a vnode's
+//! lock, all clients of that vnode would wait (priority inversion).
 
 mod eras;
 mod key_files;
@@ -61,293 +64,302 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 use super::load::key_file::key_file_name;
-use super::log::disk::remove_if_there;
+use super::log::disk::remove_if_exists;
 use super::log::pace::{LaneBytes, RATE_MIN, lane_size_min, segment_size};
-use super::log::segment::{draft_name, lane_folder, segment_name};
-use super::log::{Log, SegmentView};
+use super::log::segment::{lane_dir, segment_name, temp_name};
+use super::log::{Log, SegmentInfo};
 use super::store::Store;
 
-use key_files::KeyFiles;
-use lane::Lane;
-use rewrite::{Rewrite, Stride};
-use walk::{Trouble, Walk};
+use key_files::KeyFileWriter;
+use lane::LaneCompaction;
+use rewrite::{LaneRewrite, RewriteStep};
+use walk::{SegmentScan, SegmentScanError};
 
-/// Bytes a second that are walked at least when somebody asked for it, or waits for room.
-const RATE_ASKED: u64 = 128 << 20;
+/// Minimum scan rate, in bytes per second, when compaction was requested or the disk is full.
+const RATE_URGENT: u64 = 128 << 20;
 
-/// How long to wait when the disk refuses something.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Delay before retrying after a disk error.
+const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-const DEAD: &str = "compaction has ended by a bug: the log grows until the node is started again";
+const PANIC_MESSAGE: &str =
+    "compaction thread panicked; the WAL will grow until the node is restarted";
 
-/// How long to wait when there is nothing to do.
-const REST: Duration = Duration::from_millis(50);
+/// Pause when there is nothing to do.
+const IDLE_PAUSE: Duration = Duration::from_millis(50);
 
-// ---- what others may see and ask --------------------------------------------------------------------
+// ---- status and control ----
 
-/// A lane that cannot be walked any further.
+/// A lane whose scan cannot proceed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Stuck {
+pub struct StuckLane {
     /// The lane.
     pub lane: usize,
-    /// The segment that is in the way.
+    /// The segment that blocks the scan.
     pub number: u32,
-    /// Where in it, in bytes.
+    /// Byte offset of the problem in that segment.
     pub offset: u64,
-    /// What is there.
-    pub obstacle: Obstacle,
+    /// What blocks the scan.
+    pub reason: StuckReason,
 }
 
-/// What compaction cannot get over.
+/// Why compaction of a lane cannot proceed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Obstacle {
-    /// Damaged bytes.
-    Damage,
-    /// A record of a collection that does not fit one frame any more, so it cannot be moved.
-    Length,
+pub enum StuckReason {
+    /// Corrupt bytes.
+    Corruption,
+    /// A record of a collection that has outgrown the maximum frame size and so cannot be moved.
+    RecordTooLarge,
 }
 
-impl fmt::Display for Stuck {
+impl fmt::Display for StuckLane {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Stuck { lane, number, offset, obstacle } = self;
-        let (folder, name) = (lane_folder(*lane as u16), segment_name(*number));
-        match obstacle {
-            Obstacle::Damage => write!(
+        let StuckLane { lane, number, offset, reason } = self;
+        let (dir, name) = (lane_dir(*lane as u16), segment_name(*number));
+        match reason {
+            StuckReason::Corruption => write!(
                 f,
-                "{folder}/{name} is damaged at {offset}: this lane is compacted again when all of it can \
-                 be written anew"
+                "{dir}/{name} is corrupt at offset {offset}; compaction of this lane resumes \
+                 once it can be rewritten from memory"
             ),
-            Obstacle::Length => write!(
+            StuckReason::RecordTooLarge => write!(
                 f,
-                "{folder}/{name} has at {offset} a part of a collection that is too large: this lane is \
-                 not compacted any more"
+                "{dir}/{name} has a record of an oversized collection at offset {offset}; \
+                 compaction of this lane has stopped"
             ),
         }
     }
 }
 
-/// How compaction goes, for INFO.
+/// Compaction progress and statistics, for INFO.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct Status {
+pub struct CompactionStatus {
     /// Whether a segment is being compacted.
     pub running: bool,
-    /// Whether somebody asked for all segments, and not all are done.
-    pub asked: bool,
-    /// Bytes of the segments that were asked for.
-    pub asked_bytes: u64,
-    /// How many of them are done.
-    pub asked_bytes_done: u64,
-    /// How long the last request took; `None`: there was none yet.
+    /// Whether a requested full compaction is still in progress.
+    pub requested: bool,
+    /// Total bytes of the segments that the request covers.
+    pub requested_bytes: u64,
+    /// How many of those bytes are done.
+    pub requested_bytes_done: u64,
+    /// Duration of the last request; `None` if there has been none.
     pub last_duration: Option<Duration>,
-    /// Whether the last request went through.
+    /// Whether the last request failed.
     pub last_failed: bool,
-    /// Segments that were removed since the start.
+    /// Segments removed since startup.
     pub segments: u64,
-    /// Bytes that were walked since the start.
-    pub walked: u64,
-    /// Bytes of them that were moved.
+    /// Bytes scanned since startup.
+    pub scanned: u64,
+    /// Scanned bytes that were live and were moved.
     pub moved: u64,
-    /// Bytes of the segments that were removed.
+    /// Total bytes of the removed segments.
     pub removed: u64,
-    /// Key files that were written.
+    /// Key files written.
     pub key_files: u64,
-    /// What went wrong last.
+    /// The most recent error.
     pub last_error: Option<String>,
     /// The lanes that cannot be compacted any further.
-    pub stuck: Vec<Stuck>,
-    /// Whether the thread has ended by a bug, so that nothing is compacted any more.
-    pub dead: bool,
+    pub stuck: Vec<StuckLane>,
+    /// Whether the thread has panicked, so that nothing is compacted any more.
+    pub panicked: bool,
 }
 
-impl Status {
-    /// Why the log is not compacted as it should be, if it is not.
-    pub fn obstacle(&self) -> Option<String> {
-        if self.dead { Some(DEAD.to_owned()) } else { self.stuck.first().map(Stuck::to_string) }
+impl CompactionStatus {
+    /// Why the log cannot be fully compacted, if that is the case.
+    pub fn blocked_reason(&self) -> Option<String> {
+        if self.panicked {
+            Some(PANIC_MESSAGE.to_owned())
+        } else {
+            self.stuck.first().map(StuckLane::to_string)
+        }
     }
 }
 
-/// What the compacting thread shares with everybody else.
+/// State shared between the compaction thread and the rest of the node.
 #[derive(Debug, Default)]
-pub struct Compaction {
-    status: Mutex<Status>,
-    bell: Mutex<Bell>,
-    rung: Condvar,
+pub struct CompactionHandle {
+    status: Mutex<CompactionStatus>,
+    signals: Mutex<CompactionSignals>,
+    wakeup: Condvar,
     key_files: AtomicBool,
-    /// How many need every segment to stay.
-    holds: Mutex<usize>,
+    /// Number of guards that currently prevent segment removal.
+    removal_guards: Mutex<usize>,
 }
 
-/// While it lives, no segment is removed.
+/// Prevents the removal of segments until dropped.
 #[derive(Debug)]
-pub struct Hold<'a>(&'a Compaction);
+pub struct RemovalGuard<'a>(&'a CompactionHandle);
 
-impl Drop for Hold<'_> {
+impl Drop for RemovalGuard<'_> {
     fn drop(&mut self) {
-        *self.0.holds.lock() -= 1;
+        *self.0.removal_guards.lock() -= 1;
     }
 }
 
 #[derive(Debug, Default)]
-struct Bell {
+struct CompactionSignals {
     stop: bool,
-    asked: bool,
+    requested: bool,
 }
 
-impl Compaction {
-    /// Nothing was done or asked yet.
-    pub fn new() -> Arc<Compaction> {
+impl CompactionHandle {
+    /// Creates an idle handle.
+    pub fn new() -> Arc<CompactionHandle> {
         Arc::default()
     }
 
-    /// Asks for all segments that are sealed now to be compacted, needed or not. `false` if that
-    /// was asked before and is not done yet.
-    pub fn ask(&self) -> bool {
-        let fresh = !std::mem::replace(&mut self.status.lock().asked, true);
+    /// Requests compaction of all currently sealed segments, whether they need it or not. Returns
+    /// `false` if an earlier request is still in progress.
+    pub fn request(&self) -> bool {
+        let fresh = !std::mem::replace(&mut self.status.lock().requested, true);
         if fresh {
-            self.bell.lock().asked = true;
-            self.rung.notify_all();
+            self.signals.lock().requested = true;
+            self.wakeup.notify_all();
         }
         fresh
     }
 
-    /// Whether key files shall be written: they serve a store with a memory budget only.
+    /// Enables or disables key files. Only a store with a memory budget benefits from them.
     pub fn set_key_files(&self, wanted: bool) {
         self.key_files.store(wanted, Ordering::Relaxed);
     }
 
-    /// How it goes.
-    pub fn status(&self) -> Status {
+    /// The current status.
+    pub fn status(&self) -> CompactionStatus {
         self.status.lock().clone()
     }
 
-    /// Ends the thread at its next step.
+    /// Stops the thread at its next step.
     pub fn stop(&self) {
-        self.bell.lock().stop = true;
-        self.rung.notify_all();
+        self.signals.lock().stop = true;
+        self.wakeup.notify_all();
     }
 
-    /// While this is held, no segment is removed.
-    pub fn hold_removals(&self) -> Hold<'_> {
-        *self.holds.lock() += 1;
-        Hold(self)
+    /// Prevents the removal of segments until the guard is dropped.
+    pub fn pause_removals(&self) -> RemovalGuard<'_> {
+        *self.removal_guards.lock() += 1;
+        RemovalGuard(self)
     }
 
-    fn rest(&self, time: Duration) {
-        let mut bell = self.bell.lock();
-        if !bell.stop && !bell.asked {
-            self.rung.wait_for(&mut bell, time);
+    fn sleep(&self, time: Duration) {
+        let mut bell = self.signals.lock();
+        if !bell.stop && !bell.requested {
+            self.wakeup.wait_for(&mut bell, time);
         }
     }
 
-    fn stopped(&self) -> bool {
-        self.bell.lock().stop
+    fn is_stopped(&self) -> bool {
+        self.signals.lock().stop
     }
 }
 
-// ---- the work ---------------------------------------------------------------------------------------
+// ---- the compactor ----
 
-/// What a step came to.
+/// The result of one compaction step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Stepped {
+pub enum CompactionStep {
     /// There is nothing to do.
     Idle,
-    /// So many bytes were walked.
-    Walked {
+    /// Some bytes were processed.
+    Progress {
         /// Bytes of the segment, dead ones included.
         bytes: u64,
     },
-    /// The disk refuses something: it is tried again after a while.
+    /// A disk operation failed and will be retried after a delay.
     Waiting,
 }
 
-/// What has begun and is not over.
-enum Work {
-    Walk(Walk),
-    Rewrite(Rewrite),
+/// The scan or rewrite in progress.
+enum CompactionJob {
+    Scan(SegmentScan),
+    Rewrite(LaneRewrite),
 }
 
-impl Work {
+impl CompactionJob {
     fn lane(&self) -> usize {
         match self {
-            Work::Walk(walk) => walk.lane,
-            Work::Rewrite(rewrite) => rewrite.lane,
+            CompactionJob::Scan(walk) => walk.lane,
+            CompactionJob::Rewrite(rewrite) => rewrite.lane,
         }
     }
 }
 
-/// Compacts, a small step at a time.
+/// Compacts the log incrementally, in small bounded steps.
 pub struct Compactor {
     log: Arc<Log>,
     store: Arc<Store>,
-    shared: Arc<Compaction>,
-    lanes: Vec<Lane>,
-    work: Option<Work>,
-    key_files: KeyFiles,
-    asked_at: Option<Instant>,
-    /// The most that a segment may have.
+    shared: Arc<CompactionHandle>,
+    lanes: Vec<LaneCompaction>,
+    job: Option<CompactionJob>,
+    key_files: KeyFileWriter,
+    requested_at: Option<Instant>,
+    /// Maximum segment size, in bytes.
     segment_size: u32,
-    /// Lanes up to so many bytes are left alone.
-    least: u64,
+    /// Lanes up to this many bytes are not compacted.
+    lane_size_min: u64,
 }
 
 impl Compactor {
-    /// Of this log. Its segments get as large as `segment_size` bytes, or a sixteenth of what is
-    /// alive in their lane.
+    /// Creates a compactor for `log`. Segments grow to `segment_size` bytes or a sixteenth of their
+    /// lane's live bytes, whichever is less.
     pub fn new(
         log: Arc<Log>,
         store: Arc<Store>,
-        shared: Arc<Compaction>,
+        shared: Arc<CompactionHandle>,
         segment_size: u32,
     ) -> Compactor {
-        let lanes = (0..log.lanes()).map(|_| Lane::default()).collect();
-        let key_files = KeyFiles::new(log.clone());
+        let lanes = (0..log.lanes()).map(|_| LaneCompaction::default()).collect();
+        let key_files = KeyFileWriter::new(log.clone());
         let least = lane_size_min(log.lanes());
         Compactor {
             log,
             store,
             shared,
             lanes,
-            work: None,
+            job: None,
             key_files,
-            asked_at: None,
+            requested_at: None,
             segment_size,
-            least,
+            lane_size_min: least,
         }
     }
 
-    /// Leaves no lane alone because it is small.
+    /// Removes the minimum lane size for compaction.
     #[cfg(test)]
-    pub(super) fn mind_small_lanes(&mut self) {
-        self.least = 0;
+    pub(super) fn compact_small_lanes(&mut self) {
+        self.lane_size_min = 0;
     }
 
-    /// Does a bounded piece of work.
-    pub fn step(&mut self) -> Stepped {
+    /// Does a bounded amount of work.
+    pub fn step(&mut self) -> CompactionStep {
         self.take_request();
-        if self.work.is_none() {
-            self.work = self.choose();
+        if self.job.is_none() {
+            self.job = self.choose_job();
         }
-        let Some(work) = self.work.take() else { return self.step_key_file() };
+        let Some(work) = self.job.take() else { return self.step_key_file() };
         self.shared.status.lock().running = true;
         match work {
-            Work::Walk(walk) => self.go_on(walk),
-            Work::Rewrite(rewrite) => self.rewrite_on(rewrite),
+            CompactionJob::Scan(walk) => self.continue_scan(walk),
+            CompactionJob::Rewrite(rewrite) => self.continue_rewrite(rewrite),
         }
     }
 
-    /// Bytes a second that are to be walked now.
+    /// The current target rate, in bytes per second.
     fn rate(&mut self, now: Instant) -> u64 {
-        let Some(work) = &self.work else { return RATE_MIN * 8 };
+        let Some(work) = &self.job else { return RATE_MIN * 8 };
         let mut bytes = self.bytes(work.lane());
         let lane = &mut self.lanes[work.lane()];
-        let least = if lane.asked.is_some() || lane.makes_room { RATE_ASKED } else { RATE_MIN };
-        bytes.live = lane.ease(now);
+        let least = if lane.requested_through.is_some() || lane.reclaims_space {
+            RATE_URGENT
+        } else {
+            RATE_MIN
+        };
+        bytes.live = lane.smoothed_live(now);
         bytes.all = match work {
-            Work::Walk(walk) => bytes.all.saturating_sub(walk.position()),
-            Work::Rewrite(rewrite) if rewrite.only.is_some() => {
-                bytes.all + lane.left(rewrite.size, rewrite.moved).unwrap_or(0)
+            CompactionJob::Scan(walk) => bytes.all.saturating_sub(walk.position()),
+            CompactionJob::Rewrite(rewrite) if rewrite.generation.is_some() => {
+                bytes.all + lane.estimate_remaining(rewrite.size, rewrite.moved).unwrap_or(0)
             }
-            Work::Rewrite(_) => bytes.all,
+            CompactionJob::Rewrite(_) => bytes.all,
         };
         bytes.rate().max(least)
     }
@@ -356,11 +368,11 @@ impl Compactor {
         let all = self.log.lane_bytes(lane);
         let sealed: u64 = self.log.segments(lane).iter().map(|segment| segment.len).sum();
         let (live, active) = (self.lanes[lane].live, all.saturating_sub(sealed));
-        LaneBytes { all, live, active, least: self.least }
+        LaneBytes { all, live, active, size_min: self.lane_size_min }
     }
 
     fn take_request(&mut self) {
-        if !std::mem::take(&mut self.shared.bell.lock().asked) {
+        if !std::mem::take(&mut self.shared.signals.lock().requested) {
             return;
         }
         let (mut bytes, mut stuck) = (0, false);
@@ -368,45 +380,51 @@ impl Compactor {
             let segments = self.log.segments(number);
             stuck |= lane.stuck;
             if !lane.stuck {
-                lane.asked = segments.last().map(|last| last.number);
+                lane.requested_through = segments.last().map(|last| last.number);
                 bytes += segments.iter().map(|segment| segment.len).sum::<u64>();
             }
         }
-        self.asked_at = Some(Instant::now());
+        self.requested_at = Some(Instant::now());
         let mut status = self.shared.status.lock();
-        (status.asked_bytes, status.asked_bytes_done) = (bytes, 0);
-        (status.asked, status.last_failed) = (true, stuck);
+        (status.requested_bytes, status.requested_bytes_done) = (bytes, 0);
+        (status.requested, status.last_failed) = (true, stuck);
     }
 
-    /// The segment that needs it most.
-    fn choose(&mut self) -> Option<Work> {
+    /// Picks the lane that needs compaction most, and how to compact it.
+    fn choose_job(&mut self) -> Option<CompactionJob> {
         for number in 0..self.lanes.len() {
             let lane_of = |vnode| self.log.lane(vnode) == number;
-            self.lanes[number].weigh(self.store.stored(lane_of));
-            self.lanes[number].ease(Instant::now());
+            self.lanes[number].update_live(self.store.stored(lane_of));
+            self.lanes[number].smoothed_live(Instant::now());
             let size = segment_size(self.lanes[number].live, self.segment_size);
             self.log.set_segment_size(number, size);
-            if let Some(size) = self.bytes(number).era_size() {
-                self.lanes[number].eras.go_on(&self.log, &self.store, number, size);
+            if let Some(size) = self.bytes(number).generation_size() {
+                self.lanes[number].generations.start_next_if_due(
+                    &self.log,
+                    &self.store,
+                    number,
+                    size,
+                );
             }
         }
         let mut most = None;
-        let lacks_room = self.log.lacks_room();
+        let lacks_space = self.log.lacks_space();
         for number in 0..self.lanes.len() {
             let now = self.bytes(number);
             let bytes = self.with_oldest_moved(number).unwrap_or(now);
             let oldest = self.log.segments(number).first().copied();
             let is_stuck = self.lanes[number].stuck && !self.can_rewrite(number);
             let lane = &mut self.lanes[number];
-            lane.asked =
-                lane.asked.filter(|last| oldest.is_some_and(|oldest| oldest.number <= *last));
-            // One segment is room enough for a moment only.
-            lane.makes_room = (lacks_room || lane.makes_room) && now.has_dead();
-            lane.running = bytes.wants(lane.running) || lane.makes_room;
+            lane.requested_through = lane
+                .requested_through
+                .filter(|last| oldest.is_some_and(|oldest| oldest.number <= *last));
+            // Freeing a single segment helps only briefly.
+            lane.reclaims_space = (lacks_space || lane.reclaims_space) && now.has_reclaimable();
+            lane.running = bytes.needs_compaction(lane.running) || lane.reclaims_space;
             let Some(oldest) = oldest.filter(|_| !is_stuck) else { continue };
             let need = (Reverse(lane.waits), bytes.rate());
             let more = most.is_none_or(|(_, _, before)| need > before);
-            if (lane.running || lane.asked.is_some() && !lane.stuck) && more {
+            if (lane.running || lane.requested_through.is_some() && !lane.stuck) && more {
                 most = Some((number, oldest, need));
             }
         }
@@ -417,52 +435,55 @@ impl Compactor {
         let takes_oldest = may_rewrite && self.can_rewrite_oldest(lane);
         let paused = self.lanes[lane].paused.take();
         if may_rewrite && self.can_rewrite(lane) {
-            return Rewrite::new(&self.log, lane).map(Work::Rewrite);
+            return LaneRewrite::new(&self.log, lane).map(CompactionJob::Rewrite);
         }
-        if let Some(oldest) = self.lanes[lane].eras.oldest().filter(|_| takes_oldest) {
-            let begin = || Rewrite::of_oldest(&self.log, lane, oldest);
-            return Some(Work::Rewrite(paused.unwrap_or_else(begin)));
+        if let Some(oldest) = self.lanes[lane].generations.oldest().filter(|_| takes_oldest) {
+            let begin = || LaneRewrite::of_oldest(&self.log, lane, oldest);
+            return Some(CompactionJob::Rewrite(paused.unwrap_or_else(begin)));
         }
-        let walk = begun.unwrap_or_else(|| Walk::new(&self.log, &self.store, lane, oldest));
-        Some(Work::Walk(walk))
+        let walk = begun.unwrap_or_else(|| SegmentScan::new(&self.log, &self.store, lane, oldest));
+        Some(CompactionJob::Scan(walk))
     }
 
-    /// Whether rewriting a lane is the shorter way or the only one, and there is room to go it. Damage
-    /// is no hindrance: memory has what was there, or the start has found that it was lost.
+    /// Whether rewriting a lane is cheaper than scanning it, or the only option, and there is
+    /// enough space. Corruption does not prevent a rewrite: either memory has the data, or recovery
+    /// has already detected the loss.
     fn can_rewrite(&self, lane: usize) -> bool {
         let bytes = self.bytes(lane);
-        let is_walked = self.lanes[lane].is_walked || self.has_cold(lane);
+        let must_scan = self.lanes[lane].must_scan || self.has_cold(lane);
         let pays = bytes.is_mostly_dead() || self.lanes[lane].stuck;
-        !is_walked && pays && self.has_room(lane, bytes.live)
+        !must_scan && pays && self.has_space(lane, bytes.live)
     }
 
-    /// The same of its oldest era.
+    /// Whether a lane's oldest generation can be rewritten.
     fn can_rewrite_oldest(&self, lane: usize) -> bool {
         let moved = |then: LaneBytes| then.all.saturating_sub(self.log.lane_bytes(lane));
-        self.with_oldest_moved(lane).is_some_and(|then| self.has_room(lane, moved(then)))
+        self.with_oldest_moved(lane).is_some_and(|then| self.has_space(lane, moved(then)))
     }
 
-    /// What a lane will weigh when all that is alive in its oldest era is moved. `None`: it is not to be.
+    /// A lane's size once the live data of its oldest generation has been moved. `None` if that
+    /// generation should not be rewritten.
     fn with_oldest_moved(&self, number: usize) -> Option<LaneBytes> {
         let lane = &self.lanes[number];
-        if lane.is_walked || lane.stuck || lane.makes_room || !self.store.is_dated() {
+        if lane.must_scan || lane.stuck || lane.reclaims_space || !self.store.tracks_generations() {
             return None;
         }
-        // What was moved notes a later era, also where a failed sync has lost it. Only a walk finds it again.
+        // A moved key is tagged with a newer generation even if a failed fsync lost its new frame.
+        // Only a scan finds it again.
         if self.log.health().failed_syncs > 0 {
             return None;
         }
-        let segments = lane.eras.oldest()?.segments(&self.log, number);
+        let segments = lane.generations.oldest()?.segments(&self.log, number);
         let size = segments.iter().map(|segment| segment.len).sum();
         let moved = lane.paused.as_ref().map_or(0, |paused| paused.moved);
-        self.bytes(number).with_moved(lane.left(size, moved)?)
+        self.bytes(number).with_moved(lane.estimate_remaining(size, moved)?)
     }
 
-    /// Whether so many bytes may be appended to a lane before any are given back.
-    fn has_room(&self, lane: usize, bytes: u64) -> bool {
+    /// Whether `bytes` can be appended to a lane before any space is reclaimed.
+    fn has_space(&self, lane: usize, bytes: u64) -> bool {
         let segment = segment_size(self.lanes[lane].live, self.segment_size);
-        let free = || self.log.disk().free(self.log.folder()).unwrap_or(0);
-        self.log.refusal().is_none() && free() > bytes + 2 * u64::from(segment)
+        let free = || self.log.disk().free_space(self.log.dir()).unwrap_or(0);
+        self.log.write_error().is_none() && free() > bytes + 2 * u64::from(segment)
     }
 
     fn has_cold(&self, lane: usize) -> bool {
@@ -470,108 +491,114 @@ impl Compactor {
     }
 
     fn end_request(&mut self) {
-        if self.lanes.iter().any(|lane| lane.asked.is_some() && !lane.stuck) {
+        if self.lanes.iter().any(|lane| lane.requested_through.is_some() && !lane.stuck) {
             return;
         }
         let mut status = self.shared.status.lock();
         status.running = false;
-        if let Some(began) = self.asked_at.take() {
+        if let Some(began) = self.requested_at.take() {
             status.last_duration = Some(began.elapsed());
-            status.asked = false;
+            status.requested = false;
         }
     }
 
-    fn go_on(&mut self, mut walk: Walk) -> Stepped {
+    fn continue_scan(&mut self, mut walk: SegmentScan) -> CompactionStep {
         let before = walk.position();
         match self.advance(&mut walk) {
             Ok(done) => {
                 self.lanes[walk.lane].waits = 0;
                 let bytes = walk.position().saturating_sub(before);
-                self.shared.status.lock().walked += bytes;
-                self.work = (!done).then_some(Work::Walk(walk));
-                Stepped::Walked { bytes }
+                self.shared.status.lock().scanned += bytes;
+                self.job = (!done).then_some(CompactionJob::Scan(walk));
+                CompactionStep::Progress { bytes }
             }
-            Err(Trouble::Disk(error)) => {
-                self.note_wait(&error);
+            Err(SegmentScanError::Disk(error)) => {
+                self.report_disk_wait(&error);
                 let lane = &mut self.lanes[walk.lane];
                 lane.waits += 1;
                 lane.waiting = Some(walk);
-                Stepped::Waiting
+                CompactionStep::Waiting
             }
-            Err(Trouble::Damaged(offset)) => self.stick(&walk, offset, Obstacle::Damage),
-            Err(Trouble::TooLong(offset)) => self.stick(&walk, offset, Obstacle::Length),
+            Err(SegmentScanError::Corrupt(offset)) => {
+                self.mark_stuck(&walk, offset, StuckReason::Corruption)
+            }
+            Err(SegmentScanError::TooLarge(offset)) => {
+                self.mark_stuck(&walk, offset, StuckReason::RecordTooLarge)
+            }
         }
     }
 
-    fn note_wait(&self, error: &dyn fmt::Display) {
-        self.note(format!("compaction waits for the disk: {error}"));
+    fn report_disk_wait(&self, error: &dyn fmt::Display) {
+        self.report_error(format!("compaction failed, will retry: {error}"));
     }
 
-    fn wait(&mut self, error: &dyn fmt::Display, rewrite: Rewrite) -> Stepped {
-        self.note_wait(error);
-        self.work = Some(Work::Rewrite(rewrite));
-        Stepped::Waiting
+    fn defer_rewrite(&mut self, error: &dyn fmt::Display, rewrite: LaneRewrite) -> CompactionStep {
+        self.report_disk_wait(error);
+        self.job = Some(CompactionJob::Rewrite(rewrite));
+        CompactionStep::Waiting
     }
 
-    fn rewrite_on(&mut self, mut rewrite: Rewrite) -> Stepped {
-        if rewrite.appends() && self.log.refusal().is_some() {
-            // It gives nothing back before it is through. What is left of the room is for walking.
-            return Stepped::Walked { bytes: 0 };
+    fn continue_rewrite(&mut self, mut rewrite: LaneRewrite) -> CompactionStep {
+        if rewrite.has_more_to_append() && self.log.write_error().is_some() {
+            // A rewrite frees nothing until it is complete. Leave the remaining space for scanning.
+            return CompactionStep::Progress { bytes: 0 };
         }
         let (before, mut appended) = (rewrite.moved, 0);
         match rewrite.step(&self.store, &self.log) {
-            Ok(Stride::Appended(bytes)) => appended = bytes as u64,
-            Ok(Stride::Remove(segment)) => {
+            Ok(RewriteStep::Progress(bytes)) => appended = bytes as u64,
+            Ok(RewriteStep::Remove(segment)) => {
                 if let Err(error) = self.remove(rewrite.lane, segment) {
-                    return self.wait(&error, rewrite);
+                    return self.defer_rewrite(&error, rewrite);
                 }
-                rewrite.removed();
+                rewrite.record_removed();
             }
-            Ok(Stride::Over) => {
-                let (last, stored) = self.last_and_stored(rewrite.lane, 0);
+            Ok(RewriteStep::Done) => {
+                let (last, stored) = self.last_sealed_and_live_bytes(rewrite.lane, 0);
                 let lane = &mut self.lanes[rewrite.lane];
-                if let Some(oldest) = rewrite.only {
-                    lane.eras.end_oldest();
-                    lane.learn(rewrite.moved, rewrite.size);
-                    lane.count(oldest.last, rewrite.moved, last, stored);
-                    // An era is as much as is ever done in a row.
+                if let Some(oldest) = rewrite.generation {
+                    lane.generations.retire_oldest();
+                    lane.record_live_ratio(rewrite.moved, rewrite.size);
+                    lane.record_removed(oldest.last, rewrite.moved, last, stored);
+                    // Rewrite at most one generation in a row.
                     lane.running &= rewrite.size == 0;
-                    return Stepped::Walked { bytes: 0 };
+                    return CompactionStep::Progress { bytes: 0 };
                 }
-                lane.begin_anew(last, stored);
+                lane.restart_pass(last, stored);
                 lane.stuck = false;
                 self.shared.status.lock().stuck.retain(|stuck| stuck.lane != rewrite.lane);
-                return Stepped::Walked { bytes: 0 };
+                return CompactionStep::Progress { bytes: 0 };
             }
-            Ok(Stride::Failed) => return Stepped::Walked { bytes: 0 },
-            Ok(Stride::TooLong) => {
-                self.lanes[rewrite.lane].is_walked = true;
-                return Stepped::Walked { bytes: 0 };
+            Ok(RewriteStep::Failed) => return CompactionStep::Progress { bytes: 0 },
+            Ok(RewriteStep::TooLarge) => {
+                self.lanes[rewrite.lane].must_scan = true;
+                return CompactionStep::Progress { bytes: 0 };
             }
-            Err(error) => return self.wait(&error, rewrite),
+            Err(error) => return self.defer_rewrite(&error, rewrite),
         }
-        // After each segment's worth it is asked anew which lane needs it most, and whether there is room to go on.
+        // After each segment's worth of data, check again which lane needs compaction most and
+        // whether there is space to continue.
         let lane = &mut self.lanes[rewrite.lane];
         let segment = u64::from(segment_size(lane.live, self.segment_size));
-        if rewrite.only.is_some() && rewrite.moved / segment > before / segment {
+        if rewrite.generation.is_some() && rewrite.moved / segment > before / segment {
             lane.paused = Some(rewrite);
         } else {
-            self.work = Some(Work::Rewrite(rewrite));
+            self.job = Some(CompactionJob::Rewrite(rewrite));
         }
         let mut status = self.shared.status.lock();
-        status.walked += appended;
+        status.scanned += appended;
         status.moved += appended;
-        Stepped::Walked { bytes: appended }
+        CompactionStep::Progress { bytes: appended }
     }
 
-    /// The last sealed segment of a lane, or `least`, and the bytes that are alive in it.
-    fn last_and_stored(&self, lane: usize, least: u32) -> (u32, u64) {
+    /// The number of a lane's last sealed segment (`lane_size_min` if there is none), and the
+    /// lane's live bytes.
+    fn last_sealed_and_live_bytes(&self, lane: usize, least: u32) -> (u32, u64) {
         let last = self.log.segments(lane).last().map_or(least, |last| last.number);
         (last, self.store.stored(|vnode| self.log.lane(vnode) == lane))
     }
 
-    /// Takes the walk further. `true`: it is over.
-    fn advance(&mut self, walk: &mut Walk) -> Result<bool, Trouble> {
+    /// Advances the scan. Returns `true` when it is complete.
+    fn advance(&mut self, walk: &mut SegmentScan) -> Result<bool, SegmentScanError> {
         let Some(moved) = walk.step(&self.store, &self.log)? else {
             return Ok(self.finish(walk)?);
         };
@@ -579,82 +606,87 @@ impl Compactor {
         Ok(false)
     }
 
-    /// Removes the segment, unless a sync has failed: then what was moved may be lost, and it is
-    /// moved again.
-    fn finish(&mut self, walk: &mut Walk) -> io::Result<bool> {
-        self.store.move_floors(&self.log, walk.lane, walk.segment.number);
+    /// Removes the segment, unless an fsync has failed. In that case the moved frames may be lost,
+    /// and the scan restarts.
+    fn finish(&mut self, walk: &mut SegmentScan) -> io::Result<bool> {
+        self.store.relocate_watermarks(&self.log, walk.lane, walk.segment.number);
         self.log.sync_lane(walk.lane).map_err(io::Error::other)?;
         if self.log.health().failed_syncs != walk.failed_syncs {
-            *walk = Walk::new(&self.log, &self.store, walk.lane, walk.segment);
+            *walk = SegmentScan::new(&self.log, &self.store, walk.lane, walk.segment);
             return Ok(false);
         }
         self.remove(walk.lane, walk.segment)?;
         let number = walk.segment.number;
-        let (last, stored) = self.last_and_stored(walk.lane, number);
-        self.lanes[walk.lane].learn(walk.alive, walk.segment.len);
-        self.lanes[walk.lane].count(number, walk.alive, last, stored);
+        let (last, stored) = self.last_sealed_and_live_bytes(walk.lane, number);
+        self.lanes[walk.lane].record_live_ratio(walk.moved, walk.segment.len);
+        self.lanes[walk.lane].record_removed(number, walk.moved, last, stored);
         Ok(true)
     }
 
-    /// Removes a segment and its key file, durably.
-    fn remove(&self, lane: usize, segment: SegmentView) -> io::Result<()> {
-        let SegmentView { number, len } = segment;
-        let folder = self.log.folder().join(lane_folder(lane as u16));
+    /// Durably removes a segment and its key file.
+    fn remove(&self, lane: usize, segment: SegmentInfo) -> io::Result<()> {
+        let SegmentInfo { number, len } = segment;
+        let dir = self.log.dir().join(lane_dir(lane as u16));
         let disk = self.log.disk();
-        // Kept until the segment is gone: nobody begins to hold in between.
-        let holds = self.shared.holds.lock();
+        // Stay locked until the segment is removed, so that no guard is taken in between.
+        let holds = self.shared.removal_guards.lock();
         if *holds > 0 {
-            return Err(io::Error::new(io::ErrorKind::ResourceBusy, "a snapshot is being made"));
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, "a snapshot is in progress"));
         }
         let key_file = key_file_name(number);
-        remove_if_there(&**disk, &folder.join(draft_name(&key_file)))?;
-        remove_if_there(&**disk, &folder.join(key_file))?;
+        remove_if_exists(&**disk, &dir.join(temp_name(&key_file)))?;
+        remove_if_exists(&**disk, &dir.join(key_file))?;
         match self.log.remove(lane, number) {
-            // It went the last time, but its name was not durably gone.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => disk.sync_folder(&folder),
+            // The previous attempt removed the file but did not make the removal durable.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => disk.sync_dir(&dir),
             removed => removed,
         }?;
         let mut status = self.shared.status.lock();
         status.segments += 1;
         status.removed += len;
-        if self.lanes[lane].asked.is_some_and(|last| number <= last) {
-            status.asked_bytes_done += len;
+        if self.lanes[lane].requested_through.is_some_and(|last| number <= last) {
+            status.requested_bytes_done += len;
         }
         Ok(())
     }
 
-    fn step_key_file(&mut self) -> Stepped {
+    fn step_key_file(&mut self) -> CompactionStep {
         if !self.shared.key_files.load(Ordering::Relaxed) {
-            return Stepped::Idle;
+            return CompactionStep::Idle;
         }
         match self.key_files.step() {
-            Ok(None) => Stepped::Idle,
+            Ok(None) => CompactionStep::Idle,
             Ok(Some(bytes)) => {
                 self.shared.status.lock().key_files = self.key_files.written();
-                Stepped::Walked { bytes }
+                CompactionStep::Progress { bytes }
             }
             Err(error) => {
-                self.note(format!("key files wait for the disk: {error}"));
-                Stepped::Waiting
+                self.report_error(format!("key file write failed, will retry: {error}"));
+                CompactionStep::Waiting
             }
         }
     }
 
-    fn stick(&mut self, walk: &Walk, offset: u64, obstacle: Obstacle) -> Stepped {
-        let stuck = Stuck { lane: walk.lane, number: walk.segment.number, offset, obstacle };
+    fn mark_stuck(
+        &mut self,
+        walk: &SegmentScan,
+        offset: u64,
+        reason: StuckReason,
+    ) -> CompactionStep {
+        let stuck = StuckLane { lane: walk.lane, number: walk.segment.number, offset, reason };
         let lane = &mut self.lanes[stuck.lane];
-        (lane.stuck, lane.asked) = (true, None);
+        (lane.stuck, lane.requested_through) = (true, None);
         let why = stuck.to_string();
         let mut status = self.shared.status.lock();
         status.last_failed = true;
         status.stuck.push(stuck);
         drop(status);
-        self.note(why);
-        Stepped::Walked { bytes: 0 }
+        self.report_error(why);
+        CompactionStep::Progress { bytes: 0 }
     }
 
-    /// Says an error once, however often it comes.
-    fn note(&self, error: String) {
+    /// Logs an error, unless it repeats the previous one.
+    fn report_error(&self, error: String) {
         let mut status = self.shared.status.lock();
         if status.last_error.as_ref() != Some(&error) {
             tracing::error!("{error}");
@@ -663,40 +695,40 @@ impl Compactor {
     }
 }
 
-/// Tells if the thread ends by a panic.
-struct Witness(Arc<Compaction>);
+/// Reports a panic of the compaction thread.
+struct PanicReporter(Arc<CompactionHandle>);
 
-impl Drop for Witness {
+impl Drop for PanicReporter {
     fn drop(&mut self) {
         if thread::panicking() {
             let mut status = self.0.status.lock();
-            (status.dead, status.running, status.asked, status.last_failed) =
+            (status.panicked, status.running, status.requested, status.last_failed) =
                 (true, false, false, true);
-            status.last_error = Some(DEAD.to_owned());
-            tracing::error!("{DEAD}");
+            status.last_error = Some(PANIC_MESSAGE.to_owned());
+            tracing::error!("{PANIC_MESSAGE}");
         }
     }
 }
 
-/// Compacts and writes key files until it is told to stop: the life of a thread.
-pub fn compact_always(mut compactor: Compactor) {
+/// Main loop of the compaction thread: compacts and writes key files until stopped.
+pub fn compaction_loop(mut compactor: Compactor) {
     let shared = compactor.shared.clone();
-    let _witness = Witness(shared.clone());
+    let _witness = PanicReporter(shared.clone());
     let mut due = Instant::now();
-    while !shared.stopped() {
+    while !shared.is_stopped() {
         match compactor.step() {
-            Stepped::Idle => shared.rest(REST),
-            Stepped::Waiting => shared.rest(PATIENCE),
-            // What was read before is looked at; it was paid for when it was read.
-            Stepped::Walked { bytes: 0 } => {}
-            Stepped::Walked { bytes } => {
-                // What was not used for a while is not made up for in a burst.
-                due = due.max(Instant::now() - REST);
+            CompactionStep::Idle => shared.sleep(IDLE_PAUSE),
+            CompactionStep::Waiting => shared.sleep(DISK_RETRY_DELAY),
+            // This step processed buffered frames, which were charged to the rate limit when read.
+            CompactionStep::Progress { bytes: 0 } => {}
+            CompactionStep::Progress { bytes } => {
+                // Unused budget does not accumulate into a burst.
+                due = due.max(Instant::now() - IDLE_PAUSE);
                 due +=
                     Duration::from_secs_f64(bytes as f64 / compactor.rate(Instant::now()) as f64);
                 let ahead = due.saturating_duration_since(Instant::now());
                 if ahead > Duration::from_millis(1) {
-                    shared.rest(ahead);
+                    shared.sleep(ahead);
                 }
             }
         }

@@ -1,5 +1,5 @@
-//! Rewriting a lane, or its oldest [era](super::eras): what is alive there is written again, and what is
-//! dead is not even read.
+//! Compaction by rewrite: appends the live keys of a lane, or of its oldest
+//! [generation](super::eras), from memory, without reading any dead frame.
 //!
 //! ```text
 //!  lane  ┌────────┬────────┬┄┄┄┄┬────────┬────────┐
@@ -10,13 +10,15 @@
 //!                                    then: sync, remove up to `last`, oldest first
 //! ```
 //!
-//! Redis rewrites its file like this, always. That pays where little is alive; else only the keys of the oldest era
-//! are taken. A walk needs less room on the disk than either, but looks up each dead frame. `pace` tells which is chosen.
+//! Redis's AOF rewrite always works this way. It pays off when little is live; otherwise only the
+//! keys of the oldest generation are rewritten. A scan needs less disk space than either, but looks
+//! up every dead frame. `pace` chooses between them.
 //!
-//! Invariants: a segment is removed only when, since `last` was sealed, each key of the lane's vnodes
-//! was gone, or said in a later frame, or appended as a State; when all of that is synced, and no
-//! sync has failed meanwhile. A vnode's lock is held for about 256 keys (a 256th of its keys, if that is
-//! more), or for one large collection; long ones are written beside it.
+//! Invariants: a segment is removed only after every key of the lane's vnodes has, since `last` was
+//! sealed, been deleted, superseded by a later frame or appended as a State frame; after all of
+//! that is synced; and if no fsync has failed meanwhile. A vnode's lock is held for about 256 keys
+//! (or 1/256 of its keys, if that is more), or for one large collection. Very large collections are
+//! written off-lock.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -26,278 +28,294 @@ use smallvec::SmallVec;
 
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
-use crate::storage::log::frame::{self, HEADER_SIZE, Kind};
-use crate::storage::log::{Log, LogError, SegmentView};
+use crate::storage::log::frame::{self, FrameKind, HEADER_SIZE};
+use crate::storage::log::{Log, LogError, SegmentInfo};
 use crate::storage::store::Store;
 use crate::storage::store::block::{Block, TAGS};
 use crate::storage::store::table::prefetch_start;
 use crate::storage::store::vnode_read::{fits_frame, record_of};
 use crate::storage::store::vnode_write::VnodeWrite;
 
-use super::eras::Oldest;
-use super::large::is_long;
-use super::walk::Unwritten;
+use super::eras::OldestGeneration;
+use super::large::needs_off_lock_move;
+use super::walk::UnwrittenBytes;
 
-/// How many keys, more or less, are appended under one lock.
-const KEYS_AT_ONCE: usize = 256;
+/// Approximate number of keys appended per lock acquisition.
+const KEYS_PER_LOCK: usize = 256;
 
-/// Of an era the keys in so many buckets are appended under one lock.
-const BUCKETS_AT_ONCE: usize = 256;
+/// Buckets visited per lock acquisition when rewriting a generation.
+const BUCKETS_PER_LOCK: usize = 256;
 
 /// Strings up to this size are encoded before the lane's lock is taken.
 const SHORT_SIZE_MAX: usize = 4 << 10;
 
-/// Bytes that are set aside for the frame of such a one.
-const FRAME_SIZE_USUAL: usize = 128;
+/// Buffer space reserved for the frame of each such string.
+const FRAME_SIZE_ESTIMATE: usize = 128;
 
-/// How far a vnode is.
+/// Progress within a vnode.
 #[derive(Clone, Copy, Default)]
-struct Cursor {
-    /// The next tag; of an era, the next bucket.
+struct RewriteCursor {
+    /// The next hash tag; when rewriting a generation, the next bucket.
     at: usize,
-    /// The table's layout in which buckets are counted.
-    layout: u64,
+    /// The table version that the bucket index refers to.
+    table_version: u64,
 }
 
-/// The rewriting of one lane.
-pub(super) struct Rewrite {
+/// A rewrite in progress in one lane.
+pub(super) struct LaneRewrite {
     pub(in crate::storage) lane: usize,
-    /// `None`: all of the lane.
-    pub(super) only: Option<Oldest>,
-    /// Bytes that were appended.
+    /// The generation to rewrite; `None` for the whole lane.
+    pub(super) generation: Option<OldestGeneration>,
+    /// Bytes appended so far.
     pub(super) moved: u64,
-    /// Bytes that are given back.
+    /// Total bytes of the segments to remove.
     pub(super) size: u64,
-    /// What was sealed at the beginning, and is not removed yet.
-    sealed: VecDeque<SegmentView>,
-    /// Its last segment.
+    /// Segments that were sealed at the start and are not yet removed.
+    sealed: VecDeque<SegmentInfo>,
+    /// The last of those segments.
     last: u32,
-    /// The lane's vnodes that are not done.
+    /// The lane's vnodes that are not done yet.
     vnodes: Vec<VnodeId>,
-    /// How far the last of them is.
-    cursor: Cursor,
-    unwritten: Unwritten,
-    /// How many syncs had failed at the beginning.
+    /// Progress within the last of `vnodes`.
+    cursor: RewriteCursor,
+    unwritten: UnwrittenBytes,
+    /// Number of failed fsyncs when the rewrite started.
     failed_syncs: u64,
     is_synced: bool,
-    /// The next long one is appended under the lock.
-    insists: bool,
+    /// Append the next very large collection under the lock, because the off-lock move failed.
+    force_locked: bool,
 }
 
-/// What a step came to.
+/// The result of one rewrite step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Stride {
-    /// So many bytes were appended.
-    Appended(usize),
-    /// Nothing of this segment is alive any more.
-    Remove(SegmentView),
-    /// All is done.
-    Over,
-    /// It cannot be done: there is a memory budget or was one, or a sync has failed.
+pub(super) enum RewriteStep {
+    /// This many bytes were appended.
+    Progress(usize),
+    /// This segment has no live frames left, and the caller should remove it.
+    Remove(SegmentInfo),
+    /// The rewrite is complete.
+    Done,
+    /// The rewrite is aborted: a memory budget is or was set, or an fsync has failed.
     Failed,
-    /// It can never be done: a collection does not fit one frame.
-    TooLong,
+    /// The lane cannot be rewritten at all: a collection exceeds the maximum frame size.
+    TooLarge,
 }
 
-/// What became of some keys.
-enum Appended {
-    /// They are done, and so is all before the cursor; without one, the vnode.
-    All(usize, Option<Cursor>),
-    /// One large collection is; the others are not.
+/// The result of appending a batch of keys.
+enum RewriteBatch {
+    /// The batch is done, and so is everything before the cursor; without a cursor, the whole
+    /// vnode.
+    All(usize, Option<RewriteCursor>),
+    /// One large collection was appended; the rest of the batch was not.
     Large(usize),
-    /// None is: this one takes too long.
-    Long(Vec<u8>),
-    /// One is cold, or does not tell its era.
-    Untold,
-    /// One does not fit one frame.
-    TooLong,
+    /// Nothing was appended: this key must be moved off-lock.
+    OffLock(Vec<u8>),
+    /// A key is cold, or its generation is not tracked.
+    Unavailable,
+    /// A key exceeds the maximum frame size.
+    TooLarge,
 }
 
-impl Rewrite {
-    /// Of a lane; `None` if nothing of it is sealed.
-    pub(in crate::storage) fn new(log: &Log, lane: usize) -> Option<Rewrite> {
+impl LaneRewrite {
+    /// Starts rewriting a whole lane; `None` if it has no sealed segment.
+    pub(in crate::storage) fn new(log: &Log, lane: usize) -> Option<LaneRewrite> {
         let sealed = log.segments(lane);
         let last = sealed.last()?.number;
-        Some(Rewrite::up_to(log, lane, sealed, last))
+        Some(LaneRewrite::up_to(log, lane, sealed, last))
     }
 
-    /// Of a lane's oldest era.
-    pub(super) fn of_oldest(log: &Log, lane: usize, oldest: Oldest) -> Rewrite {
+    /// Starts rewriting a lane's oldest generation.
+    pub(super) fn of_oldest(log: &Log, lane: usize, oldest: OldestGeneration) -> LaneRewrite {
         let sealed = oldest.segments(log, lane);
-        Rewrite { only: Some(oldest), ..Rewrite::up_to(log, lane, sealed, oldest.last) }
+        LaneRewrite {
+            generation: Some(oldest),
+            ..LaneRewrite::up_to(log, lane, sealed, oldest.last)
+        }
     }
 
-    fn up_to(log: &Log, lane: usize, sealed: Vec<SegmentView>, last: u32) -> Rewrite {
-        Rewrite {
+    fn up_to(log: &Log, lane: usize, sealed: Vec<SegmentInfo>, last: u32) -> LaneRewrite {
+        LaneRewrite {
             lane,
-            only: None,
+            generation: None,
             moved: 0,
             size: sealed.iter().map(|segment| segment.len).sum(),
             sealed: sealed.into(),
             last,
             vnodes: log.vnodes_of(lane).collect(),
-            cursor: Cursor::default(),
-            unwritten: Unwritten::default(),
+            cursor: RewriteCursor::default(),
+            unwritten: UnwrittenBytes::default(),
             failed_syncs: log.health().failed_syncs,
             is_synced: false,
-            insists: false,
+            force_locked: false,
         }
     }
 
-    /// Does a bounded piece of work.
+    /// Does a bounded amount of work.
     ///
     /// # Errors
-    /// The disk refuses something. The same is to be tried again later.
+    /// A disk operation failed. Retry the step later.
     pub(in crate::storage) fn step(
         &mut self,
         store: &Store,
         log: &Log,
-    ) -> Result<Stride, LogError> {
-        if self.unwritten.is_much() {
+    ) -> Result<RewriteStep, LogError> {
+        if self.unwritten.is_over_limit() {
             self.unwritten.write_out(log)?;
         }
         if let Some(&vnode) = self.vnodes.last() {
-            return Ok(self.append_some(vnode, store, log));
+            return Ok(self.append_batch(vnode, store, log));
         }
         if !self.is_synced {
-            store.move_floors(log, self.lane, self.last);
+            store.relocate_watermarks(log, self.lane, self.last);
             log.sync()?;
             self.is_synced = true;
             if log.health().failed_syncs != self.failed_syncs {
-                return Ok(Stride::Failed);
+                return Ok(RewriteStep::Failed);
             }
         }
-        Ok(self.sealed.front().map_or(Stride::Over, |segment| Stride::Remove(*segment)))
+        Ok(self.sealed.front().map_or(RewriteStep::Done, |segment| RewriteStep::Remove(*segment)))
     }
 
     /// Whether there is more to append before anything is removed.
-    pub(super) fn appends(&self) -> bool {
+    pub(super) fn has_more_to_append(&self) -> bool {
         !self.vnodes.is_empty()
     }
 
-    /// Notes that the segment that was named to be removed is.
-    pub(super) fn removed(&mut self) {
+    /// Records that the caller has removed the segment that the last step returned.
+    pub(super) fn record_removed(&mut self) {
         self.sealed.pop_front();
     }
 
-    fn append_some(&mut self, vnode: VnodeId, store: &Store, log: &Log) -> Stride {
-        let Rewrite { cursor, last, insists, .. } = *self;
-        let appended = match self.only {
-            Some(oldest) => {
-                store.write(vnode, UnixMs(0), |keys| keys.append_oldest(oldest, cursor, insists))
-            }
+    fn append_batch(&mut self, vnode: VnodeId, store: &Store, log: &Log) -> RewriteStep {
+        let LaneRewrite { cursor, last, force_locked, .. } = *self;
+        let appended = match self.generation {
+            Some(oldest) => store
+                .write(vnode, UnixMs(0), |keys| keys.append_oldest(oldest, cursor, force_locked)),
             None => {
-                let tags = cursor.at..cursor.at + store.tags_at_once(vnode, KEYS_AT_ONCE);
-                store.write(vnode, UnixMs(0), |keys| keys.append_tags(tags, last, insists))
+                let tags = cursor.at..cursor.at + store.tags_per_batch(vnode, KEYS_PER_LOCK);
+                store.write(vnode, UnixMs(0), |keys| keys.append_tags(tags, last, force_locked))
             }
         };
         let bytes = match appended {
-            Appended::All(bytes, next) => {
+            RewriteBatch::All(bytes, next) => {
                 self.cursor = next.unwrap_or_default();
                 if next.is_none() {
                     self.vnodes.pop();
                 }
                 bytes
             }
-            Appended::Large(bytes) => {
-                self.insists = false;
+            RewriteBatch::Large(bytes) => {
+                self.force_locked = false;
                 bytes
             }
-            Appended::Long(key) => {
-                let bytes = store.move_beside(vnode, &key);
-                self.insists = bytes.is_none();
+            RewriteBatch::OffLock(key) => {
+                let bytes = store.move_off_lock(vnode, &key);
+                self.force_locked = bytes.is_none();
                 bytes.unwrap_or_default()
             }
-            Appended::Untold => return Stride::Failed,
-            Appended::TooLong => return Stride::TooLong,
+            RewriteBatch::Unavailable => return RewriteStep::Failed,
+            RewriteBatch::TooLarge => return RewriteStep::TooLarge,
         };
         self.moved += bytes as u64;
-        self.unwritten.note(log, vnode, bytes);
-        Stride::Appended(bytes)
+        self.unwritten.record(log, vnode, bytes);
+        RewriteStep::Progress(bytes)
     }
 }
 
-/// Whether something of the key may be told by segments up to `last` alone.
-fn is_told_before(block: &Block, last: u32) -> bool {
-    block.place().is_none_or(|place| place.segment <= last)
+/// Whether the key's state may depend on frames in segments up to `last`.
+fn may_depend_on_segments_through(block: &Block, last: u32) -> bool {
+    block.position().is_none_or(|place| place.segment <= last)
 }
 
 impl VnodeWrite<'_> {
-    /// Appends the keys whose tag is one of these.
-    fn append_tags(&mut self, tags: Range<usize>, last: u32, insists: bool) -> Appended {
-        let (mut found, mut some) = (Vec::new(), [0; BUCKETS_AT_ONCE]);
+    /// Appends the keys whose hash tag is in `tags`.
+    fn append_tags(&mut self, tags: Range<usize>, last: u32, force_locked: bool) -> RewriteBatch {
+        let (mut found, mut some) = (Vec::new(), [0; BUCKETS_PER_LOCK]);
         let is_wanted =
             |block: &Block| usize::from(block.tag()).wrapping_sub(tags.start) < tags.len();
-        for from in (0..self.table.buckets()).step_by(BUCKETS_AT_ONCE) {
-            let count = self.table.sieve(from..from + BUCKETS_AT_ONCE, is_wanted, &mut some);
+        for from in (0..self.table.buckets()).step_by(BUCKETS_PER_LOCK) {
+            let count =
+                self.table.filter_buckets(from..from + BUCKETS_PER_LOCK, is_wanted, &mut some);
             found.extend_from_slice(&some[..count]);
         }
-        let next = (tags.end < TAGS).then_some(Cursor { at: tags.end, layout: 0 });
-        self.append_again(&found, last, insists, next)
+        let next = (tags.end < TAGS).then_some(RewriteCursor { at: tags.end, table_version: 0 });
+        self.append_buckets(&found, last, force_locked, next)
     }
 
-    /// Appends the next keys of the oldest era. Where the table was laid out anew it begins again, and passes by
-    /// what is done.
-    fn append_oldest(&mut self, oldest: Oldest, cursor: Cursor, insists: bool) -> Appended {
-        if !self.store.is_dated() {
-            return Appended::Untold;
+    /// Appends the next keys of the oldest generation. After a table resize it starts over and
+    /// skips the keys that are done.
+    fn append_oldest(
+        &mut self,
+        oldest: OldestGeneration,
+        cursor: RewriteCursor,
+        force_locked: bool,
+    ) -> RewriteBatch {
+        if !self.store.tracks_generations() {
+            return RewriteBatch::Unavailable;
         }
-        let (layout, buckets) = (self.vnode.layouts, self.table.buckets());
-        let from = if cursor.layout == layout { cursor.at } else { 0 };
-        let (at, mut found) = (from + BUCKETS_AT_ONCE, [0; BUCKETS_AT_ONCE]);
-        let may_be_old = |block: &Block| block.is_dated(oldest.era) | block.is_located();
-        let count = self.table.sieve(from..at, may_be_old, &mut found);
-        let next = (at < buckets).then_some(Cursor { at, layout });
-        self.append_again(&found[..count], oldest.last, insists, next)
+        let (table_version, buckets) = (self.vnode.table_version, self.table.buckets());
+        let from = if cursor.table_version == table_version { cursor.at } else { 0 };
+        let (at, mut found) = (from + BUCKETS_PER_LOCK, [0; BUCKETS_PER_LOCK]);
+        let may_be_old =
+            |block: &Block| block.is_in_generation(oldest.generation) | block.is_located();
+        let count = self.table.filter_buckets(from..at, may_be_old, &mut found);
+        let next = (at < buckets).then_some(RewriteCursor { at, table_version });
+        self.append_buckets(&found[..count], oldest.last, force_locked, next)
     }
 
-    /// Appends a State of the key in each of these buckets, unless it is said after segment `last`
-    /// already. Unless somebody `insists`, a long one is named instead.
-    fn append_again(
+    /// Appends a State frame for the key in each of these buckets, unless its state is already
+    /// logged after segment `last`. Unless `force_locked` is set, a very large collection is
+    /// returned instead of appended.
+    fn append_buckets(
         &mut self,
         found: &[usize],
         last: u32,
-        insists: bool,
-        next: Option<Cursor>,
-    ) -> Appended {
+        force_locked: bool,
+        next: Option<RewriteCursor>,
+    ) -> RewriteBatch {
         found.iter().for_each(|&at| {
             self.table.block_at(at).into_iter().for_each(|block| prefetch_start(block))
         });
-        let (mut large, mut small) = (None, SmallVec::<[usize; 2 * KEYS_AT_ONCE]>::new());
+        let (mut large, mut small) = (None, SmallVec::<[usize; 2 * KEYS_PER_LOCK]>::new());
         for &at in found {
-            match self.table.block_at(at).filter(|block| is_told_before(block, last)) {
+            match self
+                .table
+                .block_at(at)
+                .filter(|block| may_depend_on_segments_through(block, last))
+            {
                 None => {}
-                Some(block) if block.is_cold() => return Appended::Untold,
-                Some(block) if !fits_frame(block) => return Appended::TooLong,
-                Some(block) if !insists && is_long(block) => {
-                    return Appended::Long(block.key().to_vec());
+                Some(block) if block.is_cold() => return RewriteBatch::Unavailable,
+                Some(block) if !fits_frame(block) => return RewriteBatch::TooLarge,
+                Some(block) if !force_locked && needs_off_lock_move(block) => {
+                    return RewriteBatch::OffLock(block.key().to_vec());
                 }
                 Some(block) if block.large_ref().is_some() => large = Some(at),
                 Some(_) => small.push(at),
             }
         }
-        // One of them takes long enough.
+        // One large collection is enough for one lock acquisition.
         if let Some(at) = large {
-            return Appended::Large(self.append_state(at));
+            return RewriteBatch::Large(self.append_state(at));
         }
-        Appended::All(self.append_states(&small), next)
+        RewriteBatch::All(self.append_states(&small), next)
     }
 
-    /// Appends a State of the key in each of these buckets: their bytes. Short strings that keep no place go to the lane
-    /// together, or clients' writes would have to take turns with each.
+    /// Appends a State frame for the key in each of these buckets, and returns the bytes appended.
+    /// Short strings that do not track their log position are appended in one batch, so that client
+    /// writes do not contend for the lane's lock with each of them.
     fn append_states(&mut self, found: &[usize]) -> usize {
-        let (vnode, era) = (self.journal.vnode, self.era());
-        let mut frames = BytesMut::with_capacity(FRAME_SIZE_USUAL * found.len());
-        let (mut ends, mut bytes) = (SmallVec::<[usize; KEYS_AT_ONCE]>::new(), 0);
+        let (vnode, generation) = (self.journal.vnode, self.generation());
+        let mut frames = BytesMut::with_capacity(FRAME_SIZE_ESTIMATE * found.len());
+        let (mut ends, mut bytes) = (SmallVec::<[usize; KEYS_PER_LOCK]>::new(), 0);
         for &at in found {
-            let block = self.table.block_at(at).expect("its bucket is full");
+            let block = self.table.block_at(at).expect("the bucket is occupied");
             if block.is_located() || block.size() > SHORT_SIZE_MAX {
                 bytes += HEADER_SIZE + self.append_state(at);
                 continue;
             }
-            frame::append(&mut frames, Kind::State, vnode, |out| _ = record_of(block, out));
+            frame::append(&mut frames, FrameKind::State, vnode, |out| _ = record_of(block, out));
             ends.push(frames.len());
-            block.date(era);
+            block.set_generation(generation);
         }
         if let Some(log) = self.journal.log().filter(|_| !ends.is_empty()) {
             log.append_frames(vnode, &frames, &ends);

@@ -1,30 +1,31 @@
-//! A snapshot: the log as it is at one moment, in another folder, from which a node can start.
+//! Snapshots: a point-in-time copy of the WAL in another directory, from which a node can start.
 //!
 //! ```text
-//! DIR/log/lane-00/0000000007.seg ──┐  roll all lanes at one moment, then
-//!                                  ├─ a second name for the same file (a hard link)
+//! DIR/log/lane-00/0000000007.seg ──┐  roll all lanes at the same instant, then
+//!                                  ├─ hard-link each sealed segment
 //! TARGET/log/lane-00/0000000007.seg┘
-//!                    0000000008.seg   its own: all before this is durable, and so long
-//! TARGET/life                         no clean end, not whole, a boot far ahead
-//! TARGET/topology, group              who is a member and holds what, and what was decided about it
+//!                    0000000008.seg   new: marks all before as durable, records its length
+//! TARGET/life                         unclean, incomplete, boot number far ahead
+//! TARGET/topology, group              the topology and the metadata Raft state
 //! ```
 //!
-//! Sealed segments never change, so a name is as good as a copy: no fork, no copying, and as much
-//! extra disk as nothing at first. But what has two names takes space until both are gone: while a
-//! snapshot is kept, what compaction removes comes back only with it, at most the bytes that the
-//! log had when the snapshot was made. On another file system segments are copied instead; no
-//! segment is removed meanwhile.
+//! Sealed segments never change, so a hard link is as good as a copy: no fork, no copying, and
+//! almost no extra disk space at first. But a linked file takes space until both names are removed:
+//! while a snapshot exists, compaction cannot free the segments it shares, which are at most the
+//! size of the log when the snapshot was taken. On another file system the segments are copied
+//! instead, and none is removed meanwhile.
 //!
-//! The last segment of each lane says what a Mark says while a log goes on. So what is damaged in a
-//! snapshot is never taken for the torn tail of a crash, and cut off where the original has it too.
+//! The last segment of each lane holds the Mark frames that a running log would write next. So
+//! corruption in a snapshot is never mistaken for a torn tail and truncated in a file that the
+//! original shares.
 //!
-//! Invariant: the target's name appears when everything below it is durable, by one rename. What
-//! was begun and not finished is called `TARGET.part`, and the next snapshot of that name replaces
-//! it.
+//! Invariant: the target appears by a single rename, after everything in it is durable. An
+//! unfinished snapshot is named `TARGET.part`, and the next snapshot of that name replaces it.
 //!
-//! A node that starts from a snapshot has forgotten what was acknowledged since. So its life says
-//! that it did not end cleanly and is not whole, and its boot is [`BOOT_LEAP`] ahead: in the
-//! meantime the original may have lived further lives, and no two may share a number.
+//! A node that starts from a snapshot has lost the writes acknowledged since. Its state file
+//! therefore records an unclean shutdown and incomplete data, and its boot number is [`BOOT_GAP`]
+//! ahead: the original may have had more incarnations in the meantime, and no two may share a
+//! number.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -35,82 +36,82 @@ use bytes::BytesMut;
 
 use crate::base::id::{Boot, VnodeId};
 use crate::storage::life;
-use crate::storage::life::absences::Absences;
+use crate::storage::life::absences::AbsentPeers;
 use crate::storage::life::document;
-use crate::storage::life::lived::Lived;
+use crate::storage::life::lived::NodeStateFile;
 use crate::storage::load::key_file::key_file_name;
 use crate::storage::log::disk::copy;
-use crate::storage::log::frame::{self, Kind};
-use crate::storage::log::segment::{lane_folder, length_mark, mark, segment_name};
-use crate::storage::log::{Log, SegmentView};
+use crate::storage::log::frame::{self, FrameKind};
+use crate::storage::log::segment::{durable_mark, lane_dir, length_mark, segment_name};
+use crate::storage::log::{Log, SegmentInfo};
 
-use super::Compaction;
+use super::CompactionHandle;
 
-/// Boots left out for lives that the original begins after the snapshot.
-pub const BOOT_LEAP: u16 = 256;
+/// Boot numbers skipped for incarnations that the original node starts after the snapshot.
+pub const BOOT_GAP: u16 = 256;
 
-/// What a snapshot came to.
+/// Statistics of a completed snapshot.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub struct Snapshot {
-    /// Segments of all lanes.
+pub struct SnapshotSummary {
+    /// Number of segments in all lanes.
     pub segments: u64,
-    /// Their bytes.
+    /// Their total size.
     pub bytes: u64,
-    /// Whether they had to be copied.
+    /// Whether they had to be copied instead of linked.
     pub copied: bool,
     /// How long it took.
     pub seconds: f64,
 }
 
-/// Makes a snapshot in `target`, which must not be there yet; its parent is made. `life` is the
-/// life at hand. Blocks for the disk.
+/// Takes a snapshot into `target`, which must not exist; its parent directory is created. `state`
+/// is the node's current state. Blocks on disk I/O.
 ///
 /// # Errors
-/// `AlreadyExists`, or the log or the disk fails. The target is not there then.
+/// `AlreadyExists`, or a WAL or disk error. The target is not created.
 pub fn snapshot(
     log: &Log,
-    compaction: &Compaction,
-    life: &Lived,
+    compaction: &CompactionHandle,
+    state: &NodeStateFile,
     target: &Path,
-) -> io::Result<Snapshot> {
+) -> io::Result<SnapshotSummary> {
     let began = Instant::now();
     let parent = parent_of(target);
     fs::create_dir_all(parent)?;
     if target.exists() {
-        let why = format!("{} is there already", target.display());
+        let why = format!("{} already exists", target.display());
         return Err(io::Error::new(ErrorKind::AlreadyExists, why));
     }
-    let part = beside(target, ".part");
+    let part = with_suffix(target, ".part");
     if part.exists() {
         fs::remove_dir_all(&part)?;
     }
-    let mut made = fill(log, compaction, &part)?;
-    document::copy(parent_of(log.folder()), &part)?;
-    life::write(&part, &restored(life))?;
+    let mut summary = link_segments(log, compaction, &part)?;
+    document::copy(parent_of(log.dir()), &part)?;
+    life::write(&part, &restored_state(state))?;
     fs::rename(&part, target)?;
-    log.disk().sync_folder(parent)?;
-    made.seconds = began.elapsed().as_secs_f64();
-    Ok(made)
+    log.disk().sync_dir(parent)?;
+    summary.seconds = began.elapsed().as_secs_f64();
+    Ok(summary)
 }
 
-/// Makes a snapshot in `target`. An earlier one there gives way when the new one is whole.
+/// Takes a snapshot into `target`, replacing an earlier one once the new one is complete.
 ///
 /// ```text
-/// TARGET.new is made     TARGET ──► TARGET.old     TARGET.new ──► TARGET     TARGET.old is removed
+/// write TARGET.new;  TARGET ──► TARGET.old;  TARGET.new ──► TARGET;  remove TARGET.old
 /// ```
 ///
-/// A process that was killed in the middle has left one of them under its other name at least: it is
-/// put back first, and goes only when there is another.
+/// A process that is killed midway leaves at least one snapshot under one of the other names. That
+/// one is first renamed back, and is removed only once another exists.
 ///
 /// # Errors
-/// The log or the disk fails. What was there is there.
-pub fn snapshot_anew(
+/// A WAL or disk error. The previous snapshot is preserved.
+pub fn replace_snapshot(
     log: &Log,
-    compaction: &Compaction,
-    life: &Lived,
+    compaction: &CompactionHandle,
+    state: &NodeStateFile,
     target: &Path,
-) -> io::Result<Snapshot> {
-    let (fresh, old) = (beside(target, ".new"), beside(target, ".old"));
+) -> io::Result<SnapshotSummary> {
+    let (fresh, old) = (with_suffix(target, ".new"), with_suffix(target, ".old"));
     if !target.exists()
         && let Some(left) = [&fresh, &old].into_iter().find(|left| left.exists())
     {
@@ -121,22 +122,22 @@ pub fn snapshot_anew(
             fs::remove_dir_all(left)?;
         }
     }
-    let made = snapshot(log, compaction, life, &fresh)?;
+    let summary = snapshot(log, compaction, state, &fresh)?;
     if target.exists() {
         fs::rename(target, &old)?;
     }
     fs::rename(&fresh, target)?;
-    log.disk().sync_folder(parent_of(target))?;
+    log.disk().sync_dir(parent_of(target))?;
     if old.exists() {
         fs::remove_dir_all(&old)?;
     }
-    Ok(made)
+    Ok(summary)
 }
 
-/// The path whose name has this ending more.
-fn beside(target: &Path, ending: &str) -> PathBuf {
+/// `target` with `suffix` appended to its name.
+fn with_suffix(target: &Path, suffix: &str) -> PathBuf {
     let mut name = target.as_os_str().to_owned();
-    name.push(ending);
+    name.push(suffix);
     PathBuf::from(name)
 }
 
@@ -147,82 +148,87 @@ fn parent_of(target: &Path) -> &Path {
     }
 }
 
-/// The life that a node finds in the snapshot of `life`.
-fn restored(life: &Lived) -> Lived {
-    let boot = Boot(life.boot.0.saturating_add(BOOT_LEAP).min(u16::MAX - 1));
-    Lived {
+/// The node state to store in a snapshot of a node whose state is `state`.
+fn restored_state(state: &NodeStateFile) -> NodeStateFile {
+    let boot = Boot(state.boot.0.saturating_add(BOOT_GAP).min(u16::MAX - 1));
+    NodeStateFile {
         boot,
-        starts: life.starts.clone(),
+        starts: state.starts.clone(),
         clean: false,
-        whole: false,
-        damaged: life.damaged.clone(),
-        absences: Absences::default(),
-        machine: String::new(),
-        layout: life.layout,
-        claimed: life.claimed.clone(),
+        complete: false,
+        damaged: state.damaged.clone(),
+        absent_peers: AbsentPeers::default(),
+        machine_boot_id: String::new(),
+        layout: state.layout,
+        rotated_identity: state.rotated_identity.clone(),
     }
 }
 
-/// Puts all segments of the moment into `part`.
-fn fill(log: &Log, compaction: &Compaction, part: &Path) -> io::Result<Snapshot> {
+/// Rolls the log and links or copies all segments sealed by then into `part`.
+fn link_segments(
+    log: &Log,
+    compaction: &CompactionHandle,
+    part: &Path,
+) -> io::Result<SnapshotSummary> {
     let disk = &**log.disk();
     let into = part.join("log");
-    let _stay = compaction.hold_removals();
+    let _stay = compaction.pause_removals();
     let next = log.roll()?;
-    let mut made = Snapshot { segments: 0, bytes: 0, copied: false, seconds: 0.0 };
+    let mut summary = SnapshotSummary { segments: 0, bytes: 0, copied: false, seconds: 0.0 };
     for (lane, next) in next.into_iter().enumerate() {
-        let folder = into.join(lane_folder(lane as u16));
-        disk.create_folder(&folder)?;
+        let dir = into.join(lane_dir(lane as u16));
+        disk.create_dir(&dir)?;
         let segments = log.segments(lane);
         for segment in segments.iter().filter(|segment| segment.number < next) {
             let (number, len) = (segment.number, segment.len);
-            made.copied |= take(log, lane, number, &folder)?;
-            made.segments += 1;
-            made.bytes += len;
+            summary.copied |= link_or_copy(log, lane, number, &dir)?;
+            summary.segments += 1;
+            summary.bytes += len;
         }
         let last = segments.iter().find(|segment| segment.number + 1 == next);
-        let end = disk.create(&folder.join(segment_name(next)))?;
-        end.write_at(0, &end_of(log, lane, next, last))?;
+        let end = disk.create(&dir.join(segment_name(next)))?;
+        end.write_at(0, &closing_segment(log, lane, next, last))?;
         end.sync()?;
-        disk.sync_folder(&folder)?;
+        disk.sync_dir(&dir)?;
     }
-    disk.sync_folder(&into)?;
-    disk.sync_folder(part)?;
-    Ok(made)
+    disk.sync_dir(&into)?;
+    disk.sync_dir(part)?;
+    Ok(summary)
 }
 
-/// The bytes of segment `number`, which says of those before it that they are durable, and how long the
-/// `last` of them is.
-fn end_of(log: &Log, lane: usize, number: u32, last: Option<&SegmentView>) -> BytesMut {
-    let mut out = BytesMut::from(&log.head(lane, number).encode()[..]);
-    let marks = last.map(|last| length_mark(last.len)).into_iter().chain([mark(0)]);
+/// The content of segment `number`, which marks all earlier segments as durable and records the
+/// length of the `last` one.
+fn closing_segment(log: &Log, lane: usize, number: u32, last: Option<&SegmentInfo>) -> BytesMut {
+    let mut out = BytesMut::from(&log.segment_header(lane, number).encode()[..]);
+    let marks = last.map(|last| length_mark(last.len)).into_iter().chain([durable_mark(0)]);
     for payload in marks {
-        frame::append(&mut out, Kind::Mark, VnodeId(0), |out| out.extend_from_slice(&payload));
+        frame::append(&mut out, FrameKind::Mark, VnodeId(0), |out| out.extend_from_slice(&payload));
     }
     out
 }
 
-/// Links or copies a segment into `folder`, and links its key file if it has one. Whether it was copied.
-fn take(log: &Log, lane: usize, number: u32, folder: &Path) -> io::Result<bool> {
-    let from = log.folder().join(lane_folder(lane as u16));
+/// Links or copies a segment into `dir`, and links its key file if it has one. Returns whether it
+/// was copied.
+fn link_or_copy(log: &Log, lane: usize, number: u32, dir: &Path) -> io::Result<bool> {
+    let from = log.dir().join(lane_dir(lane as u16));
     let name = segment_name(number);
     let disk = log.disk();
-    match disk.link(&from.join(&name), &folder.join(&name)) {
+    match disk.link(&from.join(&name), &dir.join(&name)) {
         Ok(()) => {
             let key_file = key_file_name(number);
-            // Without it the segment itself is read.
-            let _ = disk.link(&from.join(&key_file), &folder.join(&key_file));
+            // Without a key file, recovery reads the segment itself.
+            let _ = disk.link(&from.join(&key_file), &dir.join(&key_file));
             Ok(false)
         }
-        Err(error) if cannot_link(error.kind()) => {
+        Err(error) if is_link_unsupported(error.kind()) => {
             let read = |offset, buffer: &mut [u8]| log.read_range(lane, number, offset, buffer);
-            copy(&**disk, read, &folder.join(&name), u64::MAX).map(|_| true)
+            copy(&**disk, read, &dir.join(&name), u64::MAX).map(|_| true)
         }
         Err(error) => Err(error),
     }
 }
 
-fn cannot_link(kind: ErrorKind) -> bool {
+fn is_link_unsupported(kind: ErrorKind) -> bool {
     use ErrorKind::{CrossesDevices, PermissionDenied, TooManyLinks, Unsupported};
     matches!(kind, CrossesDevices | Unsupported | PermissionDenied | TooManyLinks)
 }

@@ -1,4 +1,4 @@
-//! Snapshots on a real file system: under writes, and without links.
+//! Snapshot tests on a real file system: with concurrent writes, and without hard links.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -8,118 +8,125 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
-use crate::base::fsync::Fsync;
+use crate::base::fsync::FsyncPolicy;
 use crate::base::hash::HashSeed;
 use crate::base::id::{Boot, NodeId};
-use crate::membership::lives::{Met, Starts};
-use crate::meta::document::Document;
-use crate::meta::kept::Kept;
+use crate::membership::lives::{Incarnation, StartHistory};
+use crate::meta::document::TopologyDocument;
+use crate::meta::kept::PersistentState;
 use crate::ring::contract::Contract;
 use crate::ring::member::Member;
 use crate::ring::topology::Topology;
-use crate::storage::life::absences::Absences;
-use crate::storage::life::claim::Claim;
-use crate::storage::life::lived::Lived;
-use crate::storage::life::{self, Life, Past};
-use crate::storage::load::{Progress, recover};
+use crate::storage::life::absences::AbsentPeers;
+use crate::storage::life::claim::ClusterIdentity;
+use crate::storage::life::lived::NodeStateFile;
+use crate::storage::life::{self, LastShutdown, NodeState};
+use crate::storage::load::{RecoveryProgress, recover};
 use crate::storage::log::disk::{Disk, DiskFile, RealDisk};
-use crate::storage::log::segment::{lane_folder, segment_name};
+use crate::storage::log::segment::{lane_dir, segment_name};
 use crate::storage::log::{Log, Options};
 use crate::storage::store::Store;
 
-use super::Stepped;
-use super::compaction_tests::{LAYOUT, Rig, SEED, live_large};
-use super::snapshot::{BOOT_LEAP, Snapshot, snapshot, snapshot_anew};
+use super::CompactionStep;
+use super::compaction_tests::{LAYOUT, SEED, StoreFixture, write_large_values};
+use super::snapshot::{BOOT_GAP, SnapshotSummary, replace_snapshot, snapshot};
 
-const CLAIM: Claim = Claim { cluster: LAYOUT.cluster, seed: HashSeed(1) };
+const CLAIM: ClusterIdentity = ClusterIdentity { cluster: LAYOUT.cluster, seed: HashSeed(1) };
 
-fn lived() -> Lived {
-    Lived {
+fn node_state_file() -> NodeStateFile {
+    NodeStateFile {
         boot: Boot(7),
-        starts: Starts::marked(1, [10, 20, 30]),
+        starts: StartHistory::with_nonces(1, [10, 20, 30]),
         clean: true,
-        whole: true,
+        complete: true,
         damaged: BTreeSet::new(),
-        absences: Absences::default(),
-        machine: "here".to_owned(),
+        absent_peers: AbsentPeers::default(),
+        machine_boot_id: "here".to_owned(),
         layout: Some(LAYOUT),
-        claimed: None,
+        rotated_identity: None,
     }
 }
 
-fn take(rig: &Rig, target: &Path) -> io::Result<Snapshot> {
-    snapshot(&rig.log, &rig.shared, &lived(), target)
+fn take_snapshot(rig: &StoreFixture, target: &Path) -> io::Result<SnapshotSummary> {
+    snapshot(&rig.log, &rig.shared, &node_state_file(), target)
 }
 
-fn reopened(target: &Path) -> Rig {
-    Rig::open(Arc::new(RealDisk), &target.join("log")).unwrap()
+fn reopened(target: &Path) -> StoreFixture {
+    StoreFixture::open(Arc::new(RealDisk), &target.join("log")).unwrap()
 }
 
 #[test]
-fn a_node_starts_from_a_snapshot_and_the_original_goes_on() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut rig = Rig::open(Arc::new(RealDisk), &folder.path().join("log")).unwrap();
-    live_large(&rig, 1, 200);
-    rig.live_a_little(1, 300);
+fn snapshot_is_startable_and_independent_of_original() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut rig = StoreFixture::open(Arc::new(RealDisk), &dir.path().join("log")).unwrap();
+    write_large_values(&rig, 1, 200);
+    rig.write_random_ops(1, 300);
     let before = rig.state();
-    let target = folder.path().join("snapshots/first");
-    let made = take(&rig, &target).unwrap();
+    let target = dir.path().join("snapshots/first");
+    let made = take_snapshot(&rig, &target).unwrap();
     let sealed = rig.sealed().len() as u64;
     assert!(made.segments == sealed && made.bytes > 0 && !made.copied, "{made:?}");
-    assert_eq!(take(&rig, &target).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+    assert_eq!(take_snapshot(&rig, &target).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
 
-    // The original goes on, compacts all that the snapshot has, and dies.
-    rig.live_a_little(2, 300);
+    // The original keeps running, compacts all segments of the snapshot, and crashes.
+    rig.write_random_ops(2, 300);
     let after = rig.state();
-    rig.shared.ask();
-    while rig.compactor.step() != Stepped::Idle {}
+    rig.shared.request();
+    while rig.compactor.step() != CompactionStep::Idle {}
     assert_eq!(rig.state(), after);
     drop(rig);
 
     let restored = reopened(&target);
     assert_eq!(restored.state(), before);
-    restored.live_a_little(3, 300);
+    restored.write_random_ops(3, 300);
     drop(restored);
-    let original = Rig::open(Arc::new(RealDisk), &folder.path().join("log")).unwrap();
-    assert_eq!(original.state(), after, "what is done to the one is not done to the other");
+    let original = StoreFixture::open(Arc::new(RealDisk), &dir.path().join("log")).unwrap();
+    assert_eq!(original.state(), after, "writes to the snapshot do not affect the original");
 
-    let said = life::read(&target).unwrap().unwrap();
-    assert_eq!((said.boot, said.clean, &said.machine[..]), (Boot(7 + BOOT_LEAP), false, ""));
-    let life = Life::begin(&target, LAYOUT, &[CLAIM]).unwrap();
-    assert_eq!((life.boot(), life.own().start), (Boot(8 + BOOT_LEAP), 4));
-    assert!(life.machine_restarted() && !life.was_clean() && !life.is_whole());
-    // The original has lived on: who has met that finds the snapshot out.
-    assert!(!life.remind(&Met { start: 3, boot: Boot(7), mark: 30 }).unwrap());
-    assert!(life.remind(&Met { start: 4, boot: Boot(7), mark: 40 }).unwrap());
+    let state_file = life::read(&target).unwrap().unwrap();
+    assert_eq!(
+        (state_file.boot, state_file.clean, &state_file.machine_boot_id[..]),
+        (Boot(7 + BOOT_GAP), false, "")
+    );
+    let node_state = NodeState::open(&target, LAYOUT, &[CLAIM]).unwrap();
+    assert_eq!((node_state.boot(), node_state.incarnation().start), (Boot(8 + BOOT_GAP), 4));
+    assert!(node_state.machine_restarted() && !node_state.was_clean() && !node_state.is_complete());
+    // A peer that has seen a later incarnation of the original detects the restore.
+    assert!(
+        !node_state.check_incarnation(&Incarnation { start: 3, boot: Boot(7), nonce: 30 }).unwrap()
+    );
+    assert!(
+        node_state.check_incarnation(&Incarnation { start: 4, boot: Boot(7), nonce: 40 }).unwrap()
+    );
 }
 
 #[test]
-fn a_snapshot_knows_the_members_and_that_more_may_have_been_decided() {
-    let folder = tempfile::tempdir().unwrap();
+fn snapshot_keeps_topology_and_marks_raft_state_amnesiac() {
+    let dir = tempfile::tempdir().unwrap();
     let members = vec![Member::new(NodeId(1), "h", 1), Member::new(NodeId(2), "h", 2)];
     let topology = Topology::from_members("c", members, LAYOUT.vnodes, Contract::default());
-    let first = Document::founding(topology.unwrap(), Contract::default());
-    let next = first.after(None, first.rows()).unwrap();
-    let life = Life::begin(folder.path(), LAYOUT, &[CLAIM]).unwrap();
-    life.keep_topology(&next.topology, &BTreeSet::new()).unwrap();
-    let kept = Kept { is_blank: false, ..Kept::founding(&next) };
-    life.keep_group(&kept.to_bytes()).unwrap();
-    let rig = Rig::open(Arc::new(RealDisk), &folder.path().join("log")).unwrap();
-    let target = folder.path().join("snapshot");
-    take(&rig, &target).unwrap();
+    let first = TopologyDocument::initial(topology.unwrap(), Contract::default());
+    let next = first.next_version(None, first.placements()).unwrap();
+    let node_state = NodeState::open(dir.path(), LAYOUT, &[CLAIM]).unwrap();
+    node_state.persist_topology(&next.topology, &BTreeSet::new()).unwrap();
+    let raft_state = PersistentState { has_amnesia: false, ..PersistentState::initial(&next) };
+    node_state.persist_raft_state(&raft_state.to_bytes()).unwrap();
+    let rig = StoreFixture::open(Arc::new(RealDisk), &dir.path().join("log")).unwrap();
+    let target = dir.path().join("snapshot");
+    take_snapshot(&rig, &target).unwrap();
 
-    let life = Life::begin(&target, LAYOUT, &[CLAIM]).unwrap();
-    assert_eq!(life.topology().unwrap(), Some(next.topology));
-    let found = Kept::decode(&life.group().unwrap().unwrap()).unwrap();
-    assert_eq!(found, Kept { is_blank: true, ..kept });
+    let node_state = NodeState::open(&target, LAYOUT, &[CLAIM]).unwrap();
+    assert_eq!(node_state.topology().unwrap(), Some(next.topology));
+    let found = PersistentState::decode(&node_state.raft_state().unwrap().unwrap()).unwrap();
+    assert_eq!(found, PersistentState { has_amnesia: true, ..raft_state });
 }
 
-/// A writer changes a key of one lane and then one of the other, over and over: whatever the
-/// moment, the second is at most one step behind.
+/// A writer repeatedly updates a key in one lane and then a key in the other. At any instant the
+/// second is at most one step behind.
 #[test]
-fn under_writes_a_snapshot_is_one_moment() {
-    let folder = tempfile::tempdir().unwrap();
-    let rig = Rig::open(Arc::new(RealDisk), &folder.path().join("log")).unwrap();
+fn snapshot_under_writes_is_point_in_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = StoreFixture::open(Arc::new(RealDisk), &dir.path().join("log")).unwrap();
     let lane_of = |key: &String| rig.log.lane(super::compaction_tests::vnode_of(key.as_bytes()));
     let keys: Vec<String> = (0..20).map(|number| format!("key {number}")).collect();
     let first = keys.iter().find(|key| lane_of(key) == 0).unwrap();
@@ -142,14 +149,14 @@ fn under_writes_a_snapshot_is_one_moment() {
         let writer = scope.spawn(write);
         for number in 0..8 {
             std::thread::sleep(Duration::from_millis(10));
-            take(&rig, &folder.path().join(format!("s{number}"))).unwrap();
+            take_snapshot(&rig, &dir.path().join(format!("s{number}"))).unwrap();
         }
         stop.store(true, Ordering::Relaxed);
         writer.join().unwrap();
     });
     let mut last = 0;
     for number in 0..8 {
-        let state = reopened(&folder.path().join(format!("s{number}"))).state();
+        let state = reopened(&dir.path().join(format!("s{number}"))).state();
         let written = |key: &String| -> u64 {
             let record = &state[key.as_bytes()];
             std::str::from_utf8(&record[record.len() - 9..]).unwrap().parse().unwrap()
@@ -162,88 +169,88 @@ fn under_writes_a_snapshot_is_one_moment() {
 }
 
 #[test]
-fn what_was_begun_and_not_finished_is_no_snapshot() {
-    let folder = tempfile::tempdir().unwrap();
-    let rig = Rig::open(Arc::new(RealDisk), &folder.path().join("log")).unwrap();
-    live_large(&rig, 5, 20);
-    let target = folder.path().join("snapshot");
-    let part = folder.path().join("snapshot.part");
+fn unfinished_snapshot_is_never_published() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = StoreFixture::open(Arc::new(RealDisk), &dir.path().join("log")).unwrap();
+    write_large_values(&rig, 5, 20);
+    let target = dir.path().join("snapshot");
+    let part = dir.path().join("snapshot.part");
     fs::create_dir_all(part.join("log/lane-00")).unwrap();
     fs::write(part.join("log/lane-00/0000000001.seg"), "half").unwrap();
-    take(&rig, &target).unwrap();
+    take_snapshot(&rig, &target).unwrap();
     assert!(!part.exists());
     assert_eq!(reopened(&target).state(), rig.state());
 
-    // It fails half-way: no target, and nothing is held for ever.
+    // A failure midway leaves no target and no removal guard.
     fs::write(&part, "a file in the way").unwrap();
-    let other = folder.path().join("snapshot.part/below");
-    assert!(take(&rig, &other).is_err());
+    let other = dir.path().join("snapshot.part/below");
+    assert!(take_snapshot(&rig, &other).is_err());
     assert!(!other.exists());
 }
 
-/// A process was killed while one snapshot took the other's place, and the next one fails.
+/// A process was killed while replacing a snapshot, and the next attempt fails.
 #[test]
-fn a_snapshot_goes_only_when_there_is_another() {
-    let folder = tempfile::tempdir().unwrap();
-    let rig = Rig::open(Arc::new(RealDisk), &folder.path().join("log")).unwrap();
-    live_large(&rig, 5, 20);
-    let target = folder.path().join("snapshot");
-    let named = |ending: &str| folder.path().join(format!("snapshot{ending}"));
-    let anew = || snapshot_anew(&rig.log, &rig.shared, &lived(), &target);
-    anew().unwrap();
+fn old_snapshot_is_removed_only_after_new_one_exists() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = StoreFixture::open(Arc::new(RealDisk), &dir.path().join("log")).unwrap();
+    write_large_values(&rig, 5, 20);
+    let target = dir.path().join("snapshot");
+    let named = |ending: &str| dir.path().join(format!("snapshot{ending}"));
+    let replace = || replace_snapshot(&rig.log, &rig.shared, &node_state_file(), &target);
+    replace().unwrap();
     let before = rig.state();
     let in_the_way = named(".new.part");
     for left in [".old", ".new"] {
         fs::rename(&target, named(left)).unwrap();
         fs::write(&in_the_way, "a file in the way").unwrap();
-        assert!(anew().is_err());
+        assert!(replace().is_err());
         assert!(target.join("life").exists(), "{left}");
         fs::remove_file(&in_the_way).unwrap();
     }
-    rig.live_a_little(6, 20);
+    rig.write_random_ops(6, 20);
     let after = rig.state();
-    anew().unwrap();
+    replace().unwrap();
     assert!(![".old", ".new"].iter().any(|ending| named(ending).exists()));
     assert!(after != before && reopened(&target).state() == after);
 }
 
-/// A flipped bit at the end of a snapshot is no torn tail, and the original has the same file.
+/// A flipped bit at the end of a snapshot is not a torn tail, and the original shares the file.
 #[test]
-fn what_is_damaged_in_a_snapshot_is_found_and_not_cut_off() {
-    let folder = tempfile::tempdir().unwrap();
-    let rig = Rig::open(Arc::new(RealDisk), &folder.path().join("log")).unwrap();
-    rig.live_a_little(1, 300);
-    let target = folder.path().join("snapshot");
-    take(&rig, &target).unwrap();
+fn corruption_in_snapshot_is_reported_not_truncated() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = StoreFixture::open(Arc::new(RealDisk), &dir.path().join("log")).unwrap();
+    rig.write_random_ops(1, 300);
+    let target = dir.path().join("snapshot");
+    take_snapshot(&rig, &target).unwrap();
     let (lane, number) = *rig.sealed().last().unwrap();
-    let name = format!("log/{}/{}", lane_folder(lane as u16), segment_name(number));
+    let name = format!("log/{}/{}", lane_dir(lane as u16), segment_name(number));
     let mut bytes = fs::read(target.join(&name)).unwrap();
     let last = bytes.len() - 1;
     bytes[last] ^= 1;
-    // Not another file: the same bytes.
+    // Write in place, so that the linked original changes too.
     fs::OpenOptions::new().write(true).open(target.join(&name)).unwrap().write_all(&bytes).unwrap();
-    let options = Options { segment_size: 1_500, fsync: Fsync::No };
+    let options = Options { segment_size: 1_500, fsync: FsyncPolicy::No };
     let log = Log::open(Arc::new(RealDisk), target.join("log"), LAYOUT, options).unwrap();
     let store = Store::with_log(LAYOUT.vnodes, SEED, log.clone());
-    let past = Past { clean: false, machine_restarted: true };
-    let report = recover(&log, &store, past, &Progress::default()).unwrap();
-    assert_eq!((report.cut.len(), report.damages.len()), (0, 1), "{report:?}");
+    let shutdown = LastShutdown { clean: false, machine_restarted: true };
+    let report = recover(&log, &store, shutdown, &RecoveryProgress::default()).unwrap();
+    assert_eq!((report.torn_tails.len(), report.corruptions.len()), (0, 1), "{report:?}");
 
-    // And if something is cut, then it is not the original.
+    // Truncating the snapshot's segment must not truncate the original.
     log.truncate(lane, number, 50).unwrap();
     assert_eq!(fs::read(target.join(&name)).unwrap(), bytes[..50]);
-    assert_eq!(fs::read(folder.path().join(&name)).unwrap(), bytes);
+    assert_eq!(fs::read(dir.path().join(&name)).unwrap(), bytes);
 }
 
 #[derive(Debug)]
-struct Linkless;
+struct NoLinkDisk;
 
-impl Disk for Linkless {
-    fn create_folder(&self, path: &Path) -> io::Result<()> {
-        RealDisk.create_folder(path)
+impl Disk for NoLinkDisk {
+    fn create_dir(&self, path: &Path) -> io::Result<()> {
+        RealDisk.create_dir(path)
     }
-    fn list(&self, folder: &Path) -> io::Result<Vec<String>> {
-        RealDisk.list(folder)
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        RealDisk.list(dir)
     }
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         RealDisk.create(path)
@@ -260,21 +267,21 @@ impl Disk for Linkless {
     fn remove(&self, path: &Path) -> io::Result<()> {
         RealDisk.remove(path)
     }
-    fn sync_folder(&self, folder: &Path) -> io::Result<()> {
-        RealDisk.sync_folder(folder)
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        RealDisk.sync_dir(dir)
     }
-    fn free(&self, folder: &Path) -> io::Result<u64> {
-        RealDisk.free(folder)
+    fn free_space(&self, dir: &Path) -> io::Result<u64> {
+        RealDisk.free_space(dir)
     }
 }
 
 #[test]
-fn on_another_file_system_segments_are_copied() {
-    let folder = tempfile::tempdir().unwrap();
-    let rig = Rig::open(Arc::new(Linkless), &folder.path().join("log")).unwrap();
-    live_large(&rig, 6, 100);
-    let target = folder.path().join("elsewhere");
-    let made = take(&rig, &target).unwrap();
+fn segments_are_copied_across_file_systems() {
+    let dir = tempfile::tempdir().unwrap();
+    let rig = StoreFixture::open(Arc::new(NoLinkDisk), &dir.path().join("log")).unwrap();
+    write_large_values(&rig, 6, 100);
+    let target = dir.path().join("elsewhere");
+    let made = take_snapshot(&rig, &target).unwrap();
     assert!(made.copied && made.segments > 4);
     assert_eq!(reopened(&target).state(), rig.state());
 }

@@ -1,15 +1,16 @@
-//! Walking a segment: what of it is still alive is moved forward.
+//! Compaction by scan: reads a segment and moves its live frames to the end of the log.
 //!
 //! ```text
 //!  segment  │ frame │ frame │ frame │ frame │ …
-//!           └────── 128 KiB, checked ───────┘
+//!           └────── 128 KiB, verified ──────┘
 //!                  sorted by vnode, looked up under its lock:
-//!                  dead: nothing       live: a State from memory, appended to the active segment
+//!                  dead: nothing     live: a State from memory, appended to the active segment
 //! ```
 //!
-//! Looking up is most of the work, for the keys lie far apart in memory: so what is looked up next is
-//! fetched ahead, and what was checked is still in the caches then. Of neighbouring frames of one key, which a
-//! busy collection has many of, the last speaks for all: if it is dead, they are, and a State moves them together.
+//! Most of the cost is in key lookups, which are random memory accesses. So upcoming keys are
+//! prefetched, and a batch is small enough to stay in the CPU caches after it is verified. Of
+//! consecutive frames for one key, which are common for a busy collection, only the last is
+//! checked: if it is dead, all are, and one State frame moves them all.
 
 use std::io;
 use std::sync::Arc;
@@ -21,58 +22,58 @@ use crate::base::fetch::prefetch;
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
 use crate::storage::load::replay::KeyFrame;
-use crate::storage::log::frame::{HEADER_SIZE, Header, Kind};
-use crate::storage::log::place::Place;
-use crate::storage::log::scan::{Piece, Scan};
-use crate::storage::log::{Commit, Log, LogError, SegmentView};
+use crate::storage::log::frame::{FrameKind, HEADER_SIZE, WalFrameHeader};
+use crate::storage::log::place::LogPosition;
+use crate::storage::log::scan::{FrameScanner, ScanItem};
+use crate::storage::log::{CommitPoint, Log, LogError, SegmentInfo};
 use crate::storage::store::Store;
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::record;
 
-use super::key_files::{Reader, scan};
-use super::large::is_long;
+use super::key_files::{SegmentReader, scan};
+use super::large::needs_off_lock_move;
 
-/// Frames that are looked at while a vnode's lock is held.
+/// Maximum frames checked per acquisition of a vnode's lock.
 const LOCKED_FRAMES_MAX: usize = 64;
 
-/// Their bytes.
+/// Maximum bytes of those frames.
 const LOCKED_BYTES_MAX: usize = 256 << 10;
 
-/// How long a vnode's lock is held, one frame excepted.
+/// Maximum time a vnode's lock is held, plus one frame.
 const LOCKED_TIME_MAX: Duration = Duration::from_micros(500);
 
-/// Bytes of frames that are sorted by vnode at once: so few that they stay in the processor's caches
-/// between being checked and being looked at.
+/// Bytes of frames sorted by vnode at a time: few enough to stay in the CPU caches between
+/// verification and lookup.
 const BATCH_BYTES: usize = 128 << 10;
 
-/// Moved bytes that may wait in memory to be written.
+/// Limit on moved bytes buffered in memory before they are written.
 const UNWRITTEN_MAX: usize = 256 << 10;
 
-/// What was appended and may not be written yet.
+/// Tracks frames that were appended and may not be written yet.
 #[derive(Default)]
-pub(super) struct Unwritten {
-    commit: Commit,
+pub(super) struct UnwrittenBytes {
+    commit: CommitPoint,
     bytes: usize,
 }
 
-impl Unwritten {
-    /// Notes that so many bytes were appended for a vnode.
-    pub(super) fn note(&mut self, log: &Log, vnode: VnodeId, bytes: usize) {
+impl UnwrittenBytes {
+    /// Records that `bytes` were appended for a vnode.
+    pub(super) fn record(&mut self, log: &Log, vnode: VnodeId, bytes: usize) {
         if bytes > 0 {
-            log.note(vnode, &mut self.commit);
+            log.extend_commit(vnode, &mut self.commit);
         }
         self.bytes += bytes;
     }
 
-    /// Whether it is to be written before more is appended.
-    pub(super) fn is_much(&self) -> bool {
+    /// Whether the frames must be written before more are appended.
+    pub(super) fn is_over_limit(&self) -> bool {
         self.bytes > UNWRITTEN_MAX
     }
 
-    /// Writes it.
+    /// Writes the frames.
     ///
     /// # Errors
-    /// The disk refuses. It is still to be written.
+    /// The write failed. The frames are still pending.
     pub(in crate::storage) fn write_out(&mut self, log: &Log) -> Result<(), LogError> {
         log.write_out(&self.commit)?;
         self.commit.clear();
@@ -81,42 +82,43 @@ impl Unwritten {
     }
 }
 
-/// A frame that speaks of a key. Its bytes are where the scan has them.
+/// A frame about a key. Its bytes are in the scanner's buffer.
 #[derive(Clone, Copy)]
-struct Found {
-    kind: Kind,
+struct FrameRef {
+    kind: FrameKind,
     hash: u64,
     offset: u32,
     len: usize,
 }
 
-/// Frames that have been read but not looked at.
+/// Frames that have been read but not yet checked for liveness.
 #[derive(Default)]
-struct Batch {
-    frames: Vec<Found>,
-    /// By vnode and then by place: the vnode, and in the lower half the frame's index.
+struct ScanBatch {
+    frames: Vec<FrameRef>,
+    /// Sort keys, by vnode and then by position: the vnode in the high half, the frame's index in
+    /// the low half.
     order: Vec<u32>,
     next: usize,
-    /// Up to there in that order, what the store holds of their keys was fetched.
-    fetched: usize,
+    /// The keys up to this index of `order` have been prefetched.
+    prefetched: usize,
 }
 
-const _: () = assert!(BATCH_BYTES / HEADER_SIZE < 1 << 16, "an index fits half of what is sorted");
+const _: () = assert!(BATCH_BYTES / HEADER_SIZE < 1 << 16, "a frame index fits 16 bits");
 
-impl Batch {
+impl ScanBatch {
     fn clear(&mut self) {
         self.frames.clear();
         self.order.clear();
-        (self.next, self.fetched) = (0, 0);
+        (self.next, self.prefetched) = (0, 0);
     }
 
-    fn push(&mut self, vnode: VnodeId, found: Found) {
+    fn push(&mut self, vnode: VnodeId, found: FrameRef) {
         self.order.push(u32::from(vnode.0) << 16 | self.frames.len() as u32);
         self.frames.push(found);
     }
 
-    /// The last frame, if it is of this vnode and of a key with this hash.
-    fn last(&mut self, vnode: VnodeId, hash: u64) -> Option<&mut Found> {
+    /// The last frame, if it has this vnode and key hash.
+    fn last(&mut self, vnode: VnodeId, hash: u64) -> Option<&mut FrameRef> {
         let is_of = self.order.last().is_some_and(|last| last >> 16 == u32::from(vnode.0));
         self.frames.last_mut().filter(|last| is_of && last.hash == hash)
     }
@@ -125,22 +127,22 @@ impl Batch {
         self.next == self.order.len()
     }
 
-    /// Fetches what the store holds of the next `count` frames' keys, and of more with them: a vnode has only a
-    /// few here. Most are dead, and what tells so lies far apart in memory.
-    fn approach(&mut self, store: &Store, count: usize) {
-        if self.fetched < self.next + count {
+    /// Prefetches the keys of at least the next `count` frames, and more at once, since a vnode has
+    /// only a few frames per batch. Most frames are dead, and finding that out is a cache miss.
+    fn prefetch_keys(&mut self, store: &Store, count: usize) {
+        if self.prefetched < self.next + count {
             let key = |one: &u32| {
                 (VnodeId((one >> 16) as u16), self.frames[(one & 0xFFFF) as usize].hash)
             };
             let keys: SmallVec<[_; LOCKED_FRAMES_MAX]> =
-                self.order[self.fetched..].iter().take(LOCKED_FRAMES_MAX).map(key).collect();
-            store.approach(&keys, false);
-            self.fetched += keys.len();
+                self.order[self.prefetched..].iter().take(LOCKED_FRAMES_MAX).map(key).collect();
+            store.prefetch(&keys, false);
+            self.prefetched += keys.len();
         }
     }
 
-    /// The next frames of one vnode, as many as may be looked at under its lock.
-    fn run(&self) -> (VnodeId, SmallVec<[Found; LOCKED_FRAMES_MAX]>) {
+    /// The next frames of one vnode, as many as may be checked in one lock acquisition.
+    fn next_run(&self) -> (VnodeId, SmallVec<[FrameRef; LOCKED_FRAMES_MAX]>) {
         let rest = &self.order[self.next..];
         let (vnode, mut bytes) = (rest[0] >> 16, 0);
         let mut run = SmallVec::new();
@@ -156,86 +158,86 @@ impl Batch {
     }
 }
 
-/// The compaction of one segment.
-pub(in crate::storage) struct Walk {
+/// The compaction of one segment by scanning it.
+pub(in crate::storage) struct SegmentScan {
     pub(in crate::storage) lane: usize,
-    pub(super) segment: SegmentView,
-    /// Damage in it is known, and harmless.
+    pub(super) segment: SegmentInfo,
+    /// An fsync of the segment has failed, so corruption in it is expected and harmless.
     is_lossy: bool,
-    scan: Scan<Reader>,
-    /// By vnode: what stands in segments before this place was cleared.
-    cleared: Vec<Place>,
-    batch: Batch,
-    unwritten: Unwritten,
-    /// The next long one is moved under the lock.
-    insists: bool,
-    /// Bytes that were moved.
-    pub(super) alive: u64,
-    /// How many syncs had failed before the first frame was moved.
+    scan: FrameScanner<SegmentReader>,
+    /// Per vnode, the position of its last clear: frames in earlier segments are dead.
+    cleared: Vec<LogPosition>,
+    batch: ScanBatch,
+    unwritten: UnwrittenBytes,
+    /// Move the next very large collection under the lock, because the off-lock move failed.
+    force_locked: bool,
+    /// Bytes moved so far.
+    pub(super) moved: u64,
+    /// Number of failed fsyncs before the first frame was moved.
     pub(super) failed_syncs: u64,
 }
 
-/// Why a walk does not go on.
-pub(in crate::storage) enum Trouble {
+/// Why a scan cannot continue.
+pub(in crate::storage) enum SegmentScanError {
     Disk(io::Error),
-    Damaged(u64),
-    /// What is held of the key of the frame there does not fit one frame.
-    TooLong(u64),
+    Corrupt(u64),
+    /// The value of the key at this offset exceeds the maximum frame size.
+    TooLarge(u64),
 }
 
-impl From<io::Error> for Trouble {
-    fn from(error: io::Error) -> Trouble {
-        Trouble::Disk(error)
+impl From<io::Error> for SegmentScanError {
+    fn from(error: io::Error) -> SegmentScanError {
+        SegmentScanError::Disk(error)
     }
 }
 
-impl Walk {
+impl SegmentScan {
     pub(in crate::storage) fn new(
         log: &Arc<Log>,
         store: &Store,
         lane: usize,
-        segment: SegmentView,
-    ) -> Walk {
-        let SegmentView { number, len } = segment;
-        Walk {
+        segment: SegmentInfo,
+    ) -> SegmentScan {
+        let SegmentInfo { number, len } = segment;
+        SegmentScan {
             lane,
             segment,
-            is_lossy: log.has_lost(lane, number),
+            is_lossy: log.has_failed_sync(lane, number),
             scan: scan(log, lane, number, len),
-            cleared: store.cleared(),
-            batch: Batch::default(),
-            unwritten: Unwritten::default(),
-            insists: false,
-            alive: 0,
+            cleared: store.clear_positions(),
+            batch: ScanBatch::default(),
+            unwritten: UnwrittenBytes::default(),
+            force_locked: false,
+            moved: 0,
             failed_syncs: log.health().failed_syncs,
         }
     }
 
-    /// Reads the next frames. `false`: there are none.
-    fn fill(&mut self, store: &Store) -> Result<bool, Trouble> {
-        let Walk { batch, scan, cleared, segment, is_lossy, .. } = self;
+    /// Reads the next batch of frames. Returns `false` if none are left.
+    fn fill(&mut self, store: &Store) -> Result<bool, SegmentScanError> {
+        let SegmentScan { batch, scan, cleared, segment, is_lossy, .. } = self;
         batch.clear();
-        let wanted = |header: &Header| {
-            let speaks = matches!(header.kind, Kind::State | Kind::Join);
-            speaks && cleared[header.vnode.index()].segment <= segment.number
+        let wanted = |header: &WalFrameHeader| {
+            let is_key_frame = matches!(header.kind, FrameKind::State | FrameKind::Join);
+            is_key_frame && cleared[header.vnode.index()].segment <= segment.number
         };
         let mut bytes = 0;
         while bytes < BATCH_BYTES || batch.frames.is_empty() {
-            // What was found has to stay where it is.
+            // The batch points into the scanner's buffer, so it must not be refilled.
             let piece = match batch.frames.is_empty() {
                 true => scan.next(wanted)?,
-                false => match scan.next_loaded(wanted) {
+                false => match scan.next_buffered(wanted) {
                     Some(piece) => piece,
                     None => break,
                 },
             };
             match piece {
-                Piece::Frame { offset, header, payload } => {
+                ScanItem::Frame { offset, header, payload } => {
                     bytes += header.frame_size();
                     if let Ok(key) = record::decode_key(payload) {
-                        let (kind, hash) = (header.kind, store.seed().key(key));
-                        let found = Found { kind, hash, offset, len: header.len };
-                        let key_of = |found: &Found| {
+                        let (kind, hash) = (header.kind, store.seed().hash_key(key));
+                        let found = FrameRef { kind, hash, offset, len: header.len };
+                        let key_of = |found: &FrameRef| {
                             record::decode_key(scan.payload(found.offset, found.len)).ok()
                         };
                         match batch.last(header.vnode, hash) {
@@ -244,92 +246,97 @@ impl Walk {
                         }
                     }
                 }
-                Piece::Damaged { .. } if *is_lossy => {}
-                Piece::Damaged { range, .. } => return Err(Trouble::Damaged(range.start)),
-                Piece::End => break,
+                ScanItem::Corrupt { .. } if *is_lossy => {}
+                ScanItem::Corrupt { range, .. } => {
+                    return Err(SegmentScanError::Corrupt(range.start));
+                }
+                ScanItem::End => break,
             }
         }
-        // The file may have become shorter than it was.
+        // The file may have been truncated.
         let has_ended = batch.frames.is_empty() && scan.position() < segment.len;
         if has_ended && !*is_lossy {
-            return Err(Trouble::Damaged(scan.position()));
+            return Err(SegmentScanError::Corrupt(scan.position()));
         }
         batch.order.sort_unstable();
         Ok(!batch.is_done())
     }
 
-    /// Looks at some frames of one vnode under its lock: moved bytes.
-    fn look_at_some(&mut self, store: &Store, log: &Log) -> Result<usize, Trouble> {
-        let Walk { batch, scan, segment, insists, .. } = self;
-        let (vnode, run) = batch.run();
-        let (mut looked, mut moved, mut too_long, mut long) = (0, 0, None, None);
-        batch.approach(store, run.len());
+    /// Checks a run of one vnode's frames under its lock and moves the live ones. Returns the bytes
+    /// moved.
+    fn process_run(&mut self, store: &Store, log: &Log) -> Result<usize, SegmentScanError> {
+        let SegmentScan { batch, scan, segment, force_locked, .. } = self;
+        let (vnode, run) = batch.next_run();
+        let (mut checked, mut moved, mut too_large, mut long) = (0, 0, None, None);
+        batch.prefetch_keys(store, run.len());
         run.iter().for_each(|found| prefetch(scan.payload(found.offset, found.len).as_ptr()));
-        let look = |keys: &mut VnodeWrite<'_>| {
+        let process = |keys: &mut VnodeWrite<'_>| {
             let began = Instant::now();
             for found in &run {
-                let Found { kind, hash, offset, len } = *found;
-                let place = Place { segment: segment.number, offset };
+                let FrameRef { kind, hash, offset, len } = *found;
+                let position = LogPosition { segment: segment.number, offset };
                 let payload = scan.payload(offset, len);
-                let frame = KeyFrame::of(kind, place, payload, |_| hash);
+                let frame = KeyFrame::of(kind, position, payload, |_| hash);
                 if let Some(frame) = frame.filter(|frame| keys.is_live(frame)) {
-                    if !*insists && keys.find(hash, frame.key).is_some_and(is_long) {
+                    if !*force_locked && keys.find(hash, frame.key).is_some_and(needs_off_lock_move)
+                    {
                         long = Some(frame.key.to_vec());
                         break;
                     }
-                    looked += 1;
-                    if !keys.move_forward(&frame) {
-                        too_long = Some(u64::from(offset));
+                    checked += 1;
+                    if !keys.relocate(&frame) {
+                        too_large = Some(u64::from(offset));
                         break;
                     }
                     moved += HEADER_SIZE + len;
-                    // Nothing else takes long.
+                    // Only moves take long, so only check the time here.
                     if began.elapsed() > LOCKED_TIME_MAX {
                         break;
                     }
                 } else {
-                    looked += 1;
+                    checked += 1;
                 }
             }
         };
-        store.write(vnode, now(), look);
-        batch.next += looked;
+        store.write(vnode, now(), process);
+        batch.next += checked;
         if let Some(key) = long {
-            // What was moved is dead when it is looked at again.
-            let bytes = store.move_beside(vnode, &key);
-            self.insists = bytes.is_none();
+            // The frame is checked again in the next step, and is dead by then if it was moved.
+            let bytes = store.move_off_lock(vnode, &key);
+            self.force_locked = bytes.is_none();
             moved += bytes.unwrap_or_default();
-        } else if looked > 0 {
-            self.insists = false;
+        } else if checked > 0 {
+            self.force_locked = false;
         }
-        self.unwritten.note(log, vnode, moved);
-        self.alive += moved as u64;
-        too_long.map_or(Ok(moved), |offset| Err(Trouble::TooLong(offset)))
+        self.unwritten.record(log, vnode, moved);
+        self.moved += moved as u64;
+        too_large.map_or(Ok(moved), |offset| Err(SegmentScanError::TooLarge(offset)))
     }
 
-    /// Everything before has been read.
+    /// The offset up to which the segment has been read.
     pub(in crate::storage) fn position(&self) -> u64 {
         self.scan.position()
     }
 
-    /// Goes on for a bounded piece: moved bytes. `None`: all frames have been looked at.
+    /// Does a bounded amount of work and returns the bytes moved; `None` once all frames have been
+    /// checked.
     pub(in crate::storage) fn step(
         &mut self,
         store: &Store,
         log: &Log,
-    ) -> Result<Option<usize>, Trouble> {
+    ) -> Result<Option<usize>, SegmentScanError> {
         if self.must_write() {
             self.unwritten.write_out(log).map_err(io::Error::other)?;
         }
         if self.batch.is_done() && !self.fill(store)? {
             return Ok(None);
         }
-        self.look_at_some(store, log).map(Some)
+        self.process_run(store, log).map(Some)
     }
 
-    /// Whether what was moved is to be written before more is.
+    /// Whether the moved frames must be written before more are moved.
     fn must_write(&self) -> bool {
-        self.unwritten.is_much() || (self.batch.is_done() && self.unwritten.bytes > 0)
+        self.unwritten.is_over_limit() || (self.batch.is_done() && self.unwritten.bytes > 0)
     }
 }
 

@@ -1,140 +1,152 @@
-//! Who is away, as the data folder knows it: two lines of the file `life` ([`crate::storage::life`]), each only
-//! while it has something to say.
+//! Peers that the data directory records as absent: two optional lines of the file `life`
+//! ([`crate::storage::life`]).
 //!
 //! ```text
-//! apart 2 5          out of reach since before the log was last synced (see anti_entropy/recovery.rs)
-//! given-up 3         an operator says that it never returns
+//! apart 2 5       unreachable since before the last WAL sync (see anti_entropy/recovery.rs)
+//! given-up 3      declared dead by an operator
 //! ```
 //!
-//! Invariant: nobody who was heard stands here. Its name is taken out, durably, before anything is made
-//! of what it says: from then on it may hold alone what this node loses.
+//! Invariant: a peer that has made contact is not listed. It is durably removed before any of its
+//! messages is processed, because from then on it may be the only replica with a write that this
+//! node loses.
 
 use std::collections::BTreeSet;
 use std::io;
 
 use crate::base::id::NodeId;
 
-use super::Life;
+use super::NodeState;
 
-/// See the head of this file.
+/// The peers that are persistently recorded as unreachable or dead.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Absences {
-    /// Nothing that a power cut takes from this node is with one of these alone.
-    pub apart: BTreeSet<NodeId>,
-    /// Nobody waits for these.
-    pub given_up: BTreeSet<NodeId>,
+pub struct AbsentPeers {
+    /// Peers that cannot have the only other copy of a write that this node loses in a power cut.
+    pub unreachable: BTreeSet<NodeId>,
+    /// Peers declared dead: recovery does not wait for them.
+    pub declared_dead: BTreeSet<NodeId>,
 }
 
-impl Absences {
+impl AbsentPeers {
     fn contains(&self, node: NodeId) -> bool {
-        self.apart.contains(&node) || self.given_up.contains(&node)
+        self.unreachable.contains(&node) || self.declared_dead.contains(&node)
     }
 
-    /// As lines of the file.
+    /// Formats the lines of the state file.
     pub(super) fn lines(&self) -> String {
         let line = |name: &str, nodes: &BTreeSet<NodeId>| {
             let nodes: String = nodes.iter().map(|node| format!(" {}", node.0)).collect();
             if nodes.is_empty() { nodes } else { format!("{name}{nodes}\n") }
         };
-        line("apart", &self.apart) + &line("given-up", &self.given_up)
+        line("apart", &self.unreachable) + &line("given-up", &self.declared_dead)
     }
 
-    /// From what the lines of these names say; `None`: nonsense.
-    pub(super) fn parse<'a>(word: impl Fn(&str) -> Option<&'a str>) -> Option<Absences> {
+    /// Parses the lines that `field` looks up by name; `None` if one is invalid.
+    pub(super) fn parse<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Option<AbsentPeers> {
         let nodes = |name| {
-            let nodes = word(name).into_iter().flat_map(|nodes| nodes.split(' '));
+            let nodes = field(name).into_iter().flat_map(|nodes| nodes.split(' '));
             nodes.map(|node| node.parse().map(NodeId).ok()).collect::<Option<_>>()
         };
-        Some(Absences { apart: nodes("apart")?, given_up: nodes("given-up")? })
+        Some(AbsentPeers { unreachable: nodes("apart")?, declared_dead: nodes("given-up")? })
     }
 }
 
-impl Life {
-    /// Who was away when this was last noted.
-    pub fn absences(&self) -> Absences {
-        self.look(|lived| lived.absences.clone())
+impl NodeState {
+    /// The peers last recorded as absent.
+    pub fn absent_peers(&self) -> AbsentPeers {
+        self.with_state(|state| state.absent_peers.clone())
     }
 
-    /// Whether `node` is known to be apart.
-    pub fn knows_apart(&self, node: NodeId) -> bool {
-        self.look(|lived| lived.absences.apart.contains(&node))
+    /// Whether `node` is recorded as unreachable.
+    pub fn is_recorded_unreachable(&self, node: NodeId) -> bool {
+        self.with_state(|state| state.absent_peers.unreachable.contains(&node))
     }
 
-    /// Notes that `node` is apart: the log was synced since it was last in reach.
+    /// Records that `node` is unreachable and that the log has been synced since it was last
+    /// reachable.
     ///
     /// # Errors
-    /// The folder cannot be written. Nothing was noted.
-    pub fn note_apart(&self, node: NodeId) -> io::Result<()> {
-        self.replace(|lived| {
-            lived.absences.apart.insert(node);
+    /// The directory cannot be written. Nothing was changed.
+    pub fn record_unreachable(&self, node: NodeId) -> io::Result<()> {
+        self.update(|state| {
+            state.absent_peers.unreachable.insert(node);
         })
     }
 
-    /// Notes that an operator has given up `node`.
+    /// Records that an operator has declared `node` dead.
     ///
     /// # Errors
-    /// The folder cannot be written. Nothing was noted.
-    pub fn note_given_up(&self, node: NodeId) -> io::Result<()> {
-        self.replace(|lived| {
-            lived.absences.given_up.insert(node);
+    /// The directory cannot be written. Nothing was changed.
+    pub fn record_declared_dead(&self, node: NodeId) -> io::Result<()> {
+        self.update(|state| {
+            state.absent_peers.declared_dead.insert(node);
         })
     }
 
-    /// `node` is heard: it is not away. Whether it was given up.
+    /// Records that `node` has made contact and is no longer absent. Returns whether it had been
+    /// declared dead.
     ///
     /// # Errors
-    /// The folder cannot be written. It must not be heard.
-    pub fn note_heard(&self, node: NodeId) -> io::Result<bool> {
-        let (stands, given_up) = self
-            .look(|lived| (lived.absences.contains(node), lived.absences.given_up.contains(&node)));
-        if stands {
-            self.replace(|lived| {
-                lived.absences.apart.remove(&node);
-                lived.absences.given_up.remove(&node);
+    /// The directory cannot be written. The node's messages must not be processed.
+    pub fn record_contact(&self, node: NodeId) -> io::Result<bool> {
+        let (is_listed, declared_dead) = self.with_state(|state| {
+            (state.absent_peers.contains(node), state.absent_peers.declared_dead.contains(&node))
+        });
+        if is_listed {
+            self.update(|state| {
+                state.absent_peers.unreachable.remove(&node);
+                state.absent_peers.declared_dead.remove(&node);
             })?;
         }
-        Ok(given_up)
+        Ok(declared_dead)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use crate::base::hash::HashSeed;
-    use crate::membership::lives::Met;
-    use crate::storage::life::claim::Claim;
-    use crate::storage::log::Layout;
+    use crate::membership::lives::Incarnation;
+    use crate::storage::life::claim::ClusterIdentity;
+    use crate::storage::log::LogLayout;
 
     use super::*;
 
-    const WANTED: Layout = Layout { vnodes: 256, lanes: 4, cluster: 7 };
-    const CLAIM: Claim = Claim { cluster: WANTED.cluster, seed: HashSeed(5) };
+    const WANTED: LogLayout = LogLayout { vnodes: 256, lanes: 4, cluster: 7 };
+    const CLAIM: ClusterIdentity = ClusterIdentity { cluster: WANTED.cluster, seed: HashSeed(5) };
 
     #[test]
-    fn who_is_away_is_known_to_the_next_process_until_it_is_heard() {
-        let folder = tempfile::tempdir().unwrap();
-        let begin = || Life::begin(folder.path(), WANTED, &[CLAIM]).unwrap();
-        let life = begin();
-        let file = || std::fs::read_to_string(folder.path().join("life")).unwrap();
+    fn absent_peer_is_persisted_until_contact() {
+        let dir = tempfile::tempdir().unwrap();
+        let begin = || NodeState::open(dir.path(), WANTED, &[CLAIM]).unwrap();
+        let node_state = begin();
+        let file = || std::fs::read_to_string(dir.path().join("life")).unwrap();
         assert!(!file().contains("apart") && !file().contains("given-up"));
-        life.note_apart(NodeId(5)).unwrap();
-        life.note_apart(NodeId(2)).unwrap();
-        life.note_given_up(NodeId(2)).unwrap();
-        drop(life);
-        let life = begin();
+        node_state.record_unreachable(NodeId(5)).unwrap();
+        node_state.record_unreachable(NodeId(2)).unwrap();
+        node_state.record_declared_dead(NodeId(2)).unwrap();
+        drop(node_state);
+        let node_state = begin();
         assert!(file().contains("\napart 2 5\ngiven-up 2\n"), "{}", file());
-        assert!(life.note_heard(NodeId(2)).unwrap() && !life.note_heard(NodeId(2)).unwrap());
-        drop(life);
-        let life = begin();
-        let apart = Absences { apart: BTreeSet::from([NodeId(5)]), ..Absences::default() };
-        assert_eq!(life.absences(), apart);
-        // What an older copy of the folder says of that is not true any more.
-        assert!(life.remind(&Met { start: 99, boot: life.boot(), mark: 1 }).unwrap());
-        assert_eq!(life.absences(), Absences::default());
+        assert!(
+            node_state.record_contact(NodeId(2)).unwrap()
+                && !node_state.record_contact(NodeId(2)).unwrap()
+        );
+        drop(node_state);
+        let node_state = begin();
+        let apart =
+            AbsentPeers { unreachable: BTreeSet::from([NodeId(5)]), ..AbsentPeers::default() };
+        assert_eq!(node_state.absent_peers(), apart);
+        // The absences recorded in an older copy of the directory no longer hold.
+        assert!(
+            node_state
+                .check_incarnation(&Incarnation { start: 99, boot: node_state.boot(), nonce: 1 })
+                .unwrap()
+        );
+        assert_eq!(node_state.absent_peers(), AbsentPeers::default());
     }
 
     #[test]
-    fn nonsense_is_no_node() {
-        assert_eq!(Absences::parse(|_| None), Some(Absences::default()));
-        assert_eq!(Absences::parse(|name| (name == "apart").then_some("1 x")), None);
+    fn invalid_node_id_is_rejected() {
+        assert_eq!(AbsentPeers::parse(|_| None), Some(AbsentPeers::default()));
+        assert_eq!(AbsentPeers::parse(|name| (name == "apart").then_some("1 x")), None);
     }
 }

@@ -1,59 +1,71 @@
-//! Which cluster a data folder belongs to, whatever its secret is by now.
+//! Identifies the cluster that a data directory belongs to, across secret rotation.
 //!
-//! A cluster is known by its name and secret, and both make a number that the folder keeps. The hash
-//! seed, which places keys in tables and trees, follows from the secret that the cluster *began* with:
-//! it must be the same on all nodes, and so it stays when the secret is changed. Once a folder has been
-//! run with another secret than it was made with, it notes the seed, and the numbers of all secrets that
-//! were good when it ran last. One of them must be good the next time.
+//! A cluster's name and secret determine a cluster id, which the directory stores. The hash seed,
+//! which places keys in hash tables and Merkle trees, is derived from the cluster's *original*
+//! secret: it must be the same on all nodes, so it does not change with the secret. Once a
+//! directory has run with another secret than it was created with, it records the seed, and the ids
+//! for all secrets that were accepted in its last run. One of them must be accepted in the next
+//! run.
 //!
 //! ```text
-//!   secrets given   old     old, new     new, old     new     other
-//!   the folder      made    notes both   notes both   new     refuses
+//!   secrets given   old       old, new       new, old       new     other
+//!   the directory   created   records both   records both   new     rejects
 //! ```
 
 use crate::base::hash::HashSeed;
 
-/// What follows from a cluster's name and one of its secrets.
+/// The cluster id and hash seed derived from a cluster's name and one of its secrets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Claim {
-    /// The number of the cluster.
+pub struct ClusterIdentity {
+    /// The cluster id.
     pub cluster: u64,
-    /// The hash seed of a cluster that begins with the secret.
+    /// The hash seed of a cluster that is created with this secret.
     pub seed: HashSeed,
 }
 
-/// What a folder notes that was run with another secret than it was made with.
+/// What a directory records once it has run with another secret than it was created with.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Claimed {
+pub struct RotatedIdentity {
     /// The cluster's hash seed.
     pub seed: HashSeed,
-    /// The numbers of the cluster by the secrets that were good when the folder was last run.
+    /// The cluster ids for the secrets that were accepted in the last run.
     pub clusters: Vec<u64>,
 }
 
-impl Claimed {
-    /// What a folder that was made for the cluster `made`, and notes `before`, is to a node that makes
-    /// `claims`: the hash seed, and what it notes from now on. `None`: it is another cluster's.
-    pub fn settle(
-        made: u64,
-        before: Option<&Claimed>,
-        claims: &[Claim],
-    ) -> Option<(HashSeed, Option<Claimed>)> {
-        let seed_made = claims.iter().find(|claim| claim.cluster == made).map(|claim| claim.seed);
+impl RotatedIdentity {
+    /// Checks a directory that was created for the cluster `created_for` and has recorded `before`
+    /// against a node's `identities`. Returns the hash seed and the new record; `None` if the
+    /// directory belongs to another cluster.
+    pub fn resolve(
+        created_for: u64,
+        before: Option<&RotatedIdentity>,
+        identities: &[ClusterIdentity],
+    ) -> Option<(HashSeed, Option<RotatedIdentity>)> {
+        let seed_made = identities
+            .iter()
+            .find(|identity| identity.cluster == created_for)
+            .map(|identity| identity.seed);
         let seed = match before {
             None => seed_made?,
-            Some(Claimed { seed, clusters }) => {
-                claims.iter().any(|claim| clusters.contains(&claim.cluster)).then_some(*seed)?
-            }
+            Some(RotatedIdentity { seed, clusters }) => identities
+                .iter()
+                .any(|identity| clusters.contains(&identity.cluster))
+                .then_some(*seed)?,
         };
-        Some((seed, Claimed::note(made, seed, claims)))
+        Some((seed, RotatedIdentity::to_record(created_for, seed, identities)))
     }
 
-    /// What a folder notes that was made for the cluster `made`.
-    pub fn note(made: u64, seed: HashSeed, claims: &[Claim]) -> Option<Claimed> {
-        let as_made = |claim: &Claim| claim.cluster == made && claim.seed == seed;
-        let clusters = claims.iter().map(|claim| claim.cluster).collect();
-        (!claims.iter().all(as_made)).then_some(Claimed { seed, clusters })
+    /// The record for a directory that was created for the cluster `created_for`; `None` if it
+    /// needs none.
+    pub fn to_record(
+        created_for: u64,
+        seed: HashSeed,
+        identities: &[ClusterIdentity],
+    ) -> Option<RotatedIdentity> {
+        let as_made =
+            |identity: &ClusterIdentity| identity.cluster == created_for && identity.seed == seed;
+        let clusters = identities.iter().map(|identity| identity.cluster).collect();
+        (!identities.iter().all(as_made)).then_some(RotatedIdentity { seed, clusters })
     }
 }
 
@@ -61,29 +73,35 @@ impl Claimed {
 mod tests {
     use super::*;
 
-    const fn claim(number: u64) -> Claim {
-        Claim { cluster: number, seed: HashSeed(number * 10) }
+    const fn identity(number: u64) -> ClusterIdentity {
+        ClusterIdentity { cluster: number, seed: HashSeed(number * 10) }
     }
 
-    const OLD: Claim = claim(1);
-    const NEW: Claim = claim(2);
+    const OLD: ClusterIdentity = identity(1);
+    const NEW: ClusterIdentity = identity(2);
 
     #[test]
-    fn a_folder_goes_with_its_cluster_from_secret_to_secret() {
-        let mut noted: Option<Claimed> = None;
-        for claims in [&[OLD][..], &[OLD, NEW], &[NEW, OLD], &[NEW], &[NEW, claim(3)], &[claim(3)]]
+    fn directory_follows_secret_rotation() {
+        let mut recorded: Option<RotatedIdentity> = None;
+        for identities in
+            [&[OLD][..], &[OLD, NEW], &[NEW, OLD], &[NEW], &[NEW, identity(3)], &[identity(3)]]
         {
-            assert_eq!(Claimed::settle(1, noted.as_ref(), &[claim(9)]), None);
-            let (seed, after) = Claimed::settle(1, noted.as_ref(), claims).expect("its cluster");
-            assert_eq!((seed, after.is_some()), (OLD.seed, claims != [OLD]));
-            noted = after;
+            assert_eq!(RotatedIdentity::resolve(1, recorded.as_ref(), &[identity(9)]), None);
+            let (seed, after) =
+                RotatedIdentity::resolve(1, recorded.as_ref(), identities).expect("its cluster");
+            assert_eq!((seed, after.is_some()), (OLD.seed, identities != [OLD]));
+            recorded = after;
         }
-        assert_eq!(Claimed::settle(1, noted.as_ref(), &[OLD]), None, "that was dropped");
+        assert_eq!(
+            RotatedIdentity::resolve(1, recorded.as_ref(), &[OLD]),
+            None,
+            "that was dropped"
+        );
     }
 
     #[test]
-    fn a_change_that_is_given_up_leaves_nothing() {
-        let (_, both) = Claimed::settle(1, None, &[OLD, NEW]).unwrap();
-        assert_eq!(Claimed::settle(1, both.as_ref(), &[OLD]), Some((OLD.seed, None)));
+    fn aborted_rotation_leaves_no_record() {
+        let (_, both) = RotatedIdentity::resolve(1, None, &[OLD, NEW]).unwrap();
+        assert_eq!(RotatedIdentity::resolve(1, both.as_ref(), &[OLD]), Some((OLD.seed, None)));
     }
 }

@@ -1,7 +1,7 @@
-//! The last topology document that this node took over, where it survives the process.
+//! Persists the last topology that this node applied.
 //!
-//! The file `topology` in the data folder, replaced as a whole. Without it the members and who holds what are
-//! those of the node's flags, as they were when the cluster began.
+//! The file `topology` in the data directory is replaced atomically. Without it, the members and
+//! the placement are the initial ones from the node's flags.
 //!
 //! ```text
 //!  "kvorum-topology 1\n" │ crc32 of the document u32 │ the document (`ring::topology`)
@@ -12,68 +12,72 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use crate::base::wire::Cursor;
-use crate::meta::kept::Kept;
+use crate::meta::kept::PersistentState;
 use crate::ring::topology::Topology;
 
-use super::{GROUP, at, replace};
+use super::{GROUP, replace, with_path};
 
 pub(super) const FILE: &str = "topology";
 const HEAD: &[u8] = b"kvorum-topology 1\n";
 
-/// Reads what a folder holds; `None`: no document was ever taken over.
+/// Reads the stored topology; `None` if none was ever applied.
 ///
 /// # Errors
-/// The file cannot be read, or is damaged or none of ours.
-pub(super) fn read(folder: &Path) -> io::Result<Option<Topology>> {
-    let path = folder.join(FILE);
+/// The file cannot be read, is corrupt, or has an unknown format.
+pub(super) fn read(dir: &Path) -> io::Result<Option<Topology>> {
+    let path = dir.join(FILE);
     let bytes = match fs::read(&path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(at(&path, &error)),
+        Err(error) => return Err(with_path(&path, &error)),
     };
     let topology = parse(&bytes).ok_or_else(|| {
-        let why = format!("{}: damaged, or no topology of this version", path.display());
+        let why =
+            format!("{}: topology file is damaged, or written by another version", path.display());
         io::Error::other(why)
     })?;
     Ok(Some(topology))
 }
 
-/// Makes `topology` what `folder` holds; durable when it returns.
+/// Durably stores `topology` in `dir`.
 ///
 /// # Errors
-/// The folder cannot be written. What stood there stands.
-pub(super) fn write(folder: &Path, topology: &Topology) -> io::Result<()> {
-    replace(folder, FILE, format(topology))
+/// The directory cannot be written. The previous file stays.
+pub(super) fn write(dir: &Path, topology: &Topology) -> io::Result<()> {
+    replace(dir, FILE, format(topology))
 }
 
-/// Copies into the folder `to` what `from` has of the topology and of those who decide about it. Whoever starts from
-/// the copy may have promised something since, so it is to ask the others first.
+/// Copies the topology and the metadata Raft state from the directory `from` to `to`. The copied
+/// Raft state is marked amnesiac: the node may have voted since, so one that starts from the copy
+/// must resync with the others first.
 ///
 /// # Errors
-/// One of the folders cannot be read or written.
+/// One of the directories cannot be read or written.
 pub(in crate::storage) fn copy(from: &Path, to: &Path) -> io::Result<()> {
     if let Some(topology) = read(from)? {
         write(to, &topology)?;
     }
     let path = from.join(GROUP);
-    let kept = match fs::read(&path) {
-        Ok(bytes) => {
-            Kept::decode(&bytes).map_err(|why| io::Error::other(format!("{path:?}: {why}")))?
-        }
+    let raft_state = match fs::read(&path) {
+        Ok(bytes) => PersistentState::decode(&bytes)
+            .map_err(|why| io::Error::other(format!("{path:?}: {why}")))?,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(at(&path, &error)),
+        Err(error) => return Err(with_path(&path, &error)),
     };
-    replace(to, GROUP, kept.forgotten().to_bytes())
+    replace(to, GROUP, raft_state.with_amnesia().to_bytes())
 }
 
-/// Marks the Raft state in `folder` as that of an older copy; durable when it returns. Without a
+/// Marks the Raft state in `dir` as that of an older copy; durable when it returns. Without a
 /// readable state the node does not vote anyway.
 ///
 /// # Errors
 /// The directory cannot be read or written. The state is unchanged.
-pub(super) fn mark_group_forgotten(folder: &Path) -> io::Result<()> {
-    match super::left::group(folder)?.and_then(|bytes| Kept::decode(&bytes).ok()) {
-        Some(kept) if !kept.is_blank => replace(folder, GROUP, kept.forgotten().to_bytes()),
+pub(super) fn mark_raft_state_amnesiac(dir: &Path) -> io::Result<()> {
+    match super::left::read_raft_state(dir)?.and_then(|bytes| PersistentState::decode(&bytes).ok())
+    {
+        Some(raft_state) if !raft_state.has_amnesia => {
+            replace(dir, GROUP, raft_state.with_amnesia().to_bytes())
+        }
         _ => Ok(()),
     }
 }
@@ -109,20 +113,20 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_last_is_read() {
-        let folder = tempfile::tempdir().unwrap();
-        assert_eq!(read(folder.path()).unwrap(), None);
+    fn last_written_topology_is_read() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(read(dir.path()).unwrap(), None);
         for members in 1..4 {
-            write(folder.path(), &topology(members)).unwrap();
-            assert_eq!(read(folder.path()).unwrap(), Some(topology(members)));
+            write(dir.path(), &topology(members)).unwrap();
+            assert_eq!(read(dir.path()).unwrap(), Some(topology(members)));
         }
-        fs::write(folder.path().join("topology.new"), "kvorum-topo").unwrap();
-        assert_eq!(read(folder.path()).unwrap(), Some(topology(3)), "what was not finished");
+        fs::write(dir.path().join("topology.new"), "kvorum-topo").unwrap();
+        assert_eq!(read(dir.path()).unwrap(), Some(topology(3)), "an unfinished file is ignored");
     }
 
     #[test]
-    fn a_damaged_file_is_an_error() {
-        let folder = tempfile::tempdir().unwrap();
+    fn corrupt_file_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
         let whole = format(&topology(2));
         let cuts = (0..whole.len()).map(|length| whole[..length].to_vec());
         let flips = (0..whole.len() * 8).map(|bit| {
@@ -133,7 +137,7 @@ mod tests {
         for bytes in cuts.chain(flips) {
             assert_eq!(parse(&bytes), None);
         }
-        fs::write(folder.path().join(FILE), &whole[1..]).unwrap();
-        assert!(read(folder.path()).is_err());
+        fs::write(dir.path().join(FILE), &whole[1..]).unwrap();
+        assert!(read(dir.path()).is_err());
     }
 }

@@ -1,64 +1,66 @@
-//! The folder of a node that has left its cluster, and is to join again as if it were new.
+//! Decommissioning: wipes the data directory of a node that has left its cluster, so that it can
+//! join again as a new node.
 //!
-//! A node that is told so by the others notes it in the file `left`: it may have no part any more in what they decide.
-//! That and what was decided are deleted last: as long as they say that the node has left, whoever was interrupted goes
-//! on.
+//! A node that learns of its removal from its peers records it in the file `left`, because it may
+//! no longer take part in the metadata Raft group. That file and the Raft state are deleted last:
+//! as long as they say that the node has left, an interrupted wipe is resumed.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use super::{FILE, GROUP, TOGETHER, at, document, lock, met, moved};
+use super::{FILE, GROUP, TOGETHER, document, lock, met, moved, with_path};
 
-/// What a folder has of the group that decides about the topology; see [`super::Life::keep_group`].
+/// Reads the persisted state of the metadata Raft group; see [`super::Life::persist_raft_state`].
 ///
 /// # Errors
-/// It cannot be read.
-pub fn group(folder: &Path) -> io::Result<Option<Vec<u8>>> {
-    let path = folder.join(GROUP);
+/// The file cannot be read.
+pub fn read_raft_state(dir: &Path) -> io::Result<Option<Vec<u8>>> {
+    let path = dir.join(GROUP);
     match fs::read(&path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(at(&path, &error)),
+        Err(error) => Err(with_path(&path, &error)),
     }
 }
 
-/// Says by which version of the topology this node is no member any more.
+/// The file with the epoch of the topology in which this node is no longer a member.
 pub(super) const LEFT: &str = "left";
 
-/// Whether the others have told this node that it has left, and nothing since.
+/// Whether peers have reported this node as removed, and it has not applied that topology or a
+/// later one.
 ///
 /// # Errors
-/// The folder cannot be read, or is damaged.
-pub fn is_noted(folder: &Path) -> io::Result<bool> {
-    let path = folder.join(LEFT);
+/// The directory cannot be read, or a file is corrupt.
+pub fn is_decommissioned(dir: &Path) -> io::Result<bool> {
+    let path = dir.join(LEFT);
     let text = match fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
-        Err(error) => return Err(at(&path, &error)),
+        Err(error) => return Err(with_path(&path, &error)),
     };
     let damaged = || io::Error::other(format!("{}: damaged", path.display()));
     let epoch: u64 = text.trim().parse().map_err(|_| damaged())?;
-    // It may be a member again.
-    Ok(document::read(folder)?.is_none_or(|last| last.epoch().0 < epoch))
+    // The node may have rejoined.
+    Ok(document::read(dir)?.is_none_or(|last| last.epoch().0 < epoch))
 }
 
-/// Deletes all that a node has written, but for the snapshots that people asked for.
+/// Deletes the node's data and state, except for snapshots.
 ///
 /// # Errors
-/// The folder cannot be written, or another process uses it. Some of it may be deleted.
-pub fn empty(folder: &Path) -> io::Result<()> {
-    let _lock = lock(folder)?;
+/// The directory cannot be written or is in use by another process. It may be partly wiped.
+pub fn wipe(dir: &Path) -> io::Result<()> {
+    let _lock = lock(dir)?;
     for name in [FILE, document::FILE, met::FILE, moved::FILE, TOGETHER] {
-        gone(fs::remove_file(folder.join(name)))?;
+        ignore_not_found(fs::remove_file(dir.join(name)))?;
     }
-    gone(fs::remove_dir_all(folder.join("log")))?;
-    File::open(folder)?.sync_all()?;
-    gone(fs::remove_file(folder.join(GROUP)))?;
-    gone(fs::remove_file(folder.join(LEFT)))
+    ignore_not_found(fs::remove_dir_all(dir.join("log")))?;
+    File::open(dir)?.sync_all()?;
+    ignore_not_found(fs::remove_file(dir.join(GROUP)))?;
+    ignore_not_found(fs::remove_file(dir.join(LEFT)))
 }
 
-fn gone(removed: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
     match removed {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -75,28 +77,28 @@ mod tests {
     use crate::ring::topology::Topology;
 
     #[test]
-    fn who_has_left_and_come_back_is_a_member() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("left");
-        assert!(!is_noted(folder.path()).unwrap());
+    fn rejoined_node_is_not_decommissioned() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("left");
+        assert!(!is_decommissioned(dir.path()).unwrap());
         fs::write(&path, "2\n").unwrap();
-        assert!(is_noted(folder.path()).unwrap());
+        assert!(is_decommissioned(dir.path()).unwrap());
         let members = vec![Member::new(NodeId(1), "h", 1)];
         let first = Topology::from_members("t", members, 2, Contract::default()).unwrap();
-        document::write(folder.path(), &first).unwrap();
-        assert!(is_noted(folder.path()).unwrap());
-        let second = first.bound_by(Contract::default(), Keyspaces::default());
-        document::write(folder.path(), &second).unwrap();
-        assert!(!is_noted(folder.path()).unwrap());
+        document::write(dir.path(), &first).unwrap();
+        assert!(is_decommissioned(dir.path()).unwrap());
+        let second = first.next_with_contracts(Contract::default(), Keyspaces::default());
+        document::write(dir.path(), &second).unwrap();
+        assert!(!is_decommissioned(dir.path()).unwrap());
         fs::write(&path, "x").unwrap();
-        assert!(is_noted(folder.path()).is_err());
+        assert!(is_decommissioned(dir.path()).is_err());
     }
 
     #[test]
-    fn a_folder_is_emptied_and_its_snapshot_stays() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = |name: &str| folder.path().join(name);
-        empty(folder.path()).unwrap();
+    fn wipe_keeps_snapshots() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        wipe(dir.path()).unwrap();
         for name in ["log/lane-00", "snapshot"] {
             fs::create_dir_all(path(name)).unwrap();
         }
@@ -105,17 +107,17 @@ mod tests {
         {
             fs::write(path(name), name).unwrap();
         }
-        assert_eq!(group(folder.path()).unwrap().unwrap(), b"group");
+        assert_eq!(read_raft_state(dir.path()).unwrap().unwrap(), b"group");
         fs::write(path("left"), "7\n").unwrap();
-        let held = lock(folder.path()).unwrap();
-        assert!(empty(folder.path()).is_err() && path("life").exists());
+        let held = lock(dir.path()).unwrap();
+        assert!(wipe(dir.path()).is_err() && path("life").exists());
         drop(held);
-        empty(folder.path()).unwrap();
-        let left = fs::read_dir(folder.path()).unwrap().map(|entry| entry.unwrap().file_name());
+        wipe(dir.path()).unwrap();
+        let left = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name());
         let mut left: Vec<_> = left.collect();
         left.sort();
         assert_eq!(left, ["lock", "snapshot"]);
-        assert_eq!(group(folder.path()).unwrap(), None);
+        assert_eq!(read_raft_state(dir.path()).unwrap(), None);
         assert!(path("snapshot/life").exists());
     }
 }

@@ -1,164 +1,177 @@
-//! What a data folder says of the lives that its node has lived: the text of the file `life`.
+//! The node state file `life`: its content and text format.
 //!
 //! ```text
 //! kvorum-life 3
 //! boot 7
-//! start 12                   how often the folder was started on; never the same twice
+//! start 12              number of starts from this directory; never repeats
 //! clean no
-//! whole no                   what it acknowledged may be lost here, and is not yet back from its peers
-//! machine 7cd9b1c5-…          the machine's own boot id, when the log was last settled
+//! whole no              acknowledged writes may be missing and are not yet restored
+//! machine 7cd9b1c5-…    the machine's boot id when recovery last completed
 //! vnodes 256
 //! lanes 4
 //! cluster 00c0ffee00c0ffee
-//! damaged 17 233             vnodes of which records were damaged; only while not whole
-//! apart 2                    who is away ([`super::absences`]); only if somebody is
-//! marks 9fd3… 10b2… 77e0…     what the last starts drew ([`crate::membership::lives`])
-//! seed 5eed5eed5eed5eed      these two only once the cluster's secret was changed ([`super::claim`])
+//! damaged 17 233        vnodes that had corrupt records; only with `complete no`
+//! apart 2               absent peers ([`super::absences`]); only if there are any
+//! marks 9fd3… 10b2…     nonces of the latest starts ([`crate::membership::lives`])
+//! seed 5eed5eed5eed5eed these two only after a secret rotation ([`super::claim`])
 //! clusters 00c0ffee00c0ffee 0badcafe0badcafe
 //! ```
 //!
-//! What is damaged is noted here because compaction may remove the damaged segment, and with it the
-//! only sign that an older value stands in a lost one's place.
+//! Corruption is recorded here because compaction may remove the corrupt segment, and with it the
+//! only evidence that an older value has replaced a lost one.
 //!
-//! Format 2 had neither `whole` nor `marks`. Format 1 was its head and the number in decimal; there
-//! was no log yet.
+//! Format 2 has neither `complete` nor `marks`. Format 1, which predates the log, is the header
+//! line and the boot number in decimal.
 
 use std::collections::BTreeSet;
 
 use crate::base::hash::HashSeed;
 use crate::base::id::{Boot, VnodeId};
-use crate::membership::lives::Starts;
-use crate::storage::log::Layout;
+use crate::membership::lives::StartHistory;
+use crate::storage::log::LogLayout;
 
-use super::absences::Absences;
-use super::claim::Claimed;
+use super::absences::AbsentPeers;
+use super::claim::RotatedIdentity;
 
 pub(super) const HEAD: &str = "kvorum-life 3\n";
 pub(super) const HEAD_2: &str = "kvorum-life 2\n";
 pub(super) const HEAD_1: &str = "kvorum-life 1\n";
 
-/// What a data folder says of the last life lived in it.
+/// The content of the node state file: the node's latest incarnation and the state of its data.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Lived {
-    /// Its number.
+pub struct NodeStateFile {
+    /// The boot number of the incarnation.
     pub boot: Boot,
-    /// The starts on the folder. A copy of an older one is found out by them although its end was
-    /// clean.
-    pub starts: Starts,
-    /// Whether it ended with everything written and synced.
+    /// The history of starts. It exposes a restore from an older copy, even one that was shut down
+    /// cleanly.
+    pub starts: StartHistory,
+    /// Whether the process shut down with everything synced.
     pub clean: bool,
-    /// Whether all that it acknowledged is here. If not, it is still to be brought from the peers.
-    pub whole: bool,
-    /// Vnodes that may show an older state, because records of theirs were damaged.
+    /// Whether all acknowledged writes are present. If not, they still have to be restored from
+    /// peers.
+    pub complete: bool,
+    /// Vnodes that may be stale because some of their records were corrupt.
     pub damaged: BTreeSet<VnodeId>,
-    /// Who was away.
-    pub absences: Absences,
-    /// The machine's boot id when the log was last settled; empty if it was not known.
-    pub machine: String,
-    /// The folder's layout; `None` in format 1.
-    pub layout: Option<Layout>,
-    /// What it notes of secrets; `None`: it was run with none but the one that it was made with.
-    pub claimed: Option<Claimed>,
+    /// The peers recorded as absent.
+    pub absent_peers: AbsentPeers,
+    /// The machine's boot id when recovery last completed; empty if unknown.
+    pub machine_boot_id: String,
+    /// The directory's layout; `None` in format 1.
+    pub layout: Option<LogLayout>,
+    /// The record of secret rotation; `None` if the last run used only the original secret.
+    pub rotated_identity: Option<RotatedIdentity>,
 }
 
-/// The text that says it.
-pub(super) fn format(lived: &Lived) -> String {
-    let Lived { boot, starts, clean, whole, damaged, absences, machine, layout, claimed } = lived;
-    let yes = |is_so: &bool| if *is_so { "yes" } else { "no" };
-    let (start, clean, whole) = (starts.last(), yes(clean), yes(whole));
-    let mut text = format!("{HEAD}boot {}\nstart {start}\nclean {clean}\nwhole {whole}\n", boot.0);
-    text += &format!("machine {machine}\n");
-    if let Some(Layout { vnodes, lanes, cluster }) = layout {
+/// Formats the file's text.
+pub(super) fn format(state: &NodeStateFile) -> String {
+    let NodeStateFile {
+        boot,
+        starts,
+        clean,
+        complete,
+        damaged,
+        absent_peers,
+        machine_boot_id,
+        layout,
+        rotated_identity,
+    } = state;
+    let yes = |flag: &bool| if *flag { "yes" } else { "no" };
+    let (start, clean, complete) = (starts.last(), yes(clean), yes(complete));
+    let mut text =
+        format!("{HEAD}boot {}\nstart {start}\nclean {clean}\nwhole {complete}\n", boot.0);
+    text += &format!("machine {machine_boot_id}\n");
+    if let Some(LogLayout { vnodes, lanes, cluster }) = layout {
         text += &format!("vnodes {vnodes}\nlanes {lanes}\ncluster {cluster:016x}\n");
     }
     if !damaged.is_empty() {
         let vnodes: String = damaged.iter().map(|vnode| format!(" {}", vnode.0)).collect();
         text += &format!("damaged{vnodes}\n");
     }
-    text += &absences.lines();
-    let (_, marks) = starts.kept();
+    text += &absent_peers.lines();
+    let (_, marks) = starts.retained();
     let marks: String = marks.map(|mark| format!(" {mark:016x}")).collect();
     text += &format!("marks{marks}\n");
-    if let Some(Claimed { seed, clusters }) = claimed {
+    if let Some(RotatedIdentity { seed, clusters }) = rotated_identity {
         let clusters: String = clusters.iter().map(|cluster| format!(" {cluster:016x}")).collect();
         text += &format!("seed {:016x}\nclusters{clusters}\n", seed.0);
     }
     text
 }
 
-/// What a text says; `None`: it is none of ours, or damaged.
-pub(super) fn parse(text: &str) -> Option<Lived> {
+/// Parses the file's text; `None` if it is corrupt or has an unknown format.
+pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
     if let Some(number) = text.strip_prefix(HEAD_1) {
         let boot = Boot(number.trim_end().parse().ok()?);
-        // Every start was a life then.
-        let starts = Starts::unmarked(u32::from(boot.0));
-        let (damaged, machine, layout) = (BTreeSet::new(), String::new(), None);
-        let (clean, whole, claimed, absences) = (false, true, None, Absences::default());
-        return Some(Lived {
+        // In format 1, every start was a new incarnation.
+        let starts = StartHistory::without_nonces(u32::from(boot.0));
+        let (damaged, machine_boot_id, layout) = (BTreeSet::new(), String::new(), None);
+        let (clean, complete, rotated_identity, absent_peers) =
+            (false, true, None, AbsentPeers::default());
+        return Some(NodeStateFile {
             boot,
             starts,
             clean,
-            whole,
+            complete,
             damaged,
-            absences,
-            machine,
+            absent_peers,
+            machine_boot_id,
             layout,
-            claimed,
+            rotated_identity,
         });
     }
     let marked = text.strip_prefix(HEAD);
     let rest = marked.or_else(|| text.strip_prefix(HEAD_2))?;
-    let word = |name: &str| {
+    let value = |name: &str| {
         let mut lines = rest.lines().filter_map(|line| line.split_once(' '));
-        lines.find_map(|(field, word)| (field == name).then_some(word))
+        lines.find_map(|(field, value)| (field == name).then_some(value))
     };
-    let is_so = |name: &str| match word(name)? {
+    let flag = |name: &str| match value(name)? {
         "yes" => Some(true),
         "no" => Some(false),
         _ => None,
     };
-    let layout = Layout {
-        vnodes: word("vnodes")?.parse().ok().filter(|vnodes| *vnodes > 0)?,
-        lanes: word("lanes")?.parse().ok().filter(|lanes| *lanes > 0)?,
-        cluster: u64::from_str_radix(word("cluster")?, 16).ok()?,
+    let layout = LogLayout {
+        vnodes: value("vnodes")?.parse().ok().filter(|vnodes| *vnodes > 0)?,
+        lanes: value("lanes")?.parse().ok().filter(|lanes| *lanes > 0)?,
+        cluster: u64::from_str_radix(value("cluster")?, 16).ok()?,
     };
-    let damaged = word("damaged").into_iter().flat_map(|vnodes| vnodes.split(' '));
+    let damaged = value("damaged").into_iter().flat_map(|vnodes| vnodes.split(' '));
     let damaged = damaged.map(|vnode| vnode.parse().map(VnodeId).ok()).collect::<Option<_>>()?;
-    let claimed = match (word("seed"), word("clusters")) {
+    let rotated_identity = match (value("seed"), value("clusters")) {
         (None, None) => None,
-        (seed, clusters) => Some(Claimed {
+        (seed, clusters) => Some(RotatedIdentity {
             seed: HashSeed(u64::from_str_radix(seed?, 16).ok()?),
-            clusters: numbers(clusters?)?,
+            clusters: parse_hex_list(clusters?)?,
         }),
     };
-    let start = word("start")?.parse().ok()?;
+    let start = value("start")?.parse().ok()?;
     let starts = match marked {
-        // It has begun at least one start in this format.
-        Some(_) => marked_starts(start, word("marks")?)?,
-        None => Starts::unmarked(start),
+        // A file in this format has the nonce of at least one start.
+        Some(_) => marked_starts(start, value("marks")?)?,
+        None => StartHistory::without_nonces(start),
     };
-    Some(Lived {
-        boot: Boot(word("boot")?.parse().ok()?),
+    Some(NodeStateFile {
+        boot: Boot(value("boot")?.parse().ok()?),
         starts,
-        clean: is_so("clean")?,
-        whole: if marked.is_some() { is_so("whole")? } else { true },
+        clean: flag("clean")?,
+        complete: if marked.is_some() { flag("whole")? } else { true },
         damaged,
-        absences: Absences::parse(word)?,
-        machine: word("machine")?.to_owned(),
+        absent_peers: AbsentPeers::parse(value)?,
+        machine_boot_id: value("machine")?.to_owned(),
         layout: Some(layout),
-        claimed,
+        rotated_identity,
     })
 }
 
-/// The starts up to `last`, the last of which drew these marks.
-fn marked_starts(last: u32, marks: &str) -> Option<Starts> {
-    let marks = numbers(marks)?;
+/// The starts up to `last`, the latest of which have the nonces in `marks`.
+fn marked_starts(last: u32, marks: &str) -> Option<StartHistory> {
+    let marks = parse_hex_list(marks)?;
     let first = last.checked_add(1)?.checked_sub(marks.len() as u32).filter(|first| *first > 0)?;
-    Some(Starts::marked(first, marks))
+    Some(StartHistory::with_nonces(first, marks))
 }
 
-/// Hexadecimal numbers with spaces between them.
-fn numbers(text: &str) -> Option<Vec<u64>> {
+/// Parses space-separated hexadecimal numbers.
+fn parse_hex_list(text: &str) -> Option<Vec<u64>> {
     text.split(' ').map(|number| u64::from_str_radix(number, 16).ok()).collect()
 }
 
@@ -166,33 +179,34 @@ fn numbers(text: &str) -> Option<Vec<u64>> {
 mod tests {
     use super::*;
 
-    const WANTED: Layout = Layout { vnodes: 256, lanes: 4, cluster: 0xC0FFEE };
+    const WANTED: LogLayout = LogLayout { vnodes: 256, lanes: 4, cluster: 0xC0FFEE };
 
     #[test]
-    fn the_format_is_this_one_and_is_read_again() {
-        let lived = Lived {
+    fn format_is_stable_and_round_trips() {
+        let state = NodeStateFile {
             boot: Boot(7),
-            starts: Starts::marked(11, [0x9FD3, 0xC0FF_EE00_C0FF_EE00]),
+            starts: StartHistory::with_nonces(11, [0x9FD3, 0xC0FF_EE00_C0FF_EE00]),
             clean: false,
-            whole: true,
+            complete: true,
             damaged: BTreeSet::new(),
-            absences: Absences::default(),
-            machine: "7cd9b1c5".to_owned(),
+            absent_peers: AbsentPeers::default(),
+            machine_boot_id: "7cd9b1c5".to_owned(),
             layout: Some(WANTED),
-            claimed: None,
+            rotated_identity: None,
         };
         let text = "kvorum-life 3\nboot 7\nstart 12\nclean no\nwhole yes\nmachine 7cd9b1c5\n\
                     vnodes 256\nlanes 4\ncluster 0000000000c0ffee\n\
                     marks 0000000000009fd3 c0ffee00c0ffee00\n";
-        assert_eq!(format(&lived), text);
-        assert_eq!(parse(text), Some(lived));
-        let claimed = Claimed { seed: HashSeed(0x5EED), clusters: vec![0xC0FFEE, 7] };
-        let changed = Lived { claimed: Some(claimed), ..parse(text).unwrap() };
+        assert_eq!(format(&state), text);
+        assert_eq!(parse(text), Some(state));
+        let claimed = RotatedIdentity { seed: HashSeed(0x5EED), clusters: vec![0xC0FFEE, 7] };
+        let changed = NodeStateFile { rotated_identity: Some(claimed), ..parse(text).unwrap() };
         let noted = "seed 0000000000005eed\nclusters 0000000000c0ffee 0000000000000007\n";
         assert_eq!(format(&changed), format!("{text}{noted}"));
         assert_eq!(parse(&format(&changed)), Some(changed));
         assert_eq!(parse(&format!("{text}seed 1\n")), None);
-        // In its last number a cut is not noticed: that is why the file is replaced at one blow.
+        // Truncation within the last number goes undetected, which is why the file is replaced
+        // atomically.
         for at in 0..text.len() - 17 {
             assert_eq!(parse(&text[..at]).filter(|_| !text[..at].contains("marks")), None, "{at}");
         }

@@ -1,12 +1,16 @@
-//! Which life of its node a process is: the number that must never be used twice.
+//! Persistent node state in the data directory, above all the incarnation (boot) number, which must
+//! never be used twice.
 //!
-//! Invariant: the number is on disk, synced, before anybody sees it. (A node that came back under
-//! its old number could issue a dot again that others hold; see [`crate::base::id::Actor`].) After
-//! a clean shutdown nothing was forgotten, and the old life goes on.
+//! Invariant: the boot number is synced to disk before it is used. A node that restarted under its
+//! old number could reissue a dot that other replicas already store; see
+//! [`crate::base::id::Actor`]. After a clean shutdown nothing has been lost, so the previous
+//! incarnation continues.
 //!
-//! The file `life` in the data folder ([`self::lived`]) is replaced as a whole; beside it `met`, which
-//! says whom the node has met ([`self::met`]), `topology`, which is there once that was changed, and `lock`, which the process holds locked and which
-//! names it.
+//! Files in the data directory:
+//! - `life` ([`self::lived`]): this node's state, replaced atomically.
+//! - `met` ([`self::met`]): the known incarnations of peers.
+//! - `topology`: present once the topology has changed.
+//! - `lock`: locked by the running process, and contains its process id.
 
 pub mod absences;
 pub mod claim;
@@ -28,15 +32,15 @@ use rustix::fs::{FlockOperation, flock};
 
 use crate::base::hash::HashSeed;
 use crate::base::id::{Actor, Boot, NodeId, VnodeId};
-use crate::membership::lives::{Lives, Met, Starts};
+use crate::membership::lives::{Incarnation, IncarnationTable, StartHistory};
 use crate::ring::topology::{Epoch, Topology};
 
-use super::log::Layout;
-use super::log::disk::{is_full, trim_all};
+use super::log::LogLayout;
+use super::log::disk::{is_disk_full, trim_all};
 
-use absences::Absences;
-use claim::{Claim, Claimed};
-use lived::{Lived, format, parse};
+use absences::AbsentPeers;
+use claim::{ClusterIdentity, RotatedIdentity};
+use lived::{NodeStateFile, format, parse};
 
 const FILE: &str = "life";
 
@@ -44,192 +48,212 @@ const FILE: &str = "life";
 const TOGETHER: &str = "together";
 const GROUP: &str = "group";
 const LOCK: &str = "lock";
-/// Names this boot of the machine.
-const MACHINE: &str = "/proc/sys/kernel/random/boot_id";
+/// Contains an id that changes with every boot of the machine.
+const MACHINE_BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
-/// How long another process may take to let go of the folder: one that was told to end, or one
-/// that only looks whether the folder is in use.
+/// How long to wait for another process to release the directory: one that is shutting down, or one
+/// that only checks whether the directory is in use.
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// How the life before ended.
+/// How the previous process ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Past {
-    /// All that it had written was synced, and it said so.
+pub struct LastShutdown {
+    /// It synced all its writes and recorded a clean shutdown.
     pub clean: bool,
-    /// The machine has been down since: what was not synced may be lost.
+    /// The machine has rebooted since, so unsynced writes may be lost.
     pub machine_restarted: bool,
 }
 
-impl Past {
-    /// There was no life before.
-    pub const NONE: Past = Past { clean: true, machine_restarted: false };
+impl LastShutdown {
+    /// There was no previous process.
+    pub const NONE: LastShutdown = LastShutdown { clean: true, machine_restarted: false };
 }
 
-/// This process's life of its node. Holds the folder's lock.
+/// This node's persistent state: its incarnation, what it knows of its peers, and the topology.
+/// Holds the data directory's lock.
 #[derive(Debug)]
-pub struct Life {
-    folder: PathBuf,
-    lived: Mutex<Lived>,
-    met: Mutex<Lives>,
-    /// Orders writes of the file `group` with [`Life::remind`]. Taken before `lived`.
-    group_writes: Mutex<()>,
-    layout: Layout,
+pub struct NodeState {
+    dir: PathBuf,
+    state_file: Mutex<NodeStateFile>,
+    peer_incarnations: Mutex<IncarnationTable>,
+    /// Orders writes of the file `raft_state` with [`NodeState::check_incarnation`]. Taken before
+    /// `state_file`.
+    raft_writes: Mutex<()>,
+    layout: LogLayout,
     seed: HashSeed,
-    claims: Vec<Claim>,
-    past: Past,
+    identities: Vec<ClusterIdentity>,
+    last_shutdown: LastShutdown,
     resumed: bool,
     _lock: File,
 }
 
-impl Life {
-    /// Begins a life in `folder`, which is made if it is not there, and locks the folder against
-    /// other processes. The lanes are those the folder was made with, whatever is `wanted`. `claims`
-    /// follow from the secrets that are good now, the one in use first.
+impl NodeState {
+    /// Opens and locks the data directory `dir`, creating it if necessary, and records a new start.
+    /// An existing directory keeps its number of lanes, regardless of `wanted`. `identities` are
+    /// derived from the currently accepted secrets, the primary one first.
     ///
     /// # Errors
-    /// The folder cannot be read or written, another process uses it, it is not this cluster's, the
-    /// file is no life of ours or is missing beside a log, or 65,535 lives have been lived. Nothing
-    /// was begun.
-    pub fn begin(folder: &Path, wanted: Layout, claims: &[Claim]) -> io::Result<Life> {
-        fs::create_dir_all(folder).map_err(|error| at(folder, &error))?;
-        let lock = lock(folder)?;
-        let before = read(folder)?;
-        let met = met::read(folder)?;
-        let layout = layout_of(folder, before.as_ref(), wanted)?;
-        let noted = before.as_ref().and_then(|lived| lived.claimed.as_ref());
-        let (seed, claimed) = Claimed::settle(layout.cluster, noted, claims).ok_or_else(|| {
-            io::Error::other(strange(folder, layout.cluster, noted, wanted.cluster))
-        })?;
-        let past = before.as_ref().map_or(Past::NONE, past_of);
+    /// The directory cannot be read or written, is in use by another process, or belongs to another
+    /// cluster; the state file is invalid, or is missing although there is a log; or all 65,535
+    /// boot numbers are used up. No start is recorded.
+    pub fn open(
+        dir: &Path,
+        wanted: LogLayout,
+        identities: &[ClusterIdentity],
+    ) -> io::Result<NodeState> {
+        fs::create_dir_all(dir).map_err(|error| with_path(dir, &error))?;
+        let lock = lock(dir)?;
+        let before = read(dir)?;
+        let met = met::read(dir)?;
+        let layout = layout_of(dir, before.as_ref(), wanted)?;
+        let recorded = before.as_ref().and_then(|state| state.rotated_identity.as_ref());
+        let (seed, rotated_identity) =
+            RotatedIdentity::resolve(layout.cluster, recorded, identities).ok_or_else(|| {
+                io::Error::other(cluster_mismatch_error(
+                    dir,
+                    layout.cluster,
+                    recorded,
+                    wanted.cluster,
+                ))
+            })?;
+        let last_shutdown = before.as_ref().map_or(LastShutdown::NONE, last_shutdown_of);
         let boot = match &before {
             None => Boot(1),
-            Some(lived) if lived.clean => lived.boot,
-            Some(lived) => next(lived.boot)?,
+            Some(state) if state.clean => state.boot,
+            Some(state) => next_boot(state.boot)?,
         };
-        let machine = before.as_ref().map_or_else(machine, |lived| lived.machine.clone());
-        let mut starts = before.as_ref().map_or(Starts::unmarked(0), |lived| lived.starts.clone());
-        starts.begin(mark());
-        // A new folder that knows of a topology is one that joined: the others have what it is to hold.
-        let whole = match &before {
-            Some(lived) => lived.whole,
-            None => document::read(folder)?.is_none(),
+        let machine =
+            before.as_ref().map_or_else(machine_boot_id, |state| state.machine_boot_id.clone());
+        let mut starts =
+            before.as_ref().map_or(StartHistory::without_nonces(0), |state| state.starts.clone());
+        starts.record_start(start_nonce());
+        // A new directory that already has a topology belongs to a joining node, whose data is
+        // still on other nodes.
+        let complete = match &before {
+            Some(state) => state.complete,
+            None => document::read(dir)?.is_none(),
         };
-        let damaged = before.as_ref().map_or_else(BTreeSet::new, |lived| lived.damaged.clone());
-        let absences = before.as_ref().map_or_else(Absences::default, |l| l.absences.clone());
+        let damaged = before.as_ref().map_or_else(BTreeSet::new, |state| state.damaged.clone());
+        let absent_peers =
+            before.as_ref().map_or_else(AbsentPeers::default, |l| l.absent_peers.clone());
         let layout_made = Some(layout);
-        let lived = Lived {
+        let state = NodeStateFile {
             boot,
             starts,
             clean: false,
-            whole,
+            complete,
             damaged,
-            absences,
-            machine,
+            absent_peers,
+            machine_boot_id: machine,
             layout: layout_made,
-            claimed,
+            rotated_identity,
         };
-        if let Err(error) = write(folder, &lived) {
-            if !is_full(&error) {
+        if let Err(error) = write(dir, &state) {
+            if !is_disk_full(&error) {
                 return Err(error);
             }
-            trim_all(&folder.join("log"))?;
-            write(folder, &lived)?;
+            trim_all(&dir.join("log"))?;
+            write(dir, &state)?;
         }
-        Ok(Life {
-            folder: folder.to_owned(),
-            lived: Mutex::new(lived),
-            met: Mutex::new(met),
-            group_writes: Mutex::new(()),
+        Ok(NodeState {
+            dir: dir.to_owned(),
+            state_file: Mutex::new(state),
+            peer_incarnations: Mutex::new(met),
+            raft_writes: Mutex::new(()),
             layout,
             seed,
-            claims: claims.to_vec(),
-            past,
+            identities: identities.to_vec(),
+            last_shutdown,
             resumed: before.is_some(),
             _lock: lock,
         })
     }
 
-    /// Its number.
+    /// The boot number of this incarnation.
     pub fn boot(&self) -> Boot {
-        self.lived.lock().boot
+        self.state_file.lock().boot
     }
 
-    /// This life, as others shall know it.
-    pub fn own(&self) -> Met {
-        let lived = self.lived.lock();
-        Met { start: lived.starts.last(), boot: lived.boot, mark: lived.starts.mark() }
+    /// This incarnation, as announced to peers.
+    pub fn incarnation(&self) -> Incarnation {
+        let state = self.state_file.lock();
+        Incarnation { start: state.starts.last(), boot: state.boot, nonce: state.starts.nonce() }
     }
 
-    /// Whether the life before ended with everything written and synced, or there was none.
+    /// Whether the previous process shut down with everything synced, or there was none.
     pub fn was_clean(&self) -> bool {
-        self.past.clean
+        self.last_shutdown.clean
     }
 
-    /// Whether the machine has been down since the life before began; so what it had not synced may
-    /// be lost.
+    /// Whether the machine has rebooted since the previous process started, so that its unsynced
+    /// writes may be lost.
     pub fn machine_restarted(&self) -> bool {
-        self.past.machine_restarted
+        self.last_shutdown.machine_restarted
     }
 
-    /// How the life before ended, for the recovery.
-    pub fn past(&self) -> Past {
-        self.past
+    /// How the previous process ended, for recovery.
+    pub fn last_shutdown(&self) -> LastShutdown {
+        self.last_shutdown
     }
 
-    /// Whether there was a life before it.
+    /// Whether the directory has been used before.
     pub fn is_resumed(&self) -> bool {
         self.resumed
     }
 
-    /// What the folder was made with.
-    pub fn layout(&self) -> Layout {
+    /// The layout that the directory was created with.
+    pub fn layout(&self) -> LogLayout {
         self.layout
     }
 
-    /// The hash seed of the folder's cluster.
+    /// The hash seed of the directory's cluster.
     pub fn seed(&self) -> HashSeed {
         self.seed
     }
 
-    /// Notes another hash seed, for the next process: that of the cluster that this new node joins.
+    /// Persists the hash seed of the cluster that this new node joins. It takes effect at the next
+    /// start.
     ///
     /// # Errors
-    /// The folder cannot be written. Nothing was noted.
-    pub fn take_seed(&self, seed: HashSeed) -> io::Result<()> {
-        self.replace(|lived| {
-            lived.claimed = Claimed::note(self.layout.cluster, seed, &self.claims);
+    /// The directory cannot be written. Nothing was changed.
+    pub fn adopt_seed(&self, seed: HashSeed) -> io::Result<()> {
+        self.update(|state| {
+            state.rotated_identity =
+                RotatedIdentity::to_record(self.layout.cluster, seed, &self.identities);
         })
     }
 
-    /// The last topology that was [kept](Life::keep_topology); `None`: it is that of the node's flags.
+    /// The last [persisted](NodeState::persist_topology) topology; `None` if the one from the
+    /// node's flags applies.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// The file cannot be read.
     pub fn topology(&self) -> io::Result<Option<Topology>> {
-        document::read(&self.folder)
+        document::read(&self.dir)
     }
 
-    /// Keeps `topology` for the next process. By it this node holds `new` vnodes that it did not hold before: until
-    /// others have restored them, they are missing here.
+    /// Persists `topology`. `new` are the vnodes that it newly assigns to this node: they count as
+    /// incomplete until restored from other replicas.
     ///
     /// # Errors
-    /// The folder cannot be written. What was kept before is kept.
-    pub fn keep_topology(&self, topology: &Topology, new: &BTreeSet<VnodeId>) -> io::Result<()> {
+    /// The directory cannot be written. The previous topology stays.
+    pub fn persist_topology(&self, topology: &Topology, new: &BTreeSet<VnodeId>) -> io::Result<()> {
         if !new.is_empty() {
-            self.replace(|lived| {
-                lived.whole = false;
-                lived.damaged.extend(new);
+            self.update(|state| {
+                state.complete = false;
+                state.damaged.extend(new);
             })?;
         }
-        document::write(&self.folder, topology)
+        document::write(&self.dir, topology)
     }
 
-    /// By the topology of this epoch, which others go by, this node is no member.
+    /// Records that this node is not a member in the topology of `epoch`, which other nodes have
+    /// applied.
     ///
     /// # Errors
-    /// The folder cannot be written.
-    pub fn note_left(&self, epoch: Epoch) -> io::Result<()> {
-        replace(&self.folder, left::LEFT, format!("{}\n", epoch.0))
+    /// The directory cannot be written.
+    pub fn record_decommission(&self, epoch: Epoch) -> io::Result<()> {
+        replace(&self.dir, left::LEFT, format!("{}\n", epoch.0))
     }
 
     /// Persists that an operator or a client program depends on the layout `together`.
@@ -237,326 +261,359 @@ impl Life {
     /// # Errors
     /// The directory cannot be written.
     pub fn require_together(&self) -> io::Result<()> {
-        replace(&self.folder, TOGETHER, "")
+        replace(&self.dir, TOGETHER, "")
     }
 
-    /// Whether [`Life::require_together`] was ever called on this directory.
+    /// Whether [`NodeState::require_together`] was ever called on this directory.
     pub fn is_together_required(&self) -> bool {
-        self.folder.join(TOGETHER).exists()
+        self.dir.join(TOGETHER).exists()
     }
 
-    /// What was [kept](Life::keep_group) of the group that decides about the topology.
+    /// The [persisted](NodeState::persist_raft_state) state of the metadata Raft group.
     ///
     /// # Errors
-    /// It cannot be read.
-    pub fn group(&self) -> io::Result<Option<Vec<u8>>> {
-        left::group(&self.folder)
+    /// The file cannot be read.
+    pub fn raft_state(&self) -> io::Result<Option<Vec<u8>>> {
+        left::read_raft_state(&self.dir)
     }
 
-    /// Keeps these bytes, whole or not at all ([`crate::meta::kept`]).
-    ///
-    /// # Errors
-    /// The folder cannot be written. What was kept before is kept.
-    pub fn keep_group(&self, bytes: &[u8]) -> io::Result<()> {
-        replace(&self.folder, GROUP, bytes)
-    }
-
-    /// As [`Life::keep_group`], for state that was loaded in the incarnation `start`. Returns
-    /// `false`, and writes nothing, if [`Life::remind`] has begun another one since.
+    /// Atomically persists the state of the metadata Raft group ([`crate::meta::kept`]).
     ///
     /// # Errors
     /// The directory cannot be written. The previous state stays.
-    pub fn keep_group_of(&self, start: u32, bytes: &[u8]) -> io::Result<bool> {
-        let _writes = self.group_writes.lock();
-        if self.own().start != start {
-            return Ok(false);
-        }
-        self.keep_group(bytes).map(|()| true)
+    pub fn persist_raft_state(&self, bytes: &[u8]) -> io::Result<()> {
+        replace(&self.dir, GROUP, bytes)
     }
 
-    /// What the folder says of it.
-    pub fn lived(&self) -> Lived {
-        self.lived.lock().clone()
-    }
-
-    /// Notes that the log has been recovered and is durable as it stands; `whole`: and that nothing
-    /// of it is lost; if not, `damaged` vnodes among it by damaged records. Until then a machine that was restarted before this life counts as restarted
-    /// in the next one too: a recovery that was cut short must judge torn tails as this one did.
+    /// As [`NodeState::persist_raft_state`], for state that was loaded in the incarnation `start`.
+    /// Returns `false`, and writes nothing, if [`NodeState::check_incarnation`] has begun another
+    /// one since.
     ///
     /// # Errors
-    /// The folder cannot be written. The next recovery takes more for torn than it would have to.
-    pub fn settle(&self, whole: bool, damaged: &BTreeSet<VnodeId>) -> io::Result<()> {
-        self.replace(|lived| {
-            lived.machine = machine();
-            lived.whole &= whole;
-            lived.damaged.extend(damaged);
+    /// The directory cannot be written. The previous state stays.
+    pub fn persist_raft_state_of(&self, start: u32, bytes: &[u8]) -> io::Result<bool> {
+        let _writes = self.raft_writes.lock();
+        if self.incarnation().start != start {
+            return Ok(false);
+        }
+        self.persist_raft_state(bytes).map(|()| true)
+    }
+
+    /// A copy of the state file's content.
+    pub fn state_file(&self) -> NodeStateFile {
+        self.state_file.lock().clone()
+    }
+
+    /// Records that the log has been recovered and is durable. `complete` says that nothing was
+    /// lost; `damaged` are the vnodes with corrupt records. Until this is called, a machine reboot
+    /// before this start still counts as one at the next start: if recovery is interrupted, the
+    /// next one must classify torn tails the same way.
+    ///
+    /// # Errors
+    /// The directory cannot be written. The next recovery may treat more as torn than necessary.
+    pub fn record_recovery(&self, complete: bool, damaged: &BTreeSet<VnodeId>) -> io::Result<()> {
+        self.update(|state| {
+            state.machine_boot_id = machine_boot_id();
+            state.complete &= complete;
+            state.damaged.extend(damaged);
         })
     }
 
-    /// Vnodes that may show an older state, because records of theirs were damaged in this life or
-    /// an earlier one and nobody has restored them yet.
+    /// Vnodes that may be stale because some of their records were corrupt, at this start or an
+    /// earlier one, and have not been restored yet.
     pub fn damaged(&self) -> BTreeSet<VnodeId> {
-        self.lived.lock().damaged.clone()
+        self.state_file.lock().damaged.clone()
     }
 
-    /// Whether all that was acknowledged is here, as far as this folder knows.
-    pub fn is_whole(&self) -> bool {
-        self.lived.lock().whole
+    /// Whether all acknowledged writes are present, as far as this directory records.
+    pub fn is_complete(&self) -> bool {
+        self.state_file.lock().complete
     }
 
-    /// Notes that all that was lost is here again and durable, if that is so: `is_mended` is asked
-    /// when nothing can be forgotten meanwhile.
+    /// Records that all lost data has been restored and is durable, if `is_repaired` says so. It is
+    /// called under the state lock, so no new loss can be recorded concurrently.
     ///
     /// # Errors
-    /// The folder cannot be written. The next process brings it all from the peers once more.
-    pub fn mend(&self, is_mended: impl FnOnce() -> bool) -> io::Result<()> {
-        self.replace(|lived| {
-            if is_mended() {
-                lived.whole = true;
-                lived.damaged.clear();
+    /// The directory cannot be written. The next process restores the data from peers again.
+    pub fn record_repaired(&self, is_repaired: impl FnOnce() -> bool) -> io::Result<()> {
+        self.update(|state| {
+            if is_repaired() {
+                state.complete = true;
+                state.damaged.clear();
             }
         })
     }
 
-    /// A peer remembers this node in the life `met`. If this folder does not know of that life, it
-    /// was wiped or replaced by an older one: another life begins, behind all that was met, that
-    /// knows what it lacks, and whose Raft state is marked amnesiac. Whether it does; it is durable
-    /// then.
+    /// Checks the incarnation `remembered` that a peer remembers for this node. If the directory
+    /// does not know it, the directory was wiped or restored from an older copy. A new incarnation
+    /// then starts, later than the remembered one, with its data marked incomplete and its Raft
+    /// state marked amnesiac. Returns whether that happened; the change is then durable.
     ///
     /// # Errors
-    /// The folder cannot be written, or 65,535 lives have been lived. The old life goes on, and must
-    /// not.
-    pub fn remind(&self, met: &Met) -> io::Result<bool> {
-        if self.look(|lived| lived.starts.know(lived.boot, met)) {
+    /// The directory cannot be written, or all 65,535 boot numbers are used up. The old incarnation
+    /// is still in place and must not be used.
+    pub fn check_incarnation(&self, remembered: &Incarnation) -> io::Result<bool> {
+        if self.with_state(|state| state.starts.recognizes(state.boot, remembered)) {
             return Ok(false);
         }
-        let _writes = self.group_writes.lock();
-        let mut lived = self.lived.lock();
+        let _writes = self.raft_writes.lock();
+        let mut state = self.state_file.lock();
         // First: once the new incarnation is durable, no peer points out the loss again.
-        document::mark_group_forgotten(&self.folder)?;
-        let boot = next(lived.boot.max(met.boot))?;
-        let absences = Absences::default();
-        let mut fresh = Lived { boot, whole: false, absences, ..lived.clone() };
-        fresh.starts.begin_behind(met, mark());
-        write(&self.folder, &fresh)?;
-        *lived = fresh;
+        document::mark_raft_state_amnesiac(&self.dir)?;
+        let boot = next_boot(state.boot.max(remembered.boot))?;
+        let absent_peers = AbsentPeers::default();
+        let mut fresh = NodeStateFile { boot, complete: false, absent_peers, ..state.clone() };
+        fresh.starts.restart_after(remembered, start_nonce());
+        write(&self.dir, &fresh)?;
+        *state = fresh;
         Ok(true)
     }
 
-    /// What is known of other nodes' lives.
-    pub fn met(&self) -> Lives {
-        self.met.lock().clone()
+    /// The known incarnations of other nodes.
+    pub fn peer_incarnations(&self) -> IncarnationTable {
+        self.peer_incarnations.lock().clone()
     }
 
-    /// As [`Lives::is_over`].
+    /// As [`IncarnationTable::has_ended`].
     pub fn is_over(&self, actor: Actor) -> bool {
-        self.met.lock().is_over(actor)
+        self.peer_incarnations.lock().has_ended(actor)
     }
 
-    /// Whether any other node was ever met.
-    pub fn has_met_anybody(&self) -> bool {
-        !self.met.lock().is_empty()
+    /// Whether this node has ever seen a peer.
+    pub fn has_known_peers(&self) -> bool {
+        !self.peer_incarnations.lock().is_empty()
     }
 
-    /// A node was met in the life `life`, and has seen what this one knew of it; `heard`: what it
-    /// knows of all nodes, this one, `me`, too. What is news is durable when this returns.
+    /// Records a handshake with `node` in the incarnation `incarnation`, after it has seen what
+    /// this node remembered of it. `reported` is what it knows of all nodes, including this one,
+    /// `me`. Any new information is durable on return.
     ///
     /// # Errors
-    /// The folder cannot be written. Nothing was noted.
-    pub fn meet(&self, me: NodeId, node: NodeId, life: Met, heard: &Lives) -> io::Result<()> {
-        let mut met = self.met.lock();
+    /// The directory cannot be written. Nothing was changed.
+    pub fn record_peer(
+        &self,
+        me: NodeId,
+        node: NodeId,
+        incarnation: Incarnation,
+        reported: &IncarnationTable,
+    ) -> io::Result<()> {
+        let mut met = self.peer_incarnations.lock();
         let mut fresh = met.clone();
-        if fresh.meet(node, life) | fresh.hear(me, heard) {
-            met::write(&self.folder, &fresh)?;
+        if fresh.record(node, incarnation) | fresh.merge_indirect(me, reported) {
+            met::write(&self.dir, &fresh)?;
             *met = fresh;
         }
         Ok(())
     }
 
-    /// Notes that all is written and synced, and that nothing will be changed any more: the next
-    /// process goes on with this life.
+    /// Records a clean shutdown: everything is synced and nothing more will change, so the next
+    /// process continues this incarnation.
     ///
     /// # Errors
-    /// The folder cannot be written. The next process begins another life.
-    pub fn end_cleanly(&self) -> io::Result<()> {
-        self.replace(|lived| lived.clean = true)
+    /// The directory cannot be written. The next process starts a new incarnation.
+    pub fn record_clean_shutdown(&self) -> io::Result<()> {
+        self.update(|state| state.clean = true)
     }
 
-    fn look<T>(&self, look: impl FnOnce(&Lived) -> T) -> T {
-        look(&self.lived.lock())
+    fn with_state<T>(&self, look: impl FnOnce(&NodeStateFile) -> T) -> T {
+        look(&self.state_file.lock())
     }
 
-    fn replace(&self, change: impl FnOnce(&mut Lived)) -> io::Result<()> {
-        let mut lived = self.lived.lock();
-        let mut fresh = lived.clone();
+    fn update(&self, change: impl FnOnce(&mut NodeStateFile)) -> io::Result<()> {
+        let mut state = self.state_file.lock();
+        let mut fresh = state.clone();
         change(&mut fresh);
-        write(&self.folder, &fresh)?;
-        *lived = fresh;
+        write(&self.dir, &fresh)?;
+        *state = fresh;
         Ok(())
     }
 }
 
-/// Whether a folder knows of a topology that is later than that of the flags.
+/// Whether a data directory has a topology that is newer than the one from the flags.
 ///
 /// # Errors
-/// It cannot be read.
-pub fn has_topology(folder: &Path) -> io::Result<bool> {
-    Ok(document::read(folder)?.is_some())
+/// The file cannot be read.
+pub fn has_topology(dir: &Path) -> io::Result<bool> {
+    Ok(document::read(dir)?.is_some())
 }
 
-/// Makes a folder for a node that joins a running cluster: its first life begins with this topology, and without
-/// what the others hold.
+/// Prepares the data directory of a node that joins a running cluster. The node starts with this
+/// topology and with its data marked incomplete.
 ///
 /// # Errors
-/// The folder cannot be written, or has been used. Nothing was changed.
-pub fn join(folder: &Path, topology: &Topology) -> io::Result<()> {
-    fs::create_dir_all(folder).map_err(|error| at(folder, &error))?;
-    if read(folder)?.is_some() {
-        let why = format!("{} has been used: a node joins with an empty folder", folder.display());
+/// The directory cannot be written or has been used before. Nothing was changed.
+pub fn join(dir: &Path, topology: &Topology) -> io::Result<()> {
+    fs::create_dir_all(dir).map_err(|error| with_path(dir, &error))?;
+    if read(dir)?.is_some() {
+        let why = format!(
+            "{} has been used before; a joining node needs an empty data directory",
+            dir.display()
+        );
         return Err(io::Error::other(why));
     }
-    document::write(folder, topology)
+    document::write(dir, topology)
 }
 
-/// Reads what a folder says of its last life; `None` if there was none. Locks and changes nothing.
+/// Reads a directory's state file; `None` if there is none. Takes no lock and changes nothing.
 ///
 /// # Errors
-/// The file cannot be read, or is no life of ours.
-pub fn read(folder: &Path) -> io::Result<Option<Lived>> {
-    let path = folder.join(FILE);
+/// The file cannot be read or is invalid.
+pub fn read(dir: &Path) -> io::Result<Option<NodeStateFile>> {
+    let path = dir.join(FILE);
     let text = match fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(at(&path, &error)),
+        Err(error) => return Err(with_path(&path, &error)),
     };
-    let lived = parse(&text).ok_or_else(|| {
-        io::Error::other(format!("{}: not a life file of this version", path.display()))
+    let state = parse(&text).ok_or_else(|| {
+        io::Error::other(format!(
+            "{}: invalid node state file, or written by another version",
+            path.display()
+        ))
     })?;
-    Ok(Some(lived))
+    Ok(Some(state))
 }
 
-/// Makes `lived` what `folder` says of its last life; durable when it returns.
+/// Durably replaces the state file in `dir` with `state`.
 ///
 /// # Errors
-/// The folder cannot be written. What stood there stands.
-pub fn write(folder: &Path, lived: &Lived) -> io::Result<()> {
-    replace(folder, FILE, format(lived))
+/// The directory cannot be written. The previous file stays.
+pub fn write(dir: &Path, state: &NodeStateFile) -> io::Result<()> {
+    replace(dir, FILE, format(state))
 }
 
-/// Puts a file of that name and content into `folder`, at one blow; durable when it returns.
-fn replace(folder: &Path, name: &str, text: impl AsRef<[u8]>) -> io::Result<()> {
-    let fresh = folder.join(format!("{name}.new"));
-    let mut file = File::create(&fresh).map_err(|error| at(&fresh, &error))?;
+/// Atomically and durably replaces the file `name` in `dir`.
+fn replace(dir: &Path, name: &str, text: impl AsRef<[u8]>) -> io::Result<()> {
+    let fresh = dir.join(format!("{name}.new"));
+    let mut file = File::create(&fresh).map_err(|error| with_path(&fresh, &error))?;
     file.write_all(text.as_ref())?;
     file.sync_all()?;
-    fs::rename(&fresh, folder.join(name))?;
-    File::open(folder)?.sync_all()
+    fs::rename(&fresh, dir.join(name))?;
+    File::open(dir)?.sync_all()
 }
 
-/// What a start draws; 0 is what none has drawn.
-fn mark() -> u64 {
+/// A random nonce that identifies one start. Never 0, which means none.
+fn start_nonce() -> u64 {
     fastrand::u64(1..)
 }
 
-/// How a life ended, seen from this boot of the machine.
-pub fn past_of(lived: &Lived) -> Past {
-    let machine = machine();
-    let same = !machine.is_empty() && lived.machine == machine;
-    Past { clean: lived.clean, machine_restarted: !same }
+/// How the process that wrote `state` ended, given the machine's current boot id.
+pub fn last_shutdown_of(state: &NodeStateFile) -> LastShutdown {
+    let machine = machine_boot_id();
+    let same = !machine.is_empty() && state.machine_boot_id == machine;
+    LastShutdown { clean: state.clean, machine_restarted: !same }
 }
 
-/// Whether a process uses the folder right now.
-pub fn is_in_use(folder: &Path) -> bool {
-    let Ok(file) = File::open(folder.join(LOCK)) else { return false };
+/// Whether a process currently has the directory locked.
+pub fn is_in_use(dir: &Path) -> bool {
+    let Ok(file) = File::open(dir.join(LOCK)) else { return false };
     flock(&file, FlockOperation::NonBlockingLockShared).is_err()
 }
 
-/// This boot of the machine; empty if nobody says.
-fn machine() -> String {
-    fs::read_to_string(MACHINE).map(|id| id.trim().to_owned()).unwrap_or_default()
+/// The machine's boot id; empty if unavailable.
+fn machine_boot_id() -> String {
+    fs::read_to_string(MACHINE_BOOT_ID_PATH).map(|id| id.trim().to_owned()).unwrap_or_default()
 }
 
-fn next(boot: Boot) -> io::Result<Boot> {
+fn next_boot(boot: Boot) -> io::Result<Boot> {
     boot.0.checked_add(1).map(Boot).ok_or_else(|| {
-        io::Error::other("this node has begun 65535 lives; give it a new id and folder")
+        io::Error::other(
+            "this node has used all 65535 boot numbers; give it a new id and data directory",
+        )
     })
 }
 
-/// What a file of the folder says, as `parse` reads it: a list of `what`. Without the file there is none in it.
+/// Reads and parses a file that lists `what`. A missing file is an empty list.
 fn read_list<T: Default>(
-    folder: &Path,
+    dir: &Path,
     file: &str,
     what: &str,
     parse: impl FnOnce(&str) -> Option<T>,
 ) -> io::Result<T> {
-    let path = folder.join(file);
+    let path = dir.join(file);
     let text = match fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(T::default()),
-        Err(error) => return Err(at(&path, &error)),
+        Err(error) => return Err(with_path(&path, &error)),
     };
     parse(&text).ok_or_else(|| {
-        io::Error::other(format!("{}: not a list of {what} of this version", path.display()))
+        io::Error::other(format!(
+            "{}: invalid list of {what}, or written by another version",
+            path.display()
+        ))
     })
 }
 
-fn at(path: &Path, error: &io::Error) -> io::Error {
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// Locks the folder for as long as the file is open.
-fn lock(folder: &Path) -> io::Result<File> {
-    let path = folder.join(LOCK);
+/// Locks the directory until the returned file is closed.
+fn lock(dir: &Path) -> io::Result<File> {
+    let path = dir.join(LOCK);
     let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
-    let mut file = opened.map_err(|error| at(&path, &error))?;
+    let mut file = opened.map_err(|error| with_path(&path, &error))?;
     let deadline = Instant::now() + LOCK_WAIT_MAX;
     while flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
         if Instant::now() > deadline {
             let mut holder = String::new();
             let known = file.read_to_string(&mut holder).is_ok_and(|read| read > 0);
             let who = if known { format!(" (process {})", holder.trim()) } else { String::new() };
-            let folder = folder.display();
+            let dir = dir.display();
             return Err(io::Error::new(
                 ErrorKind::ResourceBusy,
-                format!("{folder} is in use by another kvorum{who}; two cannot share a folder"),
+                format!(
+                    "{dir} is in use by another kvorum{who}; two processes cannot share a data \
+                     directory"
+                ),
             ));
         }
         std::thread::sleep(Duration::from_millis(20));
     }
-    // The name is for people only: nothing is lost with it.
+    // The process id is only for error messages, so a failure is harmless.
     let _ = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id()));
     Ok(file)
 }
 
-/// The layout that a folder of this cluster has.
-fn layout_of(folder: &Path, before: Option<&Lived>, wanted: Layout) -> io::Result<Layout> {
-    let folder_name = folder.display();
-    let Some(lived) = before else {
-        if folder.join("log").join(super::log::segment::lane_folder(0)).exists() {
+/// The directory's layout, checked against the cluster's.
+fn layout_of(
+    dir: &Path,
+    before: Option<&NodeStateFile>,
+    wanted: LogLayout,
+) -> io::Result<LogLayout> {
+    let dir_name = dir.display();
+    let Some(state) = before else {
+        if dir.join("log").join(super::log::segment::lane_dir(0)).exists() {
             return Err(io::Error::other(format!(
-                "{folder_name} holds a log but no life file, so which writes were this node's is \
-                 not known; put the file back, or begin with an empty folder"
+                "{dir_name} has a log but no life file, so this node's incarnation is unknown; \
+                 restore the file, or start with an empty data directory"
             )));
         }
         return Ok(wanted);
     };
-    let Some(made) = lived.layout else { return Ok(wanted) };
+    let Some(made) = state.layout else { return Ok(wanted) };
     if made.vnodes != wanted.vnodes {
         return Err(io::Error::other(format!(
-            "{folder_name} was made for {} vnodes, and the cluster has {}; their number cannot be \
-             changed",
+            "{dir_name} was created for {} vnodes, and the cluster has {}; their number cannot \
+             be changed",
             made.vnodes, wanted.vnodes
         )));
     }
     Ok(made)
 }
 
-fn strange(folder: &Path, made: u64, noted: Option<&Claimed>, wanted: u64) -> String {
-    let cluster = noted.and_then(|noted| noted.clusters.first()).unwrap_or(&made);
+fn cluster_mismatch_error(
+    dir: &Path,
+    made: u64,
+    recorded: Option<&RotatedIdentity>,
+    wanted: u64,
+) -> String {
+    let cluster = recorded.and_then(|recorded| recorded.clusters.first()).unwrap_or(&made);
     format!(
-        "{} belongs to cluster {cluster:016x}, and this node to cluster {wanted:016x}; a cluster is known \
-         by its name and secret. While its secret is changed, give both (--secret-also)",
-        folder.display()
+        "{} belongs to cluster {cluster:016x}, and this node to cluster {wanted:016x}; a cluster \
+         is identified by its name and secret. While rotating the secret, pass both \
+         (--secret-also)",
+        dir.display()
     )
 }
 

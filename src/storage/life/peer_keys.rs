@@ -14,7 +14,7 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use crate::base::id::NodeId;
 
-use super::{Life, at, replace};
+use super::{NodeState, replace, with_path};
 
 const FILE: &str = "peer-keys";
 const HEAD: &str = "kvorum-peer-keys 1";
@@ -28,17 +28,17 @@ pub struct PeerKeys {
     pub previous: BTreeMap<NodeId, Vec<u8>>,
 }
 
-impl Life {
+impl NodeState {
     /// The stored keys. A directory without the file has never authenticated peers by a password.
     ///
     /// # Errors
     /// The file cannot be read, or is damaged.
     pub fn peer_keys(&self) -> io::Result<PeerKeys> {
-        let path = self.folder.join(FILE);
+        let path = self.dir.join(FILE);
         match fs::read_to_string(&path) {
-            Ok(text) => parse(&text).ok_or_else(|| at(&path, &io::Error::other("damaged"))),
+            Ok(text) => parse(&text).ok_or_else(|| with_path(&path, &io::Error::other("damaged"))),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(PeerKeys::default()),
-            Err(error) => Err(at(&path, &error)),
+            Err(error) => Err(with_path(&path, &error)),
         }
     }
 
@@ -48,9 +48,9 @@ impl Life {
     /// The directory cannot be written. The old keys stay.
     pub fn store_peer_keys(&self, keys: &PeerKeys) -> io::Result<()> {
         // `replace` truncates this file, which keeps its mode.
-        let fresh = self.folder.join(format!("{FILE}.new"));
+        let fresh = self.dir.join(format!("{FILE}.new"));
         OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(fresh)?;
-        replace(&self.folder, FILE, format(keys))
+        replace(&self.dir, FILE, format(keys))
     }
 }
 

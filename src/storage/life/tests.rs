@@ -3,193 +3,215 @@
 use super::lived::{HEAD, HEAD_2};
 use super::*;
 
-const CLAIM: Claim = Claim { cluster: WANTED.cluster, seed: HashSeed(5) };
-const WANTED: Layout = Layout { vnodes: 256, lanes: 4, cluster: 0xC0FFEE };
+const CLAIM: ClusterIdentity = ClusterIdentity { cluster: WANTED.cluster, seed: HashSeed(5) };
+const WANTED: LogLayout = LogLayout { vnodes: 256, lanes: 4, cluster: 0xC0FFEE };
 
-fn begin(folder: &Path) -> io::Result<Life> {
-    Life::begin(folder, WANTED, &[CLAIM])
+fn open_state(dir: &Path) -> io::Result<NodeState> {
+    NodeState::open(dir, WANTED, &[CLAIM])
 }
 
 #[test]
-fn a_start_without_a_clean_end_is_another_life() {
-    let folder = tempfile::tempdir().unwrap();
-    let inner = folder.path().join("n1");
-    let first = begin(&inner).unwrap();
+fn unclean_restart_starts_new_incarnation() {
+    let dir = tempfile::tempdir().unwrap();
+    let inner = dir.path().join("n1");
+    let first = open_state(&inner).unwrap();
     assert_eq!((first.boot(), first.is_resumed()), (Boot(1), false));
     assert!(first.was_clean() && !first.machine_restarted());
-    let met = Met { start: 6, boot: Boot(6), mark: 1 };
-    assert!(first.remind(&met).unwrap() && !first.remind(&met).unwrap());
-    assert_eq!((first.boot(), first.own().start), (Boot(7), 7));
+    let met = Incarnation { start: 6, boot: Boot(6), nonce: 1 };
+    assert!(first.check_incarnation(&met).unwrap() && !first.check_incarnation(&met).unwrap());
+    assert_eq!((first.boot(), first.incarnation().start), (Boot(7), 7));
     drop(first);
-    let next = begin(&inner).unwrap();
+    let next = open_state(&inner).unwrap();
     assert_eq!((next.boot(), next.is_resumed()), (Boot(8), true));
     assert!(!next.was_clean() && !next.machine_restarted());
 }
 
 #[test]
-fn a_life_that_ended_cleanly_goes_on() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = begin(folder.path()).unwrap();
-    first.end_cleanly().unwrap();
+fn clean_restart_continues_incarnation() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = open_state(dir.path()).unwrap();
+    first.record_clean_shutdown().unwrap();
     drop(first);
-    let next = begin(folder.path()).unwrap();
+    let next = open_state(dir.path()).unwrap();
     assert_eq!((next.boot(), next.is_resumed(), next.was_clean()), (Boot(1), true, true));
     drop(next);
-    let after = begin(folder.path()).unwrap();
-    assert_eq!((after.boot(), after.was_clean()), (Boot(2), false), "the mark was taken back");
+    let after = open_state(dir.path()).unwrap();
+    assert_eq!((after.boot(), after.was_clean()), (Boot(2), false), "the clean flag was reset");
 }
 
 #[test]
-fn another_boot_of_the_machine_is_noticed() {
-    let folder = tempfile::tempdir().unwrap();
-    drop(begin(folder.path()).unwrap());
-    let mut lived = read(folder.path()).unwrap().unwrap();
-    lived.machine = "another".into();
-    write(folder.path(), &lived).unwrap();
-    let life = begin(folder.path()).unwrap();
-    assert!(life.machine_restarted());
-    drop(life);
-    let life = begin(folder.path()).unwrap();
-    assert!(life.machine_restarted(), "the life before never settled the log");
-    life.settle(true, &BTreeSet::new()).unwrap();
-    drop(life);
-    assert!(!begin(folder.path()).unwrap().machine_restarted());
-    lived.machine = String::new();
-    write(folder.path(), &lived).unwrap();
-    assert!(begin(folder.path()).unwrap().machine_restarted(), "not known: the worse");
+fn machine_reboot_is_detected() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(open_state(dir.path()).unwrap());
+    let mut state = read(dir.path()).unwrap().unwrap();
+    state.machine_boot_id = "another".into();
+    write(dir.path(), &state).unwrap();
+    let node_state = open_state(dir.path()).unwrap();
+    assert!(node_state.machine_restarted());
+    drop(node_state);
+    let node_state = open_state(dir.path()).unwrap();
+    assert!(node_state.machine_restarted(), "the previous recovery never completed");
+    node_state.record_recovery(true, &BTreeSet::new()).unwrap();
+    drop(node_state);
+    assert!(!open_state(dir.path()).unwrap().machine_restarted());
+    state.machine_boot_id = String::new();
+    write(dir.path(), &state).unwrap();
+    assert!(
+        open_state(dir.path()).unwrap().machine_restarted(),
+        "an unknown boot id counts as a reboot"
+    );
 }
 
 #[test]
-fn two_processes_cannot_share_a_folder() {
-    let folder = tempfile::tempdir().unwrap();
-    assert!(!is_in_use(folder.path()));
-    let first = begin(folder.path()).unwrap();
-    assert!(is_in_use(folder.path()));
-    let why = begin(folder.path()).unwrap_err().to_string();
+fn two_processes_cannot_share_a_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    assert!(!is_in_use(dir.path()));
+    let first = open_state(dir.path()).unwrap();
+    assert!(is_in_use(dir.path()));
+    let why = open_state(dir.path()).unwrap_err().to_string();
     assert!(why.contains(&format!("(process {})", std::process::id())), "{why}");
     drop(first);
-    assert!(!is_in_use(folder.path()));
-    assert_eq!(begin(folder.path()).unwrap().boot(), Boot(2), "the refused one began nothing");
+    assert!(!is_in_use(dir.path()));
+    assert_eq!(
+        open_state(dir.path()).unwrap().boot(),
+        Boot(2),
+        "the rejected open used no boot number"
+    );
 }
 
 #[test]
-fn a_folder_of_another_cluster_is_refused_and_its_lanes_stay() {
-    let folder = tempfile::tempdir().unwrap();
-    drop(begin(folder.path()).unwrap());
-    let before = fs::read_to_string(folder.path().join(FILE)).unwrap();
-    let begin = |wanted: Layout| {
-        let claim = Claim { cluster: wanted.cluster, ..CLAIM };
-        Life::begin(folder.path(), wanted, &[claim])
+fn foreign_directory_is_rejected_and_lane_count_is_fixed() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(open_state(dir.path()).unwrap());
+    let before = fs::read_to_string(dir.path().join(FILE)).unwrap();
+    let begin = |wanted: LogLayout| {
+        let claim = ClusterIdentity { cluster: wanted.cluster, ..CLAIM };
+        NodeState::open(dir.path(), wanted, &[claim])
     };
     let why = |wanted| begin(wanted).unwrap_err().to_string();
-    let vnodes = why(Layout { vnodes: 64, ..WANTED });
+    let vnodes = why(LogLayout { vnodes: 64, ..WANTED });
     assert!(vnodes.contains("256 vnodes") && vnodes.contains("has 64"), "{vnodes}");
-    let cluster = why(Layout { cluster: 0xBEEF, ..WANTED });
+    let cluster = why(LogLayout { cluster: 0xBEEF, ..WANTED });
     let named = cluster.contains("0000000000c0ffee") && cluster.contains("000000000000beef");
     assert!(named, "{cluster}");
-    assert_eq!(fs::read_to_string(folder.path().join(FILE)).unwrap(), before);
-    let life = begin(Layout { lanes: 9, ..WANTED }).unwrap();
-    assert_eq!(life.layout(), WANTED);
+    assert_eq!(fs::read_to_string(dir.path().join(FILE)).unwrap(), before);
+    let node_state = begin(LogLayout { lanes: 9, ..WANTED }).unwrap();
+    assert_eq!(node_state.layout(), WANTED);
 }
 
 #[test]
-fn the_seed_stays_when_the_secret_changes() {
-    let folder = tempfile::tempdir().unwrap();
-    let new = Claim { cluster: 0xBEEF, seed: HashSeed(6) };
+fn hash_seed_survives_secret_rotation() {
+    let dir = tempfile::tempdir().unwrap();
+    let new = ClusterIdentity { cluster: 0xBEEF, seed: HashSeed(6) };
     for claims in [&[CLAIM][..], &[CLAIM, new], &[new, CLAIM], &[new]] {
-        let wanted = Layout { cluster: claims[0].cluster, ..WANTED };
-        let life = Life::begin(folder.path(), wanted, claims).unwrap();
-        assert_eq!((life.seed(), life.layout()), (CLAIM.seed, WANTED));
+        let wanted = LogLayout { cluster: claims[0].cluster, ..WANTED };
+        let node_state = NodeState::open(dir.path(), wanted, claims).unwrap();
+        assert_eq!((node_state.seed(), node_state.layout()), (CLAIM.seed, WANTED));
     }
-    assert!(begin(folder.path()).unwrap_err().to_string().contains("--secret-also"));
+    assert!(open_state(dir.path()).unwrap_err().to_string().contains("--secret-also"));
     let fresh = tempfile::tempdir().unwrap();
-    let joined = begin(fresh.path()).unwrap();
-    joined.take_seed(HashSeed(9)).unwrap();
+    let joined = open_state(fresh.path()).unwrap();
+    joined.adopt_seed(HashSeed(9)).unwrap();
     drop(joined);
-    assert_eq!(begin(fresh.path()).unwrap().seed(), HashSeed(9));
+    assert_eq!(open_state(fresh.path()).unwrap().seed(), HashSeed(9));
 }
 
 #[test]
-fn what_is_lost_is_lost_until_it_is_mended() {
-    let folder = tempfile::tempdir().unwrap();
-    let life = begin(folder.path()).unwrap();
-    assert!(life.is_whole());
-    life.settle(false, &BTreeSet::new()).unwrap();
-    life.settle(true, &BTreeSet::new()).unwrap();
-    assert!(!life.is_whole(), "another start finds nothing new, and mends nothing");
-    life.end_cleanly().unwrap();
-    drop(life);
-    let life = begin(folder.path()).unwrap();
-    assert!(life.was_clean() && !life.is_whole());
-    life.mend(|| false).unwrap();
-    assert!(!life.is_whole());
-    life.mend(|| true).unwrap();
-    drop(life);
-    assert!(begin(folder.path()).unwrap().is_whole());
+fn data_stays_incomplete_until_repaired() {
+    let dir = tempfile::tempdir().unwrap();
+    let node_state = open_state(dir.path()).unwrap();
+    assert!(node_state.is_complete());
+    node_state.record_recovery(false, &BTreeSet::new()).unwrap();
+    node_state.record_recovery(true, &BTreeSet::new()).unwrap();
+    assert!(!node_state.is_complete(), "another start finds nothing new, and repairs nothing");
+    node_state.record_clean_shutdown().unwrap();
+    drop(node_state);
+    let node_state = open_state(dir.path()).unwrap();
+    assert!(node_state.was_clean() && !node_state.is_complete());
+    node_state.record_repaired(|| false).unwrap();
+    assert!(!node_state.is_complete());
+    node_state.record_repaired(|| true).unwrap();
+    drop(node_state);
+    assert!(open_state(dir.path()).unwrap().is_complete());
 }
 
-/// Its segment may be gone by then.
+/// The corrupt segment may have been compacted away by then.
 #[test]
-fn what_was_damaged_is_known_until_it_is_mended() {
-    let folder = tempfile::tempdir().unwrap();
-    let life = begin(folder.path()).unwrap();
+fn damaged_vnodes_are_remembered_until_repaired() {
+    let dir = tempfile::tempdir().unwrap();
+    let node_state = open_state(dir.path()).unwrap();
     let (one, other) = (BTreeSet::from([VnodeId(17)]), BTreeSet::from([VnodeId(3)]));
-    life.settle(false, &one).unwrap();
-    life.end_cleanly().unwrap();
-    drop(life);
-    let text = fs::read_to_string(folder.path().join(FILE)).unwrap();
+    node_state.record_recovery(false, &one).unwrap();
+    node_state.record_clean_shutdown().unwrap();
+    drop(node_state);
+    let text = fs::read_to_string(dir.path().join(FILE)).unwrap();
     assert!(text.contains("\ndamaged 17\nmarks "), "{text}");
-    let life = begin(folder.path()).unwrap();
-    assert_eq!(life.damaged(), one);
-    life.settle(false, &other).unwrap();
-    drop(life);
-    let life = begin(folder.path()).unwrap();
-    assert_eq!(life.damaged(), BTreeSet::from([VnodeId(3), VnodeId(17)]));
-    life.mend(|| false).unwrap();
-    assert!(!life.damaged().is_empty());
-    life.mend(|| true).unwrap();
-    assert!(life.damaged().is_empty());
-    drop(life);
-    assert!(begin(folder.path()).unwrap().damaged().is_empty());
+    let node_state = open_state(dir.path()).unwrap();
+    assert_eq!(node_state.damaged(), one);
+    node_state.record_recovery(false, &other).unwrap();
+    drop(node_state);
+    let node_state = open_state(dir.path()).unwrap();
+    assert_eq!(node_state.damaged(), BTreeSet::from([VnodeId(3), VnodeId(17)]));
+    node_state.record_repaired(|| false).unwrap();
+    assert!(!node_state.damaged().is_empty());
+    node_state.record_repaired(|| true).unwrap();
+    assert!(node_state.damaged().is_empty());
+    drop(node_state);
+    assert!(open_state(dir.path()).unwrap().damaged().is_empty());
 }
 
 #[test]
-fn a_life_that_the_folder_does_not_know_is_followed_by_one_that_nobody_knows() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = begin(folder.path()).unwrap();
-    let known = first.own();
-    assert!(!first.remind(&known).unwrap());
+fn unknown_remembered_incarnation_starts_a_fresh_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = open_state(dir.path()).unwrap();
+    let known = first.incarnation();
+    assert!(!first.check_incarnation(&known).unwrap());
     drop(first);
-    let life = begin(folder.path()).unwrap();
-    assert_eq!((life.boot(), life.own().start), (Boot(2), 2));
-    assert!(!life.remind(&known).unwrap() && life.is_whole());
-    let other = Met { mark: !known.mark, ..known };
-    assert!(life.remind(&other).unwrap(), "the same start of another folder");
-    assert_eq!((life.boot(), life.own().start, life.is_whole()), (Boot(3), 3, false));
-    let later = Met { start: 9, boot: Boot(7), mark: 1 };
-    assert!(life.remind(&later).unwrap() && !life.remind(&other).unwrap());
-    drop(life);
-    let life = begin(folder.path()).unwrap();
-    assert_eq!((life.boot(), life.own().start, life.is_whole()), (Boot(9), 11, false));
-    assert!(!life.remind(&later).unwrap(), "it is known to be lost");
+    let node_state = open_state(dir.path()).unwrap();
+    assert_eq!((node_state.boot(), node_state.incarnation().start), (Boot(2), 2));
+    assert!(!node_state.check_incarnation(&known).unwrap() && node_state.is_complete());
+    let other = Incarnation { nonce: !known.nonce, ..known };
+    assert!(
+        node_state.check_incarnation(&other).unwrap(),
+        "the same start number in another directory"
+    );
+    assert_eq!(
+        (node_state.boot(), node_state.incarnation().start, node_state.is_complete()),
+        (Boot(3), 3, false)
+    );
+    let later = Incarnation { start: 9, boot: Boot(7), nonce: 1 };
+    assert!(
+        node_state.check_incarnation(&later).unwrap()
+            && !node_state.check_incarnation(&other).unwrap()
+    );
+    drop(node_state);
+    let node_state = open_state(dir.path()).unwrap();
+    assert_eq!(
+        (node_state.boot(), node_state.incarnation().start, node_state.is_complete()),
+        (Boot(9), 11, false)
+    );
+    assert!(!node_state.check_incarnation(&later).unwrap(), "it is known to be lost");
 }
 
 #[test]
-fn whom_a_node_has_met_it_knows_in_its_next_life() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("met");
-    let life = begin(folder.path()).unwrap();
-    assert!(!life.has_met_anybody());
-    let (me, met) = (NodeId(1), Met { start: 4, boot: Boot(2), mark: 99 });
-    let heard = Lives::from_iter([(NodeId(3), met), (me, met)]);
-    life.meet(me, NodeId(2), met, &heard).unwrap();
-    drop(life);
-    let life = begin(folder.path()).unwrap();
-    assert_eq!(life.met(), Lives::from_iter([(NodeId(2), met), (NodeId(3), met)]));
+fn peer_incarnations_survive_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("met");
+    let node_state = open_state(dir.path()).unwrap();
+    assert!(!node_state.has_known_peers());
+    let (me, met) = (NodeId(1), Incarnation { start: 4, boot: Boot(2), nonce: 99 });
+    let reported = IncarnationTable::from_iter([(NodeId(3), met), (me, met)]);
+    node_state.record_peer(me, NodeId(2), met, &reported).unwrap();
+    drop(node_state);
+    let node_state = open_state(dir.path()).unwrap();
+    assert_eq!(
+        node_state.peer_incarnations(),
+        IncarnationTable::from_iter([(NodeId(2), met), (NodeId(3), met)])
+    );
     fs::remove_file(&file).unwrap();
-    life.meet(me, NodeId(2), met, &heard).unwrap();
-    assert!(!file.exists(), "no news, no writing");
-    life.meet(me, NodeId(2), Met { start: 5, ..met }, &heard).unwrap();
+    node_state.record_peer(me, NodeId(2), met, &reported).unwrap();
+    assert!(!file.exists(), "nothing new, so nothing is written");
+    node_state.record_peer(me, NodeId(2), Incarnation { start: 5, ..met }, &reported).unwrap();
     assert!(file.exists());
 }
 
@@ -198,16 +220,23 @@ fn older_formats_are_read_and_replaced() {
     let text_2 = "kvorum-life 2\nboot 40\nstart 41\nclean no\nmachine m\nvnodes 256\n\
                       lanes 4\ncluster 0000000000c0ffee\n";
     for (text, start) in [("kvorum-life 1\n40\n", 41), (text_2, 42)] {
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join(FILE), text).unwrap();
-        let life = begin(folder.path()).unwrap();
-        assert_eq!((life.boot(), life.is_resumed(), life.layout()), (Boot(41), true, WANTED));
-        assert!(life.machine_restarted() && life.is_whole());
-        assert_eq!(life.own().start, start);
-        assert!(!life.remind(&Met { start: start - 1, boot: Boot(40), mark: 5 }).unwrap());
-        life.settle(true, &BTreeSet::new()).unwrap();
-        let text = fs::read_to_string(folder.path().join(FILE)).unwrap();
-        let (machine, mark) = (machine(), life.own().mark);
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(FILE), text).unwrap();
+        let node_state = open_state(dir.path()).unwrap();
+        assert_eq!(
+            (node_state.boot(), node_state.is_resumed(), node_state.layout()),
+            (Boot(41), true, WANTED)
+        );
+        assert!(node_state.machine_restarted() && node_state.is_complete());
+        assert_eq!(node_state.incarnation().start, start);
+        assert!(
+            !node_state
+                .check_incarnation(&Incarnation { start: start - 1, boot: Boot(40), nonce: 5 })
+                .unwrap()
+        );
+        node_state.record_recovery(true, &BTreeSet::new()).unwrap();
+        let text = fs::read_to_string(dir.path().join(FILE)).unwrap();
+        let (machine, mark) = (machine_boot_id(), node_state.incarnation().nonce);
         assert_eq!(
             text,
             format!(
@@ -220,29 +249,29 @@ fn older_formats_are_read_and_replaced() {
 }
 
 #[test]
-fn a_log_without_a_life_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    fs::create_dir_all(folder.path().join("log/lane-00")).unwrap();
-    assert!(begin(folder.path()).unwrap_err().to_string().contains("no life file"));
+fn log_without_state_file_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::create_dir_all(dir.path().join("log/lane-00")).unwrap();
+    assert!(open_state(dir.path()).unwrap_err().to_string().contains("no life file"));
 }
 
 #[test]
-fn a_damaged_file_is_an_error_and_stays() {
-    let folder = tempfile::tempdir().unwrap();
+fn corrupt_state_file_is_rejected_and_kept() {
+    let dir = tempfile::tempdir().unwrap();
     let layout = "vnodes 256\nlanes 4\ncluster 0000000000c0ffee\n";
-    let said = |what: &str| format!("{HEAD}boot 1\nstart 1\nclean no\n{what}");
+    let file_with = |what: &str| format!("{HEAD}boot 1\nstart 1\nclean no\n{what}");
     let texts = [
         "".to_owned(),
         "kvorum-life 4\n3\n".to_owned(),
         "kvorum-life 1\nx\n".to_owned(),
         "kvorum-life 1\n65535\n".to_owned(),
-        said("whole no\nmachine m\nmarks 1\n"),
-        said(&format!("machine m\n{layout}marks 1\n")),
-        said(&format!("whole no\nmachine m\n{layout}")),
-        said(&format!("whole no\nmachine m\n{layout}marks \n")),
-        said(&format!("whole no\nmachine m\n{layout}marks 1 2\n")),
-        said(&format!("whole maybe\nmachine m\n{layout}marks 1\n")),
-        said(&format!("whole no\nmachine m\n{layout}damaged 3 x\nmarks 1\n")),
+        file_with("whole no\nmachine m\nmarks 1\n"),
+        file_with(&format!("machine m\n{layout}marks 1\n")),
+        file_with(&format!("whole no\nmachine m\n{layout}")),
+        file_with(&format!("whole no\nmachine m\n{layout}marks \n")),
+        file_with(&format!("whole no\nmachine m\n{layout}marks 1 2\n")),
+        file_with(&format!("whole maybe\nmachine m\n{layout}marks 1\n")),
+        file_with(&format!("whole no\nmachine m\n{layout}damaged 3 x\nmarks 1\n")),
         format!("{HEAD}boot x\nstart 1\nclean no\nwhole no\nmachine m\n{layout}marks 1\n"),
         format!("{HEAD}boot 1\nstart 1\nclean x\nwhole no\nmachine m\n{layout}marks 1\n"),
         format!("{HEAD_2}boot x\nstart 1\nclean no\nmachine m\n{layout}"),
@@ -250,8 +279,8 @@ fn a_damaged_file_is_an_error_and_stays() {
         format!("{HEAD_2}boot 1\nstart 1\nclean no\nmachine m\nvnodes 256\nlanes 0\ncluster 1\n"),
     ];
     for text in texts {
-        fs::write(folder.path().join(FILE), &text).unwrap();
-        assert!(begin(folder.path()).is_err(), "{text:?}");
-        assert_eq!(fs::read_to_string(folder.path().join(FILE)).unwrap(), text);
+        fs::write(dir.path().join(FILE), &text).unwrap();
+        assert!(open_state(dir.path()).is_err(), "{text:?}");
+        assert_eq!(fs::read_to_string(dir.path().join(FILE)).unwrap(), text);
     }
 }

@@ -1,10 +1,10 @@
-//! Looking at a folder's log from outside: what it holds, and whether all of it can be read.
+//! Offline inspection of a data directory's WAL: per-segment statistics and integrity checks.
 //!
-//! Nothing is written and nothing locked, so a running node's folder may be looked at too. Then
-//! segments may vanish under the eyes (compaction), and the last ones are still being written.
+//! Nothing is written or locked, so this also works on a running node. Compaction may then remove
+//! segments during the inspection, and the last ones are still being written.
 //!
-//! Live bytes are those of the frames that a replay would still need: the newest State of a key and
-//! the Joins behind it. All else is dead: superseded frames, removals, the lane's own notes.
+//! Live bytes are those of the frames that a replay would still need: each key's newest State frame
+//! and the Join frames after it. Everything else is dead: superseded frames, deletions and markers.
 
 use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
@@ -21,109 +21,111 @@ use crate::base::id::VnodeId;
 use crate::base::limits::KEY_SIZE_MAX;
 use crate::base::time::Hlc;
 use crate::base::wire::WireError;
-use crate::storage::life::{self, Past};
-use crate::storage::log::Layout;
-use crate::storage::log::frame::{Header, Kind};
-use crate::storage::log::scan::{Home, Opening, Piece, Scan, Suspect};
+use crate::storage::life::{self, LastShutdown};
+use crate::storage::log::LogLayout;
+use crate::storage::log::frame::{FrameKind, WalFrameHeader};
+use crate::storage::log::scan::{
+    AffectedVnodes, FrameScanner, LaneIdentity, ScanItem, SegmentPrefix,
+};
 use crate::storage::log::segment::{
-    HEAD_SIZE, Head, HeadError, is_end_mark, read_length_mark, read_mark, read_unit_mark,
-    segment_name, segment_number,
+    SEGMENT_HEADER_SIZE, SegmentHeader, SegmentHeaderError, is_end_mark, read_durable_mark,
+    read_length_mark, read_txn_mark, segment_name, segment_number,
 };
 use crate::value::record::{self, Record};
 
-use super::tail::{Outline, Sight, torn};
-use super::{Cut, Damage, Flaw};
+use super::tail::{SegmentOutline, SegmentSurvey, find_torn_tail};
+use super::{CorruptRange, Corruption, TornTail};
 
-/// A data folder's log, as it was when it was looked at.
+/// A read-only view of a data directory's log, listing the segments present when it was opened.
 #[derive(Debug)]
-pub struct Folder {
-    /// The log's own folder.
+pub struct LogInspector {
+    /// The log directory.
     pub log: PathBuf,
-    /// Whether a node runs on it.
+    /// Whether a node is running on it.
     pub in_use: bool,
-    /// What it was made with.
-    pub layout: Layout,
-    /// How its last life ended.
-    past: Past,
-    /// Its segments by lane and number.
-    segments: Vec<Segment>,
+    /// The layout it was created with.
+    pub layout: LogLayout,
+    /// How the last process ended.
+    last_shutdown: LastShutdown,
+    /// The segments, sorted by lane and number.
+    segments: Vec<SegmentFile>,
 }
 
 #[derive(Debug)]
-struct Segment {
+struct SegmentFile {
     lane: u16,
     number: u32,
     len: u64,
     path: PathBuf,
-    /// Whether it is its lane's youngest.
+    /// Whether it is the newest of its lane.
     last: bool,
 }
 
-/// What one segment holds.
+/// Statistics of one segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Figures {
+pub struct SegmentStats {
     /// Its lane.
     pub lane: u16,
     /// Its number.
     pub number: u32,
     /// Its length.
     pub bytes: u64,
-    /// Whether it is its lane's youngest.
+    /// Whether it is the newest of its lane.
     pub last: bool,
-    /// No dot before it is above this; `None`: its head cannot be read.
+    /// Upper bound on the timestamps of all earlier dots; `None` if the header is unreadable.
     pub ceiling: Option<Hlc>,
-    /// Whole frames, by kind: State, Join, Gone, and notes (Mark, Floor).
+    /// Intact frames by kind: State, Join, Gone, and metadata (Mark and GC watermark).
     pub frames: [u64; 4],
     /// Bytes of frames that a replay would still need.
     pub live: u64,
     /// Bytes of other frames.
     pub dead: u64,
-    /// Bytes that are no whole frame.
+    /// Bytes that are not part of an intact frame.
     pub damaged: u64,
 }
 
-/// What a check of every record found.
+/// The result of verifying every record.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct Verdict {
+pub struct VerifyReport {
     /// Segments that were read.
     pub segments: u64,
     /// Bytes that were read.
     pub bytes: u64,
-    /// Whole frames.
+    /// Intact frames.
     pub frames: u64,
-    /// What is wrong.
-    pub damages: Vec<Damage>,
-    /// Tails that a crash left, or that are being written: a start will cut them, or has not
-    /// seen them end.
-    pub torn: Vec<Cut>,
+    /// The corrupt ranges.
+    pub corruptions: Vec<CorruptRange>,
+    /// Tails that a crash left, which the next start truncates, or that are still being written.
+    pub torn: Vec<TornTail>,
     /// Segments that were removed before they were read.
     pub vanished: u64,
 }
 
-/// Told how many bytes of how many are done.
-pub type Told<'a> = &'a mut dyn FnMut(u64, u64);
+/// Progress callback: bytes done, and bytes in total.
+pub type ProgressFn<'a> = &'a mut dyn FnMut(u64, u64);
 
-impl Folder {
-    /// Looks at the log of a data folder; `folder` may also be the log's folder itself.
+impl LogInspector {
+    /// Opens the log of a data directory. `dir` may also be the log directory itself.
     ///
     /// # Errors
-    /// There is no log, it cannot be read, or it is of another version of the program.
-    pub fn open(folder: &Path) -> io::Result<Folder> {
-        let is_log = !folder.join("log").is_dir() && folder.join("lane-00").is_dir();
-        let log = if is_log { folder.to_owned() } else { folder.join("log") };
-        let data = if is_log { folder.join("..") } else { folder.to_owned() };
+    /// There is no log, it cannot be read, or it was written by another program version.
+    pub fn open(dir: &Path) -> io::Result<LogInspector> {
+        let is_log = !dir.join("log").is_dir() && dir.join("lane-00").is_dir();
+        let log = if is_log { dir.to_owned() } else { dir.join("log") };
+        let data = if is_log { dir.join("..") } else { dir.to_owned() };
         let in_use = life::is_in_use(&data);
-        let lived = life::read(&data)?;
+        let state = life::read(&data)?;
         let segments = list(&log)?;
-        let made = lived.as_ref().and_then(|lived| lived.layout);
-        let Some(layout) = made.or_else(|| layout_of_heads(&segments)) else {
+        let made = state.as_ref().and_then(|state| state.layout);
+        let Some(layout) = made.or_else(|| layout_from_headers(&segments)) else {
             let name = log.display();
             return Err(io::Error::new(ErrorKind::NotFound, format!("{name}: there is no log")));
         };
-        // Without a word of the last life: a crash, the kind that explains the most.
-        let past =
-            lived.as_ref().map_or(Past { clean: false, machine_restarted: true }, life::past_of);
-        Ok(Folder { log, in_use, layout, past, segments })
+        // Without a state file, assume a power loss, which accounts for the most torn tails.
+        let last_shutdown = state
+            .as_ref()
+            .map_or(LastShutdown { clean: false, machine_restarted: true }, life::last_shutdown_of);
+        Ok(LogInspector { log, in_use, layout, last_shutdown, segments })
     }
 
     /// Bytes of all segments.
@@ -131,259 +133,294 @@ impl Folder {
         self.segments.iter().map(|segment| segment.len).sum()
     }
 
-    /// What each segment holds. Needs memory for every key of a lane, about 60 bytes each.
+    /// Computes the statistics of each segment. Needs about 60 bytes of memory per key of a lane.
     ///
     /// # Errors
-    /// The disk fails, or a segment is of another version of the program.
-    pub fn inspect(&self, told: Told<'_>) -> io::Result<Vec<Figures>> {
+    /// A disk error, or a segment from another program version.
+    pub fn inspect(&self, on_progress: ProgressFn<'_>) -> io::Result<Vec<SegmentStats>> {
         let mut all = Vec::new();
         let mut done = 0;
         for lane in self.lanes() {
-            let mut living = Living::default();
+            let mut live_frames = LiveFrames::default();
             let first = all.len();
             for segment in lane {
-                let mut figures = Figures {
+                let mut stats = SegmentStats {
                     lane: segment.lane,
                     number: segment.number,
                     bytes: segment.len,
                     last: segment.last,
-                    ..Figures::default()
+                    ..SegmentStats::default()
                 };
                 let index = (all.len() - first) as u32;
-                let opened = self.walk(segment, |found| match found {
-                    Found::Opening(_, head) => figures.ceiling = head.map(|head| head.ceiling),
-                    Found::Frame(_, header, payload) => {
-                        figures.frames[(header.kind as usize).min(3)] += 1;
-                        figures.dead += header.frame_size() as u64;
-                        living.note(index, header, payload);
+                let opened = self.scan_segment(segment, |event| match event {
+                    ScanEvent::Opening(_, head) => stats.ceiling = head.map(|head| head.ceiling),
+                    ScanEvent::Frame(_, header, payload) => {
+                        stats.frames[(header.kind as usize).min(3)] += 1;
+                        stats.dead += header.frame_size() as u64;
+                        live_frames.record(index, header, payload);
                     }
-                    Found::Damaged(range, _) => figures.damaged += range.end - range.start,
+                    ScanEvent::Corrupt(range, _) => stats.damaged += range.end - range.start,
                 })?;
                 if opened {
-                    all.push(figures);
+                    all.push(stats);
                 }
                 done += segment.len;
-                told(done, self.bytes());
+                on_progress(done, self.bytes());
             }
-            for (index, bytes) in living.bytes() {
-                let figures: &mut Figures = &mut all[first + index as usize];
-                figures.live += bytes;
-                figures.dead -= bytes;
+            for (index, bytes) in live_frames.bytes() {
+                let stats: &mut SegmentStats = &mut all[first + index as usize];
+                stats.live += bytes;
+                stats.dead -= bytes;
             }
         }
         Ok(all)
     }
 
-    /// Reads every record: checksums, encoding, and that what is compressed unpacks.
+    /// Verifies every record: checksums, encoding, and that compressed values decompress.
     ///
     /// # Errors
-    /// The disk fails, or a segment is of another version of the program.
-    pub fn verify(&self, told: Told<'_>) -> io::Result<Verdict> {
-        let mut verdict = Verdict::default();
+    /// A disk error, or a segment from another program version.
+    pub fn verify(&self, on_progress: ProgressFn<'_>) -> io::Result<VerifyReport> {
+        let mut report = VerifyReport::default();
         let mut done = 0;
         for lane in self.lanes() {
             let mut checked = Vec::new();
             for segment in lane {
                 match self.check_segment(segment)? {
-                    Some(found) => checked.push((segment, found)),
-                    None => verdict.vanished += 1,
+                    Some(event) => checked.push((segment, event)),
+                    None => report.vanished += 1,
                 }
                 done += segment.len;
-                told(done, self.bytes());
+                on_progress(done, self.bytes());
             }
-            self.judge(&mut checked, &mut verdict);
+            self.classify_corruption(&mut checked, &mut report);
         }
-        Ok(verdict)
+        Ok(report)
     }
 
-    /// Reads one segment; `None`: it is there no longer.
-    fn check_segment(&self, segment: &Segment) -> io::Result<Option<Checked>> {
+    /// Verifies one segment; `None` if it has been removed.
+    fn check_segment(&self, segment: &SegmentFile) -> io::Result<Option<SegmentCheck>> {
         let (lane, number) = (segment.lane, segment.number);
-        let outline = Outline { number, len: segment.len, before: None };
-        let sight = Sight::new(true);
-        let mut checked = Checked { outline, sight, closed: false, damages: Vec::new() };
-        let opened = self.walk(segment, |found| match found {
-            Found::Opening(before, Some(_)) => checked.outline.before = before,
-            Found::Opening(before, None) => {
-                checked.outline.before = before;
-                checked.sight.note_bad(0);
-                let range = 0..segment.len.min(HEAD_SIZE as u64);
-                checked.damages.push(lane_damage(lane, number, range, Flaw::Head));
+        let outline = SegmentOutline { number, len: segment.len, previous_len: None };
+        let survey = SegmentSurvey::new(true);
+        let mut checked = SegmentCheck { outline, survey, closed: false, corruptions: Vec::new() };
+        let opened = self.scan_segment(segment, |event| match event {
+            ScanEvent::Opening(before, Some(_)) => checked.outline.previous_len = before,
+            ScanEvent::Opening(before, None) => {
+                checked.outline.previous_len = before;
+                checked.survey.record_bad(0);
+                let range = 0..segment.len.min(SEGMENT_HEADER_SIZE as u64);
+                checked.corruptions.push(lane_corruption(lane, number, range, Corruption::Header));
             }
-            Found::Frame(offset, header, payload) => {
-                checked.sight.note(offset, header.kind, payload);
-                checked.closed = header.kind == Kind::Mark && is_end_mark(payload);
+            ScanEvent::Frame(offset, header, payload) => {
+                checked.survey.record_frame(offset, header.kind, payload);
+                checked.closed = header.kind == FrameKind::Mark && is_end_mark(payload);
                 if let Err(why) = check(header.kind, payload) {
                     let range = u64::from(offset)..u64::from(offset) + header.frame_size() as u64;
-                    let (suspect, flaw) = (Suspect::Vnode(header.vnode), Flaw::Record(why));
-                    let damage = Damage { lane, segment: number, range, suspect, flaw };
-                    checked.damages.push(damage);
+                    let (suspect, corruption) =
+                        (AffectedVnodes::Vnode(header.vnode), Corruption::Record(why));
+                    let damage = CorruptRange { lane, segment: number, range, suspect, corruption };
+                    checked.corruptions.push(damage);
                 }
             }
-            Found::Damaged(range, suspect) => {
-                checked.sight.note_bad(range.start);
+            ScanEvent::Corrupt(range, suspect) => {
+                checked.survey.record_bad(range.start);
                 checked.closed = false;
-                let flaw = if suspect == Suspect::Lane { Flaw::NoFrame } else { Flaw::Checksum };
-                let damage = Damage { lane, segment: number, range, suspect, flaw };
-                checked.damages.push(damage);
+                let corruption = if suspect == AffectedVnodes::Lane {
+                    Corruption::NoFrame
+                } else {
+                    Corruption::Checksum
+                };
+                let damage = CorruptRange { lane, segment: number, range, suspect, corruption };
+                checked.corruptions.push(damage);
             }
         })?;
-        checked.sight.note_end(segment.len);
+        checked.survey.record_end(segment.len);
         Ok(opened.then_some(checked))
     }
 
-    /// Tells damage from a torn tail, as a start would.
-    fn judge(&self, lane: &mut Vec<(&Segment, Checked)>, verdict: &mut Verdict) {
-        let past = if self.in_use { Past { clean: false, ..self.past } } else { self.past };
-        let outlines: Vec<Outline> = lane.iter().map(|(_, checked)| checked.outline).collect();
-        let Ok(left) =
-            torn(past, &outlines, |index| Ok::<_, Infallible>(lane[index].1.sight.clone()));
+    /// Distinguishes corruption from a torn tail, as recovery would.
+    fn classify_corruption(
+        &self,
+        lane: &mut Vec<(&SegmentFile, SegmentCheck)>,
+        report: &mut VerifyReport,
+    ) {
+        let last_shutdown = if self.in_use {
+            LastShutdown { clean: false, ..self.last_shutdown }
+        } else {
+            self.last_shutdown
+        };
+        let outlines: Vec<SegmentOutline> =
+            lane.iter().map(|(_, checked)| checked.outline).collect();
+        let Ok(left) = find_torn_tail(last_shutdown, &outlines, |index| {
+            Ok::<_, Infallible>(lane[index].1.survey.clone())
+        });
         for (segment, checked) in lane.iter() {
-            verdict.segments += 1;
-            verdict.bytes += segment.len;
-            verdict.frames += checked.sight.frames();
+            report.segments += 1;
+            report.bytes += segment.len;
+            report.frames += checked.survey.frames();
         }
         for (segment, checked) in lane.drain(left.keep..) {
-            verdict.torn.push(segment.cut(&checked, 0));
+            report.torn.push(segment.torn_tail(&checked, 0));
         }
-        if let (Some(at), Some((segment, checked))) = (left.cut_at, lane.last_mut()) {
-            verdict.torn.push(segment.cut(checked, at));
-            checked.damages.retain(|damage| damage.range.start < at);
+        if let (Some(at), Some((segment, checked))) = (left.truncate_at, lane.last_mut()) {
+            report.torn.push(segment.torn_tail(checked, at));
+            checked.corruptions.retain(|damage| damage.range.start < at);
         }
         if let Some((segment, checked)) = lane.last_mut()
-            && past.clean
+            && last_shutdown.clean
             && !checked.closed
         {
-            let Segment { lane, number, len, .. } = **segment;
-            checked.damages.push(lane_damage(lane, number, len..len, Flaw::Short));
+            let SegmentFile { lane, number, len, .. } = **segment;
+            checked.corruptions.push(lane_corruption(
+                lane,
+                number,
+                len..len,
+                Corruption::Truncated,
+            ));
         }
-        let mut before: Option<Outline> = None;
+        let mut before: Option<SegmentOutline> = None;
         for (segment, checked) in lane.drain(..) {
-            let Outline { number, .. } = checked.outline;
+            let SegmentOutline { number, .. } = checked.outline;
             if let Some(before) = before {
-                if let Some(was) = before.was_longer(&checked.outline) {
+                if let Some(was) = before.lost_len(&checked.outline) {
                     let range = before.len..was;
-                    let damage = lane_damage(segment.lane, before.number, range, Flaw::Short);
-                    verdict.damages.push(damage);
+                    let damage =
+                        lane_corruption(segment.lane, before.number, range, Corruption::Truncated);
+                    report.corruptions.push(damage);
                 }
                 let missing = number - before.number - 1;
                 if missing > 0 {
-                    let flaw = Flaw::Missing(missing);
-                    verdict.damages.push(lane_damage(segment.lane, before.number + 1, 0..0, flaw));
+                    let corruption = Corruption::Missing(missing);
+                    report.corruptions.push(lane_corruption(
+                        segment.lane,
+                        before.number + 1,
+                        0..0,
+                        corruption,
+                    ));
                 }
             }
             before = Some(checked.outline);
-            verdict.damages.extend(checked.damages);
+            report.corruptions.extend(checked.corruptions);
         }
     }
 
-    fn lanes(&self) -> impl Iterator<Item = &[Segment]> {
+    fn lanes(&self) -> impl Iterator<Item = &[SegmentFile]> {
         self.segments.chunk_by(|one, other| one.lane == other.lane)
     }
 
-    /// Walks one segment; `false`: it is there no longer.
-    fn walk(&self, segment: &Segment, mut see: impl FnMut(Found<'_>)) -> io::Result<bool> {
+    /// Scans one segment. Returns `false` if it has been removed.
+    fn scan_segment(
+        &self,
+        segment: &SegmentFile,
+        mut visit: impl FnMut(ScanEvent<'_>),
+    ) -> io::Result<bool> {
         let file = match File::open(&segment.path) {
             Ok(file) => file,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
-            Err(error) => return Err(at(&segment.path, &error)),
+            Err(error) => return Err(with_path(&segment.path, &error)),
         };
         let read = |offset, buffer: &mut [u8]| {
-            read_at(&file, offset, buffer).map_err(|error| at(&segment.path, &error))
+            read_at(&file, offset, buffer).map_err(|error| with_path(&segment.path, &error))
         };
-        let Opening { head, before } = Opening::read(read)?;
+        let SegmentPrefix { head, previous_len } = SegmentPrefix::read(read)?;
         match head {
-            Ok(head) => see(Found::Opening(before, Some(head))),
-            Err(HeadError::Damaged) => see(Found::Opening(before, None)),
-            Err(why) => return Err(at(&segment.path, &io::Error::other(why))),
+            Ok(head) => visit(ScanEvent::Opening(previous_len, Some(head))),
+            Err(SegmentHeaderError::Corrupt) => visit(ScanEvent::Opening(previous_len, None)),
+            Err(why) => return Err(with_path(&segment.path, &io::Error::other(why))),
         }
-        let home = Home { layout: self.layout, lane: segment.lane };
-        let mut scan = Scan::new(home, segment.len, read);
+        let home = LaneIdentity { layout: self.layout, lane: segment.lane };
+        let mut scan = FrameScanner::new(home, segment.len, read);
         loop {
             match scan.next(|_| true)? {
-                Piece::End => return Ok(true),
-                Piece::Frame { offset, header, payload } => {
-                    see(Found::Frame(offset, header, payload));
+                ScanItem::End => return Ok(true),
+                ScanItem::Frame { offset, header, payload } => {
+                    visit(ScanEvent::Frame(offset, header, payload));
                 }
-                Piece::Damaged { range, suspect } => see(Found::Damaged(range, suspect)),
+                ScanItem::Corrupt { range, suspect } => visit(ScanEvent::Corrupt(range, suspect)),
             }
         }
     }
 }
 
-fn lane_damage(lane: u16, segment: u32, range: Range<u64>, flaw: Flaw) -> Damage {
-    Damage { lane, segment, range, suspect: Suspect::Lane, flaw }
+fn lane_corruption(
+    lane: u16,
+    segment: u32,
+    range: Range<u64>,
+    corruption: Corruption,
+) -> CorruptRange {
+    CorruptRange { lane, segment, range, suspect: AffectedVnodes::Lane, corruption }
 }
 
-impl Segment {
-    fn cut(&self, checked: &Checked, at: u64) -> Cut {
-        let Segment { lane, number, len, .. } = *self;
-        let frames = checked.sight.frames_behind(at);
-        Cut { lane, segment: number, at, bytes: len - at, frames }
+impl SegmentFile {
+    fn torn_tail(&self, checked: &SegmentCheck, at: u64) -> TornTail {
+        let SegmentFile { lane, number, len, .. } = *self;
+        let frames = checked.survey.frames_after(at);
+        TornTail { lane, segment: number, at, bytes: len - at, frames }
     }
 }
 
-/// What the check of a segment found.
-struct Checked {
-    outline: Outline,
-    sight: Sight,
-    /// Whether it ends where the log was closed.
+/// The result of verifying one segment.
+struct SegmentCheck {
+    outline: SegmentOutline,
+    survey: SegmentSurvey,
+    /// Whether it ends with the marker of a closed log.
     closed: bool,
-    damages: Vec<Damage>,
+    corruptions: Vec<CorruptRange>,
 }
 
-enum Found<'a> {
-    Opening(Option<u64>, Option<Head>),
-    Frame(u32, Header, &'a [u8]),
-    Damaged(Range<u64>, Suspect),
+enum ScanEvent<'a> {
+    Opening(Option<u64>, Option<SegmentHeader>),
+    Frame(u32, WalFrameHeader, &'a [u8]),
+    Corrupt(Range<u64>, AffectedVnodes),
 }
 
-/// Whether a frame's payload is what its kind says, down to the last LZ4 block.
-pub(super) fn check(kind: Kind, payload: &[u8]) -> Result<(), WireError> {
+/// Checks that a frame's payload is valid for its kind, including all LZ4 blocks.
+pub(super) fn check(kind: FrameKind, payload: &[u8]) -> Result<(), WireError> {
     let malformed =
-        |is_well: bool, what| if is_well { Ok(()) } else { Err(WireError::Malformed(what)) };
+        |is_valid: bool, what| if is_valid { Ok(()) } else { Err(WireError::Malformed(what)) };
     match kind {
-        Kind::Mark => {
-            let number = read_mark(payload).or_else(|| read_length_mark(payload));
-            let number = number.or_else(|| read_unit_mark(payload));
-            malformed(number.is_some() || is_end_mark(payload), "note")
+        FrameKind::Mark => {
+            let number = read_durable_mark(payload).or_else(|| read_length_mark(payload));
+            let number = number.or_else(|| read_txn_mark(payload));
+            malformed(number.is_some() || is_end_mark(payload), "marker")
         }
-        Kind::Gone => malformed(payload.len() <= KEY_SIZE_MAX, "length of a key"),
-        Kind::Floor => malformed(payload.len() == size_of::<u64>(), "floor"),
-        Kind::State | Kind::Join => {
+        FrameKind::Gone => malformed(payload.len() <= KEY_SIZE_MAX, "length of a key"),
+        FrameKind::GcWatermark => malformed(payload.len() == size_of::<u64>(), "GC watermark"),
+        FrameKind::State | FrameKind::Join => {
             let (_, record) = record::decode(payload)?;
-            let is_part = matches!(record, Record::Delta(_) | Record::Part(_));
-            malformed(kind == Kind::Join || !is_part, "state: it is a part")?;
+            let is_part = matches!(record, Record::Delta(_) | Record::RangeDelta(_));
+            malformed(kind == FrameKind::Join || !is_part, "State frame with a partial record")?;
             malformed(record.verify(), "LZ4 block")
         }
     }
 }
 
-// ---- what lives --------------------------------------------------------------------------------
+// ---- live frames ----
 
 /// Bytes of a key's frames that a replay would need, by segment.
-type Needed = SmallVec<[(u32, u32); 2]>;
+type LiveBytesBySegment = SmallVec<[(u32, u32); 2]>;
 
-/// What a lane's keys still need, of its segments.
+/// Tracks which frames of a lane are still needed, per key.
 #[derive(Default)]
-struct Living {
-    vnodes: HashMap<VnodeId, HashMap<Digest, Needed>>,
+struct LiveFrames {
+    vnodes: HashMap<VnodeId, HashMap<Digest, LiveBytesBySegment>>,
 }
 
-impl Living {
-    fn note(&mut self, segment: u32, header: Header, payload: &[u8]) {
+impl LiveFrames {
+    fn record(&mut self, segment: u32, header: WalFrameHeader, payload: &[u8]) {
         let keys = self.vnodes.entry(header.vnode).or_default();
-        // Keys are told apart by 128 bits of hash: two that share them do not happen.
+        // Keys are identified by a 128-bit hash; collisions are negligible.
         let digest = |key: &[u8]| HashSeed(0).digest(key);
         let size = header.frame_size() as u32;
         match header.kind {
-            Kind::Mark | Kind::Floor => {}
-            Kind::Gone if payload.is_empty() => keys.clear(),
-            Kind::Gone => drop(keys.remove(&digest(payload))),
-            Kind::State | Kind::Join => {
+            FrameKind::Mark | FrameKind::GcWatermark => {}
+            FrameKind::Gone if payload.is_empty() => keys.clear(),
+            FrameKind::Gone => drop(keys.remove(&digest(payload))),
+            FrameKind::State | FrameKind::Join => {
                 let Ok(key) = record::decode_key(payload) else { return };
                 let needed = keys.entry(digest(key)).or_default();
-                if header.kind == Kind::State {
+                if header.kind == FrameKind::State {
                     needed.clear();
                 }
                 match needed.last_mut() {
@@ -404,44 +441,45 @@ impl Living {
     }
 }
 
-// ---- files -------------------------------------------------------------------------------------
+// ---- files ----
 
-fn at(path: &Path, error: &io::Error) -> io::Error {
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-fn names(folder: &Path) -> io::Result<Vec<String>> {
-    let entries = fs::read_dir(folder).map_err(|error| at(folder, &error))?;
+fn names(dir: &Path) -> io::Result<Vec<String>> {
+    let entries = fs::read_dir(dir).map_err(|error| with_path(dir, &error))?;
     entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
-fn list(log: &Path) -> io::Result<Vec<Segment>> {
-    let mut segments: Vec<Segment> = Vec::new();
+fn list(log: &Path) -> io::Result<Vec<SegmentFile>> {
+    let mut segments: Vec<SegmentFile> = Vec::new();
     for name in names(log)? {
         let Some(Ok(lane)) = name.strip_prefix("lane-").map(str::parse) else { continue };
-        let folder = log.join(&name);
+        let dir = log.join(&name);
         let mut numbers: Vec<u32> =
-            names(&folder)?.iter().filter_map(|name| segment_number(name)).collect();
+            names(&dir)?.iter().filter_map(|name| segment_number(name)).collect();
         numbers.sort_unstable();
         let youngest = numbers.last().copied();
         for number in numbers {
-            let path = folder.join(segment_name(number));
-            // It may have been removed a moment ago.
+            let path = dir.join(segment_name(number));
+            // It may just have been removed.
             let Ok(len) = fs::metadata(&path).map(|file| file.len()) else { continue };
             let last = Some(number) == youngest;
-            segments.push(Segment { lane, number, len, path, last });
+            segments.push(SegmentFile { lane, number, len, path, last });
         }
     }
     segments.sort_by_key(|segment| (segment.lane, segment.number));
     Ok(segments)
 }
 
-fn layout_of_heads(segments: &[Segment]) -> Option<Layout> {
+fn layout_from_headers(segments: &[SegmentFile]) -> Option<LogLayout> {
     segments.iter().find_map(|segment| {
-        let mut head = [0; HEAD_SIZE];
+        let mut head = [0; SEGMENT_HEADER_SIZE];
         let read = read_at(&File::open(&segment.path).ok()?, 0, &mut head).ok()?;
-        let Head { vnodes, lanes, cluster, .. } = Head::decode(&head[..read]).ok()?;
-        (lanes > 0).then_some(Layout { vnodes, lanes, cluster })
+        let SegmentHeader { vnodes, lanes, cluster, .. } =
+            SegmentHeader::decode(&head[..read]).ok()?;
+        (lanes > 0).then_some(LogLayout { vnodes, lanes, cluster })
     })
 }
 

@@ -1,33 +1,35 @@
-//! A key file: a sealed segment's frames in order, with the values of plain strings left out.
+//! Key files: a sealed segment's frames in order, without the values of plain strings.
 //!
-//! A node whose data is larger than its memory needs at a restart what it keeps in memory of a
-//! cold key, and not the value: so it reads the key file, a fraction of the segment, instead of the
-//! segment (Sheehy and Smith, "Bitcask", 2010, call the same thing a hint file).
+//! A node whose data exceeds its memory only needs the metadata of cold keys at a restart, not
+//! their values. So it reads the key file, a fraction of the segment's size, instead of the
+//! segment. Bitcask calls this a hint file (Sheehy and Smith, 2010).
 //!
 //! ```text
-//! DIR/log/lane-00/0000000001.hint       beside its segment; written as `.hint.new`, then renamed
+//! DIR/log/lane-00/0000000001.hint    next to its segment; written as `.hint.new`, renamed
 //!
 //! ┌──────────┬────────┬────────────────┬─────────────┬──────────┬──────────┬────────┐
 //! │ magic 8  │ format │ the segment's  │ the seg-    │ length   │ crc u32  │ rows … │
-//! │"kvorumhn"│ u16    │ own head, 40   │ ment's      │ of rows  │          │        │
+//! │"kvorumhn"│ u16    │ header, 40     │ ment's      │ of rows  │          │        │
 //! │          │        │                │ length u32  │ u32      │          │        │
 //! └──────────┴────────┴────────────────┴─────────────┴──────────┴──────────┴────────┘
 //!   crc: CRC-32 of all other bytes of the file
 //!
-//! row    tag u8 · vnode varint · gap varint · body      one a frame; Marks have none
-//!   gap: bytes from the end of the row before's frame (the segment's head) to this one's
+//! row    tag u8 · vnode varint · gap varint · body      one per frame, except Marks
+//!   gap: bytes from the end of the previous row's frame (or the header) to this frame
 //!
 //! tag  1 +f  Stub    a State whose record is plain:
-//!                    key, varint-prefixed · hlc u64 · actor u32 · n varint · [expire_at varint]
-//!                    · [raw_len varint] · stored length varint · payload's length varint
+//!                    key, varint-prefixed · hlc u64 · actor u32 · n varint
+//!                    · [expire_at varint] · [raw_len varint] · stored length varint
+//!                    · payload length varint
 //!                    f: 16 it expires · 32 the value is one LZ4 block
 //!      2 +k  Frame   any other frame: its payload, varint-prefixed
-//!                    k: 0 State · 16 Join · 32 Gone · 48 Floor
+//!                    k: 0 State · 16 Join · 32 Gone · 48 GcWatermark
 //! ```
 //!
-//! Integers are little-endian. Invariant: a key file is believed whole or not at all. It names its
-//! segment by that segment's own head and length, and one checksum guards all of it; in doubt the
-//! segment itself is read. Nothing is lost with a key file, so nothing ever waits for one.
+//! Integers are little-endian. Invariant: a key file is trusted entirely or not at all. It
+//! identifies its segment by header and length, and one checksum covers the whole file; if any
+//! check fails, the segment itself is read. Losing a key file loses no data, so nothing ever waits
+//! for one.
 
 use std::io;
 use std::path::Path;
@@ -35,32 +37,32 @@ use std::path::Path;
 use crate::base::id::{Actor, VnodeId};
 use crate::base::limits::KEY_SIZE_MAX;
 use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::base::wire::{Cursor, Put, WireError};
-use crate::ring::database::cleared_by;
-use crate::ring::slot::room_for;
-use crate::storage::log::disk::{Disk, remove_if_there};
-use crate::storage::log::frame::{HEADER_SIZE, Kind};
-use crate::storage::log::place::Place;
-use crate::storage::log::segment::{HEAD_SIZE, Head, draft_name};
+use crate::base::wire::{Cursor, WireError, WireWrite};
+use crate::ring::database::flush_marker_scope;
+use crate::ring::slot::vnode_capacity;
+use crate::storage::log::disk::{Disk, remove_if_exists};
+use crate::storage::log::frame::{FrameKind, HEADER_SIZE};
+use crate::storage::log::place::LogPosition;
+use crate::storage::log::segment::{SEGMENT_HEADER_SIZE, SegmentHeader, temp_name};
 use crate::storage::store::Store;
-use crate::value::packed::Packed;
-use crate::value::plain::Plain;
+use crate::value::packed::PackedBytes;
+use crate::value::plain::PlainString;
 use crate::value::record::{self, Record};
 
-/// The version of key files that this program writes and reads.
+/// The key file format version that this program reads and writes.
 pub const FORMAT: u16 = 1;
 
 const MAGIC: &[u8; 8] = b"kvorumhn";
 
 /// Bytes before the first row.
-const PREFACE_SIZE: usize = 8 + 2 + HEAD_SIZE + 4 + 4 + 4;
+const PREFACE_SIZE: usize = 8 + 2 + SEGMENT_HEADER_SIZE + 4 + 4 + 4;
 const CRC_AT: usize = PREFACE_SIZE - 4;
 
-/// A key file of more than this part of its segment saves too little reading to be kept.
-const PART_MAX: u32 = 4;
+/// A key file is only worth keeping if its segment is at least this many times larger.
+const SIZE_RATIO_MIN: u32 = 4;
 
-/// Values up to this long stay in the key file: without one the stub would hardly be smaller.
-const VALUE_KEPT_MAX: usize = 32;
+/// Values up to this length stay in the key file, since a stub would hardly be smaller.
+const INLINE_VALUE_MAX: usize = 32;
 
 const STUB: u8 = 1;
 const FRAME: u8 = 2;
@@ -68,100 +70,100 @@ const EXPIRES: u8 = 16;
 const LZ4: u8 = 32;
 const FRAME_KIND: u8 = 16;
 
-/// A key file's file name.
+/// The name of a segment's key file.
 pub fn key_file_name(number: u32) -> String {
     format!("{number:010}.hint")
 }
 
-/// The number of a key file's segment by the key file's file name.
+/// Parses the segment number from a key file's name.
 pub fn key_file_number(name: &str) -> Option<u32> {
     name.strip_suffix(".hint").filter(|digits| digits.len() == 10)?.parse().ok()
 }
 
-/// A plain string whose value stayed in the segment.
+/// The metadata of a plain string whose value is only in the segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Stub<'a> {
+pub struct KeyStub<'a> {
     /// Its key.
     pub key: &'a [u8],
     /// The write that set it.
     pub dot: Dot,
-    /// How many writes on the key its author had then made.
+    /// How many writes its actor had made to the key by then.
     pub n: u32,
     /// When it expires.
     pub expire_at: Option<UnixMs>,
-    /// Length of the string, unpacked.
+    /// Uncompressed length of the string.
     pub raw_len: u32,
     /// Whether it is stored as one LZ4 block.
     pub lz4: bool,
-    /// Length of what is stored of it.
+    /// Stored length of the string.
     pub stored_len: u32,
     /// Length of the frame's payload: the whole record.
     pub payload_len: u32,
 }
 
-/// What a row says of its frame.
+/// The content of a row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Told<'a> {
-    /// A State whose value stayed in the segment.
-    Stub(Stub<'a>),
+pub enum RowContent<'a> {
+    /// A State frame whose value is only in the segment.
+    Metadata(KeyStub<'a>),
     /// The frame's kind and payload, as in the segment.
-    Frame(Kind, &'a [u8]),
+    Frame(FrameKind, &'a [u8]),
 }
 
-/// One frame as the key file tells it.
+/// One frame as recorded in a key file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Row<'a> {
-    /// Whose it is.
+pub struct KeyFileRow<'a> {
+    /// The frame's vnode.
     pub vnode: VnodeId,
-    /// Where the frame is.
-    pub place: Place,
-    /// What it holds.
-    pub told: Told<'a>,
+    /// The frame's position in the log.
+    pub position: LogPosition,
+    /// The frame's content.
+    pub content: RowContent<'a>,
 }
 
-impl Row<'_> {
-    /// Does in `store` what the frame says; of a stub, the key is cold then.
+impl KeyFileRow<'_> {
+    /// Applies the frame to `store`. A stub creates a cold key.
     ///
     /// # Errors
-    /// The payload is no record. Nothing was changed.
+    /// The payload is not a valid record. Nothing was changed.
     pub fn replay(&self, store: &Store) -> Result<(), WireError> {
-        store.write(self.vnode, UnixMs(0), |vnode| match &self.told {
-            Told::Frame(kind, payload) => vnode.replay(*kind, self.place, payload),
-            Told::Stub(stub) => {
-                vnode.replay_stub(self.place, stub.key, &stub.plain(), stub.stored_len as usize);
+        store.write(self.vnode, UnixMs(0), |vnode| match &self.content {
+            RowContent::Frame(kind, payload) => vnode.replay(*kind, self.position, payload),
+            RowContent::Metadata(stub) => {
+                vnode.replay_stub(self.position, stub.key, &stub.plain(), stub.stored_len as usize);
                 Ok(())
             }
         })
     }
 }
 
-impl Stub<'_> {
-    /// The string without its bytes.
-    fn plain(&self) -> Plain<'static> {
-        let value = Packed { raw_len: self.raw_len, lz4: self.lz4, bytes: &[] };
-        Plain { dot: self.dot, n: self.n, expire_at: self.expire_at, value }
+impl KeyStub<'_> {
+    /// The string with an empty value.
+    fn plain(&self) -> PlainString<'static> {
+        let value = PackedBytes { raw_len: self.raw_len, lz4: self.lz4, bytes: &[] };
+        PlainString { dot: self.dot, n: self.n, expire_at: self.expire_at, value }
     }
 }
 
-/// A key file being made, in memory.
+/// Builds a key file in memory.
 #[derive(Debug)]
-pub struct Draft {
-    head: Head,
+pub struct KeyFileBuilder {
+    head: SegmentHeader,
     segment_len: u32,
     rows: Vec<u8>,
     end: u32,
 }
 
-impl Draft {
-    /// Of the sealed segment with this head and length.
-    pub fn new(head: Head, segment_len: u32) -> Draft {
-        Draft { head, segment_len, rows: Vec::new(), end: HEAD_SIZE as u32 }
+impl KeyFileBuilder {
+    /// Starts the key file of the sealed segment with this header and length.
+    pub fn new(head: SegmentHeader, segment_len: u32) -> KeyFileBuilder {
+        KeyFileBuilder { head, segment_len, rows: Vec::new(), end: SEGMENT_HEADER_SIZE as u32 }
     }
 
-    /// Adds the segment's next frame. `false` if the key file is getting too large to be of use; it
-    /// is then to be dropped.
-    pub fn add(&mut self, vnode: VnodeId, offset: u32, kind: Kind, payload: &[u8]) -> bool {
-        if kind == Kind::Mark {
+    /// Adds the segment's next frame. Returns `false` if the key file has become too large to be
+    /// useful; the caller then discards it.
+    pub fn add(&mut self, vnode: VnodeId, offset: u32, kind: FrameKind, payload: &[u8]) -> bool {
+        if kind == FrameKind::Mark {
             return true;
         }
         let gap = offset.checked_sub(self.end).expect("frames come in order");
@@ -174,7 +176,7 @@ impl Draft {
                 self.rows.put_bytes(payload);
             }
         }
-        self.rows.len() <= (self.segment_len / PART_MAX) as usize
+        self.rows.len() <= (self.segment_len / SIZE_RATIO_MIN) as usize
     }
 
     fn begin_row(&mut self, vnode: VnodeId, gap: u32) {
@@ -182,7 +184,14 @@ impl Draft {
         self.rows.put_varint(u64::from(gap));
     }
 
-    fn add_stub(&mut self, vnode: VnodeId, gap: u32, key: &[u8], plain: &Plain<'_>, len: usize) {
+    fn add_stub(
+        &mut self,
+        vnode: VnodeId,
+        gap: u32,
+        key: &[u8],
+        plain: &PlainString<'_>,
+        len: usize,
+    ) {
         let expires = if plain.expire_at.is_some() { EXPIRES } else { 0 };
         let packed = if plain.value.lz4 { LZ4 } else { 0 };
         self.rows.put_u8(STUB | expires | packed);
@@ -216,32 +225,32 @@ impl Draft {
         out
     }
 
-    /// Writes the key file into `folder`, its segment's: whole and durable, or not at all.
+    /// Atomically and durably writes the key file into `dir`, the directory of its segment.
     ///
     /// # Errors
-    /// The disk's. No key file is there then, perhaps a `.hint.new`: the next attempt replaces it, and it
-    /// goes with its segment or at the next start.
-    pub fn write(&self, disk: &dyn Disk, folder: &Path) -> io::Result<()> {
+    /// A disk error. There is no key file then, but there may be a `.hint.new`: the next attempt
+    /// replaces it, and it is removed with its segment or at the next start.
+    pub fn write(&self, disk: &dyn Disk, dir: &Path) -> io::Result<()> {
         let name = key_file_name(self.head.number);
-        let (path, fresh) = (folder.join(&name), folder.join(draft_name(&name)));
-        remove_if_there(disk, &fresh)?;
+        let (path, fresh) = (dir.join(&name), dir.join(temp_name(&name)));
+        remove_if_exists(disk, &fresh)?;
         let file = disk.create(&fresh)?;
         file.write_at(0, &self.encode())?;
         file.sync()?;
         disk.rename(&fresh, &path)?;
-        disk.sync_folder(folder)
+        disk.sync_dir(dir)
     }
 }
 
-/// The plain record of a frame whose value may be left out.
-fn plain_of(kind: Kind, payload: &[u8]) -> Option<(&[u8], Plain<'_>)> {
-    if kind != Kind::State {
+/// The plain record of a frame whose value may be omitted.
+fn plain_of(kind: FrameKind, payload: &[u8]) -> Option<(&[u8], PlainString<'_>)> {
+    if kind != FrameKind::State {
         return None;
     }
     match record::decode(payload) {
-        // What a mark has cleared must be known when it is read.
+        // Replaying a flush marker needs its value.
         Ok((key, Record::Plain(plain)))
-            if plain.value.bytes.len() > VALUE_KEPT_MAX && cleared_by(key).is_none() =>
+            if plain.value.bytes.len() > INLINE_VALUE_MAX && flush_marker_scope(key).is_none() =>
         {
             Some((key, plain))
         }
@@ -256,22 +265,27 @@ fn crc_of(file: &[u8]) -> u32 {
     crc.finalize()
 }
 
-/// A key file that has been read and checked as a whole.
+/// A key file that has been read and fully validated.
 #[derive(Debug)]
 pub struct KeyFile {
     bytes: Vec<u8>,
-    head: Head,
+    head: SegmentHeader,
     segment_len: u32,
 }
 
 impl KeyFile {
-    /// Reads the key file at `path`, the one of the segment with this head and length. `None` if there
-    /// is none to be believed: the segment itself must be read then.
-    pub fn read(disk: &dyn Disk, path: &Path, head: &Head, segment_len: u32) -> Option<KeyFile> {
+    /// Reads the key file at `path` for the segment with this header and length. `None` if it is
+    /// missing or invalid; the segment itself must then be read.
+    pub fn read(
+        disk: &dyn Disk,
+        path: &Path,
+        head: &SegmentHeader,
+        segment_len: u32,
+    ) -> Option<KeyFile> {
         let file = disk.open(path).ok()?;
         let len = usize::try_from(file.len().ok()?).ok()?;
-        // A length is believed only within what a key file of this segment can have.
-        if len > PREFACE_SIZE + (segment_len / PART_MAX) as usize {
+        // Do not allocate more than a key file of this segment can have.
+        if len > PREFACE_SIZE + (segment_len / SIZE_RATIO_MIN) as usize {
             return None;
         }
         let mut bytes = vec![0; len];
@@ -281,7 +295,7 @@ impl KeyFile {
         (own && read == len).then_some(key_file)
     }
 
-    /// Checks all of a key file's bytes.
+    /// Validates all bytes of a key file.
     fn decode(bytes: Vec<u8>) -> Option<KeyFile> {
         let (preface, rows) = bytes.split_at_checked(PREFACE_SIZE)?;
         let mut cursor = Cursor::new(preface);
@@ -289,46 +303,48 @@ impl KeyFile {
         if magic != MAGIC || cursor.u16().ok()? != FORMAT {
             return None;
         }
-        let head = Head::decode(cursor.take(HEAD_SIZE).ok()?).ok()?;
+        let head = SegmentHeader::decode(cursor.take(SEGMENT_HEADER_SIZE).ok()?).ok()?;
         let segment_len = cursor.u32().ok()?;
         let whole = cursor.u32().ok()? as usize == rows.len();
         if !whole || cursor.u32().ok()? != crc_of(&bytes) {
             return None;
         }
         let key_file = KeyFile { bytes, head, segment_len };
-        let mut rows = key_file.walk();
-        while rows.step().ok()?.is_some() {}
+        let mut rows = key_file.row_decoder();
+        while rows.next_row().ok()?.is_some() {}
         Some(key_file)
     }
 
-    /// The segment's head.
-    pub fn head(&self) -> &Head {
+    /// The segment's header.
+    pub fn head(&self) -> &SegmentHeader {
         &self.head
     }
 
-    /// Bytes of the file.
+    /// The file's size in bytes.
     pub fn size(&self) -> usize {
         self.bytes.len()
     }
 
-    fn walk(&self) -> Rows<'_> {
-        Rows {
+    fn row_decoder(&self) -> RowDecoder<'_> {
+        RowDecoder {
             cursor: Cursor::new(&self.bytes[PREFACE_SIZE..]),
             segment: self.head.number,
-            vnodes: room_for(self.head.vnodes),
-            end: HEAD_SIZE as u32,
+            vnodes: vnode_capacity(self.head.vnodes),
+            end: SEGMENT_HEADER_SIZE as u32,
             limit: self.segment_len,
         }
     }
 
-    /// The rows, in the frames' order.
-    pub fn rows(&self) -> impl Iterator<Item = Row<'_>> {
-        let mut rows = self.walk();
-        std::iter::from_fn(move || rows.step().expect("they were checked when they were read"))
+    /// The rows, in frame order.
+    pub fn rows(&self) -> impl Iterator<Item = KeyFileRow<'_>> {
+        let mut rows = self.row_decoder();
+        std::iter::from_fn(move || {
+            rows.next_row().expect("rows were validated when the file was read")
+        })
     }
 }
 
-struct Rows<'a> {
+struct RowDecoder<'a> {
     cursor: Cursor<'a>,
     segment: u32,
     vnodes: u16,
@@ -336,8 +352,8 @@ struct Rows<'a> {
     limit: u32,
 }
 
-impl<'a> Rows<'a> {
-    fn step(&mut self) -> Result<Option<Row<'a>>, WireError> {
+impl<'a> RowDecoder<'a> {
+    fn next_row(&mut self) -> Result<Option<KeyFileRow<'a>>, WireError> {
         if self.cursor.is_empty() {
             return Ok(None);
         }
@@ -348,56 +364,57 @@ impl<'a> Rows<'a> {
         }
         let vnode = VnodeId(vnode as u16);
         let gap = self.cursor.varint()?;
-        let (told, payload_len) = match tag {
+        let (content, payload_len) = match tag {
             _ if tag & !(EXPIRES | LZ4) == STUB => {
-                let stub = stub(&mut self.cursor, tag)?;
-                (Told::Stub(stub), stub.payload_len as usize)
+                let stub = decode_stub(&mut self.cursor, tag)?;
+                (RowContent::Metadata(stub), stub.payload_len as usize)
             }
             _ if tag & !(3 * FRAME_KIND) == FRAME => {
                 let kind = match tag / FRAME_KIND {
-                    0 => Kind::State,
-                    1 => Kind::Join,
-                    2 => Kind::Gone,
-                    _ => Kind::Floor,
+                    0 => FrameKind::State,
+                    1 => FrameKind::Join,
+                    2 => FrameKind::Gone,
+                    _ => FrameKind::GcWatermark,
                 };
                 let payload = self.cursor.bytes()?;
-                (Told::Frame(kind, payload), payload.len())
+                (RowContent::Frame(kind, payload), payload.len())
             }
             _ => return Err(WireError::Malformed("tag of a row")),
         };
-        let place = self.pass(gap, payload_len)?;
-        Ok(Some(Row { vnode, place, told }))
+        let position = self.advance(gap, payload_len)?;
+        Ok(Some(KeyFileRow { vnode, position, content }))
     }
 
-    /// Where a frame is that comes `gap` bytes after the one before; it must end in the segment.
-    fn pass(&mut self, gap: u64, payload_len: usize) -> Result<Place, WireError> {
+    /// The position of the frame that starts `gap` bytes after the previous one. It must end within
+    /// the segment.
+    fn advance(&mut self, gap: u64, payload_len: usize) -> Result<LogPosition, WireError> {
         let offset = u64::from(self.end).saturating_add(gap);
         let end = offset.saturating_add((HEADER_SIZE + payload_len) as u64);
         if end > u64::from(self.limit) {
-            return Err(WireError::Malformed("place of a frame"));
+            return Err(WireError::Malformed("position of a frame"));
         }
         self.end = end as u32;
-        Ok(Place { segment: self.segment, offset: offset as u32 })
+        Ok(LogPosition { segment: self.segment, offset: offset as u32 })
     }
 }
 
-fn stub<'a>(cursor: &mut Cursor<'a>, tag: u8) -> Result<Stub<'a>, WireError> {
+fn decode_stub<'a>(cursor: &mut Cursor<'a>, tag: u8) -> Result<KeyStub<'a>, WireError> {
     let key = cursor.bytes()?;
     let dot = Dot::new(Hlc(cursor.u64()?), Actor(cursor.u32()?));
     if key.len() > KEY_SIZE_MAX || dot.hlc == Hlc::ZERO {
         return Err(WireError::Malformed("stub"));
     }
-    let n = word(cursor)?;
+    let n = decode_u32(cursor)?;
     let expire_at = if tag & EXPIRES != 0 { Some(UnixMs(cursor.varint()?)) } else { None };
     let lz4 = tag & LZ4 != 0;
-    let packed = if lz4 { Some(word(cursor)?) } else { None };
-    let stored_len = word(cursor)?;
-    let payload_len = word(cursor)?;
+    let packed = if lz4 { Some(decode_u32(cursor)?) } else { None };
+    let stored_len = decode_u32(cursor)?;
+    let payload_len = decode_u32(cursor)?;
     let raw_len = packed.unwrap_or(stored_len);
-    Ok(Stub { key, dot, n, expire_at, raw_len, lz4, stored_len, payload_len })
+    Ok(KeyStub { key, dot, n, expire_at, raw_len, lz4, stored_len, payload_len })
 }
 
-fn word(cursor: &mut Cursor<'_>) -> Result<u32, WireError> {
+fn decode_u32(cursor: &mut Cursor<'_>) -> Result<u32, WireError> {
     u32::try_from(cursor.varint()?).map_err(|_| WireError::Malformed("length"))
 }
 
@@ -409,54 +426,61 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const HEAD: Head =
-        Head { lane: 1, vnodes: 4_096, lanes: 2, number: 7, ceiling: Hlc(9), cluster: 0x1122 };
+    const HEAD: SegmentHeader = SegmentHeader {
+        lane: 1,
+        vnodes: 4_096,
+        lanes: 2,
+        number: 7,
+        ceiling: Hlc(9),
+        cluster: 0x1122,
+    };
 
     fn plain(key: &[u8], hlc: u64, expire: Option<u64>, lz4: bool, value: &[u8]) -> Vec<u8> {
         let raw_len = if lz4 { value.len() as u32 * 3 } else { value.len() as u32 };
         let mut out = Vec::new();
-        let plain = Plain {
+        let plain = PlainString {
             dot: Dot::new(Hlc(hlc), Actor(5)),
             n: 3,
             expire_at: expire.map(UnixMs),
-            value: Packed { raw_len, lz4, bytes: value },
+            value: PackedBytes { raw_len, lz4, bytes: value },
         };
         encode_plain(&mut out, key, &plain);
         out
     }
 
-    /// A draft of frames laid one after the other, and where each of them is.
-    fn drafted(frames: &[(u16, Kind, Vec<u8>)]) -> (Draft, Vec<u32>) {
+    /// A builder with these frames laid out consecutively, and their offsets.
+    fn build_from(frames: &[(u16, FrameKind, Vec<u8>)]) -> (KeyFileBuilder, Vec<u32>) {
         let sizes: usize = frames.iter().map(|frame| HEADER_SIZE + frame.2.len()).sum();
-        let mut draft = Draft::new(HEAD, 4 * (HEAD_SIZE + sizes + 32 * frames.len()) as u32);
-        let (mut offset, mut offsets) = (HEAD_SIZE as u32, Vec::new());
+        let mut builder =
+            KeyFileBuilder::new(HEAD, 4 * (SEGMENT_HEADER_SIZE + sizes + 32 * frames.len()) as u32);
+        let (mut offset, mut offsets) = (SEGMENT_HEADER_SIZE as u32, Vec::new());
         for (vnode, kind, payload) in frames {
-            assert!(draft.add(VnodeId(*vnode), offset, *kind, payload));
+            assert!(builder.add(VnodeId(*vnode), offset, *kind, payload));
             offsets.push(offset);
             offset += (HEADER_SIZE + payload.len()) as u32;
         }
-        (draft, offsets)
+        (builder, offsets)
     }
 
-    fn story() -> Vec<(u16, Kind, Vec<u8>)> {
+    fn sample_frames() -> Vec<(u16, FrameKind, Vec<u8>)> {
         vec![
-            (3, Kind::State, plain(b"key", 7, Some(99), true, &[1; 40])),
-            (0, Kind::Mark, vec![1; 9]),
-            (257, Kind::Gone, b"\x03gon".to_vec()),
-            (5, Kind::Join, plain(b"join", 8, None, false, &[2; 40])),
-            (6, Kind::State, plain(b"k", 8, None, false, b"small")),
+            (3, FrameKind::State, plain(b"key", 7, Some(99), true, &[1; 40])),
+            (0, FrameKind::Mark, vec![1; 9]),
+            (257, FrameKind::Gone, b"\x03gon".to_vec()),
+            (5, FrameKind::Join, plain(b"join", 8, None, false, &[2; 40])),
+            (6, FrameKind::State, plain(b"k", 8, None, false, b"small")),
         ]
     }
 
-    /// Pinned: a change of these bytes is a new format.
+    /// Golden test: changing these bytes requires a new format version.
     #[test]
-    fn the_format_is_frozen() {
+    fn format_is_stable() {
         let frames = [
-            (3, Kind::State, plain(b"key", 7, Some(99), true, &[1; 40])),
-            (0, Kind::Mark, vec![1; 9]),
-            (257, Kind::Gone, b"\x03gon".to_vec()),
+            (3, FrameKind::State, plain(b"key", 7, Some(99), true, &[1; 40])),
+            (0, FrameKind::Mark, vec![1; 9]),
+            (257, FrameKind::Gone, b"\x03gon".to_vec()),
         ];
-        let bytes = drafted(&frames).0.encode();
+        let bytes = build_from(&frames).0.encode();
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(
             hex,
@@ -467,13 +491,13 @@ mod tests {
     }
 
     #[test]
-    fn rows_tell_places_and_leave_plain_values_out() {
-        let (draft, offsets) = drafted(&story());
-        let key_file = KeyFile::decode(draft.encode()).unwrap();
+    fn rows_have_positions_and_omit_plain_values() {
+        let (builder, offsets) = build_from(&sample_frames());
+        let key_file = KeyFile::decode(builder.encode()).unwrap();
         let rows: Vec<_> = key_file.rows().collect();
-        let places: Vec<_> = rows.iter().map(|row| row.place.offset).collect();
-        assert_eq!(places, [offsets[0], offsets[2], offsets[3], offsets[4]]);
-        let stub = Stub {
+        let offsets_read: Vec<_> = rows.iter().map(|row| row.position.offset).collect();
+        assert_eq!(offsets_read, [offsets[0], offsets[2], offsets[3], offsets[4]]);
+        let stub = KeyStub {
             key: b"key",
             dot: Dot::new(Hlc(7), Actor(5)),
             n: 3,
@@ -481,18 +505,25 @@ mod tests {
             raw_len: 120,
             lz4: true,
             stored_len: 40,
-            payload_len: story()[0].2.len() as u32,
+            payload_len: sample_frames()[0].2.len() as u32,
         };
-        assert_eq!(rows[0].told, Told::Stub(stub));
-        assert_eq!(rows[1].told, Told::Frame(Kind::Gone, b"\x03gon"));
-        assert_eq!((rows[1].vnode, rows[1].place.segment), (VnodeId(257), 7));
-        assert!(matches!(rows[2].told, Told::Frame(Kind::Join, _)), "joined, not superseding");
-        assert_eq!(rows[3].told, Told::Frame(Kind::State, &story()[4].2), "no gain in a stub");
+        assert_eq!(rows[0].content, RowContent::Metadata(stub));
+        assert_eq!(rows[1].content, RowContent::Frame(FrameKind::Gone, b"\x03gon"));
+        assert_eq!((rows[1].vnode, rows[1].position.segment), (VnodeId(257), 7));
+        assert!(
+            matches!(rows[2].content, RowContent::Frame(FrameKind::Join, _)),
+            "joined, not superseding"
+        );
+        assert_eq!(
+            rows[3].content,
+            RowContent::Frame(FrameKind::State, &sample_frames()[4].2),
+            "no gain in a stub"
+        );
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_seen() {
-        let bytes = drafted(&story()).0.encode();
+    fn every_bit_flip_and_truncation_is_detected() {
+        let bytes = build_from(&sample_frames()).0.encode();
         for bit in 0..bytes.len() * 8 {
             let mut bad = bytes.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
@@ -504,35 +535,42 @@ mod tests {
     }
 
     #[test]
-    fn a_key_file_is_its_own_segments_or_none() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join(key_file_name(7));
-        let (draft, _) = drafted(&story());
-        assert!(KeyFile::read(&RealDisk, &path, &HEAD, draft.segment_len).is_none(), "not there");
-        std::fs::write(folder.path().join("0000000007.hint.new"), b"left over").unwrap();
-        draft.write(&RealDisk, folder.path()).unwrap();
-        assert!(KeyFile::read(&RealDisk, &path, &HEAD, draft.segment_len).is_some());
-        assert!(KeyFile::read(&RealDisk, &path, &HEAD, draft.segment_len + 1).is_none());
-        let other = Head { cluster: 0x1123, ..HEAD };
-        assert!(KeyFile::read(&RealDisk, &path, &other, draft.segment_len).is_none());
-        draft.write(&RealDisk, folder.path()).unwrap();
-        assert_eq!(RealDisk.list(folder.path()).unwrap(), [key_file_name(7)]);
+    fn key_file_of_another_segment_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(key_file_name(7));
+        let (builder, _) = build_from(&sample_frames());
+        assert!(KeyFile::read(&RealDisk, &path, &HEAD, builder.segment_len).is_none(), "not there");
+        std::fs::write(dir.path().join("0000000007.hint.new"), b"left over").unwrap();
+        builder.write(&RealDisk, dir.path()).unwrap();
+        assert!(KeyFile::read(&RealDisk, &path, &HEAD, builder.segment_len).is_some());
+        assert!(KeyFile::read(&RealDisk, &path, &HEAD, builder.segment_len + 1).is_none());
+        let other = SegmentHeader { cluster: 0x1123, ..HEAD };
+        assert!(KeyFile::read(&RealDisk, &path, &other, builder.segment_len).is_none());
+        builder.write(&RealDisk, dir.path()).unwrap();
+        assert_eq!(RealDisk.list(dir.path()).unwrap(), [key_file_name(7)]);
         assert_eq!(key_file_number(&key_file_name(7)), Some(7));
         assert_eq!(key_file_number("0000000007.hint.new"), None);
     }
 
     #[test]
-    fn a_key_file_that_saves_nothing_is_refused() {
+    fn oversized_key_file_is_abandoned() {
         let payload = plain(b"k", 8, None, false, &[0; 20]);
         let size = (HEADER_SIZE + payload.len()) as u32;
-        let mut draft = Draft::new(HEAD, HEAD_SIZE as u32 + 100 * size);
-        let added = |at| draft.add(VnodeId(0), HEAD_SIZE as u32 + at * size, Kind::State, &payload);
+        let mut builder = KeyFileBuilder::new(HEAD, SEGMENT_HEADER_SIZE as u32 + 100 * size);
+        let added = |at| {
+            builder.add(
+                VnodeId(0),
+                SEGMENT_HEADER_SIZE as u32 + at * size,
+                FrameKind::State,
+                &payload,
+            )
+        };
         assert!(!(0..100).all(added));
     }
 
     proptest! {
         #[test]
-        fn every_row_is_read_back(
+        fn rows_round_trip(
             frames in proptest::collection::vec(
                 (0u16..4_096, 0u8..4, any::<Option<u64>>(), any::<bool>(), 0usize..200), 0..20),
         ) {
@@ -540,30 +578,30 @@ mod tests {
                 .into_iter()
                 .enumerate()
                 .map(|(hlc, (vnode, kind, expire, lz4, len))| {
-                    let kind = [Kind::State, Kind::Join, Kind::Gone, Kind::Mark][usize::from(kind)];
+                    let kind = [FrameKind::State, FrameKind::Join, FrameKind::Gone, FrameKind::Mark][usize::from(kind)];
                     let value = vec![7; len];
                     (vnode, kind, plain(b"a key", hlc as u64 + 1, expire, lz4, &value))
                 })
                 .collect();
-            let (draft, offsets) = drafted(&frames);
-            let key_file = KeyFile::decode(draft.encode()).unwrap();
+            let (builder, offsets) = build_from(&frames);
+            let key_file = KeyFile::decode(builder.encode()).unwrap();
             let mut rows = key_file.rows();
             for ((vnode, kind, payload), offset) in frames.iter().zip(offsets) {
-                if *kind == Kind::Mark {
+                if *kind == FrameKind::Mark {
                     continue;
                 }
                 let row = rows.next().unwrap();
                 prop_assert_eq!(row.vnode, VnodeId(*vnode));
-                prop_assert_eq!(row.place, Place { segment: 7, offset });
-                match row.told {
-                    Told::Frame(same, bytes) => {
+                prop_assert_eq!(row.position, LogPosition { segment: 7, offset });
+                match row.content {
+                    RowContent::Frame(same, bytes) => {
                         prop_assert_eq!((same, bytes), (*kind, &payload[..]));
                     }
-                    Told::Stub(stub) => {
+                    RowContent::Metadata(stub) => {
                         let (key, Record::Plain(plain)) = record::decode(payload).unwrap() else {
                             panic!("only a plain record has a stub");
                         };
-                        prop_assert_eq!(*kind, Kind::State);
+                        prop_assert_eq!(*kind, FrameKind::State);
                         prop_assert_eq!((stub.key, stub.dot, stub.n), (key, plain.dot, plain.n));
                         prop_assert_eq!(stub.expire_at, plain.expire_at);
                         prop_assert_eq!((stub.raw_len, stub.lz4), (plain.value.raw_len, plain.value.lz4));
@@ -577,7 +615,7 @@ mod tests {
 
         #[test]
         fn garbage_never_panics(bytes: Vec<u8>) {
-            let mut file = drafted(&story()).0.encode();
+            let mut file = build_from(&sample_frames()).0.encode();
             file.truncate(PREFACE_SIZE);
             file.extend_from_slice(&bytes);
             file[CRC_AT - 4..CRC_AT].copy_from_slice(&(bytes.len() as u32).to_le_bytes());

@@ -1,10 +1,10 @@
-//! One thread's part of a recovery: it walks the segments of a lane and applies the frames of its
-//! share of the lane's vnodes.
+//! One thread's part of a recovery: scans a lane's segments and applies the frames of its share of
+//! the lane's vnodes.
 //!
-//! Where a key stands in memory is far from where the next one does. So frames wait in batches, the
-//! lines that a batch will touch are asked for together, and the trips to memory overlap.
+//! Consecutive keys are far apart in memory. So frames are batched, and the cache lines that a
+//! batch will touch are prefetched together, which overlaps the cache misses.
 //!
-//! Invariant: a vnode's frames are applied in their order, by one thread.
+//! Invariant: a vnode's frames are applied in order, by one thread.
 
 use std::cell::Cell;
 use std::io;
@@ -13,138 +13,147 @@ use std::sync::atomic::Ordering;
 
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
-use crate::storage::log::frame::{HEADER_SIZE, Header, Kind};
-use crate::storage::log::place::Place;
-use crate::storage::log::scan::{CHUNK, Home, Piece, Scan, Suspect};
-use crate::storage::log::segment::lane_folder;
+use crate::storage::log::frame::{FrameKind, HEADER_SIZE, WalFrameHeader};
+use crate::storage::log::place::LogPosition;
+use crate::storage::log::scan::{AffectedVnodes, CHUNK, FrameScanner, LaneIdentity, ScanItem};
+use crate::storage::log::segment::lane_dir;
 use crate::storage::store::Store;
 use crate::value::record::decode_key;
 
 use super::key_file::{KeyFile, key_file_name};
-use super::tail::Outline;
-use super::{Damage, Flaw, Lane, Planned, Progress, Report};
+use super::tail::SegmentOutline;
+use super::{
+    CorruptRange, Corruption, LaneReader, RecoveryProgress, RecoveryReport, ReplaySegment,
+};
 
-/// Frames that are approached together.
+/// Frames that are prefetched together.
 const BATCH_FRAMES: usize = 32;
 
-/// A longer payload does not wait in a batch: its bytes would have to be copied.
+/// Longer payloads are not batched, to avoid copying them.
 const BATCHED_SIZE_MAX: usize = 4 << 10;
 
-/// Segments of a lane that are looked into to guess how many keys there are, and how far.
+/// How many segments of a lane are sampled to estimate its key count, and how much of each.
 const SAMPLES: usize = 8;
 const SAMPLE_SIZE: u64 = 64 << 10;
 
-/// A share of a lane's vnodes, which one thread replays.
+/// The subset of a lane's vnodes that one thread replays.
 #[derive(Clone, Copy)]
-pub(super) struct Share {
-    pub(super) home: Home,
+pub(super) struct VnodeShare {
+    pub(super) home: LaneIdentity,
     pub(super) index: u16,
-    pub(in crate::storage) of: u16,
+    pub(in crate::storage) count: u16,
 }
 
-impl Share {
-    fn has(&self, vnode: VnodeId) -> bool {
-        (vnode.0 / self.home.layout.lanes) % self.of == self.index
+impl VnodeShare {
+    fn contains(&self, vnode: VnodeId) -> bool {
+        (vnode.0 / self.home.layout.lanes) % self.count == self.index
     }
 
-    /// Whether this thread reports damage, which several see.
-    fn reports(&self, suspect: Suspect) -> bool {
+    /// Whether this thread is the one to report a corruption that several threads see.
+    fn should_report(&self, suspect: AffectedVnodes) -> bool {
         match suspect {
-            Suspect::Vnode(vnode) => self.has(vnode),
-            Suspect::Nobody | Suspect::Lane => self.index == 0,
+            AffectedVnodes::Vnode(vnode) => self.contains(vnode),
+            AffectedVnodes::Nothing | AffectedVnodes::Lane => self.index == 0,
         }
     }
 }
 
-/// Applies the frames of a share of the vnodes of `lane`.
+/// Applies the frames of one share of the vnodes of `lane`.
 pub(super) fn rebuild(
-    lane: Lane<'_>,
-    share: Share,
-    plan: &[Planned],
+    lane: LaneReader<'_>,
+    share: VnodeShare,
+    plan: &[ReplaySegment],
     store: &Store,
-    progress: &Progress,
-) -> io::Result<Report> {
-    let counted = Counted { progress, of: share.of.into(), owed: 0 };
-    let (batch, report) = (Batch::default(), Report::default());
-    let mut rebuild = Rebuild { share, store, counted, batch, report };
-    let counted_on = counted_on(plan, store.sweep.budget() / usize::from(lane.home.layout.lanes));
+    progress: &RecoveryProgress,
+) -> io::Result<RecoveryReport> {
+    let counter = ProgressCounter { progress, threads: share.count.into(), remainder: 0 };
+    let (batch, report) = (ReplayBatch::default(), RecoveryReport::default());
+    let mut rebuild = ReplayWorker { share, store, counter, batch, report };
+    let from_key_files =
+        key_file_segment_count(plan, store.sweep.budget() / usize::from(lane.home.layout.lanes));
     for (index, segment) in plan.iter().enumerate() {
-        match (index < counted_on).then(|| key_file_of(lane, segment)).flatten() {
-            Some(key_file) => rebuild.by_key_file(segment.outline, &key_file),
-            None => rebuild.by_frames(segment.outline, lane.scan(segment.outline))?,
+        match (index < from_key_files).then(|| key_file_of(lane, segment)).flatten() {
+            Some(key_file) => rebuild.replay_key_file(segment.outline, &key_file),
+            None => rebuild.replay_segment(segment.outline, lane.scan(segment.outline))?,
         }
     }
     Ok(rebuild.report)
 }
 
-/// The segment's key file, if there is one that can be believed.
-fn key_file_of(lane: Lane<'_>, segment: &Planned) -> Option<KeyFile> {
-    let Outline { number, len, .. } = segment.outline;
-    let folder = lane.log.folder().join(lane_folder(lane.home.lane));
+/// The segment's key file, if it has a valid one.
+fn key_file_of(lane: LaneReader<'_>, segment: &ReplaySegment) -> Option<KeyFile> {
+    let SegmentOutline { number, len, .. } = segment.outline;
+    let dir = lane.log.dir().join(lane_dir(lane.home.lane));
     let len = u32::try_from(len).ok()?;
-    KeyFile::read(&**lane.log.disk(), &folder.join(key_file_name(number)), &segment.head?, len)
+    KeyFile::read(&**lane.log.disk(), &dir.join(key_file_name(number)), &segment.head?, len)
 }
 
-/// How many of a lane's oldest segments are to be replayed by their key files, where there are any,
-/// when the lane may have so much memory (0: without end). What was written last is wanted first:
-/// of the youngest segments the values come too, so many that half of the memory is left for the
-/// keys of the others.
-fn counted_on(plan: &[Planned], memory: usize) -> usize {
+/// How many of a lane's oldest segments to replay from key files, where present, if the lane may
+/// use `memory` bytes (0: unlimited). Recently written values are the most likely to be read, so
+/// the newest segments are replayed with their values, up to half of the memory. The other half is
+/// left for the keys of the older ones.
+fn key_file_segment_count(plan: &[ReplaySegment], memory: usize) -> usize {
     if memory == 0 {
         return 0;
     }
-    let mut room = memory as u64 / 2;
-    let fits = |segment: &&Planned| {
-        let left = room.checked_sub(segment.outline.len);
-        room = left.unwrap_or(room);
+    let mut budget = memory as u64 / 2;
+    let fits = |segment: &&ReplaySegment| {
+        let left = budget.checked_sub(segment.outline.len);
+        budget = left.unwrap_or(budget);
         left.is_some()
     };
     plan.len() - plan.iter().rev().take_while(fits).count()
 }
 
-/// About how many keys a lane holds, or more: as many as States, by samples of its segments.
-pub(super) fn expected_keys(lane: Lane<'_>, plan: &[Planned]) -> io::Result<u64> {
+/// Estimates a lane's key count by sampling its segments for State frames. This may overestimate.
+pub(super) fn expected_keys(lane: LaneReader<'_>, plan: &[ReplaySegment]) -> io::Result<u64> {
     let (mut bytes, states) = (0, Cell::new(0));
     for segment in plan.iter().step_by(plan.len().div_ceil(SAMPLES).max(1)) {
         let len = segment.outline.len.min(SAMPLE_SIZE);
-        let mut scan = lane.scan(Outline { len, ..segment.outline });
-        let count = |header: &Header| {
-            states.set(states.get() + u64::from(header.kind == Kind::State));
+        let mut scan = lane.scan(SegmentOutline { len, ..segment.outline });
+        let count = |header: &WalFrameHeader| {
+            states.set(states.get() + u64::from(header.kind == FrameKind::State));
             false
         };
-        while scan.next(count)? != Piece::End {}
+        while scan.next(count)? != ScanItem::End {}
         bytes += len;
     }
     let all: u64 = plan.iter().map(|segment| segment.outline.len).sum();
     Ok((states.get() * all).checked_div(bytes).unwrap_or(0))
 }
 
-/// A frame that waits, and where its payload is in the batch.
-struct Waiting {
-    kind: Kind,
+/// A batched frame, with the range of its payload in the batch.
+struct BatchedFrame {
+    kind: FrameKind,
     vnode: VnodeId,
-    place: Place,
+    position: LogPosition,
     payload: Range<usize>,
 }
 
-/// Neighbouring frames that wait.
+/// Consecutive frames waiting to be applied.
 #[derive(Default)]
-struct Batch {
+struct ReplayBatch {
     bytes: Vec<u8>,
-    frames: Vec<Waiting>,
+    frames: Vec<BatchedFrame>,
     keys: Vec<(VnodeId, u64)>,
 }
 
-impl Batch {
-    fn push(&mut self, store: &Store, place: Place, header: &Header, payload: &[u8]) {
+impl ReplayBatch {
+    fn push(
+        &mut self,
+        store: &Store,
+        position: LogPosition,
+        header: &WalFrameHeader,
+        payload: &[u8],
+    ) {
         let (kind, vnode) = (header.kind, header.vnode);
         if let Ok(key) = decode_key(payload) {
-            self.keys.push((vnode, store.seed().key(key)));
+            self.keys.push((vnode, store.seed().hash_key(key)));
         }
         let start = self.bytes.len();
         self.bytes.extend_from_slice(payload);
         let payload = start..self.bytes.len();
-        self.frames.push(Waiting { kind, vnode, place, payload });
+        self.frames.push(BatchedFrame { kind, vnode, position, payload });
     }
 
     fn clear(&mut self) {
@@ -154,68 +163,75 @@ impl Batch {
     }
 }
 
-/// The work of one thread on one lane.
-struct Rebuild<'a> {
-    share: Share,
+/// Replays one share of one lane.
+struct ReplayWorker<'a> {
+    share: VnodeShare,
     store: &'a Store,
-    counted: Counted<'a>,
-    batch: Batch,
-    report: Report,
+    counter: ProgressCounter<'a>,
+    batch: ReplayBatch,
+    report: RecoveryReport,
 }
 
-impl Rebuild<'_> {
-    fn by_key_file(&mut self, segment: Outline, key_file: &KeyFile) {
+impl ReplayWorker<'_> {
+    fn replay_key_file(&mut self, segment: SegmentOutline, key_file: &KeyFile) {
         let share = self.share;
-        for row in key_file.rows().filter(|row| share.has(row.vnode)) {
+        for row in key_file.rows().filter(|row| share.contains(row.vnode)) {
             self.report.frames += 1;
             if let Err(why) = row.replay(self.store) {
-                let at = u64::from(row.place.offset);
-                self.note(segment.number, at..at, Suspect::Vnode(row.vnode), Flaw::Record(why));
+                let at = u64::from(row.position.offset);
+                self.report_corruption(
+                    segment.number,
+                    at..at,
+                    AffectedVnodes::Vnode(row.vnode),
+                    Corruption::Record(why),
+                );
             }
             if self.report.frames.is_multiple_of(BATCH_FRAMES as u64) {
-                self.store.make_room(UnixMs(0));
+                self.store.spill_if_needed(UnixMs(0));
             }
         }
-        self.counted.add(segment.len);
+        self.counter.add(segment.len);
     }
 
-    fn by_frames(
+    fn replay_segment(
         &mut self,
-        segment: Outline,
-        mut scan: Scan<impl FnMut(u64, &mut [u8]) -> io::Result<usize>>,
+        segment: SegmentOutline,
+        mut scan: FrameScanner<impl FnMut(u64, &mut [u8]) -> io::Result<usize>>,
     ) -> io::Result<()> {
         let share = self.share;
         let mut before = 0;
         loop {
-            match scan.next(|header| header.kind != Kind::Mark && share.has(header.vnode))? {
-                Piece::End => break,
-                Piece::Frame { offset, header, payload } => {
-                    let place = Place { segment: segment.number, offset };
-                    self.frame(place, &header, payload);
+            match scan
+                .next(|header| header.kind != FrameKind::Mark && share.contains(header.vnode))?
+            {
+                ScanItem::End => break,
+                ScanItem::Frame { offset, header, payload } => {
+                    let position = LogPosition { segment: segment.number, offset };
+                    self.add_frame(position, &header, payload);
                 }
-                Piece::Damaged { range, suspect } => {
-                    let lane = suspect == Suspect::Lane;
-                    let flaw = if lane { Flaw::NoFrame } else { Flaw::Checksum };
-                    self.note(segment.number, range, suspect, flaw);
+                ScanItem::Corrupt { range, suspect } => {
+                    let lane = suspect == AffectedVnodes::Lane;
+                    let corruption = if lane { Corruption::NoFrame } else { Corruption::Checksum };
+                    self.report_corruption(segment.number, range, suspect, corruption);
                 }
             }
             if scan.position() - before >= CHUNK as u64 {
-                self.counted.add(scan.position() - before);
+                self.counter.add(scan.position() - before);
                 before = scan.position();
             }
         }
         self.flush();
-        self.counted.add(segment.len - before);
+        self.counter.add(segment.len - before);
         Ok(())
     }
 
-    fn frame(&mut self, place: Place, header: &Header, payload: &[u8]) {
+    fn add_frame(&mut self, position: LogPosition, header: &WalFrameHeader, payload: &[u8]) {
         if payload.len() > BATCHED_SIZE_MAX {
             self.flush();
-            self.apply(header.kind, header.vnode, place, payload);
-            return self.store.make_room(UnixMs(0));
+            self.apply(header.kind, header.vnode, position, payload);
+            return self.store.spill_if_needed(UnixMs(0));
         }
-        self.batch.push(self.store, place, header, payload);
+        self.batch.push(self.store, position, header, payload);
         if self.batch.frames.len() == BATCH_FRAMES {
             self.flush();
         }
@@ -223,47 +239,60 @@ impl Rebuild<'_> {
 
     fn flush(&mut self) {
         let mut batch = std::mem::take(&mut self.batch);
-        self.store.approach(&batch.keys, true);
-        for Waiting { kind, vnode, place, payload } in &batch.frames {
-            self.apply(*kind, *vnode, *place, &batch.bytes[payload.clone()]);
+        self.store.prefetch(&batch.keys, true);
+        for BatchedFrame { kind, vnode, position, payload } in &batch.frames {
+            self.apply(*kind, *vnode, *position, &batch.bytes[payload.clone()]);
         }
         batch.clear();
         self.batch = batch;
-        self.store.make_room(UnixMs(0));
+        self.store.spill_if_needed(UnixMs(0));
     }
 
-    fn apply(&mut self, kind: Kind, vnode: VnodeId, place: Place, payload: &[u8]) {
+    fn apply(&mut self, kind: FrameKind, vnode: VnodeId, position: LogPosition, payload: &[u8]) {
         self.report.frames += 1;
         let replayed =
-            self.store.write(vnode, UnixMs(0), |vnode| vnode.replay(kind, place, payload));
+            self.store.write(vnode, UnixMs(0), |vnode| vnode.replay(kind, position, payload));
         if let Err(why) = replayed {
-            let start = u64::from(place.offset);
+            let start = u64::from(position.offset);
             let range = start..start + (HEADER_SIZE + payload.len()) as u64;
-            self.note(place.segment, range, Suspect::Vnode(vnode), Flaw::Record(why));
+            self.report_corruption(
+                position.segment,
+                range,
+                AffectedVnodes::Vnode(vnode),
+                Corruption::Record(why),
+            );
         }
     }
 
-    /// Notes damage, which several threads see, if it is this one's to report.
-    fn note(&mut self, segment: u32, range: Range<u64>, suspect: Suspect, flaw: Flaw) {
-        self.store.note_missing_frames();
-        if self.share.reports(suspect) {
-            let Home { layout, lane } = self.share.home;
-            self.report.note(layout, Damage { lane, segment, range, suspect, flaw });
+    /// Records a corruption, and reports it if that is this thread's job; several threads may see
+    /// it.
+    fn report_corruption(
+        &mut self,
+        segment: u32,
+        range: Range<u64>,
+        suspect: AffectedVnodes,
+        corruption: Corruption,
+    ) {
+        self.store.record_missing_frames();
+        if self.share.should_report(suspect) {
+            let LaneIdentity { layout, lane } = self.share.home;
+            self.report.record(layout, CorruptRange { lane, segment, range, suspect, corruption });
         }
     }
 }
 
-/// Counts a thread's bytes into the progress: several threads walk the same ones.
-struct Counted<'a> {
-    progress: &'a Progress,
-    of: u64,
-    owed: u64,
+/// Adds a thread's bytes to the progress, divided by the number of threads that scan the same
+/// bytes.
+struct ProgressCounter<'a> {
+    progress: &'a RecoveryProgress,
+    threads: u64,
+    remainder: u64,
 }
 
-impl Counted<'_> {
+impl ProgressCounter<'_> {
     fn add(&mut self, bytes: u64) {
-        let owed = self.owed + bytes;
-        self.owed = owed % self.of;
-        self.progress.bytes_done.fetch_add(owed / self.of, Ordering::Relaxed);
+        let total = self.remainder + bytes;
+        self.remainder = total % self.threads;
+        self.progress.bytes_done.fetch_add(total / self.threads, Ordering::Relaxed);
     }
 }

@@ -1,131 +1,139 @@
-//! From the log's frames to memory, and which of them still count.
+//! Applies WAL frames to memory, and decides which frames are still live.
 //!
-//! Frames of a lane are replayed in the order in which they were written: a State supersedes, a
-//! Join joins, a Gone removes. That gives what was in memory, for each of them was appended under
-//! the lock under which memory changed.
+//! A lane's frames are replayed in write order: a State frame supersedes, a Join frame merges, a
+//! Gone frame deletes. This reproduces the in-memory state, because each frame was appended under
+//! the same lock as its change.
 //!
-//! Segments go from the oldest on, and a key that lives has a later State by then. So a Join to a key that is not
-//! there joins nothing that counts: it is passed over, for there may be a great many of one busy collection. Only
-//! where something is missing in the log it may be all that is left.
+//! Segments are removed oldest first, and by then every live key has a later State frame. So a Join
+//! frame for a missing key is irrelevant, and it is skipped, since one busy collection may have
+//! very many. Only if part of the log is missing may it be all that is left of the key.
 //!
-//! Compaction asks of the frames of the oldest segment whether they are live, and moves those
-//! forward: a State of what memory holds now is appended, and all that stood before it is dead.
+//! Compaction checks whether each frame of the oldest segment is live, and relocates those that
+//! are: it appends a State frame with the current in-memory value, which makes all earlier frames
+//! of the key dead.
 
 use crate::base::wire::WireError;
-use crate::storage::log::frame::Kind;
-use crate::storage::log::place::Place;
-use crate::storage::store::block::{Block, Form};
+use crate::storage::log::frame::FrameKind;
+use crate::storage::log::place::LogPosition;
+use crate::storage::store::block::{Block, Encoding};
 use crate::storage::store::vnode_read::fits_frame;
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::storage::store::warming::ColdRecord;
-use crate::storage::store::weight::Weight;
+use crate::storage::store::weight::BlockStats;
 use crate::value::entry::Entry;
-use crate::value::plain::Plain;
-use crate::value::record::{self, Record, encode_encoded, encode_plain, encode_whole};
+use crate::value::plain::PlainString;
+use crate::value::record::{self, Record, encode_entry_bytes, encode_full_state, encode_plain};
 
-/// A frame that speaks of one key and may be live: a State or a Join.
+/// A frame about one key that may be live: a State or a Join.
 #[derive(Clone, Copy, Debug)]
 pub struct KeyFrame<'a> {
-    kind: Kind,
-    place: Place,
+    kind: FrameKind,
+    position: LogPosition,
     hash: u64,
     pub(in crate::storage) key: &'a [u8],
     payload: &'a [u8],
 }
 
 impl<'a> KeyFrame<'a> {
-    /// The frame at `place`, of a key with this `hash`. `None`: it is of another kind, or no record.
+    /// Parses the frame at `position`, hashing its key with `hash`. `None` if it is of another kind
+    /// or not a record.
     pub fn of(
-        kind: Kind,
-        place: Place,
+        kind: FrameKind,
+        position: LogPosition,
         payload: &'a [u8],
         hash: impl FnOnce(&[u8]) -> u64,
     ) -> Option<KeyFrame<'a>> {
         let key = record::decode_key(payload).ok()?;
-        let speaks = matches!(kind, Kind::State | Kind::Join);
-        speaks.then(|| KeyFrame { kind, place, hash: hash(key), key, payload })
+        let is_key_frame = matches!(kind, FrameKind::State | FrameKind::Join);
+        is_key_frame.then(|| KeyFrame { kind, position, hash: hash(key), key, payload })
     }
 }
 
 impl VnodeWrite<'_> {
-    /// Does what the frame at `place` says. Nothing is appended; whether the vnode is sole must
-    /// have been said before.
+    /// Applies the frame at `position` without appending anything. Whether this node is the vnode's
+    /// only replica must already be set.
     ///
     /// # Errors
-    /// The payload is no record, or is to be joined into a cold one that cannot be read. Nothing
-    /// was changed.
-    pub fn replay(&mut self, kind: Kind, place: Place, payload: &[u8]) -> Result<(), WireError> {
+    /// The payload is not a valid record, or must be merged into a cold record that cannot be read.
+    /// Nothing was changed.
+    pub fn replay(
+        &mut self,
+        kind: FrameKind,
+        position: LogPosition,
+        payload: &[u8],
+    ) -> Result<(), WireError> {
         self.store.set_replaying(true);
         match kind {
-            Kind::State => self.replay_state(place, payload),
-            Kind::Join => self.replay_join(payload),
-            Kind::Gone if payload.is_empty() => {
-                self.clear(place);
+            FrameKind::State => self.replay_state(position, payload),
+            FrameKind::Join => self.replay_join(payload),
+            FrameKind::Gone if payload.is_empty() => {
+                self.clear(position);
                 Ok(())
             }
-            Kind::Gone => {
-                self.remove(self.seed().key(payload), payload);
+            FrameKind::Gone => {
+                self.remove(self.seed().hash_key(payload), payload);
                 Ok(())
             }
-            Kind::Floor => self.replay_floor(place, payload),
-            Kind::Mark => Ok(()),
+            FrameKind::GcWatermark => self.replay_watermark(position, payload),
+            FrameKind::Mark => Ok(()),
         }
     }
 
-    fn replay_state(&mut self, place: Place, payload: &[u8]) -> Result<(), WireError> {
-        let (key, record) = record::decode_by(payload, self.seed())?;
-        let hash = self.seed().key(key);
+    fn replay_state(&mut self, position: LogPosition, payload: &[u8]) -> Result<(), WireError> {
+        let (key, record) = record::decode_with_seed(payload, self.seed())?;
+        let hash = self.seed().hash_key(key);
         match &record {
-            Record::Plain(plain) => self.store_plain(hash, key, plain, place),
-            Record::Whole(_) => {}
-            Record::Delta(_) | Record::Part(_) => return Err(WireError::Malformed("state")),
+            Record::Plain(plain) => self.store_plain(hash, key, plain, position),
+            Record::FullState(_) => {}
+            Record::Delta(_) | Record::RangeDelta(_) => return Err(WireError::Malformed("state")),
         }
         self.vnode.hlc = self.vnode.hlc.max(record.hlc_max());
-        self.heed_mark(key, &record);
-        if let Record::Whole(entry) = record {
-            self.let_go(hash, key);
-            self.replay_entry(hash, key, entry, place, true);
+        self.apply_flush_marker(key, &record);
+        if let Record::FullState(entry) = record {
+            self.release(hash, key);
+            self.replay_entry(hash, key, entry, position, true);
         }
         Ok(())
     }
 
     fn replay_join(&mut self, payload: &[u8]) -> Result<(), WireError> {
-        let (key, record) = record::decode_by(payload, self.seed())?;
-        if matches!(&record, Record::Part(part) if !part.is_named()) {
+        let (key, record) = record::decode_with_seed(payload, self.seed())?;
+        if matches!(&record, Record::RangeDelta(part) if !part.is_resolved()) {
             return Err(WireError::Malformed("part"));
         }
-        let hash = self.seed().key(key);
+        let hash = self.seed().hash_key(key);
         let found = self.find(hash, key);
-        if found.is_none() && !self.vnode.is_patchy && !self.store.lacks_frames() {
+        if found.is_none() && !self.vnode.may_lack_base && !self.store.lacks_frames() {
             self.vnode.hlc = self.vnode.hlc.max(record.hlc_max());
             return Ok(());
         }
-        let base = found.and_then(Block::place).unwrap_or_default();
+        let base = found.and_then(Block::position).unwrap_or_default();
         let mut entry = match found.and_then(ColdRecord::of) {
             None => self.take_entry(hash, key),
             Some(cold) => self.read_cold(&cold)?,
         };
-        record.join_into(&mut entry);
+        record.merge_into(&mut entry);
         self.vnode.hlc = self.vnode.hlc.max(entry.hlc_max());
-        self.heed_mark(key, &record);
-        // Even one that has the plain form stays an entry here: its newest frame is no State of it.
+        self.apply_flush_marker(key, &record);
+        // Keep it as an entry even if it has the plain form, because its newest frame is not a
+        // State.
         self.replay_entry(hash, key, entry, base, false);
         Ok(())
     }
 
-    /// Holds what frames from `base` on have led to.
+    /// Stores the entry that results from the frames from `base` on.
     pub(in crate::storage) fn replay_entry(
         &mut self,
         hash: u64,
         key: &[u8],
         entry: Entry,
-        base: Place,
+        base: LogPosition,
         whole: bool,
     ) {
-        let is_nothing = !entry.is_live() && entry.context().is_empty();
-        if is_nothing || self.vnode.sole && entry.is_tombstone() {
-            // Who wrote the log may have kept it, and joined to it.
-            self.vnode.is_patchy = true;
+        let is_empty = !entry.is_live() && entry.context().is_empty();
+        if is_empty || self.vnode.is_only_replica && entry.is_tombstone() {
+            // The process that wrote the log may have kept this entry and logged merges into it.
+            self.vnode.may_lack_base = true;
             self.remove(hash, key);
             return;
         }
@@ -137,74 +145,83 @@ impl VnodeWrite<'_> {
         self.store_entry(hash, key, &entry, &encoded, base, whole);
     }
 
-    /// The entry of a cold key, read under the lock: only while nobody else is there, or where it is rare.
+    /// Reads a cold key's entry from disk under the lock. Only for use without concurrent clients,
+    /// or on rare paths.
     pub(in crate::storage) fn read_cold(&self, cold: &ColdRecord) -> Result<Entry, WireError> {
-        const LOST: WireError = WireError::Malformed("place of a cold record");
+        const LOST: WireError = WireError::Malformed("position of a cold record");
         let log = self.journal.log().ok_or(LOST)?;
-        let payload = log.read(self.journal.vnode, cold.place, cold.size).map_err(|_| LOST)?;
-        let (key, record) = record::decode_by(&payload, self.seed())?;
+        let payload = log.read(self.journal.vnode, cold.position, cold.size).map_err(|_| LOST)?;
+        let (key, record) = record::decode_with_seed(&payload, self.seed())?;
         if key != cold.key {
             return Err(LOST);
         }
         let mut entry = Entry::new();
-        record.join_into(&mut entry);
+        record.merge_into(&mut entry);
         Ok(entry)
     }
 
-    /// Does what the State at `place` says, whose record is `plain` with a value of `stored_len`
-    /// bytes that were not read: the key is cold then. Nothing is appended.
-    pub fn replay_stub(&mut self, place: Place, key: &[u8], plain: &Plain<'_>, stored_len: usize) {
+    /// Applies the State frame at `position`, whose record is `plain` with an unread value of
+    /// `stored_len` bytes. The key becomes cold. Nothing is appended.
+    pub fn replay_stub(
+        &mut self,
+        position: LogPosition,
+        key: &[u8],
+        plain: &PlainString<'_>,
+        stored_len: usize,
+    ) {
         self.store.set_replaying(true);
-        let hash = self.seed().key(key);
-        let block = Block::cold_plain(hash, key, plain, stored_len, place);
-        let new = Weight::of_plain(self.seed(), hash, key, plain, stored_len, &block);
+        let hash = self.seed().hash_key(key);
+        let block = Block::cold_plain(hash, key, plain, stored_len, position);
+        let new = BlockStats::of_plain(self.seed(), hash, key, plain, stored_len, &block);
         self.store(hash, key, block, &new);
         self.vnode.hlc = self.vnode.hlc.max(plain.dot.hlc);
     }
 
-    /// Whether a frame says anything that is not said later: then it is to be
-    /// [moved forward](Self::move_forward) before its segment goes.
+    /// Whether a frame has information that no later frame has. If so, it must be
+    /// [relocated](Self::relocate) before its segment is removed.
     ///
-    /// All segments before this one must be gone. `false` is sure; `true` may be said of a frame
-    /// that is dead, for a plain string whose place is not kept is known by its dot alone.
+    /// All earlier segments must have been removed. `false` is certain; `true` may be returned for
+    /// a dead frame, because a plain string without a stored position is identified only by its
+    /// dot.
     pub fn is_live(&self, frame: &KeyFrame<'_>) -> bool {
-        let KeyFrame { kind, place, hash, key, payload } = *frame;
-        if place < self.vnode.cleared {
+        let KeyFrame { kind, position, hash, key, payload } = *frame;
+        if position < self.vnode.cleared_at {
             return false;
         }
         let Some(block) = self.find(hash, key) else { return false };
-        match (block.form(), block.place()) {
-            (Form::Entry(_) | Form::Large(_), base) => place >= base.unwrap_or_default(),
-            (_, Some(at)) => kind == Kind::State && place == at,
-            (Form::Plain(plain), None) => record::decode_plain_dot(payload) == Some(plain.dot),
-            (Form::ColdPlain(_) | Form::ColdEntry(_), None) => {
-                unreachable!("a cold key has a place")
+        match (block.encoding(), block.position()) {
+            (Encoding::Entry(_) | Encoding::Large(_), base) => position >= base.unwrap_or_default(),
+            (_, Some(at)) => kind == FrameKind::State && position == at,
+            (Encoding::Plain(plain), None) => record::decode_plain_dot(payload) == Some(plain.dot),
+            (Encoding::ColdPlain(_) | Encoding::ColdEntry(_), None) => {
+                unreachable!("a cold key has a log position")
             }
         }
     }
 
-    /// Appends a State of what is held of the key of a live frame, so that the frame and all before
-    /// it are dead. `false`: that does not fit one frame, and nothing was done.
-    pub fn move_forward(&mut self, frame: &KeyFrame<'_>) -> bool {
+    /// Appends a State frame with the current value of a live frame's key, which makes that frame
+    /// and all earlier ones dead. Returns `false`, having done nothing, if the value exceeds the
+    /// maximum frame size.
+    pub fn relocate(&mut self, frame: &KeyFrame<'_>) -> bool {
         debug_assert!(
-            self.is_live(frame) || self.is_live(&KeyFrame { kind: Kind::Join, ..*frame }),
-            "only what is live is moved"
+            self.is_live(frame) || self.is_live(&KeyFrame { kind: FrameKind::Join, ..*frame }),
+            "only live frames are relocated"
         );
         let KeyFrame { hash, key, payload, .. } = *frame;
-        let (journal, era) = (self.journal, self.era());
+        let (journal, generation) = (self.journal, self.generation());
         let found = self.table.find_mut(hash, key);
         let Some(block) = found else { return true };
         if !fits_frame(block) {
             return false;
         }
-        let moved = journal.append(Kind::State, |out| match block.form() {
-            Form::Plain(plain) => encode_plain(out, key, &plain),
-            Form::Entry(bytes) => encode_encoded(out, key, bytes),
-            Form::Large(entry) => encode_whole(out, key, entry),
-            Form::ColdPlain(_) | Form::ColdEntry(_) => out.extend_from_slice(payload),
+        let moved = journal.append(FrameKind::State, |out| match block.encoding() {
+            Encoding::Plain(plain) => encode_plain(out, key, &plain),
+            Encoding::Entry(bytes) => encode_entry_bytes(out, key, bytes),
+            Encoding::Large(entry) => encode_full_state(out, key, entry),
+            Encoding::ColdPlain(_) | Encoding::ColdEntry(_) => out.extend_from_slice(payload),
         });
-        block.settle(moved);
-        block.date(era);
+        block.record_state_frame(moved);
+        block.set_generation(generation);
         true
     }
 }

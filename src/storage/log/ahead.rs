@@ -1,12 +1,13 @@
-//! A long frame that is written before it is appended, so that nobody waits for its write(2).
+//! Prewriting: a large frame is written to disk before it is appended, so that no other writer
+//! waits for its write(2).
 //!
 //! ```text
-//!  beside all locks    a draft file ◄── room for head and marks │ frame
-//!  appended            it is the next segment's first frame      (a place is given)
-//!  written             head and marks are written, and the draft takes its name
+//!  outside all locks   a temporary file ◄── space for header and marks │ frame
+//!  appended            it becomes the next segment's first frame (and gets a position)
+//!  written             header and marks are written, and the file is renamed
 //! ```
 //!
-//! Invariant: a draft that is never appended is removed, at the latest by the next start.
+//! Invariant: a temporary file that is never appended is removed, at the latest by the next start.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,14 +17,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::base::id::VnodeId;
 
 use super::disk::{Disk, DiskFile};
-use super::frame::{self, HEADER_SIZE, Kind};
-use super::segment::{HEAD_SIZE, MARK_SIZE, draft_name};
+use super::frame::{self, FrameKind, HEADER_SIZE};
+use super::segment::{MARK_SIZE, SEGMENT_HEADER_SIZE, temp_name};
 
-/// Where the frame lies: the length of the segment before stands in front of it, and that of its unit.
-pub(super) const OFFSET: u32 = (HEAD_SIZE + 2 * (HEADER_SIZE + MARK_SIZE)) as u32;
+/// The frame's offset. It follows the segment header and two marks: the previous segment's length,
+/// and its transaction's length.
+pub(super) const OFFSET: u32 = (SEGMENT_HEADER_SIZE + 2 * (HEADER_SIZE + MARK_SIZE)) as u32;
 
-/// Bytes that are set aside for what comes behind a frame of so many: also what was done to it meanwhile.
-const fn room_behind(len: u32) -> u32 {
+/// Space to reserve after a frame of `len` bytes, for later frames, including concurrent changes to
+/// its key.
+const fn trailing_reserve(len: u32) -> u32 {
     let part = len / 16;
     match cfg!(test) {
         true => 0,
@@ -32,104 +35,104 @@ const fn room_behind(len: u32) -> u32 {
     }
 }
 
-/// A shorter one is copied sooner than a file is made.
+/// For a shorter payload, copying is faster than creating a file.
 pub(in crate::storage) const SIZE_MIN: usize = if cfg!(test) { 200 } else { 1 << 20 };
 
-/// Bytes written at once.
-const WRITTEN_AT_ONCE: usize = 1 << 20;
+/// Bytes per write(2).
+const WRITE_CHUNK_SIZE: usize = 1 << 20;
 
-/// See the head of this file.
+/// A large State frame in a temporary file, ready to become the start of a segment.
 #[derive(Debug)]
-pub struct Ahead {
+pub struct PrewrittenFrame {
     disk: Arc<dyn Disk>,
-    draft: PathBuf,
+    temp_path: PathBuf,
     file: Arc<dyn DiskFile>,
-    /// Bytes of the frame, and how many are set aside for its segment.
+    /// The frame's size; `reserved` is the space preallocated for its segment.
     len: u32,
     reserved: u32,
-    /// Where in memory its payload lies, and how long it is.
-    of: (usize, usize),
-    has_name: AtomicBool,
+    /// Address and length of the payload in memory.
+    source: (usize, usize),
+    is_installed: AtomicBool,
 }
 
-impl Ahead {
-    /// Writes a State of `vnode` with this payload. `None`: it is not long, or cannot be written; whoever
-    /// appends it copies it.
+impl PrewrittenFrame {
+    /// Writes a State frame of `vnode` with this payload. `None` if the payload is short or the
+    /// write fails; the caller then appends it normally.
     pub(super) fn write(
         disk: &Arc<dyn Disk>,
-        folder: &Path,
+        dir: &Path,
         segment_size: u32,
         vnode: VnodeId,
         payload: &[u8],
-    ) -> Option<Ahead> {
+    ) -> Option<PrewrittenFrame> {
         static DRAFTS: AtomicU64 = AtomicU64::new(0);
         if payload.len() < SIZE_MIN {
             return None;
         }
         let name = format!("ahead-{}", DRAFTS.fetch_add(1, Ordering::Relaxed));
-        let draft = folder.join(draft_name(&name));
-        let file = disk.create(&draft).ok()?;
+        let temp_path = dir.join(temp_name(&name));
+        let file = disk.create(&temp_path).ok()?;
         let len = (HEADER_SIZE + payload.len()) as u32;
-        let ahead = Ahead {
+        let prewritten = PrewrittenFrame {
             disk: Arc::clone(disk),
-            draft,
+            temp_path,
             file,
             len,
-            reserved: segment_size.max(OFFSET + len + room_behind(len)),
-            of: place_of(payload),
-            has_name: AtomicBool::new(false),
+            reserved: segment_size.max(OFFSET + len + trailing_reserve(len)),
+            source: address_of(payload),
+            is_installed: AtomicBool::new(false),
         };
-        ahead.fill(vnode, payload).ok().map(|()| ahead)
+        prewritten.fill(vnode, payload).ok().map(|()| prewritten)
     }
 
     fn fill(&self, vnode: VnodeId, payload: &[u8]) -> io::Result<()> {
         self.file.reserve(u64::from(self.reserved))?;
         let mut at = u64::from(OFFSET);
-        self.file.write_at(at, &frame::header(Kind::State, vnode, payload))?;
+        self.file.write_at(at, &frame::header(FrameKind::State, vnode, payload))?;
         at += HEADER_SIZE as u64;
-        for some in payload.chunks(WRITTEN_AT_ONCE) {
-            self.file.write_at(at, some)?;
-            at += some.len() as u64;
+        for chunk in payload.chunks(WRITE_CHUNK_SIZE) {
+            self.file.write_at(at, chunk)?;
+            at += chunk.len() as u64;
         }
         Ok(())
     }
 
-    /// Bytes of the frame.
+    /// The frame's size in bytes.
     pub(super) fn len(&self) -> u32 {
         self.len
     }
 
-    /// Bytes that are set aside for its segment.
+    /// Bytes preallocated for its segment.
     pub(super) fn reserved(&self) -> u32 {
         self.reserved
     }
 
-    /// Whether it was made of these very bytes.
-    pub(in crate::storage) fn is_of(&self, payload: &[u8]) -> bool {
-        self.of == place_of(payload)
+    /// Whether it was written from this very slice (same address and length).
+    pub(in crate::storage) fn is_copy_of(&self, payload: &[u8]) -> bool {
+        self.source == address_of(payload)
     }
 
-    /// Becomes the segment at `path`, which begins with `head`. A second call does nothing.
-    pub(super) fn take_name(&self, path: &Path, head: &[u8]) -> io::Result<Arc<dyn DiskFile>> {
-        if !self.has_name.load(Ordering::Acquire) {
-            // Whole before it has the name: a process that is killed leaves no segment without a head.
+    /// Turns the file into the segment at `path`, starting with `head`. Idempotent.
+    pub(super) fn install_as(&self, path: &Path, head: &[u8]) -> io::Result<Arc<dyn DiskFile>> {
+        if !self.is_installed.load(Ordering::Acquire) {
+            // Write the header before the rename, so that a crash leaves no segment without one.
             self.file.write_at(0, head)?;
-            self.disk.rename(&self.draft, path)?;
-            self.has_name.store(true, Ordering::Release);
+            self.disk.rename(&self.temp_path, path)?;
+            self.is_installed.store(true, Ordering::Release);
         }
         Ok(Arc::clone(&self.file))
     }
 }
 
-impl Drop for Ahead {
+impl Drop for PrewrittenFrame {
     fn drop(&mut self) {
-        if !self.has_name.load(Ordering::Acquire) {
-            // If it stays, the next start removes it.
-            let _ = self.disk.remove(&self.draft);
+        if !self.is_installed.load(Ordering::Acquire) {
+            // If this fails, the next start removes it.
+            let _ = self.disk.remove(&self.temp_path);
         }
     }
 }
 
-fn place_of(payload: &[u8]) -> (usize, usize) {
+fn address_of(payload: &[u8]) -> (usize, usize) {
     (payload.as_ptr().addr(), payload.len())
 }

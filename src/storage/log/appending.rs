@@ -1,4 +1,4 @@
-//! The ways to append to the log. Each notes how far its vnodes' frames reach.
+//! The append methods of the log. Each records the end position of its vnodes' newest frames.
 
 use std::sync::atomic::Ordering;
 
@@ -7,71 +7,87 @@ use bytes::BytesMut;
 use crate::base::id::VnodeId;
 
 use super::Log;
-use super::ahead::Ahead;
-use super::frame::Kind;
-use super::place::Place;
+use super::ahead::PrewrittenFrame;
+use super::frame::FrameKind;
+use super::place::LogPosition;
 
 impl Log {
-    /// Appends a frame to its vnode's lane; the vnode's lock is held. In memory until written.
-    pub fn append(&self, vnode: VnodeId, kind: Kind, write: impl FnOnce(&mut BytesMut)) -> Place {
-        let (place, end) = self.lane_of(vnode).append(kind, vnode, write);
+    /// Appends a frame to its vnode's lane, where it is buffered until written. The caller holds
+    /// the vnode's lock.
+    pub fn append(
+        &self,
+        vnode: VnodeId,
+        kind: FrameKind,
+        write: impl FnOnce(&mut BytesMut),
+    ) -> LogPosition {
+        let (position, end) = self.lane_of(vnode).append(kind, vnode, write);
         self.appended[vnode.index()].store(end, Ordering::Release);
-        place
+        position
     }
 
-    /// The same for each of these payloads, under one lock.
+    /// Appends one frame per payload, taking the lane's lock once.
     pub(in crate::storage) fn append_each<'p>(
         &self,
         vnode: VnodeId,
-        kind: Kind,
+        kind: FrameKind,
         payloads: impl Iterator<Item = &'p [u8]>,
     ) {
         let end = self.lane_of(vnode).append_each(kind, vnode, payloads);
         self.appended[vnode.index()].store(end, Ordering::Release);
     }
 
-    /// Appends frames of a vnode that are encoded already, and end at these places of `frames`, under one lock.
+    /// Appends a vnode's already encoded `frames`, which end at the offsets `ends`, taking the
+    /// lane's lock once.
     pub(in crate::storage) fn append_frames(&self, vnode: VnodeId, frames: &[u8], ends: &[usize]) {
         let each = ends.iter().scan(0, |from, &to| Some(&frames[std::mem::replace(from, to)..to]));
         let end = self.lane_of(vnode).append_frames(each);
         self.appended[vnode.index()].store(end, Ordering::Release);
     }
 
-    /// Writes a State of `vnode` before its lock is taken, if it is long: see [`Ahead`].
-    pub(in crate::storage) fn write_ahead(&self, vnode: VnodeId, payload: &[u8]) -> Option<Ahead> {
-        let (disk, lane) = (&self.core.ground.disk, self.lane_of(vnode));
-        Ahead::write(disk, &lane.folder, lane.next_size(), vnode, payload)
+    /// Writes a large State frame of `vnode` before its lock is taken: see [`PrewrittenFrame`].
+    pub(in crate::storage) fn prewrite(
+        &self,
+        vnode: VnodeId,
+        payload: &[u8],
+    ) -> Option<PrewrittenFrame> {
+        let (disk, lane) = (&self.core.context.disk, self.lane_of(vnode));
+        PrewrittenFrame::write(disk, &lane.dir, lane.next_size(), vnode, payload)
     }
 
-    /// Appends it with `frames` behind it, as [`Log::append_unit`]. Returns its place and that of the others.
-    pub(in crate::storage) fn append_ahead(
+    /// Appends a prewritten frame followed by `frames`, atomically like [`Log::append_txn`].
+    /// Returns the positions of the prewritten frame and of the first of `frames`.
+    pub(in crate::storage) fn append_prewritten(
         &self,
         vnodes: impl Iterator<Item = VnodeId> + Clone,
-        ahead: Ahead,
+        prewritten: PrewrittenFrame,
         frames: &[u8],
-    ) -> (Place, Place) {
-        let lane = vnodes.clone().next().expect("a unit has a vnode");
-        let offset = ahead.len();
-        let (place, end) = self.lane_of(lane).append_ahead(ahead, frames);
+    ) -> (LogPosition, LogPosition) {
+        let lane = vnodes.clone().next().expect("a transaction has at least one vnode");
+        let offset = prewritten.len();
+        let (position, end) = self.lane_of(lane).append_prewritten(prewritten, frames);
         for vnode in vnodes {
             self.appended[vnode.index()].store(end, Ordering::Release);
         }
-        (place, Place { offset: place.offset + offset, ..place })
+        (position, LogPosition { offset: position.offset + offset, ..position })
     }
 
-    /// Appends `frames` of vnodes of one lane, whose locks are held, so that a crash leaves all of them or
-    /// none. Returns the place of the first.
-    pub(in crate::storage) fn append_unit(
+    /// Appends `frames` atomically: a crash leaves all of them or none. Their vnodes share one
+    /// lane, and the caller holds their locks. Returns the position of the first frame.
+    pub(in crate::storage) fn append_txn(
         &self,
         vnodes: impl Iterator<Item = VnodeId> + Clone,
         frames: &[u8],
-    ) -> Place {
-        let lane = vnodes.clone().next().expect("a unit has a vnode");
-        let (place, end) = self.lane_of(lane).append_unit(frames);
+    ) -> LogPosition {
+        let lane = vnodes.clone().next().expect("a transaction has at least one vnode");
+        let (position, end) = self.lane_of(lane).append_txn(frames);
         for vnode in vnodes {
-            debug_assert_eq!(self.lane(vnode), self.lane(lane), "a unit lies in one lane");
+            debug_assert_eq!(
+                self.lane(vnode),
+                self.lane(lane),
+                "a transaction stays within one lane"
+            );
             self.appended[vnode.index()].store(end, Ordering::Release);
         }
-        place
+        position
     }
 }

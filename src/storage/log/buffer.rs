@@ -1,4 +1,4 @@
-//! What was appended to a lane and is not written yet.
+//! A lane's append buffer: frames that are appended but not yet written.
 
 use std::collections::VecDeque;
 
@@ -6,75 +6,77 @@ use bytes::BytesMut;
 
 use crate::base::id::VnodeId;
 
-use super::ahead::{self, Ahead};
-use super::frame::{self, Kind};
-use super::lane::position;
-use super::place::Place;
-use super::segment::{self, HEAD_SIZE};
+use super::ahead::{self, PrewrittenFrame};
+use super::frame::{self, FrameKind};
+use super::lane::pack_position;
+use super::place::LogPosition;
+use super::segment::{self, SEGMENT_HEADER_SIZE};
 
-/// Neighbouring frames on their way to a segment.
+/// Consecutive frames waiting to be written to one segment.
 #[derive(Debug)]
-pub(super) struct Run {
+pub(super) struct BufferedRun {
     pub(super) segment: u32,
     /// Bytes after which the segment is rolled.
     pub(super) size: u32,
     pub(super) offset: u32,
     pub(super) bytes: BytesMut,
-    /// A frame behind them that is written already: the file that it lies in becomes the segment's.
-    pub(super) ahead: Option<Ahead>,
+    /// A prewritten frame that follows them. Its file becomes the segment's file.
+    pub(super) prewritten: Option<PrewrittenFrame>,
 }
 
-impl Run {
+impl BufferedRun {
     pub(super) fn end(&self) -> u32 {
-        let ahead = self.ahead.as_ref().map_or(0, Ahead::len);
-        self.offset + self.bytes.len() as u32 + ahead
+        let prewritten = self.prewritten.as_ref().map_or(0, PrewrittenFrame::len);
+        self.offset + self.bytes.len() as u32 + prewritten
     }
 }
 
-/// What was appended and not taken by the writer yet.
+/// Appended frames that the writer has not taken yet.
 #[derive(Debug, Default)]
-pub(super) struct Buffer {
-    /// Runs before `bytes`: mostly of segments that are full.
-    rolled: Vec<Run>,
-    /// The segment under way, and where in it `bytes` begin. 0: the lane has not begun.
+pub(super) struct LaneBuffer {
+    /// Runs that precede `bytes`, mostly of full segments.
+    rolled: Vec<BufferedRun>,
+    /// The current segment; 0 before the lane has started. `offset` is where `bytes` starts in it.
     pub(super) segment: u32,
     /// Bytes after which it is rolled.
     pub(super) size: u32,
     pub(super) offset: u32,
     bytes: BytesMut,
-    /// Bytes of whole frames: what is beyond is left of an append that panicked.
-    whole: usize,
-    /// The next frame is to be preceded by the mark that this segment is durable up to here.
-    pub(super) mark: Option<(u32, u32)>,
-    /// The first frame is to be preceded by the mark that the segment before has this length.
-    pub(super) before: Option<u64>,
-    /// Bytes appended since the lane began.
+    /// Length of the complete frames in `bytes`. Anything beyond is left over from an append that
+    /// panicked.
+    complete_len: usize,
+    /// A pending mark, to precede the next frame: this segment is durable up to this offset.
+    pub(super) durable_mark: Option<(u32, u32)>,
+    /// A pending mark, to precede the segment's first frame: the length of the previous segment.
+    pub(super) previous_len: Option<u64>,
+    /// Bytes appended since the lane started.
     pub(super) total: u64,
 }
 
-impl Buffer {
+impl LaneBuffer {
     pub(super) fn end(&self) -> u64 {
-        position(self.segment, self.offset + self.whole as u32)
+        pack_position(self.segment, self.offset + self.complete_len as u32)
     }
 
-    /// Whether there is nothing to roll.
-    pub(super) fn is_fresh(&self) -> bool {
-        self.segment == 0 || self.offset as usize + self.whole == HEAD_SIZE
+    /// Whether the current segment has no frames, so that there is nothing to roll.
+    pub(super) fn is_segment_empty(&self) -> bool {
+        self.segment == 0 || self.offset as usize + self.complete_len == SEGMENT_HEADER_SIZE
     }
 
-    /// Appends what `write` appends and counts: one frame, or several that no roll may part.
+    /// Appends the bytes that `write` produces and returns the size of: one frame, or several that
+    /// must stay in one segment.
     pub(super) fn append(
         &mut self,
         next_size: u32,
         write: impl FnOnce(&mut BytesMut) -> usize,
-    ) -> Place {
-        assert!(self.segment > 0, "the log has begun");
-        self.bytes.truncate(self.whole);
-        let is_first = self.is_fresh();
-        if self.before.is_some() || self.mark.is_some() {
+    ) -> LogPosition {
+        assert!(self.segment > 0, "the log has been started");
+        self.bytes.truncate(self.complete_len);
+        let is_first = self.is_segment_empty();
+        if self.previous_len.is_some() || self.durable_mark.is_some() {
             self.append_marks();
         }
-        let start = self.whole;
+        let start = self.complete_len;
         let size = write(&mut self.bytes);
         let offset = self.offset as usize + start;
         if offset + size > self.size as usize && !is_first {
@@ -83,78 +85,86 @@ impl Buffer {
             self.append_marks();
             self.bytes.extend_from_slice(&moved);
         }
-        self.whole = self.bytes.len();
+        self.complete_len = self.bytes.len();
         self.total += size as u64;
-        let end = self.offset as usize + self.whole;
-        Place { segment: self.segment, offset: (end - size) as u32 }
+        let end = self.offset as usize + self.complete_len;
+        LogPosition { segment: self.segment, offset: (end - size) as u32 }
     }
 
-    /// Appends a frame that is written already, and `frames` behind it, as one unit in the next segment.
-    pub(super) fn append_ahead(&mut self, next_size: u32, ahead: Ahead, frames: &[u8]) -> Place {
-        assert!(self.segment > 0, "the log has begun");
+    /// Starts the next segment with a prewritten frame followed by `frames`, as one transaction.
+    pub(super) fn append_prewritten(
+        &mut self,
+        next_size: u32,
+        prewritten: PrewrittenFrame,
+        frames: &[u8],
+    ) -> LogPosition {
+        assert!(self.segment > 0, "the log has been started");
         self.roll(next_size);
         self.append_marks();
-        let size = u64::from(ahead.len()) + frames.len() as u64;
-        self.append_mark(&segment::unit_mark(size));
+        let size = u64::from(prewritten.len()) + frames.len() as u64;
+        self.append_mark(&segment::txn_mark(size));
         let (segment, offset) = (self.segment, self.offset);
-        let place = Place { segment, offset: offset + self.whole as u32 };
-        assert_eq!(place.offset, ahead::OFFSET, "the same marks stand before each");
+        let position = LogPosition { segment, offset: offset + self.complete_len as u32 };
+        assert_eq!(position.offset, ahead::OFFSET, "a prewritten frame follows exactly two marks");
         let bytes = std::mem::take(&mut self.bytes);
-        self.size = ahead.reserved();
-        let run = Run { segment, size: self.size, offset, bytes, ahead: Some(ahead) };
+        self.size = prewritten.reserved();
+        let run =
+            BufferedRun { segment, size: self.size, offset, bytes, prewritten: Some(prewritten) };
         self.offset = run.end();
         self.rolled.push(run);
         self.bytes.extend_from_slice(frames);
-        self.whole = frames.len();
+        self.complete_len = frames.len();
         self.total += size;
-        place
+        position
     }
 
     fn append_marks(&mut self) {
-        if let Some(len) = self.before.take() {
+        if let Some(len) = self.previous_len.take() {
             self.append_mark(&segment::length_mark(len));
         }
-        if let Some((_, durable)) = self.mark.take_if(|(segment, _)| *segment == self.segment) {
-            self.append_mark(&segment::mark(u64::from(durable)));
+        if let Some((_, durable)) =
+            self.durable_mark.take_if(|(segment, _)| *segment == self.segment)
+        {
+            self.append_mark(&segment::durable_mark(u64::from(durable)));
         }
     }
 
     pub(super) fn append_end(&mut self) {
-        self.bytes.truncate(self.whole);
+        self.bytes.truncate(self.complete_len);
         self.append_marks();
         self.append_mark(&segment::end_mark());
     }
 
     fn append_mark(&mut self, payload: &[u8]) {
-        let size = frame::append(&mut self.bytes, Kind::Mark, VnodeId(0), |out| {
+        let size = frame::append(&mut self.bytes, FrameKind::Mark, VnodeId(0), |out| {
             out.extend_from_slice(payload);
         });
-        self.whole += size;
+        self.complete_len += size;
         self.total += size as u64;
     }
 
-    /// The next frame goes to the next segment, which is rolled after `size` bytes.
+    /// Switches to the next segment, which is rolled after `size` bytes.
     pub(super) fn roll(&mut self, size: u32) {
-        self.bytes.truncate(self.whole);
+        self.bytes.truncate(self.complete_len);
         let bytes = std::mem::take(&mut self.bytes);
-        let Buffer { segment, size: full, offset, .. } = *self;
-        self.before = Some(u64::from(offset) + self.whole as u64);
-        self.rolled.push(Run { segment, size: full, offset, bytes, ahead: None });
+        let LaneBuffer { segment, size: full, offset, .. } = *self;
+        self.previous_len = Some(u64::from(offset) + self.complete_len as u64);
+        self.rolled.push(BufferedRun { segment, size: full, offset, bytes, prewritten: None });
         self.segment += 1;
         self.size = size;
-        self.offset = HEAD_SIZE as u32;
-        self.whole = 0;
+        self.offset = SEGMENT_HEADER_SIZE as u32;
+        self.complete_len = 0;
     }
 
-    /// Gives all runs away; `spare` takes what comes.
-    pub(super) fn take(&mut self, spare: BytesMut, runs: &mut VecDeque<Run>) {
-        self.bytes.truncate(self.whole);
+    /// Moves all buffered runs into `runs`. `spare` becomes the buffer for later appends.
+    pub(super) fn take(&mut self, spare: BytesMut, runs: &mut VecDeque<BufferedRun>) {
+        self.bytes.truncate(self.complete_len);
         runs.extend(self.rolled.drain(..));
         let bytes = std::mem::replace(&mut self.bytes, spare);
-        let Buffer { segment, size, offset, .. } = *self;
-        let run = Run { segment, size, offset, bytes, ahead: None };
+        let LaneBuffer { segment, size, offset, .. } = *self;
+        let run = BufferedRun { segment, size, offset, bytes, prewritten: None };
         self.offset = run.end();
-        self.whole = 0;
+        self.complete_len = 0;
         runs.push_back(run);
     }
 }

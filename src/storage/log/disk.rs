@@ -1,11 +1,13 @@
-//! The disk, as narrow as the engine needs it, so that a simulated one can forget and tear.
+//! A minimal file system interface, so that tests can substitute a disk that loses and tears
+//! writes.
 //!
-//! What the engine may rely on, and no more:
-//! * bytes written are read back by this process at once;
-//! * bytes written survive the process; they survive the machine once `sync` has returned `Ok`;
-//! * a name (created, renamed, linked, removed) survives the machine once `sync_folder` of its
-//!   folder has returned `Ok`;
-//! * after a failed `sync` nothing is known of what was written since the last good one.
+//! The engine may rely on these guarantees and no others:
+//! * written bytes can be read back by this process immediately;
+//! * written bytes survive a process crash, and a power loss once `sync` has returned `Ok`;
+//! * a directory entry (created, renamed, linked, removed) survives a power loss once `sync_dir` of
+//!   its directory has returned `Ok`;
+//! * after a failed `sync`, everything written since the last successful one is in an unknown
+//!   state.
 
 use std::fmt;
 use std::fs::{self, File, OpenOptions};
@@ -17,29 +19,29 @@ use std::sync::Arc;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
 
-/// Bytes that are copied at once.
-const COPIED_AT_ONCE: usize = 1 << 20;
+/// Bytes copied per read and write.
+const COPY_CHUNK_SIZE: usize = 1 << 20;
 
 /// A file system.
 pub trait Disk: fmt::Debug + Send + Sync + 'static {
-    /// Makes a folder and those above it; fine if it is there.
-    fn create_folder(&self, path: &Path) -> io::Result<()>;
-    /// Names in a folder, in no order.
-    fn list(&self, folder: &Path) -> io::Result<Vec<String>>;
-    /// Makes a file that must not be there yet.
+    /// Creates a directory and its parents; succeeds if it exists.
+    fn create_dir(&self, path: &Path) -> io::Result<()>;
+    /// The names in a directory, in no particular order.
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
+    /// Creates a file, which must not exist yet.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
-    /// Opens a file that is there, for reading and writing.
+    /// Opens an existing file for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
-    /// Renames over whatever has the new name.
+    /// Renames a file, replacing any file at the new path.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// A second name for the same file.
+    /// Creates a hard link.
     fn link(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Removes a file's name.
+    /// Unlinks a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// Makes the names in a folder durable.
-    fn sync_folder(&self, folder: &Path) -> io::Result<()>;
-    /// Bytes that can still be set aside for files in a folder.
-    fn free(&self, folder: &Path) -> io::Result<u64>;
+    /// Makes a directory's entries durable.
+    fn sync_dir(&self, dir: &Path) -> io::Result<()>;
+    /// Bytes available for files in a directory.
+    fn free_space(&self, dir: &Path) -> io::Result<u64>;
 }
 
 /// An open file.
@@ -47,55 +49,57 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
 pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
     /// Writes all of `bytes`. An error may leave any part of them written.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Reads until `buffer` is full or the file ends; says how much. May wait for the disk.
+    /// Reads until `buffer` is full or the file ends, and returns the number of bytes read. May
+    /// block.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize>;
-    /// The same if it is in memory; `None` if the disk would have to be waited for.
-    fn read_now(&self, offset: u64, buffer: &mut [u8]) -> io::Result<Option<usize>>;
+    /// Reads only from the page cache; `None` if the read would block.
+    fn read_if_cached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<Option<usize>>;
     /// Length in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// Cuts or extends (by zeros).
+    /// Truncates the file, or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
-    /// Makes sure that writes below `len` will not fail for want of space; the length stays. A
-    /// file system that cannot promise that says `Ok`.
+    /// Preallocates space so that writes below `len` do not fail with a full disk, without changing
+    /// the length. Returns `Ok` on file systems that do not support this.
     fn reserve(&self, len: u64) -> io::Result<()>;
-    /// Makes all that was written durable, with the length.
+    /// Makes all written data and the length durable.
     fn sync(&self) -> io::Result<()>;
-    /// Whether it has other names than the one it was opened by: a snapshot's, perhaps.
+    /// Whether the file has other hard links, for example in a snapshot.
     fn is_linked(&self) -> io::Result<bool>;
 }
 
-/// Removes a file; fine if it is not there.
-pub(in crate::storage) fn remove_if_there(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+/// Removes a file; succeeds if it does not exist.
+pub(in crate::storage) fn remove_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     match disk.remove(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
-/// The machine's own file system.
+/// The operating system's file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 
-/// An error with the path that it is about.
+/// An I/O error with the path that it refers to.
 #[derive(Debug)]
-struct Named {
+struct PathError {
     path: PathBuf,
     error: io::Error,
 }
 
-impl fmt::Display for Named {
+impl fmt::Display for PathError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.path.display(), self.error)
     }
 }
 
-impl std::error::Error for Named {}
+impl std::error::Error for PathError {}
 
-fn naming(path: &Path, error: io::Error) -> io::Error {
-    io::Error::new(error.kind(), Named { path: path.to_owned(), error })
+fn with_path(path: &Path, error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), PathError { path: path.to_owned(), error })
 }
 
-/// Copies what `read` reads, up to `len` bytes, to a new file. They are durable then, its name is not.
+/// Copies up to `len` bytes from `read` to a new file. The data is durable on return, the directory
+/// entry is not.
 pub(in crate::storage) fn copy(
     disk: &dyn Disk,
     mut read: impl FnMut(u64, &mut [u8]) -> io::Result<usize>,
@@ -103,11 +107,11 @@ pub(in crate::storage) fn copy(
     len: u64,
 ) -> io::Result<Arc<dyn DiskFile>> {
     let file = disk.create(to)?;
-    let mut chunk = vec![0; COPIED_AT_ONCE];
+    let mut chunk = vec![0; COPY_CHUNK_SIZE];
     let mut offset = 0;
     while offset < len {
         let left = usize::try_from(len - offset).unwrap_or(usize::MAX);
-        let read = read(offset, &mut chunk[..left.min(COPIED_AT_ONCE)])?;
+        let read = read(offset, &mut chunk[..left.min(COPY_CHUNK_SIZE)])?;
         if read == 0 {
             break;
         }
@@ -118,20 +122,20 @@ pub(in crate::storage) fn copy(
     Ok(file)
 }
 
-/// Whether an error says that there is no room left.
-pub(in crate::storage) fn is_full(error: &io::Error) -> bool {
+/// Whether an error means that the disk or the quota is full.
+pub(in crate::storage) fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Gives back the room that was set aside behind the ends of the files in and below `folder`: a
-/// process that was killed leaves it. Fine if there is no such folder.
+/// Releases the space preallocated beyond the ends of all files under `dir`, which a killed process
+/// leaves behind. Succeeds if the directory does not exist.
 ///
 /// # Errors
-/// The folder cannot be read, or a file not be opened.
-pub(in crate::storage) fn trim_all(folder: &Path) -> io::Result<()> {
-    let entries = match fs::read_dir(folder) {
+/// The directory cannot be read, or a file cannot be opened.
+pub(in crate::storage) fn trim_all(dir: &Path) -> io::Result<()> {
+    let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        entries => entries.map_err(|error| naming(folder, error))?,
+        entries => entries.map_err(|error| with_path(dir, error))?,
     };
     for entry in entries {
         let path = entry?.path();
@@ -139,60 +143,60 @@ pub(in crate::storage) fn trim_all(folder: &Path) -> io::Result<()> {
             trim_all(&path)?;
         } else {
             let file = OpenOptions::new().write(true).open(&path);
-            let file = file.map_err(|error| naming(&path, error))?;
+            let file = file.map_err(|error| with_path(&path, error))?;
             file.set_len(file.metadata()?.len())?;
         }
     }
     Ok(())
 }
 
-/// What the system says of an error, without path and number: "No space left on device".
+/// The system's message for an error, without path and error number: "No space left on device".
 pub fn reason(error: &io::Error) -> String {
-    let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Named>());
+    let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<PathError>());
     let text = inner.map_or(error, |named| &named.error).to_string();
     text.split_once(" (os error").map_or(text.as_str(), |(text, _)| text).to_owned()
 }
 
 impl Disk for RealDisk {
-    fn create_folder(&self, path: &Path) -> io::Result<()> {
-        fs::create_dir_all(path).map_err(|error| naming(path, error))
+    fn create_dir(&self, path: &Path) -> io::Result<()> {
+        fs::create_dir_all(path).map_err(|error| with_path(path, error))
     }
 
-    fn list(&self, folder: &Path) -> io::Result<Vec<String>> {
-        let names = fs::read_dir(folder).map_err(|error| naming(folder, error))?;
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        let names = fs::read_dir(dir).map_err(|error| with_path(dir, error))?;
         names.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(path);
-        Ok(Arc::new(RealFile(file.map_err(|error| naming(path, error))?)))
+        Ok(Arc::new(RealFile(file.map_err(|error| with_path(path, error))?)))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let file = OpenOptions::new().read(true).write(true).open(path);
-        Ok(Arc::new(RealFile(file.map_err(|error| naming(path, error))?)))
+        Ok(Arc::new(RealFile(file.map_err(|error| with_path(path, error))?)))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::rename(from, to).map_err(|error| naming(from, error))
+        fs::rename(from, to).map_err(|error| with_path(from, error))
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::hard_link(from, to).map_err(|error| naming(to, error))
+        fs::hard_link(from, to).map_err(|error| with_path(to, error))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        fs::remove_file(path).map_err(|error| naming(path, error))
+        fs::remove_file(path).map_err(|error| with_path(path, error))
     }
 
-    fn sync_folder(&self, folder: &Path) -> io::Result<()> {
-        let synced = File::open(folder).and_then(|folder| folder.sync_all());
-        synced.map_err(|error| naming(folder, error))
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        let synced = File::open(dir).and_then(|dir| dir.sync_all());
+        synced.map_err(|error| with_path(dir, error))
     }
 
-    fn free(&self, folder: &Path) -> io::Result<u64> {
-        let said = statvfs(folder).map_err(|error| naming(folder, error.into()))?;
-        Ok(said.f_bavail.saturating_mul(said.f_frsize))
+    fn free_space(&self, dir: &Path) -> io::Result<u64> {
+        let stats = statvfs(dir).map_err(|error| with_path(dir, error.into()))?;
+        Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 }
 
@@ -217,12 +221,12 @@ impl DiskFile for RealFile {
         Ok(read)
     }
 
-    fn read_now(&self, offset: u64, buffer: &mut [u8]) -> io::Result<Option<usize>> {
+    fn read_if_cached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<Option<usize>> {
         let wanted = buffer.len();
         let slices = &mut [io::IoSliceMut::new(buffer)];
         match preadv2(&self.0, slices, offset, ReadWriteFlags::NOWAIT) {
-            // Less than was asked for: the file ends, or the rest is not in memory. `read_at`
-            // tells which.
+            // A short read means that the file ends or that the rest is not cached. `read_at` can
+            // tell which.
             Ok(count) => Ok((count == wanted).then_some(count)),
             Err(Errno::AGAIN | Errno::OPNOTSUPP | Errno::NOSYS | Errno::INTR) => Ok(None),
             Err(error) => Err(error.into()),

@@ -1,4 +1,4 @@
-//! What every disk keeps, asked of the real and the simulated one.
+//! Conformance tests that run on both the real and the simulated disk.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -8,8 +8,8 @@ use super::disk::{Disk, RealDisk, reason, trim_all};
 use super::sim_disk::SimDisk;
 
 fn on_every_disk(test: impl Fn(&dyn Disk, &Path)) {
-    let folder = tempfile::tempdir().unwrap();
-    test(&RealDisk, &folder.path().join("a/b"));
+    let dir = tempfile::tempdir().unwrap();
+    test(&RealDisk, &dir.path().join("a/b"));
     test(&SimDisk::default(), Path::new("/a/b"));
 }
 
@@ -18,10 +18,10 @@ fn kind<T>(result: io::Result<T>) -> Option<io::ErrorKind> {
 }
 
 #[test]
-fn bytes_are_read_as_they_were_written() {
-    on_every_disk(|disk, folder| {
-        disk.create_folder(folder).unwrap();
-        let file = disk.create(&folder.join("file")).unwrap();
+fn written_bytes_are_read_back() {
+    on_every_disk(|disk, dir| {
+        disk.create_dir(dir).unwrap();
+        let file = disk.create(&dir.join("file")).unwrap();
         assert_eq!(file.len().unwrap(), 0);
         file.write_at(3, b"abc").unwrap();
         file.write_at(4, b"X").unwrap();
@@ -34,12 +34,12 @@ fn bytes_are_read_as_they_were_written() {
         assert_eq!(file.read_at(60, &mut buffer).unwrap(), 0);
         assert_eq!(file.read_at(0, &mut []).unwrap(), 0);
         let mut part = [0; 3];
-        if let Some(count) = file.read_now(3, &mut part).unwrap() {
+        if let Some(count) = file.read_if_cached(3, &mut part).unwrap() {
             assert_eq!((count, &part), (3, b"aXc"));
         }
-        assert_eq!(file.read_now(3, &mut buffer).unwrap(), None, "beyond the end");
+        assert_eq!(file.read_if_cached(3, &mut buffer).unwrap(), None, "beyond the end");
         file.sync().unwrap();
-        let again = disk.open(&folder.join("file")).unwrap();
+        let again = disk.open(&dir.join("file")).unwrap();
         again.write_at(0, b"!").unwrap();
         assert_eq!(file.read_at(0, &mut part).unwrap(), 3);
         assert_eq!(&part, b"!\0\0");
@@ -47,14 +47,14 @@ fn bytes_are_read_as_they_were_written() {
 }
 
 #[test]
-fn files_are_cut_extended_and_reserved() {
-    on_every_disk(|disk, folder| {
-        disk.create_folder(folder).unwrap();
-        let file = disk.create(&folder.join("file")).unwrap();
+fn files_are_truncated_extended_and_preallocated() {
+    on_every_disk(|disk, dir| {
+        disk.create_dir(dir).unwrap();
+        let file = disk.create(&dir.join("file")).unwrap();
         file.reserve(100_000).unwrap();
         assert_eq!(file.len().unwrap(), 0, "the length stays");
         file.write_at(0, b"abcdef").unwrap();
-        assert!(disk.free(folder).unwrap() > 0);
+        assert!(disk.free_space(dir).unwrap() > 0);
         file.set_len(2).unwrap();
         file.set_len(4).unwrap();
         let mut buffer = [9; 4];
@@ -65,26 +65,26 @@ fn files_are_cut_extended_and_reserved() {
 }
 
 #[test]
-fn names_come_and_go() {
-    on_every_disk(|disk, folder| {
-        let (old, new, other) = (folder.join("old"), folder.join("new"), folder.join("other"));
-        assert_eq!(kind(disk.list(folder)), Some(io::ErrorKind::NotFound));
+fn files_are_created_renamed_linked_and_removed() {
+    on_every_disk(|disk, dir| {
+        let (old, new, other) = (dir.join("old"), dir.join("new"), dir.join("other"));
+        assert_eq!(kind(disk.list(dir)), Some(io::ErrorKind::NotFound));
         assert_eq!(kind(disk.create(&old)), Some(io::ErrorKind::NotFound));
-        assert_eq!(kind(disk.sync_folder(folder)), Some(io::ErrorKind::NotFound));
-        disk.create_folder(folder).unwrap();
-        disk.create_folder(folder).unwrap();
+        assert_eq!(kind(disk.sync_dir(dir)), Some(io::ErrorKind::NotFound));
+        disk.create_dir(dir).unwrap();
+        disk.create_dir(dir).unwrap();
         assert_eq!(kind(disk.open(&old)), Some(io::ErrorKind::NotFound));
         let file = disk.create(&old).unwrap();
         assert_eq!(kind(disk.create(&old)), Some(io::ErrorKind::AlreadyExists));
         disk.create(&new).unwrap();
         disk.rename(&old, &new).unwrap();
-        assert_eq!(disk.list(folder).unwrap(), ["new"]);
+        assert_eq!(disk.list(dir).unwrap(), ["new"]);
         assert_eq!(kind(disk.rename(&old, &new)), Some(io::ErrorKind::NotFound));
         assert!(!disk.open(&new).unwrap().is_linked().unwrap());
         disk.link(&new, &other).unwrap();
         assert!(disk.open(&new).unwrap().is_linked().unwrap());
         assert_eq!(kind(disk.link(&new, &other)), Some(io::ErrorKind::AlreadyExists));
-        let mut names = disk.list(folder).unwrap();
+        let mut names = disk.list(dir).unwrap();
         names.sort();
         assert_eq!(names, ["new", "other"]);
         disk.remove(&new).unwrap();
@@ -93,16 +93,16 @@ fn names_come_and_go() {
         assert_eq!(disk.open(&other).unwrap().len().unwrap(), 4);
         disk.remove(&other).unwrap();
         assert_eq!(file.len().unwrap(), 4, "a removed file lives while it is open");
-        disk.sync_folder(folder).unwrap();
-        let above = disk.list(folder.parent().unwrap()).unwrap();
-        assert_eq!(above, ["b"]);
+        disk.sync_dir(dir).unwrap();
+        let parent = disk.list(dir.parent().unwrap()).unwrap();
+        assert_eq!(parent, ["b"]);
     });
 }
 
 #[test]
-fn trimming_gives_reserved_room_back() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("file");
+fn trimming_releases_preallocated_space() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("file");
     let file = RealDisk.create(&path).unwrap();
     file.write_at(0, b"some").unwrap();
     file.reserve(1 << 20).unwrap();
@@ -111,14 +111,14 @@ fn trimming_gives_reserved_room_back() {
     let blocks = || std::fs::metadata(&path).unwrap().blocks();
     assert!(blocks() * 512 < 1 << 16, "{} blocks", blocks());
     file.reserve(1 << 20).unwrap();
-    trim_all(folder.path().parent().unwrap().join("no such folder").as_path()).unwrap();
-    trim_all(folder.path()).unwrap();
+    trim_all(dir.path().parent().unwrap().join("no such folder").as_path()).unwrap();
+    trim_all(dir.path()).unwrap();
     assert!(blocks() * 512 < 1 << 16, "{} blocks", blocks());
     assert_eq!(file.len().unwrap(), 4);
 }
 
 #[test]
-fn the_systems_words_are_found_in_an_error() {
+fn reason_extracts_system_message() {
     let missing = RealDisk.open(Path::new("/there/is/no/such")).unwrap_err();
     assert!(missing.to_string().starts_with("/there/is/no/such: "), "{missing}");
     assert_eq!(reason(&missing), "No such file or directory");

@@ -1,24 +1,24 @@
-//! A frame: one record in a segment, so written that damage is seen and stays small.
+//! WAL frames: one record each, encoded so that corruption is detected and stays local.
 //!
 //! ```text
-//!  0        4               6          8         12
-//! ┌────────┬───────────────┬──────────┬─────────┬──────────────┐
-//! │ len u32│ kind:4 vnode:12│ check u16│ crc u32 │ payload (len)│
-//! └────────┴───────────────┴──────────┴─────────┴──────────────┘
-//!   check: low half of the CRC-32 of bytes 0..6, inverted: the length and the vnode can be
-//!          believed although the payload is damaged
+//!  0        4                 6          8         12
+//! ┌────────┬─────────────────┬──────────┬─────────┬──────────────┐
+//! │ len u32│ kind:4 vnode:12 │ check u16│ crc u32 │ payload (len)│
+//! └────────┴─────────────────┴──────────┴─────────┴──────────────┘
+//!   check: low half of the CRC-32 of bytes 0..6, inverted: the length and the vnode can
+//!          be trusted even if the payload is corrupt
 //!   crc:   CRC-32 of bytes 0..6 and the payload
 //!
-//!   kind  0 State  the key's whole state on this node at this point: whatever stood before in
-//!                  this lane for the key is dead
-//!         1 Join   to be joined into what stood before
-//!         2 Gone   payload: the key alone. Nothing is held of it any more, not even a tombstone
-//!         3 Mark   a note of the lane about itself (see `segment`); its vnode is 0
-//!         4 Floor  payload: u64, the vnode's floor (see `store::floor`)
+//!   kind  0 State        the key's full state on this node at this point; all earlier
+//!                        frames for the key in this lane are dead
+//!         1 Join         a record to merge into the previous state
+//!         2 Gone         payload: only the key. It is removed, leaving no tombstone
+//!         3 Mark         metadata about the lane itself (see `segment`); its vnode is 0
+//!         4 GcWatermark  payload: u64, the vnode's GC watermark
 //! ```
 //!
 //! State and Join payloads are records ([`crate::value::record`]). Integers are little-endian.
-//! Because State supersedes, frames of one vnode must be read in the order they were written.
+//! Because a State supersedes earlier frames, a vnode's frames must be read in write order.
 
 use crate::base::id::VnodeId;
 use crate::base::limits::{PEER_FRAME_SIZE_MAX, VNODES_MAX};
@@ -26,102 +26,109 @@ use crate::base::limits::{PEER_FRAME_SIZE_MAX, VNODES_MAX};
 /// Bytes before the payload.
 pub const HEADER_SIZE: usize = 12;
 
-/// Longest payload: what fits a peer's frame fits the log.
+/// Maximum payload size: anything that fits a peer frame fits the log.
 pub const PAYLOAD_SIZE_MAX: usize = PEER_FRAME_SIZE_MAX;
 
-/// An entry whose [size](crate::value::entry::Entry::size) is above this may not fit one frame as a
-/// whole: that size is about right only. Tests have a smaller one, to get there.
+/// An entry whose [size](crate::value::entry::Entry::size) exceeds this may not fit one frame,
+/// since that size is only an estimate. Tests use a smaller limit so that they can reach it.
 pub(in crate::storage) const STATE_SIZE_MAX: usize =
     if cfg!(test) { 8 << 20 } else { PAYLOAD_SIZE_MAX / 16 * 15 };
 
 const KIND_SHIFT: u32 = 12;
-const CHECKED: usize = 6;
+const CHECKED_SIZE: usize = 6;
 
 const _: () = assert!(VNODES_MAX <= 1 << KIND_SHIFT);
 
-/// What a frame says of its key.
+/// The type of a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Kind {
-    /// The key's whole state: supersedes all before.
+pub enum FrameKind {
+    /// The key's full state, which supersedes all earlier frames.
     State = 0,
-    /// To be joined into what stood before.
+    /// A record to merge into the previous state.
     Join = 1,
-    /// Nothing is held of the key any more.
+    /// The key is removed, leaving no tombstone.
     Gone = 2,
-    /// A note of the lane about itself.
+    /// Metadata about the lane itself.
     Mark = 3,
-    /// The vnode's floor.
-    Floor = 4,
+    /// The vnode's GC watermark.
+    GcWatermark = 4,
 }
 
-impl Kind {
-    const fn of(number: u16) -> Option<Kind> {
+impl FrameKind {
+    const fn from_code(number: u16) -> Option<FrameKind> {
         match number {
-            0 => Some(Kind::State),
-            1 => Some(Kind::Join),
-            2 => Some(Kind::Gone),
-            3 => Some(Kind::Mark),
-            4 => Some(Kind::Floor),
+            0 => Some(FrameKind::State),
+            1 => Some(FrameKind::Join),
+            2 => Some(FrameKind::Gone),
+            3 => Some(FrameKind::Mark),
+            4 => Some(FrameKind::GcWatermark),
             _ => None,
         }
     }
 }
 
-/// A frame's header that has passed its own check.
+/// A frame header that has passed its own checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Header {
+pub struct WalFrameHeader {
     /// Bytes of the payload.
     pub len: usize,
-    /// What it says.
-    pub kind: Kind,
-    /// Whose it is.
+    /// The frame's type.
+    pub kind: FrameKind,
+    /// The frame's vnode.
     pub vnode: VnodeId,
     crc: u32,
-    /// The checksum of the bytes before the checks, which that of the whole frame begins with.
-    crc_begun: u32,
+    /// CRC of the header bytes before the checksums, which seeds the CRC of the whole frame.
+    header_crc: u32,
 }
 
-impl Header {
+impl WalFrameHeader {
     /// Bytes of the whole frame.
     pub const fn frame_size(&self) -> usize {
         HEADER_SIZE + self.len
     }
 
-    /// Reads the header at the start of `bytes`; `None` if there is no whole, believable one.
-    pub fn read(bytes: &[u8]) -> Option<Header> {
+    /// Parses the header at the start of `bytes`; `None` if it is incomplete or invalid.
+    pub fn read(bytes: &[u8]) -> Option<WalFrameHeader> {
         let head: &[u8; HEADER_SIZE] = bytes.first_chunk()?;
         let half = |at: usize| u16::from_le_bytes([head[at], head[at + 1]]);
         let word =
             |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
-        let crc_begun = crc_of_head(head);
-        if check_of(crc_begun) != half(6) {
+        let header_crc = crc_of_header(head);
+        if check_of(header_crc) != half(6) {
             return None;
         }
         let len = word(0) as usize;
-        let kind = Kind::of(half(4) >> KIND_SHIFT)?;
+        let kind = FrameKind::from_code(half(4) >> KIND_SHIFT)?;
         let vnode = VnodeId(half(4) & ((1 << KIND_SHIFT) - 1));
-        (len <= PAYLOAD_SIZE_MAX).then_some(Header { len, kind, vnode, crc: word(8), crc_begun })
+        (len <= PAYLOAD_SIZE_MAX).then_some(WalFrameHeader {
+            len,
+            kind,
+            vnode,
+            crc: word(8),
+            header_crc,
+        })
     }
 
-    /// Whether `frame`, which begins with this header, is whole and undamaged: its payload.
+    /// The payload of `frame`, which starts with this header; `None` if it is incomplete or
+    /// corrupt.
     pub fn payload<'a>(&self, frame: &'a [u8]) -> Option<&'a [u8]> {
         let payload = frame.get(HEADER_SIZE..self.frame_size())?;
-        let mut crc = crc32fast::Hasher::new_with_initial(self.crc_begun);
+        let mut crc = crc32fast::Hasher::new_with_initial(self.header_crc);
         crc.update(payload);
         (crc.finalize() == self.crc).then_some(payload)
     }
 }
 
-/// The CRC-32 of a header's first bytes. It is linear, so each byte's part is looked up by itself; nearly all
-/// that are looked up stay in the cache, for few lengths and kinds are common.
+/// The CRC-32 of a header's first bytes. CRC is linear, so each byte's contribution is looked up
+/// independently. Nearly all lookups hit the cache, because few lengths and kinds are common.
 #[inline]
-fn crc_of_head(head: &[u8; HEADER_SIZE]) -> u32 {
+fn crc_of_header(head: &[u8; HEADER_SIZE]) -> u32 {
     const CRC: crc::Crc<u32> = crc::Crc::<u32>::new(&crc::CRC_32_ISO_HDLC);
-    const OF_ZEROS: u32 = CRC.checksum(&[0; CHECKED]);
-    static PARTS: [[u32; 256]; CHECKED] = {
-        let (mut parts, mut nth) = ([[0; 256]; CHECKED], 0);
-        while nth < 256 * CHECKED {
-            let mut bytes = [0; CHECKED];
+    const OF_ZEROS: u32 = CRC.checksum(&[0; CHECKED_SIZE]);
+    static PARTS: [[u32; 256]; CHECKED_SIZE] = {
+        let (mut parts, mut nth) = ([[0; 256]; CHECKED_SIZE], 0);
+        while nth < 256 * CHECKED_SIZE {
+            let mut bytes = [0; CHECKED_SIZE];
             bytes[nth / 256] = nth as u8;
             parts[nth / 256][nth % 256] = CRC.checksum(&bytes) ^ OF_ZEROS;
             nth += 1;
@@ -138,7 +145,7 @@ const fn check_of(crc: u32) -> u16 {
 /// Appends a frame whose payload `write` appends. Returns its size.
 pub fn append(
     out: &mut bytes::BytesMut,
-    kind: Kind,
+    kind: FrameKind,
     vnode: VnodeId,
     write: impl FnOnce(&mut bytes::BytesMut),
 ) -> usize {
@@ -151,15 +158,15 @@ pub fn append(
     frame.len()
 }
 
-/// What stands before a payload.
-pub(super) fn header(kind: Kind, vnode: VnodeId, payload: &[u8]) -> [u8; HEADER_SIZE] {
+/// Encodes the header for a payload.
+pub(super) fn header(kind: FrameKind, vnode: VnodeId, payload: &[u8]) -> [u8; HEADER_SIZE] {
     assert!(payload.len() <= PAYLOAD_SIZE_MAX, "a record has a limited size");
     let mut head = [0; HEADER_SIZE];
     head[..4].copy_from_slice(&(payload.len() as u32).to_le_bytes());
-    let whose = (kind as u16) << KIND_SHIFT | vnode.0;
-    head[4..6].copy_from_slice(&whose.to_le_bytes());
-    let begun = crc_of_head(&head);
-    let (check, mut crc) = (check_of(begun), crc32fast::Hasher::new_with_initial(begun));
+    let kind_and_vnode = (kind as u16) << KIND_SHIFT | vnode.0;
+    head[4..6].copy_from_slice(&kind_and_vnode.to_le_bytes());
+    let header_crc = crc_of_header(&head);
+    let (check, mut crc) = (check_of(header_crc), crc32fast::Hasher::new_with_initial(header_crc));
     crc.update(payload);
     head[6..8].copy_from_slice(&check.to_le_bytes());
     head[8..].copy_from_slice(&crc.finalize().to_le_bytes());
@@ -172,52 +179,52 @@ mod tests {
     use bytes::BytesMut;
     use proptest::prelude::*;
 
-    fn framed(kind: Kind, vnode: u16, payload: &[u8]) -> BytesMut {
+    fn framed(kind: FrameKind, vnode: u16, payload: &[u8]) -> BytesMut {
         let mut out = BytesMut::new();
         append(&mut out, kind, VnodeId(vnode), |out| out.extend_from_slice(payload));
         out
     }
 
-    /// Pinned: a change of these bytes is a new format.
+    /// Golden test: changing these bytes requires a new format version.
     #[test]
-    fn the_format_is_frozen() {
-        let frame = framed(Kind::Join, 0x123, b"record");
+    fn format_is_stable() {
+        let frame = framed(FrameKind::Join, 0x123, b"record");
         let hex: String = frame.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, "060000002311d2ea72af4e087265636f7264");
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_seen() {
-        let frame = framed(Kind::State, 4_095, b"some payload");
+    fn every_bit_flip_and_truncation_is_detected() {
+        let frame = framed(FrameKind::State, 4_095, b"some payload");
         for bit in 0..frame.len() * 8 {
             let mut bad = frame.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
-            let seen = Header::read(&bad).and_then(|header| header.payload(&bad).map(drop));
+            let seen = WalFrameHeader::read(&bad).and_then(|header| header.payload(&bad).map(drop));
             assert_eq!(seen, None, "bit {bit}");
         }
         for end in 0..frame.len() {
             let cut = &frame[..end];
-            let seen = Header::read(cut).and_then(|header| header.payload(cut).map(drop));
+            let seen = WalFrameHeader::read(cut).and_then(|header| header.payload(cut).map(drop));
             assert_eq!(seen, None, "cut at {end}");
         }
     }
 
     #[test]
-    fn zeros_are_no_frame() {
-        assert_eq!(Header::read(&[0; 64]), None);
+    fn zeros_are_not_a_frame() {
+        assert_eq!(WalFrameHeader::read(&[0; 64]), None);
     }
 
     proptest! {
         #[test]
-        fn a_frame_gives_back_what_it_was_given(
+        fn frame_round_trips(
             payload in proptest::collection::vec(any::<u8>(), 0..300),
             vnode in 0..VNODES_MAX,
             kind in 0u16..5,
         ) {
-            let kind = Kind::of(kind).unwrap();
+            let kind = FrameKind::from_code(kind).unwrap();
             let mut bytes = framed(kind, vnode, &payload);
             bytes.extend_from_slice(b"what follows");
-            let header = Header::read(&bytes).unwrap();
+            let header = WalFrameHeader::read(&bytes).unwrap();
             prop_assert_eq!((header.kind, header.vnode), (kind, VnodeId(vnode)));
             prop_assert_eq!(header.payload(&bytes), Some(&payload[..]));
         }
@@ -225,8 +232,8 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn the_check_of_a_head_is_its_crc(head: [u8; HEADER_SIZE]) {
-            assert_eq!(crc_of_head(&head), crc32fast::hash(&head[..CHECKED]));
+        fn table_driven_header_crc_matches_crc32(head: [u8; HEADER_SIZE]) {
+            assert_eq!(crc_of_header(&head), crc32fast::hash(&head[..CHECKED_SIZE]));
         }
     }
 }

@@ -1,86 +1,89 @@
-//! Who writes for whom: of the sessions that are ready together, one writes for all.
+//! Group commit: of the sessions that are ready at the same time, one writes for all.
 //!
 //! ```text
-//!  first to come ──► leads ── the others run ──► write(2) ──► wakes them ──► replies
-//!  the others    ──► leave their wakers ─────────────────────────┘
+//!  first session ──► leader ── the others run ──► write(2) ──► wakes them ──► replies
+//!  the others    ──► register their wakers ───────────────────────┘
 //! ```
 //!
-//! So a session is looked at twice a request, once to run it and once to answer it, however many
-//! come together. Sessions of one thread form a group: whoever leads waits for what its own thread
-//! has ready, never for a thread that is busy with something else.
+//! So a session is polled twice per request, once to run it and once to reply, regardless of the
+//! group's size. The sessions of one thread form a group: the leader only waits for tasks that are
+//! ready on its own thread, never for a thread that is busy with something else.
 //!
-//! Invariant: whoever left a waker is woken when the lead is given up, however that happens. So a
-//! leader that failed or was cancelled holds nobody up.
+//! Invariant: every registered waker is woken when leadership ends, for whatever reason. A leader
+//! that fails or is cancelled therefore blocks no other session.
 
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 
 use parking_lot::Mutex;
 
-use crate::metrics::seat::seat;
+use crate::metrics::seat::thread_slot;
 
-/// Groups of a log. Threads beyond that share.
+/// Groups per log. Additional threads share groups.
 const GROUPS: usize = 16;
 
 #[derive(Debug, Default)]
-struct Group {
-    is_led: bool,
+struct CommitGroup {
+    has_leader: bool,
     waiting: Vec<Waker>,
 }
 
-/// A group in cache lines of its own.
+/// A group padded to its own cache lines.
 #[derive(Debug, Default)]
 #[repr(align(128))]
-struct Aside(Mutex<Group>);
+struct PaddedGroup(Mutex<CommitGroup>);
 
-/// See the head of this file.
+/// The group commit state of a log, with one group per thread.
 #[derive(Debug, Default)]
-pub(super) struct Groups([Aside; GROUPS]);
+pub(super) struct CommitGroups([PaddedGroup; GROUPS]);
 
-/// The lead of a group, until it is dropped.
+/// Leadership of a group, held until dropped.
 #[derive(Debug)]
-pub(super) struct Lead<'a>(&'a Mutex<Group>);
+pub(super) struct LeaderGuard<'a>(&'a Mutex<CommitGroup>);
 
-impl Groups {
-    /// Waits for the lead of this thread's group, and then until everybody who is ready here has
-    /// come. `None`: `is_done`, nobody needs to lead.
-    pub(super) async fn lead(&self, is_done: impl Fn() -> bool) -> Option<Lead<'_>> {
-        let Aside(group) = &self.0[seat() % GROUPS];
+impl CommitGroups {
+    /// Waits to become the leader of this thread's group, then yields so that all ready sessions
+    /// can join. Returns `None` once `is_done`, since no leader is needed then.
+    pub(super) async fn become_leader(
+        &self,
+        is_done: impl Fn() -> bool,
+    ) -> Option<LeaderGuard<'_>> {
+        let PaddedGroup(group) = &self.0[thread_slot() % GROUPS];
         let lead = poll_fn(|context| {
             if is_done() {
                 return Poll::Ready(None);
             }
-            let mut led = group.lock();
-            if led.is_led {
-                led.waiting.push(context.waker().clone());
+            let mut state = group.lock();
+            if state.has_leader {
+                state.waiting.push(context.waker().clone());
                 return Poll::Pending;
             }
-            led.is_led = true;
-            Poll::Ready(Some(Lead(group)))
+            state.has_leader = true;
+            Poll::Ready(Some(LeaderGuard(group)))
         });
         let lead = lead.await?;
-        go_last().await;
+        yield_to_queue().await;
         Some(lead)
     }
 }
 
-impl Drop for Lead<'_> {
+impl Drop for LeaderGuard<'_> {
     fn drop(&mut self) {
         let mut group = self.0.lock();
-        group.is_led = false;
+        group.has_leader = false;
         group.waiting.drain(..).for_each(Waker::wake);
     }
 }
 
-/// Goes to the end of this thread's queue. `tokio::task::yield_now` asks the system for new events
-/// first, which costs more than those that it finds save.
-async fn go_last() {
-    let mut has_gone = false;
+/// Moves the task to the back of this thread's run queue. `tokio::task::yield_now` first polls the
+/// system for new events, which costs more than the larger groups save.
+async fn yield_to_queue() {
+    let mut has_yielded = false;
     poll_fn(|context| {
-        if has_gone {
+        if has_yielded {
             return Poll::Ready(());
         }
-        has_gone = true;
+        has_yielded = true;
         context.waker().wake_by_ref();
         Poll::Pending
     })
@@ -99,15 +102,15 @@ mod tests {
 
     /// Counts how often it is woken.
     #[derive(Default)]
-    struct Bell(AtomicUsize);
+    struct WakeCounter(AtomicUsize);
 
-    impl Bell {
-        fn rung(&self) -> usize {
+    impl WakeCounter {
+        fn count(&self) -> usize {
             self.0.load(Ordering::Relaxed)
         }
     }
 
-    impl Wake for Bell {
+    impl Wake for WakeCounter {
         fn wake(self: Arc<Self>) {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
@@ -118,44 +121,46 @@ mod tests {
     }
 
     #[test]
-    fn one_leads_once_the_others_have_come_and_they_are_woken() {
-        let (groups, done) = (Groups::default(), AtomicBool::new(false));
+    fn leader_yields_then_wakes_followers() {
+        let (groups, done) = (CommitGroups::default(), AtomicBool::new(false));
         let is_done = || done.load(Ordering::Relaxed);
-        let bells = [Arc::new(Bell::default()), Arc::new(Bell::default())];
-        let wakers = bells.clone().map(Waker::from);
+        let wakes = [Arc::new(WakeCounter::default()), Arc::new(WakeCounter::default())];
+        let wakers = wakes.clone().map(Waker::from);
         let [mut first, mut second] = wakers.each_ref().map(Context::from_waker);
-        let mut leader = pin!(groups.lead(is_done));
-        let mut other = pin!(groups.lead(is_done));
+        let mut leader = pin!(groups.become_leader(is_done));
+        let mut other = pin!(groups.become_leader(is_done));
         assert!(is_pending(&leader.as_mut().poll(&mut first)));
-        assert_eq!(bells[0].rung(), 1, "it goes to the end of the queue");
+        assert_eq!(wakes[0].count(), 1, "it goes to the end of the queue");
         assert!(is_pending(&other.as_mut().poll(&mut second)));
         let Poll::Ready(lead) = leader.poll(&mut first) else { panic!("nothing is ahead of it") };
         assert!(lead.is_some());
         assert!(is_pending(&other.as_mut().poll(&mut second)), "one leads");
         done.store(true, Ordering::Relaxed);
-        assert_eq!(bells[1].rung(), 0);
+        assert_eq!(wakes[1].count(), 0);
         drop(lead);
-        assert!(bells[1].rung() > 0);
+        assert!(wakes[1].count() > 0);
         let Poll::Ready(lead) = other.poll(&mut second) else { panic!("all is done") };
         assert!(lead.is_none());
     }
 
     #[test]
-    fn the_lead_of_one_who_was_cancelled_goes_to_the_next() {
-        let groups = Groups::default();
-        let bell = Arc::new(Bell::default());
-        let waker = Waker::from(bell.clone());
+    fn cancelled_leader_hands_over_to_follower() {
+        let groups = CommitGroups::default();
+        let wakes = Arc::new(WakeCounter::default());
+        let waker = Waker::from(wakes.clone());
         let mut context = Context::from_waker(&waker);
-        let mut other = pin!(groups.lead(|| false));
+        let mut other = pin!(groups.become_leader(|| false));
         {
-            let mut leader = pin!(groups.lead(|| false));
+            let mut leader = pin!(groups.become_leader(|| false));
             assert!(is_pending(&leader.as_mut().poll(&mut context)));
             assert!(is_pending(&other.as_mut().poll(&mut context)));
-            assert_eq!(bell.rung(), 1);
+            assert_eq!(wakes.count(), 1);
         }
-        assert_eq!(bell.rung(), 2, "the other looks again");
+        assert_eq!(wakes.count(), 2, "the follower is woken");
         assert!(is_pending(&other.as_mut().poll(&mut context)), "it goes last, too");
-        let Poll::Ready(lead) = other.poll(&mut context) else { panic!("nobody else leads") };
+        let Poll::Ready(lead) = other.poll(&mut context) else {
+            panic!("there is no other leader")
+        };
         assert!(lead.is_some());
     }
 }

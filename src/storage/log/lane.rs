@@ -1,20 +1,20 @@
-//! A lane: one order of frames, and the segments that they are written to.
+//! A WAL lane: one ordered sequence of frames, and the segment files that store it.
 //!
 //! ```text
-//!            vnode's lock            writer's lock            syncer's thread
+//!            vnode lock              writer lock              sync thread
 //!  append ──► buffer ── swapped out ──► runs ── write(2) ──► active ── fsync ──► sealed
-//!            (a place is given)              written ▲              durable ▲
+//!            (position assigned)             written ▲              durable ▲
 //! ```
 //!
 //! Invariants:
-//! * A frame's place is given when it is appended and never changes; a run that could not be
-//!   written is written again to the same place.
-//! * Whoever holds the writer's lock takes the buffer whole, so that runs are written in order,
-//!   and no append ever waits for a write(2).
-//! * `written` and `durable` only rise, and `durable` never passes `written`.
+//! * A frame's position is assigned when it is appended and never changes. A run that fails to be
+//!   written is retried at the same position.
+//! * The holder of the writer lock takes the whole buffer, so runs are written in order and an
+//!   append never waits for a write(2).
+//! * `written` and `durable` only increase, and `durable` never passes `written`.
 //!
-//! A position is a place packed into a number, the segment in the high half; positions of a lane
-//! are ordered as its frames are.
+//! A packed position is a `u64` with the segment number in the high half and the offset in the low
+//! half. Packed positions of a lane sort in frame order.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -29,49 +29,49 @@ use parking_lot::{Condvar, Mutex, RwLock};
 use crate::base::id::VnodeId;
 use crate::base::time::Hlc;
 
-use super::ahead::Ahead;
-use super::buffer::{Buffer, Run};
-use super::disk::{Disk, DiskFile, is_full, reason};
-use super::frame::{self, Kind};
+use super::ahead::PrewrittenFrame;
+use super::buffer::{BufferedRun, LaneBuffer};
+use super::disk::{Disk, DiskFile, is_disk_full, reason};
+use super::frame::{self, FrameKind};
 use super::pace;
-use super::place::Place;
-use super::segment::{self, HEAD_SIZE, Head};
-use super::tide::Tide;
+use super::place::LogPosition;
+use super::segment::{self, SEGMENT_HEADER_SIZE, SegmentHeader};
+use super::tide::SyncWatermark;
 
-/// A buffer that grew beyond this is given back after it was written.
+/// A buffer that has grown beyond this is freed after it is written, not reused.
 const SPARE_SIZE_MAX: usize = 4 << 20;
 
-/// On a full disk, the first segment of a start may be smaller by this factor. With less there is no
-/// point in beginning one.
-const SMALLER_MAX: u64 = 64;
+/// On a full disk, the first segment after startup may be smaller by up to this factor. An even
+/// smaller one is not worth starting.
+const SHRINK_FACTOR_MAX: u64 = 64;
 
-/// Where nothing is written yet, and everything after.
-const EVERYTHING: u64 = u64::MAX;
+/// A position after all frames, for writing everything.
+const POSITION_MAX: u64 = u64::MAX;
 
-/// A place as a number.
-pub(in crate::storage) const fn position(segment: u32, offset: u32) -> u64 {
+/// Packs a segment number and an offset into one number.
+pub(in crate::storage) const fn pack_position(segment: u32, offset: u32) -> u64 {
     (segment as u64) << 32 | offset as u64
 }
 
-/// The place at a position.
-pub(in crate::storage) const fn place(position: u64) -> Place {
-    Place { segment: (position >> 32) as u32, offset: position as u32 }
+/// Unpacks a packed position.
+pub(in crate::storage) const fn unpack_position(position: u64) -> LogPosition {
+    LogPosition { segment: (position >> 32) as u32, offset: position as u32 }
 }
 
-/// What goes wrong until it goes right again.
+/// A failure condition of a lane, which lasts until the operation succeeds again.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(in crate::storage) enum Trouble {
-    /// No room could be set aside for the next segment.
-    Room,
+pub(in crate::storage) enum LogFault {
+    /// Space for the next segment could not be reserved.
+    Space,
     /// A write failed.
     Write,
-    /// A sync failed.
+    /// An fsync failed.
     Sync,
 }
 
-/// Counts for the operator.
+/// I/O counters, for operators.
 #[derive(Debug, Default)]
-pub(super) struct Counts {
+pub(super) struct IoCounters {
     pub(super) writes: AtomicU64,
     pub(super) failed_writes: AtomicU64,
     pub(super) syncs: AtomicU64,
@@ -81,50 +81,50 @@ pub(super) struct Counts {
 
 type CeilingSource = Box<dyn Fn() -> Hlc + Send + Sync>;
 
-/// What all lanes of a log stand on.
-pub(super) struct Ground {
+/// State shared by all lanes of a log.
+pub(super) struct LaneContext {
     pub(super) disk: Arc<dyn Disk>,
-    /// The head of every segment, but for what differs.
-    pub(in crate::storage) head: Head,
+    /// Template for segment headers.
+    pub(in crate::storage) head: SegmentHeader,
     pub(super) segment_size: u32,
-    /// Between two syncs of `everysec`, and between two tries after an error.
-    pub(super) beat: Duration,
+    /// Interval between fsyncs with `everysec`, and between retries after an error.
+    pub(super) tick: Duration,
     pub(super) stopping: AtomicBool,
-    pub(super) counts: Counts,
+    pub(super) counts: IoCounters,
     ceiling: AtomicU64,
     ceiling_source: RwLock<Option<CeilingSource>>,
-    troubled: AtomicBool,
-    troubles: Mutex<BTreeMap<(u16, Trouble), String>>,
-    keeper_called: Mutex<bool>,
-    keeper_bell: Condvar,
+    has_fault: AtomicBool,
+    faults: Mutex<BTreeMap<(u16, LogFault), String>>,
+    maintenance_requested: Mutex<bool>,
+    maintenance_wakeup: Condvar,
 }
 
-impl std::fmt::Debug for Ground {
+impl std::fmt::Debug for LaneContext {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Ground").field("head", &self.head).finish_non_exhaustive()
+        f.debug_struct("LaneContext").field("head", &self.head).finish_non_exhaustive()
     }
 }
 
-impl Ground {
+impl LaneContext {
     pub(in crate::storage) fn new(
         disk: Arc<dyn Disk>,
-        head: Head,
+        head: SegmentHeader,
         segment_size: u32,
-        beat: Duration,
-    ) -> Ground {
-        Ground {
+        tick: Duration,
+    ) -> LaneContext {
+        LaneContext {
             disk,
             head,
             segment_size,
-            beat,
+            tick,
             stopping: AtomicBool::new(false),
-            counts: Counts::default(),
+            counts: IoCounters::default(),
             ceiling: AtomicU64::new(0),
             ceiling_source: RwLock::default(),
-            troubled: AtomicBool::new(false),
-            troubles: Mutex::default(),
-            keeper_called: Mutex::new(false),
-            keeper_bell: Condvar::new(),
+            has_fault: AtomicBool::new(false),
+            faults: Mutex::default(),
+            maintenance_requested: Mutex::new(false),
+            maintenance_wakeup: Condvar::new(),
         }
     }
 
@@ -132,11 +132,11 @@ impl Ground {
         self.ceiling.fetch_max(hlc.0, Ordering::AcqRel);
     }
 
-    pub(super) fn ask_ceiling_of(&self, source: CeilingSource) {
+    pub(super) fn set_ceiling_source(&self, source: CeilingSource) {
         *self.ceiling_source.write() = Some(source);
     }
 
-    /// No dot that was issued or seen so far is above it.
+    /// Upper bound on the timestamps of all dots issued or seen so far.
     pub(super) fn ceiling(&self) -> Hlc {
         let asked = self.ceiling_source.read().as_ref().map(|source| source());
         if let Some(asked) = asked {
@@ -145,61 +145,62 @@ impl Ground {
         Hlc(self.ceiling.load(Ordering::Acquire))
     }
 
-    /// Notes that something went wrong in a lane, or (`None`) that it goes right again.
-    pub(super) fn set_trouble(&self, lane: u16, trouble: Trouble, why: Option<&str>) {
-        let mut troubles = self.troubles.lock();
+    /// Records a fault in a lane, or clears it if `why` is `None`.
+    pub(super) fn set_fault(&self, lane: u16, trouble: LogFault, why: Option<&str>) {
+        let mut faults = self.faults.lock();
         let before = match why {
-            Some(why) => troubles.insert((lane, trouble), why.to_owned()),
-            None => troubles.remove(&(lane, trouble)),
+            Some(why) => faults.insert((lane, trouble), why.to_owned()),
+            None => faults.remove(&(lane, trouble)),
         };
-        self.troubled.store(!troubles.is_empty(), Ordering::Release);
-        drop(troubles);
+        self.has_fault.store(!faults.is_empty(), Ordering::Release);
+        drop(faults);
         match (before, why) {
-            (None, Some(why)) => tracing::error!(lane, ?trouble, "the log is in trouble: {why}"),
-            (Some(_), None) => tracing::warn!(lane, ?trouble, "the log works again"),
+            (None, Some(why)) => tracing::error!(lane, ?trouble, "WAL is not writable: {why}"),
+            (Some(_), None) => tracing::warn!(lane, ?trouble, "WAL error cleared"),
             _ => {}
         }
     }
 
-    /// Why nothing should be written at the moment.
-    pub(super) fn trouble(&self) -> Option<String> {
-        if !self.troubled.load(Ordering::Acquire) {
+    /// Why writes should be rejected at the moment, if they should.
+    pub(super) fn fault(&self) -> Option<String> {
+        if !self.has_fault.load(Ordering::Acquire) {
             return None;
         }
-        self.troubles.lock().values().next().cloned()
+        self.faults.lock().values().next().cloned()
     }
 
-    /// Why the last thing of its kind went wrong.
-    pub(super) fn trouble_of(&self, kind: impl Fn(Trouble) -> bool) -> Option<String> {
-        let troubles = self.troubles.lock();
-        troubles.iter().find(|((_, trouble), _)| kind(*trouble)).map(|(_, why)| why.clone())
+    /// The message of a current fault that matches `kind`.
+    pub(super) fn fault_of(&self, kind: impl Fn(LogFault) -> bool) -> Option<String> {
+        let faults = self.faults.lock();
+        faults.iter().find(|((_, trouble), _)| kind(*trouble)).map(|(_, why)| why.clone())
     }
 
-    /// Calls the keeper, who prepares segments and tries again what failed.
-    pub(super) fn call_keeper(&self) {
-        *self.keeper_called.lock() = true;
-        self.keeper_bell.notify_all();
+    /// Wakes the maintenance thread, which preallocates segments and retries failed writes.
+    pub(super) fn wake_maintenance(&self) {
+        *self.maintenance_requested.lock() = true;
+        self.maintenance_wakeup.notify_all();
     }
 
-    /// The keeper's: waits until it is called, or while there is trouble for a beat.
-    pub(super) fn wait_for_call(&self) {
-        let mut called = self.keeper_called.lock();
+    /// Blocks the maintenance thread until it is woken, or for at most one tick while there is a
+    /// fault.
+    pub(super) fn wait_for_maintenance(&self) {
+        let mut called = self.maintenance_requested.lock();
         if !*called && !self.stopping.load(Ordering::Acquire) {
-            if self.troubled.load(Ordering::Acquire) {
-                self.keeper_bell.wait_for(&mut called, self.beat);
+            if self.has_fault.load(Ordering::Acquire) {
+                self.maintenance_wakeup.wait_for(&mut called, self.tick);
             } else {
-                self.keeper_bell.wait(&mut called);
+                self.maintenance_wakeup.wait(&mut called);
             }
         }
         *called = false;
     }
 }
 
-/// Who writes.
+/// State protected by the writer lock.
 #[derive(Debug, Default)]
-struct Writer {
+struct LaneWriter {
     /// Taken from the buffer and not written yet, oldest first.
-    runs: VecDeque<Run>,
+    runs: VecDeque<BufferedRun>,
     /// The segment that was written to last.
     active: Option<(u32, Arc<dyn DiskFile>)>,
     spare: BytesMut,
@@ -208,67 +209,71 @@ struct Writer {
     closed: bool,
 }
 
-/// How far a segment has come.
+/// The lifecycle stage of a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Stage {
-    /// Is written to.
+pub(super) enum SegmentStage {
+    /// Being written.
     Active,
-    /// Is written and not yet made durable and trimmed.
+    /// Fully written, but not yet synced and trimmed.
     Rolled,
-    /// Does not change any more.
+    /// Immutable.
     Sealed,
 }
 
 /// A segment that has a file.
 #[derive(Clone, Debug)]
-pub(super) struct Segment {
+pub(super) struct OpenSegment {
     pub(super) file: Arc<dyn DiskFile>,
-    /// Bytes; of an active one, see `written`.
+    /// Length in bytes; for an active segment, see `written`.
     pub(super) len: u64,
-    pub(super) stage: Stage,
-    /// A sync of it failed: it is never synced again.
-    pub(super) lost: bool,
+    pub(super) stage: SegmentStage,
+    /// An fsync of it has failed, so it is never synced again.
+    pub(super) sync_failed: bool,
 }
 
-/// The segment after the last one that was begun.
+/// The segment that follows the last one started.
 #[derive(Debug, Default)]
-struct Next {
+struct NextSegment {
     number: u32,
     file: Option<Arc<dyn DiskFile>>,
     reserved: u32,
 }
 
-/// See the head of this file.
+/// One of a log's parallel append-only sequences: its buffer, writer and segments.
 #[derive(Debug)]
 pub(super) struct Lane {
     pub(super) number: u16,
-    pub(in crate::storage) folder: PathBuf,
-    pub(super) tide: Tide,
-    pub(super) files: RwLock<BTreeMap<u32, Segment>>,
-    /// A name in the folder is not durable yet.
-    pub(super) names_changed: AtomicBool,
-    buffer: Mutex<Buffer>,
-    writer: Mutex<Writer>,
-    next: Mutex<Next>,
-    /// Bytes that the next segments shall have.
+    pub(in crate::storage) dir: PathBuf,
+    pub(super) sync_watermark: SyncWatermark,
+    pub(super) files: RwLock<BTreeMap<u32, OpenSegment>>,
+    /// The directory has an entry that is not durable yet.
+    pub(super) is_dir_dirty: AtomicBool,
+    buffer: Mutex<LaneBuffer>,
+    writer: Mutex<LaneWriter>,
+    next: Mutex<NextSegment>,
+    /// Target size of the next segments.
     wanted_size: AtomicU32,
-    /// Bytes set aside for the next segment; 0: it is not prepared.
+    /// Bytes preallocated for the next segment; 0 if none.
     prepared: AtomicU32,
     written: AtomicU64,
     bytes_written: AtomicU64,
     pub(super) bytes_durable: AtomicU64,
-    /// The active segment for which the next one was asked of the keeper.
-    asked_for: AtomicU32,
+    /// The active segment whose successor the maintenance thread was asked to preallocate.
+    prealloc_requested_for: AtomicU32,
 }
 
 impl Lane {
-    pub(in crate::storage) fn new(number: u16, log: &Path, files: BTreeMap<u32, Segment>) -> Lane {
+    pub(in crate::storage) fn new(
+        number: u16,
+        log: &Path,
+        files: BTreeMap<u32, OpenSegment>,
+    ) -> Lane {
         Lane {
             number,
-            folder: log.join(segment::lane_folder(number)),
-            tide: Tide::default(),
+            dir: log.join(segment::lane_dir(number)),
+            sync_watermark: SyncWatermark::default(),
             files: RwLock::new(files),
-            names_changed: AtomicBool::new(false),
+            is_dir_dirty: AtomicBool::new(false),
             buffer: Mutex::default(),
             writer: Mutex::default(),
             next: Mutex::default(),
@@ -277,52 +282,53 @@ impl Lane {
             written: AtomicU64::new(0),
             bytes_written: AtomicU64::new(0),
             bytes_durable: AtomicU64::new(0),
-            asked_for: AtomicU32::new(0),
+            prealloc_requested_for: AtomicU32::new(0),
         }
     }
 
-    /// Begins segment `number`, durably. If the disk is full it is a smaller one; and if there is no
-    /// room even for that, nothing is written until there is some: the keeper tries again, and all that
-    /// is older can be read.
-    pub(super) fn begin(&self, ground: &Ground, number: u32) -> io::Result<()> {
+    /// Durably starts segment `number`. On a full disk it is made smaller. If even that does not
+    /// fit, nothing is written until there is space: the maintenance thread keeps retrying, and all
+    /// older segments stay readable.
+    pub(super) fn start(&self, context: &LaneContext, number: u32) -> io::Result<()> {
         if self.wanted_size.load(Ordering::Acquire) == 0 {
-            // Until it is known how much is alive: see `pace`.
-            self.set_segment_size(pace::segment_size(0, ground.segment_size));
+            // Until the live bytes are known: see `pace`.
+            self.set_segment_size(pace::segment_size(0, context.segment_size));
         }
-        let has_room = {
+        let has_space = {
             let mut next = self.next.lock();
-            *next = Next { number, ..Next::default() };
-            self.reserve_first(ground, &mut next)?
+            *next = NextSegment { number, ..NextSegment::default() };
+            self.reserve_first(context, &mut next)?
         };
         {
             let mut buffer = self.buffer.lock();
-            (buffer.segment, buffer.offset) = (number, HEAD_SIZE as u32);
+            (buffer.segment, buffer.offset) = (number, SEGMENT_HEADER_SIZE as u32);
             buffer.size = self.next_size();
             let files = self.files.read();
             let before = number.checked_sub(1).and_then(|before| files.get(&before));
-            buffer.before = before.map(|segment| segment.len);
-            buffer.mark = before.map(|_| (number, 0));
+            buffer.previous_len = before.map(|segment| segment.len);
+            buffer.durable_mark = before.map(|_| (number, 0));
         }
-        let begun = self.write_out(ground, EVERYTHING, true);
-        if begun.is_err() && !has_room {
-            self.written.store(position(number, HEAD_SIZE as u32), Ordering::Release);
-            self.tide.rise(self.written());
+        let begun = self.write_out(context, POSITION_MAX, true);
+        if begun.is_err() && !has_space {
+            self.written
+                .store(pack_position(number, SEGMENT_HEADER_SIZE as u32), Ordering::Release);
+            self.sync_watermark.advance(self.written());
             return Ok(());
         }
         begun.map_err(io::Error::other)?;
         self.file(number)?.sync()?;
-        self.names_changed.store(false, Ordering::Release);
-        ground.disk.sync_folder(&self.folder)?;
-        self.tide.rise(self.written());
+        self.is_dir_dirty.store(false, Ordering::Release);
+        context.disk.sync_dir(&self.dir)?;
+        self.sync_watermark.advance(self.written());
         Ok(())
     }
 
-    /// Changes the size of segments, from the next on that is not prepared yet.
+    /// Sets the segment size, starting with the next segment that is not yet preallocated.
     pub(in crate::storage) fn set_segment_size(&self, bytes: u32) {
         self.wanted_size.store(bytes, Ordering::Release);
     }
 
-    /// Bytes that the next segment may have: no more than were set aside for it.
+    /// Maximum size of the next segment: no more than was preallocated for it.
     pub(super) fn next_size(&self) -> u32 {
         match self.prepared.load(Ordering::Acquire) {
             0 => self.wanted_size.load(Ordering::Acquire),
@@ -330,23 +336,23 @@ impl Lane {
         }
     }
 
-    /// Appends a frame. Returns its place and its end's position.
+    /// Appends a frame. Returns its position and its packed end position.
     pub(in crate::storage) fn append(
         &self,
-        kind: Kind,
+        kind: FrameKind,
         vnode: VnodeId,
         write: impl FnOnce(&mut BytesMut),
-    ) -> (Place, u64) {
+    ) -> (LogPosition, u64) {
         let next_size = self.next_size();
         let mut buffer = self.buffer.lock();
         let place = buffer.append(next_size, |out| frame::append(out, kind, vnode, write));
         (place, buffer.end())
     }
 
-    /// Appends a frame for each payload. Returns the last one's end.
+    /// Appends one frame per payload. Returns the end position of the last.
     pub(super) fn append_each<'p>(
         &self,
-        kind: Kind,
+        kind: FrameKind,
         vnode: VnodeId,
         payloads: impl Iterator<Item = &'p [u8]>,
     ) -> u64 {
@@ -361,7 +367,7 @@ impl Lane {
         buffer.end()
     }
 
-    /// The same of whole frames.
+    /// Appends already encoded frames. Returns the end position of the last.
     pub(super) fn append_frames<'f>(&self, frames: impl Iterator<Item = &'f [u8]>) -> u64 {
         let mut buffer = self.buffer.lock();
         for frame in frames {
@@ -373,31 +379,36 @@ impl Lane {
         buffer.end()
     }
 
-    /// Appends a frame that is [written](Ahead) already, and `frames` behind it, as one unit. Returns its
-    /// place and the last one's end.
-    pub(super) fn append_ahead(&self, ahead: Ahead, frames: &[u8]) -> (Place, u64) {
+    /// Appends a [prewritten](PrewrittenFrame) frame followed by `frames`, as one transaction.
+    /// Returns its position and the end position of the last frame.
+    pub(super) fn append_prewritten(
+        &self,
+        prewritten: PrewrittenFrame,
+        frames: &[u8],
+    ) -> (LogPosition, u64) {
         let next_size = self.next_size();
         let mut buffer = self.buffer.lock();
-        let place = buffer.append_ahead(next_size, ahead, frames);
+        let place = buffer.append_prewritten(next_size, prewritten, frames);
         (place, buffer.end())
     }
 
-    /// Appends `frames` as one unit, of which all will count or nothing. Returns the place of the first
-    /// and the last one's end.
-    pub(super) fn append_unit(&self, frames: &[u8]) -> (Place, u64) {
+    /// Appends `frames` as one transaction, of which recovery keeps all or nothing. Returns the
+    /// position of the first frame and the end position of the last.
+    pub(super) fn append_txn(&self, frames: &[u8]) -> (LogPosition, u64) {
         let next_size = self.next_size();
         let mut buffer = self.buffer.lock();
         let mut head = 0;
         let place = buffer.append(next_size, |out| {
-            let mark = segment::unit_mark(frames.len() as u64);
-            head = frame::append(out, Kind::Mark, VnodeId(0), |out| out.extend_from_slice(&mark));
+            let mark = segment::txn_mark(frames.len() as u64);
+            head =
+                frame::append(out, FrameKind::Mark, VnodeId(0), |out| out.extend_from_slice(&mark));
             out.extend_from_slice(frames);
             head + frames.len()
         });
-        (Place { offset: place.offset + head as u32, ..place }, buffer.end())
+        (LogPosition { offset: place.offset + head as u32, ..place }, buffer.end())
     }
 
-    /// Notes in the log that nothing follows: whoever cuts a closed log short is found out.
+    /// Appends the end marker, which lets recovery detect the truncation of a closed log.
     pub(super) fn append_end(&self) {
         self.buffer.lock().append_end();
     }
@@ -407,27 +418,27 @@ impl Lane {
         self.buffer.lock().end()
     }
 
-    /// Bytes appended since the lane began.
+    /// Bytes appended since the lane started.
     pub(super) fn bytes_appended(&self) -> u64 {
         self.buffer.lock().total
     }
 
-    /// Waits until no more than `most` bytes are appended and not written; writes them if it can.
-    /// `false`: the lane was closed meanwhile.
-    pub(in crate::storage) fn drain(&self, ground: &Ground, most: u64) -> bool {
-        while self.bytes_pending() > most {
-            if self.write_out(ground, self.appended(), false).is_err() {
-                if self.writer.lock().closed || ground.stopping.load(Ordering::Acquire) {
+    /// Waits until at most `pending_max` appended bytes are unwritten, writing them itself if
+    /// possible. Returns `false` if the lane was closed meanwhile.
+    pub(in crate::storage) fn drain(&self, context: &LaneContext, pending_max: u64) -> bool {
+        while self.bytes_pending() > pending_max {
+            if self.write_out(context, self.appended(), false).is_err() {
+                if self.writer.lock().closed || context.stopping.load(Ordering::Acquire) {
                     return false;
                 }
-                // The keeper tries again, beat by beat.
-                std::thread::sleep(ground.beat / 4);
+                // The maintenance thread retries once per tick.
+                std::thread::sleep(context.tick / 4);
             }
         }
         true
     }
 
-    /// Everything below is in its file.
+    /// The position below which everything has been written.
     pub(super) fn written(&self) -> u64 {
         self.written.load(Ordering::Acquire)
     }
@@ -444,12 +455,12 @@ impl Lane {
         self.bytes_written() - durable
     }
 
-    /// Bytes written since the lane began.
+    /// Bytes written since the lane started.
     pub(super) fn bytes_written(&self) -> u64 {
         self.bytes_written.load(Ordering::Acquire)
     }
 
-    /// Bytes of all segments, and of what is to be written to them.
+    /// Bytes of all segments, including pending writes.
     pub(super) fn bytes(&self) -> u64 {
         let files = self.files.read();
         let in_files: u64 = files.values().map(|segment| self.len(segment)).sum();
@@ -457,37 +468,38 @@ impl Lane {
         in_files + self.bytes_pending()
     }
 
-    fn len(&self, segment: &Segment) -> u64 {
+    fn len(&self, segment: &OpenSegment) -> u64 {
         match segment.stage {
-            Stage::Active => u64::from(place(self.written()).offset),
-            Stage::Rolled | Stage::Sealed => segment.len,
+            SegmentStage::Active => u64::from(unpack_position(self.written()).offset),
+            SegmentStage::Rolled | SegmentStage::Sealed => segment.len,
         }
     }
 
-    /// Bytes of a segment that are written.
+    /// Bytes written to a segment.
     pub(super) fn len_of(&self, number: u32) -> Option<u64> {
         self.files.read().get(&number).map(|segment| self.len(segment))
     }
 
-    /// Before the next frame, a mark shall say that everything below `position` is durable.
-    pub(super) fn mark(&self, position: u64) {
-        let durable = place(position);
-        self.buffer.lock().mark = Some((durable.segment, durable.offset));
+    /// Schedules a mark before the next frame, saying that everything below `pack_position` is
+    /// durable.
+    pub(super) fn set_durable_mark(&self, position: u64) {
+        let durable = unpack_position(position);
+        self.buffer.lock().durable_mark = Some((durable.segment, durable.offset));
     }
 
-    /// Rolls all lanes at one moment, but for those whose segment holds no frame.
-    /// Returns the segments that come next.
+    /// Rolls all lanes at the same instant, except those whose segment has no frames. Returns the
+    /// numbers of the next segments.
     pub(super) fn roll_all(lanes: &[Lane]) -> Vec<u32> {
         let mut buffers: Vec<_> = lanes.iter().map(|lane| lane.buffer.lock()).collect();
         for (buffer, lane) in buffers.iter_mut().zip(lanes) {
-            if !buffer.is_fresh() {
+            if !buffer.is_segment_empty() {
                 buffer.roll(lane.next_size());
             }
         }
         buffers.iter().map(|buffer| buffer.segment).collect()
     }
 
-    /// Rolls if segment `number` is still under way.
+    /// Rolls if `number` is still the current segment.
     pub(super) fn roll_from(&self, number: u32) {
         let mut buffer = self.buffer.lock();
         if buffer.segment == number {
@@ -495,15 +507,15 @@ impl Lane {
         }
     }
 
-    /// Writes everything that was appended, unless all below `upto` is written: somebody else
-    /// did it in the meantime.
+    /// Writes everything appended so far, unless another caller has already written everything
+    /// below `upto`.
     ///
     /// # Errors
-    /// Why it could not be written; it will be tried again. After an error nobody but a caller
-    /// with `retry` tries.
+    /// The reason why the write failed; it will be retried. After an error, only callers that pass
+    /// `retry` attempt a write.
     pub(in crate::storage) fn write_out(
         &self,
-        ground: &Ground,
+        context: &LaneContext,
         upto: u64,
         retry: bool,
     ) -> Result<(), String> {
@@ -517,12 +529,12 @@ impl Lane {
         if let Some(why) = writer.failed.as_ref().filter(|_| !retry) {
             return Err(why.clone());
         }
-        let Writer { runs, spare, .. } = &mut *writer;
+        let LaneWriter { runs, spare, .. } = &mut *writer;
         self.buffer.lock().take(std::mem::take(spare), runs);
         while let Some(mut run) = writer.runs.pop_front() {
-            if let Err(error) = self.write_run(ground, &mut writer, &run) {
+            if let Err(error) = self.write_run(context, &mut writer, &run) {
                 writer.runs.push_front(run);
-                return Err(self.fail_write(ground, &mut writer, &error));
+                return Err(self.fail_write(context, &mut writer, &error));
             }
             if (1..=SPARE_SIZE_MAX).contains(&run.bytes.capacity()) {
                 run.bytes.clear();
@@ -530,72 +542,91 @@ impl Lane {
             }
         }
         if writer.failed.take().is_some() {
-            ground.set_trouble(self.number, Trouble::Write, None);
+            context.set_fault(self.number, LogFault::Write, None);
         }
         Ok(())
     }
 
-    fn fail_write(&self, ground: &Ground, writer: &mut Writer, error: &io::Error) -> String {
-        ground.counts.failed_writes.fetch_add(1, Ordering::Relaxed);
+    fn fail_write(
+        &self,
+        context: &LaneContext,
+        writer: &mut LaneWriter,
+        error: &io::Error,
+    ) -> String {
+        context.counts.failed_writes.fetch_add(1, Ordering::Relaxed);
         let why = reason(error);
         writer.failed = Some(why.clone());
-        ground.set_trouble(self.number, Trouble::Write, Some(&why));
-        ground.call_keeper();
+        context.set_fault(self.number, LogFault::Write, Some(&why));
+        context.wake_maintenance();
         why
     }
 
-    fn write_run(&self, ground: &Ground, writer: &mut Writer, run: &Run) -> io::Result<()> {
+    fn write_run(
+        &self,
+        context: &LaneContext,
+        writer: &mut LaneWriter,
+        run: &BufferedRun,
+    ) -> io::Result<()> {
         let file = match &writer.active {
             Some((number, file)) if *number == run.segment => file,
             _ => {
-                let file = self.begin_next(ground, run)?;
+                let file = self.start_next_segment(context, run)?;
                 &writer.active.insert((run.segment, file)).1
             }
         };
         if !run.bytes.is_empty() {
-            ground.counts.writes.fetch_add(1, Ordering::Relaxed);
+            context.counts.writes.fetch_add(1, Ordering::Relaxed);
             file.write_at(u64::from(run.offset), &run.bytes)?;
             self.bytes_written.fetch_add(u64::from(run.end() - run.offset), Ordering::AcqRel);
         }
-        self.written.store(position(run.segment, run.end()), Ordering::Release);
+        self.written.store(pack_position(run.segment, run.end()), Ordering::Release);
         let is_half_full = run.end() > run.size / 2;
-        if is_half_full && self.asked_for.swap(run.segment, Ordering::AcqRel) != run.segment {
-            ground.call_keeper();
+        if is_half_full
+            && self.prealloc_requested_for.swap(run.segment, Ordering::AcqRel) != run.segment
+        {
+            context.wake_maintenance();
         }
         Ok(())
     }
 
-    /// Gives `run`, the first of its segment, a file with a head. The segment before is rolled.
-    fn begin_next(&self, ground: &Ground, run: &Run) -> io::Result<Arc<dyn DiskFile>> {
+    /// Creates the file and header for the segment that `run` starts, and rolls the previous
+    /// segment.
+    fn start_next_segment(
+        &self,
+        context: &LaneContext,
+        run: &BufferedRun,
+    ) -> io::Result<Arc<dyn DiskFile>> {
         let mut next = self.next.lock();
         assert_eq!(next.number, run.segment, "segments follow each other");
         let number = run.segment;
-        let head = Head { lane: self.number, number, ceiling: ground.ceiling(), ..ground.head };
-        let file = match &run.ahead {
-            // It takes the place of whatever was prepared.
-            Some(ahead) => {
-                let path = self.folder.join(segment::segment_name(number));
-                let file = ahead.take_name(&path, &[&head.encode()[..], &run.bytes].concat())?;
-                // Not before: the syncer may look at any moment.
-                self.names_changed.store(true, Ordering::Release);
+        let head =
+            SegmentHeader { lane: self.number, number, ceiling: context.ceiling(), ..context.head };
+        let file = match &run.prewritten {
+            // The prewritten file replaces any preallocated one.
+            Some(prewritten) => {
+                let path = self.dir.join(segment::segment_name(number));
+                let file =
+                    prewritten.install_as(&path, &[&head.encode()[..], &run.bytes].concat())?;
+                // Only after the rename: the sync thread may reset the flag at any time.
+                self.is_dir_dirty.store(true, Ordering::Release);
                 file
             }
             None => {
-                let file = self.reserve_next(ground, &mut next, run.end().max(run.size))?;
+                let file = self.reserve_next(context, &mut next, run.end().max(run.size))?;
                 file.write_at(0, &head.encode())?;
                 file
             }
         };
-        *next = Next { number: number + 1, ..Next::default() };
+        *next = NextSegment { number: number + 1, ..NextSegment::default() };
         self.prepared.store(0, Ordering::Release);
-        ground.set_trouble(self.number, Trouble::Room, None);
+        context.set_fault(self.number, LogFault::Space, None);
         drop(next);
         self.roll_active();
-        let segment = Segment {
+        let segment = OpenSegment {
             file: Arc::clone(&file),
-            len: HEAD_SIZE as u64,
-            stage: Stage::Active,
-            lost: false,
+            len: SEGMENT_HEADER_SIZE as u64,
+            stage: SegmentStage::Active,
+            sync_failed: false,
         };
         self.files.write().insert(number, segment);
         Ok(file)
@@ -603,53 +634,54 @@ impl Lane {
 
     fn roll_active(&self) {
         let mut files = self.files.write();
-        for segment in files.values_mut().filter(|segment| segment.stage == Stage::Active) {
-            segment.stage = Stage::Rolled;
-            segment.len = u64::from(place(self.written()).offset);
+        for segment in files.values_mut().filter(|segment| segment.stage == SegmentStage::Active) {
+            segment.stage = SegmentStage::Rolled;
+            segment.len = u64::from(unpack_position(self.written()).offset);
         }
         drop(files);
-        self.tide.ask_sealing();
+        self.sync_watermark.request_seal();
     }
 
-    /// Sets room aside for the first segment of a start. Of a full disk it takes a part of what is
-    /// left: there are other lanes, and files beside the log. Whether there was enough.
-    fn reserve_first(&self, ground: &Ground, next: &mut Next) -> io::Result<bool> {
+    /// Reserves space for the first segment after startup. On a full disk it takes only part of
+    /// what is left, since other lanes and other files need space too. Returns whether there was
+    /// enough.
+    fn reserve_first(&self, context: &LaneContext, next: &mut NextSegment) -> io::Result<bool> {
         let wanted = self.next_size();
-        let had_room = |reserved: io::Result<_>| match reserved {
-            Err(error) if is_full(&error) => Ok(false),
+        let had_space = |reserved: io::Result<_>| match reserved {
+            Err(error) if is_disk_full(&error) => Ok(false),
             reserved => reserved.map(|_: Arc<dyn DiskFile>| true),
         };
-        if had_room(self.reserve_next(ground, next, wanted))? {
+        if had_space(self.reserve_next(context, next, wanted))? {
             return Ok(true);
         }
-        let part = ground.disk.free(&self.folder)? / (2 * u64::from(ground.head.lanes));
-        if part < u64::from(wanted) / SMALLER_MAX {
+        let part = context.disk.free_space(&self.dir)? / (2 * u64::from(context.head.lanes));
+        if part < u64::from(wanted) / SHRINK_FACTOR_MAX {
             return Ok(false);
         }
         let part = u32::try_from(part).map_or(wanted, |part| part.min(wanted));
-        had_room(self.reserve_next(ground, next, part))
+        had_space(self.reserve_next(context, next, part))
     }
 
-    /// Makes the next segment's file and sets its room aside, if that was not done yet.
+    /// Creates the next segment's file and preallocates its space, unless that is already done.
     fn reserve_next(
         &self,
-        ground: &Ground,
-        next: &mut Next,
+        context: &LaneContext,
+        next: &mut NextSegment,
         len: u32,
     ) -> io::Result<Arc<dyn DiskFile>> {
         let file = match &next.file {
             Some(file) => file,
             None => {
-                let path = self.folder.join(segment::segment_name(next.number));
-                let file = ground.disk.create(&path)?;
-                self.names_changed.store(true, Ordering::Release);
+                let path = self.dir.join(segment::segment_name(next.number));
+                let file = context.disk.create(&path)?;
+                self.is_dir_dirty.store(true, Ordering::Release);
                 next.file.insert(file)
             }
         };
         if next.reserved < len {
             if let Err(error) = file.reserve(u64::from(len)) {
                 if next.reserved == 0 {
-                    // Some file systems keep what they found before there was no more.
+                    // Some file systems keep a partial allocation after running out of space.
                     let _ = file.set_len(0);
                 }
                 return Err(error);
@@ -660,61 +692,60 @@ impl Lane {
         Ok(Arc::clone(file))
     }
 
-    /// Sets room aside for the next segment, if the one under way could be rolled.
+    /// Reserves space for the next segment if the current one has frames, and so could be rolled.
     ///
     /// # Errors
-    /// There is none, or the disk fails. Nothing has changed.
-    pub(super) fn make_ready(&self, ground: &Ground) -> io::Result<()> {
+    /// There is no space, or the disk fails. Nothing was changed.
+    pub(super) fn ensure_next_reserved(&self, context: &LaneContext) -> io::Result<()> {
         let mut next = self.next.lock();
-        if next.number == 0 || self.buffer.lock().is_fresh() {
+        if next.number == 0 || self.buffer.lock().is_segment_empty() {
             return Ok(());
         }
         let wanted = self.wanted_size.load(Ordering::Acquire);
         if let Some(file) = next.file.as_ref().filter(|_| next.reserved > wanted) {
-            // Much more was alive when that was done, and the rest would stay unused.
+            // It was preallocated when much more data was live, and the excess would stay unused.
             file.set_len(0)?;
             next.reserved = 0;
             self.prepared.store(0, Ordering::Release);
         }
-        self.reserve_next(ground, &mut next, wanted)?;
+        self.reserve_next(context, &mut next, wanted)?;
         Ok(())
     }
 
-    /// The keeper's: prepares the next segment if it is wanted, and if `retry` tries again what
-    /// failed.
-    pub(super) fn keep(&self, ground: &Ground, retry: bool) {
-        let active = place(self.written()).segment;
-        if self.asked_for.load(Ordering::Acquire) == active && active > 0 {
-            self.prepare(ground);
+    /// Runs on the maintenance thread: preallocates the next segment if requested, and retries a
+    /// failed write if `retry`.
+    pub(super) fn maintain(&self, context: &LaneContext, retry: bool) {
+        let active = unpack_position(self.written()).segment;
+        if self.prealloc_requested_for.load(Ordering::Acquire) == active && active > 0 {
+            self.preallocate(context);
         }
         if retry && self.writer.lock().failed.is_some() {
-            // An error is noted where it happens.
-            let _ = self.write_out(ground, EVERYTHING, true);
+            // `write_out` records its own errors.
+            let _ = self.write_out(context, POSITION_MAX, true);
         }
     }
 
-    fn prepare(&self, ground: &Ground) {
+    fn preallocate(&self, context: &LaneContext) {
         let mut next = self.next.lock();
-        // None comes after a lane's end.
+        // A closed lane has no next segment.
         if next.number > 0 {
-            let reserved = self.reserve_next(ground, &mut next, self.next_size());
+            let reserved = self.reserve_next(context, &mut next, self.next_size());
             let why = reserved.err().map(|error| reason(&error));
-            // Under the lock, so that whoever reserves after us has the last word.
-            ground.set_trouble(self.number, Trouble::Room, why.as_deref());
+            // Set under the lock, so that the result of a later reservation wins.
+            context.set_fault(self.number, LogFault::Space, why.as_deref());
         }
     }
 
-    /// Bytes that can be written for which room was set aside.
-    pub(super) fn room(&self) -> u64 {
+    /// Bytes of preallocated space that are not yet used.
+    pub(super) fn reserved_space(&self) -> u64 {
         let next = u64::from(self.next.lock().reserved);
         let buffer = self.buffer.lock();
-        let left = buffer.size.saturating_sub(place(buffer.end()).offset);
+        let left = buffer.size.saturating_sub(unpack_position(buffer.end()).offset);
         next + u64::from(left)
     }
 
-    /// Ends writing: nothing is taken from the buffer any more, and the segment under way is
-    /// rolled.
-    pub(super) fn finish(&self, ground: &Ground) {
+    /// Stops writing: nothing more is taken from the buffer, and the current segment is rolled.
+    pub(super) fn finish(&self, context: &LaneContext) {
         let mut writer = self.writer.lock();
         if std::mem::replace(&mut writer.closed, true) {
             return;
@@ -724,8 +755,8 @@ impl Lane {
         self.roll_active();
         let unused = std::mem::take(&mut *self.next.lock());
         if unused.file.is_some() {
-            // If it stays, the next start removes it.
-            let _ = ground.disk.remove(&self.folder.join(segment::segment_name(unused.number)));
+            // If this fails, the next start removes it.
+            let _ = context.disk.remove(&self.dir.join(segment::segment_name(unused.number)));
         }
     }
 
@@ -738,6 +769,6 @@ impl Lane {
 
     /// Whether all segments below `number` are sealed.
     pub(super) fn is_sealed_below(&self, number: u32) -> bool {
-        self.files.read().range(..number).all(|(_, segment)| segment.stage == Stage::Sealed)
+        self.files.read().range(..number).all(|(_, segment)| segment.stage == SegmentStage::Sealed)
     }
 }

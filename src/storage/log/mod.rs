@@ -1,15 +1,15 @@
-//! The log: what every change is written to before anyone hears of it.
+//! The write-ahead log (WAL): every change is written here before it is acknowledged or replicated.
 //!
-//! A batch of commands appends frames under its vnodes' locks, notes how far each lane must be
-//! held, and before its replies leave waits in [`Log::hold`]. The first batch that gets there
-//! writes for all that appended meanwhile: group commit (see `group`), by its own thread, because
-//! write(2) into the page cache takes less time than a hop to another thread. Syncs take longer
-//! and have threads of their own (see `syncer`).
+//! A batch of commands appends frames under its vnodes' locks, records how far each lane must be
+//! committed, and waits in [`Log::wait_committed`] before its replies are sent. The first batch to
+//! get there writes for all that have appended meanwhile (group commit, see `group`). It writes on
+//! its own thread, because a write(2) into the page cache is faster than a hand-off to another
+//! thread. Fsyncs take longer and run on dedicated threads (see `syncer`).
 //!
-//! Invariant: a commit that [`Log::hold`] called held was written with write(2), so it survives
-//! the process, and with fsync `always` it survives the machine.
+//! Invariant: once [`Log::wait_committed`] succeeds, the commit has been written with write(2), so
+//! it survives a process crash. With fsync `always` it also survives a power loss.
 //!
-//! Picture and lanes: see `lane`; the files' format: see [`self::segment`].
+//! See `lane` for lanes and the write path, and [`self::segment`] for the file format.
 
 pub mod ahead;
 mod appending;
@@ -43,54 +43,54 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
-use crate::base::fsync::Fsync;
+use crate::base::fsync::FsyncPolicy;
 use crate::base::id::VnodeId;
 use crate::base::time::Hlc;
-use crate::ring::slot::room_for;
+use crate::ring::slot::vnode_capacity;
 
-use disk::{Disk, copy, remove_if_there};
-use frame::{HEADER_SIZE, Header};
-use group::Groups;
-use lane::{Ground, Lane, Stage, Trouble, position};
-use place::Place;
-use segment::{HEAD_SIZE, Head};
-use segments::{list, read_head};
-use syncer::{Core, Lost};
+use disk::{Disk, copy, remove_if_exists};
+use frame::{HEADER_SIZE, WalFrameHeader};
+use group::CommitGroups;
+use lane::{Lane, LaneContext, LogFault, SegmentStage, pack_position};
+use place::LogPosition;
+use segment::{SEGMENT_HEADER_SIZE, SegmentHeader};
+use segments::{list, read_header};
+use syncer::{LogCore, LostRange};
 
-/// Between two syncs of `everysec`, and between two tries after an error.
-const BEAT: Duration = Duration::from_secs(1);
+/// Interval between fsyncs with `everysec`, and between retries after an error.
+const TICK: Duration = Duration::from_secs(1);
 
-/// What does not change while a data folder lives.
+/// Parameters that are fixed for the lifetime of a data directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Layout {
-    /// Vnodes of the cluster's main ring.
+pub struct LogLayout {
+    /// Number of vnodes in the cluster's main ring.
     pub vnodes: u16,
-    /// Lanes; a vnode's lane is its number modulo this.
+    /// Number of lanes. A vnode's lane is its number modulo this.
     pub lanes: u16,
-    /// Names the cluster.
+    /// The cluster id.
     pub cluster: u64,
 }
 
-/// What the log is told at its start.
+/// Startup options of the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Options {
     /// Bytes after which a segment is sealed and the next begins.
     pub segment_size: u32,
     /// When written bytes are made durable.
-    pub fsync: Fsync,
+    pub fsync: FsyncPolicy,
 }
 
-/// Up to where each lane must be held before a batch may be answered.
+/// Per lane, the position up to which the log must be committed before a batch may be acknowledged.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Commit(SmallVec<[u64; 4]>);
+pub struct CommitPoint(SmallVec<[u64; 4]>);
 
-impl Commit {
-    /// Whether nothing must be held.
+impl CommitPoint {
+    /// Whether there is nothing to wait for.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Forgets everything.
+    /// Resets all positions.
     pub fn clear(&mut self) {
         self.0.clear();
     }
@@ -110,7 +110,7 @@ impl Commit {
     }
 }
 
-/// Why a batch is not held by the log. What it did MAY survive.
+/// Why a batch could not be committed. Its writes MAY still survive.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LogError(pub String);
 
@@ -124,29 +124,29 @@ impl std::error::Error for LogError {}
 
 /// A sealed segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct SegmentView {
+pub struct SegmentInfo {
     /// Its number within the lane.
     pub number: u32,
-    /// Its bytes.
+    /// Its length in bytes.
     pub len: u64,
 }
 
-/// How the log fares, for the operator. Counts are since the start.
+/// Errors and statistics of the log, for operators. Counters start at zero with the process.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Health {
-    /// Why writes or the reservation of space fail, if they do at the moment.
+pub struct LogHealth {
+    /// Why writes or space reservations are currently failing, if they are.
     pub write_error: Option<String>,
-    /// Why syncs fail, if they do at the moment.
+    /// Why fsyncs are currently failing, if they are.
     pub sync_error: Option<String>,
     /// Calls of write(2).
     pub writes: u64,
-    /// Those that failed.
+    /// Failed writes.
     pub failed_writes: u64,
     /// Calls of fdatasync(2).
     pub syncs: u64,
-    /// Those that failed.
+    /// Failed fsyncs.
     pub failed_syncs: u64,
-    /// Those that took more than two seconds.
+    /// Fsyncs that took more than two seconds.
     pub delayed_syncs: u64,
     /// Bytes appended and not written.
     pub pending_bytes: u64,
@@ -154,81 +154,82 @@ pub struct Health {
     pub unsynced_bytes: u64,
 }
 
-/// See the head of this file.
+/// A node's write-ahead log: a set of lanes, and the threads that sync them.
 #[derive(Debug)]
 pub struct Log {
-    folder: PathBuf,
-    layout: Layout,
+    dir: PathBuf,
+    layout: LogLayout,
     fsync: AtomicU8,
-    has_begun: AtomicBool,
-    core: Arc<Core>,
+    is_started: AtomicBool,
+    core: Arc<LogCore>,
     /// For each vnode, the end of its newest frame.
     appended: Box<[AtomicU64]>,
-    groups: Groups,
+    groups: CommitGroups,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
 impl Log {
-    /// Opens the log in `folder`, which is made if it is not there, and lists what it holds.
-    /// Nothing can be appended before [`Log::begin`], and no file is made or changed.
+    /// Opens the log in `dir`, creating the directory if necessary, and lists its segments. No file
+    /// is created or changed, and nothing can be appended before [`Log::start`].
     ///
     /// # Errors
-    /// The folder cannot be read; it holds the log of another cluster, other vnodes or other
-    /// lanes, or of another version of the program (`InvalidData`). A damaged segment is no
-    /// error: it is for the recovery.
+    /// The directory cannot be read, or holds a log with another cluster id, vnode count, lane
+    /// count or format version (`InvalidData`). A corrupt segment is not an error here; recovery
+    /// handles it.
     pub fn open(
         disk: Arc<dyn Disk>,
-        folder: PathBuf,
-        layout: Layout,
+        dir: PathBuf,
+        layout: LogLayout,
         options: Options,
     ) -> io::Result<Arc<Log>> {
-        Log::open_with_beat(disk, folder, layout, options, BEAT)
+        Log::open_with_tick(disk, dir, layout, options, TICK)
     }
 
-    /// [`Log::open`] with another beat than a second.
-    pub(crate) fn open_with_beat(
+    /// [`Log::open`] with a tick other than one second.
+    pub(crate) fn open_with_tick(
         disk: Arc<dyn Disk>,
-        folder: PathBuf,
-        layout: Layout,
+        dir: PathBuf,
+        layout: LogLayout,
         options: Options,
-        beat: Duration,
+        tick: Duration,
     ) -> io::Result<Arc<Log>> {
-        let Layout { vnodes, lanes, cluster } = layout;
-        let head = Head { lane: 0, vnodes, lanes, number: 0, ceiling: Hlc::ZERO, cluster };
+        let LogLayout { vnodes, lanes, cluster } = layout;
+        let head = SegmentHeader { lane: 0, vnodes, lanes, number: 0, ceiling: Hlc::ZERO, cluster };
         let open_lane = |number| {
-            let path = folder.join(segment::lane_folder(number));
-            disk.create_folder(&path)?;
-            let files = list(&*disk, &path, &Head { lane: number, ..head })?;
-            Ok(Lane::new(number, &folder, files))
+            let path = dir.join(segment::lane_dir(number));
+            disk.create_dir(&path)?;
+            let files = list(&*disk, &path, &SegmentHeader { lane: number, ..head })?;
+            Ok(Lane::new(number, &dir, files))
         };
         let lanes = (0..lanes).map(open_lane).collect::<io::Result<_>>()?;
-        let core = Core {
-            ground: Ground::new(disk, head, options.segment_size, beat),
+        let core = LogCore {
+            context: LaneContext::new(disk, head, options.segment_size, tick),
             lanes,
-            syncs_at_beat: AtomicBool::new(false),
-            lost: RwLock::default(),
+            syncs_on_tick: AtomicBool::new(false),
+            failed_sync_hook: RwLock::default(),
         };
         let log = Log {
-            folder,
+            dir,
             layout,
             fsync: AtomicU8::new(0),
-            has_begun: AtomicBool::new(false),
+            is_started: AtomicBool::new(false),
             core: Arc::new(core),
-            appended: (0..room_for(vnodes)).map(|_| AtomicU64::new(0)).collect(),
-            groups: Groups::default(),
+            appended: (0..vnode_capacity(vnodes)).map(|_| AtomicU64::new(0)).collect(),
+            groups: CommitGroups::default(),
             threads: Mutex::default(),
         };
         log.set_fsync(options.fsync);
         Ok(Arc::new(log))
     }
 
-    /// The lanes of the log in `folder`, by the first segment that tells; `None` if none does.
+    /// The lane count of the log in `dir`, from the first readable segment header; `None` if there
+    /// is none.
     ///
     /// # Errors
-    /// The folder is there and cannot be read.
-    pub fn lanes_in(disk: &dyn Disk, folder: &Path) -> io::Result<Option<u16>> {
-        for lane in unless_missing(disk.list(folder))? {
-            let lane = folder.join(lane);
+    /// The directory exists but cannot be read.
+    pub fn lanes_in(disk: &dyn Disk, dir: &Path) -> io::Result<Option<u16>> {
+        for lane in unless_missing(disk.list(dir))? {
+            let lane = dir.join(lane);
             if !lane.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"lane-")) {
                 continue;
             }
@@ -236,7 +237,7 @@ impl Log {
                 if segment::segment_number(&name).is_none() {
                     continue;
                 }
-                if let Ok(head) = read_head(&*disk.open(&lane.join(name))?)? {
+                if let Ok(head) = read_header(&*disk.open(&lane.join(name))?)? {
                     return Ok(Some(head.lanes));
                 }
             }
@@ -244,41 +245,43 @@ impl Log {
         Ok(None)
     }
 
-    /// Begins a fresh segment in every lane. `ceiling`: no dot that was issued or seen is above.
-    /// Makes what the folder holds durable, since an earlier process may have died before it did.
+    /// Starts a new segment in every lane. `ceiling` is an upper bound on the timestamps of all
+    /// dots issued or seen. Also syncs the existing files, since the previous process may have
+    /// crashed before doing so.
     ///
     /// # Errors
-    /// The disk fails. Nothing can be appended. A full disk is no error: see [`Log::refusal`].
-    pub fn begin(&self, ceiling: Hlc) -> io::Result<()> {
+    /// A disk error; nothing can be appended. A full disk is not an error: see
+    /// [`Log::write_error`].
+    pub fn start(&self, ceiling: Hlc) -> io::Result<()> {
         self.raise_ceiling(ceiling);
         for lane in &self.core.lanes {
             if let Some(newest) = lane.files.read().values().next_back() {
-                // A process that was killed left the room that it had set aside there. If it cannot be
-                // given back, compaction does it.
+                // A killed process leaves preallocated space behind. If releasing it fails here,
+                // compaction frees it later.
                 let _ = newest.file.set_len(newest.len);
             }
             for segment in lane.files.read().values() {
                 segment.file.sync()?;
             }
-            lane.begin(&self.core.ground, self.first_number(lane)?)?;
+            lane.start(&self.core.context, self.first_segment_number(lane)?)?;
         }
-        self.disk().sync_folder(&self.folder)?;
-        if let Some(above) = self.folder.parent() {
-            self.disk().sync_folder(above)?;
+        self.disk().sync_dir(&self.dir)?;
+        if let Some(parent) = self.dir.parent() {
+            self.disk().sync_dir(parent)?;
         }
         syncer::start(&self.core, &mut self.threads.lock())?;
-        self.has_begun.store(true, Ordering::Release);
+        self.is_started.store(true, Ordering::Release);
         Ok(())
     }
 
-    /// The number of the first segment of this start. What an earlier one prepared and did not
-    /// use, or did not finish, is removed.
-    fn first_number(&self, lane: &Lane) -> io::Result<u32> {
+    /// The number of this start's first segment. Removes unused preallocated segments and temporary
+    /// files of the previous process.
+    fn first_segment_number(&self, lane: &Lane) -> io::Result<u32> {
         let newest = lane.files.read().keys().next_back().copied().unwrap_or(0);
-        for name in self.disk().list(&lane.folder)? {
+        for name in self.disk().list(&lane.dir)? {
             let is_unused = segment::segment_number(&name).is_some_and(|number| number > newest);
-            if is_unused || segment::is_draft(&name) {
-                self.disk().remove(&lane.folder.join(name))?;
+            if is_unused || segment::is_temp(&name) {
+                self.disk().remove(&lane.dir.join(name))?;
             }
         }
         Ok(newest + 1)
@@ -291,7 +294,7 @@ impl Log {
 
     /// The vnodes of a lane.
     pub(super) fn vnodes_of(&self, lane: usize) -> impl Iterator<Item = VnodeId> + '_ {
-        (0..room_for(self.layout.vnodes))
+        (0..vnode_capacity(self.layout.vnodes))
             .map(VnodeId)
             .filter(move |vnode| self.lane(*vnode) == lane)
     }
@@ -300,169 +303,175 @@ impl Log {
         &self.core.lanes[self.lane(vnode)]
     }
 
-    /// Whether the frame at `place` can be read from its file.
-    pub fn is_written(&self, vnode: VnodeId, place: Place) -> bool {
+    /// Whether the frame at `position` can be read from its file.
+    pub fn is_written(&self, vnode: VnodeId, position: LogPosition) -> bool {
         let lane = self.lane_of(vnode);
-        // Before the first write of this start, only earlier segments have frames.
+        // Before the first write since startup, only earlier segments have frames.
         let written = lane.written();
-        position(place.segment, place.offset) < written || written == 0
+        pack_position(position.segment, position.offset) < written || written == 0
     }
 
-    /// Notes that what was done or seen in `vnode` so far must be held.
-    pub fn note(&self, vnode: VnodeId, commit: &mut Commit) {
+    /// Extends `commit` to cover everything appended to `vnode` so far, whether the caller wrote or
+    /// only read it.
+    pub fn extend_commit(&self, vnode: VnodeId, commit: &mut CommitPoint) {
         commit.raise(self.lane(vnode), self.appended[vnode.index()].load(Ordering::Acquire));
     }
 
-    /// Whether all of `commit` is held: written, and durable if fsync is `always`.
-    pub fn holds(&self, commit: &Commit) -> bool {
-        let is_durable = self.fsync() != Fsync::Always
-            || commit.lanes(self).all(|(lane, position)| lane.tide.durable() >= position);
+    /// Whether all of `commit` is committed: written, and also durable if fsync is `always`.
+    pub fn is_committed(&self, commit: &CommitPoint) -> bool {
+        let is_durable = self.fsync() != FsyncPolicy::Always
+            || commit.lanes(self).all(|(lane, position)| lane.sync_watermark.durable() >= position);
         is_durable && self.has_written(commit)
     }
 
-    fn has_written(&self, commit: &Commit) -> bool {
+    fn has_written(&self, commit: &CommitPoint) -> bool {
         commit.lanes(self).all(|(lane, position)| lane.written() >= position)
     }
 
-    /// Writes all of `commit`; it is not durable by that.
+    /// Writes all of `commit`, without making it durable.
     ///
     /// # Errors
-    /// A write failed; it is tried again.
-    pub(super) fn write_out(&self, commit: &Commit) -> Result<(), LogError> {
+    /// A write failed. It will be retried.
+    pub(super) fn write_out(&self, commit: &CommitPoint) -> Result<(), LogError> {
         for (lane, position) in commit.lanes(self) {
-            lane.write_out(&self.core.ground, position, false).map_err(LogError)?;
+            lane.write_out(&self.core.context, position, false).map_err(LogError)?;
         }
         Ok(())
     }
 
-    /// Waits until all of `commit` is held. Writes what is not written yet, for everyone who
-    /// appended in the meantime.
+    /// Waits until all of `commit` is committed. Writes whatever is pending, including the frames
+    /// of other batches.
     ///
     /// # Errors
-    /// A write or a sync failed. What was to be held MAY survive; it is tried again.
-    pub async fn hold(&self, commit: &Commit) -> Result<(), LogError> {
-        if self.holds(commit) {
+    /// A write or an fsync failed. The frames MAY still survive; they will be retried.
+    pub async fn wait_committed(&self, commit: &CommitPoint) -> Result<(), LogError> {
+        if self.is_committed(commit) {
             return Ok(());
         }
-        while let Some(lead) = self.groups.lead(|| self.has_written(commit)).await {
+        while let Some(leader) = self.groups.become_leader(|| self.has_written(commit)).await {
             let written = self.write_out(commit);
-            drop(lead);
+            drop(leader);
             written?;
         }
-        if self.fsync() == Fsync::Always {
-            self.ask_for(commit);
+        if self.fsync() == FsyncPolicy::Always {
+            self.request_sync(commit);
             for (lane, position) in commit.lanes(self) {
-                let reached = lane.tide.reach(position).await;
-                reached.map_err(|ebb| LogError(ebb.text().to_owned()))?;
+                let reached = lane.sync_watermark.wait_durable(position).await;
+                reached.map_err(|error| LogError(error.text().to_owned()))?;
             }
         }
         Ok(())
     }
 
-    /// [`Log::hold`] for threads that may be held up.
+    /// Blocking version of [`Log::wait_committed`].
     ///
     /// # Errors
-    /// As [`Log::hold`].
-    pub fn hold_blocking(&self, commit: &Commit) -> Result<(), LogError> {
+    /// As [`Log::wait_committed`].
+    pub fn wait_committed_blocking(&self, commit: &CommitPoint) -> Result<(), LogError> {
         self.write_out(commit)?;
-        if self.fsync() == Fsync::Always { self.reach_blocking(commit) } else { Ok(()) }
-    }
-
-    /// Has all lanes sync side by side.
-    fn ask_for(&self, commit: &Commit) {
-        for (lane, position) in commit.lanes(self) {
-            lane.tide.ask(position);
+        if self.fsync() == FsyncPolicy::Always {
+            self.wait_durable_blocking(commit)
+        } else {
+            Ok(())
         }
     }
 
-    fn reach_blocking(&self, commit: &Commit) -> Result<(), LogError> {
-        self.ask_for(commit);
+    /// Asks all lanes to sync in parallel.
+    fn request_sync(&self, commit: &CommitPoint) {
         for (lane, position) in commit.lanes(self) {
-            let reached = lane.tide.reach_blocking(position);
-            reached.map_err(|ebb| LogError(ebb.text().to_owned()))?;
+            lane.sync_watermark.request_sync(position);
+        }
+    }
+
+    fn wait_durable_blocking(&self, commit: &CommitPoint) -> Result<(), LogError> {
+        self.request_sync(commit);
+        for (lane, position) in commit.lanes(self) {
+            let reached = lane.sync_watermark.wait_durable_blocking(position);
+            reached.map_err(|error| LogError(error.text().to_owned()))?;
         }
         Ok(())
     }
 
-    /// Why nothing can be written at the moment, if so: writes are to be refused.
-    pub fn refusal(&self) -> Option<String> {
-        self.core.ground.trouble()
+    /// Why the log is not writable at the moment, if so. Client writes must then be rejected.
+    pub fn write_error(&self) -> Option<String> {
+        self.core.context.fault()
     }
 
-    /// The payload of the frame at `place`, which is written, of about `size` bytes in all. May
-    /// wait for the disk.
+    /// Reads the payload of the frame at `position`, whose total size is about `size` bytes. May
+    /// block on disk I/O.
     ///
     /// # Errors
-    /// The segment is gone (`NotFound`: the key has moved), the frame is damaged (`InvalidData`),
-    /// or the disk fails.
-    pub fn read(&self, vnode: VnodeId, place: Place, size: usize) -> io::Result<Vec<u8>> {
-        self.write_before_read(vnode, place)?;
-        let file = self.lane_of(vnode).file(place.segment)?;
+    /// The segment has been removed (`NotFound`: the key was relocated), the frame is corrupt
+    /// (`InvalidData`), or the disk fails.
+    pub fn read(&self, vnode: VnodeId, position: LogPosition, size: usize) -> io::Result<Vec<u8>> {
+        self.write_before_read(vnode, position)?;
+        let file = self.lane_of(vnode).file(position.segment)?;
         let mut read = |offset, buffer: &mut [u8]| file.read_at(offset, buffer).map(Some);
-        let payload = read_frame(vnode, place, size, &mut read, || file.len())?;
+        let payload = read_frame(vnode, position, size, &mut read, || file.len())?;
         Ok(payload.expect("a read that may wait has an answer"))
     }
 
-    /// The same if it is in the system's memory; `None` if the disk would have to be waited for.
+    /// Reads the payload only if it is in the page cache; `None` if the read would block.
     ///
     /// # Errors
     /// As [`Log::read`].
-    pub fn read_now(
+    pub fn read_if_cached(
         &self,
         vnode: VnodeId,
-        place: Place,
+        position: LogPosition,
         size: usize,
     ) -> io::Result<Option<Vec<u8>>> {
-        self.write_before_read(vnode, place)?;
-        let file = self.lane_of(vnode).file(place.segment)?;
-        let mut read = |offset, buffer: &mut [u8]| file.read_now(offset, buffer);
-        read_frame(vnode, place, size, &mut read, || file.len())
+        self.write_before_read(vnode, position)?;
+        let file = self.lane_of(vnode).file(position.segment)?;
+        let mut read = |offset, buffer: &mut [u8]| file.read_if_cached(offset, buffer);
+        read_frame(vnode, position, size, &mut read, || file.len())
     }
 
-    /// A cold key's frame is not written yet when compaction has just moved it.
-    fn write_before_read(&self, vnode: VnodeId, place: Place) -> io::Result<()> {
-        if self.is_written(vnode, place) {
+    /// Writes the frame if it is still buffered, as a cold key's is just after compaction has moved
+    /// it.
+    fn write_before_read(&self, vnode: VnodeId, position: LogPosition) -> io::Result<()> {
+        if self.is_written(vnode, position) {
             return Ok(());
         }
-        let upto = position(place.segment, place.offset.saturating_add(1));
-        let written = self.lane_of(vnode).write_out(&self.core.ground, upto, false);
+        let upto = pack_position(position.segment, position.offset.saturating_add(1));
+        let written = self.lane_of(vnode).write_out(&self.core.context, upto, false);
         written.map_err(io::Error::other)
     }
 
-    /// No dot that was issued or seen is above `hlc`, as far as the caller knows.
+    /// Raises the upper bound on the timestamps of all dots issued or seen to at least `hlc`.
     pub fn raise_ceiling(&self, hlc: Hlc) {
-        self.core.ground.raise_ceiling(hlc);
+        self.core.context.raise_ceiling(hlc);
     }
 
-    /// Asks `source` for the ceiling whenever a segment begins: no dot that was issued or seen
-    /// is above what it returns. No vnode's lock may be taken by it.
-    pub fn ask_ceiling_of(&self, source: impl Fn() -> Hlc + Send + Sync + 'static) {
-        self.core.ground.ask_ceiling_of(Box::new(source));
+    /// Sets the callback that is asked for the ceiling whenever a segment starts. It returns an
+    /// upper bound on the timestamps of all dots issued or seen, and must not take a vnode's lock.
+    pub fn set_ceiling_source(&self, source: impl Fn() -> Hlc + Send + Sync + 'static) {
+        self.core.context.set_ceiling_source(Box::new(source));
     }
 
-    /// After a failed sync, `hook` is to append again all that memory holds of the lost frames.
-    /// It runs on a thread of its own, may take vnodes' locks, and must not wait for durability
-    /// ([`Log::sync`], or [`Log::hold`] with fsync `always`), since that is where it is made.
-    /// What is appended when it returns stands for what was lost: once that is durable, the lost
-    /// part counts as durable too.
-    pub fn on_lost_sync(&self, hook: impl Fn(Lost) + Send + Sync + 'static) {
-        *self.core.lost.write() = Some(Box::new(hook));
+    /// Sets the `hook` that, after a failed fsync, appends the in-memory state of the possibly lost
+    /// frames again. It runs on the lane's sync thread: it may take vnode locks, but must not wait
+    /// for durability ([`Log::sync`], or [`Log::wait_committed`] with fsync `always`). Everything
+    /// appended by the time it returns replaces the lost range: once that is durable, the lost
+    /// range counts as durable too.
+    pub fn on_failed_sync(&self, hook: impl Fn(LostRange) + Send + Sync + 'static) {
+        *self.core.failed_sync_hook.write() = Some(Box::new(hook));
     }
 
     /// The sealed segments of a lane, oldest first.
-    pub fn segments(&self, lane: usize) -> Vec<SegmentView> {
+    pub fn segments(&self, lane: usize) -> Vec<SegmentInfo> {
         let files = self.core.lanes[lane].files.read();
-        let sealed = files.iter().filter(|(_, segment)| segment.stage == Stage::Sealed);
-        sealed.map(|(&number, segment)| SegmentView { number, len: segment.len }).collect()
+        let sealed = files.iter().filter(|(_, segment)| segment.stage == SegmentStage::Sealed);
+        sealed.map(|(&number, segment)| SegmentInfo { number, len: segment.len }).collect()
     }
 
-    /// Whether a sync of a segment has failed: what it lost was appended again after it.
-    pub(super) fn has_lost(&self, lane: usize, number: u32) -> bool {
+    /// Whether an fsync of a segment has failed. Whatever it lost was appended again later.
+    pub(super) fn has_failed_sync(&self, lane: usize, number: u32) -> bool {
         let files = self.core.lanes[lane].files.read();
-        files.get(&number).is_some_and(|segment| segment.lost)
+        files.get(&number).is_some_and(|segment| segment.sync_failed)
     }
 
-    /// Bytes of a segment that are written, be it sealed or not; `None` if there is none.
+    /// Bytes written to a segment, sealed or not; `None` if it does not exist.
     pub(super) fn segment_len(&self, lane: usize, number: u32) -> Option<u64> {
         self.core.lanes[lane].len_of(number)
     }
@@ -472,7 +481,8 @@ impl Log {
         self.core.lanes.len()
     }
 
-    /// Changes the size of a lane's segments, in bytes, from the next on that is not prepared yet.
+    /// Sets a lane's segment size in bytes, starting with the next segment that is not yet
+    /// preallocated.
     pub(super) fn set_segment_size(&self, lane: usize, bytes: u32) {
         self.core.lanes[lane].set_segment_size(bytes);
     }
@@ -482,12 +492,13 @@ impl Log {
         self.core.lanes[lane].bytes()
     }
 
-    /// Bytes that can still be appended to a lane with room set aside for them.
-    pub fn room(&self, lane: usize) -> u64 {
-        self.core.lanes[lane].room()
+    /// Bytes of preallocated space left in a lane.
+    pub fn reserved_space(&self, lane: usize) -> u64 {
+        self.core.lanes[lane].reserved_space()
     }
 
-    /// Reads from a segment until `buffer` is full or the segment ends; says how much.
+    /// Reads from a segment until `buffer` is full or the segment ends, and returns the number of
+    /// bytes read.
     ///
     /// # Errors
     /// There is no such segment (`NotFound`), or the disk fails.
@@ -501,23 +512,25 @@ impl Log {
         self.core.lanes[lane].file(number)?.read_at(offset, buffer)
     }
 
-    /// Cuts a sealed segment, durably. One that a snapshot has too stays there as it is.
+    /// Durably truncates a sealed segment. If a snapshot shares the file, the snapshot's copy is
+    /// unchanged.
     ///
     /// # Errors
-    /// It is not sealed or not there (`NotFound`), or the disk fails.
+    /// The segment is not sealed or does not exist (`NotFound`), or the disk fails.
     pub fn truncate(&self, lane: usize, number: u32, len: u64) -> io::Result<()> {
-        let Lane { folder, files, .. } = &self.core.lanes[lane];
+        let Lane { dir, files, .. } = &self.core.lanes[lane];
         let mut files = files.write();
-        let segment = files.get_mut(&number).filter(|segment| segment.stage == Stage::Sealed);
+        let segment =
+            files.get_mut(&number).filter(|segment| segment.stage == SegmentStage::Sealed);
         let segment = segment.ok_or(io::ErrorKind::NotFound)?;
         if segment.file.is_linked()? {
             let name = segment::segment_name(number);
-            let draft = folder.join(segment::draft_name(&name));
-            remove_if_there(&**self.disk(), &draft)?;
+            let temp_path = dir.join(segment::temp_name(&name));
+            remove_if_exists(&**self.disk(), &temp_path)?;
             let read = |offset, buffer: &mut [u8]| segment.file.read_at(offset, buffer);
-            let own = copy(&**self.disk(), read, &draft, len)?;
-            self.disk().rename(&draft, &folder.join(name))?;
-            self.disk().sync_folder(folder)?;
+            let own = copy(&**self.disk(), read, &temp_path, len)?;
+            self.disk().rename(&temp_path, &dir.join(name))?;
+            self.disk().sync_dir(dir)?;
             segment.file = own;
         } else {
             segment.file.set_len(len)?;
@@ -526,131 +539,134 @@ impl Log {
         segment.file.sync()
     }
 
-    /// Removes a sealed segment, durably: segments go in the order in which they are removed.
+    /// Durably removes a sealed segment, so that removals reach the disk in call order.
     ///
     /// # Errors
-    /// It is not sealed or not there (`NotFound`), or the disk fails.
+    /// The segment is not sealed or does not exist (`NotFound`), or the disk fails.
     pub fn remove(&self, lane: usize, number: u32) -> io::Result<()> {
         let lane = &self.core.lanes[lane];
         {
             let mut files = lane.files.write();
-            let segment = files.get(&number).filter(|segment| segment.stage == Stage::Sealed);
+            let segment =
+                files.get(&number).filter(|segment| segment.stage == SegmentStage::Sealed);
             segment.ok_or(io::ErrorKind::NotFound)?;
-            self.disk().remove(&lane.folder.join(segment::segment_name(number)))?;
+            self.disk().remove(&lane.dir.join(segment::segment_name(number)))?;
             files.remove(&number);
         }
-        if self.lacks_room() {
-            self.core.ground.call_keeper();
+        if self.lacks_space() {
+            self.core.context.wake_maintenance();
         }
-        self.disk().sync_folder(&lane.folder)
+        self.disk().sync_dir(&lane.dir)
     }
 
-    /// Seals the active segments of all lanes, cut at one moment, but for those that hold no
-    /// frame. Returns for each lane the number of the segment that comes next. May wait for the
-    /// disk.
+    /// Seals the active segments of all lanes at the same instant, except those without frames.
+    /// Returns the number of each lane's next segment. May block on disk I/O.
     ///
     /// # Errors
-    /// There is no room for the next segments, and nothing was sealed; or a write or a sync failed.
+    /// There is no space for the next segments, and nothing was sealed; or a write or an fsync
+    /// failed.
     pub fn roll(&self) -> io::Result<Vec<u32>> {
         let lanes = &self.core.lanes;
-        // What is left of the active segments is all that compaction has on a full disk.
-        lanes.iter().try_for_each(|lane| lane.make_ready(&self.core.ground))?;
-        let failures: Vec<u64> = lanes.iter().map(|lane| lane.tide.failures()).collect();
+        // Reserve first: on a full disk, the rest of the active segments is all the space that
+        // compaction has.
+        lanes.iter().try_for_each(|lane| lane.ensure_next_reserved(&self.core.context))?;
+        let failures: Vec<u64> = lanes.iter().map(|lane| lane.sync_watermark.failures()).collect();
         let numbers = Lane::roll_all(lanes);
         for ((lane, &number), failures) in lanes.iter().zip(&numbers).zip(failures) {
-            let start = position(number, HEAD_SIZE as u32);
-            lane.write_out(&self.core.ground, start, false).map_err(io::Error::other)?;
-            let sealed = lane.tide.wait_until(failures, || lane.is_sealed_below(number));
-            sealed.map_err(|ebb| io::Error::other(ebb.text()))?;
+            let start = pack_position(number, SEGMENT_HEADER_SIZE as u32);
+            lane.write_out(&self.core.context, start, false).map_err(io::Error::other)?;
+            let sealed = lane.sync_watermark.wait_until(failures, || lane.is_sealed_below(number));
+            sealed.map_err(|error| io::Error::other(error.text()))?;
         }
         Ok(numbers)
     }
 
-    /// Waits until all that was appended so far is durable.
+    /// Waits until everything appended so far is durable.
     ///
     /// # Errors
-    /// A write or a sync failed.
+    /// A write or an fsync failed.
     pub fn sync(&self) -> Result<(), LogError> {
-        let commit = Commit(self.core.lanes.iter().map(Lane::appended).collect());
+        let commit = CommitPoint(self.core.lanes.iter().map(Lane::appended).collect());
         self.write_out(&commit)?;
-        self.reach_blocking(&commit)
+        self.wait_durable_blocking(&commit)
     }
 
-    /// The same of one lane.
+    /// Waits until everything appended to one lane so far is durable.
     ///
     /// # Errors
     /// As [`Log::sync`].
     pub(super) fn sync_lane(&self, lane: usize) -> Result<(), LogError> {
-        let mut commit = Commit::default();
+        let mut commit = CommitPoint::default();
         commit.raise(lane, self.core.lanes[lane].appended());
         self.write_out(&commit)?;
-        self.reach_blocking(&commit)
+        self.wait_durable_blocking(&commit)
     }
 
-    /// Whether writes fail at the moment, or no room can be set aside for them.
-    pub(super) fn lacks_room(&self) -> bool {
-        self.core.ground.trouble_of(|trouble| trouble != Trouble::Sync).is_some()
+    /// Whether writes or space reservations are currently failing.
+    pub(super) fn lacks_space(&self) -> bool {
+        self.core.context.fault_of(|fault| fault != LogFault::Sync).is_some()
     }
 
-    /// Waits until a lane has written all but so many bytes. `false`: the log was closed meanwhile.
-    pub(super) fn drain(&self, lane: usize, most: u64) -> bool {
-        self.core.lanes[lane].drain(&self.core.ground, most)
+    /// Waits until at most `pending_max` bytes of a lane are unwritten. Returns `false` if the log
+    /// was closed meanwhile.
+    pub(super) fn drain(&self, lane: usize, pending_max: u64) -> bool {
+        self.core.lanes[lane].drain(&self.core.context, pending_max)
     }
 
-    /// Bytes appended to a lane since [`Log::begin`].
+    /// Bytes appended to a lane since [`Log::start`].
     pub fn appended(&self, lane: usize) -> u64 {
         self.core.lanes[lane].bytes_appended()
     }
 
-    /// The head that a segment has which begins now.
-    pub(super) fn head(&self, lane: usize, number: u32) -> Head {
-        let Ground { head, .. } = &self.core.ground;
-        Head { lane: lane as u16, number, ceiling: self.core.ground.ceiling(), ..*head }
+    /// The header for a segment that starts now.
+    pub(super) fn segment_header(&self, lane: usize, number: u32) -> SegmentHeader {
+        let LaneContext { head, .. } = &self.core.context;
+        SegmentHeader { lane: lane as u16, number, ceiling: self.core.context.ceiling(), ..*head }
     }
 
-    /// What its folder was made with.
-    pub fn layout(&self) -> Layout {
+    /// The layout that the log was created with.
+    pub fn layout(&self) -> LogLayout {
         self.layout
     }
 
-    /// Where it lies.
-    pub fn folder(&self) -> &Path {
-        &self.folder
+    /// The log directory.
+    pub fn dir(&self) -> &Path {
+        &self.dir
     }
 
-    /// What it lies on.
+    /// The file system that the log is on.
     pub fn disk(&self) -> &Arc<dyn Disk> {
-        &self.core.ground.disk
+        &self.core.context.disk
     }
 
-    /// When written bytes are made durable.
-    pub fn fsync(&self) -> Fsync {
-        const ALWAYS: u8 = Fsync::Always as u8;
-        const EVERYSEC: u8 = Fsync::Everysec as u8;
+    /// The fsync policy.
+    pub fn fsync(&self) -> FsyncPolicy {
+        const ALWAYS: u8 = FsyncPolicy::Always as u8;
+        const EVERYSEC: u8 = FsyncPolicy::Everysec as u8;
         match self.fsync.load(Ordering::Acquire) {
-            ALWAYS => Fsync::Always,
-            EVERYSEC => Fsync::Everysec,
-            _ => Fsync::No,
+            ALWAYS => FsyncPolicy::Always,
+            EVERYSEC => FsyncPolicy::Everysec,
+            _ => FsyncPolicy::No,
         }
     }
 
-    /// Changes when written bytes are made durable; for what is not held yet, at once.
-    pub fn set_fsync(&self, fsync: Fsync) {
+    /// Changes the fsync policy. It applies at once to everything not yet committed.
+    pub fn set_fsync(&self, fsync: FsyncPolicy) {
         self.fsync.store(fsync as u8, Ordering::Release);
-        self.core.syncs_at_beat.store(fsync != Fsync::No, Ordering::Release);
+        self.core.syncs_on_tick.store(fsync != FsyncPolicy::No, Ordering::Release);
         for lane in &self.core.lanes {
-            lane.tide.ask_look();
+            lane.sync_watermark.request_recheck();
         }
     }
 
-    /// How it fares.
-    pub fn health(&self) -> Health {
-        let Ground { counts, .. } = &self.core.ground;
-        let trouble_of = |kind: fn(Trouble) -> bool| self.core.ground.trouble_of(kind);
+    /// Current errors and statistics.
+    pub fn health(&self) -> LogHealth {
+        let LaneContext { counts, .. } = &self.core.context;
+        let fault_of = |kind: fn(LogFault) -> bool| self.core.context.fault_of(kind);
         let sum = |of: fn(&Lane) -> u64| self.core.lanes.iter().map(of).sum();
-        Health {
-            write_error: trouble_of(|trouble| trouble != Trouble::Sync),
-            sync_error: trouble_of(|trouble| trouble == Trouble::Sync),
+        LogHealth {
+            write_error: fault_of(|fault| fault != LogFault::Sync),
+            sync_error: fault_of(|fault| fault == LogFault::Sync),
             writes: counts.writes.load(Ordering::Relaxed),
             failed_writes: counts.failed_writes.load(Ordering::Relaxed),
             syncs: counts.syncs.load(Ordering::Relaxed),
@@ -661,30 +677,32 @@ impl Log {
         }
     }
 
-    /// Writes, syncs and trims. Nothing that is appended after will be held.
+    /// Writes, syncs and trims all segments. Nothing appended afterwards will be committed.
     ///
     /// # Errors
-    /// A write or a sync failed: not everything is durable. The log is closed all the same.
+    /// A write or an fsync failed, so not everything is durable. The log is closed anyway.
     pub fn close(&self) -> Result<(), LogError> {
         let closed =
-            if self.has_begun.swap(false, Ordering::AcqRel) { self.settle_all() } else { Ok(()) };
+            if self.is_started.swap(false, Ordering::AcqRel) { self.seal_all() } else { Ok(()) };
         self.stop();
         closed
     }
 
-    fn settle_all(&self) -> Result<(), LogError> {
-        let failures: Vec<u64> = self.core.lanes.iter().map(|lane| lane.tide.failures()).collect();
+    fn seal_all(&self) -> Result<(), LogError> {
+        let failures: Vec<u64> =
+            self.core.lanes.iter().map(|lane| lane.sync_watermark.failures()).collect();
         let finish = |lane: &Lane| {
             lane.append_end();
-            let written = lane.write_out(&self.core.ground, lane.appended(), true);
-            lane.finish(&self.core.ground);
+            let written = lane.write_out(&self.core.context, lane.appended(), true);
+            lane.finish(&self.core.context);
             written
         };
         let written: Vec<_> = self.core.lanes.iter().map(finish).collect();
         written.into_iter().collect::<Result<(), String>>().map_err(LogError)?;
         for (lane, failures) in self.core.lanes.iter().zip(failures) {
-            let sealed = lane.tide.wait_until(failures, || lane.is_sealed_below(u32::MAX));
-            sealed.map_err(|ebb| LogError(ebb.text().to_owned()))?;
+            let sealed =
+                lane.sync_watermark.wait_until(failures, || lane.is_sealed_below(u32::MAX));
+            sealed.map_err(|error| LogError(error.text().to_owned()))?;
         }
         Ok(())
     }
@@ -692,7 +710,7 @@ impl Log {
     fn stop(&self) {
         self.core.stop();
         for thread in self.threads.lock().drain(..) {
-            // The hook of a lost sync may hold the last of this.
+            // The failed-sync hook may drop the last reference, and a thread cannot join itself.
             if thread.thread().id() != thread::current().id() {
                 let _ = thread.join();
             }
@@ -701,7 +719,7 @@ impl Log {
 }
 
 impl Drop for Log {
-    /// Ends the threads. What is pending is forgotten, as if the process died; see [`Log::close`].
+    /// Stops the threads. Pending frames are discarded, as in a crash; see [`Log::close`].
     fn drop(&mut self) {
         self.stop();
     }
@@ -714,36 +732,37 @@ fn unless_missing(names: io::Result<Vec<String>>) -> io::Result<Vec<String>> {
     }
 }
 
-fn damaged(place: Place) -> io::Error {
-    let Place { segment, offset } = place;
+fn corrupt_frame_error(position: LogPosition) -> io::Error {
+    let LogPosition { segment, offset } = position;
     let text = format!("the frame at {offset} of segment {segment} is damaged");
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-/// Reads a frame in one step if it has at most `size` bytes, else in two.
+/// Reads a frame with one read if it has at most `size` bytes, otherwise with two.
 fn read_frame(
     vnode: VnodeId,
-    place: Place,
+    position: LogPosition,
     size: usize,
     read: &mut impl FnMut(u64, &mut [u8]) -> io::Result<Option<usize>>,
     file_len: impl FnOnce() -> io::Result<u64>,
 ) -> io::Result<Option<Vec<u8>>> {
-    let offset = u64::from(place.offset);
+    let offset = u64::from(position.offset);
     let mut frame = vec![0; size.max(HEADER_SIZE)];
     let Some(len) = read(offset, &mut frame)? else { return Ok(None) };
-    let header = Header::read(&frame[..len]).ok_or_else(|| damaged(place))?;
+    let header =
+        WalFrameHeader::read(&frame[..len]).ok_or_else(|| corrupt_frame_error(position))?;
     let frame_size = header.frame_size();
     if frame_size > len {
-        // A length that lies must not make us ask for memory.
+        // Do not allocate on the basis of a corrupt length.
         if len < frame.len() || offset + frame_size as u64 > file_len()? {
-            return Err(damaged(place));
+            return Err(corrupt_frame_error(position));
         }
         frame.resize(frame_size, 0);
         let Some(more) = read(offset + len as u64, &mut frame[len..])? else { return Ok(None) };
         frame.truncate(len + more);
     }
     if header.vnode != vnode || header.payload(&frame).is_none() {
-        return Err(damaged(place));
+        return Err(corrupt_frame_error(position));
     }
     frame.truncate(frame_size);
     frame.drain(..HEADER_SIZE);

@@ -1,14 +1,13 @@
-//! The threads of a log: a syncer for each lane makes durable what was written, one keeper
-//! prepares segments and tries again what failed.
+//! The WAL's background threads: one sync thread per lane makes written frames durable, and one
+//! maintenance thread preallocates segments and retries failed writes.
 //!
-//! A syncer's round, in this order, so that a lane is durable from its start up to a point:
-//! names in the folder; segments that were rolled, oldest first, each of which is then sealed;
-//! the active one.
+//! A sync round keeps a lane's durable part a prefix, by syncing in this order: the directory; the
+//! rolled segments, oldest first, sealing each; the active segment.
 //!
-//! A sync that failed is never asked of the same file again: Linux drops the pages that it could
-//! not write and answers the next sync with success (Rebello et al., "Can Applications Recover
-//! from fsync Failures?", 2020). Instead the segment is given up for durability, a fresh one
-//! begins, and the owner of the memory appends again what the lost part may have held.
+//! A failed fsync is never retried on the same file: Linux drops the pages that it could not write
+//! and reports success for the next call (Rebello et al., "Can Applications Recover from fsync
+//! Failures?", 2020). Instead the segment is abandoned, a new one starts, and the store appends
+//! again whatever the lost range may have held.
 
 use std::io;
 use std::sync::Arc;
@@ -19,52 +18,54 @@ use std::time::{Duration, Instant};
 use parking_lot::RwLock;
 
 use super::disk::reason;
-use super::lane::{Ground, Lane, Segment, Stage, Trouble, place, position};
-use super::place::Place;
-use super::tide::Call;
+use super::lane::{
+    Lane, LaneContext, LogFault, OpenSegment, SegmentStage, pack_position, unpack_position,
+};
+use super::place::LogPosition;
+use super::tide::SyncTask;
 
-/// Syncs that keep failing are tried at most this many beats apart.
-const PAUSE_BEATS_MAX: u32 = 64;
+/// Maximum backoff, in ticks, while fsyncs keep failing.
+const BACKOFF_TICKS_MAX: u32 = 64;
 
-/// A sync is put off by at most so much for others to join it, and by half the time that syncs
-/// take if that is less.
-const GATHER_MAX: Duration = Duration::from_millis(2);
+/// Maximum delay of an fsync so that more commits can join it. The actual delay is half the average
+/// fsync time, if that is less.
+const COMMIT_DELAY_MAX: Duration = Duration::from_millis(2);
 
-/// A part of a lane that may not survive the machine, because a sync failed.
+/// A range of a lane that may not survive a power loss, because an fsync failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Lost {
+pub struct LostRange {
     /// The lane.
     pub lane: usize,
     /// The first frame that may be lost.
-    pub from: Place,
-    /// The first frame after them.
-    pub upto: Place,
+    pub from: LogPosition,
+    /// The first frame after the range.
+    pub upto: LogPosition,
 }
 
-type LostHook = Box<dyn Fn(Lost) + Send + Sync>;
+type FailedSyncHook = Box<dyn Fn(LostRange) + Send + Sync>;
 
-/// What the threads of a log share with it.
-pub(super) struct Core {
-    pub(super) ground: Ground,
+/// State shared between a log and its threads.
+pub(super) struct LogCore {
+    pub(super) context: LaneContext,
     pub(super) lanes: Box<[Lane]>,
-    /// Whether what was written is made durable at every beat.
-    pub(super) syncs_at_beat: AtomicBool,
-    pub(super) lost: RwLock<Option<LostHook>>,
+    /// Whether written frames are synced on every tick.
+    pub(super) syncs_on_tick: AtomicBool,
+    pub(super) failed_sync_hook: RwLock<Option<FailedSyncHook>>,
 }
 
-impl std::fmt::Debug for Core {
+impl std::fmt::Debug for LogCore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Core").field("lanes", &self.lanes).finish_non_exhaustive()
     }
 }
 
-impl Core {
-    /// Ends all threads; they do not write or sync any more.
+impl LogCore {
+    /// Stops all threads; they no longer write or sync.
     pub(super) fn stop(&self) {
-        self.ground.stopping.store(true, Ordering::Release);
-        self.ground.call_keeper();
+        self.context.stopping.store(true, Ordering::Release);
+        self.context.wake_maintenance();
         for lane in &self.lanes {
-            lane.tide.close();
+            lane.sync_watermark.close();
         }
     }
 }
@@ -72,99 +73,100 @@ impl Core {
 /// Starts the threads.
 ///
 /// # Errors
-/// The system gives no more threads. Those that were started end by [`Core::stop`].
-pub(super) fn start(core: &Arc<Core>, threads: &mut Vec<JoinHandle<()>>) -> io::Result<()> {
-    let of_keeper = Arc::clone(core);
+/// A thread cannot be spawned. [`LogCore::stop`] stops those already started.
+pub(super) fn start(core: &Arc<LogCore>, threads: &mut Vec<JoinHandle<()>>) -> io::Result<()> {
+    let for_maintenance = Arc::clone(core);
     let builder = thread::Builder::new().name("log-keeper".to_owned());
-    threads.push(builder.spawn(move || keep_always(&of_keeper))?);
+    threads.push(builder.spawn(move || maintenance_loop(&for_maintenance))?);
     for number in 0..core.lanes.len() {
         let builder = thread::Builder::new().name(format!("log-sync-{number}"));
         let core = Arc::clone(core);
-        threads.push(builder.spawn(move || Syncer::new(&core, number).run())?);
+        threads.push(builder.spawn(move || LaneSyncer::new(&core, number).run())?);
     }
     Ok(())
 }
 
-fn keep_always(core: &Core) {
-    let ground = &core.ground;
+fn maintenance_loop(core: &LogCore) {
+    let context = &core.context;
     let mut retry_at = Instant::now();
     loop {
-        ground.wait_for_call();
-        if ground.stopping.load(Ordering::Acquire) {
+        context.wait_for_maintenance();
+        if context.stopping.load(Ordering::Acquire) {
             return;
         }
         let now = Instant::now();
         let retry = now >= retry_at;
         if retry {
-            retry_at = now + ground.beat;
+            retry_at = now + context.tick;
         }
         for lane in &core.lanes {
-            lane.keep(ground, retry);
+            lane.maintain(context, retry);
         }
     }
 }
 
-struct Syncer<'a> {
-    core: &'a Core,
+struct LaneSyncer<'a> {
+    core: &'a LogCore,
     lane: &'a Lane,
-    /// After a loss, what was appended again ends here, and nothing more is called durable until
-    /// this is.
-    owed: u64,
-    failures_in_a_row: u32,
-    patience: Instant,
-    /// What a sync takes, as a moving average.
+    /// After a failed fsync, the end of the reappended frames. The durable position does not
+    /// advance until it can reach this.
+    reappended_end: u64,
+    consecutive_failures: u32,
+    retry_at: Instant,
+    /// Moving average of the fsync duration.
     sync_time: Duration,
 }
 
-impl Syncer<'_> {
-    fn new(core: &Core, number: usize) -> Syncer<'_> {
-        let patience = Instant::now();
+impl LaneSyncer<'_> {
+    fn new(core: &LogCore, number: usize) -> LaneSyncer<'_> {
+        let retry_at = Instant::now();
         let lane = &core.lanes[number];
         let sync_time = Duration::ZERO;
-        Syncer { core, lane, owed: 0, failures_in_a_row: 0, patience, sync_time }
+        LaneSyncer { core, lane, reappended_end: 0, consecutive_failures: 0, retry_at, sync_time }
     }
 
     fn run(mut self) {
-        let beat = self.core.ground.beat;
-        let mut next_beat = Instant::now() + beat;
+        let tick = self.core.context.tick;
+        let mut next_tick = Instant::now() + tick;
         loop {
-            let gather = (self.sync_time / 2).min(GATHER_MAX);
-            match self.lane.tide.next_call(next_beat, self.patience, gather) {
-                Call::Stop => return,
-                Call::Sync => self.round(true),
-                Call::Seal => self.round(self.owed > 0),
-                Call::Beat => {
-                    next_beat = Instant::now() + beat;
+            let commit_delay = (self.sync_time / 2).min(COMMIT_DELAY_MAX);
+            match self.lane.sync_watermark.next_task(next_tick, self.retry_at, commit_delay) {
+                SyncTask::Stop => return,
+                SyncTask::Sync => self.round(true),
+                SyncTask::Seal => self.round(self.reappended_end > 0),
+                SyncTask::Tick => {
+                    next_tick = Instant::now() + tick;
                     self.write_leftovers();
-                    let syncs = self.core.syncs_at_beat.load(Ordering::Acquire);
-                    self.round(syncs || self.failures_in_a_row > 0);
+                    let syncs = self.core.syncs_on_tick.load(Ordering::Acquire);
+                    self.round(syncs || self.consecutive_failures > 0);
                 }
             }
         }
     }
 
-    /// Writes what was appended by somebody who does not wait for it.
+    /// Writes appended frames that no caller is waiting for.
     fn write_leftovers(&self) {
-        // An error is noted where it happens, and it is tried again there.
-        let _ = self.lane.write_out(&self.core.ground, self.lane.appended(), false);
+        // `write_out` records its own errors, and the write is retried.
+        let _ = self.lane.write_out(&self.core.context, self.lane.appended(), false);
     }
 
     fn round(&mut self, with_active: bool) {
         let written = self.lane.written();
         let bytes = self.lane.bytes_written();
-        // Before the names: one that comes behind them waits for the next round.
+        // List segments before syncing the directory, so that one created later waits for the next
+        // round.
         let unsealed = self.unsealed();
-        if let Err(error) = self.sync_names() {
-            return self.fail(&error);
+        if let Err(error) = self.sync_dir() {
+            return self.record_failure(&error);
         }
         for (number, segment) in unsealed {
-            let is_active = segment.stage == Stage::Active;
-            if is_active && (!with_active || written <= self.lane.tide.durable()) {
+            let is_active = segment.stage == SegmentStage::Active;
+            if is_active && (!with_active || written <= self.lane.sync_watermark.durable()) {
                 continue;
             }
-            if let Err(error) = self.settle(number, &segment) {
-                self.fail(&error);
-                return self.give_up(number, &segment);
+            if let Err(error) = self.sync_and_seal(number, &segment) {
+                self.record_failure(&error);
+                return self.abandon_segment(number, &segment);
             }
             if is_active {
                 self.lane.bytes_durable.fetch_max(bytes, Ordering::AcqRel);
@@ -172,111 +174,115 @@ impl Syncer<'_> {
             let end = if is_active { written } else { end_of(number, &segment) };
             self.publish(end, is_active);
         }
-        self.recover();
+        self.record_success();
     }
 
-    fn unsealed(&self) -> Vec<(u32, Segment)> {
+    fn unsealed(&self) -> Vec<(u32, OpenSegment)> {
         let files = self.lane.files.read();
-        let unsealed = files.iter().filter(|(_, segment)| segment.stage != Stage::Sealed);
+        let unsealed = files.iter().filter(|(_, segment)| segment.stage != SegmentStage::Sealed);
         unsealed.map(|(&number, segment)| (number, segment.clone())).collect()
     }
 
-    fn sync_names(&self) -> io::Result<()> {
-        if !self.lane.names_changed.swap(false, Ordering::AcqRel) {
+    fn sync_dir(&self) -> io::Result<()> {
+        if !self.lane.is_dir_dirty.swap(false, Ordering::AcqRel) {
             return Ok(());
         }
-        let synced = self.core.ground.disk.sync_folder(&self.lane.folder);
+        let synced = self.core.context.disk.sync_dir(&self.lane.dir);
         if synced.is_err() {
-            self.lane.names_changed.store(true, Ordering::Release);
+            self.lane.is_dir_dirty.store(true, Ordering::Release);
         }
         synced
     }
 
-    /// Makes a segment durable, and seals it if it is not written to any more.
-    fn settle(&mut self, number: u32, segment: &Segment) -> io::Result<()> {
-        let is_rolled = segment.stage == Stage::Rolled;
+    /// Syncs a segment, and seals it if it has been rolled.
+    fn sync_and_seal(&mut self, number: u32, segment: &OpenSegment) -> io::Result<()> {
+        let is_rolled = segment.stage == SegmentStage::Rolled;
         if is_rolled && let Err(error) = segment.file.set_len(segment.len) {
             tracing::warn!(lane = self.lane.number, number, "cannot trim a segment: {error}");
         }
-        if !segment.lost {
+        if !segment.sync_failed {
             self.sync(segment)?;
         }
         if is_rolled && let Some(segment) = self.lane.files.write().get_mut(&number) {
-            segment.stage = Stage::Sealed;
+            segment.stage = SegmentStage::Sealed;
         }
         Ok(())
     }
 
-    fn sync(&mut self, segment: &Segment) -> io::Result<()> {
-        let counts = &self.core.ground.counts;
-        let begun = Instant::now();
+    fn sync(&mut self, segment: &OpenSegment) -> io::Result<()> {
+        let counts = &self.core.context.counts;
+        let started_at = Instant::now();
         counts.syncs.fetch_add(1, Ordering::Relaxed);
         let synced = segment.file.sync();
-        let took = begun.elapsed();
+        let took = started_at.elapsed();
         self.sync_time = (self.sync_time * 7 + took) / 8;
-        if took > 2 * self.core.ground.beat {
+        if took > 2 * self.core.context.tick {
             counts.delayed_syncs.fetch_add(1, Ordering::Relaxed);
         }
         synced
     }
 
-    /// Everything below `end` is durable, but for what is owed.
+    /// Publishes `end` as the durable position, unless reappended frames are still unsynced.
     fn publish(&mut self, end: u64, is_active: bool) {
-        if end < self.owed {
-            return self.lane.tide.wake();
+        if end < self.reappended_end {
+            return self.lane.sync_watermark.wake();
         }
-        self.owed = 0;
-        // This segment tells that it is durable up to here, or the next one that all of it is.
-        let next = position(place(end).segment + 1, 0);
-        self.lane.mark(if is_active { end } else { next });
-        self.lane.tide.rise(end);
+        self.reappended_end = 0;
+        // Either this segment records that it is durable up to here, or the next one records that
+        // all of it is.
+        let next = pack_position(unpack_position(end).segment + 1, 0);
+        self.lane.set_durable_mark(if is_active { end } else { next });
+        self.lane.sync_watermark.advance(end);
     }
 
-    /// A round went well.
-    fn recover(&mut self) {
-        if self.owed > 0 {
-            self.patience = Instant::now() + self.core.ground.beat;
-        } else if self.failures_in_a_row > 0 {
-            self.failures_in_a_row = 0;
-            self.core.ground.set_trouble(self.lane.number, Trouble::Sync, None);
-            self.lane.tide.recover();
+    /// Handles a successful round.
+    fn record_success(&mut self) {
+        if self.reappended_end > 0 {
+            self.retry_at = Instant::now() + self.core.context.tick;
+        } else if self.consecutive_failures > 0 {
+            self.consecutive_failures = 0;
+            self.core.context.set_fault(self.lane.number, LogFault::Sync, None);
+            self.lane.sync_watermark.recover();
         }
     }
 
-    fn fail(&mut self, error: &io::Error) {
-        let ground = &self.core.ground;
-        ground.counts.failed_syncs.fetch_add(1, Ordering::Relaxed);
-        ground.set_trouble(self.lane.number, Trouble::Sync, Some(&reason(error)));
-        let pause = (1 << self.failures_in_a_row.min(PAUSE_BEATS_MAX.ilog2())) - 1;
-        self.patience = Instant::now() + pause * ground.beat;
-        self.failures_in_a_row += 1;
-        self.lane.tide.fail();
+    fn record_failure(&mut self, error: &io::Error) {
+        let context = &self.core.context;
+        context.counts.failed_syncs.fetch_add(1, Ordering::Relaxed);
+        context.set_fault(self.lane.number, LogFault::Sync, Some(&reason(error)));
+        let pause = (1 << self.consecutive_failures.min(BACKOFF_TICKS_MAX.ilog2())) - 1;
+        self.retry_at = Instant::now() + pause * context.tick;
+        self.consecutive_failures += 1;
+        self.lane.sync_watermark.fail();
     }
 
-    /// The segment is never synced again, and what comes next goes to another one. Everything
-    /// that may be lost is appended again; nothing is durable until that is.
-    fn give_up(&mut self, number: u32, segment: &Segment) {
+    /// Abandons a segment: it is never synced again, and later frames go to a new one. Everything
+    /// that may be lost is appended again, and nothing more counts as durable until that is.
+    fn abandon_segment(&mut self, number: u32, segment: &OpenSegment) {
         let lane = self.lane;
         if let Some(segment) = lane.files.write().get_mut(&number) {
-            segment.lost = true;
+            segment.sync_failed = true;
         }
         lane.roll_from(number);
         self.write_leftovers();
         let end = match segment.stage {
-            Stage::Active => lane.appended(),
-            Stage::Rolled | Stage::Sealed => end_of(number, segment),
+            SegmentStage::Active => lane.appended(),
+            SegmentStage::Rolled | SegmentStage::Sealed => end_of(number, segment),
         };
-        let from = place(lane.tide.durable());
-        let lost = Lost { lane: usize::from(lane.number), from, upto: place(end) };
-        tracing::error!(?lost, "a part of the log may not survive the machine");
-        if let Some(hook) = &*self.core.lost.read() {
+        let from = unpack_position(lane.sync_watermark.durable());
+        let lost = LostRange { lane: usize::from(lane.number), from, upto: unpack_position(end) };
+        tracing::error!(
+            ?lost,
+            "WAL fsync failed; this range may not survive a power loss, appending it again"
+        );
+        if let Some(hook) = &*self.core.failed_sync_hook.read() {
             hook(lost);
         }
-        self.owed = lane.appended();
+        self.reappended_end = lane.appended();
         self.write_leftovers();
     }
 }
 
-fn end_of(number: u32, segment: &Segment) -> u64 {
-    position(number, segment.len as u32)
+fn end_of(number: u32, segment: &OpenSegment) -> u64 {
+    pack_position(number, segment.len as u32)
 }

@@ -1,14 +1,14 @@
-//! The tide of a lane: up to where it is durable, and who waits for it to rise.
+//! Tracks a WAL lane's durable position and wakes the writers that wait for fsync.
 //!
-//! Invariant: `durable` never falls, and everything of the lane below it survives the machine.
-//! After a failed sync it stands still until what memory still had of the lost frames was
-//! appended again and is durable itself; only then does it pass over the hole.
+//! Invariant: `durable` never decreases, and everything below it survives a power loss. After a
+//! failed fsync it stays put until the in-memory state of the lost frames has been appended again
+//! and is durable; only then does it skip the hole.
 //!
-//! Clients that wait for one sync come back with their next writes soon after it, but not at
-//! once: a syncer that began the next one with the first of them would for ever serve half of
-//! them at a time. So it waits a little for as many as waited at the end of the last sync
-//! (DeWitt et al., "Implementation Techniques for Main Memory Database Systems", 1984, has the
-//! group; PostgreSQL's `commit_delay` the wait).
+//! Clients that waited for one fsync send their next writes soon after it, but not all at once. If
+//! the next fsync started with the first of them, it would always serve only half of the clients at
+//! a time. So the sync thread briefly waits for as many waiters as there were at the end of the
+//! last fsync. This is group commit (DeWitt et al., "Implementation Techniques for Main Memory
+//! Database Systems", 1984) with a delay like PostgreSQL's `commit_delay`.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -17,245 +17,256 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
-/// Why a wait ended early.
+/// Why a wait for durability failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Ebb {
-    /// A sync failed: what was waited for may be lost.
+pub(super) enum SyncWaitError {
+    /// An fsync failed, so the awaited frames may be lost.
     SyncFailed,
-    /// Nobody syncs any more.
+    /// The log is closed.
     Closed,
 }
 
-impl Ebb {
+impl SyncWaitError {
     pub(super) const fn text(self) -> &'static str {
         match self {
-            Ebb::SyncFailed => "the disk failed to make the log durable",
-            Ebb::Closed => "the log is closed",
+            SyncWaitError::SyncFailed => "the disk failed to make the log durable",
+            SyncWaitError::Closed => "the log is closed",
         }
     }
 }
 
-/// What is asked of a lane's syncer.
+/// Pending requests to a lane's sync thread.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-struct Wish {
-    /// Somebody waits for this position.
+struct SyncRequest {
+    /// The highest position that a waiter needs to be durable.
     upto: u64,
-    /// How many waited at the end of the last sync.
-    crowd: usize,
-    /// A segment was rolled and is to be sealed.
+    /// Number of waiters at the end of the last fsync.
+    last_waiters: usize,
+    /// A rolled segment needs to be sealed.
     sealing: bool,
-    /// The syncer is to look at its lane again.
-    look: bool,
+    /// The sync thread should check its lane again.
+    recheck: bool,
     closed: bool,
 }
 
-/// What the syncer shall do next.
+/// What the sync thread should do next.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Call {
-    /// Somebody waits.
+pub(super) enum SyncTask {
+    /// Sync for a waiter.
     Sync,
-    /// A segment is to be sealed.
+    /// Seal a rolled segment.
     Seal,
-    /// Time has come, or something changed.
-    Beat,
-    /// End.
+    /// A tick is due, or the policy has changed.
+    Tick,
+    /// Exit.
     Stop,
 }
 
-/// One of those who wait, until it is dropped.
-struct Waiting<'a>(&'a AtomicUsize);
+/// Counts as one waiter until dropped.
+struct WaiterGuard<'a>(&'a AtomicUsize);
 
-impl Waiting<'_> {
-    fn new(count: &AtomicUsize) -> Waiting<'_> {
+impl WaiterGuard<'_> {
+    fn new(count: &AtomicUsize) -> WaiterGuard<'_> {
         count.fetch_add(1, Ordering::AcqRel);
-        Waiting(count)
+        WaiterGuard(count)
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
-/// See the head of this file.
+/// A lane's durable position, with the signals between its waiters and its sync thread.
 #[derive(Debug, Default)]
-pub(super) struct Tide {
+pub(super) struct SyncWatermark {
     durable: AtomicU64,
     failures: AtomicU64,
-    /// The last sync failed, and none was good since.
-    is_low: AtomicBool,
-    /// How many wait.
-    waiting: AtomicUsize,
-    wish: Mutex<Wish>,
-    /// Rung for the syncer.
-    bell: Condvar,
-    /// Rung by the syncer, for waiting threads and for waiting tasks.
-    moved: Condvar,
-    moved_tasks: Notify,
+    /// An fsync has failed, and the lane has not recovered yet.
+    is_failing: AtomicBool,
+    /// Number of waiters.
+    waiters: AtomicUsize,
+    request: Mutex<SyncRequest>,
+    /// Wakes the sync thread.
+    syncer_wakeup: Condvar,
+    /// Signalled by the sync thread: this for waiting threads, `progress_async` for waiting tasks.
+    progress: Condvar,
+    progress_async: Notify,
 }
 
-impl Tide {
+impl SyncWatermark {
     pub(super) fn durable(&self) -> u64 {
         self.durable.load(Ordering::Acquire)
     }
 
-    /// The syncer's: everything below `position` is durable.
-    pub(super) fn rise(&self, position: u64) {
-        self.wish.lock().crowd = self.waiting.load(Ordering::Acquire);
+    /// Called by the sync thread: everything below `position` is durable.
+    pub(super) fn advance(&self, position: u64) {
+        self.request.lock().last_waiters = self.waiters.load(Ordering::Acquire);
         self.durable.fetch_max(position, Ordering::AcqRel);
         self.wake();
     }
 
-    /// The syncer's: a sync failed, and all who wait are told so.
+    /// Called by the sync thread: an fsync failed, and all waiters get an error.
     pub(super) fn fail(&self) {
-        self.is_low.store(true, Ordering::Release);
+        self.is_failing.store(true, Ordering::Release);
         self.failures.fetch_add(1, Ordering::AcqRel);
         self.wake();
     }
 
-    /// The syncer's: syncs work again.
+    /// Called by the sync thread: fsyncs succeed again.
     pub(super) fn recover(&self) {
-        self.is_low.store(false, Ordering::Release);
+        self.is_failing.store(false, Ordering::Release);
     }
 
-    /// The syncer's: something that is looked at by [`Tide::wait_until`] changed.
+    /// Called by the sync thread: a condition that [`SyncWatermark::wait_until`] checks may have
+    /// changed.
     pub(super) fn wake(&self) {
-        drop(self.wish.lock());
-        self.moved.notify_all();
-        self.moved_tasks.notify_waiters();
+        drop(self.request.lock());
+        self.progress.notify_all();
+        self.progress_async.notify_waiters();
     }
 
-    /// Ends the syncer and every wait.
+    /// Stops the sync thread and ends all waits.
     pub(super) fn close(&self) {
-        self.wish.lock().closed = true;
-        self.bell.notify_all();
+        self.request.lock().closed = true;
+        self.syncer_wakeup.notify_all();
         self.wake();
     }
 
-    /// A segment was rolled and is to be sealed.
-    pub(super) fn ask_sealing(&self) {
-        self.wish.lock().sealing = true;
-        self.bell.notify_all();
+    /// Asks the sync thread to seal a rolled segment.
+    pub(super) fn request_seal(&self) {
+        self.request.lock().sealing = true;
+        self.syncer_wakeup.notify_all();
     }
 
-    /// The syncer is to look again: the fsync policy changed.
-    pub(super) fn ask_look(&self) {
-        self.wish.lock().look = true;
-        self.bell.notify_all();
+    /// Tells the sync thread that the fsync policy has changed.
+    pub(super) fn request_recheck(&self) {
+        self.request.lock().recheck = true;
+        self.syncer_wakeup.notify_all();
     }
 
-    /// Everything below `position` is to be made durable as soon as may be.
-    pub(super) fn ask(&self, position: u64) {
+    /// Asks the sync thread to make everything below `position` durable as soon as possible.
+    pub(super) fn request_sync(&self, position: u64) {
         if self.durable() >= position {
             return;
         }
-        let mut wish = self.wish.lock();
-        let is_first = wish.upto <= self.durable();
-        wish.upto = wish.upto.max(position);
-        if is_first || self.waiting.load(Ordering::Acquire) >= wish.crowd {
-            self.bell.notify_all();
+        let mut request = self.request.lock();
+        let is_first = request.upto <= self.durable();
+        request.upto = request.upto.max(position);
+        if is_first || self.waiters.load(Ordering::Acquire) >= request.last_waiters {
+            self.syncer_wakeup.notify_all();
         }
     }
 
-    /// Whether waiting for `position` has ended; `failures` are those before it began.
-    fn has_reached(&self, position: u64, failures: u64) -> Option<Result<(), Ebb>> {
+    /// The result of waiting for `position`, or `None` to keep waiting. `failures` is the count of
+    /// failed fsyncs when the wait started.
+    fn wait_result(&self, position: u64, failures: u64) -> Option<Result<(), SyncWaitError>> {
         if self.durable() >= position {
             Some(Ok(()))
-        } else if self.is_low.load(Ordering::Acquire) || self.failures() != failures {
-            Some(Err(Ebb::SyncFailed))
+        } else if self.is_failing.load(Ordering::Acquire) || self.failures() != failures {
+            Some(Err(SyncWaitError::SyncFailed))
         } else {
-            self.wish.lock().closed.then_some(Err(Ebb::Closed))
+            self.request.lock().closed.then_some(Err(SyncWaitError::Closed))
         }
     }
 
-    /// The syncer's: waits until there is something to do, at most until `beat`; not before
-    /// `patience` unless it is to stop. A sync is put off by up to `gather` until all have come
-    /// who waited for the last one.
-    pub(super) fn next_call(&self, beat: Instant, patience: Instant, gather: Duration) -> Call {
-        let mut wish = self.wish.lock();
-        let mut gathered = None;
+    /// Blocks the sync thread until there is work or `tick` is reached. Except to stop, it does not
+    /// return before `retry_at`. An fsync is delayed by up to `commit_delay`, until there are as
+    /// many waiters as for the last one.
+    pub(super) fn next_task(
+        &self,
+        tick: Instant,
+        retry_at: Instant,
+        commit_delay: Duration,
+    ) -> SyncTask {
+        let mut request = self.request.lock();
+        let mut delay_end = None;
         loop {
             let now = Instant::now();
-            let mut until = beat;
-            if wish.closed {
-                return Call::Stop;
-            } else if now < patience {
-                until = patience;
-            } else if wish.look || now >= beat {
-                wish.look = false;
-                return Call::Beat;
-            } else if wish.upto > self.durable() {
-                let end = *gathered.get_or_insert(now + gather);
-                if now >= end || self.waiting.load(Ordering::Acquire) >= wish.crowd {
-                    return Call::Sync;
+            let mut until = tick;
+            if request.closed {
+                return SyncTask::Stop;
+            } else if now < retry_at {
+                until = retry_at;
+            } else if request.recheck || now >= tick {
+                request.recheck = false;
+                return SyncTask::Tick;
+            } else if request.upto > self.durable() {
+                let end = *delay_end.get_or_insert(now + commit_delay);
+                if now >= end || self.waiters.load(Ordering::Acquire) >= request.last_waiters {
+                    return SyncTask::Sync;
                 }
                 until = until.min(end);
-            } else if wish.sealing {
-                wish.sealing = false;
-                return Call::Seal;
+            } else if request.sealing {
+                request.sealing = false;
+                return SyncTask::Seal;
             }
-            self.bell.wait_until(&mut wish, until);
+            self.syncer_wakeup.wait_until(&mut request, until);
         }
     }
 
-    /// Waits until everything below `position` is durable, without holding up the thread.
+    /// Waits asynchronously until everything below `position` is durable.
     ///
     /// # Errors
-    /// A sync failed meanwhile, or the last one did: what is below MAY be lost.
-    pub(super) async fn reach(&self, position: u64) -> Result<(), Ebb> {
+    /// An fsync failed during the wait, or the last one before it did. The frames MAY be lost.
+    pub(super) async fn wait_durable(&self, position: u64) -> Result<(), SyncWaitError> {
         let failures = self.failures();
-        if let Some(reached) = self.has_reached(position, failures) {
+        if let Some(reached) = self.wait_result(position, failures) {
             return reached;
         }
-        let _waiting = Waiting::new(&self.waiting);
+        let _waiting = WaiterGuard::new(&self.waiters);
         loop {
-            let mut moved = pin!(self.moved_tasks.notified());
+            let mut moved = pin!(self.progress_async.notified());
             moved.as_mut().enable();
-            if let Some(reached) = self.has_reached(position, failures) {
+            if let Some(reached) = self.wait_result(position, failures) {
                 return reached;
             }
-            self.ask(position);
+            self.request_sync(position);
             moved.await;
         }
     }
 
-    /// The same, holding up the thread.
+    /// Blocking version of [`SyncWatermark::wait_durable`].
     ///
     /// # Errors
-    /// As [`Tide::reach`].
-    pub(super) fn reach_blocking(&self, position: u64) -> Result<(), Ebb> {
+    /// As [`SyncWatermark::wait_durable`].
+    pub(super) fn wait_durable_blocking(&self, position: u64) -> Result<(), SyncWaitError> {
         let failures = self.failures();
-        if let Some(reached) = self.has_reached(position, failures) {
+        if let Some(reached) = self.wait_result(position, failures) {
             return reached;
         }
-        let _waiting = Waiting::new(&self.waiting);
-        self.ask(position);
+        let _waiting = WaiterGuard::new(&self.waiters);
+        self.request_sync(position);
         self.wait_until(failures, || self.durable() >= position)
     }
 
-    /// How many syncs failed.
+    /// Number of failed fsyncs.
     pub(super) fn failures(&self) -> u64 {
         self.failures.load(Ordering::Acquire)
     }
 
-    /// Holds up the thread until `is_done`, which is asked again after every step of the syncer.
+    /// Blocks until `is_done`, which is checked again after every step of the sync thread.
     ///
     /// # Errors
-    /// There were more failed syncs than `failures`.
-    pub(super) fn wait_until(&self, failures: u64, is_done: impl Fn() -> bool) -> Result<(), Ebb> {
-        let mut wish = self.wish.lock();
+    /// The count of failed fsyncs has exceeded `failures`.
+    pub(super) fn wait_until(
+        &self,
+        failures: u64,
+        is_done: impl Fn() -> bool,
+    ) -> Result<(), SyncWaitError> {
+        let mut request = self.request.lock();
         loop {
             if is_done() {
                 return Ok(());
             }
             if self.failures() != failures {
-                return Err(Ebb::SyncFailed);
+                return Err(SyncWaitError::SyncFailed);
             }
-            if wish.closed {
-                return Err(Ebb::Closed);
+            if request.closed {
+                return Err(SyncWaitError::Closed);
             }
-            self.moved.wait(&mut wish);
+            self.progress.wait(&mut request);
         }
     }
 }

@@ -1,11 +1,12 @@
-//! Large collections are made beside their vnodes' locks, and put in place under them.
+//! Off-lock writes: large collections are built without the vnode lock, then validated and
+//! installed under it (optimistic concurrency control).
 //!
 //! ```text
-//!  locked     what each key holds      dots                still so? ─ yes ─► in place and in the log
-//!  unlocked                      run ─►    ─► all its bytes         └ no ───► nothing was changed
+//!  locked     snapshot keys        reserve dots             unchanged? ─ yes ─► install, log
+//!  unlocked                 run ─►              ─► encode              └ no ──► no change
 //! ```
 //!
-//! Invariant: what is put in place was made of what the keys still hold.
+//! Invariant: an installed value was built from what the keys still hold.
 
 use std::cell::Cell;
 
@@ -16,110 +17,112 @@ use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::{Actor, VnodeId};
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::value::apply::ApplyError;
-use crate::value::change::{Change, Copied};
+use crate::value::change::{Mutation, PrebuiltCollection};
 use crate::value::entry::Entry;
-use crate::value::floor::Tells;
-use crate::value::record::{Record, encode_whole};
-use crate::value::token::Seal;
-use crate::value::view::{View, Views};
+use crate::value::floor::RecordCoverage;
+use crate::value::record::{Record, encode_full_state};
+use crate::value::token::TokenSigner;
+use crate::value::view::{KeyReader, KeyView};
 
 use super::Store;
-use super::merging::Merged;
-use super::unit::Unit;
+use super::merging::MergeOutcome;
+use super::unit::TxnGuard;
 use super::vnode_read::{VnodeRead, state_digest};
-use super::vnode_write::{Told, VnodeWrite};
+use super::vnode_write::{LoggableRecord, VnodeWrite};
 
-/// What some keys held, each when it was looked at: only [`Unit::is_still`] says that it was at one moment.
+/// Copies of some keys, each taken at a different time. Only [`TxnGuard::is_unchanged`] confirms
+/// that they are consistent.
 #[derive(Debug)]
-pub struct Snapshot {
-    held: SmallVec<[Held; 3]>,
+pub struct KeySnapshot {
+    keys: SmallVec<[SnapshotEntry; 3]>,
     seed: HashSeed,
-    seal: Seal,
+    token_signer: TokenSigner,
     now: UnixMs,
-    /// Whether another key was asked for.
-    is_beyond: Cell<bool>,
+    /// Whether a key outside the snapshot was requested.
+    is_incomplete: Cell<bool>,
 }
 
 #[derive(Debug)]
-struct Held {
+struct SnapshotEntry {
     vnode: VnodeId,
     key: Vec<u8>,
     state: Digest,
     entry: Option<Entry>,
 }
 
-impl Snapshot {
-    /// Whether a command has asked for a key that is not among these: what it made of them is void.
-    pub fn is_beyond(&self) -> bool {
-        self.is_beyond.get()
+impl KeySnapshot {
+    /// Whether a command has requested a key outside the snapshot, which invalidates its result.
+    pub fn is_incomplete(&self) -> bool {
+        self.is_incomplete.get()
     }
 
     fn find(&self, key: &[u8]) -> Option<&Entry> {
-        let held = self.held.iter().find(|held| held.key == key);
-        self.is_beyond.set(self.is_beyond.get() || held.is_none());
-        held?.entry.as_ref()
+        let captured = self.keys.iter().find(|captured| captured.key == key);
+        self.is_incomplete.set(self.is_incomplete.get() || captured.is_none());
+        captured?.entry.as_ref()
     }
 
-    /// A large collection as it will lie in memory; none of another change.
-    pub fn lay_out(&self, change: Change<'_>) -> Option<Copied> {
+    /// Builds the in-memory form of the collection that `change` creates; `None` for other changes.
+    pub fn lay_out(&self, change: Mutation<'_>) -> Option<PrebuiltCollection> {
         match change {
-            Change::Copy(copied) => Some(*copied),
-            Change::Make(made) => Some(Copied::of(&made, self.seed)),
+            Mutation::Copy(copied) => Some(*copied),
+            Mutation::Create(built) => Some(PrebuiltCollection::build(&built, self.seed)),
             _ => None,
         }
     }
 
-    /// The collection as it will stand under `key`, written by `dot` and those behind it. Its record is
-    /// appended to `out`.
+    /// Builds the entry to store under `key`, written with `dot` and the dots after it. Appends its
+    /// record to `out`.
     ///
     /// # Errors
-    /// It is too large.
-    pub fn make(
+    /// The collection is too large.
+    pub fn build_entry(
         &self,
         key: &[u8],
-        made: Copied,
+        built: PrebuiltCollection,
         dot: Dot,
         out: &mut BytesMut,
     ) -> Result<Entry, ApplyError> {
         let known = self.find(key).map(|entry| entry.context().clone()).unwrap_or_default();
-        let mut entry = Entry::knowing(known);
-        entry.order_by(self.seed);
-        entry.apply_made(made, dot)?;
-        entry.keep_digest(self.seed, self.seed.key(key));
-        encode_whole(out, key, &entry);
+        let mut entry = Entry::from_context(known);
+        entry.set_seed(self.seed);
+        entry.apply_prebuilt(built, dot)?;
+        entry.cache_digest(self.seed, self.seed.hash_key(key));
+        encode_full_state(out, key, &entry);
         Ok(entry)
     }
 }
 
-/// What a record made of what a key held.
+/// The result of merging a record into a snapshot of its key.
 #[derive(Debug)]
-pub struct Joined {
+pub struct OffLockMerge {
     entry: Entry,
-    tells: Tells,
-    /// Where the vnode stood.
-    floor: Hlc,
+    tells: RecordCoverage,
+    /// The vnode's GC watermark at the time.
+    watermark: Hlc,
 }
 
-impl Snapshot {
-    /// Joins the record of a large collection into what `key` held, where the vnode stands on `floor`.
-    /// `None` of any other record, and of one that comes late: those cost little under the lock.
-    pub fn join(&self, key: &[u8], record: &Record<'_>, floor: Hlc) -> Option<Joined> {
-        let is_large = matches!(record, Record::Whole(whole) if whole.is_large());
-        if !is_large || record.hlc_max() <= floor {
+impl KeySnapshot {
+    /// Merges the record of a large collection into the snapshot of `key`, given the vnode's GC
+    /// watermark `watermark`. `None` for other records and for those below the watermark, which are
+    /// cheap to merge under the lock.
+    pub fn merge(&self, key: &[u8], record: &Record<'_>, watermark: Hlc) -> Option<OffLockMerge> {
+        let is_large = matches!(record, Record::FullState(whole) if whole.is_large());
+        if !is_large || record.hlc_max() <= watermark {
             return None;
         }
         let mut entry = self.find(key).cloned().unwrap_or_default();
-        entry.order_by(self.seed);
-        let tells = record.join_on(&mut entry, floor, Hlc::ZERO);
-        if entry.is_large() && !entry.keeps_digest() {
-            entry.keep_digest(self.seed, self.seed.key(key));
+        entry.set_seed(self.seed);
+        let tells = record.merge_with_watermarks(&mut entry, watermark, Hlc::ZERO);
+        if entry.is_large() && !entry.has_cached_digest() {
+            entry.cache_digest(self.seed, self.seed.hash_key(key));
         }
-        Some(Joined { entry, tells, floor })
+        Some(OffLockMerge { entry, tells, watermark })
     }
 }
 
-impl Views for Snapshot {
-    fn view(&self, key: &[u8]) -> Option<View<'_>> {
+impl KeyReader for KeySnapshot {
+    fn view(&self, key: &[u8]) -> Option<KeyView<'_>> {
         self.find(key)?.view(self.now)
     }
 
@@ -127,21 +130,21 @@ impl Views for Snapshot {
         self.find(key).cloned()
     }
 
-    fn seal(&self) -> Seal {
-        self.seal
+    fn token_signer(&self) -> TokenSigner {
+        self.token_signer
     }
 }
 
 impl VnodeRead<'_> {
-    /// Whether `key` holds a collection of more than `size` bytes, in memory.
-    pub fn holds_more(&self, key: &[u8], size: usize) -> bool {
-        let block = self.find(self.seed.key(key), key);
+    /// Whether `key` holds a hot collection of more than `size` bytes.
+    pub fn has_collection_larger_than(&self, key: &[u8], size: usize) -> bool {
+        let block = self.find(self.seed.hash_key(key), key);
         block.and_then(|block| block.large_ref()).is_some_and(|entry| entry.size() > size)
     }
 
-    /// Whether a key still holds what it held then, in memory.
-    fn holds_still(&self, Held { key, state, .. }: &Held) -> bool {
-        let hash = self.seed.key(key);
+    /// Whether a key is unchanged since the snapshot, and not cold.
+    fn is_unchanged(&self, SnapshotEntry { key, state, .. }: &SnapshotEntry) -> bool {
+        let hash = self.seed.hash_key(key);
         match self.find(hash, key) {
             None => *state == Digest::NONE,
             Some(block) => !block.is_cold() && state_digest(self.seed, hash, block) == *state,
@@ -150,30 +153,30 @@ impl VnodeRead<'_> {
 }
 
 impl Store {
-    /// What keys hold, each in its vnode. `None`: some of it is on disk.
+    /// Takes a snapshot of keys, each given with its vnode. `None` if any is cold.
     pub fn snapshot<'k>(
         &self,
-        homes: impl Iterator<Item = (VnodeId, &'k [u8])>,
+        vnode_keys: impl Iterator<Item = (VnodeId, &'k [u8])>,
         now: UnixMs,
-    ) -> Option<Snapshot> {
-        let look = |(vnode, key): (VnodeId, &[u8])| {
+    ) -> Option<KeySnapshot> {
+        let capture = |(vnode, key): (VnodeId, &[u8])| {
             self.read(vnode, now, |keys| {
                 let (state, entry) = (keys.state_digest(key), keys.entry(key));
-                let held = Held { vnode, key: key.to_vec(), state, entry };
-                keys.missing().is_empty().then_some(held)
+                let captured = SnapshotEntry { vnode, key: key.to_vec(), state, entry };
+                keys.missing().is_empty().then_some(captured)
             })
         };
-        Some(Snapshot {
-            held: homes.map(look).collect::<Option<_>>()?,
+        Some(KeySnapshot {
+            keys: vnode_keys.map(capture).collect::<Option<_>>()?,
             seed: self.seed(),
-            seal: *self.seal(),
-            now: self.moment(now),
-            is_beyond: Cell::new(false),
+            token_signer: *self.token_signer(),
+            now: self.clamp_now(now),
+            is_incomplete: Cell::new(false),
         })
     }
 
-    /// Sets dots aside for `count` writes of `actor` behind the one that is answered.
-    pub fn set_aside(&self, vnode: VnodeId, now: UnixMs, actor: Actor, count: usize) -> Dot {
+    /// Returns a new dot of `actor`, and reserves `count` more after it.
+    pub fn reserve_dots(&self, vnode: VnodeId, now: UnixMs, actor: Actor, count: usize) -> Dot {
         self.write(vnode, now, |keys| {
             let dot = Dot::new(keys.vnode.hlc.next(keys.now), actor);
             keys.vnode.hlc = Hlc(dot.hlc.0 + count as u64);
@@ -182,47 +185,54 @@ impl Store {
     }
 }
 
-impl Unit<'_> {
-    /// Whether all keys still hold what they held then, in memory.
-    pub fn is_still(&self, snapshot: &Snapshot) -> bool {
-        let is_still =
-            |held: &Held| self.look(held.vnode).is_some_and(|keys| keys.holds_still(held));
-        snapshot.held.iter().all(is_still)
+impl TxnGuard<'_> {
+    /// Whether all keys are unchanged since the snapshot, and not cold.
+    pub fn is_unchanged(&self, snapshot: &KeySnapshot) -> bool {
+        let is_unchanged = |captured: &SnapshotEntry| {
+            self.read_vnode(captured.vnode).is_some_and(|keys| keys.is_unchanged(captured))
+        };
+        snapshot.keys.iter().all(is_unchanged)
     }
 }
 
 impl VnodeWrite<'_> {
-    /// Whether `key` still holds what was joined to, and nothing of it was cleared.
-    pub fn fits(&self, key: &[u8], snapshot: &Snapshot, joined: &Joined) -> bool {
-        let held = snapshot.held.iter().find(|held| held.key == key);
-        self.vnode.ground.floor == joined.floor
-            && self.vnode.marks.seen_in(key).is_none()
-            && held.is_some_and(|held| self.read().holds_still(held))
+    /// Whether an off-lock merge is still valid: `key` and the GC watermark are unchanged, and no
+    /// flush marker applies.
+    pub fn can_install(&self, key: &[u8], snapshot: &KeySnapshot, merged: &OffLockMerge) -> bool {
+        let captured = snapshot.keys.iter().find(|captured| captured.key == key);
+        self.vnode.gc.watermark == merged.watermark
+            && self.vnode.flush_markers.flushed_context(key).is_none()
+            && captured.is_some_and(|captured| self.read().is_unchanged(captured))
     }
 
-    /// Puts in place what a record, which came as `bytes`, was [joined](Snapshot::join) to; it must
-    /// [fit](Self::fits).
-    pub fn merge_joined(&mut self, key: &[u8], joined: Joined, bytes: &[u8]) -> Merged {
-        let Joined { entry, tells, .. } = joined;
-        let (seed, hash) = (self.seed(), self.seed().key(key));
-        let base = self.find(hash, key).map(|block| block.place().unwrap_or_default());
+    /// Installs the result of [merging](KeySnapshot::merge) a record that arrived as `bytes`. It
+    /// must still be [valid](Self::can_install).
+    pub fn install_merged(
+        &mut self,
+        key: &[u8],
+        merged: OffLockMerge,
+        bytes: &[u8],
+    ) -> MergeOutcome {
+        let OffLockMerge { entry, tells, .. } = merged;
+        let (seed, hash) = (self.seed(), self.seed().hash_key(key));
+        let base = self.find(hash, key).map(|block| block.position().unwrap_or_default());
         let before = self.take_entry(hash, key);
         self.vnode.hlc = self.vnode.hlc.max(entry.hlc_max());
         if entry.state_digest(seed, hash) == before.state_digest(seed, hash) {
             self.put_back(hash, key, before);
-            return Merged::Done;
+            return MergeOutcome::Done;
         }
-        self.log_merged(hash, key, entry, base, Told::by(tells, bytes));
-        Merged::News
+        self.log_merged(hash, key, entry, base, LoggableRecord::new(tells, bytes));
+        MergeOutcome::Changed
     }
 
-    /// Puts a collection in place that was [made](Snapshot::make) of what the keys [still](Unit::is_still)
-    /// hold. Answers what stood there: to let go of it may take time.
-    pub fn put_made(&mut self, key: &[u8], made: Entry, record: &[u8]) -> Entry {
-        let hash = self.seed().key(key);
-        let base = self.find(hash, key).map(|block| block.place().unwrap_or_default());
+    /// Installs a collection that was [built](KeySnapshot::build_entry) from keys that are
+    /// [unchanged](TxnGuard::is_unchanged). Returns the previous entry, which may be slow to drop.
+    pub fn install_built(&mut self, key: &[u8], built: Entry, record: &[u8]) -> Entry {
+        let hash = self.seed().hash_key(key);
+        let base = self.find(hash, key).map(|block| block.position().unwrap_or_default());
         let before = self.take_entry(hash, key);
-        self.log_entry(hash, key, made, &[], base, Told::State(record));
+        self.log_entry(hash, key, built, &[], base, LoggableRecord::State(record));
         before
     }
 }

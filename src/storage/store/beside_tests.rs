@@ -1,18 +1,18 @@
-//! What is made beside the lock is what would be made under it, here and on another replica; and where
-//! its keys have changed meanwhile, nothing is put in place.
+//! An off-lock write gives the same result as a locked one, locally and on another replica, and
+//! installs nothing if its keys have changed concurrently.
 
 use bytes::BytesMut;
 
 use crate::base::hash::HashSeed;
 use crate::base::id::{Actor, VnodeId};
 use crate::base::time::UnixMs;
-use crate::value::change::{Change, Edit};
+use crate::value::change::{Edit, Mutation};
 use crate::value::element::Element;
 use crate::value::record;
-use crate::value::view::{Kind, Views};
+use crate::value::view::{KeyReader, ValueKind};
 
 use super::Store;
-use super::merging::Merged;
+use super::merging::MergeOutcome;
 
 const VNODE: VnodeId = VnodeId(1);
 const ACTOR: Actor = Actor(3);
@@ -23,84 +23,88 @@ fn store() -> Store {
     Store::new(2, HashSeed(7))
 }
 
-/// The last ones have names that came before.
-fn elements(kind: Kind) -> Vec<Element<'static>> {
+/// The last elements repeat earlier names.
+fn elements(kind: ValueKind) -> Vec<Element<'static>> {
     let element = |nth: u32| {
         let name = format!("name:{}", nth % (COUNT - 10)).into_bytes();
         match kind {
-            Kind::List => Element::item(name),
-            Kind::Hash => Element::field(name, nth.to_le_bytes().to_vec()),
-            Kind::Zset => Element::scored(name, f64::from(nth % 100)),
+            ValueKind::List => Element::item(name),
+            ValueKind::Hash => Element::field(name, nth.to_le_bytes().to_vec()),
+            ValueKind::Zset => Element::scored(name, f64::from(nth % 100)),
             _ => Element::member(name),
         }
     };
     (0..COUNT).map(element).collect()
 }
 
-fn apply(store: &Store, key: &[u8], change: &Change<'_>) -> BytesMut {
+fn apply(store: &Store, key: &[u8], change: &Mutation<'_>) -> BytesMut {
     let mut record = BytesMut::new();
     store.write(VNODE, NOW, |keys| keys.apply(key, change, ACTOR, &mut record)).expect("room");
     record
 }
 
 fn receive(store: &Store, bytes: &[u8]) {
-    let (key, record) = record::decode_by(bytes, store.seed()).expect("a record");
+    let (key, record) = record::decode_with_seed(bytes, store.seed()).expect("a record");
     assert!(record.verify());
     let merged = store.write(VNODE, NOW, |keys| keys.merge(key, &record, bytes));
-    assert_eq!(merged, Merged::Done);
+    assert_eq!(merged, MergeOutcome::Done);
 }
 
-/// Makes `to` hold what `change` says or, without one, what `from` shows; `meanwhile` comes in between.
-fn make_beside(
+/// Writes `change` to `to` off-lock, or without one a copy of `from`. Runs `concurrently` before
+/// installing the result.
+fn build_off_lock(
     store: &Store,
     (from, to): (&[u8], &[u8]),
-    change: Option<Change<'_>>,
-    meanwhile: impl FnOnce(),
+    change: Option<Mutation<'_>>,
+    concurrently: impl FnOnce(),
 ) -> Option<BytesMut> {
     let keys = [(VNODE, from), (VNODE, to)];
     let snapshot = store.snapshot(keys.into_iter(), NOW).expect("in memory");
     let change = change.unwrap_or_else(|| {
         let view = snapshot.view(from).expect("it is there");
-        Change::copy(view.expire_at, &view.fields(view.kind).expect("a collection"))
+        Mutation::copy(view.expire_at, &view.collection(view.kind).expect("a collection"))
     });
-    let made = snapshot.lay_out(change).expect("a collection");
-    let dot = store.set_aside(VNODE, NOW, ACTOR, made.dots);
+    let built = snapshot.lay_out(change).expect("a collection");
+    let dot = store.reserve_dots(VNODE, NOW, ACTOR, built.dot_count);
     let mut record = BytesMut::new();
-    let made = snapshot.make(to, made, dot, &mut record).expect("room");
-    meanwhile();
-    store.unit(&[VNODE], NOW, |unit| {
-        let is_still = unit.is_still(&snapshot);
-        is_still.then(|| unit.change(VNODE).expect("it is held").put_made(to, made, &record))
+    let built = snapshot.build_entry(to, built, dot, &mut record).expect("room");
+    concurrently();
+    store.txn(&[VNODE], NOW, |txn| {
+        let is_unchanged = txn.is_unchanged(&snapshot);
+        is_unchanged
+            .then(|| txn.write_vnode(VNODE).expect("it is held").install_built(to, built, &record))
     })?;
     Some(record)
 }
 
 #[test]
-fn it_is_what_would_be_made_under_the_lock() {
-    for kind in [Kind::Set, Kind::Hash, Kind::Zset, Kind::List] {
+fn off_lock_build_equals_locked_build() {
+    for kind in [ValueKind::Set, ValueKind::Hash, ValueKind::Zset, ValueKind::List] {
         let (ours, other) = (store(), store());
-        let make = || Change::make(kind, Some(UnixMs(NOW.0 + 500)), elements(kind));
+        let make = || Mutation::create(kind, Some(UnixMs(NOW.0 + 500)), elements(kind));
         receive(&other, &apply(&ours, b"under", &make()));
         for (from, to, change) in [
             (b"under", b"copy1", None),
             (b"copy1", b"copy2", None),
             (b"copy1", b"made1", Some(make())),
         ] {
-            // Over nothing, and over something large that is there.
+            // Once over a missing key, and once over a large value.
             for _ in 0..2 {
-                let record = make_beside(&ours, (from, to), change.clone(), || {});
+                let record = build_off_lock(&ours, (from, to), change.clone(), || {});
                 receive(&other, &record.expect("nothing has changed"));
             }
             ours.read(VNODE, NOW, |keys| {
-                let (under, beside) = (keys.view(b"under"), keys.view(to));
-                let (under, beside) = (under.expect("it is there"), beside.expect("it is there"));
-                let is_same = under.expire_at == beside.expire_at && under.body == beside.body;
+                let (under, off_lock) = (keys.view(b"under"), keys.view(to));
+                let (under, off_lock) =
+                    (under.expect("it is there"), off_lock.expect("it is there"));
+                let is_same =
+                    under.expire_at == off_lock.expire_at && under.value == off_lock.value;
                 assert!(is_same, "{kind:?}");
             });
         }
-        // It goes on as any other, and both replicas hold the same.
-        let one = Change::edit_one(Kind::Set, Edit::member(&b"new"[..]));
-        if kind == Kind::Set {
+        // Later edits work as usual, and both replicas agree.
+        let one = Mutation::edit_one(ValueKind::Set, Edit::member(&b"new"[..]));
+        if kind == ValueKind::Set {
             receive(&other, &apply(&ours, b"copy2", &one));
         }
         let sum = |store: &Store| store.tree(VNODE, |tree| tree.root());
@@ -110,26 +114,26 @@ fn it_is_what_would_be_made_under_the_lock() {
 }
 
 #[test]
-fn nothing_is_put_in_place_once_its_keys_have_changed() {
+fn off_lock_build_is_discarded_after_concurrent_change() {
     let store = store();
-    apply(&store, b"from", &Change::make(Kind::Set, None, elements(Kind::Set)));
-    let one = Change::edit_one(Kind::Set, Edit::member(&b"new"[..]));
+    apply(&store, b"from", &Mutation::create(ValueKind::Set, None, elements(ValueKind::Set)));
+    let one = Mutation::edit_one(ValueKind::Set, Edit::member(&b"new"[..]));
     for key in [b"from", b"goal"] {
-        let meanwhile = || drop(apply(&store, key, &one));
-        assert_eq!(make_beside(&store, (b"from", b"goal"), None, meanwhile), None);
+        let concurrently = || drop(apply(&store, key, &one));
+        assert_eq!(build_off_lock(&store, (b"from", b"goal"), None, concurrently), None);
     }
     let held = store.read(VNODE, NOW, |keys| {
         let view = keys.view(b"goal").expect("what came meanwhile");
-        view.fields(Kind::Set).expect("a set").len()
+        view.collection(ValueKind::Set).expect("a set").len()
     });
     assert_eq!(held, 1);
 }
 
 #[test]
-fn who_asks_for_another_key_is_told() {
+fn reading_outside_snapshot_marks_it_incomplete() {
     let store = store();
     let keys = [(VNODE, &b"here"[..])];
     let snapshot = store.snapshot(keys.into_iter(), NOW).expect("in memory");
-    assert!(snapshot.view(b"here").is_none() && !snapshot.is_beyond());
-    assert!(snapshot.view(b"there").is_none() && snapshot.is_beyond());
+    assert!(snapshot.view(b"here").is_none() && !snapshot.is_incomplete());
+    assert!(snapshot.view(b"there").is_none() && snapshot.is_incomplete());
 }

@@ -1,64 +1,66 @@
-//! One key in one allocation.
+//! Blocks: one key and its value in a single allocation.
 //!
-//! A store of millions of small strings is mostly overhead unless each entry is one block
-//! behind one thin pointer (the figures are in `docs/performance.md`). The block:
-//!
-//! ```text
-//! flags u8 | key_len u8 or u32 | body_len u8 or u32 | fields… | [place u32 · u32] | key | body
-//!
-//! flags: 1 WIDE_KEY   key_len takes four bytes       8 EXPIRES  expire_at u64 is present
-//!        2 WIDE_BODY  body_len takes four bytes     16 LZ4      raw_len u32 is present
-//!        4 WIDE_N     n takes four bytes            32 ENTRY    an entry, no plain fields
-//!       64 WHOLE      an entry's newest frame in the log is a State: the one at its place
-//!      128 LARGE      the body is the address of an entry as it is
-//!
-//!              fields                                                                     body
-//! plain        hlc u64 | actor u32 | n u8 or u32 | [expire_at u64] | [raw_len u32]        value
-//! entry        none                                                                       entry
-//! large        none                                                          address of an entry
-//! cold plain   as plain                                                                   none
-//! cold entry   digest u128 | state digest u128 | hlc u64 | raw_len u32 | kind u8
-//!              | [expire_at u64]                                                          none
-//! ```
-//!
-//! A cold block's body is in the log, at its place; `body_len` is still the body's length. The
-//! place is present in blocks that are LOCATED (below): cold ones, entries, and with a memory
-//! budget all. Of a plain string it is where its State is, of an entry where its newest State is;
-//! [`Place::default`] there means "somewhere", for it is below every other.
-//!
-//! A 16-byte key with a 64-byte value takes 16 bytes more: 96, exactly a size class.
-//!
-//! A table's slot is seven bytes: 48 of address (more user-space addresses have not on the
-//! platforms Kvorum runs on; checked at every allocation) and the upper 8 bits of the key's hash,
-//! which let a scan or an exchange pass over blocks without touching them. The eighth byte of a
-//! pointer would cost two bytes a key in tables that are half full. Blocks are aligned to 16, as
-//! the allocator does anyhow, and the four low bits of the address are flags:
+//! A store of millions of small strings is mostly overhead unless each key is one allocation behind
+//! one thin pointer (see `docs/performance.md` for figures). The layout:
 //!
 //! ```text
-//! 1 VISITED   looked at since the hand of `cooling` last came by; set under the shared lock
-//! 2 COLD      the body is in the log only
-//! 4 LOCATED   a place is present
-//! 8 FRESH     warmed, and the command that it was warmed for has not looked at it yet
+//! flags u8 | key_len u8/u32 | body_len u8/u32 | fields… | [position u32 · u32] | key | body
+//!
+//! flags: 1 WIDE_KEY   key_len takes four bytes      8 EXPIRES  expire_at u64 is present
+//!        2 WIDE_BODY  body_len takes four bytes    16 LZ4      raw_len u32 is present
+//!        4 WIDE_N     n takes four bytes           32 ENTRY    an entry, no plain fields
+//!       64 NO_DELTAS  an entry's newest frame in the log is the State at its position
+//!      128 LARGE      the body is the address of a decoded entry
+//!
+//!             fields                                                             body
+//! plain       hlc u64 | actor u32 | n u8/u32 | [expire_at u64] | [raw_len u32]   value
+//! entry       none                                                               entry
+//! large       none                                                               address
+//! cold plain  as plain                                                           none
+//! cold entry  digest u128 | state digest u128 | hlc u64 | raw_len u32 | kind u8
+//!             | [expire_at u64]                                                  none
 //! ```
 //!
-//! Without a memory budget nobody needs VISITED and FRESH: there they are the [`Era`] of a block that has no place.
+//! A cold block's body is in the log, at its position; `body_len` is still the body's length. The
+//! position is present in blocks that are LOCATED (below): cold blocks, entries, and with a memory
+//! budget all blocks. It points to a plain string's State frame, or to an entry's newest one.
+//! [`LogPosition::default`] means "unknown", since it sorts before every other position.
+//!
+//! A 16-byte key with a 64-byte value has 16 bytes of overhead: 96 in total, exactly a size class.
+//!
+//! A table slot is seven bytes: 48 bits of address (user-space addresses have no more on the
+//! platforms that Kvorum runs on; checked at every allocation) and the upper 8 bits of the key's
+//! hash. This tag lets a scan or an exchange skip blocks without touching them. A full eight-byte
+//! pointer would cost two more bytes per key in half-full tables. Blocks are aligned to 16, as the
+//! allocator does anyway, and the four low bits of the address are flags:
+//!
+//! ```text
+//! 1 VISITED      accessed since the CLOCK hand last passed; set under the shared lock
+//! 2 COLD         the body is only in the log
+//! 4 LOCATED      a position is present
+//! 8 JUST_LOADED  loaded from disk for a command that has not accessed it yet
+//! ```
+//!
+//! Without a memory budget, `VISITED` and `JUST_LOADED` are not needed. They then hold the
+//! [`Generation`] of a block that has no position.
 //!
 //! # Why the `unsafe` here is sound
 //!
-//! * `Block` owns its allocation: it is made in [`Block::allocate`] only, freed in `Drop` only, is
-//!   neither `Copy` nor `Clone`, and hands out slices bound to `&self` or `&mut self`.
-//! * The length of the allocation is a function of the header ([`Header::read`]) and of the slot's
-//!   COLD and LOCATED. The slot's two are set before the block is seen by anyone and never
-//!   changed; the header is written then too, and rewritten only by [`Block::overwrite`], which
-//!   refuses a change of any length, and by [`Block::settle`], which touches none.
-//! * What is changed under the shared lock (VISITED, FRESH) is in the slot's low byte, an atomic;
-//!   it is no part of the address, which is masked out of it.
-//! * The address is kept as bytes, so its provenance is exposed when the block is made and taken up
-//!   again when it is used.
+//! * `Block` owns its allocation: it is created only in [`Block::allocate`] and freed only in
+//!   `Drop`, is neither `Copy` nor `Clone`, and lends slices bound to `&self` or `&mut self`.
+//! * The allocation's length is a function of the header ([`BlockLayout::read`]) and of the slot's
+//!   COLD and LOCATED bits. Those two are set before the block is shared and never change. The
+//!   header is written then too, and rewritten only by [`Block::overwrite`], which rejects any
+//!   change of a length, and by [`Block::record_state_frame`], which touches no length.
+//! * The flags that change under the shared lock (`VISITED`, `JUST_LOADED`) are in the slot's low
+//!   byte, which is atomic. They are masked out when the address is read.
+//! * The address is stored as bytes, so its provenance is exposed when the block is created and
+//!   recovered when it is used.
 //! * The bytes are fully initialised before `Block::allocate` returns.
-//! * The address in a LARGE block is of a `Box<Entry>` that the block owns: it is written in
-//!   [`Block::large`] only, lent with `&self` or `&mut self`, and made a box again in `Drop` only.
-//!   LARGE is never set in a block that is COLD, and `settle` and `unsettle` touch other bits.
+//! * The address in a LARGE block is that of a `Box<Entry>` that the block owns: it is written only
+//!   in [`Block::large`], lent with `&self` or `&mut self`, and turned back into a box only in
+//!   `Drop`. LARGE is never set in a COLD block, and `record_state_frame` and `record_delta_frame`
+//!   touch other bits.
 #![allow(unsafe_code)]
 
 use std::alloc::{self, Layout};
@@ -69,14 +71,14 @@ use crate::base::hash::Digest;
 use crate::base::hash::HashSeed;
 use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::storage::log::place::Place;
+use crate::storage::log::place::LogPosition;
 use crate::value::entry::Entry;
-use crate::value::packed::Packed;
-use crate::value::plain::Plain;
-use crate::value::view::Kind;
+use crate::value::packed::PackedBytes;
+use crate::value::plain::PlainString;
+use crate::value::view::ValueKind;
 
-use super::footprint::{Beside, Footprint, size_class};
-use super::touching::touches;
+use super::footprint::{BlockOverhead, Footprint, size_class};
+use super::touching::is_touch_enabled;
 
 const WIDE_KEY: u8 = 1;
 const WIDE_BODY: u8 = 2;
@@ -84,118 +86,120 @@ const WIDE_N: u8 = 4;
 const EXPIRES: u8 = 8;
 const LZ4: u8 = 16;
 const ENTRY: u8 = 32;
-const WHOLE: u8 = 64;
+const NO_DELTAS: u8 = 64;
 const LARGE: u8 = 128;
 
 /// Bytes of the address in a large block.
 const POINTER_SIZE: usize = size_of::<usize>();
 
-/// Of a cold entry's kind byte.
-const SHOWN: u8 = 128;
+/// Flags in a cold entry's kind byte.
+const VISIBLE: u8 = 128;
 const ALIVE: u8 = 64;
 
 const VISITED: u8 = 1;
 const COLD: u8 = 2;
 const LOCATED: u8 = 4;
-const FRESH: u8 = 8;
+const JUST_LOADED: u8 = 8;
 
-/// Blocks begin at multiples of this.
+/// Alignment of blocks.
 pub(super) const BLOCK_ALIGN: usize = 16;
 const SLOT_FLAGS: u8 = BLOCK_ALIGN as u8 - 1;
 
 const TAG_SHIFT: u32 = 56;
 
-/// The tags that blocks have.
+/// Number of distinct hash tags.
 pub(in crate::storage) const TAGS: usize = 256;
 const ADDRESS_SIZE: usize = 6;
 const ADDRESS_MASK: usize = (1 << (8 * ADDRESS_SIZE)) - 1;
 
-const PLACE_SIZE: usize = 8;
-pub(super) const KINDS: [Kind; 5] = [Kind::String, Kind::List, Kind::Hash, Kind::Set, Kind::Zset];
+const POSITION_SIZE: usize = 8;
+pub(super) const KINDS: [ValueKind; 5] =
+    [ValueKind::String, ValueKind::List, ValueKind::Hash, ValueKind::Set, ValueKind::Zset];
 
-/// What a block holds beside its key.
+/// How a block stores its value.
 #[derive(Clone, PartialEq, Debug)]
-pub(in crate::storage) enum Form<'a> {
-    /// A string whose whole history is its own dot.
-    Plain(Plain<'a>),
+pub(in crate::storage) enum Encoding<'a> {
+    /// A string whose whole causal history is its own dot.
+    Plain(PlainString<'a>),
     /// An encoded [`Entry`].
     Entry(&'a [u8]),
-    /// An entry that would be too large to be encoded by every change.
+    /// An entry that is kept decoded, because it is too large to encode on every change.
     Large(&'a Entry),
-    /// A plain string whose value is in the log.
+    /// A plain string whose value is only in the log.
     ColdPlain(ColdPlain),
-    /// An entry that is in the log.
+    /// An entry that is only in the log.
     ColdEntry(ColdEntry),
 }
 
-/// A run of its lane's segments: see `compaction::eras`. Their numbers go round.
+/// The number of a run of segments in a lane: see `compaction::eras`. Numbers wrap around.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(in crate::storage) struct Era(u8);
+pub(in crate::storage) struct Generation(u8);
 
-impl Era {
-    /// How many can be told apart.
+impl Generation {
+    /// Number of distinct generations.
     pub(in crate::storage) const COUNT: usize = 4;
 
-    /// The one so many later.
-    pub(in crate::storage) const fn after(self, count: usize) -> Era {
-        Era(((self.0 as usize + count) % Self::COUNT) as u8)
+    /// The generation `count` after this one.
+    pub(in crate::storage) const fn after(self, count: usize) -> Generation {
+        Generation(((self.0 as usize + count) % Self::COUNT) as u8)
     }
 
     const fn flags(self) -> u8 {
-        [0, VISITED, FRESH, VISITED | FRESH][self.0 as usize % Self::COUNT]
+        [0, VISITED, JUST_LOADED, VISITED | JUST_LOADED][self.0 as usize % Self::COUNT]
     }
 }
 
 /// A plain string without its value.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(in crate::storage) struct ColdPlain {
-    /// All but the value's bytes, of which there are none here.
-    pub(super) plain: Plain<'static>,
-    /// How many there are.
+    /// The metadata, with empty value bytes.
+    pub(super) plain: PlainString<'static>,
+    /// Stored length of the value.
     pub(super) len: usize,
 }
 
-/// What stays in memory of an entry that is in the log.
+/// The in-memory stub of an entry that is only in the log.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(in crate::storage) struct ColdEntry {
     pub(in crate::storage) digest: Digest,
     pub(super) state_digest: Digest,
-    /// The greatest timestamp it knows.
+    /// The highest timestamp in its causal context.
     pub(super) hlc_max: Hlc,
     /// The visible type.
-    pub(super) kind: Kind,
-    /// Whether there is a value to see, until it expires.
-    pub(super) shown: bool,
-    /// Whether anything in it is alive, seen or not.
+    pub(super) kind: ValueKind,
+    /// Whether it has a visible value, until that expires.
+    pub(super) visible: bool,
+    /// Whether it has any live value, visible or not.
     pub(super) alive: bool,
-    /// Length of the string; of a hash whose fields expire, when the first one does
-    /// (see `collecting`).
+    /// Length of the string. For a hash with expiring fields, the time of the first expiry (see
+    /// `collecting`).
     pub(super) raw_len: u32,
     pub(super) expire_at: Option<UnixMs>,
     /// Length of the encoded entry.
     pub(super) len: usize,
 }
 
-/// A key and what it holds: the low byte of the block's address with the slot's flags, the rest of
-/// the address, and the tag.
+/// A table slot that owns one key's allocation: the low address byte with the slot flags, the other
+/// address bytes, and the hash tag.
 #[derive(Debug)]
 pub(in crate::storage) struct Block(AtomicU8, [u8; ADDRESS_SIZE]);
 
-/// Offsets within a block, read from its first bytes and its slot.
+/// Offsets within a block, derived from its first bytes and its slot flags.
 #[derive(Clone, Copy)]
-struct Header {
+struct BlockLayout {
     flags: u8,
     slot: u8,
     fields: usize,
-    place: usize,
+    position: usize,
     key: usize,
     body: usize,
     body_len: usize,
     end: usize,
 }
 
-/// Where the place begins, by the flags and by whether the block is cold: every look at a block asks.
-static PLACES: [[u8; 256]; 2] = {
+/// Offset of the log position, by coldness and flags. A lookup table, because every block access
+/// needs it.
+static POSITION_OFFSETS: [[u8; 256]; 2] = {
     let mut places = [[0; 256]; 2];
     let mut flags = 0;
     while flags < 256 {
@@ -216,7 +220,7 @@ const fn lengths_end(flags: u8) -> usize {
     1 + length_len(flags & WIDE_KEY != 0) + length_len(flags & WIDE_BODY != 0)
 }
 
-/// Length of the fields between the lengths and the place.
+/// Length of the fields between the lengths and the position.
 const fn fields_len(flags: u8, slot: u8) -> usize {
     let expires = if flags & EXPIRES != 0 { 8 } else { 0 };
     if flags & ENTRY != 0 {
@@ -229,24 +233,25 @@ const fn length_len(wide: bool) -> usize {
     if wide { 4 } else { 1 }
 }
 
-impl Header {
+impl BlockLayout {
     #[inline]
-    fn new(flags: u8, slot: u8, key_len: usize, body_len: usize) -> Header {
+    fn new(flags: u8, slot: u8, key_len: usize, body_len: usize) -> BlockLayout {
         let fields = lengths_end(flags);
         let is_cold = usize::from(slot & COLD != 0);
-        let place = usize::from(PLACES[is_cold][usize::from(flags)]);
-        let key = place + if slot & LOCATED != 0 { PLACE_SIZE } else { 0 };
+        let position = usize::from(POSITION_OFFSETS[is_cold][usize::from(flags)]);
+        let key = position + if slot & LOCATED != 0 { POSITION_SIZE } else { 0 };
         let body = key + key_len;
         let end = body + if slot & COLD != 0 { 0 } else { body_len };
-        Header { flags, slot, fields, place, key, body, body_len, end }
+        BlockLayout { flags, slot, fields, position, key, body, body_len, end }
     }
 
     /// # Safety
     ///
-    /// `at` is the start of a block that [`Block::allocate`] made with these slot flags.
+    /// `at` is the start of a block that [`Block::allocate`] created with these slot flags.
     #[inline]
-    unsafe fn read(at: NonNull<u8>, slot: u8) -> Header {
-        // SAFETY: every block has a flags byte and, by the flags, its two lengths.
+    unsafe fn read(at: NonNull<u8>, slot: u8) -> BlockLayout {
+        // SAFETY: every block has a flags byte, followed by two lengths whose widths the flags
+        // give.
         unsafe {
             let flags = at.read();
             let (key_len, next) = if flags & WIDE_KEY != 0 {
@@ -259,19 +264,19 @@ impl Header {
             } else {
                 at.add(next).read() as usize
             };
-            Header::new(flags, slot, key_len, body_len)
+            BlockLayout::new(flags, slot, key_len, body_len)
         }
     }
 
-    fn beside(&self) -> Beside {
-        Beside { taken: size_class(self.end), cold: size_class(self.cold_end()) }
+    fn overhead(&self) -> BlockOverhead {
+        BlockOverhead { bytes: size_class(self.end), cold_bytes: size_class(self.cold_end()) }
     }
 
-    /// Bytes of the block if it were cold. Whether an entry expires is not known here: it may be
-    /// fewer.
+    /// Upper bound on the block's size if it were cold. It assumes that an entry expires, which is
+    /// not known here.
     fn cold_end(&self) -> usize {
         let more = if self.flags & ENTRY != 0 { EXPIRES } else { 0 };
-        self.fields + fields_len(self.flags | more, COLD) + PLACE_SIZE + (self.body - self.key)
+        self.fields + fields_len(self.flags | more, COLD) + POSITION_SIZE + (self.body - self.key)
     }
 
     fn write(&self, out: &mut [u8], key: &[u8]) {
@@ -282,15 +287,15 @@ impl Header {
         out[self.key..self.body].copy_from_slice(key);
     }
 
-    fn write_place(&self, out: &mut [u8], place: Place) {
+    fn write_position(&self, out: &mut [u8], position: LogPosition) {
         if self.slot & LOCATED != 0 {
-            let at = &mut self.place.clone();
-            put(out, at, &place.segment.to_ne_bytes());
-            put(out, at, &place.offset.to_ne_bytes());
+            let at = &mut self.position.clone();
+            put(out, at, &position.segment.to_ne_bytes());
+            put(out, at, &position.offset.to_ne_bytes());
         }
     }
 
-    fn write_plain(&self, out: &mut [u8], plain: &Plain<'_>) {
+    fn write_plain(&self, out: &mut [u8], plain: &PlainString<'_>) {
         let at = &mut self.fields.clone();
         put(out, at, &plain.dot.hlc.0.to_ne_bytes());
         put(out, at, &plain.dot.actor.0.to_ne_bytes());
@@ -304,7 +309,7 @@ impl Header {
     }
 
     #[inline]
-    fn read_plain(&self, bytes: &[u8]) -> Plain<'static> {
+    fn read_plain(&self, bytes: &[u8]) -> PlainString<'static> {
         let at = &mut self.fields.clone();
         let hlc = Hlc(u64::from_ne_bytes(take(bytes, at)));
         let actor = Actor(u32::from_ne_bytes(take(bytes, at)));
@@ -317,11 +322,11 @@ impl Header {
         let expire_at = expires.then(|| UnixMs(u64::from_ne_bytes(take(bytes, at))));
         let lz4 = self.flags & LZ4 != 0;
         let raw_len = if lz4 { u32::from_ne_bytes(take(bytes, at)) } else { self.body_len as u32 };
-        Plain {
+        PlainString {
             dot: Dot::new(hlc, actor),
             n,
             expire_at,
-            value: Packed { raw_len, lz4, bytes: &[] },
+            value: PackedBytes { raw_len, lz4, bytes: &[] },
         }
     }
 
@@ -332,7 +337,7 @@ impl Header {
         put(out, at, &entry.hlc_max.0.to_ne_bytes());
         put(out, at, &entry.raw_len.to_ne_bytes());
         let flag = |set: bool, bit: u8| if set { bit } else { 0 };
-        put(out, at, &[entry.kind as u8 | flag(entry.shown, SHOWN) | flag(entry.alive, ALIVE)]);
+        put(out, at, &[entry.kind as u8 | flag(entry.visible, VISIBLE) | flag(entry.alive, ALIVE)]);
         if let Some(expire_at) = entry.expire_at {
             put(out, at, &expire_at.0.to_ne_bytes());
         }
@@ -350,8 +355,8 @@ impl Header {
             digest,
             state_digest,
             hlc_max,
-            kind: KINDS[usize::from(kind & !(SHOWN | ALIVE))],
-            shown: kind & SHOWN != 0,
+            kind: KINDS[usize::from(kind & !(VISIBLE | ALIVE))],
+            visible: kind & VISIBLE != 0,
             alive: kind & ALIVE != 0,
             raw_len,
             expire_at: expires.then(|| UnixMs(u64::from_ne_bytes(take(bytes, at)))),
@@ -384,7 +389,7 @@ fn flags_of(key_len: usize, body_len: usize, more: u8) -> u8 {
     flag(key_len > 0xFF, WIDE_KEY) | flag(body_len > 0xFF, WIDE_BODY) | more
 }
 
-fn plain_flags(key_len: usize, plain: &Plain<'_>, body_len: usize) -> u8 {
+fn plain_flags(key_len: usize, plain: &PlainString<'_>, body_len: usize) -> u8 {
     let flag = |set: bool, bit: u8| if set { bit } else { 0 };
     let more = flag(plain.n > 0xFF, WIDE_N)
         | flag(plain.expire_at.is_some(), EXPIRES)
@@ -405,60 +410,73 @@ const fn layout_of(size: usize) -> Layout {
 }
 
 impl Block {
-    /// A plain string. `hash` is the key's hash; `place` where its State is, to be kept with it.
-    pub(super) fn plain(hash: u64, key: &[u8], plain: &Plain<'_>, place: Option<Place>) -> Block {
+    /// Creates a plain string. `hash` is the key's hash, and `position` the position of its State
+    /// frame, if that is to be stored.
+    pub(super) fn plain(
+        hash: u64,
+        key: &[u8],
+        plain: &PlainString<'_>,
+        position: Option<LogPosition>,
+    ) -> Block {
         let len = plain.value.bytes.len();
-        let slot = if place.is_some() { LOCATED } else { 0 };
-        let header = Header::new(plain_flags(key.len(), plain, len), slot, key.len(), len);
+        let slot = if position.is_some() { LOCATED } else { 0 };
+        let header = BlockLayout::new(plain_flags(key.len(), plain, len), slot, key.len(), len);
         Block::allocate(hash, header, |out| {
             header.write(out, key);
             header.write_plain(out, plain);
-            header.write_place(out, place.unwrap_or_default());
+            header.write_position(out, position.unwrap_or_default());
             out[header.body..].copy_from_slice(plain.value.bytes);
         })
     }
 
-    /// An encoded entry. `hash` is the key's hash, `base` where its newest State is, `whole`
-    /// whether that is all of it.
-    pub(super) fn entry(hash: u64, key: &[u8], entry: &[u8], base: Place, whole: bool) -> Block {
-        let flags = flags_of(key.len(), entry.len(), if whole { ENTRY | WHOLE } else { ENTRY });
-        let header = Header::new(flags, LOCATED, key.len(), entry.len());
+    /// Creates an encoded entry. `hash` is the key's hash, `base` the position of its newest State
+    /// frame, and `no_deltas` says that no Join frame follows it.
+    pub(super) fn entry(
+        hash: u64,
+        key: &[u8],
+        entry: &[u8],
+        base: LogPosition,
+        no_deltas: bool,
+    ) -> Block {
+        let flags =
+            flags_of(key.len(), entry.len(), if no_deltas { ENTRY | NO_DELTAS } else { ENTRY });
+        let header = BlockLayout::new(flags, LOCATED, key.len(), entry.len());
         Block::allocate(hash, header, |out| {
             header.write(out, key);
-            header.write_place(out, base);
+            header.write_position(out, base);
             out[header.body..].copy_from_slice(entry);
         })
     }
 
-    /// An entry as it is; the rest as of [`Block::entry`].
+    /// Creates a block that owns a decoded entry. The arguments are as for [`Block::entry`].
     pub(super) fn large(
         hash: u64,
         key: &[u8],
         entry: Box<Entry>,
-        base: Place,
-        whole: bool,
+        base: LogPosition,
+        no_deltas: bool,
     ) -> Block {
-        let more = if whole { ENTRY | LARGE | WHOLE } else { ENTRY | LARGE };
+        let more = if no_deltas { ENTRY | LARGE | NO_DELTAS } else { ENTRY | LARGE };
         let flags = flags_of(key.len(), POINTER_SIZE, more);
-        let header = Header::new(flags, LOCATED, key.len(), POINTER_SIZE);
+        let header = BlockLayout::new(flags, LOCATED, key.len(), POINTER_SIZE);
         let address = Box::into_raw(entry).expose_provenance();
         Block::allocate(hash, header, |out| {
             header.write(out, key);
-            header.write_place(out, base);
+            header.write_position(out, base);
             out[header.body..].copy_from_slice(&address.to_ne_bytes());
         })
     }
 
     /// The address of the entry in a large block.
-    fn large_at(&self, header: Header) -> Option<*mut Entry> {
+    fn large_at(&self, header: BlockLayout) -> Option<*mut Entry> {
         (header.flags & LARGE != 0).then(|| {
             let address = take(self.bytes(header), &mut header.body.clone());
             std::ptr::with_exposed_provenance_mut(usize::from_ne_bytes(address))
         })
     }
 
-    fn large_entry(&self, header: Header) -> Option<&Entry> {
-        // SAFETY: the block's own box, borrowed with `self`.
+    fn large_entry(&self, header: BlockLayout) -> Option<&Entry> {
+        // SAFETY: the block owns the box, which is borrowed with `self`.
         self.large_at(header).map(|entry| unsafe { &*entry })
     }
 
@@ -469,52 +487,57 @@ impl Block {
 
     /// The entry of a large block.
     pub(super) fn large_mut(&mut self) -> Option<&mut Entry> {
-        // SAFETY: the block's own box, borrowed mutably with `self`.
+        // SAFETY: the block owns the box, which is borrowed mutably with `self`.
         self.large_at(self.header()).map(|entry| unsafe { &mut *entry })
     }
 
-    /// What a large block takes beside its entry.
-    pub(super) fn beside(&self) -> Beside {
-        self.header().beside()
+    /// The memory that a large block takes in addition to its entry.
+    pub(super) fn overhead(&self) -> BlockOverhead {
+        self.header().overhead()
     }
 
-    /// A plain string whose value, of `len` bytes, is in the log only.
+    /// Creates the stub of a plain string whose value, of `len` bytes, is only in the log.
     pub(in crate::storage) fn cold_plain(
         hash: u64,
         key: &[u8],
-        plain: &Plain<'_>,
+        plain: &PlainString<'_>,
         len: usize,
-        place: Place,
+        position: LogPosition,
     ) -> Block {
         let flags = plain_flags(key.len(), plain, len);
-        let header = Header::new(flags, COLD | LOCATED, key.len(), len);
+        let header = BlockLayout::new(flags, COLD | LOCATED, key.len(), len);
         Block::allocate(hash, header, |out| {
             header.write(out, key);
             header.write_plain(out, plain);
-            header.write_place(out, place);
+            header.write_position(out, position);
         })
     }
 
-    /// An entry that is in the log only.
-    pub(super) fn cold_entry(hash: u64, key: &[u8], entry: &ColdEntry, place: Place) -> Block {
+    /// Creates the stub of an entry that is only in the log.
+    pub(super) fn cold_entry(
+        hash: u64,
+        key: &[u8],
+        entry: &ColdEntry,
+        position: LogPosition,
+    ) -> Block {
         let expires = if entry.expire_at.is_some() { EXPIRES } else { 0 };
-        let flags = flags_of(key.len(), entry.len, ENTRY | WHOLE | expires);
-        let header = Header::new(flags, COLD | LOCATED, key.len(), entry.len);
+        let flags = flags_of(key.len(), entry.len, ENTRY | NO_DELTAS | expires);
+        let header = BlockLayout::new(flags, COLD | LOCATED, key.len(), entry.len);
         Block::allocate(hash, header, |out| {
             header.write(out, key);
             header.write_cold_entry(out, entry);
-            header.write_place(out, place);
+            header.write_position(out, position);
         })
     }
 
-    fn allocate(hash: u64, header: Header, write: impl FnOnce(&mut [u8])) -> Block {
+    fn allocate(hash: u64, header: BlockLayout, write: impl FnOnce(&mut [u8])) -> Block {
         let layout = layout_of(header.end);
-        // SAFETY: a layout's size is not zero.
+        // SAFETY: the layout's size is never zero.
         let start = unsafe { alloc::alloc_zeroed(layout) };
         let Some(start) = NonNull::new(start) else { alloc::handle_alloc_error(layout) };
         let address = start.as_ptr().expose_provenance();
         assert!(address <= ADDRESS_MASK, "user-space addresses have 48 bits");
-        // SAFETY: as many fresh bytes, ours alone.
+        // SAFETY: at least `header.end` bytes were just allocated and zeroed, and are not shared.
         write(unsafe { std::slice::from_raw_parts_mut(start.as_ptr(), header.end) });
         let [a, b, c, d, e, f, ..] = address.to_le_bytes();
         Block(AtomicU8::new(a | header.slot), [b, c, d, e, f, tag_of(hash)])
@@ -533,24 +556,24 @@ impl Block {
     }
 
     fn flags(&self) -> u8 {
-        // SAFETY: every block begins with its flags.
+        // SAFETY: every block starts with its flags byte.
         unsafe { self.start().read() }
     }
 
     #[inline]
-    fn header(&self) -> Header {
-        // SAFETY: pointer and flags are this block's.
-        unsafe { Header::read(self.start(), self.slot()) }
+    fn header(&self) -> BlockLayout {
+        // SAFETY: the pointer and the slot flags are this block's.
+        unsafe { BlockLayout::read(self.start(), self.slot()) }
     }
 
     #[inline]
-    fn bytes(&self, header: Header) -> &[u8] {
+    fn bytes(&self, header: BlockLayout) -> &[u8] {
         // SAFETY: `header.end` is the length that was allocated and written.
         unsafe { std::slice::from_raw_parts(self.start().as_ptr(), header.end) }
     }
 
-    fn bytes_mut(&mut self, header: Header) -> &mut [u8] {
-        // SAFETY: the whole block, borrowed mutably with `self`.
+    fn bytes_mut(&mut self, header: BlockLayout) -> &mut [u8] {
+        // SAFETY: the slice is the whole block, borrowed mutably with `self`.
         unsafe { std::slice::from_raw_parts_mut(self.start().as_ptr(), header.end) }
     }
 
@@ -559,21 +582,21 @@ impl Block {
         self.1[ADDRESS_SIZE - 1]
     }
 
-    /// A hash that makes a block of the same tag.
+    /// A hash that has this block's tag.
     pub(super) const fn hash_of_tag(&self) -> u64 {
         (self.tag() as u64) << TAG_SHIFT
     }
 
     /// Whether this is the block of `key`, whose hash is `hash`.
     #[inline]
-    pub(in crate::storage) fn is(&self, hash: u64, key: &[u8]) -> bool {
+    pub(in crate::storage) fn has_key(&self, hash: u64, key: &[u8]) -> bool {
         self.tag() == tag_of(hash) && self.key() == key
     }
 
-    /// Whether this is the block of a key of this hash. Two keys may have one.
+    /// Whether this block's key has this hash. Two keys may share a hash.
     #[inline]
-    pub(super) fn is_of(&self, seed: HashSeed, hash: u64) -> bool {
-        self.tag() == tag_of(hash) && seed.key(self.key()) == hash
+    pub(super) fn has_hash(&self, seed: HashSeed, hash: u64) -> bool {
+        self.tag() == tag_of(hash) && seed.hash_key(self.key()) == hash
     }
 
     /// The key.
@@ -583,160 +606,166 @@ impl Block {
         &self.bytes(header)[header.key..header.body]
     }
 
-    /// What it holds.
+    /// The block's value.
     #[inline(always)]
-    pub(in crate::storage) fn form(&self) -> Form<'_> {
+    pub(in crate::storage) fn encoding(&self) -> Encoding<'_> {
         let header = self.header();
         let bytes = self.bytes(header);
         match (header.flags & ENTRY != 0, header.slot & COLD != 0) {
             (false, false) => {
                 let plain = header.read_plain(bytes);
-                let value = Packed { bytes: &bytes[header.body..], ..plain.value };
-                Form::Plain(Plain { value, ..plain })
+                let value = PackedBytes { bytes: &bytes[header.body..], ..plain.value };
+                Encoding::Plain(PlainString { value, ..plain })
             }
-            (false, true) => {
-                Form::ColdPlain(ColdPlain { plain: header.read_plain(bytes), len: header.body_len })
-            }
+            (false, true) => Encoding::ColdPlain(ColdPlain {
+                plain: header.read_plain(bytes),
+                len: header.body_len,
+            }),
             (true, false) => match self.large_entry(header) {
-                Some(entry) => Form::Large(entry),
-                None => Form::Entry(&bytes[header.body..]),
+                Some(entry) => Encoding::Large(entry),
+                None => Encoding::Entry(&bytes[header.body..]),
             },
-            (true, true) => Form::ColdEntry(header.read_cold_entry(bytes)),
+            (true, true) => Encoding::ColdEntry(header.read_cold_entry(bytes)),
         }
     }
 
-    /// Where the newest State of the key is: of a plain string and a cold entry all of it.
-    /// `None` if that was not kept.
-    pub(in crate::storage) fn place(&self) -> Option<Place> {
+    /// Position of the key's newest State frame, which is its entire state for a plain string or a
+    /// cold entry. `None` if the block stores no position.
+    pub(in crate::storage) fn position(&self) -> Option<LogPosition> {
         let header = self.header();
         (header.slot & LOCATED != 0).then(|| {
-            let at = &mut header.place.clone();
+            let at = &mut header.position.clone();
             let bytes = self.bytes(header);
             let segment = u32::from_ne_bytes(take(bytes, at));
-            Place { segment, offset: u32::from_ne_bytes(take(bytes, at)) }
+            LogPosition { segment, offset: u32::from_ne_bytes(take(bytes, at)) }
         })
     }
 
     /// Whether the key's newest frame in the log is a State.
-    pub(in crate::storage) fn is_whole(&self) -> bool {
+    pub(in crate::storage) fn has_no_deltas(&self) -> bool {
         let flags = self.flags();
-        flags & ENTRY == 0 || flags & WHOLE != 0
+        flags & ENTRY == 0 || flags & NO_DELTAS != 0
     }
 
-    /// Notes that the key's newest frame is the State at `place`.
-    pub(in crate::storage) fn settle(&mut self, place: Place) {
+    /// Records that the key's newest frame is the State at `position`.
+    pub(in crate::storage) fn record_state_frame(&mut self, position: LogPosition) {
         let header = self.header();
         let bytes = self.bytes_mut(header);
-        header.write_place(bytes, place);
+        header.write_position(bytes, position);
         if header.flags & ENTRY != 0 {
-            bytes[0] |= WHOLE;
+            bytes[0] |= NO_DELTAS;
         }
     }
 
-    /// Notes that the key's newest frame is no State any more, but the newest State is at `base`.
-    pub(super) fn unsettle(&mut self, base: Place) {
+    /// Records that Join frames follow the key's newest State, which is at `base`.
+    pub(super) fn record_delta_frame(&mut self, base: LogPosition) {
         let header = self.header();
         let bytes = self.bytes_mut(header);
-        header.write_place(bytes, base);
-        bytes[0] &= !WHOLE;
+        header.write_position(bytes, base);
+        bytes[0] &= !NO_DELTAS;
     }
 
-    /// Notes that the State that the block's place tells of is at another one.
-    pub(super) fn relocate(&mut self, place: Place) {
+    /// Updates the stored position after its State frame has moved.
+    pub(super) fn relocate(&mut self, position: LogPosition) {
         let header = self.header();
-        header.write_place(self.bytes_mut(header), place);
+        header.write_position(self.bytes_mut(header), position);
     }
 
-    /// Whether another plain string of the same key can be written in this one's place.
+    /// Whether another plain string of the same key can overwrite this one in place.
     #[inline]
-    pub(super) fn fits(&self, plain: &Plain<'_>) -> bool {
+    pub(super) fn fits(&self, plain: &PlainString<'_>) -> bool {
         let header = self.header();
         let len = plain.value.bytes.len();
         let flags = plain_flags(0, plain, len) | header.flags & WIDE_KEY;
         flags == header.flags && header.slot & COLD == 0 && header.body_len == len
     }
 
-    /// Writes another plain string of the same key in place; `false` when it needs another block.
-    /// `place` is where its State is: kept if this block keeps places.
-    pub(super) fn overwrite(&mut self, plain: &Plain<'_>, place: Place) -> bool {
+    /// Overwrites the block in place with another plain string of the same key. Returns `false` if
+    /// that needs a new block. `position` is the position of its State frame, stored if this block
+    /// has a position.
+    pub(super) fn overwrite(&mut self, plain: &PlainString<'_>, position: LogPosition) -> bool {
         if !self.fits(plain) {
             return false;
         }
         let header = self.header();
         let bytes = self.bytes_mut(header);
         header.write_plain(bytes, plain);
-        header.write_place(bytes, place);
+        header.write_position(bytes, position);
         bytes[header.body..].copy_from_slice(plain.value.bytes);
         true
     }
 
-    /// Bytes of the block.
+    /// The block's size in bytes.
     pub(in crate::storage) fn size(&self) -> usize {
         self.header().end
     }
 
-    /// What it takes of memory.
+    /// The block's memory footprint.
     pub(in crate::storage) fn footprint(&self) -> Footprint {
         let header = self.header();
         let entry = match header.flags & LARGE {
             0 => 0,
             _ => self.large_entry(header).map_or(0, Entry::memory),
         };
-        header.beside().with(entry)
+        header.overhead().with(entry)
     }
 
-    /// Whether the body is in the log only.
+    /// Whether the body is only in the log.
     pub(in crate::storage) fn is_cold(&self) -> bool {
         self.slot() & COLD != 0
     }
 
-    /// Notes that its State has just been appended, in `era`. `None`: there is a memory budget.
+    /// Tags the block with the generation in which its State frame was just appended. `generation`
+    /// is `None` if there is a memory budget.
     #[inline]
-    pub(in crate::storage) fn date(&mut self, era: Option<Era>) {
+    pub(in crate::storage) fn set_generation(&mut self, generation: Option<Generation>) {
         let slot = self.0.get_mut();
-        if let Some(era) = era.filter(|_| *slot & LOCATED == 0) {
-            *slot = *slot & !(VISITED | FRESH) | era.flags();
+        if let Some(generation) = generation.filter(|_| *slot & LOCATED == 0) {
+            *slot = *slot & !(VISITED | JUST_LOADED) | generation.flags();
         }
     }
 
-    /// Whether it has no place and notes this era. That means nothing once there was a memory budget.
+    /// Whether the block has no position and is tagged with this generation. Meaningless once a
+    /// memory budget has been set.
     #[inline]
-    pub(in crate::storage) fn is_dated(&self, era: Era) -> bool {
-        self.slot() & (LOCATED | VISITED | FRESH) == era.flags()
+    pub(in crate::storage) fn is_in_generation(&self, generation: Generation) -> bool {
+        self.slot() & (LOCATED | VISITED | JUST_LOADED) == generation.flags()
     }
 
-    /// Whether the block keeps a place.
+    /// Whether the block stores a log position.
     pub(in crate::storage) fn is_located(&self) -> bool {
         self.slot() & LOCATED != 0
     }
 
-    /// Whether it was looked at since the hand last came by.
+    /// Whether it was accessed since the CLOCK hand last passed.
     pub(super) fn is_visited(&self) -> bool {
         self.slot() & VISITED != 0
     }
 
-    /// Notes that it was looked at, by who [touches](super::touching) what it looks at. The look for which a block was warmed does not count, or what
-    /// is read once in a long while would displace what is read often.
+    /// Records an access, unless the client has [disabled that](super::touching). The access for
+    /// which a block was loaded does not count, or rarely read values would displace frequently
+    /// read ones.
     pub(super) fn visit(&self) {
         let slot = self.slot();
-        if slot & FRESH != 0 {
-            self.0.fetch_and(!FRESH, Ordering::Relaxed);
-        } else if slot & VISITED == 0 && touches() {
+        if slot & JUST_LOADED != 0 {
+            self.0.fetch_and(!JUST_LOADED, Ordering::Relaxed);
+        } else if slot & VISITED == 0 && is_touch_enabled() {
             self.0.fetch_or(VISITED, Ordering::Relaxed);
         }
     }
 
-    /// Whether it was looked at since this was last asked, or is still to be looked at.
+    /// Clears the access flags. Returns whether the block was accessed since the last call, or was
+    /// just loaded.
     pub(super) fn take_visited(&mut self) -> bool {
         let slot = self.0.get_mut();
-        let visited = *slot & (VISITED | FRESH) != 0;
-        *slot &= !(VISITED | FRESH);
+        let visited = *slot & (VISITED | JUST_LOADED) != 0;
+        *slot &= !(VISITED | JUST_LOADED);
         visited
     }
 
-    /// This block, warmed a moment ago for a command that is still to look at it.
-    pub(super) fn freshly_warmed(mut self) -> Block {
-        *self.0.get_mut() |= FRESH;
+    /// Marks the block as just loaded for a command that has yet to access it.
+    pub(super) fn mark_just_loaded(mut self) -> Block {
+        *self.0.get_mut() |= JUST_LOADED;
         self
     }
 }
@@ -745,11 +774,11 @@ impl Drop for Block {
     fn drop(&mut self) {
         let header = self.header();
         if let Some(entry) = self.large_at(header) {
-            // SAFETY: made of a box, and nobody else has it.
+            // SAFETY: the pointer came from a box, and this block is its only owner.
             drop(unsafe { Box::from_raw(entry) });
         }
         let layout = layout_of(header.end);
-        // SAFETY: allocated with this layout, and nobody else has it.
+        // SAFETY: allocated with this layout, and this block is its only owner.
         unsafe { alloc::dealloc(self.start().as_ptr(), layout) }
     }
 }

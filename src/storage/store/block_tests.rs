@@ -1,15 +1,15 @@
-//! Blocks give back what they were given, in as many bytes as they say.
+//! Tests that blocks round-trip their content and report their size correctly.
 
 use proptest::prelude::*;
 
 use crate::base::hash::Digest;
 use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::storage::log::place::Place;
-use crate::value::packed::Packed;
-use crate::value::plain::Plain;
+use crate::storage::log::place::LogPosition;
+use crate::value::packed::PackedBytes;
+use crate::value::plain::PlainString;
 
-use super::block::{Block, ColdEntry, ColdPlain, Form, KINDS};
+use super::block::{Block, ColdEntry, ColdPlain, Encoding, KINDS};
 use super::footprint::{Footprint, size_class};
 
 fn plain_of<'a>(
@@ -19,12 +19,12 @@ fn plain_of<'a>(
     expire: Option<u64>,
     raw_len: Option<u32>,
     bytes: &'a [u8],
-) -> Plain<'a> {
-    Plain {
+) -> PlainString<'a> {
+    PlainString {
         dot: Dot::new(Hlc(hlc), Actor(actor)),
         n,
         expire_at: expire.map(UnixMs),
-        value: Packed {
+        value: PackedBytes {
             raw_len: raw_len.unwrap_or(bytes.len() as u32),
             lz4: raw_len.is_some(),
             bytes,
@@ -33,20 +33,20 @@ fn plain_of<'a>(
 }
 
 #[test]
-fn a_small_string_costs_sixteen_bytes_more_than_key_and_value() {
+fn small_string_has_sixteen_bytes_of_overhead() {
     let plain = plain_of(1, 1, 1, None, None, &[7; 64]);
     assert_eq!(Block::plain(0, &[1; 16], &plain, None).size(), 16 + 64 + 16);
     assert_eq!(size_of::<Block>(), 7);
-    let located = Block::plain(0, &[1; 16], &plain, Some(Place::default()));
+    let located = Block::plain(0, &[1; 16], &plain, Some(LogPosition::default()));
     assert_eq!(located.size(), 16 + 64 + 24);
-    let cold = Block::cold_plain(0, &[1; 16], &plain, 64, Place::default());
+    let cold = Block::cold_plain(0, &[1; 16], &plain, 64, LogPosition::default());
     assert_eq!(cold.size(), 16 + 24);
-    assert_eq!(located.footprint(), Footprint { taken: 112, least: 48 });
-    assert_eq!(cold.footprint(), Footprint { taken: 48, least: 48 });
+    assert_eq!(located.footprint(), Footprint { bytes: 112, min_bytes: 48 });
+    assert_eq!(cold.footprint(), Footprint { bytes: 48, min_bytes: 48 });
 }
 
 #[test]
-fn size_classes_are_the_allocators() {
+fn size_classes_match_allocator() {
     let classes = [16, 32, 48, 64, 80, 96, 112, 128, 160, 192, 224, 256, 320, 384, 448, 512];
     for size in 1..=512 {
         let class = classes.into_iter().find(|class| *class >= size);
@@ -57,23 +57,23 @@ fn size_classes_are_the_allocators() {
 }
 
 #[test]
-fn a_look_is_kept_until_it_is_taken_and_the_first_after_warming_does_not_count() {
+fn visited_flag_ignores_first_access_after_load() {
     let plain = plain_of(1, 1, 1, None, None, b"v");
-    let mut block = Block::plain(9, b"k", &plain, None).freshly_warmed();
+    let mut block = Block::plain(9, b"k", &plain, None).mark_just_loaded();
     block.visit();
     assert!(!block.is_visited());
     block.visit();
     assert!(block.is_visited() && block.take_visited() && !block.take_visited());
-    let mut block = block.freshly_warmed();
+    let mut block = block.mark_just_loaded();
     assert!(block.take_visited() && !block.take_visited());
     block.visit();
     assert!(block.is_visited());
-    assert_eq!((block.key(), block.form()), (&b"k"[..], Form::Plain(plain)));
+    assert_eq!((block.key(), block.encoding()), (&b"k"[..], Encoding::Plain(plain)));
 }
 
 proptest! {
     #[test]
-    fn a_block_gives_back_what_it_was_given(
+    fn block_round_trips(
         hash: u64,
         key in proptest::collection::vec(any::<u8>(), 0..400),
         value in proptest::collection::vec(any::<u8>(), 0..600),
@@ -82,71 +82,71 @@ proptest! {
         small_n in 0u32..512,
         expire: Option<u64>,
         raw_len: Option<u32>,
-        place in proptest::option::of(any::<(u32, u32)>()),
-        (whole, shown, alive) in any::<(bool, bool, bool)>(),
+        position in proptest::option::of(any::<(u32, u32)>()),
+        (no_deltas, visible, alive) in any::<(bool, bool, bool)>(),
         kind in 0usize..5,
     ) {
-        let place = place.map(|(segment, offset)| Place { segment, offset });
+        let position = position.map(|(segment, offset)| LogPosition { segment, offset });
         let plain = plain_of(hlc, actor, n, expire, raw_len, &value);
-        let mut block = Block::plain(hash, &key, &plain, place);
-        prop_assert!(block.is(hash, &key));
+        let mut block = Block::plain(hash, &key, &plain, position);
+        prop_assert!(block.has_key(hash, &key));
         prop_assert_eq!(block.tag(), (hash >> 56) as u8);
-        prop_assert_eq!(block.form(), Form::Plain(plain));
-        prop_assert_eq!((block.place(), block.is_whole()), (place, true));
-        // In place when every length stays, untouched otherwise.
-        let mut at = place;
+        prop_assert_eq!(block.encoding(), Encoding::Plain(plain));
+        prop_assert_eq!((block.position(), block.has_no_deltas()), (position, true));
+        // Overwritten in place if all lengths are unchanged, and untouched otherwise.
+        let mut at = position;
         for (bytes, n) in [(&value, small_n), (&other, n)] {
             let next = plain_of(hlc ^ 5, actor ^ 3, n, expire.map(|e| e ^ 1), raw_len, bytes);
-            let before = format!("{:?}", block.form());
+            let before = format!("{:?}", block.encoding());
             block.visit();
-            let moved = Place { segment: n, offset: 7 };
+            let moved = LogPosition { segment: n, offset: 7 };
             if block.overwrite(&next, moved) {
-                prop_assert_eq!(block.form(), Form::Plain(next));
+                prop_assert_eq!(block.encoding(), Encoding::Plain(next));
                 at = at.map(|_| moved);
             } else {
-                prop_assert_eq!(format!("{:?}", block.form()), before);
+                prop_assert_eq!(format!("{:?}", block.encoding()), before);
             }
-            prop_assert_eq!(block.place(), at);
+            prop_assert_eq!(block.position(), at);
             prop_assert_eq!(block.key(), &key[..]);
         }
-        let base = place.unwrap_or_default();
-        let mut entry = Block::entry(hash, &key, &other, base, whole);
-        prop_assert_eq!(entry.form(), Form::Entry(&other));
+        let base = position.unwrap_or_default();
+        let mut entry = Block::entry(hash, &key, &other, base, no_deltas);
+        prop_assert_eq!(entry.encoding(), Encoding::Entry(&other));
         prop_assert_eq!(entry.key(), &key[..]);
-        prop_assert_eq!((entry.place(), entry.is_whole()), (Some(base), whole));
-        let moved = Place { segment: n, offset: 9 };
-        entry.settle(moved);
-        prop_assert_eq!(entry.form(), Form::Entry(&other));
-        prop_assert_eq!((entry.place(), entry.is_whole()), (Some(moved), true));
+        prop_assert_eq!((entry.position(), entry.has_no_deltas()), (Some(base), no_deltas));
+        let moved = LogPosition { segment: n, offset: 9 };
+        entry.record_state_frame(moved);
+        prop_assert_eq!(entry.encoding(), Encoding::Entry(&other));
+        prop_assert_eq!((entry.position(), entry.has_no_deltas()), (Some(moved), true));
 
-        let stub = Plain { value: Packed { bytes: &[], ..plain.value }, ..plain };
+        let stub = PlainString { value: PackedBytes { bytes: &[], ..plain.value }, ..plain };
         let mut cold = Block::cold_plain(hash, &key, &plain, value.len(), base);
-        let form = Form::ColdPlain(ColdPlain {
-            plain: Plain { value: Packed { bytes: &[], ..stub.value }, dot: stub.dot, ..stub },
+        let form = Encoding::ColdPlain(ColdPlain {
+            plain: PlainString { value: PackedBytes { bytes: &[], ..stub.value }, dot: stub.dot, ..stub },
             len: value.len(),
         });
-        prop_assert_eq!((cold.form(), cold.place()), (form, Some(base)));
-        prop_assert!(cold.is_cold() && cold.is_whole() && cold.is(hash, &key));
+        prop_assert_eq!((cold.encoding(), cold.position()), (form, Some(base)));
+        prop_assert!(cold.is_cold() && cold.has_no_deltas() && cold.has_key(hash, &key));
         prop_assert!(!cold.overwrite(&plain, base));
-        let taken = cold.footprint().taken;
-        prop_assert_eq!(cold.footprint().least, taken);
-        prop_assert!(block.is_cold() || block.footprint().least <= block.footprint().taken);
+        let taken = cold.footprint().bytes;
+        prop_assert_eq!(cold.footprint().min_bytes, taken);
+        prop_assert!(block.is_cold() || block.footprint().min_bytes <= block.footprint().bytes);
 
         let stub = ColdEntry {
             digest: Digest(u128::from(hlc) << 64 | 5),
             state_digest: Digest(u128::from(hash)),
             hlc_max: Hlc(hlc),
             kind: KINDS[kind],
-            shown,
+            visible,
             alive,
             raw_len: n,
             expire_at: expire.map(UnixMs),
             len: other.len(),
         };
         let cold = Block::cold_entry(hash, &key, &stub, base);
-        prop_assert_eq!((cold.form(), cold.place()), (Form::ColdEntry(stub), Some(base)));
-        prop_assert!(cold.is_cold() && cold.is_whole() && cold.is(hash, &key));
-        let least = entry.footprint().least;
-        prop_assert!(cold.footprint().taken <= least || entry.footprint().taken == least);
+        prop_assert_eq!((cold.encoding(), cold.position()), (Encoding::ColdEntry(stub), Some(base)));
+        prop_assert!(cold.is_cold() && cold.has_no_deltas() && cold.has_key(hash, &key));
+        let least = entry.footprint().min_bytes;
+        prop_assert!(cold.footprint().bytes <= least || entry.footprint().bytes == least);
     }
 }

@@ -1,16 +1,17 @@
-//! What was cleared of a vnode: FLUSHALL and FLUSHDB leave one *mark* there, and no tombstone for each key.
+//! Flush markers: FLUSHALL and FLUSHDB leave one marker per vnode instead of a tombstone per key.
 //!
 //! ```text
-//!   n1 ●──●──●────┐            the mark knows up to which write of each author its own author had seen the
-//!   n2 ●──●───────┤  ●──●      vnode. What lies there is dead in every key, on whatever node it still is;
-//!                FLUSHALL      what was written since, or unseen beside it, lives, as beside a DEL
+//!   n1 ●──●──●────┐          The marker records each actor's last write that the flushing
+//!   n2 ●──●───────┤  ●──●    node had seen in the vnode. Those writes are dead in every key
+//!                FLUSHALL    on every node. Later and concurrent writes survive, as with DEL.
 //! ```
 //!
-//! A mark is a key like others, under a [name](crate::ring::database::mark_of) that no client can choose, with the
-//! version vector as its value. So log, streams, hints, comparison and recovery bring it wherever it is needed,
-//! also to a node that was away, and the floor takes it away when everybody has it.
+//! A marker is an ordinary key under a [name](crate::ring::database::flush_marker_key) that no
+//! client can use, with a version vector as its value. So the log, replication, hints, anti-entropy
+//! and recovery carry it wherever it is needed, including to nodes that were unreachable. The GC
+//! watermark removes it once every replica has it.
 //!
-//! Invariant: while a vnode holds a mark, nothing is held there that the mark has seen.
+//! Invariant: while a vnode has a marker, it stores no write that the marker covers.
 
 use bytes::BytesMut;
 use smallvec::SmallVec;
@@ -19,149 +20,152 @@ use tracing::error;
 use crate::base::id::{Actor, VnodeId};
 use crate::base::time::Dot;
 use crate::base::wire::Cursor;
-use crate::ring::database::{Database, cleared_by, mark_of};
-use crate::value::change::{Change, Expire};
+use crate::ring::database::{Database, flush_marker_key, flush_marker_scope};
+use crate::value::change::{Expire, Mutation};
 use crate::value::entry::Entry;
 use crate::value::record::Record;
-use crate::value::view::Body;
-use crate::version::context::Context;
+use crate::value::view::ViewValue;
+use crate::version::context::CausalContext;
 
 use super::Store;
-use super::block::{Block, Form};
+use super::block::{Block, Encoding};
 use super::vnode_read::context_of;
 use super::vnode_write::VnodeWrite;
 use super::warming::ColdRecord;
-use super::weight::{Weight, Written};
+use super::weight::{BlockStats, LastWrites};
 
-/// One database, or all.
-type Which = Option<Database>;
+/// The databases that a flush applies to: one, or all (`None`).
+type FlushScope = Option<Database>;
 
-fn is_meant(which: Which, key: &[u8]) -> bool {
+fn is_in_scope(scope: FlushScope, key: &[u8]) -> bool {
     let database = Database::of(key);
-    database != Database::OWN && which.is_none_or(|which| which == database)
+    database != Database::INTERNAL && scope.is_none_or(|scope| scope == database)
 }
 
-/// What is left when a vnode is cleared.
+/// The keys that survive a flush.
 #[derive(Default)]
-struct Left {
-    /// The house's own keys.
-    own: Vec<Vec<u8>>,
-    /// Whether there is anything else.
+struct FlushSurvivors {
+    /// Kvorum's internal keys.
+    internal: Vec<Vec<u8>>,
+    /// Whether any other key survives.
     others: bool,
 }
 
-/// What a look at every key has found to clear.
-enum Looked {
-    /// Nothing.
+/// The result of scanning a vnode's keys for a flush.
+enum FlushScan {
+    /// There is nothing to flush.
     Nothing,
-    /// What is known of some key is only on disk.
+    /// The causal context of some key is only on disk.
     OnDisk,
-    /// That much was seen.
-    Seen(Context, Left),
+    /// The context that covers the flushed keys, and the survivors.
+    Covered(CausalContext, FlushSurvivors),
 }
 
-impl Left {
-    fn note(&mut self, block: &Block) {
+impl FlushSurvivors {
+    fn record(&mut self, block: &Block) {
         match Database::of(block.key()) {
-            Database::OWN => self.own.push(block.key().to_vec()),
+            Database::INTERNAL => self.internal.push(block.key().to_vec()),
             _ => self.others = true,
         }
     }
 }
 
-/// The marks that a vnode holds.
+/// The flush markers of a vnode.
 #[derive(Debug, Default)]
-pub(super) struct Marks(SmallVec<[(Which, Context); 1]>);
+pub(super) struct FlushMarkers(SmallVec<[(FlushScope, CausalContext); 1]>);
 
-impl Marks {
-    /// What is dead of the keys of a database; `None`: nothing was cleared.
-    pub(super) fn seen_in(&self, key: &[u8]) -> Option<Context> {
-        let mut those = self.0.iter().filter(|(which, _)| is_meant(*which, key));
+impl FlushMarkers {
+    /// The context of the flushed writes in `key`'s database; `None` if no marker applies.
+    pub(super) fn flushed_context(&self, key: &[u8]) -> Option<CausalContext> {
+        let mut those = self.0.iter().filter(|(scope, _)| is_in_scope(*scope, key));
         let (_, first) = those.next()?;
         Some(those.fold(first.clone(), |mut all, (_, seen)| {
-            all.join(seen);
+            all.merge(seen);
             all
         }))
     }
 
-    fn note(&mut self, which: Which, seen: &Context) {
-        match self.0.iter_mut().find(|(held, _)| *held == which) {
-            Some((_, held)) => held.join(seen),
-            None => self.0.push((which, seen.clone())),
+    fn record(&mut self, scope: FlushScope, seen: &CausalContext) {
+        match self.0.iter_mut().find(|(held, _)| *held == scope) {
+            Some((_, held)) => held.merge(seen),
+            None => self.0.push((scope, seen.clone())),
         }
     }
 
-    pub(super) fn forget(&mut self, which: Which) {
-        self.0.retain(|(held, _)| *held != which);
+    pub(super) fn remove(&mut self, scope: FlushScope) {
+        self.0.retain(|(held, _)| *held != scope);
     }
 }
 
-/// What clearing a vnode would find, kept with every change: else who clears it would look at all its keys.
+/// What a flush needs to know about a vnode, updated on every change so that it need not scan all
+/// keys.
 #[derive(Debug, Default)]
-pub(super) struct Found {
-    /// The last write of each author since the vnode was empty.
+pub(super) struct FlushSummary {
+    /// Each actor's last write since the vnode was empty.
     last: SmallVec<[Dot; 2]>,
-    /// Whether there may be others.
-    is_vague: bool,
-    /// Hashes of the house's own keys.
-    own: SmallVec<[u64; 1]>,
-    /// How many keys are in other databases than the first.
-    elsewhere: usize,
+    /// Whether `last` may be missing writes.
+    is_incomplete: bool,
+    /// Hashes of Kvorum's internal keys.
+    internal: SmallVec<[u64; 1]>,
+    /// Number of keys in databases other than the first.
+    in_other_databases: usize,
 }
 
-impl Found {
-    /// Notes what stands in the vnode now.
+impl FlushSummary {
+    /// Records the writes of a stored block.
     #[inline]
-    pub(super) fn see(&mut self, weight: &Weight) {
-        if weight.database == Database::OWN {
+    pub(super) fn record(&mut self, stats: &BlockStats) {
+        if stats.database == Database::INTERNAL {
             return;
         }
-        match weight.written {
-            Written::Never => {}
-            Written::By(dot) => self.see_dot(dot),
-            Written::ByTwo(one, other) => {
-                [one, other].into_iter().for_each(|dot| self.see_dot(dot))
+        match stats.last_writes {
+            LastWrites::Empty => {}
+            LastWrites::One(dot) => self.record_dot(dot),
+            LastWrites::Two(one, other) => {
+                [one, other].into_iter().for_each(|dot| self.record_dot(dot))
             }
-            Written::BySome => self.is_vague = true,
+            LastWrites::Unknown => self.is_incomplete = true,
         }
     }
 
-    /// Notes a write.
+    /// Records a write.
     #[inline]
-    pub(super) fn see_dot(&mut self, dot: Dot) {
+    pub(super) fn record_dot(&mut self, dot: Dot) {
         match self.last.iter_mut().find(|last| last.actor == dot.actor) {
             Some(last) => last.hlc = last.hlc.max(dot.hlc),
             None => self.last.push(dot),
         }
     }
 
-    /// Notes that a key of another database than the first comes or goes.
-    pub(super) fn count(&mut self, hash: u64, database: Database, comes: bool) {
-        match (database, comes) {
+    /// Counts a key outside the first database as added or removed.
+    pub(super) fn count(&mut self, hash: u64, database: Database, is_added: bool) {
+        match (database, is_added) {
             (Database::FIRST, _) => {}
-            (Database::OWN, true) => self.own.push(hash),
-            (Database::OWN, false) => {
-                let at = self.own.iter().position(|own| *own == hash);
-                at.map(|at| self.own.swap_remove(at));
+            (Database::INTERNAL, true) => self.internal.push(hash),
+            (Database::INTERNAL, false) => {
+                let at = self.internal.iter().position(|internal| *internal == hash);
+                at.map(|at| self.internal.swap_remove(at));
             }
-            (_, true) => self.elsewhere += 1,
-            (_, false) => self.elsewhere -= 1,
+            (_, true) => self.in_other_databases += 1,
+            (_, false) => self.in_other_databases -= 1,
         }
     }
 
-    /// The last writes of all authors, if clearing `which` leaves none but the house's own keys.
-    fn all(&self, which: Which) -> Option<&[Dot]> {
-        let is_all = which.is_none() || which == Some(Database::FIRST) && self.elsewhere == 0;
-        (is_all && !self.is_vague).then_some(&self.last)
+    /// The last writes of all actors, if they are known and flushing `scope` leaves only internal
+    /// keys.
+    fn last_dots_if_total(&self, scope: FlushScope) -> Option<&[Dot]> {
+        let is_all =
+            scope.is_none() || scope == Some(Database::FIRST) && self.in_other_databases == 0;
+        (is_all && !self.is_incomplete).then_some(&self.last)
     }
 }
 
-/// What the marks have seen that a record tells of.
-fn seen_by(record: &Record<'_>) -> Vec<Context> {
-    let read = |bytes: &[u8]| match Context::decode(&mut Cursor::new(bytes)) {
+/// Decodes the contexts in a flush marker's record.
+fn marker_contexts(record: &Record<'_>) -> Vec<CausalContext> {
+    let read = |bytes: &[u8]| match CausalContext::decode(&mut Cursor::new(bytes)) {
         Ok(seen) => Some(seen),
         Err(why) => {
-            error!(%why, "a mark of what was cleared is unreadable");
+            error!(%why, "cannot decode a flush marker; ignoring it");
             None
         }
     };
@@ -169,219 +173,231 @@ fn seen_by(record: &Record<'_>) -> Vec<Context> {
         Record::Plain(plain) => {
             plain.value.unpack().and_then(|value| read(&value)).into_iter().collect()
         }
-        Record::Whole(entry) => {
-            let values =
-                entry.siblings().map(|(_, value): (Dot, Body<'_>)| value.string().into_owned());
+        Record::FullState(entry) => {
+            let values = entry
+                .siblings()
+                .map(|(_, value): (Dot, ViewValue<'_>)| value.string().into_owned());
             values.filter_map(|value| read(&value)).collect()
         }
-        Record::Delta(_) | Record::Part(_) => Vec::new(),
+        Record::Delta(_) | Record::RangeDelta(_) => Vec::new(),
     }
 }
 
-/// Whether all that is known of a key was seen; not said of what is only on disk.
-fn is_seen(block: &Block, seen: &Context) -> bool {
-    match block.form() {
-        Form::Plain(plain) => seen.contains(plain.dot),
-        Form::ColdPlain(stub) => seen.contains(stub.plain.dot),
-        Form::Entry(_) | Form::Large(_) | Form::ColdEntry(_) => {
+/// Whether `seen` covers a key's whole causal context; `false` if that is only on disk.
+fn is_covered(block: &Block, seen: &CausalContext) -> bool {
+    match block.encoding() {
+        Encoding::Plain(plain) => seen.contains(plain.dot),
+        Encoding::ColdPlain(stub) => seen.contains(stub.plain.dot),
+        Encoding::Entry(_) | Encoding::Large(_) | Encoding::ColdEntry(_) => {
             context_of(block).is_some_and(|known| seen.descends(&known))
         }
     }
 }
 
 impl VnodeWrite<'_> {
-    /// Clears one database or all, and appends the record that tells the others. `false`: nothing was done, for
-    /// what is known of some key is only on disk.
-    pub fn clear_database(&mut self, which: Which, actor: Actor, out: &mut BytesMut) -> bool {
-        let found = self.vnode.found.all(which).map(|last| {
-            last.iter().fold(Context::new(), |mut seen, &dot| {
-                seen.join(&Context::up_to(dot, 0));
+    /// Flushes one database or all, and appends the marker's record for the other replicas. Returns
+    /// `false`, having done nothing, if the causal context of some key is only on disk.
+    pub fn clear_database(&mut self, scope: FlushScope, actor: Actor, out: &mut BytesMut) -> bool {
+        let found = self.vnode.flush_summary.last_dots_if_total(scope).map(|last| {
+            last.iter().fold(CausalContext::new(), |mut seen, &dot| {
+                seen.merge(&CausalContext::up_to(dot, 0));
                 seen
             })
         });
-        let found = found.map(|seen| (seen, self.left_own()));
-        let is_any = self.vnode.held > self.vnode.found.own.len();
-        let (mut seen, mut left) = match found {
+        let found = found.map(|seen| (seen, self.internal_survivors()));
+        let is_any = self.vnode.key_count > self.vnode.flush_summary.internal.len();
+        let (mut seen, mut survivors) = match found {
             _ if !is_any => return true,
             Some(found) => found,
-            None => match self.look_for(which) {
-                Looked::OnDisk => return false,
-                Looked::Nothing => return true,
-                Looked::Seen(seen, left) => (seen, left),
+            None => match self.scan_for_flush(scope) {
+                FlushScan::OnDisk => return false,
+                FlushScan::Nothing => return true,
+                FlushScan::Covered(seen, survivors) => (seen, survivors),
             },
         };
-        seen.join(&Context::up_to(Dot::new(self.vnode.hlc, actor), 0));
-        let (key, mut value) = (mark_of(self.journal.vnode, self.store.main, which), Vec::new());
-        if let Some((_, held)) = self.vnode.marks.0.iter().find(|(held, _)| *held == which) {
-            seen.join(held);
+        seen.merge(&CausalContext::up_to(Dot::new(self.vnode.hlc, actor), 0));
+        let (key, mut value) =
+            (flush_marker_key(self.journal.vnode, self.store.main_vnodes, scope), Vec::new());
+        if let Some((_, held)) = self.vnode.flush_markers.0.iter().find(|(held, _)| *held == scope)
+        {
+            seen.merge(held);
         }
         seen.encode(&mut value);
-        let put = Change::Put { value: value.into(), expire: Expire::Clear };
-        self.apply(&key, &put, actor, out).expect("a SET finds room");
-        self.vnode.marks.note(which, &seen);
-        left.own.push(key.to_vec());
-        self.clear_but(left, which, &seen);
+        let put = Mutation::Put { value: value.into(), expire: Expire::Clear };
+        self.apply(&key, &put, actor, out).expect("a SET cannot exceed the sibling limit");
+        self.vnode.flush_markers.record(scope, &seen);
+        survivors.internal.push(key.to_vec());
+        self.clear_except(survivors, scope, &seen);
         true
     }
 
-    /// Looks at every key for what is to be cleared.
-    fn look_for(&self, which: Which) -> Looked {
-        let (mut seen, mut any) = (Context::new(), false);
+    /// Scans all keys for the writes to flush.
+    fn scan_for_flush(&self, scope: FlushScope) -> FlushScan {
+        let (mut seen, mut any) = (CausalContext::new(), false);
         let mut see = |dot: Dot| {
-            // What its author wrote before was there, too, or is on its way.
+            // The actor's earlier writes have arrived too, or are in flight.
             if !seen.contains(dot) {
-                seen.join(&Context::up_to(dot, 0));
+                seen.merge(&CausalContext::up_to(dot, 0));
             }
         };
-        let (mut is_told, mut left) = (true, Left::default());
+        let (mut is_known, mut survivors) = (true, FlushSurvivors::default());
         self.table.visit_blocks(
             |_| true,
             |block| {
-                if !is_meant(which, block.key()) {
-                    return left.note(block);
+                if !is_in_scope(scope, block.key()) {
+                    return survivors.record(block);
                 }
                 any = true;
-                match block.form() {
-                    Form::Plain(plain) => see(plain.dot),
-                    Form::ColdPlain(stub) => see(stub.plain.dot),
-                    Form::Entry(_) | Form::Large(_) | Form::ColdEntry(_) => match context_of(block)
-                    {
-                        Some(known) => {
-                            let marks = known.vector().iter().chain(known.cloud());
-                            marks.for_each(|mark| see(mark.dot));
+                match block.encoding() {
+                    Encoding::Plain(plain) => see(plain.dot),
+                    Encoding::ColdPlain(stub) => see(stub.plain.dot),
+                    Encoding::Entry(_) | Encoding::Large(_) | Encoding::ColdEntry(_) => {
+                        match context_of(block) {
+                            Some(known) => {
+                                let marks = known.vector().iter().chain(known.cloud());
+                                marks.for_each(|mark| see(mark.dot));
+                            }
+                            None => is_known = false,
                         }
-                        None => is_told = false,
-                    },
+                    }
                 }
             },
         );
-        match (is_told, any) {
-            (false, _) => Looked::OnDisk,
-            (true, false) => Looked::Nothing,
-            (true, true) => Looked::Seen(seen, left),
+        match (is_known, any) {
+            (false, _) => FlushScan::OnDisk,
+            (true, false) => FlushScan::Nothing,
+            (true, true) => FlushScan::Covered(seen, survivors),
         }
     }
 
-    /// The house's own keys, where nothing else is left.
-    fn left_own(&self) -> Left {
+    /// The survivors when only internal keys are left.
+    fn internal_survivors(&self) -> FlushSurvivors {
         let seed = self.seed();
         let find = |&hash: &u64| {
-            let (block, _) = self.table.get(hash, |(block, _)| block.is_of(seed, hash))?;
+            let (block, _) = self.table.get(hash, |(block, _)| block.has_hash(seed, hash))?;
             Some(block.key().to_vec())
         };
-        Left { own: self.vnode.found.own.iter().filter_map(find).collect(), others: false }
+        FlushSurvivors {
+            internal: self.vnode.flush_summary.internal.iter().filter_map(find).collect(),
+            others: false,
+        }
     }
 
-    /// Whether the key was cleared since dots were set aside for what was `made` for it.
+    /// Whether the key was flushed after the dots of the entry `made` were reserved.
     pub fn was_cleared(&self, key: &[u8], made: &Entry) -> bool {
-        let seen = self.vnode.marks.seen_in(key);
+        let seen = self.vnode.flush_markers.flushed_context(key);
         seen.is_some_and(|seen| made.meta().iter().any(|meta| seen.contains(meta.dot)))
     }
 
-    /// A mark has come, or is read from the log.
-    pub(in crate::storage) fn heed_mark(&mut self, key: &[u8], record: &Record<'_>) {
-        let Some(which) = cleared_by(key) else { return };
-        for seen in seen_by(record) {
-            self.clear_seen(which, &seen);
+    /// Applies a record that was received or replayed, if its key is a flush marker.
+    pub(in crate::storage) fn apply_flush_marker(&mut self, key: &[u8], record: &Record<'_>) {
+        let Some(scope) = flush_marker_scope(key) else { return };
+        for seen in marker_contexts(record) {
+            self.clear_covered(scope, &seen);
         }
-        self.vnode.is_patchy = true;
+        self.vnode.may_lack_base = true;
     }
 
-    /// Forgets what a mark has seen. The mark is in the log behind it, so no frame says so.
-    fn clear_seen(&mut self, which: Which, seen: &Context) {
-        self.vnode.marks.note(which, seen);
-        let all = self.vnode.found.all(which);
+    /// Removes the writes that a marker covers. This logs nothing, because the marker follows them
+    /// in the log.
+    fn clear_covered(&mut self, scope: FlushScope, seen: &CausalContext) {
+        self.vnode.flush_markers.record(scope, seen);
+        let all = self.vnode.flush_summary.last_dots_if_total(scope);
         if all.is_some_and(|last| last.iter().all(|&dot| seen.contains(dot))) {
-            return self.clear_but(self.left_own(), which, seen);
+            return self.clear_except(self.internal_survivors(), scope, seen);
         }
-        let mut left = Left::default();
+        let mut survivors = FlushSurvivors::default();
         self.table.visit_blocks(
             |_| true,
             |block| {
-                if !is_meant(which, block.key()) || !is_seen(block, seen) {
-                    left.note(block);
+                if !is_in_scope(scope, block.key()) || !is_covered(block, seen) {
+                    survivors.record(block);
                 }
             },
         );
-        self.clear_but(left, which, seen);
+        self.clear_except(survivors, scope, seen);
     }
 
-    /// The same, when it is known what is left.
-    fn clear_but(&mut self, left: Left, which: Which, seen: &Context) {
-        self.vnode.meanwhile = None;
-        if !left.others {
-            return self.clear_but_own(left.own);
+    /// The same, when the survivors are already known.
+    fn clear_except(&mut self, survivors: FlushSurvivors, scope: FlushScope, seen: &CausalContext) {
+        self.vnode.concurrent_rewrite = None;
+        if !survivors.others {
+            return self.clear_except_internal(survivors.internal);
         }
-        let meant = self.table.blocks().filter(|block| is_meant(which, block.key()));
+        let in_scope = self.table.blocks().filter(|block| is_in_scope(scope, block.key()));
         let keys: Vec<(bool, Vec<u8>)> =
-            meant.map(|block| (is_seen(block, seen), block.key().to_vec())).collect();
+            in_scope.map(|block| (is_covered(block, seen), block.key().to_vec())).collect();
         for (is_seen, key) in keys {
-            let hash = self.seed().key(&key);
+            let hash = self.seed().hash_key(&key);
             if is_seen {
                 self.remove(hash, &key);
             } else {
                 self.clear_part(hash, &key, seen);
             }
         }
-        self.give_back_table();
+        self.shrink_if_sparse();
     }
 
-    /// Takes all keys out of memory but the house's own, which are few.
-    fn clear_but_own(&mut self, own: Vec<Vec<u8>>) {
+    /// Removes all keys from memory except the few internal ones.
+    fn clear_except_internal(&mut self, internal: Vec<Vec<u8>>) {
         let seed = self.seed();
         let mut kept = Vec::new();
-        let marks = std::mem::take(&mut self.vnode.marks);
-        for name in own {
-            let hash = seed.key(&name);
+        let marks = std::mem::take(&mut self.vnode.flush_markers);
+        for name in internal {
+            let hash = seed.hash_key(&name);
             kept.extend(self.take_block(hash, &name).map(|block| (hash, block)));
         }
-        self.clear(self.vnode.cleared);
-        self.vnode.marks = marks;
+        self.clear(self.vnode.cleared_at);
+        self.vnode.flush_markers = marks;
         for (hash, block) in kept {
-            let new = Weight::of(seed, hash, &block);
+            let new = BlockStats::of(seed, hash, &block);
             self.insert(hash, block);
-            self.reweigh(hash, &Weight::NONE, &new);
+            self.reaccount(hash, &BlockStats::NONE, &new);
         }
     }
 
-    /// Forgets what was seen of a key to which somebody wrote unseen.
-    fn clear_part(&mut self, hash: u64, key: &[u8], seen: &Context) {
+    /// Removes the covered writes from a key that also has concurrent ones.
+    fn clear_part(&mut self, hash: u64, key: &[u8], seen: &CausalContext) {
         let Some(block) = self.find(hash, key) else { return };
-        let base = block.place().unwrap_or_default();
-        let mut entry = match block.form() {
-            // It has one write, which was not seen.
-            Form::Plain(_) | Form::ColdPlain(_) => return,
-            Form::Entry(_) | Form::Large(_) => self.take_entry(hash, key),
-            Form::ColdEntry(_) => {
+        let base = block.position().unwrap_or_default();
+        let mut entry = match block.encoding() {
+            // It has a single write, which is not covered.
+            Encoding::Plain(_) | Encoding::ColdPlain(_) => return,
+            Encoding::Entry(_) | Encoding::Large(_) => self.take_entry(hash, key),
+            Encoding::ColdEntry(_) => {
                 let cold = ColdRecord::of(block).expect("a cold key");
                 match self.read_cold(&cold) {
                     Ok(entry) => entry,
-                    Err(why) => return error!(%why, "what was cleared stays: it cannot be read"),
+                    Err(why) => {
+                        return error!(%why, "cannot read a cold key to flush it; its flushed writes remain");
+                    }
                 }
             }
         };
-        if !entry.drop_seen(seen) {
+        if !entry.drop_flushed(seen) {
             return self.put_back(hash, key, entry);
         }
-        self.let_go(hash, key);
+        self.release(hash, key);
         self.replay_entry(hash, key, entry, base, false);
     }
 }
 
 impl Store {
-    /// The hashes of a vnode's marks: who is compared must have them first.
-    pub fn marks(&self, vnode: VnodeId) -> Vec<u64> {
+    /// The key hashes of a vnode's flush markers. An exchange must send these to the peer first.
+    pub fn flush_marker_hashes(&self, vnode: VnodeId) -> Vec<u64> {
         let state = self.vnodes[vnode.index()].lock();
         state
-            .marks
+            .flush_markers
             .0
             .iter()
-            .map(|(which, _)| self.seed().key(&mark_of(vnode, self.main, *which)))
+            .map(|(scope, _)| {
+                self.seed().hash_key(&flush_marker_key(vnode, self.main_vnodes, *scope))
+            })
             .collect()
     }
 
-    /// What is known of a key that is not held: what was cleared with it.
-    pub fn cleared_of(&self, vnode: VnodeId, key: &[u8]) -> Option<Context> {
-        self.vnodes[vnode.index()].lock().marks.seen_in(key)
+    /// The causal context of a missing key: the writes that flush markers cover.
+    pub fn flushed_context(&self, vnode: VnodeId, key: &[u8]) -> Option<CausalContext> {
+        self.vnodes[vnode.index()].lock().flush_markers.flushed_context(key)
     }
 }

@@ -1,18 +1,18 @@
-//! From memory to the log: values that are not wanted now, when memory is short.
+//! Spilling: when memory is short, evicts values that are not in use, leaving them only in the log.
 //!
-//! A hand goes round the buckets of every vnode's table, as in CLOCK (Corbató, 1968). What was
-//! looked at since it last came by is spared once; what is new begins as not looked at, so what is
-//! wanted once only goes at the first visit (Zhang and others, "SIEVE", 2024).
+//! A hand sweeps the buckets of every vnode's table, as in CLOCK (Corbató, 1968). A block that was
+//! accessed since the hand last passed gets a second chance. New blocks start as not accessed, so a
+//! value that is used only once is spilled on the first pass (Zhang et al., "SIEVE", 2024).
 //!
 //! ```text
-//! block      plain, located     ─ its frame is written ─>  stub
-//!            entry, whole       ─ its frame is written ─>  stub
-//!            any other          ─ appended as a State ──>  plain located, entry whole
-//!            hardly larger than its stub: stays
+//! block   plain, located       ─ its frame is written ─>  stub
+//!         entry, no deltas     ─ its frame is written ─>  stub
+//!         any other            ─ appended as a State ──>  one of the two above
+//!         hardly larger than its stub: stays
 //! ```
 //!
-//! Invariant: nobody waits long for the hand. Under one vnode's lock it looks at
-//! [`BUCKETS_AT_ONCE`] buckets and appends [`APPENDED_AT_ONCE`] bytes, and then goes to the next
+//! Invariant: the sweep never blocks a client for long. Under one vnode's lock it visits
+//! [`BUCKETS_PER_LOCK`] buckets and appends [`APPENDED_PER_LOCK`] bytes, then moves on to the next
 //! vnode.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -20,157 +20,161 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use crate::base::hash::HashSeed;
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
-use crate::storage::log::frame::Kind;
-use crate::storage::log::place::Place;
+use crate::storage::log::frame::FrameKind;
+use crate::storage::log::place::LogPosition;
 use crate::value::entry::Entry;
-use crate::value::view::Kind as Type;
+use crate::value::view::ValueKind as Type;
 
-use super::block::{Block, ColdEntry, Form};
+use super::block::{Block, ColdEntry, Encoding};
 use super::footprint::Footprint;
-use super::uses::Uses;
+use super::uses::LfuSketch;
 use super::vnode_read::{fits_frame, record_of};
 use super::vnode_write::VnodeWrite;
-use super::weight::{Weight, decoded};
-use super::{Journal, Store};
+use super::weight::{BlockStats, decoded};
+use super::{Store, VnodeLog};
 
-/// Buckets that are looked at under one lock: some ten microseconds of a core.
-const BUCKETS_AT_ONCE: usize = 64;
+/// Buckets visited per lock acquisition: some tens of microseconds of CPU.
+const BUCKETS_PER_LOCK: usize = 64;
 
-/// Bytes after which nothing more is appended under one lock.
-const APPENDED_AT_ONCE: usize = 64 << 10;
+/// Limit on bytes appended per lock acquisition.
+const APPENDED_PER_LOCK: usize = 64 << 10;
 
-/// Bytes after which one call appends nothing more: they wait in memory for the next write(2).
+/// Limit on bytes appended per call, since they stay in memory until the next write(2).
 const APPENDED_MAX: usize = 1 << 20;
 
-/// Buckets that one call looks at for sure, and at most.
+/// Minimum and maximum number of buckets that one call may visit.
 const BUCKETS_MIN: usize = 128;
 const BUCKETS_MAX: usize = 32_768;
 
-/// So many times the buckets are looked at that hold what is too much on average: some are spared.
-const ROUNDS: usize = 4;
+/// Visit this many times the buckets that hold the excess on average, because some blocks get a
+/// second chance.
+const OVERSCAN_FACTOR: usize = 4;
 
-/// Memory is brought below the budget by this part of it, so that not every batch sweeps.
-const SLACK_PART: usize = 256;
+/// A sweep goes below the limit by the budget divided by this, so that not every batch has to
+/// sweep.
+const SLACK_DIVISOR: usize = 256;
 const SLACK_MAX: usize = 1 << 20;
 
-/// After a sweep that found less than this, memory grows by as much before the next.
-const VAIN_MAX: usize = 4 << 10;
+/// After a sweep that found fewer bytes than this, memory must grow by as much before the next one.
+const BACKOFF_BYTES: usize = 4 << 10;
 
-/// The part of the budget that values keep even where keys leave less. Among fewer of them the hand
-/// would pass by ever more keys to find one.
-const HOT_PART: usize = 32;
+/// Hot values keep at least the budget divided by this, even if keys leave less. With fewer hot
+/// values, the hand would pass ever more keys to find one.
+const HOT_DIVISOR: usize = 32;
 
-/// The part of the budget that everything beside blocks and tables is granted.
-const BESIDE_PART: usize = 16;
+/// The budget divided by this is allowed for everything other than blocks and tables.
+const OVERHEAD_DIVISOR: usize = 16;
 
-/// The most that is left free for what goes beyond.
-const RESERVE_PART: usize = 4;
+/// The reserve for overhead beyond that is at most the budget divided by this.
+const RESERVE_MAX_DIVISOR: usize = 4;
 
-/// The most that is left free for that and for the growth of tables.
-const FREE_PART: usize = 2;
+/// That reserve and the one for table growth together are at most the budget divided by this.
+const FREE_MAX_DIVISOR: usize = 2;
 
-/// What is left free before anybody knows better.
-const FIRST_RESERVE_PART: usize = 8;
+/// The initial reserve is the budget divided by this.
+const INITIAL_RESERVE_DIVISOR: usize = 8;
 
-/// The part of what is too much, or was not used, by which it changes at a time.
-const RISE_PART: usize = 4;
-const FALL_PART: usize = 64;
+/// Each update changes the reserve by the excess, or the unused amount, divided by these.
+const RESERVE_RISE_DIVISOR: usize = 4;
+const RESERVE_FALL_DIVISOR: usize = 64;
 
-/// The memory budget, and where the sweep for it stands.
+/// The memory budget and the state of the CLOCK sweep.
 #[derive(Debug, Default)]
-pub(in crate::storage) struct Sweep {
+pub(in crate::storage) struct SpillState {
     budget: AtomicUsize,
-    /// Whether there ever was one.
+    /// Whether a budget was ever set.
     had_budget: AtomicBool,
-    /// How much of the budget is left free, because the process takes more than what is counted.
+    /// Bytes of the budget kept free because the process uses more memory than is accounted for.
     reserve: AtomicUsize,
-    /// How much of it is kept free for the tables' next growth.
+    /// Bytes of the budget kept free for the tables' next growth step.
     growth: AtomicUsize,
-    /// The vnode that comes next.
+    /// The next vnode to sweep.
     next: AtomicUsize,
-    /// Up to how much memory another sweep would be in vain, for all that is known.
-    vain: AtomicUsize,
-    /// The largest value that was spared lately: it is not to go and to come back with each use.
+    /// Memory use up to which another sweep is expected to find nothing.
+    backoff_until: AtomicUsize,
+    /// The largest value that recently got a second chance. It must not be spilled and reloaded on
+    /// every use.
     largest: AtomicUsize,
-    pub(super) uses: Uses,
-    /// Buckets looked at so far.
+    pub(super) lfu: LfuSketch,
+    /// Buckets visited so far.
     #[cfg(test)]
-    pub(in crate::storage) looked: AtomicUsize,
-    cooled: AtomicU64,
-    pub(super) warmed: AtomicU64,
+    pub(in crate::storage) scanned: AtomicUsize,
+    spilled: AtomicU64,
+    pub(super) loaded: AtomicU64,
 }
 
-impl Sweep {
-    /// What blocks and tables are held to at the moment; 0: nothing.
+impl SpillState {
+    /// The current limit for blocks and tables; 0 if unlimited.
     fn limit(&self) -> usize {
         let budget = self.budget();
         let free = self.reserve.load(Ordering::Relaxed) + self.growth.load(Ordering::Relaxed);
-        budget - free.min(budget / FREE_PART)
+        budget - free.min(budget / FREE_MAX_DIVISOR)
     }
 
     pub(super) fn has_budget(&self) -> bool {
         self.budget() > 0
     }
 
-    /// In bytes; 0: none.
+    /// The budget in bytes; 0 if unlimited.
     pub(in crate::storage) fn budget(&self) -> usize {
         self.budget.load(Ordering::Acquire)
     }
 }
 
 impl Store {
-    /// Sets how many bytes blocks and tables may take; 0: as many as there are.
+    /// Sets the memory budget for blocks and tables, in bytes; 0 means unlimited.
     pub fn set_budget(&self, bytes: u64) {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         self.sweep.had_budget.fetch_or(bytes > 0, Ordering::Relaxed);
         self.sweep.budget.store(bytes, Ordering::Release);
-        self.sweep.reserve.store(bytes / FIRST_RESERVE_PART, Ordering::Relaxed);
-        self.sweep.vain.store(0, Ordering::Relaxed);
+        self.sweep.reserve.store(bytes / INITIAL_RESERVE_DIVISOR, Ordering::Relaxed);
+        self.sweep.backoff_until.store(0, Ordering::Relaxed);
     }
 
-    /// Whether slots tell eras: a budget takes their bits, for good. Under a vnode's lock it is sure of its keys.
-    pub(in crate::storage) fn is_dated(&self) -> bool {
+    /// Whether slots hold generation tags. A memory budget takes over those bits permanently. Under
+    /// a vnode's lock, the answer is reliable for that vnode's keys.
+    pub(in crate::storage) fn tracks_generations(&self) -> bool {
         !self.sweep.had_budget.load(Ordering::Relaxed)
     }
 
-    /// What blocks and tables are held to at the moment, in bytes; 0: nothing.
+    /// The current limit for blocks and tables, in bytes; 0 if unlimited.
     #[cfg(test)]
-    pub(in crate::storage) fn room_limit(&self) -> usize {
+    pub(in crate::storage) fn memory_limit(&self) -> usize {
         self.sweep.limit()
     }
 
-    /// Notes how much memory the process really takes, in bytes: to be told every now and then.
+    /// Adjusts the reserve to the process's resident memory, in bytes. Call periodically.
     ///
-    /// Blocks and tables are counted as the allocator rounds them, but it also keeps pages that are
-    /// partly free, and buffers and code take some too. A sixteenth of the budget is granted to all
-    /// that; what it takes beyond is left free here, at most a quarter of the budget. It rises fast
-    /// and falls slowly, for freed pages go back to the system with a delay.
-    pub fn note_resident(&self, resident: u64) {
+    /// Blocks and tables are counted by the allocator's size classes, but the allocator also keeps
+    /// partly free pages, and buffers and code take memory too. A sixteenth of the budget is
+    /// allowed for all that. Any excess is kept free here, up to a quarter of the budget. The
+    /// reserve rises fast and falls slowly, because freed pages return to the system with a delay.
+    pub fn record_resident(&self, resident: u64) {
         let budget = self.sweep.budget();
         let resident = usize::try_from(resident).unwrap_or(usize::MAX);
-        let (high, low) = (budget + budget / BESIDE_PART, budget + budget / BESIDE_PART / 2);
+        let (high, low) =
+            (budget + budget / OVERHEAD_DIVISOR, budget + budget / OVERHEAD_DIVISOR / 2);
         let reserve = self.sweep.reserve.load(Ordering::Relaxed);
         let next = if resident > high {
-            reserve + (resident - high) / RISE_PART
-        } else if self.used() + budget / BESIDE_PART < self.sweep.limit() {
-            // There is room anyway: what it would be when there is none cannot be told yet.
+            reserve + (resident - high) / RESERVE_RISE_DIVISOR
+        } else if self.used() + budget / OVERHEAD_DIVISOR < self.sweep.limit() {
+            // Memory is well below the limit, so the overhead at the limit cannot be measured yet.
             reserve
         } else {
-            reserve.saturating_sub(low.saturating_sub(resident) / FALL_PART)
+            reserve.saturating_sub(low.saturating_sub(resident) / RESERVE_FALL_DIVISOR)
         };
-        self.sweep.reserve.store(next.min(budget / RESERVE_PART), Ordering::Relaxed);
+        self.sweep.reserve.store(next.min(budget / RESERVE_MAX_DIVISOR), Ordering::Relaxed);
     }
 
-    /// Looks how soon tables will grow, and frees the room for it ahead: to be told every now and
-    /// then.
+    /// Reserves memory for upcoming table growth. Call periodically.
     ///
-    /// A table grows by a step at once, and since keys are spread evenly all tables do at about the same
-    /// time. Values that give way only then leave pages that are partly free, which the system
-    /// does not get back. So a table counts as if it grew key by key.
-    pub fn note_growth(&self, now: UnixMs) {
-        self.sweep.uses.fade(now);
-        // What was in use, or not written yet, may be neither any more.
-        self.sweep.vain.store(0, Ordering::Relaxed);
+    /// A table grows in steps, and since keys are spread evenly, all tables grow at about the same
+    /// time. Values spilled only then would leave partly free pages that the system does not get
+    /// back. So a table is accounted as if it grew key by key.
+    pub fn update_growth_reserve(&self, now: UnixMs) {
+        self.sweep.lfu.decay(now);
+        // Values that were in use or unwritten may have become spillable.
+        self.sweep.backoff_until.store(0, Ordering::Relaxed);
         self.sweep.largest.store(0, Ordering::Relaxed);
         let vnodes = (0..self.vnodes.len() as u16).map(VnodeId);
         let growth = vnodes
@@ -179,275 +183,292 @@ impl Store {
         self.sweep.growth.store(growth, Ordering::Relaxed);
     }
 
-    /// What the sweep leaves in memory at least: what cannot cool, and a few values.
-    fn floor(&self) -> usize {
+    /// The memory that a sweep cannot free: what cannot be spilled, plus a few hot values.
+    fn spill_lower_bound(&self) -> usize {
         let budget = self.sweep.budget();
-        if self.log().is_some() { self.least() + budget / HOT_PART } else { self.used() }
+        if self.log().is_some() { self.min_memory() + budget / HOT_DIVISOR } else { self.used() }
     }
 
-    /// Whether memory is over its budget, and no sweep will change that.
+    /// Whether memory is over budget and no sweep can fix that.
     pub fn is_full(&self) -> bool {
         let budget = self.sweep.budget();
-        budget > 0 && self.used() > budget && self.floor() > budget
+        budget > 0 && self.used() > budget && self.spill_lower_bound() > budget
     }
 
-    /// Whether memory may grow: it is within its budget, or something leaves it for what comes.
-    pub fn has_room(&self, now: UnixMs) -> bool {
+    /// Whether memory may grow: it is within the budget, or spilling can make space.
+    pub fn has_capacity(&self, now: UnixMs) -> bool {
         let limit = self.sweep.limit();
         if limit == 0 || self.used() <= limit {
             return true;
         }
-        self.make_room(now);
+        self.spill_if_needed(now);
         !self.is_full()
     }
 
-    /// Cools a little if memory is over its budget, the more the further it is: to be called after
-    /// whatever made memory grow. What it costs follows what it finds, however many keys there are.
-    pub fn make_room(&self, now: UnixMs) {
+    /// Spills some values if memory is over budget, the more the larger the excess. Call after
+    /// anything that grows memory. The cost follows what it finds to spill, not the number of keys.
+    pub fn spill_if_needed(&self, now: UnixMs) {
         let (limit, used) = (self.sweep.limit(), self.used());
-        if limit == 0 || used <= limit.max(self.sweep.vain.load(Ordering::Relaxed)) {
+        if limit == 0 || used <= limit.max(self.sweep.backoff_until.load(Ordering::Relaxed)) {
             return;
         }
         let (target, slack) = self.target();
         if used <= target + slack {
             return;
         }
-        let refused = self.log().is_none_or(|log| log.refusal().is_some());
-        let appends = !refused && !self.is_replaying();
-        let (excess, each) = (used - target, self.coolable_in_bucket());
-        let mut looks = (BUCKETS_MIN + ROUNDS * excess / each).min(BUCKETS_MAX);
+        let is_unwritable = self.log().is_none_or(|log| log.write_error().is_some());
+        let appends = !is_unwritable && !self.is_replaying();
+        let (excess, each) = (used - target, self.spillable_per_bucket());
+        let mut bucket_budget = (BUCKETS_MIN + OVERSCAN_FACTOR * excess / each).min(BUCKETS_MAX);
         let (vnodes, mut idle) = (self.vnodes.len(), 0);
         let (mut appended, mut found, mut steps) = (0, 0, 0);
-        while self.used() > target && idle < vnodes && looks > 0 && appended < APPENDED_MAX {
+        while self.used() > target && idle < vnodes && bucket_budget > 0 && appended < APPENDED_MAX
+        {
             let next = self.sweep.next.fetch_add(1, Ordering::Relaxed) % vnodes;
-            let passed = steps / vnodes * BUCKETS_AT_ONCE;
+            let passed = steps / vnodes * BUCKETS_PER_LOCK;
             steps += 1;
             if self.map.try_write(VnodeId(next as u16)).is_none_or(|held| held.table().len() == 0) {
-                // A script may hold it for long, or it is only room for a side ring.
+                // A script may hold the lock for long, or the vnode is only reserved for a keyspace
+                // ring.
                 idle += 1;
                 continue;
             }
             let swept = self.write(VnodeId(next as u16), now, |keys| {
-                keys.sweep(looks.min(BUCKETS_AT_ONCE), passed, appends)
+                keys.sweep(bucket_budget.min(BUCKETS_PER_LOCK), passed, appends)
             });
             #[cfg(test)]
-            self.sweep.looked.fetch_add(swept.looked, Ordering::Relaxed);
-            looks = looks.saturating_sub(swept.looked);
+            self.sweep.scanned.fetch_add(swept.scanned, Ordering::Relaxed);
+            bucket_budget = bucket_budget.saturating_sub(swept.scanned);
             appended += swept.appended;
             found += swept.found;
             idle = if swept.idle { idle + 1 } else { 0 };
         }
-        let step = slack.min(VAIN_MAX);
-        let vain = if self.used() > target && found < step { self.used() + step } else { 0 };
-        self.sweep.vain.store(vain, Ordering::Relaxed);
+        let step = slack.min(BACKOFF_BYTES);
+        let backoff_until =
+            if self.used() > target && found < step { self.used() + step } else { 0 };
+        self.sweep.backoff_until.store(backoff_until, Ordering::Relaxed);
     }
 
-    /// What a sweep brings memory down to, and by how much it must be more for one to begin.
+    /// The memory level that a sweep aims for, and the excess over it that starts one.
     fn target(&self) -> (usize, usize) {
         let budget = self.sweep.budget();
-        let slack = (budget / SLACK_PART).min(SLACK_MAX);
-        let least = self.floor() + self.sweep.largest.load(Ordering::Relaxed);
+        let slack = (budget / SLACK_DIVISOR).min(SLACK_MAX);
+        let least = self.spill_lower_bound() + self.sweep.largest.load(Ordering::Relaxed);
         (self.sweep.limit().saturating_sub(slack).max(least), slack)
     }
 
-    /// Whether the value of `key` has room in memory beside all keys. Each change of one that has not
-    /// would bring all of it back and send it away again.
+    /// Whether the value of `key` fits in memory together with all keys. If not, every change would
+    /// load and spill all of it.
     pub fn can_hold(&self, vnode: VnodeId, key: &[u8], now: UnixMs) -> bool {
         let limit = self.sweep.limit();
-        if limit == 0 || self.used() <= limit && self.cooled() == 0 {
+        if limit == 0 || self.used() <= limit && self.spilled_count() == 0 {
             return true;
         }
-        let hash = self.seed().key(key);
+        let hash = self.seed().hash_key(key);
         let size = self.read(vnode, now, |keys| keys.find(hash, key).map_or(0, size_of_value));
-        self.least() + size <= self.sweep.budget().max(self.floor())
+        self.min_memory() + size <= self.sweep.budget().max(self.spill_lower_bound())
     }
 
-    /// Bytes that would leave memory with what is in one bucket, on average.
-    fn coolable_in_bucket(&self) -> usize {
+    /// Average spillable bytes per bucket.
+    fn spillable_per_bucket(&self) -> usize {
         let buckets = self.table_memory() / size_of::<Block>();
-        (self.used().saturating_sub(self.least()) / buckets.max(1)).max(1)
+        (self.used().saturating_sub(self.min_memory()) / buckets.max(1)).max(1)
     }
 
-    /// Values that left memory so far.
-    pub fn cooled(&self) -> u64 {
-        self.sweep.cooled.load(Ordering::Relaxed)
+    /// Number of values spilled so far.
+    pub fn spilled_count(&self) -> u64 {
+        self.sweep.spilled.load(Ordering::Relaxed)
     }
 
-    /// Values that came back so far.
-    pub fn warmed(&self) -> u64 {
-        self.sweep.warmed.load(Ordering::Relaxed)
+    /// Number of values loaded from disk so far.
+    pub fn loaded_count(&self) -> u64 {
+        self.sweep.loaded.load(Ordering::Relaxed)
     }
 }
 
-/// Bytes of a block's value as it is stored: the same whether it is hot or cold.
+/// Stored size of a block's value, whether it is hot or cold.
 fn size_of_value(block: &Block) -> usize {
-    match block.form() {
-        Form::Plain(plain) => plain.value.bytes.len(),
-        Form::Entry(bytes) => bytes.len(),
-        Form::Large(entry) => entry.size(),
-        Form::ColdPlain(stub) => stub.len,
-        Form::ColdEntry(stub) => stub.len,
+    match block.encoding() {
+        Encoding::Plain(plain) => plain.value.bytes.len(),
+        Encoding::Entry(bytes) => bytes.len(),
+        Encoding::Large(entry) => entry.size(),
+        Encoding::ColdPlain(stub) => stub.len,
+        Encoding::ColdEntry(stub) => stub.len,
     }
 }
 
-/// What came of one step of the hand.
-struct Swept {
-    /// Buckets looked at.
-    looked: usize,
+/// The result of one step of the CLOCK hand.
+struct SweepResult {
+    /// Buckets visited.
+    scanned: usize,
     /// Bytes of the blocks that were appended.
     appended: usize,
-    /// Bytes of those that cooled, or may do so when the hand comes again.
+    /// Bytes of the blocks that were spilled, or may be on the next pass.
     found: usize,
-    /// Whether there is nothing to be done in the whole vnode.
+    /// Whether the whole vnode has nothing to spill.
     idle: bool,
 }
 
-/// What the hand does with a block.
-enum Verdict {
-    /// There is nothing to gain.
-    Stays,
-    /// It was wanted: next time.
-    Spared,
-    /// It cannot be read back yet.
+/// What the sweep does with a block.
+enum SpillDecision {
+    /// Spilling it is impossible or saves nothing.
+    Keep,
+    /// It was accessed, so it is kept until the next pass.
+    SecondChance,
+    /// Its frame is not written yet, so it could not be read back.
     Unwritten,
-    /// Its newest frame is not a State that we know the place of.
+    /// Its newest frame is not a State at a known position, so one must be appended first.
     Append,
-    /// Its value is in the log at this place.
-    Cool(Place),
+    /// Spill it: its value is in the log at this position.
+    Spill(LogPosition),
 }
 
-/// `size` is the footprint of `block`, which is hot.
-fn verdict(block: &mut Block, size: Footprint, journal: Journal<'_>) -> Verdict {
+/// Decides what to do with a hot `block` whose footprint is `size`.
+fn decide_spill(block: &mut Block, size: Footprint, journal: VnodeLog<'_>) -> SpillDecision {
     let visited = block.take_visited();
-    if size.least >= size.taken {
-        return Verdict::Stays;
+    if size.min_bytes >= size.bytes {
+        return SpillDecision::Keep;
     }
     if visited {
-        return Verdict::Spared;
+        return SpillDecision::SecondChance;
     }
-    let Some(log) = journal.log() else { return Verdict::Stays };
-    if ends_in_parts(block) {
-        return Verdict::Stays;
+    let Some(log) = journal.log() else { return SpillDecision::Keep };
+    if can_expire_partly(block) {
+        return SpillDecision::Keep;
     }
-    match block.place() {
-        Some(place) if block.is_whole() && log.is_written(journal.vnode, place) => {
-            Verdict::Cool(place)
+    match block.position() {
+        Some(position) if block.has_no_deltas() && log.is_written(journal.vnode, position) => {
+            SpillDecision::Spill(position)
         }
-        Some(_) if block.is_whole() => Verdict::Unwritten,
-        _ if !fits_frame(block) => Verdict::Stays,
-        _ => Verdict::Append,
+        Some(_) if block.has_no_deltas() => SpillDecision::Unwritten,
+        _ if !fits_frame(block) => SpillDecision::Keep,
+        _ => SpillDecision::Append,
     }
 }
 
 impl VnodeWrite<'_> {
-    /// Moves the hand on by `looks` buckets, or fewer if there is nothing to be done. No bucket comes
-    /// twice in one call of [`Store::make_room`], which has `passed` so many here: what was brought
-    /// back a moment ago is still to be looked at.
-    fn sweep(&mut self, looks: usize, passed: usize, appends: bool) -> Swept {
+    /// Advances the hand by `bucket_budget` buckets, or fewer if there is nothing to do. No bucket
+    /// is visited twice in one call of [`Store::spill_if_needed`], which has already `passed` that
+    /// many here: a value that was just loaded must stay until its command has accessed it.
+    fn sweep(&mut self, bucket_budget: usize, passed: usize, appends: bool) -> SweepResult {
         let (seed, journal, store) = (self.seed(), self.journal, self.store);
         let buckets = self.table.buckets();
-        let looks = looks.min(buckets.saturating_sub(passed));
-        let (mut looked, mut appended, mut found) = (0, 0, 0);
-        while looked < looks && appended < APPENDED_AT_ONCE && self.vnode.idle < buckets {
-            looked += 1;
-            self.vnode.idle += 1;
-            let at = self.vnode.hand % buckets;
-            self.vnode.hand = at + 1;
-            // Cold ones are told by the slot, without a look at the block.
+        let bucket_budget = bucket_budget.min(buckets.saturating_sub(passed));
+        let (mut scanned, mut appended, mut found) = (0, 0, 0);
+        while scanned < bucket_budget
+            && appended < APPENDED_PER_LOCK
+            && self.vnode.idle_buckets < buckets
+        {
+            scanned += 1;
+            self.vnode.idle_buckets += 1;
+            let at = self.vnode.clock_hand % buckets;
+            self.vnode.clock_hand = at + 1;
+            // The slot shows whether a block is cold, without touching the block.
             let hot = self.table.block_at(at).filter(|block| !block.is_cold());
             let Some(block) = hot else { continue };
             let before = block.footprint();
-            match verdict(block, before, journal) {
-                Verdict::Stays => continue,
-                Verdict::Append if !appends => continue,
-                Verdict::Spared => {
-                    let size = before.taken - before.least;
+            match decide_spill(block, before, journal) {
+                SpillDecision::Keep => continue,
+                SpillDecision::Append if !appends => continue,
+                SpillDecision::SecondChance => {
+                    let size = before.bytes - before.min_bytes;
                     store.sweep.largest.fetch_max(size, Ordering::Relaxed);
-                    found += before.taken;
+                    found += before.bytes;
                 }
-                Verdict::Unwritten => {}
-                Verdict::Append => {
+                SpillDecision::Unwritten => {}
+                SpillDecision::Append => {
                     append(block, journal);
-                    appended += before.taken;
-                    found += before.taken;
+                    appended += before.bytes;
+                    found += before.bytes;
                 }
-                Verdict::Cool(place) => {
-                    let stub = cooled(seed, block, place);
-                    if let Form::Large(entry) = block.form() {
-                        let hash = seed.key(block.key());
-                        let old = Weight::of_large(seed, hash, block.key(), entry, block).stored;
-                        self.vnode.resize_stored(old, Weight::of(seed, hash, &stub).stored);
+                SpillDecision::Spill(position) => {
+                    let stub = build_stub(seed, block, position);
+                    if let Encoding::Large(entry) = block.encoding() {
+                        let hash = seed.hash_key(block.key());
+                        let old =
+                            BlockStats::of_large(seed, hash, block.key(), entry, block).stored;
+                        self.vnode.resize_stored(old, BlockStats::of(seed, hash, &stub).stored);
                     }
                     *block = stub;
-                    self.vnode.turn(true);
-                    store.sweep.cooled.fetch_add(1, Ordering::Relaxed);
-                    found += before.taken;
+                    self.vnode.record_tier_change(true);
+                    store.sweep.spilled.fetch_add(1, Ordering::Relaxed);
+                    found += before.bytes;
                 }
             }
             let after = block.footprint();
             self.resize_blocks(before, after);
-            self.vnode.idle = 0;
+            self.vnode.idle_buckets = 0;
         }
-        Swept { looked, appended, found, idle: looks == 0 || self.vnode.idle >= buckets }
+        SweepResult {
+            scanned,
+            appended,
+            found,
+            idle: bucket_budget == 0 || self.vnode.idle_buckets >= buckets,
+        }
     }
 }
 
-/// Whether a part of a hot block may end without the rest: a cold one could not tell what is left then.
-pub(super) fn ends_in_parts(block: &Block) -> bool {
-    match block.form() {
-        Form::Entry(bytes) => decoded(bytes).ends_in_parts(),
-        Form::Large(entry) => entry.ends_in_parts(),
-        Form::Plain(_) | Form::ColdPlain(_) | Form::ColdEntry(_) => false,
+/// Whether part of a hot block can expire without the rest. A cold stub could not tell what
+/// remains.
+pub(super) fn can_expire_partly(block: &Block) -> bool {
+    match block.encoding() {
+        Encoding::Entry(bytes) => decoded(bytes).can_partly_expire(),
+        Encoding::Large(entry) => entry.can_partly_expire(),
+        Encoding::Plain(_) | Encoding::ColdPlain(_) | Encoding::ColdEntry(_) => false,
     }
 }
 
-/// Appends a State of a hot block, and keeps its place with it.
-fn append(block: &mut Block, journal: Journal<'_>) {
-    let place = journal.append(Kind::State, |out| {
+/// Appends a State frame for a hot block, and stores its position in the block.
+fn append(block: &mut Block, journal: VnodeLog<'_>) {
+    let position = journal.append(FrameKind::State, |out| {
         record_of(block, out);
     });
-    match block.form() {
-        Form::Plain(plain) if !block.is_located() => {
-            *block = Block::plain(block.hash_of_tag(), block.key(), &plain, Some(place));
+    match block.encoding() {
+        Encoding::Plain(plain) if !block.is_located() => {
+            *block = Block::plain(block.hash_of_tag(), block.key(), &plain, Some(position));
         }
-        _ => block.settle(place),
+        _ => block.record_state_frame(position),
     }
 }
 
-/// The stub of a hot block whose State is at `place`.
-fn cooled(seed: HashSeed, block: &Block, place: Place) -> Block {
+/// The stub of a hot block whose State frame is at `position`.
+fn build_stub(seed: HashSeed, block: &Block, position: LogPosition) -> Block {
     let (key, tag) = (block.key(), block.hash_of_tag());
-    match block.form() {
-        Form::Plain(plain) => Block::cold_plain(tag, key, &plain, plain.value.bytes.len(), place),
-        Form::Entry(bytes) => {
-            let stub = cold_entry(seed, seed.key(key), &decoded(bytes), bytes.len());
-            Block::cold_entry(tag, key, &stub, place)
+    match block.encoding() {
+        Encoding::Plain(plain) => {
+            Block::cold_plain(tag, key, &plain, plain.value.bytes.len(), position)
         }
-        Form::Large(entry) => {
+        Encoding::Entry(bytes) => {
+            let stub = cold_entry(seed, seed.hash_key(key), &decoded(bytes), bytes.len());
+            Block::cold_entry(tag, key, &stub, position)
+        }
+        Encoding::Large(entry) => {
             let mut encoded = Vec::new();
             entry.encode(&mut encoded);
-            let stub = cold_entry(seed, seed.key(key), entry, encoded.len());
-            Block::cold_entry(tag, key, &stub, place)
+            let stub = cold_entry(seed, seed.hash_key(key), entry, encoded.len());
+            Block::cold_entry(tag, key, &stub, position)
         }
-        Form::ColdPlain(_) | Form::ColdEntry(_) => unreachable!("a cold block stays"),
+        Encoding::ColdPlain(_) | Encoding::ColdEntry(_) => {
+            unreachable!("a cold block is not spilled again")
+        }
     }
 }
 
-/// What stays in memory of an entry that is encoded in `len` bytes.
+/// The stub of an entry that is encoded in `len` bytes.
 fn cold_entry(seed: HashSeed, hash: u64, entry: &Entry, len: usize) -> ColdEntry {
-    // At the epoch nothing has expired yet.
+    // At time zero nothing has expired.
     let visible = entry.visible(UnixMs(0));
     let string = visible.filter(|(kind, _)| *kind == Type::String).and(entry.view(UnixMs(0)));
     let raw_len = match string.and_then(|view| view.string_len().ok()) {
         Some(len) => len as u32,
-        None => ColdEntry::seconds_of(entry.first_field_end()),
+        None => ColdEntry::seconds_of(entry.first_field_expiry()),
     };
     ColdEntry {
         digest: entry.digest(seed, hash),
         state_digest: entry.state_digest(seed, hash),
         hlc_max: entry.hlc_max(),
         kind: visible.map_or(Type::String, |(kind, _)| kind),
-        shown: visible.is_some(),
+        visible: visible.is_some(),
         alive: entry.is_live(),
         raw_len,
         expire_at: visible.and_then(|(_, expire_at)| expire_at),

@@ -1,8 +1,9 @@
-//! Counters of a node that is the only one: plain strings that count further.
+//! Counters on a single node, stored as plain strings.
 //!
-//! An increment is bound to the value that it was added to, so that those of several nodes add up. That takes an
-//! entry, which is larger than a string and is decoded and encoded by each change. A node that is asked alone has
-//! nothing to add up: what it has counted is a string as SET leaves it, and whoever joins later counts on from it.
+//! Normally an increment is bound to the value it was added to, so that concurrent increments on
+//! several nodes add up (a CRDT counter). That needs an entry, which is larger than a string and is
+//! decoded and encoded on every change. A single node has no concurrent increments: it stores the
+//! sum as SET would, and nodes that join later continue from it.
 
 use std::sync::atomic::Ordering;
 
@@ -10,27 +11,28 @@ use bytes::BytesMut;
 
 use crate::base::time::Dot;
 use crate::value::change::Expire;
-use crate::value::number::plain_integer;
+use crate::value::number::parse_strict_integer;
 
 use super::Store;
-use super::block::{Block, Form};
+use super::block::{Block, Encoding};
 use super::vnode_write::VnodeWrite;
 
 impl Store {
-    /// Says whether this node is the only one, so that no other may ever write beside it.
-    pub fn set_only(&self, only: bool) {
-        self.is_only.store(only, Ordering::Relaxed);
+    /// Sets whether this node is the only one in the cluster, so that no concurrent write is
+    /// possible.
+    pub fn set_single_node(&self, is_single_node: bool) {
+        self.is_single_node.store(is_single_node, Ordering::Relaxed);
     }
 
-    pub(super) fn is_only(&self) -> bool {
-        self.is_only.load(Ordering::Relaxed)
+    pub(super) fn is_single_node(&self) -> bool {
+        self.is_single_node.load(Ordering::Relaxed)
     }
 }
 
 impl VnodeWrite<'_> {
-    /// Counts `by` further, where that makes a plain string of what is nothing more: the sum. `None`: nothing was done, and
-    /// it takes an entry.
-    pub(super) fn count(
+    /// Adds `by` to a plain string or a missing key, and returns the sum. `None` if nothing was
+    /// done and the increment needs an entry.
+    pub(super) fn increment_plain(
         &mut self,
         hash: u64,
         key: &[u8],
@@ -38,14 +40,14 @@ impl VnodeWrite<'_> {
         dot: Dot,
         out: &mut BytesMut,
     ) -> Option<i64> {
-        if !self.vnode.sole || !self.store.is_only() {
+        if !self.vnode.is_only_replica || !self.store.is_single_node() {
             return None;
         }
-        let (number, expire) = match self.find(hash, key).map(Block::form) {
+        let (number, expire) = match self.find(hash, key).map(Block::encoding) {
             None => (Some(0), Expire::Clear),
-            Some(Form::Plain(plain)) if !plain.is_visible(self.now) => (Some(0), Expire::Clear),
-            Some(Form::Plain(plain)) => {
-                (plain.value.unpack().and_then(|text| plain_integer(&text)), Expire::Keep)
+            Some(Encoding::Plain(plain)) if !plain.is_visible(self.now) => (Some(0), Expire::Clear),
+            Some(Encoding::Plain(plain)) => {
+                (plain.value.unpack().and_then(|text| parse_strict_integer(&text)), Expire::Keep)
             }
             Some(_) => return None,
         };
@@ -60,63 +62,67 @@ mod tests {
     use crate::base::hash::HashSeed;
     use crate::base::id::{Actor, VnodeId};
     use crate::base::time::UnixMs;
-    use crate::value::change::{Amount, Change};
-    use crate::value::view::Views;
+    use crate::value::change::{Amount, Mutation};
+    use crate::value::view::KeyReader;
 
     use super::*;
 
     const VNODE: VnodeId = VnodeId(1);
     const NOW: UnixMs = UnixMs(1_000_000);
 
-    fn apply(store: &Store, change: &Change<'_>, now: UnixMs) {
+    fn apply(store: &Store, change: &Mutation<'_>, now: UnixMs) {
         let records = &mut BytesMut::new();
         store.write(VNODE, now, |keys| keys.apply(b"c", change, Actor(1), records)).unwrap();
     }
 
     fn add(store: &Store, by: i128) {
-        apply(store, &Change::Increment(Amount::Int(by)), NOW);
+        apply(store, &Mutation::Increment(Amount::Int(by)), NOW);
     }
 
-    /// What is shown, its end, and whether it is a plain string.
-    fn shown(store: &Store) -> (Vec<u8>, Option<UnixMs>, bool) {
+    /// The visible value, its expiry, and whether it is a plain string.
+    fn counter_state(store: &Store) -> (Vec<u8>, Option<UnixMs>, bool) {
         store.write(VNODE, NOW, |keys| {
-            let hash = keys.seed().key(b"c");
-            let is_plain = matches!(keys.find(hash, b"c").map(Block::form), Some(Form::Plain(_)));
+            let hash = keys.seed().hash_key(b"c");
+            let is_plain =
+                matches!(keys.find(hash, b"c").map(Block::encoding), Some(Encoding::Plain(_)));
             let view = keys.view(b"c").expect("it was counted");
             let text = view.string().expect("a string").to_vec();
             (text, view.expire_at, is_plain)
         })
     }
 
-    fn store(sole: bool, only: bool) -> Store {
+    fn store(is_only_replica: bool, is_single_node: bool) -> Store {
         let store = Store::new(4, HashSeed(1));
-        store.set_sole(VNODE, sole);
-        store.set_only(only);
+        store.set_only_replica(VNODE, is_only_replica);
+        store.set_single_node(is_single_node);
         store
     }
 
     #[test]
-    fn only_who_is_alone_counts_in_a_string() {
-        for (sole, only) in [(true, true), (true, false), (false, true)] {
-            let store = store(sole, only);
+    fn only_single_node_increments_plain_string() {
+        for (is_only_replica, is_single_node) in [(true, true), (true, false), (false, true)] {
+            let store = store(is_only_replica, is_single_node);
             [7, -10, 1].into_iter().for_each(|by| add(&store, by));
-            assert_eq!(shown(&store), (b"-2".to_vec(), None, sole && only));
-            // Another node joins: the same number counts on.
-            store.set_only(false);
-            store.set_sole(VNODE, false);
+            assert_eq!(
+                counter_state(&store),
+                (b"-2".to_vec(), None, is_only_replica && is_single_node)
+            );
+            // After another node joins, counting continues from the same number.
+            store.set_single_node(false);
+            store.set_only_replica(VNODE, false);
             add(&store, 5);
-            assert_eq!(shown(&store), (b"3".to_vec(), None, false));
+            assert_eq!(counter_state(&store), (b"3".to_vec(), None, false));
         }
     }
 
     #[test]
-    fn a_time_to_live_stays_and_what_has_ended_begins_anew() {
+    fn increment_keeps_ttl_and_restarts_after_expiry() {
         let store = store(true, true);
         let value = b"41".as_slice().into();
-        apply(&store, &Change::Put { value, expire: Expire::At(UnixMs(NOW.0 + 10)) }, NOW);
+        apply(&store, &Mutation::Put { value, expire: Expire::At(UnixMs(NOW.0 + 10)) }, NOW);
         add(&store, 1);
-        assert_eq!(shown(&store), (b"42".to_vec(), Some(UnixMs(NOW.0 + 10)), true));
-        apply(&store, &Change::Increment(Amount::Int(1)), UnixMs(NOW.0 + 10));
-        assert_eq!(shown(&store), (b"1".to_vec(), None, true));
+        assert_eq!(counter_state(&store), (b"42".to_vec(), Some(UnixMs(NOW.0 + 10)), true));
+        apply(&store, &Mutation::Increment(Amount::Int(1)), UnixMs(NOW.0 + 10));
+        assert_eq!(counter_state(&store), (b"1".to_vec(), None, true));
     }
 }

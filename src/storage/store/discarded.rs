@@ -1,6 +1,8 @@
-//! Keys that nothing finds any more: a cleared vnode gets a new table, and what the old one held is freed by and by.
+//! Lazy freeing: a flushed vnode gets a new table, and the old table's blocks are freed
+//! incrementally.
 //!
-//! To free a million blocks takes a tenth of a second, and nobody shall wait for it. They are in no sum any more.
+//! Freeing a million blocks takes a tenth of a second, which no client should wait for. Queued
+//! blocks no longer count toward memory use.
 
 use std::fmt;
 
@@ -8,42 +10,43 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::Store;
-use super::table::{FETCHED_AT_ONCE, Taken, prefetch_start};
+use super::table::{DrainedSlots, PREFETCH_BATCH, prefetch_start};
 
-/// Blocks that are freed in one step.
-const FREED_AT_ONCE: usize = 1_024;
+/// Blocks freed per step.
+const FREE_BATCH_SIZE: usize = 1_024;
 
-/// See the head of this file.
+/// The contents of flushed tables that are waiting to be freed.
 #[derive(Default)]
-pub(super) struct Discarded(Mutex<Vec<Taken>>);
+pub(super) struct LazyFreeQueue(Mutex<Vec<DrainedSlots>>);
 
-impl fmt::Debug for Discarded {
+impl fmt::Debug for LazyFreeQueue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Discarded").field(&self.0.lock().len()).finish()
     }
 }
 
 impl Store {
-    /// Leaves what a table held to be freed later. While the log is read nobody waits, and memory may be short.
-    pub(super) fn discard(&self, blocks: Taken) {
+    /// Queues a table's blocks to be freed later. During replay they are freed at once: no client
+    /// waits, and memory may be short.
+    pub(super) fn free_lazily(&self, blocks: DrainedSlots) {
         if blocks.size_hint().0 > 0 && !self.is_replaying() {
-            self.discarded.0.lock().push(blocks);
+            self.lazy_free.0.lock().push(blocks);
         }
     }
 
-    /// Frees some of what was cleared; whether there is more.
-    pub fn free_some(&self) -> bool {
-        // Who clears a vnode must not wait for this.
-        let Some(mut blocks) = self.discarded.0.lock().pop() else { return false };
-        for _ in 0..FREED_AT_ONCE / FETCHED_AT_ONCE {
-            let some: SmallVec<[_; FETCHED_AT_ONCE]> =
-                blocks.by_ref().take(FETCHED_AT_ONCE).collect();
-            if some.is_empty() {
+    /// Frees one batch of queued blocks. Returns whether there may be more.
+    pub fn free_batch(&self) -> bool {
+        // Do not hold the queue's lock while freeing, or a flush would wait for it.
+        let Some(mut blocks) = self.lazy_free.0.lock().pop() else { return false };
+        for _ in 0..FREE_BATCH_SIZE / PREFETCH_BATCH {
+            let batch: SmallVec<[_; PREFETCH_BATCH]> =
+                blocks.by_ref().take(PREFETCH_BATCH).collect();
+            if batch.is_empty() {
                 return true;
             }
-            some.iter().for_each(|(block, _)| prefetch_start(block));
+            batch.iter().for_each(|(block, _)| prefetch_start(block));
         }
-        self.discarded.0.lock().push(blocks);
+        self.lazy_free.0.lock().push(blocks);
         true
     }
 }

@@ -1,14 +1,14 @@
-//! Which keys are to be looked at when, because something of them ends.
+//! The expiry index: when to check which keys for expiry. It works like a hierarchical timer wheel.
 //!
 //! ```text
-//! now      slices, each as wide as an eighth of the time that was left when it was begun
-//!  │▌▌▌▌│ │ │ │ │  │  │  │  │    │    │    │       hashes of keys in each
+//! now      time slices, each an eighth as wide as the time left when it was created
+//!  │▌▌▌▌│ │ │ │ │  │  │  │  │    │    │    │       key hashes in each
 //! ```
 //!
-//! A key stands in a slice that begins no later than the first end of what it holds. When that begins,
-//! the key is looked at: what has ended goes, and what has not stands in a narrower slice from then
-//! on. So a key is looked at a few times until it ends, whatever else the vnode holds, for about
-//! eight bytes, and one that is prolonged again and again costs nothing until then.
+//! A key is in a slice that starts no later than the first expiry of any of its parts. When the
+//! slice starts, the key is checked: expired parts are removed, and the rest moves to a narrower
+//! slice. So a key costs about eight bytes and a few checks until it expires, regardless of what
+//! else the vnode holds. Repeatedly extending its TTL costs nothing until the next check.
 
 use std::collections::BTreeMap;
 
@@ -17,18 +17,19 @@ use crate::base::time::UnixMs;
 /// The narrowest slice, in milliseconds.
 const SLICE_MIN: u64 = 64;
 
-/// A list as long as this is made unique before it grows further.
-const MANY: usize = 64;
+/// A slice of at least this length is deduplicated before it grows further.
+const DEDUP_LEN_MIN: usize = 64;
 
-/// See the head of this file.
+/// The keys of one vnode that have an expiry, in time slices.
 #[derive(Debug, Default)]
-pub(super) struct Ends {
-    /// Hashes of keys, by the beginning of their slices.
+pub(super) struct ExpiryIndex {
+    /// Key hashes, by the start time of their slice.
     slices: BTreeMap<u64, Vec<u64>>,
 }
 
-impl Ends {
-    /// Something of the key with this hash ends `at`. What has not ended `now` is not due now.
+impl ExpiryIndex {
+    /// Records that part of the key with this hash expires `at`. A key that has not expired by
+    /// `now` is not due at `now`.
     pub(super) fn add(&mut self, hash: u64, at: UnixMs, now: UnixMs) {
         let left = at.0.saturating_sub(now.0);
         let width = (1 << (left / 8).max(1).ilog2()).max(SLICE_MIN);
@@ -37,7 +38,7 @@ impl Ends {
         if slice.last() == Some(&hash) {
             return;
         }
-        if slice.len() == slice.capacity() && slice.len() >= MANY {
+        if slice.len() == slice.capacity() && slice.len() >= DEDUP_LEN_MIN {
             slice.sort_unstable();
             slice.dedup();
             if slice.len() > slice.capacity() / 2 {
@@ -47,12 +48,12 @@ impl Ends {
         slice.push(hash);
     }
 
-    /// Whether a key is to be looked at by `now`.
+    /// Whether any key is due for a check by `now`.
     pub(super) fn is_due(&self, now: UnixMs) -> bool {
         self.slices.first_key_value().is_some_and(|(&begin, _)| begin <= now.0)
     }
 
-    /// Takes a key that is to be looked at by `now`.
+    /// Takes a key that is due for a check by `now`.
     pub(super) fn take(&mut self, now: UnixMs) -> Option<u64> {
         let mut first = self.slices.first_entry().filter(|first| *first.key() <= now.0)?;
         let hash = first.get_mut().pop();
@@ -72,55 +73,55 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_looked_at_a_few_times_until_it_ends() {
+    fn key_is_checked_only_a_few_times_before_expiry() {
         const DAY: u64 = 24 * 3_600_000;
-        let mut ends = Ends::default();
-        ends.add(7, UnixMs(DAY), UnixMs(0));
-        let mut looks = 0;
+        let mut index = ExpiryIndex::default();
+        index.add(7, UnixMs(DAY), UnixMs(0));
+        let mut checks = 0;
         for now in (0..=DAY).step_by(100).map(UnixMs) {
-            while ends.take(now).is_some() {
-                looks += 1;
+            while index.take(now).is_some() {
+                checks += 1;
                 if now.0 < DAY {
-                    ends.add(7, UnixMs(DAY), now);
+                    index.add(7, UnixMs(DAY), now);
                 }
             }
         }
-        assert!((1..=10).contains(&looks), "{looks} looks");
-        assert!(ends.slices.is_empty());
+        assert!((1..=10).contains(&checks), "{checks} checks");
+        assert!(index.slices.is_empty());
     }
 
     #[test]
-    fn what_is_said_again_and_again_takes_no_room() {
-        let mut ends = Ends::default();
+    fn repeated_adds_are_deduplicated() {
+        let mut index = ExpiryIndex::default();
         for nth in 0..100_000 {
-            ends.add(nth % 100, UnixMs(5_000_000), UnixMs(nth / 100));
+            index.add(nth % 100, UnixMs(5_000_000), UnixMs(nth / 100));
         }
-        assert!(ends.slices.values().map(Vec::capacity).sum::<usize>() < 1_000);
+        assert!(index.slices.values().map(Vec::capacity).sum::<usize>() < 1_000);
     }
 
     proptest! {
-        /// Ends come and change as a vnode tells them: only earlier ones are said.
+        /// Expiries are reported as a vnode reports them: only when they are new or earlier.
         #[test]
-        fn nothing_that_ends_is_passed_over(
+        fn no_expiry_is_missed(
             steps in proptest::collection::vec((0u64..50, 0u64..100_000, 0u64..2_000), 1..400),
         ) {
-            let (mut ends, mut held) = (Ends::default(), HashMap::new());
+            let (mut index, mut held) = (ExpiryIndex::default(), HashMap::new());
             let mut now = 0;
             for (hash, left, passed) in steps {
                 let at = now + left;
                 if held.insert(hash, at).is_none_or(|old| at < old) {
-                    ends.add(hash, UnixMs(at), UnixMs(now));
+                    index.add(hash, UnixMs(at), UnixMs(now));
                 }
                 now += passed;
                 let mut again = Vec::new();
-                while let Some(hash) = ends.take(UnixMs(now)) {
+                while let Some(hash) = index.take(UnixMs(now)) {
                     match held.get(&hash) {
                         Some(&at) if at <= now => drop(held.remove(&hash)),
                         Some(&at) => again.push((hash, at)),
                         None => {}
                     }
                 }
-                again.into_iter().for_each(|(hash, at)| ends.add(hash, UnixMs(at), UnixMs(now)));
+                again.into_iter().for_each(|(hash, at)| index.add(hash, UnixMs(at), UnixMs(now)));
                 prop_assert!(held.values().all(|&at| at > now));
             }
         }

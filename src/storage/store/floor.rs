@@ -1,24 +1,28 @@
-//! The floor of a vnode, under which nothing is remembered of what is gone.
+//! A vnode's GC watermark: tombstones and expired keys below it are garbage-collected.
 //!
-//! Every write up to the floor is known to every replica ([`crate::anti_entropy::floors`] says when that is
-//! so). What lies there and is not held is dead, so no removal need be remembered:
+//! Every replica knows every write up to the watermark ([`crate::anti_entropy::floors`] decides
+//! when that is so). A write below it that is not stored is therefore dead, and no tombstone is
+//! needed:
 //!
 //! ```text
-//!                    floor
+//!                    watermark
 //!   ───────────────────┼──────────────────────► time
-//!   DEL k1: forgotten  │  DEL k2: kept          nothing is logged for what is forgotten: a start finds the
-//!   a late value: dead │  a late value: joined  removal and the floor, and forgets it again
+//!   DEL k1: purged     │  DEL k2: kept          A purge is not logged: recovery finds the
+//!   a late value: dead │  a late value: merged  delete and the watermark, and purges again.
 //! ```
 //!
-//! What is gone waits in lists by when it went, so forgetting costs by what is forgotten.
+//! Tombstones wait in lists by deletion time, so the cost of purging is proportional to what is
+//! purged.
 //!
-//! **What has ended** is a delete that everybody knows of, for the end is a part of the key. So each replica drops it
-//! alone when the floor has passed the end, without a record or a message. Before a node promises a floor it has told
-//! all that it wrote; afterwards it takes no ended key for a living one, whatever its clock says.
+//! **Expiry** is a delete that every replica knows about, because the expiry time is part of the
+//! key. So each replica drops an expired key on its own once the watermark has passed it, without a
+//! record or a message. Before a node promises a watermark, it has sent all its writes; afterwards
+//! it treats no key that expired by then as live, whatever its clock says.
 //!
-//! Invariants: the log has a floor behind all that it vouches for, and before anything is dropped by it. So the
-//! floor of a torn log or an older copy holds of what is there; only damage takes it away. Segments go from the
-//! oldest on, so a value is never left there without its removal.
+//! Invariants: a watermark is logged after all writes that it confirms, and before anything is
+//! dropped because of it. So the watermark in a torn log or an older copy is valid for the data
+//! there; only corruption invalidates it. Segments are removed oldest first, so a value never
+//! outlives its delete in the log.
 
 use std::collections::BTreeMap;
 use std::iter;
@@ -29,40 +33,43 @@ use smallvec::SmallVec;
 use crate::base::id::VnodeId;
 use crate::base::time::{Hlc, UnixMs};
 use crate::base::wire::WireError;
-use crate::ring::database::cleared_by;
+use crate::ring::database::flush_marker_scope;
 use crate::storage::log::Log;
-use crate::storage::log::frame::Kind;
-use crate::storage::log::place::Place;
+use crate::storage::log::frame::FrameKind;
+use crate::storage::log::place::LogPosition;
 use crate::value::ended;
-use crate::value::plain::Plain;
+use crate::value::plain::PlainString;
 
 use super::Store;
-use super::block::{Block, Form};
-use super::table::FETCHED_AT_ONCE;
-use super::vnode_read::{first_end_of, last_written};
-use super::vnode_write::{Told, VnodeWrite};
+use super::block::{Block, Encoding};
+use super::table::PREFETCH_BATCH;
+use super::vnode_read::{first_expiry_of, last_written};
+use super::vnode_write::{LoggableRecord, VnodeWrite};
 use super::weight::decoded;
 
-/// What is gone is listed by slices of time, so many milliseconds wide. Floors are at their edges.
+/// Width, in milliseconds, of the time slices that tombstones are listed in. Watermarks are at
+/// slice boundaries.
 pub const SLICE_MS: u64 = if cfg!(test) { 16 } else { 1_024 };
 
-/// How long an ended key waits for the floor. Then its coordinator deletes it: somebody may be away.
-const PATIENCE_MS: u64 = 10_000;
+/// How long an expired key waits for the watermark. After that its coordinator deletes it, since a
+/// replica may be unreachable.
+const WATERMARK_TIMEOUT_MS: u64 = 10_000;
 
-/// Keys that are looked at under one lock.
-pub const LOOKS_MAX: usize = 512;
+/// Keys checked per lock acquisition.
+pub const CHECKS_PER_LOCK: usize = 512;
 
-/// A vnode's floor, and what waits for it to rise.
+/// A vnode's GC watermark, and the keys that wait for it to rise.
 #[derive(Debug, Default)]
-pub(super) struct Ground {
-    pub(super) floor: Hlc,
-    /// The floor that the log has, and where.
+pub(super) struct VnodeGc {
+    pub(super) watermark: Hlc,
+    /// The watermark last written to the log; `position` is its position.
     logged: Hlc,
-    place: Place,
-    /// Hashes of keys of which a floor leaves less, by the slice of time of their last write, or an earlier one.
-    gone: BTreeMap<u64, Vec<u64>>,
-    /// Hashes of keys that have ended as a whole, by the slice of time of their ends.
-    ended: BTreeMap<u64, Vec<u64>>,
+    position: LogPosition,
+    /// Hashes of keys with tombstones or history to purge, by the time slice of their last write or
+    /// an earlier one.
+    tombstones: BTreeMap<u64, Vec<u64>>,
+    /// Hashes of fully expired keys, by the time slice of their expiry.
+    expired: BTreeMap<u64, Vec<u64>>,
 }
 
 /// Takes a hash from the first slice, if that is before `top`.
@@ -75,297 +82,310 @@ fn take_before(slices: &mut BTreeMap<u64, Vec<u64>>, top: u64) -> Option<u64> {
     hash
 }
 
-/// When all that a block holds ends at once: see [`Entry::whole_end`](crate::value::entry::Entry::whole_end).
-pub(super) fn whole_end(block: &Block) -> Option<UnixMs> {
-    let of_plain =
-        |plain: &Plain<'_>| ended::whole_end(plain.expire_at?, plain.dot.hlc, plain.dot.hlc);
-    match block.form() {
-        Form::Plain(plain) => of_plain(&plain),
-        Form::ColdPlain(stub) => of_plain(&stub.plain),
-        Form::Entry(bytes) => decoded(bytes).whole_end(),
-        Form::Large(entry) => entry.whole_end(),
-        Form::ColdEntry(_) => None,
+/// When a block's entire content expires: see
+/// [`Entry::whole_key_expiry`](crate::value::entry::Entry::whole_key_expiry).
+pub(super) fn whole_expiry(block: &Block) -> Option<UnixMs> {
+    let of_plain = |plain: &PlainString<'_>| {
+        ended::whole_key_expiry(plain.expire_at?, plain.dot.hlc, plain.dot.hlc)
+    };
+    match block.encoding() {
+        Encoding::Plain(plain) => of_plain(&plain),
+        Encoding::ColdPlain(stub) => of_plain(&stub.plain),
+        Encoding::Entry(bytes) => decoded(bytes).whole_key_expiry(),
+        Encoding::Large(entry) => entry.whole_key_expiry(),
+        Encoding::ColdEntry(_) => None,
     }
 }
 
-/// Whether several writes say when a key ends: some may have ended beside the others.
-fn has_ends(block: &Block) -> bool {
-    match block.form() {
-        Form::Entry(bytes) => decoded(bytes).meta().len() > 1,
-        Form::Large(entry) => entry.meta().len() > 1,
-        Form::Plain(_) | Form::ColdPlain(_) | Form::ColdEntry(_) => false,
+/// Whether several writes set the key's expiry, so that some may have expired and others not.
+fn has_several_expiries(block: &Block) -> bool {
+    match block.encoding() {
+        Encoding::Entry(bytes) => decoded(bytes).meta().len() > 1,
+        Encoding::Large(entry) => entry.meta().len() > 1,
+        Encoding::Plain(_) | Encoding::ColdPlain(_) | Encoding::ColdEntry(_) => false,
     }
 }
 
-impl Ground {
-    /// Notes that a floor will leave less of a key; the vnode has written up to `hlc`.
-    pub(super) fn note(&mut self, hash: u64, hlc: Hlc) {
-        let slice = self.gone.entry(hlc.ms().0 / SLICE_MS).or_default();
+impl VnodeGc {
+    /// Records that a key has something to purge. `hlc` is the vnode's latest timestamp.
+    pub(super) fn record_tombstone(&mut self, hash: u64, hlc: Hlc) {
+        let slice = self.tombstones.entry(hlc.ms().0 / SLICE_MS).or_default();
         if slice.last() != Some(&hash) {
             slice.push(hash);
         }
     }
 
-    /// Takes a key that may have been written last under the floor.
-    fn take(&mut self) -> Option<u64> {
-        take_before(&mut self.gone, self.floor.ms().0 / SLICE_MS)
+    /// Takes a key whose last write may be below the watermark.
+    fn take_tombstone(&mut self) -> Option<u64> {
+        take_before(&mut self.tombstones, self.watermark.ms().0 / SLICE_MS)
     }
 
-    fn take_ended(&mut self) -> Option<u64> {
-        take_before(&mut self.ended, self.floor.ms().0 / SLICE_MS)
+    fn take_expired(&mut self) -> Option<u64> {
+        take_before(&mut self.expired, self.watermark.ms().0 / SLICE_MS)
     }
 
-    /// Takes a key that has waited too long for the floor.
+    /// Takes an expired key that has waited too long for the watermark.
     pub(super) fn take_overdue(&mut self, now: UnixMs) -> Option<u64> {
-        take_before(&mut self.ended, now.0.saturating_sub(PATIENCE_MS) / SLICE_MS)
+        take_before(&mut self.expired, now.0.saturating_sub(WATERMARK_TIMEOUT_MS) / SLICE_MS)
     }
 
-    /// Whether there is such a key.
+    /// Whether any expired key has waited too long for the watermark.
     pub(super) fn is_overdue(&self, now: UnixMs) -> bool {
-        let first = self.ended.first_key_value();
-        first.is_some_and(|(&slice, _)| slice < now.0.saturating_sub(PATIENCE_MS) / SLICE_MS)
+        let first = self.expired.first_key_value();
+        first.is_some_and(|(&slice, _)| {
+            slice < now.0.saturating_sub(WATERMARK_TIMEOUT_MS) / SLICE_MS
+        })
     }
 
-    /// Since when anything waits for the floor.
+    /// Since when the oldest key has been waiting for the watermark.
     fn waits_since(&self) -> Option<UnixMs> {
-        let firsts = [self.gone.first_key_value(), self.ended.first_key_value()];
+        let firsts = [self.tombstones.first_key_value(), self.expired.first_key_value()];
         firsts.into_iter().flatten().map(|(slice, _)| UnixMs(slice * SLICE_MS)).min()
     }
 
-    /// What is left when all keys are.
-    pub(super) fn cleared(&self) -> Ground {
-        let Ground { floor, logged, place, .. } = *self;
-        Ground { floor, logged, place, ..Ground::default() }
+    /// The state after all keys have been removed.
+    pub(super) fn without_keys(&self) -> VnodeGc {
+        let VnodeGc { watermark, logged, position, .. } = *self;
+        VnodeGc { watermark, logged, position, ..VnodeGc::default() }
     }
 }
 
 impl VnodeWrite<'_> {
-    /// Raises the floor, if it is lower. What is under it is [forgotten](Self::forget_gone) by and by.
-    pub fn raise_floor(&mut self, floor: Hlc) {
-        let ground = &mut self.vnode.ground;
-        ground.floor = ground.floor.max(floor);
-        self.vnode.hlc = self.vnode.hlc.max(floor);
+    /// Raises the GC watermark, if it is lower. Tombstones below it are
+    /// [purged](Self::purge_tombstones) incrementally.
+    pub fn raise_watermark(&mut self, watermark: Hlc) {
+        let gc = &mut self.vnode.gc;
+        gc.watermark = gc.watermark.max(watermark);
+        self.vnode.hlc = self.vnode.hlc.max(watermark);
     }
 
-    /// The same where this node has been told again all that somebody holds who stands on that floor. The log says so
-    /// at once: of what was removed up to there nothing else tells here.
-    pub fn regain_floor(&mut self, floor: Hlc) {
-        self.raise_floor(floor);
-        if self.vnode.ground.logged < floor {
-            self.log_floor();
+    /// Raises the watermark after this node has been restored from a replica that has that
+    /// watermark. It is logged at once, because nothing else here records the deletes below it.
+    pub fn restore_watermark(&mut self, watermark: Hlc) {
+        self.raise_watermark(watermark);
+        if self.vnode.gc.logged < watermark {
+            self.log_watermark();
         }
     }
 
-    /// The same of a vnode that is held for others: it has no floor. What comes of it is kept until they have
-    /// it, for here it may be the only copy of what it builds on.
-    pub fn pass_floor(&mut self, floor: Hlc) {
-        let ground = &mut self.vnode.ground;
-        ground.gone = ground.gone.split_off(&(floor.ms().0 / SLICE_MS));
+    /// The equivalent on a fallback replica, which has no watermark. Its data is kept until the
+    /// owners have it, because it may be the only copy of the writes that it builds on.
+    pub fn skip_watermark(&mut self, watermark: Hlc) {
+        let gc = &mut self.vnode.gc;
+        gc.tombstones = gc.tombstones.split_off(&(watermark.ms().0 / SLICE_MS));
     }
 
-    /// Whether a key that ends as a `whole` goes by the floor, which is still to be expected.
-    pub(super) fn waits_for_floor(&self, whole: Option<UnixMs>) -> bool {
-        let is_early = |end: UnixMs| end.0.saturating_add(PATIENCE_MS) > self.now.0;
-        !self.vnode.sole && whole.is_some_and(is_early)
+    /// Whether a key that fully expires at `whole_expiry` can still be expected to be dropped by
+    /// the watermark.
+    pub(super) fn can_wait_for_watermark(&self, whole_expiry: Option<UnixMs>) -> bool {
+        let is_early = |end: UnixMs| end.0.saturating_add(WATERMARK_TIMEOUT_MS) > self.now.0;
+        !self.vnode.is_only_replica && whole_expiry.is_some_and(is_early)
     }
 
-    /// Leaves such a key to the floor. If that does not come, it is [taken](Self::take_ended) again.
-    pub(super) fn leave_to_floor(&mut self, hash: u64, whole: Option<UnixMs>) {
-        let Some(end) = whole else { return };
-        self.vnode.ground.ended.entry(end.0 / SLICE_MS).or_default().push(hash);
+    /// Leaves such a key to the watermark. If that does not rise in time, the key is
+    /// [taken](Self::take_expired) again.
+    pub(super) fn leave_to_watermark(&mut self, hash: u64, whole_expiry: Option<UnixMs>) {
+        let Some(end) = whole_expiry else { return };
+        self.vnode.gc.expired.entry(end.0 / SLICE_MS).or_default().push(hash);
     }
 
-    /// Makes the keys due again that were left to the floor and may end after `since`.
-    pub fn recall_ended(&mut self, since: UnixMs) {
-        let recalled = self.vnode.ground.ended.split_off(&(since.0 / SLICE_MS));
+    /// Makes the keys that were left to the watermark and may expire after `since` due again.
+    pub fn reindex_expired(&mut self, since: UnixMs) {
+        let recalled = self.vnode.gc.expired.split_off(&(since.0 / SLICE_MS));
         for hash in recalled.into_values().flatten() {
-            self.vnode.ends.add(hash, UnixMs(0), self.now);
+            self.vnode.expiry_index.add(hash, UnixMs(0), self.now);
         }
     }
 
-    /// Drops keys that had ended by the floor, and looks at [`LOOKS_MAX`] at most; how many were dropped, and
-    /// whether there may be more.
-    pub fn drop_ended(&mut self) -> (usize, bool) {
+    /// Drops keys that expired by the watermark, checking at most [`CHECKS_PER_LOCK`]. Returns how
+    /// many were dropped, and whether there may be more.
+    pub fn drop_expired(&mut self) -> (usize, bool) {
         let mut dropped = 0;
-        for _ in 0..LOOKS_MAX / FETCHED_AT_ONCE {
-            let hashes = self.fetch_some(Ground::take_ended);
+        for _ in 0..CHECKS_PER_LOCK / PREFETCH_BATCH {
+            let hashes = self.take_batch(VnodeGc::take_expired);
             if hashes.is_empty() {
                 return (dropped, false);
             }
-            dropped += hashes.iter().filter(|&&hash| self.drop_if_ended(hash)).count();
+            dropped += hashes.iter().filter(|&&hash| self.drop_if_expired(hash)).count();
         }
         (dropped, true)
     }
 
-    fn drop_if_ended(&mut self, hash: u64) -> bool {
-        let (seed, floor) = (self.seed(), self.vnode.ground.floor);
-        let is_it = |(block, _): &(Block, _)| block.is_of(seed, hash);
-        let Some((block, _)) = self.table.get(hash, is_it) else { return false };
-        let (whole, key) = (whole_end(block), block.key().to_vec());
-        if whole.is_some_and(|end| Hlc::at(end) <= floor) {
-            self.drop_under_floor(hash, &key);
+    fn drop_if_expired(&mut self, hash: u64) -> bool {
+        let (seed, watermark) = (self.seed(), self.vnode.gc.watermark);
+        let matches_hash = |(block, _): &(Block, _)| block.has_hash(seed, hash);
+        let Some((block, _)) = self.table.get(hash, matches_hash) else { return false };
+        let (whole, key) = (whole_expiry(block), block.key().to_vec());
+        if whole.is_some_and(|end| Hlc::at(end) <= watermark) {
+            self.drop_below_watermark(hash, &key);
             return true;
         }
-        // Something was written beside it or since, and may end, too.
-        if has_ends(block) {
-            self.settle(hash, &key);
+        // A concurrent or later write exists, and may expire too.
+        if has_several_expiries(block) {
+            self.prune_entry(hash, &key);
         }
-        if let Some(at) = self.find(hash, &key).and_then(first_end_of) {
-            self.vnode.ends.add(hash, at, self.now);
+        if let Some(at) = self.find(hash, &key).and_then(first_expiry_of) {
+            self.vnode.expiry_index.add(hash, at, self.now);
         }
         false
     }
 
-    /// Forgets what the floor leaves nothing of, and looks at [`LOOKS_MAX`] keys at most; how many were
-    /// forgotten, and whether there may be more.
-    pub fn forget_gone(&mut self) -> (usize, bool) {
-        let mut forgotten = 0;
-        for _ in 0..LOOKS_MAX / FETCHED_AT_ONCE {
-            let hashes = self.fetch_some(Ground::take);
+    /// Purges tombstones below the watermark, checking at most [`CHECKS_PER_LOCK`] keys. Returns
+    /// how many were purged, and whether there may be more.
+    pub fn purge_tombstones(&mut self) -> (usize, bool) {
+        let mut purged = 0;
+        for _ in 0..CHECKS_PER_LOCK / PREFETCH_BATCH {
+            let hashes = self.take_batch(VnodeGc::take_tombstone);
             if hashes.is_empty() {
-                self.give_back_table();
-                return (forgotten, false);
+                self.shrink_if_sparse();
+                return (purged, false);
             }
-            forgotten += hashes.iter().filter(|&&hash| self.forget_if_gone(hash)).count();
+            purged += hashes.iter().filter(|&&hash| self.purge_if_tombstone(hash)).count();
         }
-        (forgotten, true)
+        (purged, true)
     }
 
-    fn forget_if_gone(&mut self, hash: u64) -> bool {
-        let (seed, floor) = (self.seed(), self.vnode.ground.floor);
-        let is_it = |(block, _): &(Block, _)| block.is_of(seed, hash);
-        let Some((block, _)) = self.table.get(hash, is_it) else { return false };
+    fn purge_if_tombstone(&mut self, hash: u64) -> bool {
+        let (seed, watermark) = (self.seed(), self.vnode.gc.watermark);
+        let matches_hash = |(block, _): &(Block, _)| block.has_hash(seed, hash);
+        let Some((block, _)) = self.table.get(hash, matches_hash) else { return false };
         let (last, key) = (last_written(block), block.key().to_vec());
-        let is_gone = match block.form() {
-            _ if cleared_by(&key).is_some() => true,
-            Form::Plain(_) | Form::ColdPlain(_) => return false,
-            Form::ColdEntry(stub) if stub.alive => return false,
-            Form::ColdEntry(_) => true,
-            Form::Entry(bytes) => decoded(bytes).holds_nothing(),
-            Form::Large(_) => false,
+        let is_tombstone = match block.encoding() {
+            _ if flush_marker_scope(&key).is_some() => true,
+            Encoding::Plain(_) | Encoding::ColdPlain(_) => return false,
+            Encoding::ColdEntry(stub) if stub.alive => return false,
+            Encoding::ColdEntry(_) => true,
+            Encoding::Entry(bytes) => decoded(bytes).has_no_value(),
+            Encoding::Large(_) => false,
         };
-        if is_gone && last <= floor {
-            self.drop_under_floor(hash, &key);
+        if is_tombstone && last <= watermark {
+            self.drop_below_watermark(hash, &key);
             return true;
         }
-        if last <= floor || has_ends(block) {
-            self.settle(hash, &key);
+        if last <= watermark || has_several_expiries(block) {
+            self.prune_entry(hash, &key);
         }
-        if last > floor {
-            self.vnode.ground.note(hash, last);
+        if last > watermark {
+            self.vnode.gc.record_tombstone(hash, last);
         }
         false
     }
 
-    /// Takes some keys that wait for the floor, and fetches their blocks together.
-    fn fetch_some(
+    /// Takes a batch of keys that wait for the watermark, and prefetches their blocks.
+    fn take_batch(
         &mut self,
-        take: fn(&mut Ground) -> Option<u64>,
-    ) -> SmallVec<[u64; FETCHED_AT_ONCE]> {
-        let waiting = iter::from_fn(|| take(&mut self.vnode.ground));
-        let hashes: SmallVec<_> = waiting.take(FETCHED_AT_ONCE).collect();
+        take: fn(&mut VnodeGc) -> Option<u64>,
+    ) -> SmallVec<[u64; PREFETCH_BATCH]> {
+        let waiting = iter::from_fn(|| take(&mut self.vnode.gc));
+        let hashes: SmallVec<_> = waiting.take(PREFETCH_BATCH).collect();
         self.table.prefetch_blocks(&hashes);
         hashes
     }
 
-    /// Drops a key of which the floor leaves nothing. That it has risen so far is in the log before.
-    fn drop_under_floor(&mut self, hash: u64, key: &[u8]) {
-        if self.vnode.ground.logged < self.vnode.ground.floor {
-            self.log_floor();
+    /// Drops a key that is entirely dead below the watermark, logging the watermark first.
+    fn drop_below_watermark(&mut self, hash: u64, key: &[u8]) {
+        if self.vnode.gc.logged < self.vnode.gc.watermark {
+            self.log_watermark();
         }
         self.remove(hash, key);
     }
 
-    /// Keeps what the floor leaves of an entry; whether that is less.
-    pub(super) fn settle(&mut self, hash: u64, key: &[u8]) -> bool {
-        let (seed, floor) = (self.seed(), self.vnode.ground.floor);
-        let base = self.find(hash, key).map(|block| block.place().unwrap_or_default());
+    /// Prunes what the watermark makes obsolete from an entry. Returns whether anything was
+    /// removed.
+    pub(super) fn prune_entry(&mut self, hash: u64, key: &[u8]) -> bool {
+        let (seed, watermark) = (self.seed(), self.vnode.gc.watermark);
+        let base = self.find(hash, key).map(|block| block.position().unwrap_or_default());
         let mut entry = self.take_entry(hash, key);
-        let changes = entry.drop_ended(floor) | (!entry.is_large() && entry.forget_under(floor));
+        let changes =
+            entry.drop_expired(watermark) | (!entry.is_large() && entry.collect_below(watermark));
         if !changes {
             self.put_back(hash, key, entry);
             return false;
         }
-        if entry.is_large() && !entry.keeps_digest() {
-            entry.keep_digest(seed, hash);
+        if entry.is_large() && !entry.has_cached_digest() {
+            entry.cache_digest(seed, hash);
         }
-        self.log_merged(hash, key, entry, base, Told::Nothing);
+        self.log_merged(hash, key, entry, base, LoggableRecord::Insufficient);
         true
     }
 
-    fn log_floor(&mut self) {
-        let floor = self.vnode.ground.floor;
-        let place = self.journal.copy(Kind::Floor, &floor.0.to_le_bytes());
-        (self.vnode.ground.logged, self.vnode.ground.place) = (floor, place);
+    fn log_watermark(&mut self) {
+        let watermark = self.vnode.gc.watermark;
+        let position =
+            self.journal.append_bytes(FrameKind::GcWatermark, &watermark.0.to_le_bytes());
+        (self.vnode.gc.logged, self.vnode.gc.position) = (watermark, position);
     }
 
-    fn move_floor(&mut self, last: u32) {
-        let Ground { logged, place, .. } = self.vnode.ground;
-        if logged > Hlc::ZERO && place.segment <= last {
-            self.log_floor();
+    fn relocate_watermark(&mut self, last: u32) {
+        let VnodeGc { logged, position, .. } = self.vnode.gc;
+        if logged > Hlc::ZERO && position.segment <= last {
+            self.log_watermark();
         }
     }
 
-    /// Does what a Floor frame at `place` says.
-    pub(in crate::storage) fn replay_floor(
+    /// Applies the GC watermark frame at `position`.
+    pub(in crate::storage) fn replay_watermark(
         &mut self,
-        place: Place,
+        position: LogPosition,
         payload: &[u8],
     ) -> Result<(), WireError> {
-        let floor = payload.try_into().map_err(|_| WireError::Malformed("floor"))?;
-        let floor = Hlc(u64::from_le_bytes(floor));
-        self.vnode.ground.floor = floor;
-        self.vnode.hlc = self.vnode.hlc.max(floor);
-        (self.vnode.ground.logged, self.vnode.ground.place) = (floor, place);
+        let watermark = payload.try_into().map_err(|_| WireError::Malformed("GC watermark"))?;
+        let watermark = Hlc(u64::from_le_bytes(watermark));
+        self.vnode.gc.watermark = watermark;
+        self.vnode.hlc = self.vnode.hlc.max(watermark);
+        (self.vnode.gc.logged, self.vnode.gc.position) = (watermark, position);
         Ok(())
     }
 
-    /// Something may be lost of what the floor vouched for.
-    fn lose_floor(&mut self) {
-        self.vnode.ground.floor = Hlc::ZERO;
-        if self.vnode.ground.logged > Hlc::ZERO {
-            self.log_floor();
+    /// Resets the watermark, because writes that it confirmed may be lost.
+    fn reset_watermark(&mut self) {
+        self.vnode.gc.watermark = Hlc::ZERO;
+        if self.vnode.gc.logged > Hlc::ZERO {
+            self.log_watermark();
         }
     }
 }
 
 impl Store {
-    /// Says the floors of a lane's vnodes again that are said up to segment `last`, before that goes.
-    pub(in crate::storage) fn move_floors(&self, log: &Log, lane: usize, last: u32) {
+    /// Logs again those watermarks of a lane's vnodes whose frames are in segments up to `last`,
+    /// before these are removed.
+    pub(in crate::storage) fn relocate_watermarks(&self, log: &Log, lane: usize, last: u32) {
         for vnode in log.vnodes_of(lane) {
-            self.write(vnode, UnixMs(0), |keys| keys.move_floor(last));
+            self.write(vnode, UnixMs(0), |keys| keys.relocate_watermark(last));
         }
     }
 
-    /// From now on nothing is written up to `to` here, and nothing that ends by then is taken for alive.
-    pub fn write_above(&self, to: Hlc) {
-        self.promised.fetch_max(to.ms().0, Ordering::Relaxed);
+    /// Promises that from now on no write here gets a timestamp up to `to`, and that no key that
+    /// expires by then counts as live.
+    pub fn promise_writes_above(&self, to: Hlc) {
+        self.promised_ms.fetch_max(to.ms().0, Ordering::Relaxed);
         for state in &self.vnodes {
             let mut state = state.lock();
             state.hlc = state.hlc.max(to);
         }
     }
 
-    /// The floor of a vnode; zero: it has none.
-    pub fn floor_of(&self, vnode: VnodeId) -> Hlc {
-        self.state(vnode).ground.floor
+    /// A vnode's GC watermark; zero if it has none.
+    pub fn gc_watermark(&self, vnode: VnodeId) -> Hlc {
+        self.state(vnode).gc.watermark
     }
 
-    /// Something may be lost of a vnode: it begins without a floor.
-    pub fn lose_floor(&self, vnode: VnodeId) {
-        self.write(vnode, UnixMs(0), |keys| keys.lose_floor());
+    /// Resets the watermark of a vnode that may have lost data.
+    pub fn reset_watermark(&self, vnode: VnodeId) {
+        self.write(vnode, UnixMs(0), |keys| keys.reset_watermark());
     }
 
-    /// How many keys of a vnode wait for its floor, about: one that was deleted again and again counts more
-    /// than once.
-    pub fn remembered(&self, vnode: VnodeId) -> usize {
+    /// Approximate number of a vnode's keys that wait for its watermark. A key that was deleted
+    /// repeatedly counts more than once.
+    pub fn gc_backlog(&self, vnode: VnodeId) -> usize {
         let state = self.state(vnode);
-        let Ground { gone, ended, .. } = &state.ground;
-        gone.values().chain(ended.values()).map(Vec::len).sum()
+        let VnodeGc { tombstones, expired, .. } = &state.gc;
+        tombstones.values().chain(expired.values()).map(Vec::len).sum()
     }
 
-    /// Since when removals and ended keys wait for a vnode's floor; `None`: there are none.
-    pub fn gone_since(&self, vnode: VnodeId) -> Option<UnixMs> {
-        self.state(vnode).ground.waits_since()
+    /// Since when tombstones or expired keys have been waiting for a vnode's watermark; `None` if
+    /// there are none.
+    pub fn gc_backlog_since(&self, vnode: VnodeId) -> Option<UnixMs> {
+        self.state(vnode).gc.waits_since()
     }
 }

@@ -1,44 +1,44 @@
-//! What blocks take of memory.
+//! Memory footprints of blocks.
 
 use super::block::BLOCK_ALIGN;
 
-/// What a block takes of memory, as the allocator counts it.
+/// The memory that a block takes, as the allocator counts it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(in crate::storage) struct Footprint {
-    /// Bytes it takes.
-    pub(in crate::storage) taken: usize,
-    /// Bytes it would take if it were cold, where that saves any.
-    pub(in crate::storage) least: usize,
+    /// Current bytes.
+    pub(in crate::storage) bytes: usize,
+    /// Bytes if it were cold, where that is fewer.
+    pub(in crate::storage) min_bytes: usize,
 }
 
 impl Footprint {
-    /// Of both.
+    /// The sum of two footprints.
     pub(in crate::storage) const fn plus(self, other: Footprint) -> Footprint {
-        Footprint { taken: self.taken + other.taken, least: self.least + other.least }
+        Footprint { bytes: self.bytes + other.bytes, min_bytes: self.min_bytes + other.min_bytes }
     }
 
-    /// Without one that is a part of it.
+    /// Subtracts a footprint that is included in this one.
     pub(in crate::storage) const fn without(self, other: Footprint) -> Footprint {
-        Footprint { taken: self.taken - other.taken, least: self.least - other.least }
+        Footprint { bytes: self.bytes - other.bytes, min_bytes: self.min_bytes - other.min_bytes }
     }
 }
 
-/// What a block takes beside a large entry.
+/// The memory that a block takes in addition to its large entry.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Beside {
-    pub(in crate::storage) taken: usize,
-    pub(super) cold: usize,
+pub(super) struct BlockOverhead {
+    pub(in crate::storage) bytes: usize,
+    pub(super) cold_bytes: usize,
 }
 
-impl Beside {
-    /// What both take, if the entry takes so much.
+impl BlockOverhead {
+    /// The total footprint with an entry of `entry` bytes.
     pub(super) fn with(self, entry: usize) -> Footprint {
-        let taken = self.taken + entry;
-        Footprint { taken, least: taken.min(self.cold) }
+        let bytes = self.bytes + entry;
+        Footprint { bytes, min_bytes: bytes.min(self.cold_bytes) }
     }
 }
 
-/// What the allocator takes for `size` bytes: jemalloc's classes, four for each doubling.
+/// The bytes that the allocator uses for `size` bytes: jemalloc's size classes, four per doubling.
 pub(super) const fn size_class(size: usize) -> usize {
     if size <= 128 {
         return if size <= BLOCK_ALIGN { BLOCK_ALIGN } else { size.next_multiple_of(BLOCK_ALIGN) };

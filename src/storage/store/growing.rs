@@ -1,50 +1,52 @@
-//! A vnode's table grows and shrinks, and its memory is counted.
+//! Growing and shrinking a vnode's table, and accounting for its memory.
 
 use super::block::Block;
 use super::vnode_write::VnodeWrite;
 
-/// A table of so many buckets is never made smaller, and no other that has fewer than so many for each key.
-const BUCKETS_KEPT: usize = 64;
-const SPARSE: usize = 8;
+/// A table is shrunk only if it has more than this many buckets, and more than `SPARSE_FACTOR` per
+/// key.
+const SHRINK_BUCKETS_MIN: usize = 64;
+const SPARSE_FACTOR: usize = 8;
 
 impl VnodeWrite<'_> {
-    /// Puts a block into the table, which does not hold its key.
+    /// Inserts a block whose key is not in the table.
     pub(super) fn insert(&mut self, hash: u64, block: Block) {
-        self.vnode.held += 1;
-        if self.table.insert(self.store.seed(), self.vnode.place, hash, block) {
-            self.weigh_table();
+        self.vnode.key_count += 1;
+        if self.table.insert(self.store.seed(), self.vnode.index, hash, block) {
+            self.account_table();
         }
     }
 
-    /// Makes the table large enough for `keys` keys, so that it need not grow step by step: each step
-    /// looks at every key.
+    /// Sizes the table for `keys` keys up front, since each growth step rehashes every key.
     pub(super) fn reserve(&mut self, keys: usize) {
         let seed = self.seed();
-        self.table.reserve(seed, self.vnode.place, keys);
-        self.weigh_table();
+        self.table.reserve(seed, self.vnode.index, keys);
+        self.account_table();
     }
 
-    /// Gives back most of a table that is nearly empty. (Each look at its keys walks all of it.)
-    pub(super) fn give_back_table(&mut self) {
-        if self.table.buckets() > BUCKETS_KEPT && self.table.len() < self.table.buckets() / SPARSE {
-            let (seed, room) = (self.seed(), 2 * self.table.len());
-            self.table.shrink_to(seed, self.vnode.place, room);
-            self.weigh_table();
+    /// Shrinks a nearly empty table, since every scan of its keys visits all buckets.
+    pub(super) fn shrink_if_sparse(&mut self) {
+        if self.table.buckets() > SHRINK_BUCKETS_MIN
+            && self.table.len() < self.table.buckets() / SPARSE_FACTOR
+        {
+            let (seed, capacity) = (self.seed(), 2 * self.table.len());
+            self.table.shrink_to(seed, self.vnode.index, capacity);
+            self.account_table();
         }
     }
 
-    /// Gives back what the table has too much.
+    /// Shrinks the table to fit its keys.
     pub(super) fn fit_table(&mut self) {
         let seed = self.seed();
-        self.table.shrink_to(seed, self.vnode.place, 0);
-        self.weigh_table();
+        self.table.shrink_to(seed, self.vnode.index, 0);
+        self.account_table();
     }
 
-    /// The table may have been laid out anew.
-    pub(super) fn weigh_table(&mut self) {
-        self.vnode.layouts += 1;
+    /// Updates the table's version and memory accounting after a possible rehash.
+    pub(super) fn account_table(&mut self) {
+        self.vnode.table_version += 1;
         let size = self.table.size();
-        self.store.resize_tables(self.vnode.table, size);
-        self.vnode.table = size;
+        self.store.resize_tables(self.vnode.table_bytes, size);
+        self.vnode.table_bytes = size;
     }
 }

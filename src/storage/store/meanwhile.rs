@@ -1,40 +1,42 @@
-//! A State of a large collection that is made beside its vnode's lock, while others go on changing it.
+//! Builds the State frame of a large collection off-lock, while clients keep changing it.
 //!
 //! ```text
-//!  locked     what it holds ──── from now on its changes are noted ────┐
-//!  unlocked                 ─► all its bytes                           ▼
-//!  locked                                       in the log:  State │ Join │ Join │ …    as one unit
+//!  locked     snapshot ──── its changes are captured from now on ────┐
+//!  unlocked            ─► encode                                     ▼
+//!  locked                            in the log:  State │ Join │ Join │ …   one transaction
 //! ```
 //!
-//! Invariant: what was noted leads from that State to what the key holds. Any other State of the key, and its
-//! end, changes the place that its block keeps; what a mark clears is in no frame of the key, so it ends the noting.
+//! Invariant: the captured changes lead from that State to the key's current value. Any other State
+//! frame for the key, and its removal, changes the position stored in its block. A flush writes no
+//! frame for the key, so it cancels the capture.
 
 use bytes::BytesMut;
 
-use crate::storage::log::frame::Kind;
-use crate::storage::log::place::Place;
+use crate::storage::log::frame::FrameKind;
+use crate::storage::log::place::LogPosition;
 use crate::value::entry::Entry;
 
 use super::vnode_read::fits_frame;
 use super::vnode_write::VnodeWrite;
 
-/// What is logged of one key meanwhile.
+/// The changes logged for one key while its State frame is built off-lock.
 #[derive(Debug)]
-pub(super) struct Meanwhile {
+pub(super) struct ConcurrentRewrite {
     hash: u64,
     key: Vec<u8>,
-    /// Of the State that the log had before.
-    base: Place,
-    /// Records, one behind the other, and where each ends.
+    /// Position of the key's previous State frame.
+    base: LogPosition,
+    /// The concatenated records; `ends` has the end offset of each.
     records: BytesMut,
     ends: Vec<usize>,
-    /// Noting more of them costs more than it saves.
+    /// Beyond this size, capturing costs more than it saves.
     size_max: usize,
 }
 
-impl Meanwhile {
-    /// Notes a record that is joined into what `key` holds. `false`: they are too many.
-    fn note(&mut self, hash: u64, key: &[u8], write: impl FnOnce(&mut BytesMut)) -> bool {
+impl ConcurrentRewrite {
+    /// Captures a record that is merged into `key`, if that is this key. Returns `false` if too
+    /// much has been captured.
+    fn capture_change(&mut self, hash: u64, key: &[u8], write: impl FnOnce(&mut BytesMut)) -> bool {
         if hash == self.hash && key == self.key {
             write(&mut self.records);
             self.ends.push(self.records.len());
@@ -48,27 +50,27 @@ impl Meanwhile {
     }
 }
 
-/// Notes a record if anything is noted.
+/// Captures a record if a rewrite is in progress.
 #[inline]
-pub(super) fn note(
-    meanwhile: &mut Option<Box<Meanwhile>>,
+pub(super) fn capture_change(
+    rewrite: &mut Option<Box<ConcurrentRewrite>>,
     hash: u64,
     key: &[u8],
     write: impl FnOnce(&mut BytesMut),
 ) {
-    if meanwhile.as_mut().is_some_and(|noted| !noted.note(hash, key, write)) {
-        *meanwhile = None;
+    if rewrite.as_mut().is_some_and(|captured| !captured.capture_change(hash, key, write)) {
+        *rewrite = None;
     }
 }
 
 impl VnodeWrite<'_> {
-    /// What a large collection holds, to make a State of it beside the lock. `None`: there is none in memory, or
-    /// it does not fit one frame.
-    pub(in crate::storage) fn begin_state(&mut self, key: &[u8]) -> Option<Entry> {
-        let hash = self.seed().key(key);
+    /// Snapshots a large collection so that its State frame can be built off-lock. `None` if the
+    /// key is not a hot large collection, or exceeds the maximum frame size.
+    pub(in crate::storage) fn begin_off_lock_state(&mut self, key: &[u8]) -> Option<Entry> {
+        let hash = self.seed().hash_key(key);
         let block = self.find(hash, key).filter(|block| fits_frame(block))?;
-        let (entry, base) = (block.large_ref()?.clone(), block.place()?);
-        self.vnode.meanwhile = Some(Box::new(Meanwhile {
+        let (entry, base) = (block.large_ref()?.clone(), block.position()?);
+        self.vnode.concurrent_rewrite = Some(Box::new(ConcurrentRewrite {
             hash,
             key: key.to_vec(),
             base,
@@ -79,23 +81,23 @@ impl VnodeWrite<'_> {
         Some(entry)
     }
 
-    /// Appends that State, of which `record` tells, and what was noted since; so many bytes. `None`: nothing was
-    /// done, for something else became of the key.
-    pub(in crate::storage) fn end_state(&mut self, record: &[u8]) -> Option<usize> {
-        let noted = self.vnode.meanwhile.take()?;
-        let (hash, journal) = (noted.hash, self.journal);
-        let block = self.table.find_mut(hash, &noted.key)?;
-        if block.is_cold() || block.place() != Some(noted.base) {
+    /// Appends the State frame `record` and the changes captured since, and returns their size.
+    /// `None`, having done nothing, if the key was replaced or removed meanwhile.
+    pub(in crate::storage) fn finish_off_lock_state(&mut self, record: &[u8]) -> Option<usize> {
+        let captured = self.vnode.concurrent_rewrite.take()?;
+        let (hash, journal) = (captured.hash, self.journal);
+        let block = self.table.find_mut(hash, &captured.key)?;
+        if block.is_cold() || block.position() != Some(captured.base) {
             return None;
         }
-        let place = journal.copy(Kind::State, record);
-        for change in noted.records() {
-            journal.copy(Kind::Join, change);
+        let position = journal.append_bytes(FrameKind::State, record);
+        for change in captured.records() {
+            journal.append_bytes(FrameKind::Join, change);
         }
-        match noted.ends.is_empty() {
-            true => block.settle(place),
-            false => block.unsettle(place),
+        match captured.ends.is_empty() {
+            true => block.record_state_frame(position),
+            false => block.record_delta_frame(position),
         }
-        Some(record.len() + noted.records.len())
+        Some(record.len() + captured.records.len())
     }
 }

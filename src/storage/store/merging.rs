@@ -1,126 +1,134 @@
-//! Records of peers, joined into what a vnode holds, whose lock is held. See
-//! [`vnode_write`](super::vnode_write) for what of it is logged.
+//! Merges records from peers into a vnode, under its lock. See [`vnode_write`](super::vnode_write)
+//! for what is logged.
 
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::time::Hlc;
-use crate::storage::log::frame::Kind;
-use crate::storage::log::place::Place;
+use crate::storage::log::frame::FrameKind;
+use crate::storage::log::place::LogPosition;
 use crate::value::entry::Entry;
-use crate::value::plain::{PlainJoin, join_plain};
+use crate::value::plain::{PlainMerge, merge_plain};
 use crate::value::record::{Record, encode_plain};
-use crate::version::context::Context;
+use crate::version::context::CausalContext;
 
-use super::block::{Block, Form};
+use super::block::{Block, Encoding};
 use super::vnode_read::state_digest;
-use super::vnode_write::{Told, VnodeWrite};
+use super::vnode_write::{LoggableRecord, VnodeWrite};
 
-/// What became of a peer's record.
+/// The result of merging a peer's record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
-pub enum Merged {
-    /// It is joined into what this node holds.
+pub enum MergeOutcome {
+    /// It was merged into the local state.
     Done,
-    /// The same, and it was news; only [`VnodeWrite::merge_told`] says so.
-    News,
-    /// Nothing was done: the key must be warm for it.
+    /// It was merged and changed the local state. Only [`VnodeWrite::merge_with_watermark`] reports
+    /// this.
+    Changed,
+    /// Nothing was done: the key must be loaded first.
     Cold,
 }
 
 impl VnodeWrite<'_> {
-    /// Joins a peer's record of `key`, which came as `bytes`, into what this node holds.
-    pub fn merge(&mut self, key: &[u8], record: &Record<'_>, bytes: &[u8]) -> Merged {
-        match self.merge_told(key, record, bytes, Hlc::ZERO) {
-            Merged::Done | Merged::News => Merged::Done,
-            Merged::Cold => Merged::Cold,
+    /// Merges a peer's record of `key`, which arrived as `bytes`, into the local state.
+    pub fn merge(&mut self, key: &[u8], record: &Record<'_>, bytes: &[u8]) -> MergeOutcome {
+        match self.merge_with_watermark(key, record, bytes, Hlc::ZERO) {
+            MergeOutcome::Done | MergeOutcome::Changed => MergeOutcome::Done,
+            MergeOutcome::Cold => MergeOutcome::Cold,
         }
     }
 
-    /// The same of one whose sender compares itself with this node, and stands on the floor `told`: what it
-    /// does not hold there is dead.
-    pub fn merge_told(
+    /// Merges a record received in an exchange, from a sender whose GC watermark is
+    /// `sender_watermark`: writes below it that the sender does not have are dead.
+    pub fn merge_with_watermark(
         &mut self,
         key: &[u8],
         record: &Record<'_>,
         bytes: &[u8],
-        told: Hlc,
-    ) -> Merged {
-        let cleared = self.vnode.marks.seen_in(key).filter(|seen| record.tells_seen(seen));
-        let merged = self.merge_beside(key, record, bytes, told, cleared);
-        if merged == Merged::News {
-            self.heed_mark(key, record);
+        sender_watermark: Hlc,
+    ) -> MergeOutcome {
+        let cleared = self
+            .vnode
+            .flush_markers
+            .flushed_context(key)
+            .filter(|seen| record.has_data_seen_by(seen));
+        let merged = self.merge_unflushed(key, record, bytes, sender_watermark, cleared);
+        if merged == MergeOutcome::Changed {
+            self.apply_flush_marker(key, record);
         }
         merged
     }
 
-    /// The same; of what the record tells, this was `cleared`.
-    fn merge_beside(
+    /// The same, dropping the record's writes that the flush context `cleared` covers.
+    fn merge_unflushed(
         &mut self,
         key: &[u8],
         record: &Record<'_>,
         bytes: &[u8],
-        told: Hlc,
-        cleared: Option<Context>,
-    ) -> Merged {
-        let floor = self.vnode.ground.floor;
-        // Under the floor everything is known: what tells of nothing above it comes late. It may tell of a
-        // removal that was lost with a disk, and must not take along what has come since.
-        let is_late = record.hlc_max() <= floor;
-        if is_late && told < floor.max(Hlc(1)) {
-            return Merged::Done;
+        sender_watermark: Hlc,
+        cleared: Option<CausalContext>,
+    ) -> MergeOutcome {
+        let watermark = self.vnode.gc.watermark;
+        // All writes below the watermark are known, so a record with nothing above it is late. It
+        // may carry a delete that was lost with a disk, and must not remove what was written since.
+        let is_late = record.hlc_max() <= watermark;
+        if is_late && sender_watermark < watermark.max(Hlc(1)) {
+            return MergeOutcome::Done;
         }
         let seed = self.seed();
-        let hash = seed.key(key);
+        let hash = seed.hash_key(key);
         let found = self.find(hash, key);
         if let Record::Plain(incoming) = record
             && !is_late
             && cleared.is_none()
         {
-            let verdict = match found.map(Block::form) {
-                None => PlainJoin::Replace,
-                Some(Form::Plain(existing)) => join_plain(&existing, incoming),
-                Some(Form::ColdPlain(stub)) => join_plain(&stub.plain, incoming),
-                Some(Form::Entry(_) | Form::Large(_) | Form::ColdEntry(_)) => PlainJoin::NeedsEntry,
-            };
-            if verdict != PlainJoin::NeedsEntry {
-                self.vnode.hlc = self.vnode.hlc.max(incoming.dot.hlc);
-                if verdict != PlainJoin::Replace {
-                    return Merged::Done;
+            let verdict = match found.map(Block::encoding) {
+                None => PlainMerge::Replace,
+                Some(Encoding::Plain(existing)) => merge_plain(&existing, incoming),
+                Some(Encoding::ColdPlain(stub)) => merge_plain(&stub.plain, incoming),
+                Some(Encoding::Entry(_) | Encoding::Large(_) | Encoding::ColdEntry(_)) => {
+                    PlainMerge::NeedsEntry
                 }
-                let place = self.journal.copy(Kind::State, bytes);
-                self.store_plain(hash, key, incoming, place);
-                return Merged::News;
+            };
+            if verdict != PlainMerge::NeedsEntry {
+                self.vnode.hlc = self.vnode.hlc.max(incoming.dot.hlc);
+                if verdict != PlainMerge::Replace {
+                    return MergeOutcome::Done;
+                }
+                let position = self.journal.append_bytes(FrameKind::State, bytes);
+                self.store_plain(hash, key, incoming, position);
+                return MergeOutcome::Changed;
             }
         }
-        // An exchange may send a large collection that came meanwhile: to join it would take long.
-        let is_worth = |block: &&Block| block.is_cold() || block.large_ref().is_some();
-        if let Some(block) = found.filter(is_worth) {
+        // An exchange may send a large collection that has arrived meanwhile. Merging it again
+        // would be slow.
+        let is_costly = |block: &&Block| block.is_cold() || block.large_ref().is_some();
+        if let Some(block) = found.filter(is_costly) {
             let same = digest_of(seed, hash, record) == Some(state_digest(seed, hash, block));
             if same || block.is_cold() {
-                return if same { Merged::Done } else { Merged::Cold };
+                return if same { MergeOutcome::Done } else { MergeOutcome::Cold };
             }
         }
-        let base = found.map(|block| block.place().unwrap_or_default());
+        let base = found.map(|block| block.position().unwrap_or_default());
         let mut entry = self.take_entry(hash, key);
-        entry.order_by(seed);
+        entry.set_seed(seed);
         let before = entry.state_digest(seed, hash);
-        // The log may be read by a cluster of another secret, whose ranges are others.
-        let named = record.named(key, &entry);
+        // The log may be replayed with another cluster secret, under which the hash ranges differ.
+        let named = record.resolve_ranges(key, &entry);
         let (record, bytes) = named.as_ref().map_or((record, bytes), |(named, at)| (named, at));
-        let tells = record.join_on(&mut entry, floor, told);
-        let told = match cleared.is_some_and(|seen| entry.drop_seen(&seen)) {
-            true => Told::Nothing,
-            false => Told::by(tells, bytes),
+        let tells = record.merge_with_watermarks(&mut entry, watermark, sender_watermark);
+        let sender_watermark = match cleared.is_some_and(|seen| entry.drop_flushed(&seen)) {
+            true => LoggableRecord::Insufficient,
+            false => LoggableRecord::new(tells, bytes),
         };
         self.vnode.hlc = self.vnode.hlc.max(entry.hlc_max());
-        if entry.is_large() && !entry.keeps_digest() {
-            entry.keep_digest(seed, hash);
+        if entry.is_large() && !entry.has_cached_digest() {
+            entry.cache_digest(seed, hash);
         }
         if entry.state_digest(seed, hash) == before {
             self.put_back(hash, key, entry);
-            return Merged::Done;
+            return MergeOutcome::Done;
         }
-        self.log_merged(hash, key, entry, base, told);
-        Merged::News
+        self.log_merged(hash, key, entry, base, sender_watermark);
+        MergeOutcome::Changed
     }
 
     pub(super) fn log_merged(
@@ -128,30 +136,31 @@ impl VnodeWrite<'_> {
         hash: u64,
         key: &[u8],
         entry: Entry,
-        base: Option<Place>,
-        told: Told<'_>,
+        base: Option<LogPosition>,
+        logged: LoggableRecord<'_>,
     ) {
-        if self.vnode.sole && entry.is_tombstone() || entry.is_nothing() {
-            return self.forget_sole(hash, key, || entry);
+        if self.vnode.is_only_replica && entry.is_tombstone() || entry.is_absent() {
+            return self.delete_without_tombstone(hash, key, || entry);
         }
         if let Some(plain) = entry.as_plain() {
-            let place = self.journal.append(Kind::State, |out| encode_plain(out, key, &plain));
-            self.let_go(hash, key);
-            return self.store_plain(hash, key, &plain, place);
+            let position =
+                self.journal.append(FrameKind::State, |out| encode_plain(out, key, &plain));
+            self.release(hash, key);
+            return self.store_plain(hash, key, &plain, position);
         }
         let mut encoded = Vec::new();
         if !entry.is_large() {
             entry.encode(&mut encoded);
         }
-        self.log_entry(hash, key, entry, &encoded, base, told);
+        self.log_entry(hash, key, entry, &encoded, base, logged);
     }
 }
 
-/// The digest of the state that a record is, if it is one.
+/// The state digest of a record that carries a full state.
 fn digest_of(seed: HashSeed, hash: u64, record: &Record<'_>) -> Option<Digest> {
     match record {
         Record::Plain(plain) => Some(plain.state_digest(seed, hash)),
-        Record::Whole(entry) => Some(entry.state_digest(seed, hash)),
-        Record::Delta(_) | Record::Part(_) => None,
+        Record::FullState(entry) => Some(entry.state_digest(seed, hash)),
+        Record::Delta(_) | Record::RangeDelta(_) => None,
     }
 }

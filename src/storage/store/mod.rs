@@ -1,31 +1,34 @@
-//! The keys of a node: shards of a `DashMap` under one lock for each vnode (see `table`).
+//! The in-memory key store: shards of a `DashMap`, with one lock per vnode (see `table_bytes`).
 //!
-//! Under that lock a key, its vnode's hash tree, clock and counts change together, and the change
-//! is appended to the log; nothing awaits while it is held, which is why there is only a closure
-//! interface.
+//! Under that lock, a key changes together with its vnode's Merkle tree, clock and counters, and
+//! the change is appended to the WAL. Nothing may await while the lock is held, which is why the
+//! interface only takes closures.
 //!
 //! ```text
-//! store     every vnode: locks, sums, memory
-//! vnode_read   what may be looked at under a vnode's lock      vnode_write  what may be changed
-//! merging      what peers say, joined into it              floor        what of it is forgotten
-//! cleared      FLUSHALL and FLUSHDB                        discarded   what they leave of memory
-//! beside       large collections, made while others have the lock
-//! meanwhile    States of them, made while others change them
-//! unit         several changes as one, of several vnodes
-//! replay       from the log's frames to memory, and which of them still count
-//! growing      a table's size
-//! stepping     the short ways of common writes
-//! counting     increments where there is nobody to add them up with
-//! cooling      from memory to the log, when memory is short    warming      back again
+//! vnode_read          reads under a vnode's lock
+//! vnode_write         writes under a vnode's lock
+//! merge               merging records from peers
+//! gc_watermark        garbage collection of tombstones and expired keys
+//! flush_marker        FLUSHALL and FLUSHDB
+//! lazy_free           freeing flushed keys in the background
+//! off_lock_write      building large collections without the lock
+//! concurrent_rewrite  logging their full state while others change them
+//! txn                 atomic changes to several keys and vnodes
+//! resize              table sizing
+//! fast_path           fast paths for common writes
+//! counter             increments on a single node
+//! spill               evicting values to the log when memory is short
+//! cold_read           loading them again
 //! ```
 //!
-//! Invariants: a vnode's tree (but for its `stale` buckets), `live`, `expiring`, `cold` and `stored` are what a walk over its
-//! blocks would give. What the log says of a key is what memory holds of it, by invariant L:
+//! Invariants: a vnode's Merkle tree (except its `stale` buckets), `live`, `expiring`, `cold` and
+//! `stored` equal what a scan of its blocks would compute. The log and memory agree on every key,
+//! by invariant L:
 //!
 //! * the newest frame of a plain string is a State with exactly that string;
-//! * an entry's block has a place at or before that of its newest State, and is marked whole only
-//!   if that State is its newest frame and lies at that place;
-//! * a cold block's place is that of its newest frame, a State.
+//! * an entry's block has a position at or before that of its newest State, and has `WHOLE` set
+//!   only if that State is its newest frame and is at that position;
+//! * a cold block's position is that of its newest frame, which is a State.
 
 pub mod beside;
 pub(super) mod block;
@@ -74,38 +77,38 @@ use bytes::BytesMut;
 use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 
-use crate::anti_entropy::tree::{BucketSet, Tree, bucket_of};
+use crate::anti_entropy::tree::{BucketSet, MerkleTree, bucket_of};
 use crate::base::fetch::prefetch;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::VnodeId;
 use crate::base::time::{Hlc, UnixMs};
 use crate::ring::database::Database;
-use crate::ring::slot::room_for;
-use crate::value::plain::Plain;
+use crate::ring::slot::vnode_capacity;
+use crate::value::plain::PlainString;
 use crate::value::record::plain_size;
-use crate::value::token::Seal;
-use crate::value::view::Missing;
+use crate::value::token::TokenSigner;
+use crate::value::view::ColdMisses;
 
 use super::log::Log;
-use super::log::frame::Kind;
-use super::log::place::Place;
+use super::log::frame::FrameKind;
+use super::log::place::LogPosition;
 
-use block::{Block, Era};
-use cleared::{Found, Marks};
-use cooling::Sweep;
-use discarded::Discarded;
-use ends::Ends;
-use floor::{Ground, SLICE_MS};
+use block::{Block, Generation};
+use cleared::{FlushMarkers, FlushSummary};
+use cooling::SpillState;
+use discarded::LazyFreeQueue;
+use ends::ExpiryIndex;
+use floor::{SLICE_MS, VnodeGc};
 use footprint::Footprint;
-use meanwhile::Meanwhile;
-use table::{FETCHED_AT_ONCE, TableRef, Tables, prefetch_from};
-use unit::Staged;
+use meanwhile::ConcurrentRewrite;
+use table::{PREFETCH_BATCH, TableRef, VnodeTables, prefetch_from};
+use unit::StagedFrames;
 use vnode_read::VnodeRead;
 use vnode_write::VnodeWrite;
-use weight::Weight;
+use weight::BlockStats;
 
-/// No key takes less of a budget than this, about: its block and its slot.
-const KEY_SIZE_LEAST: u64 = 32;
+/// Approximate minimum memory per key: its block and its table slot.
+const KEY_FOOTPRINT_MIN: u64 = 32;
 
 impl PartialEq for Block {
     fn eq(&self, other: &Block) -> bool {
@@ -121,47 +124,47 @@ impl Hash for Block {
     }
 }
 
-/// Every key of a node.
+/// All keys of a node, partitioned by vnode.
 #[derive(Debug)]
 pub struct Store {
-    map: Tables,
-    pub(super) vnodes: Box<[Mutex<Vnode>]>,
-    /// So many of them are the main ring; the others are room for side rings.
-    main: u16,
-    /// The last millisecond up to which nothing is written any more, nor taken for alive that has ended by then.
-    promised: AtomicU64,
-    /// Whether this node is the only one: see [`counting`].
-    is_only: AtomicBool,
-    /// Each vnode's `hlc` after its last change, for who may take no lock.
-    seen: Box<[AtomicU64]>,
+    map: VnodeTables,
+    pub(super) vnodes: Box<[Mutex<VnodeState>]>,
+    /// Number of vnodes in the main ring. The rest are reserved for keyspace rings.
+    main_vnodes: u16,
+    /// The promised time, in milliseconds: no new write gets a timestamp up to it, and keys that
+    /// expired by then stay expired.
+    promised_ms: AtomicU64,
+    /// Whether this node is the only one in the cluster: see [`counting`].
+    is_single_node: AtomicBool,
+    /// Each vnode's `hlc` after its last change, for callers that must not take a lock.
+    max_hlcs: Box<[AtomicU64]>,
     seed: HashSeed,
-    seal: Seal,
+    token_signer: TokenSigner,
     log: Option<Arc<Log>>,
-    /// Whether the log is being read, and nothing can be appended yet.
+    /// Whether the log is being replayed, so that nothing can be appended yet.
     replaying: AtomicBool,
-    /// Whether something is missing in the log that was read.
+    /// Whether the replayed log has missing frames.
     lacks_frames: AtomicBool,
-    pub(super) sweep: Sweep,
-    blocks: Apart<Blocks>,
-    tables: AtomicUsize,
-    discarded: Discarded,
-    scripts: patience::Scripts,
+    pub(super) sweep: SpillState,
+    blocks: CacheAligned<BlockTotals>,
+    table_bytes: AtomicUsize,
+    lazy_free: LazyFreeQueue,
+    running_scripts: patience::RunningScripts,
 }
 
-/// Changed by every thread all the time: on cache lines of its own, or all that stands beside it
-/// would have to be fetched again each time.
+/// Gives a value that all threads write constantly its own cache lines, to avoid false sharing.
 #[derive(Debug, Default)]
 #[repr(align(128))]
-struct Apart<T>(T);
+struct CacheAligned<T>(T);
 
-/// The footprints of all blocks.
+/// Total memory footprint of all blocks.
 #[derive(Debug, Default)]
-struct Blocks {
-    taken: AtomicUsize,
-    least: AtomicUsize,
+struct BlockTotals {
+    bytes: AtomicUsize,
+    min_bytes: AtomicUsize,
 }
 
-impl<T> Deref for Apart<T> {
+impl<T> Deref for CacheAligned<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -169,124 +172,127 @@ impl<T> Deref for Apart<T> {
     }
 }
 
-/// What a vnode keeps beside its keys; guarded by the shard's lock together with them.
+/// A vnode's metadata and counters. They change together with its keys, under the shard's lock.
 #[derive(Debug, Default)]
-pub(super) struct Vnode {
+pub(super) struct VnodeState {
     pub(super) hlc: Hlc,
-    tree: Tree,
-    /// The buckets of the tree that are to be worked out before anybody looks: an only node compares with nobody.
+    tree: MerkleTree,
+    /// Merkle tree buckets that must be recomputed before use. A single node has no peer to compare
+    /// with, so it defers the updates.
     stale: BucketSet,
-    pub(super) sole: bool,
-    /// Whether keys may have gone while the log was read that were there when it was written.
-    pub(super) is_patchy: bool,
-    /// Which keys end, or have fields that do, and when.
-    ends: Ends,
-    /// What is forgotten of what is gone.
-    ground: Ground,
-    /// What was cleared.
-    marks: Marks,
-    /// What clearing would find.
-    found: Found,
-    /// Of a vnode held for others: up to where this node may have forgotten what it wrote here.
-    forgotten: Option<Hlc>,
-    /// Changes of a key of which a State is made beside the lock.
-    meanwhile: Option<Box<Meanwhile>>,
-    /// No frame before this place says anything of a key that is held: all were cleared there.
-    pub(super) cleared: Place,
-    /// In which frames are appended now.
-    era: Era,
-    /// How often the table's blocks were laid out anew.
-    pub(super) layouts: u64,
-    /// Its number.
-    place: usize,
-    /// Blocks in the table: who holds that for long must not hold up who counts.
-    held: usize,
-    /// What they take of memory.
+    pub(super) is_only_replica: bool,
+    /// Whether replay may have dropped keys that existed when the log was written.
+    pub(super) may_lack_base: bool,
+    /// Keys that expire or have expiring fields, by time.
+    expiry_index: ExpiryIndex,
+    /// The GC watermark and the keys waiting for it.
+    gc: VnodeGc,
+    /// The vnode's flush markers.
+    flush_markers: FlushMarkers,
+    /// What a flush needs to know about the keys.
+    flush_summary: FlushSummary,
+    /// On a fallback replica: the time up to which this node may have handed off and dropped its
+    /// own writes.
+    forgotten_up_to: Option<Hlc>,
+    /// Changes to a key whose State frame is being built off-lock.
+    concurrent_rewrite: Option<Box<ConcurrentRewrite>>,
+    /// Position of the last clear of all keys. All earlier frames are dead.
+    pub(super) cleared_at: LogPosition,
+    /// The generation that new frames belong to.
+    generation: Generation,
+    /// Incremented whenever the table may have been rehashed.
+    pub(super) table_version: u64,
+    /// The vnode's number.
+    index: usize,
+    /// Number of blocks, kept here so that counting does not wait for a long holder of the table's
+    /// lock.
+    key_count: usize,
+    /// Memory footprint of the blocks.
     blocks: Footprint,
     live: usize,
     expiring: usize,
-    /// Those of them that are not in the first database.
-    elsewhere: BTreeMap<Database, Keys>,
+    /// Key counts of the databases other than the first.
+    other_databases: BTreeMap<Database, KeyCounts>,
     cold: usize,
     stored: usize,
-    /// Bytes of the table, as they are in the store's sum.
-    pub(super) table: usize,
-    /// The bucket that the hand of `cooling` stands at.
-    hand: usize,
-    /// Buckets that the hand went past since it last found anything to do.
-    idle: usize,
+    /// The table's size in bytes, as included in the store's total.
+    pub(super) table_bytes: usize,
+    /// The bucket that the CLOCK hand of `cooling` points at.
+    clock_hand: usize,
+    /// Buckets that the hand has passed since it last found work.
+    idle_buckets: usize,
 }
 
-impl Vnode {
-    /// Puts `new` in `old`'s stead in the sums.
-    fn reweigh(&mut self, hash: u64, old: &Weight, new: &Weight, now: UnixMs) {
+impl VnodeState {
+    /// Replaces `old` by `new` in the Merkle tree, counters and indexes.
+    fn reaccount(&mut self, hash: u64, old: &BlockStats, new: &BlockStats, now: UnixMs) {
         self.tree.replace(hash, old.digest, new.digest);
         self.live = self.live + usize::from(new.live) - usize::from(old.live);
         self.expiring = self.expiring + usize::from(new.expire_at.is_some())
             - usize::from(old.expire_at.is_some());
         if old.database != Database::FIRST || new.database != Database::FIRST {
-            self.recount(hash, old, false);
-            self.recount(hash, new, true);
+            self.count_in_database(hash, old, false);
+            self.count_in_database(hash, new, true);
         }
-        self.found.see(new);
+        self.flush_summary.record(new);
         self.cold = self.cold + usize::from(new.cold) - usize::from(old.cold);
         self.stored = self.stored + new.stored - old.stored;
-        self.watch(hash, old.first_end(), new.first_end(), now);
+        self.track_expiry(hash, old.first_expiry(), new.first_expiry(), now);
         if new.has_history {
-            self.ground.note(hash, self.hlc);
+            self.gc.record_tombstone(hash, self.hlc);
         }
-        self.idle = 0;
+        self.idle_buckets = 0;
     }
 
-    /// The same of a plain string that is written over another of its length, in place.
+    /// The same for a plain string that is overwritten in place by one of equal length.
     #[inline]
-    fn reweigh_value(
+    fn reaccount_value(
         &mut self,
         store: &Store,
         (hash, key): (u64, &[u8]),
-        old: &Plain<'_>,
-        new: &Plain<'_>,
+        old: &PlainString<'_>,
+        new: &PlainString<'_>,
         now: UnixMs,
     ) {
         let (seed, len) = (store.seed, new.value.bytes.len());
         if old.expire_at.or(new.expire_at).is_some() || Database::of(key) != Database::FIRST {
-            let weigh = |plain| Weight::of_value(seed, hash, key, plain, len);
-            return self.reweigh(hash, &weigh(old), &weigh(new), now);
+            let stats_of = |plain| BlockStats::of_value(seed, hash, key, plain, len);
+            return self.reaccount(hash, &stats_of(old), &stats_of(new), now);
         }
-        // No count changes, and nothing ends.
-        if store.is_only() {
+        // Fast path: no counter changes and nothing expires.
+        if store.is_single_node() {
             self.stale.insert(bucket_of(hash));
         } else {
             self.tree.replace(hash, old.digest(seed, hash), new.digest(seed, hash));
         }
         self.resize_stored(plain_size(0, old, len), plain_size(0, new, len));
-        self.idle = 0;
-        self.found.see_dot(new.dot);
+        self.idle_buckets = 0;
+        self.flush_summary.record_dot(new.dot);
     }
 
-    /// Counts a key in its database, or no longer.
+    /// Adds a key to its database's counters, or removes it.
     #[cold]
-    fn recount(&mut self, hash: u64, weight: &Weight, comes: bool) {
-        self.found.count(hash, weight.database, comes);
-        let (live, expiring) = (usize::from(weight.live), usize::from(weight.expire_at.is_some()));
-        if weight.database == Database::FIRST || live + expiring == 0 {
+    fn count_in_database(&mut self, hash: u64, stats: &BlockStats, is_added: bool) {
+        self.flush_summary.count(hash, stats.database, is_added);
+        let (live, expiring) = (usize::from(stats.live), usize::from(stats.expire_at.is_some()));
+        if stats.database == Database::FIRST || live + expiring == 0 {
             return;
         }
-        let keys = self.elsewhere.entry(weight.database).or_default();
-        if comes {
+        let keys = self.other_databases.entry(stats.database).or_default();
+        if is_added {
             (keys.live, keys.expiring) = (keys.live + live, keys.expiring + expiring);
         } else {
             (keys.live, keys.expiring) = (keys.live - live, keys.expiring - expiring);
         }
-        if *keys == Keys::default() {
-            self.elsewhere.remove(&weight.database);
+        if *keys == KeyCounts::default() {
+            self.other_databases.remove(&stats.database);
         }
     }
 
-    /// The keys of the first database.
-    fn first(&self) -> Keys {
-        let first = Keys { live: self.live, expiring: self.expiring };
-        self.elsewhere.values().fold(first, |rest, keys| Keys {
+    /// Key counts of the first database.
+    fn first_database(&self) -> KeyCounts {
+        let first = KeyCounts { live: self.live, expiring: self.expiring };
+        self.other_databases.values().fold(first, |rest, keys| KeyCounts {
             live: rest.live - keys.live,
             expiring: rest.expiring - keys.expiring,
         })
@@ -294,46 +300,65 @@ impl Vnode {
 
     fn live_in(&self, database: Database) -> usize {
         match database {
-            Database::FIRST => self.first().live,
-            _ => self.elsewhere.get(&database).map_or(0, |keys| keys.live),
+            Database::FIRST => self.first_database().live,
+            _ => self.other_databases.get(&database).map_or(0, |keys| keys.live),
         }
     }
 
-    /// Notes when a key ends, or the first field of its hash. What is prolonged costs nothing: the key is
-    /// looked at when it would have ended. What has ended, or ends soon, may have been left to the floor.
-    fn watch(&mut self, hash: u64, old: Option<UnixMs>, new: Option<UnixMs>, now: UnixMs) {
+    /// Indexes the expiry of a key, or of the first field of its hash. Extending a TTL is free: the
+    /// key is checked at its old expiry time. A key that has expired or is about to may have been
+    /// handed to the GC watermark, so it is indexed again.
+    fn track_expiry(&mut self, hash: u64, old: Option<UnixMs>, new: Option<UnixMs>, now: UnixMs) {
         if let Some(at) = new
             && old.is_none_or(|old| at < old || old.0 <= now.0 + SLICE_MS)
         {
-            self.ends.add(hash, at, self.hlc.ms());
+            self.expiry_index.add(hash, at, self.hlc.ms());
         }
     }
 
-    /// Notes that a value or elements changed and nothing else of its key: `old` and `new` are
-    /// their digests, and the bytes of a frame that holds the whole state.
-    fn reweigh_elements(&mut self, hash: u64, old: (Digest, usize), new: (Digest, usize)) {
+    /// Records a change of only a key's value or elements. `old` and `new` are their digest and the
+    /// size of a State frame.
+    fn reaccount_elements(&mut self, hash: u64, old: (Digest, usize), new: (Digest, usize)) {
         self.tree.replace(hash, old.0, new.0);
         self.stored = self.stored + new.1 - old.1;
-        self.idle = 0;
+        self.idle_buckets = 0;
     }
 
-    /// Notes that a key became cold, or hot again: nothing else of it changed.
-    fn turn(&mut self, cold: bool) {
+    /// Records that a key became cold or hot, with no other change.
+    fn record_tier_change(&mut self, cold: bool) {
         self.cold = if cold { self.cold + 1 } else { self.cold - 1 };
-        self.idle = 0;
+        self.idle_buckets = 0;
     }
 
-    /// Notes that the frame of a key's state is of another size than was said.
+    /// Corrects the recorded size of a key's State frame.
     fn resize_stored(&mut self, old: usize, new: usize) {
         self.stored = self.stored + new - old;
     }
 
-    /// Forgets all that is said of keys, and that any frame before `place` said anything.
-    pub(super) fn clear(&mut self, cleared: Place) {
-        let Vnode { place, hlc, sole, table, forgotten, era, layouts, .. } = *self;
-        let ground = self.ground.cleared();
-        *self = Vnode { place, hlc, sole, table, forgotten, ground, cleared, ..Vnode::default() };
-        (self.era, self.layouts) = (era, layouts);
+    /// Resets all per-key state, and records that the frames before `cleared_at` are dead.
+    pub(super) fn clear(&mut self, cleared_at: LogPosition) {
+        let VnodeState {
+            index,
+            hlc,
+            is_only_replica,
+            table_bytes,
+            forgotten_up_to,
+            generation,
+            table_version,
+            ..
+        } = *self;
+        let gc = self.gc.without_keys();
+        *self = VnodeState {
+            index,
+            hlc,
+            is_only_replica,
+            table_bytes,
+            forgotten_up_to,
+            gc,
+            cleared_at,
+            ..VnodeState::default()
+        };
+        (self.generation, self.table_version) = (generation, table_version);
     }
 
     /// Whether any key is cold.
@@ -342,72 +367,72 @@ impl Vnode {
     }
 }
 
-/// Counts of one vnode.
+/// Counters of one vnode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct VnodeCounts {
     /// Keys with a value, expired ones included until they are collected.
     pub live: usize,
-    /// Live keys with a time to live.
+    /// Live keys with a TTL.
     pub expiring: usize,
-    /// Keys held, tombstones included.
-    pub held: usize,
-    /// Held keys whose values are in the log only.
+    /// All stored keys, including tombstones.
+    pub key_count: usize,
+    /// Keys whose values are only in the log.
     pub cold: usize,
-    /// Bytes of the frames that would hold everything once.
+    /// Total size of one State frame per key.
     pub stored: usize,
 }
 
-/// Keys of one database in one vnode.
+/// Key counts of one database in one vnode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Keys {
-    /// Those with a value, expired ones included until they are collected.
+pub struct KeyCounts {
+    /// Keys with a value, including expired ones until they are collected.
     pub live: usize,
-    /// Live ones with a time to live.
+    /// Live keys with a TTL.
     pub expiring: usize,
 }
 
 impl Store {
     /// An empty store whose main ring has `vnodes` vnodes (a power of two), without a log.
     pub fn new(vnodes: u16, seed: HashSeed) -> Store {
-        Store::of(vnodes, seed, None)
+        Store::build(vnodes, seed, None)
     }
 
-    /// The same, whose changes are appended to `log`.
+    /// An empty store whose changes are appended to `log`.
     pub fn with_log(vnodes: u16, seed: HashSeed, log: Arc<Log>) -> Store {
-        Store::of(vnodes, seed, Some(log))
+        Store::build(vnodes, seed, Some(log))
     }
 
-    fn of(main: u16, seed: HashSeed, log: Option<Arc<Log>>) -> Store {
-        let vnodes = room_for(main);
+    fn build(main_vnodes: u16, seed: HashSeed, log: Option<Arc<Log>>) -> Store {
+        let vnodes = vnode_capacity(main_vnodes);
         Store {
-            main,
-            map: Tables::new(vnodes),
+            main_vnodes,
+            map: VnodeTables::new(vnodes),
             vnodes: (0..usize::from(vnodes))
-                .map(|place| Mutex::new(Vnode { place, ..Vnode::default() }))
+                .map(|index| Mutex::new(VnodeState { index, ..VnodeState::default() }))
                 .collect(),
-            promised: AtomicU64::new(0),
-            is_only: AtomicBool::new(false),
-            seen: (0..vnodes).map(|_| AtomicU64::new(0)).collect(),
+            promised_ms: AtomicU64::new(0),
+            is_single_node: AtomicBool::new(false),
+            max_hlcs: (0..vnodes).map(|_| AtomicU64::new(0)).collect(),
             seed,
-            seal: Seal::of(seed),
+            token_signer: TokenSigner::new(seed),
             log,
             replaying: AtomicBool::new(false),
             lacks_frames: AtomicBool::new(false),
-            sweep: Sweep::default(),
-            blocks: Apart::default(),
-            tables: AtomicUsize::new(0),
-            discarded: Discarded::default(),
-            scripts: patience::Scripts::default(),
+            sweep: SpillState::default(),
+            blocks: CacheAligned::default(),
+            table_bytes: AtomicUsize::new(0),
+            lazy_free: LazyFreeQueue::default(),
+            running_scripts: patience::RunningScripts::default(),
         }
     }
 
-    /// The same, with context tokens that are sealed by `seal`.
+    /// Sets the signer of context tokens.
     #[must_use]
-    pub fn sealed_by(self, seal: Seal) -> Store {
-        Store { seal, ..self }
+    pub fn with_token_signer(self, token_signer: TokenSigner) -> Store {
+        Store { token_signer, ..self }
     }
 
-    /// How many vnodes there is room for.
+    /// Number of vnodes, including those reserved for keyspace rings.
     pub fn vnode_count(&self) -> u16 {
         self.vnodes.len() as u16
     }
@@ -417,24 +442,24 @@ impl Store {
         self.seed
     }
 
-    /// What context tokens are sealed by.
-    pub fn seal(&self) -> &Seal {
-        &self.seal
+    /// The signer of context tokens.
+    pub fn token_signer(&self) -> &TokenSigner {
+        &self.token_signer
     }
 
-    /// The log that it is kept in.
+    /// The store's write-ahead log.
     pub fn log(&self) -> Option<&Arc<Log>> {
         self.log.as_ref()
     }
 
-    /// Bytes of all blocks (keys, values and their histories), as the allocator counts them.
+    /// Bytes of all blocks (keys, values and causal metadata), as the allocator counts them.
     pub fn memory(&self) -> usize {
-        self.blocks.taken.load(Ordering::Relaxed)
+        self.blocks.bytes.load(Ordering::Relaxed)
     }
 
-    /// Bytes of the tables that find the blocks.
+    /// Bytes of the hash tables.
     pub fn table_memory(&self) -> usize {
-        self.tables.load(Ordering::Relaxed)
+        self.table_bytes.load(Ordering::Relaxed)
     }
 
     /// Bytes of blocks and tables.
@@ -442,8 +467,7 @@ impl Store {
         self.memory() + self.table_memory()
     }
 
-    /// Bytes of the frames that would hold everything once, of the vnodes that `wanted` names:
-    /// what of the log is not dead.
+    /// Live bytes of the log for the `wanted` vnodes: the total size of one State frame per key.
     pub fn stored(&self, wanted: impl Fn(VnodeId) -> bool) -> u64 {
         let vnodes = (0u16..).map(VnodeId).zip(&self.vnodes);
         vnodes
@@ -452,107 +476,109 @@ impl Store {
             .sum()
     }
 
-    /// By vnode: the frames before this place are dead, for there all keys were cleared.
-    pub(super) fn cleared(&self) -> Vec<Place> {
-        self.vnodes.iter().map(|state| state.lock().cleared).collect()
+    /// Per vnode, the position of the last clear of all keys. Earlier frames are dead.
+    pub(super) fn clear_positions(&self) -> Vec<LogPosition> {
+        self.vnodes.iter().map(|state| state.lock().cleared_at).collect()
     }
 
-    /// Says that a vnode's frames are of this era from now on.
-    pub(super) fn begin_era(&self, vnode: VnodeId, era: Era) {
-        self.state(vnode).era = era;
+    /// Sets the generation of a vnode's new frames.
+    pub(super) fn set_generation(&self, vnode: VnodeId, generation: Generation) {
+        self.state(vnode).generation = generation;
     }
 
-    /// Says whether this node alone holds `vnode`. A sole replica needs no tombstones and no
-    /// history: nobody can come back with what it removed (DESIGN: the floor is its own clock).
-    pub fn set_sole(&self, vnode: VnodeId, sole: bool) {
-        self.state(vnode).sole = sole;
+    /// Sets whether this node is the only replica of `vnode`. An only replica needs no tombstones
+    /// and no causal history, because no other replica can bring back what it has deleted. In
+    /// effect its own clock is its GC watermark.
+    pub fn set_only_replica(&self, vnode: VnodeId, is_only_replica: bool) {
+        self.state(vnode).is_only_replica = is_only_replica;
     }
 
-    /// What counts as now where a clock may have gone back.
-    fn moment(&self, now: UnixMs) -> UnixMs {
-        now.max(UnixMs(self.promised.load(Ordering::Relaxed)))
+    /// Raises `now` to the promised time, in case the clock has gone back.
+    fn clamp_now(&self, now: UnixMs) -> UnixMs {
+        now.max(UnixMs(self.promised_ms.load(Ordering::Relaxed)))
     }
 
-    /// Looks at one vnode's keys at moment `now`.
+    /// Reads one vnode's keys under its shared lock, at time `now`.
     pub fn read<T>(
         &self,
         vnode: VnodeId,
         now: UnixMs,
-        look: impl FnOnce(&VnodeRead<'_>) -> T,
+        read_fn: impl FnOnce(&VnodeRead<'_>) -> T,
     ) -> T {
-        let (missing, now) = (Missing::default(), self.moment(now));
+        let (missing, now) = (ColdMisses::default(), self.clamp_now(now));
         let locked = self.table_to_read(vnode);
-        let visits = self.sweep.has_budget();
-        look(&VnodeRead {
+        let tracks_access = self.sweep.has_budget();
+        read_fn(&VnodeRead {
             table: locked.table(),
             seed: self.seed,
-            seal: &self.seal,
+            token_signer: &self.token_signer,
             now,
-            visits,
-            uses: &self.sweep.uses,
+            tracks_access,
+            lfu: &self.sweep.lfu,
             missing: &missing,
         })
     }
 
-    /// Looks at and changes one vnode's keys at moment `now`.
+    /// Reads and changes one vnode's keys under its exclusive lock, at time `now`.
     pub fn write<T>(
         &self,
         vnode: VnodeId,
         now: UnixMs,
         act: impl FnOnce(&mut VnodeWrite<'_>) -> T,
     ) -> T {
-        let (missing, now) = (Missing::default(), self.moment(now));
+        let (missing, now) = (ColdMisses::default(), self.clamp_now(now));
         let mut locked = self.table_to_write(vnode);
         let mut state = self.state(vnode);
         let done = act(&mut VnodeWrite {
             table: locked.table_mut(),
             vnode: &mut state,
             store: self,
-            journal: Journal { store: self, vnode, staged: None },
-            visits: self.sweep.has_budget(),
+            journal: VnodeLog { store: self, vnode, staged: None },
+            tracks_access: self.sweep.has_budget(),
             missing: &missing,
             now,
         });
-        self.seen[vnode.index()].store(state.hlc.0, Ordering::Relaxed);
+        self.max_hlcs[vnode.index()].store(state.hlc.0, Ordering::Relaxed);
         done
     }
 
-    /// The greatest timestamp that any change that is over has issued or seen. Takes no lock.
+    /// The highest timestamp that any completed change has issued or seen. Takes no lock.
     pub fn ceiling(&self) -> Hlc {
-        let all = self.seen.iter().map(|hlc| Hlc(hlc.load(Ordering::Relaxed)));
+        let all = self.max_hlcs.iter().map(|hlc| Hlc(hlc.load(Ordering::Relaxed)));
         all.max().unwrap_or_default()
     }
 
-    /// Fetches into the processor's caches what the next commands will touch. The keys of a batch
-    /// lie in far-apart lines; asked for one after the other, each costs a trip to memory, asked
-    /// for together the trips overlap. Only who `writes` touches a vnode's sums and its tree.
-    pub fn approach(&self, keys: &[(VnodeId, u64)], writes: bool) {
-        for keys in keys.chunks(FETCHED_AT_ONCE) {
+    /// Prefetches what the next commands will touch into the CPU caches. The keys of a batch are
+    /// far apart in memory, and prefetching them together overlaps the cache misses. Only if the
+    /// batch `writes` are the vnodes' counters and Merkle trees prefetched too.
+    pub fn prefetch(&self, keys: &[(VnodeId, u64)], writes: bool) {
+        for keys in keys.chunks(PREFETCH_BATCH) {
             keys.iter().for_each(|&(vnode, _)| self.map.prefetch(vnode));
             let written = if writes { keys } else { &[] };
             for &(vnode, _) in written {
                 let state = ptr::from_ref(&self.vnodes[vnode.index()]);
-                (0..size_of::<Mutex<Vnode>>())
+                (0..size_of::<Mutex<VnodeState>>())
                     .step_by(64)
                     .for_each(|at| prefetch(state.wrapping_byte_add(at)));
             }
-            // Addresses first: to take a lock waits for what is under way, and then no trips would overlap.
-            let (mut places, mut found) = ([[ptr::null(); 4]; FETCHED_AT_ONCE], 0);
-            self.each_free(keys, |table, hash| {
-                places[found] = table.place_of(hash);
+            // Collect the addresses first: taking a lock waits for outstanding loads, so the misses
+            // would not overlap.
+            let (mut slots, mut found) = ([[ptr::null(); 4]; PREFETCH_BATCH], 0);
+            self.for_each_unlocked(keys, |table, hash| {
+                slots[found] = table.probe_addresses(hash);
                 found += 1;
             });
-            let written = if self.is_only() { &[] } else { written };
-            let mut buckets = [ptr::null(); FETCHED_AT_ONCE];
+            let written = if self.is_single_node() { &[] } else { written };
+            let mut buckets = [ptr::null(); PREFETCH_BATCH];
             for (bucket, &(vnode, hash)) in buckets.iter_mut().zip(written) {
                 if let Some(state) = self.vnodes[vnode.index()].try_lock() {
                     *bucket = ptr::from_ref(state.tree.bucket(hash));
                 }
             }
-            places[..found].as_flattened().iter().copied().for_each(prefetch);
-            let (mut blocks, mut found) = ([ptr::null(); FETCHED_AT_ONCE], 0);
-            self.each_free(keys, |table, hash| {
-                if let Some(start) = table.start_of(hash) {
+            slots[..found].as_flattened().iter().copied().for_each(prefetch);
+            let (mut blocks, mut found) = ([ptr::null(); PREFETCH_BATCH], 0);
+            self.for_each_unlocked(keys, |table, hash| {
+                if let Some(start) = table.block_address(hash) {
                     blocks[found] = start;
                     found += 1;
                 }
@@ -562,86 +588,87 @@ impl Store {
         }
     }
 
-    /// Visits the tables of these keys that nobody holds; neighbours of one vnode share its lock.
+    /// Visits the tables of these keys, skipping locked ones. Consecutive keys of one vnode share
+    /// one lock acquisition.
     #[inline]
-    fn each_free(&self, keys: &[(VnodeId, u64)], mut visit: impl FnMut(TableRef<'_>, u64)) {
-        for some in keys.chunk_by(|one, next| one.0 == next.0) {
-            if let Some(locked) = self.map.try_read(some[0].0) {
-                some.iter().for_each(|&(_, hash)| visit(locked.table(), hash));
+    fn for_each_unlocked(&self, keys: &[(VnodeId, u64)], mut visit: impl FnMut(TableRef<'_>, u64)) {
+        for group in keys.chunk_by(|one, next| one.0 == next.0) {
+            if let Some(locked) = self.map.try_read(group[0].0) {
+                group.iter().for_each(|&(_, hash)| visit(locked.table(), hash));
             }
         }
     }
 
-    /// Fetches the place of one key, without waiting for it or for who holds its vnode.
-    pub fn approach_place(&self, vnode: VnodeId, hash: u64) {
+    /// Prefetches one key's table slot, without waiting for memory or for the vnode's lock.
+    pub fn prefetch_slot(&self, vnode: VnodeId, hash: u64) {
         if let Some(locked) = self.map.try_read(vnode) {
-            locked.table().prefetch_place(hash);
+            locked.table().prefetch_slot(hash);
         }
     }
 
-    /// Makes the tables large enough for about so many keys.
+    /// Sizes the tables for about `keys` keys.
     pub(super) fn expect_keys(&self, keys: u64) {
-        // Beyond the budget, tables may grow as they have to.
+        // Reserve only what fits the budget; beyond that, tables grow on demand.
         let fitting = match self.sweep.budget() {
             0 => u64::MAX,
-            budget => budget as u64 / KEY_SIZE_LEAST,
+            budget => budget as u64 / KEY_FOOTPRINT_MIN,
         };
-        let of_vnode = keys.min(fitting) / u64::from(self.main);
-        for vnode in (0..self.main).map(VnodeId) {
+        let of_vnode = keys.min(fitting) / u64::from(self.main_vnodes);
+        for vnode in (0..self.main_vnodes).map(VnodeId) {
             self.write(vnode, UnixMs(0), |keys| keys.reserve(of_vnode as usize));
         }
     }
 
-    /// Says that this node's actor wrote in an earlier process, too, and may have handed on and
-    /// forgotten some of it.
+    /// Records that this node's actor also wrote in an earlier process, and may have handed off and
+    /// dropped some of those writes.
     pub fn suspect_forgotten(&self) {
-        self.for_all(|vnode| vnode.suspect_forgotten());
+        self.for_each_vnode(|vnode| vnode.suspect_forgotten());
     }
 
-    /// Makes the tables as small as their keys allow.
+    /// Shrinks the tables to fit their keys.
     pub(super) fn fit_tables(&self) {
-        self.for_all(|vnode| vnode.fit_table());
+        self.for_each_vnode(|vnode| vnode.fit_table());
     }
 
-    fn for_all(&self, act: impl Fn(&mut VnodeWrite<'_>)) {
+    fn for_each_vnode(&self, act: impl Fn(&mut VnodeWrite<'_>)) {
         for vnode in (0u16..).map(VnodeId).take(self.vnodes.len()) {
             self.write(vnode, UnixMs(0), &act);
         }
     }
 
-    /// Counts of one vnode.
+    /// Counters of one vnode.
     pub fn counts(&self, vnode: VnodeId) -> VnodeCounts {
-        let Vnode { held, live, expiring, cold, stored, .. } = *self.state(vnode);
-        VnodeCounts { live, expiring, held, cold, stored }
+        let VnodeState { key_count, live, expiring, cold, stored, .. } = *self.state(vnode);
+        VnodeCounts { live, expiring, key_count, cold, stored }
     }
 
-    /// The keys of one vnode by database; nothing of those that have none, but for the first.
-    pub fn databases(&self, vnode: VnodeId) -> SmallVec<[(Database, Keys); 1]> {
+    /// One vnode's key counts by database. Empty databases other than the first are omitted.
+    pub fn databases(&self, vnode: VnodeId) -> SmallVec<[(Database, KeyCounts); 1]> {
         let state = self.state(vnode);
-        let mut all = smallvec![(Database::FIRST, state.first())];
-        all.extend(state.elsewhere.iter().map(|(&database, &keys)| (database, keys)));
+        let mut all = smallvec![(Database::FIRST, state.first_database())];
+        all.extend(state.other_databases.iter().map(|(&database, &keys)| (database, keys)));
         all
     }
 
-    /// How many keys with a value one vnode has of a database.
+    /// Number of keys with a value that a vnode has in `database`.
     pub fn live_in(&self, vnode: VnodeId, database: Database) -> usize {
         self.state(vnode).live_in(database)
     }
 
-    /// The greatest timestamp this vnode has issued or seen.
+    /// The highest timestamp that this vnode has issued or seen.
     pub fn hlc(&self, vnode: VnodeId) -> Hlc {
         self.state(vnode).hlc
     }
 
     /// Whether keys of this vnode, or fields of its hashes, may have expired by `now`.
-    pub fn ends_due(&self, vnode: VnodeId, now: UnixMs) -> bool {
+    pub fn has_expiry_due(&self, vnode: VnodeId, now: UnixMs) -> bool {
         let state = self.state(vnode);
-        state.ends.is_due(now) || state.ground.is_overdue(now)
+        state.expiry_index.is_due(now) || state.gc.is_overdue(now)
     }
 
-    /// Says that the log has been read and begun. Until then nothing is appended for the sake of
-    /// cooling. (The first change says the same.)
-    pub fn replayed(&self) {
+    /// Records that the log has been replayed and started. Until then, spilling appends nothing.
+    /// The first write has the same effect.
+    pub fn finish_replay(&self) {
         self.set_replaying(false);
     }
 
@@ -655,8 +682,8 @@ impl Store {
         self.replaying.load(Ordering::Relaxed)
     }
 
-    /// Says that something is missing in the log that is read.
-    pub(in crate::storage) fn note_missing_frames(&self) {
+    /// Records that the log being replayed has missing frames.
+    pub(in crate::storage) fn record_missing_frames(&self) {
         self.lacks_frames.store(true, Ordering::Relaxed);
     }
 
@@ -664,18 +691,18 @@ impl Store {
         self.lacks_frames.load(Ordering::Relaxed)
     }
 
-    /// Bytes that blocks and tables would take if everything were cold.
-    pub(super) fn least(&self) -> usize {
-        self.blocks.least.load(Ordering::Relaxed) + self.table_memory()
+    /// Bytes that blocks and tables would take if all values were cold.
+    pub(super) fn min_memory(&self) -> usize {
+        self.blocks.min_bytes.load(Ordering::Relaxed) + self.table_memory()
     }
 
     fn resize_blocks(&self, old: Footprint, new: Footprint) {
-        resize(&self.blocks.taken, old.taken, new.taken);
-        resize(&self.blocks.least, old.least, new.least);
+        resize(&self.blocks.bytes, old.bytes, new.bytes);
+        resize(&self.blocks.min_bytes, old.min_bytes, new.min_bytes);
     }
 
     fn resize_tables(&self, old: usize, new: usize) {
-        resize(&self.tables, old, new);
+        resize(&self.table_bytes, old, new);
     }
 }
 
@@ -687,44 +714,46 @@ fn resize(sum: &AtomicUsize, old: usize, new: usize) {
     }
 }
 
-/// A vnode's place in the log. Its lock is held, so that the frames' order is the changes'.
+/// Appends one vnode's frames to the log. The vnode's lock is held, so frames are in the order of
+/// the changes.
 #[derive(Clone, Copy)]
-pub(super) struct Journal<'a> {
+pub(super) struct VnodeLog<'a> {
     pub(super) store: &'a Store,
     pub(super) vnode: VnodeId,
-    /// Where the frames of a unit wait for its end.
-    staged: Option<&'a Staged>,
+    /// Within a transaction, the buffer in which frames wait for the commit.
+    staged: Option<&'a StagedFrames>,
 }
 
-impl<'a> Journal<'a> {
+impl<'a> VnodeLog<'a> {
     pub(super) fn log(self) -> Option<&'a Log> {
         self.store.log.as_deref()
     }
 
-    /// Appends a frame whose payload `write` appends; says where it is. Without a log, nowhere.
-    pub(super) fn append(self, kind: Kind, write: impl FnOnce(&mut BytesMut)) -> Place {
+    /// Appends a frame whose payload `write` produces, and returns its position (the default
+    /// without a log).
+    pub(super) fn append(self, kind: FrameKind, write: impl FnOnce(&mut BytesMut)) -> LogPosition {
         self.store.set_replaying(false);
         if let Some(staged) = self.staged {
             return staged.append(self.vnode, kind, write);
         }
-        self.log().map_or(Place::default(), |log| log.append(self.vnode, kind, write))
+        self.log().map_or(LogPosition::default(), |log| log.append(self.vnode, kind, write))
     }
 
     /// Appends a frame for each of these payloads.
-    fn copy_all<'p>(self, kind: Kind, payloads: impl Iterator<Item = &'p [u8]>) {
+    fn append_all<'p>(self, kind: FrameKind, payloads: impl Iterator<Item = &'p [u8]>) {
         self.store.set_replaying(false);
         match self.log() {
             Some(log) if self.staged.is_none() => log.append_each(self.vnode, kind, payloads),
-            _ => payloads.for_each(|payload| _ = self.copy(kind, payload)),
+            _ => payloads.for_each(|payload| _ = self.append_bytes(kind, payload)),
         }
     }
 
     /// Appends a frame with this payload.
-    pub(super) fn copy(self, kind: Kind, payload: &[u8]) -> Place {
-        if let Some(place) =
-            self.staged.and_then(|staged| staged.take_ahead(self.vnode, kind, payload))
+    pub(super) fn append_bytes(self, kind: FrameKind, payload: &[u8]) -> LogPosition {
+        if let Some(position) =
+            self.staged.and_then(|staged| staged.take_prewritten(self.vnode, kind, payload))
         {
-            return place;
+            return position;
         }
         self.append(kind, |out| out.extend_from_slice(payload))
     }

@@ -1,7 +1,8 @@
-//! How a vnode is waited for that a script may hold for ever.
+//! Waiting for a vnode lock that a script may hold indefinitely.
 //!
-//! Each of the runtime's tasks that waits takes a thread with it, until none is left to hear that the script be
-//! killed. So whoever waits beside a script soon gives the thread's other tasks to another one.
+//! Each task that blocks on the lock occupies a runtime thread, until none is left to process
+//! SCRIPT KILL. So while a script runs, a waiter spins briefly and then hands its thread's other
+//! tasks to another thread.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -10,40 +11,41 @@ use parking_lot::MutexGuard;
 
 use crate::base::id::VnodeId;
 
-use super::table::{Exclusive, Shared};
-use super::{Store, Vnode};
+use super::table::{TableReadGuard, TableWriteGuard};
+use super::{Store, VnodeState};
 
-/// Most scripts are over by then: to hand on tasks would cost more.
-const SHORT: Duration = Duration::from_millis(1);
+/// Most scripts finish within this time, and handing off tasks would cost more.
+const SPIN_MAX: Duration = Duration::from_millis(1);
 
-/// How many scripts run.
+/// The number of running scripts.
 #[derive(Debug, Default)]
-pub(super) struct Scripts(AtomicUsize);
+pub(super) struct RunningScripts(AtomicUsize);
 
-/// A script runs until this is dropped.
-pub struct Holding<'a>(&'a AtomicUsize);
+/// Marks a script as running until dropped.
+pub struct ScriptGuard<'a>(&'a AtomicUsize);
 
-impl Drop for Holding<'_> {
+impl Drop for ScriptGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 impl Store {
-    /// A script begins, which may hold vnodes for ever.
-    pub fn hold(&self) -> Holding<'_> {
-        let Scripts(running) = &self.scripts;
+    /// Registers a running script, which may hold vnode locks indefinitely.
+    pub fn enter_script(&self) -> ScriptGuard<'_> {
+        let RunningScripts(running) = &self.running_scripts;
         running.fetch_add(1, Ordering::Relaxed);
-        Holding(running)
+        ScriptGuard(running)
     }
 
-    /// Whether a script runs.
-    pub fn is_held(&self) -> bool {
-        self.scripts.0.load(Ordering::Relaxed) > 0
+    /// Whether any script is running.
+    pub fn is_script_running(&self) -> bool {
+        self.running_scripts.0.load(Ordering::Relaxed) > 0
     }
 
-    /// Takes what a script may hold: by `attempt`, or else by `wait`.
-    pub fn patiently<T>(
+    /// Acquires a lock that a script may hold: with the non-blocking `attempt`, or else with the
+    /// blocking `wait`.
+    pub fn acquire<T>(
         &self,
         mut attempt: impl FnMut() -> Option<T>,
         wait: impl FnOnce() -> T,
@@ -51,11 +53,11 @@ impl Store {
         if let Some(taken) = attempt() {
             return taken;
         }
-        if !self.is_held() {
+        if !self.is_script_running() {
             return wait();
         }
-        let begun = Instant::now();
-        while begun.elapsed() < SHORT {
+        let started_at = Instant::now();
+        while started_at.elapsed() < SPIN_MAX {
             std::thread::yield_now();
             if let Some(taken) = attempt() {
                 return taken;
@@ -64,17 +66,17 @@ impl Store {
         tokio::task::block_in_place(wait)
     }
 
-    pub(super) fn state(&self, vnode: VnodeId) -> MutexGuard<'_, Vnode> {
+    pub(super) fn state(&self, vnode: VnodeId) -> MutexGuard<'_, VnodeState> {
         let state = &self.vnodes[vnode.index()];
-        self.patiently(|| state.try_lock(), || state.lock())
+        self.acquire(|| state.try_lock(), || state.lock())
     }
 
-    pub(in crate::storage) fn table_to_read(&self, vnode: VnodeId) -> Shared<'_> {
-        self.patiently(|| self.map.try_read(vnode), || self.map.read(vnode))
+    pub(in crate::storage) fn table_to_read(&self, vnode: VnodeId) -> TableReadGuard<'_> {
+        self.acquire(|| self.map.try_read(vnode), || self.map.read(vnode))
     }
 
-    pub(super) fn table_to_write(&self, vnode: VnodeId) -> Exclusive<'_> {
-        self.patiently(|| self.map.try_write(vnode), || self.map.write(vnode))
+    pub(super) fn table_to_write(&self, vnode: VnodeId) -> TableWriteGuard<'_> {
+        self.acquire(|| self.map.try_write(vnode), || self.map.write(vnode))
     }
 }
 
@@ -88,20 +90,21 @@ mod tests {
 
     use super::*;
 
-    /// With one thread for tasks, one that waits would stop all others.
+    /// With a single worker thread, one blocked task would stall all others.
     #[test]
-    fn who_waits_beside_a_script_keeps_no_thread() {
+    fn waiting_for_script_lock_does_not_starve_runtime() {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
         let store = Arc::new(Store::new(16, HashSeed(1)));
         let (vnode, now) = (VnodeId(3), UnixMs(1));
         let (ended, end) = channel();
-        let waiting = store.hold();
-        let (read, others) = store.unit(&[vnode], now, |_| {
+        let waiting = store.enter_script();
+        let (read, others) = store.txn(&[vnode], now, |_| {
             let reading = store.clone();
-            let read = runtime.spawn(async move { reading.read(vnode, now, |keys| keys.held()) });
+            let read =
+                runtime.spawn(async move { reading.read(vnode, now, |keys| keys.key_count()) });
             let others = runtime.spawn(async move { ended.send(()) });
-            // The other task runs while the vnode is held.
+            // The other task runs while the vnode is locked.
             end.recv_timeout(Duration::from_secs(60)).expect("a thread is left");
             (read, others)
         });

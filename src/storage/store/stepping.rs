@@ -1,71 +1,83 @@
-//! The short ways of a vnode's writes: [steps](crate::value::step) in a row, a plain SET, and an only node's INCR.
+//! Fast paths for a vnode's writes: runs of [element ops](crate::value::step), a plain SET, and
+//! INCR on a single node.
 //!
-//! Memory, log and records are afterwards what [`VnodeWrite::apply`] would have made them, change by change.
+//! Afterwards memory, log and records are exactly as if [`VnodeWrite::apply`] had made each change.
 
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
 use crate::base::id::Actor;
 use crate::base::time::Dot;
-use crate::storage::log::frame::Kind;
+use crate::storage::log::frame::FrameKind;
 use crate::value::change::Expire;
-use crate::value::step::{Step, Stepped};
-use crate::value::steps::Steps;
+use crate::value::step::{ElementOp, ElementOpResult};
+use crate::value::steps::ElementOpBatch;
 
-use super::meanwhile::note;
+use super::meanwhile::capture_change;
 use super::vnode_write::VnodeWrite;
 
 impl VnodeWrite<'_> {
-    /// [Takes steps](Steps::take) on `key` as writes of `actor`, a replica: it is found, weighed and logged once
-    /// for all. So many were taken; records for other replicas were appended to `out`, and end at these places.
-    pub fn take_steps(
+    /// [Applies element ops](ElementOpBatch::apply) to `key` as writes of the replica `actor`, with
+    /// one lookup, one accounting update and one log append for all. Returns how many were applied,
+    /// and the end offsets of the records appended to `out` for other replicas.
+    pub fn apply_element_ops(
         &mut self,
         key: &[u8],
-        steps: &[Step<'_>],
+        ops: &[ElementOp<'_>],
         actor: Actor,
         out: &mut BytesMut,
-        answer: impl FnMut(Stepped<'_>) -> bool,
+        answer: impl FnMut(ElementOpResult<'_>) -> bool,
     ) -> (usize, SmallVec<[usize; 16]>) {
-        let (seed, now, is_sole) = (self.seed(), self.now, self.vnode.sole);
-        let (hash, start) = (seed.key(key), out.len());
+        let (seed, now, is_only_replica) = (self.seed(), self.now, self.vnode.is_only_replica);
+        let (hash, start) = (seed.hash_key(key), out.len());
         let Some(block) = self.table.find_mut(hash, key) else { return Default::default() };
         let Some(entry) = block.large_mut() else { return Default::default() };
         let (old, before) = entry.measure(seed, hash);
         let last = Dot::new(self.vnode.hlc, actor);
-        let mut taking = Steps { key, last, now, is_sole, records: out, ends: SmallVec::new() };
-        let taken = taking.take(entry, steps, answer);
-        let Steps { last, mut ends, .. } = taking;
+        let mut batch = ElementOpBatch {
+            key,
+            last,
+            now,
+            is_only_replica,
+            records: out,
+            record_ends: SmallVec::new(),
+        };
+        let applied = batch.apply(entry, ops, answer);
+        let ElementOpBatch { last, mut record_ends, .. } = batch;
         let (new, after) = entry.measure(seed, hash);
-        if self.visits {
-            (0..taken).for_each(|_| block.visit());
-            ends.iter().for_each(|_| self.store.sweep.uses.note(hash));
+        if self.tracks_access {
+            (0..applied).for_each(|_| block.visit());
+            record_ends.iter().for_each(|_| self.store.sweep.lfu.record(hash));
         }
-        if ends.is_empty() {
-            return (taken, ends);
+        if record_ends.is_empty() {
+            return (applied, record_ends);
         }
         let records =
-            ends.iter().scan(start, |from, &to| Some(&out[std::mem::replace(from, to)..to]));
-        self.journal.copy_all(Kind::Join, records.clone());
+            record_ends.iter().scan(start, |from, &to| Some(&out[std::mem::replace(from, to)..to]));
+        self.journal.append_all(FrameKind::Join, records.clone());
         for record in records {
-            note(&mut self.vnode.meanwhile, hash, key, |noted| noted.extend_from_slice(record));
+            capture_change(&mut self.vnode.concurrent_rewrite, hash, key, |captured| {
+                captured.extend_from_slice(record)
+            });
         }
-        if block.is_whole() {
-            block.unsettle(block.place().unwrap_or_default());
+        if block.has_no_deltas() {
+            block.record_delta_frame(block.position().unwrap_or_default());
         }
-        let beside = block.beside();
-        self.resize_blocks(beside.with(before), beside.with(after));
-        self.vnode.reweigh_elements(hash, old, new);
-        self.vnode.found.see_dot(last);
+        let overhead = block.overhead();
+        self.resize_blocks(overhead.with(before), overhead.with(after));
+        self.vnode.reaccount_elements(hash, old, new);
+        self.vnode.flush_summary.record_dot(last);
         self.vnode.hlc = last.hlc;
-        if is_sole {
+        if is_only_replica {
             out.truncate(start);
-            ends.clear();
+            record_ends.clear();
         }
-        (taken, ends)
+        (applied, record_ends)
     }
 
-    /// Makes `key` hold `value` for ever as a write of `actor`, a replica, if it is a plain string or nothing; a record for
-    /// other replicas is appended to `out`. `false`: nothing was done.
+    /// Sets `key` to `value` without a TTL, as a write of the replica `actor`, if it is a plain
+    /// string or missing. Appends a record for other replicas to `out`. Returns `false` if nothing
+    /// was done.
     pub fn put_plain(
         &mut self,
         key: &[u8],
@@ -76,32 +88,37 @@ impl VnodeWrite<'_> {
         let put = |keys: &mut Self, hash, dot| {
             keys.put(hash, key, value, Expire::Clear, dot, out).then_some(())
         };
-        self.write_short(key, actor, put).is_some()
+        self.write_fast(key, actor, put).is_some()
     }
 
-    /// Counts `key` further in the same way, at a node that is the only one: the sum. `None`: nothing was done.
-    pub fn count_sole(
+    /// Increments `key` in the same way on a single node, and returns the sum. `None` if nothing
+    /// was done.
+    pub fn increment_single_node(
         &mut self,
         key: &[u8],
         by: i64,
         actor: Actor,
         out: &mut BytesMut,
     ) -> Option<i64> {
-        self.write_short(key, actor, |keys, hash, dot| keys.count(hash, key, by.into(), dot, out))
+        self.write_fast(key, actor, |keys, hash, dot| {
+            keys.increment_plain(hash, key, by.into(), dot, out)
+        })
     }
 
-    /// Gives `write` the key's hash and the next dot, which is used up if it answers anything.
+    /// Calls `write` with the key's hash and the next dot, which is consumed if `write` returns
+    /// `IfHasTtl`.
     #[inline]
-    fn write_short<T>(
+    fn write_fast<T>(
         &mut self,
         key: &[u8],
         actor: Actor,
         write: impl FnOnce(&mut Self, u64, Dot) -> Option<T>,
     ) -> Option<T> {
-        if self.visits {
+        if self.tracks_access {
             return None;
         }
-        let (hash, dot) = (self.seed().key(key), Dot::new(self.vnode.hlc.next(self.now), actor));
+        let (hash, dot) =
+            (self.seed().hash_key(key), Dot::new(self.vnode.hlc.next(self.now), actor));
         write(self, hash, dot).inspect(|_| self.vnode.hlc = dot.hlc)
     }
 }

@@ -1,7 +1,8 @@
-//! Whether what a command looks at counts as used (`CLIENT NO-TOUCH`).
+//! Whether a command's key accesses count for eviction (`CLIENT NO-TOUCH`).
 //!
-//! Looks are noted far below whoever knows the client. A command runs on one thread from its first look to its
-//! last, so the thread remembers it; it is asked only where looks are noted at all.
+//! Accesses are recorded far below the code that knows the client. A command runs on one thread
+//! from its first access to its last, so the setting is thread-local. It is only read where
+//! accesses are tracked at all.
 
 use std::cell::Cell;
 
@@ -9,24 +10,24 @@ thread_local! {
     static TOUCHES: Cell<bool> = const { Cell::new(true) };
 }
 
-/// Until this is dropped, what its thread looks at counts as used, or does not.
+/// Overrides whether this thread's key accesses count, until dropped.
 #[derive(Debug)]
-pub struct Touching(bool);
+pub struct TouchGuard(bool);
 
-impl Touching {
-    /// From now on it does or does not.
-    pub fn begin(touches: bool) -> Touching {
-        Touching(TOUCHES.replace(touches))
+impl TouchGuard {
+    /// Sets whether accesses count from now on.
+    pub fn set(enabled: bool) -> TouchGuard {
+        TouchGuard(TOUCHES.replace(enabled))
     }
 }
 
-impl Drop for Touching {
+impl Drop for TouchGuard {
     fn drop(&mut self) {
         TOUCHES.set(self.0);
     }
 }
 
-/// Whether a look counts now.
-pub(super) fn touches() -> bool {
+/// Whether accesses on this thread currently count.
+pub(super) fn is_touch_enabled() -> bool {
     TOUCHES.get()
 }

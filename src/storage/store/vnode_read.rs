@@ -1,8 +1,8 @@
-//! Reads of one vnode, whose lock is held.
+//! Reads of one vnode, under its lock.
 //!
-//! Invariant: a cold key answers as if it were hot wherever its value is not needed: its digests,
-//! its end, its length and whether it is there are in memory. Where the value is needed the key is
-//! noted as missing, and the answer is void.
+//! Invariant: a cold key behaves like a hot one wherever its value is not needed: its digests,
+//! expiry, length and existence are in memory. Where the value is needed, the key is recorded as
+//! missing and the result must be discarded.
 
 use std::ops::Range;
 
@@ -14,66 +14,66 @@ use crate::base::limits::CHECK_RECORD_SIZE_MAX;
 use crate::base::time::{Hlc, UnixMs};
 use crate::storage::log::frame::STATE_SIZE_MAX;
 use crate::value::entry::Entry;
-use crate::value::record::{encode_encoded, encode_plain, encode_whole};
-use crate::value::token::Seal;
-use crate::value::view::{Body, Missing, Usage, View, Views};
-use crate::version::context::Context;
-use crate::version::known::{Known, Seen};
+use crate::value::record::{encode_entry_bytes, encode_full_state, encode_plain};
+use crate::value::token::TokenSigner;
+use crate::value::view::{AccessInfo, ColdMisses, KeyReader, KeyView, ViewValue};
+use crate::version::context::CausalContext;
+use crate::version::known::{EntrySummary, ObservedEntry};
 
-use super::block::{Block, Form};
+use super::block::{Block, Encoding};
 use super::table::TableRef;
-use super::uses::Uses;
+use super::uses::LfuSketch;
 use super::warming::{ColdRecord, Tier};
-use super::weight::{Weight, decoded, first_of};
+use super::weight::{BlockStats, decoded, earliest};
 
-/// Reads of one vnode, whose lock is held.
+/// Read access to one vnode, under its lock.
 pub struct VnodeRead<'a> {
     pub(in crate::storage) table: TableRef<'a>,
     pub(in crate::storage) seed: HashSeed,
-    pub(super) seal: &'a Seal,
+    pub(super) token_signer: &'a TokenSigner,
     pub(super) now: UnixMs,
-    /// Whether looks are noted, for the hand of `cooling`.
-    pub(super) visits: bool,
-    pub(super) uses: &'a Uses,
-    pub(super) missing: &'a Missing,
+    /// Whether accesses are recorded for the CLOCK sweep in `cooling`.
+    pub(super) tracks_access: bool,
+    pub(super) lfu: &'a LfuSketch,
+    pub(super) missing: &'a ColdMisses,
 }
 
-impl Views for VnodeRead<'_> {
-    fn view(&self, key: &[u8]) -> Option<View<'_>> {
-        self.look(key)
+impl KeyReader for VnodeRead<'_> {
+    fn view(&self, key: &[u8]) -> Option<KeyView<'_>> {
+        self.lookup(key)
     }
 
     fn memory(&self, key: &[u8]) -> Option<usize> {
         let view = self.view(key)?;
-        let block = self.find(self.seed.key(key), key)?;
+        let block = self.find(self.seed.hash_key(key), key)?;
         Some(block.large_ref().map_or(view.memory, Entry::memory))
     }
 
-    fn usage(&self, key: &[u8]) -> Option<Usage> {
-        let hash = self.seed.key(key);
+    fn access_info(&self, key: &[u8]) -> Option<AccessInfo> {
+        let hash = self.seed.hash_key(key);
         let block = self.find(hash, key)?;
         self.view_of(block)?;
-        if !self.visits {
-            return Some(Usage::Untracked);
+        if !self.tracks_access {
+            return Some(AccessInfo::Untracked);
         }
-        Some(Usage::Tracked {
-            lately: !block.is_cold() && block.is_visited(),
-            written: last_written(block).ms(),
-            frequency: self.uses.count(hash),
+        Some(AccessInfo::Tracked {
+            recently_used: !block.is_cold() && block.is_visited(),
+            written_at: last_written(block).ms(),
+            frequency: self.lfu.count(hash),
         })
     }
 
     fn history(&self, key: &[u8]) -> Option<Entry> {
-        let hash = self.seed.key(key);
-        if let Some(block) = self.find(hash, key).filter(|_| self.visits) {
+        let hash = self.seed.hash_key(key);
+        if let Some(block) = self.find(hash, key).filter(|_| self.tracks_access) {
             block.visit();
-            self.uses.note(hash);
+            self.lfu.record(hash);
         }
         self.entry(key)
     }
 
-    fn seal(&self) -> Seal {
-        *self.seal
+    fn token_signer(&self) -> TokenSigner {
+        *self.token_signer
     }
 }
 
@@ -82,143 +82,147 @@ impl<'a> VnodeRead<'a> {
         self.table.find(hash, key)
     }
 
-    /// The string of `key`, or that there is none, where that takes no more than a look: it is plain and not packed, and
-    /// nobody notes that it is used.
+    /// Fast path for GET: the string of `key`, or `IfHasTtl(None)` if there is none. `None` unless
+    /// the key is missing or an uncompressed plain string, and accesses are not tracked.
     #[inline]
     pub fn plain_string(&self, key: &[u8]) -> Option<Option<&'a [u8]>> {
-        if self.visits {
+        if self.tracks_access {
             return None;
         }
-        match self.find(self.seed.key(key), key).map(Block::form) {
+        match self.find(self.seed.hash_key(key), key).map(Block::encoding) {
             None => Some(None),
-            Some(Form::Plain(plain)) if !plain.value.lz4 => {
+            Some(Encoding::Plain(plain)) if !plain.value.lz4 => {
                 Some(plain.is_visible(self.now).then_some(plain.value.bytes))
             }
             Some(_) => None,
         }
     }
 
-    /// What a command sees of a key, which is used by that.
-    pub(super) fn look(&self, key: &[u8]) -> Option<View<'a>> {
-        let hash = self.seed.key(key);
+    /// A command's view of a key. This counts as an access.
+    pub(super) fn lookup(&self, key: &[u8]) -> Option<KeyView<'a>> {
+        let hash = self.seed.hash_key(key);
         let block = self.find(hash, key)?;
-        if self.visits {
+        if self.tracks_access {
             block.visit();
-            self.uses.note(hash);
+            self.lfu.record(hash);
         }
-        self.seen_of(block)
+        self.checked_view_of(block)
     }
 
-    /// What a command sees of a block. Whether anything is left of a cold hash whose fields expire,
-    /// only its value tells.
-    pub(super) fn seen_of(&self, block: &'a Block) -> Option<View<'a>> {
-        if block.is_cold() && field_end_of(block).is_some_and(|at| at <= self.now) {
-            self.missing.note(block.key());
+    /// A command's view of a block. For a cold hash with expired fields, only the value can tell
+    /// whether anything is left.
+    pub(super) fn checked_view_of(&self, block: &'a Block) -> Option<KeyView<'a>> {
+        if block.is_cold() && field_expiry_of(block).is_some_and(|at| at <= self.now) {
+            self.missing.record(block.key());
             return None;
         }
         self.view_of(block)
     }
 
-    pub(super) fn view_of(&self, block: &'a Block) -> Option<View<'a>> {
+    pub(super) fn view_of(&self, block: &'a Block) -> Option<KeyView<'a>> {
         if let Some(entry) = block.large_ref() {
             return entry.view(self.now);
         }
         let memory = block.size() + size_of::<Block>();
-        let cold = |raw_len: u32| Body::Cold {
+        let cold = |raw_len: u32| ViewValue::Cold {
             raw_len: raw_len as usize,
             key: block.key(),
             missing: self.missing,
         };
-        match block.form() {
-            Form::Plain(plain) => plain.view(self.now).map(|view| View { memory, ..view }),
-            Form::ColdPlain(stub) => stub.plain.view(self.now).map(|view| View {
+        match block.encoding() {
+            Encoding::Plain(plain) => plain.view(self.now).map(|view| KeyView { memory, ..view }),
+            Encoding::ColdPlain(stub) => stub.plain.view(self.now).map(|view| KeyView {
                 memory,
-                body: cold(stub.plain.value.raw_len),
+                value: cold(stub.plain.value.raw_len),
                 ..view
             }),
-            Form::Entry(bytes) => {
-                decoded(bytes).into_view(self.now).map(|view| View { memory, ..view })
+            Encoding::Entry(bytes) => {
+                decoded(bytes).into_view(self.now).map(|view| KeyView { memory, ..view })
             }
-            Form::Large(entry) => entry.view(self.now),
-            Form::ColdEntry(stub) => {
-                let visible = stub.shown && stub.expire_at.is_none_or(|at| at > self.now);
-                visible.then(|| View {
+            Encoding::Large(entry) => entry.view(self.now),
+            Encoding::ColdEntry(stub) => {
+                let visible = stub.visible && stub.expire_at.is_none_or(|at| at > self.now);
+                visible.then(|| KeyView {
                     kind: stub.kind,
                     expire_at: stub.expire_at,
                     memory,
-                    body: cold(stub.raw_len),
+                    value: cold(stub.raw_len),
                 })
             }
         }
     }
 
-    /// The keys whose values were asked for and are not in memory; begins anew.
+    /// Takes the list of keys whose values were requested but are not in memory.
     pub fn missing(&self) -> SmallVec<[Vec<u8>; 1]> {
         self.missing.take()
     }
 
-    /// All that the node holds of `key`, tombstones and expired values included. A cold key is
-    /// noted as missing, and nothing is answered.
+    /// The full local state of `key`, including tombstones and expired values. For a cold key,
+    /// records it as missing and returns `None`.
     pub fn entry(&self, key: &[u8]) -> Option<Entry> {
-        match self.find(self.seed.key(key), key)?.form() {
-            Form::Plain(plain) => Some(Entry::from_plain(&plain)),
-            Form::Entry(bytes) => Some(decoded(bytes)),
-            Form::Large(entry) => Some(entry.clone()),
-            Form::ColdPlain(_) | Form::ColdEntry(_) => {
-                self.missing.note(key);
+        match self.find(self.seed.hash_key(key), key)?.encoding() {
+            Encoding::Plain(plain) => Some(Entry::from_plain(&plain)),
+            Encoding::Entry(bytes) => Some(decoded(bytes)),
+            Encoding::Large(entry) => Some(entry.clone()),
+            Encoding::ColdPlain(_) | Encoding::ColdEntry(_) => {
+                self.missing.record(key);
                 None
             }
         }
     }
 
-    /// The digest of all that the node holds of `key`, its history included.
+    /// The digest of the full local state of `key`, including its causal history.
     pub fn state_digest(&self, key: &[u8]) -> Digest {
-        let hash = self.seed.key(key);
+        let hash = self.seed.hash_key(key);
         self.find(hash, key).map_or(Digest::NONE, |block| state_digest(self.seed, hash, block))
     }
 
-    /// The same, and what the node knows of `key` if its record has more than
-    /// [`CHECK_RECORD_SIZE_MAX`] bytes and is in memory.
-    pub fn seen(&self, key: &[u8]) -> Seen {
-        let hash = self.seed.key(key);
-        let Some(block) = self.find(hash, key) else { return Seen::default() };
+    /// The state digest of `key`, and also its causal context if its record is in memory and has
+    /// more than [`CHECK_RECORD_SIZE_MAX`] bytes.
+    pub fn read_summary(&self, key: &[u8]) -> ObservedEntry {
+        let hash = self.seed.hash_key(key);
+        let Some(block) = self.find(hash, key) else { return ObservedEntry::default() };
         let digest = state_digest(self.seed, hash, block);
-        let is_long = match block.form() {
-            Form::Plain(plain) => plain.value.bytes.len() > CHECK_RECORD_SIZE_MAX,
-            Form::Entry(bytes) => bytes.len() > CHECK_RECORD_SIZE_MAX,
-            Form::Large(entry) => entry.size() > CHECK_RECORD_SIZE_MAX,
-            Form::ColdPlain(_) | Form::ColdEntry(_) => false,
+        let is_long = match block.encoding() {
+            Encoding::Plain(plain) => plain.value.bytes.len() > CHECK_RECORD_SIZE_MAX,
+            Encoding::Entry(bytes) => bytes.len() > CHECK_RECORD_SIZE_MAX,
+            Encoding::Large(entry) => entry.size() > CHECK_RECORD_SIZE_MAX,
+            Encoding::ColdPlain(_) | Encoding::ColdEntry(_) => false,
         };
         let known = if is_long { context_of(block) } else { None };
-        Seen { digest, known: known.map(|context| Box::new(Known { digest, context })) }
+        ObservedEntry {
+            digest,
+            summary: known.map(|context| Box::new(EntrySummary { digest, context })),
+        }
     }
 
-    /// What the node knows of `key`; `None` if that is only on disk.
-    pub fn known(&self, key: &[u8]) -> Option<Known> {
-        let hash = self.seed.key(key);
-        let Some(block) = self.find(hash, key) else { return Some(Known::nothing()) };
+    /// The state digest and causal context of `key`; `None` if the context is only on disk.
+    pub fn causal_summary(&self, key: &[u8]) -> Option<EntrySummary> {
+        let hash = self.seed.hash_key(key);
+        let Some(block) = self.find(hash, key) else { return Some(EntrySummary::absent()) };
         let context = context_of(block)?;
-        Some(Known { digest: state_digest(self.seed, hash, block), context })
+        Some(EntrySummary { digest: state_digest(self.seed, hash, block), context })
     }
 
-    /// Appends the record of all that the node holds of `key`; `false` if it never heard of it, or
-    /// if the key is cold: then it is noted as missing.
+    /// Appends the record of the full local state of `key`. Returns `false` if the key is unknown,
+    /// or if it is cold, in which case it is recorded as missing.
     pub fn record(&self, key: &[u8], out: &mut BytesMut) -> bool {
-        let Some(block) = self.find(self.seed.key(key), key) else { return false };
+        let Some(block) = self.find(self.seed.hash_key(key), key) else { return false };
         let hot = record_of(block, out);
         if !hot {
-            self.missing.note(key);
+            self.missing.record(key);
         }
         hot
     }
 
-    /// Visible keys whose hash has its upper 16 bits in `prefixes`, in no order.
-    pub fn scan(&self, prefixes: Range<u32>, mut visit: impl FnMut(&[u8], &View<'_>)) {
+    /// Visits the visible keys whose hash has its upper 16 bits in `prefixes`, in no particular
+    /// order.
+    pub fn scan(&self, prefixes: Range<u32>, mut visit: impl FnMut(&[u8], &KeyView<'_>)) {
         let tags = prefixes.start >> 8..=prefixes.end.saturating_sub(1) >> 8;
         let whole = prefixes.start & 0xFF == 0 && prefixes.end & 0xFF == 0;
         for block in self.table.blocks() {
             if tags.contains(&u32::from(block.tag()))
-                && (whole || prefixes.contains(&((self.seed.key(block.key()) >> 48) as u32)))
+                && (whole || prefixes.contains(&((self.seed.hash_key(block.key()) >> 48) as u32)))
                 && let Some(view) = self.view_of(block)
             {
                 visit(block.key(), &view);
@@ -226,8 +230,8 @@ impl<'a> VnodeRead<'a> {
         }
     }
 
-    /// Records of everything held (tombstones too) in the buckets of the tree that `wanted` names.
-    /// Those that are cold are not visited but returned: see [`Store::fetch`].
+    /// Visits the records of all keys, including tombstones, in the `wanted` Merkle buckets. Cold
+    /// records are returned instead of visited: see [`Store::fetch`].
     ///
     /// [`Store::fetch`]: super::Store::fetch
     pub fn records(
@@ -248,120 +252,120 @@ impl<'a> VnodeRead<'a> {
         cold
     }
 
-    /// Keys, state digests and bytes of a frame (about) of everything held whose hash begins with
-    /// one of `tags`.
+    /// Visits the key, hash, state digest and approximate frame size of every block whose hash
+    /// starts with one of `tags`.
     pub fn states(&self, tags: Range<u16>, mut visit: impl FnMut(&[u8], u64, Digest, usize)) {
         let wanted = |tag| tags.contains(&u16::from(tag));
         self.table.visit_blocks(wanted, |block| {
-            let hash = self.seed.key(block.key());
-            let stored = Weight::of(self.seed, hash, block).stored;
+            let hash = self.seed.hash_key(block.key());
+            let stored = BlockStats::of(self.seed, hash, block).stored;
             visit(block.key(), hash, state_digest(self.seed, hash, block), stored);
         });
     }
 
     /// Where the value of `key` is.
     pub fn tier(&self, key: &[u8]) -> Tier {
-        match self.find(self.seed.key(key), key) {
+        match self.find(self.seed.hash_key(key), key) {
             None => Tier::None,
             Some(block) if block.is_cold() => Tier::Cold,
-            Some(block) => Tier::Hot { visited: self.visits && block.is_visited() },
+            Some(block) => Tier::Hot { visited: self.tracks_access && block.is_visited() },
         }
     }
 
-    /// Every key with a value, expired ones too.
+    /// Every key with a value, including expired ones.
     pub fn live_keys(&self) -> Vec<Vec<u8>> {
-        let live = |block: &&Block| is_alive(&block.form());
+        let live = |block: &&Block| is_alive(&block.encoding());
         self.table.blocks().filter(live).map(|block| block.key().to_vec()).collect()
     }
 
-    /// How many blocks the vnode holds.
-    pub fn held(&self) -> usize {
+    /// Number of stored keys, including tombstones.
+    pub fn key_count(&self) -> usize {
         self.table.len()
     }
 }
 
-/// The digest of all that a block holds, its history included; `hash` is the key's.
+/// The digest of a block's full state, including its causal history. `hash` is the key's hash.
 pub(super) fn state_digest(seed: HashSeed, hash: u64, block: &Block) -> Digest {
-    match block.form() {
-        Form::Plain(plain) => plain.state_digest(seed, hash),
-        Form::ColdPlain(stub) => stub.plain.state_digest(seed, hash),
-        Form::Entry(bytes) => decoded(bytes).state_digest(seed, hash),
-        Form::Large(entry) => entry.state_digest(seed, hash),
-        Form::ColdEntry(stub) => stub.state_digest,
+    match block.encoding() {
+        Encoding::Plain(plain) => plain.state_digest(seed, hash),
+        Encoding::ColdPlain(stub) => stub.plain.state_digest(seed, hash),
+        Encoding::Entry(bytes) => decoded(bytes).state_digest(seed, hash),
+        Encoding::Large(entry) => entry.state_digest(seed, hash),
+        Encoding::ColdEntry(stub) => stub.state_digest,
     }
 }
 
-/// Which writes are known of what a block holds; `None` if that is only on disk.
-pub(super) fn context_of(block: &Block) -> Option<Context> {
-    match block.form() {
-        Form::Plain(plain) => Some(Context::up_to(plain.dot, plain.n)),
-        Form::ColdPlain(stub) => Some(Context::up_to(stub.plain.dot, stub.plain.n)),
-        Form::Entry(bytes) => Some(decoded(bytes).context().clone()),
-        Form::Large(entry) => Some(entry.context().clone()),
-        Form::ColdEntry(_) => None,
+/// A block's causal context; `None` if it is only on disk.
+pub(super) fn context_of(block: &Block) -> Option<CausalContext> {
+    match block.encoding() {
+        Encoding::Plain(plain) => Some(CausalContext::up_to(plain.dot, plain.n)),
+        Encoding::ColdPlain(stub) => Some(CausalContext::up_to(stub.plain.dot, stub.plain.n)),
+        Encoding::Entry(bytes) => Some(decoded(bytes).context().clone()),
+        Encoding::Large(entry) => Some(entry.context().clone()),
+        Encoding::ColdEntry(_) => None,
     }
 }
 
-/// The greatest timestamp of any write that a block knows of.
+/// The highest timestamp of any write that a block knows of.
 pub(super) fn last_written(block: &Block) -> Hlc {
-    match block.form() {
-        Form::Plain(plain) => plain.dot.hlc,
-        Form::ColdPlain(stub) => stub.plain.dot.hlc,
-        Form::Entry(bytes) => decoded(bytes).hlc_max(),
-        Form::Large(entry) => entry.hlc_max(),
-        Form::ColdEntry(stub) => stub.hlc_max,
+    match block.encoding() {
+        Encoding::Plain(plain) => plain.dot.hlc,
+        Encoding::ColdPlain(stub) => stub.plain.dot.hlc,
+        Encoding::Entry(bytes) => decoded(bytes).hlc_max(),
+        Encoding::Large(entry) => entry.hlc_max(),
+        Encoding::ColdEntry(stub) => stub.hlc_max,
     }
 }
 
-/// Whether anything in it is alive, seen or not.
-pub(super) fn is_alive(form: &Form<'_>) -> bool {
-    match form {
-        Form::Plain(_) | Form::ColdPlain(_) => true,
-        Form::Entry(bytes) => decoded(bytes).is_live(),
-        Form::Large(entry) => entry.is_live(),
-        Form::ColdEntry(stub) => stub.alive,
+/// Whether it has any live value, visible or not.
+pub(super) fn is_alive(encoding: &Encoding<'_>) -> bool {
+    match encoding {
+        Encoding::Plain(_) | Encoding::ColdPlain(_) => true,
+        Encoding::Entry(bytes) => decoded(bytes).is_live(),
+        Encoding::Large(entry) => entry.is_live(),
+        Encoding::ColdEntry(stub) => stub.alive,
     }
 }
 
-/// When the first of what a block holds ends: its key, or a field of its hash.
-pub(super) fn first_end_of(block: &Block) -> Option<UnixMs> {
-    first_of(end_of(&block.form()), field_end_of(block))
+/// The earliest expiry in a block: of its key, or of a field of its hash.
+pub(super) fn first_expiry_of(block: &Block) -> Option<UnixMs> {
+    earliest(expiry_of(&block.encoding()), field_expiry_of(block))
 }
 
-/// When what it holds expires.
-fn end_of(form: &Form<'_>) -> Option<UnixMs> {
-    match form {
-        Form::Plain(plain) => plain.expire_at,
-        Form::ColdPlain(stub) => stub.plain.expire_at,
-        Form::Entry(bytes) => decoded(bytes).visible(UnixMs(0)).and_then(|(_, at)| at),
-        Form::Large(entry) => entry.visible(UnixMs(0)).and_then(|(_, at)| at),
-        Form::ColdEntry(stub) => stub.expire_at,
+/// When the key expires.
+fn expiry_of(encoding: &Encoding<'_>) -> Option<UnixMs> {
+    match encoding {
+        Encoding::Plain(plain) => plain.expire_at,
+        Encoding::ColdPlain(stub) => stub.plain.expire_at,
+        Encoding::Entry(bytes) => decoded(bytes).visible(UnixMs(0)).and_then(|(_, at)| at),
+        Encoding::Large(entry) => entry.visible(UnixMs(0)).and_then(|(_, at)| at),
+        Encoding::ColdEntry(stub) => stub.expire_at,
     }
 }
 
-/// When the first field of a block's hash expires; of a cold one up to a second earlier.
-fn field_end_of(block: &Block) -> Option<UnixMs> {
-    match block.form() {
-        Form::Entry(bytes) => decoded(bytes).first_field_end(),
-        Form::Large(entry) => entry.first_field_end(),
-        Form::ColdEntry(stub) => stub.field_end(),
-        Form::Plain(_) | Form::ColdPlain(_) => None,
+/// When the first field of a block's hash expires; for a cold block, up to a second earlier.
+fn field_expiry_of(block: &Block) -> Option<UnixMs> {
+    match block.encoding() {
+        Encoding::Entry(bytes) => decoded(bytes).first_field_expiry(),
+        Encoding::Large(entry) => entry.first_field_expiry(),
+        Encoding::ColdEntry(stub) => stub.field_expiry(),
+        Encoding::Plain(_) | Encoding::ColdPlain(_) => None,
     }
 }
 
-/// Whether one frame has room for all that a block holds. A command makes no collection so long that
-/// it has not; replicas that add to one at the same time may.
+/// Whether a block's full state fits one frame. No command makes a collection too large for that,
+/// but concurrent additions on several replicas can.
 pub(in crate::storage) fn fits_frame(block: &Block) -> bool {
     block.large_ref().is_none_or(|entry| entry.size() <= STATE_SIZE_MAX)
 }
 
-/// Appends the record of all that a block holds; `false` if it is cold.
+/// Appends the record of a block's full state. Returns `false` if the block is cold.
 pub(in crate::storage) fn record_of(block: &Block, out: &mut BytesMut) -> bool {
-    match block.form() {
-        Form::Plain(plain) => encode_plain(out, block.key(), &plain),
-        Form::Entry(bytes) => encode_encoded(out, block.key(), bytes),
-        Form::Large(entry) => encode_whole(out, block.key(), entry),
-        Form::ColdPlain(_) | Form::ColdEntry(_) => return false,
+    match block.encoding() {
+        Encoding::Plain(plain) => encode_plain(out, block.key(), &plain),
+        Encoding::Entry(bytes) => encode_entry_bytes(out, block.key(), bytes),
+        Encoding::Large(entry) => encode_full_state(out, block.key(), entry),
+        Encoding::ColdPlain(_) | Encoding::ColdEntry(_) => return false,
     }
     true
 }

@@ -1,16 +1,18 @@
-//! Changes of one vnode, whose lock is held.
+//! Writes to one vnode, under its lock.
 //!
 //! ```text
-//!               in memory          in the log                          to the other replicas
-//! apply  put    plain              State                               the same bytes
-//!        rest   entry              State, or Join if that is shorter   whole or fragment
-//! merge         plain or entry     State, or Join of what came         nothing
-//! sole replica: a delete leaves nothing, in the log a Gone; plain strings go to nobody
-//! forget        nothing          Gone                              nothing
+//!               in memory        in the log                        to the other replicas
+//! apply  put    plain            State                             the same bytes
+//!        rest   entry            State, or Join if shorter         full state or delta
+//! merge         plain or entry   State, or Join of the record      nothing
+//! handed off    nothing          Gone                              nothing
+//!
+//! only replica: a delete leaves nothing and logs a Gone; plain strings produce no record
 //! ```
 //!
-//! A frame is a Join only where a State stands before it, so that what is in the log of a key can
-//! be told from any State of it on. Encoded is once: what goes to replicas is copied to the log.
+//! A Join frame is only written after a State frame of its key, so a key's state can be rebuilt
+//! starting from any of its State frames. Each record is encoded once: the bytes for the replicas
+//! are copied to the log.
 
 use bytes::BytesMut;
 use smallvec::SmallVec;
@@ -18,107 +20,110 @@ use smallvec::SmallVec;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::ring::database::{Database, cleared_by};
-use crate::storage::log::frame::Kind;
-use crate::storage::log::place::Place;
+use crate::ring::database::{Database, flush_marker_scope};
+use crate::storage::log::frame::FrameKind;
+use crate::storage::log::place::LogPosition;
 use crate::value::apply::{ApplyError, Delta};
-use crate::value::change::{Amount, Change, Edits, Expire};
+use crate::value::change::{Amount, EditBatch, Expire, Mutation};
 use crate::value::entry::Entry;
-use crate::value::floor::Tells;
+use crate::value::floor::RecordCoverage;
 use crate::value::packed::pack;
-use crate::value::plain::{Plain, expire_after, put_over};
-use crate::value::record::{encode_encoded, encode_made, encode_plain, encode_whole, encoded_size};
-use crate::value::token::Seal;
-use crate::value::view::{Missing, View, Views};
+use crate::value::plain::{PlainString, expire_after, write_count_after_set};
+use crate::value::record::{
+    encode_entry_bytes, encode_full_state, encode_plain, encode_write, encoded_size,
+};
+use crate::value::token::TokenSigner;
+use crate::value::view::{ColdMisses, KeyReader, KeyView};
 
-use super::block::{Block, Era, Form};
+use super::block::{Block, Encoding, Generation};
 use super::footprint::Footprint;
-use super::meanwhile::note;
+use super::meanwhile::capture_change;
 use super::table::TableMut;
 use super::vnode_read::{VnodeRead, state_digest};
 use super::warming::block_of;
-use super::weight::{Weight, decoded};
-use super::{Journal, Store, Vnode};
+use super::weight::{BlockStats, decoded};
+use super::{Store, VnodeLog, VnodeState};
 
-/// Reads and changes of one vnode, whose lock is held.
+/// Read and write access to one vnode, under its exclusive lock.
 pub struct VnodeWrite<'a> {
     pub(in crate::storage) table: TableMut<'a>,
-    pub(in crate::storage) vnode: &'a mut Vnode,
+    pub(in crate::storage) vnode: &'a mut VnodeState,
     pub(in crate::storage) store: &'a Store,
-    pub(in crate::storage) journal: Journal<'a>,
-    /// Whether there is a memory budget: looks are noted, and new blocks located.
-    pub(super) visits: bool,
-    pub(super) missing: &'a Missing,
+    pub(in crate::storage) journal: VnodeLog<'a>,
+    /// Whether there is a memory budget: accesses are then recorded, and new blocks store their log
+    /// position.
+    pub(super) tracks_access: bool,
+    pub(super) missing: &'a ColdMisses,
     pub(super) now: UnixMs,
 }
 
-/// Who writes here.
+/// The role in which this node writes.
 #[derive(Clone, Copy)]
-enum Author {
+enum LocalRole {
     Replica,
-    /// One who may have forgotten what it wrote up to there.
-    StandIn(Option<Hlc>),
+    /// A fallback replica, which may have dropped its own writes up to this time.
+    Fallback(Option<Hlc>),
 }
 
-/// What a record tells of the entry that it led to.
+/// How much a record says about the entry that it produced.
 #[derive(Clone, Copy)]
-pub(super) enum Told<'a> {
-    /// What changed.
-    Change(&'a [u8]),
-    /// All that there is now.
+pub(super) enum LoggableRecord<'a> {
+    /// Only the change.
+    Delta(&'a [u8]),
+    /// The full resulting state.
     State(&'a [u8]),
-    /// Not enough to come to it again.
-    Nothing,
+    /// Not enough to reproduce the entry.
+    Insufficient,
 }
 
-impl Told<'_> {
-    /// What a record tells whose bytes these are.
-    pub(super) fn by(tells: Tells, bytes: &[u8]) -> Told<'_> {
+impl LoggableRecord<'_> {
+    /// Classifies the record with these bytes.
+    pub(super) fn new(tells: RecordCoverage, bytes: &[u8]) -> LoggableRecord<'_> {
         match tells {
-            Tells::All => Told::State(bytes),
-            Tells::Change => Told::Change(bytes),
-            Tells::Less => Told::Nothing,
+            RecordCoverage::FullState => LoggableRecord::State(bytes),
+            RecordCoverage::Delta => LoggableRecord::Delta(bytes),
+            RecordCoverage::Insufficient => LoggableRecord::Insufficient,
         }
     }
 }
 
-impl Views for VnodeWrite<'_> {
-    fn view(&self, key: &[u8]) -> Option<View<'_>> {
-        let block = self.find(self.seed().key(key), key)?;
-        if self.visits {
+impl KeyReader for VnodeWrite<'_> {
+    fn view(&self, key: &[u8]) -> Option<KeyView<'_>> {
+        let block = self.find(self.seed().hash_key(key), key)?;
+        if self.tracks_access {
             block.visit();
         }
-        self.read().seen_of(block)
+        self.read().checked_view_of(block)
     }
 
     fn history(&self, key: &[u8]) -> Option<Entry> {
         self.read().history(key)
     }
 
-    fn is_sole(&self) -> bool {
-        self.vnode.sole
+    fn is_only_replica(&self) -> bool {
+        self.vnode.is_only_replica
     }
 
-    fn seal(&self) -> Seal {
-        *self.store.seal()
+    fn token_signer(&self) -> TokenSigner {
+        *self.store.token_signer()
     }
 }
 
 impl VnodeWrite<'_> {
-    /// This vnode for reading.
+    /// Read access to this vnode.
     pub fn read(&self) -> VnodeRead<'_> {
         VnodeRead {
             table: self.table.read(),
             seed: self.seed(),
-            seal: self.store.seal(),
+            token_signer: self.store.token_signer(),
             now: self.now,
-            visits: self.visits,
-            uses: &self.store.sweep.uses,
+            tracks_access: self.tracks_access,
+            lfu: &self.store.sweep.lfu,
             missing: self.missing,
         }
     }
 
-    /// The keys whose values were asked for and are not in memory; begins anew.
+    /// Takes the list of keys whose values were requested but are not in memory.
     pub fn missing(&self) -> SmallVec<[Vec<u8>; 1]> {
         self.missing.take()
     }
@@ -127,105 +132,112 @@ impl VnodeWrite<'_> {
         self.store.seed()
     }
 
-    /// What a block is [dated](Block::date) whose State is appended now.
-    pub(in crate::storage) fn era(&self) -> Option<Era> {
-        (!self.visits).then_some(self.vnode.era)
+    /// The generation to [tag](Block::set_generation) a block with whose State frame is appended
+    /// now.
+    pub(in crate::storage) fn generation(&self) -> Option<Generation> {
+        (!self.tracks_access).then_some(self.vnode.generation)
     }
 
     pub(in crate::storage) fn find(&self, hash: u64, key: &[u8]) -> Option<&Block> {
         self.table.read().find(hash, key)
     }
 
-    /// Fetches what looking for these elements of a large collection will touch.
-    pub fn approach<'n>(&self, key: &[u8], names: impl Iterator<Item = &'n [u8]>) {
-        if let Some(entry) = self.find(self.seed().key(key), key).and_then(Block::large_ref) {
-            entry.approach(names);
+    /// Prefetches the memory that looking up these elements of a large collection will touch.
+    pub fn prefetch_elements<'n>(&self, key: &[u8], names: impl Iterator<Item = &'n [u8]>) {
+        if let Some(entry) = self.find(self.seed().hash_key(key), key).and_then(Block::large_ref) {
+            entry.prefetch(names);
         }
     }
 
-    /// Whether `change` of `key` needs a value that is not in memory: the key must be warmed before
-    /// it is applied. What overwrites or removes a plain string does not.
-    pub fn lacks(&self, key: &[u8], change: &Change<'_>) -> bool {
+    /// Whether `change` needs the value of a cold `key`, which must then be loaded before the
+    /// change is applied. Overwriting or deleting a plain string does not.
+    pub fn needs_load(&self, key: &[u8], change: &Mutation<'_>) -> bool {
         if !self.vnode.has_cold() {
             return false;
         }
-        let Some(block) = self.find(self.seed().key(key), key) else { return false };
-        match block.form() {
-            Form::Plain(_) | Form::Entry(_) | Form::Large(_) => false,
-            Form::ColdPlain(stub) => needs_value(&stub.plain, change, self.now),
-            Form::ColdEntry(_) => !(self.vnode.sole && matches!(change, Change::Delete)),
+        let Some(block) = self.find(self.seed().hash_key(key), key) else { return false };
+        match block.encoding() {
+            Encoding::Plain(_) | Encoding::Entry(_) | Encoding::Large(_) => false,
+            Encoding::ColdPlain(stub) => needs_value(&stub.plain, change, self.now),
+            Encoding::ColdEntry(_) => {
+                !(self.vnode.is_only_replica && matches!(change, Mutation::Delete))
+            }
         }
     }
 
-    /// Carries out `change` of `key` as a write of `actor` (its first one is answered), and appends its record to `out` (a sole
-    /// replica's plain writes have nobody to go to, and append nothing). On an error nothing was
-    /// changed.
+    /// Applies `change` to `key` as a write of `actor`, appends its record to `out`, and returns
+    /// its first dot. Plain writes of an only replica have no recipient and append nothing. On an
+    /// error nothing was changed.
     ///
     /// # Panics
-    /// If the change [lacks](Self::lacks) a value.
+    /// If the change [needs a cold value](Self::needs_load).
     pub fn apply(
         &mut self,
         key: &[u8],
-        change: &Change<'_>,
+        change: &Mutation<'_>,
         actor: Actor,
         out: &mut BytesMut,
     ) -> Result<Dot, ApplyError> {
-        self.apply_as(Author::Replica, key, change, actor, out)
+        self.apply_as(LocalRole::Replica, key, change, actor, out)
     }
 
-    /// The same by a stand-in, which holds the key for others ([`Entry::apply_blind`]).
+    /// Like [`VnodeWrite::apply`], on a fallback replica that stores the key for its owners
+    /// ([`Entry::apply_as_fallback`]).
     ///
     /// # Panics
     /// As [`VnodeWrite::apply`].
     pub fn apply_blind(
         &mut self,
         key: &[u8],
-        change: &Change<'_>,
+        change: &Mutation<'_>,
         actor: Actor,
         out: &mut BytesMut,
     ) -> Result<Dot, ApplyError> {
-        self.apply_as(Author::StandIn(self.vnode.forgotten), key, change, actor, out)
+        self.apply_as(LocalRole::Fallback(self.vnode.forgotten_up_to), key, change, actor, out)
     }
 
     fn apply_as(
         &mut self,
-        author: Author,
+        role: LocalRole,
         key: &[u8],
-        change: &Change<'_>,
+        change: &Mutation<'_>,
         actor: Actor,
         out: &mut BytesMut,
     ) -> Result<Dot, ApplyError> {
-        if self.visits {
-            self.store.sweep.uses.note(self.seed().key(key));
+        if self.tracks_access {
+            self.store.sweep.lfu.record(self.seed().hash_key(key));
         }
         let after = match change {
-            // The client may have seen writes of which this node has not heard.
-            Change::Seen(seen) => self.vnode.hlc.max(seen.context.hlc_max()),
+            // The client may have seen writes that this node has not received.
+            Mutation::WithContext(seen) => self.vnode.hlc.max(seen.context.hlc_max()),
             _ => self.vnode.hlc,
         };
         let dot = Dot::new(after.next(self.now), actor);
-        let (hash, now) = (self.seed().key(key), self.now);
+        let (hash, now) = (self.seed().hash_key(key), self.now);
         let applied = match change {
-            Change::Increment(Amount::Int(by)) => self.count(hash, key, *by, dot, out).is_some(),
-            Change::Put { value, expire } => self.put(hash, key, value, *expire, dot, out),
-            Change::Delete if self.vnode.sole => {
-                self.forget_sole(hash, key, || tombstone(dot, now));
+            Mutation::Increment(Amount::Int(by)) => {
+                self.increment_plain(hash, key, *by, dot, out).is_some()
+            }
+            Mutation::Put { value, expire } => self.put(hash, key, value, *expire, dot, out),
+            Mutation::Delete if self.vnode.is_only_replica => {
+                self.delete_without_tombstone(hash, key, || tombstone(dot, now));
                 true
             }
-            Change::Edit(edits) if !matches!(author, Author::StandIn(Some(_))) => {
+            Mutation::Edit(edits) if !matches!(role, LocalRole::Fallback(Some(_))) => {
                 self.edit_large(hash, key, edits, dot, out)
             }
             _ => false,
         };
         let last = match applied {
             true => dot.hlc,
-            false => self.apply_to_entry(author, hash, key, change, dot, out)?,
+            false => self.apply_to_entry(role, hash, key, change, dot, out)?,
         };
         self.vnode.hlc = last;
         Ok(dot)
     }
 
-    /// The common write: a string whose history is its own dot. `false` if the history needs more.
+    /// The common write: a string whose causal history is its own dot. Returns `false` if the
+    /// history needs an entry.
     pub(super) fn put(
         &mut self,
         hash: u64,
@@ -235,126 +247,132 @@ impl VnodeWrite<'_> {
         dot: Dot,
         out: &mut BytesMut,
     ) -> bool {
-        let (sole, seed, now, journal) = (self.vnode.sole, self.seed(), self.now, self.journal);
+        let (is_only_replica, seed, now, journal) =
+            (self.vnode.is_only_replica, self.seed(), self.now, self.journal);
         let mut scratch = Vec::new();
-        let (value, era) = (pack(value, &mut scratch), self.era());
+        let (value, generation) = (pack(value, &mut scratch), self.generation());
         let found = self.table.find_mut(hash, key);
         let Some(block) = found else {
             let expire_at = expire_after(None, expire, now);
-            let plain = Plain { dot, n: 1, expire_at, value };
-            let place = log_plain(journal, sole, key, &plain, out);
-            self.insert_plain(hash, key, &plain, place);
+            let plain = PlainString { dot, n: 1, expire_at, value };
+            let position = log_plain(journal, is_only_replica, key, &plain, out);
+            self.insert_plain(hash, key, &plain, position);
             return true;
         };
-        let (existing, len) = match block.form() {
-            Form::Plain(plain) => (plain, plain.value.bytes.len()),
-            Form::ColdPlain(stub) => (stub.plain, stub.len),
-            Form::Entry(_) | Form::Large(_) | Form::ColdEntry(_) => return false,
+        let (existing, len) = match block.encoding() {
+            Encoding::Plain(plain) => (plain, plain.value.bytes.len()),
+            Encoding::ColdPlain(stub) => (stub.plain, stub.len),
+            Encoding::Entry(_) | Encoding::Large(_) | Encoding::ColdEntry(_) => return false,
         };
-        let n = match put_over(Some(&existing), dot) {
+        let n = match write_count_after_set(Some(&existing), dot) {
             Some(n) => n,
-            None if sole => existing.n.saturating_add(1),
+            None if is_only_replica => existing.n.saturating_add(1),
             None => return false,
         };
         let expire_at = expire_after(Some(&existing), expire, now);
-        let plain = Plain { dot, n, expire_at, value };
-        if (!self.visits || block.is_located()) && block.fits(&plain) {
-            let place = log_plain(journal, sole, key, &plain, out);
-            self.vnode.reweigh_value(self.store, (hash, key), &existing, &plain, now);
-            block.overwrite(&plain, place);
-            block.date(era);
-            if self.visits {
+        let plain = PlainString { dot, n, expire_at, value };
+        if (!self.tracks_access || block.is_located()) && block.fits(&plain) {
+            let position = log_plain(journal, is_only_replica, key, &plain, out);
+            self.vnode.reaccount_value(self.store, (hash, key), &existing, &plain, now);
+            block.overwrite(&plain, position);
+            block.set_generation(generation);
+            if self.tracks_access {
                 block.visit();
             }
             return true;
         }
-        let old = Weight::of_plain(seed, hash, key, &existing, len, block);
-        let place = log_plain(journal, sole, key, &plain, out);
-        let new = replace(block, seed, hash, key, &plain, place, era);
-        self.reweigh(hash, &old, &new);
+        let old = BlockStats::of_plain(seed, hash, key, &existing, len, block);
+        let position = log_plain(journal, is_only_replica, key, &plain, out);
+        let new = replace(block, seed, hash, key, &plain, position, generation);
+        self.reaccount(hash, &old, &new);
         true
     }
 
-    /// The common write of a large collection: one edit of what is there, in place. `false` if it is
-    /// anything else.
+    /// The common write to a large collection: a single in-place edit. Returns `false` for anything
+    /// else.
     fn edit_large(
         &mut self,
         hash: u64,
         key: &[u8],
-        edits: &Edits<'_>,
+        edits: &EditBatch<'_>,
         dot: Dot,
         out: &mut BytesMut,
     ) -> bool {
-        let (sole, seed, now, journal) = (self.vnode.sole, self.seed(), self.now, self.journal);
+        let (is_only_replica, seed, now, journal) =
+            (self.vnode.is_only_replica, self.seed(), self.now, self.journal);
         let found = self.table.find_mut(hash, key);
         let Some(block) = found else { return false };
         let Some(entry) = block.large_mut() else { return false };
         let (old, before) = entry.measure(seed, hash);
-        let field_end = entry.first_field_end();
+        let field_expiry = entry.first_field_expiry();
         let Some(delta) = entry.edit_single(edits, dot, now) else { return false };
         let size = match &delta {
-            Delta::Short(short) => short.len(),
+            Delta::Compact(short) => short.len(),
             _ => 0,
         };
-        let write = |out: &mut BytesMut| encode_made(out, key, &delta, entry);
+        let write = |out: &mut BytesMut| encode_write(out, key, &delta, entry);
         let start = out.len();
-        if !sole {
+        if !is_only_replica {
             write(out);
         }
         let is_large = entry.is_large();
         let (new, after) = entry.measure(seed, hash);
-        self.vnode.watch(hash, field_end, entry.first_field_end(), self.now);
+        self.vnode.track_expiry(hash, field_expiry, entry.first_field_expiry(), self.now);
         if size < new.1 {
-            if sole {
-                journal.append(Kind::Join, write);
+            if is_only_replica {
+                journal.append(FrameKind::Join, write);
             } else {
-                journal.copy(Kind::Join, &out[start..]);
+                journal.append_bytes(FrameKind::Join, &out[start..]);
             }
-            note(&mut self.vnode.meanwhile, hash, key, write);
-            if block.is_whole() {
-                block.unsettle(block.place().unwrap_or_default());
+            capture_change(&mut self.vnode.concurrent_rewrite, hash, key, write);
+            if block.has_no_deltas() {
+                block.record_delta_frame(block.position().unwrap_or_default());
             }
         } else {
-            let place = journal.append(Kind::State, |out| encode_whole(out, key, entry));
-            block.settle(place);
+            let position =
+                journal.append(FrameKind::State, |out| encode_full_state(out, key, entry));
+            block.record_state_frame(position);
         }
-        let shrunk = (!is_large).then(|| (block.place().unwrap_or_default(), block.is_whole()));
+        let shrunk =
+            (!is_large).then(|| (block.position().unwrap_or_default(), block.has_no_deltas()));
         if before != after {
-            let beside = block.beside();
-            self.resize_blocks(beside.with(before), beside.with(after));
+            let overhead = block.overhead();
+            self.resize_blocks(overhead.with(before), overhead.with(after));
         }
-        self.vnode.reweigh_elements(hash, old, new);
-        self.vnode.found.see_dot(dot);
-        if let Some((base, whole)) = shrunk {
+        self.vnode.reaccount_elements(hash, old, new);
+        self.vnode.flush_summary.record_dot(dot);
+        if let Some((base, no_deltas)) = shrunk {
             let entry = self.take_entry(hash, key);
             let mut encoded = Vec::new();
             entry.encode(&mut encoded);
-            self.let_go(hash, key);
-            self.store_entry(hash, key, &entry, &encoded, base, whole);
+            self.release(hash, key);
+            self.store_entry(hash, key, &entry, &encoded, base, no_deltas);
         }
         true
     }
 
     fn apply_to_entry(
         &mut self,
-        author: Author,
+        role: LocalRole,
         hash: u64,
         key: &[u8],
-        change: &Change<'_>,
+        change: &Mutation<'_>,
         dot: Dot,
         out: &mut BytesMut,
     ) -> Result<Hlc, ApplyError> {
         let found = self.find(hash, key);
-        let base = found.map(|block| block.place().unwrap_or_default());
-        if let Some(Form::ColdPlain(stub)) = found.map(Block::form) {
+        let base = found.map(|block| block.position().unwrap_or_default());
+        if let Some(Encoding::ColdPlain(stub)) = found.map(Block::encoding) {
             let needs = needs_value(&stub.plain, change, self.now);
-            assert!(!needs, "a key is warmed before a change that needs its value");
+            assert!(!needs, "a cold key is loaded before a change that needs its value");
         }
         let mut entry = self.take_entry(hash, key);
-        entry.order_by(self.seed());
-        let applied = match author {
-            Author::Replica => entry.apply(change, dot, self.now),
-            Author::StandIn(forgotten) => entry.apply_blind(change, dot, self.now, forgotten),
+        entry.set_seed(self.seed());
+        let applied = match role {
+            LocalRole::Replica => entry.apply(change, dot, self.now),
+            LocalRole::Fallback(forgotten) => {
+                entry.apply_as_fallback(change, dot, self.now, forgotten)
+            }
         };
         let delta = match applied {
             Ok(delta) => delta,
@@ -363,14 +381,14 @@ impl VnodeWrite<'_> {
                 return Err(error);
             }
         };
-        // A command on a collection makes several writes, one after the other.
+        // A command on a collection makes several writes with consecutive dots.
         let last = dot.hlc.max(entry.hlc_max());
         let start = out.len();
         if let Some(plain) = entry.as_plain() {
             encode_plain(out, key, &plain);
-            let place = self.journal.copy(Kind::State, &out[start..]);
-            self.let_go(hash, key);
-            self.store_plain(hash, key, &plain, place);
+            let position = self.journal.append_bytes(FrameKind::State, &out[start..]);
+            self.release(hash, key);
+            self.store_plain(hash, key, &plain, position);
             return Ok(last);
         }
         let mut encoded = Vec::new();
@@ -379,374 +397,400 @@ impl VnodeWrite<'_> {
             entry.encode(&mut encoded);
         }
         match &delta {
-            Delta::Whole if !is_large => encode_encoded(out, key, &encoded),
-            delta => encode_made(out, key, delta, &entry),
+            Delta::FullState if !is_large => encode_entry_bytes(out, key, &encoded),
+            delta => encode_write(out, key, delta, &entry),
         }
-        if self.vnode.sole && entry.is_tombstone() {
-            self.forget_sole(hash, key, || entry);
+        if self.vnode.is_only_replica && entry.is_tombstone() {
+            self.delete_without_tombstone(hash, key, || entry);
             return Ok(last);
         }
-        let told = match delta {
-            Delta::Whole => Told::State(&out[start..]),
-            _ => Told::Change(&out[start..]),
+        let record_kind = match delta {
+            Delta::FullState => LoggableRecord::State(&out[start..]),
+            _ => LoggableRecord::Delta(&out[start..]),
         };
-        self.log_entry(hash, key, entry, &encoded, base, told);
+        self.log_entry(hash, key, entry, &encoded, base, record_kind);
         Ok(last)
     }
 
-    /// Logs and stores an entry that a record led to, from a state that was in the log from `base` on. A Join makes the log longer to read, so it must at least be shorter to write.
-    /// `encoded` is nothing of a large entry.
+    /// Logs and stores the entry that a record produced from a state logged from `base` on. A Join
+    /// frame makes replay slower, so it is only used if it is shorter than a State frame. `encoded`
+    /// is empty for a large entry.
     pub(super) fn log_entry(
         &mut self,
         hash: u64,
         key: &[u8],
         entry: Entry,
         encoded: &[u8],
-        base: Option<Place>,
-        told: Told<'_>,
+        base: Option<LogPosition>,
+        record_kind: LoggableRecord<'_>,
     ) {
         let is_large = encoded.is_empty();
         let size = || if is_large { entry.size() } else { encoded.len() };
-        let joins = |record: &[u8]| record.len() < encoded_size(key.len(), size());
-        let (base, whole) = match (told, base) {
-            (Told::State(record), _) => (self.journal.copy(Kind::State, record), true),
-            (Told::Change(record), Some(base)) if joins(record) => {
-                self.journal.copy(Kind::Join, record);
-                note(&mut self.vnode.meanwhile, hash, key, |out| out.extend_from_slice(record));
+        let is_shorter = |record: &[u8]| record.len() < encoded_size(key.len(), size());
+        let (base, no_deltas) = match (record_kind, base) {
+            (LoggableRecord::State(record), _) => {
+                (self.journal.append_bytes(FrameKind::State, record), true)
+            }
+            (LoggableRecord::Delta(record), Some(base)) if is_shorter(record) => {
+                self.journal.append_bytes(FrameKind::Join, record);
+                capture_change(&mut self.vnode.concurrent_rewrite, hash, key, |out| {
+                    out.extend_from_slice(record)
+                });
                 (base, false)
             }
             _ if is_large => {
-                let write = |out: &mut BytesMut| encode_whole(out, key, &entry);
-                (self.journal.append(Kind::State, write), true)
+                let write = |out: &mut BytesMut| encode_full_state(out, key, &entry);
+                (self.journal.append(FrameKind::State, write), true)
             }
             _ => {
-                let write = |out: &mut BytesMut| encode_encoded(out, key, encoded);
-                (self.journal.append(Kind::State, write), true)
+                let write = |out: &mut BytesMut| encode_entry_bytes(out, key, encoded);
+                (self.journal.append(FrameKind::State, write), true)
             }
         };
         if is_large {
-            self.store_large(hash, key, entry, base, whole);
+            self.store_large(hash, key, entry, base, no_deltas);
         } else {
-            self.let_go(hash, key);
-            self.store_entry(hash, key, &entry, encoded, base, whole);
+            self.release(hash, key);
+            self.store_entry(hash, key, &entry, encoded, base, no_deltas);
         }
     }
 
-    /// The entry of a key that is not cold (a cold plain string comes without its value), to be
-    /// changed and stored again; a new one of a key that was never written. What a large block held
-    /// is taken out of it and out of the sums: until it is [put back](Self::put_back), stored again
-    /// or [let go](Self::let_go), the block holds nothing.
+    /// Takes a key's entry in order to change and store it again: a new entry if the key is
+    /// missing. The key must not be a cold entry; a cold plain string is returned without its
+    /// value. A large block's entry is moved out of it and out of the counters, so the block is
+    /// empty until the entry is [put back](Self::put_back) or stored again, or the block is
+    /// [released](Self::release).
     pub(in crate::storage) fn take_entry(&mut self, hash: u64, key: &[u8]) -> Entry {
         let seed = self.seed();
         let found = self.table.find_mut(hash, key);
         let Some(block) = found else { return Entry::new() };
-        match block.form() {
-            Form::Plain(plain) => return Entry::from_plain(&plain),
-            Form::ColdPlain(stub) => return Entry::from_plain(&stub.plain),
-            Form::Entry(bytes) => return decoded(bytes),
-            Form::ColdEntry(_) => panic!("a key is warmed before a change of its entry"),
-            Form::Large(_) => {}
+        match block.encoding() {
+            Encoding::Plain(plain) => return Entry::from_plain(&plain),
+            Encoding::ColdPlain(stub) => return Entry::from_plain(&stub.plain),
+            Encoding::Entry(bytes) => return decoded(bytes),
+            Encoding::ColdEntry(_) => panic!("a cold key is loaded before its entry is changed"),
+            Encoding::Large(_) => {}
         }
-        let old = Weight::of(seed, hash, block);
+        let old = BlockStats::of(seed, hash, block);
         let entry = std::mem::take(block.large_mut().expect("a large block"));
-        let new = Weight::of(seed, hash, block);
-        self.reweigh(hash, &old, &new);
+        let new = BlockStats::of(seed, hash, block);
+        self.reaccount(hash, &old, &new);
         entry
     }
 
-    /// Puts an entry that was taken back as it was, where that is needed.
+    /// Puts a taken entry back unchanged. Only large blocks need this.
     pub(super) fn put_back(&mut self, hash: u64, key: &[u8], entry: Entry) {
-        let found = self.find(hash, key).filter(|block| matches!(block.form(), Form::Large(_)));
+        let found =
+            self.find(hash, key).filter(|block| matches!(block.encoding(), Encoding::Large(_)));
         if let Some(block) = found {
-            let (base, whole) = (block.place().unwrap_or_default(), block.is_whole());
-            self.store_large(hash, key, entry, base, whole);
+            let (base, no_deltas) = (block.position().unwrap_or_default(), block.has_no_deltas());
+            self.store_large(hash, key, entry, base, no_deltas);
         }
     }
 
-    /// Takes a large block that holds nothing any more away: another will stand there.
-    pub(in crate::storage) fn let_go(&mut self, hash: u64, key: &[u8]) {
-        let is_large = |block: &&Block| matches!(block.form(), Form::Large(_));
+    /// Removes an emptied large block that is about to be replaced.
+    pub(in crate::storage) fn release(&mut self, hash: u64, key: &[u8]) {
+        let is_large = |block: &&Block| matches!(block.encoding(), Encoding::Large(_));
         if self.find(hash, key).filter(is_large).is_some() {
             self.remove(hash, key);
         }
     }
 
-    /// Puts a large entry into memory, in place where there is a large block. `base` and `whole`:
-    /// see [`Block::entry`].
+    /// Stores a large entry, in place if the key has a large block. For `base` and `no_deltas`, see
+    /// [`Block::entry`].
     pub(in crate::storage) fn store_large(
         &mut self,
         hash: u64,
         key: &[u8],
         mut entry: Entry,
-        base: Place,
-        whole: bool,
+        base: LogPosition,
+        no_deltas: bool,
     ) {
         let seed = self.seed();
         let found = self.table.find_mut(hash, key);
         if let Some(block) = found
-            && matches!(block.form(), Form::Large(_))
+            && matches!(block.encoding(), Encoding::Large(_))
         {
-            let old = Weight::of(seed, hash, block);
-            if !entry.keeps_digest() {
-                entry.keep_digest(seed, hash);
+            let old = BlockStats::of(seed, hash, block);
+            if !entry.has_cached_digest() {
+                entry.cache_digest(seed, hash);
             }
             *block.large_mut().expect("a large block") = entry;
-            if whole {
-                block.settle(base);
+            if no_deltas {
+                block.record_state_frame(base);
             } else {
-                block.unsettle(base);
+                block.record_delta_frame(base);
             }
-            let new = Weight::of(seed, hash, block);
-            return self.reweigh(hash, &old, &new);
+            let new = BlockStats::of(seed, hash, block);
+            return self.reaccount(hash, &old, &new);
         }
-        let fresh = block_of(seed, hash, key, entry, base, whole);
-        let new = Weight::of(seed, hash, &fresh);
+        let fresh = block_of(seed, hash, key, entry, base, no_deltas);
+        let new = BlockStats::of(seed, hash, &fresh);
         self.store(hash, key, fresh, &new);
     }
 
-    /// Puts a plain string into memory, whose State is at `place`.
+    /// Stores a plain string whose State frame is at `position`.
     pub(in crate::storage) fn store_plain(
         &mut self,
         hash: u64,
         key: &[u8],
-        plain: &Plain<'_>,
-        place: Place,
+        plain: &PlainString<'_>,
+        position: LogPosition,
     ) {
-        let (seed, era) = (self.seed(), self.era());
+        let (seed, generation) = (self.seed(), self.generation());
         match self.table.find_mut(hash, key) {
             Some(block) => {
-                if !self.visits
+                if !self.tracks_access
                     && block.fits(plain)
-                    && let Form::Plain(existing) = block.form()
+                    && let Encoding::Plain(existing) = block.encoding()
                 {
-                    self.vnode.reweigh_value(self.store, (hash, key), &existing, plain, self.now);
-                    block.overwrite(plain, place);
-                    block.date(era);
+                    self.vnode.reaccount_value(self.store, (hash, key), &existing, plain, self.now);
+                    block.overwrite(plain, position);
+                    block.set_generation(generation);
                     return;
                 }
-                let old = Weight::of(seed, hash, block);
-                let new = replace(block, seed, hash, key, plain, place, era);
-                self.reweigh(hash, &old, &new);
+                let old = BlockStats::of(seed, hash, block);
+                let new = replace(block, seed, hash, key, plain, position, generation);
+                self.reaccount(hash, &old, &new);
             }
-            None => self.insert_plain(hash, key, plain, place),
+            None => self.insert_plain(hash, key, plain, position),
         }
     }
 
-    fn insert_plain(&mut self, hash: u64, key: &[u8], plain: &Plain<'_>, place: Place) {
-        let mut block = Block::plain(hash, key, plain, self.visits.then_some(place));
-        block.date(self.era());
+    fn insert_plain(
+        &mut self,
+        hash: u64,
+        key: &[u8],
+        plain: &PlainString<'_>,
+        position: LogPosition,
+    ) {
+        let mut block = Block::plain(hash, key, plain, self.tracks_access.then_some(position));
+        block.set_generation(self.generation());
         let len = plain.value.bytes.len();
-        let new = Weight::of_plain(self.seed(), hash, key, plain, len, &block);
+        let new = BlockStats::of_plain(self.seed(), hash, key, plain, len, &block);
         self.insert(hash, block);
-        self.reweigh(hash, &Weight::NONE, &new);
+        self.reaccount(hash, &BlockStats::NONE, &new);
     }
 
-    /// Puts an entry into memory. `base` and `whole`: see [`Block::entry`].
+    /// Stores an encoded entry. For `base` and `no_deltas`, see [`Block::entry`].
     pub(in crate::storage) fn store_entry(
         &mut self,
         hash: u64,
         key: &[u8],
         entry: &Entry,
         encoded: &[u8],
-        base: Place,
-        whole: bool,
+        base: LogPosition,
+        no_deltas: bool,
     ) {
-        let fresh = Block::entry(hash, key, encoded, base, whole);
-        let new = Weight::of_entry(self.seed(), hash, key, entry, encoded.len(), &fresh);
+        let fresh = Block::entry(hash, key, encoded, base, no_deltas);
+        let new = BlockStats::of_entry(self.seed(), hash, key, entry, encoded.len(), &fresh);
         self.store(hash, key, fresh, &new);
     }
 
-    /// Puts a block of this weight in the place of the key's block.
-    pub(in crate::storage) fn store(&mut self, hash: u64, key: &[u8], fresh: Block, new: &Weight) {
-        let (seed, visits) = (self.seed(), self.visits);
+    /// Inserts or replaces the key's block. `new` has the statistics of `fresh`.
+    pub(in crate::storage) fn store(
+        &mut self,
+        hash: u64,
+        key: &[u8],
+        fresh: Block,
+        new: &BlockStats,
+    ) {
+        let (seed, tracks_access) = (self.seed(), self.tracks_access);
         let old = match self.table.find_mut(hash, key) {
             Some(block) => {
-                let old = Weight::of(seed, hash, block);
-                let again = visits && !block.is_cold();
+                let old = BlockStats::of(seed, hash, block);
+                let was_hot = tracks_access && !block.is_cold();
                 *block = fresh;
-                if again {
+                if was_hot {
                     block.visit();
                 }
                 old
             }
             None => {
                 self.insert(hash, fresh);
-                Weight::NONE
+                BlockStats::NONE
             }
         };
-        self.reweigh(hash, &old, new);
+        self.reaccount(hash, &old, new);
     }
 
-    /// Forgets what is held of `key` for others, if that is still the state with this digest: all
-    /// replicas have it. `actor` is this node's.
-    pub fn forget(&mut self, key: &[u8], state: Digest, actor: Actor) -> bool {
+    /// Drops a key that was stored for other replicas, which all have it now, if its state still
+    /// has this digest. `actor` is this node's actor.
+    pub fn drop_handed_off(&mut self, key: &[u8], state: Digest, actor: Actor) -> bool {
         let seed = self.seed();
-        let hash = seed.key(key);
+        let hash = seed.hash_key(key);
         let Some(block) = self.find(hash, key) else { return false };
         if state_digest(seed, hash, block) != state {
             return false;
         }
-        let wrote = match block.form() {
-            Form::Plain(plain) => plain.dot.actor == actor,
-            Form::ColdPlain(stub) => stub.plain.dot.actor == actor,
-            Form::Entry(bytes) => knows_of(&decoded(bytes), actor),
-            Form::Large(entry) => knows_of(entry, actor),
-            // Its history is on disk.
-            Form::ColdEntry(_) => true,
+        let wrote = match block.encoding() {
+            Encoding::Plain(plain) => plain.dot.actor == actor,
+            Encoding::ColdPlain(stub) => stub.plain.dot.actor == actor,
+            Encoding::Entry(bytes) => has_write_by(&decoded(bytes), actor),
+            Encoding::Large(entry) => has_write_by(entry, actor),
+            // Its history is on disk, so assume that it did.
+            Encoding::ColdEntry(_) => true,
         };
         if wrote {
-            self.vnode.forgotten = Some(self.vnode.hlc);
+            self.vnode.forgotten_up_to = Some(self.vnode.hlc);
         }
         self.remove(hash, key);
         if key.is_empty() {
-            // As of a sole replica; of a state that knows nothing no block is made either.
-            self.journal.append(Kind::State, |out| encode_whole(out, key, &Entry::new()));
+            // As in `delete_without_tombstone`. Replay creates no block for an empty state either.
+            self.journal.append(FrameKind::State, |out| encode_full_state(out, key, &Entry::new()));
         } else {
-            self.journal.copy(Kind::Gone, key);
+            self.journal.append_bytes(FrameKind::Gone, key);
         }
         true
     }
 
-    /// This node may have written keys here in an earlier process and forgotten them since.
+    /// Records that this node may have written keys here in an earlier process, and dropped them
+    /// since.
     pub(super) fn suspect_forgotten(&mut self) {
-        self.vnode.forgotten = Some(self.vnode.hlc);
+        self.vnode.forgotten_up_to = Some(self.vnode.hlc);
     }
 
-    /// Forgets what is held of a key, of which `tombstone` would be left: only for a sole replica.
-    pub(super) fn forget_sole(&mut self, hash: u64, key: &[u8], tombstone: impl FnOnce() -> Entry) {
+    /// Removes a key instead of storing its `tombstone`. Only for an only replica.
+    pub(super) fn delete_without_tombstone(
+        &mut self,
+        hash: u64,
+        key: &[u8],
+        tombstone: impl FnOnce() -> Entry,
+    ) {
         if !self.remove(hash, key) {
             return;
         }
         if key.is_empty() {
-            // A Gone without a key says that all keys are gone. A State of the tombstone says it
-            // of the empty one, and is not kept in memory either.
-            self.journal.append(Kind::State, |out| encode_whole(out, key, &tombstone()));
+            // A Gone frame without a key clears all keys. So the deletion of the empty key is
+            // logged as a State frame with its tombstone, which is not kept in memory either.
+            self.journal.append(FrameKind::State, |out| encode_full_state(out, key, &tombstone()));
         } else {
-            self.journal.copy(Kind::Gone, key);
+            self.journal.append_bytes(FrameKind::Gone, key);
         }
     }
 
-    /// Takes a key out of memory; says whether it was there.
+    /// Removes a key from memory, and returns whether it existed.
     pub(in crate::storage) fn remove(&mut self, hash: u64, key: &[u8]) -> bool {
-        if let Some(which) = cleared_by(key) {
-            self.vnode.marks.forget(which);
+        if let Some(scope) = flush_marker_scope(key) {
+            self.vnode.flush_markers.remove(scope);
         }
         self.take_block(hash, key).is_some()
     }
 
-    /// The same; answers the block.
+    /// Removes a key from memory, and returns its block.
     pub(super) fn take_block(&mut self, hash: u64, key: &[u8]) -> Option<Block> {
         let block = self.table.remove(hash, key)?;
-        self.vnode.held -= 1;
-        let old = Weight::of(self.seed(), hash, &block);
-        self.reweigh(hash, &old, &Weight::NONE);
+        self.vnode.key_count -= 1;
+        let old = BlockStats::of(self.seed(), hash, &block);
+        self.reaccount(hash, &old, &BlockStats::NONE);
         Some(block)
     }
 
-    pub(super) fn reweigh(&mut self, hash: u64, old: &Weight, new: &Weight) {
-        self.vnode.reweigh(hash, old, new, self.now);
+    pub(super) fn reaccount(&mut self, hash: u64, old: &BlockStats, new: &BlockStats) {
+        self.vnode.reaccount(hash, old, new, self.now);
         self.resize_blocks(old.size, new.size);
     }
 
-    /// Notes that a block takes `new` of memory, and no more `old`.
+    /// Records that a block's footprint has changed from `old` to `new`.
     pub(super) fn resize_blocks(&mut self, old: Footprint, new: Footprint) {
         self.vnode.blocks = self.vnode.blocks.plus(new).without(old);
         self.store.resize_blocks(old, new);
     }
 
-    /// Whether all keys with a value are of one database.
-    pub fn holds_only(&self, database: Database) -> bool {
+    /// Whether all keys with a value are in `database`.
+    pub fn has_only_database(&self, database: Database) -> bool {
         self.vnode.live_in(database) == self.vnode.live
     }
 
-    /// How many keys with a value are of that database.
+    /// Number of keys with a value in `database`.
     pub fn live_in(&self, database: Database) -> usize {
         self.vnode.live_in(database)
     }
 
-    /// Forgets every key at once: only for a sole replica, where no other copy needs a tombstone.
-    pub fn clear_sole(&mut self) {
-        assert!(self.vnode.sole, "another replica would bring the keys back");
+    /// Removes all keys at once. Only for an only replica, where no other copy needs tombstones.
+    pub fn clear_as_only_replica(&mut self) {
+        assert!(self.vnode.is_only_replica, "another replica would bring the keys back");
         self.drop_all();
     }
 
-    /// The same of a vnode that only others hold from now on.
+    /// Removes all keys of a vnode that this node no longer replicates.
     pub fn drop_all(&mut self) {
-        let place = self.journal.copy(Kind::Gone, b"");
+        let position = self.journal.append_bytes(FrameKind::Gone, b"");
         self.vnode.hlc = self.vnode.hlc.next(self.now);
-        self.clear(place);
+        self.clear(position);
     }
 
-    /// Takes all keys out of memory, as the frame at `place` says. However many there are, that is done at once.
-    pub(in crate::storage) fn clear(&mut self, place: Place) {
+    /// Removes all keys from memory, for the frame at `position`. This takes constant time.
+    pub(in crate::storage) fn clear(&mut self, position: LogPosition) {
         self.resize_blocks(self.vnode.blocks, Footprint::default());
-        self.store.discard(self.table.take());
-        self.weigh_table();
-        self.vnode.clear(place);
+        self.store.free_lazily(self.table.take());
+        self.account_table();
+        self.vnode.clear(position);
     }
 }
 
 /// Logs a plain string and appends its record for the other replicas, if there are any.
 fn log_plain(
-    journal: Journal<'_>,
-    sole: bool,
+    journal: VnodeLog<'_>,
+    is_only_replica: bool,
     key: &[u8],
-    plain: &Plain<'_>,
+    plain: &PlainString<'_>,
     out: &mut BytesMut,
-) -> Place {
-    if sole {
-        return journal.append(Kind::State, |lane| encode_plain(lane, key, plain));
+) -> LogPosition {
+    if is_only_replica {
+        return journal.append(FrameKind::State, |lane| encode_plain(lane, key, plain));
     }
     let start = out.len();
     encode_plain(out, key, plain);
-    journal.copy(Kind::State, &out[start..])
+    journal.append_bytes(FrameKind::State, &out[start..])
 }
 
-/// Puts another plain string of the same key into a block, in place if it fits; says its weight.
+/// Replaces a block with another plain string of the same key, in place if it fits, and returns its
+/// statistics.
 fn replace(
     block: &mut Block,
     seed: HashSeed,
     hash: u64,
     key: &[u8],
-    plain: &Plain<'_>,
-    place: Place,
-    era: Option<Era>,
-) -> Weight {
-    let visits = era.is_none();
-    let again = visits && !block.is_cold();
-    if (visits && !block.is_located()) || !block.overwrite(plain, place) {
-        *block = Block::plain(hash, key, plain, visits.then_some(place));
+    plain: &PlainString<'_>,
+    position: LogPosition,
+    generation: Option<Generation>,
+) -> BlockStats {
+    let tracks_access = generation.is_none();
+    let was_hot = tracks_access && !block.is_cold();
+    if (tracks_access && !block.is_located()) || !block.overwrite(plain, position) {
+        *block = Block::plain(hash, key, plain, tracks_access.then_some(position));
     }
-    block.date(era);
-    if again {
+    block.set_generation(generation);
+    if was_hot {
         block.visit();
     }
-    Weight::of_plain(seed, hash, key, plain, plain.value.bytes.len(), block)
+    BlockStats::of_plain(seed, hash, key, plain, plain.value.bytes.len(), block)
 }
 
-/// Whether an actor has written in an entry.
-fn knows_of(entry: &Entry, actor: Actor) -> bool {
+/// Whether an entry's causal context has a write by `actor`.
+fn has_write_by(entry: &Entry, actor: Actor) -> bool {
     let mut marks = entry.context().vector().iter().chain(entry.context().cloud());
     marks.any(|mark| mark.dot.actor == actor)
 }
 
-/// What a delete leaves of a key that was never written.
+/// The tombstone that deleting a missing key leaves.
 fn tombstone(dot: Dot, now: UnixMs) -> Entry {
     let mut entry = Entry::new();
-    // A delete of nothing gathers no siblings.
-    let deleted = entry.apply(&Change::Delete, dot, now);
-    debug_assert_eq!(deleted, Ok(Delta::Whole));
+    // Deleting a missing key cannot exceed the sibling limit.
+    let deleted = entry.apply(&Mutation::Delete, dot, now);
+    debug_assert_eq!(deleted, Ok(Delta::FullState));
     entry
 }
 
-/// Whether `change` of a plain string looks at its value: overwriting and removing does not, on an
-/// expired one everything begins anew, and what a client has not seen must be kept.
-fn needs_value(plain: &Plain<'_>, change: &Change<'_>, now: UnixMs) -> bool {
+/// Whether `change` reads a plain string's value. Overwriting and deleting do not, and an expired
+/// value is ignored. A value that the client has not seen must be kept as a sibling.
+fn needs_value(plain: &PlainString<'_>, change: &Mutation<'_>, now: UnixMs) -> bool {
     match change {
-        Change::Put { .. } | Change::Delete => false,
-        Change::Increment(_) | Change::Expire(_) => plain.is_visible(now),
-        Change::Seen(seen) => !seen.context.contains(plain.dot),
-        // Whoever edits a collection found none here: what there is goes.
-        Change::Edit(_) | Change::Make(_) | Change::Copy(_) => false,
+        Mutation::Put { .. } | Mutation::Delete => false,
+        Mutation::Increment(_) | Mutation::Expire(_) => plain.is_visible(now),
+        Mutation::WithContext(seen) => !seen.context.contains(plain.dot),
+        // A command that edits a collection found none here, so the string is discarded.
+        Mutation::Edit(_) | Mutation::Create(_) | Mutation::Copy(_) => false,
     }
 }

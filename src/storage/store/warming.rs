@@ -1,8 +1,8 @@
-//! From the log back to memory: cold keys that are wanted again.
+//! Cold reads: loads spilled values from the log back into memory.
 //!
-//! Reading waits for the disk, so it is done without any lock. Meanwhile the key may change, or
-//! its frame move to another segment; so what was read is believed only if, under the lock, the
-//! key is still cold and the record is the one that its stub tells of.
+//! Reads block on the disk, so they are done without any lock. Meanwhile the key may change, or
+//! compaction may move its frame. So a loaded record is only installed if, under the lock, the key
+//! is still cold and the record matches its stub.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -11,166 +11,168 @@ use crate::base::hash::HashSeed;
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
 use crate::storage::log::frame::HEADER_SIZE;
-use crate::storage::log::place::Place;
-use crate::storage::log::{Commit, Log};
+use crate::storage::log::place::LogPosition;
+use crate::storage::log::{CommitPoint, Log};
 use crate::value::entry::Entry;
 use crate::value::record::{self, Record, encoded_size, plain_size};
 
 use super::Store;
-use super::block::{Block, Form};
+use super::block::{Block, Encoding};
 use super::vnode_read::{VnodeRead, record_of};
 use super::vnode_write::VnodeWrite;
-use super::weight::Weight;
+use super::weight::BlockStats;
 
-/// How long a caller is ready to wait for a value.
+/// Whether a read may block on the disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Patience {
-    /// Not at all: only if the system has it in memory.
-    Now,
-    /// As long as the disk takes. For threads that may stand still.
-    Wait,
+pub enum ReadMode {
+    /// Read only from the page cache.
+    CachedOnly,
+    /// Wait for the disk. Only for threads that may block.
+    Blocking,
 }
 
-/// What became of warming a key.
+/// The result of loading a cold key.
 #[derive(Debug)]
 #[must_use]
-pub enum Warmed {
-    /// The key is not cold (any more).
+pub enum LoadOutcome {
+    /// The key is not cold, or no longer.
     Done,
-    /// The disk would have to be waited for. Nothing was changed.
-    WouldWait,
+    /// The read would block. Nothing was changed.
+    WouldBlock,
     /// The value cannot be read. The key is still cold.
-    Lost(io::Error),
+    Failed(io::Error),
 }
 
 /// Where a key's value is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Tier {
-    /// Nothing is held of the key.
+    /// The key is not stored.
     None,
     /// In memory.
     Hot {
-        /// Whether it was looked at since the last sweep for memory.
+        /// Whether it was accessed since the CLOCK hand last passed.
         visited: bool,
     },
-    /// In the log only.
+    /// Only in the log.
     Cold,
 }
 
-/// The record of a key that is in the log only.
+/// A reference to the record of a key that is only in the log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ColdRecord {
     /// The key.
     pub key: Vec<u8>,
-    /// Where the State is that is the record.
-    pub(in crate::storage) place: Place,
-    /// Bytes of its frame.
+    /// Position of the record's State frame.
+    pub(in crate::storage) position: LogPosition,
+    /// Size of that frame in bytes.
     pub(in crate::storage) size: usize,
 }
 
 impl ColdRecord {
-    /// Of a block, if it is cold.
+    /// The reference for a block, if it is cold.
     pub(in crate::storage) fn of(block: &Block) -> Option<ColdRecord> {
         let key = block.key();
-        let size = match block.form() {
-            Form::Plain(_) | Form::Entry(_) | Form::Large(_) => return None,
-            Form::ColdPlain(stub) => plain_size(key.len(), &stub.plain, stub.len),
-            Form::ColdEntry(stub) => encoded_size(key.len(), stub.len),
+        let size = match block.encoding() {
+            Encoding::Plain(_) | Encoding::Entry(_) | Encoding::Large(_) => return None,
+            Encoding::ColdPlain(stub) => plain_size(key.len(), &stub.plain, stub.len),
+            Encoding::ColdEntry(stub) => encoded_size(key.len(), stub.len),
         };
-        let place = block.place().expect("a cold key has a place");
-        Some(ColdRecord { key: key.to_vec(), place, size: HEADER_SIZE + size })
+        let position = block.position().expect("a cold key has a log position");
+        Some(ColdRecord { key: key.to_vec(), position, size: HEADER_SIZE + size })
     }
 }
 
-/// Whether a record that was read is the one that a cold block stands for.
-enum Match {
-    /// It is, or none is needed any more.
+/// Whether a loaded record matches the cold block.
+enum LoadCheck {
+    /// It matches, or the key is no longer cold.
     Done,
-    /// The key has changed or moved: look again.
+    /// The key has changed or moved: retry.
     Moved,
-    /// The log holds something else at that place.
-    Wrong,
+    /// The log has another record at that position.
+    Mismatch,
 }
 
-fn damaged() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "the log holds another record at that place")
+fn mismatch_error() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "the log has another record at that position")
 }
 
-/// Reads a cold record, which compaction may have moved forward a moment ago.
+/// Reads a cold record, which may be unwritten if compaction has just moved it.
 fn read(
     log: &Log,
     vnode: VnodeId,
     cold: &ColdRecord,
-    patience: Patience,
+    mode: ReadMode,
 ) -> io::Result<Option<Vec<u8>>> {
-    if !log.is_written(vnode, cold.place) {
-        if patience == Patience::Now {
+    if !log.is_written(vnode, cold.position) {
+        if mode == ReadMode::CachedOnly {
             return Ok(None);
         }
-        let mut commit = Commit::default();
-        log.note(vnode, &mut commit);
-        // Not held: where syncs fail it is the syncer that warms.
+        let mut commit = CommitPoint::default();
+        log.extend_commit(vnode, &mut commit);
+        // Write, but do not wait for durability: after a failed fsync, the sync thread itself loads
+        // keys.
         log.write_out(&commit).map_err(io::Error::other)?;
     }
-    match patience {
-        Patience::Now => log.read_now(vnode, cold.place, cold.size),
-        Patience::Wait => log.read(vnode, cold.place, cold.size).map(Some),
+    match mode {
+        ReadMode::CachedOnly => log.read_if_cached(vnode, cold.position, cold.size),
+        ReadMode::Blocking => log.read(vnode, cold.position, cold.size).map(Some),
     }
 }
 
 impl Store {
-    /// Makes a cold key hot.
-    pub fn warm(&self, vnode: VnodeId, key: &[u8], now: UnixMs, patience: Patience) -> Warmed {
+    /// Loads a cold key into memory.
+    pub fn load(&self, vnode: VnodeId, key: &[u8], now: UnixMs, mode: ReadMode) -> LoadOutcome {
         let mut missed = None;
         loop {
             let cold = self.read(vnode, now, |keys| keys.cold_record(key));
-            let (Some(cold), Some(log)) = (cold, self.log()) else { return Warmed::Done };
-            match read(log, vnode, &cold, patience) {
-                Ok(None) => return Warmed::WouldWait,
+            let (Some(cold), Some(log)) = (cold, self.log()) else { return LoadOutcome::Done };
+            match read(log, vnode, &cold, mode) {
+                Ok(None) => return LoadOutcome::WouldBlock,
                 Ok(Some(payload)) => {
-                    match self.write(vnode, now, |keys| keys.warm_with(&cold, &payload)) {
-                        Match::Done => return Warmed::Done,
-                        Match::Moved => {}
-                        Match::Wrong => return Warmed::Lost(damaged()),
+                    match self.write(vnode, now, |keys| keys.install_loaded(&cold, &payload)) {
+                        LoadCheck::Done => return LoadOutcome::Done,
+                        LoadCheck::Moved => {}
+                        LoadCheck::Mismatch => return LoadOutcome::Failed(mismatch_error()),
                     }
                 }
-                // Its segment went while we looked: the key has moved, or something is wrong.
+                // Its segment was removed meanwhile: the key has moved, or else the retry fails
+                // too.
                 Err(error)
-                    if error.kind() == io::ErrorKind::NotFound && missed != Some(cold.place) =>
+                    if error.kind() == io::ErrorKind::NotFound && missed != Some(cold.position) =>
                 {
-                    missed = Some(cold.place);
+                    missed = Some(cold.position);
                 }
-                Err(error) => return Warmed::Lost(error),
+                Err(error) => return LoadOutcome::Failed(error),
             }
         }
     }
 
-    /// The bytes of a record that was cold when it was looked for; the key stays as it is. Waits
-    /// for the disk.
+    /// Reads the record of a key that was cold when it was listed, without making it hot. Blocks on
+    /// disk I/O.
     ///
     /// # Errors
-    /// The disk's; `NotFound` if nothing is held of the key any more; `InvalidData` for damage.
+    /// A disk error; `NotFound` if the key is no longer stored; `InvalidData` for corruption.
     pub fn fetch(&self, vnode: VnodeId, cold: &ColdRecord) -> io::Result<Vec<u8>> {
         let log = self.log().ok_or(io::ErrorKind::NotFound)?;
         let mut cold = cold.clone();
         loop {
-            match read(log, vnode, &cold, Patience::Wait) {
+            match read(log, vnode, &cold, ReadMode::Blocking) {
                 Ok(Some(payload)) if record::decode_key(&payload) == Ok(&cold.key) => {
                     return Ok(payload);
                 }
-                Ok(_) => return Err(damaged()),
+                Ok(_) => return Err(mismatch_error()),
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 Err(_) => {}
             }
             let mut hot = bytes::BytesMut::new();
             let again = self.read(vnode, UnixMs(0), |keys| {
-                let block = keys.find(self.seed().key(&cold.key), &cold.key)?;
+                let block = keys.find(self.seed().hash_key(&cold.key), &cold.key)?;
                 record_of(block, &mut hot);
                 ColdRecord::of(block)
             });
             match again {
                 None if !hot.is_empty() => return Ok(hot.to_vec()),
-                Some(moved) if moved.place != cold.place => cold = moved,
+                Some(moved) if moved.position != cold.position => cold = moved,
                 _ => return Err(io::ErrorKind::NotFound.into()),
             }
         }
@@ -179,75 +181,75 @@ impl Store {
 
 impl VnodeRead<'_> {
     fn cold_record(&self, key: &[u8]) -> Option<ColdRecord> {
-        ColdRecord::of(self.find(self.seed.key(key), key)?)
+        ColdRecord::of(self.find(self.seed.hash_key(key), key)?)
     }
 }
 
-/// The block of an entry, in the form that its size asks for. `base` and `whole`: see
-/// [`Block::entry`].
+/// Builds the block for an entry, in the encoding that suits its size. For `base` and `no_deltas`,
+/// see [`Block::entry`].
 pub(super) fn block_of(
     seed: HashSeed,
     hash: u64,
     key: &[u8],
     mut entry: Entry,
-    base: Place,
-    whole: bool,
+    base: LogPosition,
+    no_deltas: bool,
 ) -> Block {
     if entry.is_large() {
-        entry.order_by(seed);
-        entry.keep_digest(seed, hash);
-        return Block::large(hash, key, Box::new(entry), base, whole);
+        entry.set_seed(seed);
+        entry.cache_digest(seed, hash);
+        return Block::large(hash, key, Box::new(entry), base, no_deltas);
     }
     let mut encoded = Vec::new();
     entry.encode(&mut encoded);
-    Block::entry(hash, key, &encoded, base, whole)
+    Block::entry(hash, key, &encoded, base, no_deltas)
 }
 
 impl VnodeWrite<'_> {
-    /// Makes a cold key hot and waits for the disk, while everybody else waits for the vnode.
-    pub(super) fn warm_held(&mut self, key: &[u8]) -> io::Result<()> {
+    /// Loads a cold key, blocking on disk I/O while holding the vnode's lock.
+    pub(super) fn load_locked(&mut self, key: &[u8]) -> io::Result<()> {
         let cold = self.read().cold_record(key);
         let (Some(cold), Some(log)) = (cold, self.store.log()) else { return Ok(()) };
-        let payload = read(log, self.journal.vnode, &cold, Patience::Wait)?;
-        match payload.map(|payload| self.warm_with(&cold, &payload)) {
-            Some(Match::Done) => Ok(()),
-            _ => Err(damaged()),
+        let payload = read(log, self.journal.vnode, &cold, ReadMode::Blocking)?;
+        match payload.map(|payload| self.install_loaded(&cold, &payload)) {
+            Some(LoadCheck::Done) => Ok(()),
+            _ => Err(mismatch_error()),
         }
     }
 
-    fn warm_with(&mut self, cold: &ColdRecord, payload: &[u8]) -> Match {
+    fn install_loaded(&mut self, cold: &ColdRecord, payload: &[u8]) -> LoadCheck {
         let (key, seed) = (&cold.key[..], self.seed());
-        let hash = seed.key(key);
+        let hash = seed.hash_key(key);
         let found = self.table.find_mut(hash, key);
         let Some(block) = found.filter(|block| block.is_cold()) else {
-            return Match::Done;
+            return LoadCheck::Done;
         };
-        let place = block.place().expect("a cold key has a place");
-        let warm = match (block.form(), record::decode_by(payload, seed)) {
-            (Form::ColdPlain(stub), Ok((named, Record::Plain(plain))))
+        let position = block.position().expect("a cold key has a log position");
+        let loaded = match (block.encoding(), record::decode_with_seed(payload, seed)) {
+            (Encoding::ColdPlain(stub), Ok((named, Record::Plain(plain))))
                 if named == key
                     && plain.dot == stub.plain.dot
                     && plain.value.bytes.len() == stub.len =>
             {
-                Block::plain(hash, key, &plain, Some(place))
+                Block::plain(hash, key, &plain, Some(position))
             }
-            (Form::ColdEntry(stub), Ok((named, Record::Whole(entry))))
+            (Encoding::ColdEntry(stub), Ok((named, Record::FullState(entry))))
                 if named == key && entry.state_digest(seed, hash) == stub.state_digest =>
             {
-                block_of(seed, hash, key, entry, place, true)
+                block_of(seed, hash, key, entry, position, true)
             }
-            _ if place != cold.place => return Match::Moved,
-            _ => return Match::Wrong,
+            _ if position != cold.position => return LoadCheck::Moved,
+            _ => return LoadCheck::Mismatch,
         };
-        let (cold, hot) = (block.footprint(), warm.footprint());
-        if let Form::Large(_) = warm.form() {
-            let old = Weight::of(seed, hash, block).stored;
-            self.vnode.resize_stored(old, Weight::of(seed, hash, &warm).stored);
+        let (cold, hot) = (block.footprint(), loaded.footprint());
+        if let Encoding::Large(_) = loaded.encoding() {
+            let old = BlockStats::of(seed, hash, block).stored;
+            self.vnode.resize_stored(old, BlockStats::of(seed, hash, &loaded).stored);
         }
-        *block = warm.freshly_warmed();
+        *block = loaded.mark_just_loaded();
         self.resize_blocks(cold, hot);
-        self.vnode.turn(false);
-        self.store.sweep.warmed.fetch_add(1, Ordering::Relaxed);
-        Match::Done
+        self.vnode.record_tier_change(false);
+        self.store.sweep.loaded.fetch_add(1, Ordering::Relaxed);
+        LoadCheck::Done
     }
 }

@@ -1,20 +1,20 @@
-//! What one block adds to its vnode's sums.
+//! Accounting: what one block contributes to its vnode's Merkle tree, counters and indexes.
 
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::time::{Dot, UnixMs};
-use crate::ring::database::{Database, cleared_by};
+use crate::ring::database::{Database, flush_marker_scope};
 use crate::storage::log::frame::HEADER_SIZE;
 use crate::value::entry::Entry;
-use crate::value::plain::Plain;
+use crate::value::plain::PlainString;
 use crate::value::record::{encoded_size, plain_size};
 
-use super::block::{Block, ColdEntry, Form};
+use super::block::{Block, ColdEntry, Encoding};
 use super::footprint::Footprint;
 
-/// What a block adds to its vnode's sums.
+/// A block's contribution to its vnode's Merkle tree, counters and indexes.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub(in crate::storage) struct Weight {
-    /// What stands in the tree for it.
+pub(in crate::storage) struct BlockStats {
+    /// Its digest in the Merkle tree.
     pub(in crate::storage) digest: Digest,
     /// Whether it holds a value, expired or not.
     pub(super) live: bool,
@@ -23,104 +23,104 @@ pub(in crate::storage) struct Weight {
     /// When its value expires.
     pub(super) expire_at: Option<UnixMs>,
     /// When the first field of its hash expires, or a little earlier.
-    pub(super) field_end: Option<UnixMs>,
-    /// What it takes of memory.
+    pub(super) field_expiry: Option<UnixMs>,
+    /// Its memory footprint.
     pub(in crate::storage) size: Footprint,
-    /// Bytes of a frame that holds its whole state.
+    /// Size of a State frame for it, in bytes.
     pub(in crate::storage) stored: usize,
-    /// Whether its value is in the log only.
+    /// Whether its value is only in the log.
     pub(super) cold: bool,
-    /// Whether a floor will leave less of it.
+    /// Whether it has tombstones or history for the GC watermark to purge.
     pub(super) has_history: bool,
-    /// Who wrote it.
-    pub(super) written: Written,
+    /// The last write of each of its actors.
+    pub(super) last_writes: LastWrites,
 }
 
-/// The last writes that are known of a key, by each of its authors.
+/// The last known write to a key by each of its actors.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::storage) enum Written {
-    Never,
-    By(Dot),
-    ByTwo(Dot, Dot),
-    /// By more, or by whom only the disk knows.
-    BySome,
+pub(in crate::storage) enum LastWrites {
+    Empty,
+    One(Dot),
+    Two(Dot, Dot),
+    /// More than two actors, or the causal context is only on disk.
+    Unknown,
 }
 
-impl Written {
-    fn of(entry: &Entry) -> Written {
+impl LastWrites {
+    fn of(entry: &Entry) -> LastWrites {
         let marks = entry.context().vector().iter().chain(entry.context().cloud());
-        marks.map(|mark| mark.dot).fold(Written::Never, |written, dot| match written {
-            Written::Never => Written::By(dot),
-            Written::By(one) if one.actor == dot.actor => Written::By(one.max(dot)),
-            Written::By(one) => Written::ByTwo(one, dot),
-            Written::ByTwo(one, other) if one.actor == dot.actor => {
-                Written::ByTwo(one.max(dot), other)
+        marks.map(|mark| mark.dot).fold(LastWrites::Empty, |last_writes, dot| match last_writes {
+            LastWrites::Empty => LastWrites::One(dot),
+            LastWrites::One(one) if one.actor == dot.actor => LastWrites::One(one.max(dot)),
+            LastWrites::One(one) => LastWrites::Two(one, dot),
+            LastWrites::Two(one, other) if one.actor == dot.actor => {
+                LastWrites::Two(one.max(dot), other)
             }
-            Written::ByTwo(one, other) if other.actor == dot.actor => {
-                Written::ByTwo(one, other.max(dot))
+            LastWrites::Two(one, other) if other.actor == dot.actor => {
+                LastWrites::Two(one, other.max(dot))
             }
-            Written::ByTwo(..) | Written::BySome => Written::BySome,
+            LastWrites::Two(..) | LastWrites::Unknown => LastWrites::Unknown,
         })
     }
 }
 
-impl Weight {
-    /// When the first of what it holds ends.
-    pub(super) fn first_end(&self) -> Option<UnixMs> {
-        first_of(self.expire_at, self.field_end)
+impl BlockStats {
+    /// The earliest expiry of the key or one of its fields.
+    pub(super) fn first_expiry(&self) -> Option<UnixMs> {
+        earliest(self.expire_at, self.field_expiry)
     }
 
-    /// Of no block.
-    pub(super) const NONE: Weight = Weight {
+    /// The statistics of a missing key.
+    pub(super) const NONE: BlockStats = BlockStats {
         digest: Digest::NONE,
         live: false,
         database: Database::FIRST,
         expire_at: None,
-        field_end: None,
-        size: Footprint { taken: 0, least: 0 },
+        field_expiry: None,
+        size: Footprint { bytes: 0, min_bytes: 0 },
         stored: 0,
         cold: false,
         has_history: false,
-        written: Written::Never,
+        last_writes: LastWrites::Empty,
     };
 
-    /// Of a plain string in `block`, whose value is stored in `len` bytes.
+    /// The statistics of a plain string in `block`, whose value is stored in `len` bytes.
     pub(in crate::storage) fn of_plain(
         seed: HashSeed,
         hash: u64,
         key: &[u8],
-        plain: &Plain<'_>,
+        plain: &PlainString<'_>,
         len: usize,
         block: &Block,
-    ) -> Weight {
-        let value = Weight::of_value(seed, hash, key, plain, len);
-        Weight { size: block.footprint(), cold: block.is_cold(), ..value }
+    ) -> BlockStats {
+        let value = BlockStats::of_value(seed, hash, key, plain, len);
+        BlockStats { size: block.footprint(), cold: block.is_cold(), ..value }
     }
 
-    /// The same without what the block takes: for a value that is put over another in its place.
+    /// The same without the block's footprint, for a value that is overwritten in place.
     #[inline]
     pub(super) fn of_value(
         seed: HashSeed,
         hash: u64,
         key: &[u8],
-        plain: &Plain<'_>,
+        plain: &PlainString<'_>,
         len: usize,
-    ) -> Weight {
-        Weight {
+    ) -> BlockStats {
+        BlockStats {
             digest: plain.digest(seed, hash),
             live: true,
             database: Database::of(key),
             expire_at: plain.expire_at,
-            field_end: None,
+            field_expiry: None,
             size: Footprint::default(),
             stored: HEADER_SIZE + plain_size(key.len(), plain, len),
             cold: false,
-            has_history: cleared_by(key).is_some(),
-            written: Written::By(plain.dot),
+            has_history: flush_marker_scope(key).is_some(),
+            last_writes: LastWrites::One(plain.dot),
         }
     }
 
-    /// Of an entry in `block`, which is encoded in `len` bytes.
+    /// The statistics of an entry in `block`, which is encoded in `len` bytes.
     pub(super) fn of_entry(
         seed: HashSeed,
         hash: u64,
@@ -128,74 +128,75 @@ impl Weight {
         entry: &Entry,
         len: usize,
         block: &Block,
-    ) -> Weight {
-        // At the epoch nothing has expired yet: whether there is a value at all.
+    ) -> BlockStats {
+        // At time zero nothing has expired, so this tells whether there is a value at all.
         let visible = entry.visible(UnixMs(0));
-        Weight {
+        BlockStats {
             digest: entry.digest(seed, hash),
             live: visible.is_some(),
             database: Database::of(key),
             expire_at: visible.and_then(|(_, expire_at)| expire_at),
-            field_end: entry.first_field_end(),
+            field_expiry: entry.first_field_expiry(),
             size: block.footprint(),
             stored: HEADER_SIZE + encoded_size(key.len(), len),
             cold: false,
-            has_history: entry.has_history() || cleared_by(key).is_some(),
-            written: Written::of(entry),
+            has_history: entry.has_collectable_history() || flush_marker_scope(key).is_some(),
+            last_writes: LastWrites::of(entry),
         }
     }
 
-    /// Of an entry in a large `block`.
+    /// The statistics of an entry in a large `block`.
     pub(super) fn of_large(
         seed: HashSeed,
         hash: u64,
         key: &[u8],
         entry: &Entry,
         block: &Block,
-    ) -> Weight {
-        Weight::of_entry(seed, hash, key, entry, entry.size(), block)
+    ) -> BlockStats {
+        BlockStats::of_entry(seed, hash, key, entry, entry.size(), block)
     }
 
-    fn of_cold_entry(key: &[u8], entry: &ColdEntry, block: &Block) -> Weight {
-        Weight {
+    fn of_cold_entry(key: &[u8], entry: &ColdEntry, block: &Block) -> BlockStats {
+        BlockStats {
             digest: entry.digest,
-            live: entry.shown,
+            live: entry.visible,
             database: Database::of(key),
             expire_at: entry.expire_at,
-            field_end: entry.field_end(),
+            field_expiry: entry.field_expiry(),
             size: block.footprint(),
             stored: HEADER_SIZE + encoded_size(key.len(), entry.len),
             cold: true,
-            has_history: !entry.alive || cleared_by(key).is_some(),
-            written: Written::BySome,
+            has_history: !entry.alive || flush_marker_scope(key).is_some(),
+            last_writes: LastWrites::Unknown,
         }
     }
 
-    /// Of `block`, whose key has this hash.
-    pub(in crate::storage) fn of(seed: HashSeed, hash: u64, block: &Block) -> Weight {
+    /// The statistics of `block`, whose key has this hash.
+    pub(in crate::storage) fn of(seed: HashSeed, hash: u64, block: &Block) -> BlockStats {
         let key = block.key();
-        match block.form() {
-            Form::Plain(plain) => {
-                Weight::of_plain(seed, hash, key, &plain, plain.value.bytes.len(), block)
+        match block.encoding() {
+            Encoding::Plain(plain) => {
+                BlockStats::of_plain(seed, hash, key, &plain, plain.value.bytes.len(), block)
             }
-            Form::ColdPlain(cold) => {
-                Weight::of_plain(seed, hash, key, &cold.plain, cold.len, block)
+            Encoding::ColdPlain(cold) => {
+                BlockStats::of_plain(seed, hash, key, &cold.plain, cold.len, block)
             }
-            Form::Entry(bytes) => {
-                Weight::of_entry(seed, hash, key, &decoded(bytes), bytes.len(), block)
+            Encoding::Entry(bytes) => {
+                BlockStats::of_entry(seed, hash, key, &decoded(bytes), bytes.len(), block)
             }
-            Form::Large(entry) => Weight::of_large(seed, hash, key, entry, block),
-            Form::ColdEntry(entry) => Weight::of_cold_entry(key, &entry, block),
+            Encoding::Large(entry) => BlockStats::of_large(seed, hash, key, entry, block),
+            Encoding::ColdEntry(entry) => BlockStats::of_cold_entry(key, &entry, block),
         }
     }
 }
 
-/// The earlier of two ends, where there are any.
-pub(super) fn first_of(one: Option<UnixMs>, other: Option<UnixMs>) -> Option<UnixMs> {
+/// The earlier of two optional expiry times.
+pub(super) fn earliest(one: Option<UnixMs>, other: Option<UnixMs>) -> Option<UnixMs> {
     one.into_iter().chain(other).min()
 }
 
-/// Memory is only damaged by a bug or a bad chip; going on would spread it.
+/// Decodes a stored entry, or panics: only a bug or faulty hardware corrupts memory, and continuing
+/// would spread the corruption.
 pub(super) fn decoded(bytes: &[u8]) -> Entry {
     Entry::decode(bytes).expect("a stored entry decodes")
 }

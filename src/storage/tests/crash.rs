@@ -1,9 +1,9 @@
-//! The power fails at every write and at every sync, before it and after it; a small segment is cut
-//! at every byte, and each of its bits is flipped.
+//! Crash tests: the power fails before and after every write and every fsync; a small log is
+//! truncated at every byte, and each of its bits is flipped.
 //!
-//! A lane is one order of changes, so all that may be left of it is a prefix of them: nothing that
-//! was held is missing, and nothing in the middle. What memory holds afterwards is worked out a
-//! second time, from the frames that are left, by a model that knows only what frames mean.
+//! A lane is one sequence of changes, so what survives must be a prefix of it that includes
+//! everything committed. The recovered state is also computed independently from the surviving
+//! frames, by a model that knows only what frames mean.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,49 +14,49 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 
-use crate::base::fsync::Fsync;
+use crate::base::fsync::FsyncPolicy;
 use crate::base::hash::Digest;
 use crate::base::id::{Actor, Boot, NodeId, VnodeId};
 use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::storage::life::Past;
-use crate::storage::load::{self, Progress, Report, recover};
+use crate::storage::life::LastShutdown;
+use crate::storage::load::{self, RecoveryProgress, RecoveryReport, recover};
 use crate::storage::log::disk::Disk;
-use crate::storage::log::frame::Kind;
-use crate::storage::log::scan::{Home, Piece, Scan};
-use crate::storage::log::segment::{lane_folder, segment_name, segment_number};
-use crate::storage::log::sim_disk::{Cut, SimDisk};
-use crate::storage::log::{Commit, Layout, Log, Options};
+use crate::storage::log::frame::FrameKind;
+use crate::storage::log::scan::{FrameScanner, LaneIdentity, ScanItem};
+use crate::storage::log::segment::{lane_dir, segment_name, segment_number};
+use crate::storage::log::sim_disk::{PowerCut, SimDisk};
+use crate::storage::log::{CommitPoint, Log, LogLayout, Options};
 use crate::storage::store::Store;
-use crate::storage::store::merging::Merged;
-use crate::value::change::{Change, Expire};
+use crate::storage::store::merging::MergeOutcome;
+use crate::value::change::{Expire, Mutation};
 use crate::value::entry::Entry;
-use crate::value::packed::Packed;
-use crate::value::plain::Plain;
-use crate::value::record::{self, Record, encode_plain, encode_whole};
+use crate::value::packed::PackedBytes;
+use crate::value::plain::PlainString;
+use crate::value::record::{self, Record, encode_full_state, encode_plain};
 
 use super::recovery::{CLEAN, CRASHED, KILLED, LAYOUT, State, change, state_of, store};
 
-/// So that segments are rolled.
+/// Small, so that segments are rolled.
 const SEGMENT_SIZE: u32 = 500;
 
-/// Often enough for syncs by the clock to come in between.
-const BEAT: Duration = Duration::from_millis(2);
+/// Short enough for periodic fsyncs to interleave with the workload.
+const TICK: Duration = Duration::from_millis(2);
 
-/// Changes of the workload, and after how many of them all is synced.
+/// Number of changes in the workload; `SYNC_EVERY` is how many are made between syncs.
 const CHANGES: u32 = 48;
 const SYNC_EVERY: u32 = 16;
 
-fn folder() -> PathBuf {
+fn log_dir() -> PathBuf {
     PathBuf::from("/data/log")
 }
 
-fn open(disk: &SimDisk, fsync: Fsync) -> io::Result<Arc<Log>> {
+fn open(disk: &SimDisk, fsync: FsyncPolicy) -> io::Result<Arc<Log>> {
     let options = Options { segment_size: SEGMENT_SIZE, fsync };
-    Log::open_with_beat(Arc::new(disk.clone()), folder(), LAYOUT, options, BEAT)
+    Log::open_with_tick(Arc::new(disk.clone()), log_dir(), LAYOUT, options, TICK)
 }
 
-/// All that the vnodes of a lane hold, in short.
-type Moment = Vec<Digest>;
+/// A digest of each vnode of a lane.
+type LaneDigests = Vec<Digest>;
 
 fn digest_of(store: &Store, vnode: VnodeId) -> Digest {
     store.read(vnode, UnixMs(0), |keys| {
@@ -66,129 +66,138 @@ fn digest_of(store: &Store, vnode: VnodeId) -> Digest {
     })
 }
 
-fn moment_of(store: &Store, lane: u16) -> Moment {
+fn lane_digests(store: &Store, lane: u16) -> LaneDigests {
     let vnodes = (lane..LAYOUT.vnodes).step_by(LAYOUT.lanes.into());
     vnodes.map(|vnode| digest_of(store, VnodeId(vnode))).collect()
 }
 
-/// What a workload came to before the power failed.
+/// What a workload did before the power failed.
 #[derive(Default)]
 struct History {
-    /// The moments of each lane, one after the other.
-    lanes: Vec<Vec<Moment>>,
-    /// The last moment of each lane that must survive the process, and the machine.
+    /// The successive states of each lane.
+    lanes: Vec<Vec<LaneDigests>>,
+    /// Per lane, the last state that must survive a process crash; `durable` is the same for a
+    /// power loss.
     written: Vec<usize>,
     durable: Vec<usize>,
 }
 
 impl History {
     fn begin(store: &Store) -> History {
-        let lanes = (0..LAYOUT.lanes).map(|lane| vec![moment_of(store, lane)]).collect();
+        let lanes = (0..LAYOUT.lanes).map(|lane| vec![lane_digests(store, lane)]).collect();
         let none = vec![0; LAYOUT.lanes.into()];
         History { lanes, written: none.clone(), durable: none }
     }
 
-    /// Takes note of one change in `vnodes`, which lie in one lane.
-    fn note(&mut self, store: &Store, vnodes: &[VnodeId]) {
-        let moments = &mut self.lanes[usize::from(vnodes[0].0 % LAYOUT.lanes)];
-        let mut now = moments[moments.len() - 1].clone();
+    /// Records one change to `vnodes`, which share a lane.
+    fn record(&mut self, store: &Store, vnodes: &[VnodeId]) {
+        let states = &mut self.lanes[usize::from(vnodes[0].0 % LAYOUT.lanes)];
+        let mut now = states[states.len() - 1].clone();
         for &vnode in vnodes {
             now[usize::from(vnode.0 / LAYOUT.lanes)] = digest_of(store, vnode);
         }
-        moments.push(now);
+        states.push(now);
     }
 
     fn newest(&self) -> Vec<usize> {
-        self.lanes.iter().map(|moments| moments.len() - 1).collect()
+        self.lanes.iter().map(|states| states.len() - 1).collect()
     }
 }
 
-/// Two vnodes, of one lane or of two.
+/// Two vnodes, in the same lane or in different ones.
 fn pair(number: u32, is_one_lane: bool) -> [VnodeId; 2] {
     let first = number as u16 % (LAYOUT.vnodes - LAYOUT.lanes);
     [first, first + if is_one_lane { LAYOUT.lanes } else { 1 }].map(VnodeId)
 }
 
-/// Changes several keys of two vnodes as one unit, some of them twice: of one lane, or every other time of two.
-/// The vnodes are the answer.
-fn change_together(store: &Store, number: u32) -> [VnodeId; 2] {
+/// Changes several keys of two vnodes in one transaction, some of them twice. The vnodes alternate
+/// between one lane and two. Returns the vnodes.
+fn change_in_txn(store: &Store, number: u32) -> [VnodeId; 2] {
     let vnodes = pair(number, number.is_multiple_of(2));
-    store.unit(&vnodes, UnixMs(1_000 + u64::from(number)), |unit| {
+    store.txn(&vnodes, UnixMs(1_000 + u64::from(number)), |txn| {
         for step in 0..5 {
             let home = vnodes[step % 2];
             let mut names = (0..).map(|nth| format!("{}:{nth}", step % 3).into_bytes());
             let key = names.find(|key| store.vnode_of(key) == home).unwrap();
             let value = format!("{number} {step}").into_bytes();
             let change = match (number / 7 + step as u32) % 4 {
-                0 => Change::Delete,
-                1 => Change::Expire(Some(UnixMs(1 << 40))),
-                _ => Change::Put { value: Cow::Owned(value), expire: Expire::Clear },
+                0 => Mutation::Delete,
+                1 => Mutation::Expire(Some(UnixMs(1 << 40))),
+                _ => Mutation::Put { value: Cow::Owned(value), expire: Expire::Clear },
             };
-            let mut keys = unit.keys_with(&key).unwrap();
-            // What is not there may be refused.
+            let mut keys = txn.write_key(&key).unwrap();
+            // A change to a missing key may be rejected.
             let _ = keys.apply(&key, &change, Actor::new(NodeId(1), Boot(1)), &mut BytesMut::new());
         }
     });
     vnodes
 }
 
-/// Joins a record that is written ahead of its lock, and changes a key of another vnode with it. The vnodes are
-/// the answer.
-fn change_ahead(store: &Store, number: u32) -> [VnodeId; 2] {
+/// Merges a prewritten record, and changes a key of another vnode in the same transaction. Returns
+/// the vnodes.
+fn change_prewritten(store: &Store, number: u32) -> [VnodeId; 2] {
     let vnodes = pair(number, number % 16 == 2);
     let [vnode, other] = if number.is_multiple_of(3) { vnodes } else { [vnodes[1], vnodes[0]] };
     let (key, value) = (format!("ahead {}", number % 3), vec![number as u8; 200]);
     let dot = Dot::new(Hlc::at(UnixMs(2_000 + u64::from(number))), Actor::new(NodeId(2), Boot(1)));
-    let plain = Plain { dot, n: 1, expire_at: None, value: Packed::raw(&value) };
+    let plain = PlainString { dot, n: 1, expire_at: None, value: PackedBytes::raw(&value) };
     let mut bytes = BytesMut::new();
     encode_plain(&mut bytes, key.as_bytes(), &plain);
-    let ahead = store.write_ahead(vnode, &bytes);
-    let merged = store.unit_ahead(&vnodes, UnixMs(1_000), ahead, |unit| {
-        let mut keys = unit.change(vnode).unwrap();
+    let prewritten = store.prewrite(vnode, &bytes);
+    let merged = store.txn_prewritten(&vnodes, UnixMs(1_000), prewritten, |txn| {
+        let mut keys = txn.write_vnode(vnode).unwrap();
         let merged = keys.merge(key.as_bytes(), &Record::Plain(plain), &bytes);
-        let change = Change::Put { value: Cow::Owned(vec![number as u8]), expire: Expire::Clear };
+        let change = Mutation::Put { value: Cow::Owned(vec![number as u8]), expire: Expire::Clear };
         let actor = Actor::new(NodeId(1), Boot(1));
-        unit.change(other).unwrap().apply(b"behind", &change, actor, &mut BytesMut::new()).unwrap();
+        txn.write_vnode(other)
+            .unwrap()
+            .apply(b"behind", &change, actor, &mut BytesMut::new())
+            .unwrap();
         merged
     });
-    assert_eq!(merged, Merged::Done);
+    assert_eq!(merged, MergeOutcome::Done);
     vnodes
 }
 
-/// Starts on what `disk` holds, and changes this and that until it is done or the power fails.
-fn live(disk: &SimDisk, fsync: Fsync, first: u32, history: &mut History) -> io::Result<()> {
+/// Recovers from `disk`, and makes changes until the workload is done or the power fails.
+fn run_workload(
+    disk: &SimDisk,
+    fsync: FsyncPolicy,
+    first: u32,
+    history: &mut History,
+) -> io::Result<()> {
     let log = open(disk, fsync)?;
     let store = store(Some(&log));
-    let report = recover(&log, &store, CLEAN, &Progress::default())?;
-    store.replayed();
+    let report = recover(&log, &store, CLEAN, &RecoveryProgress::default())?;
+    store.finish_replay();
     *history = History::begin(&store);
-    log.begin(report.hlc_max.max(Hlc(1 << 24)))?;
-    let mut commit = Commit::default();
+    log.start(report.hlc_max.max(Hlc(1 << 24)))?;
+    let mut commit = CommitPoint::default();
     for number in first..first + CHANGES {
         let vnode = VnodeId(number as u16 % LAYOUT.vnodes);
         change(&store, number);
-        history.note(&store, &[vnode]);
-        log.note(vnode, &mut commit);
-        let mut note = |vnodes: [VnodeId; 2], history: &mut History| {
+        history.record(&store, &[vnode]);
+        log.extend_commit(vnode, &mut commit);
+        let mut record = |vnodes: [VnodeId; 2], history: &mut History| {
             match store.is_one_lane(&vnodes) {
-                true => history.note(&store, &vnodes),
-                false => vnodes.iter().for_each(|&vnode| history.note(&store, &[vnode])),
+                true => history.record(&store, &vnodes),
+                false => vnodes.iter().for_each(|&vnode| history.record(&store, &[vnode])),
             }
-            vnodes.iter().for_each(|&vnode| log.note(vnode, &mut commit));
+            vnodes.iter().for_each(|&vnode| log.extend_commit(vnode, &mut commit));
         };
         if number % 7 == 4 {
-            note(change_together(&store, number), history);
+            record(change_in_txn(&store, number), history);
         }
         if number % 8 == 2 {
-            note(change_ahead(&store, number), history);
+            record(change_prewritten(&store, number), history);
         }
         // Batches of one, two and three.
         if number % 6 == 0 || number % 6 == 3 || number % 6 == 5 {
             let asked = history.newest();
-            log.hold_blocking(&commit).map_err(io::Error::other)?;
+            log.wait_committed_blocking(&commit).map_err(io::Error::other)?;
             commit.clear();
             history.written.clone_from(&asked);
-            if fsync == Fsync::Always {
+            if fsync == FsyncPolicy::Always {
                 history.durable = asked;
             }
         }
@@ -201,28 +210,29 @@ fn live(disk: &SimDisk, fsync: Fsync, first: u32, history: &mut History) -> io::
     Ok(())
 }
 
-/// What the frames in the files say, by a model of its own.
+/// The state that the frames on disk describe, computed by an independent model.
 fn surviving(disk: &SimDisk) -> State {
     let mut model: BTreeMap<VnodeId, BTreeMap<Vec<u8>, Entry>> = BTreeMap::new();
     for lane in 0..LAYOUT.lanes {
-        let folder = folder().join(lane_folder(lane));
+        let dir = log_dir().join(lane_dir(lane));
         let mut numbers: Vec<u32> =
-            disk.list(&folder).unwrap().iter().filter_map(|name| segment_number(name)).collect();
+            disk.list(&dir).unwrap().iter().filter_map(|name| segment_number(name)).collect();
         numbers.sort_unstable();
         for number in numbers {
-            let bytes = disk.bytes(&folder.join(segment_name(number))).unwrap();
-            let home = Home { layout: LAYOUT, lane };
-            let mut scan = Scan::new(home, bytes.len() as u64, |offset, buffer: &mut [u8]| {
-                let rest = &bytes[offset as usize..];
-                let count = rest.len().min(buffer.len());
-                buffer[..count].copy_from_slice(&rest[..count]);
-                Ok(count)
-            });
+            let bytes = disk.bytes(&dir.join(segment_name(number))).unwrap();
+            let home = LaneIdentity { layout: LAYOUT, lane };
+            let mut scan =
+                FrameScanner::new(home, bytes.len() as u64, |offset, buffer: &mut [u8]| {
+                    let rest = &bytes[offset as usize..];
+                    let count = rest.len().min(buffer.len());
+                    buffer[..count].copy_from_slice(&rest[..count]);
+                    Ok(count)
+                });
             loop {
                 match scan.next(|_| true).unwrap() {
-                    Piece::End => break,
-                    Piece::Damaged { range, .. } => panic!("{range:?} is left in {number}"),
-                    Piece::Frame { header, payload, .. } => {
+                    ScanItem::End => break,
+                    ScanItem::Corrupt { range, .. } => panic!("{range:?} is left in {number}"),
+                    ScanItem::Frame { header, payload, .. } => {
                         apply(model.entry(header.vnode).or_default(), header.kind, payload);
                     }
                 }
@@ -232,7 +242,7 @@ fn surviving(disk: &SimDisk) -> State {
     let held = |keys: BTreeMap<Vec<u8>, Entry>| -> BTreeMap<Vec<u8>, Vec<u8>> {
         let encode = |(key, entry): (Vec<u8>, Entry)| {
             let mut out = BytesMut::new();
-            encode_whole(&mut out, &key, &entry);
+            encode_full_state(&mut out, &key, &entry);
             (key, out.to_vec())
         };
         keys.into_iter().map(encode).collect()
@@ -241,49 +251,54 @@ fn surviving(disk: &SimDisk) -> State {
     all.filter(|(_, keys)| !keys.is_empty()).collect()
 }
 
-fn apply(keys: &mut BTreeMap<Vec<u8>, Entry>, kind: Kind, payload: &[u8]) {
+fn apply(keys: &mut BTreeMap<Vec<u8>, Entry>, kind: FrameKind, payload: &[u8]) {
     match kind {
-        Kind::Mark | Kind::Floor => {}
-        Kind::Gone if payload.is_empty() => keys.clear(),
-        Kind::Gone => drop(keys.remove(payload)),
-        Kind::State | Kind::Join => {
+        FrameKind::Mark | FrameKind::GcWatermark => {}
+        FrameKind::Gone if payload.is_empty() => keys.clear(),
+        FrameKind::Gone => drop(keys.remove(payload)),
+        FrameKind::State | FrameKind::Join => {
             let (key, record) = record::decode(payload).unwrap();
             let entry = keys.entry(key.to_vec()).or_default();
-            if kind == Kind::State {
+            if kind == FrameKind::State {
                 *entry = Entry::new();
             }
-            record.join_into(entry);
+            record.merge_into(entry);
         }
     }
 }
 
-/// The same, whether written as an entry or in the plain form.
+/// Normalizes plain records to entries.
 fn canonical(state: State) -> State {
     let plain = |(key, bytes): (Vec<u8>, Vec<u8>)| {
         let (_, record) = record::decode(&bytes).unwrap();
         let mut entry = Entry::new();
-        record.join_into(&mut entry);
+        record.merge_into(&mut entry);
         let mut out = BytesMut::new();
-        encode_whole(&mut out, &key, &entry);
+        encode_full_state(&mut out, &key, &entry);
         (key, out.to_vec())
     };
     state.into_iter().map(|(vnode, keys)| (vnode, keys.into_iter().map(plain).collect())).collect()
 }
 
-/// Recovers, and holds what is there against what must be.
-fn check(disk: &SimDisk, history: &History, past: Past, what: &str) -> Report {
-    let log = open(disk, Fsync::No).unwrap();
+/// Recovers, and checks the result against the history.
+fn check(
+    disk: &SimDisk,
+    history: &History,
+    last_shutdown: LastShutdown,
+    what: &str,
+) -> RecoveryReport {
+    let log = open(disk, FsyncPolicy::No).unwrap();
     let store = store(Some(&log));
-    let report = recover(&log, &store, past, &Progress::default()).unwrap();
-    assert_eq!(report.damages, [], "{what}");
+    let report = recover(&log, &store, last_shutdown, &RecoveryProgress::default()).unwrap();
+    assert_eq!(report.corruptions, [], "{what}");
     let state = canonical(state_of(&store));
     assert_eq!(state, surviving(disk), "{what}: not what the frames say");
-    let held = if past == KILLED { &history.written } else { &history.durable };
-    for (lane, moments) in (0..LAYOUT.lanes).zip(&history.lanes) {
-        let found = moment_of(&store, lane);
-        let at = moments.iter().rposition(|moment| *moment == found);
+    let held = if last_shutdown == KILLED { &history.written } else { &history.durable };
+    for (lane, states) in (0..LAYOUT.lanes).zip(&history.lanes) {
+        let found = lane_digests(&store, lane);
+        let at = states.iter().rposition(|moment| *moment == found);
         let least = held[usize::from(lane)];
-        assert!(at.is_some(), "{what}: lane {lane} is at no moment of its history");
+        assert!(at.is_some(), "{what}: lane {lane} is in no state of its history");
         assert!(at >= Some(least), "{what}: lane {lane} is at {at:?} and held {least}");
     }
     report
@@ -296,17 +311,17 @@ fn check_recovery(disk: &SimDisk, history: &History, seed: u64, what: &str) -> u
         let mut reached = false;
         let (writes, syncs) = (disk.writes() + step, disk.syncs() + step);
         for cut in [
-            Cut::BeforeWrite(writes),
-            Cut::AfterWrite(writes),
-            Cut::BeforeSync(syncs),
-            Cut::AfterSync(syncs),
+            PowerCut::BeforeWrite(writes),
+            PowerCut::AfterWrite(writes),
+            PowerCut::BeforeSync(syncs),
+            PowerCut::AfterSync(syncs),
         ] {
             let again = disk.fork();
             again.cut_at(cut);
-            let begun = open(&again, Fsync::No).and_then(|log| {
+            let begun = open(&again, FsyncPolicy::No).and_then(|log| {
                 let store = store(Some(&log));
-                let report = recover(&log, &store, CRASHED, &Progress::default())?;
-                log.begin(report.hlc_max)
+                let report = recover(&log, &store, CRASHED, &RecoveryProgress::default())?;
+                log.start(report.hlc_max)
             });
             reached |= again.is_off();
             cuts += u64::from(again.is_off());
@@ -321,45 +336,45 @@ fn check_recovery(disk: &SimDisk, history: &History, seed: u64, what: &str) -> u
     cuts
 }
 
-/// What was tried.
+/// Counts of the crash points and outcomes that were tested.
 #[derive(Debug, Default)]
-struct Tried {
+struct CrashStats {
     writes: u64,
     syncs: u64,
-    fates: u64,
+    outcomes: u64,
     torn: u64,
     during_recovery: u64,
 }
 
-fn crash_everywhere(fsync: Fsync) -> Tried {
-    // An earlier life, ended by a kill, is there already.
+fn crash_everywhere(fsync: FsyncPolicy) -> CrashStats {
+    // Start from the log of an earlier process that was killed.
     let begun = SimDisk::default();
-    live(&begun, fsync, 0, &mut History::default()).unwrap();
+    run_workload(&begun, fsync, 0, &mut History::default()).unwrap();
     begun.process_kill();
-    let mut tried = Tried::default();
+    let mut tried = CrashStats::default();
     for step in 1.. {
         let mut reached = false;
         let (writes, syncs) = (begun.writes() + step, begun.syncs() + step);
         for cut in [
-            Cut::BeforeWrite(writes),
-            Cut::AfterWrite(writes),
-            Cut::BeforeSync(syncs),
-            Cut::AfterSync(syncs),
+            PowerCut::BeforeWrite(writes),
+            PowerCut::AfterWrite(writes),
+            PowerCut::BeforeSync(syncs),
+            PowerCut::AfterSync(syncs),
         ] {
             let disk = begun.fork();
             disk.cut_at(cut);
             let mut history = History::default();
-            let ended = live(&disk, fsync, CHANGES, &mut history);
+            let ended = run_workload(&disk, fsync, CHANGES, &mut history);
             assert!(ended.is_ok() || disk.is_off(), "{cut:?}: {ended:?}");
             if !disk.is_off() {
                 continue;
             }
             reached = true;
             match cut {
-                Cut::BeforeWrite(_) | Cut::AfterWrite(_) => tried.writes += 1,
-                Cut::BeforeSync(_) | Cut::AfterSync(_) => tried.syncs += 1,
+                PowerCut::BeforeWrite(_) | PowerCut::AfterWrite(_) => tried.writes += 1,
+                PowerCut::BeforeSync(_) | PowerCut::AfterSync(_) => tried.syncs += 1,
             }
-            try_fates(&disk, &history, step, &format!("{fsync:?}, {cut:?}"), &mut tried);
+            check_outcomes(&disk, &history, step, &format!("{fsync:?}, {cut:?}"), &mut tried);
         }
         if !reached {
             break;
@@ -368,8 +383,14 @@ fn crash_everywhere(fsync: Fsync) -> Tried {
     tried
 }
 
-/// The power has failed: what may have become of the disk, and of the process alone.
-fn try_fates(disk: &SimDisk, history: &History, step: u64, what: &str, tried: &mut Tried) {
+/// Checks the possible outcomes of a crash: a process kill alone, and several power losses.
+fn check_outcomes(
+    disk: &SimDisk,
+    history: &History,
+    step: u64,
+    what: &str,
+    tried: &mut CrashStats,
+) {
     if history.lanes.is_empty() {
         // The power failed before anything was read.
         return;
@@ -377,9 +398,9 @@ fn try_fates(disk: &SimDisk, history: &History, step: u64, what: &str, tried: &m
     let killed = disk.fork();
     killed.process_kill();
     let report = check(&killed, history, KILLED, &format!("{what}, killed"));
-    // Of a unit only that may be written which went ahead.
-    let is_empty = |cut: &load::Cut| cut.at == 0 || cut.frames == 0;
-    assert!(report.cut.iter().all(is_empty), "{what}: {report:?}");
+    // Of a transaction, only the prewritten frame may have been written.
+    let is_empty = |cut: &load::TornTail| cut.at == 0 || cut.frames == 0;
+    assert!(report.torn_tails.iter().all(is_empty), "{what}: {report:?}");
     let forgetful = disk.fork();
     forgetful.power_cut_prefix(0);
     check(&forgetful, history, CRASHED, &format!("{what}, all forgotten"));
@@ -388,53 +409,53 @@ fn try_fates(disk: &SimDisk, history: &History, step: u64, what: &str, tried: &m
         torn.power_cut(seed);
         let before = torn.fork();
         let report = check(&torn, history, CRASHED, &format!("{what}, torn by {seed}"));
-        if !report.cut.is_empty() {
+        if !report.torn_tails.is_empty() {
             tried.torn += 1;
             if tried.torn % 16 == 1 {
                 tried.during_recovery += check_recovery(&before, history, seed, what);
             }
         }
     }
-    tried.fates += 4;
+    tried.outcomes += 4;
 }
 
 #[test]
-fn with_always_all_that_was_acknowledged_survives_every_power_cut() {
-    let tried = crash_everywhere(Fsync::Always);
+fn fsync_always_keeps_acknowledged_writes_across_power_cuts() {
+    let tried = crash_everywhere(FsyncPolicy::Always);
     println!("always: {tried:?}");
     assert!(tried.writes > 80 && tried.syncs > 80 && tried.torn > 20, "{tried:?}");
     assert!(tried.during_recovery > 20, "{tried:?}");
 }
 
 #[test]
-fn with_everysec_all_up_to_the_last_sync_survives_every_power_cut() {
-    let tried = crash_everywhere(Fsync::Everysec);
+fn fsync_everysec_keeps_synced_writes_across_power_cuts() {
+    let tried = crash_everywhere(FsyncPolicy::Everysec);
     println!("everysec: {tried:?}");
     assert!(tried.writes > 80 && tried.syncs > 20 && tried.torn > 20, "{tried:?}");
     assert!(tried.during_recovery > 20, "{tried:?}");
 }
 
-// ---- cut at every byte, every bit flipped ----------------------------------------------------------
+// ---- truncation at every byte, and every bit flipped ----
 
-/// One lane, so that all damage is in sight of all vnodes.
-const SMALL: Layout = Layout { vnodes: 2, lanes: 1, cluster: 77 };
+/// One lane, so that any corruption can affect all vnodes.
+const SMALL: LogLayout = LogLayout { vnodes: 2, lanes: 1, cluster: 77 };
 
 fn small(disk: &SimDisk) -> (Arc<Log>, Store) {
-    let options = Options { segment_size: 220, fsync: Fsync::Always };
-    let log = Log::open_with_beat(Arc::new(disk.clone()), folder(), SMALL, options, BEAT).unwrap();
+    let options = Options { segment_size: 220, fsync: FsyncPolicy::Always };
+    let log = Log::open_with_tick(Arc::new(disk.clone()), log_dir(), SMALL, options, TICK).unwrap();
     let store = Store::with_log(SMALL.vnodes, super::recovery::SEED, log.clone());
-    store.set_sole(VnodeId(1), true);
+    store.set_only_replica(VnodeId(1), true);
     (log, store)
 }
 
 /// The records of a vnode's keys.
-type Held = BTreeMap<Vec<u8>, Vec<u8>>;
+type VnodeRecords = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// All that each of two vnodes ever held, oldest first.
-type Moments = [Vec<Held>; 2];
+/// All successive states of two vnodes, oldest first.
+type VnodeHistories = [Vec<VnodeRecords>; 2];
 
 /// What each of two vnodes holds.
-fn small_state(store: &Store) -> [Held; 2] {
+fn small_state(store: &Store) -> [VnodeRecords; 2] {
     [0, 1].map(|vnode| {
         let mut keys = BTreeMap::new();
         store.read(VnodeId(vnode), UnixMs(0), |vnode| {
@@ -447,17 +468,17 @@ fn small_state(store: &Store) -> [Held; 2] {
 }
 
 /// A log of a few segments, and all states of its vnodes, oldest first.
-fn small_log() -> (SimDisk, Moments) {
+fn small_log() -> (SimDisk, VnodeHistories) {
     let disk = SimDisk::default();
     let (log, store) = small(&disk);
-    log.begin(Hlc(1 << 24)).unwrap();
+    log.start(Hlc(1 << 24)).unwrap();
     let mut states = small_state(&store).map(|state| vec![state]);
     for number in [24, 25, 3, 8, 9, 40, 41, 27, 28, 33, 34, 56, 57, 12, 13] {
         super::recovery::change_in(&store, VnodeId(number as u16 % 2), number);
-        let mut commit = Commit::default();
-        log.note(VnodeId(0), &mut commit);
-        log.note(VnodeId(1), &mut commit);
-        log.hold_blocking(&commit).unwrap();
+        let mut commit = CommitPoint::default();
+        log.extend_commit(VnodeId(0), &mut commit);
+        log.extend_commit(VnodeId(1), &mut commit);
+        log.wait_committed_blocking(&commit).unwrap();
         for (states, now) in states.iter_mut().zip(small_state(&store)) {
             states.push(now);
         }
@@ -467,21 +488,29 @@ fn small_log() -> (SimDisk, Moments) {
     (disk, states)
 }
 
-/// Recovers a log that somebody has spoilt. What is not reported must be as it was; after a cut
-/// tail, as it once was.
-fn check_spoilt(disk: &SimDisk, states: &Moments, past: Past, what: &str) -> Report {
+/// Recovers a corrupted log. A vnode that is not reported must be intact, or at an earlier state if
+/// a tail was truncated.
+fn check_corrupted(
+    disk: &SimDisk,
+    states: &VnodeHistories,
+    last_shutdown: LastShutdown,
+    what: &str,
+) -> RecoveryReport {
     let (log, store) = small(disk);
-    let report = recover(&log, &store, past, &Progress::default()).unwrap();
+    let report = recover(&log, &store, last_shutdown, &RecoveryProgress::default()).unwrap();
     for (vnode, (found, states)) in small_state(&store).iter().zip(states).enumerate() {
         if report.damaged.contains(&VnodeId(vnode as u16)) {
-            assert!(!report.damages.is_empty(), "{what}");
+            assert!(!report.corruptions.is_empty(), "{what}");
             continue;
         }
         let at = states.iter().rposition(|state| state == found);
         assert!(at.is_some(), "{what}: vnode {vnode} was never like this: {report:?}");
         let is_newest = states.last() == Some(found);
-        let is_told = !report.cut.is_empty() && past != CLEAN;
-        assert!(is_newest || is_told, "{what}: vnode {vnode} is old, and nobody says so");
+        let is_reported = !report.torn_tails.is_empty() && last_shutdown != CLEAN;
+        assert!(
+            is_newest || is_reported,
+            "{what}: vnode {vnode} is stale, and that is not reported"
+        );
     }
     report
 }
@@ -499,7 +528,7 @@ fn len(disk: &SimDisk, path: &Path) -> u64 {
 }
 
 #[test]
-fn every_flipped_bit_is_found_and_said() {
+fn every_bit_flip_is_reported() {
     let (disk, states) = small_log();
     let paths = small_segments(&disk);
     let mut tried = 0;
@@ -507,15 +536,15 @@ fn every_flipped_bit_is_found_and_said() {
     // The first, one in the middle, and the last.
     for path in [&paths[0], &paths[paths.len() - 2], &paths[paths.len() - 1]] {
         for bit in 0..len(&disk, path) * 8 {
-            // The pasts take turns: each bit of each byte would be dear in all three.
-            let past = [CLEAN, KILLED, CRASHED][(bit / 8 + bit % 8) as usize % 3];
-            let what = format!("{}, bit {bit}, {past:?}", path.display());
-            let spoilt = disk.fork();
-            spoilt.flip(path, bit);
-            let report = check_spoilt(&spoilt, &states, past, &what);
-            // A lane's own notes may be lost without a vnode's loss.
-            let is_said = !report.damaged.is_empty() || !report.cut.is_empty();
-            seen.insert((is_said, report.cut.is_empty()));
+            // Rotate through the shutdown kinds: testing every bit with all three would be slow.
+            let last_shutdown = [CLEAN, KILLED, CRASHED][(bit / 8 + bit % 8) as usize % 3];
+            let what = format!("{}, bit {bit}, {last_shutdown:?}", path.display());
+            let corrupted = disk.fork();
+            corrupted.flip(path, bit);
+            let report = check_corrupted(&corrupted, &states, last_shutdown, &what);
+            // A mark may be lost without affecting any vnode.
+            let is_reported = !report.damaged.is_empty() || !report.torn_tails.is_empty();
+            seen.insert((is_reported, report.torn_tails.is_empty()));
             tried += 1;
         }
     }
@@ -525,23 +554,23 @@ fn every_flipped_bit_is_found_and_said() {
 }
 
 #[test]
-fn every_cut_is_found_and_said() {
+fn every_truncation_is_reported() {
     let (disk, states) = small_log();
     let paths = small_segments(&disk);
     let mut tried = 0;
     for path in &paths {
         let bytes = disk.bytes(path).unwrap();
         for end in 0..bytes.len() {
-            for past in [CLEAN, KILLED, CRASHED] {
-                let what = format!("{}, cut at {end}, {past:?}", path.display());
-                let spoilt = disk.fork();
-                spoilt.set_bytes(path, &bytes[..end]);
+            for last_shutdown in [CLEAN, KILLED, CRASHED] {
+                let what = format!("{}, cut at {end}, {last_shutdown:?}", path.display());
+                let corrupted = disk.fork();
+                corrupted.set_bytes(path, &bytes[..end]);
                 let is_last = path == &paths[paths.len() - 1];
-                if is_last && past != CLEAN {
-                    check_shortened(&spoilt, &states, past, &what);
+                if is_last && last_shutdown != CLEAN {
+                    check_shortened(&corrupted, &states, last_shutdown, &what);
                 } else {
-                    let report = check_spoilt(&spoilt, &states, past, &what);
-                    assert!(!report.damaged.is_empty() || !report.cut.is_empty(), "{what}");
+                    let report = check_corrupted(&corrupted, &states, last_shutdown, &what);
+                    assert!(!report.damaged.is_empty() || !report.torn_tails.is_empty(), "{what}");
                 }
                 tried += 1;
             }
@@ -551,11 +580,16 @@ fn every_cut_is_found_and_said() {
     assert!(tried > 2_000, "{tried}");
 }
 
-/// A last segment that is shorter after a crash is what a crash leaves: the state is an older one.
-fn check_shortened(disk: &SimDisk, states: &Moments, past: Past, what: &str) {
+/// After a crash, a shortened last segment is normal: the result is an earlier state.
+fn check_shortened(
+    disk: &SimDisk,
+    states: &VnodeHistories,
+    last_shutdown: LastShutdown,
+    what: &str,
+) {
     let (log, store) = small(disk);
-    let report = recover(&log, &store, past, &Progress::default()).unwrap();
-    assert!(report.damages.is_empty(), "{what}: {report:?}");
+    let report = recover(&log, &store, last_shutdown, &RecoveryProgress::default()).unwrap();
+    assert!(report.corruptions.is_empty(), "{what}: {report:?}");
     for (found, states) in small_state(&store).iter().zip(states) {
         assert!(states.contains(found), "{what}: never like this");
     }

@@ -1,4 +1,4 @@
-//! What is gone under a vnode's floor is forgotten for good: over restarts, and while the log is compacted.
+//! Keys purged below a vnode's GC watermark stay deleted across restarts and compaction.
 
 use std::sync::Arc;
 
@@ -8,97 +8,103 @@ use proptest::prelude::*;
 use crate::base::id::{Actor, Boot, NodeId, VnodeId};
 use crate::base::time::Hlc;
 use crate::ring::database::Database;
-use crate::storage::compaction::compaction_tests::{LAYOUT, NOW, Rig, SOLE, folder};
+use crate::storage::compaction::compaction_tests::{
+    LAYOUT, NOW, StoreFixture, UNREPLICATED, log_dir,
+};
 use crate::storage::log::sim_disk::SimDisk;
-use crate::value::change::Change;
+use crate::value::change::Mutation;
 
-/// Above all that is written here.
-const FLOOR: Hlc = Hlc((NOW.0 + 4_096) << 16);
+/// Above all writes in these tests.
+const WATERMARK: Hlc = Hlc((NOW.0 + 4_096) << 16);
 
-fn raise_floors(rig: &Rig, floor: Hlc) -> usize {
-    let mut forgotten = 0;
+fn raise_watermarks(rig: &StoreFixture, watermark: Hlc) -> usize {
+    let mut purged = 0;
     for vnode in (0..LAYOUT.vnodes).map(VnodeId) {
         rig.store.write(vnode, NOW, |keys| {
-            keys.raise_floor(floor);
-            while let (some, true) = keys.forget_gone() {
-                forgotten += some;
+            keys.raise_watermark(watermark);
+            while let (some, true) = keys.purge_tombstones() {
+                purged += some;
             }
-            forgotten += keys.forget_gone().0;
+            purged += keys.purge_tombstones().0;
         });
     }
-    forgotten
+    purged
 }
 
 /// FLUSHALL, or FLUSHDB of a database.
-fn clear(rig: &Rig, which: Option<Database>) {
-    for vnode in (0..LAYOUT.vnodes).map(VnodeId).filter(|vnode| *vnode != SOLE) {
+fn clear(rig: &StoreFixture, scope: Option<Database>) {
+    for vnode in (0..LAYOUT.vnodes).map(VnodeId).filter(|vnode| *vnode != UNREPLICATED) {
         let (actor, mut out) = (Actor::new(NodeId(1), Boot(1)), BytesMut::new());
-        rig.store.write(vnode, NOW, |keys| keys.clear_database(which, actor, &mut out));
+        rig.store.write(vnode, NOW, |keys| keys.clear_database(scope, actor, &mut out));
     }
 }
 
 #[test]
-fn a_floor_is_read_again_and_moved_with_what_lives() {
+fn watermark_survives_restart_and_compaction() {
     let disk = SimDisk::default();
-    let mut rig = Rig::open(Arc::new(disk.clone()), folder()).unwrap();
+    let mut rig = StoreFixture::open(Arc::new(disk.clone()), log_dir()).unwrap();
     for key in 0..60 {
         rig.put(&format!("key:{key}"), "some value");
     }
     for key in 0..50 {
-        rig.apply(format!("key:{key}").as_bytes(), &Change::Delete);
+        rig.apply(format!("key:{key}").as_bytes(), &Mutation::Delete);
     }
     let held = rig.state().len();
-    raise_floors(&rig, FLOOR);
+    raise_watermarks(&rig, WATERMARK);
     let left = rig.state();
     assert!(held > 50 && left.len() == 10, "{held}, then {}", left.len());
     for _ in 0..2 {
         rig.log.close().unwrap();
-        rig = Rig::open(Arc::new(disk.clone()), folder()).unwrap();
-        raise_floors(&rig, Hlc::ZERO);
+        rig = StoreFixture::open(Arc::new(disk.clone()), log_dir()).unwrap();
+        raise_watermarks(&rig, Hlc::ZERO);
         assert_eq!(rig.state(), left);
-        let floors = (0..LAYOUT.vnodes).map(|vnode| rig.store.floor_of(VnodeId(vnode)));
-        assert!(floors.filter(|floor| *floor == FLOOR).count() > 4, "the log has them");
-        assert!(rig.shared.ask());
+        let watermarks = (0..LAYOUT.vnodes).map(|vnode| rig.store.gc_watermark(VnodeId(vnode)));
+        assert!(
+            watermarks.filter(|watermark| *watermark == WATERMARK).count() > 4,
+            "the log has them"
+        );
+        assert!(rig.shared.request());
         rig.run();
     }
 }
 
-/// Of what was removed under a floor that others have told it, a node has no record that could say so again.
+/// A node has no tombstones for the deletes below a watermark that it adopted from peers.
 #[test]
-fn a_floor_that_was_regained_is_in_the_log_at_once() {
+fn restored_watermark_is_logged_at_once() {
     let disk = SimDisk::default();
-    let rig = Rig::open(Arc::new(disk.clone()), folder()).unwrap();
-    rig.store.write(VnodeId(1), NOW, |keys| keys.regain_floor(FLOOR));
+    let rig = StoreFixture::open(Arc::new(disk.clone()), log_dir()).unwrap();
+    rig.store.write(VnodeId(1), NOW, |keys| keys.restore_watermark(WATERMARK));
     rig.log.close().unwrap();
-    let rig = Rig::open(Arc::new(disk), folder()).unwrap();
-    assert_eq!([0, 1].map(|vnode| rig.store.floor_of(VnodeId(vnode))), [Hlc::ZERO, FLOOR]);
+    let rig = StoreFixture::open(Arc::new(disk), log_dir()).unwrap();
+    assert_eq!([0, 1].map(|vnode| rig.store.gc_watermark(VnodeId(vnode))), [Hlc::ZERO, WATERMARK]);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Whatever was written, deleted and compacted between floors: what a restart brings back is what was there.
+    /// For any writes, deletes and compactions between watermarks, a restart restores exactly the
+    /// previous state.
     #[test]
-    fn nothing_comes_back_from_the_log(seed in any::<u64>(), floors in 1usize..5, clears in 0usize..6) {
+    fn purged_keys_are_not_resurrected_by_replay(seed in any::<u64>(), watermarks in 1usize..5, clears in 0usize..6) {
         let disk = SimDisk::default();
-        let mut rig = Rig::open(Arc::new(disk.clone()), folder()).unwrap();
-        for nth in 0..floors {
-            rig.live_a_little(seed.wrapping_add(nth as u64), 80);
+        let mut rig = StoreFixture::open(Arc::new(disk.clone()), log_dir()).unwrap();
+        for nth in 0..watermarks {
+            rig.write_random_ops(seed.wrapping_add(nth as u64), 80);
             if nth == clears {
                 clear(&rig, None);
-                rig.live_a_little(seed.wrapping_sub(nth as u64), 20);
+                rig.write_random_ops(seed.wrapping_sub(nth as u64), 20);
             } else {
-                raise_floors(&rig, FLOOR);
+                raise_watermarks(&rig, WATERMARK);
             }
             if nth % 2 == 1 {
-                prop_assert!(rig.shared.ask());
+                prop_assert!(rig.shared.request());
                 rig.run();
             }
         }
         let before = rig.state();
         rig.log.close().unwrap();
-        let rig = Rig::open(Arc::new(disk), folder()).unwrap();
-        raise_floors(&rig, Hlc::ZERO);
+        let rig = StoreFixture::open(Arc::new(disk), log_dir()).unwrap();
+        raise_watermarks(&rig, Hlc::ZERO);
         prop_assert_eq!(rig.state(), before);
     }
 }

@@ -1,4 +1,4 @@
-//! Tests that take several folders of the engine together.
+//! Tests that span several modules of the storage engine.
 
 mod cooling;
 mod crash;

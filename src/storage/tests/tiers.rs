@@ -1,5 +1,6 @@
-//! Memory, log and what is cold against a store that never heard of a log: whatever is done,
-//! both hold and answer the same, and every prefix of the frames gives what was held then.
+//! Compares a store with a log and cold values against a purely in-memory one. After any operations
+//! both have the same state and give the same answers, and every prefix of the log reproduces the
+//! state at that point.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,29 +10,29 @@ use bytes::BytesMut;
 use proptest::prelude::*;
 use tempfile::TempDir;
 
-use crate::anti_entropy::tree::Tree;
-use crate::base::fsync::Fsync;
+use crate::anti_entropy::tree::MerkleTree;
+use crate::base::fsync::FsyncPolicy;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::{Actor, Boot, NodeId, VnodeId};
 use crate::base::time::{Hlc, UnixMs};
-use crate::storage::compaction::lost::Walk;
+use crate::storage::compaction::lost::FrameReader;
 use crate::storage::load::replay::KeyFrame;
 use crate::storage::log::disk::RealDisk;
-use crate::storage::log::frame::{HEADER_SIZE, Kind};
-use crate::storage::log::place::Place;
-use crate::storage::log::segment::HEAD_SIZE;
-use crate::storage::log::syncer::Lost;
-use crate::storage::log::{Commit, Layout, Log, Options};
+use crate::storage::log::frame::{FrameKind, HEADER_SIZE};
+use crate::storage::log::place::LogPosition;
+use crate::storage::log::segment::SEGMENT_HEADER_SIZE;
+use crate::storage::log::syncer::LostRange;
+use crate::storage::log::{CommitPoint, Log, LogLayout, Options};
 use crate::storage::store::Store;
-use crate::storage::store::block::Form;
+use crate::storage::store::block::Encoding;
 use crate::storage::store::footprint::Footprint;
-use crate::storage::store::merging::Merged;
-use crate::storage::store::warming::{Patience, Tier, Warmed};
-use crate::storage::store::weight::Weight;
-use crate::value::change::{Amount, Change, Edit, Expire, Seen as WriteSeen};
+use crate::storage::store::merging::MergeOutcome;
+use crate::storage::store::warming::{LoadOutcome, ReadMode, Tier};
+use crate::storage::store::weight::BlockStats;
+use crate::value::change::{Amount, ContextWrite as WriteSeen, Edit, Expire, Mutation};
 use crate::value::entry::Entry;
 use crate::value::record::{self, Record};
-use crate::value::view::{Body, Kind as ValueKind, Views};
+use crate::value::view::{KeyReader, ValueKind, ViewValue};
 
 const VNODE: VnodeId = VnodeId(1);
 const SEED: HashSeed = HashSeed(7);
@@ -60,15 +61,15 @@ enum Write {
     Delete,
     Count(i8),
     Expire(Option<u64>),
-    /// Of a collection: of the type that is there, or of this one.
+    /// Edits a collection: of the existing type, or else of `kind`.
     Edit {
         kind: ValueKind,
         from: u16,
         count: u16,
         removes: bool,
     },
-    /// By a client that has seen all of the key, or nothing; without a size it deletes.
-    Seen {
+    /// A write by a client that has seen all of the key or nothing. Without a size it is a delete.
+    WithContext {
         all: bool,
         size: Option<usize>,
     },
@@ -76,29 +77,30 @@ enum Write {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Here.
+    /// A local write.
     Write(u8, Write),
-    /// At the other replica, whose records may be delivered later.
-    Elsewhere(u8, Write),
-    /// One of its records comes.
+    /// A write at the other replica, whose record may be delivered later.
+    WriteRemote(u8, Write),
+    /// Delivers one of the other replica's records.
     Deliver(usize),
-    /// All it holds of a key comes.
+    /// Delivers the other replica's full state of a key.
     DeliverWhole(u8),
-    /// One of ours goes there.
+    /// Delivers one of our records to the other replica.
     Share(usize),
     Collect(u8),
     Wait(u64),
-    Look(u8),
-    /// Everything that can be cooled is, or no new block is located from here on.
-    Cool {
+    Read(u8),
+    /// Spills everything that can be spilled. `located` says whether new blocks store their
+    /// position from then on.
+    Spill {
         located: bool,
     },
-    Warm(u8),
-    /// The oldest frames are compacted away.
+    Load(u8),
+    /// Compacts the oldest frames away.
     Compact(usize),
-    /// All since these frames was lost in a failed sync.
+    /// A failed fsync loses everything from this frame on.
     Lose(usize),
-    /// If the vnode is sole.
+    /// Clears the vnode, if this is its only replica.
     Clear,
 }
 
@@ -112,7 +114,7 @@ fn write() -> impl Strategy<Value = Write> {
         2 => any::<i8>().prop_map(Write::Count),
         2 => proptest::option::of(1u64..50).prop_map(Write::Expire),
         2 => (any::<bool>(), proptest::option::of(0usize..300))
-            .prop_map(|(all, size)| Write::Seen { all, size }),
+            .prop_map(|(all, size)| Write::WithContext { all, size }),
         4 => (0usize..4, 0u16..300, prop_oneof![1u16..4, 1u16..300], any::<bool>())
             .prop_map(|(kind, from, count, removes)| {
                 Write::Edit { kind: COLLECTIONS[kind], from, count, removes }
@@ -123,51 +125,51 @@ fn write() -> impl Strategy<Value = Write> {
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         8 => (0..KEYS, write()).prop_map(|(key, write)| Step::Write(key, write)),
-        4 => (0..KEYS, write()).prop_map(|(key, write)| Step::Elsewhere(key, write)),
+        4 => (0..KEYS, write()).prop_map(|(key, write)| Step::WriteRemote(key, write)),
         3 => any::<usize>().prop_map(Step::Deliver),
         1 => (0..KEYS).prop_map(Step::DeliverWhole),
         1 => any::<usize>().prop_map(Step::Share),
         1 => (0..KEYS).prop_map(Step::Collect),
         1 => (1u64..30).prop_map(Step::Wait),
-        1 => (0..KEYS).prop_map(Step::Look),
-        4 => any::<bool>().prop_map(|located| Step::Cool { located }),
-        1 => (0..KEYS).prop_map(Step::Warm),
+        1 => (0..KEYS).prop_map(Step::Read),
+        4 => any::<bool>().prop_map(|located| Step::Spill { located }),
+        1 => (0..KEYS).prop_map(Step::Load),
         1 => (1usize..40).prop_map(Step::Compact),
         1 => (0usize..40).prop_map(Step::Lose),
         1 => Just(Step::Clear),
     ]
 }
 
-fn open(folder: &TempDir) -> Arc<Log> {
-    let layout = Layout { vnodes: 2, lanes: 1, cluster: 7 };
-    let options = Options { segment_size: 1 << 16, fsync: Fsync::No };
-    let log = Log::open(Arc::new(RealDisk), folder.path().to_owned(), layout, options).unwrap();
-    log.begin(Hlc::ZERO).unwrap();
+fn open(dir: &TempDir) -> Arc<Log> {
+    let layout = LogLayout { vnodes: 2, lanes: 1, cluster: 7 };
+    let options = Options { segment_size: 1 << 16, fsync: FsyncPolicy::No };
+    let log = Log::open(Arc::new(RealDisk), dir.path().to_owned(), layout, options).unwrap();
+    log.start(Hlc::ZERO).unwrap();
     log
 }
 
 fn write_out(log: &Log) {
-    let mut commit = Commit::default();
-    log.note(VNODE, &mut commit);
-    log.hold_blocking(&commit).unwrap();
+    let mut commit = CommitPoint::default();
+    log.extend_commit(VNODE, &mut commit);
+    log.wait_committed_blocking(&commit).unwrap();
 }
 
 struct Frame {
-    place: Place,
-    kind: Kind,
+    place: LogPosition,
+    kind: FrameKind,
     payload: Vec<u8>,
 }
 
 impl Frame {
     fn key(&self) -> Option<&[u8]> {
         match self.kind {
-            Kind::Gone => Some(&self.payload[..]).filter(|key| !key.is_empty()),
+            FrameKind::Gone => Some(&self.payload[..]).filter(|key| !key.is_empty()),
             _ => Some(record::decode_key(&self.payload).unwrap()),
         }
     }
 
     fn of_key(&self) -> Option<KeyFrame<'_>> {
-        KeyFrame::of(self.kind, self.place, &self.payload, |key| SEED.key(key))
+        KeyFrame::of(self.kind, self.place, &self.payload, |key| SEED.hash_key(key))
     }
 }
 
@@ -178,10 +180,10 @@ fn frames(log: &Log) -> Vec<Frame> {
         if log.read_range(0, number, 0, &mut [0]).is_err() {
             return frames;
         }
-        let mut walk = Walk::new(log, 0, number, HEAD_SIZE);
-        while let Some((header, place, payload)) = walk.step(u32::MAX) {
+        let mut reader = FrameReader::new(log, 0, number, SEGMENT_HEADER_SIZE);
+        while let Some((header, position, payload)) = reader.next_frame(u32::MAX) {
             assert_eq!(header.vnode, VNODE);
-            frames.push(Frame { place, kind: header.kind, payload: payload.to_vec() });
+            frames.push(Frame { place: position, kind: header.kind, payload: payload.to_vec() });
         }
     }
     unreachable!()
@@ -195,20 +197,20 @@ fn read<T>(
     store.read(VNODE, UnixMs(now), look)
 }
 
-/// Records by key, compared by what they say.
+/// Records by key, compared by their decoded content.
 #[derive(Clone, Debug)]
-struct Held(BTreeMap<Vec<u8>, Vec<u8>>);
+struct StoredRecords(BTreeMap<Vec<u8>, Vec<u8>>);
 
-impl PartialEq for Held {
-    fn eq(&self, other: &Held) -> bool {
-        let said = |bytes| record::decode(bytes).unwrap();
+impl PartialEq for StoredRecords {
+    fn eq(&self, other: &StoredRecords) -> bool {
+        let decode = |bytes| record::decode(bytes).unwrap();
         self.0.keys().eq(other.0.keys())
-            && self.0.values().zip(other.0.values()).all(|(a, b)| a == b || said(a) == said(b))
+            && self.0.values().zip(other.0.values()).all(|(a, b)| a == b || decode(a) == decode(b))
     }
 }
 
-/// All that is held.
-fn held(store: &Store) -> Held {
+/// All stored records.
+fn stored_records(store: &Store) -> StoredRecords {
     let mut held = BTreeMap::new();
     let cold = read(store, 0, |keys| {
         keys.records(|_| true, |key, record| drop(held.insert(key.to_vec(), record.to_vec())))
@@ -216,43 +218,43 @@ fn held(store: &Store) -> Held {
     for cold in cold {
         held.insert(cold.key.clone(), store.fetch(VNODE, &cold).unwrap());
     }
-    // An entry that has the plain form may be kept as an entry after a replay.
+    // After a replay, a value with the plain form may be stored as an entry.
     for bytes in held.values_mut() {
         let came = std::mem::take(bytes);
         let (key, record) = record::decode(&came).unwrap();
         let mut entry = Entry::new();
-        record.join_into(&mut entry);
+        record.merge_into(&mut entry);
         match entry.as_plain() {
             Some(plain) => record::encode_plain(bytes, key, &plain),
             None => *bytes = came,
         }
     }
-    Held(held)
+    StoredRecords(held)
 }
 
-/// What one looks at without any value.
+/// What can be observed of a key without its value.
 #[derive(PartialEq, Debug)]
-struct Seen {
+struct KeyMetadata {
     digest: Digest,
-    shown: Option<(crate::value::view::Kind, Option<UnixMs>, Option<usize>)>,
+    shown: Option<(crate::value::view::ValueKind, Option<UnixMs>, Option<usize>)>,
 }
 
-fn seen(store: &Store, key: &[u8], now: u64) -> Seen {
+fn metadata_of(store: &Store, key: &[u8], now: u64) -> KeyMetadata {
     read(store, now, |keys| {
         let view = keys.view(key);
         let shown = view.as_ref().map(|v| (v.kind, v.expire_at, v.string_len().ok()));
         assert!(keys.missing().is_empty(), "nothing was asked for");
-        let cold = matches!(view.as_ref().map(|view| &view.body), Some(Body::Cold { .. }));
+        let cold = matches!(view.as_ref().map(|view| &view.value), Some(ViewValue::Cold { .. }));
         if cold {
             let view = view.unwrap();
             match view.kind {
                 ValueKind::String => assert_eq!(view.string().as_deref(), Ok(&b""[..])),
-                kind => assert!(view.fields(kind).unwrap().is_empty()),
+                kind => assert!(view.collection(kind).unwrap().is_empty()),
             }
             assert_eq!(keys.missing()[..], [key.to_vec()]);
             assert_eq!(keys.tier(key), Tier::Cold);
         }
-        Seen { digest: keys.state_digest(key), shown }
+        KeyMetadata { digest: keys.state_digest(key), shown }
     })
 }
 
@@ -263,7 +265,7 @@ fn sorted(mut keys: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
 
 fn check_same(ours: &Store, model: &Store, now: u64) {
     for key in (0..KEYS).map(name) {
-        assert_eq!(seen(ours, &key, now), seen(model, &key, now), "{key:?}");
+        assert_eq!(metadata_of(ours, &key, now), metadata_of(model, &key, now), "{key:?}");
     }
     let lists = |store: &Store| {
         read(store, now, |keys| {
@@ -273,56 +275,58 @@ fn check_same(ours: &Store, model: &Store, now: u64) {
             });
             assert!(keys.missing().is_empty(), "a scan reads no value");
             scanned.sort_by(|a, b| a.0.cmp(&b.0));
-            (scanned, sorted(keys.live_keys()), keys.held())
+            (scanned, sorted(keys.live_keys()), keys.key_count())
         })
     };
     assert_eq!(lists(ours), lists(model));
     let counts = |store: &Store| {
         let counts = store.counts(VNODE);
-        (counts.live, counts.expiring, counts.held)
+        (counts.live, counts.expiring, counts.key_count)
     };
     assert_eq!(counts(ours), counts(model));
     let buckets = |store: &Store| store.tree(VNODE, |tree| *tree.buckets());
     assert!(buckets(ours) == buckets(model));
-    assert_eq!(held(ours), held(model));
+    assert_eq!(stored_records(ours), stored_records(model));
 }
 
-/// The sums that a store keeps, by a walk over its blocks.
+/// Checks a store's counters against a scan of its blocks.
 fn check_sums(store: &Store) {
-    let (mut size, mut stored, mut cold, mut tree) = (Footprint::default(), 0, 0, Tree::new());
+    let (mut size, mut stored, mut cold, mut tree) =
+        (Footprint::default(), 0, 0, MerkleTree::new());
     let mut inexact = 0;
-    let frames = held(store).0;
+    let frames = stored_records(store).0;
     let table = store.table_to_read(VNODE);
     for block in table.table().blocks() {
-        let hash = SEED.key(block.key());
-        let weight = Weight::of(SEED, hash, block);
+        let hash = SEED.hash_key(block.key());
+        let stats = BlockStats::of(SEED, hash, block);
         size = size.plus(block.footprint());
-        stored += weight.stored as u64;
-        // What a large one would take is known about, but not to the byte.
-        if let Form::Large(entry) = block.form() {
+        stored += stats.stored as u64;
+        // The frame size of a large entry is only an estimate.
+        if let Encoding::Large(entry) = block.encoding() {
             let mut record = Vec::new();
-            record::encode_whole(&mut record, block.key(), entry);
+            record::encode_full_state(&mut record, block.key(), entry);
             let exact = (HEADER_SIZE + record.len()) as i64;
-            // Dots are told from each leaf, but from the first one in a record.
-            assert!((exact - weight.stored as i64).abs() < 64 + exact / 3);
-            inexact += weight.stored as i64 - exact;
+            // Dots are encoded relative to each leaf in memory, but relative to the first one in a
+            // record.
+            assert!((exact - stats.stored as i64).abs() < 64 + exact / 3);
+            inexact += stats.stored as i64 - exact;
         }
-        // Its State in the log may have been written from other leaves than those that cooled.
-        if matches!(block.form(), Form::ColdEntry(_))
-            && let Ok((_, Record::Whole(entry))) = record::decode(&frames[block.key()])
+        // Its State frame may have been written from other leaves than those that were spilled.
+        if matches!(block.encoding(), Encoding::ColdEntry(_))
+            && let Ok((_, Record::FullState(entry))) = record::decode(&frames[block.key()])
             && entry.is_large()
         {
             let exact = (HEADER_SIZE + frames[block.key()].len()) as i64;
-            assert!((exact - weight.stored as i64).abs() < exact / 50);
-            inexact += weight.stored as i64 - exact;
+            assert!((exact - stats.stored as i64).abs() < exact / 50);
+            inexact += stats.stored as i64 - exact;
         }
         cold += usize::from(block.is_cold());
-        tree.add(hash, weight.digest);
+        tree.add(hash, stats.digest);
     }
     let tables = table.table().size();
     drop(table);
-    assert_eq!((store.memory(), store.table_memory()), (size.taken, tables));
-    assert_eq!(store.least(), size.least + tables);
+    assert_eq!((store.memory(), store.table_memory()), (size.bytes, tables));
+    assert_eq!(store.min_memory(), size.min_bytes + tables);
     assert_eq!(store.stored(|_| true), stored);
     assert_eq!(store.counts(VNODE).cold, cold);
     store.tree(VNODE, |kept| assert_eq!(kept.root(), tree.root()));
@@ -330,7 +334,7 @@ fn check_sums(store: &Store) {
     assert_eq!(stored as i64 - inexact, frames as i64);
 }
 
-/// Invariant L, and that what is live is known to be.
+/// Checks invariant L, and that live frames are recognized as live.
 fn check_log(store: &Store, frames: &[Frame]) {
     let mut newest: BTreeMap<&[u8], (&Frame, Option<&Frame>)> = BTreeMap::new();
     for frame in frames {
@@ -340,8 +344,8 @@ fn check_log(store: &Store, frames: &[Frame]) {
                 let (last, state) = newest.entry(key).or_insert((frame, None));
                 *last = frame;
                 match frame.kind {
-                    Kind::State => *state = Some(frame),
-                    Kind::Gone => *state = None,
+                    FrameKind::State => *state = Some(frame),
+                    FrameKind::Gone => *state = None,
                     _ => {}
                 }
             }
@@ -354,25 +358,25 @@ fn check_log(store: &Store, frames: &[Frame]) {
     let table = store.table_to_read(VNODE);
     let mut states = Vec::new();
     for block in table.table().blocks() {
-        let &(last, state) = newest.get(block.key()).expect("what is held is in the log");
-        let state = state.expect("a Join stands on a State");
+        let &(last, state) = newest.get(block.key()).expect("every stored key is in the log");
+        let state = state.expect("a Join frame follows a State frame");
         states.push(state);
-        let place = block.place();
-        match block.form() {
-            Form::Plain(plain) => {
+        let position = block.position();
+        match block.encoding() {
+            Encoding::Plain(plain) => {
                 let mut record = Vec::new();
                 record::encode_plain(&mut record, block.key(), &plain);
-                assert_eq!((last.kind, &last.payload), (Kind::State, &record));
-                assert!(place.is_none_or(|place| place == last.place));
+                assert_eq!((last.kind, &last.payload), (FrameKind::State, &record));
+                assert!(position.is_none_or(|position| position == last.place));
             }
-            Form::Entry(_) | Form::Large(_) => {
-                assert!(place.unwrap() <= state.place);
-                if block.is_whole() {
-                    assert_eq!((last.kind, Some(last.place)), (Kind::State, place));
+            Encoding::Entry(_) | Encoding::Large(_) => {
+                assert!(position.unwrap() <= state.place);
+                if block.has_no_deltas() {
+                    assert_eq!((last.kind, Some(last.place)), (FrameKind::State, position));
                 }
             }
-            Form::ColdPlain(_) | Form::ColdEntry(_) => {
-                assert_eq!((last.kind, Some(last.place)), (Kind::State, place));
+            Encoding::ColdPlain(_) | Encoding::ColdEntry(_) => {
+                assert_eq!((last.kind, Some(last.place)), (FrameKind::State, position));
             }
         }
     }
@@ -380,9 +384,9 @@ fn check_log(store: &Store, frames: &[Frame]) {
     assert!(states.into_iter().all(live));
 }
 
-fn replay(frames: &[Frame], sole: bool, located: bool) -> Store {
+fn replay(frames: &[Frame], is_only_replica: bool, located: bool) -> Store {
     let store = Store::new(2, SEED);
-    store.set_sole(VNODE, sole);
+    store.set_only_replica(VNODE, is_only_replica);
     store.set_budget(if located { PLENTY } else { 0 });
     store.write(VNODE, UnixMs(0), |keys| {
         for frame in frames {
@@ -392,51 +396,53 @@ fn replay(frames: &[Frame], sole: bool, located: bool) -> Store {
     store
 }
 
-/// A store with a log, one without, and another replica.
-struct World {
+/// A store with a log, a model without one, and another replica.
+struct TierHarness {
     ours: Store,
     model: Store,
     other: Store,
     now: u64,
-    sole: bool,
-    /// Records of the other replica, and ours.
+    is_only_replica: bool,
+    /// The other replica's records; `sent` has ours.
     theirs: Vec<BytesMut>,
     sent: Vec<BytesMut>,
-    /// How many of the oldest frames are compacted away.
-    gone: usize,
+    /// How many of the oldest frames have been compacted away.
+    compacted: usize,
 }
 
-impl World {
-    fn new(log: Arc<Log>, sole: bool) -> World {
+impl TierHarness {
+    fn new(log: Arc<Log>, is_only_replica: bool) -> TierHarness {
         let ours = Store::with_log(2, SEED, log);
         let model = Store::new(2, SEED);
-        ours.set_sole(VNODE, sole);
-        model.set_sole(VNODE, sole);
+        ours.set_only_replica(VNODE, is_only_replica);
+        model.set_only_replica(VNODE, is_only_replica);
         let other = Store::new(2, SEED);
         let (theirs, sent) = (Vec::new(), Vec::new());
-        World { ours, model, other, now: 1_000, sole, theirs, sent, gone: 0 }
+        TierHarness { ours, model, other, now: 1_000, is_only_replica, theirs, sent, compacted: 0 }
     }
 
     fn log(&self) -> &Log {
         self.ours.log().unwrap()
     }
 
-    /// What that asks for of a key, as `there` has it.
-    fn change(&self, there: &Store, key: u8, write: &Write) -> Change<'static> {
+    /// The change that `write` makes to a key, given its state in `there`.
+    fn change(&self, there: &Store, key: u8, write: &Write) -> Mutation<'static> {
         let value = |size: usize| {
             let bytes = (0..size).map(|at| (at / 7) as u8 ^ key ^ self.now as u8);
             Cow::Owned(bytes.collect::<Vec<u8>>())
         };
         let end = |after: u64| UnixMs(self.now + after);
         match write {
-            Write::Put { size, expire } => Change::Put {
+            Write::Put { size, expire } => Mutation::Put {
                 value: value(*size),
                 expire: expire.map_or(Expire::Clear, |after| Expire::At(end(after))),
             },
-            Write::PutKeeping { size } => Change::Put { value: value(*size), expire: Expire::Keep },
-            Write::Delete => Change::Delete,
-            Write::Count(by) => Change::Increment(Amount::Int(i128::from(*by))),
-            Write::Expire(after) => Change::Expire(after.map(end)),
+            Write::PutKeeping { size } => {
+                Mutation::Put { value: value(*size), expire: Expire::Keep }
+            }
+            Write::Delete => Mutation::Delete,
+            Write::Count(by) => Mutation::Increment(Amount::Int(i128::from(*by))),
+            Write::Expire(after) => Mutation::Expire(after.map(end)),
             Write::Edit { kind, from, count, removes } => {
                 let now = UnixMs(self.now);
                 let there = there.read(VNODE, now, |keys| keys.view(&name(key)).map(|v| v.kind));
@@ -444,7 +450,7 @@ impl World {
                 let field = |nth: u16| format!("field {nth}").into_bytes();
                 let edits = (*from..from + count).map(|nth| match (kind, removes) {
                     (ValueKind::List, true) => {
-                        Edit::RemoveRange { place: usize::from(nth) / 4, count: 1 }
+                        Edit::RemoveRange { index: usize::from(nth) / 4, count: 1 }
                     }
                     (ValueKind::List, false) if nth % 3 == 0 => Edit::PushLeft(value(9)),
                     (ValueKind::List, false) => Edit::PushRight(value(9)),
@@ -454,16 +460,19 @@ impl World {
                     _ => Edit::field(field(nth), value(12)),
                 });
                 match kind {
-                    ValueKind::String => Change::Delete,
-                    kind => Change::edit(kind, edits),
+                    ValueKind::String => Mutation::Delete,
+                    kind => Mutation::edit(kind, edits),
                 }
             }
-            Write::Seen { all, size } => {
+            Write::WithContext { all, size } => {
                 let now = UnixMs(self.now);
                 let held = self.model.read(VNODE, now, |keys| keys.history(&name(key)));
                 let context = held.filter(|_| *all).map(|entry| entry.context().clone());
                 let put = size.map(|size| (value(size), Expire::Keep));
-                Change::Seen(Box::new(WriteSeen { context: context.unwrap_or_default(), put }))
+                Mutation::WithContext(Box::new(WriteSeen {
+                    context: context.unwrap_or_default(),
+                    put,
+                }))
             }
         }
     }
@@ -471,65 +480,69 @@ impl World {
     fn write(&mut self, key: u8, write: &Write) {
         let (key, change, now) =
             (name(key), self.change(&self.model, key, write), UnixMs(self.now));
-        let lacks = self.ours.write(VNODE, now, |keys| keys.lacks(&key, &change));
+        let needs_load = self.ours.write(VNODE, now, |keys| keys.needs_load(&key, &change));
         if matches!(write, Write::Put { .. } | Write::Delete)
             && let Tier::Cold = read(&self.ours, self.now, |keys| keys.tier(&key))
         {
             let record = self.model.read(VNODE, now, |keys| keys.entry(&key)).unwrap();
-            assert!(!lacks || record.as_plain().is_none(), "what is blind reads nothing");
+            assert!(!needs_load || record.as_plain().is_none(), "a blind write reads nothing");
         }
-        if lacks {
-            self.warm(&key);
+        if needs_load {
+            self.load(&key);
         }
         let (mut out, mut model) = (BytesMut::new(), BytesMut::new());
         let dot = self.ours.write(VNODE, now, |keys| {
-            assert!(!keys.lacks(&key, &change));
+            assert!(!keys.needs_load(&key, &change));
             keys.apply(&key, &change, actor(1), &mut out)
         });
         let same =
             self.model.write(VNODE, now, |keys| keys.apply(&key, &change, actor(1), &mut model));
         assert_eq!(dot, same);
         assert_eq!(out.is_empty(), model.is_empty());
-        // How elements lie in a collection's bytes is nobody's business.
+        // The order of elements in a collection's encoding is unspecified.
         if !out.is_empty() && record::decode(&out) != record::decode(&model) {
-            panic!("{write:?} told {:#?}, not {:#?}", record::decode(&out), record::decode(&model));
+            panic!(
+                "{write:?} produced {:#?}, not {:#?}",
+                record::decode(&out),
+                record::decode(&model)
+            );
         }
         if !out.is_empty() {
             self.sent.push(out);
         }
     }
 
-    fn warm(&self, key: &[u8]) {
+    fn load(&self, key: &[u8]) {
         write_out(self.log());
-        let warmed = self.ours.warm(VNODE, key, UnixMs(self.now), Patience::Wait);
-        assert!(matches!(warmed, Warmed::Done), "{warmed:?}");
+        let loaded = self.ours.load(VNODE, key, UnixMs(self.now), ReadMode::Blocking);
+        assert!(matches!(loaded, LoadOutcome::Done), "{loaded:?}");
     }
 
     fn deliver(&self, bytes: &[u8]) {
         let (key, record) = record::decode(bytes).unwrap();
         let now = UnixMs(self.now);
         let mut merged = self.ours.write(VNODE, now, |keys| keys.merge(key, &record, bytes));
-        if merged == Merged::Cold {
-            self.warm(key);
+        if merged == MergeOutcome::Cold {
+            self.load(key);
             merged = self.ours.write(VNODE, now, |keys| keys.merge(key, &record, bytes));
         }
         let model = self.model.write(VNODE, now, |keys| keys.merge(key, &record, bytes));
-        assert_eq!((merged, model), (Merged::Done, Merged::Done));
+        assert_eq!((merged, model), (MergeOutcome::Done, MergeOutcome::Done));
     }
 
-    fn cool(&self, located: bool) {
+    fn spill(&self, located: bool) {
         self.ours.set_budget(1);
-        self.ours.make_room(UnixMs(self.now));
+        self.ours.spill_if_needed(UnixMs(self.now));
         self.ours.set_budget(if located { PLENTY } else { 0 });
     }
 
     fn compact(&mut self, frames: &[Frame], count: usize) {
-        let end = (self.gone + count).min(frames.len());
-        for frame in &frames[self.gone..end] {
+        let end = (self.compacted + count).min(frames.len());
+        for frame in &frames[self.compacted..end] {
             self.ours.write(VNODE, UnixMs(self.now), |keys| {
                 let Some(of_key) = frame.of_key() else { return };
                 if keys.is_live(&of_key) {
-                    keys.move_forward(&of_key);
+                    keys.relocate(&of_key);
                     assert!(
                         !keys.is_live(&of_key)
                             || keys.read().tier(frame.key().unwrap()) != Tier::Cold
@@ -537,25 +550,25 @@ impl World {
                 }
             });
         }
-        self.gone = end;
+        self.compacted = end;
     }
 
     fn lose(&self, frames: &[Frame], from: usize) -> bool {
-        let Some(first) = frames.get(self.gone..).and_then(|left| left.get(from)) else {
+        let Some(first) = frames.get(self.compacted..).and_then(|left| left.get(from)) else {
             return false;
         };
         let last = frames.last().unwrap();
         let end = last.place.offset as usize + HEADER_SIZE + last.payload.len();
-        let upto = Place { offset: end as u32, ..last.place };
-        assert!(self.ours.reappend(Lost { lane: 0, from: first.place, upto }));
+        let upto = LogPosition { offset: end as u32, ..last.place };
+        assert!(self.ours.reappend(LostRange { lane: 0, from: first.place, upto }));
         true
     }
 
-    /// Takes one step; says whether frames were lost, and from which on.
-    fn take(&mut self, step: &Step, frames: &[Frame]) -> Option<usize> {
+    /// Runs one step. If it lost frames, returns the index of the first.
+    fn run_step(&mut self, step: &Step, frames: &[Frame]) -> Option<usize> {
         match step {
             Step::Write(key, write) => self.write(*key, write),
-            Step::Elsewhere(key, write) => {
+            Step::WriteRemote(key, write) => {
                 let (change, mut out) = (self.change(&self.other, *key, write), BytesMut::new());
                 self.other.write(VNODE, UnixMs(self.now), |keys| {
                     keys.apply(&name(*key), &change, actor(2), &mut out).unwrap();
@@ -580,21 +593,21 @@ impl World {
                     let merged = self
                         .other
                         .write(VNODE, UnixMs(self.now), |keys| keys.merge(key, &record, bytes));
-                    assert_eq!(merged, Merged::Done);
+                    assert_eq!(merged, MergeOutcome::Done);
                 }
             }
             Step::Collect(key) => self.collect(&name(*key)),
             Step::Wait(ms) => self.now += ms,
-            Step::Look(key) => drop(seen(&self.ours, &name(*key), self.now)),
-            Step::Cool { located } => self.cool(*located),
-            Step::Warm(key) => self.warm(&name(*key)),
+            Step::Read(key) => drop(metadata_of(&self.ours, &name(*key), self.now)),
+            Step::Spill { located } => self.spill(*located),
+            Step::Load(key) => self.load(&name(*key)),
             Step::Compact(count) => self.compact(frames, *count),
             Step::Lose(from) => {
-                return self.lose(frames, *from).then_some(self.gone + from);
+                return self.lose(frames, *from).then_some(self.compacted + from);
             }
-            Step::Clear if self.sole => {
-                self.ours.write(VNODE, UnixMs(self.now), |keys| keys.clear_sole());
-                self.model.write(VNODE, UnixMs(self.now), |keys| keys.clear_sole());
+            Step::Clear if self.is_only_replica => {
+                self.ours.write(VNODE, UnixMs(self.now), |keys| keys.clear_as_only_replica());
+                self.model.write(VNODE, UnixMs(self.now), |keys| keys.clear_as_only_replica());
             }
             Step::Clear => {}
         }
@@ -605,76 +618,80 @@ impl World {
         let collect = |store: &Store| {
             let mut out = BytesMut::new();
             store.write(VNODE, UnixMs(self.now), |keys| {
-                let gone = keys.collect(key, actor(1), &mut out);
+                let gone = keys.delete_if_expired(key, actor(1), &mut out);
                 (gone, keys.missing().len())
             })
         };
         let (mut gone, missing) = collect(&self.ours);
         if missing > 0 {
-            self.warm(key);
+            self.load(key);
             gone = collect(&self.ours).0;
         }
         assert_eq!(gone, collect(&self.model).0);
     }
 }
 
-fn play(steps: &[Step], sole: bool) {
-    let folder = tempfile::tempdir().unwrap();
-    let mut world = World::new(open(&folder), sole);
-    // What was held after how many frames.
-    let mut history = vec![(0, Held(BTreeMap::new()))];
+fn play(steps: &[Step], is_only_replica: bool) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut harness = TierHarness::new(open(&dir), is_only_replica);
+    // The state after each number of frames.
+    let mut history = vec![(0, StoredRecords(BTreeMap::new()))];
     let mut kept: Vec<Frame> = Vec::new();
-    // A clear that is said again is followed by what came after it: in between, it is not there.
+    // A reappended clear is followed by the keys written after it. Prefixes that end in between
+    // lack those keys.
     let mut between = BTreeSet::new();
     for step in steps {
-        let lost = world.take(step, &kept);
-        check_same(&world.ours, &world.model, world.now);
-        check_sums(&world.ours);
-        kept = frames(world.log());
-        check_log(&world.ours, &kept[world.gone..]);
+        let lost = harness.run_step(step, &kept);
+        check_same(&harness.ours, &harness.model, harness.now);
+        check_sums(&harness.ours);
+        kept = frames(harness.log());
+        check_log(&harness.ours, &kept[harness.compacted..]);
         if let Some(from) = lost {
-            // Without what was lost, the log says the same.
+            // The log gives the same state without the lost frames.
             let before = history.last().unwrap().0;
             let rest = std::mem::take(&mut kept);
             let left: Vec<Frame> = rest
                 .into_iter()
                 .enumerate()
-                .filter(|(at, _)| !(from..before).contains(at) && *at >= world.gone)
+                .filter(|(at, _)| !(from..before).contains(at) && *at >= harness.compacted)
                 .map(|(_, frame)| frame)
                 .collect();
-            assert_eq!(held(&replay(&left, sole, false)), held(&world.model));
-            kept = frames(world.log());
+            assert_eq!(
+                stored_records(&replay(&left, is_only_replica, false)),
+                stored_records(&harness.model)
+            );
+            kept = frames(harness.log());
             between.extend(before + 1..kept.len());
         }
-        history.push((kept.len(), held(&world.model)));
+        history.push((kept.len(), stored_records(&harness.model)));
     }
-    check_prefixes(&world, &kept, &history, &between);
-    let again = replay(&kept[world.gone..], sole, true);
-    check_same(&again, &world.model, world.now);
+    check_prefixes(&harness, &kept, &history, &between);
+    let again = replay(&kept[harness.compacted..], is_only_replica, true);
+    check_same(&again, &harness.model, harness.now);
     check_sums(&again);
-    check_log(&again, &kept[world.gone..]);
-    if !sole {
-        assert_eq!(again.hlc(VNODE), world.model.hlc(VNODE));
+    check_log(&again, &kept[harness.compacted..]);
+    if !is_only_replica {
+        assert_eq!(again.hlc(VNODE), harness.model.hlc(VNODE));
     }
-    assert_eq!(world.ours.hlc(VNODE), world.model.hlc(VNODE));
+    assert_eq!(harness.ours.hlc(VNODE), harness.model.hlc(VNODE));
 }
 
-/// What is there after any number of frames is what was there then.
+/// Checks that replaying any prefix of the frames gives the state at that point.
 fn check_prefixes(
-    world: &World,
+    harness: &TierHarness,
     frames: &[Frame],
-    history: &[(usize, Held)],
+    history: &[(usize, StoredRecords)],
     between: &BTreeSet<usize>,
 ) {
     let replayed = Store::new(2, SEED);
-    replayed.set_sole(VNODE, world.sole);
+    replayed.set_only_replica(VNODE, harness.is_only_replica);
     let mut at = 0;
     for count in 0..=frames.len() {
         while history.get(at + 1).is_some_and(|(upto, _)| *upto <= count) {
             at += 1;
         }
         if !between.contains(&count) {
-            assert_eq!(held(&replayed), history[at].1, "after {count} frames");
+            assert_eq!(stored_records(&replayed), history[at].1, "after {count} frames");
         }
         if let Some(frame) = frames.get(count) {
             replayed.write(VNODE, UnixMs(0), |keys| {
@@ -687,10 +704,10 @@ fn check_prefixes(
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
     #[test]
-    fn what_is_cold_or_replayed_is_what_is_held(
+    fn cold_and_replayed_state_match_in_memory_model(
         steps in proptest::collection::vec(step(), 0..50),
-        sole: bool,
+        is_only_replica: bool,
     ) {
-        play(&steps, sole);
+        play(&steps, is_only_replica);
     }
 }

@@ -1,19 +1,19 @@
-//! A cell: what an element holds, looked at in every way.
+//! Accessors for cells. A cell is the stored content of one element.
 
 use std::borrow::Cow;
 
 use crate::base::hash::Digest;
 use crate::base::time::{Dot, UnixMs};
 use crate::base::wire::Cursor;
-use crate::value::digest::Terms;
+use crate::value::digest::TermHasher;
 use crate::value::element::Element;
-use crate::value::packed::Packed;
+use crate::value::packed::PackedBytes;
 use crate::value::register::{Register, Sibling};
-use crate::value::view::{Body as Shown, Kind};
+use crate::value::view::{ValueKind, ViewValue};
 
-use super::leaf::{Cell, Item, Name, New};
+use super::leaf::{Cell, CellUpdate, ElementName, LeafItem};
 
-/// The register that a cell is.
+/// Decodes a cell into a register.
 pub(in crate::value) fn register_of(cell: &Cell<'_>) -> Register {
     match cell {
         Cell::Single { dot, value, expire_at } => Register::single(*dot, value, *expire_at),
@@ -23,16 +23,16 @@ pub(in crate::value) fn register_of(cell: &Cell<'_>) -> Register {
     }
 }
 
-/// What writes a cell as it is.
-pub(super) fn rewritten<'a>(cell: &Cell<'a>) -> New<'a> {
+/// The update that writes a cell unchanged.
+pub(super) fn cell_to_update<'a>(cell: &Cell<'a>) -> CellUpdate<'a> {
     match *cell {
-        Cell::Single { dot, value, expire_at } => New::Single { dot, value, expire_at },
-        Cell::Register(_) => New::Register(register_of(cell)),
+        Cell::Single { dot, value, expire_at } => CellUpdate::Single { dot, value, expire_at },
+        Cell::Register(_) => CellUpdate::Register(register_of(cell)),
     }
 }
 
-/// Every dot that a cell's values were made by.
-pub(in crate::value) fn dots_of(cell: &Cell<'_>, mut visit: impl FnMut(Dot)) {
+/// Visits the dot of each value in a cell.
+pub(in crate::value) fn for_each_cell_dot(cell: &Cell<'_>, mut visit: impl FnMut(Dot)) {
     match cell {
         Cell::Single { dot, .. } => visit(*dot),
         Cell::Register(_) => {
@@ -41,7 +41,7 @@ pub(in crate::value) fn dots_of(cell: &Cell<'_>, mut visit: impl FnMut(Dot)) {
     }
 }
 
-/// When what a cell shows expires.
+/// When the cell's visible value expires.
 pub(super) fn expiry_of(cell: &Cell<'_>) -> Option<UnixMs> {
     match cell {
         Cell::Single { expire_at, .. } => *expire_at,
@@ -49,74 +49,79 @@ pub(super) fn expiry_of(cell: &Cell<'_>) -> Option<UnixMs> {
     }
 }
 
-/// The score that a cell of a sorted set shows.
+/// The visible score of a sorted set cell.
 pub(in crate::value) fn score_of(cell: &Cell<'_>) -> f64 {
     match cell {
-        Cell::Single { value, .. } => score_in(value),
+        Cell::Single { value, .. } => decode_score(value),
         Cell::Register(_) => register_of(cell).score(),
     }
 }
 
-/// The score that a value says.
-pub(in crate::value) fn score_in(value: &Packed<'_>) -> f64 {
+/// Decodes a stored value as a score.
+pub(in crate::value) fn decode_score(value: &PackedBytes<'_>) -> f64 {
     value.bytes.try_into().map_or(0.0, f64::from_le_bytes)
 }
 
 /// The digest of an element.
-pub(super) fn digest_of(terms: Terms, kind: Kind, name: &[u8], cell: &Cell<'_>) -> Digest {
+pub(super) fn digest_of(
+    hasher: TermHasher,
+    kind: ValueKind,
+    name: &[u8],
+    cell: &Cell<'_>,
+) -> Digest {
     match cell {
-        Cell::Single { dot, .. } => terms.element(kind, name, *dot),
-        Cell::Register(_) => digest_of_register(terms, kind, name, register_of(cell).siblings()),
+        Cell::Single { dot, .. } => hasher.element(kind, name, *dot),
+        Cell::Register(_) => digest_of_register(hasher, kind, name, register_of(cell).siblings()),
     }
 }
 
 pub(super) fn digest_of_register(
-    terms: Terms,
-    kind: Kind,
+    hasher: TermHasher,
+    kind: ValueKind,
     name: &[u8],
     siblings: &[Sibling],
 ) -> Digest {
     let mut sum = Digest::NONE;
     for sibling in siblings {
-        sum = sum.plus(terms.element(kind, name, sibling.dot));
+        sum = sum.plus(hasher.element(kind, name, sibling.dot));
         for inc in &sibling.increments {
-            sum = sum.plus(terms.element_increment(kind, name, sibling.dot, inc.dot()));
+            sum = sum.plus(hasher.element_increment(kind, name, sibling.dot, inc.dot()));
         }
     }
     sum
 }
 
 /// An element as commands see it.
-pub(super) fn shown<'a>(kind: Kind, item: &Item<'a>) -> Element<'a> {
+pub(super) fn to_element<'a>(kind: ValueKind, item: &LeafItem<'a>) -> Element<'a> {
     let name = match item.name {
-        Name::Written(bytes) => Cow::Borrowed(bytes),
-        // What a list's element is called is nothing to clients.
-        Name::Made(_) => Cow::Borrowed(&[][..]),
+        ElementName::Explicit(bytes) => Cow::Borrowed(bytes),
+        // List element names are not exposed to clients.
+        ElementName::Derived(_) => Cow::Borrowed(&[][..]),
     };
-    let name = if kind == Kind::List { Cow::Borrowed(&[][..]) } else { name };
+    let name = if kind == ValueKind::List { Cow::Borrowed(&[][..]) } else { name };
     let (value, score) = match kind {
-        Kind::Zset => (Cow::Borrowed(&[][..]), score_of(&item.cell)),
+        ValueKind::Zset => (Cow::Borrowed(&[][..]), score_of(&item.cell)),
         _ => (text_of(&item.cell), 0.0),
     };
     Element { name, value, score, expire_at: expiry_of(&item.cell) }
 }
 
-/// The text that a cell shows.
+/// The visible string of a cell.
 fn text_of<'a>(cell: &Cell<'a>) -> Cow<'a, [u8]> {
     match cell {
-        Cell::Single { value, .. } => value.unpack().expect("a stored block unpacks"),
-        Cell::Register(_) => match register_of(cell).body() {
-            Some(Shown::Stored(packed)) => {
-                Cow::Owned(packed.unpack().expect("a stored block unpacks").into_owned())
+        Cell::Single { value, .. } => value.unpack().expect("stored LZ4 blocks are valid"),
+        Cell::Register(_) => match register_of(cell).view_value() {
+            Some(ViewValue::Stored(packed)) => {
+                Cow::Owned(packed.unpack().expect("stored LZ4 blocks are valid").into_owned())
             }
-            Some(Shown::Made(text)) => Cow::Owned(text),
+            Some(ViewValue::Computed(text)) => Cow::Owned(text),
             _ => Cow::Borrowed(&[]),
         },
     }
 }
 
-/// Whether what a cell holds shows at `now`.
-pub(in crate::value) fn is_alive(cell: &Cell<'_>, now: UnixMs) -> bool {
+/// Whether the cell is visible at `now`.
+pub(in crate::value) fn is_cell_visible(cell: &Cell<'_>, now: UnixMs) -> bool {
     match cell {
         Cell::Single { expire_at, .. } => expire_at.is_none_or(|at| at > now),
         Cell::Register(_) => register_of(cell).is_visible(now),

@@ -1,4 +1,4 @@
-//! Cutting leaves: by size, and by the hash of the name.
+//! Splitting leaves, by size and by name hash.
 
 use std::ops::Range;
 
@@ -6,97 +6,107 @@ use smallvec::{SmallVec, smallvec};
 
 use crate::base::hash::HashSeed;
 use crate::base::time::Hlc;
-use crate::value::element::first_step;
+use crate::value::element::position_in_steps;
 
-use super::cell::dots_of;
-use super::leaf::{Item, Leaf, Sight};
+use super::cell::for_each_cell_dot;
+use super::leaf::{Leaf, LeafContext, LeafItem};
 
-/// More steps than a leaf's elements take, on average.
-const STEPS_EACH: usize = 16;
+/// Insertion sort budget per element; more than the elements of leaves need on average.
+const SORT_STEPS_PER_ELEMENT: usize = 16;
 
-/// Leaves that are filled one after the other.
+/// Fills a sequence of leaves one after the other.
 #[derive(Default)]
-pub(super) struct Filling {
+pub(super) struct LeafBuilder {
     full: Vec<Leaf>,
-    /// The one that is being filled. Its bytes lie in room that is used again for the next.
+    /// The leaf being filled. Its buffer is reused for the next one.
     pub(super) leaf: Leaf,
 }
 
-impl Filling {
-    /// Whether the next element needs a leaf of its own.
+impl LeafBuilder {
+    /// Whether the next element needs a new leaf.
     pub(super) fn is_full(&self, size: usize) -> bool {
         self.leaf.count == 0 || self.leaf.bytes.len() >= size
     }
 
-    /// Whether no leaf is full yet, nor begun.
+    /// Whether no element has been added yet.
     pub(super) fn is_new(&self) -> bool {
         self.full.is_empty() && self.leaf.count == 0
     }
 
-    /// Goes on with an empty leaf.
-    pub(super) fn begin(&mut self, leaf: Leaf) {
+    /// Finishes the current leaf and continues with this empty one.
+    pub(super) fn start_leaf(&mut self, leaf: Leaf) {
         if self.leaf.count > 0 {
-            self.full.push(self.leaf.fitted());
+            self.full.push(self.leaf.shrunk_copy());
         }
         let mut bytes = std::mem::take(&mut self.leaf.bytes);
         bytes.clear();
         self.leaf = Leaf { bytes, ..leaf };
     }
 
-    /// All of them. One at least, and that one alone may be empty.
-    pub(super) fn end(mut self) -> Vec<Leaf> {
+    /// Returns all leaves. There is at least one, and it can be empty only if it is the only one.
+    pub(super) fn finish(mut self) -> Vec<Leaf> {
         if self.leaf.count > 0 || self.full.is_empty() {
-            self.full.push(self.leaf.fitted());
+            self.full.push(self.leaf.shrunk_copy());
         }
         self.full
     }
 }
 
-/// The leaf's elements in leaves of about `size` bytes, in order.
-pub(super) fn cut(leaf: &Leaf, sight: Sight<'_>, size: usize) -> Vec<Leaf> {
-    let (mut parts, mut at) = (Filling::default(), 0);
+/// Splits a leaf into leaves of about `size` bytes, keeping the order.
+pub(super) fn split_by_size(leaf: &Leaf, context: LeafContext<'_>, size: usize) -> Vec<Leaf> {
+    let (mut parts, mut at) = (LeafBuilder::default(), 0);
     while at < leaf.bytes.len() {
         if parts.is_full(size) {
-            parts.begin(begun_by(&leaf.item(sight, at)));
+            parts.start_leaf(empty_leaf_for(&leaf.item(context, at)));
         }
-        at = parts.leaf.take_one(sight.kind, leaf, at);
+        at = parts.leaf.append_from(context.kind, leaf, at);
     }
-    parts.end()
+    parts.finish()
 }
 
-/// An empty leaf whose first element this will be.
-pub(super) fn begun_by(item: &Item<'_>) -> Leaf {
+/// An empty leaf whose origin suits `item` as its first element.
+pub(super) fn empty_leaf_for(item: &LeafItem<'_>) -> Leaf {
     let mut hlc = Hlc(0);
-    dots_of(&item.cell, |dot| hlc = dot.hlc);
-    Leaf::about(hlc, first_step(item.name.bytes()))
+    for_each_cell_dot(&item.cell, |dot| hlc = dot.hlc);
+    Leaf::with_origin(hlc, position_in_steps(item.name.bytes()))
 }
 
-/// The leaf's elements in leaves of about `size` bytes, by hash; the first one keeps its lower end.
-pub(super) fn cut_by_hash(leaf: &Leaf, sight: Sight<'_>, seed: HashSeed, size: usize) -> Vec<Leaf> {
-    let mut parts = cut_all_by_hash(std::slice::from_ref(leaf), sight, seed, size);
+/// Splits a leaf by hash into leaves of about `size` bytes. The first keeps the original lower
+/// bound.
+pub(super) fn split_by_hash(
+    leaf: &Leaf,
+    context: LeafContext<'_>,
+    seed: HashSeed,
+    size: usize,
+) -> Vec<Leaf> {
+    let mut parts = split_all_by_hash(std::slice::from_ref(leaf), context, seed, size);
     parts[0].lower = leaf.lower;
     parts
 }
 
-/// The leaf's elements in two leaves of about the same size, by hash. Their bytes are copied as they
-/// lie, so both tell dots from what the leaf did. Only the one if all have the same hash.
-pub(super) fn halved_by_hash(leaf: &Leaf, sight: Sight<'_>, seed: HashSeed) -> SmallVec<[Leaf; 2]> {
+/// Splits a leaf by hash into two of about equal size. Element bytes are copied verbatim, so both
+/// keep the original timestamp origin. Returns one leaf if all elements have the same hash.
+pub(super) fn halve_by_hash(
+    leaf: &Leaf,
+    context: LeafContext<'_>,
+    seed: HashSeed,
+) -> SmallVec<[Leaf; 2]> {
     let mut runs: SmallVec<[(u64, Range<usize>); 32]> = SmallVec::new();
-    leaf.names(sight.kind, |name, run| runs.push((seed.key(name), run)));
+    leaf.for_each_name(context.kind, |name, run| runs.push((seed.hash_key(name), run)));
     let middle = middle_hash(&runs, leaf.bytes.len() / 2);
     let Some(middle) = middle else { return smallvec![leaf.clone()] };
     let half = |is_upper: bool| {
         let is_here = |(hash, _): &&(u64, Range<usize>)| (*hash >= middle) == is_upper;
         let here = || runs.iter().filter(is_here).map(|(_, run)| &leaf.bytes[run.clone()]);
         let lower = if is_upper { middle } else { leaf.lower };
-        let mut half = Leaf::roomy(Hlc(leaf.hlc), lower, here().map(<[u8]>::len).sum());
+        let mut half = Leaf::with_capacity(Hlc(leaf.hlc), lower, here().map(<[u8]>::len).sum());
         here().for_each(|bytes| half.append(bytes));
         half
     };
     smallvec![half(false), half(true)]
 }
 
-/// The hash that splits runs of bytes so that about `size` bytes are below it, and some above.
+/// The hash that divides byte runs so that about `size` bytes are below it and some are above.
 fn middle_hash(runs: &[(u64, Range<usize>)], size: usize) -> Option<u64> {
     let mut sizes: SmallVec<[(u64, usize); 32]> =
         runs.iter().map(|(hash, run)| (*hash, run.len())).collect();
@@ -114,37 +124,40 @@ fn middle_hash(runs: &[(u64, Range<usize>)], size: usize) -> Option<u64> {
     middle
 }
 
-/// The same of several leaves. Those that lie in the order of the seed are only cut.
-pub(super) fn cut_all_by_hash(
+/// Like `split_by_hash`, for several leaves. Leaves that are already in the seed's order need
+/// little sorting.
+pub(super) fn split_all_by_hash(
     leaves: &[Leaf],
-    sight: Sight<'_>,
+    context: LeafContext<'_>,
     seed: HashSeed,
     size: usize,
 ) -> Vec<Leaf> {
     let count = leaves.iter().map(|leaf| leaf.count as usize).sum();
-    let mut places: Vec<(u64, u32, u32)> = Vec::with_capacity(count);
+    let mut placements: Vec<(u64, u32, u32)> = Vec::with_capacity(count);
     for (nth, leaf) in (0..).zip(leaves) {
-        leaf.names(sight.kind, |name, run| places.push((seed.key(name), nth, run.start as u32)));
+        leaf.for_each_name(context.kind, |name, run| {
+            placements.push((seed.hash_key(name), nth, run.start as u32))
+        });
     }
-    sort_nearly_sorted(&mut places);
-    let (mut parts, mut last) = (Filling::default(), None);
-    for &(hash, nth, at) in &places {
+    sort_nearly_sorted(&mut placements);
+    let (mut parts, mut last) = (LeafBuilder::default(), None);
+    for &(hash, nth, at) in &placements {
         let (leaf, at) = (&leaves[nth as usize], at as usize);
-        // Those of one hash stay together.
+        // Elements with the same hash stay in one leaf.
         if parts.is_full(size) && last != Some(hash) {
             let lower = if last.is_none() { 0 } else { hash };
-            parts.begin(Leaf { lower, ..begun_by(&leaf.item(sight, at)) });
+            parts.start_leaf(Leaf { lower, ..empty_leaf_for(&leaf.item(context, at)) });
         }
-        parts.leaf.take_one(sight.kind, leaf, at);
+        parts.leaf.append_from(context.kind, leaf, at);
         last = Some(hash);
     }
-    parts.end()
+    parts.finish()
 }
 
-/// Sorts what mostly lies a few places from where it belongs, as the elements of leaves do: each goes
-/// down to its place. Where that takes too many steps, it is sorted as anything else.
+/// Insertion sort for nearly sorted input, such as the elements of leaves. Falls back to a general
+/// sort if it takes too many steps.
 fn sort_nearly_sorted<T: Ord + Copy>(all: &mut [T]) {
-    let mut steps = STEPS_EACH * all.len();
+    let mut steps = SORT_STEPS_PER_ELEMENT * all.len();
     for at in 1..all.len() {
         let (one, mut to) = (all[at], at);
         while to > 0 && all[to - 1] > one {

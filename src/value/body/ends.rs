@@ -1,29 +1,29 @@
-//! Which elements have expired.
+//! Expiry of collection elements (hash field TTLs).
 //!
-//! A large body knows the ends of all its elements that expire, in order. So to find the expired ones
-//! costs as much as there are of them, and to ask whether there are any costs nothing. A small one is
-//! looked through.
+//! A large collection keeps an ordered index of all expiry times. Finding the expired elements is
+//! linear in their number, and checking whether there are any takes constant time. A small
+//! collection is scanned.
 
 use std::collections::BTreeSet;
 
 use crate::base::time::UnixMs;
-use crate::value::view::Kind;
+use crate::value::view::ValueKind;
 
-use super::Body;
-use super::cell::{expiry_of, is_alive};
+use super::Collection;
+use super::cell::{expiry_of, is_cell_visible};
 
-/// When elements end, with the hashes of their names.
-pub(super) type Ends = BTreeSet<(UnixMs, u64)>;
+/// Expiry times of elements, with the hashes of their names.
+pub(super) type FieldExpiryIndex = BTreeSet<(UnixMs, u64)>;
 
-/// What an end takes in memory, more or less.
-const END_SIZE: usize = 26;
+/// Approximate memory per index entry, in bytes.
+const INDEX_ENTRY_SIZE: usize = 26;
 
-/// If more than one of so many elements has expired, all are looked through for their places.
-const SPARSE: usize = 16;
+/// If more than one element in this many has expired, their indexes are found by a full scan.
+const FULL_SCAN_RATIO: usize = 16;
 
-impl Body {
+impl Collection {
     /// When the first element expires.
-    pub(in crate::value) fn first_end(&self) -> Option<UnixMs> {
+    pub(in crate::value) fn first_expiry(&self) -> Option<UnixMs> {
         (self.expiring > 0).then_some(self.next_expiry)
     }
 
@@ -32,45 +32,46 @@ impl Body {
         self.expiring > 0 && self.next_expiry.0 <= now.0
     }
 
-    /// Whether there is an element to see at `now`.
+    /// Whether any element is visible at `now`.
     pub(in crate::value) fn is_visible(&self, now: UnixMs) -> bool {
         if !self.has_expired(now) {
             return !self.is_empty();
         }
-        match &self.ends {
-            Some(ends) => {
-                self.len() > self.expiring as usize || ends.last().is_some_and(|last| last.0 > now)
+        match &self.expiry_index {
+            Some(expiries) => {
+                self.len() > self.expiring as usize
+                    || expiries.last().is_some_and(|last| last.0 > now)
             }
-            None => self.items().any(|item| is_alive(&item.cell, now)),
+            None => self.items().any(|item| is_cell_visible(&item.cell, now)),
         }
     }
 
     /// How many elements have expired by `now`.
     pub(in crate::value) fn expired_len(&self, now: UnixMs) -> usize {
-        match &self.ends {
+        match &self.expiry_index {
             _ if !self.has_expired(now) => 0,
-            Some(ends) => ends.range(..=(now, u64::MAX)).count(),
-            None => self.items().filter(|item| !is_alive(&item.cell, now)).count(),
+            Some(expiries) => expiries.range(..=(now, u64::MAX)).count(),
+            None => self.items().filter(|item| !is_cell_visible(&item.cell, now)).count(),
         }
     }
 
-    /// The names of elements that have expired by `now`, those that ended first before others, until
-    /// they have `size` bytes together.
-    pub(in crate::value) fn expired(&self, now: UnixMs, size: usize) -> Vec<Vec<u8>> {
+    /// The names of elements that have expired by `now`, up to about `size` bytes in total. With an
+    /// index, the earliest come first.
+    pub(in crate::value) fn expired_names(&self, now: UnixMs, size: usize) -> Vec<Vec<u8>> {
         let mut names: Vec<Vec<u8>> = Vec::new();
-        let mut held = 0;
+        let mut total_size = 0;
         let mut take = |name: &[u8]| {
             names.push(name.to_vec());
-            held += name.len() + size_of::<Vec<u8>>();
-            held < size
+            total_size += name.len() + size_of::<Vec<u8>>();
+            total_size < size
         };
-        match &self.ends {
+        match &self.expiry_index {
             _ if !self.has_expired(now) => {}
-            Some(ends) => {
-                for &(_, hash) in ends.range(..=(now, u64::MAX)) {
-                    let leaf = self.rows.run(self.rows.find_hash(hash));
-                    let mut items = leaf.items(self.sight()).map(|(_, item)| item);
-                    let is_it = |name: &[u8]| self.seed.key(name) == hash;
+            Some(expiries) => {
+                for &(_, hash) in expiries.range(..=(now, u64::MAX)) {
+                    let leaf = self.chunks.run(self.chunks.find_hash(hash));
+                    let mut items = leaf.items(self.leaf_context()).map(|(_, item)| item);
+                    let is_it = |name: &[u8]| self.seed.hash_key(name) == hash;
                     let found = items.find(|item| is_it(item.name.bytes()));
                     if found.is_some_and(|item| !take(item.name.bytes())) {
                         break;
@@ -78,7 +79,7 @@ impl Body {
                 }
             }
             None => {
-                for item in self.items().filter(|item| !is_alive(&item.cell, now)) {
+                for item in self.items().filter(|item| !is_cell_visible(&item.cell, now)) {
                     if !take(item.name.bytes()) {
                         break;
                     }
@@ -88,74 +89,75 @@ impl Body {
         names
     }
 
-    /// The places of all elements that have expired by `now`, in order.
-    pub(in crate::value) fn expired_places(&self, now: UnixMs) -> Vec<usize> {
+    /// The ascending indexes of all elements that have expired by `now`.
+    pub(in crate::value) fn expired_indexes(&self, now: UnixMs) -> Vec<usize> {
         let count = self.expired_len(now);
-        match &self.ends {
+        match &self.expiry_index {
             _ if count == 0 => Vec::new(),
-            Some(ends) if count < self.len() / SPARSE => {
-                let due = ends.range(..=(now, u64::MAX));
-                let mut places: Vec<usize> = due.filter_map(|end| self.place_of(end.1)).collect();
-                places.sort_unstable();
-                places
+            Some(expiries) if count < self.len() / FULL_SCAN_RATIO => {
+                let due = expiries.range(..=(now, u64::MAX));
+                let mut indexes: Vec<usize> =
+                    due.filter_map(|expiry| self.index_of_hash(expiry.1)).collect();
+                indexes.sort_unstable();
+                indexes
             }
             _ => {
                 let all = self.items().enumerate();
-                let due = all.filter(|(_, item)| !is_alive(&item.cell, now));
-                due.map(|(place, _)| place).collect()
+                let due = all.filter(|(_, item)| !is_cell_visible(&item.cell, now));
+                due.map(|(index, _)| index).collect()
             }
         }
     }
 
-    /// The place of the element whose name has this hash.
-    fn place_of(&self, hash: u64) -> Option<usize> {
-        let spot = self.rows.find_hash(hash);
-        let mut items = self.rows.run(spot).items(self.sight());
-        let within = items.position(|(_, item)| self.seed.key(item.name.bytes()) == hash)?;
-        Some(self.rows.before(spot) + within)
+    /// The index of the element whose name has this hash.
+    fn index_of_hash(&self, hash: u64) -> Option<usize> {
+        let position = self.chunks.find_hash(hash);
+        let mut items = self.chunks.run(position).items(self.leaf_context());
+        let within = items.position(|(_, item)| self.seed.hash_key(item.name.bytes()) == hash)?;
+        Some(self.chunks.count_before(position) + within)
     }
 
-    /// An element that expires comes.
-    pub(super) fn add_end(&mut self, name: &[u8], at: UnixMs) {
+    /// Registers the TTL of an added element.
+    pub(super) fn add_expiry(&mut self, name: &[u8], at: UnixMs) {
         self.expiring += 1;
         self.next_expiry = self.next_expiry.min(at);
-        if self.is_large() && self.kind != Kind::List {
-            let hash = self.seed.key(name);
-            self.ends.get_or_insert_default().insert((at, hash));
+        if self.is_large() && self.kind != ValueKind::List {
+            let hash = self.seed.hash_key(name);
+            self.expiry_index.get_or_insert_default().insert((at, hash));
         }
     }
 
-    /// An element that expires goes.
-    pub(super) fn remove_end(&mut self, name: &[u8], at: UnixMs) {
+    /// Unregisters the TTL of a removed element.
+    pub(super) fn remove_expiry(&mut self, name: &[u8], at: UnixMs) {
         self.expiring -= 1;
-        if let Some(ends) = &mut self.ends {
-            ends.remove(&(at, self.seed.key(name)));
+        if let Some(expiries) = &mut self.expiry_index {
+            expiries.remove(&(at, self.seed.hash_key(name)));
         }
     }
 
-    /// Finds the next expiry anew, after an element that ended then is gone.
-    pub(super) fn find_next_end(&mut self) {
-        let next = match &self.ends {
+    /// Recomputes the next expiry, after the element that had it was removed.
+    pub(super) fn refresh_next_expiry(&mut self) {
+        let next = match &self.expiry_index {
             _ if self.expiring == 0 => None,
-            Some(ends) => ends.first().map(|first| first.0),
+            Some(expiries) => expiries.first().map(|first| first.0),
             None => self.items().filter_map(|item| expiry_of(&item.cell)).min(),
         };
         self.next_expiry = next.unwrap_or(UnixMs(u64::MAX));
     }
 
-    /// Lists all ends of a large body anew; a small one needs no list.
-    pub(super) fn list_ends(&mut self) {
-        let is_listed = self.is_large() && self.expiring > 0 && self.kind != Kind::List;
-        self.ends = is_listed.then(|| {
-            let ends = self.items().filter_map(|item| {
-                expiry_of(&item.cell).map(|at| (at, self.seed.key(item.name.bytes())))
+    /// Rebuilds the expiry index of a large collection; a small one needs none.
+    pub(super) fn rebuild_expiry_index(&mut self) {
+        let needs_index = self.is_large() && self.expiring > 0 && self.kind != ValueKind::List;
+        self.expiry_index = needs_index.then(|| {
+            let expiries = self.items().filter_map(|item| {
+                expiry_of(&item.cell).map(|at| (at, self.seed.hash_key(item.name.bytes())))
             });
-            Box::new(ends.collect())
+            Box::new(expiries.collect())
         });
     }
 
-    /// What the list of ends takes in memory.
-    pub(super) fn ends_memory(&self) -> usize {
-        self.ends.as_ref().map_or(0, |ends| ends.len() * END_SIZE)
+    /// Memory used by the expiry index.
+    pub(super) fn expiry_index_memory(&self) -> usize {
+        self.expiry_index.as_ref().map_or(0, |expiries| expiries.len() * INDEX_ENTRY_SIZE)
     }
 }

@@ -1,22 +1,24 @@
-//! A body: the elements of a collection, few or many.
+//! In-memory layout of a collection's elements, for small and large collections.
 //!
 //! ```text
-//! few     one leaf, looked through from end to end; hash and set in the order of writing
-//! many    hash, set, sorted set   leaves by the keyed hash of the name, in a row (see `rows`)
-//!         list                    leaves by position
-//!         sorted set              and beside them all members by score (see `ranks`)
+//! small   one leaf, scanned linearly; hash and set in insertion order
+//! large   hash, set, sorted set   a chunk list of leaves, ordered by keyed hash of the name
+//!         list                    leaves ordered by position
+//!         sorted set              in addition, an index of all members by score
 //! ```
 //!
-//! A change costs what it touches: a leaf of some hundred bytes, and two binary searches. The seed of the
-//! hash is the cluster's, so that a cursor of HSCAN means the same everywhere and nobody can aim
-//! names at one leaf.
+//! See `chunks` for the chunk list and `score_index` for the score index.
 //!
-//! Invariants: names are unique; the leaf of a name is that of its hash or position; `ranks` holds
-//! every member with its score; the digest is what a walk over the elements would give.
+//! A change costs two binary searches and touches one leaf of a few hundred bytes. The hash uses
+//! the cluster's seed, so an HSCAN cursor means the same on every node and clients cannot craft
+//! names that collide in one leaf (hash flooding).
 //!
-//! Bytes:
+//! Invariants: names are unique; a name is in the leaf of its hash or position; the score index has
+//! every member with its score; the cached digest equals a full recomputation.
+//!
+//! Encoding:
 //! ```text
-//! kind u8 │ actors count u8 { u32 } … │ hlc u64 │ lower u64, of a list │ count varint
+//! kind u8 │ actors count u8 { u32 } … │ hlc u64 │ lower u64, lists only │ count varint
 //!         │ elements, varint-prefixed (see `leaf`)
 //! ```
 
@@ -40,68 +42,69 @@ use smallvec::SmallVec;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::Actor;
 use crate::base::time::UnixMs;
-use crate::base::wire::{Counted, Cursor, Put, WireError};
+use crate::base::wire::{ByteCounter, Cursor, WireError, WireWrite};
 
-use super::digest::Terms;
+use super::digest::TermHasher;
 use super::element::Element;
 use super::register::Sibling;
-use super::view::Kind;
+use super::view::ValueKind;
 
-use cell::{digest_of, expiry_of, is_alive, register_of, shown};
-use cut::begun_by;
-use ends::Ends;
-use layout::FEW_SIZE_MAX;
-use leaf::{ACTORS_MAX, Begun, Cell, Item, Leaf, Name, Sight};
-use ranks::Ranks;
-use rows::{Each, Rows, Spot};
+use cell::{digest_of, expiry_of, is_cell_visible, register_of, to_element};
+use cut::empty_leaf_for;
+use ends::FieldExpiryIndex;
+use layout::ONLY_LEAF_SIZE_MAX;
+use leaf::{ACTORS_MAX, Cell, ElementName, Leaf, LeafContext, LeafItem, LeafOrigin};
+use ranks::ScoreIndex;
+use rows::{BatchVec, ChunkList, ChunkPosition};
 
-/// A cursor has no room for these bits of a hash.
+/// Number of low hash bits that a scan cursor omits.
 pub(super) const SCAN_SHIFT: u32 = 12;
 
-/// Two bodies with this many elements are compared by a table of names.
-const MANY: usize = 32;
+/// Above this many elements, a merge looks names up in a hash table.
+const NAME_TABLE_LEN_MIN: usize = 32;
 
-/// So many leaves before its turn one is fetched.
-const FETCHED_AHEAD: usize = 4;
+/// How many leaves ahead iteration prefetches.
+const PREFETCH_DISTANCE: usize = 4;
 
-/// The digest of all elements, kept by difference.
+/// The digest of all elements, updated incrementally.
 #[derive(Clone, Copy, Debug)]
-struct Tally {
-    terms: Terms,
+struct CachedDigest {
+    hasher: TermHasher,
     sum: Digest,
 }
 
-/// The leaf that a name belonged to a moment ago.
+/// A lookup hint: the leaf that a name recently belonged to.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Near(Spot);
+pub(super) struct LeafHint(ChunkPosition);
 
-/// The elements of a collection. See the head of this file.
+/// The elements of a hash, set, sorted set or list, stored in leaves.
 #[derive(Clone, Debug)]
-pub(super) struct Body {
-    kind: Kind,
+pub(super) struct Collection {
+    kind: ValueKind,
     seed: HashSeed,
     actors: SmallVec<[Actor; 4]>,
-    rows: Rows<Leaf>,
-    ranks: Option<Box<Ranks>>,
-    /// Elements that expire, when the first of them does, and if there are several leaves, when each.
+    chunks: ChunkList<Leaf>,
+    score_index: Option<Box<ScoreIndex>>,
+    /// The number of elements with a TTL, the earliest expiry, and (with several leaves) an index
+    /// of all expiries.
     expiring: u32,
     next_expiry: UnixMs,
-    ends: Option<Box<Ends>>,
-    /// Bytes of all leaves, and what they have room for.
-    held: usize,
-    room: usize,
-    tally: Option<Box<Tally>>,
-    /// Where some elements of a list's last leaf begin, up to the last one; none if not known.
-    tail: Vec<u32>,
+    expiry_index: Option<Box<FieldExpiryIndex>>,
+    /// Bytes used by all leaves, and their total capacity.
+    used_bytes: usize,
+    capacity_bytes: usize,
+    cached_digest: Option<Box<CachedDigest>>,
+    /// Cached offsets of the last few elements in a list's last leaf; empty if unknown.
+    tail_offsets: Vec<u32>,
 }
 
-/// Equal if they hold the same elements: how they lie in leaves is nobody's business.
-impl PartialEq for Body {
-    fn eq(&self, other: &Body) -> bool {
+/// Compares elements only, not how they are divided into leaves.
+impl PartialEq for Collection {
+    fn eq(&self, other: &Collection) -> bool {
         if self.kind != other.kind || self.len() != other.len() {
             return false;
         }
-        let theirs = other.table();
+        let theirs = other.cells_by_name();
         self.items().all(|item| {
             let found = theirs.get(item.name.bytes());
             found.is_some_and(|cell| register_of(cell) == register_of(&item.cell))
@@ -109,372 +112,377 @@ impl PartialEq for Body {
     }
 }
 
-impl Body {
-    /// No elements, of that type.
-    pub(super) fn new(kind: Kind, seed: HashSeed) -> Body {
-        Body {
+impl Collection {
+    /// An empty collection of the given type.
+    pub(super) fn new(kind: ValueKind, seed: HashSeed) -> Collection {
+        Collection {
             kind,
             seed,
             actors: SmallVec::new(),
-            rows: Rows::of(Leaf::default()),
-            ranks: None,
+            chunks: ChunkList::from_run(Leaf::default()),
+            score_index: None,
             expiring: 0,
             next_expiry: UnixMs(u64::MAX),
-            ends: None,
-            held: 0,
-            room: 0,
-            tally: None,
-            tail: Vec::new(),
+            expiry_index: None,
+            used_bytes: 0,
+            capacity_bytes: 0,
+            cached_digest: None,
+            tail_offsets: Vec::new(),
         }
     }
 
     /// The type.
-    pub(super) const fn kind(&self) -> Kind {
+    pub(super) const fn kind(&self) -> ValueKind {
         self.kind
     }
 
-    /// How many elements there are, expired ones too.
+    /// Number of elements, including expired ones.
     pub(super) fn len(&self) -> usize {
-        self.rows.len()
+        self.chunks.len()
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    fn sight(&self) -> Sight<'_> {
-        Sight { kind: self.kind, actors: &self.actors }
+    fn leaf_context(&self) -> LeafContext<'_> {
+        LeafContext { kind: self.kind, actors: &self.actors }
     }
 
-    /// The only leaf of a small body.
-    fn only(&self) -> Option<&Leaf> {
-        self.rows.only()
+    /// The only leaf of a small collection.
+    fn only_leaf(&self) -> Option<&Leaf> {
+        self.chunks.only()
     }
 
-    // ---- finding ------------------------------------------------------------------------------
+    // ---- lookup -------------------------------------------------------------------------------
 
     /// The leaf in which an element is, or would be.
-    fn spot(&self, name: &[u8]) -> Spot {
-        if self.only().is_some() {
-            return self.rows.first();
+    fn find_leaf(&self, name: &[u8]) -> ChunkPosition {
+        if self.only_leaf().is_some() {
+            return self.chunks.first();
         }
-        if self.kind != Kind::List {
-            let hash = self.seed.key(name);
-            return self.rows.find_hash(hash);
+        if self.kind != ValueKind::List {
+            let hash = self.seed.hash_key(name);
+            return self.chunks.find_hash(hash);
         }
-        let sight = self.sight();
-        // Most of what comes is a push.
-        let last = self.rows.last();
-        let begins = |leaf: &Leaf| leaf.count > 0 && leaf.item(sight, 0).name.bytes() <= name;
-        if begins(self.rows.run(last)) { last } else { self.rows.find(begins) }
+        let context = self.leaf_context();
+        // Most writes are pushes, so try the last leaf first.
+        let last = self.chunks.last();
+        let begins = |leaf: &Leaf| leaf.count > 0 && leaf.item(context, 0).name.bytes() <= name;
+        if begins(self.chunks.run(last)) { last } else { self.chunks.find(begins) }
     }
 
-    /// Where an element is; of a list, else where it would be.
-    fn find(&self, name: &[u8]) -> (Spot, Result<usize, usize>) {
-        let spot = self.spot(name);
-        let leaf = self.rows.run(spot);
+    /// An element's leaf and offset, or the offset at which to insert it.
+    fn find(&self, name: &[u8]) -> (ChunkPosition, Result<usize, usize>) {
+        let position = self.find_leaf(name);
+        let leaf = self.chunks.run(position);
         let found = match self.kind {
-            Kind::List => leaf.find_in_order(self.sight(), name),
+            ValueKind::List => leaf.find_in_order(self.leaf_context(), name),
             kind => leaf.find(kind, name).ok_or(leaf.bytes.len()),
         };
-        (spot, found)
+        (position, found)
     }
 
-    /// Fetches the leaves in which these elements are, or would be: they lie far apart. First what tells where their
-    /// bytes are, then those.
-    pub(super) fn approach<'n>(&self, names: impl Iterator<Item = &'n [u8]>) -> Each<Near> {
-        if self.kind == Kind::List || !self.is_large() {
-            return Each::new();
+    /// Prefetches the leaves of these elements, which are scattered in memory: first the leaf
+    /// headers, then their bytes.
+    pub(super) fn prefetch<'n>(&self, names: impl Iterator<Item = &'n [u8]>) -> BatchVec<LeafHint> {
+        if self.kind == ValueKind::List || !self.is_large() {
+            return BatchVec::new();
         }
-        let hashes: Each<u64> = names.map(|name| self.seed.key(name)).collect();
-        let spots = self.rows.find_hashes(&hashes);
-        spots.iter().for_each(|&spot| self.rows.run(spot).approach());
-        spots.iter().copied().map(Near).collect()
+        let hashes: BatchVec<u64> = names.map(|name| self.seed.hash_key(name)).collect();
+        let positions = self.chunks.find_hashes(&hashes);
+        positions.iter().for_each(|&position| self.chunks.run(position).prefetch());
+        positions.iter().copied().map(LeafHint).collect()
     }
 
-    /// Where the element at a place of a leaf begins.
-    fn offset(&self, spot: Spot, place: usize) -> usize {
-        let leaf = self.rows.run(spot);
-        let known = (place + self.tail.len()).checked_sub(leaf.count as usize);
-        match known.and_then(|nth| self.tail.get(nth)) {
-            Some(&at) if spot == self.rows.last() => at as usize,
-            _ => leaf.offset(self.kind, place),
+    /// The byte offset of the element at an index within a leaf.
+    fn offset(&self, position: ChunkPosition, index: usize) -> usize {
+        let leaf = self.chunks.run(position);
+        let known = (index + self.tail_offsets.len()).checked_sub(leaf.count as usize);
+        match known.and_then(|nth| self.tail_offsets.get(nth)) {
+            Some(&at) if position == self.chunks.last() => at as usize,
+            _ => leaf.offset(self.kind, index),
         }
     }
 
-    /// What the element of that name holds.
+    /// The stored cell of the named element.
     pub(super) fn cell(&self, name: &[u8]) -> Option<Cell<'_>> {
-        let (spot, found) = self.find(name);
-        found.ok().map(|at| self.rows.run(spot).item(self.sight(), at).cell)
+        let (position, found) = self.find(name);
+        found.ok().map(|at| self.chunks.run(position).item(self.leaf_context(), at).cell)
     }
 
     /// The element of that name, as commands see it.
     pub(super) fn element(&self, name: &[u8]) -> Option<Element<'_>> {
-        let (spot, found) = self.find(name);
+        let (position, found) = self.find(name);
         let at = found.ok()?;
-        Some(shown(self.kind, &self.rows.run(spot).item(self.sight(), at)))
+        Some(to_element(self.kind, &self.chunks.run(position).item(self.leaf_context(), at)))
     }
 
-    /// All leaves, each fetched some turns before its own.
+    /// Iterates over all leaves, prefetching a few ahead.
     fn leaves(&self) -> impl Iterator<Item = &Leaf> {
-        let mut ahead = self.rows.iter().skip(FETCHED_AHEAD);
-        self.rows.iter().inspect(move |_| ahead.next().into_iter().for_each(Leaf::approach))
+        let mut ahead = self.chunks.iter().skip(PREFETCH_DISTANCE);
+        self.chunks.iter().inspect(move |_| ahead.next().into_iter().for_each(Leaf::prefetch))
     }
 
-    fn items(&self) -> impl Iterator<Item = Item<'_>> {
-        let sight = self.sight();
-        self.rows.iter().flat_map(move |leaf| leaf.items(sight).map(|(_, item)| item))
+    fn items(&self) -> impl Iterator<Item = LeafItem<'_>> {
+        let context = self.leaf_context();
+        self.chunks.iter().flat_map(move |leaf| leaf.items(context).map(|(_, item)| item))
     }
 
-    /// Every element's name and what it holds, in the order in which they lie.
-    pub(super) fn cells(&self, mut visit: impl FnMut(&[u8], &Cell<'_>)) {
+    /// Visits each element's name and cell, in storage order.
+    pub(super) fn for_each_cell(&self, mut visit: impl FnMut(&[u8], &Cell<'_>)) {
         self.items().for_each(|item| visit(item.name.bytes(), &item.cell));
     }
 
-    /// Whether `is_so` of all elements.
-    pub(super) fn all(&self, mut is_so: impl FnMut(&Cell<'_>) -> bool) -> bool {
-        self.items().all(|item| is_so(&item.cell))
+    /// Whether the predicate holds for all cells.
+    pub(super) fn all_cells(&self, mut predicate: impl FnMut(&Cell<'_>) -> bool) -> bool {
+        self.items().all(|item| predicate(&item.cell))
     }
 
-    /// The elements from a place on, as they lie: a list's in order.
-    pub(super) fn from(&self, place: usize) -> impl Iterator<Item = Element<'_>> {
-        let sight = self.sight();
-        let mut next = self.rows.at(place);
+    /// The elements from an index on, in storage order, which for a list is list order.
+    pub(super) fn iter_from(&self, index: usize) -> impl Iterator<Item = Element<'_>> {
+        let context = self.leaf_context();
+        let mut next = self.chunks.locate(index);
         let mut leaf: Option<(&Leaf, usize)> = None;
         std::iter::from_fn(move || {
             loop {
                 if let Some((run, at)) = leaf
                     && at < run.bytes.len()
                 {
-                    let item = run.item(sight, at);
+                    let item = run.item(context, at);
                     leaf = Some((run, item.end));
-                    return Some(shown(sight.kind, &item));
+                    return Some(to_element(context.kind, &item));
                 }
-                let (spot, skip) = next?;
-                let run = self.rows.run(spot);
-                leaf = Some((run, self.offset(spot, skip)));
-                next = self.rows.next(spot).map(|spot| (spot, 0));
+                let (position, skip) = next?;
+                let run = self.chunks.run(position);
+                leaf = Some((run, self.offset(position, skip)));
+                next = self.chunks.next(position).map(|position| (position, 0));
             }
         })
     }
 
-    /// Visits the values of a list's or a hash's elements at `place` and after it, at most `count`.
-    pub(super) fn each_value(&self, place: usize, count: usize, mut visit: impl FnMut(&[u8])) {
-        let (sight, mut left) = (self.sight(), count);
-        let mut next = self.rows.at(place);
-        while let Some((spot, skip)) = next.filter(|_| left > 0) {
-            let leaf = self.rows.run(spot);
-            let mut at = self.offset(spot, skip);
+    /// Visits the values of up to `count` list or hash elements, starting at index `index`.
+    pub(super) fn for_each_value(&self, index: usize, count: usize, mut visit: impl FnMut(&[u8])) {
+        let (context, mut left) = (self.leaf_context(), count);
+        let mut next = self.chunks.locate(index);
+        while let Some((position, skip)) = next.filter(|_| left > 0) {
+            let leaf = self.chunks.run(position);
+            let mut at = self.offset(position, skip);
             while at < leaf.bytes.len() && left > 0 {
-                at = match leaf.value(sight.kind, at) {
+                at = match leaf.value(context.kind, at) {
                     Some((value, end)) if !value.lz4 => {
                         visit(value.bytes);
                         end
                     }
                     _ => {
-                        let item = leaf.item(sight, at);
-                        visit(&shown(sight.kind, &item).value);
+                        let item = leaf.item(context, at);
+                        visit(&to_element(context.kind, &item).value);
                         item.end
                     }
                 };
                 left -= 1;
             }
-            next = self.rows.next(spot).map(|spot| (spot, 0));
+            next = self.chunks.next(position).map(|position| (position, 0));
         }
     }
 
-    /// The elements before a place, from the last to the first, as they lie.
-    pub(super) fn back_from(&self, place: usize) -> impl Iterator<Item = Element<'_>> {
-        let sight = self.sight();
-        let mut next = place.checked_sub(1).and_then(|last| self.rows.at(last));
-        let mut items: Vec<Item<'_>> = Vec::new();
+    /// The elements before an index, in reverse storage order.
+    pub(super) fn iter_back_from(&self, index: usize) -> impl Iterator<Item = Element<'_>> {
+        let context = self.leaf_context();
+        let mut next = index.checked_sub(1).and_then(|last| self.chunks.locate(last));
+        let mut items: Vec<LeafItem<'_>> = Vec::new();
         std::iter::from_fn(move || {
             loop {
                 if let Some(item) = items.pop() {
-                    return Some(shown(sight.kind, &item));
+                    return Some(to_element(context.kind, &item));
                 }
-                let (spot, last) = next?;
-                let leaf = self.rows.run(spot);
-                items.extend(leaf.items(sight).map(|(_, item)| item).take(last.saturating_add(1)));
-                next = self.rows.previous(spot).map(|spot| (spot, usize::MAX - 1));
+                let (position, last) = next?;
+                let leaf = self.chunks.run(position);
+                items
+                    .extend(leaf.items(context).map(|(_, item)| item).take(last.saturating_add(1)));
+                next = self.chunks.previous(position).map(|position| (position, usize::MAX - 1));
             }
         })
     }
 
-    /// The names of a list's elements at `place` and after it, at most `count`.
-    pub(super) fn names(&self, place: usize, count: usize) -> Vec<Vec<u8>> {
-        let Some((spot, within)) = self.rows.at(place) else { return Vec::new() };
-        let sight = self.sight();
-        let mut spots = std::iter::successors(Some(spot), |&spot| self.rows.next(spot));
-        let first = spots.next().into_iter();
-        let items = first.chain(spots).flat_map(|spot| self.rows.run(spot).items(sight));
+    /// The names of up to `count` list elements, starting at index `index`.
+    pub(super) fn names(&self, index: usize, count: usize) -> Vec<Vec<u8>> {
+        let Some((position, within)) = self.chunks.locate(index) else { return Vec::new() };
+        let context = self.leaf_context();
+        let mut positions =
+            std::iter::successors(Some(position), |&position| self.chunks.next(position));
+        let first = positions.next().into_iter();
+        let items =
+            first.chain(positions).flat_map(|position| self.chunks.run(position).items(context));
         items.skip(within).take(count).map(|(_, item)| item.name.bytes().to_vec()).collect()
     }
 
-    /// The places among a sorted set's members by score.
-    pub(super) fn ranks(&self) -> Option<Order<'_>> {
-        self.ranks.as_deref().map(Order)
+    /// The score index of a large sorted set.
+    pub(super) fn score_index(&self) -> Option<ScoreOrder<'_>> {
+        self.score_index.as_deref().map(ScoreOrder)
     }
 
-    /// A part of a large hash or set from a hash on: leaves until `count` elements are reached, and
-    /// the hash at which the next one begins. Its upper bits, without the lower [`SCAN_SHIFT`], are
-    /// greater than those of `from`.
+    /// Scans a large hash or set from the hash `iter_from`, in whole leaves, until it has `count`
+    /// elements. Also returns the hash at which the next leaf starts, which is greater than
+    /// `iter_from` even without the low [`SCAN_SHIFT`] bits.
     pub(super) fn scan(&self, from: u64, count: usize) -> (Vec<Element<'_>>, Option<u64>) {
-        let mut spot = Some(self.rows.find_hash(from));
+        let mut position = Some(self.chunks.find_hash(from));
         let mut found = Vec::new();
         let is_beyond = |leaf: &Leaf| leaf.lower >> SCAN_SHIFT > from >> SCAN_SHIFT;
-        while let Some(at) = spot {
-            let leaf = self.rows.run(at);
+        while let Some(at) = position {
+            let leaf = self.chunks.run(at);
             if found.len() >= count && is_beyond(leaf) {
                 return (found, Some(leaf.lower));
             }
-            let items = leaf.items(self.sight()).map(|(_, item)| item);
-            let wanted = items.filter(|item| self.seed.key(item.name.bytes()) >= from);
-            found.extend(wanted.map(|item| shown(self.kind, &item)));
-            spot = self.rows.next(at);
+            let items = leaf.items(self.leaf_context()).map(|(_, item)| item);
+            let wanted = items.filter(|item| self.seed.hash_key(item.name.bytes()) >= from);
+            found.extend(wanted.map(|item| to_element(self.kind, &item)));
+            position = self.chunks.next(at);
         }
         (found, None)
     }
 
-    /// Whether the elements lie in several leaves.
+    /// Whether the collection has several leaves.
     pub(super) fn is_large(&self) -> bool {
-        self.only().is_none()
+        self.only_leaf().is_none()
     }
 
     /// Every cell by its name.
-    fn table(&self) -> HashMap<Vec<u8>, Cell<'_>> {
+    fn cells_by_name(&self) -> HashMap<Vec<u8>, Cell<'_>> {
         self.items().map(|item| (item.name.bytes().to_vec(), item.cell)).collect()
     }
 
-    /// Every element that is alive at `now`, as commands see it.
-    pub(super) fn listed(&self, now: UnixMs) -> Vec<Element<'_>> {
-        let alive = self.items().filter(|item| is_alive(&item.cell, now));
-        alive.map(|item| shown(self.kind, &item)).collect()
+    /// All elements that have not expired at `now`, as commands see them.
+    pub(super) fn visible_elements(&self, now: UnixMs) -> Vec<Element<'_>> {
+        let alive = self.items().filter(|item| is_cell_visible(&item.cell, now));
+        alive.map(|item| to_element(self.kind, &item)).collect()
     }
 
-    // ---- sums ---------------------------------------------------------------------------------
+    // ---- digest and size ----------------------------------------------------------------------
 
     /// The digest of all elements.
-    pub(super) fn digest(&self, terms: Terms) -> Digest {
-        match &self.tally {
-            Some(tally) if tally.terms == terms => tally.sum,
+    pub(super) fn digest(&self, hasher: TermHasher) -> Digest {
+        match &self.cached_digest {
+            Some(cached) if cached.hasher == hasher => cached.sum,
             _ => self.items().fold(Digest::NONE, |sum, item| {
-                sum.plus(digest_of(terms, self.kind, item.name.bytes(), &item.cell))
+                sum.plus(digest_of(hasher, self.kind, item.name.bytes(), &item.cell))
             }),
         }
     }
 
-    /// Whether the digest is kept.
-    pub(super) const fn keeps_digest(&self) -> bool {
-        self.tally.is_some()
+    /// Whether the digest is cached.
+    pub(super) const fn has_cached_digest(&self) -> bool {
+        self.cached_digest.is_some()
     }
 
-    /// Keeps the digest from now on.
-    pub(super) fn keep_digest(&mut self, terms: Terms) {
-        let sum = self.digest(terms);
-        self.tally = Some(Box::new(Tally { terms, sum }));
+    /// Maintains the digest incrementally from now on.
+    pub(super) fn cache_digest(&mut self, hasher: TermHasher) {
+        let sum = self.digest(hasher);
+        self.cached_digest = Some(Box::new(CachedDigest { hasher, sum }));
     }
 
-    /// Bytes in memory, about.
+    /// Approximate memory use in bytes.
     pub(super) fn memory(&self) -> usize {
-        let ranks = self.ranks.as_ref().map_or(0, |ranks| ranks.memory());
-        let tail = self.tail.capacity() * size_of::<u32>();
-        self.room + self.rows.memory() + ranks + self.ends_memory() + tail
+        let score_index = self.score_index.as_ref().map_or(0, |score_index| score_index.memory());
+        let tail = self.tail_offsets.capacity() * size_of::<u32>();
+        self.capacity_bytes + self.chunks.memory() + score_index + self.expiry_index_memory() + tail
     }
 
     /// Bytes of all elements.
     pub(super) const fn size(&self) -> usize {
-        self.held
+        self.used_bytes
     }
 
-    // ---- bytes --------------------------------------------------------------------------------
+    // ---- encoding -----------------------------------------------------------------------------
 
-    /// Appends the body's bytes.
-    pub(super) fn encode(&self, out: &mut impl Put) {
+    /// Appends the collection's bytes.
+    pub(super) fn encode(&self, out: &mut impl WireWrite) {
         out.put_u8(super::element::tag(self.kind));
         out.put_u8(self.actors.len() as u8);
         self.actors.iter().for_each(|actor| out.put_u32(actor.0));
-        let few = self.only();
-        let begun = match (few, self.items().next()) {
-            // Written about its first element's time: what is read back is then written the same.
-            (None, Some(first)) => begun_by(&first).begun(),
-            _ => self.rows.run(self.rows.first()).begun(),
+        let only_leaf = self.only_leaf();
+        let origin = match (only_leaf, self.items().next()) {
+            // Use the first element's timestamp as the origin, so that decoding and re-encoding
+            // gives the same bytes.
+            (None, Some(first)) => empty_leaf_for(&first).origin(),
+            _ => self.chunks.run(self.chunks.first()).origin(),
         };
-        out.put_u64(begun.hlc);
-        if self.kind == Kind::List {
-            out.put_u64(begun.lower);
+        out.put_u64(origin.hlc);
+        if self.kind == ValueKind::List {
+            out.put_u64(origin.lower);
         }
         out.put_varint(self.len() as u64);
-        match few {
+        match only_leaf {
             Some(leaf) => out.put_bytes(&leaf.bytes),
-            None => self.encode_leaves(begun, out),
+            None => self.encode_leaves(origin, out),
         }
     }
 
-    /// Appends the bytes of all leaves as those of one. They may be many, so they are not put together elsewhere
-    /// first: they are gone through twice, for their length stands before them.
-    fn encode_leaves(&self, begun: Begun, out: &mut impl Put) {
-        let mut size = Counted::default();
-        self.leaves().for_each(|leaf| leaf.tell_all(self.kind, begun, &mut size));
+    /// Encodes all leaves as one. The result may be large, so instead of buffering it this makes
+    /// two passes: the first computes the length prefix.
+    fn encode_leaves(&self, origin: LeafOrigin, out: &mut impl WireWrite) {
+        let mut size = ByteCounter::default();
+        self.leaves().for_each(|leaf| leaf.encode_all_rebased(self.kind, origin, &mut size));
         out.put_varint(size.0 as u64);
-        out.expect(size.0);
-        let mut told = Vec::new();
+        out.reserve_hint(size.0);
+        let mut buffer = Vec::new();
         for leaf in self.leaves() {
-            told.clear();
-            leaf.tell_all(self.kind, begun, &mut told);
-            out.put(&told);
+            buffer.clear();
+            leaf.encode_all_rebased(self.kind, origin, &mut buffer);
+            out.put(&buffer);
         }
     }
 
-    /// Reads a body. Blocks are not unpacked: see [`Body::verify`].
-    pub(super) fn decode(cursor: &mut Cursor<'_>, seed: HashSeed) -> Result<Body, WireError> {
+    /// Decodes a collection. LZ4 blocks are not checked: see [`Collection::verify`].
+    pub(super) fn decode(cursor: &mut Cursor<'_>, seed: HashSeed) -> Result<Collection, WireError> {
         let kind = super::element::kind_of(cursor.u8()?).ok_or(WireError::Malformed("type"))?;
-        let mut body = Body::new(kind, seed);
+        let mut collection = Collection::new(kind, seed);
         let actors = usize::from(cursor.u8()?);
         if actors > ACTORS_MAX {
             return Err(WireError::Malformed("authors"));
         }
         for _ in 0..actors {
-            body.actors.push(Actor(cursor.u32()?));
+            collection.actors.push(Actor(cursor.u32()?));
         }
         let hlc = cursor.u64()?;
-        let lower = if kind == Kind::List { cursor.u64()? } else { 0 };
+        let lower = if kind == ValueKind::List { cursor.u64()? } else { 0 };
         let count = u32::try_from(cursor.varint()?).map_err(|_| WireError::Malformed("count"))?;
         let bytes = cursor.bytes()?.to_vec();
         if count == 0 {
             return Err(WireError::Malformed("empty collection"));
         }
         let leaf = Leaf { bytes, hlc, lower, count, ..Leaf::default() };
-        leaf.check(body.sight())?;
-        (body.held, body.room) = (leaf.bytes.len(), leaf.bytes.capacity());
-        body.rows = Rows::of(leaf);
+        leaf.check(collection.leaf_context())?;
+        (collection.used_bytes, collection.capacity_bytes) =
+            (leaf.bytes.len(), leaf.bytes.capacity());
+        collection.chunks = ChunkList::from_run(leaf);
         let (mut expiring, mut next) = (0, UnixMs(u64::MAX));
-        // Only fields expire.
-        let fields = (kind == Kind::Hash).then(|| body.items());
+        // Only hash fields expire.
+        let fields = (kind == ValueKind::Hash).then(|| collection.items());
         for item in fields.into_iter().flatten() {
             if let Some(at) = expiry_of(&item.cell) {
                 expiring += 1;
                 next = next.min(at);
             }
         }
-        (body.expiring, body.next_expiry) = (expiring, next);
-        if body.held > FEW_SIZE_MAX && count > 1 {
-            body.split(body.rows.first(), false);
+        (collection.expiring, collection.next_expiry) = (expiring, next);
+        if collection.used_bytes > ONLY_LEAF_SIZE_MAX && count > 1 {
+            collection.split(collection.chunks.first(), false);
         }
-        Ok(body)
+        Ok(collection)
     }
 
-    /// Whether names are unique, a list's in order, every block unpacks to what it claims, and all
-    /// elements are `known`: for bytes that came from outside.
+    /// Validates untrusted input: names are unique and, in a list, ascending; every LZ4 block
+    /// decompresses to its declared length; and all elements are `known`.
     pub(super) fn verify(&self, known: impl Fn(&Cell<'_>) -> bool) -> bool {
         let packed = |sibling: &Sibling| match &sibling.base {
-            super::register::Base::Stored(stored) => stored.as_packed().unpack().is_some(),
-            super::register::Base::Zero => true,
+            super::register::CounterBase::Value(stored) => stored.as_packed().unpack().is_some(),
+            super::register::CounterBase::Zero => true,
         };
-        let mut last: Option<Name<'_>> = None;
-        let sound = self.items().all(|item| {
+        let mut last: Option<ElementName<'_>> = None;
+        let is_valid = self.items().all(|item| {
             let rises = last.is_none_or(|last| last.bytes() < item.name.bytes());
-            if self.kind == Kind::List {
+            if self.kind == ValueKind::List {
                 last = Some(item.name);
             }
             rises
@@ -484,36 +492,39 @@ impl Body {
                     cell => register_of(cell).siblings().iter().all(packed),
                 }
         });
-        sound && self.has_each_once()
+        is_valid && self.has_unique_names()
     }
 
-    /// Whether names are unique. Of a large collection, those of one hash lie in one leaf.
-    fn has_each_once(&self) -> bool {
+    /// Whether names are unique. In a large collection, names with the same hash share a leaf.
+    fn has_unique_names(&self) -> bool {
         if !self.is_large() {
-            return self.table().len() == self.len();
+            return self.cells_by_name().len() == self.len();
         }
         let mut names: Vec<(u64, &[u8])> = Vec::new();
-        // A list's were seen to rise.
-        self.kind == Kind::List
-            || self.rows.iter().all(|leaf| {
+        // A list's names were already checked to be ascending.
+        self.kind == ValueKind::List
+            || self.chunks.iter().all(|leaf| {
                 names.clear();
-                leaf.names(self.kind, |name, _| names.push((self.seed.key(name), name)));
+                leaf.for_each_name(self.kind, |name, _| {
+                    names.push((self.seed.hash_key(name), name))
+                });
                 names.sort_unstable();
                 names.windows(2).all(|pair| pair[0] != pair[1])
             })
     }
 
-    /// Whether two bodies are so large that a table of names pays.
+    /// A table of cells by name, if the collection is a single leaf with enough elements to make
+    /// one worthwhile.
     pub(super) fn names_table(&self) -> Option<HashMap<Vec<u8>, Cell<'_>>> {
-        (self.len() > MANY && !self.is_large()).then(|| self.table())
+        (self.len() > NAME_TABLE_LEN_MIN && !self.is_large()).then(|| self.cells_by_name())
     }
 }
 
-/// A sorted set's members by score.
+/// A read-only handle to a sorted set's score index.
 #[derive(Clone, Copy)]
-pub(super) struct Order<'a>(&'a Ranks);
+pub(super) struct ScoreOrder<'a>(&'a ScoreIndex);
 
-impl<'a> Order<'a> {
+impl<'a> ScoreOrder<'a> {
     pub(super) fn rank(self, score: f64, name: &[u8]) -> usize {
         self.0.rank(score, name)
     }
@@ -522,12 +533,12 @@ impl<'a> Order<'a> {
         self.0.count_below(is_below)
     }
 
-    pub(super) fn from(self, place: usize) -> impl Iterator<Item = (f64, &'a [u8])> {
-        self.0.from(place)
+    pub(super) fn iter_from(self, index: usize) -> impl Iterator<Item = (f64, &'a [u8])> {
+        self.0.iter_from(index)
     }
 
-    pub(super) fn back_from(self, place: usize) -> impl Iterator<Item = (f64, &'a [u8])> {
-        self.0.back_from(place)
+    pub(super) fn iter_back_from(self, index: usize) -> impl Iterator<Item = (f64, &'a [u8])> {
+        self.0.iter_back_from(index)
     }
 }
 

@@ -1,4 +1,5 @@
-//! The members of a sorted set by score, then by name: which place a member has, and who is there.
+//! The score index of a sorted set: members ordered by score, then name, with lookup by rank in
+//! both directions.
 //!
 //! ```text
 //! run   { score f64 little-endian │ name, varint-prefixed } …   in order
@@ -7,53 +8,53 @@
 use std::cmp::Ordering;
 
 use crate::base::fetch::prefetch_all;
-use crate::base::wire::{Few, Put};
+use crate::base::wire::{StackBuffer, WireWrite};
 
-use super::room::{fitted, splice, trim};
-use super::rows::{Each, Rows, Run, Spot};
+use super::room::{copy_fitted, shrink_if_sparse, splice};
+use super::rows::{BatchVec, ChunkList, ChunkPosition, ElementRun};
 
-/// A run is cut in two beyond this.
+/// A run is split above this size.
 const RUN_SIZE_MAX: usize = 512;
 
-/// Runs are made this large where many are made at once.
-const RUN_SIZE_MADE: usize = 384;
+/// Target run size when many runs are built at once.
+const RUN_SIZE_TARGET: usize = 384;
 
-/// A run smaller than this is joined to its neighbour.
+/// A run below this size is merged with its neighbour.
 const RUN_SIZE_MIN: usize = 96;
 
 #[derive(Clone, Debug, Default)]
-struct Scores {
+struct ScoreRun {
     bytes: Vec<u8>,
     count: u32,
-    /// The first one's.
-    first: f64,
+    /// The score of the first member.
+    first_score: f64,
 }
 
-impl Run for Scores {
+impl ElementRun for ScoreRun {
     fn count(&self) -> usize {
         self.count as usize
     }
 
     #[inline]
     fn lower(&self) -> u64 {
-        rising(self.first)
+        score_sort_key(self.first_score)
     }
 }
 
-impl Scores {
-    /// Of so many members, whose bytes these are.
-    fn of(bytes: &[u8], count: u32) -> Scores {
-        let first = Items(bytes).next().map_or(0.0, |(score, _)| score);
-        Scores { bytes: fitted(bytes), count, first }
+impl ScoreRun {
+    /// A run of `count` encoded members.
+    fn from_bytes(bytes: &[u8], count: u32) -> ScoreRun {
+        let first_score = ScoreRunIter(bytes).next().map_or(0.0, |(score, _)| score);
+        ScoreRun { bytes: copy_fitted(bytes), count, first_score }
     }
 
-    fn items(&self) -> Items<'_> {
-        Items(&self.bytes)
+    fn items(&self) -> ScoreRunIter<'_> {
+        ScoreRunIter(&self.bytes)
     }
 
     fn push(&mut self, score: f64, name: &[u8]) {
         if self.count == 0 {
-            self.first = score;
+            self.first_score = score;
         }
         self.bytes.put(&score.to_le_bytes());
         self.bytes.put_bytes(name);
@@ -65,9 +66,9 @@ impl Scores {
     }
 }
 
-struct Items<'a>(&'a [u8]);
+struct ScoreRunIter<'a>(&'a [u8]);
 
-impl<'a> Iterator for Items<'a> {
+impl<'a> Iterator for ScoreRunIter<'a> {
     type Item = (f64, &'a [u8]);
 
     #[inline]
@@ -89,121 +90,130 @@ impl<'a> Iterator for Items<'a> {
     }
 }
 
-/// The order of a sorted set. Scores are never NaN, and the two zeros are one score.
+/// The order of a sorted set. Scores are never NaN, and both zeros compare equal.
 #[inline]
-pub(in crate::value) fn order(a: (f64, &[u8]), b: (f64, &[u8])) -> Ordering {
+pub(in crate::value) fn compare_members(a: (f64, &[u8]), b: (f64, &[u8])) -> Ordering {
     a.0.partial_cmp(&b.0).unwrap_or(Ordering::Equal).then_with(|| a.1.cmp(b.1))
 }
 
-/// A number that rises with a score. The two zeros are one score.
+/// An integer key that sorts like the score. Both zeros get the same key.
 #[inline]
-pub(super) fn rising(score: f64) -> u64 {
+pub(super) fn score_sort_key(score: f64) -> u64 {
     let bits = (score + 0.0).to_bits();
     bits ^ ((bits as i64 >> 63) as u64 | 1 << 63)
 }
 
-/// A sorted set's order. See the head of this file.
+/// An order-statistic index of a sorted set's members by score, then name.
 #[derive(Clone, Debug)]
-pub(super) struct Ranks {
-    rows: Rows<Scores>,
-    /// Bytes that all runs hold.
-    held: usize,
+pub(super) struct ScoreIndex {
+    chunks: ChunkList<ScoreRun>,
+    /// Total bytes in all runs.
+    used_bytes: usize,
 }
 
-impl Ranks {
-    /// Of these members, which are in order.
-    pub(super) fn of<'a>(members: impl Iterator<Item = (f64, &'a [u8])>) -> Ranks {
-        let (mut runs, mut run, mut held) = (Vec::new(), Scores::default(), 0);
+impl ScoreIndex {
+    /// Builds the index from sorted members.
+    pub(super) fn from_sorted<'a>(members: impl Iterator<Item = (f64, &'a [u8])>) -> ScoreIndex {
+        let (mut runs, mut run, mut used_bytes) = (Vec::new(), ScoreRun::default(), 0);
         for (score, name) in members {
-            if run.bytes.len() >= RUN_SIZE_MADE {
-                held += run.bytes.len();
+            if run.bytes.len() >= RUN_SIZE_TARGET {
+                used_bytes += run.bytes.len();
                 runs.push(std::mem::take(&mut run));
             }
             run.push(score, name);
         }
-        held += run.bytes.len();
+        used_bytes += run.bytes.len();
         runs.push(run);
-        Ranks { rows: Rows::of_many(runs), held }
+        ScoreIndex { chunks: ChunkList::from_runs(runs), used_bytes }
     }
 
     /// The run in which a member is, or would be.
-    fn spot(&self, score: f64, name: &[u8]) -> Spot {
-        let begins = |run: &Scores| match run.first.partial_cmp(&score) {
+    fn find_run(&self, score: f64, name: &[u8]) -> ChunkPosition {
+        let begins = |run: &ScoreRun| match run.first_score.partial_cmp(&score) {
             Some(Ordering::Less) => true,
             Some(Ordering::Equal) => run.first_name() <= name,
             _ => false,
         };
-        // Queues take from the front.
-        let first = self.rows.first();
-        if self.rows.next(first).is_none_or(|second| !begins(self.rows.run(second))) {
+        // Fast path: priority queues pop from the front.
+        let first = self.chunks.first();
+        if self.chunks.next(first).is_none_or(|second| !begins(self.chunks.run(second))) {
             return first;
         }
-        // Names matter only where runs begin with this very score, and mostly that is one.
-        let last = self.rows.find_key(rising(score));
-        let fits = |spot: &Spot| begins(self.rows.run(*spot));
-        let near = Some(last).filter(fits).or_else(|| self.rows.previous(last).filter(fits));
-        near.unwrap_or_else(|| self.rows.find(begins))
+        // Names matter only among runs that start with exactly this score, and there is usually at
+        // most one.
+        let last = self.chunks.find_key(score_sort_key(score));
+        let fits = |position: &ChunkPosition| begins(self.chunks.run(*position));
+        let near = Some(last).filter(fits).or_else(|| self.chunks.previous(last).filter(fits));
+        near.unwrap_or_else(|| self.chunks.find(begins))
     }
 
-    /// Fetches the runs in which members of these scores are, or would be.
-    pub(super) fn approach(&self, scores: impl Iterator<Item = f64>) {
-        for &spot in &self.rows.find_keys(&scores.map(rising).collect::<Each<u64>>()) {
-            prefetch_all(&self.rows.run(spot).bytes);
+    /// Prefetches the runs that cover these scores.
+    pub(super) fn prefetch(&self, scores: impl Iterator<Item = f64>) {
+        for &position in
+            &self.chunks.find_keys(&scores.map(score_sort_key).collect::<BatchVec<u64>>())
+        {
+            prefetch_all(&self.chunks.run(position).bytes);
         }
     }
 
     /// The name of the first member, or of the last.
-    pub(super) fn outermost(&self, first: bool) -> Option<&[u8]> {
+    pub(super) fn end_member(&self, first: bool) -> Option<&[u8]> {
         let mut items =
-            self.rows.run(if first { self.rows.first() } else { self.rows.last() }).items();
+            self.chunks.run(if first { self.chunks.first() } else { self.chunks.last() }).items();
         if first { items.next() } else { items.last() }.map(|(_, name)| name)
     }
 
     /// How many members come before that score and name.
     pub(super) fn rank(&self, score: f64, name: &[u8]) -> usize {
-        let spot = self.spot(score, name);
-        let less = |item: &(f64, &[u8])| order(*item, (score, name)) == Ordering::Less;
-        self.rows.before(spot) + self.rows.run(spot).items().take_while(less).count()
+        let position = self.find_run(score, name);
+        let less = |item: &(f64, &[u8])| compare_members(*item, (score, name)) == Ordering::Less;
+        self.chunks.count_before(position)
+            + self.chunks.run(position).items().take_while(less).count()
     }
 
     /// How many members come before the first for which `is_below` is false.
     pub(super) fn count_below(&self, is_below: impl Fn(f64, &[u8]) -> bool) -> usize {
-        let spot = self.rows.find(|run| run.count > 0 && is_below(run.first, run.first_name()));
+        let position =
+            self.chunks.find(|run| run.count > 0 && is_below(run.first_score, run.first_name()));
         let below = |(score, name): &(f64, &[u8])| is_below(*score, name);
-        self.rows.before(spot) + self.rows.run(spot).items().take_while(below).count()
+        self.chunks.count_before(position)
+            + self.chunks.run(position).items().take_while(below).count()
     }
 
-    /// Takes in a member that is not there.
+    /// Inserts a member that is not in the index.
     pub(super) fn insert(&mut self, score: f64, name: &[u8]) {
-        let spot = self.spot(score, name);
-        let run = self.rows.run(spot);
-        let mut head = Few::new();
+        let position = self.find_run(score, name);
+        let run = self.chunks.run(position);
+        let mut head = StackBuffer::new();
         head.put(&score.to_le_bytes());
         head.put_varint(name.len() as u64);
-        self.held += head.bytes().len() + name.len();
+        self.used_bytes += head.bytes().len() + name.len();
         let mut at = 0;
         let mut items = run.items();
         while let Some(next) = items.next() {
-            if order(next, (score, name)) == Ordering::Greater {
+            if compare_members(next, (score, name)) == Ordering::Greater {
                 break;
             }
             at = run.bytes.len() - items.0.len();
         }
-        self.rows.change(spot, |run| {
+        self.chunks.update(position, |run| {
             splice(&mut run.bytes, at..at, head.bytes(), name);
             run.count += 1;
             if at == 0 {
-                run.first = score;
+                run.first_score = score;
             }
         });
-        if self.rows.run(spot).bytes.len() > RUN_SIZE_MAX && self.rows.run(spot).count > 1 {
-            self.split(spot, at);
+        if self.chunks.run(position).bytes.len() > RUN_SIZE_MAX
+            && self.chunks.run(position).count > 1
+        {
+            self.split(position, at);
         }
     }
 
-    /// Cuts a run in two; where it grew at its end, so that a growing set fills its runs.
-    fn split(&mut self, spot: Spot, grew_at: usize) {
-        let run = self.rows.run(spot);
+    /// Splits a run in two. If it grew at its end, splits near the end, so that a growing set fills
+    /// its runs.
+    fn split(&mut self, position: ChunkPosition, grew_at: usize) {
+        let run = self.chunks.run(position);
         let half = if grew_at * 8 > run.bytes.len() * 7 {
             run.bytes.len() * 7 / 8
         } else {
@@ -214,93 +224,94 @@ impl Ranks {
             count += 1;
         }
         let left = &run.bytes[..run.bytes.len() - rest.0.len()];
-        let both = [Scores::of(left, count), Scores::of(rest.0, run.count - count)];
-        self.rows.replace(spot, both.into_iter().filter(|run| run.count > 0));
+        let both =
+            [ScoreRun::from_bytes(left, count), ScoreRun::from_bytes(rest.0, run.count - count)];
+        self.chunks.replace(position, both.into_iter().filter(|run| run.count > 0));
     }
 
-    /// Takes out a member that is there with that score.
+    /// Removes a member, which must be present with that score.
     pub(super) fn remove(&mut self, score: f64, name: &[u8]) {
-        let spot = self.spot(score, name);
-        let run = self.rows.run(spot);
+        let position = self.find_run(score, name);
+        let run = self.chunks.run(position);
         let (mut at, mut end) = (0, None);
         let mut items = run.items();
         while let Some(item) = items.next() {
             let after = run.bytes.len() - items.0.len();
-            if order(item, (score, name)) == Ordering::Equal {
+            if compare_members(item, (score, name)) == Ordering::Equal {
                 end = Some(after);
                 break;
             }
             at = after;
         }
-        let end = end.expect("whoever is taken out is in");
-        self.held -= end - at;
-        self.rows.change(spot, |run| {
+        let end = end.expect("the member to remove is in the index");
+        self.used_bytes -= end - at;
+        self.chunks.update(position, |run| {
             run.bytes.drain(at..end);
             run.count -= 1;
-            run.first = run.items().next().map_or(0.0, |(score, _)| score);
-            trim(&mut run.bytes);
+            run.first_score = run.items().next().map_or(0.0, |(score, _)| score);
+            shrink_if_sparse(&mut run.bytes);
         });
-        self.mend(spot);
+        self.rebalance(position);
     }
 
-    /// Lets a run go that holds next to nothing.
-    fn mend(&mut self, spot: Spot) {
-        let run = self.rows.run(spot);
-        if run.bytes.len() >= RUN_SIZE_MIN || self.rows.only().is_some() {
+    /// Removes an empty run, or merges a small one with the next.
+    fn rebalance(&mut self, position: ChunkPosition) {
+        let run = self.chunks.run(position);
+        if run.bytes.len() >= RUN_SIZE_MIN || self.chunks.only().is_some() {
             return;
         }
         if run.count == 0 {
-            return self.rows.replace(spot, []);
+            return self.chunks.replace(position, []);
         }
-        let Some(next) = self.rows.next(spot) else { return };
-        if run.bytes.len() + self.rows.run(next).bytes.len() < RUN_SIZE_MADE {
+        let Some(next) = self.chunks.next(position) else { return };
+        if run.bytes.len() + self.chunks.run(next).bytes.len() < RUN_SIZE_TARGET {
             let mut both = run.clone();
-            let next_run = self.rows.run(next);
+            let next_run = self.chunks.run(next);
             both.bytes.extend_from_slice(&next_run.bytes);
             both.count += next_run.count;
-            self.rows.replace(next, []);
-            self.rows.replace(spot, [both]);
+            self.chunks.replace(next, []);
+            self.chunks.replace(position, [both]);
         }
     }
 
-    /// The members from a place on, in order.
-    pub(super) fn from(&self, place: usize) -> impl Iterator<Item = (f64, &[u8])> {
-        let mut next = self.rows.at(place);
-        let mut items = Items(&[]);
+    /// The members from an index on, in order.
+    pub(super) fn iter_from(&self, index: usize) -> impl Iterator<Item = (f64, &[u8])> {
+        let mut next = self.chunks.locate(index);
+        let mut items = ScoreRunIter(&[]);
         std::iter::from_fn(move || {
             loop {
                 if let Some(item) = items.next() {
                     return Some(item);
                 }
-                let (spot, skip) = next?;
-                items = self.rows.run(spot).items();
+                let (position, skip) = next?;
+                items = self.chunks.run(position).items();
                 for _ in 0..skip {
                     items.next();
                 }
-                next = self.rows.next(spot).map(|spot| (spot, 0));
+                next = self.chunks.next(position).map(|position| (position, 0));
             }
         })
     }
 
-    /// The members before a place, from the last to the first.
-    pub(super) fn back_from(&self, place: usize) -> impl Iterator<Item = (f64, &[u8])> {
-        let mut next = place.checked_sub(1).and_then(|last| self.rows.at(last));
+    /// The members before an index, in reverse order.
+    pub(super) fn iter_back_from(&self, index: usize) -> impl Iterator<Item = (f64, &[u8])> {
+        let mut next = index.checked_sub(1).and_then(|last| self.chunks.locate(last));
         let mut items: Vec<(f64, &[u8])> = Vec::new();
         std::iter::from_fn(move || {
             loop {
                 if let Some(item) = items.pop() {
                     return Some(item);
                 }
-                let (spot, last) = next?;
-                items.extend(self.rows.run(spot).items().take(last.saturating_add(1)));
-                next = self.rows.previous(spot).map(|spot| (spot, usize::MAX - 1));
+                let (position, last) = next?;
+                items.extend(self.chunks.run(position).items().take(last.saturating_add(1)));
+                next = self.chunks.previous(position).map(|position| (position, usize::MAX - 1));
             }
         })
     }
 
-    /// Heap bytes, about: runs are never less than half full of what they have room for.
+    /// Approximate heap bytes. Runs are always at least half full.
     pub(super) fn memory(&self) -> usize {
-        self.held + self.held / 4 + self.rows.memory()
+        self.used_bytes + self.used_bytes / 4 + self.chunks.memory()
     }
 }
 
@@ -312,37 +323,37 @@ mod tests {
 
     proptest! {
         #[test]
-        fn is_a_sorted_list(
+        fn score_index_matches_sorted_vec_model(
             steps in proptest::collection::vec((0u16..600, 0i8..5, any::<bool>()), 0..2_500),
         ) {
-            let mut ranks = Ranks::of(std::iter::empty());
+            let mut score_index = ScoreIndex::from_sorted(std::iter::empty());
             let mut list: Vec<(f64, Vec<u8>)> = Vec::new();
             for (number, score, puts) in steps {
                 let (score, name) = (f64::from(score), format!("member {number}").into_bytes());
-                let place = list.iter().position(|(_, held)| *held == name);
-                if let Some(place) = place {
-                    let (old, _) = list.remove(place);
-                    ranks.remove(old, &name);
+                let index = list.iter().position(|(_, held)| *held == name);
+                if let Some(index) = index {
+                    let (old, _) = list.remove(index);
+                    score_index.remove(old, &name);
                 }
                 if puts {
-                    let at = list.partition_point(|(s, n)| order((*s, n), (score, &name)).is_lt());
-                    prop_assert_eq!(ranks.rank(score, &name), at);
+                    let at = list.partition_point(|(s, n)| compare_members((*s, n), (score, &name)).is_lt());
+                    prop_assert_eq!(score_index.rank(score, &name), at);
                     list.insert(at, (score, name.clone()));
-                    ranks.insert(score, &name);
+                    score_index.insert(score, &name);
                 }
             }
-            let all: Vec<_> = ranks.from(0).map(|(s, n)| (s, n.to_vec())).collect();
+            let all: Vec<_> = score_index.iter_from(0).map(|(s, n)| (s, n.to_vec())).collect();
             prop_assert_eq!(&all, &list);
             let half = list.len() / 2;
-            let back: Vec<_> = ranks.back_from(half).map(|(s, n)| (s, n.to_vec())).collect();
+            let back: Vec<_> = score_index.iter_back_from(half).map(|(s, n)| (s, n.to_vec())).collect();
             prop_assert_eq!(back, list[..half].iter().rev().cloned().collect::<Vec<_>>());
-            let from: Vec<_> = ranks.from(half).map(|(s, n)| (s, n.to_vec())).collect();
+            let from: Vec<_> = score_index.iter_from(half).map(|(s, n)| (s, n.to_vec())).collect();
             prop_assert_eq!(from, list[half..].to_vec());
             for bound in -1..6 {
                 let below = list.partition_point(|(score, _)| *score < f64::from(bound));
-                prop_assert_eq!(ranks.count_below(|score, _| score < f64::from(bound)), below);
+                prop_assert_eq!(score_index.count_below(|score, _| score < f64::from(bound)), below);
             }
-            prop_assert_eq!(ranks.held, ranks.rows.iter().map(|run| run.bytes.len()).sum::<usize>());
+            prop_assert_eq!(score_index.used_bytes, score_index.chunks.iter().map(|run| run.bytes.len()).sum::<usize>());
         }
     }
 }

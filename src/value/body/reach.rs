@@ -1,121 +1,123 @@
-//! Elements by ranges of an order that is the same on all replicas, a run of them at a time.
+//! Range scans over an element order that is identical on all replicas, for anti-entropy.
 //!
-//! The order is the keyed hash of the name; of a list, the front of the position. A body of one leaf
-//! is looked through from end to end.
+//! The order key is the keyed hash of the name, or for a list the high bits of the position. A
+//! single-leaf collection is scanned in full.
 
 use std::ops::RangeInclusive;
 
 use crate::base::hash::Digest;
-use crate::value::digest::Terms;
-use crate::value::element::first_step;
-use crate::value::view::Kind;
+use crate::value::digest::TermHasher;
+use crate::value::element::position_in_steps;
+use crate::value::view::ValueKind;
 
-use super::cell::{digest_of, rewritten};
-use super::leaf::{Item, Leaf};
-use super::rows::Spot;
-use super::{Body, Sight};
+use super::cell::{cell_to_update, digest_of};
+use super::leaf::{Leaf, LeafItem};
+use super::rows::ChunkPosition;
+use super::{Collection, LeafContext};
 
-/// What lies in a range, as far as it was looked at.
+/// The digest and count of the scanned part of a range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Reach {
+pub struct RangeSummary {
     /// The digest of the elements.
     pub sum: Digest,
-    /// How many they are.
+    /// The number of elements.
     pub count: usize,
-    /// Where the rest begins, if not all were looked at.
+    /// Where to resume, if the scan stopped early.
     pub next: Option<u64>,
 }
 
-impl Body {
-    /// Where an element stands in the order.
-    fn order_of(&self, name: &[u8]) -> u64 {
+impl Collection {
+    /// An element's order key.
+    fn order_key(&self, name: &[u8]) -> u64 {
         match self.kind {
-            Kind::List => first_step(name),
-            _ => self.seed.key(name),
+            ValueKind::List => position_in_steps(name),
+            _ => self.seed.hash_key(name),
         }
     }
 
-    /// The first of the order that a leaf may hold.
-    fn begin_of(&self, leaf: &Leaf) -> u64 {
+    /// The lowest order key that a leaf may contain.
+    fn leaf_lower_bound(&self, leaf: &Leaf) -> u64 {
         match self.kind {
-            Kind::List if leaf.count > 0 => first_step(leaf.item(self.sight(), 0).name.bytes()),
-            Kind::List => 0,
+            ValueKind::List if leaf.count > 0 => {
+                position_in_steps(leaf.item(self.leaf_context(), 0).name.bytes())
+            }
+            ValueKind::List => 0,
             _ => leaf.lower,
         }
     }
 
-    /// The leaf with the first element of the order that is not before `from`.
-    fn first_of(&self, from: u64) -> Spot {
+    /// The leaf with the first element whose order key is at least `from`.
+    fn first_leaf_from(&self, from: u64) -> ChunkPosition {
         match self.kind {
-            _ if self.only().is_some() => self.rows.first(),
-            // Several leaves may begin alike.
-            Kind::List => self.rows.find(|leaf| self.begin_of(leaf) < from),
-            _ => self.rows.find_hash(from),
+            _ if self.only_leaf().is_some() => self.chunks.first(),
+            // Several leaves may start with the same key.
+            ValueKind::List => self.chunks.find(|leaf| self.leaf_lower_bound(leaf) < from),
+            _ => self.chunks.find_hash(from),
         }
     }
 
-    /// Visits the elements of a range, in leaves. Ends behind a leaf once there were `limit`; says
-    /// where to go on.
+    /// Visits the elements in a range, leaf by leaf. Stops at a leaf boundary after `limit`
+    /// elements and returns where to resume.
     fn visit_range<'a>(
         &'a self,
         range: &RangeInclusive<u64>,
         limit: usize,
-        mut visit: impl FnMut(Item<'a>),
+        mut visit: impl FnMut(LeafItem<'a>),
     ) -> Option<u64> {
-        let sight = Sight { kind: self.kind, actors: &self.actors };
-        let few = self.only().is_some();
-        let (mut next, mut count, mut last) = (Some(self.first_of(*range.start())), 0, None);
-        while let Some(spot) = next {
-            let leaf = self.rows.run(spot);
-            let begin = self.begin_of(leaf);
-            if !few && begin > *range.end() {
+        let context = LeafContext { kind: self.kind, actors: &self.actors };
+        let is_small = self.only_leaf().is_some();
+        let (mut next, mut count, mut last) = (Some(self.first_leaf_from(*range.start())), 0, None);
+        while let Some(position) = next {
+            let leaf = self.chunks.run(position);
+            let begin = self.leaf_lower_bound(leaf);
+            if !is_small && begin > *range.end() {
                 return None;
             }
-            // What stands at one place of the order is not cut apart.
-            if !few && count >= limit && last.is_some_and(|last| begin > last) {
+            // Never stop between elements with the same order key.
+            if !is_small && count >= limit && last.is_some_and(|last| begin > last) {
                 return Some(begin);
             }
-            for (_, item) in leaf.items(sight) {
-                let order = self.order_of(item.name.bytes());
+            for (_, item) in leaf.items(context) {
+                let order = self.order_key(item.name.bytes());
                 if range.contains(&order) {
                     count += 1;
                     last = last.max(Some(order));
                     visit(item);
                 }
             }
-            next = self.rows.next(spot);
+            next = self.chunks.next(position);
         }
         None
     }
 
-    /// The digest of a range, or of its front: about `limit` elements.
-    pub(in crate::value) fn reach(
+    /// The digest of a range, stopping after about `limit` elements.
+    pub(in crate::value) fn summarize_range(
         &self,
-        terms: Terms,
+        hasher: TermHasher,
         range: &RangeInclusive<u64>,
         limit: usize,
-    ) -> Reach {
+    ) -> RangeSummary {
         let (mut sum, mut count) = (Digest::NONE, 0);
         let next = self.visit_range(range, limit, |item| {
-            sum = sum.plus(digest_of(terms, self.kind, item.name.bytes(), &item.cell));
+            sum = sum.plus(digest_of(hasher, self.kind, item.name.bytes(), &item.cell));
             count += 1;
         });
-        Reach { sum, count, next }
+        RangeSummary { sum, count, next }
     }
 
-    /// The names of a range.
+    /// The names in a range.
     pub(in crate::value) fn names_in(&self, range: &RangeInclusive<u64>) -> Vec<Vec<u8>> {
         let mut names = Vec::new();
         self.visit_range(range, usize::MAX, |item| names.push(item.name.bytes().to_vec()));
         names
     }
 
-    /// The elements of some ranges.
-    pub(in crate::value) fn only_in(&self, ranges: &[RangeInclusive<u64>]) -> Body {
-        let mut part = Body::new(self.kind, self.seed);
+    /// A copy with only the elements in these ranges.
+    pub(in crate::value) fn copy_ranges(&self, ranges: &[RangeInclusive<u64>]) -> Collection {
+        let mut part = Collection::new(self.kind, self.seed);
         for range in ranges {
             self.visit_range(range, usize::MAX, |item| {
-                part.update(item.name.bytes(), |_| rewritten(&item.cell));
+                part.update(item.name.bytes(), |_| cell_to_update(&item.cell));
             });
         }
         part

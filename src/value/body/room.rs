@@ -1,9 +1,10 @@
-//! Room for a run of bytes that changes in its middle: as much as the allocator gives anyhow, and no more.
+//! Capacity management for byte buffers that are edited in place: use the allocator's whole size
+//! class, and no more.
 
 use std::ops::Range;
 
-/// What the allocator makes of a size, about: so that what is left over can be used.
-pub(super) fn rounded(size: usize) -> usize {
+/// Rounds a size up to the allocator's approximate size class, so that the slack is usable.
+pub(super) fn round_to_size_class(size: usize) -> usize {
     if size <= 128 {
         return size.next_multiple_of(16);
     }
@@ -11,45 +12,46 @@ pub(super) fn rounded(size: usize) -> usize {
     size.next_multiple_of(step)
 }
 
-/// A copy in no more room than it needs.
-pub(super) fn fitted(bytes: &[u8]) -> Vec<u8> {
-    let mut copy = Vec::with_capacity(rounded(bytes.len()));
+/// A copy with the smallest sufficient capacity.
+pub(super) fn copy_fitted(bytes: &[u8]) -> Vec<u8> {
+    let mut copy = Vec::with_capacity(round_to_size_class(bytes.len()));
     copy.extend_from_slice(bytes);
     copy
 }
 
-/// Puts two pieces in the place of some bytes.
+/// Replaces a byte range with two pieces.
 #[inline]
-pub(super) fn splice(bytes: &mut Vec<u8>, gone: Range<usize>, head: &[u8], tail: &[u8]) {
-    let (len, middle) = (bytes.len(), gone.start + head.len());
+pub(super) fn splice(bytes: &mut Vec<u8>, replaced: Range<usize>, head: &[u8], tail: &[u8]) {
+    let (len, middle) = (bytes.len(), replaced.start + head.len());
     let end = middle + tail.len();
-    let new_len = end + len - gone.end;
+    let new_len = end + len - replaced.end;
     if new_len > bytes.capacity() {
-        // Not by `realloc`, which looks up the old size in memory far away, and copies what is moved again.
-        let mut larger = Vec::with_capacity(rounded(new_len));
-        for piece in [&bytes[..gone.start], head, tail, &bytes[gone.end..]] {
+        // Avoid `realloc`: it takes a cache miss to look up the old size, and the tail would be
+        // copied twice.
+        let mut larger = Vec::with_capacity(round_to_size_class(new_len));
+        for piece in [&bytes[..replaced.start], head, tail, &bytes[replaced.end..]] {
             larger.extend_from_slice(piece);
         }
         *bytes = larger;
-    } else if gone.end == len {
-        bytes.truncate(gone.start);
+    } else if replaced.end == len {
+        bytes.truncate(replaced.start);
         bytes.extend_from_slice(head);
         bytes.extend_from_slice(tail);
     } else {
-        if end != gone.end {
+        if end != replaced.end {
             bytes.resize(len.max(new_len), 0);
-            bytes.copy_within(gone.end..len, end);
+            bytes.copy_within(replaced.end..len, end);
             bytes.truncate(new_len);
         }
-        bytes[gone.start..middle].copy_from_slice(head);
+        bytes[replaced.start..middle].copy_from_slice(head);
         bytes[middle..end].copy_from_slice(tail);
     }
 }
 
-/// Gives back room of which less than half is used.
+/// Shrinks a buffer that is less than half full.
 #[inline]
-pub(super) fn trim(bytes: &mut Vec<u8>) {
+pub(super) fn shrink_if_sparse(bytes: &mut Vec<u8>) {
     if bytes.capacity() > 2 * bytes.len() + 64 {
-        *bytes = fitted(bytes);
+        *bytes = copy_fitted(bytes);
     }
 }

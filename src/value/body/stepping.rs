@@ -1,110 +1,119 @@
-//! What [steps](crate::value::step) do to a body: each finds its element once.
+//! Collection support for [element operations](crate::value::step), each of which looks up its
+//! element only once.
 
 use crate::value::element::ListName;
-use crate::value::step::{Side, Step};
+use crate::value::step::{CollectionEnd, ElementOp};
 
 use super::cell::score_of;
-use super::leaf::{Cell, Leaf, New};
-use super::rows::{Each, Spot};
-use super::{Body, Near};
+use super::leaf::{Cell, CellUpdate, Leaf};
+use super::rows::{BatchVec, ChunkPosition};
+use super::{Collection, LeafHint};
 
-impl Body {
-    /// Whether any element has an end.
+impl Collection {
+    /// Whether any element has a TTL.
     pub(in crate::value) const fn has_expiring(&self) -> bool {
         self.expiring > 0
     }
 
-    /// Fetches what these steps will touch, if they are like the first. Says where the elements are that they
-    /// name, or take by score.
-    pub(in crate::value) fn approach_steps(&self, steps: &[Step<'_>]) -> Each<Near> {
-        let count = steps.len();
-        match (steps, &self.ranks) {
-            ([] | [_] | [Step::Push(..), ..], _) => {}
-            ([Step::Pop(Side::First), ..], _) => approach_leaves(self.rows.iter(), count),
-            ([Step::Pop(Side::Last), ..], _) => approach_leaves(self.rows.iter().rev(), count),
-            ([Step::PopScored(Side::First), ..], Some(ranks)) => {
-                return self.approach(ranks.from(0).take(count).map(|(_, name)| name));
+    /// Prefetches what these operations will touch, assuming that all are like the first. Returns
+    /// leaf hints for the elements that they name or pop by score.
+    pub(in crate::value) fn prefetch_ops(&self, ops: &[ElementOp<'_>]) -> BatchVec<LeafHint> {
+        let count = ops.len();
+        match (ops, &self.score_index) {
+            ([] | [_] | [ElementOp::Push(..), ..], _) => {}
+            ([ElementOp::Pop(CollectionEnd::First), ..], _) => {
+                prefetch_leaves(self.chunks.iter(), count)
             }
-            ([Step::PopScored(Side::Last), ..], Some(ranks)) => {
-                return self
-                    .approach(ranks.back_from(self.len()).take(count).map(|(_, name)| name));
+            ([ElementOp::Pop(CollectionEnd::Last), ..], _) => {
+                prefetch_leaves(self.chunks.iter().rev(), count)
             }
-            (_, None) => return self.approach(steps.iter().map(Step::name)),
-            (_, Some(ranks)) => {
-                let nears = self.approach(steps.iter().map(Step::name));
-                ranks.approach(steps.iter().filter_map(|step| match step {
-                    Step::Score(_, score) => Some(*score),
+            ([ElementOp::PopScored(CollectionEnd::First), ..], Some(score_index)) => {
+                return self.prefetch(score_index.iter_from(0).take(count).map(|(_, name)| name));
+            }
+            ([ElementOp::PopScored(CollectionEnd::Last), ..], Some(score_index)) => {
+                return self.prefetch(
+                    score_index.iter_back_from(self.len()).take(count).map(|(_, name)| name),
+                );
+            }
+            (_, None) => return self.prefetch(ops.iter().map(ElementOp::name)),
+            (_, Some(score_index)) => {
+                let hints = self.prefetch(ops.iter().map(ElementOp::name));
+                score_index.prefetch(ops.iter().filter_map(|op| match op {
+                    ElementOp::SetScore(_, score) => Some(*score),
                     _ => None,
                 }));
-                // A member that is there leaves its old place.
-                ranks.approach(steps.iter().zip(&nears).filter_map(|(step, near)| {
-                    let leaf = self.rows.run(near.0);
-                    let at = leaf.find(self.kind, step.name())?;
-                    Some(score_of(&leaf.item(self.sight(), at).cell))
+                // An existing member is also removed from its old position.
+                score_index.prefetch(ops.iter().zip(&hints).filter_map(|(op, hint)| {
+                    let leaf = self.chunks.run(hint.0);
+                    let at = leaf.find(self.kind, op.name())?;
+                    Some(score_of(&leaf.item(self.leaf_context(), at).cell))
                 }));
-                return nears;
+                return hints;
             }
         }
-        Each::new()
+        BatchVec::new()
     }
 
     /// The name of a large sorted set's first member, or of its last.
-    pub(in crate::value) fn outermost(&self, first: bool) -> Option<ListName> {
-        self.ranks.as_ref()?.outermost(first).map(ListName::from_slice)
+    pub(in crate::value) fn end_member(&self, first: bool) -> Option<ListName> {
+        self.score_index.as_ref()?.end_member(first).map(ListName::from_slice)
     }
 
-    /// Puts `new` in the place of the element of that name, which is not a list's, if `agrees` with what is
-    /// there answers anything.
+    /// Replaces the named element with `new` if `accept`, called with the current cell, returns
+    /// `IfHasTtl`. Not for lists.
     #[inline]
     pub(in crate::value) fn put_if<T>(
         &mut self,
         name: &[u8],
-        near: Option<&Near>,
-        new: &New<'_>,
-        agrees: impl FnOnce(Option<&Cell<'_>>) -> Option<T>,
+        hint: Option<&LeafHint>,
+        new: &CellUpdate<'_>,
+        accept: impl FnOnce(Option<&Cell<'_>>) -> Option<T>,
     ) -> Option<T> {
-        let spot = self.spot_near(name, near);
-        let leaf = self.rows.run(spot);
+        let position = self.find_leaf_near(name, hint);
+        let leaf = self.chunks.run(position);
         let Some(at) = leaf.find(self.kind, name) else {
-            let agreed = agrees(None)?;
-            self.put(name, spot, leaf.bytes.len(), None, new);
-            return Some(agreed);
+            let accepted = accept(None)?;
+            self.put(name, position, leaf.bytes.len(), None, new);
+            return Some(accepted);
         };
-        let item = leaf.item(self.sight(), at);
-        let agreed = agrees(Some(&item.cell))?;
-        self.put(name, spot, at, Some(&self.held_in(name, &item)), new);
-        Some(agreed)
+        let item = leaf.item(self.leaf_context(), at);
+        let accepted = accept(Some(&item.cell))?;
+        self.put(name, position, at, Some(&self.old_element(name, &item)), new);
+        Some(accepted)
     }
 
-    /// The leaf of a name. Whatever it is said to be `near` only saves time.
+    /// The leaf of a name. The hint `hint` affects only speed.
     #[inline]
-    fn spot_near(&self, name: &[u8], near: Option<&Near>) -> Spot {
-        match near {
-            Some(&Near(spot)) => self.rows.find_hash_again(spot, self.seed.key(name)),
-            None => self.spot(name),
+    fn find_leaf_near(&self, name: &[u8], hint: Option<&LeafHint>) -> ChunkPosition {
+        match hint {
+            Some(&LeafHint(position)) => {
+                self.chunks.find_hash_near(position, self.seed.hash_key(name))
+            }
+            None => self.find_leaf(name),
         }
     }
 
-    /// Takes a list's first element away, or its last one, in the same way; with its name.
+    /// Pops a list's first or last element if `accept` returns `IfHasTtl`. Also returns the
+    /// element's name.
     #[inline]
     pub(in crate::value) fn pop_if<T>(
         &mut self,
         first: bool,
-        agrees: impl FnOnce(&Cell<'_>) -> Option<T>,
+        accept: impl FnOnce(&Cell<'_>) -> Option<T>,
     ) -> Option<(ListName, T)> {
-        let (spot, at) = self.next_popped(first);
-        let item = self.rows.run(spot).item(self.sight(), at);
-        let agreed = agrees(&item.cell)?;
+        let (position, at) = self.locate_pop(first);
+        let item = self.chunks.run(position).item(self.leaf_context(), at);
+        let accepted = accept(&item.cell)?;
         let name = ListName::from_slice(item.name.bytes());
-        self.put(&name, spot, at, Some(&self.held_in(&name, &item)), &New::Gone);
-        Some((name, agreed))
+        self.put(&name, position, at, Some(&self.old_element(&name, &item)), &CellUpdate::Remove);
+        Some((name, accepted))
     }
 }
 
-/// Fetches the leaves of so many elements.
-fn approach_leaves<'l>(leaves: impl Iterator<Item = &'l Leaf>, mut count: usize) {
+/// Prefetches the leaves that contain the next `count` elements.
+fn prefetch_leaves<'l>(leaves: impl Iterator<Item = &'l Leaf>, mut count: usize) {
     for leaf in leaves {
-        leaf.approach();
+        leaf.prefetch();
         let Some(left) = count.checked_sub(leaf.count as usize) else { return };
         count = left;
     }

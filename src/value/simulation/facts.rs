@@ -1,40 +1,42 @@
-//! What a replica was told, and what must be alive then. Facts are only collected: nothing is joined.
+//! The model of a replica: the facts it has received, and the live data they imply. Facts are only
+//! accumulated, never merged as a CRDT.
 
 use std::collections::BTreeSet;
 
 use crate::base::time::Dot;
-use crate::version::context::Context;
+use crate::version::context::CausalContext;
 
 use super::super::entry::Entry;
-use super::super::register::Base;
-use super::book::{Book, Held};
+use super::super::register::CounterBase;
+use super::book::{ModelValue, ValueOracle};
 
-/// Something that a write made.
+/// An item that a write created.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Atom {
     Meta(Dot),
     Value(Dot),
-    /// Base, and the write that added to it.
+    /// The base, and the write that incremented it.
     Increment(Dot, Dot),
 }
 
-/// What a replica was told.
+/// The facts that a replica has received.
 #[derive(Clone, Default)]
 pub(super) struct Facts {
-    pub(super) made: BTreeSet<Atom>,
-    /// Of metas and values; what was added to a value goes with it.
+    pub(super) created: BTreeSet<Atom>,
+    /// Metadata and values only; increments are removed with their base.
     pub(super) removed: BTreeSet<Atom>,
 }
 
 impl Facts {
-    pub(super) fn learn(&mut self, other: &Facts) {
-        self.made.extend(&other.made);
+    pub(super) fn merge(&mut self, other: &Facts) {
+        self.created.extend(&other.created);
         self.removed.extend(&other.removed);
     }
 
-    /// What must be alive: all that was made and not removed; of increments each actor's last.
+    /// The expected live data: everything created and not removed, and each actor's latest
+    /// increment.
     pub(super) fn ideal(&self) -> BTreeSet<Atom> {
-        // From the last one to the first.
+        // Iterate from newest to oldest.
         let mut counted = BTreeSet::new();
         let alive = |atom: &&Atom| match **atom {
             Atom::Increment(base, dot) => {
@@ -42,35 +44,35 @@ impl Facts {
             }
             atom => self.is_alive(atom),
         };
-        self.made.iter().rev().filter(alive).copied().collect()
+        self.created.iter().rev().filter(alive).copied().collect()
     }
 
     fn is_alive(&self, atom: Atom) -> bool {
-        self.made.contains(&atom) && !self.removed.contains(&atom)
+        self.created.contains(&atom) && !self.removed.contains(&atom)
     }
 
     /// Whether a claim to know `atom` is true.
     pub(super) fn knows(&self, atom: Atom) -> bool {
-        self.made.contains(&atom)
+        self.created.contains(&atom)
             || match atom {
                 Atom::Increment(base, dot) => {
                     let later = |atom: &Atom| {
                         matches!(atom, Atom::Increment(b, d)
                             if *b == base && d.actor == dot.actor && d.hlc >= dot.hlc)
                     };
-                    self.removed.contains(&Atom::Value(base)) || self.made.iter().any(later)
+                    self.removed.contains(&Atom::Value(base)) || self.created.iter().any(later)
                 }
                 _ => false,
             }
     }
 
-    /// Drops the elements' values that lost against later ones, as a replica does after a join.
-    pub(super) fn prune(&mut self, book: &Book) {
+    /// Drops element values that lost against later ones, as a replica does after a merge.
+    pub(super) fn prune(&mut self, oracle: &ValueOracle) {
         let mut won = BTreeSet::new();
         for atom in self.ideal().iter().rev() {
             let Atom::Value(dot) = atom else { continue };
-            let value = &book.values[dot];
-            let is_element = !value.slot.is_empty() && value.held != Held::Zero;
+            let value = &oracle.values[dot];
+            let is_element = !value.slot.is_empty() && value.value != ModelValue::Zero;
             if is_element && !won.insert(&value.slot) {
                 self.removed.insert(*atom);
             }
@@ -78,12 +80,16 @@ impl Facts {
     }
 }
 
-/// What a write with a token tells of what was there, to a replica that holds `facts`; and whether
-/// something that the token has seen stays, because somebody added to it since.
-pub(super) fn unseen(facts: &Facts, context: &Context, seen: &Facts) -> (Facts, bool) {
+/// The facts that a write with a token conveys about existing data, on a replica with `facts`. Also
+/// returns whether a value that the token has seen survives because of a later increment.
+pub(super) fn context_write_facts(
+    facts: &Facts,
+    context: &CausalContext,
+    seen: &Facts,
+) -> (Facts, bool) {
     let here = facts.ideal();
     let mut own = Facts::default();
-    let mut stays = false;
+    let mut survives = false;
     for atom in &here {
         match *atom {
             Atom::Meta(dot) if context.contains(dot) => {
@@ -97,23 +103,23 @@ pub(super) fn unseen(facts: &Facts, context: &Context, seen: &Facts) -> (Facts, 
                 if added.all(|dot| context.contains(dot)) {
                     own.removed.insert(*atom);
                 } else {
-                    stays = true;
+                    survives = true;
                 }
             }
             _ => {}
         }
     }
-    if !stays {
-        own.learn(seen);
+    if !survives {
+        own.merge(seen);
         own.removed.extend(seen.ideal());
     }
-    (own, stays)
+    (own, survives)
 }
 
-/// Of a context, what lives in `entry`.
-pub(super) fn only_known(entry: &Entry, context: &Context) -> Context {
-    let mut known = Context::new();
-    for atom in alive(entry) {
+/// The dots of `context` that are live in `entry`.
+pub(super) fn live_dots_in_context(entry: &Entry, context: &CausalContext) -> CausalContext {
+    let mut known = CausalContext::new();
+    for atom in live_atoms(entry) {
         let (Atom::Meta(dot) | Atom::Value(dot) | Atom::Increment(_, dot)) = atom;
         if context.contains(dot) {
             known.insert(dot, 0);
@@ -122,11 +128,11 @@ pub(super) fn only_known(entry: &Entry, context: &Context) -> Context {
     known
 }
 
-/// What lives in `entry`.
-pub(super) fn alive(entry: &Entry) -> BTreeSet<Atom> {
+/// The live atoms of `entry`.
+pub(super) fn live_atoms(entry: &Entry) -> BTreeSet<Atom> {
     let mut atoms: BTreeSet<_> = entry.meta().iter().map(|meta| Atom::Meta(meta.dot)).collect();
-    for sibling in entry.fields().iter().flat_map(|field| field.register.siblings()) {
-        assert!(sibling.base != Base::Zero || !sibling.increments.is_empty());
+    for sibling in entry.named_registers().iter().flat_map(|field| field.register.siblings()) {
+        assert!(sibling.base != CounterBase::Zero || !sibling.increments.is_empty());
         atoms.insert(Atom::Value(sibling.dot));
         atoms.extend(sibling.increments.iter().map(|inc| Atom::Increment(sibling.dot, inc.dot())));
     }

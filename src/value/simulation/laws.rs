@@ -1,60 +1,61 @@
-//! What must hold of every kind of key, and which rules it needs.
+//! Properties that hold for every value type, and mutation tests of the rules behind them.
 //!
-//! `PROPTEST_CASES` says how many seeds are tried: `scripts/laws.sh` tries many.
+//! `PROPTEST_CASES` scales the number of seeds; `scripts/laws.sh` runs many.
 
-use crate::version::laws::{broken_law, tries};
+use crate::version::laws::{scaled_case_count, violated_law};
 
-use super::super::fields::Fields;
+use super::super::fields::CollectionView;
 use super::*;
 
-const FAMILIES: [Kind; 5] = [Kind::String, Kind::Hash, Kind::Set, Kind::Zset, Kind::List];
+const FAMILIES: [ValueKind; 5] =
+    [ValueKind::String, ValueKind::Hash, ValueKind::Set, ValueKind::Zset, ValueKind::List];
 
-/// The first seed below `seeds` whose run goes wrong, and how.
-fn first_violation(family: Kind, mutant: Mutant, seeds: u64) -> Option<(u64, String)> {
+/// The first seed below `seeds` whose run violates an invariant, and the violation.
+fn first_violation(family: ValueKind, mutant: Mutant, seeds: u64) -> Option<(u64, String)> {
     (0..seeds).find_map(|seed| {
-        let wrong = Simulation::of(family, seed, mutant).run(150).err()?;
-        Some((seed, wrong))
+        let violation = Simulation::of(family, seed, mutant).run(150).err()?;
+        Some((seed, violation))
     })
 }
 
-fn is_ideal(family: Kind) {
-    if let Some((seed, wrong)) = first_violation(family, Mutant::None, tries(60)) {
-        panic!("{family:?}, seed {seed}: {wrong}");
+fn assert_matches_model(family: ValueKind) {
+    if let Some((seed, violation)) = first_violation(family, Mutant::None, scaled_case_count(60)) {
+        panic!("{family:?}, seed {seed}: {violation}");
     }
-    for seed in 0..tries(60).div_ceil(20) {
-        if let Err(wrong) = Simulation::large(family, seed, Mutant::None).run(100) {
-            panic!("large {family:?}, seed {seed}: {wrong}");
+    for seed in 0..scaled_case_count(60).div_ceil(20) {
+        if let Err(violation) = Simulation::large(family, seed, Mutant::None).run(100) {
+            panic!("large {family:?}, seed {seed}: {violation}");
         }
     }
 }
 
 #[test]
-fn a_string_is_the_ideal_store_of_what_is_known() {
-    is_ideal(Kind::String);
+fn string_matches_ideal_model() {
+    assert_matches_model(ValueKind::String);
 }
 
 #[test]
-fn a_hash_is_the_ideal_store_of_what_is_known() {
-    is_ideal(Kind::Hash);
+fn hash_matches_ideal_model() {
+    assert_matches_model(ValueKind::Hash);
 }
 
 #[test]
-fn a_set_is_the_ideal_store_of_what_is_known() {
-    is_ideal(Kind::Set);
+fn set_matches_ideal_model() {
+    assert_matches_model(ValueKind::Set);
 }
 
 #[test]
-fn a_sorted_set_is_the_ideal_store_of_what_is_known() {
-    is_ideal(Kind::Zset);
+fn sorted_set_matches_ideal_model() {
+    assert_matches_model(ValueKind::Zset);
 }
 
 #[test]
-fn a_list_is_the_ideal_store_of_what_is_known() {
-    is_ideal(Kind::List);
+fn list_matches_ideal_model() {
+    assert_matches_model(ValueKind::List);
 }
 
 /// Asserts that the check fails without each of these rules.
-fn needs(family: Kind, mutants: &[Mutant]) {
+fn assert_mutants_detected(family: ValueKind, mutants: &[Mutant]) {
     for &mutant in mutants {
         let found = first_violation(family, mutant, 4_000);
         assert!(found.is_some(), "{family:?}: {mutant:?} went unnoticed");
@@ -62,55 +63,67 @@ fn needs(family: Kind, mutants: &[Mutant]) {
 }
 
 #[test]
-fn every_rule_of_strings_is_needed() {
+fn string_mutants_are_detected() {
     use Mutant::{
-        BareBase, BareExpire, BareZero, DotsCover, EndedStays, HintVector, LearnsAll, NoPrev,
-        SameActor, Unlearned,
+        BareBase, BareExpire, BareZero, DotsCover, ExpiredStays, FallbackAdvancesVector, NoPrev,
+        SameActor, TokenAlwaysMerged, TokenNotMerged,
     };
-    needs(Kind::String, &[NoPrev, SameActor, HintVector, Unlearned, LearnsAll]);
-    needs(Kind::String, &[BareExpire, BareBase, BareZero, DotsCover, EndedStays]);
+    assert_mutants_detected(
+        ValueKind::String,
+        &[NoPrev, SameActor, FallbackAdvancesVector, TokenNotMerged, TokenAlwaysMerged],
+    );
+    assert_mutants_detected(
+        ValueKind::String,
+        &[BareExpire, BareBase, BareZero, DotsCover, ExpiredStays],
+    );
 }
 
 #[test]
-fn every_rule_of_what_counts_is_needed() {
+fn hash_and_zset_mutants_are_detected() {
     use Mutant::{
-        BareBase, BareZero, DotsCover, EndedStays, HintVector, NoPrev, SameActor, SharedDot,
-        Unswept,
+        BareBase, BareZero, DotsCover, ExpiredStays, FallbackAdvancesVector, NoPrev,
+        NoRemovedNames, SameActor, SharedDot,
     };
-    for family in [Kind::Hash, Kind::Zset] {
-        needs(family, &[NoPrev, SameActor, HintVector, SharedDot, Unswept]);
-        needs(family, &[BareBase, BareZero, DotsCover, EndedStays]);
+    for family in [ValueKind::Hash, ValueKind::Zset] {
+        assert_mutants_detected(
+            family,
+            &[NoPrev, SameActor, FallbackAdvancesVector, SharedDot, NoRemovedNames],
+        );
+        assert_mutants_detected(family, &[BareBase, BareZero, DotsCover, ExpiredStays]);
     }
 }
 
 #[test]
-fn every_rule_of_sets_and_lists_is_needed() {
-    use Mutant::{DotsCover, HintVector, NoPrev, SameActor, SharedDot, Unswept};
-    for family in [Kind::Set, Kind::List] {
-        needs(family, &[NoPrev, SameActor, HintVector, SharedDot, Unswept, DotsCover]);
+fn set_and_list_mutants_are_detected() {
+    use Mutant::{DotsCover, FallbackAdvancesVector, NoPrev, NoRemovedNames, SameActor, SharedDot};
+    for family in [ValueKind::Set, ValueKind::List] {
+        assert_mutants_detected(
+            family,
+            &[NoPrev, SameActor, FallbackAdvancesVector, SharedDot, NoRemovedNames, DotsCover],
+        );
     }
 }
 
-// ---- laws of what was reached -----------------------------------------------------------------------
+// ---- properties of reachable states -----------------------------------------------------------------
 
 /// States that replicas of one key reach.
-fn reached(family: Kind, seed: u64) -> Vec<Entry> {
+fn reachable_states(family: ValueKind, seed: u64) -> Vec<Entry> {
     // Some of them large.
     let (mut simulation, steps) = match seed % 5 {
         4 => (Simulation::large(family, seed, Mutant::None), 60),
         _ => (Simulation::of(family, seed, Mutant::None), 150),
     };
-    simulation.run(steps).expect("no rule is missing");
-    simulation.reached.push(Entry::new());
-    simulation.reached
+    simulation.run(steps).expect("the unmutated simulation passes");
+    simulation.reached_states.push(Entry::new());
+    simulation.reached_states
 }
 
 #[test]
-fn states_of_all_sorts_are_reached() {
+fn simulation_reaches_all_state_classes() {
     let mut sorts = BTreeSet::new();
     for family in FAMILIES {
-        for entry in (0..10).flat_map(|seed| reached(family, seed)) {
-            let fields = entry.fields();
+        for entry in (0..10).flat_map(|seed| reachable_states(family, seed)) {
+            let fields = entry.named_registers();
             let mut registers = fields.iter().map(|field| &field.register);
             let found = [
                 ("a tombstone", entry.is_tombstone()),
@@ -118,7 +131,10 @@ fn states_of_all_sorts_are_reached() {
                 ("a single dot", !entry.context().cloud().is_empty()),
                 ("a field that ends", registers.clone().any(|r| !r.is_visible(UnixMs(9_999)))),
                 ("a count beside a value", registers.any(|r| r.siblings().len() > 1)),
-                ("a list of five", fields.iter().filter(|f| f.kind == Kind::List).count() >= 5),
+                (
+                    "a list of five",
+                    fields.iter().filter(|f| f.kind == ValueKind::List).count() >= 5,
+                ),
                 ("many elements", fields.len() > 60),
             ];
             sorts.extend(found.into_iter().filter(|(_, is_so)| *is_so).map(|(sort, _)| sort));
@@ -127,47 +143,51 @@ fn states_of_all_sorts_are_reached() {
     assert_eq!(sorts.len(), 7, "only {sorts:?}");
 }
 
-/// Calls `judge` with three states of one key, again and again.
-fn with_three(family: Kind, mut judge: impl FnMut(&Entry, &Entry, &Entry)) {
-    for seed in 0..tries(10) {
-        let states = reached(family, seed);
-        let mut dice = Dice(seed);
+/// Calls `check` repeatedly with three states of one key.
+fn with_three(family: ValueKind, mut check: impl FnMut(&Entry, &Entry, &Entry)) {
+    for seed in 0..scaled_case_count(10) {
+        let states = reachable_states(family, seed);
+        let mut rng = TestRng(seed);
         for _ in 0..60 {
-            let mut one = || &states[dice.roll(states.len() as u64) as usize];
-            judge(one(), one(), one());
+            let mut one = || &states[rng.below(states.len() as u64) as usize];
+            check(one(), one(), one());
         }
     }
 }
 
 #[test]
-fn the_join_of_every_type_is_lawful() {
+fn merge_of_every_type_obeys_semilattice_laws() {
     let pruned = |a: &mut Entry, b: &Entry| {
-        a.join(b);
+        a.merge(b);
         a.prune_losers();
     };
     let mut broken = BTreeSet::new();
     for family in FAMILIES {
         with_three(family, |a, b, c| {
-            assert_eq!(broken_law((a, b, c), Entry::join), None, "{family:?}: {a:?}\n{b:?}\n{c:?}");
-            broken.extend(broken_law((a, b, c), pruned));
+            assert_eq!(
+                violated_law((a, b, c), Entry::merge),
+                None,
+                "{family:?}: {a:?}\n{b:?}\n{c:?}"
+            );
+            broken.extend(violated_law((a, b, c), pruned));
             let (mut at_once, mut by_elements) = (a.clone(), a.clone());
-            at_once.join(b);
-            by_elements.join_each(b);
+            at_once.merge(b);
+            by_elements.merge_elementwise(b);
             assert_eq!(at_once, by_elements, "{family:?}: {a:?}\n{b:?}");
         });
     }
-    assert_eq!(broken.into_iter().collect::<Vec<_>>(), ["associative"], "pruning in the join");
+    assert_eq!(broken.into_iter().collect::<Vec<_>>(), ["associative"], "pruning inside the merge");
 }
 
 #[test]
-fn equal_digests_are_equal_live_dots() {
+fn digests_are_equal_iff_live_dots_are() {
     let (seed, key) = (HashSeed(3), 9);
     for family in FAMILIES {
         with_three(family, |a, b, c| {
-            let mut joined = a.clone();
-            joined.join(c);
-            for (one, other) in [(a, b), (b, &joined), (c, &joined)] {
-                let same_live = alive(one) == alive(other);
+            let mut merged = a.clone();
+            merged.merge(c);
+            for (one, other) in [(a, b), (b, &merged), (c, &merged)] {
+                let same_live = live_atoms(one) == live_atoms(other);
                 assert_eq!(one.digest(seed, key) == other.digest(seed, key), same_live);
                 let known = |entry: &Entry| {
                     let (vector, cloud) = (entry.context().vector(), entry.context().cloud());
@@ -180,51 +200,52 @@ fn equal_digests_are_equal_live_dots() {
     }
 }
 
-/// What a collection answers of its elements is what a plain list of them does.
+/// A collection view gives the same results as a plain list of its elements.
 #[test]
-fn elements_are_found_as_in_a_plain_list() {
+fn collection_view_matches_plain_list() {
     let now = UnixMs(40);
     for family in FAMILIES {
         with_three(family, |a, b, _| {
             let mut entry = a.clone();
-            entry.join(b);
+            entry.merge(b);
             entry.prune_losers();
-            let Some(view) = entry.view(now).filter(|view| view.kind != Kind::String) else {
+            let Some(view) = entry.view(now).filter(|view| view.kind != ValueKind::String) else {
                 return;
             };
-            let fields = view.fields(view.kind).expect("of that type");
-            let plain = Fields::listed(view.kind, fields.iter().collect());
+            let fields = view.collection(view.kind).expect("of that type");
+            let plain = CollectionView::from_elements(view.kind, fields.iter().collect());
             let len = plain.len();
             assert!(fields.iter().eq(plain.iter()) && fields.len() == len);
-            for place in 0..=len {
-                assert_eq!(fields.at(place), plain.at(place));
-                let places = || place..place + 2;
+            for index in 0..=len {
+                assert_eq!(fields.at(index), plain.at(index));
+                let places = || index..index + 2;
                 assert!(fields.range(places()).eq(plain.range(places())));
-                assert!(fields.range_back(places()).eq(plain.range_back(places())));
+                assert!(fields.range_rev(places()).eq(plain.range_rev(places())));
             }
-            if view.kind == Kind::List {
+            if view.kind == ValueKind::List {
                 return;
             }
-            for (place, element) in plain.iter().enumerate() {
+            for (index, element) in plain.iter().enumerate() {
                 assert_eq!(fields.get(&element.name), Some(element.clone()));
-                assert!(view.kind != Kind::Zset || fields.rank(&element.name) == Some(place));
+                assert!(view.kind != ValueKind::Zset || fields.rank(&element.name) == Some(index));
             }
             for score in (-2..6).map(|at| f64::from(at) * 500.0) {
                 for inclusive in [false, true] {
                     let below = plain.count_below(score, inclusive);
                     assert!(
-                        view.kind != Kind::Zset || fields.count_below(score, inclusive) == below
+                        view.kind != ValueKind::Zset
+                            || fields.count_below(score, inclusive) == below
                     );
                 }
             }
-            assert_eq!(walked(&fields).len(), len);
-            assert_eq!(walked(&fields), walked(&plain));
+            assert_eq!(scan_all(&fields).len(), len);
+            assert_eq!(scan_all(&fields), scan_all(&plain));
         });
     }
 }
 
-/// The names that a walk by cursor meets, two at a time.
-fn walked(fields: &Fields<'_>) -> BTreeSet<Vec<u8>> {
+/// The names that a full cursor scan returns, two per call.
+fn scan_all(fields: &CollectionView<'_>) -> BTreeSet<Vec<u8>> {
     let (mut names, mut cursor) = (BTreeSet::new(), 0);
     loop {
         let (met, next) = fields.scan(cursor, 2);
@@ -232,7 +253,7 @@ fn walked(fields: &Fields<'_>) -> BTreeSet<Vec<u8>> {
         if next == 0 {
             return names;
         }
-        assert!(next > cursor, "a cursor rises");
+        assert!(next > cursor, "cursors increase");
         cursor = next;
     }
 }

@@ -1,193 +1,195 @@
-//! What is written to a key as a whole: strings, counters, times to live, removals.
+//! Simulated whole-key writes: strings, counters, TTLs and deletes.
 
 use std::borrow::Cow;
 
 use crate::base::id::{Actor, Boot, NodeId};
 use crate::base::time::{Dot, UnixMs};
 
-use super::super::change::{Amount, Change, Expire, Seen};
-use super::super::view::Kind;
-use super::book::{Held, Value, text};
-use super::facts::{Atom, Facts, only_known, unseen};
-use super::{Moment, Mutant, Replica, STAND_IN, Simulation};
+use super::super::change::{Amount, ContextWrite, Expire, Mutation};
+use super::super::view::ValueKind;
+use super::book::{ModelValue, WrittenValue, text};
+use super::facts::{Atom, Facts, context_write_facts, live_dots_in_context};
+use super::{FALLBACK, Mutant, Replica, Simulation, WriteSite};
 
 impl Simulation {
     pub(super) fn write(&mut self, at: usize) -> Result<(), String> {
-        if at == 3 && self.dice.percent(40) {
-            self.forget();
+        if at == 3 && self.rng.percent(40) {
+            self.hand_off_and_drop();
         }
-        let moment = self.moment(at);
-        if self.family != Kind::String && self.dice.percent(72) {
-            return self.write_elements(&moment);
+        let site = self.begin_write(at);
+        if self.family != ValueKind::String && self.rng.percent(72) {
+            return self.write_elements(&site);
         }
-        let string = moment.shown.as_ref().map(|shown| shown.string());
-        match (self.dice.roll(100), string) {
-            (0..20, _) => self.put(&moment),
-            (20..30, _) if !moment.alive.is_empty() => {
-                let own = Facts { removed: moment.alive, ..Facts::default() };
-                self.book.made.insert(moment.dot, vec![]);
-                self.apply(at, &Change::Delete, moment.dot, &own);
+        let string = site.visible.as_ref().map(|shown| shown.string());
+        match (self.rng.below(100), string) {
+            (0..20, _) => self.put(&site),
+            (20..30, _) if !site.alive.is_empty() => {
+                let own = Facts { removed: site.alive, ..Facts::default() };
+                self.oracle.created.insert(site.dot, vec![]);
+                self.apply(at, &Mutation::Delete, site.dot, &own);
             }
-            (30..50, Some(_)) => self.expire(&moment),
-            (50.., None | Some(Some(Held::Number(_)))) => self.count(&moment),
+            (30..50, Some(_)) => self.expire(&site),
+            (50.., None | Some(Some(ModelValue::Number(_)))) => self.increment(&site),
             _ => {}
         }
         Ok(())
     }
 
-    fn put(&mut self, moment: &Moment) {
-        let dot = moment.dot;
-        let (value, expire) = (Cow::Owned(self.text(dot)), self.expiry());
-        self.made(dot, Atom::Value(dot));
-        self.made_meta(dot, Kind::String, expire);
-        // Its own writes it has seen, remembered or not.
-        let Replica { wrote, facts, .. } = &mut self.replicas[moment.at];
+    fn put(&mut self, site: &WriteSite) {
+        let dot = site.dot;
+        let (value, expire) = (Cow::Owned(self.random_string(dot)), self.random_expiry());
+        self.record_created(dot, Atom::Value(dot));
+        self.record_meta(dot, ValueKind::String, expire);
+        // A SET has seen its author's earlier writes, even dropped ones.
+        let Replica { own_writes, facts, .. } = &mut self.replicas[site.at];
         let own = |atom: &&Atom| match atom {
             Atom::Meta(made) | Atom::Value(made) => made.actor == dot.actor,
             Atom::Increment(..) => false,
         };
-        facts.made.extend(wrote.made.iter().filter(own));
-        facts.removed.extend(wrote.made.iter().filter(own));
-        let own = self.facts_of(dot, moment);
+        facts.created.extend(own_writes.created.iter().filter(own));
+        facts.removed.extend(own_writes.created.iter().filter(own));
+        let own = self.facts_of(dot, site);
         let expire = expire.map_or(Expire::Clear, Expire::At);
-        self.apply(moment.at, &Change::Put { value, expire }, dot, &own);
+        self.apply(site.at, &Mutation::Put { value, expire }, dot, &own);
     }
 
-    fn expire(&mut self, moment: &Moment) {
-        let (dot, expire) = (moment.dot, self.expiry());
-        let kind = moment.shown.as_ref().expect("visible").kind;
-        self.made_meta(dot, kind, expire);
-        let metas = moment.alive.iter().filter(|atom| matches!(atom, Atom::Meta(_)));
-        let own = Facts { made: [Atom::Meta(dot)].into(), removed: metas.copied().collect() };
-        self.apply(moment.at, &Change::Expire(expire), dot, &own);
+    fn expire(&mut self, site: &WriteSite) {
+        let (dot, expire) = (site.dot, self.random_expiry());
+        let kind = site.visible.as_ref().expect("visible").kind;
+        self.record_meta(dot, kind, expire);
+        let metas = site.alive.iter().filter(|atom| matches!(atom, Atom::Meta(_)));
+        let own = Facts { created: [Atom::Meta(dot)].into(), removed: metas.copied().collect() };
+        self.apply(site.at, &Mutation::Expire(expire), dot, &own);
     }
 
-    fn count(&mut self, moment: &Moment) {
-        let (at, dot) = (moment.at, moment.dot);
-        let amount = self.dice.roll(5) as i64 - 1;
-        let change = Change::Increment(Amount::Int(i128::from(amount)));
-        let bases = moment.alive.iter().filter_map(|atom| match atom {
-            Atom::Value(dot) if self.book.values[dot].slot.is_empty() => Some(*dot),
+    fn increment(&mut self, site: &WriteSite) {
+        let (at, dot) = (site.at, site.dot);
+        let amount = self.rng.below(5) as i64 - 1;
+        let change = Mutation::Increment(Amount::Int(i128::from(amount)));
+        let bases = site.alive.iter().filter_map(|atom| match atom {
+            Atom::Value(dot) if self.oracle.values[dot].slot.is_empty() => Some(*dot),
             _ => None,
         });
-        let base = bases.max().filter(|_| moment.shown.is_some());
+        let base = bases.max().filter(|_| site.visible.is_some());
         let mut own = Facts::default();
         if let Some(base) = base.filter(|base| self.knows_sum(at, *base, dot)) {
-            own.made.insert(self.added(base, dot, amount));
+            own.created.insert(self.record_increment(base, dot, amount));
         } else {
-            own.made.extend(self.counted(Vec::new(), dot, amount));
-            if moment.shown.is_none() {
-                self.begun(at, dot, Kind::String);
-                own.made.insert(Atom::Meta(dot));
-                own.removed.extend(&moment.alive);
+            own.created.extend(self.record_zero_base(Vec::new(), dot, amount));
+            if site.visible.is_none() {
+                self.record_key_created(at, dot, ValueKind::String);
+                own.created.insert(Atom::Meta(dot));
+                own.removed.extend(&site.alive);
             }
         }
         self.apply(at, &change, dot, &own);
     }
 
-    /// A client writes with a token, perhaps an old one, and perhaps at a stand-in.
-    pub(super) fn write_seen(&mut self, at: usize) {
+    /// A client writes with a token, possibly a stale one, and possibly on the fallback replica.
+    pub(super) fn write_with_token(&mut self, at: usize) {
         if self.tokens.is_empty() {
             return;
         }
         if at == 3 {
-            self.forget();
+            self.hand_off_and_drop();
         }
-        let token = self.dice.roll(self.tokens.len() as u64) as usize;
+        let token = self.rng.below(self.tokens.len() as u64) as usize;
         let (context, seen) = self.tokens[token].clone();
         let Replica { entry, facts, boot, .. } = &self.replicas[at];
         let known = self.clocks[at].max(entry.hlc_max()).max(context.hlc_max());
         let clock = known.next(self.now);
         let dot = Dot::new(clock, Actor::new(NodeId(at as u16), Boot(*boot)));
         let mut here = facts.clone();
-        self.ended = self.book.ended(&facts.ideal(), self.now);
-        here.removed.extend(&self.ended);
-        let (mut own, stays) = unseen(&here, &context, &seen);
+        self.expired = self.oracle.expired(&facts.ideal(), self.now);
+        here.removed.extend(&self.expired);
+        let (mut own, survives) = context_write_facts(&here, &context, &seen);
         let usable = match self.mutant {
-            Mutant::Unlearned => only_known(entry, &context),
+            Mutant::TokenNotMerged => live_dots_in_context(entry, &context),
             _ => context.clone(),
         };
         self.clocks[at] = clock;
-        self.book.made.insert(dot, vec![]);
-        let put = self.dice.percent(70).then(|| {
-            let (value, expire) = (Cow::Owned(self.text(dot)), self.expiry());
-            self.made(dot, Atom::Value(dot));
-            self.made_meta(dot, Kind::String, expire);
+        self.oracle.created.insert(dot, vec![]);
+        let put = self.rng.percent(70).then(|| {
+            let (value, expire) = (Cow::Owned(self.random_string(dot)), self.random_expiry());
+            self.record_created(dot, Atom::Value(dot));
+            self.record_meta(dot, ValueKind::String, expire);
             (value, expire.map_or(Expire::Clear, Expire::At))
         });
-        own.made.extend(&self.book.made[&dot]);
+        own.created.extend(&self.oracle.created[&dot]);
         if put.is_none() {
             let mut after = here;
-            after.learn(&own);
+            after.merge(&own);
             let left = after.ideal();
             if !left.iter().any(|atom| matches!(atom, Atom::Value(_))) {
                 own.removed.extend(left);
             }
         }
-        let change = Change::Seen(Box::new(Seen { context: usable, put }));
-        if self.mutant == Mutant::LearnsAll && stays {
-            self.replicas[at].entry.context.join(&context);
+        let change = Mutation::WithContext(Box::new(ContextWrite { context: usable, put }));
+        if self.mutant == Mutant::TokenAlwaysMerged && survives {
+            self.replicas[at].entry.context.merge(&context);
         }
         self.apply(at, &change, dot, &own);
     }
 
-    // ---- what is noted of a write -----------------------------------------------------------------
+    // ---- recording writes in the oracle -----------------------------------------------------------
 
-    /// What a write made, in the place of all that its coordinator saw.
-    fn facts_of(&self, dot: Dot, moment: &Moment) -> Facts {
-        let made = self.book.made[&dot].iter().copied().collect();
-        Facts { made, removed: moment.alive.clone() }
+    /// The facts of a write that replaces everything its coordinator saw.
+    fn facts_of(&self, dot: Dot, site: &WriteSite) -> Facts {
+        let created = self.oracle.created[&dot].iter().copied().collect();
+        Facts { created, removed: site.alive.clone() }
     }
 
-    pub(super) fn made(&mut self, dot: Dot, atom: Atom) {
-        self.book.made.entry(dot).or_default().push(atom);
+    pub(super) fn record_created(&mut self, dot: Dot, atom: Atom) {
+        self.oracle.created.entry(dot).or_default().push(atom);
     }
 
-    pub(super) fn made_meta(&mut self, dot: Dot, kind: Kind, expire_at: Option<UnixMs>) {
-        self.book.metas.insert(dot, (kind, expire_at));
-        self.made(dot, Atom::Meta(dot));
+    pub(super) fn record_meta(&mut self, dot: Dot, kind: ValueKind, expire_at: Option<UnixMs>) {
+        self.oracle.metas.insert(dot, (kind, expire_at));
+        self.record_created(dot, Atom::Meta(dot));
     }
 
-    /// Notes that `dot` began the key on nothing visible.
-    pub(super) fn begun(&mut self, at: usize, dot: Dot, kind: Kind) {
-        self.made_meta(dot, kind, None);
-        if at == STAND_IN {
-            self.book.begun_blindly.insert(dot);
+    /// Records that `dot` created the key when none was visible.
+    pub(super) fn record_key_created(&mut self, at: usize, dot: Dot, kind: ValueKind) {
+        self.record_meta(dot, kind, None);
+        if at == FALLBACK {
+            self.oracle.created_by_fallback.insert(dot);
         }
     }
 
-    /// Notes that `dot` added to `base`.
-    pub(super) fn added(&mut self, base: Dot, dot: Dot, amount: i64) -> Atom {
-        self.book.added.insert(dot, (base, amount));
+    /// Records that `dot` incremented `base`.
+    pub(super) fn record_increment(&mut self, base: Dot, dot: Dot, amount: i64) -> Atom {
+        self.oracle.increments.insert(dot, (base, amount));
         let atom = Atom::Increment(base, dot);
-        self.made(dot, atom);
+        self.record_created(dot, atom);
         atom
     }
 
-    /// Notes that `dot` began to count.
-    pub(super) fn counted(&mut self, slot: Vec<u8>, dot: Dot, amount: i64) -> [Atom; 2] {
-        self.book.values.insert(dot, Value { slot, held: Held::Zero, expire_at: None });
-        self.made(dot, Atom::Value(dot));
-        [Atom::Value(dot), self.added(dot, dot, amount)]
+    /// Records that `dot` created a zero base.
+    pub(super) fn record_zero_base(&mut self, slot: Vec<u8>, dot: Dot, amount: i64) -> [Atom; 2] {
+        self.oracle
+            .values
+            .insert(dot, WrittenValue { slot, value: ModelValue::Zero, expire_at: None });
+        self.record_created(dot, Atom::Value(dot));
+        [Atom::Value(dot), self.record_increment(dot, dot, amount)]
     }
 
-    /// What a write sets: a number or a word.
-    fn text(&mut self, dot: Dot) -> Vec<u8> {
-        let held = self.number_or_word();
-        let text = text(&held);
-        self.book.values.insert(dot, Value { slot: Vec::new(), held, expire_at: None });
+    /// A random value for a write to set: a number or text.
+    fn random_string(&mut self, dot: Dot) -> Vec<u8> {
+        let value = self.random_value();
+        let text = text(&value);
+        self.oracle.values.insert(dot, WrittenValue { slot: Vec::new(), value, expire_at: None });
         text
     }
 
-    pub(super) fn number_or_word(&mut self) -> Held {
-        if self.dice.percent(80) {
-            Held::Number(self.dice.roll(50) as i64 * 1_000)
+    pub(super) fn random_value(&mut self) -> ModelValue {
+        if self.rng.percent(80) {
+            ModelValue::Number(self.rng.below(50) as i64 * 1_000)
         } else {
-            Held::Word(b"word".to_vec())
+            ModelValue::Text(b"word".to_vec())
         }
     }
 
-    pub(super) fn expiry(&mut self) -> Option<UnixMs> {
-        (!self.dice.percent(60)).then(|| UnixMs(self.now.0 + 1 + self.dice.roll(30)))
+    pub(super) fn random_expiry(&mut self) -> Option<UnixMs> {
+        (!self.rng.percent(60)).then(|| UnixMs(self.now.0 + 1 + self.rng.below(30)))
     }
 }

@@ -1,4 +1,5 @@
-//! One node, ended in order and out of it; its snapshots; two processes on one folder.
+//! A single node: clean and unclean shutdown, WAL compaction, snapshots, and two processes on one
+//! data directory.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,22 +14,22 @@ use tempfile::TempDir;
 
 use crate::support::client::{Client, Value, encode};
 use crate::support::cluster::{Cluster, Options};
-use crate::support::filler::{noise, prose};
+use crate::support::filler::{compressible, noise};
 use crate::support::poll::until;
 
 /// Longest wait for anything that a node does at once or in about a second.
 const SOON: Duration = Duration::from_secs(20);
 
-/// What a key holds, as far as clients see it.
+/// The state of a key, as clients see it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Seen {
+struct KeyState {
     value: Value,
     /// Whether it will expire.
-    is_lasting: bool,
+    has_ttl: bool,
 }
 
-/// Everything that the node holds.
-fn everything(client: &mut Client) -> BTreeMap<Vec<u8>, Seen> {
+/// Reads every key of the node.
+fn read_all_keys(client: &mut Client) -> BTreeMap<Vec<u8>, KeyState> {
     let Ok(Value::Array(keys)) = client.call(&["KEYS", "*"]) else { panic!("KEYS") };
     let mut seen = BTreeMap::new();
     for key in keys {
@@ -36,31 +37,31 @@ fn everything(client: &mut Client) -> BTreeMap<Vec<u8>, Seen> {
         let value = client.call(&[b"GET".as_slice(), &key]).expect("an answer");
         let ttl = client.call(&[b"PTTL".as_slice(), &key]).expect("an answer");
         let Value::Integer(ttl) = ttl else { panic!("PTTL: {ttl:?}") };
-        seen.insert(key, Seen { value, is_lasting: ttl != -1 });
+        seen.insert(key, KeyState { value, has_ttl: ttl != -1 });
     }
     seen
 }
 
-/// Runs commands given as words, none of which may be refused.
-fn run(client: &mut Client, commands: &[&str]) {
+/// Runs commands and asserts that none returns an error.
+fn run_all(client: &mut Client, commands: &[&str]) {
     for words in commands {
-        let reply = client.say(words).expect("an answer");
+        let reply = client.run(words).expect("an answer");
         assert_eq!(reply.error_code(), None, "{words}: {reply:?}");
     }
 }
 
-fn await_gone(client: &mut Client, key: &str) {
+fn await_expired(client: &mut Client, key: &str) {
     until(&format!("{key} expires"), SOON, || match client.call(&["GET", key]) {
-        Ok(reply) if reply.is_nothing() => Ok(()),
+        Ok(reply) if reply.is_nil() => Ok(()),
         other => Err(format!("{other:?}")),
     });
 }
 
 #[test]
-fn a_node_alone_forgets_nothing() {
+fn all_keys_survive_shutdown_and_kill() {
     let mut cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--segment-size 1mb"));
     let mut client = cluster.client(1);
-    run(
+    run_all(
         &mut client,
         &[
             "SET plain value",
@@ -93,77 +94,80 @@ fn a_node_alone_forgets_nothing() {
             "GETDEL a",
         ],
     );
-    let (big, dull) = (noise(1, 3 << 20), prose(2, 100_000));
-    for (key, value) in [(b"big\r\n\0".as_slice(), big), (b"dull", dull), (b"empty", vec![])] {
+    let (big, text) = (noise(1, 3 << 20), compressible(2, 100_000));
+    for (key, value) in [(b"big\r\n\0".as_slice(), big), (b"dull", text), (b"empty", vec![])] {
         let reply = client.call(&[b"SET", key, &value]).expect("an answer");
         assert_eq!(reply, Value::ok());
     }
-    await_gone(&mut client, "short");
-    await_gone(&mut client, "soon");
-    let before = everything(&mut client);
+    await_expired(&mut client, "short");
+    await_expired(&mut client, "soon");
+    let before = read_all_keys(&mut client);
     assert_eq!(before.len(), 17, "{:?}", before.keys());
-    for death in ["terminate", "kill", "terminate", "kill"] {
-        if death == "kill" {
+    for stop_kind in ["terminate", "kill", "terminate", "kill"] {
+        if stop_kind == "kill" {
             cluster.kill(1);
         } else {
             assert!(cluster.terminate(1).success());
         }
         cluster.restart(1);
         let mut client = cluster.client(1);
-        let after = everything(&mut client);
+        let after = read_all_keys(&mut client);
         for (key, seen) in &before {
             let key_text = String::from_utf8_lossy(key);
-            assert!(after.get(key) == Some(seen), "{key_text} is not what it was after {death}");
+            assert!(
+                after.get(key) == Some(seen),
+                "{key_text} is not what it was after {stop_kind}"
+            );
         }
-        assert_eq!(after.len(), before.len(), "after {death}: {:?}", after.keys());
-        // What has expired is counted until it is collected.
+        assert_eq!(after.len(), before.len(), "after {stop_kind}: {:?}", after.keys());
+        // Expired keys are counted until they are collected.
         let count = Value::Integer(before.len() as i64);
         until("what has expired is collected", Duration::from_secs(10), || {
-            let counted = client.say("DBSIZE").map_err(|why| why.to_string())?;
-            if counted == count { Ok(()) } else { Err(format!("{counted:?} after {death}")) }
+            let counted = client.run("DBSIZE").map_err(|why| why.to_string())?;
+            if counted == count { Ok(()) } else { Err(format!("{counted:?} after {stop_kind}")) }
         });
     }
 }
 
 #[test]
-fn what_expires_while_the_node_is_down_is_gone() {
+fn key_that_expires_during_downtime_is_gone() {
     let mut cluster = Cluster::start(1, 1, 1, 1);
-    run(&mut cluster.client(1), &["SET short x PX 300", "SET lasting x PX 3600000"]);
+    run_all(&mut cluster.client(1), &["SET short x PX 300", "SET lasting x PX 3600000"]);
     cluster.kill(1);
     cluster.restart(1);
     let mut client = cluster.client(1);
-    await_gone(&mut client, "short");
-    assert_eq!(client.say("GET lasting").expect("an answer"), Value::bulk("x"));
+    await_expired(&mut client, "short");
+    assert_eq!(client.run("GET lasting").expect("an answer"), Value::bulk("x"));
     cluster.kill(1);
     cluster.restart(1);
     let mut client = cluster.client(1);
-    assert_eq!(client.say("EXISTS short lasting").expect("an answer"), Value::Integer(1));
+    assert_eq!(client.run("EXISTS short lasting").expect("an answer"), Value::Integer(1));
 }
 
 #[test]
-fn a_flushed_node_stays_empty() {
+fn flushall_survives_a_restart() {
     let mut cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--segment-size 1mb"));
     let mut client = cluster.client(1);
     let sets = |of: &'static str| {
         (0..500).map(move |i| vec!["SET".into(), format!("{of}:{i}"), "x".repeat(i)])
     };
     client.pipeline(sets("old")).expect("answers");
-    run(&mut client, &["INCR counter", "FLUSHALL", "SET new:0 x", "INCR counter"]);
+    run_all(&mut client, &["INCR counter", "FLUSHALL", "SET new:0 x", "INCR counter"]);
     for _ in 0..2 {
         cluster.kill(1);
         cluster.restart(1);
-        let after = everything(&mut cluster.client(1));
+        let after = read_all_keys(&mut cluster.client(1));
         assert_eq!(after.len(), 2, "{:?}", after.keys());
         assert_eq!(after[b"counter".as_slice()].value, Value::bulk("1"));
     }
-    run(&mut cluster.client(1), &["FLUSHALL"]);
+    run_all(&mut cluster.client(1), &["FLUSHALL"]);
     assert!(cluster.terminate(1).success());
     cluster.restart(1);
-    assert_eq!(cluster.client(1).say("DBSIZE").expect("an answer"), Value::Integer(0));
+    assert_eq!(cluster.client(1).run("DBSIZE").expect("an answer"), Value::Integer(0));
 }
 
 #[test]
-fn the_log_shrinks_to_what_lives() {
+fn bgrewriteaof_shrinks_the_wal_to_live_data() {
     let mut cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--segment-size 1mb"));
     let mut client = cluster.client(1);
     let set = |round: usize, i: usize| {
@@ -176,11 +180,11 @@ fn the_log_shrinks_to_what_lives() {
     for round in 0..20 {
         client.pipeline((0..500).map(|i| set(round, i))).expect("answers");
     }
-    run(&mut client, &["SET deleted x", "DEL deleted", "SET lasting x PX 3600000"]);
+    run_all(&mut client, &["SET deleted x", "DEL deleted", "SET lasting x PX 3600000"]);
     let mut size = || client.info("persistence", "aof_current_size").expect("INFO").parse::<u64>();
     let before = size().expect("a number of bytes");
     assert!(before > 8 << 20, "ten megabytes were written, the log has {before} bytes");
-    let reply = cluster.client(1).say("BGREWRITEAOF").expect("an answer");
+    let reply = cluster.client(1).run("BGREWRITEAOF").expect("an answer");
     let started = "Background append only file rewriting started";
     assert_eq!(reply, Value::Simple(started.to_owned()));
     until("the log has shrunk", SOON, || match size().expect("a number of bytes") {
@@ -190,17 +194,17 @@ fn the_log_shrinks_to_what_lives() {
     cluster.kill(1);
     cluster.restart(1);
     let mut client = cluster.client(1);
-    assert_eq!(client.say("DBSIZE").expect("an answer"), Value::Integer(501));
+    assert_eq!(client.run("DBSIZE").expect("an answer"), Value::Integer(501));
     let gets = (0..500).map(|i| vec!["GET".to_owned(), format!("key:{i}")]);
     for (i, reply) in client.pipeline(gets).expect("answers").iter().enumerate() {
         assert!(*reply == Value::bulk(noise(19_000 + i as u64, 1_000)), "key:{i}");
     }
 }
 
-/// Few keys that are written all the time: what is alive is written again, and what is dead goes
-/// without being looked at.
+/// A few keys are overwritten all the time. Compaction rewrites the live data and drops the dead
+/// segments without scanning them.
 #[test]
-fn a_log_that_is_mostly_dead_is_rewritten_by_itself() {
+fn mostly_dead_wal_is_compacted_automatically() {
     let mut cluster = Cluster::start(1, 1, 1, 1);
     let mut client = cluster.client(1);
     let members = (0..2_000).map(|i| format!("member:{i}"));
@@ -212,12 +216,12 @@ fn a_log_that_is_mostly_dead_is_rewritten_by_itself() {
             vec![b"SET".to_vec(), format!("key:{i}").into_bytes(), values[(i + round) % 8].clone()]
         };
         client.pipeline((0..8).map(set)).expect("answers");
-        run(&mut client, &["INCR rounds"]);
+        run_all(&mut client, &["INCR rounds"]);
     }
     let mut field = |name: &str| {
         client.info("persistence", name).expect("INFO").parse::<u64>().expect("a number")
     };
-    until("what is dead is gone", SOON, || {
+    until("dead segments are removed", SOON, || {
         let (size, segments) = (field("aof_current_size"), field("log_segments_compacted"));
         if size < 32 << 20 && segments >= 10 {
             return Ok(());
@@ -228,17 +232,17 @@ fn a_log_that_is_mostly_dead_is_rewritten_by_itself() {
     cluster.kill(1);
     cluster.restart(1);
     let mut client = cluster.client(1);
-    assert_eq!(client.say("SCARD set").expect("an answer"), Value::Integer(2_000));
-    assert_eq!(client.say("GET rounds").expect("an answer"), Value::bulk("150"));
+    assert_eq!(client.run("SCARD set").expect("an answer"), Value::Integer(2_000));
+    assert_eq!(client.run("GET rounds").expect("an answer"), Value::bulk("150"));
     for i in 0..8 {
         let reply = client.call(&["GET", &format!("key:{i}")]).expect("an answer");
         assert!(reply == Value::bulk(&values[(i + 149) % 8]), "key:{i}");
     }
 }
 
-/// Settings of the log may change from one start to the next.
+/// WAL settings may change from one start to the next.
 #[test]
-fn the_log_outlives_other_settings() {
+fn wal_is_readable_after_settings_change() {
     let mut cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--threads 4"));
     for (start, args) in [
         "--threads 1 --segment-size 1mb",
@@ -267,23 +271,26 @@ fn the_log_outlives_other_settings() {
 }
 
 #[test]
-fn appendfsync_changes_while_it_runs() {
+fn appendfsync_can_be_changed_at_runtime() {
     let mut cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--appendfsync no"));
     let mut client = cluster.client(1);
     for (i, fsync) in ["always", "everysec", "no", "always"].into_iter().enumerate() {
-        run(&mut client, &[&format!("CONFIG SET appendfsync {fsync}"), &format!("SET key:{i} x")]);
-        let text = client.say("CONFIG GET appendfsync").expect("an answer").text();
+        run_all(
+            &mut client,
+            &[&format!("CONFIG SET appendfsync {fsync}"), &format!("SET key:{i} x")],
+        );
+        let text = client.run("CONFIG GET appendfsync").expect("an answer").text();
         assert!(text.contains(fsync), "{text}");
     }
-    let wrong = client.say("CONFIG SET appendfsync sometimes").expect("an answer");
+    let wrong = client.run("CONFIG SET appendfsync sometimes").expect("an answer");
     assert_eq!(wrong.error_code(), Some("ERR"), "{wrong:?}");
     cluster.kill(1);
     cluster.restart(1);
-    assert_eq!(cluster.client(1).say("DBSIZE").expect("an answer"), Value::Integer(4));
+    assert_eq!(cluster.client(1).run("DBSIZE").expect("an answer"), Value::Integer(4));
 }
 
 #[test]
-fn who_comes_during_recovery_is_told_so() {
+fn client_gets_loading_during_recovery() {
     const KEYS: usize = 100_000;
     let mut cluster = Cluster::with(Options::new(1, 1, 1, 1));
     let value = |i: usize| format!("{i}: {}", "v".repeat(100));
@@ -292,7 +299,7 @@ fn who_comes_during_recovery_is_told_so() {
     cluster.kill(1);
     cluster.launch(1);
     let address = cluster.address(1);
-    let (mut told, mut shown) = (0, 0);
+    let (mut loading_replies, mut shown) = (0, 0);
     until("the last key is there", Duration::from_secs(60), || {
         let connected = Client::connect_within(address, Duration::from_secs(10));
         let mut client = connected.map_err(|why| why.to_string())?;
@@ -305,16 +312,19 @@ fn who_comes_during_recovery_is_told_so() {
             }
             let loading = "LOADING Redis is loading the dataset in memory";
             assert_eq!(get, Value::Error(loading.to_owned()));
-            // It may be over between two commands, but never begin.
+            // Loading may finish between two commands, but never start.
             assert!(set == get || set == Value::ok(), "{set:?}");
-            told += 1;
+            loading_replies += 1;
             let loading = client.info("persistence", "loading").map_err(|why| why.to_string())?;
             shown += usize::from(loading == "1");
         }
         Err("it loads for ever".to_owned())
     });
-    println!("told {told} times that it loads, shown {shown} times");
-    assert!(told > 0 && shown > 0, "told {told} times that it loads, shown {shown} times");
+    println!("{loading_replies} LOADING replies, shown in INFO {shown} times");
+    assert!(
+        loading_replies > 0 && shown > 0,
+        "{loading_replies} LOADING replies, shown in INFO {shown} times"
+    );
     cluster.await_node(1);
     let mut client = cluster.client(1);
     let gets = (0..KEYS).step_by(101).map(|i| vec!["GET".to_owned(), format!("k:{i}")]);
@@ -325,28 +335,28 @@ fn who_comes_during_recovery_is_told_so() {
     assert_eq!(client.info("persistence", "loading").expect("INFO"), "0");
 }
 
-/// Folders from which a node could start, at or below `folder`.
-fn startable(folder: &Path, found: &mut Vec<PathBuf>) {
-    if folder.join("log/lane-00").is_dir() {
-        found.push(folder.to_owned());
+/// Collects the directories at or below the given one from which a node could start.
+fn find_data_dirs(dir: &Path, found: &mut Vec<PathBuf>) {
+    if dir.join("log/lane-00").is_dir() {
+        found.push(dir.to_owned());
     }
-    for entry in fs::read_dir(folder).expect("a folder") {
+    for entry in fs::read_dir(dir).expect("a directory") {
         let path = entry.expect("an entry").path();
         if path.is_dir() && path.file_name().is_some_and(|name| name != "log") {
-            startable(&path, found);
+            find_data_dirs(&path, found);
         }
     }
 }
 
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a folder");
-    for entry in fs::read_dir(from).expect("a folder") {
+fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir_all(to).expect("a directory");
+    for entry in fs::read_dir(from).expect("a directory") {
         let (from, to) = {
             let entry = entry.expect("an entry");
             (entry.path(), to.join(entry.file_name()))
         };
         if from.is_dir() {
-            copy(&from, &to);
+            copy_dir(&from, &to);
         } else {
             fs::copy(&from, &to).expect("a copy");
         }
@@ -354,102 +364,106 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_node_starts_from_a_snapshot() {
+fn node_starts_from_a_snapshot() {
     let mut cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--segment-size 1mb"));
     let mut client = cluster.client(1);
     let key = |i: usize| format!("key:{i}");
-    let sets = |word: &'static str| {
-        (0..3_000).map(move |i| vec!["SET".to_owned(), key(i), format!("{word} {i}")])
+    let sets = |version: &'static str| {
+        (0..3_000).map(move |i| vec!["SET".to_owned(), key(i), format!("{version} {i}")])
     };
     client.pipeline(sets("old")).expect("answers");
-    run(&mut client, &["SET lasting x PX 3600000", "SET deleted x", "DEL deleted"]);
-    // Writes a before b, always: a snapshot of one moment has b at a, or one behind.
+    run_all(&mut client, &["SET lasting x PX 3600000", "SET deleted x", "DEL deleted"]);
+    // Always writes `first` before `second`, so in a point-in-time snapshot `second` equals `first`
+    // or is one behind.
     let is_over = Arc::new(AtomicBool::new(false));
     let (over, address) = (Arc::clone(&is_over), cluster.address(1));
-    let pacer = thread::spawn(move || {
+    let writer = thread::spawn(move || {
         let mut client = Client::connect(address).expect("a connection");
         let mut step = 0;
         while !over.load(Ordering::SeqCst) {
             step += 1;
-            run(&mut client, &[&format!("SET first {step}"), &format!("SET second {step}")]);
+            run_all(&mut client, &[&format!("SET first {step}"), &format!("SET second {step}")]);
         }
     });
-    until("the pacer is at work", SOON, || match client.say("GET second") {
+    until("the writer is running", SOON, || match client.run("GET second") {
         Ok(Value::Bulk(_)) => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    let saved_before = client.say("LASTSAVE").expect("an answer");
+    let saved_before = client.run("LASTSAVE").expect("an answer");
     assert!(matches!(saved_before, Value::Integer(_)), "{saved_before:?}");
-    let reply = client.say("BGSAVE").expect("an answer");
+    let reply = client.run("BGSAVE").expect("an answer");
     assert_eq!(reply, Value::Simple("Background saving started".to_owned()));
     until("the snapshot is made", SOON, || {
         let mut field = |name: &str| client.info("persistence", name).expect("INFO");
         let (runs, status) = (field("rdb_bgsave_in_progress"), field("rdb_last_bgsave_status"));
         let mut found = Vec::new();
-        startable(&cluster.data_dir(1), &mut found);
+        find_data_dirs(&cluster.data_dir(1), &mut found);
         if runs == "0" && status == "ok" && found.len() == 2 {
             return Ok(());
         }
-        Err(format!("in progress: {runs}, last: {status}, folders: {found:?}"))
+        Err(format!("in progress: {runs}, last: {status}, directories: {found:?}"))
     });
     client.pipeline(sets("new")).expect("answers");
     is_over.store(true, Ordering::SeqCst);
-    pacer.join().expect("the pacer is answered");
+    writer.join().expect("the writer gets replies");
 
     let mut found = Vec::new();
-    startable(&cluster.data_dir(1), &mut found);
-    found.retain(|folder| *folder != cluster.data_dir(1));
-    let elsewhere = TempDir::with_prefix("kvorum-snapshot-").expect("a folder");
-    copy(&found[0], &elsewhere.path().join("node-1"));
+    find_data_dirs(&cluster.data_dir(1), &mut found);
+    found.retain(|dir| *dir != cluster.data_dir(1));
+    let elsewhere = TempDir::with_prefix("kvorum-snapshot-").expect("a directory");
+    copy_dir(&found[0], &elsewhere.path().join("node-1"));
     drop(client);
     cluster.kill(1);
     drop(cluster);
 
-    let options = Options::new(1, 1, 1, 1).folder(elsewhere.path());
+    let options = Options::new(1, 1, 1, 1).data_root(elsewhere.path());
     let other = Cluster::with(options);
     let mut client = other.client(1);
     let gets = (0..3_000).map(|i| vec!["GET".to_owned(), key(i)]);
     for (i, reply) in client.pipeline(gets).expect("answers").into_iter().enumerate() {
         assert_eq!(reply, Value::bulk(format!("old {i}")), "key {i} of the snapshot");
     }
-    assert_eq!(client.say("EXISTS lasting deleted").expect("an answer"), Value::Integer(1));
+    assert_eq!(client.run("EXISTS lasting deleted").expect("an answer"), Value::Integer(1));
     let mut step = |key: &str| match client.call(&["GET", key]).expect("an answer") {
         Value::Bulk(digits) => String::from_utf8_lossy(&digits).parse::<u64>().expect("a number"),
         other => panic!("{key}: {other:?}"),
     };
     let (first, second) = (step("first"), step("second"));
-    assert!(first == second || first == second + 1, "of one moment: {first}, {second}");
-    run(&mut client, &["SET key:0 onward"]);
+    assert!(
+        first == second || first == second + 1,
+        "not a point-in-time snapshot: {first}, {second}"
+    );
+    run_all(&mut client, &["SET key:0 onward"]);
 }
 
 #[test]
-fn two_processes_do_not_share_a_folder() {
+fn second_process_on_a_data_directory_exits() {
     let mut cluster = Cluster::start(1, 1, 1, 1);
-    run(&mut cluster.client(1), &["SET key value"]);
-    let mut rival = cluster.rival(1);
-    let rival = rival.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
-    let mut rival = rival.spawn().expect("the program starts");
-    let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        until("the second process gives up", SOON, || {
-            rival.try_wait().expect("a child can be asked").ok_or("it runs".to_owned())
+    run_all(&mut cluster.client(1), &["SET key value"]);
+    let mut second = cluster.second_process_command(1);
+    let second = second.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut second = second.spawn().expect("the program starts");
+    let exited = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+        until("the second process exits", SOON, || {
+            second.try_wait().expect("a child can be asked").ok_or("it runs".to_owned())
         })
     }));
-    let _ = rival.kill();
-    let output = rival.wait_with_output().expect("it has ended");
+    let _ = second.kill();
+    let output = second.wait_with_output().expect("it has ended");
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(ended.is_ok(), "two processes run on one folder; the second said:\n{said}");
+    assert!(exited.is_ok(), "two processes run on one directory; the second printed:\n{said}");
     assert!(!output.status.success(), "{}: {said}", output.status);
-    let folder = cluster.data_dir(1).display().to_string();
-    assert!(said.contains(&folder), "it does not name the folder:\n{said}");
-    run(&mut cluster.client(1), &["SET key other"]);
+    let dir = cluster.data_dir(1).display().to_string();
+    assert!(said.contains(&dir), "it does not name the directory:\n{said}");
+    run_all(&mut cluster.client(1), &["SET key other"]);
     cluster.kill(1);
     cluster.restart(1);
-    assert_eq!(cluster.client(1).say("GET key").expect("an answer"), Value::bulk("other"));
+    assert_eq!(cluster.client(1).run("GET key").expect("an answer"), Value::bulk("other"));
 }
 
-/// SHUTDOWN is a SIGTERM that comes by the door: what stands before it is done, and nothing is lost.
+/// SHUTDOWN acts like SIGTERM: requests sent before it complete, and nothing is lost.
 #[test]
-fn a_client_shuts_the_node_down() {
+fn shutdown_command_stops_the_node_without_loss() {
     let mut cluster = Cluster::start(1, 1, 1, 1);
     let all = ["SHUTDOWN", "shutdown nosave now", "SHUTDOWN SAVE", "SHUTDOWN NOW FORCE"];
     for (round, shutdown) in all.into_iter().enumerate() {
@@ -459,15 +473,15 @@ fn a_client_shuts_the_node_down() {
             encode(&line.split(' ').collect::<Vec<_>>(), &mut bytes);
         }
         client.send_raw(&bytes).expect("a connection");
-        let heard = client.receive_until_closed().expect("the node closes it");
-        assert_eq!(String::from_utf8_lossy(&heard), "+OK\r\n", "{shutdown}");
-        let status = cluster.await_end(1);
+        let received = client.receive_until_closed().expect("the node closes it");
+        assert_eq!(String::from_utf8_lossy(&received), "+OK\r\n", "{shutdown}");
+        let status = cluster.await_exit(1);
         assert!(status.success(), "{shutdown}: {status}");
         let mut saved = Vec::new();
-        startable(&cluster.data_dir(1), &mut saved);
-        let (snapshots, wanted) = (saved.len() - 1, usize::from(round >= 2));
-        assert_eq!(snapshots, wanted, "{shutdown}: {saved:?}");
+        find_data_dirs(&cluster.data_dir(1), &mut saved);
+        let (snapshots, expected) = (saved.len() - 1, usize::from(round >= 2));
+        assert_eq!(snapshots, expected, "{shutdown}: {saved:?}");
         cluster.restart(1);
     }
-    assert_eq!(cluster.client(1).say("DBSIZE").expect("an answer"), Value::Integer(4));
+    assert_eq!(cluster.client(1).run("DBSIZE").expect("an answer"), Value::Integer(4));
 }

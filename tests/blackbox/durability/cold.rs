@@ -1,8 +1,9 @@
-//! Ten times more data than memory, and a memory full of what cannot be cooled.
+//! Cold data: ten times more data than memory, and memory that is full of keys which cannot be
+//! spilled to disk.
 
 use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options};
-use crate::support::filler::{noise, prose};
+use crate::support::filler::{compressible, noise};
 use crate::support::poll::until;
 
 use std::time::Duration;
@@ -12,18 +13,19 @@ const MAXMEMORY: u64 = 4 << 20;
 /// Ten times as many bytes of values as memory.
 const KEYS: usize = 40 << 10;
 
-/// What a node may gain in real memory: its budget, and what an allocator and a few connections
-/// need on a small scale (the full-scale figure is `scripts/bench_storage.sh tiers`).
+/// Limit on the growth of resident memory: the budget, plus what the allocator and a few
+/// connections need at this small scale. `scripts/bench_storage.sh tiers` measures it at full
+/// scale.
 const GROWTH_MAX: u64 = MAXMEMORY + (24 << 20);
 
 fn key(i: usize) -> String {
     format!("k:{i}")
 }
 
-/// 1 KiB; every fourth compresses.
+/// A value of 1 KiB. Every fourth one is compressible.
 fn value(i: usize, version: u64) -> Vec<u8> {
     let seed = (i as u64) << 8 | version;
-    if i.is_multiple_of(4) { prose(seed, 1_024) } else { noise(seed, 1_024) }
+    if i.is_multiple_of(4) { compressible(seed, 1_024) } else { noise(seed, 1_024) }
 }
 
 fn set(i: usize, version: u64) -> Vec<Vec<u8>> {
@@ -34,14 +36,15 @@ fn get(i: usize) -> Vec<String> {
     vec!["GET".to_owned(), key(i)]
 }
 
-/// Asserts that each of `keys` holds the value of the version that `version` tells.
+/// Asserts that each of `keys` has the value of the version that `version` returns, or is absent
+/// for `None`.
 fn check(client: &mut Client, keys: &[usize], version: impl Fn(usize) -> Option<u64>) {
     for some in keys.chunks(1_000) {
         let replies = client.pipeline(some.iter().map(|&i| get(i))).expect("answers");
         for (&i, reply) in some.iter().zip(replies) {
             let is_right = match version(i) {
                 Some(version) => reply == Value::bulk(value(i, version)),
-                None => reply.is_nothing(),
+                None => reply.is_nil(),
             };
             let shown: String = format!("{reply:?}").chars().take(60).collect();
             assert!(is_right, "{} is {shown}, not of version {:?}", key(i), version(i));
@@ -62,19 +65,19 @@ fn assert_bounded(cluster: &mut Cluster, before: u64, when: &str) {
     assert!(grown <= GROWTH_MAX, "{when}: the node has grown by {} MiB", grown >> 20);
 }
 
-/// All keys, in an order that no cache likes.
+/// All keys, in a cache-unfriendly order.
 fn shuffled() -> Vec<usize> {
     let mut keys: Vec<usize> = (0..KEYS).collect();
-    let mut chance = 17u64;
+    let mut rng = 17u64;
     for end in (1..keys.len()).rev() {
-        chance = chance.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        keys.swap(end, (chance >> 33) as usize % (end + 1));
+        rng = rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        keys.swap(end, (rng >> 33) as usize % (end + 1));
     }
     keys
 }
 
 #[test]
-fn ten_times_more_data_than_memory() {
+fn data_ten_times_maxmemory_is_served_in_bounded_memory() {
     let options = Options::new(1, 1, 1, 1);
     let mut cluster = Cluster::with(options.args("--maxmemory 4mb --segment-size 4mb"));
     let before = cluster.rss_bytes(1);
@@ -90,7 +93,7 @@ fn ten_times_more_data_than_memory() {
     check(&mut client, &keys, |_| Some(0));
     assert_bounded(&mut cluster, before, "after reading everything");
 
-    // Cold keys are written, deleted, counted on, appended to, and asked about.
+    // Overwrite, delete, append to and read cold keys.
     let some = &keys[..3_000];
     for chunk in some.chunks(500) {
         client.pipeline(chunk.iter().map(|&i| set(i, 1))).expect("answers");
@@ -131,45 +134,45 @@ fn ten_times_more_data_than_memory() {
     let before = before.min(cluster.rss_bytes(1));
     let mut client = cluster.client(1);
     let count = Value::Integer((KEYS - gone.len()) as i64);
-    assert_eq!(client.say("DBSIZE").expect("an answer"), count);
+    assert_eq!(client.run("DBSIZE").expect("an answer"), count);
     check(&mut client, sample, version);
     assert_bounded(&mut cluster, before, "after a restart");
 }
 
 #[test]
-fn a_memory_full_of_what_cannot_be_cooled_refuses_writes() {
+fn memory_full_of_unspillable_keys_rejects_writes() {
     const OOM: &str = "OOM command not allowed when used memory > 'maxmemory'.";
     let options = Options::new(1, 1, 1, 1);
     let cluster = Cluster::with(options.args("--maxmemory 4mb"));
     let mut client = cluster.client(1);
     let tiny = |i: usize| vec!["SET".to_owned(), key(i), "x".to_owned()];
-    let mut there = 0;
-    let mut refused = 0;
-    while refused == 0 {
-        assert!(there < 500_000, "{there} keys in 4 MiB, and nothing was refused");
-        let replies = client.pipeline((there..there + 1_000).map(tiny)).expect("answers");
+    let mut stored = 0;
+    let mut rejected = 0;
+    while rejected == 0 {
+        assert!(stored < 500_000, "{stored} keys in 4 MiB, and nothing was refused");
+        let replies = client.pipeline((stored..stored + 1_000).map(tiny)).expect("answers");
         for reply in replies {
             match reply {
-                reply if reply == Value::ok() && refused == 0 => there += 1,
+                reply if reply == Value::ok() && rejected == 0 => stored += 1,
                 reply if reply == Value::ok() => panic!("a write after a refused one"),
                 reply => {
                     assert_eq!(reply, Value::Error(OOM.to_owned()));
-                    refused += 1;
+                    rejected += 1;
                 }
             }
         }
     }
-    println!("{there} tiny keys in 4 MiB");
-    assert!(there > 10_000);
+    println!("{stored} tiny keys in 4 MiB");
+    assert!(stored > 10_000);
     assert!(used_memory(&mut client) <= (4 << 20) + (64 << 10));
-    let replies = client.pipeline((0..there).step_by(7).map(get)).expect("answers");
+    let replies = client.pipeline((0..stored).step_by(7).map(get)).expect("answers");
     assert!(replies.iter().all(|reply| *reply == Value::bulk("x")));
-    // What makes memory free is let through, as in Redis.
-    let deletes = (0..there / 2).map(|i| vec!["DEL".to_owned(), key(i)]);
+    // Commands that free memory are allowed, as in Redis.
+    let deletes = (0..stored / 2).map(|i| vec!["DEL".to_owned(), key(i)]);
     let replies = client.pipeline(deletes).expect("answers");
     assert!(replies.iter().all(|reply| *reply == Value::Integer(1)));
-    until("there is room again", Duration::from_secs(15), || {
-        match client.say("SET fresh x").expect("an answer") {
+    until("writes are accepted again", Duration::from_secs(15), || {
+        match client.run("SET fresh x").expect("an answer") {
             reply if reply == Value::ok() => Ok(()),
             reply => Err(format!("{reply:?}")),
         }

@@ -1,13 +1,14 @@
-//! What was acknowledged is there: after any death, on a full disk, past memory, past damage.
+//! Durability: acknowledged writes survive crashes, a full disk, data larger than memory, and
+//! corruption.
 //!
-//! ```text
-//!  alone    one node, ended in order and out of it; its snapshots; two processes on one folder
-//!  kills    kill -9 under load, again and again (scripts/soak.sh does it hundreds of times)
-//!  scarce   a full disk, a folder that may not be written
-//!  cold     ten times more data than memory
-//!  damage   flipped bits in segment files
-//!  torn_tail  a power cut within a command that changes two keys
-//! ```
+//! | module | subject |
+//! |---|---|
+//! | `single_node` | clean and unclean shutdown, snapshots, two processes on one directory |
+//! | `kills` | repeated `kill -9` under load (hundreds of times in `scripts/soak.sh`) |
+//! | `disk_errors` | a full disk, a read-only directory |
+//! | `cold_data` | ten times more data than memory |
+//! | `corruption` | flipped bits in segment files |
+//! | `torn_tail` | a power cut during a command that changes two keys |
 
 mod alone;
 mod cold;

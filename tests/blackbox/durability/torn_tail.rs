@@ -1,4 +1,5 @@
-//! A power cut that takes the last frame of the log leaves all of a two-key command or none of it.
+//! Torn WAL tail: a power cut that loses the last frame leaves all of a two-key command or none of
+//! it.
 
 use std::fs::{self, OpenOptions};
 use std::path::Path;
@@ -16,7 +17,7 @@ const ARGS: &str = "--lanes 1 --vnodes 16 --segment-size 1mb --appendfsync no";
 const SEGMENT_HEADER_SIZE: usize = 40;
 const FRAME_HEADER_SIZE: usize = 12;
 
-/// The kinds of frames up to this one change a key.
+/// Frame kinds up to this one change a key.
 const LAST_KEY_KIND: u8 = 2;
 
 /// Truncates the log at the last frame that changes a key.
@@ -53,22 +54,22 @@ fn assert_undone_whole(nodes: usize, fill: &str, command: &str, count: &str) {
     let mut cluster = Cluster::with(Options::new(nodes, nodes, 1, 1).args(ARGS).together());
     cluster.await_settled();
     let mut client = cluster.client(1);
-    assert_eq!(client.say(&format!("KV.QUORUM W {nodes}")).unwrap(), Value::ok());
-    assert_eq!(client.say(&format!("{fill} {{t}}a x y")).unwrap(), Value::Integer(2));
-    assert_eq!(client.say("SET {t}other 1").unwrap(), Value::ok());
-    let reply = client.say(command).expect("an answer");
-    assert!(reply.error_code().is_none() && !reply.is_nothing(), "{command}: {reply:?}");
+    assert_eq!(client.run(&format!("KV.QUORUM W {nodes}")).unwrap(), Value::ok());
+    assert_eq!(client.run(&format!("{fill} {{t}}a x y")).unwrap(), Value::Integer(2));
+    assert_eq!(client.run("SET {t}other 1").unwrap(), Value::ok());
+    let reply = client.run(command).expect("an answer");
+    assert!(reply.error_code().is_none() && !reply.is_nil(), "{command}: {reply:?}");
     (1..=nodes).rev().for_each(|node| cluster.kill(node));
     tear(&cluster.data_dir(nodes));
     cluster.restart(nodes);
 
     let counts = until("the node serves", WITHIN, || {
         let mut client = cluster.client(nodes);
-        let mut say = |words: &str| client.say(words).expect("an answer");
+        let mut say = |words: &str| client.run(words).expect("an answer");
         let (source, target) = (say(&format!("{count} {{t}}a")), say("EXISTS {t}b"));
         say("SELECT 1");
         let counts = [source, target, say("EXISTS {t}a")];
-        if counts.iter().any(Value::is_refusal) { Err(format!("{counts:?}")) } else { Ok(counts) }
+        if counts.iter().any(Value::is_rejection) { Err(format!("{counts:?}")) } else { Ok(counts) }
     });
     assert_eq!(counts, [2, 0, 0].map(Value::Integer), "{command}");
 }

@@ -1,14 +1,14 @@
-//! Holds the replies of a round, and what every node answers afterwards, against the ledger.
+//! Checks the replies of a round, and every node's final state, against the ledger.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use crate::support::client::Value;
 use crate::support::divergence::{pairs, text};
-use crate::support::linearizable::{Act, Event, is_linearizable};
+use crate::support::linearizable::{Event, RegisterOp, is_linearizable};
 
 use super::ledger::{
-    COUNTER_DIGITS, Call, Entries, Item, Kind, Ledger, Outcome, RegisterOp, Write,
+    COUNTER_DIGITS, Call, Entries, Item, Kind, Ledger, Outcome, RegisterRecord, Write,
 };
 use super::nodes::Nodes;
 use super::workload::register_value;
@@ -29,14 +29,15 @@ fn verdict(violations: &[String]) -> Result<(), String> {
     }
 }
 
-/// Checks what the clients were answered while the faults lasted.
+/// Checks the replies that clients got during the faults.
 pub(super) fn replies(ledger: &Ledger) -> Result<(), String> {
     let entries = ledger.entries();
     let mut violations = entries.violations.clone();
     for (key, ops) in registers(&entries) {
         let written: BTreeSet<Option<u64>> = possible_writes(&ops).map(|op| op.value).collect();
-        let is_invented =
-            |op: &&&RegisterOp| !op.is_write && op.value.is_some() && !written.contains(&op.value);
+        let is_invented = |op: &&&RegisterRecord| {
+            !op.is_write && op.value.is_some() && !written.contains(&op.value)
+        };
         violations
             .extend(ops.iter().filter(is_invented).map(|op| format!("never written: {op:?}")));
         if ledger.setup.is_quorum && !is_linearizable(&history(&ops, u64::MAX)) {
@@ -46,20 +47,20 @@ pub(super) fn replies(ledger: &Ledger) -> Result<(), String> {
     verdict(&violations)
 }
 
-fn registers(entries: &Entries) -> BTreeMap<&str, Vec<&RegisterOp>> {
-    let mut by_key: BTreeMap<&str, Vec<&RegisterOp>> = BTreeMap::new();
+fn registers(entries: &Entries) -> BTreeMap<&str, Vec<&RegisterRecord>> {
+    let mut by_key: BTreeMap<&str, Vec<&RegisterRecord>> = BTreeMap::new();
     entries.registers.iter().for_each(|op| by_key.entry(&op.key).or_default().push(op));
     by_key
 }
 
-fn possible_writes<'a>(ops: &[&'a RegisterOp]) -> impl Iterator<Item = &'a RegisterOp> {
+fn possible_writes<'a>(ops: &[&'a RegisterRecord]) -> impl Iterator<Item = &'a RegisterRecord> {
     ops.iter().copied().filter(|op| op.is_write && op.call.outcome != Outcome::Rejected)
 }
 
 /// All writes, and the reads that were answered up to `until`.
-fn history(ops: &[&RegisterOp], until: u64) -> Vec<Event> {
-    let event = |op: &RegisterOp| Event {
-        act: if op.is_write { Act::Write(op.value) } else { Act::Read(op.value) },
+fn history(ops: &[&RegisterRecord], until: u64) -> Vec<Event> {
+    let event = |op: &RegisterRecord| Event {
+        op: if op.is_write { RegisterOp::Write(op.value) } else { RegisterOp::Read(op.value) },
         call: op.call.sent,
         returned: (op.call.outcome == Outcome::Acknowledged).then_some(op.call.answered),
     };
@@ -68,7 +69,7 @@ fn history(ops: &[&RegisterOp], until: u64) -> Vec<Event> {
 }
 
 /// The first read that no order explains, after the requests that were answered just before it.
-fn first_anomaly(ops: &[&RegisterOp]) -> String {
+fn first_anomaly(ops: &[&RegisterRecord]) -> String {
     let end = ops.partition_point(|op| is_linearizable(&history(ops, op.call.answered)));
     let end = end.min(ops.len() - 1);
     let source = possible_writes(ops).filter(|op| op.value == ops[end].value);
@@ -76,10 +77,10 @@ fn first_anomaly(ops: &[&RegisterOp]) -> String {
     shown.map(|op| format!("\n    {op:?}")).collect()
 }
 
-/// Checks what each node answers once the replicas have converged.
+/// Checks each node's data once the replicas have converged.
 ///
-/// At level `eventual` a replica answers a READONLY connection from its own copy. At level `quorum`
-/// it asks others too, but convergence has shown that their copies equal its own.
+/// At level `eventual` a replica serves a READONLY connection from its own copy. At level `quorum`
+/// it also reads other replicas, but convergence has shown that their copies equal its own.
 pub(super) fn final_state(nodes: &Nodes, ledger: &Ledger) -> Result<(), String> {
     let entries = ledger.entries();
     let items = entries.writes.iter().flat_map(|write| &write.items);
@@ -101,7 +102,7 @@ pub(super) fn final_state(nodes: &Nodes, ledger: &Ledger) -> Result<(), String> 
     Ok(())
 }
 
-/// What GET and KV.GET answer for a register.
+/// The results of GET and KV.GET for a register.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct RegisterState {
     shown: Option<u64>,
@@ -112,7 +113,7 @@ fn read_all(
     nodes: &Nodes,
     node: usize,
     keys: &BTreeMap<&str, Kind>,
-    registers: &BTreeMap<&str, Vec<&RegisterOp>>,
+    registers: &BTreeMap<&str, Vec<&RegisterRecord>>,
 ) -> Result<(Contents, Vec<RegisterState>), String> {
     let read = |(&key, kind): (&&'_ str, &Kind)| match kind {
         Kind::Set => format!("SMEMBERS {key}"),
@@ -149,7 +150,7 @@ fn elements(kind: Kind, reply: &Value) -> BTreeMap<String, u64> {
     let mut count = |name: String, times: u64| *counts.entry(name).or_default() += times;
     match reply {
         Value::Array(names) => names.iter().for_each(|name| count(text(name), 1)),
-        _ if reply.is_nothing() => {}
+        _ if reply.is_nil() => {}
         _ => match text(reply).parse::<u64>() {
             Ok(sum) if kind == Kind::Counter && sum < 4u64.pow(COUNTER_DIGITS) => {
                 let increments = (0..COUNTER_DIGITS).map(|digit| 4u64.pow(digit));
@@ -198,13 +199,17 @@ fn check_writes(writes: &[Write], contents: &Contents, loses_a_disk: bool) -> Ve
 
 /// The last acknowledged SET must be there, or a SET that may have seen and replaced it. At level
 /// `quorum` GET shows that one; at level `eventual` it may be a sibling.
-fn check_register(ops: &[&RegisterOp], state: &RegisterState, is_quorum: bool) -> Option<String> {
+fn check_register(
+    ops: &[&RegisterRecord],
+    state: &RegisterState,
+    is_quorum: bool,
+) -> Option<String> {
     let is_acknowledged = |call: &Call| call.outcome == Outcome::Acknowledged;
     let acknowledged = possible_writes(ops).filter(|op| is_acknowledged(&op.call));
     let last = acknowledged.max_by_key(|op| op.call.sent)?;
     let may_be_last =
-        |op: &&RegisterOp| !is_acknowledged(&op.call) || op.call.answered >= last.call.sent;
-    let is_there = |op: &RegisterOp| {
+        |op: &&RegisterRecord| !is_acknowledged(&op.call) || op.call.answered >= last.call.sent;
+    let is_there = |op: &RegisterRecord| {
         op.value == state.shown || !is_quorum && state.siblings.contains(&op.value)
     };
     let is_kept = possible_writes(ops).filter(may_be_last).any(is_there);

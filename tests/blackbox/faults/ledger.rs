@@ -1,8 +1,8 @@
-//! What the clients of one round sent and what they were answered.
+//! The history of one round: the clients' requests and their outcomes.
 //!
-//! Every write but that of a register adds *items* that no other write adds. So the final state
-//! shows of each write whether it was applied, and how often. That includes increments: each adds
-//! another power of four to its counter.
+//! Every write except that of a register adds *items* that no other write adds. So the final state
+//! shows whether each write was applied, and how often. That includes increments: each adds a
+//! different power of four to its counter.
 
 use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
@@ -69,7 +69,7 @@ pub(super) struct Write {
 
 /// A SET or a GET of a register. No value is written twice.
 #[derive(Clone, Debug)]
-pub(super) struct RegisterOp {
+pub(super) struct RegisterRecord {
     pub(super) key: String,
     pub(super) is_write: bool,
     pub(super) value: Option<u64>,
@@ -86,8 +86,8 @@ pub(super) struct Counts {
 #[derive(Debug, Default)]
 pub(super) struct Entries {
     pub(super) writes: Vec<Write>,
-    pub(super) registers: Vec<RegisterOp>,
-    /// Replies that were wrong by themselves.
+    pub(super) registers: Vec<RegisterRecord>,
+    /// Replies that were wrong regardless of the history.
     pub(super) violations: Vec<String>,
     pub(super) counts: Counts,
     last_id: u64,

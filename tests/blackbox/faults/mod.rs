@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 
-use crate::support::bank::asked;
+use crate::support::bank::env_or;
 use crate::support::permits;
 
 use ledger::Ledger;
@@ -88,7 +88,7 @@ fn no_acknowledged_write_is_lost() {
     let filter = env::var("FAULT_SETUP").unwrap_or_default();
     let setups: Vec<Setup> = Setup::all().filter(|s| s.to_string().contains(&filter)).collect();
     assert!(!setups.is_empty(), "FAULT_SETUP={filter} selects no set-up");
-    let (first_seed, seconds) = (asked("FAULT_SEED", 0), asked("FAULT_SECONDS", 0));
+    let (first_seed, seconds) = (env_or("FAULT_SEED", 0), env_or("FAULT_SECONDS", 0));
 
     let _machine = permits::exclusive();
     let (start, next) = (Instant::now(), AtomicU64::new(0));
@@ -108,7 +108,7 @@ fn no_acknowledged_write_is_lost() {
             }
         }
     };
-    thread::scope(|scope| (0..asked("FAULT_CLUSTERS", 4)).for_each(|_| drop(scope.spawn(worker))));
+    thread::scope(|scope| (0..env_or("FAULT_CLUSTERS", 4)).for_each(|_| drop(scope.spawn(worker))));
 
     println!("{:.0?}: {:#?}", start.elapsed(), totals.0.lock().unwrap());
     let failures = failures.into_inner().unwrap();
@@ -126,7 +126,7 @@ fn run(setup: Setup, seed: u64, totals: &Totals) -> Result<(), String> {
         while schedule.must_continue(&nodes) || start.elapsed().as_secs() < RUN_SECONDS {
             let round = schedule.next_round(&mut nodes);
             let name = format!("round {} ({round})", round.number);
-            let ledger = play(&mut nodes, &round).map_err(|why| format!("{name}: {why}"))?;
+            let ledger = run_round(&mut nodes, &round).map_err(|why| format!("{name}: {why}"))?;
             let counts = ledger.counts();
             println!("{setup}, seed {seed}, {name}: {counts:?}");
             round.faults.iter().for_each(|fault| totals.add(fault.name(), 1));
@@ -144,24 +144,24 @@ fn run(setup: Setup, seed: u64, totals: &Totals) -> Result<(), String> {
 }
 
 /// Stops the clients when it is dropped, also by a panic.
-struct Stop<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Stop<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::SeqCst);
     }
 }
 
-fn play(nodes: &mut Nodes, round: &Round) -> Result<Ledger, String> {
+fn run_round(nodes: &mut Nodes, round: &Round) -> Result<Ledger, String> {
     let ledger = Ledger::new(nodes.setup, round.number, round.loses_a_disk());
     let (is_over, mut rng) = (AtomicBool::new(false), Rng::with_seed(round.seed));
     thread::scope(|scope| {
-        let _stop = Stop(&is_over);
+        let _stop = StopOnDrop(&is_over);
         for (node, address) in nodes.client_addresses() {
             // A write at W=1 may be lost with one disk.
-            let may_ask_w1 = !nodes.setup.is_quorum && !round.loses_a_disk();
-            for asks_w1 in [false, may_ask_w1 && round.number % 2 == 1] {
-                let client = workload::Worker::new(&ledger, node, address, asks_w1, rng.fork());
+            let may_use_w1 = !nodes.setup.is_quorum && !round.loses_a_disk();
+            for uses_w1 in [false, may_use_w1 && round.number % 2 == 1] {
+                let client = workload::Worker::new(&ledger, node, address, uses_w1, rng.fork());
                 scope.spawn(|| client.run(&is_over));
             }
         }
@@ -173,16 +173,16 @@ fn play(nodes: &mut Nodes, round: &Round) -> Result<Ledger, String> {
     Ok(ledger)
 }
 
-/// Polls until `ask` succeeds. Unlike `support::poll::until` it returns the failure, so that a long
-/// run goes on with its other clusters.
+/// Polls until the closure succeeds. Unlike `support::poll::until` it returns the failure, so that
+/// a long run continues with its other clusters.
 fn eventually<T>(
     what: &str,
     within: Duration,
-    mut ask: impl FnMut() -> Result<T, String>,
+    mut probe: impl FnMut() -> Result<T, String>,
 ) -> Result<T, String> {
     let start = Instant::now();
     loop {
-        match ask() {
+        match probe() {
             Err(why) if start.elapsed() > within => {
                 return Err(format!("not within {within:?}: {what}: {why}"));
             }

@@ -49,18 +49,19 @@ pub(super) struct Nodes {
     pub(super) network: Arc<Network>,
     nodes: BTreeMap<usize, Node>,
     last_id: usize,
-    /// `--members` of the founders.
-    founders: String,
+    /// The `--members` value of the initial members.
+    initial_members: String,
     dir: TempDir,
 }
 
 impl Nodes {
     pub(super) fn new(setup: Setup, old_program: Option<PathBuf>) -> Nodes {
         let dir = TempDir::with_prefix("kvorum-faults-").expect("a temporary directory");
-        let (network, nodes, founders) = Default::default();
-        let mut new = Nodes { setup, network, nodes, last_id: 0, founders, dir };
-        let founders: Vec<usize> = (0..setup.nodes).map(|_| new.reserve()).collect();
-        new.founders = founders.iter().map(|&id| new.member(id)).collect::<Vec<_>>().join(",");
+        let (network, nodes, initial_members) = Default::default();
+        let mut new = Nodes { setup, network, nodes, last_id: 0, initial_members, dir };
+        let initial_members: Vec<usize> = (0..setup.nodes).map(|_| new.reserve()).collect();
+        new.initial_members =
+            initial_members.iter().map(|&id| new.member(id)).collect::<Vec<_>>().join(",");
         new.nodes.values_mut().for_each(|node| node.old_program.clone_from(&old_program));
         new
     }
@@ -116,7 +117,7 @@ impl Nodes {
         OpenOptions::new().create(true).append(true).open(path).expect("a log file")
     }
 
-    /// Records a step of the schedule beside the nodes' logs.
+    /// Records a step of the schedule next to the nodes' logs.
     pub(super) fn log(&self, event: &str) {
         let now = SystemTime::UNIX_EPOCH.elapsed().expect("a time after 1970").as_millis();
         let (minute, ms) = (now / 60_000, now % 60_000);
@@ -125,7 +126,7 @@ impl Nodes {
         writeln!(self.append_to("schedule.log"), "{line}").expect("a log file");
     }
 
-    /// Starts a node and does not wait for it. Nodes other than the founders join.
+    /// Starts a node without waiting for it. Nodes other than the initial members join.
     pub(super) fn launch(&mut self, id: usize) -> Result<(), String> {
         self.log(&format!("start n{id}"));
         let Node { clients, peers, proxy, old_program, .. } = &self.nodes[&id];
@@ -141,7 +142,7 @@ impl Nodes {
         let others = self.nodes.iter().filter(|(other, _)| **other != id);
         let others: Vec<String> = others.map(|(_, node)| node.clients.to_string()).collect();
         if id <= self.setup.nodes {
-            command.args(["--members", &self.founders]);
+            command.args(["--members", &self.initial_members]);
         } else {
             command.args(["--announce-peer", &proxy.to_string(), "--join", &others.join(",")]);
         }
@@ -160,8 +161,8 @@ impl Nodes {
         kill_process(Pid::from_child(child), signal).expect("a child can be signalled");
     }
 
-    /// Ends a node with this signal and waits until it is gone.
-    pub(super) fn end(&mut self, id: usize, signal: Signal) -> Result<(), String> {
+    /// Stops a node with this signal and waits until it has exited.
+    pub(super) fn stop(&mut self, id: usize, signal: Signal) -> Result<(), String> {
         self.signal(id, signal);
         let (child, _) = self.node(id).process.as_mut().expect("the node runs");
         let mut exit = || child.try_wait().expect("a child can be polled").ok_or("it runs".into());
@@ -184,8 +185,8 @@ impl Nodes {
     }
 
     /// The reply to a command, unless that is an error.
-    pub(super) fn ask(&self, id: usize, command: &str) -> Result<Value, String> {
-        match self.connect(id)?.say(command) {
+    pub(super) fn request(&self, id: usize, command: &str) -> Result<Value, String> {
+        match self.connect(id)?.run(command) {
             Ok(Value::Error(error)) => Err(format!("n{id}: {command}: {error}")),
             reply => reply.map_err(|error| format!("n{id}: {command}: {error}")),
         }
@@ -193,7 +194,7 @@ impl Nodes {
 
     /// The member that coordinates a key.
     pub(super) fn coordinator(&self, key: &str) -> Option<usize> {
-        let reply = self.ask(self.ids()[0], &format!("KV.EXPLAIN {key}")).ok()?;
+        let reply = self.request(self.ids()[0], &format!("KV.EXPLAIN {key}")).ok()?;
         text(&pairs(&reply)["coordinator"]).strip_prefix('n')?.parse().ok()
     }
 
@@ -202,14 +203,14 @@ impl Nodes {
     pub(super) fn await_removal(&mut self, leaver: usize, change: &str) -> Result<(), String> {
         let stays = *self.nodes.keys().find(|&&id| id != leaver).expect("another node");
         eventually(&format!("{change} ends"), WITHIN, || {
-            let status = self.ask(stays, "KV.CLUSTER STATUS")?.text();
+            let status = self.request(stays, "KV.CLUSTER STATUS")?.text();
             if !status.contains("change none") {
                 return Err(status);
             }
             if !status.contains(&format!("\"n{leaver} ")) {
                 return Ok(());
             }
-            Err(format!("{:?}", self.ask(stays, &format!("KV.CLUSTER COMMIT {change}"))))
+            Err(format!("{:?}", self.request(stays, &format!("KV.CLUSTER COMMIT {change}"))))
         })?;
         self.log(&format!("n{leaver} has left"));
         self.nodes.remove(&leaver);
@@ -217,13 +218,13 @@ impl Nodes {
     }
 
     pub(super) fn await_ready(&mut self) -> Result<(), String> {
-        let is_ready = |nodes: &Nodes, id| nodes.ask(id, "KV.READY").map(drop);
+        let is_ready = |nodes: &Nodes, id| nodes.request(id, "KV.READY").map(drop);
         self.await_state("all are ready", |all| {
             all.ids().into_iter().try_for_each(|id| is_ready(all, id))
         })
     }
 
-    /// Waits until every node is a ready member and all replicas hold the same. It reads no key,
+    /// Waits until every node is a ready member and all replicas have converged. It reads no key,
     /// because read repair would hide a replica that has missed a write.
     pub(super) fn await_convergence(&mut self) -> Result<(), String> {
         self.await_state("the replicas have converged", Nodes::check_convergence)
@@ -251,13 +252,13 @@ impl Nodes {
 
     fn check_convergence(&self) -> Result<(), String> {
         for id in self.ids() {
-            self.ask(id, "KV.READY")?;
-            let status = self.ask(id, "KV.CLUSTER STATUS")?.text();
+            self.request(id, "KV.READY")?;
+            let status = self.request(id, "KV.CLUSTER STATUS")?.text();
             let is_listed = |id: &usize| status.contains(&format!("\"n{id} "));
             if !status.contains("change none") || !self.nodes.keys().all(is_listed) {
                 return Err(format!("n{id}: {status}"));
             }
-            let info = text(&self.ask(id, "INFO everything")?);
+            let info = text(&self.request(id, "INFO everything")?);
             for field in ["vnodes_unsettled", "streams_with_gap", "hints_keys"] {
                 let line = info.lines().find(|line| line.starts_with(&format!("{field}:")));
                 if line != Some(&format!("{field}:0")) {
@@ -265,7 +266,7 @@ impl Nodes {
                 }
             }
         }
-        let found = pairs(&self.ask(self.ids()[0], "KV.DIVERGENCE")?);
+        let found = pairs(&self.request(self.ids()[0], "KV.DIVERGENCE")?);
         let is_equal = found["vnodes-compared"] == Value::Integer(VNODES)
             && found["keys-differing"] == Value::Integer(0)
             && found["unreachable"] == Value::Array(vec![]);
@@ -275,7 +276,8 @@ impl Nodes {
     /// Keeps the logs and data directories, and returns where they are.
     pub(super) fn keep(&mut self) -> PathBuf {
         for id in self.ids() {
-            let info = self.ask(id, "INFO everything").map_or_else(|why| why, |info| text(&info));
+            let info =
+                self.request(id, "INFO everything").map_or_else(|why| why, |info| text(&info));
             fs::write(self.dir.path().join(format!("node-{id}.info")), info).expect("a file");
         }
         self.dir.disable_cleanup(true);
@@ -285,7 +287,7 @@ impl Nodes {
 
 impl Drop for Nodes {
     fn drop(&mut self) {
-        // Stalled relay threads end.
+        // Lets stalled relay threads exit.
         self.network.heal();
     }
 }

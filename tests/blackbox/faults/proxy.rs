@@ -11,8 +11,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-/// Where the sender's id is in its first packet: behind the packet's head (7 bytes), two format
-/// numbers and the hash of the cluster's name.
+/// Offset of the sender's id in its first packet: after the packet header (7 bytes), two format
+/// numbers and the hash of the cluster name.
 const NODE_ID_OFFSET: usize = 19;
 
 /// A direction between two nodes: from, to.
@@ -71,13 +71,13 @@ impl Network {
         drop(self.changed.wait_while(self.state(), is_stalled).expect("no proxy panics"));
     }
 
-    fn relay(&self, mut dialer: TcpStream, to: usize, target: SocketAddr) -> io::Result<()> {
+    fn relay(&self, mut initiator: TcpStream, to: usize, target: SocketAddr) -> io::Result<()> {
         let mut hello = [0; NODE_ID_OFFSET + 2];
-        dialer.read_exact(&mut hello)?;
+        initiator.read_exact(&mut hello)?;
         assert!(hello.starts_with(b"KVPR"), "the handshake has another format: {hello:?}");
         let from = u16::from_le_bytes([hello[NODE_ID_OFFSET], hello[NODE_ID_OFFSET + 1]]).into();
         self.wait_while_stalled((from, to));
-        let ends = [dialer, TcpStream::connect(target)?].map(Arc::new);
+        let ends = [initiator, TcpStream::connect(target)?].map(Arc::new);
         ends.iter().try_for_each(|end| end.set_nodelay(true))?;
         let id = {
             let mut state = self.state();
@@ -89,10 +89,10 @@ impl Network {
             state.connections.insert(id, ((from, to), ends.clone()));
             id
         };
-        let [dialer, acceptor] = [&*ends[0], &*ends[1]];
+        let [initiator, acceptor] = [&*ends[0], &*ends[1]];
         thread::scope(|scope| {
-            scope.spawn(|| self.pump((to, from), acceptor, dialer));
-            self.pump((from, to), (&hello[..]).chain(dialer), acceptor);
+            scope.spawn(|| self.pump((to, from), acceptor, initiator));
+            self.pump((from, to), (&hello[..]).chain(initiator), acceptor);
         });
         self.state().connections.remove(&id);
         Ok(())
@@ -102,7 +102,7 @@ impl Network {
         let mut buffer = vec![0; 16 << 10];
         loop {
             let len = source.read(&mut buffer).unwrap_or(0);
-            // The end of a connection does not cross a cut either.
+            // Closing a connection does not cross a cut either.
             self.wait_while_stalled(edge);
             if len == 0 || sink.write_all(&buffer[..len]).is_err() {
                 break;
@@ -133,9 +133,9 @@ impl Proxy {
         let (network, closed) = (network.clone(), is_closed.clone());
         let acceptor = thread::spawn(move || {
             let is_open = |_: &_| !closed.load(Ordering::SeqCst);
-            for dialer in listener.incoming().take_while(is_open).flatten() {
+            for initiator in listener.incoming().take_while(is_open).flatten() {
                 let network = network.clone();
-                thread::spawn(move || network.relay(dialer, node, target));
+                thread::spawn(move || network.relay(initiator, node, target));
             }
         });
         Ok(Proxy { address, is_closed, acceptor: Some(acceptor) })

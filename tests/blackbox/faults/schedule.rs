@@ -21,7 +21,7 @@ use super::{Setup, WITHIN, eventually};
 const LEAD_IN: Duration = Duration::from_millis(300);
 const LEAD_OUT: Duration = Duration::from_millis(1_000);
 
-/// So many requests must be acknowledged after the heal.
+/// Number of requests that must be acknowledged after the heal.
 const SERVED_MIN: u64 = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,7 +39,7 @@ pub(super) enum Fault {
     Kill,
     KillAll,
     Pause,
-    /// An orderly stop and a start.
+    /// A clean shutdown and a start.
     Restart,
     /// A restart with the build under test instead of the old one.
     Upgrade,
@@ -47,7 +47,7 @@ pub(super) enum Fault {
     Wipe,
     Join,
     Remove,
-    /// A node dies for good and a new one takes its place.
+    /// A node dies permanently and a new one replaces it.
     Replace,
 }
 
@@ -147,8 +147,8 @@ impl fmt::Display for Round {
 }
 
 impl Round {
-    /// Whether one node's data may go for good. A member that is unreachable while it is removed is
-    /// not waited for.
+    /// Whether one node's data may be lost permanently. The removal of an unreachable member does
+    /// not wait for it.
     pub(super) fn loses_a_disk(&self) -> bool {
         matches!(self.faults[0], Wipe | Remove | Replace)
     }
@@ -183,7 +183,7 @@ impl Round {
                     flapping = (fault == Flap).then_some((edges, how));
                 }
                 Kill | Wipe => {
-                    nodes.end(node, Signal::KILL)?;
+                    nodes.stop(node, Signal::KILL)?;
                     if fault == Wipe {
                         nodes.wipe(node);
                     }
@@ -191,7 +191,7 @@ impl Round {
                 }
                 KillAll => {
                     running.iter().for_each(|&id| nodes.signal(id, Signal::STOP));
-                    running.iter().try_for_each(|&id| nodes.end(id, Signal::KILL))?;
+                    running.iter().try_for_each(|&id| nodes.stop(id, Signal::KILL))?;
                     down.clone_from(&running);
                 }
                 Pause => {
@@ -199,33 +199,34 @@ impl Round {
                     paused = Some(node);
                 }
                 Restart => {
-                    nodes.end(node, Signal::TERM)?;
+                    nodes.stop(node, Signal::TERM)?;
                     down.push(node);
                 }
                 Upgrade => {
                     let node = nodes.next_to_upgrade().expect("a node with the old build");
-                    nodes.end(node, Signal::TERM)?;
+                    nodes.stop(node, Signal::TERM)?;
                     nodes.upgrade(node);
                     down.push(node);
                 }
                 Join => nodes.launch(self.joiner.expect("it was reserved"))?,
                 Remove => removal = Some((node, format!("REMOVE n{node}"))),
                 Replace => {
-                    nodes.end(node, Signal::KILL)?;
+                    nodes.stop(node, Signal::KILL)?;
                     running.retain(|&id| id != node);
                     let joiner = nodes.member(self.joiner.expect("it was reserved"));
                     removal = Some((node, format!("REPLACE n{node} n{joiner}")));
                 }
             }
             if let (Remove | Replace, Some((_, change))) = (fault, &removal) {
-                let commit = || nodes.ask(running[0], &format!("KV.CLUSTER COMMIT {change}"));
+                let commit = || nodes.request(running[0], &format!("KV.CLUSTER COMMIT {change}"));
                 eventually("the change begins", WITHIN, commit)?;
                 nodes.log(change);
                 self.joiner.map_or(Ok(()), |joiner| nodes.launch(joiner))?;
             }
         }
 
-        // From shorter than failure detection takes to longer than a broken link is waited for.
+        // The duration ranges from less than failure detection takes to more than the timeout for a
+        // broken link.
         match flapping {
             None => sleep(Duration::from_millis(rng.u64(700..4_500))),
             Some((edges, how)) => (0..3).for_each(|_| {

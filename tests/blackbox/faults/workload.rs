@@ -11,7 +11,7 @@ use fastrand::Rng;
 use crate::support::client::{Client, Value, encode};
 use crate::support::divergence::text;
 
-use super::ledger::{Call, GROUPS, Item, Kind, Ledger, Outcome, RegisterOp, Write};
+use super::ledger::{Call, GROUPS, Item, Kind, Ledger, Outcome, RegisterRecord, Write};
 
 /// Longer than any fault lasts.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -48,7 +48,7 @@ fn add(Item { kind, key, name }: &Item) -> Command {
     }
 }
 
-/// Answers 1 if it has removed the item, and 0 if it has not found it.
+/// A command that returns 1 if it removed the item, and 0 if it did not find it.
 fn remove(Item { kind, key, name }: &Item) -> Option<Command> {
     Some(match kind {
         Kind::Set => command(&["SREM", key, name]),
@@ -60,7 +60,7 @@ fn remove(Item { kind, key, name }: &Item) -> Option<Command> {
     })
 }
 
-/// Answers 0 or nil if the item is absent.
+/// A command that returns 0 or nil if the item is absent.
 fn probe(Item { kind, key, name }: &Item) -> Option<Command> {
     Some(match kind {
         Kind::Set => command(&["SISMEMBER", key, name]),
@@ -86,7 +86,7 @@ pub(super) struct Worker<'a> {
     ledger: &'a Ledger,
     node: usize,
     address: SocketAddr,
-    asks_w1: bool,
+    uses_w1: bool,
     rng: Rng,
 }
 
@@ -95,10 +95,10 @@ impl<'a> Worker<'a> {
         ledger: &'a Ledger,
         node: usize,
         address: SocketAddr,
-        asks_w1: bool,
+        uses_w1: bool,
         rng: Rng,
     ) -> Worker<'a> {
-        Worker { ledger, node, address, asks_w1, rng }
+        Worker { ledger, node, address, uses_w1, rng }
     }
 
     pub(super) fn run(mut self, is_over: &AtomicBool) {
@@ -118,7 +118,7 @@ impl<'a> Worker<'a> {
 
     fn connect(&self) -> Option<Client> {
         let mut client = Client::connect_within(self.address, REPLY_TIMEOUT).ok()?;
-        (!self.asks_w1 || client.say("KV.QUORUM W 1").ok()? == Value::ok()).then_some(client)
+        (!self.uses_w1 || client.run("KV.QUORUM W 1").ok()? == Value::ok()).then_some(client)
     }
 
     fn atomic_items(&mut self) -> Vec<Item> {
@@ -189,7 +189,7 @@ impl<'a> Worker<'a> {
     }
 
     fn transaction(&mut self, client: &mut Client) -> io::Result<()> {
-        if client.say("MULTI")? != Value::ok() {
+        if client.run("MULTI")? != Value::ok() {
             return Ok(());
         }
         let items = self.atomic_items();
@@ -209,7 +209,7 @@ impl<'a> Worker<'a> {
         let is_error = |value: &Value| value.error_code().is_some();
         let (outcome, is_expected) = match &reply {
             None => (Outcome::Uncertain, true),
-            Some(reply) if reply.is_refusal() => (Outcome::Rejected, true),
+            Some(reply) if reply.is_rejection() => (Outcome::Rejected, true),
             Some(reply @ Value::Error(_)) => {
                 (Outcome::Uncertain, reply.error_code() == Some("UNCERTAIN"))
             }
@@ -227,7 +227,7 @@ impl<'a> Worker<'a> {
             Outcome::Uncertain => entries.counts.uncertain += 1,
         }
         let answer = reply.filter(|_| outcome == Outcome::Acknowledged);
-        let is_absent = answer.as_ref().map(|v| v.is_nothing() || *v == Value::Integer(0));
+        let is_absent = answer.as_ref().map(|v| v.is_nil() || *v == Value::Integer(0));
         // Only level `quorum` promises that a request sees the writes acknowledged before it.
         let is_strict = self.ledger.setup.is_quorum;
         match purpose {
@@ -257,12 +257,12 @@ impl<'a> Worker<'a> {
                 }
             }
             Purpose::Register { key, write: Some(value) } => {
-                let op = RegisterOp { key, is_write: true, value: Some(value), call };
+                let op = RegisterRecord { key, is_write: true, value: Some(value), call };
                 entries.registers.push(op);
             }
             Purpose::Register { key, write: None } => {
                 let read = answer.map(|value| register_value(&value));
-                let op = read.map(|value| RegisterOp { key, is_write: false, value, call });
+                let op = read.map(|value| RegisterRecord { key, is_write: false, value, call });
                 entries.registers.extend(op);
             }
         }
@@ -271,5 +271,5 @@ impl<'a> Worker<'a> {
 
 /// What a register holds. Text that is no number becomes 0, which is never written.
 pub(super) fn register_value(reply: &Value) -> Option<u64> {
-    (!reply.is_nothing()).then(|| text(reply).parse().unwrap_or(0))
+    (!reply.is_nil()).then(|| text(reply).parse().unwrap_or(0))
 }

@@ -1,16 +1,16 @@
-//! Failures heal by themselves: splits, deaths, lost disks, and nobody types a command.
+//! Self-healing: the cluster recovers from partitions, crashes and lost disks without an operator.
 //!
-//! ```text
-//!  sides    both sides of a split go on, and merge when they meet
-//!  outages  who does not return after a power cut keeps the others from serving no longer than it must
-//!  returns  a node that was away gets what it missed: kept for it, found by comparison, or all
-//!  forgotten  what was deleted is remembered until all know of it, and never comes back
-//!  moves    writes of a partitioned replica survive a move of its vnodes
-//!  seen     who is silent is suspected by the others, and trusted again
-//! ```
+//! | module | subject |
+//! |---|---|
+//! | `partitions` | both sides keep serving, and merge when the partition heals |
+//! | `outages` | after a power cut, a missing node blocks the others no longer than necessary |
+//! | `clear_behind` | a returning node catches up by stream backlog, anti-entropy or a full resync |
+//! | `tombstone_gc` | tombstones stay until all replicas have them; deleted keys never return |
+//! | `partitioned_migration` | writes of a partitioned replica survive a migration of its vnodes |
+//! | `failure_detection` | a silent node is suspected, and readmitted when it responds |
 //!
-//! These are the short forms of the stories that `scripts/chaos.sh` tells at length, under load and
-//! with packets dropped.
+//! These are short versions of the scenarios that `scripts/chaos.sh` runs at length, under load and
+//! with packet loss.
 
 mod forgotten;
 mod moves;

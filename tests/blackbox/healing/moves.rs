@@ -13,17 +13,17 @@ const KEYS: usize = 200;
 
 #[test]
 fn writes_of_a_partitioned_replica_reach_the_new_replicas() {
-    // A periodic comparison may come after the GC watermark has risen, and then deletes what a
+    // A periodic exchange may come after the GC watermark has risen, and then deletes what a
     // replica lacks instead of repairing it. So the replicas must converge without one.
     let options = Options::new(4, 3, 1, 2).cuttable().args("--vnodes 16 --exchange-interval 0");
     let cluster = &Cluster::with(options);
     let keys = || (0..KEYS).map(|key| format!("key:{key}"));
     await_group(cluster, 4);
-    cluster.split(&[1], &[2, 3, 4]);
+    cluster.partition(&[1], &[2, 3, 4]);
     let mut alone = cluster.client(1);
     for key in keys() {
         until("n1 acknowledges by itself", WITHIN, || {
-            let reply = alone.say(&format!("KV.QUORUM W 1 SET {key} kept")).expect("an answer");
+            let reply = alone.run(&format!("KV.QUORUM W 1 SET {key} kept")).expect("an answer");
             if reply == Value::ok() { Ok(()) } else { Err(format!("{reply:?}")) }
         });
     }
@@ -32,7 +32,7 @@ fn writes_of_a_partitioned_replica_reach_the_new_replicas() {
     await_status(cluster, 2, |line| line.starts_with("n2 ") && line.contains("holds 4 vnodes"));
     cluster.heal();
     await_status(cluster, 1, |line| line == "change none");
-    until("n1 has followed, and has handed on its hints", WITHIN, || {
+    until("n1 has applied the change and delivered its hints", WITHIN, || {
         let mut client = cluster.client(1);
         let seen = client.info("quorum", "epoch").expect("INFO").parse::<u64>().expect("a number");
         let hints = client.info("everything", "hints_keys").expect("INFO");

@@ -1,33 +1,36 @@
-//! Who is silent is suspected, by others, too, and left out; who speaks again is trusted again.
+//! Failure detection: a silent node is suspected and excluded by all the others, and readmitted
+//! when it responds again.
 
 use std::time::Duration;
 
 use crate::support::cluster::Cluster;
 use crate::support::poll::until;
 
-use super::told::{await_up, seen, write};
+use super::told::{await_up, peer_status, write};
 
-/// A frozen node's sockets are open and silent: only missing heartbeats tell. Half of it is the
-/// machine's, which runs other tests.
-const SEEN_WITHIN: Duration = Duration::from_secs(15);
+/// A frozen node's sockets stay open, so only missing heartbeats reveal it. Half of this timeout is
+/// margin for a machine that runs other tests.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[test]
-fn a_frozen_node_is_left_out_and_returns() {
+fn frozen_node_is_excluded_and_readmitted() {
     let mut cluster = Cluster::start(3, 3, 1, 2);
     for of in 1..=3 {
         let others: Vec<usize> = (1..=3).filter(|&node| node != of).collect();
         await_up(&cluster, &others, of);
     }
-    cluster.stop(3);
+    cluster.freeze(3);
     for node in [1, 2] {
-        until("the frozen node is left out", SEEN_WITHIN, || match seen(&cluster, node, 3)? {
-            (state, gossip) if state != "up" && gossip != "alive" => Ok(()),
-            other => Err(format!("n{node} sees n3 as {other:?}")),
+        until("the frozen node is excluded", DETECTION_TIMEOUT, || {
+            match peer_status(&cluster, node, 3)? {
+                (state, gossip) if state != "up" && gossip != "alive" => Ok(()),
+                other => Err(format!("n{node} sees n3 as {other:?}")),
+            }
         });
     }
-    // Nobody else is wronged, and what it coordinated goes on.
-    assert_eq!(seen(&cluster, 1, 2).expect("an answer").0, "up");
-    assert_eq!(seen(&cluster, 2, 1).expect("an answer").0, "up");
+    // No healthy node is suspected, and the frozen node's keys fail over.
+    assert_eq!(peer_status(&cluster, 1, 2).expect("an answer").0, "up");
+    assert_eq!(peer_status(&cluster, 2, 1).expect("an answer").0, "up");
     let mut client = cluster.client(1);
     for i in 0..50 {
         write(&mut client, &["SET", &format!("while frozen:{i}"), "x"]);

@@ -1,4 +1,4 @@
-//! Folders that released versions wrote, opened by today's.
+//! Opens data directories of released versions with the current build.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -7,42 +7,49 @@ use std::path::Path;
 use tempfile::TempDir;
 
 use super::release;
-use crate::members::{WITHIN, await_change, check, commit, delete, launch_joiner};
+use crate::members::{WITHIN, await_change, check_keys, commit, delete_keys, launch_joiner};
 use crate::support::cluster::{Cluster, Options};
 use crate::support::poll::until;
-use crate::support::transcript::{Transcript, Way};
+use crate::support::transcript::{NodeChoice, Transcript};
 
-/// Today's program on a copy of `folder`, and the answers of the version that wrote it.
-struct Opened {
+/// The current build running on a copy of a release's data, and the replies that the release gave.
+struct ReleaseFixture {
     cluster: Cluster,
     transcript: Transcript,
     _copy: TempDir,
 }
 
-fn open(version: &str, folder: &str, nodes: usize, joiners: usize, transcript: &str) -> Opened {
+fn open(
+    version: &str,
+    dir: &str,
+    nodes: usize,
+    joiners: usize,
+    transcript: &str,
+) -> ReleaseFixture {
     let release = release(version);
-    let copy = TempDir::with_prefix("kvorum-").expect("a folder");
-    copy_all(&release.join(folder), copy.path());
+    let copy = TempDir::with_prefix("kvorum-").expect("a directory");
+    copy_all(&release.join(dir), copy.path());
     let options =
-        Options::new(nodes, nodes.min(3), 1, nodes.min(2)).folder(copy.path()).joiners(joiners);
+        Options::new(nodes, nodes.min(3), 1, nodes.min(2)).data_root(copy.path()).joiners(joiners);
     // Each store is opened with the layout that was the default of its version.
     let options = if version == "056c764" { options } else { options.together() };
     let options = options.secret("the secret of stored data");
     let options = options.args("--cluster compat --vnodes 256 --segment-size 1mb");
     let cluster = Cluster::with(options);
     let transcript = Transcript::read(&release.join(transcript));
-    Opened { cluster, transcript, _copy: copy }
+    ReleaseFixture { cluster, transcript, _copy: copy }
 }
 
-/// Opens a copy of `folder` twice. Each time every question has the answer of the version that wrote
-/// it, whichever node is asked.
-fn answers_as_before(version: &str, folder: &str, nodes: usize, transcript: &str) {
-    let Opened { mut cluster, transcript, _copy } = open(version, folder, nodes, 0, transcript);
+/// Opens a copy of a release's data twice. Each time, every node must reply as the version that
+/// wrote it did.
+fn answers_as_before(version: &str, dir: &str, nodes: usize, transcript: &str) {
+    let ReleaseFixture { mut cluster, transcript, _copy } =
+        open(version, dir, nodes, 0, transcript);
     let addresses: Vec<SocketAddr> = (1..=nodes).map(|node| cluster.address(node)).collect();
     for start in 1..=2 {
         for node in 0..nodes {
-            if let Err(difference) = transcript.replay(&addresses, Way::Stay(node)) {
-                panic!("{version}/{folder}, start {start}, node {}:\n{difference}", node + 1);
+            if let Err(difference) = transcript.replay(&addresses, NodeChoice::Fixed(node)) {
+                panic!("{version}/{dir}, start {start}, node {}:\n{difference}", node + 1);
             }
         }
         (1..=nodes).for_each(|node| assert!(cluster.terminate(node).success()));
@@ -53,8 +60,8 @@ fn answers_as_before(version: &str, folder: &str, nodes: usize, transcript: &str
 }
 
 fn copy_all(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a folder");
-    for entry in fs::read_dir(from).expect("the release's folder") {
+    fs::create_dir_all(to).expect("a directory");
+    for entry in fs::read_dir(from).expect("the release's directory") {
         let path = entry.expect("an entry").path();
         let copy = to.join(path.file_name().expect("a name"));
         match path.is_dir() {
@@ -65,22 +72,22 @@ fn copy_all(from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_node_that_was_stopped() {
+fn stopped_node_of_056c764_answers_as_before() {
     answers_as_before("056c764", "one", 1, "alone.txt");
 }
 
 #[test]
-fn a_node_that_was_killed() {
+fn killed_node_of_056c764_answers_as_before() {
     answers_as_before("056c764", "killed", 1, "alone.txt");
 }
 
 #[test]
-fn a_cluster_of_three() {
+fn cluster_of_056c764_answers_as_before() {
     answers_as_before("056c764", "three", 3, "three.txt");
 }
 
 #[test]
-fn a_cluster_whose_members_change_now() {
+fn cluster_of_056c764_answers_as_before_after_members_change() {
     answers_after_members_change("056c764");
 }
 
@@ -109,19 +116,22 @@ fn cluster_of_32b84df_answers_as_before_after_members_change() {
     answers_after_members_change("32b84df");
 }
 
-/// One node joins and another leaves while clients write, as in a cluster of today.
+/// One node joins and another leaves while clients write, as in a newly created cluster.
 fn answers_after_members_change(version: &str) {
-    let Opened { mut cluster, transcript, _copy } = open(version, "three", 3, 1, "three.txt");
+    let ReleaseFixture { mut cluster, transcript, _copy } =
+        open(version, "three", 3, 1, "three.txt");
     let (cluster, mut round) = (&mut cluster, 0);
     let joiner = launch_joiner(cluster, 2);
     cluster.await_all();
     await_change(cluster, 1, &mut round);
     commit(cluster, joiner, "REMOVE n1");
     await_change(cluster, 2, &mut round);
-    (2..=4).for_each(|node| check(cluster, node, round));
-    delete(cluster, 3);
+    (2..=4).for_each(|node| check_keys(cluster, node, round));
+    delete_keys(cluster, 3);
     let addresses: Vec<SocketAddr> = (1..=4).map(|node| cluster.address(node)).collect();
     for node in 1..4 {
-        until("all is as it was", WITHIN, || transcript.replay(&addresses, Way::Stay(node)));
+        until("all is as it was", WITHIN, || {
+            transcript.replay(&addresses, NodeChoice::Fixed(node))
+        });
     }
 }

@@ -1,6 +1,8 @@
-//! A bank: money moves between accounts in transactions and scripts, so its sum stays.
+//! The bank workload: transactions and scripts transfer money between accounts, so the total must
+//! stay constant.
 //!
-//! `BANK_ACCOUNTS`, `BANK_CLIENTS` and `BANK_SECONDS` make a larger one than every run has time for.
+//! `BANK_ACCOUNTS`, `BANK_CLIENTS` and `BANK_SECONDS` raise the load beyond what a normal run has
+//! time for.
 
 use std::env;
 use std::io;
@@ -15,14 +17,14 @@ use super::poll::until;
 
 const WITHIN: Duration = Duration::from_secs(30);
 
-/// What each account has at first.
-const MONEY: i64 = 100;
+/// The initial balance of each account.
+const INITIAL_BALANCE: i64 = 100;
 
-/// How often a test lets a bank go on, about.
-const GOES_ON: u64 = 6;
+/// Roughly how often a test waits for transfers. `BANK_SECONDS` is divided by this.
+const PHASES: u64 = 6;
 
-/// Moves money by a script.
-const MOVE: &str =
+/// A script that transfers money.
+const TRANSFER_SCRIPT: &str =
     "redis.call('DECRBY', KEYS[1], ARGV[1]) return redis.call('INCRBY', KEYS[2], ARGV[1])";
 
 /// Accounts whose keys lie in many slots.
@@ -33,30 +35,30 @@ pub(crate) struct Bank {
     uses_watch: bool,
 }
 
-/// Money that moves.
+/// Progress and stop flag of the running transfer clients.
 #[derive(Debug, Default)]
-pub(crate) struct Trades {
+pub(crate) struct Transfers {
     is_over: AtomicBool,
     done: AtomicU64,
 }
 
-pub(crate) fn number(value: &Value) -> i64 {
+pub(crate) fn parse_integer(value: &Value) -> i64 {
     match value {
         Value::Bulk(digits) => String::from_utf8_lossy(digits).parse().expect("a number"),
         other => panic!("{other:?} is no balance"),
     }
 }
 
-/// A number from the environment, or the usual one.
-pub(crate) fn asked(name: &str, usual: u64) -> u64 {
-    env::var(name).map_or(usual, |text| text.parse().expect("a number"))
+/// A number from an environment variable, or the default.
+pub(crate) fn env_or(name: &str, default: u64) -> u64 {
+    env::var(name).map_or(default, |text| text.parse().expect("a number"))
 }
 
-impl Trades {
-    /// Waits for `count` more, and for its part of the time that was asked for.
-    pub(crate) fn go_on(&self, count: u64) {
+impl Transfers {
+    /// Waits for `count` more transfers, and for this phase's share of `BANK_SECONDS`.
+    pub(crate) fn await_progress(&self, count: u64) {
         let before = self.done.load(Ordering::SeqCst);
-        thread::sleep(Duration::from_millis(1_000 * asked("BANK_SECONDS", 0) / GOES_ON));
+        thread::sleep(Duration::from_millis(1_000 * env_or("BANK_SECONDS", 0) / PHASES));
         until("transfers go through", WITHIN, || {
             let now = self.done.load(Ordering::SeqCst);
             if now >= before + count { Ok(()) } else { Err(format!("{now} after {before}")) }
@@ -67,7 +69,8 @@ impl Trades {
 impl Bank {
     pub(crate) fn open(client: &mut Client, accounts: u64) -> Bank {
         for account in 0..accounts {
-            let set = client.call(&["SET", &format!("account:{account}"), &MONEY.to_string()]);
+            let set =
+                client.call(&["SET", &format!("account:{account}"), &INITIAL_BALANCE.to_string()]);
             assert_eq!(set.expect("an answer"), Value::ok());
         }
         Bank { accounts, uses_watch: true }
@@ -79,28 +82,28 @@ impl Bank {
         Bank { accounts: self.accounts, uses_watch: false }
     }
 
-    /// Lets clients of these nodes move money while `meanwhile` runs.
-    pub(crate) fn trade(
+    /// Runs transfer clients against `nodes` while the closure runs.
+    pub(crate) fn run_transfers(
         &self,
         nodes: &[SocketAddr],
         clients: u64,
-        meanwhile: impl FnOnce(&Trades),
+        scenario: impl FnOnce(&Transfers),
     ) {
-        let trades = Trades::default();
+        let transfers = Transfers::default();
         thread::scope(|scope| {
             for seed in 0..clients {
-                let (trades, address) = (&trades, nodes[seed as usize % nodes.len()]);
-                scope.spawn(move || self.serve(trades, address, seed));
+                let (transfers, address) = (&transfers, nodes[seed as usize % nodes.len()]);
+                scope.spawn(move || self.run_client(transfers, address, seed));
             }
-            let _over = Over(&trades);
-            meanwhile(&trades);
+            let _over = StopOnDrop(&transfers);
+            scenario(&transfers);
         });
     }
 
-    fn serve(&self, trades: &Trades, address: SocketAddr, seed: u64) {
+    fn run_client(&self, transfers: &Transfers, address: SocketAddr, seed: u64) {
         let mut client = None;
         for step in seed.. {
-            if trades.is_over.load(Ordering::SeqCst) {
+            if transfers.is_over.load(Ordering::SeqCst) {
                 return;
             }
             let Some(open) = &mut client else {
@@ -112,31 +115,32 @@ impl Bank {
             let keys = [from, to].map(|account| format!("account:{account}"));
             let amount = (step % 9) as i64;
             let done = match step % 2 {
-                0 if self.uses_watch => watched(open, &keys[0], &keys[1], amount),
-                0 => incremented(open, &keys[0], &keys[1], amount),
-                _ => scripted(open, &keys[0], &keys[1], amount),
+                0 if self.uses_watch => transfer_with_watch(open, &keys[0], &keys[1], amount),
+                0 => transfer_with_increments(open, &keys[0], &keys[1], amount),
+                _ => transfer_with_script(open, &keys[0], &keys[1], amount),
             };
             match done {
-                Ok(done) => drop(trades.done.fetch_add(u64::from(done), Ordering::SeqCst)),
+                Ok(done) => drop(transfers.done.fetch_add(u64::from(done), Ordering::SeqCst)),
                 Err(_) => client = None,
             }
         }
     }
 
-    /// Holds the sum of all accounts against what it was, as each of these nodes tells it.
+    /// Asserts that each of `nodes` reports the initial total.
     pub(crate) fn check(&self, cluster: &Cluster, nodes: &[usize], when: &str) {
         for &node in nodes {
             let sum = until("the bank answers", WITHIN, || self.sum(&mut cluster.client(node)));
-            assert_eq!(sum, self.accounts as i64 * MONEY, "{when}, at n{node}");
+            assert_eq!(sum, self.accounts as i64 * INITIAL_BALANCE, "{when}, at n{node}");
         }
     }
 
-    /// The same once what was missed has been compared: until then a replica may have a part of a transaction.
+    /// The same, but waits for anti-entropy: until then a replica may have only part of a
+    /// transaction.
     pub(crate) fn await_sum(&self, cluster: &Cluster, nodes: &[usize], when: &str) {
         for &node in nodes {
             until(&format!("the sum is right {when}, at n{node}"), WITHIN, || {
                 match self.sum(&mut cluster.client(node))? {
-                    sum if sum == self.accounts as i64 * MONEY => Ok(()),
+                    sum if sum == self.accounts as i64 * INITIAL_BALANCE => Ok(()),
                     sum => Err(sum.to_string()),
                 }
             });
@@ -151,7 +155,7 @@ impl Bank {
         call(&args)?;
         match call(&["EXEC".to_owned()])? {
             Value::Array(replies) => match &replies[..] {
-                [Value::Array(balances)] => Ok(balances.iter().map(number).sum()),
+                [Value::Array(balances)] => Ok(balances.iter().map(parse_integer).sum()),
                 other => Err(format!("{other:?}")),
             },
             other => Err(format!("{other:?}")),
@@ -159,35 +163,42 @@ impl Bank {
     }
 }
 
-/// Clients end when this does, also if a check has failed.
-struct Over<'t>(&'t Trades);
+/// Stops the clients when dropped, even if a check has failed.
+struct StopOnDrop<'t>(&'t Transfers);
 
-impl Drop for Over<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.is_over.store(true, Ordering::SeqCst);
     }
 }
 
-/// Moves money if nobody else touches the two accounts meanwhile, and the first has enough; whether that was so.
-fn watched(client: &mut Client, from: &str, to: &str, amount: i64) -> io::Result<bool> {
+/// Transfers money if the first account has enough and no other client changes either account
+/// meanwhile. Returns whether it did.
+fn transfer_with_watch(client: &mut Client, from: &str, to: &str, amount: i64) -> io::Result<bool> {
     if client.call(&["WATCH", from, to])? != Value::ok() {
         return Ok(false);
     }
     let (first, second) = (client.call(&["GET", from])?, client.call(&["GET", to])?);
-    if first.is_refusal() || second.is_refusal() || number(&first) < amount {
+    if first.is_rejection() || second.is_rejection() || parse_integer(&first) < amount {
         client.call(&["UNWATCH"])?;
         return Ok(false);
     }
-    let sums = [number(&first) - amount, number(&second) + amount].map(|sum| sum.to_string());
+    let sums = [parse_integer(&first) - amount, parse_integer(&second) + amount]
+        .map(|sum| sum.to_string());
     exec(client, [["SET", from, &sums[0]], ["SET", to, &sums[1]]])
 }
 
-fn incremented(client: &mut Client, from: &str, to: &str, amount: i64) -> io::Result<bool> {
+fn transfer_with_increments(
+    client: &mut Client,
+    from: &str,
+    to: &str,
+    amount: i64,
+) -> io::Result<bool> {
     let amount = amount.to_string();
     exec(client, [["DECRBY", from, &amount], ["INCRBY", to, &amount]])
 }
 
-/// Runs two commands as a transaction; whether it is known to have run.
+/// Runs two commands as a transaction. Returns whether it was acknowledged.
 fn exec(client: &mut Client, commands: [[&str; 3]; 2]) -> io::Result<bool> {
     client.send(&["MULTI"])?;
     commands.iter().try_for_each(|command| client.send(command))?;
@@ -196,7 +207,12 @@ fn exec(client: &mut Client, commands: [[&str; 3]; 2]) -> io::Result<bool> {
     Ok(matches!(client.receive()?, Value::Array(_)))
 }
 
-fn scripted(client: &mut Client, from: &str, to: &str, amount: i64) -> io::Result<bool> {
-    let reply = client.call(&["EVAL", MOVE, "2", from, to, &amount.to_string()])?;
+fn transfer_with_script(
+    client: &mut Client,
+    from: &str,
+    to: &str,
+    amount: i64,
+) -> io::Result<bool> {
+    let reply = client.call(&["EVAL", TRANSFER_SCRIPT, "2", from, to, &amount.to_string()])?;
     Ok(matches!(reply, Value::Integer(_)))
 }

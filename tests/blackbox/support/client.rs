@@ -1,15 +1,15 @@
-//! A blocking RESP client, strict about what it is told: it is a judge, not a guest.
+//! A blocking RESP client that checks replies strictly.
 //!
-//! Every reply must be well formed to the last CRLF; whatever is not ends in an
-//! `InvalidData` error, never in a guess. RESP2 and RESP3 are read by the same decoder, and the
-//! two kinds of "nothing" stay apart (`$-1`, `*-1`, `_`), since a client library tells them apart.
+//! Every reply must be well formed to the last CRLF. Anything else is an `InvalidData` error, never
+//! a guess. One decoder reads RESP2 and RESP3, and keeps the kinds of null (`$-1`, `*-1`, `_`)
+//! distinct, because client libraries distinguish them.
 
 use std::fmt::Write as _;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// Deepest nesting that a reply of ours could honestly have.
+/// Deepest nesting that a valid reply can have.
 const DEPTH_MAX: usize = 16;
 
 /// One reply.
@@ -29,7 +29,7 @@ pub(crate) enum Value {
     Map(Vec<(Value, Value)>),
     Set(Vec<Value>),
     Push(Vec<Value>),
-    /// As text: shortest forms are compared as they were sent.
+    /// Kept as text, so that the exact formatting is compared.
     Double(String),
     Boolean(bool),
     BigNumber(String),
@@ -45,8 +45,8 @@ impl Value {
         Value::Bulk(bytes.as_ref().to_vec())
     }
 
-    /// Whether this says "no such thing" in any dialect.
-    pub(crate) fn is_nothing(&self) -> bool {
+    /// Whether this is any kind of null, in RESP2 or RESP3.
+    pub(crate) fn is_nil(&self) -> bool {
         matches!(self, Value::Nil | Value::NilArray | Value::Null)
     }
 
@@ -58,13 +58,13 @@ impl Value {
         }
     }
 
-    /// Whether this is an error that promises that nothing was done.
-    pub(crate) fn is_refusal(&self) -> bool {
-        let promises = ["NOQUORUM", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "MISCONF", "OOM"];
-        self.error_code().is_some_and(|code| promises.contains(&code))
+    /// Whether this is an error that guarantees that the command had no effect.
+    pub(crate) fn is_rejection(&self) -> bool {
+        let codes = ["NOQUORUM", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "MISCONF", "OOM"];
+        self.error_code().is_some_and(|code| codes.contains(&code))
     }
 
-    /// All the text in it, for looking a word up in a reply whose shape is free.
+    /// The reply as text, for searching a reply of any shape.
     pub(crate) fn text(&self) -> String {
         let mut out = String::new();
         for line in self.lines() {
@@ -158,28 +158,28 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Connects, with ten seconds for every answer.
+    /// Connects with a timeout of ten seconds.
     pub(crate) fn connect(address: SocketAddr) -> io::Result<Client> {
         Client::connect_within(address, Duration::from_secs(10))
     }
 
-    /// Connects, with `patience` for the connection and for every later read and write.
-    pub(crate) fn connect_within(address: SocketAddr, patience: Duration) -> io::Result<Client> {
-        let stream = TcpStream::connect_timeout(&address, patience)?;
+    /// Connects with the given timeout for the connection and for every later read and write.
+    pub(crate) fn connect_within(address: SocketAddr, timeout: Duration) -> io::Result<Client> {
+        let stream = TcpStream::connect_timeout(&address, timeout)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(patience))?;
-        stream.set_write_timeout(Some(patience))?;
+        stream.set_read_timeout(Some(timeout))?;
+        stream.set_write_timeout(Some(timeout))?;
         let replies = BufReader::with_capacity(64 << 10, stream.try_clone()?);
         Ok(Client { stream, replies })
     }
 
     /// The same connection, for another thread to write to.
-    pub(crate) fn twin(&self) -> io::Result<Client> {
+    pub(crate) fn try_clone(&self) -> io::Result<Client> {
         let replies = BufReader::new(self.stream.try_clone()?);
         Ok(Client { stream: self.stream.try_clone()?, replies })
     }
 
-    /// Says that nothing more will be sent.
+    /// Shuts down the sending side of the connection.
     pub(crate) fn half_close(&self) -> io::Result<()> {
         self.stream.shutdown(Shutdown::Write)
     }
@@ -190,19 +190,19 @@ impl Client {
         self.receive()
     }
 
-    /// Sends one command, given as words.
-    pub(crate) fn say(&mut self, words: &str) -> io::Result<Value> {
+    /// Sends one command, given as space-separated arguments, and awaits its reply.
+    pub(crate) fn run(&mut self, words: &str) -> io::Result<Value> {
         self.call(&words.split_ascii_whitespace().collect::<Vec<_>>())
     }
 
-    /// Sends one command; its reply stays owed.
+    /// Sends one command without reading its reply.
     pub(crate) fn send<A: AsRef<[u8]>>(&mut self, args: &[A]) -> io::Result<()> {
         let mut bytes = Vec::new();
         encode(args, &mut bytes);
         self.send_raw(&bytes)
     }
 
-    /// Sends many commands, a hundred at a time, and answers their replies.
+    /// Sends many commands, a hundred at a time, and returns their replies.
     pub(crate) fn pipeline<A: AsRef<[u8]>>(
         &mut self,
         commands: impl IntoIterator<Item = Vec<A>>,
@@ -210,13 +210,13 @@ impl Client {
         let mut replies = Vec::new();
         let mut commands = commands.into_iter().peekable();
         while commands.peek().is_some() {
-            let (mut bytes, mut owed) = (Vec::new(), 0);
+            let (mut bytes, mut pending) = (Vec::new(), 0);
             for args in commands.by_ref().take(100) {
                 encode(&args, &mut bytes);
-                owed += 1;
+                pending += 1;
             }
             self.send_raw(&bytes)?;
-            for _ in 0..owed {
+            for _ in 0..pending {
                 replies.push(self.receive()?);
             }
         }
@@ -244,7 +244,7 @@ impl Client {
         decode(&mut self.replies, 0)
     }
 
-    /// Awaits the end of the connection, and answers what came before it as bytes.
+    /// Reads until the connection closes, and returns the raw bytes.
     pub(crate) fn receive_until_closed(&mut self) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         match self.replies.read_to_end(&mut bytes) {
@@ -256,7 +256,7 @@ impl Client {
     }
 }
 
-/// `args` as a request, at the end of `out`.
+/// Appends `args` to `out` as a RESP request.
 pub(crate) fn encode<A: AsRef<[u8]>>(args: &[A], out: &mut Vec<u8>) {
     out.extend_from_slice(format!("*{}\r\n", args.len()).as_bytes());
     for arg in args {
@@ -290,7 +290,7 @@ fn number<T: std::str::FromStr>(text: &str) -> io::Result<T> {
     text.parse().map_err(|_| malformed(format!("no number: {text:?}")))
 }
 
-fn blob(from: &mut impl BufRead, len: &str) -> io::Result<Vec<u8>> {
+fn read_blob(from: &mut impl BufRead, len: &str) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; number::<usize>(len)? + 2];
     from.read_exact(&mut bytes)?;
     match bytes.split_off(bytes.len() - 2).as_slice() {
@@ -299,7 +299,7 @@ fn blob(from: &mut impl BufRead, len: &str) -> io::Result<Vec<u8>> {
     }
 }
 
-fn many(from: &mut impl BufRead, len: &str, depth: usize) -> io::Result<Vec<Value>> {
+fn read_values(from: &mut impl BufRead, len: &str, depth: usize) -> io::Result<Vec<Value>> {
     if depth == DEPTH_MAX {
         return Err(malformed("a reply nested too deep"));
     }
@@ -317,14 +317,14 @@ fn decode(from: &mut impl BufRead, depth: usize) -> io::Result<Value> {
         '-' => Value::Error(rest.to_owned()),
         ':' => Value::Integer(number(rest)?),
         '$' if rest == "-1" => Value::Nil,
-        '$' => Value::Bulk(blob(from, rest)?),
+        '$' => Value::Bulk(read_blob(from, rest)?),
         '*' if rest == "-1" => Value::NilArray,
-        '*' => Value::Array(many(from, rest, depth)?),
-        '~' => Value::Set(many(from, rest, depth)?),
-        '>' => Value::Push(many(from, rest, depth)?),
+        '*' => Value::Array(read_values(from, rest, depth)?),
+        '~' => Value::Set(read_values(from, rest, depth)?),
+        '>' => Value::Push(read_values(from, rest, depth)?),
         '%' => {
             let twice = (2 * number::<usize>(rest)?).to_string();
-            let mut flat = many(from, &twice, depth)?.into_iter();
+            let mut flat = read_values(from, &twice, depth)?.into_iter();
             let mut pairs = Vec::new();
             while let (Some(key), Some(value)) = (flat.next(), flat.next()) {
                 pairs.push((key, value));
@@ -335,8 +335,8 @@ fn decode(from: &mut impl BufRead, depth: usize) -> io::Result<Value> {
         ',' => Value::Double(rest.to_owned()),
         '#' if rest == "t" || rest == "f" => Value::Boolean(rest == "t"),
         '(' => Value::BigNumber(rest.to_owned()),
-        '=' => Value::Verbatim(blob(from, rest)?),
-        _ => return Err(malformed(format!("no reply begins so: {line:?}"))),
+        '=' => Value::Verbatim(read_blob(from, rest)?),
+        _ => return Err(malformed(format!("unknown reply type: {line:?}"))),
     })
 }
 
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_not_resp() {
+    fn rejects_malformed_resp() {
         for bytes in ["+OK\n", "$3\r\nabcd\r\n", "?\r\n", ":x\r\n", "*1\r\n", "\r\n", "#y\r\n"] {
             assert!(read(bytes.as_bytes()).is_err(), "{bytes:?}");
         }

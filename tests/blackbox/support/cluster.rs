@@ -1,9 +1,9 @@
-//! A cluster of real processes on this machine, and everything that may befall them.
+//! A cluster of real processes on this machine, with fault injection.
 //!
-//! Whatever a test does, no process and no file outlives its [`Cluster`]. Nodes are numbered from
-//! 1, as on the command line. A failing test prints the end of every node's log.
+//! No process or file outlives its [`Cluster`], whatever the test does. Nodes are numbered from 1,
+//! as on the command line. A failing test prints the end of every node's log.
 //!
-//! `KVORUM_BIN` names another program to judge than the one cargo just built.
+//! `KVORUM_BIN` selects another binary to test instead of the one that cargo just built.
 
 use std::fs::{self, File, OpenOptions};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -24,36 +24,37 @@ use super::poll::until;
 /// How long a node may take from its start to serving, on a machine that is busy with tests.
 const READY_WITHIN: Duration = Duration::from_secs(30);
 
-/// How often ports are drawn anew because another process took one in between.
+/// Most start attempts. A start is retried with new ports if another process took one meanwhile.
 const STARTS_MAX: usize = 5;
 
-/// What to start.
+/// Configuration of a test cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) nodes: usize,
-    /// Nodes that are there later: nobody is told of them, and they are not started.
+    /// Number of nodes that join later. They are not started, and the other nodes' flags do not
+    /// list them.
     pub(crate) joiners: usize,
     pub(crate) n: usize,
     pub(crate) r: usize,
     pub(crate) w: usize,
     pub(crate) password: Option<String>,
     pub(crate) secret: String,
-    /// Whether every node is told who founds the cluster, and nothing of those who join.
-    pub(crate) is_told_founders: bool,
-    /// A member that is not there, for nodes that are told of one.
-    pub(crate) one_more: Option<String>,
-    /// Whether nodes see each other through relays that a test can cut.
+    /// Whether `--members` lists only the initial members, even on a joining node.
+    pub(crate) lists_only_initial_members: bool,
+    /// An extra entry for `--members` that names a node which does not exist.
+    pub(crate) phantom_member: Option<String>,
+    /// Whether peer links pass through relays that a test can cut.
     pub(crate) are_links_cuttable: bool,
-    /// Whether one node coordinates all keys. Most tests are about a node that others coordinate beside.
+    /// Whether one node coordinates all keys. Most tests need several coordinators.
     pub(crate) is_together: bool,
-    /// More arguments for every node.
+    /// Extra arguments for every node.
     pub(crate) args: Vec<String>,
-    /// Where the nodes' folders are made, if not among the cluster's own temporary files.
-    pub(crate) folder: Option<PathBuf>,
-    /// Whether permissions bind the nodes even if root runs the tests.
+    /// Parent of the nodes' data directories. Defaults to the cluster's temporary directory.
+    pub(crate) data_root: Option<PathBuf>,
+    /// Whether file permissions apply to the nodes even if root runs the tests.
     pub(crate) is_bound_by_permissions: bool,
-    /// How many files each node may open: at first, and if it asks for more.
-    pub(crate) files: Option<(u32, u32)>,
+    /// Soft and hard limit on each node's open files.
+    pub(crate) fd_limit: Option<(u32, u32)>,
 }
 
 impl Options {
@@ -66,42 +67,42 @@ impl Options {
             w,
             password: None,
             secret: SECRET.to_owned(),
-            is_told_founders: false,
-            one_more: None,
+            lists_only_initial_members: false,
+            phantom_member: None,
             are_links_cuttable: false,
             is_together: false,
             args: vec![],
-            folder: None,
+            data_root: None,
             is_bound_by_permissions: false,
-            files: None,
+            fd_limit: None,
         }
     }
 
-    /// With more arguments, given as words.
+    /// Sets the extra arguments, separated by spaces.
     pub(crate) fn args(self, words: &str) -> Options {
         let args = words.split_ascii_whitespace().map(str::to_owned).collect();
         Options { args, ..self }
     }
 
-    pub(crate) fn folder(self, folder: &Path) -> Options {
-        Options { folder: Some(folder.to_owned()), ..self }
+    pub(crate) fn data_root(self, dir: &Path) -> Options {
+        Options { data_root: Some(dir.to_owned()), ..self }
     }
 
-    /// With places for so many nodes that [join](Cluster::join) later.
+    /// Reserves ports for this many nodes that [join](Cluster::join) later.
     pub(crate) fn joiners(self, joiners: usize) -> Options {
         Options { joiners, ..self }
     }
 
-    pub(crate) fn told_founders(self) -> Options {
-        Options { is_told_founders: true, ..self }
+    pub(crate) fn initial_members_only(self) -> Options {
+        Options { lists_only_initial_members: true, ..self }
     }
 
     pub(crate) fn bound_by_permissions(self) -> Options {
         Options { is_bound_by_permissions: true, ..self }
     }
 
-    pub(crate) fn files(self, at_first: u32, at_most: u32) -> Options {
-        Options { files: Some((at_first, at_most)), ..self }
+    pub(crate) fn fd_limit(self, soft: u32, hard: u32) -> Options {
+        Options { fd_limit: Some((soft, hard)), ..self }
     }
 
     pub(crate) fn password(self, password: &str) -> Options {
@@ -125,9 +126,9 @@ impl Options {
 #[derive(Debug)]
 pub(crate) struct Cluster {
     options: Options,
-    founders: usize,
+    initial_members: usize,
     nodes: Vec<Node>,
-    /// From node, to node (from 0), and the relay; empty unless links are cuttable.
+    /// Source node, target node (both from 0) and their relay. Empty unless links are cuttable.
     links: Vec<(usize, usize, Link)>,
     dir: TempDir,
     _permit: Permit,
@@ -137,19 +138,19 @@ pub(crate) struct Cluster {
 struct Node {
     port: u16,
     peer_port: u16,
-    /// Its ports as the others are still told them, since it has moved.
-    told: Option<(u16, u16)>,
+    /// After a relocation: the old ports, which the other nodes' flags still list.
+    stale_ports: Option<(u16, u16)>,
     child: Option<Child>,
 }
 
 impl Cluster {
-    /// Starts `nodes` nodes whose keys live on `n` of them, and waits until all serve and know each
+    /// Starts `nodes` nodes with replication factor `n`, and waits until all serve and know each
     /// other.
     pub(crate) fn start(nodes: usize, n: usize, r: usize, w: usize) -> Cluster {
         Cluster::with(Options::new(nodes, n, r, w))
     }
 
-    /// Starts what `options` say, and waits until all serve and know each other.
+    /// Starts a cluster with `options`, and waits until all nodes serve and know each other.
     pub(crate) fn with(options: Options) -> Cluster {
         for attempt in 1.. {
             let mut cluster = Cluster::prepare(&options);
@@ -177,7 +178,7 @@ impl Cluster {
             .map(|i| Node {
                 port: ports[2 * i],
                 peer_port: ports[2 * i + 1],
-                told: None,
+                stale_ports: None,
                 child: None,
             })
             .collect();
@@ -193,11 +194,11 @@ impl Cluster {
             }
         }
         let dir = TempDir::with_prefix("kvorum-").expect("a directory for the nodes");
-        let founders = options.nodes;
-        Cluster { options: options.clone(), founders, nodes, links, dir, _permit: permit }
+        let initial_members = options.nodes;
+        Cluster { options: options.clone(), initial_members, nodes, links, dir, _permit: permit }
     }
 
-    /// The members as node `i` (from 0) is told them: those with whom the cluster began, and itself.
+    /// The `--members` value of node `i` (from 0): the initial members and the node itself.
     fn members(&self, i: usize) -> String {
         let peer_port = |to: usize| {
             let link = self.links.iter().find(|link| (link.0, link.1) == (i, to));
@@ -205,42 +206,44 @@ impl Cluster {
         };
         let member = |(to, node): (usize, &Node)| {
             let now = (node.port, node.peer_port);
-            let (port, own) = node.told.filter(|_| to != i).unwrap_or(now);
+            let (port, own) = node.stale_ports.filter(|_| to != i).unwrap_or(now);
             format!("{}=127.0.0.1:{port}@{}", to + 1, peer_port(to).unwrap_or(own))
         };
-        // Whoever joins names itself, too, unless the test is about one that does not.
-        let is_told = |to: usize| to < self.founders || to == i && !self.options.is_told_founders;
-        let told = self.nodes.iter().enumerate().filter(|(to, _)| is_told(*to));
-        let members = told.map(member);
-        members.chain(self.options.one_more.clone()).collect::<Vec<_>>().join(",")
+        // A joining node also lists itself, unless the test is about one that does not.
+        let is_listed = |to: usize| {
+            to < self.initial_members || to == i && !self.options.lists_only_initial_members
+        };
+        let listed = self.nodes.iter().enumerate().filter(|(to, _)| is_listed(*to));
+        let members = listed.map(member);
+        members.chain(self.options.phantom_member.clone()).collect::<Vec<_>>().join(",")
     }
 
-    /// The members as everybody should see them.
-    pub(crate) fn roster(&self) -> Vec<(SocketAddr, SocketAddr)> {
+    /// The actual client and peer address of every node.
+    pub(crate) fn member_addresses(&self) -> Vec<(SocketAddr, SocketAddr)> {
         self.nodes.iter().map(|node| (local(node.port), local(node.peer_port))).collect()
     }
 
-    /// The next node is one of the cluster from now on: its number. It is still to be launched.
+    /// Counts the next joiner as a node of the cluster and returns its number. Does not launch it.
     pub(crate) fn join(&mut self) -> usize {
         self.options.nodes += 1;
         self.options.nodes
     }
 
-    /// A node that does not run gets another address for clients, and for peers if that `is_whole`. The others are told
-    /// the old one, however often they start.
-    pub(crate) fn relocate(&mut self, node: usize, is_whole: bool) {
+    /// Gives a stopped node a new client port and, optionally, a new peer port. The other nodes'
+    /// flags keep the old ports, across restarts too.
+    pub(crate) fn relocate(&mut self, node: usize, moves_peer_port: bool) {
         let node = &mut self.nodes[node - 1];
         assert!(node.child.is_none(), "it still runs");
-        node.told.get_or_insert((node.port, node.peer_port));
+        node.stale_ports.get_or_insert((node.port, node.peer_port));
         let ports = free_ports(2);
         node.port = ports[0];
-        if is_whole {
+        if moves_peer_port {
             node.peer_port = ports[1];
         }
     }
 
-    /// Nodes that start from now on are given these arguments, too.
-    pub(crate) fn also(&mut self, args: &[&str]) {
+    /// Appends arguments for all later starts.
+    pub(crate) fn add_args(&mut self, args: &[&str]) {
         self.options.args.extend(args.iter().map(|arg| (*arg).to_owned()));
     }
 
@@ -256,12 +259,12 @@ impl Cluster {
         let Options { n, r, w, .. } = self.options;
         let mut command = program();
         if self.options.is_bound_by_permissions && rustix::process::geteuid().is_root() {
-            // Without root's right to pass by permissions.
+            // Drop root's capability to bypass file permissions.
             let caps = "--bounding-set=-dac_override,-dac_read_search";
-            command = run_by("setpriv", caps, &command);
+            command = wrap_command("setpriv", caps, &command);
         }
-        if let Some((at_first, at_most)) = self.options.files {
-            command = run_by("prlimit", &format!("--nofile={at_first}:{at_most}"), &command);
+        if let Some((soft, hard)) = self.options.fd_limit {
+            command = wrap_command("prlimit", &format!("--nofile={soft}:{hard}"), &command);
         }
         command.arg("server").arg("--node-id").arg(node.to_string());
         command.arg("--port").arg(self.nodes[node - 1].port.to_string());
@@ -288,8 +291,8 @@ impl Cluster {
         (1..=self.options.nodes).try_for_each(|node| self.ready(node, READY_WITHIN))
     }
 
-    /// Waits until every node has heard all others, has compared itself with them and is kept what
-    /// it may miss: what befalls a node before that tells nothing of a cluster that runs.
+    /// Waits until every node sees all nodes as quorum-eligible, and has no unsettled vnode and no
+    /// stream gap. A fault injected earlier would not test a running cluster.
     pub(crate) fn await_settled(&self) {
         for node in 1..=self.options.nodes {
             until("the nodes know each other", READY_WITHIN, || {
@@ -300,32 +303,32 @@ impl Cluster {
                 };
                 number("quorum", "vnodes_unsettled")?;
                 number("peers", "streams_with_gap")?;
-                let told = client.say("KV.STATUS").map_err(|error| error.to_string())?.lines();
-                let words: Vec<&str> = told.iter().map(|line| line.trim()).collect();
-                let heard = |two: &&[&str]| two[0] == "\"counting\"" && two[1] == ":1";
-                match words.windows(2).filter(heard).count() {
+                let lines = client.run("KV.STATUS").map_err(|error| error.to_string())?.lines();
+                let words: Vec<&str> = lines.iter().map(|line| line.trim()).collect();
+                let is_eligible = |two: &&[&str]| two[0] == "\"counting\"" && two[1] == ":1";
+                match words.windows(2).filter(is_eligible).count() {
                     count if count == self.options.nodes => Ok(()),
-                    count => Err(format!("n{node} has heard {count}")),
+                    count => Err(format!("n{node} sees {count} quorum-eligible nodes")),
                 }
             });
         }
     }
 
-    /// Waits until `node` answers `PING` and finds its cluster in order.
+    /// Waits until `node` answers `PING` and reports `cluster_state:ok`.
     fn ready(&mut self, node: usize, within: Duration) -> Result<(), String> {
         let start = Instant::now();
         loop {
             let child =
                 self.nodes[node - 1].child.as_mut().expect("only a running node is awaited");
             if let Some(status) = child.try_wait().expect("a child can be asked") {
-                return Err(format!("node {node} exited ({status}): {}", self.log_end(node)));
+                return Err(format!("node {node} exited ({status}): {}", self.log_tail(node)));
             }
             let answer = self.health(node);
             if answer.as_deref().is_ok_and(|text| text.contains("cluster_state:ok")) {
                 return Ok(());
             }
             if start.elapsed() > within {
-                return Err(format!("node {node}: {answer:?}; {}", self.log_end(node)));
+                return Err(format!("node {node}: {answer:?}; {}", self.log_tail(node)));
             }
             thread::sleep(Duration::from_millis(20));
         }
@@ -336,14 +339,14 @@ impl Cluster {
         if let Some(password) = &self.options.password {
             client.call(&["AUTH", password])?;
         }
-        let pong = client.say("PING")?;
+        let pong = client.run("PING")?;
         if pong != Value::Simple("PONG".to_owned()) {
             return Ok(format!("PING: {pong:?}"));
         }
-        Ok(client.say("CLUSTER INFO")?.text())
+        Ok(client.run("CLUSTER INFO")?.text())
     }
 
-    /// Waits until every node that runs is ready again.
+    /// Waits until every running node is ready.
     pub(crate) fn await_all(&mut self) {
         for node in 1..=self.options.nodes {
             if self.nodes[node - 1].child.is_some() {
@@ -352,12 +355,12 @@ impl Cluster {
         }
     }
 
-    /// Where clients of `node` dial.
+    /// The client address of `node`.
     pub(crate) fn address(&self, node: usize) -> SocketAddr {
         local(self.nodes[node - 1].port)
     }
 
-    /// Where peers of `node` dial.
+    /// The peer address of `node`.
     pub(crate) fn peer_address(&self, node: usize) -> SocketAddr {
         local(self.nodes[node - 1].peer_port)
     }
@@ -375,7 +378,7 @@ impl Cluster {
         self.nodes[node - 1].child.as_mut().expect("the node was started and not yet ended")
     }
 
-    /// Tells the process something by a signal.
+    /// Sends a signal to the process.
     pub(crate) fn signal(&mut self, node: usize, signal: Signal) {
         let pid = Pid::from_child(self.child(node));
         kill_process(pid, signal).expect("a child of ours can be signalled");
@@ -388,9 +391,10 @@ impl Cluster {
         child.wait().expect("a killed child ends");
     }
 
-    /// Freezes the process: its sockets stay open and silent. The signal reaches one thread first, and the others work
-    /// on until that one has run, so this waits for the last.
-    pub(crate) fn stop(&mut self, node: usize) {
+    /// Freezes the process with SIGSTOP: its sockets stay open and silent. The signal reaches one
+    /// thread first and the others keep running until that one is scheduled, so this waits until
+    /// all have stopped.
+    pub(crate) fn freeze(&mut self, node: usize) {
         self.signal(node, Signal::STOP);
         let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
         let status = waitid(WaitId::Pid(Pid::from_child(self.child(node))), options);
@@ -398,19 +402,19 @@ impl Cluster {
         assert!(status.is_some_and(|status| status.stopped()), "node {node} has ended");
     }
 
-    /// Lets a frozen process go on.
+    /// Resumes a frozen process.
     pub(crate) fn resume(&mut self, node: usize) {
         self.signal(node, Signal::CONT);
     }
 
-    /// Asks the process to end, and waits for it.
+    /// Sends SIGTERM and waits for the process to exit.
     pub(crate) fn terminate(&mut self, node: usize) -> ExitStatus {
         self.signal(node, Signal::TERM);
-        self.await_end(node)
+        self.await_exit(node)
     }
 
-    /// Waits for the end of a process that was asked to end.
-    pub(crate) fn await_end(&mut self, node: usize) -> ExitStatus {
+    /// Waits for the exit of a process that is shutting down.
+    pub(crate) fn await_exit(&mut self, node: usize) -> ExitStatus {
         let mut child = self.nodes[node - 1].child.take().expect("the node runs");
         let start = Instant::now();
         loop {
@@ -419,19 +423,19 @@ impl Cluster {
             }
             if start.elapsed() > READY_WITHIN {
                 let _ = child.kill();
-                panic!("node {node} did not end when it was asked to; {}", self.log_end(node));
+                panic!("node {node} did not end when it was asked to; {}", self.log_tail(node));
             }
             thread::sleep(Duration::from_millis(20));
         }
     }
 
-    /// Starts a node again that ended, with its old directory and ports, and waits for it.
+    /// Restarts a stopped node with its old directory and ports, and waits until it is ready.
     pub(crate) fn restart(&mut self, node: usize) {
         self.launch(node);
         self.await_node(node);
     }
 
-    /// Starts a node again that ended, and does not wait for it.
+    /// Starts a stopped node without waiting for it.
     pub(crate) fn launch(&mut self, node: usize) {
         assert!(self.nodes[node - 1].child.is_none(), "node {node} still runs");
         self.spawn(node);
@@ -443,80 +447,80 @@ impl Cluster {
             .unwrap_or_else(|what| panic!("node {node} did not come back: {what}"));
     }
 
-    /// Starts a node again that ended, and waits until it has given up: its status, and what it
-    /// said this time.
-    pub(crate) fn launch_in_vain(&mut self, node: usize) -> (ExitStatus, String) {
-        let said_before = fs::read(self.log(node)).map_or(0, |log| log.len());
+    /// Starts a stopped node and waits until it exits by itself. Returns its status and what it
+    /// logged in this run.
+    pub(crate) fn launch_expecting_exit(&mut self, node: usize) -> (ExitStatus, String) {
+        let log_len_before = fs::read(self.log(node)).map_or(0, |log| log.len());
         self.launch(node);
-        let status = until("the node gives up", READY_WITHIN, || {
+        let status = until("the node exits", READY_WITHIN, || {
             let status = self.child(node).try_wait().expect("a child can be asked");
             status.ok_or_else(|| "it runs".to_owned())
         });
         self.nodes[node - 1].child = None;
         let log = fs::read(self.log(node)).unwrap_or_default();
-        (status, String::from_utf8_lossy(&log[said_before..]).into_owned())
+        (status, String::from_utf8_lossy(&log[log_len_before..]).into_owned())
     }
 
-    /// All that `node` has logged in all its lives.
+    /// Everything that `node` has logged, across restarts.
     pub(crate) fn log_text(&self, node: usize) -> String {
         String::from_utf8_lossy(&fs::read(self.log(node)).unwrap_or_default()).into_owned()
     }
 
-    /// Another R and W for every start from now on, and more arguments, given as words.
+    /// Sets R, W and the extra arguments (separated by spaces) for all later starts.
     pub(crate) fn set_contract(&mut self, r: usize, w: usize, words: &str) {
         (self.options.r, self.options.w) = (r, w);
         self.set_args(words);
     }
 
-    /// Another secret for every start from now on, and more arguments, given as words.
+    /// Sets the secret and the extra arguments (separated by spaces) for all later starts.
     pub(crate) fn set_secret(&mut self, secret: &str, words: &str) {
         self.options.secret = secret.to_owned();
         self.set_args(words);
     }
 
-    /// Another password, or none, for every start and client from now on.
+    /// Sets or removes the password for all later starts and clients.
     pub(crate) fn set_password(&mut self, password: Option<&str>) {
         self.options.password = password.map(str::to_owned);
     }
 
-    /// Another N for every start from now on.
+    /// Sets N for all later starts.
     pub(crate) fn set_n(&mut self, n: usize) {
         self.options.n = n;
     }
 
-    /// One more member, at ports where nobody is, for every start from now on.
-    pub(crate) fn add_member(&mut self) {
+    /// Lists one more member, at unused ports, in all later starts.
+    pub(crate) fn add_phantom_member(&mut self) {
         let ports = free_ports(2);
-        self.options.one_more = Some(format!("9=127.0.0.1:{}@{}", ports[0], ports[1]));
+        self.options.phantom_member = Some(format!("9=127.0.0.1:{}@{}", ports[0], ports[1]));
     }
 
-    /// Other arguments for every start from now on.
-    pub(crate) fn set_words(&mut self, words: &[&str]) {
+    /// Replaces the extra arguments for all later starts.
+    pub(crate) fn set_arg_list(&mut self, words: &[&str]) {
         self.options.args = words.iter().map(|&word| word.to_owned()).collect();
     }
 
-    /// Another layout for every start from now on.
+    /// Sets the layout for all later starts.
     pub(crate) fn set_together(&mut self, is_together: bool) {
         self.options.is_together = is_together;
     }
 
-    /// Restarts all nodes, one after the other, as an operator does.
-    pub(crate) fn restart_each(&mut self) {
+    /// Restarts all nodes one after another, as an operator would.
+    pub(crate) fn rolling_restart(&mut self) {
         for node in 1..=self.options.nodes {
-            assert!(self.terminate(node).success(), "node {node} ends in order");
+            assert!(self.terminate(node).success(), "node {node} shuts down cleanly");
             self.restart(node);
             self.await_settled();
         }
     }
 
-    /// Other arguments for every start from now on, given as words.
+    /// Replaces the extra arguments (separated by spaces) for all later starts.
     pub(crate) fn set_args(&mut self, words: &str) {
         self.options = self.options.clone().args(words);
     }
 
-    /// The command that would start `node` on its folder, but on other ports and in a cluster of
-    /// its own.
-    pub(crate) fn rival(&self, node: usize) -> Command {
+    /// A command that would start a second process on the data directory of `node`, with other
+    /// ports and as a cluster of its own.
+    pub(crate) fn second_process_command(&self, node: usize) -> Command {
         let ports = free_ports(2);
         let mut command = program();
         command.args(["server", "--node-id", "1", "--secret", SECRET]);
@@ -526,9 +530,9 @@ impl Cluster {
         command
     }
 
-    /// Cuts every link between nodes of different sides; nodes that are named nowhere stay as
-    /// they are.
-    pub(crate) fn split(&self, one: &[usize], other: &[usize]) {
+    /// Creates a network partition: cuts every link between the two sides. Nodes on neither side
+    /// are unaffected.
+    pub(crate) fn partition(&self, one: &[usize], other: &[usize]) {
         assert!(!self.links.is_empty(), "start the cluster with cuttable links");
         for (from, to, link) in &self.links {
             let (from, to) = (from + 1, to + 1);
@@ -540,19 +544,19 @@ impl Cluster {
         }
     }
 
-    /// Lets the links of `node` take no more than so many bytes a second each way.
-    pub(crate) fn slow(&self, node: usize, rate: u64) {
+    /// Limits the links of `node` to `rate` bytes per second in each direction.
+    pub(crate) fn throttle(&self, node: usize, rate: u64) {
         assert!(!self.links.is_empty(), "start the cluster with cuttable links");
         let its = self.links.iter().filter(|link| link.0 + 1 == node || link.1 + 1 == node);
-        its.for_each(|link| link.2.slow(rate));
+        its.for_each(|link| link.2.throttle(rate));
     }
 
-    /// Mends every link.
+    /// Restores every link.
     pub(crate) fn heal(&self) {
         self.links.iter().for_each(|link| link.2.heal());
     }
 
-    /// Bytes of real memory that `node` holds now.
+    /// Current resident memory of `node`, in bytes.
     pub(crate) fn rss_bytes(&mut self, node: usize) -> u64 {
         let path = format!("/proc/{}/status", self.child(node).id());
         let status = fs::read_to_string(path).expect("a running process has a status");
@@ -566,9 +570,9 @@ impl Cluster {
         self.child(node).try_wait().expect("a child can be asked").is_none()
     }
 
-    /// The folder of `node`.
+    /// The data directory of `node`.
     pub(crate) fn data_dir(&self, node: usize) -> PathBuf {
-        let parent = self.options.folder.as_deref().unwrap_or(self.dir.path());
+        let parent = self.options.data_root.as_deref().unwrap_or(self.dir.path());
         parent.join(format!("node-{node}"))
     }
 
@@ -576,18 +580,17 @@ impl Cluster {
         self.dir.path().join(format!("node-{node}.log"))
     }
 
-    fn log_end(&self, node: usize) -> String {
+    fn log_tail(&self, node: usize) -> String {
         let log = fs::read(self.log(node)).unwrap_or_default();
         let end = String::from_utf8_lossy(&log[log.len().saturating_sub(3_000)..]).into_owned();
         let text = String::from_utf8_lossy(&log);
-        // What led to a panic is further above.
+        // A panic's message may be above the tail, so show it too.
         let panic = text.find("panicked at").map(|at| text[at..].lines().take(40));
         let panic: String = panic.into_iter().flatten().map(|line| format!("{line}\n")).collect();
         format!("{panic}the end of its log:\n{end}")
     }
 
-    /// The program with other arguments than `server`, told of the port of `node`: its status, and
-    /// all that it printed.
+    /// Runs a CLI subcommand against the port of `node`. Returns its status and all its output.
     pub(crate) fn tool(&self, node: usize, args: &[&str]) -> (ExitStatus, String) {
         let mut command = program();
         command.args(args).arg("--port").arg(self.nodes[node - 1].port.to_string());
@@ -596,19 +599,19 @@ impl Cluster {
         (output.status, String::from_utf8_lossy(&printed).into_owned())
     }
 
-    /// What the stranger has logged.
-    pub(crate) fn stranger_log(&self) -> String {
+    /// The log of the outside node.
+    pub(crate) fn outsider_log(&self) -> String {
         fs::read_to_string(self.dir.path().join("stranger.log")).unwrap_or_default()
     }
 
-    /// Runs a node of no cluster of ours beside these, for as long as the guard lives.
-    pub(crate) fn stranger(&self, args: &[String]) -> Stranger {
+    /// Runs a node that does not belong to this cluster, until the guard is dropped.
+    pub(crate) fn spawn_outsider(&self, args: &[String]) -> Outsider {
         let log = File::create(self.dir.path().join("stranger.log")).expect("a log");
         let dir = self.dir.path().join("stranger");
         let mut command = program();
         command.arg("server").args(args).arg("--data-dir").arg(dir);
         command.stdin(Stdio::null()).stderr(log).stdout(Stdio::null());
-        Stranger(command.spawn().expect("the program starts"))
+        Outsider(command.spawn().expect("the program starts"))
     }
 }
 
@@ -622,7 +625,7 @@ impl Drop for Cluster {
         }
         if thread::panicking() {
             for node in 1..=self.options.nodes {
-                eprintln!("node {node}, {}", self.log_end(node));
+                eprintln!("node {node}, {}", self.log_tail(node));
             }
         }
     }
@@ -630,28 +633,28 @@ impl Drop for Cluster {
 
 /// A process that belongs to no cluster; killed when dropped.
 #[derive(Debug)]
-pub(crate) struct Stranger(Child);
+pub(crate) struct Outsider(Child);
 
-impl Drop for Stranger {
+impl Drop for Outsider {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// What the nodes of a test share.
+/// The cluster secret of the test nodes.
 pub(crate) const SECRET: &str = "a secret of the tests";
 
 fn local(port: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
 }
 
-/// The program with other arguments than `server`: its status, and all that it printed.
-pub(crate) fn tool(args: &[&str], folder: &Path) -> (ExitStatus, String) {
-    output_of(program().args(args).arg(folder))
+/// Runs a CLI subcommand on a directory. Returns its status and all its output.
+pub(crate) fn tool(args: &[&str], dir: &Path) -> (ExitStatus, String) {
+    output_of(program().args(args).arg(dir))
 }
 
-/// Runs a tool of the program that asks nodes: how it ended, and what it printed.
+/// Runs a CLI subcommand that contacts nodes. Returns its status and all its output.
 pub(crate) fn tool_at(args: &[&str]) -> (ExitStatus, String) {
     output_of(program().args(args))
 }
@@ -662,10 +665,10 @@ fn output_of(command: &mut Command) -> (ExitStatus, String) {
     (output.status, String::from_utf8_lossy(&printed).into_owned())
 }
 
-/// The same command, run by another program that changes what it may do.
-fn run_by(program: &str, how: &str, command: &Command) -> Command {
+/// Wraps `command` in a program that changes its privileges or limits.
+fn wrap_command(program: &str, flag: &str, command: &Command) -> Command {
     let mut other = Command::new(program);
-    other.arg(how).arg(command.get_program()).args(command.get_args());
+    other.arg(flag).arg(command.get_program()).args(command.get_args());
     for (name, value) in command.get_envs() {
         match value {
             Some(value) => other.env(name, value),
@@ -675,7 +678,7 @@ fn run_by(program: &str, how: &str, command: &Command) -> Command {
     other
 }
 
-/// The program, without what the environment would have it do.
+/// A command for the binary under test, with all `KVORUM_*` variables removed.
 pub(crate) fn program() -> Command {
     let path =
         std::env::var_os("KVORUM_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_kvorum").into());
@@ -688,11 +691,11 @@ pub(crate) fn program() -> Command {
     command
 }
 
-/// Ports that were free a moment ago. They lie below the range that the kernel hands out to
-/// dialling sockets, or a restarted node might find its port taken by one.
+/// Returns ports that were free a moment ago. They are below the kernel's ephemeral range, or a
+/// restarted node might find its port taken by an outgoing connection.
 pub(crate) fn free_ports(count: usize) -> Vec<u16> {
     static NEXT: Mutex<u32> = Mutex::new(0);
-    let mut next = NEXT.lock().expect("nobody panics with it");
+    let mut next = NEXT.lock().expect("the lock is not poisoned");
     if *next == 0 {
         *next = std::process::id().wrapping_mul(7_919);
     }

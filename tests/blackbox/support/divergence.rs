@@ -1,4 +1,4 @@
-//! Whether the replicas of a cluster hold the same, as it says itself.
+//! Checks replica convergence with `KV.DIVERGENCE`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,28 +7,28 @@ use super::client::Value;
 use super::cluster::Cluster;
 use super::poll::until;
 
-/// A reply of names and values.
+/// Converts a flat reply of names and values to a map.
 pub(crate) fn pairs(reply: &Value) -> BTreeMap<String, Value> {
     let Value::Array(items) = reply else { panic!("not pairs: {reply:?}") };
     items.chunks_exact(2).map(|pair| (text(&pair[0]), pair[1].clone())).collect()
 }
 
-/// A string of a reply.
+/// The last string of a reply.
 pub(crate) fn text(value: &Value) -> String {
     String::from_utf8_lossy(value.last_string().unwrap_or_default()).into_owned()
 }
 
-/// Waits until every replica of all `vnodes` was reached and holds the same.
+/// Waits until all replicas of all `vnodes` are reachable and have converged.
 pub(crate) fn await_equal(cluster: &Cluster, vnodes: i64, within: Duration) {
     until("all replicas are the same", within, || {
-        let reply = cluster.client(1).say("KV.DIVERGENCE").map_err(|error| error.to_string())?;
+        let reply = cluster.client(1).run("KV.DIVERGENCE").map_err(|error| error.to_string())?;
         if reply.error_code().is_some() {
             return Err(format!("{reply:?}"));
         }
-        let told = pairs(&reply);
-        let is_equal = told["vnodes-compared"] == Value::Integer(vnodes)
-            && told["keys-differing"] == Value::Integer(0)
-            && told["unreachable"] == Value::Array(vec![]);
-        if is_equal { Ok(()) } else { Err(format!("{told:?}")) }
+        let report = pairs(&reply);
+        let is_equal = report["vnodes-compared"] == Value::Integer(vnodes)
+            && report["keys-differing"] == Value::Integer(0)
+            && report["unreachable"] == Value::Array(vec![]);
+        if is_equal { Ok(()) } else { Err(format!("{report:?}")) }
     });
 }

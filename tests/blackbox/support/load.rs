@@ -1,15 +1,16 @@
-//! Writers that are cut off at any moment, and know afterwards what a key may hold.
+//! A write load that may be interrupted at any time, with a model of the values that each key may
+//! have afterwards.
 //!
-//! Every writer has keys of its own, so what each of them may hold is known exactly:
+//! Every writer has its own keys, so the allowed values are known exactly:
 //!
 //! ```text
 //!  sent:     SET 1   SET 2   DEL   SET 3 │ connection lost
-//!  answered: OK      OK                  │
-//!            may hold:  2 (acknowledged), nothing, 3 (sent later, never answered)
+//!  replies:  OK      OK                  │
+//!            allowed:  2 (acknowledged), nothing, 3 (sent later, no reply)
 //! ```
 //!
-//! Invariant: a key's `maybe` lists, in the order they were sent, the writes after the last
-//! acknowledged one that were neither acknowledged nor refused.
+//! Invariant: a key's `KeyModel::in_doubt` lists, in the order sent, the writes after the last
+//! acknowledged one that were neither acknowledged nor rejected.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,40 +19,40 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use super::client::{Client, Value, encode};
-use super::filler::{noise, prose};
+use super::filler::{compressible, noise};
 
 /// Commands in one pipeline.
 const BATCH: usize = 16;
 
-/// String keys of a writer: enough for old values to lie deep in the log.
+/// String keys per writer: enough for old values to lie deep in the WAL.
 const STRINGS: usize = 1_500;
 
 /// The same in a cluster, where reading them all takes longer.
-const STRINGS_OF_CLUSTER: usize = 400;
+const CLUSTER_STRINGS: usize = 400;
 
-/// Half of all writes go to so many of them.
-const BUSY: usize = 40;
+/// Half of all writes go to this many keys.
+const HOT_STRINGS: usize = 40;
 
 const COUNTERS: usize = 12;
 
-/// Every so many-th value expires after an hour.
-const LASTING: u64 = 7;
+/// One value in this many has a TTL of one hour.
+const TTL_EVERY: u64 = 7;
 
-/// What clients are promised, and so what is asked of a key.
+/// The consistency guarantee that keys are checked against.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Judge {
-    /// A node alone: every reply is checked, and what is there after a restart stays.
-    Alone,
-    /// R + W > N: what was acknowledged is seen by all that comes later. Writes that were never
-    /// answered may show up later.
+pub(crate) enum Guarantee {
+    /// A single node: every reply is checked, and a value seen after a restart must stay.
+    SingleNode,
+    /// R + W > N: every later request sees an acknowledged write. Writes without a reply may appear
+    /// later.
     Quorum,
-    /// R + W ≤ N: nothing acknowledged is lost unless a later write saw it. When a coordinator
-    /// dies, the next one may not have seen the last writes yet; a delete that it runs then
-    /// leaves them. A later SET is the winner all the same, until one deletes what it has seen.
+    /// R + W ≤ N: no acknowledged write is lost unless a later write saw it. After a coordinator
+    /// dies, its successor may not have seen the last writes yet, and a delete that it runs then
+    /// leaves them. A later SET still wins over them, until a delete removes what it has seen.
     Eventual,
 }
 
-/// A write by its number among the writer's; what it puts there follows from that.
+/// A write, identified by its sequence number at the writer. The number determines the value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Write {
     Set(u64),
@@ -59,64 +60,65 @@ enum Write {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Held {
+struct KeyModel {
     acknowledged: Write,
-    maybe: Vec<Write>,
+    in_doubt: Vec<Write>,
     /// Earlier writes that the acknowledged one, a delete, may not have seen.
     unseen: Vec<Write>,
-    /// Writes that later ones may not have seen, so that they may stand beside those: since all was
-    /// healed, and between that and the time before. A SET is the winner over them, a delete
-    /// uncovers them.
-    beside: [Vec<Write>; 2],
+    /// Writes that later writes may not have seen, and that may therefore be their siblings: those
+    /// since the last convergence, and those of the period before it. A SET wins over them; a
+    /// delete uncovers them.
+    concurrent: [Vec<Write>; 2],
 }
 
-impl Held {
-    fn nothing() -> Held {
-        let beside = [vec![], vec![]];
-        Held { acknowledged: Write::Delete(0), maybe: vec![], unseen: vec![], beside }
+impl KeyModel {
+    fn absent() -> KeyModel {
+        let concurrent = [vec![], vec![]];
+        KeyModel { acknowledged: Write::Delete(0), in_doubt: vec![], unseen: vec![], concurrent }
     }
 
-    fn acknowledge(&mut self, write: Write, judge: Judge) {
-        let at = self.maybe.iter().position(|&sent| sent == write).expect("it was sent");
-        let earlier: Vec<Write> = self.maybe.drain(..=at).collect();
-        if judge == Judge::Eventual {
-            self.beside[0].push(self.acknowledged);
-            self.beside[0].extend(&earlier);
+    fn acknowledge(&mut self, write: Write, judge: Guarantee) {
+        let at = self.in_doubt.iter().position(|&sent| sent == write).expect("it was sent");
+        let earlier: Vec<Write> = self.in_doubt.drain(..=at).collect();
+        if judge == Guarantee::Eventual {
+            self.concurrent[0].push(self.acknowledged);
+            self.concurrent[0].extend(&earlier);
         }
         match (write, judge) {
             (Write::Set(_), _) => self.unseen.clear(),
-            // What was never answered may still come, with a coordinator that died: a SET is above it.
-            (Write::Delete(_), Judge::Quorum) => self.unseen.extend(&earlier),
-            (Write::Delete(_), _) => self.unseen = self.beside.concat(),
+            // A write without a reply may still arrive, when a dead coordinator returns. A SET wins
+            // over it.
+            (Write::Delete(_), Guarantee::Quorum) => self.unseen.extend(&earlier),
+            (Write::Delete(_), _) => self.unseen = self.concurrent.concat(),
         }
         self.acknowledged = write;
     }
 
-    fn refuse(&mut self, write: Write) {
-        let at = self.maybe.iter().position(|&sent| sent == write).expect("it was sent");
-        self.maybe.remove(at);
+    fn reject(&mut self, write: Write) {
+        let at = self.in_doubt.iter().position(|&sent| sent == write).expect("it was sent");
+        self.in_doubt.remove(at);
     }
 
-    /// The write that left `value`, if it may be there.
+    /// The write that stored `value`, if that value is allowed.
     fn origin(&self, key: &str, value: &Value) -> Option<Write> {
         let may_be = |write: &Write| match (write, value) {
             (Write::Set(number), Value::Bulk(bytes)) => *bytes == text(key, *number),
-            (Write::Delete(_), value) => value.is_nothing(),
+            (Write::Delete(_), value) => value.is_nil(),
             _ => false,
         };
-        let latest = self.maybe.iter().rev().chain([&self.acknowledged]);
+        let latest = self.in_doubt.iter().rev().chain([&self.acknowledged]);
         latest.chain(&self.unseen).copied().find(may_be)
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-struct Count {
+struct CounterModel {
     acknowledged: i64,
-    /// Sent and not refused.
+    /// Increments that were sent and not rejected.
     sent: i64,
 }
 
-/// What write `number` puts into `key`: of many lengths, some worth compressing.
+/// The value that write `number` stores in `key`. Lengths vary, and some values are compressible.
 fn text(key: &str, number: u64) -> Vec<u8> {
     let len = match number % 16 {
         0 => number * 37 % 6_000,
@@ -124,52 +126,56 @@ fn text(key: &str, number: u64) -> Vec<u8> {
         _ => number % 60,
     } as usize;
     let mut text = format!("{key}={number}:").into_bytes();
-    text.extend(if number.is_multiple_of(2) { prose(number, len) } else { noise(number, len) });
+    text.extend(if number.is_multiple_of(2) {
+        compressible(number, len)
+    } else {
+        noise(number, len)
+    });
     text
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Act {
+enum LoadOp {
     Write(usize, Write),
     Get(usize),
     Increment(usize),
 }
 
-/// One client's keys, and what may be in them.
+/// One client's keys and their allowed values.
 #[derive(Debug)]
 pub(crate) struct Writer {
     name: String,
-    judge: Judge,
-    strings: Vec<Held>,
-    counters: Vec<Count>,
-    chance: u64,
-    /// Numbers the writes.
+    judge: Guarantee,
+    strings: Vec<KeyModel>,
+    counters: Vec<CounterModel>,
+    rng: u64,
+    /// Sequence number for writes.
     next: u64,
-    /// Writes that were acknowledged.
+    /// Number of acknowledged writes.
     pub(crate) acknowledged: u64,
-    /// Writes that were refused: nothing was done.
-    pub(crate) refused: u64,
+    /// Number of rejected commands, which had no effect.
+    pub(crate) rejected: u64,
 }
 
 impl Writer {
-    pub(crate) fn new(name: &str, judge: Judge) -> Writer {
-        let strings = if judge == Judge::Alone { STRINGS } else { STRINGS_OF_CLUSTER };
+    pub(crate) fn new(name: &str, judge: Guarantee) -> Writer {
+        let strings = if judge == Guarantee::SingleNode { STRINGS } else { CLUSTER_STRINGS };
         let seed = name.bytes().fold(17, |seed: u64, byte| seed * 31 + u64::from(byte));
         Writer {
             name: name.to_owned(),
             judge,
-            strings: vec![Held::nothing(); strings],
-            counters: vec![Count::default(); COUNTERS],
-            chance: seed,
+            strings: vec![KeyModel::absent(); strings],
+            counters: vec![CounterModel::default(); COUNTERS],
+            rng: seed,
             next: 1,
             acknowledged: 0,
-            refused: 0,
+            rejected: 0,
         }
     }
 
     fn draw(&mut self, below: usize) -> usize {
-        self.chance = self.chance.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (self.chance >> 33) as usize % below
+        self.rng = self.rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (self.rng >> 33) as usize % below
     }
 
     fn key(&self, string: usize) -> String {
@@ -180,102 +186,106 @@ impl Writer {
         format!("{}:c:{counter}", self.name)
     }
 
-    fn act(&mut self) -> Act {
-        let range = if self.draw(2) == 0 { BUSY } else { self.strings.len() };
+    fn next_op(&mut self) -> LoadOp {
+        let range = if self.draw(2) == 0 { HOT_STRINGS } else { self.strings.len() };
         let string = self.draw(range);
         self.next += 1;
         match self.draw(16) {
-            0..9 => Act::Write(string, Write::Set(self.next)),
-            9 => Act::Write(string, Write::Delete(self.next)),
-            10..12 => Act::Get(string),
-            _ => Act::Increment(self.draw(COUNTERS)),
+            0..9 => LoadOp::Write(string, Write::Set(self.next)),
+            9 => LoadOp::Write(string, Write::Delete(self.next)),
+            10..12 => LoadOp::Get(string),
+            _ => LoadOp::Increment(self.draw(COUNTERS)),
         }
     }
 
-    /// Notes that `act` is sent, and encodes it.
-    fn sent(&mut self, act: Act, out: &mut Vec<u8>) {
-        match act {
-            Act::Write(string, write @ Write::Set(number)) => {
-                self.strings[string].maybe.push(write);
+    /// Records the operation as sent, and encodes it into `out`.
+    fn record_request(&mut self, op: LoadOp, out: &mut Vec<u8>) {
+        match op {
+            LoadOp::Write(string, write @ Write::Set(number)) => {
+                self.strings[string].in_doubt.push(write);
                 let key = self.key(string);
                 let value = text(&key, number);
                 let (key, hour) = (key.as_bytes(), b"3600000".as_slice());
-                if number.is_multiple_of(LASTING) {
+                if number.is_multiple_of(TTL_EVERY) {
                     encode(&[b"SET", key, &value, b"PX", hour], out);
                 } else {
                     encode(&[b"SET", key, &value], out);
                 }
             }
-            Act::Write(string, write @ Write::Delete(_)) => {
-                self.strings[string].maybe.push(write);
+            LoadOp::Write(string, write @ Write::Delete(_)) => {
+                self.strings[string].in_doubt.push(write);
                 encode(&["DEL", &self.key(string)], out);
             }
-            Act::Get(string) => encode(&["GET", &self.key(string)], out),
-            Act::Increment(counter) => {
+            LoadOp::Get(string) => encode(&["GET", &self.key(string)], out),
+            LoadOp::Increment(counter) => {
                 self.counters[counter].sent += 1;
                 encode(&["INCR", &self.counter(counter)], out);
             }
         }
     }
 
-    /// Notes what was answered.
-    fn answered(&mut self, act: Act, reply: &Value) {
-        let key = match act {
-            Act::Write(string, _) | Act::Get(string) => self.key(string),
-            Act::Increment(counter) => self.counter(counter),
+    /// Checks and records a reply.
+    fn record_reply(&mut self, op: LoadOp, reply: &Value) {
+        let key = match op {
+            LoadOp::Write(string, _) | LoadOp::Get(string) => self.key(string),
+            LoadOp::Increment(counter) => self.counter(counter),
         };
-        let is_write = !matches!(act, Act::Get(_));
-        let is_alone = self.judge == Judge::Alone;
-        match (act, reply) {
-            (Act::Write(string, write @ Write::Set(_)), Value::Simple(ok)) if ok == "OK" => {
+        let is_write = !matches!(op, LoadOp::Get(_));
+        let is_single_node = self.judge == Guarantee::SingleNode;
+        match (op, reply) {
+            (LoadOp::Write(string, write @ Write::Set(_)), Value::Simple(ok)) if ok == "OK" => {
                 self.strings[string].acknowledge(write, self.judge);
             }
-            (Act::Write(string, write @ Write::Delete(_)), Value::Integer(0 | 1)) => {
+            (LoadOp::Write(string, write @ Write::Delete(_)), Value::Integer(0 | 1)) => {
                 self.strings[string].acknowledge(write, self.judge);
             }
-            (Act::Increment(counter), &Value::Integer(total)) => {
+            (LoadOp::Increment(counter), &Value::Integer(total)) => {
                 let count = &mut self.counters[counter];
                 assert!(total <= count.sent, "{key}: {total} after {count:?}");
-                assert!(!is_alone || total > count.acknowledged, "{key}: {total} after {count:?}");
+                assert!(
+                    !is_single_node || total > count.acknowledged,
+                    "{key}: {total} after {count:?}"
+                );
                 count.acknowledged += 1;
             }
-            (Act::Get(string), Value::Bulk(_) | Value::Nil) => {
-                let held = &self.strings[string];
+            (LoadOp::Get(string), Value::Bulk(_) | Value::Nil) => {
+                let model = &self.strings[string];
                 assert!(
-                    !is_alone || held.origin(&key, reply).is_some(),
-                    "{key} held {reply:?}, may hold {held:?}"
+                    !is_single_node || model.origin(&key, reply).is_some(),
+                    "{key} held {reply:?}, may hold {model:?}"
                 );
             }
-            _ if reply.is_refusal() => self.refused(act),
+            _ if reply.is_rejection() => self.rejected(op),
             (_, Value::Error(text)) if text.starts_with("UNCERTAIN") => {}
-            _ => panic!("{key}: {act:?} was answered {reply:?}"),
+            _ => panic!("{key}: {op:?} was answered {reply:?}"),
         }
         self.acknowledged += u64::from(is_write && reply.error_code().is_none());
     }
 
-    fn refused(&mut self, act: Act) {
-        self.refused += 1;
-        match act {
-            Act::Write(string, write) => self.strings[string].refuse(write),
-            Act::Increment(counter) => self.counters[counter].sent -= 1,
-            Act::Get(_) => {}
+    fn rejected(&mut self, op: LoadOp) {
+        self.rejected += 1;
+        match op {
+            LoadOp::Write(string, write) => self.strings[string].reject(write),
+            LoadOp::Increment(counter) => self.counters[counter].sent -= 1,
+            LoadOp::Get(_) => {}
         }
     }
 
-    /// Sends one pipeline and notes what was answered; the error says that the connection ended.
+    /// Sends one pipeline and records the replies. An error means that the connection ended.
     pub(crate) fn batch(&mut self, client: &mut Client) -> std::io::Result<()> {
-        let acts: Vec<Act> = (0..BATCH).map(|_| self.act()).collect();
+        let ops: Vec<LoadOp> = (0..BATCH).map(|_| self.next_op()).collect();
         let mut bytes = Vec::new();
-        acts.iter().for_each(|&act| self.sent(act, &mut bytes));
+        ops.iter().for_each(|&op| self.record_request(op, &mut bytes));
         client.send_raw(&bytes)?;
-        for act in acts {
+        for op in ops {
             let reply = client.receive()?;
-            self.answered(act, &reply);
+            self.record_reply(op, &reply);
         }
         Ok(())
     }
 
-    /// Reads every key, and answers which hold what they may not. `Err`: some reads were refused.
+    /// Reads every key and describes those with a value that is not allowed. Returns `Err` if a
+    /// read was rejected.
     pub(crate) fn check(&mut self, client: &mut Client) -> Result<Vec<String>, String> {
         let mut wrong = Vec::new();
         let strings = self.strings.len();
@@ -288,17 +298,17 @@ impl Writer {
             }
             client.send_raw(&bytes).map_err(|why| why.to_string())?;
             for string in some {
-                let (value, ttl) = (ask(client)?, ask(client)?);
+                let (value, ttl) = (receive_value(client)?, receive_value(client)?);
                 wrong.extend(self.judge(string, &value, &ttl));
             }
         }
         for counter in 0..COUNTERS {
             let key = self.counter(counter);
             client.send(&["GET", &key]).map_err(|why| why.to_string())?;
-            let (value, count) = (ask(client)?, self.counters[counter]);
+            let (value, count) = (receive_value(client)?, self.counters[counter]);
             let total = match &value {
                 Value::Bulk(digits) => String::from_utf8_lossy(digits).parse().unwrap_or(-1),
-                _ => i64::from(!value.is_nothing()),
+                _ => i64::from(!value.is_nil()),
             };
             if !(count.acknowledged..=count.sent).contains(&total) {
                 wrong.push(format!("{key} is {value:?}, may be {count:?}"));
@@ -307,39 +317,40 @@ impl Writer {
         Ok(wrong)
     }
 
-    /// Says that every node holds what was acknowledged: what is written now sees it.
-    pub(crate) fn healed(&mut self) {
-        self.strings.iter_mut().for_each(|held| {
-            let [since, before] = &mut held.beside;
+    /// Records that every node has all acknowledged writes, so that later writes see them.
+    pub(crate) fn record_convergence(&mut self) {
+        self.strings.iter_mut().for_each(|model| {
+            let [since, before] = &mut model.concurrent;
             *before = std::mem::take(since);
         });
     }
 
-    /// What is wrong with string key `string`. What a node alone holds now, it holds for good.
+    /// Describes what is wrong with string key `string`, if anything. On a single node, the value
+    /// seen now becomes the only allowed one.
     fn judge(&mut self, string: usize, value: &Value, ttl: &Value) -> Option<String> {
         let key = self.key(string);
-        let held = &mut self.strings[string];
-        let Some(origin) = held.origin(&key, value) else {
+        let model = &mut self.strings[string];
+        let Some(origin) = model.origin(&key, value) else {
             let shown: String = value.lines().concat().chars().take(60).collect();
-            return Some(format!("{key} holds {shown}, may hold {held:?}"));
+            return Some(format!("{key} holds {shown}, may hold {model:?}"));
         };
         let is_ttl_right = match (origin, ttl) {
             (Write::Delete(_), Value::Integer(ttl)) => *ttl == -2,
-            (Write::Set(number), Value::Integer(ttl)) if number.is_multiple_of(LASTING) => {
+            (Write::Set(number), Value::Integer(ttl)) if number.is_multiple_of(TTL_EVERY) => {
                 (1..=3_600_000).contains(ttl)
             }
             (Write::Set(_), Value::Integer(ttl)) => *ttl == -1,
             _ => false,
         };
-        if self.judge == Judge::Alone {
-            *held = Held { acknowledged: origin, ..Held::nothing() };
+        if self.judge == Guarantee::SingleNode {
+            *model = KeyModel { acknowledged: origin, ..KeyModel::absent() };
         }
         (!is_ttl_right).then(|| format!("{key} of {origin:?} has a PTTL of {ttl:?}"))
     }
 }
 
-/// The next reply; `Err` if it says to ask again.
-fn ask(client: &mut Client) -> Result<Value, String> {
+/// Returns the next reply, or `Err` if the read must be retried.
+fn receive_value(client: &mut Client) -> Result<Value, String> {
     match client.receive() {
         Ok(reply) if reply.error_code().is_none() => Ok(reply),
         Ok(reply) => Err(format!("{reply:?}")),
@@ -347,23 +358,23 @@ fn ask(client: &mut Client) -> Result<Value, String> {
     }
 }
 
-/// Writers at work, each on its connection, until they are cut off or told to stop.
+/// Writer threads, each with its own connection. They run until disconnected or stopped.
 #[derive(Debug)]
-pub(crate) struct Work {
+pub(crate) struct RunningWriters {
     is_over: Arc<AtomicBool>,
     batches: Arc<AtomicU64>,
     threads: Vec<JoinHandle<Writer>>,
 }
 
-impl Work {
-    /// Sets `writers` to work, the first on the first of `nodes` and so on round.
-    pub(crate) fn start(writers: Vec<Writer>, nodes: &[SocketAddr]) -> Work {
+impl RunningWriters {
+    /// Starts `writers`, assigned to `nodes` round-robin.
+    pub(crate) fn start(writers: Vec<Writer>, nodes: &[SocketAddr]) -> RunningWriters {
         let is_over = Arc::new(AtomicBool::new(false));
         let batches = Arc::new(AtomicU64::new(0));
         let thread = |(mut writer, node): (Writer, SocketAddr)| {
             let (is_over, batches) = (Arc::clone(&is_over), Arc::clone(&batches));
             thread::spawn(move || {
-                // Nothing was sent on a connection that cannot be made.
+                // If the connection fails, nothing was sent.
                 let connected = Client::connect_within(node, Duration::from_secs(20));
                 let Ok(mut client) = connected else { return writer };
                 while !is_over.load(Ordering::SeqCst) && writer.batch(&mut client).is_ok() {
@@ -374,15 +385,15 @@ impl Work {
         };
         let nodes = nodes.iter().copied().cycle();
         let threads = writers.into_iter().zip(nodes).map(thread).collect();
-        Work { is_over, batches, threads }
+        RunningWriters { is_over, batches, threads }
     }
 
-    /// Pipelines that were answered to the end so far.
+    /// Number of pipelines completed so far.
     pub(crate) fn batches(&self) -> u64 {
         self.batches.load(Ordering::SeqCst)
     }
 
-    /// Tells those that still work to stop, and answers all writers.
+    /// Stops the threads that still run and returns all writers.
     pub(crate) fn finish(self) -> Vec<Writer> {
         self.is_over.store(true, Ordering::SeqCst);
         let join = |thread: JoinHandle<Writer>| thread.join().expect("every answer was right");
@@ -394,56 +405,58 @@ impl Work {
 mod tests {
     use super::*;
 
-    /// Sets 2, 3 and 4 on key 0: the first acknowledged, the others never answered.
-    fn cut_off(judge: Judge) -> Writer {
+    /// A writer that sent writes 2, 3 and 4 to key 0. The first was acknowledged; the others got no
+    /// reply.
+    fn interrupted_writer(judge: Guarantee) -> Writer {
         let mut writer = Writer::new("writer", judge);
-        let acts = [2, 3, 4].map(|number| Act::Write(0, Write::Set(number)));
-        acts.iter().for_each(|&act| writer.sent(act, &mut Vec::new()));
-        writer.answered(acts[0], &Value::ok());
+        let ops = [2, 3, 4].map(|number| LoadOp::Write(0, Write::Set(number)));
+        ops.iter().for_each(|&op| writer.record_request(op, &mut Vec::new()));
+        writer.record_reply(ops[0], &Value::ok());
         writer
     }
 
-    fn holds(number: u64) -> Value {
+    fn value_of(number: u64) -> Value {
         Value::Bulk(text("writer:s:0", number))
     }
 
     #[test]
-    fn what_is_acknowledged_or_was_sent_later_may_be_there() {
+    fn acknowledged_or_later_write_is_allowed() {
         for number in 2..=4 {
-            let mut writer = cut_off(Judge::Alone);
-            assert_eq!(writer.judge(0, &holds(number), &Value::Integer(-1)), None);
-            // What a node alone held once, it must hold again.
+            let mut writer = interrupted_writer(Guarantee::SingleNode);
+            assert_eq!(writer.judge(0, &value_of(number), &Value::Integer(-1)), None);
+            // Once a single node has returned a value, it must keep returning it.
             let other = if number == 4 { 3 } else { 4 };
-            assert!(writer.judge(0, &holds(other), &Value::Integer(-1)).is_some());
+            assert!(writer.judge(0, &value_of(other), &Value::Integer(-1)).is_some());
         }
     }
 
     #[test]
-    fn a_lost_write_is_seen() {
-        let mut writer = cut_off(Judge::Quorum);
+    fn lost_write_is_detected() {
+        let mut writer = interrupted_writer(Guarantee::Quorum);
         assert!(writer.judge(0, &Value::Nil, &Value::Integer(-2)).is_some());
-        assert!(writer.judge(0, &holds(1), &Value::Integer(-1)).is_some());
+        assert!(writer.judge(0, &value_of(1), &Value::Integer(-1)).is_some());
         assert!(writer.judge(0, &Value::bulk("writer:s:0=2"), &Value::Integer(-1)).is_some());
-        let lasting = writer.judge(0, &holds(2), &Value::Integer(3_000));
-        assert!(lasting.is_some(), "a time to live from nowhere");
-        writer.answered(Act::Write(0, Write::Set(3)), &Value::Error("NOQUORUM no".to_owned()));
-        assert!(writer.judge(0, &holds(3), &Value::Integer(-1)).is_some(), "it was refused");
-        assert_eq!(writer.judge(0, &holds(4), &Value::Integer(-1)), None);
+        let with_ttl = writer.judge(0, &value_of(2), &Value::Integer(3_000));
+        assert!(with_ttl.is_some(), "a time to live from nowhere");
+        writer
+            .record_reply(LoadOp::Write(0, Write::Set(3)), &Value::Error("NOQUORUM no".to_owned()));
+        assert!(writer.judge(0, &value_of(3), &Value::Integer(-1)).is_some(), "it was refused");
+        assert_eq!(writer.judge(0, &value_of(4), &Value::Integer(-1)), None);
     }
 
     #[test]
-    fn only_an_eventual_delete_may_leave_what_was_there() {
-        for (judge, is_left) in [(Judge::Eventual, true), (Judge::Quorum, false)] {
-            let mut writer = cut_off(judge);
+    fn only_an_eventual_delete_may_leave_an_earlier_value() {
+        for (judge, is_left) in [(Guarantee::Eventual, true), (Guarantee::Quorum, false)] {
+            let mut writer = interrupted_writer(judge);
             for (write, reply) in
                 [(Write::Delete(5), Value::Integer(0)), (Write::Set(6), Value::ok())]
             {
-                writer.sent(Act::Write(0, write), &mut Vec::new());
-                writer.answered(Act::Write(0, write), &reply);
-                let is_fine = writer.judge(0, &holds(2), &Value::Integer(-1)).is_none();
+                writer.record_request(LoadOp::Write(0, write), &mut Vec::new());
+                writer.record_reply(LoadOp::Write(0, write), &reply);
+                let is_fine = writer.judge(0, &value_of(2), &Value::Integer(-1)).is_none();
                 assert_eq!(is_fine, is_left && write == Write::Delete(5), "{judge:?} {write:?}");
-                // It was never answered.
-                let is_fine = writer.judge(0, &holds(4), &Value::Integer(-1)).is_none();
+                // Write 4 never got a reply.
+                let is_fine = writer.judge(0, &value_of(4), &Value::Integer(-1)).is_none();
                 assert_eq!(is_fine, write == Write::Delete(5), "{judge:?} {write:?}");
             }
         }

@@ -1,6 +1,7 @@
-//! What the black-box tests share: processes, a client, transcripts, a judge of histories.
+//! Shared code of the black-box tests: process control, a RESP client, transcripts and a
+//! linearizability checker.
 //!
-//! Nothing here knows the crate: Kvorum is only ever a program, its ports and its exit status.
+//! Nothing here uses the crate. Kvorum is only a program, with its ports and its exit status.
 
 pub(crate) mod bank;
 pub(crate) mod client;

@@ -1,6 +1,7 @@
-//! Much is published to many, and each checks that he hears all of it.
+//! A pub/sub load: many messages go to many subscribers, and each subscriber checks that it
+//! receives all of them.
 //!
-//! All messages have one length, so that a subscriber reads them as fast as they come.
+//! All messages have the same length, so that a subscriber can parse them as fast as they arrive.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -8,42 +9,42 @@ use std::time::Duration;
 
 use super::client::{Client, Value};
 
-/// Nothing may take longer than this.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for every socket operation.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const HEAD: &[u8] = b"*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n$12\r\n";
 
 /// Three digits for the publisher, nine for the number of the message, and the line end.
 const TEXT_SIZE: usize = 14;
 
-/// A pipeline has so many requests.
+/// Requests per pipeline.
 const PIPELINE: usize = 100;
 
-/// How much is published.
+/// Size of the load.
 #[derive(Debug)]
-pub(crate) struct Load {
+pub(crate) struct PublishLoad {
     pub(crate) publishers: usize,
-    /// By all of them together.
+    /// Total over all publishers.
     pub(crate) messages: usize,
 }
 
-impl Load {
-    /// How many each of them publishes.
-    pub(crate) fn each(&self) -> usize {
+impl PublishLoad {
+    /// Messages per publisher.
+    pub(crate) fn per_publisher(&self) -> usize {
         self.messages / self.publishers
     }
 }
 
-/// Publishes one publisher's part, and tells `heard` how many hear each message. If the node dies that is the
-/// end; how many messages were answered.
+/// Publishes one publisher's share and passes each message's receiver count to the callback. Stops
+/// if the node dies. Returns the number of messages in completed pipelines.
 pub(crate) fn publish(
     node: SocketAddr,
-    load: &Load,
+    load: &PublishLoad,
     publisher: usize,
-    heard: impl Fn(i64),
+    on_reply: impl Fn(i64),
 ) -> usize {
-    let mut client = Client::connect_within(node, PATIENCE).expect("the node takes connections");
-    let all: Vec<usize> = (0..load.each()).collect();
+    let mut client = Client::connect_within(node, TIMEOUT).expect("the node takes connections");
+    let all: Vec<usize> = (0..load.per_publisher()).collect();
     for (done, part) in all.chunks(PIPELINE).enumerate() {
         let messages = part.iter().map(|number| {
             vec!["PUBLISH".to_owned(), "news".to_owned(), format!("{publisher:03}{number:09}")]
@@ -51,20 +52,20 @@ pub(crate) fn publish(
         let Ok(replies) = client.pipeline(messages) else { return done * PIPELINE };
         for reply in replies {
             let Value::Integer(count) = reply else { panic!("{reply:?}") };
-            heard(count);
+            on_reply(count);
         }
     }
     all.len()
 }
 
-/// Listens to what is published.
+/// A subscriber of the load's channel.
 #[derive(Debug)]
 pub(crate) struct Subscriber(TcpStream);
 
 impl Subscriber {
-    pub(crate) fn at(node: SocketAddr) -> Subscriber {
+    pub(crate) fn connect(node: SocketAddr) -> Subscriber {
         let mut stream = TcpStream::connect(node).expect("the node takes connections");
-        stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
         stream.write_all(b"SUBSCRIBE news\r\n").expect("it is sent");
         let expected = b"*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n";
         let mut reply = [0; 34];
@@ -73,13 +74,19 @@ impl Subscriber {
         Subscriber(stream)
     }
 
-    /// Hears messages, each publisher's in their order, until it has all of those who `stay`, or the node has
-    /// closed the connection; how many of each publisher.
-    pub(crate) fn hear(mut self, load: &Load, stay: impl Fn(usize) -> bool) -> Vec<usize> {
+    /// Receives messages and checks each publisher's order, until it has all messages of the
+    /// publishers that the predicate selects, or the node closes the connection. Returns the count
+    /// per publisher.
+    pub(crate) fn receive_all(
+        mut self,
+        load: &PublishLoad,
+        survives: impl Fn(usize) -> bool,
+    ) -> Vec<usize> {
         let size = HEAD.len() + TEXT_SIZE;
         let mut next = vec![0; load.publishers];
         let (mut bytes, mut filled) = (vec![0; size * 4_096], 0);
-        let mut left = load.each() * (0..load.publishers).filter(|&number| stay(number)).count();
+        let mut left =
+            load.per_publisher() * (0..load.publishers).filter(|&number| survives(number)).count();
         while left > 0 {
             match self.0.read(&mut bytes[filled..]) {
                 Ok(0) => return next,
@@ -98,7 +105,7 @@ impl Subscriber {
                 let (publisher, number) = (number(&text[..3]), number(&text[3..12]));
                 assert_eq!(number, next[publisher], "of publisher {publisher}");
                 next[publisher] += 1;
-                left -= usize::from(stay(publisher));
+                left -= usize::from(survives(publisher));
             }
             bytes.copy_within(whole..filled, 0);
             filled -= whole;

@@ -47,7 +47,7 @@ pub(crate) fn exclusive() -> Permit {
     acquire(None)
 }
 
-/// Waits until there is room for a cluster of `nodes` nodes.
+/// Waits until there is capacity for a cluster of `nodes` nodes.
 pub(super) fn shared(nodes: usize) -> Permit {
     acquire(Some(nodes))
 }
@@ -72,14 +72,15 @@ fn acquire(nodes: Option<usize>) -> Permit {
 impl State {
     fn can_grant(&self, claim: Claim) -> bool {
         // A test that waited while holding a permit could deadlock with another such test.
-        if self.granted.iter().any(|held| held.thread == claim.thread) {
+        if self.granted.iter().any(|granted_claim| granted_claim.thread == claim.thread) {
             return true;
         }
         let Some(nodes) = claim.nodes else { return self.granted.is_empty() };
         if self.granted.is_empty() {
             return self.exclusive_waiters == 0;
         }
-        let running: Option<usize> = self.granted.iter().map(|held| held.nodes).sum();
+        let running: Option<usize> =
+            self.granted.iter().map(|granted_claim| granted_claim.nodes).sum();
         running.is_some_and(|running| running + nodes <= limit("KVORUM_TEST_NODES", NODES_MAX))
             && self.granted.len() < limit("KVORUM_TEST_CLUSTERS", CLUSTERS_MAX)
     }
@@ -88,7 +89,8 @@ impl State {
 impl Drop for Permit {
     fn drop(&mut self) {
         let mut state = lock();
-        if let Some(index) = state.granted.iter().position(|held| *held == self.0) {
+        if let Some(index) = state.granted.iter().position(|granted_claim| *granted_claim == self.0)
+        {
             state.granted.swap_remove(index);
         }
         RELEASED.notify_all();

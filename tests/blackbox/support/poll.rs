@@ -1,23 +1,23 @@
-//! Waiting for what must come to be, with a bound and without a guess at how long it takes.
+//! Polling with a deadline, instead of sleeping for a guessed time.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Asks until the answer is `Ok`.
+/// Polls until the closure returns `Ok`.
 ///
 /// # Panics
-/// It is not within `within`; the panic says `what` was awaited, and the last answer.
+/// On timeout. The message contains `what` and the last error.
 pub(crate) fn until<T>(
     what: &str,
-    within: Duration,
-    mut ask: impl FnMut() -> Result<T, String>,
+    timeout: Duration,
+    mut probe: impl FnMut() -> Result<T, String>,
 ) -> T {
     let start = Instant::now();
     loop {
-        match ask() {
+        match probe() {
             Ok(answer) => return answer,
             Err(why) => {
-                assert!(start.elapsed() < within, "not within {within:?}: {what}: {why}");
+                assert!(start.elapsed() < timeout, "not within {timeout:?}: {what}: {why}");
                 thread::sleep(Duration::from_millis(5));
             }
         }

@@ -1,11 +1,11 @@
-//! Sessions in plain text, replayed against whatever speaks RESP.
+//! Transcripts: plain-text sessions that are replayed against any RESP server.
 //!
 //! ```text
-//! @redis                      these answers are Redis's own: scripts/bless.sh proves it
+//! @redis                      these replies are Redis's own: scripts/bless.sh verifies it
 //! ~ a comment
 //! > SET "a key" v\x00         a command, quoted as in redis-cli
 //! < +OK                       a line of its reply (children are indented by two)
-//! >> PING\r\nPING             bytes as they are, CRLF added
+//! >> PING\r\nPING             raw bytes, CRLF added
 //! < +PONG
 //! @more                       one more reply, to what was already sent
 //! < +PONG
@@ -15,22 +15,22 @@
 //! < (closed)
 //! ```
 //!
-//! | at the head | |
+//! | header directive | meaning |
 //! |---|---|
-//! | `@redis`, `@redis-cluster` | blessed by a plain / by a cluster-enabled redis-server |
-//! | `@session` | the connection has a memory: keep to one node |
-//! | `@nodes 1` | only where so many nodes are |
-//! | `@eventual` | only at that level: it asks for an R or W that `quorum` refuses |
-//! | `@requirepass X` | nodes are started so |
+//! | `@redis`, `@redis-cluster` | verified against a plain or a cluster-enabled redis-server |
+//! | `@session` | the connection has state: stay on one node |
+//! | `@nodes 1` | run only with this many nodes |
+//! | `@eventual` | run only at that level: it uses an R or W that `quorum` rejects |
+//! | `@requirepass X` | start the nodes with this password |
 //!
-//! | in between | |
+//! | body directive | meaning |
 //! |---|---|
-//! | `@node 2`, `@as bob` | talk to this node from here on; as this other connection |
-//! | `@regex …` | instead of a `<` line: the whole line looks so |
-//! | `@any` | whatever else the reply holds |
+//! | `@node 2`, `@as bob` | switch to this node, or to this named connection |
+//! | `@regex …` | instead of a `<` line: a pattern for the whole line |
+//! | `@any` | accept the rest of the reply |
 //! | `@sorted` | the reply's elements come in any order; shown sorted |
-//! | `@silent` | no reply is awaited |
-//! | `@keep token` | the reply's last string is what the word `{token}` says from here on |
+//! | `@silent` | expect no reply |
+//! | `@keep token` | capture the reply's last string as the later argument `{token}` |
 //! | `@sleep 20` | milliseconds |
 //! | `@scan MATCH a*` | a whole `SCAN` with these arguments: the distinct keys, sorted |
 
@@ -47,21 +47,21 @@ use regex::Regex;
 
 use super::client::{Client, Value, quoted};
 
-/// Who vouches for the answers of a transcript.
+/// The server against which a transcript's replies are verified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Oracle {
-    Nobody,
+    Unverified,
     Redis,
     RedisCluster,
 }
 
-/// Which node hears a command that names none.
+/// Which node gets a command when the transcript names none.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Way {
+pub(crate) enum NodeChoice {
     /// Always this one (from 0).
-    Stay(usize),
-    /// Another one for every command.
-    Roam,
+    Fixed(usize),
+    /// The next node for every command.
+    RoundRobin,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -103,8 +103,8 @@ struct Step {
     expected: Vec<Expected>,
     is_sorted: bool,
     is_silent: bool,
-    /// What the reply's last string is called afterwards.
-    keeps: Option<String>,
+    /// The name under which the reply's last string is captured.
+    capture_name: Option<String>,
 }
 
 /// A parsed file.
@@ -119,15 +119,15 @@ pub(crate) struct Transcript {
     steps: Vec<Step>,
 }
 
-/// Every transcript that a node answers, in the order of their paths.
+/// All transcripts for real nodes, sorted by path.
 pub(crate) fn all() -> Vec<Transcript> {
     under("tests/scenarios")
 }
 
-/// Every transcript under `folder`, in the order of their paths.
-pub(crate) fn under(folder: &str) -> Vec<Transcript> {
+/// All transcripts below the given directory, sorted by path.
+pub(crate) fn under(dir: &str) -> Vec<Transcript> {
     let mut paths = Vec::new();
-    collect(&Path::new(env!("CARGO_MANIFEST_DIR")).join(folder), &mut paths);
+    collect(&Path::new(env!("CARGO_MANIFEST_DIR")).join(dir), &mut paths);
     paths.sort();
     assert!(!paths.is_empty(), "there are transcripts");
     paths.iter().map(|path| Transcript::read(path)).collect()
@@ -151,11 +151,11 @@ impl Transcript {
             .unwrap_or_else(|(line, what)| panic!("{}:{line}: {what}", path.display()))
     }
 
-    /// Parses `text`, or says which line is no line of a transcript, and why.
+    /// Parses `text`. An error gives the number of the invalid line and the reason.
     fn parse(path: &Path, text: &str) -> Result<Transcript, (usize, String)> {
         let mut transcript = Transcript {
             path: path.to_owned(),
-            oracle: Oracle::Nobody,
+            oracle: Oracle::Unverified,
             keeps_session: false,
             needs_eventual: false,
             nodes: None,
@@ -174,8 +174,9 @@ impl Transcript {
         }
         let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
         if let Some(action) = action(word, rest)? {
-            let (is_sorted, is_silent, keeps) = (false, false, None);
-            let step = Step { line: number, action, expected: vec![], is_sorted, is_silent, keeps };
+            let (is_sorted, is_silent, capture_name) = (false, false, None);
+            let step =
+                Step { line: number, action, expected: vec![], is_sorted, is_silent, capture_name };
             self.steps.push(step);
             return Ok(());
         }
@@ -189,7 +190,7 @@ impl Transcript {
             ("@requirepass", None) => self.password = Some(rest.to_owned()),
             ("@sorted", Some(step)) => step.is_sorted = true,
             ("@silent", Some(step)) => step.is_silent = true,
-            ("@keep", Some(step)) => step.keeps = Some(format!("{{{rest}}}")),
+            ("@keep", Some(step)) => step.capture_name = Some(format!("{{{rest}}}")),
             ("<", Some(step)) => step.expected.push(Expected::Line(rest.to_owned())),
             ("@any", Some(step)) => step.expected.push(Expected::Any),
             ("@regex", Some(step)) => {
@@ -201,10 +202,14 @@ impl Transcript {
         Ok(())
     }
 
-    /// Replays it from one node's view or another's, and answers what went otherwise, as text.
-    pub(crate) fn replay(&self, nodes: &[SocketAddr], way: Way) -> Result<(), String> {
+    /// Replays the transcript against `nodes`. An error lists the differences.
+    pub(crate) fn replay(
+        &self,
+        nodes: &[SocketAddr],
+        node_choice: NodeChoice,
+    ) -> Result<(), String> {
         let mut differences = String::new();
-        for (step, actual) in self.steps.iter().zip(self.answers(nodes, way)) {
+        for (step, actual) in self.steps.iter().zip(self.replies(nodes, node_choice)) {
             if !step.is_met_by(&actual) {
                 differences.push_str(&self.difference(step, &actual));
             }
@@ -219,12 +224,12 @@ impl Transcript {
         out
     }
 
-    /// Puts the answers of `nodes` into the file wherever it expects others.
-    #[allow(dead_code, reason = "only the blessing writes")]
-    pub(crate) fn rewrite(&self, nodes: &[SocketAddr], way: Way) -> io::Result<()> {
+    /// Updates the file with the replies of `nodes` wherever it expects different ones.
+    #[allow(dead_code, reason = "only tests/bless rewrites transcripts")]
+    pub(crate) fn rewrite(&self, nodes: &[SocketAddr], node_choice: NodeChoice) -> io::Result<()> {
         let text = fs::read_to_string(&self.path)?;
         let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
-        let answers: Vec<_> = self.answers(nodes, way).collect();
+        let answers: Vec<_> = self.replies(nodes, node_choice).collect();
         for (step, actual) in self.steps.iter().zip(answers).rev() {
             if step.is_met_by(&actual) {
                 continue;
@@ -245,14 +250,14 @@ impl Transcript {
         fs::write(&self.path, lines.join("\n") + "\n")
     }
 
-    fn answers<'a>(
+    fn replies<'a>(
         &'a self,
         nodes: &'a [SocketAddr],
-        way: Way,
+        node_choice: NodeChoice,
     ) -> impl Iterator<Item = Vec<String>> + 'a {
-        let mut talk = Talk::new(nodes, way);
+        let mut session = ReplaySession::new(nodes, node_choice);
         self.steps.iter().map(move |step| {
-            talk.step(step).unwrap_or_else(|error| match error.kind() {
+            session.step(step).unwrap_or_else(|error| match error.kind() {
                 io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
                     vec!["(closed)".to_owned()]
                 }
@@ -279,25 +284,25 @@ impl Step {
     }
 }
 
-/// Connections by name and node, and where we are.
-struct Talk<'a> {
+/// State of one replay: the open connections by name and node, and the current one.
+struct ReplaySession<'a> {
     nodes: &'a [SocketAddr],
     open: HashMap<(String, usize), Client>,
     name: String,
     node: usize,
-    is_roaming: bool,
-    /// Strings of earlier replies, by the words that stand for them.
-    kept: HashMap<Vec<u8>, Vec<u8>>,
+    is_round_robin: bool,
+    /// Strings captured from earlier replies, by placeholder.
+    captures: HashMap<Vec<u8>, Vec<u8>>,
 }
 
-impl<'a> Talk<'a> {
-    fn new(nodes: &'a [SocketAddr], way: Way) -> Talk<'a> {
-        let (node, is_roaming) = match way {
-            Way::Stay(node) => (node, false),
-            Way::Roam => (0, true),
+impl<'a> ReplaySession<'a> {
+    fn new(nodes: &'a [SocketAddr], node_choice: NodeChoice) -> ReplaySession<'a> {
+        let (node, is_round_robin) = match node_choice {
+            NodeChoice::Fixed(node) => (node, false),
+            NodeChoice::RoundRobin => (0, true),
         };
-        let (open, kept) = (HashMap::new(), HashMap::new());
-        Talk { nodes, open, name: String::new(), node, is_roaming, kept }
+        let (open, captures) = (HashMap::new(), HashMap::new());
+        ReplaySession { nodes, open, name: String::new(), node, is_round_robin, captures }
     }
 
     fn client(&mut self) -> io::Result<&mut Client> {
@@ -309,20 +314,20 @@ impl<'a> Talk<'a> {
     }
 
     fn step(&mut self, step: &Step) -> io::Result<Vec<String>> {
-        if self.is_roaming && matches!(step.action, Action::Command(_)) {
+        if self.is_round_robin && matches!(step.action, Action::Command(_)) {
             self.node = (self.node + 1) % self.nodes.len();
         }
         match &step.action {
             Action::Command(args) => {
-                let said: Vec<_> =
-                    args.iter().map(|arg| self.kept.get(arg).unwrap_or(arg).clone()).collect();
-                self.client()?.send(&said)?;
+                let expanded: Vec<_> =
+                    args.iter().map(|arg| self.captures.get(arg).unwrap_or(arg).clone()).collect();
+                self.client()?.send(&expanded)?;
             }
             Action::Raw(bytes) => self.client()?.send_raw(bytes)?,
             Action::More => {}
             Action::Scan(args) => return self.scan(args),
             Action::Node(node) => {
-                (self.node, self.is_roaming) = ((node - 1) % self.nodes.len(), false);
+                (self.node, self.is_round_robin) = ((node - 1) % self.nodes.len(), false);
                 return Ok(vec![]);
             }
             Action::As(name) => {
@@ -338,9 +343,9 @@ impl<'a> Talk<'a> {
             return Ok(vec![]);
         }
         let mut reply = self.client()?.receive()?;
-        if let Some(word) = &step.keeps {
+        if let Some(word) = &step.capture_name {
             let last = reply.last_string().unwrap_or_default().to_vec();
-            self.kept.insert(word.clone().into_bytes(), last);
+            self.captures.insert(word.clone().into_bytes(), last);
         }
         if step.is_sorted
             && let Value::Array(items) | Value::Set(items) = &mut reply
@@ -392,7 +397,7 @@ fn number_of(text: &str) -> Result<usize, String> {
     text.parse().map_err(|_| format!("no number: {text:?}"))
 }
 
-/// Words with redis-cli's quotes: "…" with escapes, '…' as it is.
+/// Splits arguments with redis-cli's quoting: "…" with escapes, '…' verbatim.
 fn words(text: &str) -> Result<Vec<Vec<u8>>, String> {
     let mut words = Vec::new();
     let mut rest = text.trim_start();
@@ -465,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn expectations_judge_lines() {
+    fn expectations_match_reply_lines() {
         let transcript = parse("@redis\n> A\n< *2\n@regex   :\\d+\n@any\n> B\n< +OK\n").unwrap();
         assert_eq!(transcript.oracle, Oracle::Redis);
         let [a, b] = transcript.steps.as_slice() else { panic!("two steps") };
@@ -478,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_line_is_named() {
+    fn parse_error_names_the_line() {
         for (text, line) in [("> A\n@redis\n", 2), ("~ c\n< +OK\n", 2), ("@frob\n", 1)] {
             assert_eq!(parse(text).unwrap_err().0, line, "{text}");
         }

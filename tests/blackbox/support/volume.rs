@@ -1,13 +1,14 @@
-//! A small disk of a test's own, for any user: a tmpfs in a mount namespace that a shell keeps open.
+//! A small private disk for one test, without root: a tmpfs in a mount namespace that an `sh`
+//! process keeps open.
 //!
 //! ```text
-//!  test ──stdin──▶ unshare --user --mount sh      mounts tmpfs on DIR, for itself alone
+//!  test ──stdin──▶ unshare --user --mount sh      mounts tmpfs on DIR, in its own namespace
 //!    │                      │
-//!    └── /proc/PID/root/DIR ┘                     the way in from outside, for the test and nodes
+//!    └── /proc/PID/root/DIR ┘                     access from outside, for test and nodes
 //! ```
 //!
-//! Nothing is mounted where others could see it, and when the shell ends, so does the disk. Where
-//! the kernel forbids namespaces, the test fails and says so: a full disk was not tried.
+//! The mount is invisible in other namespaces and disappears when `sh` exits. If the kernel forbids
+//! namespaces, the test fails and says why, because the full disk was not tested.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -16,7 +17,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use tempfile::TempDir;
 
-/// See the head of this file.
+/// A size-limited tmpfs that exists until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Volume {
     shell: Child,
@@ -26,9 +27,9 @@ pub(crate) struct Volume {
 }
 
 impl Volume {
-    /// A fresh disk of so many MiB.
+    /// Mounts an empty disk of the given size.
     pub(crate) fn mount(mebibytes: usize) -> Volume {
-        let mounted = TempDir::with_prefix("kvorum-disk-").expect("a folder to mount on");
+        let mounted = TempDir::with_prefix("kvorum-disk-").expect("a mount point");
         let mut shell = Command::new("unshare")
             .args(["--user", "--map-root-user", "--mount", "sh"])
             .stdin(Stdio::piped())
@@ -40,35 +41,36 @@ impl Volume {
         let stdout = BufReader::new(shell.stdout.take().expect("it is piped"));
         let mut volume = Volume { shell, stdin, stdout, mounted };
         let on = volume.mounted.path().display().to_string();
-        volume.say(&format!("mount -t tmpfs -o mode=755,size={mebibytes}m kvorum '{on}'"));
+        volume.run_in_shell(&format!("mount -t tmpfs -o mode=755,size={mebibytes}m kvorum '{on}'"));
         volume
     }
 
-    /// Runs a line in the shell that holds the disk.
-    fn say(&mut self, line: &str) {
+    /// Runs a command line in the `sh` process that owns the mount.
+    fn run_in_shell(&mut self, line: &str) {
         let stdin = self.stdin.as_mut().expect("it is open until the end");
         let mut answer = String::new();
-        let told = writeln!(stdin, "{line} && echo done").and_then(|()| stdin.flush());
-        let heard = told.and_then(|()| self.stdout.read_line(&mut answer));
+        let written = writeln!(stdin, "{line} && echo done").and_then(|()| stdin.flush());
+        let received = written.and_then(|()| self.stdout.read_line(&mut answer));
         assert!(
-            heard.is_ok() && answer == "done\n",
+            received.is_ok() && answer == "done\n",
             "a small disk cannot be made for the test ({line}): it needs user and mount \
              namespaces (in a container: --cap-add SYS_ADMIN or --security-opt seccomp=unconfined)"
         );
     }
 
-    /// Its top folder, for everyone who may look into our processes.
+    /// The disk's root directory, usable by any process that may access ours through `/proc`.
     pub(crate) fn path(&self) -> PathBuf {
-        let inside = self.mounted.path().strip_prefix("/").expect("temporary folders are absolute");
+        let inside =
+            self.mounted.path().strip_prefix("/").expect("temporary directories are absolute");
         Path::new("/proc").join(self.shell.id().to_string()).join("root").join(inside)
     }
 
-    /// Takes `mebibytes` away from the others until [`Volume::drop_ballast`].
-    pub(crate) fn ballast(&self, name: &str, mebibytes: usize) {
-        fs::write(self.path().join(name), vec![b'b'; mebibytes << 20]).expect("there is room");
+    /// Fills `mebibytes` of the disk until [`Volume::drop_ballast`].
+    pub(crate) fn add_ballast(&self, name: &str, mebibytes: usize) {
+        fs::write(self.path().join(name), vec![b'b'; mebibytes << 20]).expect("there is space");
     }
 
-    /// Gives the room of a ballast back.
+    /// Frees the space of a ballast file.
     pub(crate) fn drop_ballast(&self, name: &str) {
         fs::remove_file(self.path().join(name)).expect("the ballast is there");
     }

@@ -1,4 +1,4 @@
-//! Plays tests/clients/session.json by redis-rs: `session plain|cluster HOST:PORT`.
+//! Replays tests/clients/session.json with redis-rs: `session plain|cluster HOST:PORT`.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -9,7 +9,7 @@ use serde_json::Value as Json;
 
 const TAGS: [&str; 8] = ["{a}", "{b}", "{c}", "{d}", "{e}", "{f}", "{g}", "{h}"];
 
-/// A reply as numbers' digits, text, null, booleans and arrays.
+/// Converts a reply to JSON, with numbers as strings and maps as flat arrays.
 fn meaning(value: &Value) -> Json {
     match value {
         Value::Nil => Json::Null,
@@ -56,7 +56,7 @@ fn play(client: &mut impl ConnectionLike, is_cluster: bool) -> Result<usize, Str
     let rows = rows.as_array().expect("an array of rows");
     let mut count = 0;
     for tag in TAGS {
-        // The last command tidies up; it also does so after a run that broke off.
+        // The last command cleans up. Run it first too, in case an earlier run was interrupted.
         let _: RedisResult<Value> = command(rows.last().expect("a row"), tag).query(client);
         for row in rows {
             if is_cluster && row["only"] == "plain" {
@@ -89,7 +89,7 @@ fn says(error: &RedisError, text: &str) -> bool {
     error.to_string().contains(text) || error.detail().is_some_and(|detail| detail.contains(text))
 }
 
-/// Some of the library's own methods.
+/// Exercises some of the library's typed methods.
 fn own_methods<C: ConnectionLike>(client: &mut C, is_cluster: bool) -> RedisResult<usize> {
     for i in 0..100 {
         let () = client.set_ex(format!("rs:{i}"), i, 1_000)?;

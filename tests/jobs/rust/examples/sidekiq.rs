@@ -1,5 +1,5 @@
-//! rusty-sidekiq, which shares its queues with Ruby's Sidekiq: 20 jobs in two queues, some for later, one
-//! retried.
+//! rusty-sidekiq, which shares its queues with Ruby's Sidekiq: 20 jobs in two queues, some
+//! scheduled for later, and one that fails and is queued for a retry.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -12,7 +12,7 @@ use sidekiq::{Processor, RedisConnectionManager, RedisPool, Result, Worker};
 
 const JOBS: u32 = 20;
 
-/// How often each job was begun.
+/// How often each job was started.
 type Begun = Arc<Mutex<BTreeMap<u32, u32>>>;
 
 #[derive(Clone)]
@@ -21,7 +21,7 @@ struct Note(Begun);
 #[async_trait]
 impl Worker<u32> for Note {
     async fn perform(&self, number: u32) -> Result<()> {
-        let mut begun = self.0.lock().expect("nobody panics");
+        let mut begun = self.0.lock().expect("the lock is not poisoned");
         let times = begun.entry(number).or_default();
         *times += 1;
         match (number, *times) {
@@ -55,13 +55,13 @@ async fn main() -> Result<()> {
         }
     }
 
-    // Retried jobs wait at least fifteen seconds, as in Ruby, so the one that fails is only begun.
+    // Retried jobs wait at least fifteen seconds, as in Ruby, so the failing one starts only once.
     let end = Instant::now() + Duration::from_secs(20);
-    let count = || begun.lock().expect("nobody panics").len();
+    let count = || begun.lock().expect("the lock is not poisoned").len();
     while count() < JOBS as usize && Instant::now() < end {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let begun = begun.lock().expect("nobody panics");
+    let begun = begun.lock().expect("the lock is not poisoned");
     let wanted: BTreeMap<u32, u32> = (0..JOBS).map(|number| (number, 1)).collect();
     if *begun != wanted {
         println!("begun: {begun:?} instead of each once");
