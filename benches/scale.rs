@@ -9,9 +9,9 @@ use std::time::Instant;
 
 use kvorum::base::id::NodeId;
 use kvorum::base::time::{MonotonicMs, UnixMs};
-use kvorum::membership::fullness::MemberUsage;
 use kvorum::membership::gossip::{Effect, Gossip, MemberState, Options};
 use kvorum::membership::heartbeat::{GossipReport, Message};
+use kvorum::membership::usage::MemberUsage;
 use kvorum::ring::contract::Contract;
 use kvorum::ring::member::Member;
 use kvorum::ring::planner::{Assignment, plan};

@@ -4,9 +4,9 @@
 use std::time::Instant;
 
 use kvorum::resp::reply::{Protocol, Reply};
-use kvorum::script::calls::{CallOutcome, LuaHost, ScriptAccess, ScriptLogLevel};
 use kvorum::script::engine::{Options, ScriptEngine, ScriptRequest};
 use kvorum::script::flags::RunConditions;
+use kvorum::script::host::{CallOutcome, LuaHost, ScriptAccess, ScriptLogLevel};
 use kvorum::script::source::ScriptSource;
 
 const ROUNDS: usize = 40;

@@ -12,7 +12,7 @@ source scripts/stages.sh
 [[ ${1:-} != --help ]] || { sed -n '2,7s/^# \{0,1\}//p' "$0"; exit 0; }
 sequences=${1:-100000} keys=${2:-20000}
 
-commands=command::tests::laws:: values=value::simulation::laws::a_
+commands=command::tests::laws:: values=_matches_ideal_model
 require_tests "$commands" --locked --profile quick --lib --
 require_tests "$values" --locked --profile quick --lib --
 began=$(date +%s.%N)

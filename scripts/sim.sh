@@ -20,9 +20,9 @@ test=simulation::tests::seeds
 while [[ ${1-} == --* ]]; do
   case $1:${2-} in
     --of:clusters) ;;
-    --of:members) test=meta::group_tests::there_is_one_document_whatever_fails ;;
-    --of:moves) test=meta::steps_tests::members_come_and_go_and_no_read_is_stale ;;
-    --of:consensus) test=raft::sim_tests::groups_agree_whatever_fails ;;
+    --of:members) test=meta::tests::group::there_is_one_document_whatever_fails ;;
+    --of:moves) test=meta::tests::migration::members_come_and_go_and_no_read_is_stale ;;
+    --of:consensus) test=raft::tests::simulation::groups_agree_whatever_fails ;;
     --help:*) usage; exit ;;
     *) usage >&2; exit 2 ;;
   esac

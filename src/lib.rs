@@ -1,32 +1,32 @@
-//! Kvorum: a leaderless key-value store in the manner of Dynamo that speaks the Redis protocol.
+//! Kvorum: a Dynamo-style distributed key-value store that speaks the Redis protocol.
 //!
-//! This page is the map of the house. Rooms stand in floors; a room uses only rooms on floors below
-//! its own, and rooms of one floor do not know each other. `tests/house` reads the sources and
-//! fails when an import runs upward or sideways. Rooms marked *pure* hold no socket, file, task,
-//! clock or chance of their own: time and randomness come in as arguments.
+//! Kvorum is a server, not a library. The items that are `pub` exist for `benches/` and `tests/`,
+//! and everything else is internal.
 //!
-//! | floor | rooms |
+//! A module imports only from the layers below its own; `tests/architecture` enforces that.
+//! Modules marked \* are sans-I/O: they own no socket, file, task, clock or source of randomness.
+//!
+//! | layer | modules |
 //! |---|---|
-//! | 10 | `main`: the command line |
-//! | 9 | [`admin`]: the operator's door |
-//! | 8 | [`server`]: the client's door |
-//! | 7 | [`node`]: the shell that holds tasks, clock and wiring; it decides nothing · `simulation`\*: a thin one for tests |
-//! | 6 | [`peer`]: node-to-node frames and links |
-//! | 5 | [`coordinator`]\*, [`handoff`]\*, [`command`]\*: what to do · [`storage`]: the engine |
-//! | 4 | [`value`]\*: the lattice — entry, register, join, digest, change |
-//! | 3 | [`config`]: one table of settings, from flags, environment, file and `CONFIG SET` · [`meta`]\*: how the topology changes · [`script`]\*: Lua |
-//! | 2 | [`membership`]\*, [`anti_entropy`]\*, [`ring`]\*, [`raft`]\*, [`version`]\*, [`resp`]\* |
-//! | 1 | [`base`]\*, [`metrics`]\*: ids, moments, limits, wire cursors · counters |
+//! | 9 | [`cli`]: the command line |
+//! | 8 | [`server`]: the client listener, sessions and their command handlers |
+//! | 7 | [`node`]: request execution, replication, repair and topology changes · `simulation`\*: whole clusters in one thread, for tests |
+//! | 6 | [`peer`]: the framed protocol and the links between nodes |
+//! | 5 | [`command`]\*: Redis commands · [`coordinator`]\*: routing and quorums · [`handoff`]\*: hinted handoff · [`storage`]: the write-ahead log and the store |
+//! | 4 | [`value`]\*: the CRDTs |
+//! | 3 | [`config`]: settings · [`meta`]\*: the metadata Raft group · [`script`]\*: Lua |
+//! | 2 | [`anti_entropy`]\*: Merkle repair · [`causality`]\*: version vectors · [`membership`]\*: gossip · [`raft`]\* · [`resp`]\* · [`ring`]\*: consistent hashing |
+//! | 1 | [`base`]\*: ids, time, limits and encoding · [`metrics`]\*: counters |
 
 pub mod base;
 pub mod metrics;
 
 pub mod anti_entropy;
+pub mod causality;
 pub mod membership;
 pub mod raft;
 pub mod resp;
 pub mod ring;
-pub mod version;
 
 pub mod config;
 pub mod meta;
@@ -47,4 +47,4 @@ mod simulation;
 
 pub mod server;
 
-pub mod admin;
+pub mod cli;

@@ -35,7 +35,7 @@
 //! the differing keys for which it has no entry (`ExchangeBody::Collected`), and the other side
 //! drops its values of them up to the watermark. The entries that it sends carry the watermark too.
 //! A recovering node always gets the watermark of the replica that restores it, because it must
-//! adopt it. See [`super::floors`].
+//! adopt it. See [`super::gc_watermark`].
 //!
 //! **Full scope.** A node that may have lost acknowledged writes may also have lost *removals*,
 //! which no digest of live values shows. If it then formed a quorum with a replica that missed the
@@ -56,9 +56,9 @@
 
 use crate::base::time::Hlc;
 
-use super::keys::{KEYS_MAX, KeyDigest, KeyList, KeySpan};
+use super::key_list::{KEYS_MAX, KeyDigest, KeyList, KeySpan};
+use super::merkle::MerkleTree;
 use super::message::{Divergence, ExchangeBody, ExchangeScope, Message};
-use super::tree::MerkleTree;
 
 const _: () = assert!(KEYS_MAX <= 1 << 16, "a key list must fit in a frame with other messages");
 
@@ -389,5 +389,4 @@ pub fn respond_to_keys(message: &Message, ours: &KeyList, out: &mut Vec<Effect>)
 }
 
 #[cfg(test)]
-#[path = "exchange_tests.rs"]
 mod tests;

@@ -26,9 +26,9 @@ use crate::base::hash::Digest;
 use crate::base::time::Hlc;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 
-use super::keys::{KEYS_MAX, KeyDigest, KeyList, KeySpan};
-use super::parts::RangeSyncMessage;
-use super::tree::{BUCKETS, BucketSet, BucketSums};
+use super::key_list::{KEYS_MAX, KeyDigest, KeyList, KeySpan};
+use super::merkle::{BUCKETS, BucketSet, BucketSums};
+use super::range_sync::RangeSyncMessage;
 
 /// What an exchange compares, and whether it repairs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -352,7 +352,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::anti_entropy::parts::RangeDigest;
+    use crate::anti_entropy::range_sync::RangeDigest;
 
     fn every_body() -> Vec<ExchangeBody> {
         let piece = |range| RangeDigest { range, sum: 5, count: 0 };

@@ -1,15 +1,15 @@
 //! Anti-entropy (Dynamo §4.7), sans-I/O: Merkle trees, and the exchange that compares two of them
 //! to repair lasting differences.
 
-pub mod debts;
-pub mod effort;
+pub mod cpu_budget;
 pub mod exchange;
-pub mod floors;
-pub mod keys;
+pub mod exchange_lock;
+pub mod gc_watermark;
+pub mod key_list;
+pub mod merkle;
 pub mod message;
-pub mod parts;
+pub mod ownership;
+pub mod pending_sync;
+pub mod range_sync;
 pub mod recovery;
 pub mod schedule;
-pub mod share;
-pub mod tree;
-pub mod turns;

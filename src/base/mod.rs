@@ -1,16 +1,17 @@
 //! Basic types shared by all modules: identifiers, hybrid logical clocks, limits, wire encoding,
 //! keyed hashes and random numbers. Sans-I/O.
 
-pub mod chance;
 pub mod events;
-pub mod fetch;
 pub mod fsync;
 pub mod hash;
 pub mod id;
+pub mod invisible_chars;
 pub mod limits;
-pub mod margin;
-#[cfg(test)]
-pub(crate) mod seed_tests;
+pub mod prefetch;
+pub mod rng;
 pub mod size;
 pub mod time;
 pub mod wire;
+
+#[cfg(test)]
+pub(crate) mod tests;

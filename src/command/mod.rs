@@ -19,12 +19,12 @@ pub mod hash;
 pub mod key;
 pub mod kv;
 pub mod list;
-pub mod row;
-pub mod service;
+pub mod server_specs;
 pub mod set;
+pub mod spec;
 pub mod string;
 pub mod table;
-pub mod unit;
+pub mod txn;
 pub mod zset;
 
 #[cfg(test)]

@@ -10,11 +10,11 @@
 
 use std::ffi::OsString;
 
-use super::nearest::suggest;
-use super::row::SettingDescriptor;
+use super::descriptor::SettingDescriptor;
+use super::parse::{DEFAULT_PORT, port};
 use super::settings::SETTINGS;
 use super::source::{ConfigError, GivenSetting, SettingSource};
-use super::value::{DEFAULT_PORT, port};
+use super::suggest::suggest;
 
 /// If set to 1, the node also stops when its standard input closes, so that a child exits when its
 /// parent is killed.

@@ -7,11 +7,11 @@ use std::path::Path;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::nearest::suggest;
+use super::descriptor::{SettingDescriptor, find_setting};
+use super::encoding::{line_at, read_text};
 use super::redaction::{HIDDEN, may_contain_secret};
-use super::row::{SettingDescriptor, find_setting};
 use super::source::ConfigError;
-use super::text::{line_at, read_text};
+use super::suggest::suggest;
 
 /// A setting read from the file.
 pub(super) struct FileSetting {

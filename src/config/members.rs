@@ -4,7 +4,7 @@ use crate::base::id::NodeId;
 use crate::ring::member::{Address, Member};
 use crate::ring::topology::MEMBERS_MAX;
 
-use super::value::{count, host, name, peer_port_of, port};
+use super::parse::{count, host, name, peer_port_of, port};
 
 /// The syntax of `--members`, for errors.
 const MEMBER_FORM: &str = "must be ID=HOST:PORT, with @PEERPORT, ;zone=NAME and ;weight=NUMBER as optional suffixes, \

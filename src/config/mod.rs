@@ -6,19 +6,19 @@
 //! - parse.rs parses a text, at startup and for CONFIG SET.
 //! - resolve.rs resolves the defaults and builds the `Settings`.
 
-pub mod child;
+pub mod child_args;
+pub mod descriptor;
+mod encoding;
 pub mod environment;
 mod file;
+pub mod keywords;
 pub mod members;
-mod nearest;
 pub mod output_limit;
+pub mod parse;
 pub mod redaction;
-pub mod remarks;
-pub mod row;
+pub mod resolve;
 pub mod secret;
 pub mod settings;
 pub mod source;
-pub mod start;
-mod text;
-pub mod value;
-pub mod word;
+mod suggest;
+pub mod warnings;

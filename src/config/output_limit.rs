@@ -8,7 +8,7 @@ use std::fmt;
 use crate::base::limits::OUTPUT_BUFFER_MAX;
 use crate::base::size;
 
-use super::value::InvalidValue;
+use super::parse::InvalidValue;
 
 /// The limits of all client classes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::path::Path;
 
-use super::text::read_text;
-use super::value::InvalidValue;
+use super::encoding::read_text;
+use super::parse::InvalidValue;
 
 /// A password or shared secret. Neither `Debug` nor `Display` shows it.
 #[derive(Clone, PartialEq, Eq)]

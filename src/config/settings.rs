@@ -4,7 +4,7 @@
 //! variable, file key, help, `CONFIG GET` and `CONFIG SET` are derived from the descriptor. To add
 //! a setting, add both here and document it in `docs/configuration.md`.
 //!
-//! Invariant of all [`Settings`] that [`super::start`] returns: this node is one of the members,
+//! Invariant of all [`Settings`] that [`super::resolve`] returns: this node is one of the members,
 //! member ids and addresses are distinct, and every value is valid for its descriptor.
 
 use std::path::PathBuf;
@@ -20,19 +20,19 @@ use crate::ring::contract::Contract;
 use crate::ring::layout::Layout;
 use crate::ring::member::{Address, Member};
 
-use super::members::{join, member_text, members};
-use super::output_limit::OutputLimits;
-use super::row::SettingDefault::{Described, Value};
-use super::row::SettingDescriptor;
-use super::secret::{Secret, read_secret_file, secret, secret_also};
-use super::value::{
-    BindAddress, InvalidValue, address, count, host, micros, name, period, port, size, yes_no,
-    yes_or_no,
-};
-use super::word::{
+use super::descriptor::SettingDefault::{Described, Value};
+use super::descriptor::SettingDescriptor;
+use super::keywords::{
     LogFormat, event_classes, fsync, layout, log_filter, log_format, only_noeviction, only_yes,
     vnode_count,
 };
+use super::members::{join, member_text, members};
+use super::output_limit::OutputLimits;
+use super::parse::{
+    BindAddress, InvalidValue, address, count, host, micros, name, period, port, size, yes_no,
+    yes_or_no,
+};
+use super::secret::{Secret, read_secret_file, secret, secret_also};
 
 /// The complete configuration of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

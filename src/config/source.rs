@@ -7,8 +7,8 @@ use std::path::PathBuf;
 
 use clap::ArgMatches;
 
+use super::descriptor::{SettingDescriptor, find_setting};
 use super::redaction::{HIDDEN, may_contain_secret};
-use super::row::{SettingDescriptor, find_setting};
 use super::settings::SETTINGS;
 use super::{environment, file};
 

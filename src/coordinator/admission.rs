@@ -19,11 +19,11 @@ use std::fmt;
 
 use crate::base::id::{MemberIndex, VnodeId};
 
-use super::contract::{self, EffectiveQuorum, Quorum, QuorumOverride};
-use super::gather::JointQuorum;
-use super::route::NoQuorum;
-use super::routes::RoutingTable;
-use super::stand_in::{QuorumPlan, pick_fallbacks, widen_read};
+use super::quorum::{self, EffectiveQuorum, Quorum, QuorumOverride};
+use super::quorum_round::JointQuorum;
+use super::reachability::NoQuorum;
+use super::routing_table::RoutingTable;
+use super::sloppy_quorum::{QuorumPlan, pick_fallbacks, widen_read};
 
 /// The properties of a request that affect its routing.
 #[derive(Clone, Copy, Debug)]
@@ -82,7 +82,7 @@ pub enum AdmissionError {
     /// This node is a fallback replica and has reached its limit for hints.
     HintsFull,
     /// The contract does not allow the requested R or W.
-    Contract(contract::QuorumError),
+    Contract(quorum::QuorumError),
     /// Too few replicas are quorum-eligible.
     NoQuorum(NoQuorum),
 }
@@ -238,7 +238,7 @@ impl Admission<'_> {
         vnode: VnodeId,
         requested: QuorumOverride,
         may_be_stale: impl FnOnce() -> bool,
-    ) -> Result<EffectiveQuorum, contract::QuorumError> {
+    ) -> Result<EffectiveQuorum, quorum::QuorumError> {
         let replicas = self.routes.replicas(vnode).len();
         let mut effective = match requested == QuorumOverride::default() {
             true => self.quorum.default_for(replicas),
@@ -336,7 +336,7 @@ impl Admission<'_> {
 mod tests {
     use super::*;
     use crate::base::id::NodeId;
-    use crate::coordinator::route::Reachability;
+    use crate::coordinator::reachability::Reachability;
     use crate::ring::contract::Contract;
     use crate::ring::member::Member;
     use crate::ring::topology::Topology;

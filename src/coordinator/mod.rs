@@ -2,31 +2,25 @@
 //! replicas it contacts, and when the client gets its reply.
 
 pub mod admission;
-pub mod contract;
-pub mod contracts;
-pub mod doubt;
-pub mod gather;
+mod append_only_table;
+pub mod blocked_queue;
+pub mod context_check;
+pub mod contract_table;
 pub mod handover;
-mod machine;
+pub mod hedge_delay;
+pub mod member_index;
+pub mod member_set;
 pub mod operation;
-pub mod patience;
+pub mod quorum;
+pub mod quorum_round;
+pub mod reachability;
 pub mod read;
-pub mod route;
-pub mod routes;
-mod rows;
-pub mod seat_set;
-pub mod seats;
-pub mod stand_in;
-pub mod survey;
+pub mod replica_probe;
+pub mod routing_table;
+pub mod sloppy_quorum;
+mod state_machine;
 pub mod tally;
-pub mod waiting;
 pub mod write;
 
 #[cfg(test)]
-pub(crate) mod linearizable;
-#[cfg(test)]
-mod machine_tests;
-#[cfg(test)]
-mod operation_tests;
-#[cfg(test)]
-mod sim_tests;
+pub(crate) mod tests;

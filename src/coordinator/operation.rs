@@ -1,7 +1,7 @@
 //! A quorum operation: any request that contacts other replicas before it replies. It keeps a
 //! snapshot of its keys, sends each peer one request per key, and aggregates the responses into
 //! events for its state machine ([`read`](super::read), [`write`](super::write),
-//! [`probe`](super::survey)).
+//! [`probe`](super::replica_probe)).
 //!
 //! ```text
 //!   responses ──► all keys? ──► state machine ──► Check, Put ──► a request per key ──► peers
@@ -14,7 +14,7 @@
 //! requested reread or run.
 //!
 //! Invariants: the state machine gets an event for a peer once that peer has responded for all
-//! keys, and only for the latest request. The operation's state ([`super::gather`]) grows only
+//! keys, and only for the latest request. The operation's state ([`super::quorum_round`]) grows only
 //! through [`Effect::Reread`], so the reply always belongs to that state, and the state machine is
 //! notified of the growth at once.
 
@@ -22,14 +22,14 @@ use smallvec::SmallVec;
 
 use crate::base::hash::Digest;
 use crate::base::id::NodeId;
-use crate::version::known::{EntrySummary, ObservedEntry};
+use crate::causality::summary::{EntrySummary, ObservedEntry};
 
-use super::doubt::{self, CheckVerdict, WriteBackVerdict};
-use super::gather::{self, QuorumFailure, Revision};
-use super::machine::{OperationEvent, OperationMachine};
+use super::context_check::{self, CheckVerdict, WriteBackVerdict};
+use super::quorum_round::{self, QuorumFailure, Revision};
 use super::read::QuorumRead;
-use super::stand_in::QuorumPlan;
-use super::survey::ReplicaProbe;
+use super::replica_probe::ReplicaProbe;
+use super::sloppy_quorum::QuorumPlan;
+use super::state_machine::{OperationEvent, OperationMachine};
 use super::write::{QuorumWrite, RunOutcome};
 
 /// The snapshot of each key of an operation. Most operations have one key.
@@ -147,7 +147,7 @@ impl QuorumOperation {
         let fallbacks: SmallVec<[NodeId; 2]> = plan.fallbacks.iter().map(|one| one.node).collect();
         let mut peers: SmallVec<[NodeId; 8]> = SmallVec::from_slice(others);
         peers.extend_from_slice(&fallbacks);
-        let mut effects = gather::RoundEffects::new();
+        let mut effects = quorum_round::RoundEffects::new();
         let machine = match writes {
             true => OperationMachine::Write(QuorumWrite::start(
                 &peers,
@@ -167,7 +167,7 @@ impl QuorumOperation {
 
     /// Starts a probe that finds which of `others` store the same entry as `snapshots`.
     pub fn probe(others: &[NodeId], seen: ObservedEntry, out: &mut Vec<Effect>) -> QuorumOperation {
-        let mut effects = gather::RoundEffects::new();
+        let mut effects = quorum_round::RoundEffects::new();
         let machine = OperationMachine::Probe(ReplicaProbe::start(others, &mut effects));
         let seen = SmallVec::from_iter([seen]);
         QuorumOperation::with_machine(machine, SmallVec::new(), seen, effects, out)
@@ -177,7 +177,7 @@ impl QuorumOperation {
         machine: OperationMachine,
         fallbacks: SmallVec<[NodeId; 2]>,
         snapshots: KeySnapshots,
-        effects: gather::RoundEffects,
+        effects: quorum_round::RoundEffects,
         out: &mut Vec<Effect>,
     ) -> QuorumOperation {
         debug_assert!(
@@ -381,7 +381,7 @@ impl QuorumOperation {
                 None if seen.digest == here.digest => here,
                 None => &nothing,
             };
-            doubt::on_check(theirs, known, here, request.retries)
+            context_check::on_check(theirs, known, here, request.retries)
         });
         match verdict {
             CheckVerdict::Same => self.record_response(request, out),
@@ -407,7 +407,7 @@ impl QuorumOperation {
     ) {
         let seen = self.snapshots[request.key_index as usize].summary.as_deref().or(here);
         let all = WriteBackVerdict::SendFull;
-        match seen.map_or(all, |seen| doubt::on_write_back(theirs, seen, request.retries)) {
+        match seen.map_or(all, |seen| context_check::on_write_back(theirs, seen, request.retries)) {
             WriteBackVerdict::Stored => self.record_response(request, out),
             WriteBackVerdict::Retry => retry_check(request, out),
             WriteBackVerdict::SendFull => out.push(Effect::Put(request)),
@@ -474,25 +474,25 @@ impl QuorumOperation {
     // ---- the state machine --------------------------------------------------------------------
 
     fn dispatch(&mut self, event: OperationEvent, out: &mut Vec<Effect>) {
-        let mut effects = gather::RoundEffects::new();
+        let mut effects = quorum_round::RoundEffects::new();
         self.machine.handle(event, &mut effects);
         self.expand_effects(effects, out);
     }
 
-    fn expand_effects(&mut self, effects: gather::RoundEffects, out: &mut Vec<Effect>) {
+    fn expand_effects(&mut self, effects: quorum_round::RoundEffects, out: &mut Vec<Effect>) {
         for effect in effects {
             match effect {
-                gather::Effect::Check { to } => self.send_requests(to, None, out),
+                quorum_round::Effect::Check { to } => self.send_requests(to, None, out),
                 // A fallback replica would only have to hand the entry off again. That repairs
                 // nothing, and nothing waits for it: with a sloppy quorum, a reply does not depend
                 // on which nodes store it.
-                gather::Effect::WriteBack { to, .. } if self.fallbacks.contains(&to) => {}
-                gather::Effect::WriteBack { to, revision } => {
+                quorum_round::Effect::WriteBack { to, .. } if self.fallbacks.contains(&to) => {}
+                quorum_round::Effect::WriteBack { to, revision } => {
                     self.send_requests(to, Some(revision), out)
                 }
-                gather::Effect::Run => out.push(Effect::Run),
-                gather::Effect::Reply => out.push(Effect::Reply),
-                gather::Effect::Fail(reason) => out.push(Effect::Fail(reason)),
+                quorum_round::Effect::Run => out.push(Effect::Run),
+                quorum_round::Effect::Reply => out.push(Effect::Reply),
+                quorum_round::Effect::Fail(reason) => out.push(Effect::Fail(reason)),
             }
         }
     }
@@ -517,7 +517,7 @@ impl QuorumOperation {
 }
 
 fn retry_check(request: ReplicaRequest, out: &mut Vec<Effect>) {
-    let delay_ms = doubt::backoff_ms(request.retries);
+    let delay_ms = context_check::backoff_ms(request.retries);
     let request = ReplicaRequest { retries: request.retries + 1, ..request };
     out.push(Effect::Check { request, fetch_full: false, delay_ms });
 }

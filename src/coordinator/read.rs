@@ -17,13 +17,13 @@
 //! its round concurrently, but replies in order, and from a state no older than its predecessor's.
 //!
 //! Its [operation](super::operation) keeps the snapshot that the command ran on, and reruns the
-//! command when the state grows. [`round`](super::gather) states what strict keyspaces require of
+//! command when the state grows. [`round`](super::quorum_round) states what strict keyspaces require of
 //! digests and of the visible value.
 
 use crate::base::id::NodeId;
 
-use super::contract::EffectiveQuorum;
-use super::gather::{
+use super::quorum::EffectiveQuorum;
+use super::quorum_round::{
     Effect, JointQuorum, QuorumFailure, QuorumRound, Revision, RoundEffects, RoundProgress,
 };
 

@@ -30,8 +30,8 @@ use smallvec::SmallVec;
 
 use crate::base::id::NodeId;
 
-use super::contract::EffectiveQuorum;
-use super::gather::{
+use super::quorum::EffectiveQuorum;
+use super::quorum_round::{
     Effect, JointQuorum, QuorumFailure, QuorumRound, Revision, RoundEffects, RoundProgress,
 };
 use super::tally::{AckTally, TallyOutcome};

@@ -1,8 +1,8 @@
 //! Hinted handoff (Dynamo §4.6), sans-I/O: tracks the hints that a fallback replica stores for
 //! unreachable replicas, and delivers them without slowing down those replicas' clients.
 
-pub mod machine;
-pub mod pace;
+pub mod rate_control;
+pub mod state_machine;
 
 #[cfg(test)]
-mod sim_tests;
+pub(crate) mod tests;

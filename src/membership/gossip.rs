@@ -23,11 +23,11 @@
 //! that it is alive elsewhere. A pause of this node is not counted against any member. The size of
 //! a message and the number of messages per round are bounded.
 
-use crate::base::chance::SplitMix64;
 use crate::base::id::NodeId;
+use crate::base::rng::SplitMix64;
 use crate::base::time::{MonotonicMs, UnixMs};
 
-use super::clock::{self, ClockSkewDetector};
+use super::clock_skew::{self, ClockSkewDetector};
 use super::heartbeat::{
     GossipReport, HeartbeatVersion, Message, RUMOURS_MAX, Rumour, SUSPECTS_MAX, Suspect,
 };
@@ -59,7 +59,7 @@ pub struct Options {
     /// Members that must share a suspicion, including this node, if there are that many.
     pub witnesses: usize,
     /// Clock skew detection.
-    pub clock: clock::Options,
+    pub clock: clock_skew::Options,
 }
 
 impl Default for Options {
@@ -74,7 +74,7 @@ impl Default for Options {
             long_pause_ms: 3_000,
             heartbeats_to_recover: 3,
             witnesses: 2,
-            clock: clock::Options::default(),
+            clock: clock_skew::Options::default(),
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::base::id::NodeId;
 use crate::base::time::UnixMs;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 
-use super::fullness::MemberUsage;
+use super::usage::MemberUsage;
 
 /// The format bytes of the layouts above.
 const FORMAT: u8 = 1;
@@ -201,8 +201,8 @@ fn list<T>(
 
 #[cfg(test)]
 mod tests {
-    use super::super::fullness::ResourceUsage;
     use super::*;
+    use crate::membership::usage::ResourceUsage;
     use proptest::prelude::*;
 
     fn message() -> impl Strategy<Value = Message> {

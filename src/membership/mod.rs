@@ -1,18 +1,18 @@
 //! Cluster membership and failure detection (sans-I/O): gossip, generations and phi accrual
 //! suspicion.
 //!
-//! [`gossip`] tracks which members are alive. [`steering`] combines that with link events into the
-//! peer status that routing uses. [`clock`] detects skew of this node's own clock. Suspicion
-//! affects routing, never ownership. [`lives`] detects nodes that have lost their data directory,
-//! and [`fullness`] those that are running out of memory or disk.
+//! [`gossip`] tracks which members are alive. [`peer_state`] combines that with link events into the
+//! peer status that routing uses. [`clock_skew`] detects skew of this node's own clock. Suspicion
+//! affects routing, never ownership. [`incarnation`] detects nodes that have lost their data directory,
+//! and [`usage`] those that are running out of memory or disk.
 
-pub mod clock;
-pub mod fullness;
+pub mod clock_skew;
 pub mod gossip;
 pub mod heartbeat;
-pub mod lives;
+pub mod incarnation;
+pub mod peer_state;
 pub mod phi;
-pub mod steering;
+pub mod usage;
 
 #[cfg(test)]
-mod gossip_tests;
+pub(crate) mod tests;

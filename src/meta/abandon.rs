@@ -112,7 +112,7 @@ impl TopologyDocument {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::wish::{TopologyOp, plan as change};
+    use crate::meta::change_plan::{TopologyOp, plan as change};
     use crate::ring::contract::Contract;
     use crate::ring::topology::{Epoch, Topology};
 

@@ -19,7 +19,7 @@ use crate::ring::contract::Contract;
 use crate::ring::layout::{Layout, decode_layout, encode_layout};
 use crate::ring::member::Member;
 use crate::ring::planner::Assignment;
-use crate::ring::shift::MoveFailure;
+use crate::ring::prefix_move::MoveFailure;
 use crate::ring::topology::main_ring::is_same_set;
 use crate::ring::topology::{
     Epoch, MEMBERS_MAX, Placement, Topology, TopologyError, decode_member, encode_member,
@@ -256,7 +256,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::meta::wish::{TopologyOp, plan};
+    use crate::meta::change_plan::{TopologyOp, plan};
 
     fn initial(members: u16) -> TopologyDocument {
         let members = (1..=members).map(|id| Member::new(NodeId(id), "h", id)).collect();

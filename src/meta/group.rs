@@ -11,7 +11,7 @@
 //! is on its disk, so it never routes by an older one again. Without a majority nothing changes,
 //! and every member keeps routing by the version it has.
 //!
-//! An amnesiac member does not vote until it has recovered ([`super::memory`]). If the newest
+//! An amnesiac member does not vote until it has recovered ([`super::amnesia`]). If the newest
 //! version was committed only on disks that are lost, but other members route by it, the next
 //! version is built on their topology.
 
@@ -25,22 +25,22 @@ use crate::base::id::{NodeId, VnodeId};
 use crate::base::time::MonotonicMs;
 use crate::raft::config::RaftConfig;
 use crate::raft::log::{EntryPayload, LogEntry, LogId, LogIndex, RaftLog, RaftSnapshot, Term};
-use crate::raft::machine::{Effect, Raft, RaftTiming};
 use crate::raft::message::{Message, RaftRpc};
+use crate::raft::state_machine::{Effect, Raft, RaftTiming};
 use crate::ring::keyspaces::KeyspaceError;
 use crate::ring::member::Member;
 use crate::ring::topology::{Epoch, MigrationStage, Topology};
 
 use super::abandon::EPOCH_JUMP;
-use super::bound::ContractReport;
+use super::amnesia::{AmnesiaGuard, GroupView, RecoveryStatus};
+use super::contract_change::ContractReport;
 use super::document::{RingState, TopologyChange, TopologyDocument};
-use super::filling::VnodeTransfers;
-use super::kept::PersistentState;
 use super::layout::LayoutFacts;
-use super::memory::{AmnesiaGuard, GroupView, RecoveryStatus};
-use super::steps::{MigrationReport, MigrationReports, next_step};
+use super::message::{MetaMessage, MetaRequest, MetaResponse};
+use super::migration::{MigrationReport, MigrationReports, next_step};
+use super::persistent_state::PersistentState;
+use super::vnode_transfer::VnodeTransfers;
 use super::voters::{VoterCandidates, VoterPlanner, select_voters};
-use super::word::{MetaMessage, MetaRequest, MetaResponse};
 
 /// Maximum number of vnodes that move to or from one member at a time.
 const MOVING_MAX: usize = 24;

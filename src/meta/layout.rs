@@ -10,15 +10,15 @@
 //! request that `spread` would reject. A recorded layout changes only by [`TopologyOp::Layout`].
 //!
 //! Invariant: a ring that stays `together` is aligned by the version that begins the change, and
-//! moves in lockstep from then on ([`super::steps`]).
+//! moves in lockstep from then on ([`super::migration`]).
 
 use std::collections::BTreeSet;
 
 use crate::base::id::NodeId;
 use crate::ring::layout::Layout;
 
+use super::change_plan::{PlanError, TopologyOp, plan};
 use super::document::{TopologyChange, TopologyDocument};
-use super::wish::{PlanError, TopologyOp, plan};
 
 /// What a node knows about the layout that the document does not say.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -86,7 +86,7 @@ mod tests {
 
     use super::*;
     use crate::base::id::VnodeId;
-    use crate::meta::steps::{MigrationReport, MigrationReports, next_step};
+    use crate::meta::migration::{MigrationReport, MigrationReports, next_step};
     use crate::ring::contract::Contract;
     use crate::ring::member::Member;
     use crate::ring::topology::Topology;

@@ -9,35 +9,32 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`wish`] | operator requests and the change they produce |
+//! | [`change_plan`] | operator requests and the change they produce |
 //! | [`document`] | the topology and the change in progress |
-//! | [`steps`] | vnode migration: computes the next version |
+//! | [`migration`] | vnode migration: computes the next version |
 //! | [`layout`] | whether the main ring stays `together` during a change |
-//! | [`bound`] | the members' contracts, and retiring old ones |
-//! | [`shifting`] | creating and dropping keyspaces |
-//! | [`filling`] | vnodes that a member must still fetch, and their sources |
+//! | [`contract_change`] | the members' contracts, and retiring old ones |
+//! | [`prefix_move`] | creating and dropping keyspaces |
+//! | [`vnode_transfer`] | vnodes that a member must still fetch, and their sources |
 //! | [`voters`] | voter selection |
 //! | [`abandon`] | recovery from the loss of the voter majority |
-//! | [`memory`] | voting safety after a member has lost its disk |
+//! | [`amnesia`] | voting safety after a member has lost its disk |
 //! | [`group`] | one member of the metadata Raft group |
-//! | [`kept`], [`word`] | disk format and wire format |
+//! | [`persistent_state`], [`message`] | disk format and wire format |
 
 pub mod abandon;
-pub mod bound;
-#[cfg(test)]
-mod deaths_tests;
+pub mod amnesia;
+pub mod change_plan;
+pub mod contract_change;
 pub mod document;
-pub mod filling;
 pub mod group;
-#[cfg(test)]
-mod group_tests;
-pub mod kept;
 pub mod layout;
-pub mod memory;
-mod shifting;
-pub mod steps;
-#[cfg(test)]
-mod steps_tests;
+pub mod message;
+pub mod migration;
+pub mod persistent_state;
+mod prefix_move;
+pub mod vnode_transfer;
 pub mod voters;
-pub mod wish;
-pub mod word;
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::commands::CommandStatsTable;
 use super::errors::ErrorStats;
-use super::seat::thread_slot;
+use super::thread_slot::thread_slot;
 
 /// Shards of a sharded counter; further threads share them.
 const SHARDS: usize = 32;

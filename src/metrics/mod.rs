@@ -3,4 +3,4 @@
 pub mod commands;
 pub mod counters;
 pub mod errors;
-pub mod seat;
+pub mod thread_slot;

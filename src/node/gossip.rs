@@ -12,7 +12,7 @@ use crate::base::id::{MemberIndex, NodeId};
 use crate::base::time::MonotonicMs;
 use crate::membership::gossip::{Effect, Gossip, MemberState, Options};
 use crate::membership::heartbeat::Message;
-use crate::membership::steering::{PeerStateMachine, Suspicion};
+use crate::membership::peer_state::{PeerStateMachine, Suspicion};
 use crate::peer::packet::FORMAT_WITH_USAGE;
 use crate::ring::topology::Epoch;
 

@@ -23,25 +23,19 @@
 //! Invariant: no lock of a vnode, stream or in-flight table is held across an await, and nothing
 //! here awaits while it handles a batch.
 
-mod abandon;
-pub mod adoption;
-pub mod changes;
-pub mod channels;
 pub mod cluster;
+pub mod common;
 pub mod engine;
 mod gossip;
-mod inbox;
-mod introduced;
-pub mod keyspaces;
-pub mod links;
-pub mod mend;
-pub mod meta;
-pub mod progress;
+mod gossip_hello;
+mod peer_handler;
+pub mod pubsub;
+pub mod repair;
+pub mod replication;
 pub mod request;
-pub mod saving;
-pub mod shifts;
+pub mod snapshot;
 pub mod status;
-pub mod task;
+pub mod topology;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -49,12 +43,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::net::TcpListener;
 
-use crate::anti_entropy::debts::{PendingSync, StartupState};
+use crate::anti_entropy::pending_sync::{PendingSync, StartupState};
 use crate::base::hash::HashSeed;
 use crate::base::id::{Actor, NodeId};
 use crate::base::time::UnixMs;
-use crate::command::row::does::AdminCommand;
-use crate::command::row::spec::ExecKind;
+use crate::command::spec::ExecKind;
+use crate::command::spec::handler::AdminCommand;
 use crate::metrics::counters::Metrics;
 use crate::peer;
 use crate::peer::keyring::Keyring;
@@ -65,25 +59,25 @@ use crate::ring::contract::Contract;
 use crate::ring::layout::Layout;
 use crate::ring::member::Address;
 use crate::ring::topology::Topology;
-use crate::storage::life::NodeState;
-use crate::storage::life::moved::AddressChangeMap;
 use crate::storage::log::Log;
+use crate::storage::node_state::NodeState;
+use crate::storage::node_state::peer_addresses::AddressChangeMap;
 use crate::storage::store::Store;
-use crate::value::token::TokenSigner;
+use crate::value::context_token::TokenSigner;
 
-use channels::PubSub;
-use channels::watching::RequestOrigin;
 use cluster::Cluster;
-use cluster::adoption::peer_addresses;
+use cluster::apply_topology::peer_addresses;
+use common::batch::{Batch, ReplyTo};
+use common::reply_queue::ReplyQueue;
+use common::watched_keys::WatchedKeys;
+use common::{Request, RequestOutcome, Submitted};
 use engine::Engine;
-use engine::damaged::DataLoss;
-use links::Replication;
-use mend::RepairService;
+use engine::data_loss::DataLoss;
+use pubsub::PubSub;
+use pubsub::monitor::RequestOrigin;
+use repair::RepairService;
+use replication::Replication;
 use request::Executor;
-use task::batch::{Batch, ReplyTo};
-use task::replies::ReplyQueue;
-use task::watches::WatchedKeys;
-use task::{Request, RequestOutcome, Submitted};
 
 /// Interval between checks for timeouts and expired keys.
 const TICK: Duration = Duration::from_millis(50);
@@ -136,8 +130,8 @@ pub struct Options {
 /// One running node. Each of its six components uses only those declared before it.
 pub struct Node {
     metrics: Arc<Metrics>,
-    meta: meta::MetaDriver,
-    prefix_search: shifts::PrefixSearch,
+    meta: topology::meta_driver::MetaDriver,
+    prefix_search: topology::prefix_move::PrefixSearch,
     /// Held while a topology is applied.
     apply_lock: tokio::sync::Mutex<()>,
     /// The local store and WAL.
@@ -199,11 +193,14 @@ impl Node {
             Executor::new(&engine, &cluster, &replication, &pubsub, timeout_ms, &metrics);
         let repair = Arc::new(RepairService::new(&executor, &options));
         let apply_lock = tokio::sync::Mutex::new(());
-        let meta =
-            meta::MetaDriver::new(options.contract, options.remove_lost_after_ms, options.zone);
+        let meta = topology::meta_driver::MetaDriver::new(
+            options.contract,
+            options.remove_lost_after_ms,
+            options.zone,
+        );
         Arc::new(Node {
             meta,
-            prefix_search: shifts::PrefixSearch::default(),
+            prefix_search: topology::prefix_move::PrefixSearch::default(),
             metrics,
             apply_lock,
             engine,
@@ -247,7 +244,7 @@ impl Node {
             peer_addresses(&topology),
         );
         let options = peer::options::Options { keyring: self.cluster.keyring.clone(), ..options };
-        let inbox = Arc::new(inbox::NodePeerHandler::new(self.clone()));
+        let inbox = Arc::new(peer_handler::NodePeerHandler::new(self.clone()));
         self.replication.start(peer::link::PeerLinks::start(options, inbox, peer_listener)?);
         self.spawn_gossip();
         self.repair.spawn_exchanges();

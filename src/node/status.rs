@@ -3,10 +3,10 @@
 use crate::base::id::NodeId;
 use crate::base::size::format_bytes;
 use crate::base::time::UnixMs;
-use crate::coordinator::route::Reachability;
-use crate::membership::fullness::{MemberUsage, ResourceUsage, fullest};
+use crate::coordinator::reachability::Reachability;
 use crate::membership::gossip::{GossipView, MemberState};
 use crate::membership::heartbeat::GossipReport;
+use crate::membership::usage::{MemberUsage, ResourceUsage, fullest};
 use crate::peer::stream::ReplicationLag;
 
 use super::Node;

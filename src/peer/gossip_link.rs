@@ -48,13 +48,13 @@ use super::address_book::AddressBook;
 use super::counters::LinkCounter;
 use super::frame::{self, MessageBatch};
 use super::handshake;
+use super::handshake_error::{HandshakeError, RejectReason};
 use super::identity::{HandshakeIdentity, LinkChannel, RemoteIdentity};
 use super::inbox::PeerHandler;
+use super::link_slot::LinkSlot;
+use super::local_identity::LocalIdentity;
 use super::message::Message;
 use super::options::Options;
-use super::own::LocalIdentity;
-use super::refusal::{HandshakeError, RejectReason};
-use super::seat::LinkSlot;
 
 /// Socket buffer size in each direction, in bytes: a few messages, not minutes of them.
 const SOCKET_BUFFER_SIZE: usize = 8 << 10;

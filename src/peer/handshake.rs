@@ -7,10 +7,10 @@ use tokio::net::TcpStream;
 
 use crate::base::id::NodeId;
 
+use super::handshake_error::HandshakeError;
 use super::hello::{Acceptor, Initiator};
 use super::identity::{HandshakeIdentity, LinkChannel, ProofKey, RemoteIdentity};
 use super::packet::{self, PACKET_HEADER_SIZE};
-use super::refusal::HandshakeError;
 
 /// Runs the handshake as the side that connected to `to` for `channel`. Returns the peer's identity
 /// and handshake payload.

@@ -31,11 +31,11 @@
 use crate::base::id::{Boot, NodeId};
 use crate::base::wire::{Cursor, WireWrite};
 
+use super::handshake_error::HandshakeError;
 use super::identity::{ClusterNameHash, HandshakeIdentity, LinkChannel, ProofKey, RemoteIdentity};
 use super::packet::{
     FORMAT, FORMAT_MIN, HANDSHAKE_PAYLOAD_MAX, PROOF_SIZE, PacketKind, body_of, packet,
 };
-use super::refusal::HandshakeError;
 
 /// The first packet from either end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -290,8 +290,8 @@ impl Acceptor {
 mod tests {
     use proptest::prelude::*;
 
+    use crate::peer::handshake_error::REJECT_REASONS;
     use crate::peer::packet::{CRC_SIZE, PACKET_HEADER_SIZE, packet_size, rejection_packet};
-    use crate::peer::refusal::REJECT_REASONS;
 
     use super::*;
 

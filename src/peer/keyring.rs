@@ -20,8 +20,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::base::id::NodeId;
-use crate::storage::life::NodeState;
-use crate::storage::life::peer_keys::PeerKeys;
+use crate::storage::node_state::NodeState;
+use crate::storage::node_state::peer_keys::PeerKeys;
 
 use super::identity::ProofKey;
 use super::options::ClusterSecret;

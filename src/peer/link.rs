@@ -29,14 +29,14 @@ use super::address_book::{AddressBook, AddressHint};
 use super::counters::{LinkCounter, PeerCounters};
 use super::gossip_link::GossipLinks;
 use super::handshake::{self, AuthenticatedPeer};
+use super::handshake_error::{HandshakeError, RejectReason};
 use super::identity::{HandshakeIdentity, LinkChannel, RemoteIdentity};
 use super::inbox::PeerHandler;
+use super::link_slot::{ActiveLink, LinkSlot, SlotGuard};
+use super::local_identity::LocalIdentity;
 use super::options::Options;
 use super::outbox::Outbox;
-use super::own::LocalIdentity;
 use super::reader::LinkReadHalf;
-use super::refusal::{HandshakeError, RejectReason};
-use super::seat::{ActiveLink, LinkSlot, SlotGuard};
 use super::state::{DownReason, LinkState};
 use super::writer;
 
@@ -514,5 +514,4 @@ async fn accept_data_link(
 }
 
 #[cfg(test)]
-#[path = "tests.rs"]
 mod tests;

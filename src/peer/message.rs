@@ -119,7 +119,7 @@ pub enum CheckResponse<'a> {
     /// The replica has this record instead; empty if it has nothing.
     Differs(&'a [u8]),
     /// The replica has a different, large entry; this is its encoded summary
-    /// ([`crate::version::known::EntrySummary`]).
+    /// ([`crate::causality::summary::EntrySummary`]).
     Summary(&'a [u8]),
     /// The replica is recovering: its response does not count toward any quorum.
     NotQuorumEligible,
@@ -235,7 +235,7 @@ pub enum Message<'a> {
         record: &'a [u8],
     },
     /// A message about the GC watermarks of the sender's vnodes
-    /// ([`crate::anti_entropy::floors::WatermarkMessage`]). The first release does not support it.
+    /// ([`crate::anti_entropy::gc_watermark::WatermarkMessage`]). The first release does not support it.
     GcWatermarks {
         /// The encoded message.
         body: &'a [u8],
@@ -324,7 +324,7 @@ pub enum Message<'a> {
         /// The document ([`crate::ring::topology`]).
         body: &'a [u8],
     },
-    /// A message for the metadata Raft group ([`crate::meta::word`]). Sent only to peers that
+    /// A message for the metadata Raft group ([`crate::meta::message`]). Sent only to peers that
     /// support it.
     Meta {
         /// The encoded message.

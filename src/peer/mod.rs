@@ -3,36 +3,36 @@
 //! From the bottom up:
 //!
 //! - [`message`]: the peer protocol's messages; [`frame`]: their framing on the wire.
-//! - [`hello`]: mutual authentication, with [`identity`], [`keyring`], [`packet`] and [`refusal`].
-//! - [`stream`]: the outgoing replication stream, which outlives links; [`incoming`]: the receiving
-//!   side; [`paced`]: the rate limit for catching up.
+//! - [`hello`]: mutual authentication, with [`identity`], [`keyring`], [`packet`] and [`handshake_error`].
+//! - [`stream`]: the outgoing replication stream, which outlives links; [`stream_receiver`]: the receiving
+//!   side; [`rate_limiter`]: the rate limit for catching up.
 //! - [`outbox`]: the send queue; [`inbox`]: the node's callbacks for incoming traffic.
 //! - [`reader`] and [`writer`]: the two halves of a connection.
-//! - [`seat`]: the slot for one peer's link; [`address_book`]: its addresses; [`link`]: all links
+//! - [`link_slot`]: the slot for one peer's link; [`address_book`]: its addresses; [`link`]: all links
 //!   together.
 //! - [`gossip_link`]: a second, smaller connection in each direction, for heartbeats only.
 
 pub mod address_book;
-pub mod burden;
 pub mod counters;
 pub mod frame;
 pub mod gossip_link;
 pub mod handshake;
+pub mod handshake_error;
 pub mod hello;
 pub mod identity;
 pub mod inbox;
-pub mod incoming;
 pub mod keyring;
 pub mod link;
+pub mod link_slot;
+pub mod local_identity;
 pub mod message;
 pub mod options;
 pub mod outbox;
-pub mod own;
-pub mod paced;
 pub mod packet;
+pub mod queue_depth;
+pub mod rate_limiter;
 pub mod reader;
-pub mod refusal;
-pub mod seat;
 pub mod state;
 pub mod stream;
+pub mod stream_receiver;
 pub mod writer;

@@ -31,11 +31,11 @@ use tokio::sync::Notify;
 
 use crate::base::id::NodeId;
 use crate::base::time::MonotonicMs;
-use crate::handoff::pace;
+use crate::handoff::rate_control;
 
 use super::frame;
 use super::message::Message;
-use super::paced::PeerRateLimiter;
+use super::rate_limiter::PeerRateLimiter;
 use super::state::DownReason;
 use super::stream::{BacklogLimits, ReplicationLag, ReplicationStream, ResumeInfo, SendBuffers};
 
@@ -357,7 +357,7 @@ impl Outbox {
                 }
             });
         }
-        *resend_credit += 2 * pace::cost(change_count as usize, frames.len());
+        *resend_credit += 2 * rate_control::cost(change_count as usize, frames.len());
         Ok(stream.append_by_kind(&frames, true))
     }
 

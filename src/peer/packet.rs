@@ -7,7 +7,7 @@
 use crate::base::limits::PEER_HELLO_SIZE_MAX;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 
-use super::refusal::{HandshakeError, RejectReason};
+use super::handshake_error::{HandshakeError, RejectReason};
 
 /// The peer protocol format of this version.
 ///

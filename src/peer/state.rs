@@ -7,7 +7,7 @@ use std::time::Instant;
 use crate::base::id::Boot;
 
 use super::frame::FrameError;
-use super::refusal::HandshakeError;
+use super::handshake_error::HandshakeError;
 
 /// Why there is no link to a peer. What was sent and not acknowledged may or may not have
 /// arrived.

@@ -39,7 +39,7 @@ use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 
 use crate::base::time::MonotonicMs;
-use crate::handoff::pace;
+use crate::handoff::rate_control;
 use crate::value::record::is_slow_to_merge;
 
 use super::frame::FrameIter;
@@ -655,7 +655,7 @@ impl ReplicationStream {
                 next.before += 1;
                 if next.before > peer_seq {
                     resend.extend_from_slice(frame);
-                    spent += pace::cost(1, frame.len());
+                    spent += rate_control::cost(1, frame.len());
                 }
                 if resend.len() >= limit || spent >= allowance {
                     break;
@@ -690,5 +690,4 @@ impl ReplicationStream {
 }
 
 #[cfg(test)]
-#[path = "stream_tests.rs"]
 mod tests;

@@ -8,7 +8,7 @@
 //!             a newer term or a leader; as leader, also when no majority responds
 //! ```
 //!
-//! [`machine::Raft`] is sans-I/O: it takes time, messages and proposals, and returns effects. Log
+//! [`state_machine::Raft`] is sans-I/O: it takes time, messages and proposals, and returns effects. Log
 //! entries are opaque to it; they currently carry the topology document.
 //!
 //! | module | purpose |
@@ -17,13 +17,14 @@
 //! | [`log`] | a snapshot and the entries after it |
 //! | [`message`] | messages and their wire format |
 //! | [`progress`] | the leader's replication state for each follower |
-//! | [`machine`] | the state machine; its leader half is in `leading` |
+//! | [`state_machine`] | the state machine; its leader half is in `leading` |
 
 pub mod config;
-mod leading;
+mod leader;
 pub mod log;
-pub mod machine;
 pub mod message;
 pub mod progress;
+pub mod state_machine;
+
 #[cfg(test)]
-mod sim_tests;
+pub(crate) mod tests;

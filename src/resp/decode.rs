@@ -17,8 +17,8 @@ use redis_protocol::resp3::types::RangeFrame as Frame3;
 use smallvec::SmallVec;
 
 use crate::base::limits::{INLINE_SIZE_MAX, VALUE_SIZE_MAX};
-use crate::resp::nested::RespValue;
 use crate::resp::reply::Protocol;
+use crate::resp::value::RespValue;
 
 /// Maximum nesting depth of collections.
 pub const DEPTH_MAX: usize = 64;
@@ -254,8 +254,8 @@ fn from_resp3(frame: &Bytes, range: Frame3) -> Result<RespValue, DecodeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::resp::nested::encode;
     use crate::resp::reply::Reply;
+    use crate::resp::value::encode;
     use proptest::prelude::*;
 
     const BOTH: [Protocol; 2] = [Protocol::Resp2, Protocol::Resp3];

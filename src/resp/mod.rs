@@ -4,6 +4,6 @@
 pub mod decode;
 pub mod double;
 pub mod inline;
-pub mod nested;
 pub mod reply;
 pub mod scanner;
+pub mod value;

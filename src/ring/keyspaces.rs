@@ -11,7 +11,7 @@
 //! ```
 //!
 //! This holds for keys that stay in their ring. Another N or layout needs a [prefix
-//! move](super::shift).
+//! move](super::prefix_move).
 //!
 //! Invariant: keyspaces are unique and sorted by prefix, so each precedes all that are nested in
 //! it.
@@ -21,8 +21,8 @@ use std::fmt;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 
 use super::contract::Contract;
-use super::shift::PrefixMove;
-use super::side::{KeyspaceRing, Ring, decode_ring};
+use super::keyspace_ring::{KeyspaceRing, Ring, decode_ring};
+use super::prefix_move::PrefixMove;
 
 /// Maximum number of keyspaces besides the default one. Every topology version carries them all to
 /// every node.
@@ -344,5 +344,4 @@ pub fn decode_contract(cursor: &mut Cursor<'_>) -> Result<Contract, WireError> {
 }
 
 #[cfg(test)]
-#[path = "keyspaces_tests.rs"]
 mod tests;

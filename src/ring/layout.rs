@@ -8,7 +8,7 @@
 //!
 //! With `together`, one transaction can change any keys, and the ring is on N nodes however many
 //! members there are. With up to N members the layout changes without moving data. A keyspace can
-//! have its own layout in any cluster ([`super::side`]).
+//! have its own layout in any cluster ([`super::keyspace_ring`]).
 
 use crate::base::wire::{Cursor, WireError, WireWrite};
 

@@ -9,15 +9,15 @@
 
 pub mod contract;
 pub mod database;
-mod flow;
-pub mod homes;
+mod fair_share;
+pub mod key_placement;
+pub mod keyspace_ring;
 pub mod keyspaces;
 pub mod layout;
 pub mod member;
+mod min_cost_flow;
 pub mod planner;
-mod share;
-pub mod shift;
-pub mod side;
+pub mod prefix_move;
 pub mod slot;
+mod token_ring;
 pub mod topology;
-mod walk;

@@ -18,10 +18,10 @@
 
 use crate::base::id::{NodeId, VnodeId};
 
-use super::flow::{ArcId, MinCostFlow, Vertex};
+use super::fair_share::{WeightedMember, ZoneSpread, floor_and_ceil, shares};
 use super::member::Member;
-use super::share::{WeightedMember, ZoneSpread, floor_and_ceil, shares};
-use super::walk::{TokenOwner, affinity, walk};
+use super::min_cost_flow::{ArcId, MinCostFlow, Vertex};
+use super::token_ring::{TokenOwner, affinity, walk};
 
 /// An ordered replica list for every vnode.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -58,7 +58,7 @@ pub const fn vnode_count_for(members: usize) -> u16 {
 }
 
 /// The total vnode capacity for a main ring of `count`: as many again for [keyspace
-/// rings](super::side), within the limit of the log format.
+/// rings](super::keyspace_ring), within the limit of the log format.
 pub const fn vnode_capacity(count: u16) -> u16 {
     if count < VNODES_MAX { 2 * count } else { count }
 }

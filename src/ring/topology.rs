@@ -29,14 +29,14 @@ use crate::base::limits::REPLICAS_MAX;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 
 use super::contract::Contract;
+use super::keyspace_ring::KeyspaceRing;
 use super::keyspaces::Keyspaces;
 use super::layout::{Layout, decode_layout, encode_layout};
 use super::member::{Endpoints, Member};
 use super::planner::{Assignment, plan};
-use super::shift::PrefixMove;
-use super::side::KeyspaceRing;
+use super::prefix_move::PrefixMove;
 use super::slot::{is_vnode_count, slots_of, vnode_of};
-use super::walk::affinity;
+use super::token_ring::affinity;
 
 /// Maximum cluster size: a handshake lists every member's incarnation, and gossip must still detect
 /// failures in time. A larger count in the input is rejected before anything is allocated.

@@ -5,19 +5,19 @@ use std::rc::Rc;
 use mlua::{Lua, LuaString, Table, Value};
 
 use super::args::{LuaArgs, lua_function, to_number};
-use super::calls::ScriptLogLevel;
-use super::caught;
-use super::native;
+use super::error::{ScriptReplyError, reply_error};
+use super::error_report;
+use super::host::ScriptLogLevel;
 use super::number::to_c_integer;
+use super::redis_call;
 use super::run::{RunContext, is_running, with_host};
 use super::source::ScriptSha;
-use super::thrown::{ScriptReplyError, reply_error};
 use crate::resp::reply::Protocol;
 
 /// An error table that a function returns instead of throwing.
 fn error_value(args: &LuaArgs<'_>, text: &str) -> mlua::Result<Value> {
     let text = format!("ERR {text}").into_bytes();
-    caught::error_table(args.lua, &ScriptReplyError { text, is_counted: false })
+    error_report::error_table(args.lua, &ScriptReplyError { text, is_counted: false })
 }
 
 /// Gives `text` an error code: its first word, or `ERR` if it is a single word.
@@ -36,9 +36,9 @@ fn error_reply(args: &LuaArgs<'_>) -> mlua::Result<Value> {
     match args.value(1) {
         Value::String(text) if args.len() == 1 => {
             let text = text.as_bytes();
-            let text = caught::until_nul(text.strip_prefix(b"-").unwrap_or(&text));
+            let text = error_report::until_nul(text.strip_prefix(b"-").unwrap_or(&text));
             let error = ScriptReplyError { text: with_error_code(text), is_counted: false };
-            caught::error_table(args.lua, &error)
+            error_report::error_table(args.lua, &error)
         }
         _ => error_value(args, "wrong number or type of arguments"),
     }
@@ -170,7 +170,7 @@ pub(in crate::script) fn redis_table(
     if kind == SandboxKind::Loading {
         return Ok(redis);
     }
-    let [call, pcall] = native::functions(lua)?;
+    let [call, pcall] = redis_call::functions(lua)?;
     redis.raw_set("call", call)?;
     redis.raw_set("pcall", pcall)?;
     let of = Rc::clone(run);

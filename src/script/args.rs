@@ -3,9 +3,9 @@
 
 use mlua::{Function, IntoLuaMulti, Lua, LuaString, MultiValue, Value};
 
+use super::error::argument_error;
 use super::number::to_c_integer;
 use super::run::UnlimitedMemoryGuard;
-use super::thrown::argument_error;
 
 /// The arguments of a call.
 #[derive(Debug)]

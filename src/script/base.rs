@@ -6,9 +6,9 @@ use std::rc::Rc;
 use mlua::{Function, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value};
 
 use super::args::{LuaArgs, lua_function, type_name};
-use super::caught;
+use super::error::{ScriptError, error_outside_prelude};
+use super::error_report;
 use super::run::RunContext;
-use super::thrown::{ScriptError, error_outside_prelude};
 
 /// Calls script functions from Rust, propagating whatever they throw unchanged.
 #[derive(Clone, Debug)]
@@ -46,13 +46,13 @@ impl CallbackInvoker {
 pub(in crate::script) fn natives(lua: &Lua, run: &Rc<RunContext>) -> mlua::Result<Table> {
     let natives = lua.create_table()?;
     let of = Rc::clone(run);
-    let plain = move |lua: &Lua, value| caught::to_lua_value(lua, &of, value);
+    let plain = move |lua: &Lua, value| error_report::to_lua_value(lua, &of, value);
     natives.raw_set("plain", lua.create_function(plain)?)?;
     let of = Rc::clone(run);
-    let by_pcall = move |lua: &Lua, value| caught::pcall_result(lua, &of, value);
+    let by_pcall = move |lua: &Lua, value| error_report::pcall_result(lua, &of, value);
     natives.raw_set("by_pcall", lua.create_function(by_pcall)?)?;
     let of = Rc::clone(run);
-    let note = move |lua: &Lua, value| caught::record_failure(lua, &of, value);
+    let note = move |lua: &Lua, value| error_report::record_failure(lua, &of, value);
     natives.raw_set("note", lua.create_function(note)?)?;
     let of = Rc::clone(run);
     natives
@@ -91,7 +91,7 @@ pub(in crate::script) fn compile(
 
 /// Lua's own message for an error, such as a chunk that failed to parse.
 pub(in crate::script) fn error_message(error: &mlua::Error) -> String {
-    caught::root_message(error)
+    error_report::root_message(error)
 }
 
 /// The results of `loadstring`: the function, or nil and an error message.
@@ -101,7 +101,7 @@ fn load_result(
     name: &[u8],
     globals: &Table,
 ) -> mlua::Result<MultiValue> {
-    let name = String::from_utf8_lossy(caught::until_nul(name)).into_owned();
+    let name = String::from_utf8_lossy(error_report::until_nul(name)).into_owned();
     match compile(args.lua, source, &name, globals) {
         Ok(function) => function.into_lua_multi(args.lua),
         Err(error) => (Value::Nil, error_message(&error)).into_lua_multi(args.lua),
@@ -136,7 +136,8 @@ fn load(
                 return (Value::Nil, text).into_lua_multi(args.lua);
             }
             Err(error) => {
-                let value = caught::to_lua_value(args.lua, run, Value::Error(Box::new(error)))?;
+                let value =
+                    error_report::to_lua_value(args.lua, run, Value::Error(Box::new(error)))?;
                 return (Value::Nil, value).into_lua_multi(args.lua);
             }
         }

@@ -7,14 +7,14 @@ use std::hash::BuildHasherDefault;
 use mlua::{BString, Function, Table, Value};
 
 use super::base::{compile, error_message};
-use super::calls::LuaHost;
-use super::caught::until_nul;
+use super::error::ScriptFailure;
+use super::error_report::until_nul;
 use super::flags::{RunConditions, ScriptFlags};
+use super::host::LuaHost;
 use super::library::{FunctionInfo, FunctionLibrary, load};
 use super::run::{AbortReason, NO_MEMORY, UnlimitedMemoryGuard, with_run};
 use super::source::{ScriptSha, ScriptSource};
 use super::state::LuaSandbox;
-use super::thrown::ScriptFailure;
 use super::to_reply::write;
 use crate::base::hash::IdentityHasher;
 use crate::resp::reply::Reply;
@@ -47,7 +47,7 @@ pub struct ScriptRequest<'a> {
 pub enum ScriptOutcome {
     /// One reply has been written; it may be an error.
     Replied,
-    /// [`super::calls::CallOutcome::Stop`] aborted it and nothing has been written. It can be rerun
+    /// [`super::host::CallOutcome::Stop`] aborted it and nothing has been written. It can be rerun
     /// from the start.
     Stopped,
 }

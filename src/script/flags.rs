@@ -1,6 +1,6 @@
 //! Flags of scripts and functions, and the check whether they may run under the current conditions.
 
-use super::calls::ScriptAccess;
+use super::host::ScriptAccess;
 use crate::resp::inline;
 
 /// The flags that a script declares in its shebang line, or a function when it is registered.

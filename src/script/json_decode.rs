@@ -9,11 +9,11 @@ use std::ptr;
 use mlua::ffi::{self, lua_State};
 use mlua::{Lua, Value};
 
+use super::error::{ScriptError, lua_error};
 use super::json::JsonSettings;
 use super::number::strtod;
 use super::run::{NO_MEMORY, RunContext};
 use super::stack::push_string;
-use super::thrown::{ScriptError, lua_error};
 
 /// Hard limit on nesting depth, whatever a script configures, because the Lua stack is finite.
 const DEPTH_MAX: usize = 3900;

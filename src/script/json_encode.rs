@@ -6,11 +6,11 @@ use std::ffi::c_int;
 use mlua::ffi::{self, lua_State};
 use mlua::{Lua, Value};
 
+use super::error::{ScriptError, lua_error};
 use super::json::{JsonSettings, NonFinitePolicy};
 use super::number::format_g;
 use super::run::{NO_MEMORY, RunContext};
 use super::stack::{pop, string};
-use super::thrown::{ScriptError, lua_error};
 
 /// Hard limit on nesting depth, whatever a script configures, because the native stack is finite.
 const DEPTH_MAX: i32 = 1000;

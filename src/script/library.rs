@@ -8,16 +8,14 @@ use mlua::{BString, Function, Lua, Table, Value};
 
 use super::args::LuaArgs;
 use super::base::{CallbackInvoker, compile, error_message};
-use super::calls::{
-    CallOutcome, Interrupt, LuaHost, ScriptAccess, ScriptCallError, ScriptLogLevel,
-};
-use super::caught::to_lua_value;
 use super::engine::ScriptEngine;
+use super::error::{ScriptError, reply_error};
+use super::error_report::to_lua_value;
 use super::flags::{ScriptFlags, split_shebang};
+use super::host::{CallOutcome, Interrupt, LuaHost, ScriptAccess, ScriptCallError, ScriptLogLevel};
 use super::run::with_run;
 use super::source::ScriptSha;
 use super::state::LuaSandbox;
-use super::thrown::{ScriptError, reply_error};
 use crate::resp::reply::Reply;
 
 /// A loaded function library.

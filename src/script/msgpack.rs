@@ -7,11 +7,11 @@ use mlua::ffi::{self, lua_State};
 use mlua::{Lua, LuaString, MultiValue, Table, Value};
 
 use super::args::{LuaArgs, lua_function};
+use super::error::{ScriptError, argument_error, lua_error};
 use super::number::to_c_integer;
 use super::run::{NO_MEMORY, RunContext};
 use super::stack::{pop, push_string, string};
 use super::structs::RESULTS_MAX;
-use super::thrown::{ScriptError, argument_error, lua_error};
 
 /// Tables nested deeper than this are encoded as nil.
 const PACK_DEPTH_MAX: usize = 16;

@@ -8,8 +8,8 @@
 use mlua::{Lua, Value};
 use smallvec::SmallVec;
 
+use super::error::lua_error;
 use super::run::RunContext;
-use super::thrown::lua_error;
 
 /// Maximum number of captures in a pattern.
 const CAPTURES_MAX: usize = 32;
@@ -55,7 +55,7 @@ impl<'a> PatternMatcher<'a> {
         text: &'a [u8],
         pattern: &'a [u8],
     ) -> PatternMatcher<'a> {
-        let pattern = super::caught::until_nul(pattern);
+        let pattern = super::error_report::until_nul(pattern);
         PatternMatcher { lua, run, text, pattern, captures: SmallVec::new(), depth: 0 }
     }
 
@@ -136,7 +136,11 @@ impl<'a> PatternMatcher<'a> {
                         }
                         b'*' => return self.match_greedy(s, p, end),
                         b'+' => {
-                            return if is_one { self.match_greedy(s + 1, p, end) } else { Ok(None) };
+                            return if is_one {
+                                self.match_greedy(s + 1, p, end)
+                            } else {
+                                Ok(None)
+                            };
                         }
                         b'-' => return self.match_lazy(s, p, end),
                         _ if is_one => (s, p) = (s + 1, end),

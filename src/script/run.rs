@@ -10,8 +10,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use mlua::Lua;
 use scoped_tls_hkt::scoped_thread_local;
 
-use super::calls::{Interrupt, LuaHost, ScriptAccess};
-use super::thrown::{ScriptError, ScriptFailure};
+use super::error::{ScriptError, ScriptFailure};
+use super::host::{Interrupt, LuaHost, ScriptAccess};
 use crate::resp::reply::{Protocol, Reply};
 
 scoped_thread_local!(static mut CALLS: for<'a> &'a mut (dyn LuaHost + 'a));

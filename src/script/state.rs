@@ -20,11 +20,11 @@ use smallvec::SmallVec;
 use super::api::{SandboxKind, redis_table};
 use super::args::{LuaArgs, lua_function};
 use super::base::{compile, install, natives};
-use super::caught::until_nul;
+use super::error::{PRELUDE, lua_error};
+use super::error_report::until_nul;
 use super::library::{FunctionRegistry, register_function};
 use super::run::RunContext;
-use super::thrown::{PRELUDE, lua_error};
-use super::{bits, chance, json, msgpack, strings, structs};
+use super::{bits, json, math_random, msgpack, strings, structs};
 
 /// Number of Lua instructions between two interrupt polls: some tens of microseconds.
 const INSTRUCTIONS_PER_POLL: u32 = 20_000;
@@ -150,7 +150,7 @@ impl LuaSandbox {
         let run = Rc::new(RunContext::new(memory_max));
         let globals = lua.globals();
         strings::install(&lua, &run, &globals.raw_get("string")?)?;
-        chance::install(&lua, &run, &globals.raw_get("math")?)?;
+        math_random::install(&lua, &run, &globals.raw_get("math")?)?;
         let prelude = compile(&lua, include_bytes!("prelude.lua"), PRELUDE, &globals)?;
         let prelude_exports: Table = prelude.call(natives(&lua, &run)?)?;
         let (registry, version) = (FunctionRegistry::default(), version.to_owned());

@@ -7,10 +7,10 @@ use mlua::{Function, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value};
 
 use super::args::{LuaArgs, lua_function, type_name};
 use super::base::CallbackInvoker;
-use super::caught::until_nul;
+use super::error::lua_error;
+use super::error_report::until_nul;
 use super::pattern::PatternMatcher;
 use super::run::RunContext;
-use super::thrown::lua_error;
 
 /// Bytes with a special meaning in a pattern.
 const SPECIALS: &[u8] = b"^$*+?.([%-";

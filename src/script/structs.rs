@@ -5,10 +5,10 @@ use std::rc::Rc;
 use mlua::{Lua, LuaString, MultiValue, Table, Value};
 
 use super::args::{LuaArgs, lua_function, to_number};
-use super::caught::until_nul;
+use super::error::lua_error;
+use super::error_report::until_nul;
 use super::number::to_c_integer;
 use super::run::RunContext;
-use super::thrown::lua_error;
 
 /// Longest integer, in bytes.
 const INTEGER_SIZE_MAX: usize = 32;

@@ -7,7 +7,7 @@ use std::ffi::c_int;
 use mlua::ffi::{self, lua_State};
 use mlua::{Lua, Value};
 
-use super::caught::until_nul;
+use super::error_report::until_nul;
 use super::number::to_c_integer;
 use super::stack::{pop, push_string, string};
 use crate::resp::reply::{Protocol, Reply};

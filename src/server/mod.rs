@@ -5,44 +5,15 @@
 //!                                        └──────► handlers (CLIENT, CLUSTER, INFO, KV.* …)
 //! ```
 
-pub mod clients;
-pub mod files;
+mod client_pause;
+pub mod client_registry;
+pub mod fd_limit;
+pub mod handlers;
 pub mod linger;
-pub mod output;
-
-mod accepting;
-mod caching;
-mod chart;
-mod client;
-mod cluster;
-mod connection;
-mod convoy;
-mod direct;
-mod dispatch;
-mod drawn;
-mod functions;
-mod greeting;
-mod hearing;
-mod info;
-mod kv;
-mod latency;
-mod measure;
-mod memory;
-mod monitor;
-mod order;
-mod pauses;
-mod process;
-mod rates;
-mod requests;
-mod saving;
-mod scripting;
+mod listener;
+pub mod output_limit;
 mod session;
-mod settings;
-mod slowlog;
-mod status;
-mod subscribers;
-mod transaction;
-mod window;
+pub mod stats;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -54,12 +25,12 @@ use tracing::warn;
 use crate::config::settings::Settings;
 use crate::node::Node;
 
-use clients::ClientRegistry;
-use drawn::SlotMapCache;
-use latency::LatencyMonitor;
-use pauses::ClientPause;
-use rates::ThroughputSampler;
-use slowlog::Slowlog;
+use client_pause::ClientPause;
+use client_registry::ClientRegistry;
+use handlers::latency::LatencyMonitor;
+use handlers::slot_map_cache::SlotMapCache;
+use handlers::slowlog::Slowlog;
+use stats::rates::ThroughputSampler;
 
 /// Passes the runtime settings to the node.
 fn apply_settings(node: &Node, settings: &Settings) {
@@ -98,7 +69,7 @@ pub struct Server {
 impl Server {
     /// Creates the server for `node`.
     pub fn new(node: Arc<Node>, mut settings: Settings) -> Arc<Server> {
-        let (configured, possible) = (settings.maxclients, files::clients_max(0));
+        let (configured, possible) = (settings.maxclients, fd_limit::clients_max(0));
         if configured > possible {
             warn!(
                 "maxclients is {possible} instead of {configured}: the system lets this process open no \

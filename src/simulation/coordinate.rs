@@ -12,21 +12,21 @@ use bytes::BytesMut;
 use crate::base::id::{NodeId, VnodeId};
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::coordinator::admission::{Admission, ForwardReason, RequestTraits, RouteDecision};
-use crate::coordinator::contract::{EffectiveQuorum, QuorumOverride};
-use crate::coordinator::routes::WriteRecipient;
-use crate::coordinator::stand_in::{self, Fallback};
+use crate::coordinator::quorum::{EffectiveQuorum, QuorumOverride};
+use crate::coordinator::routing_table::WriteRecipient;
+use crate::coordinator::sloppy_quorum::{self, Fallback};
 use crate::coordinator::tally::{AckTally, TallyOutcome};
-use crate::value::change::{Amount, Expire, Mutation};
+use crate::value::mutation::{Amount, Expire, Mutation};
 use crate::value::record::{self, Record};
 use crate::value::view::KeyReader;
 
 use super::disk::WalRecord;
-use super::facts::{Facts, OracleWrite, WriteSet, iter_writes};
 use super::frame::{ClientReply, Frame, KeyRecord, RequestOutcome};
-use super::ledger::{ClientOp, ClientRequest, format_dot};
+use super::history::{ClientOp, ClientRequest, format_dot};
 use super::mutants::Mutant;
 use super::node::{ForwardedRequest, PendingWrite, ReplyTo, Waiter};
-use super::world::{Simulation, Timer, node_name};
+use super::oracle::{Facts, OracleWrite, WriteSet, iter_writes};
+use super::run::{Simulation, Timer, node_name};
 
 /// How long a request may wait for peers.
 pub(super) const TIMEOUT_MS: u64 = 200;
@@ -164,8 +164,10 @@ impl Simulation {
             return self.send_reply(at, request, reply_to, RequestOutcome::NotRun);
         };
         let hold = plan.effective.read_copies;
-        let plan =
-            stand_in::QuorumPlan { effective: self.mutate_quorum(plan.effective, writes), ..plan };
+        let plan = sloppy_quorum::QuorumPlan {
+            effective: self.mutate_quorum(plan.effective, writes),
+            ..plan
+        };
         if plan.needs_quorum_round(writes) {
             return self.begin_operation(at, request, &plan, hold, reply_to);
         }

@@ -13,10 +13,10 @@ use std::rc::Rc;
 
 use crate::base::id::{Boot, NodeId, VnodeId};
 use crate::base::time::Hlc;
-use crate::membership::lives::{Incarnation, IncarnationTable, StartHistory};
+use crate::membership::incarnation::{Incarnation, IncarnationTable, StartHistory};
 use crate::storage::compaction::snapshot::BOOT_GAP;
 
-use super::facts::{Facts, WriteSet};
+use super::oracle::{Facts, WriteSet};
 
 /// One WAL record, and the facts that it conveys.
 #[derive(Clone, Debug)]

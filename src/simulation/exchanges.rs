@@ -1,18 +1,18 @@
-//! Simulated anti-entropy, mirroring `node/mend/exchange.rs`: pending exchanges with each peer run
+//! Simulated anti-entropy, mirroring `node/repair/exchange.rs`: pending exchanges with each peer run
 //! one vnode at a time.
 
 use std::collections::VecDeque;
 
-use crate::anti_entropy::debts::{CompletedExchange, SyncSeq};
 use crate::anti_entropy::exchange::{
     Effect, Exchange, ExchangeOutcome, ResponderInput, respond_to_keys, respond_to_root,
     responder_input,
 };
-use crate::anti_entropy::keys::{KeyList, KeySpan};
+use crate::anti_entropy::exchange_lock::{ExchangeLockTimeouts, ExchangeOrigin};
+use crate::anti_entropy::key_list::{KeyList, KeySpan};
+use crate::anti_entropy::merkle::{BUCKETS, BucketSet, MerkleTree};
 use crate::anti_entropy::message::{ExchangeBody, ExchangeScope, Message};
+use crate::anti_entropy::pending_sync::{CompletedExchange, SyncSeq};
 use crate::anti_entropy::schedule::{ExchangeTrigger, is_initiator};
-use crate::anti_entropy::tree::{BUCKETS, BucketSet, MerkleTree};
-use crate::anti_entropy::turns::{ExchangeLockTimeouts, ExchangeOrigin};
 use crate::base::hash::Digest;
 use crate::base::id::VnodeId;
 use crate::base::time::{Hlc, MonotonicMs};
@@ -22,7 +22,7 @@ use super::coordinate::id_of;
 use super::frame::{Frame, KeyRecord};
 use super::mutants::Mutant;
 use super::plan::{KEYS, VNODES};
-use super::world::{Simulation, Timer, node_name};
+use super::run::{Simulation, Timer, node_name};
 
 /// An exchange that has not finished after this long is aborted and restarted.
 const STALL_MS: u64 = 400;

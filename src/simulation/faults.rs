@@ -4,14 +4,14 @@
 //! that W replicas acknowledged survives the loss of W−1 of its disks, and must then reach every
 //! replica again before the next one is lost.
 
-use super::absence::ABSENCE_TIMEOUT_MS;
+use super::absent_peers::ABSENCE_TIMEOUT_MS;
 use super::coordinate::id_of;
 use super::disk::DiskLoss;
-use super::facts::{Facts, WriteSet, iter_writes};
+use super::driver::LINK_TIMEOUT_MS;
 use super::node::SimNode;
+use super::oracle::{Facts, WriteSet, iter_writes};
 use super::plan::{COUNTER, FaultProfile, Focus, KEYS};
-use super::shell::LINK_TIMEOUT_MS;
-use super::world::{Event, Simulation, Timer, WARMUP_MS, node_name};
+use super::run::{Event, Simulation, Timer, WARMUP_MS, node_name};
 
 /// How long after a power cut all live nodes must have synced with each other.
 const SERVED_MS: u64 = 2_000;

@@ -2,18 +2,18 @@
 
 use std::rc::Rc;
 
-use crate::anti_entropy::floors::WatermarkMessage;
+use crate::anti_entropy::gc_watermark::WatermarkMessage;
 use crate::anti_entropy::message;
 use crate::base::hash::Digest;
 use crate::base::id::VnodeId;
 use crate::base::time::Hlc;
+use crate::causality::summary::EntrySummary;
 use crate::coordinator::admission::ForwardReason;
 use crate::coordinator::handover::DeathVote;
-use crate::membership::lives::{Incarnation, IncarnationTable};
-use crate::peer::incoming::PendingSeqs;
-use crate::version::known::EntrySummary;
+use crate::membership::incarnation::{Incarnation, IncarnationTable};
+use crate::peer::stream_receiver::PendingSeqs;
 
-use super::facts::Facts;
+use super::oracle::Facts;
 
 /// A record of one key, and the facts that it conveys.
 #[derive(Clone, Debug)]

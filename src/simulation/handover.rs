@@ -1,22 +1,22 @@
 //! Simulated coordinator handover and failover.
 //!
-//! It mirrors the real driver (`node/cluster/handover.rs`, `node/request/standby.rs`). A simulated
+//! It mirrors the real driver (`node/cluster/handover.rs`, `node/request/handover_queue.rs`). A simulated
 //! node's actions take no time, so a node that is asked to step down does so at once.
 
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::MonotonicMs;
 use crate::coordinator::admission::ForwardReason;
 use crate::coordinator::handover::DeathVote;
-use crate::coordinator::route::Reachability;
-use crate::membership::steering::PeerStatus;
+use crate::coordinator::reachability::Reachability;
+use crate::membership::peer_state::PeerStatus;
 
 use super::coordinate::{id_of, index_of};
-use super::facts::iter_writes;
 use super::frame::Frame;
 use super::mutants::Mutant;
 use super::node::{Follower, ReplyTo};
+use super::oracle::iter_writes;
 use super::plan::KEYS;
-use super::world::{Simulation, node_name};
+use super::run::{Simulation, node_name};
 
 /// A forwarded request that waits until its node coordinates.
 #[derive(Clone, Copy, Debug)]

@@ -12,35 +12,35 @@
 //! ```
 //!
 //! Next to every replica runs an oracle that only accumulates facts and never merges anything
-//! ([`facts`]); the replica's data must match its oracle. The invariants are in [`check`]. The
+//! ([`oracle`]); the replica's data must match its oracle. The invariants are in [`invariants`]. The
 //! rules that are disabled to show that the checks detect it are in [`mutants`].
 //!
 //! `SEED=17 cargo test
 //! simulation::tests::seeds` replays one seed and prints its trace; `scripts/sim.sh FROM TO` runs
 //! many.
 
-mod absence;
-mod chance;
-mod check;
+mod absent_peers;
 mod coordinate;
 mod disk;
+mod driver;
 mod exchanges;
-mod facts;
 mod faults;
-mod floors;
 mod frame;
-mod handing;
+mod gc_watermark;
+mod handoff;
 mod handover;
-mod ledger;
+mod history;
+mod invariants;
 mod mutants;
 mod net;
 mod node;
 mod operations;
+mod oracle;
 mod plan;
-mod shell;
+mod rng;
+mod run;
 mod streams;
 mod workload;
-mod world;
 
 #[cfg(test)]
 mod tests;

@@ -2,34 +2,34 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::anti_entropy::debts::{PendingSync, SyncSeq};
-use crate::anti_entropy::floors::GcWatermarks;
+use crate::anti_entropy::exchange_lock::ExchangeLocks;
+use crate::anti_entropy::gc_watermark::GcWatermarks;
+use crate::anti_entropy::pending_sync::{PendingSync, SyncSeq};
 use crate::anti_entropy::recovery::{Recovery, RecoveryQuorums};
-use crate::anti_entropy::turns::ExchangeLocks;
 use crate::base::hash::HashSeed;
 use crate::base::id::{Actor, MemberIndex, NodeId, VnodeId};
 use crate::base::time::UnixMs;
 use crate::coordinator::handover::{CoordinatorHandover, Failover};
+use crate::coordinator::hedge_delay::HedgeDelay;
 use crate::coordinator::operation::{self, ReplicaRequest};
-use crate::coordinator::patience::HedgeDelay;
-use crate::coordinator::route::Reachability;
-use crate::coordinator::routes::RoutingTable;
+use crate::coordinator::reachability::Reachability;
+use crate::coordinator::routing_table::RoutingTable;
 use crate::coordinator::tally::AckTally;
-use crate::handoff::machine::{self, HintInfo, HintedHandoff};
-use crate::membership::lives::{Incarnation, IncarnationTable};
-use crate::membership::steering::PeerStateMachine;
-use crate::peer::incoming::{BackgroundMerge, StreamReceiver};
+use crate::handoff::state_machine::{self, HintInfo, HintedHandoff};
+use crate::membership::incarnation::{Incarnation, IncarnationTable};
+use crate::membership::peer_state::PeerStateMachine;
 use crate::peer::stream::{BacklogLimits, ReplicationStream};
+use crate::peer::stream_receiver::{BackgroundMerge, StreamReceiver};
 use crate::storage::store::Store;
 
 use super::coordinate::{TIMEOUT_MS, id_of};
 use super::disk::{Disk, StateFile};
 use super::exchanges::{ActiveExchange, LOCK_TIMEOUTS};
-use super::facts::{Facts, WriteSet};
-use super::floors::CANDIDATE_INTERVAL_MS;
 use super::frame::{ClientReply, Frame, KeyRecord};
-use super::handing::SentHint;
+use super::gc_watermark::CANDIDATE_INTERVAL_MS;
+use super::handoff::SentHint;
 use super::handover::QueuedRequest;
+use super::oracle::{Facts, WriteSet};
 use super::plan::{KEYS, SimPlacement, Tuning, VNODES};
 
 /// The wall clock at the start of a run.
@@ -152,8 +152,12 @@ pub(super) struct SimPeer {
 }
 
 /// The simulated WAL is synced more often than the real one, so its contents are durable sooner.
-fn handoff_options() -> machine::Options {
-    machine::Options { delete_after_ms: 150, retry_after_ms: 300, ..machine::Options::default() }
+fn handoff_options() -> state_machine::Options {
+    state_machine::Options {
+        delete_after_ms: 150,
+        retry_after_ms: 300,
+        ..state_machine::Options::default()
+    }
 }
 
 impl SimPeer {

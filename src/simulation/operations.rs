@@ -1,22 +1,22 @@
-//! Simulated quorum operations: the driver work of `node/request/quorum.rs` and
-//! `node/request/asked.rs`.
+//! Simulated quorum operations: the driver work of `node/request/quorum/mod.rs` and
+//! `node/request/quorum/rpc.rs`.
 
 use std::collections::VecDeque;
 
 use crate::base::hash::Digest;
 use crate::base::id::MemberIndex;
-use crate::coordinator::doubt;
-use crate::coordinator::gather::QuorumFailure;
+use crate::causality::summary::{EntrySummary, ObservedEntry, ReplicaRelation};
+use crate::coordinator::context_check;
 use crate::coordinator::operation::{self, Effect, KeySnapshots, ReplicaRequest, ReplicaResponse};
-use crate::coordinator::stand_in::QuorumPlan;
+use crate::coordinator::quorum_round::QuorumFailure;
+use crate::coordinator::sloppy_quorum::QuorumPlan;
 use crate::value::record;
-use crate::version::known::{EntrySummary, ObservedEntry, ReplicaRelation};
 
 use super::coordinate::{TIMEOUT_MS, id_of, index_of};
 use super::frame::{CheckResponse, Frame, RequestOutcome};
 use super::mutants::Mutant;
 use super::node::{ActiveOperation, PendingRpc, ReplyTo, SEED, Waiter};
-use super::world::{Simulation, Timer, node_name};
+use super::run::{Simulation, Timer, node_name};
 
 impl Simulation {
     pub(super) fn begin_operation(
@@ -151,13 +151,15 @@ impl Simulation {
         digest: Digest,
         all: bool,
     ) {
-        let verdict = match doubt::answer_check(self.snapshot(at, key), digest, all) {
+        let verdict = match context_check::answer_check(self.snapshot(at, key), digest, all) {
             _ if !self.nodes[at].reachability(at).is_quorum_eligible() => {
                 CheckResponse::NotEligible
             }
-            doubt::CheckReply::Same => CheckResponse::Same,
-            doubt::CheckReply::Summary(known) => CheckResponse::Summary(known),
-            doubt::CheckReply::FullEntry => CheckResponse::Differs(self.full_record(at, key)),
+            context_check::CheckReply::Same => CheckResponse::Same,
+            context_check::CheckReply::Summary(known) => CheckResponse::Summary(known),
+            context_check::CheckReply::FullEntry => {
+                CheckResponse::Differs(self.full_record(at, key))
+            }
         };
         self.send(at, peer, Frame::CheckReply { id, verdict });
     }

@@ -4,14 +4,14 @@
 use std::sync::OnceLock;
 
 use crate::base::id::{NodeId, VnodeId};
-use crate::coordinator::contract::Quorum;
+use crate::coordinator::quorum::Quorum;
 use crate::ring::contract::Contract;
 use crate::ring::member::Member;
 use crate::ring::slot::slot_of;
 use crate::ring::topology::Topology;
 
-use super::chance::SimRng;
 use super::mutants::Mutant;
+use super::rng::SimRng;
 
 /// The number of vnodes in every run.
 pub(super) const VNODES: u16 = 4;

@@ -1,4 +1,4 @@
-//! Simulated replication streams and peer states, mirroring `node/links/streams.rs` and
+//! Simulated replication streams and peer states, mirroring `node/replication/streams.rs` and
 //! `node/cluster/members.rs`.
 //!
 //! Everything that a node sends to a peer goes through the real stream, in frames that carry only
@@ -7,12 +7,12 @@
 
 use bytes::BytesMut;
 
-use crate::anti_entropy::debts::CompletedExchange;
+use crate::anti_entropy::pending_sync::CompletedExchange;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::MonotonicMs;
 use crate::coordinator::handover::DeathVote;
-use crate::coordinator::route::Reachability;
-use crate::membership::steering::{PeerStateMachine, PeerStatus};
+use crate::coordinator::reachability::Reachability;
+use crate::membership::peer_state::{PeerStateMachine, PeerStatus};
 use crate::peer::frame::MessageBatch;
 use crate::peer::message::Message;
 use crate::peer::stream::SendBuffers;
@@ -20,7 +20,7 @@ use crate::peer::stream::SendBuffers;
 use super::coordinate::id_of;
 use super::frame::{Frame, Handshake};
 use super::mutants::Mutant;
-use super::world::{Event, Simulation, Timer, node_name};
+use super::run::{Event, Simulation, Timer, node_name};
 
 /// Bytes resent at a time.
 const ALLOWANCE: usize = 120;

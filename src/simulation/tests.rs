@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use crate::base::seed_tests::{env_number, is_replay, run_seeds};
+use crate::base::tests::seeds::{env_number, is_replay, run_seeds};
 
-use super::ledger::EventCounts;
+use super::history::EventCounts;
 use super::mutants::Mutant;
 use super::plan::Focus;
-use super::world::{RunReport, Simulation};
+use super::run::{RunReport, Simulation};
 
 /// The number of seeds in an ordinary test run.
 const SEEDS: u64 = 400;

@@ -1,9 +1,9 @@
 //! Simulated clients. Each sends one request to a node, waits for the reply, thinks, and repeats.
 
 use super::frame::RequestOutcome;
-use super::ledger::{ClientOp, ClientRequest};
+use super::history::{ClientOp, ClientRequest};
 use super::plan::{COUNTER, FaultProfile, Focus, KEY_USAGES, KEYS, KeyUsage};
-use super::world::{Event, Simulation, WARMUP_MS, node_name};
+use super::run::{Event, Simulation, WARMUP_MS, node_name};
 
 /// A client.
 #[derive(Clone, Copy, Debug)]

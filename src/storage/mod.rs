@@ -2,9 +2,9 @@
 //! from.
 
 pub mod compaction;
-pub mod life;
 pub mod load;
 pub mod log;
+pub mod node_state;
 pub mod store;
 
 #[cfg(test)]

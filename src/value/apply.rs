@@ -20,14 +20,14 @@ use smallvec::SmallVec;
 
 use crate::base::limits::{COLLECTION_SIZE_MAX, SIBLINGS_MAX, VALUE_SIZE_MAX};
 use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::version::context::CausalContext;
+use crate::causality::context::CausalContext;
 
-use super::body::cell::register_of;
-use super::body::leaf::CellUpdate;
-use super::change::{Amount, ContextWrite, Expire, Mutation, PrebuiltCollection};
-use super::ended::ExpiredData;
+use super::collection::cell::register_of;
+use super::collection::leaf::CellUpdate;
 use super::entry::{Entry, KeyMeta};
+use super::expiry::ExpiredData;
 use super::fragment::Fragment;
+use super::mutation::{Amount, ContextWrite, Expire, Mutation, PrebuiltCollection};
 use super::register::{CounterBase, PackedBuf, Register, Sibling};
 use super::view::ValueKind;
 
@@ -49,8 +49,8 @@ impl Delta {
     pub(crate) fn decoded(self) -> Delta {
         match self {
             Delta::Compact(bytes) => {
-                let short =
-                    super::short::CompactDelta::decode(&bytes).expect("a valid compact delta");
+                let short = super::compact_delta::CompactDelta::decode(&bytes)
+                    .expect("a valid compact delta");
                 Delta::Fragment(short.into_fragment())
             }
             delta => delta,

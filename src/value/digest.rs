@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::time::Dot;
 use crate::base::wire::WireWrite;
-use crate::version::context::CountedDot;
+use crate::causality::context::CountedDot;
 
 use super::element::tag;
 use super::view::ValueKind;

@@ -15,15 +15,15 @@ use crate::base::limits::COLLECTION_SIZE_MAX;
 use crate::base::time::{Dot, Hlc, UnixMs};
 
 use super::apply::{ApplyError, AuthorRole, Delta};
-use super::body::Collection;
-use super::body::cell::{for_each_cell_dot, register_of};
-use super::body::leaf::{Cell, CellUpdate};
-use super::change::{Amount, Edit, EditBatch, NewCollection, PrebuiltCollection};
+use super::collection::Collection;
+use super::collection::cell::{for_each_cell_dot, register_of};
+use super::collection::leaf::{Cell, CellUpdate};
+use super::compressed::pack;
 use super::element::{NameTooLong, name_between};
-use super::ended::ExpiredData;
 use super::entry::{Entry, KeyMeta};
+use super::expiry::ExpiredData;
 use super::fragment::Fragment;
-use super::packed::pack;
+use super::mutation::{Amount, Edit, EditBatch, NewCollection, PrebuiltCollection};
 use super::register::Sibling;
 use super::view::ValueKind;
 
@@ -480,7 +480,7 @@ mod tests {
 
     use super::*;
     use crate::base::id::Actor;
-    use crate::value::change::Mutation;
+    use crate::value::mutation::Mutation;
     use crate::value::record::{Record, decode, encode_delta};
     use crate::value::view::KeyView;
 

@@ -32,16 +32,16 @@ use smallvec::SmallVec;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::version::context::CausalContext;
+use crate::causality::context::CausalContext;
 
-use super::body::Collection;
-use super::body::cell::{for_each_cell_dot, register_of};
-use super::body::leaf::{Cell, CellUpdate};
+use super::collection::Collection;
+use super::collection::cell::{for_each_cell_dot, register_of};
+use super::collection::leaf::{Cell, CellUpdate};
+use super::collection_view::CollectionView;
 use super::digest::TermHasher;
 use super::element::tag;
-use super::fields::CollectionView;
 use super::fragment::Fragment;
-use super::plain::PlainString;
+use super::plain_string::PlainString;
 use super::register::{
     CounterBase, HasDot, Increment, PackedBuf, Register, Sibling, decode_dot, encode_dot,
     merge_dots,

@@ -32,7 +32,7 @@
 use crate::base::hash::HashSeed;
 use crate::base::time::{Dot, Hlc};
 use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::version::context::{CausalContext, CountedDot, decode_cloud, decode_n, encode_cloud};
+use crate::causality::context::{CausalContext, CountedDot, decode_cloud, decode_n, encode_cloud};
 
 use super::element::{kind_of, tag};
 use super::entry::Entry;

@@ -2,34 +2,28 @@
 //! join-semilattice). Sans-I/O.
 
 pub mod apply;
-mod body;
-pub mod change;
+mod collection;
+pub mod collection_view;
+mod compact_delta;
+pub mod compressed;
+pub mod context_token;
 pub mod digest;
 mod edit;
 pub mod element;
-pub mod ended;
+pub mod element_op;
+pub mod element_op_batch;
 pub mod entry;
-pub mod fields;
-pub mod floor;
+pub mod expiry;
 pub mod fragment;
+pub mod gc;
+pub mod mutation;
 pub mod number;
-pub mod packed;
-pub mod part;
-pub mod plain;
+pub mod plain_string;
+pub mod range_delta;
 pub mod record;
 pub mod register;
-mod short;
-mod single;
-pub mod step;
-pub mod steps;
-pub mod token;
+mod single_edit;
 pub mod view;
 
 #[cfg(test)]
-mod entry_tests;
-#[cfg(test)]
-mod merge_rules_tests;
-#[cfg(test)]
-mod siblings_tests;
-#[cfg(test)]
-mod simulation;
+pub(crate) mod tests;

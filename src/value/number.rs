@@ -13,7 +13,7 @@
 //! One difference from Redis: values beyond a double's range (1.8e308) are rejected, while a long
 //! double reaches 1.2e4932.
 
-use super::change::Amount;
+use super::mutation::Amount;
 
 /// Decimal places that Redis prints of a float, before it trims zeros.
 const DECIMAL_PLACES: u32 = 17;

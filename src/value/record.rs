@@ -26,16 +26,16 @@ use crate::base::hash::{Digest, HashSeed};
 use crate::base::limits::KEY_SIZE_MAX;
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::version::context::decode_n;
-use crate::version::known::EntrySummary;
+use crate::causality::context::decode_n;
+use crate::causality::summary::EntrySummary;
 
 use super::apply::Delta;
+use super::compact_delta::{CompactDelta, CompactDeltaRef};
 use super::entry::Entry;
 use super::fragment::Fragment;
-use super::part::RangeDelta;
-use super::plain::PlainString;
+use super::plain_string::PlainString;
+use super::range_delta::RangeDelta;
 use super::register::{decode_dot, decode_packed, encode_dot};
-use super::short::{CompactDelta, CompactDeltaRef};
 
 const PLAIN: u8 = 1;
 const FULL_STATE: u8 = 2;
@@ -345,7 +345,7 @@ fn read_plain(mut cursor: Cursor<'_>, tag: u8) -> Result<PlainString<'_>, WireEr
 mod tests {
     use super::*;
     use crate::base::id::Actor;
-    use crate::value::packed::PackedBytes;
+    use crate::value::compressed::PackedBytes;
     use proptest::prelude::*;
 
     proptest! {

@@ -38,14 +38,14 @@ use crate::base::id::Actor;
 use crate::base::limits::VALUE_SIZE_MAX;
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::base::wire::{Cursor, WireError, WireWrite};
-use crate::version::context::CausalContext;
+use crate::causality::context::CausalContext;
 
-use super::change::Amount;
+use super::compressed::{PackedBytes, pack};
+use super::mutation::Amount;
 use super::number::{
     FLOAT_TEXT_SIZE_MAX, add_amounts, clamp_finite, format_amount, is_canonical, is_finite,
     parse_float, parse_strict_integer,
 };
-use super::packed::{PackedBytes, pack};
 use super::view::ViewValue;
 
 /// Flag in the form byte: the value expires.

@@ -8,10 +8,10 @@ use smallvec::SmallVec;
 use crate::base::hash::HashSeed;
 use crate::base::time::UnixMs;
 
+use super::collection_view::CollectionView;
+use super::compressed::PackedBytes;
+use super::context_token::TokenSigner;
 use super::entry::Entry;
-use super::fields::CollectionView;
-use super::packed::PackedBytes;
-use super::token::TokenSigner;
 
 /// A Redis value type.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

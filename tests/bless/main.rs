@@ -29,7 +29,9 @@ fn main() -> ExitCode {
     let part = args[2..].iter().find(|arg| *arg != "--write").map_or("", String::as_str);
     let (mut count, mut differences) = (0, 0);
     // The script transcripts are those that tests/lua replays against the script module.
-    for transcript in transcript::all().into_iter().chain(transcript::under("tests/scripts")) {
+    for transcript in
+        transcript::all().into_iter().chain(transcript::under("tests/lua/transcripts"))
+    {
         if !transcript.path.to_string_lossy().contains(part) {
             continue;
         }

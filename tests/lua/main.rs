@@ -1,6 +1,6 @@
 //! Compares the Lua module with Redis.
 //!
-//! `scripts/bless.sh --write` records the transcripts in `tests/scripts` from a real redis-server.
+//! `scripts/bless.sh --write` records the transcripts in `tests/lua/transcripts` from a real redis-server.
 //! Here they are replayed against a small server made of the `script` module and a store with a few
 //! commands.
 
@@ -19,7 +19,7 @@ use transcript::NodeChoice;
 fn scripts_reply_as_in_redis() {
     let address = server::start();
     let mut differences = Vec::new();
-    for transcript in transcript::under("tests/scripts") {
+    for transcript in transcript::under("tests/lua/transcripts") {
         server::flush_all(address);
         differences.extend(transcript.replay(&[address], NodeChoice::Fixed(0)).err());
     }

@@ -6,15 +6,15 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use kvorum::command::row::does::SessionCommand;
-use kvorum::command::row::spec::ExecKind;
+use kvorum::command::spec::ExecKind;
+use kvorum::command::spec::handler::SessionCommand;
 use kvorum::command::table::resolve;
-use kvorum::node::request::library;
+use kvorum::node::request::txn::function_library;
 use kvorum::resp::reply::{Protocol, Reply};
 use kvorum::resp::scanner::{RequestLimits, RequestScanner};
-use kvorum::script::calls::{CallOutcome, LuaHost, ScriptAccess};
 use kvorum::script::engine::{Options, STACK_SIZE, ScriptEngine, ScriptOutcome, ScriptRequest};
 use kvorum::script::flags::RunConditions;
+use kvorum::script::host::{CallOutcome, LuaHost, ScriptAccess};
 use kvorum::script::libraries::FunctionLibraries;
 use kvorum::script::source::{ScriptSha, ScriptSource};
 
@@ -169,7 +169,7 @@ impl Session {
             Ok(ExecKind::Session(SessionCommand::Function(what))) => what,
             other => panic!("{other:?}"),
         };
-        library::run(what, libraries, engine, args, &mut || false, reply);
+        function_library::run(what, libraries, engine, args, &mut || false, reply);
     }
 }
 

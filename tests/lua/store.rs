@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use kvorum::resp::reply::Reply;
-use kvorum::script::calls::{CallOutcome, LuaHost, ScriptAccess, ScriptCallError, ScriptLogLevel};
+use kvorum::script::host::{CallOutcome, LuaHost, ScriptAccess, ScriptCallError, ScriptLogLevel};
 
 enum Value {
     String(Vec<u8>),

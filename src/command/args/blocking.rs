@@ -13,9 +13,9 @@
 use std::time::Duration;
 
 use crate::base::time::UnixMs;
-use crate::command::row::fault::CommandError;
-use crate::command::row::flags::Flag;
-use crate::command::row::spec::Spec;
+use crate::command::spec::Spec;
+use crate::command::spec::error::CommandError;
+use crate::command::spec::flags::Flag;
 use crate::value::number::parse_pair;
 use crate::value::view::ValueKind;
 

@@ -3,15 +3,15 @@
 use std::borrow::Cow;
 use std::collections::HashSet;
 
-use crate::base::chance::SplitMix64;
 use crate::base::limits::{RANDOM_SAMPLES_MAX, VALUE_SIZE_MAX};
-use crate::command::row::event::KeyEvents;
-use crate::command::row::fault::CommandError;
-use crate::command::row::number::parse_i64;
-use crate::command::row::spec::CommandContext;
-use crate::value::change::{Edit, Mutation};
+use crate::base::rng::SplitMix64;
+use crate::command::spec::CommandContext;
+use crate::command::spec::error::CommandError;
+use crate::command::spec::event::KeyEvents;
+use crate::command::spec::parse::parse_i64;
+use crate::value::collection_view::CollectionView;
 use crate::value::element::Element;
-use crate::value::fields::CollectionView;
+use crate::value::mutation::{Edit, Mutation};
 use crate::value::number::parse_strict_integer;
 use crate::value::view::{KeyView, ValueKind, WrongType};
 

@@ -5,9 +5,9 @@
 //! for the whole scan is returned; one added or removed meanwhile may be. As in Redis, a small
 //! collection is returned whole regardless of COUNT.
 
-use crate::command::row::fault::{CommandError, reply_or_error};
-use crate::command::row::number::{is_keyword, parse_i64};
-use crate::command::row::spec::CommandContext;
+use crate::command::spec::CommandContext;
+use crate::command::spec::error::{CommandError, reply_or_error};
+use crate::command::spec::parse::{is_keyword, parse_i64};
 use crate::resp::double;
 use crate::value::view::ValueKind;
 

@@ -14,7 +14,7 @@
 use std::fmt;
 
 use crate::base::id::VnodeId;
-use crate::command::row::number::is_keyword;
+use crate::command::spec::parse::is_keyword;
 use crate::value::number::parse_strict_integer;
 use crate::value::view::ValueKind;
 

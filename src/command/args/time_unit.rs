@@ -1,8 +1,8 @@
 //! Time units of expiry arguments: EX, PX, EXAT, PXAT and the EXPIRE family.
 
 use crate::base::time::UnixMs;
-use crate::command::row::fault::CommandError;
-use crate::command::row::number::{is_keyword, parse_i64};
+use crate::command::spec::error::CommandError;
+use crate::command::spec::parse::{is_keyword, parse_i64};
 
 /// The unit and origin of an expiry argument.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -18,12 +18,12 @@ use crate::base::events::EventClass;
 use crate::base::time::UnixMs;
 use crate::command::args::collection::elements;
 use crate::command::args::time_unit::TimeUnit;
-use crate::command::row::event::{KeyEvent, KeyEvents};
-use crate::command::row::fault::{CommandError, reply_or_error};
-use crate::command::row::number::{is_keyword, parse_i64};
-use crate::command::row::spec::CommandContext;
-use crate::value::change::{Edit, Mutation};
+use crate::command::spec::CommandContext;
+use crate::command::spec::error::{CommandError, reply_or_error};
+use crate::command::spec::event::{KeyEvent, KeyEvents};
+use crate::command::spec::parse::{is_keyword, parse_i64};
 use crate::value::element::Element;
+use crate::value::mutation::{Edit, Mutation};
 use crate::value::number::parse_strict_integer;
 use crate::value::view::ValueKind;
 

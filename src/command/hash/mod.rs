@@ -3,30 +3,30 @@
 //! A write names only the fields that it touches, so concurrent writes to different fields both
 //! survive. Rewriting a field is a new write even if the value is the same, so it wins over a
 //! concurrent delete. HSET clears a field's TTL; an increment keeps it
-//! ([`hash_expiry`](self::expiry)).
+//! ([`hash_expiry`](expiry)).
 
 pub mod expiry;
-pub mod rows;
+pub mod specs;
 
 #[cfg(test)]
-mod hash_tests;
+mod tests;
 
-use crate::base::chance::SplitMix64;
 use crate::base::events::EventClass;
+use crate::base::rng::SplitMix64;
 use crate::resp::reply::Protocol;
-use crate::value::change::{Amount, Edit, Mutation};
+use crate::value::collection_view::CollectionView;
 use crate::value::element::Element;
-use crate::value::fields::CollectionView;
+use crate::value::mutation::{Amount, Edit, Mutation};
 use crate::value::number::{is_finite, parse_float, parse_strict_integer};
 use crate::value::view::ValueKind;
 
 use super::args::collection::{
     distinct, elements, parse_sample_count, remove_named, reply_contains, reply_len, sample_indices,
 };
-use super::row::event::{KeyEvent, KeyEvents};
-use super::row::fault::{CommandError, reply_or_error};
-use super::row::number::{is_keyword, parse_i64};
-use super::row::spec::CommandContext;
+use super::spec::CommandContext;
+use super::spec::error::{CommandError, reply_or_error};
+use super::spec::event::{KeyEvent, KeyEvents};
+use super::spec::parse::{is_keyword, parse_i64};
 use super::string::counter::{float_increment, parse_amount};
 
 const HSET: KeyEvents = &[KeyEvent::new(EventClass::Hash, "hset")];

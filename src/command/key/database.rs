@@ -14,11 +14,11 @@
 use smallvec::SmallVec;
 
 use crate::base::limits::KEY_SIZE_MAX;
-use crate::command::row::fault::CommandError;
-use crate::command::row::number::{is_keyword, parse_i32};
-use crate::command::row::spec::Spec;
+use crate::command::spec::Spec;
+use crate::command::spec::error::CommandError;
+use crate::command::spec::parse::{is_keyword, parse_i32};
 use crate::ring::database::{Database, StoredKey, keyspace_vnode};
-use crate::ring::homes::KeyPlacement;
+use crate::ring::key_placement::KeyPlacement;
 
 use super::sort::pattern_prefixes;
 

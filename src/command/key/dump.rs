@@ -27,13 +27,13 @@ use crate::base::hash::HashSeed;
 use crate::base::time::UnixMs;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::command::args::time_unit::TimeUnit;
-use crate::command::row::event::{DEL, KeyEvent, KeyEvents};
-use crate::command::row::fault::{CommandError, reply_or_error};
-use crate::command::row::number::{is_keyword, parse_i64};
-use crate::command::row::spec::CommandContext;
+use crate::command::spec::CommandContext;
+use crate::command::spec::error::{CommandError, reply_or_error};
+use crate::command::spec::event::{DEL, KeyEvent, KeyEvents};
+use crate::command::spec::parse::{is_keyword, parse_i64};
 use crate::command::string::hyperloglog::merged_string;
-use crate::value::change::{Expire, Mutation};
 use crate::value::element::Element;
+use crate::value::mutation::{Expire, Mutation};
 use crate::value::view::{KeyView, ValueKind, WrongType};
 
 const RESTORE: KeyEvents = &[KeyEvent::generic("restore")];

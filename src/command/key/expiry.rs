@@ -5,11 +5,11 @@
 
 use crate::base::time::UnixMs;
 use crate::command::args::time_unit::TimeUnit;
-use crate::command::row::event::{DEL, EXPIRE, PERSIST};
-use crate::command::row::fault::{CommandError, reply_or_error};
-use crate::command::row::number::{is_keyword, parse_i64};
-use crate::command::row::spec::CommandContext;
-use crate::value::change::Mutation;
+use crate::command::spec::CommandContext;
+use crate::command::spec::error::{CommandError, reply_or_error};
+use crate::command::spec::event::{DEL, EXPIRE, PERSIST};
+use crate::command::spec::parse::{is_keyword, parse_i64};
+use crate::value::mutation::Mutation;
 
 /// The NX, XX, GT and LT conditions of EXPIRE on the key's current TTL.
 #[derive(Clone, Copy, Default)]

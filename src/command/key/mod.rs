@@ -4,19 +4,19 @@ pub mod database;
 pub mod dump;
 pub mod expiry;
 pub mod object;
-pub mod rows;
 pub mod sort;
-pub mod sort_rows;
+pub mod sort_specs;
+pub mod specs;
 
 #[cfg(test)]
-mod dump_tests;
+mod tests;
 
-use crate::value::change::{Expire, Mutation};
+use crate::value::mutation::{Expire, Mutation};
 use crate::value::view::{KeyView, ValueKind, WrongType};
 
-use super::row::event::{DEL, KeyEvent, KeyEvents, NEW};
-use super::row::fault::{CommandError, reply_or_error};
-use super::row::spec::CommandContext;
+use super::spec::CommandContext;
+use super::spec::error::{CommandError, reply_or_error};
+use super::spec::event::{DEL, KeyEvent, KeyEvents, NEW};
 use super::string::hyperloglog::merged_string;
 
 use database::copy_replaces;

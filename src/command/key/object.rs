@@ -1,10 +1,10 @@
 //! Key introspection: OBJECT and MEMORY USAGE.
 
-use crate::command::row::fault::{CommandError, reply_or_error};
-use crate::command::row::number::{is_keyword, parse_i64};
-use crate::command::row::spec::{CommandContext, CommandFn};
+use crate::command::spec::error::{CommandError, reply_or_error};
+use crate::command::spec::parse::{is_keyword, parse_i64};
+use crate::command::spec::{CommandContext, CommandFn};
+use crate::value::collection_view::CollectionView;
 use crate::value::element::Element;
-use crate::value::fields::CollectionView;
 use crate::value::number::parse_strict_integer;
 use crate::value::view::{AccessInfo, KeyView, ValueKind};
 

@@ -18,14 +18,14 @@ use std::ops::Range;
 
 use crate::base::events::EventClass;
 use crate::command::key::database::colocated_key;
-use crate::command::row::event::{DEL, KeyEvent, KeyEvents};
-use crate::command::row::fault::{CommandError, reply_or_error};
-use crate::command::row::number::{is_keyword, parse_i64};
-use crate::command::row::spec::{CommandContext, Spec};
+use crate::command::spec::error::{CommandError, reply_or_error};
+use crate::command::spec::event::{DEL, KeyEvent, KeyEvents};
+use crate::command::spec::parse::{is_keyword, parse_i64};
+use crate::command::spec::{CommandContext, Spec};
 use crate::ring::slot::slot_of;
-use crate::value::change::Mutation;
+use crate::value::collection_view::CollectionView;
 use crate::value::element::Element;
-use crate::value::fields::CollectionView;
+use crate::value::mutation::Mutation;
 use crate::value::number::parse_pair;
 use crate::value::view::{KeyView, ValueKind, WrongType};
 
@@ -384,7 +384,7 @@ mod tests {
 
     #[test]
     fn only_star_patterns_read_other_keys() {
-        let [spec, ..] = crate::command::key::sort_rows::SPECS else { panic!("no SORT") };
+        let [spec, ..] = crate::command::key::sort_specs::SPECS else { panic!("no SORT") };
         for (words, expected) in [
             ("SORT k BY w_*", true),
             ("SORT k get v_*->f ALPHA", true),

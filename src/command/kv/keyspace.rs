@@ -2,12 +2,12 @@
 
 use std::fmt;
 
-use crate::command::row::docs::{Arg, CommandGroup};
-use crate::command::row::does::{AdminCommand, SessionCommand};
-use crate::command::row::flags::{AclCategory, Flag};
-use crate::command::row::number::{is_keyword, parse_i64};
-use crate::command::row::spec::{ExecKind, Spec};
-use crate::command::row::words::{BY_SUBCOMMAND, CONSTANT};
+use crate::command::spec::common_args::{BY_SUBCOMMAND, CONSTANT};
+use crate::command::spec::docs::{Arg, CommandGroup};
+use crate::command::spec::flags::{AclCategory, Flag};
+use crate::command::spec::handler::{AdminCommand, SessionCommand};
+use crate::command::spec::parse::{is_keyword, parse_i64};
+use crate::command::spec::{ExecKind, Spec};
 use crate::ring::contract::{ConsistencyLevel, Contract, ContractError};
 use crate::ring::layout::Layout;
 

@@ -1,5 +1,5 @@
 //! Kvorum-specific commands (`KV.*`).
 
 pub mod keyspace;
-pub mod rows;
 pub mod siblings;
+pub mod specs;

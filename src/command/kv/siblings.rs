@@ -19,17 +19,17 @@
 
 use std::borrow::Cow;
 
-use crate::command::row::event::{DEL, NO_EVENTS};
-use crate::command::row::fault::{CommandError, reply_or_error};
-use crate::command::row::number::is_keyword;
-use crate::command::row::spec::CommandContext;
+use crate::causality::context::{CausalContext, CausalRelation};
+use crate::command::spec::CommandContext;
+use crate::command::spec::error::{CommandError, reply_or_error};
+use crate::command::spec::event::{DEL, NO_EVENTS};
+use crate::command::spec::parse::is_keyword;
 use crate::command::string::{Options, OptionsDialect, set_events};
 use crate::resp::reply::Reply;
-use crate::value::change::{ContextWrite, Mutation};
-use crate::value::fields::CollectionView;
-use crate::value::token::TokenSigner;
+use crate::value::collection_view::CollectionView;
+use crate::value::context_token::TokenSigner;
+use crate::value::mutation::{ContextWrite, Mutation};
 use crate::value::view::ValueKind;
-use crate::version::context::{CausalContext, CausalRelation};
 
 /// `KV.GET key`: the siblings, their types, the version vector and a context token. Siblings are
 /// grouped by type with the visible type last; strings come oldest first, and GET returns the last
@@ -159,12 +159,12 @@ mod tests {
     use crate::base::id::{Actor, Boot, NodeId};
     use crate::base::limits::SIBLINGS_MAX;
     use crate::base::time::{Dot, UnixMs};
-    use crate::command::row::spec::CommandFn;
+    use crate::command::spec::CommandFn;
     use crate::command::tests::model::invoke;
     use crate::resp::reply::Protocol;
     use crate::value::apply::ApplyError;
-    use crate::value::change::Edit;
     use crate::value::entry::Entry;
+    use crate::value::mutation::Edit;
     use crate::value::view::{KeyReader, KeyView};
 
     use super::*;
@@ -203,7 +203,7 @@ mod tests {
             "SET" => crate::command::string::set,
             "DEL" => crate::command::key::del_part,
             name => match crate::command::table::lookup(name.as_bytes()).map(|spec| spec.run) {
-                Some(crate::command::row::spec::ExecKind::Slot(handler)) => handler,
+                Some(crate::command::spec::ExecKind::Slot(handler)) => handler,
                 _ => panic!("no {name}"),
             },
         }

@@ -3,26 +3,26 @@
 //! Checks run in the same order as in Redis, which varies by command: LINDEX looks up the key
 //! before it parses its index, LRANGE after.
 
-pub mod rows;
-pub mod wait;
+pub mod blocking;
+pub mod specs;
 
 #[cfg(test)]
-mod list_tests;
+mod tests;
 
 use std::borrow::Cow;
 use std::ops::Range;
 
 use crate::base::events::EventClass;
 use crate::ring::database::name_of;
-use crate::value::change::{Edit, Mutation};
+use crate::value::collection_view::CollectionView;
 use crate::value::element::Element;
-use crate::value::fields::CollectionView;
+use crate::value::mutation::{Edit, Mutation};
 use crate::value::view::{KeyView, ValueKind};
 
-use super::row::event::{KeyEvent, KeyEvents};
-use super::row::fault::{CommandError, reply_or_error};
-use super::row::number::{is_keyword, parse_i64};
-use super::row::spec::CommandContext;
+use super::spec::CommandContext;
+use super::spec::error::{CommandError, reply_or_error};
+use super::spec::event::{KeyEvent, KeyEvents};
+use super::spec::parse::{is_keyword, parse_i64};
 
 const LSET: KeyEvents = &[list_event("lset")];
 const LINSERT: KeyEvents = &[list_event("linsert")];

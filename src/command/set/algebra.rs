@@ -8,13 +8,13 @@ use std::collections::HashSet;
 
 use crate::base::events::EventClass;
 use crate::command::args::collection::{elements, split_numkeys};
-use crate::command::row::event::{DEL, KeyEvent, KeyEvents};
-use crate::command::row::fault::{CommandError, reply_or_error};
-use crate::command::row::number::{is_keyword, parse_i64};
-use crate::command::row::spec::CommandContext;
-use crate::value::change::Mutation;
+use crate::command::spec::CommandContext;
+use crate::command::spec::error::{CommandError, reply_or_error};
+use crate::command::spec::event::{DEL, KeyEvent, KeyEvents};
+use crate::command::spec::parse::{is_keyword, parse_i64};
+use crate::value::collection_view::CollectionView;
 use crate::value::element::Element;
-use crate::value::fields::CollectionView;
+use crate::value::mutation::Mutation;
 use crate::value::view::{KeyView, ValueKind, WrongType};
 
 const SINTERSTORE: KeyEvents = &[KeyEvent::new(EventClass::Set, "sinterstore")];

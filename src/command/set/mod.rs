@@ -1,28 +1,28 @@
 //! Set commands: SADD, SREM, SPOP and related commands. Multi-set operations are in
-//! [`set_algebra`](self::algebra).
+//! [`set_algebra`](algebra).
 //!
 //! A set is an observed-remove set. Adding an existing member is still a write, so that the member
 //! survives a concurrent removal. If this node is the key's only replica, no removal can be
 //! concurrent and the write is skipped.
 
 pub mod algebra;
-pub mod rows;
+pub mod specs;
 
 #[cfg(test)]
-mod set_tests;
+mod tests;
 
-use crate::base::chance::SplitMix64;
 use crate::base::events::EventClass;
-use crate::value::change::{Edit, Mutation};
+use crate::base::rng::SplitMix64;
+use crate::value::mutation::{Edit, Mutation};
 use crate::value::view::ValueKind;
 
 use super::args::collection::{
     distinct, elements, parse_sample_count, remove_named, reply_contains, reply_len, sample_indices,
 };
-use super::row::event::{KeyEvent, KeyEvents, NO_EVENTS};
-use super::row::fault::{CommandError, reply_or_error};
-use super::row::number::parse_i64;
-use super::row::spec::CommandContext;
+use super::spec::CommandContext;
+use super::spec::error::{CommandError, reply_or_error};
+use super::spec::event::{KeyEvent, KeyEvents, NO_EVENTS};
+use super::spec::parse::parse_i64;
 
 const SADD: KeyEvents = &[KeyEvent::new(EventClass::Set, "sadd")];
 const SREM: KeyEvents = &[KeyEvent::new(EventClass::Set, "srem")];

@@ -15,11 +15,11 @@ use std::ops::Range;
 
 use crate::base::events::EventClass;
 use crate::base::limits::VALUE_SIZE_MAX;
-use crate::command::row::event::{DEL, KeyEvent, KeyEvents};
-use crate::command::row::fault::{CommandError, reply_or_error};
-use crate::command::row::number::{is_keyword, parse_i64};
-use crate::command::row::spec::CommandContext;
-use crate::value::change::{Expire, Mutation};
+use crate::command::spec::CommandContext;
+use crate::command::spec::error::{CommandError, reply_or_error};
+use crate::command::spec::event::{DEL, KeyEvent, KeyEvents};
+use crate::command::spec::parse::{is_keyword, parse_i64};
+use crate::value::mutation::{Expire, Mutation};
 use crate::value::number::parse_strict_integer;
 use crate::value::view::KeyView;
 

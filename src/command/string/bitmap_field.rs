@@ -11,10 +11,10 @@
 use std::borrow::Cow;
 
 use crate::base::limits::VALUE_SIZE_MAX;
-use crate::command::row::fault::{CommandError, reply_or_error};
-use crate::command::row::number::{is_keyword, parse_i64};
-use crate::command::row::spec::CommandContext;
-use crate::value::change::Mutation;
+use crate::command::spec::CommandContext;
+use crate::command::spec::error::{CommandError, reply_or_error};
+use crate::command::spec::parse::{is_keyword, parse_i64};
+use crate::value::mutation::Mutation;
 use crate::value::number::parse_strict_integer;
 
 use super::bitmap::{BitmapError, SETBIT, checked_offset, parse_offset};

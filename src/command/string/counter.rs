@@ -4,11 +4,11 @@
 //! take effect (a CRDT counter). The reply is the sum as the coordinator sees it.
 
 use crate::base::events::EventClass;
-use crate::command::row::event::{KeyEvent, KeyEvents};
-use crate::command::row::fault::{CommandError, reply_or_error};
-use crate::command::row::number::parse_i64;
-use crate::command::row::spec::CommandContext;
-use crate::value::change::{Amount, Mutation};
+use crate::command::spec::CommandContext;
+use crate::command::spec::error::{CommandError, reply_or_error};
+use crate::command::spec::event::{KeyEvent, KeyEvents};
+use crate::command::spec::parse::parse_i64;
+use crate::value::mutation::{Amount, Mutation};
 use crate::value::number::{add_amounts, format_amount, is_finite, parse_float};
 
 const INCRBY: KeyEvents = &[KeyEvent::new(EventClass::String, "incrby")];

@@ -14,10 +14,10 @@ use std::borrow::Cow;
 
 use crate::base::events::EventClass;
 use crate::base::time::UnixMs;
-use crate::command::row::event::{KeyEvent, KeyEvents, MISS, NO_EVENTS};
-use crate::command::row::fault::{CommandError, reply_or_error};
-use crate::command::row::spec::CommandContext;
-use crate::value::change::{Expire, Mutation};
+use crate::command::spec::CommandContext;
+use crate::command::spec::error::{CommandError, reply_or_error};
+use crate::command::spec::event::{KeyEvent, KeyEvents, MISS, NO_EVENTS};
+use crate::value::mutation::{Expire, Mutation};
 use crate::value::view::{KeyReader, KeyView, ValueKind, WrongType};
 
 use super::hyperloglog_sketch::{HllRegisters, HllSketch, RegisterUpdate, SketchEncoding};

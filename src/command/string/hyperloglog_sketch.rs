@@ -15,7 +15,7 @@
 //! bound for that register. Registers only increase, so the register-wise maximum of two sketches
 //! is the sketch of the union.
 
-use crate::command::row::fault::CommandError;
+use crate::command::spec::error::CommandError;
 
 /// Number of registers, which gives a standard error of 0.81 %.
 const REGISTERS: usize = 1 << INDEX_BITS;

@@ -15,9 +15,9 @@
 //! are contiguous in both, and ties step left. This matches Redis and is visible to clients.
 
 use crate::base::limits::VALUE_SIZE_MAX;
-use crate::command::row::fault::{CommandError, reply_or_error};
-use crate::command::row::number::{is_keyword, parse_i64};
-use crate::command::row::spec::CommandContext;
+use crate::command::spec::CommandContext;
+use crate::command::spec::error::{CommandError, reply_or_error};
+use crate::command::spec::parse::{is_keyword, parse_i64};
 use crate::value::view::KeyView;
 
 /// The options of LCS.

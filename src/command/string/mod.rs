@@ -5,30 +5,30 @@
 
 pub mod bitmap;
 pub mod bitmap_field;
-pub mod bitmap_rows;
+pub mod bitmap_specs;
 pub mod counter;
 pub mod hyperloglog;
-pub mod hyperloglog_rows;
 pub mod hyperloglog_sketch;
+pub mod hyperloglog_specs;
 pub mod lcs;
 pub mod range;
-pub mod rows;
+pub mod specs;
 
 #[cfg(test)]
-mod hyperloglog_tests;
+mod tests;
 
 use std::borrow::Cow;
 
 use crate::base::events::EventClass;
 use crate::base::time::UnixMs;
-use crate::value::change::{Expire, Mutation};
+use crate::value::mutation::{Expire, Mutation};
 use crate::value::view::KeyView;
 
 use super::args::time_unit::TimeUnit;
-use super::row::event::{DEL, EXPIRE, KeyEvent, KeyEvents, MISS, PERSIST};
-use super::row::fault::{CommandError, reply_or_error};
-use super::row::number::is_keyword;
-use super::row::spec::CommandContext;
+use super::spec::CommandContext;
+use super::spec::error::{CommandError, reply_or_error};
+use super::spec::event::{DEL, EXPIRE, KeyEvent, KeyEvents, MISS, PERSIST};
+use super::spec::parse::is_keyword;
 
 /// The command whose options are parsed. They share most options, but each rejects some.
 #[derive(Clone, Copy, PartialEq, Eq)]

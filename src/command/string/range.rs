@@ -3,11 +3,11 @@
 use std::borrow::Cow;
 
 use crate::base::events::EventClass;
-use crate::command::row::event::{KeyEvent, KeyEvents};
-use crate::command::row::fault::{CommandError, reply_or_error};
-use crate::command::row::number::{grown_len, parse_i64};
-use crate::command::row::spec::CommandContext;
-use crate::value::change::{Expire, Mutation};
+use crate::command::spec::CommandContext;
+use crate::command::spec::error::{CommandError, reply_or_error};
+use crate::command::spec::event::{KeyEvent, KeyEvents};
+use crate::command::spec::parse::{grown_len, parse_i64};
+use crate::value::mutation::{Expire, Mutation};
 use crate::value::view::KeyView;
 
 const APPEND: KeyEvents = &[KeyEvent::new(EventClass::String, "append")];

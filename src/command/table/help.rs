@@ -1,8 +1,8 @@
 //! The `HELP` subcommands, generated from the command specs in Redis's layout: an array of lines,
 //! with each subcommand's syntax followed by its indented summary.
 
-use crate::command::row::docs::syntax;
-use crate::command::row::spec::Spec;
+use crate::command::spec::Spec;
+use crate::command::spec::docs::syntax;
 use crate::resp::reply::Reply;
 
 /// Writes the help of `container`.

@@ -4,12 +4,12 @@
 //! keys, and redis-cli for its hints.
 
 use crate::command::args::glob;
-use crate::command::row::docs::{Arg, CommandDocs};
-use crate::command::row::does::Introspect;
-use crate::command::row::flags::{Access, AccessFlags, AclCategories, AclCategory, CommandFlags};
-use crate::command::row::keyspec::{KeyExtent, KeySpec, NoKeysError};
-use crate::command::row::number::is_keyword;
-use crate::command::row::spec::Spec;
+use crate::command::spec::Spec;
+use crate::command::spec::docs::{Arg, CommandDocs};
+use crate::command::spec::flags::{Access, AccessFlags, AclCategories, AclCategory, CommandFlags};
+use crate::command::spec::handler::Introspect;
+use crate::command::spec::keyspec::{KeyExtent, KeySpec, NoKeysError};
+use crate::command::spec::parse::is_keyword;
 use crate::command::table;
 use crate::resp::reply::Reply;
 
@@ -353,8 +353,8 @@ fn reply_key_and_flags(key: &[u8], found: AccessFlags, reply: &mut Reply) {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::row::does::SessionCommand;
-    use crate::command::row::spec::ExecKind;
+    use crate::command::spec::ExecKind;
+    use crate::command::spec::handler::SessionCommand;
     use crate::command::table::help;
     use crate::resp::reply::Protocol;
 

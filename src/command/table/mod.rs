@@ -5,36 +5,36 @@
 //! time. A lookup is a load, a little arithmetic and one or two comparisons, with no allocation and
 //! no initialization.
 
+pub mod error;
 pub mod help;
 pub mod introspect;
-pub mod refusal;
 
-use super::row::spec::{ExecKind, Spec};
+use super::spec::{ExecKind, Spec};
 
-use refusal::LookupError;
+use error::LookupError;
 
 /// Longest command name, which is what fits in the folded word. Subcommands are not folded.
 const NAME_SIZE_MAX: usize = 16;
 
 const FAMILIES: [&[Spec]; 18] = [
-    super::string::rows::SPECS,
-    super::string::bitmap_rows::SPECS,
-    super::string::hyperloglog_rows::SPECS,
-    super::hash::rows::SPECS,
-    super::list::rows::SPECS,
-    super::set::rows::SPECS,
-    super::zset::rows::SPECS,
-    super::key::rows::SPECS,
-    super::key::sort_rows::SPECS,
-    super::service::connection::SPECS,
-    super::service::server::SPECS,
-    super::service::cluster::SPECS,
-    super::service::pubsub::SPECS,
-    super::service::tools::SPECS,
-    super::kv::rows::SPECS,
-    super::unit::rows::SPECS,
-    super::unit::scripts::SPECS,
-    super::unit::functions::SPECS,
+    super::string::specs::SPECS,
+    super::string::bitmap_specs::SPECS,
+    super::string::hyperloglog_specs::SPECS,
+    super::hash::specs::SPECS,
+    super::list::specs::SPECS,
+    super::set::specs::SPECS,
+    super::zset::specs::SPECS,
+    super::key::specs::SPECS,
+    super::key::sort_specs::SPECS,
+    super::server_specs::connection::SPECS,
+    super::server_specs::server::SPECS,
+    super::server_specs::cluster::SPECS,
+    super::server_specs::pubsub::SPECS,
+    super::server_specs::diagnostics::SPECS,
+    super::kv::specs::SPECS,
+    super::txn::specs::SPECS,
+    super::txn::scripts::SPECS,
+    super::txn::functions::SPECS,
 ];
 
 const COUNT: usize = {
@@ -47,7 +47,7 @@ const COUNT: usize = {
 };
 
 static SPECS: [Spec; COUNT] = {
-    let mut all = [super::string::rows::SPECS[0]; COUNT];
+    let mut all = [super::string::specs::SPECS[0]; COUNT];
     let (mut next, mut chapter) = (0, 0);
     while chapter < FAMILIES.len() {
         let mut row = 0;
@@ -212,10 +212,10 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::command::row::docs::{Arg, ArgKind, syntax};
-    use crate::command::row::does::SessionCommand;
-    use crate::command::row::flags::{Access, Flag};
-    use crate::command::row::keyspec::{KeySpec, NoKeysError};
+    use crate::command::spec::docs::{Arg, ArgKind, syntax};
+    use crate::command::spec::flags::{Access, Flag};
+    use crate::command::spec::handler::SessionCommand;
+    use crate::command::spec::keyspec::{KeySpec, NoKeysError};
 
     fn all() -> impl Iterator<Item = &'static Spec> {
         specs().iter().flat_map(|entry| std::iter::once(entry).chain(entry.subcommands))

@@ -8,12 +8,12 @@ use proptest::prelude::*;
 use crate::base::limits::VALUE_SIZE_MAX;
 use crate::base::time::UnixMs;
 use crate::command::key::{dump, expiry, object};
-use crate::command::row::spec::CommandFn;
+use crate::command::spec::CommandFn;
 use crate::command::string::{bitmap, bitmap_field, counter, hyperloglog, lcs, range};
 use crate::command::{key, string};
 use crate::resp::reply::Protocol;
-use crate::value::change::{Amount, Expire, Mutation};
-use crate::value::packed::PackedBytes;
+use crate::value::compressed::PackedBytes;
+use crate::value::mutation::{Amount, Expire, Mutation};
 use crate::value::view::{KeyReader, KeyView, ValueKind, ViewValue};
 
 use super::model::{Model, invoke, run, split_args};

@@ -17,18 +17,18 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::chance::SplitMix64;
 use crate::base::id::Actor;
+use crate::base::rng::SplitMix64;
 use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::command::row::spec::{CommandFn, ExecKind};
+use crate::causality::tests::laws::scaled_case_count;
+use crate::command::spec::{CommandFn, ExecKind};
 use crate::command::table;
 use crate::resp::reply::{Protocol, Reply};
-use crate::value::change::Mutation;
 use crate::value::element::Element;
 use crate::value::entry::Entry;
+use crate::value::mutation::Mutation;
 use crate::value::record::{decode, encode_write};
 use crate::value::view::{KeyReader, KeyView, ValueKind};
-use crate::version::laws::scaled_case_count;
 
 use super::model::{Model, invoke_with_random};
 

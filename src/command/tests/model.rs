@@ -11,17 +11,17 @@ use smallvec::SmallVec;
 use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::command::key::object;
-use crate::command::row::event::KeyMutation;
-use crate::command::row::spec;
-use crate::command::row::spec::{CommandContext, CommandFn};
+use crate::command::spec;
+use crate::command::spec::event::KeyMutation;
+use crate::command::spec::{CommandContext, CommandFn};
 use crate::command::table;
 use crate::resp::reply::{Protocol, Reply};
-use crate::value::change::{Amount, Edit, Expire, Mutation};
+use crate::value::collection_view::CollectionView;
+use crate::value::compressed::PackedBytes;
 use crate::value::element::Element;
 use crate::value::entry::Entry;
-use crate::value::fields::CollectionView;
+use crate::value::mutation::{Amount, Edit, Expire, Mutation};
 use crate::value::number::{add_amounts, format_amount, parse_float};
-use crate::value::packed::PackedBytes;
 use crate::value::view::{KeyReader, KeyView, ValueKind, ViewValue};
 
 /// Runs a command line and returns its reply as text.

@@ -8,13 +8,13 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 
 use crate::base::events::EventClass;
-use crate::command::row::event::{KeyEvent, KeyEvents};
-use crate::command::row::fault::{CommandError, reply_or_error};
-use crate::command::row::number::{is_keyword, parse_i64};
-use crate::command::row::spec::CommandContext;
 use crate::command::set::algebra::parse_limit;
+use crate::command::spec::CommandContext;
+use crate::command::spec::error::{CommandError, reply_or_error};
+use crate::command::spec::event::{KeyEvent, KeyEvents};
+use crate::command::spec::parse::{is_keyword, parse_i64};
+use crate::value::collection_view::{CollectionView, compare_by_score};
 use crate::value::element::Element;
-use crate::value::fields::{CollectionView, compare_by_score};
 use crate::value::view::{KeyView, ValueKind, WrongType};
 
 use super::range::store;

@@ -10,11 +10,11 @@
 pub mod algebra;
 pub mod pop;
 pub mod range;
-pub mod rows;
 pub mod score;
+pub mod specs;
 
 #[cfg(test)]
-mod zset_tests;
+mod tests;
 
 use std::collections::HashMap;
 
@@ -22,17 +22,17 @@ use smallvec::SmallVec;
 
 use crate::base::events::EventClass;
 use crate::resp::reply::{Protocol, Reply};
-use crate::value::change::{Amount, Edit, Mutation};
 use crate::value::element::Element;
+use crate::value::element_op::ElementOp;
+use crate::value::mutation::{Amount, Edit, Mutation};
 use crate::value::number::difference;
-use crate::value::step::ElementOp;
 use crate::value::view::ValueKind;
 
 use super::args::collection::{self, elements, parse_sample_count, sample_indices};
-use super::row::event::{KeyEvent, KeyEvents, NO_EVENTS};
-use super::row::fault::{CommandError, reply_or_error};
-use super::row::number::is_keyword;
-use super::row::spec::CommandContext;
+use super::spec::CommandContext;
+use super::spec::error::{CommandError, reply_or_error};
+use super::spec::event::{KeyEvent, KeyEvents, NO_EVENTS};
+use super::spec::parse::is_keyword;
 
 use score::{normalize_zero, parse_score};
 

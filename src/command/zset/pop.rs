@@ -9,15 +9,15 @@ use std::ops::Range;
 
 use crate::base::events::EventClass;
 use crate::command::args::blocking::parse_timeout;
-use crate::command::row::event::{KeyEvent, KeyEvents};
-use crate::command::row::fault::{CommandError, reply_or_error};
-use crate::command::row::number::is_keyword;
-use crate::command::row::spec::CommandContext;
+use crate::command::spec::CommandContext;
+use crate::command::spec::error::{CommandError, reply_or_error};
+use crate::command::spec::event::{KeyEvent, KeyEvents};
+use crate::command::spec::parse::is_keyword;
 use crate::resp::reply::Protocol;
 use crate::ring::database::name_of;
-use crate::value::change::{Edit, Mutation};
+use crate::value::collection_view::CollectionView;
 use crate::value::element::Element;
-use crate::value::fields::CollectionView;
+use crate::value::mutation::{Edit, Mutation};
 use crate::value::number::parse_strict_integer;
 use crate::value::view::{KeyView, ValueKind};
 

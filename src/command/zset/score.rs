@@ -11,8 +11,8 @@
 
 use std::ops::Range;
 
-use crate::command::row::fault::CommandError;
-use crate::value::fields::CollectionView;
+use crate::command::spec::error::CommandError;
+use crate::value::collection_view::CollectionView;
 
 /// Parses a score or a weight.
 pub(super) fn parse_double(text: &[u8]) -> Option<f64> {

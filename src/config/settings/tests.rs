@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-use super::super::row::server_command;
-use super::super::source::{ConfigError, SettingSources};
 use super::*;
+use crate::config::descriptor::server_command;
+use crate::config::source::{ConfigError, SettingSources};
 
 /// Reads settings from flags and environment variables.
 fn read(flags: &[&str], variables: &[(&str, &str)]) -> Result<Settings, ConfigError> {

@@ -51,7 +51,7 @@ pub(in crate::node) struct StatusMessage {
     pub(in crate::node) stepped_back: bool,
     /// The sender's view of a third member.
     pub(in crate::node) lost_member: Option<(NodeId, DeathVote)>,
-    /// The sender's applied and fenced epochs (`super::fences`).
+    /// The sender's applied and fenced epochs (`super::epoch_fence`).
     pub(in crate::node) applied_epoch: Epoch,
     pub(in crate::node) fenced: Epoch,
 }

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The state machines are in [`crate::membership`]; this file supplies the time. The caller that
-//! reports an event applies its effects ([`crate::node::gossip`], [`crate::node::mend::standing`]).
+//! reports an event applies its effects ([`crate::node::gossip`], [`crate::node::repair::peer_state`]).
 //!
 //! Invariants: a member's reachability changes under that member's lock, in event order. The gossip
 //! lock is taken before any member's lock, never after.
@@ -20,14 +20,14 @@ use rustix::time::{ClockId, clock_gettime};
 use smallvec::SmallVec;
 use tracing::info;
 
-use crate::anti_entropy::debts::PendingSync;
+use crate::anti_entropy::pending_sync::PendingSync;
 use crate::base::id::{MemberIndex, NodeId};
 use crate::base::time::{MonotonicMs, UnixMs};
 use crate::coordinator::handover::Failover;
-use crate::coordinator::route::Reachability;
+use crate::coordinator::reachability::Reachability;
 use crate::membership::gossip::{Effect, Gossip, GossipView, MemberState, Options};
 use crate::membership::heartbeat::GossipReport;
-use crate::membership::steering::{PeerStateMachine, PeerStatus, RECONNECT_TIMEOUT_MS};
+use crate::membership::peer_state::{PeerStateMachine, PeerStatus, RECONNECT_TIMEOUT_MS};
 use crate::node::engine::Engine;
 use crate::ring::topology::MEMBERS_MAX;
 

@@ -3,18 +3,18 @@
 //! Nothing here touches a link or a key. When a member's state changes, the caller that reported
 //! the event applies the consequences to the other components.
 
-pub mod adoption;
-pub(super) mod agreement;
-pub mod announced;
-pub(super) mod bound;
-pub(super) mod fences;
-pub(super) mod greeting;
+pub(super) mod active_contracts;
+pub(super) mod address_discovery;
+pub mod advertised_address;
+pub mod apply_topology;
+pub(super) mod config_check;
+pub(super) mod config_fingerprint;
+pub(super) mod epoch_fence;
 pub(super) mod handover;
+pub(super) mod handshake;
 mod layout;
 pub mod members;
-pub(super) mod terms;
 pub(super) mod unsettled;
-pub(super) mod whereabouts;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,8 +24,8 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::base::hash::HashSeed;
 use crate::base::id::{MemberIndex, NodeId, Slot, VnodeId};
-use crate::coordinator::route::Reachability;
-use crate::coordinator::routes::RoutingTable;
+use crate::coordinator::reachability::Reachability;
+use crate::coordinator::routing_table::RoutingTable;
 use crate::metrics::counters::Metrics;
 use crate::peer::keyring::Keyring;
 use crate::peer::options::ClusterSecret;
@@ -33,19 +33,19 @@ use crate::ring::database::{name_of, vnode_of_key};
 use crate::ring::layout::Layout;
 use crate::ring::slot::slot_of;
 use crate::ring::topology::Topology;
-use crate::storage::life::NodeState;
+use crate::storage::node_state::NodeState;
 
 use super::Options;
 
-use agreement::ConfigCheck;
-use announced::AdvertisedAddresses;
-use bound::ActiveContracts;
-use fences::EpochFences;
+use active_contracts::ActiveContracts;
+use address_discovery::{AddressChanges, apply_address_changes, own_client_address};
+use advertised_address::AdvertisedAddresses;
+use config_check::ConfigCheck;
+use epoch_fence::EpochFences;
 use handover::HandoverState;
 use layout::LayoutState;
 use members::MemberTable;
 use unsettled::UnsettledVnodes;
-use whereabouts::{AddressChanges, apply_address_changes, own_client_address};
 
 /// The members, including this node, and what is known about them.
 #[derive(Debug)]

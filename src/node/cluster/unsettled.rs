@@ -1,5 +1,5 @@
 //! Tracks the vnodes that may have missed writes. The state machine
-//! ([`crate::anti_entropy::debts`]) is behind one lock, because it is rarely updated; requests read
+//! ([`crate::anti_entropy::pending_sync`]) is behind one lock, because it is rarely updated; requests read
 //! a lock-free flag per vnode.
 
 use std::collections::BTreeSet;
@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::anti_entropy::debts::{Effect, PendingSync};
+use crate::anti_entropy::ownership::{Ownership, VnodeQuorums};
+use crate::anti_entropy::pending_sync::{Effect, PendingSync};
 use crate::anti_entropy::recovery::{ABSENCE_TIMEOUT_MS, Recovery};
-use crate::anti_entropy::share::{Ownership, VnodeQuorums};
 use crate::base::id::{NodeId, Slot, VnodeId};
-use crate::coordinator::contracts::ContractTable;
-use crate::coordinator::routes::RoutingTable;
+use crate::coordinator::contract_table::ContractTable;
+use crate::coordinator::routing_table::RoutingTable;
 use crate::ring::slot::vnode_capacity;
 use crate::ring::topology::{MigrationStage, Placement, Topology};
 

@@ -6,12 +6,12 @@
 //!  a write    ──► write_error                 BGSAVE, BGREWRITEAOF ──► jobs ──► blocking thread
 //! ```
 
-pub(super) mod damaged;
-mod fullness;
+mod cold_read;
+pub(super) mod data_loss;
 pub mod jobs;
-mod tending;
-mod upkeep;
-mod warming;
+mod maintenance;
+mod merkle_scrub;
+mod usage;
 
 use std::fmt;
 use std::sync::Arc;
@@ -23,19 +23,19 @@ use parking_lot::Mutex;
 use crate::base::fsync::FsyncPolicy;
 use crate::base::id::{Actor, Boot, VnodeId};
 use crate::base::time::UnixMs;
-use crate::command::row::flags::{CommandFlags, Flag};
-use crate::membership::fullness::MemberUsage;
+use crate::command::spec::flags::{CommandFlags, Flag};
+use crate::membership::usage::MemberUsage;
 use crate::metrics::counters::Metrics;
-use crate::storage::life::NodeState;
 use crate::storage::load::RecoveryProgress;
 use crate::storage::log::Log;
+use crate::storage::node_state::NodeState;
 use crate::storage::store::Store;
 
 use super::now;
 
-use damaged::DamagedVnodes;
+use data_loss::DamagedVnodes;
 use jobs::{BackgroundJob, JobStats};
-use upkeep::Maintenance;
+use maintenance::Maintenance;
 
 /// Memory that a script may use however low `maxmemory` is.
 const SCRIPT_MEMORY_MIN: usize = 16 << 20;

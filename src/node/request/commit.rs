@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use tracing::error;
 
-use crate::node::task::batch::Batch;
+use crate::node::common::batch::Batch;
 use crate::storage::log::LogError;
 
 use super::Executor;

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use crate::base::hash::Digest;
 use crate::base::id::{NodeId, VnodeId};
 use crate::base::time::Dot;
-use crate::coordinator::route::Reachability;
-use crate::node::task::batch::{Batch, ReplyTo};
-use crate::node::task::replies::{ReplyBytes, ReplyQueue};
-use crate::node::task::{Request, Submitted};
+use crate::coordinator::reachability::Reachability;
+use crate::node::common::batch::{Batch, ReplyTo};
+use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
+use crate::node::common::{Request, Submitted};
 use crate::ring::database::name_of;
 use crate::ring::slot::slot_of;
-use crate::storage::store::warming::Tier;
+use crate::storage::store::cold_read::Tier;
 
 use super::Executor;
 

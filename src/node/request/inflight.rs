@@ -11,12 +11,12 @@ use smallvec::SmallVec;
 use crate::base::id::MemberIndex;
 use crate::base::time::UnixMs;
 use crate::coordinator::tally::TallyOutcome;
-use crate::node::links::awaiting::{AckOutcomes, AckTarget};
-use crate::node::task::batch::{AckWaiter, Batch, PendingWrite, ReplyTo};
-use crate::node::task::forwarded::ForwardedRequest;
-use crate::node::task::replies::{COORDINATOR_LOST_REPLY, ReplyBytes, ReplyQueue};
-use crate::node::task::slab::{Slab, SlabKey};
-use crate::node::task::waits::session_of;
+use crate::node::common::batch::{AckWaiter, Batch, PendingWrite, ReplyTo};
+use crate::node::common::blocked_clients::session_of;
+use crate::node::common::forwarded_request::ForwardedRequest;
+use crate::node::common::reply_queue::{COORDINATOR_LOST_REPLY, ReplyBytes, ReplyQueue};
+use crate::node::common::slab::{Slab, SlabKey};
+use crate::node::replication::ack_waiters::{AckOutcomes, AckTarget};
 use crate::peer::message::FwdStatus;
 
 use super::Executor;

@@ -1,36 +1,22 @@
 //! The request executor: one command from its arrival to its reply.
 
-mod alone;
-pub(super) mod apart;
-mod around;
-mod asked;
-mod beside;
-mod cold;
+mod blocking;
 mod commit;
-pub mod convoy;
-mod disks;
-pub mod everywhere;
 pub(super) mod execute;
 pub mod explain;
-mod function;
+pub mod fan_out;
+pub mod fast_path;
+mod handover_queue;
 mod inflight;
-mod joining;
-mod lasting;
-pub mod library;
-mod light;
-mod line;
-pub mod long;
+mod offload;
+mod parked;
 mod quorum;
-mod row;
-pub mod script;
-mod slow;
-mod speaking;
-mod standby;
-pub(super) mod unit;
-mod waiting;
-mod walk;
-mod whole;
-mod writing;
+pub(super) mod replica;
+mod scan;
+mod slowlog;
+pub mod txn;
+mod waitaof;
+mod write;
 
 use std::sync::{Arc, Weak};
 
@@ -39,31 +25,31 @@ use smallvec::SmallVec;
 
 use crate::base::id::{Slot, VnodeId};
 use crate::base::time::UnixMs;
-use crate::command::row::does::AdminCommand;
-use crate::command::row::spec::ExecKind;
+use crate::command::spec::ExecKind;
+use crate::command::spec::handler::AdminCommand;
 use crate::metrics::counters::Metrics;
 use crate::ring::slot::slot_of;
 
-use super::channels::PubSub;
 use super::cluster::Cluster;
+use super::common::Request;
+use super::common::batch::Batch;
+use super::common::blocked_clients::BlockedClients;
+use super::common::expired_events::ExpiredEvents;
+use super::common::function_cache::FunctionCache;
+use super::common::grace_period::GracePeriods;
+use super::common::reply_queue::ReplyQueue;
+use super::common::script_cache::ScriptCache;
 use super::engine::Engine;
-use super::links::Replication;
-use super::task::Request;
-use super::task::batch::Batch;
-use super::task::ended::ExpiredEvents;
-use super::task::libraries::FunctionCache;
-use super::task::replies::ReplyQueue;
-use super::task::scripts::ScriptCache;
-use super::task::stays::GracePeriods;
-use super::task::waits::BlockedClients;
+use super::pubsub::PubSub;
+use super::replication::Replication;
 
-use cold::ColdRequests;
+use handover_queue::HandoverQueue;
 use inflight::Inflight;
-use line::KeyQueues;
-use long::BusyScripts;
+use parked::ColdRequests;
 use quorum::OperationTable;
-use slow::HedgeTimers;
-use standby::HandoverQueue;
+use quorum::hedge::HedgeTimers;
+use quorum::key_order::KeyQueues;
+use txn::busy_script::BusyScripts;
 
 /// Timeout for one node's part of KV.DIVERGENCE, which walks all of its vnodes.
 const DIVERGENCE_TIMEOUT_MS: u32 = 60_000;

@@ -5,11 +5,11 @@ use std::ops::Range;
 use crate::base::id::VnodeId;
 use crate::base::wire::{Cursor, WireError, WireWrite};
 use crate::ring::contract::Contract;
+use crate::ring::keyspace_ring::{KeyspaceRing, Ring, decode_ring, put_ring};
 use crate::ring::layout::Layout;
 use crate::ring::member::Member;
 use crate::ring::planner::{Assignment, plan};
-use crate::ring::shift::{MovePhase, PrefixMove, decode_prefix_move, put_prefix_move};
-use crate::ring::side::{KeyspaceRing, Ring, decode_ring, put_ring};
+use crate::ring::prefix_move::{MovePhase, PrefixMove, decode_prefix_move, put_prefix_move};
 
 use super::main_ring::plan_together;
 use super::{Epoch, Placement, Topology, decode_placement, encode_placement};

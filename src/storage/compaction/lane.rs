@@ -2,11 +2,11 @@
 
 use std::time::Instant;
 
-use crate::storage::log::pace::smoothed_live_bytes;
+use crate::storage::log::compaction_policy::smoothed_live_bytes;
 
-use super::eras::Generations;
+use super::generations::Generations;
 use super::rewrite::LaneRewrite;
-use super::walk::SegmentScan;
+use super::segment_scan::SegmentScan;
 
 /// A full pass over a lane: it ends when every segment that was sealed at its start has been
 /// removed. No live frame is moved twice in one pass.

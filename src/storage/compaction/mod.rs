@@ -16,7 +16,7 @@
 //! The worst case, data that is never updated, moves one byte per byte written.
 //!
 //! `pace` decides when and how fast to compact. If little is live in the lane or in its oldest
-//! [generation](self::eras), that part is [rewritten](self::rewrite) from memory instead of
+//! [generation](generations), that part is [rewritten](rewrite) from memory instead of
 //! scanned, provided there is space for a second copy of its live data. On a full disk it is
 //! scanned: that only needs space for the live data of one segment, and half a segment is still
 //! reserved when writes start to be rejected. A lane that waits for the disk yields to the others.
@@ -31,27 +31,17 @@
 //! The thread deliberately runs at normal priority: if it were descheduled while holding a vnode's
 //! lock, all clients of that vnode would wait (priority inversion).
 
-mod eras;
+pub(super) mod fsync_recovery;
+mod generations;
 mod key_files;
 mod lane;
-mod large;
-pub(super) mod lost;
+mod large_values;
 pub(super) mod rewrite;
+pub(super) mod segment_scan;
 pub mod snapshot;
-pub(super) mod walk;
 
 #[cfg(test)]
-pub(super) mod compaction_tests;
-#[cfg(test)]
-mod era_tests;
-#[cfg(test)]
-mod key_file_tests;
-#[cfg(test)]
-mod large_tests;
-#[cfg(test)]
-mod rewrite_tests;
-#[cfg(test)]
-mod snapshot_tests;
+pub(crate) mod tests;
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -64,8 +54,8 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 use super::load::key_file::key_file_name;
+use super::log::compaction_policy::{LaneBytes, RATE_MIN, lane_size_min, segment_size};
 use super::log::disk::remove_if_exists;
-use super::log::pace::{LaneBytes, RATE_MIN, lane_size_min, segment_size};
 use super::log::segment::{lane_dir, segment_name, temp_name};
 use super::log::{Log, SegmentInfo};
 use super::store::Store;
@@ -73,7 +63,7 @@ use super::store::Store;
 use key_files::KeyFileWriter;
 use lane::LaneCompaction;
 use rewrite::{LaneRewrite, RewriteStep};
-use walk::{SegmentScan, SegmentScanError};
+use segment_scan::{SegmentScan, SegmentScanError};
 
 /// Minimum scan rate, in bytes per second, when compaction was requested or the disk is full.
 const RATE_URGENT: u64 = 128 << 20;

@@ -1,5 +1,5 @@
 //! Compaction by rewrite: appends the live keys of a lane, or of its oldest
-//! [generation](super::eras), from memory, without reading any dead frame.
+//! [generation](super::generations), from memory, without reading any dead frame.
 //!
 //! ```text
 //!  lane  ┌────────┬────────┬┄┄┄┄┬────────┬────────┐
@@ -36,9 +36,9 @@ use crate::storage::store::table::prefetch_start;
 use crate::storage::store::vnode_read::{fits_frame, record_of};
 use crate::storage::store::vnode_write::VnodeWrite;
 
-use super::eras::OldestGeneration;
-use super::large::needs_off_lock_move;
-use super::walk::UnwrittenBytes;
+use super::generations::OldestGeneration;
+use super::large_values::needs_off_lock_move;
+use super::segment_scan::UnwrittenBytes;
 
 /// Approximate number of keys appended per lock acquisition.
 const KEYS_PER_LOCK: usize = 256;

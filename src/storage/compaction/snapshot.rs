@@ -35,15 +35,15 @@ use std::time::Instant;
 use bytes::BytesMut;
 
 use crate::base::id::{Boot, VnodeId};
-use crate::storage::life;
-use crate::storage::life::absences::AbsentPeers;
-use crate::storage::life::document;
-use crate::storage::life::lived::NodeStateFile;
 use crate::storage::load::key_file::key_file_name;
 use crate::storage::log::disk::copy;
 use crate::storage::log::frame::{self, FrameKind};
 use crate::storage::log::segment::{durable_mark, lane_dir, length_mark, segment_name};
 use crate::storage::log::{Log, SegmentInfo};
+use crate::storage::node_state;
+use crate::storage::node_state::absent_peers::AbsentPeers;
+use crate::storage::node_state::state_file::NodeStateFile;
+use crate::storage::node_state::topology_file;
 
 use super::CompactionHandle;
 
@@ -86,8 +86,8 @@ pub fn snapshot(
         fs::remove_dir_all(&part)?;
     }
     let mut summary = link_segments(log, compaction, &part)?;
-    document::copy(parent_of(log.dir()), &part)?;
-    life::write(&part, &restored_state(state))?;
+    topology_file::copy(parent_of(log.dir()), &part)?;
+    node_state::write(&part, &restored_state(state))?;
     fs::rename(&part, target)?;
     log.disk().sync_dir(parent)?;
     summary.seconds = began.elapsed().as_secs_f64();

@@ -21,7 +21,6 @@ use crate::base::id::VnodeId;
 use crate::base::limits::KEY_SIZE_MAX;
 use crate::base::time::Hlc;
 use crate::base::wire::WireError;
-use crate::storage::life::{self, LastShutdown};
 use crate::storage::log::LogLayout;
 use crate::storage::log::frame::{FrameKind, WalFrameHeader};
 use crate::storage::log::scan::{
@@ -31,9 +30,10 @@ use crate::storage::log::segment::{
     SEGMENT_HEADER_SIZE, SegmentHeader, SegmentHeaderError, is_end_mark, read_durable_mark,
     read_length_mark, read_txn_mark, segment_name, segment_number,
 };
+use crate::storage::node_state::{self, LastShutdown};
 use crate::value::record::{self, Record};
 
-use super::tail::{SegmentOutline, SegmentSurvey, find_torn_tail};
+use super::torn_tail::{SegmentOutline, SegmentSurvey, find_torn_tail};
 use super::{CorruptRange, Corruption, TornTail};
 
 /// A read-only view of a data directory's log, listing the segments present when it was opened.
@@ -113,8 +113,8 @@ impl LogInspector {
         let is_log = !dir.join("log").is_dir() && dir.join("lane-00").is_dir();
         let log = if is_log { dir.to_owned() } else { dir.join("log") };
         let data = if is_log { dir.join("..") } else { dir.to_owned() };
-        let in_use = life::is_in_use(&data);
-        let state = life::read(&data)?;
+        let in_use = node_state::is_in_use(&data);
+        let state = node_state::read(&data)?;
         let segments = list(&log)?;
         let made = state.as_ref().and_then(|state| state.layout);
         let Some(layout) = made.or_else(|| layout_from_headers(&segments)) else {
@@ -122,9 +122,10 @@ impl LogInspector {
             return Err(io::Error::new(ErrorKind::NotFound, format!("{name}: there is no log")));
         };
         // Without a state file, assume a power loss, which accounts for the most torn tails.
-        let last_shutdown = state
-            .as_ref()
-            .map_or(LastShutdown { clean: false, machine_restarted: true }, life::last_shutdown_of);
+        let last_shutdown = state.as_ref().map_or(
+            LastShutdown { clean: false, machine_restarted: true },
+            node_state::last_shutdown_of,
+        );
         Ok(LogInspector { log, in_use, layout, last_shutdown, segments })
     }
 

@@ -42,11 +42,11 @@ use crate::ring::database::flush_marker_scope;
 use crate::ring::slot::vnode_capacity;
 use crate::storage::log::disk::{Disk, remove_if_exists};
 use crate::storage::log::frame::{FrameKind, HEADER_SIZE};
-use crate::storage::log::place::LogPosition;
+use crate::storage::log::position::LogPosition;
 use crate::storage::log::segment::{SEGMENT_HEADER_SIZE, SegmentHeader, temp_name};
 use crate::storage::store::Store;
-use crate::value::packed::PackedBytes;
-use crate::value::plain::PlainString;
+use crate::value::compressed::PackedBytes;
+use crate::value::plain_string::PlainString;
 use crate::value::record::{self, Record};
 
 /// The key file format version that this program reads and writes.

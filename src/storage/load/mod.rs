@@ -22,7 +22,7 @@ pub mod inspect;
 pub mod key_file;
 mod rebuild;
 pub(super) mod replay;
-pub(super) mod tail;
+pub(super) mod torn_tail;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -42,7 +42,6 @@ use crate::base::time::Hlc;
 use crate::base::wire::WireError;
 use crate::ring::slot::vnode_capacity;
 
-use super::life::LastShutdown;
 use super::log::scan::{
     AffectedVnodes, FrameScanner, LaneIdentity, ScanItem, SegmentPrefix, was_closed,
 };
@@ -50,10 +49,11 @@ use super::log::segment::{
     SEGMENT_HEADER_SIZE, SegmentHeader, SegmentHeaderError, lane_dir, segment_name,
 };
 use super::log::{Log, LogLayout, SegmentInfo};
+use super::node_state::LastShutdown;
 use super::store::Store;
 
 use rebuild::{VnodeShare, expected_keys, rebuild};
-use tail::{SegmentOutline, SegmentSurvey, find_torn_tail};
+use torn_tail::{SegmentOutline, SegmentSurvey, find_torn_tail};
 
 /// Interval between progress log lines.
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(2);

@@ -14,14 +14,14 @@ use std::sync::atomic::Ordering;
 use crate::base::id::VnodeId;
 use crate::base::time::UnixMs;
 use crate::storage::log::frame::{FrameKind, HEADER_SIZE, WalFrameHeader};
-use crate::storage::log::place::LogPosition;
+use crate::storage::log::position::LogPosition;
 use crate::storage::log::scan::{AffectedVnodes, CHUNK, FrameScanner, LaneIdentity, ScanItem};
 use crate::storage::log::segment::lane_dir;
 use crate::storage::store::Store;
 use crate::value::record::decode_key;
 
 use super::key_file::{KeyFile, key_file_name};
-use super::tail::SegmentOutline;
+use super::torn_tail::SegmentOutline;
 use super::{
     CorruptRange, Corruption, LaneReader, RecoveryProgress, RecoveryReport, ReplaySegment,
 };

@@ -14,14 +14,14 @@
 
 use crate::base::wire::WireError;
 use crate::storage::log::frame::FrameKind;
-use crate::storage::log::place::LogPosition;
+use crate::storage::log::position::LogPosition;
+use crate::storage::store::accounting::BlockStats;
 use crate::storage::store::block::{Block, Encoding};
+use crate::storage::store::cold_read::ColdRecord;
 use crate::storage::store::vnode_read::fits_frame;
 use crate::storage::store::vnode_write::VnodeWrite;
-use crate::storage::store::warming::ColdRecord;
-use crate::storage::store::weight::BlockStats;
 use crate::value::entry::Entry;
-use crate::value::plain::PlainString;
+use crate::value::plain_string::PlainString;
 use crate::value::record::{self, Record, encode_entry_bytes, encode_full_state, encode_plain};
 
 /// A frame about one key that may be live: a State or a Join.

@@ -6,10 +6,10 @@ use bytes::BytesMut;
 
 use crate::base::id::VnodeId;
 
-use super::ahead::{self, PrewrittenFrame};
 use super::frame::{self, FrameKind};
 use super::lane::pack_position;
-use super::place::LogPosition;
+use super::position::LogPosition;
+use super::prewrite::{self, PrewrittenFrame};
 use super::segment::{self, SEGMENT_HEADER_SIZE};
 
 /// Consecutive frames waiting to be written to one segment.
@@ -105,7 +105,11 @@ impl LaneBuffer {
         self.append_mark(&segment::txn_mark(size));
         let (segment, offset) = (self.segment, self.offset);
         let position = LogPosition { segment, offset: offset + self.complete_len as u32 };
-        assert_eq!(position.offset, ahead::OFFSET, "a prewritten frame follows exactly two marks");
+        assert_eq!(
+            position.offset,
+            prewrite::OFFSET,
+            "a prewritten frame follows exactly two marks"
+        );
         let bytes = std::mem::take(&mut self.bytes);
         self.size = prewritten.reserved();
         let run =

@@ -29,14 +29,14 @@ use parking_lot::{Condvar, Mutex, RwLock};
 use crate::base::id::VnodeId;
 use crate::base::time::Hlc;
 
-use super::ahead::PrewrittenFrame;
 use super::buffer::{BufferedRun, LaneBuffer};
+use super::compaction_policy;
 use super::disk::{Disk, DiskFile, is_disk_full, reason};
 use super::frame::{self, FrameKind};
-use super::pace;
-use super::place::LogPosition;
+use super::position::LogPosition;
+use super::prewrite::PrewrittenFrame;
 use super::segment::{self, SEGMENT_HEADER_SIZE, SegmentHeader};
-use super::tide::SyncWatermark;
+use super::sync_watermark::SyncWatermark;
 
 /// A buffer that has grown beyond this is freed after it is written, not reused.
 const SPARE_SIZE_MAX: usize = 4 << 20;
@@ -292,7 +292,7 @@ impl Lane {
     pub(super) fn start(&self, context: &LaneContext, number: u32) -> io::Result<()> {
         if self.wanted_size.load(Ordering::Acquire) == 0 {
             // Until the live bytes are known: see `pace`.
-            self.set_segment_size(pace::segment_size(0, context.segment_size));
+            self.set_segment_size(compaction_policy::segment_size(0, context.segment_size));
         }
         let has_space = {
             let mut next = self.next.lock();

@@ -9,29 +9,25 @@
 //! Invariant: once [`Log::wait_committed`] succeeds, the commit has been written with write(2), so
 //! it survives a process crash. With fsync `always` it also survives a power loss.
 //!
-//! See `lane` for lanes and the write path, and [`self::segment`] for the file format.
+//! See `lane` for lanes and the write path, and [`segment`] for the file format.
 
-pub mod ahead;
-mod appending;
+mod append;
 mod buffer;
+pub mod compaction_policy;
 pub mod disk;
 pub mod frame;
-pub(super) mod group;
+pub(super) mod group_commit;
 pub(super) mod lane;
-pub mod pace;
-pub mod place;
+pub mod position;
+pub mod prewrite;
 pub mod scan;
 pub mod segment;
 mod segments;
+mod sync_watermark;
 pub mod syncer;
-mod tide;
 
 #[cfg(test)]
-mod disk_tests;
-#[cfg(test)]
-mod log_tests;
-#[cfg(test)]
-pub(crate) mod sim_disk;
+pub(crate) mod tests;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -50,9 +46,9 @@ use crate::ring::slot::vnode_capacity;
 
 use disk::{Disk, copy, remove_if_exists};
 use frame::{HEADER_SIZE, WalFrameHeader};
-use group::CommitGroups;
+use group_commit::CommitGroups;
 use lane::{Lane, LaneContext, LogFault, SegmentStage, pack_position};
-use place::LogPosition;
+use position::LogPosition;
 use segment::{SEGMENT_HEADER_SIZE, SegmentHeader};
 use segments::{list, read_header};
 use syncer::{LogCore, LostRange};

@@ -21,8 +21,8 @@ use super::disk::reason;
 use super::lane::{
     Lane, LaneContext, LogFault, OpenSegment, SegmentStage, pack_position, unpack_position,
 };
-use super::place::LogPosition;
-use super::tide::SyncTask;
+use super::position::LogPosition;
+use super::sync_watermark::SyncTask;
 
 /// Maximum backoff, in ticks, while fsyncs keep failing.
 const BACKOFF_TICKS_MAX: u32 = 64;

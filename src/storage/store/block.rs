@@ -71,14 +71,14 @@ use crate::base::hash::Digest;
 use crate::base::hash::HashSeed;
 use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc, UnixMs};
-use crate::storage::log::place::LogPosition;
+use crate::storage::log::position::LogPosition;
+use crate::value::compressed::PackedBytes;
 use crate::value::entry::Entry;
-use crate::value::packed::PackedBytes;
-use crate::value::plain::PlainString;
+use crate::value::plain_string::PlainString;
 use crate::value::view::ValueKind;
 
 use super::footprint::{BlockOverhead, Footprint, size_class};
-use super::touching::is_touch_enabled;
+use super::no_touch::is_touch_enabled;
 
 const WIDE_KEY: u8 = 1;
 const WIDE_BODY: u8 = 2;
@@ -131,7 +131,7 @@ pub(in crate::storage) enum Encoding<'a> {
     ColdEntry(ColdEntry),
 }
 
-/// The number of a run of segments in a lane: see `compaction::eras`. Numbers wrap around.
+/// The number of a run of segments in a lane: see `compaction::generations`. Numbers wrap around.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(in crate::storage) struct Generation(u8);
 
@@ -742,7 +742,7 @@ impl Block {
         self.slot() & VISITED != 0
     }
 
-    /// Records an access, unless the client has [disabled that](super::touching). The access for
+    /// Records an access, unless the client has [disabled that](super::no_touch). The access for
     /// which a block was loaded does not count, or rarely read values would displace frequently
     /// read ones.
     pub(super) fn visit(&self) {

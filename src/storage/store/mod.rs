@@ -30,41 +30,33 @@
 //!   only if that State is its newest frame and is at that position;
 //! * a cold block's position is that of its newest frame, which is a State.
 
-pub mod beside;
+pub(super) mod accounting;
 pub(super) mod block;
-pub mod cleared;
-pub mod collecting;
-pub mod comparing;
-mod cooling;
-mod counting;
-mod discarded;
-pub(super) mod ends;
-pub mod floor;
+pub mod cold_read;
+mod concurrent_rewrite;
+mod counter;
+pub mod expire;
+pub(super) mod expiry_index;
+mod fast_path;
+pub mod flush_marker;
 pub(super) mod footprint;
-mod growing;
-mod meanwhile;
-pub mod merging;
-pub mod patience;
-mod stepping;
+pub mod gc_watermark;
+mod lazy_free;
+mod lfu_sketch;
+pub mod lock_wait;
+pub mod merge;
+pub mod merkle_scan;
+pub mod no_touch;
+pub mod off_lock_write;
+mod resize;
+mod spill;
 pub(super) mod table;
-pub mod touching;
-pub mod unit;
-mod uses;
+pub mod txn;
 pub mod vnode_read;
 pub mod vnode_write;
-pub mod warming;
-pub(super) mod weight;
 
 #[cfg(test)]
-mod beside_tests;
-#[cfg(test)]
-mod block_tests;
-#[cfg(test)]
-mod cleared_tests;
-#[cfg(test)]
-mod collecting_tests;
-#[cfg(test)]
-mod store_tests;
+pub(crate) mod tests;
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -77,35 +69,35 @@ use bytes::BytesMut;
 use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 
-use crate::anti_entropy::tree::{BucketSet, MerkleTree, bucket_of};
-use crate::base::fetch::prefetch;
+use crate::anti_entropy::merkle::{BucketSet, MerkleTree, bucket_of};
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::VnodeId;
+use crate::base::prefetch::prefetch;
 use crate::base::time::{Hlc, UnixMs};
 use crate::ring::database::Database;
 use crate::ring::slot::vnode_capacity;
-use crate::value::plain::PlainString;
+use crate::value::context_token::TokenSigner;
+use crate::value::plain_string::PlainString;
 use crate::value::record::plain_size;
-use crate::value::token::TokenSigner;
 use crate::value::view::ColdMisses;
 
 use super::log::Log;
 use super::log::frame::FrameKind;
-use super::log::place::LogPosition;
+use super::log::position::LogPosition;
 
+use accounting::BlockStats;
 use block::{Block, Generation};
-use cleared::{FlushMarkers, FlushSummary};
-use cooling::SpillState;
-use discarded::LazyFreeQueue;
-use ends::ExpiryIndex;
-use floor::{SLICE_MS, VnodeGc};
+use concurrent_rewrite::ConcurrentRewrite;
+use expiry_index::ExpiryIndex;
+use flush_marker::{FlushMarkers, FlushSummary};
 use footprint::Footprint;
-use meanwhile::ConcurrentRewrite;
+use gc_watermark::{SLICE_MS, VnodeGc};
+use lazy_free::LazyFreeQueue;
+use spill::SpillState;
 use table::{PREFETCH_BATCH, TableRef, VnodeTables, prefetch_from};
-use unit::StagedFrames;
+use txn::StagedFrames;
 use vnode_read::VnodeRead;
 use vnode_write::VnodeWrite;
-use weight::BlockStats;
 
 /// Approximate minimum memory per key: its block and its table slot.
 const KEY_FOOTPRINT_MIN: u64 = 32;
@@ -134,7 +126,7 @@ pub struct Store {
     /// The promised time, in milliseconds: no new write gets a timestamp up to it, and keys that
     /// expired by then stay expired.
     promised_ms: AtomicU64,
-    /// Whether this node is the only one in the cluster: see [`counting`].
+    /// Whether this node is the only one in the cluster: see [`counter`].
     is_single_node: AtomicBool,
     /// Each vnode's `hlc` after its last change, for callers that must not take a lock.
     max_hlcs: Box<[AtomicU64]>,
@@ -149,7 +141,7 @@ pub struct Store {
     blocks: CacheAligned<BlockTotals>,
     table_bytes: AtomicUsize,
     lazy_free: LazyFreeQueue,
-    running_scripts: patience::RunningScripts,
+    running_scripts: lock_wait::RunningScripts,
 }
 
 /// Gives a value that all threads write constantly its own cache lines, to avoid false sharing.
@@ -422,7 +414,7 @@ impl Store {
             blocks: CacheAligned::default(),
             table_bytes: AtomicUsize::new(0),
             lazy_free: LazyFreeQueue::default(),
-            running_scripts: patience::RunningScripts::default(),
+            running_scripts: lock_wait::RunningScripts::default(),
         }
     }
 

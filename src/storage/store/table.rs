@@ -29,9 +29,9 @@ use dashmap::{DashMap, RwLock, RwLockReadGuard, RwLockWriteGuard, SharedValue};
 use hashbrown::raw::{RawIntoIter, RawTable};
 use smallvec::SmallVec;
 
-use crate::base::fetch::prefetch;
 use crate::base::hash::HashSeed;
 use crate::base::id::VnodeId;
+use crate::base::prefetch::prefetch;
 
 use super::block::{Block, tag_of};
 use super::footprint::size_class;
@@ -465,7 +465,7 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use crate::storage::log::place::LogPosition;
+    use crate::storage::log::position::LogPosition;
 
     use super::*;
 

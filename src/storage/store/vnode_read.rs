@@ -12,19 +12,19 @@ use smallvec::SmallVec;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::limits::CHECK_RECORD_SIZE_MAX;
 use crate::base::time::{Hlc, UnixMs};
+use crate::causality::context::CausalContext;
+use crate::causality::summary::{EntrySummary, ObservedEntry};
 use crate::storage::log::frame::STATE_SIZE_MAX;
+use crate::value::context_token::TokenSigner;
 use crate::value::entry::Entry;
 use crate::value::record::{encode_entry_bytes, encode_full_state, encode_plain};
-use crate::value::token::TokenSigner;
 use crate::value::view::{AccessInfo, ColdMisses, KeyReader, KeyView, ViewValue};
-use crate::version::context::CausalContext;
-use crate::version::known::{EntrySummary, ObservedEntry};
 
+use super::accounting::{BlockStats, decoded, earliest};
 use super::block::{Block, Encoding};
+use super::cold_read::{ColdRecord, Tier};
+use super::lfu_sketch::LfuSketch;
 use super::table::TableRef;
-use super::uses::LfuSketch;
-use super::warming::{ColdRecord, Tier};
-use super::weight::{BlockStats, decoded, earliest};
 
 /// Read access to one vnode, under its lock.
 pub struct VnodeRead<'a> {

@@ -22,26 +22,26 @@ use crate::base::id::Actor;
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::ring::database::{Database, flush_marker_scope};
 use crate::storage::log::frame::FrameKind;
-use crate::storage::log::place::LogPosition;
+use crate::storage::log::position::LogPosition;
 use crate::value::apply::{ApplyError, Delta};
-use crate::value::change::{Amount, EditBatch, Expire, Mutation};
+use crate::value::compressed::pack;
+use crate::value::context_token::TokenSigner;
 use crate::value::entry::Entry;
-use crate::value::floor::RecordCoverage;
-use crate::value::packed::pack;
-use crate::value::plain::{PlainString, expire_after, write_count_after_set};
+use crate::value::gc::RecordCoverage;
+use crate::value::mutation::{Amount, EditBatch, Expire, Mutation};
+use crate::value::plain_string::{PlainString, expire_after, write_count_after_set};
 use crate::value::record::{
     encode_entry_bytes, encode_full_state, encode_plain, encode_write, encoded_size,
 };
-use crate::value::token::TokenSigner;
 use crate::value::view::{ColdMisses, KeyReader, KeyView};
 
+use super::accounting::{BlockStats, decoded};
 use super::block::{Block, Encoding, Generation};
+use super::cold_read::block_of;
+use super::concurrent_rewrite::capture_change;
 use super::footprint::Footprint;
-use super::meanwhile::capture_change;
 use super::table::TableMut;
 use super::vnode_read::{VnodeRead, state_digest};
-use super::warming::block_of;
-use super::weight::{BlockStats, decoded};
 use super::{Store, VnodeLog, VnodeState};
 
 /// Read and write access to one vnode, under its exclusive lock.

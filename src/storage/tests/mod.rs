@@ -1,8 +1,8 @@
 //! Tests that span several modules of the storage engine.
 
-mod cooling;
 mod crash;
-mod floors;
+mod gc_watermark;
+mod io_errors;
 mod recovery;
+mod spill;
 mod tiers;
-mod trouble;

@@ -14,21 +14,21 @@ use crate::base::hash::HashSeed;
 use crate::base::id::{Actor, Boot, NodeId, VnodeId};
 use crate::base::time::{Hlc, UnixMs};
 use crate::ring::slot::vnode_capacity;
-use crate::storage::compaction::compaction_tests::{
+use crate::storage::compaction::tests::compaction::{
     self as small, StoreFixture, write_large_values,
 };
 use crate::storage::compaction::{CompactionHandle, CompactionStep, Compactor};
-use crate::storage::life::LastShutdown;
 use crate::storage::load::{
     Corruption, RecoveryProgress, RecoveryReport, recover, recover_with_threads,
 };
 use crate::storage::log::disk::RealDisk;
 use crate::storage::log::frame::{self, FrameKind};
 use crate::storage::log::segment::{SEGMENT_HEADER_SIZE, SegmentHeader, lane_dir, segment_name};
-use crate::storage::log::sim_disk::SimDisk;
+use crate::storage::log::tests::sim_disk::SimDisk;
 use crate::storage::log::{Log, LogLayout, Options};
+use crate::storage::node_state::LastShutdown;
 use crate::storage::store::Store;
-use crate::value::change::{Amount, Expire, Mutation};
+use crate::value::mutation::{Amount, Expire, Mutation};
 use crate::value::view::KeyReader;
 
 pub(in crate::storage) const LAYOUT: LogLayout = LogLayout { vnodes: 8, lanes: 2, cluster: 77 };

@@ -10,9 +10,9 @@
 //! | `corruption` | flipped bits in segment files |
 //! | `torn_tail` | a power cut during a command that changes two keys |
 
-mod alone;
-mod cold;
-mod damage;
+mod cold_data;
+mod corruption;
+mod disk_errors;
 mod kills;
-mod scarce;
+mod single_node;
 mod torn_tail;

@@ -1,8 +1,8 @@
 //! Compatibility with released versions: their data can be read, and their interface still exists.
 //!
 //! `tests/released` has a directory for each released version. It contains data directories that
-//! the version wrote, with the replies that it gave (`stored.rs`), and lists of its interface
-//! (`offered.rs`):
+//! the version wrote, with the replies that it gave (`stores.rs`), and lists of its interface
+//! (`interface.rs`):
 //!
 //! ```text
 //! tests/released/VERSION/
@@ -12,8 +12,8 @@
 //!   flags.txt  commands.txt  config.txt  info.txt  settings.toml
 //! ```
 
-mod offered;
-mod stored;
+mod interface;
+mod stores;
 
 use std::path::{Path, PathBuf};
 

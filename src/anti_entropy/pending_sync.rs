@@ -1,0 +1,750 @@
+//! Tracks the replication streams and anti-entropy exchanges that a node must complete before it
+//! may serve its vnodes alone, and derives whether it is quorum-eligible.
+//!
+//! A replica that lost a link may have missed acknowledged writes. A departed peer may have sent
+//! its last writes only to a third replica, and a returning peer may have coordinated while it was
+//! unreachable. So shared vnodes wait for that peer's stream, and where the stream is not enough,
+//! an exchange is *pending*. Until both are done the vnode is *unsettled*: a read consults enough
+//! replicas to overlap every acknowledged write (N−W+1).
+//!
+//! ```text
+//!               link up   ┌────────────┐  backlog replayed  ┌──────────┐
+//!          ┌─────────────►│ CatchingUp ├───────────────────►│ CaughtUp │ pending exchanges
+//!  ┌───────┴──────┐       └─────┬──────┘ (after a gap, all  └────┬─────┘ run; after a gap
+//!  │ Disconnected │             │         vnodes are pending)    │       the peer is told
+//!  └───────┬──────┘◄────────────┴────────── link lost ───────────┘       when they are done
+//!          └──► DeclaredDead: its last writes may have reached only third replicas,
+//!                             so exchanges with those become pending
+//! ```
+//!
+//! A returning node is not quorum-eligible until it has met a peer and no vnode is unsettled. A
+//! node that lost data is not eligible until its peers have restored it ([`super::recovery`]).
+//!
+//! Invariants: an exchange settles only what was pending when it began, and restores only what was
+//! lost before that. Pending exchanges with a dead peer are kept, but nothing waits for them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::base::id::{NodeId, VnodeId};
+use crate::base::time::MonotonicMs;
+
+use super::message::ExchangeScope;
+use super::ownership::VnodeQuorums;
+use super::recovery::{LossExtent, Recovery};
+use super::schedule::{ExchangeTrigger, UrgentExchanges};
+
+mod topology;
+
+/// A sequence number that orders the events which make exchanges pending.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct SyncSeq(u64);
+
+impl SyncSeq {
+    fn next(&mut self) -> SyncSeq {
+        self.0 += 1;
+        *self
+    }
+}
+
+/// An action that the node must take.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Effect {
+    /// An exchange with this peer may be due.
+    StartExchange(NodeId),
+    /// Notify the peer that all vnodes have been compared since its stream resumed after a gap.
+    /// What the peer may then discard must be in the WAL first.
+    GapRepaired {
+        /// The peer to notify.
+        peer: NodeId,
+        /// The stream position after which it resumed.
+        after: u64,
+    },
+    /// This node's quorum eligibility has changed ([`PendingSync::is_quorum_eligible`]).
+    EligibilityChanged,
+}
+
+/// A finished exchange of one vnode.
+#[derive(Clone, Copy, Debug)]
+pub struct CompletedExchange {
+    /// The vnode.
+    pub vnode: VnodeId,
+    /// The other replica.
+    pub peer: NodeId,
+    /// [`PendingSync::seq`] when the exchange began.
+    pub started_at: SyncSeq,
+    /// Whether it compared everything, including causal history. Otherwise it restores no lost
+    /// data.
+    pub is_full: bool,
+    /// Whether the peer was quorum-eligible throughout.
+    pub peer_was_eligible: bool,
+}
+
+/// What a starting process knows about its node's past.
+#[derive(Clone, Debug, Default)]
+pub struct StartupState {
+    /// Whether the node ran before, and so may have missed writes.
+    pub is_restart: bool,
+    /// Whether the node has peers but has met none since its data directory was created. The
+    /// directory may have been wiped.
+    pub has_met_no_peer: bool,
+    /// The peers that an operator has given up.
+    pub abandoned: BTreeSet<NodeId>,
+}
+
+/// A vnode that is moving to this node.
+#[derive(Clone, Debug)]
+struct JoiningVnode {
+    epoch: u64,
+    /// The peers whose copy was compared after they applied the epoch.
+    copied_from: BTreeSet<NodeId>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum StreamState {
+    Disconnected,
+    CatchingUp,
+    CaughtUp,
+    /// `unresolved`: other replicas that may have its last writes were disconnected too.
+    DeclaredDead {
+        unresolved: bool,
+    },
+}
+
+#[derive(Clone, Debug)]
+struct PeerSync {
+    stream: StreamState,
+    /// The position after which its stream resumed, if there was a gap.
+    gap: Option<u64>,
+    pending: BTreeMap<VnodeId, SyncSeq>,
+    /// Vnodes for which the peer may know of removals that this node missed, so that others could
+    /// still send it the removed values. Nothing waits for these until tombstones are to be
+    /// garbage-collected.
+    pending_removals: BTreeMap<VnodeId, SyncSeq>,
+    /// Vnodes whose entries it was sent in exchanges and has not confirmed.
+    unconfirmed: BTreeMap<VnodeId, SyncSeq>,
+    /// The epoch before which no write can complete on this peer any more, and since when.
+    fenced: (u64, SyncSeq),
+    /// The epoch at which it was fenced when it had caught up with this node's stream. `None`: it
+    /// has not caught up on the present link.
+    delivered_at: Option<u64>,
+    /// Vnodes that it no longer replicates, and whose last writes it may have coordinated.
+    former_vnodes: BTreeSet<VnodeId>,
+}
+
+impl PeerSync {
+    fn new(stream: StreamState) -> PeerSync {
+        PeerSync {
+            stream,
+            gap: None,
+            pending: BTreeMap::new(),
+            pending_removals: BTreeMap::new(),
+            unconfirmed: BTreeMap::new(),
+            fenced: (0, SyncSeq::default()),
+            delivered_at: None,
+            former_vnodes: BTreeSet::new(),
+        }
+    }
+
+    /// Drops the pending work for vnodes that are no longer shared with the peer.
+    fn retain_vnodes(&mut self, is_shared: impl Fn(VnodeId) -> bool) {
+        for vnodes in [&mut self.pending, &mut self.pending_removals, &mut self.unconfirmed] {
+            vnodes.retain(|&vnode, _| is_shared(vnode));
+        }
+    }
+
+    fn is_linked(&self) -> bool {
+        matches!(self.stream, StreamState::CatchingUp | StreamState::CaughtUp)
+    }
+}
+
+/// The stream state and the pending exchanges for every peer, and this node's quorum eligibility.
+#[derive(Clone, Debug)]
+pub struct PendingSync {
+    /// The other replicas of each vnode that this node stores.
+    other_replicas: BTreeMap<VnodeId, Box<[NodeId]>>,
+    peers: BTreeMap<NodeId, PeerSync>,
+    joining: BTreeMap<VnodeId, JoiningVnode>,
+    non_serving: BTreeSet<VnodeId>,
+    /// Vnodes that this node does not serve, and whose copy may contain undelivered hints.
+    absorbed_hints: BTreeSet<VnodeId>,
+    moving: BTreeMap<VnodeId, u64>,
+    seq: SyncSeq,
+    /// When data was last lost.
+    last_loss: SyncSeq,
+    quorums: VnodeQuorums,
+    recovery: Recovery,
+    /// Whether the node was offline and has not yet synced with the reachable peers.
+    is_returning: bool,
+    has_met_no_peer: bool,
+    /// Whether the initial handshakes have completed or timed out.
+    handshakes_done: bool,
+    ineligible_until: Option<MonotonicMs>,
+    /// Whether the WAL is not writable, so that what peers send is dropped.
+    wal_unwritable: bool,
+    /// Whether tombstones are to be garbage-collected as soon as this node confirms that.
+    gc_requested: bool,
+    /// The eligibility that was last reported.
+    was_eligible: bool,
+}
+
+impl PendingSync {
+    /// The arguments are those of a [`Share`](super::ownership::Ownership).
+    pub fn new(
+        peers: impl IntoIterator<Item = NodeId>,
+        other_replicas: BTreeMap<VnodeId, Box<[NodeId]>>,
+        quorums: impl Into<VnodeQuorums>,
+        recovery: Recovery,
+    ) -> PendingSync {
+        PendingSync {
+            other_replicas,
+            peers: peers
+                .into_iter()
+                .map(|node| (node, PeerSync::new(StreamState::Disconnected)))
+                .collect(),
+            joining: BTreeMap::new(),
+            non_serving: BTreeSet::new(),
+            absorbed_hints: BTreeSet::new(),
+            moving: BTreeMap::new(),
+            seq: SyncSeq::default(),
+            last_loss: SyncSeq::default(),
+            quorums: quorums.into(),
+            recovery,
+            is_returning: false,
+            has_met_no_peer: false,
+            handshakes_done: false,
+            ineligible_until: None,
+            wal_unwritable: false,
+            gc_requested: false,
+            was_eligible: true,
+        }
+    }
+
+    // ---- this node ----------------------------------------------------------------------------
+
+    /// The process has started; all peers are disconnected.
+    pub fn on_start(&mut self, startup: &StartupState, now: MonotonicMs, out: &mut Vec<Effect>) {
+        for &peer in self.peers.keys() {
+            self.recovery.on_unlinked(peer, now);
+            if startup.abandoned.contains(&peer) {
+                self.recovery.abandon(peer);
+            }
+        }
+        (self.is_returning, self.has_met_no_peer) =
+            (startup.is_restart || startup.has_met_no_peer, startup.has_met_no_peer);
+        self.check_eligibility(out);
+    }
+
+    /// The initial handshakes have completed or timed out. Peers that did not connect are declared
+    /// dead.
+    pub fn on_handshakes_done(&mut self, out: &mut Vec<Effect>) {
+        let peers: Vec<NodeId> = self.peers.keys().copied().collect();
+        peers.into_iter().for_each(|peer| self.on_declared_dead(peer, out));
+        self.handshakes_done = true;
+        self.check_eligibility(out);
+    }
+
+    /// A peer knows this node, so its data directory is no longer new.
+    pub fn on_peer_met(&mut self, out: &mut Vec<Effect>) {
+        self.has_met_no_peer = false;
+        self.check_eligibility(out);
+    }
+
+    /// This process was paused, and others may have taken over its vnodes. It rejoins as a
+    /// returning node, not before `until`.
+    pub fn on_process_pause(&mut self, until: MonotonicMs, out: &mut Vec<Effect>) {
+        (self.is_returning, self.ineligible_until) = (true, Some(until));
+        self.check_eligibility(out);
+    }
+
+    /// This node may have lost data; `last_loss` says how much for each vnode. Earlier and running
+    /// exchanges do not restore it.
+    pub fn on_data_loss(
+        &mut self,
+        lost: impl Fn(VnodeId) -> Option<LossExtent>,
+        out: &mut Vec<Effect>,
+    ) {
+        self.last_loss = self.seq.next();
+        self.joining.values_mut().for_each(|joining| joining.copied_from.clear());
+        for (&vnode, others) in &self.other_replicas {
+            if let Some(lost) = lost(vnode) {
+                self.recovery.restart(vnode, others, self.quorums.for_vnode(vnode), lost);
+                if self.non_serving.contains(&vnode) {
+                    self.recovery.set_non_serving(vnode);
+                }
+                // What the peers' streams delivered may be lost too.
+                for peer in others {
+                    schedule_sync(&mut self.peers, vnode, *peer, &mut self.seq);
+                }
+            }
+        }
+        self.start_pending_exchanges(out);
+        self.check_eligibility(out);
+    }
+
+    /// The WAL stopped or resumed accepting writes. What it missed counts as lost: call
+    /// [`PendingSync::on_data_loss`] first, or the node would be eligible in between despite the
+    /// missing writes.
+    pub fn on_wal_writable(&mut self, is_writable: bool, out: &mut Vec<Effect>) {
+        self.wal_unwritable = !is_writable;
+        self.start_pending_exchanges(out);
+    }
+
+    /// Advances the timers.
+    pub fn on_tick(&mut self, now: MonotonicMs, out: &mut Vec<Effect>) {
+        self.ineligible_until = self.ineligible_until.filter(|until| now < *until);
+        self.recovery.on_tick(now);
+        self.check_eligibility(out);
+    }
+
+    // ---- a peer and its stream ----------------------------------------------------------------
+
+    /// There is a link to `peer`.
+    pub fn on_link_up(&mut self, peer: NodeId) {
+        self.recovery.on_linked(peer);
+        self.set_stream(peer, StreamState::CatchingUp);
+    }
+
+    /// The link to `peer` is gone.
+    pub fn on_link_lost(&mut self, peer: NodeId, now: MonotonicMs) {
+        self.recovery.on_unlinked(peer, now);
+        self.set_stream(peer, StreamState::Disconnected);
+        self.on_undelivered(peer);
+        // The entries that it was sent last may not have arrived.
+        let unconfirmed =
+            self.peers.get_mut(&peer).map(|state| std::mem::take(&mut state.unconfirmed));
+        for vnode in unconfirmed.into_iter().flatten().map(|(vnode, _)| vnode) {
+            schedule_sync(&mut self.peers, vnode, peer, &mut self.seq);
+        }
+    }
+
+    fn set_stream(&mut self, peer: NodeId, stream: StreamState) {
+        if let Some(state) = self.peers.get_mut(&peer) {
+            state.stream = stream;
+        }
+    }
+
+    /// The stream of `peer` resumes with a gap, after position `after`.
+    pub fn on_gap(&mut self, peer: NodeId, after: u64) {
+        if let Some(state) = self.peers.get_mut(&peer) {
+            state.gap = Some(after);
+            self.schedule_all(peer);
+        }
+    }
+
+    /// `peer` has replayed its backlog: what it coordinated in the meantime has arrived, or an
+    /// exchange is pending.
+    pub fn on_caught_up(&mut self, peer: NodeId, out: &mut Vec<Effect>) {
+        if !self.peers.get(&peer).is_some_and(PeerSync::is_linked) {
+            return;
+        }
+        self.set_stream(peer, StreamState::CaughtUp);
+        self.schedule_for_dead_peers(peer);
+        if self.peers[&peer].gap.is_some() {
+            self.schedule_former_vnodes(peer, out);
+        }
+        out.push(Effect::StartExchange(peer));
+        self.check_gap_repaired(peer, out);
+        self.check_eligibility(out);
+    }
+
+    /// `peer` may have writes of dead peers that never reached this node.
+    fn schedule_for_dead_peers(&mut self, peer: NodeId) {
+        let unresolved =
+            |state: &PeerSync| state.stream == StreamState::DeclaredDead { unresolved: true };
+        let absent = self.peers.iter().filter(|(_, state)| unresolved(state));
+        let absent: Vec<NodeId> = absent.map(|(node, _)| *node).collect();
+        for (&vnode, others) in
+            self.other_replicas.iter().filter(|(_, others)| others.contains(&peer))
+        {
+            if others.iter().any(|other| absent.contains(other)) {
+                schedule_sync(&mut self.peers, vnode, peer, &mut self.seq);
+            }
+        }
+    }
+
+    /// `peer` and this node disagree on what it has sent. Only an exchange can show what is
+    /// missing.
+    pub fn on_stream_mismatch(&mut self, peer: NodeId, out: &mut Vec<Effect>) {
+        self.schedule_all(peer);
+        self.start_pending_exchanges(out);
+    }
+
+    /// A new contract applies, and no request under the old one is in flight: schedules exchanges
+    /// for all copies.
+    pub fn on_contract_changed(&mut self, out: &mut Vec<Effect>) {
+        let peers: Vec<NodeId> = self.peers.keys().copied().collect();
+        peers.into_iter().for_each(|peer| self.schedule_all(peer));
+        self.start_pending_exchanges(out);
+    }
+
+    fn schedule_all(&mut self, peer: NodeId) {
+        for (&vnode, _) in self.other_replicas.iter().filter(|(_, others)| others.contains(&peer)) {
+            schedule_sync(&mut self.peers, vnode, peer, &mut self.seq);
+        }
+    }
+
+    /// `peer` is declared dead. Its last writes may have reached only third replicas.
+    pub fn on_declared_dead(&mut self, peer: NodeId, out: &mut Vec<Effect>) {
+        if self.peers.get(&peer).is_none_or(|state| state.stream != StreamState::Disconnected) {
+            return;
+        }
+        let mut unresolved = false;
+        for (&vnode, others) in
+            self.other_replicas.iter().filter(|(_, others)| others.contains(&peer))
+        {
+            for &third in others.iter().filter(|&&third| third != peer) {
+                if self.peers.get(&third).is_some_and(PeerSync::is_linked) {
+                    schedule_sync(&mut self.peers, vnode, third, &mut self.seq);
+                } else {
+                    unresolved = true;
+                }
+            }
+        }
+        self.schedule_former_vnodes(peer, out);
+        self.set_stream(peer, StreamState::DeclaredDead { unresolved });
+        self.start_pending_exchanges(out);
+        self.check_eligibility(out);
+    }
+
+    /// `third` has fenced `last_loss`: schedules exchanges for what it accepted until now.
+    pub fn on_fenced_by(&mut self, lost: NodeId, third: NodeId, out: &mut Vec<Effect>) {
+        if self.peers.get(&lost).is_none_or(PeerSync::is_linked) {
+            return;
+        }
+        let both = |others: &[NodeId]| others.contains(&lost) && others.contains(&third);
+        for (&vnode, _) in self.other_replicas.iter().filter(|(_, others)| both(others)) {
+            schedule_sync(&mut self.peers, vnode, third, &mut self.seq);
+        }
+        self.start_pending_exchanges(out);
+    }
+
+    /// An operator declares that the unreachable `peer` will never return.
+    pub fn on_abandoned(&mut self, peer: NodeId, out: &mut Vec<Effect>) {
+        self.recovery.abandon(peer);
+        self.check_eligibility(out);
+    }
+
+    /// `peer` has been back since this node's data directory recorded it as absent.
+    pub fn on_peer_returned(&mut self, peer: NodeId) {
+        self.recovery.on_peer_returned(peer);
+    }
+
+    // ---- exchanges ----------------------------------------------------------------------------
+
+    /// The current sequence number, to be recorded when an exchange begins.
+    pub fn seq(&self) -> SyncSeq {
+        self.seq
+    }
+
+    /// The sequence number up to which an exchange that a peer begins now will settle the vnode
+    /// here; `None` if it settles nothing. Trees of full states are computed before they are
+    /// compared, so they may miss what became pending in between. Lost data is restored only by
+    /// this node's own exchanges.
+    pub fn responder_seq(&self, vnode: VnodeId, scope: ExchangeScope) -> Option<SyncSeq> {
+        let settles = !scope.compares_states() && !self.recovery.may_lack_data(vnode);
+        settles.then_some(self.seq)
+    }
+
+    /// Whether an exchange with `peer` may run now. Its stream goes first, since that delivers most
+    /// differences, and only once. Nothing is fetched while the WAL is not writable.
+    pub fn can_exchange(&self, peer: NodeId) -> bool {
+        let is_caught_up = |state: &PeerSync| state.stream == StreamState::CaughtUp;
+        self.peers.get(&peer).is_some_and(is_caught_up) && !self.wal_unwritable
+    }
+
+    /// The most urgent exchanges with `peer`. `is_eligible`: whether that peer is quorum-eligible.
+    pub fn urgent(
+        &self,
+        peer: NodeId,
+        is_eligible: bool,
+        busy: impl Fn(VnodeId) -> bool,
+    ) -> UrgentExchanges {
+        let wanted = |vnode: &VnodeId| {
+            !busy(*vnode) && self.recovery.sources(*vnode).any(|other| other == peer)
+        };
+        let fenced = self.peers.get(&peer).map_or(0, |state| state.fenced.0);
+        let joins = |vnode: &VnodeId| {
+            !busy(*vnode)
+                && self.joining[vnode].epoch <= fenced
+                && self.needs_copy_from(*vnode, peer)
+        };
+        let missing = || self.recovery.incomplete().find(wanted);
+        let joining = || self.joining.keys().copied().find(joins);
+        let mut pending = self.peers.get(&peer).into_iter().flat_map(|state| state.pending.keys());
+        let state = self.peers.get(&peer).filter(|_| self.gc_requested);
+        let mut pending_removals =
+            state.into_iter().flat_map(|state| state.pending_removals.keys());
+        UrgentExchanges {
+            // An ineligible peer may have lost the same data. Pending exchanges with it still run.
+            recovering: is_eligible.then(|| missing().or_else(joining)).flatten(),
+            pending: pending.find(|vnode| !busy(**vnode)).copied(),
+            pending_removals: pending_removals.find(|vnode| !busy(**vnode)).copied(),
+        }
+    }
+
+    /// The scope of an exchange of `vnode` for the given need. If this node's copy is empty, a full
+    /// exchange costs no more than a live one, and saves the second exchange that the first GC
+    /// watermark would wait for.
+    pub fn scope(&self, vnode: VnodeId, need: ExchangeTrigger, is_empty: bool) -> ExchangeScope {
+        match need {
+            ExchangeTrigger::Pending if is_empty => ExchangeScope::Full,
+            ExchangeTrigger::Recovering
+            | ExchangeTrigger::PendingRemovals
+            | ExchangeTrigger::Manual => ExchangeScope::Full,
+            _ if self.recovery.may_lack_data(vnode) => ExchangeScope::Full,
+            ExchangeTrigger::Pending | ExchangeTrigger::Periodic => ExchangeScope::Live,
+        }
+    }
+
+    /// Records that an exchange sends entries of `vnode` to `peer`. Pass the result to
+    /// [`PendingSync::on_confirmed`].
+    pub fn on_sent(&mut self, vnode: VnodeId, peer: NodeId) -> SyncSeq {
+        let seq = self.seq.next();
+        if let Some(state) = self.peers.get_mut(&peer) {
+            state.unconfirmed.insert(vnode, seq);
+        }
+        seq
+    }
+
+    /// `peer` has confirmed the entries of `vnode` up to and including `sent`.
+    pub fn on_confirmed(&mut self, vnode: VnodeId, peer: NodeId, sent: SyncSeq) {
+        if let Some(state) = self.peers.get_mut(&peer)
+            && state.unconfirmed.get(&vnode).is_some_and(|last| *last <= sent)
+        {
+            state.unconfirmed.remove(&vnode);
+        }
+    }
+
+    /// An exchange or a repair brought writes whose author can no longer replicate them, so this
+    /// node passes them on.
+    pub fn on_orphan_writes(&mut self, vnode: VnodeId, out: &mut Vec<Effect>) {
+        self.schedule_replicas(vnode);
+        self.start_pending_exchanges(out);
+    }
+
+    fn schedule_replicas(&mut self, vnode: VnodeId) {
+        for &peer in self.other_replicas.get(&vnode).into_iter().flatten() {
+            schedule_sync(&mut self.peers, vnode, peer, &mut self.seq);
+        }
+    }
+
+    /// Tombstones are about to be garbage-collected. This node must first learn the removals that
+    /// it missed, or a late value would survive here. Comparing live values does not reveal them.
+    pub fn on_gc_requested(&mut self, out: &mut Vec<Effect>) {
+        let due = |state: &PeerSync| {
+            state.stream == StreamState::CaughtUp && !state.pending_removals.is_empty()
+        };
+        if !self.gc_requested && self.peers.values().any(due) {
+            self.gc_requested = true;
+            let due = self.peers.iter().filter(|(_, state)| due(state));
+            out.extend(due.map(|(peer, _)| Effect::StartExchange(*peer)));
+        }
+    }
+
+    /// Whether a full exchange of `vnode` that started at `started_at` supplies what this node
+    /// lacks, after data loss or for a move.
+    pub fn is_filled_by(&self, vnode: VnodeId, started_at: SyncSeq) -> bool {
+        let lacks = self.recovery.may_lack_data(vnode) || self.joining.contains_key(&vnode);
+        lacks && started_at >= self.last_loss && !self.wal_unwritable
+    }
+
+    /// An exchange has finished. It is ignored while the WAL is not writable, because its entries
+    /// were dropped.
+    pub fn on_exchange_done(&mut self, exchange: &CompletedExchange, out: &mut Vec<Effect>) {
+        let CompletedExchange { vnode, peer, started_at, is_full, peer_was_eligible } = *exchange;
+        if self.wal_unwritable {
+            return;
+        }
+        if let Some(state) = self.peers.get_mut(&peer)
+            && state.pending.get(&vnode).is_some_and(|pending| *pending <= started_at)
+        {
+            state.pending.remove(&vnode);
+        }
+        if let Some(state) = self.peers.get_mut(&peer)
+            && is_full
+            && state
+                .pending_removals
+                .get(&vnode)
+                .is_some_and(|pending_removals| *pending_removals <= started_at)
+        {
+            state.pending_removals.remove(&vnode);
+            self.gc_requested = self.peers.values().any(|state| !state.pending_removals.is_empty());
+        }
+        if is_full && started_at >= self.last_loss {
+            self.recovery.on_exchanged(vnode, peer, peer_was_eligible);
+            self.record_copied(vnode, peer, started_at, peer_was_eligible);
+        }
+        self.check_gap_repaired(peer, out);
+        self.check_eligibility(out);
+    }
+
+    /// This node now has all that `peer` stored of `vnode` as of `started_at`.
+    fn record_copied(
+        &mut self,
+        vnode: VnodeId,
+        peer: NodeId,
+        started_at: SyncSeq,
+        peer_was_eligible: bool,
+    ) {
+        let Some(state) = self
+            .peers
+            .get(&peer)
+            .filter(|_| peer_was_eligible && self.needs_copy_from(vnode, peer))
+        else {
+            return;
+        };
+        let (fenced, since) = state.fenced;
+        if let Some(joining) = self.joining.get_mut(&vnode)
+            && joining.epoch <= fenced
+            && started_at >= since
+        {
+            joining.copied_from.insert(peer);
+            if self.non_serving.contains(&vnode) && self.is_copied(vnode) {
+                // The copy also supplies what an empty data directory lacked.
+                self.recovery.retain(|other| other != vnode);
+            }
+        }
+    }
+
+    // ---- consequences -------------------------------------------------------------------------
+
+    fn start_pending_exchanges(&self, out: &mut Vec<Effect>) {
+        let due =
+            |state: &PeerSync| state.stream == StreamState::CaughtUp && !state.pending.is_empty();
+        let due = self.peers.iter().filter(|(_, state)| due(state));
+        out.extend(due.map(|(peer, _)| Effect::StartExchange(*peer)));
+    }
+
+    fn check_gap_repaired(&mut self, peer: NodeId, out: &mut Vec<Effect>) {
+        if let Some(state) = self.peers.get_mut(&peer)
+            && state.stream == StreamState::CaughtUp
+            && state.pending.is_empty()
+            && !self.wal_unwritable
+            && let Some(after) = state.gap.take()
+        {
+            out.push(Effect::GapRepaired { peer, after });
+        }
+    }
+
+    fn check_eligibility(&mut self, out: &mut Vec<Effect>) {
+        if self.is_returning
+            && self.handshakes_done
+            && !self.has_met_no_peer
+            && self.ineligible_until.is_none()
+            && self.is_settled()
+        {
+            self.is_returning = false;
+        }
+        let is_eligible = self.is_quorum_eligible();
+        if is_eligible != self.was_eligible {
+            self.was_eligible = is_eligible;
+            out.push(Effect::EligibilityChanged);
+        }
+    }
+
+    // ---- queries ------------------------------------------------------------------------------
+
+    /// Whether `vnode` waits for a peer's stream or for an exchange.
+    pub fn is_unsettled(&self, vnode: VnodeId) -> bool {
+        let others = self.other_replicas.get(&vnode).into_iter().flatten();
+        others.filter_map(|peer| self.peers.get(peer)).any(|state| match state.stream {
+            StreamState::Disconnected | StreamState::CatchingUp => true,
+            StreamState::CaughtUp => state.pending.contains_key(&vnode),
+            StreamState::DeclaredDead { .. } => false,
+        })
+    }
+
+    /// Whether, as far as this node knows, no replica of `vnode` lacks anything.
+    pub fn is_clean(&self, vnode: VnodeId) -> bool {
+        let Some(others) = self.other_replicas.get(&vnode) else { return true };
+        let is_caught_up = |state: &PeerSync| {
+            state.stream == StreamState::CaughtUp
+                && !state.pending.contains_key(&vnode)
+                && !state.pending_removals.contains_key(&vnode)
+                && !state.unconfirmed.contains_key(&vnode)
+        };
+        let lacks = |peer: &NodeId| self.needs_copy_from(vnode, *peer);
+        !self.recovery.may_lack_data(vnode)
+            && !self.absorbed_hints.contains(&vnode)
+            && !others.iter().any(lacks)
+            && others.iter().filter_map(|peer| self.peers.get(peer)).all(is_caught_up)
+    }
+
+    /// Whether other replicas may have writes of `last_loss` that this node lacks, or more of them
+    /// may still arrive. If that node `is_rollback`, only the writes that it began earlier matter.
+    pub fn may_lack_writes_of(&self, lost: NodeId, is_back: bool) -> bool {
+        let stream = self.peers.get(&lost).map(|state| state.stream);
+        // A peer that was disconnected when `last_loss` was declared dead gets a pending exchange
+        // as soon as its stream has caught up.
+        let is_open = stream == Some(StreamState::DeclaredDead { unresolved: true });
+        let is_pending = |vnode: &VnodeId, third: &NodeId| {
+            let state = self.peers.get(third).filter(|_| *third != lost || is_back);
+            state.filter(|state| state.is_linked()).is_some_and(|state| {
+                state.pending.contains_key(vnode)
+                    || is_open && state.stream == StreamState::CatchingUp
+            })
+        };
+        let mut shared = self.other_replicas.iter().filter(|(_, others)| others.contains(&lost));
+        let may_send = match stream {
+            Some(StreamState::CatchingUp) => true,
+            Some(StreamState::CaughtUp) => !is_back,
+            _ => false,
+        };
+        may_send
+            || shared.any(|(vnode, others)| others.iter().any(|third| is_pending(vnode, third)))
+    }
+
+    /// Whether no vnode is unsettled.
+    pub fn is_settled(&self) -> bool {
+        let is_serving = |vnode: &&VnodeId| !self.non_serving.contains(vnode);
+        !self.other_replicas.keys().filter(is_serving).any(|&vnode| self.is_unsettled(vnode))
+    }
+
+    /// Whether recovery is over, and every peer has caught up and has no pending exchange.
+    pub fn is_fully_synced(&self) -> bool {
+        let is_equal =
+            |state: &PeerSync| state.stream == StreamState::CaughtUp && state.pending.is_empty();
+        self.recovery.is_eligible() && self.peers.values().all(is_equal)
+    }
+
+    /// Whether this node is quorum-eligible as far as its data is concerned.
+    pub fn is_quorum_eligible(&self) -> bool {
+        self.recovery.is_eligible() && !self.is_returning
+    }
+
+    /// Whether the node has peers but has met none since its data directory was created.
+    pub fn has_met_no_peer(&self) -> bool {
+        self.has_met_no_peer
+    }
+
+    /// Whether the node was offline and has not yet synced with the reachable peers.
+    pub fn is_returning(&self) -> bool {
+        self.is_returning
+    }
+
+    /// Whether the initial handshakes have completed or timed out.
+    pub fn are_handshakes_done(&self) -> bool {
+        self.handshakes_done
+    }
+
+    /// The recovery state of the vnodes that may have lost data.
+    pub fn recovery(&self) -> &Recovery {
+        &self.recovery
+    }
+}
+
+fn schedule_sync(
+    peers: &mut BTreeMap<NodeId, PeerSync>,
+    vnode: VnodeId,
+    peer: NodeId,
+    seq: &mut SyncSeq,
+) {
+    if let Some(state) = peers.get_mut(&peer) {
+        let seq = seq.next();
+        state.pending.insert(vnode, seq);
+        state.pending_removals.insert(vnode, seq);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,3 @@
+//! Tests of `causality` that are too long to stand inline.
+
+pub(crate) mod laws;

@@ -1,0 +1,244 @@
+//! `kvorum cluster`: plans, starts, monitors and rolls back topology changes.
+
+use std::io::{self, IsTerminal, Write};
+use std::process::ExitCode;
+use std::thread;
+use std::time::Duration;
+
+use crate::resp::value::RespValue;
+use clap::{Arg, ArgAction, ArgMatches, Command};
+
+use super::client::{Client, node_args};
+
+/// Interval between status polls, and between retries.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Failed polls in a row that `--watch` tolerates: nodes restart, and may be busy.
+const FAILED_POLLS_MAX: u32 = 60;
+
+/// Retries after `-TRYAGAIN`, as during a leader election.
+const TRIES_MAX: u32 = 15;
+
+/// Width of the progress bar, in characters.
+const BAR_WIDTH: usize = 40;
+
+const AFTER_HELP: &str = "CHANGE is one of these; several can be combined:
+  add n4=HOST:PORT          add n4, which takes its share of the data; @PEERPORT, ';zone=NAME' and
+                            ';weight=NUMBER' may follow, as in --members
+  remove n2                 decommission n2: it hands over its data and leaves
+  replace n2 n4=HOST:PORT   n4 takes over exactly n2's data; n2 may be dead
+  weight n2 3               n2 holds three times as much as a member of weight 1
+  zone n2 a                 put n2 in zone a; a key's replicas are spread over zones
+  layout spread             sharded, like Redis Cluster; transactions, scripts and
+                            commands over several keys then need a common {hash tag}
+  layout together           a single coordinator, like standalone Redis; N members hold the keys
+
+A new node that is started with --join adds itself. The client password is read from KVORUM_REQUIREPASS.";
+
+const ABANDON_HELP: &str = "A membership change needs a majority of the voters (kvorum cluster status lists them). If that majority is permanently lost, the remaining nodes serve what they can, but the lost ones cannot be removed or replaced. This command declares them lost for good, and the remaining nodes continue without them.
+
+Without --forever it only shows what would remain. Name all unreachable members, and run it against a node that is up. It is rejected if a voter majority or a named member is reachable, or if other members are unreachable too.
+
+Data loss: writes that only the lost members had are gone, as are keys whose replicas were all on them. If they are only behind a network partition, they keep running until they reach the others, and the writes that they accepted meanwhile are then lost. So stop them first, wherever they may still run. A node that returns is rejected: let it join again with an empty data directory and a new --node-id.";
+
+/// The command-line definition of `kvorum cluster`.
+pub(crate) fn cluster_command() -> Command {
+    let changes = || {
+        Arg::new("wish")
+            .value_name("CHANGE")
+            .required(true)
+            .num_args(1..)
+            .help("The change to make; see below")
+    };
+    let watch = || {
+        let help = "Show progress until the change has finished";
+        Arg::new("watch").long("watch").action(ArgAction::SetTrue).help(help)
+    };
+    let plan = "Show what a change would move, by member and by vnode, without changing anything";
+    let init = "Initialize a cluster on a node that waits with --join; the others then join it. Only if \
+         no cluster exists yet";
+    Command::new("cluster")
+        .about(
+            "Initialize a cluster; add, remove and replace members and set weights while it runs",
+        )
+        .after_help(AFTER_HELP)
+        .subcommand_required(true)
+        .arg_required_else_help(true)
+        .args(node_args())
+        .subcommand(Command::new("init").about(init))
+        .subcommand(Command::new("plan").about(plan).arg(changes()).after_help(AFTER_HELP))
+        .subcommand(
+            Command::new("commit")
+                .about("Start a change")
+                .args([changes(), watch()])
+                .after_help(AFTER_HELP),
+        )
+        .subcommand(Command::new("abort").about("Roll back the running change").arg(watch()))
+        .subcommand(
+            Command::new("abandon")
+                .about("Recover from the permanent loss of the voter majority")
+                .after_help(ABANDON_HELP)
+                .args([changes().value_name("NODE").help("The lost members, such as n2"), watch()])
+                .arg(
+                    Arg::new("forever").long("forever").action(ArgAction::SetTrue).help(
+                        "Really abandon them. Without this flag, only show what would remain",
+                    ),
+                ),
+        )
+        .subcommand(
+            Command::new("status")
+                .about("Show the members and the progress of a running change")
+                .arg(watch()),
+        )
+}
+
+/// Runs `kvorum cluster`.
+pub(crate) fn run_cluster(flags: &ArgMatches) -> ExitCode {
+    let (what, flags) = flags.subcommand().expect("one is required");
+    let host: &String = flags.get_one("host").expect("it has a default");
+    let port: u16 = *flags.get_one("port").expect("it has a default");
+    let changes = flags.try_get_many::<String>("wish").ok().flatten().into_iter().flatten();
+    let is_set =
+        |flag| flags.try_get_one::<bool>(flag).ok().flatten().is_some_and(|is_set| *is_set);
+    let forever = is_set("forever").then_some("FOREVER");
+    let words: Vec<&str> = ["KV.CLUSTER", what]
+        .into_iter()
+        .chain(changes.map(String::as_str))
+        .chain(forever)
+        .collect();
+    // Without `--forever` no change starts, so there is nothing to watch.
+    let watches = is_set("watch") && (what != "abandon" || forever.is_some());
+    if what == "commit" {
+        warn_of_spreading(host, port, &words[2..]);
+    }
+    let done = call_with_retry(host, port, &words).and_then(|text| {
+        if !watches || what != "status" {
+            writeln!(io::stdout(), "{}", with_bar(&text))?;
+        }
+        if watches { watch(host, port, epoch(&text)) } else { Ok(()) }
+    });
+    match done {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(why) => {
+            eprintln!("kvorum: {host}:{port}: {why}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Prints the plan's warning if `changes` end the layout `together`. Errors are left to the commit.
+fn warn_of_spreading(host: &str, port: u16, changes: &[&str]) {
+    let words = [&["KV.CLUSTER", "plan"], changes].concat();
+    let plan =
+        Client::connect(host, port).and_then(|mut client| format_reply(&client.call(&words)?));
+    if let Some(line) =
+        plan.unwrap_or_default().lines().find(|line| line.starts_with("layout changes"))
+    {
+        eprintln!("kvorum: {line}");
+    }
+}
+
+/// Sends a request, and retries on `-TRYAGAIN`, which means that nothing was done.
+fn call_with_retry(host: &str, port: u16, words: &[&str]) -> io::Result<String> {
+    let mut tries = 0;
+    loop {
+        let reply = Client::connect(host, port).and_then(|mut client| client.call(words));
+        match reply {
+            Err(why) if why.to_string().starts_with("TRYAGAIN ") && tries < TRIES_MAX => tries += 1,
+            reply => return reply.and_then(|reply| format_reply(&reply)),
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Extracts the epoch from the reply to a commit or a status request.
+fn epoch(text: &str) -> u64 {
+    let mut words = text.split([' ', ';', '\n']).skip_while(|word| *word != "epoch");
+    words.nth(1).and_then(|epoch| epoch.parse().ok()).unwrap_or(0)
+}
+
+/// Shows the status until the change that began at epoch `since` has ended. On a terminal it
+/// redraws in place; otherwise it prints the progress whenever that changes.
+fn watch(host: &str, port: u16, since: u64) -> io::Result<()> {
+    let is_terminal = io::stdout().is_terminal();
+    let (mut failed_polls, mut last) = (0, String::new());
+    loop {
+        match call_with_retry(host, port, &["KV.CLUSTER", "status"]) {
+            Ok(text) => {
+                failed_polls = 0;
+                // The queried node may not have seen the change yet.
+                let is_done =
+                    epoch(&text) >= since && text.lines().any(|line| line == "change none");
+                let bar = bar(&text).unwrap_or_default();
+                if is_terminal {
+                    writeln!(io::stdout(), "\x1b[2J\x1b[H{}", with_bar(&text))?;
+                } else if is_done {
+                    writeln!(io::stdout(), "{text}")?;
+                } else if bar != last {
+                    writeln!(io::stdout(), "{bar}")?;
+                    last = bar;
+                }
+                if is_done {
+                    return Ok(());
+                }
+            }
+            Err(why) if failed_polls >= FAILED_POLLS_MAX => return Err(why),
+            Err(_) => failed_polls += 1,
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// The text, followed by a progress bar if a change is running.
+fn with_bar(text: &str) -> String {
+    bar(text).map_or_else(|| text.to_owned(), |bar| format!("{text}\n{bar}"))
+}
+
+/// Builds `[#####·····] 52 %, sent about 5 MB of 10 MB` from the status lines.
+fn bar(text: &str) -> Option<String> {
+    let way = text.lines().find_map(|line| line.strip_prefix("change "))?;
+    let (_, counts) = way.split_once(", ")?;
+    let mut words = counts.split(' ');
+    let (done, all): (usize, usize) = (words.next()?.parse().ok()?, words.nth(1)?.parse().ok()?);
+    let full = (BAR_WIDTH * done).checked_div(all).unwrap_or(BAR_WIDTH).min(BAR_WIDTH);
+    let percent = (100 * done).checked_div(all).unwrap_or(100);
+    let sent = text.lines().find(|line| line.starts_with("sent "));
+    let sent = sent.map_or(String::new(), |sent| format!(", {sent}"));
+    Some(format!("[{}{}] {percent} %{sent}", "#".repeat(full), ".".repeat(BAR_WIDTH - full)))
+}
+
+fn format_reply(reply: &RespValue) -> io::Result<String> {
+    let line = |line: &RespValue| match line {
+        RespValue::Bulk(text) => Some(String::from_utf8_lossy(text).into_owned()),
+        _ => None,
+    };
+    match reply {
+        RespValue::Integer(epoch) => {
+            Ok(format!("change started at epoch {epoch}; see `kvorum cluster status` for progress"))
+        }
+        RespValue::Array(lines) => Ok(lines.iter().filter_map(line).collect::<Vec<_>>().join("\n")),
+        reply => Err(io::Error::other(format!("unexpected reply: {reply:?}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn running_change_shows_progress_bar() {
+        let text = "epoch 7\nchange forth, 16 of 64 vnodes are there\nsent about 5 MB of 20 MB";
+        let bar = format!("[{}{}] 25 %, sent about 5 MB of 20 MB", "#".repeat(10), ".".repeat(30));
+        assert_eq!(with_bar(text), format!("{text}\n{bar}"));
+        assert_eq!(with_bar("epoch 7\nchange none"), "epoch 7\nchange none");
+        assert_eq!(
+            [epoch(text), epoch("change started at epoch 12; and so on"), epoch("")],
+            [7, 12, 0]
+        );
+    }
+
+    #[test]
+    fn command_definition_is_valid() {
+        cluster_command().debug_assert();
+    }
+}

@@ -1,0 +1,245 @@
+//! `kvorum health`: liveness and readiness probes as an exit code, for containers and service
+//! managers where no other client is installed.
+//!
+//! ```text
+//!  connect ──▶ PING ─────▶ "+PONG" or "-NOAUTH …": alive              0
+//!     │          ├───────▶ "-LOADING …": replaying its log            0, with --ready 1
+//!     │          └───────▶ refused, closed, timeout, anything else    1
+//!     └ --ready ▶ KV.READY ▶ "+READY"                                 0
+//!                     └───▶ "-NOTREADY …": with the reason            1
+//! ```
+//!
+//! PING is sent without a password, and `-NOAUTH` proves liveness too. A node that is replaying its
+//! log is healthy: restarting it would start the replay again, forever.
+//!
+//! Invariant: one timeout covers the whole probe.
+
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{TcpStream, ToSocketAddrs};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use crate::config::environment::port_of;
+use crate::resp::decode::decode;
+use crate::resp::reply::Protocol;
+use crate::resp::value::RespValue;
+use clap::{Arg, ArgAction, ArgMatches, Command};
+
+use super::client::explain_timeout;
+
+/// Timeout for the whole probe, from connecting to the reply.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Maximum size of a reply: enough to show an unexpected one.
+const REPLY_SIZE_MAX: usize = 4_096;
+
+const AFTER_HELP: &str = "A node that is still loading its log counts as healthy, because it must not be restarted; \
+     it answers clients with -LOADING. With --ready the exit code is 0 only if the node can serve \
+     reads and writes of its keys now, even if other nodes are down; otherwise it is 1, and the \
+     reason is printed. Printing the reason needs the client password, which is read from \
+     KVORUM_REQUIREPASS.";
+
+/// The command-line definition of `kvorum health`.
+pub(crate) fn health_command() -> Command {
+    let host = Arg::new("host").long("host").value_name("HOST").default_value("127.0.0.1");
+    let port = Arg::new("port").long("port").value_name("PORT").env("KVORUM_PORT");
+    let ready = Arg::new("ready").long("ready").action(ArgAction::SetTrue);
+    Command::new("health")
+        .about("Check that a node is alive: exit code 0 if it answers, 1 if not")
+        .after_help(AFTER_HELP)
+        .args([
+            ready.help("Check readiness: whether clients should be sent to the node"),
+            host.help("The node's host"),
+            port.help("The node's client port").value_parser(port_of).default_value("6379"),
+        ])
+}
+
+/// Probes the node once.
+pub(crate) fn run_health(flags: &ArgMatches) -> ExitCode {
+    let host: &String = flags.get_one("host").expect("it has a default");
+    let port: u16 = *flags.get_one("port").expect("it has a default");
+    let wants_ready = flags.get_flag("ready");
+    let password = std::env::var("KVORUM_REQUIREPASS").unwrap_or_default();
+    let mut requests: Vec<&[&str]> = Vec::new();
+    let auth = ["AUTH", &password];
+    if wants_ready && !password.is_empty() {
+        requests.push(&auth);
+    }
+    requests.push(if wants_ready { &["KV.READY"] } else { &["PING"] });
+    let state = match probe((host, port), PROBE_TIMEOUT, &requests) {
+        Ok(reply) => {
+            HealthState::of(&reply).ok_or_else(|| format!("sent an unexpected reply: {reply:?}"))
+        }
+        Err(why) => Err(format!("does not answer: {}", explain_timeout(why, PROBE_TIMEOUT))),
+    };
+    let message = match state {
+        Ok(HealthState::Loading) if wants_ready => Err("is still loading its log".to_owned()),
+        Ok(HealthState::Loading) => Ok("is loading its log"),
+        Ok(HealthState::Alive) => Ok("answers"),
+        Ok(HealthState::Ready) => Ok("is ready"),
+        Ok(HealthState::NotReady(why)) => Err(format!("is not ready: {why}")),
+        Err(why) => Err(why),
+    };
+    match message {
+        Ok(message) => {
+            // A closed standard output does not make the node unhealthy.
+            let _ = writeln!(io::stdout(), "{host}:{port} {message}");
+            ExitCode::SUCCESS
+        }
+        Err(why) => {
+            eprintln!("kvorum: {host}:{port} {why}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// The state of a healthy node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum HealthState {
+    /// It responds to clients.
+    Alive,
+    /// It serves reads and writes.
+    Ready,
+    /// It is not ready, for this reason.
+    NotReady(String),
+    /// It is replaying its log.
+    Loading,
+}
+
+impl HealthState {
+    /// Interprets the reply to PING or KV.READY. `None` if the node is unhealthy or is not a Kvorum
+    /// node.
+    fn of(reply: &RespValue) -> Option<HealthState> {
+        match reply {
+            RespValue::Simple(text) if text == "PONG" => Some(HealthState::Alive),
+            RespValue::Simple(text) if text == "READY" => Some(HealthState::Ready),
+            RespValue::Error(text) if text.starts_with(b"NOAUTH ") => Some(HealthState::Alive),
+            RespValue::Error(text) if text.starts_with(b"NOTREADY ") => {
+                Some(HealthState::NotReady(String::from_utf8_lossy(&text[9..]).into_owned()))
+            }
+            // It has not joined a cluster yet.
+            RespValue::Error(text) if text.starts_with(b"CLUSTERDOWN ") => {
+                Some(HealthState::NotReady(String::from_utf8_lossy(&text[12..]).into_owned()))
+            }
+            RespValue::Error(text) if text.starts_with(b"LOADING ") => Some(HealthState::Loading),
+            _ => None,
+        }
+    }
+}
+
+/// Sends `requests` and returns the reply to the last one.
+fn probe(address: (&str, u16), timeout: Duration, requests: &[&[&str]]) -> io::Result<RespValue> {
+    let deadline = Instant::now() + timeout;
+    let mut refused = io::Error::new(ErrorKind::NotFound, "the host has no address");
+    for address in address.to_socket_addrs()? {
+        match TcpStream::connect_timeout(&address, time_left(deadline)?) {
+            Ok(stream) => return send_requests(stream, deadline, requests),
+            Err(why) => refused = why,
+        }
+    }
+    Err(refused)
+}
+
+fn send_requests(
+    mut stream: TcpStream,
+    deadline: Instant,
+    requests: &[&[&str]],
+) -> io::Result<RespValue> {
+    let mut bytes = String::new();
+    for words in requests {
+        bytes += &format!("*{}\r\n", words.len());
+        words.iter().for_each(|word| bytes += &format!("${}\r\n{word}\r\n", word.len()));
+    }
+    stream.set_write_timeout(Some(time_left(deadline)?))?;
+    stream.write_all(bytes.as_bytes())?;
+    let (mut reply, mut missing) = (Vec::new(), requests.len());
+    while reply.len() < REPLY_SIZE_MAX {
+        stream.set_read_timeout(Some(time_left(deadline)?))?;
+        let mut bytes = [0; REPLY_SIZE_MAX];
+        let read = stream.read(&mut bytes)?;
+        if read == 0 {
+            return Err(io::Error::new(ErrorKind::UnexpectedEof, "the connection was closed"));
+        }
+        reply.extend_from_slice(&bytes[..read]);
+        while let Some((answer, size)) =
+            decode(&reply, Protocol::Resp2).map_err(io::Error::other)?
+        {
+            missing -= 1;
+            if missing == 0 {
+                return Ok(answer);
+            }
+            reply.drain(..size);
+        }
+    }
+    Err(io::Error::new(ErrorKind::InvalidData, "the reply is too long"))
+}
+
+/// The time until `deadline`. Never zero, which a socket would take for "no timeout".
+fn time_left(deadline: Instant) -> io::Result<Duration> {
+    let left = deadline.saturating_duration_since(Instant::now());
+    if left.is_zero() { Err(ErrorKind::TimedOut.into()) } else { Ok(left) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    use std::net::TcpListener;
+    use std::thread;
+
+    /// Probes a mock node that sends these pieces and then nothing more.
+    fn probe_mock(pieces: &'static [&'static [u8]], closes: bool) -> io::Result<RespValue> {
+        let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let node = thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            let mut request = [0; 14];
+            stream.read_exact(&mut request).unwrap();
+            assert_eq!(request, *b"*1\r\n$4\r\nPING\r\n");
+            for piece in pieces {
+                // The client may have disconnected already.
+                let _ = stream.write_all(piece);
+            }
+            (!closes).then_some(stream)
+        });
+        let learned = probe(("127.0.0.1", port), Duration::from_millis(500), &[&["PING"]]);
+        node.join().unwrap();
+        learned
+    }
+
+    #[test]
+    fn known_replies_map_to_health_states() {
+        let state = |pieces: &'static [&'static [u8]]| {
+            HealthState::of(&probe_mock(pieces, false).expect("an answer"))
+        };
+        assert_eq!(state(&[b"+PONG\r\n"]), Some(HealthState::Alive));
+        assert_eq!(state(&[b"+PO", b"NG\r", b"\n"]), Some(HealthState::Alive));
+        assert_eq!(state(&[b"-NOAUTH Authentication required.\r\n"]), Some(HealthState::Alive));
+        assert_eq!(state(&[b"+READY\r\n"]), Some(HealthState::Ready));
+        assert_eq!(
+            state(&[b"-NOTREADY it waits\r\n"]),
+            Some(HealthState::NotReady("it waits".to_owned()))
+        );
+        const DOWN: &[u8] = b"-CLUSTERDOWN it waits\r\n";
+        assert_eq!(state(&[DOWN]), Some(HealthState::NotReady("it waits".to_owned())));
+        const LOADING: &[u8] = b"-LOADING Redis is loading the dataset in memory\r\n";
+        assert_eq!(state(&[LOADING]), Some(HealthState::Loading));
+    }
+
+    #[test]
+    fn other_replies_are_unhealthy() {
+        let full = probe_mock(&[b"-ERR max number of clients reached\r\n"], true).unwrap();
+        assert_eq!(HealthState::of(&full), None);
+        assert!(probe_mock(&[&[b'x'; 4096]], false).is_err(), "no reply at all");
+        assert!(probe_mock(&[b"+", &[b'x'; 4096]], false).is_err(), "a line without end");
+        assert_eq!(probe_mock(&[b"+PONG"], true).unwrap_err().kind(), ErrorKind::UnexpectedEof);
+        assert!(probe_mock(&[b"+PONG"], false).is_err(), "a node that stops in mid-line");
+        let port = TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port();
+        assert!(probe(("127.0.0.1", port), Duration::from_millis(500), &[&["PING"]]).is_err());
+    }
+
+    #[test]
+    fn command_definition_is_valid() {
+        health_command().debug_assert();
+    }
+}

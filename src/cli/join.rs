@@ -1,0 +1,220 @@
+//! Joining a running cluster: a new node asks to be admitted, and receives a topology that includes
+//! it.
+//!
+//! ```text
+//!  KV.JOIN 4=host:6379        ──► the epoch to compute the proof for
+//!  KV.JOIN 4=host:6379 proof  ──► the topology; it is written to the empty data directory,
+//!                                 and the node starts as usual
+//! ```
+//!
+//! A returning member that cannot find its peers discovers their addresses in the same way:
+//!
+//! ```text
+//!  KV.JOIN 4=host:6379 proof KNOWN  ──► the topology, with the peers' current addresses
+//! ```
+//!
+//! If no cluster exists yet, the node waits and may be asked to initialize one
+//! ([`super::pre_join`]).
+//!
+//! With `--rejoin`, a removed node starts again as a new one. It has handed over all its data.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use crate::base::wire::Cursor;
+use crate::config::members::{address_text, member_text};
+use crate::config::settings::Settings;
+use crate::meta::persistent_state::PersistentState;
+use crate::node::Node;
+use crate::node::topology::commands::join_proof;
+use crate::peer::options::ClusterSecret;
+use crate::resp::value::RespValue;
+use crate::ring::member::Member;
+use crate::ring::topology::Topology;
+use crate::storage::node_state::{self, decommission};
+
+use super::client::Client;
+use super::pre_join::PreJoinState;
+
+/// Delay before retrying when a node is unreachable or busy with a change.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum interval between attempts to discover missing members.
+const DISCOVERY_INTERVAL_MAX: Duration = Duration::from_secs(30);
+
+/// This node as it presents itself in a join request.
+pub(super) fn own_member(settings: &Settings) -> Member {
+    let own = settings.own_member().clone();
+    Member { zone: settings.zone.clone().unwrap_or(own.zone), ..own }
+}
+
+/// Joins the cluster named by `--join` if the data directory is new. Blocks until the node is
+/// admitted or asked to initialize a cluster.
+///
+/// # Errors
+/// The join is rejected, or the data directory cannot be written.
+pub(crate) fn join(
+    settings: &Settings,
+    secrets: &[ClusterSecret],
+    waiting: &PreJoinState,
+) -> io::Result<()> {
+    let Some(hosts) = &settings.join else { return Ok(()) };
+    let dir = &settings.data_dir;
+    if settings.rejoin && has_left(settings)? {
+        tracing::warn!(
+            "this node was removed from its cluster; deleting its data and joining again"
+        );
+        decommission::wipe(dir)?;
+    }
+    if node_state::read(dir)?.is_some() || node_state::has_topology(dir)? {
+        return Ok(());
+    }
+    let own = own_member(settings);
+    waiting.begin();
+    let (mut hosts, mut last_warning) = (hosts.split(',').cycle(), String::new());
+    let (host, topology) = loop {
+        let host = hosts.next().expect("there is one at least");
+        match request_join(host, secrets, &own) {
+            Ok(topology) => break (host, topology),
+            Err(why) if is_permanent(&why) => return Err(why),
+            Err(why) => {
+                let why = format!("cannot join through {host} yet, retrying: {why}");
+                if why != last_warning {
+                    tracing::warn!("{why}");
+                    last_warning = why;
+                }
+            }
+        }
+        if waiting.pause(RETRY_INTERVAL) {
+            return Ok(());
+        }
+    };
+    if topology.cluster() != settings.cluster || topology.main_vnodes() != settings.vnodes {
+        let (name, vnodes) = (topology.cluster(), topology.main_vnodes());
+        let why = format!(
+            "that cluster has --cluster {name} and --vnodes {vnodes}: start this node with them"
+        );
+        return Err(io::Error::other(why));
+    }
+    node_state::join(dir, &topology)?;
+    tracing::info!("joined the cluster through {host}; receiving this node's share of the data");
+    Ok(())
+}
+
+/// Whether this node's last known state says that it was removed from the cluster.
+fn has_left(settings: &Settings) -> io::Result<bool> {
+    if decommission::is_decommissioned(&settings.data_dir)? {
+        return Ok(true);
+    }
+    let Some(group) = decommission::read_raft_state(&settings.data_dir)? else { return Ok(false) };
+    let state = PersistentState::decode(&group).map_err(io::Error::other)?;
+    Ok(state.document().is_some_and(|last| last.topology.member(settings.node).is_none()))
+}
+
+/// Connects to one of the nodes named by `--join`.
+pub(super) fn connect_to(host: &str) -> io::Result<Client> {
+    let (host, port) = host.rsplit_once(':').expect("checked at the start");
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    Client::connect(host, port.parse().map_err(io::Error::other)?)
+}
+
+fn request_join(host: &str, secrets: &[ClusterSecret], own: &Member) -> io::Result<Topology> {
+    let mut client = connect_to(host)?;
+    let is_hidden = own.host.parse::<IpAddr>().is_ok_and(|own| own.is_loopback());
+    if is_hidden && !client.is_loopback() {
+        let why = format!("ERR other nodes cannot reach {}: set --announce-host", own.host);
+        return Err(io::Error::other(why));
+    }
+    join_with_any_secret(&mut client, secrets, own, None)
+}
+
+/// Tries each secret in turn. `option` is `KNOWN` if this node is already a member.
+fn join_with_any_secret(
+    client: &mut Client,
+    secrets: &[ClusterSecret],
+    own: &Member,
+    option: Option<&str>,
+) -> io::Result<Topology> {
+    let (last, others) = secrets.split_last().expect("a secret, if an empty one");
+    for secret in others {
+        match join_with_secret(client, secret, own, option) {
+            Err(why) if why.to_string().starts_with("WRONGPASS ") => {}
+            answer => return answer,
+        }
+    }
+    join_with_secret(client, last, own, option)
+}
+
+fn join_with_secret(
+    client: &mut Client,
+    secret: &ClusterSecret,
+    own: &Member,
+    option: Option<&str>,
+) -> io::Result<Topology> {
+    let own = member_text(own);
+    let RespValue::Integer(epoch) = client.call(&["KV.JOIN", &own])? else {
+        return Err(io::Error::other("ERR unexpected reply"));
+    };
+    let signature = join_proof(&secret.0, epoch as u64, &own);
+    let words: Vec<&str> = ["KV.JOIN", &own, &signature].into_iter().chain(option).collect();
+    match client.call(&words)? {
+        RespValue::Bulk(bytes) => Topology::decode(&mut Cursor::new(&bytes))
+            .map_err(|why| io::Error::other(format!("ERR {why}"))),
+        _ => Err(io::Error::other("ERR unexpected reply")),
+    }
+}
+
+/// Searches for members that this node has not reached, until none is left. Every address may have
+/// changed, so it queries both the `--join` addresses and the members' old ones.
+pub(crate) fn spawn_address_discovery(settings: &Settings, node: &Arc<Node>) {
+    let keyring = node.cluster.keyring.clone();
+    let (settings, node) = (settings.clone(), Arc::downgrade(node));
+    // A thread, because connecting blocks. It ends with the process.
+    thread::spawn(move || {
+        let mut delay = RETRY_INTERVAL;
+        loop {
+            thread::sleep(delay);
+            delay = (2 * delay).min(DISCOVERY_INTERVAL_MAX);
+            let Some(others) = node.upgrade().map(|node| node.members_to_query()) else { return };
+            let others = match others {
+                Some(others) if others.is_empty() => return,
+                Some(others) => others,
+                // The node is still loading its log.
+                None => continue,
+            };
+            let seeds = settings.join.iter().flat_map(|hosts| hosts.split(',').map(str::to_owned));
+            for host in seeds.chain(others.iter().map(address_text)) {
+                let found = discover_at(&settings, &keyring.to_prove(None), &host);
+                if let (Ok(found), Some(node)) = (found, node.upgrade()) {
+                    node.on_member_addresses(&found);
+                }
+            }
+        }
+    });
+}
+
+fn discover_at(settings: &Settings, secrets: &[ClusterSecret], host: &str) -> io::Result<Topology> {
+    join_with_any_secret(&mut connect_to(host)?, secrets, settings.own_member(), Some("KNOWN"))
+}
+
+/// Whether a retry would fail in the same way. A request whose outcome is unknown, as when the
+/// metadata leader was partitioned, is retried: joining is idempotent.
+fn is_permanent(why: &io::Error) -> bool {
+    let why = why.to_string();
+    why.starts_with("ERR ") && !why.starts_with("ERR no answer")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn join_with_an_unknown_outcome_is_repeated() {
+        let is_final = |reply: &str| is_permanent(&io::Error::other(reply));
+        assert!(!is_final("ERR no answer: look whether it was done"));
+        assert!(is_final("ERR unexpected reply"));
+    }
+}

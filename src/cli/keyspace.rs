@@ -1,0 +1,110 @@
+//! `kvorum keyspace`: creates, drops and lists keyspaces, which are key prefixes with their own N,
+//! R, W or layout.
+
+use std::fmt::Write;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use crate::node::topology::prefix_move::PREFIX_MOVE_TIMEOUT;
+use crate::resp::value::RespValue;
+use clap::{Arg, ArgMatches, Command};
+
+use super::client::{Client, node_args};
+
+const AFTER_HELP: &str = "Use LEVEL quorum for keys that must never be read stale, LEVEL eventual for keys that must \
+     stay available during a network partition, or R 2 W 2 for explicit quorums. N 1 or N 5 sets \
+     another replication factor. LAYOUT together lets one transaction or script use any of the \
+     keys, however many nodes there are. N and LAYOUT need a prefix that has no keys yet. The \
+     client password is read from KVORUM_REQUIREPASS.";
+
+/// The command-line definition of `kvorum keyspace`.
+pub(crate) fn keyspace_command() -> Command {
+    let word = |name, value, help| Arg::new(name).value_name(value).required(true).help(help);
+    let prefix = || word("prefix", "PREFIX", "The key prefix");
+    let options =
+        word("option", "OPTION", "Consistency level, N, R, W or layout; see below").num_args(1..);
+    Command::new("keyspace")
+        .about("Give a key prefix its own N, R, W or layout")
+        .after_help(AFTER_HELP)
+        .subcommand_required(true)
+        .arg_required_else_help(true)
+        .args(node_args())
+        .subcommand(
+            Command::new("create")
+                .about("Create a keyspace")
+                .args([prefix(), options])
+                .after_help(AFTER_HELP),
+        )
+        .subcommand(
+            Command::new("drop")
+                .about("Drop a keyspace; its keys stay. One with its own N or layout must be empty")
+                .arg(prefix()),
+        )
+        .subcommand(
+            Command::new("list")
+                .about("List the keyspaces, and whether their guarantees are in effect"),
+        )
+}
+
+/// Runs `kvorum keyspace`.
+pub(crate) fn run_keyspace(flags: &ArgMatches) -> ExitCode {
+    let (what, flags) = flags.subcommand().expect("one is required");
+    let host: &String = flags.get_one("host").expect("it has a default");
+    let port: u16 = *flags.get_one("port").expect("it has a default");
+    let words = ["prefix", "option"]
+        .into_iter()
+        .flat_map(|name| flags.try_get_many::<String>(name).ok().flatten().into_iter().flatten());
+    let words: Vec<&str> =
+        ["KV.KEYSPACE", what].into_iter().chain(words.map(String::as_str)).collect();
+    let longer = if what == "list" { Duration::ZERO } else { PREFIX_MOVE_TIMEOUT };
+    match Client::connect(host, port)
+        .and_then(|client| client.with_extra_timeout(longer)?.call(&words))
+    {
+        Ok(reply) => {
+            println!("{}", format_reply(&reply));
+            ExitCode::SUCCESS
+        }
+        Err(why) => {
+            eprintln!("kvorum: {host}:{port}: {why}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Formats a confirmation, or one line per keyspace.
+fn format_reply(reply: &RespValue) -> String {
+    let RespValue::Array(all) = reply else {
+        return "change committed; `kvorum keyspace list` shows when it is in effect".to_owned();
+    };
+    let mut out = String::new();
+    for one in all {
+        let fields = match one {
+            RespValue::Map(pairs) => pairs.iter().map(|(_, value)| value).collect(),
+            RespValue::Array(flat) => flat.iter().skip(1).step_by(2).collect(),
+            _ => Vec::new(),
+        };
+        let fields = fields.into_iter().map(|field| match field {
+            RespValue::Bulk(text) => text.escape_ascii().to_string(),
+            RespValue::Integer(number) => number.to_string(),
+            _ => String::new(),
+        });
+        let fields: Vec<String> = fields.collect();
+        if let [prefix, level, n, r, w, state, rest @ ..] = &fields[..] {
+            // Older builds send no layout.
+            let layout = rest.first().map_or("", String::as_str);
+            let shown = if prefix.is_empty() { "all other keys" } else { prefix };
+            let _ = writeln!(out, "{shown:<24} {level:<8} N={n} R={r} W={w}  {layout:<8}  {state}");
+        }
+    }
+    out.trim_end().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_definition_is_valid() {
+        keyspace_command().debug_assert();
+    }
+}

@@ -1,0 +1,230 @@
+//! The minimal server that a node runs while it waits to join a cluster, including
+//! `KV.CLUSTER INIT`.
+//!
+//! ```text
+//!  KV.CLUSTER INIT ─► asks each --join address whether it has or is creating a cluster
+//!                      ├─ no, all are waiting ─► creates one; the others join by themselves
+//!                      └─ yes, or unknown ─────► rejected: nothing is done
+//!  KV.JOIN ──────────► -WAITING, or -FOUNDING during that check
+//!  anything else ────► -CLUSTERDOWN
+//! ```
+//!
+//! Invariant: of nodes that name each other in `--join`, no two create a cluster. Each enters
+//! `Founding` before it queries the others, so of two concurrent attempts at least one sees the
+//! other.
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::command::spec::parse::is_keyword;
+use crate::config::members::member_text;
+use crate::config::settings::Settings;
+use crate::resp::reply::Reply;
+use crate::resp::scanner::{RequestLimits, RequestScanner};
+use bytes::{Buf, BytesMut};
+use parking_lot::{Condvar, Mutex};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Notify;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{sleep, timeout};
+
+use super::join::{connect_to, own_member};
+
+/// Maximum number of connections; further ones wait in the backlog.
+const CONNECTIONS_MAX: usize = 64;
+
+/// A connection that is idle for this long is closed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Delay after a failed accept, as when file descriptors run out.
+const ACCEPT_RETRY: Duration = Duration::from_millis(50);
+
+const CLUSTERDOWN_ERROR: &str =
+    "CLUSTERDOWN this node is waiting to join a cluster (kvorum cluster init creates one)";
+const WAITING_ERROR: &str =
+    "WAITING that node is waiting too; kvorum cluster init creates a cluster";
+const FOUNDING_ERROR: &str = "FOUNDING that node is initializing a cluster";
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+enum PreJoinStage {
+    #[default]
+    Waiting,
+    /// Checking that no other node has a cluster.
+    Founding,
+    /// The node creates the cluster.
+    Founded,
+}
+
+/// State shared between the thread that tries to join and the tasks that serve clients.
+#[derive(Debug, Default)]
+pub(crate) struct PreJoinState {
+    stage: Mutex<PreJoinStage>,
+    founded: Condvar,
+    begun: Notify,
+}
+
+impl PreJoinState {
+    /// Signals that the node has started waiting.
+    pub(crate) fn begin(&self) {
+        self.begun.notify_one();
+    }
+
+    /// Sleeps for up to `timeout`. Returns `true`, early, if this node is to create a cluster.
+    pub(crate) fn pause(&self, timeout: Duration) -> bool {
+        let mut stage = self.stage.lock();
+        self.founded.wait_while_for(&mut stage, |stage| *stage != PreJoinStage::Founded, timeout);
+        *stage == PreJoinStage::Founded
+    }
+
+    fn transition(&self, from: PreJoinStage, to: PreJoinStage) -> bool {
+        let mut stage = self.stage.lock();
+        let is_right = *stage == from;
+        if is_right {
+            *stage = to;
+            self.founded.notify_all();
+        }
+        is_right
+    }
+}
+
+/// The state shared by a waiting node's connections.
+struct PreJoinServer {
+    waiting: Arc<PreJoinState>,
+    settings: Settings,
+    /// This node as it presents itself in a join request.
+    own: String,
+}
+
+/// Serves clients while the node waits. Dropping the future closes their connections.
+pub(crate) async fn serve(
+    clients: &TcpListener,
+    settings: &Settings,
+    waiting: &Arc<PreJoinState>,
+) -> Infallible {
+    waiting.begun.notified().await;
+    let own = member_text(&own_member(settings));
+    let node =
+        Arc::new(PreJoinServer { waiting: waiting.clone(), settings: settings.clone(), own });
+    let mut connections = JoinSet::new();
+    loop {
+        match clients.accept().await {
+            Ok((socket, _)) => drop(connections.spawn(serve_connection(node.clone(), socket))),
+            Err(_) => sleep(ACCEPT_RETRY).await,
+        }
+        while connections.len() >= CONNECTIONS_MAX {
+            connections.join_next().await;
+        }
+        while connections.try_join_next().is_some() {}
+    }
+}
+
+/// Serves one connection until it closes, times out or sends an invalid request.
+async fn serve_connection(node: Arc<PreJoinServer>, mut socket: TcpStream) -> io::Result<()> {
+    let (mut scanner, mut input) = (RequestScanner::new(), BytesMut::new());
+    let mut is_authenticated = node.settings.requirepass.is_none();
+    loop {
+        let mut out = Reply::default();
+        let consumed = match scanner.scan(&input, &RequestLimits::unauthenticated()) {
+            Ok(Some(consumed)) => consumed,
+            Ok(None) => match timeout(IDLE_TIMEOUT, socket.read_buf(&mut input)).await?? {
+                0 => return Ok(()),
+                _ => continue,
+            },
+            Err(why) => {
+                why.reply(&mut out);
+                return socket.write_all(&out.bytes).await;
+            }
+        };
+        let args: Vec<Vec<u8>> =
+            scanner.arguments().slices(&input).into_iter().map(<[u8]>::to_vec).collect();
+        input.advance(consumed);
+        let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+        let is_founding = node.run(&args, &mut is_authenticated, &mut out).await;
+        socket.write_all(&out.bytes).await?;
+        if is_founding {
+            // Only after the reply, because this closes all connections.
+            node.waiting.transition(PreJoinStage::Founding, PreJoinStage::Founded);
+        }
+    }
+}
+
+impl PreJoinServer {
+    /// Handles one request. Returns whether the node is to create a cluster.
+    async fn run(&self, args: &[&[u8]], is_authenticated: &mut bool, out: &mut Reply) -> bool {
+        match args {
+            [] => {}
+            [name, member, ..] if is_keyword(name, "kv.join") => {
+                // The node's own query, sent to another of its names, is not a conflict.
+                let is_own = *member == self.own.as_bytes();
+                let is_founding = *self.waiting.stage.lock() != PreJoinStage::Waiting && !is_own;
+                out.error(if is_founding { FOUNDING_ERROR } else { WAITING_ERROR });
+            }
+            [name, .., password] if is_keyword(name, "auth") => {
+                let expected = self.settings.requirepass.as_ref().map(|secret| secret.reveal());
+                // Hashes are compared in constant time.
+                let is_right =
+                    |expected: &str| blake3::hash(expected.as_bytes()) == blake3::hash(password);
+                match expected.is_none_or(is_right) {
+                    true => {
+                        *is_authenticated = true;
+                        out.ok();
+                    }
+                    false => out.error("WRONGPASS invalid password"),
+                }
+            }
+            _ if !*is_authenticated => out.error("NOAUTH Authentication required."),
+            [name, what] if is_keyword(name, "kv.cluster") && is_keyword(what, "init") => {
+                match self.try_init().await {
+                    Ok(reply) => {
+                        out.array(1);
+                        out.bulk(reply.as_bytes());
+                        return true;
+                    }
+                    Err(why) => out.error(why),
+                }
+            }
+            _ => out.error(CLUSTERDOWN_ERROR),
+        }
+        false
+    }
+
+    /// Checks whether this node may create a cluster. Returns the reply text or the error.
+    async fn try_init(&self) -> Result<String, String> {
+        if !self.waiting.transition(PreJoinStage::Waiting, PreJoinStage::Founding) {
+            return Err("TRYAGAIN this node is already initializing a cluster".to_owned());
+        }
+        let (hosts, own) = (self.settings.join.clone().unwrap_or_default(), self.own.clone());
+        let checked = spawn_blocking(move || {
+            hosts.split(',').try_for_each(|host| check_no_cluster(host, &own))
+        });
+        let checked = checked.await.unwrap_or_else(|why| Err(format!("ERR {why}")));
+        if let Err(why) = checked {
+            self.waiting.transition(PreJoinStage::Founding, PreJoinStage::Waiting);
+            return Err(format!("{why}. Nothing was done"));
+        }
+        let (node, cluster) = (self.settings.node, &self.settings.cluster);
+        tracing::info!("initializing cluster {cluster}");
+        Ok(format!("{node} is initializing cluster {cluster}; waiting nodes join automatically"))
+    }
+}
+
+/// Checks that the node at `host` neither belongs to a cluster nor is creating one.
+fn check_no_cluster(host: &str, own: &str) -> Result<(), String> {
+    let reply = connect_to(host).and_then(|mut client| client.call(&["KV.JOIN", own]));
+    match reply.map_err(|why| why.to_string()) {
+        Ok(_) => Err(format!(
+            "ERR {host} already belongs to a cluster, which this node joins automatically"
+        )),
+        Err(why) if why.starts_with("WAITING ") => Ok(()),
+        Err(why) if why.starts_with("FOUNDING ") => {
+            Err(format!("TRYAGAIN {host} is initializing a cluster right now"))
+        }
+        Err(why) => Err(format!(
+            "ERR cannot tell whether {host} belongs to a cluster ({why}): start it, or leave it \
+             out of --join"
+        )),
+    }
+}

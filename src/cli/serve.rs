@@ -1,0 +1,462 @@
+//! `kvorum server`: runs one node from startup to shutdown.
+
+use std::io::{self, ErrorKind, IsTerminal, Read, Write};
+use std::net::SocketAddr;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{self, ExitCode};
+use std::sync::Arc;
+
+use crate::config::environment::{LOG_COLOR, STOP_WITH_STDIN};
+use crate::config::keywords::LogFormat;
+use crate::config::settings::Settings;
+use crate::meta::persistent_state::PersistentState;
+use crate::node::{self, Node};
+use crate::peer::keyring::Keyring;
+use crate::peer::options::ClusterSecret;
+use crate::peer::stream::BacklogLimits;
+use crate::ring::layout;
+use crate::ring::topology::Topology;
+use crate::script::engine::STACK_SIZE;
+use crate::server::{self, Server, linger, output_limit};
+use crate::storage::log::disk::RealDisk;
+use crate::storage::log::{self, Log, LogLayout};
+use crate::storage::node_state::NodeState;
+use crate::storage::node_state::cluster_identity::ClusterIdentity;
+use crate::storage::node_state::peer_addresses::{AddressChange, AddressChangeMap};
+use tokio::net::TcpListener;
+use tokio::runtime::Runtime;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::{oneshot, watch};
+use tracing_subscriber::EnvFilter;
+
+use super::join;
+use super::pre_join::{self, PreJoinState};
+
+/// How many ready tasks a thread polls before it checks for new I/O events. Two for each of sixty
+/// sessions: one to run a command and one to reply.
+const POLLS_BEFORE_EVENTS: u32 = 128;
+
+/// The stop reason of a node that restarts itself.
+const RESTART_REASON: &str = "restarting internally";
+
+/// Runs a node until it is stopped.
+pub(crate) fn run_server(mut settings: Settings) -> ExitCode {
+    // Report absolute paths, whatever the working directory.
+    make_absolute(&mut settings.data_dir);
+    if let Some(file) = &mut settings.config {
+        make_absolute(file);
+    }
+    init_logging(&settings);
+    server::fd_limit::raise_limit();
+    for warning in settings.warnings() {
+        tracing::warn!("{warning}");
+    }
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(settings.threads)
+        .event_interval(POLLS_BEFORE_EVENTS)
+        .on_thread_start(linger::init_thread)
+        .on_thread_park(linger::before_sleep)
+        .thread_name("kvorum")
+        .thread_stack_size(STACK_SIZE)
+        .enable_all()
+        .build();
+    let outcome = runtime.and_then(|runtime| run_to_end(runtime, serve(&settings)));
+    let outcome = outcome.and_then(|action| match action {
+        ExitAction::Stop => Ok(()),
+        ExitAction::Restart => Err(exec_self()),
+    });
+    match outcome {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(why) => {
+            if tracing::enabled!(tracing::Level::ERROR) {
+                tracing::error!("{} cannot serve: {why}", settings.node);
+            } else {
+                // Report a fatal error even if the log filter hides it.
+                let _ = writeln!(io::stderr(), "kvorum: {} cannot serve: {why}", settings.node);
+            }
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Runs the process's main future, then leaks the runtime. Remaining tasks end with the process: a
+/// thread blocked on the disk or in an endless script would panic if it found the runtime gone.
+fn run_to_end<T>(runtime: Runtime, work: impl Future<Output = T>) -> T {
+    let done = runtime.block_on(work);
+    std::mem::forget(runtime);
+    done
+}
+
+fn make_absolute(path: &mut PathBuf) {
+    if let Ok(absolute) = std::path::absolute(&*path) {
+        *path = absolute;
+    }
+}
+
+/// What to do after an orderly shutdown.
+enum ExitAction {
+    Stop,
+    /// The data directory has changed in a way that only a new process can apply.
+    Restart,
+}
+
+/// Replaces this process by a new run of the program with the same arguments. Returns only on
+/// failure.
+fn exec_self() -> io::Error {
+    let program = match std::env::current_exe() {
+        Ok(program) => program,
+        Err(why) => return why,
+    };
+    process::Command::new(program).args(std::env::args_os().skip(1)).exec()
+}
+
+fn init_logging(settings: &Settings) {
+    let filter = EnvFilter::new(&settings.log);
+    let log = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        // It would report a failed write to standard error on standard error, and panic.
+        .log_internal_errors(false);
+    match settings.log_format {
+        LogFormat::Text => log.with_ansi(use_colours()).init(),
+        LogFormat::Json => log.json().init(),
+    }
+}
+
+fn use_colours() -> bool {
+    let asked = std::env::var_os(LOG_COLOR).is_some_and(|when| when == "always");
+    let refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    asked || std::io::stderr().is_terminal() && !refused
+}
+
+/// Starts the node and the client listener, and shuts both down on request. The listener is open
+/// during log replay, so that clients get `-LOADING` and can see the progress.
+async fn serve(settings: &Settings) -> io::Result<ExitAction> {
+    // Closing terminals and log rotation send SIGHUP. Once a handler is installed, it no longer
+    // ends the process.
+    drop(signal(SignalKind::hangup())?);
+    let mut signals = Signals::listen()?;
+    let clients = listen(settings, settings.port, "port").await?;
+    let waiting = Arc::<PreJoinState>::default();
+    let (joining, waits) = (settings.clone(), waiting.clone());
+    let keyring = keyring(settings);
+    let to_prove = keyring.to_prove(None);
+    tokio::select! {
+        joined = tokio::task::spawn_blocking(move || join::join(&joining, &to_prove, &waits)) => {
+            joined.map_err(io::Error::other)??;
+        }
+        never = pre_join::serve(&clients, settings, &waiting) => match never {},
+        why = signals.recv() => {
+            tracing::info!("shutting down before joining a cluster: {why}");
+            return Ok(ExitAction::Stop);
+        }
+    }
+    let topology = Topology::from_members(
+        &settings.cluster,
+        settings.members.clone(),
+        settings.vnodes,
+        settings.contract(),
+    )
+    .map_err(io::Error::other)?;
+    let peers = listen(settings, settings.peer_port, "peer-port").await?;
+    let secrets = secrets(settings);
+    let (node_state, log) = open_data_dir(settings, &secrets)?;
+    let is_together_requested =
+        settings.is_layout_given && settings.layout == layout::Layout::Together;
+    let topology = startup_topology(topology, is_together_requested, &node_state)?;
+    warn_of_overridden_layout(settings, &topology);
+    let moved_members = load_moved_addresses(settings, &topology, &node_state)?;
+    let others = topology.members().iter().map(|member| member.node);
+    let others: Vec<_> = others.filter(|node| *node != settings.node).collect();
+    let keyring = Arc::new(keyring.stored_in(&node_state, &others)?);
+    let options = node::Options {
+        node: settings.node,
+        topology,
+        contract: settings.contract(),
+        layout: settings.layout,
+        secrets,
+        keyring,
+        transition_contract: settings.contract_also(),
+        request_timeout_ms: u32::try_from(settings.request_timeout.as_millis()).unwrap_or(u32::MAX),
+        accept_damage: settings.accept_damage,
+        stream_backlog: BacklogLimits {
+            bytes_max: settings.stream_backlog_size,
+            age_ms_max: settings.stream_backlog_age.as_millis() as u64,
+        },
+        segment_size: settings.segment_size,
+        exchange_interval_ms: settings.exchange_interval.as_millis() as u64,
+        exchange_rate: settings.exchange_rate,
+        hints_max: settings.hints_max,
+        client_address: settings.announce_client.clone(),
+        moved_members,
+        zone: settings.zone.clone(),
+        remove_lost_after_ms: settings.remove_lost_after.as_millis() as u64,
+    };
+    let node = Node::new(options, Some(log), node_state.clone());
+    if is_together_requested {
+        node.cluster.require_together();
+    }
+    let server = Server::new(node.clone(), settings.clone());
+    let (stop, stopping) = watch::channel(false);
+    let stop_reason = stop_requested(server.clone(), signals);
+    join::spawn_address_discovery(settings, &node);
+    tokio::spawn(output_limit::enforce_soft_limit_loop(server.clone()));
+    let serving = tokio::spawn(server.serve(clients, stopping));
+    let joining = node.clone();
+    let restart = async move {
+        joining.cluster.wait_for_restart_request().await;
+        RESTART_REASON
+    };
+    let stop_reason = async {
+        tokio::select! {
+            why = stop_reason => why,
+            why = restart => why,
+        }
+    };
+    tokio::pin!(stop_reason);
+    let why = tokio::select! {
+        why = &mut stop_reason => why,
+        started = start(&node, peers) => {
+            started?;
+            let contracts = node.cluster.contracts();
+            let contracts: Vec<String> = contracts.iter().map(ToString::to_string).collect();
+            let contracts = contracts.join(" and also ");
+            tracing::info!(
+                "{} of cluster {} serves clients on {} ({contracts}); its data is in {}",
+                settings.node,
+                settings.cluster,
+                SocketAddr::new(settings.bind.0, settings.port),
+                settings.data_dir.display(),
+            );
+            stop_reason.await
+        }
+    };
+    tracing::info!("shutting down: {why}");
+    node.leave().await;
+    stop.send_replace(true);
+    let _ = serving.await;
+    node.shutdown().await;
+    tokio::task::spawn_blocking(move || match node.engine.close() {
+        Ok(true) => node_state.record_clean_shutdown(),
+        // Stopped while loading: nothing was written, and the log is not known to be intact.
+        Ok(false) => Ok(()),
+        Err(why) => Err(io::Error::other(format!("the log was not closed: {why}"))),
+    })
+    .await
+    .map_err(io::Error::other)??;
+    Ok(if why == RESTART_REASON { ExitAction::Restart } else { ExitAction::Stop })
+}
+
+/// Listens on `port`, which the setting `flag` configures. Adds the address and port, which the
+/// system's error lacks.
+async fn listen(settings: &Settings, port: u16, flag: &str) -> io::Result<TcpListener> {
+    let address = SocketAddr::new(settings.bind.0, port);
+    TcpListener::bind(address).await.map_err(|why| {
+        let text = match why.kind() {
+            ErrorKind::AddrInUse => {
+                format!("{address} is taken by another program; choose another --{flag}")
+            }
+            ErrorKind::AddrNotAvailable => {
+                format!(
+                    "{} is not an address of this machine; choose another --bind",
+                    settings.bind.0
+                )
+            }
+            _ => format!("cannot listen on {address}: {why}"),
+        };
+        io::Error::new(why.kind(), text)
+    })
+}
+
+/// The cluster's secret (empty if it has none), followed by the second accepted secret.
+fn secrets(settings: &Settings) -> Vec<ClusterSecret> {
+    let first = settings.secret.as_ref().map_or("", |secret| secret.reveal());
+    let also = settings.secret_also.as_ref().map(|secret| secret.reveal());
+    let all = std::iter::once(first).chain(also.filter(|also| *also != first));
+    all.map(|secret| ClusterSecret(secret.as_bytes().to_vec())).collect()
+}
+
+fn keyring(settings: &Settings) -> Keyring {
+    let password = settings.requirepass.as_ref().map(|password| password.reveal());
+    let is_also_empty = settings.secret_also.as_ref().is_some_and(|also| also.reveal().is_empty());
+    Keyring::new(secrets(settings), password, settings.secret.is_none() && is_also_empty)
+}
+
+/// Locks the data directory for this process and opens its write-ahead log.
+fn open_data_dir(
+    settings: &Settings,
+    secrets: &[ClusterSecret],
+) -> io::Result<(Arc<NodeState>, Arc<Log>)> {
+    let claim = |secret: &ClusterSecret| {
+        let seed = node::hash_seed(&secret.0);
+        let cluster = format!("{}\n{}", settings.cluster, seed.0);
+        ClusterIdentity { cluster: xxhash_rust::xxh3::xxh3_64(cluster.as_bytes()), seed }
+    };
+    let claims: Vec<ClusterIdentity> = secrets.iter().map(claim).collect();
+    let wanted =
+        LogLayout { vnodes: settings.vnodes, lanes: settings.lanes, cluster: claims[0].cluster };
+    let node_state = Arc::new(NodeState::open(&settings.data_dir, wanted, &claims)?);
+    let options = log::Options { segment_size: settings.segment_size, fsync: settings.fsync };
+    let dir = settings.data_dir.join("log");
+    let log = Log::open(Arc::new(RealDisk), dir, node_state.layout(), options)?;
+    Ok((node_state, log))
+}
+
+/// The stored topology, if the cluster has changed since it was created. Otherwise `first`, from
+/// the flags, with the last committed contract.
+///
+/// `is_together_requested` affects placement only when a cluster is created: a restart with another
+/// `--layout` must find the keys where they are.
+fn startup_topology(
+    first: Topology,
+    is_together_requested: bool,
+    node_state: &NodeState,
+) -> io::Result<Topology> {
+    let Some(stored) = node_state.topology()?.filter(|stored| stored.epoch() > first.epoch())
+    else {
+        let group = node_state.raft_state()?.and_then(|bytes| PersistentState::decode(&bytes).ok());
+        let agreed = group.and_then(|group| group.document()).map(|document| document.topology);
+        let together = first.clone().with_initial_together();
+        let known = agreed.and_then(|agreed| {
+            let is_same = |one: &&Topology| {
+                (one.placement_hash(), one.layout()) == (agreed.placement_hash(), agreed.layout())
+            };
+            Some(
+                [&first, &together]
+                    .into_iter()
+                    .find(is_same)?
+                    .clone()
+                    .with_contract(agreed.contract()),
+            )
+        });
+        return Ok(known.unwrap_or(if is_together_requested { together } else { first }));
+    };
+    tracing::info!(
+        "using the stored topology of epoch {} for members and placement instead of --members",
+        stored.epoch().0
+    );
+    Ok(stored.with_addresses_of(first.members()))
+}
+
+/// Warns if `--layout` names another layout than the cluster has.
+fn warn_of_overridden_layout(settings: &Settings, topology: &Topology) {
+    let is_large = topology.members_by_weight().len() > settings.n;
+    let actual = topology.layout().or(is_large.then_some(layout::Layout::Spread));
+    if let Some(actual) =
+        actual.filter(|actual| settings.is_layout_given && *actual != settings.layout)
+    {
+        let (requested, actual) = (settings.layout.name(), actual.name());
+        tracing::warn!(
+            "--layout {requested} is ignored: the cluster's layout is {actual}; `kvorum cluster \
+             commit layout {requested}` changes it"
+        );
+    }
+}
+
+/// Loads the members whose addresses differ from the topology's, and records this node's original
+/// and current address.
+fn load_moved_addresses(
+    settings: &Settings,
+    topology: &Topology,
+    node_state: &NodeState,
+) -> io::Result<AddressChangeMap> {
+    let endpoints_in = |topology: &Topology| Some(topology.member(settings.node)?.endpoints());
+    let (mut moved, known) =
+        (node_state.address_changes()?, node_state.topology()?.as_ref().and_then(endpoints_in));
+    if let Some(to) = endpoints_in(topology) {
+        let from = moved.get(&settings.node).map(|own| own.from.clone()).or(known);
+        let own = AddressChange { from: from.unwrap_or_else(|| to.clone()), to };
+        if moved.get(&settings.node) != Some(&own) {
+            moved.insert(settings.node, own);
+            node_state.persist_address_changes(&moved)?;
+        }
+    }
+    Ok(moved)
+}
+
+/// Replays the log and connects to the peers.
+async fn start(node: &Arc<Node>, peers: TcpListener) -> io::Result<()> {
+    let loading = node.clone();
+    let losses = tokio::task::spawn_blocking(move || loading.engine.load());
+    let losses = losses.await.map_err(io::Error::other)??;
+    node.start(peers, &losses).await
+}
+
+/// Handlers for Ctrl-C and SIGTERM. Once they are installed, neither signal ends the process by
+/// itself.
+struct Signals {
+    interrupt: Signal,
+    terminate: Signal,
+}
+
+impl Signals {
+    fn listen() -> io::Result<Signals> {
+        let (interrupt, terminate) = (SignalKind::interrupt(), SignalKind::terminate());
+        Ok(Signals { interrupt: signal(interrupt)?, terminate: signal(terminate)? })
+    }
+
+    /// Waits for a signal and describes it.
+    async fn recv(&mut self) -> &'static str {
+        tokio::select! {
+            _ = self.interrupt.recv() => "interrupted",
+            _ = self.terminate.recv() => "received SIGTERM",
+        }
+    }
+}
+
+/// Waits for a signal, a client's SHUTDOWN or, if enabled, the end of standard input. Returns the
+/// reason.
+async fn stop_requested(server: Arc<Server>, mut signals: Signals) -> &'static str {
+    let parent_gone = stdin_closed();
+    tokio::select! {
+        why = signals.recv() => why,
+        () = server.shutdown_requested() => "a client sent SHUTDOWN",
+        Ok(()) = parent_gone => "the parent process has exited",
+    }
+}
+
+/// Fires at the end of standard input, if that is enabled.
+fn stdin_closed() -> oneshot::Receiver<()> {
+    let (closed, receiver) = oneshot::channel();
+    if std::env::var_os(STOP_WITH_STDIN).is_some_and(|value| value == "1") {
+        // A thread, because a blocked read of standard input cannot be cancelled: the process
+        // ends with it.
+        std::thread::spawn(move || {
+            let mut byte = [0];
+            while std::io::stdin().read(&mut byte).is_ok_and(|read| read > 0) {}
+            closed.send(())
+        });
+    }
+    receiver
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn blocked_task_outlives_main_future_without_panic() {
+        let mut runtime = tokio::runtime::Builder::new_multi_thread();
+        let runtime = runtime.worker_threads(2).enable_all().build().unwrap();
+        let ((blocks, blocked), (go_on, goes_on), (end, finished)) =
+            (oneshot::channel(), channel(), channel());
+        let work = async move {
+            tokio::spawn(async move {
+                tokio::task::block_in_place(|| {
+                    blocks.send(()).unwrap();
+                    goes_on.recv().unwrap();
+                });
+                tokio::time::sleep(Duration::from_millis(1)).await;
+                end.send(()).unwrap();
+            });
+            blocked.await.unwrap();
+        };
+        run_to_end(runtime, work);
+        go_on.send(()).unwrap();
+        assert_eq!(finished.recv_timeout(Duration::from_secs(60)), Ok(()), "it has panicked");
+    }
+}

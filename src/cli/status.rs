@@ -1,0 +1,320 @@
+//! `kvorum status`: the cluster's members and their state, as one node sees them.
+//!
+//! ```text
+//!  KV.STATUS ──▶ one row per member ──▶ a table, or JSON      exit 0: all members are up
+//!      └───────▶ no reply, or a member is not up              exit 1
+//! ```
+
+use std::fmt::Write as _;
+use std::io::{self, IsTerminal, Write};
+use std::process::ExitCode;
+use std::thread;
+use std::time::Duration;
+
+use crate::base::size::format_bytes;
+use crate::config::environment::port_of;
+use crate::membership::usage::{ResourceUsage, fullest};
+use crate::resp::value::RespValue;
+use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use comfy_table::presets::UTF8_BORDERS_ONLY;
+use comfy_table::{CellAlignment, Table};
+
+use super::client::Client;
+
+const AFTER_HELP: &str = "Exit code 0 if every member is up, 1 if not or if the node does not answer. The client \
+     password is read from KVORUM_REQUIREPASS.";
+
+/// The command-line definition of `kvorum status`.
+pub(crate) fn status_command() -> Command {
+    let host = Arg::new("host").long("host").value_name("HOST").default_value("127.0.0.1");
+    let port = Arg::new("port").long("port").value_name("PORT").env("KVORUM_PORT");
+    let json = Arg::new("json").long("json").action(ArgAction::SetTrue);
+    let watch = Arg::new("watch").long("watch").value_name("SECONDS");
+    Command::new("status")
+        .about("Show the cluster's members as one node sees them")
+        .after_help(AFTER_HELP)
+        .args([
+            host.help("The node's host"),
+            port.help("The node's client port").value_parser(port_of).default_value("6379"),
+            json.help("Print JSON: an array of objects on one line"),
+            watch
+                .help("Refresh at this interval; 1 second if no value is given")
+                .num_args(0..=1)
+                .default_missing_value("1")
+                .value_parser(value_parser!(u64).range(1..=3_600)),
+        ])
+}
+
+/// Shows the status once, or repeatedly with `--watch`.
+pub(crate) fn run_status(flags: &ArgMatches) -> ExitCode {
+    let host: &String = flags.get_one("host").expect("it has a default");
+    let port: u16 = *flags.get_one("port").expect("it has a default");
+    let every = flags.get_one("watch").map(|seconds| Duration::from_secs(*seconds));
+    let show = if flags.get_flag("json") { json } else { table };
+    loop {
+        let shown = members(host, port).map(|members| (show(&members), all_up(&members)));
+        let code = match &shown {
+            Ok((text, all_up)) => {
+                let clear = every.is_some() && io::stdout().is_terminal();
+                let clear = if clear { "\x1b[2J\x1b[H" } else { "" };
+                if writeln!(io::stdout(), "{clear}{text}").is_err() {
+                    return ExitCode::FAILURE;
+                }
+                if *all_up { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+            }
+            Err(why) => {
+                eprintln!("kvorum: {host}:{port}: {why}");
+                ExitCode::FAILURE
+            }
+        };
+        match every {
+            None => return code,
+            Some(pause) => thread::sleep(pause),
+        }
+    }
+}
+
+/// One member's fields, in reply order.
+type MemberFields = Vec<(String, RespValue)>;
+
+fn members(host: &str, port: u16) -> io::Result<Vec<MemberFields>> {
+    read(&Client::connect(host, port)?.call(&["KV.STATUS"])?)
+}
+
+fn read(reply: &RespValue) -> io::Result<Vec<MemberFields>> {
+    let malformed = || io::Error::new(io::ErrorKind::InvalidData, "unexpected reply to KV.STATUS");
+    let fields = |member: &RespValue| {
+        let items = member.as_items().ok_or_else(malformed)?;
+        let named = |pair: &[RespValue]| {
+            let name = pair[0].as_bytes().ok_or_else(malformed)?;
+            Ok((String::from_utf8_lossy(name).into_owned(), pair[1].clone()))
+        };
+        items.chunks_exact(2).map(named).collect()
+    };
+    reply.as_items().ok_or_else(malformed)?.iter().map(fields).collect()
+}
+
+fn field<'a>(member: &'a MemberFields, name: &str) -> &'a RespValue {
+    member.iter().find(|(field, _)| field == name).map_or(&RespValue::Null, |(_, value)| value)
+}
+
+fn all_up(members: &[MemberFields]) -> bool {
+    members.iter().all(|member| field(member, "state").as_bytes() == Some(b"up"))
+}
+
+/// Formats a value; an unknown one is a dash.
+fn text(value: &RespValue) -> String {
+    match value {
+        RespValue::Integer(number) => number.to_string(),
+        value => match value.as_bytes() {
+            Some(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+            None => "–".to_owned(),
+        },
+    }
+}
+
+/// Formats milliseconds with a suitable unit.
+fn duration(value: &RespValue) -> String {
+    match value {
+        RespValue::Integer(ms @ 0..10_000) => format!("{ms} ms"),
+        RespValue::Integer(ms @ 10_000..600_000) => format!("{} s", ms / 1_000),
+        RespValue::Integer(ms) => format!("{} min", ms / 60_000),
+        other => text(other),
+    }
+}
+
+/// The routing state, with the gossip state if that is not `alive`.
+fn state(member: &MemberFields) -> String {
+    let (state, gossip) = (text(field(member, "state")), text(field(member, "gossip")));
+    match gossip.as_str() {
+        _ if *field(member, "given-up") == RespValue::Integer(1) => {
+            format!("{state} (declared dead)")
+        }
+        "alive" => state,
+        _ => format!("{state} ({gossip})"),
+    }
+}
+
+fn table(members: &[MemberFields]) -> String {
+    let mut table = Table::new();
+    table.load_style(UTF8_BORDERS_ONLY);
+    table.set_header([
+        "node",
+        "address",
+        "state",
+        "phi",
+        "cpu %",
+        "commands/s",
+        "mem %",
+        "disk %",
+        "lag",
+        "behind",
+        "hints",
+        "recovering",
+        "last exchange",
+        "clock",
+    ]);
+    for column in 3..14 {
+        if let Some(column) = table.column_mut(column) {
+            column.set_cell_alignment(CellAlignment::Right);
+        }
+    }
+    for member in members {
+        let is_me = *field(member, "me") == RespValue::Integer(1);
+        let plain = |name| text(field(member, name));
+        let last = match field(member, "last-exchange-ms") {
+            RespValue::Null => "–".to_owned(),
+            ms => format!("{} ago", duration(ms)),
+        };
+        table.add_row([
+            format!("{}{}", plain("node"), if is_me { " *" } else { "" }),
+            format!("{}:{}", plain("host"), plain("port")),
+            state(member),
+            plain("phi"),
+            plain("processor-percent"),
+            plain("commands-per-second"),
+            usage_of(member, "memory").map_or("–".to_owned(), percent),
+            usage_of(member, "disk").map_or("–".to_owned(), percent),
+            plain("lag-changes"),
+            duration(field(member, "lag-ms")),
+            plain("hints"),
+            plain("recovering-vnodes"),
+            last,
+            duration(field(member, "clock-ms")),
+        ]);
+    }
+    let waits = members.iter().filter(|member| *field(member, "waits-for") != RespValue::Null);
+    let waits = waits.map(|member| {
+        let (node, why) = (text(field(member, "node")), text(field(member, "waits-for")));
+        format!("\n{node} is not ready: it {why}")
+    });
+    let remember = members.iter().filter(|member| *field(member, "remembers") != RespValue::Null);
+    let remember = remember.map(|member| {
+        format!("\n{} {}", text(field(member, "node")), text(field(member, "remembers")))
+    });
+    let fullest = ["memory", "disk"].into_iter().filter_map(|what| {
+        let usages = members.iter().filter_map(|member| Some((member, usage_of(member, what)?)));
+        let (member, usage) = fullest(usages)?;
+        let (node, [used, limit]) =
+            (text(field(member, "node")), [usage.used, usage.limit].map(format_bytes));
+        Some(format!("\nhighest {what} use: {node}, {used} of {limit}"))
+    });
+    table.to_string() + &fullest.chain(waits).chain(remember).collect::<String>()
+}
+
+/// A member's memory or disk usage, if it reports a limit.
+fn usage_of(member: &MemberFields, what: &str) -> Option<ResourceUsage> {
+    let number = |name: &str| match field(member, &format!("{what}-{name}")) {
+        RespValue::Integer(number) => u64::try_from(*number).ok(),
+        _ => None,
+    };
+    Some(ResourceUsage {
+        used: number("used")?,
+        limit: number("limit").filter(|&limit| limit > 0)?,
+    })
+}
+
+fn percent(usage: ResourceUsage) -> String {
+    format!("{:.0}", usage.percent())
+}
+
+fn json(members: &[MemberFields]) -> String {
+    let rows: Vec<String> = members.iter().map(object).collect();
+    format!("[{}]", rows.join(","))
+}
+
+fn object(member: &MemberFields) -> String {
+    let field = |(name, value): &(String, RespValue)| {
+        let value = match value {
+            // RESP2 has no floating-point type, so this number arrives as text.
+            value if name == "phi" => text(value),
+            value => json_value(value),
+        };
+        format!("{}:{value}", quoted(name.as_bytes()))
+    };
+    let fields: Vec<String> = member.iter().map(field).collect();
+    format!("{{{}}}", fields.join(","))
+}
+
+fn json_value(value: &RespValue) -> String {
+    if let Some(items) = value.as_items() {
+        let items: Vec<String> = items.iter().map(json_value).collect();
+        return format!("[{}]", items.join(","));
+    }
+    match value {
+        RespValue::Integer(number) => number.to_string(),
+        value => value.as_bytes().map_or("null".to_owned(), quoted),
+    }
+}
+
+fn quoted(bytes: &[u8]) -> String {
+    let mut out = String::from("\"");
+    for letter in String::from_utf8_lossy(bytes).chars() {
+        match letter {
+            '"' | '\\' => out.extend(['\\', letter]),
+            control if control < ' ' => {
+                // Writing to a string cannot fail.
+                let _ = write!(out, "\\u{:04x}", u32::from(control));
+            }
+            letter => out.push(letter),
+        }
+    }
+    out.push('"');
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(node: &'static str, state: &'static str) -> RespValue {
+        RespValue::array([
+            RespValue::bulk("node"),
+            RespValue::bulk(node),
+            RespValue::bulk("state"),
+            RespValue::bulk(state),
+            RespValue::bulk("gossip"),
+            RespValue::bulk(if state == "up" { "alive" } else { "confirmed" }),
+            RespValue::bulk("phi"),
+            RespValue::bulk("0.25"),
+            RespValue::bulk("lag-ms"),
+            RespValue::Integer(12_345),
+            RespValue::bulk("last-exchange-ms"),
+            RespValue::Null,
+            RespValue::bulk("suspected-by"),
+            RespValue::array([RespValue::bulk("a \"b\"\n")]),
+            RespValue::bulk("memory-used"),
+            RespValue::Integer(if state == "up" { 800 } else { 1_300 }),
+            RespValue::bulk("memory-limit"),
+            RespValue::Integer(if state == "up" { 1_000 } else { 2_000 }),
+        ])
+    }
+
+    #[test]
+    fn members_are_read_and_shown() {
+        let reply = RespValue::array([member("n1", "up"), member("n2", "down")]);
+        let members = read(&reply).expect("as told");
+        assert!(!all_up(&members) && all_up(&members[..1]));
+        let shown = table(&members);
+        assert!(shown.contains("n1") && shown.contains("down (confirmed)"), "{shown}");
+        assert!(shown.contains("12 s") && shown.contains("0.25"), "{shown}");
+        assert!(shown.ends_with("\nhighest memory use: n1, 0.8 kB of 1.0 kB"), "{shown}");
+        assert_eq!(
+            json(&members[..1]),
+            "[{\"node\":\"n1\",\"state\":\"up\",\"gossip\":\"alive\",\"phi\":0.25,\"lag-ms\":12345,\
+             \"last-exchange-ms\":null,\"suspected-by\":[\"a \\\"b\\\"\\u000a\"],\
+             \"memory-used\":800,\"memory-limit\":1000}]"
+        );
+    }
+
+    #[test]
+    fn malformed_status_is_rejected() {
+        assert!(read(&RespValue::bulk("PONG")).is_err());
+        assert!(read(&RespValue::array([RespValue::bulk("n1")])).is_err());
+    }
+
+    #[test]
+    fn command_definition_is_valid() {
+        status_command().debug_assert();
+    }
+}

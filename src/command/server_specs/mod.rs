@@ -1,0 +1,7 @@
+//! Specs of the commands that the server layer handles itself. Their handlers are in the server.
+
+pub mod cluster;
+pub mod connection;
+pub mod diagnostics;
+pub mod pubsub;
+pub mod server;

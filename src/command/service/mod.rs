@@ -1,7 +1,0 @@
-//! Specs of the commands that the server layer handles itself. Their handlers are in the server.
-
-pub mod cluster;
-pub mod connection;
-pub mod pubsub;
-pub mod server;
-pub mod tools;

@@ -1,0 +1,51 @@
+//! Parts shared by the command specs of several families: arguments, complexity texts and
+//! blind-write conditions.
+
+use super::docs::Arg;
+use super::parse::is_keyword;
+
+/// `key`, located by the first key spec.
+pub(in crate::command) const KEY: Arg = Arg::key("key", 0);
+
+/// `key [key ...]`.
+pub(in crate::command) const KEYS: Arg = KEY.multiple();
+
+/// `value`.
+pub(in crate::command) const VALUE: Arg = Arg::string("value");
+
+/// The arguments common to HSCAN, SSCAN and ZSCAN: `cursor [MATCH pattern] [COUNT count]`.
+pub(in crate::command) const SCAN_OPTIONS: [Arg; 3] = [
+    Arg::integer("cursor"),
+    Arg::pattern("pattern").token("MATCH").optional(),
+    Arg::integer("count").token("COUNT").optional(),
+];
+
+/// Complexity texts shared by many specs.
+pub(in crate::command) const CONSTANT: &str = "O(1)";
+pub(in crate::command) const PER_KEY: &str = "O(N) in the number of keys given";
+pub(in crate::command) const PER_NAMED: &str = "O(N) in the number of elements given";
+pub(in crate::command) const PER_ELEMENT: &str = "O(N) in the number of elements";
+pub(in crate::command) const SCAN_COST: &str =
+    "O(COUNT) per call; a full scan is O(N) in the number of elements";
+pub(in crate::command) const PER_LENGTH: &str = "O(N) in the length of the string";
+pub(in crate::command) const PER_COMMAND: &str = "O(N) in the number of commands";
+pub(in crate::command) const PER_CLIENT: &str = "O(N) in the number of this node's clients";
+pub(in crate::command) const PER_NODE: &str = "O(N) in the number of nodes";
+pub(in crate::command) const BY_SUBCOMMAND: &str = "See each subcommand";
+
+/// Whether a SET or KV.SET is conditional or needs the old value or TTL.
+pub(in crate::command) fn set_reads_old_value(args: &[&[u8]]) -> bool {
+    args.iter().skip(3).any(|arg| is_one_of(arg, &["NX", "XX", "GET", "KEEPTTL"]))
+}
+
+/// Whether a ZADD is conditional. Its options precede the first score.
+pub(in crate::command) fn zadd_reads_old_value(args: &[&[u8]]) -> bool {
+    const CONDITIONS: &[&str] = &["NX", "XX", "GT", "LT"];
+    let is_option = |arg: &&&[u8]| is_one_of(arg, CONDITIONS) || is_one_of(arg, &["CH", "INCR"]);
+    let mut options = args.iter().skip(2).take_while(is_option);
+    options.any(|arg| is_one_of(arg, CONDITIONS))
+}
+
+fn is_one_of(arg: &[u8], words: &[&str]) -> bool {
+    words.iter().any(|word| is_keyword(arg, word))
+}

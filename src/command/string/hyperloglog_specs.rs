@@ -1,0 +1,48 @@
+//! Command specs of the HyperLogLog commands.
+
+use crate::command::spec::common_args::{KEY, KEYS};
+use crate::command::spec::docs::{Arg, CommandGroup};
+use crate::command::spec::flags::{Access, AclCategory, Flag};
+use crate::command::spec::keyspec::KeySpec;
+use crate::command::spec::{ExecKind, Spec};
+
+use super::hyperloglog;
+
+use Access::{Access as Exposed, Insert, Ro, Rw};
+use Flag::{Denyoom, Fast, Readonly, Write};
+
+const fn hyperloglog_spec(name: &'static str, arity: i32, flags: &[Flag], run: ExecKind) -> Spec {
+    Spec::new(name, arity, run).flags(flags, &[AclCategory::Hyperloglog])
+}
+
+/// The command specs.
+pub const SPECS: &[Spec] = &[
+    hyperloglog_spec("pfadd", -2, &[Write, Denyoom, Fast], ExecKind::Slot(hyperloglog::pfadd))
+        .keys(&[KeySpec::at(1, &[Rw, Insert])])
+        .docs(
+            CommandGroup::Hyperloglog,
+            "2.8.9",
+            "O(N) in the number of elements",
+            "Adds elements to a HyperLogLog; siblings from concurrent writers are merged",
+        )
+        .args(&[KEY, Arg::string("element").optional().multiple()]),
+    // Redis reports RW, because its PFCOUNT caches the estimate in the string. Ours never writes.
+    hyperloglog_spec("pfcount", -2, &[Readonly], ExecKind::Slot(hyperloglog::pfcount))
+        .keys(&[KeySpec::from(1, 1, &[Ro, Exposed])])
+        .docs(
+            CommandGroup::Hyperloglog,
+            "2.8.9",
+            "O(N) in the number of keys, with a large constant",
+            "Estimates the number of distinct elements in the union of HyperLogLogs in one slot",
+        )
+        .args(&[KEYS]),
+    hyperloglog_spec("pfmerge", -2, &[Write, Denyoom], ExecKind::Slot(hyperloglog::pfmerge))
+        .keys(&[KeySpec::at(1, &[Rw, Exposed, Insert]), KeySpec::from(2, 1, &[Ro, Exposed])])
+        .docs(
+            CommandGroup::Hyperloglog,
+            "2.8.9",
+            "O(N) in the number of keys, with a large constant",
+            "Merges HyperLogLogs into a destination in the same slot",
+        )
+        .args(&[Arg::key("destkey", 0), Arg::key("sourcekey", 1).optional().multiple()]),
+];

@@ -1,0 +1,157 @@
+//! Transactions: several commands that run atomically, with no other client's command in between.
+//!
+//! A transaction is encoded as one internal request, so it is routed, forwarded, parked and awaited
+//! like any command. Clients cannot send these requests, because they are not in the command table:
+//!
+//! ```text
+//!  kv.exec      numkeys key …  watched digest …  count arg …  count arg …  0 reply …
+//!                   All keys, each once. The first `watched` of them are watched and have
+//!                   a digest. The commands follow in order; one that the session has
+//!                   already run is sent as its reply.
+//!  kv.one       numkeys key …  0  count arg …
+//!                   One command whose keys are in several slots.
+//!  kv.watch     numkeys key …
+//!                   Replies with the current digests of the keys.
+//!  kv.eval      numkeys key …  digest text database databases  arg …
+//!                   A Lua script. May also appear inside a kv.exec.
+//!  kv.fcall     numkeys key …  digest text name database databases  arg …
+//!                   A library function. Without a text, it is one from the libraries
+//!                   that the transaction has locked.
+//!  kv.function  1 key  arg …
+//!                   FUNCTION, on the libraries stored at the key.
+//! ```
+
+pub mod functions;
+pub mod scripts;
+pub mod specs;
+
+use std::collections::BTreeSet;
+
+use smallvec::SmallVec;
+
+use crate::base::hash::Digest;
+use crate::value::number::parse_strict_integer;
+
+use super::spec::Spec;
+
+/// A decoded transaction request.
+#[derive(Debug)]
+pub struct TxnRequest<'a> {
+    /// The watched keys, with their digests at the time of WATCH.
+    pub watched: SmallVec<[(&'a [u8], Digest); 2]>,
+    /// Its commands, in order.
+    pub steps: Vec<TxnStep<'a>>,
+}
+
+/// One command of a transaction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TxnStep<'a> {
+    /// A command to run: its name and arguments.
+    Command(&'a [&'a [u8]]),
+    /// The reply of a command that the session has already run.
+    Replied(&'a [u8]),
+}
+
+/// Builds the arguments of a transaction request.
+#[derive(Debug)]
+pub struct TxnBuilder {
+    /// The arguments after the keys.
+    rest: Vec<Vec<u8>>,
+    keys: Vec<Vec<u8>>,
+}
+
+fn encode_number(number: usize) -> Vec<u8> {
+    number.to_string().into_bytes()
+}
+
+impl TxnBuilder {
+    /// Starts a transaction that runs only if these keys, each given once, still have these
+    /// digests.
+    pub fn new(watched: &[(Vec<u8>, Digest)]) -> TxnBuilder {
+        let digests = watched.iter().map(|(_, digest)| digest.0.to_le_bytes().to_vec());
+        TxnBuilder {
+            rest: std::iter::once(encode_number(watched.len())).chain(digests).collect(),
+            keys: watched.iter().map(|(key, _)| key.clone()).collect(),
+        }
+    }
+
+    /// Appends a command whose arity has been checked.
+    pub fn push_command(&mut self, spec: &Spec, args: Vec<Vec<u8>>) {
+        let borrowed: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+        for position in spec.key_positions(&borrowed).into_iter().flatten() {
+            self.keys.push(args[position].clone());
+        }
+        self.rest.push(encode_number(args.len()));
+        self.rest.extend(args);
+    }
+
+    /// Appends the reply of a command that has already run.
+    pub fn push_reply(&mut self, reply: &[u8]) {
+        self.rest.extend([encode_number(0), reply.to_vec()]);
+    }
+
+    /// Returns the request's arguments, starting with `name`.
+    pub fn finish(mut self, name: &str) -> Vec<Vec<u8>> {
+        let mut seen = BTreeSet::new();
+        self.keys.retain(|key| seen.insert(key.clone()));
+        let mut args = vec![name.as_bytes().to_vec(), encode_number(self.keys.len())];
+        args.append(&mut self.keys);
+        args.append(&mut self.rest);
+        args
+    }
+}
+
+impl<'a> TxnRequest<'a> {
+    /// Decodes a request. `None` if it is not a well-formed transaction.
+    pub fn decode(args: &'a [&'a [u8]]) -> Option<TxnRequest<'a>> {
+        let count = |arg: &[u8]| usize::try_from(parse_strict_integer(arg)?).ok();
+        let (keys, rest) = args.get(2..)?.split_at_checked(count(args[1])?)?;
+        let (watched, rest) = rest.split_first()?;
+        let (digests, mut rest) = rest.split_at_checked(count(watched)?)?;
+        let digest = |bytes: &&[u8]| Some(Digest(u128::from_le_bytes((*bytes).try_into().ok()?)));
+        let digests: Option<SmallVec<[Digest; 2]>> = digests.iter().map(digest).collect();
+        let watched = keys.iter().copied().zip(digests?).collect();
+        let mut steps = Vec::new();
+        while let Some((length, tail)) = rest.split_first() {
+            let length = count(length)?;
+            let (step, tail) = tail.split_at_checked(length.max(1))?;
+            steps.push(if length == 0 {
+                TxnStep::Replied(step[0])
+            } else {
+                TxnStep::Command(step)
+            });
+            rest = tail;
+        }
+        Some(TxnRequest { watched, steps })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::command::table::resolve;
+
+    use super::*;
+
+    #[test]
+    fn txn_request_round_trips() {
+        let mut builder =
+            TxnBuilder::new(&[(b"w".to_vec(), Digest(7)), (b"a".to_vec(), Digest(8))]);
+        for line in ["set a 1", "mget b a c"] {
+            let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+            let spec = resolve(&args).unwrap();
+            builder.push_command(spec, args.iter().map(|arg| arg.to_vec()).collect());
+        }
+        builder.push_reply(b"+PONG\r\n");
+        let args = builder.finish("kv.exec");
+        let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+        let positions: Vec<usize> = specs::EXEC.key_positions(&args).unwrap().into_iter().collect();
+        let keys: Vec<&[u8]> = positions.into_iter().map(|position| args[position]).collect();
+        assert_eq!(keys, [&b"w"[..], b"a", b"b", b"c"]);
+        let txn = TxnRequest::decode(&args).unwrap();
+        assert_eq!(txn.watched[..], [(&b"w"[..], Digest(7)), (b"a", Digest(8))]);
+        let set: [&[u8]; 3] = [b"set", b"a", b"1"];
+        assert_eq!(txn.steps[0], TxnStep::Command(&set));
+        assert_eq!(txn.steps[2], TxnStep::Replied(b"+PONG\r\n"));
+        assert!(TxnRequest::decode(&args[..args.len() - 1]).is_none());
+    }
+}

@@ -1,0 +1,216 @@
+//! Resolves a node's settings in two steps: each descriptor parses its given text or its default;
+//! then the values that depend on others are derived and validated.
+//!
+//! Between the two steps, a zero or an empty list means "not given".
+
+use std::mem;
+use std::path::PathBuf;
+
+use clap::ArgMatches;
+
+use crate::base::id::NodeId;
+use crate::ring::contract::{Contract, ContractError};
+use crate::ring::layout::Layout;
+use crate::ring::member::Member;
+use crate::ring::slot::vnode_count_for;
+
+use super::descriptor::{SettingDefault, SettingDescriptor, find_setting};
+use super::members::address_text;
+use super::parse::{DEFAULT_PORT, peer_port_of};
+use super::settings::{LANES_MAX, SETTINGS, Settings};
+use super::source::{ConfigError, GivenSetting, SettingSource, SettingSources};
+
+impl Settings {
+    /// Reads the settings from the flags (of [`super::descriptor::server_command`]), the environment and
+    /// the file.
+    pub fn from_command_line(flags: &ArgMatches) -> Result<Settings, ConfigError> {
+        Settings::read(&SettingSources::gather(flags, std::env::vars_os())?)
+    }
+
+    /// Resolves the settings from `sources`. Reads secret files if any are named.
+    pub fn read(sources: &SettingSources) -> Result<Settings, ConfigError> {
+        let mut settings = Settings::default();
+        for descriptor in SETTINGS {
+            let given = match (sources.get(descriptor.name), descriptor.default) {
+                (Some(given), _) => given,
+                (None, SettingDefault::Value(text)) => by_default(descriptor, text),
+                (None, SettingDefault::Described(_)) => continue,
+            };
+            (descriptor.read)(&mut settings, &given.text)
+                .map_err(|why| given.reject(why.startup_message))?;
+        }
+        settings.without_effect = sources.remarks.clone();
+        if sources.get("requirepass").is_some_and(|given| given.text.is_empty()) {
+            let warning = "requirepass is empty: clients need no password".to_owned();
+            settings.without_effect.push(warning);
+        }
+        let founders = settings.split_off_founders(sources);
+        settings.resolve_identity(sources)?;
+        settings.resolve_contract(sources)?;
+        settings.resolve_layout(sources, &founders);
+        settings.resolve_sizes(sources, &founders);
+        Ok(settings)
+    }
+
+    /// `--members` lists the initial members. A node that is not among them joins the cluster,
+    /// through them unless `--join` is given. In that case they are returned, and the node is its
+    /// own only member until it is admitted.
+    fn split_off_founders(&mut self, sources: &SettingSources) -> Vec<Member> {
+        let is_founder = self.members.iter().any(|member| member.node == self.node);
+        if is_founder || sources.get("node-id").is_none() || self.members.is_empty() {
+            return Vec::new();
+        }
+        let founders = mem::take(&mut self.members);
+        if self.join.is_none() {
+            self.join = Some(founders.iter().map(address_text).collect::<Vec<_>>().join(","));
+        }
+        founders
+    }
+
+    /// Resolves this node's id and ports.
+    fn resolve_identity(&mut self, sources: &SettingSources) -> Result<(), ConfigError> {
+        let announced = self.announce_peer.as_ref().map(|peer| &peer.host);
+        let host = announced.or(self.announce_host.as_ref()).cloned();
+        let host = host.unwrap_or_else(|| self.bind.reachable().to_string());
+        let port = if self.port == 0 { DEFAULT_PORT } else { self.port };
+        let is_alone = self.members.is_empty();
+        let own = match is_alone {
+            true => Member::new(NodeId(self.node.0.max(1)), &host, port),
+            false => self.find_own(sources, &host, port)?,
+        };
+        self.node = own.node;
+        if self.port == 0 {
+            self.port = own.client_port;
+        }
+        let refuse = |allowed: String| given_or(sources, "port", self.port).reject(allowed);
+        if self.peer_port == 0 {
+            self.peer_port = match !is_alone && self.port == own.client_port {
+                true => own.peer_port,
+                false => peer_port_of(self.port).map_err(refuse)?,
+            };
+        }
+        if self.peer_port == self.port {
+            return Err(refuse(
+                "the port for clients and the port for peers must differ".to_owned(),
+            ));
+        }
+        if is_alone {
+            self.members = vec![Member { peer_port: self.peer_port, ..own }];
+        }
+        self.resolve_advertised();
+        Ok(())
+    }
+
+    /// Resolves the advertised addresses, which this node sends to other nodes during a join.
+    fn resolve_advertised(&mut self) {
+        let or = |port, listens| if port == 0 { listens } else { port };
+        let own = self.members.iter_mut().find(|member| member.node == self.node);
+        let own = own.expect("it was found, or is the only one");
+        if let Some(peer) = &mut self.announce_peer {
+            peer.port = or(peer.port, self.peer_port);
+            own.host.clone_from(&peer.host);
+            own.peer_port = peer.port;
+        }
+        if let Some(client) = &mut self.announce_client {
+            client.port = or(client.port, self.port);
+            // On another host the port may be a different one.
+            if client.host == own.host {
+                own.client_port = client.port;
+            }
+        }
+    }
+
+    /// Finds this node among the members: by id if given, otherwise by address.
+    fn find_own(
+        &self,
+        sources: &SettingSources,
+        host: &str,
+        port: u16,
+    ) -> Result<Member, ConfigError> {
+        let is_given = sources.get("node-id").is_some();
+        let is_own = |member: &&Member| match is_given {
+            true => member.node == self.node,
+            false => member.host == host && member.client_port == port,
+        };
+        match (self.members.iter().find(is_own), &*self.members) {
+            (Some(own), _) | (None, [own]) => Ok(own.clone()),
+            _ => Err(ConfigError::NodeUnknown { address: format!("{host}:{port}") }),
+        }
+    }
+
+    /// Resolves and validates N, R and W, and the second R and W.
+    fn resolve_contract(&mut self, sources: &SettingSources) -> Result<(), ConfigError> {
+        if self.w == 0 {
+            // If only N is given, choose a W that fits it.
+            self.w = self.n.min(2);
+        }
+        let also = self.r_w_also();
+        for ((r, w), names) in
+            [((self.r, self.w), ["n", "r", "w"]), (also, ["n", "r-also", "w-also"])]
+        {
+            Contract::new(self.n, r, w).map_err(|why| contract_error(sources, why, names))?;
+        }
+        Ok(())
+    }
+
+    /// Defaults the layout to `together` if every node holds every key.
+    fn resolve_layout(&mut self, sources: &SettingSources, founders: &[Member]) {
+        let members = self.members.iter().chain(founders);
+        let weighted_count = members.filter(|member| member.weight > 0).count();
+        self.is_layout_given = sources.get("layout").is_some();
+        if !self.is_layout_given && weighted_count <= self.n {
+            self.layout = Layout::Together;
+        }
+        if sources.get("uncertain-closes").is_none() {
+            self.uncertain_closes = self.layout == Layout::Together;
+        }
+    }
+
+    /// Defaults that depend on the machine, the members and each other.
+    fn resolve_sizes(&mut self, sources: &SettingSources, founders: &[Member]) {
+        if self.threads == 0 {
+            self.threads = default_threads();
+        }
+        if self.lanes == 0 {
+            // With `together`, transactions span any keys, and a power cut can tear one that spans
+            // lanes.
+            let lanes = if self.layout == Layout::Spread { self.threads / 2 } else { 1 };
+            self.lanes = u16::try_from(lanes).unwrap_or(LANES_MAX).clamp(1, LANES_MAX);
+        }
+        if self.vnodes == 0 {
+            self.vnodes = vnode_count_for(self.members.len().max(founders.len()));
+        }
+        if sources.get("data-dir").is_none() {
+            self.data_dir = PathBuf::from("kvorum-data").join(self.node.to_string());
+        }
+    }
+}
+
+/// The default thread count. One core is left for the kernel's network processing and other
+/// processes: in measurements, a node with a thread on every core spent the last one on waking
+/// threads.
+fn default_threads() -> usize {
+    std::thread::available_parallelism().map_or(1, |cores| cores.get() - 1).max(1)
+}
+
+fn by_default(descriptor: &'static SettingDescriptor, text: impl ToString) -> GivenSetting {
+    GivenSetting { descriptor, text: text.to_string(), origin: SettingSource::Default }
+}
+
+/// The given setting `name`, or else `value` as its default.
+fn given_or(sources: &SettingSources, name: &str, value: impl ToString) -> GivenSetting {
+    sources.get(name).unwrap_or_else(|| by_default(find_setting(name).expect("a setting"), value))
+}
+
+fn contract_error(
+    sources: &SettingSources,
+    why: ContractError,
+    [n, r, w]: [&'static str; 3],
+) -> ConfigError {
+    let (name, value) = match why {
+        ContractError::N(value) => (n, value),
+        ContractError::R { r: value, .. } => (r, value),
+        ContractError::W { w: value, .. } => (w, value),
+    };
+    given_or(sources, name, value).reject(why.to_string())
+}

@@ -1,0 +1,63 @@
+//! Warnings about settings that are valid but probably unintended.
+
+use crate::base::invisible_chars;
+
+use super::settings::Settings;
+
+impl Settings {
+    /// Warnings about these settings, one log line each.
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.without_effect.clone();
+        let weighted_count = self.members.iter().filter(|member| member.weight > 0).count();
+        let contract = self.contract();
+        let effective = contract.capped(weighted_count);
+        if effective != contract && self.members.len() > 1 {
+            warnings.push(format!("{contract} runs as {effective} with {weighted_count} nodes"));
+        }
+        let own = self.own_member();
+        let is_announced = self.announce_client.is_some() || self.announce_peer.is_some();
+        if !is_announced && (own.client_port, own.peer_port) != (self.port, self.peer_port) {
+            warnings.push(format!(
+                "this node listens on {} and {}, but --members lists {} and {}",
+                self.port, self.peer_port, own.client_port, own.peer_port
+            ));
+        }
+        if self.secret.is_none() && (self.members.len() > 1 || !self.bind.0.is_loopback()) {
+            warnings.push(match self.requirepass {
+                Some(_) => "there is no secret: peers authenticate by the password".to_owned(),
+                None => {
+                    "there is no secret: any host that can reach the peer port is accepted as a \
+                     peer"
+                        .to_owned()
+                }
+            });
+        }
+        let is_guarded = self.secret.is_some() && self.requirepass.is_some();
+        if !is_guarded && self.secret_also.as_ref().is_some_and(|also| also.reveal().is_empty()) {
+            warnings.push(
+                "secret-also is empty: any host that can reach the peer port is accepted as \
+                     a peer"
+                    .to_owned(),
+            );
+        }
+        for (name, secret) in self.secrets() {
+            let margin = secret
+                .as_ref()
+                .and_then(|secret| invisible_chars::describe(secret.reveal().as_bytes()));
+            if let Some(margin) = margin {
+                warnings.push(format!("{name} {margin}, which counts as a part of it"));
+            }
+        }
+        if self.accept_damage {
+            warnings
+                .push("accept-damage: vnodes that lost records are served as they are".to_owned());
+        }
+        if self.requirepass.is_none() && !self.bind.0.is_loopback() {
+            warnings.push(format!(
+                "there is no password: any client that can reach {}:{} has full access",
+                self.bind.0, self.port
+            ));
+        }
+        warnings
+    }
+}

@@ -1,0 +1,205 @@
+//! Quorum checks of large entries: what to do when a replica responds with a causal summary
+//! ([`crate::causality::summary`]) instead of its whole entry.
+//!
+//! ```text
+//!   check ──► summary ─┬─ nothing beyond our snapshot ──► Same, Behind (to the state machine)
+//!                      ├─ nothing beyond what arrived since ──► Reread (then as above)
+//!                      ├─ less, and something arrived since ──► Reread
+//!                      ├─ more ──► Retry after a pause; its writes may be in flight to us
+//!                      └─ more for too long, or same context but other data ──► FetchFull
+//!
+//!   write-back ──► summary ─┬─ covers the state ──► Stored
+//!                           ├─ less ──► Retry; the missing writes may be in flight to it
+//!                           └─ less for too long ──► SendFull
+//! ```
+//!
+//! Writes are replicated anyway, so most differences disappear within a round trip. Only one that
+//! persists justifies sending the whole entry.
+//!
+//! A replica that knows less may also have garbage-collected a removal that all replicas know. This
+//! node received that removal earlier, so the case arises only if something arrived here since the
+//! snapshot.
+//!
+//! Invariant: a replica is reported to have nothing beyond the operation's state only if that state
+//! covers its summary, and to store the state only if its summary covers the state.
+
+use crate::base::hash::Digest;
+use crate::causality::summary::{EntrySummary, ObservedEntry, ReplicaRelation};
+
+/// How often a check is retried before the whole entry is transferred.
+pub const RETRIES_MAX: u8 = 10;
+
+/// The interpretation of a replica's response to a check.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CheckVerdict {
+    /// The replica stores exactly the operation's state.
+    Same,
+    /// The replica lacks part of that state and has nothing newer.
+    Behind,
+    /// The replica's writes have arrived here since: the operation must take a new snapshot.
+    Reread,
+    /// The replica has writes that have not arrived here, perhaps not yet.
+    Retry,
+    /// The replica must send its whole entry.
+    FetchFull,
+}
+
+/// The interpretation of a replica's response to a check after a write-back.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WriteBackVerdict {
+    /// The replica stores the operation's state.
+    Stored,
+    /// The replica lacks part of it, perhaps only for now.
+    Retry,
+    /// The replica must be sent the whole entry.
+    SendFull,
+}
+
+/// A replica's response to a digest check.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum CheckReply {
+    /// The digest matches.
+    Same,
+    /// The digest differs; this is the replica's causal summary.
+    Summary(Box<EntrySummary>),
+    /// The digest differs, and the replica sends its whole entry.
+    FullEntry,
+}
+
+/// Answers a check for `digest` on a replica whose own entry is described by `seen`. With `all`, a
+/// differing entry is sent whole.
+pub fn answer_check(seen: ObservedEntry, digest: Digest, all: bool) -> CheckReply {
+    match seen.summary {
+        _ if seen.digest == digest => CheckReply::Same,
+        Some(known) if !all => CheckReply::Summary(known),
+        _ => CheckReply::FullEntry,
+    }
+}
+
+/// Interprets a replica's summary `theirs`, given the summary `seen` of the operation's state and
+/// this node's current summary `here`, after `retries` retries.
+pub fn on_check(
+    theirs: &EntrySummary,
+    seen: &EntrySummary,
+    here: &EntrySummary,
+    retries: u8,
+) -> CheckVerdict {
+    match theirs.relation_to(seen) {
+        ReplicaRelation::Same => return CheckVerdict::Same,
+        ReplicaRelation::Behind if here.relation_to(seen) == ReplicaRelation::Same => {
+            return CheckVerdict::Behind;
+        }
+        ReplicaRelation::Behind => return CheckVerdict::Reread,
+        ReplicaRelation::Ahead | ReplicaRelation::Concurrent | ReplicaRelation::DigestMismatch => {}
+    }
+    match theirs.relation_to(here) {
+        ReplicaRelation::Same | ReplicaRelation::Behind => CheckVerdict::Reread,
+        ReplicaRelation::Ahead | ReplicaRelation::Concurrent if retries < RETRIES_MAX => {
+            CheckVerdict::Retry
+        }
+        ReplicaRelation::Ahead | ReplicaRelation::Concurrent | ReplicaRelation::DigestMismatch => {
+            CheckVerdict::FetchFull
+        }
+    }
+}
+
+/// Interprets the summary `theirs` of a write-back's target, given the summary `seen` of the state,
+/// after `retries` retries.
+pub fn on_write_back(theirs: &EntrySummary, seen: &EntrySummary, retries: u8) -> WriteBackVerdict {
+    match theirs.relation_to(seen) {
+        ReplicaRelation::Same | ReplicaRelation::Ahead => WriteBackVerdict::Stored,
+        ReplicaRelation::Behind | ReplicaRelation::Concurrent if retries < RETRIES_MAX => {
+            WriteBackVerdict::Retry
+        }
+        ReplicaRelation::Behind | ReplicaRelation::Concurrent | ReplicaRelation::DigestMismatch => {
+            WriteBackVerdict::SendFull
+        }
+    }
+}
+
+/// The backoff before retry number `retries` (from 0), in milliseconds: none at first, then
+/// exponential, a quarter of a second in total.
+pub const fn backoff_ms(retries: u8) -> u64 {
+    match retries {
+        0 | 1 => 0,
+        retries => 1 << (retries - 2),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::hash::Digest;
+    use crate::base::id::Actor;
+    use crate::base::time::{Dot, Hlc};
+    use crate::causality::context::CausalContext;
+
+    /// The summary after `one` writes by one coordinator and `two` by another.
+    fn known(one: u64, two: u64) -> EntrySummary {
+        let mut known = EntrySummary::absent();
+        for (actor, count) in [(1, one), (2, two)] {
+            if count > 0 {
+                known.context.merge(&CausalContext::up_to(Dot::new(Hlc(count), Actor(actor)), 1));
+            }
+        }
+        known.digest = Digest(u128::from(one * 100 + two));
+        known
+    }
+
+    #[test]
+    fn check_compares_with_snapshot_then_with_current_state() {
+        for (theirs, verdict) in [
+            (known(3, 0), CheckVerdict::Same),
+            (known(2, 0), CheckVerdict::Reread),
+            (EntrySummary::absent(), CheckVerdict::Reread),
+            (known(4, 0), CheckVerdict::Reread),
+            (known(5, 0), CheckVerdict::Reread),
+            (known(6, 0), CheckVerdict::Retry),
+            (known(3, 1), CheckVerdict::Retry),
+        ] {
+            assert_eq!(on_check(&theirs, &known(3, 0), &known(5, 0), 0), verdict, "{theirs:?}");
+        }
+        assert_eq!(
+            on_check(&known(6, 0), &known(3, 0), &known(5, 0), RETRIES_MAX),
+            CheckVerdict::FetchFull
+        );
+        for theirs in [known(2, 0), EntrySummary::absent()] {
+            let verdict = on_check(&theirs, &known(3, 0), &known(3, 0), 0);
+            assert_eq!(verdict, CheckVerdict::Behind, "nothing was removed since");
+        }
+    }
+
+    #[test]
+    fn same_context_with_different_digest_needs_full_entry() {
+        let diverged = EntrySummary { digest: Digest(1), ..known(3, 0) };
+        assert_eq!(on_check(&diverged, &known(3, 0), &known(3, 0), 0), CheckVerdict::FetchFull);
+        assert_eq!(on_check(&diverged, &known(2, 0), &known(3, 0), 0), CheckVerdict::FetchFull);
+        // Against a new snapshot the replica would be behind.
+        assert_eq!(on_check(&diverged, &known(3, 0), &known(4, 0), 0), CheckVerdict::Reread);
+        assert_eq!(on_write_back(&diverged, &known(3, 0), 0), WriteBackVerdict::SendFull);
+    }
+
+    #[test]
+    fn write_back_is_confirmed_when_replica_context_covers_it() {
+        for (theirs, verdict) in [
+            (known(3, 2), WriteBackVerdict::Stored),
+            (known(9, 2), WriteBackVerdict::Stored),
+            (known(9, 1), WriteBackVerdict::Retry),
+            (known(1, 1), WriteBackVerdict::Retry),
+            (EntrySummary::absent(), WriteBackVerdict::Retry),
+        ] {
+            assert_eq!(on_write_back(&theirs, &known(3, 2), 0), verdict, "{theirs:?}");
+        }
+        assert_eq!(
+            on_write_back(&known(1, 1), &known(3, 2), RETRIES_MAX),
+            WriteBackVerdict::SendFull
+        );
+    }
+
+    #[test]
+    fn backoff_grows_and_totals_255_ms() {
+        let pauses: Vec<u64> = (0..RETRIES_MAX).map(backoff_ms).collect();
+        assert!(pauses.is_sorted() && pauses[..2] == [0, 0]);
+        assert_eq!(pauses.iter().sum::<u64>(), 255);
+    }
+}

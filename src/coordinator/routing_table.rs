@@ -1,0 +1,730 @@
+//! The routing table: each vnode's replicas, its current coordinator, and how many of its replicas
+//! are quorum-eligible.
+//!
+//! Every command needs this, and it changes only when a link comes up or goes down. It is therefore
+//! recomputed for all vnodes at that time, and read as one atomic word per vnode.
+
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU32, AtomicU64, Ordering};
+
+use parking_lot::{Mutex, RwLock};
+use smallvec::SmallVec;
+
+use crate::base::id::{MemberIndex, NodeId, VnodeId};
+use crate::ring::layout::Layout;
+use crate::ring::slot::vnode_capacity;
+use crate::ring::topology::{MEMBERS_MAX, MigrationStage, Placement, Topology};
+
+use super::append_only_table::AppendOnlyTable;
+use super::member_index::MemberIndexTable;
+use super::quorum::Quorum;
+use super::quorum_round::JointQuorum;
+use super::reachability::{self, Reachability};
+use super::sloppy_quorum::Fallback;
+use super::tally::AckTally;
+
+/// Sentinel for "no member".
+const NO_MEMBER: MemberIndex = MemberIndex::MAX;
+
+/// The member indexes of one vnode's replicas, in preference order.
+pub type ReplicaList = SmallVec<[MemberIndex; 8]>;
+
+/// The nodes that store one vnode.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct ReplicaSet {
+    /// The replicas that serve it, in preference order.
+    replicas: ReplicaList,
+    /// Non-serving nodes that also receive its writes while vnodes move. Their positions follow
+    /// those of the replicas.
+    non_serving: ReplicaList,
+    /// How many of them have or will have a full copy. The rest only receive writes that span other
+    /// vnodes too.
+    full_copies: u8,
+    /// Bit set of the positions in the other replica list, which needs its own write quorum. 0 if
+    /// the vnode is not moving.
+    joint: u16,
+}
+
+/// The current route of one vnode.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct VnodeRoute {
+    /// The coordinator; `None` if no replica can coordinate.
+    pub coordinator: Option<MemberIndex>,
+    /// The number of quorum-eligible replicas, which may include this node.
+    pub eligible: u8,
+}
+
+/// A node that is sent a write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct WriteRecipient {
+    /// The position that it fills in the vnode's replica list.
+    pub position: u8,
+    /// The node.
+    pub peer: MemberIndex,
+    /// Whether its copy counts toward W.
+    pub is_quorum_eligible: bool,
+}
+
+/// This node's view of a member.
+#[derive(Debug)]
+struct MemberView {
+    reachability: AtomicU8,
+    /// Whether it accepts no more hints.
+    hints_full: AtomicBool,
+    /// Whether a request to it is overdue.
+    is_slow: AtomicBool,
+    /// Whether it agrees to the `together` layout.
+    allows_together: AtomicBool,
+}
+
+/// Maps vnodes to their replicas and coordinators, based on the topology and on each member's
+/// reachability.
+#[derive(Debug)]
+pub struct RoutingTable {
+    me: MemberIndex,
+    member_indexes: MemberIndexTable,
+    /// Indexed by member index.
+    members: [MemberView; MEMBERS_MAX],
+    replica_sets: AppendOnlyTable<ReplicaSet>,
+    /// The number of vnodes on the main ring, and on all rings.
+    main_vnodes: u16,
+    vnodes: AtomicU16,
+    /// The index of each vnode's replica set. Vnodes that are only reserved capacity have an empty
+    /// set.
+    replica_set: Box<[AtomicU32]>,
+    /// Whether any vnode is moving.
+    is_moving: AtomicBool,
+    /// Each vnode's fallback replicas, in order.
+    fallbacks: RwLock<Box<[ReplicaList]>>,
+    vnode_routes: Box<[AtomicU32]>,
+    /// Index of the coordinator order for all vnodes in the `together` layout. The list is empty if
+    /// that layout is not possible.
+    common_order: AtomicU32,
+    /// The same while no vnode of the main ring is moving, otherwise an empty list.
+    stable_order: AtomicU32,
+    is_together: AtomicBool,
+    /// The layout that the topology records; it overrides what the members agree to.
+    layout: Mutex<Option<Layout>>,
+    /// How often the routes have been recomputed.
+    version: AtomicU64,
+    /// Serializes changes to member views and to placements.
+    update_lock: Mutex<()>,
+}
+
+impl MemberView {
+    fn new() -> MemberView {
+        MemberView {
+            reachability: AtomicU8::new(reachability_code(Reachability::Down)),
+            hints_full: AtomicBool::new(false),
+            is_slow: AtomicBool::new(false),
+            allows_together: AtomicBool::new(true),
+        }
+    }
+
+    /// Resets the view for the next member that gets this index.
+    fn reset(&self) {
+        let MemberView { reachability, hints_full, is_slow, allows_together } = self;
+        reachability.store(reachability_code(Reachability::Down), Ordering::Release);
+        hints_full.store(false, Ordering::Release);
+        is_slow.store(false, Ordering::Release);
+        allows_together.store(true, Ordering::Release);
+    }
+}
+
+const fn reachability_code(reach: Reachability) -> u8 {
+    match reach {
+        Reachability::Down => 0,
+        Reachability::Recovering => 1,
+        Reachability::Up => 2,
+        Reachability::Reconnecting => 3,
+        Reachability::LastResort => 4,
+    }
+}
+
+impl ReplicaSet {
+    /// The members of the other replica list.
+    fn other_list(&self) -> impl Iterator<Item = MemberIndex> + '_ {
+        let replica_set = (0u8..).zip(self.replicas.iter().chain(&self.non_serving));
+        replica_set.filter(|(position, _)| self.joint >> position & 1 == 1).map(|(_, &peer)| peer)
+    }
+
+    fn contains(&self, peer: MemberIndex) -> bool {
+        self.replicas.contains(&peer) || self.non_serving.contains(&peer)
+    }
+
+    fn has_full_copy(&self, peer: MemberIndex) -> bool {
+        self.replicas.contains(&peer) || self.non_serving[..self.full_copies.into()].contains(&peer)
+    }
+}
+
+/// The replica set for one placement of the topology.
+fn replica_set_of(row: &Placement, list: impl Fn(&[NodeId]) -> ReplicaList) -> ReplicaSet {
+    let (replicas, other) = match row.stage {
+        MigrationStage::Stable => {
+            return ReplicaSet { replicas: list(&row.replicas), ..ReplicaSet::default() };
+        }
+        MigrationStage::BothReadOld => (list(&row.replicas), list(&row.pending)),
+        MigrationStage::BothReadNew => (list(&row.pending), list(&row.replicas)),
+    };
+    let non_serving: ReplicaList =
+        other.iter().copied().filter(|peer| !replicas.contains(peer)).collect();
+    let positions = (0u8..).zip(replicas.iter().chain(&non_serving));
+    let joint = positions.filter(|(_, peer)| other.contains(peer));
+    let joint = joint.fold(0, |joint, (position, _)| joint | 1 << position);
+    let full_copies = non_serving.len() as u8;
+    ReplicaSet { replicas, non_serving, full_copies, joint }
+}
+
+/// The nodes that can coordinate all vnodes during a move: if every node will store everything,
+/// those that already serve all vnodes.
+fn common_order_while_moving(
+    topology: &Topology,
+    rows: &[ReplicaSet],
+    list: impl Fn(&[NodeId]) -> ReplicaList,
+) -> ReplicaList {
+    let nodes = topology.members_by_weight();
+    let holds_all = |vnode: u16| {
+        let row = topology.placement(VnodeId(vnode));
+        row.pending.len().max(row.replicas.len()) == nodes.len()
+    };
+    let mut common = list(&nodes);
+    if !(0..topology.main_vnodes()).all(holds_all) {
+        common.clear();
+    }
+    common.retain(|peer| rows.iter().all(|row| row.replicas.contains(peer)));
+    common
+}
+
+impl RoutingTable {
+    /// Builds the table. All other members start as down, and this node as recovering.
+    pub fn new(topology: &Topology, me: NodeId) -> RoutingTable {
+        let member_indexes =
+            MemberIndexTable::new(topology.members().iter().map(|member| member.node));
+        let vnodes = vnode_capacity(topology.main_vnodes());
+        let routes = RoutingTable {
+            me: member_indexes.index_of(me).expect("a node is a member of its own topology"),
+            member_indexes,
+            members: std::array::from_fn(|_| MemberView::new()),
+            replica_sets: AppendOnlyTable::default(),
+            main_vnodes: topology.main_vnodes(),
+            vnodes: AtomicU16::new(0),
+            is_moving: AtomicBool::new(false),
+            replica_set: (0..vnodes).map(|_| AtomicU32::new(0)).collect(),
+            fallbacks: RwLock::default(),
+            vnode_routes: (0..vnodes).map(|_| AtomicU32::new(0)).collect(),
+            common_order: AtomicU32::new(0),
+            stable_order: AtomicU32::new(0),
+            is_together: AtomicBool::new(false),
+            layout: Mutex::new(None),
+            version: AtomicU64::new(0),
+            update_lock: Mutex::new(()),
+        };
+        routes.load_placements(topology);
+        routes.set_reachability(routes.me, Reachability::Recovering);
+        routes
+    }
+
+    /// Applies new members and placements. New members start as down. This node must remain a
+    /// member, and no state may remain for removed members.
+    pub fn apply_topology(&self, topology: &Topology) {
+        let _one = self.update_lock.lock();
+        let members: Vec<NodeId> = topology.members().iter().map(|member| member.node).collect();
+        for peer in self.all_members().filter(|&peer| !members.contains(&self.node(peer))) {
+            self.member(peer).reset();
+        }
+        self.member_indexes.update(&members);
+        self.load_placements(topology);
+        self.recompute();
+    }
+
+    /// Rebuilds the replica sets from the topology.
+    fn load_placements(&self, topology: &Topology) {
+        let index_of = |node: NodeId| self.index(node).expect("replicas are members");
+        let list =
+            |nodes: &[NodeId]| nodes.iter().map(|&node| index_of(node)).collect::<ReplicaList>();
+        let vnodes = || (0..vnode_capacity(self.main_vnodes)).map(VnodeId);
+        let mut rows: Vec<ReplicaSet> =
+            vnodes().map(|vnode| replica_set_of(topology.placement(vnode), list)).collect();
+        let moves = rows.iter().any(|row| row.joint != 0);
+        let main = &mut rows[..self.main_vnodes.into()];
+        let main_moves = main.iter().any(|row| row.joint != 0);
+        let mut common = match main_moves {
+            false => list(&topology.common_order()),
+            true => common_order_while_moving(topology, main, list),
+        };
+        let is_aligned = topology.aligned_placement().is_some();
+        if is_aligned {
+            // Earlier releases use `common_order` if there is one, and otherwise the placement.
+            // Keeping that precedence makes all releases pick the same coordinator.
+            let rest = main[0].replicas.iter().copied().filter(|peer| !common.contains(peer));
+            common.extend(rest.collect::<ReplicaList>());
+        }
+        *self.layout.lock() = topology.layout();
+        if main_moves && !common.is_empty() {
+            // A transaction over several vnodes is sent to the recipients of one of them.
+            let all: ReplicaList = self
+                .all_members()
+                .filter(|&peer| main.iter().any(|row| row.contains(peer)))
+                .collect();
+            for row in main {
+                let others = all.iter().copied().filter(|&peer| !row.contains(peer));
+                let others: ReplicaList = others.collect();
+                row.non_serving.extend(others);
+                if row.joint == 0 {
+                    row.joint = (0..row.replicas.len() + row.non_serving.len())
+                        .fold(0, |all, at| all | 1 << at);
+                }
+            }
+        }
+        let fallbacks = vnodes().zip(&rows).map(|(vnode, row)| {
+            if row.replicas.is_empty() {
+                return ReplicaList::new();
+            }
+            // A transaction over several vnodes goes to the fallbacks of one of them, so reads of
+            // the others must look there too.
+            let vnode = if is_aligned && vnode.0 < self.main_vnodes { VnodeId(0) } else { vnode };
+            let mut fallbacks = list(&topology.fallbacks(vnode));
+            fallbacks.retain(|peer| !row.contains(*peer));
+            fallbacks
+        });
+        *self.fallbacks.write() = fallbacks.collect();
+        let common = ReplicaSet { replicas: common, ..ReplicaSet::default() };
+        let resting = if main_moves { ReplicaSet::default() } else { common.clone() };
+        self.stable_order.store(self.replica_sets.intern(resting), Ordering::Release);
+        self.common_order.store(self.replica_sets.intern(common), Ordering::Release);
+        for (row, number) in rows.into_iter().zip(&self.replica_set) {
+            number.store(self.replica_sets.intern(row), Ordering::Release);
+        }
+        self.is_moving.store(moves, Ordering::Release);
+        self.vnodes.store(topology.vnodes(), Ordering::Release);
+    }
+
+    /// A vnode's replica set. It is a consistent snapshot: fetch it once if several of its
+    /// properties matter.
+    pub fn replica_set(&self, vnode: VnodeId) -> &ReplicaSet {
+        self.replica_sets.get(self.replica_set[vnode.index()].load(Ordering::Acquire))
+    }
+
+    /// The replica set shared by all vnodes of the main ring, if the layout is `together` and none
+    /// is moving.
+    pub fn common_replica_set(&self) -> Option<&ReplicaSet> {
+        let replica_set = self.replica_sets.get(self.stable_order.load(Ordering::Acquire));
+        (self.is_together() && !replica_set.replicas.is_empty()).then_some(replica_set)
+    }
+
+    fn member(&self, peer: MemberIndex) -> &MemberView {
+        &self.members[usize::from(peer)]
+    }
+
+    /// This node.
+    pub fn me(&self) -> MemberIndex {
+        self.me
+    }
+
+    /// How many members there are.
+    pub fn members(&self) -> usize {
+        self.member_indexes.count()
+    }
+
+    /// The indexes of all members, including this node.
+    pub fn all_members(&self) -> impl Iterator<Item = MemberIndex> + Clone + use<> {
+        self.member_indexes.iter()
+    }
+
+    /// The same, sorted by node id. Where nodes exchange short member numbers, those are positions
+    /// in this list.
+    pub fn members_by_id(&self) -> SmallVec<[MemberIndex; 8]> {
+        let mut ranked: SmallVec<[MemberIndex; 8]> = self.all_members().collect();
+        ranked.sort_unstable_by_key(|&peer| self.node(peer));
+        ranked
+    }
+
+    /// The id of a member.
+    pub fn node(&self, peer: MemberIndex) -> NodeId {
+        self.member_indexes.node(peer)
+    }
+
+    /// The member index of a node, if it is a member.
+    pub fn index(&self, node: NodeId) -> Option<MemberIndex> {
+        self.member_indexes.index_of(node)
+    }
+
+    /// How many vnodes there are.
+    pub fn vnodes(&self) -> u16 {
+        self.vnodes.load(Ordering::Acquire)
+    }
+
+    /// How many of them the main ring has.
+    pub fn main_vnodes(&self) -> u16 {
+        self.main_vnodes
+    }
+
+    /// The replicas that serve a vnode, in preference order.
+    pub fn replicas(&self, vnode: VnodeId) -> &ReplicaList {
+        &self.replica_set(vnode).replicas
+    }
+
+    /// The order in which they would currently coordinate it.
+    pub fn order(&self, vnode: VnodeId) -> &ReplicaList {
+        if self.is_together() && vnode.0 < self.main_vnodes {
+            self.common_order()
+        } else {
+            self.replicas(vnode)
+        }
+    }
+
+    fn common_order(&self) -> &ReplicaList {
+        &self.replica_sets.get(self.common_order.load(Ordering::Acquire)).replicas
+    }
+
+    /// Records whether a member has stopped accepting hints.
+    pub fn set_hints_full(&self, peer: MemberIndex, full: bool) {
+        self.member(peer).hints_full.store(full, Ordering::Release);
+    }
+
+    /// Whether a member accepts no more hints.
+    pub fn is_hints_full(&self, peer: MemberIndex) -> bool {
+        self.member(peer).hints_full.load(Ordering::Acquire)
+    }
+
+    /// Records whether a request to a member is overdue.
+    pub fn set_slow(&self, peer: MemberIndex, late: bool) {
+        if self.is_slow(peer) != late {
+            self.member(peer).is_slow.store(late, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether a request to a member is overdue.
+    pub fn is_slow(&self, peer: MemberIndex) -> bool {
+        self.member(peer).is_slow.load(Ordering::Relaxed)
+    }
+
+    /// The fallback replica that coordinates a blind write when no replica of the vnode is
+    /// quorum-eligible. If all are full of hints, one that will reject the write.
+    pub fn fallback_coordinator(&self, vnode: VnodeId) -> Option<MemberIndex> {
+        let fallbacks = self.fallbacks.read();
+        let mut there = fallbacks[vnode.index()]
+            .iter()
+            .copied()
+            .filter(|&peer| self.reachability(peer).is_quorum_eligible());
+        let first = there.clone().next();
+        there.find(|&peer| !self.is_hints_full(peer)).or(first)
+    }
+
+    /// The other nodes that can currently act as fallback replicas for a vnode, in order.
+    pub fn fallbacks(&self, vnode: VnodeId) -> SmallVec<[NodeId; 8]> {
+        let fits = |&&peer: &&MemberIndex| {
+            peer != self.me
+                && self.reachability(peer).is_quorum_eligible()
+                && !self.is_hints_full(peer)
+        };
+        let fallbacks = self.fallbacks.read();
+        fallbacks[vnode.index()].iter().filter(fits).map(|&peer| self.node(peer)).collect()
+    }
+
+    /// The reachability of each replica of a vnode, in preference order.
+    pub fn reachabilities(&self, vnode: VnodeId) -> SmallVec<[Reachability; 8]> {
+        self.replicas(vnode).iter().map(|&peer| self.reachability(peer)).collect()
+    }
+
+    /// Whether a member is in a vnode's replica set, serving or not.
+    pub fn receives_writes(&self, vnode: VnodeId, peer: MemberIndex) -> bool {
+        self.replica_set(vnode).contains(peer)
+    }
+
+    /// Whether a member has or will have a full copy of a vnode.
+    pub fn has_full_copy(&self, vnode: VnodeId, peer: MemberIndex) -> bool {
+        self.replica_set(vnode).has_full_copy(peer)
+    }
+
+    /// The replicas of a vnode and, while it moves, those of its other list.
+    pub fn keepers(&self, vnode: VnodeId) -> impl Iterator<Item = MemberIndex> + '_ {
+        let holders = self.replica_set(vnode);
+        holders.replicas.iter().chain(&holders.non_serving[..holders.full_copies.into()]).copied()
+    }
+
+    /// Whether this node is the vnode's only replica, with no other node taking it over.
+    pub fn is_only_replica(&self, vnode: VnodeId) -> bool {
+        let replica_set = self.replica_set(vnode);
+        replica_set.replicas[..] == [self.me] && replica_set.non_serving.is_empty()
+    }
+
+    /// Whether a member serves a vnode.
+    pub fn is_serving(&self, vnode: VnodeId, peer: MemberIndex) -> bool {
+        self.replicas(vnode).contains(&peer)
+    }
+
+    /// Whether any vnode is moving. If so, a single copy may not suffice for a write.
+    pub fn is_moving(&self) -> bool {
+        self.is_moving.load(Ordering::Acquire)
+    }
+
+    /// The acknowledgements that a write with `w` copies needs besides this node's own.
+    /// `candidates` is the bit set of positions that can acknowledge, and `contract_w` is the
+    /// contract's W. `None` if none are needed.
+    pub fn tally(
+        &self,
+        replica_set: &ReplicaSet,
+        candidates: u16,
+        w: u8,
+        contract_w: u8,
+    ) -> Option<AckTally> {
+        let own = w.saturating_sub(1);
+        if replica_set.joint == 0 {
+            return (own > 0).then(|| AckTally::new(candidates, own));
+        }
+        let replicas = (1u32 << replica_set.replicas.len()) - 1;
+        let also = self.joint_acks_needed(replica_set, w, contract_w);
+        (own > 0 || also > 0)
+            .then(|| AckTally::joint(candidates, (replicas as u16, own), (replica_set.joint, also)))
+    }
+
+    /// How many other nodes of the other list must store a write with `w` copies. `contract_w` is
+    /// the contract's W.
+    fn joint_acks_needed(&self, replica_set: &ReplicaSet, w: u8, contract_w: u8) -> u8 {
+        // If `w` covers all replicas, it may have been capped below what was requested.
+        let (requested, replicas) = (usize::from(w), replica_set.replicas.len());
+        // A majority of the shorter list is not a majority of the longer one either.
+        let is_scaled =
+            2 * requested > replicas && replica_set.joint.count_ones() as usize > replicas;
+        let is_capped = requested >= replicas || is_scaled;
+        let w = if is_capped { w.max(contract_w) } else { w };
+        let needed = w.min(replica_set.joint.count_ones() as u8);
+        let has_own = replica_set.other_list().any(|peer| peer == self.me);
+        needed - u8::from(has_own && needed > 0)
+    }
+
+    /// The same for a write that tracks nodes by id: the nodes that can store it, and how many
+    /// must. Empty and 0 unless the vnode is moving.
+    pub fn joint_write_quorum(
+        &self,
+        replica_set: &ReplicaSet,
+        w: u8,
+        contract_w: u8,
+    ) -> (SmallVec<[NodeId; 8]>, u8) {
+        if replica_set.joint == 0 {
+            return (SmallVec::new(), 0);
+        }
+        let others = replica_set
+            .other_list()
+            .filter(|&peer| peer != self.me && self.reachability(peer).is_quorum_eligible());
+        (
+            others.map(|peer| self.node(peer)).collect(),
+            self.joint_acks_needed(replica_set, w, contract_w),
+        )
+    }
+
+    /// The nodes of the other list that must store a read's result while the vnode is moving.
+    pub fn joint_read_quorum(&self, vnode: VnodeId, quorum: Quorum) -> JointQuorum {
+        let replica_set = self.replica_set(vnode);
+        if replica_set.joint == 0 {
+            return JointQuorum::default();
+        }
+        let hold = quorum.default_for(replica_set.joint.count_ones() as usize).read_copies;
+        let has_own = replica_set.other_list().any(|peer| peer == self.me);
+        let others = replica_set
+            .other_list()
+            .filter(|&peer| peer != self.me && self.reachability(peer).is_quorum_eligible());
+        let nodes = others.map(|peer| self.node(peer)).collect();
+        JointQuorum { nodes, required: hold - u8::from(has_own) }
+    }
+
+    /// A member's reachability.
+    pub fn reachability(&self, peer: MemberIndex) -> Reachability {
+        match self.member(peer).reachability.load(Ordering::Acquire) {
+            0 => Reachability::Down,
+            1 => Reachability::Recovering,
+            3 => Reachability::Reconnecting,
+            4 => Reachability::LastResort,
+            _ => Reachability::Up,
+        }
+    }
+
+    /// Sets a member's reachability and recomputes the routes of all vnodes.
+    pub fn set_reachability(&self, peer: MemberIndex, reach: Reachability) {
+        // Without the lock, the later of two concurrent updates could store routes computed from
+        // stale reads.
+        let _one = self.update_lock.lock();
+        self.member(peer).reachability.store(reachability_code(reach), Ordering::Release);
+        self.recompute();
+    }
+
+    /// Records whether a member agrees to one node coordinating all vnodes.
+    pub fn set_allows_together(&self, peer: MemberIndex, joins: bool) {
+        let _one = self.update_lock.lock();
+        self.member(peer).allows_together.store(joins, Ordering::Release);
+        self.recompute();
+    }
+
+    /// Whether one node coordinates all vnodes of the main ring, with the agreement of all members
+    /// that are not down. Any keys on that ring can then be modified in one transaction.
+    pub fn is_together(&self) -> bool {
+        self.is_together.load(Ordering::Acquire)
+    }
+
+    fn recompute(&self) {
+        let agrees = |peer: MemberIndex| {
+            self.member(peer).allows_together.load(Ordering::Acquire)
+                || self.reachability(peer) == Reachability::Down
+        };
+        let common = self.common_order();
+        let is_wanted = match *self.layout.lock() {
+            Some(layout) => layout == Layout::Together || self.members() == 1,
+            None => self.all_members().all(agrees),
+        };
+        let is_together = !common.is_empty() && is_wanted;
+        for (vnode, route) in (0..).map(VnodeId).zip(&self.vnode_routes) {
+            let order = if is_together && vnode.0 < self.main_vnodes {
+                common
+            } else {
+                self.replicas(vnode)
+            };
+            let reachabilities: SmallVec<[Reachability; 8]> =
+                order.iter().map(|&p| self.reachability(p)).collect();
+            let coordinator = reachability::pick_coordinator(&reachabilities)
+                .map_or(NO_MEMBER, |position| order[position]);
+            let eligible = reachabilities.iter().filter(|reach| reach.is_quorum_eligible()).count();
+            route.store(u32::from(coordinator) << 8 | eligible as u32, Ordering::Release);
+        }
+        self.is_together.store(is_together, Ordering::Release);
+        self.version.fetch_add(1, Ordering::Release);
+    }
+
+    /// A counter that changes whenever placement, coordinators or reachability may have changed.
+    /// Lookups made after reading it are at least as recent.
+    pub fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
+    }
+
+    /// A vnode's current coordinator and its number of quorum-eligible replicas.
+    pub fn route(&self, vnode: VnodeId) -> VnodeRoute {
+        let word = self.vnode_routes[vnode.index()].load(Ordering::Acquire);
+        let coordinator = (word >> 8) as MemberIndex;
+        VnodeRoute {
+            coordinator: (coordinator != NO_MEMBER).then_some(coordinator),
+            eligible: word as u8,
+        }
+    }
+
+    /// The other quorum-eligible replicas, in the order in which to contact them. Slow replicas
+    /// come last.
+    pub fn other_replicas(&self, vnode: VnodeId) -> SmallVec<[NodeId; 8]> {
+        self.other_replica_indexes(vnode).iter().map(|&peer| self.node(peer)).collect()
+    }
+
+    /// A node that coordinates all vnodes contacts the same replica first for all of them, because
+    /// batched requests cost less.
+    fn other_replica_indexes(&self, vnode: VnodeId) -> ReplicaList {
+        let is_eligible =
+            |&&peer: &&MemberIndex| peer != self.me && self.reachability(peer).is_quorum_eligible();
+        let mut others: ReplicaList =
+            self.replicas(vnode).iter().filter(is_eligible).copied().collect();
+        if others.len() > 1 {
+            let order = self.order(vnode);
+            let rank = |peer| order.iter().position(|&other| other == peer).unwrap_or(usize::MAX);
+            others.sort_by_key(|&peer| (self.is_slow(peer), rank(peer)));
+        }
+        others
+    }
+
+    /// The first of [`RoutingTable::other_replicas`].
+    pub fn first_read_target(&self, vnode: VnodeId) -> Option<MemberIndex> {
+        self.other_replica_indexes(vnode).first().copied()
+    }
+
+    /// The `count` other replicas that should get a write to `vnode` first; all of them while any
+    /// vnode is moving.
+    pub fn first_write_targets(&self, vnode: VnodeId, count: usize) -> ReplicaList {
+        let mut others = self.other_replica_indexes(vnode);
+        if !self.is_moving() {
+            others.truncate(count);
+        }
+        others
+    }
+
+    /// The recipients of a write made on this node: every other replica (its backlog while it is
+    /// disconnected), and the fallback replicas.
+    pub fn recipients<'a>(
+        &'a self,
+        replica_set: &'a ReplicaSet,
+        fallbacks: &'a [Fallback],
+    ) -> impl Iterator<Item = WriteRecipient> + 'a {
+        let is_replica = replica_set.contains(self.me);
+        let all = replica_set.replicas.iter().chain(&replica_set.non_serving);
+        let replicas = (0u8..).zip(all).filter_map(move |(position, &peer)| {
+            let reach = self.reachability(peer);
+            // A fallback replica keeps its writes as hints until all replicas have them, so it
+            // needs no backlog as well.
+            let is_sent = peer != self.me && (is_replica || reach.is_linked());
+            is_sent.then_some(WriteRecipient {
+                position,
+                peer,
+                is_quorum_eligible: reach.is_quorum_eligible(),
+            })
+        });
+        let fallback_recipients = fallbacks.iter().filter_map(|&Fallback { position, node }| {
+            Some(WriteRecipient { position, peer: self.index(node)?, is_quorum_eligible: true })
+        });
+        replicas.chain(fallback_recipients)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ring::contract::Contract;
+    use crate::ring::member::Member;
+
+    #[test]
+    fn majority_of_a_short_list_needs_a_majority_of_the_longer_one() {
+        let members: Vec<Member> = (1..=5).map(|id| Member::new(NodeId(id), "h", id)).collect();
+        let contract = Contract::new(5, 3, 3).unwrap();
+        let first = Topology::from_members("t", members.clone(), 1, contract).unwrap();
+        let growing = Placement {
+            replicas: (1..=3).map(NodeId).collect(),
+            pending: (1..=5).map(NodeId).collect(),
+            stage: MigrationStage::BothReadOld,
+            epoch: first.epoch(),
+        };
+        let routes = RoutingTable::new(
+            &first.next_version(members, contract, vec![growing]).unwrap(),
+            NodeId(1),
+        );
+        assert_eq!(
+            routes.joint_acks_needed(routes.replica_set(VnodeId(0)), 2, 3),
+            2,
+            "besides this node"
+        );
+    }
+
+    /// n2 is leaving, and only the first vnode is still moving.
+    #[test]
+    fn write_only_recipient_has_no_full_copy() {
+        let members: Vec<Member> = (1..=4).map(|id| Member::new(NodeId(id), "h", id)).collect();
+        let first = Topology::from_members("t", members.clone(), 2, Contract::default()).unwrap();
+        let lists = |ids: &[u16]| ids.iter().copied().map(NodeId).collect::<Vec<_>>();
+        let (old, new) = (lists(&[1, 2, 3]), lists(&[1, 3, 4]));
+        let moving = Placement {
+            replicas: old,
+            pending: new.clone(),
+            stage: MigrationStage::BothReadNew,
+            epoch: first.epoch(),
+        };
+        let there = Placement { replicas: new, ..Placement::default() };
+        let leaving = |member: Member| match member.node {
+            NodeId(2) => Member { weight: 0, ..member },
+            _ => member,
+        };
+        let members = members.into_iter().map(leaving).collect();
+        let second = first.next_version(members, Contract::default(), vec![moving, there]).unwrap();
+        let routes = RoutingTable::new(&second, NodeId(2));
+        let roles = |vnode| {
+            let (vnode, me) = (VnodeId(vnode), routes.me());
+            [
+                routes.is_serving(vnode, me),
+                routes.has_full_copy(vnode, me),
+                routes.receives_writes(vnode, me),
+            ]
+        };
+        assert_eq!([roles(0), roles(1)], [[false, true, true], [false, false, true]]);
+    }
+}

@@ -1,0 +1,6 @@
+//! Tests of `coordinator` that are too long to stand inline.
+
+pub(crate) mod linearizability;
+pub(super) mod operation;
+pub(super) mod simulation;
+pub(super) mod state_machine;

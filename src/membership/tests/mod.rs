@@ -1,0 +1,3 @@
+//! Tests of `membership` that are too long to stand inline.
+
+pub(super) mod gossip;

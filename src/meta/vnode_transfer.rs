@@ -1,0 +1,138 @@
+//! Tracks the vnodes that a member must still fetch during a migration, and from which replicas.
+//!
+//! ```text
+//!  placement adds n4 ──► fetch from enough fenced old replicas ──► filled: report to leader
+//! ```
+//!
+//! Enough means at least N−W+1, which intersects every completed write, and at least R, which
+//! intersects every value that a read has returned. Such a value may be an undecided write that
+//! only N−R+1 replicas have.
+//!
+//! Invariant: data fetched from a replica before it applied the placement does not count, because
+//! that replica may since have accepted writes that only old replicas hold.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::base::id::{NodeId, VnodeId};
+use crate::ring::topology::{Epoch, MigrationStage};
+
+use super::document::TopologyDocument;
+use super::migration::must_fill;
+
+/// Progress of one incoming vnode.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+struct FetchProgress {
+    /// Epoch of the placement that requested the transfer.
+    epoch: Epoch,
+    from: BTreeSet<NodeId>,
+    needed: usize,
+}
+
+/// A member's incoming vnode transfers.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct VnodeTransfers {
+    transfers: BTreeMap<VnodeId, FetchProgress>,
+}
+
+impl VnodeTransfers {
+    /// Updates the transfers after member `me` has applied `document`.
+    pub fn on_document(&mut self, me: NodeId, document: &TopologyDocument) {
+        let mut progress = BTreeMap::new();
+        for vnode in (0..document.topology.vnodes()).map(VnodeId) {
+            let placement = document.topology.placement(vnode);
+            if placement.stage != MigrationStage::BothReadOld
+                || !must_fill(placement).any(|node| node == me)
+            {
+                continue;
+            }
+            let known =
+                self.transfers.remove(&vnode).filter(|progress| progress.epoch == placement.epoch);
+            let lost = document.change.as_ref().map(|change| &change.lost);
+            let is_alive = |node: &&NodeId| lost.is_none_or(|lost| !lost.contains(node));
+            let alive = placement.replicas.iter().filter(is_alive).count();
+            let needed = document.sources(vnode, placement.replicas.len()).min(alive);
+            // A member that is itself an old replica counts its own copy.
+            let from = placement.replicas.iter().copied().filter(|node| *node == me).collect();
+            let from = known.map_or(from, |known| known.from);
+            progress.insert(vnode, FetchProgress { epoch: placement.epoch, from, needed });
+        }
+        self.transfers = progress;
+    }
+
+    /// For each incomplete vnode, the old replicas not yet fetched from and the epoch that they
+    /// must have applied first.
+    pub fn missing<'a>(
+        &'a self,
+        document: &'a TopologyDocument,
+    ) -> impl Iterator<Item = (VnodeId, NodeId, Epoch)> + 'a {
+        let open =
+            self.transfers.iter().filter(|(_, progress)| progress.from.len() < progress.needed);
+        open.flat_map(|(&vnode, progress)| {
+            let replicas = document.topology.replicas(vnode).iter().copied();
+            let left = replicas.filter(|node| !progress.from.contains(node));
+            left.map(move |node| (vnode, node, progress.epoch))
+        })
+    }
+
+    /// Records that all of `from`'s copy of a vnode was fetched after `from` had applied `epoch`.
+    pub fn on_fetched(&mut self, vnode: VnodeId, from: NodeId, epoch: Epoch) {
+        if let Some(progress) =
+            self.transfers.get_mut(&vnode).filter(|progress| epoch >= progress.epoch)
+        {
+            progress.from.insert(from);
+        }
+    }
+
+    /// Resets all progress, because this member has lost data.
+    pub fn on_data_loss(&mut self) {
+        self.transfers.values_mut().for_each(|progress| progress.from.clear());
+    }
+
+    /// The completed transfers, as reported to the leader.
+    pub fn filled(&self) -> BTreeSet<(VnodeId, Epoch)> {
+        let complete =
+            self.transfers.iter().filter(|(_, progress)| progress.from.len() >= progress.needed);
+        complete.map(|(vnode, progress)| (*vnode, progress.epoch)).collect()
+    }
+
+    /// Transfers with at least one completed source.
+    #[cfg(test)]
+    pub(super) fn started(&self) -> impl Iterator<Item = (VnodeId, Epoch)> + '_ {
+        let begun = self.transfers.iter().filter(|(_, progress)| !progress.from.is_empty());
+        begun.map(|(vnode, progress)| (*vnode, progress.epoch))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::meta::change_plan::{TopologyOp, plan};
+    use crate::ring::contract::Contract;
+    use crate::ring::member::Member;
+    use crate::ring::topology::{Placement, Topology};
+
+    /// A read with R=2 may have returned a value that only n2 held, so n1 must fetch it before it
+    /// serves reads alone.
+    #[test]
+    fn remaining_replica_fetches_values_that_reads_returned() {
+        let contract = Contract::new(3, 2, 2).unwrap();
+        let members = (1..=2).map(|id| Member::new(NodeId(id), "h", id)).collect();
+        let topology = Topology::from_members("t", members, 1, contract).unwrap();
+        let first = TopologyDocument::initial(topology, contract);
+        let change = plan(&first, &[TopologyOp::Remove(NodeId(2))]).unwrap();
+        let pending = vec![NodeId(1)];
+        let placement = Placement {
+            pending,
+            stage: MigrationStage::BothReadOld,
+            ..first.placements()[0].clone()
+        };
+        let moves = first.next_version(Some(change), vec![placement]).unwrap();
+        let mut filling = VnodeTransfers::default();
+        filling.on_document(NodeId(1), &moves);
+        let missing: Vec<_> = filling.missing(&moves).collect();
+        assert_eq!(missing, [(VnodeId(0), NodeId(2), moves.epoch())]);
+        assert!(filling.filled().is_empty());
+        filling.on_fetched(VnodeId(0), NodeId(2), moves.epoch());
+        assert_eq!(filling.filled().len(), 1);
+    }
+}

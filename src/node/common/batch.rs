@@ -1,0 +1,362 @@
+//! A batch: the work that a task does for the input of one read(2).
+//!
+//! A session or link submits many requests at a time. Their frames for peers, and the waiters for
+//! those peers, are collected here and sent at the end of the batch under one lock per peer
+//! ([`crate::node::request::Executor::flush`]). The buffers live as long as their task.
+
+use std::collections::VecDeque;
+use std::ops::Deref;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use smallvec::SmallVec;
+
+use crate::base::hash::Digest;
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::limits::{
+    COLLECTION_SIZE_MAX, FORWARD_SIZE_MAX, KEY_SIZE_MAX, PEER_FRAME_SIZE_MAX,
+};
+use crate::base::time::{MonotonicMs, UnixMs};
+use crate::coordinator::blocked_queue::WaiterId;
+use crate::coordinator::tally::AckTally;
+use crate::peer::message::{FwdStatus, Message, PUBLISH_TO_ALL};
+use crate::storage::log::CommitPoint;
+use crate::value::record::encode_txn;
+
+use super::blocked_clients::BlockedClients;
+use super::command_trace::SlowCommand;
+use super::grace_period::{GraceGuard, GracePeriods};
+use super::hit_stats::HitStats;
+use super::keyspace_events::KeyspaceEvents;
+use super::publish_batch::{PendingMessage, PublishBatch};
+use super::reply_queue::{BatchReplies, ReplyBytes, ReplyQueue};
+use super::scatter_gather::ScatterGather;
+use super::script_cache::PeerLookup;
+use super::slab::SlabKey;
+use super::watched_keys::WatchedKeys;
+
+/// Sent to a peer in place of a reply that exceeds the frame size.
+const TOO_LONG_REPLY: &[u8] =
+    b"-ERR the reply is too long to be passed on: send the request to the key's coordinator (see KV.EXPLAIN)\r\n";
+
+/// The destination of a deferred reply.
+#[derive(Debug)]
+pub(in crate::node) enum ReplyTo {
+    /// A local client: a position in its connection's reply queue.
+    Session { replies: Arc<ReplyQueue>, position: u64 },
+    /// The same for `count` writes from this position on. Each has its own reply, or all get the
+    /// same error.
+    WriteGroup { replies: Arc<ReplyQueue>, position: u64, count: u32 },
+    /// The peer that forwarded the request, and its request id there.
+    Peer { peer: MemberIndex, id: u64 },
+    /// One part of a scatter-gather request.
+    Part { gather: Arc<ScatterGather>, index: usize },
+    /// A WATCH: the keys' digests are stored here, and the client gets OK.
+    Watch { watched: Arc<WatchedKeys>, from: usize, reply_to: Box<ReplyTo> },
+    /// A client that waits for a script or function lookup; only its position is released.
+    Lookup(Arc<PeerLookup>),
+    /// A transaction with messages to publish if it succeeds. With `by_peer` they go through the
+    /// forwarding node, like the client's other messages, to stay in order.
+    Publishing { messages: Vec<PendingMessage>, by_peer: bool, reply_to: Box<ReplyTo> },
+    /// A blocking request, which blocks again if it finds nothing.
+    Blocked { blocked: Arc<BlockedClients>, id: WaiterId },
+}
+
+impl ReplyTo {
+    /// Whether this is the reply to a complete client request, local or forwarded.
+    pub(in crate::node) fn is_whole_request(&self) -> bool {
+        match self {
+            ReplyTo::Session { .. } | ReplyTo::Peer { .. } => true,
+            ReplyTo::Publishing { reply_to, .. } => reply_to.is_whole_request(),
+            _ => false,
+        }
+    }
+
+    /// The peer that forwarded the request, if any.
+    pub(in crate::node) fn peer(&self) -> Option<MemberIndex> {
+        match self {
+            ReplyTo::Peer { peer, .. } => Some(*peer),
+            ReplyTo::Publishing { reply_to, .. } => reply_to.peer(),
+            _ => None,
+        }
+    }
+}
+
+/// A local write that waits for its acknowledgements.
+#[derive(Debug)]
+pub(in crate::node) struct PendingWrite {
+    pub(in crate::node) tally: AckTally,
+    pub(in crate::node) reply_to: ReplyTo,
+    pub(in crate::node) reply: ReplyBytes,
+    pub(in crate::node) deadline: UnixMs,
+}
+
+/// What will wait for a peer's acknowledgement once the batch is sent.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::node) enum AckWaiter {
+    /// The `n`-th of the batch's [`PendingWrite`] writes.
+    BatchWrite(usize),
+    /// A quorum operation.
+    Quorum(SlabKey),
+}
+
+/// The waiter for the `nth` write (from 1) that the batch sends to a peer.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::node) struct AckWait {
+    pub(in crate::node) nth: u64,
+    pub(in crate::node) waiter: AckWaiter,
+    /// The peer's index in the key's replica list.
+    pub(in crate::node) replica_index: u8,
+}
+
+/// The frames that a batch sends to one peer.
+#[derive(Debug, Default)]
+pub(in crate::node) struct OutgoingFrames {
+    pub(in crate::node) frames: BytesMut,
+    pub(in crate::node) reps: u64,
+    pub(in crate::node) waits: Vec<AckWait>,
+    /// Whether any request waits for these frames.
+    pub(in crate::node) is_awaited: bool,
+}
+
+impl OutgoingFrames {
+    pub(in crate::node) fn send(&mut self, message: &Message<'_>) {
+        message.encode(&mut self.frames);
+        self.is_awaited = true;
+    }
+
+    /// Appends a replicated write. A caller that waits for it sets `is_awaited`.
+    pub(in crate::node) fn replicate(&mut self, vnode: VnodeId, record: &[u8]) {
+        Message::Rep { vnode, record }.encode(&mut self.frames);
+        self.reps += 1;
+    }
+}
+
+/// The outgoing frames per peer, by member index; grown on demand.
+#[derive(Debug, Default)]
+pub(in crate::node) struct OutgoingByPeer(Vec<OutgoingFrames>);
+
+impl OutgoingByPeer {
+    pub(in crate::node) fn to(&mut self, peer: MemberIndex) -> &mut OutgoingFrames {
+        let index = usize::from(peer);
+        if index >= self.0.len() {
+            self.0.resize_with(index + 1, OutgoingFrames::default);
+        }
+        &mut self.0[index]
+    }
+}
+
+impl Deref for OutgoingByPeer {
+    type Target = [OutgoingFrames];
+
+    fn deref(&self) -> &[OutgoingFrames] {
+        &self.0
+    }
+}
+
+/// The records that one command appended.
+#[derive(Debug, Default)]
+pub(in crate::node) struct CommandRecords {
+    pub(in crate::node) bytes: BytesMut,
+    pub(in crate::node) ends: SmallVec<[usize; 4]>,
+    /// Whether the records come from a transaction, and so may belong to different vnodes.
+    pub(in crate::node) is_txn: bool,
+}
+
+impl CommandRecords {
+    pub(in crate::node) fn clear(&mut self) {
+        self.bytes.clear();
+        self.ends.clear();
+        self.is_txn = false;
+    }
+
+    /// Ends a record: everything appended since the previous one.
+    pub(in crate::node) fn end_record(&mut self) {
+        self.ends.push(self.bytes.len());
+    }
+
+    /// Combines all records into one, so that replicas apply them atomically, unless that exceeds
+    /// the frame size.
+    pub(in crate::node) fn combine(&mut self) {
+        self.combine_from(0);
+    }
+
+    /// The same for the records from index `first` on.
+    pub(in crate::node) fn combine_from(&mut self, first: usize) {
+        let start = self.ends[..first].last().copied().unwrap_or(0);
+        if self.ends.len() > first + 1 && self.bytes.len() - start < COMBINED_SIZE_MAX {
+            let mut combined = BytesMut::with_capacity(self.bytes.len() + 8 * self.ends.len());
+            combined.extend_from_slice(&self.bytes[..start]);
+            encode_txn(&mut combined, self.iter().skip(first));
+            self.bytes = combined;
+            self.ends.truncate(first);
+            self.end_record();
+        }
+    }
+
+    pub(in crate::node) fn iter(&self) -> impl Iterator<Item = &[u8]> + Clone {
+        self.ends.iter().scan(0, |start, &end| {
+            let record = &self.bytes[*start..end];
+            *start = end;
+            Some(record)
+        })
+    }
+}
+
+/// The requests that a batch started and the latencies that it observed, reported to the hedge
+/// timers when it is sent.
+#[derive(Debug, Default)]
+pub(in crate::node) struct HedgeSamples {
+    pub(in crate::node) started: Vec<SlabKey>,
+    /// Reply latencies, in milliseconds.
+    pub(in crate::node) latencies_ms: Vec<u64>,
+}
+
+/// An operation whose turn in its key queue has come.
+#[derive(Debug)]
+pub(in crate::node) struct ReadyOperation {
+    pub(in crate::node) next: SlabKey,
+    /// The state from which the previous read answered, if that may be newer than this operation's.
+    pub(in crate::node) read_digest: Option<Digest>,
+}
+
+/// Larger records are sent one by one, or their frame could be too long. The largest collection
+/// still fits together with its command's other changes.
+const COMBINED_SIZE_MAX: usize = PEER_FRAME_SIZE_MAX - (1 << 20);
+
+const _: () = assert!(COLLECTION_SIZE_MAX + 4 * KEY_SIZE_MAX < COMBINED_SIZE_MAX);
+
+/// The clock, buffers and pending output of the requests that a task handles together.
+#[derive(Debug)]
+pub struct Batch {
+    pub(in crate::node) now: UnixMs,
+    /// The same instant on the monotonic clock.
+    pub(in crate::node) monotonic: MonotonicMs,
+    pub(in crate::node) random: fastrand::Rng,
+    /// The peer that forwarded the current request; `None` for a local client.
+    pub(in crate::node) origin: Option<MemberIndex>,
+    pub(in crate::node) outgoing: OutgoingByPeer,
+    pub(in crate::node) pending_writes: Vec<PendingWrite>,
+    pub(in crate::node) records: CommandRecords,
+    pub(in crate::node) replies: BatchReplies,
+    pub(in crate::node) publishes: PublishBatch,
+    /// Keyspace events and cache invalidations.
+    pub(in crate::node) events: KeyspaceEvents,
+    /// The messages that the last transaction publishes if it succeeds.
+    pub(in crate::node) txn_messages: Vec<PendingMessage>,
+    /// The messages of successful transactions, sent with the batch.
+    pub(in crate::node) committed_messages: Vec<PendingMessage>,
+    /// The peers to which the batch publishes.
+    pub(in crate::node) publish_peers: SmallVec<[MemberIndex; 4]>,
+    /// SLOWLOG entries of the current request.
+    pub(in crate::node) slow: Vec<SlowCommand>,
+    /// Whether the current request runs later or elsewhere, and is timed there.
+    pub(in crate::node) is_deferred: bool,
+    /// Set when the write being submitted has run on this node, so that only its reply is left.
+    pub has_run: bool,
+    /// What must be in the WAL before the batch's output is sent.
+    pub(in crate::node) commit: CommitPoint,
+    pub(in crate::node) hit_stats: HitStats,
+    /// Changed keys on which clients are blocked.
+    pub(in crate::node) ready_keys: VecDeque<Vec<u8>>,
+    pub(in crate::node) ready_operations: VecDeque<ReadyOperation>,
+    pub(in crate::node) operations: HedgeSamples,
+    pub(in crate::node) forwards: HedgeSamples,
+    /// Active until the batch's writes are in the replication streams.
+    pub(in crate::node) grace_guard: GraceGuard,
+}
+
+impl Batch {
+    pub(in crate::node) fn new(grace_periods: &Arc<GracePeriods>) -> Batch {
+        Batch {
+            now: UnixMs(0),
+            monotonic: MonotonicMs(0),
+            random: fastrand::Rng::new(),
+            origin: None,
+            outgoing: OutgoingByPeer::default(),
+            pending_writes: Vec::new(),
+            records: CommandRecords::default(),
+            replies: BatchReplies::default(),
+            publishes: PublishBatch::default(),
+            events: KeyspaceEvents::default(),
+            txn_messages: Vec::new(),
+            committed_messages: Vec::new(),
+            publish_peers: SmallVec::new(),
+            slow: Vec::new(),
+            is_deferred: false,
+            has_run: false,
+            commit: CommitPoint::default(),
+            hit_stats: HitStats::default(),
+            ready_keys: VecDeque::new(),
+            ready_operations: VecDeque::new(),
+            operations: HedgeSamples::default(),
+            forwards: HedgeSamples::default(),
+            grace_guard: GraceGuard::new(grace_periods),
+        }
+    }
+
+    /// The wall-clock time of this batch.
+    pub fn now(&self) -> UnixMs {
+        self.now
+    }
+
+    /// Returns and clears whether the last request is timed later or elsewhere.
+    pub fn take_deferred(&mut self) -> bool {
+        std::mem::take(&mut self.is_deferred)
+    }
+
+    pub(in crate::node) fn to(&mut self, peer: MemberIndex) -> &mut OutgoingFrames {
+        self.outgoing.to(peer)
+    }
+
+    /// Delivers `reply` to its destination.
+    pub(in crate::node) fn complete(
+        &mut self,
+        reply_to: ReplyTo,
+        status: FwdStatus,
+        reply: ReplyBytes,
+    ) {
+        match reply_to {
+            ReplyTo::Session { replies, position } => self.replies.fill(replies, position, reply),
+            ReplyTo::WriteGroup { replies, position, count } => match status {
+                FwdStatus::Ok => self.replies.fill_many(replies, position, count, reply),
+                _ => self.replies.fill_each(&replies, position, count, &reply),
+            },
+            ReplyTo::Peer { peer, id } => {
+                let reply = if reply.len() > FORWARD_SIZE_MAX { TOO_LONG_REPLY } else { &reply };
+                self.to(peer).send(&Message::FwdReply { id, status, reply });
+            }
+            ReplyTo::Part { gather, index } => {
+                if let Some((reply_to, reply)) = gather.add_part(index, status, reply) {
+                    self.complete(reply_to, FwdStatus::Ok, reply);
+                }
+            }
+            ReplyTo::Watch { watched, from, reply_to } => {
+                let reply = watched.on_digests(from, &reply);
+                self.complete(*reply_to, status, reply);
+            }
+            ReplyTo::Lookup(lookup) => {
+                if let Some((replies, position)) = lookup.on_reply(&reply) {
+                    self.replies.fill(replies, position, ReplyBytes::new());
+                }
+            }
+            ReplyTo::Publishing { messages, by_peer, reply_to } => {
+                match reply_to.peer().filter(|_| by_peer) {
+                    _ if status != FwdStatus::Ok => {}
+                    Some(peer) => messages.iter().for_each(|messages| {
+                        let PendingMessage { kind, channel, payload } = messages;
+                        let kind = kind.code() | PUBLISH_TO_ALL;
+                        self.to(peer).send(&Message::Publish { kind, channel, text: payload });
+                    }),
+                    None => self.committed_messages.extend(messages),
+                }
+                self.complete(*reply_to, status, reply);
+            }
+            ReplyTo::Blocked { blocked, id } => {
+                if let Some((reply_to, reply)) = blocked.on_attempt_done(id, status, reply) {
+                    self.complete(reply_to, status, reply);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! The requests blocked on keys on this node, and the replies when they are unblocked.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
+
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::command::args::blocking::{awaited_kind, is_null_reply};
+use crate::command::spec::CommandFn;
+use crate::coordinator::blocked_queue::{
+    BlockedQueue, RemovedWaiter, RequeueOutcome, UnblockReason, WaiterId,
+};
+use crate::peer::message::FwdStatus;
+
+use super::OwnedRequest;
+use super::batch::ReplyTo;
+use super::reply_queue::{ReplyBytes, ReplyQueue};
+use super::slab::SlabKey;
+
+/// Where a connection's request is blocked.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::node) enum BlockedAt {
+    /// In this node's queues.
+    Local(WaiterId),
+    /// On the node to which it was forwarded.
+    Remote(SlabKey),
+    /// In the handover queue, until its key has a coordinator.
+    Queued,
+}
+
+/// A request blocked on this node.
+#[derive(Debug)]
+pub(in crate::node) struct BlockedClient {
+    pub(in crate::node) request: Arc<OwnedRequest>,
+    pub(in crate::node) run: CommandFn,
+    pub(in crate::node) vnode: VnodeId,
+    pub(in crate::node) reply_to: ReplyTo,
+    /// The coordinator in this node's routing table when it arrived.
+    pub(in crate::node) coordinator: Option<MemberIndex>,
+}
+
+/// The requests blocked on this node.
+#[derive(Debug, Default)]
+pub(in crate::node) struct BlockedClients {
+    count: AtomicUsize,
+    pub(in crate::node) table: Mutex<BlockedTable>,
+    /// Whether there are ready keys that no batch has taken yet.
+    pub(in crate::node) is_due: AtomicBool,
+}
+
+/// The state behind the lock.
+#[derive(Debug, Default)]
+pub(in crate::node) struct BlockedTable {
+    pub(in crate::node) waits: BlockedQueue<BlockedClient>,
+    /// The forwarded requests, by peer and request id.
+    pub(in crate::node) forwarded: HashMap<(MemberIndex, u64), WaiterId>,
+    pub(in crate::node) due: Vec<Vec<u8>>,
+    /// Requests returned to peers at shutdown that those have not confirmed yet.
+    pub(in crate::node) released: HashSet<(MemberIndex, u64)>,
+}
+
+impl BlockedClients {
+    /// Whether any request is blocked. A writer checks this while it holds the vnode's lock, or
+    /// later.
+    pub(in crate::node) fn any(&self) -> bool {
+        // A blocked request takes that lock after it is counted, so a relaxed load is enough.
+        self.count.load(Ordering::Relaxed) > 0
+    }
+
+    /// Signals a change of `key`. Returns whether a request is blocked on it.
+    pub(in crate::node) fn signal_key(&self, key: &[u8]) -> bool {
+        self.table.lock().waits.on_key_changed(key)
+    }
+
+    pub(in crate::node) fn any_at(&self, keys: &[&[u8]]) -> bool {
+        self.any() && {
+            let table = self.table.lock();
+            keys.iter().any(|key| table.waits.has_waiters(key))
+        }
+    }
+
+    /// Blocks a request. Returns its id, and its ending if an unblock was requested in transit.
+    pub(in crate::node) fn enter(
+        &self,
+        keys: &[&[u8]],
+        runs: bool,
+        blocked: BlockedClient,
+    ) -> (WaiterId, Option<UnblockReason>) {
+        let kind = awaited_kind(blocked.request.spec);
+        let mut table = self.table.lock();
+        let from = match &blocked.reply_to {
+            ReplyTo::Peer { peer, id } => Some((*peer, *id)),
+            _ => None,
+        };
+        let at_session = session_of(&blocked.reply_to);
+        let id = table.waits.enqueue(kind, keys, runs, blocked);
+        if let Some(from) = from {
+            table.forwarded.insert(from, id);
+        }
+        let ending = at_session.and_then(|replies| replies.block_at(BlockedAt::Local(id)));
+        self.count.store(table.waits.len(), Ordering::Relaxed);
+        (id, ending)
+    }
+
+    /// Starts an attempt for the next request blocked on `key`.
+    pub(in crate::node) fn begin(
+        &self,
+        key: &[u8],
+        kind: crate::value::view::ValueKind,
+    ) -> Option<(WaiterId, Arc<OwnedRequest>, CommandFn)> {
+        let mut table = self.table.lock();
+        let (id, blocked) = table.waits.start_next(key, kind)?;
+        Some((id, blocked.request.clone(), blocked.run))
+    }
+
+    /// Updates the index and count after a request was removed.
+    pub(in crate::node) fn on_removed(
+        &self,
+        table: &mut BlockedTable,
+        left: &RemovedWaiter<BlockedClient>,
+    ) {
+        if let ReplyTo::Peer { peer, id } = left.payload.reply_to
+            && table.forwarded.get(&(peer, id)) == Some(&left.id)
+        {
+            table.forwarded.remove(&(peer, id));
+        }
+        self.count.store(table.waits.len(), Ordering::Relaxed);
+    }
+
+    fn defer_keys(&self, table: &mut BlockedTable, keys: Vec<Vec<u8>>) {
+        if !keys.is_empty() {
+            table.due.extend(keys);
+            self.is_due.store(true, Ordering::Release);
+        }
+    }
+
+    fn end_with(
+        &self,
+        table: &mut BlockedTable,
+        left: RemovedWaiter<BlockedClient>,
+        ending: UnblockReason,
+    ) -> (ReplyTo, ReplyBytes) {
+        self.on_removed(table, &left);
+        self.defer_keys(table, left.keys);
+        let reply = ending.reply(left.payload.request.protocol);
+        (left.payload.reply_to, ReplyBytes::from_slice(&reply.bytes))
+    }
+
+    /// Handles the reply of an attempt. Returns the reply to deliver, if the request is finished.
+    pub(in crate::node) fn on_attempt_done(
+        &self,
+        id: WaiterId,
+        status: FwdStatus,
+        reply: ReplyBytes,
+    ) -> Option<(ReplyTo, ReplyBytes)> {
+        let mut table = self.table.lock();
+        if status == FwdStatus::Ok && is_null_reply(&reply) {
+            match table.waits.requeue(id) {
+                RequeueOutcome::Queued | RequeueOutcome::Unknown => None,
+                RequeueOutcome::Recheck(keys) => {
+                    self.defer_keys(&mut table, keys);
+                    None
+                }
+                RequeueOutcome::Unblocked(left, ending) => {
+                    Some(self.end_with(&mut table, left, ending))
+                }
+            }
+        } else {
+            let left = table.waits.remove(id)?;
+            self.on_removed(&mut table, &left);
+            self.defer_keys(&mut table, left.keys);
+            Some((left.payload.reply_to, reply))
+        }
+    }
+
+    /// Unblocks a request. Returns the reply to deliver now, if any.
+    pub(in crate::node) fn end(
+        &self,
+        id: WaiterId,
+        ending: UnblockReason,
+    ) -> Option<(ReplyTo, ReplyBytes)> {
+        let mut table = self.table.lock();
+        let left = table.waits.unblock(id, ending)?;
+        Some(self.end_with(&mut table, left, ending))
+    }
+
+    /// Removes the blocked requests that are not running and match `predicate`.
+    pub(in crate::node) fn take(
+        &self,
+        predicate: impl FnMut(&BlockedClient) -> bool,
+    ) -> Vec<BlockedClient> {
+        let mut table = self.table.lock();
+        let taken = table.waits.remove_queued_where(predicate);
+        taken.iter().for_each(|left| self.on_removed(&mut table, left));
+        taken.into_iter().map(|left| left.payload).collect()
+    }
+}
+
+/// The local connection behind `reply_to`, if any.
+pub(in crate::node) fn session_of(reply_to: &ReplyTo) -> Option<Arc<ReplyQueue>> {
+    match reply_to {
+        ReplyTo::Session { replies, .. } => Some(replies.clone()),
+        _ => None,
+    }
+}

@@ -1,0 +1,97 @@
+//! The local state of forwarded requests, kept until the peer replies.
+
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::time::{MonotonicMs, UnixMs};
+use crate::command::spec::flags::Flag;
+use crate::coordinator::blocked_queue::UnblockReason;
+use crate::coordinator::quorum::Quorum;
+use crate::resp::reply::Protocol;
+
+use super::batch::ReplyTo;
+use super::{OwnedRequest, Request};
+
+/// A request forwarded to another node.
+#[derive(Debug)]
+pub(in crate::node) struct ForwardedRequest {
+    pub(in crate::node) reply_to: ReplyTo,
+    pub(in crate::node) peer: MemberIndex,
+    pub(in crate::node) writes: bool,
+    pub(in crate::node) deadline: UnixMs,
+    /// Set if it may block on a key there.
+    pub(in crate::node) remote_block: Option<Box<RemoteBlock>>,
+    /// Set if another replica could run it too.
+    pub(in crate::node) retry: Option<ReadRetry>,
+}
+
+impl ForwardedRequest {
+    /// Whether it is at `peer`, as far as this node knows.
+    pub(in crate::node) fn is_at(&self, peer: MemberIndex) -> bool {
+        self.peer == peer && self.remote_block.as_ref().is_none_or(|remote| remote.is_at_peer())
+    }
+}
+
+impl ForwardedRequest {
+    /// Whether it is a read that must be retried.
+    pub(in crate::node) fn is_lost(&self) -> bool {
+        self.retry.as_ref().is_some_and(|retry| retry.is_lost)
+    }
+}
+
+/// What is needed to rerun a forwarded read on another node.
+#[derive(Debug)]
+pub(in crate::node) struct ReadRetry {
+    pub(in crate::node) vnode: VnodeId,
+    /// The quorum of its keys.
+    pub(in crate::node) quorum: Quorum,
+    pub(in crate::node) flags: u8,
+    pub(in crate::node) protocol: Protocol,
+    pub(in crate::node) touches: bool,
+    pub(in crate::node) request: Box<[u8]>,
+    pub(in crate::node) since: MonotonicMs,
+    /// Its coordinator is lost, and the successor must run it again.
+    pub(in crate::node) is_lost: bool,
+}
+
+/// A forwarded request that may block on the node that runs it.
+#[derive(Debug)]
+pub(in crate::node) struct RemoteBlock {
+    pub(in crate::node) request: OwnedRequest,
+    /// Why it must end, if that was requested. The peer is notified until it replies.
+    pub(in crate::node) ending: Option<UnblockReason>,
+    pub(in crate::node) unserved: Option<RerouteTime>,
+}
+
+/// When to reroute a request whose peer is no longer the coordinator.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::node) enum RerouteTime {
+    /// At the tick after the next, so that a stopping node's goodbye arrives first.
+    Soon,
+    Now,
+}
+
+impl RemoteBlock {
+    /// Creates the state if `request` is a blocking command.
+    pub(in crate::node) fn of(request: &Request<'_>) -> Option<Box<RemoteBlock>> {
+        let owned = || OwnedRequest::of(request);
+        let remote = || Box::new(RemoteBlock { request: owned(), ending: None, unserved: None });
+        request.spec.flags.has(Flag::Blocking).then(remote)
+    }
+
+    /// Whether it is at the peer, as far as this node knows.
+    pub(in crate::node) const fn is_at_peer(&self) -> bool {
+        self.unserved.is_none()
+    }
+}
+
+impl ForwardedRequest {
+    /// Requests the end of its wait; the peer is notified until it replies. A disconnected client
+    /// needs no reply, but the peer must be notified by `deadline`.
+    pub(in crate::node) fn end(&mut self, ending: UnblockReason, deadline: UnixMs) {
+        if let Some(remote) = &mut self.remote_block
+            && remote.ending.is_none()
+        {
+            remote.ending = Some(ending);
+            self.deadline = deadline;
+        }
+    }
+}

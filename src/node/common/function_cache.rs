@@ -1,0 +1,158 @@
+//! This node's cache of the function libraries.
+//!
+//! The libraries are the fields of one hash, which is stored, replicated and repaired like any key,
+//! so they survive restarts and reach every node. The cache holds what this node last read of that
+//! hash.
+
+use std::collections::HashMap;
+use std::sync::{Arc, LazyLock};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::base::hash::Digest as State;
+use crate::base::time::MonotonicMs;
+use crate::resp::decode::decode;
+use crate::resp::reply::Protocol;
+use crate::resp::value::RespValue;
+use crate::ring::database::{Database, StoredKey};
+use crate::script::libraries::FunctionLibraries;
+use crate::script::library::FunctionLibrary;
+use crate::script::source::ScriptSha;
+
+/// The key of the hash that maps each library's name to its source.
+pub static LIBRARIES_KEY: LazyLock<StoredKey> =
+    LazyLock::new(|| Database::INTERNAL.stored(b"functions"));
+
+/// Maximum number of compiled libraries cached by digest.
+const LOADED_MAX: usize = 500;
+
+/// How long a node without a usable local copy trusts the libraries that it fetched, in
+/// milliseconds.
+const REMOTE_TTL_MS: u64 = 1_000;
+
+/// Identifies the version of the libraries that was read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::node) enum LibraryVersion {
+    /// Read locally, when the key had this state.
+    Local(State),
+    /// Fetched from other nodes at this time.
+    Remote(MonotonicMs),
+}
+
+/// The cached library sources and compiled libraries.
+#[derive(Debug, Default)]
+pub struct FunctionCache {
+    /// Libraries whose code has run once, with the metadata of their functions.
+    loaded: Mutex<HashMap<ScriptSha, Arc<FunctionLibrary>>>,
+    last: Mutex<LibrarySnapshot>,
+}
+
+#[derive(Debug, Default)]
+struct LibrarySnapshot {
+    version: Option<LibraryVersion>,
+    texts: Vec<Bytes>,
+    /// The compiled form, built on first use.
+    libraries: Option<Arc<FunctionLibraries>>,
+    /// The text of the error reply if they could not be read.
+    error: Option<Vec<u8>>,
+}
+
+impl FunctionCache {
+    /// Whether the last read is still current.
+    pub(in crate::node) fn is_fresh(&self, now: LibraryVersion) -> bool {
+        match (self.last.lock().version, now) {
+            (Some(LibraryVersion::Remote(then)), LibraryVersion::Remote(now)) => {
+                now.0 < then.0 + REMOTE_TTL_MS
+            }
+            (then, now) => then == Some(now),
+        }
+    }
+
+    /// Updates the cache from the reply to HGETALL of [`LIBRARIES_KEY`].
+    pub(in crate::node) fn update(&self, version: LibraryVersion, reply: &[u8]) {
+        let read = decode(reply, Protocol::Resp2).ok().flatten();
+        let mut last = self.last.lock();
+        *last = match read {
+            Some((RespValue::Array(items), _)) => {
+                let texts = items.into_iter().skip(1).step_by(2).filter_map(|text| match text {
+                    RespValue::Bulk(text) => Some(text),
+                    _ => None,
+                });
+                LibrarySnapshot {
+                    version: Some(version),
+                    texts: texts.collect(),
+                    ..LibrarySnapshot::default()
+                }
+            }
+            Some((RespValue::Error(why), _)) => LibrarySnapshot {
+                version: None,
+                error: Some(why.to_vec()),
+                ..std::mem::take(&mut last)
+            },
+            _ => return,
+        };
+    }
+
+    /// The libraries from the last read, compiled by `load` on first use, and the text of the error
+    /// reply if the latest attempt failed.
+    pub(in crate::node) fn last(
+        &self,
+        load: impl Fn(&[Bytes]) -> FunctionLibraries,
+    ) -> (Arc<FunctionLibraries>, Option<Vec<u8>>) {
+        let mut last = self.last.lock();
+        let LibrarySnapshot { texts, libraries, error, .. } = &mut *last;
+        (libraries.get_or_insert_with(|| Arc::new(load(texts))).clone(), error.clone())
+    }
+
+    /// Finds a compiled library by digest.
+    pub(in crate::node) fn loaded(&self, digest: &ScriptSha) -> Option<Arc<FunctionLibrary>> {
+        self.loaded.lock().get(digest).cloned()
+    }
+
+    /// Caches a compiled library.
+    pub(in crate::node) fn insert(&self, library: &Arc<FunctionLibrary>) {
+        let mut loaded = self.loaded.lock();
+        if loaded.len() >= LOADED_MAX {
+            loaded.clear();
+        }
+        loaded.insert(library.digest, library.clone());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remote_copy_expires_and_local_copy_lasts_until_changed() {
+        let cache = FunctionCache::default();
+        let (then, later) = (
+            LibraryVersion::Remote(MonotonicMs(5)),
+            LibraryVersion::Remote(MonotonicMs(5 + REMOTE_TTL_MS)),
+        );
+        assert!(!cache.is_fresh(then), "nothing was read");
+        cache.update(then, b"*2\r\n$1\r\na\r\n$4\r\ntext\r\n");
+        assert!(cache.is_fresh(LibraryVersion::Remote(MonotonicMs(6))) && !cache.is_fresh(later));
+        assert!(!cache.is_fresh(LibraryVersion::Local(State(1))));
+        cache.update(LibraryVersion::Local(State(1)), b"*0\r\n");
+        assert!(
+            cache.is_fresh(LibraryVersion::Local(State(1)))
+                && !cache.is_fresh(LibraryVersion::Local(State(2)))
+        );
+    }
+
+    #[test]
+    fn read_error_is_reported_and_not_cached() {
+        let cache = FunctionCache::default();
+        let local = LibraryVersion::Local(State(1));
+        cache.update(local, b"*2\r\n$1\r\na\r\n$4\r\ntext\r\n");
+        cache.update(local, b"-CLUSTERDOWN nobody\r\n");
+        assert!(!cache.is_fresh(local));
+        let (_, error) = cache.last(|texts| {
+            assert_eq!(texts, [Bytes::from_static(b"text")], "the earlier sources are kept");
+            FunctionLibraries::default()
+        });
+        assert_eq!(error.as_deref(), Some(&b"CLUSTERDOWN nobody"[..]));
+    }
+}

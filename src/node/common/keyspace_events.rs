@@ -1,0 +1,164 @@
+//! Keyspace notifications: the events for the keys that a batch has changed or not found.
+//!
+//! ```text
+//!  change ─► did it exist? ─► apply ─► does it exist? ─► new · the command's events · del
+//! ```
+//!
+//! The coordinator of a write emits its events, so each occurs once. None of this runs while
+//! notifications and client tracking are off.
+
+use std::sync::Arc;
+
+use crate::base::events::{EventClass, EventClassSet};
+use crate::command::spec::event::{KeyEvent, KeyEvents};
+use crate::ring::database::{Database, name_of};
+use crate::storage::store::vnode_write::VnodeWrite;
+use crate::value::view::KeyReader;
+
+use super::expired_events::ExpiredEvents;
+use super::publish_batch::{ChannelKind, PendingMessage};
+use super::reply_queue::ReplyQueue;
+use crate::base::id::MemberIndex;
+
+/// A cache invalidation for tracking clients.
+#[derive(Clone, Debug)]
+pub(in crate::node) enum Invalidation {
+    /// A key by its stored name, and the source of the write: the forwarded request, or else the
+    /// local connection.
+    Key(Box<[u8]>, Option<(MemberIndex, u64)>, Option<Arc<ReplyQueue>>),
+    /// All keys, of one database or of all.
+    All,
+}
+
+/// The keyspace events and invalidations that a batch collects.
+#[derive(Debug, Default)]
+pub(in crate::node) struct KeyspaceEvents {
+    /// The enabled event classes at the start of the batch.
+    pub(in crate::node) classes: EventClassSet,
+    /// Whether any client has tracking enabled.
+    pub(in crate::node) is_tracked: bool,
+    /// Invalidations for keys that clients may have cached.
+    pub(in crate::node) changed: Vec<Invalidation>,
+    /// The current request, if a peer forwarded it.
+    pub(in crate::node) forwarded: Option<(MemberIndex, u64)>,
+    /// Local clients' forwarded requests that peers have answered in this batch.
+    pub(in crate::node) answered: Vec<(u64, Arc<ReplyQueue>)>,
+    /// The connection of the current request, if it is local.
+    pub(in crate::node) session: Option<Arc<ReplyQueue>>,
+    /// The events as pub/sub messages.
+    pub(in crate::node) messages: Vec<PendingMessage>,
+}
+
+impl KeyspaceEvents {
+    /// Whether events or invalidations are collected.
+    pub(in crate::node) const fn is_enabled(&self) -> bool {
+        self.is_tracked || self.classes.is_enabled()
+    }
+
+    /// Emits an event for a key, given by its stored name.
+    pub(in crate::node) fn emit(&mut self, class: EventClass, event: &str, key: &[u8]) {
+        if !self.classes.contains(class) {
+            return;
+        }
+        let (database, key, event) = (Database::of(key), name_of(key), event.as_bytes());
+        let mut publish = |by: EventClass, scope: &str, name: &[u8], text: &[u8]| {
+            if self.classes.contains(by) {
+                let channel = [format!("__{scope}@{database}__:").as_bytes(), name].concat().into();
+                self.messages.push(PendingMessage {
+                    kind: ChannelKind::Channel,
+                    channel,
+                    payload: text.into(),
+                });
+            }
+        };
+        publish(EventClass::KeyspaceChannel, "keyspace", key, event);
+        publish(EventClass::KeyeventChannel, "keyevent", event, key);
+    }
+
+    /// Returns whether a key exists before it is changed. Emits its `on_expired` event if that is
+    /// still due.
+    pub(in crate::node) fn before_change(
+        &mut self,
+        keys: &VnodeWrite<'_>,
+        key: &[u8],
+        expired_events: &ExpiredEvents,
+    ) -> bool {
+        let exists = keys.view(key).is_some();
+        if !exists
+            && let Some(at) = keys.expired_at(key)
+            && expired_events.should_announce(keys.vnode_id(), key, at)
+        {
+            self.on_expired(key);
+        }
+        exists
+    }
+
+    /// Records an invalidation of `key`.
+    fn invalidate(&mut self, key: &[u8]) {
+        if self.is_tracked {
+            self.changed.push(Invalidation::Key(key.into(), self.forwarded, self.session.clone()));
+        }
+    }
+
+    /// Records that one database or all were flushed.
+    pub(in crate::node) fn on_flushed(&mut self) {
+        if self.is_tracked {
+            self.changed.push(Invalidation::All);
+        }
+    }
+
+    /// Records the expiry of a key.
+    pub(in crate::node) fn on_expired(&mut self, key: &[u8]) {
+        self.invalidate(key);
+        self.emit(EventClass::Expired, "expired", key);
+    }
+
+    /// Records the expiry of hash fields; `is_gone` if they were the last.
+    pub(in crate::node) fn on_fields_expired(&mut self, key: &[u8], is_gone: bool) {
+        self.invalidate(key);
+        self.emit(EventClass::Hash, "hexpired", key);
+        if is_gone {
+            self.emit(EventClass::Generic, "del", key);
+        }
+    }
+
+    /// Emits events for keys that were not changed.
+    pub(in crate::node) fn emit_all(&mut self, notifications: &[(&[u8], KeyEvents)]) {
+        for (key, events) in notifications {
+            events.iter().for_each(|event| self.emit(event.class, event.name, key));
+        }
+    }
+
+    /// Emits the events of an applied change. `existed` is whether the key existed, and
+    /// `previous_key` is the key of the previous change.
+    pub(in crate::node) fn changed(
+        &mut self,
+        views: &dyn KeyReader,
+        (key, events): (&[u8], KeyEvents),
+        existed: bool,
+        previous_key: Option<&[u8]>,
+        expired_events: &ExpiredEvents,
+    ) {
+        let view = views.view(key);
+        if let Some(at) = view.as_ref().and_then(|view| view.expire_at) {
+            expired_events.on_stored(key, at, crate::node::now());
+        }
+        let exists = view.is_some();
+        if events.is_empty() || !existed && !exists {
+            return;
+        }
+        self.invalidate(key);
+        let has_class = |class: EventClass| events.iter().any(|event| event.class == class);
+        if !existed && !has_class(EventClass::New) {
+            self.emit(EventClass::New, "new", key);
+        }
+        for &KeyEvent { class, name, on_previous_key } in events {
+            let key = if on_previous_key { previous_key.unwrap_or(key) } else { key };
+            self.emit(class, name, key);
+        }
+        // A generic event of the command already reports that the key is gone.
+        if !exists && !has_class(EventClass::Generic) {
+            self.emit(EventClass::Generic, "del", key);
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! Types shared by the node's components: requests, batches, replies and their outcomes.
+
+pub mod batch;
+pub(super) mod blocked_clients;
+pub(super) mod column_merge;
+pub mod command_trace;
+pub(super) mod expired_events;
+pub(super) mod forwarded_request;
+pub mod function_cache;
+pub(super) mod grace_period;
+pub(super) mod hit_stats;
+pub(super) mod keyspace_events;
+pub mod publish_batch;
+mod push_queue;
+pub mod reply_queue;
+pub(super) mod scatter_gather;
+pub mod script_cache;
+pub(super) mod slab;
+pub mod watched_keys;
+
+use smallvec::SmallVec;
+
+use crate::base::id::{Slot, VnodeId};
+use crate::command::spec::flags::Flag;
+use crate::command::spec::{CommandFn, Spec};
+use crate::coordinator::admission::RequestTraits;
+use crate::coordinator::quorum::QuorumOverride;
+use crate::peer::message::FwdStatus;
+use crate::resp::reply::{Protocol, Reply};
+use crate::ring::database::Database;
+use crate::storage::store::no_touch::TouchGuard;
+
+/// A request whose command, arity and permission have been checked.
+#[derive(Clone, Copy, Debug)]
+pub struct Request<'a> {
+    /// The command's spec.
+    pub spec: &'static Spec,
+    /// Name and arguments, with keys [as they are stored](crate::ring::database).
+    pub args: &'a [&'a [u8]],
+    /// The database that it applies to, if it names no key.
+    pub database: Database,
+    /// The slot of the first argument, if it is known.
+    pub slot: Option<Slot>,
+    /// The protocol of its reply.
+    pub protocol: Protocol,
+    /// The client's override of R and W.
+    pub quorum_override: QuorumOverride,
+    /// Whether the connection reads from the nearest replica (READONLY).
+    pub readonly: bool,
+    /// Whether its reads count as accesses (CLIENT NO-TOUCH).
+    pub touches: bool,
+}
+
+/// A request for keys of one vnode, and its handler.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct VnodeRequest<'r, 'a> {
+    pub(super) request: &'r Request<'a>,
+    pub(super) vnode: VnodeId,
+    pub(super) run: CommandFn,
+}
+
+/// A request that owns its arguments, and so outlives the input buffer.
+#[derive(Debug)]
+pub(super) struct OwnedRequest {
+    pub(super) spec: &'static Spec,
+    /// Most arguments are short and stored inline.
+    pub(super) args: SmallVec<[SmallVec<[u8; 24]>; 3]>,
+    pub(super) protocol: Protocol,
+    database: Database,
+    quorum_override: QuorumOverride,
+    readonly: bool,
+    touches: bool,
+}
+
+impl OwnedRequest {
+    pub(super) fn of(request: &Request<'_>) -> OwnedRequest {
+        OwnedRequest {
+            spec: request.spec,
+            args: request.args.iter().map(|arg| SmallVec::from_slice(arg)).collect(),
+            protocol: request.protocol,
+            database: request.database,
+            quorum_override: request.quorum_override,
+            readonly: request.readonly,
+            touches: request.touches,
+        }
+    }
+
+    /// Calls `act` with a borrowed view of the request.
+    pub(super) fn with<T>(&self, act: impl FnOnce(&Request<'_>) -> T) -> T {
+        let args: SmallVec<[&[u8]; 8]> = self.args.iter().map(|arg| &arg[..]).collect();
+        act(&Request {
+            spec: self.spec,
+            args: &args,
+            slot: None,
+            database: self.database,
+            protocol: self.protocol,
+            quorum_override: self.quorum_override,
+            readonly: self.readonly,
+            touches: self.touches,
+        })
+    }
+}
+
+/// The result of submitting a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Submitted {
+    /// The reply is written.
+    Replied,
+    /// The reply is delivered later.
+    Pending,
+}
+
+/// The result of executing a request: a reply was written, with this status, or follows later.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum RequestOutcome {
+    Replied(FwdStatus),
+    Pending,
+}
+
+impl From<RequestOutcome> for Submitted {
+    fn from(outcome: RequestOutcome) -> Submitted {
+        match outcome {
+            RequestOutcome::Replied(_) => Submitted::Replied,
+            RequestOutcome::Pending => Submitted::Pending,
+        }
+    }
+}
+
+pub(super) const DONE: RequestOutcome = RequestOutcome::Replied(FwdStatus::Ok);
+
+/// Writes an error reply for a request that had no effect.
+pub(super) fn reply_error(out: &mut Reply, text: impl AsRef<[u8]>) -> RequestOutcome {
+    out.error(text);
+    RequestOutcome::Replied(FwdStatus::NotRun)
+}
+
+impl Request<'_> {
+    /// The index of the first key among the arguments.
+    pub(super) fn first_key(&self) -> usize {
+        self.key_indexes().first().map_or(usize::MAX, |&index| index as usize)
+    }
+
+    /// The indexes of the keys. Single-slot commands have few.
+    pub(super) fn key_indexes(&self) -> SmallVec<[u32; 2]> {
+        let indexes = self.spec.key_positions(self.args).ok();
+        indexes.into_iter().flatten().map(|index| index as u32).collect()
+    }
+
+    /// Total size of the arguments, in bytes.
+    pub(super) fn size(&self) -> usize {
+        self.args.iter().map(|arg| arg.len()).sum()
+    }
+
+    /// Applies NO-TOUCH to this thread's reads until the guard is dropped.
+    pub(super) fn touch_guard(&self) -> Option<TouchGuard> {
+        (!self.touches).then(|| TouchGuard::set(false))
+    }
+
+    pub(super) fn writes(&self) -> bool {
+        self.spec.flags.has(Flag::Write)
+    }
+
+    /// The properties that routing depends on.
+    pub(super) fn traits(&self) -> RequestTraits<impl Fn() -> bool> {
+        let is_blind = || self.spec.is_blind(self.args);
+        RequestTraits {
+            writes: self.writes(),
+            requested: self.quorum_override,
+            readonly: self.readonly,
+            is_blind,
+        }
+    }
+}
+
+/// The keys that a request names.
+pub(super) fn keys_of<'a>(request: &Request<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    let args = request.args;
+    request.key_indexes().into_iter().map(move |index| args[index as usize])
+}
+
+/// Keys that a command needs and whose values are on disk only.
+pub(super) type ColdKeys = SmallVec<[Vec<u8>; 1]>;

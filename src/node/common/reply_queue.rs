@@ -1,0 +1,461 @@
+//! A connection's queue of outstanding replies, in request order.
+//!
+//! Replies must be written in request order, but become known in any order: at once, after W
+//! replicas have acknowledged, or when another node has answered. So each outstanding request
+//! reserves a position in a ring. The task that learns the reply fills that position, and the
+//! connection's task drains the ready front of the ring.
+//!
+//! Invariant: the connection is woken when the front becomes ready, and only then, since everything
+//! behind a pending front has to wait anyway.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use tokio::sync::Notify;
+
+use crate::base::wire::WireWrite;
+use crate::coordinator::blocked_queue::UnblockReason;
+use crate::resp::reply::Protocol;
+
+use super::blocked_clients::BlockedAt;
+use super::command_trace::SlowCommand;
+use super::push_queue::PushQueue;
+
+/// Pushes stay queued while the connection has this many bytes to write.
+const PUSH_WRITE_SIZE: usize = 256 << 10;
+
+/// The reply to a write whose coordinator was lost before it answered. Many clients get a closed
+/// connection instead.
+pub const COORDINATOR_LOST_REPLY: &[u8] =
+    b"-UNCERTAIN the coordinator did not answer, the write may have been done\r\n";
+
+/// An encoded reply; most fit inline.
+pub type ReplyBytes = SmallVec<[u8; 24]>;
+
+#[derive(Debug)]
+enum ReplySlot {
+    Pending,
+    /// The client does not want this reply, but it keeps its position.
+    Suppressed,
+    Ready(ReplyBytes),
+}
+
+#[derive(Debug, Default)]
+struct ReplyRing {
+    /// The position of the front slot, counted from the start of the connection.
+    front: u64,
+    slots: VecDeque<ReplySlot>,
+    /// Where the last request is blocked on a key.
+    blocked_at: Option<BlockedAt>,
+    /// Why it must be unblocked, if that was requested. Stored here because the request may be in
+    /// transit between two locations.
+    pub(in crate::node) ending: Option<UnblockReason>,
+    pushes: PushQueue,
+    slow: Vec<SlowCommand>,
+}
+
+impl ReplyRing {
+    /// The next position to be reserved.
+    fn next(&self) -> u64 {
+        self.front + self.slots.len() as u64
+    }
+
+    fn drain_pushes(&mut self, out: &mut BytesMut, size_max: usize) {
+        if !self.pushes.is_empty() {
+            let is_blocked = self.blocked_at.is_some() && self.slots.len() == 1;
+            self.pushes.drain(self.front + u64::from(is_blocked), out, size_max);
+        }
+    }
+}
+
+/// The outstanding replies of one connection, and its [pushes](super::push_queue).
+#[derive(Debug, Default)]
+pub struct ReplyQueue {
+    ring: Mutex<ReplyRing>,
+    wake: Notify,
+    /// Whether the pushes have exceeded the output limit.
+    is_over_limit: AtomicBool,
+    /// Whether pushes stayed queued because there was enough to write.
+    has_more: AtomicBool,
+    /// Whether there are SLOWLOG entries to take.
+    has_slow: AtomicBool,
+    /// Whether the connection closes instead of sending [`COORDINATOR_LOST_REPLY`], and whether it
+    /// has reached such a reply.
+    closes_if_lost: AtomicBool,
+    is_lost: AtomicBool,
+}
+
+impl ReplyQueue {
+    /// Reserves the next position, to be filled by [`ReplyQueue::fill`].
+    pub fn reserve(&self) -> u64 {
+        self.reserve_many(1)
+    }
+
+    /// Reserves `count` positions and returns the first.
+    pub(in crate::node) fn reserve_many(&self, count: u32) -> u64 {
+        let mut ring = self.ring.lock();
+        let first = ring.next();
+        (0..count).for_each(|_| ring.slots.push_back(ReplySlot::Pending));
+        first
+    }
+
+    /// Appends a reply that is already known.
+    pub fn push(&self, reply: &[u8]) {
+        self.ring.lock().slots.push_back(ReplySlot::Ready(SmallVec::from_slice(reply)));
+    }
+
+    /// Suppresses the reply at the last position, whether or not it has arrived.
+    pub fn suppress_last(&self) {
+        if let Some(slot) = self.ring.lock().slots.back_mut() {
+            *slot = match slot {
+                ReplySlot::Pending | ReplySlot::Suppressed => ReplySlot::Suppressed,
+                ReplySlot::Ready(_) => ReplySlot::Ready(ReplyBytes::new()),
+            };
+        }
+    }
+
+    /// Records where the last request is blocked; no other request runs until it is answered.
+    /// Returns the ending if an unblock was requested before it got there.
+    pub(in crate::node) fn block_at(&self, location: BlockedAt) -> Option<UnblockReason> {
+        let mut ring = self.ring.lock();
+        ring.blocked_at = Some(location);
+        if !ring.pushes.is_empty() {
+            // Pushes must not wait for a request that may block forever.
+            self.wake();
+        }
+        ring.ending
+    }
+
+    /// Records that the blocked request was served, and only its reply is outstanding.
+    pub(in crate::node) fn clear_blocked(&self) {
+        let mut ring = self.ring.lock();
+        (ring.blocked_at, ring.ending) = (None, None);
+    }
+
+    /// Requests that the last request be unblocked. Returns where it is blocked, if it is.
+    pub(in crate::node) fn request_unblock(&self, ending: UnblockReason) -> Option<BlockedAt> {
+        let mut ring = self.ring.lock();
+        ring.ending = ring.blocked_at.and(Some(ending));
+        ring.blocked_at
+    }
+
+    /// Whether the connection is blocked on a key.
+    pub fn is_blocked(&self) -> bool {
+        self.ring.lock().blocked_at.is_some()
+    }
+
+    /// Fills a position. Returns whether the connection should be woken (see [`ReplyQueue::wake`]),
+    /// which the caller does once for all positions that it fills.
+    pub fn fill(&self, position: u64, reply: ReplyBytes) -> bool {
+        self.fill_many(position, 1, reply)
+    }
+
+    /// Fills `count` positions, whose replies are concatenated in `reply`.
+    fn fill_many(&self, position: u64, count: usize, reply: ReplyBytes) -> bool {
+        let mut ring = self.ring.lock();
+        let index = (position - ring.front) as usize;
+        for behind in index + 1..index + count {
+            ring.slots[behind] = ReplySlot::Ready(ReplyBytes::new());
+        }
+        if index + count == ring.slots.len() {
+            (ring.blocked_at, ring.ending) = (None, None);
+        }
+        let position = &mut ring.slots[index];
+        let is_suppressed = matches!(position, ReplySlot::Suppressed);
+        *position = ReplySlot::Ready(if is_suppressed { ReplyBytes::new() } else { reply });
+        index == 0
+    }
+
+    /// Wakes the connection's task.
+    pub fn wake(&self) {
+        self.wake.notify_one();
+    }
+
+    /// Waits until the front may be ready.
+    pub async fn ready(&self) {
+        self.wake.notified().await;
+    }
+
+    /// Moves the ready front to `out`, and returns the number of positions left.
+    pub fn drain(&self, out: &mut BytesMut) -> usize {
+        let mut ring = self.ring.lock();
+        while let Some(ReplySlot::Ready(reply)) = ring.slots.front() {
+            if reply[..] == *COORDINATOR_LOST_REPLY && self.closes_if_lost.load(Ordering::Relaxed) {
+                self.is_lost.store(true, Ordering::Relaxed);
+                return ring.slots.len();
+            }
+            ring.drain_pushes(out, usize::MAX);
+            if let Some(ReplySlot::Ready(reply)) = ring.slots.pop_front() {
+                out.put(&reply);
+            }
+            ring.front += 1;
+        }
+        ring.drain_pushes(out, PUSH_WRITE_SIZE);
+        let has_more = out.len() >= PUSH_WRITE_SIZE && !ring.pushes.is_empty();
+        self.has_more.store(has_more, Ordering::Relaxed);
+        ring.slots.len()
+    }
+
+    /// Moves all pushes that can be sent now to `out`, without a size limit.
+    pub fn take_pushes(&self, out: &mut BytesMut) {
+        self.ring.lock().drain_pushes(out, usize::MAX);
+    }
+
+    /// Pushes bytes that are the same in all protocols, and wakes the connection if needed.
+    pub fn push_and_wake(&self, bytes: &Bytes, size_max: usize) {
+        if self.enqueue_push(|_| bytes, size_max) {
+            self.wake();
+        }
+    }
+
+    /// Queues a push, unless more than `size_max` bytes would be unread. Returns whether the
+    /// connection should be woken, like [`ReplyQueue::fill`].
+    pub(in crate::node) fn enqueue_push<'b>(
+        &self,
+        encoded_in: impl FnOnce(Protocol) -> &'b Bytes,
+        size_max: usize,
+    ) -> bool {
+        let mut ring = self.ring.lock();
+        let (position, was_empty) = (ring.next(), ring.pushes.is_empty());
+        let bytes = encoded_in(ring.pushes.protocol);
+        let is_over = !ring.pushes.push(position, bytes, size_max);
+        if is_over {
+            self.is_over_limit.store(true, Ordering::Release);
+        }
+        was_empty || is_over
+    }
+
+    /// Sets the protocol for future pushes.
+    pub fn set_protocol(&self, protocol: Protocol) {
+        self.ring.lock().pushes.protocol = protocol;
+    }
+
+    /// The protocol of pushes.
+    pub fn protocol(&self) -> Protocol {
+        self.ring.lock().pushes.protocol
+    }
+
+    /// Bytes of queued pushes.
+    pub fn queued_push_size(&self) -> usize {
+        self.ring.lock().pushes.size()
+    }
+
+    /// Wakes the connection again if pushes remain. Call after the drained bytes are written.
+    pub fn resume(&self) {
+        if self.has_more.load(Ordering::Relaxed) {
+            self.wake();
+        }
+    }
+
+    /// Records a slow command that the session could not time itself.
+    pub(in crate::node) fn record_slow(&self, slow: SlowCommand) {
+        self.ring.lock().slow.push(slow);
+        self.has_slow.store(true, Ordering::Release);
+    }
+
+    /// Takes the recorded slow commands.
+    pub fn take_slow(&self) -> Vec<SlowCommand> {
+        match self.has_slow.load(Ordering::Acquire) && self.has_slow.swap(false, Ordering::AcqRel) {
+            true => std::mem::take(&mut self.ring.lock().slow),
+            false => Vec::new(),
+        }
+    }
+
+    /// Sets whether the connection closes instead of sending [`COORDINATOR_LOST_REPLY`].
+    pub fn set_closes_if_lost(&self, closes: bool) {
+        self.closes_if_lost.store(closes, Ordering::Relaxed);
+    }
+
+    /// Whether the connection must close after the bytes drained so far.
+    pub fn is_lost(&self) -> bool {
+        self.is_lost.load(Ordering::Relaxed)
+    }
+
+    /// Whether the connection has exceeded its limit of unread pushes and must be closed.
+    pub fn is_over_limit(&self) -> bool {
+        self.is_over_limit.load(Ordering::Acquire)
+    }
+}
+
+/// Replies that are delivered at the end of a batch, once what they report is in the WAL.
+#[derive(Debug, Default)]
+pub(in crate::node) struct BatchReplies(Vec<BatchReply>);
+
+#[derive(Debug)]
+struct BatchReply {
+    replies: Arc<ReplyQueue>,
+    position: u64,
+    /// For a write group, its number of positions. The errors of a group were counted when it ran.
+    group_size: Option<u32>,
+    reply: ReplyBytes,
+}
+
+impl BatchReplies {
+    /// The error replies among them.
+    pub(in crate::node) fn errors(&self) -> impl Iterator<Item = &[u8]> {
+        let is_error =
+            |one: &&BatchReply| one.group_size.is_none() && one.reply.first() == Some(&b'-');
+        self.0.iter().filter(is_error).map(|one| &one.reply[..])
+    }
+
+    pub(super) fn fill(&mut self, replies: Arc<ReplyQueue>, position: u64, reply: ReplyBytes) {
+        self.0.push(BatchReply { replies, position, group_size: None, reply });
+    }
+
+    /// Adds the concatenated replies for `count` positions.
+    pub(super) fn fill_many(
+        &mut self,
+        replies: Arc<ReplyQueue>,
+        position: u64,
+        count: u32,
+        reply: ReplyBytes,
+    ) {
+        self.0.push(BatchReply { replies, position, group_size: Some(count), reply });
+    }
+
+    /// Adds the same reply for each of `count` positions.
+    pub(super) fn fill_each(
+        &mut self,
+        replies: &Arc<ReplyQueue>,
+        first: u64,
+        count: u32,
+        reply: &[u8],
+    ) {
+        for position in first..first + u64::from(count) {
+            self.fill(replies.clone(), position, ReplyBytes::from_slice(reply));
+        }
+    }
+
+    /// Fills the positions, and wakes each connection whose front has become ready.
+    pub(in crate::node) fn deliver(&mut self) {
+        let mut wakes: SmallVec<[Arc<ReplyQueue>; 16]> = SmallVec::new();
+        for BatchReply { replies, position, group_size, reply } in self.0.drain(..) {
+            if replies.fill_many(position, group_size.unwrap_or(1) as usize, reply) {
+                wakes.push(replies);
+            }
+        }
+        for replies in wakes {
+            replies.wake();
+        }
+    }
+
+    /// Delivers `instead` in place of every reply.
+    pub(in crate::node) fn abandon(&mut self, instead: &[u8]) {
+        for one in std::mem::take(&mut self.0) {
+            self.fill_each(&one.replies, one.position, one.group_size.unwrap_or(1), instead);
+        }
+        self.deliver();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::node::common::slab::SlabKey;
+
+    use super::*;
+
+    #[test]
+    fn replies_drain_in_request_order() {
+        let replies = ReplyQueue::default();
+        let (first, second) = (replies.reserve(), replies.reserve());
+        replies.push(b"+3\r\n");
+        let mut out = BytesMut::new();
+        assert!(!replies.fill(second, SmallVec::from_slice(b"+2\r\n")), "the front still waits");
+        assert_eq!(replies.drain(&mut out), 3);
+        assert!(replies.fill(first, SmallVec::from_slice(b"+1\r\n")));
+        assert_eq!(replies.drain(&mut out), 0);
+        assert_eq!(&out[..], b"+1\r\n+2\r\n+3\r\n");
+        assert_eq!(replies.reserve(), 3, "positions keep increasing");
+    }
+
+    #[test]
+    fn pushes_follow_replies_to_earlier_requests() {
+        let replies = ReplyQueue::default();
+        let push = |text: &'static [u8]| {
+            let bytes = Bytes::from_static(text);
+            replies.enqueue_push(|_| &bytes, 9)
+        };
+        assert!(push(b">a"), "the connection is woken");
+        let position = replies.reserve();
+        replies.push(b"+2\r\n");
+        assert!(!push(b">b"), "it has already been woken");
+        let mut out = BytesMut::new();
+        assert_eq!((replies.drain(&mut out), &out[..]), (2, &b">a"[..]));
+        replies.fill(position, SmallVec::from_slice(b"+1\r\n"));
+        assert_eq!((replies.drain(&mut out), &out[..]), (0, &b">a+1\r\n+2\r\n>b"[..]));
+        assert!(push(b"12345") && !replies.is_over_limit());
+        assert!(push(b"67890") && replies.is_over_limit(), "it may leave nine bytes");
+    }
+
+    #[test]
+    fn large_pushes_drain_in_several_writes() {
+        let (replies, long) = (ReplyQueue::default(), Bytes::from(vec![b'x'; PUSH_WRITE_SIZE]));
+        let woken = [(); 3].map(|()| replies.enqueue_push(|_| &long, usize::MAX));
+        assert_eq!(woken, [true, false, false]);
+        for _ in 0..3 {
+            let mut out = BytesMut::new();
+            replies.drain(&mut out);
+            assert_eq!(out.len(), PUSH_WRITE_SIZE);
+        }
+        assert_eq!(replies.queued_push_size(), 0);
+    }
+
+    #[test]
+    fn unblock_in_transit_is_seen_at_next_location() {
+        let replies = ReplyQueue::default();
+        let position = replies.reserve();
+        assert_eq!(replies.request_unblock(UnblockReason::Timeout), None, "it waits nowhere");
+        let (one, two) = (BlockedAt::Remote(SlabKey::of(1)), BlockedAt::Remote(SlabKey::of(2)));
+        assert_eq!(replies.block_at(one), None);
+        assert_eq!(replies.request_unblock(UnblockReason::Timeout), Some(one));
+        assert_eq!(replies.block_at(two), Some(UnblockReason::Timeout));
+        replies.fill(position, SmallVec::from_slice(b"*-1\r\n"));
+        replies.reserve();
+        assert_eq!(replies.block_at(one), None, "the next request has not ended");
+    }
+
+    #[test]
+    fn abandoned_replies_are_replaced_by_error() {
+        let replies = Arc::new(ReplyQueue::default());
+        let position = replies.reserve();
+        let mut batch_replies = BatchReplies::default();
+        batch_replies.fill(replies.clone(), position, SmallVec::from_slice(b"+OK\r\n"));
+        batch_replies.abandon(b"-UNCERTAIN\r\n");
+        let mut out = BytesMut::new();
+        assert_eq!((replies.drain(&mut out), &out[..]), (0, &b"-UNCERTAIN\r\n"[..]));
+    }
+
+    #[test]
+    fn lost_write_closes_connection_after_earlier_replies() {
+        let replies = ReplyQueue::default();
+        replies.push(b"+1\r\n");
+        replies.push(COORDINATOR_LOST_REPLY);
+        replies.push(b"+3\r\n");
+        replies.set_closes_if_lost(true);
+        let mut out = BytesMut::new();
+        replies.drain(&mut out);
+        assert_eq!((&out[..], replies.is_lost()), (&b"+1\r\n"[..], true));
+        replies.set_closes_if_lost(false);
+        assert_eq!(replies.drain(&mut out), 0);
+        assert_eq!(&out[..], [b"+1\r\n", COORDINATOR_LOST_REPLY, b"+3\r\n"].concat());
+    }
+
+    #[test]
+    fn suppressed_reply_keeps_its_position_and_is_not_sent() {
+        let replies = ReplyQueue::default();
+        let first = replies.reserve();
+        replies.suppress_last();
+        let second = replies.reserve();
+        assert!(!replies.fill(second, SmallVec::from_slice(b"+2\r\n")));
+        replies.suppress_last();
+        replies.push(b"+3\r\n");
+        assert!(replies.fill(first, SmallVec::from_slice(b"+1\r\n")));
+        let mut out = BytesMut::new();
+        assert_eq!(replies.drain(&mut out), 0);
+        assert_eq!(&out[..], b"+3\r\n");
+    }
+}

@@ -1,0 +1,205 @@
+//! This node's script cache.
+//!
+//! As in Redis it is in memory only. A node that lacks a script asks its peers, so a script is
+//! unknown only after all nodes that had it have restarted.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
+use smallvec::SmallVec;
+
+use crate::command::spec::handler::AtomicCommand;
+use crate::script::source::{ScriptSha, ScriptSource};
+use crate::value::number::parse_strict_integer;
+
+use super::function_cache::{FunctionCache, LibraryVersion};
+use super::reply_queue::{ReplyBytes, ReplyQueue};
+
+/// The scripts that EVALSHA can call, by digest.
+#[derive(Debug, Default)]
+pub struct ScriptCache {
+    texts: RwLock<HashMap<ScriptSha, ScriptSource>>,
+    /// Scripts that have run, and never for long: the digest, followed by the function's name for a
+    /// library.
+    short: RwLock<HashSet<ScriptKey>>,
+}
+
+type ScriptKey = SmallVec<[u8; 56]>;
+
+/// Whether a script's run was short or long.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::node) enum ScriptDuration {
+    /// It did not hold up other requests.
+    Short,
+    /// It may run indefinitely next time.
+    Long,
+}
+
+/// Maximum number of scripts remembered as short.
+const SHORT_MAX: usize = 10_000;
+
+fn script_key(digest: &[u8], function: Option<&[u8]>) -> ScriptKey {
+    let mut key = ScriptKey::from_slice(digest);
+    key.extend_from_slice(function.unwrap_or_default());
+    key
+}
+
+impl ScriptCache {
+    /// Adds the script `text` to the cache and returns it.
+    ///
+    /// # Errors
+    /// Its shebang line is invalid; the text of the error reply.
+    pub fn load(&self, text: &[u8]) -> Result<ScriptSource, String> {
+        if let Some(known) = self.get(&ScriptSha::of(text)) {
+            return Ok(known);
+        }
+        let script = ScriptSource::new(Bytes::copy_from_slice(text))?;
+        self.texts.write().insert(script.digest, script.clone());
+        Ok(script)
+    }
+
+    /// Finds a script by digest.
+    pub fn get(&self, digest: &ScriptSha) -> Option<ScriptSource> {
+        self.texts.read().get(digest).cloned()
+    }
+
+    /// Whether the script of this request has run before, and never for long.
+    pub(in crate::node) fn is_short(&self, what: AtomicCommand, args: &[&[u8]]) -> bool {
+        let count = args.get(1).and_then(|count| parse_strict_integer(count));
+        let position = 2 + count.and_then(|count| usize::try_from(count).ok()).unwrap_or_default();
+        let Some([digest, _, name, ..]) = args.get(position..) else { return true };
+        let function =
+            matches!(what, AtomicCommand::FCall | AtomicCommand::FCallRo).then_some(*name);
+        self.short.read().contains(&script_key(digest, function))
+    }
+
+    /// Records how long a script has run.
+    pub(in crate::node) fn record_duration(
+        &self,
+        digest: &[u8],
+        function: Option<&[u8]>,
+        duration: ScriptDuration,
+    ) {
+        let (key, is_short) = (script_key(digest, function), duration == ScriptDuration::Short);
+        if self.short.read().contains(&key) == is_short {
+            return;
+        }
+        let mut short = self.short.write();
+        if !is_short {
+            short.remove(&key);
+            return;
+        }
+        if short.len() >= SHORT_MAX {
+            short.clear();
+        }
+        short.insert(key);
+    }
+
+    /// The number of cached scripts.
+    pub fn count(&self) -> usize {
+        self.texts.read().len()
+    }
+
+    /// Removes all scripts.
+    pub fn clear(&self) {
+        self.texts.write().clear();
+    }
+}
+
+/// A request to peers that a client's reply is waiting for.
+#[derive(Debug)]
+pub(in crate::node) struct PeerLookup {
+    target: LookupTarget,
+    /// The number of outstanding answers.
+    remaining: AtomicUsize,
+    replies: Arc<ReplyQueue>,
+    position: u64,
+}
+
+#[derive(Debug)]
+enum LookupTarget {
+    /// A script that peers may have.
+    Script(Arc<ScriptCache>),
+    /// The function libraries.
+    Libraries(Arc<FunctionCache>, LibraryVersion),
+    /// The raw replies of all peers.
+    Replies(Arc<PeerReplies>),
+}
+
+/// The replies collected from peers.
+#[derive(Debug, Default)]
+pub struct PeerReplies(Mutex<Vec<ReplyBytes>>);
+
+impl PeerReplies {
+    /// Their replies, in RESP2.
+    pub fn replies(&self) -> Vec<ReplyBytes> {
+        self.0.lock().clone()
+    }
+}
+
+impl PeerLookup {
+    pub(in crate::node) fn new(
+        scripts: &Arc<ScriptCache>,
+        peer_count: usize,
+        replies: Arc<ReplyQueue>,
+        position: u64,
+    ) -> PeerLookup {
+        PeerLookup {
+            target: LookupTarget::Script(scripts.clone()),
+            remaining: AtomicUsize::new(peer_count),
+            replies,
+            position,
+        }
+    }
+
+    pub(in crate::node) fn collecting(
+        collected: Arc<PeerReplies>,
+        peer_count: usize,
+        replies: Arc<ReplyQueue>,
+        position: u64,
+    ) -> PeerLookup {
+        PeerLookup {
+            target: LookupTarget::Replies(collected),
+            remaining: AtomicUsize::new(peer_count),
+            replies,
+            position,
+        }
+    }
+
+    pub(in crate::node) fn libraries(
+        cache: Arc<FunctionCache>,
+        version: LibraryVersion,
+        replies: Arc<ReplyQueue>,
+        position: u64,
+    ) -> PeerLookup {
+        PeerLookup {
+            target: LookupTarget::Libraries(cache, version),
+            remaining: AtomicUsize::new(1),
+            replies,
+            position,
+        }
+    }
+
+    /// Handles one answer. After the last, returns the reply position to release.
+    pub(super) fn on_reply(&self, reply: &[u8]) -> Option<(Arc<ReplyQueue>, u64)> {
+        match &self.target {
+            LookupTarget::Libraries(cache, version) => cache.update(*version, reply),
+            LookupTarget::Replies(collected) => {
+                collected.0.lock().push(ReplyBytes::from_slice(reply))
+            }
+            LookupTarget::Script(scripts) => {
+                let head = reply.iter().position(|&byte| byte == b'\n').map_or(0, |end| end + 1);
+                let text = reply.strip_suffix(b"\r\n").and_then(|reply| reply.get(head..));
+                if let Some(text) = text.filter(|_| reply.first() == Some(&b'$')) {
+                    // The peer has already validated its shebang line.
+                    let _ = scripts.load(text);
+                }
+            }
+        }
+        let is_last = self.remaining.fetch_sub(1, Ordering::AcqRel) == 1;
+        is_last.then(|| (self.replies.clone(), self.position))
+    }
+}

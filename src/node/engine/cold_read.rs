@@ -1,0 +1,167 @@
+//! Loads cold values from disk on demand, and makes a batch wait until what it has read is in the
+//! WAL.
+
+use bytes::BytesMut;
+use tracing::error;
+
+use crate::base::id::VnodeId;
+use crate::base::time::UnixMs;
+use crate::command::spec::ExecKind;
+use crate::command::spec::flags::Flag;
+use crate::node::common::batch::Batch;
+use crate::node::common::{ColdKeys, Request, keys_of};
+use crate::storage::store::cold_read::{LoadOutcome, ReadMode, Tier};
+
+use super::Engine;
+
+/// Attempts to run a command before waiting for the disk: one value may be spilled again while
+/// another of the same command is loaded.
+const RUNS_MAX: usize = 4;
+
+impl Engine {
+    /// Records that everything written or read in `vnode` so far must be committed to the WAL
+    /// before the batch is sent.
+    pub(in crate::node) fn require_commit(&self, batch: &mut Batch, vnode: VnodeId) {
+        if let Some(log) = &self.log {
+            log.extend_commit(vnode, &mut batch.commit);
+        }
+    }
+
+    /// Whether the batch can be sent without waiting for the WAL.
+    pub(in crate::node) fn is_committed(&self, batch: &Batch) -> bool {
+        self.log.as_ref().is_none_or(|log| log.is_committed(&batch.commit))
+    }
+
+    /// Whether a request would grow a value that is already too large for this node's memory.
+    pub(in crate::node) fn is_too_large(
+        &self,
+        request: &Request<'_>,
+        vnode: VnodeId,
+        now: UnixMs,
+    ) -> bool {
+        self.has_memory_limit()
+            && request.spec.flags.has(Flag::Denyoom)
+            && !self
+                .keys_with_vnodes(request, vnode)
+                .all(|(vnode, key)| self.store.can_hold(vnode, key, now))
+    }
+
+    /// Whether `predicate` is true for any vnode that a request routed to `vnode` touches.
+    pub(in crate::node) fn any_vnode(
+        &self,
+        request: &Request<'_>,
+        vnode: VnodeId,
+        mut predicate: impl FnMut(VnodeId) -> bool,
+    ) -> bool {
+        match request.spec.run {
+            ExecKind::Atomic(_) => {
+                self.keys_with_vnodes(request, vnode).any(|(vnode, _)| predicate(vnode))
+            }
+            _ => predicate(vnode),
+        }
+    }
+
+    /// The keys of a request routed to `vnode`, each with its own vnode: a transaction may span
+    /// several.
+    pub(in crate::node) fn keys_with_vnodes<'a>(
+        &self,
+        request: &Request<'a>,
+        vnode: VnodeId,
+    ) -> impl Iterator<Item = (VnodeId, &'a [u8])> {
+        let is_txn = matches!(request.spec.run, ExecKind::Atomic(_));
+        keys_of(request)
+            .map(move |key| (if is_txn { self.store.vnode_of(key) } else { vnode }, key))
+    }
+
+    /// Runs `act` until it meets no cold key, loading values from the page cache. Returns `Err`
+    /// with the keys that need a disk read.
+    pub(in crate::node) fn run_loading_cached<T>(
+        &self,
+        batch: &mut Batch,
+        mut act: impl FnMut(&mut Batch) -> Result<T, ColdKeys>,
+    ) -> Result<T, ColdKeys> {
+        for _ in 0..RUNS_MAX {
+            let cold = match act(batch) {
+                Ok(done) => return Ok(done),
+                Err(cold) => cold,
+            };
+            self.metrics.cold_reads.add(cold.len() as u64);
+            let load = |key: &Vec<u8>| {
+                let loaded =
+                    self.store.load(self.store.vnode_of(key), key, batch.now, ReadMode::CachedOnly);
+                matches!(loaded, LoadOutcome::Done)
+            };
+            if !cold.iter().all(load) {
+                return Err(cold);
+            }
+        }
+        act(batch)
+    }
+
+    /// Runs `act` until it meets no cold key, blocking on the disk if needed. For rare work that
+    /// cannot be parked: peer RPCs and merges of concurrent writes.
+    pub(in crate::node) fn run_loading_blocking<T>(
+        &self,
+        batch: &mut Batch,
+        mut act: impl FnMut(&mut Batch) -> Result<T, ColdKeys>,
+    ) -> std::io::Result<T> {
+        loop {
+            let cold = match self.run_loading_cached(batch, &mut act) {
+                Ok(done) => return Ok(done),
+                Err(cold) => cold,
+            };
+            // Move the runtime's other tasks to another thread meanwhile.
+            tokio::task::block_in_place(|| self.load_blocking(batch, &cold))?;
+        }
+    }
+
+    /// The given keys whose values are on disk only.
+    pub(in crate::node) fn cold_among<'k>(
+        &self,
+        homes: impl Iterator<Item = (VnodeId, &'k [u8])>,
+        now: UnixMs,
+    ) -> ColdKeys {
+        let is_cold = |&(vnode, key): &(VnodeId, &[u8])| {
+            self.store.read(vnode, now, |keys| keys.tier(key) == Tier::Cold)
+        };
+        homes.filter(is_cold).map(|(_, key)| key.to_vec()).collect()
+    }
+
+    pub(in crate::node) fn load_blocking(
+        &self,
+        batch: &Batch,
+        cold: &ColdKeys,
+    ) -> std::io::Result<()> {
+        for key in cold {
+            self.metrics.cold_reads_waited.bump();
+            let vnode = self.store.vnode_of(key);
+            if let LoadOutcome::Failed(why) =
+                self.store.load(vnode, key, batch.now, ReadMode::Blocking)
+            {
+                self.metrics.cold_read_errors.bump();
+                error!(vnode = vnode.0, %why, "cannot read a value from disk");
+                return Err(why);
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends the full record of `key` to `out`. Returns `false` if this node has no entry for it.
+    pub(in crate::node) fn encode_record(
+        &self,
+        batch: &mut Batch,
+        vnode: VnodeId,
+        key: &[u8],
+        out: &mut BytesMut,
+    ) -> std::io::Result<bool> {
+        let is_stored = self.run_loading_blocking(batch, |batch| {
+            self.store.read(vnode, batch.now, |keys| {
+                let is_stored = keys.record(key, out);
+                let cold = keys.missing();
+                if cold.is_empty() { Ok(is_stored) } else { Err(cold) }
+            })
+        });
+        self.require_commit(batch, vnode);
+        is_stored
+    }
+}

@@ -1,0 +1,266 @@
+//! Long-running engine work: WAL replay at startup, compaction, snapshots, lazy freeing of flushed
+//! keys, and shutdown.
+//!
+//! ```text
+//!  load ──► WAL opens ──► compaction thread ─────────────► close: stop it, write, sync
+//!                             ▲ BGREWRITEAOF               ▲ BGSAVE: hard links, no copies
+//! ```
+
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tracing::{error, info, warn};
+
+use crate::anti_entropy::recovery::LossExtent;
+use crate::base::fsync::FsyncPolicy;
+use crate::storage::compaction::snapshot::replace_snapshot;
+use crate::storage::compaction::{CompactionHandle, Compactor, compaction_loop};
+use crate::storage::load::recover;
+use crate::storage::log::LogError;
+
+use super::Engine;
+use super::data_loss::DataLoss;
+
+/// Interval between checks of a requested compaction.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A WAL without writes for this long is compacted, if that frees enough space.
+const IDLE_BEFORE_SHRINK: Duration = Duration::from_secs(5);
+
+/// How long shutdown waits for a script that blocks it.
+const SCRIPT_WAIT: Duration = Duration::from_secs(1);
+
+/// Interval between checks for flushed keys to free.
+const FREE_EVERY: Duration = Duration::from_millis(50);
+
+/// A smaller WAL is not compacted when idle.
+const SHRINK_SIZE_MIN: u64 = 256 << 10;
+
+/// State of the engine's background work.
+#[derive(Debug, Default)]
+pub(super) struct Maintenance {
+    compaction: Arc<CompactionHandle>,
+    thread: Mutex<Option<JoinHandle<()>>>,
+    /// The totals already added to the node's counters.
+    reported: ReportedTotals,
+    idle: Mutex<LogIdleState>,
+}
+
+/// How long the WAL's size has been unchanged.
+#[derive(Debug, Default)]
+struct LogIdleState {
+    bytes: u64,
+    since: Option<Instant>,
+    /// Whether it has been compacted since.
+    is_done: bool,
+}
+
+#[derive(Debug, Default)]
+struct ReportedTotals {
+    segments: AtomicU64,
+    moved: AtomicU64,
+    spilled: AtomicU64,
+    loaded: AtomicU64,
+}
+
+/// How much `total` has grown since it was last reported.
+fn growth(reported: &AtomicU64, total: u64) -> u64 {
+    total.saturating_sub(reported.swap(total, Ordering::Relaxed))
+}
+
+/// The resident set size of the process, in bytes; 0 if unknown.
+pub(super) fn resident_bytes() -> u64 {
+    let text = fs::read_to_string("/proc/self/statm").unwrap_or_default();
+    let pages: Option<u64> = text.split(' ').nth(1).and_then(|pages| pages.parse().ok());
+    pages.unwrap_or(0) * rustix::param::page_size() as u64
+}
+
+impl Maintenance {
+    pub(super) fn compaction(&self) -> &CompactionHandle {
+        &self.compaction
+    }
+}
+
+impl Engine {
+    /// Frees the memory of flushed keys, forever, yielding to clients.
+    pub(in crate::node) async fn lazy_free_loop(&self) {
+        loop {
+            tokio::time::sleep(FREE_EVERY).await;
+            while self.store.free_batch() {
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    /// Replays the WAL into memory and opens it for writing. Blocks until done. Returns what may be
+    /// lost of an earlier process's writes.
+    ///
+    /// # Errors
+    /// The disk failed, or the WAL belongs to another cluster or version. The node must not serve.
+    pub fn load(&self) -> io::Result<DataLoss> {
+        let Some(log) = &self.log else { return Ok(DataLoss::default()) };
+        let past = self.node_state.last_shutdown();
+        let report = recover(log, &self.store, past, &self.progress)?;
+        for cut in &report.torn_tails {
+            warn!("truncated a torn tail of the WAL: {cut}");
+        }
+        let keys: usize = self.vnodes().map(|vnode| self.store.counts(vnode).live).sum();
+        if report.bytes > 0 {
+            let (megabytes, seconds) = (report.bytes / 1_000_000, report.seconds);
+            info!("recovered {keys} keys from {megabytes} MB of log in {seconds:.1} s");
+        }
+        let store = self.store.clone();
+        log.set_ceiling_source(move || store.ceiling());
+        let store = self.store.clone();
+        log.on_failed_sync(move |lost| {
+            if !store.reappend(lost) {
+                error!(
+                    lane = lost.lane,
+                    "some records lost by a failed fsync were not in memory and cannot be \
+                     rewritten"
+                );
+            }
+        });
+        log.start(report.hlc_max)?;
+        if past.clean {
+            // The same actor continues, and the WAL has no record of the keys that it handed off
+            // and dropped.
+            self.store.suspect_forgotten();
+        }
+        self.store.finish_replay();
+        self.store.spill_if_needed(crate::node::now());
+        let torn = !past.clean && past.machine_restarted && log.fsync() != FsyncPolicy::Always;
+        let lost = match self.node_state.is_complete() {
+            true => torn.then_some(LossExtent::Tail),
+            // An earlier process exited before its peers had restored what it had lost.
+            false => Some(LossExtent::Anything),
+        };
+        // A node that has never run has missed nothing.
+        let was_down = self.node_state.is_resumed();
+        let mut damaged = report.damaged;
+        damaged.extend(self.node_state.damaged());
+        let losses = DataLoss { lost, damaged, was_down };
+        match self.node_state.record_recovery(losses.is_none(), &losses.damaged) {
+            // The next start will reach the same result.
+            Err(error)
+                if error.kind() == io::ErrorKind::StorageFull && losses.damaged.is_empty() =>
+            {
+                warn!(%error, "cannot persist the result of WAL replay");
+            }
+            settled => settled?,
+        }
+        // Only now, because compaction may remove the evidence of the damage.
+        self.begin_compaction()?;
+        Ok(losses)
+    }
+
+    /// Shuts the engine down with all writes durable. Returns `false` if it was never started.
+    ///
+    /// # Errors
+    /// Some writes are not durable.
+    pub fn close(&self) -> Result<bool, LogError> {
+        let Some(log) = &self.log else { return Ok(false) };
+        self.maintenance.compaction.stop();
+        // The compaction thread starts last, so without it the engine never started.
+        let Some(thread) = self.maintenance.thread.lock().take() else { return Ok(false) };
+        // It may be waiting for a lock that a script never releases.
+        let begun = Instant::now();
+        while !thread.is_finished() {
+            if self.store.is_script_running() && begun.elapsed() > SCRIPT_WAIT {
+                break;
+            }
+            thread::sleep(Duration::from_millis(1));
+        }
+        log.close()?;
+        Ok(true)
+    }
+
+    fn begin_compaction(&self) -> io::Result<()> {
+        let Some(log) = &self.log else { return Ok(()) };
+        let (shared, size) = (self.maintenance.compaction.clone(), self.segment_size);
+        let compactor = Compactor::new(log.clone(), self.store.clone(), shared, size);
+        let thread = thread::Builder::new().name("compaction".to_owned());
+        let thread = thread.spawn(move || compaction_loop(compactor))?;
+        *self.maintenance.thread.lock() = Some(thread);
+        Ok(())
+    }
+
+    /// Reports the process's memory use to the store.
+    pub(in crate::node) fn poll_memory(&self) {
+        self.update_peak();
+        if self.has_memory_limit() {
+            self.store.update_growth_reserve(crate::node::now());
+            self.store.record_resident(resident_bytes());
+        }
+    }
+
+    /// Brings the node's counters up to date with the engine's.
+    pub(in crate::node) fn update_maintenance_metrics(&self) {
+        let Maintenance { compaction, reported, .. } = &self.maintenance;
+        let status = compaction.status();
+        self.metrics.log_segments_compacted.add(growth(&reported.segments, status.segments));
+        self.metrics.log_bytes_moved.add(growth(&reported.moved, status.moved));
+        self.metrics.cooled.add(growth(&reported.spilled, self.store.spilled_count()));
+        self.metrics.warmed.add(growth(&reported.loaded, self.store.loaded_count()));
+        self.metrics.damaged_vnodes.set(self.vnodes_damaged() as u64);
+    }
+
+    /// Whether the WAL is idle and less than half of it is live, so that it can be compacted
+    /// without affecting clients. Returns `true` once per idle period. A WAL that is being written
+    /// may grow for a while: see [`pace`](crate::storage::log::compaction_policy).
+    pub(in crate::node) fn should_shrink_log(&self) -> bool {
+        let Some(log) = self.log.as_ref().filter(|_| !self.is_loading()) else { return false };
+        let bytes = (0..log.lanes()).map(|lane| log.lane_bytes(lane)).sum();
+        let mut idle = self.maintenance.idle.lock();
+        if idle.bytes != bytes {
+            *idle = LogIdleState { bytes, since: Some(Instant::now()), is_done: false };
+        }
+        let is_idle =
+            idle.since.is_some_and(|since| since.elapsed() > IDLE_BEFORE_SHRINK) && !idle.is_done;
+        let shrinks = is_idle && bytes > SHRINK_SIZE_MIN && bytes / 2 > self.store.stored(|_| true);
+        idle.is_done |= shrinks;
+        shrinks
+    }
+
+    /// Hard-links the current WAL into `dir`, from which a node can start. An earlier snapshot
+    /// there is replaced once the new one is complete. Blocks on the disk.
+    pub(in crate::node) fn take_snapshot(&self, dir: &Path) -> io::Result<()> {
+        let Some(log) = &self.log else {
+            return Err(io::Error::other("this node keeps no log"));
+        };
+        let compaction = self.maintenance.compaction();
+        let made = replace_snapshot(log, compaction, &self.node_state.state_file(), dir)?;
+        let (segments, megabytes) = (made.segments, made.bytes / 1_000_000);
+        info!(segments, megabytes, copied = made.copied, "snapshot linked");
+        Ok(())
+    }
+
+    /// Compacts the whole WAL and blocks until that is done.
+    pub(in crate::node) fn rewrite_log(&self) -> io::Result<()> {
+        let Some(log) = &self.log else { return Ok(()) };
+        if let Err(error) = log.roll() {
+            // The disk may be full, which is all the more reason to compact the sealed segments.
+            warn!(%error, "cannot seal the newest segments; compacting only the older ones");
+        }
+        let compaction = self.maintenance.compaction();
+        compaction.request();
+        while compaction.status().requested {
+            if self.maintenance.thread.lock().as_ref().is_none_or(JoinHandle::is_finished) {
+                return Err(io::Error::other("the node is shutting down"));
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+        let status = compaction.status();
+        if status.last_failed {
+            let why = status.last_error.unwrap_or_else(|| "compaction is stuck".to_owned());
+            return Err(io::Error::other(why));
+        }
+        Ok(())
+    }
+}

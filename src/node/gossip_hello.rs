@@ -1,0 +1,106 @@
+//! Handles the hello that opens a gossip connection. It reports the members' current addresses and
+//! whether this node is still a member.
+//!
+//! Several nodes may be removed while they are down and then return together. The remaining members
+//! could not notify them, so the hello does, before they become quorum-eligible.
+
+use std::net::IpAddr;
+
+use tracing::{debug, error, warn};
+
+use crate::node::cluster::address_discovery::GossipHello;
+use crate::peer::address_book::AddressHint;
+use crate::peer::identity::RemoteIdentity;
+use crate::peer::inbox::GossipHelloOutcome;
+use crate::ring::member::Member;
+use crate::ring::topology::{Epoch, Topology};
+
+use super::Node;
+
+impl Node {
+    /// Handles the hello `payload` of an authenticated `peer`. `from` is its source address if it
+    /// opened the connection.
+    pub(super) fn on_gossip_hello(
+        &self,
+        peer: &RemoteIdentity,
+        from: Option<IpAddr>,
+        payload: &[u8],
+    ) -> GossipHelloOutcome {
+        if payload.is_empty() {
+            // An older build sends no hello, but its address may still have changed.
+            let hints = self.cluster.hint_from_source(peer, from).into_iter().collect();
+            return GossipHelloOutcome { hints, ..GossipHelloOutcome::default() };
+        }
+        let hello = match GossipHello::decode(payload) {
+            Ok(hello) => hello,
+            Err(why) => {
+                debug!(peer = %peer.node, %why, "cannot decode a gossip hello");
+                return GossipHelloOutcome::default();
+            }
+        };
+        let (epoch, is_not_member) = (hello.epoch, !hello.lists_receiver);
+        // A peer with an older topology simply has not learned of this node yet.
+        if is_not_member
+            && epoch > self.cluster.topology().epoch()
+            && !self.cluster.config_check.is_removed()
+        {
+            self.mark_removed();
+            self.queue_removal(epoch);
+        }
+        let hints = self.cluster.on_gossip_hello(peer, from, hello);
+        GossipHelloOutcome { is_not_member, hints }
+    }
+
+    /// Marks this node as no longer a member.
+    pub(super) fn mark_removed(&self) {
+        if !self.cluster.config_check.mark_removed() {
+            return;
+        }
+        error!("this node was removed from the cluster; it no longer counts toward quorums");
+        self.cluster.update_local_state(&self.engine);
+        self.replication.broadcast_status(&self.engine);
+    }
+
+    /// Persists the removal in the data directory. Must run on the runtime.
+    pub(super) fn persist_removal(&self, epoch: Epoch) {
+        // This writes to disk, so move the runtime's other tasks to another thread.
+        let persisted =
+            tokio::task::block_in_place(|| self.engine.node_state.record_decommission(epoch));
+        if let Err(why) = persisted {
+            warn!(%why, "cannot persist this node's removal from the cluster");
+        }
+    }
+
+    /// Returns the members to query for addresses: all others, if any of them has not been linked
+    /// since startup. `None` if the links have not started yet.
+    pub fn members_to_query(&self) -> Option<Vec<Member>> {
+        self.replication.running()?;
+        let is_missed = |peer| self.replication.link_count(peer) == 0;
+        if self.cluster.config_check.is_removed() || !self.cluster.peers().any(is_missed) {
+            return Some(Vec::new());
+        }
+        let (me, topology) = (self.cluster.id(), self.cluster.topology());
+        Some(topology.members().iter().filter(|member| member.node != me).cloned().collect())
+    }
+
+    /// Passes the addresses in `topology` to the link layer as hints.
+    pub fn on_member_addresses(&self, topology: &Topology) {
+        let Some(links) = self.replication.running() else { return };
+        for member in topology.members() {
+            let address = member.endpoints().for_peers().to_string();
+            links.add_address_hint(AddressHint { node: member.node, address, run_id: None });
+        }
+    }
+
+    /// Persists the members' changed addresses, if there are new ones.
+    pub(super) fn persist_moved_members(&self) {
+        if let Some(moved) = self.cluster.take_unpersisted_addresses() {
+            let node_state = self.engine.node_state.clone();
+            tokio::task::spawn_blocking(move || {
+                if let Err(why) = node_state.persist_address_changes(&moved) {
+                    warn!(%why, "cannot persist changed member addresses");
+                }
+            });
+        }
+    }
+}

@@ -1,0 +1,804 @@
+//! Handles link events and messages from peers: replicated writes, acknowledgements, forwarded
+//! requests and RPCs.
+
+use std::collections::VecDeque;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::BytesMut;
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use tracing::{debug, error};
+
+use crate::anti_entropy::pending_sync::PendingSync;
+use crate::base::hash::Digest;
+use crate::base::id::{Actor, Boot, MemberIndex, NodeId, VnodeId};
+use crate::base::limits::COLLECTION_SIZE_MAX;
+use crate::base::time::Hlc;
+use crate::base::wire::Cursor;
+use crate::command::spec::ExecKind;
+use crate::command::spec::handler::{AdminCommand, Script, SessionCommand};
+use crate::command::table::lookup_spec;
+use crate::command::txn::specs::internal_spec;
+use crate::coordinator::admission::AdmissionError;
+use crate::coordinator::context_check;
+use crate::coordinator::handover::DeathVote;
+use crate::coordinator::quorum::QuorumOverride;
+use crate::membership::incarnation::{Incarnation, IncarnationTable};
+use crate::peer::frame;
+use crate::peer::identity::RemoteIdentity;
+use crate::peer::inbox::{GossipHelloOutcome, LinkRejection, PeerHandler, PersistFuture};
+use crate::peer::message::{
+    CHECK_FULL_RECORD, CheckResponse, FWD_READONLY, FWD_RESP3, FwdStatus, Message,
+    PUT_FROM_EXCHANGE, PUT_NO_ACK,
+};
+use crate::peer::outbox::Outbox;
+use crate::peer::state::DownReason;
+use crate::peer::stream_receiver::PendingSeqs;
+use crate::resp::reply::{Protocol, Reply};
+use crate::resp::scanner::{RequestLimits, RequestScanner};
+use crate::ring::database::Database;
+use crate::ring::topology::{Epoch, MEMBERS_MAX};
+use crate::value::entry::Entry;
+use crate::value::record::{self, encode_full_state};
+
+use super::Node;
+use super::cluster::handover::StatusMessage;
+use super::cluster::handshake::HandshakeInfo;
+use super::common::batch::{Batch, ReplyTo};
+use super::common::{DONE, Request, RequestOutcome, VnodeRequest, reply_error};
+use super::engine::data_loss::DataLoss;
+use super::pubsub::monitor::RequestOrigin;
+use super::replication::pending_rpc::PendingRpc;
+use super::request::execute::{FWD_NO_TOUCH, FWD_OVERRIDE_R, FWD_OVERRIDE_W, FWD_PART, FWD_VNODES};
+use super::request::replica::large_record::PartialRecord;
+use super::request::txn::TXN_PLACEHOLDER;
+
+/// The node's handler for its peer links.
+#[derive(Debug)]
+pub(super) struct NodePeerHandler {
+    node: Arc<Node>,
+    /// Indexed by member index.
+    readers: Arc<[Mutex<Option<LinkReader>>]>,
+}
+
+/// The buffers of one link's reader task.
+#[derive(Debug)]
+struct LinkReader {
+    batch: Batch,
+    scanner: RequestScanner,
+    reply: Reply,
+    /// Whether this link's handshake announced that this node is not quorum-eligible.
+    announced_lossy: bool,
+    /// Whether the batch must be acknowledged although it contains no write.
+    must_ack: bool,
+    /// Partially received large records, in order.
+    partial_records: VecDeque<PartialRecord>,
+    /// The peer's incarnation and its record of other nodes' incarnations, until its first message.
+    pending_handshake: Option<(Incarnation, IncarnationTable)>,
+}
+
+impl NodePeerHandler {
+    pub(super) fn new(node: Arc<Node>) -> NodePeerHandler {
+        let readers = (0..MEMBERS_MAX).map(|_| Mutex::default()).collect();
+        NodePeerHandler { node, readers }
+    }
+}
+
+/// Number of messages decoded ahead of handling, so that the memory they touch is prefetched
+/// together.
+const PREFETCH_WINDOW: usize = 16;
+
+/// Returns the key of a message if it is cheap to extract.
+fn key_of<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
+    match *message {
+        Message::Rep { record, .. } => record::decode_key(record).ok(),
+        Message::Check { key, .. } => Some(key),
+        Message::Fwd { request, .. } => {
+            // `*3\r\n$3\r\nSET\r\n$5\r\nmykey\r\n…`: our own encoder wrote it.
+            let mut lines = request.split(|&byte| byte == b'\n').skip(3);
+            let length: usize =
+                std::str::from_utf8(lines.next()?.get(1..)?).ok()?.trim_end().parse().ok()?;
+            lines.next()?.get(..length)
+        }
+        _ => None,
+    }
+}
+
+/// A forwarded request's fixed fields.
+struct IncomingForward<'a> {
+    id: u64,
+    flags: u8,
+    r: u8,
+    w: u8,
+    request: &'a [u8],
+}
+
+impl PeerHandler for NodePeerHandler {
+    /// Builds the handshake: this node's incarnation, the incarnations it has seen of other nodes,
+    /// and its position in the peer's stream. A peer that does not recognize the incarnation
+    /// recorded for it has lost its state.
+    fn handshake_payload(&self, to: NodeId) -> Vec<u8> {
+        let node = &self.node;
+        node.replication.handshake_for(node.cluster.routes.index(to), &node.engine).encode()
+    }
+
+    fn on_link_up(
+        &self,
+        peer: NodeId,
+        boot: Boot,
+        handshake: &[u8],
+        link: &Arc<Outbox>,
+    ) -> Result<(), LinkRejection> {
+        let node = &self.node;
+        let index = node.cluster.routes.index(peer).ok_or("not a member")?;
+        let handshake = HandshakeInfo::decode(handshake).map_err(|error| error.to_string())?;
+        node.cluster.check_peer_config(&node.engine.node_state, index, &handshake)?;
+        node.cluster.routes.set_allows_together(index, handshake.allows_together);
+        let _one = node.replication.link_up_lock.lock();
+        if let Some(incarnation) = handshake.incarnations.get(node.cluster.id()) {
+            node.check_own_incarnation(incarnation).map_err(|error| error.to_string())?;
+        }
+        let (announced_start, announced_lossy) = node.replication.announced_state(index);
+        if announced_start != node.engine.node_state.incarnation().start {
+            return Err(
+                "handshake rejected: local incarnation changed during the handshake; reconnecting"
+                    .into(),
+            );
+        }
+        if node.engine.is_ignoring_changes() && !announced_lossy {
+            return Err(
+                "handshake rejected: the WAL became unwritable during the handshake; reconnecting"
+                    .into(),
+            );
+        }
+        *self.readers[usize::from(index)].lock() = Some(LinkReader {
+            batch: node.executor.batch(),
+            scanner: RequestScanner::new(),
+            reply: Reply::default(),
+            announced_lossy,
+            must_ack: false,
+            partial_records: VecDeque::new(),
+            pending_handshake: Some((handshake.incarnation, handshake.incarnations.clone())),
+        });
+        // Start and boot number together identify a process; a new process may have missed any
+        // write.
+        let life = u64::from(handshake.incarnation.start) << 16 | u64::from(boot.0);
+        // A recovering node may have lost keyspaces too, and must not be quorum-eligible before it
+        // has them.
+        let is_recovering = node.cluster.vnodes_recovering() > 0;
+        let required = if is_recovering { handshake.epoch } else { handshake.fenced };
+        let is_behind = node.cluster.check_peer_fence(index, required);
+        if node.cluster.set_disowned(index, false) || is_behind {
+            node.cluster.update_local_state(&node.engine);
+        }
+        node.replication.record_link_up(index);
+        node.on_peer_linked(peer, index, life, handshake.is_lossy);
+        node.repair.begin_stream(index, &handshake, link);
+        node.cluster.set_supports_handover(index, handshake.has_handover);
+        node.cluster.set_client_address(peer, handshake.client_address.as_ref());
+        if handshake.has_replaced_peer {
+            node.cluster.on_replaced(index, &node.engine);
+        }
+        let status = node.cluster.status_for(index, &node.engine);
+        let _ = link.send(&Message::Status { body: &status.encode() });
+        node.on_peer_epoch(index, handshake.epoch);
+        node.on_meta_link_up(index, handshake.epoch > Epoch(0));
+        node.repair.on_gc_link_up(index, handshake.has_gc_watermarks);
+        node.pubsub.link_up(index, handshake.has_pubsub);
+        node.metrics.connected_peers.add(1);
+        debug!(%peer, boot = boot.0, "peer connected");
+        Ok(())
+    }
+
+    fn on_link_down(&self, peer: NodeId, reason: &DownReason) {
+        let node = &self.node;
+        let Some(index) = node.cluster.routes.index(peer) else { return };
+        debug!(%peer, %reason, "peer disconnected");
+        node.metrics.connected_peers.sub(1);
+        node.metrics.peer_links_lost.bump();
+        node.pubsub.link_down(index);
+        node.repair.end_stream(index);
+        node.repair.stop_exchanges_with(index);
+        let goodbye = *reason == DownReason::Goodbye;
+        node.repair.update_peer_state(index, |peer, now| match goodbye {
+            true => peer.on_goodbye(now),
+            false => peer.on_link_lost(now),
+        });
+        if node.cluster.has_declared_dead(index) {
+            node.repair.on_peer_dead(index);
+        }
+        node.check_fenced();
+        let mut batch = node.executor.batch();
+        node.executor.begin(&mut batch);
+        node.executor.drop_blocked_of_peer(index);
+        node.executor.on_stream_lost(&mut batch, index);
+        node.executor.on_operations_link_lost(&mut batch, index);
+        node.executor.on_stepped_back(&mut batch, index);
+        node.executor.on_unfollowed(&mut batch, index, node.cluster.peers());
+        node.repair.on_hint_link_lost(index);
+        node.executor.spawn_commit(batch);
+    }
+
+    fn on_messages(
+        &self,
+        peer: NodeId,
+        messages: &mut frame::MessageBatch<'_>,
+    ) -> Option<PersistFuture> {
+        let node = &self.node;
+        let index = node.cluster.routes.index(peer)?;
+        let mut reader_slot = self.readers[usize::from(index)].lock();
+        let reader = reader_slot.as_mut()?;
+        if !node.record_peer_incarnation(reader, index) {
+            return None;
+        }
+        node.executor.begin(&mut reader.batch);
+        let mut ahead: SmallVec<[(Message<'_>, u64); PREFETCH_WINDOW]> = SmallVec::new();
+        loop {
+            ahead.clear();
+            while ahead.len() < PREFETCH_WINDOW
+                && let Some(message) = messages.next()
+            {
+                ahead.push((message, messages.stream_seq()));
+            }
+            if ahead.is_empty() {
+                break;
+            }
+            node.prefetch(ahead.iter().map(|(message, _)| message));
+            for (message, number) in &ahead {
+                node.handle_message(reader, index, message, *number);
+                node.executor.serve_blocked_clients(&mut reader.batch);
+            }
+        }
+        if messages.has_seq_mismatch() {
+            node.repair.on_stream_miscounted(index);
+        }
+        let upto = messages.stream_seq();
+        node.metrics.deltas_received.add(messages.change_count());
+        let is_durable = !node.engine.is_ignoring_changes();
+        let must_ack = std::mem::take(&mut reader.must_ack) || messages.change_count() > 0;
+        if must_ack && (is_durable || reader.announced_lossy) {
+            node.replication.acknowledge_to(index, upto, reader.batch.to(index));
+        }
+        if node.engine.is_committed(&reader.batch) {
+            if must_ack && is_durable {
+                node.replication.record_committed(index, upto);
+            }
+            node.executor.flush(&mut reader.batch);
+            return None;
+        }
+        let mut reader = reader_slot.take()?;
+        let (node, readers) = (node.clone(), self.readers.clone());
+        Some(Box::pin(async move {
+            match node.executor.commit_batch(&mut reader.batch).await {
+                Ok(()) if must_ack && is_durable => node.replication.record_committed(index, upto),
+                Ok(()) => {}
+                // Keep the link: the peer expects no durability from this node, and without links
+                // this node would consider itself alone and serve stale data.
+                Err(_) if reader.announced_lossy && node.engine.is_ignoring_changes() => {}
+                Err(_) => node.replication.close_link(index),
+            }
+            *readers[usize::from(index)].lock() = Some(reader);
+        }))
+    }
+
+    fn on_unreachable(&self, peer: NodeId, reason: &DownReason) {
+        debug!(%peer, %reason, "peer unreachable");
+        if let Some(index) = self.node.cluster.routes.index(peer)
+            && matches!(reason, DownReason::ConnectionRefused)
+        {
+            self.node.cluster.mark_contacted(index);
+            self.node.on_peer_refused(peer);
+        }
+    }
+
+    fn gossip_hello(&self, to: NodeId, at: Option<&str>) -> Vec<u8> {
+        self.node.cluster.gossip_hello(to, at).encode()
+    }
+
+    fn on_gossip_hello(
+        &self,
+        peer: &RemoteIdentity,
+        from: Option<IpAddr>,
+        said: &[u8],
+    ) -> GossipHelloOutcome {
+        self.node.on_gossip_hello(peer, from, said)
+    }
+
+    fn on_peer_moved(&self, peer: NodeId, at: &str) {
+        if let Ok(at) = at.parse() {
+            self.node.cluster.record_address(peer, &at);
+        }
+    }
+
+    fn on_gossip(&self, peer: NodeId, body: &[u8]) {
+        self.node.on_gossip_message(peer, body);
+    }
+
+    fn on_not_member(&self, peer: NodeId) {
+        let node = &self.node;
+        if let Some(index) = node.cluster.routes.index(peer)
+            && node.cluster.set_disowned(index, true)
+        {
+            node.cluster.update_local_state(&node.engine);
+        }
+    }
+
+    fn on_connection_refused(&self, peer: NodeId) {
+        self.on_unreachable(peer, &DownReason::ConnectionRefused);
+    }
+}
+
+impl Node {
+    /// Checks the incarnation `incarnation` that a peer has recorded for this node. If the data
+    /// directory does not know it, the directory was wiped or restored from an older copy. The node
+    /// then takes a fresh incarnation, restarts all links to announce it, and is not
+    /// quorum-eligible until it has recovered.
+    fn check_own_incarnation(&self, incarnation: &Incarnation) -> std::io::Result<()> {
+        if !self.engine.node_state.check_incarnation(incarnation)? {
+            return Ok(());
+        }
+        let boot = self.engine.node_state.boot();
+        error!(
+            boot = boot.0,
+            "data directory is older than a peer's record of this node (wiped or restored?); \
+             recovering from replicas"
+        );
+        self.engine.actor.store(Actor::new(self.cluster.id(), boot).0, Ordering::Release);
+        if let Some(links) = self.replication.running() {
+            links.set_boot(boot);
+        }
+        self.repair.begin_recovery(&DataLoss::everything());
+        self.cluster.peers().for_each(|peer| self.replication.close_link(peer));
+        Ok(())
+    }
+
+    /// Prefetches the keys of these messages. Most messages carry their key's vnode.
+    fn prefetch<'m>(&self, messages: impl Iterator<Item = &'m Message<'m>>) {
+        let store = &self.engine.store;
+        let mut targets: SmallVec<[(VnodeId, u64); PREFETCH_WINDOW]> = SmallVec::new();
+        let mut writes = false;
+        for message in messages {
+            let Some(key) = key_of(message) else { continue };
+            let vnode = match *message {
+                Message::Rep { vnode, .. } | Message::Check { vnode, .. } => vnode,
+                _ => self.cluster.vnode_of(key),
+            };
+            writes |= !matches!(message, Message::Check { .. });
+            let target = (vnode, store.seed().hash_key(key));
+            if vnode.0 < store.vnode_count() && targets.last() != Some(&target) {
+                targets.push(target);
+            }
+        }
+        if targets.len() > 1 {
+            store.prefetch(&targets, writes);
+        }
+    }
+
+    /// Persists the peer's incarnation on its first message, which shows that it has accepted this
+    /// node's record of it. Returns `false` if that fails; the peer's messages must then be
+    /// ignored.
+    fn record_peer_incarnation(&self, reader: &mut LinkReader, peer: MemberIndex) -> bool {
+        let Some((incarnation, known_incarnations)) = &reader.pending_handshake else {
+            return true;
+        };
+        let persist = || {
+            let node = self.cluster.routes.node(peer);
+            self.repair.on_peer_present(node, known_incarnations)?;
+            self.engine.node_state.record_peer(
+                self.cluster.id(),
+                node,
+                *incarnation,
+                known_incarnations,
+            )
+        };
+        // This may write to disk, so move the runtime's other tasks to another thread.
+        if let Err(why) = tokio::task::block_in_place(persist) {
+            error!(%why, "cannot persist a peer's incarnation; closing the link");
+            self.replication.close_link(peer);
+            return false;
+        }
+        reader.pending_handshake = None;
+        self.repair.update_pending_sync(PendingSync::on_peer_met);
+        true
+    }
+
+    /// Handles one message. `number` is the sequence number of the latest write in the peer's
+    /// stream, including this message.
+    fn handle_message(
+        self: &Arc<Node>,
+        reader: &mut LinkReader,
+        peer: MemberIndex,
+        message: &Message<'_>,
+        number: u64,
+    ) {
+        let batch = &mut reader.batch;
+        if message.is_response() {
+            self.replication.record_reply(peer, batch.now);
+        }
+        match *message {
+            Message::Rep { vnode, record } => {
+                self.executor.merge_replicated(batch, (peer, number), vnode, record)
+            }
+            Message::RepDeferred { vnode, size } => {
+                let size = size as usize;
+                let record = Vec::with_capacity(size.min(COLLECTION_SIZE_MAX));
+                let large = self.replication.begin_large_record(peer, number);
+                reader.partial_records.push_back(PartialRecord {
+                    position: large,
+                    vnode,
+                    size,
+                    record,
+                });
+            }
+            Message::RepPart { bytes } => self.on_record_part(reader, peer, bytes),
+            Message::RepAck { upto } => self.on_replication_ack(batch, peer, upto, &[]),
+            Message::RepAckExcept { upto, pending: except } => {
+                let numbers =
+                    except.chunks_exact(8).filter_map(|bytes| Cursor::new(bytes).u64().ok());
+                self.on_replication_ack(batch, peer, upto, &numbers.collect::<PendingSeqs>());
+            }
+            Message::Fwd { id, flags, r, w, request, .. } => {
+                self.run_forwarded(reader, peer, &IncomingForward { id, flags, r, w, request });
+            }
+            Message::FwdReply { id, status, reply } => {
+                self.cluster.routes.set_slow(peer, false);
+                self.executor.on_forward_reply(batch, id, status, reply);
+            }
+            Message::FwdCancel { id, reason } => {
+                self.executor.on_forward_end(batch, peer, id, reason)
+            }
+            Message::Check { id, vnode, flags, digest, key } => {
+                self.answer_check(batch, peer, id, vnode, flags, digest, key);
+            }
+            Message::CheckReply { id, verdict } => {
+                self.executor.on_check_reply(batch, peer, id, verdict)
+            }
+            Message::Put { id, vnode, record } => {
+                self.on_direct_put(batch, peer, id, vnode, record, Hlc::ZERO);
+            }
+            Message::PutWithWatermark { id, vnode, gc_watermark: watermark, record } => {
+                self.on_direct_put(batch, peer, id, vnode, record, watermark);
+            }
+            Message::GcWatermarks { body } => self.repair.on_gc_watermarks(peer, body),
+            Message::PutAck { id, ok } => match self.replication.take_put_rpc(peer, id) {
+                Some(PendingRpc::Hint(sent)) => self.repair.on_hint_ack(&sent, ok),
+                Some(PendingRpc::Transfer(shipped)) => self.repair.on_transfer_ack(&shipped),
+                Some(PendingRpc::Quorum(_)) | None => {
+                    self.executor.on_put_ack(batch, peer, id, ok);
+                }
+            },
+            Message::Tree { vnode, body, .. } => self.repair.on_tree_message(peer, vnode, body),
+            Message::Status { body } => {
+                let word = StatusMessage::decode(body);
+                self.cluster.routes.set_hints_full(peer, word.is_full);
+                self.cluster.set_log_failing(peer, word.is_log_failing);
+                if word.step_back {
+                    self.cluster.on_step_back_request(peer);
+                }
+                self.repair
+                    .update_peer_state(peer, |peer, now| peer.on_status(word.is_eligible, now));
+                self.on_topology_status(peer, &word);
+                self.cluster.mark_contacted(peer);
+                if word.is_eligible {
+                    self.repair.exchanges.mailbox(peer).wake();
+                }
+                if word.stepped_back {
+                    self.executor.on_stepped_back(batch, peer);
+                }
+                if let Some((lost, belief)) = word.lost_member
+                    && let Some(lost) = self.cluster.routes.index(lost)
+                {
+                    self.on_lost_member_report(batch, peer, lost, belief);
+                }
+            }
+            Message::Resume { after, gap } => self.repair.on_stream_resumed(peer, after, gap),
+            Message::CaughtUp { .. } => {
+                reader.must_ack = true;
+                self.repair.on_stream_caught_up(peer);
+            }
+            Message::GapRepaired { after } => {
+                self.replication.on_settled(peer, after);
+                self.repair.check_caught_up(peer);
+            }
+            Message::Subscriptions { upto, body } => {
+                self.pubsub.on_peer_subscriptions(batch, peer, upto, body);
+            }
+            Message::SubscriptionsAck { upto } => self.pubsub.on_subscriptions_ack(peer, upto),
+            Message::Topology { body } => self.on_topology_message(peer, body),
+            Message::Meta { body } => self.on_meta_message(peer, body),
+            Message::Publish { kind, channel, text } => {
+                let by = self.executor.client_of_forward(batch, text);
+                self.pubsub.on_peer_publish(batch, (kind, channel, text), by.as_ref());
+            }
+            // Handled inside the link layer.
+            Message::Ping { .. }
+            | Message::Pong { .. }
+            | Message::Gossip { .. }
+            | Message::Goodbye => {}
+        }
+    }
+
+    /// Handles the view that `peer` has of a third member, `lost`.
+    fn on_lost_member_report(
+        &self,
+        batch: &mut Batch,
+        peer: MemberIndex,
+        lost: MemberIndex,
+        belief: DeathVote,
+    ) {
+        if lost == self.cluster.routes.me() {
+            return;
+        }
+        if belief != DeathVote::Alive {
+            self.repair.on_declared_dead_by(peer, lost, belief == DeathVote::DeadAck);
+        }
+        if belief != DeathVote::Dead {
+            self.executor.on_unfollowed(batch, peer, std::iter::once(lost));
+        } else {
+            let doubts = self.cluster.may_have_paused(lost);
+            self.repair
+                .update_peer_state(lost, |lost, now| lost.on_declared_dead_elsewhere(doubts, now));
+            if !self.cluster.has_declared_dead(lost) {
+                self.replication.send_lost_member_report(
+                    peer,
+                    lost,
+                    DeathVote::Alive,
+                    &self.engine,
+                );
+            } else {
+                self.cluster.record_death_query(peer, lost);
+                // Otherwise messages may still arrive from it; the reply is sent when its link
+                // closes.
+                if self.replication.is_dead_and_unlinked(lost) {
+                    self.repair.answer_death_queries(lost);
+                }
+            }
+        }
+    }
+
+    /// Appends a fragment to the oldest partially received record.
+    fn on_record_part(&self, reader: &mut LinkReader, peer: MemberIndex, bytes: &[u8]) {
+        // The sender waits for this acknowledgement before it sends more fragments.
+        reader.must_ack = true;
+        let Some(partial) = reader.partial_records.front_mut() else { return };
+        partial.record.extend_from_slice(bytes);
+        if partial.record.len() >= partial.size
+            && let Some(complete) = reader.partial_records.pop_front()
+        {
+            let repair = self.repair.clone();
+            let pass_on = move |vnode| repair.schedule_propagation(vnode);
+            self.executor.merge_large_record(peer, complete, reader.announced_lossy, pass_on);
+        }
+    }
+
+    fn on_replication_ack(&self, batch: &mut Batch, peer: MemberIndex, upto: u64, except: &[u64]) {
+        if self.executor.on_replication_ack(batch, peer, upto, except) {
+            self.repair.check_caught_up(peer);
+            self.repair.exchanges.mailbox(peer).wake();
+        }
+    }
+
+    /// Merges a record sent outside the replication stream. `peer_watermark` is the sender's GC
+    /// watermark.
+    fn on_direct_put(
+        &self,
+        batch: &mut Batch,
+        peer: MemberIndex,
+        id: u64,
+        vnode: VnodeId,
+        record: &[u8],
+        peer_watermark: Hlc,
+    ) {
+        let merged = self.executor.merge_direct(batch, vnode, record, peer_watermark);
+        if merged.is_orphan {
+            self.repair.schedule_propagation(vnode);
+        }
+        if id & PUT_FROM_EXCHANGE != 0 {
+            self.repair.on_entry_received(peer, record.len());
+        }
+        if id != PUT_NO_ACK {
+            let is_eligible =
+                self.cluster.routes.reachability(self.cluster.routes.me()).is_quorum_eligible();
+            batch.to(peer).send(&Message::PutAck { id, ok: merged.is_stored && is_eligible });
+        }
+    }
+
+    #[expect(clippy::too_many_arguments, reason = "a message and where it came from")]
+    fn answer_check(
+        &self,
+        batch: &mut Batch,
+        peer: MemberIndex,
+        id: u64,
+        vnode: VnodeId,
+        flags: u8,
+        digest: Digest,
+        key: &[u8],
+    ) {
+        let is_eligible =
+            self.cluster.routes.reachability(self.cluster.routes.me()).is_quorum_eligible();
+        if !is_eligible || vnode.0 >= self.cluster.routes.vnodes() {
+            let verdict = CheckResponse::NotQuorumEligible;
+            return batch.to(peer).send(&Message::CheckReply { id, verdict });
+        }
+        let mut payload = BytesMut::new();
+        let seen = self.engine.store.read(vnode, batch.now, |keys| keys.read_summary(key));
+        // A write between the two reads only makes the result newer than required.
+        let verdict =
+            match context_check::answer_check(seen, digest, flags & CHECK_FULL_RECORD != 0) {
+                context_check::CheckReply::Same => CheckResponse::Same,
+                context_check::CheckReply::Summary(known) => {
+                    self.metrics.checks_known.bump();
+                    known.encode(&mut payload);
+                    CheckResponse::Summary(&payload)
+                }
+                context_check::CheckReply::FullEntry => {
+                    match self.engine.encode_record(batch, vnode, key, &mut payload) {
+                        Ok(false) => {
+                            // A replica that has missed the flush still stores the cleared value.
+                            if let Some(seen) = self.engine.store.flushed_context(vnode, key) {
+                                encode_full_state(&mut payload, key, &Entry::from_context(seen));
+                            }
+                            CheckResponse::Differs(&payload)
+                        }
+                        Ok(true) => CheckResponse::Differs(&payload),
+                        Err(_) => CheckResponse::NotQuorumEligible,
+                    }
+                }
+            };
+        // After the read: what it saw must be in the WAL before the reply is sent.
+        self.engine.require_commit(batch, vnode);
+        batch.to(peer).send(&Message::CheckReply { id, verdict });
+    }
+
+    fn run_forwarded(
+        &self,
+        reader: &mut LinkReader,
+        peer: MemberIndex,
+        forward: &IncomingForward<'_>,
+    ) {
+        self.metrics.forwarded_here.bump();
+        let LinkReader { batch, scanner, reply, .. } = reader;
+        reply.bytes.clear();
+        reply.protocol =
+            if forward.flags & FWD_RESP3 != 0 { Protocol::Resp3 } else { Protocol::Resp2 };
+        // The peer validated the request, so a parse error means that the peer is faulty.
+        let limits = RequestLimits::default();
+        let outcome = match scanner.scan(forward.request, &limits) {
+            Ok(Some(_)) => {
+                let mut args: SmallVec<[&[u8]; 8]> = SmallVec::new();
+                scanner.arguments().fill(forward.request, &mut args);
+                batch.events.forwarded = Some((peer, forward.id));
+                let outcome = self.run_arguments(batch, peer, forward, &args, reply);
+                batch.events.forwarded = None;
+                outcome
+            }
+            _ => {
+                *scanner = RequestScanner::new();
+                reply_error(reply, "ERR a peer forwarded a malformed request")
+            }
+        };
+        if let RequestOutcome::Replied(status) = outcome {
+            let id = forward.id;
+            batch.to(peer).send(&Message::FwdReply { id, status, reply: &reply.bytes });
+        }
+    }
+
+    /// Runs a request that a peer forwarded.
+    fn run_arguments(
+        &self,
+        batch: &mut Batch,
+        peer: MemberIndex,
+        forward: &IncomingForward<'_>,
+        args: &[&[u8]],
+        reply: &mut Reply,
+    ) -> RequestOutcome {
+        // A partial request may have fewer arguments than the spec requires; the sender validated
+        // the full one.
+        let spec = match internal_spec(args[0]).map_or_else(|| lookup_spec(args), Ok) {
+            Ok(spec) => spec,
+            Err(refusal) => {
+                refusal.write(args, reply);
+                return RequestOutcome::Replied(FwdStatus::NotRun);
+            }
+        };
+        let quorum_override = QuorumOverride {
+            r: (forward.flags & FWD_OVERRIDE_R != 0).then_some(forward.r & !FWD_NO_TOUCH),
+            w: (forward.flags & FWD_OVERRIDE_W != 0).then_some(forward.w),
+        };
+        let readonly = forward.flags & FWD_READONLY != 0;
+        let request = Request {
+            spec,
+            args,
+            database: Database::FIRST,
+            slot: None,
+            protocol: reply.protocol,
+            quorum_override,
+            readonly,
+            touches: forward.r & FWD_NO_TOUCH == 0,
+        };
+        let reply_to = || ReplyTo::Peer { peer, id: forward.id };
+        let run = match spec.run {
+            ExecKind::Session(SessionCommand::Script(Script::Kill)) => {
+                self.executor.run_script_control_for_peer(args, reply);
+                return DONE;
+            }
+            ExecKind::Session(SessionCommand::Script(_)) => {
+                self.executor.reply_with_script(args, reply);
+                return DONE;
+            }
+            ExecKind::Session(SessionCommand::Connection(_)) => {
+                self.executor.answer_durability_query(args, reply_to());
+                return RequestOutcome::Pending;
+            }
+            ExecKind::FanOut(_) | ExecKind::Admin(_) if forward.flags & FWD_VNODES != 0 => {
+                return self.run_fan_out_part(batch, &request, reply, reply_to);
+            }
+            ExecKind::Slot(run) => run,
+            ExecKind::Atomic(_) => TXN_PLACEHOLDER,
+            ExecKind::PerKey { part, .. } if forward.flags & FWD_PART != 0 => part,
+            _ => {
+                return reply_error(
+                    reply,
+                    "ERR a peer forwarded a command that cannot be forwarded",
+                );
+            }
+        };
+        let vnode = match spec.run {
+            ExecKind::Atomic(_) => self.executor.routing_vnode(&request).ok().flatten(),
+            _ => request.args.get(request.first_key()).map(|key| self.cluster.vnode_of(key)),
+        };
+        let Some(vnode) = vnode else {
+            return reply_error(reply, AdmissionError::CoordinatorChanging.to_string());
+        };
+        let (task, source) =
+            (VnodeRequest { request: &request, vnode, run }, RequestOrigin::Peer(peer, forward.id));
+        self.executor.run_timed(batch, Some(&source), &request, |batch| {
+            self.executor.execute_for_peer(batch, task, forward.flags, reply, reply_to())
+        })
+    }
+
+    /// Runs this node's part of a fan-out request. The last argument lists the vnodes.
+    fn run_fan_out_part(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        out: &mut Reply,
+        reply_to: impl FnOnce() -> ReplyTo,
+    ) -> RequestOutcome {
+        let Some((list, args)) = request.args.split_last() else {
+            return reply_error(out, "ERR a peer forwarded no vnodes");
+        };
+        if !request.spec.accepts_arg_count(args.len()) {
+            return reply_error(out, "ERR a peer forwarded the wrong number of arguments");
+        }
+        if let ExecKind::Admin(AdminCommand::GiveUp) = request.spec.run {
+            // No eligibility check: this command is meant for nodes that are not quorum-eligible.
+            return self.repair.give_up_part(args, out);
+        }
+        let mut cursor = Cursor::new(list);
+        let mut vnodes = Vec::new();
+        while let Ok(vnode) = cursor.u16() {
+            vnodes.push(VnodeId(vnode));
+        }
+        let database = cursor.u8().map_or(Database::FIRST, Database);
+        let me = self.cluster.routes.me();
+        let known = |vnode: &VnodeId| {
+            vnode.0 < self.cluster.routes.vnodes() && self.cluster.routes.is_serving(*vnode, me)
+        };
+        if !vnodes.iter().all(known) || !self.cluster.routes.reachability(me).is_quorum_eligible() {
+            return reply_error(out, "TRYAGAIN the vnodes' owner is changing, nothing was done");
+        }
+        let request = Request { args, database, ..*request };
+        match request.spec.run {
+            ExecKind::Admin(what) => {
+                self.repair.run_repair_part(batch, &request, what, &vnodes, out, reply_to)
+            }
+            ExecKind::FanOut(whole) => {
+                self.executor.run_vnode_part(batch, &request, whole, &vnodes, out, reply_to)
+            }
+            _ => reply_error(out, "ERR a peer forwarded a command that cannot be forwarded"),
+        }
+    }
+}

@@ -1,0 +1,238 @@
+//! Cluster-wide publish/subscribe.
+//!
+//! ```text
+//!  n1: SUBSCRIBE a ─► table ─► sent to n2, n3 ─► acknowledged ─► reply to the client
+//!  n2: PUBLISH a 1 ─► table: one at n1 ─► batch ─► link ─► n1: table ─► batch ─► client
+//! ```
+//!
+//! A message is sent only to nodes with subscribers, at most once, and over one link, so the
+//! messages of one publisher stay in order.
+//!
+//! Invariant: a node that has acknowledged a change number knows all subscriptions as of that
+//! change.
+
+mod expiry_watermarks;
+mod introspect;
+pub(super) mod monitor;
+mod notify_config;
+mod subscription_sync;
+mod subscriptions;
+pub mod tracking;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
+
+use crate::peer::message::{Message, PUBLISH_TO_ALL};
+use crate::ring::topology::MEMBERS_MAX;
+
+use super::cluster::Cluster;
+use super::common::batch::Batch;
+use super::common::expired_events::ExpiredEvents;
+use super::common::publish_batch::{ChannelKind, PendingMessage};
+use super::common::reply_queue::ReplyQueue;
+use super::replication::Replication;
+
+use expiry_watermarks::EXPIRY_WATERMARKS;
+use monitor::{MonitorState, SCRIPT_CALL, SLOW_COMMAND};
+use notify_config::NotifyConfig;
+use subscription_sync::{PeerSubscriptionSync, UnsentChanges};
+use subscriptions::SubscriptionTable;
+use tracking::{ALL_FLUSHED, KEY_CHANGED, READ_BY_SCRIPT, TrackingTable};
+
+/// The node's pub/sub state: subscriptions, client tracking, keyspace event settings and monitors.
+pub struct PubSub {
+    cluster: Arc<Cluster>,
+    replication: Arc<Replication>,
+    subscriptions: RwLock<SubscriptionTable>,
+    /// Locked before the subscription table, so that peers receive changes in order.
+    unsent: Mutex<UnsentChanges>,
+    /// Sync state of each peer, by member index.
+    peers: Box<[PeerSubscriptionSync]>,
+    /// Notified when a peer acknowledges more changes.
+    confirmed: Notify,
+    /// Maximum bytes of pushed messages that a connection may leave unread.
+    push_limit: AtomicUsize,
+    notify_config: NotifyConfig,
+    tracking: TrackingTable,
+    monitoring: MonitorState,
+    pub(super) expired_events: Arc<ExpiredEvents>,
+}
+
+/// The recipients of a published message.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PublishResult {
+    /// Number of recipients in the whole cluster.
+    pub count: usize,
+    /// Whether any of them is on another node.
+    pub has_remote: bool,
+}
+
+impl PubSub {
+    /// Creates the state with no subscribers.
+    pub(super) fn new(cluster: &Arc<Cluster>, replication: &Arc<Replication>) -> PubSub {
+        PubSub {
+            cluster: cluster.clone(),
+            replication: replication.clone(),
+            subscriptions: RwLock::default(),
+            unsent: Mutex::default(),
+            peers: (0..MEMBERS_MAX).map(|_| PeerSubscriptionSync::default()).collect(),
+            confirmed: Notify::new(),
+            push_limit: AtomicUsize::new(usize::MAX),
+            notify_config: NotifyConfig::default(),
+            tracking: TrackingTable::default(),
+            monitoring: MonitorState::new(),
+            expired_events: Arc::default(),
+        }
+    }
+
+    /// Sets the maximum bytes of pushed messages that a connection may leave unread; 0: no limit.
+    pub fn set_push_limit(&self, bytes: usize) {
+        self.push_limit.store(if bytes == 0 { usize::MAX } else { bytes }, Ordering::Relaxed);
+    }
+
+    /// Subscribes a connection to `names`. Pass the returned change number to
+    /// [`PubSub::wait_until_synced`] to wait for the peers.
+    ///
+    /// # Errors
+    /// The subscription table is full. Nothing was changed.
+    pub fn subscribe(
+        &self,
+        client: &Arc<ReplyQueue>,
+        kind: ChannelKind,
+        names: &BTreeSet<Bytes>,
+    ) -> Result<u64, &'static str> {
+        let mut unsent = self.unsent.lock();
+        let mut subscriptions = self.subscriptions.write();
+        if !subscriptions.has_capacity(names) {
+            return Err("ERR too many channel and pattern subscriptions on this node");
+        }
+        for name in names {
+            let count = subscriptions.subscribe(client, kind, name);
+            unsent.record(kind, name, count);
+        }
+        drop(subscriptions);
+        Ok(self.broadcast(&mut unsent))
+    }
+
+    /// Unsubscribes a connection from `names` and returns the change number.
+    pub fn unsubscribe(
+        &self,
+        client: &Arc<ReplyQueue>,
+        kind: ChannelKind,
+        names: &BTreeSet<Bytes>,
+    ) -> u64 {
+        let mut unsent = self.unsent.lock();
+        let mut subscriptions = self.subscriptions.write();
+        for name in names {
+            let count = subscriptions.unsubscribe(client, kind, name);
+            unsent.record(kind, name, count);
+        }
+        drop(subscriptions);
+        self.broadcast(&mut unsent)
+    }
+
+    /// Queues a message for delivery at the end of the batch, and returns its recipients.
+    pub fn publish(
+        &self,
+        batch: &mut Batch,
+        kind: ChannelKind,
+        channel: &[u8],
+        payload: &[u8],
+    ) -> PublishResult {
+        let recipients = self.subscriptions.read().find(kind, channel);
+        let result = PublishResult {
+            count: recipients.count,
+            has_remote: recipients.peers().next().is_some(),
+        };
+        for peer in recipients.peers() {
+            batch.to(peer).send(&Message::Publish { kind: kind.code(), channel, text: payload });
+            if !batch.publish_peers.contains(&peer) {
+                batch.publish_peers.push(peer);
+            }
+        }
+        if recipients.has_local() {
+            batch.publishes.add(kind, channel, payload, recipients.channel, recipients.patterns);
+        }
+        result
+    }
+
+    /// Waits until the batch's messages have been sent to all peers with subscribers, so that the
+    /// publisher can rely on its reply even if this node dies.
+    pub async fn wait_until_sent(&self, batch: &mut Batch) {
+        for peer in std::mem::take(&mut batch.publish_peers) {
+            if let Some(link) = self.replication.outbox(peer) {
+                link.wait_until_sent().await;
+            }
+        }
+    }
+
+    /// Whether any client in the cluster has tracking enabled.
+    pub(super) fn has_trackers(&self) -> bool {
+        self.tracking.is_any()
+    }
+
+    /// The number of subscribers that would receive a message now.
+    pub(super) fn subscriber_count(&self, kind: ChannelKind, channel: &[u8]) -> usize {
+        self.subscriptions.read().find(kind, channel).count
+    }
+
+    /// Handles a peer's message for local subscribers. `origin` is the client whose request caused
+    /// it, if known.
+    pub(super) fn on_peer_publish(
+        &self,
+        batch: &mut Batch,
+        (kind, channel, payload): (u8, &[u8], &[u8]),
+        origin: Option<&Arc<ReplyQueue>>,
+    ) {
+        if kind & PUBLISH_TO_ALL != 0 {
+            if let Some(kind) = ChannelKind::of(kind & !PUBLISH_TO_ALL) {
+                self.publish(batch, kind, channel, payload);
+            }
+            return;
+        }
+        match kind {
+            KEY_CHANGED => return self.invalidate_key(channel, origin),
+            ALL_FLUSHED => return self.invalidate_all(),
+            SCRIPT_CALL => return self.feed_monitors(channel.to_vec()),
+            SLOW_COMMAND => return self.on_slow_report(channel, origin),
+            READ_BY_SCRIPT => {
+                return origin
+                    .into_iter()
+                    .for_each(|origin| self.track_script_key(origin, channel));
+            }
+            EXPIRY_WATERMARKS => return self.merge_expiry_watermarks(channel),
+            _ => {}
+        }
+        let Some(kind) = ChannelKind::of(kind) else { return };
+        let recipients = self.subscriptions.read().find(kind, channel);
+        if recipients.has_local() {
+            batch.publishes.add(kind, channel, payload, recipients.channel, recipients.patterns);
+        }
+    }
+
+    /// Publishes the batch's invalidations and keyspace events, and the messages of its successful
+    /// transactions.
+    pub(super) fn publish_pending(&self, batch: &mut Batch) {
+        for changed in std::mem::take(&mut batch.events.changed) {
+            self.send_invalidation(batch, &changed);
+        }
+        let events = std::mem::take(&mut batch.events.messages);
+        for PendingMessage { kind, channel, payload } in
+            events.into_iter().chain(std::mem::take(&mut batch.committed_messages))
+        {
+            self.publish(batch, kind, &channel, &payload);
+        }
+    }
+
+    /// Delivers the batch's messages to local subscribers.
+    pub(super) fn deliver(&self, batch: &mut Batch) {
+        if !batch.publishes.is_empty() {
+            batch.publishes.deliver(self.push_limit.load(Ordering::Relaxed));
+        }
+    }
+}

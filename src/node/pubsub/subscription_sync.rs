@@ -1,0 +1,262 @@
+//! Synchronizes subscription state between nodes.
+//!
+//! ```text
+//!  change 7: one more on a ──► Listeners { upto: 7, a: 3 } ──► ListenersKnown { upto: 7 }
+//!  body:  | kind u8 | subscribers u32 | varint size | name | …
+//!         | 3       | classes u32     | 8           | since u64 |  keyspace event classes
+//!         | 4       | clients u32     | 0           |              tracking clients
+//!         | 5       | clients u32     | 0           |              MONITOR clients
+//!         | 6       | µs u32          | 0           |              SLOWLOG threshold
+//! ```
+//!
+//! The full state is sent when a link comes up. A peer's state is dropped when its link closes.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use tokio::time::timeout;
+
+use crate::base::events::EventClassSet;
+use crate::base::id::MemberIndex;
+use crate::base::time::UnixMs;
+use crate::base::wire::{Cursor, WireError, WireWrite};
+use crate::coordinator::reachability::Reachability;
+use crate::node::common::batch::Batch;
+use crate::node::common::publish_batch::ChannelKind;
+use crate::peer::message::Message;
+
+use super::PubSub;
+
+/// Entry kinds that carry a setting instead of a name; the module doc has the layout.
+const NOTIFY_CONFIG: u8 = 3;
+const TRACKERS: u8 = 4;
+const MONITORS: u8 = 5;
+const SLOWER_THAN: u8 = 6;
+
+/// Approximate size of one frame's body.
+const BODY_SIZE: usize = 256 << 10;
+
+/// How long a subscribing client waits for unresponsive peers.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Subscription sync state of one peer.
+#[derive(Debug, Default)]
+pub(super) struct PeerSubscriptionSync {
+    /// Whether the peer is linked and supports pub/sub.
+    is_active: AtomicBool,
+    /// The last change that it has acknowledged.
+    acknowledged: AtomicU64,
+}
+
+/// Changes not yet sent to the peers.
+#[derive(Debug, Default)]
+pub(super) struct UnsentChanges {
+    /// The number of the latest change.
+    sequence: u64,
+    body: Vec<u8>,
+}
+
+impl UnsentChanges {
+    pub(super) fn record(&mut self, kind: ChannelKind, name: &[u8], count: u32) {
+        self.body.put_u8(kind.code());
+        self.body.put_u32(count);
+        self.body.put_bytes(name);
+    }
+
+    pub(super) fn record_notify_config(&mut self, classes: EventClassSet, since: UnixMs) {
+        self.body.put_u8(NOTIFY_CONFIG);
+        self.body.put_u32(classes.bits().into());
+        self.body.put_bytes(&since.0.to_le_bytes());
+    }
+
+    pub(super) fn record_trackers(&mut self, count: usize) {
+        self.record_number(TRACKERS, count as u32);
+    }
+
+    pub(super) fn record_monitors(&mut self, count: u32) {
+        self.record_number(MONITORS, count);
+    }
+
+    pub(super) fn record_slowlog_threshold(&mut self, micros: u32) {
+        self.record_number(SLOWER_THAN, micros);
+    }
+
+    fn record_number(&mut self, kind: u8, number: u32) {
+        self.body.put_u8(kind);
+        self.body.put_u32(number);
+        self.body.put_bytes(&[]);
+    }
+
+    /// Moves the recorded changes into a frame.
+    fn encode(&mut self, frames: &mut BytesMut) {
+        Message::Subscriptions { upto: self.sequence, body: &self.body }.encode(frames);
+        self.body.clear();
+    }
+}
+
+impl PubSub {
+    /// Sends the unsent changes to all peers and returns the change number.
+    pub(super) fn broadcast(&self, unsent: &mut UnsentChanges) -> u64 {
+        if unsent.body.is_empty() {
+            return unsent.sequence;
+        }
+        unsent.sequence += 1;
+        let mut frames = BytesMut::new();
+        unsent.encode(&mut frames);
+        for peer in self.active_peers() {
+            self.send(peer, &frames);
+        }
+        unsent.sequence
+    }
+
+    fn active_peers(&self) -> impl Iterator<Item = MemberIndex> + '_ {
+        self.cluster.peers().filter(|&peer| self.is_peer_active(peer))
+    }
+
+    /// Whether `peer` is linked and supports pub/sub.
+    pub(in crate::node) fn is_peer_active(&self, peer: MemberIndex) -> bool {
+        self.peer_sync(peer).is_active.load(Ordering::Acquire)
+    }
+
+    /// Whether all linked peers support pub/sub.
+    pub fn is_supported_by_all(&self) -> bool {
+        self.cluster
+            .peers()
+            .all(|peer| self.is_peer_active(peer) || self.replication.outbox(peer).is_none())
+    }
+
+    fn peer_sync(&self, peer: MemberIndex) -> &PeerSubscriptionSync {
+        &self.peers[usize::from(peer)]
+    }
+
+    /// Sends frames to `peer`. On failure closes the link, so that the full state is sent again.
+    pub(super) fn send(&self, peer: MemberIndex, frames: &[u8]) {
+        if self.replication.outbox(peer).is_some_and(|link| link.append(frames, 0).is_err()) {
+            self.replication.close_link(peer);
+        }
+    }
+
+    /// Sends the full state over a new link to `peer`, unless it is too old to support pub/sub.
+    pub(in crate::node) fn link_up(&self, peer: MemberIndex, supports_pubsub: bool) {
+        if !supports_pubsub {
+            return;
+        }
+        let mut unsent = self.unsent.lock();
+        let mut frames = BytesMut::new();
+        for (kind, name, count) in self.subscriptions.read().local_counts() {
+            unsent.record(kind, name, count as u32);
+            if unsent.body.len() >= BODY_SIZE {
+                unsent.encode(&mut frames);
+            }
+        }
+        let since = *self.notify_config.since.lock();
+        if since > UnixMs(0) {
+            unsent.record_notify_config(self.notify_classes(), since);
+        }
+        if self.tracker_count() > 0 {
+            unsent.record_trackers(self.tracker_count());
+        }
+        let own = self.monitoring.of(self.cluster.routes.me());
+        unsent.record_monitors(own.monitors.load(Ordering::Relaxed));
+        unsent.record_slowlog_threshold(own.slowlog_threshold_us.load(Ordering::Relaxed));
+        unsent.encode(&mut frames);
+        self.peer_sync(peer).acknowledged.store(0, Ordering::Release);
+        self.peer_sync(peer).is_active.store(true, Ordering::Release);
+        self.send(peer, &frames);
+    }
+
+    /// Drops the subscribers of `peer`, whose link has closed.
+    pub(in crate::node) fn link_down(&self, peer: MemberIndex) {
+        if self.peer_sync(peer).is_active.swap(false, Ordering::AcqRel) {
+            self.subscriptions.write().remove_peer(peer);
+            self.tracking.set_peer_count(peer, 0);
+            self.monitoring.of(peer).monitors.store(0, Ordering::Relaxed);
+            // Invalidations from that peer may have been lost.
+            self.invalidate_all();
+            self.confirmed.notify_waiters();
+        }
+    }
+
+    /// Applies and acknowledges a peer's subscription changes.
+    pub(in crate::node) fn on_peer_subscriptions(
+        &self,
+        batch: &mut Batch,
+        peer: MemberIndex,
+        upto: u64,
+        body: &[u8],
+    ) {
+        if let Err(why) = self.apply_peer_subscriptions(peer, body) {
+            tracing::error!(%why, "invalid subscription update from a peer");
+        }
+        batch.to(peer).send(&Message::SubscriptionsAck { upto });
+    }
+
+    fn apply_peer_subscriptions(&self, peer: MemberIndex, body: &[u8]) -> Result<(), WireError> {
+        let mut subscriptions = self.subscriptions.write();
+        let mut cursor = Cursor::new(body);
+        while !cursor.is_empty() {
+            let (kind, count, name) = (cursor.u8()?, cursor.u32()?, cursor.bytes()?);
+            if kind == NOTIFY_CONFIG {
+                let since =
+                    name.try_into().map_err(|_| WireError::Malformed("time of a setting"))?;
+                self.notify_config.merge(
+                    EventClassSet::from_bits(count as u16),
+                    UnixMs(u64::from_le_bytes(since)),
+                );
+                continue;
+            }
+            if kind == TRACKERS {
+                self.tracking.set_peer_count(peer, count);
+                continue;
+            }
+            if kind == MONITORS || kind == SLOWER_THAN {
+                let interest = self.monitoring.of(peer);
+                let field = if kind == MONITORS {
+                    &interest.monitors
+                } else {
+                    &interest.slowlog_threshold_us
+                };
+                field.store(count, Ordering::Relaxed);
+                continue;
+            }
+            let kind = ChannelKind::of(kind).ok_or(WireError::Malformed("kind of channel"))?;
+            if !subscriptions.set_peer_count(peer, kind, &Bytes::copy_from_slice(name), count) {
+                return Err(WireError::Malformed("number of channels"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that `peer` has applied all changes up to `upto`.
+    pub(in crate::node) fn on_subscriptions_ack(&self, peer: MemberIndex, upto: u64) {
+        self.peer_sync(peer).acknowledged.fetch_max(upto, Ordering::AcqRel);
+        self.confirmed.notify_waiters();
+    }
+
+    fn is_synced(&self, change: u64) -> bool {
+        let has_acked =
+            |peer: MemberIndex| self.peer_sync(peer).acknowledged.load(Ordering::Acquire) >= change;
+        let is_down = |peer| self.cluster.routes.reachability(peer) == Reachability::Down;
+        self.active_peers().all(|peer| has_acked(peer) || is_down(peer))
+    }
+
+    /// Waits until all responsive peers have applied `change`, so that messages published there
+    /// from then on respect it.
+    pub async fn wait_until_synced(&self, change: u64) {
+        let synced = async {
+            loop {
+                let mut more = std::pin::pin!(self.confirmed.notified());
+                more.as_mut().enable();
+                if self.is_synced(change) {
+                    return;
+                }
+                more.await;
+            }
+        };
+        if !self.is_synced(change) {
+            // A peer that does not respond in time is about to be declared dead.
+            let _ = timeout(SYNC_TIMEOUT, synced).await;
+        }
+    }
+}

@@ -1,0 +1,343 @@
+//! Client-side caching (CLIENT TRACKING): records which connections cache which keys, and sends
+//! invalidations.
+//!
+//! ```text
+//!  n2: GET k ─► k is tracked for the client ─► n1 runs it ─► reply
+//!  n1: SET k ─► all nodes with tracking clients ─► n2: who tracks k? ─► "invalidate k", once
+//! ```
+//!
+//! A key is tracked before it is read, and invalidations are queued behind the replies to all of
+//! the connection's earlier requests. So no change is missed, and no invalidation arrives before
+//! the value that it invalidates. When a link breaks, changes may have been missed, and all
+//! tracking clients must flush their caches.
+//!
+//! The keys that a script reads are known only where it runs. Its coordinator tracks each key, or
+//! sends it to the client's node, while it holds the key's lock, so tracking precedes the
+//! invalidation for any later change.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use bytes::{Bytes, BytesMut};
+use parking_lot::{Mutex, RwLock};
+use smallvec::SmallVec;
+
+use crate::base::id::MemberIndex;
+use crate::coordinator::member_set::AtomicMemberSet;
+use crate::node::common::batch::Batch;
+use crate::node::common::keyspace_events::{Invalidation, KeyspaceEvents};
+use crate::node::common::publish_batch::ChannelKind;
+use crate::node::common::reply_queue::ReplyQueue;
+use crate::peer::message::Message;
+use crate::resp::reply::{Protocol, Reply};
+use crate::ring::database::name_of;
+
+use super::PubSub;
+
+/// Peer message kind, in place of a channel kind: a key has changed.
+pub(super) const KEY_CHANGED: u8 = 3;
+
+/// Peer message kind: all keys were flushed.
+pub(super) const ALL_FLUSHED: u8 = 4;
+
+/// Peer message kind: a forwarded script has read a key. Earlier releases ignore it.
+pub(super) const READ_BY_SCRIPT: u8 = 7;
+
+/// The channel on which RESP2 connections receive invalidations.
+const CHANNEL: &[u8] = b"__redis__:invalidate";
+
+/// Maximum number of tracked keys. Beyond it, each new key evicts and invalidates another.
+const KEYS_MAX: usize = 1_000_000;
+
+/// A connection with tracking enabled.
+#[derive(Debug)]
+pub struct Tracker {
+    /// The tracking connection.
+    pub client: Arc<ReplyQueue>,
+    /// The connection that receives the invalidations.
+    pub redirect: Arc<ReplyQueue>,
+    /// In broadcast mode, the prefixes whose keys are invalidated whether or not they were read;
+    /// `None`: only keys that were read.
+    pub prefixes: Option<Vec<Bytes>>,
+    /// Whether its own writes cause no invalidation (NOLOOP).
+    pub is_noloop: bool,
+    has_ended: AtomicBool,
+    /// Whether it was sent a full invalidation and has read nothing since.
+    is_cache_empty: AtomicBool,
+}
+
+impl Tracker {
+    /// Creates a tracker with no tracked keys.
+    pub fn new(
+        client: Arc<ReplyQueue>,
+        redirect: Arc<ReplyQueue>,
+        prefixes: Option<Vec<Bytes>>,
+        is_noloop: bool,
+    ) -> Tracker {
+        let (has_ended, is_cache_empty) = (AtomicBool::new(false), AtomicBool::new(false));
+        Tracker { client, redirect, prefixes, is_noloop, has_ended, is_cache_empty }
+    }
+
+    fn matches_prefix(&self, name: &[u8]) -> bool {
+        self.prefixes.iter().flatten().any(|prefix| name.starts_with(prefix))
+    }
+}
+
+type TrackerList = SmallVec<[Arc<Tracker>; 1]>;
+
+/// The node's tracking connections and the keys that they cache.
+#[derive(Debug, Default)]
+pub(super) struct TrackingTable {
+    /// Peers with tracking clients.
+    peers: AtomicMemberSet,
+    local_count: AtomicUsize,
+    all: RwLock<Vec<Arc<Tracker>>>,
+    /// The trackers of each key, by stored name.
+    keys: Mutex<HashMap<Box<[u8]>, TrackerList>>,
+    /// The connections that cache what their latest script reads, by [`connection_id`].
+    scripting: Mutex<HashMap<usize, Arc<Tracker>>>,
+}
+
+/// Identifies a connection for as long as its tracker holds it.
+fn connection_id(replies: &Arc<ReplyQueue>) -> usize {
+    Arc::as_ptr(replies).addr()
+}
+
+/// Tracking statistics.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct TrackingStats {
+    /// Connections with tracking enabled.
+    pub clients: usize,
+    /// Tracked keys.
+    pub keys: usize,
+    /// Pairs of key and connection; several connections may track one key.
+    pub items: usize,
+    /// Broadcast prefixes.
+    pub prefixes: usize,
+}
+
+impl TrackingTable {
+    /// Whether any client in the cluster has tracking enabled.
+    pub(super) fn is_any(&self) -> bool {
+        self.local_count.load(Ordering::Relaxed) > 0 || self.peers.count() > 0
+    }
+
+    fn peers(&self) -> impl Iterator<Item = MemberIndex> + use<> {
+        self.peers.load().iter()
+    }
+
+    fn is_at(&self, peer: MemberIndex) -> bool {
+        self.peers().any(|other| other == peer)
+    }
+
+    /// Records the number of tracking clients on `peer`.
+    pub(super) fn set_peer_count(&self, peer: MemberIndex, count: u32) {
+        self.peers.set(peer, count > 0);
+    }
+
+    /// Returns the trackers to notify of a change of `key`, and stops tracking the key.
+    fn take_trackers(&self, key: &[u8]) -> TrackerList {
+        let mut trackers = self.keys.lock().remove(key).unwrap_or_default();
+        let all = self.all.read();
+        trackers.extend(all.iter().filter(|tracker| tracker.matches_prefix(name_of(key))).cloned());
+        trackers
+    }
+}
+
+impl PubSub {
+    /// Enables tracking for a connection. Pass the returned change number to
+    /// [`PubSub::wait_until_synced`] to wait for the peers.
+    pub fn track(&self, tracker: &Arc<Tracker>) -> u64 {
+        self.update_trackers(|all| all.push(tracker.clone()))
+    }
+
+    /// Disables tracking for a connection.
+    pub fn untrack(&self, tracker: &Arc<Tracker>) -> u64 {
+        tracker.has_ended.store(true, Ordering::Relaxed);
+        self.track_script(tracker, false);
+        self.update_trackers(|all| all.retain(|other| !Arc::ptr_eq(other, tracker)))
+    }
+
+    fn update_trackers(&self, change: impl FnOnce(&mut Vec<Arc<Tracker>>)) -> u64 {
+        let mut unsent = self.unsent.lock();
+        let mut all = self.tracking.all.write();
+        let before = all.len();
+        change(&mut all);
+        self.tracking.local_count.store(all.len(), Ordering::Relaxed);
+        if all.is_empty() {
+            self.tracking.keys.lock().clear();
+        }
+        if (before == 0) != all.is_empty() {
+            unsent.record_trackers(all.len());
+        }
+        drop(all);
+        self.broadcast(&mut unsent)
+    }
+
+    /// The number of local connections with tracking enabled.
+    pub(super) fn tracker_count(&self) -> usize {
+        self.tracking.local_count.load(Ordering::Relaxed)
+    }
+
+    /// Statistics of this node's tracking table.
+    pub fn tracking_stats(&self) -> TrackingStats {
+        let all = self.tracking.all.read();
+        let prefixes = all.iter().flat_map(|tracker| &tracker.prefixes).map(Vec::len).sum();
+        let keys = self.tracking.keys.lock();
+        let items = keys.values().map(SmallVec::len).sum();
+        TrackingStats { clients: all.len(), keys: keys.len(), items, prefixes }
+    }
+
+    /// Tracks a key that the connection is about to read.
+    pub fn track_key(&self, tracker: &Arc<Tracker>, key: &[u8]) {
+        tracker.is_cache_empty.store(false, Ordering::Relaxed);
+        let mut keys = self.tracking.keys.lock();
+        let evicted = match keys.len() >= KEYS_MAX && !keys.contains_key(key) {
+            true => keys.keys().next().cloned().and_then(|key| keys.remove_entry(&*key)),
+            false => None,
+        };
+        let trackers = keys.entry(key.into()).or_default();
+        trackers.retain(|other| !other.has_ended.load(Ordering::Relaxed));
+        if !trackers.iter().any(|other| Arc::ptr_eq(other, tracker)) {
+            trackers.push(tracker.clone());
+        }
+        drop(keys);
+        if let Some((key, trackers)) = evicted {
+            trackers.iter().for_each(|keeper| self.invalidate(keeper, Some(&key)));
+        }
+    }
+
+    /// Sets whether the keys that a connection's next script or transaction reads are tracked. Its
+    /// earlier ones have already run (`server/session/key_order.rs`).
+    pub fn track_script(&self, tracker: &Arc<Tracker>, is_tracked: bool) {
+        let mut scripting = self.tracking.scripting.lock();
+        if is_tracked {
+            tracker.is_cache_empty.store(false, Ordering::Relaxed);
+            scripting.insert(connection_id(&tracker.client), tracker.clone());
+        } else {
+            scripting.remove(&connection_id(&tracker.client));
+        }
+    }
+
+    /// A script is about to read `keys`, whose locks it holds.
+    pub(in crate::node) fn record_script_reads<'k>(
+        &self,
+        events: &KeyspaceEvents,
+        keys: impl Iterator<Item = &'k [u8]>,
+    ) {
+        match (events.forwarded, &events.session) {
+            (Some((peer, id)), _) if self.tracking.is_at(peer) => {
+                let (text, mut frames) = (&id.to_le_bytes()[..], BytesMut::new());
+                for channel in keys {
+                    Message::Publish { kind: READ_BY_SCRIPT, channel, text }.encode(&mut frames);
+                }
+                self.send(peer, &frames);
+            }
+            (None, Some(origin)) if self.tracker_count() > 0 => {
+                keys.for_each(|key| self.track_script_key(origin, key));
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn track_script_key(&self, origin: &Arc<ReplyQueue>, key: &[u8]) {
+        let tracker = self.tracking.scripting.lock().get(&connection_id(origin)).cloned();
+        if let Some(tracker) = tracker {
+            self.track_key(&tracker, key);
+        }
+    }
+
+    /// A script from `peer` is passed on to another coordinator, which cannot report its reads to
+    /// that peer: the clients there must drop their caches once they have the reply.
+    pub(in crate::node) fn lose_script_reads(&self, batch: &mut Batch, peer: MemberIndex) {
+        if self.tracking.is_at(peer) {
+            batch.to(peer).send(&Message::Publish { kind: ALL_FLUSHED, channel: &[], text: &[] });
+        }
+    }
+
+    /// Sends the invalidation for one of the batch's changes to peers and local clients.
+    pub(super) fn send_invalidation(&self, batch: &mut Batch, changed: &Invalidation) {
+        let (kind, channel, forwarded) = match changed {
+            Invalidation::Key(key, forwarded, _) => (KEY_CHANGED, &key[..], *forwarded),
+            Invalidation::All => (ALL_FLUSHED, &[][..], None),
+        };
+        for peer in self.tracking.peers() {
+            // The request id lets the forwarding peer identify the writer, for NOLOOP.
+            let number =
+                forwarded.filter(|(origin, _)| *origin == peer).map(|(_, id)| id.to_le_bytes());
+            let text = number.as_ref().map_or(&[][..], |number| &number[..]);
+            batch.to(peer).send(&Message::Publish { kind, channel, text });
+        }
+        match changed {
+            Invalidation::Key(key, _, origin) => self.invalidate_key(key, origin.as_ref()),
+            Invalidation::All => self.invalidate_all(),
+        }
+    }
+
+    /// Invalidates `key` for the local clients that track it.
+    pub(super) fn invalidate_key(&self, key: &[u8], origin: Option<&Arc<ReplyQueue>>) {
+        if self.tracker_count() == 0 {
+            return;
+        }
+        for tracker in self.tracking.take_trackers(key) {
+            let is_own = origin.is_some_and(|origin| Arc::ptr_eq(origin, &tracker.client));
+            if !(is_own && tracker.is_noloop) {
+                self.invalidate(&tracker, Some(key));
+            }
+        }
+    }
+
+    /// Invalidates all keys for all local clients.
+    pub(super) fn invalidate_all(&self) {
+        if self.tracker_count() == 0 {
+            return;
+        }
+        self.tracking.keys.lock().clear();
+        let all = self.tracking.all.read().clone();
+        // Several nodes may report the same FLUSHALL.
+        let needs_flush = |tracker: &&Arc<Tracker>| {
+            !tracker.is_cache_empty.swap(true, Ordering::Relaxed) || tracker.prefixes.is_some()
+        };
+        all.iter().filter(needs_flush).for_each(|tracker| self.invalidate(tracker, None));
+    }
+
+    /// Pushes an invalidation for one key, or for all. A RESP2 connection must be subscribed to the
+    /// invalidation channel.
+    fn invalidate(&self, tracker: &Tracker, key: Option<&[u8]>) {
+        if tracker.has_ended.load(Ordering::Relaxed) {
+            return;
+        }
+        let protocol = tracker.redirect.protocol();
+        let mut push = Reply::new(protocol);
+        match protocol {
+            Protocol::Resp3 => {
+                push.push(2);
+                push.bulk(b"invalidate");
+            }
+            Protocol::Resp2
+                if self.subscriptions.read().is_subscribed(
+                    ChannelKind::Channel,
+                    CHANNEL,
+                    &tracker.redirect,
+                ) =>
+            {
+                push.push(3);
+                push.bulk(b"message");
+                push.bulk(CHANNEL);
+            }
+            Protocol::Resp2 => return,
+        }
+        match key {
+            Some(key) => {
+                push.array(1);
+                push.bulk(name_of(key));
+            }
+            None if protocol == Protocol::Resp3 => push.null(),
+            None => push.null_array(),
+        }
+        tracker
+            .redirect
+            .push_and_wake(&push.bytes.freeze(), self.push_limit.load(Ordering::Relaxed));
+    }
+}

@@ -1,0 +1,117 @@
+//! Handles data that the WAL has lost or cannot store.
+//!
+//! - After a restart, a vnode that may have lost data is not quorum-eligible until enough peers
+//!   have restored it ([`crate::anti_entropy::recovery`]). If it has no other replica and the loss
+//!   is certain, it is not served at all unless the operator allows it, because it could return an
+//!   old value in place of a lost one.
+//! - A node that returns with all its data has still missed the writes made meanwhile. It becomes
+//!   eligible after an exchange with every reachable replica. Reads alone would allow it at once,
+//!   since they would query other replicas; but it would take over as coordinator while the
+//!   previous one still has writes in flight.
+//! - While the WAL is not writable (a full disk), replicated writes are dropped too. The node tells
+//!   its peers that it is not eligible, and recovers from them once the WAL works again.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use tracing::{error, info, warn};
+
+use crate::base::id::VnodeId;
+use crate::node::engine::data_loss::DataLoss;
+
+use super::RepairService;
+
+impl RepairService {
+    /// Logs damaged vnodes, and stops serving those that no other replica can restore.
+    pub(in crate::node) fn record_damage(&self, losses: &DataLoss) {
+        for &vnode in losses.damaged.range(..VnodeId(self.cluster.routes.vnodes())) {
+            let is_only_replica = self.cluster.routes.replicas(vnode).len() == 1;
+            if !is_only_replica {
+                warn!(vnode = vnode.0, "records are lost: restoring the vnode from its replicas");
+            } else if self.accept_damage {
+                warn!(
+                    vnode = vnode.0,
+                    "records are permanently lost; serving the vnode anyway because of \
+                     --accept-damage"
+                );
+            } else {
+                error!(
+                    vnode = vnode.0,
+                    "records are lost and no replica can restore them: the vnode is not served; \
+                     --accept-damage serves what is left"
+                );
+                self.engine.damaged.add(vnode);
+            }
+        }
+    }
+
+    /// Whether this node has peers but has met none since its data directory was created. The
+    /// directory may have been wiped, so the node must not be quorum-eligible, nor write with an
+    /// actor id that it may have used before.
+    pub(in crate::node) fn has_never_met_peer(&self) -> bool {
+        self.cluster.routes.members() > 1 && !self.engine.node_state.has_known_peers()
+    }
+
+    /// Records in the data directory that all lost data has been restored, once that data is
+    /// durable. Until then, a new process would have to fetch it from the peers again. Data that no
+    /// replica can restore, and that is therefore not served, stays recorded as lost.
+    pub(in crate::node) fn poll_recovery(self: &Arc<RepairService>) {
+        // Check the flag first: while the record is written, reading the node state would block on
+        // the disk.
+        let is_recorded = || {
+            self.engine.is_clearing_loss.load(Ordering::Acquire)
+                || self.engine.node_state.is_complete()
+        };
+        let Some(log) = self.engine.log.clone().filter(|_| !is_recorded()) else { return };
+        let is_over = |repair: &RepairService| {
+            let restored =
+                repair.cluster.unsettled.read(|pending| pending.recovery().is_complete());
+            restored && !repair.engine.is_ignoring_changes() && repair.engine.vnodes_damaged() == 0
+        };
+        if !is_over(self) || self.engine.is_clearing_loss.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        let repair = self.clone();
+        tokio::task::spawn_blocking(move || {
+            let durable = log.sync().map_err(std::io::Error::other);
+            // Keep handshakes from reporting a lost incarnation meanwhile.
+            let guard = repair.replication.link_up_lock.lock();
+            let persisted = durable
+                .and_then(|()| repair.engine.node_state.record_repaired(|| is_over(&repair)));
+            drop(guard);
+            if let Err(error) = persisted {
+                warn!(%error, "cannot persist that recovery is complete");
+            }
+            repair.engine.is_clearing_loss.store(false, Ordering::Release);
+        });
+    }
+
+    /// Checks whether the WAL is writable, and notifies the peers of a change.
+    pub(in crate::node) fn poll_log_health(&self) {
+        let Some(log) = &self.engine.log else { return };
+        match (log.write_error(), self.engine.is_ignoring_changes()) {
+            (Some(why), false) => {
+                error!(why, "WAL is not writable; rejecting writes, still serving reads");
+                self.engine.is_ignoring_changes.store(true, Ordering::Release);
+                self.update_pending_sync(|pending, out| pending.on_wal_writable(false, out));
+                self.cluster.update_local_state(&self.engine);
+                // A link on which a write was dropped must not acknowledge anything more. The next
+                // handshake announces that this node is not eligible.
+                for peer in self.cluster.peers() {
+                    self.replication.break_stream(peer);
+                }
+            }
+            (None, true) => {
+                info!("WAL is writable again");
+                // Start recovery first, or the node would briefly be eligible despite the writes
+                // that it missed.
+                self.begin_recovery(&DataLoss::tail());
+                self.engine.is_ignoring_changes.store(false, Ordering::Release);
+                self.update_pending_sync(|pending, out| pending.on_wal_writable(true, out));
+                self.cluster.update_local_state(&self.engine);
+                self.replication.broadcast_status(&self.engine);
+            }
+            _ => {}
+        }
+    }
+}

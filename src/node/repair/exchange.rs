@@ -1,0 +1,876 @@
+//! Anti-entropy driver: one task per peer starts the Merkle tree exchanges that are due, and
+//! answers the peer's.
+//!
+//! The state machine ([`crate::anti_entropy::exchange`]) decides what is sent, the schedule
+//! ([`crate::anti_entropy::schedule`]) which vnode is next, and the exchange locks
+//! ([`crate::anti_entropy::exchange_lock`]) whether it may start. Entries are sent as `Put` frames, a few
+//! at a time, no faster than the link and the budget allow.
+//!
+//! [`crate::anti_entropy::pending_sync`] decides what a completed exchange settles and restores.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread::available_parallelism;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::task::yield_now;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, warn};
+
+use crate::anti_entropy::cpu_budget::CpuBudget;
+use crate::anti_entropy::exchange::{
+    Effect, Exchange, ExchangeOutcome, ResponderInput, respond_to_root, responder_input,
+};
+use crate::anti_entropy::exchange_lock::{
+    ExchangeLock, ExchangeLockTimeouts, ExchangeLocks, ExchangeOrigin,
+};
+use crate::anti_entropy::key_list::{KEYS_MAX, KeyList, KeySpan};
+use crate::anti_entropy::merkle::{BUCKETS, MerkleTree};
+use crate::anti_entropy::message::{ExchangeBody, ExchangeScope, Message};
+use crate::anti_entropy::pending_sync::{CompletedExchange, PendingSync, SyncSeq};
+use crate::anti_entropy::range_sync::RangeSync;
+use crate::anti_entropy::schedule::{ExchangeSchedule, ExchangeTrigger, TokenBucket, is_initiator};
+use crate::base::hash::Digest;
+use crate::base::id::{MemberIndex, NodeId, VnodeId};
+use crate::base::time::{Hlc, MonotonicMs, UnixMs};
+use crate::peer::outbox::Outbox;
+use crate::peer::state::DownReason;
+use crate::ring::topology::MEMBERS_MAX;
+use crate::storage::store::vnode_read::VnodeRead;
+
+use super::RepairService;
+use super::commands::{DivergenceCheck, Repair};
+use super::transfer::{EntryCost, EntryTransfer, ExchangeWork};
+
+/// Exchanges restart if their peer is silent for this long. Longer than any wait that a budget
+/// causes.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long exchange locks are held, and the backoff for a vnode that a peer reported as busy.
+const LOCK_TIMEOUTS: ExchangeLockTimeouts =
+    ExchangeLockTimeouts { stall_ms: STALL_TIMEOUT.as_millis() as u64, backoff_ms: 500 };
+
+/// Maximum concurrent exchanges per peer, and as many dry runs. Most are waiting for a reply,
+/// whatever the link's latency.
+const EXCHANGES_AT_ONCE: usize = 16;
+
+/// The input queue of one peer's exchange task, and the times of its last activity.
+#[derive(Debug, Default)]
+pub(in crate::node) struct ExchangeMailbox {
+    messages: Mutex<VecDeque<(VnodeId, Message)>>,
+    dry_runs: Mutex<VecDeque<(VnodeId, Arc<DivergenceCheck>)>>,
+    link_lost: AtomicBool,
+    /// Whether the task has been spawned.
+    has_task: AtomicBool,
+    /// Monotonic time of the last message or entry.
+    last_received: AtomicU64,
+    /// When an exchange last completed; 0: never.
+    last_completed: AtomicU64,
+    wake: Notify,
+}
+
+impl ExchangeMailbox {
+    fn post(&self, vnode: VnodeId, message: Message) {
+        self.messages.lock().push_back((vnode, message));
+        self.wake.notify_one();
+    }
+
+    /// Queues a dry-run comparison of `vnode`. The link may close before it finishes.
+    pub(in crate::node) fn queue_dry_run(&self, vnode: VnodeId, dry_run: Arc<DivergenceCheck>) {
+        self.dry_runs.lock().push_back((vnode, dry_run));
+        self.wake.notify_one();
+    }
+
+    /// Signals that the link has closed, and drops the messages that came over it.
+    pub(super) fn link_lost(&self) {
+        self.messages.lock().clear();
+        self.link_lost.store(true, Ordering::Release);
+        self.wake.notify_one();
+    }
+
+    pub(in crate::node) fn wake(&self) {
+        self.wake.notify_one();
+    }
+}
+
+/// State shared by all exchanges of this node.
+#[derive(Debug)]
+pub(in crate::node) struct ExchangeState {
+    started_at: Instant,
+    pub(super) schedule: Mutex<ExchangeSchedule>,
+    pub(super) budget: Mutex<TokenBucket>,
+    cpu_budget: Mutex<CpuBudget>,
+    pub(super) repair: Mutex<Repair>,
+    locks: Mutex<ExchangeLocks>,
+    /// Indexed by member index.
+    mailboxes: Box<[ExchangeMailbox]>,
+}
+
+impl ExchangeState {
+    pub(in crate::node) fn new(me: NodeId, interval_ms: u64, rate: u64) -> ExchangeState {
+        ExchangeState {
+            started_at: Instant::now(),
+            schedule: Mutex::new(ExchangeSchedule::new(interval_ms, fastrand::u64(..))),
+            budget: Mutex::new(TokenBucket::new(rate)),
+            cpu_budget: Mutex::new(CpuBudget::new(available_parallelism().map_or(1, usize::from))),
+            repair: Mutex::default(),
+            locks: Mutex::new(ExchangeLocks::new(me, LOCK_TIMEOUTS)),
+            mailboxes: (0..MEMBERS_MAX).map(|_| ExchangeMailbox::default()).collect(),
+        }
+    }
+
+    pub(in crate::node) fn now(&self) -> MonotonicMs {
+        MonotonicMs(self.started_at.elapsed().as_millis() as u64)
+    }
+
+    /// The mailbox for `peer`.
+    pub(in crate::node) fn mailbox(&self, peer: MemberIndex) -> &ExchangeMailbox {
+        &self.mailboxes[usize::from(peer)]
+    }
+
+    /// Wakes all exchange tasks to check for due work.
+    pub(super) fn wake(&self) {
+        self.mailboxes.iter().for_each(ExchangeMailbox::wake);
+    }
+}
+
+/// Why an exchange was started.
+#[derive(Debug)]
+enum ExchangePurpose {
+    Need(ExchangeTrigger),
+    DryRun(Arc<DivergenceCheck>),
+}
+
+/// A running exchange that this node started.
+pub(super) struct ActiveExchange {
+    pub(in crate::node) vnode: VnodeId,
+    pub(super) exchange: Exchange,
+    /// The large entry that is being compared by ranges.
+    pub(super) range_sync: Option<RangeSync>,
+    reason: ExchangePurpose,
+    /// The tree over full states, if the scope compares those; otherwise the vnode's own tree is
+    /// used.
+    states: Option<MerkleTree>,
+    /// Whether the peer was quorum-eligible at the start.
+    was_peer_eligible: bool,
+    /// The pending-sync mark at the start.
+    start_mark: SyncSeq,
+    /// The vnode's GC watermark at the start.
+    start_watermark: Hlc,
+}
+
+/// The state of a peer's exchange task on one link.
+pub(super) struct ExchangeSession {
+    pub(in crate::node) peer: MemberIndex,
+    pub(super) link: Arc<Outbox>,
+    running: Vec<ActiveExchange>,
+    /// Work that is done as fast as the peer and the budget allow.
+    pub(super) work_queue: VecDeque<ExchangeWork>,
+    pub(super) entry_cost: EntryCost,
+    /// Large entries queued for comparison by ranges.
+    range_sync_queue: VecDeque<(VnodeId, Option<u32>, u64)>,
+    number: u32,
+    pub(super) last_sent: MonotonicMs,
+}
+
+impl ExchangeSession {
+    fn new(peer: MemberIndex, link: Arc<Outbox>) -> ExchangeSession {
+        ExchangeSession {
+            peer,
+            link,
+            running: Vec::new(),
+            work_queue: VecDeque::new(),
+            entry_cost: EntryCost::default(),
+            range_sync_queue: VecDeque::new(),
+            number: fastrand::u32(..),
+            last_sent: MonotonicMs(0),
+        }
+    }
+
+    /// The local exchange with this number.
+    pub(super) fn active(&mut self, number: Option<u32>) -> Option<&mut ActiveExchange> {
+        self.running.iter_mut().find(|active| Some(active.exchange.number()) == number)
+    }
+
+    /// Whether another exchange may start. Dry runs have their own limit, because a client waits
+    /// for them.
+    fn has_capacity(&self, is_dry_run: bool) -> bool {
+        let alike = self.running.iter().filter(|active| active.is_dry_run() == is_dry_run);
+        alike.count() < EXCHANGES_AT_ONCE
+    }
+
+    /// Removes the local exchange with this number, if there is one.
+    pub(in crate::node) fn abandon(&mut self, number: Option<u32>) -> Option<ActiveExchange> {
+        let is_it = |active: &ActiveExchange| Some(active.exchange.number()) == number;
+        let at = self.running.iter().position(is_it)?;
+        Some(self.running.swap_remove(at))
+    }
+
+    /// Cancels the local exchange of `vnode`, if any, in favor of another.
+    fn cancel_for_vnode(&mut self, vnode: VnodeId) {
+        let is_it = |active: &ActiveExchange| active.vnode == vnode && !active.is_dry_run();
+        if let Some(at) = self.running.iter().position(is_it) {
+            let number = self.running.swap_remove(at).exchange.number();
+            self.work_queue.retain(|work| work.own_number() != Some(number));
+        }
+    }
+}
+
+/// Whether the effects answer a root hash with "no difference".
+fn is_same(effects: &[Effect]) -> bool {
+    matches!(effects, [.., Effect::Send(Message { body: ExchangeBody::Same, .. })])
+}
+
+impl ActiveExchange {
+    fn is_dry_run(&self) -> bool {
+        matches!(self.reason, ExchangePurpose::DryRun(_))
+    }
+}
+
+impl RepairService {
+    /// Schedules periodic exchanges of the vnodes shared with a newly linked `peer`.
+    pub(in crate::node) fn start_exchanges_with(&self, peer: MemberIndex) {
+        let (me, other) = (self.cluster.id(), self.cluster.routes.node(peer));
+        let shared: Vec<VnodeId> = self.cluster.shared_vnodes(peer).collect();
+        self.exchanges.locks.lock().retain(other, &shared);
+        let ours = shared.into_iter().filter(|&vnode| is_initiator(me, other, vnode)).collect();
+        self.exchanges.schedule.lock().on_link_up(other, ours, self.exchanges.now());
+        self.exchanges.mailbox(peer).wake();
+    }
+
+    /// Cancels the exchanges with `peer`, whose link has closed.
+    pub(in crate::node) fn stop_exchanges_with(&self, peer: MemberIndex) {
+        let abandoned = self.exchanges.schedule.lock().on_link_lost(self.cluster.routes.node(peer));
+        self.exchanges.repair.lock().abandoned += abandoned as u64;
+        self.exchanges.mailbox(peer).link_lost();
+    }
+
+    fn record_exchange(&self, peer: MemberIndex) {
+        self.exchanges.mailbox(peer).last_completed.store(crate::node::now().0, Ordering::Relaxed);
+    }
+
+    /// When an exchange with `peer` last completed, whichever side started it.
+    pub fn last_exchange(&self, peer: NodeId) -> Option<UnixMs> {
+        let mailbox = self.exchanges.mailbox(self.cluster.routes.index(peer)?);
+        let last_completed = mailbox.last_completed.load(Ordering::Relaxed);
+        (last_completed > 0).then_some(UnixMs(last_completed))
+    }
+
+    /// Spawns an exchange task for each peer without one. A member that reuses a member index
+    /// inherits its task.
+    pub(in crate::node) fn spawn_exchanges(self: &Arc<RepairService>) {
+        for peer in self.cluster.peers() {
+            if self.exchanges.mailbox(peer).has_task.swap(true, Ordering::AcqRel) {
+                continue;
+            }
+            let repair = self.clone();
+            tokio::spawn(async move { repair.exchange_loop(peer).await });
+        }
+    }
+
+    /// Records an entry that `peer` sent as part of an exchange.
+    pub(in crate::node) fn on_entry_received(&self, peer: MemberIndex, bytes: usize) {
+        self.metrics.exchange_entries_received.bump();
+        self.metrics.exchange_bytes_received.add(bytes as u64);
+        self.record_activity(peer);
+    }
+
+    /// Queues an exchange message from `peer`.
+    pub(in crate::node) fn on_tree_message(&self, peer: MemberIndex, vnode: VnodeId, body: &[u8]) {
+        self.metrics.exchange_bytes_received.add(body.len() as u64);
+        self.record_activity(peer);
+        match Message::decode(body) {
+            Ok(message) => self.exchanges.mailbox(peer).post(vnode, message),
+            Err(reason) => warn!(%reason, "a peer sent an unreadable exchange message"),
+        }
+    }
+
+    fn is_shared(&self, vnode: VnodeId, peer: MemberIndex) -> bool {
+        let routes = &self.cluster.routes;
+        // The peer may know a keyspace ring that this node has not applied yet.
+        vnode.0 < routes.vnodes()
+            && routes.receives_writes(vnode, routes.me())
+            && routes.receives_writes(vnode, peer)
+    }
+
+    /// Replies "busy" to an exchange of a vnode that, by this node's topology, is not shared with
+    /// the peer. One of the two has not applied a change yet, and the peer must not wait for that.
+    fn reject_unshared(&self, session: &ExchangeSession, vnode: VnodeId, message: &Message) {
+        debug!(
+            vnode = vnode.0,
+            peer = session.peer,
+            "peer started an exchange of a vnode that is not shared with it"
+        );
+        // A dry run has its own deadline.
+        if let ResponderInput::Tree(ExchangeScope::Live | ExchangeScope::Full) =
+            responder_input(message)
+        {
+            let busy = Message { exchange: message.exchange, body: ExchangeBody::Busy };
+            self.send_exchange_message(session, vnode, &busy);
+        }
+    }
+
+    /// Cancels the local exchanges of vnodes that are no longer shared with the peer.
+    fn cancel_unshared(self: &Arc<RepairService>, session: &mut ExchangeSession) {
+        let gone = |active: &ActiveExchange| !self.is_shared(active.vnode, session.peer);
+        while let Some(at) = session.running.iter().position(gone) {
+            let active = session.running.swap_remove(at);
+            let number = Some(active.exchange.number());
+            session.work_queue.retain(|work| work.own_number() != number);
+            self.abandon_exchanges(session.peer, &mut vec![active]);
+        }
+    }
+
+    fn record_activity(&self, peer: MemberIndex) {
+        let now = self.exchanges.now().0;
+        self.exchanges.mailbox(peer).last_received.store(now, Ordering::Relaxed);
+    }
+
+    async fn exchange_loop(self: &Arc<RepairService>, peer: MemberIndex) {
+        let mailbox = self.exchanges.mailbox(peer);
+        let mut session: Option<ExchangeSession> = None;
+        loop {
+            let link = self.replication.outbox(peer);
+            let link_changed = match (&session, &link) {
+                (Some(session), Some(link)) => !Arc::ptr_eq(&session.link, link),
+                (session, link) => session.is_some() != link.is_some(),
+            };
+            if mailbox.link_lost.swap(false, Ordering::AcqRel) || link_changed {
+                self.end_session(peer, session.take());
+                session = link.map(|link| ExchangeSession::new(peer, link));
+            }
+            let Some(session) = &mut session else {
+                self.fail_dry_runs(peer);
+                mailbox.wake.notified().await;
+                continue;
+            };
+            if self.step(session).await {
+                // Client tasks may be waiting for this thread.
+                yield_now().await;
+            } else {
+                let max_wait = self.idle_timeout(session);
+                let _ = timeout(max_wait, mailbox.wake.notified()).await;
+            }
+        }
+    }
+
+    /// Does one piece of due work on a link. Returns whether there was any.
+    async fn step(self: &Arc<RepairService>, session: &mut ExchangeSession) -> bool {
+        let mailbox = self.exchanges.mailbox(session.peer);
+        let next_message = mailbox.messages.lock().pop_front();
+        if let Some((vnode, message)) = next_message {
+            let link = self.replication.outbox(session.peer);
+            if !link.is_some_and(|link| Arc::ptr_eq(&link, &session.link)) {
+                // The message belongs to a newer link than this session's, or will be dropped with
+                // its own link.
+                mailbox.messages.lock().push_front((vnode, message));
+                return true;
+            }
+            match self.is_shared(vnode, session.peer) {
+                true => self.handle_exchange_message(session, vnode, &message).await,
+                false => self.reject_unshared(session, vnode, &message),
+            }
+            return true;
+        }
+        self.cancel_unshared(session);
+        let last_activity =
+            MonotonicMs(mailbox.last_received.load(Ordering::Relaxed)).max(session.last_sent);
+        let silent = Duration::from_millis(self.exchanges.now().since(last_activity));
+        if silent >= STALL_TIMEOUT && !session.running.is_empty() {
+            let peer = self.cluster.routes.node(session.peer);
+            debug!(%peer, "exchanges are stalled; restarting them");
+            self.abandon_exchanges(session.peer, &mut session.running);
+            session.work_queue.clear();
+            session.range_sync_queue.clear();
+        }
+        if let Some((vnode, own_number, hash)) = session.range_sync_queue.pop_front() {
+            self.start_range_sync(session, vnode, own_number, hash).await;
+            return true;
+        }
+        if let Some((vnode, reason)) = self.next_exchange(session) {
+            self.begin_exchange(session, vnode, reason).await;
+            return true;
+        }
+        if !session.work_queue.is_empty() && self.exchange_wait(session).is_none() {
+            self.run_next_work(session).await;
+            return true;
+        }
+        false
+    }
+
+    /// How long the task can sleep unless a message arrives.
+    fn idle_timeout(&self, session: &ExchangeSession) -> Duration {
+        let now = self.exchanges.now();
+        let mut max_wait = Duration::from_secs(3600);
+        let due = self.exchanges.schedule.lock().due_at(self.cluster.routes.node(session.peer));
+        let open = session.has_capacity(false)
+            && session.work_queue.is_empty()
+            && self.replication.can_exchange(session.peer);
+        if let Some(due) = due.filter(|_| open) {
+            // At least 1 ms: the vnode that is due may be locked.
+            max_wait = max_wait.min(Duration::from_millis(due.since(now).max(1)));
+        }
+        let backoff_end = self
+            .exchanges
+            .locks
+            .lock()
+            .next_backoff_end(self.cluster.routes.node(session.peer), now);
+        if let Some(backoff_end) = backoff_end {
+            max_wait = max_wait.min(Duration::from_millis(backoff_end.since(now)));
+        }
+        if !session.running.is_empty() {
+            max_wait = max_wait.min(STALL_TIMEOUT);
+        }
+        if !session.work_queue.is_empty() {
+            max_wait = max_wait.min(self.exchange_wait(session).unwrap_or_default());
+        }
+        max_wait
+    }
+
+    fn next_exchange(&self, session: &ExchangeSession) -> Option<(VnodeId, ExchangePurpose)> {
+        let peer = session.peer;
+        let mailbox = self.exchanges.mailbox(peer);
+        if session.has_capacity(true)
+            && let Some((vnode, dry_run)) = mailbox.dry_runs.lock().pop_front()
+        {
+            return Some((vnode, ExchangePurpose::DryRun(dry_run)));
+        }
+        // An exchange started while work is queued would only wait, and block other exchanges of
+        // its vnode.
+        if !session.has_capacity(false)
+            || !session.work_queue.is_empty()
+            || !self.replication.can_exchange(peer)
+        {
+            return None;
+        }
+        let node = self.cluster.routes.node(peer);
+        let (now, is_eligible) =
+            (self.exchanges.now(), self.cluster.routes.reachability(peer).is_quorum_eligible());
+        let locks = self.exchanges.locks.lock();
+        let busy = |vnode| !locks.is_free(vnode, node, now);
+        let urgent = self.cluster.unsettled.read(|pending| pending.urgent(node, is_eligible, busy));
+        let next = self.exchanges.schedule.lock().next(node, now, urgent, busy);
+        next.map(|(vnode, need)| (vnode, ExchangePurpose::Need(need)))
+    }
+
+    async fn begin_exchange(
+        self: &Arc<RepairService>,
+        session: &mut ExchangeSession,
+        vnode: VnodeId,
+        reason: ExchangePurpose,
+    ) {
+        let is_empty = self.engine.store.counts(vnode).key_count == 0;
+        let (start_mark, scope) = self.cluster.unsettled.read(|pending| match reason {
+            ExchangePurpose::DryRun(_) => (pending.seq(), ExchangeScope::DryRun),
+            ExchangePurpose::Need(need) => (pending.seq(), pending.scope(vnode, need, is_empty)),
+        });
+        let start_watermark = self.engine.store.gc_watermark(vnode);
+        session.number = session.number.wrapping_add(1);
+        let (number, mut effects) = (session.number, Vec::new());
+        if scope != ExchangeScope::DryRun {
+            let (node, now) = (self.cluster.routes.node(session.peer), self.exchanges.now());
+            if !self.exchanges.locks.lock().try_acquire(vnode, node, number, now) {
+                return;
+            }
+            session.cancel_for_vnode(vnode);
+        }
+        self.send_flush_markers(session, vnode).await;
+        let was_peer_eligible = self.cluster.routes.reachability(session.peer).is_quorum_eligible();
+        let states = if scope.compares_states() {
+            Some(self.tree_of_states(session.peer, vnode).await)
+        } else {
+            None
+        };
+        let exchange = match &states {
+            Some(tree) => Exchange::start(number, scope, tree, &mut effects),
+            None => self
+                .engine
+                .store
+                .tree(vnode, |tree| Exchange::start(number, scope, tree, &mut effects)),
+        };
+        let range_sync = None;
+        session.running.push(ActiveExchange {
+            vnode,
+            exchange,
+            range_sync,
+            reason,
+            states,
+            was_peer_eligible,
+            start_mark,
+            start_watermark,
+        });
+        self.apply_exchange_effects(session, vnode, Some(number), effects);
+    }
+
+    /// Sends the flush markers before any comparison; otherwise every flushed key would differ.
+    async fn send_flush_markers(&self, session: &mut ExchangeSession, vnode: VnodeId) {
+        let markers = self.engine.store.flush_marker_hashes(vnode);
+        if !markers.is_empty() && !self.send_entries(session, vnode, &markers).await {
+            session.link.close(DownReason::Aborted);
+        }
+    }
+
+    async fn handle_exchange_message(
+        self: &Arc<RepairService>,
+        session: &mut ExchangeSession,
+        vnode: VnodeId,
+        message: &Message,
+    ) {
+        if let ExchangeBody::RangeSync(hash, part) = &message.body {
+            self.renew_exchange_lock(session.peer, vnode);
+            return self.on_range_sync_message(session, vnode, message.exchange, *hash, part).await;
+        }
+        if let ExchangeBody::Collected(watermark, hashes) = &message.body {
+            self.renew_exchange_lock(session.peer, vnode);
+            self.purge_dead_keys(vnode, *watermark, hashes).await;
+        }
+        let mut effects = Vec::new();
+        match responder_input(message) {
+            ResponderInput::Tree(scope) => {
+                self.send_flush_markers(session, vnode).await;
+                let watermark = self.engine.store.gc_watermark(vnode);
+                if !scope.compares_states() {
+                    let answer =
+                        |tree: &MerkleTree| respond_to_root(message, tree, watermark, &mut effects);
+                    self.engine.store.tree(vnode, answer);
+                } else if self.engine.store.counts(vnode).key_count == 0 {
+                    let watermark = watermark.min(self.engine.store.gc_watermark(vnode));
+                    respond_to_root(message, &MerkleTree::new(), watermark, &mut effects);
+                    if !is_same(&effects) {
+                        effects.clear();
+                    }
+                }
+                // Without a difference, no exchange lock is needed.
+                if !is_same(&effects) {
+                    if !self.yield_to_peer(session, vnode, scope, message.exchange) {
+                        let body = ExchangeBody::Busy;
+                        let busy = Message { exchange: message.exchange, body };
+                        return self.send_exchange_message(session, vnode, &busy);
+                    }
+                    if scope.compares_states() {
+                        let tree = self.tree_of_states(session.peer, vnode).await;
+                        let watermark = watermark.min(self.engine.store.gc_watermark(vnode));
+                        respond_to_root(message, &tree, watermark, &mut effects);
+                    }
+                }
+                if is_same(&effects) && scope != ExchangeScope::DryRun {
+                    self.record_exchange(session.peer);
+                    let node = self.cluster.routes.node(session.peer);
+                    if self.exchanges.locks.lock().on_same(vnode, node) {
+                        self.exchanges.wake();
+                    }
+                }
+            }
+            ResponderInput::Keys(ExchangeScope::DryRun, _) => {
+                return self.compare_keys(session, vnode, message);
+            }
+            ResponderInput::Keys(..) => {
+                self.renew_exchange_lock(session.peer, vnode);
+                let message = message.clone();
+                return session.work_queue.push_back(ExchangeWork::Compare { vnode, message });
+            }
+            ResponderInput::Finished => {
+                return self.on_peer_exchange_done(session.peer, vnode, message.exchange);
+            }
+            ResponderInput::Nothing => return self.on_exchange_reply(session, vnode, message),
+        }
+        self.apply_exchange_effects(session, vnode, None, effects);
+    }
+
+    /// Handles an exchange of `vnode` that the peer starts. Returns whether it may proceed.
+    fn yield_to_peer(
+        &self,
+        session: &mut ExchangeSession,
+        vnode: VnodeId,
+        scope: ExchangeScope,
+        number: u32,
+    ) -> bool {
+        if scope == ExchangeScope::DryRun {
+            return true;
+        }
+        if self.replication.has_large_records_pending() {
+            // The peer would resend the large record that is still in transit, delaying all replies
+            // behind it.
+            return false;
+        }
+        let settles = self.cluster.unsettled.read(|pending| pending.responder_seq(vnode, scope));
+        let (node, now) = (self.cluster.routes.node(session.peer), self.exchanges.now());
+        let is_accepted =
+            self.exchanges.locks.lock().try_acquire_for_peer(vnode, node, number, settles, now);
+        if is_accepted {
+            session.cancel_for_vnode(vnode);
+        }
+        is_accepted
+    }
+
+    /// Handles the end of a peer's exchange: it has sent all differences found since its root hash
+    /// was answered. It compared after that answer, so it covers the syncs that were pending then.
+    fn on_peer_exchange_done(&self, peer: MemberIndex, vnode: VnodeId, number: u32) {
+        self.record_exchange(peer);
+        if let Some(lock) = self.release_exchange_lock(peer, vnode, ExchangeOrigin::Remote(number))
+            && let Some(start_mark) = lock.settles_up_to
+        {
+            let peer = self.cluster.routes.node(peer);
+            let compared = CompletedExchange {
+                vnode,
+                peer,
+                started_at: start_mark,
+                is_full: false,
+                peer_was_eligible: false,
+            };
+            self.report_compared(&compared);
+        }
+    }
+
+    fn report_compared(&self, compared: &CompletedExchange) {
+        let VnodeId(vnode) = compared.vnode;
+        self.update_pending_sync_for(vnode..vnode + 1, |pending, out| {
+            pending.on_exchange_done(compared, out)
+        });
+    }
+
+    /// Handles the peer's reply in an exchange that this node started.
+    fn on_exchange_reply(
+        self: &Arc<RepairService>,
+        session: &mut ExchangeSession,
+        vnode: VnodeId,
+        message: &Message,
+    ) {
+        let (number, peer) = (Some(message.exchange), session.peer);
+        let mut effects = Vec::new();
+        let Some(active) = session.active(number).filter(|active| active.vnode == vnode) else {
+            return;
+        };
+        if !active.is_dry_run() {
+            self.renew_exchange_lock(peer, vnode);
+        }
+        let ActiveExchange { exchange, states, .. } = active;
+        match states {
+            Some(tree) => exchange.on_message(message, tree, &mut effects),
+            None => self
+                .engine
+                .store
+                .tree(vnode, |tree| exchange.on_message(message, tree, &mut effects)),
+        }
+        self.apply_exchange_effects(session, vnode, number, effects);
+    }
+
+    /// Applies the effects of an exchange state machine. `own_number` is the exchange's number if
+    /// this node started it. Effects that follow entries wait until those are sent.
+    pub(super) fn apply_exchange_effects(
+        self: &Arc<RepairService>,
+        session: &mut ExchangeSession,
+        vnode: VnodeId,
+        own_number: Option<u32>,
+        effects: Vec<Effect>,
+    ) {
+        let mut effects = VecDeque::from(effects);
+        while let Some(effect) = effects.pop_front() {
+            match effect {
+                Effect::Send(message) => self.send_exchange_message(session, vnode, &message),
+                Effect::ListKeys { scope: ExchangeScope::DryRun, span } => {
+                    let list = self.list_keys(vnode, ExchangeScope::DryRun, span);
+                    let mut more = Vec::new();
+                    if let Some(active) = session.active(own_number) {
+                        active.exchange.on_keys(list, &mut more);
+                    }
+                    effects.extend(more);
+                }
+                Effect::ListKeys { scope, span } => {
+                    session.work_queue.push_back(ExchangeWork::List {
+                        vnode,
+                        own_number,
+                        scope,
+                        span,
+                    });
+                }
+                Effect::SendEntries(hashes) => {
+                    let then = effects.drain(..).collect();
+                    let shipment = EntryTransfer { vnode, own_number, hashes, sent: 0, then };
+                    session.work_queue.push_back(ExchangeWork::Transfer(shipment));
+                }
+                Effect::SyncRanges(hash) => {
+                    session.range_sync_queue.push_back((vnode, own_number, hash))
+                }
+                Effect::Done(outcome) => {
+                    if let Some(active) = session.abandon(own_number) {
+                        self.release_lock_of(session.peer, &active);
+                        self.finish_exchange(session.peer, active, &outcome);
+                    }
+                }
+                Effect::Aborted => {
+                    let (node, now) =
+                        (self.cluster.routes.node(session.peer), self.exchanges.now());
+                    let random = fastrand::u64(..);
+                    self.exchanges.locks.lock().on_busy(vnode, node, random, now);
+                    if let Some(active) = session.abandon(own_number) {
+                        self.release_lock_of(session.peer, &active);
+                    }
+                }
+            }
+        }
+        session.last_sent = self.exchanges.now();
+    }
+
+    /// Releases the lock of a finished exchange, and wakes the tasks that it blocked.
+    fn release_exchange_lock(
+        &self,
+        peer: MemberIndex,
+        vnode: VnodeId,
+        own_number: ExchangeOrigin,
+    ) -> Option<ExchangeLock> {
+        let over =
+            self.exchanges.locks.lock().release(vnode, self.cluster.routes.node(peer), own_number);
+        if over.is_some() {
+            self.exchanges.wake();
+        }
+        over
+    }
+
+    pub(super) fn release_lock_of(&self, peer: MemberIndex, active: &ActiveExchange) {
+        if !active.is_dry_run() {
+            self.release_exchange_lock(
+                peer,
+                active.vnode,
+                ExchangeOrigin::Local(active.exchange.number()),
+            );
+        }
+    }
+
+    /// Renews the lock on `vnode` after progress in the exchange with `peer`.
+    pub(super) fn renew_exchange_lock(&self, peer: MemberIndex, vnode: VnodeId) {
+        let now = self.exchanges.now();
+        self.exchanges.locks.lock().on_progress(vnode, self.cluster.routes.node(peer), now);
+    }
+
+    pub(super) fn list_keys(&self, vnode: VnodeId, scope: ExchangeScope, span: KeySpan) -> KeyList {
+        let watermark = self.engine.store.gc_watermark(vnode);
+        let read = |keys: &VnodeRead<'_>| keys.list(scope, span, KEYS_MAX);
+        let list = self.charge_cpu(1, || self.engine.store.read(vnode, crate::node::now(), read));
+        // Read it again: the watermark is reset before a reassigned vnode is dropped, or all its
+        // keys would look deleted.
+        list.with_watermark(watermark.min(self.engine.store.gc_watermark(vnode)))
+    }
+
+    /// Builds the Merkle tree over a vnode's full states, including causal contexts. It is built
+    /// incrementally: a key that changes meanwhile looks different, and is found equal in the next
+    /// step.
+    async fn tree_of_states(&self, peer: MemberIndex, vnode: VnodeId) -> MerkleTree {
+        let mut sums = Box::new([Digest::NONE; BUCKETS]);
+        for group in self.engine.store.bucket_groups(vnode) {
+            let add = |keys: &VnodeRead<'_>| keys.add_sums(ExchangeScope::Full, group, &mut sums);
+            self.charge_cpu(1, || self.engine.store.read(vnode, crate::node::now(), add));
+            match self.cpu_pause(peer) {
+                Some(pause) => sleep(pause).await,
+                None => yield_now().await,
+            }
+        }
+        MerkleTree::from_buckets(sums)
+    }
+
+    /// Runs `work` and charges the CPU budget `times` its duration, to cover the work that follows
+    /// from it.
+    pub(super) fn charge_cpu<T>(&self, times: u32, work: impl FnOnce() -> T) -> T {
+        let began = Instant::now();
+        let done = work();
+        let (now, took) = (self.exchanges.started_at.elapsed(), began.elapsed() * times);
+        self.exchanges.cpu_budget.lock().on_work(now.as_micros() as u64, took.as_micros() as u64);
+        done
+    }
+
+    /// How long to pause in favor of clients. `None` if no pause is due, or if quorum eligibility
+    /// waits for these exchanges.
+    pub(super) fn cpu_pause(&self, peer: MemberIndex) -> Option<Duration> {
+        let metrics = &self.metrics;
+        let served = [&metrics.total_commands_processed, &metrics.deltas_received];
+        let served = served.iter().map(|counter| counter.value()).sum();
+        let now = self.exchanges.started_at.elapsed().as_micros() as u64;
+        let pause = self.exchanges.cpu_budget.lock().pause_us(now, served);
+        (pause > 0 && !self.is_eligibility_pending(peer)).then(|| Duration::from_micros(pause))
+    }
+
+    /// Whether this node or the peer becomes quorum-eligible only when their exchanges finish.
+    fn is_eligibility_pending(&self, peer: MemberIndex) -> bool {
+        !self.cluster.routes.reachability(peer).is_quorum_eligible()
+            || !self.cluster.unsettled.read(PendingSync::is_quorum_eligible)
+    }
+
+    /// Cancels everything that was running on a closed link.
+    fn end_session(self: &Arc<RepairService>, peer: MemberIndex, session: Option<ExchangeSession>) {
+        if let Some(mut session) = session {
+            self.abandon_exchanges(peer, &mut session.running);
+        }
+        if self.exchanges.locks.lock().on_link_lost(self.cluster.routes.node(peer)) {
+            self.exchanges.wake();
+        }
+    }
+
+    fn abandon_exchanges(
+        self: &Arc<RepairService>,
+        peer: MemberIndex,
+        running: &mut Vec<ActiveExchange>,
+    ) {
+        for active in running.drain(..) {
+            self.release_lock_of(peer, &active);
+            if let ExchangePurpose::DryRun(dry_run) = active.reason {
+                self.on_dry_run_done(&dry_run, peer, active.vnode, None);
+            }
+        }
+    }
+
+    fn fail_dry_runs(self: &Arc<RepairService>, peer: MemberIndex) {
+        let dry_runs = std::mem::take(&mut *self.exchanges.mailbox(peer).dry_runs.lock());
+        for (vnode, dry_run) in dry_runs {
+            self.on_dry_run_done(&dry_run, peer, vnode, None);
+        }
+    }
+
+    fn finish_exchange(
+        self: &Arc<RepairService>,
+        peer: MemberIndex,
+        active: ActiveExchange,
+        outcome: &ExchangeOutcome,
+    ) {
+        let vnode = active.vnode;
+        if let ExchangePurpose::DryRun(dry_run) = &active.reason {
+            return self.on_dry_run_done(dry_run, peer, vnode, Some(outcome));
+        }
+        if let ExchangePurpose::Need(ExchangeTrigger::Manual) = active.reason
+            && self.exchanges.schedule.lock().on_done(self.cluster.routes.node(peer), vnode)
+        {
+            self.exchanges.repair.lock().done += 1;
+            // The vnode's second pass may have been waiting for this.
+            self.exchanges.wake();
+        }
+        let compared = CompletedExchange {
+            vnode,
+            peer: self.cluster.routes.node(peer),
+            started_at: active.start_mark,
+            is_full: active.exchange.scope().compares_states()
+                && self.restore_watermark(
+                    vnode,
+                    active.start_mark,
+                    active.start_watermark,
+                    outcome,
+                ),
+            peer_was_eligible: active.was_peer_eligible
+                && self.cluster.routes.reachability(peer).is_quorum_eligible(),
+        };
+        self.report_compared(&compared);
+        if self.engine.is_ignoring_changes() {
+            // The received entries were dropped.
+            return;
+        }
+        self.metrics.exchanges.bump();
+        self.record_exchange(peer);
+        if outcome.buckets > 0 {
+            self.metrics.exchanges_differing.bump();
+            self.metrics.exchange_keys_differing.add(u64::from(outcome.divergence.keys));
+            let peer = self.cluster.routes.node(peer);
+            debug!(vnode = vnode.0, %peer, keys = outcome.divergence.keys, "exchanged");
+        }
+    }
+}

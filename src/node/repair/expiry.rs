@@ -1,0 +1,254 @@
+//! Active expiry: collects expired keys and hash fields.
+//!
+//! An expired key is invisible at once on every replica. Each replica frees it independently at the
+//! next GC watermark ([`crate::storage::store::gc_watermark`]). If no watermark comes, or only part of the
+//! value has expired, the vnode's coordinator writes an ordinary delete, so that replicas never
+//! remove anything by their own clocks. The same applies to a hash field, whose removal deletes the
+//! hash if it was the last.
+//!
+//! Each vnode has an expiry index, so the cost is proportional to the number of expired keys. In a
+//! cluster the sweep pauses for as long as it works, and while replicas lag; otherwise a second's
+//! worth of deletes would queue ahead of client writes in the streams.
+//!
+//! The coordinator announces each expiry, starting from the vnode's [expiry
+//! watermark](crate::node::common::expired_events). A node that was not announcing has left keys to the GC
+//! watermark unseen, so it revisits them when it starts to announce.
+
+use std::collections::HashSet;
+use std::time::{Duration, Instant};
+
+use tokio::time::sleep;
+
+use crate::base::id::VnodeId;
+use crate::base::limits::VNODES_MAX;
+use crate::base::time::UnixMs;
+use crate::node::common::ColdKeys;
+use crate::node::common::batch::Batch;
+use crate::node::common::keyspace_events::KeyspaceEvents;
+use crate::node::request::Executor;
+use crate::storage::store::expire::ExpireOutcome;
+use crate::storage::store::vnode_write::VnodeWrite;
+use crate::value::entry::Entry;
+use crate::value::mutation::Mutation;
+use crate::value::view::KeyReader;
+
+/// Interval between sweeps of all vnodes.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Keys collected per lock acquisition.
+const KEYS_MAX: usize = 64;
+
+/// Approximate limit on the bytes of field-removal records per lock acquisition.
+const RECORDS_SIZE_MAX: usize = 64 << 10;
+
+/// Collection rounds in one vnode before the sweep moves on.
+const ROUNDS_MAX: usize = 64;
+
+/// Delay before a key is revisited that was left to the coordinator or could not be read from disk.
+const RETRY_MS: u64 = 1_000;
+
+/// Minimum pause of a sweep. It then works as long as it has paused, up to [`WORK_MAX`].
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+const WORK_MAX: Duration = Duration::from_millis(10);
+
+/// The pause continues while a replica has this many unacknowledged bytes, but is bounded: they may
+/// all be client writes.
+const UNACKED_MAX: usize = 512 << 10;
+const PAUSE_MAX: Duration = Duration::from_millis(40);
+
+/// Whether `key` is gone only because all of its hash fields have expired.
+fn has_expired_by_fields(locked: &VnodeWrite<'_>, key: &[u8]) -> bool {
+    let has_expiry = |entry: Entry| entry.meta().iter().any(|meta| meta.expire_at.is_some());
+    locked.view(key).is_none() && !locked.history(key).is_none_or(has_expiry)
+}
+
+fn notify_collected(
+    events: &mut KeyspaceEvents,
+    collected: ExpireOutcome,
+    fields_only: bool,
+    key: &[u8],
+) {
+    match collected {
+        ExpireOutcome::Nothing => {}
+        ExpireOutcome::Key if !fields_only => events.on_expired(key),
+        ExpireOutcome::Key | ExpireOutcome::Fields => {
+            events.on_fields_expired(key, collected == ExpireOutcome::Key);
+        }
+    }
+}
+
+impl Executor {
+    pub(in crate::node) async fn expire_loop(&self) {
+        let mut batch = self.batch();
+        let mut sweeps = tokio::time::interval(SWEEP_INTERVAL);
+        // Per vnode: whether the last sweep announced its expiries.
+        let mut announced = vec![false; usize::from(VNODES_MAX)];
+        loop {
+            sweeps.tick().await;
+            self.begin(&mut batch);
+            let (now, mut is_swept) = (batch.now, true);
+            let mut pause_at = Instant::now() + WORK_MAX;
+            for vnode in self.cluster.vnodes() {
+                let announced = &mut announced[vnode.index()];
+                self.collect_expired(&mut batch, vnode, announced, &mut pause_at).await;
+                is_swept &= !self.engine.store.has_expiry_due(vnode, now);
+            }
+            if is_swept {
+                self.expired_events.sweep(now);
+            }
+            if batch.events.is_enabled() {
+                let own = self.cluster.vnodes().filter(|vnode| announced[vnode.index()]);
+                self.pubsub.broadcast_expiry_watermarks(&mut batch, own);
+                self.flush(&mut batch);
+            }
+            // All work of this batch is committed.
+            batch.grace_guard.leave();
+        }
+    }
+
+    /// Removes the expired keys of `vnode` if this node coordinates it. Other replicas only requeue
+    /// them, so that a later coordinator finds them.
+    async fn collect_expired(
+        &self,
+        batch: &mut Batch,
+        vnode: VnodeId,
+        announced: &mut bool,
+        pause_at: &mut Instant,
+    ) {
+        let (now, actor) = (batch.now, self.engine.actor());
+        let later = UnixMs(now.0 + RETRY_MS);
+        for _ in 0..ROUNDS_MAX {
+            let coordinates = self.update_expiry_role(batch, vnode, announced);
+            if !self.engine.store.has_expiry_due(vnode, now) {
+                if coordinates {
+                    self.expired_events.raise(vnode, now);
+                }
+                return;
+            }
+            self.begin_expiry_round(batch, pause_at).await;
+            let coordinates = self.update_expiry_role(batch, vnode, announced);
+            let is_log_failing =
+                self.engine.log.as_ref().is_some_and(|log| log.write_error().is_some());
+            let (mut seen, events) = (HashSet::new(), &mut batch.events);
+            let announces = *announced;
+            let keys = self.engine.store.write(vnode, now, |locked| {
+                let keys = match events.is_enabled() {
+                    true => locked.take_expired_observed(now, KEYS_MAX, |key, at| {
+                        if announces
+                            && seen.insert(key.to_vec())
+                            && self.expired_events.should_announce(vnode, key, at)
+                        {
+                            events.on_expired(key);
+                        }
+                    }),
+                    false => locked.take_expired(now, KEYS_MAX),
+                };
+                if !coordinates || is_log_failing {
+                    keys.iter().for_each(|key| locked.defer_expiry(key, later));
+                    return Vec::new();
+                }
+                keys
+            });
+            if !seen.is_empty() && !self.engine.store.has_expiry_due(vnode, now) {
+                // Send it with the events: the next batch may already see another coordinator.
+                self.expired_events.raise(vnode, now);
+                self.pubsub.broadcast_expiry_watermarks(batch, std::iter::once(vnode));
+            }
+            if keys.is_empty() {
+                self.flush(batch);
+                continue;
+            }
+            self.load_expired(batch, vnode, &keys);
+            let records = &mut batch.records;
+            records.clear();
+            let collected = self.engine.store.write(vnode, now, |locked| {
+                let mut removed = 0;
+                for key in &keys {
+                    if records.bytes.len() > RECORDS_SIZE_MAX {
+                        locked.defer_expiry(key, now);
+                        continue;
+                    }
+                    let fields_only = announces && has_expired_by_fields(locked, key);
+                    let collected = locked.expire_key(key, later, actor, &mut records.bytes);
+                    if announces && !seen.contains(key) {
+                        notify_collected(&mut batch.events, collected, fields_only, key);
+                    }
+                    match collected {
+                        ExpireOutcome::Nothing => continue,
+                        ExpireOutcome::Fields => {}
+                        ExpireOutcome::Key => removed += 1,
+                    }
+                    records.end_record();
+                }
+                removed
+            });
+            self.metrics.expired_keys.add(collected);
+            self.engine.require_commit(batch, vnode);
+            self.replicate(batch, vnode, &[], None, 1);
+            // A removal that is not committed is repeated after a restart.
+            let _ = self.commit_batch(batch).await;
+        }
+    }
+
+    /// Returns whether this node coordinates `vnode`, and updates whether it announces its
+    /// expiries.
+    fn update_expiry_role(&self, batch: &Batch, vnode: VnodeId, announced: &mut bool) -> bool {
+        let routes = &self.cluster.routes;
+        let coordinates = routes.route(vnode).coordinator == Some(routes.me());
+        let announces = coordinates && batch.events.is_enabled();
+        if announces && !*announced {
+            let since = self.expired_events.watermark(vnode);
+            self.engine.store.write(vnode, batch.now, |locked| locked.reindex_expired(since));
+        }
+        *announced = announces;
+        coordinates
+    }
+
+    /// Restarts the batch after it has been sent, pausing first if that is due.
+    async fn begin_expiry_round(&self, batch: &mut Batch, pause_at: &mut Instant) {
+        let now = Instant::now();
+        if now >= *pause_at && self.cluster.peers().next().is_some() {
+            batch.grace_guard.leave();
+            sleep(PAUSE_MIN).await;
+            while self.replication.is_any_lagging(UNACKED_MAX) && now.elapsed() < PAUSE_MAX {
+                sleep(PAUSE_MIN).await;
+            }
+            *pause_at = Instant::now() + now.elapsed().min(WORK_MAX);
+        }
+        self.begin(batch);
+    }
+
+    /// Loads the cold values that collecting `keys` needs.
+    fn load_expired(&self, batch: &mut Batch, vnode: VnodeId, keys: &[Vec<u8>]) {
+        self.load_matching(batch, vnode, keys, |locked, key| locked.needs_load_to_expire(key));
+    }
+
+    /// Loads the cold values that deleting `keys` needs.
+    pub(in crate::node) fn load_for_delete(
+        &self,
+        batch: &mut Batch,
+        vnode: VnodeId,
+        keys: &[Vec<u8>],
+    ) {
+        self.load_matching(batch, vnode, keys, |locked, key| {
+            locked.needs_load(key, &Mutation::Delete)
+        });
+    }
+
+    /// Loads those of `keys` for which `needs_value` is true. An unreadable value stays on disk,
+    /// and the operation on it is skipped.
+    fn load_matching(
+        &self,
+        batch: &mut Batch,
+        vnode: VnodeId,
+        keys: &[Vec<u8>],
+        needs_value: fn(&VnodeWrite<'_>, &[u8]) -> bool,
+    ) {
+        let _ = self.engine.run_loading_blocking(batch, |batch| {
+            let cold: ColdKeys = self.engine.store.write(vnode, batch.now, |locked| {
+                keys.iter().filter(|key| needs_value(locked, key)).cloned().collect()
+            });
+            if cold.is_empty() { Ok(()) } else { Err(cold) }
+        });
+    }
+}

@@ -1,0 +1,72 @@
+//! Replica convergence: anti-entropy exchanges, hinted handoff, expiry, tombstone GC and recovery.
+
+pub mod absent_peers;
+pub(super) mod commands;
+pub mod data_loss;
+pub(super) mod exchange;
+pub(super) mod expiry;
+pub mod gc_watermark;
+pub(super) mod handoff;
+pub(super) mod peer_state;
+pub(super) mod range_sync;
+pub(super) mod readiness;
+pub(super) mod transfer;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use parking_lot::Mutex;
+
+use crate::metrics::counters::Metrics;
+
+use super::Options;
+use super::cluster::Cluster;
+use super::engine::Engine;
+use super::replication::Replication;
+use super::request::Executor;
+
+use exchange::ExchangeState;
+use gc_watermark::GcDriverState;
+use handoff::HandoffState;
+use readiness::ReadinessLog;
+
+/// The background work that makes replicas converge and this node quorum-eligible.
+pub struct RepairService {
+    engine: Arc<Engine>,
+    cluster: Arc<Cluster>,
+    replication: Arc<Replication>,
+    executor: Arc<Executor>,
+    metrics: Arc<Metrics>,
+    pub(super) exchanges: ExchangeState,
+    hints: HandoffState,
+    gc: GcDriverState,
+    /// Maximum bytes of hints stored for unreachable replicas.
+    hints_max: u64,
+    /// Serve vnodes whose log lost records although no replica can restore them.
+    accept_damage: bool,
+    /// Whether a WAL sync is running after which a member will be recorded as absent.
+    is_recording_absence: AtomicBool,
+    readiness: Mutex<ReadinessLog>,
+}
+
+impl RepairService {
+    /// Creates the service, with no task started yet.
+    pub(super) fn new(executor: &Arc<Executor>, options: &Options) -> RepairService {
+        let cluster = &executor.cluster;
+        let (interval_ms, rate) = (options.exchange_interval_ms, options.exchange_rate);
+        RepairService {
+            engine: executor.engine.clone(),
+            cluster: cluster.clone(),
+            replication: executor.replication.clone(),
+            executor: executor.clone(),
+            metrics: executor.metrics.clone(),
+            exchanges: ExchangeState::new(cluster.id(), interval_ms, rate),
+            hints: HandoffState::default(),
+            gc: GcDriverState::new(cluster),
+            hints_max: options.hints_max,
+            accept_damage: options.accept_damage,
+            is_recording_absence: AtomicBool::new(false),
+            readiness: Mutex::default(),
+        }
+    }
+}

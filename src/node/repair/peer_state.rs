@@ -1,0 +1,207 @@
+//! Quorum eligibility: feeds events from links, gossip and exchanges to the peer and pending-sync
+//! state machines, and applies their effects.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use tracing::{error, info, warn};
+
+use crate::anti_entropy::pending_sync::{Effect, PendingSync};
+use crate::base::id::{MemberIndex, NodeId};
+use crate::base::time::MonotonicMs;
+use crate::coordinator::handover::DeathVote;
+use crate::membership::peer_state::{PeerStateMachine, PeerStatus};
+use crate::node::cluster::handshake::HandshakeInfo;
+use crate::peer::message::Message;
+use crate::peer::outbox::Outbox;
+use crate::peer::state::DownReason;
+
+use super::RepairService;
+use super::absent_peers::join_node_names;
+
+impl RepairService {
+    /// Feeds an event to one peer's state machine and applies the consequences.
+    pub(in crate::node) fn update_peer_state(
+        &self,
+        peer: MemberIndex,
+        update: impl FnOnce(&mut PeerStateMachine, MonotonicMs),
+    ) {
+        let changed = self.cluster.update_peer_state(peer, update);
+        if self.cluster.take_step_back_request(peer) {
+            self.executor.step_back(peer);
+        }
+        let Some((status, linked)) = changed else { return };
+        match status {
+            // Closing the link notifies everything that waits for the peer. It will be reconnected.
+            PeerStatus::Down if linked => {
+                if let Some(link) = self.replication.outbox(peer) {
+                    link.close(DownReason::IdleTimeout);
+                }
+            }
+            PeerStatus::Down => self.on_peer_dead(peer),
+            PeerStatus::Up => self.exchanges.mailbox(peer).wake(),
+            _ => {}
+        }
+    }
+
+    /// Handles a new link to `peer`.
+    pub(in crate::node) fn begin_stream(
+        &self,
+        peer: MemberIndex,
+        handshake: &HandshakeInfo,
+        link: &Arc<Outbox>,
+    ) {
+        self.update_pending_sync(|pending, _| pending.on_link_up(self.cluster.routes.node(peer)));
+        self.replication.begin_stream(peer, handshake, link);
+        self.start_exchanges_with(peer);
+        self.check_caught_up(peer);
+    }
+
+    /// Handles the loss of the link to `peer`.
+    pub(in crate::node) fn end_stream(&self, peer: MemberIndex) {
+        self.replication.end_stream(peer);
+        let now = self.cluster.monotonic_now();
+        self.update_pending_sync(|pending, _| {
+            pending.on_link_lost(self.cluster.routes.node(peer), now)
+        });
+    }
+
+    /// Handles a `peer` that is declared dead and has no link any more.
+    pub(in crate::node) fn on_peer_dead(&self, peer: MemberIndex) {
+        self.update_pending_sync(|pending, out| {
+            pending.on_declared_dead(self.cluster.routes.node(peer), out)
+        });
+        for other in self.cluster.peers().filter(|&other| other != peer) {
+            self.replication.send_lost_member_report(other, peer, DeathVote::Dead, &self.engine);
+        }
+        self.answer_death_queries(peer);
+    }
+
+    /// Tells the peers that asked that no more messages come from `lost`.
+    pub(in crate::node) fn answer_death_queries(&self, lost: MemberIndex) {
+        for requester in self.cluster.take_death_queries(lost) {
+            self.replication.send_lost_member_report(
+                requester,
+                lost,
+                DeathVote::DeadAck,
+                &self.engine,
+            );
+        }
+    }
+
+    /// Handles the resumption of the stream from `peer` after write `after`.
+    pub(in crate::node) fn on_stream_resumed(&self, peer: MemberIndex, after: u64, gap: bool) {
+        if self.replication.on_resume(peer, after, gap) {
+            self.update_pending_sync(|pending, _| {
+                pending.on_gap(self.cluster.routes.node(peer), after)
+            });
+        }
+    }
+
+    /// Handles the end of the backlog of `peer`: all writes that it coordinated meanwhile are here,
+    /// unless there was a gap.
+    pub(in crate::node) fn on_stream_caught_up(&self, peer: MemberIndex) {
+        self.update_pending_sync(|pending, out| {
+            pending.on_caught_up(self.cluster.routes.node(peer), out)
+        });
+    }
+
+    /// Handles a mismatch between the writes that `peer` sent and those received. It is unknown
+    /// which write is affected, so exchanges must find it.
+    pub(in crate::node) fn on_stream_miscounted(&self, peer: MemberIndex) {
+        let peer = self.cluster.routes.node(peer);
+        error!(%peer, "replication sequence mismatch with a peer; resyncing all shared vnodes");
+        self.update_pending_sync(|pending, out| pending.on_stream_mismatch(peer, out));
+    }
+
+    /// Makes `peer` quorum-eligible once it has everything that it missed.
+    pub(in crate::node) fn check_caught_up(&self, peer: MemberIndex) {
+        if self.replication.has_caught_up(peer) {
+            let node = self.cluster.routes.node(peer);
+            self.update_pending_sync_for(0..0, |pending, _| pending.on_delivered(node));
+            self.update_peer_state(peer, PeerStateMachine::on_caught_up);
+        }
+    }
+
+    /// Re-evaluates the configuration check, and notifies the peers if the result changed.
+    pub(in crate::node) fn poll_config_check(&self) {
+        if self.cluster.update_config_check() {
+            self.cluster.update_local_state(&self.engine);
+            self.replication.broadcast_status(&self.engine);
+        }
+    }
+
+    /// Feeds an event to the pending-sync state machine and applies its effects.
+    pub(in crate::node) fn update_pending_sync(
+        &self,
+        update: impl FnOnce(&mut PendingSync, &mut Vec<Effect>),
+    ) {
+        self.update_pending_sync_for(0..self.cluster.routes.vnodes(), update);
+    }
+
+    /// The same for an event that can settle or unsettle only `vnodes`.
+    pub(in crate::node) fn update_pending_sync_for(
+        &self,
+        vnodes: Range<u16>,
+        update: impl FnOnce(&mut PendingSync, &mut Vec<Effect>),
+    ) {
+        for effect in self.cluster.update_pending_sync(vnodes, update) {
+            match effect {
+                Effect::StartExchange(peer) => {
+                    if let Some(peer) = self.cluster.routes.index(peer) {
+                        self.exchanges.mailbox(peer).wake();
+                    }
+                }
+                Effect::GapRepaired { peer, after } => self.send_settled(peer, after),
+                Effect::EligibilityChanged => self.on_eligibility_changed(),
+            }
+        }
+        self.cluster.on_exchange_finished();
+    }
+
+    /// Handles the report of `peer` that it has declared `lost` dead; `too` if in reply to this
+    /// node.
+    pub(in crate::node) fn on_declared_dead_by(
+        &self,
+        peer: MemberIndex,
+        lost: MemberIndex,
+        too: bool,
+    ) {
+        let [third, gone] = [peer, lost].map(|index| self.cluster.routes.node(index));
+        self.update_pending_sync(|pending, out| pending.on_fenced_by(gone, third, out));
+        self.cluster.on_declared_dead(peer, lost, too);
+    }
+
+    /// Handles a change of this node's quorum eligibility.
+    fn on_eligibility_changed(&self) {
+        let (is_eligible, lacking) = self
+            .cluster
+            .unsettled
+            .read(|pending| (pending.is_quorum_eligible(), pending.recovery().skipped_peers()));
+        if is_eligible && !lacking.is_empty() {
+            let missing = join_node_names(&lacking);
+            warn!(
+                "this node counts without {missing}: data that only they store is missing until \
+                 they return"
+            );
+        }
+        if is_eligible {
+            info!("caught up with the reachable peers: this node counts again");
+        }
+        self.cluster.update_local_state(&self.engine);
+        self.replication.broadcast_status(&self.engine);
+    }
+
+    /// Tells `peer` that all exchanges with it are done. The message waits until the data that the
+    /// peer may then drop is in this node's WAL.
+    fn send_settled(&self, peer: NodeId, after: u64) {
+        let Some(peer) = self.cluster.routes.index(peer) else { return };
+        let mut batch = self.executor.batch();
+        self.executor.begin(&mut batch);
+        for vnode in self.cluster.shared_vnodes(peer) {
+            self.engine.require_commit(&mut batch, vnode);
+        }
+        batch.to(peer).send(&Message::GapRepaired { after });
+        self.executor.spawn_commit(batch);
+    }
+}

@@ -1,0 +1,334 @@
+//! The rate-limited work of an exchange: listing keys, comparing lists and sending entries, a few
+//! at a time, without delaying clients or Merkle tree messages.
+//!
+//! Invariant: an exchange's work is done in order, and messages that follow entries are sent after
+//! the last of them. If an entry or message cannot be sent, the link is closed: both sides restart,
+//! and neither waits for something that will not arrive.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::BytesMut;
+use tracing::{error, warn};
+
+use crate::anti_entropy::exchange::{Effect, respond_to_keys};
+use crate::anti_entropy::key_list::KeySpan;
+use crate::anti_entropy::message::{ExchangeScope, Message};
+use crate::anti_entropy::pending_sync::SyncSeq;
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::limits::FORWARD_SIZE_MAX;
+use crate::base::time::{Hlc, UnixMs};
+use crate::handoff::rate_control;
+use crate::node::replication::pending_rpc::{PendingRpc, SentEntries};
+use crate::peer::message::{Message as Frame, PUT_FROM_EXCHANGE, PUT_NO_ACK};
+use crate::peer::state::DownReason;
+use crate::storage::store::cold_read::ColdRecord;
+
+use super::RepairService;
+use super::exchange::ExchangeSession;
+
+/// No work is done while this much is queued on the link, which client traffic shares.
+const LINK_SHARE_BYTES: usize = 1 << 20;
+
+/// Interval between checks of a full link.
+const LINK_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Entries collected per read of the vnode.
+const ENTRIES_AT_ONCE: usize = 64;
+
+/// Estimated cost of an entry before any has been measured.
+const INITIAL_ENTRY_COST: usize = 2 << 10;
+
+/// Cost factor for key lists, which take more CPU than their size suggests.
+const LIST_COST: usize = 2;
+
+/// Sending entries, and storing and logging them on the peer, takes this many times as long as
+/// collecting them. The peer cannot pause in between, because client frames wait behind them on the
+/// link.
+const TRANSFER_COST: u32 = 6;
+
+/// How long the acknowledgement of entries is awaited. The peer may be slow, and its link is
+/// monitored separately.
+const ACK_TIMEOUT_MS: u64 = 30_000;
+
+/// A queued piece of rate-limited exchange work.
+#[derive(Debug)]
+pub(super) enum ExchangeWork {
+    /// Sends entries.
+    Transfer(EntryTransfer),
+    /// Lists keys for the local exchange with this number.
+    List { vnode: VnodeId, own_number: Option<u32>, scope: ExchangeScope, span: KeySpan },
+    /// Compares the keys that the peer has listed.
+    Compare { vnode: VnodeId, message: Message },
+}
+
+impl ExchangeWork {
+    /// The number of the local exchange; `None` if the peer started it.
+    pub(in crate::node) fn own_number(&self) -> Option<u32> {
+        match self {
+            ExchangeWork::Transfer(EntryTransfer { own_number, .. })
+            | ExchangeWork::List { own_number, .. } => *own_number,
+            ExchangeWork::Compare { .. } => None,
+        }
+    }
+}
+
+/// Entries that an exchange sends.
+#[derive(Debug)]
+pub(super) struct EntryTransfer {
+    pub(in crate::node) vnode: VnodeId,
+    /// The number of the local exchange; `None` if the peer started it.
+    pub(in crate::node) own_number: Option<u32>,
+    pub(super) hashes: Vec<u64>,
+    /// How many of them have been sent.
+    pub(super) sent: usize,
+    /// The effects to apply after the last entry.
+    pub(super) then: Vec<Effect>,
+}
+
+/// Moving average of the cost of a session's entries.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct EntryCost(usize);
+
+impl Default for EntryCost {
+    fn default() -> EntryCost {
+        EntryCost(INITIAL_ENTRY_COST)
+    }
+}
+
+impl EntryCost {
+    /// Approximately how many entries fit in `allowance`.
+    fn entries_within(self, allowance: usize) -> usize {
+        (allowance / self.0).clamp(1, ENTRIES_AT_ONCE)
+    }
+
+    fn record(&mut self, entries: usize, cost: usize) {
+        if let Some(each) = cost.checked_div(entries) {
+            self.0 = (3 * self.0 + each) / 4;
+        }
+    }
+}
+
+impl RepairService {
+    /// How long to wait before more work may be done; `None` for no wait.
+    pub(super) fn exchange_wait(&self, session: &ExchangeSession) -> Option<Duration> {
+        let wait = self.exchanges.budget.lock().wait_ms(self.exchanges.now());
+        let rate_limiter = self.replication.rate_limiter(session.peer);
+        if wait > 0 {
+            Some(Duration::from_millis(wait))
+        } else if session.link.queued_bytes() > LINK_SHARE_BYTES {
+            Some(LINK_POLL_INTERVAL)
+        } else if rate_limiter.allowance() == 0 {
+            Some(rate_limiter.wait_time())
+        } else if self.cluster.routes.is_moving() {
+            self.cpu_pause(session.peer)
+        } else {
+            // No CPU pause: few exchanges are due at once, and the longer they take, the more
+            // tombstones accumulate.
+            None
+        }
+    }
+
+    /// Does part of the first queued piece of work.
+    pub(super) async fn run_next_work(self: &Arc<RepairService>, session: &mut ExchangeSession) {
+        match session.work_queue.pop_front() {
+            Some(ExchangeWork::Transfer(transfer)) => self.transfer_some(session, transfer).await,
+            Some(ExchangeWork::List { vnode, own_number, scope, span }) => {
+                let list = self.list_keys(vnode, scope, span);
+                let mut effects = Vec::new();
+                if let Some(active) = session.active(own_number) {
+                    active.exchange.on_keys(list, &mut effects);
+                }
+                self.apply_exchange_effects(session, vnode, own_number, effects);
+            }
+            Some(ExchangeWork::Compare { vnode, message }) => {
+                self.compare_keys(session, vnode, &message)
+            }
+            None => {}
+        }
+    }
+
+    /// Compares what the peer has listed.
+    pub(super) fn compare_keys(
+        self: &Arc<RepairService>,
+        session: &mut ExchangeSession,
+        vnode: VnodeId,
+        message: &Message,
+    ) {
+        let Some((scope, span)) = message.listed_span() else { return };
+        let mut effects = Vec::new();
+        respond_to_keys(message, &self.list_keys(vnode, scope, span), &mut effects);
+        self.apply_exchange_effects(session, vnode, None, effects);
+    }
+
+    /// Sends some entries, and after the last one applies the effects that follow.
+    async fn transfer_some(
+        self: &Arc<RepairService>,
+        session: &mut ExchangeSession,
+        mut transfer: EntryTransfer,
+    ) {
+        let allowance = self.replication.rate_limiter(session.peer).allowance();
+        let count = session.entry_cost.entries_within(allowance);
+        let upto = transfer.hashes.len().min(transfer.sent + count);
+        let some = &transfer.hashes[transfer.sent..upto];
+        if !self.send_entries(session, transfer.vnode, some).await {
+            // Without them the exchange would be incomplete.
+            return session.link.close(DownReason::Aborted);
+        }
+        transfer.sent = upto;
+        session.last_sent = self.exchanges.now();
+        self.renew_exchange_lock(session.peer, transfer.vnode);
+        if upto < transfer.hashes.len() {
+            return session.work_queue.push_front(ExchangeWork::Transfer(transfer));
+        }
+        let EntryTransfer { vnode, own_number, mut then, .. } = transfer;
+        // A responder keeps no state, so it has no exchange to update.
+        if let Some(active) = session.active(own_number) {
+            active.exchange.on_entries_sent(&mut then);
+        }
+        self.apply_exchange_effects(session, vnode, own_number, then);
+    }
+
+    /// Sends the local entries with these key hashes. Returns whether they were queued on the link.
+    pub(super) async fn send_entries(
+        &self,
+        session: &mut ExchangeSession,
+        vnode: VnodeId,
+        hashes: &[u64],
+    ) -> bool {
+        let mut records = RecordBuffer::default();
+        let mut batch = self.executor.batch();
+        // Read before the entries: writes that arrive in between are not in the records.
+        let watermark = self.engine.store.gc_watermark(vnode);
+        let mut gather = |record: &[u8]| match record.len() > FORWARD_SIZE_MAX {
+            false => records.push(record),
+            true => error!(
+                vnode = vnode.0,
+                bytes = record.len(),
+                "entry exceeds the maximum frame size; left out of the exchange"
+            ),
+        };
+        let cold = self.charge_cpu(TRANSFER_COST, || {
+            let now = crate::node::now();
+            self.engine.store.read(vnode, now, |keys| keys.records_of(hashes, &mut gather))
+        });
+        // Do not wait for an unwritable WAL: the peer knows that this node is not quorum-eligible,
+        // and closing the link each time would leave the node isolated with stale values.
+        if !self.engine.is_ignoring_changes() {
+            self.engine.require_commit(&mut batch, vnode);
+            if self.executor.commit_batch(&mut batch).await.is_err() {
+                return false;
+            }
+        }
+        if !cold.is_empty() {
+            self.read_cold_records(vnode, cold)
+                .await
+                .iter()
+                .for_each(|record| records.push(record));
+        }
+        let count = records.ends.len();
+        if count == 0 {
+            return true;
+        }
+        let cost = rate_control::cost(count, records.bytes.len());
+        let number = self.register_transfer(session.peer, vnode, cost);
+        let frames = records.frames(vnode, watermark, number);
+        self.metrics.exchange_entries_sent.add(count as u64);
+        self.metrics.exchange_bytes_sent.add(frames.len() as u64);
+        self.exchanges.budget.lock().spend(frames.len());
+        self.replication.rate_limiter(session.peer).on_sent(cost);
+        session.entry_cost.record(count, cost);
+        session.link.append(&frames, 0).is_ok()
+    }
+
+    /// Registers entries of `vnode` as in flight, and returns the id under which they will be
+    /// acknowledged.
+    pub(super) fn register_transfer(&self, peer: MemberIndex, vnode: VnodeId, cost: usize) -> u64 {
+        let deadline = UnixMs(crate::node::now().0 + ACK_TIMEOUT_MS);
+        let (node, mut sent) = (self.cluster.routes.node(peer), SyncSeq::default());
+        self.update_pending_sync_for(vnode.0..vnode.0 + 1, |pending, _| {
+            sent = pending.on_sent(vnode, node)
+        });
+        let entries = SentEntries { peer, vnode, sent, deadline, cost, at: Instant::now() };
+        let key = self.replication.pending_rpcs.lock().insert(PendingRpc::Transfer(entries));
+        PUT_FROM_EXCHANGE | key.number()
+    }
+
+    /// Handles the acknowledgement that the entries are in the peer's WAL.
+    pub(in crate::node) fn on_transfer_ack(&self, entries: &SentEntries) {
+        let (vnode, node) = (entries.vnode, self.cluster.routes.node(entries.peer));
+        self.update_pending_sync_for(vnode.0..vnode.0 + 1, |pending, _| {
+            pending.on_confirmed(vnode, node, entries.sent);
+        });
+        self.replication.rate_limiter(entries.peer).on_ack(entries.cost, entries.at.elapsed());
+        self.exchanges.mailbox(entries.peer).wake();
+    }
+
+    /// Reads cold records on a blocking thread, without loading them into the store.
+    async fn read_cold_records(&self, vnode: VnodeId, cold: Vec<ColdRecord>) -> Vec<Vec<u8>> {
+        let store = self.engine.store.clone();
+        let read = tokio::task::spawn_blocking(move || {
+            let fetch = |record: &ColdRecord| match store.fetch(vnode, record) {
+                Ok(bytes) => Some(bytes),
+                Err(why) => {
+                    warn!(vnode = vnode.0, %why, "cannot read a record from disk; left out of the exchange");
+                    None
+                }
+            };
+            cold.iter().filter_map(fetch).collect()
+        });
+        read.await.unwrap_or_default()
+    }
+
+    /// Sends an exchange message. On failure closes the link, since the peer would wait for it.
+    pub(super) fn send_exchange_message(
+        &self,
+        session: &ExchangeSession,
+        vnode: VnodeId,
+        message: &Message,
+    ) {
+        let mut body = Vec::new();
+        message.encode(&mut body);
+        self.metrics.exchange_bytes_sent.add(body.len() as u64);
+        self.metrics.exchange_walk_bytes_sent.add(body.len() as u64);
+        if message.is_rate_limited() {
+            self.exchanges.budget.lock().spend(body.len());
+            self.replication.rate_limiter(session.peer).on_spent(LIST_COST * body.len());
+        }
+        if session.link.send(&Frame::Tree { vnode, kind: 0, body: &body }).is_err() {
+            session.link.close(DownReason::Aborted);
+        }
+    }
+}
+
+/// Records stored back to back.
+#[derive(Default)]
+struct RecordBuffer {
+    bytes: Vec<u8>,
+    ends: Vec<usize>,
+}
+
+impl RecordBuffer {
+    fn push(&mut self, record: &[u8]) {
+        self.bytes.extend_from_slice(record);
+        self.ends.push(self.bytes.len());
+    }
+
+    /// Encodes the records as frames that carry the sender's GC watermark `watermark`. The last is
+    /// acknowledged under `number`.
+    fn frames(&self, vnode: VnodeId, watermark: Hlc, number: u64) -> BytesMut {
+        let mut frames = BytesMut::with_capacity(self.bytes.len() + 32 * self.ends.len());
+        let mut from = 0;
+        for (nth, &end) in self.ends.iter().enumerate() {
+            let id = if nth + 1 == self.ends.len() { number } else { PUT_NO_ACK };
+            let record = &self.bytes[from..end];
+            match watermark {
+                Hlc::ZERO => Frame::Put { id, vnode, record },
+                watermark => Frame::PutWithWatermark { id, vnode, gc_watermark: watermark, record },
+            }
+            .encode(&mut frames);
+            from = end;
+        }
+        frames
+    }
+}

@@ -1,0 +1,88 @@
+//! Large records from peers, which are merged in the background. Later writes are acknowledged
+//! before them.
+
+use crate::base::id::MemberIndex;
+use crate::node::common::batch::OutgoingFrames;
+use crate::peer::message::Message;
+use crate::peer::stream_receiver::{BackgroundMerge, PendingSeqs, StreamReceiver};
+
+use super::Replication;
+
+/// Encodes an acknowledgement of the stream up to `upto`, except for the writes in `except`.
+fn encode_ack(out: &mut OutgoingFrames, upto: u64, except: &PendingSeqs) {
+    if except.is_empty() {
+        return out.send(&Message::RepAck { upto });
+    }
+    let bytes: Vec<u8> = except.iter().flat_map(|number| number.to_le_bytes()).collect();
+    out.send(&Message::RepAckExcept { upto, pending: &bytes });
+}
+
+impl Replication {
+    /// Adds to `out` the acknowledgement for `peer`, to be sent once its writes up to `upto` are in
+    /// the WAL.
+    pub(in crate::node) fn acknowledge_to(
+        &self,
+        peer: MemberIndex,
+        upto: u64,
+        out: &mut OutgoingFrames,
+    ) {
+        let except = self.peers[usize::from(peer)].incoming.lock().pending_up_to(upto);
+        encode_ack(out, upto, &except);
+    }
+
+    /// Records that the writes of `peer` up to `upto` are in the WAL, except for pending large
+    /// records.
+    pub(in crate::node) fn record_committed(&self, peer: MemberIndex, upto: u64) {
+        self.update_incoming(peer, |incoming| incoming.on_logged(upto));
+    }
+
+    /// Registers write `number` of the stream of `peer` as a large record.
+    pub(in crate::node) fn begin_large_record(
+        &self,
+        peer: MemberIndex,
+        number: u64,
+    ) -> BackgroundMerge {
+        self.peers[usize::from(peer)].incoming.lock().defer(number)
+    }
+
+    /// Records that a large record has fully arrived and is being merged.
+    pub(in crate::node) fn begin_large_merge(&self, peer: MemberIndex) {
+        self.peers[usize::from(peer)].incoming.lock().begin_merge();
+    }
+
+    /// Records that the merge has ended; `is_committed` is whether the record is in the WAL.
+    pub(in crate::node) fn end_large_merge(
+        &self,
+        peer: MemberIndex,
+        record: BackgroundMerge,
+        is_committed: bool,
+    ) {
+        self.update_incoming(peer, |incoming| incoming.end_merge(record, is_committed));
+    }
+
+    /// Repeats the acknowledgement, so that `peer` knows that its record is still being merged.
+    pub(in crate::node) fn send_merge_keepalive(&self, peer: MemberIndex) {
+        self.update_incoming(peer, |_| true);
+    }
+
+    /// Updates the state of the incoming stream, and sends an acknowledgement if `update` returns
+    /// `true`.
+    fn update_incoming(&self, peer: MemberIndex, update: impl FnOnce(&mut StreamReceiver) -> bool) {
+        let ack = {
+            let mut incoming = self.peers[usize::from(peer)].incoming.lock();
+            update(&mut incoming).then(|| incoming.ack())
+        };
+        if let Some(((upto, except), link)) = ack.zip(self.outbox(peer)) {
+            let mut out = OutgoingFrames::default();
+            encode_ack(&mut out, upto, &except);
+            // If this is lost, the write is resent on the next link.
+            let _ = link.append(&out.frames, 0);
+        }
+    }
+
+    /// Whether any peer's large record is still being received or merged.
+    pub(in crate::node) fn has_large_records_pending(&self) -> bool {
+        let is_any = |peer| self.peers[usize::from(peer)].incoming.lock().has_pending();
+        self.cluster.peers().any(is_any)
+    }
+}

@@ -1,0 +1,252 @@
+//! Replication streams between this node and its peers, and the RPCs in flight on them.
+//!
+//! Nothing here acts on other components: the caller that reports an acknowledgement, a lost link
+//! or a gap applies the consequences.
+
+pub(super) mod ack_waiters;
+pub(super) mod backpressure;
+pub(super) mod large_record;
+pub(super) mod pending_rpc;
+pub(super) mod streams;
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::{Mutex, RwLock};
+
+use crate::base::id::{MemberIndex, NodeId};
+use crate::coordinator::handover::DeathVote;
+use crate::metrics::counters::Metrics;
+use crate::peer::link;
+use crate::peer::message::Message;
+use crate::peer::outbox::Outbox;
+use crate::peer::rate_limiter::PeerRateLimiter;
+use crate::peer::state::{DownReason, LinkState};
+use crate::peer::stream::BacklogLimits;
+use crate::peer::stream_receiver::StreamReceiver;
+use crate::ring::topology::MEMBERS_MAX;
+
+use super::cluster::Cluster;
+use super::cluster::handover::StatusMessage;
+use super::common::slab::Slab;
+use super::engine::Engine;
+
+use ack_waiters::PeerStream;
+use pending_rpc::PendingRpc;
+
+/// Replication state for one peer.
+#[derive(Debug)]
+struct PeerReplication {
+    outbox: RwLock<Option<Arc<Outbox>>>,
+    stream: PeerStream,
+    incoming: Mutex<StreamReceiver>,
+    /// Number of links that have come up.
+    link_count: AtomicU32,
+    /// This node's start number as announced in the current or pending handshake.
+    announced_start: AtomicU32,
+    /// Whether that handshake announced that this node may have lost data, or stores no writes.
+    announced_lossy: AtomicBool,
+    /// Whether the peer supports transactions: several records that form one change.
+    has_txns: AtomicBool,
+    /// Whether it supports more than one database; assumed until it says otherwise.
+    has_databases: AtomicBool,
+    /// Whether it supports flush markers; not assumed for a peer that was never linked.
+    has_flush_markers: AtomicBool,
+    /// Rate limiter for background traffic to the peer.
+    rate_limiter: Arc<PeerRateLimiter>,
+    /// Held by the first task that waits for the peer to drain its queue.
+    drain_lock: tokio::sync::Mutex<()>,
+    /// Number of its requests deferred here by backpressure.
+    deferred: AtomicUsize,
+    /// When it last replied to anything, in Unix milliseconds.
+    last_reply_ms: AtomicU64,
+    /// When it last acknowledged writes, in Unix milliseconds.
+    last_ack_ms: AtomicU64,
+}
+
+impl PeerReplication {
+    fn new(bounds: BacklogLimits) -> PeerReplication {
+        PeerReplication {
+            outbox: RwLock::default(),
+            stream: PeerStream::new(bounds),
+            incoming: Mutex::default(),
+            link_count: AtomicU32::new(0),
+            announced_start: AtomicU32::new(0),
+            announced_lossy: AtomicBool::new(false),
+            has_txns: AtomicBool::new(false),
+            has_databases: AtomicBool::new(true),
+            has_flush_markers: AtomicBool::new(false),
+            rate_limiter: Arc::default(),
+            drain_lock: tokio::sync::Mutex::default(),
+            deferred: AtomicUsize::new(0),
+            last_reply_ms: AtomicU64::new(0),
+            last_ack_ms: AtomicU64::new(0),
+        }
+    }
+
+    fn outbox(&self) -> Option<Arc<Outbox>> {
+        self.outbox.read().clone()
+    }
+
+    /// Resets the state, so that another node can take this member index.
+    fn reset(&self, bounds: BacklogLimits) {
+        self.stream.reset(bounds);
+        *self.incoming.lock() = StreamReceiver::default();
+        self.announced_start.store(0, Ordering::Release);
+        self.announced_lossy.store(false, Ordering::Release);
+        self.has_txns.store(false, Ordering::Release);
+        self.has_databases.store(true, Ordering::Release);
+        self.has_flush_markers.store(false, Ordering::Release);
+        self.last_reply_ms.store(0, Ordering::Release);
+        self.last_ack_ms.store(0, Ordering::Release);
+    }
+}
+
+/// Replication state for all peers.
+pub struct Replication {
+    cluster: Arc<Cluster>,
+    metrics: Arc<Metrics>,
+    /// Random id of this process run, which identifies its streams.
+    run: u64,
+    /// Indexed by member index.
+    peers: Box<[PeerReplication]>,
+    /// Backlog limits per peer.
+    backlog: BacklogLimits,
+    /// Held while a link comes up, so that all links announce the same incarnation.
+    pub(super) link_up_lock: Mutex<()>,
+    /// RPCs that peers have not answered yet.
+    pub(super) pending_rpcs: Mutex<Slab<PendingRpc>>,
+    request_timeout_ms: u32,
+    running: OnceLock<link::PeerLinks>,
+}
+
+impl Replication {
+    /// Creates the state with no links. `backlog` limits what is kept for a peer that does not
+    /// acknowledge.
+    pub(super) fn new(
+        cluster: &Arc<Cluster>,
+        backlog: BacklogLimits,
+        request_timeout_ms: u32,
+        metrics: &Arc<Metrics>,
+    ) -> Replication {
+        Replication {
+            cluster: cluster.clone(),
+            metrics: metrics.clone(),
+            run: fastrand::u64(1..),
+            peers: (0..MEMBERS_MAX).map(|_| PeerReplication::new(backlog)).collect(),
+            backlog,
+            link_up_lock: Mutex::default(),
+            pending_rpcs: Mutex::default(),
+            request_timeout_ms,
+            running: OnceLock::new(),
+        }
+    }
+
+    /// The link layer, once the node has started.
+    pub fn running(&self) -> Option<&link::PeerLinks> {
+        self.running.get()
+    }
+
+    /// Installs the started link layer.
+    pub(super) fn start(&self, links: link::PeerLinks) {
+        assert!(self.running.set(links).is_ok(), "a node starts once");
+    }
+
+    /// Resets the state of an unlinked `peer` that is no longer a member.
+    pub(super) fn remove_peer(&self, peer: MemberIndex) {
+        self.peers[usize::from(peer)].reset(self.backlog);
+    }
+
+    /// The link to `peer`, if there is one.
+    pub(super) fn outbox(&self, peer: MemberIndex) -> Option<Arc<Outbox>> {
+        self.peers[usize::from(peer)].outbox()
+    }
+
+    /// The rate limiter for background traffic to `peer`.
+    pub(super) fn rate_limiter(&self, peer: MemberIndex) -> &PeerRateLimiter {
+        &self.peers[usize::from(peer)].rate_limiter
+    }
+
+    pub(super) fn is_linked(&self, peer: MemberIndex) -> bool {
+        self.outbox(peer).is_some()
+    }
+
+    /// Whether no peer is known to support only one database.
+    pub fn all_support_databases(&self) -> bool {
+        self.peers.iter().all(|peer| peer.has_databases.load(Ordering::Acquire))
+    }
+
+    /// Whether all members, including unreachable ones, support [flush
+    /// markers](crate::storage::store::flush_marker).
+    pub(in crate::node) fn all_support_flush_markers(&self) -> bool {
+        let known = |peer| self.peers[usize::from(peer)].has_flush_markers.load(Ordering::Acquire);
+        self.cluster.peers().all(known)
+    }
+
+    /// Whether `peer` is unlinked and declared dead.
+    pub(super) fn is_dead_and_unlinked(&self, peer: MemberIndex) -> bool {
+        self.cluster.has_declared_dead(peer) && !self.is_linked(peer)
+    }
+
+    /// Counts a new link to `peer`.
+    pub(super) fn record_link_up(&self, peer: MemberIndex) {
+        self.peers[usize::from(peer)].link_count.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// The number of links to `peer` that have come up.
+    pub(super) fn link_count(&self, peer: MemberIndex) -> u32 {
+        self.peers[usize::from(peer)].link_count.load(Ordering::Acquire)
+    }
+
+    /// Closes the link to `peer` because a message in either direction was dropped. Writes are
+    /// resent on the next link, and waiters for anything else are notified.
+    pub(super) fn close_link(&self, peer: MemberIndex) {
+        if let Some(link) = self.outbox(peer) {
+            link.close(DownReason::Aborted);
+        }
+    }
+
+    /// Sends this node's status to every peer.
+    pub(super) fn broadcast_status(&self, engine: &Engine) {
+        for peer in self.cluster.peers() {
+            self.send_status(peer, self.cluster.status_for(peer, engine));
+        }
+    }
+
+    /// Sends a status message to `peer`, after everything already queued for it.
+    pub(super) fn send_status(&self, peer: MemberIndex, status: StatusMessage) {
+        if let Some(link) = self.outbox(peer) {
+            // If the link is down, the peer has already noticed that.
+            let _ = link.send(&Message::Status { body: &status.encode() });
+        }
+    }
+
+    /// Sends `peer` this node's view of the member `lost`.
+    pub(super) fn send_lost_member_report(
+        &self,
+        peer: MemberIndex,
+        lost: MemberIndex,
+        belief: DeathVote,
+        engine: &Engine,
+    ) {
+        let (status, lost) =
+            (self.cluster.status_for(peer, engine), self.cluster.routes.node(lost));
+        self.send_status(peer, StatusMessage { lost_member: Some((lost, belief)), ..status });
+    }
+
+    /// Explains, for those of `nodes` without a link, why there is none.
+    pub(super) fn describe_unlinked(&self, nodes: &BTreeSet<NodeId>) -> String {
+        let Some(links) = self.running() else { return String::new() };
+        let why = |node: &NodeId| match links.state(*node)? {
+            // The peer opens this connection; any rejection is in this node's log.
+            LinkState::Down { reason: DownReason::Untried, .. } => {
+                Some(format!("{node}: it has not connected, or was rejected; see the log"))
+            }
+            LinkState::Down { reason, .. } => Some(format!("{node}: {reason}")),
+            LinkState::Up { .. } => None,
+        };
+        let reasons: Vec<String> = nodes.iter().filter_map(why).collect();
+        if reasons.is_empty() { String::new() } else { format!(" ({})", reasons.join("; ")) }
+    }
+}

@@ -1,0 +1,250 @@
+//! The replication stream between this node and each peer, which outlives individual links.
+//!
+//! ```text
+//!   link down ──► the stream is parked; writes go into its backlog
+//!   link up   ──► handshake: each side's position in the other's stream
+//!                 Resume ── backlog, rate-limited ── CaughtUp ──► pending exchanges start
+//! ```
+//!
+//! A stream that resumes without a gap delivers every write that its sender coordinated in the
+//! meantime, so no exchange with that peer is needed. After a gap (a dropped backlog, a restarted
+//! sender, a receiver that may have lost data) all shared vnodes are compared, and the receiver
+//! reports when that is done.
+//!
+//! [`crate::anti_entropy::pending_sync`] decides which exchanges are needed, and when.
+//!
+//! Invariants: the stream to a peer is either parked here or owned by the link's outbox, never
+//! both, and it moves under the lock of its acknowledgement waiters. This node acknowledges only
+//! what is in its WAL.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use tracing::{info, warn};
+
+use crate::base::id::{MemberIndex, NodeId};
+use crate::node::cluster::handshake::HandshakeInfo;
+use crate::node::engine::Engine;
+use crate::peer::outbox::Outbox;
+use crate::peer::stream::{ReplicationLag, ReplicationStream, ResumeInfo};
+
+use super::Replication;
+
+impl Replication {
+    /// Builds this node's handshake for `peer`.
+    pub(in crate::node) fn handshake_for(
+        &self,
+        peer: Option<MemberIndex>,
+        engine: &Engine,
+    ) -> HandshakeInfo {
+        let state = peer.map(|peer| &self.peers[usize::from(peer)]);
+        let (known_run, stream_position) =
+            state.map_or((0, 0), |state| state.incoming.lock().resume_position());
+        let incarnation = engine.node_state.incarnation();
+        let is_lossy = engine.is_ignoring_changes()
+            || !self.cluster.unsettled.read(|pending| pending.recovery().is_eligible());
+        if let Some(state) = state {
+            state.announced_start.store(incarnation.start, Ordering::Release);
+            state.announced_lossy.store(is_lossy, Ordering::Release);
+        }
+        let (run, topology) = (self.run, self.cluster.topology());
+        let (placement_hash, epoch) = (topology.placement_hash(), topology.epoch());
+        let (incarnations, fingerprint) =
+            (engine.node_state.peer_incarnations(), Some(self.cluster.config_fingerprint()));
+        let (has_gc_watermarks, has_txns, has_databases, has_flush_markers) =
+            (true, true, true, true);
+        let (allows_together, has_large_records, has_pubsub) =
+            (self.cluster.allows_together, true, true);
+        let has_replaced_peer = peer.is_some_and(|peer| self.cluster.has_replaced(peer));
+        HandshakeInfo {
+            incarnation,
+            run,
+            known_run,
+            stream_position,
+            is_lossy,
+            placement_hash,
+            incarnations,
+            fingerprint,
+            has_gc_watermarks,
+            has_txns,
+            has_databases,
+            allows_together,
+            has_large_records,
+            has_flush_markers,
+            has_pubsub,
+            has_handover: true,
+            has_replaced_peer,
+            epoch,
+            fenced: self.cluster.fenced(),
+            client_address: self.cluster.client_addresses().get(&self.cluster.id()).cloned(),
+        }
+    }
+
+    /// What the handshake announced to `peer`: this node's start number, and whether it may have
+    /// lost data.
+    pub(in crate::node) fn announced_state(&self, peer: MemberIndex) -> (u32, bool) {
+        let state = &self.peers[usize::from(peer)];
+        (
+            state.announced_start.load(Ordering::Acquire),
+            state.announced_lossy.load(Ordering::Acquire),
+        )
+    }
+
+    /// Whether `peer` supports transactions; not assumed for a peer that was never linked.
+    pub(in crate::node) fn has_txns(&self, peer: MemberIndex) -> bool {
+        self.peers[usize::from(peer)].has_txns.load(Ordering::Acquire)
+    }
+
+    /// Resumes the stream to `peer` on a new link. A peer with an empty or outdated data directory
+    /// detects that in the handshake, and reconnects as a node that has lost data.
+    pub(in crate::node) fn begin_stream(
+        &self,
+        peer: MemberIndex,
+        handshake: &HandshakeInfo,
+        link: &Arc<Outbox>,
+    ) {
+        let state = &self.peers[usize::from(peer)];
+        state.has_txns.store(handshake.has_txns, Ordering::Release);
+        state.has_databases.store(handshake.has_databases, Ordering::Release);
+        state.has_flush_markers.store(handshake.has_flush_markers, Ordering::Release);
+        state.incoming.lock().on_link_up(handshake.run);
+        let stream_position =
+            (handshake.known_run == self.run).then_some(handshake.stream_position);
+        let mut stream = state.stream.lock();
+        let parked = stream.parked.take().expect("a stream is parked while there is no link");
+        let start =
+            link.attach_stream(parked, stream_position, handshake.is_lossy, &state.rate_limiter);
+        if handshake.has_large_records {
+            link.with_stream(ReplicationStream::enable_parts);
+        }
+        *state.outbox.write() = Some(link.clone());
+        drop(stream);
+        self.record_stream_start(peer, start);
+    }
+
+    fn record_stream_start(&self, peer: MemberIndex, start: ResumeInfo) {
+        let (node, changes, bytes) = (self.cluster.routes.node(peer), start.changes, start.bytes);
+        if start.gap {
+            self.metrics.stream_gaps.bump();
+            info!(peer = %node, "replication stream to a peer has a gap; the peer will resync by repair");
+        } else {
+            self.metrics.streams_resumed.bump();
+            self.metrics.stream_changes_resumed.add(changes);
+            info!(peer = %node, changes, bytes, "replication stream to a peer resumed");
+        }
+    }
+
+    /// Parks the stream to `peer`, whose link has closed.
+    pub(in crate::node) fn end_stream(&self, peer: MemberIndex) {
+        let state = &self.peers[usize::from(peer)];
+        let mut stream = state.stream.lock();
+        if let Some(link) = state.outbox.write().take() {
+            stream.parked = link.detach_stream();
+        }
+    }
+
+    /// Records that the stream from `peer` resumes after write `after`. Returns whether there is a
+    /// gap before it.
+    pub(in crate::node) fn on_resume(&self, peer: MemberIndex, after: u64, gap: bool) -> bool {
+        self.peers[usize::from(peer)].incoming.lock().on_resume(after, gap)
+    }
+
+    /// Records that `peer` has finished its exchanges with this node since its stream resumed at
+    /// `after`.
+    pub(in crate::node) fn on_settled(&self, peer: MemberIndex, after: u64) {
+        if let Some(link) = self.outbox(peer) {
+            link.with_stream(|stream| stream.on_gap_repaired(after));
+        }
+    }
+
+    /// Whether neither side has a backlog to resend, so that an exchange would find only real
+    /// differences.
+    pub(in crate::node) fn can_exchange(&self, peer: MemberIndex) -> bool {
+        let node = self.cluster.routes.node(peer);
+        self.outbox(peer).is_some_and(|link| link.is_caught_up())
+            && !self.has_large_records_pending()
+            && self.cluster.unsettled.read(|pending| pending.can_exchange(node))
+    }
+
+    /// Whether `peer` has everything that it missed: the whole backlog, and the exchanges after any
+    /// gap.
+    pub(in crate::node) fn has_caught_up(&self, peer: MemberIndex) -> bool {
+        let has_all = |stream: &mut ReplicationStream| stream.is_caught_up() && !stream.has_gap();
+        self.outbox(peer).and_then(|link| link.with_stream(has_all)) == Some(true)
+    }
+
+    /// Marks a gap in the stream to `peer` and closes the link. The next link tells the peer to run
+    /// exchanges.
+    pub(in crate::node) fn break_stream(&self, peer: MemberIndex) {
+        let state = &self.peers[usize::from(peer)];
+        let mut stream = state.stream.lock();
+        match (&mut stream.parked, state.outbox()) {
+            (Some(parked), _) => parked.force_gap(),
+            (None, Some(link)) => link.close_with_gap(),
+            (None, None) => {}
+        }
+    }
+
+    /// Drops backlogs that are too old, and updates the metrics.
+    pub(in crate::node) fn tick(&self) {
+        let now = self.cluster.monotonic_now();
+        let mut bytes = 0;
+        for peer in self.cluster.peers() {
+            let state = &self.peers[usize::from(peer)];
+            let poll = |stream: &mut ReplicationStream| {
+                stream.tick(now);
+                (stream.lag(now).bytes, stream.backlogs_dropped())
+            };
+            let mut stream = state.stream.lock();
+            let polled = match &mut stream.parked {
+                Some(parked) => Some(poll(parked)),
+                None => state.outbox().and_then(|link| link.with_stream(poll)),
+            };
+            let Some((backlog_bytes, dropped)) = polled else { continue };
+            bytes += backlog_bytes as u64;
+            let known = std::mem::replace(&mut stream.dropped_seen, dropped);
+            if dropped > known {
+                self.metrics.stream_backlogs_dropped.add(dropped - known);
+                let node = self.cluster.routes.node(peer);
+                warn!(peer = %node, "replication backlog of a peer exceeded its limits and was dropped; the peer \
+                     will resync by repair");
+            }
+        }
+        self.metrics.stream_backlog_bytes.set(bytes);
+    }
+
+    /// The background rate limit for `peer` per second, and its recent and idle latencies in
+    /// microseconds.
+    pub fn rate_limit_of(&self, peer: NodeId) -> (u64, u64, u64) {
+        let peer = self.cluster.routes.index(peer);
+        peer.map_or((0, 0, 0), |peer| self.rate_limiter(peer).stats())
+    }
+
+    /// The number of peers that need exchanges with this node because their stream has a gap. No
+    /// backlog is kept for them meanwhile.
+    pub fn streams_with_gap(&self) -> usize {
+        let has_gap = |peer: &MemberIndex| {
+            let state = &self.peers[usize::from(*peer)];
+            let stream = state.stream.lock();
+            match &stream.parked {
+                Some(parked) => parked.has_gap(),
+                None => {
+                    state.outbox().and_then(|link| link.with_stream(|s| s.has_gap())) == Some(true)
+                }
+            }
+        };
+        self.cluster.peers().filter(has_gap).count()
+    }
+
+    /// The replication lag of `peer` for the writes that this node coordinated.
+    pub fn lag_of(&self, peer: NodeId) -> ReplicationLag {
+        let Some(index) = self.cluster.routes.index(peer) else { return ReplicationLag::default() };
+        let state = &self.peers[usize::from(index)];
+        let now = self.cluster.monotonic_now();
+        let stream = state.stream.lock();
+        match &stream.parked {
+            Some(parked) => parked.lag(now),
+            None => state.outbox().map_or_else(ReplicationLag::default, |link| link.lag(now)),
+        }
+    }
+}

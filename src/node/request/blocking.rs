@@ -1,0 +1,442 @@
+//! Blocking commands: BLPOP and related commands.
+//!
+//! ```text
+//!  session's node                                coordinator
+//!  ──────────────                                ───────────
+//!  the session waits, and owns the timeout       finds nothing ──► queue of each of its keys
+//!     │ timeout, CLIENT UNBLOCK, disconnect                             │ a key changes here
+//!     └──────────── FwdEnd ─────────────────────► leaves the queue      ▼
+//!     ◄──────────── FwdReply ──────────────────── its reply      runs again, in order
+//!     ◄──────────── FwdReply: unserved ────────── no longer the coordinator, or stopping
+//!  routes the request again
+//! ```
+//!
+//! Invariants: a blocked request has had no effect, so it can be moved to another node. It enters
+//! the queues before its keys are read for the last time, so no change is missed
+//! ([`crate::coordinator::blocked_queue`]). A wait ends only by its reply, or by its session or link: the
+//! coordinator has no timer.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::time::UnixMs;
+use crate::command::args::blocking::{awaited_keys, awaited_kind, is_null_reply};
+use crate::coordinator::blocked_queue::UnblockReason;
+use crate::node::common::batch::{Batch, ReplyTo};
+use crate::node::common::blocked_clients::{BlockedAt, BlockedClient, session_of};
+use crate::node::common::forwarded_request::{ForwardedRequest, RemoteBlock, RerouteTime};
+use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
+use crate::node::common::slab::SlabKey;
+use crate::node::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest};
+use crate::peer::message::{FwdStatus, Message};
+use crate::resp::reply::{Protocol, Reply};
+use crate::value::view::KeyReader;
+
+use super::Executor;
+use super::slowlog::with_caller;
+
+/// How long a stopping node waits for peers to confirm that their blocked requests were released.
+const RELEASE_WAIT: Duration = Duration::from_millis(500);
+
+impl Executor {
+    /// Coordinates a blocking request: serves it at once if possible, or blocks it.
+    pub(super) fn coordinate_blocking(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        out: &mut Reply,
+        reply_to: impl FnOnce() -> ReplyTo,
+    ) -> RequestOutcome {
+        let VnodeRequest { request, vnode, run } = task;
+        let keys = awaited_keys(request.spec, request.args);
+        let reply_to = Cell::new(Some(reply_to));
+        let enter = |runs: bool| {
+            let blocked = BlockedClient {
+                request: Arc::new(OwnedRequest::of(request)),
+                run,
+                vnode,
+                reply_to: reply_to.take().expect("the reply target is taken once")(),
+                coordinator: self.cluster.routes.route(vnode).coordinator,
+            };
+            let (id, ending) = self.blocked.enter(&keys, runs, blocked);
+            (id, ending.and_then(|ending| self.blocked.end(id, ending)))
+        };
+        let mark = out.bytes.len();
+        if self.blocked.any_at(&keys) && !self.has_wrong_type(batch, request, vnode, &keys) {
+            // Queue behind earlier clients, but validate the arguments first.
+            self.run_keyless(batch, request, run, out);
+            if !is_null_reply(&out.bytes[mark..]) {
+                return RequestOutcome::Replied(FwdStatus::NotRun);
+            }
+        } else {
+            let runs = || ReplyTo::Blocked { blocked: self.blocked.clone(), id: enter(true).0 };
+            match self.coordinate_now(batch, task, out, runs) {
+                RequestOutcome::Pending => {
+                    self.release_served(batch);
+                    return RequestOutcome::Pending;
+                }
+                RequestOutcome::Replied(FwdStatus::Ok) if is_null_reply(&out.bytes[mark..]) => {}
+                replied => return replied,
+            }
+        }
+        out.bytes.truncate(mark);
+        if let (_, Some((reply_to, reply))) = enter(false) {
+            batch.complete(reply_to, FwdStatus::Ok, reply);
+            return RequestOutcome::Pending;
+        }
+        // A key may have changed between the read and the enqueue.
+        batch.ready_keys.extend(keys.iter().map(|key| key.to_vec()));
+        RequestOutcome::Pending
+    }
+
+    /// Whether the first existing key has another type than the request waits for. The request is
+    /// then rejected, which overtakes no earlier client.
+    fn has_wrong_type(
+        &self,
+        batch: &Batch,
+        request: &Request<'_>,
+        vnode: VnodeId,
+        keys: &[&[u8]],
+    ) -> bool {
+        let wanted = awaited_kind(request.spec);
+        let kind_of = |key: &[u8]| {
+            let vnode = if keys.len() > 1 { self.cluster.vnode_of(key) } else { vnode };
+            self.engine
+                .store
+                .read(vnode, batch.now, |locked| locked.view(key).map(|view| view.kind))
+        };
+        keys.iter().find_map(|key| kind_of(key)).is_some_and(|kind| kind != wanted)
+    }
+
+    /// Removes from the queues a served request that only awaits acknowledgements, so that the next
+    /// one can run. Returns whether the batch's last write was such a request.
+    fn release_served(&self, batch: &mut Batch) -> bool {
+        let Some(written) = batch.pending_writes.last_mut() else { return false };
+        let ReplyTo::Blocked { id, .. } = written.reply_to else { return false };
+        let mut table = self.blocked.table.lock();
+        let Some(left) = table.waits.remove(id) else { return false };
+        self.blocked.on_removed(&mut table, &left);
+        if let Some(replies) = session_of(&left.payload.reply_to) {
+            replies.clear_blocked();
+        }
+        written.reply_to = left.payload.reply_to;
+        batch.ready_keys.extend(left.keys);
+        true
+    }
+
+    /// Marks changed keys as ready for the clients blocked on them.
+    pub(super) fn signal_changed_keys<'k>(
+        &self,
+        batch: &mut Batch,
+        keys: impl IntoIterator<Item = &'k [u8]>,
+    ) {
+        for key in keys {
+            if self.blocked.signal_key(key) {
+                batch.ready_keys.push_back(key.to_vec());
+            }
+        }
+    }
+
+    /// Serves the clients blocked on changed keys. Runs after every command, so that its client's
+    /// next command sees their effects.
+    pub(in crate::node) fn serve_blocked_clients(&self, batch: &mut Batch) {
+        if self.blocked.is_due.load(Ordering::Relaxed)
+            && self.blocked.is_due.swap(false, Ordering::AcqRel)
+        {
+            let due = std::mem::take(&mut self.blocked.table.lock().due);
+            batch.ready_keys.extend(due);
+        }
+        while let Some(key) = batch.ready_keys.pop_front() {
+            // Those are other clients' requests.
+            let has_run = batch.has_run;
+            with_caller(batch, None, |batch| self.serve_key(batch, &key));
+            batch.has_run = has_run;
+        }
+    }
+
+    /// Serves the clients blocked on `key`, until one finds nothing or must query other nodes
+    /// first.
+    fn serve_key(&self, batch: &mut Batch, key: &[u8]) {
+        let vnode = self.cluster.vnode_of(key);
+        loop {
+            let read_kind = |keys: &dyn KeyReader| keys.view(key).map(|view| view.kind);
+            let kind = self.engine.store.read(vnode, batch.now, |keys| read_kind(keys));
+            let Some((id, request, run)) = kind.and_then(|kind| self.blocked.begin(key, kind))
+            else {
+                return;
+            };
+            let mut out = Reply::new(request.protocol);
+            let reply_to = || ReplyTo::Blocked { blocked: self.blocked.clone(), id };
+            let outcome = request.with(|request| {
+                self.coordinate_now(batch, VnodeRequest { request, vnode, run }, &mut out, reply_to)
+            });
+            match outcome {
+                RequestOutcome::Pending if self.release_served(batch) => {}
+                RequestOutcome::Pending => return,
+                RequestOutcome::Replied(status) => {
+                    let reply = ReplyBytes::from_slice(&out.bytes);
+                    match self.blocked.on_attempt_done(id, status, reply) {
+                        Some((reply_to, reply)) => batch.complete(reply_to, status, reply),
+                        None => return,
+                    }
+                }
+            }
+        }
+    }
+
+    /// The number of requests blocked here, from any node's clients, and of the keys that they wait
+    /// on.
+    pub fn blocked_counts(&self) -> (usize, usize) {
+        let table = self.blocked.table.lock();
+        (table.waits.len(), table.waits.key_count())
+    }
+
+    /// Ends a connection's blocking command; returns `false` if it has none. The reply is delivered
+    /// like any other.
+    pub fn unblock(&self, replies: &ReplyQueue, ending: UnblockReason) -> bool {
+        let Some(location) = replies.request_unblock(ending) else { return false };
+        let mut batch = self.batch();
+        self.begin(&mut batch);
+        match location {
+            BlockedAt::Local(id) => {
+                if let Some((reply_to, reply)) = self.blocked.end(id, ending) {
+                    batch.complete(reply_to, FwdStatus::Ok, reply);
+                }
+            }
+            BlockedAt::Remote(key) => self.unblock_remote(&mut batch, key, ending),
+            BlockedAt::Queued => self.unblock_queued(&mut batch, replies, ending),
+        }
+        self.flush(&mut batch);
+        true
+    }
+
+    fn unblock_remote(&self, batch: &mut Batch, key: SlabKey, ending: UnblockReason) {
+        let deadline = self.deadline(batch.now, 0);
+        let mut forwards = self.inflight.forwards.lock();
+        let Some(forward) = forwards.find(key) else { return };
+        let peer = forward.peer;
+        let Some(remote) = &forward.remote_block else { return };
+        if remote.is_at_peer() {
+            forward.end(ending, deadline);
+            drop(forwards);
+            let message = Message::FwdCancel { id: key.number(), reason: ending.code() };
+            batch.to(peer).send(&message);
+        } else if let Some(forward) = forwards.remove(key) {
+            drop(forwards);
+            reply_unblocked_remote(
+                batch,
+                forward.reply_to,
+                forward.remote_block.as_deref(),
+                ending,
+            );
+        }
+    }
+
+    /// Handles a coordinator's reply that it has not served a forwarded request and will not.
+    pub(super) fn on_forward_unserved(&self, batch: &mut Batch, key: SlabKey) {
+        let mut forwards = self.inflight.forwards.lock();
+        let Some(forward) = forwards.find(key) else { return };
+        let known =
+            Message::FwdCancel { id: key.number(), reason: UnblockReason::Disconnected.code() };
+        batch.to(forward.peer).send(&known);
+        let Some(remote) = &mut forward.remote_block else { return };
+        match remote.ending {
+            None => {
+                remote.unserved = Some(RerouteTime::Soon);
+                forward.deadline = FOREVER;
+            }
+            Some(ending) => {
+                if let Some(forward) = forwards.remove(key) {
+                    drop(forwards);
+                    reply_unblocked_remote(
+                        batch,
+                        forward.reply_to,
+                        forward.remote_block.as_deref(),
+                        ending,
+                    );
+                }
+            }
+        }
+    }
+
+    /// Requeues the requests that were blocked on a lost `peer` for the next coordinator, as a
+    /// client would retry after a broken connection.
+    pub(super) fn requeue_remote_blocks(&self, peer: MemberIndex) {
+        let mut forwards = self.inflight.forwards.lock();
+        let waits = |forward: &ForwardedRequest| {
+            let remote = forward.remote_block.as_ref();
+            forward.is_at(peer) && remote.is_some_and(|remote| remote.ending.is_none())
+        };
+        for key in forwards.keys_where(waits) {
+            if let Some(forward) = forwards.find(key)
+                && let Some(remote) = &mut forward.remote_block
+            {
+                remote.unserved = Some(RerouteTime::Soon);
+                forward.deadline = FOREVER;
+            }
+        }
+    }
+
+    /// Handles a peer's request to end a blocking command that it forwarded.
+    pub(in crate::node) fn on_forward_end(
+        &self,
+        batch: &mut Batch,
+        peer: MemberIndex,
+        id: u64,
+        ending: u8,
+    ) {
+        let wait = {
+            let mut table = self.blocked.table.lock();
+            table.released.remove(&(peer, id));
+            table.forwarded.get(&(peer, id)).copied()
+        };
+        // If it was served meanwhile, the reply is in transit; if it has not arrived yet, this
+        // message is repeated.
+        if let (Some(wait), Some(ending)) = (wait, UnblockReason::from_code(ending))
+            && let Some((reply_to, reply)) = self.blocked.end(wait, ending)
+        {
+            batch.complete(reply_to, FwdStatus::Ok, reply);
+        }
+    }
+
+    /// Drops the requests blocked here for clients of `peer`, whose link has closed.
+    pub(in crate::node) fn drop_blocked_of_peer(&self, peer: MemberIndex) {
+        let from_peer = |blocked: &BlockedClient| matches!(blocked.reply_to, ReplyTo::Peer { peer: p, .. } if p == peer);
+        let lost = self.blocked.table.lock().waits.ids_where(from_peer);
+        for id in lost {
+            // A request that is running is either served or removed when it finds nothing.
+            self.blocked.end(id, UnblockReason::Disconnected);
+        }
+    }
+
+    /// Periodic work: resends endings that peers may have missed, reroutes requests blocked on the
+    /// wrong node, and retries reads whose coordinator is lost.
+    pub(in crate::node) fn poll_blocked(&self, batch: &mut Batch) {
+        self.resend_endings(batch);
+        self.retry_unserved(batch);
+        self.retry_lost_reads(batch);
+        if self.blocked.any() {
+            self.reroute_blocked(batch);
+        }
+    }
+
+    /// An ending that overtook its request had no effect, so it is repeated until there is a reply.
+    fn resend_endings(&self, batch: &mut Batch) {
+        let mut forwards = self.inflight.forwards.lock();
+        let ended = forwards.keys_where(|forward| {
+            let ended = |remote: &RemoteBlock| remote.ending.is_some() && remote.is_at_peer();
+            forward.remote_block.as_deref().is_some_and(ended)
+        });
+        for key in ended {
+            let Some(forward) = forwards.find(key) else { continue };
+            let ending = forward.remote_block.as_ref().and_then(|remote| remote.ending);
+            let Some(ending) = ending else { continue };
+            let message = Message::FwdCancel { id: key.number(), reason: ending.code() };
+            batch.to(forward.peer).send(&message);
+        }
+    }
+
+    /// Routes again the requests that another node has not served.
+    fn retry_unserved(&self, batch: &mut Batch) {
+        let due: Vec<_> = {
+            let mut forwards = self.inflight.forwards.lock();
+            let unserved = |forward: &ForwardedRequest| {
+                forward.remote_block.as_ref().is_some_and(|remote| !remote.is_at_peer())
+            };
+            let mut due = Vec::new();
+            for key in forwards.keys_where(unserved) {
+                let Some(remote) = forwards.find(key).and_then(|f| f.remote_block.as_mut()) else {
+                    continue;
+                };
+                match remote.unserved {
+                    Some(RerouteTime::Soon) => remote.unserved = Some(RerouteTime::Now),
+                    _ => due.extend(forwards.remove(key)),
+                }
+            }
+            due
+        };
+        for forward in due {
+            if let Some(remote) = forward.remote_block {
+                self.execute_again(batch, &remote.request, forward.reply_to);
+            }
+        }
+    }
+
+    /// Moves blocked requests to their vnode's new coordinator. Those whose keys move to another
+    /// ring are rejected.
+    fn reroute_blocked(&self, batch: &mut Batch) {
+        let has_prefix_move = !self.cluster.key_placement().is_main_ring_only();
+        let moved = |blocked: &BlockedClient| {
+            blocked.coordinator != self.cluster.routes.route(blocked.vnode).coordinator
+                || has_prefix_move
+                    && blocked.request.with(|request| self.cluster.has_moving_key(request))
+        };
+        for blocked in self.blocked.take(moved) {
+            match blocked.reply_to {
+                ReplyTo::Peer { .. } => {
+                    batch.complete(blocked.reply_to, FwdStatus::Unserved, ReplyBytes::new());
+                }
+                reply_to => self.execute_again(batch, &blocked.request, reply_to),
+            }
+        }
+    }
+
+    fn execute_again(&self, batch: &mut Batch, request: &OwnedRequest, reply_to: ReplyTo) {
+        let mut reply_to = Some(reply_to);
+        let mut out = Reply::new(request.protocol);
+        let take = || reply_to.take().expect("the reply target is taken once");
+        let outcome = request.with(|request| self.execute(batch, request, &mut out, take));
+        if let (RequestOutcome::Replied(status), Some(reply_to)) = (outcome, reply_to) {
+            batch.complete(reply_to, status, ReplyBytes::from_slice(&out.bytes));
+        }
+    }
+
+    /// At shutdown, returns the requests of other nodes' clients for rerouting. Waits briefly for
+    /// those nodes to confirm, because the goodbye, sent on another connection, closes the links.
+    pub(in crate::node) async fn release_blocked(&self) {
+        let mut batch = self.batch();
+        self.begin(&mut batch);
+        let from_peers = |blocked: &BlockedClient| matches!(blocked.reply_to, ReplyTo::Peer { .. });
+        for blocked in self.blocked.take(from_peers) {
+            if let ReplyTo::Peer { peer, id } = blocked.reply_to {
+                self.blocked.table.lock().released.insert((peer, id));
+            }
+            batch.complete(blocked.reply_to, FwdStatus::Unserved, ReplyBytes::new());
+        }
+        self.flush(&mut batch);
+        let deadline = Instant::now() + RELEASE_WAIT;
+        while !self.blocked.table.lock().released.is_empty() && Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    }
+}
+
+/// No deadline.
+pub(super) const FOREVER: UnixMs = UnixMs(u64::MAX);
+
+/// Answers a request whose wait has ended.
+pub(super) fn reply_unblocked(
+    batch: &mut Batch,
+    reply_to: ReplyTo,
+    protocol: Protocol,
+    ending: UnblockReason,
+) {
+    let reply = ending.reply(protocol);
+    batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from_slice(&reply.bytes));
+}
+
+fn reply_unblocked_remote(
+    batch: &mut Batch,
+    reply_to: ReplyTo,
+    remote: Option<&RemoteBlock>,
+    ending: UnblockReason,
+) {
+    if let Some(remote) = remote {
+        reply_unblocked(batch, reply_to, remote.request.protocol, ending);
+    }
+}

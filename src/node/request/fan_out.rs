@@ -1,0 +1,347 @@
+//! Fan-out commands over every vnode of the cluster: DBSIZE, KEYS, SCAN, RANDOMKEY, FLUSHALL,
+//! FLUSHDB.
+//!
+//! A node answers for its own vnodes and asks peers for the others, so a client sees all keys
+//! through any node. Deletes go through each vnode's coordinator.
+//!
+//! All but FLUSHALL apply to one database.
+
+use std::sync::Arc;
+
+use smallvec::SmallVec;
+
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::wire::WireWrite;
+use crate::command::args::scan::ScanArgs;
+use crate::command::spec::ReplyMerge;
+use crate::command::spec::handler::FanOutCommand;
+use crate::coordinator::quorum::QuorumOverride;
+use crate::coordinator::reachability::check_quorum;
+use crate::coordinator::sloppy_quorum::QuorumPlan;
+use crate::node::common::batch::{Batch, CommandRecords, ReplyTo};
+use crate::node::common::reply_queue::ReplyBytes;
+use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
+use crate::node::common::{DONE, Request, RequestOutcome, reply_error};
+use crate::resp::reply::Reply;
+use crate::ring::database::Database;
+use crate::storage::store::vnode_write::VnodeWrite;
+use crate::value::mutation::Mutation;
+use crate::value::view::KeyReader;
+
+use super::Executor;
+use super::execute::FWD_VNODES;
+use super::scan::{self, PerVnodeReader};
+
+/// Keys whose causal contexts are loaded together before they are deleted.
+const DELETES_AT_ONCE: usize = 256;
+
+/// The error for a request on another database than 0 while a peer supports only that one.
+pub const ONE_DATABASE_ERROR: &str = "ERR a node of the cluster runs an earlier release, which has only database 0: upgrade it \
+     first, nothing was done";
+
+impl Executor {
+    pub(super) fn execute_fan_out(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        kind: FanOutCommand,
+        out: &mut Reply,
+        reply_to: impl FnOnce() -> ReplyTo,
+    ) -> RequestOutcome {
+        if request.database != Database::FIRST && !self.replication.all_support_databases() {
+            return reply_error(out, ONE_DATABASE_ERROR);
+        }
+        let rule = match kind {
+            FanOutCommand::Scan => return self.scan(batch, request, out, reply_to),
+            FanOutCommand::DbSize => MergeRule::Merge(ReplyMerge::Sum),
+            FanOutCommand::Keys => MergeRule::Concat,
+            FanOutCommand::RandomKey => MergeRule::Any,
+            FanOutCommand::Flush | FanOutCommand::FlushDb
+                if !has_valid_flush_args(request.args) =>
+            {
+                return reply_error(out, "ERR syntax error");
+            }
+            FanOutCommand::Flush | FanOutCommand::FlushDb => MergeRule::Merge(ReplyMerge::Ok),
+        };
+        let mut parts: Vec<(MemberIndex, Vec<VnodeId>)> = Vec::new();
+        for vnode in self.cluster.used_vnodes() {
+            let Some(peer) = self.serving_node(vnode, request.writes()) else {
+                let text = "CLUSTERDOWN some vnodes have no reachable replica, nothing was done";
+                return self.cluster_down(out, text);
+            };
+            match parts.iter_mut().find(|(at, _)| *at == peer) {
+                Some((_, vnodes)) => vnodes.push(vnode),
+                None => parts.push((peer, vec![vnode])),
+            }
+        }
+        let me = self.cluster.routes.me();
+        if let [(peer, vnodes)] = &parts[..]
+            && *peer == me
+        {
+            return self.run_vnode_part(batch, request, kind, vnodes, out, reply_to);
+        }
+        let (protocol, writes) = (request.protocol, request.writes());
+        let gather = Arc::new(ScatterGather::new(rule, protocol, writes, parts.len(), reply_to()));
+        for (index, (peer, vnodes)) in parts.iter().enumerate() {
+            let mut part = Reply::new(protocol);
+            let reply_to = || ReplyTo::Part { gather: gather.clone(), index };
+            let outcome = if *peer == me {
+                self.run_vnode_part(batch, request, kind, vnodes, &mut part, reply_to)
+            } else {
+                self.forward_vnode_part(batch, request, *peer, vnodes, reply_to)
+            };
+            if let RequestOutcome::Replied(status) = outcome {
+                batch.complete(reply_to(), status, ReplyBytes::from_slice(&part.bytes));
+            }
+        }
+        RequestOutcome::Pending
+    }
+
+    /// The node that serves `vnode`: its coordinator for a write; for a read, this node if it can.
+    /// A read does not wait for a coordinator whose link is lost, but goes to another replica.
+    fn serving_node(&self, vnode: VnodeId, writes: bool) -> Option<MemberIndex> {
+        let routes = &self.cluster.routes;
+        let (me, coordinator) = (routes.me(), routes.route(vnode).coordinator);
+        if writes {
+            return coordinator;
+        }
+        let is_eligible = |peer: &MemberIndex| routes.reachability(*peer).is_quorum_eligible();
+        let here = routes.is_serving(vnode, me) && is_eligible(&me);
+        if here && !self.cluster.unsettled.contains(vnode)
+            || self.cluster.key_placement().is_idle(vnode)
+        {
+            return Some(me);
+        }
+        let others = routes.replicas(vnode).iter().copied().filter(|&peer| peer != me);
+        coordinator
+            .into_iter()
+            .chain(others)
+            .chain(here.then_some(me))
+            .find(is_eligible)
+            .or(coordinator)
+    }
+
+    pub(in crate::node) fn forward_vnode_part(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        peer: MemberIndex,
+        vnodes: &[VnodeId],
+        reply_to: impl FnOnce() -> ReplyTo,
+    ) -> RequestOutcome {
+        let mut list = Vec::new();
+        vnodes.iter().for_each(|vnode| list.put_u16(vnode.0));
+        if request.database != Database::FIRST {
+            list.put_u8(request.database.0);
+        }
+        let mut args: SmallVec<[&[u8]; 8]> = SmallVec::from_slice(request.args);
+        args.push(&list);
+        let request = Request { args: &args, ..*request };
+        self.forward(batch, &request, None, peer, FWD_VNODES, reply_to)
+    }
+
+    /// Runs the part of this node, which serves `vnodes`.
+    pub(in crate::node) fn run_vnode_part(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        kind: FanOutCommand,
+        vnodes: &[VnodeId],
+        out: &mut Reply,
+        reply_to: impl FnOnce() -> ReplyTo,
+    ) -> RequestOutcome {
+        let mut reply_to = Some(reply_to);
+        let mut take = || reply_to.take().expect("the reply target is taken once")();
+        if let Some(later) = self.defer_behind_scripts(request, kind, vnodes, out, &mut take) {
+            return later;
+        }
+        let database = request.database;
+        let all = PerVnodeReader { store: &self.engine.store, now: batch.now };
+        match kind {
+            FanOutCommand::DbSize => scan::count(&all, database, vnodes, out),
+            FanOutCommand::Keys => scan::list(&all, (database, request.args[1]), vnodes, out),
+            FanOutCommand::RandomKey => {
+                scan::random_key(&all, &mut batch.random, database, vnodes, out)
+            }
+            FanOutCommand::Scan => match ScanArgs::parse(request.args) {
+                Ok(scan) => {
+                    let count = self.cluster.routes.vnodes();
+                    scan::scan(&all, (database, &scan), vnodes, count, out);
+                }
+                Err(error) => return reply_error(out, error.to_string()),
+            },
+            FanOutCommand::Flush => {
+                return self.flush_vnodes(batch, request, None, vnodes, out, take);
+            }
+            FanOutCommand::FlushDb => {
+                return self.flush_vnodes(batch, request, Some(database), vnodes, out, take);
+            }
+        }
+        DONE
+    }
+
+    /// Deletes every key of `vnodes`, which this node coordinates, or those of one database.
+    fn flush_vnodes(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        only: Option<Database>,
+        vnodes: &[VnodeId],
+        out: &mut Reply,
+        reply_to: impl FnOnce() -> ReplyTo,
+    ) -> RequestOutcome {
+        if let Some(error) = self.engine.write_error(request.spec.flags, batch.now) {
+            return reply_error(out, error.to_string());
+        }
+        let plans = vnodes.iter().map(|&vnode| self.plan_flush(vnode, request.quorum_override));
+        let plans = match plans.collect::<Result<Vec<QuorumPlan>, String>>() {
+            Ok(plans) => plans,
+            Err(why) => return reply_error(out, why),
+        };
+        let mut waiting: Vec<(VnodeId, QuorumPlan, CommandRecords)> = Vec::new();
+        // Move the runtime's other tasks to another thread meanwhile.
+        tokio::task::block_in_place(|| {
+            for (&vnode, plan) in vnodes.iter().zip(plans) {
+                self.flush_vnode(batch, vnode, only);
+                if !batch.records.ends.is_empty() {
+                    waiting.push((vnode, plan, std::mem::take(&mut batch.records)));
+                }
+            }
+        });
+        batch.events.on_flushed();
+        if waiting.iter().all(|(_, plan, _)| plan.effective.w <= 1) {
+            for (vnode, _, records) in waiting {
+                batch.records = records;
+                self.replicate(batch, vnode, &[], None, 1);
+            }
+            out.ok();
+            return DONE;
+        }
+        let rule = MergeRule::Merge(ReplyMerge::Ok);
+        let gather = ScatterGather::new(rule, request.protocol, true, waiting.len(), reply_to());
+        let gather = Arc::new(gather);
+        for (index, (vnode, plan, records)) in waiting.into_iter().enumerate() {
+            batch.records = records;
+            let reply_to = ReplyTo::Part { gather: gather.clone(), index };
+            let ok: ReplyBytes = SmallVec::from_slice(b"+OK\r\n");
+            self.replicate_and_wait(batch, vnode, &plan, reply_to, ok);
+        }
+        RequestOutcome::Pending
+    }
+
+    /// The quorum plan for deleting all keys of `vnode`, or the text of an error reply.
+    fn plan_flush(
+        &self,
+        vnode: VnodeId,
+        quorum_override: QuorumOverride,
+    ) -> Result<QuorumPlan, String> {
+        let (quorum, routes) = (self.cluster.strictest_at(vnode), &self.cluster.routes);
+        let effective = quorum.effective(quorum_override, routes.replicas(vnode).len());
+        let effective = effective.map_err(|why| why.to_string())?;
+        check_quorum(routes.route(vnode).eligible, effective.w).map_err(|why| why.to_string())?;
+        Ok(QuorumPlan::replicas_only(effective, quorum.w))
+    }
+
+    fn flush_vnode(&self, batch: &mut Batch, vnode: VnodeId, only: Option<Database>) {
+        let is_target = |key: &Vec<u8>| is_flushed(only, key);
+        // No flush marker at level `quorum`, where replicas compare each key's causal context.
+        let use_marker = self.replication.all_support_flush_markers()
+            && !self.cluster.strictest_at(vnode).is_strict();
+        let cleared = self.engine.store.write(vnode, batch.now, |keys| {
+            let records = &mut batch.records;
+            records.clear();
+            let is_done = !keys.is_only_replica()
+                && use_marker
+                && keys.clear_database(only, self.engine.actor(), &mut records.bytes);
+            if !records.bytes.is_empty() {
+                records.end_record();
+            }
+            is_done
+        });
+        if cleared {
+            return self.engine.require_commit(batch, vnode);
+        }
+        if self.engine.store.counts(vnode).cold > 0 {
+            let mut keys = self.engine.store.read(vnode, batch.now, |keys| keys.live_keys());
+            keys.retain(is_target);
+            for keys in keys.chunks(DELETES_AT_ONCE) {
+                self.load_for_delete(batch, vnode, keys);
+            }
+        }
+        let records = &mut batch.records;
+        records.clear();
+        let actor = self.engine.actor();
+        self.engine.store.write(vnode, batch.now, |vnode| {
+            if can_clear_vnode(only, vnode) {
+                return vnode.clear_as_only_replica();
+            }
+            for key in vnode.read().live_keys().into_iter().filter(is_target) {
+                // Deleting a single key cannot create siblings.
+                if !vnode.needs_load(&key, &Mutation::Delete)
+                    && vnode.apply(&key, &Mutation::Delete, actor, &mut records.bytes).is_ok()
+                {
+                    records.end_record();
+                }
+            }
+        });
+        self.engine.require_commit(batch, vnode);
+    }
+
+    fn scan(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        out: &mut Reply,
+        reply_to: impl FnOnce() -> ReplyTo,
+    ) -> RequestOutcome {
+        let scan = match ScanArgs::parse(request.args) {
+            Ok(scan) => scan,
+            Err(error) => return reply_error(out, error.to_string()),
+        };
+        let vnodes = self.cluster.routes.vnodes();
+        if !scan::is_valid_cursor(scan.cursor, vnodes) {
+            return reply_error(out, "ERR invalid cursor");
+        }
+        let me = self.cluster.routes.me();
+        let rest = (scan.cursor.vnode.0..vnodes).map(VnodeId);
+        let here: Vec<VnodeId> =
+            rest.take_while(|&vnode| self.serving_node(vnode, false) == Some(me)).collect();
+        if !here.is_empty() {
+            return self.run_vnode_part(batch, request, FanOutCommand::Scan, &here, out, reply_to);
+        }
+        match self.serving_node(scan.cursor.vnode, false) {
+            Some(peer) => {
+                let vnodes = [scan.cursor.vnode];
+                self.forward_vnode_part(batch, request, peer, &vnodes, reply_to)
+            }
+            None => self.cluster_down(
+                out,
+                "CLUSTERDOWN a vnode has no reachable replica, nothing was done",
+            ),
+        }
+    }
+}
+
+/// FLUSHALL and FLUSHDB take SYNC or ASYNC, and nothing else.
+pub(super) fn has_valid_flush_args(args: &[&[u8]]) -> bool {
+    let is_mode =
+        |arg: &&[u8]| arg.eq_ignore_ascii_case(b"sync") || arg.eq_ignore_ascii_case(b"async");
+    args.len() <= 2 && args[1..].iter().all(is_mode)
+}
+
+/// Whether a flush of the database `only`, or of all, deletes `key`. Functions stay, as in Redis.
+pub(super) fn is_flushed(only: Option<Database>, key: &[u8]) -> bool {
+    match only {
+        Some(only) => only == Database::of(key),
+        None => Database::of(key) != Database::INTERNAL,
+    }
+}
+
+/// Whether the flush deletes every key of this vnode, and no other replica could resurrect one.
+pub(super) fn can_clear_vnode(only: Option<Database>, vnode: &VnodeWrite<'_>) -> bool {
+    let is_all_flushed = match only {
+        Some(only) => vnode.has_only_database(only),
+        None => vnode.live_in(Database::INTERNAL) == 0,
+    };
+    vnode.is_only_replica() && is_all_flushed
+}

@@ -1,0 +1,5 @@
+//! Fast paths: shorter routes for common requests, with the results of the general route.
+
+pub(super) mod same_key;
+pub(super) mod single_node;
+pub mod write_group;

@@ -1,0 +1,482 @@
+//! Queues requests while the coordinator changes.
+//!
+//! A returning node ([`crate::coordinator::handover`]) queues forwarded requests until all peers
+//! have stepped back. A node that shuts down queues its clients' requests until its writes have
+//! been sent and its peers notified. When a coordinator dies, the nodes that forward to it queue
+//! new requests until it is back or replaced. No client gets an error for this, and no request runs
+//! on two nodes.
+//!
+//! A new topology can name another coordinator for the main ring while the old one is alive, and
+//! nodes apply it at different times. So each node *pauses* requests while it switches, until the
+//! old coordinator has switched too and its last writes have arrived ([`crate::node::topology::apply`]).
+
+use std::collections::{HashSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+use std::{mem, ptr};
+
+use parking_lot::Mutex;
+
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::time::UnixMs;
+use crate::command::spec::CommandFn;
+use crate::command::spec::flags::Flag;
+use crate::coordinator::admission::{AdmissionError, ForwardReason, RouteDecision};
+use crate::coordinator::blocked_queue::UnblockReason;
+use crate::node::cluster::Cluster;
+use crate::node::cluster::handover::StatusMessage;
+use crate::node::common::batch::{Batch, ReplyTo};
+use crate::node::common::blocked_clients::{BlockedAt, session_of};
+use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
+use crate::node::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest};
+use crate::node::pubsub::monitor::RequestOrigin;
+use crate::peer::message::FwdStatus;
+use crate::resp::reply::Reply;
+
+use super::Executor;
+use super::blocking::reply_unblocked;
+use super::execute::{FWD_FALLBACK, FWD_PART, FWD_REFORWARDED};
+use super::slowlog::with_caller;
+
+/// Interval between checks whether earlier work has finished.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// After this long without activity, everything that peers sent before they learned of the shutdown
+/// has arrived.
+const QUIET_PERIOD: Duration = Duration::from_millis(20);
+
+/// A request that waits until its coordinator is known.
+#[derive(Debug)]
+struct QueuedRequest {
+    request: OwnedRequest,
+    vnode: VnodeId,
+    run: CommandFn,
+    /// The forwarding flags of [`super::execute`].
+    flags: u8,
+    reply_to: ReplyTo,
+    deadline: UnixMs,
+}
+
+/// The requests that wait for a coordinator handover.
+#[derive(Debug, Default)]
+pub(super) struct HandoverQueue {
+    /// In arrival order.
+    queue: Mutex<VecDeque<QueuedRequest>>,
+    /// The vnodes with requests that wait for an unreachable coordinator. Locked after `queue`.
+    waiting_vnodes: Mutex<HashSet<VnodeId>>,
+    /// Whether there are any such vnodes.
+    has_waiting_vnodes: AtomicBool,
+    /// Whether all requests wait for a topology switch. Cleared only while `queue` is locked.
+    is_paused: AtomicBool,
+}
+
+/// Why a peer forwarded a request with these flags.
+const fn forward_reason(flags: u8) -> ForwardReason {
+    match flags {
+        _ if flags & FWD_FALLBACK != 0 => ForwardReason::AsFallback,
+        _ if flags & FWD_REFORWARDED != 0 => ForwardReason::Reforwarded,
+        _ => ForwardReason::AsCoordinator,
+    }
+}
+
+impl Executor {
+    /// Queues a request during a standby, shutdown or pause; otherwise hands `reply_to` back.
+    pub(in crate::node) fn try_queue(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        flags: u8,
+        reply_to: ReplyTo,
+    ) -> Result<(), ReplyTo> {
+        let mut queued = self.standby.queue.lock();
+        if !self.is_queueing() {
+            return Err(reply_to);
+        }
+        self.push_queued(&mut queued, batch, task, flags, reply_to);
+        Ok(())
+    }
+
+    fn push_queued(
+        &self,
+        queued: &mut VecDeque<QueuedRequest>,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        flags: u8,
+        reply_to: ReplyTo,
+    ) {
+        let VnodeRequest { request, vnode, run } = task;
+        if request.spec.flags.has(Flag::Blocking)
+            && let Some(replies) = session_of(&reply_to)
+            && let Some(ending) = replies.block_at(BlockedAt::Queued)
+        {
+            return reply_unblocked(batch, reply_to, request.protocol, ending);
+        }
+        let deadline = self.deadline(batch.now, request.size());
+        let request = OwnedRequest::of(request);
+        queued.push_back(QueuedRequest { request, vnode, run, flags, reply_to, deadline });
+    }
+
+    /// Ends a connection's blocking command that is queued here.
+    pub(super) fn unblock_queued(&self, batch: &mut Batch, of: &ReplyQueue, ending: UnblockReason) {
+        let mut queued = self.standby.queue.lock();
+        let is_it = |queued: &QueuedRequest| {
+            queued.request.spec.flags.has(Flag::Blocking)
+                && session_of(&queued.reply_to).is_some_and(|replies| ptr::eq(&*replies, of))
+        };
+        // If it is in transit, it sees the ending at its next stop.
+        if let Some(queued) = queued.iter().position(is_it).and_then(|index| queued.remove(index)) {
+            reply_unblocked(batch, queued.reply_to, queued.request.protocol, ending);
+        }
+    }
+
+    /// Queues a request until its coordinator is reachable or has been replaced.
+    pub(super) fn queue_for_coordinator(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        flags: u8,
+        reply_to: ReplyTo,
+    ) -> RequestOutcome {
+        let mut queued = self.standby.queue.lock();
+        self.standby.waiting_vnodes.lock().insert(task.vnode);
+        self.standby.has_waiting_vnodes.store(true, Ordering::Release);
+        self.push_queued(&mut queued, batch, task, flags, reply_to);
+        RequestOutcome::Pending
+    }
+
+    /// Whether earlier requests for `vnode` are queued, which later ones must not overtake.
+    pub(super) fn has_queued_requests(&self, vnode: VnodeId) -> bool {
+        let standby = &self.standby;
+        self.is_paused()
+            || standby.has_waiting_vnodes.load(Ordering::Relaxed)
+                && standby.waiting_vnodes.lock().contains(&vnode)
+    }
+
+    #[inline]
+    fn is_paused(&self) -> bool {
+        self.standby.is_paused.load(Ordering::Acquire)
+    }
+
+    /// Queues requests until [`Executor::resume`].
+    pub(in crate::node) fn pause(&self) {
+        self.standby.is_paused.store(true, Ordering::Release);
+    }
+
+    /// Runs the requests that were queued during the pause, in order, and ends it.
+    pub(in crate::node) fn resume(self: &Arc<Self>) {
+        if !self.is_paused() {
+            return;
+        }
+        let end_pause = || self.standby.is_paused.store(false, Ordering::Release);
+        if self.cluster.is_on_standby() || self.cluster.is_leaving() {
+            // The handover that is in progress runs them when it ends.
+            let _held = self.standby.queue.lock();
+            return end_pause();
+        }
+        let mut batch = self.batch();
+        self.begin(&mut batch);
+        self.run_unblocked_queue(&mut batch, end_pause);
+        self.spawn_commit(batch);
+    }
+
+    /// Whether a queued request is still waiting for an unreachable coordinator.
+    fn is_still_waiting(&self, queued: &QueuedRequest) -> bool {
+        let decide = |request: &Request<'_>| {
+            let admission = self.cluster.admission_for(request);
+            match queued.reply_to.peer() {
+                Some(_) => admission.route_peer_request(
+                    queued.vnode,
+                    &request.traits(),
+                    forward_reason(queued.flags),
+                ),
+                None => admission.route_client_request(queued.vnode, &request.traits()),
+            }
+        };
+        queued.request.with(|request| decide(request))
+            == RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting)
+    }
+
+    /// Runs the requests whose coordinator is known again, then those that arrive meanwhile.
+    /// `drained` is called when none is left, before another can be queued.
+    fn run_unblocked_queue(&self, batch: &mut Batch, drained: impl FnOnce()) {
+        loop {
+            let ready: VecDeque<QueuedRequest> = {
+                let mut queued = self.standby.queue.lock();
+                let all = mem::take(&mut *queued).into_iter();
+                let keeps = |queued: &QueuedRequest| {
+                    queued.deadline > batch.now && self.is_still_waiting(queued)
+                };
+                let (still, ready) = all.partition(keeps);
+                *queued = still;
+                if ready.is_empty() {
+                    let awaited: HashSet<VnodeId> =
+                        queued.iter().map(|queued| queued.vnode).collect();
+                    self.standby.has_waiting_vnodes.store(!awaited.is_empty(), Ordering::Release);
+                    *self.standby.waiting_vnodes.lock() = awaited;
+                    return drained();
+                }
+                ready
+            };
+            ready.into_iter().for_each(|queued| self.run_queued(batch, queued));
+        }
+    }
+
+    /// Forwards a request to its coordinator, once that node knows that this one is leaving.
+    pub(super) fn queue_or_forward(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        to: MemberIndex,
+        flags: u8,
+        reply_to: ReplyTo,
+    ) -> RequestOutcome {
+        match self.try_queue(batch, task, flags, reply_to) {
+            Ok(()) => RequestOutcome::Pending,
+            Err(reply_to) => {
+                let vnode = Some(task.vnode);
+                self.forward(batch, task.request, vnode, to, flags, || reply_to)
+            }
+        }
+    }
+
+    /// Runs a forwarded request, forwards it again, or queues it until the coordinator is known.
+    pub(in crate::node) fn execute_for_peer(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        flags: u8,
+        out: &mut Reply,
+        reply_to: ReplyTo,
+    ) -> RequestOutcome {
+        let is_blocking = task.request.spec.flags.has(Flag::Blocking);
+        let is_paused = self.is_paused();
+        if is_paused && is_blocking {
+            // The sender routes it again.
+            return RequestOutcome::Replied(FwdStatus::Unserved);
+        }
+        // The sender routed by the previous topology, so the request may need another hop.
+        let flags = if is_paused { flags & !FWD_REFORWARDED } else { flags };
+        if self.is_queueing() && !is_blocking && flags & FWD_FALLBACK == 0 {
+            return match self.try_queue(batch, task, flags, reply_to) {
+                Ok(()) => RequestOutcome::Pending,
+                Err(reply_to) => self.serve_peer(batch, task, flags, out, || reply_to),
+            };
+        }
+        self.serve_peer(batch, task, flags, out, || reply_to)
+    }
+
+    fn serve_peer(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        flags: u8,
+        out: &mut Reply,
+        reply_to: impl FnOnce() -> ReplyTo,
+    ) -> RequestOutcome {
+        let VnodeRequest { request, vnode, .. } = task;
+        match self.cluster.admission_for(request).route_peer_request(
+            vnode,
+            &request.traits(),
+            forward_reason(flags),
+        ) {
+            RouteDecision::Local | RouteDecision::ReplicaRead => {
+                self.coordinate(batch, task, out, reply_to)
+            }
+            // The sender routes it again.
+            RouteDecision::Forward { .. } | RouteDecision::Rejected(_)
+                if request.spec.flags.has(Flag::Blocking) =>
+            {
+                RequestOutcome::Replied(FwdStatus::Unserved)
+            }
+            RouteDecision::Forward { to, .. } => {
+                let flags = flags & FWD_PART | FWD_REFORWARDED;
+                self.forward(batch, request, Some(vnode), to, flags, reply_to)
+            }
+            RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting) => {
+                self.queue_for_coordinator(batch, task, flags, reply_to())
+            }
+            RouteDecision::Rejected(error) => self.reject(out, error),
+        }
+    }
+
+    fn is_queueing(&self) -> bool {
+        self.cluster.is_on_standby() || self.cluster.is_leaving() || self.is_paused()
+    }
+
+    /// Checks whether this node is still waiting for a peer, and runs or times out the queued
+    /// requests.
+    pub(in crate::node) fn poll_handover_queue(&self, batch: &mut Batch) {
+        if self.cluster.is_on_standby() {
+            let others = self.cluster.pending_step_backs();
+            if others.is_empty() {
+                return self.resume_coordinating(batch);
+            }
+            // Every status message repeats the request; this covers a lost one.
+            for peer in others {
+                self.replication.send_status(peer, self.cluster.status_for(peer, &self.engine));
+            }
+        }
+        if !self.is_queueing() {
+            return self.run_unblocked_queue(batch, || ());
+        }
+        let late: VecDeque<QueuedRequest> = {
+            let mut queued = self.standby.queue.lock();
+            let all = mem::take(&mut *queued).into_iter();
+            let (late, still) = all.partition(|queued| queued.deadline <= batch.now);
+            *queued = still;
+            late
+        };
+        for queued in late {
+            let mut reply = Reply::new(queued.request.protocol);
+            self.reject(&mut reply, AdmissionError::CoordinatorChanging);
+            let reply = ReplyBytes::from_slice(&reply.bytes);
+            batch.complete(queued.reply_to, FwdStatus::NotRun, reply);
+        }
+    }
+
+    /// Handles a `peer` that has stepped back or disconnected.
+    pub(in crate::node) fn on_stepped_back(&self, batch: &mut Batch, peer: MemberIndex) {
+        if self.cluster.on_stepped_back(peer) {
+            self.resume_coordinating(batch);
+        }
+    }
+
+    /// Handles a `peer` that accepts no more writes from the `lost` members, or has disconnected,
+    /// so that these may be replaced.
+    pub(in crate::node) fn on_unfollowed(
+        &self,
+        batch: &mut Batch,
+        peer: MemberIndex,
+        lost: impl Iterator<Item = MemberIndex>,
+    ) {
+        if self.cluster.on_unfollowed(peer, lost) && !self.is_queueing() {
+            self.run_unblocked_queue(batch, || ());
+        }
+    }
+
+    /// Ends the standby and starts coordinating.
+    fn resume_coordinating(&self, batch: &mut Batch) {
+        self.cluster.update_local_state(&self.engine);
+        self.drain_queue(batch, Cluster::end_standby);
+    }
+
+    /// Runs the queued requests, then those that arrive meanwhile. Calls `end` under the lock once
+    /// none is left.
+    fn drain_queue(&self, batch: &mut Batch, end: impl FnOnce(&Cluster)) {
+        loop {
+            let queued = {
+                let mut queued = self.standby.queue.lock();
+                if queued.is_empty() {
+                    return end(&self.cluster);
+                }
+                mem::take(&mut *queued)
+            };
+            queued.into_iter().for_each(|queued| self.run_queued(batch, queued));
+        }
+    }
+
+    fn run_queued(&self, batch: &mut Batch, queued: QueuedRequest) {
+        let QueuedRequest { request, vnode, run, flags, reply_to, .. } = queued;
+        let mut reply = Reply::new(request.protocol);
+        batch.origin = reply_to.peer();
+        let caller = RequestOrigin::of(&reply_to);
+        let mut reply_to = Some(reply_to);
+        let take = || reply_to.take().expect("the reply target is taken once");
+        let run_now = |batch: &mut Batch, request: &Request<'_>| {
+            let admission = self.cluster.admission_for(request);
+            let task = VnodeRequest { request, vnode, run };
+            if batch.origin.is_some() {
+                return match admission.route_peer_request(
+                    vnode,
+                    &request.traits(),
+                    forward_reason(flags),
+                ) {
+                    // It has waited long enough, so do not queue it again.
+                    RouteDecision::Rejected(error) => self.reject(&mut reply, error),
+                    _ => self.serve_peer(batch, task, flags, &mut reply, take),
+                };
+            }
+            match admission.route_client_request(vnode, &request.traits()) {
+                RouteDecision::Local => self.coordinate(batch, task, &mut reply, take),
+                RouteDecision::Forward { to, is_fallback: false } => {
+                    self.forward(batch, request, Some(vnode), to, flags, take)
+                }
+                RouteDecision::Rejected(error) => self.reject(&mut reply, error),
+                _ => self.execute_at(batch, task, flags, &mut reply, take),
+            }
+        };
+        let outcome = request
+            .with(|request| with_caller(batch, caller.as_ref(), |batch| run_now(batch, request)));
+        batch.origin = None;
+        if let (RequestOutcome::Replied(status), Some(reply_to)) = (outcome, reply_to) {
+            batch.complete(reply_to, status, ReplyBytes::from_slice(&reply.bytes));
+        }
+    }
+
+    /// Waits until the writes of all batches started so far are in the replication streams.
+    async fn wait_for_earlier_batches(&self) {
+        let mut before = loop {
+            match self.grace_periods.start_grace_period() {
+                Some(before) => break before,
+                None => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        };
+        while !self.grace_periods.has_elapsed(&mut before) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until all requests started so far have finished.
+    pub(in crate::node) async fn wait_for_earlier_requests(&self) {
+        self.wait_for_earlier_batches().await;
+        let mut writes = self.inflight.pending_writes.lock().keys_where(|_| true);
+        let mut operations = self.operations.0.lock().keys_where(|_| true);
+        while !writes.is_empty() || !operations.is_empty() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            writes.retain(|&key| self.inflight.pending_writes.lock().find(key).is_some());
+            operations.retain(|&key| self.operations.0.lock().find(key).is_some());
+        }
+    }
+
+    /// Steps back for `peer`, which coordinates again: notifies it once no batch that started
+    /// before is still running here.
+    pub(in crate::node) fn step_back(self: &Arc<Self>, peer: MemberIndex) {
+        let node = self.clone();
+        tokio::spawn(async move {
+            node.wait_for_earlier_batches().await;
+            node.pubsub.send_expiry_watermarks(peer);
+            let status = node.cluster.status_for(peer, &node.engine);
+            node.replication.send_status(peer, StatusMessage { stepped_back: true, ..status });
+        });
+    }
+
+    /// Hands coordination over to the peers at shutdown, ordered after all of this node's writes.
+    pub(in crate::node) async fn leave(&self) {
+        if self.cluster.routes.members() < 2 {
+            return;
+        }
+        self.cluster.begin_leaving(&self.engine);
+        self.wait_for_earlier_batches().await;
+        self.cluster.allow_leave_announcement();
+        self.replication.broadcast_status(&self.engine);
+        let mut batch = self.batch();
+        self.begin(&mut batch);
+        self.drain_queue(&mut batch, Cluster::finish_leaving);
+        // On failure, waiting requests are answered at their next deadline.
+        let _ = self.commit_batch(&mut batch).await;
+        self.drain_peer_requests().await;
+    }
+
+    /// Waits until all requests from peers are answered, or until the request timeout.
+    async fn drain_peer_requests(&self) {
+        let mut quiet_since = Instant::now();
+        let deadline = quiet_since + Duration::from_millis(self.request_timeout_ms.into());
+        while quiet_since.elapsed() < QUIET_PERIOD && Instant::now() < deadline {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if self.has_pending_replies() {
+                quiet_since = Instant::now();
+            }
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Runs commands that build a large collection (RENAME, COPY, SUNIONSTORE and related commands)
+//! off-lock, with optimistic concurrency.
+//!
+//! ```text
+//!  parked ─► blocking thread: snapshot ─► run ─► build, encode ─► unchanged? ─► install
+//!                                └──────────────── no ◄───────────────┘
+//! ```
+//!
+//! Requests for the same keys queue behind it ([`super::parked`]). Others overtake it, because the
+//! vnode locks are held only to take the snapshot and to install the result; changes by peers or
+//! expiry in between are detected then. Reads of large collections in several vnodes, which would
+//! otherwise hold all those locks, run the same way.
+
+use smallvec::SmallVec;
+
+use crate::base::events::EventClass;
+use crate::base::id::VnodeId;
+use crate::base::limits::KEY_SIZE_MAX;
+use crate::command::key::sort::has_key_patterns;
+use crate::command::spec::flags::Flag;
+use crate::command::spec::handler::AtomicCommand;
+use crate::command::spec::{CommandContext, CommandFn, ExecKind};
+use crate::command::table::lookup_spec;
+use crate::command::txn::{TxnRequest, TxnStep};
+use crate::node::common::batch::Batch;
+use crate::node::common::hit_stats::{CountingViews, HitStats};
+use crate::node::common::{ColdKeys, Request, VnodeRequest, keys_of};
+use crate::resp::reply::Reply;
+
+use super::Executor;
+
+/// Collections of more bytes are large.
+const LARGE: usize = 64 << 10;
+
+/// Space for the records of a few deleted keys.
+const EXTRA_RECORDS_SIZE: usize = 2 * KEY_SIZE_MAX;
+
+/// Attempts to build or merge a value off-lock while its keys keep changing, before falling back to
+/// holding the locks.
+pub(super) const OFF_LOCK_ATTEMPTS: usize = 3;
+
+/// A command that may be slow on large collections.
+struct OffloadCommand<'a> {
+    run: CommandFn,
+    args: &'a [&'a [u8]],
+    /// Whether it changes nothing.
+    is_read_only: bool,
+}
+
+impl<'a> OffloadCommand<'a> {
+    /// The request's command, if it is of this kind.
+    fn of(request: &Request<'a>) -> Option<OffloadCommand<'a>> {
+        let (spec, args) = match request.spec.run {
+            ExecKind::Atomic(AtomicCommand::One) => {
+                match TxnRequest::decode(request.args)?.steps[..] {
+                    [TxnStep::Command(args)] => (lookup_spec(args).ok()?, args),
+                    _ => return None,
+                }
+            }
+            // A read of a single vnode blocks only that vnode's writers.
+            _ if !request.spec.flags.has(Flag::BuildsCollection) => return None,
+            _ => (request.spec, request.args),
+        };
+        let is_read_only = !spec.flags.has(Flag::Write);
+        match spec.run {
+            ExecKind::Slot(run) if is_read_only || spec.flags.has(Flag::BuildsCollection) => {
+                (!has_key_patterns(spec, args)).then_some(OffloadCommand {
+                    run,
+                    args,
+                    is_read_only,
+                })
+            }
+            _ => None,
+        }
+    }
+}
+
+impl Executor {
+    /// Whether a request should run off-lock: it reads or builds a large collection.
+    pub(super) fn should_offload(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
+        let is_large = |(vnode, key): (VnodeId, &[u8])| {
+            self.engine
+                .store
+                .read(vnode, crate::node::now(), |keys| keys.has_collection_larger_than(key, LARGE))
+        };
+        OffloadCommand::of(request).is_some()
+            && (request.size() > LARGE
+                || self.engine.keys_with_vnodes(request, vnode).any(is_large))
+    }
+
+    /// Runs a request off-lock and leaves its records in `batch.records`. `None` if nothing was
+    /// done and it must run under the locks.
+    pub(super) fn run_off_lock(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        out: &mut Reply,
+    ) -> Option<Result<(), ColdKeys>> {
+        let VnodeRequest { request, vnode, .. } = task;
+        let is_here = |vnode| self.cluster.routes.receives_writes(vnode, self.cluster.routes.me());
+        if !self.should_offload(request, vnode) || !self.vnodes_of(request).into_iter().all(is_here)
+        {
+            return None;
+        }
+        // Whichever thread runs this, move the runtime's other tasks to another one.
+        tokio::task::block_in_place(|| {
+            let mark = out.bytes.len();
+            for _ in 0..OFF_LOCK_ATTEMPTS {
+                match self.try_off_lock(batch, request, out) {
+                    OffLockAttempt::Done => return Some(Ok(())),
+                    OffLockAttempt::Conflict => out.bytes.truncate(mark),
+                    OffLockAttempt::Unsupported => break,
+                }
+            }
+            out.bytes.truncate(mark);
+            None
+        })
+    }
+
+    fn try_off_lock(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        out: &mut Reply,
+    ) -> OffLockAttempt {
+        let (now, random, store) = (batch.now, batch.random.u64(..), &self.engine.store);
+        let Some(OffloadCommand { run, args, is_read_only }) = OffloadCommand::of(request) else {
+            return OffLockAttempt::Unsupported;
+        };
+        let keys = keys_of(request).map(|key| (store.vnode_of(key), key));
+        let Some(snapshot) = store.snapshot(keys, now) else { return OffLockAttempt::Unsupported };
+        batch.records.clear();
+        let records_misses = batch.events.classes.contains(EventClass::Miss) && is_read_only;
+        let counted = CountingViews::new(&snapshot, HitStats::default(), records_misses);
+        let (mut changes, views, notifications) = (SmallVec::new(), &counted, &mut Vec::new());
+        run(&mut CommandContext {
+            args,
+            now,
+            random,
+            views,
+            reply: out,
+            mutations: &mut changes,
+            events: notifications,
+        });
+        if snapshot.is_incomplete() {
+            return OffLockAttempt::Unsupported;
+        }
+        let (mut built, mut prewritten) = (None, None);
+        if changes.first().is_some_and(|(_, change, _)| change.size() > LARGE) {
+            let (key, change, events) = changes.remove(0);
+            let Some(copied) = snapshot.lay_out(change) else { return OffLockAttempt::Unsupported };
+            let vnode = store.vnode_of(key);
+            let dot = store.reserve_dots(vnode, now, self.engine.actor(), copied.dot_count);
+            match snapshot.build_entry(key, copied, dot, &mut batch.records.bytes) {
+                Ok(entry) if entry.is_large() => built = Some((key, entry, events)),
+                _ => return OffLockAttempt::Unsupported,
+            }
+            // Reserve space for the command's other changes, or the whole buffer would be
+            // reallocated under the locks.
+            batch.records.bytes.reserve(EXTRA_RECORDS_SIZE);
+            prewritten = store.prewrite(vnode, &batch.records.bytes);
+        }
+        let vnodes = self.vnodes_of(request);
+        let mut write = self.write_context(vnodes[0], run, &mut batch.records, &mut batch.events);
+        let before = {
+            let _one = self.lock_exclusive_if_multi(&vnodes);
+            store.txn_prewritten(&vnodes, now, prewritten, |txn| {
+                write.install_built(txn, &snapshot, built, &changes)
+            })
+        };
+        if before.is_none() {
+            return OffLockAttempt::Conflict;
+        }
+        counted
+            .missing()
+            .iter()
+            .for_each(|key| write.events.emit(EventClass::Miss, "keymiss", key));
+        write.events.emit_all(notifications);
+        let changed = write.changed_keys;
+        self.finish_txn(batch, &vnodes, &changed);
+        OffLockAttempt::Done
+    }
+}
+
+/// The result of an off-lock attempt. Unless it is done, nothing was changed and the reply must be
+/// discarded.
+enum OffLockAttempt {
+    Done,
+    /// The keys have changed since the snapshot.
+    Conflict,
+    /// The command needs other keys too, or was rejected.
+    Unsupported,
+}

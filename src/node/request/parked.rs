@@ -1,0 +1,337 @@
+//! Parked requests, which wait for cold values on disk, for backpressure to ease
+//! ([`crate::node::replication::backpressure`]), or for a blocking thread ([`super::offload`]).
+//!
+//! A command that touches a cold value has no effect (see [`crate::value::view::ColdMisses`]): the
+//! node loads the value and runs it again. A value in the page cache is loaded at once. Otherwise
+//! the request is parked, and a blocking thread reads the value and runs it.
+//!
+//! ```text
+//!  run ─► cold key ─► page cache? ─ yes ─► load ─► run again
+//!                         │ no
+//!                         ▼
+//!                    parked in the queue of each of its keys
+//!                         │ first in all of them
+//!                         ▼
+//!                blocking thread: load ─► run ─► commit ─► the next in those queues
+//! ```
+//!
+//! Invariant: requests for one key run in arrival order, parked or not. So concurrent readers of a
+//! cold key cost one disk read, and requests for other keys overtake.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+
+use crate::base::id::VnodeId;
+use crate::command::spec::{CommandFn, ExecKind, Spec};
+use crate::node::common::batch::{Batch, ReplyTo};
+use crate::node::common::reply_queue::ReplyBytes;
+use crate::node::common::{
+    ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest, keys_of, reply_error,
+};
+use crate::node::pubsub::monitor::RequestOrigin;
+use crate::node::replication::backpressure::CapacityWait;
+use crate::peer::message::FwdStatus;
+use crate::resp::reply::Reply;
+
+use super::Executor;
+use super::txn::busy_script::BusyStatus;
+
+/// A parked request.
+#[derive(Debug)]
+struct ParkedRequest {
+    pub(in crate::node) request: OwnedRequest,
+    run: CommandFn,
+    pub(in crate::node) vnode: VnodeId,
+    keys: SmallVec<[Vec<u8>; 1]>,
+    cold_keys: Mutex<ColdKeys>,
+    /// The backpressure condition that it waits for, if any.
+    capacity_wait: Option<CapacityWait>,
+    size: usize,
+    /// The error to reply with instead, because a script has held its keys for too long.
+    busy_error: Mutex<Option<&'static str>>,
+    pub(in crate::node) reply_to: Mutex<Option<ReplyTo>>,
+}
+
+type ParkedQueue = VecDeque<Arc<ParkedRequest>>;
+
+/// The per-key queues of parked requests.
+#[derive(Debug, Default)]
+pub(in crate::node) struct ColdRequests {
+    parked: AtomicUsize,
+    queues: Mutex<HashMap<Vec<u8>, ParkedQueue>>,
+}
+
+impl ColdRequests {
+    /// Whether an earlier request for one of the keys of `request` is parked.
+    fn conflicts(&self, request: &Request<'_>) -> bool {
+        // Requests on other threads are not ordered with this one, so a stale zero is fine.
+        !self.is_idle() && {
+            let queues = self.queues.lock();
+            keys_of(request).any(|key| queues.contains_key(key))
+        }
+    }
+
+    /// Records that a long-running script holds keys, so that new requests may have to wait.
+    pub(super) fn add_busy_script(&self) {
+        self.parked.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Records that the script has finished.
+    pub(super) fn remove_busy_script(&self) {
+        self.parked.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// Whether no request is parked and no long-running script holds keys.
+    pub(super) fn is_idle(&self) -> bool {
+        self.parked.load(Ordering::Relaxed) == 0
+    }
+
+    /// Queues a request. Returns whether it is first for all of its keys.
+    fn enqueue(&self, parked: &Arc<ParkedRequest>) -> bool {
+        self.parked.fetch_add(1, Ordering::Relaxed);
+        let mut queues = self.queues.lock();
+        let mut first = true;
+        for key in &parked.keys {
+            let queue = queues.entry(key.clone()).or_default();
+            first &= queue.is_empty();
+            queue.push_back(parked.clone());
+        }
+        first
+    }
+
+    /// Removes a finished request, and returns those that can run now.
+    fn dequeue(&self, done: &ParkedRequest) -> Vec<Arc<ParkedRequest>> {
+        let mut queues = self.queues.lock();
+        let mut heads: Vec<Arc<ParkedRequest>> = Vec::new();
+        for key in &done.keys {
+            let Some(queue) = queues.get_mut(key) else { continue };
+            queue.pop_front();
+            match queue.front() {
+                Some(next) if heads.iter().any(|head| Arc::ptr_eq(head, next)) => {}
+                Some(next) => heads.push(next.clone()),
+                None => {
+                    queues.remove(key);
+                }
+            }
+        }
+        self.parked.fetch_sub(1, Ordering::Relaxed);
+        let is_first = |parked: &Arc<ParkedRequest>| {
+            let first = |key| queues.get(key).and_then(VecDeque::front);
+            parked.keys.iter().all(|key| first(key).is_some_and(|head| Arc::ptr_eq(head, parked)))
+        };
+        heads.retain(is_first);
+        heads
+    }
+}
+
+impl Executor {
+    /// Runs `once`, loading cold values and retrying, or parks the request until they are loaded.
+    /// Also parks it under backpressure.
+    pub(super) fn run_or_park(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        out: &mut Reply,
+        reply_to: impl FnOnce() -> ReplyTo,
+        mut once: impl FnMut(&mut Batch, &mut Reply) -> Result<RequestOutcome, ColdKeys>,
+    ) -> RequestOutcome {
+        let VnodeRequest { request, vnode, .. } = task;
+        let (requester, writes) = (batch.origin, request.writes());
+        let must_wait = || {
+            self.replication.must_throttle_write(request, vnode)
+                || self.should_offload(request, vnode)
+        };
+        let should_offload = || requester.is_some() && self.may_take_long(request);
+        if self.must_queue(request) || writes && (must_wait() || should_offload()) {
+            if let Some(script) =
+                self.busy_script_for(request).filter(|script| script.is_past_threshold)
+            {
+                return reply_error(out, script.error);
+            }
+            return self.park(batch, task, ColdKeys::new(), reply_to());
+        }
+        let (mark, hit_stats) = (out.bytes.len(), batch.hit_stats);
+        match self.engine.run_loading_cached(batch, |batch| once(batch, out)) {
+            Ok(RequestOutcome::Replied(_))
+                if !writes
+                    && self.replication.must_defer_reply(requester, out.bytes.len() - mark) =>
+            {
+                // The read has changed nothing, and is repeated when it is resumed.
+                out.bytes.truncate(mark);
+                batch.hit_stats = hit_stats;
+                self.park(batch, task, ColdKeys::new(), reply_to())
+            }
+            Ok(outcome) => outcome,
+            Err(cold) => self.park(batch, task, cold, reply_to()),
+        }
+    }
+
+    /// Whether the request must queue behind an earlier parked request for one of its keys, or
+    /// behind a long-running script.
+    pub(super) fn must_queue(&self, request: &Request<'_>) -> bool {
+        self.parked.conflicts(request) || self.busy_script_for(request).is_some()
+    }
+
+    /// The long-running script that holds a key of the request, if any.
+    fn busy_script_for(&self, request: &Request<'_>) -> Option<BusyStatus> {
+        match self.parked.is_idle() {
+            true => None,
+            false => self.busy_script_among(request.spec, keys_of(request)),
+        }
+    }
+
+    fn busy_script_for_parked(&self, parked: &ParkedRequest) -> Option<BusyStatus> {
+        self.busy_script_among(parked.request.spec, parked.keys.iter().map(Vec::as_slice))
+    }
+
+    fn busy_script_among<'k>(
+        &self,
+        spec: &Spec,
+        keys: impl Iterator<Item = &'k [u8]>,
+    ) -> Option<BusyStatus> {
+        if self.cluster.routes.is_together() && matches!(spec.run, ExecKind::Atomic(_)) {
+            return self.busy_scripts.find(|_| true);
+        }
+        let mut vnodes = keys.map(|key| self.cluster.vnode_of(key));
+        vnodes.find_map(|wanted| self.busy_scripts.find(|vnode| vnode == wanted))
+    }
+
+    /// Parks a single-vnode request until `cold` are loaded, backpressure has eased and earlier
+    /// requests have run.
+    fn park(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        cold: ColdKeys,
+        reply_to: ReplyTo,
+    ) -> RequestOutcome {
+        let VnodeRequest { request, vnode, run } = task;
+        batch.is_deferred |= reply_to.is_whole_request();
+        let mut keys: SmallVec<[Vec<u8>; 1]> = keys_of(request).map(<[u8]>::to_vec).collect();
+        keys.sort_unstable();
+        keys.dedup();
+        let parked = Arc::new(ParkedRequest {
+            request: OwnedRequest::of(request),
+            run,
+            vnode,
+            keys,
+            cold_keys: Mutex::new(cold),
+            capacity_wait: match request.writes() {
+                true => Some(CapacityWait::ReplicaAcks),
+                false => batch.origin.map(CapacityWait::ReplyDrain),
+            },
+            size: request.size(),
+            busy_error: Mutex::new(None),
+            reply_to: Mutex::new(Some(reply_to)),
+        });
+        if self.parked.enqueue(&parked) {
+            self.spawn_resume(parked);
+        }
+        RequestOutcome::Pending
+    }
+
+    fn has_capacity_for(&self, parked: &ParkedRequest) -> bool {
+        self.replication.has_capacity(parked.capacity_wait, parked.vnode, parked.size)
+    }
+
+    /// Once backpressure allows, has a blocking thread load a request's cold values and run it and
+    /// those queued behind it.
+    fn spawn_resume(&self, first: Arc<ParkedRequest>) {
+        let Some(node) = self.weak_self.upgrade() else { return };
+        let wanted = first.capacity_wait.filter(|_| !self.has_capacity_for(&first));
+        if wanted.is_none() && self.busy_script_for_parked(&first).is_none() {
+            tokio::task::spawn_blocking(move || node.run_parked_queue(first));
+            return;
+        }
+        tokio::spawn(async move {
+            let requester = first.reply_to.lock().as_ref().and_then(ReplyTo::peer);
+            let busy = node
+                .wait_for_busy_scripts(|| node.busy_script_for_parked(&first), requester.is_some())
+                .await;
+            *first.busy_error.lock() = busy;
+            let Some(wanted) = wanted.filter(|_| busy.is_none()) else {
+                tokio::task::spawn_blocking(move || node.run_parked_queue(first));
+                return;
+            };
+            node.replication.count_deferred(requester, true);
+            let guard = node.replication.wait_for_capacity(wanted, first.vnode, first.size).await;
+            node.replication.count_deferred(requester, false);
+            let running = node.clone();
+            // The thread has already reported any panic.
+            let _ = tokio::task::spawn_blocking(move || running.run_parked_queue(first)).await;
+            drop(guard);
+        });
+    }
+
+    /// Runs a parked request, then those queued behind it on its keys.
+    fn run_parked_queue(&self, first: Arc<ParkedRequest>) {
+        let mut ready = VecDeque::from([first]);
+        let mut batch = self.batch();
+        while let Some(parked) = ready.pop_front() {
+            self.begin(&mut batch);
+            let requester = parked.reply_to.lock().as_ref().and_then(ReplyTo::peer);
+            self.replication.count_deferred(requester, true);
+            self.run_parked(&mut batch, &parked);
+            self.replication.count_deferred(requester, false);
+            // The next request runs even if this one fails to commit.
+            let _ = self.commit_batch_blocking(&mut batch);
+            for next in self.parked.dequeue(&parked) {
+                match self.has_capacity_for(&next) && self.busy_script_for_parked(&next).is_none() {
+                    true => ready.push_back(next),
+                    false => self.spawn_resume(next),
+                }
+            }
+        }
+    }
+
+    fn run_parked(&self, batch: &mut Batch, parked: &ParkedRequest) {
+        let vnode = parked.vnode;
+        let mut reply = Reply::new(parked.request.protocol);
+        let mut reply_to = parked.reply_to.lock().take();
+        if let Some(busy) = *parked.busy_error.lock() {
+            reply.error(busy);
+            return self.complete_parked(batch, reply_to, FwdStatus::NotRun, &reply);
+        }
+        loop {
+            let cold = std::mem::take(&mut *parked.cold_keys.lock());
+            if let Err(why) = self.engine.load_blocking(batch, &cold) {
+                reply.error(format!("ERR the value is on disk and cannot be read: {why}"));
+                break;
+            }
+            let origin = reply_to.as_ref().and_then(RequestOrigin::of);
+            let ran = parked.request.with(|request| {
+                let take = || reply_to.take().expect("the reply target is taken once");
+                let task = VnodeRequest { request, vnode, run: parked.run };
+                self.run_timed(batch, origin.as_ref(), request, |batch| {
+                    self.run_resumed(batch, task, &mut reply, take)
+                })
+            });
+            match ran {
+                Ok(RequestOutcome::Pending) => return,
+                Ok(RequestOutcome::Replied(status)) => {
+                    return self.complete_parked(batch, reply_to, status, &reply);
+                }
+                // The value was spilled again, or the command needs more keys than it first
+                // touched.
+                Err(cold) => *parked.cold_keys.lock() = cold,
+            }
+        }
+        self.complete_parked(batch, reply_to, FwdStatus::NotRun, &reply);
+    }
+
+    fn complete_parked(
+        &self,
+        batch: &mut Batch,
+        reply_to: Option<ReplyTo>,
+        status: FwdStatus,
+        reply: &Reply,
+    ) {
+        if let Some(reply_to) = reply_to {
+            batch.complete(reply_to, status, ReplyBytes::from_slice(&reply.bytes));
+        }
+    }
+}

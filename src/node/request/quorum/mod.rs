@@ -1,0 +1,587 @@
+//! Quorum operations: requests that query other replicas before they are answered, including read
+//! repair.
+//!
+//! The state machine is [`crate::coordinator::operation`]. This driver turns its RPCs into frames,
+//! and the peers' replies into merges, command runs and events.
+
+pub(super) mod digest_read;
+pub(super) mod hedge;
+pub(super) mod key_order;
+pub(super) mod read_failover;
+pub(super) mod rpc;
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use smallvec::{SmallVec, smallvec};
+
+use crate::base::events::EventClass;
+use crate::base::hash::Digest;
+use crate::base::id::{MemberIndex, NodeId, VnodeId};
+use crate::base::time::UnixMs;
+use crate::causality::summary::ObservedEntry;
+use crate::command::spec::flags::Flag;
+use crate::command::spec::{CommandContext, CommandFn, ExecKind};
+use crate::coordinator::operation::{self, Effect, KeySnapshots};
+use crate::coordinator::quorum::QuorumOverride;
+use crate::coordinator::quorum_round::QuorumFailure;
+use crate::coordinator::sloppy_quorum::QuorumPlan;
+use crate::node::common::batch::{AckWaiter, Batch, ReplyTo};
+use crate::node::common::hit_stats::CountingViews;
+use crate::node::common::reply_queue::ReplyBytes;
+use crate::node::common::slab::{Slab, SlabKey};
+use crate::node::common::{ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest};
+use crate::node::pubsub::monitor::RequestOrigin;
+use crate::peer::message::FwdStatus;
+use crate::resp::reply::{Protocol, Reply};
+use crate::storage::store::vnode_read::VnodeRead;
+
+use super::Executor;
+use digest_read::DigestRead;
+use key_order::QueuePosition;
+
+/// The key that replicas are asked about for a script or transaction that declares none. Such a
+/// request is routed to vnode 0, which contains this key. Asking proves that a quorum is reachable,
+/// so a partitioned coordinator rejects the request like any other.
+const PROBE_KEY: &[u8] = b"";
+
+/// All running quorum operations.
+#[derive(Debug, Default)]
+pub(super) struct OperationTable(pub(super) Mutex<Slab<OperationSlot>>);
+
+/// A digest read or a full operation.
+#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "most are digest reads")]
+pub(super) enum OperationSlot {
+    Digest(DigestRead),
+    Full(Arc<Mutex<QuorumTask>>),
+}
+
+/// Keys that a read did not find.
+pub(super) type AbsentKeys = Vec<Vec<u8>>;
+
+impl OperationTable {
+    fn insert(&self, operation: &Arc<Mutex<QuorumTask>>) -> SlabKey {
+        self.0.lock().insert(OperationSlot::Full(operation.clone()))
+    }
+
+    /// Removes a digest read, if it is one that has asked `peer`.
+    pub(super) fn take_digest_read(
+        &self,
+        slab_key: SlabKey,
+        peer: MemberIndex,
+    ) -> Option<DigestRead> {
+        let mut all = self.0.lock();
+        match all.find(slab_key)? {
+            OperationSlot::Digest(read) if read.peer() == peer => {}
+            _ => return None,
+        }
+        match all.remove(slab_key)? {
+            OperationSlot::Digest(read) => Some(read),
+            OperationSlot::Full(_) => None,
+        }
+    }
+}
+
+/// The request that an operation runs.
+#[derive(Debug)]
+pub(super) struct OperationRequest {
+    pub(in crate::node) request: OwnedRequest,
+    /// The indexes of its keys among the arguments.
+    keys: SmallVec<[u32; 2]>,
+    run: CommandFn,
+    pub(in crate::node) vnode: VnodeId,
+    /// The vnode of each key; empty if all are in `vnode`.
+    vnodes: SmallVec<[VnodeId; 2]>,
+    /// The W of its contract.
+    w: u8,
+}
+
+#[derive(Debug)]
+pub(in crate::node) struct QuorumTask {
+    pub(super) machine: operation::QuorumOperation,
+    pub(super) work: OperationRequest,
+    pub(super) reply: ReplyBytes,
+    /// The keys that the reply reports as missing, if `keymiss` events are enabled.
+    pub(super) absent: AbsentKeys,
+    pub(in crate::node) reply_to: Option<ReplyTo>,
+    pub(super) deadline: UnixMs,
+    pub(in crate::node) position: QueuePosition,
+    /// The unanswered check that it sent as a digest read, and the peer that it went to.
+    pub(super) digest_check: Option<(MemberIndex, SlabKey)>,
+}
+
+impl OperationRequest {
+    /// A request for one key, at index `key` of its arguments.
+    pub(super) fn single_key(
+        request: OwnedRequest,
+        key: u32,
+        run: CommandFn,
+        vnode: VnodeId,
+        w: u8,
+    ) -> OperationRequest {
+        OperationRequest { request, keys: smallvec![key], run, vnode, vnodes: SmallVec::new(), w }
+    }
+
+    pub(super) fn key(&self, index: u32) -> &[u8] {
+        self.keys
+            .get(index as usize)
+            .map_or(PROBE_KEY, |&position| &self.request.args[position as usize])
+    }
+
+    /// The vnode of a key.
+    pub(super) fn vnode_of(&self, index: u32) -> VnodeId {
+        self.vnodes.get(index as usize).copied().unwrap_or(self.vnode)
+    }
+
+    /// The keys that replicas are asked about: at least one.
+    fn each_key(&self) -> impl ExactSizeIterator<Item = &[u8]> {
+        (0..self.keys.len().max(1) as u32).map(|index| self.key(index))
+    }
+
+    fn writes(&self) -> bool {
+        self.request.spec.flags.has(Flag::Write)
+    }
+}
+
+/// Writes the error for a cold value that cannot be read.
+fn write_read_error(out: &mut Reply, why: &std::io::Error) {
+    out.bytes.clear();
+    out.error(format!("ERR the value is on disk and cannot be read: {why}"));
+}
+
+impl Executor {
+    /// Starts an operation that must query other replicas before it is answered.
+    pub(super) fn begin_quorum(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        plan: &QuorumPlan,
+        reply_to: ReplyTo,
+    ) -> RequestOutcome {
+        let VnodeRequest { request, vnode, run } = task;
+        let writes = request.writes();
+        batch.is_deferred |= writes && reply_to.is_whole_request();
+        match writes {
+            true => self.metrics.quorum_prechecks.bump(),
+            false => self.metrics.quorum_reads.bump(),
+        }
+        let (owned_request, keys) = (OwnedRequest::of(request), request.key_indexes());
+        let mut vnodes = SmallVec::new();
+        if matches!(request.spec.run, ExecKind::Atomic(_)) {
+            vnodes.extend(self.engine.keys_with_vnodes(request, vnode).map(|(vnode, _)| vnode));
+        }
+        let work = OperationRequest {
+            request: owned_request,
+            keys,
+            run,
+            vnode,
+            vnodes,
+            w: plan.contract_w,
+        };
+        let (mut reply, mut absent) = (ReplyBytes::new(), AbsentKeys::new());
+        let seen = self.read_keys(batch, &work, &mut reply, &mut absent);
+        let seen = seen.unwrap_or_else(|| {
+            SmallVec::from_elem(ObservedEntry::default(), work.each_key().len())
+        });
+        let (others, mut effects) = (self.cluster.routes.other_replicas(vnode), Vec::new());
+        let mut machine =
+            operation::QuorumOperation::start(writes, &others, plan, seen, &mut effects);
+        let position = match work.keys[..] {
+            // The session keeps requests with an R or W override in order.
+            [key] if request.quorum_override == QuorumOverride::default() => {
+                machine.wait_for_predecessor();
+                let key = self.engine.store.seed().hash_key(request.args[key as usize]);
+                QueuePosition::at_end(&reply_to, writes, key)
+            }
+            _ => QueuePosition::default(),
+        };
+        let (queue, reply_to) = (position.queue, Some(reply_to));
+        let deadline = self.deadline(batch.now, request.size());
+        let operation = QuorumTask {
+            machine,
+            work,
+            reply,
+            absent,
+            reply_to,
+            deadline,
+            position,
+            digest_check: None,
+        };
+        let operation = Arc::new(Mutex::new(operation));
+        let slab_key = self.operations.insert(&operation);
+        let waits = self.enqueue_operation(slab_key, queue);
+        let mut operation = operation.lock();
+        if !waits {
+            operation.position.is_waiting = false;
+            operation.machine.on_unblocked(None, &mut effects);
+        }
+        self.apply_effects(batch, slab_key, &mut operation, effects);
+        self.run_ready_operations(batch);
+        batch.operations.started.push(slab_key);
+        RequestOutcome::Pending
+    }
+
+    /// Starts asking the other replicas of a key whether their state has this `digest`. The reply
+    /// is `reply` followed by the names of those that match.
+    pub(super) fn begin_probe(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        digest: Digest,
+        reply: ReplyBytes,
+        reply_to: ReplyTo,
+    ) {
+        let vnode = self.cluster.vnode_of(request.args[request.first_key()]);
+        let (others, mut effects) = (self.cluster.routes.other_replicas(vnode), Vec::new());
+        let seen = ObservedEntry { digest, summary: None };
+        let (request, keys) = (OwnedRequest::of(request), request.key_indexes());
+        let operation = QuorumTask {
+            machine: operation::QuorumOperation::probe(&others, seen, &mut effects),
+            work: OperationRequest {
+                request,
+                keys,
+                run: |_| {},
+                vnode,
+                vnodes: SmallVec::new(),
+                w: 1,
+            },
+            reply,
+            absent: AbsentKeys::new(),
+            reply_to: Some(reply_to),
+            deadline: self.deadline(batch.now, 0),
+            position: QueuePosition::default(),
+            digest_check: None,
+        };
+        let operation = Arc::new(Mutex::new(operation));
+        let slab_key = self.operations.insert(&operation);
+        self.apply_effects(batch, slab_key, &mut operation.lock(), effects);
+    }
+
+    /// Ends a probe's reply with the names of this node and the matching replicas.
+    fn append_matching_nodes(&self, same: &[NodeId], protocol: Protocol, reply: &mut ReplyBytes) {
+        let mut nodes: SmallVec<[NodeId; 8]> = SmallVec::from_slice(same);
+        nodes.push(self.cluster.id());
+        nodes.sort_unstable();
+        let mut out = Reply::new(protocol);
+        out.array(nodes.len());
+        nodes.iter().for_each(|node| out.bulk(node.to_string().as_bytes()));
+        reply.extend_from_slice(&out.bytes);
+    }
+
+    /// Reads the keys' current states, and for a read also its reply and missing keys. `None` if a
+    /// cold value cannot be read.
+    fn read_keys(
+        &self,
+        batch: &mut Batch,
+        work: &OperationRequest,
+        reply: &mut ReplyBytes,
+        absent: &mut AbsentKeys,
+    ) -> Option<KeySnapshots> {
+        if work.writes() {
+            return Some(self.key_states(batch.now, work));
+        }
+        let mut out = Reply::new(work.request.protocol);
+        let result = work.request.with(|request| {
+            let task = VnodeRequest { request, vnode: work.vnode, run: work.run };
+            let mut look = |batch: &mut Batch| {
+                out.bytes.clear();
+                self.run_quorum_read(batch, task, work.each_key(), &mut out, absent)
+            };
+            self.engine.run_loading_blocking(batch, &mut look)
+        });
+        if let Err(why) = &result {
+            write_read_error(&mut out, why);
+        }
+        *reply = ReplyBytes::from_slice(&out.bytes);
+        result.ok()
+    }
+
+    /// Runs the read and takes the keys' states under one lock; otherwise a write in between would
+    /// go unconfirmed.
+    pub(super) fn run_quorum_read<'k>(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        all: impl Iterator<Item = &'k [u8]>,
+        out: &mut Reply,
+        absent: &mut AbsentKeys,
+    ) -> Result<KeySnapshots, ColdKeys> {
+        let VnodeRequest { request, vnode, run } = task;
+        let (now, random) = (batch.now, batch.random.u64(..));
+        let _looks = request.touch_guard();
+        let seen = self.engine.store.read(vnode, now, |keys| {
+            let (mut mutations, notifications) = (SmallVec::new(), &mut Vec::new());
+            let args = request.args;
+            let records_misses = batch.events.classes.contains(EventClass::Miss);
+            let counted = CountingViews::new(keys, batch.hit_stats, records_misses);
+            let views = &counted;
+            let mutations = &mut mutations;
+            run(&mut CommandContext {
+                args,
+                now,
+                random,
+                views,
+                reply: out,
+                mutations,
+                events: notifications,
+            });
+            let hit_stats = counted.stats();
+            let cold = keys.missing();
+            if !cold.is_empty() {
+                return Err(cold);
+            }
+            batch.hit_stats = hit_stats;
+            *absent = counted.missing();
+            Ok(all.map(|key| keys.read_summary(key)).collect())
+        })?;
+        self.engine.require_commit(batch, vnode);
+        Ok(seen)
+    }
+
+    pub(super) fn key_states(&self, now: UnixMs, work: &OperationRequest) -> KeySnapshots {
+        let store = &self.engine.store;
+        if work.vnodes.is_empty() {
+            let see =
+                |keys: &VnodeRead<'_>| work.each_key().map(|key| keys.read_summary(key)).collect();
+            return store.read(work.vnode, now, see);
+        }
+        let each = work.each_key().zip(&work.vnodes);
+        each.map(|(key, &vnode)| store.read(vnode, now, |keys| keys.read_summary(key))).collect()
+    }
+
+    fn apply_effects(
+        &self,
+        batch: &mut Batch,
+        slab_key: SlabKey,
+        operation: &mut QuorumTask,
+        mut effects: Vec<Effect>,
+    ) {
+        let mut at = 0;
+        while let Some(&effect) = effects.get(at) {
+            at += 1;
+            match effect {
+                Effect::Check { request: rpc, fetch_full, delay_ms } => {
+                    self.check(batch, slab_key, operation, rpc, fetch_full, delay_ms);
+                }
+                Effect::Put(rpc) => self.put(batch, slab_key, operation, rpc),
+                Effect::Reread => {
+                    operation.position.has_reread = true;
+                    let QuorumTask { machine, work, reply, absent, .. } = &mut *operation;
+                    let seen = self.read_keys(batch, work, reply, absent);
+                    let seen = seen.unwrap_or_else(|| machine.snapshots().clone());
+                    machine.on_reread(seen, &mut effects);
+                }
+                Effect::Run => {
+                    let unchanged = self.run_operation(batch, slab_key, operation);
+                    operation.machine.on_executed(unchanged, &mut effects);
+                    self.finish_turn(batch, slab_key, operation);
+                }
+                Effect::Reply => {
+                    for key in std::mem::take(&mut operation.absent) {
+                        batch.events.emit(EventClass::Miss, "keymiss", &key);
+                    }
+                    let mut reply = std::mem::take(&mut operation.reply);
+                    if let Some(same) = operation.machine.matching_replicas() {
+                        self.append_matching_nodes(
+                            same,
+                            operation.work.request.protocol,
+                            &mut reply,
+                        );
+                    }
+                    if let Some(reply_to) = operation.reply_to.take() {
+                        batch.complete(reply_to, FwdStatus::Ok, reply);
+                    }
+                    self.finish_turn(batch, slab_key, operation);
+                }
+                Effect::Fail(reason) => {
+                    self.fail_operation(batch, operation, reason);
+                    self.finish_turn(batch, slab_key, operation);
+                }
+            }
+        }
+        if operation.machine.is_done() && !operation.position.is_waiting {
+            self.remove_operation(slab_key);
+        }
+    }
+
+    pub(super) fn remove_operation(&self, slab_key: SlabKey) {
+        self.operations.0.lock().remove(slab_key);
+    }
+
+    fn fail_operation(&self, batch: &mut Batch, operation: &mut QuorumTask, reason: QuorumFailure) {
+        let (status, count) = match reason {
+            QuorumFailure::Uncertain => (FwdStatus::Uncertain, &self.metrics.uncertain),
+            QuorumFailure::TryAgain => (FwdStatus::NotRun, &self.metrics.tryagain),
+            QuorumFailure::NoQuorum => (FwdStatus::NotRun, &self.metrics.noquorum),
+        };
+        count.bump();
+        let mut reply = Reply::new(operation.work.request.protocol);
+        reply.error(reason.to_string());
+        if let Some(reply_to) = operation.reply_to.take() {
+            batch.complete(reply_to, status, ReplyBytes::from_slice(&reply.bytes));
+        }
+    }
+
+    /// Runs the operation's command. If it changed nothing, returns the keys' states afterwards.
+    fn run_operation(
+        &self,
+        batch: &mut Batch,
+        slab_key: SlabKey,
+        operation: &mut QuorumTask,
+    ) -> Option<KeySnapshots> {
+        let work = &operation.work;
+        let mut out = Reply::new(work.request.protocol);
+        let origin = operation.reply_to.as_ref().and_then(RequestOrigin::of);
+        let ran = work.request.with(|request| {
+            let mut once = |batch: &mut Batch| {
+                self.run_locally(
+                    batch,
+                    VnodeRequest { request, vnode: work.vnode, run: work.run },
+                    &mut out,
+                )
+            };
+            let run = |batch: &mut Batch| self.engine.run_loading_blocking(batch, &mut once);
+            self.run_timed(batch, origin.as_ref(), request, run)
+        });
+        if let Err(why) = ran {
+            batch.records.clear();
+            write_read_error(&mut out, &why);
+        }
+        operation.reply = ReplyBytes::from_slice(&out.bytes);
+        operation.reply_to =
+            operation.reply_to.take().map(|reply_to| self.attach_publishes(batch, reply_to));
+        if batch.records.ends.is_empty() {
+            // States only grow, so if this equals the confirmed state, the command ran on that.
+            return Some(self.key_states(batch.now, work));
+        }
+        // The command may have run for long and written much, so restart the replicas' deadline.
+        operation.deadline = self.deadline(batch.now, batch.records.bytes.len());
+        let (w, waiter) = (operation.machine.w(), Some(AckWaiter::Quorum(slab_key)));
+        let (_, replicas) = self.replicate(batch, work.vnode, &[], waiter, w);
+        if self.cluster.routes.is_moving() {
+            let (others, needed) = self.cluster.routes.joint_write_quorum(replicas, w, work.w);
+            operation.machine.require_joint(others, needed);
+        }
+        None
+    }
+
+    /// Finds an operation, upgrading it first if it is a digest read.
+    pub(in crate::node) fn operation(&self, slab_key: SlabKey) -> Option<Arc<Mutex<QuorumTask>>> {
+        let mut all = self.operations.0.lock();
+        if let OperationSlot::Digest(_) = all.find(slab_key)? {
+            all.replace_with(slab_key, |read| match read {
+                OperationSlot::Digest(read) => OperationSlot::Full(Arc::new(Mutex::new(
+                    self.upgrade_digest_read(slab_key, read),
+                ))),
+                full => full,
+            });
+        }
+        match all.find(slab_key)? {
+            OperationSlot::Full(operation) => Some(operation.clone()),
+            OperationSlot::Digest(_) => None,
+        }
+    }
+
+    pub(super) fn update_operation(
+        &self,
+        batch: &mut Batch,
+        slab_key: SlabKey,
+        operation: &mut QuorumTask,
+        event: impl FnOnce(&mut operation::QuorumOperation, &mut Vec<Effect>),
+    ) {
+        let mut effects = Vec::new();
+        event(&mut operation.machine, &mut effects);
+        self.apply_effects(batch, slab_key, operation, effects);
+        self.run_ready_operations(batch);
+    }
+
+    fn update_operation_by_key(
+        &self,
+        batch: &mut Batch,
+        slab_key: SlabKey,
+        event: impl FnOnce(&mut operation::QuorumOperation, &mut Vec<Effect>),
+    ) {
+        if let Some(operation) = self.operation(slab_key) {
+            self.update_operation(batch, slab_key, &mut operation.lock(), event);
+        }
+    }
+
+    /// Resumes an operation whose turn has come. `may_be_older`: its predecessor may have read a
+    /// newer state.
+    pub(super) fn on_turn(
+        &self,
+        batch: &mut Batch,
+        slab_key: SlabKey,
+        operation: &mut QuorumTask,
+        may_be_older: bool,
+    ) {
+        let mut effects = Vec::new();
+        let now = may_be_older.then(|| self.key_states(batch.now, &operation.work));
+        operation.machine.on_unblocked(now, &mut effects);
+        self.apply_effects(batch, slab_key, operation, effects);
+    }
+
+    /// Handles an operation that has exceeded the hedge delay. Returns whether it is still waiting.
+    pub(super) fn on_operation_slow(&self, batch: &mut Batch, slab_key: SlabKey) -> bool {
+        let Some(operation) = self.operation(slab_key) else { return false };
+        let mut operation = operation.lock();
+        let outstanding =
+            operation.machine.pending_peers().filter_map(|peer| self.cluster.routes.index(peer));
+        let late = outstanding.map(|peer| self.cluster.routes.set_slow(peer, true)).count();
+        if operation.machine.is_done() || late == 0 {
+            return false;
+        }
+        self.metrics.quorum_slow.bump();
+        self.update_operation(batch, slab_key, &mut operation, operation::QuorumOperation::on_slow);
+        true
+    }
+
+    /// Handles the acknowledgement by `peer` of an operation's write.
+    pub(super) fn on_quorum_ack(&self, batch: &mut Batch, slab_key: SlabKey, peer: MemberIndex) {
+        let from = self.cluster.routes.node(peer);
+        self.update_operation_by_key(batch, slab_key, |machine, out| {
+            machine.on_acknowledged(from, out)
+        });
+    }
+
+    /// Records that `peer` will not acknowledge an operation's write.
+    pub(super) fn on_quorum_ack_lost(
+        &self,
+        batch: &mut Batch,
+        slab_key: SlabKey,
+        peer: MemberIndex,
+    ) {
+        let from = self.cluster.routes.node(peer);
+        self.update_operation_by_key(batch, slab_key, |machine, out| {
+            machine.on_disconnected(from, out)
+        });
+    }
+
+    /// Notifies the operations that were waiting for `peer` that its link has closed.
+    pub(in crate::node) fn on_operations_link_lost(&self, batch: &mut Batch, peer: MemberIndex) {
+        self.cluster.routes.set_slow(peer, false);
+        for slab_key in self.fail_rpcs_to(peer) {
+            self.on_quorum_ack_lost(batch, slab_key, peer);
+        }
+    }
+
+    /// Times out overdue operations, and drops RPCs that no operation waits for.
+    pub(in crate::node) fn expire_operations(&self, batch: &mut Batch) {
+        let now = batch.now;
+        let is_late = |one: &OperationSlot| match one {
+            OperationSlot::Digest(read) => read.is_late(now),
+            OperationSlot::Full(one) => one.try_lock().is_some_and(|one| one.deadline <= now),
+        };
+        let mut late: Vec<SlabKey> = self.operations.0.lock().keys_where(is_late);
+        if !late.is_empty() {
+            // Operations in a long queue that is making progress keep waiting.
+            let progressing = self.operations_in_progressing_streams(now);
+            late.retain(|slab_key| !progressing.contains(slab_key));
+        }
+        for slab_key in late {
+            self.update_operation_by_key(batch, slab_key, operation::QuorumOperation::on_deadline);
+        }
+        self.expire_rpcs(now);
+    }
+}

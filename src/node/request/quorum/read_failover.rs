@@ -1,0 +1,201 @@
+//! Read failover: routes reads around a coordinator that is slow or dead.
+//!
+//! A read whose coordinator is lost is run again, at any consistency level, so clients need not
+//! notice the failure.
+//!
+//! At level `quorum` a read can run on any replica, because it queries the others anyway, and it
+//! can run twice. So a read that its coordinator does not answer within the hedge delay is run by
+//! the next replica, and later reads avoid that node until it responds again. A write is never sent
+//! twice: it waits until its coordinator replies or is declared dead.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use smallvec::SmallVec;
+
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::command::spec::ExecKind;
+use crate::command::spec::flags::Flag;
+use crate::command::table::lookup_spec;
+use crate::coordinator::quorum::QuorumOverride;
+use crate::node::common::batch::{Batch, ReplyTo};
+use crate::node::common::forwarded_request::{ForwardedRequest, ReadRetry};
+use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
+use crate::node::common::slab::SlabKey;
+use crate::node::common::{Request, RequestOutcome, VnodeRequest};
+use crate::resp::reply::Reply;
+use crate::resp::scanner::{RequestLimits, RequestScanner};
+use crate::ring::database::Database;
+
+use crate::node::request::Executor;
+use crate::node::request::txn::TXN_PLACEHOLDER;
+
+impl Executor {
+    /// Saves what another node needs to rerun a forwarded read. The encoded request is in the
+    /// batch's record buffer.
+    pub(in crate::node) fn read_retry_state(
+        &self,
+        batch: &Batch,
+        request: &Request<'_>,
+        vnode: VnodeId,
+        flags: u8,
+    ) -> Option<ReadRetry> {
+        let is_read = !request.writes() && !request.spec.flags.has(Flag::Blocking);
+        if !is_read || request.quorum_override != QuorumOverride::default() {
+            return None;
+        }
+        Some(ReadRetry {
+            vnode,
+            quorum: self.cluster.quorum_for(request),
+            flags,
+            protocol: request.protocol,
+            touches: request.touches,
+            request: batch.records.bytes[..].into(),
+            since: batch.monotonic,
+            is_lost: false,
+        })
+    }
+
+    /// Handles a forwarded read that has exceeded the hedge delay. Returns whether any read was
+    /// rerouted.
+    pub(in crate::node::request) fn on_forward_slow(
+        &self,
+        batch: &mut Batch,
+        key: SlabKey,
+    ) -> bool {
+        let Some(peer) = self.inflight.forwards.lock().find(key).map(|forward| forward.peer) else {
+            return false;
+        };
+        self.cluster.routes.set_slow(peer, true);
+        let mut stuck: Vec<ForwardedRequest> = {
+            let mut forwards = self.inflight.forwards.lock();
+            let keys = forwards.keys_where(|forward| {
+                let retry = forward.retry.as_ref().filter(|_| forward.peer == peer);
+                retry.is_some_and(|retry| {
+                    let admission = self.cluster.admission(retry.quorum);
+                    retry.quorum.is_strict() && admission.failover_reader(retry.vnode).is_some()
+                })
+            });
+            keys.into_iter().filter_map(|key| forwards.remove(key)).collect()
+        };
+        stuck.sort_by_key(reply_position);
+        let is_rerouted = !stuck.is_empty();
+        for ForwardedRequest { reply_to, retry, .. } in stuck {
+            let retry = retry.expect("only retryable reads were selected");
+            self.metrics.quorum_slow.bump();
+            self.rerun_read(batch, reply_to, &retry, |batch, task, out, take| {
+                match self.cluster.admission(retry.quorum).failover_reader(retry.vnode) {
+                    Some(peer) if peer != self.cluster.routes.me() => {
+                        let vnode = Some(retry.vnode);
+                        self.forward(batch, task.request, vnode, peer, retry.flags, take)
+                    }
+                    _ => self.coordinate(batch, task, out, take),
+                }
+            });
+        }
+        is_rerouted
+    }
+
+    /// Marks the reads forwarded to a lost `peer` for retry, except those that their client
+    /// followed with a write: the write may have been applied, and the read would see it.
+    pub(in crate::node::request) fn mark_reads_lost(&self, peer: MemberIndex) {
+        let mut forwards = self.inflight.forwards.lock();
+        let mut written: HashMap<*const ReplyQueue, u64> = HashMap::new();
+        for key in forwards.keys_where(|forward| forward.writes && forward.is_at(peer)) {
+            if let Some(ForwardedRequest {
+                reply_to: ReplyTo::Session { replies, position }, ..
+            }) = forwards.find(key)
+            {
+                let last = written.entry(Arc::as_ptr(replies)).or_default();
+                *last = (*last).max(*position);
+            }
+        }
+        for key in forwards.keys_where(|forward| forward.retry.is_some() && forward.is_at(peer)) {
+            let Some(forward) = forwards.find(key) else { continue };
+            let would_see = match &forward.reply_to {
+                ReplyTo::Session { replies, position } => {
+                    written.get(&Arc::as_ptr(replies)).is_some_and(|last| position < last)
+                }
+                _ => false,
+            };
+            if let Some(retry) = &mut forward.retry {
+                retry.is_lost = !would_see;
+            }
+        }
+    }
+
+    /// Reruns the reads whose coordinator was lost, once its successor is known.
+    pub(in crate::node::request) fn retry_lost_reads(&self, batch: &mut Batch) {
+        let mut lost: Vec<ForwardedRequest> = {
+            let mut forwards = self.inflight.forwards.lock();
+            let may_run = |retry: &ReadRetry| {
+                retry.is_lost
+                    && !self.cluster.admission(retry.quorum).is_reader_reconnecting(retry.vnode)
+            };
+            let keys = forwards.keys_where(|forward| forward.retry.as_ref().is_some_and(may_run));
+            keys.into_iter().filter_map(|key| forwards.remove(key)).collect()
+        };
+        lost.sort_by_key(reply_position);
+        for ForwardedRequest { reply_to, retry, .. } in lost {
+            let retry = retry.expect("only retryable reads were selected");
+            self.rerun_read(batch, reply_to, &retry, |batch, task, out, take| {
+                self.execute_at(batch, task, retry.flags, out, take)
+            });
+        }
+    }
+
+    fn rerun_read(
+        &self,
+        batch: &mut Batch,
+        reply_to: ReplyTo,
+        retry: &ReadRetry,
+        run_task: impl FnOnce(
+            &mut Batch,
+            VnodeRequest<'_, '_>,
+            &mut Reply,
+            &mut dyn FnMut() -> ReplyTo,
+        ) -> RequestOutcome,
+    ) {
+        let mut scanner = RequestScanner::new();
+        let scanned = scanner.scan(&retry.request, &RequestLimits::default());
+        assert!(matches!(scanned, Ok(Some(_))), "this node wrote the request");
+        let mut args: SmallVec<[&[u8]; 8]> = SmallVec::new();
+        scanner.arguments().fill(&retry.request, &mut args);
+        let spec = lookup_spec(&args).expect("a forwarded command has a spec");
+        let run = match spec.run {
+            ExecKind::Slot(run) => run,
+            ExecKind::PerKey { part, .. } => part,
+            ExecKind::Atomic(_) => TXN_PLACEHOLDER,
+            ExecKind::FanOut(_) | ExecKind::Admin(_) | ExecKind::Session(_) => {
+                unreachable!("{} has no coordinator", spec.name)
+            }
+        };
+        let protocol = retry.protocol;
+        let request = Request {
+            spec,
+            args: &args,
+            database: Database::FIRST,
+            slot: None,
+            protocol,
+            quorum_override: QuorumOverride::default(),
+            readonly: false,
+            touches: retry.touches,
+        };
+        let mut out = Reply::new(protocol);
+        let mut reply_to = Some(reply_to);
+        let mut take = || reply_to.take().expect("the reply target is taken once");
+        let task = VnodeRequest { request: &request, vnode: retry.vnode, run };
+        let outcome = run_task(batch, task, &mut out, &mut take);
+        if let (RequestOutcome::Replied(status), Some(reply_to)) = (outcome, reply_to) {
+            batch.complete(reply_to, status, ReplyBytes::from_slice(&out.bytes));
+        }
+    }
+}
+
+/// Sort key: the order in which the client sent the requests.
+fn reply_position(forward: &ForwardedRequest) -> u64 {
+    match &forward.reply_to {
+        ReplyTo::Session { position, .. } => *position,
+        _ => 0,
+    }
+}

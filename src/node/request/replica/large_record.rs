@@ -1,0 +1,81 @@
+//! Merges large replicated records in the background, while later writes continue.
+//!
+//! ```text
+//!  link ─► small ─► part ─► small ─► part ─► small …   merged and acknowledged on arrival
+//!                    └────────────────┴─► complete ─► blocking thread ─► acknowledged
+//! ```
+//!
+//! Merges commute, so only the client that wrote the large record waits for it. No [GC
+//! watermark](crate::anti_entropy::gc_watermark) rises past it until it is stored.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::time::Hlc;
+use crate::peer::stream_receiver::BackgroundMerge;
+
+use super::merge::MergeResult;
+use crate::node::request::Executor;
+
+/// Keepalive interval: a peer that receives nothing for longer may time the write out.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A large record that is being received in fragments.
+#[derive(Debug)]
+pub(in crate::node) struct PartialRecord {
+    /// Its position in the peer's stream.
+    pub(in crate::node) position: BackgroundMerge,
+    pub(in crate::node) vnode: VnodeId,
+    pub(in crate::node) size: usize,
+    pub(in crate::node) record: Vec<u8>,
+}
+
+impl Executor {
+    /// Merges a fully received record from `peer`. `may_drop` is whether the peer knows that this
+    /// node may store nothing. `propagate` is called if no other node will send the record to the
+    /// other replicas.
+    pub(in crate::node) fn merge_large_record(
+        &self,
+        peer: MemberIndex,
+        complete: PartialRecord,
+        may_drop: bool,
+        propagate: impl FnOnce(VnodeId) + Send + 'static,
+    ) {
+        let Some(node) = self.weak_self.upgrade() else { return };
+        let PartialRecord { position, vnode, .. } = complete;
+        node.replication.begin_large_merge(peer);
+        tokio::spawn(async move {
+            let executor = node.clone();
+            let mut merged =
+                tokio::task::spawn_blocking(move || executor.merge_and_commit(&complete));
+            let merged = loop {
+                match timeout(KEEPALIVE_INTERVAL, &mut merged).await {
+                    Ok(merged) => break merged.unwrap_or_default(),
+                    Err(_) => node.replication.send_merge_keepalive(peer),
+                }
+            };
+            if merged.is_orphan {
+                // The other replicas may have run their exchanges in the meantime.
+                propagate(vnode);
+            }
+            let is_done = merged.is_stored || may_drop;
+            node.replication.end_large_merge(peer, position, is_done);
+            if !is_done {
+                // The record is resent on the next link.
+                node.replication.close_link(peer);
+            }
+        });
+    }
+
+    /// Merges the record and reports whether it is in the WAL.
+    fn merge_and_commit(&self, complete: &PartialRecord) -> MergeResult {
+        let mut batch = self.batch();
+        self.begin(&mut batch);
+        let merged = self.merge_direct(&mut batch, complete.vnode, &complete.record, Hlc::ZERO);
+        let is_stored =
+            self.commit_batch_blocking(&mut batch).is_ok() && !self.engine.is_ignoring_changes();
+        MergeResult { is_stored, ..merged }
+    }
+}

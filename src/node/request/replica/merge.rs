@@ -1,0 +1,288 @@
+//! Replica side: merges writes that other nodes coordinated into the local store.
+
+use std::io;
+
+use smallvec::SmallVec;
+use tracing::error;
+
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::time::Hlc;
+use crate::node::common::ColdKeys;
+use crate::node::common::batch::Batch;
+use crate::storage::log::prewrite::PrewrittenFrame;
+use crate::storage::store::merge::MergeOutcome;
+use crate::storage::store::off_lock_write::{self, KeySnapshot};
+use crate::storage::store::vnode_write::VnodeWrite;
+use crate::value::record::{self, LARGE_RECORD_SIZE, Record};
+
+use crate::node::request::Executor;
+use crate::node::request::offload::OFF_LOCK_ATTEMPTS;
+use crate::node::request::txn::sorted_vnodes;
+
+/// The result of merging a peer's record.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::node) struct MergeResult {
+    /// Whether this node has stored it.
+    pub(in crate::node) is_stored: bool,
+    /// Whether it was new, and its author can no longer send it to the other replicas.
+    pub(in crate::node) is_orphan: bool,
+}
+
+/// A decoded record from a peer.
+struct IncomingRecord<'r> {
+    vnode: VnodeId,
+    key: &'r [u8],
+    record: &'r Record<'r>,
+    bytes: &'r [u8],
+}
+
+impl IncomingRecord<'_> {
+    fn merge(&self, keys: &mut VnodeWrite<'_>, peer_watermark: Hlc) -> MergeOutcome {
+        keys.merge_with_watermark(self.key, self.record, self.bytes, peer_watermark)
+    }
+}
+
+impl Executor {
+    /// Merges write `number` of a peer's stream. If it or the value on disk is unreadable, it is
+    /// not acknowledged and is resent on the next link.
+    pub(in crate::node) fn merge_replicated(
+        &self,
+        batch: &mut Batch,
+        (peer, number): (MemberIndex, u64),
+        vnode: VnodeId,
+        bytes: &[u8],
+    ) {
+        if !self.merge_encoded(batch, vnode, bytes, None).is_stored
+            && self.accepts_changes_for(vnode)
+        {
+            self.replication.begin_large_record(peer, number);
+            self.replication.close_link(peer);
+        }
+    }
+
+    /// If not, this node is not quorum-eligible and recovers the vnode later: its WAL is failing,
+    /// or it does not know the vnode's ring yet.
+    fn accepts_changes_for(&self, vnode: VnodeId) -> bool {
+        !self.engine.is_ignoring_changes() && vnode.0 < self.cluster.routes.vnodes()
+    }
+
+    /// Merges a record sent outside the stream by a peer whose GC watermark is `peer_watermark`:
+    /// see [`VnodeWrite::merge_with_watermark`].
+    pub(in crate::node) fn merge_direct(
+        &self,
+        batch: &mut Batch,
+        vnode: VnodeId,
+        bytes: &[u8],
+        peer_watermark: Hlc,
+    ) -> MergeResult {
+        self.merge_encoded(batch, vnode, bytes, Some(peer_watermark))
+    }
+
+    /// Without `peer_watermark` the orphan check, which takes two locks, is skipped.
+    fn merge_encoded(
+        &self,
+        batch: &mut Batch,
+        vnode: VnodeId,
+        bytes: &[u8],
+        peer_watermark: Option<Hlc>,
+    ) -> MergeResult {
+        if !self.accepts_changes_for(vnode) {
+            return MergeResult::default();
+        }
+        match bytes.len() > LARGE_RECORD_SIZE {
+            // Move the runtime's other tasks to another thread meanwhile.
+            true => tokio::task::block_in_place(|| {
+                self.decode_and_merge(batch, vnode, bytes, peer_watermark)
+            }),
+            false => self.decode_and_merge(batch, vnode, bytes, peer_watermark),
+        }
+    }
+
+    fn decode_and_merge(
+        &self,
+        batch: &mut Batch,
+        vnode: VnodeId,
+        bytes: &[u8],
+        peer_watermark: Option<Hlc>,
+    ) -> MergeResult {
+        let seed = self.engine.store.seed();
+        if let Some(parts) = record::decode_txn(bytes) {
+            return self.merge_txn(batch, vnode, &parts.unwrap_or_default());
+        }
+        match record::decode_with_seed(bytes, seed) {
+            Ok((key, mut record)) if record.verify() => {
+                if !matches!(record, Record::Plain(_)) {
+                    record.cache_digest(seed, seed.hash_key(key));
+                }
+                let merged = self.merge(
+                    batch,
+                    vnode,
+                    key,
+                    &record,
+                    bytes,
+                    peer_watermark.unwrap_or_default(),
+                );
+                let is_new = merged == MergeOutcome::Changed;
+                let is_orphan =
+                    is_new && peer_watermark.is_some() && self.is_orphaned(vnode, &record);
+                return MergeResult { is_stored: merged != MergeOutcome::Cold, is_orphan };
+            }
+            Ok(_) => error!(vnode = vnode.0, "a peer sent a record that does not verify"),
+            Err(reason) => error!(vnode = vnode.0, %reason, "a peer sent an unreadable record"),
+        }
+        MergeResult::default()
+    }
+
+    /// Whether a record has a write above the GC watermark by an incarnation that has ended.
+    fn is_orphaned(&self, vnode: VnodeId, record: &Record<'_>) -> bool {
+        let (own, watermark) = (self.engine.actor(), self.engine.store.gc_watermark(vnode));
+        record
+            .has_write_by(watermark, |actor| actor != own && self.engine.node_state.is_over(actor))
+    }
+
+    /// Merges `record`, encoded as `bytes`, into the local state of `key`.
+    pub(in crate::node) fn merge(
+        &self,
+        batch: &mut Batch,
+        vnode: VnodeId,
+        key: &[u8],
+        record: &Record<'_>,
+        bytes: &[u8],
+        peer_watermark: Hlc,
+    ) -> MergeOutcome {
+        self.merge_all(batch, &[IncomingRecord { vnode, key, record, bytes }], peer_watermark)
+    }
+
+    /// Merges the records of a transaction.
+    fn merge_txn(&self, batch: &mut Batch, vnode: VnodeId, parts: &[&[u8]]) -> MergeResult {
+        let seed = self.engine.store.seed();
+        let decoded: Result<SmallVec<[_; 4]>, _> =
+            parts.iter().map(|bytes| record::decode_with_seed(bytes, seed)).collect();
+        let mut records = match decoded {
+            Ok(records) if records.iter().all(|(_, one)| one.verify()) => records,
+            _ => {
+                error!(vnode = vnode.0, "a peer sent an unreadable transaction");
+                return MergeResult::default();
+            }
+        };
+        records.iter_mut().for_each(|(key, record)| record.cache_digest(seed, seed.hash_key(key)));
+        let all = records.iter().zip(parts).map(|((key, record), bytes)| {
+            let vnode = self.cluster.vnode_of(key);
+            IncomingRecord { vnode, key, record, bytes }
+        });
+        let merged = self.merge_all(batch, &all.collect::<SmallVec<[_; 4]>>(), Hlc::ZERO);
+        MergeResult { is_stored: merged != MergeOutcome::Cold, is_orphan: false }
+    }
+
+    /// Merges records, atomically if there are several.
+    fn merge_all(
+        &self,
+        batch: &mut Batch,
+        records: &[IncomingRecord<'_>],
+        peer_watermark: Hlc,
+    ) -> MergeOutcome {
+        let store = &self.engine.store;
+        let prewritten = records.iter().find_map(|one| match one.record {
+            Record::FullState(_) => store.prewrite(one.vnode, one.bytes),
+            _ => None,
+        });
+        let merged = match (records, prewritten) {
+            ([one], None) => self.engine.run_loading_blocking(batch, |batch| {
+                match store.write(one.vnode, batch.now, |keys| one.merge(keys, peer_watermark)) {
+                    MergeOutcome::Cold => Err(ColdKeys::from_elem(one.key.to_vec(), 1)),
+                    merged => Ok(merged),
+                }
+            }),
+            (_, prewritten) => self.merge_atomically(batch, records, prewritten, peer_watermark),
+        };
+        if self.blocked.any() {
+            self.signal_changed_keys(batch, records.iter().map(|one| one.key));
+        }
+        if let Err(why) = &merged {
+            error!(vnode = records[0].vnode.0, %why, "cannot merge a replicated write: its key cannot be read from disk");
+        }
+        records.iter().for_each(|one| self.engine.require_commit(batch, one.vnode));
+        merged.unwrap_or(MergeOutcome::Cold)
+    }
+
+    /// Merges the large one of these records off-lock, and returns the result with its index.
+    /// Retries if the key changes or the GC watermark rises meanwhile, because merging under the
+    /// vnode's lock would block all other requests.
+    fn merge_off_lock(
+        &self,
+        batch: &Batch,
+        records: &[IncomingRecord<'_>],
+    ) -> Option<(KeySnapshot, (usize, off_lock_write::OffLockMerge))> {
+        let store = &self.engine.store;
+        let mut last = None;
+        for _ in 0..OFF_LOCK_ATTEMPTS {
+            let homes = records.iter().map(|one| (one.vnode, one.key));
+            let before = store.snapshot(homes, batch.now)?;
+            let (nth, premerged) = records.iter().enumerate().find_map(|(nth, one)| {
+                let watermark = store.gc_watermark(one.vnode);
+                Some((nth, before.merge(one.key, one.record, watermark)?))
+            })?;
+            let IncomingRecord { vnode, key, .. } = records[nth];
+            let fits =
+                store.write(vnode, batch.now, |keys| keys.can_install(key, &before, &premerged));
+            last = Some((before, (nth, premerged)));
+            if fits {
+                break;
+            }
+        }
+        last
+    }
+
+    /// Merges records atomically. The slow part of a large record is done before the vnode locks
+    /// are taken.
+    fn merge_atomically(
+        &self,
+        batch: &Batch,
+        records: &[IncomingRecord<'_>],
+        prewritten: Option<PrewrittenFrame>,
+        peer_watermark: Hlc,
+    ) -> io::Result<MergeOutcome> {
+        let store = &self.engine.store;
+        let homes = || records.iter().map(|one| (one.vnode, one.key));
+        let vnodes = sorted_vnodes(homes().map(|(vnode, _)| vnode));
+        if prewritten.is_some() && self.engine.has_memory_limit() {
+            let cold = self.engine.cold_among(homes(), batch.now);
+            if !cold.is_empty() {
+                tokio::task::block_in_place(|| self.engine.load_blocking(batch, &cold))?;
+            }
+        }
+        let is_long = prewritten.is_some() && peer_watermark == Hlc::ZERO;
+        let off_lock = if is_long { self.merge_off_lock(batch, records) } else { None };
+        // The old value is dropped after the locks are released, so that no request waits for that.
+        let (before, mut premerged) = off_lock.unzip();
+        let _one = self.lock_exclusive_if_multi(&vnodes);
+        store.txn_prewritten(&vnodes, batch.now, prewritten, |txn| {
+            let mut all = MergeOutcome::Done;
+            for (nth, one) in records.iter().enumerate() {
+                let mut keys =
+                    txn.write_vnode(one.vnode).expect("the transaction has locked the vnode");
+                let fits = |premerged: &off_lock_write::OffLockMerge| {
+                    before
+                        .as_ref()
+                        .is_some_and(|before| keys.can_install(one.key, before, premerged))
+                };
+                let ready = premerged.take_if(|(at, _)| *at == nth);
+                let mut merged = match ready.filter(|(_, premerged)| fits(premerged)) {
+                    Some((_, premerged)) => keys.install_merged(one.key, premerged, one.bytes),
+                    None => one.merge(&mut keys, peer_watermark),
+                };
+                if merged == MergeOutcome::Cold {
+                    // The value was spilled again.
+                    tokio::task::block_in_place(|| txn.load(one.key))?;
+                    let mut keys =
+                        txn.write_vnode(one.vnode).expect("the transaction has locked the vnode");
+                    merged = one.merge(&mut keys, peer_watermark);
+                }
+                if merged != MergeOutcome::Done {
+                    all = merged;
+                }
+            }
+            Ok(all)
+        })
+    }
+}

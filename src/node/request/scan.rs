@@ -1,0 +1,202 @@
+//! Key iteration over many vnodes, for DBSIZE, KEYS, RANDOMKEY and SCAN.
+//!
+//! Vnodes are read one at a time, or all together while a transaction has them locked.
+
+use std::ops::Range;
+
+use crate::base::id::VnodeId;
+use crate::base::time::UnixMs;
+use crate::command::args::glob;
+use crate::command::args::scan::{ScanArgs, ScanCursor};
+use crate::resp::reply::Reply;
+use crate::ring::database::Database;
+use crate::storage::store::Store;
+use crate::storage::store::txn::TxnGuard;
+use crate::value::view::KeyView;
+
+/// Positions of a scan within a vnode: the upper 16 bits of a key's hash.
+const POSITIONS: u32 = 1 << 16;
+
+/// Minimum budget of blocks that one SCAN visits before it replies with what it has found.
+/// Tombstones are not keys, but visiting them takes time.
+const SCAN_BLOCKS_MIN: usize = 1 << 15;
+
+/// The same budget for each key of COUNT.
+const SCAN_BLOCKS_PER_KEY: usize = 64;
+
+/// Minimum positions that one SCAN advances in a large vnode, whatever its COUNT. Each call walks
+/// the whole table, so ten keys at a time would be quadratic.
+const SCAN_STEP_MIN: u64 = 1 << 8;
+
+/// Read access to the keys of several vnodes.
+pub(super) trait KeySource {
+    /// The number of live keys of `database` in `vnode`.
+    fn live_in(&self, vnode: VnodeId, database: Database) -> usize;
+
+    /// The number of blocks in `vnode`, including tombstones.
+    fn block_count(&self, vnode: VnodeId) -> usize;
+
+    /// Visits the keys at some positions of a vnode, in no order.
+    fn scan(&self, vnode: VnodeId, at: Range<u32>, visit: impl FnMut(&[u8], &KeyView<'_>));
+}
+
+/// Reads a store one vnode at a time.
+pub(super) struct PerVnodeReader<'a> {
+    pub(super) store: &'a Store,
+    pub(super) now: UnixMs,
+}
+
+impl KeySource for PerVnodeReader<'_> {
+    fn live_in(&self, vnode: VnodeId, database: Database) -> usize {
+        self.store.live_in(vnode, database)
+    }
+
+    fn block_count(&self, vnode: VnodeId) -> usize {
+        self.store.counts(vnode).key_count
+    }
+
+    fn scan(&self, vnode: VnodeId, at: Range<u32>, visit: impl FnMut(&[u8], &KeyView<'_>)) {
+        self.store.read(vnode, self.now, |keys| keys.scan(at, visit));
+    }
+}
+
+impl KeySource for TxnGuard<'_> {
+    fn live_in(&self, vnode: VnodeId, database: Database) -> usize {
+        TxnGuard::live_in(self, vnode, database)
+    }
+
+    fn block_count(&self, vnode: VnodeId) -> usize {
+        self.read_vnode(vnode).map_or(0, |keys| keys.key_count())
+    }
+
+    fn scan(&self, vnode: VnodeId, at: Range<u32>, visit: impl FnMut(&[u8], &KeyView<'_>)) {
+        if let Some(keys) = self.read_vnode(vnode) {
+            keys.scan(at, visit);
+        }
+    }
+}
+
+/// Replies with the number of keys in a database.
+pub(super) fn count(
+    source: &impl KeySource,
+    database: Database,
+    vnodes: &[VnodeId],
+    out: &mut Reply,
+) {
+    let live: usize = vnodes.iter().map(|&vnode| source.live_in(vnode, database)).sum();
+    out.integer(live as i64);
+}
+
+/// Lists the keys of a database that match a pattern.
+pub(super) fn list(
+    source: &impl KeySource,
+    (database, pattern): (Database, &[u8]),
+    vnodes: &[VnodeId],
+    out: &mut Reply,
+) {
+    let mut found = Reply::new(out.protocol);
+    let mut count = 0;
+    for &vnode in vnodes {
+        source.scan(vnode, 0..POSITIONS, |key, _| {
+            if let Some(name) = database.name(key)
+                && glob::matches(pattern, name)
+            {
+                found.bulk(name);
+                count += 1;
+            }
+        });
+    }
+    out.array(count);
+    out.bytes.extend_from_slice(&found.bytes);
+}
+
+/// Replies with a random key: picks a vnode weighted by size, then a key in it.
+pub(super) fn random_key(
+    source: &impl KeySource,
+    random: &mut fastrand::Rng,
+    database: Database,
+    vnodes: &[VnodeId],
+    out: &mut Reply,
+) {
+    let sizes: Vec<usize> = vnodes.iter().map(|&vnode| source.live_in(vnode, database)).collect();
+    let total: usize = sizes.iter().sum();
+    if total == 0 {
+        return out.null();
+    }
+    let mut draw = random.usize(..total);
+    let first = sizes
+        .iter()
+        .position(|&size| {
+            let here = draw < size;
+            draw = draw.saturating_sub(size);
+            here
+        })
+        .unwrap_or(0);
+    for step in 0..vnodes.len() {
+        let vnode = vnodes[(first + step) % vnodes.len()];
+        let mut chosen: Option<Vec<u8>> = None;
+        let mut seen = 0;
+        source.scan(vnode, 0..POSITIONS, |key, _| {
+            let Some(name) = database.name(key) else { return };
+            seen += 1;
+            if random.usize(..seen) == 0 {
+                chosen = Some(name.to_vec());
+            }
+        });
+        if let Some(key) = chosen {
+            return out.bulk(&key);
+        }
+    }
+    out.null();
+}
+
+/// Whether `cursor` is valid for this number of vnodes.
+pub(super) fn is_valid_cursor(cursor: ScanCursor, vnodes: u16) -> bool {
+    cursor.vnode.0 < vnodes && cursor.position < POSITIONS
+}
+
+/// Scans the consecutive `vnodes` from the cursor on, until it has seen COUNT keys or used up its
+/// budget of blocks.
+pub(super) fn scan(
+    source: &impl KeySource,
+    (database, scan): (Database, &ScanArgs<'_>),
+    vnodes: &[VnodeId],
+    vnode_count: u16,
+    out: &mut Reply,
+) {
+    let mut found = Reply::new(out.protocol);
+    let (mut count, mut seen, mut blocks) = (0, 0, 0);
+    let blocks_max = SCAN_BLOCKS_MIN.max(scan.count.saturating_mul(SCAN_BLOCKS_PER_KEY));
+    let mut at = scan.cursor;
+    let end = vnodes.last().map_or(at.vnode.0, |last| last.0);
+    while at.vnode.0 <= end && seen < scan.count && blocks < blocks_max {
+        let live = source.live_in(at.vnode, database);
+        let missing = (scan.count - seen) as u64;
+        let wanted = missing.saturating_mul(u64::from(POSITIONS));
+        let step = wanted.div_ceil(live.max(1) as u64);
+        let step = if live > SCAN_BLOCKS_MIN { step.max(SCAN_STEP_MIN) } else { step };
+        let upto = POSITIONS.min(at.position.saturating_add(step.min(1 << 16) as u32));
+        // The whole table is walked, whichever part of it is wanted.
+        blocks += source.block_count(at.vnode);
+        source.scan(at.vnode, at.position..upto, |key, view| {
+            let Some(name) = database.name(key) else { return };
+            seen += 1;
+            if scan.kind.accepts(view.kind)
+                && scan.pattern.is_none_or(|pattern| glob::matches(pattern, name))
+            {
+                found.bulk(name);
+                count += 1;
+            }
+        });
+        at = if upto == POSITIONS {
+            ScanCursor { vnode: VnodeId(at.vnode.0 + 1), position: 0 }
+        } else {
+            ScanCursor { position: upto, ..at }
+        };
+    }
+    let next = if at.vnode.0 >= vnode_count { ScanCursor::START } else { at };
+    out.array(2);
+    out.bulk(next.pack().to_string().as_bytes());
+    out.array(count);
+    out.bytes.extend_from_slice(&found.bytes);
+}

@@ -1,0 +1,143 @@
+//! SLOWLOG for commands that the client's session cannot time: forwarded, parked and quorum
+//! requests, and the commands of a transaction.
+
+use std::time::{Duration, Instant};
+
+use smallvec::SmallVec;
+
+use crate::command::spec::flags::Flag;
+use crate::command::spec::handler::AtomicCommand;
+use crate::command::spec::{ExecKind, Spec};
+use crate::command::txn::{TxnRequest, TxnStep};
+use crate::node::common::Request;
+use crate::node::common::batch::Batch;
+use crate::node::common::command_trace::SlowCommand;
+use crate::node::pubsub::monitor::RequestOrigin;
+use crate::ring::database::name_of;
+
+use super::Executor;
+use super::txn::TxnExecutor;
+use super::txn::script::ScriptArgs;
+
+/// With a threshold of at least this, short commands are not timed.
+const TIMING_THRESHOLD: Duration = Duration::from_millis(1);
+
+/// A fast command with fewer bytes than this counts as short.
+const SHORT_SIZE_MAX: usize = 4 << 10;
+
+/// Whether a request takes less time than two clock reads. Such requests are timed only if the
+/// threshold is very low.
+fn is_short(request: &Request<'_>) -> bool {
+    let has = |flag| request.spec.flags.has(flag);
+    (has(Flag::Fast) || has(Flag::Blind) && has(Flag::Denyoom)) && request.size() < SHORT_SIZE_MAX
+}
+
+type SlowlogArgs<'a> = SmallVec<[&'a [u8]; 8]>;
+
+/// Reconstructs approximately the arguments that the client sent; `None` if the request itself is
+/// not logged.
+fn client_args<'a>(spec: &Spec, args: &'a [&'a [u8]]) -> Option<SlowlogArgs<'a>> {
+    let script = |name: &'static str, is_function: bool| {
+        let (keys, rest) = ScriptArgs::split(args)?;
+        let (called, rest) = match (is_function, rest) {
+            (false, [_, text, _, _, rest @ ..]) => (text, rest),
+            (true, [_, _, name, _, _, rest @ ..]) => (name, rest),
+            _ => return None,
+        };
+        let mut sent: SlowlogArgs<'_> = SmallVec::from_slice(&[name.as_bytes(), called, args[1]]);
+        sent.extend(keys.iter().map(|key| name_of(key)));
+        sent.extend_from_slice(rest);
+        Some(sent)
+    };
+    match spec.run {
+        _ if spec.flags.has(Flag::SkipSlowlog) => None,
+        ExecKind::Atomic(AtomicCommand::Exec | AtomicCommand::Watch) => None,
+        ExecKind::Atomic(AtomicCommand::Eval) => script("EVAL", false),
+        ExecKind::Atomic(AtomicCommand::EvalRo) => script("EVAL_RO", false),
+        ExecKind::Atomic(AtomicCommand::FCall) => script("FCALL", true),
+        ExecKind::Atomic(AtomicCommand::FCallRo) => script("FCALL_RO", true),
+        ExecKind::Atomic(AtomicCommand::Function) => args.get(3..).map(SmallVec::from_slice),
+        ExecKind::Atomic(AtomicCommand::One) => {
+            // The step borrows from the argument list, not just the arguments, so slice `args`
+            // again.
+            let steps = TxnRequest::decode(args)?.steps;
+            let TxnStep::Command(step) = steps.first()? else { return None };
+            let begin = args.len() - step.len();
+            Some(args[begin..].iter().map(|arg| name_of(arg)).collect())
+        }
+        _ => Some(args.iter().map(|arg| name_of(arg)).collect()),
+    }
+}
+
+/// Runs a request on behalf of `caller`, which need not own the batch. Client tracking depends on
+/// that: a script's reads are tracked for the caller, and NOLOOP exempts only the caller.
+#[inline]
+pub(super) fn with_caller<T>(
+    batch: &mut Batch,
+    caller: Option<&RequestOrigin>,
+    run: impl FnOnce(&mut Batch) -> T,
+) -> T {
+    let (session, forwarded) = match caller {
+        Some(RequestOrigin::Session(replies)) => (Some(replies.clone()), None),
+        Some(RequestOrigin::Peer(peer, id)) => (None, Some((*peer, *id))),
+        None => (None, None),
+    };
+    let session = std::mem::replace(&mut batch.events.session, session);
+    let forwarded = std::mem::replace(&mut batch.events.forwarded, forwarded);
+    let ran = run(batch);
+    (batch.events.session, batch.events.forwarded) = (session, forwarded);
+    ran
+}
+
+impl Executor {
+    /// Runs a request for `origin`, and reports it there if it is slow.
+    pub(in crate::node) fn run_timed<T>(
+        &self,
+        batch: &mut Batch,
+        origin: Option<&RequestOrigin>,
+        request: &Request<'_>,
+        run: impl FnOnce(&mut Batch) -> T,
+    ) -> T {
+        let peer_origin = match origin {
+            Some(RequestOrigin::Peer(peer, _)) => Some(*peer),
+            _ => None,
+        };
+        let limit = origin.and_then(|_| self.pubsub.slowlog_threshold(peer_origin));
+        let limit = limit.filter(|&limit| limit < TIMING_THRESHOLD || !is_short(request));
+        let begun = limit.map(|_| Instant::now());
+        let before = std::mem::replace(&mut batch.origin, peer_origin);
+        batch.is_deferred = false;
+        let ran = with_caller(batch, origin, run);
+        batch.origin = before;
+        let Some(origin) = origin else { return ran };
+        if let Some(elapsed) = begun.map(|begun| begun.elapsed())
+            && limit.is_some_and(|limit| elapsed >= limit)
+            && !batch.take_deferred()
+            && let Some(sent) = client_args(request.spec, request.args)
+        {
+            batch.slow.push(SlowCommand::of(&sent, elapsed));
+        }
+        self.report_slow(batch, origin);
+        ran
+    }
+
+    /// Reports the batch's slow commands to `origin`.
+    pub(in crate::node) fn report_slow(&self, batch: &mut Batch, origin: &RequestOrigin) {
+        for slow in std::mem::take(&mut batch.slow) {
+            self.pubsub.report_slow(batch, origin, slow);
+        }
+    }
+}
+
+impl TxnExecutor<'_, '_> {
+    /// Records a command of a transaction that started at `begun`, if it was slow. Each is logged
+    /// separately.
+    pub(super) fn record_slow(&mut self, spec: &Spec, args: &[&[u8]], begun: Instant) {
+        let elapsed = begun.elapsed();
+        if self.slowlog_threshold.is_some_and(|limit| elapsed >= limit)
+            && let Some(sent) = client_args(spec, args)
+        {
+            self.slow.push(SlowCommand::of(&sent, elapsed));
+        }
+    }
+}

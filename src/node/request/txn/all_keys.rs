@@ -1,0 +1,114 @@
+//! Commands over all keys inside a transaction: DBSIZE, KEYS, RANDOMKEY, SCAN, FLUSHALL, FLUSHDB.
+//!
+//! They work only if one node coordinates all keys. From the first such command on, the transaction
+//! holds all vnode locks.
+
+use crate::base::id::VnodeId;
+use crate::command::args::scan::ScanArgs;
+use crate::command::spec::event::NO_EVENTS;
+use crate::command::spec::handler::FanOutCommand;
+use crate::resp::reply::Reply;
+use crate::ring::database::Database;
+use crate::value::mutation::Mutation;
+
+use super::{SIZE_MAX, TxnExecutor};
+use crate::node::request::fan_out::{can_clear_vnode, has_valid_flush_args, is_flushed};
+use crate::node::request::scan;
+
+/// Approximate WAL bytes of a delete, excluding the key name.
+const TOMBSTONE_SIZE: usize = 64;
+
+impl TxnExecutor<'_, '_> {
+    /// Runs such a command. Its last argument is the number of the selected database.
+    pub(in crate::node::request) fn run_all_keys_command(
+        &mut self,
+        kind: FanOutCommand,
+        args: &[&[u8]],
+        out: &mut Reply,
+    ) {
+        let Some((&&[database], args)) = args.split_last() else {
+            return out.error("ERR no database was chosen, nothing was done");
+        };
+        let database = Database(database);
+        let count = self.executor.cluster.routes.main_vnodes();
+        let vnodes: Vec<VnodeId> = (0..count).map(VnodeId).collect();
+        if let Err(why) = self.lock_all(&vnodes) {
+            return out.error(why);
+        }
+        match kind {
+            FanOutCommand::DbSize => scan::count(self.txn, database, &vnodes, out),
+            FanOutCommand::Keys => scan::list(self.txn, (database, args[1]), &vnodes, out),
+            FanOutCommand::RandomKey => {
+                scan::random_key(self.txn, self.random, database, &vnodes, out)
+            }
+            FanOutCommand::Scan => match ScanArgs::parse(args) {
+                Ok(scan) if !scan::is_valid_cursor(scan.cursor, count) => {
+                    out.error("ERR invalid cursor")
+                }
+                Ok(scan) => {
+                    let rest = &vnodes[scan.cursor.vnode.index()..];
+                    scan::scan(self.txn, (database, &scan), rest, count, out);
+                }
+                Err(error) => out.error(error.to_string()),
+            },
+            FanOutCommand::Flush | FanOutCommand::FlushDb if !has_valid_flush_args(args) => {
+                out.error("ERR syntax error")
+            }
+            FanOutCommand::Flush => self.flush(None, &vnodes, out),
+            FanOutCommand::FlushDb => self.flush(Some(database), &vnodes, out),
+        }
+    }
+
+    fn lock_all(&mut self, vnodes: &[VnodeId]) -> Result<(), &'static str> {
+        if !self.owns_ring || !self.executor.is_together() {
+            return Err(
+                "ERR several nodes have the keys: a transaction or script cannot access all of \
+                 them",
+            );
+        }
+        let locked: Vec<VnodeId> = self.txn.vnodes().collect();
+        let others = vnodes.iter().copied().filter(|vnode| !locked.contains(vnode));
+        self.lock_more(&others.collect::<Vec<_>>())
+    }
+
+    /// Deletes every key, or those of one database.
+    fn flush(&mut self, only: Option<Database>, vnodes: &[VnodeId], out: &mut Reply) {
+        let (mut keys, mut cleared) = (Vec::new(), Vec::new());
+        for &vnode in vnodes {
+            let Some(locked) = self.txn.write_vnode(vnode) else { continue };
+            if can_clear_vnode(only, &locked) {
+                cleared.push(vnode);
+            } else {
+                let live = locked.read().live_keys().into_iter();
+                keys.extend(live.filter(|key| is_flushed(only, key)));
+            }
+        }
+        let size: usize = keys.iter().map(|key| key.len() + TOMBSTONE_SIZE).sum();
+        if self.txn.size() + size > SIZE_MAX {
+            return out
+                .error("ERR the transaction would change too much: delete fewer keys at once");
+        }
+        for vnode in cleared {
+            self.txn
+                .write_vnode(vnode)
+                .into_iter()
+                .for_each(|mut locked| locked.clear_as_only_replica());
+            self.is_cleared = true;
+        }
+        self.events.on_flushed();
+        let mark = out.bytes.len();
+        for key in &keys {
+            let locked = self.txn.write_key(key);
+            if locked.is_some_and(|locked| locked.needs_load(key, &Mutation::Delete))
+                && let Err(why) = self.txn.load(key)
+            {
+                return out.error(format!("ERR the value is on disk and cannot be read: {why}"));
+            }
+            self.apply(&[(key, Mutation::Delete, NO_EVENTS)], mark, out);
+            if out.bytes.len() > mark {
+                return;
+            }
+        }
+        out.ok();
+    }
+}

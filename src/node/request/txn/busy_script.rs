@@ -1,0 +1,355 @@
+//! Long-running scripts: waiting for them, the BUSY error, and SCRIPT KILL.
+//!
+//! ```text
+//!  n1: SCRIPT KILL ──► kv.scripts kill ──► n2, n3: none runs · killed · has written
+//!        ▲ the best answer ◄──────────────────────────┘
+//! ```
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use tokio::time::sleep;
+
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::command::spec::flags::Flag;
+use crate::command::spec::handler::{AtomicCommand, FanOutCommand};
+use crate::command::spec::{ExecKind, Spec};
+use crate::command::txn::specs;
+use crate::coordinator::quorum::QuorumOverride;
+use crate::node::common::batch::{Batch, ReplyTo};
+use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
+use crate::node::common::script_cache::{PeerLookup, PeerReplies};
+use crate::node::common::{OwnedRequest, Request, RequestOutcome, reply_error};
+use crate::peer::message::FwdStatus;
+use crate::resp::reply::{Protocol, Reply};
+use crate::ring::database::Database;
+
+use crate::node::request::Executor;
+
+/// Interval between checks whether a script has released the requested vnodes.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Encodes an error reply.
+pub(in crate::node::request) fn error_reply(text: &str) -> ReplyBytes {
+    let mut reply = Reply::new(Protocol::Resp2);
+    reply.error(text);
+    ReplyBytes::from_slice(&reply.bytes)
+}
+
+/// The error when no script is running for long.
+pub const NOT_BUSY_ERROR: &str = "NOTBUSY No scripts in execution right now.";
+
+const UNKILLABLE_ERROR: &str = "UNKILLABLE Sorry the script already executed write commands against the dataset. You can \
+                           either wait the script termination or kill the server in a hard way using the SHUTDOWN \
+                           NOSAVE command.";
+
+/// The kind of a long-running script.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ScriptKind {
+    /// Started by EVAL or a related command.
+    Script,
+    /// Started by FCALL.
+    Function,
+}
+
+impl ScriptKind {
+    /// The BUSY error for other clients.
+    fn busy_error(self) -> &'static str {
+        match self {
+            ScriptKind::Script => {
+                "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE."
+            }
+            ScriptKind::Function => {
+                "BUSY Redis is busy running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE."
+            }
+        }
+    }
+}
+
+/// A script control request that is sent to all nodes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ScriptControl {
+    /// Kill the scripts that have not written.
+    Kill(ScriptKind),
+    /// Flush the script cache.
+    Flush,
+    /// Report the long-running function: name, milliseconds and request.
+    Report,
+}
+
+impl ScriptControl {
+    const ALL: [(ScriptControl, &'static str); 4] = [
+        (ScriptControl::Kill(ScriptKind::Script), "kill"),
+        (ScriptControl::Kill(ScriptKind::Function), "kill-function"),
+        (ScriptControl::Flush, "flush"),
+        (ScriptControl::Report, "tell"),
+    ];
+}
+
+/// A long-running script.
+#[derive(Debug)]
+pub(in crate::node::request) struct BusyScript {
+    pub(in crate::node::request) since: Instant,
+    pub(in crate::node::request) vnodes: Mutex<SmallVec<[VnodeId; 4]>>,
+    /// For a function, the request that called it: FCALL, its name, and so on.
+    pub(in crate::node::request) function: Option<Vec<Vec<u8>>>,
+    pub(in crate::node::request) has_written: AtomicBool,
+    pub(in crate::node::request) is_killed: AtomicBool,
+}
+
+impl BusyScript {
+    fn kind(&self) -> ScriptKind {
+        if self.function.is_some() { ScriptKind::Function } else { ScriptKind::Script }
+    }
+}
+
+/// The long-running scripts on this node.
+#[derive(Debug, Default)]
+pub(in crate::node::request) struct BusyScripts {
+    all: Mutex<Vec<Arc<BusyScript>>>,
+    /// After this many milliseconds, requests for a script's keys get BUSY instead of waiting; 0:
+    /// never.
+    busy_after_ms: AtomicU64,
+}
+
+/// The state of the script that blocks a request.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::node::request) struct BusyStatus {
+    /// The error for requests that stop waiting.
+    pub(in crate::node::request) error: &'static str,
+    /// Whether the script has run past the busy threshold.
+    pub(in crate::node::request) is_past_threshold: bool,
+}
+
+impl BusyScripts {
+    pub(in crate::node::request) fn enter(&self, script: &Arc<BusyScript>) {
+        self.all.lock().push(script.clone());
+    }
+
+    pub(in crate::node::request) fn leave(&self, script: &Arc<BusyScript>) {
+        self.all.lock().retain(|other| !Arc::ptr_eq(other, script));
+    }
+
+    /// Finds a long-running script that holds a vnode matching `which`.
+    pub(in crate::node::request) fn find(
+        &self,
+        which: impl Fn(VnodeId) -> bool,
+    ) -> Option<BusyStatus> {
+        let all = self.all.lock();
+        let found =
+            all.iter().find(|script| script.vnodes.lock().iter().any(|&vnode| which(vnode)))?;
+        let after = self.busy_after_ms.load(Ordering::Relaxed);
+        let is_past_threshold = after > 0 && found.since.elapsed() >= Duration::from_millis(after);
+        Some(BusyStatus { error: found.kind().busy_error(), is_past_threshold })
+    }
+
+    /// Kills the scripts of this kind that have not written.
+    fn kill(&self, kind: ScriptKind) -> Result<(), &'static str> {
+        let all = self.all.lock();
+        let Some(first) = all.first() else { return Err(NOT_BUSY_ERROR) };
+        let may_end = |script: &&Arc<BusyScript>| !script.has_written.load(Ordering::Acquire);
+        let mut ending = all.iter().filter(may_end).peekable();
+        if ending.peek().is_none() {
+            return Err(UNKILLABLE_ERROR);
+        }
+        let ended = ending.filter(|script| script.kind() == kind);
+        match ended.map(|script| script.is_killed.store(true, Ordering::Release)).count() {
+            0 => Err(first.kind().busy_error()),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Executor {
+    /// Sets the time after which requests for a script's keys get BUSY; zero: never.
+    pub fn set_busy_after(&self, after: Duration) {
+        self.busy_scripts.busy_after_ms.store(after.as_millis() as u64, Ordering::Relaxed);
+    }
+
+    /// Runs a control request on this node and writes the reply.
+    pub fn run_script_control(&self, control: ScriptControl, out: &mut Reply) {
+        match control {
+            ScriptControl::Kill(kind) => match self.busy_scripts.kill(kind) {
+                Ok(()) => out.ok(),
+                Err(why) => out.error(why),
+            },
+            ScriptControl::Flush => {
+                self.scripts.clear();
+                out.ok();
+            }
+            ScriptControl::Report => {
+                let all = self.busy_scripts.all.lock();
+                let found = all.iter().find_map(|script| Some((script, script.function.as_ref()?)));
+                let Some((script, command)) = found else { return out.null() };
+                out.array(1 + command.len());
+                out.bulk(script.since.elapsed().as_millis().to_string().as_bytes());
+                command.iter().for_each(|control| out.bulk(control));
+            }
+        }
+    }
+
+    /// Runs a control request from a peer.
+    pub(in crate::node) fn run_script_control_for_peer(&self, args: &[&[u8]], out: &mut Reply) {
+        let named =
+            ScriptControl::ALL.iter().find(|(_, name)| args.get(1) == Some(&name.as_bytes()));
+        match named {
+            Some(&(control, _)) => self.run_script_control(control, out),
+            None => out.error("ERR unknown script control request from a peer"),
+        }
+    }
+
+    /// Sends a control request to all linked peers. Returns `false` if there are none; otherwise
+    /// reserves a position in `replies` that is released when all have answered.
+    pub fn broadcast_script_control(
+        &self,
+        batch: &mut Batch,
+        control: ScriptControl,
+        collected: &Arc<PeerReplies>,
+        replies: &Arc<ReplyQueue>,
+    ) -> bool {
+        let name = ScriptControl::ALL
+            .iter()
+            .find(|(other, _)| *other == control)
+            .map_or("", |(_, name)| name);
+        let args = [specs::SCRIPTS.name.as_bytes(), name.as_bytes()];
+        self.broadcast_request(batch, &specs::SCRIPTS, &args, |asked| {
+            PeerLookup::collecting(collected.clone(), asked, replies.clone(), replies.reserve())
+        })
+    }
+
+    /// Sends all linked peers a request that each answers locally.
+    pub(in crate::node::request) fn broadcast_request(
+        &self,
+        batch: &mut Batch,
+        spec: &'static Spec,
+        args: &[&[u8]],
+        collector: impl FnOnce(usize) -> PeerLookup,
+    ) -> bool {
+        let is_up = |peer: &MemberIndex| self.replication.outbox(*peer).is_some();
+        let peers: SmallVec<[MemberIndex; 8]> = self.cluster.peers().filter(is_up).collect();
+        if peers.is_empty() {
+            return false;
+        }
+        let collector = Arc::new(collector(peers.len()));
+        let request = Request {
+            spec,
+            args,
+            database: Database::FIRST,
+            slot: None,
+            protocol: Protocol::Resp2,
+            quorum_override: QuorumOverride::default(),
+            readonly: false,
+            touches: true,
+        };
+        for peer in peers {
+            self.forward(batch, &request, None, peer, 0, || ReplyTo::Lookup(collector.clone()));
+        }
+        true
+    }
+
+    /// Whether a request runs a script, or the code of a library.
+    pub(in crate::node::request) fn is_script(&self, request: &Request<'_>) -> bool {
+        match request.spec.run {
+            ExecKind::Atomic(AtomicCommand::Exec) => {
+                let names = [&specs::EVAL, &specs::EVAL_RO, &specs::FCALL, &specs::FCALL_RO];
+                request.args.iter().any(|arg| names.iter().any(|spec| spec.name.as_bytes() == *arg))
+            }
+            ExecKind::Atomic(AtomicCommand::One | AtomicCommand::Watch) => false,
+            ExecKind::Atomic(_) => true,
+            _ => false,
+        }
+    }
+
+    /// Whether another node may work on a request for long without sending anything.
+    pub(in crate::node::request) fn may_be_silent(&self, request: &Request<'_>) -> bool {
+        let makes = request.spec.flags.has(Flag::BuildsCollection);
+        makes
+            || self.is_script(request)
+            || matches!(request.spec.run, ExecKind::Atomic(AtomicCommand::One))
+    }
+
+    /// Whether a forwarded request may stall all messages from its peer: it is a script not known
+    /// to be short.
+    pub(in crate::node::request) fn may_take_long(&self, request: &Request<'_>) -> bool {
+        use AtomicCommand::{Eval, EvalRo, FCall, FCallRo};
+        match request.spec.run {
+            ExecKind::Atomic(what @ (Eval | EvalRo | FCall | FCallRo)) => {
+                !self.scripts.is_short(what, request.args)
+            }
+            _ => self.is_script(request),
+        }
+    }
+
+    /// Defers a fan-out request until no long-running script holds any of `vnodes`, or answers BUSY
+    /// past the threshold. `None` if it can run now.
+    pub(in crate::node::request) fn defer_behind_scripts(
+        &self,
+        request: &Request<'_>,
+        kind: FanOutCommand,
+        vnodes: &[VnodeId],
+        out: &mut Reply,
+        reply_to: impl FnOnce() -> ReplyTo,
+    ) -> Option<RequestOutcome> {
+        if self.parked.is_idle() || kind == FanOutCommand::DbSize {
+            return None;
+        }
+        let blocker = self.busy_scripts.find(|vnode| vnodes.contains(&vnode))?;
+        if blocker.is_past_threshold {
+            return Some(reply_error(out, blocker.error));
+        }
+        let node = self.weak_self.upgrade()?;
+        let (owned, vnodes, reply_to) = (OwnedRequest::of(request), vnodes.to_vec(), reply_to());
+        tokio::spawn(async move {
+            let blocker = || node.busy_scripts.find(|vnode| vnodes.contains(&vnode));
+            let busy = node.wait_for_busy_scripts(blocker, reply_to.peer().is_some()).await;
+            let mut batch = node.batch();
+            node.begin(&mut batch);
+            match busy {
+                Some(busy) => batch.complete(reply_to, FwdStatus::NotRun, error_reply(busy)),
+                None => node.run_deferred_fan_out(&mut batch, &owned, kind, &vnodes, reply_to),
+            }
+            // On failure, the requester is answered at its deadline.
+            let _ = node.commit_batch(&mut batch).await;
+        });
+        Some(RequestOutcome::Pending)
+    }
+
+    /// Waits until no script blocks the request, or returns the BUSY error if that takes too long.
+    /// With `is_forwarded`, returns it before the forwarding peer would time out.
+    pub(in crate::node::request) async fn wait_for_busy_scripts(
+        &self,
+        blocker: impl Fn() -> Option<BusyStatus>,
+        is_forwarded: bool,
+    ) -> Option<&'static str> {
+        let max_wait = Duration::from_millis(u64::from(self.request_timeout_ms / 2));
+        let begun = Instant::now();
+        while let Some(blocker) = blocker() {
+            if blocker.is_past_threshold || is_forwarded && begun.elapsed() >= max_wait {
+                return Some(blocker.error);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        None
+    }
+
+    fn run_deferred_fan_out(
+        &self,
+        batch: &mut Batch,
+        owned: &OwnedRequest,
+        kind: FanOutCommand,
+        vnodes: &[VnodeId],
+        reply_to: ReplyTo,
+    ) {
+        let (mut out, mut reply_to) = (Reply::new(owned.protocol), Some(reply_to));
+        let outcome = owned.with(|request| {
+            let take = || reply_to.take().expect("the reply target is taken once");
+            self.run_vnode_part(batch, request, kind, vnodes, &mut out, take)
+        });
+        if let (RequestOutcome::Replied(status), Some(reply_to)) = (outcome, reply_to) {
+            batch.complete(reply_to, status, ReplyBytes::from_slice(&out.bytes));
+        }
+    }
+}

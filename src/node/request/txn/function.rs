@@ -1,0 +1,237 @@
+//! Redis functions: FCALL runs a script from a library, and FUNCTION changes the libraries.
+//!
+//! ```text
+//!  FUNCTION LOAD ─► a transaction on the libraries' key: read all, change, write the difference
+//!  FCALL ─► key changed since it was cached? ─ yes ─► HGETALL ─┐
+//!               └ no ───────────────────────────────────────► a transaction with the source
+//! ```
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use smallvec::{SmallVec, smallvec};
+
+use crate::command::spec::ExecKind;
+use crate::command::spec::handler::{AtomicCommand, Function, SessionCommand};
+use crate::command::table::{lookup, resolve};
+use crate::coordinator::quorum::QuorumOverride;
+use crate::node::common::batch::{Batch, ReplyTo};
+use crate::node::common::function_cache::{LIBRARIES_KEY, LibraryVersion};
+use crate::node::common::reply_queue::ReplyQueue;
+use crate::node::common::script_cache::PeerLookup;
+use crate::node::common::{Request, RequestOutcome, Submitted};
+use crate::resp::reply::{Protocol, Reply};
+use crate::ring::database::Database;
+use crate::script::libraries::FunctionLibraries;
+use crate::script::library::FunctionLibrary;
+use crate::script::source::ScriptSha;
+use crate::value::view::{KeyReader, ValueKind};
+
+use super::TxnExecutor;
+use super::function_library;
+use super::script::ScriptArgs;
+use crate::node::request::Executor;
+
+/// Time limit for a library's code while it is loaded.
+const LOAD_MAX: Duration = Duration::from_millis(500);
+
+const NOT_FOUND: &str = "ERR Function not found";
+
+impl Executor {
+    /// The current version of the libraries, as far as this node can tell.
+    fn libraries_as_of(&self, batch: &Batch) -> LibraryVersion {
+        let (vnode, routes) = (self.cluster.vnode_of(&LIBRARIES_KEY), &self.cluster.routes);
+        let me = routes.me();
+        let is_serving =
+            routes.is_serving(vnode, me) && routes.reachability(me).is_quorum_eligible();
+        if !is_serving || self.cluster.unsettled.contains(vnode) {
+            return LibraryVersion::Remote(batch.monotonic);
+        }
+        LibraryVersion::Local(
+            self.engine.store.read(vnode, batch.now, |keys| keys.state_digest(&LIBRARIES_KEY)),
+        )
+    }
+
+    /// Whether the cached libraries are current.
+    pub fn has_fresh_libraries(&self, batch: &Batch) -> bool {
+        self.libraries.is_fresh(self.libraries_as_of(batch))
+    }
+
+    /// The quorum for a change of the libraries: all eligible replicas must store it before the
+    /// reply, so that no node calls a replaced function.
+    pub fn library_write_override(&self, requested: QuorumOverride) -> QuorumOverride {
+        let eligible = self.cluster.routes.route(self.cluster.vnode_of(&LIBRARIES_KEY)).eligible;
+        QuorumOverride { w: requested.w.or(Some(eligible.max(1))), ..requested }
+    }
+
+    /// Reads the libraries into the cache. If peers must be asked, reserves a position in `replies`
+    /// that is released when they have answered.
+    pub fn fetch_libraries(&self, batch: &mut Batch, replies: &Arc<ReplyQueue>) -> Submitted {
+        let as_of = self.libraries_as_of(batch);
+        let request = Request {
+            spec: lookup(b"hgetall").expect("a known command"),
+            args: &[b"hgetall", &LIBRARIES_KEY],
+            database: Database::INTERNAL,
+            slot: None,
+            protocol: Protocol::Resp2,
+            quorum_override: QuorumOverride::default(),
+            readonly: false,
+            touches: true,
+        };
+        let mut out = Reply::new(Protocol::Resp2);
+        let outcome = self.execute(batch, &request, &mut out, || {
+            let position = replies.reserve();
+            let cache = self.libraries.clone();
+            ReplyTo::Lookup(Arc::new(PeerLookup::libraries(
+                cache,
+                as_of,
+                replies.clone(),
+                position,
+            )))
+        });
+        if let RequestOutcome::Replied(_) = outcome {
+            self.libraries.update(as_of, &out.bytes);
+        }
+        outcome.into()
+    }
+
+    /// The cached libraries, and the text of the error reply if they cannot be read now.
+    pub fn libraries(&self) -> (Arc<FunctionLibraries>, Option<Vec<u8>>) {
+        self.libraries.last(|texts| self.load_all(texts.iter().cloned()))
+    }
+
+    fn load_all(&self, texts: impl Iterator<Item = Bytes>) -> FunctionLibraries {
+        let loaded = texts.filter_map(|text| {
+            let library = self.load_library(&ScriptSha::of(&text), &text);
+            library.inspect_err(|why| tracing::error!("cannot load a function library: {why}")).ok()
+        });
+        loaded.collect()
+    }
+
+    /// Compiles the library `text`, or finds it in the cache by `digest`.
+    fn load_library(
+        &self,
+        digest: &ScriptSha,
+        text: &[u8],
+    ) -> Result<Arc<FunctionLibrary>, String> {
+        if let Some(library) = self.libraries.loaded(digest) {
+            return Ok(library);
+        }
+        let text = Bytes::copy_from_slice(text);
+        let library =
+            self.with_engine(|engine| FunctionLibrary::load(engine, text, &mut load_deadline()))?;
+        let library = Arc::new(library);
+        self.libraries.insert(&library);
+        Ok(library)
+    }
+}
+
+/// Returns a check of whether code that starts now has exceeded the load time limit.
+fn load_deadline() -> impl FnMut() -> bool {
+    let begun = Instant::now();
+    move || begun.elapsed() > LOAD_MAX
+}
+
+impl TxnExecutor<'_, '_> {
+    /// Reads the libraries, whose key this transaction has locked.
+    fn libraries(&mut self) -> Result<FunctionLibraries, String> {
+        if self.txn.read(&LIBRARIES_KEY).is_none() {
+            return Err(
+                "ERR the transaction has not locked the function libraries, nothing was done"
+                    .to_owned(),
+            );
+        }
+        if let Err(why) = self.txn.load(&LIBRARIES_KEY) {
+            return Err(format!("ERR the libraries are on disk and cannot be read: {why}"));
+        }
+        let view = self.txn.view(&LIBRARIES_KEY);
+        let fields = view.as_ref().and_then(|view| view.collection(ValueKind::Hash).ok());
+        let texts = fields.iter().flat_map(|fields| fields.iter());
+        let texts = texts.map(|field| Bytes::copy_from_slice(&field.value));
+        Ok(self.executor.load_all(texts))
+    }
+
+    /// Runs FUNCTION: `kv.function 1 key FUNCTION LOAD …`.
+    pub(in crate::node::request) fn function(&mut self, args: &[&[u8]], out: &mut Reply) {
+        let requested = args.get(3..).unwrap_or_default();
+        let what = match resolve(requested).map(|spec| spec.run) {
+            Ok(ExecKind::Session(SessionCommand::Function(what)))
+                if !matches!(what, Function::Kill) =>
+            {
+                what
+            }
+            _ => return out.error("ERR malformed internal FUNCTION request, nothing was done"),
+        };
+        let before = match self.libraries() {
+            Ok(libraries) => libraries,
+            Err(why) => return out.error(why),
+        };
+        let (mut after, mark) = (before.clone(), out.bytes.len());
+        self.executor.with_engine(|engine| {
+            function_library::run(what, &mut after, engine, requested, &mut load_deadline(), out);
+        });
+        if let Err(why) = self.store_libraries(&before, &after) {
+            out.bytes.truncate(mark);
+            out.error(why);
+        }
+    }
+
+    /// Writes the difference between two sets of libraries.
+    fn store_libraries(
+        &mut self,
+        before: &FunctionLibraries,
+        after: &FunctionLibraries,
+    ) -> Result<(), Vec<u8>> {
+        let lacks = |libraries: &FunctionLibraries, library: &FunctionLibrary| {
+            !libraries.iter().any(|other| other.name == library.name)
+        };
+        let mut deletes: SmallVec<[&[u8]; 8]> = smallvec![&b"hdel"[..], &LIBRARIES_KEY[..]];
+        let removed = before.iter().filter(|library| lacks(after, library));
+        deletes.extend(removed.map(|library| library.name.as_bytes()));
+        let mut new: SmallVec<[&[u8]; 8]> = smallvec![&b"hset"[..], &LIBRARIES_KEY[..]];
+        for library in after.iter().filter(|&library| !before.iter().any(|old| old == library)) {
+            new.extend([library.name.as_bytes(), &library.text[..]]);
+        }
+        for args in [new, deletes].iter().filter(|args| args.len() > 2) {
+            let mut reply = Reply::new(Protocol::Resp2);
+            self.run(resolve(args).expect("a known command"), args, &mut reply);
+            if let Some(error) = reply.bytes.strip_prefix(b"-") {
+                return Err(error.trim_ascii_end().to_vec());
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs a function: `kv.fcall number key … digest text name database databases arg …`.
+    pub(in crate::node::request) fn fcall(
+        &mut self,
+        what: AtomicCommand,
+        args: &[&[u8]],
+        out: &mut Reply,
+    ) {
+        let Some((keys, [digest, text, name, database, databases, args @ ..])) =
+            ScriptArgs::split(args)
+        else {
+            return out.error("ERR malformed internal FCALL request, nothing was done");
+        };
+        let library = match ScriptSha::parse(digest) {
+            Some(digest) => self.executor.load_library(&digest, text),
+            // The same transaction may have loaded it.
+            None => self.libraries().and_then(|libraries| {
+                libraries.with_function(name).cloned().ok_or_else(|| NOT_FOUND.to_owned())
+            }),
+        };
+        let library = match library {
+            Ok(library) => library,
+            Err(why) => return out.error(why),
+        };
+        let function = Some(*name);
+        let parts = ScriptArgs { keys, args, databases: [database, databases], function };
+        let length =
+            self.run_script(&parts, what == AtomicCommand::FCallRo, |engine, request, host| {
+                engine.call(&library, name, request, host, out);
+            });
+        self.executor.scripts.record_duration(digest, function, length);
+    }
+}

@@ -1,0 +1,627 @@
+//! Transaction execution: several commands that run atomically ([`crate::command::txn`]).
+//!
+//! ```text
+//!  cold values? ─► load, start again
+//!       │ no
+//!  lock all vnodes ─► watched keys unchanged? ─► run the commands in order ─► one record
+//! ```
+//!
+//! A cold key that was not declared is read from disk under the locks, because earlier commands are
+//! never rolled back.
+
+pub(super) mod all_keys;
+pub mod busy_script;
+pub(super) mod function;
+pub mod function_library;
+pub(super) mod publish;
+pub mod script;
+
+use std::time::{Duration, Instant};
+
+use parking_lot::MutexGuard;
+use smallvec::SmallVec;
+
+use crate::base::events::EventClass;
+use crate::base::hash::Digest;
+use crate::base::id::{Actor, MemberIndex, VnodeId};
+use crate::base::limits::PEER_FRAME_SIZE_MAX;
+use crate::base::time::UnixMs;
+use crate::command::key::sort::{has_cross_slot_pattern, has_key_patterns};
+use crate::command::spec::error::CROSS_RING_ERROR;
+use crate::command::spec::event::KeyMutation;
+use crate::command::spec::flags::Flag;
+use crate::command::spec::handler::{AtomicCommand, SessionCommand};
+use crate::command::spec::{CommandContext, CommandFn, ExecKind, Spec};
+use crate::command::table::lookup_spec;
+use crate::command::txn::specs::{ONE, ONE_GROWS, internal_spec};
+use crate::command::txn::{self, TxnStep};
+use crate::coordinator::quorum::Quorum;
+use crate::node::common::batch::{Batch, CommandRecords, ReplyTo};
+use crate::node::common::command_trace::SlowCommand;
+use crate::node::common::hit_stats::{CountingViews, HitStats};
+use crate::node::common::keyspace_events::KeyspaceEvents;
+use crate::node::common::publish_batch::PendingMessage;
+use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
+use crate::node::common::{ColdKeys, Request, RequestOutcome, VnodeRequest, keys_of, reply_error};
+use crate::peer::message::FwdStatus;
+use crate::resp::reply::Reply;
+use crate::ring::keyspace_ring::Ring;
+use crate::storage::store::no_touch::TouchGuard;
+use crate::storage::store::txn::TxnGuard;
+use crate::value::view::KeyReader;
+
+use super::Executor;
+
+/// Placeholder for the handler of a request that runs as a transaction. It is never called.
+pub(in crate::node) const TXN_PLACEHOLDER: CommandFn =
+    |_| unreachable!("a transaction has no single-vnode handler");
+
+/// A transaction makes no more changes once its frames reach this size, because they go to the WAL
+/// and to peers in one piece.
+pub(super) const SIZE_MAX: usize = PEER_FRAME_SIZE_MAX / 4;
+
+/// The error for keys in several slots.
+const CROSSSLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
+
+/// The error for a transaction that would span WAL lanes.
+const CROSS_LANE_ERROR: &str = "CROSSSLOT the keys lie in several lanes of this node's log, which a crash may tear apart: \
+     use hash tags, or a data directory created with --lanes 1";
+
+/// Runs commands while all their keys are locked.
+pub(super) struct TxnExecutor<'r, 'u> {
+    pub(super) executor: &'r Executor,
+    /// The ring of all its keys.
+    ring: Ring,
+    /// Whether this node coordinates the whole ring and no other transaction runs on it.
+    pub(super) owns_ring: bool,
+    /// The quorum with which it was admitted.
+    quorum: Quorum,
+    /// Whether memory was full at the start; spilling now would take locks of its own.
+    pub(super) is_full: bool,
+    pub(super) txn: &'r mut TxnGuard<'u>,
+    records: &'r mut CommandRecords,
+    changed: SmallVec<[Vec<u8>; 1]>,
+    pub(super) publishes: &'r mut Vec<PendingMessage>,
+    pub(super) events: &'r mut KeyspaceEvents,
+    /// Whether a whole vnode was cleared, which produces no record.
+    pub(super) is_cleared: bool,
+    pub(super) random: &'r mut fastrand::Rng,
+    actor: Actor,
+    is_replica: bool,
+    pub(super) now: UnixMs,
+    /// The peer that forwarded it; `None` for a local client.
+    pub(super) origin: Option<MemberIndex>,
+    /// The SLOWLOG threshold for its commands.
+    pub(super) slowlog_threshold: Option<Duration>,
+    pub(super) slow: &'r mut Vec<SlowCommand>,
+}
+
+impl Executor {
+    /// Whether one node coordinates all keys, so that any of them can be changed atomically.
+    pub fn is_together(&self) -> bool {
+        self.cluster.routes.is_together() && !self.cluster.key_placement().uses_keyspace_rings()
+    }
+
+    /// Checks that one node coordinates all of these sorted vnodes.
+    fn check_together(&self, vnodes: &[VnodeId]) -> Result<(), &'static str> {
+        let homes = self.cluster.key_placement();
+        match *vnodes {
+            [first, .., last] if homes.ring_at(first) != homes.ring_at(last) => {
+                Err(CROSS_RING_ERROR)
+            }
+            [first, ..] if !self.cluster.is_together_at(first) => Err(CROSSSLOT),
+            _ => Ok(()),
+        }
+    }
+
+    /// Records that a request over several slots of these vnodes is served, which the layout
+    /// `spread` would reject.
+    fn record_cross_slot(&self, vnodes: &[VnodeId]) {
+        if vnodes.first().is_some_and(|vnode| vnode.0 < self.cluster.routes.main_vnodes()) {
+            self.cluster.require_together();
+        }
+    }
+
+    /// Whether a request may read keys that it does not name, and one node has them all.
+    pub(super) fn may_read_any_key(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
+        request.spec.flags.has(Flag::Movablekeys)
+            && has_key_patterns(request.spec, request.args)
+            && self.cluster.is_together_at(vnode)
+    }
+
+    /// Whether a transaction may change these vnodes. A power loss may cut off more of one lane
+    /// than of another, which only other nodes can repair.
+    pub(super) fn can_change_atomically(&self, vnodes: &[VnodeId]) -> bool {
+        self.cluster.routes.members() > 1 || self.engine.store.is_one_lane(vnodes)
+    }
+
+    /// The vnodes of a request's keys, sorted and deduplicated.
+    pub(super) fn vnodes_of(&self, request: &Request<'_>) -> SmallVec<[VnodeId; 4]> {
+        sorted_vnodes(keys_of(request).map(|key| self.cluster.vnode_of(key)))
+    }
+
+    /// The vnode by which a request is routed, or `None` if it has no keys. `Err` says why its keys
+    /// cannot be combined.
+    pub(in crate::node) fn routing_vnode(
+        &self,
+        request: &Request<'_>,
+    ) -> Result<Option<VnodeId>, &'static str> {
+        if let Some(vnode) = self.single_vnode(request) {
+            return Ok(Some(vnode));
+        }
+        let vnodes = self.vnodes_of(request);
+        self.check_together(&vnodes)?;
+        self.record_cross_slot(&vnodes);
+        match vnodes.first() {
+            Some(_) if !self.can_change_atomically(&vnodes) => Err(CROSS_LANE_ERROR),
+            // It may touch undeclared keys.
+            None if self.cluster.routes.is_together() => Ok(Some(VnodeId(0))),
+            first => Ok(first.copied()),
+        }
+    }
+
+    /// Whether a command that is otherwise split by key runs as a transaction. It is still split if
+    /// it is too large for one, or if no replica is reachable: fallback replicas take only single
+    /// keys.
+    pub(super) fn is_atomic_write(&self, request: &Request<'_>) -> bool {
+        let routes = &self.cluster.routes;
+        let supports_txns = |peer| peer == routes.me() || self.replication.has_txns(peer);
+        request.spec.is_single_slot_write(request.args)
+            && request.size() <= SIZE_MAX
+            && self
+                .single_vnode(request)
+                .and_then(|vnode| routes.route(vnode).coordinator)
+                .is_some_and(supports_txns)
+    }
+
+    /// Runs a command as a transaction. If its keys are in several slots, one node must coordinate
+    /// them all.
+    pub(super) fn execute_as_txn(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        out: &mut Reply,
+        reply_to: impl FnOnce() -> ReplyTo,
+    ) -> RequestOutcome {
+        if request.spec.flags.has(Flag::Blocking) {
+            let vnodes = self.vnodes_of(request);
+            if let Err(why) = self.check_together(&vnodes) {
+                return reply_error(out, why);
+            }
+            self.record_cross_slot(&vnodes);
+            let (ExecKind::Slot(run), Some(key)) = (request.spec.run, keys_of(request).next())
+            else {
+                unreachable!("{} waits for keys", request.spec.name)
+            };
+            let task = VnodeRequest { request, vnode: self.cluster.vnode_of(key), run };
+            return self.execute_at(batch, task, 0, out, reply_to);
+        }
+        self.with_single_command_txn(request, |request| match self.routing_vnode(request) {
+            Ok(vnode) => {
+                let vnode = vnode.expect("it has keys");
+                let task = VnodeRequest { request, vnode, run: TXN_PLACEHOLDER };
+                self.execute_at(batch, task, 0, out, reply_to)
+            }
+            Err(why) => reply_error(out, why),
+        })
+    }
+
+    /// Makes one non-blocking attempt at a blocking command whose keys span vnodes.
+    pub(super) fn coordinate_as_txn(
+        &self,
+        batch: &mut Batch,
+        task: VnodeRequest<'_, '_>,
+        out: &mut Reply,
+        reply_to: impl FnOnce() -> ReplyTo,
+    ) -> RequestOutcome {
+        self.with_single_command_txn(task.request, |request| match self.routing_vnode(request) {
+            Ok(_) => self.coordinate_now(
+                batch,
+                VnodeRequest { request, run: TXN_PLACEHOLDER, ..task },
+                out,
+                reply_to,
+            ),
+            Err(why) => reply_error(out, why),
+        })
+    }
+
+    /// Whether the keys of a request are in several vnodes.
+    pub(super) fn spans_vnodes(&self, request: &Request<'_>) -> bool {
+        let mut vnodes = keys_of(request).map(|key| self.cluster.vnode_of(key));
+        let first = vnodes.next();
+        vnodes.any(|vnode| Some(vnode) != first)
+    }
+
+    /// Calls `act` with the request wrapped in a one-command transaction.
+    pub(super) fn with_single_command_txn<T>(
+        &self,
+        request: &Request<'_>,
+        act: impl FnOnce(&Request<'_>) -> T,
+    ) -> T {
+        let grows = request.spec.flags.has(Flag::Denyoom);
+        let spec = if grows { &ONE_GROWS } else { &ONE };
+        let keys: Vec<&[u8]> = keys_of(request).collect();
+        let (count, length) = (keys.len().to_string(), request.args.len().to_string());
+        let mut args: Vec<&[u8]> = Vec::new();
+        args.extend([spec.name.as_bytes(), count.as_bytes()]);
+        args.extend(keys);
+        args.extend([&b"0"[..], length.as_bytes()]);
+        args.extend_from_slice(request.args);
+        act(&Request { spec, args: &args, slot: None, ..*request })
+    }
+
+    /// Waits until no other transaction that may touch any key is running.
+    fn lock_exclusive_txn(&self) -> MutexGuard<'_, ()> {
+        self.engine.store.acquire(|| self.exclusive_txn.try_lock(), || self.exclusive_txn.lock())
+    }
+
+    /// The same, if there are several vnodes: only one task at a time may hold one vnode while it
+    /// waits for another.
+    pub(super) fn lock_exclusive_if_multi(&self, vnodes: &[VnodeId]) -> Option<MutexGuard<'_, ()>> {
+        (vnodes.len() > 1).then(|| self.lock_exclusive_txn())
+    }
+
+    /// Runs a transaction with all its keys locked, and leaves its records in `batch.records`.
+    /// `Err` lists the cold keys that it needs; nothing was changed or written.
+    pub(super) fn run_txn(
+        &self,
+        batch: &mut Batch,
+        request: &Request<'_>,
+        what: AtomicCommand,
+        out: &mut Reply,
+    ) -> Result<(), ColdKeys> {
+        let mut vnodes = self.vnodes_of(request);
+        let (now, mark, store) = (batch.now, out.bytes.len(), &self.engine.store);
+        batch.records.clear();
+        batch.txn_messages.clear();
+        batch.slow.clear();
+        let homes = keys_of(request).map(|key| (self.cluster.vnode_of(key), key));
+        let cold = self.engine.cold_among(homes, now);
+        if !cold.is_empty() && what != AtomicCommand::Watch && !loads_on_demand(request) {
+            return Err(cold);
+        }
+        let home = vnodes.first().copied().unwrap_or(VnodeId(0));
+        let (ring, owns_ring) =
+            (self.cluster.key_placement().ring_at(home), self.cluster.is_together_at(home));
+        let is_script =
+            !matches!(what, AtomicCommand::Exec | AtomicCommand::One | AtomicCommand::Watch);
+        let is_full = is_script && !store.has_capacity(now);
+        let is_exec = what == AtomicCommand::Exec;
+        // A keyspace ring with one coordinator is a single vnode, whose lock is enough.
+        let _one = (owns_ring && ring.is_none()).then(|| self.lock_exclusive_txn());
+        let locked = vnodes.clone();
+        let changed = store.txn(&locked, now, |txn| {
+            if what == AtomicCommand::Watch {
+                write_watch_digests(txn, request, out);
+                let missed = txn.missing();
+                if missed.is_empty() {
+                    return Ok(SmallVec::new());
+                }
+                out.bytes.truncate(mark);
+                return Err(missed);
+            }
+            if owns_ring {
+                txn.allow_any_key();
+            }
+            let mut executor = TxnExecutor {
+                executor: self,
+                ring,
+                owns_ring,
+                quorum: self.cluster.quorum_for(request),
+                is_full,
+                txn,
+                records: &mut batch.records,
+                changed: SmallVec::new(),
+                publishes: &mut batch.txn_messages,
+                events: &mut batch.events,
+                is_cleared: false,
+                random: &mut batch.random,
+                actor: self.engine.actor(),
+                is_replica: vnodes.iter().all(|&vnode| {
+                    self.cluster.routes.receives_writes(vnode, self.cluster.routes.me())
+                }),
+                now,
+                origin: batch.origin,
+                slowlog_threshold: is_exec
+                    .then(|| self.pubsub.slowlog_threshold(batch.origin))
+                    .flatten(),
+                slow: &mut batch.slow,
+            };
+            match what {
+                AtomicCommand::One => executor.run_single(request.args, out),
+                AtomicCommand::Exec | AtomicCommand::Watch => executor.exec(request.args, out),
+                _ => executor.run_scripting_command(what, request.args, out),
+            }
+            vnodes = executor.txn.vnodes().collect();
+            Ok(executor.changed)
+        })?;
+        self.finish_txn(batch, &vnodes, &changed);
+        Ok(())
+    }
+
+    /// Combines a transaction's writes to these vnodes into one change.
+    pub(super) fn finish_txn(&self, batch: &mut Batch, vnodes: &[VnodeId], changed: &[Vec<u8>]) {
+        // The transaction may have run for long, so the replicas' deadline starts now.
+        (batch.now, batch.monotonic) =
+            (batch.now.max(crate::node::now()), self.cluster.monotonic_now());
+        batch.records.is_txn = true;
+        if self.cluster.routes.members() > 1 {
+            batch.records.combine();
+        }
+        self.signal_changed_keys(batch, changed.iter().map(Vec::as_slice));
+        vnodes.iter().for_each(|&vnode| self.engine.require_commit(batch, vnode));
+    }
+}
+
+/// Whether a request is a transaction of one MSET, DEL or UNLINK. Those rarely need the old values,
+/// which together may not fit in memory, so they are not loaded beforehand.
+pub(super) fn loads_on_demand(request: &Request<'_>) -> bool {
+    let is_split = |step: &TxnStep<'_>| match step {
+        TxnStep::Command(args) => {
+            lookup_spec(args).is_ok_and(|spec| matches!(spec.run, ExecKind::PerKey { .. }))
+        }
+        TxnStep::Replied(_) => false,
+    };
+    matches!(request.spec.run, ExecKind::Atomic(AtomicCommand::One))
+        && txn::TxnRequest::decode(request.args).is_some_and(|txn| txn.steps.iter().all(is_split))
+}
+
+/// Sorts and deduplicates vnodes into lock order.
+pub(super) fn sorted_vnodes(vnodes: impl Iterator<Item = VnodeId>) -> SmallVec<[VnodeId; 4]> {
+    let mut vnodes: SmallVec<[VnodeId; 4]> = vnodes.collect();
+    vnodes.sort_unstable();
+    vnodes.dedup();
+    vnodes
+}
+
+/// The digest by which WATCH detects a change. An absent key has none, even if it has a tombstone.
+fn watch_digest(txn: &TxnGuard<'_>, key: &[u8]) -> Digest {
+    match txn.view(key) {
+        Some(_) => txn.read(key).map_or(Digest::NONE, |keys| keys.state_digest(key)),
+        None => Digest::NONE,
+    }
+}
+
+fn write_watch_digests(txn: &TxnGuard<'_>, request: &Request<'_>, out: &mut Reply) {
+    let digests = keys_of(request).flat_map(|key| watch_digest(txn, key).0.to_le_bytes());
+    out.bulk(&digests.collect::<Vec<u8>>());
+}
+
+impl TxnExecutor<'_, '_> {
+    /// Runs EXEC and writes the array of replies, or a null if a watched key has changed.
+    fn exec(&mut self, args: &[&[u8]], out: &mut Reply) {
+        let Some(txn::TxnRequest { watched, steps }) = txn::TxnRequest::decode(args) else {
+            return out.error("ERR malformed internal transaction request, nothing was done");
+        };
+        if watched.iter().any(|(key, before)| watch_digest(self.txn, key) != *before) {
+            return out.null_array();
+        }
+        out.array(steps.len());
+        self.run_all(&steps, out);
+    }
+
+    /// Runs one command and writes its reply.
+    fn run_single(&mut self, args: &[&[u8]], out: &mut Reply) {
+        if let Some(txn) = txn::TxnRequest::decode(args) {
+            self.run_all(&txn.steps, out);
+        }
+    }
+
+    fn run_all(&mut self, steps: &[TxnStep<'_>], out: &mut Reply) {
+        for step in steps {
+            match *step {
+                TxnStep::Replied(reply) => out.bytes.extend_from_slice(reply),
+                // The session has checked the arity, and may have appended arguments.
+                TxnStep::Command(args) => match internal_spec(args[0])
+                    .map_or_else(|| lookup_spec(args), Ok)
+                {
+                    Ok(spec) => {
+                        let begun = self.slowlog_threshold.map(|_| Instant::now());
+                        match spec.run {
+                            ExecKind::Atomic(what) => self.run_scripting_command(what, args, out),
+                            ExecKind::FanOut(whole) => self.run_all_keys_command(whole, args, out),
+                            _ => self.run(spec, args, out),
+                        }
+                        if let Some(begun) = begun {
+                            self.record_slow(spec, args, begun);
+                        }
+                    }
+                    Err(error) => error.write(args, out),
+                },
+            }
+        }
+    }
+
+    /// Whether anything was changed.
+    pub(super) fn has_written(&self) -> bool {
+        self.is_cleared || !self.records.ends.is_empty()
+    }
+
+    /// Locks the keys of a command that were not declared beforehand.
+    ///
+    /// # Errors
+    /// They cannot be accessed; the text of the error reply.
+    pub(super) fn lock_undeclared_keys(
+        &mut self,
+        spec: &Spec,
+        args: &[&[u8]],
+    ) -> Result<(), &'static str> {
+        let cluster = &self.executor.cluster;
+        let homes = cluster.key_placement();
+        for index in spec.key_positions(args).into_iter().flatten() {
+            if !homes.is_main_ring_only() {
+                if homes.ring_at(cluster.vnode_of(args[index])) != self.ring {
+                    return Err(
+                        "ERR Script attempted to access a key of a keyspace with another N or LAYOUT",
+                    );
+                }
+                if !homes.serves(args[index]) {
+                    return Err(
+                        "ERR Script attempted to access a key whose keyspace is being created or \
+                         dropped",
+                    );
+                }
+            }
+            self.check_contract(cluster.quorum_of(args[index]))?;
+            if self.txn.read(args[index]).is_some() {
+                continue;
+            }
+            if !self.owns_ring {
+                return Err("ERR Script attempted to access a non local key in a cluster node");
+            }
+            self.lock_more(&[self.executor.engine.store.vnode_of(args[index])])?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the transaction's quorum covers that of the keys that it is about to access.
+    ///
+    /// # Errors
+    /// It does not; the text of the error reply.
+    pub(super) fn check_contract(&self, quorum: Quorum) -> Result<(), &'static str> {
+        match self.quorum.covers(quorum) {
+            true => Ok(()),
+            false => Err(
+                "ERR Script attempted to access an undeclared key of a keyspace that asks for more copies",
+            ),
+        }
+    }
+
+    /// Locks further vnodes, in a transaction that may lock any.
+    pub(super) fn lock_more(&mut self, vnodes: &[VnodeId]) -> Result<(), &'static str> {
+        let all: SmallVec<[VnodeId; 4]> = self.txn.vnodes().chain(vnodes.iter().copied()).collect();
+        if !self.executor.can_change_atomically(&all) {
+            return Err(CROSS_LANE_ERROR);
+        }
+        self.executor.record_cross_slot(vnodes);
+        vnodes.iter().for_each(|&vnode| self.txn.lock_additional(vnode));
+        Ok(())
+    }
+
+    /// Runs one command and writes its reply.
+    pub(super) fn run(&mut self, spec: &'static Spec, args: &[&[u8]], out: &mut Reply) {
+        let size_max = match spec.flags.has(Flag::Denyoom) {
+            true => self.executor.engine.script_memory_limit(SIZE_MAX),
+            false => SIZE_MAX,
+        };
+        if spec.flags.has(Flag::Write) && self.txn.size() > size_max {
+            return out.error("ERR the transaction has changed too much: this command was not run");
+        }
+        if self.owns_ring
+            && self.ring.is_none()
+            && spec.flags.has(Flag::Movablekeys)
+            && has_cross_slot_pattern(spec, args)
+        {
+            self.executor.cluster.require_together();
+        }
+        let reads = !spec.flags.has(Flag::Write);
+        let _looks = spec.is_touch().then(|| TouchGuard::set(true));
+        match spec.run {
+            ExecKind::Slot(run) => self.run_handler(run, reads, args, out),
+            ExecKind::PerKey { stride, merge, part } => {
+                let (mut parts, mut ends) = (Reply::new(out.protocol), Vec::new());
+                for keyed in args[1..].chunks_exact(stride) {
+                    let mut part_args: SmallVec<[&[u8]; 3]> = SmallVec::from_slice(&args[..1]);
+                    part_args.extend_from_slice(keyed);
+                    self.run_handler(part, reads, &part_args, &mut parts);
+                    ends.push(parts.bytes.len());
+                }
+                let replies = ends.iter().scan(0, |start, &end| {
+                    let bytes = &parts.bytes[*start..end];
+                    *start = end;
+                    Some((FwdStatus::Ok, bytes))
+                });
+                let writes = spec.flags.has(Flag::Write);
+                let whole = ScatterGather::merge_parts(
+                    MergeRule::Merge(merge),
+                    out.protocol,
+                    writes,
+                    replies,
+                );
+                out.bytes.extend_from_slice(&whole.1);
+            }
+            ExecKind::Session(SessionCommand::Pubsub(what)) => self.pubsub(what, args, out),
+            ExecKind::Session(_)
+            | ExecKind::Atomic(_)
+            | ExecKind::FanOut(_)
+            | ExecKind::Admin(_) => {
+                out.error(format!("ERR {} cannot run here", spec.name));
+            }
+        }
+    }
+
+    fn run_handler(&mut self, run: CommandFn, reads: bool, args: &[&[u8]], out: &mut Reply) {
+        let (now, random, mark) = (self.now, self.random.u64(..), out.bytes.len());
+        loop {
+            let (mut changes, notifications) = (SmallVec::new(), &mut Vec::new());
+            let records_misses = self.events.classes.contains(EventClass::Miss) && reads;
+            let counted = CountingViews::new(&*self.txn, HitStats::default(), records_misses);
+            let views: &dyn KeyReader = if records_misses { &counted } else { &*self.txn };
+            run(&mut CommandContext {
+                args,
+                now,
+                random,
+                views,
+                reply: out,
+                mutations: &mut changes,
+                events: notifications,
+            });
+            let absent = counted.missing();
+            let beyond = self.txn.unlocked_reads();
+            if !beyond.is_empty() {
+                out.bytes.truncate(mark);
+                match self.lock_more(&beyond) {
+                    Ok(()) => continue,
+                    Err(why) => return out.error(why),
+                }
+            }
+            let mut cold = self.txn.missing();
+            for (key, change, _) in &changes {
+                if self.txn.write_key(key).is_some_and(|keys| keys.needs_load(key, change)) {
+                    cold.push(key.to_vec());
+                }
+            }
+            if cold.is_empty() {
+                absent.iter().for_each(|key| self.events.emit(EventClass::Miss, "keymiss", key));
+                if !records_misses {
+                    self.events.emit_all(notifications);
+                }
+                return self.apply(&changes, mark, out);
+            }
+            out.bytes.truncate(mark);
+            let loaded = cold.iter().try_for_each(|key| self.txn.load(key));
+            if let Err(why) = loaded {
+                return out.error(format!("ERR the value is on disk and cannot be read: {why}"));
+            }
+        }
+    }
+
+    pub(super) fn apply(&mut self, changes: &[KeyMutation<'_>], mark: usize, out: &mut Reply) {
+        let mut previous_key = None;
+        for (key, change, events) in changes {
+            let Some(mut keys) = self.txn.write_key(key) else {
+                out.bytes.truncate(mark);
+                return out.error("CROSSSLOT a key is not among those locked by the transaction");
+            };
+            let expired_events = &self.executor.expired_events;
+            let before = self
+                .events
+                .is_enabled()
+                .then(|| self.events.before_change(&keys, key, expired_events));
+            let applied = match self.is_replica {
+                true => keys.apply(key, change, self.actor, &mut self.records.bytes),
+                false => keys.apply_blind(key, change, self.actor, &mut self.records.bytes),
+            };
+            if let Err(error) = applied {
+                out.bytes.truncate(mark);
+                return out.error(error.to_string());
+            }
+            self.records.end_record();
+            self.changed.push(key.to_vec());
+            if let Some(before) = before {
+                self.events.changed(self.txn, (key, events), before, previous_key, expired_events);
+            }
+            previous_key = Some(*key);
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! PUBLISH in transactions and scripts: the messages are sent once, after the transaction has
+//! succeeded.
+//!
+//! ```text
+//!  client ─► n2 ─► n1: transaction ─► W copies ─► messages, reply ─► n2 ─► subscribers
+//! ```
+//!
+//! They return to the client's node and are published from there, so they stay in order with the
+//! client's own PUBLISH commands.
+
+use crate::command::spec::handler::Pubsub;
+use crate::node::common::batch::{Batch, ReplyTo};
+use crate::node::common::publish_batch::{ChannelKind, PendingMessage};
+use crate::node::common::reply_queue::ReplyBytes;
+use crate::node::common::{DONE, RequestOutcome};
+use crate::peer::message::FwdStatus;
+use crate::resp::reply::Reply;
+
+use super::TxnExecutor;
+use crate::node::request::Executor;
+
+impl Executor {
+    /// Wraps `reply_to` so that the last transaction's messages are published before its reply.
+    pub(in crate::node::request) fn attach_publishes(
+        &self,
+        batch: &mut Batch,
+        reply_to: ReplyTo,
+    ) -> ReplyTo {
+        if batch.txn_messages.is_empty() {
+            return reply_to;
+        }
+        let messages = std::mem::take(&mut batch.txn_messages);
+        let by_peer = reply_to.peer().is_some_and(|peer| self.pubsub.is_peer_active(peer));
+        ReplyTo::Publishing { messages, by_peer, reply_to: Box::new(reply_to) }
+    }
+
+    /// Completes a request whose reply starts at `mark` in `out` and needs no acknowledgements.
+    pub(in crate::node::request) fn finish_reply(
+        &self,
+        batch: &mut Batch,
+        mark: usize,
+        out: &mut Reply,
+        reply_to: impl FnOnce() -> ReplyTo,
+    ) -> RequestOutcome {
+        if batch.txn_messages.is_empty() {
+            return DONE;
+        }
+        let reply = ReplyBytes::from_slice(&out.bytes[mark..]);
+        out.bytes.truncate(mark);
+        let reply_to = self.attach_publishes(batch, reply_to());
+        batch.complete(reply_to, FwdStatus::Ok, reply);
+        RequestOutcome::Pending
+    }
+}
+
+impl TxnExecutor<'_, '_> {
+    /// Queues a message, or runs a PUBSUB subcommand.
+    pub(in crate::node::request) fn pubsub(
+        &mut self,
+        subcommand: Pubsub,
+        args: &[&[u8]],
+        out: &mut Reply,
+    ) {
+        let kind = match subcommand {
+            Pubsub::Publish => ChannelKind::Channel,
+            Pubsub::SPublish => ChannelKind::Shard,
+            _ => return self.executor.pubsub.introspect(subcommand, args, out),
+        };
+        out.integer(self.executor.pubsub.subscriber_count(kind, args[1]) as i64);
+        self.publishes.push(PendingMessage {
+            kind,
+            channel: args[1].into(),
+            payload: args[2].into(),
+        });
+    }
+}

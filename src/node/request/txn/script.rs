@@ -1,0 +1,409 @@
+//! Lua scripts: transactions whose commands are known only at run time.
+//!
+//! ```text
+//!  transaction locks its keys ─► Lua ─► redis.call ─► the same steps as in EXEC
+//!                                 └ runs for long: the thread's other tasks move elsewhere,
+//!                                   requests for its keys are parked and later get BUSY,
+//!                                   and SCRIPT KILL may end it
+//! ```
+
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::channel;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+
+use crate::command::key::database::{KeyRewrite, parse_db_index};
+use crate::command::spec::flags::Flag;
+use crate::command::spec::handler::{AtomicCommand, Connection, Info, Pubsub, SessionCommand};
+use crate::command::spec::{ExecKind, Spec};
+use crate::command::table::error::LookupError as Unfit;
+use crate::command::table::resolve;
+use crate::command::txn::specs;
+use crate::node::common::batch::Batch;
+use crate::node::common::reply_queue::ReplyQueue;
+use crate::node::common::script_cache::{PeerLookup, ScriptDuration};
+use crate::node::engine;
+use crate::resp::reply::Reply;
+use crate::ring::database::{Database, name_of};
+use crate::script::engine::{Options, ScriptEngine, ScriptRequest};
+use crate::script::flags::RunConditions;
+use crate::script::host::{
+    CallOutcome, Interrupt, LuaHost, ScriptAccess, ScriptCallError, ScriptLogLevel,
+};
+use crate::script::source::{ScriptSha, ScriptSource};
+use crate::value::number::parse_strict_integer;
+
+use super::TxnExecutor;
+use super::busy_script::BusyScript;
+use crate::node::request::Executor;
+
+/// The Redis version reported to scripts.
+const VERSION: &str = "7.2.0";
+
+/// Memory limit of one thread's Lua state, in bytes.
+const MEMORY_MAX: usize = 256 << 20;
+
+/// A script counts as long-running after this time.
+const BUSY_AFTER: Duration = Duration::from_millis(20);
+
+/// How often a long-running script lets other tasks count the keys that it has locked; some of them
+/// visit vnodes one at a time.
+const YIELD_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Upper bound on the wait for another thread to take over the runtime's tasks, however busy the
+/// machine is.
+const OFFLOAD_WAIT_MAX: Duration = Duration::from_secs(1);
+
+thread_local! {
+    static ENGINE: RefCell<Option<ScriptEngine>> = const { RefCell::new(None) };
+}
+
+impl Executor {
+    /// Runs `act` with this thread's Lua engine.
+    pub(in crate::node::request) fn with_engine<T>(
+        &self,
+        act: impl FnOnce(&mut ScriptEngine) -> T,
+    ) -> T {
+        let memory_max = self.engine.script_memory_limit(MEMORY_MAX);
+        ENGINE.with_borrow_mut(|engine| {
+            if engine.as_ref().is_none_or(|engine| engine.memory_max() != memory_max) {
+                *engine =
+                    Some(ScriptEngine::new(Options { memory_max, version: VERSION.to_owned() }));
+            }
+            act(engine.as_mut().expect("made above"))
+        })
+    }
+
+    /// Compiles a script.
+    ///
+    /// # Errors
+    /// It is not valid Lua; the text of the error reply.
+    pub fn check_script(&self, script: &ScriptSource) -> Result<(), String> {
+        self.with_engine(|engine| engine.check(script))
+    }
+
+    /// Asks the linked peers for a script. Returns `false` if there are none; otherwise reserves a
+    /// position in `replies` that is released when all have answered.
+    pub fn fetch_script(
+        &self,
+        batch: &mut Batch,
+        digest: ScriptSha,
+        replies: &Arc<ReplyQueue>,
+    ) -> bool {
+        let digest = digest.text();
+        let args = [specs::SCRIPT.name.as_bytes(), digest.as_bytes()];
+        self.broadcast_request(batch, &specs::SCRIPT, &args, |asked| {
+            PeerLookup::new(&self.scripts, asked, replies.clone(), replies.reserve())
+        })
+    }
+
+    /// Answers a peer's request for a script.
+    pub(in crate::node) fn reply_with_script(&self, args: &[&[u8]], out: &mut Reply) {
+        let digest = args.get(1).and_then(|digest| ScriptSha::parse(digest));
+        match digest.and_then(|digest| self.scripts.get(&digest)) {
+            Some(script) => out.bulk(&script.text),
+            None => out.null(),
+        }
+    }
+}
+
+/// Executes the commands that a script calls.
+struct ScriptHost<'h, 'r, 'u> {
+    txn: &'h mut TxnExecutor<'r, 'u>,
+    /// The selected database, and the number of databases.
+    database: Database,
+    databases: u16,
+    begun: Instant,
+    /// The script's keys and arguments.
+    parts: &'h ScriptArgs<'h>,
+    busy: Option<Arc<BusyScript>>,
+    /// When other tasks were last allowed to count the locked keys.
+    last_yield: Instant,
+}
+
+/// A script's keys and arguments, as encoded in its transaction.
+pub(in crate::node::request) struct ScriptArgs<'a> {
+    /// The keys, by their stored names.
+    pub(in crate::node::request) keys: &'a [&'a [u8]],
+    pub(in crate::node::request) args: &'a [&'a [u8]],
+    /// The selected database, and the number of databases.
+    pub(in crate::node::request) databases: [&'a [u8]; 2],
+    /// The function's name, for FCALL.
+    pub(in crate::node::request) function: Option<&'a [u8]>,
+}
+
+/// The arguments of a request.
+type ArgSlice<'a> = &'a [&'a [u8]];
+
+impl ScriptArgs<'_> {
+    /// Splits a script's transaction into its keys and the remaining arguments.
+    pub(in crate::node::request) fn split<'a>(
+        args: ArgSlice<'a>,
+    ) -> Option<(ArgSlice<'a>, ArgSlice<'a>)> {
+        let count = std::str::from_utf8(args[1]).ok().and_then(|count| count.parse().ok())?;
+        args[2..].split_at_checked(count)
+    }
+
+    /// Reconstructs the client's FCALL request.
+    fn request(&self) -> Option<Vec<Vec<u8>>> {
+        let count = self.keys.len().to_string();
+        let head = [b"fcall", self.function?, count.as_bytes()];
+        let keys = self.keys.iter().map(|key| name_of(key));
+        Some(
+            head.into_iter()
+                .chain(keys)
+                .chain(self.args.iter().copied())
+                .map(<[u8]>::to_vec)
+                .collect(),
+        )
+    }
+}
+
+impl TxnExecutor<'_, '_> {
+    /// Runs a script, a function or FUNCTION.
+    pub(in crate::node::request) fn run_scripting_command(
+        &mut self,
+        what: AtomicCommand,
+        args: &[&[u8]],
+        out: &mut Reply,
+    ) {
+        match what {
+            AtomicCommand::Eval | AtomicCommand::EvalRo => self.eval(what, args, out),
+            AtomicCommand::FCall | AtomicCommand::FCallRo => self.fcall(what, args, out),
+            AtomicCommand::Function => self.function(args, out),
+            AtomicCommand::Exec | AtomicCommand::One | AtomicCommand::Watch => {
+                out.error("ERR nested transaction, nothing was done");
+            }
+        }
+    }
+
+    /// Runs a script: `kv.eval number key … digest text database databases arg …`.
+    fn eval(&mut self, what: AtomicCommand, args: &[&[u8]], out: &mut Reply) {
+        let Some((keys, [digest, text, database, databases, args @ ..])) = ScriptArgs::split(args)
+        else {
+            return out.error("ERR malformed internal EVAL request, nothing was done");
+        };
+        let known = ScriptSha::parse(digest).and_then(|digest| self.executor.scripts.get(&digest));
+        let script = match known.map_or_else(|| self.executor.scripts.load(text), Ok) {
+            Ok(script) => script,
+            Err(why) => return out.error(why),
+        };
+        let parts = ScriptArgs { keys, args, databases: [database, databases], function: None };
+        let length =
+            self.run_script(&parts, what == AtomicCommand::EvalRo, |engine, request, host| {
+                engine.eval(&script, request, host, out);
+            });
+        self.executor.scripts.record_duration(digest, None, length);
+    }
+
+    /// Sets up the host for a script with these arguments, and calls `run`.
+    pub(in crate::node::request) fn run_script(
+        &mut self,
+        parts: &ScriptArgs<'_>,
+        is_read_only: bool,
+        run: impl FnOnce(&mut ScriptEngine, &ScriptRequest<'_>, &mut dyn LuaHost),
+    ) -> ScriptDuration {
+        let requests = self.executor;
+        let _holding = requests.engine.store.enter_script();
+        let number =
+            |text: &[u8]| parse_strict_integer(text).and_then(|number| u16::try_from(number).ok());
+        let now =
+            RunConditions { is_read_only, is_cluster: !self.owns_ring, is_full: self.is_full };
+        let random = self.random.u64(..);
+        let keys: SmallVec<[&[u8]; 8]> = parts.keys.iter().map(|key| name_of(key)).collect();
+        let [database, databases] = parts.databases.map(number);
+        let database = Database(database.unwrap_or_default() as u8);
+        let databases = databases.unwrap_or(1);
+        let begun = Instant::now();
+        let mut host = ScriptHost {
+            txn: self,
+            database,
+            databases,
+            begun,
+            parts,
+            busy: None,
+            last_yield: begun,
+        };
+        let request = ScriptRequest { keys: &keys, args: parts.args, now, random };
+        requests.with_engine(|engine| run(engine, &request, &mut host));
+        if begun.elapsed() < BUSY_AFTER { ScriptDuration::Short } else { ScriptDuration::Long }
+    }
+}
+
+impl ScriptHost<'_, '_, '_> {
+    /// Registers the script as long-running, and waits until another thread has taken over the
+    /// runtime's other tasks, which a spawned task signals.
+    fn mark_busy(&mut self) -> Arc<BusyScript> {
+        let requests = self.txn.executor;
+        let busy = Arc::new(BusyScript {
+            since: self.begun,
+            vnodes: Mutex::new(self.txn.txn.vnodes().collect()),
+            function: self.parts.request(),
+            has_written: AtomicBool::new(false),
+            is_killed: AtomicBool::new(false),
+        });
+        requests.busy_scripts.enter(&busy);
+        requests.parked.add_busy_script();
+        let (taken, is_taken) = channel();
+        tokio::spawn(async move { taken.send(()) });
+        tokio::task::block_in_place(|| is_taken.recv_timeout(OFFLOAD_WAIT_MAX).ok());
+        self.busy = Some(busy.clone());
+        busy
+    }
+
+    /// Publishes the vnodes locked so far, if the script is long-running.
+    fn publish_locked_vnodes(&self) {
+        if let Some(busy) = &self.busy {
+            *busy.vnodes.lock() = self.txn.txn.vnodes().collect();
+        }
+    }
+
+    fn run(&mut self, spec: &'static Spec, args: &[&[u8]], reply: &mut Reply) -> CallOutcome {
+        match spec.run {
+            ExecKind::Slot(_) | ExecKind::PerKey { .. } => {
+                let key_placement = self.txn.executor.cluster.key_placement();
+                let renamed = match KeyRewrite::for_request(
+                    spec,
+                    args,
+                    self.database,
+                    self.databases,
+                    key_placement,
+                ) {
+                    Ok(renamed) => renamed,
+                    Err(error) => {
+                        return CallOutcome::Refused(ScriptCallError::Other(error.line()));
+                    }
+                };
+                let args = renamed.apply(args);
+                if let Err(why) = self.txn.lock_undeclared_keys(spec, &args) {
+                    return CallOutcome::Refused(ScriptCallError::Other(why.into()));
+                }
+                self.publish_locked_vnodes();
+                if spec.flags.has(Flag::Readonly) {
+                    let keys =
+                        spec.key_positions(&args).into_iter().flatten().map(|index| args[index]);
+                    self.txn.executor.pubsub.record_script_reads(self.txn.events, keys);
+                }
+                self.txn.run(spec, &args, reply);
+            }
+            ExecKind::FanOut(whole) => {
+                let strictest = self.txn.executor.cluster.strictest();
+                if spec.flags.has(Flag::Write)
+                    && let Err(why) = self.txn.check_contract(strictest)
+                {
+                    return CallOutcome::Refused(ScriptCallError::Other(why.into()));
+                }
+                let database = [self.database.0];
+                let mut args: SmallVec<[&[u8]; 8]> = args.iter().copied().collect();
+                args.push(&database);
+                self.txn.run_all_keys_command(whole, &args, reply);
+                self.publish_locked_vnodes();
+            }
+            ExecKind::Session(SessionCommand::Pubsub(_)) => self.txn.run(spec, args, reply),
+            ExecKind::Session(SessionCommand::Connection(Connection::Ping)) => match args.get(1) {
+                Some(text) => reply.bulk(text),
+                None => reply.simple("PONG"),
+            },
+            ExecKind::Session(SessionCommand::Connection(Connection::Echo)) => reply.bulk(args[1]),
+            ExecKind::Session(SessionCommand::Connection(Connection::Select)) => {
+                match parse_db_index(args[1], self.databases) {
+                    Ok(database) => self.database = database,
+                    Err(error) => {
+                        return CallOutcome::Refused(ScriptCallError::Other(error.line()));
+                    }
+                }
+                reply.ok();
+            }
+            ExecKind::Session(SessionCommand::Info(Info::Time)) => {
+                let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+                reply.array(2);
+                reply.bulk(now.as_secs().to_string().as_bytes());
+                reply.bulk(now.subsec_micros().to_string().as_bytes());
+            }
+            _ => {
+                let why = format!("ERR {} is not supported in scripts", spec.name.to_uppercase());
+                return CallOutcome::Refused(ScriptCallError::Other(why.into()));
+            }
+        }
+        CallOutcome::Replied
+    }
+}
+
+impl Drop for ScriptHost<'_, '_, '_> {
+    fn drop(&mut self) {
+        if let Some(busy) = &self.busy {
+            let requests = self.txn.executor;
+            requests.busy_scripts.leave(busy);
+            requests.parked.remove_busy_script();
+        }
+    }
+}
+
+impl LuaHost for ScriptHost<'_, '_, '_> {
+    fn call(&mut self, args: &[&[u8]], access: ScriptAccess, reply: &mut Reply) -> CallOutcome {
+        let spec = match resolve(args) {
+            Ok(spec) => spec,
+            Err(Unfit::Arity(_)) => return CallOutcome::Refused(ScriptCallError::Arity),
+            Err(_) => return CallOutcome::Refused(ScriptCallError::Unknown),
+        };
+        if spec.flags.has(Flag::Noscript) {
+            return CallOutcome::Refused(ScriptCallError::NotInScripts);
+        }
+        if self.busy.is_some() && self.last_yield.elapsed() > YIELD_INTERVAL {
+            self.txn.txn.release_metadata();
+            self.last_yield = Instant::now();
+        }
+        let publishes = matches!(
+            spec.run,
+            ExecKind::Session(SessionCommand::Pubsub(Pubsub::Publish | Pubsub::SPublish))
+        );
+        if (publishes || spec.flags.has(Flag::Write)) && access == ScriptAccess::ReadOnly {
+            return CallOutcome::Refused(ScriptCallError::Writes);
+        }
+        if spec.flags.has(Flag::Denyoom) && self.txn.is_full {
+            return CallOutcome::Refused(ScriptCallError::Other(
+                engine::WriteError::Oom.to_string().into(),
+            ));
+        }
+        let called = self.run(spec, args, reply);
+        let is_hidden = spec.flags.has(Flag::Admin) || spec.flags.has(Flag::SkipMonitor);
+        if matches!(called, CallOutcome::Replied) && !is_hidden {
+            self.txn.executor.pubsub.trace_script_call(self.txn.origin, self.database, args);
+        }
+        called
+    }
+
+    fn pulse(&mut self) -> Interrupt {
+        let busy = match &self.busy {
+            Some(busy) => busy.clone(),
+            None if self.begun.elapsed() < BUSY_AFTER => return Interrupt::Continue,
+            None => self.mark_busy(),
+        };
+        self.txn.txn.release_metadata();
+        let has_written = self.txn.has_written();
+        busy.has_written.store(has_written, Ordering::Release);
+        match busy.is_killed.load(Ordering::Acquire) && !has_written {
+            true => Interrupt::Kill,
+            false => Interrupt::Continue,
+        }
+    }
+
+    fn may_call(&mut self, args: &[&[u8]]) -> Option<bool> {
+        resolve(args).ok().map(|_| true)
+    }
+
+    fn log(&mut self, level: ScriptLogLevel, text: &[u8]) {
+        let text = String::from_utf8_lossy(text);
+        match level {
+            ScriptLogLevel::Debug | ScriptLogLevel::Verbose => {
+                tracing::debug!("script log: {text}")
+            }
+            ScriptLogLevel::Notice => tracing::info!("script log: {text}"),
+            ScriptLogLevel::Warning => tracing::warn!("script log: {text}"),
+        }
+    }
+}

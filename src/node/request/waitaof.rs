@@ -1,0 +1,254 @@
+//! WAITAOF: counts the disks that hold everything written so far.
+//!
+//! ```text
+//!  n1: "which peers have all you sent?" ─► every node waits for acks ─► n2, n3
+//!      "is it on your disk?"            ─► every node runs fsync     ─► n2
+//! ```
+//!
+//! Any node may have coordinated a write, so all are asked. A node that may lack data does not
+//! count.
+//!
+//! Member indexes are local, so node sets are sent as bitmaps in id order, followed by the
+//! topology's epoch if it has ever changed: `+1 5` or `+1 5 7`. Each 64 members take one number:
+//! `+1 5,0,1 7`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use smallvec::SmallVec;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::command::txn::specs;
+use crate::coordinator::member_set::MemberSet;
+use crate::coordinator::reachability::Reachability;
+use crate::node::common::batch::ReplyTo;
+use crate::node::common::reply_queue::{ReplyBytes, ReplyQueue};
+use crate::node::common::script_cache::{PeerLookup, PeerReplies};
+use crate::peer::message::FwdStatus;
+use crate::resp::reply::{Protocol, Reply};
+use crate::ring::topology::Epoch;
+
+use super::Executor;
+
+/// How long peers have to acknowledge what was sent.
+const ACK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Interval between checks for those acknowledgements.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Pause before all nodes are asked again.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// A query that WAITAOF sends to every node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum DurabilityQuery {
+    /// Which peers have acknowledged everything that the node has sent?
+    Sent,
+    /// Is everything that the node stores on its disk?
+    Synced,
+}
+
+impl DurabilityQuery {
+    const ALL: [(DurabilityQuery, &'static str); 2] =
+        [(DurabilityQuery::Sent, "sent"), (DurabilityQuery::Synced, "kept")];
+}
+
+/// The initial epoch is not sent: earlier releases know no other.
+const FIRST_EPOCH: Epoch = Epoch(1);
+
+/// Encodes a set of nodes as a bitmap in id order.
+fn encode_nodes(nodes: MemberSet, ranked: &[MemberIndex]) -> String {
+    let numbers = ranked.chunks(u64::BITS as usize).map(|indexes| {
+        let held = (0..).zip(indexes).filter(|(_, index)| nodes.contains(**index));
+        held.fold(0u64, |all, (rank, _)| all | 1 << rank)
+    });
+    numbers.map(|number| number.to_string()).collect::<Vec<_>>().join(",")
+}
+
+/// Decodes such a bitmap.
+fn decode_nodes(text: &str, ranked: &[MemberIndex]) -> Option<MemberSet> {
+    let mut nodes = MemberSet::default();
+    for (number, indexes) in text.split(',').zip(ranked.chunks(u64::BITS as usize)) {
+        let number: u64 = number.parse().ok()?;
+        let listed = (0..).zip(indexes).filter(|(rank, _)| number >> rank & 1 == 1);
+        listed.for_each(|(_, &index)| nodes.insert(index));
+    }
+    Some(nodes)
+}
+
+impl Executor {
+    /// Waits until `wanted` disks hold all earlier writes, or until `until`, and returns the count.
+    /// `is_cancelled` reports that the client has stopped waiting. With `includes_keyspace_rings`,
+    /// keyspace rings count too; they may have fewer replicas.
+    pub async fn wait_for_durable_copies(
+        &self,
+        wanted: usize,
+        includes_keyspace_rings: bool,
+        until: Option<Instant>,
+        is_cancelled: impl Fn() -> bool,
+    ) -> usize {
+        let mut disks = 0;
+        loop {
+            // `until` may cut the last count short; an earlier, higher count is still valid.
+            disks = disks.max(self.count_durable_copies(includes_keyspace_rings, until).await);
+            let is_late = until.is_some_and(|until| Instant::now() + RETRY_PAUSE >= until);
+            if disks >= wanted || is_cancelled() {
+                return disks;
+            }
+            match until.filter(|_| is_late) {
+                None => sleep(RETRY_PAUSE).await,
+                Some(until) => {
+                    tokio::time::sleep_until(until).await;
+                    return disks;
+                }
+            }
+        }
+    }
+
+    /// The minimum number of durable copies over all vnodes.
+    async fn count_durable_copies(
+        &self,
+        includes_keyspace_rings: bool,
+        until: Option<Instant>,
+    ) -> usize {
+        let routes = &self.cluster.routes;
+        let sent = self.query_all(DurabilityQuery::Sent, until).await;
+        let mut holding: Vec<MemberIndex> = routes.all_members().collect();
+        for node in routes.all_members() {
+            match sent.iter().find(|(other, _)| *other == node) {
+                Some((_, acked_by)) => holding.retain(|&one| one == node || acked_by.contains(one)),
+                // A replica that lacks this node's writes knows that by now.
+                None if routes.reachability(node) == Reachability::Down => {}
+                None => return 0,
+            }
+        }
+        let synced = self.query_all(DurabilityQuery::Synced, until).await;
+        holding.retain(|&one| synced.iter().any(|(_, nodes)| nodes.contains(one)));
+        let disks = |vnode| holding.iter().filter(|&&node| routes.is_serving(vnode, node)).count();
+        let counts = |vnode: &VnodeId| includes_keyspace_rings || vnode.0 < routes.main_vnodes();
+        self.cluster.used_vnodes().filter(counts).map(disks).min().unwrap_or_default()
+    }
+
+    /// Sends a query to every node, and returns the answers that arrive in time.
+    async fn query_all(
+        &self,
+        query: DurabilityQuery,
+        until: Option<Instant>,
+    ) -> Vec<(MemberIndex, MemberSet)> {
+        let name = DurabilityQuery::ALL
+            .iter()
+            .find(|(other, _)| *other == query)
+            .map_or("", |(_, name)| name);
+        let args = [specs::DISKS.name.as_bytes(), name.as_bytes()];
+        let (collected, replies) = (Arc::<PeerReplies>::default(), Arc::<ReplyQueue>::default());
+        let mut batch = self.batch();
+        self.begin(&mut batch);
+        let asks = self.broadcast_request(&mut batch, &specs::DISKS, &args, |asked| {
+            PeerLookup::collecting(collected.clone(), asked, replies.clone(), replies.reserve())
+        });
+        // On failure the peers are not asked, and their answers are missing.
+        let _ = self.commit_batch(&mut batch).await;
+        let own = (self.cluster.routes.me(), self.answer_locally(query).await);
+        if asks {
+            let until = until
+                .unwrap_or_else(|| Instant::now() + ACK_TIMEOUT)
+                .max(Instant::now() + POLL_INTERVAL);
+            let _ = timeout_at(until, replies.ready()).await;
+        }
+        let (epoch, ranked) =
+            (self.cluster.topology().epoch(), self.cluster.routes.members_by_id());
+        let read = |reply: &ReplyBytes| {
+            let text = std::str::from_utf8(reply).ok()?.strip_prefix('+')?;
+            let mut fields = text.split_ascii_whitespace();
+            let (node, nodes) = (fields.next()?.parse::<usize>().ok()?, fields.next()?);
+            // A node with another topology may number the members differently.
+            let theirs = fields.next().map_or(Some(FIRST_EPOCH.0), |epoch| epoch.parse().ok())?;
+            let index = *ranked.get(node).filter(|_| theirs == epoch.0)?;
+            Some((index, decode_nodes(nodes, &ranked)?))
+        };
+        collected.replies().iter().filter_map(read).chain([own]).collect()
+    }
+
+    /// This node's answer.
+    async fn answer_locally(&self, query: DurabilityQuery) -> MemberSet {
+        let me = self.cluster.routes.me();
+        let counts = || {
+            self.cluster.routes.reachability(me).is_quorum_eligible()
+                && self.cluster.vnodes_unsettled() == 0
+        };
+        match query {
+            DurabilityQuery::Sent => self.caught_up_peers().await,
+            DurabilityQuery::Synced => {
+                let engine = self.engine.clone();
+                let is_synced = tokio::task::spawn_blocking(move || engine.sync()).await;
+                (is_synced.unwrap_or_default() && counts()).then_some(me).into_iter().collect()
+            }
+        }
+    }
+
+    /// The peers that have acknowledged all writes that this node has sent so far.
+    async fn caught_up_peers(&self) -> MemberSet {
+        let sent = |peer| {
+            let link = self.replication.outbox(peer)?;
+            link.with_stream(|stream| (stream.appended(), stream.acked(), stream.has_gap()))
+        };
+        let mut waiting: SmallVec<[(MemberIndex, u64); 8]> =
+            self.cluster.peers().filter_map(|peer| Some((peer, sent(peer)?.0))).collect();
+        let (mut holding, until) = (MemberSet::default(), Instant::now() + ACK_TIMEOUT);
+        loop {
+            waiting.retain(|&mut (peer, upto)| match sent(peer) {
+                Some((_, acked, false)) if acked >= upto => {
+                    holding.insert(peer);
+                    false
+                }
+                other => other.is_some(),
+            });
+            if waiting.is_empty() || Instant::now() >= until {
+                return holding;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Answers a peer's query.
+    pub(in crate::node) fn answer_durability_query(&self, args: &[&[u8]], reply_to: ReplyTo) {
+        let named =
+            DurabilityQuery::ALL.iter().find(|(_, name)| args.get(1) == Some(&name.as_bytes()));
+        let (Some(node), Some(&(query, _))) = (self.weak_self.upgrade(), named) else { return };
+        tokio::spawn(async move {
+            let mut reply = Reply::new(Protocol::Resp2);
+            let nodes = node.answer_locally(query).await;
+            let (epoch, ranked) =
+                (node.cluster.topology().epoch(), node.cluster.routes.members_by_id());
+            let me =
+                ranked.iter().position(|&index| index == node.cluster.routes.me()).unwrap_or(0);
+            let epoch = if epoch == FIRST_EPOCH { String::new() } else { format!(" {}", epoch.0) };
+            reply.simple(&format!("{me} {}{epoch}", encode_nodes(nodes, &ranked)));
+            let mut batch = node.batch();
+            node.begin(&mut batch);
+            batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from_slice(&reply.bytes));
+            // On failure, the requester is answered at its deadline.
+            let _ = node.commit_batch(&mut batch).await;
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_sets_are_encoded_in_id_order() {
+        // n1, n2 and n5 were the initial members; n3 joined later.
+        let ranked = [0, 1, 3, 2];
+        let nodes = |indexes: &[MemberIndex]| indexes.iter().copied().collect::<MemberSet>();
+        assert_eq!(encode_nodes(nodes(&[0, 3]), &ranked), "5");
+        assert_eq!(decode_nodes("5", &ranked), Some(nodes(&[0, 3])));
+        assert_eq!(decode_nodes("16", &ranked), Some(nodes(&[])), "there is no such member");
+        assert_eq!(decode_nodes("x", &ranked), None);
+        let many: Vec<MemberIndex> = (0..130).rev().collect();
+        assert_eq!(encode_nodes(nodes(&[129, 128, 1]), &many), "3,0,1");
+        assert_eq!(decode_nodes("3,0,1", &many), Some(nodes(&[129, 128, 1])));
+    }
+}

@@ -1,0 +1,226 @@
+//! Runs write commands under their vnode's lock.
+
+use smallvec::SmallVec;
+
+use crate::base::id::{Actor, VnodeId};
+use crate::base::time::UnixMs;
+use crate::command::spec::event::{KeyEvents, KeyMutation};
+use crate::command::spec::fast_path::reply_element_op;
+use crate::command::spec::{CommandContext, CommandFn};
+use crate::node::common::ColdKeys;
+use crate::node::common::batch::CommandRecords;
+use crate::node::common::blocked_clients::BlockedClients;
+use crate::node::common::expired_events::ExpiredEvents;
+use crate::node::common::keyspace_events::KeyspaceEvents;
+use crate::resp::reply::Reply;
+use crate::storage::store::off_lock_write::KeySnapshot;
+use crate::storage::store::txn::TxnGuard;
+use crate::storage::store::vnode_write::VnodeWrite;
+use crate::value::apply::ApplyError;
+use crate::value::element_op::ElementOp;
+use crate::value::entry::Entry;
+use crate::value::view::KeyReader;
+
+use super::Executor;
+
+/// What a write command needs while its vnode is locked.
+pub(super) struct WriteContext<'b> {
+    blocked: &'b BlockedClients,
+    expired_events: &'b ExpiredEvents,
+    run: CommandFn,
+    actor: Actor,
+    is_replica: bool,
+    has_peers: bool,
+    records: &'b mut CommandRecords,
+    pub(super) events: &'b mut KeyspaceEvents,
+    /// The changed keys on which clients may be blocked.
+    pub(in crate::node) changed_keys: SmallVec<[Vec<u8>; 1]>,
+}
+
+impl WriteContext<'_> {
+    /// Runs one command and appends its records. Returns the cold keys that it needs; if there are
+    /// any, nothing was changed or written.
+    pub(in crate::node) fn run(
+        &mut self,
+        keys: &mut VnodeWrite<'_>,
+        args: &[&[u8]],
+        now: UnixMs,
+        random: u64,
+        out: &mut Reply,
+    ) -> ColdKeys {
+        let mark = out.bytes.len();
+        let (mut changes, notifications) = (SmallVec::new(), &mut Vec::new());
+        let views: &dyn KeyReader = keys;
+        (self.run)(&mut CommandContext {
+            args,
+            now,
+            random,
+            views,
+            reply: out,
+            mutations: &mut changes,
+            events: notifications,
+        });
+        let mut cold = keys.missing();
+        for (key, change, _) in &changes {
+            if keys.needs_load(key, change) {
+                cold.push(key.to_vec());
+            }
+        }
+        if !cold.is_empty() {
+            out.bytes.truncate(mark);
+            return cold;
+        }
+        if self.events.is_enabled() {
+            self.events.emit_all(notifications);
+        }
+        let applied = match &changes[..] {
+            [] => Ok(()),
+            [change] => self.apply(keys, change, None),
+            changes => self.apply_atomically(keys, changes),
+        };
+        if let Err(error) = applied {
+            out.bytes.truncate(mark);
+            out.error(error.to_string());
+        }
+        cold
+    }
+
+    /// Applies the changes of one command as one WAL append and one record for the replicas.
+    fn apply_atomically(
+        &mut self,
+        keys: &mut VnodeWrite<'_>,
+        changes: &[KeyMutation<'_>],
+    ) -> Result<(), ApplyError> {
+        let first_record = self.records.ends.len();
+        let applied = keys.atomically(|keys| {
+            let mut previous_key = None;
+            changes.iter().try_for_each(|mutation| {
+                self.apply(keys, mutation, previous_key.replace(mutation.0))
+            })
+        });
+        if self.has_peers {
+            self.records.combine_from(first_record);
+        }
+        applied
+    }
+
+    /// Applies and answers element ops on `key` until `out` has `full` bytes. Returns how many; the
+    /// next request must be [run](Self::run) normally.
+    pub(super) fn apply_element_ops(
+        &mut self,
+        keys: &mut VnodeWrite<'_>,
+        key: &[u8],
+        ops: &[ElementOp<'_>],
+        full: usize,
+        out: &mut Reply,
+    ) -> usize {
+        if ops.is_empty() || !self.is_replica || self.events.is_enabled() || self.blocked.any() {
+            return 0;
+        }
+        let (taken, ends) =
+            keys.apply_element_ops(key, ops, self.actor, &mut self.records.bytes, |stepped| {
+                reply_element_op(out, stepped);
+                out.bytes.len() < full
+            });
+        self.records.ends.extend_from_slice(&ends);
+        // A client may have blocked on the key meanwhile.
+        if taken > 0 && self.blocked.any() {
+            self.changed_keys.push(key.to_vec());
+        }
+        taken
+    }
+
+    fn apply(
+        &mut self,
+        keys: &mut VnodeWrite<'_>,
+        (key, change, events): &KeyMutation<'_>,
+        previous_key: Option<&[u8]>,
+    ) -> Result<(), ApplyError> {
+        let before = self
+            .events
+            .is_enabled()
+            .then(|| self.events.before_change(keys, key, self.expired_events));
+        match self.is_replica {
+            true => keys.apply(key, change, self.actor, &mut self.records.bytes)?,
+            false => keys.apply_blind(key, change, self.actor, &mut self.records.bytes)?,
+        };
+        self.changed_keys(key);
+        if let Some(before) = before {
+            self.events.changed(keys, (key, events), before, previous_key, self.expired_events);
+        }
+        Ok(())
+    }
+
+    /// Marks the bytes appended since the last change as the record of `key`.
+    fn changed_keys(&mut self, key: &[u8]) {
+        self.records.end_record();
+        if self.blocked.any() {
+            self.changed_keys.push(key.to_vec());
+        }
+    }
+
+    /// Installs a collection built off-lock, whose record is the only one so far, and applies the
+    /// command's other changes. Returns the replaced entry, or `None` if the keys have changed
+    /// since the snapshot and nothing was done.
+    pub(super) fn install_built(
+        &mut self,
+        txn: &mut TxnGuard<'_>,
+        snapshot: &KeySnapshot,
+        built: Option<(&[u8], Entry, KeyEvents)>,
+        others: &[KeyMutation<'_>],
+    ) -> Option<Entry> {
+        let mut is_cleared = |(key, built, _): &(&[u8], Entry, KeyEvents)| {
+            locked_vnode(txn, key).was_cleared(key, built)
+        };
+        if built.as_ref().is_some_and(&mut is_cleared) || !txn.is_unchanged(snapshot) {
+            return None;
+        }
+        let mut before = Entry::new();
+        let mut previous_key = None;
+        if let Some((key, built, events)) = built {
+            let mut keys = locked_vnode(txn, key);
+            let existed = self.events.is_enabled()
+                && self.events.before_change(&keys, key, self.expired_events);
+            before = keys.install_built(key, built, &self.records.bytes);
+            self.changed_keys(key);
+            if self.events.is_enabled() {
+                self.events.changed(&keys, (key, events), existed, None, self.expired_events);
+            }
+            previous_key = Some(key);
+        }
+        for mutation in others {
+            let applied = self.apply(&mut locked_vnode(txn, mutation.0), mutation, previous_key);
+            applied.expect("small writes and deletes cannot fail");
+            previous_key = Some(mutation.0);
+        }
+        Some(before)
+    }
+}
+
+/// The locked vnode of `key`.
+fn locked_vnode<'u>(txn: &'u mut TxnGuard<'_>, key: &[u8]) -> VnodeWrite<'u> {
+    txn.write_key(key).expect("all keys of a command are locked")
+}
+
+impl Executor {
+    /// Creates the context for write commands on `vnode`.
+    pub(super) fn write_context<'b>(
+        &'b self,
+        vnode: VnodeId,
+        run: CommandFn,
+        records: &'b mut CommandRecords,
+        events: &'b mut KeyspaceEvents,
+    ) -> WriteContext<'b> {
+        WriteContext {
+            blocked: &self.blocked,
+            expired_events: &self.expired_events,
+            run,
+            actor: self.engine.actor(),
+            is_replica: self.cluster.routes.receives_writes(vnode, self.cluster.routes.me()),
+            has_peers: self.cluster.routes.members() > 1,
+            records,
+            events,
+            changed_keys: SmallVec::new(),
+        }
+    }
+}

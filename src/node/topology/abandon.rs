@@ -1,0 +1,124 @@
+//! `KV.CLUSTER ABANDON n2`: recovery from the permanent loss of the metadata group's voter
+//! majority. See [`crate::meta::abandon`] for the consequences.
+//!
+//! ```text
+//!  ABANDON n2            dry run: reports what would remain
+//!  ABANDON n2 FOREVER    the other members continue without n2
+//! ```
+//!
+//! The command is rejected while there is any alternative: while the group has a leader, while a
+//! named member is reachable, and while an unreachable member is not named. Such a member may be on
+//! the other side of a network partition and continue on its own.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::base::id::NodeId;
+use crate::command::spec::parse::is_keyword;
+use crate::meta::abandon::AbandonOutcome;
+use crate::resp::reply::Reply;
+
+use super::commands::{parse_node_id, write_lines};
+use super::meta_driver::{MetaView, REMOVED_ERROR};
+use super::progress::format_nodes;
+use crate::node::Node;
+use crate::node::common::batch::ReplyTo;
+use crate::node::common::{DONE, Request, RequestOutcome, reply_error};
+
+const USAGE: &str = "ERR usage: ABANDON n2, naming all members that are permanently lost";
+
+impl Node {
+    /// Runs KV.CLUSTER ABANDON; `args` are the arguments after the subcommand.
+    pub(in crate::node) fn execute_abandon(
+        self: &Arc<Node>,
+        view: &MetaView,
+        request: &Request<'_>,
+        args: &[&[u8]],
+        out: &mut Reply,
+        reply_to: impl FnOnce() -> ReplyTo,
+    ) -> RequestOutcome {
+        let (named, is_confirmed) = match args {
+            [named @ .., arg] if is_keyword(arg, "forever") => (named, true),
+            named => (named, false),
+        };
+        let lost: Result<BTreeSet<NodeId>, String> =
+            named.iter().map(|arg| parse_node_id(arg)).collect();
+        let rest = lost.and_then(|lost| Ok((self.plan_abandon(view, &lost)?, lost)));
+        let (rest, lost) = match rest {
+            Ok(rest) => rest,
+            Err(why) => return reply_error(out, why),
+        };
+        if !is_confirmed {
+            write_lines(&describe_abandon(&rest, &lost), out);
+            return DONE;
+        }
+        let node = self.clone();
+        let decided = async move { node.abandon(lost).await };
+        self.reply_when_committed(request.protocol, reply_to(), decided)
+    }
+
+    /// Validates the request and computes what would remain without the `lost` members.
+    fn plan_abandon(
+        &self,
+        view: &MetaView,
+        lost: &BTreeSet<NodeId>,
+    ) -> Result<AbandonOutcome, String> {
+        let me = self.cluster.id();
+        if self.cluster.config_check.is_removed() {
+            return Err(format!("ERR {REMOVED_ERROR}"));
+        }
+        if lost.is_empty() {
+            return Err(USAGE.to_owned());
+        }
+        if let Some(leader) = view.leader {
+            return Err(format!(
+                "ERR the voter majority is intact ({leader} is the leader): use COMMIT REMOVE or \
+                 REPLACE"
+            ));
+        }
+        for node in lost {
+            if self.cluster.routes.index(*node).is_none() {
+                return Err(format!("ERR {node} is no member, nothing was done"));
+            }
+            if self.cluster.routes.index(*node).is_some_and(|peer| self.replication.is_linked(peer))
+            {
+                return Err(format!("ERR {node} is reachable, nothing was done"));
+            }
+            if self.is_member_alive(*node) {
+                return Err(format!("TRYAGAIN {node} was seen alive just now, nothing was done"));
+            }
+        }
+        let others = self.cluster.peers();
+        let unlinked = others.filter(|&peer| !self.replication.is_linked(peer));
+        let unlinked = unlinked.map(|peer| self.cluster.routes.node(peer));
+        let unnamed: Vec<NodeId> = unlinked.filter(|node| !lost.contains(node)).collect();
+        if !unnamed.is_empty() {
+            let unnamed = format_nodes(unnamed);
+            return Err(format!(
+                "ERR also unreachable: {unnamed}. Wait for members that may return, and name \
+                 those that never will. Nothing was done"
+            ));
+        }
+        let rest = view.document.without(lost, 0).map_err(|why| format!("ERR {why}"))?;
+        debug_assert!(rest.document.topology.member(me).is_some(), "{me} cannot abandon itself");
+        Ok(rest)
+    }
+}
+
+/// Formats the dry-run report, one line per entry.
+fn describe_abandon(rest: &AbandonOutcome, lost: &BTreeSet<NodeId>) -> Vec<String> {
+    let topology = &rest.document.topology;
+    let (lost, remaining) =
+        (format_nodes(lost.iter().copied()), topology.members().iter().map(|one| one.node));
+    let mut lines = vec![
+        format!("{} would go on without {lost}", format_nodes(remaining)),
+        format!("writes that only {lost} had are gone"),
+    ];
+    if !rest.lost_vnodes.is_empty() {
+        let (gone, all) = (rest.lost_vnodes.len(), topology.vnodes());
+        lines.push(format!("no copy is left of {gone} of {all} vnodes: their keys are gone"));
+    }
+    lines.push(format!("should {lost} return, the others refuse what is there"));
+    lines.push("nothing was done: say it again with FOREVER".to_owned());
+    lines
+}

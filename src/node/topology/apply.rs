@@ -1,0 +1,261 @@
+//! Applies a new topology to all components of a running node.
+//!
+//! ```text
+//!  newer topology ─► validate ─► close links to departing members ─► persist
+//!    connect to new members ◄─ update routes, pending syncs, gossip, GC watermarks ◄─┘
+//! ```
+//!
+//! A node that learns of a newer epoch fetches that topology, so it is enough to send it to one
+//! node.
+//!
+//! Invariant: a topology is persisted before anything routes by it. A vnode that it newly assigns
+//! to this node is persisted as missing until other replicas have restored it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tracing::{debug, error, info, warn};
+
+use crate::anti_entropy::ownership::Ownership;
+use crate::anti_entropy::pending_sync::PendingSync;
+use crate::base::id::{MemberIndex, VnodeId};
+use crate::base::wire::Cursor;
+use crate::peer::message::Message;
+use crate::ring::layout::Layout;
+use crate::ring::prefix_move::PrefixMove;
+use crate::ring::topology::{Epoch, Topology};
+
+use crate::node::Node;
+use crate::node::cluster::apply_topology::{ApplyTopologyError, peer_addresses};
+use crate::node::cluster::handover::StatusMessage;
+
+/// How long shutdown waits for a topology that is being applied.
+const SHUTDOWN_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// The longest that requests wait for peers to switch to another coordinator: half the default
+/// request timeout. A peer that takes longer is treated as in a network partition.
+const SWITCH_WAIT_MAX: Duration = Duration::from_secs(1);
+
+impl Node {
+    /// Applies a topology that is newer than this node's. Must run on the runtime. Concurrent calls
+    /// are serialized; requests continue meanwhile.
+    ///
+    /// # Errors
+    /// The topology was rejected. Nothing was changed, except that links to nodes that it does not
+    /// list may have been closed.
+    pub async fn apply_topology(
+        self: &Arc<Node>,
+        topology: Topology,
+    ) -> Result<(), ApplyTopologyError> {
+        let _one = self.apply_lock.lock().await;
+        // Addresses learned for existing members stay valid as long as they remain members.
+        let topology = topology.with_addresses_of(self.cluster.topology().members());
+        if let Err(why) = self.cluster.check_topology(&topology) {
+            if let ApplyTopologyError::Removed = why
+                && !self.cluster.config_check.is_removed()
+            {
+                self.persist_removal(topology.epoch());
+                self.mark_removed();
+            }
+            return Err(why);
+        }
+        let (epoch, members) = (topology.epoch(), peer_addresses(&topology));
+        if let Some(links) = self.replication.running() {
+            links.retain_members(&members).await;
+        }
+        // This writes to disk, so move the runtime's other tasks to another thread.
+        let changed = tokio::task::block_in_place(|| self.install_topology(topology));
+        if let Some(links) = self.replication.running() {
+            links.add_members(&peer_addresses(&self.cluster.topology()));
+        }
+        let must_wait = match changed {
+            Ok(must_wait) => must_wait,
+            Err(why) => {
+                warn!(epoch = epoch.0, %why, "newer topology not applied");
+                return Err(why);
+            }
+        };
+        if self.replication.running().is_some() {
+            self.repair.spawn_exchanges();
+        }
+        info!(epoch = epoch.0, members = members.len(), "applied a newer topology");
+        let node = self.clone();
+        tokio::spawn(async move {
+            node.executor.wait_for_earlier_requests().await;
+            node.cluster.set_applied_epoch(epoch);
+            node.cluster.advance_fence(|peer| node.replication.is_linked(peer));
+            node.replication.broadcast_status(&node.engine);
+        });
+        if must_wait {
+            // Once fenced, no linked peer runs requests by the previous topology, and the writes
+            // of the previous coordinator are here: they came before its status on the same link.
+            let deadline = Instant::now() + SWITCH_WAIT_MAX;
+            while self.cluster.fenced() < epoch && Instant::now() < deadline {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        }
+        self.executor.resume();
+        Ok(())
+    }
+
+    /// Routes by `topology` from now on. Pauses requests if the main ring is or becomes
+    /// `together`, and returns whether its coordinator has changed. The caller resumes them.
+    fn switch_routes(&self, topology: Topology) -> bool {
+        let (cluster, previous) = (&self.cluster, self.cluster.topology());
+        let layout = cluster.layout();
+        let is_together = layout == Layout::Together || topology.layout() == Some(Layout::Together);
+        let coordinators = || -> Vec<_> {
+            (0..previous.main_vnodes()).map(|vnode| cluster.coordinator(VnodeId(vnode))).collect()
+        };
+        let before = is_together.then(|| {
+            self.executor.pause();
+            coordinators()
+        });
+        cluster.apply_topology(topology);
+        cluster.log_layout(&previous, layout);
+        before.is_some_and(|before| before != coordinators())
+    }
+
+    /// Waits for a topology that is being applied, and blocks all further ones.
+    pub(in crate::node) async fn stop_applying_topologies(&self) {
+        if let Ok(last) = tokio::time::timeout(SHUTDOWN_WAIT_MAX, self.apply_lock.lock()).await {
+            // Leak the guard: later callers wait until the process exits.
+            std::mem::forget(last);
+        }
+    }
+
+    /// Drops those of these vnodes that this node does not hold any more. The caller has shown that
+    /// the replicas have all of them; any other vnode that it ceases to hold is handed off as
+    /// hints.
+    fn drop_vnodes(&self, vnodes: &[VnodeId]) {
+        let me = self.cluster.routes.me();
+        let mut batch = self.executor.batch();
+        self.executor.begin(&mut batch);
+        for &vnode in
+            vnodes.iter().filter(|vnode| !self.cluster.routes.receives_writes(**vnode, me))
+        {
+            // The memory is freed incrementally.
+            self.engine.store.write(vnode, batch.now, |keys| keys.drop_all());
+            self.engine.require_commit(&mut batch, vnode);
+        }
+        self.executor.spawn_commit(batch);
+    }
+
+    /// Invalidates all client-side caches: tracking uses a key's stored name, which a prefix move
+    /// may retire.
+    fn invalidate_client_caches(&self) {
+        let mut batch = self.executor.batch();
+        self.executor.begin(&mut batch);
+        batch.events.on_flushed();
+        self.executor.spawn_commit(batch);
+    }
+
+    /// Notifies the peers once no request routed by an older topology can complete here.
+    pub(in crate::node) fn check_fenced(&self) {
+        if self.cluster.advance_fence(|peer| self.replication.is_linked(peer)) {
+            self.replication.broadcast_status(&self.engine);
+        }
+    }
+
+    /// Handles the applied and fenced epochs that `peer` reports.
+    pub(in crate::node) fn on_topology_status(&self, peer: MemberIndex, status: &StatusMessage) {
+        self.cluster.set_peer_applied_epoch(peer, status.applied_epoch);
+        self.check_fenced();
+        let (node, fenced) = (self.cluster.routes.node(peer), status.fenced.0);
+        self.repair
+            .update_pending_sync_for(0..0, |pending, out| pending.on_fenced(node, fenced, out));
+    }
+
+    /// Requests the topology of `peer` if this node needs its `epoch`.
+    pub(in crate::node) fn on_peer_epoch(&self, peer: MemberIndex, epoch: Epoch) {
+        if let Some(link) =
+            self.replication.outbox(peer).filter(|_| self.cluster.should_request_topology(epoch))
+        {
+            // Another peer is asked if no reply arrives.
+            let _ = link.send(&Message::Topology { body: &[] });
+        }
+    }
+
+    /// Handles a topology request (empty `body`) or a topology sent by `peer`.
+    pub(in crate::node) fn on_topology_message(self: &Arc<Node>, peer: MemberIndex, body: &[u8]) {
+        if body.is_empty() {
+            let mut body = Vec::new();
+            self.cluster.topology().encode(&mut body);
+            if let Some(link) = self.replication.outbox(peer) {
+                // The peer retries if this is lost.
+                let _ = link.send(&Message::Topology { body: &body });
+            }
+            return;
+        }
+        let mut cursor = Cursor::new(body);
+        match Topology::decode(&mut cursor).and_then(|topology| cursor.end().map(|()| topology)) {
+            Ok(topology) => {
+                let node = self.clone();
+                // Spawned because it waits for links to close, possibly the one that delivered this
+                // message.
+                tokio::spawn(async move {
+                    if let Err(why) = node.apply_topology(topology).await {
+                        debug!(%why, "topology from a peer not applied");
+                    }
+                });
+            }
+            Err(why) => {
+                let peer = self.cluster.routes.node(peer);
+                error!(%peer, %why, "cannot decode a peer's topology");
+            }
+        }
+    }
+
+    /// Persists and activates `topology`. Returns the result of [`Node::switch_routes`].
+    fn install_topology(&self, topology: Topology) -> Result<bool, ApplyTopologyError> {
+        // Meanwhile no link can come up, and this node cannot be recorded as fully recovered.
+        let _links = self.replication.link_up_lock.lock();
+        let created = self.cluster.fresh_vnodes(&topology);
+        let new = &self.cluster.missing_vnodes(&topology) - &created;
+        self.engine
+            .node_state
+            .persist_topology(&topology, &new)
+            .map_err(ApplyTopologyError::Persist)?;
+        for peer in self.cluster.departing_peers(&topology) {
+            self.replication.remove_peer(peer);
+        }
+        let non_serving = self.cluster.droppable_vnodes();
+        let before: BTreeSet<VnodeId> = self.cluster.assigned_vnodes().collect();
+        let held_before: BTreeSet<VnodeId> = self.cluster.replica_vnodes().collect();
+        let watermarks = self.repair.lock_watermarks();
+        // Dropped keys must not look deleted to a peer that still runs an exchange with this node.
+        let released = self.cluster.released_vnodes(&topology);
+        released.iter().for_each(|&vnode| self.engine.store.reset_watermark(vnode));
+        // A replica that joins a vnode must receive every write from the start.
+        self.engine.vnodes().for_each(|vnode| self.engine.store.set_only_replica(vnode, false));
+        let closes = topology.prefix_move().is_some_and(PrefixMove::is_closed);
+        let must_wait = self.switch_routes(topology);
+        if closes {
+            self.invalidate_client_caches();
+        }
+        self.drop_vnodes(&non_serving);
+        self.cluster.mark_only_replicas(&self.engine);
+        let (share, now) =
+            (Ownership { created, ..self.cluster.ownership() }, self.cluster.monotonic_now());
+        self.repair.update_pending_sync(|pending, out| pending.on_topology(share, now, out));
+        self.repair.update_gc_members();
+        let added = self.cluster.assigned_vnodes().filter(|vnode| !before.contains(vnode));
+        let added: Vec<VnodeId> = added.collect();
+        self.repair.reset_watermarks(&added);
+        // Also of vnodes that it holds only to receive whole transactions during a move.
+        for vnode in self.cluster.replica_vnodes().filter(|vnode| !held_before.contains(vnode)) {
+            if self.engine.store.counts(vnode).key_count > 0 {
+                let absorb =
+                    |pending: &mut PendingSync, out: &mut _| pending.on_hints_absorbed(vnode, out);
+                self.repair.update_pending_sync_for(vnode.0..vnode.0 + 1, absorb);
+            }
+        }
+        drop(watermarks);
+        for peer in self.cluster.peers().filter(|&peer| self.replication.is_linked(peer)) {
+            self.repair.start_exchanges_with(peer);
+        }
+        self.cluster.update_local_state(&self.engine);
+        Ok(must_wait)
+    }
+}

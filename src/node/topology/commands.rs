@@ -1,0 +1,396 @@
+//! `KV.CLUSTER` and `KV.JOIN`: operator commands that change the topology, and admission of joining
+//! nodes.
+//!
+//! ```text
+//!  KV.CLUSTER PLAN ADD n4=host:6379     dry run: reports what would move
+//!  KV.CLUSTER COMMIT ADD n4=host:6379   starts the change; replies once it is committed
+//!  KV.CLUSTER ABORT                     rolls the change back
+//!  KV.CLUSTER ABANDON n2 [FOREVER]      continues after the loss of the voter majority
+//!  KV.CLUSTER STATUS                    reports progress
+//!  KV.CLUSTER INIT                      rejected: only for a node without a cluster
+//!  KV.JOIN 4=host:6379 [proof]          the epoch for the proof; with it, the topology
+//!  KV.JOIN 4=host:6379 proof KNOWN      read-only, for a member that cannot find its peers
+//! ```
+//!
+//! See [`super::abandon`] for ABANDON.
+//!
+//! A joining node does not use the client password. It proves knowledge of the cluster secret for
+//! the current epoch, so an intercepted proof cannot be replayed once it has been used. Without a
+//! secret it proves the password instead ([`crate::peer::keyring`]).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::base::id::NodeId;
+use crate::command::spec::ExecKind;
+use crate::command::spec::handler::AdminCommand;
+use crate::command::spec::parse::{is_keyword, parse_i64};
+use crate::config::members::{parse_member, zone};
+use crate::meta::change_plan::{PlanError, TopologyOp};
+use crate::meta::message::{MetaRequest, MetaResponse};
+use crate::peer::message::FwdStatus;
+use crate::resp::reply::{Protocol, Reply};
+use crate::ring::layout::Layout;
+use crate::ring::member::Member;
+use crate::ring::topology::{Epoch, Topology};
+
+use super::meta_driver::{MetaView, REMOVED_ERROR};
+use super::progress::{describe_change, planned_layout};
+use crate::node::Node;
+use crate::node::common::batch::ReplyTo;
+use crate::node::common::reply_queue::ReplyBytes;
+use crate::node::common::{DONE, Request, RequestOutcome, reply_error};
+
+/// How long a joining node waits for the contacted node to apply the new topology.
+const APPLY_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// A member that any node has seen this recently is considered running.
+const ALIVE_WINDOW_MS: u64 = 3_000;
+
+const USAGE: &str = "ERR usage: ADD n4=HOST:PORT, REMOVE n2, REPLACE n2 n4=HOST:PORT, WEIGHT n2 3, ZONE n2 a or \
+     LAYOUT SPREAD; changes can be combined";
+
+/// Parses a member name: `n2` or `2`.
+pub(in crate::node) fn parse_node_id(arg: &[u8]) -> Result<NodeId, String> {
+    let text = String::from_utf8_lossy(arg);
+    let number = text.strip_prefix(['n', 'N']).unwrap_or(&text);
+    number.parse().map(NodeId).map_err(|_| format!("ERR {text:?} is not a node id such as n2"))
+}
+
+fn parse_topology_ops(mut args: &[&[u8]]) -> Result<Vec<TopologyOp>, String> {
+    let member = |arg: &[u8]| {
+        parse_member(&String::from_utf8_lossy(arg)).map_err(|why| format!("ERR {why}"))
+    };
+    let mut ops = Vec::new();
+    while !args.is_empty() {
+        let (op, rest) = match args {
+            [arg, new, rest @ ..] if is_keyword(arg, "add") => {
+                (TopologyOp::Add(member(new)?), rest)
+            }
+            [arg, node, rest @ ..] if is_keyword(arg, "remove") => {
+                (TopologyOp::Remove(parse_node_id(node)?), rest)
+            }
+            [arg, node, new, rest @ ..] if is_keyword(arg, "replace") => {
+                (TopologyOp::Replace(parse_node_id(node)?, member(new)?), rest)
+            }
+            [arg, node, weight, rest @ ..] if is_keyword(arg, "weight") => {
+                let weight = parse_i64(weight).ok().and_then(|weight| u32::try_from(weight).ok());
+                let weight = weight.filter(|weight| *weight <= 1_000);
+                let weight = weight.ok_or("ERR a weight is a number from 0 to 1000")?;
+                (TopologyOp::Weight(parse_node_id(node)?, weight), rest)
+            }
+            [arg, node, name, rest @ ..] if is_keyword(arg, "zone") => {
+                let zone = zone(&String::from_utf8_lossy(name));
+                (
+                    TopologyOp::Zone(
+                        parse_node_id(node)?,
+                        zone.map_err(|why| format!("ERR {why}"))?,
+                    ),
+                    rest,
+                )
+            }
+            [arg, name, rest @ ..] if is_keyword(arg, "layout") => {
+                let layout = Layout::from_name(&String::from_utf8_lossy(name));
+                (TopologyOp::Layout(layout.ok_or("ERR a layout is together or spread")?), rest)
+            }
+            _ => return Err(USAGE.to_owned()),
+        };
+        ops.push(op);
+        args = rest;
+    }
+    if ops.is_empty() { Err(USAGE.to_owned()) } else { Ok(ops) }
+}
+
+pub(in crate::node) fn write_lines(lines: &[String], out: &mut Reply) {
+    out.array(lines.len());
+    lines.iter().for_each(|line| out.bulk(line.as_bytes()));
+}
+
+/// Computes the proof that a node joining as `member` knows the secret.
+pub fn join_proof(secret: &[u8], epoch: u64, member: &str) -> String {
+    let key = blake3::derive_key("kvorum 2026-12 a node joins", secret);
+    let mut hasher = blake3::Hasher::new_keyed(&key);
+    hasher.update(&epoch.to_le_bytes());
+    hasher.update(member.as_bytes());
+    hasher.finalize().to_hex().to_string()
+}
+
+/// Turns a rejection by the metadata group into a client error, adding `ERR` if it has no code.
+pub(in crate::node) fn with_error_code(why: &str) -> String {
+    let has_code = ["TRYAGAIN ", "UNCERTAIN "].iter().any(|code| why.starts_with(code));
+    if has_code { why.to_owned() } else { format!("ERR {why}") }
+}
+
+impl Node {
+    /// Runs KV.CLUSTER.
+    pub(in crate::node) fn execute_cluster_command(
+        self: &Arc<Node>,
+        request: &Request<'_>,
+        out: &mut Reply,
+        reply_to: impl FnOnce() -> ReplyTo,
+    ) -> RequestOutcome {
+        let Some(view) = self.topology_view() else {
+            return reply_error(out, "TRYAGAIN the node is just starting, nothing was done");
+        };
+        if let ExecKind::Admin(AdminCommand::Join) = request.spec.run {
+            return match request.args {
+                [_, _] => {
+                    out.integer(view.document.epoch().0 as i64);
+                    DONE
+                }
+                [_, member, presented] => match self.verify_join_proof(&view, member, presented) {
+                    Ok(member) => self.admit_member(&view, member, request.protocol, reply_to()),
+                    Err(why) => reply_error(out, why),
+                },
+                [_, member, presented, arg] if is_keyword(arg, "known") => {
+                    match self.verify_join_proof(&view, member, presented) {
+                        Ok(member) => self.reply_with_topology(&member, out),
+                        Err(why) => reply_error(out, why),
+                    }
+                }
+                _ => reply_error(out, "ERR expected a member and its proof"),
+            };
+        }
+        let proposal = match &request.args[1..] {
+            [arg] if is_keyword(arg, "status") => {
+                write_lines(&self.status_lines(&view), out);
+                return DONE;
+            }
+            [arg, args @ ..] if is_keyword(arg, "plan") => {
+                let facts = self.cluster.layout_facts();
+                let change = parse_topology_ops(args).and_then(|ops| {
+                    facts
+                        .plan(&view.document, &ops)
+                        .map_err(|why| with_error_code(&why.to_string()))
+                });
+                match change {
+                    Ok(change) => {
+                        let mut lines = describe_change(&change, &self.vnode_sizes());
+                        lines.extend(planned_layout(&facts, &change, &view.document.topology));
+                        write_lines(&lines, out);
+                    }
+                    Err(why) => return reply_error(out, why),
+                }
+                return DONE;
+            }
+            [arg] if is_keyword(arg, "init") => {
+                let (me, topology) = (self.cluster.id(), &view.document.topology);
+                let (cluster, count) = (topology.cluster(), topology.members().len());
+                return reply_error(
+                    out,
+                    format!(
+                        "ERR {me} already belongs to cluster {cluster}, which has {count} \
+                         members. Nothing was done"
+                    ),
+                );
+            }
+            [arg] if is_keyword(arg, "abort") => MetaRequest::Abort,
+            [arg, args @ ..] if is_keyword(arg, "abandon") => {
+                return self.execute_abandon(&view, request, args, out, reply_to);
+            }
+            [arg, args @ ..] if is_keyword(arg, "commit") => match parse_topology_ops(args) {
+                Ok(ops) => MetaRequest::Commit(ops),
+                Err(why) => return reply_error(out, why),
+            },
+            _ => {
+                return reply_error(
+                    out,
+                    "ERR expected INIT, PLAN, COMMIT, ABORT, ABANDON or STATUS",
+                );
+            }
+        };
+        let node = self.clone();
+        let committed = async move { node.request_change(proposal).await };
+        self.reply_when_committed(request.protocol, reply_to(), committed)
+    }
+
+    /// Sends a change to the leader, unless it must record the layout during a rolling upgrade: a
+    /// leader of an earlier release would spread the cluster, or fail to read the request.
+    async fn request_change(&self, proposal: MetaRequest) -> MetaResponse {
+        let facts = self.cluster.layout_facts();
+        if let MetaRequest::Commit(ops) = &proposal
+            && !facts.outdated.is_empty()
+            && let Some(view) = self.topology_view()
+            && let Err(why @ PlanError::Outdated(_)) = facts.plan(&view.document, ops)
+        {
+            return Err(why.to_string());
+        }
+        self.propose(proposal).await
+    }
+
+    /// Replies with the new topology's epoch once `committed` resolves.
+    pub(in crate::node) fn reply_when_committed(
+        self: &Arc<Node>,
+        protocol: Protocol,
+        reply_to: ReplyTo,
+        committed: impl Future<Output = MetaResponse> + Send + 'static,
+    ) -> RequestOutcome {
+        let node = self.clone();
+        tokio::spawn(async move {
+            let mut reply = Reply::new(protocol);
+            match committed.await {
+                Ok(epoch) => reply.integer(epoch.0 as i64),
+                Err(why) => reply.error(with_error_code(&why)),
+            }
+            node.complete_deferred(reply_to, &reply);
+        });
+        RequestOutcome::Pending
+    }
+
+    pub(in crate::node) fn complete_deferred(&self, reply_to: ReplyTo, reply: &Reply) {
+        let mut batch = self.executor.batch();
+        self.executor.begin(&mut batch);
+        batch.complete(reply_to, FwdStatus::Ok, ReplyBytes::from_slice(&reply.bytes));
+        self.executor.spawn_commit(batch);
+    }
+
+    /// Checks a join proof and returns the member that it authenticates.
+    fn verify_join_proof(
+        &self,
+        view: &MetaView,
+        member: &[u8],
+        presented: &[u8],
+    ) -> Result<Member, String> {
+        let text = String::from_utf8_lossy(member).into_owned();
+        let epoch = view.document.epoch().0;
+        let matches_secret = |secret: &[u8]| {
+            let expected = blake3::hash(join_proof(secret, epoch, &text).as_bytes());
+            // Hashes are compared in constant time.
+            expected == blake3::hash(presented)
+        };
+        let member = parse_member(&text);
+        let node = member.as_ref().ok().map(|member| member.node);
+        let mut accepted = self.cluster.keyring.accepted().into_iter();
+        if !accepted
+            .any(|(only, secret)| (only.is_none() || only == node) && matches_secret(&secret.0))
+        {
+            return Err(
+                "WRONGPASS the cluster secret does not match, or the topology has just changed \
+                 (without a secret, nodes must have the same password)"
+                    .to_owned(),
+            );
+        }
+        member.map_err(|why| format!("ERR {why}"))
+    }
+
+    /// Sends the topology, with the addresses known here, to a member that cannot find its peers.
+    fn reply_with_topology(&self, member: &Member, out: &mut Reply) -> RequestOutcome {
+        let topology = self.cluster.topology();
+        if topology.member(member.node).is_none() {
+            return reply_error(out, format!("ERR {} is no member", member.node));
+        }
+        let mut bytes = Vec::new();
+        topology.encode(&mut bytes);
+        out.bulk(&bytes);
+        DONE
+    }
+
+    /// Whether a process with this member id is linked or was seen recently by any node.
+    pub(in crate::node) fn is_member_alive(&self, node: NodeId) -> bool {
+        let is_linked =
+            self.cluster.routes.index(node).is_some_and(|peer| self.replication.is_linked(peer));
+        node == self.cluster.id()
+            || is_linked
+            || self.cluster.seen_by_others_ms(node).is_some_and(|ms| ms < ALIVE_WINDOW_MS)
+    }
+
+    /// Admits a joining node and replies with a topology that lists it.
+    fn admit_member(
+        self: &Arc<Node>,
+        view: &MetaView,
+        member: Member,
+        protocol: Protocol,
+        reply_to: ReplyTo,
+    ) -> RequestOutcome {
+        let (node, epoch) = (self.clone(), view.document.epoch());
+        let known = view.document.topology.member(member.node);
+        // Use the member's current address.
+        let known =
+            known.map(|known| self.cluster.topology().member(member.node).unwrap_or(known).clone());
+        tokio::spawn(async move {
+            let mut reply = Reply::new(protocol);
+            let since = match known {
+                _ if node.cluster.config_check.is_removed() => Err(REMOVED_ERROR.to_owned()),
+                // A retry after a lost reply, or a member added by an operator, possibly with a
+                // weight.
+                Some(known) if known.endpoints() == member.endpoints() => Ok(epoch),
+                Some(known) if node.is_member_alive(known.node) => Err(format!(
+                    "TRYAGAIN {} runs at {}: a new node needs an id that was never used",
+                    known.node,
+                    known.endpoints().for_clients()
+                )),
+                // The member returns with a new address and without its data directory.
+                Some(_) => Ok(epoch),
+                None => {
+                    node.request_change(MetaRequest::Commit(vec![TopologyOp::Add(member.clone())]))
+                        .await
+                }
+            };
+            match since {
+                Ok(since) => match node.wait_for_topology(since).await {
+                    Some(topology) => {
+                        let mut bytes = Vec::new();
+                        topology.encode(&mut bytes);
+                        reply.bulk(&bytes);
+                    }
+                    None => reply.error("TRYAGAIN the new topology has not reached this node yet"),
+                },
+                Err(why) => reply.error(with_error_code(&why)),
+            }
+            node.complete_deferred(reply_to, &reply);
+        });
+        RequestOutcome::Pending
+    }
+
+    /// Returns this node's topology once it has reached `epoch`, or `None` on timeout.
+    pub(in crate::node) async fn wait_for_topology(&self, epoch: Epoch) -> Option<Arc<Topology>> {
+        let deadline = tokio::time::Instant::now() + APPLY_WAIT_MAX;
+        while tokio::time::Instant::now() < deadline {
+            let topology = self.cluster.topology();
+            if topology.epoch() >= epoch {
+                return Some(topology);
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Result<Vec<TopologyOp>, String> {
+        let args: Vec<&[u8]> = text.split(' ').map(str::as_bytes).collect();
+        parse_topology_ops(&args)
+    }
+
+    #[test]
+    fn topology_ops_parse_and_invalid_ones_are_rejected() {
+        let new = Member { peer_port: 17_001, ..Member::new(NodeId(4), "10.0.0.4", 7_001) };
+        let all =
+            parse("add n4=10.0.0.4:7001 REMOVE 2 replace n3 4=10.0.0.4:7001 weight n1 5 zone n1 b");
+        let expected = [
+            TopologyOp::Add(new.clone()),
+            TopologyOp::Remove(NodeId(2)),
+            TopologyOp::Replace(NodeId(3), new),
+            TopologyOp::Weight(NodeId(1), 5),
+            TopologyOp::Zone(NodeId(1), "b".to_owned()),
+        ];
+        assert_eq!(all.unwrap(), expected);
+        for text in [
+            "",
+            "add",
+            "add 4",
+            "remove x",
+            "weight n1",
+            "weight n1 -1",
+            "weight n1 1001",
+            "zone n1 /",
+            "layout",
+            "layout alone",
+        ] {
+            assert!(parse(text).unwrap_err().starts_with("ERR "), "{text}");
+        }
+    }
+}

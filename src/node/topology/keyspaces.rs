@@ -1,0 +1,191 @@
+//! `KV.KEYSPACE`, and this node's part in a contract change.
+//!
+//! ```text
+//!  create or drop ─► committed ─► applied by all nodes ─► older requests drained
+//!       new contract active, old one retired ◄─ all replicas compared ◄─┘
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::anti_entropy::pending_sync::PendingSync;
+use crate::command::kv::keyspace::{KeyspaceOptionError, parse_contract};
+use crate::command::spec::parse::is_keyword;
+use crate::coordinator::quorum::Quorum;
+use crate::meta::contract_change::ContractReport;
+use crate::meta::message::MetaRequest;
+use crate::resp::reply::Reply;
+use crate::ring::contract::{ConsistencyLevel, Contract};
+use crate::ring::keyspace_ring::{KeyspaceRing, Ring};
+use crate::ring::layout::Layout;
+
+use super::commands::with_error_code;
+use crate::node::Node;
+use crate::node::common::batch::ReplyTo;
+use crate::node::common::{DONE, Request, RequestOutcome, reply_error};
+
+/// A keyspace as currently applied on this node.
+#[derive(Clone, Debug)]
+pub struct KeyspaceInfo {
+    /// The key prefix; empty for the default keyspace.
+    pub prefix: Vec<u8>,
+    /// The quorum currently in effect.
+    pub quorum: Quorum,
+    /// How its coordinators are assigned.
+    pub layout: Layout,
+    /// `holds`; `settling` while an earlier contract also applies; `ending`; or `shifting` while
+    /// its keys move to another N or layout.
+    pub state: &'static str,
+}
+
+impl KeyspaceInfo {
+    /// The consistency level that the quorum provides.
+    pub const fn level(&self) -> ConsistencyLevel {
+        if self.quorum.is_strict() { ConsistencyLevel::Quorum } else { ConsistencyLevel::Eventual }
+    }
+}
+
+impl Node {
+    /// Schedules the exchanges that a contract change requires, and reports their progress.
+    pub(in crate::node) fn poll_contract_change(self: &Arc<Node>) -> ContractReport {
+        if let Some(since) = self.cluster.comparison_due() {
+            self.repair.update_pending_sync(PendingSync::on_contract_changed);
+            self.cluster.record_comparison_start(since);
+        }
+        let has_hints = |peer| self.repair.hints_for(self.cluster.routes.node(peer)).0 > 0;
+        self.cluster.contract_report(self.cluster.peers().any(has_hints), self.poll_prefix_move())
+    }
+
+    /// All keyspaces, the default one first.
+    pub fn keyspaces(&self) -> Vec<KeyspaceInfo> {
+        let state = if self.cluster.contracts().len() > 1 { "settling" } else { "holds" };
+        let topology = self.cluster.topology();
+        let keyspaces = topology.keyspaces();
+        let mut states = BTreeMap::from([(&[][..], state)]);
+        for one in keyspaces.all() {
+            let state = match one.contract {
+                None => "ending",
+                Some(_) if !one.previous.is_empty() => "settling",
+                Some(_) => "holds",
+            };
+            states.insert(&one.prefix, state);
+        }
+        if let Some(shift) = topology.prefix_move().filter(|shift| shift.is_running()) {
+            states.insert(&shift.prefix, "shifting");
+        }
+        let info = |(prefix, state): (&[u8], _)| KeyspaceInfo {
+            prefix: prefix.to_vec(),
+            quorum: self.cluster.quorum_of(prefix),
+            layout: self.layout_of(keyspaces.ring_of(prefix)),
+            state,
+        };
+        states.into_iter().map(info).collect()
+    }
+
+    fn layout_of(&self, ring: Ring) -> Layout {
+        ring.map_or_else(|| self.cluster.layout(), KeyspaceRing::layout)
+    }
+
+    /// Runs KV.KEYSPACE.
+    pub(in crate::node) fn execute_keyspace(
+        self: &Arc<Node>,
+        request: &Request<'_>,
+        out: &mut Reply,
+        reply_to: impl FnOnce() -> ReplyTo,
+    ) -> RequestOutcome {
+        let proposal = match request.args {
+            [_, what] if is_keyword(what, "list") => {
+                self.list_keyspaces(out);
+                return DONE;
+            }
+            [_, what, prefix] if is_keyword(what, "drop") => MetaRequest::Drop(prefix.to_vec()),
+            [_, _, prefix, options @ ..] => {
+                let Some(view) = self.topology_view() else {
+                    return reply_error(
+                        out,
+                        "TRYAGAIN the node is just starting, nothing was done",
+                    );
+                };
+                match self.create_keyspace_request(prefix, options, view.document.contract) {
+                    Ok(proposal) => proposal,
+                    Err(why) => return reply_error(out, format!("ERR {why}")),
+                }
+            }
+            _ => return reply_error(out, "ERR syntax error"),
+        };
+        let (node, reply_to, protocol) = (self.clone(), reply_to(), request.protocol);
+        let prefix = request.args[2].to_vec();
+        tokio::spawn(async move {
+            let mut reply = Reply::new(protocol);
+            match node.change_keyspace(&prefix, proposal).await {
+                Ok(()) => reply.ok(),
+                Err(why) => reply.error(with_error_code(&why)),
+            }
+            node.complete_deferred(reply_to, &reply);
+        });
+        RequestOutcome::Pending
+    }
+
+    /// Builds the metadata group request that creates a keyspace. `default` is the default
+    /// keyspace's contract.
+    fn create_keyspace_request(
+        &self,
+        prefix: &[u8],
+        options: &[&[u8]],
+        default: Contract,
+    ) -> Result<MetaRequest, KeyspaceOptionError> {
+        let topology = self.cluster.topology();
+        let enclosing =
+            topology.keyspaces().all().iter().filter(|one| prefix.starts_with(&one.prefix));
+        let enclosing = enclosing.rev().find_map(|one| one.contract).unwrap_or(default);
+        let (contract, layout) = parse_contract(options, enclosing)?;
+        let ring = topology.keyspaces().ring_of(prefix);
+        let keeps_ring = contract.n() == enclosing.n()
+            && match layout {
+                None => true,
+                // The main ring is together only until the cluster grows.
+                Some(Layout::Together) if ring.is_none() => false,
+                Some(layout) => layout == self.layout_of(ring),
+            };
+        Ok(MetaRequest::Create(
+            prefix.to_vec(),
+            contract,
+            (!keeps_ring).then(|| layout.unwrap_or_default()),
+        ))
+    }
+
+    /// Creates or drops a keyspace. On success the change is in effect on this node.
+    async fn change_keyspace(&self, prefix: &[u8], proposal: MetaRequest) -> Result<(), String> {
+        let contract = match proposal {
+            MetaRequest::Create(_, contract, _) => Some(contract),
+            _ => None,
+        };
+        let epoch = self.propose(proposal).await?;
+        let topology = self.wait_for_topology(epoch).await;
+        let topology = topology
+            .ok_or("UNCERTAIN the change is committed, but this node has not applied it yet")?;
+        let is_prefix_move = topology.prefix_move().is_some_and(|shift| shift.since >= epoch.0);
+        if is_prefix_move { self.wait_for_prefix_move(prefix, contract).await } else { Ok(()) }
+    }
+
+    fn list_keyspaces(&self, out: &mut Reply) {
+        let all = self.keyspaces();
+        out.array(all.len());
+        for one in all {
+            out.map(7);
+            out.bulk(b"prefix");
+            out.bulk(&one.prefix);
+            out.bulk(b"level");
+            out.bulk(one.level().name().as_bytes());
+            let Quorum { n, r, w, .. } = one.quorum;
+            for (name, count) in [("n", n), ("r", r), ("w", w)] {
+                out.bulk(name.as_bytes());
+                out.integer(i64::from(count));
+            }
+            out.bulk(b"state");
+            out.bulk(one.state.as_bytes());
+            out.bulk(b"layout");
+            out.bulk(one.layout.name().as_bytes());
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! This node's part in a [prefix move](crate::ring::prefix_move): it searches for keys with the prefix
+//! and reports the outcome to the client.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use crate::base::id::VnodeId;
+use crate::meta::contract_change::PrefixCheck;
+use crate::ring::contract::Contract;
+use crate::ring::database::{Database, name_of};
+use crate::ring::prefix_move::MovePhase;
+use crate::ring::topology::{Epoch, Topology};
+
+use crate::node::Node;
+
+/// Timeout for a prefix move, in which every member scans all of its keys twice.
+pub const PREFIX_MOVE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Interval between checks for completion.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// State of the local search for keys with the moving prefix.
+#[derive(Debug, Default)]
+pub(in crate::node) struct PrefixSearch {
+    /// The epoch of the phase for which the last search was started.
+    started_epoch: AtomicU64,
+    result: Mutex<PrefixCheck>,
+}
+
+impl PrefixSearch {
+    fn record(&self, result: PrefixCheck) {
+        let mut last = self.result.lock();
+        if result.since > last.since {
+            *last = result;
+        }
+    }
+}
+
+impl Node {
+    /// Does the local work of the current phase, and returns the latest search result.
+    pub(in crate::node) fn poll_prefix_move(self: &Arc<Node>) -> PrefixCheck {
+        let topology = self.cluster.topology();
+        if let Some(prefix_move) =
+            topology.prefix_move().filter(|one| one.since <= self.cluster.fenced().0)
+        {
+            let since = Epoch(prefix_move.since);
+            let is_new =
+                || self.prefix_search.started_epoch.swap(since.0, Ordering::AcqRel) != since.0;
+            match prefix_move.phase {
+                MovePhase::Closed if !self.has_hints() => {
+                    self.prefix_search.record(PrefixCheck { since, has_keys: false });
+                }
+                MovePhase::Requested | MovePhase::Drained if is_new() => {
+                    let (node, topology, prefix) =
+                        (self.clone(), topology.clone(), prefix_move.prefix.clone());
+                    tokio::task::spawn_blocking(move || {
+                        let has_keys = node.has_keys(&topology, &prefix);
+                        node.prefix_search.record(PrefixCheck { since, has_keys });
+                    });
+                }
+                _ => {}
+            }
+        }
+        *self.prefix_search.result.lock()
+    }
+
+    fn has_hints(&self) -> bool {
+        let routes = &self.cluster.routes;
+        let mut others =
+            self.cluster.vnodes().filter(|&vnode| !routes.receives_writes(vnode, routes.me()));
+        others.any(|vnode| self.engine.store.counts(vnode).key_count > 0)
+    }
+
+    /// Whether this node stores a key with `prefix` in any database, ignoring keyspaces with longer
+    /// prefixes.
+    fn has_keys(&self, topology: &Topology, prefix: &[u8]) -> bool {
+        let keyspaces = topology.keyspaces();
+        let is_match = |stored: &[u8]| {
+            let name = name_of(stored);
+            name.starts_with(prefix)
+                && Database::of(stored) != Database::INTERNAL
+                && keyspaces.of(name).is_none_or(|one| one.prefix.len() <= prefix.len())
+        };
+        topology.vnodes_in(keyspaces.ring_of(prefix)).any(|vnode| {
+            let mut is_any = false;
+            self.engine.store.read(VnodeId(vnode), crate::node::now(), |keys| {
+                keys.scan(0..1 << 16, |key, _| is_any |= is_match(key));
+            });
+            is_any
+        })
+    }
+
+    /// Waits until all reachable nodes have applied the end of the prefix move that gives `prefix`
+    /// this contract, or none.
+    ///
+    /// # Errors
+    /// The move failed or its outcome is unknown; the text of the error reply.
+    pub(in crate::node) async fn wait_for_prefix_move(
+        &self,
+        prefix: &[u8],
+        contract: Option<Contract>,
+    ) -> Result<(), String> {
+        let deadline = Instant::now() + PREFIX_MOVE_TIMEOUT;
+        while Instant::now() < deadline {
+            let topology = self.cluster.topology();
+            let own = topology.keyspaces().of(prefix).filter(|one| one.prefix == prefix);
+            let is_done = own.and_then(|one| one.contract) == contract;
+            match topology.prefix_move().filter(|one| one.prefix == prefix).map(|one| one.phase) {
+                _ if is_done && self.cluster.fenced() >= topology.epoch() => return Ok(()),
+                Some(MovePhase::Failed(why)) if !is_done => return Err(why.to_string()),
+                // The next move has already started.
+                None if !is_done => break,
+                _ => sleep(POLL_INTERVAL).await,
+            }
+        }
+        Err("UNCERTAIN the change was started: check KV.KEYSPACE LIST for its result".to_owned())
+    }
+}

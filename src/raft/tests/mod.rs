@@ -1,0 +1,3 @@
+//! Tests of `raft` that are too long to stand inline.
+
+pub(super) mod simulation;

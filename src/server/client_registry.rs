@@ -1,0 +1,344 @@
+//! The registry of connected clients, for `CLIENT LIST`, `CLIENT INFO` and `CLIENT KILL`.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32, AtomicU64, Ordering};
+use std::task::Waker;
+
+use parking_lot::Mutex;
+
+use crate::base::time::UnixMs;
+use crate::node::common::reply_queue::ReplyQueue;
+use crate::ring::database::Database;
+
+/// The part of a connection's state that other tasks can see. The connection's task updates it.
+#[derive(Debug)]
+pub struct ClientInfo {
+    /// The client id, never reused.
+    pub id: u64,
+    /// The client's address.
+    pub address: SocketAddr,
+    /// The address it connected to.
+    pub local: SocketAddr,
+    /// The socket's file descriptor.
+    pub fd: i32,
+    /// When it connected.
+    pub connected_at: UnixMs,
+    /// When it last sent a request, in milliseconds since the epoch.
+    pub last_active_ms: AtomicU64,
+    /// Requests so far.
+    pub requests: AtomicU64,
+    /// Unscanned bytes of input.
+    pub input: AtomicU64,
+    /// Bytes of replies not yet written to the socket.
+    pub unread: AtomicU64,
+    /// Free space in the input buffer.
+    pub input_free: AtomicU64,
+    /// Commands queued since MULTI; -1 outside a transaction.
+    pub queued: AtomicI64,
+    /// The numbers of its channel, pattern and shard channel subscriptions.
+    pub subscriptions: [AtomicU32; 3],
+    /// Attributes that change rarely.
+    pub attributes: Mutex<ClientAttributes>,
+    close_request: AtomicU8,
+    waker: Mutex<Option<Waker>>,
+    /// Its pending replies.
+    pub replies: Arc<ReplyQueue>,
+}
+
+/// A request to a connection to close. A later variant overrides an earlier one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u8)]
+pub enum CloseRequest {
+    /// Finish the running requests, then close.
+    Finish = 1,
+    /// Close at once.
+    Kill = 2,
+}
+
+/// Attributes that a client has set on its connection.
+#[derive(Clone, Debug, Default)]
+pub struct ClientAttributes {
+    /// `CLIENT SETNAME`.
+    pub name: String,
+    /// `CLIENT SETINFO LIB-NAME`.
+    pub library: String,
+    /// `CLIENT SETINFO LIB-VER`.
+    pub library_version: String,
+    /// The last command's full name.
+    pub command: &'static str,
+    /// SELECT.
+    pub database: Database,
+    /// The RESP version, 2 or 3.
+    pub protocol: u8,
+    /// `CLIENT NO-EVICT`.
+    pub no_evict: bool,
+    /// `CLIENT NO-TOUCH`.
+    pub no_touch: bool,
+    /// READONLY.
+    pub readonly: bool,
+    /// MONITOR.
+    pub is_monitor: bool,
+    /// CLIENT TRACKING: the redirect target or 0, and whether BCAST is on.
+    pub tracking: Option<(u64, bool)>,
+}
+
+impl ClientAttributes {
+    /// The `flags` field of CLIENT LIST; `N` if none is set.
+    fn flags(&self, is_subscriber: bool, blocked: bool, is_in_multi: bool) -> String {
+        let letters = [
+            (self.is_monitor, 'O'),
+            (is_subscriber, 'P'),
+            (is_in_multi, 'x'),
+            (blocked, 'b'),
+            (self.readonly, 'r'),
+            (self.no_evict, 'e'),
+            (self.no_touch, 'T'),
+            (self.tracking.is_some(), 't'),
+            (self.tracking.is_some_and(|(_, is_broadcast)| is_broadcast), 'B'),
+        ];
+        let flags: String =
+            letters.into_iter().filter_map(|(set, letter)| set.then_some(letter)).collect();
+        if flags.is_empty() { "N".to_owned() } else { flags }
+    }
+}
+
+impl ClientInfo {
+    /// The connection's approximate memory use, in bytes.
+    pub fn memory(&self) -> u64 {
+        let buffers = self.input.load(Ordering::Relaxed) + self.input_free.load(Ordering::Relaxed);
+        buffers + self.unread() + size_of::<ClientInfo>() as u64
+    }
+
+    /// The client's line in CLIENT LIST, without the line break. Buffers that Kvorum does not have
+    /// are reported as 0. `current_args` is the running request, if known.
+    pub fn line(&self, now: UnixMs, current_args: &[&[u8]]) -> String {
+        let attributes = self.attributes.lock();
+        let since = |then: u64| now.0.saturating_sub(then) / 1_000;
+        let (age, idle) =
+            (since(self.connected_at.0), since(self.last_active_ms.load(Ordering::Relaxed)));
+        let queued = self.queued.load(Ordering::Relaxed);
+        let arguments: usize = current_args.iter().map(|arg| arg.len()).sum();
+        let input = self.input.load(Ordering::Relaxed) + request_size(current_args) as u64;
+        let input_free = self.input_free.load(Ordering::Relaxed);
+        let unread = self.unread();
+        let ClientInfo { id, address, local, fd, .. } = self;
+        let ClientAttributes {
+            name, command, database, protocol, library, library_version, ..
+        } = &*attributes;
+        let flags = attributes.flags(self.is_subscriber(), self.replies.is_blocked(), queued >= 0);
+        let memory = self.memory();
+        let redirect = attributes.tracking.map_or(-1, |(to, _)| to as i64);
+        let [sub, psub, ssub] = self.subscriptions.each_ref().map(|n| n.load(Ordering::Relaxed));
+        format!(
+            "id={id} addr={address} laddr={local} fd={fd} name={name} age={age} idle={idle} \
+             flags={flags} db={database} sub={sub} psub={psub} ssub={ssub} multi={queued} qbuf={input} qbuf-free={input_free} argv-mem={arguments} \
+             multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem={unread} tot-mem={memory} events=r cmd={command} \
+             user=default redir={redirect} resp={protocol} lib-name={library} lib-ver={library_version}"
+        )
+    }
+
+    /// Whether it has any subscription.
+    pub fn is_subscriber(&self) -> bool {
+        self.subscriptions.iter().any(|count| count.load(Ordering::Relaxed) > 0)
+    }
+
+    /// Bytes of replies and pushes not yet written to the socket.
+    pub fn unread(&self) -> u64 {
+        let pushed = self.replies.queued_push_size() as u64;
+        self.unread.load(Ordering::Relaxed) + pushed
+    }
+
+    /// Asks the connection to close, and wakes its task.
+    pub fn request_close(&self, request: CloseRequest) {
+        self.close_request.fetch_max(request as u8, Ordering::AcqRel);
+        if let Some(waker) = &*self.waker.lock() {
+            waker.wake_by_ref();
+        }
+    }
+
+    /// The pending close request. A task that waits for one must [set its waker](Self::set_waker)
+    /// before calling this.
+    pub fn close_request(&self) -> Option<CloseRequest> {
+        match self.close_request.load(Ordering::Acquire) {
+            0 => None,
+            1 => Some(CloseRequest::Finish),
+            _ => Some(CloseRequest::Kill),
+        }
+    }
+
+    /// Sets the waker that a close request wakes.
+    pub fn set_waker(&self, waker: Waker) {
+        *self.waker.lock() = Some(waker);
+    }
+}
+
+/// The size of a request in RESP.
+fn request_size(args: &[&[u8]]) -> usize {
+    let header = |number: usize| 1 + number.to_string().len() + 2;
+    let all: usize = args.iter().map(|arg| header(arg.len()) + arg.len() + 2).sum();
+    if args.is_empty() { 0 } else { header(args.len()) + all }
+}
+
+/// All client connections of a node.
+#[derive(Debug, Default)]
+pub struct ClientRegistry {
+    next: AtomicU64,
+    /// Whether new connections are asked to finish too.
+    is_draining: AtomicBool,
+    all: Mutex<BTreeMap<u64, Arc<ClientInfo>>>,
+}
+
+impl ClientRegistry {
+    /// Registers a new connection.
+    pub fn register(
+        &self,
+        address: SocketAddr,
+        local: SocketAddr,
+        fd: i32,
+        now: UnixMs,
+    ) -> Arc<ClientInfo> {
+        let id = self.next.fetch_add(1, Ordering::Relaxed) + 1;
+        let client = Arc::new(ClientInfo {
+            id,
+            address,
+            local,
+            fd,
+            connected_at: now,
+            last_active_ms: AtomicU64::new(now.0),
+            requests: AtomicU64::new(0),
+            input: AtomicU64::new(0),
+            unread: AtomicU64::new(0),
+            input_free: AtomicU64::new(0),
+            queued: AtomicI64::new(-1),
+            subscriptions: Default::default(),
+            attributes: Mutex::new(ClientAttributes {
+                protocol: 2,
+                command: "NULL",
+                ..ClientAttributes::default()
+            }),
+            close_request: AtomicU8::new(0),
+            waker: Mutex::default(),
+            replies: Arc::default(),
+        });
+        let mut all = self.all.lock();
+        all.insert(id, client.clone());
+        if self.is_draining.load(Ordering::Acquire) {
+            client.request_close(CloseRequest::Finish);
+        }
+        drop(all);
+        client
+    }
+
+    /// Asks all current and future connections to finish their requests and close.
+    pub fn drain(&self) {
+        let all = self.all.lock();
+        self.is_draining.store(true, Ordering::Release);
+        all.values().for_each(|client| client.request_close(CloseRequest::Finish));
+    }
+
+    /// Removes a closed connection.
+    pub fn unregister(&self, id: u64) {
+        self.all.lock().remove(&id);
+    }
+
+    /// The number of connections.
+    pub fn len(&self) -> usize {
+        self.all.lock().len()
+    }
+
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// The client with this id.
+    pub fn find(&self, id: u64) -> Option<Arc<ClientInfo>> {
+        self.all.lock().get(&id).cloned()
+    }
+
+    /// The number of clients in a blocking command.
+    pub fn blocked(&self) -> usize {
+        self.all.lock().values().filter(|client| client.replies.is_blocked()).count()
+    }
+
+    /// The number of subscribers.
+    pub fn subscribers(&self) -> usize {
+        self.all.lock().values().filter(|client| client.is_subscriber()).count()
+    }
+
+    /// All clients, oldest first.
+    pub fn all(&self) -> Vec<Arc<ClientInfo>> {
+        self.all.lock().values().cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(port: u16) -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, 1], port))
+    }
+
+    #[test]
+    fn a_client_is_described_as_redis_does() {
+        let clients = ClientRegistry::default();
+        clients.register(address(1), address(6379), 7, UnixMs(0));
+        let client = clients.register(address(5000), address(6379), 8, UnixMs(10_000));
+        *client.attributes.lock() = ClientAttributes {
+            name: "worker".to_owned(),
+            library: "redis-py".to_owned(),
+            library_version: "5.0".to_owned(),
+            command: "client|list",
+            protocol: 3,
+            readonly: true,
+            no_touch: true,
+            ..ClientAttributes::default()
+        };
+        client.last_active_ms.store(14_999, Ordering::Relaxed);
+        let line = client.line(UnixMs(15_000), &[b"client", b"list"]);
+        assert!(
+            line.starts_with(
+                "id=2 addr=127.0.0.1:5000 laddr=127.0.0.1:6379 fd=8 name=worker age=5 idle=0 \
+                 flags=rT db=0 sub=0 "
+            ),
+            "{line}"
+        );
+        let end = "cmd=client|list user=default redir=-1 resp=3 lib-name=redis-py lib-ver=5.0";
+        assert!(line.ends_with(end), "{line}");
+        assert!(line.contains(" multi=-1 qbuf=26 qbuf-free=0 argv-mem=10 "), "{line}");
+        assert!(line.split(' ').all(|field| field.contains('=')), "{line}");
+    }
+
+    #[test]
+    fn close_request_wakes_session_and_kill_overrides_finish() {
+        struct CountingWaker(AtomicU64);
+        impl std::task::Wake for CountingWaker {
+            fn wake(self: Arc<Self>) {
+                self.0.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+        let clients = ClientRegistry::default();
+        let client = clients.register(address(1), address(2), 3, UnixMs(0));
+        let bell = Arc::new(CountingWaker(AtomicU64::new(0)));
+        client.set_waker(Waker::from(bell.clone()));
+        assert_eq!(client.close_request(), None);
+        client.request_close(CloseRequest::Kill);
+        clients.drain();
+        assert_eq!(client.close_request(), Some(CloseRequest::Kill));
+        assert_eq!(bell.0.load(Ordering::Relaxed), 2);
+        let late = clients.register(address(1), address(2), 3, UnixMs(0));
+        assert_eq!(late.close_request(), Some(CloseRequest::Finish), "no more is begun");
+    }
+
+    #[test]
+    fn client_ids_are_never_reused() {
+        let clients = ClientRegistry::default();
+        let first = clients.register(address(1), address(2), 3, UnixMs(0)).id;
+        clients.unregister(first);
+        let second = clients.register(address(1), address(2), 3, UnixMs(0)).id;
+        assert_eq!((first, second, clients.len()), (1, 2, 1));
+    }
+}

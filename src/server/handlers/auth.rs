@@ -1,0 +1,211 @@
+//! HELLO and AUTH: protocol negotiation and client authentication.
+//!
+//! There is one user, `default`, whose password is `requirepass`; without it every client is
+//! accepted. Invariant: the time a rejection takes does not depend on how much of the password was
+//! right.
+
+use tracing::warn;
+
+use crate::base::invisible_chars;
+use crate::command::spec::parse::is_keyword;
+use crate::resp::reply::{Protocol, Reply};
+use crate::value::number::parse_strict_integer;
+
+use super::client::{INVALID_NAME, is_valid_name};
+use super::cluster;
+use crate::server::Server;
+use crate::server::session::Session;
+
+/// The Redis version reported to clients, which use it to decide what they may send. INFO also
+/// reports Kvorum's own.
+pub(in crate::server) const REDIS_VERSION: &str = "7.2.0";
+
+const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
+
+const NO_PASSWORD: &str = "ERR AUTH <password> called without any password configured for the \
+    default user. Are you sure your configuration is correct?";
+
+const NOT_AUTHENTICATED: &str = "NOAUTH HELLO must be called with the client already \
+    authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to \
+    authenticate the client and select the RESP protocol version at the same time";
+
+/// AUTH \[user\] password.
+pub(in crate::server) fn auth(session: &mut Session, args: &[&[u8]], out: &mut Reply) {
+    let (user, password) = match args {
+        [_, password] if session.settings.requirepass.is_some() => (&b"default"[..], password),
+        [_, _] => return out.error(NO_PASSWORD),
+        [_, user, password] => (*user, password),
+        _ => return out.error("ERR syntax error"),
+    };
+    if authenticate(session, user, password) {
+        out.ok();
+    } else {
+        out.error(WRONG_PASSWORD);
+    }
+}
+
+/// Authenticates the session if the credentials are right.
+fn authenticate(session: &mut Session, user: &[u8], password: &[u8]) -> bool {
+    let known = match &session.settings.requirepass {
+        Some(expected) => {
+            let expected = expected.reveal().as_bytes();
+            let is_known = is_password(expected, password);
+            if !is_known
+                && is_password(invisible_chars::strip(expected), invisible_chars::strip(password))
+            {
+                warn!(
+                    client = session.client.id,
+                    "client password rejected: it matches except for surrounding spaces, line \
+                     breaks or a byte-order mark"
+                );
+            }
+            is_known
+        }
+        None => true,
+    };
+    let is_accepted = known && user == b"default";
+    session.authenticated |= is_accepted;
+    is_accepted
+}
+
+/// Compares the BLAKE3 digests in constant time, so timing reveals nothing about the password.
+fn is_password(expected: &[u8], given: &[u8]) -> bool {
+    blake3::hash(expected) == blake3::hash(given)
+}
+
+/// The parsed arguments of HELLO.
+#[derive(Default)]
+struct HelloArgs<'a> {
+    protocol: Option<Protocol>,
+    login: Option<(&'a [u8], &'a [u8])>,
+    name: Option<&'a [u8]>,
+}
+
+impl<'a> HelloArgs<'a> {
+    fn parse(args: &[&'a [u8]]) -> Result<HelloArgs<'a>, Vec<u8>> {
+        let mut hello_args = HelloArgs::default();
+        let [_, version, options @ ..] = args else { return Ok(hello_args) };
+        hello_args.protocol = Some(match parse_strict_integer(version) {
+            Some(2) => Protocol::Resp2,
+            Some(3) => Protocol::Resp3,
+            Some(_) => return Err(b"NOPROTO unsupported protocol version".to_vec()),
+            None => {
+                return Err(b"ERR Protocol version is not an integer or out of range".to_vec());
+            }
+        });
+        let mut rest = options;
+        loop {
+            rest = match rest {
+                [] => return Ok(hello_args),
+                [word, user, password, rest @ ..] if is_keyword(word, "auth") => {
+                    hello_args.login = Some((user, password));
+                    rest
+                }
+                [word, name, rest @ ..] if is_keyword(word, "setname") => {
+                    if !is_valid_name(name) {
+                        return Err(INVALID_NAME.into());
+                    }
+                    hello_args.name = Some(name);
+                    rest
+                }
+                [word, ..] => {
+                    return Err([b"ERR Syntax error in HELLO option '", *word, b"'"].concat());
+                }
+            };
+        }
+    }
+}
+
+/// HELLO [version [AUTH user password] [SETNAME name]]. Takes effect entirely or not at all.
+pub(in crate::server) fn hello(
+    server: &Server,
+    session: &mut Session,
+    args: &[&[u8]],
+    out: &mut Reply,
+) {
+    let hello_args = match HelloArgs::parse(args) {
+        Ok(hello_args) => hello_args,
+        Err(text) => return out.error(text),
+    };
+    if let Some((user, password)) = hello_args.login
+        && !authenticate(session, user, password)
+    {
+        return out.error(WRONG_PASSWORD);
+    }
+    if !session.is_authenticated() {
+        return out.error(NOT_AUTHENTICATED);
+    }
+    let mut attributes = session.client.attributes.lock();
+    if let Some(name) = hello_args.name {
+        attributes.name = String::from_utf8_lossy(name).into_owned();
+    }
+    if let Some(protocol) = hello_args.protocol {
+        if session.accepts_pushes {
+            session.replies.take_pushes(&mut out.bytes);
+            session.replies.set_protocol(protocol);
+        }
+        session.protocol = protocol;
+    }
+    let version = if session.protocol == Protocol::Resp3 { 3 } else { 2 };
+    attributes.protocol = version;
+    out.protocol = session.protocol;
+    out.map(7);
+    let text = |out: &mut Reply, name: &str, value: &str| {
+        out.bulk(name.as_bytes());
+        out.bulk(value.as_bytes());
+    };
+    text(out, "server", "redis");
+    text(out, "version", REDIS_VERSION);
+    out.bulk(b"proto");
+    out.integer(i64::from(version));
+    out.bulk(b"id");
+    out.integer(session.client.id as i64);
+    text(out, "mode", cluster::mode(server));
+    text(out, "role", "master");
+    out.bulk(b"modules");
+    out.array(0);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn refused(args: &[&str]) -> String {
+        let args: Vec<&[u8]> = args.iter().map(|arg| arg.as_bytes()).collect();
+        match HelloArgs::parse(&args) {
+            Ok(_) => "granted".to_owned(),
+            Err(text) => String::from_utf8(text).expect("UTF-8"),
+        }
+    }
+
+    #[test]
+    fn hello_arguments_are_parsed_as_in_redis() {
+        for (args, expected) in [
+            (&["hello"][..], "granted"),
+            (&["hello", "3", "SetName", "a", "AUTH", "u", "p"], "granted"),
+            (&["hello", "3", "auth", "setname", "auth"], "granted"),
+            (&["hello", "4"], "NOPROTO unsupported protocol version"),
+            (&["hello", "x"], "ERR Protocol version is not an integer or out of range"),
+            (
+                &["hello", "auth", "u", "p"],
+                "ERR Protocol version is not an integer or out of range",
+            ),
+            (&["hello", "3", "auth", "u"], "ERR Syntax error in HELLO option 'auth'"),
+            (&["hello", "2", "setname"], "ERR Syntax error in HELLO option 'setname'"),
+            (
+                &["hello", "2", "setname", "a b"],
+                "ERR Client names cannot contain spaces, newlines or special characters.",
+            ),
+        ] {
+            assert_eq!(refused(args), expected, "{args:?}");
+        }
+    }
+
+    #[test]
+    fn only_the_whole_password_is_the_password() {
+        assert!(is_password(b"secret", b"secret"));
+        for guess in [&b""[..], b"secre", b"secret ", b"Secret"] {
+            assert!(!is_password(b"secret", guess));
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! Connection commands: PING, ECHO, SELECT, SWAPDB, WAIT, QUIT and RESET, and dispatch to HELLO and
+//! AUTH.
+
+use std::sync::atomic::Ordering;
+
+use crate::command::key::database::parse_db_index;
+use crate::command::spec::Spec;
+use crate::command::spec::error::CommandError;
+use crate::command::spec::handler::Connection;
+use crate::command::spec::parse::parse_i64;
+use crate::command::table::error;
+use crate::coordinator::quorum::QuorumOverride;
+use crate::node::request::fan_out::ONE_DATABASE_ERROR;
+use crate::resp::reply::{Protocol, Reply};
+use crate::ring::database::Database;
+use crate::value::number::parse_strict_integer;
+
+use super::auth;
+use super::persistence;
+use crate::server::Server;
+use crate::server::session::{ReplyMode, Session};
+
+const NO_SWAP: &str = "ERR SWAPDB is not supported: no two nodes could exchange databases at the same \
+     moment, nothing was done";
+
+/// Runs one of this module's commands.
+pub(in crate::server) fn run(
+    server: &Server,
+    session: &mut Session,
+    what: Connection,
+    spec: &Spec,
+    args: &[&[u8]],
+    out: &mut Reply,
+) {
+    let done = match what {
+        Connection::Ping => ping(session.is_subscriber_mode(), spec, args, out),
+        Connection::Echo => {
+            out.bulk(args[1]);
+            Ok(())
+        }
+        Connection::Quit => {
+            session.closing = true;
+            out.ok();
+            Ok(())
+        }
+        Connection::Reset => {
+            session.unsubscribe_all(server);
+            session.stop_monitor(server);
+            session.stop_tracking(server);
+            session.replies.take_pushes(&mut out.bytes);
+            reset(session, out);
+            Ok(())
+        }
+        Connection::Select => select(server, session, args, out),
+        Connection::SwapDb => {
+            out.error(NO_SWAP);
+            Ok(())
+        }
+        Connection::Wait => wait(server, session, args, out),
+        Connection::WaitAof => persistence::waitaof(server, session, args, out),
+        Connection::Hello => {
+            auth::hello(server, session, args, out);
+            Ok(())
+        }
+        Connection::Auth => {
+            auth::auth(session, args, out);
+            Ok(())
+        }
+    };
+    if let Err(error) = done {
+        out.error(error.line());
+    }
+}
+
+/// In RESP2 subscriber mode the reply is an array, because a client could mistake a plain reply for
+/// part of a message.
+fn ping<'a>(
+    is_subscriber_mode: bool,
+    spec: &Spec,
+    args: &[&'a [u8]],
+    out: &mut Reply,
+) -> Result<(), CommandError<'a>> {
+    match args {
+        [_] | [_, _] if is_subscriber_mode => {
+            out.array(2);
+            out.bulk(b"pong");
+            out.bulk(args.get(1).copied().unwrap_or_default());
+        }
+        [_] => out.simple("PONG"),
+        [_, message] => out.bulk(message),
+        _ => error::write_arity_error(spec, out),
+    }
+    Ok(())
+}
+
+/// Resets the connection to its initial state, except for its id and library information.
+fn reset(session: &mut Session, out: &mut Reply) {
+    session.authenticated = session.settings.requirepass.is_none();
+    session.protocol = Protocol::Resp2;
+    session.replies.set_protocol(Protocol::Resp2);
+    session.quorum_override = QuorumOverride::default();
+    session.readonly = false;
+    session.touches = true;
+    set_database(session, Database::FIRST);
+    session.reply_mode = ReplyMode::On;
+    session.multi.clear();
+    session.client.queued.store(-1, Ordering::Relaxed);
+    (session.min_w, session.wrote_keyspace_ring) = (None, false);
+    let mut attributes = session.client.attributes.lock();
+    attributes.name.clear();
+    attributes.protocol = 2;
+    attributes.readonly = false;
+    attributes.no_evict = false;
+    attributes.no_touch = false;
+    out.simple("RESET");
+}
+
+fn select<'a>(
+    server: &Server,
+    session: &mut Session,
+    args: &[&'a [u8]],
+    out: &mut Reply,
+) -> Result<(), CommandError<'a>> {
+    let database = parse_db_index(args[1], session.settings.databases)?;
+    if database != Database::FIRST && !server.node.replication.all_support_databases() {
+        out.error(ONE_DATABASE_ERROR);
+        return Ok(());
+    }
+    set_database(session, database);
+    out.ok();
+    Ok(())
+}
+
+fn set_database(session: &mut Session, database: Database) {
+    session.database = database;
+    session.client.attributes.lock().database = database;
+}
+
+/// Runs WAIT, which never blocks. Every acknowledged write of this connection is on at least the
+/// smallest W that any was sent with, so on W−1 replicas besides its coordinator; any other write
+/// got an error before this reply. Waiting longer could only report copies that were not
+/// guaranteed.
+fn wait<'a>(
+    server: &Server,
+    session: &Session,
+    args: &[&'a [u8]],
+    out: &mut Reply,
+) -> Result<(), CommandError<'a>> {
+    parse_i64(args[1])?;
+    match parse_strict_integer(args[2]) {
+        None => out.error("ERR timeout is not an integer or out of range"),
+        Some(..0) => out.error("ERR timeout is negative"),
+        Some(_) => {
+            let quorum = server.node.cluster.quorum();
+            let least = session.min_w.unwrap_or(quorum.w);
+            out.integer(i64::from(least) - 1);
+        }
+    }
+    Ok(())
+}

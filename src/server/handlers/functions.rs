@@ -1,0 +1,103 @@
+//! FCALL, FCALL_RO and FUNCTION.
+//!
+//! Commands that change the libraries go to the coordinator of the key that stores them. Queries
+//! are answered locally, after the libraries have been read. A function call is sent like a script,
+//! with its library's source.
+
+use std::sync::Arc;
+
+use smallvec::SmallVec;
+
+use crate::command::spec::flags::Flag;
+use crate::command::spec::handler::{Function, SessionCommand};
+use crate::command::spec::{ExecKind, Spec};
+use crate::command::txn::specs;
+use crate::node::common::function_cache::LIBRARIES_KEY;
+use crate::node::request::txn::busy_script::ScriptKind;
+use crate::node::request::txn::function_library::{query, stats};
+use crate::resp::reply::Reply;
+use crate::script::library::FunctionLibrary;
+
+use super::scripting::{ScriptCall, call};
+use crate::server::Server;
+use crate::server::session::Session;
+use crate::server::session::script_fetch::LibraryFreshness;
+
+/// The error while a node of an older release would treat the libraries as a client's key.
+pub(in crate::server) const TOO_OLD: &str = "ERR a node of the cluster runs an earlier release, which has no \
+                                  functions: upgrade it first, nothing was done";
+
+/// Whether a command reads the list of libraries.
+pub(in crate::server) fn reads_libraries(spec: &Spec) -> bool {
+    const ASK: [Function; 3] = [Function::Dump, Function::List, Function::Stats];
+    matches!(spec.run, ExecKind::Session(SessionCommand::Function(what)) if ASK.contains(&what))
+}
+
+/// The transaction that runs a FUNCTION subcommand, or `None` if this node answers it.
+/// `changes_libraries` means that it follows a command that changes the libraries.
+pub(in crate::server) fn as_txn<'a>(
+    spec: &Spec,
+    args: &[&'a [u8]],
+    changes_libraries: bool,
+) -> Option<(&'static Spec, SmallVec<[&'a [u8]; 8]>)> {
+    let is_own = matches!(spec.run, ExecKind::Session(SessionCommand::Function(_)));
+    if !is_own || !(spec.flags.has(Flag::Write) || changes_libraries && reads_libraries(spec)) {
+        return None;
+    }
+    let grows = spec.flags.has(Flag::Denyoom);
+    let txn_spec = if grows { &specs::FUNCTION_GROWS } else { &specs::FUNCTION };
+    let mut request: SmallVec<[&[u8]; 8]> = SmallVec::new();
+    request.extend([txn_spec.name.as_bytes(), b"1", &LIBRARIES_KEY]);
+    request.extend_from_slice(args);
+    Some((txn_spec, request))
+}
+
+/// Finds the library of a function.
+///
+/// # Errors
+/// The error reply, if the function does not exist or the libraries cannot be read.
+pub(in crate::server) fn find(
+    server: &Server,
+    function: &[u8],
+) -> Result<Arc<FunctionLibrary>, Vec<u8>> {
+    let (libraries, error) = server.node.executor.libraries();
+    let found = libraries.with_function(function).cloned();
+    found.ok_or_else(|| error.unwrap_or_else(|| b"ERR Function not found".to_vec()))
+}
+
+/// Runs one of this module's commands.
+pub(in crate::server) fn run(
+    server: &Server,
+    session: &mut Session,
+    what: Function,
+    spec: &'static Spec,
+    args: &[&[u8]],
+    out: &mut Reply,
+) {
+    if let Some(script_call) = ScriptCall::of(SessionCommand::Function(what)) {
+        return call(server, session, script_call, args, out);
+    }
+    let requests = &server.node.executor;
+    match what {
+        Function::Kill => session.kill(server, ScriptKind::Function, out),
+        Function::Stats => {
+            let running = session.running_function(server);
+            stats(&requests.libraries().0, running.as_ref(), out);
+        }
+        Function::Dump | Function::List => match requests.libraries() {
+            (_, Some(error)) => out.error(error),
+            (libraries, None) => query(what, &libraries, args, out),
+        },
+        _ if !server.node.replication.all_support_databases() => out.error(TOO_OLD),
+        _ => {
+            if let Some((txn_spec, args)) = as_txn(spec, args, false) {
+                let mut quorum = session.quorum_override;
+                if spec.flags.has(Flag::Write) {
+                    session.script_fetch.libraries = LibraryFreshness::Changed;
+                    quorum = requests.library_write_override(quorum);
+                }
+                session.run(server, txn_spec, &args, None, quorum, out);
+            }
+        }
+    }
+}

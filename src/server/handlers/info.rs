@@ -1,0 +1,716 @@
+//! INFO, ROLE and TIME: this node's state in sections, under Redis's field names where they exist.
+//!
+//! Redis fields that have no meaning here are left out, except those that clients wait for
+//! (`loading`, `role`, `maxmemory`) or dashboards read.
+
+use std::collections::BTreeMap;
+use std::fmt::{Display, Write};
+use std::sync::atomic::Ordering;
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
+
+use crate::base::id::{NodeId, VnodeId};
+use crate::base::time::UnixMs;
+use crate::command::spec::flags::Flag;
+use crate::command::spec::handler::Info;
+use crate::command::table::lookup;
+use crate::coordinator::quorum::Quorum;
+use crate::coordinator::reachability::Reachability;
+use crate::metrics::commands::CommandStats;
+use crate::metrics::counters::MetricSection as Counted;
+use crate::node::common::publish_batch::ChannelKind;
+use crate::node::engine::LoadingStats;
+use crate::node::engine::jobs::JobStats;
+use crate::peer::state::LinkState;
+use crate::resp::reply::Reply;
+use crate::ring::database::Database;
+use crate::storage::store::KeyCounts;
+
+use super::auth::REDIS_VERSION;
+use super::cluster;
+use super::kv::level_of;
+use super::kv_status;
+use crate::server::Server;
+use crate::server::client_registry::ClientInfo;
+use crate::server::stats::process;
+
+/// Runs one of this module's commands.
+pub(in crate::server) fn run(server: &Server, what: Info, args: &[&[u8]], out: &mut Reply) {
+    match what {
+        Info::Time => time(out),
+        Info::Role => role(out),
+        // Modules are not supported.
+        Info::Modules => out.array(0),
+        Info::Info => out.verbatim(&report(server, &args[1..])),
+    }
+}
+
+fn time(out: &mut Reply) {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    out.array(2);
+    out.bulk(since.as_secs().to_string().as_bytes());
+    out.bulk(since.subsec_micros().to_string().as_bytes());
+}
+
+/// Runs ROLE, consistent with `INFO replication`. Every node is a master, because every node
+/// accepts writes.
+fn role(out: &mut Reply) {
+    out.array(3);
+    out.bulk(b"master");
+    out.integer(0);
+    out.array(0);
+}
+
+/// A section's name and the function that writes it.
+type InfoSection = (&'static str, fn(&Server, &mut InfoWriter));
+
+/// All sections, in the order in which they are shown.
+const SECTIONS: &[InfoSection] = &[
+    ("Server", write_server),
+    ("Clients", write_clients),
+    ("Memory", write_memory),
+    ("Persistence", write_persistence),
+    ("Stats", write_stats),
+    ("Replication", write_replication),
+    ("CPU", write_cpu),
+    ("Modules", |_, _| {}),
+    ("Commandstats", write_commandstats),
+    ("Errorstats", write_errorstats),
+    ("Latencystats", write_latencystats),
+    ("Quorum", write_quorum),
+    ("Peers", write_peers),
+    ("Cluster", write_cluster),
+    ("Keyspace", write_keyspace),
+];
+
+/// Fields that dashboards read and that are always 0 here, such as those for forks,
+/// defragmentation, modules and Redis replicas.
+const ZERO_FIELDS: [(&str, &[&str]); 4] = [
+    (
+        "Memory",
+        &[
+            "mem_clients_slaves",
+            "mem_not_counted_for_evict",
+            "active_defrag_running",
+            "lazyfree_pending_objects",
+        ],
+    ),
+    (
+        "Persistence",
+        &[
+            "rdb_last_cow_size",
+            "aof_last_cow_size",
+            "module_fork_in_progress",
+            "module_fork_last_cow_size",
+        ],
+    ),
+    (
+        "Stats",
+        &[
+            "sync_full",
+            "sync_partial_ok",
+            "sync_partial_err",
+            "expired_stale_perc",
+            "expired_time_cap_reached_count",
+            "total_forks",
+            "latest_fork_usec",
+            "migrate_cached_sockets",
+            "slave_expires_tracked_keys",
+            "active_defrag_hits",
+            "active_defrag_misses",
+            "active_defrag_key_hits",
+            "active_defrag_key_misses",
+            "unexpected_error_replies",
+            "dump_payload_sanitizations",
+            "io_threaded_reads_processed",
+            "io_threaded_writes_processed",
+        ],
+    ),
+    (
+        "Replication",
+        &[
+            "repl_backlog_active",
+            "repl_backlog_size",
+            "repl_backlog_first_byte_offset",
+            "repl_backlog_histlen",
+        ],
+    ),
+];
+
+/// The loading ETA counts one part in this many of the log as already read.
+const HEAD_START_PART: u64 = 16;
+
+/// Arguments that select every section.
+const ALL: [&[u8]; 2] = [b"all", b"everything"];
+
+/// Sections with a line per command, which are shown only on request.
+const NON_DEFAULT_SECTIONS: [&str; 2] = ["Commandstats", "Latencystats"];
+
+/// The reported latency percentiles and their names.
+const PERCENTILES: [(f64, &str); 3] = [(0.5, "p50"), (0.99, "p99"), (0.999, "p99.9")];
+
+fn report(server: &Server, requested: &[&[u8]]) -> String {
+    let mut text = InfoWriter::default();
+    for (name, fill) in SECTIONS.iter().filter(|(name, _)| is_requested(name, requested)) {
+        if !text.0.is_empty() {
+            text.0.push_str("\r\n");
+        }
+        text.0.push_str("# ");
+        text.0.push_str(name);
+        text.0.push_str("\r\n");
+        fill(server, &mut text);
+        let never =
+            ZERO_FIELDS.iter().filter(|(section, _)| section == name).flat_map(|(_, rows)| *rows);
+        never.for_each(|row| text.field(row, 0));
+    }
+    text.0
+}
+
+fn is_requested(name: &str, requested: &[&[u8]]) -> bool {
+    let names = |word: &&[u8]| {
+        word.eq_ignore_ascii_case(name.as_bytes())
+            || ALL.iter().any(|all| word.eq_ignore_ascii_case(all))
+    };
+    let is_default =
+        requested.is_empty() || requested.iter().any(|word| word.eq_ignore_ascii_case(b"default"));
+    is_default && !NON_DEFAULT_SECTIONS.contains(&name) || requested.iter().any(names)
+}
+
+/// Builds lines of the form `name:value`.
+#[derive(Default)]
+struct InfoWriter(String);
+
+impl InfoWriter {
+    fn field(&mut self, name: &str, value: impl Display) {
+        // Writing to a string cannot fail.
+        let _ = write!(self.0, "{name}:{value}\r\n");
+    }
+
+    /// Writes a byte count and its `_human` form.
+    fn size(&mut self, name: &str, bytes: u64) {
+        self.field(name, bytes);
+        self.field(&format!("{name}_human"), human(bytes));
+    }
+
+    /// Writes the progress of log replay in Redis's fields.
+    fn progress(&mut self, loading: &LoadingStats) {
+        let LoadingStats { done, total, started, elapsed } = *loading;
+        // Extrapolate linearly; 1 while nothing is known. The first bytes are slow and would
+        // inflate the estimate, and a client that waits too briefly can ask again, so a part counts
+        // as done from the start.
+        let eta_s = match done {
+            0 => 1.0,
+            done => {
+                let left = total.saturating_sub(done) as f64;
+                elapsed.as_secs_f64() * left / (done + total / HEAD_START_PART) as f64
+            }
+        };
+        self.field("loading_start_time", started.0 / 1_000);
+        self.field("loading_total_bytes", total);
+        self.field("loading_loaded_bytes", done);
+        let share = done as f64 * 100.0 / total.max(1) as f64;
+        self.field("loading_loaded_perc", format_args!("{share:.2}"));
+        self.field("loading_eta_seconds", eta_s as u64);
+    }
+
+    fn counters(&mut self, server: &Server, section: Counted) {
+        for row in server.node.metrics().rows().iter().filter(|row| row.section == section) {
+            self.field(row.name, row.value);
+        }
+    }
+}
+
+/// Formats a byte count as in Redis's `_human` fields.
+fn human(bytes: u64) -> String {
+    const UNITS: [char; 5] = ['K', 'M', 'G', 'T', 'P'];
+    if bytes < 1_024 {
+        return format!("{bytes}B");
+    }
+    let (mut size, mut unit) = (bytes as f64 / 1_024.0, 0);
+    while size >= 1_024.0 && unit + 1 < UNITS.len() {
+        size /= 1_024.0;
+        unit += 1;
+    }
+    format!("{size:.2}{}", UNITS[unit])
+}
+
+/// Forty hexadecimal digits that identify this process.
+fn run_id(server: &Server) -> String {
+    let node = &server.node;
+    let process = format!(
+        "{} {} {} {}",
+        node.cluster.topology().redis_id(node.cluster.id()),
+        node.engine.boot().0,
+        node.engine.started().0,
+        std::process::id()
+    );
+    blake3::hash(process.as_bytes()).to_hex()[..40].to_owned()
+}
+
+fn write_cluster(server: &Server, text: &mut InfoWriter) {
+    // Cluster clients are supported in either layout.
+    text.field("cluster_enabled", 1);
+    text.field("cluster_layout", server.node.cluster.layout().name());
+    // Lets an autoscaler query any one node.
+    for (what, fullest) in ["memory", "disk"].into_iter().zip(server.node.highest_usage()) {
+        let (node, part) = fullest.unzip();
+        let part = part.unwrap_or_default();
+        let mut row =
+            |name, value: &dyn Display| text.field(&format!("fullest_{what}_{name}"), value);
+        row("node", &node.map_or(String::new(), |node| node.to_string()));
+        row("used", &part.used);
+        row("limit", &part.limit);
+        row("perc", &format_args!("{:.2}", part.percent()));
+    }
+}
+
+fn write_server(server: &Server, text: &mut InfoWriter) {
+    let settings = server.settings();
+    let now = crate::node::now();
+    let uptime_s = now.0.saturating_sub(server.node.engine.started().0) / 1_000;
+    text.field("redis_version", REDIS_VERSION);
+    text.field("kvorum_version", env!("CARGO_PKG_VERSION"));
+    text.field("redis_mode", cluster::mode(server));
+    text.field("os", process::system());
+    text.field("arch_bits", usize::BITS);
+    text.field("multiplexing_api", "epoll");
+    text.field("process_id", std::process::id());
+    text.field("run_id", run_id(server));
+    text.field("tcp_port", settings.port);
+    text.field("server_time_usec", now.0 * 1_000);
+    text.field("uptime_in_seconds", uptime_s);
+    text.field("uptime_in_days", uptime_s / 86_400);
+    let executable = std::env::current_exe().unwrap_or_default();
+    text.field("executable", executable.display());
+    text.field("config_file", settings.config.clone().unwrap_or_default().display());
+}
+
+fn write_clients(server: &Server, text: &mut InfoWriter) {
+    text.counters(server, Counted::Clients);
+    let (waits, keys) = server.node.executor.blocked_counts();
+    text.field("blocked_clients", server.clients.blocked());
+    text.field("total_blocking_keys", keys);
+    text.field("tracking_clients", server.node.pubsub.tracking_stats().clients);
+    text.field("pubsub_clients", server.clients.subscribers());
+    text.field("coordinated_waits", waits);
+    text.field("cluster_connections", peers_up(server));
+    text.field("maxclients", server.settings().maxclients);
+    let clients = server.clients.all();
+    let most = |bytes: fn(&ClientInfo) -> u64| {
+        clients.iter().map(|client| bytes(client)).max().unwrap_or(0)
+    };
+    let input = |client: &ClientInfo| client.input.load(Ordering::Relaxed);
+    text.field("client_recent_max_input_buffer", most(input));
+    text.field("client_recent_max_output_buffer", most(ClientInfo::unread));
+    text.field("clients_in_timeout_table", server.clients.blocked());
+}
+
+fn write_memory(server: &Server, text: &mut InfoWriter) {
+    let memory = server.node.engine.memory();
+    let resident = process::resident();
+    text.size("used_memory", memory.used);
+    text.size("used_memory_rss", resident);
+    text.size("used_memory_rss_peak", process::resident_peak());
+    text.size("used_memory_peak", memory.peak);
+    text.field("used_memory_peak_perc", percent(memory.used, memory.peak));
+    text.field("used_memory_overhead", memory.tables);
+    text.field("used_memory_dataset", memory.blocks);
+    text.field("used_memory_dataset_perc", percent(memory.blocks, memory.used));
+    text.size("total_system_memory", process::machine_memory());
+    text.size("maxmemory", memory.budget);
+    text.field("maxmemory_policy", "noeviction");
+    text.field("mem_fragmentation_ratio", ratio(resident, memory.used));
+    text.field("mem_fragmentation_bytes", resident as i64 - memory.used as i64);
+    text.field("mem_aof_buffer", server.node.engine.persistence().pending_bytes);
+    let clients = server.clients.all();
+    text.field("mem_clients_normal", clients.iter().map(|client| client.memory()).sum::<u64>());
+    text.field("number_of_cached_scripts", server.node.executor.scripts.count());
+    text.field("mem_allocator", "jemalloc");
+    text.field("hot_keys", memory.hot_keys);
+    text.field("cold_keys", memory.cold_keys);
+    text.counters(server, Counted::Memory);
+}
+
+fn write_stats(server: &Server, text: &mut InfoWriter) {
+    text.counters(server, Counted::Stats);
+    let rate = server.rates.current();
+    text.field("instantaneous_ops_per_sec", rate.commands.round());
+    text.field("instantaneous_input_kbps", format_args!("{:.2}", rate.input_bytes / 1_024.0));
+    text.field("instantaneous_output_kbps", format_args!("{:.2}", rate.output_bytes / 1_024.0));
+    let pubsub = &server.node.pubsub;
+    let tracking = pubsub.tracking_stats();
+    text.field("tracking_total_keys", tracking.keys);
+    text.field("tracking_total_items", tracking.items);
+    text.field("tracking_total_prefixes", tracking.prefixes);
+    text.field("pubsub_channels", pubsub.local_name_count(ChannelKind::Channel));
+    text.field("pubsub_patterns", pubsub.local_name_count(ChannelKind::Pattern));
+    text.field("pubsubshard_channels", pubsub.local_name_count(ChannelKind::Shard));
+}
+
+fn write_commandstats(server: &Server, text: &mut InfoWriter) {
+    for (command, cost) in server.node.metrics().commands.snapshot() {
+        let CommandStats { calls, rejected, failed, total_time, .. } = cost;
+        let each = total_time.as_secs_f64() * 1e6 / calls.max(1) as f64;
+        text.field(
+            &format!("cmdstat_{command}"),
+            format_args!(
+                "calls={calls},usec={},usec_per_call={each:.2},rejected_calls={rejected},failed_calls={failed}",
+                total_time.as_micros()
+            ),
+        );
+    }
+}
+
+fn write_latencystats(server: &Server, text: &mut InfoWriter) {
+    for (command, cost) in server.node.metrics().commands.snapshot() {
+        if cost.latencies.is_empty() {
+            continue;
+        }
+        let longest = |(part, name): (f64, &str)| {
+            format!("{name}={:.3}", cost.latencies.value_at_quantile(part) as f64 / 1e3)
+        };
+        let parts = PERCENTILES.map(longest).join(",");
+        text.field(&format!("latency_percentiles_usec_{command}"), parts);
+    }
+}
+
+fn write_errorstats(server: &Server, text: &mut InfoWriter) {
+    for (word, count) in server.node.metrics().errors.snapshot() {
+        text.field(&format!("errorstat_{word}"), format_args!("count={count}"));
+    }
+}
+
+/// The number of write commands run so far.
+pub(in crate::server) fn write_count(server: &Server) -> u64 {
+    let writes =
+        |name: &str| lookup(name.as_bytes()).is_some_and(|spec| spec.flags.has(Flag::Write));
+    let all = server.node.metrics().commands.snapshot();
+    all.iter().filter(|(name, _)| writes(name)).map(|(_, cost)| cost.calls).sum()
+}
+
+/// The fragmentation ratio; 0 without data.
+fn ratio(resident: u64, used: u64) -> String {
+    match used {
+        0 => "0.00".to_owned(),
+        used => format!("{:.2}", resident as f64 / used as f64),
+    }
+}
+
+fn percent(part: u64, whole: u64) -> String {
+    format!("{:.2}%", part as f64 * 100.0 / whole.max(1) as f64)
+}
+
+/// Redis's `aof_` fields describe the write-ahead log, and its `rdb_` fields the snapshots.
+fn write_persistence(server: &Server, text: &mut InfoWriter) {
+    let node = &server.node;
+    let (now, log) = (crate::node::now(), node.engine.persistence());
+    text.field("loading", u8::from(log.loading.is_some()));
+    text.field("async_loading", 0);
+    let saved = server.saved_writes.load(Ordering::Relaxed);
+    text.field("rdb_changes_since_last_save", (write_count(server) as i64 - saved).max(0));
+    text.field("rdb_bgsave_in_progress", u8::from(log.snapshot.running_since.is_some()));
+    text.field("rdb_last_save_time", node.engine.last_save().0 / 1_000);
+    text.field("rdb_last_bgsave_status", ok_or_err(log.snapshot.last.is_none_or(|(_, good)| good)));
+    text.field("rdb_last_bgsave_time_sec", last_seconds(&log.snapshot));
+    text.field("rdb_current_bgsave_time_sec", seconds_running(&log.snapshot, now));
+    text.field("rdb_saves", log.snapshot.succeeded);
+    text.field("aof_enabled", 1);
+    text.field("aof_rewrite_in_progress", u8::from(log.rewrite.running_since.is_some()));
+    text.field("aof_rewrite_scheduled", 0);
+    text.field("aof_last_rewrite_time_sec", last_seconds(&log.rewrite));
+    text.field("aof_current_rewrite_time_sec", seconds_running(&log.rewrite, now));
+    text.field(
+        "aof_last_bgrewrite_status",
+        ok_or_err(log.rewrite.last.is_none_or(|(_, good)| good)),
+    );
+    text.field("aof_rewrites", log.rewrite.succeeded);
+    let error = log.last_write_error.as_ref().or(log.last_sync_error.as_ref());
+    text.field("aof_last_write_status", ok_or_err(error.is_none()));
+    text.field("aof_current_size", log.log_bytes);
+    text.field("aof_buffer_length", log.pending_bytes);
+    text.field("aof_pending_bio_fsync", log.syncs);
+    text.field("aof_delayed_fsync", log.syncs_delayed);
+    text.field("log_fsync", log.fsync.name());
+    text.field("log_lanes", log.lanes);
+    text.field("log_segments", log.segments);
+    text.field("log_live_bytes", log.live_bytes);
+    text.field("log_unsynced_bytes", log.unsynced_bytes);
+    for (name, why) in [
+        ("log_last_write_error", &log.last_write_error),
+        ("log_last_fsync_error", &log.last_sync_error),
+        ("log_compaction_error", &log.compaction_error),
+    ] {
+        // A line break would start a new field.
+        text.field(name, why.as_deref().unwrap_or_default().replace(['\r', '\n'], " "));
+    }
+    text.counters(server, Counted::Persistence);
+    if let Some(loading) = &log.loading {
+        text.progress(loading);
+    }
+}
+
+fn ok_or_err(good: bool) -> &'static str {
+    if good { "ok" } else { "err" }
+}
+
+/// Whole seconds that the last job of its kind took; -1: there was none.
+fn last_seconds(work: &JobStats) -> i64 {
+    work.last.map_or(-1, |(ms, _)| (ms / 1_000) as i64)
+}
+
+/// Whole seconds since the running job started; -1 if none is running.
+fn seconds_running(work: &JobStats, now: UnixMs) -> i64 {
+    work.running_since.map_or(-1, |since| (now.0.saturating_sub(since.0) / 1_000) as i64)
+}
+
+fn write_replication(server: &Server, text: &mut InfoWriter) {
+    text.field("role", "master");
+    text.field("connected_slaves", 0);
+    text.field("master_failover_state", "no-failover");
+    text.field("master_replid", run_id(server));
+    text.field("master_repl_offset", 0);
+    text.field("second_repl_offset", -1);
+    text.field("connected_members", peers_up(server));
+    for status in server.node.member_statuses() {
+        let (name, fields) = kv_status::info_line(&status);
+        text.field(&name, fields);
+    }
+}
+
+fn write_cpu(_: &Server, text: &mut InfoWriter) {
+    let (system, user) = process::cpu_time();
+    text.field("used_cpu_sys", format_args!("{system:.6}"));
+    text.field("used_cpu_user", format_args!("{user:.6}"));
+}
+
+fn write_quorum(server: &Server, text: &mut InfoWriter) {
+    let node = &server.node;
+    let (topology, quorum) = (node.cluster.topology(), node.cluster.quorum());
+    text.field("node", node.cluster.id());
+    text.field("boot", node.engine.boot().0);
+    text.field("cluster", topology.cluster());
+    text.field("epoch", topology.epoch().0);
+    text.field("n", quorum.n);
+    text.field("r", quorum.r);
+    text.field("w", quorum.w);
+    text.field("level", level_of(quorum));
+    let contracts = node.cluster.contracts();
+    if contracts.len() > 1 {
+        let contracts: Vec<String> = contracts.iter().map(ToString::to_string).collect();
+        text.field("contracts", contracts.join(", "));
+    }
+    if node.cluster.transition_contract().is_some() {
+        text.field(
+            "contract_also_unknown_to",
+            names(&node.cluster.peers_without_transition_contract()),
+        );
+    }
+    let keyspaces = node.keyspaces();
+    text.field("keyspaces", keyspaces.len());
+    for (number, one) in keyspaces.iter().enumerate().skip(1) {
+        let (prefix, level, state) = (one.prefix.escape_ascii(), one.level(), one.state);
+        let Quorum { n, r, w, .. } = one.quorum;
+        text.field(
+            &format!("keyspace{number}"),
+            format_args!("prefix=\"{prefix}\",level={level},n={n},r={r},w={w},state={state}"),
+        );
+    }
+    let coordinated =
+        all_vnodes(server).filter(|&v| node.cluster.coordinator(v) == Some(node.cluster.id()));
+    text.field("vnodes", topology.main_vnodes());
+    text.field("vnodes_of_keyspaces", topology.vnodes() - topology.main_vnodes());
+    text.field("vnodes_held", topology.vnodes_of(node.cluster.id()).count());
+    text.field("vnodes_to_take_over", node.cluster.vnodes_to_transfer());
+    text.field("fenced_epoch", node.cluster.fenced().0);
+    let change = node.change_progress();
+    let way = change.map_or("none", |change| if change.is_rollback { "back" } else { "forth" });
+    let change = change.unwrap_or_default();
+    text.field("change", way);
+    text.field("change_vnodes", change.vnodes);
+    text.field("change_vnodes_done", change.vnodes_done);
+    text.field("change_bytes", change.bytes);
+    text.field("change_bytes_done", change.bytes_done);
+    text.field("change_eta_seconds", change.remaining_s.map_or(-1, |left| left as i64));
+    text.field("vnodes_coordinated", coordinated.count());
+    text.field("vnodes_unsettled", node.cluster.vnodes_unsettled());
+    let waits_for = node.repair.unready_reason();
+    text.field("ready", u8::from(waits_for.is_none()));
+    text.field("waits_for", kv_status::one_line(&waits_for.unwrap_or_default()));
+    let remembered = node.repair.tombstone_backlog();
+    text.field("deletes_remembered", remembered.as_ref().map_or(0, |remembered| remembered.keys));
+    text.field(
+        "deletes_remembered_ms",
+        remembered.as_ref().map_or(0, |remembered| remembered.age_ms),
+    );
+    let until = remembered.iter().flat_map(|remembered| &remembered.waits_for);
+    text.field(
+        "deletes_remembered_for",
+        until.map(ToString::to_string).collect::<Vec<_>>().join(","),
+    );
+    let declared_dead: Vec<String> =
+        node.repair.given_up().iter().map(ToString::to_string).collect();
+    text.field("given_up", declared_dead.join(","));
+    text.counters(server, Counted::Quorum);
+}
+
+fn all_vnodes(server: &Server) -> impl Iterator<Item = VnodeId> + use<> {
+    (0..server.node.cluster.topology().vnodes()).map(VnodeId)
+}
+
+fn peers_up(server: &Server) -> usize {
+    let links = server.node.replication.running();
+    links.map_or(0, |links| links.peers().filter(|&peer| links.is_up(peer)).count())
+}
+
+fn names(nodes: &[NodeId]) -> String {
+    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(",")
+}
+
+fn write_peers(server: &Server, text: &mut InfoWriter) {
+    let node = &server.node;
+    let metrics = node.metrics();
+    metrics.connected_peers.set(peers_up(server) as u64);
+    metrics.recovering_vnodes.set(node.cluster.vnodes_recovering() as u64);
+    metrics.streams_with_gap.set(node.replication.streams_with_gap() as u64);
+    text.counters(server, Counted::Peers);
+    text.field("settings_differ_from", names(&node.cluster.differing_peers()));
+    if node.cluster.has_secondary_secret() {
+        text.field("secret_also_unknown_to", names(&node.cluster.peers_without_secondary_secret()));
+        text.field("secret_also_used_by", names(&node.cluster.peers_using_secondary_secret()));
+    }
+    let topology = node.cluster.topology();
+    let mut unproved = node.cluster.keyring.peers_on_previous_key();
+    unproved.retain(|peer| topology.member(*peer).is_some());
+    text.field("password_unproved_by", names(&unproved));
+    let Some(links) = node.replication.running() else { return };
+    for peer in links.peers() {
+        let (Some(member), Some(counters), Some(state)) =
+            (topology.member(peer), links.counters(peer), links.state(peer))
+        else {
+            continue;
+        };
+        let link = match state {
+            LinkState::Up { boot, since } => {
+                let queued = links.outbox(peer).map_or(0, |outbox| outbox.queued_bytes());
+                let rtt_us = counters.round_trip_us.read();
+                let (boot, age_s) = (boot.0, seconds(since));
+                format!("link=up,age_s={age_s},boot={boot},rtt_us={rtt_us},queued_bytes={queued}")
+            }
+            LinkState::Down { reason, since } => {
+                // A comma would end the field.
+                let why = reason.to_string().replace([',', '\r', '\n'], ";");
+                format!("link=down,age_s={},why={why}", seconds(since))
+            }
+        };
+        let (rate, us, quiet_us) = node.replication.rate_limit_of(peer);
+        text.field(
+            &format!("pace_{peer}"),
+            format_args!("rate={rate},latency_us={us},quiet_us={quiet_us}"),
+        );
+        let (keys, bytes) = node.repair.hints_for(peer);
+        text.field(&format!("hints_for_{peer}"), format_args!("keys={keys},bytes={bytes}"));
+        let state = reachability_name(node.cluster.reachability(peer));
+        let (received, sent) = (counters.bytes_in.read(), counters.bytes_out.read());
+        text.field(
+            &format!("peer_{peer}"),
+            format_args!(
+                "host={},port={},state={state},{link},bytes_in={received},bytes_out={sent}",
+                member.host, member.peer_port
+            ),
+        );
+    }
+}
+
+fn seconds(since: Instant) -> u64 {
+    Instant::now().saturating_duration_since(since).as_secs()
+}
+
+/// A member's reachability as shown in INFO and `KV.STATUS`.
+pub(in crate::server) fn reachability_name(reach: Reachability) -> &'static str {
+    match reach {
+        Reachability::Up => "up",
+        Reachability::Down => "down",
+        Reachability::Recovering => "recovering",
+        Reachability::Reconnecting => "awaited",
+        Reachability::LastResort => "skewed",
+    }
+}
+
+/// The counts of the keys that this node holds as a replica, whichever node coordinates them.
+pub(in crate::server) fn keys_by_database(server: &Server) -> BTreeMap<Database, KeyCounts> {
+    let mut all: BTreeMap<Database, KeyCounts> = BTreeMap::new();
+    for vnode in server.node.cluster.topology().vnodes_of(server.node.cluster.id()) {
+        for (database, keys) in server.node.engine.store().databases(vnode) {
+            let sum = all.entry(database).or_default();
+            (sum.live, sum.expiring) = (sum.live + keys.live, sum.expiring + keys.expiring);
+        }
+    }
+    all.remove(&Database::INTERNAL);
+    all.retain(|_, keys| keys.live > 0);
+    all
+}
+
+fn write_keyspace(server: &Server, text: &mut InfoWriter) {
+    for (database, KeyCounts { live, expiring }) in keys_by_database(server) {
+        text.field(
+            &format!("db{database}"),
+            format_args!("keys={live},expires={expiring},avg_ttl=0"),
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn sections_are_selected_by_name_in_any_case() {
+        assert!(is_requested("CPU", &[]) && is_requested("CPU", &[b"cpu"]));
+        assert!(is_requested("CPU", &[b"foo", b"ALL"]) && is_requested("CPU", &[b"Everything"]));
+        assert!(!is_requested("CPU", &[b"server", b"foo"]));
+        assert!(!is_requested("Commandstats", &[]) && !is_requested("Latencystats", &[b"default"]));
+        assert!(
+            is_requested("Commandstats", &[b"commandstats"])
+                && is_requested("Latencystats", &[b"all"])
+        );
+    }
+
+    #[test]
+    fn loading_progress_uses_redis_fields() {
+        let (started, elapsed) = (UnixMs(7_000), Duration::from_millis(2_500));
+        let mut text = InfoWriter::default();
+        text.progress(&LoadingStats { done: 250, total: 1_000, started, elapsed });
+        assert_eq!(
+            text.0,
+            "loading_start_time:7\r\nloading_total_bytes:1000\r\nloading_loaded_bytes:250\r\n\
+             loading_loaded_perc:25.00\r\nloading_eta_seconds:6\r\n"
+        );
+        let mut text = InfoWriter::default();
+        text.progress(&LoadingStats { done: 0, total: 0, started, elapsed });
+        assert!(text.0.ends_with("loading_loaded_perc:0.00\r\nloading_eta_seconds:1\r\n"));
+    }
+
+    #[test]
+    fn job_times_are_whole_seconds() {
+        let none = JobStats::default();
+        assert_eq!((last_seconds(&none), seconds_running(&none, UnixMs(9))), (-1, -1));
+        let some =
+            JobStats { running_since: Some(UnixMs(1_000)), last: Some((2_900, true)), ..none };
+        assert_eq!((last_seconds(&some), seconds_running(&some, UnixMs(4_999))), (2, 3));
+    }
+
+    #[test]
+    fn sizes_are_written_as_redis_writes_them() {
+        for (bytes, expected) in [
+            (0, "0B"),
+            (1_023, "1023B"),
+            (1_024, "1.00K"),
+            (1_665_424, "1.59M"),
+            (25_276_510_208, "23.54G"),
+            (u64::MAX, "16384.00P"),
+        ] {
+            assert_eq!(human(bytes), expected);
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! KV.STATUS, KV.READY and INFO's member lines: the members as this node sees them.
+//!
+//! Each node has its own failure detector, so two nodes may disagree about a third. Showing that is
+//! the command's purpose.
+
+use crate::membership::heartbeat::GossipReport;
+use crate::membership::usage::MemberUsage;
+use crate::node::cluster::members::state_name;
+use crate::node::status::MemberStatus;
+use crate::resp::reply::Reply;
+use crate::resp::value::{self, RespValue};
+use crate::ring::member::Address;
+
+use super::info::reachability_name;
+use crate::server::Server;
+
+/// KV.STATUS: one map per member, sorted by id.
+pub(in crate::server) fn run(server: &Server, out: &mut Reply) {
+    let now = crate::node::now();
+    let topology = server.node.cluster.topology();
+    let clients_at = server.node.cluster.client_addresses();
+    let (waits_for, declared_dead) =
+        (server.node.repair.unready_reason(), server.node.repair.given_up());
+    let rows = server.node.member_statuses().into_iter().filter_map(|status| {
+        let member = topology.member(status.node)?;
+        let since = |at: crate::base::time::UnixMs| now.0.saturating_sub(at.0);
+        let known = || Address { host: member.host.clone(), port: member.client_port };
+        let address = clients_at.get(&status.node).cloned().unwrap_or_else(known);
+        let mut row = member_map(address, &status, status.last_exchange.map(since));
+        if let RespValue::Map(fields) = &mut row {
+            // A node knows these fields only for itself.
+            let why = waits_for.as_ref().filter(|_| status.is_me);
+            let why = why.map_or(RespValue::Null, |why| RespValue::bulk(one_line(why)));
+            fields.push((RespValue::bulk("waits-for"), why));
+            let remembers = server.node.repair.tombstone_backlog().filter(|_| status.is_me);
+            let remembers =
+                remembers.map_or(RespValue::Null, |what| RespValue::bulk(what.to_string()));
+            fields.push((RespValue::bulk("remembers"), remembers));
+            fields.push((RespValue::bulk("given-up"), flag(declared_dead.contains(&status.node))));
+        }
+        Some(row)
+    });
+    value::encode(&RespValue::array(rows), out);
+}
+
+/// KV.READY: whether clients should be sent here. Only an authenticated client gets the reason why
+/// not.
+pub(in crate::server) fn ready(server: &Server, is_authenticated: bool, out: &mut Reply) {
+    match server.node.repair.unready_reason() {
+        _ if server.node.engine.is_loading() => {
+            out.error("LOADING Redis is loading the dataset in memory")
+        }
+        None => out.simple("READY"),
+        Some(why) if is_authenticated => {
+            out.error(format!("NOTREADY this node {}", one_line(&why)))
+        }
+        Some(_) => out.error("NOTREADY authenticate to see the reason"),
+    }
+}
+
+/// Replaces line breaks, which would end the reply or start a new field.
+pub(in crate::server) fn one_line(text: &str) -> String {
+    text.replace(['\r', '\n'], " ")
+}
+
+fn integer(number: impl TryInto<i64>) -> RespValue {
+    RespValue::Integer(number.try_into().unwrap_or(i64::MAX))
+}
+
+fn or_null<T: TryInto<i64>>(number: Option<T>) -> RespValue {
+    number.map_or(RespValue::Null, integer)
+}
+
+fn flag(truth: bool) -> RespValue {
+    RespValue::Integer(i64::from(truth))
+}
+
+fn member_map(address: Address, status: &MemberStatus, exchanged_ms: Option<u64>) -> RespValue {
+    let own = status.report.as_ref();
+    let of = |field: fn(&GossipReport) -> u64| or_null(own.map(field));
+    let usage = own.and_then(|own| own.fullness.as_ref());
+    let full = |field: fn(&MemberUsage) -> u64| or_null(usage.map(field));
+    let suspected_by = status.suspected_by.iter().map(|node| RespValue::bulk(node.to_string()));
+    let rows = [
+        ("node", RespValue::bulk(status.node.to_string())),
+        ("host", RespValue::bulk(address.host)),
+        ("port", RespValue::Integer(i64::from(address.port))),
+        ("me", flag(status.is_me)),
+        ("state", RespValue::bulk(reachability_name(status.reachability))),
+        ("gossip", RespValue::bulk(state_name(status.state))),
+        ("phi", RespValue::bulk(format!("{:.2}", status.phi))),
+        ("silence-ms", integer(status.silence_ms)),
+        ("counting", own.map_or(RespValue::Null, |own| flag(own.counting))),
+        ("processor-percent", of(|own| own.processor_percent.into())),
+        ("commands-per-second", of(|own| own.commands_per_s.into())),
+        ("lag-changes", integer(status.lag_changes)),
+        ("lag-ms", integer(status.lag_ms)),
+        ("hints", integer(status.hints)),
+        ("recovering-vnodes", of(|own| own.recovering.into())),
+        ("last-exchange-ms", or_null(exchanged_ms)),
+        ("clock-ms", or_null(status.clock_offset_ms)),
+        ("clock-off", flag(status.is_clock_skewed)),
+        ("heard-elsewhere-ms", or_null(status.seen_by_others_ms)),
+        ("suspected-by", RespValue::array(suspected_by)),
+        ("epoch", of(|own| own.epoch)),
+        ("memory-used", full(|usage| usage.memory.used)),
+        ("memory-limit", full(|usage| usage.memory.limit)),
+        ("disk-used", full(|usage| usage.disk.used)),
+        ("disk-limit", full(|usage| usage.disk.limit)),
+    ];
+    RespValue::Map(rows.map(|(name, value)| (RespValue::bulk(name), value)).into())
+}
+
+/// A member's line in INFO: its name and its fields.
+pub(in crate::server) fn info_line(status: &MemberStatus) -> (String, String) {
+    let own = status.report.unwrap_or_default();
+    let MemberUsage { memory, disk } = own.fullness.unwrap_or_default();
+    let exchanged_s = status.last_exchange.map_or(-1, |at| {
+        i64::try_from(crate::node::now().0.saturating_sub(at.0) / 1_000).unwrap_or(i64::MAX)
+    });
+    let text = format!(
+        "state={},gossip={},phi={:.2},processor_percent={},commands_per_s={},lag={},lag_ms={},\
+         hints_for={},recovering_vnodes={},last_exchange_s={exchanged_s},clock_ms={},\
+         memory_used={},memory_limit={},disk_used={},disk_limit={}",
+        reachability_name(status.reachability),
+        state_name(status.state),
+        status.phi,
+        own.processor_percent,
+        own.commands_per_s,
+        status.lag_changes,
+        status.lag_ms,
+        status.hints,
+        own.recovering,
+        status.clock_offset_ms.unwrap_or(0),
+        memory.used,
+        memory.limit,
+        disk.used,
+        disk.limit,
+    );
+    (format!("member_{}", status.node), text)
+}

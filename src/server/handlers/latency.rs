@@ -1,0 +1,301 @@
+//! LATENCY: spikes of at least `latency-monitor-threshold` milliseconds by event, and per-command
+//! latency histograms.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use parking_lot::Mutex;
+
+use crate::command::spec::handler;
+use crate::metrics::commands::CommandStats;
+use crate::resp::reply::Reply;
+
+use crate::server::Server;
+
+/// Samples kept per event: the longest spike of each second.
+const SAMPLES_MAX: usize = 160;
+
+/// The columns of a graph.
+const COLUMNS: usize = 80;
+
+/// The rows of a graph without its labels.
+const ROWS: usize = 4;
+
+/// From low to high within a row of a graph.
+const MARKS: [char; 3] = ['_', 'o', '#'];
+
+const DISABLED: &str = "I'm sorry, Dave, I can't do that. Latency monitoring is disabled in this Redis \
+     instance. You may use \"CONFIG SET latency-monitor-threshold <milliseconds>.\" in order to enable it. \
+     If we weren't in a deep space mission I'd suggest to take a look at \
+     https://redis.io/topics/latency-monitor.\n";
+
+const QUIET: &str = "Dave, no latency spike was observed during the lifetime of this Redis instance, not in \
+     the slightest bit. I honestly think you ought to sit down calmly, take a stress pill, and think things \
+     over.\n";
+
+/// One latency spike.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct LatencySample {
+    /// Unix seconds.
+    at: u64,
+    ms: u64,
+}
+
+#[derive(Debug, Default)]
+struct LatencySeries {
+    samples: VecDeque<LatencySample>,
+    longest: u64,
+}
+
+/// The recorded latency spikes, by event.
+#[derive(Debug, Default)]
+pub(in crate::server) struct LatencyMonitor(Mutex<BTreeMap<&'static str, LatencySeries>>);
+
+fn seconds_now() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
+impl LatencySeries {
+    fn record(&mut self, new: LatencySample) {
+        self.longest = self.longest.max(new.ms);
+        match self.samples.back_mut() {
+            Some(last) if last.at == new.at => last.ms = last.ms.max(new.ms),
+            _ => self.samples.push_back(new),
+        }
+        if self.samples.len() > SAMPLES_MAX {
+            self.samples.pop_front();
+        }
+    }
+
+    /// Renders LATENCY GRAPH. Each column is labelled with its age.
+    fn graph(&self, event: &str, now: u64) -> String {
+        let all = || self.samples.iter().map(|sample| sample.ms);
+        let (high, low) = (all().max().unwrap_or(0), all().min().unwrap_or(0));
+        let mut text = format!(
+            "{event} - high {high} ms, low {low} ms (all time high {} ms)\n{}\n",
+            self.longest,
+            "-".repeat(COLUMNS)
+        );
+        let samples: Vec<LatencySample> = self.samples.iter().copied().collect();
+        for part in samples.chunks(COLUMNS) {
+            part_of_graph(part, (low, high), now, &mut text);
+        }
+        text
+    }
+
+    /// This event's line in LATENCY DOCTOR.
+    fn report(&self, event: &str) -> String {
+        let count = self.samples.len() as u64;
+        let average = self.samples.iter().map(|sample| sample.ms).sum::<u64>() / count.max(1);
+        let deviation = self.samples.iter().map(|sample| sample.ms.abs_diff(average)).sum::<u64>()
+            / count.max(1);
+        let span = match (self.samples.front(), self.samples.back()) {
+            (Some(first), Some(last)) => last.at - first.at,
+            _ => 0,
+        };
+        let period = span as f64 / count.max(1) as f64;
+        format!(
+            "{event}: {count} latency spikes (average {average}ms, mean deviation {deviation}ms, period \
+             {period:.2} sec). Worst all time event {}ms.",
+            self.longest
+        )
+    }
+}
+
+fn part_of_graph(samples: &[LatencySample], (low, high): (u64, u64), now: u64, text: &mut String) {
+    let steps = (MARKS.len() * ROWS) as u64;
+    let step = |ms: u64| ((ms - low) * steps / (high - low).max(1)).min(steps - 1) as usize;
+    let mut line = |marks: Vec<char>| {
+        text.extend(marks);
+        text.push('\n');
+    };
+    for row in (0..ROWS).rev() {
+        line(
+            samples
+                .iter()
+                .map(|sample| match step(sample.ms).checked_sub(row * MARKS.len()) {
+                    None => ' ',
+                    Some(above) => MARKS.get(above).copied().unwrap_or('|'),
+                })
+                .collect(),
+        );
+    }
+    let labels: Vec<Vec<char>> =
+        samples.iter().map(|sample| age(now - sample.at.min(now)).chars().collect()).collect();
+    for row in 0..labels.iter().map(Vec::len).max().unwrap_or(0) {
+        line(labels.iter().map(|label| label.get(row).copied().unwrap_or(' ')).collect());
+    }
+}
+
+fn age(seconds: u64) -> String {
+    match seconds {
+        0..60 => format!("{seconds}s"),
+        60..3_600 => format!("{}m", seconds / 60),
+        3_600..86_400 => format!("{}h", seconds / 3_600),
+        _ => format!("{}d", seconds / 86_400),
+    }
+}
+
+impl LatencyMonitor {
+    /// Records a latency spike.
+    pub(in crate::server) fn record(&self, event: &'static str, took: Duration) {
+        let sample = LatencySample { at: seconds_now(), ms: took.as_millis() as u64 };
+        self.0.lock().entry(event).or_default().record(sample);
+    }
+
+    fn doctor(&self, is_on: bool) -> String {
+        let events = self.0.lock();
+        if !is_on && events.is_empty() {
+            return DISABLED.to_owned();
+        }
+        if events.is_empty() {
+            return QUIET.to_owned();
+        }
+        let mut text =
+            "Dave, I have observed latency spikes in this Redis instance. You don't mind \
+                        talking about it, do you Dave?\n\n"
+                .to_owned();
+        for (nth, (event, series)) in events.iter().enumerate() {
+            text += &format!("{}. {}\n", nth + 1, series.report(event));
+        }
+        text + "\nI have a few advices for you:\n\n- Check your Slow Log to understand what are the \
+                commands you are running which are too slow to execute. Please check \
+                https://redis.io/commands/slowlog for more information.\n"
+    }
+}
+
+/// Runs one of LATENCY's subcommands.
+pub(in crate::server) fn run(
+    server: &Server,
+    what: handler::Latency,
+    args: &[&[u8]],
+    out: &mut Reply,
+) {
+    use handler::Latency::{Doctor, Graph, Histogram, History, Latest, Reset};
+    let latency = &server.latency;
+    let mut events = latency.0.lock();
+    let requested = args.get(2).copied().unwrap_or_default();
+    let series = events.iter().find(|(event, _)| event.as_bytes().eq_ignore_ascii_case(requested));
+    match what {
+        Doctor => {
+            drop(events);
+            out.verbatim(&latency.doctor(!server.settings().latency_monitor_threshold.is_zero()));
+        }
+        Graph => match series {
+            Some((event, series)) => out.verbatim(&series.graph(event, seconds_now())),
+            None => {
+                let (text, end) = (b"ERR No samples available for event '", b"'");
+                out.error([&text[..], requested, end].concat());
+            }
+        },
+        Histogram => histograms(server, &args[2..], out),
+        History => {
+            let samples = series.map(|(_, series)| &series.samples);
+            out.array(samples.map_or(0, VecDeque::len));
+            for sample in samples.into_iter().flatten() {
+                out.array(2);
+                out.integer(sample.at as i64);
+                out.integer(sample.ms as i64);
+            }
+        }
+        Latest => {
+            out.array(events.len());
+            for (event, series) in &*events {
+                let last = series.samples.back().copied().unwrap_or(LatencySample { at: 0, ms: 0 });
+                out.array(4);
+                out.bulk(event.as_bytes());
+                out.integer(last.at as i64);
+                out.integer(last.ms as i64);
+                out.integer(series.longest as i64);
+            }
+        }
+        Reset => {
+            let before = events.len();
+            let is_meant = |event: &str| {
+                args.len() == 2
+                    || args[2..].iter().any(|name| name.eq_ignore_ascii_case(event.as_bytes()))
+            };
+            events.retain(|event, _| !is_meant(event));
+            out.integer((before - events.len()) as i64);
+        }
+    }
+}
+
+fn histograms(server: &Server, requested: &[&[u8]], out: &mut Reply) {
+    let mut all = server.node.metrics().commands.snapshot();
+    if !requested.is_empty() {
+        all.retain(|command, _| {
+            let is_it = |name: &&[u8]| {
+                // A container command selects its subcommands.
+                let container = command.split('|').next().unwrap_or(command);
+                [*command, container]
+                    .iter()
+                    .any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
+            };
+            requested.iter().any(is_it)
+        });
+    }
+    all.retain(|_, cost| cost.calls > 0);
+    out.map(all.len());
+    for (command, cost) in all {
+        out.bulk(command.as_bytes());
+        histogram(&cost, out);
+    }
+}
+
+/// Writes the cumulative call counts for power-of-two microsecond buckets, skipping empty buckets.
+fn histogram(cost: &CommandStats, out: &mut Reply) {
+    let mut steps: Vec<(u64, u64)> = Vec::new();
+    let mut sum = 0;
+    for step in cost.latencies.iter_log(1_024, 2.0) {
+        if step.count_since_last_iteration() > 0 {
+            sum += step.count_since_last_iteration();
+            steps.push((step.value_iterated_to() / 1_000, sum));
+        }
+    }
+    out.map(2);
+    out.bulk(b"calls");
+    out.integer(cost.calls as i64);
+    out.bulk(b"histogram_usec");
+    out.map(steps.len());
+    for (micros, count) in steps {
+        out.integer(micros as i64);
+        out.integer(count as i64);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn longest_spike_of_each_second_is_kept() {
+        let mut series = LatencySeries::default();
+        for (at, ms) in [(1, 5), (1, 9), (1, 7), (4, 3)] {
+            series.record(LatencySample { at, ms });
+        }
+        assert_eq!(
+            series.samples,
+            [LatencySample { at: 1, ms: 9 }, LatencySample { at: 4, ms: 3 }]
+        );
+        assert_eq!(
+            series.report("command"),
+            "command: 2 latency spikes (average 6ms, mean deviation 3ms, period 1.50 sec). Worst all \
+             time event 9ms."
+        );
+        (0..500).for_each(|at| series.record(LatencySample { at: 5 + at, ms: 1 }));
+        assert_eq!((series.samples.len(), series.longest), (SAMPLES_MAX, 9));
+    }
+
+    #[test]
+    fn a_graph_has_a_column_for_each_delay() {
+        let mut series = LatencySeries::default();
+        for (at, ms) in [(1_000, 10), (4_590, 130), (4_600, 50)] {
+            series.record(LatencySample { at, ms });
+        }
+        let graph = series.graph("command", 4_605);
+        let (head, rest) = graph.split_once(&format!("{}\n", "-".repeat(80))).expect("a line");
+        assert_eq!(head, "command - high 130 ms, low 10 ms (all time high 130 ms)\n");
+        assert_eq!(rest, " # \n | \n |o\n_||\n115\nh5s\n s \n");
+    }
+}

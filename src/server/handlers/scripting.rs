@@ -1,0 +1,208 @@
+//! EVAL, EVALSHA, their read-only variants, and SCRIPT.
+//!
+//! A script runs as a transaction ([`crate::command::txn`]): its source is sent to the coordinator
+//! of its keys.
+
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+use crate::command::spec::Spec;
+use crate::command::spec::handler::{Function, Script, SessionCommand};
+use crate::command::spec::parse::is_keyword;
+use crate::command::txn::specs;
+use crate::node::request::txn::busy_script::ScriptKind;
+use crate::resp::reply::Reply;
+use crate::script::source::ScriptSha;
+use crate::value::number::parse_strict_integer;
+
+use super::functions;
+use crate::server::Server;
+use crate::server::session::Session;
+
+const UNKNOWN: &str = "NOSCRIPT No matching script. Please use EVAL.";
+
+/// FCALL's error for a key count that is not a number.
+const BAD_COUNT: &str = "ERR Bad number of keys provided";
+
+/// Digits of a script's SHA-1.
+const DIGEST_LEN: usize = 40;
+
+/// How a script or a function is called.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::server) struct ScriptCall {
+    source: ScriptRef,
+    is_read_only: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum ScriptRef {
+    Text,
+    Digest,
+    Function,
+}
+
+impl ScriptCall {
+    /// How a command calls a script; `None` if it does not.
+    pub(in crate::server) fn of(what: SessionCommand) -> Option<ScriptCall> {
+        let (source, is_read_only) = match what {
+            SessionCommand::Script(Script::Eval) => (ScriptRef::Text, false),
+            SessionCommand::Script(Script::EvalRo) => (ScriptRef::Text, true),
+            SessionCommand::Script(Script::EvalSha) => (ScriptRef::Digest, false),
+            SessionCommand::Script(Script::EvalShaRo) => (ScriptRef::Digest, true),
+            SessionCommand::Function(Function::Call) => (ScriptRef::Function, false),
+            SessionCommand::Function(Function::CallRo) => (ScriptRef::Function, true),
+            _ => return None,
+        };
+        Some(ScriptCall { source, is_read_only })
+    }
+
+    /// Resolves the script and prepares its request. The keys in `args` have their stored names.
+    /// `changes_libraries` means that the enclosing transaction changes the libraries first.
+    ///
+    /// # Errors
+    /// The error reply.
+    pub(in crate::server) fn prepare(
+        self,
+        server: &Server,
+        session: &Session,
+        args: &[&[u8]],
+        changes_libraries: bool,
+    ) -> Result<ResolvedScript, Vec<u8>> {
+        let executor = &server.node.executor;
+        let databases = [session.database.to_string(), session.databases(server).to_string()];
+        let mut header = SmallVec::new();
+        let key_count = match self.source {
+            ScriptRef::Function if changes_libraries => {
+                header.extend([Bytes::new(), Bytes::new(), Bytes::copy_from_slice(args[1])]);
+                count(args, BAD_COUNT)?
+            }
+            ScriptRef::Function => {
+                let library = functions::find(server, args[1])?;
+                header.extend([library.digest.text().into(), library.text.clone()]);
+                header.push(Bytes::copy_from_slice(args[1]));
+                count(args, BAD_COUNT)?
+            }
+            ScriptRef::Digest if args[1].len() != DIGEST_LEN => return Err(UNKNOWN.into()),
+            ScriptRef::Digest | ScriptRef::Text => {
+                let key_count = count(args, "ERR value is not an integer or out of range")?;
+                let script = match self.source {
+                    ScriptRef::Text => executor.scripts.load(args[1])?,
+                    _ => ScriptSha::parse(args[1])
+                        .and_then(|digest| executor.scripts.get(&digest))
+                        .ok_or(UNKNOWN)?,
+                };
+                header.extend([script.digest.text().into(), script.text]);
+                key_count
+            }
+        };
+        header.extend(databases.map(Bytes::from));
+        let spec = match (self.source, self.is_read_only) {
+            (ScriptRef::Function, false) => &specs::FCALL,
+            (ScriptRef::Function, true) => &specs::FCALL_RO,
+            (_, false) => &specs::EVAL,
+            (_, true) => &specs::EVAL_RO,
+        };
+        Ok(ResolvedScript { spec, header, key_count })
+    }
+}
+
+/// Parses a script's key count. `no_number` is the error for a non-integer.
+fn count(args: &[&[u8]], no_number: &str) -> Result<usize, String> {
+    match usize::try_from(parse_strict_integer(args[2]).ok_or(no_number)?) {
+        Err(_) => Err("ERR Number of keys can't be negative".to_owned()),
+        Ok(count) if count > args.len() - 3 => {
+            Err("ERR Number of keys can't be greater than number of args".to_owned())
+        }
+        Ok(count) => Ok(count),
+    }
+}
+
+/// A resolved script, ready to be sent.
+#[derive(Debug)]
+pub(in crate::server) struct ResolvedScript {
+    pub(in crate::server) spec: &'static Spec,
+    /// The internal arguments between its keys and its own arguments.
+    header: SmallVec<[Bytes; 5]>,
+    /// The number of its keys.
+    key_count: usize,
+}
+
+impl ResolvedScript {
+    /// The arguments of the internal request, built from the client's `args`.
+    pub(in crate::server) fn args<'a>(&'a self, args: &[&'a [u8]]) -> SmallVec<[&'a [u8]; 8]> {
+        let (keys, argv) = args[3..].split_at(self.key_count);
+        let mut request: SmallVec<[&[u8]; 8]> = SmallVec::new();
+        request.extend([self.spec.name.as_bytes(), args[2]]);
+        request.extend_from_slice(keys);
+        request.extend(self.header.iter().map(|word| &word[..]));
+        request.extend_from_slice(argv);
+        request
+    }
+}
+
+/// Whether the options of SCRIPT FLUSH are valid.
+pub(in crate::server) fn is_valid_flush(args: &[&[u8]]) -> bool {
+    args.len() <= 3
+        && args[2..].iter().all(|how| is_keyword(how, "sync") || is_keyword(how, "async"))
+}
+
+/// Runs a script or a function.
+pub(in crate::server) fn call(
+    server: &Server,
+    session: &mut Session,
+    script_call: ScriptCall,
+    args: &[&[u8]],
+    out: &mut Reply,
+) {
+    match script_call.prepare(server, session, args, false) {
+        Ok(script) => {
+            session.run(
+                server,
+                script.spec,
+                &script.args(args),
+                None,
+                session.quorum_override,
+                out,
+            );
+        }
+        Err(why) => out.error(why),
+    }
+}
+
+/// Runs one of this module's commands.
+pub(in crate::server) fn run(
+    server: &Server,
+    session: &mut Session,
+    what: Script,
+    args: &[&[u8]],
+    out: &mut Reply,
+) {
+    let scripts = &server.node.executor.scripts;
+    if let Some(script_call) = ScriptCall::of(SessionCommand::Script(what)) {
+        return call(server, session, script_call, args, out);
+    }
+    match what {
+        Script::Load => match scripts.load(args[2]) {
+            Ok(script) => match server.node.executor.check_script(&script) {
+                Ok(()) => out.bulk(script.digest.text().as_bytes()),
+                Err(why) => out.error(why),
+            },
+            Err(why) => out.error(why),
+        },
+        Script::Exists => {
+            out.array(args.len() - 2);
+            for digest in &args[2..] {
+                let known = ScriptSha::parse(digest).and_then(|digest| scripts.get(&digest));
+                out.integer(i64::from(known.is_some()));
+            }
+        }
+        Script::Flush => {
+            if !is_valid_flush(args) {
+                return out.error("ERR SCRIPT FLUSH only support SYNC|ASYNC option");
+            }
+            session.flush_scripts(server, out);
+        }
+        Script::Kill => session.kill(server, ScriptKind::Script, out),
+        Script::Eval | Script::EvalRo | Script::EvalSha | Script::EvalShaRo => {}
+    }
+}

@@ -1,0 +1,433 @@
+//! The slot map shown to Redis Cluster clients: CLUSTER SLOTS, SHARDS, NODES and INFO.
+//!
+//! Those clients expect masters and replicas. Here any node serves any key, so the map only tells
+//! them where a request needs no forwarding: the "master" of a slot is its *current* coordinator,
+//! and after a coordinator fails the next map shows its successor.
+//!
+//! If one node coordinates all slots, the others appear as its replicas; otherwise every node is a
+//! master.
+//!
+//! Invariant: every slot is in exactly one range, and the ranges are in slot order.
+
+use std::fmt::Write;
+use std::net::IpAddr;
+use std::ops::Range;
+
+use crate::base::id::{NodeId, VnodeId};
+use crate::coordinator::reachability::Reachability;
+use crate::node::cluster::advertised_address::ClientAddresses;
+use crate::resp::value::RespValue;
+use crate::ring::member::{Address, Member};
+use crate::ring::slot::slots_of;
+use crate::ring::topology::Topology;
+
+/// Adjacent slots with the same replicas and coordinator.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(in crate::server) struct SlotRange {
+    /// The slots.
+    pub(in crate::server) slots: Range<u16>,
+    /// The replicas: the coordinator first, then the others in order of preference.
+    pub(in crate::server) nodes: Vec<NodeId>,
+    /// Whether there is a coordinator. If not, the first node is the preferred one.
+    pub(in crate::server) is_served: bool,
+}
+
+/// What determines the addresses shown to one client.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::server) struct ClientViewpoint<'a> {
+    /// The node that the client is connected to.
+    pub(in crate::server) local_node: NodeId,
+    /// The address that the client connected to.
+    pub(in crate::server) local_ip: IpAddr,
+    /// That node's `--announce-host`, if set.
+    pub(in crate::server) announced: Option<&'a str>,
+    /// The members' client addresses, where they differ from the peer addresses.
+    pub(in crate::server) client_addresses: &'a ClientAddresses,
+}
+
+impl ClientViewpoint<'_> {
+    /// The address of `member` for this client. A member with a loopback address runs on this
+    /// node's machine, so a remote client is given the address that it connected to.
+    fn address_of(&self, member: &Member) -> Address {
+        if let Some(address) = self.client_addresses.get(&member.node) {
+            return address.clone();
+        }
+        let host = match self.announced {
+            Some(host) if member.node == self.local_node => host.to_owned(),
+            _ if is_loopback(&member.host) && !self.local_ip.is_loopback() => {
+                self.local_ip.to_string()
+            }
+            _ => member.host.clone(),
+        };
+        Address { host, port: member.client_port }
+    }
+}
+
+fn is_loopback(host: &str) -> bool {
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+}
+
+/// A snapshot of the slot ranges and their nodes, as shown to one client.
+pub(in crate::server) struct SlotMap<'a> {
+    topology: &'a Topology,
+    viewpoint: ClientViewpoint<'a>,
+    /// The reachability of each member, in member order.
+    reachability: Vec<Reachability>,
+    ranges: Vec<SlotRange>,
+}
+
+impl<'a> SlotMap<'a> {
+    /// Builds the map from this node's view of coordinators and reachability. `order` gives a
+    /// vnode's replicas in coordinator order.
+    pub(in crate::server) fn new(
+        topology: &'a Topology,
+        viewpoint: ClientViewpoint<'a>,
+        order: impl Fn(VnodeId) -> Vec<NodeId>,
+        coordinator: impl Fn(VnodeId) -> Option<NodeId>,
+        reachability: impl Fn(NodeId) -> Reachability,
+    ) -> SlotMap<'a> {
+        let mut ranges: Vec<SlotRange> = Vec::new();
+        for vnode in (0..topology.main_vnodes()).map(VnodeId) {
+            // The callbacks may already use a newer topology.
+            let is_known = |node: &NodeId| topology.member(*node).is_some();
+            let (slots, mut replicas) = (slots_of(vnode, topology.main_vnodes()), order(vnode));
+            replicas.retain(is_known);
+            let coordinator = |vnode| coordinator(vnode).filter(is_known);
+            let first = coordinator(vnode).or_else(|| replicas.first().copied());
+            let others = replicas.iter().copied().filter(|&node| Some(node) != first);
+            let nodes: Vec<NodeId> = first.into_iter().chain(others).collect();
+            let is_served = coordinator(vnode).is_some();
+            match ranges.last_mut() {
+                Some(run) if run.nodes == nodes && run.is_served == is_served => {
+                    run.slots.end = slots.end
+                }
+                _ => ranges.push(SlotRange { slots, nodes, is_served }),
+            }
+        }
+        let reachability =
+            topology.members().iter().map(|member| reachability(member.node)).collect();
+        SlotMap { topology, viewpoint, reachability, ranges }
+    }
+
+    fn members(&self) -> impl Iterator<Item = (&Member, Reachability)> {
+        self.topology.members().iter().zip(self.reachability.iter().copied())
+    }
+
+    fn member(&self, node: NodeId) -> (&Member, Reachability) {
+        self.members().find(|(member, _)| member.node == node).expect("replicas are members")
+    }
+
+    /// The merged slot ranges that `node` coordinates.
+    fn slots_of(&self, node: NodeId) -> Vec<Range<u16>> {
+        let mut ranges: Vec<Range<u16>> = Vec::new();
+        for run in self.ranges.iter().filter(|run| run.nodes.first() == Some(&node)) {
+            match ranges.last_mut() {
+                Some(range) if range.end == run.slots.start => range.end = run.slots.end,
+                _ => ranges.push(run.slots.clone()),
+            }
+        }
+        ranges
+    }
+
+    /// The master of `node`, if one node coordinates all slots and `node` is one of their other
+    /// replicas.
+    fn master_of(&self, node: NodeId) -> Option<NodeId> {
+        let [SlotRange { nodes, .. }] = &self.ranges[..] else { return None };
+        let (master, replicas) = nodes.split_first()?;
+        replicas.contains(&node).then_some(*master)
+    }
+
+    /// `CLUSTER REPLICAS`: one line for each replica of `node`.
+    pub(in crate::server) fn replicas_of(&self, node: NodeId) -> Vec<String> {
+        let is_its =
+            |(member, _): &(&Member, Reachability)| self.master_of(member.node) == Some(node);
+        self.members().filter(is_its).map(|(member, reach)| self.line(member, reach)).collect()
+    }
+
+    /// `CLUSTER NODES`.
+    pub(in crate::server) fn nodes_text(&self) -> String {
+        let lines = self.members().map(|(member, reach)| self.line(member, reach) + "\n");
+        lines.collect()
+    }
+
+    fn line(&self, member: &Member, reach: Reachability) -> String {
+        let Member { node, peer_port, .. } = member;
+        let Address { host, port } = self.viewpoint.address_of(member);
+        let (id, epoch) = (self.topology.redis_id(*node), self.topology.epoch().0);
+        let myself = if *node == self.viewpoint.local_node { "myself," } else { "" };
+        let (fail, link) = match reach {
+            Reachability::Down => (",fail", "disconnected"),
+            Reachability::Reconnecting => (",fail?", "disconnected"),
+            Reachability::Up | Reachability::Recovering | Reachability::LastResort => {
+                ("", "connected")
+            }
+        };
+        let (role, master) = match self.master_of(*node) {
+            Some(master) => ("slave", self.topology.redis_id(master)),
+            None => ("master", "-".to_owned()),
+        };
+        let mut text = format!(
+            "{id} {host}:{port}@{peer_port} {myself}{role}{fail} {master} 0 0 {epoch} {link}"
+        );
+        for Range { start, end } in self.slots_of(*node) {
+            // Writing to a string cannot fail.
+            let _ = match end - start {
+                1 => write!(text, " {start}"),
+                _ => write!(text, " {start}-{}", end - 1),
+            };
+        }
+        text
+    }
+
+    /// `CLUSTER INFO`, given the numbers of messages sent to and received from peers.
+    pub(in crate::server) fn summary_text(&self, sent: u64, received: u64) -> String {
+        let served = |run: &&SlotRange| run.is_served;
+        let ok: u32 = self.ranges.iter().filter(served).map(|run| run.slots.len() as u32).sum();
+        let all: u32 = self.ranges.iter().map(|run| run.slots.len() as u32).sum();
+        let masters = self.members().filter(|(one, _)| !self.slots_of(one.node).is_empty()).count();
+        let state = if ok == all { "ok" } else { "fail" };
+        let epoch = self.topology.epoch().0;
+        format!(
+            "cluster_state:{state}\r\n\
+             cluster_slots_assigned:{all}\r\n\
+             cluster_slots_ok:{ok}\r\n\
+             cluster_slots_pfail:0\r\n\
+             cluster_slots_fail:{}\r\n\
+             cluster_known_nodes:{}\r\n\
+             cluster_size:{masters}\r\n\
+             cluster_current_epoch:{epoch}\r\n\
+             cluster_my_epoch:{epoch}\r\n\
+             cluster_stats_messages_sent:{sent}\r\n\
+             cluster_stats_messages_received:{received}\r\n\
+             total_cluster_links_buffer_limit_exceeded:0\r\n",
+            all - ok,
+            self.topology.members().len(),
+        )
+    }
+
+    /// `CLUSTER SLOTS`: for each range the coordinator, then the reachable replicas.
+    pub(in crate::server) fn slots(&self) -> RespValue {
+        RespValue::array(self.ranges.iter().map(|run| {
+            let reachable = |&(index, (_, reach)): &(usize, (&Member, Reachability))| {
+                index == 0 || reach != Reachability::Down
+            };
+            let nodes = run.nodes.iter().map(|&node| self.member(node)).enumerate();
+            let nodes = nodes.filter(reachable).map(|(_, (member, _))| self.address(member));
+            RespValue::Array(range(&run.slots).into_iter().chain(nodes).collect())
+        }))
+    }
+
+    fn address(&self, member: &Member) -> RespValue {
+        let Address { host, port } = self.viewpoint.address_of(member);
+        RespValue::array([
+            RespValue::bulk(host),
+            RespValue::Integer(i64::from(port)),
+            RespValue::bulk(self.topology.redis_id(member.node)),
+            // Additional endpoint metadata; there is none.
+            RespValue::Map(Vec::new()),
+        ])
+    }
+
+    /// `CLUSTER SHARDS`: the ranges, grouped by their node lists.
+    pub(in crate::server) fn shards(&self) -> RespValue {
+        let mut shards: Vec<(&[NodeId], Vec<RespValue>)> = Vec::new();
+        for run in &self.ranges {
+            match shards.iter_mut().find(|(nodes, _)| *nodes == run.nodes) {
+                Some((_, slots)) => slots.extend(range(&run.slots)),
+                None => shards.push((&run.nodes, range(&run.slots).into())),
+            }
+        }
+        RespValue::array(shards.into_iter().map(|(nodes, slots)| {
+            let role = |index| if index == 0 { "master" } else { "replica" };
+            let nodes = nodes.iter().enumerate();
+            let nodes = nodes.map(|(index, &node)| self.shard_node(node, role(index)));
+            RespValue::Map(vec![
+                (RespValue::bulk("slots"), RespValue::Array(slots)),
+                (RespValue::bulk("nodes"), RespValue::array(nodes)),
+            ])
+        }))
+    }
+
+    fn shard_node(&self, node: NodeId, role: &'static str) -> RespValue {
+        let (member, reach) = self.member(node);
+        let health = match reach {
+            Reachability::Up | Reachability::LastResort => "online",
+            Reachability::Recovering => "loading",
+            Reachability::Down | Reachability::Reconnecting => "fail",
+        };
+        let Address { host, port } = self.viewpoint.address_of(member);
+        let rows = [
+            ("id", RespValue::bulk(self.topology.redis_id(node))),
+            ("port", RespValue::Integer(i64::from(port))),
+            ("ip", RespValue::bulk(host.clone())),
+            ("endpoint", RespValue::bulk(host)),
+            ("role", RespValue::bulk(role)),
+            ("replication-offset", RespValue::Integer(0)),
+            ("health", RespValue::bulk(health)),
+        ];
+        RespValue::Map(rows.map(|(name, value)| (RespValue::bulk(name), value)).into())
+    }
+}
+
+/// The first and the last slot.
+fn range(slots: &Range<u16>) -> [RespValue; 2] {
+    [RespValue::Integer(i64::from(slots.start)), RespValue::Integer(i64::from(slots.end - 1))]
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use crate::resp::reply::Reply;
+    use crate::resp::value;
+
+    use super::*;
+    use crate::resp::reply::Protocol;
+    use crate::ring::contract::Contract;
+
+    const ME: NodeId = NodeId(1);
+    static NOWHERE: ClientAddresses = ClientAddresses::new();
+    const FROM: ClientViewpoint<'_> = ClientViewpoint {
+        local_node: ME,
+        local_ip: IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)),
+        announced: None,
+        client_addresses: &NOWHERE,
+    };
+
+    fn topology(members: u16, vnodes: u16) -> Topology {
+        let members = (1..=members)
+            .map(|node| {
+                let mut member = Member::new(NodeId(node), format!("10.0.0.{node}"), 6379);
+                member.peer_port = 16379;
+                member
+            })
+            .collect();
+        Topology::from_members("test", members, vnodes, Contract::default()).expect("a topology")
+    }
+
+    /// The slot map when the nodes in `down` are down.
+    fn slot_map<'a>(topology: &'a Topology, down: &'a [NodeId]) -> SlotMap<'a> {
+        let reach = |node| if down.contains(&node) { Reachability::Down } else { Reachability::Up };
+        let first = |vnode| {
+            topology.replicas(vnode).iter().copied().find(|&node| reach(node) == Reachability::Up)
+        };
+        let order = |vnode| topology.replicas(vnode).to_vec();
+        SlotMap::new(topology, FROM, order, first, reach)
+    }
+
+    fn written(protocol: Protocol, write: impl Fn(&mut Reply)) -> String {
+        let mut out = Reply::new(protocol);
+        write(&mut out);
+        String::from_utf8(out.bytes.to_vec()).expect("UTF-8").replace("\r\n", " ")
+    }
+
+    #[test]
+    fn single_node_has_one_range() {
+        let topology = topology(1, 256);
+        let map = slot_map(&topology, &[]);
+        let id = topology.redis_id(ME);
+        let line = format!("{id} 10.0.0.1:6379@16379 myself,master - 0 0 1 connected 0-16383\n");
+        assert_eq!(map.nodes_text(), line);
+        let [two, three] = [Protocol::Resp2, Protocol::Resp3]
+            .map(|p| written(p, |out| value::encode(&map.slots(), out)));
+        let slots = format!("*1 *3 :0 :16383 *4 $8 10.0.0.1 :6379 $40 {id}");
+        assert_eq!((two, three), (format!("{slots} *0 "), format!("{slots} %0 ")));
+        let shards = written(Protocol::Resp3, |out| value::encode(&map.shards(), out));
+        assert_eq!(
+            shards,
+            format!(
+                "*1 %2 $5 slots *2 :0 :16383 $5 nodes *1 %7 $2 id $40 {id} $4 port :6379 \
+                 $2 ip $8 10.0.0.1 $8 endpoint $8 10.0.0.1 $4 role $6 master \
+                 $18 replication-offset :0 $6 health $6 online "
+            )
+        );
+    }
+
+    #[test]
+    fn clients_get_addresses_that_they_can_reach() {
+        let member = |node, host: &str| Member::new(NodeId(node), host, 6379);
+        let outside = FROM;
+        let inside = ClientViewpoint { local_ip: Ipv4Addr::LOCALHOST.into(), ..FROM };
+        let announced = ClientViewpoint { announced: Some("cache.example"), ..FROM };
+        let port = |host: &str, port| Address { host: host.to_owned(), port };
+        let clients_at = [(NodeId(1), port("nat", 1)), (NodeId(2), port("nat", 2))].into();
+        let translated = ClientViewpoint { client_addresses: &clients_at, ..announced };
+        for (viewpoint, node, host, found) in [
+            (outside, 1, "127.0.0.1", "10.0.0.1"),
+            (outside, 2, "localhost", "10.0.0.1"),
+            (outside, 1, "10.0.0.7", "10.0.0.7"),
+            (outside, 2, "db-2", "db-2"),
+            (inside, 1, "127.0.0.1", "127.0.0.1"),
+            (inside, 2, "10.0.0.2", "10.0.0.2"),
+            (announced, 1, "127.0.0.1", "cache.example"),
+            (announced, 2, "10.0.0.2", "10.0.0.2"),
+            (translated, 3, "10.0.0.3", "10.0.0.3"),
+        ] {
+            let address = viewpoint.address_of(&member(node, host));
+            assert_eq!(address, port(found, 6379), "{viewpoint:?} {node} {host}");
+        }
+        for node in [1, 2] {
+            let address = translated.address_of(&member(node, "127.0.0.1"));
+            assert_eq!(address, port("nat", node));
+        }
+    }
+
+    #[test]
+    fn ranges_cover_every_slot_and_follow_the_coordinator() {
+        let topology = topology(5, 64);
+        for down in [&[][..], &[NodeId(2)], &[NodeId(2), NodeId(4)]] {
+            let map = slot_map(&topology, down);
+            let mut next = 0;
+            for run in &map.ranges {
+                assert_eq!(run.slots.start, next);
+                next = run.slots.end;
+                assert!(run.is_served && !down.contains(&run.nodes[0]));
+                let mut replicas = topology.replicas(VnodeId(run.slots.start / 256)).to_vec();
+                let mut nodes = run.nodes.clone();
+                replicas.sort();
+                nodes.sort();
+                assert_eq!(replicas, nodes);
+            }
+            assert_eq!(next, 16_384);
+            let shown: u32 = (1..=5)
+                .flat_map(|node| map.slots_of(NodeId(node)))
+                .map(|range| range.len() as u32)
+                .sum();
+            assert_eq!(shown, 16_384);
+        }
+    }
+
+    #[test]
+    fn down_node_owns_no_slots_and_is_not_listed_as_replica() {
+        let topology = topology(3, 16);
+        let lost = NodeId(3);
+        let down = [lost];
+        let map = slot_map(&topology, &down);
+        let nodes = map.nodes_text();
+        let line = nodes.lines().last().expect("three lines");
+        assert!(line.ends_with("master,fail - 0 0 1 disconnected"), "{line}");
+        let slots = written(Protocol::Resp2, |out| value::encode(&map.slots(), out));
+        assert!(!slots.contains(&topology.redis_id(lost)), "{slots}");
+        let shards = written(Protocol::Resp2, |out| value::encode(&map.shards(), out));
+        assert!(shards.contains("$6 health $4 fail"), "{shards}");
+        assert!(map.summary_text(0, 0).starts_with("cluster_state:ok\r\n"));
+    }
+
+    #[test]
+    fn unserved_slots_fail_the_cluster() {
+        let topology = topology(4, 16);
+        let down = [NodeId(2), NodeId(3), NodeId(4)];
+        let map = slot_map(&topology, &down);
+        let text = map.summary_text(7, 8);
+        let field = |name: &str| {
+            let line = text.lines().find_map(|line| line.strip_prefix(name));
+            line.unwrap_or_default().trim_start_matches(':').to_owned()
+        };
+        let number = |name| field(name).parse::<u32>().expect(name);
+        assert_eq!(field("cluster_state"), "fail");
+        assert_eq!(number("cluster_slots_ok") + number("cluster_slots_fail"), 16_384);
+        assert!(number("cluster_slots_fail") > 0);
+        assert_eq!(field("cluster_known_nodes"), "4");
+        assert_eq!(field("cluster_stats_messages_received"), "8");
+    }
+}

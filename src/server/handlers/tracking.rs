@@ -1,0 +1,360 @@
+//! Client-side caching: CLIENT TRACKING, CACHING, GETREDIR and TRACKINGINFO.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::command::spec::flags::Flag;
+use crate::command::spec::parse::{is_keyword, parse_i64};
+use crate::command::spec::{ExecKind, Spec};
+use crate::node::pubsub::tracking::Tracker;
+use crate::resp::reply::{Protocol, Reply};
+
+use super::client::{ErrorLine, syntax_error};
+use crate::server::Server;
+use crate::server::session::Session;
+
+/// Which of a client's reads are tracked.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum TrackingMode {
+    All,
+    /// Only those after CACHING YES.
+    OptIn,
+    /// All except those after CACHING NO.
+    OptOut,
+}
+
+/// The tracking state of a connection.
+#[derive(Debug)]
+pub(in crate::server) struct TrackingState {
+    tracker: Arc<Tracker>,
+    mode: TrackingMode,
+    /// The id of the client that receives the invalidations instead; 0 if none.
+    redirect: u64,
+    /// What CLIENT CACHING has set for the next command.
+    caching_override: Option<bool>,
+}
+
+#[derive(Default)]
+struct TrackingOptions {
+    redirect: u64,
+    prefixes: Vec<Bytes>,
+    is_broadcast: bool,
+    opt_in: bool,
+    opt_out: bool,
+    no_loop: bool,
+}
+
+impl TrackingOptions {
+    fn parse(server: &Server, mut words: &[&[u8]]) -> Result<TrackingOptions, ErrorLine> {
+        let mut options = TrackingOptions::default();
+        while let [word, rest @ ..] = words {
+            words = rest;
+            match (*word, rest) {
+                (word, [id, rest @ ..]) if is_keyword(word, "redirect") => {
+                    if options.redirect > 0 {
+                        return Err(
+                            b"ERR A client can only redirect to a single other client".to_vec()
+                        );
+                    }
+                    let id = parse_i64(id).map_err(|error| error.line())?;
+                    options.redirect = u64::try_from(id).unwrap_or_default();
+                    let exists = server.clients.find(options.redirect).is_some();
+                    if !exists {
+                        return Err(
+                            b"ERR The client ID you want redirect to does not exist".to_vec()
+                        );
+                    }
+                    words = rest;
+                }
+                (word, [prefix, rest @ ..]) if is_keyword(word, "prefix") => {
+                    options.prefixes.push(Bytes::copy_from_slice(prefix));
+                    words = rest;
+                }
+                (word, _) if is_keyword(word, "bcast") => options.is_broadcast = true,
+                (word, _) if is_keyword(word, "optin") => options.opt_in = true,
+                (word, _) if is_keyword(word, "optout") => options.opt_out = true,
+                (word, _) if is_keyword(word, "noloop") => options.no_loop = true,
+                _ => return Err(syntax_error()),
+            }
+        }
+        Ok(options)
+    }
+
+    fn mode(&self) -> TrackingMode {
+        match () {
+            () if self.opt_in => TrackingMode::OptIn,
+            () if self.opt_out => TrackingMode::OptOut,
+            () => TrackingMode::All,
+        }
+    }
+
+    /// Rejects options that conflict with each other or with the current mode.
+    fn check(&self, before: Option<&TrackingState>) -> Result<(), ErrorLine> {
+        let refused = |why: &str| Err(why.as_bytes().to_vec());
+        if !self.is_broadcast && !self.prefixes.is_empty() {
+            return refused("ERR PREFIX option requires BCAST mode to be enabled");
+        }
+        if before.is_some_and(|before| before.tracker.prefixes.is_some() != self.is_broadcast) {
+            return refused(
+                "ERR You can't switch BCAST mode on/off before disabling tracking for this client, \
+                 and then re-enabling it with a different mode.",
+            );
+        }
+        if self.is_broadcast && (self.opt_in || self.opt_out) {
+            return refused("ERR OPTIN and OPTOUT are not compatible with BCAST");
+        }
+        if self.opt_in && self.opt_out {
+            return refused("ERR You can't specify both OPTIN mode and OPTOUT mode");
+        }
+        let (mode, before) = (self.mode(), before.map(|before| before.mode));
+        if matches!(
+            (mode, before),
+            (TrackingMode::OptIn, Some(TrackingMode::OptOut))
+                | (TrackingMode::OptOut, Some(TrackingMode::OptIn))
+        ) {
+            return refused(
+                "ERR You can't switch OPTIN/OPTOUT mode before disabling tracking for this client, and \
+                 then re-enabling it with a different mode.",
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Rejects overlapping prefixes, whose keys would be invalidated twice.
+fn check_prefixes(old: &[Bytes], new: &[Bytes]) -> Result<(), ErrorLine> {
+    let overlap = |one: &[u8], other: &[u8]| one.starts_with(other) || other.starts_with(one);
+    let refused = |one: &[u8], other: &[u8], end: &[u8]| {
+        Err([
+            b"ERR Prefix '",
+            one,
+            b"' overlaps with ",
+            end,
+            b" '",
+            other,
+            b"'. Prefixes for a single client must not overlap.",
+        ]
+        .concat())
+    };
+    for (at, prefix) in new.iter().enumerate() {
+        if let Some(other) = old.iter().find(|other| overlap(prefix, other)) {
+            return refused(prefix, other, b"an existing prefix");
+        }
+        if let Some(other) = new[at + 1..].iter().find(|other| overlap(prefix, other)) {
+            return refused(prefix, other, b"another provided prefix");
+        }
+    }
+    Ok(())
+}
+
+/// Runs CLIENT TRACKING.
+pub(in crate::server) fn client_tracking(
+    server: &Server,
+    session: &mut Session,
+    args: &[&[u8]],
+    out: &mut Reply,
+) -> Result<(), ErrorLine> {
+    let options = TrackingOptions::parse(server, &args[3..])?;
+    match args[2] {
+        word if is_keyword(word, "on") => {
+            options.check(session.tracking.as_deref())?;
+            session.start_tracking(server, options)?;
+        }
+        word if is_keyword(word, "off") => session.stop_tracking(server),
+        _ => return Err(syntax_error()),
+    }
+    out.ok();
+    Ok(())
+}
+
+/// Runs CLIENT CACHING.
+pub(in crate::server) fn client_caching(
+    session: &mut Session,
+    args: &[&[u8]],
+    out: &mut Reply,
+) -> Result<(), ErrorLine> {
+    let Some(caching) = &mut session.tracking else {
+        return Err(b"ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or \
+                     OPTOUT mode enabled"
+            .to_vec());
+    };
+    let is_cached = match args[2] {
+        word if is_keyword(word, "yes") => true,
+        word if is_keyword(word, "no") => false,
+        _ => return Err(syntax_error()),
+    };
+    match (is_cached, caching.mode) {
+        (true, TrackingMode::OptOut | TrackingMode::All) => {
+            return Err(
+                b"ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode."
+                    .to_vec(),
+            );
+        }
+        (false, TrackingMode::OptIn | TrackingMode::All) => {
+            return Err(
+                b"ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode."
+                    .to_vec(),
+            );
+        }
+        _ => caching.caching_override = Some(is_cached),
+    }
+    out.ok();
+    Ok(())
+}
+
+/// Runs CLIENT GETREDIR.
+pub(in crate::server) fn client_getredir(session: &Session, out: &mut Reply) {
+    out.integer(session.tracking.as_ref().map_or(-1, |caching| caching.redirect as i64));
+}
+
+/// Runs CLIENT TRACKINGINFO.
+pub(in crate::server) fn client_trackinginfo(session: &Session, out: &mut Reply) {
+    let mut flags = Vec::new();
+    match &session.tracking {
+        None => flags.push("off"),
+        Some(caching) => {
+            flags.push("on");
+            let is_broadcast = caching.tracker.prefixes.is_some();
+            let all = [
+                (is_broadcast, "bcast"),
+                (caching.mode == TrackingMode::OptIn, "optin"),
+                (
+                    caching.mode == TrackingMode::OptIn && caching.caching_override == Some(true),
+                    "caching-yes",
+                ),
+                (caching.mode == TrackingMode::OptOut, "optout"),
+                (
+                    caching.mode == TrackingMode::OptOut && caching.caching_override == Some(false),
+                    "caching-no",
+                ),
+                (caching.tracker.is_noloop, "noloop"),
+            ];
+            flags.extend(all.into_iter().filter_map(|(is_so, flag)| is_so.then_some(flag)));
+        }
+    }
+    out.map(3);
+    out.bulk(b"flags");
+    out.set(flags.len());
+    flags.iter().for_each(|flag| out.bulk(flag.as_bytes()));
+    out.bulk(b"redirect");
+    client_getredir(session, out);
+    out.bulk(b"prefixes");
+    let prefixes: Vec<&Bytes> = session
+        .tracking
+        .iter()
+        .flat_map(|caching| caching.tracker.prefixes.iter().flatten())
+        .collect();
+    out.array(prefixes.len());
+    prefixes.iter().for_each(|prefix| out.bulk(prefix));
+}
+
+impl Session {
+    fn start_tracking(
+        &mut self,
+        server: &Server,
+        options: TrackingOptions,
+    ) -> Result<(), ErrorLine> {
+        let before = self.tracking.as_ref().and_then(|caching| caching.tracker.prefixes.clone());
+        let prefixes = match options.is_broadcast {
+            false => None,
+            true => {
+                let mut all = before.unwrap_or_default();
+                check_prefixes(&all, &options.prefixes)?;
+                all.extend(options.prefixes.iter().cloned());
+                if all.is_empty() {
+                    all.push(Bytes::new());
+                }
+                Some(all)
+            }
+        };
+        let mode = options.mode();
+        let to = match options.redirect {
+            0 => self.replies.clone(),
+            id => server
+                .clients
+                .find(id)
+                .map_or_else(|| self.replies.clone(), |other| other.replies.clone()),
+        };
+        let tracker = Arc::new(Tracker::new(self.replies.clone(), to, prefixes, options.no_loop));
+        if self.protocol == Protocol::Resp3 {
+            self.enable_pushes();
+        }
+        self.stop_tracking(server);
+        self.subscriptions.unconfirmed_change = Some(server.node.pubsub.track(&tracker));
+        self.client.attributes.lock().tracking = Some((options.redirect, options.is_broadcast));
+        let redirect = options.redirect;
+        self.tracking =
+            Some(Box::new(TrackingState { tracker, mode, redirect, caching_override: None }));
+        Ok(())
+    }
+
+    /// Turns tracking off.
+    pub(in crate::server) fn stop_tracking(&mut self, server: &Server) {
+        if let Some(caching) = self.tracking.take() {
+            server.node.pubsub.untrack(&caching.tracker);
+            self.client.attributes.lock().tracking = None;
+        }
+    }
+
+    /// Called before each command. CLIENT CACHING applies to the next command or to a whole
+    /// transaction; CLIENT subcommands do not count.
+    pub(in crate::server) fn reset_caching_override(&mut self) {
+        if let Some(caching) = &mut self.tracking
+            && !self.multi.is_open()
+            && !self.last_command.starts_with("client|")
+        {
+            caching.caching_override = None;
+        }
+    }
+
+    /// Tracks the reads of a command queued in a transaction, given client-visible key names.
+    pub(in crate::server) fn track_queued_reads(
+        &self,
+        server: &Server,
+        spec: &'static Spec,
+        args: &[&[u8]],
+    ) {
+        if let Ok(renamed) = self.renamed(server, spec, args) {
+            self.track_reads(server, spec, &renamed.apply(args));
+        }
+    }
+
+    /// Tracks the keys that a command is about to read, given stored key names.
+    pub(in crate::server) fn track_reads(&self, server: &Server, spec: &Spec, args: &[&[u8]]) {
+        let Some(caching) = &self.tracking else { return };
+        let is_cached = match caching.mode {
+            TrackingMode::All => true,
+            TrackingMode::OptIn => caching.caching_override == Some(true),
+            TrackingMode::OptOut => caching.caching_override != Some(false),
+        };
+        let is_cached = is_cached && caching.tracker.prefixes.is_none();
+        if matches!(spec.run, ExecKind::Atomic(_)) {
+            server.node.pubsub.track_script(&caching.tracker, is_cached);
+        } else if is_cached && spec.flags.has(Flag::Readonly) {
+            for index in spec.key_positions(args).into_iter().flatten() {
+                server.node.pubsub.track_key(&caching.tracker, args[index]);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overlapping_prefixes_are_rejected() {
+        let all = |words: &[&'static str]| -> Vec<Bytes> {
+            words.iter().map(|word| Bytes::from_static(word.as_bytes())).collect()
+        };
+        assert!(check_prefixes(&all(&["a", "b"]), &all(&["c", "da", "db"])).is_ok());
+        for (old, new, expected) in [
+            (&["a"][..], &["b", "ab"][..], "'ab' overlaps with an existing prefix 'a'"),
+            (&[], &["ab", "a"], "'ab' overlaps with another provided prefix 'a'"),
+        ] {
+            let why = check_prefixes(&all(old), &all(new)).expect_err("they overlap");
+            assert!(String::from_utf8_lossy(&why).contains(expected));
+        }
+    }
+}

@@ -1,0 +1,373 @@
+//! MULTI, EXEC, DISCARD, WATCH and UNWATCH.
+//!
+//! Between MULTI and EXEC, commands are only queued. EXEC turns them into one request
+//! ([`crate::command::txn`]), which the coordinator of their keys runs atomically. Session
+//! commands are answered locally, in the same order.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use smallvec::SmallVec;
+
+use crate::command::key::database::parse_db_index;
+use crate::command::spec::flags::Flag;
+use crate::command::spec::handler::{
+    AtomicCommand, Connection, Function, Kv, Pubsub, SessionCommand, Transaction,
+};
+use crate::command::spec::{ExecKind, Spec};
+use crate::command::table::error::LookupError;
+use crate::command::table::resolve;
+use crate::command::txn::{TxnBuilder, specs};
+use crate::coordinator::quorum::QuorumOverride;
+use crate::node::common::watched_keys::WatchedKeys;
+use crate::resp::reply::Reply;
+
+use super::functions;
+use super::monitor::MonitorTiming;
+use super::scripting::ScriptCall;
+use crate::server::Server;
+use crate::server::session::Session;
+
+const TOO_OLD: &str = "ERR PUBLISH in a transaction needs a newer release at all nodes";
+
+/// A connection's queued commands and watched keys.
+#[derive(Debug, Default)]
+pub(in crate::server) struct MultiState {
+    queue: Option<MultiQueue>,
+    watched: Arc<WatchedKeys>,
+}
+
+/// The commands since MULTI.
+#[derive(Debug, Default)]
+struct MultiQueue {
+    commands: Vec<(&'static Spec, Vec<Vec<u8>>)>,
+    /// Bytes of their arguments.
+    size: usize,
+    /// A command was rejected, so EXEC will abort.
+    is_aborted: bool,
+}
+
+impl MultiState {
+    /// Whether the connection is inside MULTI.
+    pub(in crate::server) fn is_open(&self) -> bool {
+        self.queue.is_some()
+    }
+
+    /// Discards the queue and the watched keys.
+    pub(in crate::server) fn clear(&mut self) {
+        self.queue = None;
+        self.unwatch();
+    }
+
+    /// The functions that queued commands call.
+    pub(in crate::server) fn functions(&self) -> impl Iterator<Item = &[u8]> {
+        let commands = self.queue.iter().flat_map(|queue| &queue.commands);
+        let calls = |spec: &Spec| {
+            matches!(
+                spec.run,
+                ExecKind::Session(SessionCommand::Function(Function::Call | Function::CallRo))
+            )
+        };
+        commands.filter(move |(spec, _)| calls(spec)).map(|(_, args)| &args[1][..])
+    }
+
+    /// Whether a queued command reads the list of function libraries.
+    pub(in crate::server) fn reads_libraries(&self) -> bool {
+        let mut commands = self.queue.iter().flat_map(|queue| &queue.commands);
+        commands.any(|(spec, _)| functions::reads_libraries(spec))
+    }
+
+    fn unwatch(&mut self) {
+        if !self.watched.is_empty() {
+            // In-flight WATCH results go to the old set.
+            self.watched = Arc::default();
+        }
+    }
+}
+
+/// Whether a command runs at once, even inside MULTI.
+fn runs_at_once(spec: &Spec) -> bool {
+    match spec.run {
+        ExecKind::Session(SessionCommand::Transaction(what)) => what != Transaction::Unwatch,
+        ExecKind::Session(SessionCommand::Connection(what)) => {
+            matches!(what, Connection::Quit | Connection::Reset)
+        }
+        _ => false,
+    }
+}
+
+/// Why a command is not allowed in a transaction, if it is not. `is_together` means that one node
+/// has all keys.
+fn multi_rejection(spec: &Spec, is_together: bool) -> Option<String> {
+    match spec.run {
+        ExecKind::FanOut(_) if is_together => None,
+        ExecKind::FanOut(_)
+        | ExecKind::Admin(_)
+        | ExecKind::Session(SessionCommand::Kv(Kv::Quorum | Kv::Explain)) => {
+            Some(format!("ERR {} is not supported inside MULTI", spec.name.to_ascii_uppercase()))
+        }
+        _ if spec.flags.has(Flag::NoMulti) => {
+            Some("ERR Command not allowed inside a transaction".to_owned())
+        }
+        _ => None,
+    }
+}
+
+fn owned(args: &[&[u8]]) -> Vec<Vec<u8>> {
+    args.iter().map(|arg| arg.to_vec()).collect()
+}
+
+impl Session {
+    /// Queues a request inside MULTI. Returns `false` if it must run at once.
+    pub(in crate::server) fn try_queue(
+        &mut self,
+        server: &Server,
+        args: &[&[u8]],
+        out: &mut Reply,
+    ) -> bool {
+        let limit = self.settings.client_query_buffer_limit;
+        let is_authenticated = self.is_authenticated();
+        let (database, databases) = (self.database, self.settings.databases);
+        // The database would stay selected even if the transaction failed.
+        let switches_database = |spec: &Spec| {
+            matches!(spec.run, ExecKind::Session(SessionCommand::Connection(Connection::Select)))
+                && parse_db_index(args[1], databases).is_ok_and(|other| other != database)
+        };
+        let Some(queue) = &mut self.multi.queue else { return false };
+        let rejection = match resolve(args) {
+            Ok(spec) if runs_at_once(spec) => return false,
+            Ok(_) if !is_authenticated => Some("NOAUTH Authentication required.".to_owned()),
+            Ok(spec) if switches_database(spec) => {
+                Some("ERR SELECT of another database is not supported inside MULTI".to_owned())
+            }
+            Ok(spec) => match multi_rejection(spec, server.node.executor.is_together()) {
+                Some(why) => Some(why),
+                None => {
+                    queue.size += args.iter().map(|arg| arg.len()).sum::<usize>();
+                    queue.commands.push((spec, owned(args)));
+                    self.client.queued.fetch_add(1, Ordering::Relaxed);
+                    (queue.size > limit).then(|| {
+                        "ERR the queued commands exceed client-query-buffer-limit".to_owned()
+                    })
+                }
+            },
+            Err(LookupError::Arity(spec)) if spec.name == "exec" => {
+                self.multi.clear();
+                self.client.queued.store(-1, Ordering::Relaxed);
+                out.error(
+                    "EXECABORT Transaction discarded because of: wrong number of arguments for \
+                     'exec' command",
+                );
+                return true;
+            }
+            Err(error) => {
+                queue.is_aborted = true;
+                error.write(args, out);
+                return true;
+            }
+        };
+        match rejection {
+            Some(why) => {
+                queue.is_aborted = true;
+                out.error(why);
+            }
+            None => out.simple("QUEUED"),
+        }
+        true
+    }
+
+    /// Whether EXEC must wait for earlier replies, which may concern its keys or carry the state of
+    /// watched keys.
+    pub(in crate::server) fn exec_must_wait(&self, server: &Server, spec: &Spec) -> bool {
+        let must_follow = |(spec, args): &(&'static Spec, Vec<Vec<u8>>)| {
+            let args: SmallVec<[&[u8]; 8]> = args.iter().map(Vec::as_slice).collect();
+            self.must_follow(server, spec, &args, true)
+        };
+        let mut queued = self.multi.queue.iter().flat_map(|queue| &queue.commands);
+        matches!(spec.run, ExecKind::Session(SessionCommand::Transaction(Transaction::Exec)))
+            && (!self.multi.watched.is_empty() || !self.order.is_empty() && queued.any(must_follow))
+    }
+
+    /// Translates a queued command for the coordinator. `None` if it was answered locally, in
+    /// `out`. `changes_libraries` means that the function libraries are among the transaction's
+    /// keys.
+    fn prepare_queued(
+        &mut self,
+        server: &Server,
+        spec: &'static Spec,
+        mut args: Vec<Vec<u8>>,
+        changes_libraries: bool,
+        out: &mut Reply,
+    ) -> Option<(&'static Spec, Vec<Vec<u8>>)> {
+        let sent: SmallVec<[&[u8]; 8]> = args.iter().map(Vec::as_slice).collect();
+        let script_call = match spec.run {
+            ExecKind::Session(what) => ScriptCall::of(what),
+            _ => None,
+        };
+        if let Some((spec, args)) = functions::as_txn(spec, &sent, changes_libraries) {
+            if !server.node.replication.all_support_databases() {
+                out.error(functions::TOO_OLD);
+                return None;
+            }
+            return Some((spec, owned(&args)));
+        }
+        if let ExecKind::Session(SessionCommand::Pubsub(Pubsub::Publish | Pubsub::SPublish)) =
+            spec.run
+        {
+            if !server.node.pubsub.is_supported_by_all() {
+                out.error(TOO_OLD);
+                return None;
+            }
+            drop(sent);
+            return Some((spec, args));
+        }
+        if let ExecKind::Session(own) = spec.run
+            && script_call.is_none()
+        {
+            self.run_session_command(server, spec, own, &sent, out);
+            return None;
+        }
+        let renamed = match self.renamed(server, spec, &sent) {
+            Ok(renamed) => renamed,
+            Err(error) => {
+                out.error(error.line());
+                return None;
+            }
+        };
+        if let ExecKind::FanOut(_) = spec.run {
+            drop(sent);
+            args.push(vec![self.database.0]);
+            return Some((spec, args));
+        }
+        let Some(script_call) = script_call else {
+            let other = (!renamed.is_empty()).then(|| owned(&renamed.apply(&sent)));
+            drop(sent);
+            return Some((spec, other.unwrap_or(args)));
+        };
+        let stored = renamed.apply(&sent);
+        match script_call.prepare(server, self, &stored, changes_libraries) {
+            Ok(script) => Some((script.spec, owned(&script.args(&stored)))),
+            Err(why) => {
+                out.error(why);
+                None
+            }
+        }
+    }
+
+    fn exec(&mut self, server: &Server, exec_args: &[&[u8]], out: &mut Reply) {
+        let Some(queue) = self.multi.queue.take() else {
+            return out.error("ERR EXEC without MULTI");
+        };
+        self.client.queued.store(-1, Ordering::Relaxed);
+        let watched = self.multi.watched.snapshot();
+        self.multi.unwatch();
+        if queue.is_aborted {
+            return out.error("EXECABORT Transaction discarded because of previous errors.");
+        }
+        let mut draft = TxnBuilder::new(&watched);
+        let mut local_replies = Reply::new(self.protocol);
+        let (count, mut runs, mut grows) = (queue.commands.len(), !watched.is_empty(), false);
+        let mut changes_libraries = false;
+        for (spec, args) in queue.commands {
+            if server.node.pubsub.is_monitored() && MonitorTiming::of(spec) != MonitorTiming::Never
+            {
+                let args: SmallVec<[&[u8]; 8]> = args.iter().map(Vec::as_slice).collect();
+                self.feed_monitors(server, &args);
+            }
+            self.count_queued(server, spec);
+            if self.tracking.is_some() {
+                let args: SmallVec<[&[u8]; 8]> = args.iter().map(Vec::as_slice).collect();
+                self.track_queued_reads(server, spec, &args);
+            }
+            let mark = local_replies.bytes.len();
+            match self.prepare_queued(server, spec, args, changes_libraries, &mut local_replies) {
+                Some((spec, args)) => {
+                    // What a script will write is unknown.
+                    let may_grow = matches!(
+                        spec.run,
+                        ExecKind::Atomic(AtomicCommand::Eval | AtomicCommand::FCall)
+                    );
+                    (runs, grows) = (true, grows || may_grow || spec.flags.has(Flag::Denyoom));
+                    changes_libraries |=
+                        matches!(spec.run, ExecKind::Atomic(AtomicCommand::Function));
+                    draft.push_command(spec, args);
+                }
+                None => draft.push_reply(&local_replies.bytes[mark..]),
+            }
+        }
+        if server.node.pubsub.is_monitored() {
+            self.feed_monitors(server, exec_args);
+        }
+        if !runs {
+            out.array(count);
+            out.bytes.extend_from_slice(&local_replies.bytes);
+            return;
+        }
+        let txn_spec = if grows { &specs::GROW } else { &specs::EXEC };
+        let args = draft.finish(txn_spec.name);
+        let args: SmallVec<[&[u8]; 8]> = args.iter().map(Vec::as_slice).collect();
+        self.run(server, txn_spec, &args, None, self.quorum_override, out);
+    }
+
+    fn watch(&mut self, server: &Server, args: &[&[u8]], out: &mut Reply) {
+        if self.multi.is_open() {
+            return out.error("ERR WATCH inside MULTI is not allowed");
+        }
+        let mut seen = BTreeSet::new();
+        let mut keys = args[1..].to_vec();
+        keys.retain(|&key| !self.multi.watched.has(key) && seen.insert(key));
+        if keys.is_empty() {
+            return out.ok();
+        }
+        let from = self.multi.watched.begin(keys.iter().copied());
+        let count = keys.len().to_string();
+        let mut request: SmallVec<[&[u8]; 8]> = SmallVec::new();
+        request.extend([specs::WATCH.name.as_bytes(), count.as_bytes()]);
+        request.extend(keys);
+        let watched = self.multi.watched.clone();
+        self.submit(
+            server,
+            &specs::WATCH,
+            &request,
+            None,
+            QuorumOverride::default(),
+            out,
+            |node, batch, request, out, replies| {
+                node.watch(batch, request, out, replies, &watched, from)
+            },
+        );
+    }
+}
+
+/// Runs one of this module's commands.
+pub(in crate::server) fn run(
+    server: &Server,
+    session: &mut Session,
+    what: Transaction,
+    args: &[&[u8]],
+    out: &mut Reply,
+) {
+    match what {
+        Transaction::Multi if session.multi.is_open() => {
+            out.error("ERR MULTI calls can not be nested");
+        }
+        Transaction::Multi => {
+            session.multi.queue = Some(MultiQueue::default());
+            session.client.queued.store(0, Ordering::Relaxed);
+            out.ok();
+        }
+        Transaction::Discard if !session.multi.is_open() => out.error("ERR DISCARD without MULTI"),
+        Transaction::Discard => {
+            session.multi.clear();
+            session.client.queued.store(-1, Ordering::Relaxed);
+            out.ok();
+        }
+        Transaction::Unwatch => {
+            session.multi.unwatch();
+            out.ok();
+        }
+        Transaction::Exec => session.exec(server, args, out),
+        Transaction::Watch => session.watch(server, args, out),
+    }
+}

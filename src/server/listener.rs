@@ -1,0 +1,106 @@
+//! The accept loop: starts a session for each client, or rejects it when file descriptors run
+//! short.
+
+use std::io::{self, ErrorKind, Write};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use socket2::{SockRef, TcpKeepalive};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tracing::{debug, warn};
+
+use super::fd_limit::{self, SpareFd};
+use super::{Server, session};
+
+/// The reply to a client over the connection limit.
+pub(super) const MAX_CLIENTS_ERROR: &[u8] = b"-ERR max number of clients reached\r\n";
+
+/// Delay after a failed accept.
+const ACCEPT_RETRY: Duration = Duration::from_millis(50);
+
+/// Minimum interval between warnings about the file descriptor limit.
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The longest keepalive interval that Linux accepts.
+const KEEPALIVE_MAX: Duration = Duration::from_secs(32_767);
+
+/// Interval at which shutdown checks whether all clients have gone.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Unanswered keepalive probes after which a connection is closed, as in Redis.
+const KEEPALIVE_PROBES: u32 = 3;
+
+impl Server {
+    /// Accepts clients until `stop` is set, then lets them finish their running requests.
+    pub async fn serve(self: Arc<Server>, listener: TcpListener, mut stop: watch::Receiver<bool>) {
+        let rates = tokio::spawn(self.clone().sample_rates_loop());
+        let mut spare = SpareFd::new();
+        let mut warned_at: Option<Instant> = None;
+        loop {
+            let accepted = tokio::select! {
+                accepted = listener.accept() => accepted,
+                () = session::stopped(&mut stop) => break,
+            };
+            match accepted {
+                Ok((stream, peer)) => {
+                    // Descriptors may have become free since the spare one was released.
+                    spare.reopen();
+                    if spare.is_released() || fd_limit::uses_reserved_fd(&stream) {
+                        self.reject(stream);
+                        spare.reopen();
+                        if warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARN_INTERVAL) {
+                            warn!("open file limit reached; rejecting new clients");
+                            warned_at = Some(Instant::now());
+                        }
+                        continue;
+                    }
+                    if let Err(error) = self.configure_socket(&stream) {
+                        debug!(%peer, %error, "cannot set a socket option on a client connection");
+                    }
+                    tokio::spawn(session::run(self.clone(), stream, peer));
+                }
+                // The next accept uses the released descriptor.
+                Err(error) if fd_limit::is_out_of_fds(&error) && spare.release() => {}
+                Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
+                Err(error) => {
+                    warn!(%error, "cannot accept a client");
+                    tokio::time::sleep(ACCEPT_RETRY).await;
+                    spare.reopen();
+                }
+            }
+        }
+        rates.abort();
+        self.clients.drain();
+        let deadline = Instant::now() + session::DRAIN_TIMEOUT;
+        while !self.clients.is_empty() && Instant::now() < deadline {
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+        }
+    }
+
+    fn reject(&self, stream: TcpStream) {
+        let metrics = self.node.metrics();
+        metrics.total_connections_received.bump();
+        metrics.rejected_connections.bump();
+        // A new socket's buffer has space for one line, so this does not block.
+        let _ = stream.into_std().and_then(|mut stream| stream.write_all(MAX_CLIENTS_ERROR));
+    }
+
+    /// Sets the socket options of a new connection. A failure is not fatal.
+    fn configure_socket(&self, stream: &TcpStream) -> io::Result<()> {
+        let kept_alive = match self.settings().tcp_keepalive {
+            None => Ok(()),
+            Some(interval) => SockRef::from(stream).set_tcp_keepalive(&keepalive(interval)),
+        };
+        stream.set_nodelay(true).and(kept_alive)
+    }
+}
+
+/// The first probe after `interval` of idleness, the following ones faster.
+fn keepalive(interval: Duration) -> TcpKeepalive {
+    let interval = interval.min(KEEPALIVE_MAX);
+    TcpKeepalive::new()
+        .with_time(interval)
+        .with_interval((interval / 3).max(Duration::from_secs(1)))
+        .with_retries(KEEPALIVE_PROBES)
+}

@@ -1,0 +1,152 @@
+//! Per-command statistics: durations, failures, the slow log and the latency monitor.
+//!
+//! ```text
+//!  a batch: │ GET │ GET │ GET │ SET │ LPUSH │
+//!           t0                t1    t2      t3    the clock is read when the command changes
+//! ```
+//!
+//! Consecutive requests with the same command share one measurement, because reading the clock
+//! costs more than many commands. If the slow log's threshold is below a millisecond, each request
+//! is timed on its own.
+
+use std::time::{Duration, Instant};
+
+use crate::command::spec::Spec;
+use crate::command::spec::flags::Flag;
+use crate::command::table::error::LookupError;
+use crate::command::table::resolve;
+use crate::metrics::thread_slot::thread_slot;
+use crate::node::common::command_trace::SlowCommand;
+
+use super::Session;
+use crate::server::{Server, linger};
+
+/// From this duration on, a slow command stands out in a shared measurement.
+const INDIVIDUAL_TIMING_BELOW: Duration = Duration::from_millis(1);
+
+/// Error codes that mean the command was not run.
+const REJECTION_CODES: [&[u8]; 9] = [
+    b"NOAUTH",
+    b"OOM",
+    b"LOADING",
+    b"BUSY",
+    b"MISCONF",
+    b"NOQUORUM",
+    b"TRYAGAIN",
+    b"CLUSTERDOWN",
+    b"EXECABORT",
+];
+
+/// The measurement in progress.
+#[derive(Debug)]
+pub(in crate::server) struct CommandTimer {
+    since: Instant,
+    /// The last command run, unless it was rejected.
+    pub(in crate::server) ran: Option<&'static Spec>,
+    /// Requests since the clock was read.
+    calls: u64,
+}
+
+impl Default for CommandTimer {
+    fn default() -> CommandTimer {
+        CommandTimer { since: Instant::now(), ran: None, calls: 0 }
+    }
+}
+
+impl Session {
+    /// Starts timing a batch.
+    pub(in crate::server) fn begin_measuring(&mut self) {
+        let last = std::mem::take(&mut self.timer).since;
+        linger::record_batch(last, self.timer.since, self.settings.linger);
+    }
+
+    /// Whether each request is timed on its own.
+    pub(in crate::server) fn measures_each(&self) -> bool {
+        self.settings.slowlog_log_slower_than.is_some_and(|slow| slow < INDIVIDUAL_TIMING_BELOW)
+    }
+
+    /// Records that `calls` requests like this one have run. `next` is the following request.
+    pub(in crate::server) fn measure(
+        &mut self,
+        server: &Server,
+        args: &[&[u8]],
+        calls: usize,
+        next: Option<&[&[u8]]>,
+    ) {
+        let Some(spec) = self.timer.ran else { return };
+        self.timer.calls += calls as u64;
+        // A subcommand's full name is longer than the first argument, and the next request may be
+        // another subcommand.
+        let is_same_command =
+            |next: &[&[u8]]| next[0] == args[0] && spec.name.len() == args[0].len();
+        let slow = self.settings.slowlog_log_slower_than;
+        if next.is_some_and(is_same_command) && !self.measures_each() {
+            return;
+        }
+        let (now, calls) = (Instant::now(), std::mem::take(&mut self.timer.calls));
+        let took = now.saturating_duration_since(self.timer.since);
+        self.timer.since = now;
+        server.node.metrics().commands.record_calls(thread_slot(), spec.name, calls, took);
+        let is_own = !self.batch.take_deferred() && !spec.flags.has(Flag::SkipSlowlog);
+        if is_own && slow.is_some_and(|slow| took >= slow) {
+            let slow = SlowCommand::of(args, took);
+            server.slowlog.record(&self.client, slow, self.settings.slowlog_max_len);
+        }
+        let threshold = self.settings.latency_monitor_threshold;
+        if !threshold.is_zero() && took >= threshold {
+            let is_fast = spec.flags.has(Flag::Fast);
+            server.latency.record(if is_fast { "fast-command" } else { "command" }, took);
+        }
+    }
+
+    /// Ends a batch. Counts the requests whose measurement was still open because the next one has
+    /// to wait.
+    pub(in crate::server) fn end_measuring(&self, server: &Server) {
+        if let CommandTimer { since, ran: Some(spec), calls: calls @ 1.. } = self.timer {
+            server.node.metrics().commands.record_calls(
+                thread_slot(),
+                spec.name,
+                calls,
+                since.elapsed(),
+            );
+        }
+    }
+
+    /// Adds slow commands that ran on another node, or after they were timed here, to the slow log.
+    pub(in crate::server) fn log_slow(&self, server: &Server) {
+        for slow in self.replies.take_slow() {
+            server.slowlog.record(&self.client, slow, self.settings.slowlog_max_len);
+        }
+    }
+
+    /// Counts a call of a queued command. Its time is part of the transaction's.
+    pub(in crate::server) fn count_queued(&self, server: &Server, spec: &Spec) {
+        server.node.metrics().commands.update(thread_slot(), spec.name, |cost| cost.calls += 1);
+    }
+
+    /// Records that a request got this error.
+    pub(in crate::server) fn record_error(
+        &mut self,
+        server: &Server,
+        args: &[&[u8]],
+        error: &[u8],
+    ) {
+        let metrics = server.node.metrics();
+        metrics.note_error(error);
+        let is_rejected = REJECTION_CODES.iter().any(|word| error[1..].starts_with(word));
+        let (spec, is_rejected) = match resolve(args) {
+            Ok(spec) => (spec, is_rejected),
+            Err(LookupError::Arity(spec)) => (spec, true),
+            Err(_) => {
+                self.timer.ran = None;
+                return;
+            }
+        };
+        if is_rejected {
+            self.timer.ran = None;
+            metrics.commands.update(thread_slot(), spec.name, |cost| cost.rejected += 1);
+        } else {
+            metrics.commands.update(thread_slot(), spec.name, |cost| cost.failed += 1);
+        }
+    }
+}

@@ -1,0 +1,456 @@
+//! Dispatches one request: looks up its command spec, checks that it may run, and passes it to a
+//! handler or the executor.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use tracing::warn;
+
+use crate::base::id::{NodeId, Slot};
+use crate::base::limits::KEY_SIZE_MAX;
+use crate::command::args::blocking::block_timeout;
+use crate::command::key::database::{KeyRewrite, is_stored_verbatim};
+use crate::command::spec::error::CommandError;
+use crate::command::spec::flags::Flag;
+use crate::command::spec::handler::{Kv, SessionCommand};
+use crate::command::spec::parse::is_keyword;
+use crate::command::spec::{ExecKind, Spec};
+use crate::command::table::error;
+use crate::command::table::help;
+use crate::command::table::introspect;
+use crate::command::table::{self, resolve};
+use crate::coordinator::quorum::QuorumOverride;
+use crate::node::Node;
+use crate::node::common::batch::Batch;
+use crate::node::common::reply_queue::ReplyQueue;
+use crate::node::common::{Request, Submitted};
+use crate::resp::reply::Reply;
+use crate::ring::database::HEADER_SIZE;
+
+use super::flow_control::ExpectedReply;
+use super::key_order::OrderedRequest;
+use super::pipeline::{Arguments, is_same};
+use super::{BlockingWait, ReplyMode, Session};
+use crate::server::Server;
+use crate::server::handlers::monitor::{MONITOR_ONLY_ERROR, MonitorTiming, is_allowed_for_monitor};
+use crate::server::handlers::pubsub::{has_push_reply, is_allowed_for_subscriber};
+use crate::server::handlers::{
+    client, cluster, config, connection, functions, info, kv, latency, memory, persistence, pubsub,
+    scripting, slowlog, transaction,
+};
+
+impl Session {
+    /// Runs one request. Its reply goes to `out`, or to the connection's reply queue now or later.
+    /// `slot` is the slot of the first argument, if known.
+    pub(in crate::server) fn dispatch(
+        &mut self,
+        server: &Server,
+        args: &[&[u8]],
+        slot: Option<Slot>,
+        out: &mut Reply,
+    ) {
+        out.protocol = self.protocol;
+        let mark = out.bytes.len();
+        if self.tracking.is_some() {
+            self.reset_caching_override();
+        }
+        if self.reply_mode == ReplyMode::SkipNext {
+            self.reply_mode = ReplyMode::Skip;
+        }
+        match resolve(args) {
+            _ if self.multi.is_open() && !is_http(args[0]) && self.try_queue(server, args, out) => {
+                self.timer.ran = None;
+            }
+            Ok(spec) if self.is_monitor && !is_allowed_for_monitor(spec) => {
+                out.error(MONITOR_ONLY_ERROR)
+            }
+            Ok(spec) if self.is_subscriber_mode() && !is_allowed_for_subscriber(spec) => {
+                out.error(format!(
+                    "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / \
+                     RESET are allowed in this context",
+                    spec.name
+                ));
+            }
+            Ok(spec) => {
+                self.last_command = spec.name;
+                self.timer.ran = Some(spec);
+                let is_monitored = server.node.pubsub.is_monitored() && self.is_authenticated();
+                let timing =
+                    if is_monitored { MonitorTiming::of(spec) } else { MonitorTiming::Never };
+                if timing == MonitorTiming::Before {
+                    self.feed_monitors(server, args);
+                }
+                self.run(server, spec, args, slot, self.quorum_override, out);
+                if timing == MonitorTiming::After {
+                    self.feed_monitors(server, args);
+                }
+            }
+            // A web page can make a browser send HTTP to any address. The following lines, which
+            // the page controls, must not run as commands.
+            Err(_) if is_http(args[0]) => {
+                warn!(
+                    client = self.client.id,
+                    "client sent an HTTP request; closing its connection"
+                );
+                self.closing = true;
+            }
+            Err(error) => error.write(args, out),
+        }
+        if out.bytes.get(mark) == Some(&b'-') {
+            self.record_error(server, args, &out.bytes[mark..]);
+        }
+        if self.is_reply_suppressed() && !resolve(args).is_ok_and(has_push_reply) {
+            out.bytes.truncate(mark);
+        }
+        if self.reply_mode == ReplyMode::Skip {
+            self.reply_mode = ReplyMode::On;
+        }
+        self.queue_reply(out, mark);
+    }
+
+    /// Runs a same-key run: several consecutive requests with the same command and key, if they can
+    /// be executed together. Returns how many were run and answered.
+    ///
+    /// `slots` holds the slots of their first arguments.
+    pub(in crate::server) fn dispatch_same_key(
+        &mut self,
+        server: &Server,
+        requests: &[(Arguments<'_>, usize)],
+        slots: &[Slot],
+        out: &mut Reply,
+    ) -> usize {
+        let [(args, _), others @ ..] = requests else { return 0 };
+        let is_alike = |other: &Arguments<'_>, slot: Slot| {
+            slot == slots[0]
+                && other.len() > 1
+                && is_same(other[0], args[0])
+                && is_same(other[1], args[1])
+        };
+        let others = others.iter().zip(&slots[1..]).map(|((other, _), &slot)| (other, slot));
+        let mut alike = others.take_while(|(other, slot)| is_alike(other, *slot)).peekable();
+        let is_open =
+            self.is_authenticated() && !self.multi.is_open() && !server.node.engine.is_loading();
+        if alike.peek().is_none()
+            || !is_open
+            || self.is_subscriber_mode()
+            || self.is_monitor
+            || server.node.pubsub.is_monitored()
+            || self.pending > 0
+            || !self.touches
+            || self.reply_mode != ReplyMode::On
+        {
+            return 0;
+        }
+        let Ok(spec) = resolve(args) else { return 0 };
+        if !spec.is_single_key_write()
+            || args[1].len() > KEY_SIZE_MAX - HEADER_SIZE
+            || !server.node.cluster.key_placement().is_open_in_main_ring(args[1])
+        {
+            return 0;
+        }
+        self.last_command = spec.name;
+        self.timer.ran = Some(spec);
+        out.protocol = self.protocol;
+        let request = self.request(spec, args, Some(slots[0]));
+        self.record_w(server, &request);
+        let others = alike.map(|(args, _)| &args[..]);
+        let others = others.take_while(|args| spec.accepts_arg_count(args.len()));
+        let (requests, batch, full) = (&server.node.executor, &mut self.batch, self.write_at);
+        if self.database.is_stored_verbatim(args[1]) {
+            return requests.submit_same_key_run(batch, &request, others, full, out);
+        }
+        let key = self.database.stored(args[1]);
+        let (first, others) = (with_key(&key, args), others.map(|args| with_key(&key, args)));
+        let others: Vec<Arguments<'_>> = others.collect();
+        let request = Request { args: &first, ..request };
+        requests.submit_same_key_run(
+            batch,
+            &request,
+            others.iter().map(|args| &args[..]),
+            full,
+            out,
+        )
+    }
+
+    /// Builds an executor request with this connection's options.
+    pub(in crate::server) fn request<'a>(
+        &self,
+        spec: &'static Spec,
+        args: &'a [&'a [u8]],
+        slot: Option<Slot>,
+    ) -> Request<'a> {
+        Request {
+            spec,
+            args,
+            slot,
+            database: self.database,
+            protocol: self.protocol,
+            quorum_override: self.quorum_override,
+            readonly: self.readonly,
+            touches: self.touches || spec.is_touch(),
+        }
+    }
+
+    /// Records the W of a write, which bounds what WAIT may report.
+    pub(in crate::server) fn record_w(&mut self, server: &Server, request: &Request<'_>) {
+        let w = server.node.cluster.min_w_for(request);
+        self.wrote_keyspace_ring |= server.node.cluster.uses_keyspace_ring(request);
+        self.min_w = Some(self.min_w.map_or(w, |least| least.min(w)));
+    }
+
+    /// Whether `CLIENT REPLY` suppresses this command's reply.
+    fn is_reply_suppressed(&self) -> bool {
+        matches!(self.reply_mode, ReplyMode::Off | ReplyMode::Skip)
+    }
+
+    /// Runs a request whose spec is known, with the R and W overrides in `quorum`.
+    pub(in crate::server) fn run(
+        &mut self,
+        server: &Server,
+        spec: &'static Spec,
+        args: &[&[u8]],
+        slot: Option<Slot>,
+        quorum: QuorumOverride,
+        out: &mut Reply,
+    ) {
+        if !self.is_authenticated() && !spec.flags.has(Flag::NoAuth) {
+            return out.error("NOAUTH Authentication required.");
+        }
+        if server.node.engine.is_loading() && !spec.flags.has(Flag::Loading) {
+            return out.error("LOADING Redis is loading the dataset in memory");
+        }
+        let placement = server.node.cluster.key_placement();
+        let is_as_sent = || {
+            args.iter().all(|arg| is_stored_verbatim(self.database, arg, placement))
+                && !spec.can_name_database()
+                && (placement.is_main_ring_only() || !spec.has_derived_keys())
+        };
+        // A transaction's or script's keys are translated command by command.
+        let is_txn = matches!(spec.run, ExecKind::Atomic(_));
+        if is_txn || is_as_sent() {
+            return self.run_stored(server, spec, args, slot, quorum, out);
+        }
+        match self.renamed(server, spec, args) {
+            Ok(renamed) => {
+                self.run_stored(server, spec, &renamed.apply(args), slot, quorum, out);
+            }
+            Err(error) => out.error(error.line()),
+        }
+    }
+
+    /// The arguments that must be replaced by stored key names.
+    pub(in crate::server) fn renamed<'a>(
+        &self,
+        server: &Server,
+        spec: &Spec,
+        args: &[&'a [u8]],
+    ) -> Result<KeyRewrite, CommandError<'a>> {
+        KeyRewrite::for_request(
+            spec,
+            args,
+            self.database,
+            self.databases(server),
+            server.node.cluster.key_placement(),
+        )
+    }
+
+    /// The number of usable databases: one while any node lacks support for more.
+    pub(in crate::server) fn databases(&self, server: &Server) -> u16 {
+        if server.node.replication.all_support_databases() { self.settings.databases } else { 1 }
+    }
+
+    /// Runs a request whose keys already have their stored names.
+    fn run_stored(
+        &mut self,
+        server: &Server,
+        spec: &'static Spec,
+        args: &[&[u8]],
+        slot: Option<Slot>,
+        quorum: QuorumOverride,
+        out: &mut Reply,
+    ) {
+        if let ExecKind::Session(command) = spec.run {
+            return self.run_session_command(server, spec, command, args, out);
+        }
+        self.submit(server, spec, args, slot, quorum, out, Node::submit);
+    }
+
+    /// Passes a request to the node through `submit`.
+    #[expect(clippy::too_many_arguments, reason = "a request and its submit function")]
+    pub(in crate::server) fn submit(
+        &mut self,
+        server: &Server,
+        spec: &'static Spec,
+        args: &[&[u8]],
+        slot: Option<Slot>,
+        quorum: QuorumOverride,
+        out: &mut Reply,
+        submit: impl FnOnce(
+            &Arc<Node>,
+            &mut Batch,
+            &Request<'_>,
+            &mut Reply,
+            &Arc<ReplyQueue>,
+        ) -> Submitted,
+    ) {
+        let request = Request { quorum_override: quorum, ..self.request(spec, args, slot) };
+        if spec.flags.has(Flag::Write) {
+            self.record_w(server, &request);
+        }
+        if self.tracking.is_some() {
+            self.track_reads(server, spec, args);
+        }
+        let routes_version = server.node.cluster.version();
+        self.batch.has_run = false;
+        let submitted = submit(&server.node, &mut self.batch, &request, out, &self.replies);
+        if submitted == Submitted::Pending {
+            self.record_order(server, &request, routes_version);
+        }
+        if submitted == Submitted::Pending && matches!(spec.run, ExecKind::Atomic(_)) {
+            self.may_publish = true;
+        }
+        if submitted == Submitted::Pending && spec.flags.has(Flag::Blocking) {
+            // More than a clock can show is for ever.
+            let timeout = block_timeout(spec, args);
+            let until = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+            self.blocked = Some(BlockingWait { until });
+        }
+        let expected = match spec.flags.has(Flag::Write) {
+            true => ExpectedReply::Write,
+            false => ExpectedReply::Read,
+        };
+        self.track_pending(submitted, expected);
+    }
+
+    /// Accounts for a reply that will arrive later.
+    pub(in crate::server) fn track_pending(
+        &mut self,
+        submitted: Submitted,
+        expected: ExpectedReply,
+    ) {
+        if submitted == Submitted::Pending {
+            self.pending += 1;
+            self.window.add(expected);
+            if self.is_reply_suppressed() {
+                self.replies.suppress_last();
+            }
+        }
+    }
+
+    /// Runs a command that the session handles itself.
+    pub(in crate::server) fn run_session_command(
+        &mut self,
+        server: &Server,
+        spec: &'static Spec,
+        command: SessionCommand,
+        args: &[&[u8]],
+        out: &mut Reply,
+    ) {
+        match command {
+            // A container command is valid only with a subcommand, which has its own spec.
+            SessionCommand::Container => error::write_arity_error(spec, out),
+            SessionCommand::Help => help_of(args[0], out),
+            SessionCommand::Connection(what) => {
+                connection::run(server, self, what, spec, args, out)
+            }
+            SessionCommand::Client(what) => client::run(server, self, what, spec, args, out),
+            SessionCommand::Introspect(what) => introspect::run(what, args, out),
+            SessionCommand::Config(what) => config::run(server, self, what, args, out),
+            SessionCommand::Cluster(what) => cluster::run(server, self, what, args, out),
+            SessionCommand::Info(what) => info::run(server, what, args, out),
+            SessionCommand::Persistence(what) => persistence::run(server, self, what, args, out),
+            SessionCommand::Kv(what) => kv::run(server, self, what, spec, args, out),
+            SessionCommand::Script(what) => scripting::run(server, self, what, args, out),
+            SessionCommand::Function(what) => functions::run(server, self, what, spec, args, out),
+            SessionCommand::Transaction(what) => transaction::run(server, self, what, args, out),
+            SessionCommand::Pubsub(what) => pubsub::run(server, self, what, args, out),
+            SessionCommand::Monitor => self.start_monitor(server, out),
+            SessionCommand::Slowlog(what) => slowlog::run(server, what, args, out),
+            SessionCommand::Latency(what) => latency::run(server, what, args, out),
+            SessionCommand::Memory(what) => memory::run(server, what, out),
+        }
+    }
+
+    /// Records a request whose reply comes later, if later ones may have to wait for it.
+    fn record_order(&mut self, server: &Server, request: &Request<'_>, routes_version: u64) {
+        let Request { spec, args, slot, quorum_override: ordered, readonly, .. } = *request;
+        let cluster = &server.node.cluster;
+        let asks_replicas =
+            cluster.quorum_for(request).is_strict() || ordered.r.is_some_and(|r| r > 1);
+        // Of a command that is split by key, only some parts may have run.
+        let is_whole = matches!(spec.run, ExecKind::Slot(_) | ExecKind::Atomic(_));
+        if self.batch.has_run && is_whole && !asks_replicas {
+            return;
+        }
+        // A later read runs on this replica under READONLY, or if it also names a `quorum` key.
+        let is_fifo = !asks_replicas && !readonly && !cluster.strictest().is_strict();
+        let (has_override, executor_of) =
+            (ordered != QuorumOverride::default(), executor_lookup(server));
+        let ordered =
+            OrderedRequest { spec, args, slot, has_override, routes_version, executor_of };
+        self.order.record(&ordered, self.pending, is_fifo);
+    }
+
+    /// Whether a request must wait until the earlier ones are answered.
+    pub(in crate::server) fn conflicts(&self, server: &Server, args: &[&[u8]]) -> bool {
+        if self.pending == 0 || self.order.is_empty() && !self.multi.is_open() {
+            return false;
+        }
+        let Ok(spec) = resolve(args) else { return false };
+        if self.multi.is_open() {
+            return self.exec_must_wait(server, spec);
+        }
+        if matches!(spec.run, ExecKind::Session(SessionCommand::Kv(Kv::Quorum)))
+            && let Some((spec, args)) = kv::wrapped_command(args)
+        {
+            return self.must_follow(server, spec, args, true);
+        }
+        self.must_follow(server, spec, args, self.quorum_override != QuorumOverride::default())
+    }
+
+    /// The same for one command. `is_unordered` means that no coordinator orders it with other
+    /// requests for its key.
+    pub(in crate::server) fn must_follow(
+        &self,
+        server: &Server,
+        spec: &'static Spec,
+        args: &[&[u8]],
+        is_unordered: bool,
+    ) -> bool {
+        let (routes_version, executor_of) =
+            (server.node.cluster.version(), executor_lookup(server));
+        let ordered = OrderedRequest {
+            spec,
+            args,
+            slot: None,
+            has_override: is_unordered,
+            routes_version,
+            executor_of,
+        };
+        self.order.conflicts(&ordered)
+    }
+}
+
+/// The same request with `key` as its first argument.
+fn with_key<'a>(key: &'a [u8], args: &[&'a [u8]]) -> Arguments<'a> {
+    let mut args = Arguments::from_slice(args);
+    args[1] = key;
+    args
+}
+
+/// Looks up which node currently executes requests for a key.
+fn executor_lookup(server: &Server) -> impl Fn(&[u8], Slot, bool) -> Option<NodeId> {
+    let cluster = &server.node.cluster;
+    |key, slot, writes| cluster.executing_node(key, slot, writes)
+}
+
+/// Whether this word starts a line that only HTTP has.
+fn is_http(name: &[u8]) -> bool {
+    is_keyword(name, "post") || is_keyword(name, "host:")
+}
+
+fn help_of(container: &[u8], out: &mut Reply) {
+    if let Some(container) = table::lookup(container) {
+        help::write(container, out);
+    }
+}

@@ -1,0 +1,530 @@
+//! One client connection: read, run, write.
+//!
+//! One read(2) yields a batch of requests. All of them run before anything is awaited
+//! ([`pipeline`]), and all replies known by then leave in one write(2). Replies that wait
+//! for other nodes leave later, in request order ([`crate::node::common::reply_queue`]).
+//!
+//! ```text
+//!   client ──► input ──► run ──► out ──► client
+//!                │        └► other nodes ─┘ replies in request order
+//!                ├ keeps reading while `out` waits for a client that writes before it reads
+//!                └ stops reading while the flow control window is full
+//! ```
+//!
+//! Invariants: a later reply is never written before an earlier one. The session waits in one
+//! place, for every event that can come next.
+
+pub(super) mod command_stats;
+pub(super) mod dispatch;
+pub(super) mod fast_path;
+pub(super) mod flow_control;
+pub(super) mod key_order;
+pub(super) mod pipeline;
+pub(super) mod script_fetch;
+pub(super) mod write_group;
+
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::AsRawFd;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use bytes::{Buf, BytesMut};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::net::tcp::WriteHalf;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+use tracing::{debug, warn};
+
+use crate::command::args::blocking::is_null_reply;
+use crate::config::settings::Settings;
+use crate::coordinator::blocked_queue::UnblockReason;
+use crate::coordinator::quorum::QuorumOverride;
+use crate::node::common::batch::Batch;
+use crate::node::common::reply_queue::ReplyQueue;
+use crate::resp::reply::{Protocol, Reply};
+use crate::resp::scanner::{RequestLimits, RequestScanner};
+use crate::ring::database::Database;
+
+use super::Server;
+use super::client_pause::PauseMode;
+use super::client_registry::{ClientInfo, CloseRequest};
+use super::handlers::pubsub::Subscriptions;
+use super::handlers::tracking::TrackingState;
+use super::handlers::transaction::MultiState;
+use super::listener::MAX_CLIENTS_ERROR;
+use command_stats::CommandTimer;
+use flow_control::FlowWindow;
+use key_order::KeyOrder;
+use pipeline::{StopReason, WRITE_EARLY};
+use script_fetch::ScriptFetch;
+
+/// Bytes requested from one read(2).
+const READ_SIZE: usize = 16 << 10;
+
+/// A buffer that has grown beyond this is freed when it is empty.
+const KEEP_SIZE_MAX: usize = 64 << 10;
+
+/// How long a stopping node lets a connection finish its requests.
+pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The `CLIENT REPLY` mode.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) enum ReplyMode {
+    #[default]
+    On,
+    Off,
+    /// Reply now, but not to the next command.
+    SkipNext,
+    /// Do not reply to this command.
+    Skip,
+}
+
+/// The state of one client connection.
+#[derive(Debug)]
+pub(super) struct Session {
+    pub(super) client: Arc<ClientInfo>,
+    pub(super) settings: Arc<Settings>,
+    pub(super) settings_generation: u64,
+    pub(super) protocol: Protocol,
+    pub(super) authenticated: bool,
+    pub(super) quorum_override: QuorumOverride,
+    pub(super) readonly: bool,
+    /// Whether its commands count as key accesses (off with `CLIENT NO-TOUCH`).
+    pub(super) touches: bool,
+    pub(super) database: Database,
+    pub(super) reply_mode: ReplyMode,
+    pub(super) multi: MultiState,
+    pub(super) script_fetch: ScriptFetch,
+    pub(super) subscriptions: Subscriptions,
+    /// Whether it may receive pushes at any time.
+    pub(super) accepts_pushes: bool,
+    /// Whether it has published to other nodes.
+    pub(super) publishes_remotely: bool,
+    /// Whether an in-flight request may publish. A later PUBLISH waits for it.
+    pub(super) may_publish: bool,
+    /// Close when everything before is written (QUIT, protocol errors).
+    pub(super) closing: bool,
+    /// The smallest W that any of its writes was sent with; `None` before the first.
+    pub(super) min_w: Option<u8>,
+    /// Whether it has written to a keyspace ring.
+    pub(super) wrote_keyspace_ring: bool,
+    pub(super) replies: Arc<ReplyQueue>,
+    pub(super) batch: Batch,
+    /// Positions reserved in `replies` and not yet drained.
+    pub(super) pending: usize,
+    /// Flow control for those requests.
+    pub(super) window: FlowWindow,
+    /// The size of the output buffer at which a batch stops to write it.
+    pub(super) write_at: usize,
+    /// Whether the client has closed its sending half. It may still read.
+    is_read_closed: bool,
+    /// The in-flight requests that later ones may have to wait for.
+    pub(super) order: KeyOrder,
+    /// Set while the last request is a blocking command. Nothing else runs until it is answered.
+    pub(super) blocked: Option<BlockingWait>,
+    pub(super) timer: CommandTimer,
+    /// The CLIENT PAUSE mode at the start of the batch.
+    pub(super) pause_mode: Option<PauseMode>,
+    /// CLIENT TRACKING.
+    pub(super) tracking: Option<Box<TrackingState>>,
+    /// Whether it is in MONITOR mode.
+    pub(super) is_monitor: bool,
+    /// The last command's full name.
+    pub(super) last_command: &'static str,
+    /// The command name last published for CLIENT LIST.
+    pub(super) published_command: &'static str,
+}
+
+/// A blocking command that is waiting.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BlockingWait {
+    /// Its deadline; `None` if it has none or has already been ended.
+    pub(super) until: Option<Instant>,
+}
+
+/// The event that woke a session.
+enum SessionEvent {
+    /// The socket accepts more output.
+    Writable,
+    /// This many bytes were read.
+    Read(usize),
+    /// Peer backpressure or a client pause may have ended.
+    Resumed,
+    /// Replies may be ready.
+    Ready,
+    /// The blocking command has timed out.
+    BlockTimeout,
+}
+
+pub(super) async fn run(server: Arc<Server>, mut stream: TcpStream, peer: SocketAddr) {
+    let metrics = server.node.metrics();
+    metrics.total_connections_received.bump();
+    if server.clients.len() >= server.settings().maxclients {
+        metrics.rejected_connections.bump();
+        let _ = stream.write_all(MAX_CLIENTS_ERROR).await;
+        return;
+    }
+    let Ok(local) = stream.local_addr() else { return };
+    let client = server.clients.register(peer, local, stream.as_raw_fd(), crate::node::now());
+    metrics.connected_clients.add(1);
+    let _place = ClientGuard { server: &server, client: client.id };
+    let mut session = Session::new(&server, client.clone());
+    let outcome = unless_killed(&client, session.run_loop(&server, &mut stream)).await;
+    session.unsubscribe_all(&server);
+    session.stop_monitor(&server);
+    session.stop_tracking(&server);
+    if session.blocked.is_some() {
+        server.node.executor.unblock(&session.replies, UnblockReason::Disconnected);
+    }
+    // If the client was killed during a log write, its writes must still be replicated.
+    let _ = server.node.executor.commit_batch(&mut session.batch).await;
+    if let Err(error) = outcome {
+        debug!(client = client.id, %error, "connection broke");
+    }
+}
+
+/// Unregisters a client however its connection ends, including by a panic.
+struct ClientGuard<'a> {
+    server: &'a Server,
+    client: u64,
+}
+
+impl Drop for ClientGuard<'_> {
+    fn drop(&mut self) {
+        self.server.node.metrics().connected_clients.sub(1);
+        self.server.clients.unregister(self.client);
+    }
+}
+
+async fn sleep_until(deadline: Option<Instant>) {
+    if let Some(deadline) = deadline {
+        tokio::time::sleep_until(deadline).await;
+    }
+}
+
+async fn idle_for(limit: Option<Duration>) {
+    if let Some(limit) = limit {
+        tokio::time::sleep(limit).await;
+    }
+}
+
+/// Runs a connection until it ends or is killed. Any close request wakes it.
+///
+/// A `Notify` would work too, but would take a lock on every poll, which is twice per request.
+async fn unless_killed(
+    client: &ClientInfo,
+    session_loop: impl Future<Output = io::Result<()>>,
+) -> io::Result<()> {
+    let mut session_loop = pin!(session_loop);
+    let mut registered: Option<Waker> = None;
+    poll_fn(|context| {
+        if !registered.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
+            registered = Some(context.waker().clone());
+            client.set_waker(context.waker().clone());
+        }
+        if client.close_request() == Some(CloseRequest::Kill) {
+            return Poll::Ready(Ok(()));
+        }
+        session_loop.as_mut().poll(context)
+    })
+    .await
+}
+
+/// Waits for a close request. Relies on the waker that `unless_killed` has set.
+async fn close_requested(client: &ClientInfo) {
+    poll_fn(|_| if client.close_request().is_some() { Poll::Ready(()) } else { Poll::Pending })
+        .await;
+}
+
+/// Waits until the node stops. A dropped sender counts as stopped.
+pub(super) async fn stopped(stop: &mut watch::Receiver<bool>) {
+    let _ = stop.wait_for(|stop| *stop).await;
+}
+
+impl Session {
+    fn new(server: &Server, client: Arc<ClientInfo>) -> Session {
+        let settings = server.settings();
+        client.replies.set_closes_if_lost(settings.uncertain_closes);
+        Session {
+            client: client.clone(),
+            settings_generation: server.settings_generation.load(Ordering::Acquire),
+            protocol: Protocol::Resp2,
+            authenticated: settings.requirepass.is_none(),
+            settings,
+            quorum_override: QuorumOverride::default(),
+            readonly: false,
+            touches: true,
+            database: Database::FIRST,
+            reply_mode: ReplyMode::On,
+            multi: MultiState::default(),
+            script_fetch: ScriptFetch::default(),
+            subscriptions: Subscriptions::default(),
+            accepts_pushes: false,
+            may_publish: false,
+            publishes_remotely: false,
+            closing: false,
+            min_w: None,
+            wrote_keyspace_ring: false,
+            replies: client.replies.clone(),
+            blocked: None,
+            batch: server.node.executor.batch_for_session(&client.replies),
+            pending: 0,
+            window: FlowWindow::default(),
+            write_at: WRITE_EARLY,
+            is_read_closed: false,
+            order: KeyOrder::default(),
+            timer: CommandTimer::default(),
+            pause_mode: None,
+            tracking: None,
+            is_monitor: false,
+            last_command: "NULL",
+            published_command: "",
+        }
+    }
+
+    pub(super) fn limits(&self) -> RequestLimits {
+        if self.is_authenticated() {
+            RequestLimits { bulk: self.settings.proto_max_bulk_len, ..RequestLimits::default() }
+        } else {
+            RequestLimits::unauthenticated()
+        }
+    }
+
+    /// Whether the client may send any command.
+    pub(super) fn is_authenticated(&self) -> bool {
+        self.authenticated || self.settings.requirepass.is_none()
+    }
+
+    async fn run_loop(&mut self, server: &Server, stream: &mut TcpStream) -> io::Result<()> {
+        let (mut reader, mut writer) = stream.split();
+        let mut input = BytesMut::with_capacity(READ_SIZE);
+        let mut scanner = RequestScanner::new();
+        let mut out = Reply::new(Protocol::Resp2);
+        let replies = self.replies.clone();
+        let client = self.client.clone();
+        let mut reason = StopReason::Drained;
+        loop {
+            if self.can_resume(server, reason, input.len(), out.bytes.len()) {
+                reason = self.run_batch(server, &mut input, &mut scanner, &mut out);
+                server
+                    .node
+                    .executor
+                    .commit_batch(&mut self.batch)
+                    .await
+                    .map_err(io::Error::other)?;
+                server.node.pubsub.wait_until_sent(&mut self.batch).await;
+                if let Some(change) = self.subscriptions.unconfirmed_change.take() {
+                    server.node.pubsub.wait_until_synced(change).await;
+                }
+                self.write(server, &writer, &mut out)?;
+                if reason == StopReason::Drained && self.exceeds_query_buffer(input.len()) {
+                    reason = StopReason::Close;
+                }
+                if input.is_empty() && input.capacity() > KEEP_SIZE_MAX {
+                    input = BytesMut::with_capacity(READ_SIZE);
+                }
+                continue;
+            }
+            let is_answered = self.pending == 0 && out.bytes.is_empty();
+            if is_answered && (self.is_read_closed || reason == StopReason::Close) {
+                return writer.shutdown().await;
+            }
+            let reads = self.should_read(reason);
+            if reads {
+                input.reserve(READ_SIZE.max(scanner.needed(input.len()).min(1 << 20)));
+            }
+            let backpressure_size =
+                if let StopReason::Backpressure(size) = reason { size } else { 0 };
+            let idle = self.idle_limit();
+            let until = self.blocked.and_then(|blocked| blocked.until);
+            let event = tokio::select! {
+                biased;
+                writable = writer.writable(), if !out.bytes.is_empty() => {
+                    writable?;
+                    SessionEvent::Writable
+                }
+                read = reader.read_buf(&mut input), if reads => SessionEvent::Read(read?),
+                () = server.node.replication.wait_out_backpressure(backpressure_size), if backpressure_size > 0 => SessionEvent::Resumed,
+                () = server.pauses.wait_for_end(), if reason == StopReason::ClientPause => SessionEvent::Resumed,
+                () = replies.ready(), if self.pending > 0 || self.accepts_pushes => SessionEvent::Ready,
+                () = sleep_until(until), if until.is_some() => SessionEvent::BlockTimeout,
+                () = close_requested(&client) => return self.finish(&mut writer, &mut out).await,
+                () = idle_for(idle), if idle.is_some() => return Ok(()),
+            };
+            match event {
+                SessionEvent::Resumed => {}
+                SessionEvent::Writable => {
+                    self.write(server, &writer, &mut out)?;
+                    if out.bytes.is_empty() {
+                        replies.resume();
+                    }
+                }
+                SessionEvent::Read(0) => {
+                    // The client has finished sending but may still read. End its blocking command.
+                    self.is_read_closed = true;
+                    if self.blocked.is_some() {
+                        self.blocked = Some(BlockingWait { until: None });
+                        server.node.executor.unblock(&replies, UnblockReason::Disconnected);
+                    }
+                }
+                SessionEvent::Read(count) => {
+                    let metrics = server.node.metrics();
+                    metrics.total_net_input_bytes.add(count as u64);
+                    metrics.total_reads_processed.bump();
+                    if reason == StopReason::Drained {
+                        reason = StopReason::NewInput;
+                    } else {
+                        self.client.input.store(input.len() as u64, Ordering::Relaxed);
+                    }
+                    if reason == StopReason::Blocked && self.exceeds_query_buffer(input.len()) {
+                        return Ok(());
+                    }
+                }
+                SessionEvent::Ready => {
+                    let (was_gone, mark) =
+                        (self.is_read_closed && self.blocked.is_some(), out.bytes.len());
+                    self.drain(&mut out);
+                    if was_gone && self.blocked.is_none() && is_null_reply(&out.bytes[mark..]) {
+                        // A client that disconnected while blocked does not get its later requests
+                        // run.
+                        input.clear();
+                        scanner = RequestScanner::new();
+                    }
+                    if self.replies.is_lost() {
+                        return self.flush_and_close(&mut writer, &out).await;
+                    }
+                    if self.accepts_pushes && self.replies.is_over_limit() {
+                        warn!(
+                            client = client.id,
+                            "messages over the limit: client-output-buffer-limit"
+                        );
+                        return Err(io::Error::other("client-output-buffer-limit"));
+                    }
+                    self.write(server, &writer, &mut out)?;
+                    if out.bytes.is_empty() {
+                        replies.resume();
+                    }
+                }
+                SessionEvent::BlockTimeout => {
+                    self.blocked = Some(BlockingWait { until: None });
+                    server.node.executor.unblock(&replies, UnblockReason::Timeout);
+                }
+            }
+        }
+    }
+
+    /// Whether the batch that stopped for `reason` can resume, with `input` and `out` bytes
+    /// buffered.
+    ///
+    /// Many clients write a whole pipeline before they read the first reply, so a client that does
+    /// not read is still served. Its replies may use as much memory as its waiting requests do.
+    fn can_resume(&self, server: &Server, reason: StopReason, input: usize, out: usize) -> bool {
+        match reason {
+            StopReason::NewInput => true,
+            StopReason::Drained | StopReason::Close => false,
+            StopReason::FlushReplies => out < WRITE_EARLY || input > out && self.is_authenticated(),
+            StopReason::WindowFull => self.window.can_resume(),
+            StopReason::Backpressure(size) => !server.node.replication.has_backpressure(size),
+            StopReason::AwaitReplies => self.pending == 0,
+            StopReason::Blocked => self.blocked.is_none(),
+            StopReason::ClientPause => server.pauses.mode().is_none(),
+        }
+    }
+
+    /// Whether to keep reading after `reason`. A wait for other nodes ends without the client's
+    /// help, so reading stops meanwhile, which applies backpressure.
+    fn should_read(&self, reason: StopReason) -> bool {
+        !self.is_read_closed
+            && match reason {
+                StopReason::NewInput | StopReason::Drained | StopReason::Blocked => true,
+                StopReason::FlushReplies => self.is_authenticated(),
+                StopReason::Backpressure(_)
+                | StopReason::WindowFull
+                | StopReason::AwaitReplies
+                | StopReason::ClientPause
+                | StopReason::Close => false,
+            }
+    }
+
+    /// Moves the replies that are next in order to `out`.
+    fn drain(&mut self, out: &mut Reply) {
+        let (before, mark) = (self.pending, out.bytes.len());
+        self.pending = self.replies.drain(&mut out.bytes);
+        self.window.complete(before - self.pending, out.bytes.len() - mark);
+        self.order.complete(before - self.pending, self.pending);
+        if self.pending == 0 {
+            self.blocked = None;
+            self.may_publish = false;
+        }
+    }
+
+    fn idle_limit(&self) -> Option<Duration> {
+        let waits = self.blocked.is_some() || self.subscriptions.is_any() || self.is_monitor;
+        self.settings.timeout.filter(|_| !waits)
+    }
+
+    /// Writes what the socket takes at once; the rest stays in `out`.
+    fn write(&self, server: &Server, writer: &WriteHalf<'_>, out: &mut Reply) -> io::Result<()> {
+        self.log_slow(server);
+        let limits = self.settings.client_output_buffer_limit;
+        let is_subscriber = self.subscriptions.is_any() || self.is_monitor;
+        let limit = if is_subscriber { limits.pubsub } else { limits.normal }.hard;
+        // Output that fits one normal write is not a slow reader's fault.
+        if limit > 0 && out.bytes.len() > limit.max(WRITE_EARLY) {
+            warn!(
+                client = self.client.id,
+                bytes = out.bytes.len(),
+                limit,
+                "replies over the limit: client-output-buffer-limit"
+            );
+            return Err(io::Error::other("client-output-buffer-limit"));
+        }
+        let metrics = server.node.metrics();
+        while !out.bytes.is_empty() {
+            match writer.try_write(&out.bytes) {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(count) => {
+                    metrics.total_net_output_bytes.add(count as u64);
+                    metrics.total_writes_processed.bump();
+                    out.bytes.advance(count);
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) => return Err(error),
+            }
+        }
+        self.client.unread.store(out.bytes.len() as u64, Ordering::Relaxed);
+        if out.bytes.is_empty() && out.bytes.capacity() > 4 * WRITE_EARLY {
+            out.bytes = BytesMut::new();
+        }
+        Ok(())
+    }
+
+    /// On shutdown: answers the in-flight requests, within a timeout.
+    async fn finish(&mut self, writer: &mut WriteHalf<'_>, out: &mut Reply) -> io::Result<()> {
+        let _ = timeout(DRAIN_TIMEOUT, async {
+            // Do not wait for a blocking command.
+            while self.pending > usize::from(self.blocked.is_some()) && !self.replies.is_lost() {
+                self.replies.ready().await;
+                self.drain(out);
+            }
+        })
+        .await;
+        self.flush_and_close(writer, out).await
+    }
+
+    /// Writes the remaining replies and closes the connection.
+    async fn flush_and_close(&self, writer: &mut WriteHalf<'_>, out: &Reply) -> io::Result<()> {
+        match timeout(DRAIN_TIMEOUT, writer.write_all(&out.bytes)).await {
+            Ok(written) => written?,
+            // The client is not reading.
+            Err(_) => return Ok(()),
+        }
+        writer.shutdown().await
+    }
+}

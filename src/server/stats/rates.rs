@@ -1,0 +1,83 @@
+//! Recent client throughput: `instantaneous_ops_per_sec` and the related INFO fields.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::server::Server;
+
+/// The sampling interval, as in Redis.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The number of samples in the window.
+const SAMPLES_MAX: usize = 16;
+
+/// Rates per second.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub(in crate::server) struct Throughput {
+    pub(in crate::server) commands: f64,
+    pub(in crate::server) input_bytes: f64,
+    pub(in crate::server) output_bytes: f64,
+}
+
+/// A sliding window of counter samples.
+#[derive(Debug, Default)]
+pub(in crate::server) struct ThroughputSampler(Mutex<VecDeque<(Instant, [u64; 3])>>);
+
+impl ThroughputSampler {
+    fn sample(&self, now: Instant, counts: [u64; 3]) {
+        let mut samples = self.0.lock();
+        samples.push_back((now, counts));
+        if samples.len() > SAMPLES_MAX {
+            samples.pop_front();
+        }
+    }
+
+    /// The rates between the oldest and the newest sample.
+    pub(in crate::server) fn current(&self) -> Throughput {
+        let samples = self.0.lock();
+        let (Some((began, first)), Some((ended, last))) = (samples.front(), samples.back()) else {
+            return Throughput::default();
+        };
+        let seconds = ended.saturating_duration_since(*began).as_secs_f64();
+        // CONFIG RESETSTAT resets the counters.
+        let rate = |nth: usize| last[nth].saturating_sub(first[nth]) as f64 / seconds.max(0.001);
+        Throughput { commands: rate(0), input_bytes: rate(1), output_bytes: rate(2) }
+    }
+}
+
+impl Server {
+    /// Samples the counters periodically.
+    pub(in crate::server) async fn sample_rates_loop(self: Arc<Server>) {
+        let mut samples = tokio::time::interval(SAMPLE_INTERVAL);
+        loop {
+            samples.tick().await;
+            let metrics = self.node.metrics();
+            let counters = [
+                &metrics.total_commands_processed,
+                &metrics.total_net_input_bytes,
+                &metrics.total_net_output_bytes,
+            ];
+            self.rates.sample(Instant::now(), counters.map(|counter| counter.value()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_recent_samples_count() {
+        let (rates, began) = (ThroughputSampler::default(), Instant::now());
+        assert_eq!(rates.current(), Throughput::default());
+        for nth in 0..100 {
+            let commands = if nth < 50 { 0 } else { (nth - 50) * 10 };
+            rates.sample(began + SAMPLE_INTERVAL * nth as u32, [commands, 1_000, 7 * nth]);
+        }
+        let Throughput { commands, input_bytes, output_bytes } = rates.current();
+        assert_eq!((commands.round(), input_bytes, output_bytes.round()), (100.0, 0.0, 70.0));
+    }
+}

@@ -1,0 +1,8 @@
+//! Tests of `storage::compaction` that are too long to stand inline.
+
+pub(in crate::storage) mod compaction;
+pub(super) mod generations;
+pub(super) mod key_files;
+pub(super) mod large_values;
+pub(super) mod rewrite;
+pub(super) mod snapshot;

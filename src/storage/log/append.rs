@@ -1,0 +1,93 @@
+//! The append methods of the log. Each records the end position of its vnodes' newest frames.
+
+use std::sync::atomic::Ordering;
+
+use bytes::BytesMut;
+
+use crate::base::id::VnodeId;
+
+use super::Log;
+use super::frame::FrameKind;
+use super::position::LogPosition;
+use super::prewrite::PrewrittenFrame;
+
+impl Log {
+    /// Appends a frame to its vnode's lane, where it is buffered until written. The caller holds
+    /// the vnode's lock.
+    pub fn append(
+        &self,
+        vnode: VnodeId,
+        kind: FrameKind,
+        write: impl FnOnce(&mut BytesMut),
+    ) -> LogPosition {
+        let (position, end) = self.lane_of(vnode).append(kind, vnode, write);
+        self.appended[vnode.index()].store(end, Ordering::Release);
+        position
+    }
+
+    /// Appends one frame per payload, taking the lane's lock once.
+    pub(in crate::storage) fn append_each<'p>(
+        &self,
+        vnode: VnodeId,
+        kind: FrameKind,
+        payloads: impl Iterator<Item = &'p [u8]>,
+    ) {
+        let end = self.lane_of(vnode).append_each(kind, vnode, payloads);
+        self.appended[vnode.index()].store(end, Ordering::Release);
+    }
+
+    /// Appends a vnode's already encoded `frames`, which end at the offsets `ends`, taking the
+    /// lane's lock once.
+    pub(in crate::storage) fn append_frames(&self, vnode: VnodeId, frames: &[u8], ends: &[usize]) {
+        let each = ends.iter().scan(0, |from, &to| Some(&frames[std::mem::replace(from, to)..to]));
+        let end = self.lane_of(vnode).append_frames(each);
+        self.appended[vnode.index()].store(end, Ordering::Release);
+    }
+
+    /// Writes a large State frame of `vnode` before its lock is taken: see [`PrewrittenFrame`].
+    pub(in crate::storage) fn prewrite(
+        &self,
+        vnode: VnodeId,
+        payload: &[u8],
+    ) -> Option<PrewrittenFrame> {
+        let (disk, lane) = (&self.core.context.disk, self.lane_of(vnode));
+        PrewrittenFrame::write(disk, &lane.dir, lane.next_size(), vnode, payload)
+    }
+
+    /// Appends a prewritten frame followed by `frames`, atomically like [`Log::append_txn`].
+    /// Returns the positions of the prewritten frame and of the first of `frames`.
+    pub(in crate::storage) fn append_prewritten(
+        &self,
+        vnodes: impl Iterator<Item = VnodeId> + Clone,
+        prewritten: PrewrittenFrame,
+        frames: &[u8],
+    ) -> (LogPosition, LogPosition) {
+        let lane = vnodes.clone().next().expect("a transaction has at least one vnode");
+        let offset = prewritten.len();
+        let (position, end) = self.lane_of(lane).append_prewritten(prewritten, frames);
+        for vnode in vnodes {
+            self.appended[vnode.index()].store(end, Ordering::Release);
+        }
+        (position, LogPosition { offset: position.offset + offset, ..position })
+    }
+
+    /// Appends `frames` atomically: a crash leaves all of them or none. Their vnodes share one
+    /// lane, and the caller holds their locks. Returns the position of the first frame.
+    pub(in crate::storage) fn append_txn(
+        &self,
+        vnodes: impl Iterator<Item = VnodeId> + Clone,
+        frames: &[u8],
+    ) -> LogPosition {
+        let lane = vnodes.clone().next().expect("a transaction has at least one vnode");
+        let (position, end) = self.lane_of(lane).append_txn(frames);
+        for vnode in vnodes {
+            debug_assert_eq!(
+                self.lane(vnode),
+                self.lane(lane),
+                "a transaction stays within one lane"
+            );
+            self.appended[vnode.index()].store(end, Ordering::Release);
+        }
+        position
+    }
+}

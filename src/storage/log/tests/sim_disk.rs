@@ -1,0 +1,757 @@
+//! A simulated disk for crash tests: it loses and tears writes, flips bits, fills up and fails.
+//!
+//! It keeps two states: what the running system sees, and what is on stable storage. Syncing a file
+//! persists its bytes, and syncing a directory persists its entries. Nothing else does, so a
+//! program that omits either one loses its file here.
+//!
+//! ```text
+//! let disk = SimDisk::default();
+//! disk.cut_at(Cut::BeforeSync(7));       // the power fails at the seventh sync
+//! … run the program over Arc::new(disk.clone()) until disk.is_off(), then drop it …
+//! disk.power_cut(seed);                  // decide what survived; the machine is on again
+//! … open again over Arc::new(disk.clone()), and check …
+//! ```
+//!
+//! While the power is off every call fails, and handles from before a power cut or a kill fail
+//! permanently. `fork` copies the whole state, so that many outcomes can be tried from one point.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::storage::log::disk::{Disk, DiskFile};
+
+/// The unit of atomic writes.
+const SECTOR: usize = 512;
+
+const NO_SPACE: i32 = 28;
+const INPUT_OUTPUT: i32 = 5;
+
+/// When the power fails. Writes (`write_at`, `set_len`) and syncs (of files and directories) are
+/// counted from 1, from the creation of the disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum PowerCut {
+    BeforeWrite(u64),
+    AfterWrite(u64),
+    BeforeSync(u64),
+    AfterSync(u64),
+}
+
+/// The file or directory that a path refers to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum DirEntry {
+    Dir,
+    File(usize),
+}
+
+/// A change to a file that is not yet durable.
+#[derive(Clone, Debug)]
+enum PendingWrite {
+    Write { offset: u64, bytes: Vec<u8> },
+    SetLen(u64),
+}
+
+#[derive(Clone, Default)]
+struct Inode {
+    live: Vec<u8>,
+    durable: Vec<u8>,
+    /// Unsynced changes, each with the tick at which it was made.
+    changes: Vec<(u64, PendingWrite)>,
+    reserved: u64,
+}
+
+impl Inode {
+    fn allocated(&self) -> u64 {
+        self.reserved.max(self.live.len() as u64)
+    }
+}
+
+/// Directory entries that change atomically; `None` removes an entry.
+type DirUpdate = Vec<(PathBuf, Option<DirEntry>)>;
+
+#[derive(Clone, Default)]
+struct DiskState {
+    inodes: Vec<Inode>,
+    names: BTreeMap<PathBuf, DirEntry>,
+    durable_names: BTreeMap<PathBuf, DirEntry>,
+    dir_updates: Vec<(u64, DirUpdate)>,
+    tick: u64,
+    /// Incremented to invalidate all open handles.
+    epoch: u64,
+    is_off: bool,
+    writes: u64,
+    syncs: u64,
+    cut: Option<PowerCut>,
+    /// Total bytes that may be allocated.
+    space: Option<u64>,
+    write_fails: bool,
+    read_fails: bool,
+    syncs_to_fail: u32,
+    not_cached: bool,
+}
+
+/// An in-memory file system with fault injection. Clones share the same disk.
+#[derive(Clone, Default)]
+pub(crate) struct SimDisk(Arc<Mutex<DiskState>>);
+
+impl fmt::Debug for SimDisk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SimDisk")
+    }
+}
+
+/// Inspection and fault injection.
+impl SimDisk {
+    /// Writes so far.
+    pub(crate) fn writes(&self) -> u64 {
+        self.0.lock().writes
+    }
+
+    /// Syncs so far, of files and directories.
+    pub(crate) fn syncs(&self) -> u64 {
+        self.0.lock().syncs
+    }
+
+    /// Whether the power has failed.
+    pub(crate) fn is_off(&self) -> bool {
+        self.0.lock().is_off
+    }
+
+    /// Schedules a power cut.
+    pub(crate) fn cut_at(&self, cut: PowerCut) {
+        self.0.lock().cut = Some(cut);
+    }
+
+    /// Limits further allocation to `free` bytes; `None` removes the limit.
+    pub(crate) fn set_space(&self, free: Option<u64>) {
+        let mut state = self.0.lock();
+        state.space = free.map(|free| state.allocated() + free);
+    }
+
+    /// Makes writes fail with an I/O error after half their bytes.
+    pub(crate) fn fail_writes(&self, fail: bool) {
+        self.0.lock().write_fails = fail;
+    }
+
+    /// Makes reads fail with an I/O error.
+    pub(crate) fn fail_reads(&self, fail: bool) {
+        self.0.lock().read_fails = fail;
+    }
+
+    /// Makes the next `count` file syncs fail. Their unsynced writes are dropped, and reads return
+    /// the earlier content: the worst that a system may do.
+    pub(crate) fn fail_syncs(&self, count: u32) {
+        self.0.lock().syncs_to_fail = count;
+    }
+
+    /// Sets whether `read_if_cached` finds data in the page cache.
+    pub(crate) fn set_cached(&self, cached: bool) {
+        self.0.lock().not_cached = !cached;
+    }
+
+    /// Flips a bit of a file, in stable storage too.
+    pub(crate) fn flip(&self, path: &Path, bit: u64) {
+        let mut state = self.0.lock();
+        let number = state.file(path).expect("a file with this name");
+        let inode = &mut state.inodes[number];
+        for bytes in [&mut inode.live, &mut inode.durable] {
+            if let Some(byte) = bytes.get_mut(bit as usize / 8) {
+                *byte ^= 1 << (bit % 8);
+            }
+        }
+    }
+
+    /// The names of all files.
+    pub(crate) fn paths(&self) -> Vec<PathBuf> {
+        let state = self.0.lock();
+        let files = state.names.iter().filter(|(_, node)| matches!(node, DirEntry::File(_)));
+        files.map(|(path, _)| path.clone()).collect()
+    }
+
+    /// A file's bytes.
+    pub(crate) fn bytes(&self, path: &Path) -> Option<Vec<u8>> {
+        let state = self.0.lock();
+        state.file(path).ok().map(|number| state.inodes[number].live.clone())
+    }
+
+    /// Replaces a file's bytes, in stable storage too.
+    pub(crate) fn set_bytes(&self, path: &Path, bytes: &[u8]) {
+        let mut state = self.0.lock();
+        let number = state.file(path).expect("a file with this name");
+        state.inodes[number] =
+            Inode { live: bytes.to_vec(), durable: bytes.to_vec(), ..Inode::default() };
+    }
+
+    /// An independent copy of the disk. Open handles stay with the original.
+    pub(crate) fn fork(&self) -> SimDisk {
+        let mut state = self.0.lock().clone();
+        state.epoch += 1;
+        SimDisk(Arc::new(Mutex::new(state)))
+    }
+
+    /// The number of changes to files and directories that are not durable.
+    pub(crate) fn unsynced(&self) -> usize {
+        let state = self.0.lock();
+        let changes: usize = state.inodes.iter().map(|inode| inode.changes.len()).sum();
+        changes + state.dir_updates.len()
+    }
+
+    /// Simulates a process crash: written data is kept.
+    pub(crate) fn process_kill(&self) {
+        self.0.lock().restart();
+    }
+
+    /// Simulates a power cut and a reboot. Each unsynced write is kept, lost, or torn at sector
+    /// boundaries. Of the directory changes, which a file system applies in order, a random prefix
+    /// is kept.
+    pub(crate) fn power_cut(&self, seed: u64) {
+        let mut state = self.0.lock();
+        let mut rng = fastrand::Rng::with_seed(seed);
+        for inode in &mut state.inodes {
+            for (_, change) in std::mem::take(&mut inode.changes) {
+                match rng.u8(0..3) {
+                    0 => {}
+                    1 => apply(&mut inode.durable, &change),
+                    _ => apply_torn(&mut inode.durable, &change, &mut rng),
+                }
+            }
+        }
+        let kept = rng.usize(0..=state.dir_updates.len());
+        state.persist_dir_updates(kept);
+        state.revert_to_durable();
+    }
+
+    /// Simulates a power cut and a reboot that keep the first `kept` unsynced changes, in the order
+    /// in which they were made.
+    pub(crate) fn power_cut_prefix(&self, kept: usize) {
+        let mut state = self.0.lock();
+        let of_bytes = state.inodes.iter().flat_map(|inode| inode.changes.iter());
+        let mut ticks: Vec<u64> = of_bytes.map(|(tick, _)| *tick).collect();
+        ticks.extend(state.dir_updates.iter().map(|(tick, _)| *tick));
+        ticks.sort_unstable();
+        let end = ticks.get(kept).copied().unwrap_or(u64::MAX);
+        for inode in &mut state.inodes {
+            for (_, change) in inode.changes.iter().filter(|(tick, _)| *tick < end) {
+                apply(&mut inode.durable, change);
+            }
+        }
+        let names = state.dir_updates.iter().filter(|(tick, _)| *tick < end).count();
+        state.persist_dir_updates(names);
+        state.revert_to_durable();
+    }
+
+    fn file_at(&self, state: &DiskState, number: usize) -> Arc<dyn DiskFile> {
+        Arc::new(SimFile { disk: self.clone(), number, epoch: state.epoch })
+    }
+
+    fn lock_powered(&self) -> io::Result<MutexGuard<'_, DiskState>> {
+        let state = self.0.lock();
+        if state.is_off { Err(power_is_off()) } else { Ok(state) }
+    }
+}
+
+fn power_is_off() -> io::Error {
+    io::Error::other("the power is off")
+}
+
+fn apply(bytes: &mut Vec<u8>, change: &PendingWrite) {
+    match change {
+        PendingWrite::SetLen(len) => bytes.resize(*len as usize, 0),
+        PendingWrite::Write { offset, bytes: written } => put(bytes, *offset as usize, written),
+    }
+}
+
+fn put(bytes: &mut Vec<u8>, offset: usize, written: &[u8]) {
+    let end = offset + written.len();
+    if bytes.len() < end {
+        bytes.resize(end, 0);
+    }
+    bytes[offset..end].copy_from_slice(written);
+}
+
+/// Applies a random subset of the sectors that a write touches.
+fn apply_torn(bytes: &mut Vec<u8>, change: &PendingWrite, rng: &mut fastrand::Rng) {
+    let PendingWrite::Write { offset, bytes: written } = change else {
+        return apply(bytes, change);
+    };
+    let (mut at, end) = (*offset as usize, *offset as usize + written.len());
+    while at < end {
+        let border = ((at / SECTOR + 1) * SECTOR).min(end);
+        if rng.bool() {
+            let start = at - *offset as usize;
+            put(bytes, at, &written[start..start + border - at]);
+        }
+        at = border;
+    }
+}
+
+impl DiskState {
+    fn file(&self, path: &Path) -> io::Result<usize> {
+        match self.names.get(path) {
+            Some(DirEntry::File(number)) => Ok(*number),
+            Some(DirEntry::Dir) => Err(io::ErrorKind::IsADirectory.into()),
+            None => Err(io::ErrorKind::NotFound.into()),
+        }
+    }
+
+    fn check_dir(&self, path: &Path) -> io::Result<()> {
+        match self.names.get(path) {
+            _ if path == Path::new("/") => Ok(()),
+            Some(DirEntry::Dir) => Ok(()),
+            _ => Err(io::ErrorKind::NotFound.into()),
+        }
+    }
+
+    fn check_new(&self, path: &Path) -> io::Result<()> {
+        self.check_dir(path.parent().expect("a path below the root"))?;
+        if self.names.contains_key(path) {
+            return Err(io::ErrorKind::AlreadyExists.into());
+        }
+        Ok(())
+    }
+
+    fn allocated(&self) -> u64 {
+        let named = self.names.values().filter_map(|node| match node {
+            DirEntry::File(number) => Some(*number),
+            DirEntry::Dir => None,
+        });
+        let named: std::collections::BTreeSet<usize> = named.collect();
+        named.into_iter().map(|number| self.inodes[number].allocated()).sum()
+    }
+
+    fn free(&self) -> u64 {
+        self.space.map_or(u64::MAX, |space| space.saturating_sub(self.allocated()))
+    }
+
+    fn next_tick(&mut self) -> u64 {
+        self.tick += 1;
+        self.tick
+    }
+
+    fn rename(&mut self, update: DirUpdate) {
+        for (path, node) in &update {
+            set_name(&mut self.names, path, *node);
+        }
+        let tick = self.next_tick();
+        self.dir_updates.push((tick, update));
+    }
+
+    fn persist_dir_updates(&mut self, count: usize) {
+        for (_, update) in self.dir_updates.drain(..).take(count) {
+            for (path, node) in update {
+                set_name(&mut self.durable_names, &path, node);
+            }
+        }
+    }
+
+    /// Resets the visible state to what is in stable storage.
+    fn revert_to_durable(&mut self) {
+        for inode in &mut self.inodes {
+            inode.live.clone_from(&inode.durable);
+            inode.changes.clear();
+            inode.reserved = 0;
+        }
+        self.names.clone_from(&self.durable_names);
+        // Entries of a lost directory are lost too.
+        let is_rooted = |names: &BTreeMap<PathBuf, DirEntry>, path: &Path| {
+            let mut above = path.ancestors().skip(1);
+            above.all(|above| above == Path::new("/") || names.contains_key(above))
+        };
+        let names = self.names.clone();
+        self.names.retain(|path, _| is_rooted(&names, path));
+        self.durable_names.clone_from(&self.names);
+        self.restart();
+    }
+
+    fn restart(&mut self) {
+        self.epoch += 1;
+        self.is_off = false;
+        self.cut = None;
+        self.space = None;
+        (self.write_fails, self.read_fails, self.syncs_to_fail) = (false, false, 0);
+    }
+
+    /// Runs `step`, cutting the power before or after it if that is scheduled.
+    fn with_power_cut<T>(
+        &mut self,
+        before: PowerCut,
+        after: PowerCut,
+        step: impl FnOnce(&mut DiskState) -> io::Result<T>,
+    ) -> io::Result<T> {
+        if self.cut == Some(before) {
+            self.is_off = true;
+            return Err(power_is_off());
+        }
+        let done = step(self);
+        self.is_off = self.cut == Some(after);
+        done
+    }
+
+    fn write<T>(&mut self, step: impl FnOnce(&mut DiskState) -> io::Result<T>) -> io::Result<T> {
+        self.writes += 1;
+        self.with_power_cut(
+            PowerCut::BeforeWrite(self.writes),
+            PowerCut::AfterWrite(self.writes),
+            step,
+        )
+    }
+
+    fn sync<T>(&mut self, step: impl FnOnce(&mut DiskState) -> io::Result<T>) -> io::Result<T> {
+        self.syncs += 1;
+        self.with_power_cut(PowerCut::BeforeSync(self.syncs), PowerCut::AfterSync(self.syncs), step)
+    }
+
+    fn change(&mut self, number: usize, change: PendingWrite) {
+        let tick = self.next_tick();
+        let inode = &mut self.inodes[number];
+        apply(&mut inode.live, &change);
+        inode.changes.push((tick, change));
+    }
+
+    fn write_at(&mut self, number: usize, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let room = (self.inodes[number].allocated().saturating_add(self.free())).max(offset);
+        let fits = bytes.len().min((room - offset).try_into().unwrap_or(usize::MAX));
+        let (written, error) = if self.write_fails {
+            (bytes.len().min(fits) / 2, Some(INPUT_OUTPUT))
+        } else {
+            (fits, (fits < bytes.len()).then_some(NO_SPACE))
+        };
+        if written > 0 {
+            self.change(number, PendingWrite::Write { offset, bytes: bytes[..written].to_vec() });
+        }
+        error.map_or(Ok(()), |error| Err(io::Error::from_raw_os_error(error)))
+    }
+
+    fn sync_file(&mut self, number: usize) -> io::Result<()> {
+        let fails = self.syncs_to_fail > 0;
+        let inode = &mut self.inodes[number];
+        inode.changes.clear();
+        if fails {
+            self.syncs_to_fail -= 1;
+            let len = inode.live.len();
+            inode.live.clone_from(&inode.durable);
+            inode.live.resize(len, 0);
+            return Err(io::Error::from_raw_os_error(INPUT_OUTPUT));
+        }
+        inode.durable.clone_from(&inode.live);
+        Ok(())
+    }
+
+    fn sync_dir(&mut self, dir: &Path) {
+        let renamings = std::mem::take(&mut self.dir_updates);
+        for (tick, update) in renamings {
+            if update.iter().any(|(path, _)| path.parent() == Some(dir)) {
+                for (path, node) in update {
+                    set_name(&mut self.durable_names, &path, node);
+                }
+            } else {
+                self.dir_updates.push((tick, update));
+            }
+        }
+    }
+}
+
+fn set_name(names: &mut BTreeMap<PathBuf, DirEntry>, path: &Path, node: Option<DirEntry>) {
+    match node {
+        Some(node) => names.insert(path.to_owned(), node),
+        None => names.remove(path),
+    };
+}
+
+impl Disk for SimDisk {
+    /// All directories but the last are durable at once, as if they already existed.
+    fn create_dir(&self, path: &Path) -> io::Result<()> {
+        let mut state = self.lock_powered()?;
+        let missing: Vec<_> = path.ancestors().filter(|path| *path != Path::new("/")).collect();
+        for path in missing.into_iter().rev() {
+            match state.names.get(path) {
+                Some(DirEntry::Dir) => {}
+                Some(DirEntry::File(_)) => return Err(io::ErrorKind::AlreadyExists.into()),
+                None => state.rename(vec![(path.to_owned(), Some(DirEntry::Dir))]),
+            }
+        }
+        for above in path.ancestors().skip(2) {
+            state.sync_dir(above);
+        }
+        Ok(())
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        let state = self.lock_powered()?;
+        state.check_dir(dir)?;
+        let inside = state.names.keys().filter(|path| path.parent() == Some(dir));
+        let name =
+            |path: &PathBuf| path.file_name().map(|name| name.to_string_lossy().into_owned());
+        Ok(inside.filter_map(name).collect())
+    }
+
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        let mut state = self.lock_powered()?;
+        state.check_new(path)?;
+        if state.free() == 0 {
+            return Err(io::Error::from_raw_os_error(NO_SPACE));
+        }
+        let number = state.inodes.len();
+        state.inodes.push(Inode::default());
+        state.rename(vec![(path.to_owned(), Some(DirEntry::File(number)))]);
+        Ok(self.file_at(&state, number))
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        let state = self.lock_powered()?;
+        let number = state.file(path)?;
+        Ok(self.file_at(&state, number))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let mut state = self.lock_powered()?;
+        let number = state.file(from)?;
+        state.check_dir(to.parent().expect("a path below the root"))?;
+        let gone = (from.to_owned(), None);
+        state.rename(vec![gone, (to.to_owned(), Some(DirEntry::File(number)))]);
+        Ok(())
+    }
+
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let mut state = self.lock_powered()?;
+        let number = state.file(from)?;
+        state.check_new(to)?;
+        state.rename(vec![(to.to_owned(), Some(DirEntry::File(number)))]);
+        Ok(())
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        let mut state = self.lock_powered()?;
+        state.file(path)?;
+        state.rename(vec![(path.to_owned(), None)]);
+        Ok(())
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.lock_powered()?.sync(|state| {
+            state.check_dir(dir)?;
+            state.sync_dir(dir);
+            Ok(())
+        })
+    }
+
+    fn free_space(&self, _: &Path) -> io::Result<u64> {
+        Ok(self.lock_powered()?.free())
+    }
+}
+
+#[derive(Debug)]
+struct SimFile {
+    disk: SimDisk,
+    number: usize,
+    epoch: u64,
+}
+
+impl SimFile {
+    fn lock_powered(&self) -> io::Result<MutexGuard<'_, DiskState>> {
+        let state = self.disk.lock_powered()?;
+        if state.epoch == self.epoch { Ok(state) } else { Err(power_is_off()) }
+    }
+}
+
+impl DiskFile for SimFile {
+    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.lock_powered()?.write(|state| state.write_at(self.number, offset, bytes))
+    }
+
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        let state = self.lock_powered()?;
+        if state.read_fails {
+            return Err(io::Error::from_raw_os_error(INPUT_OUTPUT));
+        }
+        let bytes = &state.inodes[self.number].live;
+        let rest = bytes.get(offset as usize..).unwrap_or_default();
+        let count = rest.len().min(buffer.len());
+        buffer[..count].copy_from_slice(&rest[..count]);
+        Ok(count)
+    }
+
+    fn read_if_cached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<Option<usize>> {
+        if self.lock_powered()?.not_cached {
+            return Ok(None);
+        }
+        let wanted = buffer.len();
+        Ok(Some(self.read_at(offset, buffer)?).filter(|count| *count == wanted))
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.lock_powered()?.inodes[self.number].live.len() as u64)
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.lock_powered()?.write(|state| {
+            state.change(self.number, PendingWrite::SetLen(len));
+            state.inodes[self.number].reserved = 0;
+            Ok(())
+        })
+    }
+
+    fn reserve(&self, len: u64) -> io::Result<()> {
+        let mut state = self.lock_powered()?;
+        let more = len.saturating_sub(state.inodes[self.number].allocated());
+        if more > state.free() {
+            return Err(io::Error::from_raw_os_error(NO_SPACE));
+        }
+        let inode = &mut state.inodes[self.number];
+        inode.reserved = inode.reserved.max(len);
+        Ok(())
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.lock_powered()?.sync(|state| state.sync_file(self.number))
+    }
+
+    fn is_linked(&self) -> io::Result<bool> {
+        let state = self.lock_powered()?;
+        Ok(state.names.values().filter(|node| **node == DirEntry::File(self.number)).count() > 1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DIR: &str = "/data/log";
+
+    fn file(disk: &SimDisk, name: &str) -> Arc<dyn DiskFile> {
+        disk.create_dir(Path::new(DIR)).unwrap();
+        disk.create(&Path::new(DIR).join(name)).unwrap()
+    }
+
+    fn sync_dirs(disk: &SimDisk) {
+        disk.sync_dir(Path::new("/data")).unwrap();
+        disk.sync_dir(Path::new(DIR)).unwrap();
+    }
+
+    fn bytes(disk: &SimDisk, name: &str) -> Option<Vec<u8>> {
+        disk.bytes(&Path::new(DIR).join(name))
+    }
+
+    #[test]
+    fn power_cut_loses_only_unsynced_changes() {
+        let disk = SimDisk::default();
+        let file = file(&disk, "a");
+        file.write_at(0, b"durable").unwrap();
+        file.sync().unwrap();
+        file.write_at(0, b"DUR").unwrap();
+        let nameless = disk.fork();
+        nameless.power_cut_prefix(0);
+        assert_eq!(nameless.paths(), Vec::<PathBuf>::new());
+        sync_dirs(&disk);
+        let lost = disk.fork();
+        assert_eq!(lost.unsynced(), 1);
+        lost.power_cut_prefix(0);
+        assert_eq!(bytes(&lost, "a").unwrap(), b"durable");
+        let kept = disk.fork();
+        kept.power_cut_prefix(1);
+        assert_eq!(bytes(&kept, "a").unwrap(), b"DURable");
+        disk.process_kill();
+        assert_eq!(bytes(&disk, "a").unwrap(), b"DURable");
+        assert!(file.len().is_err(), "a handle of the dead process");
+    }
+
+    #[test]
+    fn power_cut_keeps_drops_or_tears_writes_by_sector() {
+        let disk = SimDisk::default();
+        let file = file(&disk, "a");
+        sync_dirs(&disk);
+        file.write_at(100, &[1; 2_000]).unwrap();
+        let mut seen = std::collections::BTreeSet::new();
+        for seed in 0..1_000 {
+            let crashed = disk.fork();
+            crashed.power_cut(seed);
+            let found = bytes(&crashed, "a").unwrap();
+            let sectors: Vec<bool> = found.chunks(SECTOR).map(|part| part.contains(&1)).collect();
+            for (sector, part) in found.chunks(SECTOR).enumerate() {
+                let part = if sector == 0 { &part[100.min(part.len())..] } else { part };
+                assert!(part.iter().all(|byte| *byte == part[0]), "sectors are whole");
+            }
+            seen.insert(sectors);
+        }
+        assert!(seen.contains(&vec![]), "dropped");
+        assert!(seen.contains(&vec![true; 5]), "kept");
+        assert!(seen.contains(&vec![true, false, true]), "torn");
+    }
+
+    #[test]
+    fn power_fails_at_scheduled_operation() {
+        let run = |cut| {
+            let disk = SimDisk::default();
+            disk.cut_at(cut);
+            let file = file(&disk, "a");
+            let sync = || disk.sync_dir(Path::new("/data"));
+            let rest = || disk.sync_dir(Path::new(DIR));
+            let steps = sync().and_then(|()| rest()).and_then(|()| file.write_at(0, b"1"));
+            let steps = steps.and_then(|()| file.sync()).and_then(|()| file.write_at(1, b"2"));
+            assert!(disk.is_off());
+            let _ = steps;
+            disk.power_cut_prefix(usize::MAX);
+            bytes(&disk, "a")
+        };
+        assert_eq!(run(PowerCut::BeforeSync(1)), Some(vec![]), "names survive by luck");
+        assert_eq!(run(PowerCut::BeforeWrite(1)), Some(vec![]));
+        assert_eq!(run(PowerCut::AfterWrite(1)), Some(b"1".to_vec()));
+        assert_eq!(run(PowerCut::BeforeSync(3)), Some(b"1".to_vec()));
+        assert_eq!(run(PowerCut::AfterSync(3)), Some(b"1".to_vec()));
+        assert_eq!(run(PowerCut::BeforeWrite(2)), Some(b"1".to_vec()));
+        assert_eq!(run(PowerCut::AfterWrite(2)), Some(b"12".to_vec()));
+    }
+
+    #[test]
+    fn full_disk_recovers_after_removal() {
+        let disk = SimDisk::default();
+        let (a, b) = (file(&disk, "a"), file(&disk, "b"));
+        disk.set_space(Some(10));
+        a.reserve(8).unwrap();
+        assert_eq!(b.reserve(3).unwrap_err().raw_os_error(), Some(NO_SPACE));
+        a.write_at(0, &[1; 8]).unwrap();
+        let full = b.write_at(0, &[1; 3]).unwrap_err();
+        assert_eq!(full.raw_os_error(), Some(NO_SPACE));
+        assert_eq!(b.len().unwrap(), 2, "what fits is written");
+        disk.remove(&Path::new(DIR).join("a")).unwrap();
+        b.write_at(0, &[1; 10]).unwrap();
+    }
+
+    #[test]
+    fn failed_sync_drops_pending_writes() {
+        let disk = SimDisk::default();
+        let file = file(&disk, "a");
+        sync_dirs(&disk);
+        file.write_at(0, b"good").unwrap();
+        file.sync().unwrap();
+        file.write_at(0, b"newer").unwrap();
+        disk.fail_syncs(1);
+        file.sync().unwrap_err();
+        file.sync().unwrap();
+        disk.power_cut_prefix(usize::MAX);
+        assert_eq!(bytes(&disk, "a").unwrap(), b"good\0");
+    }
+
+    #[test]
+    fn bits_flip_and_reads_fail() {
+        let disk = SimDisk::default();
+        let file = file(&disk, "a");
+        file.write_at(0, &[0; 2]).unwrap();
+        disk.flip(&Path::new(DIR).join("a"), 9);
+        assert_eq!(bytes(&disk, "a").unwrap(), [0, 2]);
+        disk.set_cached(false);
+        assert_eq!(file.read_if_cached(0, &mut [0]).unwrap(), None);
+        disk.fail_reads(true);
+        file.read_at(0, &mut [0]).unwrap_err();
+        disk.fail_reads(false);
+        disk.fail_writes(true);
+        file.write_at(0, b"half").unwrap_err();
+        assert_eq!(bytes(&disk, "a").unwrap(), b"ha");
+        disk.set_bytes(&Path::new(DIR).join("a"), b"other");
+        assert_eq!(bytes(&disk, "a").unwrap(), b"other");
+    }
+}

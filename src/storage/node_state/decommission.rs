@@ -1,0 +1,126 @@
+//! Decommissioning: wipes the data directory of a node that has left its cluster, so that it can
+//! join again as a new node.
+//!
+//! A node that learns of its removal from its peers records it in the file `left`, because it may
+//! no longer take part in the metadata Raft group. That file and the Raft state are deleted last:
+//! as long as they say that the node has left, an interrupted wipe is resumed.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use super::{
+    FILE, GROUP, TOGETHER, lock, peer_addresses, peer_incarnations, topology_file, with_path,
+};
+
+/// Reads the persisted state of the metadata Raft group; see [`super::Life::persist_raft_state`].
+///
+/// # Errors
+/// The file cannot be read.
+pub fn read_raft_state(dir: &Path) -> io::Result<Option<Vec<u8>>> {
+    let path = dir.join(GROUP);
+    match fs::read(&path) {
+        Ok(bytes) => Ok(Some(bytes)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(with_path(&path, &error)),
+    }
+}
+
+/// The file with the epoch of the topology in which this node is no longer a member.
+pub(super) const LEFT: &str = "left";
+
+/// Whether peers have reported this node as removed, and it has not applied that topology or a
+/// later one.
+///
+/// # Errors
+/// The directory cannot be read, or a file is corrupt.
+pub fn is_decommissioned(dir: &Path) -> io::Result<bool> {
+    let path = dir.join(LEFT);
+    let text = match fs::read_to_string(&path) {
+        Ok(text) => text,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+        Err(error) => return Err(with_path(&path, &error)),
+    };
+    let damaged = || io::Error::other(format!("{}: damaged", path.display()));
+    let epoch: u64 = text.trim().parse().map_err(|_| damaged())?;
+    // The node may have rejoined.
+    Ok(topology_file::read(dir)?.is_none_or(|last| last.epoch().0 < epoch))
+}
+
+/// Deletes the node's data and state, except for snapshots.
+///
+/// # Errors
+/// The directory cannot be written or is in use by another process. It may be partly wiped.
+pub fn wipe(dir: &Path) -> io::Result<()> {
+    let _lock = lock(dir)?;
+    for name in [FILE, topology_file::FILE, peer_incarnations::FILE, peer_addresses::FILE, TOGETHER]
+    {
+        ignore_not_found(fs::remove_file(dir.join(name)))?;
+    }
+    ignore_not_found(fs::remove_dir_all(dir.join("log")))?;
+    File::open(dir)?.sync_all()?;
+    ignore_not_found(fs::remove_file(dir.join(GROUP)))?;
+    ignore_not_found(fs::remove_file(dir.join(LEFT)))
+}
+
+fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
+    match removed {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::NodeId;
+    use crate::ring::contract::Contract;
+    use crate::ring::keyspaces::Keyspaces;
+    use crate::ring::member::Member;
+    use crate::ring::topology::Topology;
+
+    #[test]
+    fn rejoined_node_is_not_decommissioned() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("left");
+        assert!(!is_decommissioned(dir.path()).unwrap());
+        fs::write(&path, "2\n").unwrap();
+        assert!(is_decommissioned(dir.path()).unwrap());
+        let members = vec![Member::new(NodeId(1), "h", 1)];
+        let first = Topology::from_members("t", members, 2, Contract::default()).unwrap();
+        topology_file::write(dir.path(), &first).unwrap();
+        assert!(is_decommissioned(dir.path()).unwrap());
+        let second = first.next_with_contracts(Contract::default(), Keyspaces::default());
+        topology_file::write(dir.path(), &second).unwrap();
+        assert!(!is_decommissioned(dir.path()).unwrap());
+        fs::write(&path, "x").unwrap();
+        assert!(is_decommissioned(dir.path()).is_err());
+    }
+
+    #[test]
+    fn wipe_keeps_snapshots() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        wipe(dir.path()).unwrap();
+        for name in ["log/lane-00", "snapshot"] {
+            fs::create_dir_all(path(name)).unwrap();
+        }
+        for name in
+            ["life", "met", "topology", "group", "log/lane-00/0000000001.seg", "snapshot/life"]
+        {
+            fs::write(path(name), name).unwrap();
+        }
+        assert_eq!(read_raft_state(dir.path()).unwrap().unwrap(), b"group");
+        fs::write(path("left"), "7\n").unwrap();
+        let held = lock(dir.path()).unwrap();
+        assert!(wipe(dir.path()).is_err() && path("life").exists());
+        drop(held);
+        wipe(dir.path()).unwrap();
+        let left = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name());
+        let mut left: Vec<_> = left.collect();
+        left.sort();
+        assert_eq!(left, ["lock", "snapshot"]);
+        assert_eq!(read_raft_state(dir.path()).unwrap(), None);
+        assert!(path("snapshot/life").exists());
+    }
+}

@@ -1,0 +1,621 @@
+//! Persistent node state in the data directory, above all the incarnation (boot) number, which must
+//! never be used twice.
+//!
+//! Invariant: the boot number is synced to disk before it is used. A node that restarted under its
+//! old number could reissue a dot that other replicas already store; see
+//! [`crate::base::id::Actor`]. After a clean shutdown nothing has been lost, so the previous
+//! incarnation continues.
+//!
+//! Files in the data directory:
+//! - `life` ([`state_file`]): this node's state, replaced atomically.
+//! - `met` ([`peer_incarnations`]): the known incarnations of peers.
+//! - `topology`: present once the topology has changed.
+//! - `lock`: locked by the running process, and contains its process id.
+
+pub mod absent_peers;
+pub mod cluster_identity;
+pub mod decommission;
+pub mod peer_addresses;
+pub mod peer_incarnations;
+pub mod peer_keys;
+pub mod state_file;
+pub(in crate::storage) mod topology_file;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind, Read, Write};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use rustix::fs::{FlockOperation, flock};
+
+use crate::base::hash::HashSeed;
+use crate::base::id::{Actor, Boot, NodeId, VnodeId};
+use crate::membership::incarnation::{Incarnation, IncarnationTable, StartHistory};
+use crate::ring::topology::{Epoch, Topology};
+
+use super::log::LogLayout;
+use super::log::disk::{is_disk_full, trim_all};
+
+use absent_peers::AbsentPeers;
+use cluster_identity::{ClusterIdentity, RotatedIdentity};
+use state_file::{NodeStateFile, format, parse};
+
+const FILE: &str = "life";
+
+/// An empty file whose presence says that the layout `together` is required.
+const TOGETHER: &str = "together";
+const GROUP: &str = "group";
+const LOCK: &str = "lock";
+/// Contains an id that changes with every boot of the machine.
+const MACHINE_BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
+
+/// How long to wait for another process to release the directory: one that is shutting down, or one
+/// that only checks whether the directory is in use.
+const LOCK_WAIT_MAX: Duration = Duration::from_millis(500);
+
+/// How the previous process ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LastShutdown {
+    /// It synced all its writes and recorded a clean shutdown.
+    pub clean: bool,
+    /// The machine has rebooted since, so unsynced writes may be lost.
+    pub machine_restarted: bool,
+}
+
+impl LastShutdown {
+    /// There was no previous process.
+    pub const NONE: LastShutdown = LastShutdown { clean: true, machine_restarted: false };
+}
+
+/// This node's persistent state: its incarnation, what it knows of its peers, and the topology.
+/// Holds the data directory's lock.
+#[derive(Debug)]
+pub struct NodeState {
+    dir: PathBuf,
+    state_file: Mutex<NodeStateFile>,
+    peer_incarnations: Mutex<IncarnationTable>,
+    /// Orders writes of the file `raft_state` with [`NodeState::check_incarnation`]. Taken before
+    /// `state_file`.
+    raft_writes: Mutex<()>,
+    layout: LogLayout,
+    seed: HashSeed,
+    identities: Vec<ClusterIdentity>,
+    last_shutdown: LastShutdown,
+    resumed: bool,
+    _lock: File,
+}
+
+impl NodeState {
+    /// Opens and locks the data directory `dir`, creating it if necessary, and records a new start.
+    /// An existing directory keeps its number of lanes, regardless of `wanted`. `identities` are
+    /// derived from the currently accepted secrets, the primary one first.
+    ///
+    /// # Errors
+    /// The directory cannot be read or written, is in use by another process, or belongs to another
+    /// cluster; the state file is invalid, or is missing although there is a log; or all 65,535
+    /// boot numbers are used up. No start is recorded.
+    pub fn open(
+        dir: &Path,
+        wanted: LogLayout,
+        identities: &[ClusterIdentity],
+    ) -> io::Result<NodeState> {
+        fs::create_dir_all(dir).map_err(|error| with_path(dir, &error))?;
+        let lock = lock(dir)?;
+        let before = read(dir)?;
+        let met = peer_incarnations::read(dir)?;
+        let layout = layout_of(dir, before.as_ref(), wanted)?;
+        let recorded = before.as_ref().and_then(|state| state.rotated_identity.as_ref());
+        let (seed, rotated_identity) =
+            RotatedIdentity::resolve(layout.cluster, recorded, identities).ok_or_else(|| {
+                io::Error::other(cluster_mismatch_error(
+                    dir,
+                    layout.cluster,
+                    recorded,
+                    wanted.cluster,
+                ))
+            })?;
+        let last_shutdown = before.as_ref().map_or(LastShutdown::NONE, last_shutdown_of);
+        let boot = match &before {
+            None => Boot(1),
+            Some(state) if state.clean => state.boot,
+            Some(state) => next_boot(state.boot)?,
+        };
+        let machine =
+            before.as_ref().map_or_else(machine_boot_id, |state| state.machine_boot_id.clone());
+        let mut starts =
+            before.as_ref().map_or(StartHistory::without_nonces(0), |state| state.starts.clone());
+        starts.record_start(start_nonce());
+        // A new directory that already has a topology belongs to a joining node, whose data is
+        // still on other nodes.
+        let complete = match &before {
+            Some(state) => state.complete,
+            None => topology_file::read(dir)?.is_none(),
+        };
+        let damaged = before.as_ref().map_or_else(BTreeSet::new, |state| state.damaged.clone());
+        let absent_peers =
+            before.as_ref().map_or_else(AbsentPeers::default, |l| l.absent_peers.clone());
+        let layout_made = Some(layout);
+        let state = NodeStateFile {
+            boot,
+            starts,
+            clean: false,
+            complete,
+            damaged,
+            absent_peers,
+            machine_boot_id: machine,
+            layout: layout_made,
+            rotated_identity,
+        };
+        if let Err(error) = write(dir, &state) {
+            if !is_disk_full(&error) {
+                return Err(error);
+            }
+            trim_all(&dir.join("log"))?;
+            write(dir, &state)?;
+        }
+        Ok(NodeState {
+            dir: dir.to_owned(),
+            state_file: Mutex::new(state),
+            peer_incarnations: Mutex::new(met),
+            raft_writes: Mutex::new(()),
+            layout,
+            seed,
+            identities: identities.to_vec(),
+            last_shutdown,
+            resumed: before.is_some(),
+            _lock: lock,
+        })
+    }
+
+    /// The boot number of this incarnation.
+    pub fn boot(&self) -> Boot {
+        self.state_file.lock().boot
+    }
+
+    /// This incarnation, as announced to peers.
+    pub fn incarnation(&self) -> Incarnation {
+        let state = self.state_file.lock();
+        Incarnation { start: state.starts.last(), boot: state.boot, nonce: state.starts.nonce() }
+    }
+
+    /// Whether the previous process shut down with everything synced, or there was none.
+    pub fn was_clean(&self) -> bool {
+        self.last_shutdown.clean
+    }
+
+    /// Whether the machine has rebooted since the previous process started, so that its unsynced
+    /// writes may be lost.
+    pub fn machine_restarted(&self) -> bool {
+        self.last_shutdown.machine_restarted
+    }
+
+    /// How the previous process ended, for recovery.
+    pub fn last_shutdown(&self) -> LastShutdown {
+        self.last_shutdown
+    }
+
+    /// Whether the directory has been used before.
+    pub fn is_resumed(&self) -> bool {
+        self.resumed
+    }
+
+    /// The layout that the directory was created with.
+    pub fn layout(&self) -> LogLayout {
+        self.layout
+    }
+
+    /// The hash seed of the directory's cluster.
+    pub fn seed(&self) -> HashSeed {
+        self.seed
+    }
+
+    /// Persists the hash seed of the cluster that this new node joins. It takes effect at the next
+    /// start.
+    ///
+    /// # Errors
+    /// The directory cannot be written. Nothing was changed.
+    pub fn adopt_seed(&self, seed: HashSeed) -> io::Result<()> {
+        self.update(|state| {
+            state.rotated_identity =
+                RotatedIdentity::to_record(self.layout.cluster, seed, &self.identities);
+        })
+    }
+
+    /// The last [persisted](NodeState::persist_topology) topology; `None` if the one from the
+    /// node's flags applies.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn topology(&self) -> io::Result<Option<Topology>> {
+        topology_file::read(&self.dir)
+    }
+
+    /// Persists `topology`. `new` are the vnodes that it newly assigns to this node: they count as
+    /// incomplete until restored from other replicas.
+    ///
+    /// # Errors
+    /// The directory cannot be written. The previous topology stays.
+    pub fn persist_topology(&self, topology: &Topology, new: &BTreeSet<VnodeId>) -> io::Result<()> {
+        if !new.is_empty() {
+            self.update(|state| {
+                state.complete = false;
+                state.damaged.extend(new);
+            })?;
+        }
+        topology_file::write(&self.dir, topology)
+    }
+
+    /// Records that this node is not a member in the topology of `epoch`, which other nodes have
+    /// applied.
+    ///
+    /// # Errors
+    /// The directory cannot be written.
+    pub fn record_decommission(&self, epoch: Epoch) -> io::Result<()> {
+        replace(&self.dir, decommission::LEFT, format!("{}\n", epoch.0))
+    }
+
+    /// Persists that an operator or a client program depends on the layout `together`.
+    ///
+    /// # Errors
+    /// The directory cannot be written.
+    pub fn require_together(&self) -> io::Result<()> {
+        replace(&self.dir, TOGETHER, "")
+    }
+
+    /// Whether [`NodeState::require_together`] was ever called on this directory.
+    pub fn is_together_required(&self) -> bool {
+        self.dir.join(TOGETHER).exists()
+    }
+
+    /// The [persisted](NodeState::persist_raft_state) state of the metadata Raft group.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn raft_state(&self) -> io::Result<Option<Vec<u8>>> {
+        decommission::read_raft_state(&self.dir)
+    }
+
+    /// Atomically persists the state of the metadata Raft group ([`crate::meta::persistent_state`]).
+    ///
+    /// # Errors
+    /// The directory cannot be written. The previous state stays.
+    pub fn persist_raft_state(&self, bytes: &[u8]) -> io::Result<()> {
+        replace(&self.dir, GROUP, bytes)
+    }
+
+    /// As [`NodeState::persist_raft_state`], for state that was loaded in the incarnation `start`.
+    /// Returns `false`, and writes nothing, if [`NodeState::check_incarnation`] has begun another
+    /// one since.
+    ///
+    /// # Errors
+    /// The directory cannot be written. The previous state stays.
+    pub fn persist_raft_state_of(&self, start: u32, bytes: &[u8]) -> io::Result<bool> {
+        let _writes = self.raft_writes.lock();
+        if self.incarnation().start != start {
+            return Ok(false);
+        }
+        self.persist_raft_state(bytes).map(|()| true)
+    }
+
+    /// A copy of the state file's content.
+    pub fn state_file(&self) -> NodeStateFile {
+        self.state_file.lock().clone()
+    }
+
+    /// Records that the log has been recovered and is durable. `complete` says that nothing was
+    /// lost; `damaged` are the vnodes with corrupt records. Until this is called, a machine reboot
+    /// before this start still counts as one at the next start: if recovery is interrupted, the
+    /// next one must classify torn tails the same way.
+    ///
+    /// # Errors
+    /// The directory cannot be written. The next recovery may treat more as torn than necessary.
+    pub fn record_recovery(&self, complete: bool, damaged: &BTreeSet<VnodeId>) -> io::Result<()> {
+        self.update(|state| {
+            state.machine_boot_id = machine_boot_id();
+            state.complete &= complete;
+            state.damaged.extend(damaged);
+        })
+    }
+
+    /// Vnodes that may be stale because some of their records were corrupt, at this start or an
+    /// earlier one, and have not been restored yet.
+    pub fn damaged(&self) -> BTreeSet<VnodeId> {
+        self.state_file.lock().damaged.clone()
+    }
+
+    /// Whether all acknowledged writes are present, as far as this directory records.
+    pub fn is_complete(&self) -> bool {
+        self.state_file.lock().complete
+    }
+
+    /// Records that all lost data has been restored and is durable, if `is_repaired` says so. It is
+    /// called under the state lock, so no new loss can be recorded concurrently.
+    ///
+    /// # Errors
+    /// The directory cannot be written. The next process restores the data from peers again.
+    pub fn record_repaired(&self, is_repaired: impl FnOnce() -> bool) -> io::Result<()> {
+        self.update(|state| {
+            if is_repaired() {
+                state.complete = true;
+                state.damaged.clear();
+            }
+        })
+    }
+
+    /// Checks the incarnation `remembered` that a peer remembers for this node. If the directory
+    /// does not know it, the directory was wiped or restored from an older copy. A new incarnation
+    /// then starts, later than the remembered one, with its data marked incomplete and its Raft
+    /// state marked amnesiac. Returns whether that happened; the change is then durable.
+    ///
+    /// # Errors
+    /// The directory cannot be written, or all 65,535 boot numbers are used up. The old incarnation
+    /// is still in place and must not be used.
+    pub fn check_incarnation(&self, remembered: &Incarnation) -> io::Result<bool> {
+        if self.with_state(|state| state.starts.recognizes(state.boot, remembered)) {
+            return Ok(false);
+        }
+        let _writes = self.raft_writes.lock();
+        let mut state = self.state_file.lock();
+        // First: once the new incarnation is durable, no peer points out the loss again.
+        topology_file::mark_raft_state_amnesiac(&self.dir)?;
+        let boot = next_boot(state.boot.max(remembered.boot))?;
+        let absent_peers = AbsentPeers::default();
+        let mut fresh = NodeStateFile { boot, complete: false, absent_peers, ..state.clone() };
+        fresh.starts.restart_after(remembered, start_nonce());
+        write(&self.dir, &fresh)?;
+        *state = fresh;
+        Ok(true)
+    }
+
+    /// The known incarnations of other nodes.
+    pub fn peer_incarnations(&self) -> IncarnationTable {
+        self.peer_incarnations.lock().clone()
+    }
+
+    /// As [`IncarnationTable::has_ended`].
+    pub fn is_over(&self, actor: Actor) -> bool {
+        self.peer_incarnations.lock().has_ended(actor)
+    }
+
+    /// Whether this node has ever seen a peer.
+    pub fn has_known_peers(&self) -> bool {
+        !self.peer_incarnations.lock().is_empty()
+    }
+
+    /// Records a handshake with `node` in the incarnation `incarnation`, after it has seen what
+    /// this node remembered of it. `reported` is what it knows of all nodes, including this one,
+    /// `me`. Any new information is durable on return.
+    ///
+    /// # Errors
+    /// The directory cannot be written. Nothing was changed.
+    pub fn record_peer(
+        &self,
+        me: NodeId,
+        node: NodeId,
+        incarnation: Incarnation,
+        reported: &IncarnationTable,
+    ) -> io::Result<()> {
+        let mut met = self.peer_incarnations.lock();
+        let mut fresh = met.clone();
+        if fresh.record(node, incarnation) | fresh.merge_indirect(me, reported) {
+            peer_incarnations::write(&self.dir, &fresh)?;
+            *met = fresh;
+        }
+        Ok(())
+    }
+
+    /// Records a clean shutdown: everything is synced and nothing more will change, so the next
+    /// process continues this incarnation.
+    ///
+    /// # Errors
+    /// The directory cannot be written. The next process starts a new incarnation.
+    pub fn record_clean_shutdown(&self) -> io::Result<()> {
+        self.update(|state| state.clean = true)
+    }
+
+    fn with_state<T>(&self, look: impl FnOnce(&NodeStateFile) -> T) -> T {
+        look(&self.state_file.lock())
+    }
+
+    fn update(&self, change: impl FnOnce(&mut NodeStateFile)) -> io::Result<()> {
+        let mut state = self.state_file.lock();
+        let mut fresh = state.clone();
+        change(&mut fresh);
+        write(&self.dir, &fresh)?;
+        *state = fresh;
+        Ok(())
+    }
+}
+
+/// Whether a data directory has a topology that is newer than the one from the flags.
+///
+/// # Errors
+/// The file cannot be read.
+pub fn has_topology(dir: &Path) -> io::Result<bool> {
+    Ok(topology_file::read(dir)?.is_some())
+}
+
+/// Prepares the data directory of a node that joins a running cluster. The node starts with this
+/// topology and with its data marked incomplete.
+///
+/// # Errors
+/// The directory cannot be written or has been used before. Nothing was changed.
+pub fn join(dir: &Path, topology: &Topology) -> io::Result<()> {
+    fs::create_dir_all(dir).map_err(|error| with_path(dir, &error))?;
+    if read(dir)?.is_some() {
+        let why = format!(
+            "{} has been used before; a joining node needs an empty data directory",
+            dir.display()
+        );
+        return Err(io::Error::other(why));
+    }
+    topology_file::write(dir, topology)
+}
+
+/// Reads a directory's state file; `None` if there is none. Takes no lock and changes nothing.
+///
+/// # Errors
+/// The file cannot be read or is invalid.
+pub fn read(dir: &Path) -> io::Result<Option<NodeStateFile>> {
+    let path = dir.join(FILE);
+    let text = match fs::read_to_string(&path) {
+        Ok(text) => text,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(with_path(&path, &error)),
+    };
+    let state = parse(&text).ok_or_else(|| {
+        io::Error::other(format!(
+            "{}: invalid node state file, or written by another version",
+            path.display()
+        ))
+    })?;
+    Ok(Some(state))
+}
+
+/// Durably replaces the state file in `dir` with `state`.
+///
+/// # Errors
+/// The directory cannot be written. The previous file stays.
+pub fn write(dir: &Path, state: &NodeStateFile) -> io::Result<()> {
+    replace(dir, FILE, format(state))
+}
+
+/// Atomically and durably replaces the file `name` in `dir`.
+fn replace(dir: &Path, name: &str, text: impl AsRef<[u8]>) -> io::Result<()> {
+    let fresh = dir.join(format!("{name}.new"));
+    let mut file = File::create(&fresh).map_err(|error| with_path(&fresh, &error))?;
+    file.write_all(text.as_ref())?;
+    file.sync_all()?;
+    fs::rename(&fresh, dir.join(name))?;
+    File::open(dir)?.sync_all()
+}
+
+/// A random nonce that identifies one start. Never 0, which means none.
+fn start_nonce() -> u64 {
+    fastrand::u64(1..)
+}
+
+/// How the process that wrote `state` ended, given the machine's current boot id.
+pub fn last_shutdown_of(state: &NodeStateFile) -> LastShutdown {
+    let machine = machine_boot_id();
+    let same = !machine.is_empty() && state.machine_boot_id == machine;
+    LastShutdown { clean: state.clean, machine_restarted: !same }
+}
+
+/// Whether a process currently has the directory locked.
+pub fn is_in_use(dir: &Path) -> bool {
+    let Ok(file) = File::open(dir.join(LOCK)) else { return false };
+    flock(&file, FlockOperation::NonBlockingLockShared).is_err()
+}
+
+/// The machine's boot id; empty if unavailable.
+fn machine_boot_id() -> String {
+    fs::read_to_string(MACHINE_BOOT_ID_PATH).map(|id| id.trim().to_owned()).unwrap_or_default()
+}
+
+fn next_boot(boot: Boot) -> io::Result<Boot> {
+    boot.0.checked_add(1).map(Boot).ok_or_else(|| {
+        io::Error::other(
+            "this node has used all 65535 boot numbers; give it a new id and data directory",
+        )
+    })
+}
+
+/// Reads and parses a file that lists `what`. A missing file is an empty list.
+fn read_list<T: Default>(
+    dir: &Path,
+    file: &str,
+    what: &str,
+    parse: impl FnOnce(&str) -> Option<T>,
+) -> io::Result<T> {
+    let path = dir.join(file);
+    let text = match fs::read_to_string(&path) {
+        Ok(text) => text,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(T::default()),
+        Err(error) => return Err(with_path(&path, &error)),
+    };
+    parse(&text).ok_or_else(|| {
+        io::Error::other(format!(
+            "{}: invalid list of {what}, or written by another version",
+            path.display()
+        ))
+    })
+}
+
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
+
+/// Locks the directory until the returned file is closed.
+fn lock(dir: &Path) -> io::Result<File> {
+    let path = dir.join(LOCK);
+    let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
+    let mut file = opened.map_err(|error| with_path(&path, &error))?;
+    let deadline = Instant::now() + LOCK_WAIT_MAX;
+    while flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
+        if Instant::now() > deadline {
+            let mut holder = String::new();
+            let known = file.read_to_string(&mut holder).is_ok_and(|read| read > 0);
+            let who = if known { format!(" (process {})", holder.trim()) } else { String::new() };
+            let dir = dir.display();
+            return Err(io::Error::new(
+                ErrorKind::ResourceBusy,
+                format!(
+                    "{dir} is in use by another kvorum{who}; two processes cannot share a data \
+                     directory"
+                ),
+            ));
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    // The process id is only for error messages, so a failure is harmless.
+    let _ = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id()));
+    Ok(file)
+}
+
+/// The directory's layout, checked against the cluster's.
+fn layout_of(
+    dir: &Path,
+    before: Option<&NodeStateFile>,
+    wanted: LogLayout,
+) -> io::Result<LogLayout> {
+    let dir_name = dir.display();
+    let Some(state) = before else {
+        if dir.join("log").join(super::log::segment::lane_dir(0)).exists() {
+            return Err(io::Error::other(format!(
+                "{dir_name} has a log but no life file, so this node's incarnation is unknown; \
+                 restore the file, or start with an empty data directory"
+            )));
+        }
+        return Ok(wanted);
+    };
+    let Some(made) = state.layout else { return Ok(wanted) };
+    if made.vnodes != wanted.vnodes {
+        return Err(io::Error::other(format!(
+            "{dir_name} was created for {} vnodes, and the cluster has {}; their number cannot \
+             be changed",
+            made.vnodes, wanted.vnodes
+        )));
+    }
+    Ok(made)
+}
+
+fn cluster_mismatch_error(
+    dir: &Path,
+    made: u64,
+    recorded: Option<&RotatedIdentity>,
+    wanted: u64,
+) -> String {
+    let cluster = recorded.and_then(|recorded| recorded.clusters.first()).unwrap_or(&made);
+    format!(
+        "{} belongs to cluster {cluster:016x}, and this node to cluster {wanted:016x}; a cluster \
+         is identified by its name and secret. While rotating the secret, pass both \
+         (--secret-also)",
+        dir.display()
+    )
+}

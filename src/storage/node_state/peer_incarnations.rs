@@ -1,0 +1,123 @@
+//! Persists the incarnations of peers that this node has seen.
+//!
+//! A node whose data directory was wiped or restored from an older copy is detected by the peers
+//! that remember it (see [`crate::membership::incarnation`]). All of them may have restarted since, so
+//! this knowledge must be on disk.
+//!
+//! The file `met` in the data directory is replaced atomically whenever a peer is seen in a new
+//! incarnation, so about once per peer start:
+//!
+//! ```text
+//! kvorum-met 1
+//! n1 start 4 boot 2 mark 00c0ffee00c0ffee
+//! n3 start 12 boot 7 mark 5ca1ab1e5ca1ab1e
+//! ```
+//!
+//! A missing file means that no peer has been seen yet.
+
+use std::io;
+use std::path::Path;
+
+use crate::base::id::{Boot, NodeId};
+use crate::membership::incarnation::{Incarnation, IncarnationTable};
+
+use super::{read_list, replace};
+
+pub(super) const FILE: &str = "met";
+const HEAD: &str = "kvorum-met 1";
+
+/// Reads the stored incarnations.
+///
+/// # Errors
+/// The file cannot be read or is invalid.
+pub fn read(dir: &Path) -> io::Result<IncarnationTable> {
+    read_list(dir, FILE, "peer incarnations", parse)
+}
+
+/// Durably stores `incarnations` in `dir`.
+///
+/// # Errors
+/// The directory cannot be written. The previous file stays.
+pub fn write(dir: &Path, incarnations: &IncarnationTable) -> io::Result<()> {
+    replace(dir, FILE, format(incarnations))
+}
+
+fn format(incarnations: &IncarnationTable) -> String {
+    let line = |(node, incarnation): (NodeId, &Incarnation)| {
+        let Incarnation { start, boot, nonce } = incarnation;
+        format!("{node} start {start} boot {} mark {nonce:016x}\n", boot.0)
+    };
+    let lines: String = incarnations.iter().map(line).collect();
+    format!("{HEAD}\n{lines}")
+}
+
+fn parse(text: &str) -> Option<IncarnationTable> {
+    // Reject a truncated file, which would omit known incarnations.
+    let mut lines = text.strip_suffix('\n')?.split('\n');
+    (lines.next()? == HEAD).then_some(())?;
+    lines.map(parse_line).collect()
+}
+
+fn parse_line(line: &str) -> Option<(NodeId, Incarnation)> {
+    let words: Vec<&str> = line.split(' ').collect();
+    let [node, "start", start, "boot", boot, "mark", nonce] = words[..] else { return None };
+    let node = NodeId(node.strip_prefix('n')?.parse().ok()?);
+    let nonce = u64::from_str_radix(nonce, 16).ok()?;
+    Some((node, Incarnation { start: start.parse().ok()?, boot: Boot(boot.parse().ok()?), nonce }))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    const TEXT: &str = "kvorum-met 1\n\
+                        n1 start 4 boot 2 mark 00c0ffee00c0ffee\n\
+                        n300 start 12 boot 7 mark 5ca1ab1e5ca1ab1e\n";
+
+    fn incarnations() -> IncarnationTable {
+        let incarnation = |start, boot, nonce| Incarnation { start, boot: Boot(boot), nonce };
+        IncarnationTable::from_iter([
+            (NodeId(1), incarnation(4, 2, 0x00C0_FFEE_00C0_FFEE)),
+            (NodeId(300), incarnation(12, 7, 0x5CA1_AB1E_5CA1_AB1E)),
+        ])
+    }
+
+    #[test]
+    fn format_is_stable() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(read(dir.path()).unwrap().is_empty(), "no peer is known");
+        write(dir.path(), &incarnations()).unwrap();
+        assert_eq!(fs::read_to_string(dir.path().join(FILE)).unwrap(), TEXT);
+        assert_eq!(read(dir.path()).unwrap(), incarnations());
+        write(dir.path(), &IncarnationTable::default()).unwrap();
+        assert!(read(dir.path()).unwrap().is_empty());
+    }
+
+    #[test]
+    fn truncated_or_foreign_file_is_rejected_and_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let cuts = (0..TEXT.len()).map(|cut| TEXT[..cut].to_owned());
+        // Truncation at the end of a line goes undetected, which is why the file is replaced
+        // atomically.
+        let cuts = cuts.filter(|text| !text.ends_with('\n'));
+        let others =
+            ["kvorum-met 2\n", "kvorum-life 3\n", "kvorum-met 1\n\n", "kvorum-met 1\nn1\n"];
+        for text in cuts.chain(others.map(str::to_owned)) {
+            fs::write(dir.path().join(FILE), &text).unwrap();
+            assert!(read(dir.path()).is_err(), "{text:?}");
+            assert_eq!(fs::read_to_string(dir.path().join(FILE)).unwrap(), text);
+        }
+    }
+
+    #[test]
+    fn unfinished_write_is_ignored() {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path(), &incarnations()).unwrap();
+        fs::write(dir.path().join("met.new"), "kvorum-met 1\nn1 sta").unwrap();
+        assert_eq!(read(dir.path()).unwrap(), incarnations());
+        write(dir.path(), &IncarnationTable::default()).unwrap();
+        assert!(!dir.path().join("met.new").exists());
+    }
+}

@@ -1,0 +1,214 @@
+//! The node state file `life`: its content and text format.
+//!
+//! ```text
+//! kvorum-life 3
+//! boot 7
+//! start 12              number of starts from this directory; never repeats
+//! clean no
+//! whole no              acknowledged writes may be missing and are not yet restored
+//! machine 7cd9b1c5-…    the machine's boot id when recovery last completed
+//! vnodes 256
+//! lanes 4
+//! cluster 00c0ffee00c0ffee
+//! damaged 17 233        vnodes that had corrupt records; only with `complete no`
+//! apart 2               absent peers ([`super::absent_peers`]); only if there are any
+//! marks 9fd3… 10b2…     nonces of the latest starts ([`crate::membership::incarnation`])
+//! seed 5eed5eed5eed5eed these two only after a secret rotation ([`super::cluster_identity`])
+//! clusters 00c0ffee00c0ffee 0badcafe0badcafe
+//! ```
+//!
+//! Corruption is recorded here because compaction may remove the corrupt segment, and with it the
+//! only evidence that an older value has replaced a lost one.
+//!
+//! Format 2 has neither `complete` nor `marks`. Format 1, which predates the log, is the header
+//! line and the boot number in decimal.
+
+use std::collections::BTreeSet;
+
+use crate::base::hash::HashSeed;
+use crate::base::id::{Boot, VnodeId};
+use crate::membership::incarnation::StartHistory;
+use crate::storage::log::LogLayout;
+
+use super::absent_peers::AbsentPeers;
+use super::cluster_identity::RotatedIdentity;
+
+pub(super) const HEAD: &str = "kvorum-life 3\n";
+pub(super) const HEAD_2: &str = "kvorum-life 2\n";
+pub(super) const HEAD_1: &str = "kvorum-life 1\n";
+
+/// The content of the node state file: the node's latest incarnation and the state of its data.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NodeStateFile {
+    /// The boot number of the incarnation.
+    pub boot: Boot,
+    /// The history of starts. It exposes a restore from an older copy, even one that was shut down
+    /// cleanly.
+    pub starts: StartHistory,
+    /// Whether the process shut down with everything synced.
+    pub clean: bool,
+    /// Whether all acknowledged writes are present. If not, they still have to be restored from
+    /// peers.
+    pub complete: bool,
+    /// Vnodes that may be stale because some of their records were corrupt.
+    pub damaged: BTreeSet<VnodeId>,
+    /// The peers recorded as absent.
+    pub absent_peers: AbsentPeers,
+    /// The machine's boot id when recovery last completed; empty if unknown.
+    pub machine_boot_id: String,
+    /// The directory's layout; `None` in format 1.
+    pub layout: Option<LogLayout>,
+    /// The record of secret rotation; `None` if the last run used only the original secret.
+    pub rotated_identity: Option<RotatedIdentity>,
+}
+
+/// Formats the file's text.
+pub(super) fn format(state: &NodeStateFile) -> String {
+    let NodeStateFile {
+        boot,
+        starts,
+        clean,
+        complete,
+        damaged,
+        absent_peers,
+        machine_boot_id,
+        layout,
+        rotated_identity,
+    } = state;
+    let yes = |flag: &bool| if *flag { "yes" } else { "no" };
+    let (start, clean, complete) = (starts.last(), yes(clean), yes(complete));
+    let mut text =
+        format!("{HEAD}boot {}\nstart {start}\nclean {clean}\nwhole {complete}\n", boot.0);
+    text += &format!("machine {machine_boot_id}\n");
+    if let Some(LogLayout { vnodes, lanes, cluster }) = layout {
+        text += &format!("vnodes {vnodes}\nlanes {lanes}\ncluster {cluster:016x}\n");
+    }
+    if !damaged.is_empty() {
+        let vnodes: String = damaged.iter().map(|vnode| format!(" {}", vnode.0)).collect();
+        text += &format!("damaged{vnodes}\n");
+    }
+    text += &absent_peers.lines();
+    let (_, marks) = starts.retained();
+    let marks: String = marks.map(|mark| format!(" {mark:016x}")).collect();
+    text += &format!("marks{marks}\n");
+    if let Some(RotatedIdentity { seed, clusters }) = rotated_identity {
+        let clusters: String = clusters.iter().map(|cluster| format!(" {cluster:016x}")).collect();
+        text += &format!("seed {:016x}\nclusters{clusters}\n", seed.0);
+    }
+    text
+}
+
+/// Parses the file's text; `None` if it is corrupt or has an unknown format.
+pub(super) fn parse(text: &str) -> Option<NodeStateFile> {
+    if let Some(number) = text.strip_prefix(HEAD_1) {
+        let boot = Boot(number.trim_end().parse().ok()?);
+        // In format 1, every start was a new incarnation.
+        let starts = StartHistory::without_nonces(u32::from(boot.0));
+        let (damaged, machine_boot_id, layout) = (BTreeSet::new(), String::new(), None);
+        let (clean, complete, rotated_identity, absent_peers) =
+            (false, true, None, AbsentPeers::default());
+        return Some(NodeStateFile {
+            boot,
+            starts,
+            clean,
+            complete,
+            damaged,
+            absent_peers,
+            machine_boot_id,
+            layout,
+            rotated_identity,
+        });
+    }
+    let marked = text.strip_prefix(HEAD);
+    let rest = marked.or_else(|| text.strip_prefix(HEAD_2))?;
+    let value = |name: &str| {
+        let mut lines = rest.lines().filter_map(|line| line.split_once(' '));
+        lines.find_map(|(field, value)| (field == name).then_some(value))
+    };
+    let flag = |name: &str| match value(name)? {
+        "yes" => Some(true),
+        "no" => Some(false),
+        _ => None,
+    };
+    let layout = LogLayout {
+        vnodes: value("vnodes")?.parse().ok().filter(|vnodes| *vnodes > 0)?,
+        lanes: value("lanes")?.parse().ok().filter(|lanes| *lanes > 0)?,
+        cluster: u64::from_str_radix(value("cluster")?, 16).ok()?,
+    };
+    let damaged = value("damaged").into_iter().flat_map(|vnodes| vnodes.split(' '));
+    let damaged = damaged.map(|vnode| vnode.parse().map(VnodeId).ok()).collect::<Option<_>>()?;
+    let rotated_identity = match (value("seed"), value("clusters")) {
+        (None, None) => None,
+        (seed, clusters) => Some(RotatedIdentity {
+            seed: HashSeed(u64::from_str_radix(seed?, 16).ok()?),
+            clusters: parse_hex_list(clusters?)?,
+        }),
+    };
+    let start = value("start")?.parse().ok()?;
+    let starts = match marked {
+        // A file in this format has the nonce of at least one start.
+        Some(_) => marked_starts(start, value("marks")?)?,
+        None => StartHistory::without_nonces(start),
+    };
+    Some(NodeStateFile {
+        boot: Boot(value("boot")?.parse().ok()?),
+        starts,
+        clean: flag("clean")?,
+        complete: if marked.is_some() { flag("whole")? } else { true },
+        damaged,
+        absent_peers: AbsentPeers::parse(value)?,
+        machine_boot_id: value("machine")?.to_owned(),
+        layout: Some(layout),
+        rotated_identity,
+    })
+}
+
+/// The starts up to `last`, the latest of which have the nonces in `marks`.
+fn marked_starts(last: u32, marks: &str) -> Option<StartHistory> {
+    let marks = parse_hex_list(marks)?;
+    let first = last.checked_add(1)?.checked_sub(marks.len() as u32).filter(|first| *first > 0)?;
+    Some(StartHistory::with_nonces(first, marks))
+}
+
+/// Parses space-separated hexadecimal numbers.
+fn parse_hex_list(text: &str) -> Option<Vec<u64>> {
+    text.split(' ').map(|number| u64::from_str_radix(number, 16).ok()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WANTED: LogLayout = LogLayout { vnodes: 256, lanes: 4, cluster: 0xC0FFEE };
+
+    #[test]
+    fn format_is_stable_and_round_trips() {
+        let state = NodeStateFile {
+            boot: Boot(7),
+            starts: StartHistory::with_nonces(11, [0x9FD3, 0xC0FF_EE00_C0FF_EE00]),
+            clean: false,
+            complete: true,
+            damaged: BTreeSet::new(),
+            absent_peers: AbsentPeers::default(),
+            machine_boot_id: "7cd9b1c5".to_owned(),
+            layout: Some(WANTED),
+            rotated_identity: None,
+        };
+        let text = "kvorum-life 3\nboot 7\nstart 12\nclean no\nwhole yes\nmachine 7cd9b1c5\n\
+                    vnodes 256\nlanes 4\ncluster 0000000000c0ffee\n\
+                    marks 0000000000009fd3 c0ffee00c0ffee00\n";
+        assert_eq!(format(&state), text);
+        assert_eq!(parse(text), Some(state));
+        let claimed = RotatedIdentity { seed: HashSeed(0x5EED), clusters: vec![0xC0FFEE, 7] };
+        let changed = NodeStateFile { rotated_identity: Some(claimed), ..parse(text).unwrap() };
+        let noted = "seed 0000000000005eed\nclusters 0000000000c0ffee 0000000000000007\n";
+        assert_eq!(format(&changed), format!("{text}{noted}"));
+        assert_eq!(parse(&format(&changed)), Some(changed));
+        assert_eq!(parse(&format!("{text}seed 1\n")), None);
+        // Truncation within the last number goes undetected, which is why the file is replaced
+        // atomically.
+        for at in 0..text.len() - 17 {
+            assert_eq!(parse(&text[..at]).filter(|_| !text[..at].contains("marks")), None, "{at}");
+        }
+    }
+}

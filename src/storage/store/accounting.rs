@@ -1,0 +1,202 @@
+//! Accounting: what one block contributes to its vnode's Merkle tree, counters and indexes.
+
+use crate::base::hash::{Digest, HashSeed};
+use crate::base::time::{Dot, UnixMs};
+use crate::ring::database::{Database, flush_marker_scope};
+use crate::storage::log::frame::HEADER_SIZE;
+use crate::value::entry::Entry;
+use crate::value::plain_string::PlainString;
+use crate::value::record::{encoded_size, plain_size};
+
+use super::block::{Block, ColdEntry, Encoding};
+use super::footprint::Footprint;
+
+/// A block's contribution to its vnode's Merkle tree, counters and indexes.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(in crate::storage) struct BlockStats {
+    /// Its digest in the Merkle tree.
+    pub(in crate::storage) digest: Digest,
+    /// Whether it holds a value, expired or not.
+    pub(super) live: bool,
+    /// The key's database.
+    pub(super) database: Database,
+    /// When its value expires.
+    pub(super) expire_at: Option<UnixMs>,
+    /// When the first field of its hash expires, or a little earlier.
+    pub(super) field_expiry: Option<UnixMs>,
+    /// Its memory footprint.
+    pub(in crate::storage) size: Footprint,
+    /// Size of a State frame for it, in bytes.
+    pub(in crate::storage) stored: usize,
+    /// Whether its value is only in the log.
+    pub(super) cold: bool,
+    /// Whether it has tombstones or history for the GC watermark to purge.
+    pub(super) has_history: bool,
+    /// The last write of each of its actors.
+    pub(super) last_writes: LastWrites,
+}
+
+/// The last known write to a key by each of its actors.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::storage) enum LastWrites {
+    Empty,
+    One(Dot),
+    Two(Dot, Dot),
+    /// More than two actors, or the causal context is only on disk.
+    Unknown,
+}
+
+impl LastWrites {
+    fn of(entry: &Entry) -> LastWrites {
+        let marks = entry.context().vector().iter().chain(entry.context().cloud());
+        marks.map(|mark| mark.dot).fold(LastWrites::Empty, |last_writes, dot| match last_writes {
+            LastWrites::Empty => LastWrites::One(dot),
+            LastWrites::One(one) if one.actor == dot.actor => LastWrites::One(one.max(dot)),
+            LastWrites::One(one) => LastWrites::Two(one, dot),
+            LastWrites::Two(one, other) if one.actor == dot.actor => {
+                LastWrites::Two(one.max(dot), other)
+            }
+            LastWrites::Two(one, other) if other.actor == dot.actor => {
+                LastWrites::Two(one, other.max(dot))
+            }
+            LastWrites::Two(..) | LastWrites::Unknown => LastWrites::Unknown,
+        })
+    }
+}
+
+impl BlockStats {
+    /// The earliest expiry of the key or one of its fields.
+    pub(super) fn first_expiry(&self) -> Option<UnixMs> {
+        earliest(self.expire_at, self.field_expiry)
+    }
+
+    /// The statistics of a missing key.
+    pub(super) const NONE: BlockStats = BlockStats {
+        digest: Digest::NONE,
+        live: false,
+        database: Database::FIRST,
+        expire_at: None,
+        field_expiry: None,
+        size: Footprint { bytes: 0, min_bytes: 0 },
+        stored: 0,
+        cold: false,
+        has_history: false,
+        last_writes: LastWrites::Empty,
+    };
+
+    /// The statistics of a plain string in `block`, whose value is stored in `len` bytes.
+    pub(in crate::storage) fn of_plain(
+        seed: HashSeed,
+        hash: u64,
+        key: &[u8],
+        plain: &PlainString<'_>,
+        len: usize,
+        block: &Block,
+    ) -> BlockStats {
+        let value = BlockStats::of_value(seed, hash, key, plain, len);
+        BlockStats { size: block.footprint(), cold: block.is_cold(), ..value }
+    }
+
+    /// The same without the block's footprint, for a value that is overwritten in place.
+    #[inline]
+    pub(super) fn of_value(
+        seed: HashSeed,
+        hash: u64,
+        key: &[u8],
+        plain: &PlainString<'_>,
+        len: usize,
+    ) -> BlockStats {
+        BlockStats {
+            digest: plain.digest(seed, hash),
+            live: true,
+            database: Database::of(key),
+            expire_at: plain.expire_at,
+            field_expiry: None,
+            size: Footprint::default(),
+            stored: HEADER_SIZE + plain_size(key.len(), plain, len),
+            cold: false,
+            has_history: flush_marker_scope(key).is_some(),
+            last_writes: LastWrites::One(plain.dot),
+        }
+    }
+
+    /// The statistics of an entry in `block`, which is encoded in `len` bytes.
+    pub(super) fn of_entry(
+        seed: HashSeed,
+        hash: u64,
+        key: &[u8],
+        entry: &Entry,
+        len: usize,
+        block: &Block,
+    ) -> BlockStats {
+        // At time zero nothing has expired, so this tells whether there is a value at all.
+        let visible = entry.visible(UnixMs(0));
+        BlockStats {
+            digest: entry.digest(seed, hash),
+            live: visible.is_some(),
+            database: Database::of(key),
+            expire_at: visible.and_then(|(_, expire_at)| expire_at),
+            field_expiry: entry.first_field_expiry(),
+            size: block.footprint(),
+            stored: HEADER_SIZE + encoded_size(key.len(), len),
+            cold: false,
+            has_history: entry.has_collectable_history() || flush_marker_scope(key).is_some(),
+            last_writes: LastWrites::of(entry),
+        }
+    }
+
+    /// The statistics of an entry in a large `block`.
+    pub(super) fn of_large(
+        seed: HashSeed,
+        hash: u64,
+        key: &[u8],
+        entry: &Entry,
+        block: &Block,
+    ) -> BlockStats {
+        BlockStats::of_entry(seed, hash, key, entry, entry.size(), block)
+    }
+
+    fn of_cold_entry(key: &[u8], entry: &ColdEntry, block: &Block) -> BlockStats {
+        BlockStats {
+            digest: entry.digest,
+            live: entry.visible,
+            database: Database::of(key),
+            expire_at: entry.expire_at,
+            field_expiry: entry.field_expiry(),
+            size: block.footprint(),
+            stored: HEADER_SIZE + encoded_size(key.len(), entry.len),
+            cold: true,
+            has_history: !entry.alive || flush_marker_scope(key).is_some(),
+            last_writes: LastWrites::Unknown,
+        }
+    }
+
+    /// The statistics of `block`, whose key has this hash.
+    pub(in crate::storage) fn of(seed: HashSeed, hash: u64, block: &Block) -> BlockStats {
+        let key = block.key();
+        match block.encoding() {
+            Encoding::Plain(plain) => {
+                BlockStats::of_plain(seed, hash, key, &plain, plain.value.bytes.len(), block)
+            }
+            Encoding::ColdPlain(cold) => {
+                BlockStats::of_plain(seed, hash, key, &cold.plain, cold.len, block)
+            }
+            Encoding::Entry(bytes) => {
+                BlockStats::of_entry(seed, hash, key, &decoded(bytes), bytes.len(), block)
+            }
+            Encoding::Large(entry) => BlockStats::of_large(seed, hash, key, entry, block),
+            Encoding::ColdEntry(entry) => BlockStats::of_cold_entry(key, &entry, block),
+        }
+    }
+}
+
+/// The earlier of two optional expiry times.
+pub(super) fn earliest(one: Option<UnixMs>, other: Option<UnixMs>) -> Option<UnixMs> {
+    one.into_iter().chain(other).min()
+}
+
+/// Decodes a stored entry, or panics: only a bug or faulty hardware corrupts memory, and continuing
+/// would spread the corruption.
+pub(super) fn decoded(bytes: &[u8]) -> Entry {
+    Entry::decode(bytes).expect("a stored entry decodes")
+}

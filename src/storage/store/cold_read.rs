@@ -1,0 +1,255 @@
+//! Cold reads: loads spilled values from the log back into memory.
+//!
+//! Reads block on the disk, so they are done without any lock. Meanwhile the key may change, or
+//! compaction may move its frame. So a loaded record is only installed if, under the lock, the key
+//! is still cold and the record matches its stub.
+
+use std::io;
+use std::sync::atomic::Ordering;
+
+use crate::base::hash::HashSeed;
+use crate::base::id::VnodeId;
+use crate::base::time::UnixMs;
+use crate::storage::log::frame::HEADER_SIZE;
+use crate::storage::log::position::LogPosition;
+use crate::storage::log::{CommitPoint, Log};
+use crate::value::entry::Entry;
+use crate::value::record::{self, Record, encoded_size, plain_size};
+
+use super::Store;
+use super::accounting::BlockStats;
+use super::block::{Block, Encoding};
+use super::vnode_read::{VnodeRead, record_of};
+use super::vnode_write::VnodeWrite;
+
+/// Whether a read may block on the disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReadMode {
+    /// Read only from the page cache.
+    CachedOnly,
+    /// Wait for the disk. Only for threads that may block.
+    Blocking,
+}
+
+/// The result of loading a cold key.
+#[derive(Debug)]
+#[must_use]
+pub enum LoadOutcome {
+    /// The key is not cold, or no longer.
+    Done,
+    /// The read would block. Nothing was changed.
+    WouldBlock,
+    /// The value cannot be read. The key is still cold.
+    Failed(io::Error),
+}
+
+/// Where a key's value is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Tier {
+    /// The key is not stored.
+    None,
+    /// In memory.
+    Hot {
+        /// Whether it was accessed since the CLOCK hand last passed.
+        visited: bool,
+    },
+    /// Only in the log.
+    Cold,
+}
+
+/// A reference to the record of a key that is only in the log.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ColdRecord {
+    /// The key.
+    pub key: Vec<u8>,
+    /// Position of the record's State frame.
+    pub(in crate::storage) position: LogPosition,
+    /// Size of that frame in bytes.
+    pub(in crate::storage) size: usize,
+}
+
+impl ColdRecord {
+    /// The reference for a block, if it is cold.
+    pub(in crate::storage) fn of(block: &Block) -> Option<ColdRecord> {
+        let key = block.key();
+        let size = match block.encoding() {
+            Encoding::Plain(_) | Encoding::Entry(_) | Encoding::Large(_) => return None,
+            Encoding::ColdPlain(stub) => plain_size(key.len(), &stub.plain, stub.len),
+            Encoding::ColdEntry(stub) => encoded_size(key.len(), stub.len),
+        };
+        let position = block.position().expect("a cold key has a log position");
+        Some(ColdRecord { key: key.to_vec(), position, size: HEADER_SIZE + size })
+    }
+}
+
+/// Whether a loaded record matches the cold block.
+enum LoadCheck {
+    /// It matches, or the key is no longer cold.
+    Done,
+    /// The key has changed or moved: retry.
+    Moved,
+    /// The log has another record at that position.
+    Mismatch,
+}
+
+fn mismatch_error() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "the log has another record at that position")
+}
+
+/// Reads a cold record, which may be unwritten if compaction has just moved it.
+fn read(
+    log: &Log,
+    vnode: VnodeId,
+    cold: &ColdRecord,
+    mode: ReadMode,
+) -> io::Result<Option<Vec<u8>>> {
+    if !log.is_written(vnode, cold.position) {
+        if mode == ReadMode::CachedOnly {
+            return Ok(None);
+        }
+        let mut commit = CommitPoint::default();
+        log.extend_commit(vnode, &mut commit);
+        // Write, but do not wait for durability: after a failed fsync, the sync thread itself loads
+        // keys.
+        log.write_out(&commit).map_err(io::Error::other)?;
+    }
+    match mode {
+        ReadMode::CachedOnly => log.read_if_cached(vnode, cold.position, cold.size),
+        ReadMode::Blocking => log.read(vnode, cold.position, cold.size).map(Some),
+    }
+}
+
+impl Store {
+    /// Loads a cold key into memory.
+    pub fn load(&self, vnode: VnodeId, key: &[u8], now: UnixMs, mode: ReadMode) -> LoadOutcome {
+        let mut missed = None;
+        loop {
+            let cold = self.read(vnode, now, |keys| keys.cold_record(key));
+            let (Some(cold), Some(log)) = (cold, self.log()) else { return LoadOutcome::Done };
+            match read(log, vnode, &cold, mode) {
+                Ok(None) => return LoadOutcome::WouldBlock,
+                Ok(Some(payload)) => {
+                    match self.write(vnode, now, |keys| keys.install_loaded(&cold, &payload)) {
+                        LoadCheck::Done => return LoadOutcome::Done,
+                        LoadCheck::Moved => {}
+                        LoadCheck::Mismatch => return LoadOutcome::Failed(mismatch_error()),
+                    }
+                }
+                // Its segment was removed meanwhile: the key has moved, or else the retry fails
+                // too.
+                Err(error)
+                    if error.kind() == io::ErrorKind::NotFound && missed != Some(cold.position) =>
+                {
+                    missed = Some(cold.position);
+                }
+                Err(error) => return LoadOutcome::Failed(error),
+            }
+        }
+    }
+
+    /// Reads the record of a key that was cold when it was listed, without making it hot. Blocks on
+    /// disk I/O.
+    ///
+    /// # Errors
+    /// A disk error; `NotFound` if the key is no longer stored; `InvalidData` for corruption.
+    pub fn fetch(&self, vnode: VnodeId, cold: &ColdRecord) -> io::Result<Vec<u8>> {
+        let log = self.log().ok_or(io::ErrorKind::NotFound)?;
+        let mut cold = cold.clone();
+        loop {
+            match read(log, vnode, &cold, ReadMode::Blocking) {
+                Ok(Some(payload)) if record::decode_key(&payload) == Ok(&cold.key) => {
+                    return Ok(payload);
+                }
+                Ok(_) => return Err(mismatch_error()),
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                Err(_) => {}
+            }
+            let mut hot = bytes::BytesMut::new();
+            let again = self.read(vnode, UnixMs(0), |keys| {
+                let block = keys.find(self.seed().hash_key(&cold.key), &cold.key)?;
+                record_of(block, &mut hot);
+                ColdRecord::of(block)
+            });
+            match again {
+                None if !hot.is_empty() => return Ok(hot.to_vec()),
+                Some(moved) if moved.position != cold.position => cold = moved,
+                _ => return Err(io::ErrorKind::NotFound.into()),
+            }
+        }
+    }
+}
+
+impl VnodeRead<'_> {
+    fn cold_record(&self, key: &[u8]) -> Option<ColdRecord> {
+        ColdRecord::of(self.find(self.seed.hash_key(key), key)?)
+    }
+}
+
+/// Builds the block for an entry, in the encoding that suits its size. For `base` and `no_deltas`,
+/// see [`Block::entry`].
+pub(super) fn block_of(
+    seed: HashSeed,
+    hash: u64,
+    key: &[u8],
+    mut entry: Entry,
+    base: LogPosition,
+    no_deltas: bool,
+) -> Block {
+    if entry.is_large() {
+        entry.set_seed(seed);
+        entry.cache_digest(seed, hash);
+        return Block::large(hash, key, Box::new(entry), base, no_deltas);
+    }
+    let mut encoded = Vec::new();
+    entry.encode(&mut encoded);
+    Block::entry(hash, key, &encoded, base, no_deltas)
+}
+
+impl VnodeWrite<'_> {
+    /// Loads a cold key, blocking on disk I/O while holding the vnode's lock.
+    pub(super) fn load_locked(&mut self, key: &[u8]) -> io::Result<()> {
+        let cold = self.read().cold_record(key);
+        let (Some(cold), Some(log)) = (cold, self.store.log()) else { return Ok(()) };
+        let payload = read(log, self.journal.vnode, &cold, ReadMode::Blocking)?;
+        match payload.map(|payload| self.install_loaded(&cold, &payload)) {
+            Some(LoadCheck::Done) => Ok(()),
+            _ => Err(mismatch_error()),
+        }
+    }
+
+    fn install_loaded(&mut self, cold: &ColdRecord, payload: &[u8]) -> LoadCheck {
+        let (key, seed) = (&cold.key[..], self.seed());
+        let hash = seed.hash_key(key);
+        let found = self.table.find_mut(hash, key);
+        let Some(block) = found.filter(|block| block.is_cold()) else {
+            return LoadCheck::Done;
+        };
+        let position = block.position().expect("a cold key has a log position");
+        let loaded = match (block.encoding(), record::decode_with_seed(payload, seed)) {
+            (Encoding::ColdPlain(stub), Ok((named, Record::Plain(plain))))
+                if named == key
+                    && plain.dot == stub.plain.dot
+                    && plain.value.bytes.len() == stub.len =>
+            {
+                Block::plain(hash, key, &plain, Some(position))
+            }
+            (Encoding::ColdEntry(stub), Ok((named, Record::FullState(entry))))
+                if named == key && entry.state_digest(seed, hash) == stub.state_digest =>
+            {
+                block_of(seed, hash, key, entry, position, true)
+            }
+            _ if position != cold.position => return LoadCheck::Moved,
+            _ => return LoadCheck::Mismatch,
+        };
+        let (cold, hot) = (block.footprint(), loaded.footprint());
+        if let Encoding::Large(_) = loaded.encoding() {
+            let old = BlockStats::of(seed, hash, block).stored;
+            self.vnode.resize_stored(old, BlockStats::of(seed, hash, &loaded).stored);
+        }
+        *block = loaded.mark_just_loaded();
+        self.resize_blocks(cold, hot);
+        self.vnode.record_tier_change(false);
+        self.store.sweep.loaded.fetch_add(1, Ordering::Relaxed);
+        LoadCheck::Done
+    }
+}

@@ -1,0 +1,103 @@
+//! Builds the State frame of a large collection off-lock, while clients keep changing it.
+//!
+//! ```text
+//!  locked     snapshot ──── its changes are captured from now on ────┐
+//!  unlocked            ─► encode                                     ▼
+//!  locked                            in the log:  State │ Join │ Join │ …   one transaction
+//! ```
+//!
+//! Invariant: the captured changes lead from that State to the key's current value. Any other State
+//! frame for the key, and its removal, changes the position stored in its block. A flush writes no
+//! frame for the key, so it cancels the capture.
+
+use bytes::BytesMut;
+
+use crate::storage::log::frame::FrameKind;
+use crate::storage::log::position::LogPosition;
+use crate::value::entry::Entry;
+
+use super::vnode_read::fits_frame;
+use super::vnode_write::VnodeWrite;
+
+/// The changes logged for one key while its State frame is built off-lock.
+#[derive(Debug)]
+pub(super) struct ConcurrentRewrite {
+    hash: u64,
+    key: Vec<u8>,
+    /// Position of the key's previous State frame.
+    base: LogPosition,
+    /// The concatenated records; `ends` has the end offset of each.
+    records: BytesMut,
+    ends: Vec<usize>,
+    /// Beyond this size, capturing costs more than it saves.
+    size_max: usize,
+}
+
+impl ConcurrentRewrite {
+    /// Captures a record that is merged into `key`, if that is this key. Returns `false` if too
+    /// much has been captured.
+    fn capture_change(&mut self, hash: u64, key: &[u8], write: impl FnOnce(&mut BytesMut)) -> bool {
+        if hash == self.hash && key == self.key {
+            write(&mut self.records);
+            self.ends.push(self.records.len());
+        }
+        self.records.len() <= self.size_max
+    }
+
+    fn records(&self) -> impl Iterator<Item = &[u8]> {
+        let mut start = 0;
+        self.ends.iter().map(move |&end| &self.records[std::mem::replace(&mut start, end)..end])
+    }
+}
+
+/// Captures a record if a rewrite is in progress.
+#[inline]
+pub(super) fn capture_change(
+    rewrite: &mut Option<Box<ConcurrentRewrite>>,
+    hash: u64,
+    key: &[u8],
+    write: impl FnOnce(&mut BytesMut),
+) {
+    if rewrite.as_mut().is_some_and(|captured| !captured.capture_change(hash, key, write)) {
+        *rewrite = None;
+    }
+}
+
+impl VnodeWrite<'_> {
+    /// Snapshots a large collection so that its State frame can be built off-lock. `None` if the
+    /// key is not a hot large collection, or exceeds the maximum frame size.
+    pub(in crate::storage) fn begin_off_lock_state(&mut self, key: &[u8]) -> Option<Entry> {
+        let hash = self.seed().hash_key(key);
+        let block = self.find(hash, key).filter(|block| fits_frame(block))?;
+        let (entry, base) = (block.large_ref()?.clone(), block.position()?);
+        self.vnode.concurrent_rewrite = Some(Box::new(ConcurrentRewrite {
+            hash,
+            key: key.to_vec(),
+            base,
+            records: BytesMut::new(),
+            ends: Vec::new(),
+            size_max: entry.size(),
+        }));
+        Some(entry)
+    }
+
+    /// Appends the State frame `record` and the changes captured since, and returns their size.
+    /// `None`, having done nothing, if the key was replaced or removed meanwhile.
+    pub(in crate::storage) fn finish_off_lock_state(&mut self, record: &[u8]) -> Option<usize> {
+        let captured = self.vnode.concurrent_rewrite.take()?;
+        let (hash, journal) = (captured.hash, self.journal);
+        let block = self.table.find_mut(hash, &captured.key)?;
+        if block.is_cold() || block.position() != Some(captured.base) {
+            return None;
+        }
+        let position = journal.append_bytes(FrameKind::State, record);
+        for change in captured.records() {
+            journal.append_bytes(FrameKind::Join, change);
+        }
+        match captured.ends.is_empty() {
+            true => block.record_state_frame(position),
+            false => block.record_delta_frame(position),
+        }
+        Some(record.len() + captured.records.len())
+    }
+}

@@ -1,0 +1,403 @@
+//! Flush markers: FLUSHALL and FLUSHDB leave one marker per vnode instead of a tombstone per key.
+//!
+//! ```text
+//!   n1 ●──●──●────┐          The marker records each actor's last write that the flushing
+//!   n2 ●──●───────┤  ●──●    node had seen in the vnode. Those writes are dead in every key
+//!                FLUSHALL    on every node. Later and concurrent writes survive, as with DEL.
+//! ```
+//!
+//! A marker is an ordinary key under a [name](crate::ring::database::flush_marker_key) that no
+//! client can use, with a version vector as its value. So the log, replication, hints, anti-entropy
+//! and recovery carry it wherever it is needed, including to nodes that were unreachable. The GC
+//! watermark removes it once every replica has it.
+//!
+//! Invariant: while a vnode has a marker, it stores no write that the marker covers.
+
+use bytes::BytesMut;
+use smallvec::SmallVec;
+use tracing::error;
+
+use crate::base::id::{Actor, VnodeId};
+use crate::base::time::Dot;
+use crate::base::wire::Cursor;
+use crate::causality::context::CausalContext;
+use crate::ring::database::{Database, flush_marker_key, flush_marker_scope};
+use crate::value::entry::Entry;
+use crate::value::mutation::{Expire, Mutation};
+use crate::value::record::Record;
+use crate::value::view::ViewValue;
+
+use super::Store;
+use super::accounting::{BlockStats, LastWrites};
+use super::block::{Block, Encoding};
+use super::cold_read::ColdRecord;
+use super::vnode_read::context_of;
+use super::vnode_write::VnodeWrite;
+
+/// The databases that a flush applies to: one, or all (`None`).
+type FlushScope = Option<Database>;
+
+fn is_in_scope(scope: FlushScope, key: &[u8]) -> bool {
+    let database = Database::of(key);
+    database != Database::INTERNAL && scope.is_none_or(|scope| scope == database)
+}
+
+/// The keys that survive a flush.
+#[derive(Default)]
+struct FlushSurvivors {
+    /// Kvorum's internal keys.
+    internal: Vec<Vec<u8>>,
+    /// Whether any other key survives.
+    others: bool,
+}
+
+/// The result of scanning a vnode's keys for a flush.
+enum FlushScan {
+    /// There is nothing to flush.
+    Nothing,
+    /// The causal context of some key is only on disk.
+    OnDisk,
+    /// The context that covers the flushed keys, and the survivors.
+    Covered(CausalContext, FlushSurvivors),
+}
+
+impl FlushSurvivors {
+    fn record(&mut self, block: &Block) {
+        match Database::of(block.key()) {
+            Database::INTERNAL => self.internal.push(block.key().to_vec()),
+            _ => self.others = true,
+        }
+    }
+}
+
+/// The flush markers of a vnode.
+#[derive(Debug, Default)]
+pub(super) struct FlushMarkers(SmallVec<[(FlushScope, CausalContext); 1]>);
+
+impl FlushMarkers {
+    /// The context of the flushed writes in `key`'s database; `None` if no marker applies.
+    pub(super) fn flushed_context(&self, key: &[u8]) -> Option<CausalContext> {
+        let mut those = self.0.iter().filter(|(scope, _)| is_in_scope(*scope, key));
+        let (_, first) = those.next()?;
+        Some(those.fold(first.clone(), |mut all, (_, seen)| {
+            all.merge(seen);
+            all
+        }))
+    }
+
+    fn record(&mut self, scope: FlushScope, seen: &CausalContext) {
+        match self.0.iter_mut().find(|(held, _)| *held == scope) {
+            Some((_, held)) => held.merge(seen),
+            None => self.0.push((scope, seen.clone())),
+        }
+    }
+
+    pub(super) fn remove(&mut self, scope: FlushScope) {
+        self.0.retain(|(held, _)| *held != scope);
+    }
+}
+
+/// What a flush needs to know about a vnode, updated on every change so that it need not scan all
+/// keys.
+#[derive(Debug, Default)]
+pub(super) struct FlushSummary {
+    /// Each actor's last write since the vnode was empty.
+    last: SmallVec<[Dot; 2]>,
+    /// Whether `last` may be missing writes.
+    is_incomplete: bool,
+    /// Hashes of Kvorum's internal keys.
+    internal: SmallVec<[u64; 1]>,
+    /// Number of keys in databases other than the first.
+    in_other_databases: usize,
+}
+
+impl FlushSummary {
+    /// Records the writes of a stored block.
+    #[inline]
+    pub(super) fn record(&mut self, stats: &BlockStats) {
+        if stats.database == Database::INTERNAL {
+            return;
+        }
+        match stats.last_writes {
+            LastWrites::Empty => {}
+            LastWrites::One(dot) => self.record_dot(dot),
+            LastWrites::Two(one, other) => {
+                [one, other].into_iter().for_each(|dot| self.record_dot(dot))
+            }
+            LastWrites::Unknown => self.is_incomplete = true,
+        }
+    }
+
+    /// Records a write.
+    #[inline]
+    pub(super) fn record_dot(&mut self, dot: Dot) {
+        match self.last.iter_mut().find(|last| last.actor == dot.actor) {
+            Some(last) => last.hlc = last.hlc.max(dot.hlc),
+            None => self.last.push(dot),
+        }
+    }
+
+    /// Counts a key outside the first database as added or removed.
+    pub(super) fn count(&mut self, hash: u64, database: Database, is_added: bool) {
+        match (database, is_added) {
+            (Database::FIRST, _) => {}
+            (Database::INTERNAL, true) => self.internal.push(hash),
+            (Database::INTERNAL, false) => {
+                let at = self.internal.iter().position(|internal| *internal == hash);
+                at.map(|at| self.internal.swap_remove(at));
+            }
+            (_, true) => self.in_other_databases += 1,
+            (_, false) => self.in_other_databases -= 1,
+        }
+    }
+
+    /// The last writes of all actors, if they are known and flushing `scope` leaves only internal
+    /// keys.
+    fn last_dots_if_total(&self, scope: FlushScope) -> Option<&[Dot]> {
+        let is_all =
+            scope.is_none() || scope == Some(Database::FIRST) && self.in_other_databases == 0;
+        (is_all && !self.is_incomplete).then_some(&self.last)
+    }
+}
+
+/// Decodes the contexts in a flush marker's record.
+fn marker_contexts(record: &Record<'_>) -> Vec<CausalContext> {
+    let read = |bytes: &[u8]| match CausalContext::decode(&mut Cursor::new(bytes)) {
+        Ok(seen) => Some(seen),
+        Err(why) => {
+            error!(%why, "cannot decode a flush marker; ignoring it");
+            None
+        }
+    };
+    match record {
+        Record::Plain(plain) => {
+            plain.value.unpack().and_then(|value| read(&value)).into_iter().collect()
+        }
+        Record::FullState(entry) => {
+            let values = entry
+                .siblings()
+                .map(|(_, value): (Dot, ViewValue<'_>)| value.string().into_owned());
+            values.filter_map(|value| read(&value)).collect()
+        }
+        Record::Delta(_) | Record::RangeDelta(_) => Vec::new(),
+    }
+}
+
+/// Whether `seen` covers a key's whole causal context; `false` if that is only on disk.
+fn is_covered(block: &Block, seen: &CausalContext) -> bool {
+    match block.encoding() {
+        Encoding::Plain(plain) => seen.contains(plain.dot),
+        Encoding::ColdPlain(stub) => seen.contains(stub.plain.dot),
+        Encoding::Entry(_) | Encoding::Large(_) | Encoding::ColdEntry(_) => {
+            context_of(block).is_some_and(|known| seen.descends(&known))
+        }
+    }
+}
+
+impl VnodeWrite<'_> {
+    /// Flushes one database or all, and appends the marker's record for the other replicas. Returns
+    /// `false`, having done nothing, if the causal context of some key is only on disk.
+    pub fn clear_database(&mut self, scope: FlushScope, actor: Actor, out: &mut BytesMut) -> bool {
+        let found = self.vnode.flush_summary.last_dots_if_total(scope).map(|last| {
+            last.iter().fold(CausalContext::new(), |mut seen, &dot| {
+                seen.merge(&CausalContext::up_to(dot, 0));
+                seen
+            })
+        });
+        let found = found.map(|seen| (seen, self.internal_survivors()));
+        let is_any = self.vnode.key_count > self.vnode.flush_summary.internal.len();
+        let (mut seen, mut survivors) = match found {
+            _ if !is_any => return true,
+            Some(found) => found,
+            None => match self.scan_for_flush(scope) {
+                FlushScan::OnDisk => return false,
+                FlushScan::Nothing => return true,
+                FlushScan::Covered(seen, survivors) => (seen, survivors),
+            },
+        };
+        seen.merge(&CausalContext::up_to(Dot::new(self.vnode.hlc, actor), 0));
+        let (key, mut value) =
+            (flush_marker_key(self.journal.vnode, self.store.main_vnodes, scope), Vec::new());
+        if let Some((_, held)) = self.vnode.flush_markers.0.iter().find(|(held, _)| *held == scope)
+        {
+            seen.merge(held);
+        }
+        seen.encode(&mut value);
+        let put = Mutation::Put { value: value.into(), expire: Expire::Clear };
+        self.apply(&key, &put, actor, out).expect("a SET cannot exceed the sibling limit");
+        self.vnode.flush_markers.record(scope, &seen);
+        survivors.internal.push(key.to_vec());
+        self.clear_except(survivors, scope, &seen);
+        true
+    }
+
+    /// Scans all keys for the writes to flush.
+    fn scan_for_flush(&self, scope: FlushScope) -> FlushScan {
+        let (mut seen, mut any) = (CausalContext::new(), false);
+        let mut see = |dot: Dot| {
+            // The actor's earlier writes have arrived too, or are in flight.
+            if !seen.contains(dot) {
+                seen.merge(&CausalContext::up_to(dot, 0));
+            }
+        };
+        let (mut is_known, mut survivors) = (true, FlushSurvivors::default());
+        self.table.visit_blocks(
+            |_| true,
+            |block| {
+                if !is_in_scope(scope, block.key()) {
+                    return survivors.record(block);
+                }
+                any = true;
+                match block.encoding() {
+                    Encoding::Plain(plain) => see(plain.dot),
+                    Encoding::ColdPlain(stub) => see(stub.plain.dot),
+                    Encoding::Entry(_) | Encoding::Large(_) | Encoding::ColdEntry(_) => {
+                        match context_of(block) {
+                            Some(known) => {
+                                let marks = known.vector().iter().chain(known.cloud());
+                                marks.for_each(|mark| see(mark.dot));
+                            }
+                            None => is_known = false,
+                        }
+                    }
+                }
+            },
+        );
+        match (is_known, any) {
+            (false, _) => FlushScan::OnDisk,
+            (true, false) => FlushScan::Nothing,
+            (true, true) => FlushScan::Covered(seen, survivors),
+        }
+    }
+
+    /// The survivors when only internal keys are left.
+    fn internal_survivors(&self) -> FlushSurvivors {
+        let seed = self.seed();
+        let find = |&hash: &u64| {
+            let (block, _) = self.table.get(hash, |(block, _)| block.has_hash(seed, hash))?;
+            Some(block.key().to_vec())
+        };
+        FlushSurvivors {
+            internal: self.vnode.flush_summary.internal.iter().filter_map(find).collect(),
+            others: false,
+        }
+    }
+
+    /// Whether the key was flushed after the dots of the entry `made` were reserved.
+    pub fn was_cleared(&self, key: &[u8], made: &Entry) -> bool {
+        let seen = self.vnode.flush_markers.flushed_context(key);
+        seen.is_some_and(|seen| made.meta().iter().any(|meta| seen.contains(meta.dot)))
+    }
+
+    /// Applies a record that was received or replayed, if its key is a flush marker.
+    pub(in crate::storage) fn apply_flush_marker(&mut self, key: &[u8], record: &Record<'_>) {
+        let Some(scope) = flush_marker_scope(key) else { return };
+        for seen in marker_contexts(record) {
+            self.clear_covered(scope, &seen);
+        }
+        self.vnode.may_lack_base = true;
+    }
+
+    /// Removes the writes that a marker covers. This logs nothing, because the marker follows them
+    /// in the log.
+    fn clear_covered(&mut self, scope: FlushScope, seen: &CausalContext) {
+        self.vnode.flush_markers.record(scope, seen);
+        let all = self.vnode.flush_summary.last_dots_if_total(scope);
+        if all.is_some_and(|last| last.iter().all(|&dot| seen.contains(dot))) {
+            return self.clear_except(self.internal_survivors(), scope, seen);
+        }
+        let mut survivors = FlushSurvivors::default();
+        self.table.visit_blocks(
+            |_| true,
+            |block| {
+                if !is_in_scope(scope, block.key()) || !is_covered(block, seen) {
+                    survivors.record(block);
+                }
+            },
+        );
+        self.clear_except(survivors, scope, seen);
+    }
+
+    /// The same, when the survivors are already known.
+    fn clear_except(&mut self, survivors: FlushSurvivors, scope: FlushScope, seen: &CausalContext) {
+        self.vnode.concurrent_rewrite = None;
+        if !survivors.others {
+            return self.clear_except_internal(survivors.internal);
+        }
+        let in_scope = self.table.blocks().filter(|block| is_in_scope(scope, block.key()));
+        let keys: Vec<(bool, Vec<u8>)> =
+            in_scope.map(|block| (is_covered(block, seen), block.key().to_vec())).collect();
+        for (is_seen, key) in keys {
+            let hash = self.seed().hash_key(&key);
+            if is_seen {
+                self.remove(hash, &key);
+            } else {
+                self.clear_part(hash, &key, seen);
+            }
+        }
+        self.shrink_if_sparse();
+    }
+
+    /// Removes all keys from memory except the few internal ones.
+    fn clear_except_internal(&mut self, internal: Vec<Vec<u8>>) {
+        let seed = self.seed();
+        let mut kept = Vec::new();
+        let marks = std::mem::take(&mut self.vnode.flush_markers);
+        for name in internal {
+            let hash = seed.hash_key(&name);
+            kept.extend(self.take_block(hash, &name).map(|block| (hash, block)));
+        }
+        self.clear(self.vnode.cleared_at);
+        self.vnode.flush_markers = marks;
+        for (hash, block) in kept {
+            let new = BlockStats::of(seed, hash, &block);
+            self.insert(hash, block);
+            self.reaccount(hash, &BlockStats::NONE, &new);
+        }
+    }
+
+    /// Removes the covered writes from a key that also has concurrent ones.
+    fn clear_part(&mut self, hash: u64, key: &[u8], seen: &CausalContext) {
+        let Some(block) = self.find(hash, key) else { return };
+        let base = block.position().unwrap_or_default();
+        let mut entry = match block.encoding() {
+            // It has a single write, which is not covered.
+            Encoding::Plain(_) | Encoding::ColdPlain(_) => return,
+            Encoding::Entry(_) | Encoding::Large(_) => self.take_entry(hash, key),
+            Encoding::ColdEntry(_) => {
+                let cold = ColdRecord::of(block).expect("a cold key");
+                match self.read_cold(&cold) {
+                    Ok(entry) => entry,
+                    Err(why) => {
+                        return error!(%why, "cannot read a cold key to flush it; its flushed writes remain");
+                    }
+                }
+            }
+        };
+        if !entry.drop_flushed(seen) {
+            return self.put_back(hash, key, entry);
+        }
+        self.release(hash, key);
+        self.replay_entry(hash, key, entry, base, false);
+    }
+}
+
+impl Store {
+    /// The key hashes of a vnode's flush markers. An exchange must send these to the peer first.
+    pub fn flush_marker_hashes(&self, vnode: VnodeId) -> Vec<u64> {
+        let state = self.vnodes[vnode.index()].lock();
+        state
+            .flush_markers
+            .0
+            .iter()
+            .map(|(scope, _)| {
+                self.seed().hash_key(&flush_marker_key(vnode, self.main_vnodes, *scope))
+            })
+            .collect()
+    }
+
+    /// The causal context of a missing key: the writes that flush markers cover.
+    pub fn flushed_context(&self, vnode: VnodeId, key: &[u8]) -> Option<CausalContext> {
+        self.vnodes[vnode.index()].lock().flush_markers.flushed_context(key)
+    }
+}

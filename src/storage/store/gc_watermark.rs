@@ -1,0 +1,391 @@
+//! A vnode's GC watermark: tombstones and expired keys below it are garbage-collected.
+//!
+//! Every replica knows every write up to the watermark ([`crate::anti_entropy::gc_watermark`] decides
+//! when that is so). A write below it that is not stored is therefore dead, and no tombstone is
+//! needed:
+//!
+//! ```text
+//!                    watermark
+//!   ───────────────────┼──────────────────────► time
+//!   DEL k1: purged     │  DEL k2: kept          A purge is not logged: recovery finds the
+//!   a late value: dead │  a late value: merged  delete and the watermark, and purges again.
+//! ```
+//!
+//! Tombstones wait in lists by deletion time, so the cost of purging is proportional to what is
+//! purged.
+//!
+//! **Expiry** is a delete that every replica knows about, because the expiry time is part of the
+//! key. So each replica drops an expired key on its own once the watermark has passed it, without a
+//! record or a message. Before a node promises a watermark, it has sent all its writes; afterwards
+//! it treats no key that expired by then as live, whatever its clock says.
+//!
+//! Invariants: a watermark is logged after all writes that it confirms, and before anything is
+//! dropped because of it. So the watermark in a torn log or an older copy is valid for the data
+//! there; only corruption invalidates it. Segments are removed oldest first, so a value never
+//! outlives its delete in the log.
+
+use std::collections::BTreeMap;
+use std::iter;
+use std::sync::atomic::Ordering;
+
+use smallvec::SmallVec;
+
+use crate::base::id::VnodeId;
+use crate::base::time::{Hlc, UnixMs};
+use crate::base::wire::WireError;
+use crate::ring::database::flush_marker_scope;
+use crate::storage::log::Log;
+use crate::storage::log::frame::FrameKind;
+use crate::storage::log::position::LogPosition;
+use crate::value::expiry;
+use crate::value::plain_string::PlainString;
+
+use super::Store;
+use super::accounting::decoded;
+use super::block::{Block, Encoding};
+use super::table::PREFETCH_BATCH;
+use super::vnode_read::{first_expiry_of, last_written};
+use super::vnode_write::{LoggableRecord, VnodeWrite};
+
+/// Width, in milliseconds, of the time slices that tombstones are listed in. Watermarks are at
+/// slice boundaries.
+pub const SLICE_MS: u64 = if cfg!(test) { 16 } else { 1_024 };
+
+/// How long an expired key waits for the watermark. After that its coordinator deletes it, since a
+/// replica may be unreachable.
+const WATERMARK_TIMEOUT_MS: u64 = 10_000;
+
+/// Keys checked per lock acquisition.
+pub const CHECKS_PER_LOCK: usize = 512;
+
+/// A vnode's GC watermark, and the keys that wait for it to rise.
+#[derive(Debug, Default)]
+pub(super) struct VnodeGc {
+    pub(super) watermark: Hlc,
+    /// The watermark last written to the log; `position` is its position.
+    logged: Hlc,
+    position: LogPosition,
+    /// Hashes of keys with tombstones or history to purge, by the time slice of their last write or
+    /// an earlier one.
+    tombstones: BTreeMap<u64, Vec<u64>>,
+    /// Hashes of fully expired keys, by the time slice of their expiry.
+    expired: BTreeMap<u64, Vec<u64>>,
+}
+
+/// Takes a hash from the first slice, if that is before `top`.
+fn take_before(slices: &mut BTreeMap<u64, Vec<u64>>, top: u64) -> Option<u64> {
+    let mut first = slices.first_entry().filter(|first| *first.key() < top)?;
+    let hash = first.get_mut().pop();
+    if first.get().is_empty() {
+        first.remove();
+    }
+    hash
+}
+
+/// When a block's entire content expires: see
+/// [`Entry::whole_key_expiry`](crate::value::entry::Entry::whole_key_expiry).
+pub(super) fn whole_expiry(block: &Block) -> Option<UnixMs> {
+    let of_plain = |plain: &PlainString<'_>| {
+        expiry::whole_key_expiry(plain.expire_at?, plain.dot.hlc, plain.dot.hlc)
+    };
+    match block.encoding() {
+        Encoding::Plain(plain) => of_plain(&plain),
+        Encoding::ColdPlain(stub) => of_plain(&stub.plain),
+        Encoding::Entry(bytes) => decoded(bytes).whole_key_expiry(),
+        Encoding::Large(entry) => entry.whole_key_expiry(),
+        Encoding::ColdEntry(_) => None,
+    }
+}
+
+/// Whether several writes set the key's expiry, so that some may have expired and others not.
+fn has_several_expiries(block: &Block) -> bool {
+    match block.encoding() {
+        Encoding::Entry(bytes) => decoded(bytes).meta().len() > 1,
+        Encoding::Large(entry) => entry.meta().len() > 1,
+        Encoding::Plain(_) | Encoding::ColdPlain(_) | Encoding::ColdEntry(_) => false,
+    }
+}
+
+impl VnodeGc {
+    /// Records that a key has something to purge. `hlc` is the vnode's latest timestamp.
+    pub(super) fn record_tombstone(&mut self, hash: u64, hlc: Hlc) {
+        let slice = self.tombstones.entry(hlc.ms().0 / SLICE_MS).or_default();
+        if slice.last() != Some(&hash) {
+            slice.push(hash);
+        }
+    }
+
+    /// Takes a key whose last write may be below the watermark.
+    fn take_tombstone(&mut self) -> Option<u64> {
+        take_before(&mut self.tombstones, self.watermark.ms().0 / SLICE_MS)
+    }
+
+    fn take_expired(&mut self) -> Option<u64> {
+        take_before(&mut self.expired, self.watermark.ms().0 / SLICE_MS)
+    }
+
+    /// Takes an expired key that has waited too long for the watermark.
+    pub(super) fn take_overdue(&mut self, now: UnixMs) -> Option<u64> {
+        take_before(&mut self.expired, now.0.saturating_sub(WATERMARK_TIMEOUT_MS) / SLICE_MS)
+    }
+
+    /// Whether any expired key has waited too long for the watermark.
+    pub(super) fn is_overdue(&self, now: UnixMs) -> bool {
+        let first = self.expired.first_key_value();
+        first.is_some_and(|(&slice, _)| {
+            slice < now.0.saturating_sub(WATERMARK_TIMEOUT_MS) / SLICE_MS
+        })
+    }
+
+    /// Since when the oldest key has been waiting for the watermark.
+    fn waits_since(&self) -> Option<UnixMs> {
+        let firsts = [self.tombstones.first_key_value(), self.expired.first_key_value()];
+        firsts.into_iter().flatten().map(|(slice, _)| UnixMs(slice * SLICE_MS)).min()
+    }
+
+    /// The state after all keys have been removed.
+    pub(super) fn without_keys(&self) -> VnodeGc {
+        let VnodeGc { watermark, logged, position, .. } = *self;
+        VnodeGc { watermark, logged, position, ..VnodeGc::default() }
+    }
+}
+
+impl VnodeWrite<'_> {
+    /// Raises the GC watermark, if it is lower. Tombstones below it are
+    /// [purged](Self::purge_tombstones) incrementally.
+    pub fn raise_watermark(&mut self, watermark: Hlc) {
+        let gc = &mut self.vnode.gc;
+        gc.watermark = gc.watermark.max(watermark);
+        self.vnode.hlc = self.vnode.hlc.max(watermark);
+    }
+
+    /// Raises the watermark after this node has been restored from a replica that has that
+    /// watermark. It is logged at once, because nothing else here records the deletes below it.
+    pub fn restore_watermark(&mut self, watermark: Hlc) {
+        self.raise_watermark(watermark);
+        if self.vnode.gc.logged < watermark {
+            self.log_watermark();
+        }
+    }
+
+    /// The equivalent on a fallback replica, which has no watermark. Its data is kept until the
+    /// owners have it, because it may be the only copy of the writes that it builds on.
+    pub fn skip_watermark(&mut self, watermark: Hlc) {
+        let gc = &mut self.vnode.gc;
+        gc.tombstones = gc.tombstones.split_off(&(watermark.ms().0 / SLICE_MS));
+    }
+
+    /// Whether a key that fully expires at `whole_expiry` can still be expected to be dropped by
+    /// the watermark.
+    pub(super) fn can_wait_for_watermark(&self, whole_expiry: Option<UnixMs>) -> bool {
+        let is_early = |end: UnixMs| end.0.saturating_add(WATERMARK_TIMEOUT_MS) > self.now.0;
+        !self.vnode.is_only_replica && whole_expiry.is_some_and(is_early)
+    }
+
+    /// Leaves such a key to the watermark. If that does not rise in time, the key is
+    /// [taken](Self::take_expired) again.
+    pub(super) fn leave_to_watermark(&mut self, hash: u64, whole_expiry: Option<UnixMs>) {
+        let Some(end) = whole_expiry else { return };
+        self.vnode.gc.expired.entry(end.0 / SLICE_MS).or_default().push(hash);
+    }
+
+    /// Makes the keys that were left to the watermark and may expire after `since` due again.
+    pub fn reindex_expired(&mut self, since: UnixMs) {
+        let recalled = self.vnode.gc.expired.split_off(&(since.0 / SLICE_MS));
+        for hash in recalled.into_values().flatten() {
+            self.vnode.expiry_index.add(hash, UnixMs(0), self.now);
+        }
+    }
+
+    /// Drops keys that expired by the watermark, checking at most [`CHECKS_PER_LOCK`]. Returns how
+    /// many were dropped, and whether there may be more.
+    pub fn drop_expired(&mut self) -> (usize, bool) {
+        let mut dropped = 0;
+        for _ in 0..CHECKS_PER_LOCK / PREFETCH_BATCH {
+            let hashes = self.take_batch(VnodeGc::take_expired);
+            if hashes.is_empty() {
+                return (dropped, false);
+            }
+            dropped += hashes.iter().filter(|&&hash| self.drop_if_expired(hash)).count();
+        }
+        (dropped, true)
+    }
+
+    fn drop_if_expired(&mut self, hash: u64) -> bool {
+        let (seed, watermark) = (self.seed(), self.vnode.gc.watermark);
+        let matches_hash = |(block, _): &(Block, _)| block.has_hash(seed, hash);
+        let Some((block, _)) = self.table.get(hash, matches_hash) else { return false };
+        let (whole, key) = (whole_expiry(block), block.key().to_vec());
+        if whole.is_some_and(|end| Hlc::at(end) <= watermark) {
+            self.drop_below_watermark(hash, &key);
+            return true;
+        }
+        // A concurrent or later write exists, and may expire too.
+        if has_several_expiries(block) {
+            self.prune_entry(hash, &key);
+        }
+        if let Some(at) = self.find(hash, &key).and_then(first_expiry_of) {
+            self.vnode.expiry_index.add(hash, at, self.now);
+        }
+        false
+    }
+
+    /// Purges tombstones below the watermark, checking at most [`CHECKS_PER_LOCK`] keys. Returns
+    /// how many were purged, and whether there may be more.
+    pub fn purge_tombstones(&mut self) -> (usize, bool) {
+        let mut purged = 0;
+        for _ in 0..CHECKS_PER_LOCK / PREFETCH_BATCH {
+            let hashes = self.take_batch(VnodeGc::take_tombstone);
+            if hashes.is_empty() {
+                self.shrink_if_sparse();
+                return (purged, false);
+            }
+            purged += hashes.iter().filter(|&&hash| self.purge_if_tombstone(hash)).count();
+        }
+        (purged, true)
+    }
+
+    fn purge_if_tombstone(&mut self, hash: u64) -> bool {
+        let (seed, watermark) = (self.seed(), self.vnode.gc.watermark);
+        let matches_hash = |(block, _): &(Block, _)| block.has_hash(seed, hash);
+        let Some((block, _)) = self.table.get(hash, matches_hash) else { return false };
+        let (last, key) = (last_written(block), block.key().to_vec());
+        let is_tombstone = match block.encoding() {
+            _ if flush_marker_scope(&key).is_some() => true,
+            Encoding::Plain(_) | Encoding::ColdPlain(_) => return false,
+            Encoding::ColdEntry(stub) if stub.alive => return false,
+            Encoding::ColdEntry(_) => true,
+            Encoding::Entry(bytes) => decoded(bytes).has_no_value(),
+            Encoding::Large(_) => false,
+        };
+        if is_tombstone && last <= watermark {
+            self.drop_below_watermark(hash, &key);
+            return true;
+        }
+        if last <= watermark || has_several_expiries(block) {
+            self.prune_entry(hash, &key);
+        }
+        if last > watermark {
+            self.vnode.gc.record_tombstone(hash, last);
+        }
+        false
+    }
+
+    /// Takes a batch of keys that wait for the watermark, and prefetches their blocks.
+    fn take_batch(
+        &mut self,
+        take: fn(&mut VnodeGc) -> Option<u64>,
+    ) -> SmallVec<[u64; PREFETCH_BATCH]> {
+        let waiting = iter::from_fn(|| take(&mut self.vnode.gc));
+        let hashes: SmallVec<_> = waiting.take(PREFETCH_BATCH).collect();
+        self.table.prefetch_blocks(&hashes);
+        hashes
+    }
+
+    /// Drops a key that is entirely dead below the watermark, logging the watermark first.
+    fn drop_below_watermark(&mut self, hash: u64, key: &[u8]) {
+        if self.vnode.gc.logged < self.vnode.gc.watermark {
+            self.log_watermark();
+        }
+        self.remove(hash, key);
+    }
+
+    /// Prunes what the watermark makes obsolete from an entry. Returns whether anything was
+    /// removed.
+    pub(super) fn prune_entry(&mut self, hash: u64, key: &[u8]) -> bool {
+        let (seed, watermark) = (self.seed(), self.vnode.gc.watermark);
+        let base = self.find(hash, key).map(|block| block.position().unwrap_or_default());
+        let mut entry = self.take_entry(hash, key);
+        let changes =
+            entry.drop_expired(watermark) | (!entry.is_large() && entry.collect_below(watermark));
+        if !changes {
+            self.put_back(hash, key, entry);
+            return false;
+        }
+        if entry.is_large() && !entry.has_cached_digest() {
+            entry.cache_digest(seed, hash);
+        }
+        self.log_merged(hash, key, entry, base, LoggableRecord::Insufficient);
+        true
+    }
+
+    fn log_watermark(&mut self) {
+        let watermark = self.vnode.gc.watermark;
+        let position =
+            self.journal.append_bytes(FrameKind::GcWatermark, &watermark.0.to_le_bytes());
+        (self.vnode.gc.logged, self.vnode.gc.position) = (watermark, position);
+    }
+
+    fn relocate_watermark(&mut self, last: u32) {
+        let VnodeGc { logged, position, .. } = self.vnode.gc;
+        if logged > Hlc::ZERO && position.segment <= last {
+            self.log_watermark();
+        }
+    }
+
+    /// Applies the GC watermark frame at `position`.
+    pub(in crate::storage) fn replay_watermark(
+        &mut self,
+        position: LogPosition,
+        payload: &[u8],
+    ) -> Result<(), WireError> {
+        let watermark = payload.try_into().map_err(|_| WireError::Malformed("GC watermark"))?;
+        let watermark = Hlc(u64::from_le_bytes(watermark));
+        self.vnode.gc.watermark = watermark;
+        self.vnode.hlc = self.vnode.hlc.max(watermark);
+        (self.vnode.gc.logged, self.vnode.gc.position) = (watermark, position);
+        Ok(())
+    }
+
+    /// Resets the watermark, because writes that it confirmed may be lost.
+    fn reset_watermark(&mut self) {
+        self.vnode.gc.watermark = Hlc::ZERO;
+        if self.vnode.gc.logged > Hlc::ZERO {
+            self.log_watermark();
+        }
+    }
+}
+
+impl Store {
+    /// Logs again those watermarks of a lane's vnodes whose frames are in segments up to `last`,
+    /// before these are removed.
+    pub(in crate::storage) fn relocate_watermarks(&self, log: &Log, lane: usize, last: u32) {
+        for vnode in log.vnodes_of(lane) {
+            self.write(vnode, UnixMs(0), |keys| keys.relocate_watermark(last));
+        }
+    }
+
+    /// Promises that from now on no write here gets a timestamp up to `to`, and that no key that
+    /// expires by then counts as live.
+    pub fn promise_writes_above(&self, to: Hlc) {
+        self.promised_ms.fetch_max(to.ms().0, Ordering::Relaxed);
+        for state in &self.vnodes {
+            let mut state = state.lock();
+            state.hlc = state.hlc.max(to);
+        }
+    }
+
+    /// A vnode's GC watermark; zero if it has none.
+    pub fn gc_watermark(&self, vnode: VnodeId) -> Hlc {
+        self.state(vnode).gc.watermark
+    }
+
+    /// Resets the watermark of a vnode that may have lost data.
+    pub fn reset_watermark(&self, vnode: VnodeId) {
+        self.write(vnode, UnixMs(0), |keys| keys.reset_watermark());
+    }
+
+    /// Approximate number of a vnode's keys that wait for its watermark. A key that was deleted
+    /// repeatedly counts more than once.
+    pub fn gc_backlog(&self, vnode: VnodeId) -> usize {
+        let state = self.state(vnode);
+        let VnodeGc { tombstones, expired, .. } = &state.gc;
+        tombstones.values().chain(expired.values()).map(Vec::len).sum()
+    }
+
+    /// Since when tombstones or expired keys have been waiting for a vnode's watermark; `None` if
+    /// there are none.
+    pub fn gc_backlog_since(&self, vnode: VnodeId) -> Option<UnixMs> {
+        self.state(vnode).gc.waits_since()
+    }
+}

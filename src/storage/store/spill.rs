@@ -1,0 +1,477 @@
+//! Spilling: when memory is short, evicts values that are not in use, leaving them only in the log.
+//!
+//! A hand sweeps the buckets of every vnode's table, as in CLOCK (Corbató, 1968). A block that was
+//! accessed since the hand last passed gets a second chance. New blocks start as not accessed, so a
+//! value that is used only once is spilled on the first pass (Zhang et al., "SIEVE", 2024).
+//!
+//! ```text
+//! block   plain, located       ─ its frame is written ─>  stub
+//!         entry, no deltas     ─ its frame is written ─>  stub
+//!         any other            ─ appended as a State ──>  one of the two above
+//!         hardly larger than its stub: stays
+//! ```
+//!
+//! Invariant: the sweep never blocks a client for long. Under one vnode's lock it visits
+//! [`BUCKETS_PER_LOCK`] buckets and appends [`APPENDED_PER_LOCK`] bytes, then moves on to the next
+//! vnode.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+
+use crate::base::hash::HashSeed;
+use crate::base::id::VnodeId;
+use crate::base::time::UnixMs;
+use crate::storage::log::frame::FrameKind;
+use crate::storage::log::position::LogPosition;
+use crate::value::entry::Entry;
+use crate::value::view::ValueKind as Type;
+
+use super::accounting::{BlockStats, decoded};
+use super::block::{Block, ColdEntry, Encoding};
+use super::footprint::Footprint;
+use super::lfu_sketch::LfuSketch;
+use super::vnode_read::{fits_frame, record_of};
+use super::vnode_write::VnodeWrite;
+use super::{Store, VnodeLog};
+
+/// Buckets visited per lock acquisition: some tens of microseconds of CPU.
+const BUCKETS_PER_LOCK: usize = 64;
+
+/// Limit on bytes appended per lock acquisition.
+const APPENDED_PER_LOCK: usize = 64 << 10;
+
+/// Limit on bytes appended per call, since they stay in memory until the next write(2).
+const APPENDED_MAX: usize = 1 << 20;
+
+/// Minimum and maximum number of buckets that one call may visit.
+const BUCKETS_MIN: usize = 128;
+const BUCKETS_MAX: usize = 32_768;
+
+/// Visit this many times the buckets that hold the excess on average, because some blocks get a
+/// second chance.
+const OVERSCAN_FACTOR: usize = 4;
+
+/// A sweep goes below the limit by the budget divided by this, so that not every batch has to
+/// sweep.
+const SLACK_DIVISOR: usize = 256;
+const SLACK_MAX: usize = 1 << 20;
+
+/// After a sweep that found fewer bytes than this, memory must grow by as much before the next one.
+const BACKOFF_BYTES: usize = 4 << 10;
+
+/// Hot values keep at least the budget divided by this, even if keys leave less. With fewer hot
+/// values, the hand would pass ever more keys to find one.
+const HOT_DIVISOR: usize = 32;
+
+/// The budget divided by this is allowed for everything other than blocks and tables.
+const OVERHEAD_DIVISOR: usize = 16;
+
+/// The reserve for overhead beyond that is at most the budget divided by this.
+const RESERVE_MAX_DIVISOR: usize = 4;
+
+/// That reserve and the one for table growth together are at most the budget divided by this.
+const FREE_MAX_DIVISOR: usize = 2;
+
+/// The initial reserve is the budget divided by this.
+const INITIAL_RESERVE_DIVISOR: usize = 8;
+
+/// Each update changes the reserve by the excess, or the unused amount, divided by these.
+const RESERVE_RISE_DIVISOR: usize = 4;
+const RESERVE_FALL_DIVISOR: usize = 64;
+
+/// The memory budget and the state of the CLOCK sweep.
+#[derive(Debug, Default)]
+pub(in crate::storage) struct SpillState {
+    budget: AtomicUsize,
+    /// Whether a budget was ever set.
+    had_budget: AtomicBool,
+    /// Bytes of the budget kept free because the process uses more memory than is accounted for.
+    reserve: AtomicUsize,
+    /// Bytes of the budget kept free for the tables' next growth step.
+    growth: AtomicUsize,
+    /// The next vnode to sweep.
+    next: AtomicUsize,
+    /// Memory use up to which another sweep is expected to find nothing.
+    backoff_until: AtomicUsize,
+    /// The largest value that recently got a second chance. It must not be spilled and reloaded on
+    /// every use.
+    largest: AtomicUsize,
+    pub(super) lfu: LfuSketch,
+    /// Buckets visited so far.
+    #[cfg(test)]
+    pub(in crate::storage) scanned: AtomicUsize,
+    spilled: AtomicU64,
+    pub(super) loaded: AtomicU64,
+}
+
+impl SpillState {
+    /// The current limit for blocks and tables; 0 if unlimited.
+    fn limit(&self) -> usize {
+        let budget = self.budget();
+        let free = self.reserve.load(Ordering::Relaxed) + self.growth.load(Ordering::Relaxed);
+        budget - free.min(budget / FREE_MAX_DIVISOR)
+    }
+
+    pub(super) fn has_budget(&self) -> bool {
+        self.budget() > 0
+    }
+
+    /// The budget in bytes; 0 if unlimited.
+    pub(in crate::storage) fn budget(&self) -> usize {
+        self.budget.load(Ordering::Acquire)
+    }
+}
+
+impl Store {
+    /// Sets the memory budget for blocks and tables, in bytes; 0 means unlimited.
+    pub fn set_budget(&self, bytes: u64) {
+        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
+        self.sweep.had_budget.fetch_or(bytes > 0, Ordering::Relaxed);
+        self.sweep.budget.store(bytes, Ordering::Release);
+        self.sweep.reserve.store(bytes / INITIAL_RESERVE_DIVISOR, Ordering::Relaxed);
+        self.sweep.backoff_until.store(0, Ordering::Relaxed);
+    }
+
+    /// Whether slots hold generation tags. A memory budget takes over those bits permanently. Under
+    /// a vnode's lock, the answer is reliable for that vnode's keys.
+    pub(in crate::storage) fn tracks_generations(&self) -> bool {
+        !self.sweep.had_budget.load(Ordering::Relaxed)
+    }
+
+    /// The current limit for blocks and tables, in bytes; 0 if unlimited.
+    #[cfg(test)]
+    pub(in crate::storage) fn memory_limit(&self) -> usize {
+        self.sweep.limit()
+    }
+
+    /// Adjusts the reserve to the process's resident memory, in bytes. Call periodically.
+    ///
+    /// Blocks and tables are counted by the allocator's size classes, but the allocator also keeps
+    /// partly free pages, and buffers and code take memory too. A sixteenth of the budget is
+    /// allowed for all that. Any excess is kept free here, up to a quarter of the budget. The
+    /// reserve rises fast and falls slowly, because freed pages return to the system with a delay.
+    pub fn record_resident(&self, resident: u64) {
+        let budget = self.sweep.budget();
+        let resident = usize::try_from(resident).unwrap_or(usize::MAX);
+        let (high, low) =
+            (budget + budget / OVERHEAD_DIVISOR, budget + budget / OVERHEAD_DIVISOR / 2);
+        let reserve = self.sweep.reserve.load(Ordering::Relaxed);
+        let next = if resident > high {
+            reserve + (resident - high) / RESERVE_RISE_DIVISOR
+        } else if self.used() + budget / OVERHEAD_DIVISOR < self.sweep.limit() {
+            // Memory is well below the limit, so the overhead at the limit cannot be measured yet.
+            reserve
+        } else {
+            reserve.saturating_sub(low.saturating_sub(resident) / RESERVE_FALL_DIVISOR)
+        };
+        self.sweep.reserve.store(next.min(budget / RESERVE_MAX_DIVISOR), Ordering::Relaxed);
+    }
+
+    /// Reserves memory for upcoming table growth. Call periodically.
+    ///
+    /// A table grows in steps, and since keys are spread evenly, all tables grow at about the same
+    /// time. Values spilled only then would leave partly free pages that the system does not get
+    /// back. So a table is accounted as if it grew key by key.
+    pub fn update_growth_reserve(&self, now: UnixMs) {
+        self.sweep.lfu.decay(now);
+        // Values that were in use or unwritten may have become spillable.
+        self.sweep.backoff_until.store(0, Ordering::Relaxed);
+        self.sweep.largest.store(0, Ordering::Relaxed);
+        let vnodes = (0..self.vnodes.len() as u16).map(VnodeId);
+        let growth = vnodes
+            .map(|vnode| self.read(vnode, now, |keys| keys.table.growth(vnode.index())))
+            .sum();
+        self.sweep.growth.store(growth, Ordering::Relaxed);
+    }
+
+    /// The memory that a sweep cannot free: what cannot be spilled, plus a few hot values.
+    fn spill_lower_bound(&self) -> usize {
+        let budget = self.sweep.budget();
+        if self.log().is_some() { self.min_memory() + budget / HOT_DIVISOR } else { self.used() }
+    }
+
+    /// Whether memory is over budget and no sweep can fix that.
+    pub fn is_full(&self) -> bool {
+        let budget = self.sweep.budget();
+        budget > 0 && self.used() > budget && self.spill_lower_bound() > budget
+    }
+
+    /// Whether memory may grow: it is within the budget, or spilling can make space.
+    pub fn has_capacity(&self, now: UnixMs) -> bool {
+        let limit = self.sweep.limit();
+        if limit == 0 || self.used() <= limit {
+            return true;
+        }
+        self.spill_if_needed(now);
+        !self.is_full()
+    }
+
+    /// Spills some values if memory is over budget, the more the larger the excess. Call after
+    /// anything that grows memory. The cost follows what it finds to spill, not the number of keys.
+    pub fn spill_if_needed(&self, now: UnixMs) {
+        let (limit, used) = (self.sweep.limit(), self.used());
+        if limit == 0 || used <= limit.max(self.sweep.backoff_until.load(Ordering::Relaxed)) {
+            return;
+        }
+        let (target, slack) = self.target();
+        if used <= target + slack {
+            return;
+        }
+        let is_unwritable = self.log().is_none_or(|log| log.write_error().is_some());
+        let appends = !is_unwritable && !self.is_replaying();
+        let (excess, each) = (used - target, self.spillable_per_bucket());
+        let mut bucket_budget = (BUCKETS_MIN + OVERSCAN_FACTOR * excess / each).min(BUCKETS_MAX);
+        let (vnodes, mut idle) = (self.vnodes.len(), 0);
+        let (mut appended, mut found, mut steps) = (0, 0, 0);
+        while self.used() > target && idle < vnodes && bucket_budget > 0 && appended < APPENDED_MAX
+        {
+            let next = self.sweep.next.fetch_add(1, Ordering::Relaxed) % vnodes;
+            let passed = steps / vnodes * BUCKETS_PER_LOCK;
+            steps += 1;
+            if self.map.try_write(VnodeId(next as u16)).is_none_or(|held| held.table().len() == 0) {
+                // A script may hold the lock for long, or the vnode is only reserved for a keyspace
+                // ring.
+                idle += 1;
+                continue;
+            }
+            let swept = self.write(VnodeId(next as u16), now, |keys| {
+                keys.sweep(bucket_budget.min(BUCKETS_PER_LOCK), passed, appends)
+            });
+            #[cfg(test)]
+            self.sweep.scanned.fetch_add(swept.scanned, Ordering::Relaxed);
+            bucket_budget = bucket_budget.saturating_sub(swept.scanned);
+            appended += swept.appended;
+            found += swept.found;
+            idle = if swept.idle { idle + 1 } else { 0 };
+        }
+        let step = slack.min(BACKOFF_BYTES);
+        let backoff_until =
+            if self.used() > target && found < step { self.used() + step } else { 0 };
+        self.sweep.backoff_until.store(backoff_until, Ordering::Relaxed);
+    }
+
+    /// The memory level that a sweep aims for, and the excess over it that starts one.
+    fn target(&self) -> (usize, usize) {
+        let budget = self.sweep.budget();
+        let slack = (budget / SLACK_DIVISOR).min(SLACK_MAX);
+        let least = self.spill_lower_bound() + self.sweep.largest.load(Ordering::Relaxed);
+        (self.sweep.limit().saturating_sub(slack).max(least), slack)
+    }
+
+    /// Whether the value of `key` fits in memory together with all keys. If not, every change would
+    /// load and spill all of it.
+    pub fn can_hold(&self, vnode: VnodeId, key: &[u8], now: UnixMs) -> bool {
+        let limit = self.sweep.limit();
+        if limit == 0 || self.used() <= limit && self.spilled_count() == 0 {
+            return true;
+        }
+        let hash = self.seed().hash_key(key);
+        let size = self.read(vnode, now, |keys| keys.find(hash, key).map_or(0, size_of_value));
+        self.min_memory() + size <= self.sweep.budget().max(self.spill_lower_bound())
+    }
+
+    /// Average spillable bytes per bucket.
+    fn spillable_per_bucket(&self) -> usize {
+        let buckets = self.table_memory() / size_of::<Block>();
+        (self.used().saturating_sub(self.min_memory()) / buckets.max(1)).max(1)
+    }
+
+    /// Number of values spilled so far.
+    pub fn spilled_count(&self) -> u64 {
+        self.sweep.spilled.load(Ordering::Relaxed)
+    }
+
+    /// Number of values loaded from disk so far.
+    pub fn loaded_count(&self) -> u64 {
+        self.sweep.loaded.load(Ordering::Relaxed)
+    }
+}
+
+/// Stored size of a block's value, whether it is hot or cold.
+fn size_of_value(block: &Block) -> usize {
+    match block.encoding() {
+        Encoding::Plain(plain) => plain.value.bytes.len(),
+        Encoding::Entry(bytes) => bytes.len(),
+        Encoding::Large(entry) => entry.size(),
+        Encoding::ColdPlain(stub) => stub.len,
+        Encoding::ColdEntry(stub) => stub.len,
+    }
+}
+
+/// The result of one step of the CLOCK hand.
+struct SweepResult {
+    /// Buckets visited.
+    scanned: usize,
+    /// Bytes of the blocks that were appended.
+    appended: usize,
+    /// Bytes of the blocks that were spilled, or may be on the next pass.
+    found: usize,
+    /// Whether the whole vnode has nothing to spill.
+    idle: bool,
+}
+
+/// What the sweep does with a block.
+enum SpillDecision {
+    /// Spilling it is impossible or saves nothing.
+    Keep,
+    /// It was accessed, so it is kept until the next pass.
+    SecondChance,
+    /// Its frame is not written yet, so it could not be read back.
+    Unwritten,
+    /// Its newest frame is not a State at a known position, so one must be appended first.
+    Append,
+    /// Spill it: its value is in the log at this position.
+    Spill(LogPosition),
+}
+
+/// Decides what to do with a hot `block` whose footprint is `size`.
+fn decide_spill(block: &mut Block, size: Footprint, journal: VnodeLog<'_>) -> SpillDecision {
+    let visited = block.take_visited();
+    if size.min_bytes >= size.bytes {
+        return SpillDecision::Keep;
+    }
+    if visited {
+        return SpillDecision::SecondChance;
+    }
+    let Some(log) = journal.log() else { return SpillDecision::Keep };
+    if can_expire_partly(block) {
+        return SpillDecision::Keep;
+    }
+    match block.position() {
+        Some(position) if block.has_no_deltas() && log.is_written(journal.vnode, position) => {
+            SpillDecision::Spill(position)
+        }
+        Some(_) if block.has_no_deltas() => SpillDecision::Unwritten,
+        _ if !fits_frame(block) => SpillDecision::Keep,
+        _ => SpillDecision::Append,
+    }
+}
+
+impl VnodeWrite<'_> {
+    /// Advances the hand by `bucket_budget` buckets, or fewer if there is nothing to do. No bucket
+    /// is visited twice in one call of [`Store::spill_if_needed`], which has already `passed` that
+    /// many here: a value that was just loaded must stay until its command has accessed it.
+    fn sweep(&mut self, bucket_budget: usize, passed: usize, appends: bool) -> SweepResult {
+        let (seed, journal, store) = (self.seed(), self.journal, self.store);
+        let buckets = self.table.buckets();
+        let bucket_budget = bucket_budget.min(buckets.saturating_sub(passed));
+        let (mut scanned, mut appended, mut found) = (0, 0, 0);
+        while scanned < bucket_budget
+            && appended < APPENDED_PER_LOCK
+            && self.vnode.idle_buckets < buckets
+        {
+            scanned += 1;
+            self.vnode.idle_buckets += 1;
+            let at = self.vnode.clock_hand % buckets;
+            self.vnode.clock_hand = at + 1;
+            // The slot shows whether a block is cold, without touching the block.
+            let hot = self.table.block_at(at).filter(|block| !block.is_cold());
+            let Some(block) = hot else { continue };
+            let before = block.footprint();
+            match decide_spill(block, before, journal) {
+                SpillDecision::Keep => continue,
+                SpillDecision::Append if !appends => continue,
+                SpillDecision::SecondChance => {
+                    let size = before.bytes - before.min_bytes;
+                    store.sweep.largest.fetch_max(size, Ordering::Relaxed);
+                    found += before.bytes;
+                }
+                SpillDecision::Unwritten => {}
+                SpillDecision::Append => {
+                    append(block, journal);
+                    appended += before.bytes;
+                    found += before.bytes;
+                }
+                SpillDecision::Spill(position) => {
+                    let stub = build_stub(seed, block, position);
+                    if let Encoding::Large(entry) = block.encoding() {
+                        let hash = seed.hash_key(block.key());
+                        let old =
+                            BlockStats::of_large(seed, hash, block.key(), entry, block).stored;
+                        self.vnode.resize_stored(old, BlockStats::of(seed, hash, &stub).stored);
+                    }
+                    *block = stub;
+                    self.vnode.record_tier_change(true);
+                    store.sweep.spilled.fetch_add(1, Ordering::Relaxed);
+                    found += before.bytes;
+                }
+            }
+            let after = block.footprint();
+            self.resize_blocks(before, after);
+            self.vnode.idle_buckets = 0;
+        }
+        SweepResult {
+            scanned,
+            appended,
+            found,
+            idle: bucket_budget == 0 || self.vnode.idle_buckets >= buckets,
+        }
+    }
+}
+
+/// Whether part of a hot block can expire without the rest. A cold stub could not tell what
+/// remains.
+pub(super) fn can_expire_partly(block: &Block) -> bool {
+    match block.encoding() {
+        Encoding::Entry(bytes) => decoded(bytes).can_partly_expire(),
+        Encoding::Large(entry) => entry.can_partly_expire(),
+        Encoding::Plain(_) | Encoding::ColdPlain(_) | Encoding::ColdEntry(_) => false,
+    }
+}
+
+/// Appends a State frame for a hot block, and stores its position in the block.
+fn append(block: &mut Block, journal: VnodeLog<'_>) {
+    let position = journal.append(FrameKind::State, |out| {
+        record_of(block, out);
+    });
+    match block.encoding() {
+        Encoding::Plain(plain) if !block.is_located() => {
+            *block = Block::plain(block.hash_of_tag(), block.key(), &plain, Some(position));
+        }
+        _ => block.record_state_frame(position),
+    }
+}
+
+/// The stub of a hot block whose State frame is at `position`.
+fn build_stub(seed: HashSeed, block: &Block, position: LogPosition) -> Block {
+    let (key, tag) = (block.key(), block.hash_of_tag());
+    match block.encoding() {
+        Encoding::Plain(plain) => {
+            Block::cold_plain(tag, key, &plain, plain.value.bytes.len(), position)
+        }
+        Encoding::Entry(bytes) => {
+            let stub = cold_entry(seed, seed.hash_key(key), &decoded(bytes), bytes.len());
+            Block::cold_entry(tag, key, &stub, position)
+        }
+        Encoding::Large(entry) => {
+            let mut encoded = Vec::new();
+            entry.encode(&mut encoded);
+            let stub = cold_entry(seed, seed.hash_key(key), entry, encoded.len());
+            Block::cold_entry(tag, key, &stub, position)
+        }
+        Encoding::ColdPlain(_) | Encoding::ColdEntry(_) => {
+            unreachable!("a cold block is not spilled again")
+        }
+    }
+}
+
+/// The stub of an entry that is encoded in `len` bytes.
+fn cold_entry(seed: HashSeed, hash: u64, entry: &Entry, len: usize) -> ColdEntry {
+    // At time zero nothing has expired.
+    let visible = entry.visible(UnixMs(0));
+    let string = visible.filter(|(kind, _)| *kind == Type::String).and(entry.view(UnixMs(0)));
+    let raw_len = match string.and_then(|view| view.string_len().ok()) {
+        Some(len) => len as u32,
+        None => ColdEntry::seconds_of(entry.first_field_expiry()),
+    };
+    ColdEntry {
+        digest: entry.digest(seed, hash),
+        state_digest: entry.state_digest(seed, hash),
+        hlc_max: entry.hlc_max(),
+        kind: visible.map_or(Type::String, |(kind, _)| kind),
+        visible: visible.is_some(),
+        alive: entry.is_live(),
+        raw_len,
+        expire_at: visible.and_then(|(_, expire_at)| expire_at),
+        len,
+    }
+}

@@ -1,0 +1,7 @@
+//! Tests of `storage::store` that are too long to stand inline.
+
+pub(super) mod block;
+pub(super) mod expire;
+pub(super) mod flush_marker;
+pub(super) mod off_lock_write;
+pub(super) mod store;

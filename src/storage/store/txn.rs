@@ -1,0 +1,508 @@
+//! Transactions: several changes as one. The locks of all their vnodes are held together, and their
+//! frames are appended to the log atomically.
+//!
+//! ```text
+//!  lock in order ─► read, write, read … ─► append the frames as one transaction ─► unlock
+//!                         └ frames are staged at provisional positions until the commit
+//! ```
+//!
+//! Invariants: no partial transaction is visible, either to readers or after a crash. Transactions
+//! cannot deadlock: each takes its locks in vnode order, or else no other runs concurrently.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::io;
+use std::iter::once;
+use std::sync::atomic::Ordering;
+
+use bytes::BytesMut;
+use parking_lot::MutexGuard;
+use smallvec::SmallVec;
+
+use crate::base::id::VnodeId;
+use crate::base::time::UnixMs;
+use crate::ring::database::{Database, vnode_of_key};
+use crate::ring::slot::slot_of;
+use crate::storage::log::Log;
+use crate::storage::log::frame::{self, FrameKind, HEADER_SIZE, WalFrameHeader};
+use crate::storage::log::position::LogPosition;
+use crate::storage::log::prewrite::PrewrittenFrame;
+use crate::value::context_token::TokenSigner;
+use crate::value::entry::Entry;
+use crate::value::record::decode_key;
+use crate::value::view::{AccessInfo, ColdMisses, KeyReader, KeyView};
+
+use super::table::{TableMut, TableWriteGuard};
+use super::vnode_read::VnodeRead;
+use super::vnode_write::VnodeWrite;
+use super::{Store, VnodeLog, VnodeState};
+
+/// The segment number in provisional positions. No lane ever reaches it.
+const STAGED_SEGMENT: u32 = u32::MAX;
+
+/// The provisional position of the prewritten frame, which precedes the others.
+const PREWRITTEN_POSITION: LogPosition = LogPosition { segment: STAGED_SEGMENT, offset: u32::MAX };
+
+/// Frames that wait for their transaction to commit.
+#[derive(Debug, Default)]
+pub(super) struct StagedFrames {
+    frames: RefCell<BytesMut>,
+    prewritten: Option<PrewrittenFrame>,
+    /// The vnode and key of the prewritten frame, once it has been appended.
+    prewritten_key: RefCell<Option<(VnodeId, Vec<u8>)>>,
+}
+
+impl StagedFrames {
+    /// Appends the prewritten frame, if it has this payload. It can only be the first frame; after
+    /// any other, the caller has to append a copy.
+    pub(super) fn take_prewritten(
+        &self,
+        vnode: VnodeId,
+        kind: FrameKind,
+        payload: &[u8],
+    ) -> Option<LogPosition> {
+        let prewritten = self.prewritten.as_ref()?;
+        if kind != FrameKind::State
+            || !prewritten.is_copy_of(payload)
+            || !self.frames.borrow().is_empty()
+        {
+            return None;
+        }
+        let key = decode_key(payload).ok()?.to_vec();
+        self.prewritten_key
+            .borrow_mut()
+            .replace((vnode, key))
+            .is_none()
+            .then_some(PREWRITTEN_POSITION)
+    }
+
+    pub(super) fn append(
+        &self,
+        vnode: VnodeId,
+        kind: FrameKind,
+        write: impl FnOnce(&mut BytesMut),
+    ) -> LogPosition {
+        let mut frames = self.frames.borrow_mut();
+        let offset = frames.len() as u32;
+        frame::append(&mut frames, kind, vnode, write);
+        LogPosition { segment: STAGED_SEGMENT, offset }
+    }
+}
+
+/// A prewritten frame with its vnode and key.
+struct PrewrittenState {
+    prewritten: PrewrittenFrame,
+    vnode: VnodeId,
+    key: Vec<u8>,
+}
+
+/// One locked vnode.
+struct LockedVnode<'a> {
+    vnode: VnodeId,
+    table: TableWriteGuard<'a>,
+    /// Locked on demand, and released while a long transaction only computes.
+    state: Option<MutexGuard<'a, VnodeState>>,
+}
+
+impl<'a> LockedVnode<'a> {
+    fn lock(store: &'a Store, vnode: VnodeId) -> LockedVnode<'a> {
+        LockedVnode { vnode, table: store.table_to_write(vnode), state: None }
+    }
+
+    fn state(&mut self, store: &'a Store) -> &mut VnodeState {
+        self.state.get_or_insert_with(|| store.state(self.vnode))
+    }
+}
+
+/// A transaction: exclusive access to a set of vnodes, committed to the log on drop. Keys of other
+/// vnodes are not visible.
+pub struct TxnGuard<'a> {
+    store: &'a Store,
+    now: UnixMs,
+    tracks_access: bool,
+    missing: ColdMisses,
+    staged: Option<StagedFrames>,
+    locked: SmallVec<[LockedVnode<'a>; 1]>,
+    /// Whether keys of unlocked vnodes may be requested, and are then locked on demand.
+    sees_all: bool,
+    /// The vnodes that were requested but are not locked.
+    unlocked_reads: RefCell<BTreeSet<VnodeId>>,
+}
+
+impl Store {
+    /// Runs a transaction on `vnodes`, in ascending order, at time `now`. It is atomic across a
+    /// power cut if they share one [lane](Self::is_one_lane).
+    pub fn txn<T>(
+        &self,
+        vnodes: &[VnodeId],
+        now: UnixMs,
+        act: impl FnOnce(&mut TxnGuard<'_>) -> T,
+    ) -> T {
+        self.txn_prewritten(vnodes, now, None, act)
+    }
+
+    /// Runs a transaction whose first State frame may have been prewritten.
+    pub fn txn_prewritten<T>(
+        &self,
+        vnodes: &[VnodeId],
+        now: UnixMs,
+        prewritten: Option<PrewrittenFrame>,
+        act: impl FnOnce(&mut TxnGuard<'_>) -> T,
+    ) -> T {
+        assert!(vnodes.is_sorted_by(|a, b| a < b), "locks are taken in order");
+        act(&mut TxnGuard {
+            store: self,
+            now: self.clamp_now(now),
+            tracks_access: self.sweep.has_budget(),
+            missing: ColdMisses::default(),
+            staged: self.log().map(|_| StagedFrames { prewritten, ..StagedFrames::default() }),
+            locked: vnodes.iter().map(|&vnode| LockedVnode::lock(self, vnode)).collect(),
+            sees_all: false,
+            unlocked_reads: RefCell::default(),
+        })
+    }
+
+    /// Prewrites a large record to the log before its vnode's lock is taken. `None` if it is too
+    /// short for that, or there is no space.
+    pub fn prewrite(&self, vnode: VnodeId, record: &[u8]) -> Option<PrewrittenFrame> {
+        self.log()?.prewrite(vnode, record)
+    }
+
+    /// Whether these vnodes share a lane, so that a transaction on them is crash-atomic. A crash
+    /// may lose more of one lane than of another.
+    pub fn is_one_lane(&self, vnodes: &[VnodeId]) -> bool {
+        let Some(log) = self.log() else { return true };
+        vnodes.windows(2).all(|pair| log.lane(pair[0]) == log.lane(pair[1]))
+    }
+
+    /// The vnode of a key.
+    pub fn vnode_of(&self, key: &[u8]) -> VnodeId {
+        vnode_of_key(key, slot_of(key), self.main_vnodes)
+    }
+}
+
+impl TxnGuard<'_> {
+    /// Write access to the vnode of `key`; `None` if it is not locked.
+    pub fn write_key(&mut self, key: &[u8]) -> Option<VnodeWrite<'_>> {
+        self.write_vnode(self.store.vnode_of(key))
+    }
+
+    /// Write access to a vnode; `None` if it is not locked.
+    pub fn write_vnode(&mut self, vnode: VnodeId) -> Option<VnodeWrite<'_>> {
+        let locked = self.locked.iter_mut().find(|locked| locked.vnode == vnode)?;
+        Some(VnodeWrite {
+            table: locked.table.table_mut(),
+            vnode: locked.state.get_or_insert_with(|| self.store.state(vnode)),
+            store: self.store,
+            journal: VnodeLog { store: self.store, vnode, staged: self.staged.as_ref() },
+            tracks_access: self.tracks_access,
+            missing: &self.missing,
+            now: self.now,
+        })
+    }
+
+    /// Read access to the vnode of `key`; `None` if it is not locked.
+    pub fn read(&self, key: &[u8]) -> Option<VnodeRead<'_>> {
+        self.read_vnode(self.store.vnode_of(key))
+    }
+
+    /// Read access to a vnode; `None` if it is not locked.
+    pub fn read_vnode(&self, vnode: VnodeId) -> Option<VnodeRead<'_>> {
+        let locked = self.locked.iter().find(|locked| locked.vnode == vnode)?;
+        Some(VnodeRead {
+            table: locked.table.table(),
+            seed: self.store.seed(),
+            token_signer: self.store.token_signer(),
+            now: self.now,
+            tracks_access: self.tracks_access,
+            lfu: &self.store.sweep.lfu,
+            missing: &self.missing,
+        })
+    }
+
+    /// Number of keys with a value that a vnode has in `database`.
+    pub fn live_in(&self, vnode: VnodeId, database: Database) -> usize {
+        let locked = self.locked.iter().find(|locked| locked.vnode == vnode);
+        match locked.and_then(|locked| locked.state.as_ref()) {
+            Some(state) => state.live_in(database),
+            None => self.store.live_in(vnode, database),
+        }
+    }
+
+    /// The locked vnodes.
+    pub fn vnodes(&self) -> impl Iterator<Item = VnodeId> + '_ {
+        self.locked.iter().map(|locked| locked.vnode)
+    }
+
+    /// Allows reading keys of any vnode. The caller then locks the [missing
+    /// vnodes](Self::unlocked_reads) and retries.
+    pub fn allow_any_key(&mut self) {
+        self.sees_all = true;
+    }
+
+    /// Takes the list of vnodes whose keys were read without being locked.
+    pub fn unlocked_reads(&self) -> Vec<VnodeId> {
+        self.unlocked_reads.take().into_iter().collect()
+    }
+
+    /// Locks one more vnode, out of order. Only safe where one transaction runs at a time, since
+    /// two could deadlock.
+    pub fn lock_additional(&mut self, vnode: VnodeId) {
+        self.locked.push(LockedVnode::lock(self.store, vnode));
+    }
+
+    /// Releases the vnodes' metadata locks until the next change, so that others can read key
+    /// counts and expiry times during a long transaction.
+    pub fn release_metadata(&mut self) {
+        self.locked.iter_mut().for_each(|locked| locked.state = None);
+    }
+
+    /// Takes the list of keys whose values were requested but are not in memory.
+    pub fn missing(&self) -> SmallVec<[Vec<u8>; 1]> {
+        self.missing.take()
+    }
+
+    /// Loads a cold key while all locks are held, blocking on disk I/O. For keys that were not
+    /// known before the first change.
+    ///
+    /// # Errors
+    /// The value cannot be read. The key is still cold.
+    pub fn load(&mut self, key: &[u8]) -> io::Result<()> {
+        self.write_key(key).map_or(Ok(()), |mut keys| keys.load_locked(key))
+    }
+
+    /// Bytes of the frames staged so far.
+    pub fn size(&self) -> usize {
+        self.staged.as_ref().map_or(0, |staged| staged.frames.borrow().len())
+    }
+
+    /// Appends one lane's frames, after their prewritten frame if there is one. Returns the
+    /// position of the first of `frames`.
+    fn append(
+        &mut self,
+        log: &Log,
+        lane: usize,
+        prewritten: Option<PrewrittenState>,
+        frames: &[u8],
+    ) -> LogPosition {
+        let vnodes = self.locked.iter().map(|locked| locked.vnode);
+        let vnodes = vnodes.filter(|&vnode| log.lane(vnode) == lane);
+        if let Some(PrewrittenState { prewritten, vnode, key }) = prewritten {
+            let (position, following) = log.append_prewritten(vnodes, prewritten, frames);
+            self.relocate(vnode, &key, PREWRITTEN_POSITION, position);
+            return following;
+        }
+        append_atomically(log, vnodes, frames)
+    }
+
+    /// Appends the staged frames to the log, and gives the keys their final positions.
+    fn commit(&mut self) {
+        let Some(StagedFrames { frames, prewritten, prewritten_key }) = self.staged.take() else {
+            return;
+        };
+        let (frames, Some(log)) = (frames.into_inner(), self.store.log()) else { return };
+        let mut prewritten = prewritten
+            .zip(prewritten_key.into_inner())
+            .map(|(prewritten, (vnode, key))| PrewrittenState { prewritten, vnode, key });
+        if frames.is_empty() && prewritten.is_none() {
+            return;
+        }
+        let mut lanes: SmallVec<[usize; 2]> =
+            self.locked.iter().map(|locked| log.lane(locked.vnode)).collect();
+        lanes.sort_unstable();
+        lanes.dedup();
+        let mut append = |lane: usize, frames: &[u8]| {
+            let prewritten = prewritten.take_if(|prewritten| log.lane(prewritten.vnode) == lane);
+            self.append(log, lane, prewritten, frames)
+        };
+        let positions = match lanes[..] {
+            [lane] => PositionMap::all(append(lane, &frames)),
+            // A power cut may lose more of one lane than of another: see [`Store::is_one_lane`].
+            _ => PositionMap::by_lane(&lanes, &frames, log, append),
+        };
+        for (from, header, frame) in frames_of(&frames) {
+            let locked = self.locked.iter_mut().find(|locked| locked.vnode == header.vnode);
+            let locked = locked.expect("a changed vnode is locked");
+            let state = locked.state(self.store);
+            if state.cleared_at.segment == STAGED_SEGMENT {
+                state.cleared_at = positions.resolve(state.cleared_at.offset);
+            }
+            if let Ok(key) = decode_key(&frame[HEADER_SIZE..]) {
+                let staged_at = LogPosition { segment: STAGED_SEGMENT, offset: from };
+                self.relocate(header.vnode, key, staged_at, positions.resolve(from));
+            }
+        }
+    }
+}
+
+impl VnodeWrite<'_> {
+    /// Makes several changes to this vnode so that a crash leaves all of them or none.
+    pub fn atomically<T>(&mut self, act: impl FnOnce(&mut VnodeWrite<'_>) -> T) -> T {
+        let Some(log) = self.journal.log().filter(|_| self.journal.staged.is_none()) else {
+            return act(self);
+        };
+        let staged = StagedFrames::default();
+        let done = act(&mut VnodeWrite {
+            table: self.table.reborrow(),
+            vnode: self.vnode,
+            journal: VnodeLog { staged: Some(&staged), ..self.journal },
+            ..*self
+        });
+        let frames = staged.frames.into_inner();
+        let positions = PositionMap::all(append_atomically(log, once(self.journal.vnode), &frames));
+        for (from, _, frame) in frames_of(&frames) {
+            if let Ok(key) = decode_key(&frame[HEADER_SIZE..]) {
+                let (hash, staged_at) = (
+                    self.store.seed().hash_key(key),
+                    LogPosition { segment: STAGED_SEGMENT, offset: from },
+                );
+                relocate_block(&mut self.table, hash, key, staged_at, positions.resolve(from));
+            }
+        }
+        done
+    }
+}
+
+/// Appends frames of one lane atomically, and returns the position of the first.
+fn append_atomically(
+    log: &Log,
+    vnodes: impl Iterator<Item = VnodeId> + Clone,
+    frames: &[u8],
+) -> LogPosition {
+    match WalFrameHeader::read(frames) {
+        None => LogPosition::default(),
+        Some(one) if one.frame_size() == frames.len() => {
+            let payload = &frames[HEADER_SIZE..];
+            log.append(one.vnode, one.kind, |out| out.extend_from_slice(payload))
+        }
+        Some(_) => log.append_txn(vnodes, frames),
+    }
+}
+
+/// Points the block of `key` to `to` if its frame was at `from`.
+fn relocate_block(
+    table: &mut TableMut<'_>,
+    hash: u64,
+    key: &[u8],
+    from: LogPosition,
+    to: LogPosition,
+) {
+    if let Some(block) = table.find_mut(hash, key)
+        && block.position() == Some(from)
+    {
+        block.relocate(to);
+    }
+}
+
+/// Iterates over consecutive frames: the offset, header and bytes of each.
+fn frames_of(frames: &[u8]) -> impl Iterator<Item = (u32, WalFrameHeader, &[u8])> {
+    let mut at = 0;
+    std::iter::from_fn(move || {
+        let header = WalFrameHeader::read(&frames[at..])?;
+        let (from, size) = (at, header.frame_size());
+        at += size;
+        Some((from as u32, header, &frames[from..at]))
+    })
+}
+
+/// Maps staged offsets to final log positions, as runs: the staged offset where each starts, and
+/// its position.
+struct PositionMap(SmallVec<[(u32, LogPosition); 1]>);
+
+impl PositionMap {
+    fn all(to: LogPosition) -> PositionMap {
+        PositionMap(SmallVec::from_elem((0, to), 1))
+    }
+
+    /// Groups frames by lane, and appends each group.
+    fn by_lane(
+        lanes: &[usize],
+        frames: &[u8],
+        log: &Log,
+        mut append: impl FnMut(usize, &[u8]) -> LogPosition,
+    ) -> PositionMap {
+        let mut moved = PositionMap(SmallVec::new());
+        for &lane in lanes {
+            let (mut part, mut runs) = (Vec::new(), Vec::new());
+            for (from, header, frame) in frames_of(frames) {
+                if log.lane(header.vnode) == lane {
+                    runs.push((from, part.len() as u32));
+                    part.extend_from_slice(frame);
+                }
+            }
+            let to = append(lane, &part);
+            let position = |offset| LogPosition { offset: to.offset + offset, ..to };
+            moved.0.extend(runs.into_iter().map(|(from, offset)| (from, position(offset))));
+        }
+        moved.0.sort_unstable_by_key(|(from, _)| *from);
+        moved
+    }
+
+    /// The final position of the frame that was staged at `offset`.
+    fn resolve(&self, offset: u32) -> LogPosition {
+        let run = self.0.partition_point(|(from, _)| *from <= offset) - 1;
+        let (from, to) = self.0[run];
+        LogPosition { offset: to.offset + offset - from, ..to }
+    }
+}
+
+impl TxnGuard<'_> {
+    /// Points the block of `key` to `to` if its frame was at `from`.
+    fn relocate(&mut self, vnode: VnodeId, key: &[u8], from: LogPosition, to: LogPosition) {
+        let hash = self.store.seed().hash_key(key);
+        let locked = self.locked.iter_mut().find(|locked| locked.vnode == vnode);
+        let table = &mut locked.expect("a changed vnode is locked").table.table_mut();
+        relocate_block(table, hash, key, from, to);
+    }
+}
+
+impl Drop for TxnGuard<'_> {
+    /// Commits on every exit path, so that the log always has what memory holds.
+    fn drop(&mut self) {
+        self.commit();
+        for locked in &mut self.locked {
+            let hlc = locked.state(self.store).hlc;
+            self.store.max_hlcs[locked.vnode.index()].store(hlc.0, Ordering::Relaxed);
+        }
+    }
+}
+
+impl KeyReader for TxnGuard<'_> {
+    fn view(&self, key: &[u8]) -> Option<KeyView<'_>> {
+        let Some(keys) = self.read(key) else {
+            if self.sees_all {
+                self.unlocked_reads.borrow_mut().insert(self.store.vnode_of(key));
+            }
+            return None;
+        };
+        keys.lookup(key)
+    }
+
+    fn memory(&self, key: &[u8]) -> Option<usize> {
+        self.read(key)?.memory(key)
+    }
+
+    fn access_info(&self, key: &[u8]) -> Option<AccessInfo> {
+        self.read(key)?.access_info(key)
+    }
+
+    fn history(&self, key: &[u8]) -> Option<Entry> {
+        self.read(key)?.history(key)
+    }
+
+    fn is_only_replica(&self) -> bool {
+        let is_only_replica = |locked: &LockedVnode<'_>| match &locked.state {
+            Some(state) => state.is_only_replica,
+            None => self.store.state(locked.vnode).is_only_replica,
+        };
+        self.locked.iter().all(is_only_replica)
+    }
+
+    fn can_read_any_key(&self) -> bool {
+        self.sees_all
+    }
+
+    fn token_signer(&self) -> TokenSigner {
+        *self.store.token_signer()
+    }
+}

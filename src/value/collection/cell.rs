@@ -1,0 +1,129 @@
+//! Accessors for cells. A cell is the stored content of one element.
+
+use std::borrow::Cow;
+
+use crate::base::hash::Digest;
+use crate::base::time::{Dot, UnixMs};
+use crate::base::wire::Cursor;
+use crate::value::compressed::PackedBytes;
+use crate::value::digest::TermHasher;
+use crate::value::element::Element;
+use crate::value::register::{Register, Sibling};
+use crate::value::view::{ValueKind, ViewValue};
+
+use super::leaf::{Cell, CellUpdate, ElementName, LeafItem};
+
+/// Decodes a cell into a register.
+pub(in crate::value) fn register_of(cell: &Cell<'_>) -> Register {
+    match cell {
+        Cell::Single { dot, value, expire_at } => Register::single(*dot, value, *expire_at),
+        Cell::Register(bytes) => {
+            Register::decode(&mut Cursor::new(bytes)).expect("a stored register decodes")
+        }
+    }
+}
+
+/// The update that writes a cell unchanged.
+pub(super) fn cell_to_update<'a>(cell: &Cell<'a>) -> CellUpdate<'a> {
+    match *cell {
+        Cell::Single { dot, value, expire_at } => CellUpdate::Single { dot, value, expire_at },
+        Cell::Register(_) => CellUpdate::Register(register_of(cell)),
+    }
+}
+
+/// Visits the dot of each value in a cell.
+pub(in crate::value) fn for_each_cell_dot(cell: &Cell<'_>, mut visit: impl FnMut(Dot)) {
+    match cell {
+        Cell::Single { dot, .. } => visit(*dot),
+        Cell::Register(_) => {
+            register_of(cell).siblings().iter().for_each(|sibling| visit(sibling.dot));
+        }
+    }
+}
+
+/// When the cell's visible value expires.
+pub(super) fn expiry_of(cell: &Cell<'_>) -> Option<UnixMs> {
+    match cell {
+        Cell::Single { expire_at, .. } => *expire_at,
+        Cell::Register(_) => register_of(cell).expire_at(),
+    }
+}
+
+/// The visible score of a sorted set cell.
+pub(in crate::value) fn score_of(cell: &Cell<'_>) -> f64 {
+    match cell {
+        Cell::Single { value, .. } => decode_score(value),
+        Cell::Register(_) => register_of(cell).score(),
+    }
+}
+
+/// Decodes a stored value as a score.
+pub(in crate::value) fn decode_score(value: &PackedBytes<'_>) -> f64 {
+    value.bytes.try_into().map_or(0.0, f64::from_le_bytes)
+}
+
+/// The digest of an element.
+pub(super) fn digest_of(
+    hasher: TermHasher,
+    kind: ValueKind,
+    name: &[u8],
+    cell: &Cell<'_>,
+) -> Digest {
+    match cell {
+        Cell::Single { dot, .. } => hasher.element(kind, name, *dot),
+        Cell::Register(_) => digest_of_register(hasher, kind, name, register_of(cell).siblings()),
+    }
+}
+
+pub(super) fn digest_of_register(
+    hasher: TermHasher,
+    kind: ValueKind,
+    name: &[u8],
+    siblings: &[Sibling],
+) -> Digest {
+    let mut sum = Digest::NONE;
+    for sibling in siblings {
+        sum = sum.plus(hasher.element(kind, name, sibling.dot));
+        for inc in &sibling.increments {
+            sum = sum.plus(hasher.element_increment(kind, name, sibling.dot, inc.dot()));
+        }
+    }
+    sum
+}
+
+/// An element as commands see it.
+pub(super) fn to_element<'a>(kind: ValueKind, item: &LeafItem<'a>) -> Element<'a> {
+    let name = match item.name {
+        ElementName::Explicit(bytes) => Cow::Borrowed(bytes),
+        // List element names are not exposed to clients.
+        ElementName::Derived(_) => Cow::Borrowed(&[][..]),
+    };
+    let name = if kind == ValueKind::List { Cow::Borrowed(&[][..]) } else { name };
+    let (value, score) = match kind {
+        ValueKind::Zset => (Cow::Borrowed(&[][..]), score_of(&item.cell)),
+        _ => (text_of(&item.cell), 0.0),
+    };
+    Element { name, value, score, expire_at: expiry_of(&item.cell) }
+}
+
+/// The visible string of a cell.
+fn text_of<'a>(cell: &Cell<'a>) -> Cow<'a, [u8]> {
+    match cell {
+        Cell::Single { value, .. } => value.unpack().expect("stored LZ4 blocks are valid"),
+        Cell::Register(_) => match register_of(cell).view_value() {
+            Some(ViewValue::Stored(packed)) => {
+                Cow::Owned(packed.unpack().expect("stored LZ4 blocks are valid").into_owned())
+            }
+            Some(ViewValue::Computed(text)) => Cow::Owned(text),
+            _ => Cow::Borrowed(&[]),
+        },
+    }
+}
+
+/// Whether the cell is visible at `now`.
+pub(in crate::value) fn is_cell_visible(cell: &Cell<'_>, now: UnixMs) -> bool {
+    match cell {
+        Cell::Single { expire_at, .. } => expire_at.is_none_or(|at| at > now),
+        Cell::Register(_) => register_of(cell).is_visible(now),
+    }
+}

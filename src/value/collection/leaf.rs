@@ -1,0 +1,730 @@
+//! A leaf: a few elements of a collection, packed into one byte buffer (like a Redis listpack).
+//!
+//! ```text
+//! head u8 │ name │ [expire_at varint] │ dot │ value
+//!
+//! head    0–1  0 no value · 1 uncompressed · 2 one LZ4 block · 3 a whole register
+//!         2    it expires
+//!         3    list: the name is explicit · sorted set: the value is an eight-byte score
+//!         4–7  the author's index in the collection's actor table; 15: none (register)
+//! name    varint-prefixed; for a list, the position in steps relative to the leaf's,
+//!         zigzag varint, if the rest of the name is the element's own dot
+//! dot     hlc relative to the leaf's, zigzag varint (a register has its own dots)
+//! value   [raw_len varint, if LZ4] · varint-prefixed
+//! ```
+//!
+//! A ten-byte element written within minutes of its neighbours has about seven bytes of overhead:
+//! four for the dot, three for head and lengths. An element with concurrent values or increments is
+//! stored as a register, encoded as in `register`.
+
+use std::ops::Range;
+
+use crate::base::id::Actor;
+use crate::base::prefetch::prefetch_all;
+use crate::base::time::{Dot, Hlc, UnixMs};
+use crate::base::wire::{Cursor, STACK_BUFFER_SIZE, StackBuffer, WireError, WireWrite};
+use crate::value::compressed::PackedBytes;
+use crate::value::element::{BASIC_NAME_SIZE, list_name, split_list_name};
+use crate::value::register::{Register, decode_packed};
+use crate::value::view::ValueKind;
+
+use super::capacity::{copy_fitted, round_to_size_class, shrink_if_sparse, splice};
+use super::chunk_list::ElementRun;
+
+const FORM: u8 = 3;
+const EMPTY: u8 = 0;
+const RAW: u8 = 1;
+const LZ4: u8 = 2;
+const REGISTER: u8 = 3;
+const EXPIRES: u8 = 4;
+const SPECIAL: u8 = 8;
+const ACTOR_SHIFT: u8 = 4;
+
+/// Capacity of a collection's actor table.
+pub(super) const ACTORS_MAX: usize = 15;
+
+/// A few elements, packed into one byte buffer.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Leaf {
+    pub(super) bytes: Vec<u8>,
+    /// The origin that timestamps are encoded relative to.
+    pub(super) hlc: u64,
+    /// For a list, the origin of positions, in steps. Otherwise the lowest hash that belongs in
+    /// this leaf.
+    pub(super) lower: u64,
+    pub(super) count: u32,
+    /// Cached index and offset of one element; both zero if there is none.
+    pub(super) offset_hint: OffsetHint,
+}
+
+/// The origin that a leaf's timestamps and positions are encoded relative to.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LeafOrigin {
+    pub(super) hlc: u64,
+    pub(super) lower: u64,
+}
+
+/// The offset of one element in a leaf, which saves scanning those before it. Speeds up the right
+/// end of lists.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct OffsetHint {
+    index: u16,
+    offset: u16,
+}
+
+impl OffsetHint {
+    /// Returns an empty hint if the values do not fit.
+    fn at(index: usize, offset: usize) -> OffsetHint {
+        match (u16::try_from(index), u16::try_from(offset)) {
+            (Ok(index), Ok(offset)) => OffsetHint { index, offset },
+            _ => OffsetHint::default(),
+        }
+    }
+}
+
+impl ElementRun for Leaf {
+    fn count(&self) -> usize {
+        self.count as usize
+    }
+
+    fn lower(&self) -> u64 {
+        self.lower
+    }
+}
+
+/// The per-collection data needed to decode a leaf.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LeafContext<'a> {
+    pub(super) kind: ValueKind,
+    pub(super) actors: &'a [Actor],
+}
+
+/// An element's name, without its type.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::value) enum ElementName<'a> {
+    Explicit(&'a [u8]),
+    /// A list element's name, derived from its position and dot.
+    Derived([u8; BASIC_NAME_SIZE]),
+}
+
+impl ElementName<'_> {
+    pub(in crate::value) fn bytes(&self) -> &[u8] {
+        match self {
+            ElementName::Explicit(bytes) => bytes,
+            ElementName::Derived(bytes) => bytes,
+        }
+    }
+}
+
+/// The stored content of an element.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::value) enum Cell<'a> {
+    /// One value without increments.
+    Single { dot: Dot, value: PackedBytes<'a>, expire_at: Option<UnixMs> },
+    /// An encoded register.
+    Register(&'a [u8]),
+}
+
+/// An update to one element.
+#[derive(Clone, Debug)]
+pub(in crate::value) enum CellUpdate<'a> {
+    /// Leave the element unchanged.
+    Keep,
+    /// Remove the element.
+    Remove,
+    Single {
+        dot: Dot,
+        value: PackedBytes<'a>,
+        expire_at: Option<UnixMs>,
+    },
+    Register(Register),
+}
+
+impl CellUpdate<'_> {
+    /// Its timestamp; for a register, that of the first value.
+    pub(super) fn hlc(&self) -> Option<Hlc> {
+        match self {
+            CellUpdate::Keep | CellUpdate::Remove => None,
+            CellUpdate::Single { dot, .. } => Some(dot.hlc),
+            CellUpdate::Register(register) => {
+                register.siblings().first().map(|value| value.dot.hlc)
+            }
+        }
+    }
+
+    /// Approximate encoded size in bytes.
+    pub(super) fn size(&self) -> usize {
+        match self {
+            CellUpdate::Keep | CellUpdate::Remove => 0,
+            CellUpdate::Single { value, .. } => value.bytes.len() + LIST_ELEMENT_OVERHEAD,
+            CellUpdate::Register(_) => ELEMENT_OVERHEAD_MAX,
+        }
+    }
+
+    /// Whether it can use the single-value encoding, whose overhead is bounded.
+    fn has_compact_encoding(&self, context: LeafContext<'_>) -> bool {
+        matches!(self, CellUpdate::Single { dot, .. } if context.actors.contains(&dot.actor))
+    }
+}
+
+/// An element in a leaf.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LeafItem<'a> {
+    pub(super) name: ElementName<'a>,
+    pub(super) cell: Cell<'a>,
+    /// Offset of the next element.
+    pub(super) end: usize,
+}
+
+/// Maximum bytes per element in addition to name and value.
+const ELEMENT_OVERHEAD_MAX: usize = 48;
+
+/// Approximate bytes per list element in addition to its value: head, position and dot.
+const LIST_ELEMENT_OVERHEAD: usize = 10;
+
+/// In a multi-leaf collection, a leaf exceeds this size only if it has a long element.
+const COMMON_SIZE_MAX: usize = 512;
+
+/// Zigzag-encodes the difference from `from`, so that nearby values give small numbers.
+pub(in crate::value) fn zigzag(value: u64, from: u64) -> u64 {
+    let by = value.wrapping_sub(from) as i64;
+    (by << 1 ^ by >> 63) as u64
+}
+
+/// The inverse of `zigzag`.
+pub(in crate::value) fn unzigzag(by: u64, from: u64) -> u64 {
+    from.wrapping_add(by >> 1 ^ (by & 1).wrapping_neg())
+}
+
+/// Reads a varint. Bytes are validated on arrival, so a bad one here means memory corruption.
+#[inline]
+fn varint(bytes: &[u8], at: &mut usize) -> u64 {
+    let first = bytes[*at];
+    *at += 1;
+    if first < 0x80 {
+        return u64::from(first);
+    }
+    let mut value = u64::from(first & 0x7F);
+    let mut shift = 7;
+    loop {
+        let byte = bytes[*at];
+        *at += 1;
+        value |= u64::from(byte & 0x7F) << shift;
+        if byte < 0x80 {
+            return value;
+        }
+        shift += 7;
+    }
+}
+
+/// Skips a varint, examining eight bytes at once, because timestamps are long.
+#[inline]
+fn skip_varint(bytes: &[u8], at: &mut usize) {
+    if let Some(eight) = bytes[*at..].first_chunk::<8>() {
+        let ends = !u64::from_le_bytes(*eight) & 0x8080_8080_8080_8080;
+        if ends != 0 {
+            *at += (ends.trailing_zeros() as usize >> 3) + 1;
+            return;
+        }
+    }
+    varint(bytes, at);
+}
+
+impl Leaf {
+    /// An empty leaf for elements written around `hlc`.
+    pub(super) fn with_origin(hlc: Hlc, lower: u64) -> Leaf {
+        Leaf { hlc: hlc.0, lower, ..Leaf::default() }
+    }
+
+    /// Like `Leaf::with_origin`, with capacity for `size` bytes, for a leaf that will soon be full.
+    pub(super) fn with_capacity(hlc: Hlc, lower: u64, size: usize) -> Leaf {
+        Leaf {
+            bytes: Vec::with_capacity(round_to_size_class(size)),
+            ..Leaf::with_origin(hlc, lower)
+        }
+    }
+
+    pub(super) const fn origin(&self) -> LeafOrigin {
+        LeafOrigin { hlc: self.hlc, lower: self.lower }
+    }
+
+    /// Prefetches the leaf's bytes; only the beginning if it has a long value.
+    #[inline]
+    pub(super) fn prefetch(&self) {
+        prefetch_all(&self.bytes[..self.bytes.len().min(COMMON_SIZE_MAX)]);
+    }
+
+    /// The element at an offset.
+    pub(super) fn item<'a>(&'a self, context: LeafContext<'_>, at: usize) -> LeafItem<'a> {
+        let bytes = &self.bytes[..];
+        let head = bytes[at];
+        let mut at = at + 1;
+        let is_position = context.kind == ValueKind::List && head & SPECIAL == 0;
+        let written = varint(bytes, &mut at);
+        let mut name = ElementName::Explicit(&[]);
+        if !is_position {
+            name = ElementName::Explicit(&bytes[at..at + written as usize]);
+            at += written as usize;
+        }
+        if head & FORM == REGISTER {
+            let len = varint(bytes, &mut at) as usize;
+            let cell = Cell::Register(&bytes[at..at + len]);
+            return LeafItem { name, cell, end: at + len };
+        }
+        let expire_at = match head & EXPIRES {
+            0 => None,
+            _ => Some(UnixMs(varint(bytes, &mut at))),
+        };
+        let hlc = Hlc(unzigzag(varint(bytes, &mut at), self.hlc));
+        let dot = Dot::new(hlc, context.actors[usize::from(head >> ACTOR_SHIFT)]);
+        if is_position {
+            name = ElementName::Derived(list_name(unzigzag(written, self.lower), dot));
+        }
+        let (lz4, raw_len) = match head & FORM == LZ4 {
+            true => (true, Some(varint(bytes, &mut at) as u32)),
+            false => (false, None),
+        };
+        let len = match head & FORM {
+            EMPTY => 0,
+            _ if context.kind == ValueKind::Zset && head & SPECIAL != 0 => 8,
+            _ => varint(bytes, &mut at) as usize,
+        };
+        let value = PackedBytes {
+            raw_len: raw_len.unwrap_or(len as u32),
+            lz4,
+            bytes: &bytes[at..at + len],
+        };
+        LeafItem { name, cell: Cell::Single { dot, value, expire_at }, end: at + len }
+    }
+
+    /// The position of a list element, unless its name is explicit.
+    pub(super) fn list_position(&self, at: usize) -> Option<u64> {
+        let is_position = self.bytes[at] & SPECIAL == 0;
+        is_position.then(|| unzigzag(varint(&self.bytes, &mut (at + 1)), self.lower))
+    }
+
+    /// Every element, with its offset.
+    pub(super) fn items<'a>(
+        &'a self,
+        context: LeafContext<'a>,
+    ) -> impl Iterator<Item = (usize, LeafItem<'a>)> + 'a {
+        let mut at = 0;
+        std::iter::from_fn(move || {
+            (at < self.bytes.len()).then(|| {
+                let item = self.item(context, at);
+                (std::mem::replace(&mut at, item.end), item)
+            })
+        })
+    }
+
+    /// The offset of the named element of a hash or set.
+    pub(super) fn find(&self, kind: ValueKind, name: &[u8]) -> Option<usize> {
+        debug_assert!(kind != ValueKind::List, "a list's names are in order");
+        let bytes = &self.bytes[..];
+        let mut at = 0;
+        while at < bytes.len() {
+            let start = at;
+            let head = bytes[at];
+            at += 1;
+            let len = varint(bytes, &mut at) as usize;
+            if len == name.len() && names_equal(&bytes[at..at + len], name) {
+                return Some(start);
+            }
+            at = self.end_after_name(kind, head, at + len);
+        }
+        None
+    }
+
+    /// Visits the name and byte range of each element of a hash or set.
+    pub(super) fn for_each_name<'a>(
+        &'a self,
+        kind: ValueKind,
+        mut visit: impl FnMut(&'a [u8], Range<usize>),
+    ) {
+        debug_assert!(kind != ValueKind::List, "list names are derived");
+        let bytes = &self.bytes[..];
+        let mut at = 0;
+        while at < bytes.len() {
+            let start = at;
+            at += 1;
+            let len = varint(bytes, &mut at) as usize;
+            let name = at..at + len;
+            at = self.end_after_name(kind, bytes[start], name.end);
+            visit(&bytes[name], start..at);
+        }
+    }
+
+    /// Appends an encoded element that uses this leaf's origin.
+    pub(super) fn append(&mut self, element: &[u8]) {
+        self.bytes.extend_from_slice(element);
+        self.count += 1;
+    }
+
+    /// The offset of the element after the one at `at`.
+    fn next_offset(&self, kind: ValueKind, mut at: usize) -> usize {
+        let bytes = &self.bytes[..];
+        let head = bytes[at];
+        at += 1;
+        let written = varint(bytes, &mut at) as usize;
+        if kind != ValueKind::List || head & SPECIAL != 0 {
+            at += written;
+        }
+        self.end_after_name(kind, head, at)
+    }
+
+    /// The end offset of the element whose name ends at `at`.
+    #[inline(always)]
+    fn end_after_name(&self, kind: ValueKind, head: u8, mut at: usize) -> usize {
+        let bytes = &self.bytes[..];
+        if head & FORM != REGISTER {
+            if head & EXPIRES != 0 {
+                skip_varint(bytes, &mut at);
+            }
+            skip_varint(bytes, &mut at);
+            if head & FORM == LZ4 {
+                skip_varint(bytes, &mut at);
+            }
+        }
+        let len = match head & FORM {
+            EMPTY => 0,
+            RAW if kind == ValueKind::Zset && head & SPECIAL != 0 => 8,
+            _ => varint(bytes, &mut at) as usize,
+        };
+        at + len
+    }
+
+    /// The stored value of the element at `at` and the offset of the next one, skipping the other
+    /// fields. `None` for a register or a sorted set.
+    #[inline]
+    pub(super) fn value(&self, kind: ValueKind, at: usize) -> Option<(PackedBytes<'_>, usize)> {
+        let bytes = &self.bytes[..];
+        let head = bytes[at];
+        if head & FORM == REGISTER || kind == ValueKind::Zset {
+            return None;
+        }
+        let mut at = at + 1;
+        if kind == ValueKind::List && head & SPECIAL == 0 {
+            skip_varint(bytes, &mut at);
+        } else {
+            at += varint(bytes, &mut at) as usize;
+        }
+        if head & EXPIRES != 0 {
+            skip_varint(bytes, &mut at);
+        }
+        skip_varint(bytes, &mut at);
+        let raw_len = if head & FORM == LZ4 { Some(varint(bytes, &mut at) as u32) } else { None };
+        let len = if head & FORM == EMPTY { 0 } else { varint(bytes, &mut at) as usize };
+        let end = at + len;
+        let (lz4, raw_len) = (raw_len.is_some(), raw_len.unwrap_or(len as u32));
+        Some((PackedBytes { raw_len, lz4, bytes: &bytes[at..end] }, end))
+    }
+
+    /// Appends element offsets to `out`, starting from the offset hint or the first element. Pops
+    /// from the back use them in reverse.
+    pub(super) fn collect_offsets(&self, kind: ValueKind, out: &mut Vec<u32>) {
+        let OffsetHint { index, offset } = self.offset_hint;
+        let is_valid = u32::from(index) < self.count;
+        let (mut at, indexes) = if is_valid {
+            (usize::from(offset), u32::from(index)..self.count)
+        } else {
+            (0, 0..self.count)
+        };
+        for _ in indexes {
+            out.push(at as u32);
+            at = self.next_offset(kind, at);
+        }
+    }
+
+    /// The offset of a list element, or the offset at which to insert it.
+    pub(super) fn find_in_order(
+        &self,
+        context: LeafContext<'_>,
+        name: &[u8],
+    ) -> Result<usize, usize> {
+        for (at, item) in self.items(context) {
+            match item.name.bytes().cmp(name) {
+                std::cmp::Ordering::Less => {}
+                std::cmp::Ordering::Equal => return Ok(at),
+                std::cmp::Ordering::Greater => return Err(at),
+            }
+        }
+        Err(self.bytes.len())
+    }
+
+    /// The offset of the element at an index.
+    pub(super) fn offset(&self, kind: ValueKind, index: usize) -> usize {
+        if index >= self.count as usize {
+            return self.bytes.len();
+        }
+        let known = usize::from(self.offset_hint.index);
+        let (from, at) = if known <= index { (known, self.offset_hint.offset) } else { (0, 0) };
+        if from < index {
+            self.prefetch();
+        }
+        (from..index).fold(usize::from(at), |at, _| self.next_offset(kind, at))
+    }
+
+    /// Replaces the bytes from `start` to `end` with an element.
+    pub(super) fn write(
+        &mut self,
+        context: LeafContext<'_>,
+        start: usize,
+        end: usize,
+        name: &[u8],
+        new: &CellUpdate<'_>,
+    ) {
+        let len = self.bytes.len();
+        if start == len {
+            self.offset_hint = OffsetHint::at(self.count as usize, start);
+        } else if start < usize::from(self.offset_hint.offset) {
+            self.offset_hint = OffsetHint::default();
+        }
+        self.count -= u32::from(end > start);
+        if matches!(new, CellUpdate::Keep | CellUpdate::Remove) {
+            self.bytes.drain(start..end);
+        } else {
+            let (mut inline, mut heap) = (StackBuffer::new(), Vec::new());
+            let (value, head) = if ELEMENT_OVERHEAD_MAX + name.len() <= STACK_BUFFER_SIZE
+                && new.has_compact_encoding(context)
+            {
+                (self.encode(context, name, new, &mut inline), inline.bytes())
+            } else {
+                (self.encode(context, name, new, &mut heap), &heap[..])
+            };
+            splice(&mut self.bytes, start..end, head, value);
+            self.count += 1;
+        }
+        // Do not shrink after a pop: the leaf will be emptied or refilled.
+        let is_pop = context.kind == ValueKind::List && (start == 0 || end == len);
+        if self.bytes.len() < len && !(is_pop && self.bytes.capacity() <= COMMON_SIZE_MAX) {
+            shrink_if_sparse(&mut self.bytes);
+        }
+    }
+
+    /// Appends all elements of another leaf of the same collection. Timestamps and positions are
+    /// rebased if the origins differ; the other bytes are copied.
+    pub(super) fn append_all_from(&mut self, kind: ValueKind, other: &Leaf) {
+        self.count += other.count;
+        other.encode_all_rebased(kind, self.origin(), &mut self.bytes);
+    }
+
+    /// Appends all elements to `out`, encoded relative to the given origin.
+    pub(super) fn encode_all_rebased(
+        &self,
+        kind: ValueKind,
+        origin: LeafOrigin,
+        out: &mut impl WireWrite,
+    ) {
+        if self.hlc == origin.hlc && (kind != ValueKind::List || self.lower == origin.lower) {
+            return out.put(&self.bytes);
+        }
+        let mut at = 0;
+        while at < self.bytes.len() {
+            at = self.encode_rebased(kind, at, origin, out);
+        }
+    }
+
+    /// Appends the element at offset `at` of another leaf of the same collection. Returns the
+    /// offset of the next one.
+    pub(super) fn append_from(&mut self, kind: ValueKind, other: &Leaf, at: usize) -> usize {
+        self.count += 1;
+        other.encode_rebased(kind, at, self.origin(), &mut self.bytes)
+    }
+
+    /// Appends the element at offset `start` to `out`, encoded relative to the given origin.
+    /// Returns the offset of the next one.
+    fn encode_rebased(
+        &self,
+        kind: ValueKind,
+        start: usize,
+        origin: LeafOrigin,
+        out: &mut impl WireWrite,
+    ) -> usize {
+        let (bytes, head, mut at) = (&self.bytes[..], self.bytes[start], start + 1);
+        let written = varint(bytes, &mut at);
+        let is_position = kind == ValueKind::List && head & SPECIAL == 0;
+        if is_position {
+            out.put_u8(head);
+            out.put_varint(zigzag(unzigzag(written, self.lower), origin.lower));
+        } else {
+            at += written as usize;
+        }
+        let copy_from = if is_position { at } else { start };
+        let end = self.end_after_name(kind, head, at);
+        if head & FORM == REGISTER {
+            out.put(&bytes[copy_from..end]);
+            return end;
+        }
+        if head & EXPIRES != 0 {
+            skip_varint(bytes, &mut at);
+        }
+        out.put(&bytes[copy_from..at]);
+        let hlc = unzigzag(varint(bytes, &mut at), self.hlc);
+        out.put_varint(zigzag(hlc, origin.hlc));
+        out.put(&bytes[at..end]);
+        end
+    }
+
+    /// Appends a new element.
+    pub(super) fn push(&mut self, context: LeafContext<'_>, name: &[u8], new: &CellUpdate<'_>) {
+        let mut bytes = std::mem::take(&mut self.bytes);
+        let value = self.encode(context, name, new, &mut bytes);
+        bytes.extend_from_slice(value);
+        self.bytes = bytes;
+        self.count += 1;
+    }
+
+    /// A copy without spare capacity.
+    pub(super) fn shrunk_copy(&self) -> Leaf {
+        Leaf { bytes: copy_fitted(&self.bytes), ..*self }
+    }
+
+    /// A leaf with the elements of this one and the next.
+    pub(super) fn merged_with(&self, next: &Leaf, kind: ValueKind) -> Leaf {
+        let size = self.bytes.len() + next.bytes.len();
+        let mut both = Leaf::with_capacity(Hlc(self.hlc), self.lower, size);
+        both.append_all_from(kind, self);
+        both.append_all_from(kind, next);
+        both
+    }
+
+    /// Appends an element except for its trailing value bytes, which are returned so that they are
+    /// copied only once.
+    #[inline]
+    fn encode<'n>(
+        &self,
+        context: LeafContext<'_>,
+        name: &[u8],
+        new: &CellUpdate<'n>,
+        out: &mut impl WireWrite,
+    ) -> &'n [u8] {
+        match new {
+            CellUpdate::Keep | CellUpdate::Remove => {}
+            CellUpdate::Single { dot, value, expire_at } => {
+                if let Some(author) = context.actors.iter().position(|actor| *actor == dot.actor) {
+                    self.encode_single(context, name, *dot, author as u8, value, *expire_at, out);
+                    return value.bytes;
+                }
+                encode_register(
+                    context.kind,
+                    name,
+                    &Register::single(*dot, value, *expire_at),
+                    out,
+                );
+            }
+            CellUpdate::Register(register) => encode_register(context.kind, name, register, out),
+        }
+        &[]
+    }
+
+    #[inline]
+    #[expect(clippy::too_many_arguments, reason = "these are the fields of an element")]
+    fn encode_single(
+        &self,
+        context: LeafContext<'_>,
+        name: &[u8],
+        dot: Dot,
+        author: u8,
+        value: &PackedBytes<'_>,
+        expire_at: Option<UnixMs>,
+        out: &mut impl WireWrite,
+    ) {
+        let is_list = context.kind == ValueKind::List;
+        let position = if is_list {
+            split_list_name(name).filter(|(_, name_dot)| *name_dot == dot)
+        } else {
+            None
+        };
+        let is_score = context.kind == ValueKind::Zset && !value.lz4 && value.bytes.len() == 8;
+        let special = if is_list { position.is_none() } else { is_score };
+        let form = match (value.lz4, value.bytes.is_empty()) {
+            (true, _) => LZ4,
+            (false, true) => EMPTY,
+            (false, false) => RAW,
+        };
+        let flag = |set: bool, bit: u8| if set { bit } else { 0 };
+        let flags = flag(expire_at.is_some(), EXPIRES) | flag(special, SPECIAL);
+        out.put_u8(form | flags | author << ACTOR_SHIFT);
+        match position {
+            Some((step, _)) => out.put_varint(zigzag(step, self.lower)),
+            None => out.put_bytes(name),
+        }
+        if let Some(at) = expire_at {
+            out.put_varint(at.0);
+        }
+        out.put_varint(zigzag(dot.hlc.0, self.hlc));
+        if form == LZ4 {
+            out.put_varint(u64::from(value.raw_len));
+        }
+        if form != EMPTY && !is_score {
+            out.put_varint(value.bytes.len() as u64);
+        }
+    }
+
+    /// Validates untrusted input: the bytes must be exactly `count` well-formed elements.
+    pub(super) fn check(&self, context: LeafContext<'_>) -> Result<(), WireError> {
+        let mut cursor = Cursor::new(&self.bytes);
+        for _ in 0..self.count {
+            check_item(&mut cursor, context)?;
+        }
+        cursor.end()
+    }
+}
+
+/// Compares two names of equal length, last bytes first: names differ more often at the end.
+#[inline]
+fn names_equal(a: &[u8], b: &[u8]) -> bool {
+    match (a.last_chunk::<8>(), b.last_chunk::<8>()) {
+        (Some(x), Some(y)) => u64::from_ne_bytes(*x) == u64::from_ne_bytes(*y) && a == b,
+        _ => a == b,
+    }
+}
+
+fn encode_register(kind: ValueKind, name: &[u8], register: &Register, out: &mut impl WireWrite) {
+    let special = if kind == ValueKind::List { SPECIAL } else { 0 };
+    out.put_u8(REGISTER | special | (ACTORS_MAX as u8) << ACTOR_SHIFT);
+    out.put_bytes(name);
+    let mut bytes = Vec::with_capacity(ELEMENT_OVERHEAD_MAX);
+    register.encode(&mut bytes);
+    out.put_bytes(&bytes);
+}
+
+fn check_item(cursor: &mut Cursor<'_>, context: LeafContext<'_>) -> Result<(), WireError> {
+    const MALFORMED: WireError = WireError::Malformed("element");
+    let head = cursor.u8()?;
+    let is_list = context.kind == ValueKind::List;
+    if is_list && head & SPECIAL == 0 {
+        cursor.varint()?;
+    } else {
+        let name = cursor.bytes()?;
+        if is_list && name.len() < BASIC_NAME_SIZE {
+            return Err(MALFORMED);
+        }
+    }
+    if head & FORM == REGISTER {
+        let mut register = Cursor::new(cursor.bytes()?);
+        Register::decode(&mut register)?;
+        register.end()?;
+        return if is_list && head & SPECIAL == 0 { Err(MALFORMED) } else { Ok(()) };
+    }
+    if usize::from(head >> ACTOR_SHIFT) >= context.actors.len() {
+        return Err(MALFORMED);
+    }
+    if head & EXPIRES != 0 {
+        cursor.varint()?;
+    }
+    cursor.varint()?;
+    match head & FORM {
+        EMPTY => {}
+        _ if context.kind == ValueKind::Zset && head & SPECIAL != 0 => {
+            if head & FORM != RAW {
+                return Err(MALFORMED);
+            }
+            cursor.take(8)?;
+        }
+        form => {
+            decode_packed(cursor, form == LZ4)?;
+        }
+    }
+    Ok(())
+}

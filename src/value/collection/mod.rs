@@ -1,0 +1,546 @@
+//! In-memory layout of a collection's elements, for small and large collections.
+//!
+//! ```text
+//! small   one leaf, scanned linearly; hash and set in insertion order
+//! large   hash, set, sorted set   a chunk list of leaves, ordered by keyed hash of the name
+//!         list                    leaves ordered by position
+//!         sorted set              in addition, an index of all members by score
+//! ```
+//!
+//! See `chunks` for the chunk list and `score_index` for the score index.
+//!
+//! A change costs two binary searches and touches one leaf of a few hundred bytes. The hash uses
+//! the cluster's seed, so an HSCAN cursor means the same on every node and clients cannot craft
+//! names that collide in one leaf (hash flooding).
+//!
+//! Invariants: names are unique; a name is in the leaf of its hash or position; the score index has
+//! every member with its score; the cached digest equals a full recomputation.
+//!
+//! Encoding:
+//! ```text
+//! kind u8 │ actors count u8 { u32 } … │ hlc u64 │ lower u64, lists only │ count varint
+//!         │ elements, varint-prefixed (see `leaf`)
+//! ```
+
+mod bulk_build;
+mod capacity;
+pub(super) mod cell;
+mod chunk_list;
+mod element_op;
+mod expiry;
+mod layout;
+pub(super) mod leaf;
+pub(super) mod range_scan;
+pub(super) mod score_index;
+mod split;
+mod update;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+
+use smallvec::SmallVec;
+
+use crate::base::hash::{Digest, HashSeed};
+use crate::base::id::Actor;
+use crate::base::time::UnixMs;
+use crate::base::wire::{ByteCounter, Cursor, WireError, WireWrite};
+
+use super::digest::TermHasher;
+use super::element::Element;
+use super::register::Sibling;
+use super::view::ValueKind;
+
+use cell::{digest_of, expiry_of, is_cell_visible, register_of, to_element};
+use chunk_list::{BatchVec, ChunkList, ChunkPosition};
+use expiry::FieldExpiryIndex;
+use layout::ONLY_LEAF_SIZE_MAX;
+use leaf::{ACTORS_MAX, Cell, ElementName, Leaf, LeafContext, LeafItem, LeafOrigin};
+use score_index::ScoreIndex;
+use split::empty_leaf_for;
+
+/// Number of low hash bits that a scan cursor omits.
+pub(super) const SCAN_SHIFT: u32 = 12;
+
+/// Above this many elements, a merge looks names up in a hash table.
+const NAME_TABLE_LEN_MIN: usize = 32;
+
+/// How many leaves ahead iteration prefetches.
+const PREFETCH_DISTANCE: usize = 4;
+
+/// The digest of all elements, updated incrementally.
+#[derive(Clone, Copy, Debug)]
+struct CachedDigest {
+    hasher: TermHasher,
+    sum: Digest,
+}
+
+/// A lookup hint: the leaf that a name recently belonged to.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LeafHint(ChunkPosition);
+
+/// The elements of a hash, set, sorted set or list, stored in leaves.
+#[derive(Clone, Debug)]
+pub(super) struct Collection {
+    kind: ValueKind,
+    seed: HashSeed,
+    actors: SmallVec<[Actor; 4]>,
+    chunks: ChunkList<Leaf>,
+    score_index: Option<Box<ScoreIndex>>,
+    /// The number of elements with a TTL, the earliest expiry, and (with several leaves) an index
+    /// of all expiries.
+    expiring: u32,
+    next_expiry: UnixMs,
+    expiry_index: Option<Box<FieldExpiryIndex>>,
+    /// Bytes used by all leaves, and their total capacity.
+    used_bytes: usize,
+    capacity_bytes: usize,
+    cached_digest: Option<Box<CachedDigest>>,
+    /// Cached offsets of the last few elements in a list's last leaf; empty if unknown.
+    tail_offsets: Vec<u32>,
+}
+
+/// Compares elements only, not how they are divided into leaves.
+impl PartialEq for Collection {
+    fn eq(&self, other: &Collection) -> bool {
+        if self.kind != other.kind || self.len() != other.len() {
+            return false;
+        }
+        let theirs = other.cells_by_name();
+        self.items().all(|item| {
+            let found = theirs.get(item.name.bytes());
+            found.is_some_and(|cell| register_of(cell) == register_of(&item.cell))
+        })
+    }
+}
+
+impl Collection {
+    /// An empty collection of the given type.
+    pub(super) fn new(kind: ValueKind, seed: HashSeed) -> Collection {
+        Collection {
+            kind,
+            seed,
+            actors: SmallVec::new(),
+            chunks: ChunkList::from_run(Leaf::default()),
+            score_index: None,
+            expiring: 0,
+            next_expiry: UnixMs(u64::MAX),
+            expiry_index: None,
+            used_bytes: 0,
+            capacity_bytes: 0,
+            cached_digest: None,
+            tail_offsets: Vec::new(),
+        }
+    }
+
+    /// The type.
+    pub(super) const fn kind(&self) -> ValueKind {
+        self.kind
+    }
+
+    /// Number of elements, including expired ones.
+    pub(super) fn len(&self) -> usize {
+        self.chunks.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    fn leaf_context(&self) -> LeafContext<'_> {
+        LeafContext { kind: self.kind, actors: &self.actors }
+    }
+
+    /// The only leaf of a small collection.
+    fn only_leaf(&self) -> Option<&Leaf> {
+        self.chunks.only()
+    }
+
+    // ---- lookup -------------------------------------------------------------------------------
+
+    /// The leaf in which an element is, or would be.
+    fn find_leaf(&self, name: &[u8]) -> ChunkPosition {
+        if self.only_leaf().is_some() {
+            return self.chunks.first();
+        }
+        if self.kind != ValueKind::List {
+            let hash = self.seed.hash_key(name);
+            return self.chunks.find_hash(hash);
+        }
+        let context = self.leaf_context();
+        // Most writes are pushes, so try the last leaf first.
+        let last = self.chunks.last();
+        let begins = |leaf: &Leaf| leaf.count > 0 && leaf.item(context, 0).name.bytes() <= name;
+        if begins(self.chunks.run(last)) { last } else { self.chunks.find(begins) }
+    }
+
+    /// An element's leaf and offset, or the offset at which to insert it.
+    fn find(&self, name: &[u8]) -> (ChunkPosition, Result<usize, usize>) {
+        let position = self.find_leaf(name);
+        let leaf = self.chunks.run(position);
+        let found = match self.kind {
+            ValueKind::List => leaf.find_in_order(self.leaf_context(), name),
+            kind => leaf.find(kind, name).ok_or(leaf.bytes.len()),
+        };
+        (position, found)
+    }
+
+    /// Prefetches the leaves of these elements, which are scattered in memory: first the leaf
+    /// headers, then their bytes.
+    pub(super) fn prefetch<'n>(&self, names: impl Iterator<Item = &'n [u8]>) -> BatchVec<LeafHint> {
+        if self.kind == ValueKind::List || !self.is_large() {
+            return BatchVec::new();
+        }
+        let hashes: BatchVec<u64> = names.map(|name| self.seed.hash_key(name)).collect();
+        let positions = self.chunks.find_hashes(&hashes);
+        positions.iter().for_each(|&position| self.chunks.run(position).prefetch());
+        positions.iter().copied().map(LeafHint).collect()
+    }
+
+    /// The byte offset of the element at an index within a leaf.
+    fn offset(&self, position: ChunkPosition, index: usize) -> usize {
+        let leaf = self.chunks.run(position);
+        let known = (index + self.tail_offsets.len()).checked_sub(leaf.count as usize);
+        match known.and_then(|nth| self.tail_offsets.get(nth)) {
+            Some(&at) if position == self.chunks.last() => at as usize,
+            _ => leaf.offset(self.kind, index),
+        }
+    }
+
+    /// The stored cell of the named element.
+    pub(super) fn cell(&self, name: &[u8]) -> Option<Cell<'_>> {
+        let (position, found) = self.find(name);
+        found.ok().map(|at| self.chunks.run(position).item(self.leaf_context(), at).cell)
+    }
+
+    /// The element of that name, as commands see it.
+    pub(super) fn element(&self, name: &[u8]) -> Option<Element<'_>> {
+        let (position, found) = self.find(name);
+        let at = found.ok()?;
+        Some(to_element(self.kind, &self.chunks.run(position).item(self.leaf_context(), at)))
+    }
+
+    /// Iterates over all leaves, prefetching a few ahead.
+    fn leaves(&self) -> impl Iterator<Item = &Leaf> {
+        let mut ahead = self.chunks.iter().skip(PREFETCH_DISTANCE);
+        self.chunks.iter().inspect(move |_| ahead.next().into_iter().for_each(Leaf::prefetch))
+    }
+
+    fn items(&self) -> impl Iterator<Item = LeafItem<'_>> {
+        let context = self.leaf_context();
+        self.chunks.iter().flat_map(move |leaf| leaf.items(context).map(|(_, item)| item))
+    }
+
+    /// Visits each element's name and cell, in storage order.
+    pub(super) fn for_each_cell(&self, mut visit: impl FnMut(&[u8], &Cell<'_>)) {
+        self.items().for_each(|item| visit(item.name.bytes(), &item.cell));
+    }
+
+    /// Whether the predicate holds for all cells.
+    pub(super) fn all_cells(&self, mut predicate: impl FnMut(&Cell<'_>) -> bool) -> bool {
+        self.items().all(|item| predicate(&item.cell))
+    }
+
+    /// The elements from an index on, in storage order, which for a list is list order.
+    pub(super) fn iter_from(&self, index: usize) -> impl Iterator<Item = Element<'_>> {
+        let context = self.leaf_context();
+        let mut next = self.chunks.locate(index);
+        let mut leaf: Option<(&Leaf, usize)> = None;
+        std::iter::from_fn(move || {
+            loop {
+                if let Some((run, at)) = leaf
+                    && at < run.bytes.len()
+                {
+                    let item = run.item(context, at);
+                    leaf = Some((run, item.end));
+                    return Some(to_element(context.kind, &item));
+                }
+                let (position, skip) = next?;
+                let run = self.chunks.run(position);
+                leaf = Some((run, self.offset(position, skip)));
+                next = self.chunks.next(position).map(|position| (position, 0));
+            }
+        })
+    }
+
+    /// Visits the values of up to `count` list or hash elements, starting at index `index`.
+    pub(super) fn for_each_value(&self, index: usize, count: usize, mut visit: impl FnMut(&[u8])) {
+        let (context, mut left) = (self.leaf_context(), count);
+        let mut next = self.chunks.locate(index);
+        while let Some((position, skip)) = next.filter(|_| left > 0) {
+            let leaf = self.chunks.run(position);
+            let mut at = self.offset(position, skip);
+            while at < leaf.bytes.len() && left > 0 {
+                at = match leaf.value(context.kind, at) {
+                    Some((value, end)) if !value.lz4 => {
+                        visit(value.bytes);
+                        end
+                    }
+                    _ => {
+                        let item = leaf.item(context, at);
+                        visit(&to_element(context.kind, &item).value);
+                        item.end
+                    }
+                };
+                left -= 1;
+            }
+            next = self.chunks.next(position).map(|position| (position, 0));
+        }
+    }
+
+    /// The elements before an index, in reverse storage order.
+    pub(super) fn iter_back_from(&self, index: usize) -> impl Iterator<Item = Element<'_>> {
+        let context = self.leaf_context();
+        let mut next = index.checked_sub(1).and_then(|last| self.chunks.locate(last));
+        let mut items: Vec<LeafItem<'_>> = Vec::new();
+        std::iter::from_fn(move || {
+            loop {
+                if let Some(item) = items.pop() {
+                    return Some(to_element(context.kind, &item));
+                }
+                let (position, last) = next?;
+                let leaf = self.chunks.run(position);
+                items
+                    .extend(leaf.items(context).map(|(_, item)| item).take(last.saturating_add(1)));
+                next = self.chunks.previous(position).map(|position| (position, usize::MAX - 1));
+            }
+        })
+    }
+
+    /// The names of up to `count` list elements, starting at index `index`.
+    pub(super) fn names(&self, index: usize, count: usize) -> Vec<Vec<u8>> {
+        let Some((position, within)) = self.chunks.locate(index) else { return Vec::new() };
+        let context = self.leaf_context();
+        let mut positions =
+            std::iter::successors(Some(position), |&position| self.chunks.next(position));
+        let first = positions.next().into_iter();
+        let items =
+            first.chain(positions).flat_map(|position| self.chunks.run(position).items(context));
+        items.skip(within).take(count).map(|(_, item)| item.name.bytes().to_vec()).collect()
+    }
+
+    /// The score index of a large sorted set.
+    pub(super) fn score_index(&self) -> Option<ScoreOrder<'_>> {
+        self.score_index.as_deref().map(ScoreOrder)
+    }
+
+    /// Scans a large hash or set from the hash `iter_from`, in whole leaves, until it has `count`
+    /// elements. Also returns the hash at which the next leaf starts, which is greater than
+    /// `iter_from` even without the low [`SCAN_SHIFT`] bits.
+    pub(super) fn scan(&self, from: u64, count: usize) -> (Vec<Element<'_>>, Option<u64>) {
+        let mut position = Some(self.chunks.find_hash(from));
+        let mut found = Vec::new();
+        let is_beyond = |leaf: &Leaf| leaf.lower >> SCAN_SHIFT > from >> SCAN_SHIFT;
+        while let Some(at) = position {
+            let leaf = self.chunks.run(at);
+            if found.len() >= count && is_beyond(leaf) {
+                return (found, Some(leaf.lower));
+            }
+            let items = leaf.items(self.leaf_context()).map(|(_, item)| item);
+            let wanted = items.filter(|item| self.seed.hash_key(item.name.bytes()) >= from);
+            found.extend(wanted.map(|item| to_element(self.kind, &item)));
+            position = self.chunks.next(at);
+        }
+        (found, None)
+    }
+
+    /// Whether the collection has several leaves.
+    pub(super) fn is_large(&self) -> bool {
+        self.only_leaf().is_none()
+    }
+
+    /// Every cell by its name.
+    fn cells_by_name(&self) -> HashMap<Vec<u8>, Cell<'_>> {
+        self.items().map(|item| (item.name.bytes().to_vec(), item.cell)).collect()
+    }
+
+    /// All elements that have not expired at `now`, as commands see them.
+    pub(super) fn visible_elements(&self, now: UnixMs) -> Vec<Element<'_>> {
+        let alive = self.items().filter(|item| is_cell_visible(&item.cell, now));
+        alive.map(|item| to_element(self.kind, &item)).collect()
+    }
+
+    // ---- digest and size ----------------------------------------------------------------------
+
+    /// The digest of all elements.
+    pub(super) fn digest(&self, hasher: TermHasher) -> Digest {
+        match &self.cached_digest {
+            Some(cached) if cached.hasher == hasher => cached.sum,
+            _ => self.items().fold(Digest::NONE, |sum, item| {
+                sum.plus(digest_of(hasher, self.kind, item.name.bytes(), &item.cell))
+            }),
+        }
+    }
+
+    /// Whether the digest is cached.
+    pub(super) const fn has_cached_digest(&self) -> bool {
+        self.cached_digest.is_some()
+    }
+
+    /// Maintains the digest incrementally from now on.
+    pub(super) fn cache_digest(&mut self, hasher: TermHasher) {
+        let sum = self.digest(hasher);
+        self.cached_digest = Some(Box::new(CachedDigest { hasher, sum }));
+    }
+
+    /// Approximate memory use in bytes.
+    pub(super) fn memory(&self) -> usize {
+        let score_index = self.score_index.as_ref().map_or(0, |score_index| score_index.memory());
+        let tail = self.tail_offsets.capacity() * size_of::<u32>();
+        self.capacity_bytes + self.chunks.memory() + score_index + self.expiry_index_memory() + tail
+    }
+
+    /// Bytes of all elements.
+    pub(super) const fn size(&self) -> usize {
+        self.used_bytes
+    }
+
+    // ---- encoding -----------------------------------------------------------------------------
+
+    /// Appends the collection's bytes.
+    pub(super) fn encode(&self, out: &mut impl WireWrite) {
+        out.put_u8(super::element::tag(self.kind));
+        out.put_u8(self.actors.len() as u8);
+        self.actors.iter().for_each(|actor| out.put_u32(actor.0));
+        let only_leaf = self.only_leaf();
+        let origin = match (only_leaf, self.items().next()) {
+            // Use the first element's timestamp as the origin, so that decoding and re-encoding
+            // gives the same bytes.
+            (None, Some(first)) => empty_leaf_for(&first).origin(),
+            _ => self.chunks.run(self.chunks.first()).origin(),
+        };
+        out.put_u64(origin.hlc);
+        if self.kind == ValueKind::List {
+            out.put_u64(origin.lower);
+        }
+        out.put_varint(self.len() as u64);
+        match only_leaf {
+            Some(leaf) => out.put_bytes(&leaf.bytes),
+            None => self.encode_leaves(origin, out),
+        }
+    }
+
+    /// Encodes all leaves as one. The result may be large, so instead of buffering it this makes
+    /// two passes: the first computes the length prefix.
+    fn encode_leaves(&self, origin: LeafOrigin, out: &mut impl WireWrite) {
+        let mut size = ByteCounter::default();
+        self.leaves().for_each(|leaf| leaf.encode_all_rebased(self.kind, origin, &mut size));
+        out.put_varint(size.0 as u64);
+        out.reserve_hint(size.0);
+        let mut buffer = Vec::new();
+        for leaf in self.leaves() {
+            buffer.clear();
+            leaf.encode_all_rebased(self.kind, origin, &mut buffer);
+            out.put(&buffer);
+        }
+    }
+
+    /// Decodes a collection. LZ4 blocks are not checked: see [`Collection::verify`].
+    pub(super) fn decode(cursor: &mut Cursor<'_>, seed: HashSeed) -> Result<Collection, WireError> {
+        let kind = super::element::kind_of(cursor.u8()?).ok_or(WireError::Malformed("type"))?;
+        let mut collection = Collection::new(kind, seed);
+        let actors = usize::from(cursor.u8()?);
+        if actors > ACTORS_MAX {
+            return Err(WireError::Malformed("authors"));
+        }
+        for _ in 0..actors {
+            collection.actors.push(Actor(cursor.u32()?));
+        }
+        let hlc = cursor.u64()?;
+        let lower = if kind == ValueKind::List { cursor.u64()? } else { 0 };
+        let count = u32::try_from(cursor.varint()?).map_err(|_| WireError::Malformed("count"))?;
+        let bytes = cursor.bytes()?.to_vec();
+        if count == 0 {
+            return Err(WireError::Malformed("empty collection"));
+        }
+        let leaf = Leaf { bytes, hlc, lower, count, ..Leaf::default() };
+        leaf.check(collection.leaf_context())?;
+        (collection.used_bytes, collection.capacity_bytes) =
+            (leaf.bytes.len(), leaf.bytes.capacity());
+        collection.chunks = ChunkList::from_run(leaf);
+        let (mut expiring, mut next) = (0, UnixMs(u64::MAX));
+        // Only hash fields expire.
+        let fields = (kind == ValueKind::Hash).then(|| collection.items());
+        for item in fields.into_iter().flatten() {
+            if let Some(at) = expiry_of(&item.cell) {
+                expiring += 1;
+                next = next.min(at);
+            }
+        }
+        (collection.expiring, collection.next_expiry) = (expiring, next);
+        if collection.used_bytes > ONLY_LEAF_SIZE_MAX && count > 1 {
+            collection.split(collection.chunks.first(), false);
+        }
+        Ok(collection)
+    }
+
+    /// Validates untrusted input: names are unique and, in a list, ascending; every LZ4 block
+    /// decompresses to its declared length; and all elements are `known`.
+    pub(super) fn verify(&self, known: impl Fn(&Cell<'_>) -> bool) -> bool {
+        let packed = |sibling: &Sibling| match &sibling.base {
+            super::register::CounterBase::Value(stored) => stored.as_packed().unpack().is_some(),
+            super::register::CounterBase::Zero => true,
+        };
+        let mut last: Option<ElementName<'_>> = None;
+        let is_valid = self.items().all(|item| {
+            let rises = last.is_none_or(|last| last.bytes() < item.name.bytes());
+            if self.kind == ValueKind::List {
+                last = Some(item.name);
+            }
+            rises
+                && known(&item.cell)
+                && match &item.cell {
+                    Cell::Single { value, .. } => !value.lz4 || value.unpack().is_some(),
+                    cell => register_of(cell).siblings().iter().all(packed),
+                }
+        });
+        is_valid && self.has_unique_names()
+    }
+
+    /// Whether names are unique. In a large collection, names with the same hash share a leaf.
+    fn has_unique_names(&self) -> bool {
+        if !self.is_large() {
+            return self.cells_by_name().len() == self.len();
+        }
+        let mut names: Vec<(u64, &[u8])> = Vec::new();
+        // A list's names were already checked to be ascending.
+        self.kind == ValueKind::List
+            || self.chunks.iter().all(|leaf| {
+                names.clear();
+                leaf.for_each_name(self.kind, |name, _| {
+                    names.push((self.seed.hash_key(name), name))
+                });
+                names.sort_unstable();
+                names.windows(2).all(|pair| pair[0] != pair[1])
+            })
+    }
+
+    /// A table of cells by name, if the collection is a single leaf with enough elements to make
+    /// one worthwhile.
+    pub(super) fn names_table(&self) -> Option<HashMap<Vec<u8>, Cell<'_>>> {
+        (self.len() > NAME_TABLE_LEN_MIN && !self.is_large()).then(|| self.cells_by_name())
+    }
+}
+
+/// A read-only handle to a sorted set's score index.
+#[derive(Clone, Copy)]
+pub(super) struct ScoreOrder<'a>(&'a ScoreIndex);
+
+impl<'a> ScoreOrder<'a> {
+    pub(super) fn rank(self, score: f64, name: &[u8]) -> usize {
+        self.0.rank(score, name)
+    }
+
+    pub(super) fn count_below(self, is_below: impl Fn(f64, &[u8]) -> bool) -> usize {
+        self.0.count_below(is_below)
+    }
+
+    pub(super) fn iter_from(self, index: usize) -> impl Iterator<Item = (f64, &'a [u8])> {
+        self.0.iter_from(index)
+    }
+
+    pub(super) fn iter_back_from(self, index: usize) -> impl Iterator<Item = (f64, &'a [u8])> {
+        self.0.iter_back_from(index)
+    }
+}

@@ -1,0 +1,361 @@
+//! A read-only view of a collection's visible elements: by name, by index and in order.
+//!
+//! ```text
+//! hash, set     any order; insertion order while small
+//! sorted set    ordered by score, then name
+//! list          ordered by position
+//! ```
+//!
+//! Indexes count visible elements from 0: an expired hash field has none. Elements are copied or
+//! sorted only on demand, and expired fields that are still stored slow down only index lookups and
+//! counts.
+
+use std::cell::OnceCell;
+use std::cmp::Ordering;
+use std::ops::Range;
+
+use crate::base::time::UnixMs;
+
+use super::collection::cell::is_cell_visible;
+use super::collection::score_index::compare_members;
+use super::collection::{Collection, SCAN_SHIFT};
+use super::element::Element;
+use super::view::ValueKind;
+
+/// The visible elements of a collection.
+#[derive(Clone, Debug)]
+pub struct CollectionView<'a> {
+    kind: ValueKind,
+    source: ElementSource<'a>,
+    /// Elements that have expired by this time are invisible.
+    now: UnixMs,
+    /// The members of a small sorted set, sorted by score on first use.
+    sorted: OnceCell<Vec<Element<'static>>>,
+    /// The stored indexes of the expired elements.
+    expired: OnceCell<Vec<usize>>,
+}
+
+/// Tag bit of a scan cursor whose lower bits are the upper bits of a hash. Cursors stay below 2^53,
+/// because some clients store them as doubles.
+const CURSOR_TAG: u64 = 1 << (u64::BITS - SCAN_SHIFT);
+
+/// The hash at which a scan resumes.
+const fn cursor_to_hash(cursor: u64) -> u64 {
+    match cursor / CURSOR_TAG {
+        1 => (cursor % CURSOR_TAG) << SCAN_SHIFT,
+        // Cursor from an older node: half the hash. One in 2,048 is mistaken for the new format.
+        _ => cursor << 1,
+    }
+}
+
+/// The cursor of a scan that resumes at `hash`.
+const fn hash_to_cursor(hash: u64) -> u64 {
+    CURSOR_TAG | hash >> SCAN_SHIFT
+}
+
+#[derive(Clone, Debug)]
+enum ElementSource<'a> {
+    /// In the type's order.
+    List(Vec<Element<'a>>),
+    Borrowed(&'a Collection),
+    Owned(Box<Collection>),
+}
+
+impl PartialEq for CollectionView<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        self.kind == other.kind && self.len() == other.len() && self.iter().eq(other.iter())
+    }
+}
+
+impl<'a> CollectionView<'a> {
+    const fn new(kind: ValueKind, source: ElementSource<'a>, now: UnixMs) -> CollectionView<'a> {
+        CollectionView { kind, source, now, sorted: OnceCell::new(), expired: OnceCell::new() }
+    }
+
+    /// An empty view of the given type.
+    pub const fn empty(kind: ValueKind) -> CollectionView<'a> {
+        CollectionView::new(kind, ElementSource::List(Vec::new()), UnixMs(0))
+    }
+
+    /// A view of these elements. Those of a sorted set may be in any order.
+    pub fn from_elements(kind: ValueKind, mut elements: Vec<Element<'a>>) -> CollectionView<'a> {
+        if kind == ValueKind::Zset {
+            elements.sort_by(compare_by_score);
+        }
+        CollectionView::new(kind, ElementSource::List(elements), UnixMs(0))
+    }
+
+    /// A view of the elements of `collection` that are visible at `now`.
+    pub(super) fn borrowed(collection: &'a Collection, now: UnixMs) -> CollectionView<'a> {
+        if collection.has_expired(now) && !collection.is_large() {
+            return CollectionView::from_elements(
+                collection.kind(),
+                collection.visible_elements(now),
+            );
+        }
+        CollectionView::new(collection.kind(), ElementSource::Borrowed(collection), now)
+    }
+
+    /// Like `CollectionView::borrowed`, but takes ownership of the collection.
+    pub(super) fn owned(collection: Collection, now: UnixMs) -> CollectionView<'static> {
+        if collection.has_expired(now) && !collection.is_large() {
+            let elements =
+                collection.visible_elements(now).into_iter().map(Element::into_owned).collect();
+            return CollectionView::from_elements(collection.kind(), elements);
+        }
+        CollectionView::new(collection.kind(), ElementSource::Owned(Box::new(collection)), now)
+    }
+
+    fn collection(&self) -> Result<&Collection, &[Element<'a>]> {
+        match &self.source {
+            ElementSource::List(elements) => Err(elements),
+            ElementSource::Borrowed(collection) => Ok(collection),
+            ElementSource::Owned(collection) => Ok(collection),
+        }
+    }
+
+    /// The elements as a slice in the type's order, if the view is a list or a small sorted set.
+    fn ordered(&self) -> Option<&[Element<'_>]> {
+        match self.collection() {
+            Err(listed) => Some(listed),
+            Ok(collection)
+                if self.kind == ValueKind::Zset && collection.score_index().is_none() =>
+            {
+                Some(self.sorted.get_or_init(|| {
+                    let mut all: Vec<Element<'static>> =
+                        collection.iter_from(0).map(Element::into_owned).collect();
+                    all.sort_by(compare_by_score);
+                    all
+                }))
+            }
+            Ok(_) => None,
+        }
+    }
+
+    /// The underlying collection, when `ordered` returns `None`.
+    fn stored_collection(&self) -> &Collection {
+        self.collection().expect("a view without an ordered slice has a collection")
+    }
+
+    /// A copy of a large collection whose elements have no real dots yet. `None` if it is small or
+    /// has expired elements.
+    pub(super) fn copy_without_dots(&self) -> Option<Collection> {
+        let is_whole =
+            |collection: &&Collection| collection.is_large() && !collection.has_expired(self.now);
+        self.collection().ok().filter(is_whole).map(Collection::copy_without_dots)
+    }
+
+    /// Maps the index of a visible element to its index among the stored elements.
+    fn stored_index(&self, collection: &Collection, index: usize) -> usize {
+        if index == 0 || !collection.has_expired(self.now) {
+            return index;
+        }
+        let expired = self.expired.get_or_init(|| collection.expired_indexes(self.now));
+        // The number of visible elements before an expired one is its index minus the expired ones
+        // before it.
+        let (mut from, mut to) = (0, expired.len());
+        while from < to {
+            let mid = usize::midpoint(from, to);
+            if expired[mid] - mid <= index {
+                from = mid + 1;
+            } else {
+                to = mid;
+            }
+        }
+        index + from
+    }
+
+    /// A filter that skips expired elements during iteration.
+    fn unexpired_filter(&self) -> impl Fn(&Element<'_>) -> bool + use<> {
+        let now = self.now;
+        move |element| element.expire_at.is_none_or(|at| at > now)
+    }
+
+    /// The type.
+    pub const fn kind(&self) -> ValueKind {
+        self.kind
+    }
+
+    /// Number of visible elements.
+    pub fn len(&self) -> usize {
+        self.collection().map_or_else(<[_]>::len, |collection| {
+            collection.len() - collection.expired_len(self.now)
+        })
+    }
+
+    /// Whether no element is visible. Never true for an existing key.
+    pub fn is_empty(&self) -> bool {
+        self.collection()
+            .map_or_else(<[_]>::is_empty, |collection| !collection.is_visible(self.now))
+    }
+
+    /// The field or member of that name; not for lists.
+    pub fn get(&self, name: &[u8]) -> Option<Element<'_>> {
+        match self.collection() {
+            Ok(collection) => collection.element(name).filter(self.unexpired_filter()),
+            Err(listed) => listed.iter().find(|element| *element.name == *name).cloned(),
+        }
+    }
+
+    /// Whether there is a field or member of that name.
+    pub fn contains(&self, name: &[u8]) -> bool {
+        match self.collection() {
+            Ok(collection) => {
+                collection.cell(name).is_some_and(|cell| is_cell_visible(&cell, self.now))
+            }
+            Err(listed) => listed.iter().any(|element| *element.name == *name),
+        }
+    }
+
+    /// The score of a member of a sorted set.
+    pub fn score(&self, member: &[u8]) -> Option<f64> {
+        self.get(member).map(|element| element.score)
+    }
+
+    /// The rank of a sorted set member, counted from the lowest score.
+    pub fn rank(&self, member: &[u8]) -> Option<usize> {
+        let score = self.score(member)?;
+        let wanted = (score, member);
+        Some(match self.ordered() {
+            Some(all) => {
+                all.partition_point(|e| compare_members((e.score, &e.name), wanted).is_lt())
+            }
+            None => self.stored_collection().score_index()?.rank(score, member),
+        })
+    }
+
+    /// The element at an index.
+    pub fn at(&self, index: usize) -> Option<Element<'_>> {
+        match self.ordered() {
+            Some(all) => all.get(index).cloned(),
+            None => match self.stored_collection().score_index() {
+                Some(ranks) => {
+                    ranks.iter_from(index).next().map(|(score, name)| Element::scored(name, score))
+                }
+                None => {
+                    let collection = self.stored_collection();
+                    collection
+                        .iter_from(self.stored_index(collection, index))
+                        .find(self.unexpired_filter())
+                }
+            },
+        }
+    }
+
+    /// The elements in an index range, in order. Out-of-range indexes are ignored.
+    pub fn range(&self, indexes: Range<usize>) -> ElementIter<'_> {
+        let end = indexes.end.min(self.len());
+        let start = indexes.start.min(end);
+        if let Some(all) = self.ordered() {
+            return ElementIter(Box::new(all[start..end].iter().cloned()));
+        }
+        let collection = self.stored_collection();
+        match collection.score_index() {
+            Some(ranks) => {
+                let members = ranks.iter_from(start).take(end - start);
+                ElementIter(Box::new(members.map(|(score, name)| Element::scored(name, score))))
+            }
+            None => {
+                let held = collection.iter_from(self.stored_index(collection, start));
+                ElementIter(Box::new(held.filter(self.unexpired_filter()).take(end - start)))
+            }
+        }
+    }
+
+    /// Visits the values of the list elements in an index range, in order. Out-of-range indexes are
+    /// ignored.
+    pub fn for_each_value(&self, indexes: Range<usize>, mut visit: impl FnMut(&[u8])) {
+        let end = indexes.end.min(self.len());
+        let start = indexes.start.min(end);
+        match self.ordered() {
+            Some(all) => all[start..end].iter().for_each(|element| visit(&element.value)),
+            None if self.stored_collection().has_expired(self.now) => {
+                self.range(start..end).for_each(|element| visit(&element.value));
+            }
+            None => self.stored_collection().for_each_value(start, end - start, visit),
+        }
+    }
+
+    /// Like `CollectionView::range`, in reverse order.
+    pub fn range_rev(&self, indexes: Range<usize>) -> ElementIter<'_> {
+        let end = indexes.end.min(self.len());
+        let start = indexes.start.min(end);
+        if let Some(all) = self.ordered() {
+            return ElementIter(Box::new(all[start..end].iter().rev().cloned()));
+        }
+        let collection = self.stored_collection();
+        match collection.score_index() {
+            Some(ranks) => {
+                let members = ranks.iter_back_from(end).take(end - start);
+                ElementIter(Box::new(members.map(|(score, name)| Element::scored(name, score))))
+            }
+            None => {
+                let held = collection.iter_back_from(self.stored_index(collection, end));
+                ElementIter(Box::new(held.filter(self.unexpired_filter()).take(end - start)))
+            }
+        }
+    }
+
+    /// All elements, in order.
+    pub fn iter(&self) -> ElementIter<'_> {
+        self.range(0..usize::MAX)
+    }
+
+    fn partition_point(&self, is_below: impl Fn(f64, &[u8]) -> bool) -> usize {
+        match self.ordered() {
+            Some(all) => all.partition_point(|element| is_below(element.score, &element.name)),
+            None => self
+                .stored_collection()
+                .score_index()
+                .map_or(0, |ranks| ranks.count_below(is_below)),
+        }
+    }
+
+    /// Number of sorted set members with a score below `score` (or equal, if `inclusive`), which is
+    /// the index of the first member beyond it.
+    pub fn count_below(&self, score: f64, inclusive: bool) -> usize {
+        self.partition_point(|held, _| held < score || (inclusive && held == score))
+    }
+
+    /// Number of members that sort before `name` (or equal, if `inclusive`), in a sorted set whose
+    /// scores are all equal.
+    pub fn count_before(&self, name: &[u8], inclusive: bool) -> usize {
+        self.partition_point(|_, held| {
+            let order = held.cmp(name);
+            order == Ordering::Less || (inclusive && order == Ordering::Equal)
+        })
+    }
+
+    /// One page for the SCAN family: about `partition_point` elements from `cursor` (0 to start),
+    /// and the next cursor (0 at the end). A full iteration returns every element that is present
+    /// throughout. A small collection is returned in one page.
+    pub fn scan(&self, cursor: u64, count: usize) -> (Vec<Element<'_>>, u64) {
+        match self.collection() {
+            Ok(collection) if collection.is_large() && self.kind != ValueKind::List => {
+                let (mut found, next) = collection.scan(cursor_to_hash(cursor), count.max(1));
+                found.retain(self.unexpired_filter());
+                (found, next.map_or(0, hash_to_cursor))
+            }
+            _ => (self.iter().collect(), 0),
+        }
+    }
+}
+
+/// An iterator over elements in order.
+pub struct ElementIter<'a>(Box<dyn Iterator<Item = Element<'a>> + 'a>);
+
+impl<'a> Iterator for ElementIter<'a> {
+    type Item = Element<'a>;
+
+    fn next(&mut self) -> Option<Element<'a>> {
+        self.0.next()
+    }
+}
+
+/// The order of a sorted set.
+pub fn compare_by_score(a: &Element<'_>, b: &Element<'_>) -> Ordering {
+    compare_members((a.score, &a.name), (b.score, &b.name))
+}
+
+#[cfg(test)]
+mod tests;

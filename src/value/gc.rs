@@ -1,0 +1,172 @@
+//! Garbage collection of causal history. All members know every write below a vnode's GC watermark,
+//! so a write below it that is not stored has been removed (see `storage::store::gc_watermark`).
+//!
+//! ```text
+//!           ─────────── watermark ───────────►  time
+//!   vector  n1 ●  n2 ●      │     n1 ●     n2 is dropped unless it has live data
+//!   merge   a value from below: dead unless stored     from above: merged as usual
+//! ```
+//!
+//! A node that sends a state also sends its watermark, so that the receiver knows what is dead on
+//! the sender.
+
+use crate::base::id::Actor;
+use crate::base::time::{Dot, Hlc};
+
+use crate::causality::context::CausalContext;
+
+use super::collection::cell::for_each_cell_dot;
+use super::collection::leaf::Cell;
+use super::entry::Entry;
+use super::record::Record;
+
+impl Entry {
+    /// Drops causal history below the GC watermark `watermark`. Returns whether anything changed.
+    ///
+    /// If some history lies above the watermark, it may be what removed the rest, so only single
+    /// dots are folded into the version vector. The same applies to collections, where a few vector
+    /// entries are negligible next to the elements.
+    pub fn collect_below(&mut self, watermark: Hlc) -> bool {
+        if !self.context.has_dots_below(watermark) {
+            return false;
+        }
+        let before = self.context.clone();
+        if self.collections.is_empty() && self.hlc_max() <= watermark {
+            if self.has_no_value() {
+                // Metadata without a value is invisible.
+                self.meta.clear();
+            }
+            let mut alive: Vec<Dot> = self.meta.iter().map(|meta| meta.dot).collect();
+            for value in self.string.siblings() {
+                alive.push(value.dot);
+                alive.extend(value.increments.iter().map(|added| added.dot()));
+            }
+            let last = |upto: Dot| {
+                let own = alive.iter().filter(|dot| dot.actor == upto.actor && **dot <= upto);
+                own.max().copied()
+            };
+            self.context.collect_below(watermark, last);
+        } else {
+            self.context.compact_cloud_below(watermark);
+        }
+        self.context != before
+    }
+
+    /// Whether the entry has history that garbage collection will remove.
+    pub fn has_collectable_history(&self) -> bool {
+        let marks = self.context.vector().len() + self.context.cloud().len();
+        self.has_no_value() || self.meta.len() > 1 || marks > 1 && self.collections.is_empty()
+    }
+
+    /// Whether the entry has neither live data nor a causal context.
+    pub fn is_absent(&self) -> bool {
+        !self.is_live() && self.context.is_empty()
+    }
+}
+
+/// How completely a record describes the entry it was merged into.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RecordCoverage {
+    /// The record is the entry's full new state.
+    FullState,
+    /// The record is the change: merging it into the old state again gives the same result.
+    Delta,
+    /// The record is not enough: part of it is dead here, and only the GC watermark says so.
+    Insufficient,
+}
+
+impl Entry {
+    /// Whether any live dot is below `watermark` and not in `known`.
+    fn has_unknown_below(&self, watermark: Hlc, known: &CausalContext) -> bool {
+        self.has_live_dot(|dot| dot.hlc <= watermark && !known.contains(dot))
+    }
+
+    /// Whether the predicate holds for any live dot.
+    fn has_live_dot(&self, matches: impl Fn(Dot) -> bool) -> bool {
+        let is_any = |cell: &Cell<'_>| {
+            let mut any = false;
+            for_each_cell_dot(cell, |dot| any = any || matches(dot));
+            any
+        };
+        self.meta.iter().any(|meta| matches(meta.dot))
+            || self.string.siblings().iter().any(|value| matches(value.dot))
+            || self.collections.iter().any(|body| !body.all_cells(|cell| !is_any(cell)))
+    }
+}
+
+impl Record<'_> {
+    /// Whether the record has live data whose dot is in `seen`.
+    pub fn has_data_seen_by(&self, seen: &CausalContext) -> bool {
+        match self {
+            Record::Plain(plain) => seen.contains(plain.dot),
+            Record::FullState(whole) => whole.has_live_dot(|dot| seen.contains(dot)),
+            Record::Delta(fragment) => fragment.entry().has_live_dot(|dot| seen.contains(dot)),
+            Record::RangeDelta(part) => part.entry().has_live_dot(|dot| seen.contains(dot)),
+        }
+    }
+
+    /// Whether the record's context has a write above `watermark` by an actor that matches the
+    /// predicate.
+    pub fn has_write_by(&self, watermark: Hlc, matches: impl Fn(Actor) -> bool) -> bool {
+        let is_match = |dot: Dot| dot.hlc > watermark && matches(dot.actor);
+        let context = match self {
+            Record::Plain(plain) => return is_match(plain.dot),
+            Record::FullState(whole) => whole.context(),
+            Record::Delta(fragment) => fragment.entry().context(),
+            Record::RangeDelta(part) => part.entry().context(),
+        };
+        context.vector().iter().chain(context.cloud()).any(|mark| is_match(mark.dot))
+    }
+
+    /// [Merges](Record::merge_into) the record into `entry`, given the local GC watermark
+    /// `watermark` and the sender's watermark `sender_watermark`. Zero means no watermark.
+    pub fn merge_with_watermarks(
+        &self,
+        entry: &mut Entry,
+        watermark: Hlc,
+        sender_watermark: Hlc,
+    ) -> RecordCoverage {
+        let coverage = |is_full_state| {
+            if is_full_state { RecordCoverage::FullState } else { RecordCoverage::Delta }
+        };
+        if watermark.max(sender_watermark) == Hlc::ZERO {
+            return coverage(self.merge_into(entry));
+        }
+        let has_unknown = |record: &Entry| record.has_unknown_below(watermark, entry.context());
+        let is_insufficient = match self {
+            Record::Plain(plain) => {
+                plain.dot.hlc <= watermark && !entry.context().contains(plain.dot)
+            }
+            Record::FullState(whole) => has_unknown(whole),
+            Record::Delta(fragment) => has_unknown(fragment.entry()),
+            Record::RangeDelta(part) => has_unknown(part.entry()),
+        };
+        entry.context.set_gc_watermark(watermark);
+        let mut is_full_state = false;
+        match self {
+            Record::Plain(plain) if sender_watermark > Hlc::ZERO => {
+                Entry::from_plain(plain).merge_from_watermark(entry, sender_watermark);
+            }
+            Record::FullState(whole) if sender_watermark > Hlc::ZERO => {
+                whole.clone().merge_from_watermark(entry, sender_watermark)
+            }
+            _ => is_full_state = self.merge_into(entry),
+        }
+        entry.context.set_gc_watermark(Hlc::ZERO);
+        is_full_state &= !entry.collect_below(watermark);
+        if is_insufficient || sender_watermark > Hlc::ZERO && !is_full_state {
+            RecordCoverage::Insufficient
+        } else {
+            coverage(is_full_state)
+        }
+    }
+}
+
+impl Entry {
+    /// Merges this state, sent with the GC watermark `sender_watermark`, into `entry`.
+    fn merge_from_watermark(mut self, entry: &mut Entry, sender_watermark: Hlc) {
+        self.context.set_gc_watermark(sender_watermark);
+        entry.merge(&self);
+        entry.prune_losers();
+    }
+}

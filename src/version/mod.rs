@@ -1,7 +1,0 @@
-//! Causality tracking (Dynamo §4.4): dots, version vectors and causal contexts. Sans-I/O.
-
-pub mod context;
-pub mod known;
-
-#[cfg(test)]
-pub(crate) mod laws;

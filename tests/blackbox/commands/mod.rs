@@ -1,0 +1,15 @@
+//! Redis commands, on one node and across a cluster.
+
+pub(crate) mod blocking;
+pub(crate) mod collections;
+pub(crate) mod cross_slot;
+pub(crate) mod databases;
+pub(crate) mod functions;
+pub(crate) mod keyspace_events;
+pub(crate) mod pipelines;
+pub(crate) mod pubsub;
+pub(crate) mod same_key_pipeline;
+pub(crate) mod scripts;
+pub(crate) mod tracking;
+pub(crate) mod transactions;
+pub(crate) mod transcripts;

@@ -1,0 +1,298 @@
+//! Lua scripts in a cluster, including scripts that never finish.
+
+use std::time::Duration;
+
+use crate::replication::contracts::{await_keyspaces_active, create_keyspace};
+use crate::support::client::{Client, Value};
+use crate::support::cluster::{Cluster, Options};
+use crate::support::poll::until;
+
+const WITHIN: Duration = Duration::from_secs(30);
+
+#[test]
+fn script_loaded_at_one_node_runs_at_all() {
+    let cluster = Cluster::start(3, 3, 1, 2);
+    let load = ["SCRIPT", "LOAD", "return redis.call('incrby', KEYS[1], ARGV[1])"];
+    let Value::Bulk(sha) = cluster.client(1).call(&load).expect("an answer") else {
+        panic!("SCRIPT LOAD answers a SHA-1")
+    };
+    let sha = String::from_utf8(sha).expect("digits");
+    let unknown = "0".repeat(40);
+    for node in 1..=3 {
+        let mut client = cluster.client(node);
+        let reply = client.call(&["SCRIPT", "EXISTS", &unknown, &sha]).expect("an answer");
+        assert_eq!(reply, Value::Array(vec![Value::Integer(0), Value::Integer(1)]), "n{node}");
+        let missing = client.call(&["EVALSHA", &unknown, "0"]).expect("an answer");
+        assert_eq!(missing.error_code(), Some("NOSCRIPT"), "n{node}");
+    }
+    for node in 1..=3 {
+        let sum = cluster.client(node).call(&["EVALSHA", &sha, "1", "sum", "5"]);
+        assert_eq!(sum.expect("an answer"), Value::Integer(5 * node as i64), "n{node}");
+    }
+}
+
+fn assert_keyless_requests_run(cluster: &Cluster) {
+    for node in 1..=3 {
+        let mut client = cluster.client(node);
+        let mut call = |args: &[&str]| client.call(args).expect("an answer");
+        assert_eq!(call(&["EVAL", "return 1", "0"]), Value::Integer(1), "n{node}");
+        let write = "return redis.call('set', ARGV[1], ARGV[2])";
+        assert_eq!(call(&["EVAL", write, "0", "stock:1", &node.to_string()]), Value::ok());
+        let read = call(&["EVAL_RO", "return redis.call('get', ARGV[1])", "0", "stock:1"]);
+        assert_eq!(read, Value::bulk(node.to_string()));
+        call(&["MULTI"]);
+        call(&["DBSIZE"]);
+        call(&["KEYS", "*"]);
+        let keys = Value::Array(vec![Value::bulk("stock:1")]);
+        assert_eq!(call(&["EXEC"]), Value::Array(vec![Value::Integer(1), keys]), "n{node}");
+    }
+}
+
+#[test]
+fn keyless_requests_at_quorum_run_only_while_a_quorum_answers() {
+    let mut cluster = Cluster::with(Options::new(3, 3, 2, 2).together());
+    cluster.await_settled();
+    assert_keyless_requests_run(&cluster);
+
+    // The coordinator has not noticed yet, and must not answer from its own copy.
+    cluster.freeze(2);
+    cluster.freeze(3);
+    let read = ["EVAL_RO", "return redis.call('get', ARGV[1])", "0", "stock:1"];
+    let reply = cluster.client(1).call(&read).expect("an answer");
+    assert!(reply.is_rejection(), "{reply:?}");
+}
+
+#[test]
+fn keyless_requests_run_when_a_quorum_keyspace_exists() {
+    let cluster = Cluster::with(Options::new(3, 3, 1, 2).together());
+    cluster.await_settled();
+    create_keyspace(&cluster, 1, "stock: LEVEL quorum");
+    await_keyspaces_active(&cluster, &[1, 2, 3], 2);
+    assert_keyless_requests_run(&cluster);
+}
+
+/// Timeout of a client that will retry.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Retries a command until its reply starts with the given prefix.
+fn await_reply_prefix(client: &mut Client, words: &str, prefix: &str) {
+    until(words, WITHIN, || match client.run(words).expect("an answer").text() {
+        text if text.starts_with(prefix) => Ok(()),
+        text => Err(text),
+    });
+}
+
+#[test]
+fn endless_script_blocks_only_requests_for_its_keys() {
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--busy-reply-threshold 300"));
+    let mut client = cluster.client(1);
+    assert_eq!(client.call(&["SET", "held", "1"]).expect("an answer"), Value::ok());
+    let mut looping = cluster.client(1);
+    looping.send(&["EVAL", "while true do redis.call('get', KEYS[1]) end", "1", "held"]).unwrap();
+    // Far more clients than the node has threads: each would occupy one if it blocked on a lock.
+    let requests = ["KEYS *", "RANDOMKEY", "SCAN 0", "FLUSHALL", "GET held", "COPY held copy"];
+    let mut waiting: Vec<Client> = Vec::new();
+    for words in requests.iter().cycle().take(10 * requests.len()) {
+        let mut other = cluster.client(1);
+        other.send(&words.split(' ').collect::<Vec<_>>()).expect("it is sent");
+        waiting.push(other);
+    }
+    await_reply_prefix(&mut client, "GET held", "-BUSY ");
+    for words in ["PING", "SET free 1", "GET free", "DBSIZE", "INFO"] {
+        let answer = client.run(words).expect("an answer");
+        assert_eq!(answer.error_code(), None, "{words}");
+    }
+    for words in requests {
+        await_reply_prefix(&mut client, words, "-BUSY ");
+    }
+    let wrong = client.run("FUNCTION KILL").expect("an answer").text();
+    assert!(wrong.contains("only call SCRIPT KILL"), "{wrong}");
+    assert_eq!(client.run("SCRIPT KILL").expect("an answer"), Value::ok());
+    let killed = looping.receive().expect("an answer").text();
+    assert!(killed.contains("Script killed by user"), "{killed}");
+    // Requests that arrived before the script became busy may have run.
+    waiting.iter_mut().for_each(|other| drop(other.receive().expect("an answer")));
+    assert_eq!(client.run("SCRIPT KILL").expect("an answer").error_code(), Some("NOTBUSY"));
+    assert_eq!(client.run("SET held 2").expect("an answer"), Value::ok());
+}
+
+#[test]
+fn endless_script_over_many_keys_leaves_a_thread_for_script_kill() {
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--busy-reply-threshold 300"));
+    let mut looping = cluster.client(1);
+    let text = "local i = 0 while true do i = i + 1 redis.call('get', 'key' .. i % 5000) end";
+    looping.send(&["EVAL", text, "0"]).expect("it is sent");
+    let mut client = cluster.client(1);
+    let mut waiting: Vec<Client> = (0..50).map(|_| cluster.client(1)).collect();
+    for (number, other) in waiting.iter_mut().enumerate() {
+        other.run("PING").expect("an answer");
+        other.send(&["SET", &format!("key{number}"), "1"]).expect("it is sent");
+    }
+    await_reply_prefix(&mut client, "GET key7", "-BUSY ");
+    assert_eq!(client.run("SCRIPT KILL").expect("an answer"), Value::ok());
+    assert!(looping.receive().expect("an answer").text().contains("Script killed by user"));
+    waiting.iter_mut().for_each(|other| drop(other.receive().expect("an answer")));
+}
+
+#[test]
+fn script_can_be_killed_through_any_node() {
+    let cluster = Cluster::with(Options::new(3, 3, 1, 2).args("--busy-reply-threshold 300"));
+    let library =
+        "#!lua name=lib\nredis.register_function('loop', function() while true do end end)";
+    let loaded = cluster.client(1).call(&["FUNCTION", "LOAD", library]).expect("an answer");
+    assert_eq!(loaded, Value::bulk("lib"));
+    for entry_node in 1..=3 {
+        let mut looping = cluster.client(entry_node);
+        looping.send(&["EVAL", "while true do end", "1", "held"]).expect("it is sent");
+        // The script runs for longer than the normal request timeout.
+        for other in 1..=3 {
+            until("other clients get BUSY", WITHIN, || {
+                // A request sent just after the script starts waits for its end.
+                let mut client = Client::connect_within(cluster.address(other), RETRY_TIMEOUT)
+                    .map_err(|error| error.to_string())?;
+                let reply = client.run("GET held").map_err(|error| error.to_string())?;
+                if reply.error_code() == Some("BUSY") { Ok(()) } else { Err(reply.text()) }
+            });
+        }
+        let killer = cluster.client(entry_node % 3 + 1).run("SCRIPT KILL").expect("an answer");
+        assert_eq!(killer, Value::ok(), "asked n{entry_node}");
+        let killed = looping.receive().expect("an answer").text();
+        assert!(killed.contains("Script killed by user"), "{killed}");
+
+        looping.send(&["FCALL", "loop", "1", "held", "argument"]).expect("it is sent");
+        let mut other = cluster.client(entry_node % 3 + 1);
+        until("another node reports the running function", WITHIN, || {
+            let reply = other.run("FUNCTION STATS").expect("an answer").lines().join(" ");
+            if reply.contains("argument") { Ok(()) } else { Err(reply) }
+        });
+        let wrong = other.run("SCRIPT KILL").expect("an answer").text();
+        assert!(wrong.contains("only call FUNCTION KILL"), "{wrong}");
+        assert_eq!(other.run("FUNCTION KILL").expect("an answer"), Value::ok());
+        let killed = looping.receive().expect("an answer").text();
+        assert!(killed.contains("Script killed by user"), "{killed}");
+    }
+}
+
+#[test]
+fn script_flush_applies_to_all_nodes() {
+    let cluster = Cluster::start(3, 3, 1, 2);
+    for node in 1..=3 {
+        let sha = cluster.client(node).call(&["SCRIPT", "LOAD", "return 7"]).expect("an answer");
+        assert_eq!(sha.error_code(), None);
+    }
+    let sha = "59b6ab2fbe0ee4b25733de0f62e6cda4899ef8e9";
+    assert_eq!(cluster.client(1).call(&["EVALSHA", sha, "0"]).unwrap().error_code(), None);
+    let wrong = cluster.client(2).run("SCRIPT FLUSH NOW").expect("an answer");
+    assert_eq!(wrong.error_code(), Some("ERR"));
+    assert_eq!(cluster.client(3).call(&["EVALSHA", sha, "0"]).unwrap(), Value::Integer(7));
+    assert_eq!(cluster.client(2).run("SCRIPT FLUSH").expect("an answer"), Value::ok());
+    for node in 1..=3 {
+        let missing = cluster.client(node).call(&["EVALSHA", sha, "0"]).expect("an answer");
+        assert_eq!(missing.error_code(), Some("NOSCRIPT"), "n{node}");
+    }
+}
+
+/// Limit on memory growth, for Lua and for the script's writes: in its transaction, on their way to
+/// the WAL and to replicas, and as keys.
+const RSS_GROWTH_MAX: u64 = 256 << 20;
+
+#[test]
+fn script_memory_is_limited_to_a_quarter_of_maxmemory() {
+    let mut random = fastrand::Rng::with_seed(16);
+    let noise: Vec<u8> = (0..64 << 10).map(|_| random.u8(..)).collect();
+    for nodes in [1, 3] {
+        let options = Options::new(nodes, nodes, 1, 1).args("--maxmemory 64mb");
+        let mut cluster = Cluster::with(options);
+        let mut client = cluster.client(1);
+        assert_eq!(client.run("SET kept 1").expect("an answer"), Value::ok());
+        let before: Vec<u64> = (1..=nodes).map(|node| cluster.rss_bytes(node)).collect();
+        for text in [
+            "local t = {} while true do t[#t + 1] = {} end",
+            "local s = 'x' while true do s = s .. s end",
+        ] {
+            let error = client.call(&["EVAL", text, "1", "kept"]).expect("an answer").text();
+            assert!(error.contains("not enough memory"), "{error}");
+        }
+        // The script's writes are buffered until it ends, and are applied even if it ends with an
+        // error.
+        let text = "for i = 1, 1e9 do redis.call('set', '{kept}' .. i, ARGV[1]) end";
+        let args: [&[u8]; 5] = [b"EVAL", text.as_bytes(), b"1", b"{kept}", &noise];
+        let error = client.call(&args).expect("an answer").text();
+        assert!(error.contains("has changed too much"), "{error}");
+        assert_ne!(client.run("EXISTS {kept}1 {kept}100").unwrap(), Value::Integer(0));
+        assert_eq!(client.run("GET kept").expect("an answer"), Value::bulk("1"));
+        for node in 1..=nodes {
+            let grown = cluster.rss_bytes(node).saturating_sub(before[node - 1]);
+            assert!(grown < RSS_GROWTH_MAX, "n{node} has grown by {grown} bytes");
+        }
+    }
+}
+
+#[test]
+fn script_that_writes_many_keys_loses_none() {
+    const KEYS: i64 = 20_000;
+    for nodes in [1, 3] {
+        let options = Options::new(nodes, nodes, 1, nodes.min(2));
+        let mut cluster = Cluster::with(options);
+        let mut writing = cluster.client(1);
+        let text = "for i = 1, ARGV[1] do redis.call('set', '{t}' .. i, i) end return 'done'";
+        writing.send(&["EVAL", text, "1", "{t}", &KEYS.to_string()]).expect("it is sent");
+        let mut other = cluster.client(nodes);
+        assert_eq!(writing.receive().expect("an answer"), Value::bulk("done"));
+        assert_eq!(other.run("DBSIZE").expect("an answer"), Value::Integer(KEYS));
+        for node in 1..=nodes {
+            cluster.kill(node);
+            cluster.restart(node);
+        }
+        // Links that have just come up may reconnect once more.
+        let count = until("the keys are counted", WITHIN, || {
+            match cluster.client(nodes).run("DBSIZE").expect("an answer") {
+                reply if reply.error_code() == Some("TRYAGAIN") => Err(reply.text()),
+                reply => Ok(reply),
+            }
+        });
+        assert_eq!(count, Value::Integer(KEYS));
+    }
+}
+
+#[test]
+fn script_that_has_written_is_stopped_only_by_shutdown() {
+    let mut cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--busy-reply-threshold 300"));
+    let mut client = cluster.client(1);
+    assert_eq!(client.run("SET kept 1").expect("an answer"), Value::ok());
+    let mut looping = cluster.client(1);
+    let text = "redis.call('set', KEYS[1], 2) while true do end";
+    looping.send(&["EVAL", text, "1", "kept"]).expect("it is sent");
+    await_reply_prefix(&mut client, "GET kept", "-BUSY ");
+    assert_eq!(client.run("SCRIPT KILL").expect("an answer").error_code(), Some("UNKILLABLE"));
+    client.send(&["SHUTDOWN", "NOSAVE"]).expect("it is sent");
+    cluster.await_exit(1);
+    cluster.restart(1);
+    assert_eq!(cluster.client(1).run("GET kept").expect("an answer"), Value::bulk("1"));
+}
+
+#[test]
+fn scripts_write_nothing_while_memory_is_full() {
+    let cluster = Cluster::with(Options::new(1, 1, 1, 1).args("--maxmemory 1mb"));
+    let mut client = cluster.client(1);
+    let library = "#!lua name=lib\nredis.register_function('put', function(keys) return redis.call('set', keys[1], 1) end)";
+    assert_eq!(client.call(&["FUNCTION", "LOAD", library]).unwrap(), Value::bulk("lib"));
+    let fill = |from: usize| {
+        (from..from + 1_000).map(|i| vec!["SET".to_owned(), format!("k{i}"), "x".to_owned()])
+    };
+    let is_full = |reply: &Value| reply.error_code() == Some("OOM");
+    let mut batches = (0..100_000).step_by(1_000);
+    let filled =
+        batches.any(|from| client.pipeline(fill(from)).expect("answers").iter().any(is_full));
+    assert!(filled, "100,000 keys in a megabyte");
+    let put = ["EVAL", "return redis.call('set', KEYS[1], 1)", "1", "new"];
+    assert!(is_full(&client.call(&put).expect("an answer")));
+    assert!(is_full(&client.run("FCALL put 1 new").expect("an answer")));
+    for words in [&put[..], &["FCALL", "put", "1", "new"]] {
+        assert_eq!(client.run("MULTI").expect("an answer"), Value::ok());
+        client.call(words).expect("an answer");
+        let aborted = client.run("EXEC").expect("an answer");
+        assert_eq!(aborted.error_code(), Some("EXECABORT"), "{aborted:?}");
+    }
+    assert_eq!(client.run("EXISTS new").expect("an answer"), Value::Integer(0));
+}

@@ -1,0 +1,203 @@
+//! Nodes in containers all get the same configuration, and join and leave automatically. The
+//! Compose and Kubernetes files match the program.
+
+use std::ffi::OsString;
+use std::fs;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::Path;
+use std::process::{Command, ExitStatus};
+use std::time::Duration;
+
+use kvorum::config::descriptor::server_command;
+use kvorum::config::members::member_text;
+use kvorum::config::settings::{SETTINGS, Settings};
+use kvorum::config::source::SettingSources;
+use tempfile::TempDir;
+
+use crate::support::client::Value;
+use crate::support::cluster::{Cluster, Options, program};
+use crate::support::poll::until;
+
+const WITHIN: Duration = Duration::from_secs(180);
+
+const KEYS: usize = 200;
+
+fn write(cluster: &Cluster, at: usize) {
+    let mut client = cluster.client(at);
+    for key in 0..KEYS {
+        let key = key.to_string();
+        until("a write is accepted", WITHIN, || match client.call(&["SET", &key, &key]) {
+            Ok(reply) if reply == Value::ok() => Ok(()),
+            reply => Err(format!("{key} at n{at}: {reply:?}")),
+        });
+    }
+}
+
+fn check(cluster: &Cluster, at: usize) {
+    let mut client = cluster.client(at);
+    for key in 0..KEYS {
+        let key = key.to_string();
+        until("a read is answered", WITHIN, || match client.call(&["GET", &key]) {
+            Ok(Value::Bulk(value)) if value == key.as_bytes() => Ok(()),
+            reply => Err(format!("{key} at n{at}: {reply:?}")),
+        });
+    }
+}
+
+fn await_ready(cluster: &Cluster, node: usize) {
+    until("the node is ready", WITHIN, || match cluster.tool(node, &["health", "--ready"]) {
+        (status, _) if status.success() => Ok(()),
+        (_, output) => Err(output),
+    });
+}
+
+/// Waits until `node` reports no change in progress, and lists or does not list `member`, as
+/// requested.
+fn await_members(cluster: &Cluster, node: usize, member: &str, is_member: bool) {
+    until("the member list is as expected", WITHIN, || {
+        let (_, output) = cluster.tool(node, &["cluster", "status"]);
+        let is_there = output.lines().any(|line| line.starts_with(&format!("{member} 127")));
+        let is_idle = output.lines().any(|line| line == "change none");
+        if is_there == is_member && is_idle { Ok(()) } else { Err(output) }
+    });
+}
+
+#[test]
+fn node_given_the_initial_members_bootstraps_joins_or_rejoins() {
+    let options = Options::new(3, 3, 1, 2).joiners(1).initial_members_only();
+    let cluster = &mut Cluster::with(options.args("--vnodes 16 --rejoin yes"));
+    write(cluster, 1);
+    let joiner = cluster.join();
+    cluster.launch(joiner);
+    await_members(cluster, joiner, "n4", true);
+    await_ready(cluster, joiner);
+    check(cluster, joiner);
+
+    // A wiped initial member learns the current topology from the others.
+    cluster.kill(1);
+    fs::remove_dir_all(cluster.data_dir(1)).expect("a directory");
+    cluster.launch(1);
+    await_ready(cluster, 1);
+    await_members(cluster, 1, "n4", true);
+    check(cluster, 1);
+
+    // A terminating pod leaves the cluster only on a scale-down.
+    let hook = PreStopHook::new();
+    for scale in [Some(4), Some(2), None] {
+        let status = hook.run(cluster, joiner, scale);
+        assert_eq!(status.success(), scale.is_some(), "{scale:?}");
+        await_members(cluster, joiner, "n4", true);
+    }
+    assert!(hook.run(cluster, joiner, Some(3)).success());
+    await_members(cluster, joiner, "n4", false);
+    assert!(cluster.terminate(joiner).success());
+    assert!(hook.run(cluster, 3, Some(3)).success());
+    await_members(cluster, 3, "n3", true);
+    write(cluster, 2);
+
+    // It rejoins with its old volume.
+    cluster.launch(joiner);
+    await_ready(cluster, joiner);
+    await_members(cluster, joiner, "n4", true);
+    check(cluster, joiner);
+    assert!(cluster.log_text(joiner).contains("deleting its data and joining again"));
+}
+
+fn read_repo_file(name: &str) -> String {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
+    fs::read_to_string(path).expect("a file of the repository")
+}
+
+const KUBERNETES: &str = "scripts/package/kubernetes.yaml";
+
+/// The pod's preStop hook, with a file as a mock of the API server.
+struct PreStopHook(TempDir);
+
+impl PreStopHook {
+    fn new() -> PreStopHook {
+        let dir = TempDir::with_prefix("kvorum-").expect("a directory");
+        let curl = dir.path().join("curl");
+        let text = "#!/bin/sh\ncase \"$*\" in\n  *https://kubernetes.default.svc/apis/apps/v1/namespaces/here/statefulsets/kvorum/scale*) cat \"$0.says\" ;;\n  *) exit 3 ;;\nesac\n";
+        fs::write(&curl, text).expect("a file");
+        fs::set_permissions(&curl, fs::Permissions::from_mode(0o755)).expect("its owner's");
+        symlink(program().get_program(), dir.path().join("kvorum")).expect("a link");
+        PreStopHook(dir)
+    }
+
+    /// Runs the hook in the pod of `node`, with the StatefulSet scaled to `replicas`. With `None`
+    /// the API request fails.
+    fn run(&self, cluster: &Cluster, node: usize, replicas: Option<usize>) -> ExitStatus {
+        let response_file = self.0.path().join("curl.says");
+        let scale = |replicas| {
+            format!(
+                r#"{{"kind":"Scale","apiVersion":"autoscaling/v1","metadata":{{"name":"kvorum","namespace":"here"}},"spec":{{"replicas":{replicas}}},"status":{{"replicas":4,"selector":"a=b"}}}}"#
+            )
+        };
+        match replicas {
+            Some(replicas) => fs::write(response_file, scale(replicas)).expect("a file"),
+            None => fs::remove_file(response_file).expect("it was there"),
+        }
+        let yaml = read_repo_file(KUBERNETES);
+        let (_, hook) = yaml.split_once("- -ec\n").expect("the hook is run by a shell");
+        let (_, script) = hook.split_once("- |\n").expect("its script");
+        let (script, _) = script.split_once("\n  volumeClaimTemplates:").expect("what follows it");
+        let path = std::env::var("PATH").unwrap_or_default();
+        let mut command = Command::new("sh");
+        command.arg("-ec").arg(script).env("PATH", format!("{}:{path}", self.0.path().display()));
+        command.env("KVORUM_NODE_ID", node.to_string()).env("POD_NAMESPACE", "here");
+        command.env("KVORUM_PORT", cluster.address(node).port().to_string());
+        command.status().expect("there is a shell")
+    }
+}
+
+/// The environment variables of pod number `pod`, as Kubernetes expands them.
+fn pod_environment(pod: usize) -> Vec<(OsString, OsString)> {
+    let yaml = read_repo_file(KUBERNETES);
+    let (_, after) = yaml.split_once("          env:\n").expect("the pod's environment");
+    let (env, _) = after.split_once("          resources:\n").expect("what follows it");
+    let env: Vec<&str> = env.lines().map(str::trim).filter(|line| !line.starts_with('#')).collect();
+    let env = env.join(" ");
+    let variables = env.split("- name: ").skip(1).map(|variable| {
+        let (name, value) = variable.trim().split_once(' ').expect("a value");
+        let value = match value.split_once("value: ") {
+            Some((_, value)) => value.trim_start_matches(">-").trim().trim_matches('"').to_owned(),
+            None if value.contains("pod-index") => pod.to_string(),
+            None => name.to_lowercase(),
+        };
+        let value = value.replace("$(POD_NAME)", &format!("kvorum-{pod}"));
+        (name.into(), value.replace("$(POD_NAMESPACE)", "here").into())
+    });
+    variables.collect()
+}
+
+#[test]
+fn pods_derive_their_identity_from_the_environment() {
+    for pod in [1, 3, 4] {
+        let flags = server_command().get_matches_from(["server"]);
+        let sources =
+            SettingSources::gather(&flags, pod_environment(pod)).expect("all are settings");
+        assert_eq!(sources.remarks, [""; 0]);
+        let settings = Settings::read(&sources).expect("they fit");
+        let own =
+            format!("{pod}=kvorum-{pod}.kvorum-nodes.here.svc:6379@16379;zone=default;weight=1");
+        assert_eq!(member_text(settings.own_member()), own);
+        assert_eq!(settings.members.len(), if pod <= 3 { 3 } else { 1 });
+        let hosts = settings.join.map_or(0, |hosts| hosts.split(',').count());
+        assert_eq!(hosts, if pod <= 3 { 0 } else { 3 });
+    }
+}
+
+#[test]
+fn every_container_variable_is_a_setting() {
+    for name in [KUBERNETES, "compose.yaml", "Dockerfile"] {
+        let text = read_repo_file(name);
+        let is_of_a_name = |letter: char| letter.is_ascii_uppercase() || letter == '_';
+        let names =
+            text.split(|letter| !is_of_a_name(letter)).filter(|word| word.starts_with("KVORUM_"));
+        for variable in names {
+            let is_setting =
+                SETTINGS.iter().any(|row| row.variables().any(|known| known == variable));
+            assert!(is_setting, "{variable} in {name}");
+        }
+    }
+}

@@ -1,0 +1,12 @@
+//! What operators meet: the command line, packages, settings, limits and hostile input.
+
+pub(crate) mod admin_commands;
+pub(crate) mod backpressure;
+pub(crate) mod cli;
+pub(crate) mod config_changes;
+pub(crate) mod containers;
+pub(crate) mod hostile_clients;
+pub(crate) mod hostile_peers;
+pub(crate) mod package;
+pub(crate) mod passwords;
+pub(crate) mod resource_limits;

@@ -1,0 +1,205 @@
+//! Tombstone garbage collection: every node eventually drops its tombstones, and deleted keys are
+//! never resurrected, whether a node was down during the delete, restarts from an old copy of its
+//! directory, or restarts empty.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::support::client::Value;
+use crate::support::cluster::{Cluster, Options};
+use crate::support::divergence::pairs;
+use crate::support::poll::until;
+
+use super::status_reports::{
+    HEAL_TIMEOUT, assert_stored_locally, await_equal, await_up, fill, peer_status, sum_counter,
+    write,
+};
+
+const KEYS: usize = 400;
+
+/// Deletes all keys with the prefix `name`, and waits until each of `nodes` has collected the
+/// tombstones.
+fn delete_and_await_gc(cluster: &Cluster, name: &str, nodes: &[usize]) {
+    let before: Vec<u64> = nodes.iter().map(|&node| tombstones_collected(cluster, node)).collect();
+    let mut client = cluster.client(1);
+    (0..KEYS).for_each(|i| write(&mut client, &["DEL", &format!("{name}:{i}")]));
+    for (&node, before) in nodes.iter().zip(before) {
+        await_collected(cluster, node, before + KEYS as u64);
+    }
+}
+
+fn tombstones_collected(cluster: &Cluster, node: usize) -> u64 {
+    sum_counter(cluster, &[node], "removals_forgotten")
+}
+
+fn await_collected(cluster: &Cluster, node: usize, least: u64) {
+    until("the tombstones are collected", HEAL_TIMEOUT, || {
+        match tombstones_collected(cluster, node) {
+            collected if collected >= least => Ok(()),
+            collected => Err(format!("n{node} has collected {collected} of {least}")),
+        }
+    });
+}
+
+fn assert_gone(cluster: &Cluster, name: &str) {
+    for node in 1..=3 {
+        let mut client = cluster.client(node);
+        assert_eq!(client.run("READONLY").expect("an answer"), Value::ok());
+        for i in 0..KEYS {
+            let reply = client.call(&["GET", &format!("{name}:{i}")]).expect("an answer");
+            assert!(reply.is_nil(), "n{node} has {name}:{i} again: {reply:?}");
+        }
+    }
+}
+
+fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir_all(to).expect("a directory of ours");
+    for entry in fs::read_dir(from).expect("a directory") {
+        let entry = entry.expect("an entry");
+        let to = to.join(entry.file_name());
+        if entry.file_type().expect("a type").is_dir() {
+            copy_dir(&entry.path(), &to);
+        } else {
+            fs::copy(entry.path(), to).expect("a copy");
+        }
+    }
+}
+
+#[test]
+fn deleted_keys_take_no_memory_after_gc() {
+    let cluster = Cluster::start(3, 3, 1, 2);
+    let memory = |node| sum_counter(&cluster, &[node], "used_memory_dataset");
+    let empty: Vec<u64> = (1..=3).map(memory).collect();
+    fill(&mut cluster.client(1), "short", KEYS);
+    delete_and_await_gc(&cluster, "short", &[1, 2, 3]);
+    assert_eq!((1..=3).map(memory).collect::<Vec<_>>(), empty);
+}
+
+/// By then the vnodes may be full and the nodes busy, and expired keys would wait a long time for
+/// collection.
+#[test]
+fn first_gc_watermark_needs_no_extra_full_exchange() {
+    let cluster = Cluster::with(Options::new(3, 3, 1, 2).args("--exchange-interval 0"));
+    cluster.await_settled();
+    let before = sum_counter(&cluster, &[1, 2, 3], "exchanges");
+    fill(&mut cluster.client(1), "short", KEYS);
+    delete_and_await_gc(&cluster, "short", &[1, 2, 3]);
+    let more = sum_counter(&cluster, &[1, 2, 3], "exchanges") - before;
+    assert!(more < 256, "{more} exchanges");
+}
+
+fn wipe(cluster: &mut Cluster, node: usize) {
+    cluster.kill(node);
+    fs::remove_dir_all(cluster.data_dir(node)).expect("a directory of ours");
+}
+
+/// Returns a cluster that has collected some tombstones, its remaining data, and a copy of n3's
+/// directory from before the deletes.
+fn cluster_with_old_backup(w: usize) -> (Cluster, Vec<(String, String)>, PathBuf) {
+    let mut cluster = Cluster::start(3, 3, 1, w);
+    let kept = fill(&mut cluster.client(1), "kept", KEYS);
+    fill(&mut cluster.client(1), "gone", KEYS);
+    await_equal(&cluster);
+    cluster.kill(3);
+    let backup = cluster.data_dir(3).with_extension("old");
+    copy_dir(&cluster.data_dir(3), &backup);
+    cluster.restart(3);
+    await_up(&cluster, &[1, 2], 3);
+    delete_and_await_gc(&cluster, "gone", &[1, 2, 3]);
+    (cluster, kept, backup)
+}
+
+#[test]
+fn old_data_directory_resurrects_no_key() {
+    let (mut cluster, kept, backup) = cluster_with_old_backup(2);
+    wipe(&mut cluster, 3);
+    fs::rename(backup, cluster.data_dir(3)).expect("a directory of ours");
+    cluster.restart(3);
+    await_up(&cluster, &[1, 2], 3);
+    await_equal(&cluster);
+    assert_gone(&cluster, "gone");
+    assert_stored_locally(&cluster, 3, &kept);
+}
+
+/// The nodes that collected the tombstones lose their disks, one after the other. Each passes the
+/// GC watermark on to the next.
+#[test]
+fn old_data_directory_resurrects_no_key_after_peers_were_wiped() {
+    let (mut cluster, kept, backup) = cluster_with_old_backup(3);
+    wipe(&mut cluster, 3);
+    fs::rename(backup, cluster.data_dir(3)).expect("a directory of ours");
+    wipe(&mut cluster, 1);
+    until("n2 misses n1", HEAL_TIMEOUT, || match peer_status(&cluster, 2, 1)?.0 {
+        state if state == "up" => Err(state),
+        _ => Ok(()),
+    });
+    cluster.restart(1);
+    await_up(&cluster, &[2], 1);
+    wipe(&mut cluster, 2);
+    cluster.restart(3);
+    cluster.restart(2);
+    await_up(&cluster, &[1, 3], 2);
+    await_up(&cluster, &[1, 2], 3);
+    await_equal(&cluster);
+    assert_gone(&cluster, "gone");
+    assert_stored_locally(&cluster, 3, &kept);
+}
+
+#[test]
+fn unreachable_node_delays_gc_until_it_returns() {
+    let mut cluster = Cluster::start(3, 3, 1, 2);
+    let kept = fill(&mut cluster.client(1), "kept", KEYS);
+    fill(&mut cluster.client(1), "gone", KEYS);
+    await_equal(&cluster);
+    cluster.kill(3);
+    let before = tombstones_collected(&cluster, 1);
+    let mut client = cluster.client(1);
+    (0..KEYS).for_each(|i| write(&mut client, &["DEL", &format!("gone:{i}")]));
+    until("INFO names the node that delays GC", HEAL_TIMEOUT, || {
+        let shown = client.info("quorum", "deletes_remembered_for").expect("INFO");
+        if shown == "n3" { Ok(()) } else { Err(shown) }
+    });
+    assert!(cluster.tool(1, &["status"]).1.contains("deleted keys until n3 knows of them"));
+    let shown = pairs(&client.run("KV.DIVERGENCE").expect("an answer"));
+    assert_eq!(shown["deletes-remembered-for"], Value::Array(vec![Value::bulk("n3")]));
+    assert_eq!(tombstones_collected(&cluster, 1), before);
+    cluster.restart(3);
+    await_up(&cluster, &[1, 2], 3);
+    (1..=3).for_each(|node| {
+        let least = if node == 3 { 0 } else { before };
+        await_collected(&cluster, node, least + KEYS as u64);
+    });
+    assert_gone(&cluster, "gone");
+    assert_stored_locally(&cluster, 3, &kept);
+}
+
+/// One flush marker per vnode records the flush, even for a node that returns after all stream
+/// backlogs are gone.
+#[test]
+fn flushall_reaches_a_node_that_was_down() {
+    const MANY: usize = 4 * 256;
+    let mut cluster = Cluster::start(3, 3, 1, 2);
+    fill(&mut cluster.client(1), "gone", MANY);
+    await_equal(&cluster);
+    cluster.kill(3);
+    let mut client = cluster.client(1);
+    write(&mut client, &["FLUSHALL"]);
+    assert_eq!(client.run("DBSIZE").expect("an answer"), Value::Integer(0));
+    let kept = fill(&mut client, "kept", KEYS);
+    until("INFO names the node that delays GC", HEAL_TIMEOUT, || {
+        let shown = client.info("quorum", "deletes_remembered_for").expect("INFO");
+        if shown == "n3" { Ok(()) } else { Err(shown) }
+    });
+    let remembered = sum_counter(&cluster, &[1], "deletes_remembered");
+    assert!(remembered <= 256, "{remembered} tombstones remain");
+    for node in [1, 2] {
+        cluster.kill(node);
+        cluster.restart(node);
+    }
+    cluster.restart(3);
+    await_up(&cluster, &[1, 2], 3);
+    await_equal(&cluster);
+    assert_gone(&cluster, "gone");
+    (1..=3).for_each(|node| assert_stored_locally(&cluster, node, &kept));
+    await_collected(&cluster, 3, 1);
+}
