@@ -1,5 +1,5 @@
 //! Cluster metadata: how the topology document changes while the cluster runs (Dynamo §4.2 and
-//! §6.2). The rationale is in `docs/design/topology.md`.
+//! §6.2). The rationale is in `docs/internals/topology.md`.
 //!
 //! ```text
 //!  operations ─plan─► change ─steps─► document versions ─Raft group─► every node applies

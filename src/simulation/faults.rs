@@ -335,7 +335,7 @@ impl Simulation {
     fn lose_disk(&mut self, node: usize, loss: DiskLoss) {
         let torn = self.rng.index(self.nodes[node].disk.unsynced() + 1);
         // A node that must reveal another node's loss must not lose its own memory first. (A known
-        // limit: see incarnations in docs/design/failures.md.)
+        // limit: see incarnations in docs/internals/failures.md.)
         let reminds = (0..self.plan.nodes)
             .any(|other| other != node && self.nodes[other].disk.has_undetected_loss);
         if loss == DiskLoss::Image && !self.nodes[node].disk.has_image()
@@ -348,7 +348,7 @@ impl Simulation {
         self.end_process(node, loss == DiskLoss::Wipe);
         self.history.counts.losses += 1;
         // If some peer has met no later incarnation than the copy's, the copy is detected only if
-        // the machine was down. (A known limit: see incarnations in docs/design/failures.md.)
+        // the machine was down. (A known limit: see incarnations in docs/internals/failures.md.)
         let image = self.nodes[node].disk.image_incarnation();
         let unseen = image.is_some_and(|incarnation| !self.is_known(node, incarnation.start + 1));
         let disk = &mut self.nodes[node].disk;
@@ -379,7 +379,7 @@ impl Simulation {
 
     /// Whether every other node remembers this or a later start of `node`. A peer that has never
     /// met a node cannot detect that its disk was wiped, nor can one that has lost its own disk,
-    /// until it has met others. (A known limit: see incarnations in docs/design/failures.md.)
+    /// until it has met others. (A known limit: see incarnations in docs/internals/failures.md.)
     fn is_known(&self, node: usize, start: u32) -> bool {
         let others = self.nodes.iter().enumerate().filter(|&(other, _)| other != node);
         let met = |other: &SimNode| other.disk.incarnations.get(id_of(node)).map(|met| met.start);

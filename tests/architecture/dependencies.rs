@@ -1,7 +1,7 @@
-//! Every dependency has its reason: the tables of `Cargo.toml` against docs/dependencies.md.
+//! Checks that docs/internals/dependencies.md justifies every dependency in `Cargo.toml`.
 
 const MANIFEST: &str = include_str!("../../Cargo.toml");
-const PAGE: &str = include_str!("../../docs/dependencies.md");
+const PAGE: &str = include_str!("../../docs/internals/dependencies.md");
 
 /// The names on the left of a table of the manifest.
 fn named(table: &str) -> Vec<&'static str> {
@@ -23,7 +23,11 @@ fn told(section: &str) -> Vec<&'static str> {
 fn what_the_binary_depends_on_has_a_reason() {
     let named = named("dependencies");
     assert!(named.len() > 10, "Cargo.toml was not understood");
-    assert_eq!(named, told("In the binary"), "docs/dependencies.md, in the order of Cargo.toml");
+    assert_eq!(
+        named,
+        told("In the binary"),
+        "docs/internals/dependencies.md, in the order of Cargo.toml"
+    );
 }
 
 #[test]
@@ -31,7 +35,7 @@ fn what_tests_depend_on_has_a_reason() {
     for name in named("dev-dependencies") {
         assert!(
             PAGE.contains(&format!("`{name}`")),
-            "docs/dependencies.md does not tell of {name}"
+            "docs/internals/dependencies.md does not tell of {name}"
         );
     }
 }

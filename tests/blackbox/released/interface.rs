@@ -12,7 +12,7 @@ use crate::support::client::{Client, Value};
 use crate::support::cluster::{Cluster, Options, tool_at};
 
 const COMPATIBILITY_RULE: &str = "What a release offered goes on working. Bring it back, under its old name beside \
-                       a new one if need be (docs/development.md)";
+                       a new one if need be (docs/internals/development.md)";
 
 /// Fails if anything is missing, and names it.
 fn assert_none_missing(list: &str, missing: &[String]) {
