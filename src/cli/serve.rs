@@ -11,6 +11,7 @@ use crate::config::environment::{LOG_COLOR, STOP_WITH_STDIN};
 use crate::config::keywords::LogFormat;
 use crate::config::settings::Settings;
 use crate::meta::persistent_state::PersistentState;
+use crate::node::common::options::Options;
 use crate::node::{self, Node};
 use crate::peer::keyring::Keyring;
 use crate::peer::options::ClusterSecret;
@@ -170,7 +171,7 @@ async fn serve(settings: &Settings) -> io::Result<ExitAction> {
     let others = topology.members().iter().map(|member| member.node);
     let others: Vec<_> = others.filter(|node| *node != settings.node).collect();
     let keyring = Arc::new(keyring.stored_in(&node_state, &others)?);
-    let options = node::Options {
+    let options = Options {
         node: settings.node,
         topology,
         contract: settings.contract(),

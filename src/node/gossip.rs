@@ -13,6 +13,7 @@ use crate::base::time::MonotonicMs;
 use crate::membership::gossip::{Effect, Gossip, MemberState, Options};
 use crate::membership::heartbeat::Message;
 use crate::membership::peer_state::{PeerStateMachine, Suspicion};
+use crate::node::common::clock;
 use crate::peer::packet::FORMAT_WITH_USAGE;
 use crate::ring::topology::Epoch;
 
@@ -56,7 +57,7 @@ impl Node {
         }
         let own = self.own_report();
         let now = self.cluster.monotonic_now();
-        self.update_gossip(|gossip, out| gossip.on_tick(now, super::now(), &own, out));
+        self.update_gossip(|gossip, out| gossip.on_tick(now, clock::now(), &own, out));
         for peer in self.cluster.peers() {
             self.repair.update_peer_state(peer, PeerStateMachine::on_tick);
         }
@@ -71,7 +72,7 @@ impl Node {
                     self.on_peer_epoch(index, Epoch(message.own.epoch));
                 }
                 self.update_gossip(|gossip, out| {
-                    gossip.on_message(peer, &message, now, super::now(), out);
+                    gossip.on_message(peer, &message, now, clock::now(), out);
                 });
             }
             Err(reason) => debug!(%peer, %reason, "cannot decode a heartbeat"),
@@ -107,7 +108,7 @@ impl Node {
 
     /// Announces to all peers that this node is shutting down.
     pub(super) fn announce_shutdown(&self) {
-        self.update_gossip(|gossip, out| gossip.leave(super::now(), out));
+        self.update_gossip(|gossip, out| gossip.leave(clock::now(), out));
     }
 
     fn update_gossip(&self, update: impl FnOnce(&mut Gossip, &mut Vec<Effect>)) {

@@ -39,35 +39,27 @@ pub mod topology;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use tokio::net::TcpListener;
 
 use crate::anti_entropy::pending_sync::{PendingSync, StartupState};
 use crate::base::hash::HashSeed;
-use crate::base::id::{Actor, NodeId};
-use crate::base::time::UnixMs;
+use crate::base::id::Actor;
 use crate::command::spec::ExecKind;
 use crate::command::spec::handler::AdminCommand;
 use crate::metrics::counters::Metrics;
 use crate::peer;
-use crate::peer::keyring::Keyring;
-use crate::peer::options::ClusterSecret;
-use crate::peer::stream::BacklogLimits;
 use crate::resp::reply::Reply;
-use crate::ring::contract::Contract;
-use crate::ring::layout::Layout;
-use crate::ring::member::Address;
-use crate::ring::topology::Topology;
 use crate::storage::log::Log;
 use crate::storage::node_state::NodeState;
-use crate::storage::node_state::peer_addresses::AddressChangeMap;
 use crate::storage::store::Store;
 use crate::value::context_token::TokenSigner;
 
 use cluster::Cluster;
 use cluster::apply_topology::peer_addresses;
 use common::batch::{Batch, ReplyTo};
+use common::options::Options;
 use common::reply_queue::ReplyQueue;
 use common::watched_keys::WatchedKeys;
 use common::{Request, RequestOutcome, Submitted};
@@ -84,48 +76,6 @@ const TICK: Duration = Duration::from_millis(50);
 
 /// Ticks between two samples of the engine's statistics, which are not free to collect.
 const STATS_EVERY_TICKS: u32 = 10;
-
-/// Startup configuration of a node.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// This node's id.
-    pub node: NodeId,
-    /// The members and the placement of vnodes.
-    pub topology: Topology,
-    /// The contract of the default keyspace, regardless of the number of members.
-    pub contract: Contract,
-    /// The layout that this node accepts. The cluster stays `spread` while any node is set to it.
-    pub layout: Layout,
-    /// The cluster's shared secret, followed by others that are accepted during rotation.
-    pub secrets: Vec<ClusterSecret>,
-    /// Keys for peer authentication: the secrets, with the password replacing an empty one.
-    pub keyring: Arc<Keyring>,
-    /// During a contract change, the contract that the topology's is changing to or from.
-    pub transition_contract: Option<Contract>,
-    /// How long a request may wait for peers, in milliseconds.
-    pub request_timeout_ms: u32,
-    /// Serve vnodes whose log lost records although no replica can restore them.
-    pub accept_damage: bool,
-    /// Limits on the replication backlog for a peer that does not acknowledge.
-    pub stream_backlog: BacklogLimits,
-    /// Maximum size of a WAL segment, in bytes.
-    pub segment_size: u32,
-    /// Anti-entropy interval per vnode and replica, in milliseconds; 0: only when writes may have
-    /// been missed.
-    pub exchange_interval_ms: u64,
-    /// Rate limit for exchanges with all peers together, in bytes per second; 0: no limit.
-    pub exchange_rate: u64,
-    /// Maximum bytes of hints stored for unreachable replicas.
-    pub hints_max: u64,
-    /// The address advertised to clients, if it differs from the one for peers.
-    pub client_address: Option<Address>,
-    /// Members whose address differs from the topology's, and this node's original address.
-    pub moved_members: AddressChangeMap,
-    /// This node's zone; `None` keeps the one that the cluster has recorded.
-    pub zone: Option<String>,
-    /// Milliseconds after which a lost member is removed; 0: only by an operator.
-    pub remove_lost_after_ms: u64,
-}
 
 /// One running node. Each of its six components uses only those declared before it.
 pub struct Node {
@@ -158,12 +108,6 @@ impl std::fmt::Debug for Node {
 pub fn hash_seed(secret: &[u8]) -> HashSeed {
     let seed = blake3::derive_key("kvorum 2026-11 hash seed", secret);
     HashSeed(u64::from_le_bytes(seed[..8].try_into().expect("eight bytes")))
-}
-
-/// The wall clock.
-pub fn now() -> UnixMs {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    UnixMs(since.as_millis() as u64)
 }
 
 impl Node {

@@ -5,8 +5,9 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use super::Node;
+use super::common::clock::now;
 use super::engine::jobs::JobGuard;
-use super::{Node, now};
 
 /// A snapshot that has been reserved but not written yet.
 #[derive(Debug)]

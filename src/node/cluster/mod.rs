@@ -27,6 +27,8 @@ use crate::base::id::{MemberIndex, NodeId, Slot, VnodeId};
 use crate::coordinator::reachability::Reachability;
 use crate::coordinator::routing_table::RoutingTable;
 use crate::metrics::counters::Metrics;
+use crate::node::common::clock;
+use crate::node::common::options::Options;
 use crate::peer::keyring::Keyring;
 use crate::peer::options::ClusterSecret;
 use crate::ring::database::{name_of, vnode_of_key};
@@ -34,8 +36,6 @@ use crate::ring::layout::Layout;
 use crate::ring::slot::slot_of;
 use crate::ring::topology::Topology;
 use crate::storage::node_state::NodeState;
-
-use super::Options;
 
 use active_contracts::ActiveContracts;
 use address_discovery::{AddressChanges, apply_address_changes, own_client_address};
@@ -107,7 +107,7 @@ impl Cluster {
             config_check: ConfigCheck::new(nodes.len()),
             advertised: AdvertisedAddresses::new(id, client_address),
             address_changes: AddressChanges::new(moved.clone()),
-            members: MemberTable::new(id, &nodes, super::now()),
+            members: MemberTable::new(id, &nodes, clock::now()),
             handover: HandoverState::new(),
             fences: EpochFences::new(topology.epoch()),
             unsettled: UnsettledVnodes::new(&routes, &topology, &active_contracts.contracts, apart),

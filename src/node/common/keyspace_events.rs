@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use crate::base::events::{EventClass, EventClassSet};
 use crate::command::spec::event::{KeyEvent, KeyEvents};
+use crate::node::common::clock;
 use crate::ring::database::{Database, name_of};
 use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::view::KeyReader;
@@ -141,7 +142,7 @@ impl KeyspaceEvents {
     ) {
         let view = views.view(key);
         if let Some(at) = view.as_ref().and_then(|view| view.expire_at) {
-            expired_events.on_stored(key, at, crate::node::now());
+            expired_events.on_stored(key, at, clock::now());
         }
         let exists = view.is_some();
         if events.is_empty() || !existed && !exists {

@@ -2,6 +2,7 @@
 
 pub mod batch;
 pub(super) mod blocked_clients;
+pub mod clock;
 pub(super) mod column_merge;
 pub mod command_trace;
 pub(super) mod expired_events;
@@ -10,6 +11,7 @@ pub mod function_cache;
 pub(super) mod grace_period;
 pub(super) mod hit_stats;
 pub(super) mod keyspace_events;
+pub mod options;
 pub mod publish_batch;
 mod push_queue;
 pub mod reply_queue;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::base::time::UnixMs;
-use crate::node::now;
+use crate::node::common::clock::now;
 
 /// Statistics of one kind of job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -19,6 +19,7 @@ use tracing::{error, info, warn};
 
 use crate::anti_entropy::recovery::LossExtent;
 use crate::base::fsync::FsyncPolicy;
+use crate::node::common::clock;
 use crate::storage::compaction::snapshot::replace_snapshot;
 use crate::storage::compaction::{CompactionHandle, Compactor, compaction_loop};
 use crate::storage::load::recover;
@@ -134,7 +135,7 @@ impl Engine {
             self.store.suspect_forgotten();
         }
         self.store.finish_replay();
-        self.store.spill_if_needed(crate::node::now());
+        self.store.spill_if_needed(clock::now());
         let torn = !past.clean && past.machine_restarted && log.fsync() != FsyncPolicy::Always;
         let lost = match self.node_state.is_complete() {
             true => torn.then_some(LossExtent::Tail),
@@ -195,7 +196,7 @@ impl Engine {
     pub(in crate::node) fn poll_memory(&self) {
         self.update_peak();
         if self.has_memory_limit() {
-            self.store.update_growth_reserve(crate::node::now());
+            self.store.update_growth_reserve(clock::now());
             self.store.record_resident(resident_bytes());
         }
     }

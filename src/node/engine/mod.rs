@@ -26,12 +26,11 @@ use crate::base::time::UnixMs;
 use crate::command::spec::flags::{CommandFlags, Flag};
 use crate::membership::usage::MemberUsage;
 use crate::metrics::counters::Metrics;
+use crate::node::common::clock::now;
 use crate::storage::load::RecoveryProgress;
 use crate::storage::log::Log;
 use crate::storage::node_state::NodeState;
 use crate::storage::store::Store;
-
-use super::now;
 
 use data_loss::DamagedVnodes;
 use jobs::{BackgroundJob, JobStats};

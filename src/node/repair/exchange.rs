@@ -36,6 +36,7 @@ use crate::anti_entropy::schedule::{ExchangeSchedule, ExchangeTrigger, TokenBuck
 use crate::base::hash::Digest;
 use crate::base::id::{MemberIndex, NodeId, VnodeId};
 use crate::base::time::{Hlc, MonotonicMs, UnixMs};
+use crate::node::common::clock;
 use crate::peer::outbox::Outbox;
 use crate::peer::state::DownReason;
 use crate::ring::topology::MEMBERS_MAX;
@@ -249,7 +250,7 @@ impl RepairService {
     }
 
     fn record_exchange(&self, peer: MemberIndex) {
-        self.exchanges.mailbox(peer).last_completed.store(crate::node::now().0, Ordering::Relaxed);
+        self.exchanges.mailbox(peer).last_completed.store(clock::now().0, Ordering::Relaxed);
     }
 
     /// When an exchange with `peer` last completed, whichever side started it.
@@ -749,7 +750,7 @@ impl RepairService {
     pub(super) fn list_keys(&self, vnode: VnodeId, scope: ExchangeScope, span: KeySpan) -> KeyList {
         let watermark = self.engine.store.gc_watermark(vnode);
         let read = |keys: &VnodeRead<'_>| keys.list(scope, span, KEYS_MAX);
-        let list = self.charge_cpu(1, || self.engine.store.read(vnode, crate::node::now(), read));
+        let list = self.charge_cpu(1, || self.engine.store.read(vnode, clock::now(), read));
         // Read it again: the watermark is reset before a reassigned vnode is dropped, or all its
         // keys would look deleted.
         list.with_watermark(watermark.min(self.engine.store.gc_watermark(vnode)))
@@ -762,7 +763,7 @@ impl RepairService {
         let mut sums = Box::new([Digest::NONE; BUCKETS]);
         for group in self.engine.store.bucket_groups(vnode) {
             let add = |keys: &VnodeRead<'_>| keys.add_sums(ExchangeScope::Full, group, &mut sums);
-            self.charge_cpu(1, || self.engine.store.read(vnode, crate::node::now(), add));
+            self.charge_cpu(1, || self.engine.store.read(vnode, clock::now(), add));
             match self.cpu_pause(peer) {
                 Some(pause) => sleep(pause).await,
                 None => yield_now().await,

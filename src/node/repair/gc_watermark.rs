@@ -28,6 +28,7 @@ use crate::base::id::{MemberIndex, NodeId, VnodeId};
 use crate::base::time::{Hlc, UnixMs};
 use crate::node::cluster::Cluster;
 use crate::node::common::batch::Batch;
+use crate::node::common::clock;
 use crate::node::common::grace_period::GraceToken;
 use crate::peer::message::Message;
 use crate::ring::topology::MEMBERS_MAX;
@@ -105,7 +106,7 @@ impl fmt::Display for TombstoneBacklog {
 impl RepairService {
     /// The tombstones that are older than propagation normally takes.
     pub fn tombstone_backlog(&self) -> Option<TombstoneBacklog> {
-        let (now, store) = (crate::node::now(), &self.engine.store);
+        let (now, store) = (clock::now(), &self.engine.store);
         let watermarks = self.gc.watermarks.lock();
         let mut backlog = TombstoneBacklog { keys: 0, age_ms: 0, waits_for: BTreeSet::new() };
         for vnode in self.cluster.replica_vnodes() {
@@ -193,7 +194,7 @@ impl RepairService {
     /// If a candidate is due, stops writing at or below it, and promises that once all earlier
     /// writes are in the streams. Returns whether there is anything to send.
     fn promise_candidate(&self) -> bool {
-        let (now, grace_periods) = (crate::node::now(), &self.executor.grace_periods);
+        let (now, grace_periods) = (clock::now(), &self.executor.grace_periods);
         let mut watermarks = self.gc.watermarks.lock();
         let mut pending_promise = self.gc.pending_promise.lock();
         if pending_promise.is_none()
@@ -268,9 +269,7 @@ impl RepairService {
         let _rising = self.lock_watermarks();
         let watermark = self.next_watermark(vnode)?;
         if self.cluster.routes.has_full_copy(vnode, self.cluster.routes.me()) {
-            self.engine
-                .store
-                .write(vnode, crate::node::now(), |keys| keys.raise_watermark(watermark));
+            self.engine.store.write(vnode, clock::now(), |keys| keys.raise_watermark(watermark));
         }
         Some(watermark)
     }
@@ -334,7 +333,7 @@ impl RepairService {
         };
         let (is_filled, is_missing) = self.cluster.unsettled.read(read);
         if is_filled && outcome.min_watermark > self.engine.store.gc_watermark(vnode) {
-            let now = crate::node::now();
+            let now = clock::now();
             self.engine
                 .store
                 .write(vnode, now, |keys| keys.restore_watermark(outcome.min_watermark));

@@ -18,8 +18,8 @@ use std::sync::atomic::AtomicBool;
 use parking_lot::Mutex;
 
 use crate::metrics::counters::Metrics;
+use crate::node::common::options::Options;
 
-use super::Options;
 use super::cluster::Cluster;
 use super::engine::Engine;
 use super::replication::Replication;

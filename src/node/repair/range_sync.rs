@@ -16,6 +16,7 @@ use crate::base::id::VnodeId;
 use crate::base::limits::DELTA_RANGES_MAX;
 use crate::base::wire::{Cursor, WireError};
 use crate::causality::context::CausalContext;
+use crate::node::common::clock;
 use crate::peer::message::Message as Frame;
 use crate::value::range_delta::RangeDelta;
 use crate::value::record::encode_range_delta;
@@ -49,7 +50,7 @@ impl RepairService {
         own_number: Option<u32>,
         hash: u64,
     ) {
-        let large = self.engine.store.read(vnode, crate::node::now(), |keys| {
+        let large = self.engine.store.read(vnode, clock::now(), |keys| {
             let (_, entry) = keys.range_synced_entry(hash)?;
             let (kind, len) = entry.only_large_collection()?;
             Some((kind, len, encode_context(entry.context())))
@@ -243,7 +244,7 @@ impl RepairService {
         pieces: &[RangeDigest],
     ) -> Option<RangeSyncMessage> {
         // Must be read before the first range is hashed.
-        let context = self.engine.store.read(vnode, crate::node::now(), |keys| {
+        let context = self.engine.store.read(vnode, clock::now(), |keys| {
             let (_, entry) = keys.range_synced_entry(hash)?;
             (entry.only_large_collection()?.0 == kind).then(|| encode_context(entry.context()))
         })?;
@@ -282,7 +283,7 @@ impl RepairService {
             let mut from = Some(*range.start());
             while let Some(start) = from {
                 let rest = start..=*range.end();
-                let scan = self.engine.store.read(vnode, crate::node::now(), |keys| {
+                let scan = self.engine.store.read(vnode, clock::now(), |keys| {
                     let (_, entry) = keys.range_synced_entry(hash)?;
                     Some(entry.summarize_range((seed, hash), kind, &rest, per))
                 })?;
@@ -324,7 +325,7 @@ impl RepairService {
             return Ok(false);
         };
         let mut batch = self.executor.batch();
-        let record = self.engine.store.read(vnode, crate::node::now(), |keys| {
+        let record = self.engine.store.read(vnode, clock::now(), |keys| {
             let (key, entry) = keys.range_synced_entry(hash)?;
             let mut record = Vec::new();
             encode_range_delta(

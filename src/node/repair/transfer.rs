@@ -19,6 +19,7 @@ use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::limits::FORWARD_SIZE_MAX;
 use crate::base::time::{Hlc, UnixMs};
 use crate::handoff::rate_control;
+use crate::node::common::clock;
 use crate::node::replication::pending_rpc::{PendingRpc, SentEntries};
 use crate::peer::message::{Message as Frame, PUT_FROM_EXCHANGE, PUT_NO_ACK};
 use crate::peer::state::DownReason;
@@ -209,7 +210,7 @@ impl RepairService {
             ),
         };
         let cold = self.charge_cpu(TRANSFER_COST, || {
-            let now = crate::node::now();
+            let now = clock::now();
             self.engine.store.read(vnode, now, |keys| keys.records_of(hashes, &mut gather))
         });
         // Do not wait for an unwritable WAL: the peer knows that this node is not quorum-eligible,
@@ -244,7 +245,7 @@ impl RepairService {
     /// Registers entries of `vnode` as in flight, and returns the id under which they will be
     /// acknowledged.
     pub(super) fn register_transfer(&self, peer: MemberIndex, vnode: VnodeId, cost: usize) -> u64 {
-        let deadline = UnixMs(crate::node::now().0 + ACK_TIMEOUT_MS);
+        let deadline = UnixMs(clock::now().0 + ACK_TIMEOUT_MS);
         let (node, mut sent) = (self.cluster.routes.node(peer), SyncSeq::default());
         self.update_pending_sync_for(vnode.0..vnode.0 + 1, |pending, _| {
             sent = pending.on_sent(vnode, node)

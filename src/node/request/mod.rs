@@ -138,10 +138,12 @@ impl Executor {
     /// Starts a batch and samples the clocks.
     pub fn begin(&self, batch: &mut Batch) {
         batch.grace_guard.enter();
-        (batch.now, batch.monotonic) = (super::now(), self.cluster.monotonic_now());
+        (batch.now, batch.monotonic) =
+            (crate::node::common::clock::now(), self.cluster.monotonic_now());
         if self.cluster.has_undetected_pause(batch.monotonic) {
             self.cluster.wait_for_pause_detection();
-            (batch.now, batch.monotonic) = (super::now(), self.cluster.monotonic_now());
+            (batch.now, batch.monotonic) =
+                (crate::node::common::clock::now(), self.cluster.monotonic_now());
         }
         batch.events.classes = self.pubsub.notify_classes();
         batch.events.is_tracked = self.pubsub.has_trackers();

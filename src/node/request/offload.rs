@@ -79,9 +79,9 @@ impl Executor {
     /// Whether a request should run off-lock: it reads or builds a large collection.
     pub(super) fn should_offload(&self, request: &Request<'_>, vnode: VnodeId) -> bool {
         let is_large = |(vnode, key): (VnodeId, &[u8])| {
-            self.engine
-                .store
-                .read(vnode, crate::node::now(), |keys| keys.has_collection_larger_than(key, LARGE))
+            self.engine.store.read(vnode, crate::node::common::clock::now(), |keys| {
+                keys.has_collection_larger_than(key, LARGE)
+            })
         };
         OffloadCommand::of(request).is_some()
             && (request.size() > LARGE

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::base::id::VnodeId;
 use crate::meta::contract_change::PrefixCheck;
+use crate::node::common::clock;
 use crate::ring::contract::Contract;
 use crate::ring::database::{Database, name_of};
 use crate::ring::prefix_move::MovePhase;
@@ -87,7 +88,7 @@ impl Node {
         };
         topology.vnodes_in(keyspaces.ring_of(prefix)).any(|vnode| {
             let mut is_any = false;
-            self.engine.store.read(VnodeId(vnode), crate::node::now(), |keys| {
+            self.engine.store.read(VnodeId(vnode), clock::now(), |keys| {
                 keys.scan(0..1 << 16, |key, _| is_any |= is_match(key));
             });
             is_any

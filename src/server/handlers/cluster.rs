@@ -10,6 +10,7 @@ use crate::base::limits::SLOTS;
 use crate::command::spec::error::CommandError;
 use crate::command::spec::handler::Cluster;
 use crate::command::spec::parse::parse_i64;
+use crate::node::common::clock;
 use crate::peer::state::LinkState;
 use crate::resp::reply::Reply;
 use crate::resp::value;
@@ -124,7 +125,7 @@ fn write_links(server: &Server, out: &mut Reply) {
     out.array(up.len());
     for (peer, since, outbox) in up {
         let age_ms = Instant::now().saturating_duration_since(since).as_millis() as u64;
-        let created = crate::node::now().0.saturating_sub(age_ms);
+        let created = clock::now().0.saturating_sub(age_ms);
         let queued = outbox.queued_bytes() as i64;
         out.map(6);
         out.bulk(b"direction");

@@ -17,6 +17,7 @@ use crate::coordinator::quorum::Quorum;
 use crate::coordinator::reachability::Reachability;
 use crate::metrics::commands::CommandStats;
 use crate::metrics::counters::MetricSection as Counted;
+use crate::node::common::clock;
 use crate::node::common::publish_batch::ChannelKind;
 use crate::node::engine::LoadingStats;
 use crate::node::engine::jobs::JobStats;
@@ -265,7 +266,7 @@ fn write_cluster(server: &Server, text: &mut InfoWriter) {
 
 fn write_server(server: &Server, text: &mut InfoWriter) {
     let settings = server.settings();
-    let now = crate::node::now();
+    let now = clock::now();
     let uptime_s = now.0.saturating_sub(server.node.engine.started().0) / 1_000;
     text.field("redis_version", REDIS_VERSION);
     text.field("kvorum_version", env!("CARGO_PKG_VERSION"));
@@ -402,7 +403,7 @@ fn percent(part: u64, whole: u64) -> String {
 /// Redis's `aof_` fields describe the write-ahead log, and its `rdb_` fields the snapshots.
 fn write_persistence(server: &Server, text: &mut InfoWriter) {
     let node = &server.node;
-    let (now, log) = (crate::node::now(), node.engine.persistence());
+    let (now, log) = (clock::now(), node.engine.persistence());
     text.field("loading", u8::from(log.loading.is_some()));
     text.field("async_loading", 0);
     let saved = server.saved_writes.load(Ordering::Relaxed);

@@ -6,6 +6,7 @@
 use crate::membership::heartbeat::GossipReport;
 use crate::membership::usage::MemberUsage;
 use crate::node::cluster::members::state_name;
+use crate::node::common::clock;
 use crate::node::status::MemberStatus;
 use crate::resp::reply::Reply;
 use crate::resp::value::{self, RespValue};
@@ -16,7 +17,7 @@ use crate::server::Server;
 
 /// KV.STATUS: one map per member, sorted by id.
 pub(in crate::server) fn run(server: &Server, out: &mut Reply) {
-    let now = crate::node::now();
+    let now = clock::now();
     let topology = server.node.cluster.topology();
     let clients_at = server.node.cluster.client_addresses();
     let (waits_for, declared_dead) =
@@ -116,7 +117,7 @@ pub(in crate::server) fn info_line(status: &MemberStatus) -> (String, String) {
     let own = status.report.unwrap_or_default();
     let MemberUsage { memory, disk } = own.fullness.unwrap_or_default();
     let exchanged_s = status.last_exchange.map_or(-1, |at| {
-        i64::try_from(crate::node::now().0.saturating_sub(at.0) / 1_000).unwrap_or(i64::MAX)
+        i64::try_from(clock::now().0.saturating_sub(at.0) / 1_000).unwrap_or(i64::MAX)
     });
     let text = format!(
         "state={},gossip={},phi={:.2},processor_percent={},commands_per_s={},lag={},lag_ms={},\

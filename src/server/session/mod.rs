@@ -46,6 +46,7 @@ use crate::config::settings::Settings;
 use crate::coordinator::blocked_queue::UnblockReason;
 use crate::coordinator::quorum::QuorumOverride;
 use crate::node::common::batch::Batch;
+use crate::node::common::clock;
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::resp::reply::{Protocol, Reply};
 use crate::resp::scanner::{RequestLimits, RequestScanner};
@@ -171,7 +172,7 @@ pub(super) async fn run(server: Arc<Server>, mut stream: TcpStream, peer: Socket
         return;
     }
     let Ok(local) = stream.local_addr() else { return };
-    let client = server.clients.register(peer, local, stream.as_raw_fd(), crate::node::now());
+    let client = server.clients.register(peer, local, stream.as_raw_fd(), clock::now());
     metrics.connected_clients.add(1);
     let _place = ClientGuard { server: &server, client: client.id };
     let mut session = Session::new(&server, client.clone());

@@ -343,7 +343,7 @@ impl Executor {
     pub(super) fn finish_txn(&self, batch: &mut Batch, vnodes: &[VnodeId], changed: &[Vec<u8>]) {
         // The transaction may have run for long, so the replicas' deadline starts now.
         (batch.now, batch.monotonic) =
-            (batch.now.max(crate::node::now()), self.cluster.monotonic_now());
+            (batch.now.max(crate::node::common::clock::now()), self.cluster.monotonic_now());
         batch.records.is_txn = true;
         if self.cluster.routes.members() > 1 {
             batch.records.combine();

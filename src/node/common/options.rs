@@ -1,0 +1,55 @@
+//! The startup configuration of a node.
+
+use std::sync::Arc;
+
+use crate::base::id::NodeId;
+use crate::peer::keyring::Keyring;
+use crate::peer::options::ClusterSecret;
+use crate::peer::stream::BacklogLimits;
+use crate::ring::contract::Contract;
+use crate::ring::layout::Layout;
+use crate::ring::member::Address;
+use crate::ring::topology::Topology;
+use crate::storage::node_state::peer_addresses::AddressChangeMap;
+
+/// Startup configuration of a node.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// This node's id.
+    pub node: NodeId,
+    /// The members and the placement of vnodes.
+    pub topology: Topology,
+    /// The contract of the default keyspace, regardless of the number of members.
+    pub contract: Contract,
+    /// The layout that this node accepts. The cluster stays `spread` while any node is set to it.
+    pub layout: Layout,
+    /// The cluster's shared secret, followed by others that are accepted during rotation.
+    pub secrets: Vec<ClusterSecret>,
+    /// Keys for peer authentication: the secrets, with the password replacing an empty one.
+    pub keyring: Arc<Keyring>,
+    /// During a contract change, the contract that the topology's is changing to or from.
+    pub transition_contract: Option<Contract>,
+    /// How long a request may wait for peers, in milliseconds.
+    pub request_timeout_ms: u32,
+    /// Serve vnodes whose log lost records although no replica can restore them.
+    pub accept_damage: bool,
+    /// Limits on the replication backlog for a peer that does not acknowledge.
+    pub stream_backlog: BacklogLimits,
+    /// Maximum size of a WAL segment, in bytes.
+    pub segment_size: u32,
+    /// Anti-entropy interval per vnode and replica, in milliseconds; 0: only when writes may have
+    /// been missed.
+    pub exchange_interval_ms: u64,
+    /// Rate limit for exchanges with all peers together, in bytes per second; 0: no limit.
+    pub exchange_rate: u64,
+    /// Maximum bytes of hints stored for unreachable replicas.
+    pub hints_max: u64,
+    /// The address advertised to clients, if it differs from the one for peers.
+    pub client_address: Option<Address>,
+    /// Members whose address differs from the topology's, and this node's original address.
+    pub moved_members: AddressChangeMap,
+    /// This node's zone; `None` keeps the one that the cluster has recorded.
+    pub zone: Option<String>,
+    /// Milliseconds after which a lost member is removed; 0: only by an operator.
+    pub remove_lost_after_ms: u64,
+}
