@@ -178,7 +178,7 @@ pub const SPECS: &[Spec] = &[
         .args(&[KEY]),
     key_spec("rename", 3, &[Write, BuildsCollection], ExecKind::Slot(key::rename))
         .keys(&[KeySpec::at(1, &[Rw, Exposed, Delete]), KeySpec::at(2, &[Ow, Update])])
-        .docs(CommandGroup::Generic, "1.0.0", CONSTANT, "Renames a key within its slot")
+        .docs(CommandGroup::Generic, "1.0.0", CONSTANT, "Renames a key")
         .args(&[KEY, Arg::key("newkey", 1)]),
     key_spec("renamenx", 3, &[Write, Fast, BuildsCollection], ExecKind::Slot(key::renamenx))
         .keys(&[KeySpec::at(1, &[Rw, Exposed, Delete]), KeySpec::at(2, &[Ow, Insert])])
@@ -186,17 +186,12 @@ pub const SPECS: &[Spec] = &[
             CommandGroup::Generic,
             "1.0.0",
             CONSTANT,
-            "Renames a key within its slot unless the new name is taken",
+            "Renames a key unless the new name is taken",
         )
         .args(&[KEY, Arg::key("newkey", 1)]),
     key_spec("copy", -3, &[Write, Denyoom, BuildsCollection], ExecKind::Slot(key::copy))
         .keys(&[KeySpec::at(1, &[Ro, Exposed]), KeySpec::at(2, &[Ow, Update])])
-        .docs(
-            CommandGroup::Generic,
-            "6.2.0",
-            PER_SIZE,
-            "Copies a value to another key in the same slot",
-        )
+        .docs(CommandGroup::Generic, "6.2.0", PER_SIZE, "Copies a value to another key")
         .args(&[
             Arg::key("source", 0),
             Arg::key("destination", 1),

@@ -61,7 +61,7 @@ pub const SPECS: &[Spec] = &[
                 Arg::pure_token("abandon", "ABANDON"),
                 Arg::pure_token("status", "STATUS"),
             ]),
-            Arg::string("wish").optional().multiple(),
+            Arg::string("change").optional().multiple(),
         ]),
     Spec::new("kv.compare", 3, ExecKind::Session(SessionCommand::Kv(Kv::Compare)))
         .flags(&[Loading, Stale, Fast], &[AclCategory::String])

@@ -120,30 +120,20 @@ pub const SPECS: &[Spec] = &[
         .args(&[KEY, Arg::integer("count").since("2.6.0").optional()]),
     set_spec("smove", 4, &[Write, Fast], set::smove)
         .keys(&[KeySpec::at(1, &[Rw, Exposed, Delete]), KeySpec::at(2, &[Rw, Insert])])
-        .docs(
-            CommandGroup::Set,
-            "1.0.0",
-            CONSTANT,
-            "Moves a member to another set in the same slot",
-        )
+        .docs(CommandGroup::Set, "1.0.0", CONSTANT, "Moves a member to another set")
         .args(&[Arg::key("source", 0), Arg::key("destination", 1), MEMBER]),
     set_spec("sscan", -3, &[Readonly], element_scan::sscan)
         .keys(READ_KEY)
         .tips(&["nondeterministic_output"])
         .docs(CommandGroup::Set, "2.8.0", SCAN_COST, "Scans the members of a set with a cursor")
         .args(&[KEY, SCAN_OPTIONS[0], SCAN_OPTIONS[1], SCAN_OPTIONS[2]]),
-    algebra_spec(
-        "sinter",
-        algebra::sinter,
-        PER_SMALLEST,
-        "Lists the intersection of sets in one slot",
-    ),
+    algebra_spec("sinter", algebra::sinter, PER_SMALLEST, "Lists the intersection of sets"),
     algebra_store_spec(
         "sinterstore",
         algebra::sinterstore,
         &[KeySpec::at(1, &[Rw, Update]), SOURCE_KEYS],
         PER_SMALLEST,
-        "Stores the intersection of sets in one slot",
+        "Stores the intersection of sets",
     ),
     set_spec("sintercard", -3, &[Readonly, Movablekeys], algebra::sintercard)
         .keys(&[KeySpec::counted(1, &[Ro, Exposed])])
@@ -151,28 +141,28 @@ pub const SPECS: &[Spec] = &[
             CommandGroup::Set,
             "7.0.0",
             PER_SMALLEST,
-            "Counts the members common to sets in one slot, up to a limit",
+            "Counts the members common to sets, up to a limit",
         )
         .args(&[Arg::integer("numkeys"), KEYS, Arg::integer("limit").token("LIMIT").optional()]),
-    algebra_spec("sunion", algebra::sunion, PER_ALL, "Lists the union of sets in one slot"),
+    algebra_spec("sunion", algebra::sunion, PER_ALL, "Lists the union of sets"),
     algebra_store_spec(
         "sunionstore",
         algebra::sunionstore,
         &[KeySpec::at(1, &[Ow, Update]), SOURCE_KEYS],
         PER_ALL,
-        "Stores the union of sets in one slot",
+        "Stores the union of sets",
     ),
     algebra_spec(
         "sdiff",
         algebra::sdiff,
         PER_ALL,
-        "Lists the members of the first set that are in none of the others, all in one slot",
+        "Lists the members of the first set that are in none of the others",
     ),
     algebra_store_spec(
         "sdiffstore",
         algebra::sdiffstore,
         &[KeySpec::at(1, &[Ow, Update]), SOURCE_KEYS],
         PER_ALL,
-        "Stores the members of the first set that are in none of the others, all in one slot",
+        "Stores the members of the first set that are in none of the others",
     ),
 ];

@@ -112,7 +112,7 @@ pub const SPECS: &[Spec] = &[
             CommandGroup::Bitmap,
             "2.6.0",
             "O(N) in the length of the strings",
-            "Combines strings of one slot bitwise and stores the result",
+            "Combines strings bitwise and stores the result",
         )
         .args(&[OPERATION, Arg::key("destkey", 0), Arg { key_spec: Some(1), ..KEYS }]),
     bitmap_spec("bitfield", -2, &[Write, Denyoom], ExecKind::Slot(bitmap_field::bitfield))

@@ -33,7 +33,7 @@ pub const SPECS: &[Spec] = &[
             CommandGroup::Hyperloglog,
             "2.8.9",
             "O(N) in the number of keys, with a large constant",
-            "Estimates the number of distinct elements in the union of HyperLogLogs in one slot",
+            "Estimates the number of distinct elements in the union of HyperLogLogs",
         )
         .args(&[KEYS]),
     hyperloglog_spec("pfmerge", -2, &[Write, Denyoom], ExecKind::Slot(hyperloglog::pfmerge))
@@ -42,7 +42,7 @@ pub const SPECS: &[Spec] = &[
             CommandGroup::Hyperloglog,
             "2.8.9",
             "O(N) in the number of keys, with a large constant",
-            "Merges HyperLogLogs into a destination in the same slot",
+            "Merges HyperLogLogs into a destination",
         )
         .args(&[Arg::key("destkey", 0), Arg::key("sourcekey", 1).optional().multiple()]),
 ];

@@ -133,7 +133,7 @@ pub const SPECS: &[Spec] = &[
             CommandGroup::String,
             "1.0.1",
             PER_KEY,
-            "Writes several strings in one slot atomically, unless any of the keys exists",
+            "Writes several strings atomically, unless any of the keys exists",
         )
         .args(PAIRS),
     string_spec("append", 3, &[Write, Denyoom, Fast], ExecKind::Slot(range::append))
@@ -192,7 +192,7 @@ pub const SPECS: &[Spec] = &[
             CommandGroup::String,
             "7.0.0",
             "O(N*M) in the lengths of the two strings",
-            "Finds the longest common subsequence of two strings of one slot",
+            "Finds the longest common subsequence of two strings",
         )
         .args(&[
             Arg::key("key1", 0),

@@ -369,13 +369,7 @@ mod tests {
     fn page_line(entry: &Spec) -> String {
         let name = entry.name.replace('|', " ").to_uppercase();
         let usage = format!("{name} {}", syntax(entry.docs.args)).trim_end().replace('|', "\\|");
-        let executor = match entry.run {
-            ExecKind::Session(_) => "the session",
-            ExecKind::FanOut(_) | ExecKind::Admin(_) => "the whole cluster",
-            ExecKind::Slot(_) | ExecKind::Atomic(_) => "the coordinator",
-            ExecKind::PerKey { .. } => "each key's coordinator",
-        };
-        format!("| `{usage}` | {} | {executor} |", entry.docs.summary)
+        format!("| `{usage}` | {} |", entry.docs.summary)
     }
 
     #[test]

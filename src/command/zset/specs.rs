@@ -204,7 +204,7 @@ pub const SPECS: &[Spec] = &[
             CommandGroup::SortedSet,
             "6.2.0",
             LOG_RETURNED,
-            "Stores a range of a sorted set at another key in the same slot",
+            "Stores a range of a sorted set at another key",
         )
         .args(&[
             Arg::key("dst", 0),
@@ -391,52 +391,42 @@ pub const SPECS: &[Spec] = &[
         CommandGroup::SortedSet,
         "6.2.0",
         UNION,
-        "Computes the union of sets in one slot, with aggregated scores",
+        "Computes the union of sorted sets, with aggregated scores",
     ),
     algebra_spec("zinter", algebra::zinter, ALGEBRA_ARGS).docs(
         CommandGroup::SortedSet,
         "6.2.0",
         INTER,
-        "Computes the intersection of sets in one slot, with aggregated scores",
+        "Computes the intersection of sorted sets, with aggregated scores",
     ),
     algebra_spec(
         "zintercard",
         algebra::zintercard,
         &[NUMKEYS, KEY.multiple(), Arg::integer("limit").token("LIMIT").optional()],
     )
-    .docs(
-        CommandGroup::SortedSet,
-        "7.0.0",
-        INTER,
-        "Counts the members common to sets in one slot",
-    ),
+    .docs(CommandGroup::SortedSet, "7.0.0", INTER, "Counts the members common to sorted sets"),
     algebra_spec("zdiff", algebra::zdiff, &[NUMKEYS, KEY.multiple(), WITHSCORES]).docs(
         CommandGroup::SortedSet,
         "6.2.0",
         DIFF,
-        "Lists the members of the first set that are in none of the others, all in one slot",
+        "Lists the members of the first sorted set that are in none of the others",
     ),
     algebra_store_spec("zunionstore", algebra::zunionstore, STORE_ARGS).docs(
         CommandGroup::SortedSet,
         "2.0.0",
         UNION,
-        "Stores the result of ZUNION at a key in the same slot",
+        "Stores the result of ZUNION at a key",
     ),
     algebra_store_spec("zinterstore", algebra::zinterstore, STORE_ARGS).docs(
         CommandGroup::SortedSet,
         "2.0.0",
         INTER,
-        "Stores the result of ZINTER at a key in the same slot",
+        "Stores the result of ZINTER at a key",
     ),
     algebra_store_spec(
         "zdiffstore",
         algebra::zdiffstore,
         &[Arg::key("destination", 0), NUMKEYS, Arg::key("key", 1).multiple()],
     )
-    .docs(
-        CommandGroup::SortedSet,
-        "6.2.0",
-        DIFF,
-        "Stores the result of ZDIFF at a key in the same slot",
-    ),
+    .docs(CommandGroup::SortedSet, "6.2.0", DIFF, "Stores the result of ZDIFF at a key"),
 ];
