@@ -1,9 +1,9 @@
--- What the sandbox puts in place of Lua's own functions where Rust would be too slow or would stand
--- in the way of errors and coroutines. `native` has the functions that Rust lends.
+-- The sandbox's replacements for Lua built-ins, where a Rust callback would be too slow or would
+-- interfere with errors and coroutines. `native` holds the helpers that are implemented in Rust.
 --
--- Errors of ours travel as objects that only `native` can read, so whatever catches errors for
--- scripts passes them through `native.plain` first. It throws on what nothing may catch: the end of
--- the run.
+-- Errors raised in Rust are opaque objects that only `native` can read, so every function that
+-- catches errors for a script converts them with `native.plain` first. That rethrows an abort of
+-- the script, which no script may catch.
 
 local native = ...
 
@@ -16,16 +16,16 @@ local create, resume = coroutine.create, coroutine.resume
 
 local READONLY = "Attempt to modify a readonly table"
 
--- Coroutines in coroutines, each of which may use as much of the machine's stack as Lua allows one.
+-- Maximum nesting of coroutines: each level may use Lua's full allowance of native stack.
 local DEPTH_MAX = 6
 local depth = 0
 
--- What Lua's stack takes, less the arguments of `unpack`.
+-- The capacity of Lua's stack, minus the arguments of `unpack`.
 local UNPACK_MAX = 7997
 
 local INT_MAX = 2147483647
 
--- Guarded tables are empty, so that every write is seen; this says what they show.
+-- Maps each read-only proxy to its contents. A proxy is empty, so every write hits `__newindex`.
 local contents = setmetatable({}, { __mode = "k" })
 
 local own = {}
@@ -40,7 +40,7 @@ function own.guard(table)
   })
 end
 
--- What scripts get for a metatable that is none of theirs.
+-- What `getmetatable` returns to scripts for the sandbox's protected metatables.
 own.shield = own.guard({})
 getmetatable(own.shield).__metatable = own.shield
 getmetatable("").__metatable = own.shield
@@ -65,7 +65,7 @@ function own.xpcall(f, ...)
   if select("#", ...) == 0 then fail("bad argument #2 to 'xpcall' (value expected)") end
   local handler = ...
   return resumed(depth, xpcall(f, function(caught)
-    -- A hook that ends the run is off while this runs: a handler without an end could not be killed.
+    -- The abort hook is disabled while an abort is handled, so a looping handler would never stop.
     if is_over() then return caught end
     return handler(plain(caught))
   end))
@@ -142,20 +142,20 @@ function own.unpack(t, from, to)
     to = tonumber(to) or mistyped("unpack", 3, "number", to)
   end
   if from > to then return end
-  -- Lua's own checks overflow.
+  -- Lua's own range checks are subject to integer overflow.
   if to - from >= UNPACK_MAX or from < -INT_MAX or to >= INT_MAX then
     fail("too many results to unpack")
   end
   return unpack(t, from, to)
 end
 
--- Notes the error that ends a script.
+-- Records the error that terminates a script.
 function own.note(caught)
   depth = 0
   return note(caught)
 end
 
--- A function without arguments of a library's function and its two.
+-- Binds a library function to its keys and arguments, so that it can be called without any.
 function own.bind(f, keys, args)
   return function() return f(keys, args) end
 end
