@@ -224,7 +224,7 @@ const LOG: SettingDescriptor =
 /// All settings, in the order of the help.
 #[rustfmt::skip]
 pub static SETTINGS: &[SettingDescriptor] = &[
-    SettingDescriptor { name: "node-id", value: "ID", default: Described("found by its own address in --members, else 1"),
+    SettingDescriptor { name: "node-id", value: "ID", default: Described("looked up by address in --members; 1 without --members"),
         help: "This node's id, from 1 to 65535. Keep it even after the disk was wiped: the node \
              recovers its data from the other replicas",
         read: |to, text| set(&mut to.node, count(text, 1..=65_535).map(NodeId)),
@@ -241,7 +241,7 @@ pub static SETTINGS: &[SettingDescriptor] = &[
         help: "The port for node-to-node traffic",
         read: |to, text| set(&mut to.peer_port, port(text)),
         print: |of| of.peer_port.to_string(), ..NODE },
-    SettingDescriptor { name: "announce-host", value: "HOST", default: Described("the host in --members, else the bind address"),
+    SettingDescriptor { name: "announce-host", value: "HOST", default: Described("this node's host in --members, else the bind address"),
         help: "The host advertised to clients and other nodes, if it is not the bind address. A \
              node that knows only a loopback address of itself advertises the address that the \
              client connected to",
@@ -262,7 +262,7 @@ pub static SETTINGS: &[SettingDescriptor] = &[
         help: "The data directory; created if missing",
         read: |to, text| { to.data_dir = text.into(); Ok(()) },
         print: |of| of.data_dir.display().to_string(), ..NODE },
-    SettingDescriptor { name: "threads", value: "COUNT", default: Described("one per core but one"),
+    SettingDescriptor { name: "threads", value: "COUNT", default: Described("the number of cores minus 1, at least 1"),
         help: "Threads that serve connections",
         read: |to, text| set(&mut to.threads, count(text, 1..=1_024)),
         print: |of| of.threads.to_string(), ..NODE },
@@ -271,13 +271,13 @@ pub static SETTINGS: &[SettingDescriptor] = &[
         help: "The cluster's name; nodes with a different name are rejected",
         read: |to, text| set(&mut to.cluster, name(text)),
         print: |of| of.cluster.clone(), ..CLUSTER },
-    SettingDescriptor { name: "members", value: "LIST", default: Described("this node alone"),
+    SettingDescriptor { name: "members", value: "LIST", default: Described("only this node"),
         help: "The initial members, up to 250: 1=host:6379,2=host:6379 and so on. Each may end \
              with @PEERPORT, ';zone=NAME' and ';weight=NUMBER' (quote the semicolons for the \
              shell). A node whose --node-id is not among them joins them",
         read: |to, text| set(&mut to.members, members(text)),
         print: |of| of.members.iter().map(member_text).collect::<Vec<_>>().join(","), ..CLUSTER },
-    SettingDescriptor { name: "join", value: "HOST:PORT", default: Described("those in --members, if this node is none of them"),
+    SettingDescriptor { name: "join", value: "HOST:PORT", default: Described("the nodes in --members, if --node-id is not among them"),
         help: "Join a running cluster through this node, or through one of several separated by \
              commas. Applies only with an empty data directory, and needs an unused --node-id",
         read: |to, text| set(&mut to.join, join(text).map(Some)),
@@ -287,7 +287,7 @@ pub static SETTINGS: &[SettingDescriptor] = &[
              For containers that come back with their old volumes",
         read: |to, text| set(&mut to.rejoin, yes_no(text)),
         print: |of| yes_or_no(of.rejoin), ..CLUSTER },
-    SettingDescriptor { name: "zone", value: "NAME", default: Described("as the cluster knows it"),
+    SettingDescriptor { name: "zone", value: "NAME", default: Described("the zone that the cluster has recorded"),
         help: "This node's failure domain, such as a rack or data centre: a key's replicas are \
              spread over zones. If the cluster has recorded another zone for this node, it is \
              changed to this one",
@@ -306,13 +306,13 @@ pub static SETTINGS: &[SettingDescriptor] = &[
     SettingDescriptor { name: "secret-also-file", value: "FILE",
         help: "A file that holds the second secret",
         read: |to, text| read_secret_file(text, "secret-also", &mut to.secret_also, secret_also), ..CLUSTER },
-    SettingDescriptor { name: "vnodes", value: "COUNT", default: Described("256, or 1024 for more than 16 nodes"),
+    SettingDescriptor { name: "vnodes", value: "COUNT", default: Described("256, or 1024 for more than 16 initial members"),
         help: "Number of partitions of the keys, a power of two up to 4096. It cannot be changed \
              later",
         read: |to, text| set(&mut to.vnodes, vnode_count(text)),
         print: |of| of.vnodes.to_string(), ..CLUSTER },
 
-    SettingDescriptor { name: "layout", value: "HOW", default: Described("together where every node holds every key, else spread"),
+    SettingDescriptor { name: "layout", value: "HOW", default: Described("together for up to N members, else spread"),
         help: "together: a single coordinator, like standalone Redis; a transaction, script or \
              command may use any keys. spread: sharded, like Redis Cluster; keys used together \
              need a common {hash tag}",
