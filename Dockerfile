@@ -1,11 +1,11 @@
 # syntax=docker/dockerfile:1
 
-# Kvorum in an image: built by Rust's own image, run on a slim Debian by a user without rights.
+# Builds Kvorum in the Rust image, and runs it on slim Debian as an unprivileged user.
 #
 #   docker build -t kvorum .
 #   docker run --rm -p 127.0.0.1:6379:6379 kvorum
 #
-# A cluster of three: compose.yaml.
+# For a three-node cluster, see compose.yaml.
 
 FROM rust:1.95-slim-bookworm AS build
 
@@ -17,10 +17,10 @@ RUN apt-get update \
 WORKDIR /src
 COPY . .
 
-# Names stay for panics; line tables would make the image twice as large.
+# Keep symbols for backtraces. Line tables would double the size of the image.
 ENV CARGO_PROFILE_RELEASE_STRIP=debuginfo
 
-# The registry and the built crates are kept between builds, outside the image.
+# Cache the registry and the compiled crates between builds, outside the image.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
     cargo build --release --locked --bin kvorum \
@@ -32,12 +32,12 @@ LABEL org.opencontainers.image.title="Kvorum" \
       org.opencontainers.image.description="A leaderless key-value store that speaks the Redis protocol" \
       org.opencontainers.image.licenses="Apache-2.0"
 
-# A pod that ends asks Kubernetes by it how many there are to be: scripts/package/kubernetes.yaml.
+# The preStop hook in scripts/package/kubernetes.yaml uses curl to read the replica count.
 RUN apt-get update \
     && apt-get install -y --no-install-recommends curl \
     && rm -rf /var/lib/apt/lists/*
 
-# The numbers are fixed, so that a volume keeps its owner from image to image.
+# The ids are fixed, so that a volume keeps its owner across images.
 RUN groupadd --gid 10001 kvorum \
     && useradd --uid 10001 --gid 10001 --no-create-home --home-dir /data --shell /usr/sbin/nologin kvorum \
     && install --directory --owner=kvorum --group=kvorum --mode=0700 /data
@@ -45,20 +45,20 @@ RUN groupadd --gid 10001 kvorum \
 COPY --from=build /usr/local/bin/kvorum /usr/local/bin/kvorum
 COPY LICENSE /usr/share/doc/kvorum/LICENSE
 
-# Inside a container every address is the container's own; publish ports with care, and set
-# KVORUM_REQUIREPASS and KVORUM_SECRET where others can reach them.
+# Listen on all of the container's addresses. Set KVORUM_REQUIREPASS and KVORUM_SECRET before you
+# publish the ports to an untrusted network.
 ENV KVORUM_BIND=0.0.0.0 \
     KVORUM_DATA_DIR=/data
 
-# The node's log, that is its data, is kept here.
+# The data directory.
 VOLUME /data
 WORKDIR /data
 USER kvorum
 
-# Clients, and the other nodes.
+# The client port and the peer port.
 EXPOSE 6379 16379
 
-# SIGTERM (docker stop) ends a node in order: requests under way are answered first.
+# SIGTERM (docker stop) shuts a node down gracefully: in-flight requests are answered first.
 HEALTHCHECK --interval=10s --timeout=4s --start-period=10s --retries=3 \
     CMD ["kvorum", "health"]
 

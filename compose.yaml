@@ -1,22 +1,23 @@
-# Three Kvorum nodes on a network of their own, as one cluster. It can grow to five.
+# A three-node Kvorum cluster on its own network. It can grow to five nodes.
 #
 #   echo "KVORUM_SECRET=$(openssl rand -hex 32)" > .env     once; keep it out of version control
 #   docker compose up --build --detach --wait
 #   redis-cli -p 6379 set greeting hello
 #   redis-cli -p 6381 get greeting
 #
-# Each node listens on the port that is published for it, from 6379 on, on this machine only.
-# Plain clients need no more: any node serves any key. Cluster-aware clients (redis-cli -c and the
-# like) are told the nodes' names, kvorum1 to kvorum3. They find them inside the network, and
-# outside of it after one line in /etc/hosts:
+# The nodes are published on localhost only, on ports from 6379 up. Plain clients can use any node
+# for any key. Cluster-aware clients (such as redis-cli -c) are redirected to the host names kvorum1
+# to kvorum3. These resolve inside the network. On the host, add a line to /etc/hosts:
 #
 #   127.0.0.1 kvorum1 kvorum2 kvorum3 kvorum4 kvorum5
 #
-# or, if no clients are inside: KVORUM_ANNOUNCE_CLIENT=127.0.0.1 docker compose up --detach --wait
+# If all clients run on the host, this works too:
+#
+#   KVORUM_ANNOUNCE_CLIENT=127.0.0.1 docker compose up --detach --wait
 #
 # Data is kept in the volumes; `docker compose --profile five down --volumes` deletes it.
 #
-# Five nodes, and three again. The two join and leave while clients go on:
+# To grow to five nodes and shrink back to three, while clients keep running:
 #
 #   docker compose --profile five up --detach --wait
 #   docker compose exec kvorum1 kvorum cluster status                       until it says: change none
@@ -37,15 +38,15 @@ x-node: &node
 
 x-settings: &settings
   KVORUM_CLUSTER: compose
-  # Who founds the cluster. The other nodes join it.
+  # The initial members. The other nodes join them.
   KVORUM_MEMBERS: 1=kvorum1:6379,2=kvorum2:6380,3=kvorum3:6381
-  # One that had left, and is started again, joins again.
+  # A removed node that is started again wipes its data and rejoins.
   KVORUM_REJOIN: "yes"
-  # Where cluster-aware clients are sent, if not to the names.
+  # The address advertised to cluster-aware clients, instead of the host names.
   KVORUM_ANNOUNCE_CLIENT: ${KVORUM_ANNOUNCE_CLIENT:-}
-  # What the nodes prove to each other.
+  # Shared secret for node-to-node authentication.
   KVORUM_SECRET: ${KVORUM_SECRET:?put KVORUM_SECRET into .env, see the head of compose.yaml}
-  # N copies; a read asks R of them, a write is acknowledged by W. With R=2 no read is stale.
+  # Replication factor, read quorum and write quorum. With R + W > N no read is stale.
   KVORUM_N: ${KVORUM_N:-3}
   KVORUM_R: ${KVORUM_R:-1}
   KVORUM_W: ${KVORUM_W:-2}

@@ -1,7 +1,7 @@
-# Lets the number of pods follow the memory that they use. Needs kubernetes.yaml, and metrics-server.
+# Scales the number of pods by memory use. Requires kubernetes.yaml and metrics-server.
 #
-# All nodes hold about as much, so the average tells of the fullest. Each step moves a part of the data, so steps are
-# few, and the way down is slow.
+# Data is spread evenly, so the average is close to the fullest node. Each step rebalances data, so
+# scaling is infrequent, and scaling down is slow.
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata:
@@ -9,13 +9,14 @@ metadata:
 spec:
   scaleTargetRef: {apiVersion: apps/v1, kind: StatefulSet, name: kvorum}
   minReplicas: 3
-  # Choose: what you are ready to pay for.
+  # Choose: the largest cluster that you want to pay for.
   maxReplicas: 9
   metrics:
     - type: Resource
       resource:
         name: memory
-        # In percent of the memory that a pod requests: 90 % of KVORUM_MAXMEMORY. More than that is never reached.
+        # 45 % of a pod's memory request is 90 % of KVORUM_MAXMEMORY. A target above KVORUM_MAXMEMORY
+        # would never be reached.
         target: {type: Utilization, averageUtilization: 45}
   behavior:
     scaleUp:

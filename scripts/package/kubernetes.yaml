@@ -1,13 +1,13 @@
-# A Kvorum cluster that grows and shrinks by its number of pods, for Kubernetes 1.28 and later.
+# A Kvorum cluster that scales with its number of pods. Requires Kubernetes 1.28 or later.
 #
 #   kubectl create secret generic kvorum --from-literal=secret="$(openssl rand -hex 32)"
 #   kubectl apply -f kubernetes.yaml
 #   kubectl scale statefulset kvorum --replicas=5
 #
-# Before that, put the name of your image (docker build -t NAME .) where `image:` is, and look at the lines that
-# say "choose". docs/operations.md, "In Kubernetes", tells what this promises, and what to do when something is wrong.
+# First set `image:` to your image (docker build -t NAME .), and review the lines marked "Choose".
+# See docs/kubernetes.md for guarantees and troubleshooting.
 
-# For clients: any pod that is ready.
+# The service for clients: any ready pod.
 apiVersion: v1
 kind: Service
 metadata:
@@ -18,7 +18,7 @@ spec:
   ports:
     - {name: redis, port: 6379}
 ---
-# A name for each pod. Nodes must find each other before they can be ready.
+# A DNS name for each pod. Nodes must find each other before they can become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -32,7 +32,7 @@ spec:
     - {name: redis, port: 6379}
     - {name: peers, port: 16379}
 ---
-# Evictions take one node at a time.
+# Evict one node at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -42,7 +42,7 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: kvorum}
 ---
-# A pod that ends asks how many there are to be. It may read nothing else.
+# The preStop hook may read the StatefulSet's replica count, and nothing else.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -74,11 +74,11 @@ metadata:
 spec:
   serviceName: kvorum-nodes
   replicas: 3
-  # A node is ready when it has met others, so none can wait for the one before it.
+  # A node becomes ready only after it has reached its peers, so pods must start in parallel.
   podManagementPolicy: Parallel
-  # In an update the next node waits until the last one has been sent what it missed.
+  # In a rolling update, give each node time to catch up before the next one restarts.
   minReadySeconds: 15
-  # Pods have the numbers of their nodes: kvorum-1 is n1.
+  # Pod ordinals are node ids: kvorum-1 is n1.
   ordinals: {start: 1}
   selector:
     matchLabels: {app.kubernetes.io/name: kvorum}
@@ -88,7 +88,7 @@ spec:
     spec:
       serviceAccountName: kvorum
       enableServiceLinks: false
-      # The longest that a node may take to give away what it holds: about 100 GB an hour. Choose.
+      # Choose: the time that a removed node may take to move its data away, at about 100 GB an hour.
       terminationGracePeriodSeconds: 7200
       securityContext:
         runAsNonRoot: true
@@ -123,28 +123,28 @@ spec:
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
             - name: KVORUM_ANNOUNCE_HOST
               value: $(POD_NAME).kvorum-nodes.$(POD_NAMESPACE).svc
-            # The copies of a key lie in different zones. Kubernetes tells pods theirs from 1.35 on; before, this is empty.
+            # Spreads a key's replicas over zones. Before Kubernetes 1.35 this label is empty.
             - name: KVORUM_ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
-            # Who founds the cluster. Later pods join it.
+            # The initial members. Further pods join them.
             - name: KVORUM_MEMBERS
               value: >-
                 1=kvorum-1.kvorum-nodes.$(POD_NAMESPACE).svc:6379,
                 2=kvorum-2.kvorum-nodes.$(POD_NAMESPACE).svc:6379,
                 3=kvorum-3.kvorum-nodes.$(POD_NAMESPACE).svc:6379
-            # A pod that comes back after it was scaled away finds its old volume.
+            # After scaling down and up again, a pod finds its old volume. It wipes it and rejoins.
             - name: KVORUM_REJOIN
               value: "yes"
             - name: KVORUM_SECRET
               valueFrom: {secretKeyRef: {name: kvorum, key: secret}}
-            # The password of clients, if the secret has one.
+            # The client password, if the Secret has one.
             - name: KVORUM_REQUIREPASS
               valueFrom: {secretKeyRef: {name: kvorum, key: password, optional: true}}
-            # All nodes share the work, and the keys of one command need a common {hash tag}. Programs written for
-            # a single Redis need `together`: three pods then hold the keys, however many there are.
+            # `spread` shards like Redis Cluster: the keys of one command need a common {hash tag}. Programs
+            # written for standalone Redis need `together`, which keeps all keys on three pods.
             - name: KVORUM_LAYOUT
               value: spread
-            # Choose: half to three quarters of the memory below.
+            # Choose: half to three quarters of the memory limit below.
             - name: KVORUM_MAXMEMORY
               value: 1gb
           # Choose.
@@ -157,7 +157,7 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /data}
-          # A node that joins answers nobody until it is let in.
+          # A joining node does not answer until the cluster has admitted it.
           startupProbe:
             exec: {command: [kvorum, health]}
             periodSeconds: 5
@@ -178,19 +178,19 @@ spec:
                 command:
                   - sh
                   - -ec
-                  # Only a lower number of replicas takes a node out of the cluster. A restart, an eviction and an
-                  # update leave that number as it is, and the node comes back with what it holds.
+                  # Decommission the node only when the StatefulSet is scaled down. After a restart, an eviction
+                  # or an update, it returns with its data.
                   - |
                     account=/var/run/secrets/kubernetes.io/serviceaccount
                     scale=$(curl --silent --show-error --fail --max-time 10 --retry 5 --retry-connrefused \
                       --cacert $account/ca.crt --oauth2-bearer "$(cat $account/token)" \
                       "https://kubernetes.default.svc/apis/apps/v1/namespaces/$POD_NAMESPACE/statefulsets/kvorum/scale?pretty=false")
                     replicas=$(echo "$scale" | sed -n 's/.*"spec":{"replicas":\([0-9]*\)}.*/\1/p')
-                    # The three founders stay members, also while fewer pods run.
+                    # The three initial members are never removed, even if fewer pods run.
                     if [ "${replicas:-0}" -lt 3 ] || [ "$KVORUM_NODE_ID" -le "$replicas" ]; then exit 0; fi
-                    # It gives away all that it holds. Until then it is a member.
+                    # The node stays a member until all its data has moved.
                     while kvorum cluster status | grep "^n$KVORUM_NODE_ID .* holds " >/dev/null; do
-                      # Refused once it has begun, and while the cluster cannot change: so it is asked again.
+                      # Rejected if the removal has begun or the topology cannot change now, so keep retrying.
                       kvorum cluster commit remove "n$KVORUM_NODE_ID" >/dev/null 2>&1 || true
                       sleep 2
                     done
@@ -199,5 +199,5 @@ spec:
         name: data
       spec:
         accessModes: [ReadWriteOnce]
-        # Choose. The log needs up to two and a half times the size of the data.
+        # Choose. The write-ahead log needs up to 2.5 times the size of the data.
         resources: {requests: {storage: 20Gi}}
