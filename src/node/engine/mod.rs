@@ -295,11 +295,16 @@ impl Engine {
     /// rejections are counted.
     pub fn write_error(&self, flags: CommandFlags, now: UnixMs) -> Option<WriteError> {
         let error = self.peek_write_error(flags, now)?;
-        match &error {
+        self.count_write_error(&error);
+        Some(error)
+    }
+
+    /// Counts a rejected write.
+    pub(super) fn count_write_error(&self, error: &WriteError) {
+        match error {
             WriteError::Oom => self.metrics.oom.bump(),
             WriteError::Misconf(_) => self.metrics.misconf.bump(),
         }
-        Some(error)
     }
 
     /// The same check, without counting.

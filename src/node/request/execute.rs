@@ -13,7 +13,6 @@ use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::limits::FORWARD_SIZE_MAX;
 use crate::base::time::UnixMs;
 use crate::command::spec::flags::Flag;
-use crate::command::spec::handler::AtomicCommand;
 use crate::command::spec::{CommandContext, CommandFn, ExecKind, ReplyMerge};
 use crate::coordinator::admission::{AdmissionError, RouteDecision};
 use crate::coordinator::routing_table::{ReplicaSet, WriteRecipient};
@@ -25,7 +24,6 @@ use crate::node::common::hit_stats::CountingViews;
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::node::common::{ColdKeys, DONE, Request, RequestOutcome, VnodeRequest, reply_error};
-use crate::node::engine::WriteError;
 use crate::peer::message::{FWD_READONLY, FWD_RESP3, FwdStatus, Message};
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::slot::slot_of;
@@ -307,16 +305,10 @@ impl Executor {
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> Result<RequestOutcome, ColdKeys> {
         let VnodeRequest { request, vnode, .. } = task;
-        if let Some(error) = self.reject_if_unservable(request, vnode, batch.now, out) {
-            return Ok(error);
-        }
-        let is_unsettled = |vnode| self.cluster.unsettled.contains(vnode);
-        let may_lack = || self.engine.any_vnode(request, vnode, is_unsettled);
-        let plan =
-            match self.cluster.admission_for(request).plan(vnode, &request.traits(), may_lack) {
-                Ok(plan) => plan,
-                Err(error) => return Ok(self.reject(out, error)),
-            };
+        let plan = match self.admit(request, vnode, batch.now) {
+            Ok(plan) => plan,
+            Err(rejection) => return Ok(self.reply_rejection(request, rejection, out)),
+        };
         if plan.needs_quorum_round(request.writes()) {
             let reply_to = match self.digest_read_peer(task, &plan) {
                 Some(peer) => {
@@ -336,60 +328,6 @@ impl Executor {
             return self.run_write(batch, task, &plan, out, reply_to);
         }
         self.run_read(batch, task, out).map(|()| DONE)
-    }
-
-    /// Whether the local engine would reject this write now. Writes no reply and counts nothing.
-    pub(super) fn must_reject(&self, request: &Request<'_>, vnode: VnodeId, now: UnixMs) -> bool {
-        self.engine.damaged.contains(vnode)
-            || self.engine.peek_write_error(request.spec.flags, now).is_some()
-            || self.engine.is_too_large(request, vnode, now)
-    }
-
-    /// Writes an error reply if the local engine cannot run the request now.
-    fn reject_if_unservable(
-        &self,
-        request: &Request<'_>,
-        vnode: VnodeId,
-        now: UnixMs,
-        out: &mut Reply,
-    ) -> Option<RequestOutcome> {
-        if self.cluster.has_moving_key(request) {
-            return Some(self.reject(out, AdmissionError::PrefixMoving));
-        }
-        let mut damaged = None;
-        let is_damaged = |vnode| {
-            damaged = self.engine.damaged.contains(vnode).then_some(vnode);
-            damaged.is_some()
-        };
-        if self.engine.any_vnode(request, vnode, is_damaged)
-            && let Some(vnode) = damaged
-        {
-            let text = format!(
-                "CLUSTERDOWN vnode {} lost records in this node's log and no replica can restore \
-                 them: see `kvorum log verify` and --accept-damage, nothing was done",
-                vnode.0
-            );
-            return Some(self.cluster_down(out, &text));
-        }
-        if !request.writes() {
-            return None;
-        }
-        if !self.cluster.admission_for(request).can_store(vnode) {
-            return Some(self.reject(out, AdmissionError::HintsFull));
-        }
-        let mut error = self.engine.write_error(request.spec.flags, now);
-        if error.is_none() && self.engine.is_too_large(request, vnode, now) {
-            self.metrics.oom.bump();
-            error = Some(WriteError::Oom);
-        }
-        let error = error?;
-        Some(match request.spec.run {
-            ExecKind::Atomic(AtomicCommand::Exec) => {
-                let text = format!("EXECABORT Transaction discarded because of: {error}");
-                reply_error(out, text)
-            }
-            _ => reply_error(out, error.to_string()),
-        })
     }
 
     /// Returns `Err` with the request's cold keys, if it has any.
@@ -711,7 +649,7 @@ impl Executor {
         let count = parts.len();
         // Prefetch: the keys are in scattered cache lines.
         let slots = self.prefetch(parts.clone().map(|keyed| keyed[0]), request.writes());
-        let is_single_node = self.can_use_single_node_path(batch);
+        let is_single_node = self.single_node_permit(batch, request, slots[0]).is_some();
         let put = if is_single_node { self.put_pairs(batch, request, &slots) } else { 0 };
         if put > 0 && put == count {
             out.ok();

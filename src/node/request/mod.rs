@@ -1,5 +1,6 @@
 //! The request executor: one command from its arrival to its reply.
 
+pub mod admission;
 mod blocking;
 mod commit;
 pub(super) mod execute;

@@ -7,7 +7,6 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use crate::base::id::{NodeId, Slot};
-use crate::base::limits::KEY_SIZE_MAX;
 use crate::command::args::blocking::block_timeout;
 use crate::command::key::database::{KeyRewrite, is_stored_verbatim};
 use crate::command::spec::error::CommandError;
@@ -25,15 +24,13 @@ use crate::node::common::batch::Batch;
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::node::common::{Request, Submitted};
 use crate::resp::reply::Reply;
-use crate::ring::database::HEADER_SIZE;
 
 use super::flow_control::ExpectedReply;
 use super::key_order::OrderedRequest;
-use super::pipeline::{Arguments, is_same};
 use super::{BlockingWait, ReplyMode, Session};
 use crate::server::Server;
-use crate::server::handlers::monitor::{MONITOR_ONLY_ERROR, MonitorTiming, is_allowed_for_monitor};
-use crate::server::handlers::pubsub::{has_push_reply, is_allowed_for_subscriber};
+use crate::server::handlers::monitor::MonitorTiming;
+use crate::server::handlers::pubsub::has_push_reply;
 use crate::server::handlers::{
     client, cluster, config, connection, functions, info, kv, latency, memory, persistence, pubsub,
     scripting, slowlog, transaction,
@@ -61,18 +58,12 @@ impl Session {
             _ if self.multi.is_open() && !is_http(args[0]) && self.try_queue(server, args, out) => {
                 self.timer.ran = None;
             }
-            Ok(spec) if self.is_monitor && !is_allowed_for_monitor(spec) => {
-                out.error(MONITOR_ONLY_ERROR)
-            }
-            Ok(spec) if self.is_subscriber_mode() && !is_allowed_for_subscriber(spec) => {
-                out.error(format!(
-                    "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / \
-                     RESET are allowed in this context",
-                    spec.name
-                ));
-            }
-            Ok(spec) => {
+            Ok(spec) => 'run: {
                 self.last_command = spec.name;
+                if let Err(rejection) = self.admit(server, spec) {
+                    self.timer.ran = None;
+                    break 'run rejection.reply(spec, out);
+                }
                 self.timer.ran = Some(spec);
                 let is_monitored = server.node.pubsub.is_monitored() && self.is_authenticated();
                 let timing =
@@ -106,70 +97,6 @@ impl Session {
             self.reply_mode = ReplyMode::On;
         }
         self.queue_reply(out, mark);
-    }
-
-    /// Runs a same-key run: several consecutive requests with the same command and key, if they can
-    /// be executed together. Returns how many were run and answered.
-    ///
-    /// `slots` holds the slots of their first arguments.
-    pub(in crate::server) fn dispatch_same_key(
-        &mut self,
-        server: &Server,
-        requests: &[(Arguments<'_>, usize)],
-        slots: &[Slot],
-        out: &mut Reply,
-    ) -> usize {
-        let [(args, _), others @ ..] = requests else { return 0 };
-        let is_alike = |other: &Arguments<'_>, slot: Slot| {
-            slot == slots[0]
-                && other.len() > 1
-                && is_same(other[0], args[0])
-                && is_same(other[1], args[1])
-        };
-        let others = others.iter().zip(&slots[1..]).map(|((other, _), &slot)| (other, slot));
-        let mut alike = others.take_while(|(other, slot)| is_alike(other, *slot)).peekable();
-        let is_open =
-            self.is_authenticated() && !self.multi.is_open() && !server.node.engine.is_loading();
-        if alike.peek().is_none()
-            || !is_open
-            || self.is_subscriber_mode()
-            || self.is_monitor
-            || server.node.pubsub.is_monitored()
-            || self.pending > 0
-            || !self.touches
-            || self.reply_mode != ReplyMode::On
-        {
-            return 0;
-        }
-        let Ok(spec) = resolve(args) else { return 0 };
-        if !spec.is_single_key_write()
-            || args[1].len() > KEY_SIZE_MAX - HEADER_SIZE
-            || !server.node.cluster.key_placement().is_open_in_main_ring(args[1])
-        {
-            return 0;
-        }
-        self.last_command = spec.name;
-        self.timer.ran = Some(spec);
-        out.protocol = self.protocol;
-        let request = self.request(spec, args, Some(slots[0]));
-        self.record_w(server, &request);
-        let others = alike.map(|(args, _)| &args[..]);
-        let others = others.take_while(|args| spec.accepts_arg_count(args.len()));
-        let (requests, batch, full) = (&server.node.executor, &mut self.batch, self.write_at);
-        if self.database.is_stored_verbatim(args[1]) {
-            return requests.submit_same_key_run(batch, &request, others, full, out);
-        }
-        let key = self.database.stored(args[1]);
-        let (first, others) = (with_key(&key, args), others.map(|args| with_key(&key, args)));
-        let others: Vec<Arguments<'_>> = others.collect();
-        let request = Request { args: &first, ..request };
-        requests.submit_same_key_run(
-            batch,
-            &request,
-            others.iter().map(|args| &args[..]),
-            full,
-            out,
-        )
     }
 
     /// Builds an executor request with this connection's options.
@@ -213,11 +140,8 @@ impl Session {
         quorum: QuorumOverride,
         out: &mut Reply,
     ) {
-        if !self.is_authenticated() && !spec.flags.has(Flag::NoAuth) {
-            return out.error("NOAUTH Authentication required.");
-        }
-        if server.node.engine.is_loading() && !spec.flags.has(Flag::Loading) {
-            return out.error("LOADING Redis is loading the dataset in memory");
+        if let Err(rejection) = self.authorize(server, spec) {
+            return rejection.reply(spec, out);
         }
         let placement = server.node.cluster.key_placement();
         let is_as_sent = || {
@@ -429,13 +353,6 @@ impl Session {
         };
         self.order.conflicts(&ordered)
     }
-}
-
-/// The same request with `key` as its first argument.
-fn with_key<'a>(key: &'a [u8], args: &[&'a [u8]]) -> Arguments<'a> {
-    let mut args = Arguments::from_slice(args);
-    args[1] = key;
-    args
 }
 
 /// Looks up which node currently executes requests for a key.

@@ -1,68 +1,43 @@
-//! The session's fast path for single-key commands and PING.
+//! The session's side of the [fast paths](crate::node::request::fast_path): finds runs of requests
+//! in a pipeline that the executor can take together.
 //!
 //! ```text
-//!  scanned together: │ GET a │ SET b 1 │ MULTI │ …
-//!                    └─ fast path ─────┘└ general dispatch
+//!  │ GET a │ SET b 1 │      │ LPUSH q a │ LPUSH q b │      │ SET a 1 │ SET b 2 │
+//!  └ single node ────┘      └ same-key run ─────────┘      └ write group ──────┘
 //! ```
 //!
-//! Its preconditions are checked once for a run of requests: the session is in its default state,
-//! no reply is pending, and the node needs no other replica.
+//! Each begins with [`Session::admit_fast_path`], and returns how many requests it has run. If
+//! that is none, the first one takes the general path.
 
 use crate::base::id::Slot;
+use crate::base::limits::KEY_SIZE_MAX;
 use crate::command::key::database::is_stored_verbatim;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{Connection, SessionCommand};
 use crate::command::spec::{ExecKind, Spec};
-use crate::command::table::resolve;
-use crate::coordinator::quorum::QuorumOverride;
+use crate::node::common::{Request, Submitted};
+use crate::node::request::admission::FastPathPermit;
 use crate::resp::reply::Reply;
-use crate::ring::database::Database;
+use crate::ring::database::HEADER_SIZE;
 
+use super::Session;
+use super::flow_control::ExpectedReply;
 use super::pipeline::{Arguments, is_same};
-use super::{ReplyMode, Session};
 use crate::server::Server;
 
 impl Session {
-    /// Whether the [fast path](Self::run_fast_path) may be used. Valid until a request takes
-    /// another path.
-    pub(in crate::server) fn can_use_fast_path(&self, server: &Server) -> bool {
-        self.pending == 0
-            && self.has_default_state(server)
-            && server.node.executor.can_use_single_node_path(&self.batch)
-    }
-
-    /// Whether no transaction, connection option, subscription, pause, tracking or monitoring
-    /// applies, the client is authenticated and the node has loaded its data.
-    pub(in crate::server) fn has_default_state(&self, server: &Server) -> bool {
-        self.reply_mode == ReplyMode::On
-            && self.database == Database::FIRST
-            && self.quorum_override == QuorumOverride::default()
-            && self.touches
-            && !self.closing
-            && !self.is_monitor
-            && !self.accepts_pushes
-            && !self.publishes_remotely
-            && self.pause_mode.is_none()
-            && self.blocked.is_none()
-            && self.tracking.is_none()
-            && self.is_authenticated()
-            && !self.multi.is_open()
-            && !server.node.engine.is_loading()
-            && !server.node.pubsub.is_monitored()
-    }
-
-    /// Runs the first request if it is a single-key command or PING, and the following ones with
-    /// the same command. `slots` holds the slots of their first arguments. Returns how many ran; if
-    /// none did, the first must be [dispatched](Self::dispatch).
-    pub(in crate::server) fn run_fast_path(
+    /// On a single node, runs the first request if it is a single-key command or PING, and the
+    /// following ones with the same command. `slots` holds the slots of their first arguments.
+    pub(in crate::server) fn dispatch_single_node(
         &mut self,
         server: &Server,
+        permit: &mut Option<FastPathPermit>,
         requests: &[(Arguments<'_>, usize)],
         slots: &[Slot],
         out: &mut Reply,
     ) -> usize {
         let [(first, _), ..] = requests else { return 0 };
-        let Ok(spec) = resolve(first) else { return 0 };
+        let Some(spec) = self.admit_fast_path(server, first) else { return 0 };
         let is_ping = first.len() == 1
             && matches!(spec.run, ExecKind::Session(SessionCommand::Connection(Connection::Ping)));
         if !is_ping && !spec.is_single_key_nonblocking() {
@@ -89,7 +64,7 @@ impl Session {
             }
             if is_ping {
                 out.simple("PONG");
-            } else if !self.run_one_fast(server, spec, args, slots[run], out) {
+            } else if !self.run_one_fast(server, permit, spec, args, slots[run], out) {
                 break;
             }
             (self.last_command, self.timer.ran, run) = (spec.name, Some(spec), run + 1);
@@ -109,6 +84,7 @@ impl Session {
     fn run_one_fast(
         &mut self,
         server: &Server,
+        permit: &mut Option<FastPathPermit>,
         spec: &'static Spec,
         args: &[&[u8]],
         slot: Slot,
@@ -116,6 +92,121 @@ impl Session {
     ) -> bool {
         let request = self.request(spec, args, Some(slot));
         is_stored_verbatim(self.database, args[1], server.node.cluster.key_placement())
-            && server.node.executor.execute_single_node(&mut self.batch, &request, out)
+            && server.node.executor.execute_single_node(&mut self.batch, permit, &request, out)
     }
+
+    /// Runs a same-key run: several consecutive requests with the same command and key, if they can
+    /// be executed together. Returns how many were run and answered.
+    ///
+    /// `slots` holds the slots of their first arguments.
+    pub(in crate::server) fn dispatch_same_key(
+        &mut self,
+        server: &Server,
+        requests: &[(Arguments<'_>, usize)],
+        slots: &[Slot],
+        out: &mut Reply,
+    ) -> usize {
+        let [(args, _), others @ ..] = requests else { return 0 };
+        let is_alike = |other: &Arguments<'_>, slot: Slot| {
+            slot == slots[0]
+                && other.len() > 1
+                && is_same(other[0], args[0])
+                && is_same(other[1], args[1])
+        };
+        let others = others.iter().zip(&slots[1..]).map(|((other, _), &slot)| (other, slot));
+        let mut alike = others.take_while(|(other, slot)| is_alike(other, *slot)).peekable();
+        if alike.peek().is_none() || self.pending > 0 {
+            return 0;
+        }
+        let Some(spec) = self.admit_fast_path(server, args) else { return 0 };
+        if !spec.is_single_key_write()
+            || args[1].len() > KEY_SIZE_MAX - HEADER_SIZE
+            || !server.node.cluster.key_placement().is_open_in_main_ring(args[1])
+        {
+            return 0;
+        }
+        self.last_command = spec.name;
+        self.timer.ran = Some(spec);
+        out.protocol = self.protocol;
+        let request = self.request(spec, args, Some(slots[0]));
+        self.record_w(server, &request);
+        let others = alike.map(|(args, _)| &args[..]);
+        let others = others.take_while(|args| spec.accepts_arg_count(args.len()));
+        let (requests, batch, full) = (&server.node.executor, &mut self.batch, self.write_at);
+        if self.database.is_stored_verbatim(args[1]) {
+            return requests.submit_same_key_run(batch, &request, others, full, out);
+        }
+        let key = self.database.stored(args[1]);
+        let (first, others) = (with_key(&key, args), others.map(|args| with_key(&key, args)));
+        let others: Vec<Arguments<'_>> = others.collect();
+        let request = Request { args: &first, ..request };
+        requests.submit_same_key_run(
+            batch,
+            &request,
+            others.iter().map(|args| &args[..]),
+            full,
+            out,
+        )
+    }
+
+    /// Runs as many of `requests` as can form a write group, and returns their number. `slots`
+    /// holds the slots of their first arguments.
+    pub(in crate::server) fn dispatch_write_group(
+        &mut self,
+        server: &Server,
+        requests: &[(Arguments<'_>, usize)],
+        slots: &[Slot],
+        out: &mut Reply,
+    ) -> usize {
+        let [(first, _), (second, _), ..] = requests else { return 0 };
+        if first[0] != second[0] || !self.order.is_empty() || self.measures_each() {
+            return 0;
+        }
+        let spec = match self.admit_fast_path(server, first) {
+            Some(spec) if spec.is_single_key_write() && spec.is_single_key_nonblocking() => spec,
+            _ => return 0,
+        };
+        let (node, mark) = (&server.node, out.bytes.len());
+        let leading = self.request(spec, first, Some(slots[0]));
+        let Some(mut group) = node.executor.begin_write_group(&self.batch, &leading, out) else {
+            return 0;
+        };
+        out.protocol = self.protocol;
+        let (placement, mut size) = (node.cluster.key_placement(), 0);
+        for ((args, length), &slot) in requests.iter().zip(slots) {
+            let (request, mark) = (self.request(spec, args, Some(slot)), out.bytes.len());
+            let is_run = is_same(args[0], first[0])
+                && spec.accepts_arg_count(args.len())
+                && is_stored_verbatim(self.database, args[1], placement)
+                && node.executor.run_in_write_group(&mut self.batch, &mut group, &request, out);
+            if !is_run {
+                break;
+            }
+            size += length;
+            if out.bytes.get(mark) == Some(&b'-') {
+                self.record_error(server, args, &out.bytes[mark..]);
+            }
+        }
+        if group.writes() == 0 {
+            return 0;
+        }
+        self.last_command = spec.name;
+        self.timer.ran = Some(spec);
+        self.record_w(server, &leading);
+        match node.executor.end_write_group(&mut self.batch, &group, out, &self.replies) {
+            Submitted::Replied => self.queue_reply(out, mark),
+            pending => {
+                (0..group.writes()).for_each(|_| self.track_pending(pending, ExpectedReply::Write));
+                self.window.account(size);
+            }
+        }
+        group.writes()
+    }
+}
+
+/// The same request with `key` as its first argument.
+fn with_key<'a>(key: &'a [u8], args: &[&'a [u8]]) -> Arguments<'a> {
+    let mut args = Arguments::from_slice(args);
+    args[1] = key;
+    args
 }

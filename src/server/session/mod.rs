@@ -14,6 +14,7 @@
 //! Invariants: a later reply is never written before an earlier one. The session waits in one
 //! place, for every event that can come next.
 
+mod admission;
 pub(super) mod command_stats;
 pub(super) mod dispatch;
 pub(super) mod fast_path;
@@ -21,7 +22,6 @@ pub(super) mod flow_control;
 pub(super) mod key_order;
 pub(super) mod pipeline;
 pub(super) mod script_fetch;
-pub(super) mod write_group;
 
 use std::future::poll_fn;
 use std::io;

@@ -172,20 +172,18 @@ impl Session {
         let reason = loop {
             let mut ahead = LookAhead::new();
             let end = ahead.scan(&input[consumed..], scanner, &self.limits(), self.look_ahead());
-            let (slots, mut is_fast) = match ahead.requests.is_empty() {
-                true => (SmallVec::new(), false),
-                false => (
-                    self.prefetch(server, ahead.keys(), ahead.writes()),
-                    self.can_use_fast_path(server),
-                ),
+            let slots = match ahead.requests.is_empty() {
+                true => SmallVec::new(),
+                false => self.prefetch(server, ahead.keys(), ahead.writes()),
             };
-            let mut may_group = !is_fast;
+            let is_single_node = server.node.executor.is_single_node();
+            let (mut permit, mut may_group) = (None, !is_single_node);
             let mut stopped = None;
             let mut left = &ahead.requests[..];
             while let [(args, _), ..] = left {
                 let at = ahead.requests.len() - left.len();
-                let mut run = match is_fast {
-                    true => self.run_fast_path(server, left, &slots[at..], out),
+                let mut run = match is_single_node && self.pending == 0 {
+                    true => self.dispatch_single_node(server, &mut permit, left, &slots[at..], out),
                     false => 0,
                 };
                 if run == 0 {
@@ -203,8 +201,7 @@ impl Session {
                 if run == 0 {
                     self.dispatch(server, args, Some(slots[at]), out);
                     self.account(left[0].1);
-                    is_fast = self.can_use_fast_path(server);
-                    may_group &= !is_fast;
+                    permit = None;
                     run = 1;
                 }
                 let next = left.get(run).map(|(next, _)| &next[..]);

@@ -11,13 +11,9 @@
 
 use smallvec::SmallVec;
 
-use crate::base::id::VnodeId;
-use crate::base::time::UnixMs;
 use crate::command::spec::ExecKind;
 use crate::command::spec::docs::CommandGroup;
 use crate::command::spec::fast_path::FastPath;
-use crate::command::spec::flags::Flag;
-use crate::coordinator::quorum::EffectiveQuorum;
 use crate::node::common::Request;
 use crate::node::common::batch::Batch;
 use crate::resp::reply::Reply;
@@ -25,40 +21,6 @@ use crate::resp::reply::Reply;
 use crate::node::request::Executor;
 
 impl Executor {
-    /// Whether a write to `vnode` can be answered at once: this node coordinates it, no peer must
-    /// be waited for, and no client is blocked on a key.
-    pub(in crate::node::request) fn is_local_write(
-        &self,
-        request: &Request<'_>,
-        vnode: VnodeId,
-        now: UnixMs,
-    ) -> bool {
-        if !request.writes() {
-            return false;
-        }
-        let (route, me) = (self.cluster.routes.route(vnode), self.cluster.routes.me());
-        let is_mine =
-            route.coordinator == Some(me) && self.cluster.routes.receives_writes(vnode, me);
-        let must_wait = request.spec.flags.has(Flag::Blocking)
-            || self.must_queue(request)
-            || self.has_queued_requests(vnode)
-            || self.cluster.routes.is_moving()
-            || self.blocked.any()
-            || self.must_reject(request, vnode, now)
-            || self.replication.must_throttle_write(request, vnode);
-        if !is_mine || must_wait {
-            return false;
-        }
-        let needs_peers = |quorum: EffectiveQuorum| {
-            quorum.precheck() > 1 || quorum.w > 1 || route.eligible < quorum.write_required()
-        };
-        !self
-            .cluster
-            .admission_for(request)
-            .effective(vnode, request.quorum_override, || self.cluster.unsettled.contains(vnode))
-            .map_or(true, needs_peers)
-    }
-
     /// Runs `request` and the following writes with the arguments `others`, until the replies in
     /// `out` reach `full` bytes. Returns how many were run and answered; the rest take the general
     /// path. None is run unless the write is [local](Self::is_local_write).

@@ -2,16 +2,14 @@
 //!
 //! ```text
 //!  GET a │ SET b 1 │ GET c │ …
-//!  └ once: single node, nothing parked? ─► for each: lock ─► run ─► reply
+//!  └ admitted once ─► for each: lock ─► run ─► reply
 //! ```
 //!
-//! For each request, the general path ([`crate::node::request::execute`]) determines the coordinator, the required
-//! replicas, the fallback replicas, and what is waiting for the disk. On a single node with no
-//! parked requests all of that is known in advance.
+//! The general path determines the coordinator and the quorum of each request. On a single node
+//! they are the same for all.
 
 use crate::base::id::{Slot, VnodeId};
 use crate::command::spec::fast_path::{FastPath, reply_string};
-use crate::command::spec::flags::{CommandFlags, Flag};
 use crate::command::spec::{CommandFn, ExecKind};
 use crate::node::common::batch::Batch;
 use crate::node::common::{Request, VnodeRequest};
@@ -21,42 +19,46 @@ use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::view::KeyReader;
 
 use crate::node::request::Executor;
-
-/// The flags that decide whether any write may run.
-const WRITES: CommandFlags = CommandFlags::of(&[Flag::Write, Flag::Denyoom]);
+use crate::node::request::admission::FastPathPermit;
 
 impl Executor {
-    /// Whether this is the only node, is quorum-eligible, has all values in memory and accepts
-    /// writes. The batch's next requests may then take the [fast path](Self::execute_single_node).
-    pub fn can_use_single_node_path(&self, batch: &Batch) -> bool {
-        let routes = &self.cluster.routes;
-        // No contract requires more nodes than there are.
-        routes.members() == 1
-            && routes.route(VnodeId(0)).coordinator == Some(routes.me())
-            && !self.engine.damaged.any()
-            && !self.engine.has_memory_limit()
-            && self.engine.peek_write_error(WRITES, batch.now).is_none()
+    /// Whether this node is the only member.
+    pub fn is_single_node(&self) -> bool {
+        self.cluster.routes.members() == 1
     }
 
-    /// Executes a [single-key](crate::command::spec::Spec::is_single_key_nonblocking) request,
-    /// whose key is its first argument, on a [single node](Self::can_use_single_node_path). Returns
-    /// `false` if nothing was done and the general path must run it.
+    /// Admits a request, whose first argument is a key in `slot`, if this is the only node.
+    pub(in crate::node::request) fn single_node_permit(
+        &self,
+        batch: &Batch,
+        request: &Request<'_>,
+        slot: Slot,
+    ) -> Option<FastPathPermit> {
+        if !self.is_single_node() {
+            return None;
+        }
+        self.issue_permit(request, self.cluster.vnode_at(request.args[1], slot), batch.now)
+    }
+
+    /// Executes a [single-key](crate::command::spec::Spec::is_single_key_nonblocking) request if
+    /// this is the only node. `permit` is kept from one request to the next. Returns `false` if
+    /// nothing was done and the general path must run it.
+    #[inline]
     pub fn execute_single_node(
         &self,
         batch: &mut Batch,
+        permit: &mut Option<FastPathPermit>,
         request: &Request<'_>,
         out: &mut Reply,
     ) -> bool {
         let (ExecKind::Slot(run), Some(slot)) = (request.spec.run, request.slot) else {
             return false;
         };
-        let is_done = self.run_single_node(
-            batch,
-            request,
-            self.cluster.vnode_at(request.args[1], slot),
-            run,
-            out,
-        );
+        let vnode = self.cluster.vnode_at(request.args[1], slot);
+        if !permit.as_ref().is_some_and(|permit| self.is_covered(permit, request, vnode)) {
+            *permit = self.single_node_permit(batch, request, slot);
+        }
+        let is_done = permit.is_some() && self.run_single_node(batch, request, vnode, run, out);
         if is_done {
             self.serve_blocked_clients(batch);
         }
@@ -85,7 +87,7 @@ impl Executor {
         if self.run_locally(batch, task, out).is_err() {
             return false;
         }
-        if self.cluster.routes.members() > 1 {
+        if !self.is_single_node() {
             // Another node has just joined.
             self.replicate(batch, vnode, &[], None, 1);
         }

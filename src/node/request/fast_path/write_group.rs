@@ -19,7 +19,6 @@ use smallvec::SmallVec;
 use crate::base::id::VnodeId;
 use crate::command::spec::ExecKind;
 use crate::command::spec::fast_path::FastPath;
-use crate::coordinator::quorum::Quorum;
 use crate::coordinator::routing_table::WriteRecipient;
 use crate::coordinator::tally::AckTally;
 use crate::node::common::batch::{AckWait, AckWaiter, Batch, PendingWrite, ReplyTo};
@@ -30,6 +29,7 @@ use crate::resp::reply::Reply;
 use crate::storage::store::vnode_write::VnodeWrite;
 
 use crate::node::request::Executor;
+use crate::node::request::admission::FastPathPermit;
 
 /// Stands for any vnode of a ring with the layout `together`.
 const ANY_VNODE: VnodeId = VnodeId(0);
@@ -37,8 +37,7 @@ const ANY_VNODE: VnodeId = VnodeId(0);
 /// Consecutive writes that share one admission check and one acknowledgement tally.
 #[derive(Debug)]
 pub struct WriteGroup {
-    quorum: Quorum,
-    w: u8,
+    permit: FastPathPermit,
     recipients: SmallVec<[WriteRecipient; 4]>,
     /// Offset of its first reply in the output buffer.
     reply_start: usize,
@@ -63,20 +62,12 @@ impl Executor {
         first: &Request<'_>,
         out: &Reply,
     ) -> Option<WriteGroup> {
-        let (routes, admission) = (&self.cluster.routes, self.cluster.admission_for(first));
+        let routes = &self.cluster.routes;
         let replicas = routes.common_replica_set()?;
-        let plan = admission.plan(ANY_VNODE, &first.traits(), || false).ok()?;
-        let is_allowed = routes.route(ANY_VNODE).coordinator == Some(routes.me())
-            && plan.effective.w > 1
-            && plan.fallbacks.is_empty()
-            && !plan.needs_quorum_round(true)
-            && !self.engine.damaged.any()
-            && !self.engine.has_memory_limit()
-            && self.engine.peek_write_error(first.spec.flags, batch.now).is_none()
-            && !self.replication.must_throttle_write(first, ANY_VNODE);
-        is_allowed.then(|| WriteGroup {
-            quorum: admission.quorum,
-            w: plan.effective.w,
+        let vnode = self.cluster.vnode_at(first.args[1], first.slot?);
+        let permit = self.issue_permit(first, vnode, batch.now)?;
+        (permit.w > 1).then(|| WriteGroup {
+            permit,
             recipients: routes.recipients(replicas, &[]).collect(),
             reply_start: out.bytes.len(),
             size: 0,
@@ -101,10 +92,7 @@ impl Executor {
         let fits = group.size + request.size() + (out.bytes.len() - group.reply_start) < LARGE
             // Clients blocked on a key are served before the next write.
             && batch.ready_keys.is_empty()
-            && self.parked.is_idle()
-            && !self.has_queued_requests(vnode)
-            && !self.cluster.unsettled.contains(vnode)
-            && self.cluster.quorum_for(request) == group.quorum;
+            && self.is_covered(&group.permit, request, vnode);
         let is_run = fits
             && (self.put_in_write_group(batch, request, vnode, out)
                 || self.run_locally(batch, VnodeRequest { request, vnode, run }, out).is_ok());
@@ -162,7 +150,8 @@ impl Executor {
         if group.size == 0 {
             return Submitted::Replied;
         }
-        let first = self.cluster.routes.first_write_targets(ANY_VNODE, usize::from(group.w - 1));
+        let first =
+            self.cluster.routes.first_write_targets(ANY_VNODE, usize::from(group.permit.w - 1));
         let (waiter, mut candidates) = (AckWaiter::BatchWrite(batch.pending_writes.len()), 0);
         for &WriteRecipient { position, peer, is_quorum_eligible } in &group.recipients {
             let outgoing = batch.to(peer);
@@ -178,7 +167,7 @@ impl Executor {
         }
         let (position, count) = (replies.reserve_many(group.writes), group.writes);
         batch.pending_writes.push(PendingWrite {
-            tally: AckTally::new(candidates, group.w - 1),
+            tally: AckTally::new(candidates, group.permit.w - 1),
             reply_to: ReplyTo::WriteGroup { replies: replies.clone(), position, count },
             reply: ReplyBytes::from_slice(&out.bytes[group.reply_start..]),
             deadline: self.deadline(batch.now, group.size),

@@ -1,0 +1,187 @@
+//! The executor's admission check: whether a request that this node coordinates may run, and with
+//! which quorum.
+//!
+//! ```text
+//!  general path ───────────────────────────────────────────► admit
+//!  same-key run, part of a split command ► admit_fast_path ─► admit
+//!  single node, write group ─► issue_permit ─► admit_fast_path ─► admit
+//! ```
+//!
+//! Invariant: no request runs on its coordinator without [`Executor::admit`], so a rule added there
+//! holds on every path. A fast path never rejects: it leaves the request to the general path.
+
+use crate::base::id::VnodeId;
+use crate::base::time::UnixMs;
+use crate::command::spec::ExecKind;
+use crate::command::spec::flags::Flag;
+use crate::command::spec::handler::AtomicCommand;
+use crate::coordinator::admission::{AdmissionError, RouteDecision};
+use crate::coordinator::quorum::Quorum;
+use crate::coordinator::sloppy_quorum::QuorumPlan;
+use crate::node::common::{Request, RequestOutcome, reply_error};
+use crate::node::engine::WriteError;
+use crate::resp::reply::Reply;
+
+use super::Executor;
+
+/// Why the coordinator does not run a request. Nothing was changed.
+#[derive(Debug)]
+pub(super) enum Rejection {
+    /// The routing table or the keyspace's contract does not allow it.
+    Routing(AdmissionError),
+    /// The vnode has lost records that no replica can restore.
+    DataLoss(VnodeId),
+    /// The local engine takes no such write now.
+    Write(WriteError),
+}
+
+/// The admission of one request, which also holds for following requests of the same session that
+/// it [covers](Executor::is_covered). It is valid until a request takes the general path.
+#[derive(Clone, Copy, Debug)]
+pub struct FastPathPermit {
+    quorum: Quorum,
+    /// How many nodes must have a write before it is acknowledged.
+    pub(super) w: u8,
+    allows_writes: bool,
+    allows_growth: bool,
+}
+
+impl Executor {
+    /// Decides whether a request that is routed to this node may run, and plans its quorum. Has no
+    /// side effects.
+    #[inline]
+    pub(super) fn admit(
+        &self,
+        request: &Request<'_>,
+        vnode: VnodeId,
+        now: UnixMs,
+    ) -> Result<QuorumPlan, Rejection> {
+        if self.cluster.has_moving_key(request) {
+            return Err(Rejection::Routing(AdmissionError::PrefixMoving));
+        }
+        let mut last = vnode;
+        let is_damaged = |vnode| {
+            last = vnode;
+            self.engine.damaged.contains(vnode)
+        };
+        if self.engine.any_vnode(request, vnode, is_damaged) {
+            return Err(Rejection::DataLoss(last));
+        }
+        let admission = self.cluster.admission_for(request);
+        if request.writes() {
+            if !admission.can_store(vnode) {
+                return Err(Rejection::Routing(AdmissionError::HintsFull));
+            }
+            if let Some(error) = self.engine.peek_write_error(request.spec.flags, now) {
+                return Err(Rejection::Write(error));
+            }
+            if self.engine.is_too_large(request, vnode, now) {
+                return Err(Rejection::Write(WriteError::Oom));
+            }
+        }
+        let is_unsettled = |vnode| self.cluster.unsettled.contains(vnode);
+        let may_be_stale = || self.engine.any_vnode(request, vnode, is_unsettled);
+        admission.plan(vnode, &request.traits(), may_be_stale).map_err(Rejection::Routing)
+    }
+
+    /// Admits a client's request to a fast path: the general path would run it here and now, on
+    /// this node's own replica, without asking a peer first. Returns how many nodes must have a
+    /// write before it is acknowledged.
+    pub(super) fn admit_fast_path(
+        &self,
+        request: &Request<'_>,
+        vnode: VnodeId,
+        now: UnixMs,
+    ) -> Option<u8> {
+        let routes = &self.cluster.routes;
+        let route =
+            self.cluster.admission_for(request).route_client_request(vnode, &request.traits());
+        let runs_now = route == RouteDecision::Local
+            && routes.is_serving(vnode, routes.me())
+            && !routes.is_moving()
+            && !request.spec.flags.has(Flag::Blocking)
+            && !self.must_queue(request)
+            && !self.has_queued_requests(vnode)
+            && !self.replication.must_throttle_write(request, vnode);
+        let plan = runs_now.then(|| self.admit(request, vnode, now).ok())??;
+        let is_direct = plan.fallbacks.is_empty() && !plan.needs_quorum_round(request.writes());
+        is_direct.then_some(plan.effective.w)
+    }
+
+    /// Whether a write can run and be answered at once, with no client blocked on a key.
+    pub(super) fn is_local_write(
+        &self,
+        request: &Request<'_>,
+        vnode: VnodeId,
+        now: UnixMs,
+    ) -> bool {
+        request.writes()
+            && self.admit_fast_path(request, vnode, now) == Some(1)
+            && !self.blocked.any()
+    }
+
+    /// Admits `first` for a run of requests on several keys. The caller knows that all their vnodes
+    /// have the same coordinator and replicas.
+    pub(super) fn issue_permit(
+        &self,
+        first: &Request<'_>,
+        vnode: VnodeId,
+        now: UnixMs,
+    ) -> Option<FastPathPermit> {
+        // These rules of `admit` differ from key to key.
+        if self.engine.damaged.any() || self.engine.has_memory_limit() {
+            return None;
+        }
+        Some(FastPathPermit {
+            w: self.admit_fast_path(first, vnode, now)?,
+            quorum: self.cluster.quorum_for(first),
+            allows_writes: first.writes(),
+            allows_growth: first.spec.flags.has(Flag::Denyoom),
+        })
+    }
+
+    /// Whether `permit` also admits this request, whose key is open in the main ring.
+    #[inline]
+    pub(super) fn is_covered(
+        &self,
+        permit: &FastPathPermit,
+        request: &Request<'_>,
+        vnode: VnodeId,
+    ) -> bool {
+        (permit.allows_writes || !request.writes())
+            && (permit.allows_growth || !request.spec.flags.has(Flag::Denyoom))
+            && self.parked.is_idle()
+            && !self.has_queued_requests(vnode)
+            && !self.cluster.unsettled.contains(vnode)
+            && self.cluster.quorum_for(request) == permit.quorum
+    }
+
+    /// Replies with the reason for a rejection, and counts it.
+    pub(super) fn reply_rejection(
+        &self,
+        request: &Request<'_>,
+        rejection: Rejection,
+        out: &mut Reply,
+    ) -> RequestOutcome {
+        match rejection {
+            Rejection::Routing(error) => self.reject(out, error),
+            Rejection::DataLoss(VnodeId(vnode)) => {
+                let text = format!(
+                    "CLUSTERDOWN vnode {vnode} lost records in this node's log and no replica can \
+                     restore them: see `kvorum log verify` and --accept-damage, nothing was done"
+                );
+                self.cluster_down(out, &text)
+            }
+            Rejection::Write(error) => {
+                self.engine.count_write_error(&error);
+                let prefix = match request.spec.run {
+                    ExecKind::Atomic(AtomicCommand::Exec) => {
+                        "EXECABORT Transaction discarded because of: "
+                    }
+                    _ => "",
+                };
+                reply_error(out, format!("{prefix}{error}"))
+            }
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! The session's admission check: whether this connection may run a command now.
+//!
+//! Invariant: the general path and every fast path call [`Session::admit`], so a rule added there
+//! holds on all of them. A fast path never rejects: it leaves the request to the general path.
+
+use crate::command::spec::Spec;
+use crate::command::spec::flags::Flag;
+use crate::command::table::resolve;
+use crate::resp::reply::Reply;
+use crate::server::Server;
+use crate::server::handlers::monitor::{MONITOR_ONLY_ERROR, is_allowed_for_monitor};
+use crate::server::handlers::pubsub::is_allowed_for_subscriber;
+
+use super::{ReplyMode, Session};
+
+/// Why a connection may not run a command.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum SessionRejection {
+    Monitor,
+    Subscriber,
+    NoAuth,
+    Loading,
+}
+
+impl SessionRejection {
+    pub(super) fn reply(self, spec: &Spec, out: &mut Reply) {
+        match self {
+            SessionRejection::Monitor => out.error(MONITOR_ONLY_ERROR),
+            SessionRejection::Subscriber => out.error(format!(
+                "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / \
+                 RESET are allowed in this context",
+                spec.name
+            )),
+            SessionRejection::NoAuth => out.error("NOAUTH Authentication required."),
+            SessionRejection::Loading => {
+                out.error("LOADING Redis is loading the dataset in memory");
+            }
+        }
+    }
+}
+
+impl Session {
+    /// Checks a command that the client has sent.
+    #[inline]
+    pub(super) fn admit(&self, server: &Server, spec: &Spec) -> Result<(), SessionRejection> {
+        if self.is_monitor && !is_allowed_for_monitor(spec) {
+            return Err(SessionRejection::Monitor);
+        }
+        if self.is_subscriber_mode() && !is_allowed_for_subscriber(spec) {
+            return Err(SessionRejection::Subscriber);
+        }
+        self.authorize(server, spec)
+    }
+
+    /// The part of [`Session::admit`] that also applies to a command that another one wraps.
+    #[inline]
+    pub(super) fn authorize(&self, server: &Server, spec: &Spec) -> Result<(), SessionRejection> {
+        if !self.is_authenticated() && !spec.flags.has(Flag::NoAuth) {
+            return Err(SessionRejection::NoAuth);
+        }
+        if server.node.engine.is_loading() && !spec.flags.has(Flag::Loading) {
+            return Err(SessionRejection::Loading);
+        }
+        Ok(())
+    }
+
+    /// Admits a request, and the following ones with the same command, to a fast path: the command
+    /// is admitted, and the general path would do nothing for it but run it and reply.
+    #[inline]
+    pub(super) fn admit_fast_path(&self, server: &Server, args: &[&[u8]]) -> Option<&'static Spec> {
+        let is_plain = self.reply_mode == ReplyMode::On
+            && self.touches
+            && !self.closing
+            && !self.accepts_pushes
+            && !self.publishes_remotely
+            && self.pause_mode.is_none()
+            && self.blocked.is_none()
+            && self.tracking.is_none()
+            && !self.multi.is_open()
+            && !server.node.pubsub.is_monitored();
+        is_plain.then(|| resolve(args).ok())?.filter(|spec| self.admit(server, spec).is_ok())
+    }
+}
