@@ -132,21 +132,21 @@ impl Session {
         self.record_w(server, &request);
         let others = alike.map(|(args, _)| &args[..]);
         let others = others.take_while(|args| spec.accepts_arg_count(args.len()));
-        let (requests, batch, full) = (&server.node.executor, &mut self.batch, self.write_at);
-        if self.database.is_stored_verbatim(args[1]) {
-            return requests.submit_same_key_run(batch, &request, others, full, out);
+        let (executor, batch, full) = (&server.node.executor, &mut self.batch, self.write_at);
+        let mut errors = Vec::new();
+        let run = if self.database.is_stored_verbatim(args[1]) {
+            executor.submit_same_key_run(batch, &request, others, full, out, &mut errors)
+        } else {
+            let key = self.database.stored(args[1]);
+            let others: Vec<Arguments<'_>> = others.map(|args| with_key(&key, args)).collect();
+            let request = Request { args: &with_key(&key, args), ..request };
+            let others = others.iter().map(|args| &args[..]);
+            executor.submit_same_key_run(batch, &request, others, full, out, &mut errors)
+        };
+        for mark in errors {
+            self.record_error(server, args, &out.bytes[mark..]);
         }
-        let key = self.database.stored(args[1]);
-        let (first, others) = (with_key(&key, args), others.map(|args| with_key(&key, args)));
-        let others: Vec<Arguments<'_>> = others.collect();
-        let request = Request { args: &first, ..request };
-        requests.submit_same_key_run(
-            batch,
-            &request,
-            others.iter().map(|args| &args[..]),
-            full,
-            out,
-        )
+        run
     }
 
     /// Runs as many of `requests` as can form a write group, and returns their number. `slots`

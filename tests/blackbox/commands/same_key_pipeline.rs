@@ -5,7 +5,7 @@
 use fastrand::Rng;
 
 use crate::support::client::{Client, Value};
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, Options};
 
 const ROUNDS: usize = 300;
 
@@ -152,4 +152,47 @@ fn call_counts(client: &mut Client) -> [u64; 4] {
         let calls = text.split(',').find_map(|part| part.strip_prefix("calls="));
         calls.map_or(0, |calls| calls.parse().expect("a number"))
     })
+}
+
+/// The statistics that do not depend on time.
+fn statistics(client: &mut Client) -> Vec<String> {
+    let Value::Bulk(text) = client.run("INFO everything").expect("INFO") else { panic!("no text") };
+    let prefixes = ["cmdstat_", "errorstat_", "total_error_replies", "keyspace_", "db0"];
+    let text = String::from_utf8(text).expect("text");
+    let lines = text.lines().filter(|line| prefixes.iter().any(|prefix| line.starts_with(prefix)));
+    let untimed = |line: &str| {
+        let fields = line.split(',').filter(|field| !field.starts_with("usec"));
+        fields.filter(|field| !field.starts_with("avg_ttl")).collect::<Vec<_>>().join(",")
+    };
+    lines.map(untimed).collect()
+}
+
+/// One node has the single-node path and same-key runs. Of three, the coordinator has same-key runs
+/// at W=1 and write groups at W=2.
+#[test]
+fn fast_paths_match_general_path_in_replies_data_and_statistics() {
+    for (nodes, w) in [(1, 1), (3, 1), (3, 2)] {
+        let options = || Options::new(nodes, nodes, 1, w).together();
+        let clusters = [(); 2].map(|()| Cluster::with(options()));
+        let [mut fast, mut general] = [0, 1].map(|nth| clusters[nth].client(1));
+        // A connection with NO-TOUCH takes no fast path.
+        for (client, mode) in [(&mut fast, "OFF"), (&mut general, "ON")] {
+            assert_eq!(client.call(&["CLIENT", "NO-TOUCH", mode]).expect("an answer"), Value::ok());
+            assert_eq!(client.run("CONFIG RESETSTAT").expect("an answer"), Value::ok());
+        }
+        let mut rng = Rng::with_seed(2);
+        for round in 0..ROUNDS / 3 {
+            let keys = rng.u8(1..4);
+            let mut templates = requests(&mut rng);
+            templates.extend([MULTI_KEY_REQUESTS[round % MULTI_KEY_REQUESTS.len()]; 4]);
+            let with_key = |words: &&str| args_for_key(words, &format!("key:{}", rng.u8(..keys)));
+            let requests: Vec<Vec<String>> = templates.iter().map(with_key).collect();
+            let [one, other] = [&mut fast, &mut general].map(|client| {
+                let replies = client.pipeline(requests.clone()).expect("answers");
+                (replies, ["key:0", "key:1", "key:2"].map(|key| read_key(client, key)))
+            });
+            assert_eq!(one, other, "{nodes} nodes, W={w}, round {round}: {requests:?}");
+        }
+        assert_eq!(statistics(&mut fast), statistics(&mut general), "{nodes} nodes, W={w}");
+    }
 }

@@ -25,6 +25,8 @@ impl Executor {
     /// `out` reach `full` bytes. Returns how many were run and answered; the rest take the general
     /// path. None is run unless the write is [local](Self::is_local_write).
     ///
+    /// The offset in `out` of each error reply is appended to `errors`.
+    ///
     /// The requests do not differ in anything that affects routing or admission, so the first is
     /// checked for all.
     pub fn submit_same_key_run<'r>(
@@ -34,6 +36,7 @@ impl Executor {
         others: impl Iterator<Item = &'r [&'r [u8]]> + Clone,
         full: usize,
         out: &mut Reply,
+        errors: &mut Vec<usize>,
     ) -> usize {
         let (ExecKind::Slot(run), Some(vnode)) = (request.spec.run, self.single_vnode(request))
         else {
@@ -70,7 +73,7 @@ impl Executor {
                     break;
                 }
                 if out.bytes.get(mark) == Some(&b'-') {
-                    self.metrics.note_error(&out.bytes[mark..]);
+                    errors.push(mark);
                 }
                 done += 1;
                 if out.bytes.len() >= full {
