@@ -31,7 +31,7 @@ use std::fmt;
 
 use crate::anti_entropy::recovery::RecoveryQuorums;
 use crate::base::limits::REPLICAS_MAX;
-use crate::ring::contract::majority;
+use crate::ring::contract::{ConsistencyLevel, majority};
 
 /// A keyspace's contract: `n` replicas, `r` consulted by a read, `w` storing an acknowledged write.
 /// Can also be the joint contract of two.
@@ -150,6 +150,11 @@ impl Quorum {
     /// The default contract: favors availability, with two guaranteed copies.
     pub const DEFAULT: Quorum =
         Quorum { n: 3, r: 1, w: 2, w_min: 2, guarantee: None, scales: false };
+
+    /// The consistency level that this contract provides.
+    pub const fn level(self) -> ConsistencyLevel {
+        if self.is_strict() { ConsistencyLevel::Quorum } else { ConsistencyLevel::Eventual }
+    }
 
     /// Validates N, R and W and builds the contract.
     pub fn new(n: u8, r: u8, w: u8) -> Result<Quorum, QuorumError> {

@@ -34,6 +34,17 @@ pub enum Reachability {
 }
 
 impl Reachability {
+    /// The name shown in INFO and `KV.STATUS`.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Reachability::Up => "up",
+            Reachability::Down => "down",
+            Reachability::Recovering => "recovering",
+            Reachability::Reconnecting => "awaited",
+            Reachability::LastResort => "skewed",
+        }
+    }
+
     /// The reachability of a peer. `may_be_replaced`: if it has failed, a successor may take over
     /// ([`super::handover`]).
     pub const fn of_peer(

@@ -12,6 +12,9 @@ use crate::base::time::UnixMs;
 use crate::node::common::reply_queue::ReplyQueue;
 use crate::ring::database::Database;
 
+/// The reply to a client over the connection limit.
+pub(super) const MAX_CLIENTS_ERROR: &[u8] = b"-ERR max number of clients reached\r\n";
+
 /// The part of a connection's state that other tasks can see. The connection's task updates it.
 #[derive(Debug)]
 pub struct ClientInfo {

@@ -10,11 +10,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tracing::{debug, warn};
 
+use super::client_registry::MAX_CLIENTS_ERROR;
 use super::fd_limit::{self, SpareFd};
 use super::{Server, session};
-
-/// The reply to a client over the connection limit.
-pub(super) const MAX_CLIENTS_ERROR: &[u8] = b"-ERR max number of clients reached\r\n";
 
 /// Delay after a failed accept.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
@@ -34,7 +32,9 @@ const KEEPALIVE_PROBES: u32 = 3;
 impl Server {
     /// Accepts clients until `stop` is set, then lets them finish their running requests.
     pub async fn serve(self: Arc<Server>, listener: TcpListener, mut stop: watch::Receiver<bool>) {
-        let rates = tokio::spawn(self.clone().sample_rates_loop());
+        let server = self.clone();
+        let rates =
+            tokio::spawn(async move { server.rates.sample_loop(server.node.metrics()).await });
         let mut spare = SpareFd::new();
         let mut warned_at: Option<Instant> = None;
         loop {

@@ -13,6 +13,7 @@ pub mod linger;
 mod listener;
 pub mod output_limit;
 mod session;
+mod slot_map_cache;
 pub mod stats;
 
 use std::sync::Arc;
@@ -27,10 +28,10 @@ use crate::node::Node;
 
 use client_pause::ClientPause;
 use client_registry::ClientRegistry;
-use handlers::latency::LatencyMonitor;
-use handlers::slot_map_cache::SlotMapCache;
-use handlers::slowlog::Slowlog;
+use slot_map_cache::SlotMapCache;
+use stats::latency::LatencyMonitor;
 use stats::rates::ThroughputSampler;
+use stats::slowlog::Slowlog;
 
 /// Passes the runtime settings to the node.
 fn apply_settings(node: &Node, settings: &Settings) {

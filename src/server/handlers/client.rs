@@ -11,7 +11,7 @@ use crate::coordinator::blocked_queue::UnblockReason;
 use crate::resp::reply::Reply;
 use crate::value::number::parse_strict_integer;
 
-use super::tracking;
+use super::{ErrorLine, syntax_error, tracking};
 use crate::server::Server;
 use crate::server::client_pause::PauseMode;
 use crate::server::client_registry::{ClientInfo, CloseRequest};
@@ -23,9 +23,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(1 << 32);
 /// The error for an invalid client name.
 pub(in crate::server) const INVALID_NAME: &str =
     "ERR Client names cannot contain spaces, newlines or special characters.";
-
-/// The error reply of a rejected CLIENT command. Nothing was done.
-pub(in crate::server) type ErrorLine = Vec<u8>;
 
 /// Runs one of CLIENT's subcommands.
 pub(in crate::server) fn run(
@@ -86,10 +83,6 @@ pub(in crate::server) fn run(
     if let Err(error) = done {
         out.error(error);
     }
-}
-
-pub(in crate::server) fn syntax_error() -> ErrorLine {
-    CommandError::Syntax.line()
 }
 
 /// Whether a text would not break the lines and fields of CLIENT LIST.

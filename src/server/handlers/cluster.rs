@@ -19,9 +19,9 @@ use crate::ring::slot::slot_of;
 use crate::ring::topology::Topology;
 
 use super::slot_map::{ClientViewpoint, SlotMap};
-use super::slot_map_cache::{SlotMapKey, SlotMapVersion};
 use crate::server::Server;
 use crate::server::session::Session;
+use crate::server::slot_map_cache::{SlotMapKey, SlotMapVersion};
 
 /// Runs one of this module's commands.
 pub(in crate::server) fn run(

@@ -4,8 +4,6 @@
 //! are answered locally, after the libraries have been read. A function call is sent like a script,
 //! with its library's source.
 
-use std::sync::Arc;
-
 use smallvec::SmallVec;
 
 use crate::command::spec::flags::Flag;
@@ -16,22 +14,15 @@ use crate::node::common::function_cache::LIBRARIES_KEY;
 use crate::node::request::txn::busy_script::ScriptKind;
 use crate::node::request::txn::function_library::{query, stats};
 use crate::resp::reply::Reply;
-use crate::script::library::FunctionLibrary;
 
 use super::scripting::{ScriptCall, call};
 use crate::server::Server;
 use crate::server::session::Session;
-use crate::server::session::script_fetch::LibraryFreshness;
+use crate::server::session::script_fetch::{LibraryFreshness, reads_libraries};
 
 /// The error while a node of an older release would treat the libraries as a client's key.
 pub(in crate::server) const TOO_OLD: &str = "ERR a node of the cluster runs an earlier release, which has no \
                                   functions: upgrade it first, nothing was done";
-
-/// Whether a command reads the list of libraries.
-pub(in crate::server) fn reads_libraries(spec: &Spec) -> bool {
-    const ASK: [Function; 3] = [Function::Dump, Function::List, Function::Stats];
-    matches!(spec.run, ExecKind::Session(SessionCommand::Function(what)) if ASK.contains(&what))
-}
 
 /// The transaction that runs a FUNCTION subcommand, or `None` if this node answers it.
 /// `changes_libraries` means that it follows a command that changes the libraries.
@@ -50,19 +41,6 @@ pub(in crate::server) fn as_txn<'a>(
     request.extend([txn_spec.name.as_bytes(), b"1", &LIBRARIES_KEY]);
     request.extend_from_slice(args);
     Some((txn_spec, request))
-}
-
-/// Finds the library of a function.
-///
-/// # Errors
-/// The error reply, if the function does not exist or the libraries cannot be read.
-pub(in crate::server) fn find(
-    server: &Server,
-    function: &[u8],
-) -> Result<Arc<FunctionLibrary>, Vec<u8>> {
-    let (libraries, error) = server.node.executor.libraries();
-    let found = libraries.with_function(function).cloned();
-    found.ok_or_else(|| error.unwrap_or_else(|| b"ERR Function not found".to_vec()))
 }
 
 /// Runs one of this module's commands.

@@ -14,7 +14,6 @@ use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::Info;
 use crate::command::table::lookup;
 use crate::coordinator::quorum::Quorum;
-use crate::coordinator::reachability::Reachability;
 use crate::metrics::commands::CommandStats;
 use crate::metrics::counters::MetricSection as Counted;
 use crate::node::common::clock;
@@ -28,7 +27,6 @@ use crate::storage::store::KeyCounts;
 
 use super::auth::REDIS_VERSION;
 use super::cluster;
-use super::kv::level_of;
 use super::kv_status;
 use crate::server::Server;
 use crate::server::client_registry::ClientInfo;
@@ -493,7 +491,7 @@ fn write_quorum(server: &Server, text: &mut InfoWriter) {
     text.field("n", quorum.n);
     text.field("r", quorum.r);
     text.field("w", quorum.w);
-    text.field("level", level_of(quorum));
+    text.field("level", quorum.level());
     let contracts = node.cluster.contracts();
     if contracts.len() > 1 {
         let contracts: Vec<String> = contracts.iter().map(ToString::to_string).collect();
@@ -609,7 +607,7 @@ fn write_peers(server: &Server, text: &mut InfoWriter) {
         );
         let (keys, bytes) = node.repair.hints_for(peer);
         text.field(&format!("hints_for_{peer}"), format_args!("keys={keys},bytes={bytes}"));
-        let state = reachability_name(node.cluster.reachability(peer));
+        let state = node.cluster.reachability(peer).name();
         let (received, sent) = (counters.bytes_in.read(), counters.bytes_out.read());
         text.field(
             &format!("peer_{peer}"),
@@ -623,17 +621,6 @@ fn write_peers(server: &Server, text: &mut InfoWriter) {
 
 fn seconds(since: Instant) -> u64 {
     Instant::now().saturating_duration_since(since).as_secs()
-}
-
-/// A member's reachability as shown in INFO and `KV.STATUS`.
-pub(in crate::server) fn reachability_name(reach: Reachability) -> &'static str {
-    match reach {
-        Reachability::Up => "up",
-        Reachability::Down => "down",
-        Reachability::Recovering => "recovering",
-        Reachability::Reconnecting => "awaited",
-        Reachability::LastResort => "skewed",
-    }
 }
 
 /// The counts of the keys that this node holds as a replica, whichever node coordinates them.

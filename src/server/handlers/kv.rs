@@ -7,13 +7,11 @@ use crate::command::spec::handler::{Kv, SessionCommand};
 use crate::command::spec::parse::{is_keyword, parse_i64};
 use crate::command::spec::{ExecKind, Spec};
 use crate::command::table::resolve;
-use crate::coordinator::quorum::{Quorum, QuorumOverride};
+use crate::coordinator::quorum::QuorumOverride;
 use crate::node::request::explain::{KeyExplanation, LocalKeyState};
 use crate::resp::reply::Reply;
 use crate::resp::value::{self, RespValue};
-use crate::ring::contract::ConsistencyLevel;
 
-use super::info::reachability_name;
 use super::kv_status;
 use crate::server::Server;
 use crate::server::session::Session;
@@ -107,11 +105,6 @@ fn quorum(server: &Server, session: &mut Session, args: &[&[u8]], out: &mut Repl
     }
 }
 
-/// The consistency level that a contract provides.
-pub(in crate::server) const fn level_of(quorum: Quorum) -> ConsistencyLevel {
-    if quorum.is_strict() { ConsistencyLevel::Quorum } else { ConsistencyLevel::Eventual }
-}
-
 fn write_quorum(server: &Server, overrides: QuorumOverride, out: &mut Reply) {
     let quorum = server.node.cluster.quorum();
     out.map(6);
@@ -120,7 +113,7 @@ fn write_quorum(server: &Server, overrides: QuorumOverride, out: &mut Reply) {
         out.integer(i64::from(count));
     }
     out.bulk(b"level");
-    out.bulk(level_of(quorum).name().as_bytes());
+    out.bulk(quorum.level().name().as_bytes());
     for (name, count) in [("asked-r", overrides.r), ("asked-w", overrides.w)] {
         out.bulk(name.as_bytes());
         match count {
@@ -175,7 +168,7 @@ fn placement_fields(explanation: &KeyExplanation) -> Vec<(&'static str, RespValu
     let replicas = replicas.iter().map(|(node, reach)| {
         RespValue::Map(vec![
             (RespValue::bulk("node"), RespValue::bulk(node.to_string())),
-            (RespValue::bulk("state"), RespValue::bulk(reachability_name(*reach))),
+            (RespValue::bulk("state"), RespValue::bulk(reach.name())),
         ])
     });
     vec![

@@ -12,7 +12,6 @@ use crate::resp::reply::Reply;
 use crate::resp::value::{self, RespValue};
 use crate::ring::member::Address;
 
-use super::info::reachability_name;
 use crate::server::Server;
 
 /// KV.STATUS: one map per member, sorted by id.
@@ -87,7 +86,7 @@ fn member_map(address: Address, status: &MemberStatus, exchanged_ms: Option<u64>
         ("host", RespValue::bulk(address.host)),
         ("port", RespValue::Integer(i64::from(address.port))),
         ("me", flag(status.is_me)),
-        ("state", RespValue::bulk(reachability_name(status.reachability))),
+        ("state", RespValue::bulk(status.reachability.name())),
         ("gossip", RespValue::bulk(state_name(status.state))),
         ("phi", RespValue::bulk(format!("{:.2}", status.phi))),
         ("silence-ms", integer(status.silence_ms)),
@@ -123,7 +122,7 @@ pub(in crate::server) fn info_line(status: &MemberStatus) -> (String, String) {
         "state={},gossip={},phi={:.2},processor_percent={},commands_per_s={},lag={},lag_ms={},\
          hints_for={},recovering_vnodes={},last_exchange_s={exchanged_s},clock_ms={},\
          memory_used={},memory_limit={},disk_used={},disk_limit={}",
-        reachability_name(status.reachability),
+        status.reachability.name(),
         state_name(status.state),
         status.phi,
         own.processor_percent,

@@ -1,19 +1,13 @@
-//! LATENCY: spikes of at least `latency-monitor-threshold` milliseconds by event, and per-command
-//! latency histograms.
+//! LATENCY: reports on the latency monitor's spikes, and per-command latency histograms.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
-use parking_lot::Mutex;
+use std::collections::VecDeque;
 
 use crate::command::spec::handler;
 use crate::metrics::commands::CommandStats;
 use crate::resp::reply::Reply;
 
 use crate::server::Server;
-
-/// Samples kept per event: the longest spike of each second.
-const SAMPLES_MAX: usize = 160;
+use crate::server::stats::latency::{LatencyMonitor, LatencySample, LatencySeries, seconds_now};
 
 /// The columns of a graph.
 const COLUMNS: usize = 80;
@@ -33,40 +27,7 @@ const QUIET: &str = "Dave, no latency spike was observed during the lifetime of 
      the slightest bit. I honestly think you ought to sit down calmly, take a stress pill, and think things \
      over.\n";
 
-/// One latency spike.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct LatencySample {
-    /// Unix seconds.
-    at: u64,
-    ms: u64,
-}
-
-#[derive(Debug, Default)]
-struct LatencySeries {
-    samples: VecDeque<LatencySample>,
-    longest: u64,
-}
-
-/// The recorded latency spikes, by event.
-#[derive(Debug, Default)]
-pub(in crate::server) struct LatencyMonitor(Mutex<BTreeMap<&'static str, LatencySeries>>);
-
-fn seconds_now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
-}
-
 impl LatencySeries {
-    fn record(&mut self, new: LatencySample) {
-        self.longest = self.longest.max(new.ms);
-        match self.samples.back_mut() {
-            Some(last) if last.at == new.at => last.ms = last.ms.max(new.ms),
-            _ => self.samples.push_back(new),
-        }
-        if self.samples.len() > SAMPLES_MAX {
-            self.samples.pop_front();
-        }
-    }
-
     /// Renders LATENCY GRAPH. Each column is labelled with its age.
     fn graph(&self, event: &str, now: u64) -> String {
         let all = || self.samples.iter().map(|sample| sample.ms);
@@ -137,12 +98,6 @@ fn age(seconds: u64) -> String {
 }
 
 impl LatencyMonitor {
-    /// Records a latency spike.
-    pub(in crate::server) fn record(&self, event: &'static str, took: Duration) {
-        let sample = LatencySample { at: seconds_now(), ms: took.as_millis() as u64 };
-        self.0.lock().entry(event).or_default().record(sample);
-    }
-
     fn doctor(&self, is_on: bool) -> String {
         let events = self.0.lock();
         if !is_on && events.is_empty() {
@@ -267,6 +222,7 @@ fn histogram(cost: &CommandStats, out: &mut Reply) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::server::stats::latency::SAMPLES_MAX;
 
     #[test]
     fn longest_spike_of_each_second_is_kept() {

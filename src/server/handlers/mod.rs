@@ -16,7 +16,15 @@ pub(super) mod persistence;
 pub(super) mod pubsub;
 pub(super) mod scripting;
 pub(super) mod slot_map;
-pub(super) mod slot_map_cache;
 pub(super) mod slowlog;
 pub(super) mod tracking;
 pub(super) mod transaction;
+
+use crate::command::spec::error::CommandError;
+
+/// The error reply of a rejected command. Nothing was done.
+pub(in crate::server) type ErrorLine = Vec<u8>;
+
+pub(in crate::server) fn syntax_error() -> ErrorLine {
+    CommandError::Syntax.line()
+}

@@ -3,23 +3,13 @@
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::SessionCommand;
 use crate::command::spec::{ExecKind, Spec};
-use crate::node::common::command_trace::monitor_line;
 use crate::resp::reply::Reply;
 
 use super::scripting::ScriptCall;
 use crate::server::Server;
 use crate::server::session::Session;
 
-/// The error for a monitoring client that accesses keys.
-pub(in crate::server) const MONITOR_ONLY_ERROR: &str =
-    "ERR Replica can't interact with the keyspace";
-
 impl Session {
-    /// Sends a command to all monitors.
-    pub(in crate::server) fn feed_monitors(&self, server: &Server, args: &[&[u8]]) {
-        server.node.pubsub.feed_monitors(monitor_line(self.database, self.client.address, args));
-    }
-
     /// Runs MONITOR. As in Redis, a client that is already monitoring gets no reply.
     pub(in crate::server) fn start_monitor(&mut self, server: &Server, out: &mut Reply) {
         if !self.is_monitor {
@@ -30,19 +20,6 @@ impl Session {
             out.ok();
         }
     }
-
-    /// Stops monitoring.
-    pub(in crate::server) fn stop_monitor(&mut self, server: &Server) {
-        if std::mem::take(&mut self.is_monitor) {
-            server.node.pubsub.stop_monitoring(&self.replies);
-            self.client.attributes.lock().is_monitor = false;
-        }
-    }
-}
-
-/// Whether a monitoring client may send this command.
-pub(in crate::server) fn is_allowed_for_monitor(spec: &Spec) -> bool {
-    ![Flag::Write, Flag::Readonly, Flag::MayReplicate].iter().any(|&flag| spec.flags.has(flag))
 }
 
 /// When a command is sent to the monitors.

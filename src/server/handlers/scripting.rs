@@ -3,21 +3,23 @@
 //! A script runs as a transaction ([`crate::command::txn`]): its source is sent to the coordinator
 //! of its keys.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::command::spec::Spec;
 use crate::command::spec::handler::{Function, Script, SessionCommand};
-use crate::command::spec::parse::is_keyword;
 use crate::command::txn::specs;
 use crate::node::request::txn::busy_script::ScriptKind;
 use crate::resp::reply::Reply;
+use crate::script::library::FunctionLibrary;
 use crate::script::source::ScriptSha;
 use crate::value::number::parse_strict_integer;
 
-use super::functions;
 use crate::server::Server;
 use crate::server::session::Session;
+use crate::server::session::script_fetch::is_valid_flush;
 
 const UNKNOWN: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
@@ -77,7 +79,7 @@ impl ScriptCall {
                 count(args, BAD_COUNT)?
             }
             ScriptRef::Function => {
-                let library = functions::find(server, args[1])?;
+                let library = find_library(server, args[1])?;
                 header.extend([library.digest.text().into(), library.text.clone()]);
                 header.push(Bytes::copy_from_slice(args[1]));
                 count(args, BAD_COUNT)?
@@ -140,12 +142,6 @@ impl ResolvedScript {
     }
 }
 
-/// Whether the options of SCRIPT FLUSH are valid.
-pub(in crate::server) fn is_valid_flush(args: &[&[u8]]) -> bool {
-    args.len() <= 3
-        && args[2..].iter().all(|how| is_keyword(how, "sync") || is_keyword(how, "async"))
-}
-
 /// Runs a script or a function.
 pub(in crate::server) fn call(
     server: &Server,
@@ -205,4 +201,14 @@ pub(in crate::server) fn run(
         Script::Kill => session.kill(server, ScriptKind::Script, out),
         Script::Eval | Script::EvalRo | Script::EvalSha | Script::EvalShaRo => {}
     }
+}
+
+/// Finds the library of a function.
+///
+/// # Errors
+/// The error reply, if the function does not exist or the libraries cannot be read.
+fn find_library(server: &Server, function: &[u8]) -> Result<Arc<FunctionLibrary>, Vec<u8>> {
+    let (libraries, error) = server.node.executor.libraries();
+    let found = libraries.with_function(function).cloned();
+    found.ok_or_else(|| error.unwrap_or_else(|| b"ERR Function not found".to_vec()))
 }

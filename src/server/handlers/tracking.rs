@@ -4,36 +4,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::command::spec::flags::Flag;
 use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::command::spec::{ExecKind, Spec};
 use crate::node::pubsub::tracking::Tracker;
 use crate::resp::reply::{Protocol, Reply};
 
-use super::client::{ErrorLine, syntax_error};
+use super::{ErrorLine, syntax_error};
 use crate::server::Server;
 use crate::server::session::Session;
-
-/// Which of a client's reads are tracked.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum TrackingMode {
-    All,
-    /// Only those after CACHING YES.
-    OptIn,
-    /// All except those after CACHING NO.
-    OptOut,
-}
-
-/// The tracking state of a connection.
-#[derive(Debug)]
-pub(in crate::server) struct TrackingState {
-    tracker: Arc<Tracker>,
-    mode: TrackingMode,
-    /// The id of the client that receives the invalidations instead; 0 if none.
-    redirect: u64,
-    /// What CLIENT CACHING has set for the next command.
-    caching_override: Option<bool>,
-}
+use crate::server::session::tracking::{TrackingMode, TrackingState};
 
 #[derive(Default)]
 struct TrackingOptions {
@@ -287,55 +265,6 @@ impl Session {
         self.tracking =
             Some(Box::new(TrackingState { tracker, mode, redirect, caching_override: None }));
         Ok(())
-    }
-
-    /// Turns tracking off.
-    pub(in crate::server) fn stop_tracking(&mut self, server: &Server) {
-        if let Some(caching) = self.tracking.take() {
-            server.node.pubsub.untrack(&caching.tracker);
-            self.client.attributes.lock().tracking = None;
-        }
-    }
-
-    /// Called before each command. CLIENT CACHING applies to the next command or to a whole
-    /// transaction; CLIENT subcommands do not count.
-    pub(in crate::server) fn reset_caching_override(&mut self) {
-        if let Some(caching) = &mut self.tracking
-            && !self.multi.is_open()
-            && !self.last_command.starts_with("client|")
-        {
-            caching.caching_override = None;
-        }
-    }
-
-    /// Tracks the reads of a command queued in a transaction, given client-visible key names.
-    pub(in crate::server) fn track_queued_reads(
-        &self,
-        server: &Server,
-        spec: &'static Spec,
-        args: &[&[u8]],
-    ) {
-        if let Ok(renamed) = self.renamed(server, spec, args) {
-            self.track_reads(server, spec, &renamed.apply(args));
-        }
-    }
-
-    /// Tracks the keys that a command is about to read, given stored key names.
-    pub(in crate::server) fn track_reads(&self, server: &Server, spec: &Spec, args: &[&[u8]]) {
-        let Some(caching) = &self.tracking else { return };
-        let is_cached = match caching.mode {
-            TrackingMode::All => true,
-            TrackingMode::OptIn => caching.caching_override == Some(true),
-            TrackingMode::OptOut => caching.caching_override != Some(false),
-        };
-        let is_cached = is_cached && caching.tracker.prefixes.is_none();
-        if matches!(spec.run, ExecKind::Atomic(_)) {
-            server.node.pubsub.track_script(&caching.tracker, is_cached);
-        } else if is_cached && spec.flags.has(Flag::Readonly) {
-            for index in spec.key_positions(args).into_iter().flatten() {
-                server.node.pubsub.track_key(&caching.tracker, args[index]);
-            }
-        }
     }
 }
 

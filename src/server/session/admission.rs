@@ -3,13 +3,12 @@
 //! Invariant: the general path and every fast path call [`Session::admit`], so a rule added there
 //! holds on all of them. A fast path never rejects: it leaves the request to the general path.
 
+use super::subscriptions::{MONITOR_ONLY_ERROR, is_allowed_for_monitor, is_allowed_for_subscriber};
 use crate::command::spec::Spec;
 use crate::command::spec::flags::Flag;
 use crate::command::table::resolve;
 use crate::resp::reply::Reply;
 use crate::server::Server;
-use crate::server::handlers::monitor::{MONITOR_ONLY_ERROR, is_allowed_for_monitor};
-use crate::server::handlers::pubsub::is_allowed_for_subscriber;
 
 use super::{ReplyMode, Session};
 

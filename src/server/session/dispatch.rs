@@ -27,10 +27,10 @@ use crate::resp::reply::Reply;
 
 use super::flow_control::ExpectedReply;
 use super::key_order::OrderedRequest;
+use super::subscriptions::has_push_reply;
 use super::{BlockingWait, ReplyMode, Session};
 use crate::server::Server;
 use crate::server::handlers::monitor::MonitorTiming;
-use crate::server::handlers::pubsub::has_push_reply;
 use crate::server::handlers::{
     client, cluster, config, connection, functions, info, kv, latency, memory, persistence, pubsub,
     scripting, slowlog, transaction,

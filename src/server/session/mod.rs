@@ -20,8 +20,11 @@ pub(super) mod dispatch;
 pub(super) mod fast_path;
 pub(super) mod flow_control;
 pub(super) mod key_order;
+pub(super) mod multi;
 pub(super) mod pipeline;
 pub(super) mod script_fetch;
+pub(super) mod subscriptions;
+pub(super) mod tracking;
 
 use std::future::poll_fn;
 use std::io;
@@ -54,16 +57,15 @@ use crate::ring::database::Database;
 
 use super::Server;
 use super::client_pause::PauseMode;
-use super::client_registry::{ClientInfo, CloseRequest};
-use super::handlers::pubsub::Subscriptions;
-use super::handlers::tracking::TrackingState;
-use super::handlers::transaction::MultiState;
-use super::listener::MAX_CLIENTS_ERROR;
+use super::client_registry::{ClientInfo, CloseRequest, MAX_CLIENTS_ERROR};
 use command_stats::CommandTimer;
 use flow_control::FlowWindow;
 use key_order::KeyOrder;
+use multi::MultiState;
 use pipeline::{StopReason, WRITE_EARLY};
 use script_fetch::ScriptFetch;
+use subscriptions::Subscriptions;
+use tracking::TrackingState;
 
 /// Bytes requested from one read(2).
 const READ_SIZE: usize = 16 << 10;

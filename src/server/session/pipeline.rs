@@ -22,8 +22,8 @@ use crate::ring::database::{Database, StoredKey};
 
 use super::Session;
 use super::flow_control::ExpectedReply;
+use super::subscriptions::is_publish;
 use crate::server::Server;
-use crate::server::handlers::pubsub::is_publish;
 
 /// Requests that are scanned before the first of them is run.
 const LOOK_AHEAD: usize = 16;

@@ -8,7 +8,9 @@
 
 use std::sync::Arc;
 
+use crate::command::spec::handler::{Function, SessionCommand};
 use crate::command::spec::parse::is_keyword;
+use crate::command::spec::{ExecKind, Spec};
 use crate::command::table::resolve;
 use crate::node::common::Submitted;
 use crate::node::common::script_cache::PeerReplies;
@@ -22,8 +24,6 @@ use crate::script::source::ScriptSha;
 use super::Session;
 use super::flow_control::ExpectedReply;
 use crate::server::Server;
-use crate::server::handlers::functions::reads_libraries;
-use crate::server::handlers::scripting::is_valid_flush;
 
 /// How current the function libraries are for one connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -109,8 +109,9 @@ impl Session {
                 !self.multi.is_open() && resolve(args).is_ok_and(reads_libraries)
             }
             [name] if is_keyword(name, "exec") => {
-                let mut functions = self.multi.functions().peekable();
-                self.multi.reads_libraries()
+                let calls = self.multi.commands().filter(|(spec, _)| is_function_call(spec));
+                let mut functions = calls.map(|(_, args)| &args[1][..]).peekable();
+                self.multi.commands().any(|(spec, _)| reads_libraries(spec))
                     || functions.peek().is_some() && !executor.has_fresh_libraries(&self.batch)
                     || !functions.all(knows)
             }
@@ -234,4 +235,23 @@ impl Session {
             Some(RunningFunction { name: command.get(1)?.clone(), command, duration_ms })
         })
     }
+}
+
+fn is_function_call(spec: &Spec) -> bool {
+    matches!(
+        spec.run,
+        ExecKind::Session(SessionCommand::Function(Function::Call | Function::CallRo))
+    )
+}
+
+/// Whether a command reads the list of libraries.
+pub(in crate::server) fn reads_libraries(spec: &Spec) -> bool {
+    const QUERIES: [Function; 3] = [Function::Dump, Function::List, Function::Stats];
+    matches!(spec.run, ExecKind::Session(SessionCommand::Function(what)) if QUERIES.contains(&what))
+}
+
+/// Whether the options of SCRIPT FLUSH are valid.
+pub(in crate::server) fn is_valid_flush(args: &[&[u8]]) -> bool {
+    args.len() <= 3
+        && args[2..].iter().all(|how| is_keyword(how, "sync") || is_keyword(how, "async"))
 }

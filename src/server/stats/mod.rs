@@ -1,4 +1,6 @@
-//! Statistics of the process, as INFO reports them.
+//! Statistics that sessions record, and that INFO, LATENCY and SLOWLOG report.
 
+pub(super) mod latency;
 pub(super) mod process;
 pub(super) mod rates;
+pub(super) mod slowlog;

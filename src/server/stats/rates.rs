@@ -1,12 +1,11 @@
 //! Recent client throughput: `instantaneous_ops_per_sec` and the related INFO fields.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::server::Server;
+use crate::metrics::counters::Metrics;
 
 /// The sampling interval, as in Redis.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
@@ -35,6 +34,20 @@ impl ThroughputSampler {
         }
     }
 
+    /// Samples the counters periodically.
+    pub(in crate::server) async fn sample_loop(&self, metrics: &Metrics) {
+        let counters = [
+            &metrics.total_commands_processed,
+            &metrics.total_net_input_bytes,
+            &metrics.total_net_output_bytes,
+        ];
+        let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
+        loop {
+            ticks.tick().await;
+            self.sample(Instant::now(), counters.map(|counter| counter.value()));
+        }
+    }
+
     /// The rates between the oldest and the newest sample.
     pub(in crate::server) fn current(&self) -> Throughput {
         let samples = self.0.lock();
@@ -45,23 +58,6 @@ impl ThroughputSampler {
         // CONFIG RESETSTAT resets the counters.
         let rate = |nth: usize| last[nth].saturating_sub(first[nth]) as f64 / seconds.max(0.001);
         Throughput { commands: rate(0), input_bytes: rate(1), output_bytes: rate(2) }
-    }
-}
-
-impl Server {
-    /// Samples the counters periodically.
-    pub(in crate::server) async fn sample_rates_loop(self: Arc<Server>) {
-        let mut samples = tokio::time::interval(SAMPLE_INTERVAL);
-        loop {
-            samples.tick().await;
-            let metrics = self.node.metrics();
-            let counters = [
-                &metrics.total_commands_processed,
-                &metrics.total_net_input_bytes,
-                &metrics.total_net_output_bytes,
-            ];
-            self.rates.sample(Instant::now(), counters.map(|counter| counter.value()));
-        }
     }
 }
 

@@ -1,0 +1,166 @@
+//! A connection's transaction state: the commands queued since MULTI, and the watched keys.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use smallvec::SmallVec;
+
+use crate::command::key::database::parse_db_index;
+use crate::command::spec::flags::Flag;
+use crate::command::spec::handler::{Connection, Kv, SessionCommand, Transaction};
+use crate::command::spec::{ExecKind, Spec};
+use crate::command::table::error::LookupError;
+use crate::command::table::resolve;
+use crate::node::common::watched_keys::WatchedKeys;
+use crate::resp::reply::Reply;
+
+use super::Session;
+use crate::server::Server;
+
+/// A connection's queued commands and watched keys.
+#[derive(Debug, Default)]
+pub(in crate::server) struct MultiState {
+    pub(in crate::server) queue: Option<MultiQueue>,
+    pub(in crate::server) watched: Arc<WatchedKeys>,
+}
+
+/// The commands since MULTI.
+#[derive(Debug, Default)]
+pub(in crate::server) struct MultiQueue {
+    pub(in crate::server) commands: Vec<(&'static Spec, Vec<Vec<u8>>)>,
+    /// Bytes of their arguments.
+    size: usize,
+    /// A command was rejected, so EXEC will abort.
+    pub(in crate::server) is_aborted: bool,
+}
+
+impl MultiState {
+    /// Whether the connection is inside MULTI.
+    pub(in crate::server) fn is_open(&self) -> bool {
+        self.queue.is_some()
+    }
+
+    /// Discards the queue and the watched keys.
+    pub(in crate::server) fn clear(&mut self) {
+        self.queue = None;
+        self.unwatch();
+    }
+
+    /// The queued commands.
+    pub(super) fn commands(&self) -> impl Iterator<Item = &(&'static Spec, Vec<Vec<u8>>)> {
+        self.queue.iter().flat_map(|queue| &queue.commands)
+    }
+
+    /// Forgets the watched keys.
+    pub(in crate::server) fn unwatch(&mut self) {
+        if !self.watched.is_empty() {
+            // In-flight WATCH results go to the old set.
+            self.watched = Arc::default();
+        }
+    }
+}
+
+/// Whether a command runs at once, even inside MULTI.
+fn runs_at_once(spec: &Spec) -> bool {
+    match spec.run {
+        ExecKind::Session(SessionCommand::Transaction(what)) => what != Transaction::Unwatch,
+        ExecKind::Session(SessionCommand::Connection(what)) => {
+            matches!(what, Connection::Quit | Connection::Reset)
+        }
+        _ => false,
+    }
+}
+
+/// Why a command is not allowed in a transaction, if it is not. `is_together` means that one node
+/// has all keys.
+fn multi_rejection(spec: &Spec, is_together: bool) -> Option<String> {
+    match spec.run {
+        ExecKind::FanOut(_) if is_together => None,
+        ExecKind::FanOut(_)
+        | ExecKind::Admin(_)
+        | ExecKind::Session(SessionCommand::Kv(Kv::Quorum | Kv::Explain)) => {
+            Some(format!("ERR {} is not supported inside MULTI", spec.name.to_ascii_uppercase()))
+        }
+        _ if spec.flags.has(Flag::NoMulti) => {
+            Some("ERR Command not allowed inside a transaction".to_owned())
+        }
+        _ => None,
+    }
+}
+
+/// Copies arguments out of the input buffer.
+pub(in crate::server) fn owned(args: &[&[u8]]) -> Vec<Vec<u8>> {
+    args.iter().map(|arg| arg.to_vec()).collect()
+}
+
+impl Session {
+    /// Queues a request inside MULTI. Returns `false` if it must run at once.
+    pub(in crate::server) fn try_queue(
+        &mut self,
+        server: &Server,
+        args: &[&[u8]],
+        out: &mut Reply,
+    ) -> bool {
+        let limit = self.settings.client_query_buffer_limit;
+        let is_authenticated = self.is_authenticated();
+        let (database, databases) = (self.database, self.settings.databases);
+        // The database would stay selected even if the transaction failed.
+        let switches_database = |spec: &Spec| {
+            matches!(spec.run, ExecKind::Session(SessionCommand::Connection(Connection::Select)))
+                && parse_db_index(args[1], databases).is_ok_and(|other| other != database)
+        };
+        let Some(queue) = &mut self.multi.queue else { return false };
+        let rejection = match resolve(args) {
+            Ok(spec) if runs_at_once(spec) => return false,
+            Ok(_) if !is_authenticated => Some("NOAUTH Authentication required.".to_owned()),
+            Ok(spec) if switches_database(spec) => {
+                Some("ERR SELECT of another database is not supported inside MULTI".to_owned())
+            }
+            Ok(spec) => match multi_rejection(spec, server.node.executor.is_together()) {
+                Some(why) => Some(why),
+                None => {
+                    queue.size += args.iter().map(|arg| arg.len()).sum::<usize>();
+                    queue.commands.push((spec, owned(args)));
+                    self.client.queued.fetch_add(1, Ordering::Relaxed);
+                    (queue.size > limit).then(|| {
+                        "ERR the queued commands exceed client-query-buffer-limit".to_owned()
+                    })
+                }
+            },
+            Err(LookupError::Arity(spec)) if spec.name == "exec" => {
+                self.multi.clear();
+                self.client.queued.store(-1, Ordering::Relaxed);
+                out.error(
+                    "EXECABORT Transaction discarded because of: wrong number of arguments for \
+                     'exec' command",
+                );
+                return true;
+            }
+            Err(error) => {
+                queue.is_aborted = true;
+                error.write(args, out);
+                return true;
+            }
+        };
+        match rejection {
+            Some(why) => {
+                queue.is_aborted = true;
+                out.error(why);
+            }
+            None => out.simple("QUEUED"),
+        }
+        true
+    }
+
+    /// Whether EXEC must wait for earlier replies, which may concern its keys or carry the state of
+    /// watched keys.
+    pub(in crate::server) fn exec_must_wait(&self, server: &Server, spec: &Spec) -> bool {
+        let must_follow = |(spec, args): &(&'static Spec, Vec<Vec<u8>>)| {
+            let args: SmallVec<[&[u8]; 8]> = args.iter().map(Vec::as_slice).collect();
+            self.must_follow(server, spec, &args, true)
+        };
+        let mut queued = self.multi.commands();
+        matches!(spec.run, ExecKind::Session(SessionCommand::Transaction(Transaction::Exec)))
+            && (!self.multi.watched.is_empty() || !self.order.is_empty() && queued.any(must_follow))
+    }
+}

@@ -1,0 +1,71 @@
+//! The slow log: the slow commands of this node's clients, whichever node ran them.
+//!
+//! A command's duration is its execution time on a node, without the time spent waiting for other
+//! nodes.
+
+use std::collections::VecDeque;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use parking_lot::Mutex;
+
+use crate::node::common::command_trace::SlowCommand;
+use crate::resp::reply::Reply;
+use crate::server::client_registry::ClientInfo;
+
+#[derive(Debug)]
+struct SlowlogEntry {
+    id: i64,
+    at: Duration,
+    slow: SlowCommand,
+    address: String,
+    name: String,
+}
+
+/// The next id and the entries, newest first.
+#[derive(Debug, Default)]
+pub(in crate::server) struct Slowlog(Mutex<(i64, VecDeque<SlowlogEntry>)>);
+
+impl Slowlog {
+    /// Records a command, and keeps only the newest `max_len` entries.
+    pub(in crate::server) fn record(&self, client: &ClientInfo, slow: SlowCommand, max_len: usize) {
+        let mut log = self.0.lock();
+        let (next, entries) = &mut *log;
+        let entry = SlowlogEntry {
+            id: *next,
+            at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
+            slow,
+            address: client.address.to_string(),
+            name: client.attributes.lock().name.clone(),
+        };
+        *next += 1;
+        entries.push_front(entry);
+        entries.truncate(max_len);
+    }
+
+    /// The number of entries.
+    pub(in crate::server) fn len(&self) -> usize {
+        self.0.lock().1.len()
+    }
+
+    /// Removes all entries.
+    pub(in crate::server) fn clear(&self) {
+        self.0.lock().1.clear();
+    }
+
+    /// Writes the newest `count` entries, as SLOWLOG GET does.
+    pub(in crate::server) fn get(&self, count: usize, out: &mut Reply) {
+        let log = self.0.lock();
+        let shown: Vec<&SlowlogEntry> = log.1.iter().take(count).collect();
+        out.array(shown.len());
+        for entry in shown {
+            out.array(6);
+            out.integer(entry.id);
+            out.integer(entry.at.as_secs() as i64);
+            out.integer(entry.slow.duration.as_micros() as i64);
+            out.array(entry.slow.args.len());
+            entry.slow.args.iter().for_each(|arg| out.bulk(arg));
+            out.bulk(entry.address.as_bytes());
+            out.bulk(entry.name.as_bytes());
+        }
+    }
+}
