@@ -23,8 +23,9 @@ use std::time::Duration;
 
 use crate::base::id::NodeId;
 use crate::config::environment::{LOG_COLOR, STOP_WITH_STDIN};
+use crate::config::error::ConfigError;
 use crate::config::settings::Settings;
-use crate::config::source::{ConfigError, SettingSources};
+use crate::config::source::SettingSources;
 use clap::{Arg, ArgMatches, Command, value_parser};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWriteExt, BufReader};

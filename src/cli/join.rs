@@ -37,19 +37,13 @@ use crate::ring::topology::Topology;
 use crate::storage::node_state::{self, decommission};
 
 use super::client::Client;
-use super::pre_join::PreJoinState;
+use super::pre_join::{PreJoinState, connect_to, own_member};
 
 /// Delay before retrying when a node is unreachable or busy with a change.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum interval between attempts to discover missing members.
 const DISCOVERY_INTERVAL_MAX: Duration = Duration::from_secs(30);
-
-/// This node as it presents itself in a join request.
-pub(super) fn own_member(settings: &Settings) -> Member {
-    let own = settings.own_member().clone();
-    Member { zone: settings.zone.clone().unwrap_or(own.zone), ..own }
-}
 
 /// Joins the cluster named by `--join` if the data directory is new. Blocks until the node is
 /// admitted or asked to initialize a cluster.
@@ -112,13 +106,6 @@ fn has_left(settings: &Settings) -> io::Result<bool> {
     let Some(group) = decommission::read_raft_state(&settings.data_dir)? else { return Ok(false) };
     let state = PersistentState::decode(&group).map_err(io::Error::other)?;
     Ok(state.document().is_some_and(|last| last.topology.member(settings.node).is_none()))
-}
-
-/// Connects to one of the nodes named by `--join`.
-pub(super) fn connect_to(host: &str) -> io::Result<Client> {
-    let (host, port) = host.rsplit_once(':').expect("checked at the start");
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    Client::connect(host, port.parse().map_err(io::Error::other)?)
 }
 
 fn request_join(host: &str, secrets: &[ClusterSecret], own: &Member) -> io::Result<Topology> {

@@ -23,6 +23,7 @@ use crate::config::members::member_text;
 use crate::config::settings::Settings;
 use crate::resp::reply::Reply;
 use crate::resp::scanner::{RequestLimits, RequestScanner};
+use crate::ring::member::Member;
 use bytes::{Buf, BytesMut};
 use parking_lot::{Condvar, Mutex};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -31,7 +32,7 @@ use tokio::sync::Notify;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use super::join::{connect_to, own_member};
+use super::client::Client;
 
 /// Maximum number of connections; further ones wait in the backlog.
 const CONNECTIONS_MAX: usize = 64;
@@ -227,4 +228,17 @@ fn check_no_cluster(host: &str, own: &str) -> Result<(), String> {
              out of --join"
         )),
     }
+}
+
+/// Connects to one of the nodes named by `--join`.
+pub(super) fn connect_to(host: &str) -> io::Result<Client> {
+    let (host, port) = host.rsplit_once(':').expect("checked at the start");
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    Client::connect(host, port.parse().map_err(io::Error::other)?)
+}
+
+/// This node as it presents itself in a join request.
+pub(super) fn own_member(settings: &Settings) -> Member {
+    let own = settings.own_member().clone();
+    Member { zone: settings.zone.clone().unwrap_or(own.zone), ..own }
 }

@@ -11,9 +11,9 @@
 use std::ffi::OsString;
 
 use super::descriptor::SettingDescriptor;
+use super::error::{ConfigError, GivenSetting, SettingSource};
 use super::parse::{DEFAULT_PORT, port};
 use super::settings::SETTINGS;
-use super::source::{ConfigError, GivenSetting, SettingSource};
 use super::suggest::suggest;
 
 /// If set to 1, the node also stops when its standard input closes, so that a child exits when its

@@ -9,8 +9,8 @@ use toml::de::{DeTable, DeValue};
 
 use super::descriptor::{SettingDescriptor, find_setting};
 use super::encoding::{line_at, read_text};
+use super::error::ConfigError;
 use super::redaction::{HIDDEN, may_contain_secret};
-use super::source::ConfigError;
 use super::suggest::suggest;
 
 /// A setting read from the file.

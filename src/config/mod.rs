@@ -10,6 +10,7 @@ pub mod child_args;
 pub mod descriptor;
 mod encoding;
 pub mod environment;
+pub mod error;
 mod file;
 pub mod keywords;
 pub mod members;

@@ -15,10 +15,11 @@ use crate::ring::member::Member;
 use crate::ring::slot::vnode_count_for;
 
 use super::descriptor::{SettingDefault, SettingDescriptor, find_setting};
+use super::error::{ConfigError, GivenSetting, SettingSource};
 use super::members::address_text;
 use super::parse::{DEFAULT_PORT, peer_port_of};
 use super::settings::{LANES_MAX, SETTINGS, Settings};
-use super::source::{ConfigError, GivenSetting, SettingSource, SettingSources};
+use super::source::SettingSources;
 
 impl Settings {
     /// Reads the settings from the flags (of [`super::descriptor::server_command`]), the environment and

@@ -14,7 +14,7 @@ use crate::membership::gossip::{Effect, Gossip, MemberState, Options};
 use crate::membership::heartbeat::Message;
 use crate::membership::peer_state::{PeerStateMachine, Suspicion};
 use crate::node::common::clock;
-use crate::peer::packet::FORMAT_WITH_USAGE;
+use crate::peer::format::FORMAT_WITH_USAGE;
 use crate::ring::topology::Epoch;
 
 use super::Node;

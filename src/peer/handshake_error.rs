@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use crate::base::id::NodeId;
 use crate::base::wire::WireError;
 
-use super::packet::{FORMAT, FORMAT_MIN};
+use super::format::{FORMAT, FORMAT_MIN};
 
 /// Why a handshake failed. No link was established, and none was reported to the handler.
 #[derive(Clone, PartialEq, Eq, Debug)]

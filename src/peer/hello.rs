@@ -31,11 +31,10 @@
 use crate::base::id::{Boot, NodeId};
 use crate::base::wire::{Cursor, WireWrite};
 
+use super::format::{FORMAT, FORMAT_MIN};
 use super::handshake_error::HandshakeError;
 use super::identity::{ClusterNameHash, HandshakeIdentity, LinkChannel, ProofKey, RemoteIdentity};
-use super::packet::{
-    FORMAT, FORMAT_MIN, HANDSHAKE_PAYLOAD_MAX, PROOF_SIZE, PacketKind, body_of, packet,
-};
+use super::packet::{HANDSHAKE_PAYLOAD_MAX, PROOF_SIZE, PacketKind, body_of, packet};
 
 /// The first packet from either end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -14,6 +14,7 @@
 
 pub mod address_book;
 pub mod counters;
+pub mod format;
 pub mod frame;
 pub mod gossip_link;
 pub mod handshake;

@@ -17,7 +17,7 @@ use crate::base::limits::KEY_SIZE_MAX;
 use crate::command::spec::Spec;
 use crate::command::spec::error::CommandError;
 use crate::command::spec::parse::{is_keyword, parse_i32};
-use crate::ring::database::{Database, StoredKey, keyspace_vnode};
+use crate::ring::database::{Database, StoredKey};
 use crate::ring::key_placement::KeyPlacement;
 
 use super::sort::pattern_prefixes;
@@ -171,12 +171,6 @@ pub fn copy_replaces<'a>(to: &[u8], words: &[&'a [u8]]) -> Result<bool, CommandE
         return Err(CommandError::OtherDatabase);
     }
     Ok(replace)
-}
-
-/// The stored key for `name` in the same database as the stored key `anchor`, and in the same vnode
-/// if that is on a keyspace ring.
-pub fn colocated_key(anchor: &[u8], name: &[u8]) -> StoredKey {
-    Database::of(anchor).stored_in(keyspace_vnode(anchor), name)
 }
 
 #[cfg(test)]

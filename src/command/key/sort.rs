@@ -17,11 +17,11 @@ use std::cmp::Ordering;
 use std::ops::Range;
 
 use crate::base::events::EventClass;
-use crate::command::key::database::colocated_key;
 use crate::command::spec::error::{CommandError, reply_or_error};
 use crate::command::spec::event::{DEL, KeyEvent, KeyEvents};
 use crate::command::spec::parse::{is_keyword, parse_i64};
 use crate::command::spec::{CommandContext, Spec};
+use crate::ring::database::{Database, StoredKey, keyspace_vnode};
 use crate::ring::slot::slot_of;
 use crate::value::collection_view::CollectionView;
 use crate::value::element::Element;
@@ -358,6 +358,12 @@ pub fn sort(call: &mut CommandContext<'_, '_>) {
 /// `SORT_RO`: SORT without STORE.
 pub fn sort_ro(call: &mut CommandContext<'_, '_>) {
     reply_or_error(call, |call| run(call, false));
+}
+
+/// The stored key for `name` in the same database as the stored key `anchor`, and in the same vnode
+/// if that is on a keyspace ring.
+fn colocated_key(anchor: &[u8], name: &[u8]) -> StoredKey {
+    Database::of(anchor).stored_in(keyspace_vnode(anchor), name)
 }
 
 #[cfg(test)]

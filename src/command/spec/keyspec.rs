@@ -8,7 +8,6 @@
 use crate::value::number::parse_strict_integer;
 
 use super::flags::{Access, AccessFlags};
-use super::parse::is_keyword;
 
 /// One rule for where keys are and how they are accessed, as `COMMAND INFO` reports it.
 #[derive(Clone, Copy, Debug)]
@@ -130,7 +129,7 @@ impl KeySpec {
     fn position_after_keyword(&self, args: &[&[u8]]) -> Option<usize> {
         let KeyExtent::AfterKeyword(keyword) = self.extent else { return None };
         let words = args.get(2..args.len().saturating_sub(1))?;
-        words.iter().rposition(|arg| is_keyword(arg, keyword)).map(|at| at + 3)
+        words.iter().rposition(|arg| arg.eq_ignore_ascii_case(keyword.as_bytes())).map(|at| at + 3)
     }
 }
 

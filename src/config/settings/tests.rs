@@ -5,7 +5,8 @@ use std::ffi::OsString;
 
 use super::*;
 use crate::config::descriptor::server_command;
-use crate::config::source::{ConfigError, SettingSources};
+use crate::config::error::ConfigError;
+use crate::config::source::SettingSources;
 
 /// Reads settings from flags and environment variables.
 fn read(flags: &[&str], variables: &[(&str, &str)]) -> Result<Settings, ConfigError> {

@@ -7,8 +7,7 @@ use bytes::BytesMut;
 use crate::base::id::VnodeId;
 
 use super::frame::{self, FrameKind};
-use super::lane::pack_position;
-use super::position::LogPosition;
+use super::position::{LogPosition, pack_position};
 use super::prewrite::{self, PrewrittenFrame};
 use super::segment::{self, SEGMENT_HEADER_SIZE};
 

@@ -33,7 +33,7 @@ use super::buffer::{BufferedRun, LaneBuffer};
 use super::compaction_policy;
 use super::disk::{Disk, DiskFile, is_disk_full, reason};
 use super::frame::{self, FrameKind};
-use super::position::LogPosition;
+use super::position::{LogPosition, pack_position, unpack_position};
 use super::prewrite::PrewrittenFrame;
 use super::segment::{self, SEGMENT_HEADER_SIZE, SegmentHeader};
 use super::sync_watermark::SyncWatermark;
@@ -47,16 +47,6 @@ const SHRINK_FACTOR_MAX: u64 = 64;
 
 /// A position after all frames, for writing everything.
 const POSITION_MAX: u64 = u64::MAX;
-
-/// Packs a segment number and an offset into one number.
-pub(in crate::storage) const fn pack_position(segment: u32, offset: u32) -> u64 {
-    (segment as u64) << 32 | offset as u64
-}
-
-/// Unpacks a packed position.
-pub(in crate::storage) const fn unpack_position(position: u64) -> LogPosition {
-    LogPosition { segment: (position >> 32) as u32, offset: position as u32 }
-}
 
 /// A failure condition of a lane, which lasts until the operation succeeds again.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -480,7 +470,7 @@ impl Lane {
         self.files.read().get(&number).map(|segment| self.len(segment))
     }
 
-    /// Schedules a mark before the next frame, saying that everything below `pack_position` is
+    /// Schedules a mark before the next frame, saying that everything below `position` is
     /// durable.
     pub(super) fn set_durable_mark(&self, position: u64) {
         let durable = unpack_position(position);

@@ -8,3 +8,13 @@ pub struct LogPosition {
     /// Bytes from the segment's start to the frame's header.
     pub offset: u32,
 }
+
+/// Packs a segment number and an offset into one number.
+pub(in crate::storage) const fn pack_position(segment: u32, offset: u32) -> u64 {
+    (segment as u64) << 32 | offset as u64
+}
+
+/// Unpacks a packed position.
+pub(in crate::storage) const fn unpack_position(position: u64) -> LogPosition {
+    LogPosition { segment: (position >> 32) as u32, offset: position as u32 }
+}

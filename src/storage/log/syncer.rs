@@ -18,10 +18,9 @@ use std::time::{Duration, Instant};
 use parking_lot::RwLock;
 
 use super::disk::reason;
-use super::lane::{
-    Lane, LaneContext, LogFault, OpenSegment, SegmentStage, pack_position, unpack_position,
-};
+use super::lane::{Lane, LaneContext, LogFault, OpenSegment, SegmentStage};
 use super::position::LogPosition;
+use super::position::{pack_position, unpack_position};
 use super::sync_watermark::SyncTask;
 
 /// Maximum backoff, in ticks, while fsyncs keep failing.

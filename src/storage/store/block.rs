@@ -77,7 +77,7 @@ use crate::value::entry::Entry;
 use crate::value::plain_string::PlainString;
 use crate::value::view::ValueKind;
 
-use super::footprint::{BlockOverhead, Footprint, size_class};
+use super::footprint::{BLOCK_ALIGN, BlockOverhead, Footprint, size_class};
 use super::no_touch::is_touch_enabled;
 
 const WIDE_KEY: u8 = 1;
@@ -101,8 +101,6 @@ const COLD: u8 = 2;
 const LOCATED: u8 = 4;
 const JUST_LOADED: u8 = 8;
 
-/// Alignment of blocks.
-pub(super) const BLOCK_ALIGN: usize = 16;
 const SLOT_FLAGS: u8 = BLOCK_ALIGN as u8 - 1;
 
 const TAG_SHIFT: u32 = 56;

@@ -1,6 +1,7 @@
 //! Memory footprints of blocks.
 
-use super::block::BLOCK_ALIGN;
+/// Alignment of blocks.
+pub(super) const BLOCK_ALIGN: usize = 16;
 
 /// The memory that a block takes, as the allocator counts it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

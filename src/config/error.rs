@@ -1,0 +1,137 @@
+//! Configuration errors, which name a setting's value and where it came from.
+
+use std::fmt;
+use std::path::PathBuf;
+
+use super::descriptor::{SettingDescriptor, find_setting};
+use super::redaction::{HIDDEN, may_contain_secret};
+
+/// Where a setting's value came from.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum SettingSource {
+    /// The command line.
+    Flag,
+    /// The environment.
+    Environment,
+    /// The file named by `--config`, and the line.
+    File(PathBuf, usize),
+    /// The built-in default.
+    Default,
+}
+
+/// Why the configuration is invalid. Nothing was started, opened or written.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ConfigError {
+    /// A setting has an invalid value.
+    Setting {
+        /// The setting.
+        name: &'static str,
+        /// Its value; `***` if it is a secret.
+        value: String,
+        /// Where the value came from.
+        origin: SettingSource,
+        /// What values are allowed.
+        allowed: String,
+    },
+    /// `--members` is given, but it is unclear which member this node is.
+    NodeUnknown {
+        /// The address that was looked up.
+        address: String,
+    },
+    /// An environment variable that is not UTF-8.
+    NotText(String),
+    /// A file that could not be read, and why.
+    Unreadable(PathBuf, String),
+    /// A file that is not TOML, and why.
+    NotToml(PathBuf, String),
+    /// An error in a line of the file.
+    Line(PathBuf, usize, String),
+    /// An unknown environment variable, and the one that was probably meant.
+    UnknownVariable(String, String),
+}
+
+impl fmt::Display for ConfigError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ConfigError::Setting { name, value, origin, allowed } => {
+                write!(f, "{name} = {value:?} ")?;
+                match (origin, find_setting(name)) {
+                    (SettingSource::Flag, _) => write!(f, "(flag --{name})")?,
+                    (SettingSource::Environment, Some(descriptor)) => {
+                        write!(f, "(environment variable {})", descriptor.variable())?;
+                    }
+                    (SettingSource::File(path, line), _) => {
+                        write!(f, "(file {}, line {line})", path.display())?;
+                    }
+                    _ => f.write_str("(default)")?,
+                }
+                write!(f, ": {allowed}")
+            }
+            ConfigError::NodeUnknown { address } => write!(
+                f,
+                "node-id is not given, and no member is {address}: set --node-id to this node's \
+                 id"
+            ),
+            ConfigError::NotText(variable) => write!(f, "{variable} is not UTF-8"),
+            ConfigError::Unreadable(path, why) => {
+                write!(f, "{} cannot be read: {why}", path.display())
+            }
+            ConfigError::NotToml(path, why) => write!(f, "{} is not TOML: {why}", path.display()),
+            ConfigError::Line(path, line, why) => {
+                write!(f, "{}, line {line}: {why}", path.display())
+            }
+            ConfigError::UnknownVariable(name, meant) => {
+                write!(f, "the environment variable {name} is not a setting; did you mean {meant}?")
+            }
+        }
+    }
+}
+
+impl std::error::Error for ConfigError {}
+
+/// A setting's text and its source.
+#[derive(Clone, PartialEq, Eq)]
+pub struct GivenSetting {
+    /// The setting.
+    pub descriptor: &'static SettingDescriptor,
+    /// The text as it was given.
+    pub text: String,
+    /// Where it came from.
+    pub origin: SettingSource,
+}
+
+impl PartialEq for SettingDescriptor {
+    fn eq(&self, other: &SettingDescriptor) -> bool {
+        self.name == other.name
+    }
+}
+
+impl Eq for SettingDescriptor {}
+
+impl fmt::Debug for GivenSetting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} = {:?} ({:?})", self.descriptor.name, self.redacted(), self.origin)
+    }
+}
+
+impl GivenSetting {
+    /// The text, unless it is a secret.
+    fn redacted(&self) -> &str {
+        if self.descriptor.secret || may_contain_secret(&self.text) { HIDDEN } else { &self.text }
+    }
+
+    /// Builds the error for this value; `allowed` gives the reason.
+    pub fn reject(&self, allowed: impl Into<String>) -> ConfigError {
+        // The reason may quote parts of the text.
+        let allowed = match !self.descriptor.secret && may_contain_secret(&self.text) {
+            true => "is not valid, and seems to contain a password or secret".to_owned(),
+            false => allowed.into(),
+        };
+        ConfigError::Setting {
+            name: self.descriptor.name,
+            value: self.redacted().to_owned(),
+            origin: self.origin.clone(),
+            allowed,
+        }
+    }
+}
