@@ -37,7 +37,6 @@ mod node;
 mod operations;
 mod oracle;
 mod plan;
-mod rng;
 mod run;
 mod streams;
 mod workload;

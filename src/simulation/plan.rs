@@ -4,6 +4,7 @@
 use std::sync::OnceLock;
 
 use crate::base::id::{NodeId, VnodeId};
+use crate::base::rng::SplitMix64;
 use crate::coordinator::quorum::Quorum;
 use crate::ring::contract::Contract;
 use crate::ring::member::Member;
@@ -11,7 +12,6 @@ use crate::ring::slot::slot_of;
 use crate::ring::topology::Topology;
 
 use super::mutants::Mutant;
-use super::rng::SimRng;
 
 /// The number of vnodes in every run.
 pub(super) const VNODES: u16 = 4;
@@ -155,7 +155,7 @@ pub(super) struct RunPlan {
 }
 
 impl RunPlan {
-    pub(super) fn draw(rng: &mut SimRng, mutant: Mutant, focus: Option<Focus>) -> RunPlan {
+    pub(super) fn draw(rng: &mut SplitMix64, mutant: Mutant, focus: Option<Focus>) -> RunPlan {
         let drawn = [
             Focus::Usual,
             Focus::Usual,

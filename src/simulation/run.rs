@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use crate::base::id::VnodeId;
+use crate::base::rng::SplitMix64;
 use crate::membership::peer_state::PeerStateMachine;
 use crate::peer::stream_receiver::BackgroundMerge;
 
@@ -19,7 +20,6 @@ use super::net::Network;
 use super::node::SimNode;
 use super::oracle::WriteSet;
 use super::plan::{Focus, KEYS, RunPlan, SimPlacement, placement_for};
-use super::rng::SimRng;
 use super::workload::SimClient;
 
 /// A run that is not quiescent after this many events never will be.
@@ -171,7 +171,7 @@ pub(super) struct RunReport {
 pub(super) struct Simulation {
     pub(super) plan: RunPlan,
     pub(super) placement: &'static SimPlacement,
-    pub(super) rng: SimRng,
+    pub(super) rng: SplitMix64,
     pub(super) now: u64,
     sequence: u64,
     queue: BinaryHeap<Reverse<ScheduledEvent>>,
@@ -197,7 +197,9 @@ impl Simulation {
         focus: Option<Focus>,
         tracing: bool,
     ) -> Simulation {
-        let mut rng = SimRng::new(seed);
+        // The run's only source of randomness. Mixing decorrelates consecutive seeds.
+        let mut rng =
+            SplitMix64::new(seed.wrapping_mul(0xA076_1D64_78BD_642F) ^ 0xE703_7ED1_A0B4_28DB);
         let entries_are_large = !seed.is_multiple_of(2);
         // Room for one or two hints.
         let hints_max = if seed.is_multiple_of(3) { 60 } else { u64::MAX };

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 
 use crate::base::hash::HashSeed;
 use crate::base::id::{Actor, Boot, NodeId, VnodeId};
+use crate::base::rng::SplitMix64;
 use crate::base::time::{Dot, Hlc, MonotonicMs, UnixMs};
 use crate::handoff::state_machine::{Effect, HintInfo, HintedHandoff, Options};
 use crate::value::entry::Entry;
@@ -40,22 +41,6 @@ const FALLBACK: u16 = 9;
 
 /// The interval of a replica's WAL sync, in milliseconds.
 const SYNC_MS: u64 = 1_000;
-
-struct SplitMix64(u64);
-
-impl SplitMix64 {
-    fn below(&mut self, sides: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut word = self.0;
-        word = (word ^ word >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        word = (word ^ word >> 27).wrapping_mul(0x94D0_49BB_1331_11EB);
-        (word ^ word >> 31) % sides
-    }
-
-    fn percent(&mut self, probability: u64) -> bool {
-        self.below(100) < probability
-    }
-}
 
 type Keys = [Entry; KEYS];
 
@@ -112,7 +97,7 @@ fn options(mutant: Mutant) -> Options {
 impl Simulation {
     fn new(seed: u64, mutant: Mutant) -> Simulation {
         Simulation {
-            rng: SplitMix64(seed),
+            rng: SplitMix64::new(seed),
             mutant,
             now: 1,
             hlc: Hlc::ZERO,

@@ -7,10 +7,10 @@ use proptest::prelude::*;
 
 use crate::base::hash::Digest;
 use crate::base::id::Actor;
+use crate::base::rng::SplitMix64;
 use crate::base::time::UnixMs;
 use crate::value::mutation::{Amount, Edit, Mutation};
 use crate::value::record::{Record, decode, encode_range_delta};
-use crate::value::tests::simulation::TestRng;
 
 use super::*;
 
@@ -34,7 +34,7 @@ enum Mutant {
 
 /// Two replicas and their undelivered messages.
 struct ReplicaPair {
-    rng: TestRng,
+    rng: SplitMix64,
     kind: ValueKind,
     clock: u64,
     replicas: [Entry; 2],
@@ -45,7 +45,7 @@ struct ReplicaPair {
 impl ReplicaPair {
     /// Both begin with the same elements, enough for many leaves.
     fn new(seed: u64, kind: ValueKind) -> ReplicaPair {
-        let (rng, replicas) = (TestRng(seed), [Entry::new(), Entry::new()]);
+        let (rng, replicas) = (SplitMix64::new(seed), [Entry::new(), Entry::new()]);
         let mut pair = ReplicaPair { rng, kind, clock: 0, replicas, delayed: Vec::new() };
         let edits: Vec<_> = (0..400).map(|n| pair.set(n)).collect();
         let mut first = Entry::new();

@@ -8,11 +8,12 @@ use proptest::prelude::*;
 use crate::base::hash::{Digest, HashSeed};
 use crate::base::id::{Actor, Boot, NodeId};
 use crate::base::limits::KEY_SIZE_MAX;
+use crate::base::rng::SplitMix64;
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::base::wire::{WireError, WireWrite};
 use crate::causality::tests::laws::violated_law;
 
-use super::simulation::{Mutant, Simulation, TestRng};
+use super::simulation::{Mutant, Simulation};
 use crate::value::apply::{ApplyError, Delta};
 use crate::value::compressed::{PackedBytes, pack};
 use crate::value::entry::Entry;
@@ -89,7 +90,7 @@ pub(in crate::value) fn reachable_states(seed: u64) -> Vec<Entry> {
 }
 
 /// States of a two-field hash, reached by merging full states only.
-fn reachable_hash_states(rng: &mut TestRng) -> Vec<Entry> {
+fn reachable_hash_states(rng: &mut SplitMix64) -> Vec<Entry> {
     let mut replicas = [const { None }; 3].map(|_: Option<()>| Entry::new());
     let mut seen = vec![Entry::new()];
     for hlc in 1..12 {
@@ -108,7 +109,7 @@ fn reachable_hash_states(rng: &mut TestRng) -> Vec<Entry> {
     seen
 }
 
-fn pick_three<'a>(rng: &mut TestRng, states: &'a [Entry]) -> (&'a Entry, &'a Entry, &'a Entry) {
+fn pick_three<'a>(rng: &mut SplitMix64, states: &'a [Entry]) -> (&'a Entry, &'a Entry, &'a Entry) {
     let mut one = || &states[rng.below(states.len() as u64) as usize];
     (one(), one(), one())
 }
@@ -117,7 +118,7 @@ fn pick_three<'a>(rng: &mut TestRng, states: &'a [Entry]) -> (&'a Entry, &'a Ent
 fn merge_obeys_semilattice_laws() {
     for seed in 0..12 {
         let states = reachable_states(seed);
-        let mut rng = TestRng(seed);
+        let mut rng = SplitMix64::new(seed);
         for _ in 0..60 {
             assert_eq!(
                 violated_law(pick_three(&mut rng, &states), Entry::merge),
@@ -134,7 +135,7 @@ fn pruning_inside_merge_breaks_associativity() {
         a.merge(b);
         a.prune_losers();
     };
-    let mut rng = TestRng(7);
+    let mut rng = SplitMix64::new(7);
     let mut broken = 0;
     for _ in 0..20_000 {
         let states = reachable_hash_states(&mut rng);
@@ -176,7 +177,7 @@ fn pruning_only_removes_losers() {
 #[test]
 fn reordered_and_duplicated_deltas_converge() {
     for seed in 0..60 {
-        let mut rng = TestRng(seed);
+        let mut rng = SplitMix64::new(seed);
         let mut writer = entry(&[(set_until("10", 2_000), dot(1, 0))]);
         let mut deltas = vec![Record::FullState(writer.clone())];
         for hlc in 2..12 {

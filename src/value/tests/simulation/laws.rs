@@ -147,7 +147,7 @@ fn simulation_reaches_all_state_classes() {
 fn with_three(family: ValueKind, mut check: impl FnMut(&Entry, &Entry, &Entry)) {
     for seed in 0..scaled_case_count(10) {
         let states = reachable_states(family, seed);
-        let mut rng = TestRng(seed);
+        let mut rng = SplitMix64::new(seed);
         for _ in 0..60 {
             let mut one = || &states[rng.below(states.len() as u64) as usize];
             check(one(), one(), one());

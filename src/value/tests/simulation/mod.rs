@@ -23,6 +23,7 @@ use std::collections::BTreeSet;
 
 use crate::base::hash::HashSeed;
 use crate::base::id::{Actor, Boot, NodeId};
+use crate::base::rng::SplitMix64;
 use crate::base::time::{Dot, Hlc, UnixMs};
 use crate::causality::context::CausalContext;
 
@@ -74,24 +75,6 @@ pub(in crate::value) enum Mutant {
 /// Index of the fallback replica, the last of the four.
 const FALLBACK: usize = 3;
 
-/// A seeded random number generator (SplitMix64).
-pub(in crate::value) struct TestRng(pub(in crate::value) u64);
-
-impl TestRng {
-    /// A random number below `sides`.
-    pub(in crate::value) fn below(&mut self, sides: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut word = self.0;
-        word = (word ^ word >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        word = (word ^ word >> 27).wrapping_mul(0x94D0_49BB_1331_11EB);
-        (word ^ word >> 31) % sides
-    }
-
-    fn percent(&mut self, percent: u64) -> bool {
-        self.below(100) < percent
-    }
-}
-
 #[derive(Clone, Default)]
 struct Replica {
     boot: u16,
@@ -113,7 +96,7 @@ struct Message {
 }
 
 pub(in crate::value) struct Simulation {
-    rng: TestRng,
+    rng: SplitMix64,
     mutant: Mutant,
     /// The key's usual type. If that is a string, the key never has another type.
     family: ValueKind,
@@ -156,7 +139,7 @@ impl Simulation {
     /// Simulates a key that usually has the given type.
     pub(in crate::value) fn of(family: ValueKind, seed: u64, mutant: Mutant) -> Simulation {
         Simulation {
-            rng: TestRng(seed),
+            rng: SplitMix64::new(seed),
             mutant,
             family,
             is_large: false,
