@@ -44,6 +44,7 @@ use crate::value::entry::Entry;
 use crate::value::record::{self, encode_full_state};
 
 use super::Node;
+use super::cluster::capabilities::Capability;
 use super::cluster::handover::StatusMessage;
 use super::cluster::handshake::HandshakeInfo;
 use super::common::batch::{Batch, ReplyTo};
@@ -135,7 +136,9 @@ impl PeerHandler for NodePeerHandler {
         let index = node.cluster.routes.index(peer).ok_or("not a member")?;
         let handshake = HandshakeInfo::decode(handshake).map_err(|error| error.to_string())?;
         node.cluster.check_peer_config(&node.engine.node_state, index, &handshake)?;
-        node.cluster.routes.set_allows_together(index, handshake.allows_together);
+        node.cluster
+            .routes
+            .set_allows_together(index, handshake.capabilities.has(Capability::LayoutTogether));
         let _one = node.replication.link_up_lock.lock();
         if let Some(incarnation) = handshake.incarnations.get(node.cluster.id()) {
             node.check_own_incarnation(incarnation).map_err(|error| error.to_string())?;
@@ -176,7 +179,7 @@ impl PeerHandler for NodePeerHandler {
         node.replication.record_link_up(index);
         node.on_peer_linked(peer, index, life, handshake.is_lossy);
         node.repair.begin_stream(index, &handshake, link);
-        node.cluster.set_supports_handover(index, handshake.has_handover);
+        node.cluster.set_supports_handover(index, handshake.capabilities.has(Capability::Handover));
         node.cluster.set_client_address(peer, handshake.client_address.as_ref());
         if handshake.has_replaced_peer {
             node.cluster.on_replaced(index, &node.engine);
@@ -185,8 +188,8 @@ impl PeerHandler for NodePeerHandler {
         let _ = link.send(&Message::Status { body: &status.encode() });
         node.on_peer_epoch(index, handshake.epoch);
         node.on_meta_link_up(index, handshake.epoch > Epoch(0));
-        node.repair.on_gc_link_up(index, handshake.has_gc_watermarks);
-        node.pubsub.link_up(index, handshake.has_pubsub);
+        node.repair.on_gc_link_up(index, handshake.capabilities.has(Capability::GcWatermarks));
+        node.pubsub.link_up(index, handshake.capabilities.has(Capability::PubSub));
         node.metrics.connected_peers.add(1);
         debug!(%peer, boot = boot.0, "peer connected");
         Ok(())

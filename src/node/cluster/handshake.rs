@@ -1,4 +1,12 @@
 //! The node-level payload of the link handshake.
+//!
+//! ```text
+//!  | incarnation … incarnations | fingerprint | capabilities 0-7 u8 | replaced u8 |
+//!  | epoch u64 | fenced u64 | client address | capabilities 8-63 varint, omitted if 0 |
+//! ```
+//!
+//! Releases only append fields. A reader ignores what follows the fields that it knows, and takes
+//! the default for those that are missing.
 
 use crate::base::id::Boot;
 use crate::base::wire::{Cursor, WireError, WireWrite};
@@ -6,6 +14,7 @@ use crate::membership::incarnation::{Incarnation, IncarnationTable};
 use crate::ring::member::Address;
 use crate::ring::topology::{Epoch, decode_text};
 
+use super::capabilities::Capabilities;
 use super::config_fingerprint::ConfigFingerprint;
 
 /// The state and capabilities that each node sends when a link starts.
@@ -27,22 +36,8 @@ pub(in crate::node) struct HandshakeInfo {
     pub(in crate::node) incarnations: IncarnationTable,
     /// The settings that must match on every node; `None` from the first release.
     pub(in crate::node) fingerprint: Option<ConfigFingerprint>,
-    /// Whether it supports GC watermarks. Earlier releases send nothing after the fingerprint.
-    pub(in crate::node) has_gc_watermarks: bool,
-    /// Whether it supports transactions: several records that form one change.
-    pub(in crate::node) has_txns: bool,
-    /// Whether it supports more than one database.
-    pub(in crate::node) has_databases: bool,
-    /// Whether it allows a single coordinator for all vnodes ([`crate::ring::layout`]).
-    pub(in crate::node) allows_together: bool,
-    /// Whether it supports large records sent in fragments, and acknowledgements that skip them.
-    pub(in crate::node) has_large_records: bool,
-    /// Whether it supports flush markers: see [`crate::storage::store::flush_marker`].
-    pub(in crate::node) has_flush_markers: bool,
-    /// Whether it supports cluster-wide pub/sub.
-    pub(in crate::node) has_pubsub: bool,
-    /// Whether it steps back for a returning coordinator (`coordinator::handover`).
-    pub(in crate::node) has_handover: bool,
+    /// The optional features that it supports.
+    pub(in crate::node) capabilities: Capabilities,
     /// Whether it has declared the receiver dead and is itself quorum-eligible.
     pub(in crate::node) has_replaced_peer: bool,
     /// The epoch of its topology; 0 from an earlier release, whose topology never changes.
@@ -52,16 +47,6 @@ pub(in crate::node) struct HandshakeInfo {
     /// Its advertised client address, if that differs from its peer address.
     pub(in crate::node) client_address: Option<Address>,
 }
-
-/// Capability bits, encoded after the fingerprint.
-const CAP_GC_WATERMARKS: u8 = 1;
-const CAP_TXNS: u8 = 2;
-const CAP_DATABASES: u8 = 4;
-const CAP_ALLOWS_TOGETHER: u8 = 8;
-const CAP_LARGE_RECORDS: u8 = 16;
-const CAP_FLUSH_MARKERS: u8 = 32;
-const CAP_PUBSUB: u8 = 64;
-const CAP_HANDOVER: u8 = 128;
 
 impl HandshakeInfo {
     pub(in crate::node) fn encode(&self) -> Vec<u8> {
@@ -77,18 +62,7 @@ impl HandshakeInfo {
         self.incarnations.encode(&mut bytes);
         if let Some(fingerprint) = &self.fingerprint {
             fingerprint.encode(&mut bytes);
-            let bits = [
-                (self.has_gc_watermarks, CAP_GC_WATERMARKS),
-                (self.has_txns, CAP_TXNS),
-                (self.has_databases, CAP_DATABASES),
-                (self.allows_together, CAP_ALLOWS_TOGETHER),
-                (self.has_large_records, CAP_LARGE_RECORDS),
-                (self.has_flush_markers, CAP_FLUSH_MARKERS),
-                (self.has_pubsub, CAP_PUBSUB),
-                (self.has_handover, CAP_HANDOVER),
-            ];
-            let capabilities = bits.iter().filter(|(has, _)| *has).map(|(_, bit)| bit).sum();
-            bytes.put_u8(capabilities);
+            bytes.put_u8(self.capabilities.0 as u8);
             bytes.put_u8(u8::from(self.has_replaced_peer));
             bytes.put_u64(self.epoch.0);
             bytes.put_u64(self.fenced.0);
@@ -96,6 +70,9 @@ impl HandshakeInfo {
             let (host, port) = client_address.unwrap_or_default();
             bytes.put_bytes(host.as_bytes());
             bytes.put_u16(port);
+            if let later @ 1.. = self.capabilities.0 >> 8 {
+                bytes.put_varint(later);
+            }
         }
         bytes
     }
@@ -111,20 +88,15 @@ impl HandshakeInfo {
             placement_hash: at.u64()?,
             incarnations: IncarnationTable::decode(&mut at)?,
             fingerprint: ConfigFingerprint::decode(&mut at)?,
-            has_gc_watermarks: false,
-            has_txns: false,
-            has_databases: false,
-            allows_together: false,
-            has_large_records: false,
-            has_flush_markers: false,
-            has_pubsub: false,
-            has_handover: false,
+            capabilities: Capabilities::default(),
             has_replaced_peer: false,
             epoch: Epoch(0),
             fenced: Epoch(0),
             client_address: None,
         };
-        let capabilities = if at.is_empty() { 0 } else { at.u8()? };
+        if !at.is_empty() {
+            handshake.capabilities.0 = at.u8()?.into();
+        }
         handshake.has_replaced_peer = !at.is_empty() && at.u8()? != 0;
         if !at.is_empty() {
             (handshake.epoch, handshake.fenced) = (Epoch(at.u64()?), Epoch(at.u64()?));
@@ -133,20 +105,15 @@ impl HandshakeInfo {
             let client_address = Address { host: decode_text(&mut at)?, port: at.u16()? };
             handshake.client_address = Some(client_address).filter(|at| !at.host.is_empty());
         }
+        if !at.is_empty() {
+            handshake.capabilities.0 |= at.varint()? << 8;
+        }
         // The host appears in client replies whose fields are separated by spaces and commas.
         let is_token =
             |at: &Address| at.host.bytes().all(|byte| byte.is_ascii_graphic() && byte != b',');
         if !handshake.client_address.as_ref().is_none_or(is_token) {
             return Err(WireError::Malformed("address for clients"));
         }
-        (handshake.has_gc_watermarks, handshake.has_txns) =
-            (capabilities & CAP_GC_WATERMARKS != 0, capabilities & CAP_TXNS != 0);
-        (handshake.has_databases, handshake.allows_together) =
-            (capabilities & CAP_DATABASES != 0, capabilities & CAP_ALLOWS_TOGETHER != 0);
-        handshake.has_large_records = capabilities & CAP_LARGE_RECORDS != 0;
-        handshake.has_flush_markers = capabilities & CAP_FLUSH_MARKERS != 0;
-        handshake.has_pubsub = capabilities & CAP_PUBSUB != 0;
-        handshake.has_handover = capabilities & CAP_HANDOVER != 0;
         Ok(handshake)
     }
 }
@@ -156,6 +123,7 @@ mod tests {
     use super::*;
     use crate::base::hash::HashSeed;
     use crate::base::id::NodeId;
+    use crate::node::cluster::capabilities::Capability;
     use crate::peer::options::ClusterSecret;
     use crate::ring::contract::Contract;
     use crate::ring::member::Member;
@@ -174,14 +142,7 @@ mod tests {
                 Incarnation { start: 8, boot: Boot(9), nonce: 10 },
             )]),
             fingerprint: None,
-            has_gc_watermarks: false,
-            has_txns: false,
-            has_databases: false,
-            allows_together: false,
-            has_large_records: false,
-            has_flush_markers: false,
-            has_pubsub: false,
-            has_handover: false,
+            capabilities: Capabilities::default(),
             has_replaced_peer: false,
             epoch: Epoch(0),
             fenced: Epoch(0),
@@ -189,21 +150,61 @@ mod tests {
         }
     }
 
-    #[test]
-    fn handshake_extensions_are_optional_and_validated() {
+    fn fingerprint() -> ConfigFingerprint {
         let (contract, member) = (Contract::default(), Member::new(NodeId(1), "h", 1));
         let topology = Topology::from_members("c", vec![member], 8, contract).unwrap();
         let secrets = [ClusterSecret(b"s".to_vec())];
-        let fingerprint = ConfigFingerprint::new(
+        ConfigFingerprint::new(
             &topology,
             [contract].into_iter().collect(),
             &secrets,
             HashSeed(7),
             1,
-        );
+        )
+    }
+
+    #[test]
+    fn capabilities_keep_their_released_bits_and_later_ones_are_appended() {
+        use Capability::*;
+        let with = |bits| HandshakeInfo {
+            fingerprint: Some(fingerprint()),
+            capabilities: Capabilities(bits),
+            ..handshake()
+        };
+        let none = with(0).encode();
+        // Followed by `has_replaced_peer`, two epochs and an empty address.
+        let position = none.len() - (1 + 8 + 8 + 3) - 1;
+        let released = [
+            GcWatermarks,
+            Txns,
+            Databases,
+            LayoutTogether,
+            LargeRecords,
+            FlushMarkers,
+            PubSub,
+            Handover,
+        ];
+        for (bit, capability) in released.into_iter().enumerate() {
+            let mut bytes = none.clone();
+            bytes[position] = 1 << bit;
+            assert_eq!(with(1 << bit).encode(), bytes);
+            let decoded = HandshakeInfo::decode(&bytes).unwrap().capabilities;
+            assert!(released.iter().all(|&other| decoded.has(other) == (other == capability)));
+            assert!(Capabilities::SUPPORTED.has(capability));
+            assert_eq!(decoded.without(capability), Capabilities::default());
+        }
+        for later in [1 << 8, 1 << 63] {
+            let bytes = with(later).encode();
+            assert!(bytes.starts_with(&none));
+            assert_eq!(HandshakeInfo::decode(&bytes), Ok(with(later)));
+        }
+    }
+
+    #[test]
+    fn handshake_extensions_are_optional_and_validated() {
         let client_address = |host: &str| Some(Address { host: host.to_owned(), port: 7 });
         let basic =
-            HandshakeInfo { fingerprint: Some(fingerprint), epoch: Epoch(3), ..handshake() };
+            HandshakeInfo { fingerprint: Some(fingerprint()), epoch: Epoch(3), ..handshake() };
         let with_address =
             HandshakeInfo { client_address: client_address("cache.example"), ..basic.clone() };
         let bytes = with_address.encode();
@@ -219,9 +220,9 @@ mod tests {
 
     #[test]
     fn handshake_round_trips_and_rejects_truncation() {
-        let greeting = handshake();
-        let bytes = greeting.encode();
-        assert_eq!(HandshakeInfo::decode(&bytes), Ok(greeting));
+        let info = handshake();
+        let bytes = info.encode();
+        assert_eq!(HandshakeInfo::decode(&bytes), Ok(info));
         for cut in 0..bytes.len() {
             assert!(HandshakeInfo::decode(&bytes[..cut]).is_err());
         }

@@ -7,6 +7,7 @@ pub(super) mod active_contracts;
 pub(super) mod address_discovery;
 pub mod advertised_address;
 pub mod apply_topology;
+pub(super) mod capabilities;
 pub(super) mod config_check;
 pub(super) mod config_fingerprint;
 pub(super) mod epoch_fence;

@@ -28,6 +28,7 @@ use crate::peer::stream_receiver::StreamReceiver;
 use crate::ring::topology::MEMBERS_MAX;
 
 use super::cluster::Cluster;
+use super::cluster::capabilities::{Capabilities, Capability};
 use super::cluster::handover::StatusMessage;
 use super::common::slab::Slab;
 use super::engine::Engine;
@@ -47,12 +48,8 @@ struct PeerReplication {
     announced_start: AtomicU32,
     /// Whether that handshake announced that this node may have lost data, or stores no writes.
     announced_lossy: AtomicBool,
-    /// Whether the peer supports transactions: several records that form one change.
-    has_txns: AtomicBool,
-    /// Whether it supports more than one database; assumed until it says otherwise.
-    has_databases: AtomicBool,
-    /// Whether it supports flush markers; not assumed for a peer that was never linked.
-    has_flush_markers: AtomicBool,
+    /// The [`Capabilities`] of the peer's last handshake.
+    capabilities: AtomicU64,
     /// Rate limiter for background traffic to the peer.
     rate_limiter: Arc<PeerRateLimiter>,
     /// Held by the first task that waits for the peer to drain its queue.
@@ -74,9 +71,7 @@ impl PeerReplication {
             link_count: AtomicU32::new(0),
             announced_start: AtomicU32::new(0),
             announced_lossy: AtomicBool::new(false),
-            has_txns: AtomicBool::new(false),
-            has_databases: AtomicBool::new(true),
-            has_flush_markers: AtomicBool::new(false),
+            capabilities: AtomicU64::new(Capabilities::ASSUMED.0),
             rate_limiter: Arc::default(),
             drain_lock: tokio::sync::Mutex::default(),
             deferred: AtomicUsize::new(0),
@@ -89,15 +84,17 @@ impl PeerReplication {
         self.outbox.read().clone()
     }
 
+    fn supports(&self, capability: Capability) -> bool {
+        Capabilities(self.capabilities.load(Ordering::Acquire)).has(capability)
+    }
+
     /// Resets the state, so that another node can take this member index.
     fn reset(&self, bounds: BacklogLimits) {
         self.stream.reset(bounds);
         *self.incoming.lock() = StreamReceiver::default();
         self.announced_start.store(0, Ordering::Release);
         self.announced_lossy.store(false, Ordering::Release);
-        self.has_txns.store(false, Ordering::Release);
-        self.has_databases.store(true, Ordering::Release);
-        self.has_flush_markers.store(false, Ordering::Release);
+        self.capabilities.store(Capabilities::ASSUMED.0, Ordering::Release);
         self.last_reply_ms.store(0, Ordering::Release);
         self.last_ack_ms.store(0, Ordering::Release);
     }
@@ -174,13 +171,13 @@ impl Replication {
 
     /// Whether no peer is known to support only one database.
     pub fn all_support_databases(&self) -> bool {
-        self.peers.iter().all(|peer| peer.has_databases.load(Ordering::Acquire))
+        self.peers.iter().all(|peer| peer.supports(Capability::Databases))
     }
 
     /// Whether all members, including unreachable ones, support [flush
     /// markers](crate::storage::store::flush_marker).
     pub(in crate::node) fn all_support_flush_markers(&self) -> bool {
-        let known = |peer| self.peers[usize::from(peer)].has_flush_markers.load(Ordering::Acquire);
+        let known = |peer| self.peers[usize::from(peer)].supports(Capability::FlushMarkers);
         self.cluster.peers().all(known)
     }
 

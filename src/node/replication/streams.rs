@@ -23,6 +23,7 @@ use std::sync::atomic::Ordering;
 use tracing::{info, warn};
 
 use crate::base::id::{MemberIndex, NodeId};
+use crate::node::cluster::capabilities::{Capabilities, Capability};
 use crate::node::cluster::handshake::HandshakeInfo;
 use crate::node::engine::Engine;
 use crate::peer::outbox::Outbox;
@@ -51,10 +52,10 @@ impl Replication {
         let (placement_hash, epoch) = (topology.placement_hash(), topology.epoch());
         let (incarnations, fingerprint) =
             (engine.node_state.peer_incarnations(), Some(self.cluster.config_fingerprint()));
-        let (has_gc_watermarks, has_txns, has_databases, has_flush_markers) =
-            (true, true, true, true);
-        let (allows_together, has_large_records, has_pubsub) =
-            (self.cluster.allows_together, true, true);
+        let capabilities = match self.cluster.allows_together {
+            true => Capabilities::SUPPORTED,
+            false => Capabilities::SUPPORTED.without(Capability::LayoutTogether),
+        };
         let has_replaced_peer = peer.is_some_and(|peer| self.cluster.has_replaced(peer));
         HandshakeInfo {
             incarnation,
@@ -65,14 +66,7 @@ impl Replication {
             placement_hash,
             incarnations,
             fingerprint,
-            has_gc_watermarks,
-            has_txns,
-            has_databases,
-            allows_together,
-            has_large_records,
-            has_flush_markers,
-            has_pubsub,
-            has_handover: true,
+            capabilities,
             has_replaced_peer,
             epoch,
             fenced: self.cluster.fenced(),
@@ -92,7 +86,7 @@ impl Replication {
 
     /// Whether `peer` supports transactions; not assumed for a peer that was never linked.
     pub(in crate::node) fn has_txns(&self, peer: MemberIndex) -> bool {
-        self.peers[usize::from(peer)].has_txns.load(Ordering::Acquire)
+        self.peers[usize::from(peer)].supports(Capability::Txns)
     }
 
     /// Resumes the stream to `peer` on a new link. A peer with an empty or outdated data directory
@@ -104,9 +98,7 @@ impl Replication {
         link: &Arc<Outbox>,
     ) {
         let state = &self.peers[usize::from(peer)];
-        state.has_txns.store(handshake.has_txns, Ordering::Release);
-        state.has_databases.store(handshake.has_databases, Ordering::Release);
-        state.has_flush_markers.store(handshake.has_flush_markers, Ordering::Release);
+        state.capabilities.store(handshake.capabilities.0, Ordering::Release);
         state.incoming.lock().on_link_up(handshake.run);
         let stream_position =
             (handshake.known_run == self.run).then_some(handshake.stream_position);
@@ -114,7 +106,7 @@ impl Replication {
         let parked = stream.parked.take().expect("a stream is parked while there is no link");
         let start =
             link.attach_stream(parked, stream_position, handshake.is_lossy, &state.rate_limiter);
-        if handshake.has_large_records {
+        if handshake.capabilities.has(Capability::LargeRecords) {
             link.with_stream(ReplicationStream::enable_parts);
         }
         *state.outbox.write() = Some(link.clone());

@@ -1,0 +1,60 @@
+//! The optional features that a node announces in the link handshake, so that releases can be mixed
+//! in one cluster.
+
+/// A feature that a peer may lack. The value is its bit in the handshake, and never changes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::node) enum Capability {
+    /// GC watermarks.
+    GcWatermarks = 0,
+    /// Transactions: several records that form one change.
+    Txns = 1,
+    /// More than one database.
+    Databases = 2,
+    /// A single coordinator for all vnodes ([`crate::ring::layout`]). Depends on the node's
+    /// settings, not only on its release.
+    LayoutTogether = 3,
+    /// Large records sent in fragments, and acknowledgements that skip them.
+    LargeRecords = 4,
+    /// [Flush markers](crate::storage::store::flush_marker).
+    FlushMarkers = 5,
+    /// Cluster-wide pub/sub.
+    PubSub = 6,
+    /// Stepping back for a returning coordinator ([`crate::coordinator::handover`]).
+    Handover = 7,
+}
+
+/// A set of up to 64 capabilities. Bits that this release does not know have no effect.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(in crate::node) struct Capabilities(pub(in crate::node) u64);
+
+impl Capabilities {
+    /// All that this release implements.
+    pub(in crate::node) const SUPPORTED: Capabilities = Capabilities::of(&[
+        Capability::GcWatermarks,
+        Capability::Txns,
+        Capability::Databases,
+        Capability::LayoutTogether,
+        Capability::LargeRecords,
+        Capability::FlushMarkers,
+        Capability::PubSub,
+        Capability::Handover,
+    ]);
+
+    /// What is assumed of a peer until its first handshake.
+    pub(in crate::node) const ASSUMED: Capabilities = Capabilities::of(&[Capability::Databases]);
+
+    const fn of(list: &[Capability]) -> Capabilities {
+        match list {
+            [] => Capabilities(0),
+            [first, rest @ ..] => Capabilities(1 << *first as u8 | Capabilities::of(rest).0),
+        }
+    }
+
+    pub(in crate::node) const fn has(self, capability: Capability) -> bool {
+        self.0 >> capability as u8 & 1 != 0
+    }
+
+    pub(in crate::node) const fn without(self, capability: Capability) -> Capabilities {
+        Capabilities(self.0 & !(1 << capability as u8))
+    }
+}
