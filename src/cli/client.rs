@@ -2,7 +2,7 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::base::invisible_chars;
 use crate::resp::decode::decode;
@@ -16,8 +16,31 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a reply.
 const REPLY_SIZE_MAX: usize = 1 << 20;
 
+/// How long a [`Client`] waits.
+#[derive(Clone, Copy)]
+pub(crate) enum Timeout {
+    /// This long for each attempt to connect, write or read.
+    Each(Duration),
+    /// Until this deadline, for everything together.
+    Until(Instant),
+}
+
+impl Timeout {
+    /// The limit for the next operation. Never zero, which a socket does not accept.
+    fn remaining(self) -> io::Result<Duration> {
+        let left = match self {
+            Timeout::Each(limit) => limit,
+            Timeout::Until(deadline) => deadline.saturating_duration_since(Instant::now()),
+        };
+        if left.is_zero() { Err(ErrorKind::TimedOut.into()) } else { Ok(left) }
+    }
+}
+
 /// A connection to a node, with one request in flight at a time.
-pub(crate) struct Client(TcpStream);
+pub(crate) struct Client {
+    stream: TcpStream,
+    timeout: Timeout,
+}
 
 impl Client {
     /// Connects, and authenticates with `KVORUM_REQUIREPASS` if that is set.
@@ -25,28 +48,37 @@ impl Client {
     /// # Errors
     /// The node is unreachable or rejects the password.
     pub(crate) fn connect(host: &str, port: u16) -> io::Result<Client> {
-        let stream = connect_any(host, port).map_err(|why| explain_timeout(why, REPLY_TIMEOUT))?;
-        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
-        stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
-        let mut node = Client(stream);
+        let mut client = Client::open(host, port, Timeout::Each(REPLY_TIMEOUT))
+            .map_err(|why| explain_timeout(why, REPLY_TIMEOUT))?;
         if let Some(password) = password() {
-            node.call(&["AUTH", &password])?;
+            client.call(&["AUTH", &password])?;
         }
-        Ok(node)
+        Ok(client)
+    }
+
+    /// Connects to the first of the host's addresses that answers, without authenticating.
+    ///
+    /// # Errors
+    /// The node is unreachable.
+    pub(crate) fn open(host: &str, port: u16, timeout: Timeout) -> io::Result<Client> {
+        let mut refused = io::Error::new(ErrorKind::NotFound, "the host has no address");
+        for address in (host, port).to_socket_addrs()? {
+            match TcpStream::connect_timeout(&address, timeout.remaining()?) {
+                Ok(stream) => return Ok(Client { stream, timeout }),
+                Err(why) => refused = why,
+            }
+        }
+        Err(refused)
     }
 
     /// Extends the reply timeout by `longer`.
-    ///
-    /// # Errors
-    /// The socket's timeout cannot be set.
-    pub(crate) fn with_extra_timeout(self, longer: Duration) -> io::Result<Client> {
-        self.0.set_read_timeout(Some(REPLY_TIMEOUT + longer))?;
-        Ok(self)
+    pub(crate) fn with_extra_timeout(self, longer: Duration) -> Client {
+        Client { timeout: Timeout::Each(REPLY_TIMEOUT + longer), ..self }
     }
 
     /// Whether the node's address is a loopback address.
     pub(crate) fn is_loopback(&self) -> bool {
-        self.0.peer_addr().is_ok_and(|address| address.ip().is_loopback())
+        self.stream.peer_addr().is_ok_and(|address| address.ip().is_loopback())
     }
 
     /// Sends a request and returns the reply.
@@ -54,27 +86,32 @@ impl Client {
     /// # Errors
     /// The connection failed, or the reply is an error.
     pub(crate) fn call(&mut self, args: &[&str]) -> io::Result<RespValue> {
-        self.round_trip(args).map_err(|why| explain_timeout(why, REPLY_TIMEOUT))
+        match self.round_trip(args).map_err(|why| explain_timeout(why, REPLY_TIMEOUT))? {
+            RespValue::Error(text) => Err(io::Error::other(explain_error(&text))),
+            reply => Ok(reply),
+        }
     }
 
-    fn round_trip(&mut self, args: &[&str]) -> io::Result<RespValue> {
+    /// Sends a request and returns the reply, even if that is an error.
+    ///
+    /// # Errors
+    /// The connection failed or timed out, or the reply is not RESP.
+    pub(crate) fn round_trip(&mut self, args: &[&str]) -> io::Result<RespValue> {
         let mut request = format!("*{}\r\n", args.len());
         args.iter().for_each(|word| request += &format!("${}\r\n{word}\r\n", word.len()));
-        self.0.write_all(request.as_bytes())?;
+        self.stream.set_write_timeout(Some(self.timeout.remaining()?))?;
+        self.stream.write_all(request.as_bytes())?;
         let mut reply = Vec::new();
         while reply.len() < REPLY_SIZE_MAX {
             let mut bytes = [0; 4_096];
-            let read = self.0.read(&mut bytes)?;
+            self.stream.set_read_timeout(Some(self.timeout.remaining()?))?;
+            let read = self.stream.read(&mut bytes)?;
             if read == 0 {
                 return Err(io::Error::new(ErrorKind::UnexpectedEof, "the connection was closed"));
             }
             reply.extend_from_slice(&bytes[..read]);
-            match decode(&reply, Protocol::Resp2).map_err(io::Error::other)? {
-                Some((RespValue::Error(text), _)) => {
-                    return Err(io::Error::other(explain_error(&text)));
-                }
-                Some((reply, _)) => return Ok(reply),
-                None => {}
+            if let Some((reply, _)) = decode(&reply, Protocol::Resp2).map_err(io::Error::other)? {
+                return Ok(reply);
             }
         }
         Err(io::Error::new(ErrorKind::InvalidData, "the reply is too long"))
@@ -94,20 +131,8 @@ pub(crate) fn node_args() -> [Arg; 2] {
     ]
 }
 
-/// Connects to the first of the host's addresses that answers.
-fn connect_any(host: &str, port: u16) -> io::Result<TcpStream> {
-    let mut refused = io::Error::new(ErrorKind::NotFound, "the host has no address");
-    for address in (host, port).to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, REPLY_TIMEOUT) {
-            Ok(stream) => return Ok(stream),
-            Err(why) => refused = why,
-        }
-    }
-    Err(refused)
-}
-
 /// The client password. An empty variable counts as unset.
-fn password() -> Option<String> {
+pub(crate) fn password() -> Option<String> {
     std::env::var("KVORUM_REQUIREPASS").ok().filter(|password| !password.is_empty())
 }
 

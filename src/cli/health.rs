@@ -14,24 +14,18 @@
 //!
 //! Invariant: one timeout covers the whole probe.
 
-use std::io::{self, ErrorKind, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
+use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use crate::config::environment::port_of;
-use crate::resp::decode::decode;
-use crate::resp::reply::Protocol;
 use crate::resp::value::RespValue;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use super::client::explain_timeout;
+use super::client::{Client, Timeout, explain_timeout, password};
 
 /// Timeout for the whole probe, from connecting to the reply.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Maximum size of a reply: enough to show an unexpected one.
-const REPLY_SIZE_MAX: usize = 4_096;
 
 const AFTER_HELP: &str = "A node that is still loading its log counts as healthy, because it must not be restarted; \
      it answers clients with -LOADING. With --ready the exit code is 0 only if the node can serve \
@@ -59,14 +53,8 @@ pub(crate) fn run_health(flags: &ArgMatches) -> ExitCode {
     let host: &String = flags.get_one("host").expect("it has a default");
     let port: u16 = *flags.get_one("port").expect("it has a default");
     let wants_ready = flags.get_flag("ready");
-    let password = std::env::var("KVORUM_REQUIREPASS").unwrap_or_default();
-    let mut requests: Vec<&[&str]> = Vec::new();
-    let auth = ["AUTH", &password];
-    if wants_ready && !password.is_empty() {
-        requests.push(&auth);
-    }
-    requests.push(if wants_ready { &["KV.READY"] } else { &["PING"] });
-    let state = match probe((host, port), PROBE_TIMEOUT, &requests) {
+    let (password, command) = if wants_ready { (password(), "KV.READY") } else { (None, "PING") };
+    let state = match probe((host, port), PROBE_TIMEOUT, password, command) {
         Ok(reply) => {
             HealthState::of(&reply).ok_or_else(|| format!("sent an unexpected reply: {reply:?}"))
         }
@@ -127,63 +115,26 @@ impl HealthState {
     }
 }
 
-/// Sends `requests` and returns the reply to the last one.
-fn probe(address: (&str, u16), timeout: Duration, requests: &[&[&str]]) -> io::Result<RespValue> {
-    let deadline = Instant::now() + timeout;
-    let mut refused = io::Error::new(ErrorKind::NotFound, "the host has no address");
-    for address in address.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, time_left(deadline)?) {
-            Ok(stream) => return send_requests(stream, deadline, requests),
-            Err(why) => refused = why,
-        }
-    }
-    Err(refused)
-}
-
-fn send_requests(
-    mut stream: TcpStream,
-    deadline: Instant,
-    requests: &[&[&str]],
+/// Sends `command`, after AUTH if there is a password, and returns its reply. The command's reply
+/// also shows whether AUTH has failed.
+fn probe(
+    (host, port): (&str, u16),
+    timeout: Duration,
+    password: Option<String>,
+    command: &str,
 ) -> io::Result<RespValue> {
-    let mut bytes = String::new();
-    for words in requests {
-        bytes += &format!("*{}\r\n", words.len());
-        words.iter().for_each(|word| bytes += &format!("${}\r\n{word}\r\n", word.len()));
+    let mut client = Client::open(host, port, Timeout::Until(Instant::now() + timeout))?;
+    if let Some(password) = password {
+        client.round_trip(&["AUTH", &password])?;
     }
-    stream.set_write_timeout(Some(time_left(deadline)?))?;
-    stream.write_all(bytes.as_bytes())?;
-    let (mut reply, mut missing) = (Vec::new(), requests.len());
-    while reply.len() < REPLY_SIZE_MAX {
-        stream.set_read_timeout(Some(time_left(deadline)?))?;
-        let mut bytes = [0; REPLY_SIZE_MAX];
-        let read = stream.read(&mut bytes)?;
-        if read == 0 {
-            return Err(io::Error::new(ErrorKind::UnexpectedEof, "the connection was closed"));
-        }
-        reply.extend_from_slice(&bytes[..read]);
-        while let Some((answer, size)) =
-            decode(&reply, Protocol::Resp2).map_err(io::Error::other)?
-        {
-            missing -= 1;
-            if missing == 0 {
-                return Ok(answer);
-            }
-            reply.drain(..size);
-        }
-    }
-    Err(io::Error::new(ErrorKind::InvalidData, "the reply is too long"))
-}
-
-/// The time until `deadline`. Never zero, which a socket would take for "no timeout".
-fn time_left(deadline: Instant) -> io::Result<Duration> {
-    let left = deadline.saturating_duration_since(Instant::now());
-    if left.is_zero() { Err(ErrorKind::TimedOut.into()) } else { Ok(left) }
+    client.round_trip(&[command])
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    use std::io::{ErrorKind, Read};
     use std::net::TcpListener;
     use std::thread;
 
@@ -202,7 +153,7 @@ mod tests {
             }
             (!closes).then_some(stream)
         });
-        let learned = probe(("127.0.0.1", port), Duration::from_millis(500), &[&["PING"]]);
+        let learned = probe(("127.0.0.1", port), Duration::from_millis(500), None, "PING");
         node.join().unwrap();
         learned
     }
@@ -235,7 +186,7 @@ mod tests {
         assert_eq!(probe_mock(&[b"+PONG"], true).unwrap_err().kind(), ErrorKind::UnexpectedEof);
         assert!(probe_mock(&[b"+PONG"], false).is_err(), "a node that stops in mid-line");
         let port = TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port();
-        assert!(probe(("127.0.0.1", port), Duration::from_millis(500), &[&["PING"]]).is_err());
+        assert!(probe(("127.0.0.1", port), Duration::from_millis(500), None, "PING").is_err());
     }
 
     #[test]

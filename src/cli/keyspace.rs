@@ -58,7 +58,7 @@ pub(crate) fn run_keyspace(flags: &ArgMatches) -> ExitCode {
         ["KV.KEYSPACE", what].into_iter().chain(words.map(String::as_str)).collect();
     let longer = if what == "list" { Duration::ZERO } else { PREFIX_MOVE_TIMEOUT };
     match Client::connect(host, port)
-        .and_then(|client| client.with_extra_timeout(longer)?.call(&words))
+        .and_then(|client| client.with_extra_timeout(longer).call(&words))
     {
         Ok(reply) => {
             println!("{}", format_reply(&reply));
