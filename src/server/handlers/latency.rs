@@ -18,14 +18,15 @@ const ROWS: usize = 4;
 /// From low to high within a row of a graph.
 const MARKS: [char; 3] = ['_', 'o', '#'];
 
-const DISABLED: &str = "I'm sorry, Dave, I can't do that. Latency monitoring is disabled in this Redis \
-     instance. You may use \"CONFIG SET latency-monitor-threshold <milliseconds>.\" in order to enable it. \
-     If we weren't in a deep space mission I'd suggest to take a look at \
-     https://redis.io/topics/latency-monitor.\n";
+const DISABLED: &str = "The latency monitor is off. To record commands that take 100 ms or more, run \
+    CONFIG SET latency-monitor-threshold 100.\n";
 
-const QUIET: &str = "Dave, no latency spike was observed during the lifetime of this Redis instance, not in \
-     the slightest bit. I honestly think you ought to sit down calmly, take a stress pill, and think things \
-     over.\n";
+const QUIET: &str = "No command on this node has reached latency-monitor-threshold.\n";
+
+const ADVICE: &str = "\nSLOWLOG GET lists the slow commands, and LATENCY HISTOGRAM shows the distribution \
+    for each. If cheap commands are slow (fast-command), check whether the machine is short of \
+    CPU or is swapping.\n\
+    Time spent waiting for other nodes is not measured here; see INFO peers.\n";
 
 impl LatencySeries {
     /// Renders LATENCY GRAPH. Each column is labelled with its age.
@@ -56,8 +57,8 @@ impl LatencySeries {
         };
         let period = span as f64 / count.max(1) as f64;
         format!(
-            "{event}: {count} latency spikes (average {average}ms, mean deviation {deviation}ms, period \
-             {period:.2} sec). Worst all time event {}ms.",
+            "{event}: {count} spikes, one every {period:.2} s, of {average} ms on average (mean \
+             deviation {deviation} ms); the longest ever took {} ms.",
             self.longest
         )
     }
@@ -106,16 +107,11 @@ impl LatencyMonitor {
         if events.is_empty() {
             return QUIET.to_owned();
         }
-        let mut text =
-            "Dave, I have observed latency spikes in this Redis instance. You don't mind \
-                        talking about it, do you Dave?\n\n"
-                .to_owned();
+        let mut text = "Latency spikes on this node:\n\n".to_owned();
         for (nth, (event, series)) in events.iter().enumerate() {
             text += &format!("{}. {}\n", nth + 1, series.report(event));
         }
-        text + "\nI have a few advices for you:\n\n- Check your Slow Log to understand what are the \
-                commands you are running which are too slow to execute. Please check \
-                https://redis.io/commands/slowlog for more information.\n"
+        text + ADVICE
     }
 }
 
@@ -236,8 +232,8 @@ mod tests {
         );
         assert_eq!(
             series.report("command"),
-            "command: 2 latency spikes (average 6ms, mean deviation 3ms, period 1.50 sec). Worst all \
-             time event 9ms."
+            "command: 2 spikes, one every 1.50 s, of 6 ms on average (mean deviation 3 ms); the \
+             longest ever took 9 ms."
         );
         (0..500).for_each(|at| series.record(LatencySample { at: 5 + at, ms: 1 }));
         assert_eq!((series.samples.len(), series.longest), (SAMPLES_MAX, 9));

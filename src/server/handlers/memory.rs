@@ -12,15 +12,21 @@ use crate::server::stats::process;
 /// Below this much memory there is nothing to diagnose.
 const DIAGNOSIS_MIN: u64 = 5 << 20;
 
-const EMPTY: &str = "Hi Sam, this instance is empty or is using very little memory, my issues detector can't \
-     be used in these conditions. Please, leave for your mission on Earth and fill it with some data. The new \
-     Sam and I will be back to our programming as soon as I finished rebooting.\n";
+const EMPTY: &str = "This node holds less than 5 MiB of data, too little for a diagnosis.\n";
 
-const NO_ISSUES: &str = "Hi Sam, I can't find any memory issue in your instance. I can only account for what occurs \
-     on this base.\n";
+const NO_ISSUES: &str = "No memory problem found on this node. Other nodes were not checked.\n";
 
-const ISSUES_HEADING: &str =
-    "Sam, I detected a few issues in this Redis instance memory implants:\n\n";
+const ISSUES_HEADING: &str = "Memory findings on this node:\n\n";
+
+const HIGH_PEAK: &str = "- Peak usage was more than 1.5 times the current usage. The allocator \
+    returns freed memory to the system gradually; no action is needed.\n";
+
+const HIGH_RSS: &str = "- The process's RSS is more than 1.4 times the size of its keys and \
+    tables. The rest is client buffers, the replication backlog and fragmentation; see CLIENT \
+    LIST, INFO peers and INFO memory.\n";
+
+const MOSTLY_COLD: &str = "- Cold values: maxmemory is reached and most values are on disk only, \
+    so reading them is slower. Raise maxmemory if they are read often.\n";
 
 /// Runs one of MEMORY's reports.
 pub(in crate::server) fn run(server: &Server, what: handler::Memory, out: &mut Reply) {
@@ -46,17 +52,13 @@ fn advice(memory: &MemoryStats, resident: u64) -> String {
     }
     let mut issues = String::new();
     if memory.peak > memory.used / 2 * 3 {
-        issues += " * Peak memory: this node once used more than 150% of what it uses now. What is free is given \
-                   back to the system by and by.\n\n";
+        issues += HIGH_PEAK;
     }
     if resident > memory.used / 5 * 7 && resident - memory.used > 2 * DIAGNOSIS_MIN {
-        issues += " * High total RSS: this process takes more than 1.4 times what its keys and tables do. \
-                   Connections, changes kept for other nodes, and fragments are the rest: see INFO memory and \
-                   INFO peers.\n\n";
+        issues += HIGH_RSS;
     }
     if memory.budget > 0 && memory.cold_keys > memory.hot_keys {
-        issues += " * Cold values: most values are on disk only, because maxmemory is reached. Reads of them \
-                   take longer.\n\n";
+        issues += MOSTLY_COLD;
     }
     if issues.is_empty() { NO_ISSUES.to_owned() } else { ISSUES_HEADING.to_owned() + &issues }
 }
