@@ -5,7 +5,6 @@
 //!      └───────▶ no reply, or a member is not up              exit 1
 //! ```
 
-use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 use std::thread;
@@ -18,6 +17,7 @@ use crate::resp::value::RespValue;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 use comfy_table::{CellAlignment, Table};
+use serde_json::Value;
 
 use super::client::Client;
 
@@ -223,44 +223,26 @@ fn json(members: &[MemberFields]) -> String {
     format!("[{}]", rows.join(","))
 }
 
+/// Joins the fields by hand, because a `serde_json` object would sort them.
 fn object(member: &MemberFields) -> String {
     let field = |(name, value): &(String, RespValue)| {
         let value = match value {
             // RESP2 has no floating-point type, so this number arrives as text.
             value if name == "phi" => text(value),
-            value => json_value(value),
+            value => json_value(value).to_string(),
         };
-        format!("{}:{value}", quoted(name.as_bytes()))
+        format!("{}:{value}", Value::from(name.as_str()))
     };
     let fields: Vec<String> = member.iter().map(field).collect();
     format!("{{{}}}", fields.join(","))
 }
 
-fn json_value(value: &RespValue) -> String {
-    if let Some(items) = value.as_items() {
-        let items: Vec<String> = items.iter().map(json_value).collect();
-        return format!("[{}]", items.join(","));
+fn json_value(value: &RespValue) -> Value {
+    match (value, value.as_items()) {
+        (_, Some(items)) => items.iter().map(json_value).collect(),
+        (RespValue::Integer(number), _) => Value::from(*number),
+        _ => value.as_bytes().map(String::from_utf8_lossy).into(),
     }
-    match value {
-        RespValue::Integer(number) => number.to_string(),
-        value => value.as_bytes().map_or("null".to_owned(), quoted),
-    }
-}
-
-fn quoted(bytes: &[u8]) -> String {
-    let mut out = String::from("\"");
-    for letter in String::from_utf8_lossy(bytes).chars() {
-        match letter {
-            '"' | '\\' => out.extend(['\\', letter]),
-            control if control < ' ' => {
-                // Writing to a string cannot fail.
-                let _ = write!(out, "\\u{:04x}", u32::from(control));
-            }
-            letter => out.push(letter),
-        }
-    }
-    out.push('"');
-    out
 }
 
 #[cfg(test)]
@@ -293,7 +275,7 @@ mod tests {
     #[test]
     fn members_are_read_and_shown() {
         let reply = RespValue::array([member("n1", "up"), member("n2", "down")]);
-        let members = read(&reply).expect("as told");
+        let members = read(&reply).expect("a valid reply");
         assert!(!all_up(&members) && all_up(&members[..1]));
         let shown = table(&members);
         assert!(shown.contains("n1") && shown.contains("down (confirmed)"), "{shown}");
@@ -302,7 +284,7 @@ mod tests {
         assert_eq!(
             json(&members[..1]),
             "[{\"node\":\"n1\",\"state\":\"up\",\"gossip\":\"alive\",\"phi\":0.25,\"lag-ms\":12345,\
-             \"last-exchange-ms\":null,\"suspected-by\":[\"a \\\"b\\\"\\u000a\"],\
+             \"last-exchange-ms\":null,\"suspected-by\":[\"a \\\"b\\\"\\n\"],\
              \"memory-used\":800,\"memory-limit\":1000}]"
         );
     }

@@ -1,5 +1,7 @@
 //! Suggests a setting for a misspelt name.
 
+use strsim::osa_distance;
+
 use super::descriptor::SettingDescriptor;
 use super::settings::SETTINGS;
 
@@ -11,7 +13,7 @@ const SYNONYMS: [(&str, &str); 3] =
 pub(super) fn suggest(word: &str) -> Option<&'static SettingDescriptor> {
     let word = &normalize(word);
     let names = SETTINGS.iter().flat_map(|descriptor| {
-        descriptor.names().map(move |name| (edit_distance(word, &normalize(name)), descriptor))
+        descriptor.names().map(move |name| (osa_distance(word, &normalize(name)), descriptor))
     });
     let near = names.min_by_key(|(distance, _)| *distance);
     let near =
@@ -25,25 +27,6 @@ pub(super) fn suggest(word: &str) -> Option<&'static SettingDescriptor> {
 /// Lowercases a name and removes `-` and `_`.
 fn normalize(name: &str) -> String {
     name.to_lowercase().replace(['-', '_'], "")
-}
-
-/// Edit distance, counting insertions, deletions, substitutions and adjacent transpositions.
-fn edit_distance(one: &str, other: &str) -> usize {
-    let (one, other): (Vec<char>, Vec<char>) = (one.chars().collect(), other.chars().collect());
-    let mut rows: Vec<Vec<usize>> = vec![(0..=other.len()).collect()];
-    for i in 1..=one.len() {
-        let mut row = vec![i];
-        for j in 1..=other.len() {
-            let replaced = rows[i - 1][j - 1] + usize::from(one[i - 1] != other[j - 1]);
-            let mut least = replaced.min(rows[i - 1][j] + 1).min(row[j - 1] + 1);
-            if i > 1 && j > 1 && one[i - 1] == other[j - 2] && one[i - 2] == other[j - 1] {
-                least = least.min(rows[i - 2][j - 2] + 1);
-            }
-            row.push(least);
-        }
-        rows.push(row);
-    }
-    rows[one.len()][other.len()]
 }
 
 #[cfg(test)]
@@ -66,7 +49,7 @@ mod tests {
             ("x", None),
             ("", None),
         ] {
-            assert_eq!(suggest(word).map(|row| row.name), meant, "{word}");
+            assert_eq!(suggest(word).map(|found| found.name), meant, "{word}");
         }
     }
 }
