@@ -1,52 +1,50 @@
-//! The rules, and what is said when one is broken.
+//! The rules for every source file: layers, sans-I/O, module docs, length and re-exports.
 
-use crate::source::{Line, code_of, is_word, lines};
+use crate::source::{Line, code_of, first_segments, is_test_file, is_word, lines};
 
-/// A room, where it stands, and whether it must be pure.
-pub(crate) struct Floor {
-    /// The floor's number, from below.
-    pub(crate) floor: u8,
-    /// The room.
-    pub(crate) room: &'static str,
-    /// Whether it has no socket, file, task, clock or chance of its own.
-    pub(crate) pure: bool,
+/// A top-level module of the crate.
+pub(crate) struct Module {
+    /// It may import only from modules with a lower number.
+    layer: u8,
+    pub(crate) name: &'static str,
+    /// Whether it must not own a socket, file, task, clock or source of randomness.
+    is_sans_io: bool,
 }
 
-const fn room(floor: u8, room: &'static str, pure: bool) -> Floor {
-    Floor { floor, room, pure }
+const fn module(layer: u8, name: &'static str, is_sans_io: bool) -> Module {
+    Module { layer, name, is_sans_io }
 }
 
-const PURE: bool = true;
-const WORLD: bool = false;
+const SANS_IO: bool = true;
+const DOES_IO: bool = false;
 
-/// The house, from the ground up. `src/lib.rs` shows the same.
-pub(crate) const FLOORS: &[Floor] = &[
-    room(1, "base", PURE),
-    room(1, "metrics", PURE),
-    room(2, "anti_entropy", PURE),
-    room(2, "membership", PURE),
-    room(2, "raft", PURE),
-    room(2, "resp", PURE),
-    room(2, "ring", PURE),
-    room(2, "version", PURE),
-    room(3, "config", WORLD),
-    room(3, "meta", PURE),
-    room(3, "script", PURE),
-    room(4, "value", PURE),
-    room(5, "command", PURE),
-    room(5, "coordinator", PURE),
-    room(5, "handoff", PURE),
-    room(5, "storage", WORLD),
-    room(6, "peer", WORLD),
-    room(7, "node", WORLD),
-    room(7, "simulation", PURE),
-    room(8, "server", WORLD),
-    room(9, "admin", WORLD),
-    room(10, "main", WORLD),
+/// All top-level modules, lowest layer first. `src/lib.rs` documents the same table.
+pub(crate) const MODULES: &[Module] = &[
+    module(1, "base", SANS_IO),
+    module(1, "metrics", SANS_IO),
+    module(2, "anti_entropy", SANS_IO),
+    module(2, "causality", SANS_IO),
+    module(2, "membership", SANS_IO),
+    module(2, "raft", SANS_IO),
+    module(2, "resp", SANS_IO),
+    module(2, "ring", SANS_IO),
+    module(3, "config", DOES_IO),
+    module(3, "meta", SANS_IO),
+    module(3, "script", SANS_IO),
+    module(4, "value", SANS_IO),
+    module(5, "command", SANS_IO),
+    module(5, "coordinator", SANS_IO),
+    module(5, "handoff", SANS_IO),
+    module(5, "storage", DOES_IO),
+    module(6, "peer", DOES_IO),
+    module(7, "node", DOES_IO),
+    module(7, "simulation", SANS_IO),
+    module(8, "server", DOES_IO),
+    module(9, "cli", DOES_IO),
 ];
 
-/// What a pure room may not say. Names are whole words: `brand::` is not `rand::`.
-const WORLDLY: &[&str] = &[
+/// Names that a sans-I/O module must not use. They match whole words: `brand::` is not `rand::`.
+const IO_NAMES: &[&str] = &[
     "tokio",
     "std::net",
     "std::fs",
@@ -66,186 +64,109 @@ const WORLDLY: &[&str] = &[
     "eprintln!",
 ];
 
-/// Files do not grow beyond this many lines.
-const LINES_MAX: usize = 800;
+/// Maximum length of a file, not counting its tests.
+const LINES_MAX: usize = 1_000;
 
-/// The room of a file, by its path below `src`; the root has none.
-pub(crate) fn room_of(path: &str) -> Option<&str> {
-    match path {
-        "lib.rs" => None,
-        "main.rs" => Some("main"),
-        path => path.split(['/', '\\']).next(),
-    }
+fn find_module(name: &str) -> Option<&'static Module> {
+    MODULES.iter().find(|module| module.name == name)
 }
 
-fn floor_of(room: &str) -> Option<&'static Floor> {
-    FLOORS.iter().find(|floor| floor.room == room)
-}
-
-/// Everything that is wrong with the file at `path` below `src`.
-pub(crate) fn complaints(path: &str, text: &str) -> Vec<String> {
-    let mut said = Vec::new();
+/// All violations in the file at `path` below `src`.
+pub(crate) fn violations(path: &str, text: &str) -> Vec<String> {
+    let mut found = Vec::new();
     if !text.starts_with("//!") {
-        said.push(format!("{path}: begins without a `//!` line that says what the file is"));
-    }
-    let count = text.lines().count();
-    if count > LINES_MAX {
-        said.push(format!("{path}: {count} lines; cut it so that no part has over {LINES_MAX}"));
+        found.push(format!("{path}: has no module doc; start it with a `//!` line"));
     }
     let code = code_of(text);
     let lines = lines(&code);
-    if path == "lib.rs" || path.ends_with("mod.rs") {
-        said.extend(re_exports(path, &lines));
+    let count = lines.iter().filter(|line| !line.is_test).count();
+    if count > LINES_MAX && !is_test_file(path) {
+        found.push(format!("{path}: {count} lines without tests; the limit is {LINES_MAX}"));
     }
-    let Some(room) = room_of(path) else { return said };
-    let Some(floor) = floor_of(room) else {
-        said.push(format!(
-            "{path}: the room `{room}` is on no floor of tests/architecture/rules.rs"
-        ));
-        return said;
+    found.extend(re_exports(path, &lines));
+    // The crate roots belong to no layer.
+    let Some((name, _)) = path.split_once('/') else { return found };
+    let Some(module) = find_module(name) else {
+        found.push(format!("{path}: `{name}` has no layer; add it to {}", file!()));
+        return found;
     };
-    said.extend(used_rooms(&code).into_iter().filter_map(|used| upward(path, floor, &used)));
-    if room != "main" {
-        said.extend(escapes(path, &lines));
+    found.extend(upward_imports(path, module, &code));
+    found.extend(super_escapes(path, &lines));
+    if module.is_sans_io && !is_test_file(path) {
+        found.extend(io_uses(path, name, &code, &lines));
     }
-    if floor.pure && !path.ends_with("tests.rs") {
-        said.extend(worldly(path, room, &code, &lines));
-    }
-    said
+    found
 }
 
+/// An item has one path. Only an old path that is kept for compatibility may be a re-export.
 fn re_exports(path: &str, lines: &[Line<'_>]) -> Vec<String> {
-    let exports = lines.iter().filter(|line| {
+    let is_re_export = |line: &&Line<'_>| {
         let code = line.code.trim_start();
-        code.starts_with("pub ") && code.contains(" use ")
-            || code.starts_with("pub(") && code.contains(") use ")
-    });
-    exports
-        .map(|line| {
-            format!("{path}:{}: re-exports; things are imported from where they live", line.number)
-        })
-        .collect()
-}
-
-/// A room that a file names, and where.
-struct Used {
-    room: String,
-    line: usize,
-}
-
-/// The rooms named as `crate::room` or `kvorum::room`, alone or in a group.
-fn used_rooms(code: &str) -> Vec<Used> {
-    let mut used = Vec::new();
-    for root in ["crate::", "kvorum::"] {
-        for (at, _) in code.match_indices(root) {
-            if code[..at].ends_with(is_word) || code[..at].ends_with("::") {
-                continue;
-            }
-            let rest = &code[at + root.len()..];
-            let line = 1 + code[..at].matches('\n').count();
-            for room in heads(rest) {
-                used.push(Used { room, line });
-            }
-        }
-    }
-    used
-}
-
-/// The first names of what `rest` begins with: a path, or a group of paths in braces.
-pub(crate) fn heads(rest: &str) -> Vec<String> {
-    let word = |text: &str| text.chars().take_while(|&letter| is_word(letter)).collect::<String>();
-    let Some(group) = rest.trim_start().strip_prefix('{') else { return vec![word(rest)] };
-    let (mut depth, mut begins, mut heads) = (0i32, 0, Vec::new());
-    for (at, letter) in group.char_indices() {
-        match letter {
-            '{' => depth += 1,
-            '}' | ',' if depth == 0 => {
-                heads.push(word(group[begins..at].trim_start()));
-                begins = at + 1;
-                if letter == '}' {
-                    break;
-                }
-            }
-            '}' => depth -= 1,
-            _ => {}
-        }
-    }
-    heads.retain(|head| !head.is_empty());
-    heads
-}
-
-fn upward(path: &str, floor: &Floor, used: &Used) -> Option<String> {
-    let Used { room, line } = used;
-    // A name that is no room (a macro, an item of the root) is the compiler's to judge.
-    let other = floor_of(room).filter(|other| other.room != floor.room)?;
-    let here = floor.room;
-    if other.floor > floor.floor {
-        return Some(format!(
-            "{path}:{line}: `{here}` (floor {}) may not use `{room}` (floor {}): that runs upward",
-            floor.floor, other.floor
-        ));
-    }
-    (other.floor == floor.floor).then(|| {
-        format!(
-            "{path}:{line}: `{here}` may not use `{room}`: both are on floor {}, and rooms of \
-             one floor do not know each other",
-            floor.floor
-        )
-    })
-}
-
-/// Paths that climb by `super` to the root, where other rooms could be reached unseen.
-fn escapes(path: &str, lines: &[Line<'_>]) -> Vec<String> {
-    let folders = path.matches('/').count();
-    let own = if path.ends_with("/mod.rs") { folders } else { folders + 1 };
-    let climbs = |line: &&Line<'_>| {
-        let longest = line.code.split("super").collect::<Vec<_>>();
-        let run = longest[1..].iter().fold((0, 0), |(best, run), after| {
-            let run = run + 1;
-            let goes_on = after.trim() == "::";
-            (best.max(run), if goes_on { run } else { 0 })
-        });
-        run.0 >= own + line.depth && line.code.contains("super::")
+        code.starts_with("pub use ") || code.starts_with("pub(") && code.contains(") use ")
     };
-    let climbing = lines.iter().filter(climbs);
-    climbing
-        .map(|line| {
-            format!("{path}:{}: climbs out of the room by `super`; say `crate::room`", line.number)
-        })
+    let exports = lines.iter().filter(is_re_export).filter(|line| !line.is_deprecated);
+    exports
+        .map(|line| format!("{path}:{}: a re-export must be a `#[deprecated]` alias", line.number))
         .collect()
 }
 
-fn worldly(path: &str, room: &str, code: &str, lines: &[Line<'_>]) -> Vec<String> {
-    let mut said = Vec::new();
-    for line in lines.iter().filter(|line| !line.test) {
-        for name in WORLDLY.iter().filter(|name| says(line.code, name)) {
-            said.push(format!(
-                "{path}:{}: `{room}` is pure and may not say `{name}`: take it as an argument",
-                line.number
-            ));
+/// Paths `crate::…` and `kvorum::…` into another module of the same or a higher layer.
+fn upward_imports(path: &str, own: &Module, code: &str) -> Vec<String> {
+    let mut found = Vec::new();
+    for (at, root) in code.match_indices("crate::").chain(code.match_indices("kvorum::")) {
+        if code[..at].ends_with(is_word) || code[..at].ends_with("::") {
+            continue;
         }
-    }
-    for (at, _) in code.match_indices("std::{") {
-        let line = code[..at].matches('\n').count();
-        let heads = heads(&code[at + "std::".len()..]);
-        for head in heads.iter().filter(|head| WORLDLY.contains(&&*format!("std::{head}"))) {
-            if !lines[line].test {
-                said.push(format!(
-                    "{path}:{}: `{room}` is pure and may not say `std::{head}`",
-                    line + 1
+        // Other names, such as macros, are left to the compiler.
+        let names = first_segments(&code[at + root.len()..]);
+        for other in names.iter().filter_map(|name| find_module(name)) {
+            if other.name != own.name && other.layer >= own.layer {
+                let line = 1 + code[..at].matches('\n').count();
+                found.push(format!(
+                    "{path}:{line}: `{}` (layer {}) must not import from `{}` (layer {})",
+                    own.name, own.layer, other.name, other.layer
                 ));
             }
         }
     }
-    said
+    found
 }
 
-/// Whether `code` says `name` as a whole word.
-fn says(code: &str, name: &str) -> bool {
-    code.match_indices(name).any(|(at, _)| {
-        let begins = !name.starts_with(is_word) || !code[..at].ends_with(is_word);
-        let ends = !name.ends_with(is_word) || !code[at + name.len()..].starts_with(is_word);
-        begins && ends
+/// Paths that reach the crate root by `super`, which would hide an import from [`upward_imports`].
+fn super_escapes(path: &str, lines: &[Line<'_>]) -> Vec<String> {
+    let distance = path.matches('/').count() + usize::from(!path.ends_with("/mod.rs"));
+    let escapes = |line: &&Line<'_>| line.code.contains(&"super::".repeat(distance + line.depth));
+    let message = |line: &Line<'_>| {
+        format!("{path}:{}: leaves its top-level module by `super`; use `crate::`", line.number)
+    };
+    lines.iter().filter(escapes).map(message).collect()
+}
+
+/// Uses of [`IO_NAMES`] outside tests.
+fn io_uses(path: &str, module: &str, code: &str, lines: &[Line<'_>]) -> Vec<String> {
+    let mut uses = Vec::new();
+    for line in lines {
+        let names = IO_NAMES.iter().filter(|name| contains_word(line.code, name));
+        uses.extend(names.map(|name| (line, name)));
+    }
+    for (at, _) in code.match_indices("std::{") {
+        let line = &lines[code[..at].matches('\n').count()];
+        for segment in first_segments(&code[at + "std::".len()..]) {
+            let name = IO_NAMES.iter().find(|name| name.strip_prefix("std::") == Some(&segment));
+            uses.extend(name.map(|name| (line, name)));
+        }
+    }
+    let message = |(line, name): (&Line<'_>, _)| {
+        format!("{path}:{}: `{module}` is sans-I/O and must not use `{name}`", line.number)
+    };
+    uses.into_iter().filter(|(line, _)| !line.is_test).map(message).collect()
+}
+
+fn contains_word(code: &str, word: &str) -> bool {
+    code.match_indices(word).any(|(at, _)| {
+        let starts = !word.starts_with(is_word) || !code[..at].ends_with(is_word);
+        let ends = !word.ends_with(is_word) || !code[at + word.len()..].starts_with(is_word);
+        starts && ends
     })
 }
 
@@ -253,19 +174,19 @@ fn says(code: &str, name: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// What is said about `body` in a file at `path`.
-    fn about(path: &str, body: &str) -> Vec<String> {
-        complaints(path, &format!("//! A file.\n{body}\n"))
+    /// The violations of a file at `path` that consists of `body`.
+    fn check(path: &str, body: &str) -> Vec<String> {
+        violations(path, &format!("//! A file.\n{body}\n"))
     }
 
     #[track_caller]
-    fn refused(path: &str, body: &str, why: &str) {
-        let said = about(path, body);
-        assert!(said.len() == 1 && said[0].contains(why), "{body}: {said:?}");
+    fn assert_rejected(path: &str, body: &str, why: &str) {
+        let found = check(path, body);
+        assert!(found.len() == 1 && found[0].contains(why), "{body}: {found:?}");
     }
 
     #[test]
-    fn good_files_pass() {
+    fn conforming_files_pass() {
         for (path, body) in [
             ("ring/a.rs", "use crate::base::{id::NodeId, wire::{Cursor, Put}};"),
             ("ring/a.rs", "use super::slot::x;\nmod b {\n    use super::super::slot::y;\n}"),
@@ -277,41 +198,47 @@ mod tests {
             ("ring/a/tests.rs", "use std::fs;\nuse super::super::b;"),
             ("ring/a.rs", "let x = brand::new(rand);"),
             ("node/a.rs", "use tokio::net;\nuse crate::peer::link;"),
-            ("main/dev.rs", "use super::serve;\nuse kvorum::config::descriptor;"),
+            ("ring/tests/a.rs", "use std::fs;"),
+            ("cli/dev.rs", "use super::serve;\nuse crate::config::descriptor;"),
+            ("main.rs", "use kvorum::cli;"),
             ("lib.rs", "pub mod base;"),
         ] {
-            assert_eq!(about(path, body), Vec::<String>::new(), "{body}");
+            assert_eq!(check(path, body), Vec::<String>::new(), "{body}");
         }
     }
 
     #[test]
-    fn imports_upward_and_sideways_are_refused() {
-        let sideways = "`ring` may not use `raft`: both are on floor 2";
-        refused("ring/a.rs", "use crate::raft::log;", sideways);
-        refused("ring/a.rs", "fn f() -> crate::raft::log::Entry { x }", sideways);
-        refused("ring/a.rs", "use crate::{base::id, raft::{log, vote}};", sideways);
-        refused("ring/a.rs", "use crate::{\n    base::id,\n    raft,\n};", sideways);
-        let upward = "`base` (floor 1) may not use `node` (floor 7): that runs upward";
-        refused("base/a.rs", "use crate::node::x;", upward);
-        refused("base/a.rs", "#[cfg(test)]\nmod tests {\n    use crate::node::x;\n}", upward);
-        refused("config/a.rs", "use kvorum::server::x;", "(floor 8)");
-        refused("attic/a.rs", "", "is on no floor");
+    fn upward_and_same_layer_imports_are_rejected() {
+        let same_layer = "`ring` (layer 2) must not import from `raft` (layer 2)";
+        assert_rejected("ring/a.rs", "use crate::raft::log;", same_layer);
+        assert_rejected("ring/a.rs", "fn f() -> crate::raft::log::Entry { x }", same_layer);
+        assert_rejected("ring/a.rs", "use crate::{base::id, raft::{log, vote}};", same_layer);
+        assert_rejected("ring/a.rs", "use crate::{\n    base::id,\n    raft,\n};", same_layer);
+        let upward = "`base` (layer 1) must not import from `node` (layer 7)";
+        assert_rejected("base/a.rs", "use crate::node::x;", upward);
+        assert_rejected(
+            "base/a.rs",
+            "#[cfg(test)]\nmod tests {\n    use crate::node::x;\n}",
+            upward,
+        );
+        assert_rejected("config/a.rs", "use kvorum::server::x;", "(layer 8)");
+        assert_rejected("new/a.rs", "", "has no layer");
     }
 
     #[test]
-    fn climbing_out_is_refused() {
+    fn leaving_a_module_by_super_is_rejected() {
         for (path, body) in [
             ("ring/a.rs", "use super::super::raft::x;"),
             ("ring/mod.rs", "use super::raft::x;"),
             ("ring/a/tests.rs", "use super::super::super::raft::x;"),
             ("ring/a.rs", "mod b {\n    use super::super::super::raft::x;\n}"),
         ] {
-            refused(path, body, "climbs out of the room");
+            assert_rejected(path, body, "leaves its top-level module");
         }
     }
 
     #[test]
-    fn the_world_is_refused_in_pure_rooms() {
+    fn io_in_sans_io_module_is_rejected() {
         for (body, name) in [
             ("use tokio::net::TcpStream;", "`tokio`"),
             ("let now = std::time::Instant::now();", "`Instant::now`"),
@@ -322,16 +249,31 @@ mod tests {
             ("let x = rand::rng();", "`rand::`"),
             ("let x = fastrand::u64(..);", "`fastrand`"),
         ] {
-            refused("ring/a.rs", body, name);
+            assert_rejected("ring/a.rs", body, name);
         }
-        assert!(about("ring/a.rs", "fn f() {\n    g().await\n}")[0].contains("ring/a.rs:3: "));
+        assert!(check("ring/a.rs", "fn f() {\n    g().await\n}")[0].contains("ring/a.rs:3: "));
     }
 
     #[test]
-    fn shapes_of_files_are_refused() {
-        assert!(complaints("ring/a.rs", "use std::fmt;\n")[0].contains("begins without a `//!`"));
-        refused("ring/a.rs", &"x\n".repeat(800), "802 lines");
-        refused("ring/mod.rs", "pub use slot::Slot;", "re-exports");
-        refused("lib.rs", "pub(crate) use base::id;", "re-exports");
+    fn undocumented_or_long_file_is_rejected() {
+        assert!(violations("ring/a.rs", "use std::fmt;\n")[0].contains("has no module doc"));
+        assert_rejected("ring/a.rs", &"x\n".repeat(1_000), "1002 lines");
+        let long_tests = format!("#[cfg(test)]\nmod tests {{\n{}}}", "x\n".repeat(1_000));
+        assert_eq!(check("ring/a.rs", &long_tests), Vec::<String>::new());
+        assert_eq!(check("ring/tests.rs", &"x\n".repeat(1_000)), Vec::<String>::new());
+    }
+
+    #[test]
+    fn re_export_is_rejected_unless_deprecated() {
+        for body in [
+            "#[deprecated]\npub use slot::Slot;",
+            "#[deprecated(\n    note = \"moved\"\n)]\npub use slot::Slot;",
+            "#[deprecated]\npub mod old {\n    pub use super::slot::Slot;\n}",
+        ] {
+            assert_eq!(check("ring/mod.rs", body), Vec::<String>::new(), "{body}");
+        }
+        assert_rejected("ring/a.rs", "#[deprecated]\npub use a::A;\npub use b::B;", "re-export");
+        assert_rejected("ring/mod.rs", "pub use slot::Slot;", "re-export");
+        assert_rejected("lib.rs", "pub(crate) use base::id;", "re-export");
     }
 }

@@ -1,6 +1,6 @@
-//! A source file without its comments and texts, and with its tests marked.
+//! A minimal Rust lexer: strips comments and literals, and marks test code.
 
-/// The code of a file: comments, strings and character literals are blanks, lines stay lines.
+/// Replaces comments, strings and character literals by spaces. Line numbers are preserved.
 pub(crate) fn code_of(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
@@ -8,24 +8,24 @@ pub(crate) fn code_of(text: &str) -> String {
         let taken = skipped(rest).unwrap_or(0);
         if taken == 0 {
             // A whole word at once, so that the `r` of `for"` is never taken for a raw string's.
-            let word = rest.find(|letter: char| !is_word(letter)).unwrap_or(rest.len());
+            let word = rest.find(|ch: char| !is_word(ch)).unwrap_or(rest.len());
             let taken = word.max(first.len_utf8());
             out.push_str(&rest[..taken]);
             rest = &rest[taken..];
         } else {
-            out.extend(rest[..taken].chars().map(|letter| if letter == '\n' { '\n' } else { ' ' }));
+            out.extend(rest[..taken].chars().map(|ch| if ch == '\n' { '\n' } else { ' ' }));
             rest = &rest[taken..];
         }
     }
     out
 }
 
-/// Whether `letter` may stand in a name.
-pub(crate) fn is_word(letter: char) -> bool {
-    letter.is_alphanumeric() || letter == '_'
+/// Whether `ch` can be part of an identifier.
+pub(crate) fn is_word(ch: char) -> bool {
+    ch.is_alphanumeric() || ch == '_'
 }
 
-/// How many bytes of comment, string or character literal `rest` begins with.
+/// The length of the comment, string or character literal that `rest` starts with.
 fn skipped(rest: &str) -> Option<usize> {
     if rest.starts_with("//") {
         return Some(rest.find('\n').unwrap_or(rest.len()));
@@ -36,7 +36,7 @@ fn skipped(rest: &str) -> Option<usize> {
     if let Some(character) = character(rest) {
         return Some(character);
     }
-    let prefix = rest.find(|letter: char| !letter.is_ascii_alphabetic()).unwrap_or(rest.len());
+    let prefix = rest.find(|ch: char| !ch.is_ascii_alphabetic()).unwrap_or(rest.len());
     if !["", "b", "c", "r", "br", "cr"].contains(&&rest[..prefix]) {
         return None;
     }
@@ -69,21 +69,21 @@ fn block_comment(rest: &str) -> usize {
     rest.len()
 }
 
-/// The length up to and with the closing quote, escapes heeded.
+/// The length up to and including the first unescaped quote.
 fn quoted(rest: &str, quote: char) -> usize {
     let mut escaped = false;
-    for (at, letter) in rest.char_indices() {
-        match letter {
+    for (at, ch) in rest.char_indices() {
+        match ch {
             _ if escaped => escaped = false,
             '\\' => escaped = true,
-            letter if letter == quote => return at + 1,
+            ch if ch == quote => return at + 1,
             _ => {}
         }
     }
     rest.len()
 }
 
-/// The length of a character literal; a lifetime is none.
+/// The length of a character literal; `None` for a lifetime.
 fn character(rest: &str) -> Option<usize> {
     let inner = rest.strip_prefix('\'').or_else(|| rest.strip_prefix("b'"))?;
     let opening = rest.len() - inner.len();
@@ -94,34 +94,67 @@ fn character(rest: &str) -> Option<usize> {
     inner[first.len_utf8()..].starts_with('\'').then_some(opening + first.len_utf8() + 1)
 }
 
-/// A line of code and where it stands.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Line<'a> {
-    /// From 1.
-    pub(crate) number: usize,
-    /// The line, without comments and texts.
-    pub(crate) code: &'a str,
-    /// Inline modules around it.
-    pub(crate) depth: usize,
-    /// Whether it is only there for tests.
-    pub(crate) test: bool,
+/// The first segment of the path that `rest` starts with, or of each path of a group in braces.
+pub(crate) fn first_segments(rest: &str) -> Vec<String> {
+    let word = |text: &str| text.chars().take_while(|&ch| is_word(ch)).collect::<String>();
+    let Some(group) = rest.trim_start().strip_prefix('{') else { return vec![word(rest)] };
+    let (mut depth, mut start, mut segments) = (0i32, 0, Vec::new());
+    for (at, ch) in group.char_indices() {
+        match ch {
+            '{' => depth += 1,
+            '}' | ',' if depth == 0 => {
+                segments.push(word(group[start..at].trim_start()));
+                start = at + 1;
+                if ch == '}' {
+                    break;
+                }
+            }
+            '}' => depth -= 1,
+            _ => {}
+        }
+    }
+    segments.retain(|name| !name.is_empty());
+    segments
 }
 
-/// The lines of `code` (of [`code_of`]), formatted as rustfmt does.
+/// Whether the file at `path` below `src` is compiled only for tests.
+pub(crate) fn is_test_file(path: &str) -> bool {
+    path.split('/').any(|name| name == "tests" || name == "tests.rs")
+}
+
+/// A line of code and its context.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Line<'a> {
+    /// Counted from 1.
+    pub(crate) number: usize,
+    /// The line, without comments and literals.
+    pub(crate) code: &'a str,
+    /// The number of enclosing inline modules.
+    pub(crate) depth: usize,
+    /// Whether it is under `#[cfg(test)]`.
+    pub(crate) is_test: bool,
+    /// Whether it is under `#[deprecated]`.
+    pub(crate) is_deprecated: bool,
+}
+
+/// Splits the result of [`code_of`] into lines. Relies on rustfmt's layout.
 pub(crate) fn lines(code: &str) -> Vec<Line<'_>> {
     let mut lines = Vec::new();
     let mut braces = 0usize;
-    let mut modules: Vec<(usize, bool)> = Vec::new();
-    let mut cfg_test = false;
+    let mut modules: Vec<(usize, Line<'_>)> = Vec::new();
+    // The attributes that apply to the next item.
+    let (mut cfg_test, mut deprecated) = (false, false);
     for (number, code) in (1..).zip(code.lines()) {
         let trimmed = code.trim();
-        let test = cfg_test || modules.iter().any(|&(_, test)| test);
-        lines.push(Line { number, code, depth: modules.len(), test });
+        let is_test = cfg_test || modules.iter().any(|(_, module)| module.is_test);
+        let is_deprecated = deprecated || modules.iter().any(|(_, module)| module.is_deprecated);
+        let line = Line { number, code, depth: modules.len(), is_test, is_deprecated };
+        lines.push(line);
         if is_module(trimmed) {
-            modules.push((braces, test));
+            modules.push((braces, line));
         }
-        for letter in code.chars() {
-            match letter {
+        for ch in code.chars() {
+            match ch {
                 '{' => braces += 1,
                 '}' => braces = braces.saturating_sub(1),
                 _ => {}
@@ -132,6 +165,8 @@ pub(crate) fn lines(code: &str) -> Vec<Line<'_>> {
         }
         let attribute = trimmed.starts_with("#[") || trimmed.is_empty();
         cfg_test = trimmed == "#[cfg(test)]" || cfg_test && attribute;
+        deprecated = trimmed.starts_with("#[deprecated")
+            || deprecated && !trimmed.ends_with([';', '{', '}']);
     }
     lines
 }
@@ -147,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comments_and_texts_are_blank() {
+    fn comments_and_literals_are_blanked() {
         let code = code_of(
             "a(\"tokio \\\" x\"); // tokio\n/* tokio /* x */ */ b('\"', '\\'', b'x', r#\"to\"kio\"#);\n\
              fn f<'a>(x: &'a str) { for\"\" } br\"x\" c",
@@ -159,11 +194,11 @@ mod tests {
     }
 
     #[test]
-    fn tests_and_modules_are_marked() {
+    fn test_code_and_module_depth_are_marked() {
         let text = "fn a() {\n}\n#[cfg(test)]\n#[path = \"x\"]\nmod tests {\n    mod inner {\n        x\n    }\n}\ny\n";
         let code = code_of(text);
         let marks: Vec<(usize, bool)> =
-            lines(&code).iter().map(|line| (line.depth, line.test)).collect();
+            lines(&code).iter().map(|line| (line.depth, line.is_test)).collect();
         assert_eq!(marks[6], (2, true));
         assert_eq!(marks[9], (0, false));
         assert!(!marks[0].1 && !marks[1].1);
