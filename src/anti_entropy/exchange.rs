@@ -245,6 +245,7 @@ impl Exchange {
     }
 
     /// There has been no progress for too long.
+    #[cfg(test)]
     pub fn on_deadline(&mut self, out: &mut Vec<Effect>) {
         self.on_link_lost(out);
     }

@@ -209,6 +209,7 @@ impl GcWatermarks {
     }
 
     /// Whether no round is in progress on this node.
+    #[cfg(test)]
     pub fn is_settled(&self) -> bool {
         let highest_promise =
             self.members.values().map(|state| state.promised).max().unwrap_or_default();

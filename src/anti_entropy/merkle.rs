@@ -63,11 +63,13 @@ impl MerkleTree {
     }
 
     /// Adds an entry's digest.
+    #[cfg(test)]
     pub fn add(&mut self, key_hash: u64, digest: Digest) {
         self.replace(key_hash, Digest::NONE, digest);
     }
 
     /// Removes an entry's digest.
+    #[cfg(test)]
     pub fn remove(&mut self, key_hash: u64, digest: Digest) {
         self.replace(key_hash, digest, Digest::NONE);
     }
@@ -102,6 +104,7 @@ impl MerkleTree {
     }
 
     /// The sums of the buckets.
+    #[cfg(test)]
     pub const fn buckets(&self) -> &[Digest; BUCKETS] {
         &self.buckets
     }

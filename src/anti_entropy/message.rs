@@ -160,6 +160,7 @@ const COLLECTED: u8 = 11;
 
 impl Message {
     /// Whether it is for the responder's side.
+    #[cfg(test)]
     pub const fn is_request(&self) -> bool {
         match &self.body {
             ExchangeBody::Root { .. } | ExchangeBody::Keys { .. } | ExchangeBody::Finished => true,

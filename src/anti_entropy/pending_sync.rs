@@ -256,7 +256,7 @@ impl PendingSync {
         self.check_eligibility(out);
     }
 
-    /// This node may have lost data; `last_loss` says how much for each vnode. Earlier and running
+    /// This node may have lost data; `lost` says how much for each vnode. Earlier and running
     /// exchanges do not restore it.
     pub fn on_data_loss(
         &mut self,
@@ -406,7 +406,7 @@ impl PendingSync {
         self.check_eligibility(out);
     }
 
-    /// `third` has fenced `last_loss`: schedules exchanges for what it accepted until now.
+    /// `third` has fenced `lost`: schedules exchanges for what it accepted until now.
     pub fn on_fenced_by(&mut self, lost: NodeId, third: NodeId, out: &mut Vec<Effect>) {
         if self.peers.get(&lost).is_none_or(PeerSync::is_linked) {
             return;
@@ -670,11 +670,11 @@ impl PendingSync {
             && others.iter().filter_map(|peer| self.peers.get(peer)).all(is_caught_up)
     }
 
-    /// Whether other replicas may have writes of `last_loss` that this node lacks, or more of them
+    /// Whether other replicas may have writes of `lost` that this node lacks, or more of them
     /// may still arrive. If that node `is_rollback`, only the writes that it began earlier matter.
     pub fn may_lack_writes_of(&self, lost: NodeId, is_back: bool) -> bool {
         let stream = self.peers.get(&lost).map(|state| state.stream);
-        // A peer that was disconnected when `last_loss` was declared dead gets a pending exchange
+        // A peer that was disconnected when `lost` was declared dead gets a pending exchange
         // as soon as its stream has caught up.
         let is_open = stream == Some(StreamState::DeclaredDead { unresolved: true });
         let is_pending = |vnode: &VnodeId, third: &NodeId| {

@@ -129,6 +129,7 @@ impl<T> BlockedQueue<T> {
     }
 
     /// Whether there are no waiters.
+    #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.waiters.is_empty()
     }
@@ -241,6 +242,7 @@ impl<T> BlockedQueue<T> {
     }
 
     /// A waiter's payload.
+    #[cfg(test)]
     pub fn get(&self, id: WaiterId) -> Option<&T> {
         self.waiters.get(&id).map(|waiter| &waiter.payload)
     }

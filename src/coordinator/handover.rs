@@ -69,7 +69,7 @@ pub struct CoordinatorHandover {
 
 impl CoordinatorHandover {
     /// Starts a handover: this node is quorum-eligible again, or may have been replaced without
-    /// noticing. `pending` may be coordinating its vnodes.
+    /// noticing. `others` may be coordinating its vnodes.
     pub fn begin(&mut self, others: impl Iterator<Item = MemberIndex>, now: MonotonicMs) {
         *self = CoordinatorHandover {
             pending: others.collect(),

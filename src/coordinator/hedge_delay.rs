@@ -40,7 +40,7 @@ pub struct HedgeDelay {
     max_ms: u64,
 }
 
-/// The bucket of `delay_ms`: 0, 1, 2, 3, 4–5, 6–7, 8–11, 12–15, …
+/// The bucket of `ms`: 0, 1, 2, 3, 4–5, 6–7, 8–11, 12–15, …
 const fn bucket_of(ms: u64) -> usize {
     if ms < 4 {
         return ms as usize;

@@ -134,7 +134,7 @@ pub struct QuorumOperation {
 }
 
 impl QuorumOperation {
-    /// Starts a read or a write from the fresh snapshot `snapshots`. A read's command must already
+    /// Starts a read or a write from the fresh snapshot `seen`. A read's command must already
     /// have run on it. `others` are the other quorum-eligible replicas, in the order in which to
     /// contact them.
     pub fn start(
@@ -165,7 +165,7 @@ impl QuorumOperation {
         QuorumOperation::with_machine(machine, fallbacks, seen, effects, out)
     }
 
-    /// Starts a probe that finds which of `others` store the same entry as `snapshots`.
+    /// Starts a probe that finds which of `others` store the same entry as `seen`.
     pub fn probe(others: &[NodeId], seen: ObservedEntry, out: &mut Vec<Effect>) -> QuorumOperation {
         let mut effects = quorum_round::RoundEffects::new();
         let machine = OperationMachine::Probe(ReplicaProbe::start(others, &mut effects));

@@ -148,6 +148,7 @@ impl QuorumOverride {
 
 impl Quorum {
     /// The default contract: favors availability, with two guaranteed copies.
+    #[cfg(test)]
     pub const DEFAULT: Quorum =
         Quorum { n: 3, r: 1, w: 2, w_min: 2, guarantee: None, scales: false };
 

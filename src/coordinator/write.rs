@@ -138,7 +138,7 @@ impl QuorumWrite {
         self.round.bump_revision();
     }
 
-    /// `from` sent its entry, which was merged. `wait_for_predecessor`: it lacks part of the
+    /// `from` sent its entry, which was merged. `behind`: it lacks part of the
     /// operation's state.
     pub fn on_entry(&mut self, from: NodeId, behind: bool, out: &mut RoundEffects) {
         self.round.on_entry(from, behind);

@@ -175,11 +175,6 @@ impl RateController {
         self.base_latency.map_or(0, |base| base.us())
     }
 
-    /// The cost sent and not yet acknowledged.
-    pub const fn in_flight(&self) -> usize {
-        self.in_flight
-    }
-
     /// What may be sent now: at least a [`SEND_QUANTUM`], or 0.
     pub fn allowance(&mut self, now: MonotonicMs) -> usize {
         self.refill(now);

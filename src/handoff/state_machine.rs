@@ -182,7 +182,7 @@ impl VnodeHints {
         done.bytes = done.bytes.saturating_sub(progress.bytes as usize);
     }
 
-    /// Whether to scan the vnode now. `is_up` tells which replicas are reachable, and
+    /// Whether to scan the vnode now. `up` tells which replicas are reachable, and
     /// `has_allowance` which of those have allowance.
     fn is_due(
         &self,

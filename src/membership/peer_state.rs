@@ -107,11 +107,6 @@ impl PeerStateMachine {
         self.linked
     }
 
-    /// Whether the peer has received what it missed since it was last down.
-    pub fn is_caught_up(&self) -> bool {
-        self.caught_up
-    }
-
     /// Whether a handshake with this incarnation comes from another process than the awaited one,
     /// or from one that may have lost its data.
     pub fn replaces_awaited_process(&self, incarnation: u64, lossy: bool) -> bool {

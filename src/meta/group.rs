@@ -15,7 +15,7 @@
 //! version was committed only on disks that are lost, but other members route by it, the next
 //! version is built on their topology.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::mem;
 use std::sync::Arc;
 
@@ -204,12 +204,8 @@ impl MetaGroup {
         self.raft.members()
     }
 
-    /// The members' latest reports. Empty except on the leader.
-    pub fn reports(&self) -> &MigrationReports {
-        &self.reports
-    }
-
     /// The latest time at which `on_time` must be called.
+    #[cfg(test)]
     pub fn deadline(&self) -> MonotonicMs {
         if self.amnesia.has_amnesia() {
             self.next_report_at
@@ -777,10 +773,5 @@ impl MetaGroup {
                 _ = raft.change_members(wanted, learners, now, effects);
             });
         }
-    }
-
-    /// The epoch that each member has applied, for status output.
-    pub fn epochs(&self) -> BTreeMap<NodeId, Epoch> {
-        self.reports.iter().map(|(node, report)| (*node, report.epoch)).collect()
     }
 }

@@ -83,11 +83,6 @@ impl VnodeTransfers {
         }
     }
 
-    /// Resets all progress, because this member has lost data.
-    pub fn on_data_loss(&mut self) {
-        self.transfers.values_mut().for_each(|progress| progress.from.clear());
-    }
-
     /// The completed transfers, as reported to the leader.
     pub fn filled(&self) -> BTreeSet<(VnodeId, Epoch)> {
         let complete =

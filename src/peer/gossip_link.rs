@@ -208,11 +208,13 @@ impl GossipLinks {
     }
 
     /// Gossip statistics for `node`; `None` for non-members and this node itself.
+    #[cfg(test)]
     pub fn counters(&self, node: NodeId) -> Option<Arc<GossipCounters>> {
         Some(Arc::clone(&self.peer(node)?.counters))
     }
 
     /// Whether this node's outgoing connection to `node` is up.
+    #[cfg(test)]
     pub fn is_up(&self, node: NodeId) -> bool {
         self.peer(node).is_some_and(|peer| peer.outgoing.lock().is_some())
     }

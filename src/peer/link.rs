@@ -193,6 +193,7 @@ impl PeerLinks {
     }
 
     /// Number of incoming connections rejected before the handshake completed.
+    #[cfg(test)]
     pub fn rejected_connections(&self) -> u64 {
         self.shared.rejected_connections.read()
     }
@@ -225,9 +226,9 @@ impl LinksShared {
         let _ = self.stop.subscribe().wait_for(|stop| *stop).await;
     }
 
-    fn new_outbox(&self, node: NodeId) -> Arc<Outbox> {
+    fn new_outbox(&self) -> Arc<Outbox> {
         let Options { outbox_bytes_max, frame_size_max, .. } = self.options;
-        Arc::new(Outbox::new(node, outbox_bytes_max, frame_size_max))
+        Arc::new(Outbox::new(outbox_bytes_max, frame_size_max))
     }
 
     fn activate_link(
@@ -237,7 +238,7 @@ impl LinksShared {
         remote: &RemoteIdentity,
         payload: &[u8],
     ) -> Result<ActiveLink, HandshakeError> {
-        let (outbox, inbox) = (self.new_outbox(slot.node), Arc::clone(&self.inbox));
+        let (outbox, inbox) = (self.new_outbox(), Arc::clone(&self.inbox));
         slot.activate(guard, remote, payload, outbox, inbox)
     }
 

@@ -29,7 +29,6 @@ use bytes::BytesMut;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use crate::base::id::NodeId;
 use crate::base::time::MonotonicMs;
 use crate::handoff::rate_control;
 
@@ -178,7 +177,6 @@ impl OutboxQueue {
 /// The outgoing queue of one link. A new link has a new outbox.
 #[derive(Debug)]
 pub struct Outbox {
-    peer: NodeId,
     bytes_max: usize,
     frame_size_max: usize,
     queue: Mutex<OutboxQueue>,
@@ -202,9 +200,9 @@ pub(super) enum OutboxPoll {
 }
 
 impl Outbox {
-    /// An empty outbox to `peer` with a capacity of `bytes_max` bytes, which rejects frames larger
+    /// An empty outbox with a capacity of `bytes_max` bytes, which rejects frames larger
     /// than `frame_size_max`. It has a stream of its own until another is attached.
-    pub fn new(peer: NodeId, bytes_max: usize, frame_size_max: usize) -> Outbox {
+    pub fn new(bytes_max: usize, frame_size_max: usize) -> Outbox {
         let stream = Some(ReplicationStream::live(BacklogLimits::default()));
         let queue = OutboxQueue {
             stream,
@@ -219,7 +217,6 @@ impl Outbox {
             runs: RunCounters::default(),
         };
         Outbox {
-            peer,
             bytes_max,
             frame_size_max,
             queue: Mutex::new(queue),
@@ -227,11 +224,6 @@ impl Outbox {
             wake_reader: Notify::new(),
             sent: Notify::new(),
         }
-    }
-
-    /// The destination.
-    pub const fn peer(&self) -> NodeId {
-        self.peer
     }
 
     /// Continues `stream` on this link; call it before appending anything. See
@@ -453,11 +445,13 @@ impl Outbox {
     }
 
     /// Changes appended so far: the stream sequence number of the last one.
+    #[cfg(test)]
     pub fn last_seq(&self) -> u64 {
         self.with_stream(|stream| stream.appended()).unwrap_or(0)
     }
 
     /// Whether the link is down and accepts nothing more.
+    #[cfg(test)]
     pub fn is_closed(&self) -> bool {
         self.queue.lock().closed.is_some()
     }
@@ -565,7 +559,7 @@ mod tests {
     use super::*;
 
     fn outbox() -> Outbox {
-        Outbox::new(NodeId(2), 100, 50)
+        Outbox::new(100, 50)
     }
 
     fn rep(record: &[u8]) -> BytesMut {

@@ -165,6 +165,7 @@ impl Raft {
     // ---- accessors ----
 
     /// The latest time at which `on_time` must be called.
+    #[cfg(test)]
     pub fn deadline(&self) -> MonotonicMs {
         self.timer_at
     }
@@ -201,15 +202,6 @@ impl Raft {
     /// The newest configuration in the log.
     pub fn members(&self) -> &RaftConfig {
         self.log.members().0
-    }
-
-    /// The match index of every other member; empty unless this one leads.
-    pub fn follower_progress(&self) -> impl Iterator<Item = (NodeId, LogIndex)> + '_ {
-        let others = match &self.role {
-            RaftRole::Leader(leader) => Some(&leader.followers),
-            _ => None,
-        };
-        others.into_iter().flatten().map(|(node, progress)| (*node, progress.matched))
     }
 
     /// Gives up the vote of this term, for a member that may have cast it and lost the record.

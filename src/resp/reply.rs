@@ -124,11 +124,6 @@ impl Reply {
         self.bytes.put(b"\r\n");
     }
 
-    /// An integer as a bulk string, for where Redis returns a stored number as text.
-    pub fn bulk_integer(&mut self, number: i64) {
-        self.bulk(itoa::Buffer::new().format(number).as_bytes());
-    }
-
     /// Null: `$-1` or `_`.
     #[inline]
     pub fn null(&mut self) {
@@ -287,7 +282,6 @@ mod tests {
         assert_both(|reply| reply.bulk(b""), "$0\r\n\r\n");
         assert_both(|reply| reply.bulk(b"a\r\nb"), "$4\r\na\r\nb\r\n");
         assert_both(|reply| reply.bulk(&[b'x'; 10]), "$10\r\nxxxxxxxxxx\r\n");
-        assert_both(|reply| reply.bulk_integer(-12), "$3\r\n-12\r\n");
         assert_both(|reply| reply.array(0), "*0\r\n");
         assert_both(|reply| reply.array(1_048_576), "*1048576\r\n");
     }

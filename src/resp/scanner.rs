@@ -177,11 +177,6 @@ pub struct ScannedArgs {
 }
 
 impl ScannedArgs {
-    /// How many arguments there are.
-    pub fn len(&self) -> usize {
-        self.ranges.len()
-    }
-
     /// Whether the request was blank.
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()

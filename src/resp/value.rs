@@ -62,16 +62,19 @@ impl RespValue {
     }
 
     /// A status line.
+    #[cfg(test)]
     pub fn simple(text: impl Into<Bytes>) -> RespValue {
         RespValue::Simple(text.into())
     }
 
     /// An error: code and text.
+    #[cfg(test)]
     pub fn error(text: impl Into<Bytes>) -> RespValue {
         RespValue::Error(text.into())
     }
 
     /// Human-readable text.
+    #[cfg(test)]
     pub fn verbatim(text: impl Into<Bytes>) -> RespValue {
         RespValue::Verbatim(text.into())
     }
@@ -82,11 +85,13 @@ impl RespValue {
     }
 
     /// A set.
+    #[cfg(test)]
     pub fn set<T: Into<RespValue>>(members: impl IntoIterator<Item = T>) -> RespValue {
         RespValue::Set(members.into_iter().map(Into::into).collect())
     }
 
     /// A map, in the order given.
+    #[cfg(test)]
     pub fn map<K: Into<RespValue>, V: Into<RespValue>>(
         pairs: impl IntoIterator<Item = (K, V)>,
     ) -> RespValue {

@@ -51,7 +51,7 @@ impl MinCostFlow {
         ArcId(id)
     }
 
-    /// The flow through `add_arc`.
+    /// The flow through `arc`.
     pub(super) fn units(&self, arc: ArcId) -> u32 {
         self.arcs[arc.0 + 1].capacity
     }

@@ -21,7 +21,6 @@ mod rings;
 
 use std::cmp::Reverse;
 use std::fmt;
-use std::ops::Range;
 
 use crate::base::hash::HashSeed;
 use crate::base::id::{NodeId, Slot, VnodeId};
@@ -35,7 +34,7 @@ use super::layout::{Layout, decode_layout, encode_layout};
 use super::member::{Endpoints, Member};
 use super::planner::{Assignment, plan};
 use super::prefix_move::PrefixMove;
-use super::slot::{is_vnode_count, slots_of, vnode_of};
+use super::slot::{is_vnode_count, vnode_of};
 use super::token_ring::affinity;
 
 /// Maximum cluster size: a handshake lists every member's incarnation, and gossip must still detect
@@ -155,15 +154,6 @@ impl fmt::Display for TopologyError {
 }
 
 impl std::error::Error for TopologyError {}
-
-/// A range of slots with the same replicas: one entry of `CLUSTER SLOTS`.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SlotRun<'a> {
-    /// The slots.
-    pub slots: Range<u16>,
-    /// Their replicas; the first coordinates.
-    pub replicas: &'a [NodeId],
-}
 
 impl Placement {
     /// Whether `node` is a current or pending replica.
@@ -414,32 +404,6 @@ impl Topology {
     /// The vnodes that `node` holds a replica of.
     pub fn vnodes_of(&self, node: NodeId) -> impl Iterator<Item = VnodeId> + '_ {
         (0..self.vnodes()).map(VnodeId).filter(move |&vnode| self.replicas(vnode).contains(&node))
-    }
-
-    /// All slots in order, with adjacent ranges of the same replicas merged, for `CLUSTER SLOTS`.
-    pub fn slot_runs(&self) -> Vec<SlotRun<'_>> {
-        let mut runs: Vec<SlotRun<'_>> = Vec::new();
-        for vnode in (0..self.main_vnodes()).map(VnodeId) {
-            let (slots, replicas) = (slots_of(vnode, self.main_vnodes()), self.replicas(vnode));
-            match runs.last_mut() {
-                Some(run) if run.replicas == replicas => run.slots.end = slots.end,
-                _ => runs.push(SlotRun { slots, replicas }),
-            }
-        }
-        runs
-    }
-
-    /// The merged slot ranges that `node` coordinates, for `CLUSTER SHARDS` and `CLUSTER NODES`.
-    pub fn coordinated_slots(&self, node: NodeId) -> Vec<Range<u16>> {
-        let mut ranges: Vec<Range<u16>> = Vec::new();
-        for run in self.slot_runs() {
-            match ranges.last_mut() {
-                _ if run.replicas.first() != Some(&node) => {}
-                Some(range) if range.end == run.slots.start => range.end = run.slots.end,
-                _ => ranges.push(run.slots),
-            }
-        }
-        ranges
     }
 
     /// The forty hexadecimal digits by which the Redis protocol names `node` (`CLUSTER MYID`).

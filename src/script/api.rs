@@ -1,4 +1,4 @@
-//! The `redis_table` table that scripts see.
+//! The `redis` table that scripts see.
 
 use std::rc::Rc;
 
@@ -142,7 +142,7 @@ fn log(args: &LuaArgs<'_>) -> mlua::Result<()> {
     Ok(())
 }
 
-/// The context in which a `redis_table` table is visible.
+/// The context in which a `redis` table is visible.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::script) enum SandboxKind {
     /// In EVAL scripts.
@@ -153,7 +153,7 @@ pub(in crate::script) enum SandboxKind {
     Loading,
 }
 
-/// Builds the `redis_table` table for `kind`, without `register_function`.
+/// Builds the `redis` table for `kind`, without `register_function`.
 pub(in crate::script) fn redis_table(
     lua: &Lua,
     run: &Rc<RunContext>,

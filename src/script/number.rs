@@ -91,7 +91,7 @@ pub(in crate::script) fn to_c_integer(number: f64) -> i64 {
     if (-LIMIT..LIMIT).contains(&number) { number as i64 } else { i64::MIN }
 }
 
-/// Parses a number at the front of `format_g` like `strtod`. Returns it and the number of bytes
+/// Parses a number at the front of `text` like `strtod`. Returns it and the number of bytes
 /// consumed, which is 0 if there is none. Leading whitespace is not skipped.
 pub(in crate::script) fn strtod(text: &[u8]) -> (f64, usize) {
     let sign = usize::from(matches!(text.first(), Some(b'+' | b'-')));

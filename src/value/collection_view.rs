@@ -326,7 +326,7 @@ impl<'a> CollectionView<'a> {
         })
     }
 
-    /// One page for the SCAN family: about `partition_point` elements from `cursor` (0 to start),
+    /// One page for the SCAN family: about `count` elements from `cursor` (0 to start),
     /// and the next cursor (0 at the end). A full iteration returns every element that is present
     /// throughout. A small collection is returned in one page.
     pub fn scan(&self, cursor: u64, count: usize) -> (Vec<Element<'_>>, u64) {

@@ -1,8 +1,8 @@
 //! Key introspection: OBJECT and MEMORY USAGE.
 
+use crate::command::spec::CommandContext;
 use crate::command::spec::error::{CommandError, reply_or_error};
 use crate::command::spec::parse::{is_keyword, parse_i64};
-use crate::command::spec::{CommandContext, CommandFn};
 use crate::value::collection_view::CollectionView;
 use crate::value::element::Element;
 use crate::value::number::parse_strict_integer;
@@ -13,33 +13,6 @@ const EMBSTR_SIZE_MAX: usize = 44;
 
 /// Longer strings are never integers.
 const INT_SIZE_MAX: usize = 20;
-
-/// `OBJECT ENCODING | FREQ | IDLETIME | REFCOUNT key`, and `OBJECT HELP`.
-pub fn object(call: &mut CommandContext<'_, '_>) {
-    const WITH_KEY: [(&str, &str, CommandFn); 4] = [
-        ("ENCODING", "object|encoding", object_encoding),
-        ("FREQ", "object|freq", object_freq),
-        ("IDLETIME", "object|idletime", object_idletime),
-        ("REFCOUNT", "object|refcount", object_refcount),
-    ];
-    reply_or_error(call, |call| {
-        let word = call.args[1];
-        if is_keyword(word, "HELP") {
-            if call.args.len() != 2 {
-                return Err(CommandError::Arity("object|help"));
-            }
-            object_help(call);
-            return Ok(());
-        }
-        let entry = WITH_KEY.iter().find(|(name, ..)| is_keyword(word, name));
-        let (_, full_name, run) = entry.ok_or(CommandError::UnknownSubcommand("OBJECT", word))?;
-        if call.args.len() != 3 {
-            return Err(CommandError::Arity(full_name));
-        }
-        run(call);
-        Ok(())
-    });
-}
 
 /// Replies null if the key does not exist; otherwise `on_found` writes the reply.
 fn with_key<'a, 'r>(
@@ -174,25 +147,6 @@ pub fn object_freq(call: &mut CommandContext<'_, '_>) {
         AccessInfo::Untracked => Err(CommandError::NoFrequency),
         AccessInfo::Tracked { frequency, .. } => Ok(frequency.into()),
     });
-}
-
-/// `OBJECT HELP`.
-pub fn object_help(call: &mut CommandContext<'_, '_>) {
-    const LINES: [&str; 11] = [
-        "OBJECT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        "ENCODING <key>",
-        "    The encoding that Redis would use for the value: int, embstr, raw, ...",
-        "FREQ <key>",
-        "    The key's approximate recent access frequency, up to 255. Requires maxmemory.",
-        "IDLETIME <key>",
-        "    0 if the key was accessed recently, otherwise the seconds since its last write.",
-        "REFCOUNT <key>",
-        "    1 if the key exists: values are not shared.",
-        "HELP",
-        "    This text.",
-    ];
-    call.reply.array(LINES.len());
-    LINES.iter().for_each(|line| call.reply.simple(line));
 }
 
 /// `MEMORY USAGE key [SAMPLES count]`: the exact size in bytes, so SAMPLES is ignored. A cold value

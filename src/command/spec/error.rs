@@ -142,8 +142,6 @@ pub enum CommandError<'a> {
     Custom(&'static str),
     /// The context token is not from this cluster, or is for another key.
     Token(TokenError),
-    /// Unknown subcommand. Holds the container's name in upper case, then the subcommand.
-    UnknownSubcommand(&'static str, &'a [u8]),
 }
 
 impl From<TokenError> for CommandError<'_> {
@@ -290,11 +288,6 @@ impl CommandError<'_> {
             CommandError::ExpireOption(option) => {
                 return concat(&[b"ERR Unsupported option ", option]);
             }
-            CommandError::UnknownSubcommand(container, word) => {
-                let word = &word[..word.len().min(SUBCOMMAND_SHOWN_MAX)];
-                let (lead, middle) = (b"ERR unknown subcommand '", b"'. Try ");
-                return concat(&[lead, word, middle, container.as_bytes(), b" HELP."]);
-            }
         };
         text.as_bytes().to_vec()
     }
@@ -305,9 +298,6 @@ const COMMAND_SUFFIX: &[u8] = b"' command";
 
 /// Suffix of errors about negative options.
 const NEGATIVE_SUFFIX: &[u8] = b" can't be negative";
-
-/// How many bytes of an unknown subcommand Redis quotes.
-const SUBCOMMAND_SHOWN_MAX: usize = 128;
 
 fn concat(pieces: &[&[u8]]) -> Vec<u8> {
     let mut line = Vec::new();

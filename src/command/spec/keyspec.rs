@@ -55,7 +55,7 @@ impl KeySpec {
         KeySpec::new(first, KeyExtent::Range { last: -1, step }, accesses)
     }
 
-    /// A `numkeys` argument at position `numkeys_index`, followed by that many keys.
+    /// A `numkeys` argument at position `number`, followed by that many keys.
     pub const fn counted(number: i32, accesses: &[Access]) -> KeySpec {
         KeySpec::new(number, KeyExtent::Counted, accesses)
     }

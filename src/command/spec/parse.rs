@@ -18,7 +18,7 @@ pub fn parse_i64<'a>(text: &[u8]) -> Result<i64, CommandError<'a>> {
     parse_strict_integer(text).ok_or(CommandError::NotInteger)
 }
 
-/// Parses an argument that must fit a C `parse_i32`.
+/// Parses an argument that must fit a C `int`.
 pub fn parse_i32<'a>(text: &[u8]) -> Result<i32, CommandError<'a>> {
     i32::try_from(parse_i64(text)?).map_err(|_| CommandError::NotInt)
 }

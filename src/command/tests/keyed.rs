@@ -487,7 +487,7 @@ impl ReferenceStore {
 }
 
 /// Keyed handlers, each with the minimum argument count that its spec guarantees.
-const HANDLERS: [(CommandFn, usize); 50] = [
+const HANDLERS: [(CommandFn, usize); 53] = [
     (string::get, 2),
     (string::mget_part, 2),
     (string::set, 3),
@@ -524,7 +524,10 @@ const HANDLERS: [(CommandFn, usize); 50] = [
     (expiry::expiretime, 2),
     (expiry::pexpiretime, 2),
     (expiry::persist, 2),
-    (object::object, 2),
+    (object::object_encoding, 3),
+    (object::object_freq, 3),
+    (object::object_idletime, 3),
+    (object::object_refcount, 3),
     (object::memory_usage, 2),
     (bitmap::setbit, 4),
     (bitmap::getbit, 3),

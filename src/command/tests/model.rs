@@ -56,10 +56,19 @@ enum ModelMerge {
     Last,
 }
 
+/// Runs a subcommand of a container such as OBJECT, looked up in the command table.
+fn run_subcommand(call: &mut CommandContext<'_, '_>) {
+    match table::resolve(call.args).map(|spec| spec.run) {
+        Ok(spec::ExecKind::Slot(handler)) => handler(call),
+        Ok(_) => table::help::write(table::lookup(call.args[0]).expect("a container"), call.reply),
+        Err(error) => error.write(call.args, call.reply),
+    }
+}
+
 fn exec_for(name: &str) -> ModelExec {
     use ModelMerge::{Array, Last, Sum};
     ModelExec::Whole(match name {
-        "OBJECT" => object::object,
+        "OBJECT" => run_subcommand,
         "MEMORY" => object::memory_usage,
         _ => match table::lookup(name.as_bytes()).map(|spec| spec.run) {
             Some(spec::ExecKind::Slot(handler)) => handler,

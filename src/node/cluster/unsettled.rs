@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use crate::anti_entropy::ownership::{Ownership, VnodeQuorums};
 use crate::anti_entropy::pending_sync::{Effect, PendingSync};
 use crate::anti_entropy::recovery::{ABSENCE_TIMEOUT_MS, Recovery};
-use crate::base::id::{NodeId, Slot, VnodeId};
+use crate::base::id::{NodeId, VnodeId};
 use crate::coordinator::contract_table::ContractTable;
 use crate::coordinator::routing_table::RoutingTable;
 use crate::ring::slot::vnode_capacity;
@@ -135,12 +135,6 @@ impl Cluster {
         }
         self.metrics.recovering_vnodes.set(pending.recovery().recovering().count() as u64);
         effects
-    }
-
-    /// Whether this node may have missed writes to this stored key, so that a read must also query
-    /// other replicas.
-    pub fn is_unsettled(&self, key: &[u8], slot: Slot) -> bool {
-        self.unsettled.contains(self.vnode_at(key, slot))
     }
 
     /// The number of vnodes that need an exchange before this node can serve them alone.

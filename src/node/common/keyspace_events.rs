@@ -76,7 +76,7 @@ impl KeyspaceEvents {
         publish(EventClass::KeyeventChannel, "keyevent", event, key);
     }
 
-    /// Returns whether a key exists before it is changed. Emits its `on_expired` event if that is
+    /// Returns whether a key exists before it is changed. Emits its `expired` event if that is
     /// still due.
     pub(in crate::node) fn before_change(
         &mut self,

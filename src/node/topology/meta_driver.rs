@@ -179,7 +179,7 @@ impl Node {
         self.send_meta_request(|sender| MetaEvent::Proposal(proposal, sender)).await
     }
 
-    /// Continues without the permanently `only_lost` members, which include the voter majority.
+    /// Continues without the permanently `lost` members, which include the voter majority.
     ///
     /// # Errors
     /// The request was rejected, or its outcome is unknown.

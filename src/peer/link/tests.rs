@@ -207,7 +207,6 @@ async fn nodes_connect_exchange_messages_and_disconnect() {
     assert!(matches!(a.state(B), Some(LinkState::Up { boot: Boot(7), .. })));
     assert_eq!(a.state(A), None);
     let outbox = a.outbox(B).expect("up");
-    assert_eq!(outbox.peer(), B);
     let (frames, count) = reps([b"x".to_vec(), b"y".to_vec()]);
     assert_eq!(outbox.append(&frames, count), Ok(2));
     until("the changes", || events_b.reps() == 2).await;

@@ -131,27 +131,14 @@ fn lookups() {
     assert_eq!(topology.member(NodeId(3)), Some(&member(3)));
     assert_eq!(topology.member(NodeId(6)), None);
     assert_eq!(topology.vnode_of(Slot(16_383)), VnodeId(63));
-    let runs = topology.slot_runs();
-    assert_eq!(runs.first().unwrap().slots.start, 0);
-    assert_eq!(runs.last().unwrap().slots.end, 16_384);
-    for pair in runs.windows(2) {
-        assert_eq!(pair[0].slots.end, pair[1].slots.start);
-        assert_ne!(pair[0].replicas, pair[1].replicas);
-    }
-    for run in &runs {
-        assert_eq!(topology.replicas(topology.vnode_of(Slot(run.slots.start))), run.replicas);
-    }
-    let coordinated = |node| topology.coordinated_slots(NodeId(node));
-    let slots: usize = (1..=5).flat_map(coordinated).map(|range| range.len()).sum();
-    assert_eq!(slots, 16_384);
     let held: usize = (1..=5).map(|node| topology.vnodes_of(NodeId(node)).count()).sum();
     assert_eq!(held, 64 * 3);
 }
 
 #[test]
-fn one_node_coordinates_one_range_and_names_differ() {
+fn single_node_holds_all_vnodes_and_redis_ids_differ() {
     let alone = topology(1, 256);
-    assert_eq!(alone.coordinated_slots(NodeId(1)), vec![0..16_384]);
+    assert_eq!(alone.vnodes_of(NodeId(1)).count(), 256);
     assert_eq!(alone.contract().n(), 1);
     let ids = [alone.redis_id(NodeId(1)), alone.redis_id(NodeId(2))];
     assert!(ids[0] != ids[1] && ids.iter().all(|id| id.len() == 40));

@@ -193,6 +193,7 @@ struct CompactionSignals {
 
 impl CompactionHandle {
     /// Creates an idle handle.
+    #[cfg(test)]
     pub fn new() -> Arc<CompactionHandle> {
         Arc::default()
     }
@@ -580,7 +581,7 @@ impl Compactor {
         CompactionStep::Progress { bytes: appended }
     }
 
-    /// The number of a lane's last sealed segment (`lane_size_min` if there is none), and the
+    /// The number of a lane's last sealed segment (`least` if there is none), and the
     /// lane's live bytes.
     fn last_sealed_and_live_bytes(&self, lane: usize, least: u32) -> (u32, u64) {
         let last = self.log.segments(lane).last().map_or(least, |last| last.number);

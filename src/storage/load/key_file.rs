@@ -315,12 +315,8 @@ impl KeyFile {
         Some(key_file)
     }
 
-    /// The segment's header.
-    pub fn head(&self) -> &SegmentHeader {
-        &self.head
-    }
-
     /// The file's size in bytes.
+    #[cfg(test)]
     pub fn size(&self) -> usize {
         self.bytes.len()
     }

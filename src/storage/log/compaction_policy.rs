@@ -22,6 +22,7 @@
 use std::time::Duration;
 
 /// Default maximum segment size, in bytes. Larger segments bring no benefit.
+#[cfg(test)]
 pub const SEGMENT_SIZE_DEFAULT: u32 = 64 << 20;
 
 /// Segment size of a small store, in bytes.

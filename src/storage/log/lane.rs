@@ -727,6 +727,7 @@ impl Lane {
     }
 
     /// Bytes of preallocated space that are not yet used.
+    #[cfg(test)]
     pub(super) fn reserved_space(&self) -> u64 {
         let next = u64::from(self.next.lock().reserved);
         let buffer = self.buffer.lock();

@@ -50,7 +50,7 @@ use group_commit::CommitGroups;
 use lane::{Lane, LaneContext, LogFault, SegmentStage};
 use position::{LogPosition, pack_position};
 use segment::{SEGMENT_HEADER_SIZE, SegmentHeader};
-use segments::{list, read_header};
+use segments::list;
 use syncer::{LogCore, LostRange};
 
 /// Interval between fsyncs with `everysec`, and between retries after an error.
@@ -81,11 +81,6 @@ pub struct Options {
 pub struct CommitPoint(SmallVec<[u64; 4]>);
 
 impl CommitPoint {
-    /// Whether there is nothing to wait for.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// Resets all positions.
     pub fn clear(&mut self) {
         self.0.clear();
@@ -216,29 +211,6 @@ impl Log {
         };
         log.set_fsync(options.fsync);
         Ok(Arc::new(log))
-    }
-
-    /// The lane count of the log in `dir`, from the first readable segment header; `None` if there
-    /// is none.
-    ///
-    /// # Errors
-    /// The directory exists but cannot be read.
-    pub fn lanes_in(disk: &dyn Disk, dir: &Path) -> io::Result<Option<u16>> {
-        for lane in unless_missing(disk.list(dir))? {
-            let lane = dir.join(lane);
-            if !lane.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"lane-")) {
-                continue;
-            }
-            for name in disk.list(&lane)? {
-                if segment::segment_number(&name).is_none() {
-                    continue;
-                }
-                if let Ok(head) = read_header(&*disk.open(&lane.join(name))?)? {
-                    return Ok(Some(head.lanes));
-                }
-            }
-        }
-        Ok(None)
     }
 
     /// Starts a new segment in every lane. `ceiling` is an upper bound on the timestamps of all
@@ -489,6 +461,7 @@ impl Log {
     }
 
     /// Bytes of preallocated space left in a lane.
+    #[cfg(test)]
     pub fn reserved_space(&self, lane: usize) -> u64 {
         self.core.lanes[lane].reserved_space()
     }
@@ -610,6 +583,7 @@ impl Log {
     }
 
     /// Bytes appended to a lane since [`Log::start`].
+    #[cfg(test)]
     pub fn appended(&self, lane: usize) -> u64 {
         self.core.lanes[lane].bytes_appended()
     }
@@ -718,13 +692,6 @@ impl Drop for Log {
     /// Stops the threads. Pending frames are discarded, as in a crash; see [`Log::close`].
     fn drop(&mut self) {
         self.stop();
-    }
-}
-
-fn unless_missing(names: io::Result<Vec<String>>) -> io::Result<Vec<String>> {
-    match names {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        names => names,
     }
 }
 

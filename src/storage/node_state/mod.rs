@@ -79,7 +79,7 @@ pub struct NodeState {
     dir: PathBuf,
     state_file: Mutex<NodeStateFile>,
     peer_incarnations: Mutex<IncarnationTable>,
-    /// Orders writes of the file `raft_state` with [`NodeState::check_incarnation`]. Taken before
+    /// Orders writes of the file `group` with [`NodeState::check_incarnation`]. Taken before
     /// `state_file`.
     raft_writes: Mutex<()>,
     layout: LogLayout,
@@ -184,12 +184,14 @@ impl NodeState {
     }
 
     /// Whether the previous process shut down with everything synced, or there was none.
+    #[cfg(test)]
     pub fn was_clean(&self) -> bool {
         self.last_shutdown.clean
     }
 
     /// Whether the machine has rebooted since the previous process started, so that its unsynced
     /// writes may be lost.
+    #[cfg(test)]
     pub fn machine_restarted(&self) -> bool {
         self.last_shutdown.machine_restarted
     }

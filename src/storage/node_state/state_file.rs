@@ -10,7 +10,7 @@
 //! vnodes 256
 //! lanes 4
 //! cluster 00c0ffee00c0ffee
-//! damaged 17 233        vnodes that had corrupt records; only with `complete no`
+//! damaged 17 233        vnodes that had corrupt records; only with `whole no`
 //! apart 2               absent peers ([`super::absent_peers`]); only if there are any
 //! marks 9fd3… 10b2…     nonces of the latest starts ([`crate::membership::incarnation`])
 //! seed 5eed5eed5eed5eed these two only after a secret rotation ([`super::cluster_identity`])

@@ -29,6 +29,7 @@ pub enum MergeOutcome {
 
 impl VnodeWrite<'_> {
     /// Merges a peer's record of `key`, which arrived as `bytes`, into the local state.
+    #[cfg(test)]
     pub fn merge(&mut self, key: &[u8], record: &Record<'_>, bytes: &[u8]) -> MergeOutcome {
         match self.merge_with_watermark(key, record, bytes, Hlc::ZERO) {
             MergeOutcome::Done | MergeOutcome::Changed => MergeOutcome::Done,

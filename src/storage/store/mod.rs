@@ -1,4 +1,4 @@
-//! The in-memory key store: shards of a `DashMap`, with one lock per vnode (see `table_bytes`).
+//! The in-memory key store: shards of a `DashMap`, with one lock per vnode (see `table`).
 //!
 //! Under that lock, a key changes together with its vnode's Merkle tree, clock and counters, and
 //! the change is appended to the WAL. Nothing may await while the lock is held, which is why the

@@ -7,7 +7,7 @@
 //!         sorted set              in addition, an index of all members by score
 //! ```
 //!
-//! See `chunks` for the chunk list and `score_index` for the score index.
+//! See `chunk_list` for the chunk list and `score_index` for the score index.
 //!
 //! A change costs two binary searches and touches one leaf of a few hundred bytes. The hash uses
 //! the cluster's seed, so an HSCAN cursor means the same on every node and clients cannot craft
@@ -325,7 +325,7 @@ impl Collection {
         self.score_index.as_deref().map(ScoreOrder)
     }
 
-    /// Scans a large hash or set from the hash `iter_from`, in whole leaves, until it has `count`
+    /// Scans a large hash or set from the hash `from`, in whole leaves, until it has `count`
     /// elements. Also returns the hash at which the next leaf starts, which is greater than
     /// `iter_from` even without the low [`SCAN_SHIFT`] bits.
     pub(super) fn scan(&self, from: u64, count: usize) -> (Vec<Element<'_>>, Option<u64>) {

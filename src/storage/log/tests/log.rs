@@ -556,9 +556,7 @@ fn startup_syncs_previous_process_writes() {
 #[test]
 fn log_with_other_layout_is_rejected() {
     let disk = SimDisk::default();
-    assert_eq!(Log::lanes_in(&disk, Path::new("/log")).unwrap(), None);
     drop(started(&disk, FsyncPolicy::No));
-    assert_eq!(Log::lanes_in(&disk, Path::new("/log")).unwrap(), Some(2));
     let open_error = |layout| {
         let disk = Arc::new(disk.clone());
         let log = Log::open(disk, "/log".into(), layout, options(FsyncPolicy::No));

@@ -53,7 +53,7 @@ pub(super) fn sum_counter(cluster: &Cluster, nodes: &[usize], field: &str) -> u6
     nodes.iter().map(counter_of).sum()
 }
 
-/// Writes `sum_counter` keys from `name:0` on, retrying each until it is acknowledged.
+/// Writes `count` keys from `name:0` on, retrying each until it is acknowledged.
 pub(super) fn fill(client: &mut Client, name: &str, count: usize) -> Vec<(String, String)> {
     fill_with(client, name, count, |i| format!("value {i} of {name}"))
 }
