@@ -19,27 +19,27 @@
 //! | 1 | [`base`]\*: ids, time, limits and encoding · [`metrics`]\*: counters |
 
 pub mod base;
-pub mod metrics;
+pub(crate) mod metrics;
 
-pub mod anti_entropy;
-pub mod causality;
+pub(crate) mod anti_entropy;
+pub(crate) mod causality;
 pub mod membership;
-pub mod raft;
+pub(crate) mod raft;
 pub mod resp;
 pub mod ring;
 
 pub mod config;
-pub mod meta;
+pub(crate) mod meta;
 pub mod script;
 
-pub mod value;
+pub(crate) mod value;
 
 pub mod command;
-pub mod coordinator;
-pub mod handoff;
+pub(crate) mod coordinator;
+pub(crate) mod handoff;
 pub mod storage;
 
-pub mod peer;
+pub(crate) mod peer;
 
 pub mod node;
 #[cfg(test)]

@@ -7,7 +7,7 @@
 use std::fmt;
 
 /// A member's index in this node's routing table. It means nothing to other nodes.
-pub type MemberIndex = u16;
+pub(crate) type MemberIndex = u16;
 
 /// The permanent id of a node. A wiped node gets a new one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -15,25 +15,25 @@ pub struct NodeId(pub u16);
 
 /// A node's incarnation number. It increases on every start without a clean-shutdown marker.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub struct Boot(pub u16);
+pub(crate) struct Boot(pub u16);
 
 /// One incarnation of one node: the writer id in dots and version vectors.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct Actor(pub u32);
+pub(crate) struct Actor(pub u32);
 
 impl Actor {
     /// The actor of `node` in incarnation `boot`.
-    pub const fn new(node: NodeId, boot: Boot) -> Self {
+    pub(crate) const fn new(node: NodeId, boot: Boot) -> Self {
         Actor((node.0 as u32) << 16 | boot.0 as u32)
     }
 
     /// The actor's node.
-    pub const fn node(self) -> NodeId {
+    pub(crate) const fn node(self) -> NodeId {
         NodeId((self.0 >> 16) as u16)
     }
 
     /// The actor's incarnation number.
-    pub const fn boot(self) -> Boot {
+    pub(crate) const fn boot(self) -> Boot {
         Boot(self.0 as u16)
     }
 }
@@ -61,7 +61,7 @@ pub struct VnodeId(pub u16);
 
 impl VnodeId {
     /// This vnode's index in per-vnode arrays.
-    pub const fn index(self) -> usize {
+    pub(crate) const fn index(self) -> usize {
         self.0 as usize
     }
 }

@@ -1,15 +1,15 @@
 //! Basic types shared by all modules: identifiers, hybrid logical clocks, limits, wire encoding,
 //! keyed hashes and random numbers. Sans-I/O.
 
-pub mod events;
-pub mod fsync;
-pub mod hash;
+pub(crate) mod events;
+pub(crate) mod fsync;
+pub(crate) mod hash;
 pub mod id;
-pub mod invisible_chars;
-pub mod limits;
-pub mod prefetch;
-pub mod rng;
-pub mod size;
+pub(crate) mod invisible_chars;
+pub(crate) mod limits;
+pub(crate) mod prefetch;
+pub(crate) mod rng;
+pub(crate) mod size;
 pub mod time;
 pub mod wire;
 

@@ -18,33 +18,33 @@ pub struct MonotonicMs(pub u64);
 
 impl MonotonicMs {
     /// Milliseconds since `earlier`; 0 if that is later.
-    pub const fn since(self, earlier: MonotonicMs) -> u64 {
+    pub(crate) const fn since(self, earlier: MonotonicMs) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 }
 
 /// A hybrid logical timestamp: `milliseconds << 16 | count`. Zero is before every write.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub struct Hlc(pub u64);
+pub(crate) struct Hlc(pub u64);
 
 impl Hlc {
     /// Before every write.
-    pub const ZERO: Hlc = Hlc(0);
+    pub(crate) const ZERO: Hlc = Hlc(0);
 
     /// The first timestamp of wall-clock millisecond `ms`.
-    pub const fn at(ms: UnixMs) -> Hlc {
+    pub(crate) const fn at(ms: UnixMs) -> Hlc {
         Hlc(ms.0 << 16)
     }
 
     /// The wall-clock part.
-    pub const fn ms(self) -> UnixMs {
+    pub(crate) const fn ms(self) -> UnixMs {
         UnixMs(self.0 >> 16)
     }
 
     /// The next timestamp of a clock that last read `self`, at wall-clock time `now`: greater than
     /// `self`, and at `now` if that is later. Counter overflow carries into the milliseconds.
     #[must_use]
-    pub const fn next(self, now: UnixMs) -> Hlc {
+    pub(crate) const fn next(self, now: UnixMs) -> Hlc {
         let wall = Hlc::at(now).0;
         if wall > self.0 { Hlc(wall) } else { Hlc(self.0 + 1) }
     }
@@ -52,7 +52,7 @@ impl Hlc {
 
 /// The unique id of a write: its timestamp and author. Dots sort in last-writer-wins order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub struct Dot {
+pub(crate) struct Dot {
     /// Time first, so that the derived order is last-writer-wins.
     pub hlc: Hlc,
     /// The writer; breaks ties.
@@ -61,10 +61,14 @@ pub struct Dot {
 
 impl Dot {
     /// The write of `actor` at `hlc`.
-    pub const fn new(hlc: Hlc, actor: Actor) -> Dot {
+    pub(crate) const fn new(hlc: Hlc, actor: Actor) -> Dot {
         Dot { hlc, actor }
     }
 }
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `MonotonicMs`")]
+pub use self::MonotonicMs as Moment;
 
 #[cfg(test)]
 mod tests {

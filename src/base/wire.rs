@@ -99,13 +99,13 @@ where
 /// A small fixed-size buffer for assembling bytes before copying them to their destination. That is
 /// cheaper than many appends to a growable buffer.
 #[derive(Debug)]
-pub struct StackBuffer {
+pub(crate) struct StackBuffer {
     bytes: [u8; STACK_BUFFER_SIZE],
     len: usize,
 }
 
 /// Capacity of [`StackBuffer`] in bytes.
-pub const STACK_BUFFER_SIZE: usize = 256;
+pub(crate) const STACK_BUFFER_SIZE: usize = 256;
 
 impl StackBuffer {
     /// An empty buffer.
@@ -114,7 +114,7 @@ impl StackBuffer {
     }
 
     /// The bytes written so far.
-    pub fn bytes(&self) -> &[u8] {
+    pub(crate) fn bytes(&self) -> &[u8] {
         &self.bytes[..self.len]
     }
 }
@@ -176,7 +176,7 @@ impl WireWrite for bytes::BytesMut {
 
 /// A writer that only counts the bytes.
 #[derive(Debug, Default)]
-pub struct ByteCounter(pub usize);
+pub(crate) struct ByteCounter(pub usize);
 
 impl WireWrite for ByteCounter {
     #[inline]
@@ -203,17 +203,17 @@ impl<'a> Cursor<'a> {
     }
 
     /// What is still unread.
-    pub const fn rest(&self) -> &'a [u8] {
+    pub(crate) const fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
     /// Whether everything was read.
-    pub const fn is_empty(&self) -> bool {
+    pub(crate) const fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
     /// The next `count` bytes.
-    pub fn take(&mut self, count: usize) -> Result<&'a [u8], WireError> {
+    pub(crate) fn take(&mut self, count: usize) -> Result<&'a [u8], WireError> {
         let (taken, rest) = self.rest.split_at_checked(count).ok_or(WireError::Truncated)?;
         self.rest = rest;
         Ok(taken)
@@ -226,28 +226,28 @@ impl<'a> Cursor<'a> {
     }
 
     /// The next byte.
-    pub fn u8(&mut self) -> Result<u8, WireError> {
+    pub(crate) fn u8(&mut self) -> Result<u8, WireError> {
         Ok(self.array::<1>()?[0])
     }
     /// The next two bytes.
-    pub fn u16(&mut self) -> Result<u16, WireError> {
+    pub(crate) fn u16(&mut self) -> Result<u16, WireError> {
         Ok(u16::from_le_bytes(self.array()?))
     }
     /// The next four bytes.
-    pub fn u32(&mut self) -> Result<u32, WireError> {
+    pub(crate) fn u32(&mut self) -> Result<u32, WireError> {
         Ok(u32::from_le_bytes(self.array()?))
     }
     /// The next eight bytes.
-    pub fn u64(&mut self) -> Result<u64, WireError> {
+    pub(crate) fn u64(&mut self) -> Result<u64, WireError> {
         Ok(u64::from_le_bytes(self.array()?))
     }
     /// The next sixteen bytes.
-    pub fn u128(&mut self) -> Result<u128, WireError> {
+    pub(crate) fn u128(&mut self) -> Result<u128, WireError> {
         Ok(u128::from_le_bytes(self.array()?))
     }
 
     /// The next varint. Overlong encodings are rejected, so that equal values have equal bytes.
-    pub fn varint(&mut self) -> Result<u64, WireError> {
+    pub(crate) fn varint(&mut self) -> Result<u64, WireError> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
             let byte = self.u8()?;
@@ -267,13 +267,13 @@ impl<'a> Cursor<'a> {
     }
 
     /// The next length-prefixed bytes.
-    pub fn bytes(&mut self) -> Result<&'a [u8], WireError> {
+    pub(crate) fn bytes(&mut self) -> Result<&'a [u8], WireError> {
         let len = self.varint()?;
         self.take(usize::try_from(len).map_err(|_| WireError::Truncated)?)
     }
 
     /// Finishes reading: trailing bytes are malformed.
-    pub fn end(self) -> Result<(), WireError> {
+    pub(crate) fn end(self) -> Result<(), WireError> {
         if self.is_empty() { Ok(()) } else { Err(WireError::Malformed("trailing bytes")) }
     }
 }

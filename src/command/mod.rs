@@ -14,18 +14,29 @@
 //! spec                     the command spec, and the context that a handler receives
 //! ```
 
-pub mod args;
-pub mod hash;
-pub mod key;
-pub mod kv;
-pub mod list;
-pub mod server_specs;
-pub mod set;
+pub(crate) mod args;
+pub(crate) mod hash;
+pub(crate) mod key;
+pub(crate) mod kv;
+pub(crate) mod list;
+pub(crate) mod server_specs;
+pub(crate) mod set;
 pub mod spec;
-pub mod string;
+pub(crate) mod string;
 pub mod table;
-pub mod txn;
-pub mod zset;
+pub(crate) mod txn;
+pub(crate) mod zset;
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `spec`")]
+pub mod row {
+    pub mod does {
+        pub use crate::command::spec::handler::SessionCommand as Own;
+    }
+    pub mod spec {
+        pub use crate::command::spec::ExecKind as Run;
+    }
+}
 
 #[cfg(test)]
 mod tests;

@@ -43,12 +43,12 @@ pub enum SettingDefault {
 
 impl SettingDescriptor {
     /// Its environment variable.
-    pub fn variable(&self) -> String {
+    pub(crate) fn variable(&self) -> String {
         variable_of(self.name)
     }
 
     /// Its name, then its alias.
-    pub fn names(&self) -> impl Iterator<Item = &'static str> + use<> {
+    pub(crate) fn names(&self) -> impl Iterator<Item = &'static str> + use<> {
         std::iter::once(self.name).chain(self.alias)
     }
 
@@ -58,22 +58,22 @@ impl SettingDescriptor {
     }
 
     /// Whether it configures node-to-node authentication, which is never shown to clients.
-    pub fn is_peer_secret(&self) -> bool {
+    pub(crate) fn is_peer_secret(&self) -> bool {
         self.name.starts_with("secret")
     }
 
     /// Whether it authenticates clients or nodes, and so must not be unset by accident.
-    pub fn is_credential(&self) -> bool {
+    pub(crate) fn is_credential(&self) -> bool {
         self.secret || self.is_peer_secret()
     }
 
     /// Whether it is a whole number without a unit.
-    pub fn is_count(&self) -> bool {
+    pub(crate) fn is_count(&self) -> bool {
         matches!(self.value, "COUNT" | "SECONDS")
     }
 
     /// Its default as shown in the help.
-    pub fn default_text(&self) -> &'static str {
+    pub(crate) fn default_text(&self) -> &'static str {
         let (SettingDefault::Value(text) | SettingDefault::Described(text)) = self.default;
         text
     }
@@ -84,7 +84,7 @@ fn variable_of(name: &str) -> String {
 }
 
 /// Finds a setting by name or alias.
-pub fn find_setting(name: &str) -> Option<&'static SettingDescriptor> {
+pub(crate) fn find_setting(name: &str) -> Option<&'static SettingDescriptor> {
     SETTINGS.iter().find(|descriptor| descriptor.names().any(|known| known == name))
 }
 

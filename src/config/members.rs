@@ -11,7 +11,7 @@ const MEMBER_FORM: &str = "must be ID=HOST:PORT, with @PEERPORT, ;zone=NAME and 
      members separated by commas";
 
 /// Parses a member list and sorts it by id. An entry without an id gets its position, from 1.
-pub fn members(text: &str) -> Result<Vec<Member>, String> {
+pub(crate) fn members(text: &str) -> Result<Vec<Member>, String> {
     let entries = text.split(',').map(str::trim);
     let mut members: Vec<Member> = entries
         .zip(1u16..)
@@ -43,7 +43,7 @@ pub fn members(text: &str) -> Result<Vec<Member>, String> {
 ///
 /// # Errors
 /// What is wrong with the text.
-pub fn parse_member(text: &str) -> Result<Member, String> {
+pub(crate) fn parse_member(text: &str) -> Result<Member, String> {
     if !text.contains('=') || text.starts_with('=') {
         return Err(format!("{text:?} is not a valid member: use n4=HOST:PORT"));
     }
@@ -90,7 +90,7 @@ fn member(entry: &str, position: u16) -> Result<Member, String> {
 ///
 /// # Errors
 /// Why the name is invalid.
-pub fn zone(text: &str) -> Result<String, String> {
+pub(crate) fn zone(text: &str) -> Result<String, String> {
     name(text).map_err(|why| format!("the zone {why}"))
 }
 
@@ -105,7 +105,7 @@ pub(super) fn join(text: &str) -> Result<String, String> {
 }
 
 /// A member's client address, in the syntax of `--join`.
-pub fn address_text(member: &Member) -> String {
+pub(crate) fn address_text(member: &Member) -> String {
     Address { host: member.host.clone(), port: member.client_port }.to_string()
 }
 

@@ -6,20 +6,24 @@
 //! - parse.rs parses a text, at startup and for CONFIG SET.
 //! - resolve.rs resolves the defaults and builds the `Settings`.
 
-pub mod child_args;
+pub(crate) mod child_args;
 pub mod descriptor;
 mod encoding;
-pub mod environment;
-pub mod error;
+pub(crate) mod environment;
+pub(crate) mod error;
 mod file;
-pub mod keywords;
+pub(crate) mod keywords;
 pub mod members;
-pub mod output_limit;
-pub mod parse;
-pub mod redaction;
-pub mod resolve;
-pub mod secret;
+pub(crate) mod output_limit;
+pub(crate) mod parse;
+pub(crate) mod redaction;
+pub(crate) mod resolve;
+pub(crate) mod secret;
 pub mod settings;
 pub mod source;
 mod suggest;
-pub mod warnings;
+pub(crate) mod warnings;
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `descriptor`")]
+pub use descriptor as row;

@@ -24,7 +24,7 @@ use super::source::SettingSources;
 impl Settings {
     /// Reads the settings from the flags (of [`super::descriptor::server_command`]), the environment and
     /// the file.
-    pub fn from_command_line(flags: &ArgMatches) -> Result<Settings, ConfigError> {
+    pub(crate) fn from_command_line(flags: &ArgMatches) -> Result<Settings, ConfigError> {
         Settings::read(&SettingSources::gather(flags, std::env::vars_os())?)
     }
 

@@ -157,12 +157,12 @@ impl Settings {
     }
 
     /// N, R and W as configured; the topology caps them by the number of members.
-    pub fn contract(&self) -> Contract {
+    pub(crate) fn contract(&self) -> Contract {
         Contract::new(self.n, self.r, self.w).expect("checked at the start")
     }
 
     /// The second contract during a change of R or W.
-    pub fn contract_also(&self) -> Option<Contract> {
+    pub(crate) fn contract_also(&self) -> Option<Contract> {
         let (r, w) = self.r_w_also();
         let is_changed = self.r_also + self.w_also > 0;
         is_changed.then(|| Contract::new(self.n, r, w).expect("checked at the start"))
@@ -508,6 +508,10 @@ fn replica_count(text: &str) -> Result<usize, InvalidValue> {
 fn unless_zero(number: usize) -> String {
     if number == 0 { String::new() } else { number.to_string() }
 }
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `SETTINGS`")]
+pub use self::SETTINGS as ROWS;
 
 #[cfg(test)]
 mod tests;

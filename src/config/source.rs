@@ -53,7 +53,7 @@ impl SettingSources {
     ///
     /// # Panics
     /// If a name is not a setting.
-    pub fn of<'a>(pairs: impl IntoIterator<Item = (&'a str, String)>) -> SettingSources {
+    pub(crate) fn of<'a>(pairs: impl IntoIterator<Item = (&'a str, String)>) -> SettingSources {
         let mut sources = SettingSources::default();
         for (name, text) in pairs {
             sources.add(
@@ -66,7 +66,7 @@ impl SettingSources {
     }
 
     /// What was given for `name`.
-    pub fn get(&self, name: &str) -> Option<GivenSetting> {
+    pub(crate) fn get(&self, name: &str) -> Option<GivenSetting> {
         self.given.get(name).cloned()
     }
 
@@ -74,3 +74,7 @@ impl SettingSources {
         self.given.entry(descriptor.name).or_insert(GivenSetting { descriptor, text, origin });
     }
 }
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `SettingSources`")]
+pub use self::SettingSources as Sources;

@@ -132,7 +132,7 @@ pub enum Effect {
 
 /// This node's view of one member.
 #[derive(Clone, PartialEq, Debug)]
-pub struct GossipView {
+pub(crate) struct GossipView {
     /// Its state.
     pub state: MemberState,
     /// The suspicion level of the phi accrual detector.
@@ -295,7 +295,7 @@ impl Gossip {
     }
 
     /// Updates the member list, keeping the state of the remaining members.
-    pub fn set_members(&mut self, members: &[NodeId], now: MonotonicMs) {
+    pub(crate) fn set_members(&mut self, members: &[NodeId], now: MonotonicMs) {
         let mut nodes: Vec<NodeId> = members.iter().copied().filter(|&n| n != self.me).collect();
         nodes.sort_unstable();
         nodes.dedup();
@@ -374,7 +374,7 @@ impl Gossip {
     }
 
     /// The address of `node` refused a connection. Its process is gone if it is silent too.
-    pub fn on_refused(&mut self, node: NodeId, now: MonotonicMs, out: &mut Vec<Effect>) {
+    pub(crate) fn on_refused(&mut self, node: NodeId, now: MonotonicMs, out: &mut Vec<Effect>) {
         self.detect_pause(now, out);
         if let Some(at) = self.index_of(node) {
             self.members[at].refused = true;
@@ -383,14 +383,14 @@ impl Gossip {
     }
 
     /// The address of `node` accepts connections again.
-    pub fn on_reached(&mut self, node: NodeId) {
+    pub(crate) fn on_reached(&mut self, node: NodeId) {
         if let Some(at) = self.index_of(node) {
             self.members[at].refused = false;
         }
     }
 
     /// Announces this node's shutdown to all members.
-    pub fn leave(&mut self, wall: UnixMs, out: &mut Vec<Effect>) {
+    pub(crate) fn leave(&mut self, wall: UnixMs, out: &mut Vec<Effect>) {
         self.version.counter += 1;
         self.is_leaving = true;
         let message = self.message(wall);
@@ -625,7 +625,7 @@ impl Gossip {
     }
 
     /// This node's own heartbeat version.
-    pub fn version(&self) -> HeartbeatVersion {
+    pub(crate) fn version(&self) -> HeartbeatVersion {
         self.version
     }
 
@@ -635,12 +635,12 @@ impl Gossip {
     }
 
     /// The skew detector of this node's clock.
-    pub fn clock(&self) -> &ClockSkewDetector {
+    pub(crate) fn clock(&self) -> &ClockSkewDetector {
         &self.clock
     }
 
     /// This node's view of a member; `None` for a non-member or this node.
-    pub fn view(&self, node: NodeId, now: MonotonicMs) -> Option<GossipView> {
+    pub(crate) fn view(&self, node: NodeId, now: MonotonicMs) -> Option<GossipView> {
         let member = &self.members[self.index_of(node)?];
         Some(GossipView {
             state: member.state,

@@ -30,10 +30,10 @@ const FORMAT_WITH_USAGE: u8 = 2;
 
 /// Maximum suspects per heartbeat. More than that means a partition so wide that any subset will
 /// do.
-pub const SUSPECTS_MAX: usize = 64;
+pub(crate) const SUSPECTS_MAX: usize = 64;
 
 /// Maximum rumours per heartbeat; the rest go into later ones.
-pub const RUMOURS_MAX: usize = 32;
+pub(crate) const RUMOURS_MAX: usize = 32;
 
 const ELIGIBLE: u8 = 1;
 const LEAVING: u8 = 2;
@@ -145,7 +145,7 @@ impl Message {
     ///
     /// # Errors
     /// The bytes are not a valid heartbeat.
-    pub fn decode(bytes: &[u8]) -> Result<Message, WireError> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Message, WireError> {
         let mut cursor = Cursor::new(bytes);
         let format = cursor.u8()?;
         if ![FORMAT, FORMAT_WITH_USAGE].contains(&format) {
@@ -198,6 +198,10 @@ fn list<T>(
     }
     (0..count).map(|_| read(cursor)).collect()
 }
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `GossipReport`")]
+pub use self::GossipReport as Own;
 
 #[cfg(test)]
 mod tests {

@@ -6,13 +6,19 @@
 //! affects routing, never ownership. [`incarnation`] detects nodes that have lost their data directory,
 //! and [`usage`] those that are running out of memory or disk.
 
-pub mod clock_skew;
+pub(crate) mod clock_skew;
 pub mod gossip;
 pub mod heartbeat;
-pub mod incarnation;
-pub mod peer_state;
-pub mod phi;
+pub(crate) mod incarnation;
+pub(crate) mod peer_state;
+pub(crate) mod phi;
 pub mod usage;
 
 #[cfg(test)]
 pub(crate) mod tests;
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `usage`")]
+pub mod fullness {
+    pub use super::usage::MemberUsage as Fullness;
+}

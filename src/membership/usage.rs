@@ -23,13 +23,13 @@ pub struct MemberUsage {
 
 impl ResourceUsage {
     /// The usage in percent. It can exceed 100 if the limit was lowered or is not enforced exactly.
-    pub fn percent(self) -> f64 {
+    pub(crate) fn percent(self) -> f64 {
         self.used as f64 * 100.0 / self.limit.max(1) as f64
     }
 }
 
 /// The member with the highest percentage among those with a known limit; the first one on a tie.
-pub fn fullest<Who>(
+pub(crate) fn fullest<Who>(
     parts: impl IntoIterator<Item = (Who, ResourceUsage)>,
 ) -> Option<(Who, ResourceUsage)> {
     let known = parts.into_iter().filter(|(_, part)| part.limit > 0);

@@ -23,19 +23,19 @@
 //! Invariant: no lock of a vnode, stream or in-flight table is held across an await, and nothing
 //! here awaits while it handles a batch.
 
-pub mod cluster;
-pub mod common;
-pub mod engine;
+pub(crate) mod cluster;
+pub(crate) mod common;
+pub(crate) mod engine;
 mod gossip;
 mod gossip_hello;
 mod peer_handler;
-pub mod pubsub;
-pub mod repair;
-pub mod replication;
+pub(crate) mod pubsub;
+pub(crate) mod repair;
+pub(crate) mod replication;
 pub mod request;
-pub mod snapshot;
-pub mod status;
-pub mod topology;
+pub(crate) mod snapshot;
+pub(crate) mod status;
+pub(crate) mod topology;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -78,7 +78,7 @@ const TICK: Duration = Duration::from_millis(50);
 const STATS_EVERY_TICKS: u32 = 10;
 
 /// One running node. Each of its six components uses only those declared before it.
-pub struct Node {
+pub(crate) struct Node {
     metrics: Arc<Metrics>,
     meta: topology::meta_driver::MetaDriver,
     prefix_search: topology::prefix_move::PrefixSearch,
@@ -105,7 +105,7 @@ impl std::fmt::Debug for Node {
 }
 
 /// The seed of the cluster's key hashes.
-pub fn hash_seed(secret: &[u8]) -> HashSeed {
+pub(crate) fn hash_seed(secret: &[u8]) -> HashSeed {
     let seed = blake3::derive_key("kvorum 2026-11 hash seed", secret);
     HashSeed(u64::from_le_bytes(seed[..8].try_into().expect("eight bytes")))
 }
@@ -113,7 +113,11 @@ pub fn hash_seed(secret: &[u8]) -> HashSeed {
 impl Node {
     /// Creates a node that has loaded no data and has no links yet. Without a WAL it keeps values
     /// in memory only.
-    pub fn new(options: Options, log: Option<Arc<Log>>, node_state: Arc<NodeState>) -> Arc<Node> {
+    pub(crate) fn new(
+        options: Options,
+        log: Option<Arc<Log>>,
+        node_state: Arc<NodeState>,
+    ) -> Arc<Node> {
         let seed = node_state.seed();
         let mut seeds = options.secrets.iter().map(|secret| hash_seed(&secret.0));
         let signer = TokenSigner::new(seed)
@@ -161,7 +165,7 @@ impl Node {
     ///
     /// # Errors
     /// The system's random source failed. Nothing was started.
-    pub async fn start(
+    pub(crate) async fn start(
         self: &Arc<Node>,
         peer_listener: TcpListener,
         losses: &DataLoss,
@@ -219,12 +223,12 @@ impl Node {
 
     /// Hands coordination of this node's vnodes over to other replicas. Call before closing the
     /// listener.
-    pub async fn leave(&self) {
+    pub(crate) async fn leave(&self) {
         self.executor.leave().await;
     }
 
     /// Sends what is queued and closes all links.
-    pub async fn shutdown(&self) {
+    pub(crate) async fn shutdown(&self) {
         self.stop_applying_topologies().await;
         self.executor.release_blocked().await;
         self.announce_shutdown();
@@ -266,7 +270,7 @@ impl Node {
 
     /// Runs a client's request. The reply is either in `out` on return, or delivered later to the
     /// next position in `replies`.
-    pub fn submit(
+    pub(crate) fn submit(
         self: &Arc<Node>,
         batch: &mut Batch,
         request: &Request<'_>,
@@ -290,7 +294,7 @@ impl Node {
     }
 
     /// Runs a WATCH request; the current state of the keys is recorded in `watched`.
-    pub fn watch(
+    pub(crate) fn watch(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
@@ -315,7 +319,7 @@ impl Node {
     }
 
     /// Counters of this node.
-    pub fn metrics(&self) -> &Metrics {
+    pub(crate) fn metrics(&self) -> &Metrics {
         &self.metrics
     }
 }

@@ -638,6 +638,7 @@ fn read_final_u64(mut cursor: Cursor<'_>) -> Result<u64, WireError> {
 
 /// Appends a [`Message::FwdReply`] frame. `fill` writes the reply in place and returns the status,
 /// so that the reply is encoded once, directly into the send buffer.
+#[cfg(test)]
 pub fn encode_fwd_reply_with(
     out: &mut BytesMut,
     id: u64,

@@ -301,6 +301,7 @@ impl Raft {
     ///
     /// # Errors
     /// See [`ProposalError`].
+    #[cfg_attr(not(test), expect(dead_code, reason = "the metadata group reads locally"))]
     pub fn read(
         &mut self,
         read_id: u64,
@@ -342,6 +343,7 @@ impl Raft {
     ///
     /// # Errors
     /// See [`ProposalError`].
+    #[cfg_attr(not(test), expect(dead_code, reason = "the metadata leader only steps down"))]
     pub fn transfer_leadership(
         &mut self,
         target: NodeId,

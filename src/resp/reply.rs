@@ -92,7 +92,7 @@ impl Reply {
     }
 
     /// A status line from a script: arbitrary bytes, with line ends replaced by spaces.
-    pub fn status(&mut self, text: &[u8]) {
+    pub(crate) fn status(&mut self, text: &[u8]) {
         self.sanitized_line(b'+', text);
     }
 
@@ -131,7 +131,7 @@ impl Reply {
     }
 
     /// A null array: `*-1` or `_`.
-    pub fn null_array(&mut self) {
+    pub(crate) fn null_array(&mut self) {
         self.bytes.put(if self.is_resp3() { b"_\r\n".as_slice() } else { b"*-1\r\n" });
     }
 
@@ -156,12 +156,12 @@ impl Reply {
     }
 
     /// The header of an out-of-band push (in RESP2 an array).
-    pub fn push(&mut self, len: usize) {
+    pub(crate) fn push(&mut self, len: usize) {
         self.header(if self.is_resp3() { b'>' } else { b'*' }, len as i64);
     }
 
     /// A double (in RESP2 a bulk string), as Redis prints it: see [`double::format`].
-    pub fn double(&mut self, number: f64) {
+    pub(crate) fn double(&mut self, number: f64) {
         let text = double::format(number);
         if self.is_resp3() {
             self.line(b',', &text);
@@ -172,7 +172,7 @@ impl Reply {
 
     /// A big number, given as its digits (in RESP2 a bulk string). Scripts can pass arbitrary
     /// bytes, so line ends become spaces.
-    pub fn big_number(&mut self, digits: impl AsRef<[u8]>) {
+    pub(crate) fn big_number(&mut self, digits: impl AsRef<[u8]>) {
         let digits = digits.as_ref();
         if self.is_resp3() {
             return self.sanitized_line(b'(', digits);
@@ -187,7 +187,7 @@ impl Reply {
     }
 
     /// A boolean (in RESP2 0 or 1).
-    pub fn boolean(&mut self, flag: bool) {
+    pub(crate) fn boolean(&mut self, flag: bool) {
         if self.is_resp3() {
             self.bytes.put(if flag { b"#t\r\n".as_slice() } else { b"#f\r\n" });
         } else {
@@ -196,13 +196,13 @@ impl Reply {
     }
 
     /// Human-readable text (in RESP2 a bulk string), as `INFO` and `CLIENT LIST` return it.
-    pub fn verbatim(&mut self, text: &str) {
+    pub(crate) fn verbatim(&mut self, text: &str) {
         self.verbatim_as(b"txt", text.as_bytes());
     }
 
     /// A verbatim string with a three-letter format. A format of another length is truncated or
     /// padded with spaces.
-    pub fn verbatim_as(&mut self, format: &[u8], text: &[u8]) {
+    pub(crate) fn verbatim_as(&mut self, format: &[u8], text: &[u8]) {
         if self.is_resp3() {
             self.header(b'=', text.len() as i64 + 4);
             for at in 0..3 {

@@ -10,23 +10,19 @@ use crate::base::limits::REPLICAS_MAX;
 
 /// The consistency that a keyspace guarantees.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum ConsistencyLevel {
+pub(crate) enum ConsistencyLevel {
     /// R + W ≤ N: every side of a network partition keeps serving; the sides merge afterwards.
     Eventual,
     /// R + W > N: no stale reads; a side without a quorum returns errors.
     Quorum,
-    /// Requested explicitly, never derived from the numbers: every command is linearizable, by
-    /// consensus.
-    Linear,
 }
 
 impl ConsistencyLevel {
     /// Its name, as users see it.
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             ConsistencyLevel::Eventual => "eventual",
             ConsistencyLevel::Quorum => "quorum",
-            ConsistencyLevel::Linear => "linear",
         }
     }
 }
@@ -117,22 +113,22 @@ impl Contract {
     }
 
     /// The replication factor.
-    pub const fn n(self) -> usize {
+    pub(crate) const fn n(self) -> usize {
         self.n as usize
     }
 
     /// Replicas that a read consults, including the coordinator.
-    pub const fn r(self) -> usize {
+    pub(crate) const fn r(self) -> usize {
         self.r as usize
     }
 
     /// Replicas that must have a write before it is acknowledged, including the coordinator.
-    pub const fn w(self) -> usize {
+    pub(crate) const fn w(self) -> usize {
         self.w as usize
     }
 
     /// The level that follows from the numbers.
-    pub const fn level(self) -> ConsistencyLevel {
+    pub(crate) const fn level(self) -> ConsistencyLevel {
         if self.r + self.w > self.n { ConsistencyLevel::Quorum } else { ConsistencyLevel::Eventual }
     }
 
@@ -140,7 +136,7 @@ impl Contract {
     /// contract stays eventual where possible (W is lowered first, then R), so two nodes with the
     /// default keep serving when one is down. A single node has 1, 1, 1.
     #[must_use]
-    pub fn capped(self, nodes: usize) -> Contract {
+    pub(crate) fn capped(self, nodes: usize) -> Contract {
         let n = self.n.min(u8::try_from(nodes.max(1)).unwrap_or(u8::MAX));
         let (mut r, mut w) = (self.r.min(n), self.w.min(n));
         if self.level() == ConsistencyLevel::Eventual {
@@ -151,7 +147,7 @@ impl Contract {
     }
 
     /// Whether this is level `quorum` with R and W of no more than a majority each.
-    pub fn is_majority(self) -> bool {
+    pub(crate) fn is_majority(self) -> bool {
         self.level() == ConsistencyLevel::Quorum && self.r.max(self.w) <= majority(self.n)
     }
 
@@ -159,7 +155,7 @@ impl Contract {
     /// majorities of N turned into majorities of the existing replicas, so that a minority may
     /// still be down.
     #[must_use]
-    pub fn scaled(self, nodes: usize) -> Contract {
+    pub(crate) fn scaled(self, nodes: usize) -> Contract {
         let Contract { n, r, w } = self.capped(nodes);
         let most = if self.is_majority() { majority(n) } else { n };
         Contract { n, r: r.min(most), w: w.min(most) }
@@ -167,7 +163,7 @@ impl Contract {
 }
 
 /// The smallest majority of `copies`.
-pub const fn majority(copies: u8) -> u8 {
+pub(crate) const fn majority(copies: u8) -> u8 {
     copies / 2 + 1
 }
 

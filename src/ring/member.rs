@@ -6,7 +6,7 @@ use std::str::FromStr;
 use crate::base::id::NodeId;
 
 /// The zone of a member that has none configured.
-pub const DEFAULT_ZONE: &str = "default";
+pub(crate) const DEFAULT_ZONE: &str = "default";
 
 /// A host and a port.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -40,7 +40,7 @@ impl FromStr for Address {
 
 /// Where clients and peers reach a member.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Endpoints {
+pub(crate) struct Endpoints {
     /// A name or an IP address.
     pub host: String,
     /// The client (RESP) port.
@@ -51,12 +51,12 @@ pub struct Endpoints {
 
 impl Endpoints {
     /// The address for peers.
-    pub fn for_peers(&self) -> Address {
+    pub(crate) fn for_peers(&self) -> Address {
         Address { host: self.host.clone(), port: self.peer_port }
     }
 
     /// The address for clients.
-    pub fn for_clients(&self) -> Address {
+    pub(crate) fn for_clients(&self) -> Address {
         Address { host: self.host.clone(), port: self.client_port }
     }
 }
@@ -112,20 +112,20 @@ impl Member {
     }
 
     /// Its host and ports.
-    pub fn endpoints(&self) -> Endpoints {
+    pub(crate) fn endpoints(&self) -> Endpoints {
         let (host, client_port, peer_port) = (self.host.clone(), self.client_port, self.peer_port);
         Endpoints { host, client_port, peer_port }
     }
 
     /// Whether the two are equal apart from host and ports.
-    pub fn eq_ignoring_endpoints(&self, other: &Member) -> bool {
+    pub(crate) fn eq_ignoring_endpoints(&self, other: &Member) -> bool {
         let mut moved = self.clone();
         moved.set_endpoints(&other.endpoints());
         moved == *other
     }
 
     /// Sets its host and ports.
-    pub fn set_endpoints(&mut self, at: &Endpoints) {
+    pub(crate) fn set_endpoints(&mut self, at: &Endpoints) {
         self.host.clone_from(&at.host);
         (self.client_port, self.peer_port) = (at.client_port, at.peer_port);
     }

@@ -8,16 +8,16 @@
 //! ```
 
 pub mod contract;
-pub mod database;
+pub(crate) mod database;
 mod fair_share;
-pub mod key_placement;
-pub mod keyspace_ring;
-pub mod keyspaces;
-pub mod layout;
+pub(crate) mod key_placement;
+pub(crate) mod keyspace_ring;
+pub(crate) mod keyspaces;
+pub(crate) mod layout;
 pub mod member;
 mod min_cost_flow;
 pub mod planner;
-pub mod prefix_move;
-pub mod slot;
+pub(crate) mod prefix_move;
+pub(crate) mod slot;
 mod token_ring;
 pub mod topology;

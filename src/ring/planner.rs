@@ -37,7 +37,7 @@ impl Assignment {
     }
 
     /// How many vnodes `node` coordinates.
-    pub fn coordinated(&self, node: NodeId) -> usize {
+    pub(crate) fn coordinated(&self, node: NodeId) -> usize {
         self.lists.iter().filter(|list| list.first() == Some(&node)).count()
     }
 

@@ -16,7 +16,7 @@
 //!  keyspace rings │ format 3 only, written if there are such rings or a prefix move
 //! ```
 
-pub mod main_ring;
+pub(crate) mod main_ring;
 mod rings;
 
 use std::cmp::Reverse;
@@ -42,7 +42,7 @@ use super::token_ring::affinity;
 pub const MEMBERS_MAX: usize = 250;
 
 /// Longest name, host or zone, in bytes (a DNS name has at most 253).
-pub const TEXT_SIZE_MAX: usize = 255;
+pub(crate) const TEXT_SIZE_MAX: usize = 255;
 
 /// The format without keyspaces, which older builds can read too.
 const FORMAT: u8 = 1;
@@ -70,7 +70,7 @@ pub struct Epoch(pub u64);
 
 /// A cluster's permanent id. Nodes with different ids do not talk to each other.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub struct ClusterId(pub u64);
+pub(crate) struct ClusterId(pub u64);
 
 /// The stage of a vnode's migration from old replicas to new ones.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
@@ -198,7 +198,7 @@ impl Topology {
     ///
     /// # Errors
     /// See [`TopologyError`].
-    pub fn next_version(
+    pub(crate) fn next_version(
         &self,
         mut members: Vec<Member>,
         contract: Contract,
@@ -241,26 +241,26 @@ impl Topology {
 
     /// The next version, with other contracts.
     #[must_use]
-    pub fn next_with_contracts(&self, contract: Contract, keyspaces: Keyspaces) -> Topology {
+    pub(crate) fn next_with_contracts(&self, contract: Contract, keyspaces: Keyspaces) -> Topology {
         Topology { epoch: Epoch(self.epoch.0 + 1), contract, keyspaces, ..self.clone() }
     }
 
     /// Raises the epoch by `by`.
     #[must_use]
-    pub fn skip_epochs(self, by: u64) -> Topology {
+    pub(crate) fn skip_epochs(self, by: u64) -> Topology {
         Topology { epoch: Epoch(self.epoch.0 + by), ..self }
     }
 
     /// The same version with another contract.
     #[must_use]
-    pub fn with_contract(self, contract: Contract) -> Topology {
+    pub(crate) fn with_contract(self, contract: Contract) -> Topology {
         Topology { contract, ..self }
     }
 
     /// Takes the members' addresses from `known`. Each node may reach a member by a different
     /// address.
     #[must_use]
-    pub fn with_addresses_of(mut self, known: &[Member]) -> Topology {
+    pub(crate) fn with_addresses_of(mut self, known: &[Member]) -> Topology {
         for member in &mut self.members {
             if let Some(known) = known.iter().find(|known| known.node == member.node) {
                 member.set_endpoints(&known.endpoints());
@@ -271,7 +271,7 @@ impl Topology {
 
     /// Sets the address of `node`.
     #[must_use]
-    pub fn with_endpoints(mut self, node: NodeId, at: &Endpoints) -> Topology {
+    pub(crate) fn with_endpoints(mut self, node: NodeId, at: &Endpoints) -> Topology {
         self.members
             .iter_mut()
             .filter(|one| one.node == node)
@@ -280,48 +280,48 @@ impl Topology {
     }
 
     /// The cluster's name.
-    pub fn cluster(&self) -> &str {
+    pub(crate) fn cluster(&self) -> &str {
         &self.cluster
     }
 
     /// The cluster's id.
-    pub fn id(&self) -> ClusterId {
+    pub(crate) fn id(&self) -> ClusterId {
         self.id
     }
 
     /// The topology's version.
-    pub fn epoch(&self) -> Epoch {
+    pub(crate) fn epoch(&self) -> Epoch {
         self.epoch
     }
 
     /// The default keyspace's N, R and W, capped by the number of members.
-    pub fn contract(&self) -> Contract {
+    pub(crate) fn contract(&self) -> Contract {
         self.contract
     }
 
     /// The other keyspaces.
-    pub fn keyspaces(&self) -> &Keyspaces {
+    pub(crate) fn keyspaces(&self) -> &Keyspaces {
         &self.keyspaces
     }
 
     /// All members, sorted by id.
-    pub fn members(&self) -> &[Member] {
+    pub(crate) fn members(&self) -> &[Member] {
         &self.members
     }
 
     /// The member with id `node`.
-    pub fn member(&self, node: NodeId) -> Option<&Member> {
+    pub(crate) fn member(&self, node: NodeId) -> Option<&Member> {
         let index = self.members.binary_search_by_key(&node, |member| member.node).ok()?;
         Some(&self.members[index])
     }
 
     /// The number of vnodes of all rings.
-    pub fn vnodes(&self) -> u16 {
+    pub(crate) fn vnodes(&self) -> u16 {
         self.table.len() as u16
     }
 
     /// The vnode of `slot` in the main ring.
-    pub fn vnode_of(&self, slot: Slot) -> VnodeId {
+    pub(crate) fn vnode_of(&self, slot: Slot) -> VnodeId {
         vnode_of(slot, self.main_vnodes())
     }
 
@@ -335,14 +335,14 @@ impl Topology {
     }
 
     /// The preference list of `vnode`; its first node coordinates.
-    pub fn replicas(&self, vnode: VnodeId) -> &[NodeId] {
+    pub(crate) fn replicas(&self, vnode: VnodeId) -> &[NodeId] {
         &self.placement(vnode).replicas
     }
 
     /// The coordinator order for the whole main ring in layout
     /// [together](super::layout::Layout::Together): highest weight first. Empty unless the members
     /// with a weight above 0 are exactly the replicas of every vnode.
-    pub fn common_order(&self) -> Vec<NodeId> {
+    pub(crate) fn common_order(&self) -> Vec<NodeId> {
         let weighted = self.members_by_weight();
         // A leaving member still holds vnodes that others have yet to fetch.
         let holds_all = |placement: &Placement| {
@@ -353,7 +353,7 @@ impl Topology {
     }
 
     /// The members with a weight above 0, highest weight first.
-    pub fn members_by_weight(&self) -> Vec<NodeId> {
+    pub(crate) fn members_by_weight(&self) -> Vec<NodeId> {
         let mut weighted: Vec<&Member> = self.members.iter().filter(|one| one.weight > 0).collect();
         weighted.sort_by_key(|member| (Reverse(member.weight), member.node));
         weighted.into_iter().map(|member| member.node).collect()
@@ -361,7 +361,7 @@ impl Topology {
 
     /// A hash of the placement. It is equal on nodes configured with the same members, zones,
     /// weights, vnode count and N, whatever addresses they use.
-    pub fn placement_hash(&self) -> u64 {
+    pub(crate) fn placement_hash(&self) -> u64 {
         let mut placement = Vec::new();
         for vnode in (0..self.vnodes()).map(VnodeId) {
             placement.push(self.replicas(vnode).len() as u8);
@@ -378,7 +378,7 @@ impl Topology {
     /// The fallback replicas of `vnode` for a sloppy quorum (Dynamo §4.6), in order: every other
     /// member with a weight above 0. Each vnode has its own order, so that a failed node's load
     /// spreads over many. Zones with fewer of the vnode's replicas come first.
-    pub fn fallbacks(&self, vnode: VnodeId) -> Vec<NodeId> {
+    pub(crate) fn fallbacks(&self, vnode: VnodeId) -> Vec<NodeId> {
         let replicas = self.replicas(vnode);
         let mut left: Vec<&Member> = self
             .members
@@ -402,12 +402,12 @@ impl Topology {
     }
 
     /// The vnodes that `node` holds a replica of.
-    pub fn vnodes_of(&self, node: NodeId) -> impl Iterator<Item = VnodeId> + '_ {
+    pub(crate) fn vnodes_of(&self, node: NodeId) -> impl Iterator<Item = VnodeId> + '_ {
         (0..self.vnodes()).map(VnodeId).filter(move |&vnode| self.replicas(vnode).contains(&node))
     }
 
     /// The forty hexadecimal digits by which the Redis protocol names `node` (`CLUSTER MYID`).
-    pub fn redis_id(&self, node: NodeId) -> String {
+    pub(crate) fn redis_id(&self, node: NodeId) -> String {
         let name = [&self.id.0.to_le_bytes()[..], &node.0.to_le_bytes()[..]].concat();
         let digits = blake3::hash(&name).to_hex();
         digits[..40].to_owned()
@@ -539,7 +539,7 @@ fn is_valid_placement(placement: &Placement, members: &[Member]) -> bool {
 ///
 /// # Errors
 /// The text is malformed or too long.
-pub fn decode_text(cursor: &mut Cursor<'_>) -> Result<String, WireError> {
+pub(crate) fn decode_text(cursor: &mut Cursor<'_>) -> Result<String, WireError> {
     let bytes = cursor.bytes()?;
     if bytes.len() > TEXT_SIZE_MAX {
         return Err(WireError::Malformed("length of a text"));
@@ -549,7 +549,7 @@ pub fn decode_text(cursor: &mut Cursor<'_>) -> Result<String, WireError> {
 }
 
 /// Appends a member.
-pub fn encode_member(member: &Member, out: &mut impl WireWrite) {
+pub(crate) fn encode_member(member: &Member, out: &mut impl WireWrite) {
     out.put_u16(member.node.0);
     out.put_bytes(member.name.as_bytes());
     out.put_bytes(member.host.as_bytes());
@@ -563,7 +563,7 @@ pub fn encode_member(member: &Member, out: &mut impl WireWrite) {
 ///
 /// # Errors
 /// The input is malformed.
-pub fn decode_member(cursor: &mut Cursor<'_>) -> Result<Member, WireError> {
+pub(crate) fn decode_member(cursor: &mut Cursor<'_>) -> Result<Member, WireError> {
     Ok(Member {
         node: NodeId(cursor.u16()?),
         name: decode_text(cursor)?,
@@ -615,6 +615,10 @@ fn decode_nodes(cursor: &mut Cursor<'_>) -> Result<Vec<NodeId>, WireError> {
     }
     (0..count).map(|_| Ok(NodeId(cursor.u16()?))).collect()
 }
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `MigrationStage`")]
+pub use self::MigrationStage as Stage;
 
 #[cfg(test)]
 mod tests;

@@ -122,7 +122,7 @@ impl ScriptEngine {
     }
 
     /// Memory in use by the Lua state, in bytes.
-    pub fn used_memory(&self) -> usize {
+    pub(crate) fn used_memory(&self) -> usize {
         self.state.lua.used_memory()
     }
 
@@ -317,3 +317,7 @@ fn error_reply_text(name: &ScriptName<'_>, failure: Option<ScriptFailure>, error
     }
     until_nul(&text).to_vec()
 }
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `ScriptEngine`, `ScriptRequest`, `ScriptOutcome`")]
+pub use self::{ScriptEngine as Engine, ScriptOutcome as Ending, ScriptRequest as Request};

@@ -10,7 +10,7 @@ pub struct ScriptFlags(u8);
 /// One script flag.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub enum ScriptFlag {
+pub(crate) enum ScriptFlag {
     /// It writes nothing.
     NoWrites = 1,
     /// It may run while memory is full.
@@ -47,18 +47,18 @@ pub struct RunConditions {
 
 impl ScriptFlags {
     /// Whether `flag` is set.
-    pub fn has(self, flag: ScriptFlag) -> bool {
+    pub(crate) fn has(self, flag: ScriptFlag) -> bool {
         self.0 & flag as u8 != 0
     }
 
     /// These flags plus `flag`.
     #[must_use]
-    pub fn with(self, flag: ScriptFlag) -> ScriptFlags {
+    pub(crate) fn with(self, flag: ScriptFlag) -> ScriptFlags {
         ScriptFlags(self.0 | flag as u8)
     }
 
     /// The names of the flags that are set.
-    pub fn names(self) -> impl Iterator<Item = &'static str> {
+    pub(crate) fn names(self) -> impl Iterator<Item = &'static str> {
         NAMED.into_iter().filter(move |&(_, flag)| self.has(flag)).map(|(name, _)| name)
     }
 
@@ -69,7 +69,7 @@ impl ScriptFlags {
     }
 
     /// The error reply's text if a script with these flags may not run under these conditions.
-    pub fn rejection(self, conditions: RunConditions) -> Option<&'static str> {
+    pub(crate) fn rejection(self, conditions: RunConditions) -> Option<&'static str> {
         if self.has(ScriptFlag::Undeclared) {
             return None;
         }
@@ -137,6 +137,10 @@ pub(in crate::script) fn parse_shebang(text: &[u8]) -> Result<(ScriptFlags, &[u8
     }
     Ok((flags, code))
 }
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `RunConditions`")]
+pub use self::RunConditions as Circumstances;
 
 #[cfg(test)]
 mod tests {

@@ -18,7 +18,7 @@ pub struct FunctionLibraries {
 
 /// How FUNCTION RESTORE treats existing libraries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum RestorePolicy {
+pub(crate) enum RestorePolicy {
     /// A library with the same name is an error.
     Append,
     /// A library with the same name is replaced.
@@ -29,7 +29,7 @@ pub enum RestorePolicy {
 
 impl FunctionLibraries {
     /// The libraries, in the order of their names.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<FunctionLibrary>> {
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<FunctionLibrary>> {
         self.by_name.values()
     }
 
@@ -40,7 +40,7 @@ impl FunctionLibraries {
 
     /// Loads the library in `text` and returns its name. On error returns the reply text and
     /// changes nothing. `is_timed_out` is polled for a timeout while the library's code runs.
-    pub fn load(
+    pub(crate) fn load(
         &mut self,
         engine: &mut ScriptEngine,
         text: Bytes,
@@ -70,18 +70,18 @@ impl FunctionLibraries {
     }
 
     /// Removes the library `name`; `false` if there is none.
-    pub fn delete(&mut self, name: &[u8]) -> bool {
+    pub(crate) fn delete(&mut self, name: &[u8]) -> bool {
         std::str::from_utf8(name).is_ok_and(|name| self.by_name.remove(name).is_some())
     }
 
     /// The payload of FUNCTION DUMP.
-    pub fn dump(&self) -> Vec<u8> {
+    pub(crate) fn dump(&self) -> Vec<u8> {
         dump::write(self.iter().map(|library| &*library.text))
     }
 
     /// Loads a FUNCTION DUMP payload from Kvorum or Redis. On error returns the reply text and
     /// changes nothing. `is_timed_out` is polled as in [`load`](Self::load).
-    pub fn restore(
+    pub(crate) fn restore(
         &mut self,
         engine: &mut ScriptEngine,
         payload: &[u8],
@@ -122,3 +122,7 @@ impl FromIterator<Arc<FunctionLibrary>> for FunctionLibraries {
 fn with_error_code(text: String) -> String {
     format!("ERR {text}")
 }
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `FunctionLibraries`")]
+pub use self::FunctionLibraries as Libraries;

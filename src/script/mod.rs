@@ -23,7 +23,7 @@ mod json;
 mod json_decode;
 mod json_encode;
 pub mod libraries;
-pub mod library;
+pub(crate) mod library;
 mod math_random;
 mod msgpack;
 mod number;
@@ -39,3 +39,12 @@ mod to_reply;
 
 #[cfg(test)]
 pub(crate) mod tests;
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `host`")]
+pub mod calls {
+    pub use super::host::{
+        CallOutcome as Called, LuaHost as Calls, ScriptAccess as Access,
+        ScriptCallError as Refusal, ScriptLogLevel as Level,
+    };
+}

@@ -70,6 +70,10 @@ impl ScriptSource {
     }
 }
 
+#[doc(hidden)]
+#[deprecated(note = "renamed to `ScriptSource`, `ScriptSha`")]
+pub use self::{ScriptSha as Digest, ScriptSource as Script};
+
 #[cfg(test)]
 mod tests {
     use super::*;

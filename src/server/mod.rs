@@ -6,15 +6,15 @@
 //! ```
 
 mod client_pause;
-pub mod client_registry;
-pub mod fd_limit;
-pub mod handlers;
-pub mod linger;
+pub(crate) mod client_registry;
+pub(crate) mod fd_limit;
+pub(crate) mod handlers;
+pub(crate) mod linger;
 mod listener;
-pub mod output_limit;
+pub(crate) mod output_limit;
 mod session;
 mod slot_map_cache;
-pub mod stats;
+pub(crate) mod stats;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -49,7 +49,7 @@ fn apply_settings(node: &Node, settings: &Settings) {
 
 /// The state that all client sessions of a node share.
 #[derive(Debug)]
-pub struct Server {
+pub(crate) struct Server {
     pub(super) node: Arc<Node>,
     /// The current settings; `CONFIG SET` replaces them.
     settings: RwLock<Arc<Settings>>,
@@ -69,7 +69,7 @@ pub struct Server {
 
 impl Server {
     /// Creates the server for `node`.
-    pub fn new(node: Arc<Node>, mut settings: Settings) -> Arc<Server> {
+    pub(crate) fn new(node: Arc<Node>, mut settings: Settings) -> Arc<Server> {
         let (configured, possible) = (settings.maxclients, fd_limit::clients_max(0));
         if configured > possible {
             warn!(
@@ -98,7 +98,7 @@ impl Server {
     }
 
     /// Waits until a client sends SHUTDOWN.
-    pub async fn shutdown_requested(&self) {
+    pub(crate) async fn shutdown_requested(&self) {
         self.stop.notified().await;
     }
 

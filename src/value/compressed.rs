@@ -30,11 +30,6 @@ impl<'a> PackedBytes<'a> {
         self.raw_len as usize
     }
 
-    /// Whether the string is empty.
-    pub const fn is_empty(&self) -> bool {
-        self.raw_len == 0
-    }
-
     /// Decompresses the string. Returns `None` if the block does not decompress to `raw_len` bytes;
     /// untrusted input is checked this way before it is stored.
     pub fn unpack(&self) -> Option<Cow<'a, [u8]>> {

@@ -88,6 +88,7 @@ impl HasDot for KeyMeta {
 
 /// A register with its type and element name.
 #[derive(Clone, PartialEq, Debug)]
+#[cfg(test)]
 pub struct NamedRegister {
     /// The type of the value it belongs to.
     pub kind: ValueKind,
@@ -187,6 +188,7 @@ impl Entry {
     }
 
     /// All registers, the string's first. Copies everything: for tests and tools only.
+    #[cfg(test)]
     pub fn named_registers(&self) -> Vec<NamedRegister> {
         let mut all = Vec::new();
         if !self.string.is_empty() {

@@ -84,6 +84,7 @@ impl Fragment {
     }
 
     /// All writes that it references: itself, what it removed, and what it built on.
+    #[cfg(test)]
     pub fn referenced_dots(&self) -> impl Iterator<Item = Dot> + '_ {
         self.entry.context().cloud().iter().map(|mark| mark.dot)
     }

@@ -222,6 +222,7 @@ impl PrebuiltCollection {
     }
 
     /// The elements visible at `now`.
+    #[cfg(test)]
     pub fn view(&self, now: UnixMs) -> CollectionView<'_> {
         CollectionView::borrowed(&self.collection, now)
     }

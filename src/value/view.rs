@@ -150,6 +150,7 @@ pub struct ColdMisses(RefCell<SmallVec<[Vec<u8>; 1]>>);
 
 impl ColdMisses {
     /// Whether there were no misses.
+    #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.0.borrow().is_empty()
     }

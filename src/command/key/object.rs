@@ -184,6 +184,7 @@ mod tests {
     use crate::value::view::{ColdMisses, KeyReader, ViewValue};
 
     use super::*;
+    use crate::command::spec::CommandFn;
 
     /// A single key with known access statistics and a cold value.
     struct ColdKeyViews(AccessInfo, ColdMisses);

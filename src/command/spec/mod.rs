@@ -1,14 +1,14 @@
 //! The command spec, and the context that a command handler receives.
 
-pub mod common_args;
-pub mod docs;
-pub mod error;
-pub mod event;
-pub mod fast_path;
-pub mod flags;
+pub(crate) mod common_args;
+pub(crate) mod docs;
+pub(crate) mod error;
+pub(crate) mod event;
+pub(crate) mod fast_path;
+pub(crate) mod flags;
 pub mod handler;
-pub mod keyspec;
-pub mod parse;
+pub(crate) mod keyspec;
+pub(crate) mod parse;
 
 use smallvec::SmallVec;
 
@@ -28,25 +28,25 @@ use keyspec::{KeyPositions, KeyRange, KeySpec, NoKeysError};
 /// one reply and lists its mutations. It modifies no data itself.
 pub struct CommandContext<'a, 'r> {
     /// The request; `args[0]` is the command's name, and the arity has been checked.
-    pub args: &'a [&'a [u8]],
+    pub(crate) args: &'a [&'a [u8]],
     /// The time of the call, against which expiry is checked.
-    pub now: UnixMs,
+    pub(crate) now: UnixMs,
     /// A random number for this call.
-    pub random: u64,
+    pub(crate) random: u64,
     /// Read access to the keys.
-    pub views: &'r dyn KeyReader,
+    pub(crate) views: &'r dyn KeyReader,
     /// The reply buffer.
-    pub reply: &'r mut Reply,
+    pub(crate) reply: &'r mut Reply,
     /// The requested mutations, each with its key and keyspace events. Empty if the reply is an
     /// error.
-    pub mutations: &'r mut SmallVec<[KeyMutation<'a>; 1]>,
+    pub(crate) mutations: &'r mut SmallVec<[KeyMutation<'a>; 1]>,
     /// Keyspace events of keys that are not modified. They are published first.
-    pub events: &'r mut Vec<(&'a [u8], KeyEvents)>,
+    pub(crate) events: &'r mut Vec<(&'a [u8], KeyEvents)>,
 }
 
 impl<'a, 'r> CommandContext<'a, 'r> {
     /// Reads a key on behalf of a write command, emitting the `keymiss` event if it does not exist.
-    pub fn read(&mut self, key: &'a [u8]) -> Option<KeyView<'r>> {
+    pub(crate) fn read(&mut self, key: &'a [u8]) -> Option<KeyView<'r>> {
         let view = self.views.view(key);
         if view.is_none() {
             self.events.push((key, MISS));
@@ -56,7 +56,7 @@ impl<'a, 'r> CommandContext<'a, 'r> {
 }
 
 /// The handler function of a keyed command.
-pub type CommandFn = for<'a, 'r> fn(&mut CommandContext<'a, 'r>);
+pub(crate) type CommandFn = for<'a, 'r> fn(&mut CommandContext<'a, 'r>);
 
 /// How the per-key replies of a multi-slot command are merged into one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -129,7 +129,7 @@ pub struct Spec {
 
 impl Spec {
     /// A spec without flags, keys or documentation.
-    pub const fn new(name: &'static str, arity: i32, run: ExecKind) -> Spec {
+    pub(crate) const fn new(name: &'static str, arity: i32, run: ExecKind) -> Spec {
         Spec {
             name,
             arity,
@@ -155,7 +155,7 @@ impl Spec {
 
     /// Sets the flags, and the ACL categories in addition to those that the flags imply.
     #[must_use]
-    pub const fn flags(mut self, flags: &[Flag], categories: &[AclCategory]) -> Spec {
+    pub(crate) const fn flags(mut self, flags: &[Flag], categories: &[AclCategory]) -> Spec {
         self.flags = CommandFlags::of(flags);
         self.categories = AclCategories::implied(self.flags).union(AclCategories::of(categories));
         self
@@ -163,42 +163,42 @@ impl Spec {
 
     /// Exempts from `Blind` the requests for which the predicate is true.
     #[must_use]
-    pub const fn blind_unless(mut self, reads_old_value: fn(&[&[u8]]) -> bool) -> Spec {
+    pub(crate) const fn blind_unless(mut self, reads_old_value: fn(&[&[u8]]) -> bool) -> Spec {
         self.reads_old_value = reads_old_value;
         self
     }
 
     /// Sets the [element op](FastPath::ElementOp) fast path.
     #[must_use]
-    pub const fn fast_element_op(mut self, parse_op: ElementOpParser) -> Spec {
+    pub(crate) const fn fast_element_op(mut self, parse_op: ElementOpParser) -> Spec {
         self.fast_path = FastPath::ElementOp(parse_op);
         self
     }
 
     /// Sets the [string read](FastPath::Get) fast path.
     #[must_use]
-    pub const fn fast_get(mut self) -> Spec {
+    pub(crate) const fn fast_get(mut self) -> Spec {
         self.fast_path = FastPath::Get;
         self
     }
 
     /// Sets the [increment](FastPath::Increment) fast path.
     #[must_use]
-    pub const fn fast_increment(mut self, parse_increment: IncrementParser) -> Spec {
+    pub(crate) const fn fast_increment(mut self, parse_increment: IncrementParser) -> Spec {
         self.fast_path = FastPath::Increment(parse_increment);
         self
     }
 
     /// Sets the [string write](FastPath::Put) fast path.
     #[must_use]
-    pub const fn fast_put(mut self) -> Spec {
+    pub(crate) const fn fast_put(mut self) -> Spec {
         self.fast_path = FastPath::Put;
         self
     }
 
     /// Sets the key specs.
     #[must_use]
-    pub const fn keys(mut self, key_specs: &'static [KeySpec]) -> Spec {
+    pub(crate) const fn keys(mut self, key_specs: &'static [KeySpec]) -> Spec {
         self.key_specs = key_specs;
         self.keys = KeyRange::of(key_specs);
         self
@@ -206,14 +206,14 @@ impl Spec {
 
     /// Sets the hints for cluster clients and proxies.
     #[must_use]
-    pub const fn tips(mut self, tips: &'static [&'static str]) -> Spec {
+    pub(crate) const fn tips(mut self, tips: &'static [&'static str]) -> Spec {
         self.tips = tips;
         self
     }
 
     /// Sets the documentation: group, first version, complexity and summary.
     #[must_use]
-    pub const fn docs(
+    pub(crate) const fn docs(
         mut self,
         group: CommandGroup,
         since: &'static str,
@@ -229,46 +229,50 @@ impl Spec {
 
     /// Sets the version that introduced the command.
     #[must_use]
-    pub const fn since(mut self, since: &'static str) -> Spec {
+    pub(crate) const fn since(mut self, since: &'static str) -> Spec {
         self.docs.since = since;
         self
     }
 
     /// Sets the documentation group.
     #[must_use]
-    pub const fn group(mut self, group: CommandGroup) -> Spec {
+    pub(crate) const fn group(mut self, group: CommandGroup) -> Spec {
         self.docs.group = group;
         self
     }
 
     /// Sets the documented arguments.
     #[must_use]
-    pub const fn args(mut self, args: &'static [Arg]) -> Spec {
+    pub(crate) const fn args(mut self, args: &'static [Arg]) -> Spec {
         self.docs.args = args;
         self
     }
 
     /// Marks the command as deprecated since a version, and names its replacement.
     #[must_use]
-    pub const fn deprecated(mut self, since: &'static str, replacement: &'static str) -> Spec {
+    pub(crate) const fn deprecated(
+        mut self,
+        since: &'static str,
+        replacement: &'static str,
+    ) -> Spec {
         self.docs.deprecated = Some((since, replacement));
         self
     }
 
     /// Sets the subcommands.
     #[must_use]
-    pub const fn subcommands(mut self, specs: &'static [Spec]) -> Spec {
+    pub(crate) const fn subcommands(mut self, specs: &'static [Spec]) -> Spec {
         self.subcommands = specs;
         self
     }
 
     /// The name without its container's: `get` of `config|get`.
-    pub fn short_name(&self) -> &'static str {
+    pub(crate) fn short_name(&self) -> &'static str {
         self.name.split_once('|').map_or(self.name, |(_, short)| short)
     }
 
     /// Whether `count` arguments, including the name, satisfy the arity.
-    pub const fn accepts_arg_count(&self, count: usize) -> bool {
+    pub(crate) const fn accepts_arg_count(&self, count: usize) -> bool {
         if self.arity < 0 {
             count >= self.arity.unsigned_abs() as usize
         } else {
@@ -277,14 +281,14 @@ impl Spec {
     }
 
     /// Whether the command is a write whose only key is its first argument.
-    pub fn is_single_key_write(&self) -> bool {
+    pub(crate) fn is_single_key_write(&self) -> bool {
         let is_one = matches!(self.keys, KeyRange { first: 1, last: 1, numkeys_index: 0, .. });
         is_one && self.key_specs.len() == 1 && self.flags.has(Flag::Write)
     }
 
     /// Whether the command's only key is its first argument and it completes at once: it neither
     /// blocks nor builds a collection.
-    pub fn is_single_key_nonblocking(&self) -> bool {
+    pub(crate) fn is_single_key_nonblocking(&self) -> bool {
         let is_one = matches!(self.keys, KeyRange { first: 1, last: 1, numkeys_index: 0, .. });
         let excluded = [Flag::Blocking, Flag::BuildsCollection, Flag::Movablekeys, Flag::Pubsub];
         is_one
@@ -295,7 +299,7 @@ impl Spec {
 
     /// Whether this is an MSET, DEL or UNLINK of several distinct keys in one slot. Such a request
     /// runs atomically; other requests of these commands are split by key.
-    pub fn is_single_slot_write(&self, args: &[&[u8]]) -> bool {
+    pub(crate) fn is_single_slot_write(&self, args: &[&[u8]]) -> bool {
         let ExecKind::PerKey { stride, .. } = self.run else { return false };
         let mut others = args.iter().skip(1 + stride).step_by(stride);
         self.flags.has(Flag::Write) && others.clone().any(|key| *key != args[1]) && {
@@ -306,7 +310,7 @@ impl Spec {
 
     /// The key positions in a request that this spec
     /// [`accepts_arg_count`](Self::accepts_arg_count).
-    pub fn key_positions(&self, args: &[&[u8]]) -> Result<KeyPositions, NoKeysError> {
+    pub(crate) fn key_positions(&self, args: &[&[u8]]) -> Result<KeyPositions, NoKeysError> {
         if self.flags.has(Flag::Pubsub) {
             // Shard channels have key specs, but are not keys.
             return Err(NoKeysError::TakesNoKeys);
@@ -319,23 +323,23 @@ impl Spec {
     }
 
     /// Whether a request may name a database other than the selected one.
-    pub fn can_name_database(&self) -> bool {
+    pub(crate) fn can_name_database(&self) -> bool {
         self.flags.has(Flag::BuildsCollection) && matches!(self.name, "move" | "copy")
     }
 
     /// Whether this is TOUCH, which counts as an access even under CLIENT NO-TOUCH.
-    pub fn is_touch(&self) -> bool {
+    pub(crate) fn is_touch(&self) -> bool {
         self.name == "touch"
     }
 
     /// Whether the command may read keys that no argument names.
-    pub fn has_derived_keys(&self) -> bool {
+    pub(crate) fn has_derived_keys(&self) -> bool {
         self.key_specs.iter().any(KeySpec::is_derived)
     }
 
     /// Whether this request is a blind write, independent of the key's current state, so that a
     /// fallback replica without a copy of the key may run it.
-    pub fn is_blind(&self, args: &[&[u8]]) -> bool {
+    pub(crate) fn is_blind(&self, args: &[&[u8]]) -> bool {
         self.flags.has(Flag::Blind) && !(self.reads_old_value)(args)
     }
 }

@@ -5,9 +5,9 @@
 //! time. A lookup is a load, a little arithmetic and one or two comparisons, with no allocation and
 //! no initialization.
 
-pub mod error;
-pub mod help;
-pub mod introspect;
+pub(crate) mod error;
+pub(crate) mod help;
+pub(crate) mod introspect;
 
 use super::spec::{ExecKind, Spec};
 
@@ -93,12 +93,12 @@ static INDEX: NameIndex = {
 };
 
 /// All top-level specs; subcommands are nested in their containers.
-pub fn specs() -> &'static [Spec] {
+pub(crate) fn specs() -> &'static [Spec] {
     &SPECS
 }
 
 /// The spec of the command `name`, ignoring case.
-pub fn lookup(name: &[u8]) -> Option<&'static Spec> {
+pub(crate) fn lookup(name: &[u8]) -> Option<&'static Spec> {
     let folded = fold(name)?;
     let mut bucket = home_bucket(folded);
     loop {
@@ -114,13 +114,13 @@ pub fn lookup(name: &[u8]) -> Option<&'static Spec> {
 }
 
 /// The spec of `container`'s subcommand `name`, ignoring case.
-pub fn lookup_subcommand(container: &'static Spec, name: &[u8]) -> Option<&'static Spec> {
+pub(crate) fn lookup_subcommand(container: &'static Spec, name: &[u8]) -> Option<&'static Spec> {
     let has_name = |entry: &&Spec| entry.short_name().as_bytes().eq_ignore_ascii_case(name);
     container.subcommands.iter().find(has_name)
 }
 
 /// The spec called `name`, which may be `container|subcommand`, ignoring case.
-pub fn find(name: &[u8]) -> Option<&'static Spec> {
+pub(crate) fn find(name: &[u8]) -> Option<&'static Spec> {
     match memchr::memchr(b'|', name) {
         None => lookup(name),
         Some(bar) => lookup_subcommand(lookup(&name[..bar])?, &name[bar + 1..]),
@@ -129,7 +129,7 @@ pub fn find(name: &[u8]) -> Option<&'static Spec> {
 
 /// The spec that a request names, which is the subcommand's if there is one. Does not check the
 /// arity.
-pub fn lookup_spec(args: &[&[u8]]) -> Result<&'static Spec, LookupError> {
+pub(crate) fn lookup_spec(args: &[&[u8]]) -> Result<&'static Spec, LookupError> {
     let spec = args.first().and_then(|name| lookup(name)).ok_or(LookupError::UnknownCommand)?;
     match args.get(1) {
         Some(name) if !spec.subcommands.is_empty() => {

@@ -1,12 +1,12 @@
 //! The request executor: one command from its arrival to its reply.
 
-pub mod admission;
+pub(crate) mod admission;
 mod blocking;
 mod commit;
 pub(super) mod execute;
-pub mod explain;
-pub mod fan_out;
-pub mod fast_path;
+pub(crate) mod explain;
+pub(crate) mod fan_out;
+pub(crate) mod fast_path;
 mod handover_queue;
 mod inflight;
 mod offload;
@@ -18,6 +18,10 @@ mod slowlog;
 pub mod txn;
 mod waitaof;
 mod write;
+
+#[doc(hidden)]
+#[deprecated(note = "renamed to `txn::function_library`")]
+pub use txn::function_library as library;
 
 use std::sync::{Arc, Weak};
 
@@ -56,7 +60,7 @@ use txn::busy_script::BusyScripts;
 const DIVERGENCE_TIMEOUT_MS: u32 = 60_000;
 
 /// Executes the requests of clients and peers, and tracks those in flight.
-pub struct Executor {
+pub(crate) struct Executor {
     pub(super) engine: Arc<Engine>,
     pub(super) cluster: Arc<Cluster>,
     pub(super) replication: Arc<Replication>,
@@ -125,19 +129,19 @@ impl Executor {
     }
 
     /// Creates a batch for a background task.
-    pub fn batch(&self) -> Batch {
+    pub(crate) fn batch(&self) -> Batch {
         Batch::new(&self.grace_periods)
     }
 
     /// Creates a batch for a client connection.
-    pub fn batch_for_session(&self, session: &Arc<ReplyQueue>) -> Batch {
+    pub(crate) fn batch_for_session(&self, session: &Arc<ReplyQueue>) -> Batch {
         let mut batch = self.batch();
         batch.events.session = Some(session.clone());
         batch
     }
 
     /// Starts a batch and samples the clocks.
-    pub fn begin(&self, batch: &mut Batch) {
+    pub(crate) fn begin(&self, batch: &mut Batch) {
         batch.grace_guard.enter();
         (batch.now, batch.monotonic) =
             (crate::node::common::clock::now(), self.cluster.monotonic_now());
@@ -153,7 +157,7 @@ impl Executor {
 
     /// Prefetches the memory that requests for these keys will touch. Returns the keys' slots, for
     /// reuse by the requests.
-    pub fn prefetch<'a>(
+    pub(crate) fn prefetch<'a>(
         &self,
         keys: impl Iterator<Item = &'a [u8]>,
         writes: bool,

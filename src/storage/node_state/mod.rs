@@ -12,13 +12,13 @@
 //! - `topology`: present once the topology has changed.
 //! - `lock`: locked by the running process, and contains its process id.
 
-pub mod absent_peers;
-pub mod cluster_identity;
-pub mod decommission;
-pub mod peer_addresses;
-pub mod peer_incarnations;
-pub mod peer_keys;
-pub mod state_file;
+pub(crate) mod absent_peers;
+pub(crate) mod cluster_identity;
+pub(crate) mod decommission;
+pub(crate) mod peer_addresses;
+pub(crate) mod peer_incarnations;
+pub(crate) mod peer_keys;
+pub(crate) mod state_file;
 pub(in crate::storage) mod topology_file;
 
 #[cfg(test)]
@@ -60,7 +60,7 @@ const LOCK_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// How the previous process ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct LastShutdown {
+pub(crate) struct LastShutdown {
     /// It synced all its writes and recorded a clean shutdown.
     pub clean: bool,
     /// The machine has rebooted since, so unsynced writes may be lost.
@@ -69,13 +69,13 @@ pub struct LastShutdown {
 
 impl LastShutdown {
     /// There was no previous process.
-    pub const NONE: LastShutdown = LastShutdown { clean: true, machine_restarted: false };
+    pub(crate) const NONE: LastShutdown = LastShutdown { clean: true, machine_restarted: false };
 }
 
 /// This node's persistent state: its incarnation, what it knows of its peers, and the topology.
 /// Holds the data directory's lock.
 #[derive(Debug)]
-pub struct NodeState {
+pub(crate) struct NodeState {
     dir: PathBuf,
     state_file: Mutex<NodeStateFile>,
     peer_incarnations: Mutex<IncarnationTable>,
@@ -99,7 +99,7 @@ impl NodeState {
     /// The directory cannot be read or written, is in use by another process, or belongs to another
     /// cluster; the state file is invalid, or is missing although there is a log; or all 65,535
     /// boot numbers are used up. No start is recorded.
-    pub fn open(
+    pub(crate) fn open(
         dir: &Path,
         wanted: LogLayout,
         identities: &[ClusterIdentity],
@@ -173,46 +173,46 @@ impl NodeState {
     }
 
     /// The boot number of this incarnation.
-    pub fn boot(&self) -> Boot {
+    pub(crate) fn boot(&self) -> Boot {
         self.state_file.lock().boot
     }
 
     /// This incarnation, as announced to peers.
-    pub fn incarnation(&self) -> Incarnation {
+    pub(crate) fn incarnation(&self) -> Incarnation {
         let state = self.state_file.lock();
         Incarnation { start: state.starts.last(), boot: state.boot, nonce: state.starts.nonce() }
     }
 
     /// Whether the previous process shut down with everything synced, or there was none.
     #[cfg(test)]
-    pub fn was_clean(&self) -> bool {
+    pub(crate) fn was_clean(&self) -> bool {
         self.last_shutdown.clean
     }
 
     /// Whether the machine has rebooted since the previous process started, so that its unsynced
     /// writes may be lost.
     #[cfg(test)]
-    pub fn machine_restarted(&self) -> bool {
+    pub(crate) fn machine_restarted(&self) -> bool {
         self.last_shutdown.machine_restarted
     }
 
     /// How the previous process ended, for recovery.
-    pub fn last_shutdown(&self) -> LastShutdown {
+    pub(crate) fn last_shutdown(&self) -> LastShutdown {
         self.last_shutdown
     }
 
     /// Whether the directory has been used before.
-    pub fn is_resumed(&self) -> bool {
+    pub(crate) fn is_resumed(&self) -> bool {
         self.resumed
     }
 
     /// The layout that the directory was created with.
-    pub fn layout(&self) -> LogLayout {
+    pub(crate) fn layout(&self) -> LogLayout {
         self.layout
     }
 
     /// The hash seed of the directory's cluster.
-    pub fn seed(&self) -> HashSeed {
+    pub(crate) fn seed(&self) -> HashSeed {
         self.seed
     }
 
@@ -221,7 +221,7 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written. Nothing was changed.
-    pub fn adopt_seed(&self, seed: HashSeed) -> io::Result<()> {
+    pub(crate) fn adopt_seed(&self, seed: HashSeed) -> io::Result<()> {
         self.update(|state| {
             state.rotated_identity =
                 RotatedIdentity::to_record(self.layout.cluster, seed, &self.identities);
@@ -233,7 +233,7 @@ impl NodeState {
     ///
     /// # Errors
     /// The file cannot be read.
-    pub fn topology(&self) -> io::Result<Option<Topology>> {
+    pub(crate) fn topology(&self) -> io::Result<Option<Topology>> {
         topology_file::read(&self.dir)
     }
 
@@ -242,7 +242,11 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written. The previous topology stays.
-    pub fn persist_topology(&self, topology: &Topology, new: &BTreeSet<VnodeId>) -> io::Result<()> {
+    pub(crate) fn persist_topology(
+        &self,
+        topology: &Topology,
+        new: &BTreeSet<VnodeId>,
+    ) -> io::Result<()> {
         if !new.is_empty() {
             self.update(|state| {
                 state.complete = false;
@@ -257,7 +261,7 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written.
-    pub fn record_decommission(&self, epoch: Epoch) -> io::Result<()> {
+    pub(crate) fn record_decommission(&self, epoch: Epoch) -> io::Result<()> {
         replace(&self.dir, decommission::LEFT, format!("{}\n", epoch.0))
     }
 
@@ -265,12 +269,12 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written.
-    pub fn require_together(&self) -> io::Result<()> {
+    pub(crate) fn require_together(&self) -> io::Result<()> {
         replace(&self.dir, TOGETHER, "")
     }
 
     /// Whether [`NodeState::require_together`] was ever called on this directory.
-    pub fn is_together_required(&self) -> bool {
+    pub(crate) fn is_together_required(&self) -> bool {
         self.dir.join(TOGETHER).exists()
     }
 
@@ -278,7 +282,7 @@ impl NodeState {
     ///
     /// # Errors
     /// The file cannot be read.
-    pub fn raft_state(&self) -> io::Result<Option<Vec<u8>>> {
+    pub(crate) fn raft_state(&self) -> io::Result<Option<Vec<u8>>> {
         decommission::read_raft_state(&self.dir)
     }
 
@@ -286,7 +290,7 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written. The previous state stays.
-    pub fn persist_raft_state(&self, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn persist_raft_state(&self, bytes: &[u8]) -> io::Result<()> {
         replace(&self.dir, GROUP, bytes)
     }
 
@@ -296,7 +300,7 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written. The previous state stays.
-    pub fn persist_raft_state_of(&self, start: u32, bytes: &[u8]) -> io::Result<bool> {
+    pub(crate) fn persist_raft_state_of(&self, start: u32, bytes: &[u8]) -> io::Result<bool> {
         let _writes = self.raft_writes.lock();
         if self.incarnation().start != start {
             return Ok(false);
@@ -305,7 +309,7 @@ impl NodeState {
     }
 
     /// A copy of the state file's content.
-    pub fn state_file(&self) -> NodeStateFile {
+    pub(crate) fn state_file(&self) -> NodeStateFile {
         self.state_file.lock().clone()
     }
 
@@ -316,7 +320,11 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written. The next recovery may treat more as torn than necessary.
-    pub fn record_recovery(&self, complete: bool, damaged: &BTreeSet<VnodeId>) -> io::Result<()> {
+    pub(crate) fn record_recovery(
+        &self,
+        complete: bool,
+        damaged: &BTreeSet<VnodeId>,
+    ) -> io::Result<()> {
         self.update(|state| {
             state.machine_boot_id = machine_boot_id();
             state.complete &= complete;
@@ -326,12 +334,12 @@ impl NodeState {
 
     /// Vnodes that may be stale because some of their records were corrupt, at this start or an
     /// earlier one, and have not been restored yet.
-    pub fn damaged(&self) -> BTreeSet<VnodeId> {
+    pub(crate) fn damaged(&self) -> BTreeSet<VnodeId> {
         self.state_file.lock().damaged.clone()
     }
 
     /// Whether all acknowledged writes are present, as far as this directory records.
-    pub fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.state_file.lock().complete
     }
 
@@ -340,7 +348,7 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written. The next process restores the data from peers again.
-    pub fn record_repaired(&self, is_repaired: impl FnOnce() -> bool) -> io::Result<()> {
+    pub(crate) fn record_repaired(&self, is_repaired: impl FnOnce() -> bool) -> io::Result<()> {
         self.update(|state| {
             if is_repaired() {
                 state.complete = true;
@@ -357,7 +365,7 @@ impl NodeState {
     /// # Errors
     /// The directory cannot be written, or all 65,535 boot numbers are used up. The old incarnation
     /// is still in place and must not be used.
-    pub fn check_incarnation(&self, remembered: &Incarnation) -> io::Result<bool> {
+    pub(crate) fn check_incarnation(&self, remembered: &Incarnation) -> io::Result<bool> {
         if self.with_state(|state| state.starts.recognizes(state.boot, remembered)) {
             return Ok(false);
         }
@@ -375,17 +383,17 @@ impl NodeState {
     }
 
     /// The known incarnations of other nodes.
-    pub fn peer_incarnations(&self) -> IncarnationTable {
+    pub(crate) fn peer_incarnations(&self) -> IncarnationTable {
         self.peer_incarnations.lock().clone()
     }
 
     /// As [`IncarnationTable::has_ended`].
-    pub fn is_over(&self, actor: Actor) -> bool {
+    pub(crate) fn is_over(&self, actor: Actor) -> bool {
         self.peer_incarnations.lock().has_ended(actor)
     }
 
     /// Whether this node has ever seen a peer.
-    pub fn has_known_peers(&self) -> bool {
+    pub(crate) fn has_known_peers(&self) -> bool {
         !self.peer_incarnations.lock().is_empty()
     }
 
@@ -395,7 +403,7 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written. Nothing was changed.
-    pub fn record_peer(
+    pub(crate) fn record_peer(
         &self,
         me: NodeId,
         node: NodeId,
@@ -416,7 +424,7 @@ impl NodeState {
     ///
     /// # Errors
     /// The directory cannot be written. The next process starts a new incarnation.
-    pub fn record_clean_shutdown(&self) -> io::Result<()> {
+    pub(crate) fn record_clean_shutdown(&self) -> io::Result<()> {
         self.update(|state| state.clean = true)
     }
 
@@ -438,7 +446,7 @@ impl NodeState {
 ///
 /// # Errors
 /// The file cannot be read.
-pub fn has_topology(dir: &Path) -> io::Result<bool> {
+pub(crate) fn has_topology(dir: &Path) -> io::Result<bool> {
     Ok(topology_file::read(dir)?.is_some())
 }
 
@@ -463,7 +471,7 @@ pub fn join(dir: &Path, topology: &Topology) -> io::Result<()> {
 ///
 /// # Errors
 /// The file cannot be read or is invalid.
-pub fn read(dir: &Path) -> io::Result<Option<NodeStateFile>> {
+pub(crate) fn read(dir: &Path) -> io::Result<Option<NodeStateFile>> {
     let path = dir.join(FILE);
     let text = match fs::read_to_string(&path) {
         Ok(text) => text,
@@ -483,7 +491,7 @@ pub fn read(dir: &Path) -> io::Result<Option<NodeStateFile>> {
 ///
 /// # Errors
 /// The directory cannot be written. The previous file stays.
-pub fn write(dir: &Path, state: &NodeStateFile) -> io::Result<()> {
+pub(crate) fn write(dir: &Path, state: &NodeStateFile) -> io::Result<()> {
     replace(dir, FILE, format(state))
 }
 
@@ -503,14 +511,14 @@ fn start_nonce() -> u64 {
 }
 
 /// How the process that wrote `state` ended, given the machine's current boot id.
-pub fn last_shutdown_of(state: &NodeStateFile) -> LastShutdown {
+pub(crate) fn last_shutdown_of(state: &NodeStateFile) -> LastShutdown {
     let machine = machine_boot_id();
     let same = !machine.is_empty() && state.machine_boot_id == machine;
     LastShutdown { clean: state.clean, machine_restarted: !same }
 }
 
 /// Whether a process currently has the directory locked.
-pub fn is_in_use(dir: &Path) -> bool {
+pub(crate) fn is_in_use(dir: &Path) -> bool {
     let Ok(file) = File::open(dir.join(LOCK)) else { return false };
     flock(&file, FlockOperation::NonBlockingLockShared).is_err()
 }

@@ -45,7 +45,7 @@ pub fn run(
 }
 
 /// Runs a read-only subcommand.
-pub fn query(
+pub(crate) fn query(
     subcommand: Function,
     libraries: &FunctionLibraries,
     args: &[&[u8]],
@@ -135,7 +135,7 @@ fn list(libraries: &FunctionLibraries, args: &[&[u8]], reply: &mut Reply) -> Res
 
 /// A function that is running.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct RunningFunction {
+pub(crate) struct RunningFunction {
     /// Its name.
     pub name: Vec<u8>,
     /// The request that called it.
@@ -145,7 +145,11 @@ pub struct RunningFunction {
 }
 
 /// Writes the reply of FUNCTION STATS.
-pub fn stats(libraries: &FunctionLibraries, running: Option<&RunningFunction>, reply: &mut Reply) {
+pub(crate) fn stats(
+    libraries: &FunctionLibraries,
+    running: Option<&RunningFunction>,
+    reply: &mut Reply,
+) {
     reply.map(2);
     reply.bulk(b"running_script");
     match running {

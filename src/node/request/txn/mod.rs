@@ -10,11 +10,11 @@
 //! never rolled back.
 
 pub(super) mod all_keys;
-pub mod busy_script;
+pub(crate) mod busy_script;
 pub(super) mod function;
 pub mod function_library;
 pub(super) mod publish;
-pub mod script;
+pub(crate) mod script;
 
 use std::time::{Duration, Instant};
 
@@ -98,7 +98,7 @@ pub(super) struct TxnExecutor<'r, 'u> {
 
 impl Executor {
     /// Whether one node coordinates all keys, so that any of them can be changed atomically.
-    pub fn is_together(&self) -> bool {
+    pub(crate) fn is_together(&self) -> bool {
         self.cluster.routes.is_together() && !self.cluster.key_placement().uses_keyspace_rings()
     }
 
