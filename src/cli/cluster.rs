@@ -44,7 +44,7 @@ Data loss: writes that only the lost members had are gone, as are keys whose rep
 /// The command-line definition of `kvorum cluster`.
 pub(crate) fn cluster_command() -> Command {
     let changes = || {
-        Arg::new("wish")
+        Arg::new("change")
             .value_name("CHANGE")
             .required(true)
             .num_args(1..)
@@ -97,7 +97,7 @@ pub(crate) fn run_cluster(flags: &ArgMatches) -> ExitCode {
     let (what, flags) = flags.subcommand().expect("one is required");
     let host: &String = flags.get_one("host").expect("it has a default");
     let port: u16 = *flags.get_one("port").expect("it has a default");
-    let changes = flags.try_get_many::<String>("wish").ok().flatten().into_iter().flatten();
+    let changes = flags.try_get_many::<String>("change").ok().flatten().into_iter().flatten();
     let is_set =
         |flag| flags.try_get_one::<bool>(flag).ok().flatten().is_some_and(|is_set| *is_set);
     let forever = is_set("forever").then_some("FOREVER");

@@ -55,11 +55,11 @@ pub(super) fn log_filter(text: &str) -> Result<String, String> {
 
 pub(super) fn event_classes(text: &str) -> Result<EventClassSet, InvalidValue> {
     const LETTERS: &str = "Ag$lshzxeKEtmdn";
-    let refusal = || {
+    let invalid = || {
         let in_redis = format!("Invalid event class character. Use '{LETTERS}'.");
         InvalidValue::new(format!("must be letters of {LETTERS}"), in_redis)
     };
-    EventClassSet::parse(text).ok_or_else(refusal)
+    EventClassSet::parse(text).ok_or_else(invalid)
 }
 
 pub(super) fn layout(text: &str) -> Result<Layout, String> {

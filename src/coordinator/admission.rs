@@ -315,11 +315,10 @@ impl Admission<'_> {
             (self.routes.reachabilities(vnode), self.routes.fallbacks(vnode));
         let with = |effective: EffectiveQuorum, needs| {
             let fallbacks = fallbacks.iter().copied();
-            let stand_ins =
-                pick_fallbacks(&reaches, fallbacks, is_fallback, needs, effective.strict)?;
+            let picked = pick_fallbacks(&reaches, fallbacks, is_fallback, needs, effective.strict)?;
             Ok(QuorumPlan {
                 effective,
-                fallbacks: stand_ins,
+                fallbacks: picked,
                 contract_w,
                 joint: JointQuorum::default(),
             })
@@ -382,8 +381,8 @@ mod tests {
                 .iter()
                 .any(|&peer| here.reachability(peer).is_quorum_eligible());
             for (writes, blind) in [(false, false), (true, false), (true, true)] {
-                let wish = request(writes, blind);
-                match admission(&here, 1, 2).route_client_request(VNODE, &wish) {
+                let traits = request(writes, blind);
+                match admission(&here, 1, 2).route_client_request(VNODE, &traits) {
                     RouteDecision::Local => {}
                     RouteDecision::Forward { to, is_fallback } => {
                         let there = routes(to, up | 1 << me);
@@ -393,7 +392,7 @@ mod tests {
                             ForwardReason::AsCoordinator
                         };
                         let taken =
-                            admission(&there, 1, 2).route_peer_request(VNODE, &wish, reason);
+                            admission(&there, 1, 2).route_peer_request(VNODE, &traits, reason);
                         assert_eq!((taken, is_fallback), (RouteDecision::Local, !any_replica));
                     }
                     decision => {
@@ -401,7 +400,7 @@ mod tests {
                         assert!(!any_replica && !blind, "{up:b} at {me}");
                     }
                 }
-                let strict = admission(&here, 2, 2).route_client_request(VNODE, &wish);
+                let strict = admission(&here, 2, 2).route_client_request(VNODE, &traits);
                 assert_eq!(
                     strict == RouteDecision::Rejected(AdmissionError::NoReplica),
                     !any_replica

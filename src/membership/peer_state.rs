@@ -342,11 +342,11 @@ mod tests {
 
     #[test]
     fn remote_declaration_applies_only_to_a_doubted_peer() {
-        let mut heard = up();
-        heard.on_declared_dead_elsewhere(false, T);
-        assert_eq!(heard.status(), Up);
-        heard.on_declared_dead_elsewhere(true, T);
-        assert_eq!(heard.status(), Down);
+        let mut notified = up();
+        notified.on_declared_dead_elsewhere(false, T);
+        assert_eq!(notified.status(), Up);
+        notified.on_declared_dead_elsewhere(true, T);
+        assert_eq!(notified.status(), Down);
 
         let (mut silent, mut unlinked) = (up(), up());
         silent.on_suspicion(Suspicion::Local, T);

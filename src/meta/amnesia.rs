@@ -209,7 +209,7 @@ mod tests {
         assert!(!recovers(5, Some(2), &two, LATER), "n4 and n5 may have decided with it");
         assert!(!recovers(5, Some(2), &[two[0], two[1], (4, false, 6)], LATER), "n4 knows more");
         assert!(!recovers(5, Some(2), &[two[0], two[1], (4, true, 5)], LATER), "n4 forgot, too");
-        assert!(!recovers(5, None, &[two[0], two[1], (4, false, 1)], LATER), "nobody leads");
+        assert!(!recovers(5, None, &[two[0], two[1], (4, false, 1)], LATER), "no leader");
     }
 
     #[test]

@@ -84,8 +84,8 @@ impl fmt::Display for HandshakeError {
             }
             HandshakeError::Rejected(why) => write!(f, "this node rejected the connection: {why}"),
             HandshakeError::ConfigMismatch(how) => f.write_str(how),
-            HandshakeError::RejectedByPeer(refusal) => {
-                write!(f, "the peer rejected the connection: {refusal}")
+            HandshakeError::RejectedByPeer(reason) => {
+                write!(f, "the peer rejected the connection: {reason}")
             }
             HandshakeError::Stopping => f.write_str("this node is shutting down"),
             HandshakeError::Io(kind) => write!(f, "the connection broke: {kind}"),
@@ -138,7 +138,7 @@ pub(super) const REJECT_REASONS: [RejectReason; 9] = [
 
 impl RejectReason {
     pub(super) fn code(self) -> u8 {
-        REJECT_REASONS.iter().position(|&refusal| refusal == self).unwrap_or(0) as u8
+        REJECT_REASONS.iter().position(|&reason| reason == self).unwrap_or(0) as u8
     }
 
     pub(super) fn from_code(code: u8) -> RejectReason {

@@ -449,18 +449,18 @@ impl Simulation {
     pub(super) fn replicate(
         &mut self,
         at: usize,
-        told: &KeyRecord,
+        key_record: &KeyRecord,
         fallbacks: &[Fallback],
         waiter: Option<Waiter>,
     ) -> u16 {
         let routes = &self.nodes[at].routes;
-        let to = routes.recipients(routes.replica_set(told.vnode), fallbacks);
+        let to = routes.recipients(routes.replica_set(key_record.vnode), fallbacks);
         let mut candidates = 0;
         for WriteRecipient { position, peer, is_quorum_eligible: is_eligible } in
             to.collect::<Vec<_>>()
         {
             let (nth, peer) = (usize::from(position), usize::from(peer));
-            let sent = self.send(at, peer, Frame::Rep(told.clone()));
+            let sent = self.send(at, peer, Frame::Rep(key_record.clone()));
             if let Some(sequence) = sent.filter(|_| is_eligible) {
                 candidates |= 1 << nth;
                 if let Some(waiter) = waiter {

@@ -238,8 +238,8 @@ impl Simulation {
             *self.net.open(at, peer) = false;
             return self.notify_closed(at, peer);
         }
-        let told_lossy = self.nodes[at].peers[peer].announced_lossy;
-        if self.nodes[at].wal_unwritable && !told_lossy {
+        let announced_lossy = self.nodes[at].peers[peer].announced_lossy;
+        if self.nodes[at].wal_unwritable && !announced_lossy {
             // The peer must first learn that this node stores nothing.
             *self.net.open(at, peer) = false;
             return self.notify_closed(at, peer);

@@ -305,8 +305,8 @@ impl Simulation {
                 }
             }
             Fault::Leave { node, ms } => {
-                let machine_lives = self.rng.percent(50);
-                self.end_process(node, machine_lives);
+                let machine_survives = self.rng.percent(50);
+                self.end_process(node, machine_survives);
                 self.schedule_in(ms, Event::Start { node });
             }
             Fault::Abandon { node } => self.abandon(node),
@@ -315,13 +315,13 @@ impl Simulation {
     }
 
     /// Ends a process, and returns whether one was running.
-    fn end_process(&mut self, node: usize, machine_lives: bool) -> bool {
+    fn end_process(&mut self, node: usize, machine_survives: bool) -> bool {
         if !self.nodes[node].alive {
             return false;
         }
         self.nodes[node].disk.kill();
         self.die(node);
-        if machine_lives {
+        if machine_survives {
             self.close_links(node);
         }
         true

@@ -185,15 +185,15 @@ impl Simulation {
             CheckResponse::Summary(theirs) => {
                 ReplicaResponse::Summary { theirs: *theirs, local: self.summary(at, key) }
             }
-            CheckResponse::Differs(told) => {
+            CheckResponse::Differs(received) => {
                 let hash = SEED.hash_key(&self.placement.keys[key].0);
-                let record = record::decode(&told.bytes).ok().map(|(_, record)| record);
+                let record = record::decode(&received.bytes).ok().map(|(_, record)| record);
                 if !machine.should_merge_entry(&rpc) {
                     let known = record.map(|record| record.summary(SEED, hash));
                     let theirs = known.unwrap_or_else(EntrySummary::absent);
                     ReplicaResponse::Summary { theirs, local: self.summary(at, key) }
                 } else {
-                    self.merge(at, &told);
+                    self.merge(at, &received);
                     let theirs = record.map_or(Digest::NONE, |record| match record {
                         record::Record::FullState(entry) if self.is_mutant(Mutant::LiveOnly) => {
                             entry.digest(SEED, hash)

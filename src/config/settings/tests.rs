@@ -50,7 +50,7 @@ fn defaults_give_one_node_on_loopback() {
 
 #[test]
 fn flag_overrides_environment_overrides_file() {
-    let (_folder, path) = file("k.toml", "port = 1001\nmaxclients = 11\ntimeout = 12\n");
+    let (_dir, path) = file("k.toml", "port = 1001\nmaxclients = 11\ntimeout = 12\n");
     let settings = read(
         &["--config", &path, "--port", "1003"],
         &[("KVORUM_PORT", "1002"), ("KVORUM_MAXCLIENTS", "22")],
@@ -107,7 +107,7 @@ fn layout_defaults_to_together_if_every_node_holds_every_key() {
 
 #[test]
 fn fsync_is_another_name_of_appendfsync() {
-    let (_folder, path) = file("k.toml", "fsync = \"no\"\n");
+    let (_dir, path) = file("k.toml", "fsync = \"no\"\n");
     let fsync = |flags: &[&str], variables: &[(&str, &str)]| {
         read(&[&["--config", &path], flags].concat(), variables).unwrap().fsync
     };
@@ -124,7 +124,7 @@ fn fsync_is_another_name_of_appendfsync() {
 
 #[test]
 fn errors_name_setting_value_and_origin() {
-    let (_folder, path) = file("k.toml", "vnodes = 48\n");
+    let (_dir, path) = file("k.toml", "vnodes = 48\n");
     let text = error_of(&["--config", &path], &[]);
     assert_eq!(
         text,
@@ -180,7 +180,7 @@ fn errors_name_setting_value_and_origin() {
 
 #[test]
 fn file_accepts_member_tables() {
-    let (_folder, path) = file(
+    let (_dir, path) = file(
         "k.toml",
         r#"
             node-id = 2
@@ -239,7 +239,7 @@ fn invalid_files_are_rejected() {
             "line 2: appendfsync (line 1) and fsync are one setting",
         ),
     ] {
-        let (_folder, path) = file("k.toml", text);
+        let (_dir, path) = file("k.toml", text);
         let refused = error_of(&["--config", &path], &[]);
         assert!(refused.contains(why), "{text}: {refused}");
     }
@@ -250,7 +250,7 @@ fn file_accepts_crlf_and_bom_but_not_other_encodings() {
     let text = "port = 7000\nappendonly = true\naccept-damage = true\n";
     let crlf = text.replace('\n', "\r\n");
     for text in [text, &crlf, &format!("\u{feff}{text}"), &format!("\u{feff}{crlf}")] {
-        let (_folder, path) = file("k.toml", text);
+        let (_dir, path) = file("k.toml", text);
         let settings = read(&["--config", &path], &[]).unwrap();
         assert_eq!((settings.port, settings.accept_damage), (7_000, true), "{text:?}");
     }
@@ -324,7 +324,7 @@ fn kubernetes_service_variables_are_ignored() {
 
 #[test]
 fn invisible_characters_in_secret_are_kept_with_warning() {
-    let (_folder, path) = file("secret", "\u{feff}hush\r\n");
+    let (_dir, path) = file("secret", "\u{feff}hush\r\n");
     let settings = read(&["--secret-file", &path], &[("KVORUM_REQUIREPASS", "word\n")]).unwrap();
     assert_eq!(settings.secret, Some(Secret::new("\u{feff}hush")));
     let warnings = settings.warnings();
@@ -407,7 +407,7 @@ fn risky_settings_give_warnings() {
 
 #[test]
 fn secrets_are_read_and_never_shown() {
-    let (_folder, path) = file("secret", "hush hush\r\n");
+    let (_dir, path) = file("secret", "hush hush\r\n");
     let settings = read(&["--secret-file", &path, "--requirepass", "tell nobody"], &[]).unwrap();
     assert_eq!(settings.secret, Some(Secret::new("hush hush")));
     let shown = format!("{settings:?} {:?}", settings.server_arguments());
@@ -426,7 +426,7 @@ fn also_settings_give_second_contract_and_secret() {
         message.starts_with("w-also = \"4\" (flag --w-also): w = 4 is more than n = 3"),
         "{message}"
     );
-    let (_folder, path) = file("secret", "new\n");
+    let (_dir, path) = file("secret", "new\n");
     let settings = read(&["--secret", "old", "--secret-also-file", &path], &[]).unwrap();
     assert_eq!(settings.secret_also, Some(Secret::new("new")));
     // A cluster that had no secret is given one.

@@ -243,7 +243,7 @@ impl Simulation {
             if let Ok(epoch) = answer {
                 self.done += 1;
                 if !self.documents.contains_key(&epoch) {
-                    return Err(format!("{epoch:?} was answered, and nobody knows it"));
+                    return Err(format!("{epoch:?} was answered, but no member has it"));
                 }
             }
         }
@@ -499,7 +499,7 @@ impl Simulation {
             }
             3 | 4 => {
                 self.frozen.clear();
-                self.trace(|| "nobody is frozen any more".to_owned());
+                self.trace(|| "no member is frozen".to_owned());
             }
             5 => {
                 let other = self.any();
@@ -509,7 +509,7 @@ impl Simulation {
             6 => self.isolate(at),
             7 if self.below(3) == 0 => {
                 self.cut.clear();
-                self.trace(|| "nobody is cut off any more".to_owned());
+                self.trace(|| "no member is partitioned".to_owned());
             }
             7 if self.is_known_without(at) => return self.restore(at),
             _ => {}
@@ -640,7 +640,7 @@ impl Scenario {
         }
         scenario.world.run_for(2_000)?;
         let leader = |node: &SimNode| node.group.as_ref().and_then(MetaGroup::leader);
-        scenario.leader = scenario.world.nodes.values().find_map(leader).ok_or("nobody leads")?;
+        scenario.leader = scenario.world.nodes.values().find_map(leader).ok_or("no leader")?;
         let others: Vec<NodeId> = (1..=3).map(NodeId).filter(|at| *at != scenario.leader).collect();
         scenario.others = [others[0], others[1]];
         Ok(scenario)
@@ -685,7 +685,7 @@ fn voter_loses_disk_after_election(without: Option<AmnesiaRule>) -> Result<(), V
     scenario.world.frozen.insert(first);
     scenario.world.run_for(2_000)?;
     let leader = |at: &NodeId| scenario.world.nodes[at].group.as_ref().and_then(MetaGroup::leader);
-    let second = leader(&scenario.others[0]).ok_or("nobody leads")?;
+    let second = leader(&scenario.others[0]).ok_or("no leader")?;
     let voter = scenario.others.into_iter().find(|at| *at != second).ok_or("it follows itself")?;
     scenario.world.isolate(second);
     scenario.world.wipe(voter)?;
@@ -704,8 +704,8 @@ fn voter_loses_disk_after_election(without: Option<AmnesiaRule>) -> Result<(), V
 
 #[test]
 fn every_amnesia_rule_is_needed() {
-    type Told = fn(Option<AmnesiaRule>) -> Result<(), Violation>;
-    let scenarios: [(AmnesiaRule, Told); 3] = [
+    type AmnesiaScenario = fn(Option<AmnesiaRule>) -> Result<(), Violation>;
+    let scenarios: [(AmnesiaRule, AmnesiaScenario); 3] = [
         (AmnesiaRule::WaitForRecovery, acknowledging_follower_loses_disk),
         (AmnesiaRule::AllMembers, acknowledging_follower_loses_disk),
         (AmnesiaRule::WithholdAcks, voter_loses_disk_after_election),

@@ -227,7 +227,7 @@ async fn nodes_connect_exchange_messages_and_disconnect() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_frames_arrive_in_few_reads() {
-    let (_pair, [(a, _told_a), (b, events_b)]) = NodePair::both().await;
+    let (_pair, [(a, _events_a), (b, events_b)]) = NodePair::both().await;
     let outbox = a.outbox(B).expect("up");
     let (frames, count) = reps((0..1000u32).map(|n| n.to_le_bytes().to_vec()));
     let before = a.counters(B).expect("a peer").flushes.read();
@@ -297,7 +297,7 @@ async fn stalled_peer_fills_outbox_without_loss() {
     let mut pair = NodePair::bind().await;
     let mut options = pair.options(A);
     options.outbox_bytes_max = 1 << 20;
-    let (a, _told_a) = pair.start(options).await;
+    let (a, _events_a) = pair.start(options).await;
     let (_b, events_b) = pair.start(pair.options(B)).await;
     until("link up", || a.is_up(B)).await;
     let outbox = a.outbox(B).expect("up");

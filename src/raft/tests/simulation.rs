@@ -265,7 +265,7 @@ impl Simulation {
                 }
                 (node.applied, node.state) = (index, state);
                 if self.committed.get(&index).is_some_and(|(_, right)| *right != state) {
-                    return Err(format!("{at} was told something else of {index:?}"));
+                    return Err(format!("{at} applied another entry at {index:?}"));
                 }
             }
             Effect::Send(to, message) => self.send(at, to, message),
@@ -442,7 +442,7 @@ impl Simulation {
     fn check_converged(&self) -> Result<(), Violation> {
         let rafts = || self.nodes.values().filter_map(|node| node.raft.as_ref());
         let newest = rafts().max_by_key(|raft| (raft.committed(), raft.term())).expect("nodes");
-        let Some(leader) = newest.leader() else { return Err("nobody leads".to_owned()) };
+        let Some(leader) = newest.leader() else { return Err("no leader".to_owned()) };
         for member in newest.members().members() {
             let raft = self.nodes[&member].raft.as_ref().expect("it runs");
             let (theirs, ours) = (raft.committed(), newest.committed());

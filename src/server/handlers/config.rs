@@ -269,7 +269,7 @@ mod tests {
     use crate::resp::reply::Protocol;
 
     fn fresh() -> Settings {
-        Settings::read(&SettingSources::default()).expect("what holds if nobody says anything")
+        Settings::read(&SettingSources::default()).expect("the defaults are valid")
     }
 
     fn set(words: &[&str]) -> Result<Settings, String> {

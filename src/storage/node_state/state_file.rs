@@ -201,8 +201,8 @@ mod tests {
         assert_eq!(parse(text), Some(state));
         let claimed = RotatedIdentity { seed: HashSeed(0x5EED), clusters: vec![0xC0FFEE, 7] };
         let changed = NodeStateFile { rotated_identity: Some(claimed), ..parse(text).unwrap() };
-        let noted = "seed 0000000000005eed\nclusters 0000000000c0ffee 0000000000000007\n";
-        assert_eq!(format(&changed), format!("{text}{noted}"));
+        let recorded = "seed 0000000000005eed\nclusters 0000000000c0ffee 0000000000000007\n";
+        assert_eq!(format(&changed), format!("{text}{recorded}"));
         assert_eq!(parse(&format(&changed)), Some(changed));
         assert_eq!(parse(&format!("{text}seed 1\n")), None);
         // Truncation within the last number goes undetected, which is why the file is replaced

@@ -115,10 +115,10 @@ impl VnodeWrite<'_> {
         // The log may be replayed with another cluster secret, under which the hash ranges differ.
         let named = record.resolve_ranges(key, &entry);
         let (record, bytes) = named.as_ref().map_or((record, bytes), |(named, at)| (named, at));
-        let tells = record.merge_with_watermarks(&mut entry, watermark, sender_watermark);
+        let coverage = record.merge_with_watermarks(&mut entry, watermark, sender_watermark);
         let sender_watermark = match cleared.is_some_and(|seen| entry.drop_flushed(&seen)) {
             true => LoggableRecord::Insufficient,
-            false => LoggableRecord::new(tells, bytes),
+            false => LoggableRecord::new(coverage, bytes),
         };
         self.vnode.hlc = self.vnode.hlc.max(entry.hlc_max());
         if entry.is_large() && !entry.has_cached_digest() {

@@ -97,7 +97,7 @@ impl KeySnapshot {
 #[derive(Debug)]
 pub struct OffLockMerge {
     entry: Entry,
-    tells: RecordCoverage,
+    coverage: RecordCoverage,
     /// The vnode's GC watermark at the time.
     watermark: Hlc,
 }
@@ -113,11 +113,11 @@ impl KeySnapshot {
         }
         let mut entry = self.find(key).cloned().unwrap_or_default();
         entry.set_seed(self.seed);
-        let tells = record.merge_with_watermarks(&mut entry, watermark, Hlc::ZERO);
+        let coverage = record.merge_with_watermarks(&mut entry, watermark, Hlc::ZERO);
         if entry.is_large() && !entry.has_cached_digest() {
             entry.cache_digest(self.seed, self.seed.hash_key(key));
         }
-        Some(OffLockMerge { entry, tells, watermark })
+        Some(OffLockMerge { entry, coverage, watermark })
     }
 }
 
@@ -213,7 +213,7 @@ impl VnodeWrite<'_> {
         merged: OffLockMerge,
         bytes: &[u8],
     ) -> MergeOutcome {
-        let OffLockMerge { entry, tells, .. } = merged;
+        let OffLockMerge { entry, coverage, .. } = merged;
         let (seed, hash) = (self.seed(), self.seed().hash_key(key));
         let base = self.find(hash, key).map(|block| block.position().unwrap_or_default());
         let before = self.take_entry(hash, key);
@@ -222,7 +222,7 @@ impl VnodeWrite<'_> {
             self.put_back(hash, key, before);
             return MergeOutcome::Done;
         }
-        self.log_merged(hash, key, entry, base, LoggableRecord::new(tells, bytes));
+        self.log_merged(hash, key, entry, base, LoggableRecord::new(coverage, bytes));
         MergeOutcome::Changed
     }
 

@@ -78,8 +78,8 @@ pub(super) enum LoggableRecord<'a> {
 
 impl LoggableRecord<'_> {
     /// Classifies the record with these bytes.
-    pub(super) fn new(tells: RecordCoverage, bytes: &[u8]) -> LoggableRecord<'_> {
-        match tells {
+    pub(super) fn new(coverage: RecordCoverage, bytes: &[u8]) -> LoggableRecord<'_> {
+        match coverage {
             RecordCoverage::FullState => LoggableRecord::State(bytes),
             RecordCoverage::Delta => LoggableRecord::Delta(bytes),
             RecordCoverage::Insufficient => LoggableRecord::Insufficient,

@@ -378,9 +378,9 @@ fn failed_sync_abandons_segment_and_reappends() {
         put(&log, 0, b"good").unwrap();
         log.sync().unwrap();
         let losses: Arc<Mutex<Vec<LostRange>>> = Arc::default();
-        let (noted, weak) = (Arc::clone(&losses), Arc::downgrade(&log));
+        let (recorded, weak) = (Arc::clone(&losses), Arc::downgrade(&log));
         log.on_failed_sync(move |lost| {
-            noted.lock().push(lost);
+            recorded.lock().push(lost);
             append(&weak.upgrade().unwrap(), 0, b"lost");
         });
         disk.fail_syncs(2);

@@ -169,9 +169,9 @@ impl Replicas {
             }
             Step::Clear(at, which) => {
                 let is_in_scope = |key: u8| which.is_none_or(|which| which == key % 2);
-                let (seen, heard) = (self.known_writes(at, is_in_scope), &self.known[at]);
-                for (author, _) in heard.iter().map(|write| self.writes[write]) {
-                    let last = heard.iter().filter(|write| self.writes[write].0 == author).max();
+                let (seen, received) = (self.known_writes(at, is_in_scope), &self.known[at]);
+                for (author, _) in received.iter().map(|write| self.writes[write]) {
+                    let last = received.iter().filter(|write| self.writes[write].0 == author).max();
                     let before = self.writes.iter().filter(|&(write, &(by, key))| {
                         by == author && is_in_scope(key) && Some(write) < last
                     });
