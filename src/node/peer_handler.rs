@@ -54,7 +54,6 @@ use super::pubsub::monitor::RequestOrigin;
 use super::replication::pending_rpc::PendingRpc;
 use super::request::execute::{FWD_NO_TOUCH, FWD_OVERRIDE_R, FWD_OVERRIDE_W, FWD_PART, FWD_VNODES};
 use super::request::replica::large_record::PartialRecord;
-use super::request::txn::TXN_PLACEHOLDER;
 
 /// The node's handler for its peer links.
 #[derive(Debug)]
@@ -722,7 +721,7 @@ impl Node {
             touches: forward.r & FWD_NO_TOUCH == 0,
         };
         let reply_to = || ReplyTo::Peer { peer, id: forward.id };
-        let run = match spec.run {
+        match spec.run {
             ExecKind::Session(SessionCommand::Script(Script::Kill)) => {
                 self.executor.run_script_control_for_peer(args, reply);
                 return DONE;
@@ -738,9 +737,8 @@ impl Node {
             ExecKind::FanOut(_) | ExecKind::Admin(_) if forward.flags & FWD_VNODES != 0 => {
                 return self.run_fan_out_part(batch, &request, reply, reply_to);
             }
-            ExecKind::Slot(run) => run,
-            ExecKind::Atomic(_) => TXN_PLACEHOLDER,
-            ExecKind::PerKey { part, .. } if forward.flags & FWD_PART != 0 => part,
+            ExecKind::Slot(_) | ExecKind::Atomic(_) => {}
+            ExecKind::PerKey { .. } if forward.flags & FWD_PART != 0 => {}
             _ => {
                 return reply_error(
                     reply,
@@ -756,7 +754,7 @@ impl Node {
             return reply_error(reply, AdmissionError::CoordinatorChanging.to_string());
         };
         let (task, source) =
-            (VnodeRequest { request: &request, vnode, run }, RequestOrigin::Peer(peer, forward.id));
+            (VnodeRequest { request: &request, vnode }, RequestOrigin::Peer(peer, forward.id));
         self.executor.run_timed(batch, Some(&source), &request, |batch| {
             self.executor.execute_for_peer(batch, task, forward.flags, reply, reply_to())
         })

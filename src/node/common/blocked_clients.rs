@@ -8,7 +8,6 @@ use parking_lot::Mutex;
 
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::command::args::blocking::{awaited_kind, is_null_reply};
-use crate::command::spec::CommandFn;
 use crate::coordinator::blocked_queue::{
     BlockedQueue, RemovedWaiter, RequeueOutcome, UnblockReason, WaiterId,
 };
@@ -34,7 +33,6 @@ pub(in crate::node) enum BlockedAt {
 #[derive(Debug)]
 pub(in crate::node) struct BlockedClient {
     pub(in crate::node) request: Arc<OwnedRequest>,
-    pub(in crate::node) run: CommandFn,
     pub(in crate::node) vnode: VnodeId,
     pub(in crate::node) reply_to: ReplyTo,
     /// The coordinator in this node's routing table when it arrived.
@@ -109,10 +107,10 @@ impl BlockedClients {
         &self,
         key: &[u8],
         kind: crate::value::view::ValueKind,
-    ) -> Option<(WaiterId, Arc<OwnedRequest>, CommandFn)> {
+    ) -> Option<(WaiterId, Arc<OwnedRequest>)> {
         let mut table = self.table.lock();
         let (id, blocked) = table.waits.start_next(key, kind)?;
-        Some((id, blocked.request.clone(), blocked.run))
+        Some((id, blocked.request.clone()))
     }
 
     /// Updates the index and count after a request was removed.

@@ -76,6 +76,12 @@ impl KeyspaceEvents {
         publish(EventClass::KeyeventChannel, "keyevent", event, key);
     }
 
+    /// Emits `keymiss` for the keys that a read did not find.
+    #[inline]
+    pub(in crate::node) fn emit_misses(&mut self, keys: &[Vec<u8>]) {
+        keys.iter().for_each(|key| self.emit(EventClass::Miss, "keymiss", key));
+    }
+
     /// Returns whether a key exists before it is changed. Emits its `expired` event if that is
     /// still due.
     pub(in crate::node) fn before_change(

@@ -23,8 +23,8 @@ pub mod watched_keys;
 use smallvec::SmallVec;
 
 use crate::base::id::{Slot, VnodeId};
+use crate::command::spec::Spec;
 use crate::command::spec::flags::Flag;
-use crate::command::spec::{CommandFn, Spec};
 use crate::coordinator::admission::RequestTraits;
 use crate::coordinator::quorum::QuorumOverride;
 use crate::peer::message::FwdStatus;
@@ -53,12 +53,12 @@ pub struct Request<'a> {
     pub touches: bool,
 }
 
-/// A request for keys of one vnode, and its handler.
+/// A request and the vnode by which it is routed. Its spec says how it runs: by a handler, as one
+/// part of a split command, or as a transaction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct VnodeRequest<'r, 'a> {
     pub(super) request: &'r Request<'a>,
     pub(super) vnode: VnodeId,
-    pub(super) run: CommandFn,
 }
 
 /// A request that owns its arguments, and so outlives the input buffer.

@@ -38,6 +38,7 @@ use crate::resp::reply::{Protocol, Reply};
 use crate::value::view::KeyReader;
 
 use super::Executor;
+use super::invoke::run_keyless;
 use super::slowlog::with_caller;
 
 /// How long a stopping node waits for peers to confirm that their blocked requests were released.
@@ -52,13 +53,12 @@ impl Executor {
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> RequestOutcome {
-        let VnodeRequest { request, vnode, run } = task;
+        let VnodeRequest { request, vnode } = task;
         let keys = awaited_keys(request.spec, request.args);
         let reply_to = Cell::new(Some(reply_to));
         let enter = |runs: bool| {
             let blocked = BlockedClient {
                 request: Arc::new(OwnedRequest::of(request)),
-                run,
                 vnode,
                 reply_to: reply_to.take().expect("the reply target is taken once")(),
                 coordinator: self.cluster.routes.route(vnode).coordinator,
@@ -69,7 +69,7 @@ impl Executor {
         let mark = out.bytes.len();
         if self.blocked.any_at(&keys) && !self.has_wrong_type(batch, request, vnode, &keys) {
             // Queue behind earlier clients, but validate the arguments first.
-            self.run_keyless(batch, request, run, out);
+            run_keyless(batch, request, out);
             if !is_null_reply(&out.bytes[mark..]) {
                 return RequestOutcome::Replied(FwdStatus::NotRun);
             }
@@ -166,14 +166,13 @@ impl Executor {
         loop {
             let read_kind = |keys: &dyn KeyReader| keys.view(key).map(|view| view.kind);
             let kind = self.engine.store.read(vnode, batch.now, |keys| read_kind(keys));
-            let Some((id, request, run)) = kind.and_then(|kind| self.blocked.begin(key, kind))
-            else {
+            let Some((id, request)) = kind.and_then(|kind| self.blocked.begin(key, kind)) else {
                 return;
             };
             let mut out = Reply::new(request.protocol);
             let reply_to = || ReplyTo::Blocked { blocked: self.blocked.clone(), id };
             let outcome = request.with(|request| {
-                self.coordinate_now(batch, VnodeRequest { request, vnode, run }, &mut out, reply_to)
+                self.coordinate_now(batch, VnodeRequest { request, vnode }, &mut out, reply_to)
             });
             match outcome {
                 RequestOutcome::Pending if self.release_served(batch) => {}

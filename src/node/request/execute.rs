@@ -8,19 +8,17 @@ use std::sync::atomic::Ordering;
 
 use smallvec::{SmallVec, smallvec};
 
-use crate::base::events::EventClass;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::limits::FORWARD_SIZE_MAX;
 use crate::base::time::UnixMs;
 use crate::command::spec::flags::Flag;
-use crate::command::spec::{CommandContext, CommandFn, ExecKind, ReplyMerge};
+use crate::command::spec::{ExecKind, ReplyMerge};
 use crate::coordinator::admission::{AdmissionError, RouteDecision};
 use crate::coordinator::routing_table::{ReplicaSet, WriteRecipient};
 use crate::coordinator::sloppy_quorum::{Fallback, QuorumPlan};
 use crate::node::common::batch::{AckWait, AckWaiter, Batch, PendingWrite, ReplyTo};
 use crate::node::common::blocked_clients::{BlockedAt, session_of};
 use crate::node::common::forwarded_request::{ForwardedRequest, RemoteBlock};
-use crate::node::common::hit_stats::CountingViews;
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::node::common::{ColdKeys, DONE, Request, RequestOutcome, VnodeRequest, reply_error};
@@ -28,11 +26,11 @@ use crate::peer::message::{FWD_READONLY, FWD_RESP3, FwdStatus, Message};
 use crate::resp::reply::{Protocol, Reply};
 use crate::ring::slot::slot_of;
 use crate::value::record::{decode_key, decode_txn, is_txn};
-use crate::value::view::{KeyReader, KeyView};
 
 use super::Executor;
 use super::blocking::FOREVER;
-use super::txn::{TXN_PLACEHOLDER, loads_on_demand};
+use super::invoke::{Invocation, run_keyless};
+use super::txn::loads_on_demand;
 
 /// Forwarding flag: one part of a command that spans slots.
 pub(in crate::node) const FWD_PART: u8 = 4;
@@ -66,15 +64,6 @@ const PART_REPLY_SIZE: usize = 8;
 /// Timeout for a forwarded request that may run for long, unless its node is lost earlier.
 const LONG_MS_MAX: u64 = 3_600_000;
 
-/// The empty view for a request that names no keys.
-struct NoKeys;
-
-impl KeyReader for NoKeys {
-    fn view(&self, _: &[u8]) -> Option<KeyView<'_>> {
-        None
-    }
-}
-
 impl Executor {
     /// Runs a request on keys. `reply_to` is called only if the reply must wait.
     pub(in crate::node) fn execute(
@@ -88,27 +77,25 @@ impl Executor {
             return self.reject(out, AdmissionError::PrefixMoving);
         }
         match request.spec.run {
-            ExecKind::Slot(run) => match self.single_vnode(request) {
+            ExecKind::Slot(_) => match self.single_vnode(request) {
                 // The command may access any key if one node has them all.
                 Some(vnode) if self.may_read_any_key(request, vnode) => {
                     self.execute_as_txn(batch, request, out, reply_to)
                 }
                 Some(vnode) => {
-                    self.execute_at(batch, VnodeRequest { request, vnode, run }, 0, out, reply_to)
+                    self.execute_at(batch, VnodeRequest { request, vnode }, 0, out, reply_to)
                 }
                 None if request.key_indexes().is_empty() => {
-                    self.run_keyless(batch, request, run, out)
+                    // The key count is invalid, and the handler has the error reply for that.
+                    run_keyless(batch, request, out);
+                    RequestOutcome::Replied(FwdStatus::NotRun)
                 }
                 None => self.execute_as_txn(batch, request, out, reply_to),
             },
             ExecKind::Atomic(what) => match self.routing_vnode(request) {
-                Ok(Some(vnode)) => self.execute_at(
-                    batch,
-                    VnodeRequest { request, vnode, run: TXN_PLACEHOLDER },
-                    0,
-                    out,
-                    reply_to,
-                ),
+                Ok(Some(vnode)) => {
+                    self.execute_at(batch, VnodeRequest { request, vnode }, 0, out, reply_to)
+                }
                 // Without keys nothing is cold, and nothing changes.
                 Ok(None) => {
                     let mark = out.bytes.len();
@@ -122,8 +109,8 @@ impl Executor {
             ExecKind::PerKey { .. } if self.is_atomic_write(request) => {
                 self.execute_as_txn(batch, request, out, reply_to)
             }
-            ExecKind::PerKey { stride, merge, part } => {
-                self.execute_each(batch, request, stride, merge, part, out, reply_to)
+            ExecKind::PerKey { stride, merge, .. } => {
+                self.execute_each(batch, request, stride, merge, out, reply_to)
             }
             ExecKind::FanOut(whole) => self.execute_fan_out(batch, request, whole, out, reply_to),
             ExecKind::Admin(_) | ExecKind::Session(_) => {
@@ -144,35 +131,6 @@ impl Executor {
         keys.all(|index| is_in_vnode(request.args[index])).then_some(vnode)
     }
 
-    /// Runs a request whose key count is invalid, so that it cannot be routed. The command produces
-    /// the error reply.
-    pub(super) fn run_keyless(
-        &self,
-        batch: &mut Batch,
-        request: &Request<'_>,
-        run: CommandFn,
-        out: &mut Reply,
-    ) -> RequestOutcome {
-        let (now, random) = (batch.now, batch.random.u64(..));
-        let (args, views) = (request.args, &NoKeys);
-        let (mut changes, notifications) = (SmallVec::new(), &mut Vec::new());
-        run(&mut CommandContext {
-            args,
-            now,
-            random,
-            views,
-            reply: out,
-            mutations: &mut changes,
-            events: notifications,
-        });
-        assert!(
-            changes.is_empty(),
-            "{} must validate its key count before it runs",
-            request.spec.name
-        );
-        RequestOutcome::Replied(FwdStatus::NotRun)
-    }
-
     pub(super) fn execute_at(
         &self,
         batch: &mut Batch,
@@ -181,7 +139,7 @@ impl Executor {
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> RequestOutcome {
-        let VnodeRequest { request, vnode, .. } = task;
+        let VnodeRequest { request, vnode } = task;
         match self.cluster.admission_for(request).route_client_request(vnode, &request.traits()) {
             decision
                 if decision == RouteDecision::Rejected(AdmissionError::CoordinatorReconnecting)
@@ -281,7 +239,7 @@ impl Executor {
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> Result<RequestOutcome, ColdKeys> {
-        let VnodeRequest { request, vnode, .. } = task;
+        let VnodeRequest { request, vnode } = task;
         match self.cluster.admission_for(request).reroute(vnode, &request.traits()) {
             RouteDecision::ReplicaRead => self.run_read(batch, task, out).map(|()| DONE),
             RouteDecision::Rejected(error) => Ok(self.reject(out, error)),
@@ -304,7 +262,7 @@ impl Executor {
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> Result<RequestOutcome, ColdKeys> {
-        let VnodeRequest { request, vnode, .. } = task;
+        let VnodeRequest { request, vnode } = task;
         let plan = match self.admit(request, vnode, batch.now) {
             Ok(plan) => plan,
             Err(rejection) => return Ok(self.reply_rejection(request, rejection, out)),
@@ -344,51 +302,6 @@ impl Executor {
         if cold.is_empty() { Ok(()) } else { Err(cold) }
     }
 
-    /// Runs a read. `Err` lists the cold keys that it needs; no reply was written.
-    pub(super) fn run_read(
-        &self,
-        batch: &mut Batch,
-        task: VnodeRequest<'_, '_>,
-        out: &mut Reply,
-    ) -> Result<(), ColdKeys> {
-        let VnodeRequest { request, vnode, run } = task;
-        let (now, random) = (batch.now, batch.random.u64(..));
-        let mark = out.bytes.len();
-        let records_misses = batch.events.classes.contains(EventClass::Miss);
-        let _looks = request.touch_guard();
-        let cold = self.engine.store.read(vnode, now, |keys| {
-            let (mut changes, notifications) = (SmallVec::new(), &mut Vec::new());
-            let args = request.args;
-            let counted = CountingViews::new(keys, batch.hit_stats, records_misses);
-            let views = &counted;
-            run(&mut CommandContext {
-                args,
-                now,
-                random,
-                views,
-                reply: out,
-                mutations: &mut changes,
-                events: notifications,
-            });
-            let hit_stats = counted.stats();
-            debug_assert!(changes.is_empty(), "{} reads", request.spec.name);
-            let cold = keys.missing();
-            if cold.is_empty() {
-                batch.hit_stats = hit_stats;
-                for key in counted.missing() {
-                    batch.events.emit(EventClass::Miss, "keymiss", &key);
-                }
-            }
-            cold
-        });
-        if !cold.is_empty() {
-            out.bytes.truncate(mark);
-            return Err(cold);
-        }
-        self.engine.require_commit(batch, vnode);
-        Ok(())
-    }
-
     /// Runs a command under the vnode's lock and leaves its records in `batch.records`. `Err` lists
     /// the cold keys that it needs; nothing was changed or written.
     pub(super) fn run_locally(
@@ -397,22 +310,20 @@ impl Executor {
         task: VnodeRequest<'_, '_>,
         out: &mut Reply,
     ) -> Result<(), ColdKeys> {
-        let _looks = task.request.touch_guard();
+        let _touch = task.request.touch_guard();
         if let Some(ran) = self.run_off_lock(batch, task, out) {
             return ran;
         }
         if let ExecKind::Atomic(what) = task.request.spec.run {
             return self.run_txn(batch, task.request, what, out);
         }
-        let VnodeRequest { request, vnode, run } = task;
+        let VnodeRequest { request, vnode } = task;
         let (now, random) = (batch.now, batch.random.u64(..));
-        let records = &mut batch.records;
-        records.clear();
-        let mut write = self.write_context(vnode, run, records, &mut batch.events);
-        let cold = self
-            .engine
-            .store
-            .write(vnode, now, |keys| write.run(keys, request.args, now, random, out));
+        batch.records.clear();
+        let mut write = self.write_context(&[vnode], &mut batch.records, &mut batch.events);
+        let cold = self.engine.store.write(vnode, now, |keys| {
+            write.run(keys, &mut Invocation::new(request.spec, request.args, now, random), out)
+        });
         let changed = write.changed_keys;
         if !cold.is_empty() {
             return Err(cold);
@@ -627,14 +538,12 @@ impl Executor {
         RequestOutcome::Pending
     }
 
-    #[expect(clippy::too_many_arguments, reason = "one call carries the whole multi-key request")]
     fn execute_each(
         &self,
         batch: &mut Batch,
         request: &Request<'_>,
         stride: usize,
         merge: ReplyMerge,
-        part: CommandFn,
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> RequestOutcome {
@@ -671,18 +580,14 @@ impl Executor {
             let request = Request { args: &args, slot: Some(slot), ..*request };
             let vnode = self.cluster.vnode_at(keyed[0], slot);
             let mark = scratch.bytes.len();
-            if is_single_node && self.run_single_node(batch, &request, vnode, part, &mut scratch) {
+            if is_single_node && self.run_single_node(batch, &request, vnode, &mut scratch) {
                 ends.push((scratch.bytes.len(), FwdStatus::Ok));
                 continue;
             }
             // A part that meets a cold value has done nothing, and takes the general path.
             if self.is_local_write(&request, vnode, batch.now)
                 && self
-                    .run_locally(
-                        batch,
-                        VnodeRequest { request: &request, vnode, run: part },
-                        &mut scratch,
-                    )
+                    .run_locally(batch, VnodeRequest { request: &request, vnode }, &mut scratch)
                     .is_ok()
             {
                 self.replicate(batch, vnode, &[], None, 1);
@@ -700,7 +605,7 @@ impl Executor {
             };
             let outcome = self.execute_at(
                 batch,
-                VnodeRequest { request: &request, vnode, run: part },
+                VnodeRequest { request: &request, vnode },
                 FWD_PART,
                 &mut scratch,
                 later,

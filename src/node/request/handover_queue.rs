@@ -20,7 +20,6 @@ use parking_lot::Mutex;
 
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::UnixMs;
-use crate::command::spec::CommandFn;
 use crate::command::spec::flags::Flag;
 use crate::coordinator::admission::{AdmissionError, ForwardReason, RouteDecision};
 use crate::coordinator::blocked_queue::UnblockReason;
@@ -51,7 +50,6 @@ const QUIET_PERIOD: Duration = Duration::from_millis(20);
 struct QueuedRequest {
     request: OwnedRequest,
     vnode: VnodeId,
-    run: CommandFn,
     /// The forwarding flags of [`super::execute`].
     flags: u8,
     reply_to: ReplyTo,
@@ -105,7 +103,7 @@ impl Executor {
         flags: u8,
         reply_to: ReplyTo,
     ) {
-        let VnodeRequest { request, vnode, run } = task;
+        let VnodeRequest { request, vnode } = task;
         if request.spec.flags.has(Flag::Blocking)
             && let Some(replies) = session_of(&reply_to)
             && let Some(ending) = replies.block_at(BlockedAt::Queued)
@@ -114,7 +112,7 @@ impl Executor {
         }
         let deadline = self.deadline(batch.now, request.size());
         let request = OwnedRequest::of(request);
-        queued.push_back(QueuedRequest { request, vnode, run, flags, reply_to, deadline });
+        queued.push_back(QueuedRequest { request, vnode, flags, reply_to, deadline });
     }
 
     /// Ends a connection's blocking command that is queued here.
@@ -274,7 +272,7 @@ impl Executor {
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> RequestOutcome {
-        let VnodeRequest { request, vnode, .. } = task;
+        let VnodeRequest { request, vnode } = task;
         match self.cluster.admission_for(request).route_peer_request(
             vnode,
             &request.traits(),
@@ -377,7 +375,7 @@ impl Executor {
     }
 
     fn run_queued(&self, batch: &mut Batch, queued: QueuedRequest) {
-        let QueuedRequest { request, vnode, run, flags, reply_to, .. } = queued;
+        let QueuedRequest { request, vnode, flags, reply_to, .. } = queued;
         let mut reply = Reply::new(request.protocol);
         batch.origin = reply_to.peer();
         let caller = RequestOrigin::of(&reply_to);
@@ -385,7 +383,7 @@ impl Executor {
         let take = || reply_to.take().expect("the reply target is taken once");
         let run_now = |batch: &mut Batch, request: &Request<'_>| {
             let admission = self.cluster.admission_for(request);
-            let task = VnodeRequest { request, vnode, run };
+            let task = VnodeRequest { request, vnode };
             if batch.origin.is_some() {
                 return match admission.route_peer_request(
                     vnode,

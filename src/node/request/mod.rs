@@ -9,6 +9,7 @@ pub(crate) mod fan_out;
 pub(crate) mod fast_path;
 mod handover_queue;
 mod inflight;
+mod invoke;
 mod offload;
 mod parked;
 mod quorum;

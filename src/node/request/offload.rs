@@ -11,15 +11,13 @@
 //! expiry in between are detected then. Reads of large collections in several vnodes, which would
 //! otherwise hold all those locks, run the same way.
 
-use smallvec::SmallVec;
-
 use crate::base::events::EventClass;
 use crate::base::id::VnodeId;
 use crate::base::limits::KEY_SIZE_MAX;
 use crate::command::key::sort::has_key_patterns;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::AtomicCommand;
-use crate::command::spec::{CommandContext, CommandFn, ExecKind};
+use crate::command::spec::{ExecKind, Spec};
 use crate::command::table::lookup_spec;
 use crate::command::txn::{TxnRequest, TxnStep};
 use crate::node::common::batch::Batch;
@@ -28,6 +26,7 @@ use crate::node::common::{ColdKeys, Request, VnodeRequest, keys_of};
 use crate::resp::reply::Reply;
 
 use super::Executor;
+use super::invoke::Invocation;
 
 /// Collections of more bytes are large.
 const LARGE: usize = 64 << 10;
@@ -41,7 +40,7 @@ pub(super) const OFF_LOCK_ATTEMPTS: usize = 3;
 
 /// A command that may be slow on large collections.
 struct OffloadCommand<'a> {
-    run: CommandFn,
+    spec: &'static Spec,
     args: &'a [&'a [u8]],
     /// Whether it changes nothing.
     is_read_only: bool,
@@ -63,9 +62,9 @@ impl<'a> OffloadCommand<'a> {
         };
         let is_read_only = !spec.flags.has(Flag::Write);
         match spec.run {
-            ExecKind::Slot(run) if is_read_only || spec.flags.has(Flag::BuildsCollection) => {
+            ExecKind::Slot(_) if is_read_only || spec.flags.has(Flag::BuildsCollection) => {
                 (!has_key_patterns(spec, args)).then_some(OffloadCommand {
-                    run,
+                    spec,
                     args,
                     is_read_only,
                 })
@@ -96,7 +95,7 @@ impl Executor {
         task: VnodeRequest<'_, '_>,
         out: &mut Reply,
     ) -> Option<Result<(), ColdKeys>> {
-        let VnodeRequest { request, vnode, .. } = task;
+        let VnodeRequest { request, vnode } = task;
         let is_here = |vnode| self.cluster.routes.receives_writes(vnode, self.cluster.routes.me());
         if !self.should_offload(request, vnode) || !self.vnodes_of(request).into_iter().all(is_here)
         {
@@ -124,7 +123,7 @@ impl Executor {
         out: &mut Reply,
     ) -> OffLockAttempt {
         let (now, random, store) = (batch.now, batch.random.u64(..), &self.engine.store);
-        let Some(OffloadCommand { run, args, is_read_only }) = OffloadCommand::of(request) else {
+        let Some(OffloadCommand { spec, args, is_read_only }) = OffloadCommand::of(request) else {
             return OffLockAttempt::Unsupported;
         };
         let keys = keys_of(request).map(|key| (store.vnode_of(key), key));
@@ -132,16 +131,9 @@ impl Executor {
         batch.records.clear();
         let records_misses = batch.events.classes.contains(EventClass::Miss) && is_read_only;
         let counted = CountingViews::new(&snapshot, HitStats::default(), records_misses);
-        let (mut changes, views, notifications) = (SmallVec::new(), &counted, &mut Vec::new());
-        run(&mut CommandContext {
-            args,
-            now,
-            random,
-            views,
-            reply: out,
-            mutations: &mut changes,
-            events: notifications,
-        });
+        let mut call = Invocation::new(spec, args, now, random);
+        call.run(&counted, out);
+        let changes = &mut call.mutations;
         if snapshot.is_incomplete() {
             return OffLockAttempt::Unsupported;
         }
@@ -161,21 +153,18 @@ impl Executor {
             prewritten = store.prewrite(vnode, &batch.records.bytes);
         }
         let vnodes = self.vnodes_of(request);
-        let mut write = self.write_context(vnodes[0], run, &mut batch.records, &mut batch.events);
+        let mut write = self.write_context(&vnodes, &mut batch.records, &mut batch.events);
         let before = {
             let _one = self.lock_exclusive_if_multi(&vnodes);
             store.txn_prewritten(&vnodes, now, prewritten, |txn| {
-                write.install_built(txn, &snapshot, built, &changes)
+                write.install_built(txn, &snapshot, built, changes)
             })
         };
         if before.is_none() {
             return OffLockAttempt::Conflict;
         }
-        counted
-            .missing()
-            .iter()
-            .for_each(|key| write.events.emit(EventClass::Miss, "keymiss", key));
-        write.events.emit_all(notifications);
+        write.events.emit_misses(&counted.missing());
+        write.events.emit_all(&call.events);
         let changed = write.changed_keys;
         self.finish_txn(batch, &vnodes, &changed);
         OffLockAttempt::Done

@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use crate::base::id::VnodeId;
-use crate::command::spec::{CommandFn, ExecKind, Spec};
+use crate::command::spec::{ExecKind, Spec};
 use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::{
@@ -44,7 +44,6 @@ use super::txn::busy_script::BusyStatus;
 #[derive(Debug)]
 struct ParkedRequest {
     pub(in crate::node) request: OwnedRequest,
-    run: CommandFn,
     pub(in crate::node) vnode: VnodeId,
     keys: SmallVec<[Vec<u8>; 1]>,
     cold_keys: Mutex<ColdKeys>,
@@ -139,7 +138,7 @@ impl Executor {
         reply_to: impl FnOnce() -> ReplyTo,
         mut once: impl FnMut(&mut Batch, &mut Reply) -> Result<RequestOutcome, ColdKeys>,
     ) -> RequestOutcome {
-        let VnodeRequest { request, vnode, .. } = task;
+        let VnodeRequest { request, vnode } = task;
         let (requester, writes) = (batch.origin, request.writes());
         let must_wait = || {
             self.replication.must_throttle_write(request, vnode)
@@ -209,14 +208,13 @@ impl Executor {
         cold: ColdKeys,
         reply_to: ReplyTo,
     ) -> RequestOutcome {
-        let VnodeRequest { request, vnode, run } = task;
+        let VnodeRequest { request, vnode } = task;
         batch.is_deferred |= reply_to.is_whole_request();
         let mut keys: SmallVec<[Vec<u8>; 1]> = keys_of(request).map(<[u8]>::to_vec).collect();
         keys.sort_unstable();
         keys.dedup();
         let parked = Arc::new(ParkedRequest {
             request: OwnedRequest::of(request),
-            run,
             vnode,
             keys,
             cold_keys: Mutex::new(cold),
@@ -305,7 +303,7 @@ impl Executor {
             let origin = reply_to.as_ref().and_then(RequestOrigin::of);
             let ran = parked.request.with(|request| {
                 let take = || reply_to.take().expect("the reply target is taken once");
-                let task = VnodeRequest { request, vnode, run: parked.run };
+                let task = VnodeRequest { request, vnode };
                 self.run_timed(batch, origin.as_ref(), request, |batch| {
                     self.run_resumed(batch, task, &mut reply, take)
                 })

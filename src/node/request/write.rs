@@ -1,12 +1,10 @@
-//! Runs write commands under their vnode's lock.
+//! Runs write commands under their vnode's lock, and applies the mutations of all commands.
 
 use smallvec::SmallVec;
 
 use crate::base::id::{Actor, VnodeId};
-use crate::base::time::UnixMs;
 use crate::command::spec::event::{KeyEvents, KeyMutation};
 use crate::command::spec::fast_path::reply_element_op;
-use crate::command::spec::{CommandContext, CommandFn};
 use crate::node::common::ColdKeys;
 use crate::node::common::batch::CommandRecords;
 use crate::node::common::blocked_clients::BlockedClients;
@@ -19,19 +17,18 @@ use crate::storage::store::vnode_write::VnodeWrite;
 use crate::value::apply::ApplyError;
 use crate::value::element_op::ElementOp;
 use crate::value::entry::Entry;
-use crate::value::view::KeyReader;
 
 use super::Executor;
+use super::invoke::Invocation;
 
-/// What a write command needs while its vnode is locked.
+/// What write commands need while their vnodes are locked.
 pub(super) struct WriteContext<'b> {
     blocked: &'b BlockedClients,
     expired_events: &'b ExpiredEvents,
-    run: CommandFn,
     actor: Actor,
     is_replica: bool,
     has_peers: bool,
-    records: &'b mut CommandRecords,
+    pub(super) records: &'b mut CommandRecords,
     pub(super) events: &'b mut KeyspaceEvents,
     /// The changed keys on which clients may be blocked.
     pub(in crate::node) changed_keys: SmallVec<[Vec<u8>; 1]>,
@@ -40,28 +37,16 @@ pub(super) struct WriteContext<'b> {
 impl WriteContext<'_> {
     /// Runs one command and appends its records. Returns the cold keys that it needs; if there are
     /// any, nothing was changed or written.
-    pub(in crate::node) fn run(
+    pub(super) fn run(
         &mut self,
         keys: &mut VnodeWrite<'_>,
-        args: &[&[u8]],
-        now: UnixMs,
-        random: u64,
+        call: &mut Invocation<'_>,
         out: &mut Reply,
     ) -> ColdKeys {
         let mark = out.bytes.len();
-        let (mut changes, notifications) = (SmallVec::new(), &mut Vec::new());
-        let views: &dyn KeyReader = keys;
-        (self.run)(&mut CommandContext {
-            args,
-            now,
-            random,
-            views,
-            reply: out,
-            mutations: &mut changes,
-            events: notifications,
-        });
+        call.run(keys, out);
         let mut cold = keys.missing();
-        for (key, change, _) in &changes {
+        for (key, change, _) in &call.mutations {
             if keys.needs_load(key, change) {
                 cold.push(key.to_vec());
             }
@@ -71,9 +56,9 @@ impl WriteContext<'_> {
             return cold;
         }
         if self.events.is_enabled() {
-            self.events.emit_all(notifications);
+            self.events.emit_all(&call.events);
         }
-        let applied = match &changes[..] {
+        let applied = match &call.mutations[..] {
             [] => Ok(()),
             [change] => self.apply(keys, change, None),
             changes => self.apply_atomically(keys, changes),
@@ -130,7 +115,9 @@ impl WriteContext<'_> {
         taken
     }
 
-    fn apply(
+    /// Applies one mutation and appends its record. `previous_key` is the key of the same command's
+    /// previous mutation.
+    pub(super) fn apply(
         &mut self,
         keys: &mut VnodeWrite<'_>,
         (key, change, events): &KeyMutation<'_>,
@@ -144,7 +131,7 @@ impl WriteContext<'_> {
             true => keys.apply(key, change, self.actor, &mut self.records.bytes)?,
             false => keys.apply_blind(key, change, self.actor, &mut self.records.bytes)?,
         };
-        self.changed_keys(key);
+        self.end_record(key);
         if let Some(before) = before {
             self.events.changed(keys, (key, events), before, previous_key, self.expired_events);
         }
@@ -152,7 +139,7 @@ impl WriteContext<'_> {
     }
 
     /// Marks the bytes appended since the last change as the record of `key`.
-    fn changed_keys(&mut self, key: &[u8]) {
+    fn end_record(&mut self, key: &[u8]) {
         self.records.end_record();
         if self.blocked.any() {
             self.changed_keys.push(key.to_vec());
@@ -182,7 +169,7 @@ impl WriteContext<'_> {
             let existed = self.events.is_enabled()
                 && self.events.before_change(&keys, key, self.expired_events);
             before = keys.install_built(key, built, &self.records.bytes);
-            self.changed_keys(key);
+            self.end_record(key);
             if self.events.is_enabled() {
                 self.events.changed(&keys, (key, events), existed, None, self.expired_events);
             }
@@ -203,21 +190,21 @@ fn locked_vnode<'u>(txn: &'u mut TxnGuard<'_>, key: &[u8]) -> VnodeWrite<'u> {
 }
 
 impl Executor {
-    /// Creates the context for write commands on `vnode`.
+    /// Creates the context for write commands on `vnodes`.
+    #[inline]
     pub(super) fn write_context<'b>(
         &'b self,
-        vnode: VnodeId,
-        run: CommandFn,
+        vnodes: &[VnodeId],
         records: &'b mut CommandRecords,
         events: &'b mut KeyspaceEvents,
     ) -> WriteContext<'b> {
+        let routes = &self.cluster.routes;
         WriteContext {
             blocked: &self.blocked,
             expired_events: &self.expired_events,
-            run,
             actor: self.engine.actor(),
-            is_replica: self.cluster.routes.receives_writes(vnode, self.cluster.routes.me()),
-            has_peers: self.cluster.routes.members() > 1,
+            is_replica: vnodes.iter().all(|&vnode| routes.receives_writes(vnode, routes.me())),
+            has_peers: routes.members() > 1,
             records,
             events,
             changed_keys: SmallVec::new(),

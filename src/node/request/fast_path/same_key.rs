@@ -19,6 +19,7 @@ use crate::node::common::batch::Batch;
 use crate::resp::reply::Reply;
 
 use crate::node::request::Executor;
+use crate::node::request::invoke::Invocation;
 
 impl Executor {
     /// Runs `request` and the following writes with the arguments `others`, until the replies in
@@ -38,7 +39,7 @@ impl Executor {
         out: &mut Reply,
         errors: &mut Vec<usize>,
     ) -> usize {
-        let (ExecKind::Slot(run), Some(vnode)) = (request.spec.run, self.single_vnode(request))
+        let (ExecKind::Slot(_), Some(vnode)) = (request.spec.run, self.single_vnode(request))
         else {
             return 0;
         };
@@ -47,7 +48,7 @@ impl Executor {
         }
         let (now, random) = (batch.now, &mut batch.random);
         batch.records.clear();
-        let mut write = self.write_context(vnode, run, &mut batch.records, &mut batch.events);
+        let mut write = self.write_context(&[vnode], &mut batch.records, &mut batch.events);
         let mut done = 0;
         let all = std::iter::once(request.args).chain(others);
         // The usual position of the element; a wrong guess only wastes a prefetch.
@@ -68,7 +69,8 @@ impl Executor {
             keys.prefetch_elements(request.args[1], all.clone().filter_map(element));
             for args in all {
                 let mark = out.bytes.len();
-                let cold = write.run(keys, args, now, random.u64(..), out);
+                let mut call = Invocation::new(request.spec, args, now, random.u64(..));
+                let cold = write.run(keys, &mut call, out);
                 if !cold.is_empty() {
                     break;
                 }

@@ -9,8 +9,8 @@
 //! they are the same for all.
 
 use crate::base::id::{Slot, VnodeId};
+use crate::command::spec::ExecKind;
 use crate::command::spec::fast_path::{FastPath, reply_string};
-use crate::command::spec::{CommandFn, ExecKind};
 use crate::node::common::batch::Batch;
 use crate::node::common::{Request, VnodeRequest};
 use crate::resp::reply::Reply;
@@ -51,14 +51,14 @@ impl Executor {
         request: &Request<'_>,
         out: &mut Reply,
     ) -> bool {
-        let (ExecKind::Slot(run), Some(slot)) = (request.spec.run, request.slot) else {
+        let (ExecKind::Slot(_), Some(slot)) = (request.spec.run, request.slot) else {
             return false;
         };
         let vnode = self.cluster.vnode_at(request.args[1], slot);
         if !permit.as_ref().is_some_and(|permit| self.is_covered(permit, request, vnode)) {
             *permit = self.single_node_permit(batch, request, slot);
         }
-        let is_done = permit.is_some() && self.run_single_node(batch, request, vnode, run, out);
+        let is_done = permit.is_some() && self.run_single_node(batch, request, vnode, out);
         if is_done {
             self.serve_blocked_clients(batch);
         }
@@ -71,13 +71,12 @@ impl Executor {
         batch: &mut Batch,
         request: &Request<'_>,
         vnode: VnodeId,
-        run: CommandFn,
         out: &mut Reply,
     ) -> bool {
         if !self.parked.is_idle() {
             return false;
         }
-        let task = VnodeRequest { request, vnode, run };
+        let task = VnodeRequest { request, vnode };
         if self.try_fast_path(batch, request, vnode, out).is_some() {
             return true;
         }

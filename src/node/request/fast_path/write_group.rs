@@ -85,7 +85,7 @@ impl Executor {
         request: &Request<'_>,
         out: &mut Reply,
     ) -> bool {
-        let (ExecKind::Slot(run), Some(slot)) = (request.spec.run, request.slot) else {
+        let (ExecKind::Slot(_), Some(slot)) = (request.spec.run, request.slot) else {
             return false;
         };
         let vnode = self.cluster.vnode_at(request.args[1], slot);
@@ -95,7 +95,7 @@ impl Executor {
             && self.is_covered(&group.permit, request, vnode);
         let is_run = fits
             && (self.put_in_write_group(batch, request, vnode, out)
-                || self.run_locally(batch, VnodeRequest { request, vnode, run }, out).is_ok());
+                || self.run_locally(batch, VnodeRequest { request, vnode }, out).is_ok());
         if !is_run {
             return false;
         }

@@ -16,11 +16,10 @@ use std::collections::hash_map::Entry;
 
 use smallvec::smallvec;
 
-use crate::base::events::EventClass;
 use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::time::{MonotonicMs, UnixMs};
 use crate::causality::summary::ObservedEntry;
-use crate::command::spec::{CommandFn, ExecKind};
+use crate::command::spec::ExecKind;
 use crate::coordinator::operation::{self, Effect};
 use crate::coordinator::quorum::{EffectiveQuorum, QuorumOverride};
 use crate::coordinator::sloppy_quorum::QuorumPlan;
@@ -33,8 +32,9 @@ use crate::peer::message::{CHECK_DIGEST_READ, CheckResponse, FwdStatus, Message}
 use crate::resp::reply::Reply;
 
 use super::key_order::{KeyQueueId, QueuePosition};
-use super::{AbsentKeys, OperationRequest, OperationSlot, QuorumTask};
+use super::{OperationRequest, OperationSlot, QuorumTask};
 use crate::node::request::Executor;
+use crate::node::request::invoke::AbsentKeys;
 
 /// A read that waits for one replica to confirm its digest.
 #[derive(Debug)]
@@ -45,7 +45,6 @@ pub(in crate::node) struct DigestRead {
     request: OwnedRequest,
     /// The index of its key among the arguments.
     key: u32,
-    run: CommandFn,
     vnode: VnodeId,
     effective: EffectiveQuorum,
     /// The W of its contract.
@@ -75,7 +74,7 @@ impl Executor {
         task: VnodeRequest<'_, '_>,
         plan: &QuorumPlan,
     ) -> Option<MemberIndex> {
-        let VnodeRequest { request, vnode, .. } = task;
+        let VnodeRequest { request, vnode } = task;
         let is_plain = !request.writes()
             && matches!(request.spec.run, ExecKind::Slot(_) | ExecKind::PerKey { .. })
             // The session keeps requests with an R or W override in order.
@@ -95,18 +94,18 @@ impl Executor {
         out: &mut Reply,
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> Result<Result<RequestOutcome, ReplyTo>, ColdKeys> {
-        let VnodeRequest { request, vnode, run } = task;
+        let VnodeRequest { request, vnode } = task;
         let positions = request.key_indexes();
         let [position] = positions[..] else { return Ok(Err(reply_to())) };
         let key = request.args[position as usize];
-        let (mark, mut absent) = (out.bytes.len(), AbsentKeys::new());
-        let looked = self.run_quorum_read(batch, task, [key].into_iter(), out, &mut absent);
-        let reply = ReplyBytes::from_slice(&out.bytes[mark..]);
+        let mark = out.bytes.len();
+        let (absent, seen) =
+            self.read_and_observe(batch, task, out, |keys| keys.read_summary(key))?;
+        let (reply, reply_to) = (ReplyBytes::from_slice(&out.bytes[mark..]), reply_to());
         out.bytes.truncate(mark);
-        let (mut seen, reply_to) = (looked?, reply_to());
-        let Some(seen) = seen.pop().filter(|seen| seen.summary.is_none()) else {
+        if seen.summary.is_some() {
             return Ok(Err(reply_to));
-        };
+        }
         let (digest, key_hash) = (seen.digest, self.engine.store.seed().hash_key(key));
         let queue = KeyQueueId::new(reply_to.peer(), false, key_hash);
         let slab_key = {
@@ -117,7 +116,6 @@ impl Executor {
                 since: batch.monotonic,
                 request: OwnedRequest::of(request),
                 key: position,
-                run,
                 vnode,
                 effective: plan.effective,
                 w: plan.contract_w,
@@ -150,9 +148,7 @@ impl Executor {
         {
             self.cluster.routes.set_slow(peer, false);
             batch.operations.latencies_ms.push(batch.monotonic.since(read.since));
-            for key in read.absent {
-                batch.events.emit(EventClass::Miss, "keymiss", &key);
-            }
+            batch.events.emit_misses(&read.absent);
             batch.complete(read.reply_to, FwdStatus::Ok, read.reply);
             return self.leave_queue(slab_key, read.queue);
         }
@@ -184,7 +180,7 @@ impl Executor {
         let asked = self.replication.pending_rpcs.lock().insert(PendingRpc::Quorum(entry));
         QuorumTask {
             machine,
-            work: OperationRequest::single_key(read.request, read.key, read.run, vnode, read.w),
+            work: OperationRequest::single_key(read.request, read.key, vnode, read.w),
             reply: read.reply,
             absent: read.absent,
             reply_to: Some(read.reply_to),

@@ -15,28 +15,27 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 
-use crate::base::events::EventClass;
 use crate::base::hash::Digest;
 use crate::base::id::{MemberIndex, NodeId, VnodeId};
 use crate::base::time::UnixMs;
 use crate::causality::summary::ObservedEntry;
+use crate::command::spec::ExecKind;
 use crate::command::spec::flags::Flag;
-use crate::command::spec::{CommandContext, CommandFn, ExecKind};
 use crate::coordinator::operation::{self, Effect, KeySnapshots};
 use crate::coordinator::quorum::QuorumOverride;
 use crate::coordinator::quorum_round::QuorumFailure;
 use crate::coordinator::sloppy_quorum::QuorumPlan;
 use crate::node::common::batch::{AckWaiter, Batch, ReplyTo};
-use crate::node::common::hit_stats::CountingViews;
 use crate::node::common::reply_queue::ReplyBytes;
 use crate::node::common::slab::{Slab, SlabKey};
-use crate::node::common::{ColdKeys, OwnedRequest, Request, RequestOutcome, VnodeRequest};
+use crate::node::common::{OwnedRequest, Request, RequestOutcome, VnodeRequest};
 use crate::node::pubsub::monitor::RequestOrigin;
 use crate::peer::message::FwdStatus;
 use crate::resp::reply::{Protocol, Reply};
 use crate::storage::store::vnode_read::VnodeRead;
 
 use super::Executor;
+use super::invoke::AbsentKeys;
 use digest_read::DigestRead;
 use key_order::QueuePosition;
 
@@ -56,9 +55,6 @@ pub(super) enum OperationSlot {
     Digest(DigestRead),
     Full(Arc<Mutex<QuorumTask>>),
 }
-
-/// Keys that a read did not find.
-pub(super) type AbsentKeys = Vec<Vec<u8>>;
 
 impl OperationTable {
     fn insert(&self, operation: &Arc<Mutex<QuorumTask>>) -> SlabKey {
@@ -89,7 +85,6 @@ pub(super) struct OperationRequest {
     pub(in crate::node) request: OwnedRequest,
     /// The indexes of its keys among the arguments.
     keys: SmallVec<[u32; 2]>,
-    run: CommandFn,
     pub(in crate::node) vnode: VnodeId,
     /// The vnode of each key; empty if all are in `vnode`.
     vnodes: SmallVec<[VnodeId; 2]>,
@@ -116,11 +111,10 @@ impl OperationRequest {
     pub(super) fn single_key(
         request: OwnedRequest,
         key: u32,
-        run: CommandFn,
         vnode: VnodeId,
         w: u8,
     ) -> OperationRequest {
-        OperationRequest { request, keys: smallvec![key], run, vnode, vnodes: SmallVec::new(), w }
+        OperationRequest { request, keys: smallvec![key], vnode, vnodes: SmallVec::new(), w }
     }
 
     pub(super) fn key(&self, index: u32) -> &[u8] {
@@ -137,6 +131,11 @@ impl OperationRequest {
     /// The keys that replicas are asked about: at least one.
     fn each_key(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         (0..self.keys.len().max(1) as u32).map(|index| self.key(index))
+    }
+
+    /// The states of its keys, which are all in this vnode.
+    fn summaries(&self, keys: &VnodeRead<'_>) -> KeySnapshots {
+        self.each_key().map(|key| keys.read_summary(key)).collect()
     }
 
     fn writes(&self) -> bool {
@@ -159,7 +158,7 @@ impl Executor {
         plan: &QuorumPlan,
         reply_to: ReplyTo,
     ) -> RequestOutcome {
-        let VnodeRequest { request, vnode, run } = task;
+        let VnodeRequest { request, vnode } = task;
         let writes = request.writes();
         batch.is_deferred |= writes && reply_to.is_whole_request();
         match writes {
@@ -171,14 +170,8 @@ impl Executor {
         if matches!(request.spec.run, ExecKind::Atomic(_)) {
             vnodes.extend(self.engine.keys_with_vnodes(request, vnode).map(|(vnode, _)| vnode));
         }
-        let work = OperationRequest {
-            request: owned_request,
-            keys,
-            run,
-            vnode,
-            vnodes,
-            w: plan.contract_w,
-        };
+        let work =
+            OperationRequest { request: owned_request, keys, vnode, vnodes, w: plan.contract_w };
         let (mut reply, mut absent) = (ReplyBytes::new(), AbsentKeys::new());
         let seen = self.read_keys(batch, &work, &mut reply, &mut absent);
         let seen = seen.unwrap_or_else(|| {
@@ -238,14 +231,7 @@ impl Executor {
         let (request, keys) = (OwnedRequest::of(request), request.key_indexes());
         let operation = QuorumTask {
             machine: operation::QuorumOperation::probe(&others, seen, &mut effects),
-            work: OperationRequest {
-                request,
-                keys,
-                run: |_| {},
-                vnode,
-                vnodes: SmallVec::new(),
-                w: 1,
-            },
+            work: OperationRequest { request, keys, vnode, vnodes: SmallVec::new(), w: 1 },
             reply,
             absent: AbsentKeys::new(),
             reply_to: Some(reply_to),
@@ -283,68 +269,26 @@ impl Executor {
         }
         let mut out = Reply::new(work.request.protocol);
         let result = work.request.with(|request| {
-            let task = VnodeRequest { request, vnode: work.vnode, run: work.run };
-            let mut look = |batch: &mut Batch| {
-                out.bytes.clear();
-                self.run_quorum_read(batch, task, work.each_key(), &mut out, absent)
-            };
-            self.engine.run_loading_blocking(batch, &mut look)
+            let task = VnodeRequest { request, vnode: work.vnode };
+            // The states are taken under the read's lock, or a write could go unconfirmed.
+            let observe = |keys: &VnodeRead<'_>| work.summaries(keys);
+            let mut read =
+                |batch: &mut Batch| self.read_and_observe(batch, task, &mut out, observe);
+            self.engine.run_loading_blocking(batch, &mut read)
         });
         if let Err(why) = &result {
             write_read_error(&mut out, why);
         }
         *reply = ReplyBytes::from_slice(&out.bytes);
-        result.ok()
-    }
-
-    /// Runs the read and takes the keys' states under one lock; otherwise a write in between would
-    /// go unconfirmed.
-    pub(super) fn run_quorum_read<'k>(
-        &self,
-        batch: &mut Batch,
-        task: VnodeRequest<'_, '_>,
-        all: impl Iterator<Item = &'k [u8]>,
-        out: &mut Reply,
-        absent: &mut AbsentKeys,
-    ) -> Result<KeySnapshots, ColdKeys> {
-        let VnodeRequest { request, vnode, run } = task;
-        let (now, random) = (batch.now, batch.random.u64(..));
-        let _looks = request.touch_guard();
-        let seen = self.engine.store.read(vnode, now, |keys| {
-            let (mut mutations, notifications) = (SmallVec::new(), &mut Vec::new());
-            let args = request.args;
-            let records_misses = batch.events.classes.contains(EventClass::Miss);
-            let counted = CountingViews::new(keys, batch.hit_stats, records_misses);
-            let views = &counted;
-            let mutations = &mut mutations;
-            run(&mut CommandContext {
-                args,
-                now,
-                random,
-                views,
-                reply: out,
-                mutations,
-                events: notifications,
-            });
-            let hit_stats = counted.stats();
-            let cold = keys.missing();
-            if !cold.is_empty() {
-                return Err(cold);
-            }
-            batch.hit_stats = hit_stats;
-            *absent = counted.missing();
-            Ok(all.map(|key| keys.read_summary(key)).collect())
-        })?;
-        self.engine.require_commit(batch, vnode);
-        Ok(seen)
+        let (missed, seen) = result.ok()?;
+        *absent = missed;
+        Some(seen)
     }
 
     pub(super) fn key_states(&self, now: UnixMs, work: &OperationRequest) -> KeySnapshots {
         let store = &self.engine.store;
         if work.vnodes.is_empty() {
-            let see =
-                |keys: &VnodeRead<'_>| work.each_key().map(|key| keys.read_summary(key)).collect();
-            return store.read(work.vnode, now, see);
+            return store.read(work.vnode, now, |keys| work.summaries(keys));
         }
         let each = work.each_key().zip(&work.vnodes);
         each.map(|(key, &vnode)| store.read(vnode, now, |keys| keys.read_summary(key))).collect()
@@ -378,9 +322,7 @@ impl Executor {
                     self.finish_turn(batch, slab_key, operation);
                 }
                 Effect::Reply => {
-                    for key in std::mem::take(&mut operation.absent) {
-                        batch.events.emit(EventClass::Miss, "keymiss", &key);
-                    }
+                    batch.events.emit_misses(&std::mem::take(&mut operation.absent));
                     let mut reply = std::mem::take(&mut operation.reply);
                     if let Some(same) = operation.machine.matching_replicas() {
                         self.append_matching_nodes(
@@ -435,11 +377,7 @@ impl Executor {
         let origin = operation.reply_to.as_ref().and_then(RequestOrigin::of);
         let ran = work.request.with(|request| {
             let mut once = |batch: &mut Batch| {
-                self.run_locally(
-                    batch,
-                    VnodeRequest { request, vnode: work.vnode, run: work.run },
-                    &mut out,
-                )
+                self.run_locally(batch, VnodeRequest { request, vnode: work.vnode }, &mut out)
             };
             let run = |batch: &mut Batch| self.engine.run_loading_blocking(batch, &mut once);
             self.run_timed(batch, origin.as_ref(), request, run)

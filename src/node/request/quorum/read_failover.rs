@@ -14,7 +14,6 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use crate::base::id::{MemberIndex, VnodeId};
-use crate::command::spec::ExecKind;
 use crate::command::spec::flags::Flag;
 use crate::command::table::lookup_spec;
 use crate::coordinator::quorum::QuorumOverride;
@@ -28,7 +27,6 @@ use crate::resp::scanner::{RequestLimits, RequestScanner};
 use crate::ring::database::Database;
 
 use crate::node::request::Executor;
-use crate::node::request::txn::TXN_PLACEHOLDER;
 
 impl Executor {
     /// Saves what another node needs to rerun a forwarded read. The encoded request is in the
@@ -162,14 +160,6 @@ impl Executor {
         let mut args: SmallVec<[&[u8]; 8]> = SmallVec::new();
         scanner.arguments().fill(&retry.request, &mut args);
         let spec = lookup_spec(&args).expect("a forwarded command has a spec");
-        let run = match spec.run {
-            ExecKind::Slot(run) => run,
-            ExecKind::PerKey { part, .. } => part,
-            ExecKind::Atomic(_) => TXN_PLACEHOLDER,
-            ExecKind::FanOut(_) | ExecKind::Admin(_) | ExecKind::Session(_) => {
-                unreachable!("{} has no coordinator", spec.name)
-            }
-        };
         let protocol = retry.protocol;
         let request = Request {
             spec,
@@ -184,7 +174,7 @@ impl Executor {
         let mut out = Reply::new(protocol);
         let mut reply_to = Some(reply_to);
         let mut take = || reply_to.take().expect("the reply target is taken once");
-        let task = VnodeRequest { request: &request, vnode: retry.vnode, run };
+        let task = VnodeRequest { request: &request, vnode: retry.vnode };
         let outcome = run_task(batch, task, &mut out, &mut take);
         if let (RequestOutcome::Replied(status), Some(reply_to)) = (outcome, reply_to) {
             batch.complete(reply_to, status, ReplyBytes::from_slice(&out.bytes));

@@ -95,7 +95,7 @@ impl TxnExecutor<'_, '_> {
                 .for_each(|mut locked| locked.clear_as_only_replica());
             self.is_cleared = true;
         }
-        self.events.on_flushed();
+        self.write.events.on_flushed();
         let mark = out.bytes.len();
         for key in &keys {
             let locked = self.txn.write_key(key);

@@ -23,7 +23,7 @@ use smallvec::SmallVec;
 
 use crate::base::events::EventClass;
 use crate::base::hash::Digest;
-use crate::base::id::{Actor, MemberIndex, VnodeId};
+use crate::base::id::{MemberIndex, VnodeId};
 use crate::base::limits::PEER_FRAME_SIZE_MAX;
 use crate::base::time::UnixMs;
 use crate::command::key::sort::{has_cross_slot_pattern, has_key_patterns};
@@ -31,15 +31,14 @@ use crate::command::spec::error::CROSS_RING_ERROR;
 use crate::command::spec::event::KeyMutation;
 use crate::command::spec::flags::Flag;
 use crate::command::spec::handler::{AtomicCommand, SessionCommand};
-use crate::command::spec::{CommandContext, CommandFn, ExecKind, Spec};
+use crate::command::spec::{ExecKind, Spec};
 use crate::command::table::lookup_spec;
 use crate::command::txn::specs::{ONE, ONE_GROWS, internal_spec};
 use crate::command::txn::{self, TxnStep};
 use crate::coordinator::quorum::Quorum;
-use crate::node::common::batch::{Batch, CommandRecords, ReplyTo};
+use crate::node::common::batch::{Batch, ReplyTo};
 use crate::node::common::command_trace::SlowCommand;
 use crate::node::common::hit_stats::{CountingViews, HitStats};
-use crate::node::common::keyspace_events::KeyspaceEvents;
 use crate::node::common::publish_batch::PendingMessage;
 use crate::node::common::scatter_gather::{MergeRule, ScatterGather};
 use crate::node::common::{ColdKeys, Request, RequestOutcome, VnodeRequest, keys_of, reply_error};
@@ -51,10 +50,8 @@ use crate::storage::store::txn::TxnGuard;
 use crate::value::view::KeyReader;
 
 use super::Executor;
-
-/// Placeholder for the handler of a request that runs as a transaction. It is never called.
-pub(in crate::node) const TXN_PLACEHOLDER: CommandFn =
-    |_| unreachable!("a transaction has no single-vnode handler");
+use super::invoke::Invocation;
+use super::write::WriteContext;
 
 /// A transaction makes no more changes once its frames reach this size, because they go to the WAL
 /// and to peers in one piece.
@@ -79,15 +76,11 @@ pub(super) struct TxnExecutor<'r, 'u> {
     /// Whether memory was full at the start; spilling now would take locks of its own.
     pub(super) is_full: bool,
     pub(super) txn: &'r mut TxnGuard<'u>,
-    records: &'r mut CommandRecords,
-    changed: SmallVec<[Vec<u8>; 1]>,
     pub(super) publishes: &'r mut Vec<PendingMessage>,
-    pub(super) events: &'r mut KeyspaceEvents,
+    pub(super) write: WriteContext<'r>,
     /// Whether a whole vnode was cleared, which produces no record.
     pub(super) is_cleared: bool,
     pub(super) random: &'r mut fastrand::Rng,
-    actor: Actor,
-    is_replica: bool,
     pub(super) now: UnixMs,
     /// The peer that forwarded it; `None` for a local client.
     pub(super) origin: Option<MemberIndex>,
@@ -189,17 +182,14 @@ impl Executor {
                 return reply_error(out, why);
             }
             self.record_cross_slot(&vnodes);
-            let (ExecKind::Slot(run), Some(key)) = (request.spec.run, keys_of(request).next())
-            else {
-                unreachable!("{} waits for keys", request.spec.name)
-            };
-            let task = VnodeRequest { request, vnode: self.cluster.vnode_of(key), run };
+            let key = keys_of(request).next().expect("a blocking command has keys");
+            let task = VnodeRequest { request, vnode: self.cluster.vnode_of(key) };
             return self.execute_at(batch, task, 0, out, reply_to);
         }
         self.with_single_command_txn(request, |request| match self.routing_vnode(request) {
             Ok(vnode) => {
                 let vnode = vnode.expect("it has keys");
-                let task = VnodeRequest { request, vnode, run: TXN_PLACEHOLDER };
+                let task = VnodeRequest { request, vnode };
                 self.execute_at(batch, task, 0, out, reply_to)
             }
             Err(why) => reply_error(out, why),
@@ -215,12 +205,7 @@ impl Executor {
         reply_to: impl FnOnce() -> ReplyTo,
     ) -> RequestOutcome {
         self.with_single_command_txn(task.request, |request| match self.routing_vnode(request) {
-            Ok(_) => self.coordinate_now(
-                batch,
-                VnodeRequest { request, run: TXN_PLACEHOLDER, ..task },
-                out,
-                reply_to,
-            ),
+            Ok(_) => self.coordinate_now(batch, VnodeRequest { request, ..task }, out, reply_to),
             Err(why) => reply_error(out, why),
         })
     }
@@ -310,16 +295,10 @@ impl Executor {
                 quorum: self.cluster.quorum_for(request),
                 is_full,
                 txn,
-                records: &mut batch.records,
-                changed: SmallVec::new(),
+                write: self.write_context(&vnodes, &mut batch.records, &mut batch.events),
                 publishes: &mut batch.txn_messages,
-                events: &mut batch.events,
                 is_cleared: false,
                 random: &mut batch.random,
-                actor: self.engine.actor(),
-                is_replica: vnodes.iter().all(|&vnode| {
-                    self.cluster.routes.receives_writes(vnode, self.cluster.routes.me())
-                }),
                 now,
                 origin: batch.origin,
                 slowlog_threshold: is_exec
@@ -333,7 +312,7 @@ impl Executor {
                 _ => executor.run_scripting_command(what, request.args, out),
             }
             vnodes = executor.txn.vnodes().collect();
-            Ok(executor.changed)
+            Ok(executor.write.changed_keys)
         })?;
         self.finish_txn(batch, &vnodes, &changed);
         Ok(())
@@ -434,7 +413,7 @@ impl TxnExecutor<'_, '_> {
 
     /// Whether anything was changed.
     pub(super) fn has_written(&self) -> bool {
-        self.is_cleared || !self.records.ends.is_empty()
+        self.is_cleared || !self.write.records.ends.is_empty()
     }
 
     /// Locks the keys of a command that were not declared beforehand.
@@ -514,16 +493,15 @@ impl TxnExecutor<'_, '_> {
         {
             self.executor.cluster.require_together();
         }
-        let reads = !spec.flags.has(Flag::Write);
-        let _looks = spec.is_touch().then(|| TouchGuard::set(true));
+        let _touch = spec.is_touch().then(|| TouchGuard::set(true));
         match spec.run {
-            ExecKind::Slot(run) => self.run_handler(run, reads, args, out),
-            ExecKind::PerKey { stride, merge, part } => {
+            ExecKind::Slot(_) => self.run_handler(spec, args, out),
+            ExecKind::PerKey { stride, merge, .. } => {
                 let (mut parts, mut ends) = (Reply::new(out.protocol), Vec::new());
                 for keyed in args[1..].chunks_exact(stride) {
                     let mut part_args: SmallVec<[&[u8]; 3]> = SmallVec::from_slice(&args[..1]);
                     part_args.extend_from_slice(keyed);
-                    self.run_handler(part, reads, &part_args, &mut parts);
+                    self.run_handler(spec, &part_args, &mut parts);
                     ends.push(parts.bytes.len());
                 }
                 let replies = ends.iter().scan(0, |start, &end| {
@@ -550,78 +528,57 @@ impl TxnExecutor<'_, '_> {
         }
     }
 
-    fn run_handler(&mut self, run: CommandFn, reads: bool, args: &[&[u8]], out: &mut Reply) {
-        let (now, random, mark) = (self.now, self.random.u64(..), out.bytes.len());
+    /// Runs a command's handler. Unlike outside a transaction, what it lacks is locked or loaded
+    /// here, because the locks cannot be released.
+    fn run_handler(&mut self, spec: &Spec, args: &[&[u8]], out: &mut Reply) {
+        let (random, mark) = (self.random.u64(..), out.bytes.len());
+        let records_misses =
+            self.write.events.classes.contains(EventClass::Miss) && !spec.flags.has(Flag::Write);
         loop {
-            let (mut changes, notifications) = (SmallVec::new(), &mut Vec::new());
-            let records_misses = self.events.classes.contains(EventClass::Miss) && reads;
             let counted = CountingViews::new(&*self.txn, HitStats::default(), records_misses);
-            let views: &dyn KeyReader = if records_misses { &counted } else { &*self.txn };
-            run(&mut CommandContext {
-                args,
-                now,
-                random,
-                views,
-                reply: out,
-                mutations: &mut changes,
-                events: notifications,
-            });
+            let mut call = Invocation::new(spec, args, self.now, random);
+            call.run(if records_misses { &counted } else { &*self.txn }, out);
             let absent = counted.missing();
-            let beyond = self.txn.unlocked_reads();
-            if !beyond.is_empty() {
+            let unlocked = self.txn.unlocked_reads();
+            if !unlocked.is_empty() {
                 out.bytes.truncate(mark);
-                match self.lock_more(&beyond) {
+                match self.lock_more(&unlocked) {
                     Ok(()) => continue,
                     Err(why) => return out.error(why),
                 }
             }
             let mut cold = self.txn.missing();
-            for (key, change, _) in &changes {
+            for (key, change, _) in &call.mutations {
                 if self.txn.write_key(key).is_some_and(|keys| keys.needs_load(key, change)) {
                     cold.push(key.to_vec());
                 }
             }
             if cold.is_empty() {
-                absent.iter().for_each(|key| self.events.emit(EventClass::Miss, "keymiss", key));
-                if !records_misses {
-                    self.events.emit_all(notifications);
+                match records_misses {
+                    true => self.write.events.emit_misses(&absent),
+                    false => self.write.events.emit_all(&call.events),
                 }
-                return self.apply(&changes, mark, out);
+                return self.apply(&call.mutations, mark, out);
             }
             out.bytes.truncate(mark);
-            let loaded = cold.iter().try_for_each(|key| self.txn.load(key));
-            if let Err(why) = loaded {
+            if let Err(why) = cold.iter().try_for_each(|key| self.txn.load(key)) {
                 return out.error(format!("ERR the value is on disk and cannot be read: {why}"));
             }
         }
     }
 
-    pub(super) fn apply(&mut self, changes: &[KeyMutation<'_>], mark: usize, out: &mut Reply) {
+    /// Applies a command's mutations. On failure, an error replaces the reply from `mark` on.
+    pub(super) fn apply(&mut self, mutations: &[KeyMutation<'_>], mark: usize, out: &mut Reply) {
         let mut previous_key = None;
-        for (key, change, events) in changes {
+        for mutation @ &(key, ..) in mutations {
             let Some(mut keys) = self.txn.write_key(key) else {
                 out.bytes.truncate(mark);
                 return out.error("CROSSSLOT a key is not among those locked by the transaction");
             };
-            let expired_events = &self.executor.expired_events;
-            let before = self
-                .events
-                .is_enabled()
-                .then(|| self.events.before_change(&keys, key, expired_events));
-            let applied = match self.is_replica {
-                true => keys.apply(key, change, self.actor, &mut self.records.bytes),
-                false => keys.apply_blind(key, change, self.actor, &mut self.records.bytes),
-            };
-            if let Err(error) = applied {
+            if let Err(error) = self.write.apply(&mut keys, mutation, previous_key.replace(key)) {
                 out.bytes.truncate(mark);
                 return out.error(error.to_string());
             }
-            self.records.end_record();
-            self.changed.push(key.to_vec());
-            if let Some(before) = before {
-                self.events.changed(self.txn, (key, events), before, previous_key, expired_events);
-            }
-            previous_key = Some(*key);
         }
     }
 }

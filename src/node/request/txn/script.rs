@@ -286,7 +286,7 @@ impl ScriptHost<'_, '_, '_> {
                 if spec.flags.has(Flag::Readonly) {
                     let keys =
                         spec.key_positions(&args).into_iter().flatten().map(|index| args[index]);
-                    self.txn.executor.pubsub.record_script_reads(self.txn.events, keys);
+                    self.txn.executor.pubsub.record_script_reads(self.txn.write.events, keys);
                 }
                 self.txn.run(spec, &args, reply);
             }
